@@ -3,7 +3,7 @@
 #![forbid(unsafe_code)]
 #![expect(clippy::cast_possible_truncation, reason = "truncation is intended")]
 
-/// Number of words that are sorted. The next constant is the number that are copied.
+/// Number of words that each round sorts.
 const SORTED: usize = 4096;
 const COPIED: usize = 16_384;
 const HASHED: usize = 16_384;
@@ -14,7 +14,8 @@ const INTERPRETED: u32 = 20_000;
 
 fn main() {
     let rounds: u32 = std::env::args().nth(1).and_then(|rounds| rounds.parse().ok()).unwrap_or(1);
-    // Each element points to a distant one, and all form a single cycle (Hull-Dobell theorem).
+    // Build the pointer chain: each element holds the index of a distant element, and all elements form a single cycle
+    // (Hull-Dobell theorem).
     let chain: Vec<u32> = (0..CHAIN).map(|at| at.wrapping_mul(24_693).wrapping_add(12_345) % CHAIN).collect();
     let mut words = vec![0; COPIED];
     let state = (0..rounds).fold(0x9e37_79b9_7f4a_7c15, |state, _| round(state, &chain, &mut words));

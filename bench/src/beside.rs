@@ -49,7 +49,8 @@ pub(crate) fn compare(report: &mut Report, jail: &Jail, quick: bool, programs: &
     let singles = if quick { 10 } else { 50 };
     times(report, jail, &snapshots, ("P1", "one VM, process ready"), (1, singles), Start::Ready)?;
     times(report, jail, &snapshots, ("P2", "one VM, nothing prepared"), (1, singles), Start::Nothing)?;
-    // In on-demand mode each VM soon has a private copy of all its memory, and a hundred would not fit on the host.
+    // Skip Cloud Hypervisor's on-demand mode: each such VM soon has a private copy of all its memory, so 100 VMs would not fit
+    // on the host.
     snapshots.retain(|snapshot| snapshot.vmm() != Vmm::CloudHypervisorOnDemand);
     let batches = if quick { 2 } else { 5 };
     times(report, jail, &snapshots, ("P3", "100 VMs, processes ready"), (BATCH, batches), Start::Ready)?;
@@ -85,7 +86,7 @@ fn times(
     Ok(())
 }
 
-/// P5: the PSS of each of 100 idle VMs.
+/// Measures row P5: the memory use (proportional set size, PSS) of each of 100 idle VMs.
 fn memory(report: &mut Report, jail: &Jail, snapshots: &[Snapshot]) -> Result<()> {
     announce("P5: memory, with other VMMs");
     let pss =
@@ -109,7 +110,7 @@ fn memory(report: &mut Report, jail: &Jail, snapshots: &[Snapshot]) -> Result<()
     Ok(())
 }
 
-/// Adds two rows per VMM: its own, and farfork's with that VMM as the control.
+/// Adds two report rows per VMM: one with that VMM's samples, and one that compares farfork's samples with them.
 fn add(
     report: &mut Report,
     (id, what): (&str, &str),

@@ -131,7 +131,7 @@ fn placement(report: &mut Report, n: usize) -> Result<()> {
     let unexplained = chosen.verdicts.len() != usize::try_from(NODES).expect("1,000 fits");
     ensure!(!unexplained, "the plan lacks a verdict for some node");
 
-    // The controls: schedulers that ignore where images are.
+    // For comparison, also place the tasks with baseline schedulers that ignore which nodes have the image.
     let mut rng = fastrand::Rng::with_seed(1);
     let mut random: BTreeMap<NodeId, u64> = BTreeMap::new();
     for _ in 0..COUNT {
@@ -159,7 +159,7 @@ fn placement(report: &mut Report, n: usize) -> Result<()> {
     Ok(())
 }
 
-/// The modelled cost of a placement.
+/// Estimated cost of copying the image to the nodes that a placement uses: data transferred and time taken.
 struct Modelled {
     mib: f64,
     seconds: f64,
@@ -177,7 +177,7 @@ impl Modelled {
         let mut readers: BTreeMap<NodeId, u32> = BTreeMap::new();
         sources.values().for_each(|source| *readers.entry(*source).or_default() += 1);
         let rate = |mut id: NodeId| {
-            // Data flows down the tree at the rate of the slowest link on its path.
+            // In the distribution tree, a node receives the image at the rate of the slowest link between it and the root.
             let mut slowest = LINK_BYTES_PER_SECOND;
             while let Some(source) = sources.get(&id) {
                 slowest = slowest.min(LINK_BYTES_PER_SECOND / f64::from(readers[source]));
@@ -193,14 +193,15 @@ impl Modelled {
     }
 }
 
-/// A simulated node of C5. Its tasks all run at once and take about a second each.
+/// A simulated node for row C5 (Raft log size). Its tasks all run at once and take about a second each.
 struct Agent {
     id: NodeId,
     observed: Observed,
     ends: BTreeMap<(JobId, u32), Tick>,
 }
 
-/// C5: the log entries of one job, on 100 nodes with room for all of its tasks.
+/// Measures row C5: the number and size of the Raft log entries that one job writes, on 100 nodes with room for all of its
+/// tasks.
 fn log_of_a_job(report: &mut Report, count: u32) -> Result<()> {
     const NODES: u32 = 100;
     let mut state = cluster(NODES, 1000, NODES);
@@ -237,7 +238,7 @@ fn log_of_a_job(report: &mut Report, count: u32) -> Result<()> {
                         agent.ends.remove(&(job, task));
                     }
                     Action::Report(report) => written.apply(&mut state, now, *report)?,
-                    other => anyhow::bail!("unexpected action: {other:?}"),
+                    other => anyhow::bail!("a simulated node cannot perform the action {other:?}"),
                 }
             }
         }
@@ -251,7 +252,8 @@ fn log_of_a_job(report: &mut Report, count: u32) -> Result<()> {
     let bytes = Samples::from_us(vec![f64::from(written.bytes) / f64::from(count)]);
     let what = format!("log bytes per task, {count} tasks");
     let row = Row::new("C5", what, &bytes, None).in_unit("B");
-    // The target applies only from 10,000 tasks on, where the fixed cost of each node is small per task.
+    // The target of 10 log bytes per task applies only to jobs of at least 10,000 tasks. In smaller jobs, the fixed log
+    // overhead per node dominates.
     report.add(if count < 10_000 { row } else { row.with_target("<= 10 B", bytes.p50() <= 10.0) });
     Ok(())
 }
@@ -269,7 +271,7 @@ impl Written {
         self.entries += 1;
         self.bytes += u32::try_from(postcard::to_stdvec(&entry)?.len())?;
         match apply(state, &entry) {
-            Answer::Refused(refusal) => anyhow::bail!("{entry}: {refusal}"),
+            Answer::Refused(refusal) => anyhow::bail!("the control plane refused the log entry {entry}: {refusal}"),
             _ => Ok(()),
         }
     }

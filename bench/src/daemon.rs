@@ -23,7 +23,7 @@ const IDLE_MAX: Duration = Duration::from_secs(5);
 /// Read timeout for responses.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// A daemon, and a connection to it.
+/// A `farfork node` process, and a connection to its API socket.
 pub(crate) struct Daemon {
     /// The daemon's process and data directory, if this process started it.
     own: Option<(Child, tempfile::TempDir)>,
@@ -87,7 +87,7 @@ impl Daemon {
         self.own.as_ref().map(|(_, directory)| directory.path())
     }
 
-    /// Opens another connection.
+    /// Opens an additional connection to the daemon's API socket.
     pub(crate) fn connect(&self) -> Result<UnixStream> {
         connect(&self.socket)
     }

@@ -17,7 +17,7 @@ pub(crate) const NODES: usize = 3;
 /// Timeout of every request and wait.
 const TIMEOUT: Duration = Duration::from_secs(240);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Number of times that the leader, and then a follower, is killed.
+/// Number of samples in which the leader is killed. `FOLLOWERS` is the number in which a follower is killed.
 const LEADERS: usize = 20;
 const FOLLOWERS: usize = 5;
 
@@ -33,7 +33,7 @@ pub(crate) struct Nodes {
 impl Drop for Nodes {
     fn drop(&mut self) {
         for child in self.running.iter_mut().flatten() {
-            // The nodes belong to this benchmark and hold nothing worth a clean shutdown.
+            // Use SIGKILL: this benchmark started the nodes, and their data is temporary.
             let _ = child.kill();
             let _ = child.wait();
         }

@@ -21,17 +21,18 @@ const TEMPLATE: &str = "python";
 const MAIN: &str = "python3 /usr/lib/farfork/main.py json";
 const FORK_MIB: u64 = 192;
 const BRANCH_MIB: u64 = 1024;
-/// Fills 512 MiB of the X2 template with incompressible data in which no two extents are equal.
+/// Shell script that fills 512 MiB of the template for row X2 with incompressible data, in which no two extents (64 KiB blocks)
+/// are equal.
 const FILL: &str = "mkdir -p /mnt/data && mount -t tmpfs -o size=600m data /mnt/data && python3 -c \"import os; \
     block = os.urandom(65528); out = open('/mnt/data/fill', 'wb', 0); \
     [out.write(i.to_bytes(8, 'little') + block) for i in range(8192)]\"";
-/// File in the parent's memory whose content a branch has to print.
+/// Path of a file in the parent's tmpfs. A child of a branch must print its content, to prove that it has the parent's memory.
 const TOKEN_FILE: &str = "/mnt/data/token";
-/// Number of times that each child repeats the command. These repeats are the control of row X1.
+/// Number of times that each child repeats the command. The repeats give the baseline that row X1 is compared with.
 const REPEATS: usize = 3;
 /// Pause before a sample, in which the node refills its worker pool and finishes cleaning up.
 const PAUSE: Duration = Duration::from_millis(150);
-/// A node frees the memory of a removed image about a second later.
+/// Time to wait after removing an image, because the node frees the image's memory about a second later.
 const IMAGE_RELEASE_DELAY: Duration = Duration::from_millis(1500);
 
 /// Options of `bench first-output`.
@@ -56,14 +57,14 @@ enum Cpu {
     Kvm,
 }
 
-/// The command whose first output is awaited.
+/// The command that runs in the child. The benchmark times its first output.
 #[derive(Clone, Copy)]
 enum Work {
     Echo,
     Eval,
 }
 
-/// The state of the node when a fork of X1 is requested.
+/// How warm the node is when it receives a fork request for row X1.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Preparation {
     /// The template was forked just before, so a worker is prepared for it.
@@ -74,7 +75,7 @@ enum Preparation {
     OnDisk,
 }
 
-/// Settings shared by both rows.
+/// Settings shared by the measurements of rows X1 and X2.
 struct Setup {
     program: PathBuf,
     guests: PathBuf,
@@ -103,7 +104,8 @@ pub(crate) fn run(json: Option<&Path>, quick: bool, arguments: &Arguments) -> Re
     report.finish(json)
 }
 
-/// X1: a fork until the first output, compared with the same command in a running child.
+/// Measures row X1: the time from a fork request until a command's first output. The baseline is the same command in a child
+/// that is already running.
 fn forks(report: &mut Report, setup: &Setup) -> Result<()> {
     let flags = ["--cpu", setup.cpu_flag];
     let mut node = Daemon::start(Command::new(&setup.program), flags)?;
@@ -175,7 +177,8 @@ fn echo_file(node: &Daemon, id: &str, file: &str, expected: &str) -> Result<Inst
     arrived.context("the command printed nothing")
 }
 
-/// X2: a branch to another node that has the template, compared with a branch on the parent's node. The two alternate.
+/// Measures row X2: a branch to another node that has the template, alternating with a branch on the parent's node as the
+/// baseline.
 fn branches(report: &mut Report, setup: &Setup) -> Result<()> {
     announce("X2: cluster start and template build");
     let nodes = Nodes::start(setup.program.clone(), Some(setup.cpu_flag))?;
@@ -251,7 +254,7 @@ fn remove_images_except(nodes: &Nodes, node: usize, digest: &Value) -> Result<us
     Ok(others.len())
 }
 
-/// Records the raw samples of a row and of its control, and returns the row.
+/// Records the raw samples of a measurement and of its baseline in the report, and returns the table row that summarizes them.
 fn keep(report: &mut Report, id: &str, what: &str, times: &[Duration], control: &[Duration], max_ratio: Option<f64>) -> Row {
     let (times, control) = (Samples::of(times), Samples::of(control));
     report.keep(&format!("{id} {what}"), &times);

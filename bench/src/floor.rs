@@ -59,14 +59,16 @@ pub(crate) fn raw_touches(host: &Host, touch: Touch, n: usize) -> Result<Samples
     Ok(Samples::from_us((0..n).map(each).collect::<Result<_>>()?))
 }
 
-/// Times one bare fork in a new process, since farfork also runs one VM per process.
+/// Times one fork made of only the raw system calls. It runs in a new process, since farfork also runs one VM per process.
 pub(crate) fn sample(mib: u64, idle: Duration) -> Result<BareFork> {
     let idle_us = idle.as_micros().to_string();
     let output = Command::new(std::env::current_exe()?).args(["floor-sample", &mib.to_string(), &idle_us]).output()?;
     ensure!(output.status.success(), "floor-sample: {}", String::from_utf8_lossy(&output.stderr).trim());
     let text = String::from_utf8(output.stdout)?;
     let numbers: Vec<u64> = text.split_whitespace().map(str::parse).collect::<Result<_, _>>()?;
-    let [map, restore, run, build] = numbers[..] else { anyhow::bail!("floor-sample printed {text:?}") };
+    let [map, restore, run, build] = numbers[..] else {
+        anyhow::bail!("expected four durations from `bench floor-sample`, but it printed {text:?}")
+    };
     let ns = Duration::from_nanos;
     Ok(BareFork { build: ns(build), map: ns(map), restore: ns(restore), run: ns(run) })
 }

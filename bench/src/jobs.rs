@@ -15,12 +15,13 @@ use crate::linux::Given;
 use crate::report::{Report, Row, Samples, announce};
 use crate::{daemon, http, linux};
 
-/// Maximum number of rounds of C1. Where KVM emulates guest kernels, one round takes five minutes and uses up the time budget.
+/// Maximum number of rounds for row C1. On hosts whose KVM emulates guest kernels, a single round takes five minutes and uses
+/// up the time budget.
 const ROUNDS: usize = 3;
 const ROUNDS_BUDGET: Duration = Duration::from_secs(240);
 const WARM_TASKS: u64 = 6;
 const REAP_DELAY: Duration = Duration::from_millis(200);
-/// Number of times that the leader, and then a follower, is killed while it runs tasks.
+/// Number of times that a node is killed while it runs tasks. The series runs once for the leader and once for a follower.
 const KILLED: usize = 5;
 
 pub(crate) fn run(report: &mut Report, program: Option<&Path>, given: &Given, quick: bool) -> Result<()> {
@@ -35,7 +36,7 @@ pub(crate) fn run(report: &mut Report, program: Option<&Path>, given: &Given, qu
             nodes.request(0, "POST", "/v1/templates", &body.to_string())?;
         }
     }
-    // This endless job makes every node keep the image, including a node that has just restarted.
+    // Submit a job that never ends, so that every node keeps a copy of the image, including a node that has just restarted.
     let keeps = json!({ "template": "python", "inputs": { "count": 1 }, "work": { "eval": "__import__('time').sleep(100000)" }, "replicas": NODES, "retries": 100, "cpu_millis": 1 });
     nodes.request(0, "POST", "/v1/jobs", &keeps.to_string())?;
     announce("C1: farfork run");
@@ -49,7 +50,7 @@ pub(crate) fn run(report: &mut Report, program: Option<&Path>, given: &Given, qu
     rescheduled(report, &mut nodes)
 }
 
-/// C1: from the start of `farfork run` until it has written every result and exited.
+/// Measures row C1: the time from the start of `farfork run` until it has written every result and exited.
 fn tasks(report: &mut Report, nodes: &Nodes, program: &Path, each: u64) -> Result<()> {
     let (mut walls, mut overheads) = (Vec::new(), Vec::new());
     let cores = std::thread::available_parallelism()?.get();
@@ -57,7 +58,8 @@ fn tasks(report: &mut Report, nodes: &Nodes, program: &Path, each: u64) -> Resul
     job(nodes, program, WARM_TASKS)?;
     let all = Instant::now();
     while walls.is_empty() || (walls.len() < ROUNDS && all.elapsed() < ROUNDS_BUDGET) {
-        // A child's CPU time is counted only after its zygote has reaped it.
+        // Wait first: the kernel adds a machine's CPU time to the total only after its parent process (the zygote) has reaped
+        // it.
         std::thread::sleep(REAP_DELAY);
         let (before, began) = (children_cpu(nodes)?, Instant::now());
         job(nodes, program, each)?;
@@ -130,7 +132,8 @@ fn children_cpu(nodes: &Nodes) -> Result<Duration> {
     Ok(Duration::from_millis(u64::try_from(ticks)? * 1000 / procfs::ticks_per_second()))
 }
 
-/// C2: one fork of the probe guest, requested from a cluster node that has the image and from one that does not.
+/// Measures row C2: one fork of the probe guest, requested from a cluster node that has the image and from a node that does
+/// not.
 fn forks(report: &mut Report, nodes: &mut Nodes, n: usize) -> Result<()> {
     let warm = nodes.request(0, "POST", "/v1/forks", r#"{"from":{"guest":"probe"},"memory_bytes":536870912,"verify":true}"#)?;
     let image = warm["image"]["id"].as_str().context("the response has no image ID")?.to_owned();
@@ -165,7 +168,7 @@ fn forks(report: &mut Report, nodes: &mut Nodes, n: usize) -> Result<()> {
     Ok(())
 }
 
-/// C4: from killing a node until a child for one of its tasks is forked on another node.
+/// Measures row C4: the time from killing a node until one of that node's tasks is restarted on another node.
 fn rescheduled(report: &mut Report, nodes: &mut Nodes) -> Result<()> {
     let (mut leaders, mut followers) = (Vec::new(), Vec::new());
     for of_leader in [true, false] {
@@ -176,7 +179,7 @@ fn rescheduled(report: &mut Report, nodes: &mut Nodes) -> Result<()> {
             let at = (victim + 1) % NODES;
             let body = json!({
                 "template": "python", "inputs": {"count": 2 * NODES}, "work": {"eval": "__import__('time').sleep(1000)"}, "replicas": NODES,
-                // Two tasks per node, leaving room for one more on each.
+                // Reserve enough CPU per task that each node gets two tasks and has room for one more.
                 "cpu_millis": 600,
             });
             let id = nodes.request(at, "POST", "/v1/jobs", &body.to_string())?["job"]["id"]

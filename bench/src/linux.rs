@@ -17,7 +17,7 @@ use crate::http;
 use crate::report::{Report, Row, Samples, announce};
 
 const NO_OPTIONS: [&str; 0] = [];
-/// Python modules that the template preloads and the control imports.
+/// Python modules that the template preloads. The baseline measurement imports them in a new interpreter.
 const IMPORTS: &[&str] = &["json", "hashlib", "random", "uuid"];
 const IMPORTS_QUICK: &[&str] = &["json"];
 const MIB: f64 = (1u64 << 20) as f64;
@@ -42,7 +42,7 @@ pub(crate) fn run(json: Option<&Path>, quick: bool, farfork: Option<&Path>, give
     let guests = given.guests()?;
     let n = if quick { 3 } else { 20 };
     let mut node = Daemon::start(Command::new(&program), NO_OPTIONS)?;
-    // The warm-up puts the program that G2 runs into the guest's page cache.
+    // Run `/bin/true` as the warm-up, so that the program that row G2 times is already in the guest's page cache.
     let base = || build(&node, &guests, "base", 64, ("warm", "/bin/true"));
     let imports = if quick { IMPORTS_QUICK } else { IMPORTS };
     let main = format!("python3 /usr/lib/farfork/main.py {}", imports.join(" "));
@@ -193,7 +193,7 @@ pub(crate) fn run_program_timed(stream: &mut UnixStream, program: &[&str]) -> Re
                 output.extend(bytes);
             }
             FromAgent::Exited(Exit::Status(0)) => return Ok((output, first)),
-            other => bail!("{program:?}: {other:?}"),
+            other => bail!("{program:?} failed in the guest; the agent sent {other:?}"),
         }
         message = receive(stream)?;
     }
@@ -214,8 +214,8 @@ pub(crate) fn evaluate(node: &Daemon, id: &str, code: &str) -> Result<Value> {
     Ok(serde_json::from_slice(&response)?)
 }
 
-/// G1: returns the times from a fork until the child is ready, the times until its first VM exit, and the control. The control
-/// is the time to connect to a child that is already ready and send it an identity again.
+/// Measures row G1. Returns the times from a fork until the child is ready, the times until its first VM exit, and the
+/// baseline. The baseline is the time to connect to a child that is already ready and send it an identity again.
 fn readiness(report: &mut Report, node: &mut Daemon, n: usize) -> Result<(Samples, Samples, Samples)> {
     announce("G1: fork to ready");
     let (mut readies, mut firsts, mut controls) = (Vec::new(), Vec::new(), Vec::new());
@@ -227,7 +227,7 @@ fn readiness(report: &mut Report, node: &mut Daemon, n: usize) -> Result<(Sample
         let own: MachineId = id.parse::<uuid::Uuid>().map(MachineId::from_uuid)?;
         for _ in 0..3 {
             let started = Instant::now();
-            // The same sequence as the node's: connect, handshake, identity.
+            // Repeat the steps that the node performs after a fork: connect to the agent, handshake, and send the identity.
             let mut stream = agent(node, &id)?;
             let now = SystemTime::now().duration_since(UNIX_EPOCH)?;
             let identity = Identity {
@@ -253,7 +253,7 @@ fn readiness(report: &mut Report, node: &mut Daemon, n: usize) -> Result<(Sample
     Ok((readies, firsts, controls))
 }
 
-/// G2: from the fork until `true` exits, compared with running it again in the same child.
+/// Measures row G2: the time from a fork until `true` exits in the child, compared with running `true` again in the same child.
 fn exec(report: &mut Report, node: &mut Daemon, n: usize, ready: &Samples) -> Result<()> {
     announce("G2: fork to exec");
     let (mut first, mut again) = (Vec::new(), Vec::new());
@@ -283,7 +283,8 @@ fn exec(report: &mut Report, node: &mut Daemon, n: usize, ready: &Samples) -> Re
     Ok(())
 }
 
-/// G3: an expression in the warm interpreter, compared with starting an interpreter for it.
+/// Measures row G3: evaluating an expression in the template's running Python interpreter, compared with starting a new
+/// interpreter for it.
 fn eval(report: &mut Report, node: &mut Daemon, n: usize, imports: &[&str]) -> Result<()> {
     announce("G3: warm eval, and python3 -c");
     let cold_runs = if n > 5 { 5 } else { 1 };
@@ -316,7 +317,7 @@ fn eval(report: &mut Report, node: &mut Daemon, n: usize, imports: &[&str]) -> R
     Ok(())
 }
 
-/// G4: the private guest memory of an idle child.
+/// Measures row G4: the private guest memory of an idle child.
 fn memory(report: &mut Report, node: &mut Daemon, n: usize) -> Result<()> {
     announce("G4: private memory of idle children");
     let mut private = Vec::new();

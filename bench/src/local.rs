@@ -46,11 +46,12 @@ pub(crate) fn warm_host_memory() {
     assert_eq!(bytes.iter().step_by(4096).map(|byte| u64::from(*byte)).sum::<u64>(), (2 << 30) / 4096);
 }
 
-/// L6: the cost of touching a page in a child, alternating with a guest on a plain private mapping.
+/// Measures row L6: the cost of touching a page in a child. The baseline, measured alternately, is a guest on a plain private
+/// mapping.
 fn page_touches(host: &Host, report: &mut Report, quick: bool) -> Result<()> {
     let class = Class::new(MemorySize::from_mib(64)?, 1)?;
     let mut parent = proof::boot(host, class)?;
-    // The same guest addresses and the same number of pages as the control.
+    // Touch the same guest addresses and the same number of pages as the baseline guest does.
     let first = PageIndex((16 << 20) / PAGE_SIZE);
     let count = u64::from(TOUCHED_PAGES);
     Probe::of(&parent).fill(first, count, 1)?;
@@ -175,11 +176,11 @@ fn half_full(host: &Host, class: Class) -> Result<Arc<Image>> {
     Ok(parent.freeze(host)?.image)
 }
 
-/// L8: branches of a machine that rewrites a set of pages as fast as it can.
+/// Measures row L8: the time to branch a machine that is rewriting a set of pages as fast as it can.
 fn branches(host: &Host, report: &mut Report, quick: bool) -> Result<()> {
     let class = Class::new(MemorySize::from_mib(512)?, 1)?;
     let n = if quick { 5 } else { 40 };
-    // Measure a plain fork first: its time is part of the limit for the first VM exit of a branch's child.
+    // Measure a plain fork first, because the target time for a branch is defined to include the time of one fork.
     let image = half_full(host, class)?;
     let mut size = Size { mib: 512, image, forks: Vec::new(), floors: Vec::new(), stages: Vec::new() };
     for _ in 0..n {
@@ -190,8 +191,8 @@ fn branches(host: &Host, report: &mut Report, quick: bool) -> Result<()> {
         announce(&format!("L8: branches of a machine that writes {pages} pages"));
         let mut parent = proof::fork(host, &size.image)?;
         if has_read_all {
-            // After this read, the parent's page tables map all of the image's data. Forking the process that copies the
-            // parent's memory then has to copy those tables.
+            // Make the parent read all of the image's data, so that its page tables are fully populated. A branch forks a
+            // helper process to copy the parent's memory, and that fork then has to copy these page tables.
             let read = Command::TouchRead { first: probe::first_work_page(), count: 65_000, stride: 1, shuffle: None };
             ensure!(Probe::of(&parent).call(read)?[1] == 65_000, "the parent read the wrong number of pages");
         }
@@ -211,11 +212,12 @@ struct Branches {
     bare_copies: Vec<Duration>,
     copies_at_rest: Vec<Duration>,
     firsts: Vec<Duration>,
-    /// The part of each time in `firsts` that the fork took. `handovers` is the part that the freeze took beyond stalling the
-    /// parent and copying its memory.
+    /// For each branch, the time from the end of the freeze until the child's first VM exit. `handovers` holds the time that
+    /// the freeze took beyond stalling the parent and copying its memory.
     forks: Vec<Duration>,
     handovers: Vec<Duration>,
-    /// The limit for each time in `firsts`, excluding the fork: that branch's stall plus a bare copy of as many extents.
+    /// For each branch, the target time excluding the fork: the parent's stall plus a plain memory copy of as many extents as
+    /// the branch copied.
     allowances: Vec<Duration>,
     rewrites: Vec<Duration>,
     rewrites_after: Vec<Duration>,

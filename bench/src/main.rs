@@ -225,7 +225,8 @@ fn main() -> ExitCode {
     finish(outcome)
 }
 
-/// Converts the outcome to an exit code. A missed target is not a failure; work that was not done is.
+/// Converts the outcome to an exit code. Missing a performance target is not a failure, but failing to complete a measurement
+/// is.
 fn finish(outcome: Result<()>) -> ExitCode {
     match outcome {
         Ok(()) => types::ExitCode::Ok.into(),

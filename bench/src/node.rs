@@ -35,14 +35,14 @@ pub(crate) fn run(json: Option<&Path>, quick: bool, farfork: Option<&Path>) -> R
     report.finish(json)
 }
 
-/// C2: from sending the request until the response is read, on an open connection.
+/// Measures row C2: the time from sending a fork request until its response is read, on a connection that is already open.
 fn round_trips(report: &mut Report, node: &mut Daemon, image: &str, n: usize) -> Result<()> {
     announce("C2: round trips of a fork");
     let body = format!(r#"{{"from":{{"image":"{image}"}}}}"#);
     let (mut trips, mut firsts) = (Vec::with_capacity(n), Vec::with_capacity(n));
     let mut with_shell = 0;
     for _ in 0..n {
-        // Long enough for the pool to prebuild the next worker.
+        // Sleep long enough for the pool to prebuild the next worker.
         std::thread::sleep(Duration::from_millis(10));
         let connection = node.connection()?;
         let started = Instant::now();

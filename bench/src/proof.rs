@@ -10,7 +10,8 @@ use vm::{Class, Host, Image, Machine, Shell};
 
 const PAGES: u64 = 300;
 
-/// Freezes a parent and forks three children. Each checksums its own memory, before and after all of them have overwritten it.
+/// Freezes a parent and forks three children. Each child checksums its own memory twice: before and after every child has
+/// overwritten its memory.
 pub(crate) fn check(host: &Host, class: Class) -> Result<()> {
     let first = probe::first_work_page();
     let mut parent = boot(host, class)?;

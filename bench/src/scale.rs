@@ -28,7 +28,7 @@ const OPEN: Duration = Duration::from_millis(6);
 const STEP: Duration = Duration::from_millis(250);
 /// Heartbeats per node and second.
 const HEARTBEATS_PER_SECOND: u32 = 2;
-/// Time until a reader switches from a dead source to the next (row R9).
+/// Time until a node that is fetching the image switches from a dead source node to the next source (measured in row R9).
 const FAILOVER_DELAY: Duration = Duration::from_secs(2);
 const TIMEOUT: Duration = Duration::from_secs(600);
 /// A child touches 1/`SHARE_TOUCHED` of the image.
@@ -88,7 +88,7 @@ struct Simulated {
 struct SimulationResult {
     makespan: Duration,
     settled: Duration,
-    /// Length of the longest chain of readers.
+    /// Length of the longest chain of nodes that fetch the image from one another.
     hops: u32,
     simulated: Simulated,
 }
@@ -167,7 +167,7 @@ impl Simulated {
         Ok(SimulationResult { makespan, settled, hops, simulated: self })
     }
 
-    /// Runs one pass of the leader.
+    /// Runs one scheduling pass of the cluster's leader.
     fn lead(&mut self) -> Result<()> {
         for agent in self.agents.iter().filter(|agent| agent.died.is_none()) {
             self.heard.hear(agent.id, self.now);
@@ -210,7 +210,8 @@ impl Simulated {
             }
             depth
         };
-        // Sources come before their readers, because received data is forwarded at once.
+        // Process each source node before the nodes that read from it, because a node can forward data in the same step in
+        // which it receives it.
         let mut order: Vec<(usize, usize)> = (0..self.agents.len()).map(|index| (depth(index), index)).collect();
         order.sort_unstable();
         for (_, index) in order {
@@ -247,7 +248,8 @@ impl Simulated {
             let hops = self.hops(index);
             let agent = &mut self.agents[index];
             match action {
-                // Each source up the chain has to open the image first.
+                // Reading starts after one `OPEN` delay per hop, because every source node up the chain has to open the image
+                // first.
                 Action::Open { key, sources, .. } => {
                     if agent.observed.images.insert(key, Seen { percent: 0, sources }).is_none() {
                         agent.reads_from = now + OPEN * hops;
@@ -262,7 +264,7 @@ impl Simulated {
                     agent.ends.remove(&task);
                 }
                 Action::Report(report) => self.propose(*report)?,
-                other => bail!("unexpected action: {other:?}"),
+                other => bail!("a simulated node cannot perform the action {other:?}"),
             }
         }
         Ok(())
@@ -276,7 +278,7 @@ impl Simulated {
             .expect("the hop count fits in 32 bits")
     }
 
-    /// Returns the node with the most readers, other than the first holder.
+    /// Returns the node that the most other nodes fetch the image from, excluding the node that had the image first.
     fn busiest_inner(&self) -> Option<usize> {
         let mut readers: BTreeMap<NodeId, usize> = BTreeMap::new();
         for source in self.state.images[&key()].holders.values().filter_map(|holder| holder.sources.first()) {

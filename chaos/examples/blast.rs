@@ -88,7 +88,7 @@ fn send(relay: &Relay, length: usize, batch: usize, duration: Duration, mbit: Op
 /// Receives until `is_over` is set, and returns the number of bytes received.
 fn drain(socket: &UdpSocket, is_over: &AtomicBool) -> f64 {
     let state = UdpSocketState::new(socket.into()).expect("failed to configure the socket");
-    // The host may cap the buffer size, which only increases the loss.
+    // Ignore failure: if the host caps the receive buffer size, more datagrams are lost but the measurement still works.
     let _ = state.set_recv_buffer_size(socket.into(), 4 << 20);
     let mut room = vec![0; 32 << 16];
     let mut metas = [RecvMeta::default(); 32];

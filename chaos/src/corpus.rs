@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use fastrand::Rng;
 
-/// A fuzz target: its name, which is also the name of its corpus, and its body.
+/// A fuzz target: its name, which is also the name of its corpus, and the function that processes one input.
 pub type Target = (&'static str, fn(&[u8]));
 
 /// Returns the inputs of a target's corpus, sorted by file name.

@@ -7,7 +7,7 @@ use std::collections::HashSet;
 use std::fmt::Debug;
 use std::hash::Hash;
 
-/// A call in a history.
+/// One client call in a recorded history: a read or write, with its start and end times.
 #[derive(Clone, Debug)]
 pub struct Call<V> {
     /// The operation.
@@ -77,7 +77,7 @@ impl<V: Clone + Eq + Hash> Search<'_, V> {
         if !self.tried.insert((done.clone(), value.clone())) {
             return false;
         }
-        // The next call must have begun before any remaining call ended.
+        // A call can come next in the linear order only if it began before every remaining call ended.
         for index in left.into_iter().filter(|index| self.calls[*index].began < first_end) {
             let next = match &self.calls[index].what {
                 Operation::Write(new) => new.clone(),
@@ -124,10 +124,10 @@ mod tests {
         let bad: &[&[Call<u32>]] = &[
             &[read(1, 1, 2)],
             &[write(1, 1, 2), read(0, 3, 4)],
-            // A value is read, and then an older one.
+            // Not linearizable: a read returns the new value, and a later read returns the old value.
             &[write(1, 1, 10), read(1, 2, 3), read(0, 4, 5)],
             &[write(1, 1, None), read(1, 2, 3), read(0, 4, 5)],
-            // A write takes effect twice.
+            // Not linearizable: the reads could only be explained if one write took effect twice.
             &[write(1, 1, None), write(2, 3, 4), read(1, 5, 6), write(3, 7, 8), read(1, 9, 10)],
             &[write(1, 1, 2), write(2, 3, 4), read(1, 5, 6)],
         ];

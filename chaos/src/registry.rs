@@ -192,7 +192,7 @@ impl Registry {
         self.authority.as_deref()
     }
 
-    /// All requests so far.
+    /// Returns all requests that the registry has received so far.
     #[must_use]
     pub fn asked(&self) -> Vec<RegistryRequest> {
         self.served.asked.lock().clone()
@@ -222,7 +222,7 @@ async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin, served: Arc<Served>)
         let served = Arc::clone(&served);
         async move { Ok::<_, Infallible>(served.answer(request).await) }
     });
-    // Broken connections are expected here.
+    // Ignore connection errors, because the injected faults break connections on purpose.
     let _ = http1::Builder::new().serve_connection(TokioIo::new(stream), answers).await;
 }
 

@@ -1,4 +1,4 @@
-//! See `node::fuzzing::about`.
+//! Fuzz target that passes each input to `node::fuzzing::about`, which documents what is tested.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| node::fuzzing::about(bytes));

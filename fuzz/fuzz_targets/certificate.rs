@@ -1,4 +1,4 @@
-//! See `pages::fuzzing::certificate`.
+//! Fuzz target that passes each input to `pages::fuzzing::certificate`, which documents what is tested.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| pages::fuzzing::certificate(bytes));

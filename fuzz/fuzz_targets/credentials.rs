@@ -1,4 +1,4 @@
-//! See `farfork::cli::fuzzing::credentials`.
+//! Fuzz target that passes each input to `farfork::cli::fuzzing::credentials`, which documents what is tested.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| farfork::cli::fuzzing::credentials(bytes));

@@ -1,4 +1,4 @@
-//! See `x86::fuzzing::guest_code`.
+//! Fuzz target that passes each input to `x86::fuzzing::guest_code`, which documents what is tested.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| x86::fuzzing::guest_code(bytes));

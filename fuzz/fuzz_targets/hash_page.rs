@@ -1,4 +1,4 @@
-//! See `vm::fuzzing::hash_page`.
+//! Fuzz target that passes each input to `vm::fuzzing::hash_page`, which documents what is tested.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| vm::fuzzing::hash_page(bytes));

@@ -1,4 +1,4 @@
-//! See `vm::fuzzing::kernel`.
+//! Fuzz target that passes each input to `vm::fuzzing::kernel`, which documents what is tested.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| vm::fuzzing::kernel(bytes));

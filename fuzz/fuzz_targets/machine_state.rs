@@ -1,4 +1,4 @@
-//! See `vm::fuzzing::machine_state`.
+//! Fuzz target that passes each input to `vm::fuzzing::machine_state`, which documents what is tested.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| vm::fuzzing::machine_state(bytes));

@@ -1,4 +1,4 @@
-//! See `farfork::cli::fuzzing::manifests`.
+//! Fuzz target that passes each input to `farfork::cli::fuzzing::manifests`, which documents what is tested.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| farfork::cli::fuzzing::manifests(bytes));

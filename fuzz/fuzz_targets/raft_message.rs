@@ -1,4 +1,4 @@
-//! See `coordinator::fuzzing::raft_message`.
+//! Fuzz target that passes each input to `coordinator::fuzzing::raft_message`, which documents what is tested.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| coordinator::fuzzing::raft_message(bytes));

@@ -1,4 +1,4 @@
-//! See `vm::fuzzing::to_worker`.
+//! Fuzz target that passes each input to `vm::fuzzing::to_worker`, which documents what is tested.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| vm::fuzzing::to_worker(bytes));

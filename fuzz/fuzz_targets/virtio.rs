@@ -1,4 +1,4 @@
-//! See `vm::fuzzing::virtio`.
+//! Fuzz target that passes each input to `vm::fuzzing::virtio`, which documents what is tested.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| vm::fuzzing::virtio(bytes));

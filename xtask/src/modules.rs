@@ -11,10 +11,10 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use syn::visit::{self, Visit};
 
-/// Test support, which may import anything.
+/// Names of test support modules, which are exempt from the import cycle check.
 const EXEMPT: &[&str] = &["harness", "fuzzing", "fakes", "testing", "fake", "fake_network", "tests"];
 
-/// A path from the crate's root, which is the empty path.
+/// A module's path as a list of names from the crate root. The root itself has the empty path.
 type ModulePath = Vec<String>;
 /// For each module, the siblings that it imports.
 type Graph = BTreeMap<ModulePath, BTreeSet<ModulePath>>;
@@ -67,7 +67,7 @@ fn graph(source: &Path) -> Result<Graph> {
 
 /// Follows re-exports to the module that defines an item.
 fn resolve(files: &BTreeMap<ModulePath, Imports>, mut path: ModulePath) -> ModulePath {
-    // Bounded, since a function may be re-exported under the name of its own module.
+    // Limit the iterations: a function that is re-exported under its own module's name would otherwise loop forever.
     for _ in 0..files.len() {
         let Some(depth) = (0..path.len()).find(|depth| !files.contains_key(&path[..=*depth])) else { break };
         let Some(origin) = files.get(&path[..depth]).and_then(|file| file.names.get(&path[depth])) else { break };

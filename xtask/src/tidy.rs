@@ -12,9 +12,9 @@ const UNSAFE_ISLANDS: &[&str] =
     &["crates/vm/src/sys/", "crates/agent/src/sys/", "crates/x86/src/sys/", "crates/x86/tests/machine/"];
 /// Maximum number of lines in a Rust file that is not listed in `RATCHET`.
 const LINES_MAX: usize = 500;
-/// List of longer files and their lengths, which may only shrink.
+/// Path of the file that lists the Rust files longer than `LINES_MAX`, with their line counts. These counts may only shrink.
 const RATCHET: &str = "xtask/file-lengths.txt";
-/// I/O, clock and randomness APIs that the pure crates must not use.
+/// For each source path that must be free of side effects, the I/O, clock and randomness APIs that it must not use.
 const PURE: &[(&str, &[&str])] = &[
     (
         "crates/types/src/",

@@ -57,7 +57,7 @@ impl Host {
         self.tool("df", &format!("echo Filesystem 1M-blocks Used Available; echo /dev/sda 9 9 {mib}"));
     }
 
-    /// Creates the outputs of an earlier run.
+    /// Creates placeholder files at the paths in `parts`, as if an earlier run had built them.
     fn add_outputs(&self, parts: &[&str]) {
         for part in parts {
             let path = self.directory.path().join(part);
@@ -160,7 +160,7 @@ fn cpu_backend_is_reported() {
     host.cpu = "soft";
     assert!(host.look().unwrap().contains("run on the software CPU, as set by FARFORK_CPU"));
     host.cpu = "kvm";
-    // This test runs on hosts with and without KVM.
+    // Accept either result, since the host that runs this test may or may not have KVM.
     match host.look() {
         Ok(stdout) => assert!(stdout.contains("run on KVM"), "{stdout}"),
         Err(error) => assert!(error.contains("/dev/kvm cannot be opened"), "{error}"),

@@ -13,13 +13,13 @@ use types::{PAGE_SIZE, PageIndex};
 use vm::probe::fill_page;
 
 pub(crate) const MEMORY_MIB: u64 = 512;
-/// Load address of the kernel: the lowest that all VMMs allow.
+/// Load address of the kernel: the lowest address that all of the compared VMMs accept.
 const LOAD_ADDRESS: u32 = 0x10_0000;
-/// The first written page. Half of the memory is written, as in the images of `bench workers`.
+/// The first guest page that is filled with data. Half of the memory is filled, as in the images of `bench workers`.
 const FIRST_PAGE: u64 = (16 << 20) / PAGE_SIZE;
 const PAGES: u64 = (MEMORY_MIB << 20) / PAGE_SIZE / 2;
 const EPOCH: u64 = 1;
-/// The guest's answer is the XOR of the first word of this many pages.
+/// The value that the guest reports on its serial port is the XOR of the first word of this many pages.
 const WORDS: u64 = 4;
 
 /// Returns the bytes that the guest must write to its serial port.

@@ -36,7 +36,7 @@ pub(crate) enum Vmm {
     CloudHypervisorOnDemand,
 }
 
-/// The moment at which the clock starts.
+/// The point at which the timing of a snapshot restore starts.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Start {
     /// Timing starts before any VMM process exists.
@@ -153,7 +153,7 @@ impl Snapshot {
                 let machine = ["--kernel", &kernel, "--cpus", "boot=1", "--serial", "tty", "--console", "off", "--memory"];
                 let mut vm = self.start(Some(0), &[&machine[..], &memory_arguments].concat())?;
                 vm.connect(&self.socket(0))?;
-                // The API is available before the VM runs.
+                // The VMM's API responds before the VM runs, so poll until the VM is running.
                 let started = Instant::now();
                 let is_running = |info: String| info.contains(r#""state":"Running""#);
                 while !http::request(vm.api()?, "GET", "/api/v1/vm.info", "").is_ok_and(is_running) {
@@ -215,7 +215,7 @@ impl Snapshot {
         self.directory.path().join(format!("api-{number}"))
     }
 
-    /// Starts a VMM process. With `api`, it serves its API on the socket of that number.
+    /// Starts a VMM process. If `api` is set, the process serves its API on the Unix socket with that number.
     fn start(&self, api: Option<u32>, arguments: &[&str]) -> Result<Restored> {
         let (console, theirs) = UnixStream::pair()?;
         console.set_read_timeout(Some(TIMEOUT))?;
@@ -226,7 +226,8 @@ impl Snapshot {
             command.arg(if self.vmm == Vmm::Firecracker { "--api-sock" } else { "--api-socket" }).arg(socket);
         }
         if self.vmm == Vmm::Firecracker {
-            // Firecracker logs to the guest's console, which would cost time.
+            // Log only errors: Firecracker writes its log to the same output as the guest's console, which would slow down the
+            // restore.
             command.args(["--level", "Error"]);
         }
         let errors = OwnedFd::from(theirs.try_clone()?);

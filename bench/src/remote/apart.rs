@@ -1,5 +1,5 @@
-//! Rows between two running nodes on separate hosts. Only rows that need neither dedicated links nor node restarts are
-//! measured.
+//! Benchmarks remote forks between two running nodes on separate hosts. Measures only the report rows that need neither
+//! dedicated links nor node restarts.
 //!
 //! A guest of the first node creates the image, since that node's disk may be on another host. Both nodes must be built with
 //! `--features farfork/bench`, trust each other, and be idle.
@@ -33,7 +33,7 @@ pub(super) fn given(text: &str) -> Result<Given, String> {
 pub(super) fn run(report: &mut Report, holder: &Given, runner: &Given, quick: bool) -> Result<()> {
     let [mut here, mut there] = [site(holder)?, site(runner)?];
     let outcome = measure(report, (holder, &mut here), (runner, &mut there), quick);
-    // The nodes are not this benchmark's, so kill its machines even after an error.
+    // This benchmark did not start the nodes and will not stop them, so kill the machines that it created, even after an error.
     for site in [&mut here, &mut there] {
         site.kill_all()?;
     }
@@ -122,7 +122,8 @@ struct Timings {
     local_first: Vec<f64>,
     first: Vec<Duration>,
     complete: Vec<Duration>,
-    /// Times of the full copy. The following fields time the fork and the work after it.
+    /// Times until the whole image has been copied. The following fields hold the times of a fork after that copy, and of its
+    /// child's work.
     settled: Vec<Duration>,
     one_more: Vec<Duration>,
     one_more_first: Vec<f64>,

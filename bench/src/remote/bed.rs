@@ -1,4 +1,4 @@
-//! The test bed: nodes in network namespaces, and the operations that the rows perform on them.
+//! The test bed for `bench remote`: nodes in network namespaces, and the operations that the measurements perform on them.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -17,16 +17,17 @@ use super::workload::{Images, WorkingSet};
 use crate::daemon::Daemon;
 use crate::http;
 
-/// Time allowed for a working set report to reach the holders.
+/// Time allowed for a node's report of the pages that its children touched (the working set) to reach the nodes that hold the
+/// image.
 const REPORT_DELAY: Duration = Duration::from_secs(1);
 /// The port that nodes listen on.
 const PORT: u16 = 7117;
 /// Timeout of every wait.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(600);
-/// Time until the pager, which checks once a second, has closed an unused image.
+/// Time to wait for the pager to close an unused image. The pager checks for unused images once a second.
 const CLOSE_DELAY: Duration = Duration::from_millis(1300);
 
-/// Hosts in a network, with the images and the binary for their nodes.
+/// The test bed: a network of simulated hosts, with the images and the farfork binary for their nodes.
 pub(super) struct Bed {
     pub(super) network: Network,
     pub(super) images: Images,
@@ -75,13 +76,14 @@ impl Bed {
         (0..hosts).try_for_each(|host| Ok(self.network.set_rate(host, mbit.map(|mbit| mbit * 1_000_000))?))
     }
 
-    /// Starts a relay to a host that adds `delay` to the round trip.
+    /// Starts a UDP relay that forwards to `upstream` and adds `delay` to the round-trip time.
     pub(super) fn relay(&self, host: usize, upstream: SocketAddr, delay: Duration) -> Result<Relay> {
         let each_way = Impairment { delay: delay / 2, ..Impairment::default() };
         self.impaired(host, upstream, each_way)
     }
 
-    /// Starts a relay to a host that impairs both directions.
+    /// Starts a UDP relay that forwards to `upstream` and applies the impairment `both` (delay, loss and so on) in each
+    /// direction.
     pub(super) fn impaired(&self, host: usize, upstream: SocketAddr, both: Impairment) -> Result<Relay> {
         let listen = SocketAddr::new(self.network.host(host).address(), 0);
         let config = Config { listen, upstream, seed: 7, to_upstream: both, to_client: both };
@@ -99,7 +101,8 @@ impl Bed {
         Ok(())
     }
 
-    /// Returns the bytes received on the host's link, with headers. Headers count once per batch of datagrams.
+    /// Returns the bytes received on the host's link, including packet headers. The kernel counts headers only once per batch
+    /// of datagrams.
     pub(super) fn received_bytes(&self, host: usize) -> Result<u64> {
         let output = self.network.host(host).command("cat").arg("/proc/net/dev").output()?;
         let interfaces = InterfaceDeviceStatus::from_read(output.stdout.as_slice())?;
@@ -116,7 +119,7 @@ fn options(address: SocketAddr, more: &[&str]) -> Vec<String> {
     own.into_iter().chain(more.iter().map(|option| (*option).to_owned())).collect()
 }
 
-/// Makes all sites trust one another.
+/// Configures each of the nodes to trust all of the others.
 pub(super) fn trust_each_other(sites: &mut [Site]) -> Result<()> {
     let certificates: Vec<String> = sites.iter().map(|site| site.certificate.clone()).collect();
     for (number, site) in sites.iter_mut().enumerate() {
@@ -177,7 +180,7 @@ impl Site {
         Ok(())
     }
 
-    /// Loads a half-written image of `mib` MiB. Returns its local ID and its digest.
+    /// Loads an image of `mib` MiB, half of which is filled with data. Returns its local ID and its digest.
     pub(super) fn load(&mut self, images: &Images, mib: u64) -> Result<(String, String)> {
         let directory = self.daemon.directory().context("the node was not started by this process")?;
         let name = images.put(mib, &directory.join("data/images"))?;
@@ -187,7 +190,7 @@ impl Site {
         Ok((id, text(&hashed["digest"])?))
     }
 
-    /// Creates a half-written image of `mib` MiB from a guest on this node. Returns its local ID and its digest.
+    /// Creates an image of `mib` MiB, half filled with data, from a guest on this node. Returns its local ID and its digest.
     pub(super) fn make(&mut self, mib: u64) -> Result<(String, String)> {
         let parent = self.order(&json!({ "from": { "guest": "probe" }, "memory_bytes": mib << 20 }))?;
         self.touch(&parent.ids[0], &WorkingSet::written_by(mib)?)?;
@@ -202,12 +205,12 @@ impl Site {
         self.order(&json!({ "from": { "image": image }, "count": count }))
     }
 
-    /// Forks an image of this site on another node.
+    /// Asks this node to fork one of its images on the node at `on`.
     pub(super) fn fork_on(&mut self, image: &str, on: SocketAddr) -> Result<Children> {
         self.order(&json!({ "from": { "image": image }, "on": on.to_string() }))
     }
 
-    /// Opens an image that other nodes hold by forking from it.
+    /// Forks, on this node, an image that only the nodes in `holders` have. This node then starts fetching the image.
     pub(super) fn open(&mut self, digest: &str, holders: &[SocketAddr], count: u64) -> Result<Children> {
         let holders: Vec<String> = holders.iter().map(ToString::to_string).collect();
         self.order(&json!({ "from": { "remote": { "image": digest, "holders": holders } }, "count": count }))
@@ -299,7 +302,8 @@ impl Site {
         }
     }
 
-    /// Waits for a shell of an image's class. Forks once first if the pool does not know the class yet.
+    /// Waits for a shell (a prebuilt worker) that fits the image. If the pool has not seen this kind of VM yet, forks once
+    /// first so that it builds one.
     pub(super) fn await_shell_or_fork(&mut self, image: &str, mib: u64) -> Result<()> {
         let node = self.daemon.request("GET", "/v1/node", "")?;
         let is_of_class = |pool: &Value| pool["memory_bytes"].as_u64() == Some(mib << 20);
@@ -315,7 +319,7 @@ impl Site {
         let response = self.daemon.request("GET", "/v1/images", "")?;
         match response["images"].as_array().map(Vec::as_slice) {
             Some([image]) => text(&image["id"]),
-            _ => bail!("expected exactly one image: {response}"),
+            _ => bail!("expected exactly one image on the node, but it listed {response}"),
         }
     }
 
@@ -326,7 +330,7 @@ impl Site {
         let found: Vec<&Value> = images.iter().filter(|image| image["digest"] == digest).collect();
         match found[..] {
             [image] => text(&image["id"]),
-            _ => bail!("expected exactly one image {digest}: {response}"),
+            _ => bail!("expected exactly one image with digest {digest}, but the node listed {response}"),
         }
     }
 
@@ -335,7 +339,7 @@ impl Site {
         Ok(())
     }
 
-    /// Removes an image fetched from other nodes, so that it has to be opened again.
+    /// Removes an image fetched from other nodes, so that the next fork has to fetch it again.
     pub(super) fn close(&mut self, image: &str) -> Result<()> {
         self.kill_all()?;
         self.daemon.request("DELETE", &format!("/v1/images/{image}"), "")?;
@@ -343,7 +347,7 @@ impl Site {
         Ok(())
     }
 
-    /// Returns the extent bytes served to other nodes so far.
+    /// Returns the bytes of image memory that this node has served to other nodes so far.
     pub(super) fn served_bytes(&mut self) -> Result<u64> {
         let text = http::request(self.daemon.connection()?, "GET", "/metrics", "")?;
         let served = text.lines().find_map(|line| line.strip_prefix("farfork_page_bytes_total{kind=\"served\"} "));
@@ -368,7 +372,7 @@ impl Site {
     }
 }
 
-/// Sum in seconds and count of a histogram, by stage.
+/// For each stage of a latency histogram: the sum of the samples in seconds, and the number of samples.
 #[derive(Default)]
 pub(super) struct Stages(BTreeMap<String, (f64, f64)>);
 
@@ -381,8 +385,8 @@ impl Stages {
     }
 }
 
-/// Waits until the holders know which pages children have touched so far. Readers report that 2, 12 and 72 seconds after they
-/// open an image.
+/// Waits until the nodes that hold the image know which pages its children have touched so far. A fetching node reports those
+/// pages 2, 12 and 72 seconds after it opens the image.
 pub(super) fn await_working_set_report(opened: Instant) {
     let touched = opened.elapsed();
     let told = [2, 12, 72].into_iter().map(Duration::from_secs).find(|told| touched < *told);

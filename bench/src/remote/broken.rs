@@ -13,7 +13,7 @@ use super::workload::WorkingSet;
 use crate::report::{Report, Row, Samples, announce};
 
 const MIB: u64 = 64;
-/// The page deadline. [`LIMIT`] adds the time that stopping the child may take.
+/// How long a child may wait for a remote page before it is stopped. [`LIMIT`] adds the time that stopping the child may take.
 const DEADLINE: &str = "2s";
 const LIMIT: Duration = Duration::from_secs(2 + 3);
 const PACE_MBIT: u64 = 50;

@@ -1,4 +1,5 @@
-//! R3, R4, R8: the traffic for one child, for additional children, and for a child whose working set was recorded.
+//! Rows R3, R4 and R8: the network traffic of a remote fork for the first child, for additional children, and for a child whose
+//! working set was recorded.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +14,7 @@ use crate::floor;
 use crate::report::{Report, Row, Samples, announce};
 
 const MIB: u64 = 1024;
-/// Number of children that share one fetched copy.
+/// Number of children that share one fetched copy of the image.
 const MANY: u64 = 32;
 
 pub(super) fn run(report: &mut Report, bed: &Bed, run: &Run) -> Result<()> {
@@ -38,7 +39,7 @@ struct FirstChild {
     opened: Instant,
 }
 
-/// R3: with streaming off, so that only touched extents are transferred.
+/// Measures row R3 with background streaming off, so that only the extents that the child touches are transferred.
 fn touched(report: &mut Report, bed: &Bed, here: &Site, lazy: &mut Site, digest: &str, set: &WorkingSet) -> Result<FirstChild> {
     announce("R3: bytes for a working set, streaming off");
     let before = bed.received_bytes(1)?;
@@ -72,7 +73,7 @@ fn touched(report: &mut Report, bed: &Bed, here: &Site, lazy: &mut Site, digest:
     Ok(FirstChild { image: forked.image, wire_bytes: here_now.wire_bytes, faults: here_now.faults, opened })
 }
 
-/// R3: the traffic for the whole image.
+/// Measures row R3 for a full copy: the traffic needed to transfer the whole image.
 fn settled(report: &mut Report, bed: &Bed, here: &Site, eager: &mut Site, digest: &str) -> Result<()> {
     announce("R3: bytes until settled");
     let before = bed.received_bytes(2)?;
@@ -92,7 +93,7 @@ fn settled(report: &mut Report, bed: &Bed, here: &Site, eager: &mut Site, digest
     eager.close(&opened.image)
 }
 
-/// R4: another child of a partly fetched image, compared with a child of a local image.
+/// Measures row R4: an additional child of a partly fetched image, compared with a child of a local image.
 fn one_more(
     report: &mut Report,
     run: &Run,
@@ -129,7 +130,8 @@ fn one_more(
     Ok(())
 }
 
-/// Compares the cost of one more child with a private copy (`UFFDIO_COPY`) and with a shared host image.
+/// Compares two ways to give an additional child an extent of memory: copying it for that child (`UFFDIO_COPY`), and mapping a
+/// copy that all children on the host share.
 fn copied_for_each(report: &mut Report, run: &Run) -> Result<()> {
     let host = floor::open_host()?;
     let n = run.n(10, 50);
@@ -153,7 +155,7 @@ fn worked(site: &mut Site, image: &str, set: &WorkingSet) -> Result<Children> {
     Ok(forked)
 }
 
-/// R4: many children at once.
+/// Measures row R4 for many children that are forked at once from one fetched image.
 fn many(
     report: &mut Report,
     bed: &Bed,
@@ -175,7 +177,7 @@ fn many(
     lazy.close(&forked.image)
 }
 
-/// R8: a child with a recorded working set, on a separate host.
+/// Measures row R8: a child on a separate host, forked from an image whose working set was recorded for prefetching.
 fn replayed(
     report: &mut Report,
     run: &Run,

@@ -1,4 +1,5 @@
-//! R2: a fork on another host compared with an efficient full copy, until a child runs and until it has done its work.
+//! Row R2: compares a fork on another host with copying the whole image there first. Times both until the child runs and until
+//! it has finished its work.
 //!
 //! The full copy transfers all non-zero extents, pipelined over the same QUIC transport, and then forks locally. It is measured
 //! in two ways, and the faster one is the control: by a node (opened, streamed until settled, verified), and by the bare page
@@ -78,7 +79,7 @@ fn remote_fork(there: &mut Site, digest: &str, holder: SocketAddr, set: &Working
 
 #[derive(Default)]
 struct Timings {
-    /// Times for the bare page client to read the whole image.
+    /// Times to read the whole image with only the page client, which neither verifies nor stores the pages.
     flat: Vec<Duration>,
     settled: Vec<Duration>,
     /// Times of a fork after the whole image was copied. `local_work` holds the times of that child's work.

@@ -18,11 +18,11 @@ const RATE_MBIT: u64 = 100;
 /// The sources that a host reads pages from.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Shape {
-    /// Only the first host.
+    /// Every host reads only from host 0, which has the image.
     Star,
-    /// Only the host's parent in a tree.
+    /// Every host reads only from its parent in the distribution tree.
     Tree,
-    /// The host's parent and the first host.
+    /// Every host reads from its parent in the distribution tree and from host 0.
     TreeAndRoot,
 }
 
@@ -81,7 +81,7 @@ pub(super) fn run(report: &mut Report, bed: &Bed, run: &Run) -> Result<()> {
         makespans.push(took.p50());
     }
     report.add(Row::new("R5", "  a working set's extents", &mib(set_bytes), None).in_mib());
-    // Smaller clusters, to show how the time grows.
+    // Repeat with 2, 4, 8, ... hosts, to show how the time grows with the cluster size.
     for hosts in std::iter::successors(Some(2), |hosts| Some(hosts * 2)).take_while(|hosts| *hosts < run.hosts) {
         for shape in [Shape::Star, Shape::Tree] {
             announce(&format!("R5: {} over {hosts} hosts", shape.name()));
@@ -107,7 +107,7 @@ fn fan_out(bed: &Bed, hosts: usize, mib_of_image: u64, shape: Shape, set: &Worki
     bed.set_rate(hosts + 1, Some(RATE_MBIT))?;
     let before = sites[0].served_bytes()?;
     let began = Instant::now();
-    // A parent must have opened the image before its readers request it.
+    // A host's parent in the tree must have opened the image before that host requests pages from it.
     let mut children = Vec::new();
     for (host, site) in sites.iter_mut().enumerate().skip(1) {
         children.push(site.open(&digest, &shape.holders(host, &addresses), 1)?.ids.remove(0));

@@ -1,4 +1,5 @@
-//! R6, R7: one page fault on remote memory, during bulk traffic and compared with the sum of its parts.
+//! Rows R6 and R7: the latency of one page fault on remote memory, during bulk traffic (R6) and broken down into its steps
+//! (R7).
 
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ const MIB: u64 = 1024;
 /// Approximate time between the end of one fault of R7 and the next.
 const BETWEEN_FAULTS: Duration = Duration::from_micros(300);
 
-/// R6: faults while an image streams, and on an idle link.
+/// Measures row R6: page fault latency while the image streams in the background, and on an idle link.
 pub(super) fn during_stream(report: &mut Report, bed: &Bed, run: &Run) -> Result<()> {
     let [mut here, mut lazy, mut eager, mut one] =
         bed.sites([&[], &["--no-stream", "--no-replay"], &["--no-replay"], &["--no-replay", "--one-connection"]])?;
@@ -43,7 +44,7 @@ pub(super) fn during_stream(report: &mut Report, bed: &Bed, run: &Run) -> Result
         let streaming = eager.open(&digest, &[holder], 1)?;
         for _ in 0..n {
             std::thread::sleep(pause);
-            // A saturated link may drop a datagram.
+            // Ignore a failed round trip, because a saturated link may drop a datagram.
             trips.extend(path::round_trips(bed.network.host(2), bed.network.host(0), 1).unwrap_or_default());
         }
         let streamed = eager.here(&streaming.image)?;
@@ -104,7 +105,7 @@ fn faults(site: &mut Site, holder: &Site, digest: &str, set: &WorkingSet, pause:
     Ok((took.into_iter().map(|us| us - overhead).collect(), resident))
 }
 
-/// R7: one fault and its parts.
+/// Measures row R7: the latency of one remote page fault, and separately the cost of each of its steps.
 pub(super) fn parts(report: &mut Report, bed: &Bed, run: &Run) -> Result<()> {
     let only_faults: &[&str] = &["--no-stream", "--no-replay"];
     let mut sites = [bed.site(0, &[])?, bed.site(1, only_faults)?, bed.site_without_verification(2, only_faults)?];

@@ -20,8 +20,8 @@ const SIZES_QUICK: [u64; 2] = [64, 512];
 /// The image size for which the table also shows the stages of a fork.
 const STAGES_OF_MIB: u64 = 1024;
 
-/// Pause in which the host tears down the control's VM and prepares the next worker. Both take longer for larger VMs, on cores
-/// that the two nodes share.
+/// Pause in which the host tears down the baseline measurement's VM and prepares the next worker. Both steps take longer for
+/// larger VMs, and they run on cores that the two nodes share.
 const AFTER_CONTROL: Duration = Duration::from_millis(200);
 
 pub(super) fn run(report: &mut Report, bed: &Bed, run: &Run) -> Result<()> {
@@ -30,7 +30,7 @@ pub(super) fn run(report: &mut Report, bed: &Bed, run: &Run) -> Result<()> {
     let mut sizes = Vec::new();
     let all: &[u64] = if run.quick { &SIZES_QUICK } else { &SIZES };
     for &mib in all {
-        // Memory is needed for the file, the image, and the other node's copy.
+        // Skip sizes that do not fit: the host needs memory for the image file, the loaded image, and the other node's copy.
         if host.check_memory(MemorySize::from_mib(mib)?).is_err() || vm::host::available_memory()? < (mib << 20) * 2 {
             report.note(format!("R1 at {mib} MiB: not measurable here: the host has less memory"));
             continue;
@@ -69,7 +69,7 @@ pub(super) fn run(report: &mut Report, bed: &Bed, run: &Run) -> Result<()> {
             there.touch(&remote.ids[0], &size.set)?;
             there.close(&image)?;
             let earlier = std::mem::replace(&mut opened, there.stages("farfork_open_seconds")?);
-            // The first round is a warm-up: it finds neither a prebuilt worker nor a connection.
+            // Discard the first round as a warm-up, because no prebuilt worker and no connection between the nodes exist yet.
             if round > 0 {
                 ensure!(local.had_shell && remote.had_shell, "the fork did not use a prebuilt worker");
                 size.local.push(local.took.as_secs_f64() * 1e6);

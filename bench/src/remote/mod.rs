@@ -81,7 +81,8 @@ const ROWS: [(&[&str], Rows); 7] = [
     (&["R5"], fanout::run),
     (&["R9"], broken::run),
 ];
-/// The only row that works without dedicated links. All others count bytes on a link or change it.
+/// ID of the only report row that can be measured without a dedicated link per host. All other rows count the bytes on a link
+/// or change its settings.
 const WITHOUT_LINKS: &str = "R7";
 /// Rows that `--quick` skips unless `--rows` names them.
 const SLOW: [&str; 3] = ["R5", "R6", "R9"];

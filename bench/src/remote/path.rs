@@ -1,5 +1,5 @@
-//! Measures the network path between two hosts, bare or with only the page client. The results are controls for the rows, and
-//! show whether the path is fast enough for a row.
+//! Measures the network path between two hosts, either directly or with only the page client. The results are baselines for the
+//! report rows, and show whether the path is fast enough to measure a row.
 
 use std::cell::Cell;
 use std::net::{SocketAddr, UdpSocket};
@@ -20,7 +20,7 @@ use types::{Digest, EXTENT_PAGES, EXTENT_SIZE, ExtentIndex, NodeId, Tenant};
 use super::bed::{Site, TIMEOUT};
 use super::workload;
 
-/// Concurrent requests that saturate a path. Each is for [`BATCH`] extents.
+/// Number of concurrent requests needed to saturate a network path. Each request is for [`BATCH`] extents.
 const REQUESTS: usize = 6;
 const BATCH: u64 = 16;
 
@@ -127,8 +127,8 @@ fn transport() -> Arc<quinn::TransportConfig> {
     Arc::new(transport)
 }
 
-/// Reads all written extents of an image from a real node as fast as possible, without verifying or placing them. This is the
-/// lower bound for a full copy.
+/// Reads all written extents of an image from a real node as fast as possible, without verifying them or storing them in
+/// memory. This is the lower bound for a full copy.
 pub(super) fn bulk_read(from: &Host, site: &mut Site, through: SocketAddr, digest: &str, mib: u64) -> Result<BulkRead> {
     let identity = Identity::generate(NodeId::from_uuid(uuid::Uuid::now_v7()), Role::Learner)?;
     site.trust(identity.certificate_pem())?;

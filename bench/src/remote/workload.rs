@@ -62,13 +62,13 @@ fn save(mib: u64, directory: &Path, file: &str) -> Result<()> {
     Ok(())
 }
 
-/// Returns the first page and the number of pages that hold the pattern.
+/// Returns the range of an image that is filled with the test pattern, as its first page and its number of pages.
 pub(super) fn written(mib: u64) -> Result<(PageIndex, u64)> {
     let memory = MemorySize::from_mib(mib)?;
     Ok((probe::first_work_page(), probe::work_pages(memory).min(memory.bytes() / PAGE_SIZE / 2)))
 }
 
-/// Touch commands for a child, and the expected replies.
+/// The commands that make a child touch a set of pages, and the replies expected from the child.
 #[derive(Clone, Default)]
 pub(super) struct WorkingSet {
     pub(super) commands: Vec<Command>,
@@ -91,14 +91,15 @@ impl WorkingSet {
             (0..RUNS).map(|run| Touch::run(first.0 + run * stripe + rng.u64(0..=stripe - length), length)).collect();
         rng.shuffle(&mut runs);
         let singles = count / 100;
-        // The stride is no multiple of an extent's page count, so pages fall anywhere within their extents.
+        // Make the stride odd, so that it is not a multiple of the pages per extent and the pages fall at varying offsets
+        // within their extents.
         let stride = (count / singles - 1) | 1;
         let offset = rng.u64(0..count - stride * (singles - 1));
         runs.push(Touch { first: first.0 + offset, count: singles, stride, shuffle: Some(SEED) });
         Ok(Self::touching(&runs))
     }
 
-    /// Returns the command that writes an image's pattern.
+    /// Returns a working set whose one command fills an image of `mib` MiB with the test pattern.
     pub(super) fn written_by(mib: u64) -> Result<Self> {
         let (first, count) = written(mib)?;
         let commands = vec![Command::Fill { first, count, epoch: EPOCH }];
@@ -161,7 +162,7 @@ impl Touch {
         Command::TouchRead { first: PageIndex(first), count, stride, shuffle }
     }
 
-    /// The guest adds up the first byte of each page.
+    /// Returns the expected reply: the sum of the first byte of each touched page, and the number of pages.
     fn expected(&self) -> (u64, u64) {
         let sum = self.pages().map(|page| probe::page_word(PageIndex(page), EPOCH, 0) & 0xFF).sum();
         (sum, self.count)

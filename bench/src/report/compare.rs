@@ -14,7 +14,7 @@ use super::{Machine, Report, Samples};
 
 /// Number of bootstrap resamples per row.
 const DRAWS: usize = 2000;
-/// Ranks among the resamples that bound the 95 % confidence interval.
+/// Indexes into the sorted bootstrap resamples that give the lower and upper bound of the 95 % confidence interval.
 const INTERVAL_RANKS: [usize; 2] = [50, 1949];
 /// Minimum number of samples for estimating noise.
 const SAMPLES_MIN: usize = 5;
@@ -33,7 +33,7 @@ struct Change {
     name: String,
     before: f64,
     after: f64,
-    /// The 95 % confidence interval of the ratio.
+    /// The 95 % confidence interval of the ratio of the two runs' medians.
     between: [f64; 2],
     verdict: Verdict,
 }

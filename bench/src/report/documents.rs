@@ -19,9 +19,9 @@ use anyhow::{Context, Result, ensure};
 
 use super::{Figures, HEADER, Report, Row, page, report_of, tables};
 
-/// The committed rows of all benchmarks.
+/// Path of the checked-in file that holds the results of all benchmarks.
 const FIGURES: &str = "docs/figures.json";
-/// The committed chart.
+/// Path of the checked-in chart of fork times.
 const PICTURE: &str = "docs/forks.svg";
 const DOCUMENTS: [&str; 3] = ["README.md", "docs/performance.md", "docs/performance/results.md"];
 

@@ -21,7 +21,7 @@ pub(super) struct Measured<'a> {
     left_out: BTreeSet<&'a str>,
 }
 
-/// The samples are missing because their row was skipped on purpose.
+/// Error for samples that are missing because their report row was skipped on purpose.
 #[derive(Debug, thiserror::Error)]
 #[error("row {0} was left out")]
 pub(super) struct LeftOut(String);
@@ -58,7 +58,8 @@ impl<'a> Measured<'a> {
         Ok(Dot { label: label.into(), p50: samples.p50() / per, p99: samples.percentile(99) / per, is_control })
     }
 
-    /// Builds a line from the medians of the named samples. Sizes that the host had no memory for are skipped.
+    /// Builds one series of a line chart from the medians of the named samples. Skips the sizes that the host had too little
+    /// memory to measure.
     fn line(&self, name: &str, is_control: bool, called: &[(f64, String)], per: f64) -> Result<Line> {
         let point = |(x, called): &(f64, String)| Some((*x, self.samples.get(called.as_str())?.p50() / per));
         let points: Vec<(f64, f64)> = called.iter().filter_map(point).collect();
@@ -70,12 +71,12 @@ impl<'a> Measured<'a> {
     }
 }
 
-/// A measurement with and without one mechanism.
+/// The time of an operation with one mechanism enabled and with it disabled.
 pub(super) struct Ablation {
     pub(super) what: &'static str,
     /// The operation that is timed.
     pub(super) of: &'static str,
-    /// Medians, in microseconds.
+    /// Median time with the mechanism enabled, in microseconds. `without` is the median with it disabled.
     pub(super) with: f64,
     pub(super) without: f64,
 }
@@ -136,13 +137,14 @@ pub(super) fn ablations(of: &Measured<'_>) -> Result<Drawn<Ablation>> {
     ])
 }
 
-/// The items that could be built, and the reasons why others were skipped.
+/// The charts or ablations that could be built from the samples, and the reasons why the others were skipped.
 pub(super) struct Drawn<T> {
     pub(super) whole: Vec<T>,
     pub(super) left_out: Vec<String>,
 }
 
-/// Collects items. Missing samples are an error unless their row was skipped on purpose.
+/// Collects the charts or ablations that were built successfully. Missing samples are an error unless their row was skipped on
+/// purpose.
 fn drawn<T>(all: impl IntoIterator<Item = Result<T>>) -> Result<Drawn<T>> {
     let mut drawn = Drawn { whole: Vec::new(), left_out: Vec::new() };
     for one in all {

@@ -63,7 +63,7 @@ struct Machine {
     quick: bool,
 }
 
-/// One figure.
+/// One row of the results table: a measurement, its baseline and its target.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Row {
     pub(crate) id: String,
@@ -72,10 +72,10 @@ pub(crate) struct Row {
     pub(crate) n: usize,
     pub(crate) p50: f64,
     pub(crate) p99: f64,
-    /// Median of the control from the same run, in the same unit.
+    /// Median of the control (the baseline measured in the same run), in the same unit as this row.
     pub(crate) floor_p50: Option<f64>,
     pub(crate) ratio: Option<f64>,
-    /// The target, in words.
+    /// The performance target as text, such as `<= 10 B`.
     pub(crate) reach: String,
     /// Whether the target is met; `None` for a row without a target.
     pub(crate) met: Option<bool>,
@@ -84,7 +84,7 @@ pub(crate) struct Row {
     guest: Option<Guest>,
 }
 
-/// A measured guest.
+/// Description of the guest that a row measured.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Guest {
     pub(crate) name: String,
@@ -129,7 +129,7 @@ impl Samples {
 }
 
 impl Row {
-    /// Creates a row without a target from `samples` and the median of their control.
+    /// Creates a table row from `samples` and the median of their baseline. The row has no performance target.
     pub(crate) fn new(id: &str, what: impl Into<String>, samples: &Samples, floor_p50: Option<f64>) -> Self {
         Self {
             id: id.to_owned(),
@@ -192,7 +192,8 @@ impl Row {
         }
     }
 
-    /// Drops the verdict if this host cannot provide the target's conditions. The row still shows what was measured.
+    /// If `is_measurable` is false, marks the row's target as not measurable on this host, so that it is neither met nor
+    /// missed. The row still shows the measured values.
     pub(crate) fn measurable(mut self, is_measurable: bool) -> Self {
         if !is_measurable {
             self.reach = format!("not measurable here: {}", self.reach);

@@ -36,7 +36,7 @@ pub(crate) fn run(directory: &Path) -> Result<()> {
     }
     let measured = Measured::of(&reports);
     let (figures, ablations) = (figures::all(&measured)?, figures::ablations(&measured)?);
-    // Remove the charts of an earlier run, which may have had more.
+    // Remove the charts of an earlier run, because this run may not overwrite all of them.
     for (name, _) in figures::ALL {
         let old = directory.join(picture(name));
         match std::fs::remove_file(&old) {
@@ -53,7 +53,8 @@ pub(crate) fn run(directory: &Path) -> Result<()> {
     write(&directory.join("report.html"), &page.html())?;
     write(&directory.join("report.md"), page.markdown())?;
     println!("{}", directory.join("report.html").display());
-    // Only the rows are committed; the documents are generated from them.
+    // Drop the raw samples: only the summary rows are checked into git, and the tables in the documents are generated from
+    // those rows.
     reports.values_mut().for_each(|report| report.samples.clear());
     write(&directory.join("figures.json"), &figures_json(&reports)?)
 }
@@ -81,7 +82,7 @@ pub(super) fn commits<'a, B: Ord>(reports: &'a BTreeMap<B, Report>) -> String {
     commits.into_iter().collect::<Vec<_>>().join("; ")
 }
 
-/// Embeds the measured commits in an SVG, so that a copy of it keeps them.
+/// Embeds the IDs of the measured git commits in an SVG, so that the chart still names them when it is copied elsewhere.
 fn described(svg: &str, commits: &str) -> String {
     svg.replacen('>', &format!("><desc>{}</desc>", description(commits)), 1)
 }

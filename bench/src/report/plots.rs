@@ -9,7 +9,7 @@ const WIDTH: u32 = 860;
 const FONT: &str = "sans-serif";
 /// Colours of farfork's series, in order.
 const COLOURS: [RGBColor; 4] = [RGBColor(29, 78, 216), RGBColor(4, 120, 87), RGBColor(180, 83, 9), RGBColor(126, 34, 206)];
-/// Colour of controls.
+/// Colour of the baseline (control) series.
 const GREY: RGBColor = RGBColor(120, 120, 120);
 
 /// One entry of a dot chart.

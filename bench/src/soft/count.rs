@@ -8,7 +8,7 @@ use nix::sys::ptrace;
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
 
-/// Limit on single steps. A program that exceeds it is the wrong program.
+/// Maximum number of instructions to single-step. The benchmark's program needs far fewer, so exceeding this limit is an error.
 const STEPS_MAX: u64 = 50_000_000;
 
 /// Counts the instructions of one round of a program whose argument is the number of rounds.

@@ -41,7 +41,7 @@ impl Demo<'_> {
         let started = Instant::now();
         let status = self.command("make").arg("demo").status()?;
         let took = started.elapsed();
-        // A failed demo may also have left a cluster running.
+        // Clean up even if the demo failed, because it may have left a cluster running.
         let ended = self.end();
         ensure!(status.success(), "make demo exited with {status}");
         ended.map(|()| took)

@@ -30,7 +30,8 @@ pub(super) fn run(report: &mut Report, quick: bool) -> Result<()> {
             ensure!(children[0].1.was_prepared, "the fork did not use the prepared worker");
             forks.push(children[0].1);
             check_answers(&children)?;
-            // Neither this child's exit nor the next worker's build may overlap with the other pool's fork.
+            // Wait for this child's exit and for the next worker to be built, so that neither disturbs the timing of the other
+            // pool's fork.
             prepare(pool, image)?;
             end(pool, children, 2)?;
         }

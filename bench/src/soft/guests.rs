@@ -1,4 +1,4 @@
-//! Linux guests on the software CPU, and the same in QEMU.
+//! Benchmarks Linux guests on the software CPU, and the same guests in QEMU for comparison.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -29,7 +29,7 @@ struct Times {
     boots: usize,
     each: usize,
     mixes: usize,
-    /// Rounds in one run of the mix program.
+    /// Number of rounds in one run of the CPU workload (`bench/examples/mix.rs`).
     rounds: u32,
     /// Number of idle children whose memory is measured.
     idle: usize,
@@ -80,7 +80,7 @@ pub(super) fn run(report: &mut Report, quick: bool, farfork: &Path, guests: &Pat
     row("S2", "`python3 -S -c pass`", |took| &took.python, 0.8, any, "<= 0.8x");
     row("S2", "an expression in a warm interpreter", |took| &took.eval, 0.8, any, "<= 0.8x");
 
-    // Instructions per microsecond equal MIPS.
+    // Compute the speed in MIPS (million instructions per second), which equals instructions per microsecond.
     let speed = |took: &[Duration]| {
         let all = instructions as f64 * f64::from(times.rounds);
         Samples::from_us(took.iter().map(|took| all / (took.as_secs_f64() * 1e6)).collect())
@@ -98,7 +98,8 @@ pub(super) fn run(report: &mut Report, quick: bool, farfork: &Path, guests: &Pat
     Ok(())
 }
 
-/// Compiles the mix program statically for baseline x86-64, so that it runs the same instructions everywhere.
+/// Compiles the CPU workload (`bench/examples/mix.rs`) statically for baseline x86-64, so that it runs the same instructions
+/// everywhere.
 fn compile_mix(directory: &Path) -> Result<PathBuf> {
     let (source, program) = (directory.join("mix.rs"), directory.join("mix"));
     std::fs::write(&source, include_str!("../../examples/mix.rs"))?;
@@ -111,7 +112,7 @@ fn compile_mix(directory: &Path) -> Result<PathBuf> {
     Ok(program)
 }
 
-/// Copies the Python root file system and adds the mix program.
+/// Copies the Python root file system and adds the compiled CPU workload `mix` to the copy.
 fn with_mix(guests: &Path, mix: &Path, directory: &Path) -> Result<PathBuf> {
     let rootfs = directory.join("python.ext4");
     std::fs::copy(guests.join("python.ext4"), &rootfs).context("copying python.ext4; `make guest` builds it")?;

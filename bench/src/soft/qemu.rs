@@ -63,7 +63,7 @@ impl Guest {
             .spawn()?;
         let (mut monitor, mut output) =
             (process.stdin.take().context("QEMU has no stdin")?, process.stdout.take().context("QEMU has no stdout")?);
-        // The monitor responds once QEMU has finished setting up.
+        // Wait until QEMU has finished setting up: its monitor responds to a command only then.
         monitor.write_all(b"info status\n")?;
         if let Err(error) = read_until(&mut output, "paused") {
             process.kill().unwrap_or_default();
@@ -105,7 +105,7 @@ fn read_until(from: &mut impl Read, text: &str) -> Result<String> {
             Ok(0) => bail!("QEMU exited after printing {:?}", String::from_utf8_lossy(&seen)),
             Ok(read) => seen.extend(&part[..read]),
             Err(error) if error.kind() == ErrorKind::Interrupted => {}
-            Err(error) => bail!("{error}: no {text:?} in {:?}", String::from_utf8_lossy(&seen)),
+            Err(error) => bail!("waiting for {text:?} from QEMU failed ({error}); got {:?}", String::from_utf8_lossy(&seen)),
         }
         ensure!(seen.len() < 1 << 20, "no {text:?} in a mebibyte of output");
     }

@@ -1,4 +1,4 @@
-//! L3, L4: many children at once.
+//! Rows L3 and L4: the time to fork many children at once.
 
 use std::time::Duration;
 
@@ -69,7 +69,8 @@ fn unprepared(
             times.push(took);
             ensure!(children.iter().all(|(child, _)| child.ended().is_none()), "a child exited");
             end(pool, children, 0)?;
-            // The kernel tears down namespaces and cgroups after their processes have exited.
+            // Wait before the next batch, because the kernel is still tearing down the namespaces and cgroups of the exited
+            // workers.
             std::thread::sleep(Duration::from_millis(count.into()));
         }
     }

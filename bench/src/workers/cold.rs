@@ -1,4 +1,5 @@
-//! L2: a fork with nothing prepared, alternating with KVM's bare calls and with forks that lack parts of the jail.
+//! Row L2: the time of a fork without a prebuilt worker. It alternates with two baselines: the raw KVM calls, and forks with
+//! parts of the jail disabled.
 
 use std::time::Duration;
 

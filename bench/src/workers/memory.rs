@@ -1,4 +1,4 @@
-//! L5: the memory cost of one idle child, measured with 100 alive.
+//! Row L5: the memory cost of one idle child, measured while 100 children are running.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -17,10 +17,10 @@ const READINGS: u32 = 20;
 const READING_INTERVAL: Duration = Duration::from_millis(100);
 /// Pause that lets the children's startup work finish.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
-/// Maximum relative uncertainty at which the row still says whether the target is met. It also gives no verdict if the result
-/// is closer to the target than the uncertainty.
+/// Maximum relative uncertainty of the result at which the report still says whether the memory target is met. The report also
+/// gives no verdict if the result is closer to the target than the uncertainty.
 const UNCERTAINTY_MAX: f64 = 0.1;
-/// The `/proc/meminfo` counters that a child adds to.
+/// The `/proc/meminfo` counters that grow with each child.
 const KINDS: [&str; 7] = ["AnonPages", "PageTables", "SecPageTables", "Slab", "VmallocUsed", "Percpu", "KernelStack"];
 
 pub(super) fn run(report: &mut Report, jail: &Jail, _quick: bool) -> Result<()> {
@@ -44,7 +44,8 @@ pub(super) fn run(report: &mut Report, jail: &Jail, _quick: bool) -> Result<()> 
     // lines are most accurate.
     let at = (last + then).as_secs_f64() / 2.0;
     let taken_mib = before.at(at) - after.at(at);
-    // A change in slope may be caused by the children, so it counts as uncertainty.
+    // If memory use drifts at a different rate after the forks, the children may be the cause, so add that difference to the
+    // uncertainty.
     let until_end = began.elapsed().as_secs_f64() - at;
     let unsure_mib = before.farthest + after.farthest + (before.slope - after.slope).abs() * until_end;
     let limit = 0.6 * 1e6 / 1048576.0 + mib(slot_bytes) / 400.0;
@@ -134,7 +135,7 @@ fn available(began: Instant) -> Result<Vec<(f64, f64)>> {
     Ok(seen)
 }
 
-/// A least-squares line through the readings.
+/// A least-squares line through the readings of available memory over time.
 struct Trend {
     start: f64,
     slope: f64,

@@ -27,7 +27,8 @@ pub(crate) const BATCH: u32 = 100;
 const ANSWER_PAGES: u64 = 4;
 
 type Measure = fn(&mut Report, &Jail, bool) -> Result<()>;
-/// L5 runs before the batches, because memory that the kernel is still freeing after a large batch would distort it.
+/// The measurements by row ID, in the order in which they run. L5 (memory per child) runs before the batches, because memory
+/// that the kernel is still freeing after a large batch would distort it.
 const ROWS: [(&str, Measure); 6] = [
     ("L1", single_forks),
     ("L1", ablations),
@@ -67,12 +68,13 @@ pub(crate) fn pool(jail: &Jail, shells_max: u32) -> Result<Pool> {
     pool_on(floor::open_host()?, jail, shells_max)
 }
 
-/// Opens a pool like a node's that keeps at most `shells_max` shells.
+/// Opens a worker pool, configured as on a node, that keeps at most `shells_max` shells (prebuilt workers).
 pub(crate) fn pool_on(host: Host, jail: &Jail, shells_max: u32) -> Result<Pool> {
     open_pool(host, jail, 1, shells_max)
 }
 
-/// Opens a pool that never prepares shells for an image, so every batch behaves like an image's first.
+/// Opens a worker pool that never prepares workers for a specific image, so every batch is as slow as the first batch of an
+/// image.
 pub(crate) fn pool_for_any_image(host: Host, jail: &Jail, shells_max: u32) -> Result<Pool> {
     open_pool(host, jail, 0, shells_max)
 }
@@ -81,7 +83,7 @@ fn open_pool(host: Host, jail: &Jail, shells_min: u32, shells_max: u32) -> Resul
     Pool::open(host, settings(jail, shells_min, shells_max)?).map_err(with_remedy)
 }
 
-/// Opens a pool without shells that builds at most one worker per core at a time.
+/// Opens a worker pool that prebuilds no workers, and that builds at most one worker per core at a time.
 fn pool_of_few_builders(jail: &Jail) -> Result<Pool> {
     Pool::open(floor::open_host()?, Settings { helpers_per_builder: 0, ..settings(jail, 1, 0)? }).map_err(with_remedy)
 }
@@ -127,7 +129,8 @@ pub(crate) fn fork(pool: &Pool, image: &Arc<Image>, count: u32) -> Result<Vec<(J
     forked.into_iter().map(|forked| forked.map_err(with_remedy)).collect()
 }
 
-/// Waits until a worker is prepared for the image, as it is for every fork but the first.
+/// Waits until the pool has prepared a worker for the image. A node normally has such a worker for every fork of an image but
+/// the first.
 pub(crate) fn prepare(pool: &Pool, image: &Arc<Image>) -> Result<()> {
     pool.expect(image.class(), 1);
     if !pool.wait_for_prepared(image, Duration::ZERO) {
@@ -139,7 +142,7 @@ pub(crate) fn prepare(pool: &Pool, image: &Arc<Image>) -> Result<()> {
     Ok(())
 }
 
-/// Waits until a shell is ready that is not prepared for any image.
+/// Waits until the pool has a generic prebuilt worker, which is not prepared for any specific image.
 fn prepare_shell(pool: &Pool, image: &Arc<Image>) -> Result<()> {
     pool.expect(image.class(), 1);
     ensure!(pool.wait_for_shells(image.class(), 1, COMMAND_TIMEOUT), "timed out waiting for a shell");
@@ -174,7 +177,8 @@ pub(crate) fn end(pool: &Pool, children: Vec<(Jailed, ForkTimes)>, left: usize) 
     Ok(())
 }
 
-/// L1, L7: one fork at a time, with a prebuilt worker ready and one machine alive. Each alternates with a bare fork.
+/// Measures rows L1 and L7: one fork at a time, with a prebuilt worker ready and one machine running. The baseline, measured
+/// alternately, is a fork made of only the raw system calls.
 fn single_forks(report: &mut Report, jail: &Jail, quick: bool) -> Result<()> {
     let n = if quick { 20 } else { 200 };
     // Keep two shells (prebuilt workers): one that suits any image, and one prepared for a specific image.
@@ -233,7 +237,8 @@ fn single_forks(report: &mut Report, jail: &Jail, quick: bool) -> Result<()> {
     Ok(())
 }
 
-/// L1 at 512 MiB with and without the jail, alternating, and the time that hashing the image would add to a fork.
+/// Repeats row L1 (a single fork) at 512 MiB, alternately with and without the jail. Also measures the time that hashing the
+/// image would add to a fork.
 fn ablations(report: &mut Report, jail: &Jail, quick: bool) -> Result<()> {
     announce("L1: without the jail, and with a hash of the image");
     let [whole, bare] = [pool(jail, 2)?, pool(&Jail::without(Mechanism::ALL), 2)?];
@@ -265,7 +270,7 @@ fn ablations(report: &mut Report, jail: &Jail, quick: bool) -> Result<()> {
 }
 
 type Stage = (&'static str, fn(&ForkTimes) -> Duration);
-/// The stages of a fork with a shell ready.
+/// The timed stages of a fork that finds a prebuilt worker ready.
 pub(crate) const STAGES: [Stage; 5] = [
     ("taking the shell", |times| times.shell),
     ("sending the image", |times| times.send),
@@ -303,12 +308,13 @@ impl Size {
     }
 }
 
-/// Forks a batch into ready shells. Returns the time until all children have answered, and the children.
+/// Forks a batch of children into prebuilt workers. Returns the time until all children have answered, and the children.
 pub(crate) fn batch(pool: &Pool, image: &Arc<Image>) -> Result<(Duration, Vec<(Jailed, ForkTimes)>)> {
     fork_answered(pool, image, BATCH, true)
 }
 
-/// Forks `count` children, with or without ready shells. Returns the time until all have answered, and the children.
+/// Forks `count` children, with or without prebuilt workers. Returns the time until all children have answered, and the
+/// children.
 pub(crate) fn fork_answered(
     pool: &Pool,
     image: &Arc<Image>,

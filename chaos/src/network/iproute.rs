@@ -12,17 +12,17 @@ pub(super) struct Tool {
 }
 
 impl Tool {
-    /// `ip netns`.
+    /// Returns the command `ip netns`, which manages network namespaces.
     pub(super) fn netns() -> Self {
         Self { program: "ip", leading: vec!["netns".into()] }
     }
 
-    /// `ip` within a namespace.
+    /// Returns an `ip` command that operates on the given network namespace.
     pub(super) fn ip(namespace: &Name) -> Self {
         Self { program: "ip", leading: vec!["-netns".into(), namespace.to_string()] }
     }
 
-    /// `tc` within a namespace.
+    /// Returns a `tc` command that operates on the given network namespace.
     pub(super) fn tc(namespace: &Name) -> Self {
         Self { program: "tc", leading: vec!["-netns".into(), namespace.to_string()] }
     }

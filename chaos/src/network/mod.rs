@@ -1,4 +1,4 @@
-//! Networks of hosts on this machine, for tests and benchmarks.
+//! Virtual networks of simulated hosts on this machine, for tests and benchmarks.
 //!
 //! ```text
 //!   namespace of host 0       namespace of host 1        namespace of host 2
@@ -52,7 +52,7 @@ pub enum NetworkError {
     Tool { command: String, message: String },
     #[error("failed to open the network namespace {name}")]
     Open { name: String, source: io::Error },
-    #[error("hosts of this network share the loopback: {reason}")]
+    #[error("cannot change a link, because the hosts of this network share the loopback interface: {reason}")]
     Shared { reason: String },
 }
 
@@ -81,7 +81,7 @@ pub struct Network {
 #[derive(Debug)]
 enum Switch {
     Isolated(Namespace),
-    /// Namespaces are unavailable, for this reason.
+    /// Network namespaces are unavailable, so all hosts share the loopback interface. The string gives the reason.
     Shared(String),
 }
 
@@ -255,7 +255,7 @@ impl Host {
         match &self.namespace {
             None => Command::new(program),
             Some(namespace) => {
-                // Not `ip netns exec`: it remounts /sys, which hides the cgroups that nodes need.
+                // Use `nsenter` instead of `ip netns exec`, which remounts /sys and so hides the cgroups that nodes need.
                 let mut command = Command::new("nsenter");
                 command.arg(format!("--net={}", namespace.name.path().display())).args(["--", program]);
                 command
@@ -293,7 +293,7 @@ fn address(network: Ipv4Addr, host: usize) -> Ipv4Addr {
     Ipv4Addr::from(u32::from(network) + host)
 }
 
-/// Returns the burst size: 1 ms at this rate, but at least a few frames.
+/// Returns the rate limiter's burst size in bytes: 1 ms of traffic at this rate, but at least a few frames.
 fn burst_bytes(bits_per_second: u64) -> u64 {
     (bits_per_second / 8 / 1000).max(8 << 10)
 }
@@ -302,7 +302,8 @@ fn burst_bytes(bits_per_second: u64) -> u64 {
 mod tests {
     use super::*;
 
-    /// Tests the fallback for users other than root.
+    /// Tests the fallback to the loopback interface, which users other than root get because they cannot create network
+    /// namespaces.
     #[test]
     fn loopback_fallback_works_and_is_reported() {
         let network = Network::shared("this is a test".into(), 3);

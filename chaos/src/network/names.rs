@@ -56,7 +56,7 @@ impl fmt::Display for Name {
 
 /// Removes a namespace's name. The namespace itself disappears with its last process and socket.
 pub(super) fn remove(name: &str) {
-    // Another process may have removed it first. Any other failure is left to the next sweep.
+    // Ignore errors: another process may have removed the namespace first, and otherwise a later `sweep` tries again.
     let _ = Tool::netns().run(&["del", name]);
 }
 

@@ -16,7 +16,7 @@ impl Bucket {
     pub(super) fn pass(&mut self, rate: Option<Rate>, now: Duration, length: usize) -> Option<Duration> {
         let Some(rate) = rate else { return Some(now) };
         let length = u64::try_from(length).unwrap_or(u64::MAX);
-        // Idle time earns credit for at most one burst.
+        // An idle link accumulates tokens, but only up to the burst size.
         let begin = self.idle_at.max(now.saturating_sub(rate.takes(rate.burst_bytes)));
         let leaves_at = begin.saturating_add(rate.takes(length));
         if leaves_at.saturating_sub(now) > rate.takes(rate.queue_bytes) {

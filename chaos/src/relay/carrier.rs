@@ -1,4 +1,4 @@
-//! The relay's thread: receives datagrams, decides their fates, and sends them now or later.
+//! The relay's thread: receives datagrams, decides whether to drop, delay or alter each one, and sends them when they are due.
 //!
 //! A message from the kernel holds one datagram or, with GRO, several of the same length. Each datagram has its own fate.
 //! Adjacent datagrams that are due at the same time are forwarded as one message, without a copy if they are due at once.
@@ -66,7 +66,7 @@ struct Link {
     to_client: Bucket,
 }
 
-/// Adjacent datagrams of a message that are due at the same time.
+/// Consecutive datagrams from one received batch that are due to be sent at the same time.
 struct Run {
     range: Range<usize>,
     due: Duration,
@@ -183,7 +183,7 @@ impl Link {
         }
     }
 
-    /// Forwards the datagrams of one message.
+    /// Forwards the datagrams of one received message, which may hold several datagrams that the kernel coalesced (GRO).
     fn carry(&mut self, shared: &mut Shared, label: Label, bytes: &mut [u8], now: Duration) {
         let Some(flow) = self.flows.get(label.flow) else { return };
         flow.heard_at = now;
@@ -213,7 +213,8 @@ impl Link {
         }
     }
 
-    /// Applies a fate to one datagram. Returns when it is due, or `None` if it is dropped.
+    /// Applies the decision to drop, delay or alter one datagram. Returns when the datagram is due to be sent, or `None` if it
+    /// is dropped.
     fn apply_fate(
         &mut self,
         tally: &mut Tally,
@@ -302,7 +303,7 @@ mod tests {
     use super::*;
     use crate::relay::Rate;
 
-    /// The order must hold even if the new datagram is sent at once, without entering the queue.
+    /// Queued datagrams that are due must be sent before a new datagram, even if the new one bypasses the queue.
     #[test]
     fn due_datagrams_are_not_overtaken_by_new_ones() {
         let any = (Ipv4Addr::LOCALHOST, 0);

@@ -61,7 +61,7 @@ pub struct Tally {
     pub lost: u64,
     /// Duplicates created.
     pub duplicated: u64,
-    /// Datagrams held back.
+    /// Datagrams that were given an extra delay, so that later datagrams overtake them.
     pub reordered: u64,
     /// Datagrams with one bit flipped.
     pub corrupted: u64,

@@ -1,4 +1,4 @@
-//! Decides the fate of each datagram, without sockets or clocks.
+//! Decides whether each datagram is dropped, delayed, duplicated or corrupted (its *fate*). Uses no sockets or clocks.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use fastrand::Rng;
 
 use super::impairment::{Direction, Impairment};
 
-/// Decides the fates of the datagrams of one flow in one direction.
+/// Decides how each datagram of one client's flow in one direction is impaired: dropped, delayed, duplicated or corrupted.
 ///
 /// The fate of the n-th datagram depends only on the seed, the flow, the direction and n. Every datagram consumes the same
 /// number of random draws, so changing one impairment, or blocking for a while, does not shift the others' effects on later
@@ -19,7 +19,7 @@ pub struct Decider {
 /// The outcome for a datagram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
-    /// The direction is blocked.
+    /// The datagram is dropped because all traffic in its direction is blocked.
     Blocked,
     /// The datagram is dropped at random.
     Lost,
@@ -49,7 +49,7 @@ impl Decider {
         Self { rng: Rng::with_seed(Rng::with_seed(key).u64(..)) }
     }
 
-    /// Decides the fate of the next datagram, which is `length` bytes long.
+    /// Decides how to impair the next datagram, which is `length` bytes long.
     pub fn decide(&mut self, impairment: &Impairment, length: usize) -> Fate {
         let draws = Draws::next(&mut self.rng);
         if impairment.is_blocked {
@@ -71,7 +71,7 @@ impl Decider {
     }
 }
 
-/// The random draws for one datagram.
+/// The random numbers that determine how one datagram is impaired.
 struct Draws {
     loss: f64,
     duplicate: f64,
@@ -96,7 +96,8 @@ impl Draws {
     }
 }
 
-/// Picks a bit of a datagram. The modulo bias is negligible at these lengths.
+/// Maps a random number to the index of a bit in a datagram of `length` bytes. The modulo bias is negligible at datagram
+/// lengths.
 fn bit_of(draw: u64, length: usize) -> usize {
     let bits = u64::try_from(length).map_or(u64::MAX, |length| length.saturating_mul(8));
     usize::try_from(draw % bits).expect("the bit is within the datagram")
@@ -187,7 +188,8 @@ mod tests {
                     _ => assert_eq!(fate, Fate::Blocked),
                 }
             }
-            // Afterwards, the generator is in the same state as without any impairment.
+            // Impairments do not affect how many random numbers are used, so the decider now agrees with one that applied no
+            // impairment.
             let mut straight = Decider::new(seed, 3, Direction::ToClient);
             for _ in 0..300 {
                 straight.decide(&Impairment::default(), 0);

@@ -1,4 +1,4 @@
-//! A relay's flows, one per client address.
+//! A relay's flows. A flow is the state that the relay keeps for one client address.
 
 use std::collections::HashMap;
 use std::io;
@@ -16,7 +16,7 @@ use super::socket::Socket;
 /// Maximum number of concurrent flows; each has a socket.
 pub(super) const FLOWS_MAX: usize = 256;
 
-/// A client's address, with the socket that represents it towards the server.
+/// The state for one client: its address, and the socket through which the relay forwards its datagrams to the server.
 #[derive(Debug)]
 pub(super) struct Flow {
     pub(super) client: SocketAddr,

@@ -1,4 +1,4 @@
-//! A UDP socket that receives and sends batches.
+//! A UDP socket that receives and sends datagrams in batches.
 
 use std::array;
 use std::io::{self, IoSliceMut};
@@ -33,7 +33,8 @@ pub(super) struct Inbox {
 impl Socket {
     pub(super) fn bind(address: SocketAddr) -> io::Result<Self> {
         let socket = UdpSocket::bind(address)?;
-        // Only root may exceed the system-wide limit; other users get the limit.
+        // Only root may force a buffer size above the system-wide limit. For other users, fall back to a normal request, which
+        // the kernel caps.
         if sockopt::set_socket_recv_buffer_size_force(&socket, BUFFER_BYTES).is_err() {
             sockopt::set_socket_recv_buffer_size(&socket, BUFFER_BYTES)?;
         }

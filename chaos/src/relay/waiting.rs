@@ -10,7 +10,8 @@ use super::impairment::Direction;
 
 /// Maximum bytes queued in one relay: 100 ms at 5 Gbit/s.
 const BYTES_MAX: usize = 64 << 20;
-/// Bytes charged per entry in addition to its payload, so that empty datagrams are bounded too.
+/// Bytes that each queue entry counts towards the limit in addition to its payload, so that the number of empty datagrams is
+/// bounded too.
 const OVERHEAD_BYTES: usize = 128;
 /// Maximum number of buffers kept for reuse.
 const SPARE_MAX: usize = 512;
@@ -31,7 +32,7 @@ impl Label {
     }
 }
 
-/// Datagrams of one message that leave together.
+/// Queued datagrams that arrived in one message and will be sent together.
 #[derive(Debug)]
 pub(super) struct Parcel {
     pub(super) label: Label,

@@ -17,7 +17,7 @@ pub(super) struct Agent {
     pub(super) id: NodeId,
     facts: NodeFacts,
     pub(super) observed: Observed,
-    /// Facts of each image that the node has or has had.
+    /// Metadata of each image that the node has or has had.
     images: BTreeMap<ImageKey, ImageFacts>,
     /// Images built on this node, which the cluster may not know of yet.
     made: BTreeSet<ImageKey>,
@@ -96,9 +96,9 @@ impl Agent {
         })
     }
 
-    /// Hands locally built images over to the cluster once its state lists them on this node. Entries from before this node's
-    /// last restart do not count, nor do entries that show the image as still being fetched. The cluster may remove such
-    /// entries before it learns of the build.
+    /// Stops treating an image as a local build once the cluster state lists it on this node. Entries from before this node's
+    /// last restart do not count, nor do entries that show the image as still being fetched, because the cluster may remove
+    /// such entries before it learns of the build.
     fn hand_over(&mut self, state: &State) {
         if state.nodes.get(&self.id).is_none_or(|node| node.incarnation != self.observed.incarnation) {
             return;
@@ -148,7 +148,7 @@ pub(super) fn step(world: &mut World, node: usize, consensus: &mut Consensus) ->
     if agent.next_reconcile <= now {
         agent.next_reconcile = Tick(now.0 + world.rng.u64(150..500));
         if world.rng.u8(..) < 4 {
-            // Simulate machines that are not tasks.
+            // Simulate resource use by machines that were forked directly on this node and belong to no job.
             let machines = world.rng.u64(0..4);
             agent.observed.local = Resources { memory_bytes: machines << 20, cpu_millis: machines * 100, machines };
         }

@@ -59,7 +59,7 @@ impl Clients {
         for (ticket, answer) in consensus.collect(world) {
             if let Some(Request { command, .. }) = self.waiting.remove(&ticket) {
                 if let Answer::Refused(refusal @ (Refusal::JobExists(_) | Refusal::KeyReused(_))) = &answer {
-                    return Err(format!("the request `{command}` was made only once, but was refused: {refusal}"));
+                    return Err(format!("the unique request `{command}` was wrongly refused as a duplicate: {refusal}"));
                 }
                 self.answered.push((command, answer));
             }
@@ -82,7 +82,7 @@ impl Clients {
         self.read(world, consensus)
     }
 
-    /// Checks that a read sees everything that was committed before it.
+    /// Checks that a linearizable read sees every log entry that was committed before the read.
     fn read(&mut self, world: &mut World, consensus: &Consensus) -> Result<(), String> {
         if world.rng.u8(..) > 20 {
             return Ok(());
@@ -90,7 +90,7 @@ impl Clients {
         let from = world.rng.usize(..world.agents.len());
         match consensus.read(world, from).filter(|_| world.runs(from)) {
             Some(seen) if seen < consensus.len() => {
-                Err(format!("a read saw {seen} entries when {} were committed", consensus.len()))
+                Err(format!("stale read: it saw {seen} log entries, but {} were committed", consensus.len()))
             }
             _ => Ok(()),
         }

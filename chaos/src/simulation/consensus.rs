@@ -10,7 +10,7 @@ use control::{Answer, Command, Entry, Key, State, Tick};
 
 use super::{Flaw, World};
 
-/// Interval between the leader's calls of `tend`.
+/// Interval between the leader's calls of `tend`, its periodic scheduling pass, in milliseconds.
 const TEND_EVERY_MS: u64 = 250;
 
 /// The consensus model.
@@ -48,7 +48,7 @@ struct Pending {
     again: bool,
 }
 
-/// A response in flight.
+/// A response to a proposal that has not reached the proposing node yet.
 struct Mail {
     to: usize,
     ticket: u64,
@@ -113,7 +113,8 @@ impl Consensus {
         let slow = if world.rng.u8(..) < 4 { world.rng.u64(0..20_000) } else { 0 };
         let commits_at = Tick(world.now.0 + delay + slow);
         if self.answers_early {
-            // Respond with the result that the entry is expected to have.
+            // Deliberate bug: respond before the entry is committed, with the result of applying it to a copy of the current
+            // state.
             let mut ahead = State::clone(self.state());
             let answer = apply_with(&mut ahead, &Entry { at: world.now, ..entry.clone() }, self.flaws);
             self.answer(world, leader, (from, ticket), answer);
@@ -265,7 +266,7 @@ impl Consensus {
         if state.hash() == self.state().hash() {
             Ok(())
         } else {
-            Err("replaying the entries gave a different state".to_owned())
+            Err("replaying the log entries gave a different cluster state than the original run".to_owned())
         }
     }
 

@@ -64,7 +64,8 @@ impl Faults {
                 self.heals = Some(until);
                 "one way"
             }
-            // Keep enough nodes that three can hold the images of any two, in addition to the running tasks.
+            // Remove or revoke at most one node, and only from more than four. Any three remaining nodes then have room for the
+            // images of two others, in addition to the running tasks.
             _ if nodes > 4 && !self.has_revoked => {
                 self.has_revoked = true;
                 let node = node_id(node);

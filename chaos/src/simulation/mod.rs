@@ -33,9 +33,10 @@ use oracle::Oracle;
 
 /// Length of a time step, in milliseconds.
 const STEP_MS: u64 = 50;
-/// Length of the fault phase.
+/// Duration of the phase in which faults are injected, in virtual milliseconds.
 const FAULTS_MS: u64 = 60_000;
-/// Maximum length of the quiet phase: longer than a lease, the retention of an unused image and several elections.
+/// Time allowed for all work to finish after the last fault, in virtual milliseconds. It exceeds a capacity lease, the
+/// retention time of an unused image, and several elections.
 const QUIET_MS: u64 = 600_000;
 /// Offset of the wrong wall clock in [`Flaw::WallClock`].
 const WALL_CLOCK_OFF_MS: u64 = 2 * 60 * 60 * 1000;
@@ -44,9 +45,10 @@ const MIB: u64 = 1 << 20;
 /// A deliberate bug that the simulation must detect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Flaw {
-    /// A task's result is accepted from any node, regardless of its epoch.
+    /// A task's result is accepted even from an outdated attempt, because the attempt's epoch (its fencing token) is not
+    /// checked.
     FenceIgnored,
-    /// A retried request is executed again.
+    /// A retried request is executed again, because its idempotency key is ignored.
     KeyForgotten,
     /// An image may be dropped while other nodes read it.
     HoldDroppedEarly,
@@ -153,7 +155,7 @@ impl World {
     }
 }
 
-/// Runs one seed.
+/// Runs one simulation with the given seed and, optionally, a deliberate bug.
 ///
 /// # Errors
 /// The first [`Violation`] found.
@@ -215,7 +217,8 @@ fn unfinished_work(world: &World, consensus: &Consensus, clients: &Clients) -> S
         if !needed.contains(key) {
             left.push(format!("image {key}, which nothing needs"));
         }
-        // A holder that has lost its source waits until a node with the image is available.
+        // Count the nodes that are still fetching or dropping the image. A node that has lost its source waits until a node
+        // with the image is available.
         let arriving = image.holders.values().filter(|holder| !holder.is_settled() || !holder.is_kept()).count();
         if arriving > 0 {
             left.push(format!("image {key} on {arriving} nodes"));

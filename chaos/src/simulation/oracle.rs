@@ -1,4 +1,4 @@
-//! Invariants of every transition from one state to the next.
+//! Checks the invariants that must hold whenever a log entry changes the cluster state.
 
 use control::State;
 use control::state::{Outcome, Task};
@@ -36,7 +36,7 @@ impl Oracle {
 /// Checks one transition, and returns the number of tasks that finished in it.
 fn step(before: &State, after: &State) -> Result<u64, String> {
     if after.time < before.time || after.epoch < before.epoch {
-        return Err("the time or the epoch went backwards".to_owned());
+        return Err("applying a log entry decreased the cluster state's time or epoch".to_owned());
     }
     let mut ended = 0;
     for (id, job) in &before.jobs {
@@ -56,7 +56,7 @@ fn step(before: &State, after: &State) -> Result<u64, String> {
         for task in 0..job.spec.count {
             match (job.tasks.get(task), after.tasks.get(task)) {
                 (Some(old @ Task::Done { .. }), new) if new != Some(old) => {
-                    return Err(format!("task {id}/{task} had ended with {old:?}, and became {new:?}"));
+                    return Err(format!("the result of finished task {id}/{task} changed from {old:?} to {new:?}"));
                 }
                 (Some(Task::Waiting { .. }), Some(Task::Done { outcome: Outcome::Exited(_), .. })) => {
                     return Err(format!("task {id}/{task} has a result without having been placed"));

@@ -51,7 +51,7 @@ fn hosts_reach_only_each_other() {
             assert_eq!((came, sender.ip()), (text.into_bytes(), network.host(from).address()));
         }
     }
-    // No traffic in or out: this machine lacks the hosts' addresses, and the hosts have no other route.
+    // The simulated network is isolated: the real machine does not have the hosts' addresses, and the hosts have no route out.
     UdpSocket::bind((network.host(0).address(), 0)).unwrap_err();
     assert!(network.host(0).run_in(|| UdpSocket::bind("0.0.0.0:0").unwrap().connect("192.0.2.1:9")).is_err());
     let interfaces = std::fs::read_to_string("/proc/self/net/dev").unwrap();
@@ -76,7 +76,7 @@ fn work_and_programs_run_in_their_host() {
     let of_host = host.run_in(|| std::fs::read_link("/proc/thread-self/ns/net").unwrap());
     let of_child = format!("/proc/{}/ns/net", child.id());
     wait_for(|| (std::fs::read_link(&of_child).unwrap() == of_host).then_some(()));
-    // The child shares this machine's mounts, including cgroups.
+    // A process started in a simulated host shares the real machine's mounts, including the cgroup mounts.
     let mounts = |process: &str| std::fs::read_link(format!("/proc/{process}/ns/mnt")).unwrap();
     assert_eq!(mounts(&child.id().to_string()), mounts("self"));
     child.kill().unwrap();
@@ -184,7 +184,7 @@ fn nothing_is_left_of_a_network_also_after_a_panic() {
     assert_eq!(namespaces("gone"), BTreeSet::new());
 }
 
-/// A relay stays in the host in which it was started, including the sockets that it opens later.
+/// A relay keeps using the network namespace of the host that it was started in, even for sockets that it opens later.
 #[test]
 fn relay_in_a_host_forwards_between_two_others() {
     let Some(network) = network("relay", 3) else { return };

@@ -59,8 +59,8 @@ fn quic_brings_every_byte_through_a_bad_link() {
     held("bytes there and back through a bad link", length as u64);
 }
 
-/// Accepts a connection. A corrupted first packet fails its handshake, and the retransmission is a new connection to the
-/// server.
+/// Accepts a connection, skipping failed handshakes. If the client's first packet is corrupted, that handshake fails, and the
+/// server sees the retransmission as a new connection.
 async fn accepted(server: &Endpoint) -> Connection {
     loop {
         if let Ok(connection) = server.accept().await.unwrap().await {

@@ -41,7 +41,7 @@ fn unimpaired_relay_forwards_any_length_both_ways() {
     assert_eq!(counters.to_upstream.delivered_bytes, 2 * lengths.iter().map(|length| *length as u64).sum::<u64>());
 }
 
-/// Datagrams that the kernel batches (GSO, GRO) still have individual fates and keep their ECN mark.
+/// Datagrams that the kernel batches (GSO, GRO) are still impaired individually, and keep their ECN mark.
 #[test]
 fn batched_datagrams_have_individual_fates() {
     let seed = seed();
@@ -110,7 +110,7 @@ fn a_run_is_replayed_by_its_seed() {
         for _ in 0..2 {
             let line = Line::new(|config| (config.seed, config.to_upstream) = (seed, impairment));
             let (mut came, _) = line.send_numbered(300);
-            // The order depends on jitter and scheduling.
+            // Sort the datagrams before comparing, because their order of arrival depends on jitter and scheduling.
             came.sort();
             assert_eq!(came, expected);
             assert_balanced(&line.relay.stop());
@@ -185,7 +185,7 @@ fn rate_limit_allows_a_burst_and_drops_the_excess() {
     let line = Line::new(|config| config.to_upstream.rate = Some(rate));
     let begin = Instant::now();
     let (came, tally) = line.send_numbered(1000);
-    // Datagrams are dropped while the queue is full, but the queue also drains during sending.
+    // At least the burst plus a full queue is delivered. More may be, because the queue also drains while the test is sending.
     assert!(tally.delivered >= (640 + 6400) / 64 && tally.overflowed > 0, "{tally:?}");
     let least = Duration::from_millis(tally.delivered_bytes - 640) / 64;
     assert!(begin.elapsed() >= least, "{} bytes within {:?}", tally.delivered_bytes, begin.elapsed());

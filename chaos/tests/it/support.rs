@@ -53,7 +53,8 @@ impl Line {
         Self { client, server, relay }
     }
 
-    /// Waits until the relay has dealt with `received` datagrams of a direction.
+    /// Waits until the relay has received `received` datagrams in this direction and has none still queued. Returns that
+    /// direction's counters.
     pub(crate) fn settled(&self, direction: Direction, received: u64) -> Tally {
         wait_for(|| {
             let counters = self.relay.counters();

@@ -1,4 +1,4 @@
-//! Whole clusters in virtual time, seed by seed.
+//! Simulates whole clusters in virtual time, once for each of many random seeds.
 
 use chaos::simulation::{Flaw, run};
 use vm::harness::{count, held, seed};
@@ -29,7 +29,7 @@ fn runs_are_deterministic() {
     }
 }
 
-/// Every rule is needed: without it, some seed violates an invariant.
+/// The simulation detects every deliberate bug: with the bug enabled, at least one seed violates an invariant.
 #[test]
 fn every_flaw_is_detected() {
     const SEEDS_MAX: u64 = 2000;

@@ -117,7 +117,7 @@ pub(super) struct NewMember {
 }
 
 impl PathArguments {
-    /// Returns the flags that must be repeated for `farfork node`.
+    /// Returns the `--data` and `--ca-passphrase-file` flags that the user gave, which must also be passed to `farfork node`.
     fn repeated_flags(&self) -> String {
         let places = [("--data", &self.data), ("--ca-passphrase-file", &self.ca_passphrase_file)];
         places.iter().filter_map(|(flag, path)| Some(format!(" {flag} {}", path.as_ref()?.display()))).collect()

@@ -131,7 +131,7 @@ impl Contexts {
     fn parse(bytes: Vec<u8>, path: &Path) -> Result<Self, ContextError> {
         let wrong = |line, field, why| ContextError::Malformed { path: path.to_owned(), line, field, why };
         let text = decode(bytes).map_err(|error| wrong(error.line(), "the file".to_owned(), error.to_string()))?;
-        // Errors never quote values: any of them may be a misplaced token.
+        // Parse errors never quote values from the file, because any value could be a token that was put in the wrong field.
         document::parse(&text, |_| false).map_err(|Wrong { line, field, why }| wrong(line, field, why))
     }
 
@@ -224,7 +224,7 @@ fn pem<T>(path: &Path, read: fn(&[u8]) -> Result<T, PemError>) -> Result<T, Cont
 }
 
 fn url(text: &str) -> Result<Url, String> {
-    // Errors omit the user info, which may contain a password.
+    // Omit the URL's `user:password@` part from error messages, because it may contain a password.
     let shown = text.rsplit_once('@').map_or(text, |(_, host)| host);
     let uri: Uri = text.parse().map_err(|_| format!("{shown} is not a valid URL"))?;
     let host =

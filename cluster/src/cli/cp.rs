@@ -26,7 +26,8 @@ const CHUNKS_BUFFERED: usize = 8;
 /// map), in bytes.
 const SPARSE_MAX: u64 = 1 << 40;
 const METADATA_MAX: u64 = 16 << 20;
-/// Maximum number of copied directories that deny their owner access. Their modes are applied only after the copy.
+/// Maximum number of copied directories whose mode denies access to their owner. These modes are remembered and applied only
+/// after the copy.
 const CLOSED_MAX: usize = 1 << 20;
 
 /// Copy files and directories to or from a machine
@@ -61,7 +62,7 @@ enum Location {
 impl Location {
     fn parse(text: &str) -> Result<Self, String> {
         match text.split_once(':') {
-            // A local path that contains a colon must have a slash before it.
+            // Treat the text as `ID:PATH` unless a slash precedes the first colon, as in the local path `./a:b`.
             Some((machine, path)) if !machine.contains('/') => {
                 let id = id(machine).map_err(|error| error.to_string())?;
                 if path.starts_with('/') {
@@ -106,7 +107,7 @@ async fn put(from: &Path, id: &str, path: String, context: &Context) -> Result<V
     if from.exists() && !from.is_file() && !from.is_dir() {
         return Err(CliError::Usage {
             message: format!("{} is a socket, a pipe or a device, which cannot be copied", from.display()),
-            remedy: "send its content instead: farfork exec -i ID -- sh -c 'cat >PATH'".to_owned(),
+            remedy: "pipe the data into the machine instead: farfork exec -i ID -- sh -c 'cat >PATH'".to_owned(),
         });
     }
     let (source, name) = source_of(from).map_err(input)?;
@@ -150,7 +151,7 @@ async fn get(id: &str, path: String, to: PathBuf, context: &Context) -> Result<(
         });
     }
     let mut guest = guest::connect(id, context).await?;
-    // Only the requested name is unpacked, whatever else the guest sends.
+    // Unpack only the file or directory with the requested name, whatever else the guest sends.
     let requested = Path::new(&path).file_name().map_or_else(|| "root".into(), ToOwned::to_owned);
     // An older agent does not support sparse files, and sends their holes as zeros.
     let knows_holes = guest.revision().await? >= REVISION_LONG;
@@ -180,7 +181,7 @@ async fn get(id: &str, path: String, to: PathBuf, context: &Context) -> Result<(
     unpacked.map_err(output)
 }
 
-/// Writes the content of the one file that a guest sends.
+/// Reads a tar archive of a single file from a guest, and writes that file's content to `to`.
 fn unpack_file(from: impl Read, mut to: impl Write) -> io::Result<()> {
     let left = Cell::new(METADATA_MAX);
     let mut archive = tar::Archive::new(Metered { from, left: &left });
@@ -458,7 +459,7 @@ mod tests {
         assert!(refused.contains("apparent size of 1099511627777 bytes"), "{refused}");
         let refused = take(&sparse(0, &[], 1 + (METADATA_MAX / 512) as usize)).unwrap_err().to_string();
         assert!(refused.contains("bytes of metadata"), "{refused}");
-        // A truncated archive.
+        // A truncated archive is rejected.
         let mut cut = sparse(end, &[(0, &block), (end, &[])], 0);
         cut.truncate(512);
         take(&cut).unwrap_err();

@@ -54,12 +54,12 @@ fn open_descriptor(path: &Path) -> io::Result<File> {
     }
 }
 
-/// An archive that is being written, to a stream or to a new file. A file is sparse, and is removed unless it is finished.
+/// Writer of an archive, to a stream or to a new file. A new file is written sparsely, and is removed unless `finish` succeeds.
 pub struct ArchiveWriter {
     /// The path as the user gave it.
     given: PathBuf,
     file: File,
-    /// The file that was created, until it is finished; `None` for a stream.
+    /// Path of the newly created file, which is removed on drop. `None` for a stream, or once the archive is finished.
     created: Option<PathBuf>,
     length: u64,
 }

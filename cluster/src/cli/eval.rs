@@ -19,7 +19,7 @@ use super::{Context, INTERRUPTED};
 
 /// Maximum size of each output stream in a JSON result, in bytes.
 const COLLECTED_MAX: usize = 16 << 20;
-/// Number of interrupts after which the command exits even if the code is still running.
+/// Number of Ctrl-C presses after which `farfork eval` exits even if the code is still running in the guest.
 const INTERRUPTS_MAX: u32 = 3;
 
 /// Evaluate code in a machine's main process, which its template has warmed up
@@ -105,7 +105,8 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
     Ok(if evaluated.ok { ExitCode::SUCCESS } else { ExitCode::from(1) })
 }
 
-/// Forwards interrupts to the code if the agent supports that. Returns when the command should exit without a result.
+/// Forwards Ctrl-C to the code running in the guest, if the agent supports that. Returns only when `farfork eval` should exit
+/// without a result.
 async fn forward_interrupts(
     interrupts: &mut Signal,
     sender: Option<&mut AgentSender<impl AsyncWrite>>,

@@ -130,14 +130,14 @@ async fn relay(guest: Guest, interactive: bool, tty: bool) -> Result<Option<Exit
     let (sender, mut messages) = mpsc::channel::<ToAgent>(QUEUE_LENGTH);
     let (urgent, mut urgent_messages) = mpsc::channel::<ToAgent>(QUEUE_LENGTH);
     let sending = tokio::spawn(async move {
-        // Signals overtake queued input.
+        // Send pending signals before any queued input.
         while let Some(message) = tokio::select! {
             biased;
             Some(message) = urgent_messages.recv() => Some(message),
             Some(message) = messages.recv() => Some(message),
             else => None,
         } {
-            // The receiving side notices the end of the connection.
+            // If sending fails, just stop: the code that reads the guest's output will report the closed connection.
             if to_agent.send(&message).await.is_err() {
                 return;
             }
@@ -179,7 +179,8 @@ async fn forward_signals(receiver: AgentReceiver, sender: &mpsc::Sender<ToAgent>
     let stream = |kind: SignalKind| signal(kind).map_err(CliError::Runtime);
     let (mut interrupts, mut terminations) = (stream(SignalKind::interrupt())?, stream(SignalKind::terminate())?);
     let (mut hangups, mut resizes) = (stream(SignalKind::hangup())?, stream(SignalKind::window_change())?);
-    // Printing is one pinned future, so signals are forwarded even while stdout is blocked.
+    // Create the printing future once and poll it alongside the signals, so that signals are forwarded even while stdout is
+    // blocked.
     let printed = print_all(receiver, sender);
     tokio::pin!(printed);
     let (mut in_a_row, mut last) = (0, Instant::now());
@@ -196,7 +197,7 @@ async fn forward_signals(receiver: AgentReceiver, sender: &mpsc::Sender<ToAgent>
             }
         };
         let signal = kind.as_raw_value();
-        // If the queue is full, the signals already in it are enough.
+        // Drop this signal if the queue is full, because earlier signals are still waiting to be delivered to the program.
         sender.try_send(ToAgent::Signal(signal)).unwrap_or_default();
         in_a_row = if last.elapsed() < SIGNAL_WINDOW { in_a_row + 1 } else { 1 };
         last = Instant::now();
@@ -277,7 +278,7 @@ impl Raw {
 
 impl Drop for Raw {
     fn drop(&mut self) {
-        // Nothing can be done for a terminal that is gone.
+        // Ignore the error: if the terminal has been closed, there are no settings to restore.
         rustix::termios::tcsetattr(std::io::stdin(), OptionalActions::Now, &self.0).unwrap_or_default();
     }
 }

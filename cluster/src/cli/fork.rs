@@ -93,7 +93,7 @@ enum FromValue {
 
 impl FromValue {
     fn parse(text: &str) -> Result<Self, String> {
-        // IDs contain no colon.
+        // Text with a colon is a node address (`HOST:PORT`), because IDs contain no colon.
         if text.contains(':') {
             return text.parse().map(Self::Holder).map_err(|error: AddressError| format!("{error}: {}", error.remedy()));
         }
@@ -157,12 +157,12 @@ pub(super) fn finish_partial(none_done: bool, failures: &[Failure]) -> ExitCode 
 }
 
 enum Origin {
-    /// A name, ID or digest that the node resolves.
+    /// A name, ID or digest that is sent to the connected node, which looks it up.
     Local(String),
     Remote(RemoteSource),
 }
 
-/// Determines the source from the positional argument, `--from` and `--on`.
+/// Determines what to fork from, given the positional argument, `--from` and `--on`.
 fn origin(image: Option<String>, from: Vec<FromValue>, is_on: bool) -> Result<Origin, CliError> {
     let usage = |message: &str, remedy: &str| Err(CliError::Usage { message: message.to_owned(), remedy: remedy.to_owned() });
     let (mut holders, mut ids) = (Vec::new(), Vec::from_iter(image));
@@ -196,7 +196,7 @@ async fn source(id: &str, context: &Context) -> Result<ForkSource, CliError> {
         return Ok(ForkSource::Template(id.to_owned()));
     }
     if id.parse::<Digest>().is_ok() {
-        // Several tenants may have an image with this digest: the node knows which one is meant.
+        // Pass the digest on unresolved: several tenants may have an image with this digest, and the node picks the right one.
         return Ok(ForkSource::Image(id.to_owned()));
     }
     let found = match context.client.find(id).await {

@@ -47,7 +47,7 @@ impl FromStr for Ports {
         let (local, there) = text.split_once(':').unwrap_or((text, text));
         match (local.parse(), there.parse()) {
             (Ok(local), Ok(there @ 1..)) => Ok(Self { local, there }),
-            _ => Err("write PORT or LOCAL:PORT, for example 8080:80".to_owned()),
+            _ => Err("invalid port mapping: write PORT or LOCAL:PORT, for example 8080:80".to_owned()),
         }
     }
 }
@@ -79,7 +79,8 @@ async fn serve(listener: &TcpListener, id: &str, port: u16, context: &Context) {
         tokio::select! {
             accepted = listener.accept() => match accepted {
                 Ok((stream, _)) => connections.push(forward(stream, id, port, context)),
-                // Probably out of file descriptors; closing connections will free some.
+                // `accept` probably failed for lack of file descriptors. Wait briefly, since some are freed as other
+                // connections close.
                 Err(_) => tokio::time::sleep(std::time::Duration::from_millis(50)).await,
             },
             Some(passed) = connections.next() => {

@@ -39,7 +39,7 @@ pub fn job_file(bytes: &[u8]) {
     }
 }
 
-/// Returns seeds for the corpora: a target, a name and an input each.
+/// Returns the seed inputs for the fuzz corpora, each as (target name, file name, input bytes).
 #[must_use]
 pub fn seeds() -> Vec<(&'static str, &'static str, Vec<u8>)> {
     const WHOLE: &str = r#"# All there is.

@@ -145,7 +145,7 @@ async fn id_or_name(text: &str, context: &Context) -> Result<String, CliError> {
             body: Box::new(ErrorBody {
                 code: ErrorCode::AmbiguousId.as_str().to_owned(),
                 message: format!("{text} is ambiguous: it matches both an image ID and a saved image's name"),
-                remedy: format!("give more digits of the ID, or {NAME_PREFIX}{text}"),
+                remedy: format!("give more digits of the image ID, or write {NAME_PREFIX}{text} to select the saved image"),
                 reason: None,
             }),
         }

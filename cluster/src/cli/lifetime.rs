@@ -50,7 +50,7 @@ impl TermsArguments {
 fn label(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((name, value)) if !name.is_empty() => Ok((name.to_owned(), value.to_owned())),
-        _ => Err("write it as NAME=VALUE, for example owner=ci".to_owned()),
+        _ => Err("write the label as NAME=VALUE, for example owner=ci".to_owned()),
     }
 }
 

@@ -168,7 +168,7 @@ pub(crate) struct Context {
 pub fn main() -> ExitCode {
     let matches = Arguments::command().try_get_matches().unwrap_or_else(|error| usage::exit(error));
     let Arguments { mut global, command } = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| usage::exit(error));
-    // An explicit `--socket` overrides a context set in the environment, and vice versa.
+    // `--socket` on the command line overrides `FARFORK_CONTEXT`, and `--context` overrides `FARFORK_SOCKET`.
     let is_typed = |id| matches.value_source(id) == Some(ValueSource::CommandLine);
     match (is_typed("socket"), is_typed("context")) {
         (false, true) => global.socket = None,
@@ -289,11 +289,11 @@ impl Session {
     }
 }
 
-/// Returns the target that the command line names, else the current context, else this host's node.
+/// Chooses where to send requests: the given socket or context, else the current context, else this host's default socket.
 fn target(global: &Global) -> Result<Target, CliError> {
     if let (Some(_), Some(_)) = (&global.socket, &global.context) {
         return Err(CliError::Usage {
-            message: "both a socket and a context are given".to_owned(),
+            message: "cannot choose a node: both a socket and a context are specified".to_owned(),
             remedy: "give one of --socket and --context, or unset FARFORK_SOCKET or FARFORK_CONTEXT".to_owned(),
         });
     }

@@ -12,7 +12,7 @@ pub(super) fn node_or_address(text: &str) -> Result<String, String> {
         return Ok(address.to_string());
     }
     match (Name::parse(text), ShortId::parse(text)) {
-        (Err(error), Err(_)) => Err(format!("{error}, and it is not HOST:PORT: {}", error.remedy())),
+        (Err(error), Err(_)) => Err(format!("{error}, and the value is not a HOST:PORT address either: {}", error.remedy())),
         _ => Ok(text.to_owned()),
     }
 }

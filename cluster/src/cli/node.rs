@@ -171,7 +171,7 @@ fn domain(text: &str) -> Result<String, String> {
     if is_plain && text.parse::<Authority>().is_ok() {
         Ok(text.to_owned())
     } else {
-        Err("write it as sandboxes.example.com or sandboxes.example.com:3000".to_owned())
+        Err("expected a domain with an optional port, such as sandboxes.example.com or sandboxes.example.com:3000".to_owned())
     }
 }
 

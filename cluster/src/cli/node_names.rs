@@ -21,7 +21,7 @@ const CONCURRENCY: usize = 16;
 /// Names of the nodes that a table mentions.
 #[derive(Debug, Default)]
 pub(super) struct NodeNames {
-    /// The node that serves the requests. Responses omit the node ID if they mean this node.
+    /// ID of the node that the client is connected to. A response without a node ID refers to this node.
     own: Option<NodeId>,
     names: BTreeMap<NodeId, String>,
 }

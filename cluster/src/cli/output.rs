@@ -25,7 +25,7 @@ pub enum Output {
 }
 
 impl Output {
-    /// Prints `raw` as JSON, or the text that `to_text` returns.
+    /// Prints a result in this format: the API's response body `raw` for JSON, or the text from `to_text` for a table.
     ///
     /// # Errors
     /// Fails as [`print()`] does.

@@ -111,7 +111,7 @@ pub(crate) async fn attach(arguments: AttachArguments, context: &Context) -> Res
     })
 }
 
-/// Runs a program with a name.
+/// Starts a named program in machine `id` and prints its output. The program outlives this command.
 pub(super) async fn run(
     id: &str,
     name: String,

@@ -82,7 +82,7 @@ pub(crate) fn percentile(sorted: &[u64], percent: usize) -> u64 {
     sorted.get(rank - 1).copied().unwrap_or_default()
 }
 
-/// Formats all stages as one table cell.
+/// Formats the durations of a fork's stages as one table cell: `shell+send+map+restore+run`.
 pub(crate) fn stage_cell(stages: &Stages) -> String {
     let Stages { shell, send, map, restore, run, first_exit_seen } = stages;
     let run = if *first_exit_seen { run.to_string() } else { "?".to_owned() };

@@ -89,8 +89,8 @@ fn voters(arguments: &Arguments, repair: &Repair) -> Result<Vec<SocketAddr>, Cli
     }
     if voters.is_empty() {
         return Err(CliError::Usage {
-            message: "this node knows no other voter".to_owned(),
-            remedy: "give one with --peer HOST:PORT; `farfork node ls` on another node lists them".to_owned(),
+            message: "cannot repair: this node knows the address of no other voter".to_owned(),
+            remedy: "name a voter with --peer HOST:PORT; `farfork node ls` on another node lists the voters".to_owned(),
         });
     }
     Ok(voters)

@@ -174,7 +174,7 @@ fn submitted(job: &JobAnswer) -> String {
     format!("job {}: {}", job.job.id, tasks_in_words(job.job.tasks))
 }
 
-/// Builds the request. Options that have no effect get a warning.
+/// Builds the job request from the arguments, and prints a warning for each option that has no effect.
 fn request_of(arguments: Arguments) -> Result<JobRequest, CliError> {
     let mut labels = BTreeMap::new();
     for (name, value) in &arguments.label {
@@ -191,7 +191,7 @@ fn request_of(arguments: Arguments) -> Result<JobRequest, CliError> {
         }
         Some(directory) if directory.exists() && !directory.is_dir() => Err(CliError::Usage {
             message: format!("--files: {directory:?} is not a directory"),
-            remedy: "name a directory; it is created if it is missing".to_owned(),
+            remedy: "give --files the path of a directory, or a path that does not exist yet".to_owned(),
         }),
         _ => spec.request(),
     }
@@ -201,7 +201,8 @@ fn request_of(arguments: Arguments) -> Result<JobRequest, CliError> {
 fn spec_of(arguments: Arguments) -> Result<Spec, CliError> {
     let named = Path::new(&arguments.template);
     let is_file_name = named.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("toml"));
-    // A template name may end in .toml. Without a command or --eval, assume a file, so that the error says it is missing.
+    // An argument that ends in .toml may be a job file or a template name. Treat it as a template only if no such file exists
+    // and a command or --eval is given. A mistyped file name is then reported as a missing file.
     let is_template = !named.is_file() && (arguments.eval.is_some() || !arguments.program.is_empty());
     if is_file_name && !is_template {
         let spec = file::read(named)?;

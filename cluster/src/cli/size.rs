@@ -114,7 +114,7 @@ pub fn in_short(duration: Duration) -> String {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[expect(missing_docs, reason = "the error messages describe the fields")]
 pub enum SizeError {
-    #[error("{given:?} has no number; write 64MiB or 1GiB")]
+    #[error("size {given:?} has no number; write a size such as 64MiB or 1GiB")]
     NoNumber { given: String },
     #[error("{given:?} has no unit; write KiB, MiB, GiB or TiB after the number")]
     NoUnit { given: String },

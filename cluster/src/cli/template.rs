@@ -184,7 +184,8 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
 }
 
 impl Build {
-    /// Applies the defaults and the warm-up command of the root file systems from `make sandboxes`.
+    /// If `--rootfs` is the preset `sandbox` or `code-interpreter`, sets the preset's archive, default sizes and warm-up
+    /// command.
     fn with_presets(mut self) -> Result<Self, CliError> {
         let is_free = !self.rootfs.exists() || is_other_directory(&self.rootfs);
         let is_preset = |name: &&str| ["sandbox", "code-interpreter"].contains(name) && is_free;
@@ -203,7 +204,7 @@ async fn build(build: Build, context: &Context) -> Result<(), CliError> {
         let whole = path.canonicalize().map_err(|source| CliError::Input { file: path.clone(), source })?;
         whole.into_os_string().into_string().map_err(|_| CliError::Usage {
             message: format!("the path {} is not valid UTF-8", path.display()),
-            remedy: "rename it".to_owned(),
+            remedy: "rename the file or directory so that its path is valid UTF-8".to_owned(),
         })
     };
     // Check the kernel first, since pulling an image may take minutes.
@@ -239,7 +240,7 @@ async fn build(build: Build, context: &Context) -> Result<(), CliError> {
         tenant: None,
     };
     let answer = match request_build(&request, context).await {
-        // An image whose own command cannot run is still useful for `exec`.
+        // A failure of the container image's own command is not fatal: the template is still useful for `farfork exec`.
         Err(error) if request.ready.is_none() && is_program_failure(&error) => {
             let answer = request_build(&BuildRequest { program: None, image, ..request }, context).await?;
             let said = format!("warning: {name} runs nothing, because its image's command could not be started: {error}");
@@ -364,7 +365,7 @@ fn list(answer: &TemplatesAnswer) -> String {
             (None, None) if template.damage.is_some() => "damaged".to_owned(),
             (None, None) => "saved".to_owned(),
         };
-        // A lone node and older nodes do not send `nodes`.
+        // The response's `nodes` map is empty if the responding node is not in a cluster or runs an older version.
         let nodes = match answer.nodes.get(&template.name).filter(|nodes| !nodes.is_empty()) {
             Some(nodes) => Some(nodes.join(",")),
             None => template.node.clone().or_else(|| is_here.then(|| LOCAL.to_owned())),

@@ -64,7 +64,7 @@ pub(crate) async fn run(arguments: &Arguments, context: &Context) -> Result<Exit
         names.insert(image.id.to_string(), name.clone());
         names.extend(image.digest.map(|digest| (digest, name)));
     }
-    // A lone node has no cluster, and users limited to one tenant may not list its nodes. IDs are shown then.
+    // Listing the nodes fails outside a cluster, and for users limited to one tenant. The tree then shows node IDs, not names.
     let cluster = match context.client.cluster(true).await {
         Err(ClientError::Refused { body, .. }) if body.is_one_of(&[ErrorCode::NoCluster, ErrorCode::Forbidden]) => None,
         answer => Some(answer?),

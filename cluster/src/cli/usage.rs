@@ -14,7 +14,7 @@ pub(super) fn exit(error: clap::Error) -> ! {
 
 /// Redacts values that may be secret.
 fn without_secrets(mut error: clap::Error, mut line: impl Iterator<Item = String>) -> clap::Error {
-    // A token that was split by a space continues in the next argument.
+    // Check whether any argument is a token. If a space has split the token, other arguments hold parts of the secret too.
     let has_token = line.any(|argument| is_token(&argument));
     let of = |error: &clap::Error, kind| match error.get(kind) {
         Some(ContextValue::String(text)) => Some(text.clone()),

@@ -59,7 +59,7 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
     }
 }
 
-/// Reason why the image did not settle.
+/// Reason why an image did not become fully resident on the node (settled).
 #[derive(Debug, thiserror::Error)]
 enum WatchError {
     #[error("the remaining memory of image {image} cannot be fetched: {reason}: {detail}")]
@@ -97,7 +97,7 @@ impl CommandError for WatchError {
     }
 }
 
-/// The watched machine or image, by full ID: a suffix could become ambiguous later.
+/// The watched machine or image. Holds the full ID, because an ID suffix could become ambiguous while watching.
 enum Watched {
     Machine(String),
     Image(String),

@@ -21,7 +21,7 @@ fn machines_are_forked_branched_shown_and_killed() {
     assert_eq!(branched["image"]["parent"].as_str(), Some(children[0].as_str()));
     assert_eq!(branched["freeze"]["dirty_pages"], 100);
     let grandchild = &ids(&branched["children"])[1];
-    // A suffix of the ID is enough.
+    // A machine can be looked up by the last digits of its ID.
     let shown = node.http("GET", &format!("/v1/machines/{}", &grandchild[grandchild.len() - 12..]), b"").json();
     assert_eq!(shown["machine"]["id"].as_str(), Some(grandchild.as_str()));
     assert_eq!(shown["machine"]["parent"].as_str(), Some(children[0].as_str()));

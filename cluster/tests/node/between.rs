@@ -49,7 +49,7 @@ fn real_remote_children_start_before_their_memory_arrives_and_settle() {
     let children = forked["children"].as_array().unwrap();
     assert_eq!(children.len(), 3, "{forked}");
     assert!(children.iter().all(|child| child["verified_pages"].as_u64() == Some(4096)), "{forked}");
-    // The children belong to node `b`; `a` still has its own machine.
+    // The three children run on node `b`, and node `a` runs only the machine that it had before.
     assert_eq!((a.machines().len(), b.machines().len()), (1, 3));
     let images = b.json(&["image", "ls"]);
     let there = images["images"].as_array().unwrap()[0].clone();
@@ -65,7 +65,8 @@ fn real_remote_children_start_before_their_memory_arrives_and_settle() {
     assert_eq!(b.machines().len(), 5);
 }
 
-/// The remote node rejects the certificate only after the connection is established.
+/// A fork onto a node that does not trust the sender fails with NOT_TRUSTED, although that node rejects the sender's
+/// certificate only after the connection is established.
 #[test]
 fn real_untrusted_fork_is_rejected_and_leaves_nothing() {
     let [(a, _), (b, b_address)] = &[0, 1].map(|_| listening(tempfile::tempdir().unwrap(), &[], ""));

@@ -74,7 +74,7 @@ impl Up {
         said[format!("{what}s")].as_array().cloned()
     }
 
-    /// Starts chaos with one kind of fault and waits for the first round to begin.
+    /// Starts `farfork-chaos` with one kind of fault, and waits until its first round of faults begins.
     fn begin(&self, fault: &str, more: &[&str]) -> Child {
         let mut command = chaos(&["--up", self.data().to_str().unwrap(), "--yes", "--only", fault, "--seed", "1"]);
         command.args(more).stdout(Stdio::piped()).stderr(std::fs::File::create(self.0.path().join("log")).unwrap());

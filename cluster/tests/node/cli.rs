@@ -36,7 +36,7 @@ fn interrupted_pull_cleans_up_and_local_path_takes_precedence() {
     let interrupted = Instant::now();
     rustix::process::kill_process(Pid::from_child(&child), Signal::INT).unwrap();
     assert_eq!(wait(&mut child).code(), Some(130));
-    // The timeout for a silent registry is 30 s.
+    // The command must exit because of the interrupt, well before its 30 s timeout for an unresponsive registry.
     assert!(interrupted.elapsed() < Duration::from_secs(15), "{:?}", interrupted.elapsed());
     assert_eq!(std::fs::read_dir(&temporary).unwrap().count(), 0);
     std::fs::create_dir_all(work.path().join(format!("docker:/{}/x", registry.address()))).unwrap();
@@ -345,7 +345,7 @@ fn top_shows_a_lone_node_and_needs_a_terminal() {
     let own = node.http("GET", "/v1/node", b"").json()["node"].as_str().unwrap().to_owned();
     assert_eq!(node.http("GET", &format!("/v1/nodes/{own}"), b"").json()["running"], 3);
     node.http("GET", "/v1/nodes/node-1", b"").refused(409, "NO_CLUSTER");
-    // Without a terminal there is nothing to draw on.
+    // The full-screen mode of `top` is refused when there is no terminal.
     for arguments in [&["top"][..], &["top", "--output", "json"]] {
         let said = node.cli(arguments);
         assert!(said.code == Some(2) && said.err.contains("--once"), "{said:?}");
@@ -367,7 +367,7 @@ fn older_agent_supports_its_original_features() {
     let piped = node.cli(&["cp", &format!("{machine}:/file"), "/dev/stdout"]);
     assert_eq!((piped.code, piped.out.as_str()), (Some(0), "/file"), "{piped:?}");
     assert_eq!(node.cli(&["cp", "/dev/null", &format!("{machine}:/root")]).code, Some(2));
-    // Newer features are rejected with a reason.
+    // Commands that need a newer agent fail, and the error says why.
     for (arguments, why) in [
         (vec!["exec", machine, "--", "echo", &"x".repeat(100_000)], "at most 64 KiB of arguments"),
         (vec!["exec", machine, "--as-image", "--", "true"], "an image's user and working directory"),

@@ -41,9 +41,9 @@ fn explicit_kvm_does_not_fall_back() {
     node.args(["node", "--cpu", "kvm", "--data"]).arg(directory.path().join("data"));
     let said = Said::of(node.arg("--socket").arg(directory.path().join("socket")).output().unwrap());
     assert_eq!(said.code, Some(3), "{said:?}");
-    // The error describes the problem with the device, which may be missing altogether.
+    // The error names `/dev/kvm` and suggests a fix, whether the device is unusable or missing.
     assert!(said.err.contains("/dev/kvm") && said.err.contains("try: "), "{said:?}");
-    // The environment also selects the backend, and the flag overrides it.
+    // `FARFORK_CPU` also selects the CPU backend, and `--cpu` overrides that variable.
     let doctor = |more: &[&str]| {
         let said = without_kvm().env(CPU, "kvm").args(["doctor", "--output=json"]).args(more).output();
         let report: serde_json::Value = serde_json::from_str(&Said::of(said.unwrap()).out).unwrap();

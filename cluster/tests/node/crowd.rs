@@ -64,7 +64,7 @@ async fn connect(socket: &Path) -> UnixStream {
     loop {
         match UnixStream::connect(socket).await {
             Ok(stream) => return stream,
-            // The backlog is full for the moment.
+            // The socket's listen backlog is full, so yield and try to connect again.
             Err(error) if error.kind() == ErrorKind::WouldBlock => tokio::task::yield_now().await,
             Err(error) => panic!("{error}"),
         }

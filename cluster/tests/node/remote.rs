@@ -90,7 +90,7 @@ fn children_are_forked_from_an_image_on_another_node() {
     assert_eq!(b.machines().len(), 8);
     let watched = b.cli(&["watch", &digest, "--timeout", "60s"]);
     assert!(watched.code == Some(0) && watched.out.contains("settled: yes, 16 MiB of 16 MiB"), "{watched:?}");
-    // Now the digest alone identifies the image, and this node can fork it onto other nodes.
+    // Node `b` now has the whole image, so it can fork by digest without `--from`, both locally and onto another node.
     assert_eq!(b.cli(&["fork", &digest]).code, Some(0));
     assert_eq!(b.cli(&["fork", &digest, "--on", &there]).code, Some(0), "{}", a.log());
     let metrics = b.http("GET", "/metrics", b"").body;
@@ -297,7 +297,7 @@ fn request_as(node: &Node, id: uuid::Uuid, text: &str) -> String {
     use std::io::Read;
     let mut stream = send_as(node, id, text);
     let mut response = Vec::new();
-    // The connection may be reset.
+    // Ignore a read error: the node may reset the connection.
     let _ = stream.read_to_end(&mut response);
     String::from_utf8_lossy(&response).into_owned()
 }

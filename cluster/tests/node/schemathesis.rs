@@ -65,7 +65,7 @@ fn run(node: &Node, without: &Without) {
     command.args(["--checks", CHECKS, "--phases", "examples,coverage,fuzzing,stateful"]);
     command.args(["--max-examples", &harness::count(EXAMPLES_QUICK, EXAMPLES_FULL).to_string()]);
     command.args(["--seed", &harness::seed().to_string(), "--generation-database", "none", "--continue-on-failure"]);
-    // A host that is busy with other tests must not fail this one.
+    // Disable Schemathesis's health checks and use a long timeout, so that load from other tests does not fail this test.
     command.args(["--suppress-health-check", "all", "--request-timeout", "60", "--no-color", "--warnings", "off"]);
     for (name, why) in without {
         assert!(described.contains(&format!("\"operationId\": \"{name}\"")), "no operation is named {name}");

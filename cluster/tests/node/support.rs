@@ -15,7 +15,7 @@ use serde_json::Value;
 use server::{Access, App, Limits, Socket, serve};
 use tempfile::TempDir;
 
-/// Timeout for everything in these tests; far above the time that anything takes.
+/// Default timeout for any wait in these tests. It is far longer than any operation should take.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(60);
 pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_farfork");
 /// Environment variable that selects a node's CPU backend.

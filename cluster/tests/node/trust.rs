@@ -84,7 +84,7 @@ fn trust_applies_at_once_and_survives_a_restart() {
     let error = trust.add(&newer.pem, tenants(&["default"])).unwrap_err();
     assert_eq!(error.code().as_str(), "OTHER_CERTIFICATE");
     assert_eq!(recorder.accepted(), BTreeSet::from([b.fingerprint, c.fingerprint]));
-    // Adding the same certificate again, with text around it, replaces the tenants.
+    // Adding a trusted certificate again replaces its list of tenants. Text around the first PEM block is ignored.
     trust.add(&format!("of node B\n{}{}", b.pem, c.pem), tenants(&["team-8"])).unwrap();
     assert!(!trust.allows(b.node, &"team-7".parse().unwrap()) && trust.allows(b.node, &"team-8".parse().unwrap()));
     trust.remove(&b.node.to_string()).unwrap();
@@ -165,7 +165,7 @@ fn corrupt_file_is_named_and_no_certificate_is_accepted() {
         assert!(error.to_string().contains(file) && error.code().as_str() == "STORE", "{error}");
         assert!(recorder.accepted().is_empty());
     }
-    // A partly written file is ignored, and a symlink is never followed.
+    // When the trust store is opened, a leftover `.new` file is ignored, and a symlink is an error instead of being followed.
     let directory = tempfile::tempdir().unwrap();
     drop(DataDirectory::open(directory.path()).unwrap());
     let elsewhere = directory.path().join("elsewhere");

@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 use rustix::fs::SeekFrom;
 use tar::{Builder, Header};
 
-/// Virtual files, as in /proc and /sys, report no blocks and a size of at most this many bytes.
+/// Largest size in bytes that `stat` reports for a virtual file, as in /proc and /sys. Such files also report zero blocks.
 const VIRTUAL_REPORTED_BYTES_MAX: u64 = 4096;
-/// Maximum actual size of a virtual file.
+/// Maximum number of bytes that are read from a virtual file, as in /proc and /sys.
 const VIRTUAL_BYTES_MAX: u64 = 16 << 20;
 
 /// Packs a file, or a directory with its contents. Skips sockets, pipes and devices, and returns their paths. Holes in sparse
@@ -56,7 +56,8 @@ fn append_file<W: Write>(builder: &mut Builder<W>, source: &Path, name: &Path, k
     }
     if keeps_holes && has_holes(&mut file, &metadata)? {
         builder.append_file(name, &mut file)?;
-        // The sparse map is already written, so a truncated file would corrupt the archive.
+        // Fail if the file shrank during the copy: the tar header already lists its data ranges, so the archive would be
+        // corrupt.
         let is_whole = file.metadata()?.len() >= metadata.len();
         return if is_whole { Ok(()) } else { Err(other(source, "was truncated while it was being copied; retry")) };
     }

@@ -30,7 +30,7 @@ pub const PORT: u32 = 1024;
 pub const GROW_ROOT: &str = "FARFORK_GROW_ROOT";
 /// The protocol version of this build.
 pub const VERSION: u16 = 1;
-/// The revision of this build. Each revision adds messages to version 1.
+/// The protocol revision that this build supports. Each revision adds messages without changing [`VERSION`].
 pub const REVISION: u16 = 4;
 /// First revision with long messages, the container image's default user and directory, and sparse file transfer.
 pub const REVISION_LONG: u16 = 2;
@@ -38,11 +38,11 @@ pub const REVISION_LONG: u16 = 2;
 pub const REVISION_SPAWN: u16 = 3;
 /// First revision that streams the main process's output, and reports OOM kills and exits of detached programs.
 pub const REVISION_STREAMING: u16 = 4;
-/// Maximum size of a frame's body.
+/// Maximum size of a frame's body, in bytes.
 pub const FRAME_MAX: usize = 64 << 10;
 /// Maximum bytes of stream data (output or file content) in one frame.
 pub const PIECE: usize = 32 << 10;
-/// Maximum size of a request to, or a response from, the warm main process.
+/// Maximum size in bytes of a request to, or a response from, the warm main process.
 pub const MAIN_MESSAGE_MAX: usize = 1 << 20;
 /// Maximum size of a multi-frame message: twice Linux's default limit on arguments and environment variables.
 pub const LONG_MAX: usize = 4 << 20;
@@ -64,7 +64,7 @@ pub enum ToAgent {
     /// Gives a forked machine its own identity. If the machine already has this ID, it was resumed rather than forked, and only
     /// its clock and address are set. Response: [`FromAgent::Ready`].
     Identity(Identity),
-    /// Opens the gate: resumes the machine's processes. Response: [`FromAgent::Done`].
+    /// Resumes the processes that [`ToAgent::Gate`] stopped. Response: [`FromAgent::Done`].
     Go,
     /// Closes the gate: stops every process, so that the machine can be frozen. Response: [`FromAgent::Gated`].
     Gate(GateRules),
@@ -88,12 +88,12 @@ pub enum ToAgent {
     /// Sends a request to the main process. The request follows as [`ToAgent::Data`]. Response: [`FromAgent::Reply`], followed
     /// by the reply as [`FromAgent::Data`].
     Ask {
-        /// Length of the request.
+        /// Length of the request, in bytes.
         bytes: u32,
     },
-    /// A chunk of a stream.
+    /// A chunk of the data that follows a request, such as a tar archive or a file's content.
     Data(Vec<u8>),
-    /// Ends a stream. While a program is running, closes its outputs instead.
+    /// Marks the end of a sequence of [`ToAgent::Data`]. If a program is running instead, closes its stdout and stderr.
     DataEnd,
     /// Unpacks the tar archive that follows as [`ToAgent::Data`], up to [`ToAgent::DataEnd`]. Response: [`FromAgent::Done`].
     Put {
@@ -111,7 +111,7 @@ pub enum ToAgent {
     Address(Address),
     /// Announces a message that does not fit into a frame. At most [`LONG_MAX`] bytes follow as [`ToAgent::Data`].
     Long {
-        /// Length of the message.
+        /// Length of the encoded message, in bytes.
         bytes: u32,
     },
     /// Records the container image's default user and directory, which children inherit. Response: [`FromAgent::Done`].
@@ -134,13 +134,13 @@ pub enum ToAgent {
     Tell {
         /// The target program.
         which: ProgramSelector,
-        /// The action.
+        /// The input, resize or signal to deliver to the program.
         what: ProgramAction,
     },
     /// Connects to a port on the guest's loopback interface. After [`FromAgent::Done`], this connection is a tunnel to the
     /// port.
     Dial {
-        /// The port.
+        /// TCP port to connect to in the guest.
         port: u16,
     },
     /// Performs a file operation.
@@ -148,7 +148,7 @@ pub enum ToAgent {
     /// Like [`ToAgent::Ask`], but streams the output of the main process and its subprocesses before the reply, as
     /// [`FromAgent::Stdout`] and [`FromAgent::Stderr`]. In the meantime, [`ToAgent::Signal`] goes to its process group.
     AskStreaming {
-        /// Length of the request.
+        /// Length of the request, in bytes.
         bytes: u32,
     },
     /// Lists the processes that the OOM killer has killed since the fork. Response: [`FromAgent::OomKills`].
@@ -170,7 +170,7 @@ pub enum FromAgent {
         /// The agent's current phase.
         phase: Phase,
     },
-    /// The identity has been applied. Contains a report for each step.
+    /// The response to [`ToAgent::Identity`], with a report for each step that applied the identity.
     Ready(Vec<Step>),
     /// The response to [`ToAgent::Gate`].
     Gated {
@@ -187,11 +187,11 @@ pub enum FromAgent {
     Stderr(Vec<u8>),
     /// The program has exited.
     Exited(Exit),
-    /// A chunk of a stream.
+    /// A chunk of the data in a response, such as a tar archive, a file's content or the main process's reply.
     Data(Vec<u8>),
-    /// Announces the main process's reply.
+    /// Announces the main process's reply, which follows as [`FromAgent::Data`].
     Reply {
-        /// Length of the reply.
+        /// Length of the reply, in bytes.
         bytes: u32,
     },
     /// A detached or spawned program was started.
@@ -213,10 +213,10 @@ pub enum FromAgent {
     OomKills(Vec<String>),
 }
 
-/// The phase of an agent.
+/// State of the agent: whether the guest's processes are running, or are stopped for a fork.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Phase {
-    /// Serving all requests.
+    /// The guest's processes are running, and the agent serves all requests.
     Running,
     /// Waiting for an identity, with all processes stopped.
     Gated,
@@ -224,7 +224,7 @@ pub enum Phase {
     Ready,
 }
 
-/// The identity of a child.
+/// Values that the host sends to a newly forked machine to make it distinct from its parent and siblings.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     /// The machine ID.
@@ -259,7 +259,7 @@ pub struct Address {
     pub gateway: Option<[u8; 4]>,
 }
 
-/// Rules for what a machine may contain when it is frozen into a template.
+/// Whether a machine may have open connections or secrets when it is frozen into a template.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GateRules {
     /// Whether established connections to other hosts are allowed.
@@ -281,7 +281,7 @@ pub struct Exec {
     pub user: Option<String>,
     /// The terminal size (rows, columns), if the program gets a terminal.
     pub terminal: Option<(u16, u16)>,
-    /// Whether the host sends standard input; otherwise it is empty.
+    /// Whether the host will send data for the program's standard input. If not, the program reads EOF at once.
     pub has_input: bool,
     /// Whether the program runs detached: the response is [`FromAgent::Started`], and its output goes to the console.
     pub is_detached: bool,
@@ -333,7 +333,7 @@ pub enum Outcome {
     Done,
     /// The step was skipped for this reason.
     Skipped(String),
-    /// The step failed, so the child may still share with its siblings the state that the step should have made unique.
+    /// The step failed with this error. The state that it should have made unique may still be the same as in other children.
     Failed(String),
 }
 
@@ -371,7 +371,7 @@ pub fn encode<M: Serialize>(message: &M) -> Result<Vec<u8>, FrameError> {
     Ok(frame)
 }
 
-/// Encodes a message as one frame if it fits, or else as several, which requires an agent of [`REVISION_LONG`].
+/// Encodes a message as one frame if it fits, or else as several. Only agents of [`REVISION_LONG`] or later accept several.
 ///
 /// # Errors
 /// If the message is longer than [`LONG_MAX`].

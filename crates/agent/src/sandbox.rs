@@ -15,11 +15,11 @@ pub const NAME_SERVER: std::net::Ipv4Addr = std::net::Ipv4Addr::new(169, 254, 0,
 /// Prefix of the extended attributes that are included in a file's [`Entry`].
 pub const ATTRIBUTES: &str = "user.e2b.";
 
-/// A program that outlives the connection that started it. Its working directory is relative to its user's home, and defaults
-/// to the container image's.
+/// Request to start a program that outlives the requesting connection. A relative working directory starts in the user's home.
+/// The default is the container image's working directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Spawn {
-    /// The program.
+    /// The command to run, with its environment, working directory and user.
     pub program: Exec,
     /// An optional name for finding the program later.
     pub tag: Option<String>,
@@ -39,31 +39,31 @@ pub enum ProgramSelector {
 /// An action on a spawned program.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ProgramAction {
-    /// Writes to its standard input or terminal. Fails with `EAGAIN` if too much input is still unread.
+    /// Writes these bytes to the program's standard input or terminal. Fails with `EAGAIN` if too much input is still unread.
     Input(Vec<u8>),
-    /// Closes its standard input.
+    /// Closes the program's standard input.
     InputEnd,
-    /// Resizes its terminal.
+    /// Resizes the program's terminal.
     Resize {
         /// Number of rows.
         rows: u16,
         /// Number of columns.
         columns: u16,
     },
-    /// Sends a signal to its process group.
+    /// Sends this signal to the program's process group.
     Signal(i32),
 }
 
-/// A running spawned program.
+/// Description of a [spawned](Spawn) program that is still running.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Running {
     /// The program's PID.
     pub pid: i32,
-    /// The program's tag.
+    /// The name that the program was given in [`Spawn::tag`], if any.
     pub tag: Option<String>,
     /// The program and its arguments.
     pub arguments: Vec<String>,
-    /// The variables that were added to its environment.
+    /// Variables that the [`Spawn`] request added to the program's environment.
     pub environment: Vec<(String, String)>,
     /// The requested working directory.
     pub directory: Option<String>,
@@ -76,7 +76,7 @@ pub struct FileOrder {
     pub user: Option<String>,
     /// Path of the file or directory.
     pub path: String,
-    /// The operation.
+    /// The operation to perform on `path`.
     pub operation: FileOperation,
 }
 
@@ -103,7 +103,7 @@ pub enum FileOperation {
     Read,
     /// Writes a file, whose content follows as `Data` up to `DataEnd`. Response: `File`.
     Write {
-        /// Replaces all of the file's [`ATTRIBUTES`]. Names omit the prefix.
+        /// Extended attributes that replace the file's existing ones, as name and value. Names omit the [`ATTRIBUTES`] prefix.
         attributes: Vec<(String, String)>,
     },
     /// Watches a directory until the host disconnects. Responses: `Done` once the watch is active, then
@@ -111,7 +111,7 @@ pub enum FileOperation {
     Watch {
         /// Whether subdirectories are watched too.
         is_recursive: bool,
-        /// Whether changes include the entry's metadata.
+        /// Whether each reported change includes the metadata of the changed file.
         has_entries: bool,
     },
 }
@@ -133,9 +133,9 @@ pub struct Entry {
     pub modified_s: i64,
     /// Nanosecond part of the modification time.
     pub modified_ns: u32,
-    /// The target, for a symlink.
+    /// The path that the symlink points to, or `None` if this is not a symlink.
     pub target: Option<String>,
-    /// The file's [`ATTRIBUTES`]. Names omit the prefix.
+    /// The file's extended attributes whose names start with [`ATTRIBUTES`], as name and value. Names omit that prefix.
     pub attributes: Vec<(String, String)>,
 }
 

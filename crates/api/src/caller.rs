@@ -39,7 +39,7 @@ pub enum Who {
     Uid(u32),
     /// A user of the cluster.
     User(Name),
-    /// Another node, on its own behalf.
+    /// Another node, sending a request of its own rather than forwarding a user's.
     Node(NodeId),
     /// An unauthenticated caller.
     Stranger,
@@ -94,8 +94,8 @@ impl Caller {
         HeaderValue::from_str(&text).expect("names and tenants are ASCII")
     }
 
-    /// Returns this caller with all rights. A fork that the cluster has placed needs them, because its request names the nodes
-    /// to read the image from, which only admins may do.
+    /// Returns a copy of this caller with all rights, for running a fork that the cluster has placed on a node. Such a request
+    /// lists the nodes to read the image from, which only admins may otherwise do.
     #[must_use]
     pub fn elevated_for_placement(&self) -> Self {
         Self { rights: Some(Rights::ALL), ..self.clone() }
@@ -150,7 +150,7 @@ impl Caller {
         }
     }
 
-    /// Checks that the caller may make the node read files and fill its disk.
+    /// Checks that the caller is root or the user that runs the node. Only they may make the node read or write host files.
     ///
     /// # Errors
     /// [`Denied::NotOwner`] unless the caller is root or the user that runs the node.

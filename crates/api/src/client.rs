@@ -37,7 +37,7 @@ pub use path::segment;
 pub use raw::RawClient;
 pub use routes::NodeChange;
 
-/// The protocol that an HTTP connection is upgraded to, to talk to a guest's agent.
+/// Value of the HTTP `Upgrade` header that turns a connection into a stream to a guest's agent.
 pub const AGENT_PROTOCOL: &str = "farfork-agent/1";
 /// Timeout for connecting to one node before the next is tried.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -78,7 +78,7 @@ pub struct Url {
     pub port: u16,
 }
 
-/// Omits the token, which is secret.
+/// `Debug` output omits the bearer token, which is secret.
 impl fmt::Debug for Remote {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Remote").field("name", &self.name).field("urls", &self.urls).finish_non_exhaustive()
@@ -105,7 +105,7 @@ pub struct Answer<T> {
     pub value: T,
 }
 
-/// Omits the raw body, which may contain a token.
+/// `Debug` output omits the raw body, which may contain a token.
 impl<T: fmt::Debug> fmt::Debug for Answer<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Answer").field("value", &self.value).finish_non_exhaustive()
@@ -199,7 +199,7 @@ impl Client {
     pub async fn find(&self, id: &str) -> Result<Found, ClientError> {
         let image = self.image(id).await;
         if id.parse::<Digest>().is_ok() {
-            // Only images have digests.
+            // Skip the machine lookup, because only an image can be identified by a digest.
             return Ok(Found::Image(Box::new(image?)));
         }
         let machine = self.machine(id).await;
@@ -363,7 +363,7 @@ pub enum ClientError {
 }
 
 impl ClientError {
-    /// Creates the error for an invalid response. Values are removed from the message, since they may be tokens.
+    /// Creates the error for a response that cannot be parsed. Removes values from the parser's message, as they may be tokens.
     fn invalid_response(status: StatusCode, error: &serde_json::Error) -> Self {
         Self::Answer { status, why: without_values(&error.to_string()) }
     }

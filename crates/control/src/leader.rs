@@ -13,9 +13,9 @@ use crate::place::{SAME_NODE_BACKOFF, Verdict, home, is_cut_off, place_all, plan
 use crate::state::{Image, ImageKey, Job, Life, Resources, State, Task};
 use crate::timing::Timing;
 
-/// Interval at which the time is written to the log while a timeout or deadline is pending.
+/// Interval at which the leader appends an entry just to advance the cluster time, while a timeout or deadline is pending.
 pub const TIME_ENTRY_INTERVAL: Duration = Duration::from_secs(5);
-/// Retention time of an unreferenced image, in case a template or job for it is about to be added.
+/// How long an image that no template or job refers to is kept, in case such a template or job is about to be added.
 pub const UNNEEDED_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Time of the last heartbeat that the leader received from each node.
@@ -27,7 +27,7 @@ pub struct Heard {
 }
 
 impl Heard {
-    /// Creates the empty record of a leader elected at `began`.
+    /// Creates an empty heartbeat history for a leader that was elected at time `began`.
     #[must_use]
     pub fn since(began: Tick) -> Self {
         Self { began, nodes: BTreeMap::new(), timing: Timing::default() }
@@ -90,12 +90,12 @@ fn nodes(state: &State, heard: &Heard, now: Tick) -> Vec<Command> {
 
 fn images(state: &State, key: &ImageKey, image: &Image, is_needed: bool, now: Tick, commands: &mut Vec<Command>) {
     let is_draining = |id: &NodeId| state.nodes.get(id).is_some_and(|node| node.is_draining);
-    // Find new sources for holders that have lost theirs.
+    // Assign new sources to nodes that have an incomplete copy of the image and no source left to fetch the rest from.
     let cut_off = image.holders.iter().filter(|(_, holder)| is_cut_off(holder));
     for (node, sources) in cut_off.filter_map(|(id, _)| Some((*id, rescue(state, image, *id)?))) {
         commands.push(Command::Open { key: key.clone(), node, sources });
     }
-    // Release copies that are unneeded or on draining nodes.
+    // Release the image's copies if nothing has needed the image for `UNNEEDED_TIMEOUT`, and release copies on draining nodes.
     let stays = |id: &NodeId| !is_draining(id) && image.holders[id].is_kept();
     let settled_elsewhere = state.settled_and_up(image).filter(|id| !is_draining(id)).count();
     let is_forgotten = image.unneeded.is_some_and(|since| now - since >= UNNEEDED_TIMEOUT);
@@ -117,7 +117,7 @@ fn images(state: &State, key: &ImageKey, image: &Image, is_needed: bool, now: Ti
     }
 }
 
-/// Makes room for unplaceable tasks by releasing a redundant copy of another image.
+/// Makes room for a job whose tasks fit on no node, by telling a node to release a redundant copy of another image.
 fn make_room(state: &State, job: &Job) -> Option<Command> {
     let is_waiting = |(range, task): (Range<u32>, Task)| matches!(task, Task::Waiting { .. }).then_some(range);
     let waiting: u64 = job.tasks.iter().filter_map(is_waiting).map(|range| u64::from(range.end - range.start)).sum();
@@ -139,7 +139,7 @@ fn make_room(state: &State, job: &Job) -> Option<Command> {
     })
 }
 
-/// Returns the unfinished jobs of an image.
+/// Returns the unfinished jobs whose tasks are forked from the image `key`.
 fn running<'a>(state: &'a State, key: &'a ImageKey) -> impl Iterator<Item = &'a Job> {
     state.jobs.values().filter(move |job| job.ended.is_none() && job.spec.image == *key)
 }

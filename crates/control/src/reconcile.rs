@@ -1,5 +1,5 @@
-//! Computes the actions that a node must take to match the state. The node's copy of the state may be stale, so assignments and
-//! reports carry epochs, and both sides ignore outdated ones.
+//! Computes the actions that a node must take to match the cluster's replicated state. The node's replica may be stale, so
+//! assignments and reports carry epochs, and both the node and the state machine ignore those with outdated epochs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,9 +8,9 @@ use types::{Epoch, FullName, Guard, NodeId};
 use crate::command::{Command, Ended, Kept};
 use crate::state::{Hold, Holder, ImageKey, JobId, Life, Outcome, Resources, State, Task};
 
-/// Progress is reported in steps of this many percent.
+/// A node reports its progress in fetching an image in steps of this many percent.
 const PROGRESS_STEP: u8 = 10;
-/// Maximum number of task results in one report. Each takes a few bytes.
+/// Maximum number of task results in one report. Each result adds a few bytes to the log entry.
 pub const RESULTS_MAX: usize = 1000;
 
 /// A node's actual local state.
@@ -20,15 +20,15 @@ pub struct Observed {
     pub incarnation: u64,
     /// Images that the node has or is fetching, whether the cluster assigned them or the node added them to the cluster.
     pub images: BTreeMap<ImageKey, Seen>,
-    /// Image assignments that failed.
+    /// Assigned images that the node failed to open or fetch, each with the epoch of its assignment.
     pub failed: BTreeSet<(ImageKey, Epoch)>,
-    /// Tasks that are running, or whose result is not yet in the state.
+    /// Tasks that are running, or that have finished but whose result the cluster has not recorded yet.
     pub tasks: BTreeMap<(JobId, u32), Run>,
-    /// Resource usage of non-task machines.
+    /// Resources used by the node's machines that do not run job tasks.
     pub local: Resources,
 }
 
-/// An image on a node.
+/// A node's local view of an image that it has or is fetching.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Seen {
     /// Percentage of the image that is in the node's memory.
@@ -37,7 +37,7 @@ pub struct Seen {
     pub sources: Vec<NodeId>,
 }
 
-/// A task on a node.
+/// A node's local view of a task that it runs or has run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Run {
     /// Epoch of the task's placement.
@@ -49,7 +49,8 @@ pub struct Run {
 /// A step that a node has to take.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// This incarnation is unknown or was declared lost. Kill running tasks and register with a higher incarnation.
+    /// The cluster does not know the node's current incarnation, or has declared it lost. Kill running tasks and register with
+    /// a higher incarnation.
     Register {
         /// The new incarnation must be higher than this number.
         above: u64,
@@ -61,7 +62,8 @@ pub enum Action {
     Open {
         /// The image.
         key: ImageKey,
-        /// Epoch of the assignment, for reporting a failure.
+        /// Epoch in which the image was assigned to the node. The node includes it when it reports a failure to fetch the
+        /// image.
         epoch: Epoch,
         /// The nodes to read from, the preferred one first.
         sources: Vec<NodeId>,
@@ -87,14 +89,14 @@ pub enum Action {
         /// The task's index in the job.
         task: u32,
     },
-    /// Discard a task's local result, which the state no longer needs.
+    /// Discard the node's record of a finished task, because the cluster no longer needs the result to be reported.
     Forget {
         /// The job.
         job: JobId,
         /// The task's index in the job.
         task: u32,
     },
-    /// Propose this command.
+    /// Propose this status report to the cluster.
     Report(Box<Command>),
 }
 
@@ -187,7 +189,7 @@ fn tasks(state: &State, id: NodeId, observed: &Observed, actions: &mut Vec<Actio
         }
     }
     for (job_id, job) in state.jobs.iter().filter(|(_, job)| job.ended.is_none()) {
-        // Children need the image to be open here, even if only its first pages have arrived.
+        // A task can start once its image is open on this node. The image need not have arrived completely.
         let holder = state.images.get(&job.spec.image).and_then(|image| image.holders.get(&id));
         if !observed.images.contains_key(&job.spec.image) || !holder.is_some_and(Holder::is_kept) {
             continue;

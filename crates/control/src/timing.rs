@@ -13,7 +13,7 @@ pub struct Timing {
 
 /// Error for a timeout that is out of range.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[error("the suspect timeout must be {} to {} s", Timing::MIN.as_secs(), Timing::MAX.as_secs())]
+#[error("the heartbeat timeout must be {} to {} s", Timing::MIN.as_secs(), Timing::MAX.as_secs())]
 pub struct TimingError;
 
 impl Default for Timing {
@@ -27,7 +27,7 @@ impl Timing {
     const MIN: Duration = Duration::from_secs(1);
     const MAX: Duration = Duration::from_secs(30);
 
-    /// Creates a timing that suspects a node after `silence` without a heartbeat.
+    /// Creates timeouts under which a node is marked as suspect once it has sent no heartbeat for the duration `silence`.
     ///
     /// # Errors
     /// [`TimingError`] if that is less than one second or more than thirty.

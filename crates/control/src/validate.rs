@@ -16,7 +16,7 @@ pub enum Invalid {
     Revoked { node: NodeId },
     #[error("node {node} holds image {key} but is lost or unknown")]
     HolderGone { node: NodeId, key: ImageKey },
-    #[error("node {node} has {percent} % of image {key}, and {sources} sources")]
+    #[error("node {node} has an invalid entry for image {key}: {percent} % fetched, yet reading from {sources} nodes")]
     Sources { node: NodeId, key: ImageKey, percent: u8, sources: usize },
     #[error("node {node} reads image {key} from {source_node}, which has released it")]
     SourceGone { node: NodeId, key: ImageKey, source_node: NodeId },
@@ -26,9 +26,9 @@ pub enum Invalid {
     Epoch { key: ImageKey },
     #[error("the lease of node {node} has expired, or has an epoch that was never allocated")]
     Lease { node: NodeId },
-    #[error("the stranded or unneeded mark of image {key} is inconsistent")]
+    #[error("the `stranded` or `unneeded` time of image {key} contradicts its complete copies or its templates and jobs")]
     Since { key: ImageKey },
-    #[error("image {key} has no holders and no references")]
+    #[error("image {key} is still registered, although no node holds it and no template or job refers to it")]
     Orphaned { key: ImageKey },
     #[error("a template refers to unknown image {key}")]
     Dangling { key: ImageKey },
@@ -36,7 +36,7 @@ pub enum Invalid {
     Tasks { job: JobId },
     #[error("job {job} has a task on node {node}, which is gone or does not have the job's image")]
     TaskNowhere { job: JobId, node: NodeId },
-    #[error("the finished mark of job {job} is inconsistent with its tasks")]
+    #[error("job {job} is marked as finished but has unfinished tasks, or is not marked although all have finished")]
     End { job: JobId },
     #[error("a cached response has outlived its retention period")]
     Keys,

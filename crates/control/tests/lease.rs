@@ -1,4 +1,5 @@
-//! Read leases: each misuse is stopped only by its own check, and the table matches a naive model.
+//! Tests of read leases. Each misuse of a lease is rejected by exactly one check, and the lease table behaves like a simple
+//! reference model.
 
 use std::time::Duration;
 
@@ -26,7 +27,7 @@ fn leases() -> Leases {
 const START: Duration = Duration::from_secs(1000);
 const READER: NodeId = node(1);
 
-/// Grants a lease and misuses it to trigger `check`. Returns the results of a read check and of a renewal.
+/// Grants a lease and misuses it in the way that `check` should reject. Returns the results of a read request and of a renewal.
 fn abuse(check: Check, mut leases: Leases) -> [Result<(), LeaseRefusal>; 2] {
     let granted = leases.grant(START, READER, tenant("a"), image(1)).unwrap();
     let tenants = [tenant("a")];
@@ -146,14 +147,14 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 1..60)
 }
 
-/// The naive model's record of a token. Records are never removed.
+/// The reference model's record of an issued token. Records are never removed.
 #[derive(Clone)]
 struct Issued {
     token: Vec<u8>,
     reader: u128,
     image: u8,
     expires: Duration,
-    /// Time from which using the token is a replay.
+    /// Time from which the token must be rejected as replayed, because it was renewed or released.
     replay_from: Option<Duration>,
     is_revoked: bool,
     lease: usize,

@@ -45,7 +45,7 @@ pub(crate) struct Build {
     tenant: Tenant,
     names: Vec<Name>,
     resources: Resources,
-    /// Authorizes uploads, which carry no API key.
+    /// Secret in the build's upload URLs. It authorizes uploads, since upload requests carry no API key.
     secret: Secret,
     now: Mutex<Progress>,
 }
@@ -99,7 +99,7 @@ pub(crate) async fn begin(
         return forward(&gateway, node, request).await;
     }
     let new: New = parse_json(&read_body(request.into_body()).await?)?;
-    let given = new.name.or(new.alias).ok_or_else(|| Refusal::bad("the template has no name"))?;
+    let given = new.name.or(new.alias).ok_or_else(|| Refusal::bad("the build request does not specify a template name"))?;
     let (name, tag) = given.split_once(':').map_or((&*given, None), |(name, tag)| (name, Some(tag.to_owned())));
     let mut tags: Vec<String> = tag.into_iter().chain(new.tags.into_iter().flatten()).collect();
     if tags.is_empty() {
@@ -111,7 +111,8 @@ pub(crate) async fn begin(
     let response = json!({ "templateID": id, "buildID": generated_id(&id), "public": false, "aliases": [name], "names": [name], "tags": tags });
     let mut builds = gateway.builds.lock();
     if builds.values().filter(|build| build.tenant == tenant && build.now.lock().outcome.is_none()).count() >= OPEN_MAX {
-        // Harbor, a client of the SDKs, waits for a free slot only if the message has these words.
+        // Keep this wording: Harbor, a program that uses the SDKs, matches on it to decide whether to wait for a free build
+        // slot.
         let message = format!("the tenant has reached its maximum number of concurrent template builds ({OPEN_MAX})");
         return Err(Refusal::new(StatusCode::TOO_MANY_REQUESTS, message));
     }
@@ -119,7 +120,8 @@ pub(crate) async fn begin(
         Arc::new(Build { id, tenant, names, resources: new.resources, secret: generate_secret(), now: Mutex::default() });
     builds.insert(build.id.to_string(), Arc::clone(&build));
     let gateway = gateway.clone();
-    // Forget the build eventually. It may wait up to `BUILD_TIMEOUT` to be started, and then run for another `BUILD_TIMEOUT`.
+    // Remove the build from memory once it can no longer be running: it may wait up to `BUILD_TIMEOUT` to be started, and then
+    // run for another `BUILD_TIMEOUT`.
     tokio::spawn(async move {
         tokio::time::sleep(BUILD_TIMEOUT).await;
         if build.now.lock().step.is_some() {
@@ -184,7 +186,8 @@ pub(crate) async fn upload(
     Ok(StatusCode::OK)
 }
 
-/// One upload's share of a build's limits. It is released on drop unless the upload is kept.
+/// Reserves one upload and its bytes against the build's upload limits. Dropping it releases the reservation, unless `is_kept`
+/// is set.
 struct UploadShare<'a> {
     progress: &'a Mutex<Progress>,
     bytes: usize,
@@ -219,7 +222,7 @@ impl<'a> UploadShare<'a> {
         if now.step.is_some() {
             return Err(upload_limit_error());
         }
-        // The same hash means the same content.
+        // If an archive with this hash is already stored, keep it: the content is identical.
         if let Entry::Vacant(entry) = now.uploads.entry(hash) {
             entry.insert(file);
             self.is_kept = true;

@@ -33,7 +33,7 @@ pub(crate) async fn list(
     page(&uri, all.iter().map(|template| (template.name.to_string(), template_row(template))).collect())
 }
 
-/// Describes a template, with the fields of both versions of the route.
+/// Describes a template. The response has the fields of both API versions of this route.
 pub(crate) async fn show(
     State(gateway): State<Arc<Gateway>>,
     Extension(caller): Extension<Caller>,
@@ -130,7 +130,8 @@ async fn find(gateway: &Gateway, caller: &Caller, given: &str) -> Result<TaggedT
     found.ok_or_else(|| Refusal::not_found(format!("template '{given}'")))
 }
 
-/// Describes a template by its default build, or else its newest one. Creating a sandbox from the row's ID uses that build.
+/// Builds a template's row in a listing from its default build, or from its newest build if it has no default. Creating a
+/// sandbox from the row's ID uses that same build.
 fn template_row(template: &TaggedTemplate) -> Value {
     let name = template.name.to_string();
     let newest = template.builds.iter().max_by_key(|build| build.created_ms).expect("a template has at least one build");

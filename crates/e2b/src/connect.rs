@@ -25,9 +25,9 @@ const END: u8 = 2;
 /// Default interval between keepalive messages on an idle stream, in seconds.
 const KEEPALIVE_S: u64 = 50;
 
-/// RPC call.
+/// An incoming Connect RPC call from an SDK.
 pub(crate) struct Call {
-    /// User in the sandbox that the call acts as.
+    /// The guest user account under which the call runs.
     pub(crate) user: String,
     pub(crate) deadline_ms: Option<u64>,
     keepalive: Duration,
@@ -98,7 +98,8 @@ impl Call {
             };
             let last = match outcome {
                 Ok(()) => Ok(framed(END, &json!({}))),
-                // After an aborted stream, SDKs check whether the sandbox still exists.
+                // If the sandbox is gone, abort the stream instead of sending an error: SDKs react by checking whether the
+                // sandbox still exists.
                 Err(refusal) if refusal.is_gone() => Err(io::ErrorKind::ConnectionAborted.into()),
                 Err(refusal) => Ok(framed(END, &json!({ "error": error(&refusal) }))),
             };
@@ -120,7 +121,7 @@ impl MessageSender {
     }
 }
 
-/// Removes and returns the first message, if it is complete.
+/// Removes the first message from the buffer and returns it, or returns `None` if the buffer has no complete message yet.
 pub(crate) fn take_message(bytes: &mut Vec<u8>) -> Result<Option<Vec<u8>>, Refusal> {
     let Some([flags, len @ ..]) = bytes.first_chunk::<5>().copied() else { return Ok(None) };
     let len = u32::from_be_bytes(len) as usize;
@@ -142,7 +143,7 @@ fn framed(flags: u8, message: &Value) -> Bytes {
 }
 
 pub(crate) fn decode_base64(base64: &str) -> Result<Vec<u8>, Refusal> {
-    STANDARD.decode(base64).map_err(|_| Refusal::bad("invalid base64 data"))
+    STANDARD.decode(base64).map_err(|_| Refusal::bad("the request contains invalid base64 data"))
 }
 
 pub(crate) fn deadline_exceeded() -> Refusal {

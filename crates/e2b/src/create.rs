@@ -167,7 +167,8 @@ pub(crate) async fn create(
     let new: New = parse_json(&bytes)?;
     gateway.audit.set_subject(&head.extensions, format!("{:.80}", new.template));
     let key = key_of(&caller, &head, &bytes);
-    // A retry may arrive at another node, so all nodes forward a given key to the same node.
+    // A retry may arrive at a different node. To find the cached response, every node forwards requests with the same
+    // idempotency key to the same node.
     if let Some(key) = key.filter(|_| origin.hops == 0)
         && let Some(node) = gateway.operations.node_for_idempotency_key(key)?
     {
@@ -185,7 +186,8 @@ async fn create_sandbox(gateway: &Gateway, caller: &Caller, origin: &Origin, new
     let finishing = async {
         let sandbox = found(gateway, child).await?;
         new.size.check(&sandbox)?;
-        // SDKs request internet access by default, so only an allow list shows that the client depends on it.
+        // Reject a sandbox without a network only if the request has an allow list. SDKs request internet access by default, so
+        // that request alone does not show that the client needs it.
         if sandbox.lacks_internet() && sandbox.record.terms.egress.as_ref().is_some_and(|egress| !egress.allow.is_empty()) {
             return Err(Refusal::bad(format!("allowOut cannot be applied, since {NO_NETWORK}")));
         }
@@ -204,7 +206,8 @@ async fn create_sandbox(gateway: &Gateway, caller: &Caller, origin: &Origin, new
     finished.map_err(|refusal| if refusal.is_gone() { exited_early() } else { refusal })
 }
 
-/// Kills a machine that no client will receive. If that fails, the machine still exits at the end of its lifetime.
+/// Kills a machine whose ID will never be returned to a client. If the kill fails, the machine still exits at the end of its
+/// lifetime.
 async fn discard(gateway: &Gateway, caller: &Caller, id: MachineId) {
     if let Err(error) = gateway.operations.kill(caller, false, KillRequest { ids: vec![id.to_string()], all: false }).await {
         tracing::debug!(machine = %id, %error, "cannot kill an unused sandbox");
@@ -275,8 +278,8 @@ fn key_of(caller: &Caller, head: &Parts, body: &[u8]) -> Option<Digest> {
 }
 
 impl IdempotencyCache {
-    /// Runs `make`. If an earlier request with the same key has created something, or may have, returns that request's response
-    /// instead.
+    /// Runs `make`, unless an earlier request with the same idempotency key has or may have created a sandbox. In that case,
+    /// returns the earlier request's response.
     async fn once(&self, key: Option<Digest>, make: impl Future<Output = Result<Value, Refusal>>) -> Result<Response, Refusal> {
         let Some(key) = key else { return Ok((StatusCode::CREATED, Json(make.await?)).into_response()) };
         let cached = {
@@ -292,7 +295,7 @@ impl IdempotencyCache {
         };
         let making = || async {
             match make.await {
-                // Nothing was created, so a retry may run again.
+                // After a client error nothing was created, so do not cache the response: a retry may run `make` again.
                 Err(refusal) if refusal.status.is_client_error() => Err(refusal),
                 outcome => Ok(outcome.map(|made| made.to_string())),
             }

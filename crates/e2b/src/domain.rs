@@ -7,7 +7,7 @@ use axum::http::uri::Authority;
 /// Domain for clients that know the gateway only by its IP address. It never resolves (RFC 6761), but works in a `Host` header.
 const NO_DOMAIN: &str = "farfork.invalid";
 
-/// Sources of the domain in the node's settings.
+/// The node settings from which the domain in sandboxes' host names is chosen.
 #[derive(Clone, Debug, Default)]
 pub struct Domain {
     /// Domain that the administrator has configured, with a port if it needs one.

@@ -65,8 +65,8 @@ impl Refusal {
         Self::bad(format!("farfork does not support {what}"))
     }
 
-    /// Returns the error for a lack of capacity. Harbor, a client of the SDKs, waits for capacity only after a 429 with these
-    /// words.
+    /// Returns the error for a lack of capacity. Keep the status 429 and the wording: Harbor, a program that uses the SDKs,
+    /// matches on both to decide whether to wait for capacity.
     pub(crate) fn full(cause: impl Display) -> Self {
         let message = format!("the cluster has reached its maximum number of concurrent sandboxes: {cause}");
         Self::new(StatusCode::TOO_MANY_REQUESTS, message)
@@ -75,7 +75,8 @@ impl Refusal {
     /// Translates the error of a sandbox that could not be started or resumed.
     pub(crate) fn of_start(error: OperationError) -> Self {
         let has_room_code = is_out_of_capacity(error.code());
-        // A lost template or paused sandbox has the same code as a full cluster, but waiting does not help.
+        // The loss of a template or of a paused sandbox has the same error code as a full cluster. Tell them apart, since
+        // waiting helps only with a full cluster.
         let is_lost = matches!(&error, OperationError::Cluster(cause) if !matches!(cause, ClusterError::NoPlace { .. }));
         let refusal = Self::from(error);
         match (has_room_code, is_lost) {
@@ -85,7 +86,7 @@ impl Refusal {
         }
     }
 
-    /// Returns the error for traffic to a sandbox that is not running. SDKs match on these words.
+    /// Returns the error for traffic to a sandbox that is not running. Keep the wording of the message, since SDKs match on it.
     pub(crate) fn gone() -> Self {
         Self::new(StatusCode::BAD_GATEWAY, "The sandbox was not found")
     }
@@ -94,7 +95,7 @@ impl Refusal {
         self.status == StatusCode::BAD_GATEWAY
     }
 
-    /// Prefixes the message with the file or program that it is about.
+    /// Prefixes the error message with `what`, the name of the file or program concerned.
     pub(crate) fn about(self, what: impl Display) -> Self {
         if self.is_gone() { self } else { Self { message: format!("{what}: {}", self.message), ..self } }
     }

@@ -116,7 +116,7 @@ pub(crate) async fn upload(local: &LocalSandbox, request: Request) -> Result<Res
         while let Some(part) =
             form.next_field().await.map_err(|error| Refusal::bad(format!("invalid multipart form: {error}")))?
         {
-            // The path in the URL takes precedence, so that a signed URL cannot write any other file.
+            // The path in the URL overrides the file name in the form, so that a URL signed for one file cannot write another.
             let to = if path.is_empty() { part.file_name().unwrap_or_default() } else { &path }.to_owned();
             if written.len() == FILES_MAX {
                 return Err(Refusal::bad(format!("a multipart form may have at most {FILES_MAX} files")));
@@ -139,7 +139,8 @@ pub(crate) async fn upload(local: &LocalSandbox, request: Request) -> Result<Res
     Ok(Json(rows.collect::<Vec<_>>()).into_response())
 }
 
-/// Yields before each chunk, and limits the buffered bytes: on each poll the form parser reads everything that is ready.
+/// Passes a chunk to the form parser after yielding, and enforces `UNWRITTEN_MAX`. Without the yield, the parser would buffer
+/// all available input in a single poll.
 async fn bounded(piece: io::Result<Bytes>, unwritten: &AtomicUsize) -> io::Result<Bytes> {
     tokio::task::yield_now().await;
     let piece = piece?;

@@ -19,10 +19,10 @@ use crate::connect::Call;
 use crate::local::{Connection, LocalSandbox, protocol_error, round_trip, with_timeout};
 use crate::sandbox::exact_date;
 
-/// Maximum size of a list from a guest, in bytes of JSON.
+/// Maximum size in bytes of a JSON response that lists a guest's directory entries, file events or processes.
 const LISTING_BYTES_MAX: usize = 32 << 20;
 
-/// Request message, with the fields of all methods.
+/// Request message for any method of this service. It has the union of all methods' fields.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct Message {
@@ -83,8 +83,8 @@ pub(crate) async fn call(local: LocalSandbox, method: &str, mut call: Call) -> R
             local.state.watchers.lock().insert(id.clone(), Arc::new(connection.into()));
             return Ok(Json(json!({ "watcherId": id })).into_response());
         }
-        // Spawned, so that it finishes even if the client disconnects: the next call would otherwise read from the middle of a
-        // reply.
+        // Run this in a separate task, so that it finishes even if the client disconnects. Otherwise the next call would start
+        // reading in the middle of the agent's reply.
         "GetWatcherEvents" => return tokio::spawn(events(local, message.watcher_id)).await.map_err(|_| protocol_error())?,
         "RemoveWatcher" => {
             local.state.watchers.lock().remove(&message.watcher_id).ok_or_else(no_watcher)?;

@@ -75,7 +75,8 @@ pub trait AuditLog: Send + Sync {
     /// Runs a request, which has a [`Caller`](api::Caller) among its extensions, and records it if it has to be audited.
     fn record(self: Arc<Self>, request: Request, next: Next) -> BoxFuture<'static, Response>;
 
-    /// Sets the subject of a request's audit entry, for requests whose path does not name the subject.
+    /// Records what a request acts on, such as a template name, in its audit entry. Used when the URL path does not identify
+    /// that object.
     fn set_subject(&self, extensions: &Extensions, subject: String);
 }
 
@@ -149,7 +150,7 @@ struct Origin {
     hops: u8,
     /// Sandbox and port that the request is for, once they are known.
     target: Option<traffic::Target>,
-    /// Domain of sandboxes for this client. Gateways of older versions do not send it.
+    /// The domain to use in sandbox host names for this client. `None` if the forwarding node runs an older version.
     #[serde(default)]
     domain: Option<String>,
 }
@@ -166,7 +167,8 @@ fn unwrap_forwarded(request: Request) -> Result<(Origin, Request), Refusal> {
     let origin = head.headers.get(ORIGIN).and_then(|value| serde_json::from_slice::<Origin>(value.as_bytes()).ok());
     let origin = origin.ok_or_else(|| Refusal::bad("the forwarded request has no valid farfork-origin header"))?;
     head.uri = origin.path.parse().map_err(Refusal::bad)?;
-    // The client must not inherit the forwarding node's rights or matched route.
+    // Drop the request's extensions, except for the HTTP upgrade: the client must not inherit the forwarding node's rights or
+    // matched route.
     if let Some(upgrade) = std::mem::take(&mut head.extensions).remove::<OnUpgrade>() {
         head.extensions.insert(upgrade);
     }

@@ -18,12 +18,13 @@ use types::MachineId;
 use crate::sandbox::Sandbox;
 use crate::{Gateway, Refusal};
 
-/// How a machine's 64 streams are shared: the limits for long-lived connections, for the subset of those that go to a port, and
-/// for short requests. Short requests have their own share, so that a program can always be killed.
+/// Limits that divide up the 64 streams to a machine's agent: for long-lived connections, for port connections (which also
+/// count as long-lived), and for short requests. Short requests have their own limit, so that a request to kill a program
+/// always gets a stream.
 const LONG_LIVED_MAX: usize = 44;
 const PORT_STREAMS_MAX: usize = 32;
 const SHORT_LIVED_MAX: usize = 8;
-/// Timeout for getting a free stream.
+/// Maximum time to wait for one of the machine's agent streams to become free.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval for checking whether a sandbox still runs on this node.
 const LIVENESS_INTERVAL: Duration = Duration::from_secs(5);
@@ -37,7 +38,7 @@ pub(crate) struct SandboxState {
     long_lived: Arc<Semaphore>,
     port_streams: Arc<Semaphore>,
     short_lived: Arc<Semaphore>,
-    /// Set once the sandbox's agent is known to be new enough.
+    /// Set once the sandbox's agent is known to support the protocol revision that the gateway needs.
     checked: OnceCell<()>,
     pub(crate) watchers: Mutex<HashMap<String, Arc<tokio::sync::Mutex<Connection>>>>,
     /// Unix time in milliseconds of the last CPU sample, and the CPU time used until then.
@@ -85,12 +86,12 @@ impl LocalSandbox {
         Self { gateway: gateway.clone(), sandbox, state }
     }
 
-    /// Opens a connection that the client may keep open.
+    /// Opens a connection to the agent for a request that the client may keep open indefinitely.
     pub(crate) async fn long_lived(&self) -> Result<Connection, Refusal> {
         self.connection(&self.state.long_lived).await
     }
 
-    /// Opens a connection for a short request, which waits only for the agent.
+    /// Opens a connection to the agent for a short request, whose duration does not depend on the client.
     pub(crate) async fn short_lived(&self) -> Result<Connection, Refusal> {
         self.connection(&self.state.short_lived).await
     }
@@ -135,7 +136,7 @@ async fn share(of: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, Refusal> {
     })
 }
 
-/// Limits the wait for a guest, for work that a client's disconnect does not cancel.
+/// Runs `work` with a timeout. Use this for requests to a guest that are not cancelled when the client disconnects.
 pub(crate) async fn with_timeout<T>(work: impl Future<Output = Result<T, Refusal>>) -> Result<T, Refusal> {
     let late = |_| Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, "timed out waiting for the sandbox");
     tokio::time::timeout(STREAM_TIMEOUT * 2, work).await.map_err(late)?
@@ -196,7 +197,7 @@ pub(crate) async fn add_variables(guest: &mut Agent, more: BTreeMap<String, Stri
 }
 
 pub(crate) fn check_variables(variables: &BTreeMap<String, String>) -> Result<(), Refusal> {
-    /// Maximum size of one environment variable. Linux refuses to start a program with a longer one.
+    /// Maximum size of one environment variable in bytes. Linux refuses to start a program with a larger variable.
     const ONE_BYTES_MAX: usize = 128 << 10;
     let mut total = 0;
     for (name, value) in variables {

@@ -13,8 +13,8 @@ const PAGE: usize = 100;
 /// Maximum number of rows per page.
 const PAGE_MAX: usize = 10_000;
 
-/// Returns the requested page of rows. A page starts at a key, not at an offset, so a client that kills the sandboxes of one page
-/// skips none on the next.
+/// Returns the requested page of rows. Pages start at a row key rather than an offset, so that removing the rows of one page,
+/// for example by killing those sandboxes, does not make the next page skip rows.
 pub(crate) fn page(uri: &Uri, mut rows: Vec<(String, Value)>) -> Result<Response, Refusal> {
     #[derive(Deserialize)]
     #[serde(rename_all = "camelCase")]

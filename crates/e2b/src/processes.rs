@@ -21,7 +21,7 @@ use crate::local::{Connection, LocalSandbox, check_variables, protocol_error, ro
 
 /// Delay before input is sent again to a program whose input buffer is full.
 const INPUT_RETRY_DELAY: Duration = Duration::from_millis(20);
-/// Variables that tell a program that it runs in a sandbox, and in which one.
+/// Environment variables that tell a program that it runs in a sandbox, and identify the sandbox.
 const OWN_VARIABLES: [&str; 3] = ["E2B_SANDBOX", "E2B_SANDBOX_ID", "E2B_TEMPLATE_ID"];
 
 #[derive(Default, Deserialize)]
@@ -55,7 +55,7 @@ struct Size {
     rows: u16,
 }
 
-/// Request message for a running program, with the fields of all methods.
+/// Request message for any method that addresses a running program. It has the union of those methods' fields.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Tell {
@@ -191,7 +191,7 @@ async fn tell(local: &LocalSandbox, method: &str, Tell { process, input, pty, si
 
 async fn feed(local: &LocalSandbox, process: &Selector, input: &Input) -> Result<(), Refusal> {
     let (bytes, mut connection) = (decode_base64(&input.stdin)?, local.short_lived().await?);
-    // Empty input is sent too, so that an unknown process is reported.
+    // Send empty input as one empty chunk, so that the client still gets an error if the process does not exist.
     for piece in bytes.chunks(PIECE).chain(bytes.is_empty().then_some(&[][..])) {
         let message = ToAgent::Tell { which: process.which(), what: ProgramAction::Input(piece.to_vec()) };
         while let Err(refusal) = round_trip(&mut connection, &message).await {

@@ -58,12 +58,13 @@ impl SdkRecipe {
 }
 
 impl SdkStep {
-    /// Returns the step for the log: only its first argument, since the values of variables may be secret.
+    /// Describes the step for the build log. Includes only the first argument, since later ones may be secret values of
+    /// environment variables.
     pub(crate) fn summary(&self) -> String {
         format!("{} {}", self.r#type, self.args.first().map_or("", String::as_str))
     }
 
-    /// Translates the step. `uploads` has the build's archives by their hashes.
+    /// Converts this SDK step to a step of the coordinator's build operation. `uploads` maps hashes to the uploaded archives.
     pub(crate) fn translate(&self, uploads: &HashMap<String, File>) -> Result<Step, Refusal> {
         let optional = |index: usize| self.args.get(index).filter(|text| !text.is_empty()).cloned();
         let required = |index| optional(index).ok_or_else(|| Refusal::bad(format!("{} lacks an argument", self.r#type)));

@@ -1,10 +1,11 @@
-//! Resources that a build requests. A build keeps the size of its base, so each value is a minimum that the base must meet.
+//! Checks the CPUs, memory and disk space that a build requests. A build cannot resize its base template, so each requested
+//! value is treated as a minimum.
 
 use serde::Deserialize;
 
 use crate::Refusal;
 
-/// Older SDKs always send a CPU count and a memory size, and use these defaults.
+/// The CPU count and memory size that older SDKs send when the user has not specified any.
 const DEFAULT_CPUS: u64 = 2;
 const DEFAULT_MEMORY_MB: u64 = 1024;
 
@@ -18,13 +19,14 @@ pub(crate) struct Resources {
     max_cpus: Option<u64>,
     #[serde(rename = "maxMemoryMB")]
     max_memory_mb: Option<u64>,
-    /// Free disk space after the last step.
+    /// Minimum free disk space in MB after the last build step.
     #[serde(rename = "minFreeDiskMb")]
     pub(crate) free_disk_mb: Option<u64>,
 }
 
 impl Resources {
-    /// Compares the request with the base's size. Returns warnings for values that are not met but may be an SDK's defaults.
+    /// Checks the requested CPUs and memory against those of the base template. Requesting more is an error, unless the value
+    /// is an older SDK's default, which only produces a warning.
     pub(crate) fn check(&self, cpus: u64, memory_mb: u64) -> Result<Vec<String>, Refusal> {
         let has_both = self.cpus.is_some() && self.memory_mb.is_some();
         let options = [

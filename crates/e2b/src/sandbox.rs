@@ -25,12 +25,13 @@ pub(crate) const ENVD_VERSION: &str = "0.6.4";
 const NEVER_MS: u64 = 7_258_118_400_000;
 /// Default lifetime of a sandbox, in seconds.
 pub(crate) const DEFAULT_LIFETIME_S: u32 = 300;
-/// Message for a sandbox that wants the internet and has no network.
+/// Message for a sandbox that requests internet access but has no network.
 pub(crate) const NO_NETWORK: &str = "the sandbox has no network: that needs a node with --guest-network and --guest-nat, and a template that has a network card";
-/// Name of the unsupported feature behind `memory: false`.
+/// Describes, for an "unsupported" error, the feature that an SDK requests with `memory: false`.
 pub(crate) const WITHOUT_MEMORY: &str = "keeping a sandbox's disk without its memory, or booting from it";
 
-/// Settings that only SDKs use. Machines that were forked in other ways have the defaults, so their ports are not public.
+/// Per-machine settings that only E2B's SDKs set. A machine that was not created through an SDK has the defaults, so its ports
+/// are not public.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Settings {
@@ -39,7 +40,7 @@ pub(crate) struct Settings {
     pub(crate) is_public: bool,
     /// Whether traffic resumes the sandbox if it is paused.
     pub(crate) resumes: bool,
-    /// `Host` header for requests to the sandbox's ports; `${PORT}` is replaced.
+    /// `Host` header for requests to the sandbox's ports. `${PORT}` in it is replaced with the port number.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) host: Option<String>,
 }
@@ -137,7 +138,8 @@ pub(crate) fn secrets_equal(one: &str, other: &str) -> bool {
     blake3::hash(one.as_bytes()) == blake3::hash(other.as_bytes())
 }
 
-/// Converts an SDK's timeout to a lifetime; 0 means that it expires immediately.
+/// Converts an SDK's timeout in seconds to a machine lifetime in milliseconds. A timeout of 0 makes the sandbox expire
+/// immediately.
 pub(crate) fn lifetime_ms(seconds: u32) -> u64 {
     (u64::from(seconds) * 1000).max(1)
 }

@@ -138,14 +138,14 @@ pub(crate) async fn pause(
     life.check_memory()?;
     check_running(&sandbox)?;
     if life.require_healthy_guest == Some(true) {
-        // Connecting includes a handshake, which the agent has to complete.
+        // Opening a connection serves as the health check, since the guest's agent must complete a handshake.
         let local = LocalSandbox::of(&gateway, sandbox.clone());
         drop(with_timeout(local.short_lived()).await?);
     }
     let Err(error) = gateway.operations.pause(&caller, &sandbox.id()).await else { return Ok(StatusCode::NO_CONTENT) };
     if let Some(found) = gateway.operations.find(sandbox.record.id, None).await? {
         check_running(&found.into())?;
-        // SDKs would take a 409 to mean that the sandbox is already paused.
+        // Respond with 500, because SDKs interpret a 409 as "the sandbox is already paused".
         return Err(Refusal { status: StatusCode::INTERNAL_SERVER_ERROR, ..error.into() });
     }
     Err(error.into())
@@ -157,7 +157,7 @@ pub(crate) async fn set_timeout(
     JsonBody(life): JsonBody<LifecycleRequest>,
 ) -> Result<StatusCode, Refusal> {
     check_running(&sandbox)?;
-    let timeout = life.timeout.ok_or_else(|| Refusal::bad("the request body has no timeout"))?;
+    let timeout = life.timeout.ok_or_else(|| Refusal::bad("the request body has no timeout field"))?;
     gateway.operations.renew_lifetime(sandbox.record.id, lifetime_ms(timeout))?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -191,7 +191,8 @@ pub(crate) async fn logs(Extension(sandbox): Extension<Sandbox>, uri: Uri) -> Re
     Ok(Json(if is_v2 { json!({ "logs": entries }) } else { json!({ "logs": lines, "logEntries": entries }) }))
 }
 
-/// Returns a single, current sample. No history is kept, since sampling would wake every sandbox.
+/// Returns one sample of the sandbox's current resource usage. No history is kept, since periodic sampling would wake every
+/// idle sandbox.
 pub(crate) async fn metrics(
     State(gateway): State<Arc<Gateway>>,
     Extension(sandbox): Extension<Sandbox>,

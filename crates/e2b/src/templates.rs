@@ -55,7 +55,7 @@ pub(crate) async fn resolve(gateway: &Gateway, caller: &Caller, given: &str) -> 
     Ok((name, digest.ok_or_else(unknown)?))
 }
 
-/// Returns the names for these tags of a template, after checking that each may be used as a tag.
+/// Returns the full template name for each of these tags, after checking that each name may be used as a tag.
 pub(crate) async fn tagged(
     gateway: &Gateway,
     caller: &Caller,

@@ -26,8 +26,8 @@ const INTERPRETER: u16 = 49_999;
 const ACCESS_TOKEN: &str = "x-access-token";
 const TRAFFIC_TOKEN: &str = "e2b-traffic-access-token";
 
-/// Limits concurrent searches for the sandbox that a signed URL belongs to. Each checks all sandboxes, and unauthenticated
-/// clients can trigger one.
+/// Limits concurrent searches for the sandbox that a signed URL belongs to. A search is expensive, since it checks every
+/// sandbox, and unauthenticated clients can trigger it.
 pub(crate) struct Searches(tokio::sync::Semaphore);
 
 impl Default for Searches {
@@ -36,7 +36,7 @@ impl Default for Searches {
     }
 }
 
-/// Port of a sandbox.
+/// The destination of a request: a sandbox and one of its ports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Target {
     pub(crate) id: MachineId,
@@ -138,7 +138,7 @@ fn check_token(sandbox: &Sandbox, port: u16, request: &Request) -> Result<(), Re
     let shows = |name: &str, token: String| secrets_equal(header_text(request.headers(), name), &token);
     match port {
         ENVD | INTERPRETER if shows(ACCESS_TOKEN, sandbox.access_token()) => Ok(()),
-        // SDKs send only the traffic token to this path.
+        // For `/contexts`, SDKs send the traffic token but not the access token, so accept the traffic token here.
         INTERPRETER if request.uri().path().starts_with("/contexts") && shows(TRAFFIC_TOKEN, sandbox.traffic_token()) => Ok(()),
         ENVD if request.uri().path() == "/files" => {
             let asked: FileQuery = query(request.uri())?;
@@ -173,7 +173,7 @@ async fn tunnel(local: &LocalSandbox, port: u16, mut request: Request) -> Result
     headers.insert("x-forwarded-proto", HeaderValue::from_static(if origin.is_tls { "https" } else { "http" }));
     headers.remove(TRAFFIC_TOKEN);
     if port == INTERPRETER {
-        // Code in the interpreter must not see the credentials that SDKs send along.
+        // Remove the SDK's credential headers, so that code running in the interpreter cannot read them.
         for name in [ACCESS_TOKEN, "x-api-key"] {
             headers.remove(name);
         }

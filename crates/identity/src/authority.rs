@@ -77,8 +77,8 @@ impl Root {
         let peer = certificate.peer();
         let unknown = NotTrusted::Unknown { node: peer.node, fingerprint: peer.fingerprint };
         let parsed = ParsedCertificate::try_from(certificate.der()).map_err(|_| unknown.clone())?;
-        // The validity period is checked elsewhere, with its own errors, so verify at a time inside it. An untrusted peer can
-        // present arbitrary dates.
+        // Verify the signature at a time within the certificate's validity period, because expiry is checked separately and has
+        // its own errors. Use checked arithmetic, since an untrusted peer can present arbitrary dates.
         let last = peer.not_after.checked_sub(Duration::from_secs(1)).filter(|last| *last >= peer.not_before);
         let within = now.clamp(peer.not_before, last.ok_or_else(|| unknown.clone())?);
         let since = within.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();

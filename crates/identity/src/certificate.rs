@@ -234,7 +234,7 @@ impl Identity {
         &self.certificate
     }
 
-    /// The certificate as PEM, to give to others.
+    /// Returns the certificate as PEM, for sharing with other nodes.
     #[must_use]
     pub fn certificate_pem(&self) -> &str {
         &self.certificate_pem
@@ -280,7 +280,7 @@ impl fmt::Debug for Identity {
     }
 }
 
-/// The first certificate of an untrusted PEM file, as bytes.
+/// Returns the DER bytes of the first certificate in an untrusted PEM file.
 pub(crate) fn first_of(pem: &[u8]) -> Result<CertificateDer<'static>, CertificateError> {
     if pem.len() > PEM_SIZE_MAX {
         return Err(CertificateError::TooLarge { bytes: pem.len(), most: PEM_SIZE_MAX });

@@ -1,5 +1,5 @@
-//! TLS for the HTTP API. The server presents its node certificate or one supplied by the administrator. A client may present a
-//! certificate too; only its public key is used.
+//! TLS for the HTTP API. The server presents its node certificate, or a certificate supplied by the administrator. A client may
+//! present a certificate too, of which only the public key is used.
 
 use std::time::SystemTime;
 
@@ -17,9 +17,9 @@ const HTTP: &[u8] = b"http/1.1";
 
 /// A certificate chain and the private key of its leaf, as parsed by [`crate::pem`].
 pub struct Shown {
-    /// The chain.
+    /// The certificate chain, leaf first.
     pub certificates: Vec<CertificateDer<'static>>,
-    /// The key.
+    /// The private key of the leaf certificate.
     pub key: PrivateKeyDer<'static>,
 }
 
@@ -132,7 +132,8 @@ pub fn key_digest_of_pem(pem: &[u8]) -> Result<Digest, CertificateError> {
     key_digest(&first_of(pem)?)
 }
 
-/// Accepts every client, with or without a certificate. Its key is looked up later, when it makes a request.
+/// Client verifier that accepts every client, with or without a certificate. The client's public key is matched to a user
+/// later, for each request.
 #[derive(Debug)]
 struct AnyKey;
 

@@ -41,7 +41,7 @@ pub enum PemError {
     Cut,
     #[error("the key is encrypted with a passphrase; decrypt it with `openssl pkey -in FILE -out NEW`")]
     Encrypted,
-    #[error("the data between BEGIN and END is corrupt")]
+    #[error("the PEM data between the BEGIN and END lines is corrupt")]
     Damaged,
 }
 
@@ -57,7 +57,7 @@ pub fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, PemError
     if all.is_empty() { Err(cause(&text, &Error::NoItemsFound, WANTED)) } else { Ok(all) }
 }
 
-/// The private key of a file.
+/// Returns the private key in a PEM file.
 ///
 /// # Errors
 /// [`PemError`] if the file is malformed or contains no unencrypted private key.

@@ -7,7 +7,7 @@ use crate::certificate::{Certificate, Identity, IdentityError, provider};
 
 /// Signature scheme of node keys: ECDSA P-256 with SHA-256, ASN.1 encoded.
 const SCHEME: SignatureScheme = SignatureScheme::ECDSA_NISTP256_SHA256;
-/// Error text for other key types.
+/// Error message for a key that is not an ECDSA P-256 key.
 pub(crate) const UNSUPPORTED_KEY_TYPE: &str = "unsupported key type: nodes use ECDSA P-256";
 
 impl Identity {

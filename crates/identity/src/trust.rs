@@ -1,5 +1,5 @@
-//! The peers that this node trusts. Certificates are pinned, each with the tenants that its node may read. In a cluster,
-//! certificates signed by the cluster's CA are accepted too, unless the node is revoked.
+//! The peers that this node trusts. Each peer's certificate is pinned, together with the tenants whose images the peer may
+//! read. In a cluster, certificates signed by the cluster's CA are accepted too, unless the node is revoked.
 //!
 //! All other certificates are rejected. The peer must also prove possession of the key, and the certificate must be within its
 //! validity period. TLS sessions are never resumed, since that would skip these checks.
@@ -49,7 +49,7 @@ struct Cluster {
 pub struct Trusted {
     /// Node details from the certificate.
     pub peer: Peer,
-    /// The tenants whose images it may read.
+    /// The tenants whose images the peer may read.
     pub tenants: BTreeSet<Tenant>,
 }
 

@@ -32,7 +32,7 @@ pub struct Verifier<C> {
 }
 
 impl<C: Check> Verifier<C> {
-    /// Creates a verifier that runs `check`.
+    /// Creates a TLS certificate verifier that uses `check` to accept or reject certificates.
     pub fn new(check: C) -> Arc<Self> {
         Arc::new(Self { check, provider: provider() })
     }

@@ -28,17 +28,17 @@ use types::secret::without_values;
 const FILE: &str = "audit.jsonl";
 /// Size at which the log file is rotated.
 const FILE_BYTES_MAX: u64 = 64 << 20;
-/// Maximum number of characters that are logged of client-supplied text. The second limit is for the HTTP method.
+/// Maximum number of characters that are logged from each client-supplied text field, and from the HTTP method.
 const TEXT_MAX: usize = 512;
 const METHOD_MAX: usize = 16;
-/// Maximum line length. An escaped character takes up to six bytes.
+/// Maximum length of a log line in bytes. It allows for JSON escaping, which expands a character to up to six bytes.
 const LINE_BYTES_MAX: u64 = 16 << 10;
 const HASH: &str = ",\"hash\":\"";
 
-/// Summary of a verified chain.
+/// Summary of an audit log whose hash chain has been verified.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Checked {
-    /// Sequence number of the first line present. Rotated files may have been moved elsewhere.
+    /// Sequence number of the first line found. It is above 1 if older, rotated files have been moved elsewhere.
     pub first: u64,
     /// Sequence number of the last line; 0 if the log is empty.
     pub last: u64,
@@ -46,12 +46,12 @@ pub struct Checked {
     pub hash: String,
 }
 
-/// Returns the entry that marks a gap in the log.
+/// Returns the entry that records that log lines were lost because a write failed.
 fn gap_marker() -> Asked {
     Asked { who: "this node".to_owned(), about: Some("lines are missing before this one".to_owned()), ..Asked::default() }
 }
 
-/// The end of a chain.
+/// The position of the last line in the audit log's hash chain.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Head {
     /// Sequence number of the last line; 0 if the log is empty.
@@ -154,7 +154,7 @@ impl Audit {
         if log.has_failed { Err(AuditError::File { path, source: full() }) } else { Ok(()) }
     }
 
-    /// Returns at most `most` lines after sequence number `after`, and the end of the chain.
+    /// Returns at most `most` lines after sequence number `after`, and the sequence number and digest of the log's last line.
     ///
     /// # Errors
     /// [`AuditError::File`] if a log file cannot be read.
@@ -180,7 +180,7 @@ impl Audit {
     }
 }
 
-/// Verifies the whole chain in a data directory.
+/// Verifies the hash chain across all audit log files in a data directory.
 ///
 /// # Errors
 /// [`AuditError`] for the first corrupt line or unreadable file.
@@ -259,7 +259,7 @@ fn read(text: &str) -> Result<VerifiedLine, String> {
     let hash = hash.strip_suffix("\"}").ok_or("the line is truncated")?;
     let body = format!("{body}}}");
     if Digest::of(body.as_bytes()).to_string() != hash {
-        return Err("digest mismatch".to_owned());
+        return Err("its content does not match its digest".to_owned());
     }
     let line: Line = serde_json::from_str(&body).map_err(|error| without_values(&error.to_string()))?;
     if line.seq == 0 {
@@ -272,7 +272,7 @@ fn truncate(text: &str, most: usize) -> String {
     text.chars().take(most).collect()
 }
 
-/// Lists the files of the chain, oldest first.
+/// Lists the audit log's files, oldest first.
 fn files(directory: &Path) -> Result<Vec<PathBuf>, AuditError> {
     let mut rotated = rotated(directory)?;
     let current = directory.join(FILE);
@@ -297,7 +297,7 @@ fn rotated(directory: &Path) -> Result<Vec<(u64, PathBuf)>, AuditError> {
     Ok(found)
 }
 
-/// Returns the end of the chain in the newest rotated file.
+/// Returns the sequence number and digest of the last line in the newest rotated file.
 fn last_rotated_head(directory: &Path) -> Result<Option<Head>, AuditError> {
     let Some((_, path)) = rotated(directory)?.into_iter().max() else { return Ok(None) };
     let failed = |source| AuditError::File { path: path.clone(), source };
@@ -384,7 +384,7 @@ mod tests {
             let at = rng.usize(0..lines.len());
             let mut changed: Vec<String> = lines.iter().map(|line| (*line).to_owned()).collect();
             match rng.u8(0..4) {
-                // Truncation is only detectable with a digest recorded elsewhere.
+                // Never remove the last line here: truncation can only be detected with a digest recorded elsewhere.
                 0 if at + 1 < lines.len() => drop(changed.remove(at)),
                 1 => changed.insert(at, lines[at].to_owned()),
                 2 if at + 1 < lines.len() => changed.swap(at, at + 1),
@@ -396,7 +396,8 @@ mod tests {
                 }
             }
             std::fs::write(&path, changed.join("\n") + "\n").unwrap();
-            // Missing first lines may have been rotated and moved away, so they are reported through `first`.
+            // Removing the first line is not an error, since it looks like a rotated file that was moved away. It shows up in
+            // `Checked::first` instead.
             if changed.len() < lines.len() && at == 0 {
                 assert_eq!(verify(place.path()).unwrap().first, 2);
                 continue;
@@ -405,12 +406,12 @@ mod tests {
         }
         std::fs::write(&path, &whole).unwrap();
         assert_eq!(verify(place.path()).unwrap().last, 20);
-        // A corrupt log is not appended to: later lines would bury the corruption.
+        // Appending to a corrupt log must be refused, because later lines would hide the corruption.
         std::fs::write(&path, format!("{whole}nonsense\n")).unwrap();
         assert!(matches!(Audit::open(place.path()), Err(AuditError::Damaged { .. })));
     }
 
-    /// Clients control the text in their line, even if the request is rejected.
+    /// Even a rejected request puts client-controlled text into the log, so oversized text must not make the line unreadable.
     #[test]
     fn oversized_request_leaves_a_readable_line() {
         let place = tempfile::tempdir().unwrap();
@@ -432,7 +433,7 @@ mod tests {
         let kept = std::mem::replace(&mut audit.lock().file, file);
         assert!(audit.write(asked("/v1/forks")).is_err() && audit.check().is_err());
         audit.lock().file = kept;
-        // The gap marker precedes the next line.
+        // After the failed write, the next successful write must insert a gap marker before its own line.
         audit.write(asked("/v1/machines")).unwrap();
         let (lines, _) = audit.lines(0, 10).unwrap();
         assert_eq!(lines[1].asked, gap_marker());

@@ -12,7 +12,7 @@ use tokio::sync::Semaphore;
 
 use super::error::NodeError;
 
-/// The queue in front of the engine.
+/// A bounded queue that limits the number of concurrent engine calls.
 #[derive(Debug)]
 pub struct Calls {
     permits: Arc<Semaphore>,
@@ -54,7 +54,7 @@ impl Calls {
 
     /// Rejects new calls and waits at most `deadline` for running ones. Returns whether all have finished.
     pub async fn stop(&self, deadline: Duration) -> bool {
-        // Closing rejects the queued calls. The running calls have finished once every permit is back.
+        // Closing the semaphore rejects the queued calls. The running calls have finished once all permits have been returned.
         self.permits.close();
         let all_ended = async {
             while self.permits.available_permits() < self.at_once as usize {

@@ -10,7 +10,7 @@ use vm::{Backend, Host, HostError};
 
 use super::engine::{EngineError, ErrorKind};
 
-/// Describes the slowdown without KVM, as measured with CPU-bound programs.
+/// User-facing text that states how much slower the software CPU is than KVM, as measured with CPU-bound programs.
 pub const SLOWER: &str = "CPU-bound programs run about 7 to 20 times slower than on KVM; boots and forks do not";
 
 /// The CPU backend that runs machines.

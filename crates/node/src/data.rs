@@ -33,7 +33,7 @@ const LOCK: &str = "lock";
 const NODE: &str = "node.json";
 /// Maximum size of `node.json`, well above what any format needs.
 const NODE_BYTES_MAX: usize = 1 << 16;
-/// Maximum time to wait for a killed node to exit and release the lock.
+/// Maximum time to wait for a killed node process to exit and release its lock on the data directory.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 const IMAGES: &str = "images";
 const TRUST: &str = "trust";
@@ -156,7 +156,7 @@ impl DataDirectory {
         }
     }
 
-    /// Makes this the data directory of `node`.
+    /// Replaces the node ID stored in this data directory with `node`.
     ///
     /// # Errors
     /// As for [`DataDirectory::replace`]. The directory keeps its previous node ID.
@@ -263,7 +263,8 @@ impl DirectoryPath<'_> {
         Ok(())
     }
 
-    /// Reads or generates the node's ID. Rewrites the file atomically at each start, which checks that the disk is not full.
+    /// Reads or generates the node's ID. `node.json` is rewritten atomically at each start, so that a full disk is detected at
+    /// startup.
     fn identity(&self, directory: &OwnedFd) -> Result<Uuid, DataError> {
         let path = || self.directory.join(NODE);
         let node = match files::read(directory, NODE, NODE_BYTES_MAX) {
@@ -292,12 +293,12 @@ impl DirectoryPath<'_> {
     }
 }
 
-/// Returns whether a process is exiting or gone, that is, has no executable.
+/// Returns whether a process is exiting or gone, which is detected by its no longer having an executable.
 fn is_exiting(pid: u32) -> bool {
     std::fs::read_link(format!("/proc/{pid}/exe")).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
 }
 
-/// The only field of `node.json` that every format has.
+/// Used to read only the format version from `node.json`, since that is the one field that all versions share.
 #[derive(Deserialize)]
 struct FormatOnly {
     format: u32,

@@ -32,7 +32,7 @@ pub trait Machines: Send + Sync + 'static {
         Err(no_guests())
     }
 
-    /// Checks that this node has a network for guests.
+    /// Checks that this node was started with a guest network.
     ///
     /// # Errors
     /// [`EngineError`] of kind [`ErrorKind::NoGuestNetwork`].
@@ -71,8 +71,8 @@ pub trait Machines: Send + Sync + 'static {
     /// [`EngineError`] if the image cannot be created. The machine is unaffected.
     fn freeze(&self, machine: MachineId) -> Result<(ImageFacts, FreezeFacts), EngineError>;
 
-    /// Makes the guest check that its memory matches its image and that it has its own ID. Works only for children of images
-    /// from [`Images::prepare`], and only before they run any other command.
+    /// Makes the guest check that its memory matches its image and that it has received its own machine ID. Works only for
+    /// children of images from [`Images::prepare`], and only before they run any other command.
     ///
     /// # Errors
     /// [`EngineError`] of kind [`ErrorKind::WrongProof`] if the proof is wrong.
@@ -108,7 +108,7 @@ pub trait Machines: Send + Sync + 'static {
     /// [`EngineError`] if the machine is unknown or its console cannot be read.
     fn console(&self, machine: MachineId) -> Result<(Vec<u8>, u64), EngineError>;
 
-    /// Subscribes to machines that exit on their own. The node calls this once.
+    /// Returns a channel that reports each machine that exits without being killed by the node. The node calls this once.
     fn ended(&self) -> Receiver<(MachineId, Ended)>;
 }
 
@@ -244,10 +244,10 @@ pub trait Store: Send + Sync + 'static {
 
 /// The backend that runs machines on one host.
 pub trait Engine: Machines + Images + Store {
-    /// Returns the CPU that guests see on this host, which determines which images can run.
+    /// Returns the CPU profile that guests see on this host. The profile determines which images can run here.
     fn cpu(&self) -> CpuProfile;
 
-    /// Returns the host, which knows the other CPU models that guests can be given. `None` for a fake engine.
+    /// Returns the host description, which lists the CPU models that this host can offer to guests. `None` for a fake engine.
     fn host(&self) -> Option<&vm::Host>;
 
     /// Returns the number of shells (pre-built workers) in the pool, by class.
@@ -297,22 +297,22 @@ pub struct Forked {
     pub first: Duration,
     /// Breakdown of that time by stage.
     pub stages: ForkStages,
-    /// Whether the pool had a shell ready for the child.
+    /// Whether the pool had a shell (a pre-built worker process) ready for the child.
     pub had_shell: bool,
 }
 
 /// The stages of a fork. Their sum is [`Forked::first`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ForkStages {
-    /// Getting a shell: from the pool, or by building one.
+    /// Time taken to get a shell (a pre-built worker process) from the pool, or to build one.
     pub shell: Duration,
-    /// Sending the image's file descriptors and the child's identity to the worker.
+    /// Time taken to send the image's file descriptors and the child's identity to the worker.
     pub send: Duration,
-    /// Mapping the image's memory.
+    /// Time taken to map the image's memory.
     pub map: Duration,
-    /// Restoring registers and devices.
+    /// Time taken to restore registers and devices.
     pub restore: Duration,
-    /// Running the guest until its first VM exit.
+    /// Time for which the guest ran until its first VM exit.
     pub run: Duration,
     /// Whether the guest had a VM exit before the fork stopped waiting for it. If not, `run` is zero.
     pub first_exit_seen: bool,
@@ -329,28 +329,29 @@ pub struct ImageFacts {
     pub tenant: Tenant,
     /// The class of shell (pre-built worker) that the image's children need.
     pub class: Class,
-    /// Number of branches between this image and its original parent.
+    /// Number of branch operations that lead from the original image to this image.
     pub depth: u32,
     /// Size in bytes of the layers that were created for this image.
     pub own_bytes: u64,
     /// Size in bytes of all its layers, including those shared with other images.
     pub stored_bytes: u64,
-    /// Whether its children can produce a [`Proof`].
+    /// Whether children of this image support memory verification, which yields a [`Proof`].
     pub verifiable: bool,
     /// The CPU that the image was created on, which its children require.
     pub cpu: CpuProfile,
 }
 
-/// The resident part of an image on this node, and the sources of the rest.
+/// How much of an image is in this node's memory, and which nodes the rest is fetched from.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Residency {
     /// Size of the image's non-zero memory in bytes.
     pub data_bytes: u64,
-    /// Number of those bytes that are resident.
+    /// Number of bytes of `data_bytes` that are in this node's memory.
     pub resident_bytes: u64,
     /// Whether the image is fully resident and verified, so that no page fault waits for another node.
     pub is_settled: bool,
-    /// Time from opening the image until it settled. `None` before that, and for images created or loaded on this node.
+    /// Time from opening the image until it was fully resident and verified. `None` before that, and for images created or
+    /// loaded on this node.
     pub settled_after: Option<Duration>,
     /// Number of children's page faults on memory that was not resident yet.
     pub faults: u64,
@@ -385,11 +386,11 @@ pub struct SourceFacts {
     pub node: Option<NodeId>,
     /// Number of extents received from the source.
     pub extents: u64,
-    /// Size of those extents on the wire, in bytes.
+    /// Total size in bytes of the extents received from the source, as transferred.
     pub bytes: u64,
     /// Number of failed requests.
     pub failures: u64,
-    /// Whether this node still sends it requests.
+    /// Whether this node still sends requests to the source.
     pub state: SourceState,
 }
 
@@ -430,11 +431,11 @@ pub struct Usage {
     pub pss_bytes: u64,
     /// Memory that no other process maps.
     pub private_bytes: u64,
-    /// Size of its page tables.
+    /// Size of the worker process's page tables on the host.
     pub page_table_bytes: u64,
     /// CPU time so far.
     pub cpu: Duration,
-    /// Page faults so far on memory of its image that was not resident.
+    /// Number of page faults so far on image memory that was not resident yet.
     pub faults: u64,
 }
 
@@ -447,7 +448,7 @@ pub struct Ended {
     pub detail: String,
 }
 
-/// The pool's shells of one class.
+/// Counts of the pool's shells (pre-built worker processes) for one machine class.
 #[derive(Clone, Copy, Debug)]
 pub struct PoolFacts {
     /// The class that the shells are built for.

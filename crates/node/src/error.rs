@@ -24,7 +24,7 @@ pub enum NodeError {
     Count { asked: u64, max: u64 },
     #[error(transparent)]
     Memory(#[from] MemorySizeError),
-    #[error("invalid size for the disk, which is kept in memory: {0}")]
+    #[error("invalid size for the in-memory guest disk: {0}")]
     Disk(MemorySizeError),
     #[error("invalid number of virtual CPUs {asked}: must be 1 to 8")]
     Vcpus { asked: u64 },
@@ -32,7 +32,7 @@ pub enum NodeError {
     Limit,
     #[error("invalid labels ({count} labels, {bytes} bytes): the limit is 64 labels and 16384 bytes, and each needs a name")]
     Labels { count: usize, bytes: usize },
-    #[error("the lifetime must not be 0 ms")]
+    #[error("the machine's lifetime must not be 0 ms")]
     Lifetime,
     #[error(transparent)]
     Egress(#[from] crate::nat::RulesError),
@@ -40,11 +40,11 @@ pub enum NodeError {
     NoNat,
     #[error("cannot publish {given}: {why}")]
     Publish { given: String, why: String },
-    #[error("memory and virtual CPUs can only be set for a built-in guest; an image defines its own")]
+    #[error("memory and virtual CPUs can only be set for a built-in guest; children of an image inherit both")]
     ClassIsGiven,
     #[error("the request specifies no machines")]
     NothingNamed,
-    #[error("the request specifies both machine IDs and all machines")]
+    #[error("the request must specify either machine IDs or all machines, not both")]
     IdsAndAll,
     #[error(transparent)]
     Name(#[from] NameError),

@@ -39,9 +39,9 @@ pub struct FakeOptions {
     pub store_full: bool,
     /// Time until a remote image is fully resident.
     pub settle: Duration,
-    /// Whether the holders of images are lost when half of the memory has arrived.
+    /// Whether the fetch of a remote image loses all of its holders once half of the memory has arrived.
     pub loses_sources: bool,
-    /// Whether an image can be opened even if its holders do not listen.
+    /// Whether opening a remote image succeeds even if none of its holders accepts connections.
     pub opens_all: bool,
     /// Whether the engine reports the software CPU.
     pub in_software: bool,
@@ -72,7 +72,7 @@ struct State {
     stopped: bool,
 }
 
-/// A remote image that was opened.
+/// The simulated fetch of an image that was opened from other nodes.
 struct Opened {
     at: Instant,
     holders: Vec<SocketAddr>,
@@ -99,7 +99,7 @@ impl FromStr for FakeOptions {
                 "opens_all" => options.opens_all = number != 0,
                 "in_software" => options.in_software = number != 0,
                 "loses_sources" => options.loses_sources = number != 0,
-                _ => return Err(format!("unknown option {key:?}")),
+                _ => return Err(format!("unknown option for the fake engine: {key:?}")),
             }
         }
         Ok(options)
@@ -183,7 +183,7 @@ impl FakeEngine {
             .then(|| Ended { reason: Reason::GuestShutdown, detail: format!("child number {number}") });
         state.machines.insert(id, (image, ended.clone()));
         if let Some(ended) = ended {
-            // The receiver is gone when the node is stopping.
+            // Ignore a send error: the receiver has been dropped if the node is stopping.
             let _ = state.exit_sender.send((id, ended));
         }
         let stages = ForkStages {
@@ -241,7 +241,7 @@ impl Machines for FakeEngine {
         let (ours, its) = UnixStream::pair().map_err(|source| error(ErrorKind::Exhausted, &source.to_string()))?;
         let exit_sender = state.exit_sender.clone();
         let crash: Crash = Box::new(move |reason| {
-            // The receiver is gone when the node is stopping.
+            // Ignore a send error: the receiver has been dropped if the node is stopping.
             let _ = exit_sender.send((machine, Ended { reason, detail: "requested by the test".to_owned() }));
         });
         let spawned = std::thread::Builder::new().stack_size(GUEST_STACK).spawn(move || fake_guest::serve(its, &crash));
@@ -478,6 +478,6 @@ fn error(kind: ErrorKind, message: &str) -> EngineError {
     EngineError {
         kind,
         message: message.to_owned(),
-        remedy: "this is the fake engine: start it with different options".to_owned(),
+        remedy: "the fake engine simulated this failure; start it with different options".to_owned(),
     }
 }

@@ -21,7 +21,7 @@ use super::trust::{Certificate, CertificateError, Certificates, Role, TrustError
 const BEGIN: &str = "-----BEGIN CERTIFICATE-----\n";
 const END: &str = "-----END CERTIFICATE-----\n";
 const CONNECT_DEADLINE: Duration = Duration::from_secs(5);
-/// Validity period of a certificate, from the start of the node.
+/// Validity period of a fake certificate, counted from the time at which the node starts.
 const VALID_FOR: Duration = Duration::from_secs(365 * 86_400);
 
 /// The socket that a node listens on.
@@ -56,7 +56,7 @@ impl FakeListener {
                 let serve = Arc::clone(&serve);
                 tokio::spawn(async move {
                     let mut id = [0; 16];
-                    // A peer that only probes the port sends nothing.
+                    // Ignore connections that close without sending a node ID, such as reachability probes.
                     if stream.read_exact(&mut id).await.is_ok() {
                         serve.serve(NodeId::from_uuid(Uuid::from_bytes(id)), Box::new(stream)).await;
                     }

@@ -12,7 +12,7 @@ pub(crate) enum Fitness {
 impl Fitness {
     pub(crate) fn of(is_settled: bool, has_failed: bool) -> Self {
         match (is_settled, has_failed) {
-            // The fetch may have failed just as the last extent arrived.
+            // A fully resident copy is usable even if its fetch reported a failure just as the last extent arrived.
             (true, _) => Self::Whole,
             (false, false) => Self::Arriving,
             (false, true) => Self::Failed,

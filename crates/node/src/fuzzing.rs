@@ -11,14 +11,15 @@ pub type Target = (&'static str, fn(&[u8]));
 /// All fuzz targets of this crate.
 pub const TARGETS: [Target; 4] = [("dns", dns), ("firewall", firewall), ("about_image", about), ("from_agent", from_agent)];
 
-/// Fuzzes the metadata that a holder sends along with an image's head.
+/// Fuzzes the parser of the metadata that another node sends along with an image's header (its head).
 pub fn about(bytes: &[u8]) {
     let about = About::decode(bytes);
     assert_ne!(about.pattern_pages, Some(0), "verifying zero pages proves nothing");
     assert_eq!(About::decode(&about.encode()), about);
 }
 
-/// Fuzzes DNS queries and responses. A forwarded query must ask for the name that was checked.
+/// Fuzzes the DNS query and response parsers. The query that is sent upstream must contain the same name that was checked
+/// against the guest's rules.
 pub fn dns(bytes: &[u8]) {
     use crate::nat::names::{addresses, question};
     if let Some((name, plain)) = question(bytes) {

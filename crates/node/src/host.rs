@@ -1,4 +1,5 @@
-//! Queues in front of a node's [`Service`]. Requests from users and other nodes, and job tasks, all pass through them.
+//! Call queues for a node's [`Service`]. Requests from users, requests from other nodes and job tasks all reach the service
+//! through these queues.
 //!
 //! Each kind of call has its own queue, so that a burst of one kind does not delay the others. No call waits for another node:
 //! two nodes that called each other would deadlock.
@@ -13,9 +14,9 @@ use crate::service::Service;
 /// A node's service, with a queue for each kind of call.
 pub struct Host {
     service: Arc<Service>,
-    /// Mutating calls.
+    /// Queue for calls that change state.
     writes: Calls,
-    /// Read-only calls, which a burst of forks must not delay.
+    /// Queue for read-only calls. It is separate so that a burst of forks does not delay them.
     reads: Calls,
     /// Calls for job tasks. The queue is unbounded, since placement already limits how many tasks a node gets.
     work: Calls,

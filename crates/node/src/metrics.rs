@@ -49,11 +49,13 @@ const TASKS: &str = "farfork_cluster_tasks";
 const TASK_ENDS: &str = "farfork_task_ends_total";
 const CERTIFICATE_EXPIRES: &str = "farfork_certificate_expires_seconds";
 
-/// Buckets in seconds, from a stage of a few microseconds to building a shell (a pre-built worker) on demand.
+/// Histogram buckets for fork stages, in seconds. They range from a few microseconds to the time needed to build a shell (a
+/// pre-built worker) on demand.
 const STAGE_BUCKETS: &[f64] =
     &[5e-6, 1e-5, 2e-5, 5e-5, 1e-4, 2e-4, 3e-4, 5e-4, 7.5e-4, 1e-3, 1.5e-3, 2e-3, 3e-3, 5e-3, 1e-2, 2e-2, 5e-2, 0.1, 0.25, 1.0];
 
-/// Buckets in seconds, from waking a child whose page has already arrived to the page deadline.
+/// Histogram buckets for page faults, in seconds. They range from the time to wake a child whose page has already arrived, up
+/// to the page deadline.
 const FAULT_BUCKETS: &[f64] =
     &[5e-6, 1e-5, 2e-5, 5e-5, 1e-4, 2e-4, 3e-4, 5e-4, 7.5e-4, 1e-3, 2e-3, 5e-3, 1e-2, 2e-2, 5e-2, 0.1, 0.25, 1.0, 5.0, 30.0];
 
@@ -62,7 +64,7 @@ static FORKED: AtomicU64 = AtomicU64::new(0);
 static FETCHED_BYTES: AtomicU64 = AtomicU64::new(0);
 static SERVED_BYTES: AtomicU64 = AtomicU64::new(0);
 
-/// Counters since the process started. Two samples give a rate.
+/// Cumulative counters since the process started. Compute rates from the difference between two samples.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Totals {
     /// Number of children forked.
@@ -134,7 +136,8 @@ pub fn certificate_until(until: SystemTime) {
     gauge!(CERTIFICATE_EXPIRES).set(until.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs_f64());
 }
 
-/// Moves samples into their buckets. Call this every few seconds, or histograms use more and more memory between scrapes.
+/// Moves buffered histogram samples into their buckets. Call this every few seconds, or the buffers grow without bound between
+/// scrapes.
 pub fn upkeep() {
     handle().run_upkeep();
 }
@@ -201,7 +204,7 @@ pub fn user_connections(now: usize) {
 /// Durations of the consecutive stages of a remote page fault.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct FaultStages {
-    /// From the earliest known time of the access until the pager read the fault.
+    /// Time from the guest's memory access, as far as it is known, until the pager read the fault from the userfaultfd.
     pub uffd_read: Duration,
     /// Time from reading the fault until the extent was requested.
     pub queue: Duration,
@@ -209,7 +212,7 @@ pub struct FaultStages {
     pub wire: Duration,
     /// Time taken to verify the extent.
     pub verify: Duration,
-    /// Time taken to put the extent's pages in place.
+    /// Time taken to copy the extent's pages into the image's memory.
     pub publish: Duration,
     /// Time taken to wake the child.
     pub wake: Duration,
@@ -252,12 +255,12 @@ pub fn opened(stages: &OpenStages) {
     }
 }
 
-/// The origin or destination of image memory.
+/// Category under which bytes of image memory are counted: how they were obtained, or that they were served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PageBytes {
     /// Fetched on demand for a waiting child.
     Demand,
-    /// Prefetched, because earlier children touched it.
+    /// Prefetched, because earlier children of the image accessed this memory.
     Replay,
     /// Fetched in the background.
     Stream,
@@ -310,7 +313,7 @@ pub fn quarantined() {
     counter!(QUARANTINES).increment(1);
 }
 
-/// Counts a poisoned host image: one that contains pages which the pager did not place.
+/// Counts a poisoned host image: a partially fetched image whose memory contains pages that the pager did not write.
 pub fn poisoned() {
     counter!(POISONED).increment(1);
 }
@@ -347,7 +350,7 @@ fn handle() -> &'static PrometheusHandle {
     })
 }
 
-/// Initializes counters to 0. Otherwise a rate would miss the event that creates the counter.
+/// Initializes counters to 0. Otherwise Prometheus would first see a counter at 1, and `rate()` would miss that first event.
 fn start_at_zero() {
     [QUARANTINES, POISONED, HEDGES].into_iter().for_each(|name| counter!(name).increment(0));
     PageBytes::ALL.into_iter().for_each(|kind| page_bytes(kind, 0));

@@ -27,13 +27,13 @@ pub struct NetworkSettings {
     pub host_image_bytes: Option<u64>,
     /// Whether extents that no child has touched are fetched too, so that images become fully resident.
     pub streams: bool,
-    /// Whether extents that children on other hosts touched first are prefetched (`replay`).
+    /// Whether to prefetch the extents that children on other hosts accessed first (called `replay` in metrics).
     pub replays: bool,
-    /// Whether background transfers share one connection with demand transfers.
+    /// Whether background transfers use the same connection as the transfers that serve page faults.
     pub has_one_connection: bool,
 }
 
-/// The parts of a node that deal with other nodes.
+/// A node's addresses, trust store and transport for communicating with other nodes.
 pub struct Network {
     /// The bound listen address, with the actual port, or `None` if the node does not listen.
     pub listening: Option<SocketAddr>,

@@ -31,23 +31,26 @@ use vm::image::{Image, SaveError};
 use super::metrics::{self, PageBytes};
 use super::pager::Handle;
 
-/// Maximum time to wait for the digests of a freshly opened image before telling the reader to retry.
+/// Maximum time to wait for the extent digests of an image that this node has only just opened. After that, the reading node is
+/// told to retry.
 const DIGESTS_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Maximum time to wait for an extent that this node must fetch first. After that it is reported absent, and the reader
 /// retries.
 const PULL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Maximum time to wait for this node's cluster state to catch up with a grant before rejecting the reader.
+/// Maximum time to wait for a reading node's permission to appear in this node's replica of the cluster state. After that, the
+/// request is rejected.
 const GRANT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum number of images for which prefetch hints are kept.
 const HINTS_MAX: usize = 1024;
 
-/// Metadata that a holder sends along with an image's head. It is not verified, so treat it as a hint.
+/// Metadata that a holder sends along with an image's header (its head). The metadata is not verified, so treat it as a hint.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct About {
-    /// Number of pages, from the first work page, that hold the probe's pattern, if a built-in guest wrote it.
+    /// If a built-in guest wrote a test pattern, the number of pages that hold it, counted from the start of the guest's work
+    /// area.
     pub(crate) pattern_pages: Option<u64>,
 }
 
@@ -125,8 +128,8 @@ impl ImageServer {
         self.grants.get_or_init(|| Box::new(grants));
     }
 
-    /// Waits until the cluster permits a node to read an image. This node may learn of the grant a moment later than the
-    /// reader.
+    /// Waits until this node's replica of the cluster state permits `peer` to read the image. The peer's replica may have
+    /// received that permission slightly earlier.
     async fn wait_for_grant(&self, peer: &Peer, tenant: &Tenant, image: Digest) -> Result<(), Refusal> {
         let Some(grants) = self.grants.get().filter(|_| self.trust.is_cluster_member(peer)) else { return Ok(()) };
         let deadline = Instant::now() + GRANT_TIMEOUT;
@@ -177,7 +180,7 @@ impl ImageServer {
         let Held { offered, manifest } = of_tenant.cloned().ok_or_else(|| unknown(image))?;
         drop(state);
         let has_failed = offered.image.unsettled().is_some_and(|host_image| host_image.failed().is_some());
-        // A failed image may have been reopened under the same digest.
+        // If the leased copy's fetch has failed, prefer a newer copy: the image may have been reopened under the same digest.
         let reopened = if has_failed { self.catalogue.find(&offered.tenant, image) } else { None };
         Ok(Held { offered: reopened.unwrap_or(offered), manifest })
     }
@@ -195,20 +198,21 @@ impl ImageServer {
         let first = offered.image.first_touches();
         let hash_pages = Opened::pages_ahead(first_hash_pages(&manifest, &first));
         let mut state = self.lock();
-        // Check again, because hashing may have taken long, and do so under the lock that revocation takes.
+        // Check the peer's trust again, since it may have been revoked during hashing. Holding the state lock excludes a
+        // concurrent revocation.
         if !self.trust.may_read(peer, tenant) {
             return Err(not_this_tenant(peer, tenant));
         }
         let now = self.began.elapsed();
         let Granted { token, lasts } = state.leases.grant(now, peer.node, tenant.clone(), image).map_err(refusal)?;
         let held = state.held.entry(image).or_default();
-        // Replace the held copy, which may have failed and been reopened.
+        // Replace the tenant's previously leased copy of this image, whose fetch may have failed since.
         held.retain(|held| held.offered.tenant != *tenant);
         held.push(Held { offered, manifest });
         let first = first
             .into_iter()
             .filter_map(|(region, start)| Some(WorkingSetRun { region: u8::try_from(region).ok()?, start, count: 1 }));
-        // Duplicates are harmless: the reader fetches each extent once.
+        // The recorded hints may repeat extents in `first`. That is harmless, since the reading node fetches each extent once.
         let recorded = state.hints.get(&(tenant.clone(), image)).cloned().unwrap_or_default();
         let hints: Vec<WorkingSetRun> = first.chain(recorded).collect();
         Ok(Opened {
@@ -328,7 +332,7 @@ impl ImageStore for ImageServer {
         if !runs.iter().all(is_within) {
             return Err(Refusal::new(RefusalCode::OutOfRange, "hints refer to extents outside the image"));
         }
-        // Readers send back the hints that they received, followed by their own.
+        // Remove duplicates: a reading node sends back the hints that it received, followed by its own, which may overlap.
         let runs = distinct(&runs);
         let count = |runs: &[WorkingSetRun]| runs.iter().map(|run| u64::from(run.count)).sum::<u64>();
         let mut state = self.lock();
@@ -355,8 +359,8 @@ fn distinct(runs: &[WorkingSetRun]) -> Vec<WorkingSetRun> {
     distinct
 }
 
-/// Returns the hash pages that a reader needs for these extents, in order and without duplicates. The reader can fetch the
-/// other hash pages after its first child has started.
+/// Returns the hash pages (blocks of extent digests) that are needed to verify these extents, in order and without duplicates.
+/// The reading node can fetch the other hash pages after its first child has started.
 fn first_hash_pages(manifest: &Manifest, first: &[(usize, ExtentIndex)]) -> impl Iterator<Item = HashPageBytes> {
     let mut seen = BTreeSet::new();
     let pages = first.iter().map(|(region, extent)| (*region, extent.0 / HASH_PAGE_DIGESTS));
@@ -368,7 +372,7 @@ fn first_hash_pages(manifest: &Manifest, first: &[(usize, ExtentIndex)]) -> impl
 
 /// Returns an image's manifest, hashing the image first if necessary.
 async fn manifest(image: &Arc<Image>) -> Result<Arc<Manifest>, Refusal> {
-    // Only hashing is slow enough to need a blocking thread.
+    // Return an existing manifest directly. Only hashing is slow enough to need a blocking thread.
     if let Some(made) = image.made_manifest() {
         return Ok(made);
     }
@@ -435,7 +439,7 @@ pub mod testing {
         if LIES.load(Ordering::Relaxed) {
             bytes[EXTENT_LEN / 2] ^= 1;
             if !HAS_LIED.swap(true, Ordering::Relaxed) {
-                // `farfork-chaos` matches this message.
+                // Keep the wording: `farfork-chaos` searches the log for this message.
                 tracing::error!("this node has sent wrong bytes");
             }
         }

@@ -10,7 +10,7 @@ use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncWrite};
 use types::NodeId;
 
-/// Maximum number of holders in a request.
+/// Maximum number of nodes that one request may list as holders of an image.
 pub const HOLDERS_MAX: usize = 16;
 
 /// A stream to or from another node.
@@ -23,8 +23,8 @@ pub trait Peers: Send + Sync + 'static {
     /// Opens a stream for fork requests to the node at an address.
     fn connect(&self, address: SocketAddr) -> BoxFuture<'static, Result<Box<dyn Stream>, PeerError>>;
 
-    /// Returns the peer's refusal if a stream error means that the peer does not accept this node. In that case the peer has
-    /// received no request.
+    /// Checks whether a stream error means that the peer does not trust this node, and if so returns the corresponding error.
+    /// In that case the peer has received no request.
     fn refusal(&self, _address: SocketAddr, _error: &(dyn Error + 'static)) -> Option<PeerError> {
         None
     }

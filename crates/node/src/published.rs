@@ -16,7 +16,8 @@ use crate::engine::Engine;
 use crate::error::NodeError;
 use crate::guest::client::Guest;
 
-/// Maximum concurrent connections across a machine's ports; further ones wait. A machine has 64 streams, and `exec` needs some.
+/// Maximum number of concurrent connections to all published ports of a machine; further connections wait. It is below the
+/// agent's limit of 64 streams, to leave some for `exec`.
 const CONNECTIONS_MAX: usize = 48;
 
 /// A port to publish, as `[ADDRESS:]HOST_PORT:PORT`.

@@ -32,9 +32,9 @@ use super::trust::{Certificate, CertificateError, Certificates, Role, TrustError
 pub const CERTIFICATE: &str = "node.pem";
 /// File name of a node's private key in its data directory.
 pub const KEY: &str = "node.key";
-/// Maximum size of either file.
+/// Maximum size in bytes of the certificate file and of the key file.
 pub const PEM_SIZE_MAX: usize = 16 << 10;
-/// ALPN for requests from individually trusted nodes, as opposed to cluster members.
+/// ALPN protocol name for requests from individually trusted nodes, as opposed to cluster members.
 const ALPN_FORK: &[u8] = b"farfork-fork/1";
 /// Maximum number of cached connections.
 const CONNECTIONS_MAX: usize = 256;
@@ -47,7 +47,7 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum time that a stopping node waits for its connections to close.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// An error joining the network.
+/// An error setting up this node's QUIC networking.
 #[derive(Debug, Error)]
 #[expect(missing_docs, reason = "the error messages describe the variants and fields")]
 pub enum JoinError {
@@ -137,7 +137,7 @@ impl Credentials {
     }
 }
 
-/// A node that has joined the network but does not serve fork requests yet.
+/// A node's QUIC networking after setup, before it serves fork requests.
 pub struct Joined {
     network: Network,
     client: Client,
@@ -146,7 +146,8 @@ pub struct Joined {
 }
 
 impl Joined {
-    /// Joins the network. Must be called within a runtime. Fork requests are served after [`JoinedServer::serve_with`].
+    /// Sets up this node's QUIC networking. Must be called within a Tokio runtime. Fork requests are served only after
+    /// [`JoinedServer::serve_with`].
     ///
     /// # Errors
     /// [`JoinError`] if the trust store cannot be opened or the client or server cannot start.
@@ -207,11 +208,11 @@ impl JoinedServer {
     }
 }
 
-/// A running server for other nodes.
+/// Handle to the running QUIC server that accepts connections from other nodes. Empty if this node does not listen.
 pub struct Listening(Option<ServerThread>);
 
 impl Listening {
-    /// Returns a placeholder without a server.
+    /// Returns an empty handle, for a node that runs no QUIC server.
     #[cfg(feature = "testing")]
     #[must_use]
     pub fn nowhere() -> Self {
@@ -227,8 +228,8 @@ impl Listening {
     }
 }
 
-/// The server, on its own thread with a single-threaded runtime. More threads would hand requests to one another, and waking a
-/// thread takes longer than reading an extent.
+/// The QUIC server, on its own thread with a single-threaded runtime. A multi-threaded runtime would pass requests between
+/// threads, and waking a thread takes longer than reading an extent.
 struct ServerThread {
     address: SocketAddr,
     stop: tokio::sync::oneshot::Sender<()>,
@@ -249,7 +250,7 @@ impl ServerThread {
             runtime.block_on(async {
                 tokio::select! {
                     () = sweep(store) => {}
-                    // Also completes if the node dropped the sender.
+                    // This branch also completes if the stop channel's sender was dropped.
                     _ = stopped => {}
                 }
                 server.stop(STOP_TIMEOUT).await;
@@ -277,7 +278,7 @@ async fn sweep(store: Weak<ImageServer>) {
     }
 }
 
-/// A service whose handler is set later.
+/// A request handler that forwards to the real handler, which is installed later with [`DeferredHandler::set`].
 #[derive(Default)]
 pub struct DeferredHandler {
     answers: OnceLock<(tokio::runtime::Handle, Arc<dyn RequestHandler>)>,
@@ -295,7 +296,7 @@ impl RequestHandler for DeferredHandler {
         let answers = self.answers.get().cloned();
         Box::pin(async move {
             let Some((runtime, answers)) = answers else { return Bytes::new() };
-            // Keep the handler off the thread that serves pages.
+            // Run the handler on its own runtime, so that it cannot delay the server thread, which serves image pages.
             runtime.spawn(async move { answers.answer(shown, request).await }).await.unwrap_or_default()
         })
     }
@@ -312,7 +313,7 @@ impl Streams for LateServe {
         let serve = self.serve.get().cloned();
         Box::pin(async move {
             let Some((runtime, serve)) = serve else { return };
-            // Keep the handler off the thread that serves pages.
+            // Run the handler on its own runtime, so that it cannot delay the server thread, which serves image pages.
             let serving = runtime.spawn(async move { serve.serve(peer.node, Box::new(tokio::io::join(receive, send))).await });
             serving.await.unwrap_or_else(|error| tracing::error!(%error, "the task serving another node failed"));
         })
@@ -369,7 +370,7 @@ fn link_error(address: SocketAddr, error: &LinkError) -> PeerError {
     }
 }
 
-/// Certificates that are accepted by exact match.
+/// Manages the pinned certificates of individually trusted nodes.
 struct PinnedCertificates {
     own: Certificate,
     trust: Trust,

@@ -47,7 +47,7 @@ struct Inner {
     claimed_bytes: u64,
     /// Number of running machines that are job tasks.
     tasks: usize,
-    /// Lower bound of the running machines' expiry times.
+    /// No running machine's lifetime expires before this time.
     next_end: Option<Instant>,
     /// Machines whose lifetime has expired and that are to be paused.
     to_pause: Vec<MachineId>,
@@ -70,7 +70,7 @@ pub struct Machine {
     pub limit_bytes: Option<u64>,
     /// Private memory in bytes that capacity accounting assumes for the machine.
     pub claim_bytes: u64,
-    /// Whether the machine runs a job task, which the cluster accounts for itself.
+    /// Whether the machine runs a job task. The cluster's scheduler accounts for the memory of such machines, not this node.
     pub is_task: bool,
     /// The machine's size and devices.
     pub class: vm::Class,
@@ -84,11 +84,11 @@ pub struct Machine {
     pub ends: Option<Instant>,
     /// Whether the lifetime has expired and the machine is waiting to be paused.
     pub is_due: bool,
-    /// The job and task number, once known.
+    /// The job ID and task number, if the machine runs a job task and they have been recorded.
     pub task: Option<(Uuid, u32)>,
     /// Number of pages that were verified against the image.
     pub verified_pages: Option<u64>,
-    /// The identity report, for a Linux guest.
+    /// The result of giving the machine its identity. Only Linux guests have one.
     pub readiness: Option<Arc<Readiness>>,
     /// The lifecycle state.
     pub state: MachineState,
@@ -165,7 +165,7 @@ impl Registry {
         ids.iter().for_each(|id| drop(inner.starting.remove(id)));
     }
 
-    /// Registers a running machine. Returns its exit if the engine has already reported one.
+    /// Registers a running machine. If the engine has already reported that the machine exited, returns the exit reason.
     #[must_use]
     pub fn started(&self, machine: Machine) -> Option<Ended> {
         let mut inner = self.lock();
@@ -181,9 +181,9 @@ impl Registry {
         inner.starting.remove(&id).flatten()
     }
 
-    /// Handles the engine's report that `id` exited on its own. Returns whether the caller must reap the machine. Returns
-    /// `false` if the machine is being killed or is still starting; for a starting machine, [`Registry::started`] returns the
-    /// exit.
+    /// Handles the engine's report that machine `id` exited on its own. Returns whether the caller must reap the machine.
+    /// Returns `false` if the machine is being killed or is still starting; in the latter case, [`Registry::started`] later
+    /// returns the exit reason.
     #[must_use]
     pub fn report_exit(&self, id: MachineId, ended: &Ended) -> bool {
         let mut inner = self.lock();
@@ -194,7 +194,7 @@ impl Registry {
         inner.claim(id).is_some()
     }
 
-    /// Claims a machine: the caller, and only the caller, must then end it.
+    /// Marks a running machine as ending, which gives the caller the exclusive right and the duty to kill or reap it.
     ///
     /// # Errors
     /// [`NodeError`] if the ID is unknown or ambiguous, or the machine has ended or is already claimed.
@@ -213,7 +213,7 @@ impl Registry {
         ids.into_iter().filter_map(|id| inner.claim(id)).collect()
     }
 
-    /// Releases the claim on a machine. Does nothing if the machine has ended.
+    /// Undoes [`Registry::claim`], so that the machine counts as running again. Does nothing if the machine has ended.
     pub fn release_claim(&self, id: MachineId) {
         let mut inner = self.lock();
         if let Some(machine) = inner.machines.get_mut(&id)
@@ -261,7 +261,7 @@ impl Registry {
         }
     }
 
-    /// Records the number of pages that a machine has verified.
+    /// Records the number of memory pages that a machine's guest has verified against its image.
     pub fn verified(&self, id: MachineId, pages: u64) {
         if let Some(machine) = self.lock().machines.get_mut(&id) {
             machine.verified_pages = Some(pages);
@@ -330,7 +330,7 @@ impl Registry {
         self.lock().images.remove(&id);
     }
 
-    /// Records that a name was removed from the store.
+    /// Clears this store name from the images that have it, after the saved file was deleted.
     pub fn remove_name(&self, name: &FullName) {
         for image in self.lock().images.values_mut().filter(|image| image.name.as_ref() == Some(name)) {
             image.name = None;

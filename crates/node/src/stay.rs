@@ -45,7 +45,7 @@ pub struct Record {
     pub secret: Secret,
     /// Time of the fork, in milliseconds since the Unix epoch.
     pub created_unix_ms: u64,
-    /// Expiry time of the lifetime, in milliseconds since the Unix epoch.
+    /// Time at which the machine's lifetime expires, in milliseconds since the Unix epoch.
     pub ends_unix_ms: Option<u64>,
     /// Limit on the machine's private memory in bytes.
     pub limit_bytes: Option<u64>,

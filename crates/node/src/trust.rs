@@ -28,14 +28,15 @@ use super::files;
 use super::short_id::{ShortId, ShortIdError};
 
 const SUFFIX: &str = ".pem";
-/// Prefix of a file's first line. PEM readers skip lines before the certificate.
+/// Prefix of the first line of each trust file, which lists the tenants. PEM parsers ignore lines before the certificate.
 const TENANTS: &str = "farfork-tenants: ";
 const BEGIN: &str = "-----BEGIN CERTIFICATE-----\n";
 const END: &str = "\n-----END CERTIFICATE-----\n";
 /// Maximum file size: a certificate plus its tenant list.
 const FILE_BYTES_MAX: usize = TrustStore::PEM_BYTES_MAX + TrustStore::TENANTS_MAX * 64 + TENANTS.len() + 1;
 
-/// The transport's side of the trust store: it parses certificates and accepts or rejects them on connections.
+/// The operations that the trust store needs from the network transport: parsing certificates, and choosing which certificates
+/// are accepted on connections.
 pub trait Certificates: Send + Sync + 'static {
     /// Returns this node's own certificate.
     fn own(&self) -> Certificate;
@@ -46,8 +47,8 @@ pub trait Certificates: Send + Sync + 'static {
     /// [`CertificateError`] if the block is not a valid node certificate.
     fn parse(&self, pem: &str) -> Result<Certificate, CertificateError>;
 
-    /// Starts accepting the node with exactly this certificate for these tenants, replacing its previous tenants. A node has
-    /// only one certificate.
+    /// Starts accepting connections from a node that presents exactly this certificate, and replaces the list of tenants that
+    /// the node may access. A node has only one certificate.
     fn accept(&self, trusted: &Trusted);
 
     /// Stops accepting this certificate, and closes connections that were opened with it.
@@ -92,7 +93,7 @@ pub struct CertificateError {
 pub struct TrustStore {
     certificates: Arc<dyn Certificates>,
     directory: OwnedFd,
-    /// This lock also guards the files, so that they change together with the map.
+    /// This lock is also held while the trust files are changed, so that the files and the map stay consistent.
     trusted: Mutex<BTreeMap<NodeId, Trusted>>,
 }
 
@@ -151,7 +152,8 @@ impl TrustStore {
         let new = Trusted { certificate, tenants };
         let mut trusted = self.lock();
         match trusted.get(&node).map(|known| known.certificate.fingerprint) {
-            // Anyone can create a certificate with this node ID, so a known certificate is never replaced implicitly.
+            // Refuse to replace the certificate of an already trusted node: anyone can create a certificate with the same node
+            // ID.
             Some(known) if known != new.certificate.fingerprint => return Err(TrustError::HasAnother { node, known }),
             None if trusted.len() >= Self::NODES_MAX => return Err(TrustError::TooMany),
             _ => {}
@@ -211,9 +213,9 @@ pub enum TrustError {
     Certificate(#[from] CertificateError),
     #[error("the certificate is too large: {bytes} bytes, the limit is {}", TrustStore::PEM_BYTES_MAX)]
     TooLong { bytes: usize },
-    #[error("invalid number of tenants {count}: must be 1 to {}", TrustStore::TENANTS_MAX)]
+    #[error("invalid number of tenants for a trusted node: {count} given, but it must be 1 to {}", TrustStore::TENANTS_MAX)]
     Tenants { count: usize },
-    #[error("this is the node's own certificate")]
+    #[error("cannot add the certificate to the trust store: this is the node's own certificate")]
     Own,
     #[error("the certificate of node {node} has expired")]
     Expired { node: NodeId },

@@ -30,7 +30,7 @@ pub fn fork_answer(service: &Service, report: ForkReport) -> ForkAnswer {
     }
 }
 
-/// Converts a freeze's duration and size.
+/// Converts the duration and size of a freeze to their API type.
 #[must_use]
 pub fn freeze(freeze: FreezeFacts) -> Freeze {
     Freeze {
@@ -41,7 +41,8 @@ pub fn freeze(freeze: FreezeFacts) -> Freeze {
     }
 }
 
-/// Converts a machine. `settled_percent` returns the resident share of its image.
+/// Converts a machine's registry entry to its API type. The callback `settled_percent` returns the percentage of an image that
+/// is in this node's memory.
 #[must_use]
 pub fn machine(
     machine: &registry::Machine,
@@ -120,7 +121,7 @@ pub fn machine_answer(service: &Service, view: MachineView) -> MachineAnswer {
     MachineAnswer { machine, usage, residency: here.as_ref().map(residency), console, cpu: Some((&service.cpu()).into()) }
 }
 
-/// Converts an image in memory.
+/// Converts an in-memory image to its API type.
 #[must_use]
 pub fn image(view: &ImageView) -> Image {
     let image = &view.image;
@@ -152,7 +153,7 @@ pub fn image(view: &ImageView) -> Image {
     }
 }
 
-/// Converts a template, which may still be building.
+/// Converts a template to its API type. The template's build may still be in progress.
 #[must_use]
 pub fn template(view: &TemplateView) -> Template {
     let times = view.image.as_ref().map(|view| &*view.image.built).unwrap_or_default();
@@ -167,7 +168,7 @@ pub fn template(view: &TemplateView) -> Template {
     }
 }
 
-/// Converts a Linux guest's identity report.
+/// Converts a Linux guest's report about applying its new identity to the API type.
 #[must_use]
 pub fn ready(of: &Readiness) -> Ready {
     let step = |step: &agent::protocol::Step| StepTook {
@@ -187,7 +188,7 @@ pub fn ready(of: &Readiness) -> Ready {
     }
 }
 
-/// Converts an image's residency.
+/// Converts an image's residency (how much of it is in this node's memory) to its API type.
 #[must_use]
 pub fn residency(of: &engine::Residency) -> Residency {
     let sources = of.sources.iter().map(|source| Source {
@@ -240,7 +241,7 @@ fn stages(stages: &ForkStages) -> Stages {
     }
 }
 
-/// Converts the failure of one item in a batch request.
+/// Converts the error for one item of a batch request to its API type.
 #[must_use]
 pub fn failure(id: String, error: &NodeError) -> Failure {
     let reason = error.reason().map(|reason| reason.code().to_owned());

@@ -28,7 +28,8 @@ pub struct Tuning {
     /// leaves the link idle. A larger value lets a peer that never acknowledges tie up more memory, up to the budget in
     /// [`Limits`].
     pub send_window_bytes: u32,
-    /// Maximum unread bytes of one response. Default: 16 MiB. With less, a large response waits for its reader.
+    /// Maximum bytes of one response that are received but not yet read. Default: 16 MiB. A smaller window makes the sender of
+    /// a large response wait for the reader.
     pub stream_receive_window_bytes: u32,
     /// Maximum unread bytes of all responses on a connection. Default: 64 MiB. A malicious holder can make a reader hold this
     /// much memory.
@@ -36,13 +37,15 @@ pub struct Tuning {
     /// Initial congestion window. Default: 4 MiB. A smaller window costs the first extents extra round trips. A larger one can
     /// overflow the buffers of a network switch.
     pub initial_window_bytes: u32,
-    /// Keep-alive interval. Default: 1 s. Idle connections are lost if it exceeds the idle timeout.
+    /// Interval between keep-alive packets. Default: 1 s. It must be shorter than `idle_timeout`, or idle connections are
+    /// closed.
     pub keep_alive: Duration,
-    /// Time without packets after which a connection is closed. Default: 5 s. Connections are lost needlessly if it is shorter
-    /// than a pause of the peer's process or a route change. Until it expires, only request timeouts and hedging detect a dead
-    /// holder.
+    /// Time without packets after which a connection is closed. Default: 5 s. If it is too short, a brief stall of the peer or
+    /// a route change closes the connection. Until it expires, a dead holder is noticed only through request timeouts and
+    /// hedged requests.
     pub idle_timeout: Duration,
-    /// Whether prefetching shares the demand connection. Default: no. If it does, demands queue behind prefetched extents.
+    /// Whether prefetch requests use the same connection as demand (page fault) requests. Default: `false`. On a shared
+    /// connection, demands queue behind prefetched extents.
     pub has_one_connection: bool,
     /// Size of the socket's send and receive buffers. Default: 8 MiB, which the kernel caps at `net.core.rmem_max` and
     /// `wmem_max`. Buffers that are too small drop bursts, which looks like packet loss in the network.
@@ -69,7 +72,8 @@ impl Default for Tuning {
 pub struct Limits {
     /// Maximum connections of all peers. Default: 1,024. Each costs about 50 KiB plus its queued data.
     pub connections: u32,
-    /// Maximum connections of one peer. Default: 32. A cluster peer uses eight, and dead ones remain until their idle timeout.
+    /// Maximum connections per peer. Default: 32. A cluster peer needs eight, and its dead connections count until they time
+    /// out.
     pub connections_per_peer: u32,
     /// Maximum concurrent handshakes. Default: 64. Further attempts are dropped; well-behaved clients retry.
     pub handshakes: u32,
@@ -84,10 +88,10 @@ pub struct Limits {
     pub incoming_bytes: u32,
     /// Maximum concurrent requests on a connection. Default: 256. QUIC holds further requests back at the client.
     pub streams_per_connection: u32,
-    /// Maximum unacknowledged response bytes per connection. Default: 16 MiB. Beyond that, requests wait. Less than the
-    /// bandwidth-delay product slows streaming down.
+    /// Maximum unacknowledged response bytes per connection. Default: 16 MiB. At the limit, further requests wait. A value
+    /// below the bandwidth-delay product slows down streaming.
     pub response_bytes_per_connection: u32,
-    /// Timeout for receiving a request once its stream is open. Default: 3 s. The stream is then reset.
+    /// Timeout for receiving a request after its stream was opened. Default: 3 s. On timeout, the stream is reset.
     pub request_timeout: Duration,
     /// Timeout for the peer to acknowledge a whole response. Default: 30 s. The connection is then closed, which is the only
     /// way to free the memory of unacknowledged responses.
@@ -153,7 +157,7 @@ pub(crate) fn server_config(
     tls.send_tls13_tickets = 0;
     let mut config = quinn::ServerConfig::with_crypto(Arc::new(QuicServerConfig::try_from(tls)?));
     let mut transport = transport(tuning)?;
-    // Requests are small, so peers need no large windows.
+    // Use small receive windows on the server, because it receives only small requests.
     transport
         .max_concurrent_bidi_streams(VarInt::from_u32(limits.streams_per_connection))
         .stream_receive_window(VarInt::from_u32(128 << 10))
@@ -209,11 +213,11 @@ fn transport(tuning: &Tuning) -> Result<TransportConfig, StartError> {
     let mut transport = TransportConfig::default();
     transport
         .send_window(u64::from(tuning.send_window_bytes))
-        // An extent is useful only when it is complete: the oldest stream is sent first.
+        // Send the oldest stream first instead of interleaving streams, because an extent is useful only once it is complete.
         .send_fairness(false)
         .congestion_controller_factory(Arc::new(cubic))
-        // Used until the first RTT sample. With the default of 333 ms, a lost first packet is retransmitted only after a
-        // second.
+        // Round-trip time that QUIC assumes until it has measured one. With the default of 333 ms, a lost first packet would be
+        // retransmitted only after a second.
         .initial_rtt(Duration::from_millis(50))
         .keep_alive_interval(Some(tuning.keep_alive))
         .max_idle_timeout(Some(idle))

@@ -12,7 +12,7 @@ use identity::{Fingerprint, Identity};
 use crate::client::{self, LinkError};
 use crate::endpoint::{self, StartError, Tuning};
 
-/// ALPN of requests to join.
+/// ALPN protocol name for requests to join a cluster.
 pub const ALPN_JOIN: &[u8] = b"farfork-join/1";
 /// Maximum size of a request or response.
 pub const MESSAGE_BYTES_MAX: usize = 64 << 10;
@@ -69,7 +69,7 @@ async fn send(
     let answered = tokio::time::timeout_at(deadline, client::message(&connection, request, MESSAGE_BYTES_MAX)).await;
     connection.close(client::CLOSE_DONE, b"done");
     match answered {
-        // The node may have received the request.
+        // Report a timeout rather than an unreachable node, because the node may already have received the request.
         Err(_) | Ok(Err(LinkError::Unreachable { .. })) => Err(LinkError::TimedOut { timeout }),
         Ok(answer) => answer,
     }

@@ -7,7 +7,7 @@ use std::ops::Range;
 
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 
-/// A report, built block by block in both formats.
+/// A report that is built block by block, as HTML and as Markdown at the same time.
 #[derive(Debug)]
 pub struct Page {
     title: String,
@@ -51,7 +51,7 @@ impl Page {
         self.block(markup, table.markdown().trim_end())
     }
 
-    /// Adds a block in a form of the caller's own for each format. The HTML may use the classes of `style.css`.
+    /// Adds a custom block, which the caller provides as both HTML and Markdown. The HTML may use the classes of `style.css`.
     pub fn block(&mut self, html: Markup, markdown: &str) -> &mut Self {
         self.html += &html.into_string();
         self.markdown.extend(["\n", markdown, "\n"]);

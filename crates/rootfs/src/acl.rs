@@ -2,7 +2,7 @@
 
 pub(super) const ACCESS: &[u8] = b"system.posix_acl_access";
 pub(super) const DEFAULT: &[u8] = b"system.posix_acl_default";
-/// The ID in entries for the owner, the owning group, the mask and others.
+/// Placeholder ID for ACL entries that name no user or group: the owner, the owning group, the mask and "other".
 const NO_ID: u32 = u32::MAX;
 
 /// Converts an ACL from text to its extended attribute value, which is empty if the ACL has no entries.

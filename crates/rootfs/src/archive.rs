@@ -121,7 +121,7 @@ impl<S: Source> Archive<S> {
                 EntryType::XHeader => records = Records::parse(&self.extension(size)?).map_err(|what| self.bad(what))?,
                 EntryType::GNULongName => long_path = Some(until_nul(self.extension(size)?)),
                 EntryType::GNULongLink => long_link = Some(until_nul(self.extension(size)?)),
-                // Global headers hold only comments in practice, and volume labels are not files.
+                // Skip both entry types: in practice global pax headers hold only comments, and volume labels are not files.
                 EntryType::XGlobalHeader => self.set_next_header(size)?,
                 kind if kind.as_byte() == b'V' => self.set_next_header(size)?,
                 _ => {
@@ -187,7 +187,7 @@ impl<S: Source> Archive<S> {
         }
     }
 
-    /// Locates the content of a file that occupies the next `stored` bytes.
+    /// Returns the offset and layout of a file's content, which occupies the next `stored` bytes of the archive.
     fn data(&mut self, header: &Header, stored: u64, sparse: Sparse) -> Result<Data, ArchiveError> {
         let begin = self.position;
         let (size, runs) = match sparse.size {
@@ -197,7 +197,8 @@ impl<S: Source> Archive<S> {
             Some(size) if sparse.is_before_data => (size, Some(self.map_before_data(stored)?)),
             Some(size) => (size, Some(sparse.runs.unwrap_or_default())),
         };
-        // `stored` includes a sparse map that precedes the data, but not a map in extra headers.
+        // If the sparse map directly precedes the data, `stored` includes the map's size. A map in extension headers is not
+        // included.
         let map_bytes = if sparse.is_before_data { self.position - begin } else { 0 };
         let at = self.position;
         if let Some(runs) = &runs {

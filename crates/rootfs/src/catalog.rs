@@ -19,7 +19,7 @@ use super::settings::Settings;
 /// Limits on the nesting depth of indexes, and on their total number of entries.
 const DEPTH_MAX: usize = 4;
 const ENTRIES_MAX: usize = 4096;
-/// Annotation that `buildx` puts on attestations.
+/// Annotation with which `docker buildx` marks an index entry as an attestation rather than an image.
 const ATTESTATION: &str = "vnd.docker.reference.type";
 /// Annotations that hold an image's name.
 const NAMES: [&str; 2] = ["io.containerd.image.name", "org.opencontainers.image.ref.name"];
@@ -179,7 +179,8 @@ impl Catalog {
             let Some(text) = self.read_part(layout, entry, entry, true)? else { return Ok(None) };
             return json(layout, &entry.digest, &text).map(Some);
         }
-        // A layout may hold arbitrary content besides images. An image with a wrong media type is still accepted.
+        // The media type is not that of a manifest or index. The entry may be unrelated content or a mislabelled image, so try
+        // to parse it.
         let found = Digest::parse(&entry.digest).and_then(|digest| read_verified(layout, &digest).ok());
         let found = found.and_then(|text| serde_json::from_slice::<Document>(&text).ok());
         let found = found.filter(|found| found.config.is_some() || found.manifests.is_some());
@@ -218,8 +219,8 @@ impl Catalog {
         Ok(())
     }
 
-    /// Reads the manifest or config of an entry. Returns `None` if the blob of a platform is missing: tools save the whole
-    /// index even if they have only some of its platforms.
+    /// Reads the manifest or config of an index entry. Returns `None` if the entry is for a platform whose blob is missing.
+    /// This is normal: tools save the whole index even if they have only some of its platforms.
     fn read_part(
         &mut self,
         layout: &Layout,
@@ -272,7 +273,7 @@ impl Descriptor {
             .ok_or_else(|| layout.bad("a descriptor has an invalid digest (expected sha256 or sha512)".to_owned()))
     }
 
-    /// Describes the download of this descriptor's content.
+    /// Returns the digest and size needed to download the content that this descriptor refers to.
     pub(super) fn part(&self, layout: &Layout, is_manifest: bool) -> Result<Part, RootfsError> {
         let digest = self.digest(layout)?;
         let bytes = self.size.as_u64().ok_or_else(|| layout.bad(format!("the descriptor of {digest} has no valid size")))?;

@@ -7,7 +7,7 @@ use super::error::RootfsError;
 use super::layout::Layout;
 use super::message::{escaped, warn};
 
-/// Number of ID digits shown in messages, and the minimum needed to select an image.
+/// Number of hex digits of an image ID that messages show. It is also the shortest ID prefix that selects an image.
 const SHORT_ID: usize = 12;
 /// Maximum number of images listed in a message, and of names per image.
 const LISTED_MAX: usize = 20;
@@ -64,11 +64,11 @@ pub(super) fn choose(layout: &Layout, catalog: Catalog, name: Option<&str>) -> R
     Ok(image)
 }
 
-/// The kind of match between a requested name and an image. Earlier kinds win.
+/// How a requested name matches an image. If several images match, the variant declared first has priority.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Match {
     Exact,
-    /// Equal except for a default registry prefix or the tag `latest`.
+    /// The names are equal apart from an implied default registry or an implied `latest` tag.
     Short,
     /// Same repository, and no tag was requested.
     Repository,
@@ -117,7 +117,7 @@ fn describe(image: &Candidate) -> String {
     if names.is_empty() { short_id(image) } else { format!("{} ({})", names.join(" = "), short_id(image)) }
 }
 
-/// Returns a name or ID that selects only the first of these images.
+/// Returns a name or ID that identifies the first of these images unambiguously, for use as an example in an error.
 fn example(images: &[Candidate]) -> String {
     let Some((first, rest)) = images.split_first() else { return "NAME".to_owned() };
     let own = first.names.iter().find(|name| rest.iter().all(|other| !other.names.contains(*name)));

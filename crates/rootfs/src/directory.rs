@@ -69,7 +69,7 @@ fn add(
     Ok(None)
 }
 
-/// Returns the file type, or `None` for a socket: nothing would listen on it after boot.
+/// Returns the file type, or `None` for a socket. Sockets are left out, because nothing would listen on them in the guest.
 fn kind(path: &Path, metadata: &Metadata) -> io::Result<Option<Kind>> {
     let file_type = metadata.file_type();
     let (major, minor) = (rustix::fs::major(metadata.rdev()), rustix::fs::minor(metadata.rdev()));

@@ -24,7 +24,7 @@ pub enum RootfsError {
     BadImage { path: PathBuf, what: String },
     #[error("{} has no image for linux/amd64, only for {available}", path.display())]
     Platform { path: PathBuf, available: String },
-    #[error("{} has {count} images: {images}", path.display())]
+    #[error("cannot choose an image, because {} has {count} images: {images}", path.display())]
     SeveralImages { path: PathBuf, count: usize, images: String, example: String },
     #[error("{} has no image named {name}; it has {images}", path.display())]
     NoSuchImage { path: PathBuf, name: String, images: String, example: String },
@@ -40,7 +40,7 @@ pub enum RootfsError {
     File { path: PathBuf, file: String, source: TreeError },
     #[error("{}: {file:?}: {what}", path.display())]
     Unstorable { path: PathBuf, file: String, what: String },
-    #[error("a disk of {} MiB is too small; {} MiB is enough", requested >> 20, enough >> 20)]
+    #[error("a disk of {} MiB is too small for the root file system; {} MiB is enough", requested >> 20, enough >> 20)]
     TooSmall { requested: u64, enough: u64 },
     #[error("a disk of {} MiB is too large; the limit is {} GiB", bytes >> 20, MemorySize::MAX >> 30)]
     TooLarge { bytes: u64 },

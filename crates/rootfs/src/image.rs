@@ -44,7 +44,8 @@ fn find(layout: &Layout, name: Option<&str>) -> Result<Candidate, RootfsError> {
         return choose(layout, Catalog::of_index(layout)?, name);
     }
     match choose(layout, Catalog::of_saved(layout)?, name) {
-        // `manifest.json` lists only the platform of the host that saved it. `index.json` has all platforms, and more names.
+        // Fall back to `index.json`, which lists all platforms and more names. `manifest.json` lists only the platform of the
+        // host that saved the archive.
         Err(error @ (RootfsError::Platform { .. } | RootfsError::NoSuchImage { .. })) if layout.has("index.json") => {
             let index = Catalog::of_index(layout)?;
             if !index.has_runnable_image() {
@@ -63,7 +64,8 @@ fn saved_layers(layout: &Layout, paths: &[String], diff_ids: &[String]) -> Resul
     let mut layers = Vec::new();
     for (at, name) in paths.iter().enumerate() {
         let (path, packed) = (layout.path_of(name), layout.open(name)?);
-        // A digest in the path covers the stored bytes. The digests in the config cover the uncompressed layers.
+        // A digest in the layer's path is the hash of the bytes as stored, possibly compressed. A digest from the image's
+        // config is the hash of the uncompressed layer.
         if let Some(digest) = Digest::of_path(name) {
             layout.verify(name, packed.part(), &digest)?;
         } else if let Some(digest) = diff_ids.get(at).and_then(|digest| Digest::parse(digest)) {

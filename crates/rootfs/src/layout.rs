@@ -43,7 +43,7 @@ impl Layout {
         matches!(self, Self::Registry(_))
     }
 
-    /// Replaces the backing archive with another copy of it.
+    /// Returns this layout with `archive` as its backing file. `archive` must be a copy of the current archive.
     pub(super) fn with_archive(self, archive: Packed) -> Self {
         match self {
             Self::Archive { path, files, .. } => Self::Archive { path, files, archive },
@@ -59,7 +59,7 @@ impl Layout {
         }
     }
 
-    /// Downloads missing blobs from the registry. For a local layout, `parts` is not called.
+    /// Downloads the blobs listed by the `parts` callback that are still missing. Does nothing for a local layout.
     pub(super) fn fetch(&self, parts: impl FnOnce() -> Result<Vec<Part>, RootfsError>) -> Result<(), RootfsError> {
         match self {
             Self::Registry(pull) => Ok(pull.fetch(&parts()?)?),

@@ -102,7 +102,7 @@ fn of_path(path: &Path, image: Option<&str>, disk_bytes: Option<u64>) -> Result<
     build(if path.is_dir() { of_directory(path, image)? } else { of_archive(path, image)? }, path, disk_bytes)
 }
 
-/// Pulls an image from the first source that serves it completely.
+/// Tries the image's sources (mirrors, then the registry) in order, and pulls from the first that serves the whole image.
 fn of_sources(
     sources: Sources,
     config: impl Fn(&registry::Reference) -> PullConfig,
@@ -137,7 +137,7 @@ fn of_registry(
 
 fn build(contents: Contents, path: &Path, disk_bytes: Option<u64>) -> Result<Rootfs, RootfsError> {
     let Contents { mut tree, archives, program } = contents;
-    // e2fsck puts recovered files here.
+    // Create `lost+found`, where e2fsck puts recovered files.
     tree.add("lost+found", 0o700, Kind::directory()).map_err(|source| file_error(path, "lost+found", source))?;
     let scratch = Scratch::new().map_err(RootfsError::temporary)?;
     write::write(&tree, &archives, scratch.file().map_err(RootfsError::temporary)?, path, disk_bytes)?;
@@ -197,7 +197,7 @@ fn of_archive(path: &Path, name: Option<&str>) -> Result<Contents, RootfsError> 
     }
 }
 
-/// Fails if an image name was given for a path that holds plain files.
+/// Fails if an image name was given although the path holds a plain file tree rather than container images.
 fn refuse_name(path: &Path, name: Option<&str>) -> Result<(), RootfsError> {
     name.map_or(Ok(()), |name| Err(RootfsError::NoImages { path: path.to_owned(), name: message::escaped(name) }))
 }

@@ -67,7 +67,7 @@ impl Packed {
         self.part().take(6).read_to_end(&mut magic)?;
         Ok(match magic[..] {
             [0x1F, 0x8B, ..] => Compression::Gzip,
-            // A zstd data frame or skippable frame.
+            // Magic number of a zstd data frame or of a zstd skippable frame.
             [0x28, 0xB5, 0x2F, 0xFD, ..] | [0x50..=0x5F, 0x2A, 0x4D, 0x18, ..] => Compression::Zstd,
             [0xFD, b'7', b'z', b'X', b'Z', 0] => return Err(unsupported("xz")),
             [b'B', b'Z', b'h', ..] => return Err(unsupported("bzip2")),
@@ -113,7 +113,7 @@ impl Source for BufReader<Part> {
     }
 }
 
-/// Decoder for concatenated gzip streams (members). Ignores padding after the last member, which bsdtar writes into pipes.
+/// Decoder for one or more concatenated gzip streams. Ignores trailing padding, which bsdtar adds when it writes to a pipe.
 struct Gzip(Option<GzDecoder<BufReader<Part>>>);
 
 impl Read for Gzip {

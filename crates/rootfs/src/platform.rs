@@ -42,12 +42,13 @@ impl Platform {
         }
     }
 
-    /// Whether the platform needs instructions that the software CPU lacks.
+    /// Whether the platform needs more than the x86-64-v2 instruction set, which is all that the software CPU provides.
     pub(super) fn is_above_v2(&self) -> bool {
         matches!(self.variant.as_deref(), Some("v3" | "v4"))
     }
 
-    /// Takes the variant from the image's entry in an index, which often has one where the image's config has none.
+    /// Copies the CPU variant (such as `v3`) from the image's index entry. The entry often names a variant that the image's
+    /// config omits.
     pub(super) fn with_variant_of(self, entry: Option<&Self>) -> Self {
         Self { variant: entry.and_then(|entry| entry.variant.clone()).or(self.variant), ..self }
     }

@@ -46,12 +46,13 @@ impl Records {
             records.take(&record[..equals], &record[equals + 1..], &mut sparse_path).ok_or(BAD)?;
             bytes = &bytes[length..];
         }
-        // This is a sparse file's real name. Its `path` is for tools without sparse support.
+        // For a sparse file, prefer the real name in `sparse_path`. Its `path` record is a substitute for tools without sparse
+        // support.
         records.path = sparse_path.or(records.path);
         Ok(records)
     }
 
-    /// Whether the file has an ACL that is missing from its attributes.
+    /// Whether the file has an ACL that could not be converted to an extended attribute, and is therefore lost.
     pub(super) fn has_lost_acl(&self) -> bool {
         self.unconverted_acls.iter().any(|lost| self.attributes.iter().all(|(name, _)| name.as_slice() != *lost))
     }
@@ -107,7 +108,7 @@ fn time(text: &[u8]) -> Option<Time> {
     let seconds: i64 = whole.parse().ok()?;
     let digits: String = fraction.chars().chain("000000000".chars()).take(9).collect();
     let nanoseconds: u32 = digits.parse().ok()?;
-    // The nanoseconds are always positive, even before 1970.
+    // The nanoseconds field cannot be negative, so a time before 1970 is rounded down to a whole second and the rest is added.
     Some(if text.starts_with('-') && nanoseconds > 0 {
         Time { seconds: seconds.saturating_sub(1), nanoseconds: 1_000_000_000 - nanoseconds }
     } else {

@@ -1,5 +1,5 @@
-//! The temporary file in which an image is built. It is deleted on drop, and on SIGHUP, SIGINT or SIGTERM. If the process is
-//! killed, the next build deletes it.
+//! The temporary file in which a root file system is built. The file is deleted on drop, and on SIGHUP, SIGINT or SIGTERM. If
+//! the process dies without cleaning up, the next build deletes the file.
 
 use std::fs::{self, File};
 use std::io;
@@ -16,7 +16,7 @@ use tokio::task::JoinHandle;
 
 const PREFIX: &str = "farfork-rootfs-";
 const SUFFIX: &str = ".ext4";
-/// Minimum age before an unlocked file counts as stale. A newer file may not have been locked yet.
+/// Minimum age at which an unlocked scratch file may be deleted as stale. A newer file's creator may not have locked it yet.
 const STALE_AGE: Duration = Duration::from_secs(60);
 
 /// The scratch files of this process. `None` after [`abandon`].
@@ -39,7 +39,7 @@ impl Scratch {
         let watch = Handle::try_current().ok().map(|runtime| {
             runtime.spawn(async move {
                 if let Ok(code) = interrupted().await {
-                    // The file may already be deleted.
+                    // Ignore the error: the file may already be deleted.
                     let _ = fs::remove_file(path);
                     std::process::exit(code);
                 }
@@ -60,7 +60,7 @@ impl Scratch {
 /// Deletes the scratch files of all threads and prevents new ones. Call it before exiting without running destructors.
 pub fn abandon() {
     for path in files().take().into_iter().flatten() {
-        // The file may already be deleted.
+        // Ignore the error: the file may already be deleted.
         let _ = fs::remove_file(path);
     }
 }
@@ -72,7 +72,7 @@ fn files() -> MutexGuard<'static, Option<Vec<PathBuf>>> {
 impl Drop for Scratch {
     fn drop(&mut self) {
         let mut files = files();
-        // Delete the file before unlisting it, so that `abandon` cannot miss it.
+        // Delete the file before removing it from `FILES`, so that a concurrent `abandon` cannot miss it.
         let _ = fs::remove_file(self.path());
         files.iter_mut().for_each(|files| files.retain(|path| path != self.made.path()));
         self.watch.iter().for_each(JoinHandle::abort);
@@ -104,7 +104,7 @@ fn sweep(directory: &Path) {
             (metadata.uid() == own && is_old && flock(file, FlockOperation::NonBlockingLockExclusive).is_ok()).then_some(())
         };
         if File::open(entry.path()).is_ok_and(|file| lock_if_stale(&file).is_some()) {
-            // Another process may be deleting it too.
+            // Ignore the error: another process may be deleting the same file.
             let _ = fs::remove_file(entry.path());
         }
     }
@@ -123,7 +123,7 @@ mod tests {
         assert!(!made.path().exists());
         assert_eq!(Scratch::new().err().map(|error| error.kind()), Some(io::ErrorKind::Interrupted));
         drop(made);
-        // Reset for other tests in this process.
+        // Undo `abandon`, so that other tests in this process can create scratch files.
         *files() = Some(Vec::new());
     }
 }

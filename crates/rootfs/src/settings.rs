@@ -1,5 +1,5 @@
-//! Process settings from an image's config: environment variables, which are written into the image for the agent, and the
-//! default command.
+//! Applies the process settings in a container image's config. Environment variables are written to files that the guest's
+//! agent reads, and the default command is returned to the caller.
 
 use api::wire::GuestProgram;
 use serde::Deserialize;
@@ -7,7 +7,7 @@ use serde::Deserialize;
 use super::message::warn;
 use super::tree::{Content, Kind, Tree, TreeError};
 
-/// File with one `NAME=value` per line.
+/// Path of the guest file that lists the environment variables, one `NAME=value` per line.
 const ENVIRONMENT_FILE: &str = "etc/farfork/environment";
 /// File for variables with multi-line values, each terminated by a NUL byte.
 const MULTILINE_FILE: &str = "etc/farfork/variables";

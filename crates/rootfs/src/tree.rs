@@ -10,14 +10,14 @@ use thiserror::Error;
 use super::archive::{self, Data, Entry};
 use super::ext4::{Attribute, LINK_MAX, NAME_MAX, Time};
 
-/// Whiteout names, with which a layer deletes files of lower layers (OCI image specification, layers).
+/// File name markers for whiteouts: layer entries that delete files of lower layers (see the OCI image specification).
 const WHITEOUT: &[u8] = b".wh.";
 const OPAQUE: &[u8] = b".wh..wh..opq";
 /// Maximum directory nesting depth.
 const DEPTH_MAX: usize = 1000;
 /// Maximum number of symbolic links followed in one path, as in Linux.
 const LINKS_MAX: usize = 40;
-/// Approximate memory limit for a tree: about four million files.
+/// Approximate limit on a tree's memory use in bytes, enough for about four million files.
 const MEMORY_MAX: usize = 1 << 30;
 /// Estimated bytes of memory per file, excluding names and attributes.
 const NODE_BYTES: usize = 256;
@@ -25,11 +25,11 @@ const NODE_BYTES: usize = 256;
 /// An error from adding a file to a tree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum TreeError {
-    #[error("a parent in its path is not a directory")]
+    #[error("a parent component of the file's path is not a directory")]
     NotInDirectory,
     #[error("too many levels of symbolic links")]
     Loop,
-    #[error("nested more than {DEPTH_MAX} directories deep")]
+    #[error("the file is nested more than {DEPTH_MAX} directories deep")]
     Deep,
     #[error("file name is longer than {NAME_MAX} bytes or contains a NUL byte")]
     Name,
@@ -37,7 +37,7 @@ pub enum TreeError {
     NoTarget,
     #[error("symbolic link target is empty, contains a NUL byte or is longer than {LINK_MAX} bytes")]
     Target,
-    #[error("too many files to hold in memory")]
+    #[error("the root file system has too many files to hold in memory")]
     TooMany,
 }
 
@@ -158,7 +158,8 @@ impl Tree {
     /// Adds an entry, replacing any existing one. A directory that replaces a directory keeps its children.
     pub(super) fn put(&mut self, entry: Entry) -> Result<(), TreeError> {
         let (parent, name) = split(&entry.path);
-        // Ignore entries for the root: the mode of an archived temporary directory would lock out the guest's users.
+        // Ignore an entry for the root directory. It often has the restrictive mode of the temporary directory that was
+        // archived, which would lock out the guest's users.
         let Some(name) = name else { return Ok(()) };
         let name = Box::from(name);
         let parent = self.directory(parent)?;
@@ -272,7 +273,7 @@ impl Tree {
     fn walk(&self, walk: &mut Walk) -> Result<Option<Vec<u8>>, TreeError> {
         while let Some(name) = walk.pending.pop() {
             if name == b".." {
-                // The root is its own parent.
+                // `..` leaves the current directory, except at the root, which is its own parent.
                 walk.entered.truncate((walk.entered.len() - 1).max(1));
                 continue;
             }
@@ -298,8 +299,8 @@ impl Tree {
         }
     }
 
-    /// Removes what lower layers have under a name. Entries of the current layer stay, regardless of their order in the
-    /// archive.
+    /// Applies a whiteout: removes the files that lower layers have at or below `name`. Files of the current layer stay,
+    /// regardless of their order in the archive.
     fn hide(&mut self, parent: NodeId, name: &[u8]) {
         let Some(id) = self.child(parent, name) else { return };
         if self.get(id).layer == self.layer {

@@ -14,13 +14,13 @@ use super::error::ApiError;
 /// Rights that a route requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Need {
-    /// At least this level, in the caller's own tenant.
+    /// The caller must have at least this access level in its own tenant.
     Level(Level),
-    /// Admin of all tenants.
+    /// The caller must be an admin of all tenants.
     Cluster,
-    /// A user of this host, connected over the Unix socket.
+    /// The caller must be a user of this host, connected over the Unix socket.
     Host,
-    /// Another node, acting on its own behalf.
+    /// The caller must be another node that acts for itself, not for a user.
     Node,
 }
 
@@ -75,7 +75,7 @@ impl RouteRights {
 pub(crate) async fn admit(Shared(rights): Shared<&'static RouteRights>, request: Request, next: Next) -> Response {
     let need = match request.extensions().get::<MatchedPath>() {
         Some(route) => rights.need(request.method(), route.as_str()),
-        // An unknown path has nothing to protect.
+        // No route matches the path, so the response is only a 404. Require just the lowest access level.
         None => Need::Level(Level::Read),
     };
     let caller = request.extensions().get::<Caller>().expect("the connection adds the caller to each request");

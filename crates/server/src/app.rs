@@ -27,9 +27,9 @@ struct Shared {
     auditor: Arc<Auditor>,
     gateway: Arc<e2b::Gateway>,
     https: OnceLock<HttpsEndpoint>,
-    /// Slots for long-lived streams: connections to guests' agents, and followed jobs.
+    /// Limits the number of long-lived streams: connections to guests' agents, and event streams of jobs.
     streams: Arc<Semaphore>,
-    /// Slots for requests with large bodies.
+    /// Limits the number of requests with large bodies that are handled at once.
     large_bodies: Arc<Semaphore>,
 }
 
@@ -48,7 +48,7 @@ pub struct Limits {
     pub connections_max: usize,
     /// Maximum size of a request body, in bytes.
     pub body_bytes_max: usize,
-    /// Timeout for reading a request's head, and again for its body.
+    /// Timeout for reading a request's headers. The same timeout applies separately to its body.
     pub read_timeout: Duration,
     /// Timeout for a client that has stopped reading its response.
     pub write_deadline: Duration,

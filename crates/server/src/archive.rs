@@ -60,7 +60,7 @@ pub(crate) async fn export(
                 Bytes::from(piece)
             });
             let is_last = read.as_ref().map_or(true, Bytes::is_empty);
-            // Stops at the end of the file, after an error, or when the client has disconnected.
+            // Stop sending chunks at the end of the file, after a read error, or when the client has disconnected.
             if read.as_ref().is_ok_and(Bytes::is_empty) || sender.blocking_send(read).is_err() || is_last {
                 return;
             }
@@ -99,7 +99,7 @@ pub(crate) async fn import(
     PathText(name): PathText,
     request: Request,
 ) -> Result<Json<Template>, ApiError> {
-    // Only the disk limits an archive's size, so only the node's own user and root may import one.
+    // An archive has no size limit and could fill the disk, so only root and the user that runs the node may import it.
     caller.check_owner()?;
     let name = caller.name(&name)?;
     let (sender, receiver) = mpsc::channel(CHUNKS_BUFFERED);

@@ -18,7 +18,8 @@ use super::error::ApiError;
 /// Minimum interval between two entries for refused requests of unauthenticated clients.
 const UNAUTHENTICATED_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Subject of a request for its audit entry. Handlers set it where the path does not name the subject.
+/// The object that a request acts on, as recorded in its audit entry. A handler sets it if the URL path does not name the
+/// object.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AuditSubject(Arc<OnceLock<String>>);
 
@@ -88,7 +89,8 @@ pub(crate) async fn record(Shared(auditor): Shared<Arc<Auditor>>, mut request: R
     let Some(log) = auditor.log().cloned() else { return next.run(request).await };
     let caller: Caller = request.extensions().get::<Caller>().expect("the connection adds the caller to each request").clone();
     let (method, path) = (request.method().clone(), request.uri().path().to_owned());
-    // Requests between nodes about running tasks have no user behind them; the job's submission is already recorded.
+    // Requests between nodes about running tasks need no audit entry: no user sent them, and the job's submission is already
+    // recorded.
     let is_between_nodes = path.starts_with("/v1/between/") && matches!(caller.who, Who::Node(_));
     let is_change = method != Method::GET && !is_between_nodes;
     if is_change && let Err(error) = log.check() {
@@ -110,8 +112,8 @@ pub(crate) async fn record(Shared(auditor): Shared<Arc<Auditor>>, mut request: R
                 about: about.0.get().cloned(),
                 status: status.as_u16(),
             };
-            // Only log a failed write: the request has already been carried out. `log.check()` above then refuses the next
-            // change.
+            // The request has already been carried out, so a failed audit write can only be logged. `log.check()` above will
+            // then refuse the next request that changes anything.
             if let Err(error) = log.write(entry) {
                 tracing::error!(%error, remedy = error.remedy(), "cannot write a request to the audit log");
             }

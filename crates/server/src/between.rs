@@ -1,4 +1,5 @@
-//! Handlers for requests between nodes of a cluster, mostly about jobs. Only members may send them, each in its own name.
+//! Handlers for requests between nodes of a cluster, mostly about jobs. The sender must be a member that acts for itself, not
+//! for a user.
 
 use ::node::NodeError;
 use ::node::stay::Record;
@@ -67,7 +68,7 @@ pub(crate) async fn cpuid_table(Shared(app): Shared<App>, PathText(features): Pa
     Ok(told.map_or_else(|| StatusCode::NOT_FOUND.into_response(), |told| Json(told).into_response()))
 }
 
-/// Returns what this node has done for a job.
+/// Returns this node's progress on a job.
 pub(crate) async fn job_progress(Shared(app): Shared<App>, Path(job): Path<Uuid>) -> Result<Json<Option<JobHere>>, ApiError> {
     Ok(Json(app.operations().local_job_counters(JobId(job)).await?))
 }
@@ -82,7 +83,7 @@ pub(crate) async fn task_output(
     Ok(postcard::to_stdvec(&printed).expect("serializing plain data cannot fail"))
 }
 
-/// Carries out another node's order about a machine.
+/// Performs an operation on a machine at another node's request.
 pub(crate) async fn handle_order(
     Shared(app): Shared<App>,
     Extension(from): Extension<Forwarded>,

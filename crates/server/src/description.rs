@@ -5,7 +5,7 @@ use utoipa::OpenApi;
 use utoipa::openapi::security::{HttpAuthScheme, HttpBuilder, SecurityRequirement, SecurityScheme};
 use utoipa::openapi::{self, Content, Ref, ResponseBuilder};
 
-/// Error responses of every operation whose handler does not describe them itself.
+/// Default error responses, added to every operation that does not declare them itself.
 const ERROR_RESPONSES: [(&str, &str); 2] =
     [("4XX", "Request refused; see the error's code and remedy"), ("5XX", "Request failed; see the error's code and remedy")];
 
@@ -29,7 +29,8 @@ pub(crate) fn base() -> openapi::OpenApi {
 pub(crate) fn to_json(mut api: openapi::OpenApi) -> String {
     for item in api.paths.paths.values_mut() {
         for operation in [&mut item.get, &mut item.put, &mut item.post, &mut item.delete].into_iter().flatten() {
-            // Handlers in different modules have the same names, such as `list`.
+            // Prefix each operation ID with its tag to make it unique: handlers in different modules share names such as
+            // `list`.
             let tag = operation.tags.iter().flatten().next().cloned().unwrap_or_default();
             operation.operation_id = operation.operation_id.take().map(|name| format!("{tag}_{name}"));
             for (status, description) in ERROR_RESPONSES {
@@ -41,7 +42,7 @@ pub(crate) fn to_json(mut api: openapi::OpenApi) -> String {
     }
     let token = SecurityScheme::Http(HttpBuilder::new().scheme(HttpAuthScheme::Bearer).build());
     api.components.get_or_insert_default().add_security_scheme("token", token);
-    // The empty requirement is for the Unix socket, which needs no token.
+    // The empty security requirement makes the token optional, because requests over the Unix socket need none.
     api.security = Some(vec![SecurityRequirement::default(), SecurityRequirement::new("token", [""; 0])]);
     api.to_pretty_json().expect("an OpenAPI document serializes to JSON") + "\n"
 }

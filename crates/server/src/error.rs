@@ -34,7 +34,7 @@ impl ApiError {
         )
     }
 
-    /// 400: another part of the request is malformed.
+    /// 400: a part of the request other than the JSON body is malformed.
     #[must_use]
     pub fn bad_request(message: impl Into<String>) -> Self {
         Self::new(ErrorCode::BadRequest, message, "see GET /v1/openapi.json for the parameters of each route")

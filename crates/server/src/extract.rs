@@ -28,15 +28,15 @@ impl<T: DeserializeOwned> FromRequest<App> for JsonBody<T> {
     }
 }
 
-/// Like [`JsonBody`], for a body that may be large: a job with its inputs and files. Only a few are handled at once; the permit
-/// holds this request's slot until it is dropped.
+/// Like [`JsonBody`], for a body that may be large, such as a job with its inputs and files. Only a few such requests are
+/// handled at once. This request counts towards that limit until the permit is dropped.
 pub struct LargeJsonBody<T>(pub T, pub Option<OwnedSemaphorePermit>);
 
 /// Maximum size of a large body, in bytes.
 pub const LARGE_BODY_BYTES_MAX: usize = 64 << 20;
 /// Timeout for reading a large body.
 const LARGE_BODY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Timeout for getting a slot for a large body.
+/// Maximum time that a request with a large body waits for its turn to be handled.
 const LARGE_BODY_SLOT_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl<T: DeserializeOwned + Send + 'static> FromRequest<App> for LargeJsonBody<T> {
@@ -51,14 +51,15 @@ impl<T: DeserializeOwned + Send + 'static> FromRequest<App> for LargeJsonBody<T>
         let turn = tokio::time::timeout(LARGE_BODY_SLOT_TIMEOUT, app.large_body_slot()).await;
         let turn = turn.map_err(|_| NodeError::Busy { queued: LARGE_BODIES_MAX })?;
         let bytes = read(request, LARGE_BODY_BYTES_MAX, LARGE_BODY_TIMEOUT).await?;
-        // Parsing the largest bodies takes tenths of a second, too long for an async task.
+        // Parse on a blocking thread: the largest bodies take tenths of a second, which would stall the async runtime.
         let parsed = tokio::task::spawn_blocking(move || serde_json::from_slice(&bytes)).await;
         let value = parsed.map_err(|_| ApiError::internal())?.map_err(|error| ApiError::bad_json(&error))?;
         Ok(Self(value, Some(turn)))
     }
 }
 
-/// Reads a body that another node sends, with the long timeout: outputs and payloads are large, and links may be slow.
+/// Reads a request body from another node. Uses `LARGE_BODY_TIMEOUT`, because job outputs and payloads are large and links may
+/// be slow.
 pub(super) async fn read_large_body(request: Request, bytes_max: usize) -> Result<Bytes, ApiError> {
     read(request, bytes_max, LARGE_BODY_TIMEOUT).await
 }
@@ -67,7 +68,7 @@ fn content_length(request: &Request) -> Option<usize> {
     request.headers().get(header::CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
 }
 
-/// Single parameter of a path.
+/// Extractor for a URL path with one parameter.
 pub struct PathText(pub String);
 
 impl<S: Send + Sync> FromRequestParts<S> for PathText {
@@ -79,7 +80,7 @@ impl<S: Send + Sync> FromRequestParts<S> for PathText {
     }
 }
 
-/// Two parameters of a path.
+/// Extractor for a URL path with two parameters.
 pub struct PathTexts(pub (String, String));
 
 impl<S: Send + Sync> FromRequestParts<S> for PathTexts {

@@ -29,7 +29,7 @@ pub(crate) async fn to_machines_node(Shared(app): Shared<App>, request: Request,
     }
 }
 
-/// Forwards a request. If the other node grants the client's upgrade, bytes are relayed between the two from then on.
+/// Forwards a request to another node. If that node accepts an HTTP upgrade, then relays bytes between it and the client.
 pub(crate) async fn forward(app: &App, node: NodeId, caller: &Caller, mut request: Request) -> Result<Response, ApiError> {
     let upgrade = request.extensions_mut().remove::<OnUpgrade>();
     let request = request.map(|body| body.map_err(Into::into).boxed_unsync());

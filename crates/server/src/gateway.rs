@@ -1,4 +1,4 @@
-//! Listener for E2B's SDKs. One port serves both TLS and plain HTTP; by default the latter only from this host.
+//! Listener for E2B's SDKs. One port serves both TLS and plain HTTP. By default, plain HTTP is accepted only from this host.
 
 use std::convert::Infallible;
 use std::io;
@@ -20,10 +20,10 @@ use tokio_util::io::InspectReader;
 use super::server::Tls;
 use super::upgrade::Stream;
 
-/// Maximum number of open connections. Each stream of a program's output takes one.
+/// Maximum number of open connections. Each client that streams a program's output uses one connection.
 const CONNECTIONS_MAX: usize = 8192;
 const BACKLOG: u32 = 4096;
-/// Timeout for the first byte, and again for the TLS handshake.
+/// Timeout for a new connection's first byte. The same timeout applies separately to the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Idle timeout. It must exceed the 300 s for which SDKs keep idle connections, because they do not retry a request if the
 /// server has just closed the connection.

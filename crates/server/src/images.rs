@@ -14,7 +14,7 @@ use super::audit_log::AuditSubject;
 use super::error::ApiError;
 use super::extract::{JsonBody, PathText, QueryOf};
 
-/// Prefix of a saved image's name where an ID is also accepted.
+/// Prefix that marks a value as the name of a saved image, in places that also accept an image ID.
 pub const NAME_PREFIX: &str = "name:";
 
 /// Lists the images in this node's memory and in its store
@@ -71,7 +71,7 @@ pub(crate) async fn save(
     JsonBody(request): JsonBody<NameRequest>,
 ) -> Result<Json<Image>, ApiError> {
     about.set(|| request.name.clone());
-    // The name has no tenant part: the image's own tenant applies.
+    // Parse the name without a tenant prefix, because an image is always saved in its own tenant.
     let name = Name::parse(&request.name).map_err(NodeError::from)?;
     Ok(Json(app.operations().save_image(&caller, id, name).await?))
 }

@@ -40,7 +40,7 @@ pub(crate) async fn results(
         let (mut results, permit) = state?;
         match results.next().await {
             Ok(next) => Some((Ok(lines(&next?)), Some((results, permit)))),
-            // An error aborts the body, so the client can tell that it is incomplete.
+            // Pass the error on to abort the response body, so that the client can tell that the results are incomplete.
             Err(error) => Some((Err(error), None)),
         }
     });
@@ -146,7 +146,7 @@ pub(crate) async fn files(
     Ok(([(header::CONTENT_TYPE, "application/x-tar")], files).into_response())
 }
 
-/// Parses the job and the task number of a path.
+/// Parses the job ID and the task number from a URL's path parameters.
 fn job_and_task((job, task): &(String, String)) -> Result<(&str, u32), ApiError> {
     let task = task.parse().map_err(|_| ApiError::bad_request(format!("{task:?} is not a valid task number")))?;
     Ok((job, task))

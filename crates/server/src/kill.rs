@@ -27,7 +27,8 @@ pub(crate) async fn kill_one(
     Extension(caller): Extension<Caller>,
     PathText(id): PathText,
 ) -> Result<Json<KillAnswer>, ApiError> {
-    // A request about another node's machine has already been forwarded to that node.
+    // Only local and paused machines reach this handler: middleware forwards requests about another node's machine to that
+    // node.
     Ok(Json(app.operations().kill_local_or_paused(&caller, id).await?))
 }
 

@@ -18,7 +18,7 @@ use super::audit_log::AuditSubject;
 use super::error::ApiError;
 use super::extract::{JsonBody, PathText, QueryOf};
 
-/// Request extension with the ID of the trusted node outside the cluster that sent the request.
+/// Request extension that identifies the sender, when the sender is a trusted node outside the cluster.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Peer(pub(crate) NodeId);
 
@@ -59,7 +59,7 @@ pub(super) async fn fork_for_peer(
     Ok(Json(app.operations().fork_for_peer(peer, peer_timeout(&headers), request).await?))
 }
 
-/// Returns how long the requesting node waits for the response, if it has sent that header.
+/// Returns how long the requesting node will wait for the response, if the request has a header that says so.
 fn peer_timeout(headers: &HeaderMap) -> Option<Duration> {
     headers.get(TIMEOUT_HEADER)?.to_str().ok()?.parse().ok().map(Duration::from_millis)
 }

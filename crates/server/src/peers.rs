@@ -1,5 +1,5 @@
-//! Serves requests that arrive on streams from other nodes. Members of the cluster can use every route, on behalf of the caller
-//! that they name; trusted nodes outside it can only fork.
+//! Serves API requests that arrive on streams from other nodes. A cluster member can use every route, on behalf of the caller
+//! named in its request. A trusted node outside the cluster can only fork.
 
 use std::sync::Arc;
 
@@ -52,7 +52,8 @@ impl peers::Serve for ForPeers {
     fn serve(&self, peer: NodeId, stream: Box<dyn Stream>) -> BoxFuture<'static, ()> {
         serve(self.0.clone(), stream, move |request| {
             request.extensions_mut().insert(Peer(peer));
-            // Ignore the caller that the peer names: a peer may act only for the tenants that it is itself trusted with.
+            // Ignore any caller named in the request: a node outside the cluster may act only for the tenants for which it is
+            // trusted.
             request.extensions_mut().insert(Caller::of_node(peer, None));
         })
     }

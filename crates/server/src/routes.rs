@@ -199,7 +199,7 @@ async fn openapi() -> impl IntoResponse {
 
 /// Middleware that opens the request's tracing span, and counts its response.
 async fn enter(Extension(caller): Extension<Caller>, request: Request, next: Next) -> Response {
-    // The label is the route's pattern: raw paths would let clients create any number of labels.
+    // Label the metrics with the route's pattern. With the raw path, clients could create an unlimited number of label values.
     let route = request.extensions().get::<MatchedPath>().map_or("unmatched", MatchedPath::as_str).to_owned();
     let span = tracing::info_span!("request", method = %request.method(), route, caller = %caller.who);
     async move {
@@ -237,7 +237,8 @@ mod tests {
     #[test]
     fn routes_require_their_levels() {
         let (get, head, post, delete) = (Method::GET, Method::HEAD, Method::POST, Method::DELETE);
-        // The columns of the table: read, submit, admin of one tenant, admin of all tenants.
+        // One caller per access level, in the order of the rights table's columns: read, submit, admin of one tenant, admin of
+        // all tenants.
         let callers = [
             user(Level::Read, Some("team-7")),
             user(Level::Submit, Some("team-7")),

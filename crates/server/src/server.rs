@@ -37,7 +37,7 @@ use super::socket::Socket;
 use super::upgrade::{Served, Stream};
 use super::write_deadline::WriteDeadline;
 
-/// Maximum size of a request's head. Paths are short, and few headers are used.
+/// Maximum size in bytes of a request's line and headers. It can be small, because the API uses short paths and few headers.
 const HEAD_BYTES_MAX: usize = 16 << 10;
 
 /// Users of the host who may use the Unix socket.
@@ -119,7 +119,7 @@ impl Https {
     }
 }
 
-/// Listener: the Unix socket for users of the host, or HTTPS for users of the cluster.
+/// A listener of the API: the Unix socket for users of the host, or HTTPS for users of the cluster.
 enum ApiListener {
     Host(UnixListener, Access),
     Users(Https),
@@ -157,7 +157,7 @@ impl ApiListener {
                 Some((Box::new(stream), Credentials::Known(Caller::of_host(uid, is_allowed, access.is_owner(uid)))))
             }
             (Self::Users(https), Accepted::User(stream, from)) => {
-                // Responses are small, and latency matters.
+                // Disable Nagle's algorithm, which would delay the API's small responses.
                 stream.set_nodelay(true).unwrap_or_default();
                 let timeout = app.limits().read_timeout;
                 let stream = match tokio::time::timeout(timeout, https.tls.acceptor().accept(stream)).await {
@@ -220,7 +220,7 @@ pub async fn serve(
     let limits = *app.limits();
     let upkeep = tokio::spawn(upkeep());
     let host = ApiListener::Host(socket.listener()?, access);
-    // Each listener has its own slots, so that load on one does not block the other.
+    // Each listener has its own connection limit, so that load on one listener does not block the other.
     let listeners: Vec<ApiListener> = std::iter::once(host).chain(https.map(ApiListener::Users)).collect();
     let (closing, _) = watch::channel(());
     let accepting: Vec<_> = listeners
@@ -252,7 +252,7 @@ pub async fn serve(
     stopped.map_err(io::Error::other)
 }
 
-/// Accepts connections until the task is aborted. All `slots` are free again once the last connection has closed.
+/// Accepts connections until the task is aborted. Each connection holds one permit of `slots` until it closes.
 async fn accept(api_listener: Arc<ApiListener>, app: App, slots: Arc<Semaphore>, closing: watch::Receiver<()>) {
     let limits = *app.limits();
     let router = router(app.clone());
@@ -261,7 +261,7 @@ async fn accept(api_listener: Arc<ApiListener>, app: App, slots: Arc<Semaphore>,
         let accepted = match api_listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                // Most likely the process is out of file descriptors. Closing connections will free some.
+                // The likely cause is that the process is out of file descriptors. Retry later, when connections have closed.
                 tracing::warn!(%error, "cannot accept a connection");
                 tokio::time::sleep(Duration::from_millis(50)).await;
                 continue;

@@ -1,4 +1,4 @@
-//! Handlers for trust: which nodes outside the cluster may use this one, and for which tenants.
+//! Handlers for the trust store, which lists the nodes outside the cluster that may use this node, and for which tenants.
 
 use ::node::NodeError;
 use api::wire::{Certificate, ErrorAnswer, TrustAnswer, TrustRequest, TrustedNode};

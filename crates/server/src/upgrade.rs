@@ -24,7 +24,7 @@ pub(crate) async fn relay(client: Upgraded, mut guest: impl AsyncRead + AsyncWri
                 Err(error) => Err(error),
             }
         }
-        // The client is another node, whose connection has no write timeout.
+        // The connection is not of type `Served`, so it comes from another node and has no write timeout to remove.
         Err(client) => tokio::io::copy_bidirectional(&mut TokioIo::new(client), &mut guest).await.map(drop),
     };
     if let Err(error) = relayed {

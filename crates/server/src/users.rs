@@ -53,7 +53,7 @@ pub(crate) async fn add(
 ) -> Result<Json<UserAnswer>, ApiError> {
     let name = Name::parse(&request.name).map_err(NodeError::from)?;
     let tenant = request.tenant.as_deref().map(str::parse).transpose().map_err(NodeError::from)?;
-    // Rights for all tenants must be requested explicitly.
+    // Without a tenant, the user gets the default tenant. Rights for all tenants must be requested with `all_tenants`.
     let tenant = if request.all_tenants { tenant } else { Some(tenant.unwrap_or_default()) };
     if request.all_tenants && tenant.is_some() {
         return Err(ApiError::bad_request("`tenant` and `all_tenants` cannot be used together"));

@@ -11,7 +11,7 @@ pub struct Wrong {
     pub line: usize,
     /// Dotted path of the field.
     pub field: String,
-    /// The cause.
+    /// Description of what is wrong.
     pub why: String,
 }
 
@@ -31,7 +31,8 @@ pub fn line_of(text: &str, at: usize) -> usize {
 
 fn malformed(text: &str, mut error: toml::de::Error, may_quote: fn(&str) -> bool) -> Wrong {
     let at = error.span().unwrap_or_default().start;
-    // Without the input, the error names the field instead of quoting the source line.
+    // Remove the source text from the error, so that the message names the field instead of quoting a line that may hold a
+    // secret.
     error.set_input(None);
     let (message, shown) = (error.message().to_owned(), error.to_string());
     let within = shown.rsplit_once("\nin `").map(|(_, keys)| keys.trim_end().trim_end_matches('`').to_owned());
@@ -75,8 +76,8 @@ fn look_alike(line: &str) -> Option<&'static str> {
     }
 }
 
-/// Guesses the field from the name before `=`, for syntax errors that carry no field. Ignores an `=` that may end a value, such
-/// as base64 padding.
+/// Guesses the field name from the text before `=`, for syntax errors that name no field. Ignores an `=` that could be the end
+/// of a value, such as base64 padding.
 fn field_on_line_of(text: &str, at: usize) -> Option<String> {
     let (name, value) = line_at(text, at).split_once('=')?;
     let is_field = !value.starts_with('=') && (name.ends_with(' ') || !value.trim().is_empty());
@@ -88,7 +89,7 @@ fn field_on_line_of(text: &str, at: usize) -> Option<String> {
 
 /// Rewrites the parser's message without Rust and serde terms.
 fn plain(message: &str, may_quote: bool) -> String {
-    // The parser treats an unquoted string that starts with t or f as a boolean.
+    // An unquoted string that starts with `t` or `f` is reported as "invalid boolean", so give both errors the same message.
     if ["invalid boolean", "string values must be quoted"].iter().any(|of_text| message.starts_with(of_text)) {
         return "a string must be quoted".to_owned();
     }

@@ -25,15 +25,15 @@ use crate::ExtentIndex;
 /// Maximum number of runs in a region's map.
 pub const MAX_RUNS: usize = 512;
 
-/// The shortest hole (in extents, 2 MiB) that a freeze turns into a zero run. Shorter ones are stored as zeros, since a run
-/// costs every later fork a mapping.
+/// Minimum length in extents (2 MiB) of a hole that a freeze records as a zero run. Shorter holes are stored as zero-filled
+/// data, because each run adds a memory mapping to every later fork.
 pub const ZERO_RUN_EXTENTS: u32 = 32;
 
-/// Longest untouched gap, in extents, that is copied along with its touched neighbours. One 64 KiB copy is cheaper than two
-/// more mappings in every later fork.
+/// If two modified ranges are at most this many extents apart, the gap between them is copied too. Copying 64 KiB once is
+/// cheaper than two more memory mappings in every later fork.
 pub const MERGE_GAP_EXTENTS: u32 = 1;
 
-/// The n-th layer of a region.
+/// Index of a layer within a region's list of layers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct LayerIndex(pub u16);
 
@@ -42,11 +42,11 @@ pub struct LayerIndex(pub u16);
 pub enum Source {
     /// No storage: the run is all zeros.
     Zero,
-    /// In a layer, at the same offset as in the region.
+    /// The data is in this layer, at the same offset as in the region.
     Layer(LayerIndex),
 }
 
-/// A range of extents with one source.
+/// A range of consecutive extents whose data has the same [`Source`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Run {
     /// First extent.
@@ -71,7 +71,8 @@ impl Run {
     }
 }
 
-/// The index of a region: runs that cover it without gap or overlap, no two neighbours with the same source.
+/// Maps each extent of a region to its source. The runs cover the region without gaps or overlaps, and adjacent runs have
+/// different sources.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "Vec<RunOnTheWire>", into = "Vec<RunOnTheWire>")]
 pub struct ExtentMap {
@@ -83,7 +84,8 @@ pub struct ExtentMap {
 pub struct Overlay {
     /// The new map.
     pub map: ExtentMap,
-    /// Extents to copy into the new layer: the touched ones and any merged with them. Ascending, disjoint, not adjacent.
+    /// Extents to copy into the new layer: the modified extents, and the unmodified extents merged with them. The ranges are
+    /// ascending, disjoint and not adjacent.
     pub copied: Vec<Range<u32>>,
 }
 
@@ -124,7 +126,7 @@ impl ExtentMap {
         let ends = data.iter().map(|range| range.start).chain(std::iter::once(count));
         let mut holes: Vec<Range<u32>> =
             starts.zip(ends).map(|(start, end)| start..end).filter(|hole| hole.len() >= ZERO_RUN_EXTENTS as usize).collect();
-        // n zero runs make at most 2n + 1 runs in all.
+        // Keep only the longest holes: a map with n zero runs has up to 2n + 1 runs, which must not exceed `MAX_RUNS`.
         holes.sort_by_key(|hole| std::cmp::Reverse(hole.len()));
         holes.truncate((MAX_RUNS - 1) / 2);
         holes.sort_by_key(|hole| hole.start);
@@ -141,7 +143,8 @@ impl ExtentMap {
         Self { runs }
     }
 
-    /// Puts a new layer over this map that holds at least the `touched` extents (ascending, disjoint).
+    /// Returns the map that results from adding a new layer on top. The layer holds at least the `touched` extents, whose
+    /// ranges must be ascending and disjoint.
     ///
     /// Touched ranges at most [`MERGE_GAP_EXTENTS`] apart are merged. If the map would still exceed [`MAX_RUNS`], the shortest
     /// untouched runs are copied too until it fits. In the worst case the whole region is copied, which flattens it.
@@ -153,9 +156,9 @@ impl ExtentMap {
         assert!(!self.runs.iter().any(|run| run.source == Source::Layer(layer)), "layer {layer:?} is not new");
         let mut segments = self.cut(&join_close(touched), layer);
         while segments.len() > MAX_RUNS {
-            // There are too many runs, so copy the shortest untouched ones too. Each then merges with its copied neighbours,
-            // which removes up to two runs. Several rounds may be needed, but the loop ends because each round leaves fewer
-            // untouched runs.
+            // The map has too many runs, so also copy the shortest unmodified runs into the new layer. Each merges with its
+            // copied neighbours, which removes up to two runs. This may take several rounds; the loop ends because each round
+            // leaves fewer unmodified runs.
             let mut untouched: Vec<usize> =
                 (0..segments.len()).filter(|at| segments[*at].source != Source::Layer(layer)).collect();
             untouched.sort_by_key(|at| segments[*at].count);
@@ -193,7 +196,7 @@ impl ExtentMap {
         self.runs.last().map_or(0, |last| last.extents().end)
     }
 
-    /// Number of extents stored in a layer.
+    /// Number of extents whose data is stored in any layer, which excludes zero runs.
     #[must_use]
     pub fn data_extent_count(&self) -> u32 {
         self.data_runs().map(|run| run.count).sum()
@@ -279,7 +282,7 @@ fn join_close(ranges: &[Range<u32>]) -> Vec<Range<u32>> {
     joined
 }
 
-/// Joins neighbours with the same source.
+/// Merges adjacent runs that have the same source.
 fn coalesce(segments: Vec<Run>) -> Vec<Run> {
     let mut runs: Vec<Run> = Vec::with_capacity(segments.len());
     for segment in segments {

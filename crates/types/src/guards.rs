@@ -8,21 +8,21 @@ use std::sync::atomic::{AtomicU32, Ordering};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u32)]
 pub enum Guard {
-    /// Bytes are verified before they are published.
+    /// Fetched image data is verified before guests can see it.
     Verification = 1,
-    /// A page that is already in the memfd counts as published only if the pager placed it.
+    /// A page that already exists in the image's memfd counts as valid only if the pager put it there.
     PresenceOnExists = 1 << 1,
-    /// A worker keeps its own descriptor of its userfaultfd, besides the node's.
+    /// A worker process keeps its own descriptor for its userfaultfd open, in addition to the node's descriptor.
     WorkerKeepsUserfaultfd = 1 << 2,
-    /// A worker whose memory is only partially resident may not fork.
+    /// A worker process may not call `fork` while its memory is only partially resident.
     NoProcesses = 1 << 3,
     /// When a child has ended, page faults that are still pending fail before the last userfaultfd descriptor is closed.
     FailFaultsOnExit = 1 << 4,
-    /// A job counts as accepted once a majority has it.
+    /// A job counts as accepted only once a majority of the cluster's voters has stored it.
     Majority = 1 << 5,
-    /// Log writes are synced to disk before they are acknowledged.
+    /// Raft log writes are synced to disk before they are acknowledged.
     Sync = 1 << 6,
-    /// A read sees all entries committed before it.
+    /// A read of the cluster state sees all Raft entries that were committed before the read.
     ReadIndex = 1 << 7,
     /// A request retried with the same idempotency key is applied only once.
     Keys = 1 << 8,
@@ -32,7 +32,7 @@ pub enum Guard {
     Copies = 1 << 10,
     /// Tasks of a lost node are rescheduled.
     Replacement = 1 << 11,
-    /// A template name resolves to the image that it was assigned to.
+    /// A template name resolves to the image to which the name is currently assigned.
     Names = 1 << 12,
     /// A machine that waits for an unavailable page is killed.
     MissingPages = 1 << 13,

@@ -56,7 +56,8 @@ uuid_id! {
     NodeId
 }
 
-/// A fencing token: counts revocations and assignments to nodes. Messages with a stale epoch are rejected.
+/// A fencing token that increases with each revocation and each assignment to a node. Messages with an older epoch are
+/// rejected.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Epoch(pub u64);
 
@@ -72,7 +73,7 @@ impl Tenant {
         Self("default".to_owned())
     }
 
-    /// The name.
+    /// Returns the tenant name as a string.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -129,7 +130,8 @@ pub struct TenantError;
 pub struct Digest([u8; 32]);
 
 impl Digest {
-    /// Stands for "every byte is zero" in a hash page. No content hashes to it in practice, and it is never looked up.
+    /// Marker that a hash page stores for an all-zero extent in place of its digest. No real content hashes to this value in
+    /// practice, and no data is ever looked up by it.
     pub const ZERO_CONTENT: Self = Self([0; 32]);
 
     /// The digest of `bytes`.
@@ -144,7 +146,7 @@ impl Digest {
         Self(bytes)
     }
 
-    /// The 32 bytes.
+    /// Returns the raw bytes of the digest.
     #[must_use]
     pub const fn as_bytes(&self) -> &[u8; 32] {
         &self.0
@@ -171,7 +173,7 @@ impl std::str::FromStr for Digest {
 
 /// The error for text that is not a digest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[error("a digest is 64 hex digits")]
+#[error("invalid digest: expected 64 hex digits")]
 pub struct DigestError;
 
 impl fmt::Display for Digest {

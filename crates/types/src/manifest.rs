@@ -22,9 +22,9 @@ use crate::{Digest, ExtentIndex};
 
 /// Maximum size of an encoded head in bytes.
 pub const HEAD_SIZE_MAX: usize = 64 << 10;
-/// Extent digests in a full hash page.
+/// Number of extent digests in a full hash page (the unit in which a manifest's digests are stored and verified).
 pub const HASH_PAGE_DIGESTS: u32 = 1024;
-/// The newest version that [`Head::encode`] writes.
+/// The newest manifest format version that [`Head::encode`] writes.
 pub const VERSION: u16 = 2;
 
 const MAGIC: [u8; 8] = *b"farfork\x1a";
@@ -33,7 +33,7 @@ const REGIONS_MAX: usize = 8;
 const PARENTS_MAX: usize = 64;
 /// Maximum number of CPUID entries that KVM accepts.
 const CPUID_ENTRIES_MAX: usize = 256;
-/// Maximum number of runs in a recorded working set.
+/// Maximum number of extent ranges in a recorded working set (the extents that children touch first).
 pub const WORKING_SET_RUNS_MAX: usize = 512;
 /// Guest RAM must end below this address. Every x86-64 CPU of the last decade has 46 physical address bits.
 const GUEST_ADDRESS_END: u64 = 1 << 46;
@@ -66,7 +66,7 @@ pub struct Head {
 pub struct RegionHead {
     /// RAM or disk.
     pub kind: RegionKind,
-    /// Size and content.
+    /// The region's size, and which of its extents hold data and which are zero.
     pub map: ExtentMap,
     /// Digest of each hash page of the region, in order.
     pub hash_pages: Vec<Digest>,
@@ -77,16 +77,16 @@ pub struct RegionHead {
 pub enum RegionKind {
     /// Guest RAM starting at this address.
     Ram(GuestAddress),
-    /// The n-th disk.
+    /// The disk with this index.
     Disk(u8),
 }
 
 /// A range of extents that children touch early.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WorkingSetRun {
-    /// Position in [`Head::regions`].
+    /// Index of the range's region in [`Head::regions`].
     pub region: u8,
-    /// First extent.
+    /// Index of the first extent of the range.
     pub start: ExtentIndex,
     /// Number of extents.
     pub count: u32,
@@ -123,7 +123,7 @@ impl Manifest {
         Ok(Self { head, extent_digests })
     }
 
-    /// The head.
+    /// Returns the manifest's head, which is everything but the extent digests.
     #[must_use]
     pub fn head(&self) -> &Head {
         &self.head
@@ -138,7 +138,7 @@ impl Manifest {
         &self.extent_digests[region]
     }
 
-    /// The head alone, when the digests are no longer needed.
+    /// Returns the head and discards the extent digests.
     #[must_use]
     pub fn into_head(self) -> Head {
         self.head
@@ -154,7 +154,7 @@ impl RegionHead {
 }
 
 impl Head {
-    /// Encodes the head as a frame.
+    /// Serializes the head into a frame, the byte format that is stored on disk and sent to peers.
     ///
     /// # Errors
     /// [`HeadError`] if [`Head::decode`] would reject the result.
@@ -179,7 +179,7 @@ impl Head {
         Ok(frame)
     }
 
-    /// Decodes a frame from a file or a peer. `expected` is the digest that was requested.
+    /// Decodes a head from bytes read from a file or a peer, and checks that they hash to `expected`.
     ///
     /// # Errors
     /// [`HeadError`] if the frame is corrupt, invalid or of an unsupported version. No allocation exceeds the size of `frame`.
@@ -199,7 +199,7 @@ impl Head {
         Ok(head)
     }
 
-    /// Runs all host-independent checks.
+    /// Checks that the head is well-formed. Whether a particular host can run the image is not checked here.
     fn validate(&self) -> Result<(), HeadError> {
         if self.vcpu_count == 0 {
             return Err(HeadError::NoVcpu);
@@ -226,7 +226,7 @@ impl Head {
         }
     }
 
-    /// Checks each region by itself, then RAM for overlaps. Returns the bytes of RAM.
+    /// Validates each region, then checks that RAM regions do not overlap. Returns the total RAM size in bytes.
     fn check_regions(&self) -> Result<u64, HeadError> {
         let mut ram_bytes = 0u64;
         let mut taken: Vec<(u64, u64)> = Vec::with_capacity(self.regions.len());
@@ -278,13 +278,13 @@ pub fn hash_page_digests(extent_digests: &[Digest]) -> Vec<Digest> {
     extent_digests.chunks(HASH_PAGE_DIGESTS as usize).map(|page| Digest::of(&encode_hash_page(page))).collect()
 }
 
-/// The bytes of a hash page.
+/// Serializes extent digests into a hash page.
 #[must_use]
 pub fn encode_hash_page(extent_digests: &[Digest]) -> Vec<u8> {
     extent_digests.iter().flat_map(|digest| *digest.as_bytes()).collect()
 }
 
-/// Reads the hash page whose digest the head gives as `expected`, for `count` extents.
+/// Decodes a hash page of `count` extent digests, and checks that it hashes to `expected`, its digest in the head.
 ///
 /// # Errors
 /// [`HashPageError`] if the length or the digest is wrong.
@@ -397,7 +397,7 @@ pub enum HeadError {
 pub enum ManifestError {
     #[error(transparent)]
     Head(#[from] HeadError),
-    #[error("got digests for {actual} regions, but the head has {expected}")]
+    #[error("got extent digests for {actual} regions, but the manifest has {expected} regions")]
     RegionCount { expected: usize, actual: usize },
     #[error("the digests of region {region} do not match the head")]
     OtherDigests { region: usize },
@@ -408,7 +408,7 @@ pub enum ManifestError {
 /// Error verifying a hash page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum HashPageError {
-    /// Too short or too long.
+    /// The hash page is too short or too long for the expected number of digests.
     #[error("a hash page has the wrong length: {actual_bytes} bytes for {expected_digests} digests; copy the image again")]
     Length {
         /// The number of digests expected.
@@ -416,12 +416,12 @@ pub enum HashPageError {
         /// The number of bytes received.
         actual_bytes: usize,
     },
-    /// The digest is not the one in the head.
+    /// The hash page does not hash to the digest that the head records for it.
     #[error("a hash page is corrupt: expected digest {expected}, found {actual}; copy the image again")]
     WrongDigest {
         /// The digest in the head.
         expected: Digest,
-        /// The digest of the bytes.
+        /// The digest computed from the received bytes.
         actual: Digest,
     },
 }

@@ -44,7 +44,7 @@ impl Name {
         Ok(Self(text.to_owned()))
     }
 
-    /// The name.
+    /// Returns the name as a string.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -85,9 +85,9 @@ const FILE_SEPARATOR: char = '@';
 /// A name with its tenant. Written as the name alone if the tenant is the default one, and as `tenant/name` otherwise.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FullName {
-    /// The tenant that owns it.
+    /// The tenant that owns the named image or template.
     pub tenant: Tenant,
-    /// The name.
+    /// The name, without the tenant prefix.
     pub name: Name,
 }
 
@@ -162,7 +162,7 @@ pub enum NameError {
     Nul { position: usize },
     #[error("the name has {character:?} at position {position}; a-z 0-9 . _ - are allowed")]
     Character { character: char, position: usize },
-    #[error("the name begins with {character:?}")]
+    #[error("the name begins with {character:?}, but must begin with a letter or digit")]
     Start { character: char },
     #[error("the name has two dots in a row")]
     DotDot,

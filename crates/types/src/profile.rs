@@ -26,13 +26,13 @@ pub struct CpuProfile {
 /// A CPUID entry as seen by the guest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CpuidEntry {
-    /// The leaf.
+    /// CPUID leaf: the input value in EAX.
     pub leaf: u32,
-    /// The subleaf.
+    /// CPUID subleaf: the input value in ECX.
     pub subleaf: u32,
     /// KVM entry flags. Bit 0 is set if the subleaf is significant.
     pub flags: u32,
-    /// EAX, EBX, ECX, EDX.
+    /// The values that CPUID returns in EAX, EBX, ECX and EDX.
     pub registers: [u32; 4],
 }
 
@@ -49,7 +49,7 @@ impl CpuProfile {
         (self.vendor.as_str(), self.family, self.model, self.tsc_khz) == Self::SOFTWARE
     }
 
-    /// Whether a guest frozen on `self` may resume on `host`.
+    /// Checks that a guest that was frozen on the CPU `self` can resume on the CPU `host`.
     ///
     /// # Errors
     /// [`ForeignCpu`] names the first difference.
@@ -112,9 +112,9 @@ pub enum Difference {
     Features,
     /// The image's CPUID entry advertises features that the host lacks.
     Lacks {
-        /// The leaf.
+        /// CPUID leaf that lists the missing features.
         leaf: u32,
-        /// The subleaf.
+        /// CPUID subleaf that lists the missing features.
         subleaf: u32,
         /// Register index: 0 to 3 for EAX, EBX, ECX, EDX.
         register: u8,

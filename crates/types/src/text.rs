@@ -75,7 +75,7 @@ pub fn printable(text: &str) -> String {
     text.chars().map(|c| if is_unprintable(c) && !matches!(c, '\n' | '\t') { '\u{FFFD}' } else { c }).collect()
 }
 
-/// Writes unprintable characters as `\uXXXX`. JSON without line breaks between its values keeps its meaning.
+/// Escapes unprintable characters as `\uXXXX`. This is also JSON's escape syntax, so single-line JSON keeps its meaning.
 #[must_use]
 pub fn escape_unprintable(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());

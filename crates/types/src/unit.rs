@@ -10,7 +10,7 @@ use thiserror::Error;
 pub const PAGE_SIZE: u64 = 4096;
 /// Pages in an extent.
 pub const EXTENT_PAGES: u64 = 16;
-/// Bytes in an extent (64 KiB): the unit of hashing, transfer and publication.
+/// Size of an extent in bytes (64 KiB). Memory is hashed, transferred and made visible to children in whole extents.
 pub const EXTENT_SIZE: u64 = PAGE_SIZE * EXTENT_PAGES;
 
 /// The n-th page of a region, counted from the region's start.
@@ -94,7 +94,8 @@ pub struct MemorySize(u64);
 impl MemorySize {
     /// Sizes are multiples of 2 MiB, the size of one large page in the guest.
     pub const STEP: u64 = 2 << 20;
-    /// Maximum size. Its extent digests fill 512 hash pages, and the digests of those pages fill a quarter of a manifest head.
+    /// Maximum RAM size in bytes (32 GiB). At this size a manifest has 512 hash pages, whose digests take a quarter of the
+    /// maximum size of its head.
     pub const MAX: u64 = 32 << 30;
 
     /// Creates a size from a number of bytes, if that is a valid size.

@@ -1,4 +1,4 @@
-//! The extent map against a naive model: one source for each extent, in a vector.
+//! Tests the extent map against a naive model: a vector that stores the source of each extent.
 
 use std::ops::Range;
 
@@ -77,7 +77,7 @@ fn check_overlay(base: &ExtentMap, touched: &[bool], layer: LayerIndex) -> Overl
     overlay
 }
 
-/// As `vm::harness`: FARFORK_COUNT chooses the number of cases, FARFORK_SEED the seed.
+/// Returns the proptest settings. As in `vm::harness`, FARFORK_COUNT sets the number of cases and FARFORK_SEED the seed.
 fn config() -> ProptestConfig {
     let cases = if std::env::var("FARFORK_COUNT").is_ok_and(|count| count == "full") { 20_000 } else { 300 };
     let seed =
@@ -104,7 +104,7 @@ proptest! {
         for run in map.runs().iter().filter(|run| run.source == Source::Zero) {
             assert!(run.count >= ZERO_RUN_EXTENTS);
         }
-        // Unless the run limit is reached, the zero runs are exactly the long holes.
+        // Unless the map reaches `MAX_RUNS`, its zero runs must be exactly the holes of at least `ZERO_RUN_EXTENTS` extents.
         let holes: Vec<Range<u32>> = ranges(&data.iter().map(|set| !set).collect::<Vec<_>>());
         let long: Vec<_> = holes.into_iter().filter(|hole| hole.end - hole.start >= ZERO_RUN_EXTENTS).collect();
         if long.len() * 2 < MAX_RUNS {
@@ -171,7 +171,7 @@ fn the_worst_patterns_stay_within_the_bound() {
     }
 }
 
-/// The run limit costs no more than necessary: with many equal holes or gaps, only the excess is stored or copied.
+/// When a map would exceed `MAX_RUNS`, only as many runs are merged as needed, since merging stores or copies extra extents.
 #[test]
 fn only_excess_runs_are_merged() {
     let data: Vec<_> = (0..2000).map(|n| n * 64..n * 64 + 32).collect();

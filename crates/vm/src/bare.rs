@@ -8,8 +8,8 @@ use crate::sys;
 use crate::sys::bare::KvmHost;
 pub use crate::sys::bare::{BareFault, BareFork, Touch, copy};
 
-/// Builds everything that does not depend on an image, then measures a fork. Run it in its own process: other VMs in the
-/// process slow it down.
+/// Measures a fork made of bare system calls, excluding the setup that does not depend on an image. Call this in a separate
+/// process, because other VMs in the same process slow the fork down.
 ///
 /// # Errors
 /// If a system call fails.
@@ -34,8 +34,8 @@ pub fn copied(host: &Host, count: u32) -> io::Result<Duration> {
     sys::bare::copied(&kvm_host(host)?, count)
 }
 
-/// Measures faults on `count` pages, each in a different extent that is placed in the memfd on demand. Then measures placing
-/// the same number of extents with no guest waiting.
+/// Measures `count` guest page faults, each on a different extent that is copied into the memfd on demand. Then measures
+/// copying the same number of extents while no guest waits for them.
 ///
 /// # Errors
 /// If a system call fails.

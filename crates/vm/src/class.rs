@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use types::{Digest, GuestAddress, MemorySize, RegionKind};
 
-/// Guest RAM leaves this range free for the registers of interrupt controllers and devices.
+/// Start of the gap below 4 GiB that has no guest RAM, because it holds the registers of interrupt controllers and devices.
 const GAP_START: u64 = 3 << 30;
 const GAP_END: u64 = 4 << 30;
 
@@ -33,7 +33,7 @@ pub enum CpuModel {
 /// Devices that a machine has besides its serial port and doorbell.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Devices {
-    /// No further devices, as for the probe guest.
+    /// Only the serial port and the doorbell, which is all that the probe (the built-in test guest) needs.
     #[default]
     None,
     /// Console, vsock and random numbers for a Linux guest, and the optional devices below.
@@ -69,7 +69,7 @@ impl Class {
         }
     }
 
-    /// The same class with this CPU model.
+    /// Returns a copy of this class with the CPU model `cpu`.
     #[must_use]
     pub fn with_cpu(self, cpu: CpuModel) -> Self {
         Self { cpu, ..self }
@@ -108,7 +108,7 @@ impl Class {
         }
     }
 
-    /// Combined size of RAM and disk, which is the most that a machine of this class can write.
+    /// Combined size of RAM and disk in bytes, which is the most that a machine of this class can write.
     #[must_use]
     pub fn region_bytes(&self) -> u64 {
         self.memory.bytes() + self.disk().map_or(0, MemorySize::bytes)
@@ -137,7 +137,7 @@ impl VcpuCountError {
     }
 }
 
-/// Layout of RAM in the guest's physical address space: up to 3 GiB below the gap, the rest above it.
+/// Layout of RAM in the guest's physical address space: the first 3 GiB start at address 0, and the rest starts at 4 GiB.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RamLayout {
     low_bytes: u64,

@@ -1,13 +1,13 @@
-//! How a machine ended.
+//! The reason why a machine stopped.
 
 use types::Reason;
 
 /// Why a machine ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ended {
-    /// The reason, from a closed list.
+    /// The machine-readable reason code.
     pub reason: Reason,
-    /// The details: which vCPU, which exit, which address.
+    /// Human-readable details, such as the vCPU, the VM exit or the address involved.
     pub detail: String,
 }
 

@@ -8,7 +8,8 @@ use types::Digest;
 
 use crate::cpu::{GuestCpu, NoPortableCpu};
 
-/// Path that exists if KVM is PVM, which needs no nested virtualization and emulates guest kernels instruction by instruction.
+/// Path that exists if KVM runs on PVM, a backend that needs no nested virtualization and emulates guest kernels instruction by
+/// instruction.
 pub const EMULATES_RING_0: &str = "/sys/module/kvm_pvm";
 
 /// Host capabilities, detected once and shared by all processes of a node.

@@ -15,14 +15,14 @@ pub fn message_seeds(state: &[u8]) -> Vec<(&'static str, Vec<u8>)> {
     crate::worker::samples::all(state)
 }
 
-/// Seeds for the corpora of device accesses and of kernel files.
+/// Returns corpus seeds for the fuzz targets that cover virtio device accesses and kernel files.
 #[must_use]
 pub fn guest_seeds() -> Vec<(&'static str, &'static str, Vec<u8>)> {
     let step = |what: u8, near: u16, value: u32, last: u8| {
         let ([a, b], [c, d, e, f]) = (near.to_le_bytes(), value.to_le_bytes());
         [what, a, b, c, d, e, f, last]
     };
-    // Set up, describe a buffer, offer it, save, then drive the device's host side.
+    // Script of guest actions: set up the device, write a descriptor, offer it, save the state, then run the host side.
     let script = [step(0, 0, 0, 0), step(4, 0x800, 0x0200_0040, 0), step(5, 0, 0, 0), step(6, 0, 0, 0), step(7, 0, 0, 0)];
     let devices = ["disk", "rng", "console", "net", "vsock"];
     let of_device = |(kind, name): (u8, &'static str)| ("virtio", name, [&[kind][..], &script.concat()].concat());
@@ -67,7 +67,7 @@ pub fn hash_page(bytes: &[u8]) {
     assert_eq!(hash_page_digests(&digests).len(), digests.len().div_ceil(1024));
 }
 
-/// Fuzzes the metadata of an image file, both unchanged and with a corrected head digest.
+/// Fuzzes the metadata of an image file: once as given, and once with the head digest recomputed so that it matches.
 pub fn image_file(bytes: &[u8]) {
     file::parse(bytes).map(drop).unwrap_or_default();
     let mut fixed = bytes.to_vec();
@@ -116,7 +116,7 @@ pub fn virtio(bytes: &[u8]) {
     crate::device::virtio::testing::play(bytes);
 }
 
-/// Fuzzes the start of a kernel file, both unchanged and padded.
+/// Fuzzes the kernel loader with `bytes` as the start of a kernel file: once as given, and once with padding appended.
 pub fn kernel(bytes: &[u8]) {
     crate::linux::testing::load(bytes);
 }

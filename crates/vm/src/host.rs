@@ -46,7 +46,8 @@ impl Host {
         Ok(Self { backend: maker.backend(), maker: Some(maker), pagemap, faults: Device::open().ok(), facts, given })
     }
 
-    /// Creates a worker's view of the host from the devices and facts of the node and the pagemap that the zygote opened.
+    /// Creates a worker's `Host` from the devices and capabilities that the node passed, and the pagemap that the zygote
+    /// opened.
     pub(crate) fn inherited(maker: Maker, pagemap: File, faults: Option<Device>, facts: HostFacts) -> Self {
         Self { backend: maker.backend(), maker: Some(maker), pagemap, faults, facts, given: Given::default() }
     }
@@ -62,7 +63,7 @@ impl Host {
         self.maker.as_ref().expect("a worker builds one shell, before it closes the device")
     }
 
-    /// Closes the device: no further VM can be made.
+    /// Closes `/dev/kvm`, so that this process can create no further VM.
     pub(crate) fn close_device(&mut self) {
         self.maker = None;
     }
@@ -72,13 +73,13 @@ impl Host {
         self.faults.as_ref()
     }
 
-    /// Whether children can run here before their memory has arrived.
+    /// Whether userfaultfd is available, which lets children run while their memory is still being fetched from other hosts.
     #[must_use]
     pub fn can_watch_memory(&self) -> bool {
         self.faults.is_some()
     }
 
-    /// Closes the userfaultfd device: no further memory can be watched.
+    /// Closes `/dev/userfaultfd`, so that this process can create no further userfaultfd.
     pub(crate) fn close_faults(&mut self) {
         self.faults = None;
     }
@@ -89,8 +90,8 @@ impl Host {
         &self.facts.cpu.profile
     }
 
-    /// Returns the model that gives guests the portable CPU. On the software CPU this is `CpuModel::Host`, since every guest
-    /// there sees the portable CPU.
+    /// Returns the `CpuModel` under which guests see the portable CPU (x86-64-v2). On the software backend that is
+    /// `CpuModel::Host`, since every guest there sees the portable CPU.
     ///
     /// # Errors
     /// If this host cannot provide the portable CPU.
@@ -118,7 +119,7 @@ impl Host {
         }
     }
 
-    /// In a worker: sets the CPU that guests of its class see.
+    /// Registers, in a worker, the CPU description that its class refers to as `CpuModel::Given(name)`.
     pub(crate) fn take_given(&self, name: Digest, cpu: GuestCpu) {
         self.given.take(name, cpu);
     }
@@ -144,7 +145,7 @@ impl Host {
         })
     }
 
-    /// Checks that this host can present an image's CPU, given as its profile and CPUID table, and registers it.
+    /// Checks that this host can run guests with an image's CPU (profile `image`, CPUID table `told`), and registers that CPU.
     ///
     /// # Errors
     /// If the CPU is incompatible with this host.
@@ -159,7 +160,8 @@ impl Host {
         self.given.accepted().into_iter().map(|cpu| cpu.profile.clone()).chain(legacy).collect()
     }
 
-    /// Returns the CPUID table of the CPU with this feature digest. `None` if it is unknown or images need not record it.
+    /// Returns the CPUID table whose digest is `features`. `None` if that CPU is unknown, or is built in so that images omit
+    /// its table.
     #[must_use]
     pub fn cpuid_entries(&self, features: Digest) -> Option<Vec<CpuidEntry>> {
         let own = std::iter::once(Arc::new(self.facts.cpu.clone()));
@@ -167,7 +169,7 @@ impl Host {
         Some(cpu.of_images().told).filter(|told| !told.is_empty())
     }
 
-    /// Returns the CPU profile of compatible images that do not record their CPUID table.
+    /// Returns the CPU profile of this host's version 1 images, which do not record their CPUID table.
     #[must_use]
     pub fn legacy_cpu(&self) -> &CpuProfile {
         self.given.legacy().unwrap_or(self.cpu())

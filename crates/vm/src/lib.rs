@@ -26,8 +26,8 @@
 //! private pages over an image; to freeze it, a copier process is forked at that instant and copies them.
 #![deny(unsafe_code)]
 
-/// A place where a test can make the code fail: returns `$error` applied to an I/O error when the failpoint `$name` is armed.
-/// Expands to nothing without the feature `testing`.
+/// Marks a place where a test can inject a failure. If the failpoint `$name` is armed, the enclosing function returns the
+/// injected I/O error, converted by `$error`. Expands to nothing without the feature `testing`.
 macro_rules! failpoint {
     ($name:literal, |$source:ident| $error:expr) => {
         #[cfg(feature = "testing")]

@@ -22,7 +22,7 @@ pub(crate) fn create(name: &str, bytes: u64) -> io::Result<File> {
     Ok(File::from(memfd))
 }
 
-/// The memory of a first parent: a memfd of zeros for each region.
+/// Creates the memory for a machine that boots (a first parent): a zero-filled memfd for each region.
 pub(crate) fn first_memory(class: Class) -> io::Result<Vec<File>> {
     class.regions().into_iter().map(|(_, bytes)| create("farfork-parent", bytes)).collect()
 }
@@ -52,7 +52,7 @@ pub(crate) fn empty(memfd: &File) -> io::Result<()> {
     punch(memfd, 0, size(memfd)?)
 }
 
-/// Punches a hole: frees the memory of these bytes, which are whole pages.
+/// Frees `len` bytes at offset `at` by punching a hole in the memfd. The range must consist of whole pages.
 pub(crate) fn punch(memfd: &File, at: u64, len: u64) -> io::Result<()> {
     let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
     Ok(rustix::fs::fallocate(memfd, hole, at, len)?)
@@ -92,7 +92,7 @@ pub(crate) fn fill_holes(memfd: &File, bytes: Range<u64>) -> io::Result<()> {
     Ok(())
 }
 
-/// The holes in `bytes`, ascending.
+/// Returns the unallocated ranges of the memfd within `bytes`, in ascending order.
 pub(crate) fn holes(memfd: &File, bytes: Range<u64>) -> io::Result<Vec<Range<u64>>> {
     let mut holes = Vec::new();
     let mut from = bytes.start;

@@ -1,4 +1,4 @@
-//! Shells: machines built ahead of the image they will run.
+//! Shells: VMs that are built before their image is known, so that a fork does not have to create a VM.
 //!
 //! A shell has done every step that does not depend on an image, in the cheapest order (`docs/decisions/0004`): VM, memory
 //! slots, interrupt controller, timer, vCPUs, CPUID, one warm-up run of each vCPU. Slots come before vCPUs, because adding a
@@ -29,7 +29,7 @@ use crate::sys::slot::{Content, Piece, Slot};
 /// A machine built ahead of time, still without memory and state.
 #[derive(Debug)]
 pub struct Shell {
-    // Declared before the slots, so dropped first: the VM must be closed before their addresses can be used again.
+    // Declared before the memory slots so that it drops first: the VM must be closed before their addresses can be reused.
     pub(crate) frame: Frame,
     slots: Vec<(RegionKind, Slot)>,
     class: Class,
@@ -40,11 +40,11 @@ pub struct Shell {
 #[non_exhaustive]
 #[expect(missing_docs, reason = "each error message describes its fields")]
 pub enum ForkError {
-    #[error("the image needs {image_memory} and {image_vcpus} vCPUs; the shell was built for {shell_memory} and {shell_vcpus}")]
+    #[error("the image needs {image_memory} and {image_vcpus} vCPUs; the pre-built VM has {shell_memory} and {shell_vcpus}")]
     OtherClass { image_memory: MemorySize, image_vcpus: u8, shell_memory: MemorySize, shell_vcpus: u8 },
     #[error("mapping the image's memory failed: {source}")]
     Map { source: io::Error },
-    #[error("part of the image is still being fetched; only a machine in a pool can wait for it")]
+    #[error("cannot fork outside a worker pool: part of the image is still being fetched from another host")]
     Arriving,
     #[error("cannot register the child's memory with userfaultfd: {source}")]
     Watch { source: io::Error },
@@ -73,7 +73,7 @@ impl ForkError {
 }
 
 impl Shell {
-    /// Builds a shell.
+    /// Builds a shell: a VM of `class` with its vCPUs and devices, but without memory or state.
     ///
     /// # Errors
     /// If the host cannot run this class or a system call fails. Nothing is left behind.
@@ -85,7 +85,7 @@ impl Shell {
     pub(crate) fn build_with_hooks(host: &Host, class: Class, hooks: VcpuHooks) -> Result<Self, BuildError> {
         host.check_class(class)?;
         let ram = RamLayout::of(class.memory());
-        // Declared before the VM, so dropped after it.
+        // Declare the memory slots before the VM, so that on an error they are dropped after the VM.
         let mut slots = Vec::with_capacity(3);
         for (kind, len) in class.regions() {
             slots.push((kind, Slot::reserve(len).map_err(os_step("reserving addresses"))?));
@@ -137,7 +137,7 @@ impl Shell {
             });
         }
         let started = Instant::now();
-        // The order of the bindings matters: the last one is dropped first, and the VM must go before its addresses.
+        // Bindings drop in reverse order, so this order closes the VM before the slots' address ranges are freed.
         let Self { mut slots, frame, .. } = self;
         for ((_, slot), region) in slots.iter_mut().zip(image.regions()) {
             slot.map(region.pieces()).map_err(|source| ForkError::Map { source })?;

@@ -14,7 +14,7 @@ pub type Target = (&'static str, fn(&[u8]));
 /// All fuzz targets.
 pub const TARGETS: [Target; 1] = [("guest_code", guest_code)];
 
-/// Guest-physical address of the code, and its linear address if the random page tables allow.
+/// Guest-physical address of the fuzzed code. It is also the code's linear address, if the random page tables map it that way.
 const CODE: usize = 0x8000;
 const GDT: usize = 0x6000;
 const TASK: usize = 0x6800;
@@ -183,7 +183,7 @@ fn run(cpu: &mut Cpu, rng: &mut Rng) {
 #[must_use]
 pub fn seeds() -> Vec<(&'static str, Vec<u8>)> {
     let programs: [(&str, &[u8]); 6] = [
-        // mov rdi, rsp; mov ecx, 0x5000; rep movsb; jmp
+        // Seed for string instructions: `mov rdi, rsp; mov ecx, 0x5000; rep movsb`, then a jump back to the start.
         ("strings", b"\x48\x89\xE7\xB9\x00\x50\x00\x00\xF3\xA4\xEB\xF1"),
         // Page table writes, with INVLPG and a CR3 reload.
         ("tables", b"\x48\x89\x04\x25\x40\x40\x00\x00\x0F\x01\x3B\x48\x8B\x0B\x0F\x20\xD8\x0F\x22\xD8\x48\x01\x11\xEB\xE7"),

@@ -56,7 +56,7 @@ pub struct State {
     pub general: [u64; 16],
     pub rip: u64,
     pub rflags: u64,
-    /// ES, CS, SS, DS, FS, GS.
+    /// The segment registers, in this order: ES, CS, SS, DS, FS, GS.
     pub segments: [Segment; 6],
     pub ldt: Segment,
     pub task: Segment,
@@ -68,7 +68,7 @@ pub struct State {
     pub cr4: u64,
     pub cr8: u8,
     pub efer: u64,
-    /// DR0 to DR3, DR6, DR7.
+    /// The debug registers, in this order: DR0 to DR3, DR6, DR7.
     pub debug: [u64; 6],
     /// The area that FXSAVE writes, with all 16 XMM registers.
     pub fx: [u8; 512],
@@ -119,7 +119,7 @@ impl Default for State {
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the messages describe the fields")]
 pub enum BadState {
-    #[error("the software CPU runs 64-bit code with paging only (CR0 {cr0:#x}, CR4 {cr4:#x}, EFER {efer:#x})")]
+    #[error("the software CPU supports only 64-bit mode with paging (got CR0 {cr0:#x}, CR4 {cr4:#x}, EFER {efer:#x})")]
     Mode { cr0: u64, cr4: u64, efer: u64 },
     #[error("CR4 {cr4:#x} enables features that the software CPU does not support")]
     Features { cr4: u64 },

@@ -6,7 +6,7 @@ use machine::{CODE, Machine};
 use x86::Exit;
 use x86::board::Attention;
 
-/// jmp $+2 (a separate block); inc rcx; jmp back
+/// An endless loop of two blocks: `jmp $+2`, then `inc rcx` and a jump back to the start.
 const LOOP: [u8; 7] = [0xEB, 0x00, 0x48, 0xFF, 0xC1, 0xEB, 0xF9];
 
 /// An unlinked jump must not be linked to wherever an interrupt or `set_state` has moved RIP in the meantime.
@@ -37,7 +37,7 @@ fn jump_is_linked_only_to_its_own_target() {
     }
 }
 
-/// CMP and TEST are fused with the following jump. SETcc, which is tested separately, is the oracle.
+/// CMP and TEST are fused with the following jump. Each jump decision is checked against SETcc, which is tested separately.
 #[test]
 fn a_comparison_and_its_jump_agree_with_the_flags() {
     // cmp and test of AL, EAX, RAX with CL, ECX, RCX, or with an immediate.

@@ -32,7 +32,7 @@ fn arbitrary_guest_code_stays_in_guest_memory() {
     for round in 0..rounds {
         let mut code = if round % 2 == 0 { entries[rng.usize(..entries.len())].clone() } else { vec![0; rng.usize(8..80)] };
         if round % 2 == 0 {
-            // Replace the seed and mutate a few bytes of the code.
+            // Randomize the first eight bytes, which seed the guest's initial state, and mutate a few bytes of the code.
             rng.fill(&mut code[..8]);
             for _ in 0..rng.u8(..5) {
                 let at = rng.usize(8..code.len());

@@ -22,8 +22,8 @@ pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Timeout for starting nodes. Longer than the timeout of `farfork up` itself.
 const START_TIMEOUT: Duration = Duration::from_secs(150);
-/// Starts the service if the data directory `$1` belongs to a cluster member. Does not wait for the start, because the node may
-/// be waiting for a quorum. For any other directory, stops the service and prints `joins`.
+/// Shell script that starts the node's service if the data directory `$1` belongs to a cluster member. It does not wait for the
+/// start, because the node may be waiting for a quorum. For any other directory, it stops the service and prints `joins`.
 const START_MEMBER: &str = r#"
 if [ -e "$1/cluster.json" ]; then systemctl start --no-block farfork; else systemctl stop farfork; echo joins; fi
 "#;
@@ -40,7 +40,7 @@ pub(crate) struct Cluster {
     pub(crate) environment: BTreeMap<String, String>,
     /// Whether the program is a test build, which supports fault injection.
     pub(crate) is_test_build: bool,
-    /// Factor by which timeouts for work in machines are extended.
+    /// Factor by which the timeouts for commands and tasks in guests are multiplied (`--slow`).
     pub(crate) slowness: u32,
     /// A node that is losing its data or its certificate, and has not been removed from the cluster yet.
     pub(crate) leaving: Cell<Option<Leaving>>,
@@ -104,7 +104,7 @@ impl Cluster {
         let up = Up::read(directory)?;
         let hosts = up.nodes.iter().map(|node| {
             let place = directory.join(&node.name);
-            // Must match the naming in `farfork up`.
+            // This namespace name must match the one that `farfork up` gives to the node's network namespace.
             let of = |namespaces: &String| format!("{namespaces}-{}", node.name);
             let namespace = up.namespaces.as_ref().filter(|_| up.is_isolated).map(of);
             let socket = place.join("farfork.sock");
@@ -171,7 +171,7 @@ impl Cluster {
         Running::start(command.arg("up").arg("--data").arg(directory).envs(&self.environment).envs(more), "")
     }
 
-    /// Rejoins a node that has lost its data.
+    /// Makes a node that has lost its data join the cluster again.
     async fn rejoin(&self, index: usize) -> Result<()> {
         let (began, host) = (Instant::now(), &self.hosts[index]);
         let request = TokenRequest { name: host.name.clone(), role: host.role };
@@ -254,7 +254,7 @@ impl Cluster {
 
     /// Opens the log of a node started by `farfork up`.
     pub(crate) fn log(&self, host: usize) -> Result<File> {
-        let Starter::Up(directory) = &self.starter else { bail!("nodes that systemd starts log to their host's journal") };
+        let Starter::Up(directory) = &self.starter else { bail!("no log file: systemd nodes log to their host's journal") };
         let path = directory.join(&self.hosts[host].name).join("log");
         File::open(&path).with_context(|| path.display().to_string())
     }

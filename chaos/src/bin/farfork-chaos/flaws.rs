@@ -19,8 +19,8 @@ use crate::round;
 use crate::run::{SUSPECT_AFTER, Stop};
 use crate::workload::{Failure, Workload};
 
-/// Bugs that only certain faults expose. Drawing from all classes would take tens of rounds until one of these faults came at
-/// the right moment.
+/// Deliberate bugs that only certain fault classes expose, each with those classes. Choosing among all classes would take tens
+/// of rounds until a suitable fault came at the right moment.
 const ONLY: [(&str, &[Class]); 6] = [
     ("zeros-for-missing", &[Class::Lies]),
     ("stale-read", &[Class::Cut, Class::Deaf]),

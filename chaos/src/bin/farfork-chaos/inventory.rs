@@ -77,7 +77,7 @@ pub(crate) async fn cluster(program: &Path, inventory: &Path) -> Result<(Tunnels
         program: program.to_owned(),
         starter: Starter::Services,
         environment: BTreeMap::new(),
-        // The hosts run a packaged release.
+        // Inventory hosts run a packaged release, which has no built-in fault injection.
         is_test_build: false,
         slowness: 1,
         leaving: None.into(),

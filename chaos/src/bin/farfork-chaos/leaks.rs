@@ -60,7 +60,7 @@ done
 /// Baseline of each node's resources while no machine is running.
 pub(crate) struct LeakCheck {
     nodes: Vec<Node>,
-    /// Machines whose crash was reported.
+    /// Machines whose crash has already been reported.
     crashed: BTreeSet<MachineId>,
 }
 
@@ -72,12 +72,12 @@ struct Node {
     groups: usize,
     unfinished: usize,
     memory_kib: usize,
-    /// The zygote and all of its children.
+    /// The node's descendant processes, as `PID:START`: the zygote (which forks all machines) and its children.
     processes: BTreeSet<String>,
 }
 
 impl LeakCheck {
-    /// Records the baseline.
+    /// Records each node's current resource use as the baseline for leak checks.
     pub(crate) async fn open(cluster: &Cluster) -> Result<Self> {
         let mut nodes = Vec::new();
         for host in 0..cluster.hosts.len() {

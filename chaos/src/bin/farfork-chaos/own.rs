@@ -68,7 +68,8 @@ struct Disk {
 }
 
 impl Own {
-    /// Starts a cluster of `count` nodes under `directory` with the program `first`. Restarted nodes run `program`.
+    /// Starts a cluster of `count` nodes under `directory` with the farfork binary `first`. Restarted nodes run the binary
+    /// `program`.
     pub(crate) async fn make(
         first: &Path,
         program: &Path,
@@ -92,7 +93,8 @@ impl Own {
         if cluster.is_isolated() && geteuid().is_root() && has_loop_devices.is_ok() {
             own.up(&["down"], &cluster.environment)?;
             own.put_on_disks(&cluster, disk).await?;
-            // Enable guest networks only if no older release runs, which may not know this environment variable.
+            // Enable guest networks only if every node runs the binary under test, because an older release may not know this
+            // environment variable.
             if first == program && Path::new("/dev/net/tun").exists() {
                 cluster.environment.insert(GUEST_NETWORK.to_owned(), "10.90.0.0/24".to_owned());
             }

@@ -36,7 +36,7 @@ impl Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // The process may have exited already.
+        // Ignore the error, because the process may have exited already.
         pidfd_send_signal(&self.handle, Signal::KILL).unwrap_or_default();
     }
 }

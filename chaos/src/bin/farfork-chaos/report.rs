@@ -33,14 +33,14 @@ pub(crate) struct Run {
 /// The delays caused by one class of faults, over the rounds in which it was the only fault.
 struct Waits {
     class: Class,
-    /// Number of rounds with this fault, alone or not.
+    /// Number of rounds in which this fault class was injected, alone or together with another fault.
     rounds: usize,
     waits: [Spread; 4],
 }
 
 const WAITS: [&str; 4] = ["faulty nodes unresponsive", "other nodes unresponsive", "job duration", "recovery time"];
 
-/// Median and maximum of some times, in milliseconds.
+/// Median and maximum of a set of durations, in milliseconds. `None` if the set is empty.
 #[derive(Clone, Copy)]
 struct Spread(Option<(u64, u64)>);
 

@@ -16,13 +16,13 @@ use crate::workload::{Outcome, Recovery, Workload};
 
 /// Timeout for the cluster to become healthy after all faults are undone.
 const HEALTHY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum time by which a fault is extended until it takes effect.
+/// Maximum extra time for which a fault stays injected if it has had no effect by its planned end.
 const EFFECT_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(40);
-/// One round in this many draws a second fault.
+/// On average, one in this many rounds tries to inject a second fault.
 const DOUBLE_EVERY: usize = 5;
 
-/// The faults and the random state of a round.
+/// The plan of a round: the faults to inject, and the random generator for the workload.
 pub(crate) struct Plan {
     round: u32,
     pub(crate) faults: Vec<Fault>,
@@ -45,7 +45,7 @@ pub(crate) struct Report {
     pub(crate) others_silent_ms: u64,
     #[serde(flatten)]
     pub(crate) outcome: Outcome,
-    /// Reports of faults that had no effect. They show a weakness of this tool, not a bug in the cluster.
+    /// Descriptions of the faults that had no effect. Such a fault shows a weakness of this tool, not a bug in the cluster.
     #[serde(skip)]
     pub(crate) idle: Vec<String>,
     /// Whether the cluster recovered, so that another round can run.
@@ -82,7 +82,8 @@ pub(crate) async fn run(
     let breaking = async {
         let each = faults.iter().map(|fault| run_fault(cluster, workload, fault, &faults));
         let seen = futures_util::future::join_all(each).await;
-        // Undo any leftovers: two faults may have interfered with each other.
+        // Restore all hosts: two concurrent faults may have interfered with each other, so that undoing each left some effect
+        // behind.
         faults::restore(cluster).await?;
         let healed = Instant::now();
         cluster.start().await.map_err(Stuck::Cluster)?;
@@ -126,7 +127,8 @@ pub(crate) async fn run(
     }
     outcome.violations.extend(before.violations.into_iter().chain(idle.iter().cloned()));
     if loses_data {
-        // The data loss may have destroyed one copy of the last job's outputs, and another loss could destroy the other.
+        // Delete the last job and wait for the templates to be stored again. The data loss may have destroyed one of the two
+        // copies of that job's outputs, and a later loss could destroy the other.
         workload.recover(cluster, &recovery, &mut outcome).await;
     }
     workload.run_after_recovery(cluster, &mut rng, &mut outcome).await;
@@ -153,7 +155,7 @@ pub(crate) async fn run(
     })
 }
 
-/// Draws the plan of a round. It depends only on the seed and the round number.
+/// Generates the random plan of a round. The plan depends only on the seed and the round number.
 pub(crate) fn plan(classes: &[Class], count: usize, seed: u64, round: u32) -> Plan {
     let mut rng = rng(seed, round);
     let faults = draw(&mut rng, classes, count);
@@ -188,12 +190,12 @@ async fn run_fault(cluster: &Cluster, workload: &Workload, fault: &Fault, all: &
 async fn inject_and_undo(cluster: &Cluster, fault: &Fault, is_missed: &Cell<bool>) -> Result<String> {
     sleep(Duration::from_millis(fault.begins_after_ms)).await;
     let mut done = fault.inject(cluster).await?;
-    // `inject` has already waited for the duration of a clock fault.
+    // Do not wait for a clock fault's duration here, because `inject` has already done so.
     if fault.class != Class::Clock {
         sleep(fault.lasts()).await;
     }
     let due = Instant::now();
-    // If the check fails, `undo` reports the reason.
+    // If `has_taken_effect` returns an error, stop waiting; `undo` then reports the reason.
     while due.elapsed() < EFFECT_TIMEOUT && !fault.has_taken_effect(cluster, &mut done).await.unwrap_or(true) {
         is_missed.set(true);
         sleep(POLL_INTERVAL).await;
@@ -202,7 +204,8 @@ async fn inject_and_undo(cluster: &Cluster, fault: &Fault, is_missed: &Cell<bool
 }
 
 fn rng(seed: u64, round: u32) -> Rng {
-    // Spread the seeds out, because users tend to pick consecutive ones.
+    // Multiply the seed by a large odd constant, so that consecutive seeds, which users tend to pick, do not produce the same
+    // rounds.
     Rng::with_seed(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15).wrapping_add(u64::from(round)))
 }
 

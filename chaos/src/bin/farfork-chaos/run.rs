@@ -140,7 +140,7 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<ExitCode> {
     if ended.is_none() {
         println!("interrupted: restoring the cluster");
     }
-    // Defer this error: the report is needed most when restoring fails.
+    // If restoring the cluster fails, return that error only after writing the report, which is needed most in that case.
     let tidied = if is_own { Ok(()) } else { restore_cluster(&cluster, &name).await };
     let summary = Summary::of(done);
     if let Some(directory) = &arguments.report {
@@ -230,7 +230,7 @@ async fn rounds(
     done: &mut Run,
 ) -> Result<()> {
     let began = Instant::now();
-    // Undo whatever a killed run has left.
+    // Undo any faults that an earlier run left in place when it was killed.
     faults::restore(cluster).await?;
     cluster.start().await?;
     cluster.wait_healthy(HEALTHY_TIMEOUT).await.context("refusing to inject faults into an unhealthy cluster")?;

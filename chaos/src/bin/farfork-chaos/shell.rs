@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 
 use crate::program::Running;
 
-/// Timeout that is longer than any of the scripts takes.
+/// Timeout for a script. It is longer than any of this tool's scripts should take.
 const SCRIPT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Access to a shell on a host.

@@ -100,7 +100,7 @@ mod tests {
     fn stale_reads_are_detected() {
         let seen = Seen::default();
         seen.note("a", 0, 7);
-        // This request was sent before the first response arrived.
+        // This read is not stale, because its request was sent before the first response arrived.
         seen.note("b", 0, 5);
         assert_eq!(seen.stale_read.lock().as_deref(), None);
         seen.note("b", 7, 6);

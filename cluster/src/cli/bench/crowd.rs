@@ -21,7 +21,7 @@ const BATCH_MIN: u64 = 8;
 /// Pause between batches, because a node responds to a kill request before it has cleaned up the machines.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// Times until all machines of a batch were running.
+/// For each batch of forks, the time until all of its machines were running.
 struct Crowds {
     /// Number of machines in each batch.
     count: u64,
@@ -38,11 +38,12 @@ pub(super) async fn measure(
     scale: &Scale,
 ) -> Result<Figure, CliError> {
     let hosts = hosts(setup, others);
-    // Use smaller batches where each fork takes seconds, as where KVM emulates guest kernels.
+    // Shrink the batch to fit the time budget if forks are slow. They take seconds on hosts whose KVM emulates guest kernels.
     let wanted = setup.room(scale.crowd).min(fits(scale.crowds_budget / 3, control.p50_us).max(BATCH_MIN));
     let is_guest = setup.template.is_none();
     let requests = |count: u64, is_warm: bool| {
-        // Probe guests verify their memory only in the untimed warm-up, because that takes longer than the fork.
+        // Have probe guests verify their memory only in the untimed warm-up batch, because verification takes longer than the
+        // fork.
         let (shares, verify) = (shares(count, hosts.len()), is_guest && !is_warm);
         hosts.iter().zip(shares).map(|(host, share)| ForkRequest { verify, ..fork_request(from, share, *host) }).collect()
     };

@@ -19,7 +19,7 @@ pub(super) enum BenchError {
     Few { done: usize, asked: u64, why: String },
     #[error("a program failed in the machine: {0}")]
     Work(String),
-    #[error("only {room} machines fit, which is too few to measure")]
+    #[error("there is room for only {room} machines, which is too few for this measurement")]
     NoRoom { room: u64 },
     #[error("timed out after {timeout_s} s waiting for the image to arrive on node {node}")]
     NotSettled { node: String, timeout_s: u64 },

@@ -1,4 +1,4 @@
-//! The results: figures and their controls, for the terminal and as JSON.
+//! The results of `farfork bench`: measurements and their baselines, formatted for the terminal and as JSON.
 
 use std::time::Duration;
 
@@ -26,19 +26,19 @@ pub(super) struct Report {
     pub(super) left_out: Vec<LeftOut>,
 }
 
-/// One figure.
+/// One measured result, with its baseline for comparison.
 #[derive(Serialize)]
 pub(super) struct Figure {
-    /// Stable name for programs.
+    /// Stable identifier of the measurement, for scripts that read the JSON output.
     pub(super) name: &'static str,
-    /// Description for people.
+    /// Human-readable description of the measurement.
     pub(super) what: String,
-    /// The events at which the clock starts and stops.
+    /// Text that says how the time is measured: the events at which the clock starts and stops.
     pub(super) method: String,
     pub(super) n: usize,
     pub(super) p50_us: u64,
     pub(super) p99_us: u64,
-    /// The median divided by the control's median.
+    /// This measurement's median divided by the median of its baseline (the control).
     pub(super) ratio: Option<f64>,
     pub(super) control: Option<Control>,
     /// Breakdown of the time by stage.
@@ -66,7 +66,7 @@ pub(super) struct StageFigure {
 #[derive(Serialize)]
 pub(super) struct LeftOut {
     pub(super) what: String,
-    /// The reason, for people.
+    /// Human-readable reason why the measurement was skipped or failed.
     pub(super) why: String,
     /// The error, if the measurement failed.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -95,7 +95,7 @@ impl Figure {
         self
     }
 
-    /// Returns this figure as the control for other figures.
+    /// Converts this measurement into a baseline that other measurements are compared with.
     pub(super) fn as_control(&self) -> Control {
         Control { what: self.what.clone(), p50_us: self.p50_us }
     }
@@ -107,7 +107,7 @@ impl Figure {
         [self.what.clone(), a, b, c, d, e, f, g, h]
     }
 
-    /// Formats the ratio for people.
+    /// Formats the ratio of this measurement to its baseline for display.
     pub(super) fn times(&self) -> String {
         self.ratio.map_or_else(|| "-".to_owned(), |ratio| format!("{ratio:.1}x"))
     }

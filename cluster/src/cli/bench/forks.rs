@@ -1,4 +1,5 @@
-//! Measures single forks: on the receiving node, on nodes that have the image, and on nodes that have none of it.
+//! Measures single forks: on the node that the CLI is connected to, on nodes that have the image, and on nodes that have none
+//! of it.
 
 use std::time::{Duration, Instant};
 
@@ -12,13 +13,13 @@ use super::setup::Host;
 use crate::cli::error::CliError;
 use api::wire::{ForkRequest, ForkSource, Residency};
 
-/// Untimed rounds, in which nodes learn how many workers to prebuild.
+/// Number of untimed warm-up rounds, in which the nodes learn how many workers to prebuild.
 const WARM_UP: usize = 2;
 /// Minimum number of rounds, however long they take.
 const ROUNDS_MIN: usize = 5;
 /// Pause between rounds, so that the next fork finds a prebuilt worker.
 const PAUSE: Duration = Duration::from_millis(20);
-/// A node frees the memory of a removed image about a second later.
+/// Time to wait after removing an image, because the node frees the image's memory about a second later.
 const IMAGE_RELEASE_DELAY: Duration = Duration::from_millis(1_500);
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -43,13 +44,13 @@ pub(super) fn fork_request(from: &ForkSource, count: u64, on: Option<&Host>) -> 
 /// The samples of all rounds.
 #[derive(Default)]
 pub(super) struct Rounds {
-    /// Times of a trivial request.
+    /// Round-trip times of a trivial API request, as a baseline.
     pub(super) requests: Vec<Duration>,
-    /// Forks sent to the receiving node without naming a node.
+    /// Timings of the forks that named no target node, so that the connected node chose where to run them.
     pub(super) here: Trips,
-    /// The node on which the last of those forks ran, if the cluster reports it.
+    /// The node on which the last fork in `here` ran, if the cluster reports it.
     pub(super) ran_on: Option<NodeId>,
-    /// Forks on each of the other nodes, in their order.
+    /// Timings of the forks on each of the other nodes, in the order in which those nodes were passed to `rounds`.
     pub(super) others: Vec<Result<Trips, CliError>>,
 }
 
@@ -104,7 +105,8 @@ pub(super) struct Firsts {
     pub(super) settled_us: Vec<u64>,
 }
 
-/// Repeatedly forks one of the benchmark's images on a node and removes it there. With `is_kept`, the node keeps the last copy.
+/// Times cold forks: repeatedly forks one of the benchmark's images on a node, and then removes that node's copy of the image.
+/// With `is_kept`, the node keeps the last copy.
 pub(super) async fn firsts(
     session: &mut Session<'_>,
     image: &str,

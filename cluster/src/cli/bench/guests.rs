@@ -18,7 +18,7 @@ use api::wire::{ForkSource, Inputs, JobRequest, JobSpread, ResultsQuery, TaskRes
 
 /// The program to run. It does nothing, so only the overhead is measured.
 const PROGRAM: &str = "true";
-/// Untimed runs. The first run pages in the code that starts programs.
+/// Number of untimed warm-up runs. The first run pages in the guest code that starts programs.
 const WARM_UP: usize = 1;
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -92,7 +92,8 @@ pub(super) async fn jobs(session: &mut Session<'_>, template: &str, tasks: u32, 
             outputs: Vec::new(),
             output_limit_bytes: Some(4 << 10),
             memory_bytes: None,
-            // A tiny CPU request, so that no node has to fetch the image for lack of CPU elsewhere.
+            // Reserve almost no CPU per task, so that the nodes with the image never fill up and no other node has to fetch the
+            // image.
             cpu_millis: Some(1),
             spread: JobSpread::Spread,
             labels: BTreeMap::new(),
@@ -158,7 +159,7 @@ mod tests {
             }))
             .unwrap()
         };
-        // The two nodes' clocks are an hour apart.
+        // The clocks of the two nodes in this test differ by an hour.
         let results = [result("a", 10, 2_000), result("a", 11, 9_000), result("b", 3_600_000, 7_000)];
         assert_eq!(busy_us(&results), 10_000);
         assert_eq!(busy_us(&[]), 0);

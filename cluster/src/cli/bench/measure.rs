@@ -22,8 +22,8 @@ const TASKS_MIN: u64 = 8;
 /// The figures, and the measurements that were skipped or failed.
 type Measured = (Vec<Figure>, Vec<LeftOut>);
 
-/// Measures everything that the cluster allows. A failed measurement is reported as left out, except for forks on the receiving
-/// node, which are required.
+/// Runs every measurement that this cluster supports. A failed measurement is listed in the report as left out, except that a
+/// failed fork on the connected node fails the whole run.
 pub(super) async fn all(
     session: &mut Session<'_>,
     setup: &Setup,
@@ -159,7 +159,8 @@ async fn image(session: &mut Session<'_>, setup: &Setup) -> Result<(ForkSource, 
     if !setup.here.has_template || setup.others.iter().all(|host| host.has_template) {
         return Ok((from, None));
     }
-    // Branch a machine of the template: no other node has that image, and it can be removed again.
+    // Create the image by branching a machine of the template. No other node has the resulting image, and the benchmark can
+    // remove it afterwards.
     let (response, _) = session.fork(fork_request(&from, 1, Some(&setup.here))).await?;
     let Some(child) = response.children.first() else { return Ok((from, None)) };
     let id = session.branch(child.id).await?.image.id.to_string();
@@ -182,7 +183,7 @@ fn first_on(host: &Host) -> String {
     format!("a first fork on {}", host.name)
 }
 
-/// Describes how a single fork is timed.
+/// Returns the report's text on how a single fork is timed.
 fn forked(setup: &Setup) -> &'static str {
     match setup.template {
         Some(_) => "From request to response, on a new connection: the machine has its own identity by then.",

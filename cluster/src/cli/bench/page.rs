@@ -40,7 +40,7 @@ impl ReportFile {
             Destination::Path(target) => target,
         };
         let directory = target.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        // The usual mode of new files; the umask applies.
+        // Request the usual mode for new files instead of the temporary file's 0600. The umask still applies.
         let draft = tempfile::Builder::new().permissions(Permissions::from_mode(0o666)).tempfile_in(directory);
         Ok(Self { file: file.to_owned(), sink: Sink::Draft(draft.map_err(failed)?, target) })
     }

@@ -1,4 +1,4 @@
-//! The amount to measure, and the plan that is printed before the run.
+//! How many samples `farfork bench` takes, and the plan that it prints before the run.
 
 use std::time::Duration;
 
@@ -7,12 +7,12 @@ use super::setup::Setup;
 /// Sample counts and time budgets. A measurement takes fewer samples if its budget runs out.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Scale {
-    /// Maximum number of other nodes, unless the user names them.
+    /// Maximum number of other nodes to measure. It does not apply if the user names the nodes with `--on`.
     pub(super) others: usize,
     /// Number of single forks on each node.
     pub(super) rounds: usize,
     pub(super) rounds_budget: Duration,
-    /// Number of forks on each node that has none of the image.
+    /// Number of cold forks per node, in which the node starts without any of the image.
     pub(super) firsts: usize,
     pub(super) firsts_budget: Duration,
     /// Number of batches. `crowd` is their size.
@@ -71,7 +71,7 @@ impl Scale {
     }
 }
 
-/// Describes the plan for people.
+/// Returns a human-readable description of what the run will measure.
 pub(super) fn describe(setup: &Setup, scale: &Scale) -> String {
     let Setup { here, others, spared, template, .. } = setup;
     let forked =

@@ -59,7 +59,8 @@ impl Samples {
     }
 }
 
-/// Returns the bounds of the bar for a time. Each power of two has four bars.
+/// Returns the lower and upper bound of the histogram bar that contains `time_us`. Each range between two powers of two is
+/// split into four bars.
 fn bounds(time_us: u64) -> (u64, u64) {
     let shift = time_us.checked_ilog2().unwrap_or(0).saturating_sub(2);
     let from_us = time_us >> shift << shift;
@@ -74,7 +75,7 @@ pub(super) fn ms(time: Duration) -> u64 {
     us(time) / 1_000
 }
 
-/// Returns how many operations of `each_us` fit into `time`, one after another.
+/// Returns how many consecutive operations of `each_us` microseconds fit into `time`.
 pub(super) fn fits(time: Duration, each_us: u64) -> u64 {
     us(time) / each_us.max(1)
 }

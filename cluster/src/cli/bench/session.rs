@@ -14,9 +14,10 @@ use api::ErrorCode;
 use api::client::{Answer, Client, ClientError};
 use api::wire::{BranchRequest, ForkAnswer, ForkRequest, ForkSource, Image, KillRequest, MachinesQuery, RemoveImageQuery};
 
-/// Timeout of quick requests.
+/// Timeout for API requests that should complete quickly, unlike forks.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// Timeout of a fork, which each child extends by [`CHILD_TIMEOUT`]. It exceeds the timeout between nodes.
+/// Base timeout of a fork request; [`CHILD_TIMEOUT`] is added per child. It is longer than the timeout for requests between
+/// nodes.
 const FORK_TIMEOUT: Duration = Duration::from_secs(75);
 const CHILD_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time to keep waiting for a response after Ctrl-C. The response names what the request created, which must be removed.
@@ -33,7 +34,8 @@ pub(super) struct Session<'a> {
     /// Unique name of the benchmark's jobs.
     pub(super) job_name: String,
     has_jobs: bool,
-    /// Resources that unanswered requests may have created, and that cannot be told apart from other users'.
+    /// Descriptions of resources that requests without a response may have created. They cannot be told apart from other users'
+    /// resources, so they are not removed.
     unanswered: Vec<String>,
 }
 
@@ -185,7 +187,7 @@ impl<'a> Session<'a> {
         Ok(response)
     }
 
-    /// Tracks an image for removal.
+    /// Records an image that the benchmark created, so that cleanup removes it.
     pub(super) fn own_image(&mut self, image: &Image) {
         self.images.push(OwnImage { id: image.id.to_string(), digest: None, is_here: true, on: BTreeSet::new() });
     }
@@ -200,7 +202,7 @@ impl<'a> Session<'a> {
         Ok(is_new)
     }
 
-    /// Records that there are jobs to remove.
+    /// Records that the benchmark submits jobs, so that cleanup looks for them and removes them.
     pub(super) fn own_jobs(&mut self) {
         self.has_jobs = true;
     }
@@ -280,7 +282,7 @@ impl<'a> Session<'a> {
                 Err(error) => failed = Some(error),
             }
         }
-        // Include machines whose fork got no response.
+        // Also find the machines whose fork request got no response, since their IDs were never recorded.
         if !self.images.is_empty()
             && let Err(error) = self.find_machines().await
         {
@@ -301,7 +303,7 @@ impl<'a> Session<'a> {
         failed
     }
 
-    /// Tracks all machines of the benchmark's images.
+    /// Finds all machines that were forked from the benchmark's images, and adds them to the set that cleanup kills.
     async fn find_machines(&mut self) -> Result<(), CliError> {
         let listed = with_request_timeout(self.client.list_machines(&MachinesQuery::default())).await?.value;
         let is_ours = |image: &str, digest: Option<&str>| {
@@ -354,7 +356,7 @@ fn is_gone(error: &ClientError) -> bool {
     matches!(error, ClientError::Refused { body, .. } if body.is_one_of(&GONE))
 }
 
-/// Returns whether the request never reached the other node.
+/// Returns whether the error says that the connected node could not reach the node that the request was meant for.
 fn is_unreachable(error: &ClientError) -> bool {
     matches!(error, ClientError::Refused { body, .. } if body.is_one_of(&[ErrorCode::Unreachable]))
 }

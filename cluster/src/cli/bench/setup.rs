@@ -12,7 +12,8 @@ use api::ErrorCode;
 use api::client::ClientError;
 use api::wire::{ExplainQuery, NodeRow};
 
-/// RAM of the built-in guest, as with `farfork fork --guest probe`. A quarter of it is written.
+/// RAM size of the built-in probe guest in bytes, as with `farfork fork --guest probe`. The guest fills a quarter of it with
+/// data.
 pub(super) const GUEST_BYTES: u64 = 64 << 20;
 
 /// The nodes and the template to measure.
@@ -60,7 +61,7 @@ impl Setup {
         let (node, _) = session.timed(session.client().node()).await?;
         let id = NodeId::from_uuid(node.node);
         let mut here = host(session, &id.to_string()).await?;
-        // The node's possibly stale view is enough.
+        // Allow a stale read: the connected node's local copy of the cluster state is good enough for choosing nodes.
         let cluster = allowed(session.timed(session.client().cluster(true)).await, &[ErrorCode::Forbidden])?;
         let rows = cluster.map(|(cluster, _)| cluster.nodes).unwrap_or_default();
         here.free_bytes = rows.iter().find(|row| row.id == id).map(free).or(here.free_bytes);
@@ -123,7 +124,7 @@ impl Setup {
         wanted.min(free / 2 / each.max(1))
     }
 
-    /// Formats the memory that this many machines are expected to need.
+    /// Formats the amount of memory that `machines` machines are expected to need.
     pub(super) fn memory(&self, machines: u64) -> String {
         match self.each_bytes {
             Some(each) => size::bytes(each.saturating_mul(machines)),
@@ -133,7 +134,7 @@ impl Setup {
 }
 
 impl Host {
-    /// Describes the node for people.
+    /// Returns a human-readable description of the node.
     pub(super) fn describe(&self) -> String {
         let Self { name, version, cpu, .. } = self;
         format!("{name} (farfork {version}, {})", if cpu == "soft" { "software CPU" } else { "KVM" })

@@ -174,9 +174,9 @@ fn pids(host: &HostView) -> Item {
     let own = [own_cgroup(host, "pids"), own_cgroup(host, "")].into_iter().flatten();
     let with_all_above = own.flat_map(|path| Path::new(&path).ancestors().map(Path::to_owned).collect::<Vec<_>>());
     let of_cgroup = with_all_above.filter_map(|path| Some((host.number(&format!("{}/pids.max", path.display()))?, path))).min();
-    // A user's units are nested in a slice, which has its own limit.
+    // systemd nests a user's units in a slice with its own task limit, so the remedy depends on which cgroup has the limit.
     let raise_tasks = of_cgroup.as_ref().map_or_else(String::new, |(_, path)| raise_tasks(path));
-    // Root's processes are not counted against its limit.
+    // The kernel does not enforce `RLIMIT_NPROC` for root.
     let of_user = host.nproc.filter(|_| !host.is_root());
     let bounds = [
         ("kernel.pid_max", host.number("/proc/sys/kernel/pid_max"), "sysctl kernel.pid_max=4194304"),
@@ -193,7 +193,8 @@ fn pids(host: &HostView) -> Item {
     }
 }
 
-/// Returns the remedy for raising a cgroup's task limit. A user can change the limits of their own systemd units.
+/// Returns the advice on how to raise a cgroup's task limit. Users can change the limits of their own systemd units without
+/// root.
 fn raise_tasks(group: &Path) -> String {
     let name = |path: &Path| path.file_name().and_then(|name| name.to_str()).unwrap_or_default().to_owned();
     let unit = name(group);
@@ -299,7 +300,8 @@ fn socket_buffer(host: &HostView, id: &'static str, needed: &'static str, remedy
     }
 }
 
-/// Only guests with a network are affected, so this check warns but never fails.
+/// Checks whether a firewall drops guests' traffic. Only guests with a network are affected, so this check warns but never
+/// fails.
 fn firewall(host: &HostView) -> Item {
     let needed = "passes the traffic of --guest-nat";
     match &host.firewalls {

@@ -1,4 +1,5 @@
-//! The host as the checks see it. Files are read under a root directory, so tests can supply their own trees.
+//! Gathers the host state that `farfork doctor` checks. Files are read under a configurable root directory, so tests can supply
+//! a fake tree.
 
 use std::path::{Path, PathBuf};
 

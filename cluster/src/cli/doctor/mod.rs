@@ -38,7 +38,7 @@ struct Report {
     items: Vec<Item>,
 }
 
-/// One prerequisite.
+/// The result of checking one host prerequisite.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 struct Item {
     id: &'static str,

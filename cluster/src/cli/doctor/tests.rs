@@ -118,7 +118,7 @@ fn missing_kvm_has_a_remedy() {
     let item = found(&host, "kvm");
     assert_eq!(item.status, Status::Fail);
     assert!(item.remedy.unwrap().contains("kvm_intel"));
-    // A fallback to the software CPU is reported with its cost.
+    // If KVM is missing, the report mentions the fallback to the software CPU and its cost in speed.
     host.cpu = Ok((Backend::Soft, Some(HostError::Missing { path: "/dev/kvm" })));
     let item = found(&host, "kvm");
     assert_eq!((item.status, item.found.contains("software CPU")), (Status::Warn, true));
@@ -157,7 +157,7 @@ fn rlimits_are_checked() {
 fn userfaultfd_needs_its_device() {
     let (tree, mut host) = good();
     std::fs::remove_file(tree.path().join("dev/userfaultfd")).unwrap();
-    // The device is needed even by root and by users who may make the system call.
+    // `/dev/userfaultfd` is needed even by root and by users who may make the `userfaultfd` system call.
     write(tree.path(), "proc/sys/vm/unprivileged_userfaultfd", "1");
     host.uid = 0;
     let missing = found(&host, "userfaultfd");
@@ -192,7 +192,7 @@ fn host_fails_if_no_machine_starts() {
     assert_eq!((item.status, item.found.as_str()), (Status::Fail, refused));
     assert!(item.remedy.is_some_and(|remedy| !remedy.contains("farfork doctor")), "the remedy must not point back to doctor");
     assert_eq!(report(&host).status, Status::Fail);
-    // Denied by a security profile, which can happen on any distribution.
+    // A security profile may deny namespaces to any user, including root, on any distribution.
     for uid in [1000, 0] {
         host.uid = uid;
         let item = found(&host, "namespaces");

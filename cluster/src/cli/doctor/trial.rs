@@ -11,7 +11,7 @@ use vm::pool::{PoolError, Settings};
 use vm::probe::Command;
 use vm::{Class, Host, Pool};
 
-/// The result of the trial.
+/// The result of starting a test machine.
 #[derive(Debug)]
 pub(super) struct Trial {
     /// Time to start the machine, including its worker pool.

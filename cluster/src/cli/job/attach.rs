@@ -1,4 +1,4 @@
-//! Follows a job until it finishes. Results go to stdout, progress to stderr.
+//! Streams a job's results and progress until it finishes. Results go to stdout, progress to stderr.
 
 use std::cell::{Cell, RefCell};
 use std::fs::File;
@@ -32,7 +32,7 @@ pub(in crate::cli) struct Outputs {
     pub(in crate::cli) files: Option<PathBuf>,
 }
 
-/// Follows a job. The job keeps running if this command is interrupted.
+/// Prints a job's results and progress until it finishes. The job keeps running if this command is interrupted.
 pub(in crate::cli) async fn attach(job: &JobAnswer, to: Outputs, quiet: bool, context: &Context) -> Result<ExitCode, CliError> {
     let id = job.job.id;
     let followed = unless_interrupted(id, follow(&context.client, job, to, quiet, Timeouts::default())).await;
@@ -81,7 +81,8 @@ pub(super) async fn follow(
         }
         display.borrow().aside(|| sink.write(line))
     });
-    // Follow the job's events too, since they reveal missing results. If the events fail for good, stop waiting.
+    // Also read the job's progress events, whose count of finished tasks shows whether results are missing. If the event stream
+    // fails permanently, stop waiting for results.
     let events = async {
         match follower.events(|answer| display.borrow_mut().show(answer)).await {
             Ok(()) => std::future::pending().await,
@@ -142,7 +143,7 @@ pub(super) async fn results(job: &JobAnswer, follows: bool, to: Outputs, context
         sink.write(line)
     };
     if follows {
-        // Follow the job's events too, since they reveal missing results.
+        // Also read the job's progress events, whose count of finished tasks shows whether results are missing.
         let events = async {
             match follower.events(|_| {}).await {
                 Ok(()) => std::future::pending().await,
@@ -174,7 +175,7 @@ fn code(job: &JobAnswer, unfetched: usize) -> Code {
     if is_all && unfetched == 0 { Code::Ok } else { Code::Partial }
 }
 
-/// Destination of results.
+/// Where the job's result lines are written.
 enum Sink {
     Stdout,
     File(PathBuf, File),

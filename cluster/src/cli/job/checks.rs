@@ -84,7 +84,8 @@ fn script(arguments: &[String]) -> Option<&String> {
     (flag.starts_with('-') && !flag.starts_with("--") && flag.ends_with(letter)).then_some(code)
 }
 
-/// Whether the placeholder `{name}` follows a `$`, or is in Python code that formats strings and has a variable of that name.
+/// Whether `{name}` is probably the script's own variable and not meant as a placeholder: it follows a `$`, or it is in Python
+/// code that formats strings and has a variable of that name.
 fn is_own_variable(text: &str, name: &str) -> bool {
     let is_word = |c: char| c.is_alphanumeric() || c == '_';
     let (mut is_used, mut is_named, mut after_dollar) = (false, false, false);

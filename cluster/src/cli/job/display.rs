@@ -59,7 +59,7 @@ impl Display {
         }
     }
 
-    /// Runs `write`, hiding the bars meanwhile if stdout is also a terminal.
+    /// Runs `write`. If stdout is also a terminal, hides the progress bars meanwhile so that the output does not mix with them.
     pub(super) fn aside<R>(&self, write: impl FnOnce() -> R) -> R {
         match &self.bars {
             Some(bars) if std::io::stdout().is_terminal() => bars.all.suspend(write),

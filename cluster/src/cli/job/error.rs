@@ -25,7 +25,7 @@ pub enum JobError {
     Contradiction { field: String, flag: &'static str },
     #[error("{from}, line {line}: {why}")]
     Line { from: String, line: usize, why: String },
-    #[error("{place}: {bytes} bytes; an input has at most {INPUT_MAX}")]
+    #[error("{place}: the input is too long at {bytes} bytes; an input has at most {INPUT_MAX} bytes")]
     InputTooLong { place: String, bytes: usize },
     #[error("{place}: {why}")]
     Placeholder { place: String, why: String },

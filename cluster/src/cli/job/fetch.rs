@@ -1,5 +1,5 @@
-//! Fetches the files that tasks kept, into a directory for each task. The archives were written by guests, which are not
-//! trusted.
+//! Downloads the files that a job saved from each task's machine (`keep`), into one directory per task. The archives were
+//! written by guests, which are not trusted.
 
 use std::fs;
 use std::io;
@@ -102,7 +102,7 @@ fn unpack(archive: &[u8], into: &PathBuf) -> io::Result<()> {
     let (mut bytes, mut directories) = (0_u64, Vec::new());
     for entry in archive.entries()? {
         let mut entry = entry?;
-        // A sparse file can be larger than its archive.
+        // Count the unpacked size, because a sparse file can unpack to more bytes than the archive has.
         bytes = bytes.saturating_add(entry.size());
         if bytes > ARCHIVE_MAX as u64 {
             return Err(io::Error::other("the unpacked files exceed the size limit"));
@@ -110,7 +110,7 @@ fn unpack(archive: &[u8], into: &PathBuf) -> io::Result<()> {
         let kind = entry.header().entry_type();
         // Skip devices and other special files: a guest must not be able to create them on the host.
         let is_plain = kind.is_file() || kind.is_dir() || kind.is_symlink() || kind.is_hard_link();
-        // Apply directories last: a read-only directory could not receive its files.
+        // Unpack directory entries last, because files cannot be created in a directory once its read-only mode is applied.
         if kind.is_dir() {
             directories.push(entry);
         } else if is_plain && !entry.unpack_in(into)? {

@@ -28,7 +28,7 @@ pub(in crate::cli) struct Timeouts {
     pub(super) submit: Duration,
     /// Time for which failing requests are retried while following the job.
     pub(super) follow: Duration,
-    /// Time without expected data after which a connection is considered dead.
+    /// How long expected data may fail to arrive before the connection is considered dead.
     pub(super) silence: Duration,
 }
 
@@ -52,7 +52,7 @@ pub(in crate::cli) async fn submit(
     if bytes > REQUEST_MAX {
         return Err(JobError::RequestTooLarge { bytes: bytes as u64 }.into());
     }
-    // Allow one more second per MiB, for slow links.
+    // Extend the timeout by one second per MiB of request size, for slow links.
     let limit = timeouts.silence + Duration::from_secs(bytes as u64 >> 20);
     let mut backoff = Backoff::new(timeouts.submit);
     let (mut is_reached, mut is_unknown) = (false, false);
@@ -63,7 +63,7 @@ pub(in crate::cli) async fn submit(
             Err(_) => ClientError::Late { within: limit },
         };
         let is_no_node = matches!(error, ClientError::NoNode { .. } | ClientError::NoCluster { .. });
-        // If no node was ever reached, there is nothing to wait for.
+        // Do not retry a permanent error. Nor retry a connection failure if no attempt has ever reached a node.
         if !is_transient(&error) || (is_no_node && !is_reached) {
             return Err(error.into());
         }
@@ -100,7 +100,7 @@ fn is_transient(error: &ClientError) -> bool {
     }
 }
 
-/// Exponential backoff since the last successful response.
+/// Exponential backoff for retries. It is reset by each successful response.
 struct Backoff {
     limit: Duration,
     since: Option<Instant>,
@@ -146,7 +146,7 @@ pub(super) struct ResultHeader {
     /// The size of the files that the task kept; 0 if there are none.
     #[serde(default)]
     pub(super) files_bytes: u64,
-    /// Whether no reachable node has the task's output.
+    /// Whether the task's output is unavailable because no reachable node has it.
     #[serde(default)]
     pub(super) is_output_lost: bool,
 }

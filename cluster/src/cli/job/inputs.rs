@@ -94,7 +94,7 @@ fn plain(from: &str, text: &str) -> Result<Vec<String>, JobError> {
         && !is_json(first)
         && let Some(filter) = filter_of(text)
     {
-        // `-r` prints strings without their quotes.
+        // Add `-r` to the suggested jq command, so that it prints strings without their quotes.
         let why = not_lines(from, &filter.replace("-c", "-rc"));
         return Err(JobError::Line { from: from.to_owned(), line: 1, why });
     }

@@ -32,7 +32,7 @@ pub(in crate::cli) fn key(text: &str) -> Result<String, String> {
 fn at_most(text: &str, most: usize) -> Result<String, String> {
     match text.len() {
         0 => Err("must not be empty".to_owned()),
-        bytes if bytes > most => Err(format!("{bytes} bytes; at most {most}")),
+        bytes if bytes > most => Err(format!("the value is too long: {bytes} bytes; at most {most} are allowed")),
         _ => Ok(text.to_owned()),
     }
 }
@@ -70,7 +70,7 @@ pub(in crate::cli) fn range(text: &str) -> Result<Range<i64>, String> {
     }
 }
 
-/// Checks a path in a child: it is absolute, and has no `..`.
+/// Validates a path inside the guest: it must be absolute and must not contain `..`.
 pub(in crate::cli) fn guest_path(text: &str) -> Result<String, String> {
     if !text.starts_with('/') {
         return Err(format!("{text:?} is not an absolute path in the machine"));
@@ -88,10 +88,10 @@ pub(in crate::cli) fn output_limit(text: &str) -> Result<u64, String> {
 
 pub(in crate::cli) fn memory(text: &str) -> Result<u64, String> {
     let bytes = size::parse(text).map_err(|error| error.to_string())?;
-    if bytes == 0 { Err("must be more than 0".to_owned()) } else { Ok(bytes) }
+    if bytes == 0 { Err("the memory size must be more than 0".to_owned()) } else { Ok(bytes) }
 }
 
-/// Parses a number like `0.5`, in thousandths.
+/// Parses a number of CPUs such as `0.5`, and returns it in thousandths of a CPU.
 pub(in crate::cli) fn cpus(text: &str) -> Result<u64, String> {
     const MOST: u64 = 1_024;
     let malformed = || format!("{text:?} is not a valid number of CPUs; write 0.5 or 2, from 0.001 to {MOST}");

@@ -16,21 +16,22 @@ pub(super) fn of_lines(from: &str, lines: &[String]) -> Option<String> {
     Some(format!("{from}, line {}: the input ends with a space{more}; spaces are part of the input", first + 1))
 }
 
-/// Detects a single line with a JSON array, which is probably a whole document.
+/// Warns if the input is a single line that holds a JSON array. The user probably meant one task per array element.
 pub(super) fn of_json_lines(from: &str, lines: &[String]) -> Option<String> {
     matches!(lines, [only] if only.trim_start().starts_with('[')).then(|| {
         format!("{from} has one line with a list, which is one task; for a task per element, pass it through `jq -c '.[]'`")
     })
 }
 
-/// Detects a first row of units or a last row of totals. `line_of` returns the line on which a row begins.
+/// Warns if a CSV file's first data row seems to hold units, or its last row totals. `line_of` returns the line on which a row
+/// begins.
 pub(super) fn of_rows(
     from: &str,
     names: &[&str],
     rows: &[StringRecord],
     line_of: impl Fn(&StringRecord) -> usize,
 ) -> Option<String> {
-    // With fewer than three rows, no row stands out.
+    // Fewer than three rows are too few to tell whether one row differs from the rest.
     let ([first, after_first @ ..], [before_last @ .., last], 3..) = (rows, rows, rows.len()) else { return None };
     let columns = || names.iter().enumerate().filter(|(_, name)| !name.is_empty());
 

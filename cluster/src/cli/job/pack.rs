@@ -17,7 +17,7 @@ use super::spec::SentFile;
 use crate::cli::error::CliError;
 use crate::cli::output::printable;
 
-/// Source of an archive entry.
+/// The kind of an entry in the archive, and where its content comes from.
 enum Entry {
     Directory,
     File(PathBuf, Metadata),
@@ -108,7 +108,7 @@ fn collect(path: &Path, metadata: Metadata, place: PathBuf, entries: &mut BTreeM
     let is_directory = matches!(entry, Entry::Directory);
     match entries.insert(place.clone(), entry) {
         None => Ok(()),
-        // Two sources may share a directory.
+        // Two uploads may contain the same target directory; their contents are merged.
         Some(Entry::Directory) if is_directory => Ok(()),
         Some(_) => Err(JobError::SameTarget { path: format!("/{}", place.display()) }.into()),
     }

@@ -11,8 +11,8 @@ use crate::cli::error::CliError;
 use api::wire::{Egress, JobRequest};
 
 impl Spec {
-    /// Builds the request, including the contents of all input and uploaded files. The request always has a key, so it can be
-    /// retried. Notes and warnings go to standard error.
+    /// Builds the request, including the contents of all input and uploaded files. The request always has an idempotency key,
+    /// so it can be retried. Notes and warnings go to standard error.
     ///
     /// # Errors
     /// Fails if a required setting is missing, a file cannot be read, or an input is invalid.

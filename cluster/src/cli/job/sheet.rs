@@ -19,7 +19,7 @@ pub(super) struct Sheet {
     pub(super) inputs: Vec<String>,
     /// The line on which each row begins, from 1.
     pub(super) lines: Vec<usize>,
-    /// A note on a row that is probably not meant as a task.
+    /// A warning about a row that is probably not meant as a task, such as a row of totals.
     pub(super) note: Option<String>,
 }
 
@@ -53,7 +53,8 @@ pub(super) fn objects(from: &str, text: &str) -> Result<Sheet, JobError> {
         let mut object = Vec::new();
         for (at, (name, value)) in names.iter().zip(&row).enumerate() {
             match (*name, value) {
-                // Spreadsheets export empty columns that once had content.
+                // Ignore a column that has neither a name nor a value. Spreadsheets export such columns if they once had
+                // content.
                 ("", "") => {}
                 ("", _) => {
                     let why = format!("column {} has a value here, and line {head_line} should name it", at + 1);

@@ -29,7 +29,7 @@ pub struct Spec {
     pub user: Option<String>,
     /// Files to upload into each child.
     pub files: Vec<SentFile>,
-    /// Files and directories to keep from each child.
+    /// Paths of the files and directories to save from each task's machine when the task ends.
     pub keep: Vec<String>,
     /// Maximum size of a task's output and, separately, of its kept files, in bytes.
     pub output_limit_bytes: Option<u64>,
@@ -37,21 +37,21 @@ pub struct Spec {
     pub memory_bytes: Option<u64>,
     /// CPU time reserved for each child, in thousandths of a CPU.
     pub cpu_millis: Option<u64>,
-    /// Whether tasks go to many nodes or to few.
+    /// Whether tasks are spread over many nodes or packed onto few.
     pub spread: Option<JobSpread>,
     /// Labels that the nodes must have.
     pub labels: BTreeMap<String, String>,
     /// Number of nodes that hold the template's image.
     pub replicas: Option<u8>,
-    /// Number of retries of a task.
+    /// Maximum number of times that a task is retried after an infrastructure failure.
     pub retries: Option<u32>,
     /// Timeout for the whole job.
     pub deadline: Option<Duration>,
     /// Timeout for each attempt of a task.
     pub task_deadline: Option<Duration>,
-    /// Maximum number of tasks placed at a time.
+    /// Maximum number of tasks that are assigned to nodes at the same time.
     pub max_parallel: Option<u32>,
-    /// Whether placeholders are filled in.
+    /// Whether placeholders such as `{input}` and `{index}` are replaced in the command, code and environment.
     pub placeholders: Option<bool>,
     /// Whether each child is connected to the guest network.
     pub network: Option<bool>,
@@ -96,7 +96,7 @@ impl SentFile {
     }
 }
 
-/// Returns the value from the file or the flag. If both are set, they must be equal.
+/// Returns a setting's value from the job file or from the command-line flag. If both are set, they must be equal.
 fn either<T: PartialEq>(file: Option<T>, flag: Option<T>, field: &str, flag_name: &'static str) -> Result<Option<T>, JobError> {
     match (file, flag) {
         (Some(file), Some(flag)) if file != flag => Err(JobError::Contradiction { field: field.to_owned(), flag: flag_name }),
@@ -104,7 +104,7 @@ fn either<T: PartialEq>(file: Option<T>, flag: Option<T>, field: &str, flag_name
     }
 }
 
-/// Merges two maps, which must agree on the names that they share.
+/// Merges a map from the job file with one from the flags. A key that is in both must have the same value in both.
 fn both(
     mut file: BTreeMap<String, String>,
     flags: BTreeMap<String, String>,

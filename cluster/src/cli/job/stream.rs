@@ -7,7 +7,7 @@ const LINE_MAX: usize = 256 << 20;
 /// Maximum size of an event, in bytes.
 const EVENT_MAX: usize = 16 << 20;
 
-/// A line or event that is longer than any that a node writes.
+/// Error for a line or event that exceeds the maximum length that a node ever sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("a line or event is longer than {most} bytes")]
 pub(super) struct TooLong {
@@ -91,7 +91,7 @@ impl Events {
                     }
                     self.data.extend_from_slice(value);
                 }
-                // Comments keep the connection alive.
+                // Ignore other lines, such as the SSE comments that the node sends to keep the connection alive.
                 _ => {}
             }
         }

@@ -10,7 +10,7 @@ use api::wire::{JobAnswer, JobHere, TaskCounts};
 /// The time over which forks per second are averaged.
 const WINDOW: Duration = Duration::from_secs(3);
 
-/// The progress so far.
+/// A job's progress, accumulated over all status responses so far.
 #[derive(Debug, Default)]
 pub(super) struct Tally {
     nodes: BTreeMap<NodeId, OnNode>,
@@ -41,7 +41,7 @@ impl Tally {
             node.name.clone_from(&said.name);
             (node.placed, node.succeeded, node.failed) = (said.placed, said.succeeded, said.failed);
             match said.here {
-                // A node's counts only grow: if they are lower, it was restarted.
+                // A node's counters never decrease while it runs, so lower values mean that the node was restarted.
                 Some(here) if here.forked < node.last.forked || here.wire_bytes < node.last.wire_bytes => {
                     node.before = sum(&node.before, &node.last);
                     node.last = here;

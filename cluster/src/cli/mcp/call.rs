@@ -1,4 +1,4 @@
-//! One call of a tool: its timeout, its cancellation and its progress.
+//! State of one MCP tool call: its timeout, cancellation and progress.
 
 use std::cell::RefCell;
 use std::time::Duration;

@@ -10,7 +10,7 @@ use crate::cli::Context;
 use crate::cli::error::CliError;
 use crate::cli::lifetime::milliseconds;
 
-/// Runs its first argument as a script, with the task's input as that script's `$1`.
+/// Shell wrapper that runs its first argument as a script, and passes the task's input to that script as `$1`.
 const WITH_INPUT: &str = r#"exec /bin/sh -c "$1" sh "${FARFORK_INPUT?is too long for the agent of this template}""#;
 
 pub(super) fn request(template: String, command: &str, inputs: Vec<String>, deadline: Duration, network: bool) -> JobRequest {
@@ -33,7 +33,7 @@ pub(super) async fn run(context: &Context, call: &Call, request: &JobRequest, wa
     }
     outcome.map_err(|error| CliError::Usage {
         message: format!("job {job} was submitted, but its results could not be read: {error}"),
-        remedy: "call job_results or cancel_job with this id".to_owned(),
+        remedy: "call job_results or cancel_job with this job's ID".to_owned(),
     })
 }
 

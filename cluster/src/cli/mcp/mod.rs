@@ -29,7 +29,7 @@ use tools::Tools;
 const STATELESS_VERSION: &str = "2026-07-28";
 const META_VERSION: &str = "io.modelcontextprotocol/protocolVersion";
 const META_CAPABILITIES: &str = "io.modelcontextprotocol/clientCapabilities";
-/// Revisions that begin with `initialize`, the newest first.
+/// The supported MCP revisions whose sessions begin with an `initialize` handshake, newest first.
 const VERSIONS: [&str; 4] = ["2025-11-25", "2025-06-18", "2025-03-26", "2024-11-05"];
 const INSTRUCTIONS: &str = "Machines are isolated Linux microVMs. `fork` starts them from a template in milliseconds. To try \
     several things from one state, `branch` a machine, `run` something in each child, and `keep` the best.";
@@ -130,7 +130,7 @@ fn accept(messages: Vec<Value>, cancellations: &mut HashMap<String, Cancellation
     requests
 }
 
-/// Responds to the requests of one line, and returns their IDs.
+/// Responds to the JSON-RPC requests in one input line (a single request or a batch), and returns their IDs.
 async fn serve_line(tools: &Tools<'_>, is_batch: bool, requests: Vec<(Value, Call)>) -> Result<Vec<String>, CliError> {
     let mut responses = Vec::new();
     for served in join_all(requests.iter().map(|(message, call)| serve(tools, message, call))).await {
@@ -210,7 +210,7 @@ async fn handle(tools: &Tools<'_>, message: &Value, call: &Call) -> Result<Value
     Ok(result)
 }
 
-/// Checks the version that a request names. Returns whether it is the stateless one.
+/// Validates the MCP protocol version that a request names. Returns whether it is [`STATELESS_VERSION`].
 fn check_version(method: &str, meta: &Value) -> Result<bool, Value> {
     let requested = &meta[META_VERSION];
     let is_older = requested.is_null() || VERSIONS.iter().any(|version| *requested == *version);

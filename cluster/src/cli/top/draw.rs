@@ -15,7 +15,7 @@ const BAR: u64 = 14;
 /// Terminal width from which the OUT/s column is shown.
 const WIDE: u16 = 120;
 
-/// A part of the screen.
+/// One of the three panels of the `top` screen.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Panel {
     #[default]
@@ -28,7 +28,7 @@ impl Panel {
     const ALL: [Self; 3] = [Self::Hosts, Self::Templates, Self::Jobs];
 }
 
-/// The user's selection.
+/// State of the `top` screen: its title, and the panel and lines that the user has selected.
 #[derive(Clone, Debug, Default)]
 pub(super) struct View {
     /// Socket path or context name, for the title.
@@ -200,7 +200,7 @@ fn job(of: &Job) -> [String; 7] {
     [name, of.template.clone(), bar, counts.0, counts.1, counts.2, rate]
 }
 
-/// Formats complete and partial counts as `3 + 1`.
+/// Formats two counts as `complete + arriving`, such as `3 + 1`. Omits `arriving` if it is 0.
 fn and_arriving(complete: u64, arriving: u64) -> String {
     if arriving == 0 { complete.to_string() } else { format!("{complete} + {arriving}") }
 }

@@ -16,7 +16,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of nodes queried concurrently.
 const CONCURRENCY: usize = 16;
 
-/// Runs one round of requests.
+/// Sends all the requests that one refresh of the screen needs, and returns the responses.
 ///
 /// # Errors
 /// Fails only if no node accepts a connection.

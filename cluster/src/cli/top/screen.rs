@@ -58,7 +58,7 @@ pub(super) async fn run(client: &Client) -> Result<(), CliError> {
                         snapshot = Snapshot::of(&responses, before.as_ref());
                         before = Some(responses);
                     }
-                    // Keep showing the last data.
+                    // If polling fails, show the error and keep the data of the last successful poll on screen.
                     Err(error) => snapshot.troubles = vec![error.to_string()],
                 }
             }

@@ -22,7 +22,7 @@ pub(super) struct Responses {
     pub(super) troubles: Vec<String>,
 }
 
-/// All displayed data.
+/// All data that `top` displays in one refresh.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub(super) struct Snapshot {
     pub(super) hosts: Vec<Host>,
@@ -32,7 +32,7 @@ pub(super) struct Snapshot {
     pub(super) troubles: Vec<String>,
 }
 
-/// A node. Values that it did not report are `null`; rates cover the time since the previous round.
+/// One node's row in `top`. Values that the node did not report are `null`; rates cover the time since the previous poll.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub(super) struct Host {
     pub(super) id: NodeId,
@@ -54,7 +54,7 @@ pub(super) struct Host {
     pub(super) settled: Option<u64>,
 }
 
-/// A name that points at an image.
+/// One template's row in `top`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub(super) struct Template {
     pub(super) name: String,
@@ -69,7 +69,7 @@ pub(super) struct Template {
     pub(super) building: Option<String>,
 }
 
-/// A job.
+/// One job's row in `top`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub(super) struct Job {
     pub(super) id: String,
@@ -156,7 +156,7 @@ impl Host {
     }
 
     fn add(&mut self, facts: &NodeFactsAnswer, before: Option<&NodeFactsAnswer>) {
-        // The node's own count is more recent than the cluster's.
+        // Prefer the machine count that the node reports itself, which is more recent than the count in the cluster's state.
         self.machines = Some(facts.running);
         self.arriving = Some(facts.host_images.arriving);
         self.settled = Some(facts.host_images.settled);

@@ -192,7 +192,7 @@ pub(super) fn down(arguments: &DownArguments, output: Output) -> Result<ExitCode
 }
 
 impl Arguments {
-    /// Returns the state of a new cluster.
+    /// Builds the initial contents of `up.json` for a new cluster from the command-line flags.
     fn begin(&self) -> std::io::Result<State> {
         let is_isolated = !self.no_namespaces && self.flags.is_empty() && rustix::process::geteuid().is_root();
         let mut state = State::new(usize::from(self.nodes.unwrap_or(COUNT)), is_isolated)?;
@@ -308,7 +308,7 @@ mod tests {
         let path = tempfile::tempdir().unwrap();
         let directory = Directory::make(path.path()).unwrap();
         let arguments = |nodes, no_namespaces| Arguments { flags: Vec::new(), nodes, data: None, cpu: None, no_namespaces };
-        // A cluster that was never created does not constrain the flags.
+        // If an earlier `up` failed before creating the cluster, the new flags may differ from the recorded ones.
         let other = arguments(Some(3), true).reconcile_with(State::new(5, true).unwrap(), &directory).unwrap();
         assert_eq!((other.nodes.len(), other.is_isolated), (3, false));
         let data = directory.node_paths(&State::new(5, true).unwrap().nodes[0]).data;

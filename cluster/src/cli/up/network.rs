@@ -72,7 +72,7 @@ impl Namespaces {
     }
 }
 
-/// Returns the addresses of nodes that have their own namespaces.
+/// Returns the listen addresses for `count` nodes in separate network namespaces: 198.18.0.1, 198.18.0.2 and so on.
 pub(super) fn addresses(count: usize) -> Vec<SocketAddr> {
     (1..).take(count).map(|host| (Ipv4Addr::new(198, 18, 0, host), PORT).into()).collect()
 }

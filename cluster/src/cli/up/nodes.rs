@@ -40,7 +40,7 @@ pub(super) struct Nodes<'a> {
     pub(super) state: State,
     /// The nodes that this process has started.
     started: BTreeMap<usize, Started>,
-    /// CPU of the first node, known once all nodes are up.
+    /// CPU that guests see on the first node. `None` until all nodes are up.
     pub(super) cpu: Option<Cpu>,
 }
 
@@ -92,7 +92,8 @@ impl<'a> Nodes<'a> {
     pub(super) fn stop(&mut self) -> Result<Stopped, UpError> {
         let stopped = self.state.stop(self.directory, |index| self.started.contains_key(&index));
         for Started { child, .. } in self.started.values_mut() {
-            // Reap the nodes that have exited; `stopped` reports the others.
+            // Reap the node's process if it has exited. A node that is still running is already reported as an error in
+            // `stopped`.
             child.try_wait().unwrap_or_default();
         }
         stopped
@@ -152,8 +153,8 @@ impl<'a> Nodes<'a> {
         self.state.nodes[index].process = Some(process);
         self.started.insert(index, Started { child, log_bytes });
         self.directory.write(&self.state)?;
-        // The node waits for this byte, so it never runs before its PID is saved. If the node has already exited, the next wait
-        // reports why.
+        // The node does not start until it reads this newline, so its PID is always saved first. Ignore a write error: it means
+        // that the node has exited, which the wait for its startup then reports.
         (&go).write_all(b"\n").unwrap_or_default();
         Ok(())
     }

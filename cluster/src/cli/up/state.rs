@@ -29,7 +29,7 @@ use ::node::{CpuChoice, DataDirectory, DataError, files, kvm};
 const FORMAT: u32 = 1;
 const LOCK: &str = "lock";
 const STATE: &str = "up.json";
-/// Files that may exist before the state is first written.
+/// Names of the files that `up` itself may have left in a directory that has no `up.json` yet.
 const EARLY: [&str; 3] = [LOCK, STATE, "up.json.new"];
 const PASSPHRASE: &str = "ca-passphrase";
 /// Maximum size of the state file.
@@ -67,7 +67,7 @@ pub(super) struct State {
     /// Extra flags of the first node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) flags: Vec<String>,
-    /// Namespaces that were created, or were about to be.
+    /// Name prefix of the cluster's network namespaces. Recorded before they are created, so they may not exist.
     pub(super) namespaces: Option<Namespaces>,
     pub(super) nodes: Vec<Node>,
 }
@@ -80,12 +80,12 @@ pub(super) struct Node {
     pub(super) address: SocketAddr,
     /// Whether the node is a voter.
     pub(super) votes: bool,
-    /// The process that was started last.
+    /// The node's most recently started process, which may have exited since.
     pub(super) process: Option<Process>,
 }
 
 impl State {
-    /// Creates the state for `count` stopped nodes. At most three are voters, or five if there are five or more nodes.
+    /// Creates the state for `count` stopped nodes. The first three are voters, or the first five if `count` is at least 5.
     pub(super) fn new(count: usize, is_isolated: bool) -> io::Result<Self> {
         let addresses = if is_isolated { network::addresses(count) } else { network::free_on_loopback(count)? };
         let voters = if count >= 5 { 5 } else { 3 };
@@ -111,15 +111,15 @@ impl Directory {
         let entries: io::Result<Vec<_>> = fs::read_dir(path).and_then(Iterator::collect);
         let entries = entries.map_err(|error| UpError::io(path, error))?;
         let is_ours = |entry: &fs::DirEntry| EARLY.iter().any(|name| entry.file_name() == *name);
-        // A concurrent `up` writes the state file before any node's files, so check for the state file after listing the
-        // directory.
+        // Refuse a directory that has unknown files and no state file. Look for the state file only after the listing: a
+        // concurrent `up` writes it before any node's files, so those files are never mistaken for unknown ones.
         if !entries.iter().all(is_ours) && !path.join(STATE).exists() {
             return Err(UpError::Foreign { directory: path.to_owned() });
         }
         Self::take(path)
     }
 
-    /// Opens and locks the directory, if it has a state.
+    /// Opens and locks the directory of an existing local cluster. Returns `None` if there is no state file.
     pub(super) fn find(path: &Path) -> Result<Option<Self>, UpError> {
         if path.join(STATE).exists() { Self::take(path).map(Some) } else { Ok(None) }
     }
@@ -197,7 +197,7 @@ impl Directory {
 
     /// Removes everything that `up` created, and the directory if it is then empty. The nodes must be stopped.
     pub(super) fn purge(self, state: &State) -> Result<(), UpError> {
-        // Lock all data directories first, so that nothing is removed if a node was started by hand.
+        // Lock all data directories before removing any. If a manually started node holds one of the locks, nothing is removed.
         let node_paths = state.nodes.iter().map(|node| self.node_paths(node));
         let mut opened = Vec::new();
         for NodePaths { directory, data, .. } in node_paths {

@@ -16,7 +16,7 @@ fn all(cluster: &Cluster, nodes: usize) -> Vec<Vec<String>> {
     all
 }
 
-/// Validates every figure and returns the distinct figure names.
+/// Checks that each measurement in a benchmark report is consistent, and returns the measurements' distinct names.
 fn figures(report: &Value) -> Vec<&str> {
     let mut names = Vec::new();
     for figure in report["figures"].as_array().unwrap() {
@@ -93,7 +93,7 @@ fn bench_cleans_up_after_an_interrupt_at_any_point() {
     let node = Node::start("fork_ms=40");
     let forked = node.json(&["fork", "--guest", "probe", "-n", "2"]);
     let before = (ids(&forked["children"]), ids(&node.json(&["image", "ls"])["images"]));
-    // The last case interrupts while 100 machines are forked at once.
+    // Interrupt the benchmark after this many forks. At 40, the benchmark is in the middle of forking 100 machines at once.
     for forks in [0_u64, 1, 4, 40] {
         let count = || {
             let text = node.http("GET", "/metrics", b"").body;

@@ -29,7 +29,7 @@ fn unplaced_forks_do_not_exceed_node_capacity() {
     let refused = fork("17");
     assert_eq!((refused.code, &*refused.error_code()), (Some(4), "NO_PLACE"), "{refused:?}");
     assert_eq!(node.machines().len(), 0);
-    // Six concurrent forks of four machines each. Only four of the forks fit.
+    // Send six concurrent fork requests for four machines each. The node has room for only four of the requests.
     let codes: Vec<Option<i32>> = std::thread::scope(|scope| {
         let forks: Vec<_> = (0..6).map(|_| scope.spawn(|| fork("4").code)).collect();
         forks.into_iter().map(|fork| fork.join().unwrap()).collect()
@@ -89,7 +89,7 @@ fn single_local_forks_use_the_lease_and_are_placed_beyond_it() {
         sum("in_use") == 21 && sum("taken") > 21
     });
     cluster.node(0).json(&["kill", "--all"]);
-    // Forks from the lease report their node both with and without a quorum. Other forks report no node without a quorum.
+    // Check that forks use the capacity lease. Without a quorum, only a fork from the lease has a node ID in its response.
     assert_eq!(fork(&cluster), here);
     cluster.crash(1);
     eventually("the quorum is lost", || cluster.node(0).cli(&["node", "ls"]).code == Some(4));
@@ -99,7 +99,7 @@ fn single_local_forks_use_the_lease_and_are_placed_beyond_it() {
     cluster.wait_for_nodes(2, 2);
     cluster.node(0).json(&["node", "cordon", "node-0"]);
     assert_eq!(cluster.row(0, 0)["is_cordoned"], true);
-    // The other node has just restarted, so a stale connection may have to fail first.
+    // Retry the fork: node 1 has just restarted, so the first attempt may fail on a connection to its old process.
     let mut said = None;
     eventually("the fork succeeds", || {
         said = Some(cluster.node(0).cli(&["fork", "warm", "--limit", EACH, "--output", "json"]));
@@ -109,7 +109,7 @@ fn single_local_forks_use_the_lease_and_are_placed_beyond_it() {
     assert_ne!(forked["children"][0]["node"], here);
 }
 
-/// The node with the image decides whether there is room, as it does for its own clients.
+/// A single-machine fork is forwarded to the node that has the image, which checks its own capacity without the leader.
 #[test]
 fn single_remote_forks_need_no_leader_and_avoid_cordoned_nodes() {
     let mut cluster = Cluster::with_fakes("beside", 3, 2);
@@ -132,7 +132,7 @@ fn single_remote_forks_need_no_leader_and_avoid_cordoned_nodes() {
     }
 }
 
-/// A failed fork may already have run, so retrying is up to the caller.
+/// The node does not retry a failed fork, because the machine may already have run. Only the caller may retry.
 #[test]
 fn failed_fork_from_the_lease_is_not_retried() {
     let mut cluster = Cluster::unstarted("once", 1);

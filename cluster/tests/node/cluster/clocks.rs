@@ -38,14 +38,14 @@ fn join_with_clock_skew_is_rejected_and_the_token_stays_valid() {
 #[test]
 fn member_with_clock_skew_participates_or_logs_why_not() {
     let mut cluster = Cluster::with_fakes("wrong", 3, 3);
-    // A clock that is ahead works: certificates are valid for 90 days.
+    // A node whose clock is ahead can still connect, because certificates are valid for 90 days.
     cluster.crash(2);
     cluster.set_clock(2, TWO_HOURS);
     cluster.start(2);
     cluster.wait_for_nodes(3, 3);
     cluster.node(2).json(&["node", "cordon", "node-0"]);
     assert_eq!(cluster.row(1, 0)["is_cordoned"], true);
-    // With a clock that is behind, the other nodes' new certificates are not yet valid.
+    // A node whose clock is behind rejects the other nodes' new certificates as not yet valid.
     cluster.crash(2);
     cluster.set_clock(2, -TWO_HOURS);
     cluster.start(2);
@@ -77,7 +77,7 @@ fn leader_with_clock_skew_does_not_shift_cluster_time() {
     cluster.template(0, "warm");
     let time = |cluster: &Cluster, at: usize| cluster.list(at, false).map(|list| list["time_ms"].as_u64().unwrap());
     let began = time(&cluster, 0).unwrap();
-    // Give both candidates for the next leader a wrong clock.
+    // Set both followers' clocks two hours ahead, so that the next leader has a wrong clock whichever follower is elected.
     let right = cluster.leader(0).unwrap();
     let others = [(right + 1) % 3, (right + 2) % 3];
     for other in others {

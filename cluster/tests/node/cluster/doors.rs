@@ -39,7 +39,7 @@ fn join_token_admits_one_named_node_once() {
     assert!(again.code == Some(4) && again.err.contains("already belongs to a cluster member"), "{again:?}");
     cluster.start(1);
     cluster.wait_for_nodes(2, 2);
-    // No member is reachable.
+    // Joining fails if no member of the cluster is reachable.
     let late = cluster.token(0, "node-3", false);
     cluster.crash(0);
     cluster.crash(1);
@@ -95,7 +95,8 @@ fn corrupt_data_directory_is_rejected_and_left_unchanged() {
         };
         fs::write(&path, &bytes[..bytes.len() / 2]).unwrap();
         starts("is truncated");
-        // Opening the Raft store may update its header and restore the recorded length, but never reinitializes it.
+        // The refused start must not reinitialize the truncated file. For `raft.redb`, check only that it has not shrunk:
+        // opening it may rewrite its header and extend it to its original length.
         let left = fs::read(&path).unwrap();
         let is_left = if *file == "raft.redb" { left.len() >= bytes.len() / 2 } else { left == bytes[..bytes.len() / 2] };
         assert!(is_left, "{file} is left as it was");

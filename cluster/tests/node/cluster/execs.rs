@@ -39,13 +39,13 @@ fn real_programs_run_in_machines_of_other_nodes() {
         let output = fed.wait_with_output().unwrap();
         assert!(output.status.success() && output.stdout == vec![b'x'; MIB], "{} bytes", output.stdout.len());
         feeding.join().unwrap().unwrap();
-        // A slow reader gets all the output: no hop times out.
+        // A client that reads slowly still gets all the output: neither node on the path times out.
         let mut slow = spawn_exec(node, &machine, "dd if=/dev/zero bs=65536 count=128 2>/dev/null");
         std::thread::sleep(WRITE_TIMEOUT * 2);
         let mut read = Vec::new();
         slow.stdout.take().unwrap().read_to_end(&mut read).unwrap();
         assert_eq!((read.len(), wait(&mut slow).code()), (8 * MIB, Some(0)));
-        // Files are forwarded the same way.
+        // File copies also work through a node that does not host the machine.
         let here = tempfile::tempdir().unwrap();
         std::fs::write(here.path().join("file"), vec![7; 300_000]).unwrap();
         let file = here.path().join("file");

@@ -65,7 +65,7 @@ fn stalled_node_recovers() {
         let began = Instant::now();
         cluster.signal(stopped, Signal::STOP);
         let answered = cluster.time_to_quorum(other, began);
-        // The cluster accepts a write meanwhile, and the stopped node sees it afterwards.
+        // The cluster accepts a write while the node is stopped, and the node sees the write after it resumes.
         let subcommand = if is_leader { "cordon" } else { "uncordon" };
         cluster.node(other).json(&["node", subcommand, "node-0"]);
         if seconds == 4 {
@@ -190,7 +190,7 @@ fn node_revoked_under_load_is_excluded_at_once() {
     assert_eq!((gone.code, &*gone.error_code()), (Some(4), "NO_PLACE"), "{gone:?}");
 }
 
-/// First the leader, then a follower can receive but cannot send.
+/// The majority keeps working while one node can receive but not send. Tested with the leader, then with a follower.
 #[test]
 fn one_way_partition_does_not_block_the_majority() {
     let cluster = Cluster::with_fakes("oneway", 3, 3);
@@ -241,7 +241,7 @@ fn node_with_a_full_disk_reports_it_and_recovers() {
     });
     eventually("the node logs the failure", || cluster.node(2).log().contains("no longer takes part in its cluster"));
     eventually("the other nodes accept writes", || cluster.node(0).cli(&["node", "cordon", "node-1"]).code == Some(0));
-    // With free space the node catches up.
+    // Once its disk has free space again, the node catches up with the cluster.
     cluster.crash(2);
     disk.make_room();
     cluster.start(2);

@@ -46,8 +46,8 @@ fn forks_prefer_the_node_with_the_image() {
     cluster.node(2).json(&["kill", &all[0], &all[1]]);
     let unknown = cluster.node(2).cli(&["show", "01234567-89ab-7def-8123-456789abcdef", "--output", "json"]);
     assert_eq!((unknown.code, &*unknown.error_code()), (Some(4), "UNKNOWN_ID"));
-    // With that node cordoned, children start elsewhere before their memory arrives. The image settles there, which makes that
-    // node a holder.
+    // Once the node with the image is cordoned, children start on another node and fetch their memory on demand. When that node
+    // has fetched the whole image, it becomes a holder of the image too.
     cluster.node(1).json(&["node", "cordon", "node-0"]);
     let away = cluster.node(0).json(&["fork", "warm", "-n", "6", "--verify"]);
     let on = spread(&cluster, &away);
@@ -67,13 +67,13 @@ fn forks_prefer_the_node_with_the_image() {
     // A request beyond the cluster's capacity is rejected.
     let too_many = cluster.node(1).cli(&["fork", "warm", "--limit", "1024GiB", "--output", "json"]);
     assert_eq!((too_many.code, &*too_many.error_code()), (Some(4), "NO_PLACE"), "{too_many:?}");
-    // The name disappears on all nodes at once. Unreferenced images are released later.
+    // Removing a template removes its name on all nodes at once. Its image is released later, when nothing refers to it.
     cluster.node(2).json(&["template", "rm", "warm"]);
     let gone = cluster.node(1).cli(&["fork", "warm", "--output", "json"]);
     assert_eq!((gone.code, &*gone.error_code()), (Some(4), "UNKNOWN_TEMPLATE"), "{gone:?}");
 }
 
-/// A node loads its templates after startup, and other nodes do not wait for that.
+/// A node loads its templates in the background after startup. A fork on another node must succeed during that time too.
 #[test]
 fn template_of_a_just_restarted_node_is_forked_on_another_node() {
     let mut cluster = Cluster::new("started", 2, 1);
@@ -106,7 +106,7 @@ fn forks_run_on_the_named_node() {
     let own = cluster.node(1).json(&["fork", "warm", "--on", "node-1"]);
     assert_eq!(ids(&own["children"]).len(), 1);
     assert_eq!(cluster.node(0).machines().len(), 7);
-    // The error code identifies the obstacle.
+    // Each reason for refusing a fork with `--on` has its own error code.
     let refused = |on: &str| {
         let said = cluster.node(0).cli(&["fork", "warm", "--on", on, "--output", "json"]);
         assert_eq!(said.code, Some(4), "{said:?}");
@@ -133,7 +133,7 @@ fn template_survives_a_restart_of_its_only_node() {
     assert_eq!(cluster.node(1).machines().len(), 2);
 }
 
-/// Only the node that built a template has its file, until that node is drained.
+/// At first, only the node that built a template has its file. Draining that node copies the file to another node.
 #[test]
 fn template_outlives_the_node_that_built_it() {
     let mut cluster = Cluster::new("left", 3, 3);
@@ -197,7 +197,7 @@ fn stale_template_file_is_renamed() {
         "the stale file is renamed",
         || matches!(&names(2)[..], [name] if name.starts_with("default/warm.old-") || name.starts_with("warm.old-")),
     );
-    // When its holder is drained, the current template is stored under the freed name.
+    // Draining node 0 moves the current template to node 2, which stores it under the name that the stale file had.
     cluster.node(1).json(&["node", "cordon", "node-1"]);
     cluster.node(1).json(&["node", "drain", "node-0"]);
     eventually("both files are stored", || names(2).len() == 2);

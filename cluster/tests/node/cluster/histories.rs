@@ -112,7 +112,7 @@ impl History {
         }
     }
 
-    /// Records a read. A read without a response is only counted.
+    /// Sends a read request and records the values that `seen` extracts. A read that yields no values is counted as refused.
     fn read(&self, kind: &'static str, send: impl FnOnce() -> Outcome, seen: impl FnOnce(&Outcome) -> Vec<(Register, String)>) {
         let began = self.now();
         let outcome = send();
@@ -295,7 +295,7 @@ impl Fault {
 
 fn record(rng: &mut Rng) -> History {
     let mut cluster = Cluster::new("histories", NODES, NODES);
-    // Inject every fault once, then the first two again.
+    // Inject every kind of fault once in random order, then repeat the first two.
     let mut faults = if cluster.is_isolated() { Fault::ALL.to_vec() } else { Fault::ALL[..Fault::WITHOUT_NAMESPACES].to_vec() };
     rng.shuffle(&mut faults);
     faults.extend_from_within(..2);
@@ -344,7 +344,7 @@ fn record(rng: &mut Rng) -> History {
     history
 }
 
-/// Checks the checker: falsifies one recorded read at a time, and returns whether any falsification is detected.
+/// Tests the linearizability checker: falsifies one recorded read at a time, and returns whether the checker ever notices.
 fn detects_a_wrong_read(register: &Register, calls: &[Call<String>]) -> bool {
     let values: Vec<&String> = calls
         .iter()

@@ -77,7 +77,7 @@ impl Local {
             let lines = processes.filter_map(|process| std::fs::read(process.path().join("cmdline")).ok());
             lines.filter(|line| String::from_utf8_lossy(line).contains(&directory)).count()
         };
-        // A process that was not yet recorded in `up.json` exits by itself.
+        // Wait, because a node process that `up` had not yet recorded in `up.json` is not killed but exits by itself.
         eventually("no process is left", || runs() == 0);
         if let Some(prefix) = namespaces.as_str() {
             let names = std::fs::read_dir("/run/netns").unwrap().flatten();
@@ -99,7 +99,7 @@ impl Drop for Local {
     }
 }
 
-/// Returns the flags that `up` needs when run by a root user that cannot create namespaces.
+/// Returns `--no-namespaces` if the test runs as root but cannot create network namespaces, and no flags otherwise.
 fn flags() -> &'static [&'static str] {
     let may_isolate = !is_root() || Network::new("may", 1).unwrap().is_isolated();
     if may_isolate { &[] } else { &["--no-namespaces"] }

@@ -46,7 +46,7 @@ fn damage(log: &Path, rng: &mut fastrand::Rng, cut: bool) {
             }
         }
         fs::write(&copy, &bytes).unwrap();
-        // Opening may modify the file, so check that the damage is still detected after as many opens as the test makes.
+        // Opening the log may modify it and hide the damage, so accept only damage that makes three opens in a row fail.
         let is_good = || Disk::open(&copy).and_then(StateMachine::open).is_ok();
         if !is_good() && !is_good() && !is_good() {
             println!("{} of {} bytes are left", bytes.len(), good.len());
@@ -119,12 +119,12 @@ fn repair_without_a_quorum_leaves_the_node_unchanged() {
     for data in &begun {
         fs::remove_file(data.join("raft.redb")).unwrap();
     }
-    // No quorum: the request arrives but has no effect.
+    // Repair fails without a quorum: a voter receives the request but cannot carry it out.
     let said = cluster.offline(2, &REPAIR);
     refused(&said, 3, "no voter could handle the request");
     let asked = begun[1].join("repair.json");
     let plan = fs::read(&asked).unwrap();
-    // No node is reachable.
+    // Repair fails if no voter is reachable, and leaves the data directory unchanged.
     let before = contents(&begun[0]);
     cluster.crash(0);
     refused(&cluster.offline(1, &REPAIR), 3, "cannot reach any voter");

@@ -184,7 +184,7 @@ fn users_are_limited_by_tenant_and_level() {
     assert_eq!(root.cli(&["--context", "c", "ls"]).code, Some(0), "an explicit context works");
     assert_eq!(root.refused(&["trust", "ls"]), "FORBIDDEN", "only local callers may manage trust");
     assert_eq!(root.json(&["user", "ls"])["users"].as_array().unwrap().len(), 3);
-    // `--all` kills only her own machines.
+    // Ann's `kill --all` kills only the machines of her own tenant.
     assert_eq!(ann.json(&["kill", "--all"])["killed"].as_array().unwrap().len(), 1);
     assert_eq!((listed(&ann), listed(&root)), (0, 1));
     // Removing a user takes effect immediately.
@@ -260,7 +260,8 @@ fn submit_level_can_run_bench_and_remove_fork_images_but_not_templates() {
     assert!(names.clone().any(|name| name == "first-fork") && names.clone().any(|name| name == "fan-out"), "{measured}");
     assert_eq!((images(0), images(1), cluster.node(0).machines().len()), (before.0.clone(), before.1, 0));
     assert_eq!(ben.refused(&["bench", "--quick"]), "FORBIDDEN");
-    // Ann cannot remove the template's image or file. She can remove an image left by her fork, which other tenants cannot see.
+    // Ann may not remove the template's image or file. She may remove the image that her own fork created, and users of other
+    // tenants cannot see that image.
     assert_eq!(ann.refused(&["image", "rm", &before.0[0]]), "FORBIDDEN");
     assert_eq!(ann.refused(&["image", "rm", "warm"]), "FORBIDDEN");
     let forked = ann.json(&["fork", "--guest", "probe", "--on", "node-1"]);
@@ -348,7 +349,7 @@ fn unknown_callers_are_rejected() {
     let before = forks();
     let body = r#"{"from":{"guest":"probe"},"count":3}"#;
     let whole = format!("POST /v1/forks HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n{body}", body.len());
-    // Retry, because the node may drop a request unstarted if it sees the disconnect at the same time.
+    // Retry: if the node sees the disconnect before it starts the request, it drops the request without auditing it.
     crate::support::eventually("the request is audited", || {
         std::os::unix::net::UnixStream::connect(&node.socket).unwrap().write_all(whole.as_bytes()).unwrap();
         std::thread::sleep(std::time::Duration::from_millis(500));

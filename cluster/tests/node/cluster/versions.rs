@@ -29,7 +29,7 @@ fn join_request_of_another_version_is_rejected_with_the_reason() {
     let token = cluster.token(0, "node-1", true);
     let parsed: JoinToken = token.parse().unwrap();
     let stranger = Identity::generate(NodeId::from_uuid(Uuid::now_v7()), Role::Learner).unwrap();
-    // An unknown version with arbitrary contents, and requests that cannot be parsed.
+    // The node refuses a join request with an unknown protocol version, and join requests that it cannot parse.
     for (request, why) in
         [(&[2, 9, 9, 9][..], "version 2"), (&[0xFF; 4], "cannot be read"), (&[], "cannot be read"), (&[1], "cannot be read")]
     {
@@ -41,7 +41,7 @@ fn join_request_of_another_version_is_rejected_with_the_reason() {
         let Reply::Refused { message, remedy } = postcard::from_bytes(&answer).unwrap() else { panic!("{answer:?}") };
         assert!(message.contains(why) && remedy.contains("same version"), "{message}; {remedy}");
     }
-    // The token is still valid.
+    // The refused requests have not used up the join token.
     assert_eq!(cluster.offline(1, &["cluster", "join", &token]).code, Some(0));
 }
 

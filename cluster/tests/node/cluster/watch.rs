@@ -20,7 +20,7 @@ fn any_node_reports_the_machines_and_images_of_every_node() {
     assert_eq!((&here["name"], &here["forks"]), (&"node-0".into(), &0.into()));
     assert_eq!(ask(&cluster, here["node"].as_str().unwrap()).json()["name"], "node-0");
     ask(&cluster, "node-7").refused(404, "UNKNOWN_NODE");
-    // A remote fork transfers pages, which both sides count.
+    // A remote fork transfers pages, so the sending and the receiving node both increase their byte counters.
     cluster.node(0).json(&["node", "cordon", "node-1"]);
     cluster.node(0).json(&["fork", "warm", "-n", "1"]);
     eventually("the image has settled on the other node", || ask(&cluster, "node-0").json()["host_images"]["settled"] == 1);

@@ -50,11 +50,12 @@ struct LabDirectory {
 
 impl LabDirectory {
     fn new() -> Self {
-        // Use the file system of the Debian trees: not every file system can be the upper layer of an overlay.
+        // Put the lab next to the cached Debian root file systems. Each host's root is an overlayfs mount, and other locations
+        // may be on a file system that cannot be an upper layer.
         let all = cache().join("hosts");
         for entry in fs::read_dir(&all).unwrap().map(|entry| entry.unwrap().path()) {
             let lock = File::open(entry.join("lock"));
-            // An unlocked directory was left by a killed test.
+            // A lab directory whose lock is not held was left behind by a killed test, so remove it.
             if lock.is_ok_and(|lock| flock(lock, FlockOperation::NonBlockingLockExclusive).is_ok()) {
                 Self::remove(&entry);
             }
@@ -67,7 +68,7 @@ impl LabDirectory {
 
     fn remove(directory: &Path) {
         for group in groups(directory) {
-            // The cgroup's processes may still be exiting.
+            // Retry the removal, because the cgroup's processes may still be exiting.
             for _ in 0..100 {
                 if remove_group(&group) {
                     break;

@@ -36,7 +36,7 @@ fn upgrade_from_the_first_release_keeps_all_data() {
         let results = host.sh(&format!("farfork job results {}", job["id"].as_str().unwrap()));
         assert_eq!(results.matches("task ").count(), 3, "{results}");
         assert!(host.sh("farfork audit verify").starts_with("lines 1 to "));
-        // The old CA can still admit nodes.
+        // The certificate authority that the first release created can still issue join tokens.
         assert!(host.sh("farfork cluster token node-2").starts_with("ffjoin1-"));
     });
 }

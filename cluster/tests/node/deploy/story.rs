@@ -5,7 +5,7 @@ use serde_json::Value;
 use super::lab;
 use super::played::{inventory, inventory_of_terraform, packages, play};
 
-/// More tasks than can finish during an upgrade.
+/// Number of tasks in the job, chosen so that the job is still running when the upgrade ends.
 const TASKS: u64 = 5000;
 
 #[test]

@@ -68,8 +68,8 @@ fn is_settled(node: &Node, image: &str) -> bool {
     node.json(&["show", image])["residency"]["is_settled"].as_bool().unwrap()
 }
 
-/// The third host has a lease on an image that then fails on the second host. Once the second host reopens the image, it must
-/// serve the third host again.
+/// The third host reads an image through the second host, where fetching the image then fails. After the second host has
+/// reopened the image, it must serve the image to the third host again.
 #[test]
 fn real_host_serves_an_image_that_it_reopened_after_a_failure() {
     let node = || listening(tempfile::tempdir().unwrap(), &["--page-deadline", "2s", "--no-stream"], "");

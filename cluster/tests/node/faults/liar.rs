@@ -56,7 +56,7 @@ struct Forger {
     told: AtomicU64,
 }
 
-/// Falsifies one in `one_in` extents, chosen by the seed.
+/// Which lies the holder tells: it applies `falsehood` to one in every `one_in` extents, chosen at random from `seed`.
 #[derive(Clone, Copy)]
 struct Plan {
     falsehood: Falsehood,
@@ -166,7 +166,7 @@ impl ImageStore for Forger {
         })
     }
 
-    /// No renewal is forwarded: the real node's lease outlives every test.
+    /// Do not forward lease renewals to the real node: its lease lasts longer than any test.
     fn renew(&self, _peer: &Peer, lease: &LeaseToken) -> Result<Renewed, Refusal> {
         Ok(Renewed { lease: lease.clone(), lease_for: Duration::from_secs(60) })
     }

@@ -16,7 +16,7 @@ use vm::harness::held;
 
 /// Number of children forked per injection.
 const CHILDREN: u64 = 3;
-/// Number of stages that run in parallel. An injection spends most of its time waiting.
+/// Number of test fixtures (`Stage`) that run in parallel. Injecting a fault consists mostly of waiting.
 const STAGES: u64 = 3;
 
 /// Runs `injections` injections, cycling through `faults`, and prints the outcomes.

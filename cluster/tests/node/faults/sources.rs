@@ -27,7 +27,7 @@ enum Fault {
     Corrupting,
     Duplicating,
     Reordering,
-    /// One of two nodes that hold the image is killed. The remaining variants also have two holders.
+    /// One of two nodes that hold the image is killed. The variants below also affect one of two holders.
     OneOfTwoKilled,
     OneOfTwoStopped,
     OneOfTwoCutOff,
@@ -99,7 +99,7 @@ fn inject(stage: &mut Stage, rng: &mut Rng, fault: Fault) -> Vec<String> {
     }
     let outcomes = pending.outcomes();
     match fault {
-        // These faults are harmless, or another holder takes over.
+        // Duplicated and reordered packets are harmless, and if one of two holders fails, the other serves the pages.
         Fault::Duplicating | Fault::Reordering | Fault::OneOfTwoKilled | Fault::OneOfTwoStopped | Fault::OneOfTwoCutOff => {
             assert_only(&outcomes, &["complete"])
         }

@@ -30,7 +30,7 @@ const FORK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A source, a destination, and the relay between them.
 pub(super) struct Stage {
-    /// `None` only while the node is being replaced.
+    /// The node that serves the image. `None` only while `replace_source` restarts it.
     source: Option<Node>,
     source_address: SocketAddr,
     destination: Option<Node>,
@@ -54,7 +54,7 @@ impl Stage {
         let flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
         let mut stage =
             Self { source: Some(source), source_address, destination: Some(destination), relay, seed, flags, descriptors: 0 };
-        // One successful fork fills the pools and warms the caches.
+        // Fork once before counting the idle file descriptors, so that the count includes the node's pools and caches.
         let digest = stage.warm();
         stage.assert_forks(&digest);
         stage.clear();

@@ -107,7 +107,7 @@ fn real_exec_exits_with_its_program_and_forwards_terminal_eof() {
 fn real_exec_exits_despite_background_processes() {
     let node = node_with(BASE);
     let machine = &fork(&node, BASE, 1)[0];
-    // This background loop never idles long enough for `exec` to time out, and writes too little to reach a size limit.
+    // The background loop prints often but little, so neither an idle timeout nor a size limit would make `exec` return.
     const TICKS: &str = "while :; do echo tick; sleep 0.1; done & echo started";
     for terminal in [&[][..], &["-t"]] {
         let mut child = open(&node, &[&["exec", machine], terminal, &["--", "sh", "-c", TICKS]].concat());
@@ -185,7 +185,7 @@ fn real_exec_handles_slow_readers_closed_pipes_and_interrupts() {
         assert_eq!((status.code(), error.as_str()), (Some(expected), ""), "{terminal:?}");
         assert_eq!(exec(&node, machine, "pidof yes").code, Some(1), "{terminal:?}");
     }
-    // A program that stops writing is left running.
+    // If the reader closes the pipe, `exec` exits, but a guest program that survives the failed write keeps running.
     let mut child = open(&node, &["exec", machine, "--", "sh", "-c", "trap '' PIPE; yes | head -c 1000000; sleep 1000"]);
     drop(child.stdout.take());
     assert_eq!(wait(&mut child).code(), Some(128 + 13));
@@ -203,7 +203,7 @@ fn real_exec_handles_slow_readers_closed_pipes_and_interrupts() {
             rustix::process::kill_process(rustix::process::Pid::from_child(&child), rustix::process::Signal::INT).unwrap();
         }
         assert_eq!(wait(&mut child).code(), Some(code), "{trap}");
-        // The write either failed or was buffered completely.
+        // Ignore the result of writing the input: the write fails unless the pipes could buffer all of it.
         drop(feeding.join().unwrap());
     }
 
@@ -224,7 +224,7 @@ fn real_exec_accepts_long_arguments() {
     let (long, other) = (format!("LONG={}", "y".repeat(100_000)), "z".repeat(131_071));
     let said = node.cli(&["exec", machine, "--env", &long, "--", "sh", "-c", &script, "name", &other]);
     assert_eq!((said.code, said.out.as_str()), (Some(0), "name 100000 131071\n"), "{}", said.err);
-    // The arguments exceed the guest's total limit. The host accepts them after raising the stack limit.
+    // Pass more argument bytes than the guest allows. Raising the stack limit makes the host's `execve` accept that many.
     let much = "ulimit -s 65536 && x=$(head -c 130000 /dev/zero | tr '\\0' x) && \
                 exec $0 exec $1 -- true $x $x $x $x $x $x $x $x $x $x $x $x $x $x $x $x $x $x $x $x";
     let mut command = Command::new("sh");
@@ -238,7 +238,7 @@ fn real_cp_preserves_holes_in_both_directions() {
     let node = node_with(BASE);
     let machine = &fork(&node, BASE, 1)[0];
     let here = tempfile::tempdir().unwrap();
-    // Larger than the machine's disk and memory together.
+    // Use a sparse file whose apparent size exceeds the machine's disk and memory together.
     let (name, size) = ("sparse", 3u64 << 30);
     let make =
         "truncate -s 3221225472 /root/sparse && echo middle | dd of=/root/sparse bs=1 seek=1000000000 conv=notrunc 2>/dev/null";

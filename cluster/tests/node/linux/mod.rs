@@ -87,7 +87,7 @@ pub(super) fn kept(
     let directory = guests().join("../../test-templates");
     fs::create_dir_all(&directory).unwrap();
     let kept = directory.join(format!("{name}-{}.img", key(arguments, cpu)));
-    // Each test is a process. One builds the template while the others wait for the lock.
+    // Each test runs in its own process. A file lock lets one test build the template while the others wait.
     let lock = File::create(directory.join(format!("{name}-{cpu}.lock"))).unwrap();
     rustix::fs::flock(&lock, rustix::fs::FlockOperation::LockExclusive).unwrap();
     if !kept.exists() {
@@ -131,7 +131,7 @@ const TEMPLATE_SOURCES: [&str; 7] = [
 fn key(arguments: &[&str], cpu: &str) -> String {
     let mut all = Vec::new();
     for file in ["vmlinux", "initrd", "base.ext4", "python.ext4"] {
-        // Hashing the resolved path is enough: its directory is named after the inputs that the file was built from.
+        // Hash the file's resolved path instead of its contents: the directory name already identifies the file's build inputs.
         let made =
             fs::canonicalize(guests().join(file)).unwrap_or_else(|error| panic!("run `make guest` first: {file}: {error}"));
         all.extend(made.to_str().unwrap().bytes());

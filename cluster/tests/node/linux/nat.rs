@@ -63,7 +63,7 @@ fn real_guests_reach_the_internet_by_name_and_nothing_else() {
     on(host, "echo 0 >/proc/sys/net/ipv4/ip_forward");
     [host, world].into_iter().for_each(mirror);
     name_server(host);
-    // The range fits four guests, so addresses are reused.
+    // The guest address range has room for only four guests, so this test makes the node reuse addresses.
     let flags = format!(
         "--guest-network=10.90.0.0/28 --guest-nat --guest-dns=127.0.0.1:5353 --guest-open={OPENED}/32 --guest-close={CLOSED}/32"
     );
@@ -127,7 +127,7 @@ fn real_published_ports_reach_their_machine_while_it_runs() {
     for child in &children {
         let [id, address] = [&child["id"], &child["published"][0]["address"]].map(|text| text.as_str().unwrap());
         sh(&node, id, &format!("echo {id} >/tmp/index.html; httpd -h /tmp"));
-        // Open more connections than a machine has streams.
+        // Make more connections in a row than a machine may have agent streams open, to check that each stream is released.
         for _ in 0..70 {
             let (mut stream, mut said) = (TcpStream::connect(address).unwrap(), String::new());
             stream.set_read_timeout(Some(super::GUEST_TIMEOUT)).unwrap();

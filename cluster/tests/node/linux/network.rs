@@ -158,7 +158,7 @@ fn real_unavailable_networks_are_rejected() {
         return println!("SKIPPED: places in a network, since there are no network namespaces here: {reason}");
     }
     let host = network.host(0);
-    // The range has a single slot, which the first child takes.
+    // This address range has room for only one guest, so the first child exhausts it.
     let node = host.run_in(|| super::node(&["--guest-network", "10.90.0.0/30"]));
     let probe = br#"{"from":{"guest":"probe"},"memory_bytes":16777216,"network":true}"#;
     node.http("POST", "/v1/forks", probe).refused(422, "NO_NETWORK_CARD");

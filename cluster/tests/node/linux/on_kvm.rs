@@ -23,7 +23,8 @@ fn a_linux_guest_forks_and_branches_on_kvm() {
     assert_eq!(node.json(&["show", &parent])["cpu"]["kind"], "kvm");
 }
 
-/// The template's children run on both backends. If KVM cannot provide that CPU model, the error suggests the software CPU.
+/// A template built for the portable CPU model x86-64-v2 can be forked on KVM and on the software CPU. If KVM cannot provide
+/// that model, the build fails and suggests `--cpu soft`.
 #[test]
 fn a_template_with_the_portable_cpu_moves_from_kvm_to_the_software_cpu() {
     vm::harness::needs_kvm();
@@ -71,7 +72,7 @@ fn an_idle_child_exits_to_kvm_at_most_5_times_a_second() {
         let before = exits().unwrap();
         std::thread::sleep(Duration::from_secs(SECONDS));
         let after = exits().unwrap();
-        // Idle shells (pre-built workers) cause no exits.
+        // Sum the VM exits of all this node's VMs. That includes its pre-built workers, which add nothing while they are idle.
         let of_node = before.iter().filter(|(vm, _)| !others.contains_key(*vm));
         let each: Vec<u64> = of_node.filter_map(|(vm, count)| Some(after.get(vm)? - count)).collect();
         assert!(!each.is_empty(), "found none of the node's VMs");

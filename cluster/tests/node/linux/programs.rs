@@ -52,7 +52,7 @@ fn real_named_programs_outlive_exec_and_continue_in_branches() {
     idle.stdout.take();
     idle.kill().unwrap();
     wait(&mut idle);
-    // The exit status is still available.
+    // Attaching to a program that has already exited returns its exit status.
     assert_eq!(node.cli(&["attach", machine, "counter"]).code, Some(7));
     let unknown = node.cli(&["attach", machine, "nothing"]);
     assert!(unknown.code == Some(125) && unknown.err.contains("no program named nothing is running"), "{unknown:?}");

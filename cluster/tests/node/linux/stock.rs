@@ -170,7 +170,7 @@ fn real_node_js_forks_get_distinct_random_numbers() {
                 (await require('util').promisify(crypto.randomBytes)(8)).toString('hex'), \
                 crypto.createECDH('prime256v1').generateKeys('hex')].join(' '))()";
     let mut machines = ids(&node.json(&["fork", "js", "-n", "2"])["children"]);
-    // Draw once before branching, so that every random generator already has state that the branches would inherit.
+    // Generate random numbers before branching, so that each generator has seeded state that the branches could inherit.
     eval(&node, &machines[0], draw);
     machines.extend(ids(&node.json(&["branch", &machines[0], "-n", "2"])["children"]));
     let drawn: Vec<String> = machines.iter().map(|machine| eval(&node, machine, draw)).collect();

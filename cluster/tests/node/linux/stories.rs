@@ -32,7 +32,7 @@ fn real_children_have_their_own_identity_and_files() {
             assert!(seen.insert(field.to_owned()), "{field} twice");
         }
     }
-    // Files are private. Streams, exit codes, environment, working directory and user are passed through.
+    // Each child has its own files. `exec` passes on the streams, exit code, environment, working directory and user.
     let (one, other) = (&children[0], &children[1]);
     sh(&node, one, "echo mine > /root/file");
     assert_eq!(exec(&node, other, "cat /root/file").code, Some(1));
@@ -47,7 +47,7 @@ fn real_children_have_their_own_identity_and_files() {
     assert_eq!(node.cli(&[&["exec", one], &arguments[..]].concat()).out, "b c /tmp 65534\n");
     let mut fed = node.command(&["exec", one, "-i", "--", "cat"]);
     let mut fed = fed.stdin(std::process::Stdio::piped()).stdout(std::process::Stdio::piped()).spawn().unwrap();
-    // More data than the pipes buffer, so every hop must forward both directions concurrently.
+    // Send more data than the pipes can buffer. This deadlocks unless input and output are forwarded concurrently.
     let mut input = fed.stdin.take().unwrap();
     let feeding = std::thread::spawn(move || std::io::Write::write_all(&mut input, &vec![b'x'; 1 << 20]));
     assert!(fed.wait_with_output().unwrap().stdout == vec![b'x'; 1 << 20]);
@@ -112,7 +112,7 @@ fn real_branches_continue_from_their_parent() {
         .map(|machine| sh(&node, machine, "read h < /proc/sys/kernel/hostname; echo $h"))
         .collect();
     assert_eq!(names.len(), 3);
-    // Files are private after the branch.
+    // After the branch, a change to a file in one machine is not visible in the others.
     sh(&node, &children[0], "echo changed > /root/mine");
     assert_eq!(exec(&node, &children[1], "cat /root/mine").code, Some(1));
 }
@@ -125,7 +125,7 @@ fn real_remote_children_run_and_branch_while_memory_and_disk_arrive() {
     provide(&a, PYTHON);
     let image = a.json(&["image", "load", PYTHON.name])["id"].as_str().unwrap().to_owned();
     let digest = a.json(&["image", "digest", &image])["digest"].as_str().unwrap().to_owned();
-    // A hundred megabytes at this rate take half a minute.
+    // Limit the relay to 4 MiB/s, so that transferring an image of about 100 MB takes about half a minute.
     let slow = Impairment { rate: Some(Rate::new(4 << 20)), ..Impairment::default() };
     let config = Config { seed: seed(), to_client: slow, ..Config::to(a_address.parse().unwrap()) };
     let relay = Relay::start(config).unwrap();

@@ -7,7 +7,7 @@ use vm::harness::{count, held};
 use super::{PYTHON, Shared, fork, provide};
 use crate::support::Node;
 
-/// Names of the values that must differ, in the order in which `WHO` returns them.
+/// Names of the values that must differ between children, in the order in which the Python expression `WHO` returns them.
 const FIELDS: [&str; 5] = ["kernel", "random", "uuid", "hostname", "machine-id"];
 const WHO: &str = "' '.join([__import__('os').urandom(16).hex(), str(random.getrandbits(128)), str(uuid.uuid4()), \
                    socket.gethostname(), open('/etc/machine-id').read().strip()])";

@@ -24,7 +24,7 @@ use session::Session;
 const PARALLEL_PAGES: usize = 2;
 /// Timeout for one command. The slowest command builds a template.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
-/// Maximum number of output lines written into a page, and the number kept from a longer output.
+/// Limits for writing a command's output into a manual page: output of more than 24 lines is cut to 16 lines.
 const SHOWN_LINES: [usize; 2] = [24, 16];
 
 fn root() -> &'static Path {
@@ -111,7 +111,7 @@ fn run_page(page: &Page, timeout: Duration) -> Vec<String> {
         let Step { line, command, expected, .. } = step;
         let at = format!("{}:{line}: $ {command}", page.name);
         match session.run(command) {
-            // Later commands depend on this one, so stop.
+            // Stop testing this page, because its later commands depend on the command that failed.
             Err(why) => {
                 complaints.push(format!("{at}\n{why}"));
                 break;
@@ -132,8 +132,8 @@ fn run_page(page: &Page, timeout: Duration) -> Vec<String> {
     complaints
 }
 
-/// Provides a cached template to the session's node. It is always imported, even when just built, because pages show an image's
-/// origin.
+/// Imports a template from the test cache into the session's node, building the cached file first if it is missing. The build
+/// uses a separate node, so that commands which print an image's origin give the same output in both cases.
 fn provide(session: &mut Session, template: &str) -> Result<(), String> {
     let name = template.split(' ').next().unwrap_or_default();
     let of_all = format!("page-{}", &types::Digest::of(template.as_bytes()).to_string()[..8]);

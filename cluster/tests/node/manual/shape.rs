@@ -96,7 +96,8 @@ fn strip_uuid(text: &str) -> Option<&str> {
     is_one.then_some(after)
 }
 
-/// Returns the shape of an alphanumeric run.
+/// Normalizes a run of letters and digits: a number or hexadecimal ID becomes `#`, and a number with a unit becomes `#` plus
+/// the kind of unit. Other text is unchanged.
 fn shape_of_run(run: &str) -> String {
     let digits = run.bytes().take_while(u8::is_ascii_digit).count();
     let is_hex = run.bytes().all(|byte| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte));

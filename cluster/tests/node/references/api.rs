@@ -93,7 +93,7 @@ fn link(schema: &str) -> String {
     format!("[{name}](#{})", name.to_lowercase())
 }
 
-/// Formats an example, with its output from the existing page.
+/// Formats an example as a Markdown code block. `printed` maps each command to its output in the existing page.
 fn block(example: &Example, printed: &BTreeMap<String, Vec<String>>) -> String {
     if !example.runs {
         return format!("```sh\n{}\n```\n\n", example.commands.join("\n"));

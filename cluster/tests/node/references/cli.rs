@@ -107,7 +107,7 @@ pub(super) fn sentence(text: &str) -> String {
     if text.is_empty() || text.ends_with(['.', ':', '?']) { text } else { text + "." }
 }
 
-/// Converts the text after the flags in the help, where examples are indented.
+/// Converts the help text that follows the list of flags to Markdown. `Examples` paragraphs become code blocks.
 fn examples(after: &str) -> String {
     let mut text = String::new();
     for paragraph in after.split("\n\n") {

@@ -27,15 +27,15 @@ use crate::protocol::{FrameError, FromAgent, PIECE, ToAgent, encode, receive};
 /// Time and byte limits for forwarding output of a program's descendants after the program has exited.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
 const DRAINED_MAX: usize = 1 << 20;
-/// Maximum buffered input. Nothing more is read from the host until the program has read some.
+/// Maximum bytes of input buffered for the program. At this limit, the agent stops reading from the host.
 const PENDING_MAX: usize = 64 << 10;
 
 /// A program and its streams.
 pub(super) struct Attached {
     pub(super) pid: i32,
-    /// Becomes readable when the program exits.
+    /// A pidfd that becomes readable when the program exits.
     end: OwnedFd,
-    /// Deadline for descendants' output, set once the program has exited.
+    /// Time at which to stop forwarding the output of the program's descendants. `None` until the program has exited.
     drain_until: Option<Instant>,
     /// The program's standard input or terminal.
     input: Option<File>,
@@ -43,9 +43,10 @@ pub(super) struct Attached {
     pending: VecDeque<u8>,
     /// Whether the host has closed the input.
     is_input_over: bool,
-    /// Standard output and standard error; a terminal is both.
+    /// Read ends of the program's stdout and stderr. If the program has a terminal, both streams arrive on the terminal.
     outputs: [Option<File>; 2],
-    /// Number of bytes still to read from each output that were written before the program exited. They are always forwarded.
+    /// For stdout and stderr, the number of unread bytes that were written before the program exited. These bytes are forwarded
+    /// regardless of the limits on descendants' output.
     owed: [usize; 2],
     /// The part of an output frame that has not been sent yet.
     unsent: Vec<u8>,
@@ -73,10 +74,10 @@ impl Attached {
     /// running and its output is discarded, so that it does not block.
     pub(super) fn relay(&mut self, stream: &mut VsockStream) -> Result<(), FrameError> {
         let mut lost: Option<FrameError> = None;
-        // The program's own output is forwarded in full; output from its descendants is limited.
+        // Limit the bytes that descendants may still write after the program exits. The program's own output has no limit.
         let mut left_to_drain = DRAINED_MAX;
         loop {
-            // Outputs are not read while the host is not accepting data.
+            // The program's stdout and stderr are read only while no earlier output is waiting to be sent to the host.
             let was_reading = self.unsent.is_empty();
             let ready = self.wait(stream.as_fd(), lost.is_none());
             for source in &ready {
@@ -115,7 +116,7 @@ impl Attached {
         }
     }
 
-    /// Keeps the outputs open for the processes that the program has left running.
+    /// Discards further output on a background thread, so that processes left running by the program do not get SIGPIPE.
     pub(super) fn leave_running(self) {
         let outputs: Vec<File> = self.outputs.into_iter().flatten().collect();
         if !outputs.is_empty()
@@ -175,7 +176,7 @@ impl Attached {
 
     /// Forwards the available data from one output. Returns how many of those bytes descendants wrote after the program exited.
     fn forward_output(&mut self, number: usize, stream: &VsockStream, has_host: bool) -> Result<usize, FrameError> {
-        // The other output may have filled `unsent` in this iteration.
+        // Skip the read if a frame is still waiting to be sent, for example one just read from the other output stream.
         let Some(output) = self.outputs[number].as_mut().filter(|_| self.unsent.is_empty()) else { return Ok(0) };
         let mut buffer = vec![0; PIECE];
         let count = match output.read(&mut buffer) {
@@ -236,7 +237,7 @@ impl Attached {
                     self.input = None;
                 }
             }
-            // Closing the outputs gives further writers SIGPIPE, or SIGHUP on a terminal.
+            // Close stdout and stderr. A process that still writes to them gets SIGPIPE, or SIGHUP if they are a terminal.
             ToAgent::DataEnd => {
                 (self.outputs, self.owed) = ([None, None], [0; 2]);
                 if self.terminal.take().is_some() {

@@ -22,7 +22,7 @@ const RUNTIME_SOURCE: &str = "/runtime";
 const RUNTIME: &str = "/usr/lib/farfork";
 /// Maximum time to wait for the disk to appear.
 const DISK_TIMEOUT: Duration = Duration::from_secs(30);
-/// Disk sizes are rounded up to a multiple of this, so less spare space than this is only padding.
+/// Granularity of disk sizes, in bytes. If the disk exceeds the file system by less than this, the file system is not grown.
 const DISK_STEP: u64 = 2 << 20;
 
 /// Mounts the disk, makes it the root, and sets up the environment that programs expect.
@@ -30,13 +30,13 @@ pub(super) fn prepare() -> io::Result<()> {
     if std::process::id() != 1 {
         return Err(io::Error::other("the agent must run as PID 1; use it as the kernel's init"));
     }
-    // This runs before any other thread exists.
+    // The agent is still single-threaded during this setup.
     fs::create_dir_all("/dev")?;
     mount_new("devtmpfs", "/dev", "")?;
     load_modules()?;
     wait_for(Path::new(DISK))?;
     fs::create_dir_all(ROOT)?;
-    // Zeroing inode tables in the background would dirty memory in every fork.
+    // Mount with `noinit_itable`: otherwise ext4 zeroes inode tables in the background, which dirties memory in every child.
     mount(DISK, ROOT, "ext4", MountFlags::NOATIME, c"noinit_itable")
         .map_err(|error| context("mounting /dev/vda as ext4", error.into()))?;
     if std::env::var_os(GROW_ROOT).is_some() {
@@ -62,7 +62,7 @@ pub(super) fn prepare() -> io::Result<()> {
     container::prepare()
 }
 
-/// Writes a file, unless the image has its own.
+/// Writes a runtime file to `path`, unless the root file system already has a file there.
 fn install(path: &Path, content: &[u8]) -> io::Result<()> {
     if path.exists() {
         return Ok(());
@@ -71,11 +71,11 @@ fn install(path: &Path, content: &[u8]) -> io::Result<()> {
     fs::write(path, content)
 }
 
-/// Grows the mounted file system if the disk is larger.
+/// Grows the mounted root file system to the size of the disk, if the disk is larger.
 fn grow_root() -> io::Result<()> {
     let disk = File::open(DISK)?;
     let disk_bytes = rustix::fs::seek(&disk, rustix::fs::SeekFrom::End(0))?;
-    // Fields of the superblock (Documentation/filesystems/ext4/super.rst).
+    // Reads a field of the ext4 superblock at `offset` (Documentation/filesystems/ext4/super.rst).
     let field = |offset: u64| {
         let mut bytes = [0; 4];
         disk.read_exact_at(&mut bytes, 1024 + offset).map(|()| u64::from(u32::from_le_bytes(bytes)))

@@ -12,7 +12,8 @@ use rustix::process::{Resource, Rlimit, setrlimit};
 
 use super::{etc, log};
 
-/// The soft limit is below Docker's former 1,048,576, because some programs close every possible file descriptor at startup.
+/// Per-process limit on open files. The soft limit is lower than Docker's former 1,048,576, because some programs close every
+/// possible file descriptor at startup.
 const OPEN_FILES: Rlimit = Rlimit { current: Some(65_536), maximum: Some(1_048_576) };
 const UNLIMITED: Rlimit = Rlimit { current: None, maximum: None };
 const SYSCTLS: [(&str, &str); 3] = [
@@ -30,12 +31,12 @@ const LINKS: [(&str, &str); 5] = [
 ];
 /// Temporary mount point of the tmpfs that backs /run, /tmp and /dev/shm.
 const STAGING: &str = "/dev/.farfork";
-/// Amount of RAM kept free of files in the scratch tmpfs. At most half of the RAM is reserved.
+/// Bytes of RAM that the tmpfs for /run, /tmp and /dev/shm may not use, clamped to between 1/8 and 1/2 of the guest's RAM.
 const RESERVED_BYTES: u64 = 32 << 20;
 
 /// Sets up the new root. Features that a custom kernel lacks are reported on the console and skipped.
 pub(super) fn prepare() -> io::Result<()> {
-    // Non-root programs open the console by path, through /dev/stdout.
+    // Make the console writable by all users, because non-root programs reopen it through /dev/stdout.
     fs::set_permissions("/dev/console", Permissions::from_mode(0o622))?;
     mount_new("proc", "/proc", "")?;
     mount_new("sysfs", "/sys", "")?;
@@ -77,7 +78,7 @@ fn mount_scratch_directories() -> io::Result<()> {
     mount_new("tmpfs", STAGING, &format!("size={size}"))?;
     for directory in ["/run", "/tmp", "/dev/shm"] {
         if !Path::new(directory).is_dir() {
-            // Replace a dangling symlink or a regular file.
+            // The path is not a directory. Remove whatever is there, such as a dangling symlink, before creating the directory.
             if fs::symlink_metadata(directory).is_ok() {
                 fs::remove_file(directory)?;
             }
@@ -96,7 +97,8 @@ fn mount_scratch_directories() -> io::Result<()> {
     fs::remove_dir(STAGING)
 }
 
-/// Puts a directory's new files into the tmpfs. The image's files there stay visible, without being copied.
+/// Mounts part of the shared tmpfs on `directory`. If the directory already has files, uses overlayfs so that they stay visible
+/// without being copied.
 fn mount_scratch(directory: &str, mode: Option<u32>) -> io::Result<()> {
     let metadata = fs::metadata(directory)?;
     let upper = format!("{STAGING}/{}", directory.replace('/', ""));

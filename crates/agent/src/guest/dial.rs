@@ -10,8 +10,8 @@ use vsock::VsockStream;
 use super::response::failed;
 use crate::protocol::{FrameError, FromAgent, send};
 
-/// Idle timeout after the host has finished sending. Without it, a host that is gone would keep one of the machine's few
-/// streams in use.
+/// Time that a tunnel may stay idle after the host has finished sending. Without this limit, a tunnel whose host has
+/// disconnected would stay open and count against the machine's limit on streams.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Tunnels this connection to the port until the server closes it.

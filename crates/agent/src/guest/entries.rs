@@ -53,7 +53,8 @@ fn rename(home: &Home, from: &Path, to: &Path) -> io::Result<Entry> {
     fs::symlink_metadata(from)?;
     home.make_directory(to.parent().unwrap_or(Path::new("/")))?;
     match fs::rename(from, to) {
-        // /tmp may be a separate file system. Copy to a temporary name first, so that the target appears atomically.
+        // `rename` cannot cross file systems, as from /tmp to the disk. Copy to a temporary name instead, so that the target
+        // still appears atomically.
         Err(error) if error.kind() == io::ErrorKind::CrossesDevices && !to.starts_with(from) => {
             let temporary = to.with_file_name(format!(".farfork-moving-{}", rustix::thread::gettid().as_raw_pid()));
             let moved = copy(from, &temporary).and_then(|()| fs::rename(&temporary, to));
@@ -106,7 +107,7 @@ fn remove(path: &Path) -> io::Result<()> {
 }
 
 fn list(stream: &mut VsockStream, path: &Path, depth: u32) -> Result<(), FrameError> {
-    // A symlink's target is listed under the symlink's name.
+    // If `path` is a symlink to a directory, the entries are reported with paths under `path`, not under the link's target.
     let (users, groups) = (Names::of("/etc/passwd"), Names::of("/etc/group"));
     let sorted = |path: &Path| -> io::Result<Vec<PathBuf>> {
         let mut entries: Vec<_> = fs::read_dir(path)?.map(|entry| Ok(entry?.path())).collect::<io::Result<_>>()?;

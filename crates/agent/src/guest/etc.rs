@@ -12,9 +12,9 @@ pub(super) const TEMPLATE_HOSTNAME: &str = "guest";
 pub(super) const HOSTS: &str = "/etc/hosts";
 pub(super) const HOSTNAME: &str = "/etc/hostname";
 const RESOLVER: &str = "/etc/resolv.conf";
-/// Marks the line of /etc/hosts that is rewritten in each fork.
+/// Comment that marks the agent's own line in /etc/hosts. The agent rewrites that line after each fork.
 const OWN_LINE: &str = "# farfork";
-/// Number of ancestor hostnames that still resolve in a branch, for programs that have cached theirs.
+/// Maximum number of earlier hostnames kept in /etc/hosts after repeated forks, for programs that have cached an old name.
 const ANCESTORS_MAX: usize = 16;
 
 /// Sets the hostname, and makes it and `localhost` resolve.
@@ -43,12 +43,12 @@ fn hosts_with(old: &[u8], name: &str) -> Vec<u8> {
     new
 }
 
-/// Makes the node's DNS server the only one. A container image's resolv.conf is left over from its build.
+/// Replaces /etc/resolv.conf with just the node's DNS server. A container image's copy names the servers of its build host.
 pub(super) fn use_name_server() -> io::Result<()> {
     replace(RESOLVER, format!("nameserver {NAME_SERVER}\n").as_bytes())
 }
 
-/// Adds the node's DNS server, unless the image configures one outside the guest.
+/// Adds the node's DNS server to /etc/resolv.conf, unless the file already names a server with a non-loopback address.
 pub(super) fn add_name_server() -> io::Result<()> {
     let old = String::from_utf8_lossy(&fs::read(RESOLVER).unwrap_or_default()).into_owned();
     resolver_with_name_server(&old).map_or(Ok(()), |new| replace(RESOLVER, new.as_bytes()))

@@ -98,9 +98,9 @@ const NO_AVX: [(&str, &str); 2] = [
     ("NPY_DISABLE_CPU_FEATURES", "AVX F16C FMA3 AVX2 AVX512F AVX512CD AVX512_SKX AVX512_CLX AVX512_CNL AVX512_ICL"),
 ];
 
-/// A program's working directory is inaccessible.
+/// Error for a program whose working directory is missing or inaccessible.
 #[derive(Debug, thiserror::Error)]
-#[error("working directory {path}: {source}")]
+#[error("cannot access working directory {path}: {source}")]
 struct WorkingDirectory {
     path: String,
     source: io::Error,
@@ -129,7 +129,7 @@ fn start(guest: &Guest, program: &Exec) -> io::Result<Running> {
         guest.reaper.forget(pid_of(&child));
         return Ok(Running::Detached(pid_of(&child)));
     }
-    // The program's user must own the streams, or it could not open them by path, as /dev/stdout.
+    // Give the pipes or terminal to the program's user. Otherwise the program could not reopen them through /dev/stdout.
     let owner = user.map(|user| Uid::from_raw(user.uid));
     if let Some((rows, columns)) = program.terminal {
         let (ours, its) = terminal(rows, columns)?;
@@ -170,7 +170,8 @@ fn start(guest: &Guest, program: &Exec) -> io::Result<Running> {
 /// Builds the command with its environment, working directory and user.
 fn command(guest: &Guest, program: &Exec, user: Option<&User>) -> io::Result<Command> {
     let (name, arguments) = program.arguments.split_first().ok_or_else(|| io::Error::other("no program specified"))?;
-    // For the image's own user, the image's variables take precedence over the account's.
+    // If the program runs as the container image's default user, the image's variables (such as `HOME`) override those derived
+    // from /etc/passwd.
     let is_image_user = guest.of_image().is_some_and(|image| image.user == program.user);
     let mut environment = environment(program, user, is_image_user);
     // Set `HOSTNAME` only after a fork. A program started in a template would keep the template's hostname in every child.

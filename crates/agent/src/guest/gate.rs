@@ -13,12 +13,13 @@ use crate::protocol::{GateRules, Phase};
 
 /// Time allowed for processes to exit after SIGTERM.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum number of findings that are reported.
+/// Maximum number of violations (secrets and open connections) that are reported to the host.
 const FOUND_MAX: usize = 32;
 /// `ESTABLISHED` in /proc/net/tcp.
 const ESTABLISHED: &str = "01";
 
-/// Stops every process if the rules allow the machine's contents. Otherwise returns the violations.
+/// Stops every process except the agent, unless the guest has open connections or secrets that `rules` forbid. In that case it
+/// stops nothing and returns a description of each violation.
 pub(super) fn close(guest: &Guest, rules: GateRules) -> io::Result<Vec<String>> {
     let mut found = Vec::new();
     if !rules.allow_connections {
@@ -78,7 +79,7 @@ fn connections_in(table: &str) -> Vec<String> {
         let fields: Vec<&str> = line.split_whitespace().collect();
         let (Some(remote), Some(&ESTABLISHED)) = (fields.get(2), fields.get(3)) else { continue };
         let address = remote.split_once(':').and_then(|(address, port)| {
-            // 32-bit words in host byte order: one for IPv4, four for IPv6.
+            // /proc/net/tcp prints an address as hexadecimal 32-bit words in host byte order: one for IPv4, four for IPv6.
             let words = address.as_bytes().chunks(8).map(|word| std::str::from_utf8(word).ok());
             let words: Option<Vec<u32>> = words.map(|word| u32::from_str_radix(word?, 16).ok()).collect();
             let bytes: Vec<u8> = words?.into_iter().flat_map(u32::to_le_bytes).collect();

@@ -1,4 +1,5 @@
-//! The identity steps that run after a fork or a resume. Each is timed and reported, whether or not it succeeds.
+//! Steps that give a machine its own identity after a fork, or update its clock and address after a resume. Each step is timed
+//! and reported, whether or not it succeeds.
 
 use std::fs::{self, File};
 use std::io;
@@ -21,7 +22,7 @@ const HOOKS: &str = "/etc/farfork/fork.d";
 const SERVICES: &str = "/etc/farfork/services";
 const SEED_FILES: [&str; 2] = ["/var/lib/systemd/random-seed", "/var/lib/urandom/random-seed"];
 const INTERFACE: &str = "eth0";
-/// Timeout of one hook.
+/// Time that each fork hook may run, in seconds.
 const HOOK_SECONDS: u32 = 60;
 
 /// The result of a step: `None` if it was done, otherwise the reason that it was skipped.
@@ -75,7 +76,7 @@ pub(super) fn apply(guest: &Guest, identity: &Identity) -> Vec<Step> {
     steps
 }
 
-/// Reads the files that a child will access, so that their contents, or their absence, are already cached in the template.
+/// Reads the files that a child accesses after a fork, so that the template's page and dentry caches already cover them.
 pub(super) fn warm_page_cache() {
     for path in [etc::HOSTNAME, etc::HOSTS, "/etc/machine-id", SERVICES].into_iter().chain(SEED_FILES) {
         fs::read(path).unwrap_or_default();
@@ -95,7 +96,7 @@ fn set_machine_id(identity: &Identity) -> StepResult {
     Ok(None)
 }
 
-/// Writes fresh random bytes to the seed files. They are mixed in at the next boot, so they must differ from this boot's seed.
+/// Overwrites the image's RNG seed files with fresh random bytes, so that children do not share a seed for their next boot.
 fn write_seed_files(mut urandom: &File, identity: &Identity) -> StepResult {
     let there: Vec<&str> = SEED_FILES.into_iter().filter(|path| Path::new(path).exists()).collect();
     if there.is_empty() {
@@ -158,7 +159,7 @@ fn signal_service(file: &str, signal: Option<Signal>) -> StepResult {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Some("the service is not running".to_owned())),
         Err(error) => return Err(error),
     };
-    // PID 1 is the agent itself.
+    // Reject a PID file that names PID 1, so that the agent never signals itself.
     let pid =
         pid.filter(|pid| pid.as_raw_pid() > 1).ok_or_else(|| io::Error::other(format!("{file} contains no valid PID")))?;
     match rustix::process::kill_process(pid, signal) {

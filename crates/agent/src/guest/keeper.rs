@@ -21,9 +21,9 @@ use super::reaper::Reaper;
 use super::streams::{Program, resize, should_retry, wait_for};
 use crate::protocol::{FromAgent, PIECE, encode};
 
-/// Backlog at which a viewer counts as behind.
+/// Number of unsent bytes at which an attached client (viewer) counts as slow. Output is not read while all viewers are slow.
 const BACKLOG_SLOW_BYTES: usize = 256 << 10;
-/// Backlog at which a viewer is disconnected.
+/// Number of unsent bytes at which an attached client (viewer) is disconnected.
 const BACKLOG_MAX_BYTES: usize = 2 << 20;
 /// Time and byte limits for forwarding output of a program's descendants after the program has exited.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
@@ -66,7 +66,7 @@ impl Keeper {
         Self { program, handle, input, is_input_over: false, viewers, deadline, is_overdue: false }
     }
 
-    /// Serves the program until it has exited and all viewers have been told.
+    /// Relays the program's input and output until it has exited and all attached clients have been sent its exit status.
     pub(super) fn run(mut self, programs: &Programs, reaper: &Reaper) {
         self.apply(self.handle.orders());
         let (mut ended, mut last_bytes) = (None, 0);
@@ -97,7 +97,8 @@ impl Keeper {
         }
         let exit = reaper.wait(self.program.pid);
         let end = if self.is_overdue { FromAgent::Overdue } else { FromAgent::Exited(exit) };
-        // Viewers may have attached just before the exit was recorded.
+        // Record the exit and apply the commands that are still queued, so that a client that has just attached gets the
+        // status.
         self.apply(programs.ended(&self.handle, &end));
         self.broadcast(&end);
         self.finish();

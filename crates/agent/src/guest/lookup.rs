@@ -42,7 +42,7 @@ fn is_program(path: &Path) -> bool {
 }
 
 fn is_elf_or_script(path: &Path) -> bool {
-    // Opening a FIFO would block until it has a writer.
+    // Check the file type first, because opening a FIFO would block until it has a writer.
     if !path.is_file() {
         return false;
     }

@@ -26,15 +26,17 @@ use super::reaper::{Reaper, pid_of};
 use super::streams::wait_for;
 use crate::protocol::{Exit, FromAgent, Identity, MAIN_MESSAGE_MAX, PIECE, ToAgent, receive, send};
 
-/// Timeout of the fork hooks of a template's main process.
+/// Time that the main process gets to run its fork hooks in a child of a template.
 const FORKED_TIMEOUT: Duration = Duration::from_secs(120);
-/// Timeout of the fork hooks in a branch. Short, because the branch is already running and requests wait for the hooks anyway.
+/// Time to wait for the main process's fork hooks in a branch of a running machine. It can be short, because later requests
+/// wait for the hooks anyway.
 const BRANCHED_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum time to wait for the exit status after the socket has closed.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval at which a queued request checks whether the running one has finished.
 const QUEUE_INTERVAL: Duration = Duration::from_millis(10);
-/// Holds the new machine ID for a main process that receives [`FORK_SIGNAL`] during a request.
+/// File in which the agent writes the new machine ID if the main process is busy when the machine is forked. The agent then
+/// sends [`FORK_SIGNAL`], which tells the main process to read the file.
 const FORK_FILE: &str = "/dev/.farfork-forked";
 /// Signal that announces a fork. Processes without a handler ignore SIGURG, so it is safe to send.
 const FORK_SIGNAL: Signal = Signal::URG;
@@ -46,14 +48,14 @@ pub(super) struct MainProcess {
     pidfd: OwnedFd,
     reaper: Arc<Reaper>,
     oom: Arc<OomLog>,
-    /// Locked for the duration of a request.
+    /// Connection to the main process. The lock is held for a whole request, so requests run one at a time.
     channel: Mutex<Channel>,
     output: Arc<Output>,
     /// A `forked` message that has to be sent before any further request.
     pending_fork: Mutex<Option<String>>,
     /// Whether the client of the running request is gone, so that the next client may interrupt it.
     is_orphaned: AtomicBool,
-    /// Description of the exit, once known.
+    /// Text that describes how the main process exited. Set when the exit is first noticed.
     exit: OnceLock<String>,
 }
 
@@ -69,7 +71,7 @@ struct Channel {
 struct Output {
     pipes: [PipeReader; 2],
     console: File,
-    /// Held while reading the pipes. A streaming request holds it for its whole duration.
+    /// Lock that a thread holds while it reads the pipes. A streaming request holds the lock until the request ends.
     reading: Mutex<()>,
 }
 
@@ -90,7 +92,7 @@ impl MainProcess {
         let output = Arc::new(Output { pipes: [stdout, stderr], console, reading: Mutex::default() });
         for pipe in &output.pipes {
             rustix::io::ioctl_fionbio(pipe, true)?;
-            // Non-root subprocesses open the pipes by path, as /dev/stdout.
+            // Make the pipe writable by all users, because non-root subprocesses reopen it through /dev/stdout.
             rustix::fs::fchmod(pipe, rustix::fs::Mode::from_raw_mode(0o622))?;
         }
         let to_console = Arc::clone(&output);
@@ -111,21 +113,21 @@ impl MainProcess {
             Ok(_) => Ok(main),
             Err(error) => {
                 let error = main.explain(error);
-                // Flush the output, because the node reads the console next.
+                // Copy the process's remaining output to the console now, because the node reads the console after this error.
                 main.output.flush(&mut None);
                 Err(io::Error::other(format!("{error} before it was ready")))
             }
         }
     }
 
-    /// Sends a request and returns its response. If there is a client, forwards output to it and signals from it in the
-    /// meantime.
+    /// Sends a request to the main process and returns its response. While waiting, forwards the process's output to `client`,
+    /// if given, and the client's signals to the process.
     pub(super) fn request(&self, request: &[u8], mut client: Client<'_>) -> io::Result<Vec<u8>> {
         let mut channel = self.wait_for_turn(&mut client)?;
         self.is_orphaned.store(false, Ordering::Relaxed);
         let reading = client.is_some().then(|| self.output.reading.lock());
         if reading.is_some() {
-            // Earlier output does not belong to this request.
+            // Send output from before this request to the console, so that the client does not receive it.
             self.output.flush(&mut None);
         }
         let response = self.deliver_fork(&mut channel, &mut client, reading.is_some()).and_then(|()| {
@@ -139,7 +141,8 @@ impl MainProcess {
             self.response(&mut channel, &mut client, reading.is_some())
         });
         drop(reading);
-        // Reseed now if the machine was branched during the request. Only log an error: the next request will fail too.
+        // If the machine was branched during the request, tell the main process to reseed now. A failure is only logged,
+        // because the next request will run into it and report it.
         if let Err(error) = self.deliver_fork(&mut channel, &mut None, false) {
             log(&format!("cannot reseed the main process: {error}"));
         }
@@ -214,7 +217,8 @@ impl MainProcess {
         }
     }
 
-    /// Waits for the next response. If `is_reading`, forwards output and signals in the meantime.
+    /// Waits for the main process's next response. If `is_reading`, meanwhile forwards the process's output to the client, and
+    /// the client's signals to the process.
     fn response(&self, channel: &mut Channel, client: &mut Client<'_>, is_reading: bool) -> io::Result<Vec<u8>> {
         if !is_reading {
             return channel.receive();
@@ -296,7 +300,8 @@ impl Channel {
 }
 
 impl Output {
-    /// Copies output that no request consumes to the console, until all writers have closed the pipes.
+    /// Copies the main process's output to the console whenever no streaming request is reading it. Returns when the pipes
+    /// close.
     fn copy_to_console(&self) {
         let mut is_open = [true; 2];
         while is_open != [false; 2] {
@@ -319,7 +324,7 @@ impl Output {
                 let message = if number == 0 { FromAgent::Stdout } else { FromAgent::Stderr };
                 if client.as_mut().is_none_or(|stream| send(stream, &message(piece.to_vec())).is_err()) {
                     *client = None;
-                    // Without a console there is nowhere to report this.
+                    // Ignore a failed write to the console, since there is nowhere else to report it.
                     (&self.console).write_all(piece).unwrap_or_default();
                 }
             }
@@ -328,7 +333,7 @@ impl Output {
     }
 }
 
-/// Reads a client's message, which is ignored unless it is a signal.
+/// Reads one message from the client. Returns the signal if the message is a signal, and `None` for any other message.
 fn receive_signal(stream: &mut VsockStream) -> io::Result<Option<Signal>> {
     Ok(match receive(stream).map_err(io::Error::other)? {
         ToAgent::Signal(number) => Signal::from_named_raw(number),

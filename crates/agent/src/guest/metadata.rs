@@ -8,9 +8,9 @@ use std::path::Path;
 use super::paths::Names;
 use crate::sandbox::{ATTRIBUTES, Entry};
 
-/// Maximum size of a reported attribute value.
+/// Maximum size in bytes of one extended attribute's value that is reported to the host.
 const ATTRIBUTE_MAX: usize = 4096;
-/// Maximum total size of a file's reported attributes.
+/// Maximum total size in bytes of the extended attributes that are reported for one file.
 const ATTRIBUTES_MAX: usize = 32 << 10;
 
 /// Returns the metadata of a file or directory.

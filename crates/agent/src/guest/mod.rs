@@ -125,7 +125,8 @@ pub fn main() -> ExitCode {
                     log(&format!("cannot start a session thread: {error}"));
                 }
             }
-            // The connection is already closed, or this child was just forked. Wait for the next connection.
+            // `accept` fails if the host has already closed the connection, or right after a fork. Log the error and keep
+            // listening.
             Err(error) => log(&format!("cannot accept a connection: {error}")),
         }
     }
@@ -133,6 +134,6 @@ pub fn main() -> ExitCode {
 
 /// Logs a line to the guest's console.
 fn log(text: &str) {
-    // Without a console there is nowhere to report the failure.
+    // Ignore a failed write to the console, since there is nowhere else to report it.
     writeln!(std::io::stderr(), "farfork-agent: {text}").unwrap_or_default();
 }

@@ -12,7 +12,7 @@ use crate::protocol::OOM_KILLS_MAX;
 /// Maximum size of a /dev/kmsg record.
 const RECORD_MAX: usize = 8192;
 
-/// The OOM kills since the fork.
+/// Record of the processes that the guest's OOM killer has killed since this machine was forked.
 pub(super) struct OomLog {
     /// The kernel log, or `None` if the kernel keeps no log.
     kmsg: Option<File>,
@@ -26,7 +26,7 @@ impl OomLog {
         Self { kmsg, names: Mutex::default() }
     }
 
-    /// Discards earlier kills, which happened in the parent.
+    /// Forgets the OOM kills so far. Called after a fork, because those kills happened in the parent machine.
     pub(super) fn clear(&self) {
         self.names.lock().clear();
         if let Some(Err(error)) = self.kmsg.as_ref().map(|kmsg| rustix::fs::seek(kmsg, rustix::fs::SeekFrom::End(0))) {

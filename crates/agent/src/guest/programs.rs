@@ -21,7 +21,7 @@ use crate::sandbox::{ProgramAction, ProgramSelector, Running, Spawn};
 
 /// Number of exited programs whose status is remembered.
 const ENDED_MAX: usize = 64;
-/// Maximum buffered input per program.
+/// Maximum bytes of unread input that are buffered for one spawned program.
 const INPUT_MAX: usize = 1 << 20;
 
 /// The running and recently exited programs.
@@ -45,7 +45,7 @@ pub(super) struct ProgramHandle {
     pub(super) unread: AtomicUsize,
 }
 
-/// A command for a keeper.
+/// A command from a session to the thread that supervises a spawned program (its keeper).
 pub(super) enum Order {
     Show(VsockStream),
     Input(Vec<u8>),
@@ -142,7 +142,7 @@ fn begin(guest: &Guest, stream: &VsockStream, spawn: Spawn) -> io::Result<()> {
     thread.map(drop)
 }
 
-/// Hands this connection over to a program's keeper, or reports the exit if the program has finished.
+/// Attaches this connection to a spawned program's output. If the program has already exited, sends its exit status instead.
 pub(super) fn show(guest: &Guest, stream: &mut VsockStream, which: &ProgramSelector) -> Result<(), FrameError> {
     let table = guest.programs.lock();
     let shown = match (table.find(which), table.find_ended(which)) {

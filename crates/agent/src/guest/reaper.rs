@@ -55,7 +55,7 @@ impl Reaper {
         Ok((child, end))
     }
 
-    /// Detaches a program: no caller will wait for it.
+    /// Marks a program as detached, which means that no caller will [`wait`](Self::wait) for it.
     pub(super) fn forget(&self, pid: i32) {
         let mut programs = self.lock();
         match programs.get_mut(&pid) {

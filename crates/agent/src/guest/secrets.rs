@@ -7,11 +7,11 @@ use std::io::Read;
 use super::variables;
 use crate::protocol::TEXT_MAX;
 
-/// Suffixes that mark a word in a variable name as a secret, as in `TOKEN` and `PGPASSWORD`.
+/// A variable looks secret if a word of its name ends with one of these suffixes, as in `API_TOKEN` and `PGPASSWORD`.
 const SECRET_ENDINGS: [&str; 7] = ["PASSWORD", "PASSWD", "PASSPHRASE", "SECRET", "TOKEN", "APIKEY", "SECRETKEY"];
-/// Words that mark a secret if followed by `KEY`.
+/// A variable looks secret if its name has one of these words followed by `KEY`, as in `API_KEY`.
 const KEY_KINDS: [&str; 2] = ["API", "PRIVATE"];
-/// Final words that mark a setting about a secret rather than a secret, as in `POSTGRES_PASSWORD_FILE`.
+/// A variable whose name ends with one of these words is a setting and not a secret, as in `POSTGRES_PASSWORD_FILE`.
 const SETTING_ENDINGS: [&str; 18] = [
     "FILE",
     "PATH",
@@ -72,7 +72,8 @@ pub(super) fn find(processes: impl Iterator<Item = i32>) -> Vec<String> {
     found
 }
 
-/// Returns the files in a directory whose name or first bytes look like a private key.
+/// Returns the paths of the likely private keys in `directory`: files whose name starts with `prefix` and does not end with
+/// `.pub`, and files whose first 64 bytes contain a PEM private key header.
 fn private_keys(directory: &str, prefix: &str) -> Vec<String> {
     let is_key = |entry: &fs::DirEntry| {
         let (name, mut start) = (entry.file_name().to_string_lossy().into_owned(), [0; 64]);

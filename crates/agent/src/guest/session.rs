@@ -84,7 +84,8 @@ fn serve_one(guest: &Guest, stream: &mut VsockStream, request: ToAgent) -> Resul
         ToAgent::ExecAsImage(program) => exec::run_as_image(guest, stream, program),
         ToAgent::Image(of_image) => {
             let is_first = guest.of_image.lock().replace(of_image).is_none();
-            // A template that is derived from a running machine keeps that machine's DNS server.
+            // Replace the container image's DNS server only in a freshly booted guest. A template that is derived from a
+            // running machine keeps that machine's DNS configuration.
             if is_first
                 && guest.machine.lock().is_none()
                 && let Err(error) = etc::use_name_server()

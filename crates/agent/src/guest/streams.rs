@@ -19,7 +19,7 @@ pub(super) struct Program {
     pub(super) end: OwnedFd,
     /// The program's standard input or terminal.
     pub(super) input: Option<File>,
-    /// Standard output and standard error. A terminal carries both streams.
+    /// Read ends of the program's stdout and stderr. If the program has a terminal, both streams arrive on the terminal.
     pub(super) outputs: [Option<File>; 2],
     pub(super) terminal: Option<OwnedFd>,
 }
@@ -29,7 +29,7 @@ pub(super) fn resize(terminal: impl AsFd, rows: u16, columns: u16) -> io::Result
     Ok(rustix::termios::tcsetwinsize(terminal, size)?)
 }
 
-/// Polls until a file descriptor is ready or the deadline passes. Returns whether `revents` are valid.
+/// Polls `fds` until one is ready or `until` passes. Returns `false` if `poll` failed, in which case `revents` must be ignored.
 pub(super) fn wait_for(fds: &mut [PollFd<'_>], until: Option<Instant>) -> bool {
     loop {
         let left = until.map(|until| until.saturating_duration_since(Instant::now()));
@@ -49,7 +49,8 @@ pub(super) fn wait_for(fds: &mut [PollFd<'_>], until: Option<Instant>) -> bool {
     }
 }
 
-/// Reads and drops output until its last writer has gone. Closing it instead would kill background processes with SIGPIPE.
+/// Reads and discards data from `outputs` until all writers have closed them. Closing the read ends instead would kill
+/// background processes with SIGPIPE.
 pub(super) fn discard(mut outputs: Vec<File>) {
     let mut buffer = vec![0; PIECE];
     while !outputs.is_empty() {

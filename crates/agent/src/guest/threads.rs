@@ -20,7 +20,7 @@ pub(super) struct Threads<W> {
     reserve: Sender<W>,
 }
 
-/// A channel to each idle thread.
+/// The pool's idle threads, each represented by the channel on which it waits for work.
 struct Idle<W>(Mutex<Vec<Sender<W>>>);
 
 impl<W> Idle<W> {

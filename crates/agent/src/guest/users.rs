@@ -30,7 +30,7 @@ impl User {
     pub(super) fn variables(&self) -> Vec<(&'static str, &str)> {
         let Some(Account { name, home, shell }) = &self.account else { return vec![("HOME", "/")] };
         let mut all = vec![("HOME", if home.is_empty() { "/" } else { home }), ("USER", name), ("LOGNAME", name)];
-        // Programs run commands with `SHELL`, so omit the nologin shells of service accounts.
+        // Programs use `SHELL` to run commands, so leave it unset if the account's shell refuses logins, as `nologin` does.
         if !shell.is_empty() && !shell.ends_with("/nologin") && !shell.ends_with("/false") {
             all.push(("SHELL", shell));
         }

@@ -134,7 +134,7 @@ impl Watch {
             let Some((_, how)) = EVENTS.iter().find(|(event, _)| events.contains(*event)) else { continue };
             changes.push(self.changed(&path, *how));
             if self.is_recursive && *how == Change::Created && events.contains(ReadFlags::ISDIR) {
-                // The directory may already have been removed.
+                // Ignore a failure to watch the new directory: it may already have been removed.
                 self.add(&path, &mut Some(&mut changes)).unwrap_or_default();
             }
         }

@@ -33,7 +33,7 @@ fn only_long_messages_are_split() {
     assert!(matches!(encode_long(&exec(LONG_MAX)), Err(FrameError::TooLong { .. })));
 }
 
-/// Agents in users' existing templates depend on these encodings.
+/// The encoding of messages must never change, because users' existing templates contain older agents.
 #[test]
 fn encodings_are_stable() {
     let exec = Exec { arguments: vec!["a".into()], has_input: true, ..Exec::default() };

@@ -40,9 +40,9 @@ pub(crate) fn resize_ext4(root: &impl AsFd, blocks: u64) -> io::Result<()> {
 /// Makes the program a session leader, with its standard input as its controlling terminal.
 pub(crate) fn with_terminal(command: &mut Command) {
     let take_terminal = || {
-        // SAFETY: neither call takes a pointer, and both are safe to make between fork and exec.
+        // SAFETY: `setsid` takes no pointer and is safe to call between fork and exec.
         check(unsafe { libc::setsid() })?;
-        // SAFETY: as above.
+        // SAFETY: the `TIOCSCTTY` ioctl takes an integer, not a pointer, and is safe to call between fork and exec.
         check(unsafe { libc::ioctl(0, libc::TIOCSCTTY, 0) })
     };
     // SAFETY: the closure only makes system calls; it neither allocates nor takes a lock.
@@ -54,9 +54,9 @@ pub(crate) fn as_user(command: &mut Command, uid: u32, gid: u32, groups: Vec<u32
     let change = move || {
         // SAFETY: the call reads `groups.len()` IDs from `groups`, which the closure owns.
         check(unsafe { libc::setgroups(groups.len(), groups.as_ptr()) })?;
-        // SAFETY: neither call takes a pointer.
+        // SAFETY: `setgid` takes only an integer, so it accesses no memory of this process.
         check(unsafe { libc::setgid(gid) })?;
-        // SAFETY: as above.
+        // SAFETY: `setuid` takes only an integer, so it accesses no memory of this process.
         check(unsafe { libc::setuid(uid) })
     };
     // SAFETY: the closure only makes system calls; it neither allocates nor takes a lock.

@@ -140,7 +140,7 @@ impl Client {
         self.get(&path(&["images", id])).await
     }
 
-    /// Computes the digest of an image, unless it is already known.
+    /// Makes the node compute an image's digest, if it has not done so yet, and returns the image.
     ///
     /// # Errors
     /// Fails if the image is not found.
@@ -296,7 +296,7 @@ impl Client {
         self.get(&path(&["jobs", job, "tasks", &task.to_string()])).await
     }
 
-    /// Returns a task's output from the given offsets.
+    /// Returns a task's stdout and stderr, starting at the byte offsets in `query`.
     ///
     /// # Errors
     /// Fails if the task is not found, or its output is lost.

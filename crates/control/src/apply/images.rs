@@ -19,8 +19,8 @@ pub(super) fn add(state: &mut State, key: &ImageKey, facts: &ImageFacts, id: Nod
         return Err(Refusal::OtherFacts(key.clone()));
     }
     match image.holders.get(&id) {
-        // The node was told to release the image and may already have dropped it. If the node still has the image once it has
-        // seen the release, it reports the image again.
+        // The node was told to release the image and may already have dropped it. If the node still has the image after seeing
+        // the release order, the node reports the image again.
         Some(holder) if !holder.is_kept() => return Err(Refusal::NotHeld { node: id, key: key.clone() }),
         Some(holder) if holder.is_settled() => {}
         _ => drop(image.holders.insert(id, Holder { epoch, percent: 100, sources: Vec::new(), hold: Hold::Kept })),
@@ -66,7 +66,7 @@ pub(super) fn open(
         Some(holder) if holder.is_settled() => return Ok(Answer::Done),
         Some(_) => {
             // Other nodes may be reading from this node. To rule out cycles, accept only new sources that have a complete copy,
-            // since those read from no other node.
+            // since a node with a complete copy reads from no other node.
             if !sources.iter().all(|source| image.holders[source].is_settled()) {
                 return Err(bad_sources());
             }
@@ -111,7 +111,7 @@ pub(super) fn let_go(state: &mut State, key: &ImageKey, id: NodeId, flaws: Flaws
         if state.jobs.values().any(|job| job.spec.image == *key && tasks::has_tasks_on(job, id)) {
             return Err(Refusal::Busy(id));
         }
-        // A node that is silent may never come back, so it does not count as another copy.
+        // Only copies on nodes that are up count as other copies: a node that has missed heartbeats may never come back.
         let is_last = holder.is_settled() && !state.settled_and_up(image).any(|other| other != id);
         if is_last && state.needed().contains(key) {
             return Err(Refusal::LastCopy { node: id, key: key.clone() });

@@ -14,9 +14,11 @@ use crate::state::{Holder, Job, JobId, JobSpec, Outcome, Output, Resources, Stat
 
 /// Maximum number of tasks in a job.
 pub const TASKS_MAX: u32 = 1_000_000;
-/// Maximum number of jobs in the state. To make room for a new job, the oldest finished jobs of the largest tenant are evicted.
+/// Maximum number of jobs in the cluster's state. To make room for a new job, the oldest finished jobs of the tenant with the
+/// most jobs and tasks are evicted.
 pub const JOBS_MAX: usize = 20_000;
-/// Maximum number of tasks across all jobs. Each can add tens of bytes to the state, which nodes transfer as one snapshot.
+/// Maximum number of tasks across all jobs. Each task can add tens of bytes to the cluster's state, and nodes transfer the
+/// whole state as one snapshot.
 pub const TOTAL_TASKS_MAX: u64 = 4_000_000;
 
 impl From<Reason> for Outcome {
@@ -47,7 +49,7 @@ pub(super) fn submit(state: &mut State, id: JobId, spec: &JobSpec) -> CommandRes
     Ok(Answer::Done)
 }
 
-/// A tenant's share of the job limits.
+/// How much of the cluster-wide limits on jobs and tasks one tenant uses.
 #[derive(Default)]
 struct TenantUsage {
     /// The tenant's number of tasks, plus `JOB_COST` per job. `JOB_COST` is the task limit divided by the job limit.

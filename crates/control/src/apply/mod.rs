@@ -19,7 +19,7 @@ use crate::clock::Tick;
 use crate::command::{Answer, Command, Entry, Refusal};
 use crate::state::{Hold, Outcome, Remembered, State, Task};
 
-/// Retention period of cached responses and finished jobs.
+/// How long the state keeps finished jobs, and the responses cached under idempotency keys.
 pub const REMEMBERED: Duration = Duration::from_secs(24 * 60 * 60);
 /// How long an image may have no complete copy before the tasks waiting for it fail. Equal to the term of a read lease.
 pub const STRANDED_TIMEOUT: Duration = crate::lease::TERM;
@@ -27,12 +27,12 @@ pub const STRANDED_TIMEOUT: Duration = crate::lease::TERM;
 /// Validity period of a join token.
 pub const TOKEN_TERM: Duration = Duration::from_secs(15 * 60);
 
-/// Checks to disable, for tests that prove each one is needed.
+/// Deliberate bugs that tests can enable. Each disables one safety check, to prove that the check is needed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Flaws {
     /// Accept task results from any node.
     pub ignores_fences: bool,
-    /// Apply a retried request again.
+    /// Ignore idempotency keys, so that a retried request is applied twice.
     pub forgets_keys: bool,
     /// Allow a node to release an image while others read from it.
     pub drops_holds: bool,
@@ -115,7 +115,7 @@ fn execute(state: &mut State, command: &Command, flaws: Flaws) -> CommandResult 
             let reporter = nodes::check_incarnation(state, *node, *incarnation)?;
             reporter.local = local.unwrap_or(reporter.local);
             progress.iter().for_each(|(key, epoch, percent)| images::progress(state, *node, key, *epoch, *percent));
-            // Apply results first, so that a task that finished before its image was lost keeps its result.
+            // Apply task results before image changes, so that a task that finished before its image was lost keeps its result.
             ended.iter().for_each(|ended| jobs::ended(state, *node, ended, flaws));
             gone.iter().for_each(|(key, epoch)| images::gone(state, *node, key, *epoch));
             Ok(Answer::Done)
@@ -123,7 +123,7 @@ fn execute(state: &mut State, command: &Command, flaws: Flaws) -> CommandResult 
     }
 }
 
-/// Advances the time and removes everything that has expired.
+/// Advances the cluster time to `at`, and removes everything that has expired by then.
 fn advance(state: &mut State, at: Tick) {
     state.time = state.time.max(at);
     let now = state.time;
@@ -159,7 +159,8 @@ fn advance(state: &mut State, at: Tick) {
     state.jobs.retain(|_, job| job.ended.is_none_or(|ended| now - ended < REMEMBERED));
 }
 
-/// Updates derived state: which jobs have finished, and which images are unneeded or stranded.
+/// Updates derived state: which jobs have finished, which images no template or job needs (unneeded), and which images have no
+/// complete copy (stranded).
 fn update_derived(state: &mut State) {
     let now = state.time;
     for job in state.jobs.values_mut() {

@@ -10,7 +10,7 @@ use crate::state::{
     CapacityLease, Hold, Holder, ImageFacts, ImageKey, Life, Node, NodeFacts, Replaced, Resources, Role, State, Task, Token,
 };
 
-/// The longest term of a capacity lease.
+/// Maximum duration of a capacity lease.
 const LEASE_MAX: Duration = Duration::from_secs(60 * 60);
 
 pub(super) fn register(
@@ -98,7 +98,7 @@ pub(super) fn use_token(state: &mut State, token: Digest, (id, proven): (NodeId,
     Ok(Answer::Admitted(token.role))
 }
 
-/// Checks that an ID is unused, since nodes generate their own.
+/// Checks that a node ID is not in use. IDs can collide because each node generates its own ID.
 fn check_new(state: &State, id: NodeId) -> Result<(), Refusal> {
     if state.revoked.contains(&id) {
         return Err(Refusal::Revoked(id));
@@ -124,7 +124,7 @@ pub(super) fn suspect(state: &mut State, id: NodeId, incarnation: u64) -> Comman
 
 pub(super) fn give_up(state: &mut State, id: NodeId, incarnation: u64) -> CommandResult {
     let node = check_incarnation(state, id, incarnation)?;
-    // If the node is no longer suspect, a heartbeat arrived after the leader proposed giving up on it.
+    // Declare the node lost only if it is still suspect. Otherwise a heartbeat arrived after the leader proposed this command.
     if node.life == Life::Suspect {
         node.life = Life::Lost;
         clear_assignments(state, id);
@@ -138,7 +138,7 @@ pub(super) fn change(state: &mut State, id: NodeId, change: impl FnOnce(&mut Nod
 }
 
 pub(super) fn revoke(state: &mut State, id: NodeId) -> CommandResult {
-    // An unknown node can be revoked too: it may be about to join.
+    // Record the revocation even if the node is unknown, because the node may be about to join.
     state.revoked.insert(id);
     clear_assignments(state, id);
     state.nodes.remove(&id);
@@ -168,7 +168,7 @@ pub fn check_replace(state: &State, old: NodeId, (new, proven): (NodeId, Digest)
     }
     let node = state.nodes.get(&old).ok_or(Refusal::UnknownNode(old))?;
     check_new(state, new)?;
-    // The ID may also belong to a node that has used a join token but not yet registered.
+    // The new ID must also not belong to a node that has used a join token but has not registered yet.
     if state.tokens.values().any(|token| token.used_by.is_some_and(|(by, _)| by == new)) {
         return Err(Refusal::NodeExists(new));
     }
@@ -215,7 +215,8 @@ pub(super) fn grant(
     if !node.is_open() {
         return Err(Refusal::Closed(id));
     }
-    // Subtract the node's usage here and not in the proposer: the node may have reported more machines since the proposal.
+    // Subtract the node's current usage when the entry is applied, not when it is proposed: the node may have reported more
+    // machines in between.
     let resources = all.less(node.local);
     let before = node.lease.take();
     let free = state.free(id, &state.usage());

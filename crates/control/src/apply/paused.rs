@@ -1,4 +1,4 @@
-//! State transitions for paused machines. Each is resumed at most once, on one node.
+//! State transitions for paused machines. A paused machine is resumed at most once, on one node.
 
 use std::sync::Arc;
 
@@ -50,7 +50,7 @@ pub(super) fn step(state: &mut State, machine: MachineId, image: &ImageKey, node
     Ok(Answer::Done)
 }
 
-/// Checks that no paused machine is lost if a node leaves.
+/// Checks that `node` does not have the only copy of a paused machine, which would be lost if the node left the cluster.
 pub(super) fn check_copies(state: &State, node: NodeId) -> Result<(), Refusal> {
     let is_alone = |paused: &Paused| paused.copies.iter().filter(|copy| state.nodes.contains_key(copy)).eq([&node]);
     let lost = state.paused.iter().find(|(_, paused)| is_alone(paused));

@@ -1,4 +1,4 @@
-//! Task transitions and queries shared by the rules for jobs, images and nodes.
+//! Task state transitions and queries that the `jobs`, `images` and `nodes` modules share.
 
 use types::{NodeId, Reason};
 

@@ -32,13 +32,14 @@ pub struct Key(pub Uuid);
 /// A state change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// Advances the time and nothing else.
+    /// Advances the cluster time to the entry's timestamp, without any other change.
     Note,
     /// Registers a node after it joins, restarts or was declared lost.
     Register {
         /// The node.
         node: NodeId,
-        /// The node's incarnation, higher than its previous one.
+        /// The node's incarnation (a counter that increases at each start). It must be higher than the node's previous
+        /// incarnation.
         incarnation: u64,
         /// Properties reported by the node.
         facts: NodeFacts,
@@ -77,14 +78,14 @@ pub enum Command {
     Cordon {
         /// The node.
         node: NodeId,
-        /// Whether it is cordoned from now on.
+        /// `true` to cordon the node, `false` to uncordon it.
         is_cordoned: bool,
     },
     /// Starts or stops draining a node. A draining node's work and images move elsewhere.
     Drain {
         /// The node.
         node: NodeId,
-        /// Whether it is drained from now on.
+        /// `true` to start draining the node, `false` to stop.
         is_draining: bool,
     },
     /// Adds a single-use join token, valid for [`TOKEN_TERM`](crate::apply::TOKEN_TERM).
@@ -107,12 +108,12 @@ pub enum Command {
         /// Name of the joining node.
         name: Name,
     },
-    /// Revokes a node permanently.
+    /// Revokes a node's membership permanently: the node can never rejoin under this ID.
     Revoke {
         /// The node.
         node: NodeId,
     },
-    /// Removes a node that is lost or empty.
+    /// Removes a node from the cluster. The node must be lost, or have no machines, tasks, images or capacity lease.
     Remove {
         /// The node.
         node: NodeId,
@@ -153,7 +154,7 @@ pub enum Command {
         /// The nodes to read from, the preferred one first.
         sources: Vec<NodeId>,
     },
-    /// Allows a node to release an image.
+    /// Tells a node to release its copy of an image.
     LetGo {
         /// The image.
         key: ImageKey,
@@ -166,12 +167,12 @@ pub enum Command {
         node: NodeId,
         /// The node's incarnation.
         incarnation: u64,
-        /// Total limit for the node's non-task machines, including those already running.
+        /// Limit on the total resources of the node's machines that do not run job tasks, including those already running.
         resources: Resources,
-        /// The term in milliseconds; an hour at most.
+        /// Duration of the lease in milliseconds; at most one hour.
         lasts_ms: u64,
     },
-    /// A node returns its capacity lease.
+    /// Ends a node's capacity lease early, at the node's request.
     ReturnCapacity {
         /// The node.
         node: NodeId,
@@ -204,19 +205,20 @@ pub enum Command {
         /// The job.
         job: JobId,
     },
-    /// Status report from a node. Stale parts are ignored.
+    /// Status report from a node. Parts of the report that carry an outdated epoch are ignored.
     Report {
         /// The node.
         node: NodeId,
         /// The node's incarnation.
         incarnation: u64,
-        /// Resident percentage of each image, with the epoch of its assignment.
+        /// For each image, the epoch in which it was assigned to the node, and the percentage of it that is in the node's
+        /// memory.
         progress: Vec<(ImageKey, Epoch, u8)>,
         /// Images that were dropped or could not be fetched, each with the epoch in which it was assigned to the node.
         gone: Vec<(ImageKey, Epoch)>,
         /// Finished tasks.
         ended: Vec<Ended>,
-        /// Resource usage of non-task machines, if it has changed.
+        /// Resources used by the node's machines that do not run job tasks. `None` if unchanged since the last report.
         local: Option<Resources>,
     },
     /// Readmits a node that has lost its log, under a new ID. Under the old ID it could contradict its earlier votes.
@@ -228,7 +230,7 @@ pub enum Command {
         /// Digest of the public key that the node authenticated with.
         proven: Digest,
     },
-    /// Adds a user of the API over HTTPS.
+    /// Adds a user who may access the API over HTTPS.
     AddUser {
         /// The user's name.
         name: Name,
@@ -248,11 +250,11 @@ pub enum Command {
     Pause {
         /// The machine.
         machine: MachineId,
-        /// The machine's memory image, which identifies this particular pause.
+        /// The machine's memory image, which distinguishes this pause from other pauses of the same machine.
         image: ImageKey,
-        /// The node that takes the step.
+        /// The node that performs the step.
         node: NodeId,
-        /// The step.
+        /// The change to the record of the paused machine.
         step: PauseStep,
     },
 }
@@ -286,9 +288,9 @@ pub enum Answer {
     Done,
     /// A capacity lease was granted, with this epoch.
     Granted(Epoch),
-    /// A node may join, with this role.
+    /// The joining node is admitted to the cluster with this Raft role.
     Admitted(Role),
-    /// Tasks were placed. Some may remain waiting if resources were taken in the meantime.
+    /// Tasks were placed. Some tasks may still be waiting, if their nodes filled up after the placement was planned.
     Placed {
         /// The number of tasks placed.
         placed: u32,

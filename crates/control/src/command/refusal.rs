@@ -31,7 +31,7 @@ pub enum Refusal {
     Busy(NodeId),
     #[error("node {node} does not have image {key}")]
     NotHeld { node: NodeId, key: ImageKey },
-    #[error("{readers} nodes are reading image {key} from node {node}")]
+    #[error("cannot release the image: {readers} nodes are reading image {key} from node {node}")]
     HasReaders { node: NodeId, key: ImageKey, readers: usize },
     #[error("node {node} has the last complete copy of image {key}")]
     LastCopy { node: NodeId, key: ImageKey },
@@ -39,7 +39,7 @@ pub enum Refusal {
     BadSources { key: ImageKey },
     #[error("image {0} is already registered with different properties")]
     OtherFacts(ImageKey),
-    #[error("machines of image {key} cannot run on node {node}: their CPUs differ")]
+    #[error("machines of image {key} cannot run on node {node}: the node cannot provide the CPU that the image needs")]
     ForeignCpu { node: NodeId, key: ImageKey },
     #[error("node {0} does not have enough free capacity")]
     Full(NodeId),
@@ -57,7 +57,7 @@ pub enum Refusal {
     BadToken,
     #[error("node {0} is already a member of this cluster")]
     NodeExists(NodeId),
-    #[error("the token is for a node named {0}")]
+    #[error("the join token was issued for a different node name: {0}")]
     OtherName(Name),
     #[error("another node is named {0}")]
     NameTaken(Name),
@@ -67,7 +67,7 @@ pub enum Refusal {
     Replaced { node: NodeId, by: NodeId },
     #[error("node {0} is the only voter")]
     LastVoter(NodeId),
-    #[error("user {0} already exists with this name or credential")]
+    #[error("cannot add the user: the existing user {0} has the same name or credential")]
     UserExists(Name),
     #[error("no user {0}")]
     UnknownUser(Name),

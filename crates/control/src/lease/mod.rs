@@ -32,12 +32,13 @@ use token::Claims;
 pub const TERM: Duration = Duration::from_secs(60);
 /// Time after a grant or renewal at which the reader renews the lease.
 pub const RENEW_AFTER: Duration = Duration::from_secs(20);
-/// Grace period of the previous token after a renewal, for in-flight requests.
+/// How long a lease's previous token stays valid after a renewal, so that requests in flight still succeed.
 pub const GRACE: Duration = Duration::from_secs(5);
 /// Maximum size of a token in bytes.
 pub const TOKEN_SIZE_MAX: usize = 512;
 
-/// The holder's signing key: 32 random bytes, generated at each node start and never persisted.
+/// The key with which a node that holds images signs lease tokens: 32 random bytes, generated at each node start and never
+/// persisted.
 pub struct LeaseKey([u8; 32]);
 
 impl LeaseKey {
@@ -51,9 +52,9 @@ impl LeaseKey {
 /// Limits on the number of live leases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Maximum per reader (default 4,096). A reader needs one lease for each open image.
+    /// Maximum number of leases per reading node (default 4,096). A reader needs one lease for each open image.
     pub per_reader: usize,
-    /// Maximum in total (default 65,536, about 20 MiB).
+    /// Maximum number of leases of all readers together (default 65,536, which take about 20 MiB of memory).
     pub in_all: usize,
 }
 
@@ -63,12 +64,12 @@ impl Default for Limits {
     }
 }
 
-/// A lease as returned to its reader.
+/// A granted lease, in the form that is sent to the reading node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Granted {
     /// Token to send with each request; at most [`TOKEN_SIZE_MAX`] bytes.
     pub token: Vec<u8>,
-    /// Remaining lifetime.
+    /// Time until the lease expires.
     pub lasts: Duration,
 }
 
@@ -87,7 +88,7 @@ pub struct Ask<'a> {
     pub extents: Option<(u8, Range<u32>)>,
 }
 
-/// One check of a lease.
+/// A condition that a read request and its lease token must meet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Check {
     /// The request includes a token.
@@ -129,7 +130,7 @@ impl Check {
     }
 }
 
-/// The leases that a holder has granted.
+/// The read leases that this node has granted on the images that it holds.
 pub struct Leases {
     key: LeaseKey,
     limits: Limits,
@@ -139,7 +140,7 @@ pub struct Leases {
 }
 
 impl Leases {
-    /// Creates an empty set of leases. The key must not be used for anything else.
+    /// Creates an empty set of leases whose tokens are signed with `key`. The key must not be used for anything else.
     #[must_use]
     pub fn new(key: LeaseKey, limits: Limits) -> Self {
         Self { key, limits, epoch: Epoch::default(), table: Table::default(), disabled: 0 }
@@ -169,7 +170,7 @@ impl Leases {
         Ok(Granted { token: claims.sign(&self.key), lasts: TERM })
     }
 
-    /// Renews a lease for a new term, with a new token. The old token stays valid for [`GRACE`].
+    /// Extends a lease to [`TERM`] from now, and issues a new token. The old token stays valid for [`GRACE`].
     ///
     /// # Errors
     /// [`LeaseRefusal`] if the token is not a live lease of `reader`.
@@ -222,7 +223,7 @@ impl Leases {
         Ok(Some(claims.tenant))
     }
 
-    /// Removes expired leases. Their tokens are still rejected, since they contain their expiry time.
+    /// Removes expired leases. Tokens of removed leases are still rejected, since each token contains its expiry time.
     pub fn expire(&mut self, now: Duration) {
         if self.is_enabled(Check::Term) {
             self.table.expire(now);
@@ -313,7 +314,7 @@ pub enum LeaseRefusal {
     /// The lease was granted to another node.
     #[error("the read lease belongs to another node")]
     OtherNode,
-    /// The lease is for another tenant's image.
+    /// The lease was granted for a tenant that does not own the requested image.
     #[error("the read lease is for another tenant's image")]
     OtherTenant,
     /// The lease is for another image.
@@ -325,7 +326,7 @@ pub enum LeaseRefusal {
     /// The lease was revoked.
     #[error("the read lease was revoked")]
     Revoked,
-    /// The request reaches beyond the image.
+    /// The requested extents lie outside the image.
     #[error("the requested range is outside the image")]
     OutOfRange,
     /// There are too many leases already.

@@ -1,4 +1,4 @@
-//! The table of live leases: by number, with counts by reader and by image.
+//! The table of live read leases, indexed by lease number. It also counts the leases of each reader and of each image.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -31,7 +31,8 @@ pub(super) struct Row {
 }
 
 impl Row {
-    /// Returns whether `serial` is current, or is the previous serial within its grace period.
+    /// Returns whether a token with this serial number is accepted: it is the lease's current token, or the previous token
+    /// within the grace period after a renewal.
     pub(super) fn takes(&self, serial: u32, now: Duration) -> bool {
         let is_in_grace = self.renewed.is_some_and(|renewed| now < renewed.saturating_add(GRACE));
         serial == self.serial || (is_in_grace && serial.checked_add(1) == Some(self.serial))
@@ -74,7 +75,7 @@ impl Table {
         }
     }
 
-    /// Revokes the leases that `concerns` selects: their tokens from before `epoch` are refused from now on.
+    /// Revokes the leases for which `concerns` returns `true`. Their tokens issued before `epoch` are refused from now on.
     pub(super) fn revoke(&mut self, epoch: Epoch, concerns: impl Fn(NodeId, Digest) -> bool) {
         for row in self.rows.values_mut().filter(|row| !row.is_revoked && concerns(row.reader, row.image)) {
             row.least_epoch = epoch;

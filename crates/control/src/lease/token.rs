@@ -1,4 +1,4 @@
-//! Lease tokens: claims, authenticated by a MAC that only the holder can compute.
+//! Read lease tokens. A token contains the lease's claims, and a MAC that only the node that granted the lease can compute.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ const MAC_SIZE: usize = 32;
 /// Version of the token layout. It is signed with the claims, so that a signature is not valid for another layout or purpose.
 const LAYOUT: u8 = 1;
 
-/// The claims of a lease.
+/// The signed contents of a lease token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Claims {
     pub(super) lease: u64,
@@ -24,7 +24,7 @@ pub(super) struct Claims {
 }
 
 impl Claims {
-    /// Encodes and signs the token: MAC, layout byte, claims.
+    /// Encodes and signs the claims. The token consists of the MAC, the layout version byte and the claims, in this order.
     pub(super) fn sign(&self, key: &LeaseKey) -> Vec<u8> {
         let mut token = vec![0; MAC_SIZE];
         token.push(LAYOUT);
@@ -41,7 +41,7 @@ impl Claims {
             return None;
         }
         let (mac, signed) = token.split_first_chunk::<MAC_SIZE>()?;
-        // blake3::Hash is compared in constant time.
+        // Comparing `blake3::Hash` values takes constant time, so timing reveals nothing about the correct MAC.
         if key.is_some_and(|key| blake3::keyed_hash(&key.0, signed) != blake3::Hash::from_bytes(*mac)) {
             return None;
         }

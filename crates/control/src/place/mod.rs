@@ -19,18 +19,18 @@ pub use crate::state::node::{CPU, EXTRA_CPUS, IN_SOFTWARE, PORTABLE_CPU};
 use crate::state::{Holder, Image, ImageKey, Job, JobId, Life, Resources, Spread, State, Task};
 use tree::Tree;
 
-/// Maximum number of nodes that use one holder as their primary source.
+/// Maximum number of nodes that fetch an image from the same node as their primary source (the fan-out of the tree).
 pub const DEGREE: usize = 2;
-/// Maximum number of jobs placed in one pass. The rest follow after these are committed.
+/// Maximum number of jobs placed in one pass. The remaining jobs are placed after this pass's commands are committed.
 const JOBS_PER_PASS_MAX: usize = 64;
-/// Maximum number of sources of one holder.
+/// Maximum number of source nodes (primary and fallbacks) from which one node fetches an image.
 const SOURCES_MAX: usize = 3;
-/// Delay before a task may be retried on the node where it failed. Applies while the job has tasks on other nodes, which may
-/// soon free up room there.
+/// Delay before a task may be retried on the node where it failed. Applies while the job has tasks on other nodes, because
+/// those nodes may soon have room for the retry.
 pub(crate) const SAME_NODE_BACKOFF: Duration = Duration::from_secs(30);
 /// Used instead of [`SAME_NODE_BACKOFF`] when other nodes exist but run none of the job's tasks.
 const SAME_NODE_SHORT_BACKOFF: Duration = Duration::from_secs(1);
-/// Label for a node's zone. Nodes with the same value are close to each other.
+/// Name of the node label that gives a node's zone. Nodes in the same zone are close to each other in the network.
 pub const ZONE: &str = "zone";
 
 /// A placement request.
@@ -59,14 +59,14 @@ pub struct Plan {
     pub opens: Vec<(NodeId, Vec<NodeId>)>,
     /// Number of machines that could not be placed.
     pub left: u64,
-    /// The verdict on each node.
+    /// For each node, why it was or was not chosen.
     pub verdicts: BTreeMap<NodeId, Verdict>,
 }
 
 /// Why a node was chosen, or was not.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// The node receives machines.
+    /// Machines are placed on the node.
     Takes {
         /// Number of machines.
         count: u64,
@@ -95,7 +95,7 @@ pub enum Verdict {
     Full {
         /// The node's free resources.
         free: Resources,
-        /// Resources for one machine, plus the image if the node lacks it.
+        /// Resources needed for one machine, plus the memory for the image if the node does not have it yet.
         needed: Resources,
     },
     /// The node is releasing the image.
@@ -150,7 +150,8 @@ fn plan_with_usage(state: &State, usage: &BTreeMap<NodeId, Resources>, wanted: &
     let mut tree = Tree::of(state, image);
     for ((_, tier), mut nodes) in rooms {
         if tier >= Tier::Near {
-            // Each new node costs a full image transfer, so use as few as possible.
+            // These nodes do not have the image yet, and each would need a full transfer of it, so use as few of them as
+            // possible.
             nodes.sort_by_key(|(id, room)| (std::cmp::Reverse(*room), *id));
             let mut before = 0u64;
             nodes.retain(|(_, room)| {
@@ -176,7 +177,7 @@ fn plan_with_usage(state: &State, usage: &BTreeMap<NodeId, Resources>, wanted: &
     plan
 }
 
-/// Locations of the complete copies of an image.
+/// Whether any node has a complete copy of an image, and in which zones the complete copies are.
 struct Near<'a> {
     is_anywhere: bool,
     zones: BTreeSet<&'a str>,
@@ -232,14 +233,14 @@ fn evaluate_node(
     Ok((tier, room))
 }
 
-/// Divides `count` machines among `nodes`, given the room on each.
+/// Divides `count` machines among `nodes`. Each node is given with the number of machines that it has room for.
 fn share(count: u64, nodes: &[(NodeId, u64)], spread: Spread) -> Vec<(NodeId, u64)> {
     let mut left = count;
     let mut nodes = nodes.to_vec();
     match spread {
         // Start with the node that has the least room, so that the other nodes absorb what does not fit there.
         Spread::Spread => nodes.sort_by_key(|(id, room)| (*room, *id)),
-        // Prefer the fullest node that fits all machines, otherwise the emptiest nodes.
+        // Use the fullest node that has room for all machines. If there is none, fill the emptiest nodes first.
         Spread::Pack => {
             nodes.sort_by_key(|(id, room)| if *room >= count { (0, *room, *id) } else { (1, u64::MAX - room, *id) })
         }
@@ -293,12 +294,12 @@ pub fn place_all(state: &State) -> (Vec<Command>, Vec<JobId>) {
     (commands, left)
 }
 
-/// One pass over all jobs.
+/// State of one placement pass over the waiting tasks of all jobs.
 struct Pass<'a> {
     state: &'a State,
     /// Resource usage of each node, including this pass's placements.
     usage: BTreeMap<NodeId, Resources>,
-    /// Requirements that no node can satisfy, each with the node that was excluded.
+    /// Task requirements for which this pass found no node, each with the node that was excluded from the search, if any.
     unplaceable: BTreeSet<(Requirements<'a>, Option<NodeId>)>,
 }
 
@@ -318,14 +319,16 @@ impl<'a> Pass<'a> {
                 groups.entry(not_on).or_default().push(range);
             }
         }
-        // Place only one group of tasks per pass, because each placement changes the room left for the next group.
+        // Waiting tasks are grouped by the node that they must avoid. Place only one group per pass, because each placement
+        // changes the room left for the next group.
         groups.into_iter().find_map(|(not_on, waiting)| {
             let count: u64 = waiting.iter().map(|range| u64::from(range.end - range.start)).sum();
             let count = count.min(u64::from(job.may_place()));
             let plan = match not_on {
                 None => self.plan(job, count, None)?,
-                // Prefer other nodes: a node where tasks fail quickly always has room, and would use up all retries. The other
-                // nodes may never have room, though, so after a backoff the failed node gets one task at a time.
+                // Prefer nodes other than the one where the tasks failed: a node where tasks fail quickly always has room, and
+                // would use up all retries. The other nodes may never have room, though, so after a backoff the failed node
+                // gets one task at a time.
                 Some(failed) => match self.plan(job, count, not_on) {
                     Some(plan) => plan,
                     None if !self.has_others(failed) => self.plan(job, count, None)?,
@@ -378,7 +381,7 @@ pub fn wanted(job: &Job, count: u64, not_on: Option<NodeId>) -> Wanted<'_> {
     Wanted { image: &spec.image, count, each: spec.each, spread: spec.spread, labels: &spec.labels, not_on }
 }
 
-/// Splits the waiting task ranges among the nodes, according to each node's count.
+/// Assigns the waiting task indices to nodes. `on` gives the number of tasks for each node.
 fn ranges(on: &[(NodeId, u64)], waiting: Vec<Range<u32>>) -> Vec<(NodeId, Range<u32>)> {
     let mut waiting = waiting.into_iter();
     let mut current = waiting.next();
@@ -395,7 +398,8 @@ fn ranges(on: &[(NodeId, u64)], waiting: Vec<Range<u32>>) -> Vec<(NodeId, Range<
     placed
 }
 
-/// Chooses new sources for a node that has lost its own. Returns `None` if no other live node has a complete copy.
+/// Chooses new sources for node `id`, which has lost all nodes that it was fetching the image from. Returns `None` if no other
+/// live node has a complete copy.
 #[must_use]
 pub fn rescue(state: &State, image: &Image, id: NodeId) -> Option<Vec<NodeId>> {
     let is_up = |source: &NodeId| *source != id && state.nodes.get(source).is_some_and(|node| node.life == Life::Up);

@@ -8,16 +8,17 @@ use types::NodeId;
 use super::{DEGREE, SOURCES_MAX, ZONE};
 use crate::state::{Image, Life, State};
 
-/// The tree of one image.
+/// The distribution tree of one image: which nodes can serve as its sources, and how many readers each has.
 pub(super) struct Tree<'a> {
     state: &'a State,
     /// Eligible sources, with the number of nodes that use each as their primary source.
     pub(super) readers: BTreeMap<NodeId, usize>,
     /// Eligible sources that have a complete copy.
     settled: BTreeSet<NodeId>,
-    /// Hops from each source to a complete copy. A request for a missing extent travels this far.
+    /// Number of hops from each source to a node with a complete copy. A request for a missing extent may travel that many
+    /// hops.
     depths: BTreeMap<NodeId, usize>,
-    /// Sources ordered best first: overall, and by zone.
+    /// All sources, ordered best first. `zones` has the same ordering for each zone.
     all: BTreeSet<Rank>,
     zones: BTreeMap<&'a str, BTreeSet<Rank>>,
 }
@@ -70,11 +71,11 @@ impl<'a> Tree<'a> {
         self.rank(id);
     }
 
-    /// Chooses the sources of a new reader, and adds the reader as an eligible source.
+    /// Chooses the nodes from which node `id` fetches the image, and makes `id` eligible as a source for later readers.
     pub(super) fn sources_for(&mut self, id: NodeId) -> Vec<NodeId> {
         let zone = self.zone_of(id);
         let near = zone.and_then(|zone| self.zones.get(zone)).and_then(BTreeSet::first);
-        // Being in the reader's zone matters less than a free slot or a complete copy, but more than hops and reader count.
+        // Rank sources by: a free reader slot, a complete copy, being in the reader's zone, fewest hops, and fewest readers.
         let weigh = |rank: &Rank| {
             let (places, is_arriving, depth, readers, source) = *rank;
             (places, is_arriving, zone.is_none() || self.zone_of(source) != zone, depth, readers, source)

@@ -35,18 +35,19 @@ pub struct Image {
 pub struct ImageFacts {
     /// The CPU that the image was created on.
     pub profile: CpuProfile,
-    /// Size of the non-zero memory in bytes, which a host needs to hold the image.
+    /// Size of the image's non-zero memory in bytes. A node needs this much memory to hold the image.
     pub data_bytes: u64,
     /// Size of the working set (the memory that a child touches first) in bytes.
     pub working_set_bytes: u64,
-    /// Memory that a child is expected to dirty, in bytes. Admission uses this unless the job overrides it.
+    /// Memory that a child is expected to write to, in bytes. Placement reserves this much per child unless the job sets its
+    /// own amount.
     pub dirty_bytes: u64,
 }
 
 /// A node that has an image, wholly or in part.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Holder {
-    /// Epoch of the assignment or release. Reports with another epoch are ignored.
+    /// Epoch in which the node was last told to open or release the image. Reports with another epoch are ignored.
     pub epoch: Epoch,
     /// Percentage of the image that is in the holder's memory; 100 once the copy is complete (settled).
     pub percent: u8,

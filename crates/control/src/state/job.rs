@@ -1,4 +1,4 @@
-//! Jobs: many tasks, each in a child of one image.
+//! Jobs. A job is a set of tasks, each of which runs in its own machine forked from the job's image.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -23,7 +23,7 @@ pub struct Job {
     pub submitted: Tick,
     /// Time at which unfinished tasks are aborted.
     pub deadline: Option<Tick>,
-    /// The state of its tasks.
+    /// The state of each of the job's tasks.
     pub tasks: Tasks,
     /// Time of the last task failure that may have been caused by its node.
     pub failed: Option<Tick>,
@@ -34,7 +34,7 @@ pub struct Job {
 /// Specification of a job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobSpec {
-    /// The image that its children are forked from.
+    /// The image that the machines for the job's tasks are forked from.
     pub image: ImageKey,
     /// The number of tasks.
     pub count: u32,
@@ -42,7 +42,7 @@ pub struct JobSpec {
     pub request: Digest,
     /// The work that the tasks run.
     pub work: Work,
-    /// Descriptive metadata.
+    /// Name, submitter and other information for display.
     pub about: About,
     /// The resources that each task may take.
     pub each: Resources,
@@ -84,7 +84,7 @@ impl JobSpec {
 /// The work that a job's tasks run. Opaque to this crate; the executing nodes decode it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Work {
-    /// The work is stored inline in the log.
+    /// The encoded work, which is small enough to be stored in the Raft log itself.
     Here(Vec<u8>),
     /// The work is too large for the log. A majority of the voters store it on disk under this digest.
     Kept(Digest),
@@ -97,9 +97,9 @@ pub struct About {
     pub name: Option<String>,
     /// The template that was named in the request.
     pub template: String,
-    /// A short description of what its tasks do.
+    /// A short description of what the job's tasks do.
     pub work: String,
-    /// The submitter.
+    /// The caller that submitted the job.
     pub by: String,
 }
 

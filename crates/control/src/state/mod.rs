@@ -26,7 +26,7 @@ pub use user::{Level, Rights, User};
 pub struct State {
     /// The latest timestamp of any applied log entry.
     pub time: Tick,
-    /// The last allocated epoch. Every assignment to a node gets a new one.
+    /// The last allocated epoch. Epochs are fencing numbers: every image, task or lease assigned to a node gets a new one.
     pub epoch: Epoch,
     /// Member nodes, including lost ones until they are removed.
     pub nodes: BTreeMap<NodeId, Node>,
@@ -48,8 +48,8 @@ pub struct State {
     pub replaced: BTreeMap<NodeId, Replaced>,
     /// Users of the API over HTTPS.
     pub users: BTreeMap<Name, User>,
-    /// Paused machines. The field is omitted when empty, so it must be the last field, and a `State` must come last in any
-    /// encoding that contains one.
+    /// Paused machines. The field is omitted from the encoding when empty, so it must be the last field, and a `State` must
+    /// come last in any encoding that contains one.
     #[serde(default, with = "paused::appended", skip_serializing_if = "BTreeMap::is_empty")]
     pub paused: PausedMachines,
 }

@@ -14,9 +14,10 @@ use crate::clock::Tick;
 pub const CPU: &str = "cpu";
 /// Value of the [`CPU`] label for the software CPU.
 pub const IN_SOFTWARE: &str = "soft";
-/// Label of a KVM node that also supports the portable CPU. The label's value is a prefix of the portable CPU's CPUID digest.
+/// Name of the label that a KVM node has if it can also provide the portable CPU model (x86-64-v2). The label's value is the
+/// first 16 hex digits of that model's CPUID digest.
 pub const PORTABLE_CPU: &str = "x86-64-v2";
-/// Label that lists the CPU profiles a node supports besides its own. [`extra_cpus_label`] builds the value.
+/// Name of the label that lists the CPU profiles that a node supports besides its own. [`extra_cpus_label`] builds the value.
 pub const EXTRA_CPUS: &str = "cpus-of-images";
 /// The label with the version of farfork that a node runs.
 pub const VERSION: &str = "farfork-version";
@@ -40,7 +41,7 @@ pub struct Node {
     pub is_draining: bool,
     /// The node's capacity lease, if any.
     pub lease: Option<CapacityLease>,
-    /// Resource usage of non-task machines, as last reported.
+    /// Resources used by the node's machines that do not run job tasks, as last reported.
     pub local: Resources,
 }
 
@@ -84,7 +85,7 @@ pub fn extra_cpus_label(cpus: &[CpuProfile]) -> String {
     each.into_iter().collect::<Vec<_>>().join(",")
 }
 
-/// Whether this CPU is listed in a [`extra_cpus_label`].
+/// Returns whether `cpu` is listed in `label`, a value built by [`extra_cpus_label`].
 fn lists(label: &str, cpu: &CpuProfile) -> bool {
     let wanted = portable_label(cpu);
     let mut rates = label.split(',').filter_map(|each| each.strip_prefix(wanted.as_str())?.strip_prefix('@')?.parse().ok());
@@ -102,9 +103,9 @@ pub fn portable_label(portable: &CpuProfile) -> String {
 pub enum Life {
     /// Heartbeats are arriving.
     Up,
-    /// No heartbeat for some seconds: nothing new is placed on it.
+    /// The node has missed heartbeats for some seconds. No new work is placed on it.
     Suspect,
-    /// Declared lost: its tasks are rescheduled and its reports are refused.
+    /// The node was declared lost. Its tasks are rescheduled and its reports are refused.
     Lost,
 }
 
@@ -148,22 +149,23 @@ pub struct Replaced {
 /// A capacity lease: a node's right to start machines without asking the leader, for a limited time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CapacityLease {
-    /// The epoch of the grant. Returning an earlier lease does not end this one.
+    /// The epoch in which the lease was granted. A request to return a lease ends this lease only if it names this epoch.
     pub epoch: Epoch,
     /// The resources that the node may use under the lease.
     pub resources: Resources,
-    /// Usage of non-task machines when the lease was granted. Only usage above this counts against the lease.
+    /// Resources that the node's machines, other than job tasks, used when the lease was granted. Only usage above this amount
+    /// counts against the lease.
     pub base: Resources,
     /// When the lease expires.
     pub until: Tick,
 }
 
-/// An amount of machine resources.
+/// An amount of node resources: memory, CPU time and a number of machines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Resources {
     /// Memory in bytes.
     pub memory_bytes: u64,
-    /// Thousandths of a CPU.
+    /// CPU time, in thousandths of a CPU.
     pub cpu_millis: u64,
     /// The number of machines.
     pub machines: u64,
@@ -229,8 +231,8 @@ impl Node {
         self.lease.map_or(Resources::default(), |lease| lease.resources)
     }
 
-    /// Returns the resources reserved for non-task machines. This is their current usage or the most that the lease allows
-    /// (`base` plus `resources`), whichever is larger.
+    /// Returns the resources reserved for the node's machines that do not run job tasks. This is their current usage or the
+    /// most that the capacity lease allows (`base` plus `resources`), whichever is larger.
     #[must_use]
     pub fn own(&self) -> Resources {
         let mut leased = self.lease.map_or(Resources::default(), |lease| lease.base);
@@ -275,7 +277,7 @@ mod tests {
         assert!(facts.check_runs(&hardware).is_ok() && facts.check_runs(&software).is_err());
         facts.labels.insert(PORTABLE_CPU.to_owned(), portable_label(&software));
         assert!(facts.check_runs(&hardware).is_ok() && facts.check_runs(&software).is_ok());
-        // An image from another farfork version, whose software CPU has different features.
+        // The node cannot run an image from another farfork version whose software CPU has different features.
         assert!(facts.check_runs(&cpu(26, b"newer", 1_000_000)).is_err());
         assert!(facts.check_runs(&cpu(143, b"soft", 1_000_000)).is_err());
     }

@@ -8,28 +8,29 @@ use types::{MachineId, NodeId, Secret};
 
 use super::{ImageKey, Life, State};
 
-/// Label with the newest log format that a node can read. The default is 1.
+/// Name of the node label that gives the newest Raft log format that the node can read. A node without the label reads only
+/// format 1.
 pub const LOG_FORMAT: &str = "farfork-log-format";
 /// The log format that supports paused machines.
 pub const FORMAT: u8 = 2;
 
-/// All paused machines. Entries are shared because the state is cloned often.
+/// All paused machines. Entries are reference-counted because the cluster's state is cloned often.
 pub type PausedMachines = BTreeMap<MachineId, Arc<Paused>>;
 
 /// A machine that is paused and saved to disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Paused {
-    /// The memory image. Each pause has a different digest.
+    /// The image with the machine's memory. Each pause produces an image with a different digest.
     pub image: ImageKey,
     /// The nodes that have the image on disk.
     pub copies: Vec<NodeId>,
-    /// The rest of the machine's state, for the node that resumes it.
+    /// The machine's state other than its memory image, encoded for the node that resumes the machine.
     pub record: Secret,
     /// The node that has exclusively claimed the machine in order to pause or resume it, and that node's incarnation.
     pub taken: Option<(NodeId, u64)>,
 }
 
-/// A change of a paused machine.
+/// A change to the cluster's record of a paused machine.
 ///
 /// ```text
 ///  runs ── Add ──▶ taken ── GiveBack ──▶ paused ── Take ──▶ taken ── Remove ──▶ runs
@@ -40,16 +41,16 @@ pub enum PauseStep {
     Add {
         /// The nodes that have the machine's image on disk.
         copies: Vec<NodeId>,
-        /// The rest of the machine's state, for the node that resumes it.
+        /// The machine's state other than its memory image, encoded for the node that resumes the machine.
         record: Secret,
     },
-    /// Claims the machine in order to resume it. No other node may run it.
+    /// The node claims the machine in order to resume it. While the claim lasts, no other node may run the machine.
     Take,
-    /// Releases the claim: the machine is not running on the node.
+    /// The node releases its claim on the machine. The machine is not running there, and stays paused.
     GiveBack,
     /// Removes the record: the machine was resumed or killed.
     Remove,
-    /// Records a copy on another node.
+    /// Records that the given node has also stored a copy of the machine's image.
     Copied(NodeId),
 }
 
@@ -68,7 +69,8 @@ impl State {
     }
 }
 
-/// Format 2 is format 1 followed by the byte 2 and the paused machines. A state without paused machines is written in format 1.
+/// Serde encoding of the paused machines at the end of the state. A state in format 2 is a state in format 1, followed by the
+/// byte 2 and the paused machines. A state without paused machines is written in format 1.
 pub(super) mod appended {
     use serde::de::{Error, SeqAccess, Visitor};
     use serde::{Deserializer, Serialize, Serializer};
@@ -94,7 +96,8 @@ pub(super) mod appended {
 
         fn visit_seq<A: SeqAccess<'de>>(self, mut rest: A) -> Result<PausedMachines, A::Error> {
             match rest.next_element::<u8>() {
-                // Reading one byte fails only at the end of the input.
+                // Reading the format byte can fail only at the end of the input, which means format 1: there are no paused
+                // machines.
                 Err(_) | Ok(None) => Ok(PausedMachines::new()),
                 Ok(Some(FORMAT)) => rest.next_element()?.ok_or_else(|| Error::invalid_length(1, &self)),
                 Ok(Some(other)) => Err(Error::custom(format!("unsupported state format {other}"))),

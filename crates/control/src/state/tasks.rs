@@ -38,11 +38,11 @@ pub enum Task {
 /// Where the output of a task is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Output {
-    /// Epoch of the accepted attempt. Discarded attempts may have left other outputs.
+    /// Epoch of the attempt whose result was accepted. It tells that attempt's output apart from outputs of discarded attempts.
     pub epoch: Epoch,
     /// The node that ran the task.
     pub node: NodeId,
-    /// Another node that has a copy.
+    /// Another node that stores a copy of the output, if any.
     pub copy: Option<NodeId>,
 }
 
@@ -77,7 +77,7 @@ pub enum Outcome {
 }
 
 impl Outcome {
-    /// Returns whether the failure is retryable.
+    /// Returns whether a task with this outcome may be retried: it failed, but was not killed, timed out or out of memory.
     #[must_use]
     pub fn is_retryable(self) -> bool {
         match self {
@@ -91,7 +91,7 @@ impl Outcome {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tasks {
     count: u32,
-    /// The state of each range, by its first task; a range ends where the next one starts.
+    /// The state of each range of tasks, keyed by the index of the range's first task. A range ends where the next one starts.
     starts: BTreeMap<u32, Task>,
 }
 
@@ -109,25 +109,25 @@ impl Tasks {
         self.count
     }
 
-    /// The number of ranges.
+    /// Returns the number of stored ranges. A range is a run of adjacent tasks in the same state.
     #[must_use]
     pub fn ranges(&self) -> usize {
         self.starts.len()
     }
 
-    /// The state of one task; `None` beyond the last.
+    /// Returns the state of task `index`, or `None` if the job has no such task.
     #[must_use]
     pub fn get(&self, index: u32) -> Option<Task> {
         if index >= self.count { None } else { self.starts.range(..=index).next_back().map(|(_, task)| *task) }
     }
 
-    /// All ranges and their states, in order.
+    /// Returns each run of adjacent tasks in the same state, with that state, in task order.
     pub fn iter(&self) -> impl Iterator<Item = (Range<u32>, Task)> + '_ {
         let ends = self.starts.keys().copied().skip(1).chain([self.count]);
         self.starts.iter().zip(ends).map(|((start, task), end)| (*start..end, *task))
     }
 
-    /// The ranges within `range` and their states, in order.
+    /// Like [`Self::iter`], but only for the tasks in `range`.
     #[must_use]
     pub fn within(&self, range: Range<u32>) -> Vec<(Range<u32>, Task)> {
         let range = range.start.min(self.count)..range.end.min(self.count);
@@ -144,7 +144,7 @@ impl Tasks {
         parts
     }
 
-    /// Changes the state of each part of `range`: `change` gets the old state and returns the new one.
+    /// Updates the tasks in `range`. `change` maps the old state of a run of tasks to its new state.
     pub fn change(&mut self, range: Range<u32>, mut change: impl FnMut(Task) -> Task) {
         for (part, task) in self.within(range) {
             let new = change(task);

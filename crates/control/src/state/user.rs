@@ -19,7 +19,7 @@ pub struct User {
 /// A user's access level and tenant scope.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rights {
-    /// The kind of requests that are allowed.
+    /// The access level, which determines the requests that the user may make.
     pub level: Level,
     /// The tenant that the user may access, or `None` for all tenants and the cluster itself.
     pub tenant: Option<Tenant>,

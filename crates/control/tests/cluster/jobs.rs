@@ -27,7 +27,7 @@ fn resubmitting_a_job_is_idempotent() {
     cluster.run(submit(job(1), b"one", 3)).unwrap();
     cluster.place(job(1), &[(1, 0..2)]);
     let before = cluster.state.jobs.clone();
-    // Only the request digest is compared, not the rest of the spec.
+    // To recognize a resubmitted job, only the request digest is compared, not the rest of the spec.
     assert_eq!(cluster.run(submit(job(1), b"one", 4)), Ok(Answer::Done));
     assert_eq!(cluster.run(submit(job(1), b"two", 3)), Err(Refusal::JobExists(job(1))));
     assert_eq!(cluster.state.jobs, before);
@@ -51,7 +51,8 @@ fn largest_tenant_is_evicted_first() {
     let large: Vec<_> = (0..5).map(|_| ended(&mut cluster, spec(1_000_000))).collect();
     let left: Vec<_> = cluster.state.jobs.keys().copied().collect();
     assert_eq!(left, [&[small][..], &large[2..]].concat());
-    // A tenant with no finished jobs to evict is refused; a smaller tenant keeps its results.
+    // If a tenant has no finished jobs of its own to evict, its new job is refused. The finished job of a tenant with less
+    // usage is not evicted instead.
     large[2..].iter().for_each(|id| drop(cluster.run(Command::Forget { job: *id }).unwrap()));
     let going = |number, count| Command::Submit { job: job(number), spec: spec(count) };
     for (number, count) in [(100, 1_000_000), (101, 1_000_000), (102, 1_000_000), (103, 999_000)] {
@@ -70,7 +71,7 @@ fn max_parallel_limits_placed_tasks() {
     run_leader(&mut cluster);
     assert_eq!(counts(&cluster), Counts { waiting: 5, placed: 3, ..Counts::default() });
     assert_eq!(place_all(&cluster.state), (vec![], vec![]), "tasks held back by the limit are not reported as unplaceable");
-    // A stale plan cannot exceed the limit.
+    // A `Place` command that was planned on a stale state cannot exceed `max_parallel`.
     assert_eq!(cluster.place(id, &[(1, 3..8)]), (0, 5));
     cluster.ends(1, id, 0, Outcome::Exited(0));
     cluster.ends(1, id, 1, Outcome::Exited(1));
@@ -112,7 +113,7 @@ fn running_jobs_keep_their_image_replicated() {
     cluster.lose(2);
     run_leader(&mut cluster);
     assert_eq!(holders(&cluster), 2, "the lost replica is replaced");
-    // With too few nodes, every remaining node holds the image.
+    // If there are fewer nodes than the job's `replicas`, every remaining node holds the image.
     cluster.lose(3);
     assert_eq!((run_leader(&mut cluster), holders(&cluster)), (vec![], 1));
     assert!(cluster.state.jobs[&id].ended.is_none());
@@ -210,7 +211,7 @@ fn task_retries_on_the_same_node_while_other_nodes_stay_busy() {
     assert_eq!(on(&cluster, 1).len(), 1, "a single task probes the node first");
     run_leader(&mut cluster);
     assert_eq!(on(&cluster, 1).len(), 2);
-    // A node restart does not count as a failure on that node.
+    // A task that is interrupted by a restart of its node does not count as having failed on that node.
     cluster.register(1, 2, 2, &[1]).unwrap();
     run_leader(&mut cluster);
     assert_eq!(on(&cluster, 1).len(), 2);

@@ -19,7 +19,7 @@ use uuid::Uuid;
 
 pub(crate) const MIB: u64 = 1 << 20;
 
-/// A state with helpers that apply commands to it.
+/// Test fixture: a cluster state, with helpers that apply commands to it.
 #[derive(Default)]
 pub(crate) struct Cluster {
     pub(crate) state: State,
@@ -93,7 +93,7 @@ impl Cluster {
         self.entry(None, command)
     }
 
-    /// Advances the time of the next entry.
+    /// Advances the clock by `time`. The next log entry gets the new timestamp.
     pub(crate) fn pass(&mut self, time: Duration) {
         self.now = self.now + time;
     }

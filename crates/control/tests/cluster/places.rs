@@ -37,7 +37,8 @@ fn placement_prefers_nodes_with_the_image() {
     assert_eq!(more.on[0], (node(1), 10));
     assert_eq!((more.on.len(), more.opens.len(), more.left), (2, 1, 0), "one new node is enough");
     assert!(matches!(more.verdicts[&more.on[1].0], Verdict::Takes { count: 2, because: Tier::Far }));
-    // A node that is fetching the image is preferred, and more so if it has the working set.
+    // Placement prefers a node that is fetching the image to a node without it, and even more so once the node has the image's
+    // working set.
     cluster.open(3, &[1]).unwrap();
     cluster.open(4, &[1]).unwrap();
     cluster.has(4, 30);
@@ -172,7 +173,7 @@ fn leader_suspects_then_declares_silent_nodes_lost() {
         assert!(tend(&cluster.state, &heard, at(lost_after - Duration::from_millis(1))).is_empty());
         let lost = tend(&cluster.state, &heard, at(lost_after));
         assert_eq!(lost, [Command::GiveUp { node: node(2), incarnation: 1 }]);
-        // A new leader restarts the timeouts.
+        // A new leader restarts the heartbeat timeouts of all nodes.
         assert!(tend(&cluster.state, &Heard::since(at(lost_after)).with(timing), at(lost_after)).is_empty());
         heard.hear(node(2), at(lost_after));
         assert_eq!(tend(&cluster.state, &heard, at(lost_after)), [Command::Heard { node: node(2), incarnation: 1 }]);
@@ -214,7 +215,7 @@ fn reader_gets_new_sources_when_its_source_is_lost() {
     let orders = tend(&cluster.state, &Heard::since(cluster.now()), cluster.now());
     assert_eq!(orders, [Command::Open { key: key(1), node: node(3), sources: vec![node(1)] }]);
     orders.into_iter().for_each(|command| drop(cluster.run(command).unwrap()));
-    // The reader switches to the new source.
+    // Node 3, which is still reading the image from node 2, switches to its new source, node 1.
     let reading = Seen { percent: 10, sources: vec![node(2)] };
     let observed = Observed { incarnation: 1, images: BTreeMap::from([(key(1), reading)]), ..Observed::default() };
     let actions = reconcile(&cluster.state, node(3), &observed);
@@ -259,7 +260,7 @@ fn node_reconciles_with_the_state() {
     assert_eq!(cluster.task(id, 1), Task::ended(Outcome::Exited(3)));
     assert_eq!(cluster.holder(2).unwrap().percent, 50);
 
-    // A failed assignment is reported, and the holder is removed.
+    // Node 2 reports that it failed to fetch the image, and is removed from the image's holders.
     let failed = Observed { failed: [(key(1), epoch)].into(), ..at_first.clone() };
     let Some(Action::Report(report)) = reconcile(&cluster.state, node(2), &failed).pop() else { panic!() };
     cluster.run(*report).unwrap();
@@ -276,7 +277,7 @@ fn redundant_copy_is_released_to_make_room() {
     let mut cluster = Cluster::new(2, 10);
     cluster.open(2, &[1]).unwrap();
     cluster.has(2, 100);
-    // A second image fills node 1's memory, so its job cannot be placed.
+    // A second image fills node 1's memory, so the job that uses this image cannot be placed.
     cluster.add_image(2, 1).unwrap();
     let id = cluster.submit(JobSpec { image: key(2), ..spec(1) });
     let orders = tend(&cluster.state, &Heard::since(cluster.now()), cluster.now());

@@ -26,13 +26,13 @@ fn a_node_that_lost_its_log_comes_back_once_under_another_id() {
     assert_eq!(cluster.run(replace(2, 12, 7)), Ok(Answer::Admitted(Role::Voter)));
     assert!(cluster.state.revoked.contains(&node(2)) && !cluster.state.nodes.contains_key(&node(2)));
     assert_eq!(cluster.register(2, 9, 10, &[]), Err(Refusal::Revoked(node(2))), "the old id never comes back");
-    // A retry after a lost response succeeds.
+    // Repeating the request, as a node does if the response was lost, succeeds.
     assert_eq!(cluster.run(replace(2, 12, 7)), Ok(Answer::Admitted(Role::Voter)));
-    // A different key or ID is refused.
+    // A second request to replace node 2 is refused if it has a different key or a different new ID.
     let by = Refusal::Replaced { node: node(2), by: node(12) };
     assert_eq!(cluster.run(replace(2, 12, 8)), Err(by.clone()));
     assert_eq!(cluster.run(replace(2, 13, 7)), Err(by));
-    // The new ID is reserved.
+    // No other node may take the new ID, even before the replacement has registered.
     assert_eq!(cluster.run(replace(3, 12, 7)), Err(Refusal::NodeExists(node(12))));
     let (token, name) = (Digest::of(b"token"), Name::parse("node-4").unwrap());
     cluster.run(Command::AddToken { token, name: name.clone(), role: Role::Learner }).unwrap();
@@ -40,7 +40,7 @@ fn a_node_that_lost_its_log_comes_back_once_under_another_id() {
     assert_eq!(cluster.run(show(node(12))), Err(Refusal::NodeExists(node(12))));
     cluster.run(show(node(4))).unwrap();
     assert_eq!(cluster.run(replace(3, 4, 7)), Err(Refusal::NodeExists(node(4))), "the ID is reserved by a join token");
-    // The node registers under its old name and is still cordoned.
+    // The replacement registers under the old node's name, and inherits its cordon flag.
     let facts = node_facts(2, 10);
     let back = |incarnation| Command::Register { node: node(12), incarnation, facts: facts.clone(), images: vec![] };
     cluster.run(back(1)).unwrap();
@@ -52,7 +52,7 @@ fn a_node_that_lost_its_log_comes_back_once_under_another_id() {
     assert_eq!(cluster.run(replace(2, 12, 7)), Err(Refusal::Revoked(node(12))));
     let again = Command::Register { node: node(22), incarnation: 1, facts: facts.clone(), images: vec![] };
     cluster.run(again).unwrap();
-    // A removed replacement starts without the old node's flags.
+    // A replacement that was removed and then rejoins does not inherit the old node's cordon and drain flags again.
     cluster.run(Command::Remove { node: node(22) }).unwrap();
     assert_eq!(
         cluster.run(replace(12, 22, 9)),

@@ -22,7 +22,7 @@ fn retried_request_is_applied_once() {
     assert_eq!(cluster.state.jobs, before);
     let other = Command::Submit { job: job(2), spec: spec(2) };
     assert_eq!(cluster.entry(Some(request), other), Err(Refusal::KeyReused(request)));
-    // Refusals are cached too. Cached responses and finished jobs expire after a day.
+    // Refusals are also cached under the idempotency key. Cached responses and finished jobs expire after a day.
     let refused = Key(Uuid::from_u128(8));
     let wrong = Command::Cancel { job: job(9) };
     assert_eq!(cluster.entry(Some(refused), wrong.clone()), Err(Refusal::UnknownJob(job(9))));
@@ -266,7 +266,7 @@ fn templates_and_opens_require_a_usable_image() {
     assert_eq!(cluster.open(4, &[1]), Err(Refusal::Full(node(4))));
 }
 
-/// A duplicate request is skipped, but its timestamp still takes effect.
+/// A request with a repeated idempotency key is not applied again, but its timestamp still advances the cluster time.
 #[test]
 fn duplicate_request_still_triggers_deadlines() {
     let mut cluster = Cluster::new(1, 10);
@@ -315,7 +315,8 @@ fn last_copy_on_a_live_node_is_kept() {
     cluster.let_go(1).unwrap();
 }
 
-/// Machines started under a lease count once while it lasts, and still count after it expires.
+/// Machines started under a capacity lease are not counted twice while the lease lasts, and still count against the node's
+/// capacity after the lease expires.
 #[test]
 fn non_task_machines_count_against_capacity() {
     let mut cluster = Cluster::new(1, 10);

@@ -1,4 +1,4 @@
-//! Tests run-length encoded tasks against a plain list.
+//! Checks that the run-length encoded task states behave like a plain list with one state per task.
 
 use control::state::{Outcome, Task, Tasks};
 use proptest::prelude::*;

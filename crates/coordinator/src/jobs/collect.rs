@@ -1,4 +1,5 @@
-//! Collects what a task leaves in its child: the files to keep, and the names of processes that were killed for lack of memory.
+//! Collects results from a task's machine after the task has run: the output files that the job asked for, and the names of
+//! processes that were killed for lack of memory.
 
 use std::io::{self, Read};
 use std::path::{Component, Path, PathBuf};
@@ -10,22 +11,24 @@ use super::payload::Payload;
 use super::perform::{Guest, Log};
 use node::guest::client::GuestError;
 
-/// Collection is abandoned once a child has sent this many times its output limit for one path.
+/// File collection is abandoned once the guest has sent, for a single path, this many times the job's output limit.
 const FLOOD_FACTOR: u64 = 4;
 /// Timeout for getting the list of OOM kills. Applies only to tasks that have no files to collect.
 const OOM_KILLS_TIMEOUT: Duration = Duration::from_secs(10);
 /// A tar archive ends with two empty blocks.
 const ARCHIVE_END: [u8; 1024] = [0; 1024];
 
-/// Progress of a collection. It can continue on a second connection if the first is abandoned.
+/// Progress in collecting a task's output files. Collection can continue on a second connection to the agent if the first is
+/// abandoned.
 #[derive(Debug, Default)]
 pub struct Collection {
-    /// Number of paths that are done: collected, or named in a note.
+    /// Number of output paths already handled: either collected, or reported in a note as not collected.
     paths_done: usize,
 }
 
 impl Collection {
-    /// Adds OOM kills and files to the log. A missing or oversized path is named in a note, and does not fail the task.
+    /// Adds the names of OOM-killed processes and the task's output files to `log`. A missing or oversized path is reported in
+    /// a note, and does not fail the task.
     ///
     /// # Errors
     /// Fails if the child disconnects or violates the protocol before all files are collected.
@@ -68,7 +71,7 @@ impl Collection {
     }
 }
 
-/// A guest's response to the request for a path.
+/// Result of asking the guest's agent for a tar archive of one path.
 enum Packed {
     Whole(Vec<u8>),
     /// The agent's error message.
@@ -101,7 +104,8 @@ async fn get(guest: &mut Guest, path: &str, limit: u64) -> Result<Packed, GuestE
     }
 }
 
-/// Appends a path's archive to the kept files, either entirely or not at all. The kept files always form a valid tar archive.
+/// Appends the archive of one path to the task's collected files, either entirely or not at all. The collected files always
+/// form a valid tar archive.
 fn keep(log: &Log, path: &str, archive: &[u8], limit: u64) {
     let so_far = log.lock().files.len().saturating_sub(ARCHIVE_END.len());
     let room = limit.saturating_sub(so_far as u64);

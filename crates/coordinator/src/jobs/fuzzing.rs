@@ -1,4 +1,4 @@
-//! Fuzz targets, like [`node::fuzzing`], for what other nodes and guests send about jobs.
+//! Fuzz targets, like [`node::fuzzing`], for the job data that other nodes and guests send: payloads, outputs and archives.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,8 @@ use node::fuzzing::Target;
 /// All targets of this module.
 pub const TARGETS: [Target; 3] = [("job_payload", payload), ("job_outputs", outputs), ("kept_files", files)];
 
-/// Decodes a payload from another node. An accepted payload must be within the limits, and must not panic when filled in.
+/// Decodes a job payload from another node. An accepted payload must be within the size limits, and filling in its placeholders
+/// must not panic.
 pub fn payload(bytes: &[u8]) {
     let Ok(payload) = Payload::decode(bytes) else { return };
     assert_eq!(Payload::decode(&payload.encode()).as_ref(), Ok(&payload));
@@ -41,7 +42,8 @@ pub fn outputs(bytes: &[u8]) {
     }
 }
 
-/// Repacks an archive from a guest. The result must be within the limit, and no path may escape from it.
+/// Repacks a tar archive from a guest. The result must be within the size limit, and must have no path that leads outside the
+/// directory where it is unpacked.
 pub fn files(bytes: &[u8]) {
     const LIMIT: u64 = 4096;
     let mut kept = tar::Builder::new(Vec::new());

@@ -18,9 +18,10 @@ use crate::outputs::{Attempt, Record, Store};
 /// A batch is full at `BATCH` outputs or `BATCH_BYTES` bytes. These limits leave room in the message for a large last output.
 const BATCH: usize = 2000;
 const BATCH_BYTES: usize = 16 << 20;
-/// Limit on the outputs that wait to be stored, in KiB. Beyond it, finished tasks wait and count as running.
+/// Limit on the total size of the task outputs that wait to be stored, in KiB. While the limit is reached, finished tasks wait
+/// and still count as running.
 const WAITING_KIB: usize = 256 << 10;
-/// Maximum number of batches in flight.
+/// Maximum number of batches of outputs that are being stored at the same time.
 const BATCHES_IN_FLIGHT: usize = 4;
 /// How long to wait for more outputs after the first output of a batch arrives.
 const BATCH_DELAY: Duration = Duration::from_millis(20);
@@ -44,10 +45,10 @@ pub struct Finished {
     pub record: Record,
 }
 
-/// Outputs that one node sends to another for safekeeping.
+/// Task outputs that a node sends to a second node, which stores them as a backup.
 #[derive(Serialize, Deserialize)]
 pub struct Copies {
-    /// Outputs of the node that sends them.
+    /// Outputs of tasks that ran on the sending node.
     pub records: Vec<(Attempt, Record)>,
 }
 
@@ -59,11 +60,11 @@ impl Copies {
     pub fn decode(bytes: &[u8], from: NodeId) -> Result<Self, String> {
         let copies: Self = match postcard::take_from_bytes(bytes) {
             Ok((copies, [])) => copies,
-            Ok(_) => return Err("the message has trailing bytes".to_owned()),
+            Ok(_) => return Err("the message with task outputs has extra bytes at its end".to_owned()),
             Err(error) => return Err(error.to_string()),
         };
         match copies.records.iter().find(|(of, _)| of.node != from) {
-            Some((of, _)) => Err(format!("the message has an output of node {}, which is not the sender", of.node)),
+            Some((of, _)) => Err(format!("the message has a task output of node {}, which is not the sender", of.node)),
             None => Ok(copies),
         }
     }
@@ -95,7 +96,8 @@ impl Keeper {
         Self { finished, room: Arc::new(Semaphore::new(WAITING_KIB)) }
     }
 
-    /// Queues the output of a task, once there is room for it. The task's end is reported when its output is stored.
+    /// Queues a task's output for storage, waiting if the queue is full. The task is reported as ended once its output is
+    /// stored.
     pub async fn keep(&self, finished: Finished) {
         let kib = u32::try_from(finished.record.bytes().div_ceil(1024).min(WAITING_KIB)).expect("WAITING_KIB fits in u32");
         let room = Arc::clone(&self.room).acquire_many_owned(kib).await.expect("the semaphore is never closed");
@@ -140,7 +142,7 @@ impl Writer {
         (self.on_stored)(&ended, kept);
     }
 
-    /// Stores a batch here and on another node, and returns where it is.
+    /// Stores a batch of outputs on this node and on a second node, and returns which nodes have it.
     async fn kept(&self, batch: Vec<(Attempt, Record)>) -> Result<Kept, String> {
         let (store, copies) = (Arc::clone(&self.store), Copies { records: batch });
         let here = tokio::task::spawn_blocking(move || {

@@ -17,7 +17,7 @@ const NETWORK: &str = "farfork-job-network";
 /// Label of a node that itself routes and filters the traffic of its guest network.
 pub const NAT: &str = "farfork-job-nat";
 
-/// Returns the labels of a node with this engine.
+/// Returns the labels that advertise the job features that a node with this engine supports.
 #[must_use]
 pub fn of_node(engine: &dyn Engine) -> BTreeMap<String, String> {
     let features = [(FORMAT_2, true), (NETWORK, engine.check_guest_network().is_ok()), (NAT, engine.nat().is_some())];
@@ -57,7 +57,8 @@ fn required(
     let suits = |node: &BTreeMap<String, String>| asked.iter().all(|(name, value)| node.get(name) == Some(value));
     let is_offered = |feature: &str| nodes.iter().any(|node| node.contains_key(feature) && suits(node));
     let has_rules = payload.options.egress.is_some();
-    // If only some nodes have internet access, require it, so that a task's result does not depend on its node.
+    // If any suitable node has NAT (internet access), require NAT, so that a task's result does not depend on which node runs
+    // it.
     let feature = if has_rules || is_offered(NAT) { NAT } else { NETWORK };
     if !is_offered(feature) {
         let which = if asked.is_empty() { "no node" } else { "no node with the job's labels" };

@@ -46,7 +46,7 @@ use payloads::Payloads;
 use results::Results;
 use tasks::Tasks;
 
-/// Interval between searches for outputs and payloads of removed jobs.
+/// Interval at which the store is scanned for outputs and payloads of removed jobs, in order to delete them.
 const CLEAR_INTERVAL: Duration = Duration::from_mins(1);
 /// Timeout for a request to another node.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);

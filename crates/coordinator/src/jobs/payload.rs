@@ -28,9 +28,9 @@ pub const OUTPUT_BYTES_MAX: u64 = 16 << 20;
 /// Maximum number of paths that are collected from a child.
 pub const OUTPUTS_MAX: usize = 64;
 const PATH_BYTES_MAX: usize = 4096;
-/// Environment variables that tell a program which task it is.
+/// Names of the environment variables that tell a program which job, task and attempt it runs for.
 pub const TASK_VARIABLES: [&str; 3] = ["FARFORK_JOB", "FARFORK_TASK", "FARFORK_ATTEMPT"];
-/// The environment variable with a program's input.
+/// Name of the environment variable in which a task's program gets its input.
 pub const INPUT_VARIABLE: &str = "FARFORK_INPUT";
 /// Name of the global variable in which evaluated code gets its input.
 pub const INPUT_GLOBAL: &str = "INPUT";
@@ -60,7 +60,7 @@ pub struct Payload {
     pub limit_bytes: Option<u64>,
     /// Time limit for each attempt of a task, in milliseconds.
     pub task_deadline_ms: Option<u64>,
-    /// The settings that format 2 adds.
+    /// Job settings that were added in payload format 2.
     #[serde(skip)]
     pub options: Options,
 }
@@ -99,7 +99,7 @@ pub enum Work {
 /// The inputs of a job's tasks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Inputs {
-    /// This number of tasks, each of which gets only its index.
+    /// The job has this many tasks, and each task's only input is its index.
     Count(u32),
     /// One input string for each task.
     List(Vec<String>),
@@ -123,7 +123,11 @@ pub enum PayloadError {
     CommandOnly { what: &'static str },
     #[error("{what} is {number}, but must be between {least} and {most}")]
     Range { what: &'static str, number: u64, least: u64, most: u64 },
-    #[error("task {}: {} (write {{literal:input.NAME}} or turn placeholders off to keep the braces)", _0.task, _0)]
+    #[error(
+        "task {}: {} (if this is plain text and not a placeholder, write {{literal:input.NAME}} or disable placeholders)",
+        _0.task,
+        _0
+    )]
     Field(FieldError),
     #[error("input {task} is not JSON: {why}")]
     NotJson { task: usize, why: String },
@@ -133,7 +137,7 @@ pub enum PayloadError {
     Malformed(String),
 }
 
-/// Remaining space in a message to a child.
+/// Number of bytes left in the message that sends a task's command or code to the guest's agent.
 struct Budget {
     left: usize,
     all: usize,
@@ -148,7 +152,7 @@ impl Budget {
     }
 }
 
-/// The task for which a command or code is filled in.
+/// Identifies the task attempt whose values replace the placeholders in a command or code.
 #[derive(Clone, Copy, Debug)]
 pub struct TaskContext<'a> {
     /// The job's ID, as text.
@@ -214,7 +218,8 @@ impl Payload {
         Ok(payload)
     }
 
-    /// Checks a new job: its limits, its placeholders, and that the command or code of every task fits into a message.
+    /// Validates the payload of a new job: its size limits, its placeholders, and that every task's command or code fits into
+    /// one message to the guest's agent.
     ///
     /// # Errors
     /// Returns the error of the first check that fails.
@@ -248,7 +253,7 @@ impl Payload {
         self.options != Options::default() || usage.escape || !usage.fields.is_empty() || reads_data
     }
 
-    /// Returns the terms (network rules) for the children of the job's tasks.
+    /// Returns the [`Terms`] of the machines that run the job's tasks, which carry the job's egress rules.
     #[must_use]
     pub fn terms(&self) -> Terms {
         let egress = self.options.egress.clone().map(|Rules { allow, deny }| Egress { allow, deny });
@@ -295,7 +300,7 @@ impl Payload {
         if let Some(name) = self.env.keys().find(|name| name.is_empty() || name.contains(['=', '\0'])) {
             return Err(PayloadError::BadName { name: name.chars().take(64).collect() });
         }
-        // Errors name the position, not the value, which may be a password.
+        // The error says which argument or variable is invalid, but does not quote its value, which may be a password.
         let arguments = if let Work::Exec(arguments) = &self.work { &arguments[..] } else { &[] };
         let texts = self.outputs.iter().map(|path| ("a file to keep".to_owned(), path));
         let texts = texts.chain(self.workdir.iter().map(|path| ("workdir".to_owned(), path)));
@@ -324,7 +329,8 @@ impl Payload {
         Ok(())
     }
 
-    /// Checks the task with the longest input. If its command or code fits into a message, all do.
+    /// Checks that the command or code of the task with the longest input fits into one message to the agent. If so, those of
+    /// all other tasks fit too.
     fn check_longest(&self) -> Result<(), PayloadError> {
         let longest = match &self.inputs {
             Inputs::Count(count) => *count - 1,
@@ -414,7 +420,8 @@ impl Payload {
                 Piece::Escaped(name) => Cow::Owned(format!("{{{name}}}")),
                 Piece::Index => Cow::Owned(context.task.to_string()),
                 Piece::Input => Cow::Borrowed(self.inputs.of(context.task).unwrap_or("{input}")),
-                // A new job with a missing field is refused. Jobs that older nodes have accepted keep the placeholder as text.
+                // New jobs with a missing field are refused at submission. An older node may have accepted such a job, though;
+                // then the placeholder stays as literal text.
                 Piece::Field(name) if !fields.has(name) => Cow::Owned(format!("{{input.{name}}}")),
                 Piece::Field(name) => {
                     fields.value(name).map_err(|why| PayloadError::Field(FieldError::new(context.task as usize, name, why)))?

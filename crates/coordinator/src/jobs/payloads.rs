@@ -22,7 +22,8 @@ use crate::outputs::{Store, StoreError, blocking};
 
 /// API path at which nodes read and write payloads. The payload's digest is appended.
 pub const PAYLOADS: &str = "/v1/between/payloads/";
-/// Timeout for the second, concurrent round of requests for a payload. The payload may be large, and the link slow.
+/// Timeout for fetching a payload in the second round, which retries the nodes that timed out in the first. It is long because
+/// the payload may be large, and the link slow.
 const SLOW_FETCH_TIMEOUT: Duration = Duration::from_secs(60);
 /// Delay before a payload is requested again after no node had it.
 const NOT_FOUND_BACKOFF: Duration = Duration::from_secs(5);
@@ -41,7 +42,7 @@ pub enum PayloadUnavailable {
     Store(#[from] StoreError),
 }
 
-/// Cache of recent payloads and of those still in use, so that no payload is in memory twice.
+/// Cache of recently used payloads and of payloads still in use, so that no payload is in memory twice.
 #[derive(Default)]
 struct Cache {
     /// Recent payloads, oldest first.
@@ -79,7 +80,7 @@ impl Cache {
     }
 }
 
-/// Access to the payloads of jobs, on any node.
+/// Reads job payloads from this node's store or from other nodes, and replicates the payloads of new jobs.
 #[derive(Clone)]
 pub struct Payloads {
     store: Arc<Store>,
@@ -88,7 +89,7 @@ pub struct Payloads {
 }
 
 impl Payloads {
-    /// Creates an accessor with an empty cache.
+    /// Creates a `Payloads` with an empty cache.
     #[must_use]
     pub fn new(store: Arc<Store>, member: Arc<Membership>) -> Self {
         Self { store, member, cache: Arc::default() }
@@ -182,11 +183,12 @@ impl Payloads {
             let digest = blocking(move || store.put_payload(&here)).await?;
             let (own, voters) = (self.member.node(), self.member.consensus.voters());
             let mut have = usize::from(voters.contains(&own));
-            // Learners fetch the payload when they run its tasks.
+            // Send the payload only to voters. Learners fetch the payload when they run one of the job's tasks.
             let requests = voters.iter().filter(|node| **node != own).map(|node| {
                 let (member, payload, node) = (Arc::clone(&self.member), payload.clone(), *node);
                 let path = format!("{PAYLOADS}{digest}");
-                // The copies continue after a majority is reached, so that more nodes have the payload.
+                // Send in a background task, so that the remaining transfers continue after a majority of voters has the
+                // payload.
                 tokio::spawn(async move {
                     let request = member.request_raw(node, None, Method::PUT, &path, Some(payload)).await;
                     request.is_ok_and(|(status, _)| status.is_success())
@@ -205,7 +207,7 @@ impl Payloads {
     }
 }
 
-/// Timeout for a payload to reach a majority.
+/// Timeout for a majority of the voters to store a payload.
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Reason why a payload was not stored by a majority.

@@ -19,7 +19,8 @@ const INPUT_FILE: &str = "farfork-input";
 const INPUT_FILE_VARIABLE: &str = "FARFORK_INPUT_FILE";
 const SIGKILL: i32 = 9;
 
-/// A task's output so far. It outlives the connection to the agent, so nothing is lost if that is interrupted.
+/// A task's output so far. It is kept apart from the connection to the agent, so the output survives if the connection is
+/// interrupted.
 #[derive(Debug, Default)]
 pub struct Log(Mutex<Produced>);
 
@@ -30,7 +31,7 @@ pub struct Produced {
     pub output: Capture,
     /// Tar archive of the collected files; empty if there are none.
     pub files: Vec<u8>,
-    /// Remarks for the result's `detail`.
+    /// Notes for the user, which go into the `detail` field of the task's result.
     pub notes: Vec<String>,
 }
 
@@ -40,7 +41,7 @@ impl Log {
         self.0.lock()
     }
 
-    /// Adds a remark, unless it is a duplicate.
+    /// Adds a note for the `detail` field of the task's result, unless the same note is already there.
     pub fn note(&self, note: String) {
         let mut produced = self.lock();
         if !produced.notes.contains(&note) {
@@ -128,7 +129,8 @@ async fn exec(guest: &mut Guest, payload: &Payload, context: TaskContext<'_>, lo
             let mut with_input = program.clone();
             with_input.environment.insert(0, (INPUT_VARIABLE.to_owned(), input.to_owned()));
             match guest.run(with_input, false).await {
-                // This older agent accepts only one frame per command, and the input variable does not fit. Run without it.
+                // This older agent needs the whole command in one frame, and the input's environment variable does not fit. Run
+                // the command without that variable.
                 Err(GuestError::Older(_)) => {
                     log.note(format!("{INPUT_VARIABLE} is not set: it is too long for the template's agent"));
                     guest.run(program, false).await?;

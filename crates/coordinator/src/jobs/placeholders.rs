@@ -12,12 +12,12 @@ const ESCAPE: &str = "literal:";
 const FIELDS_SHOWN: usize = 12;
 const NAME_SHOWN: usize = 64;
 
-/// A part of a command, of code or of a variable's value.
+/// A piece of a job's command, code or variable value: either literal text or one placeholder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Piece<'a> {
     /// Ordinary text.
     Text(&'a str),
-    /// An escaped placeholder, which becomes this name in braces.
+    /// An escaped placeholder, `{literal:NAME}`, with its NAME. It expands to the text `{NAME}`.
     Escaped(&'a str),
     /// The placeholder `{index}`.
     Index,
@@ -46,23 +46,23 @@ pub fn pieces(text: &str) -> impl Iterator<Item = Piece<'_>> {
 /// The placeholders that a job uses.
 #[derive(Debug, Default)]
 pub struct Usage<'a> {
-    /// Whether there is an `{input}`.
+    /// Whether the job uses the `{input}` placeholder.
     pub input: bool,
-    /// The names in `{input.NAME}`.
+    /// The field names that the job uses in `{input.NAME}` placeholders.
     pub fields: BTreeSet<&'a str>,
     /// Whether there is an escaped placeholder.
     pub escape: bool,
 }
 
-/// A field placeholder that cannot be filled in.
+/// Error for an `{input.NAME}` placeholder that cannot be replaced with a value from a task's input.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("{{input.{field}}} cannot be filled in: {why}")]
 pub struct FieldError {
-    /// The first task that is affected.
+    /// Index of the first task whose input causes the error.
     pub task: usize,
     /// The field's name, shortened if it is long.
     pub field: String,
-    /// The cause.
+    /// Why the placeholder cannot be filled in.
     pub why: String,
 }
 
@@ -87,7 +87,8 @@ impl<'a> Usage<'a> {
         self.input || !self.fields.is_empty()
     }
 
-    /// Checks that every input has every field. `inputs` is empty for a job that has only a number of tasks.
+    /// Checks that every input has every field that an `{input.NAME}` placeholder names. `inputs` is empty for a job that was
+    /// given a task count instead of inputs.
     ///
     /// # Errors
     /// Fails for the first input that lacks a field, or has a value that cannot be passed to a program.

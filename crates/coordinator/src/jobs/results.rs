@@ -29,7 +29,7 @@ use crate::outputs::blocking;
 pub const OUTPUTS: &str = "/v1/between/outputs/read";
 /// Maximum size of the outputs in one response, unless a single output is larger.
 pub const ANSWER_BYTES: usize = 8 << 20;
-/// How long a node that did not respond is skipped.
+/// How long a node that did not respond is left out of further requests for outputs.
 const UNRESPONSIVE_BACKOFF: Duration = Duration::from_secs(10);
 /// Timeout for a request for outputs. Allows an extra second per MiB of [`ANSWER_BYTES`], since links can be slow.
 const OUTPUTS_TIMEOUT: Duration = REQUEST_TIMEOUT.saturating_add(Duration::from_secs(ANSWER_BYTES as u64 >> 20));
@@ -53,7 +53,8 @@ pub struct Results {
     /// Nodes that did not respond, and when. They are skipped for [`UNRESPONSIVE_BACKOFF`].
     silent: Arc<Mutex<BTreeMap<NodeId, Instant>>>,
     tasks: Arc<Tasks>,
-    /// The last stopped job whose outputs this node waited for. Later reads of that job's results skip the wait.
+    /// The most recent cancelled or timed-out job for which this node waited until all nodes had stored its outputs. Later
+    /// reads of that job's results skip the wait.
     awaited: Arc<Mutex<Option<(JobId, Epoch)>>>,
 }
 
@@ -77,17 +78,18 @@ impl Results {
         self.find(state, job, &[(task, output)], true).await.records.remove(&task)
     }
 
-    /// Like [`Self::record`], for a task that was stopped with its job.
+    /// Like [`Self::record`], for a task that was killed because its job was cancelled or exceeded its deadline.
     pub async fn record_of_stopped(&self, state: &State, job: JobId, task: u32) -> Option<Record> {
         stopped::of(state, job, task)?;
         self.find_stopped(state, job, &[task], true).await.records.pop().map(|(_, record)| record)
     }
 
-    /// Finds the records of these tasks, as many as fit into one response from each node.
+    /// Fetches the stored output records of the `wanted` tasks, as many as fit into one response from each node.
     async fn find(&self, state: &State, job: JobId, wanted: &[(u32, Output)], with_files: bool) -> Found {
         let mut found = Found::default();
         let mut left: Vec<(u32, Output)> = wanted.to_vec();
-        // Try a reachable node first. If both are reachable, prefer the node that ran the task.
+        // An output is on up to two nodes. Ask a reachable node first; if both are reachable, start with the node that ran the
+        // task.
         for turn in 0..2 {
             let mut by_node: BTreeMap<NodeId, Vec<Attempt>> = BTreeMap::new();
             for (task, output) in &left {
@@ -193,8 +195,8 @@ impl Results {
     }
 }
 
-/// Returns the tasks that did not fit into a node's response. `tries` is the request, in order. A truncated response says
-/// nothing about the attempts after its last record.
+/// Returns the tasks whose records did not fit into a node's response. `tries` lists the requested attempts, in order. If the
+/// response is truncated, the node may still have the attempts that follow its last record.
 fn omitted_tasks<'a>(tries: &'a [Attempt], response: &Told) -> impl Iterator<Item = u32> + use<'a> {
     let last = response.records.last().filter(|_| response.is_cut).map(|(of, _)| *of);
     let from = last.and_then(|last| tries.iter().position(|of| *of == last)).map_or(tries.len(), |last| last + 1);

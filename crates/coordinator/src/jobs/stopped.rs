@@ -1,4 +1,4 @@
-//! Outputs of tasks that were stopped with their job, by a cancellation or by its deadline.
+//! Outputs of stopped tasks: tasks that were killed because their job was cancelled or exceeded its deadline.
 //!
 //! The cluster ends such tasks at once, and records neither where they ran nor where their output is. So each node stores their
 //! records under an epoch that every node can compute, and readers query all nodes for that epoch.
@@ -11,10 +11,10 @@ use types::{Epoch, Reason};
 
 use crate::outputs::record::STOPPED_EPOCHS;
 
-/// How long a node collects files from the child of a task that is stopped.
+/// Timeout for collecting output files from the machine of a stopped task.
 pub const COLLECT_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// How a task was stopped.
+/// Why a task was stopped (job cancelled or deadline exceeded), and where its output record is stored.
 #[derive(Clone, Copy, Debug)]
 pub struct Stop {
     /// The reason in the task's result.
@@ -43,14 +43,14 @@ pub fn of(state: &State, job: JobId, task: u32) -> Option<Stop> {
     }
 }
 
-/// Whether a record under this epoch is that of a stopped task.
+/// Returns whether `epoch` is in the range reserved for the output records of stopped tasks.
 #[must_use]
 pub fn is_stop_epoch(epoch: Epoch) -> bool {
     epoch.0 >= STOPPED_EPOCHS
 }
 
-/// Returns the epoch for a job's stopped tasks. It includes the submission time, since a job that is removed and resubmitted
-/// under the same key has the same ID.
+/// Returns the epoch under which the outputs of a job's stopped tasks are stored. The epoch includes the job's submission time,
+/// since a job that is removed and resubmitted under the same idempotency key has the same ID.
 pub(super) fn epoch_of(job: &Job) -> Epoch {
     Epoch(STOPPED_EPOCHS | job.submitted.0)
 }

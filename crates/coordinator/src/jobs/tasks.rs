@@ -1,4 +1,4 @@
-//! The tasks placed on this node: forks a child for each, runs the task in it, and kills it.
+//! Runs the tasks placed on this node: forks a child machine for each task, runs the task in it, and then kills the child.
 
 mod child;
 
@@ -26,10 +26,10 @@ use node::registry::{MachineState, Origin};
 use node::service::{ForkFrom, ForkOrder, ForkReport};
 use node::{Host, MachineSettings, NodeError, Service, metrics};
 
-/// Number of children forked in one call. It is small because the first child waits until the last has its identity, and its
-/// timer ticks cost CPU time meanwhile.
+/// Number of children forked in one call. The number is small because the first child's task cannot start until the last child
+/// has its identity, and a waiting guest's timer ticks cost CPU time.
 const BATCH: usize = 4;
-/// Maximum number of concurrent fork calls. With more, the children of one call wait for those of another.
+/// Maximum number of concurrent fork calls. With a higher limit, the children of one call would wait for those of another call.
 const BATCHES: usize = 4;
 
 /// The tasks placed on this node.
@@ -61,7 +61,7 @@ struct LocalRun {
     log: Arc<Log>,
 }
 
-/// An order to run a task.
+/// One task attempt that the cluster has assigned to this node, with its output buffer and its cancellation signal.
 #[derive(Clone)]
 struct Order {
     of: Attempt,
@@ -79,7 +79,8 @@ struct Batch {
 }
 
 impl Tasks {
-    /// Creates an empty set of tasks, and starts the keeper of their outputs. Must be called within a Tokio runtime.
+    /// Creates an empty set of tasks, and starts the [`Keeper`] that stores their outputs. Must be called within a Tokio
+    /// runtime.
     #[must_use]
     pub fn new(host: Arc<Host>, member: Arc<Membership>, store: Arc<Store>, payloads: Payloads) -> Arc<Self> {
         let (forks, inner, news) = (Semaphore::new(BATCHES), Mutex::default(), Notify::new());
@@ -122,7 +123,7 @@ impl Tasks {
         Some(printed)
     }
 
-    /// Starts these tasks, each under the epoch of its order.
+    /// Starts the tasks in `orders`, each given as its job, its index and the epoch of its placement.
     pub fn start(self: &Arc<Self>, orders: &[(JobId, u32, Epoch)], state: &State) {
         let mut by_job: BTreeMap<JobId, Vec<Order>> = BTreeMap::new();
         for (job, task, epoch) in orders {
@@ -155,8 +156,9 @@ impl Tasks {
         self.release(&mut self.lock(), &state, job, task);
     }
 
-    /// Removes a task whose output is stored. If its job was stopped before the outcome was recorded, the cluster does not know
-    /// where that output is. The task then stays until the output is also stored under the epoch for stopped tasks.
+    /// Removes the local entry of a task whose output is stored. If the task's job was stopped before the cluster recorded the
+    /// outcome, the cluster does not know where the output is. The entry then stays until the output is also stored under the
+    /// job's epoch for stopped tasks.
     fn release(self: &Arc<Self>, inner: &mut Inner, state: &State, job: JobId, task: u32) {
         let (Some(run), Some(stop)) = (inner.runs.get_mut(&(job, task)), stopped::of(state, job, task)) else {
             inner.runs.remove(&(job, task));
@@ -191,7 +193,7 @@ impl Tasks {
         for run in inner.runs.values() {
             run.is_over.send_replace(true);
         }
-        // None of the tasks is reported: they were assigned to an earlier incarnation.
+        // Do not report the killed tasks to the cluster: they were assigned to an earlier incarnation of this node.
         inner.runs.clear();
     }
 
@@ -201,7 +203,7 @@ impl Tasks {
     }
 
     async fn run(self: Arc<Self>, spec: Arc<JobSpec>, orders: Vec<Order>) {
-        // Fetch the payload before taking a permit, so that other batches do not wait for another node.
+        // Fetch the payload before taking a fork permit, so that a slow fetch from another node does not block other batches.
         let payload = self.payloads.of(&spec).await;
         let permit = self.forks.acquire().await.expect("the semaphore is never closed");
         let (wanted, over): (Vec<Order>, Vec<Order>) = orders.into_iter().partition(|order| !*order.is_over.borrow());
@@ -240,7 +242,7 @@ impl Tasks {
             });
         }
         for ((id, error), order) in report.failures.into_iter().zip(&mut orders) {
-            // A child that disconnected before it had its identity may have exited for a more specific reason.
+            // If the child disconnected before it got its identity, its exit reason may be more specific than the fork's error.
             let state =
                 self.host.work(move |service: &Service| Ok(service.machines().machine(&id.to_string())?.machine.state)).await;
             let reason = match state {
@@ -249,7 +251,8 @@ impl Tasks {
             };
             self.fail(vec![order], reason, &error.to_string(), began_ms).await;
         }
-        // The children of the remaining orders exited, and were removed before the fork could report them.
+        // The fork reported neither success nor failure for the remaining tasks, because their children exited and were removed
+        // first.
         self.fail(orders.collect(), Reason::ForkFailed, "the task's child exited before the task could start", began_ms).await;
     }
 
@@ -292,7 +295,7 @@ impl Tasks {
         }
     }
 
-    /// Removes a task, unless it has been placed here again under another epoch.
+    /// Removes the local entry of a task, unless the task has been placed on this node again under another epoch.
     fn drop_run(&self, of: &Attempt) {
         let mut inner = self.lock();
         if inner.runs.get(&(of.job, of.task)).is_some_and(|run| run.epoch == of.epoch) {
@@ -302,7 +305,7 @@ impl Tasks {
         self.news.notify_one();
     }
 
-    /// Records that the outputs of these tasks are stored. `kept` says where.
+    /// Records that the outputs of the `finished` tasks are stored. `kept` says which nodes have the outputs.
     fn ended(self: &Arc<Self>, finished: &[(Attempt, Outcome)], kept: Kept) {
         let state = self.member.consensus.stale();
         let mut inner = self.lock();
@@ -315,7 +318,7 @@ impl Tasks {
                 continue;
             }
             match inner.runs.get_mut(&(of.job, of.task)).filter(|run| run.epoch == of.epoch) {
-                // The task was killed in the meantime.
+                // The task was killed while its output was being stored, so its outcome is not reported.
                 Some(run) if *run.is_over.borrow() => self.release(&mut inner, &state, of.job, of.task),
                 Some(run) => {
                     run.ended = Some((*outcome, kept));

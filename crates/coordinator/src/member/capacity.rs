@@ -1,5 +1,5 @@
 //! The capacity lease: resources that this node may give to new machines without contacting the leader. Forks that the leader
-//! has not placed draw on it, and need no network round trip. Placement counts the whole lease as used.
+//! has not placed use these resources, and need no network round trip. Placement counts the whole lease as used.
 //!
 //! ```text
 //!  one child of an image that is complete here ──▶ within the lease? ──▶ proceeds    no message
@@ -36,10 +36,11 @@ const TERM: Duration = Duration::from_secs(60);
 const RENEW_AT: Duration = Duration::from_secs(40);
 /// Timeout for the leader's response. It is short because a fork waits for it.
 const GRANT_TIMEOUT: Duration = Duration::from_secs(1);
-/// A capacity request asks for a margin of `1 / SPARE_SHARE` of the node's capacity, so that the next forks find room.
+/// A request for capacity asks for an extra `1 / SPARE_SHARE` of the node's capacity, so that later forks need no request of
+/// their own.
 const SPARE_SHARE: u64 = 8;
 
-/// This node's lease, and the forks that are about to use it.
+/// This node's capacity lease, and the resources reserved for forks in progress.
 #[derive(Default)]
 pub(crate) struct CapacityLease {
     inner: Mutex<Inner>,
@@ -52,7 +53,7 @@ struct Inner {
     /// The node's incarnation. A lease is valid for one incarnation only.
     incarnation: u64,
     lease: Option<Lease>,
-    /// Resources reserved by forks in progress, which are not counted anywhere else yet.
+    /// Resources reserved by forks in progress, whose machines are not counted as running yet.
     in_flight: Resources,
 }
 
@@ -65,7 +66,7 @@ struct Lease {
     is_used: bool,
 }
 
-/// Reservation for machines that are about to start. Drop it once they run, and are counted as running.
+/// Resources reserved for machines that are about to start. Drop the reservation once the machines are counted as running.
 pub(crate) struct Room<'a> {
     capacity: &'a CapacityLease,
     room: Resources,
@@ -79,7 +80,8 @@ impl Drop for Room<'_> {
 }
 
 impl Inner {
-    /// Returns the lease if it is valid and covers `room` in addition to `taken` and the forks in progress.
+    /// Returns the lease if it has not expired and is large enough for the new reservation (`room`), the running machines
+    /// (`taken`) and the forks in progress.
     fn lease_with(&mut self, taken: Resources, room: Resources, now: Instant) -> Option<&mut Lease> {
         let mut wanted = taken;
         wanted += self.in_flight;
@@ -104,8 +106,8 @@ impl CapacityLease {
         (inner.incarnation, inner.lease) = (incarnation, None);
     }
 
-    /// Reserves room if the lease has enough. `taken` is called under the lock, so a machine that has just started may be
-    /// counted twice, but is never missed.
+    /// Reserves the resources `room` if the lease covers them. `taken` returns the resources of running machines. It is called
+    /// under the lock, so a machine that has just started may be counted twice, but is never missed.
     fn take(&self, taken: impl Fn() -> Resources, room: Resources, now: Instant) -> Option<Room<'_>> {
         let mut inner = self.lock();
         inner.lease_with(taken(), room, now)?.is_used = true;
@@ -113,7 +115,7 @@ impl CapacityLease {
         Some(Room { capacity: self, room })
     }
 
-    /// Whether the lease has room now.
+    /// Returns whether the lease covers the resources `room` in addition to the running machines and the forks in progress.
     fn has(&self, taken: impl Fn() -> Resources, room: Resources, now: Instant) -> bool {
         self.lock().lease_with(taken(), room, now).is_some()
     }
@@ -126,7 +128,7 @@ impl CapacityLease {
         wanted
     }
 
-    /// Reserves room regardless of the lease.
+    /// Reserves the resources `room` without checking that the lease covers them.
     fn take_unchecked(&self, room: Resources) -> Room<'_> {
         self.lock().in_flight += room;
         Room { capacity: self, room }
@@ -134,13 +136,14 @@ impl CapacityLease {
 }
 
 impl Membership {
-    /// Reserves room for machines if the lease has it.
+    /// Reserves resources for `count` machines with `each_bytes` of memory each. Returns `None` if the lease does not cover
+    /// them.
     pub(crate) fn reserve_in_lease(&self, count: u64, each_bytes: u64, taken: impl Fn() -> Resources) -> Option<Room<'_>> {
         self.capacity.take(taken, each(each_bytes).times(count), Instant::now())
     }
 
-    /// Whether the lease has room for `count` machines, ignoring memory. If not, the engine need not be queried for their
-    /// memory.
+    /// Returns whether the lease has room for `count` machines, ignoring their memory. If it has none, the caller can skip
+    /// asking the engine how much memory the machines need.
     pub(crate) fn may_have_room(&self, count: u64, taken: impl Fn() -> Resources) -> bool {
         self.capacity.has(taken, each(0).times(count), Instant::now())
     }
@@ -161,7 +164,7 @@ impl Membership {
             return Ok(room);
         }
         let _one_at_a_time = self.capacity.request_lock.lock().await;
-        // The previous holder of the lock may have requested enough.
+        // Check the lease again: another fork may have obtained enough capacity while this fork waited for the lock.
         if let Some(room) = self.capacity.take(&taken, room, Instant::now()) {
             return Ok(room);
         }
@@ -182,11 +185,12 @@ impl Membership {
         }
     }
 
-    /// Requests a lease of `needed` for all machines on this node that are not tasks, plus a margin if there is room.
+    /// Asks the leader for a lease that covers `needed`, the resources of all machines on this node other than job tasks. Asks
+    /// for a margin too if the node has room.
     async fn request_lease(&self, needed: Resources) -> Result<(), ClusterError> {
         let state = self.consensus.stale();
         let incarnation = self.capacity.lock().incarnation;
-        // Ignore the node's entry if it describes an earlier incarnation.
+        // Ignore this node's entry in the cluster's state if the entry describes an earlier incarnation.
         let node = state.nodes.get(&self.node).filter(|node| node.incarnation == incarnation);
         let node = node.ok_or(Refusal::UnknownNode(self.node))?;
         let capacity = node.facts.capacity;
@@ -205,7 +209,7 @@ impl Membership {
                 resources: wanted,
                 lasts_ms: u64::try_from(TERM.as_millis()).expect("the lease term fits in u64 milliseconds"),
             };
-            // Start the term before sending the request, so that the lease expires here no later than at the leader.
+            // Compute the expiry time before sending the request, so that the lease expires here no later than at the leader.
             let until = Instant::now() + TERM;
             match self.consensus.propose(None, command, self.timing.stretch(GRANT_TIMEOUT)).await? {
                 Answer::Granted(epoch) => {
@@ -244,7 +248,7 @@ impl Membership {
             if let Err(error) = self.request_lease(self.capacity.wanted(|| taken)).await {
                 tracing::debug!(%error, "cannot renew the capacity lease");
             }
-            // The next renewal happens only if a fork uses the lease before then.
+            // Mark the lease as unused, so that it is renewed again only if another fork uses it.
             if let Some(lease) = &mut self.capacity.lock().lease {
                 lease.is_used = false;
             }
@@ -252,13 +256,13 @@ impl Membership {
     }
 }
 
-/// Returns the resources charged for a number of machines with this much memory in total.
+/// Returns the resources that count against the lease for `machines` machines that use `memory_bytes` in total.
 #[must_use]
 pub fn counted((machines, memory_bytes): (u64, u64)) -> Resources {
     Resources { memory_bytes, cpu_millis: machines * EACH_CPU_MILLIS, machines }
 }
 
-/// Returns the resources charged for one machine.
+/// Returns the resources that count against the lease for one machine that uses `memory_bytes`.
 pub(crate) fn each(memory_bytes: u64) -> Resources {
     Resources { memory_bytes, cpu_millis: EACH_CPU_MILLIS, machines: 1 }
 }

@@ -20,7 +20,7 @@ use crate::raft::consensus::Peer;
 use crate::raft::wire::MESSAGE_BYTES_MAX;
 use crate::raft::{Consensus, Lane, Member, Transport, TransportError};
 
-/// ALPN of messages between members.
+/// ALPN protocol ID of the connections that carry Raft messages between members.
 pub const ALPN_RAFT: &[u8] = b"farfork-raft/1";
 /// Maximum number of cached connections. There are several to each member.
 const CONNECTIONS_MAX: usize = 4096;
@@ -33,8 +33,8 @@ pub(super) struct Quic {
     refused: Arc<Refused>,
 }
 
-/// Members that cannot be reached because of a wrong clock or another protocol version. Each is logged once, until it is
-/// reached again.
+/// Addresses of members that cannot be reached because of clock skew or a protocol version mismatch. The failure is logged once
+/// per member, and again only after the member has been reached in between.
 #[derive(Default)]
 struct Refused(Mutex<HashSet<SocketAddr>>);
 
@@ -57,7 +57,7 @@ impl Refused {
     }
 }
 
-/// A connection's address, the node that is expected there, and its lane.
+/// Key of a cached connection: the address, the node expected at that address, and the kind of Raft traffic (lane).
 type ConnectionKey = (SocketAddr, Option<NodeId>, Lane);
 
 impl Quic {

@@ -9,21 +9,22 @@ use control::state::{Holder, ImageKey};
 use parking_lot::{Mutex, MutexGuard};
 use types::{Epoch, NodeId};
 
-/// A claim that has not appeared in the state after this time was lost, or has already been superseded.
+/// Time after which a claim that has not appeared in the cluster's state is dropped, because it was lost or superseded.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The images that are announced, but not yet known to be accepted.
+/// The images that this node has announced to the cluster, but that its replica of the state does not list on this node yet.
 #[derive(Default)]
 pub(crate) struct Claims(Mutex<BTreeMap<ImageKey, Claim>>);
 
 struct Claim {
     since: Instant,
-    /// The state's epoch when the claim was made. Only orders with a later epoch take the claim into account.
+    /// The cluster's latest epoch when the claim was made. An order to release the image overrides the claim only if the order
+    /// has a later epoch.
     epoch: Epoch,
 }
 
 impl Claims {
-    /// Records a claim. Must be called before the claim is proposed.
+    /// Records that this node is announcing the image `key`. Must be called before the announcement is proposed to the cluster.
     pub(crate) fn add(&self, key: ImageKey, epoch: Epoch) {
         self.lock().insert(key, Claim { since: Instant::now(), epoch });
     }
@@ -37,8 +38,9 @@ impl Claims {
         self.lock().contains_key(key)
     }
 
-    /// Returns the images whose claims `state` does not show yet. If `state` shows that this node is still fetching an image,
-    /// the image is left out but its claim is kept: an order to drop the partial copy may precede the claim in the log.
+    /// Returns the announced images that `state` does not list on this node yet. If `state` shows that this node is still
+    /// fetching an image, the image is left out but its claim is kept: an order to drop the partial copy may precede the
+    /// announcement in the log.
     pub(crate) fn open(&self, state: &State, node: NodeId) -> BTreeSet<ImageKey> {
         let holder = |key: &ImageKey| state.images.get(key).and_then(|image| image.holders.get(&node));
         let mut claims = self.lock();

@@ -144,7 +144,7 @@ impl Member {
         Self::read(data)
     }
 
-    /// Like [`Self::open`], but also reads what an interrupted repair has left.
+    /// Like [`Self::open`], but also succeeds if a repair of the data directory was interrupted.
     pub(super) fn read(data: &DataDirectory) -> Result<Option<Self>, MemberFilesError> {
         let Some(bytes) = read(data, CLUSTER)? else { return Ok(None) };
         let damaged = |file, detail: String| MemberFilesError::Damaged { directory: data.path().to_owned(), file, detail };

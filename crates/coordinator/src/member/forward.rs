@@ -32,7 +32,7 @@ use super::Membership;
 use crate::error::ClusterError;
 use crate::raft::ConsensusError;
 
-/// ALPN of requests between nodes.
+/// ALPN protocol ID of the connections that carry API requests between nodes.
 pub const ALPN_API: &[u8] = b"farfork-api/1";
 /// Timeout for opening a stream to another node.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(5);
@@ -72,8 +72,8 @@ pub trait Serve: Send + Sync + 'static {
     fn serve(&self, from: Forwarded, stream: Box<dyn Stream>) -> BoxFuture<'static, ()>;
 }
 
-/// Request extension for long-lived requests. It selects an extra connection, since a connection carries at most 256 requests
-/// and the cluster's own requests must not wait.
+/// HTTP request extension that sends a long-lived request over one of several extra connections. A connection carries at most
+/// 256 requests at a time, and long-lived requests must not block the cluster's own requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Lane(u8);
 
@@ -86,18 +86,19 @@ impl Lane {
     }
 }
 
-/// Connections to the APIs of other nodes, keyed by address and incarnation. A connection to a killed process appears healthy
-/// for seconds, and a request that was sent on it cannot be retried.
+/// Connections to the APIs of other nodes, keyed by address and incarnation so that a restarted node gets a new connection. A
+/// connection to a killed process appears healthy for seconds, and a request that was sent on it cannot be retried.
 pub(super) type Connections = Mutex<HashMap<((SocketAddr, u64), NodeId, Lane), ServiceLink>>;
 
-/// Serves requests from other nodes, once an API is set.
+/// Serves API requests from other nodes. It is registered before the API handler exists, and gets the handler from
+/// [`Self::set`].
 #[derive(Default)]
 pub struct LateApi {
     api: OnceLock<(Handle, Arc<dyn Serve>)>,
 }
 
 impl LateApi {
-    /// Sets the API. Must be called within the runtime that will serve the requests.
+    /// Sets the handler for API requests. Must be called within the Tokio runtime that will serve the requests.
     pub fn set(&self, api: Arc<dyn Serve>) {
         self.api.get_or_init(|| (Handle::current(), api));
     }
@@ -109,7 +110,8 @@ impl Streams for LateApi {
         Box::pin(async move {
             let Some((runtime, api)) = api else { return };
             let from = Forwarded { node: peer.node, is_voter: peer.role == Role::Voter };
-            // Keep API requests off the thread that serves pages.
+            // Serve API requests on the API's runtime, so that they do not delay the thread that serves memory pages to other
+            // nodes.
             let serving = runtime.spawn(async move { api.serve(from, Box::new(tokio::io::join(receive, send))).await });
             serving.await.unwrap_or_else(|error| tracing::error!(%error, "the task serving another node's request failed"));
         })
@@ -128,12 +130,12 @@ impl Membership {
         mut request: Request<Body>,
     ) -> Result<Response<Incoming>, ClusterError> {
         request.headers_mut().insert(CALLER, caller.header());
-        // The caller's credentials are for this node alone.
+        // Do not forward the caller's credentials: only this node may see them.
         request.headers_mut().remove(header::AUTHORIZATION);
         self.send(node, request).await
     }
 
-    /// Sends a request to a node, without adding a caller.
+    /// Sends a request to another node without attaching a caller's identity to it.
     ///
     /// # Errors
     /// Fails if the node is unknown or unreachable, or does not respond.
@@ -205,7 +207,7 @@ impl Membership {
         others.map(|(id, _)| *id).collect()
     }
 
-    /// Finds the other node that has one of the caller's machines. `None` if no node that responds has it.
+    /// Finds which other node has the caller's machine `machine`. Returns `None` if no node that responds has the machine.
     ///
     /// # Errors
     /// [`ClusterError::AmbiguousMachine`] if several nodes have a match.

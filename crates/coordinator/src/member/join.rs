@@ -41,9 +41,9 @@ pub struct Request {
 enum RequestKind {
     /// Join the cluster with a token's secret.
     Join { name: Name, secret: [u8; 32] },
-    /// Renew the certificate of a node that has a valid one.
+    /// Renew the certificate of a member whose current certificate is still valid.
     Renew,
-    /// Return the voter's time.
+    /// Return the time of the voter's clock, so that the sender can detect clock skew.
     Clock,
     /// Replace the node that has this certificate. `signature` is that node's signature of [`replacement_message`].
     Replace { certificate: Vec<u8>, signature: Vec<u8> },
@@ -56,14 +56,14 @@ pub enum Reply {
     Admitted(Box<Admitted>),
     /// The node is refused.
     Refused {
-        /// The reason.
+        /// Why the node is refused.
         message: String,
         /// A suggestion for fixing the error.
         remedy: String,
     },
     /// This voter cannot handle the request, but another voter may.
     Elsewhere {
-        /// The reason.
+        /// Why this voter cannot handle the request.
         message: String,
     },
     /// The voter's time.
@@ -167,8 +167,8 @@ pub async fn replace(
     ask_voters(identity, voters, authority, RequestKind::Replace { certificate, signature }).await
 }
 
-/// Returns the message that an old key signs for a new one: the CA fingerprint, the old ID, the new ID and the new key's
-/// digest. All parts have a fixed length.
+/// Returns the message that a node signs with its old key to authorize its new key: the CA fingerprint, the old ID, the new ID
+/// and the new key's digest. All parts have a fixed length.
 fn replacement_message(authority: Fingerprint, old: &Certificate, new: &Certificate) -> Vec<u8> {
     let (old, id, key) = (old.peer().node, new.peer().node, new.key_digest());
     let parts: [&[u8]; 5] = [
@@ -191,7 +191,8 @@ async fn ask_voters(
     for address in voters {
         match ask_voter(identity, *address, authority, &kind).await {
             Err(error) if !matches!(error, JoinError::Refused { .. }) => {
-                // Prefer the error of a voter that may have received the request.
+                // If all voters fail, report the error of a voter that may have received the request in preference to other
+                // errors.
                 let may_have_received = !matches!(error, JoinError::Unreachable(_) | JoinError::Clocks { .. });
                 if may_have_received || last.is_none() {
                     last = Some(error);
@@ -235,7 +236,7 @@ fn encode_request(kind: &RequestKind) -> Bytes {
 }
 
 fn decode_reply(bytes: &Bytes) -> Result<Reply, JoinError> {
-    postcard::from_bytes(bytes).map_err(|error| JoinError::Unable { message: format!("invalid response: {error}") })
+    postcard::from_bytes(bytes).map_err(|error| JoinError::Unable { message: format!("invalid reply from voter: {error}") })
 }
 
 /// Converts an unexpected reply to an error.
@@ -243,7 +244,7 @@ fn unexpected(reply: Reply) -> JoinError {
     match reply {
         Reply::Refused { message, remedy } => JoinError::Refused { message, remedy },
         Reply::Elsewhere { message } => JoinError::Unable { message },
-        Reply::Admitted(_) | Reply::Clock { .. } => JoinError::Unable { message: "unexpected response type".to_owned() },
+        Reply::Admitted(_) | Reply::Clock { .. } => JoinError::Unable { message: "unexpected reply from voter".to_owned() },
     }
 }
 
@@ -263,7 +264,7 @@ fn format_hours(time: Duration) -> String {
     format!("{} h {} min", minutes / 60, minutes % 60)
 }
 
-/// Returns one named request of each kind, for the fuzzing corpora.
+/// Returns one encoded request of each kind, each with a name, as seeds for the fuzzing corpora.
 #[cfg(feature = "testing")]
 pub(crate) fn requests() -> [(&'static str, Vec<u8>); 4] {
     let name = Name::parse("node-2").expect("the name is valid");
@@ -317,7 +318,8 @@ pub fn read(request: &[u8]) -> Result<Request, Reply> {
 
 fn refused(refusal: &Refusal) -> Reply {
     let remedy = match refusal {
-        // The usual remedy needs a running node, which the sender does not have.
+        // The usual advice for this refusal requires a running node, but the sender's node cannot start, so give different
+        // advice.
         Refusal::UnknownNode(_) => "join the node again, with an empty data directory and a new token",
         other => other.remedy(),
     };
@@ -393,7 +395,8 @@ impl Membership {
         }
     }
 
-    /// Replaces a member with a node that has a new key, if that node proves that it has the member's key.
+    /// Admits a node with a new ID and key in place of an existing member, if the node proves that it has that member's old
+    /// key.
     async fn admit_replacement(
         &self,
         presented: &Certificate,
@@ -412,7 +415,7 @@ impl Membership {
         }
         let name = Name::parse(&old.peer().name).map_err(|error| refused_for(&error))?;
         let (old, new, proven) = (old.peer().node, presented.peer().node, presented.key_digest());
-        // Check first, so that removed nodes cannot write to the log.
+        // Check the request before proposing it, so that removed nodes cannot add entries to the Raft log.
         if check_replace(&self.consensus.stale(), old, (new, proven)).is_err() {
             let state = self.read().await.map_err(|error| Reply::Elsewhere { message: error.to_string() })?;
             check_replace(&state, old, (new, proven)).map_err(|refusal| {

@@ -59,10 +59,10 @@ use token::JoinToken;
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for receiving a message from another member, which may be a whole snapshot.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum number of images lent to other nodes. The oldest loan is evicted first.
+/// Maximum number of read permissions that [`Membership::lend`] remembers. The oldest permission is evicted first.
 const LENT_MAX: usize = 4096;
-/// CPU charged for a machine that is not a task, in thousandths of a CPU. Most such machines are idle, so memory limits their
-/// number.
+/// CPU time that counts against a node's capacity for each machine that does not run a job task, in thousandths of a CPU. It is
+/// small because most such machines are idle, so memory limits their number.
 pub const EACH_CPU_MILLIS: u64 = 1;
 
 /// This node as a member of the cluster.
@@ -85,7 +85,8 @@ pub struct Membership {
     pub(crate) capacity: capacity::CapacityLease,
     pub(crate) claims: Claims,
     pub(crate) timing: Timing,
-    /// Images that other nodes may read because a user forks them there, with the time of each loan.
+    /// Images that another node may read from this node because a user forks them on that node, each with the time at which the
+    /// permission was given.
     lent: Mutex<BTreeMap<(NodeId, ImageKey), Instant>>,
 }
 
@@ -102,7 +103,7 @@ pub struct Settings {
     pub timing: Timing,
 }
 
-/// A member's network services. They can be registered with the server before their handlers exist.
+/// A member's network services. They can be registered with the QUIC server at startup, and get their request handlers later.
 #[derive(Default)]
 pub struct LateServices {
     raft: Arc<DeferredHandler>,
@@ -201,7 +202,8 @@ impl Membership {
         services.api.set(api);
     }
 
-    /// Whether a node may read an image from this node: the cluster lists it as a holder, or the image was lent to it.
+    /// Returns whether `node` may read an image from this node. It may if the cluster lists `node` as a holder of the image, or
+    /// if [`Self::lend`] has given it permission.
     #[must_use]
     pub fn may_read(&self, node: NodeId, tenant: &Tenant, image: Digest) -> bool {
         let key = ImageKey { tenant: tenant.clone(), digest: image };
@@ -311,8 +313,8 @@ impl Membership {
     /// Fails if either command is refused, or is not known to be committed in time.
     pub async fn publish(&self, name: &FullName, digest: Digest, facts: ImageFacts, once: Uuid) -> Result<(), ClusterError> {
         let FullName { tenant, name } = name;
-        // Use the current incarnation even if the cluster does not know it yet: its registration will discard whatever earlier
-        // incarnations have reported.
+        // Use this node's current incarnation even if it is not registered with the cluster yet. Registering the incarnation
+        // will discard whatever earlier incarnations have reported.
         let incarnation = self.capacity.incarnation();
         self.claim(ImageKey { tenant: tenant.clone(), digest }, facts, incarnation).await?;
         self.propose(Some(once), Command::PutTemplate { tenant: tenant.clone(), name: name.clone(), digest }).await?;

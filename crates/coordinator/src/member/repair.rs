@@ -38,7 +38,7 @@ pub struct Repair {
     place: MemberRecord,
     root: Root,
     plan: Plan,
-    /// Whether the new ID has not been sent to any voter yet.
+    /// Whether the new node ID was just generated, so that no voter has seen it yet.
     is_new: bool,
 }
 
@@ -51,7 +51,7 @@ pub struct Repaired {
     pub name: Name,
     /// Whether the node is a voter.
     pub is_voter: bool,
-    /// Name of the file in the data directory with the remains of the old log.
+    /// Name under which the damaged log was kept in the data directory, or `None` if there was no log.
     pub set_aside: Option<String>,
 }
 
@@ -90,7 +90,7 @@ struct Admission {
 
 type Step = fn(&mut DataDirectory, &Plan, &Admission) -> Result<(), MemberFilesError>;
 
-/// The installation steps, in order. Each is idempotent.
+/// The steps that install the new identity and an empty log in the data directory, in order. Each step is idempotent.
 const STEPS: [Step; 9] = [
     set_log_aside,
     create_log,
@@ -100,11 +100,11 @@ const STEPS: [Step; 9] = [
     |data, _, given| write(data, CERTIFICATE, given.admitted.certificate.as_bytes()),
     |data, plan, _| data.become_node(plan.node).map_err(|source| failed(data, "node.json", source)),
     |data, _, given| MemberRecord::of(&given.name, given.admitted.seeds.clone()).write(data),
-    // From now on the node can start.
+    // Removing the repair plan completes the repair, and allows the node to start again.
     |data, _, _| data.remove(PLAN).map_err(|source| failed(data, PLAN, source)),
 ];
 
-/// Whether a repair was admitted by a voter but not finished.
+/// Returns whether a voter has admitted the node under its new ID, but the repair was interrupted before it finished.
 ///
 /// # Errors
 /// Fails if `repair.json` cannot be read.
@@ -164,7 +164,7 @@ impl Repair {
         })
     }
 
-    /// Persists the voter's reply. From here on the directory no longer belongs to the old node.
+    /// Persists the voter's reply. After this, the data directory can no longer be used under the node's old identity.
     fn record_admission(&mut self, admitted: Admitted) -> Result<(), MemberFilesError> {
         let given = Identity::from_pem(admitted.certificate.as_bytes(), self.plan.key.as_bytes())?;
         if *given.node().as_uuid() != self.plan.node {
@@ -245,7 +245,8 @@ fn check_damaged(data: &DataDirectory) -> Result<(), MemberFilesError> {
     }
 }
 
-/// Reads the node's old identity. Missing files are not regenerated, since a new key would prove nothing.
+/// Reads the node's old key and certificate. Missing files are not regenerated, since only the old key can prove the node's
+/// identity to the voters.
 fn old_identity(data: &DataDirectory) -> Result<Identity, MemberFilesError> {
     let missing = |file| MemberFilesError::Missing { directory: data.path().to_owned(), file };
     let certificate = read(data, CERTIFICATE)?.ok_or_else(|| missing(CERTIFICATE))?;
@@ -255,8 +256,8 @@ fn old_identity(data: &DataDirectory) -> Result<Identity, MemberFilesError> {
 
 fn set_log_aside(data: &mut DataDirectory, _: &Plan, given: &Admission) -> Result<(), MemberFilesError> {
     let Some(name) = &given.set_aside else { return Ok(()) };
-    // The new name was unused when it was chosen. If a file has that name now, this step has already run, and the current log
-    // is the new log.
+    // The name for the damaged log was unused when it was chosen. If a file has that name now, this step has already run, and
+    // the current log is the new log.
     let of = |source| failed(data, LOG, source);
     if data.has(name).map_err(of)? { Ok(()) } else { data.rename(LOG, name).map_err(of) }
 }
@@ -283,7 +284,8 @@ mod tests {
     use crate::member::seal::Passphrase;
     use node::quic::Credentials;
 
-    /// Creates a cluster's first member with `log` as its log. Returns its repair, and the reply that a voter would send.
+    /// Creates the data directory of a cluster's first member, with `log` as the contents of its Raft log. Returns the repair
+    /// begun on that directory, and the reply that a voter would send.
     fn damaged(path: &Path, log: Option<&[u8]>) -> (Repair, Admitted) {
         let data = DataDirectory::open(&path.join("data")).unwrap();
         let credentials = Credentials::open(&data, None).unwrap();

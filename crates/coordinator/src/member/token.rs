@@ -24,7 +24,7 @@ pub struct JoinToken {
     pub authority: Digest,
     /// The name that the node will have.
     pub name: Name,
-    /// The secret that proves that a node has the token.
+    /// Random secret that the joining node presents to a voter to prove that it was given the token.
     pub secret: [u8; 32],
 }
 
@@ -58,14 +58,14 @@ impl JoinToken {
 impl fmt::Display for JoinToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut bytes = postcard::to_stdvec(self).expect("serialization cannot fail");
-        // The checksum distinguishes a mistyped token from an expired one.
+        // Append a checksum, so that a mistyped token can be told apart from an expired token.
         let sum = blake3::hash(&bytes);
         bytes.extend(&sum.as_bytes()[..4]);
         write!(f, "{PREFIX}{}", hex(&bytes))
     }
 }
 
-/// Leaves out the secret.
+/// Omits the token's secret, so that it cannot end up in logs.
 impl fmt::Debug for JoinToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("JoinToken").field("addresses", &self.addresses).field("name", &self.name).finish_non_exhaustive()

@@ -18,7 +18,7 @@ use super::tags::{DEFAULT_TAG, SNAPSHOT, build_id, generated_id, is_generated, n
 use super::{OperationError, Operations};
 use crate::member::Membership;
 
-/// Time that another node may take to list its images.
+/// Timeout for another node to list its images.
 const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Template with all of its builds.
@@ -40,9 +40,11 @@ pub struct TaggedBuild {
     pub id: Uuid,
     /// Tags that point at the image; never empty.
     pub tags: Vec<String>,
-    /// Unix time of the build in milliseconds: from its generated name, or else set by [`Operations::describe_builds`].
+    /// Time of the build in milliseconds since 1970. It is taken from the build's generated name, or else set by
+    /// [`Operations::describe_builds`].
     pub created_ms: Option<u64>,
-    /// Description of the image, set by [`Operations::describe_builds`]. The replicated state has no sizes.
+    /// Description of the image. [`Operations::describe_builds`] fetches it from a node, because the replicated state lacks the
+    /// machine's sizes.
     pub image: Option<Image>,
 }
 
@@ -63,7 +65,8 @@ impl Operations {
         Ok(TaggedTemplate::named(&*self.member()?.read().await?, name))
     }
 
-    /// Fetches the sizes of builds from the nodes that hold them. They stay unknown if a node does not respond.
+    /// Fetches the image descriptions of builds from the nodes that hold the images. A build's description stays `None` if its
+    /// node does not respond.
     ///
     /// # Errors
     /// [`OperationError`] if this node cannot list its own images.
@@ -121,7 +124,8 @@ impl TaggedTemplate {
             if !caller.sees(tenant) || is_generated(name) || id.is_some_and(|id| source_of(SNAPSHOT, id.as_str()).is_some()) {
                 continue;
             }
-            // In the name of an ordinary template, such as `python3.12`, a dot does not start a tag.
+            // Only templates made by a build have tags. In other template names, such as `python3.12`, a dot is part of the
+            // name.
             let family = FullName { tenant: tenant.clone(), name: if id.is_some() { untagged(name) } else { name.clone() } };
             let tag = tag_of(&family.name, name).unwrap_or(DEFAULT_TAG);
             all.entry(family.clone()).or_insert(Self { name: family, builds: Vec::new() }).add(state, tag, *digest, id);
@@ -144,7 +148,7 @@ impl TaggedTemplate {
         (!template.builds.is_empty()).then_some(template)
     }
 
-    /// Adds a tag. `generated` is the generated name of its image, if it has one.
+    /// Adds a tag that points at the image `digest`. `generated` is the name that a build generated for the image, if any.
     fn add(&mut self, state: &State, tag: &str, digest: Digest, generated: Option<&Name>) {
         if let Some(build) = self.builds.iter_mut().find(|build| build.digest == digest) {
             build.tags.push(tag.to_owned());

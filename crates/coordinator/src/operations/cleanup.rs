@@ -1,4 +1,5 @@
-//! Background tasks that free what nothing refers to any more: outputs of removed jobs, and images that only this node knows.
+//! Background tasks that free unused data: the outputs of removed jobs, and unused images that are not registered with the
+//! cluster.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,7 +13,8 @@ use super::Operations;
 use crate::outputs::blocking;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval between searches of the store when no job was removed. Outputs may arrive after their job's removal.
+/// Interval at which the store is scanned for outputs of removed jobs even if no job was just removed. This is needed because
+/// outputs may arrive after their job's removal.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(30);
 /// How long an unused image is kept when the node is short of memory.
 const LOW_MEMORY_GRACE: Duration = Duration::from_secs(3);
@@ -44,7 +46,8 @@ impl Operations {
         }
     }
 
-    /// Frees images left over from forks and branches, until the runtime shuts down. The leader handles the cluster's images.
+    /// Frees images left over from forks and branches, until the runtime shuts down. Images that are registered with the
+    /// cluster are left alone, because the leader decides when to release them.
     pub(super) async fn free_unused_images(self) {
         let Ok(member) = self.member() else { return };
         loop {

@@ -1,4 +1,4 @@
-//! Replicates the files of paused machines to two nodes, and deletes them when the machine runs again.
+//! Replicates the file of each paused machine to two nodes, and deletes the copies when the machine is resumed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -25,7 +25,8 @@ const TEND_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before retrying after no node has accepted a copy.
 const COPY_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Returns the nodes that could store a copy, in an order that differs for each machine.
+/// Returns the nodes that could store another copy of a paused machine. The order differs for each machine, to spread the
+/// copies.
 pub(super) fn copy_candidates(state: &State, id: MachineId, holders: &[NodeId]) -> Vec<NodeId> {
     let open = state.nodes.iter().filter(|(node, of)| of.is_open() && !holders.contains(node));
     let mut nodes: Vec<NodeId> = open.map(|(node, _)| *node).collect();
@@ -59,7 +60,7 @@ impl Operations {
         outcome
     }
 
-    /// Copies a paused machine from this node's file to one of these nodes.
+    /// Copies the file of a paused machine from this node to one of the nodes in `to`.
     pub(super) async fn replicate(&self, id: MachineId, to: Vec<NodeId>) -> Result<(), OperationError> {
         let _guard = self.lock_machine(id).await;
         let paused = entry(&*self.member()?.read().await?, id)?;
@@ -79,7 +80,7 @@ impl Operations {
     pub(super) fn send_decided(&self, id: MachineId, image: &ImageKey, node: NodeId) {
         let (own, image) = (self.clone(), image.clone());
         tokio::spawn(async move {
-            // A lost request would leave the file on that node for minutes.
+            // Retry on failure: if the request is lost, the other node keeps an obsolete file for minutes.
             for _ in 0..DECIDED_ATTEMPTS {
                 if own.order_other(node, Order::Decided(id, image.clone()), TEND_INTERVAL * 5).await.is_ok() {
                     return;
@@ -89,7 +90,7 @@ impl Operations {
         });
     }
 
-    /// Reads an image from another node, as a fork would, and saves it.
+    /// Fetches a paused machine's image from another node, as a remote fork would, and saves it to this node's disk.
     pub(super) async fn save_copy(&self, id: MachineId, image: ImageKey, from: NodeId) -> Result<(), OperationError> {
         let _guard = self.lock_machine(id).await;
         let holder = self.member()?.consensus.stale().nodes.get(&from).map(|node| node.facts.address);
@@ -112,7 +113,8 @@ impl Operations {
         Ok(saved?)
     }
 
-    /// Waits until an image is settled, which saving requires. If it never settles, saving reports the cause.
+    /// Waits until the whole image has arrived on this node (is settled), which is required for saving it. If the transfer
+    /// fails, the later attempt to save the image reports the cause.
     pub(super) async fn until_settled(&self, image: types::ImageId) -> Result<(), NodeError> {
         let began = Instant::now();
         loop {
@@ -124,11 +126,12 @@ impl Operations {
         }
     }
 
-    /// Deletes unneeded files, replaces lost copies, and releases machines that this node took for resuming but does not run.
-    /// Runs until the runtime shuts down.
+    /// Maintains paused machines until the runtime shuts down: deletes unneeded files, replaces lost copies, and releases this
+    /// node's claim on machines that it meant to resume but does not run.
     pub(super) async fn maintain_copies(self) {
         match self.host().work(node::Service::paused_files).await {
-            // Another node may be about to report one of these files to the cluster.
+            // Keep the files found at startup for a while: another node may be about to record one of them in the cluster's
+            // state.
             Ok(files) => self.files().extend(files.into_iter().map(|file| (file, Instant::now() + TRANSFER_TIMEOUT))),
             Err(error) => tracing::warn!(%error, "cannot list the files of paused machines: obsolete files may remain"),
         }
@@ -186,7 +189,7 @@ impl Operations {
         if spare.is_empty() {
             return Ok(());
         }
-        // Delete nothing on the basis of a stale state.
+        // Decide which files to delete by a linearizable read, since a stale state may not list a file that is needed.
         let needed = needed(&*member.read().await?);
         for file in spare.into_iter().filter(|file| !needed.contains(file)) {
             let name = file.clone();
@@ -201,7 +204,8 @@ impl Operations {
     }
 }
 
-/// Returns the node that has to make another copy, if too many holders are lost or draining.
+/// Returns the node that has to make another copy of a paused machine, if fewer than [`COPIES`] copies are on nodes that are
+/// neither lost nor draining.
 fn node_to_copy_from(state: &State, paused: &Paused) -> Option<NodeId> {
     let holders = || paused.copies.iter().filter_map(|id| Some((*id, state.nodes.get(id)?)));
     let staying = holders().filter(|(_, node)| node.life != Life::Lost && !node.is_draining).count();

@@ -10,7 +10,7 @@ use types::Reason;
 use crate::error::ClusterError;
 use crate::outputs::StoreError;
 
-/// Codes of other nodes' errors that reach the client unchanged.
+/// Error codes that are passed on to the client unchanged when another node returns them.
 const FORWARDED_CODES: [ErrorCode; 17] = [
     ErrorCode::Exhausted,
     ErrorCode::NoPlace,
@@ -64,7 +64,8 @@ impl OperationError {
         }
     }
 
-    /// Returns the code for this node's response. Most codes of other nodes, and unknown ones, become [`ErrorCode::Refused`].
+    /// Returns the error code for this node's API response. Another node's code becomes [`ErrorCode::Refused`] unless it is in
+    /// `FORWARDED_CODES`.
     #[must_use]
     pub fn api_code(&self) -> ErrorCode {
         match self {
@@ -110,7 +111,7 @@ impl OperationError {
         ErrorBody { code: self.code().to_owned(), message: self.to_string(), remedy: self.remedy(), reason }
     }
 
-    /// Returns the error as one of several failures; `id` names the item that failed.
+    /// Converts the error into an entry in the failure list of a batch response. `id` names the item that failed.
     #[must_use]
     pub fn of(&self, id: String) -> Failure {
         self.body().of(id)

@@ -14,7 +14,7 @@ use crate::jobs::results::{ANSWER_BYTES, Asked};
 use crate::outputs::{Printed, Told, blocking};
 
 impl Operations {
-    /// Describes a job, with what each node has done for it.
+    /// Describes a job, including each node's task counters for the job.
     ///
     /// # Errors
     /// [`OperationError`] if the caller has no such job, or there is no quorum.
@@ -33,7 +33,8 @@ impl Operations {
         Ok(blocking(move || store.get(&request.tries, request.with_files, ANSWER_BYTES)).await?)
     }
 
-    /// Returns what a task that runs on this node has printed, from the given offsets on; nothing if it does not run here.
+    /// Returns the output that a running task has printed, starting at the offsets in `from`. Returns nothing if the task is
+    /// not running on this node.
     ///
     /// # Errors
     /// [`OperationError`] if the node is not in a cluster.
@@ -47,7 +48,7 @@ impl Operations {
     /// [`OperationError`] if the payload does not have this digest, or the store cannot be written.
     pub async fn store_payload(&self, digest: Digest, payload: Bytes) -> Result<(), OperationError> {
         if Digest::of(&payload) != digest {
-            return Err(OperationError::Invalid(format!("the payload does not match digest {digest}")));
+            return Err(OperationError::Invalid(format!("the job's payload does not match digest {digest}")));
         }
         let store = Arc::clone(&self.jobs()?.store);
         blocking(move || store.put_payload(&payload)).await?;

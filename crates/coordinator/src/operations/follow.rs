@@ -1,4 +1,4 @@
-//! Following a job while it runs: its progress, and its results as tasks end.
+//! Streams of a running job's progress, and of its task results as the tasks end.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -18,12 +18,14 @@ use crate::member::Membership;
 const BATCH: usize = 256;
 /// How long to wait for a state change before checking again.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// How long the local replica is trusted while a job is followed. After that a linearizable read has to confirm it.
+/// How long a stream relies on the local replica of the cluster's state before a linearizable read must confirm that the
+/// replica is current.
 const STALENESS_MAX: Duration = Duration::from_secs(10);
-/// How long results wait for the tasks' inputs, which may be on another node. The client's timeout is longer than this.
+/// Timeout for fetching the tasks' inputs, which are included in results and may be on another node. It is shorter than the
+/// client's timeout.
 const INPUTS_TIMEOUT: Duration = Duration::from_secs(10);
-/// Number of retries for outputs that no node had, shared by all results of a job. Together the retries outlast the period for
-/// which an unresponsive node is skipped.
+/// Number of times that fetching is retried when no node has a task's output, counted across all results of a job. Together the
+/// retries last longer than the period for which an unresponsive node is skipped.
 const LOST_TRIES: u32 = 30;
 const LOST_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum and maximum interval between progress reports.
@@ -117,7 +119,8 @@ impl Results {
         loop {
             // Read the state again for each batch: the client may be slow, and the state changes meanwhile.
             let state = self.freshness.member.consensus.stale();
-            // A job that was resubmitted under the same key may be a different job.
+            // If the job was removed and resubmitted, the same ID may now name a job with a different task count. Treat that as
+            // unknown.
             let job = state.jobs.get(&self.id).filter(|job| job.spec.count as usize == self.returned.len());
             let job = job.ok_or_else(|| ClusterError::UnknownJob(self.id.to_string()))?;
             if self.next.is_empty() {
@@ -127,7 +130,7 @@ impl Results {
             tasks.sort_unstable();
             if !tasks.is_empty() {
                 let (returned, left) = results.of(&state, self.id, job, &tasks, self.payload.as_deref()).await;
-                // The node that has an output may be briefly unreachable.
+                // Retry before reporting an output as lost: the node that has it may be only briefly unreachable.
                 if returned.iter().any(|result| result.is_output_lost) && self.lost_tries < LOST_TRIES {
                     self.lost_tries += 1;
                     tokio::time::sleep(LOST_RETRY_INTERVAL).await;

@@ -1,4 +1,5 @@
-//! Requests to the agent of a Linux guest that builds and API front ends share: running a program, writing a file.
+//! Helpers that run a program or write a file through the agent of a Linux guest. Template builds and API front ends both use
+//! them.
 
 use std::io;
 
@@ -44,7 +45,7 @@ impl AgentError {
     }
 }
 
-/// Describes how a program exited. Clients match on these words.
+/// Describes how a program exited. Do not change the wording: clients match on it.
 #[must_use]
 pub fn describe_exit(exit: Exit) -> String {
     match exit {
@@ -62,7 +63,7 @@ pub fn shell(script: &str, arguments: &[&str]) -> Exec {
     Exec { arguments, ..Exec::default() }
 }
 
-/// Returns the message for an operation on a file, as this user.
+/// Builds the agent request that performs `operation` on the file at `path` as `user`.
 #[must_use]
 pub fn file_request(user: &str, path: &str, operation: FileOperation) -> ToAgent {
     ToAgent::File(FileOrder { user: Some(user.to_owned()), path: path.to_owned(), operation })

@@ -28,9 +28,9 @@ use crate::raft::ConsensusError;
 
 /// Default CPU share of a task, in thousandths of a CPU.
 const TASK_CPU_MILLIS: u64 = 10;
-/// Payloads of up to this many bytes go into the log; longer ones are kept on nodes' disks.
+/// Payloads of up to this many bytes are stored in the Raft log. Larger payloads are stored as files on the nodes' disks.
 const WORK_IN_LOG_MAX: usize = 4 << 10;
-/// Maximum length of a job's key and of its name, in bytes.
+/// Maximum length in bytes of a job's idempotency key and of its name.
 const KEY_BYTES_MAX: usize = 128;
 const NAME_BYTES_MAX: usize = 64;
 /// Timeout for a node to report its counters for a job.
@@ -38,7 +38,7 @@ const COUNTERS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A request for a job, with its caller and the job's ID.
 pub struct Submission {
-    /// The job's ID. The same key of the same tenant always gives the same ID.
+    /// The job's ID. The same idempotency key from the same tenant always gives the same ID.
     pub id: JobId,
     template: FullName,
     by: String,
@@ -94,7 +94,7 @@ impl Submission {
                 by: self.by.clone(),
             },
             each: Resources {
-                // Also count the task's output and files, which the node holds in memory for a while.
+                // Also reserve memory for the task's output and collected files, which the node buffers until they are stored.
                 memory_bytes: request
                     .memory_bytes
                     .unwrap_or(dirty_bytes)
@@ -113,8 +113,8 @@ impl Submission {
 }
 
 impl Operations {
-    /// Submits a job, which a majority has persisted when this returns. Submitting again with the same key returns the same
-    /// job.
+    /// Submits a job, and returns once a majority of the voters has persisted it. Submitting again with the same idempotency
+    /// key returns the same job.
     ///
     /// # Errors
     /// Fails if the request is invalid, if its template is unknown or damaged, if the key belongs to a different request, or
@@ -135,7 +135,7 @@ impl Operations {
         let image = ImageKey { tenant: submission.template.tenant.clone(), digest };
         let dirty_bytes = state.images.get(&image).map_or(0, |image| image.facts.dirty_bytes);
         check_numbers(&submission.request)?;
-        // Encoding a large payload takes time, and must not hold up the runtime.
+        // Encode the payload on another thread: a large payload takes long enough to block the async runtime.
         let cluster = Arc::clone(&state);
         let made = tokio::task::spawn_blocking(move || {
             let payload = payload(&submission.request)?;
@@ -186,8 +186,8 @@ impl Operations {
         Ok(rows)
     }
 
-    /// Stores copies of another node's outputs. Outputs of unknown jobs are refused. If this node's replica merely lags, the
-    /// sender retries.
+    /// Stores backup copies of another node's task outputs. Outputs of unknown jobs are refused. The sender retries, in case
+    /// the job is unknown only because this node's replica of the state is behind.
     ///
     /// # Errors
     /// Fails if a job is unknown, or if the store cannot be written. Nothing is stored.
@@ -222,8 +222,8 @@ impl Operations {
         Ok(id)
     }
 
-    /// Describes a job after a change to it was committed. If the read fails, the error must not claim that nothing was
-    /// changed.
+    /// Describes a job after a change to it was committed. If reading the state fails, the error must not tell the user that
+    /// the change was not made.
     async fn committed_job(&self, id: JobId) -> Result<JobAnswer, OperationError> {
         let state = match self.member()?.read().await {
             Err(ClusterError::Consensus(ConsensusError::NoQuorum { timeout })) => {
@@ -289,7 +289,8 @@ impl Operations {
         let Some(here) = jobs.tasks.here(id) else { return Ok(None) };
         let key = self.member()?.consensus.stale().jobs.get(&id).map(|job| job.spec.image.clone());
         let residency = match key {
-            // An image that was dropped meanwhile has no byte counts.
+            // If this node has dropped the job's image in the meantime, the counters are reported without the image's byte
+            // counts.
             Some(key) => self
                 .host()
                 .run_read_only(move |service| Ok(service.images().image_of_key(&key)?.residency))
@@ -374,7 +375,7 @@ fn payload(request: &JobRequest) -> Result<Payload, OperationError> {
         env: request.env.clone(),
         workdir: request.workdir.clone(),
         user: request.user.clone(),
-        files: files.map_err(|error| OperationError::Invalid(format!("files: {error}")))?.unwrap_or_default(),
+        files: files.map_err(|error| OperationError::Invalid(format!("files: invalid base64: {error}")))?.unwrap_or_default(),
         outputs: request.outputs.clone(),
         output_limit: request.output_limit_bytes.unwrap_or(payload::OUTPUT_BYTES),
         limit_bytes: request.memory_bytes,

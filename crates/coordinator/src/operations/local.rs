@@ -147,7 +147,8 @@ impl Operations {
         Ok(view::image(&loading.await?))
     }
 
-    /// Saves an image in memory to the store, under a name in the image's own tenant. In a cluster the name is published.
+    /// Saves an in-memory image to the store, under a name in the image's own tenant. In a cluster, the name is also registered
+    /// as a template.
     ///
     /// # Errors
     /// [`OperationError`] if the caller has no such image, the name is taken, or the store cannot be written.
@@ -170,7 +171,7 @@ impl Operations {
         Ok(self.host().run_mutating(move |service| service.images().delete(&name).map(|()| name)).await?)
     }
 
-    /// Releases an image that a branch has left behind. Its memory is freed when its last child exits.
+    /// Releases the image that was created by branching a machine. The image's memory is freed when its last child exits.
     ///
     /// # Errors
     /// [`OperationError`] if the image is not found, or the node is stopping.

@@ -18,7 +18,7 @@ use crate::member::Membership;
 
 /// Timeout for other nodes to list their machines.
 const LIST_TIMEOUT: Duration = Duration::from_secs(3);
-/// Number of machines that are located on other nodes concurrently.
+/// Maximum number of concurrent lookups of which other node has a machine.
 const LOCATE_CONCURRENCY: usize = 16;
 /// Timeout for other nodes to kill machines.
 const KILL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -56,7 +56,7 @@ impl Operations {
         };
         let owner = caller.clone();
         let list = move |service: &Service| {
-            // Thousands of machines may share one image.
+            // Look up each image's resident percentage only once, since thousands of machines may share one image.
             let mut percents: HashMap<ImageId, Option<u8>> = HashMap::new();
             let mut percent =
                 |image| *percents.entry(image).or_insert_with(|| Some(service.images().residency(image)?.settled_percent()));
@@ -132,7 +132,7 @@ impl Operations {
                         answer.killed.extend(there.killed);
                         answer.failures.extend(there.failures);
                     }
-                    // That node's machines may still be running.
+                    // The other node returned an error, so its machines may still be running. Report that as a failure.
                     Ok(Err((status, bytes))) => {
                         let unparsable = ClusterError::NoAnswer { node, detail: format!("unexpected HTTP status {status}") };
                         let reported = serde_json::from_slice::<ErrorAnswer>(&bytes).map(|answer| answer.error);

@@ -1,6 +1,6 @@
-//! Operations of a node, alone or in a cluster. They are all that HTTP handlers and the E2B gateway can call: the Raft state, the
-//! membership and the node's service stay behind them. Each takes the requester as a [`Caller`](api::Caller) where that matters, and
-//! returns the API's types, since nodes merge one another's responses.
+//! Operations of a node, standalone or in a cluster. HTTP handlers and the E2B gateway can call only these operations, and have
+//! no direct access to the Raft state, the membership or the node's service. An operation that depends on the requester takes a
+//! [`Caller`](api::Caller). Operations return the API's types, since nodes merge one another's responses.
 //!
 //! | module | contents |
 //! |---|---|
@@ -98,7 +98,8 @@ struct Shared {
     cluster: OnceLock<(Arc<Membership>, Jobs)>,
     pauses: paused::Pauses,
     places: whereabouts::Places,
-    /// Held during a quorum read for an unknown credential, so that unauthenticated clients cause one such read at a time.
+    /// Held while an unknown credential is looked up with a linearizable read, so that unauthenticated clients can cause only
+    /// one such read at a time.
     credential_lookup: tokio::sync::Mutex<()>,
 }
 

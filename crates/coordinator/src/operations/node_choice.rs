@@ -20,7 +20,7 @@ use crate::member::Membership;
 /// Error from [`Operations::fork_preferring_nat`].
 #[derive(Debug, Error)]
 pub enum NatForkError {
-    /// All nodes that could give the machine the internet are full.
+    /// All nodes that could give the machine internet access are full.
     #[error("no node with --guest-nat has free capacity")]
     NatNodesFull,
     /// The fork failed for another reason.
@@ -28,14 +28,14 @@ pub enum NatForkError {
     Fork(#[from] OperationError),
 }
 
-/// Returns whether the rules let a machine reach any address, as the default rules do.
+/// Returns whether the egress rules allow access to at least one internet address, as the default rules do.
 #[must_use]
 pub fn wants_internet(egress: &Egress) -> bool {
     !egress.allow.is_empty() || !egress.deny.iter().any(|range| range == Egress::ALL)
 }
 
 impl Operations {
-    /// Forks one machine of the template whose image is `digest`: on a node with NAT, if the machine wants the internet and
+    /// Forks one machine from the template image `digest`. The machine runs on a node with NAT if it needs internet access and
     /// the cluster has such a node.
     ///
     /// # Errors
@@ -67,8 +67,8 @@ impl Operations {
         Ok(if nodes.contains(&self.node_id()) { None } else { nodes.first().copied() })
     }
 
-    /// Returns the other node that handles requests with this idempotency key, or `None` if this node does. Rendezvous hashing
-    /// makes all nodes choose the same one.
+    /// Returns the other node that handles requests with this idempotency key, or `None` if this node handles them. Rendezvous
+    /// hashing makes all nodes choose the same node.
     ///
     /// # Errors
     /// [`OperationError`] if the node is not in a cluster.
@@ -92,7 +92,8 @@ impl Operations {
         let plan = Membership::place(&state, image, 1, None);
         let is_suitable = |node: NodeId| state.nodes.get(&node).is_some_and(has_nat);
         let nodes = candidates(&plan, is_suitable);
-        // Waiting helps only if a node with NAT is full, not if it is closed to new machines or cannot run the template.
+        // Report "no capacity" only if a node with NAT is full. If those nodes are closed to new machines or cannot run the
+        // template, retrying later would not help, so ordinary placement applies.
         let is_full = plan.verdicts.iter().any(|(node, verdict)| is_suitable(*node) && matches!(verdict, Verdict::Full { .. }));
         Ok((is_held && (is_full || !nodes.is_empty())).then_some(nodes))
     }

@@ -22,7 +22,7 @@ use crate::member::forward::Forwarded;
 use crate::member::placing::name_of;
 use crate::member::token::JoinToken;
 
-/// Time that another node may take to describe itself.
+/// Timeout for another node to report its own status.
 const FACTS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Change to a node's status in the cluster.
@@ -121,7 +121,7 @@ impl Operations {
         Ok(propose_change(member, command).await?)
     }
 
-    /// Returns what a node runs and holds. The node is given by its name, its ID or a suffix of its ID.
+    /// Returns the machines, images and other status of a node. The node is given by its name, its ID or a suffix of its ID.
     ///
     /// # Errors
     /// [`OperationError`] if the node is not found or does not respond; also that node's own error.
@@ -144,7 +144,8 @@ impl Operations {
         if node == member.node() {
             return self.local_facts(caller).await;
         }
-        // The two nodes disagree about which node is meant. Forwarding again could loop.
+        // The forwarding node resolved the name to this node, but this node resolves it to another. Forwarding again could
+        // loop.
         if is_forwarded {
             return Err(ClusterError::UnknownNode(given.to_owned()).into());
         }
@@ -193,7 +194,7 @@ impl Operations {
         Ok(ExplainAnswer { image: image.digest.to_string(), runs_on, left: plan.left, nodes: nodes.collect() })
     }
 
-    /// Resolves `given` to an image and, if it names a machine, to that machine's node.
+    /// Resolves `given` (a template, an image or a machine) to an image. For a machine, also returns the node that it runs on.
     async fn resolve_explained(
         &self,
         member: &Membership,
@@ -236,7 +237,8 @@ impl Operations {
             Err(error) => return Err(error.into()),
         };
         let key = digest.map(|digest| ImageKey { tenant, digest }).filter(|key| state.images.contains_key(key));
-        // An image that the cluster does not know exists only on that node.
+        // If the cluster does not know the machine's image, the image exists only on the machine's node, so there is no
+        // placement to explain.
         let key = key.ok_or_else(|| ClusterError::LocalImage { machine: given.to_owned(), node: name_of(state, node) })?;
         Ok((key, Some(node)))
     }

@@ -236,8 +236,9 @@ impl Operations {
         Ok(record(&self.host().service().machines().known(id).ok_or(NodeError::UnknownMachine { id: id.to_string() })?))
     }
 
-    /// Tells the cluster that a machine runs here again. If that takes long, this node may be declared lost and another node
-    /// may take the machine, so the machine is stopped until the response arrives.
+    /// Tells the cluster that a resumed machine runs on this node. If that takes long, this node may be declared lost and
+    /// another node may resume the same machine. So after [`CONFIRM_TIMEOUT`], the machine is stopped until the response
+    /// arrives.
     async fn confirm(&self, id: MachineId, image: &ImageKey) -> Result<(), OperationError> {
         let mut removing = std::pin::pin!(self.commit_step_definitely(id, image, PauseStep::Remove));
         if let Ok(removed) = tokio::time::timeout(CONFIRM_TIMEOUT, &mut removing).await {
@@ -249,7 +250,8 @@ impl Operations {
         Ok(self.run_unlimited(move |service| service.resume_vcpus(id, ends)).await?)
     }
 
-    /// Like [`Operations::order`], for slow orders. Gives up as soon as the cluster no longer considers the node up.
+    /// Like [`Operations::order`], for requests that take long because they transfer a machine. Gives up as soon as the cluster
+    /// no longer considers `node` up.
     async fn order_while_up(&self, node: NodeId, order: Order) -> Result<Vec<Record>, OperationError> {
         tokio::select! {
             answer = self.order(node, order, TRANSFER_TIMEOUT) => answer,

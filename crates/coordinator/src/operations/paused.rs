@@ -1,4 +1,5 @@
-//! Shared by all operations on paused machines: per-machine locks, this node's files, and the steps that go into the Raft log.
+//! Helpers for all operations on paused machines: per-machine locks, tracking of this node's files, and committing pause steps
+//! to the Raft log.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Weak};
@@ -22,10 +23,10 @@ use crate::raft::ConsensusError;
 
 /// Timeout for saving a machine to a disk, or loading it.
 pub(super) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(300);
-/// How long to keep retrying to commit a step.
+/// How long to keep retrying to commit a pause or resume step to the Raft log.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(15);
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Number of machines that a node pauses concurrently. The others keep running until it is their turn.
+/// Number of machines that a node pauses concurrently. Other machines that are due to be paused keep running until their turn.
 const PAUSE_CONCURRENCY: usize = 4;
 
 /// This node's bookkeeping for paused machines.
@@ -44,7 +45,8 @@ impl Default for Pauses {
 }
 
 impl Operations {
-    /// Releases a machine that this node has taken for resuming but does not run. If that fails, `maintain_copies` retries.
+    /// Releases this node's claim on a paused machine that it meant to resume but does not run. If that fails,
+    /// `maintain_copies` retries.
     pub(super) async fn release(&self, id: MachineId, image: &ImageKey) {
         if let Err(error) = self.commit_step(id, image, PauseStep::GiveBack).await {
             tracing::warn!(
@@ -56,7 +58,7 @@ impl Operations {
         self.retain_file(id, image, Duration::ZERO);
     }
 
-    /// Runs work in the engine queue that has no limit. Fails only if the node is stopping.
+    /// Runs `work` on the engine, bypassing the limit on queued calls. Fails only if the node is stopping.
     pub(super) async fn run_unlimited<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Service) -> T + Send + 'static,
@@ -74,7 +76,8 @@ impl Operations {
         self.run_unlimited(move |service| service.unload(&image)).await.unwrap_or_default();
     }
 
-    /// Commits a step, retrying across elections. After an error the step may have been committed anyway.
+    /// Commits a pause or resume step to the Raft log, retrying across leader elections. The step may have been committed even
+    /// if this returns an error.
     pub(super) async fn commit_step(&self, machine: MachineId, image: &ImageKey, step: PauseStep) -> Result<(), ClusterError> {
         let timed_out =
             ClusterError::NoAnswer { node: self.member()?.node(), detail: "timed out waiting for a quorum".to_owned() };
@@ -105,7 +108,8 @@ impl Operations {
         }
     }
 
-    /// Keeps a file for `at_least`, and after that for as long as the cluster lists it.
+    /// Keeps a paused machine's file for the duration `at_least`, and after that for as long as the cluster's state lists the
+    /// file.
     pub(super) fn retain_file(&self, id: MachineId, image: &ImageKey, at_least: Duration) {
         self.files().insert(file_of(id, image), Instant::now() + at_least);
     }

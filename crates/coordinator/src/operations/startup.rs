@@ -30,7 +30,7 @@ pub struct MemberParts {
     pub trust: Trust,
     /// Client for connections to other nodes.
     pub client: Client,
-    /// Server of this node's images.
+    /// The image server, from which other nodes read this node's images.
     pub offers: Arc<ImageServer>,
     /// Address, labels and timing of this member.
     pub settings: Settings,
@@ -48,8 +48,8 @@ pub enum StartupError {
 }
 
 impl Operations {
-    /// Makes this node an active member of its cluster, and returns its name there. `capacity` is what it offers for machines,
-    /// and `api` serves the requests that other members forward.
+    /// Makes this node an active member of its cluster, and returns the node's name in the cluster. `capacity` is the resources
+    /// that the node offers for machines, and `api` serves the requests that other members forward.
     ///
     /// # Errors
     /// [`StartupError`] if the Raft log or the store of job outputs cannot be opened.

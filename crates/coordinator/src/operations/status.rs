@@ -1,4 +1,4 @@
-//! Status of this node: what it runs and holds, and its metrics.
+//! Status of this node: its machines, its images and its metrics.
 
 use std::collections::HashMap;
 
@@ -67,7 +67,7 @@ impl Operations {
         Ok(text.await?)
     }
 
-    /// Returns what this node runs and holds, limited to the images that the caller may see.
+    /// Returns the status of this node's machines and images, limited to the images that the caller may see.
     pub(super) async fn local_facts(&self, caller: &Caller) -> Result<NodeFactsAnswer, OperationError> {
         let caller = caller.clone();
         let reading = self.host().run_read_only(move |service: &Service| {

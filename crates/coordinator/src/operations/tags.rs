@@ -16,38 +16,39 @@ use super::{OperationError, Operations};
 use crate::error::ClusterError;
 use crate::member::Membership;
 
-/// First part of the generated name of a snapshot.
+/// Prefix of every generated snapshot name.
 pub const SNAPSHOT: &str = "snapshot";
-/// First part of the generated name of a build.
+/// Prefix of every generated build name.
 pub const BUILD: &str = "build";
-/// Tag that a template's plain name stands for.
+/// The tag that is implied when a template is named without a tag.
 pub const DEFAULT_TAG: &str = "default";
 
 /// Snapshot that was saved under a generated name.
 #[derive(Clone, Debug)]
 pub struct Snapshot {
-    /// Generated name.
+    /// The snapshot's generated name, which serves as its ID.
     pub id: FullName,
     /// ID of the machine that the snapshot was taken of.
     pub machine: Uuid,
-    /// All names of its image, including the generated one.
+    /// All template names that point at the snapshot's image, including the generated name.
     pub names: Vec<Name>,
 }
 
-/// Generates a name of this kind ([`BUILD`] or [`SNAPSHOT`]) for a node or machine.
+/// Generates a unique name `KIND.SOURCE.TIME`. `kind` is [`BUILD`] or [`SNAPSHOT`], and `source` is the ID of the node or
+/// machine that the image comes from.
 #[must_use]
 pub fn generate_name(kind: &str, source: &Uuid) -> Name {
     let name = format!("{kind}.{}.{:.22}", source.simple(), Uuid::now_v7().simple().to_string());
     Name::parse(&name).expect("a kind and hex digits are a valid name")
 }
 
-/// Returns the node or machine for which a name of this kind was generated.
+/// Returns the node ID or machine ID inside a name from [`generate_name`], or `None` if the name is not of this `kind`.
 #[must_use]
 pub fn source_of(kind: &str, name: &str) -> Option<Uuid> {
     Uuid::try_parse(name.strip_prefix(kind)?.strip_prefix('.')?.split_once('.')?.0).ok()
 }
 
-/// Returns the time part of a generated name, padded to a UUID. It serves as the ID of the build.
+/// Returns the build ID for a generated name: the name's last, time-based part, padded with zeros to form a UUID.
 #[must_use]
 pub fn generated_id(name: &Name) -> Option<Uuid> {
     let (_, time) = name.as_str().rsplit_once('.').filter(|_| is_generated(name))?;
@@ -64,7 +65,8 @@ pub(super) fn build_id(generated: Option<&Name>, digest: Digest) -> Uuid {
     generated.and_then(generated_id).unwrap_or_else(from_digest)
 }
 
-/// Returns the tag of `template` that `name` stands for, if any.
+/// Returns the tag part of `name`: `v2` for `TEMPLATE.v2`, and [`DEFAULT_TAG`] for the template's plain name. Returns `None` if
+/// `name` is not a tag of `template`.
 pub(super) fn tag_of<'a>(template: &Name, name: &'a Name) -> Option<&'a str> {
     if name == template {
         return Some(DEFAULT_TAG);
@@ -72,7 +74,7 @@ pub(super) fn tag_of<'a>(template: &Name, name: &'a Name) -> Option<&'a str> {
     name.as_str().strip_prefix(template.as_str())?.strip_prefix('.').filter(|_| !is_generated(name))
 }
 
-/// Returns all names of an image.
+/// Returns all of the tenant's template names that point at this image.
 pub(super) fn names<'a>(state: &'a State, tenant: &'a Tenant, image: Digest) -> impl Iterator<Item = &'a Name> {
     state.templates.iter().filter(move |((of, _), digest)| of == tenant && **digest == image).map(|((_, name), _)| name)
 }
@@ -84,15 +86,15 @@ impl Operations {
     /// [`OperationError`] if the node is not in a cluster, or there is no quorum.
     pub async fn resolve_tag(&self, name: &FullName) -> Result<Option<Digest>, OperationError> {
         let member = self.member()?;
-        // Tags move, and a client that has just finished a build expects the new image. So the possibly stale local replica is
-        // used only for names that are not tags.
+        // A tag can be moved to another image, and a client that has just finished a build expects the new image. So the local
+        // replica, which may be stale, is used only for names that are not tags.
         let stale = member.consensus.stale();
         let fixed = Membership::template(&stale, name).filter(|digest| !names(&stale, &name.tenant, *digest).any(is_generated));
         Ok(if fixed.is_some() { fixed } else { Membership::template(&*member.read().await?, name) })
     }
 
-    /// Finds the build with this ID, and returns the name that the ID derives from. With `template`, only that template's
-    /// builds count.
+    /// Finds the build with this ID, and returns its name and its image's digest. If `template` is given, only builds of that
+    /// template are considered.
     ///
     /// # Errors
     /// [`OperationError`] if the node is not in a cluster, or there is no quorum.
@@ -158,7 +160,7 @@ impl Operations {
         Ok(())
     }
 
-    /// Points a tag at an image. A build that thereby loses its last tag is removed.
+    /// Points a tag at an image. If the tag was the last tag of another build, that build is removed.
     ///
     /// # Errors
     /// [`OperationError`] if the cluster refuses the change, or there is no quorum.
@@ -172,7 +174,7 @@ impl Operations {
         self.remove_untagged_build(caller, &before, name).await
     }
 
-    /// Removes a tag, if it exists. A build that thereby loses its last tag is removed.
+    /// Removes a tag, if it exists. If it was the last tag of a build, the build is removed too.
     ///
     /// # Errors
     /// [`OperationError`] if the cluster refuses the change, or there is no quorum.
@@ -191,7 +193,7 @@ impl Operations {
     pub async fn remove_build(&self, caller: &Caller, tenant: &Tenant, digest: Digest) -> Result<bool, OperationError> {
         let state = self.member()?.read().await?;
         let mut all: Vec<Name> = names(&state, tenant, digest).cloned().collect();
-        // The generated name owns the file, so it is removed last.
+        // The image's file is stored under the generated name, so remove that name last.
         all.sort_by_key(is_generated);
         if !all.last().is_some_and(is_generated) {
             return Ok(false);
@@ -202,7 +204,7 @@ impl Operations {
         Ok(true)
     }
 
-    /// Lists the snapshots that the caller may see; with `tag`, only those that it points at.
+    /// Lists the snapshots that the caller may see. If `tag` is given, lists only snapshots that the tag points at.
     ///
     /// # Errors
     /// [`OperationError`] if the node is not in a cluster, or there is no quorum.
@@ -221,7 +223,7 @@ impl Operations {
         Ok(snapshots.collect())
     }
 
-    /// Removes the build that a tag pointed at in the state `before`, unless it has another tag.
+    /// Removes the build that a tag pointed at in the earlier state `before`, unless another tag still points at the build.
     async fn remove_untagged_build(&self, caller: &Caller, before: &State, tag: &FullName) -> Result<(), OperationError> {
         let Some(old) = Membership::template(before, tag) else { return Ok(()) };
         let left: Vec<Name> = names(before, &tag.tenant, old).filter(|other| **other != tag.name).cloned().collect();

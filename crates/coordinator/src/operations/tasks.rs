@@ -19,7 +19,7 @@ use crate::outputs::{Printed, Record};
 const LOG_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Operations {
-    /// Returns where a task of a caller's job runs, or how it ended.
+    /// Returns the status of one task of the caller's job: the node that runs the task, or the task's outcome.
     ///
     /// # Errors
     /// Fails if the job or the task is not found, or without a quorum.

@@ -16,13 +16,13 @@ use super::{OperationError, Operations};
 use crate::member::Membership;
 use crate::member::placing::name_of;
 
-/// Timeouts for other nodes' responses. The first is for lists and forks, which can proceed without a response; the second is
-/// for finding a template's file.
+/// Timeouts for other nodes' responses. `SURVEY_TIMEOUT` applies to listing and forking, which can proceed without a response.
+/// The timeout below it applies to finding the node that has a template's file.
 const SURVEY_TIMEOUT: Duration = Duration::from_millis(500);
 const FIND_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Operations {
-    /// Describes a template of this node in API form.
+    /// Converts a template on this node to its API representation.
     #[must_use]
     pub fn describe_template(&self, template: &TemplateView) -> Template {
         let node = self.member().ok().map(|member| member.name().to_string());

@@ -25,12 +25,12 @@ use crate::reconciler::facts_of;
 
 /// Time for which publishing a new template to the cluster is retried.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(30);
-/// Delay between those retries.
+/// Delay between attempts to publish a new template to the cluster.
 const PUBLISH_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Time that other nodes may take to remove their files of a template.
+/// Timeout for other nodes to delete their files of a removed template.
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Time that other nodes may take to list their templates.
+/// Timeout for other nodes to list their templates.
 const LIST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Location of a template's archive.
@@ -53,7 +53,8 @@ impl Operations {
         self.show_template(name, true).await
     }
 
-    /// Describes a template: from this node, or else, unless `is_local_only`, from another node that has its file.
+    /// Describes a template. If this node lacks the template and `is_local_only` is false, asks a node that has the template's
+    /// file.
     ///
     /// # Errors
     /// [`NodeError::UnknownTemplate`] if it is not found; other errors if the store cannot be read.
@@ -104,7 +105,7 @@ impl Operations {
     pub async fn export_template(&self, name: &FullName, is_local_only: bool) -> Result<Export, OperationError> {
         let named = name.clone();
         let opening = self.host().run_read_only(move |service| match service.images().damage(&named) {
-            // A backup that cannot be imported is worse than none.
+            // Refuse to export a damaged file: the user would rely on a backup that cannot be imported.
             Some(damage) => Err(damaged_template(&named, &damage).into()),
             None => service.images().export_template(&named),
         });
@@ -117,8 +118,8 @@ impl Operations {
         }
     }
 
-    /// Creates a template with `make`. In a cluster its name must be free, and is then published. If publishing fails, the
-    /// template stays on this node.
+    /// Creates a template by calling `make`. In a cluster the name must be unused, and the new template is then published to
+    /// the other nodes. If publishing fails, the template stays on this node.
     pub(crate) async fn make_template<T: Send + 'static>(
         &self,
         name: &FullName,
@@ -133,9 +134,9 @@ impl Operations {
         Ok(made)
     }
 
-    /// Imports a template from an archive. It may replace a corrupt template. It may also take a name that the cluster already
-    /// has, if the archive has that very template and no node that is up has all of it: this restores a lost template from a
-    /// backup.
+    /// Imports a template from an archive. The import may replace a corrupt template. It may also reuse an existing template
+    /// name, if the archive contains the same image and no running node has a complete copy: this restores a lost template from
+    /// a backup.
     ///
     /// # Errors
     /// [`ClusterError::NameTaken`] if the name is in use, [`ClusterError::NameTakenByLostTemplate`] if it belongs to a different, lost
@@ -190,13 +191,14 @@ impl Operations {
         let was_the_clusters = !is_forwarded && self.unpublish(name, caller).await?;
         let removing = name.clone();
         match self.host().run_mutating(move |service| service.images().remove_template(&removing)).await {
-            // Only other nodes had its file.
+            // This node had no file of the template, but the cluster knew the name, so the removal has succeeded.
             Err(NodeError::UnknownTemplate { .. }) if was_the_clusters => Ok(()),
             removed => Ok(removed?),
         }
     }
 
-    /// Returns the images that the cluster attributes to this node, with their sizes in bytes; `None` outside a cluster.
+    /// Returns the images for which the cluster's state lists this node as a holder, with their sizes in bytes; `None` outside
+    /// a cluster.
     fn held_images(&self) -> Option<BTreeMap<ImageKey, u64>> {
         let member = self.member().ok()?;
         let state = member.consensus.stale();
@@ -209,8 +211,8 @@ impl Operations {
         Ok(Membership::template(&*member.read().await?, name).is_some())
     }
 
-    /// Returns the digest of the cluster's template of this name, if any, and whether it is lost: no node that is up has all of
-    /// it.
+    /// Returns the digest of the cluster's template of this name, if any, and whether the template is lost, meaning that no
+    /// running node has a complete copy.
     async fn template_status(&self, name: &FullName) -> Result<(Option<Digest>, bool), OperationError> {
         let Ok(member) = self.member() else { return Ok((None, false)) };
         let state = member.read().await?;
@@ -225,8 +227,8 @@ impl Operations {
         let Ok(member) = self.member() else { return Ok(()) };
         let named = name.clone();
         let image = self.host().run_mutating(move |service| service.images().template_held(&named)).await?;
-        // Prefer the facts that the cluster has recorded: an image that was loaded from a file may have a different size in
-        // memory.
+        // Prefer the image metadata that the cluster has already recorded: an image that was loaded from a file may have a
+        // different size in memory.
         let facts =
             member.consensus.stale().images.get(&image.key).map_or_else(|| facts_of(&image), |known| known.facts.clone());
         let (deadline, once) = (Instant::now() + PUBLISH_TIMEOUT, Uuid::now_v7());
@@ -241,7 +243,8 @@ impl Operations {
                     tokio::time::sleep(PUBLISH_RETRY_DELAY).await;
                 }
                 Ok(()) => return Ok(()),
-                // If an earlier attempt had an unknown outcome, it may have succeeded, so that error takes precedence.
+                // An earlier attempt with an unknown outcome may have succeeded. If there was such an attempt, report its error
+                // instead of the latest error.
                 Err(error) => return Err(unknown.map_or(error, ClusterError::from).into()),
             }
         }
@@ -253,8 +256,8 @@ impl Operations {
         let command = Command::RemoveTemplate { tenant: name.tenant.clone(), name: name.name.clone() };
         match member.propose(None, command).await {
             Ok(_) => {
-                // Other nodes remove their files. A node that does not respond keeps its file, which nothing refers to any
-                // more.
+                // Tell the other nodes to delete their files of the template. A node that does not respond keeps its file,
+                // which is then unreferenced.
                 let path = format!("/v1/templates/{}", segment(&name.to_string()));
                 let asked =
                     member.others().into_iter().map(|node| member.request_raw(node, Some(caller), Method::DELETE, &path, None));

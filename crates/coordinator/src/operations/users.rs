@@ -30,7 +30,7 @@ pub struct NewUser {
     pub authority: Digest,
 }
 
-/// Returns the digest under which the cluster stores a token.
+/// Returns the digest of a token. The cluster stores this digest instead of the token.
 #[must_use]
 pub fn digest_of(token: &str) -> Digest {
     Digest::of(&[b"farfork user token".as_slice(), token.as_bytes()].concat())
@@ -42,7 +42,7 @@ pub fn as_key(token: &str) -> String {
     token.replacen(PREFIX, KEY_PREFIX, 1)
 }
 
-/// Returns the digest of a token in either format, or `None` if the text has neither prefix.
+/// Returns the digest of a token that is written as a farfork token or as an E2B API key, or `None` if the text is neither.
 #[must_use]
 pub fn digest_of_key(key: &str) -> Option<Digest> {
     let digits = key.strip_prefix(KEY_PREFIX).or_else(|| key.strip_prefix(PREFIX))?;
@@ -50,8 +50,8 @@ pub fn digest_of_key(key: &str) -> Option<Digest> {
 }
 
 impl Operations {
-    /// Returns the user with this credential, or a caller without rights. A credential that this node does not know may have
-    /// been added a moment ago, so it is looked up again with a quorum read, for one client at a time.
+    /// Returns the user with this credential, or a caller without rights. An unknown credential may belong to a user who was
+    /// added a moment ago, so the lookup is repeated with a quorum read. Only one such read runs at a time.
     ///
     /// # Errors
     /// [`OperationError`] if too many unknown credentials are presented at once, or there is no quorum.

@@ -34,10 +34,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum number of cached machine locations.
 const LOCATIONS_MAX: usize = 100_000;
 
-/// Cache of the last known node of machines on other nodes.
+/// Cache that maps each remote machine to the node on which it was last seen.
 pub(super) type Places = Mutex<HashMap<MachineId, NodeId>>;
 
-/// A machine, and where it is.
+/// A machine that was found, and the node that runs it.
 #[derive(Clone, Debug)]
 pub struct Found {
     /// The machine.
@@ -53,13 +53,13 @@ pub enum Order {
     Describe(MachineId),
     /// List the receiver's running machines, except tasks of jobs: of one tenant, or of all.
     List(Option<Tenant>),
-    /// Resume a machine from the receiver's copy, with this lifetime in milliseconds.
+    /// Resume a paused machine from the image that the receiving node has saved. The number is its lifetime in milliseconds.
     Resume(MachineId, Option<u64>),
     /// Copy a paused machine to the given node.
     Spread(MachineId, NodeId),
-    /// Read this image of a machine from the sender, and save it.
+    /// Fetch this image of a paused machine from the sending node, and save it to disk.
     Keep(MachineId, ImageKey),
-    /// The receiver may delete its file of this machine as soon as the cluster's state does not list the file.
+    /// The receiving node may delete its saved image of this machine as soon as the cluster's state does not list that copy.
     Decided(MachineId, ImageKey),
 }
 
@@ -93,7 +93,8 @@ impl Operations {
                 }
                 Some(_) => tokio::time::sleep(POLL_INTERVAL).await,
                 None if is_searched && (was_missed || elsewhere.is_err()) => return elsewhere,
-                // The machine may have been resumed between the search and the read.
+                // Search once more: the machine may have been resumed after the other nodes were searched and before the state
+                // was read.
                 None => was_missed = is_searched,
             }
         }
@@ -216,7 +217,7 @@ impl Operations {
         let answer =
             tokio::time::timeout(timeout, request).await.map_err(|_| no_answer(format!("timed out after {timeout:?}")))??;
         answer.or_else(|(status, bytes)| match serde_json::from_slice::<ErrorAnswer>(&bytes) {
-            // The node runs an older version without this route. Treat it as having no machines.
+            // A 404 means that the node runs an older farfork version without this route. Treat the node as having no machines.
             Ok(_) if status == StatusCode::NOT_FOUND && matches!(order, Order::Describe(_) | Order::List(_)) => Ok(Vec::new()),
             Ok(response) => Err(OperationError::Elsewhere(Box::new(response.error.of(format!("node {node}"))))),
             Err(_) => Err(no_answer(format!("unexpected HTTP status {status}")).into()),
@@ -224,7 +225,7 @@ impl Operations {
     }
 }
 
-/// Runs work in a task of its own, so that it completes even if the client disconnects.
+/// Runs `work` in a separate Tokio task, so that it completes even if the client disconnects.
 pub(super) async fn run_to_completion<T: Send + 'static>(
     work: impl Future<Output = Result<T, OperationError>> + Send + 'static,
 ) -> Result<T, OperationError> {

@@ -11,7 +11,7 @@ pub mod store;
 pub use record::{Attempt, Printed, Record, Told};
 pub use store::{Store, StoreError};
 
-/// Runs blocking disk work on a thread for blocking calls.
+/// Runs blocking disk I/O on Tokio's blocking thread pool.
 ///
 /// # Errors
 /// Returns the error of `work`, or [`StoreError::Io`] if it panics.

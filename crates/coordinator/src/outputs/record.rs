@@ -6,7 +6,8 @@ use types::{Epoch, MachineId, NodeId};
 
 use api::wire::TaskFrom;
 
-/// Epochs from this value on mark records of tasks that were stopped with their job. Placement epochs never reach it.
+/// A record whose epoch is at least this value belongs to a task that was stopped together with its job. The epochs of real
+/// task placements never get this high.
 pub const STOPPED_EPOCHS: u64 = 1 << 63;
 /// Number of trailing bytes of standard error that are reported when the stream is truncated.
 const STDERR_END_BYTES: usize = 1024;
@@ -18,9 +19,9 @@ pub struct Attempt {
     pub job: JobId,
     /// The task's number.
     pub task: u32,
-    /// The epoch of the attempt's placement.
+    /// The epoch at which this attempt was assigned to its node.
     pub epoch: Epoch,
-    /// The node that ran it.
+    /// The node that ran the attempt.
     pub node: NodeId,
 }
 
@@ -33,17 +34,17 @@ pub struct Record {
     pub detail: Option<String>,
     /// Number of earlier attempts.
     pub attempt: u32,
-    /// The child, if there was one.
+    /// The machine that was forked to run the task, if any.
     pub machine: Option<MachineId>,
     /// Where the child's memory came from.
     pub from: Option<TaskFrom>,
-    /// Microseconds from the node's order to fork until the child's first instruction.
+    /// Microseconds from the node's fork request until the child's first instruction.
     pub first_us: Option<u64>,
-    /// Microseconds from the same order until the child had its identity.
+    /// Microseconds from the node's fork request until the child had received its identity.
     pub ready_us: Option<u64>,
-    /// Microseconds from the same order until its work was done.
+    /// Microseconds from the node's fork request until the task's work was done.
     pub done_us: Option<u64>,
-    /// Time of the order, in milliseconds since the Unix epoch.
+    /// Time of the node's fork request, in milliseconds since the Unix epoch.
     pub began_ms: u64,
     /// Standard output and standard error.
     pub printed: Printed,
@@ -51,20 +52,20 @@ pub struct Record {
     pub value: Option<String>,
     /// Tar archive of the collected files. Empty if there are none, or if they were not requested.
     pub files: Vec<u8>,
-    /// Size of that archive.
+    /// Size in bytes of the tar archive of collected files.
     pub files_bytes: u64,
 }
 
-/// Response to a request for records: those that exist, in the order of the request.
+/// Response to a request for task records. Contains the requested records that exist, in the order of the request.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Told {
     /// The records.
     pub records: Vec<(Attempt, Record)>,
-    /// Whether the response was truncated. If so, it says nothing about the attempts after its last record.
+    /// Whether the response was truncated. If so, requested attempts after the last returned record may still have records.
     pub is_cut: bool,
 }
 
-/// A task's output, up to its limit.
+/// A task's standard output and standard error, truncated to the task's output limit.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Printed {
     /// Standard output.
@@ -75,8 +76,8 @@ pub struct Printed {
     pub cut_bytes: u64,
 }
 
-/// Collects a task's output within a limit for both streams together. Each stream is guaranteed half of the limit, and may use
-/// what the other does not need. Truncation always keeps the beginning of a stream.
+/// Collects a task's stdout and stderr under one shared size limit. Each stream is guaranteed half of the limit, and may use
+/// any space that the other stream leaves free. Truncation always keeps the beginning of a stream.
 #[derive(Debug, Default)]
 pub struct Capture {
     printed: Printed,
@@ -108,13 +109,13 @@ impl Capture {
         self.shrink(usize::try_from(limit).unwrap_or(usize::MAX));
     }
 
-    /// Counts bytes that were dropped elsewhere.
+    /// Adds bytes that the caller has dropped to the count of truncated bytes.
     pub fn count_cut(&mut self, bytes: u64) {
         self.printed.cut_bytes += bytes;
     }
 
-    /// Makes room within `limit` for a value of this size. A value of up to half the limit may displace printed output. Returns
-    /// whether the value fits; if not, its bytes are counted as dropped.
+    /// Makes room within `limit` for an evaluation result of `bytes` bytes. Printed output is truncated to make room only for a
+    /// result of up to half the limit. Returns whether the result fits; if not, its bytes are counted as dropped.
     pub fn make_room(&mut self, bytes: usize, limit: u64) -> bool {
         let limit = usize::try_from(limit).unwrap_or(usize::MAX);
         let unused = limit.saturating_sub(self.printed.stdout.len() + self.printed.stderr.len());
@@ -199,7 +200,7 @@ impl Record {
         }
     }
 
-    /// Returns the approximate size of the record.
+    /// Returns the approximate size of the record in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         let texts = self.value.as_ref().map_or(0, String::len) + self.detail.as_ref().map_or(0, String::len);

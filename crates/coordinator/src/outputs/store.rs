@@ -28,7 +28,8 @@ const FILE: &str = "jobs.redb";
 const CACHE_BYTES: usize = 16 << 20;
 /// Disk space that is left free for other uses. A node that cannot write its Raft log drops out of its cluster.
 const RESERVE_BYTES: u64 = 64 << 20;
-/// How long outputs and payloads of unknown jobs are kept: a job that was just submitted may not be known here yet.
+/// How long outputs and payloads are kept if their job is not in this node's replica of the cluster state. A job that was just
+/// submitted may not have been replicated yet.
 const UNKNOWN_RETENTION: Duration = Duration::from_mins(10);
 /// How long the payload of a removed job is kept: a job with the same payload may be about to be submitted.
 const RELEASED_RETENTION: Duration = Duration::from_secs(45);
@@ -66,7 +67,8 @@ pub struct Store {
     database: RwLock<Database>,
     /// Bytes that were removed since the file was last compacted.
     removed_bytes: AtomicU64,
-    /// Jobs and payloads that the cluster does not know, and when each is removed.
+    /// IDs of stored jobs and digests of stored payloads that are not in the cluster's state, each with the time of its
+    /// deletion.
     unknown: Mutex<BTreeMap<Vec<u8>, Instant>>,
 }
 
@@ -136,8 +138,8 @@ impl Store {
         })
     }
 
-    /// Returns the records of these attempts, optionally with their files: as many as fit into `bytes_max`, but at least one if
-    /// any exists.
+    /// Returns the records of these attempts, with their collected files if `with_files` is set. Returns as many records as fit
+    /// into `bytes_max`, but at least one if any exists.
     ///
     /// # Errors
     /// Fails if the database cannot be read.
@@ -152,7 +154,7 @@ impl Store {
                 let mut record: Record = match decoded(&checksum_label(&key), bytes.value()) {
                     Ok(record) => record,
                     Err(error) => {
-                        // The reader falls back to the copy on another node.
+                        // Skipping a corrupt record is safe: the requester then reads another node's copy.
                         tracing::error!(%error, job = %of.job, task = of.task, "skipping a corrupt task output");
                         continue;
                     }
@@ -180,7 +182,8 @@ impl Store {
         self.check_free_space(payload.len())?;
         self.with(|database| {
             let writing = database.begin_write().map_err(from_redb)?;
-            // Writers are serialized, so `clear` has either removed the payload already, or will see that it is needed again.
+            // Cancel any pending deletion of this payload. Write transactions are serialized, so a concurrent `clear` has
+            // either deleted the payload before this write, or will see the cancellation.
             self.unknown().remove(&digest.as_bytes()[..]);
             writing.open_table(PAYLOADS).map_err(from_redb)?.insert(&digest.as_bytes()[..], payload).map_err(from_redb)?;
             writing.commit().map_err(from_redb)
@@ -232,8 +235,8 @@ impl Store {
         self.unknown().insert(digest.as_bytes().to_vec(), now + RELEASED_RETENTION);
     }
 
-    /// Removes the outputs and payloads of jobs that have been unknown for a while. Returns the number of jobs and payloads
-    /// removed.
+    /// Removes the outputs and payloads that have been missing from `jobs` and `payloads` for longer than their retention time.
+    /// Returns the number of jobs and payloads removed.
     ///
     /// # Errors
     /// Fails if the database cannot be read or written.
@@ -276,7 +279,7 @@ impl Store {
             let outputs = reading.open_table(OUTPUTS).map_err(from_redb)?;
             let mut others = Vec::new();
             let mut from = vec![0u8; 16];
-            // One lookup for each job, however many outputs it has.
+            // Seek from one job to the next, so that the cost is one lookup per job rather than one per output.
             while let Some(item) = outputs.range(&from[..]..).map_err(from_redb)?.next() {
                 let job: [u8; 16] = item.map_err(from_redb)?.0.value()[..16].try_into().expect("the slice has 16 bytes");
                 others.extend(Some(JobId(Uuid::from_bytes(job))).filter(|job| !jobs.contains(job)));
@@ -307,7 +310,7 @@ impl Store {
         self.unknown.lock()
     }
 
-    /// Removes a payload, unless it was stored again since it was found to be unknown.
+    /// Removes a payload, unless `put_payload` has stored it again since it was scheduled for deletion.
     fn remove_payload(&self, digest: &[u8]) -> Result<(), StoreError> {
         self.with(|database| {
             let writing = database.begin_write().map_err(from_redb)?;
@@ -320,7 +323,8 @@ impl Store {
         })
     }
 
-    /// Removes the outputs of a job up to an epoch, in batches so that writers need not wait for all of it. Returns their number.
+    /// Removes a job's outputs up to `epoch`, and returns how many were removed. Works in batches, so that other writers are
+    /// not blocked for the whole removal.
     fn remove_job(&self, job: JobId, epoch: Epoch) -> Result<usize, StoreError> {
         let mut all = 0;
         loop {
@@ -366,7 +370,7 @@ impl Store {
     }
 }
 
-/// Opens the file, and creates its tables.
+/// Opens the database file, and creates its tables.
 fn opened(file: &Path) -> Result<Database, DiskError> {
     catch_panic(|| {
         let database = Database::builder().set_cache_size(CACHE_BYTES).create(file);

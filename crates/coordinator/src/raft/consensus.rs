@@ -1,4 +1,5 @@
-//! A Raft member. Its node uses it to commit commands and to read the state; both are forwarded to the current leader.
+//! This node's Raft member, through which the node commits commands and reads the state. Both kinds of request are forwarded to
+//! the current leader.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,9 +23,9 @@ use super::network::{Lane, Network, Transport, TransportError};
 use super::wire::{self, Registration, Request, Response, Snapshot};
 use super::{Disk, Log, Member, StateMachine, Types};
 
-/// How long the leader works on a request from another member.
+/// Maximum time that the leader spends on a request from another member.
 pub const LEADER_REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
-/// Timeout of one attempt to reach the leader. It is short because a new leader may have been elected.
+/// Timeout of one attempt to reach the leader. Kept short, because an unresponsive leader may already have been replaced.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay between attempts to find the leader.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -62,7 +63,8 @@ pub struct Peer {
     pub node: NodeId,
     /// Whether the sender's certificate allows it to vote.
     pub is_voter: bool,
-    /// Name in the sender's certificate, the only name that it may register under. `None` for this node itself.
+    /// The node name in the sender's certificate. The sender may register only under this name. `None` if the sender is this
+    /// node.
     pub name: Option<String>,
 }
 
@@ -74,7 +76,7 @@ impl Peer {
     }
 }
 
-/// Reason why a command is not known to be committed, or why the state cannot be read.
+/// Error from committing a command or reading the state. After some errors the command may still have been committed.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[expect(missing_docs, reason = "each message says what its fields are")]
 pub enum ConsensusError {
@@ -111,7 +113,8 @@ impl Clock {
     fn now(&self, logged: Tick) -> Tick {
         let mut last = self.0.lock();
         let here = last.map_or(logged, |(tick, at)| tick + at.elapsed());
-        // Reset only when the log is ahead, so that time never goes back and fractions of a millisecond are not lost.
+        // Resynchronize with the log's time only when that is ahead of the local estimate. This way the clock never goes back,
+        // and fractions of a millisecond are not lost.
         if last.is_none() || logged > here {
             *last = Some((logged, Instant::now()));
         }
@@ -138,9 +141,9 @@ impl Consensus {
             snapshot_policy: SnapshotPolicy::LogsSinceLast(ENTRIES_PER_SNAPSHOT),
             max_in_snapshot_log_to_keep: KEPT_BEFORE_SNAPSHOT,
             enable_pre_vote: Some(true),
-            // Followers may learn of a commit before the leader has persisted its commit index. A leader that resumed its term
-            // after a restart could then serve reads older than those of its followers. The first entry of a new term comes
-            // after all such commits.
+            // Make a restarted leader win a new election. Followers may learn of a commit before the leader has persisted its
+            // commit index, so a leader that resumed its old term could serve reads older than those of its followers. The
+            // first entry of a new term comes after all earlier commits, which prevents stale reads.
             enable_leader_restore: Some(false),
             ..Config::default()
         };
@@ -168,13 +171,13 @@ impl Consensus {
         }
     }
 
-    /// Sets the addresses to contact while this member knows no leader: those that it joined through.
+    /// Sets the seed addresses, through which this node joined the cluster. They are contacted while no leader is known.
     pub fn seed(&self, addresses: Vec<String>) {
         *self.inner.seeds.lock() = addresses;
     }
 
-    /// Commits a command and returns its result. The request is retried until there is a response, so only idempotent commands
-    /// may go without a key.
+    /// Commits a command and returns its result. The request is retried until there is a response, so a command that is not
+    /// idempotent must have an idempotency key.
     ///
     /// # Errors
     /// Fails without a quorum, on a timeout, or if this node may not propose the command. A refusal is returned as `Ok`.
@@ -305,7 +308,7 @@ impl Consensus {
 }
 
 impl Inner {
-    /// Returns the cluster time.
+    /// Returns this member's estimate of the cluster time (see [`Clock`]).
     pub(super) fn now(&self) -> Tick {
         self.clock.now(self.machine.state().time)
     }
@@ -383,7 +386,7 @@ impl Inner {
     }
 
     async fn answer(&self, peer: Peer, request: Request) -> Response {
-        // Raft's own messages are accepted from voters only, and only in their own name.
+        // Accept a Raft protocol message only from a voter, and only if the member ID in the message is the sender's own.
         if let Some(voter) = request.voter()
             && (!peer.is_voter || voter.0 != peer.node)
         {
@@ -412,8 +415,8 @@ impl Inner {
         }
     }
 
-    /// Whether the peer's registration allows this command. Voter-only commands are accepted only from registered nodes,
-    /// because an unregistered node could not be removed.
+    /// Returns whether the peer meets this command's registration requirement. Voter-only commands are accepted only from
+    /// registered nodes, because an administrator could not remove an unregistered node from the cluster.
     fn is_registered_for(&self, peer: &Peer, command: &Command) -> bool {
         let is_unrestricted = command.may_be_proposed_by(peer.node, false);
         is_unrestricted || peer.node == self.me.0 || self.machine.state().nodes.contains_key(&peer.node)

@@ -23,7 +23,7 @@ use super::backend::backend;
 
 /// Log entries by index.
 const ENTRIES: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("entries");
-/// All other records by name.
+/// Table of everything other than log entries, such as the vote, keyed by record name.
 const RECORDS: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("records");
 /// Size of redb's cache. It is small because the log is read once at startup, and then mostly written.
 const CACHE_BYTES: usize = 8 << 20;
@@ -31,7 +31,8 @@ const CHECKSUM_BYTES: usize = 16;
 /// The name of the record that holds the [`Inventory`].
 const INVENTORY: &str = "inventory";
 
-/// List of the file's entries and records. Checksums detect corrupt data, but not missing data.
+/// List of the entries and records that the file should contain. Needed because checksums detect corrupt data, but not missing
+/// data.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Inventory {
     /// Indexes of the first and the last entry.
@@ -82,7 +83,7 @@ pub struct Disk {
     executor: Executor,
 }
 
-/// Where disk I/O runs.
+/// Selects the thread on which disk I/O runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Executor {
     /// On a thread for blocking work, so that no async task waits for the disk.
@@ -93,7 +94,7 @@ pub enum Executor {
 
 enum Open {
     Good(Closing),
-    /// The first error. Nothing is read or written after it.
+    /// The database has failed with this error, and is not read or written again.
     Bad(DiskError),
 }
 
@@ -116,7 +117,7 @@ pub struct Writing<'a> {
 }
 
 impl Disk {
-    /// Creates the file of a new member. From then on a missing file counts as damage.
+    /// Creates the log file of a new member. Once the file has been created, its absence is treated as damage.
     ///
     /// # Errors
     /// Fails if the file already exists or cannot be written.
@@ -125,8 +126,8 @@ impl Disk {
         if path.exists() {
             return Err(failed(io::ErrorKind::AlreadyExists.into()));
         }
-        // The file is renamed into place once it is complete. A leftover from an earlier attempt belongs to no member, and is
-        // overwritten.
+        // Write a temporary file, and rename it into place once it is complete. A temporary file left by an earlier attempt was
+        // never used by a member, so it is safe to overwrite.
         let new = path.with_extension("new");
         let file = File::options().read(true).write(true).create(true).truncate(true).open(&new).map_err(failed)?;
         let disk = Self::open_with(path, true, |builder| builder.create_with_backend(backend(file)?))?;
@@ -136,7 +137,7 @@ impl Disk {
         Ok(disk)
     }
 
-    /// Opens the file of a member.
+    /// Opens the existing log file of a member.
     ///
     /// # Errors
     /// Fails if the file is missing, damaged, unreadable or in use. The file is left unchanged.
@@ -162,7 +163,7 @@ impl Disk {
         Self::open_with(Path::new("(not a file)"), true, |builder| builder.create_with_backend(backend))
     }
 
-    /// Sets where disk I/O runs.
+    /// Selects the thread on which disk I/O runs.
     #[must_use]
     pub fn on(self, executor: Executor) -> Self {
         Self { executor, ..self }
@@ -205,7 +206,7 @@ impl Disk {
         let disk = Self { open: Arc::new(Mutex::new(Open::Good(Closing(Some(database))))), executor: Executor::Thread };
         // Check before writing anything, so that a damaged file is left unchanged.
         disk.check(may_be_new)?;
-        // This creates both tables.
+        // An empty write transaction creates the `entries` and `records` tables.
         disk.write(|_| Ok(()))?;
         Ok(disk)
     }
@@ -257,7 +258,8 @@ impl Disk {
     pub fn write<T>(&self, write: impl FnOnce(&mut Writing<'_>) -> Result<T, DiskError>) -> Result<T, DiskError> {
         self.with(|database| {
             let mut transaction = database.begin_write().map_err(from_redb)?;
-            // Without this, redb mistakes a last transaction with corrupt pages for an interrupted one, and rolls it back.
+            // Without two-phase commit, redb treats corrupt pages in the last transaction as an interrupted commit, and
+            // silently rolls the transaction back.
             transaction.set_two_phase_commit(true);
             let written = {
                 let entries = transaction.open_table(ENTRIES).map_err(from_redb)?;
@@ -375,7 +377,7 @@ impl Writing<'_> {
         self.put_record(INVENTORY, &Inventory { entries: first.zip(last), records })
     }
 
-    /// Reads a record, as this transaction sees it.
+    /// Reads a record, including this transaction's uncommitted writes.
     ///
     /// # Errors
     /// Fails on an I/O error, or if the file is damaged.

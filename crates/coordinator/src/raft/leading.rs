@@ -1,6 +1,6 @@
-//! The leader's control loop. It proposes the commands that the state calls for (see [`control::leader`]), and keeps Raft's
-//! membership in line with the state, one change at a time. Registered nodes become learners, those that may vote become voters
-//! once they have caught up with the log, and removed or revoked nodes are dropped.
+//! The leader's control loop. It proposes the commands that [`control::leader`] derives from the state, and updates Raft's
+//! membership to match the state, one change at a time. Registered nodes become learners. Learners that may vote become voters
+//! once they have caught up with the log. Removed or revoked nodes are dropped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Weak;
@@ -19,11 +19,11 @@ use super::consensus::{Inner, Peer};
 use super::wire::{Registration, Response};
 use super::{Member, Types};
 
-/// Interval between checks while the state does not change.
+/// Interval between passes of the control loop while the state does not change.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// Minimum interval between checks.
+/// Minimum interval between passes of the control loop.
 const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(50);
-/// Timeout for the proposals of one check.
+/// Timeout for committing all commands that one pass of the control loop proposes.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for a membership change.
 const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -101,7 +101,7 @@ impl Inner {
             match self.write(None, command, deadline).await {
                 Response::Answered(Answer::Refused(refusal)) => log_refusal(&description, &refusal),
                 Response::Answered(_) => tracing::info!(command = description, "committed"),
-                // Either another node is the leader by now, or the next check proposes the command again.
+                // Ignore the failure: either another node is now the leader, or the next pass proposes the command again.
                 _ => {}
             }
         });
@@ -109,7 +109,7 @@ impl Inner {
         self.align_membership(&state, &metrics, &may_vote).await;
     }
 
-    /// Before the first check of a term, waits until everything that was committed earlier has been applied.
+    /// Starts a new leadership term: waits until all entries committed in earlier terms have been applied.
     async fn begin_term(&self, term: u64) -> Option<()> {
         let is_new = self.leading.lock().as_ref().is_none_or(|leading| leading.term != term);
         if is_new {
@@ -184,7 +184,8 @@ fn next_change(
     None
 }
 
-/// Whether this is the node that bootstrapped the cluster, which is a Raft member before it has registered in the state.
+/// Whether `member` has bootstrapped the cluster but has not yet registered. Such a node is in Raft's membership before it
+/// appears in the replicated state.
 fn is_registering(state: &State, member: Member, metrics: &RaftMetrics<Types>) -> bool {
     member == metrics.id && !state.revoked.contains(&member.0) && !state.removed.contains_key(&member.0)
 }

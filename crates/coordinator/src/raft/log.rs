@@ -24,7 +24,7 @@ pub struct Log {
 }
 
 impl Log {
-    /// Returns the log that is stored in this file.
+    /// Creates a log that is stored in `disk`.
     #[must_use]
     pub fn on(disk: Disk) -> Self {
         Self { disk }
@@ -110,7 +110,7 @@ impl RaftLogStorage<Types> for Log {
 
     async fn purge(&mut self, upto: LogIdOf<Types>) -> io::Result<()> {
         let write = move |writing: &mut super::disk::Writing<'_>| {
-            // The purged position never moves back.
+            // Never lower the stored ID of the last purged entry.
             let before: Option<LogIdOf<Types>> = writing.record(PURGED)?;
             if before.is_none_or(|before| before < upto) {
                 writing.put_record(PURGED, &upto)?;

@@ -25,7 +25,7 @@ pub struct StateMachine {
     snapshot_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
-/// A state, and the last entry applied to it.
+/// The cluster state, together with the ID of the last log entry that was applied to it.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Applied {
     last: Option<LogIdOf<Types>>,
@@ -43,7 +43,7 @@ impl StateMachine {
         Ok(Self { disk, applied: Arc::new(RwLock::new(applied)), snapshot_lock: Arc::default() })
     }
 
-    /// Returns the current state, which later entries do not change.
+    /// Returns an immutable view of the current state. Entries that are applied later do not affect the view.
     #[must_use]
     pub fn state(&self) -> Arc<State> {
         Arc::clone(&self.applied().state)

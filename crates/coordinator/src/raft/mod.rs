@@ -69,7 +69,7 @@ impl fmt::Display for Member {
     }
 }
 
-/// Needed by openraft's storage test suite, which numbers its members.
+/// Needed by openraft's storage test suite, which creates member IDs from integers.
 impl From<u64> for Member {
     fn from(number: u64) -> Self {
         Self(NodeId::from_uuid(Uuid::from_u128(u128::from(number))))

@@ -26,8 +26,8 @@ const BACKOFF: Duration = Duration::from_millis(250);
 
 /// Transport for messages to other members.
 pub trait Transport: Send + Sync + 'static {
-    /// Sends a request and waits for the response. With `to`, only that member may respond; with `None`, any member at
-    /// `address`.
+    /// Sends a request and waits for the response. If `to` is set, the node at `address` must be that member; otherwise any
+    /// member is accepted.
     fn ask(
         &self,
         to: Option<Member>,
@@ -38,7 +38,7 @@ pub trait Transport: Send + Sync + 'static {
     ) -> BoxFuture<'static, Result<Vec<u8>, TransportError>>;
 }
 
-/// Class of messages. A message never waits behind those of another class.
+/// Traffic class of a message. Messages in one lane are never queued behind messages in another lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Lane {
     /// Heartbeats and votes, which are small and urgent.
@@ -55,7 +55,7 @@ pub enum Lane {
 pub enum TransportError {
     #[error("{address} cannot be reached: {detail}")]
     Unreachable { address: String, detail: String },
-    /// The request may have arrived.
+    /// No response was received, but the request may have been delivered.
     #[error("no response from {address}: {detail}")]
     NoAnswer { address: String, detail: String },
 }
@@ -66,7 +66,7 @@ pub(super) struct Network {
     pub(super) timing: Timing,
 }
 
-/// Client for one member on one lane.
+/// Client that sends messages of one [`Lane`] to one member.
 pub(super) struct Connection {
     carrier: Arc<dyn Transport>,
     to: Member,

@@ -10,11 +10,11 @@ use thiserror::Error;
 
 use super::{Member, Types};
 
-/// Maximum size of a message. The largest is a snapshot: 200 MiB for four million tasks whose states all differ from their
-/// neighbours'.
+/// Maximum size of a message in bytes. The largest message is a snapshot, which takes 200 MiB in the worst case: four million
+/// tasks, with no two consecutive tasks in the same state.
 pub const MESSAGE_BYTES_MAX: usize = 256 << 20;
 
-/// A request from one member to another. New variants go at the end only.
+/// A request from one member to another. Add new variants only at the end, to keep the encoding compatible.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Request {
     /// Raft's AppendEntries. Without entries it is the leader's heartbeat.
@@ -36,7 +36,7 @@ pub enum Request {
     },
     /// To the leader: return the read index, the entry that a linearizable read has to wait for.
     Read,
-    /// To the leader: a heartbeat of the sender's node.
+    /// To the leader: a heartbeat that shows that the sending node is alive.
     Alive {
         /// The node's incarnation, which increases with each restart.
         incarnation: u64,
@@ -56,7 +56,7 @@ pub struct Snapshot {
     pub state: Vec<u8>,
 }
 
-/// The response to a [`Request`]. New variants go at the end only.
+/// The response to a [`Request`]. Add new variants only at the end, to keep the encoding compatible.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Response {
     /// Response to [`Request::Append`].
@@ -69,11 +69,11 @@ pub enum Response {
     TransferLeader(TransferLeaderResponse<Types>),
     /// The command was committed, with this result.
     Answered(Answer),
-    /// The state may be read once this entry has been applied.
+    /// Response to [`Request::Read`]: the log index that the requester must have applied before it reads its replica.
     ReadAt(Option<u64>),
     /// Response to [`Request::Alive`].
     Heard(Registration),
-    /// The receiver is not the leader, and did nothing. Has the leader and its address, if known.
+    /// The receiver is not the leader, and did not process the request. Contains the leader's ID and address, if known.
     NotLeader(Option<(Member, String)>),
     /// No quorum was reached in time. A proposed command may still be committed.
     NoQuorum,
@@ -110,7 +110,8 @@ pub enum MessageError {
 }
 
 impl Request {
-    /// Returns the voter in whose name this request is sent, or `None` if any member may send it.
+    /// For a Raft protocol message, returns the voter that the message claims to be from. Returns `None` for requests that any
+    /// member may send.
     #[must_use]
     pub fn voter(&self) -> Option<Member> {
         let vote = match self {

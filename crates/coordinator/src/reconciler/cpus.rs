@@ -15,7 +15,7 @@ use types::{CpuProfile, Digest, NodeId};
 use super::Reconciler;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Delay before retrying after no holder has responded.
+/// Delay before a CPU profile is requested again, after none of its images' holders has responded.
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -68,7 +68,8 @@ impl Reconciler {
     }
 }
 
-/// Returns the CPU profiles that this node may support but has not advertised, each with the holders of such images.
+/// Returns the CPU profiles that this node may support but has not advertised yet. Each comes with the nodes that hold images
+/// with that profile.
 fn unchecked_cpus(state: &State, own: NodeId, facts: &NodeFacts) -> Vec<(CpuProfile, Vec<NodeId>)> {
     let mut found: Vec<(CpuProfile, Vec<NodeId>)> = Vec::new();
     for image in state.images.values() {

@@ -31,14 +31,14 @@ use node::{DataDirectory, Host, metrics};
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum interval between reconciliations.
 const RECONCILE_INTERVAL_MIN: Duration = Duration::from_millis(50);
-/// Minimum interval between reports, each of which is an entry in the Raft log.
+/// Minimum interval between this node's reports to the cluster. Each report adds an entry to the Raft log.
 const REPORT_INTERVAL_MIN: Duration = Duration::from_millis(250);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long before its expiry a certificate is renewed.
 const RENEW_BEFORE: Duration = Duration::from_hours(30 * 24);
 const RENEW_RETRY_INTERVAL: Duration = Duration::from_mins(10);
-/// Name of the record with this node's last incarnation.
+/// Name of the on-disk record that stores this node's latest incarnation number.
 const INCARNATION: &str = "incarnation";
 
 /// Brings this node in line with the cluster's state.
@@ -98,7 +98,7 @@ impl Reconciler {
         self.member.disk.write(|writing| writing.put_record(INCARNATION, &number))?;
         self.lock().incarnation = number;
         self.member.capacity.empty(number);
-        // Running tasks were assigned to the previous incarnation.
+        // Any tasks that are still running were assigned to this node's previous incarnation, so they must not continue.
         if Guard::Fences.stands() {
             self.tasks.kill_all();
         }
@@ -135,7 +135,8 @@ impl Reconciler {
         }
     }
 
-    /// Returns how long to wait for a change. The wait is shorter if a report may have been deferred.
+    /// Returns how long the loop waits for a change. Right after a report, it waits only until `REPORT_INTERVAL_MIN` has
+    /// passed, so that a rate-limited report is sent promptly.
     fn idle_timeout(&self) -> Duration {
         match self.lock().last_report {
             Some(last) if last.elapsed() < REPORT_INTERVAL_MIN => REPORT_INTERVAL_MIN - last.elapsed(),
@@ -274,7 +275,8 @@ impl Reconciler {
         self.block_revoked(&state);
         let known = state.nodes.get(&self.member.node());
         let incarnation = self.lock().incarnation;
-        // Until the local replica has this incarnation's registration, it describes an earlier incarnation or none at all.
+        // Do nothing until this node's current incarnation is registered in the local replica. Before that, the replica's
+        // assignments for this node are outdated.
         if known.is_none_or(|node| node.incarnation != incarnation || node.life == Life::Lost) {
             return;
         }
@@ -303,7 +305,8 @@ impl Reconciler {
         self.tasks.tidy(&state);
     }
 
-    /// Blocks revoked nodes, but only once they have left the Raft membership: removing a voter may need its vote.
+    /// Rejects connections from revoked nodes, but only once they have left the Raft membership: removing a revoked voter may
+    /// require that voter's own vote.
     fn block_revoked(&self, state: &State) {
         let members = self.member.consensus.members();
         let revoked: BTreeSet<NodeId> = state.revoked.iter().filter(|node| !members.contains(node)).copied().collect();
@@ -325,7 +328,8 @@ impl Reconciler {
         inner.failed.retain(is_in_force);
         // An image that is still being opened is assigned to this node, but is not in `held` yet.
         inner.ordered.retain(|key, _| is_ours(key) || held.iter().any(|image| image.key == *key));
-        // An image that was created here is left out of the observation until the cluster's state lists it.
+        // Hide newly created local images from the reconciliation until the cluster's state lists them, so that they are not
+        // dropped.
         let claims = self.member.claims.open(state, self.member.node());
         let is_tracked = |image: &&HeldImage| is_ours(&image.key) || inner.ordered.contains_key(&image.key);
         let seen = held.iter().filter(is_tracked).filter(|image| !claims.contains(&image.key));
@@ -347,11 +351,11 @@ impl Reconciler {
             Action::Register { above } => self.register(above).await,
             Action::Leave => self.leave().await,
             Action::Open { key, epoch, sources } => self.open(key, epoch, sources, state),
-            // This node may have begun to announce the image since the observation.
+            // Keep the image if this node has started announcing it to the cluster since the list of actions was computed.
             Action::Drop { key } if self.member.claims.contains(&key) => {}
             Action::Drop { key } => {
                 let Some(image) = held.iter().find(|image| image.key == key).map(|image| image.id) else { return };
-                // The image's file stays: only a user can remove it.
+                // Remove the image from memory only. Its file stays on disk until a user removes it.
                 let dropped = self.host.run_mutating(move |service| service.images().remove_from_memory(image)).await;
                 tracing::info!(image = %key, is_done = dropped.is_ok(), "released an image, as ordered by the cluster");
             }
@@ -374,7 +378,7 @@ impl Reconciler {
         }
     }
 
-    /// Opens an image in a task of its own, since that takes a while.
+    /// Opens an image in a separate Tokio task, so that a slow open does not block the reconciliation loop.
     fn open(self: &Arc<Self>, key: ImageKey, epoch: Epoch, sources: Vec<NodeId>, state: &State) {
         if !self.lock().opening.insert(key.clone()) {
             return;

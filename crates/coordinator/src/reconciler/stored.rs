@@ -1,5 +1,5 @@
-//! Files of cluster templates in this node's store. They are loaded after a restart, and written when the nodes that had them
-//! leave the cluster.
+//! Maintains the files of cluster templates in this node's store. Existing files are loaded after a restart. New files are
+//! written when the nodes that stored a template leave the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,8 +16,8 @@ use crate::error::ClusterError;
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 impl Reconciler {
-    /// Loads the cluster templates that are in this node's store, and announces them. After a restart no other node may have
-    /// them.
+    /// Loads the cluster templates that are in this node's store, and announces them to the cluster. After a restart, this node
+    /// may have the only copy.
     pub(super) async fn load_stored(&self) {
         let mut tried = BTreeSet::new();
         loop {
@@ -32,7 +32,8 @@ impl Reconciler {
                 let key = ImageKey { tenant: tenant.clone(), digest: *digest };
                 let attempt = (name.clone(), key.clone(), incarnation);
                 if state.images.get(&key).is_some_and(|image| image.settled().next().is_some()) {
-                    // Allow another attempt, in case the current holders go away.
+                    // A node holds the complete image. Forget any earlier load attempt, so that the file is loaded again if the
+                    // holders go away.
                     tried.remove(&attempt);
                     continue;
                 }
@@ -80,8 +81,8 @@ impl Reconciler {
         }
     }
 
-    /// Writes the templates that the cluster expects on this node's disk, until the runtime shuts down. Renames a file whose
-    /// name the cluster has given to another template while this node was away.
+    /// Saves the templates that the cluster expects on this node's disk, until the runtime shuts down. If a template name was
+    /// reassigned to another image while this node was offline, the outdated file is renamed.
     pub(super) async fn store_templates(self: Arc<Self>) {
         let (mut failed, mut since) = (BTreeMap::new(), BTreeMap::new());
         // The cluster's templates as of the last pass that found nothing to do. Remembering them avoids reading the store,
@@ -91,7 +92,8 @@ impl Reconciler {
             tokio::time::sleep(RECONCILE_INTERVAL * 2).await;
             let state = self.member.consensus.stale();
             let incarnation = self.lock().incarnation;
-            // Until the local replica has this incarnation's registration, its template names may be outdated.
+            // Skip this pass until this node's current incarnation is registered in the local replica. Before that, the
+            // replica's template names may be outdated.
             if state.nodes.get(&self.member.node()).is_none_or(|node| node.incarnation != incarnation) {
                 continue;
             }
@@ -131,13 +133,13 @@ impl Reconciler {
                 }
             }
             let is_leaving = state.nodes.values().any(|node| node.is_draining);
-            // Wait before writing, since the set of holders changes while nodes start. A node that is only restarting is back
-            // within this time.
+            // Wait for `store_after` before saving a template, because its set of holders changes while nodes start. The delay
+            // is long enough for a restarting node to come back.
             let store_after = self.member.timing.lost_after() * 2;
             since.retain(|name, _| wanted.contains_key(name));
             for (name, key) in wanted.iter().filter(|(name, key)| stored.get(name) != Some(&key.digest)) {
                 is_up_to_date = false;
-                // Write at once only if a node is draining.
+                // Skip the `store_after` delay only if some node is draining.
                 let first = *since.entry(name.clone()).or_insert_with(Instant::now);
                 if !may_try(&failed, name) || !is_leaving && first.elapsed() < store_after {
                     continue;

@@ -14,7 +14,8 @@ const ENTRIES: u64 = 200;
 /// Offset of redb's byte that selects the newer of two commits. Flipping one of its bits undetectably drops a commit.
 const COMMIT_SELECTOR: usize = 9;
 
-/// Returns the file after a clean shutdown, and after a kill.
+/// Writes a log, and returns two versions of its file's bytes: after a clean shutdown, and as a killed process would leave
+/// them.
 fn written() -> [Vec<u8>; 2] {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("raft.redb");
@@ -35,7 +36,7 @@ fn written() -> [Vec<u8>; 2] {
     [fs::read(&path).unwrap(), killed]
 }
 
-/// Entries, the vote, and the time of the snapshot.
+/// The contents of a log file: its entries, its vote, and the cluster time in its snapshot.
 type Contents = (Vec<EntryOf<Types>>, Option<VoteOf<Types>>, u64);
 
 /// Reads everything in the file.

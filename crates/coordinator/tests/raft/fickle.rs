@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use redb::StorageBackend;
 
-/// Unit of atomic writes.
+/// Sector size in bytes. A write of one sector is atomic.
 const SECTOR: usize = 512;
 
 /// A disk with a volatile write cache.
@@ -14,13 +14,13 @@ pub(crate) struct VolatileDisk(Arc<Mutex<Contents>>);
 
 #[derive(Debug, Default)]
 struct Contents {
-    /// Contents as a reader sees them.
+    /// The current contents, including unsynced writes.
     now: Vec<u8>,
     /// Contents as of the last sync.
     synced: Vec<u8>,
     /// Changes since the last sync.
     since: Vec<Change>,
-    /// Number of calls until the power fails.
+    /// Number of I/O calls that remain until the simulated power failure.
     calls_left: Option<u64>,
     /// Whether syncing does nothing, which is the bug that the tests must detect.
     skips_sync: bool,

@@ -1,5 +1,5 @@
-//! Durability tests of the Raft storage: openraft's test suite, power failures and damaged files. Also whole members under such
-//! faults, in virtual time.
+//! Durability tests of the Raft storage: openraft's test suite, power failures and damaged files. Also simulates clusters of
+//! complete Raft members under these faults, in virtual time.
 
 mod damage;
 mod fickle;

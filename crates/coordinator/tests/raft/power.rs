@@ -21,7 +21,7 @@ struct Acknowledged {
 }
 
 impl Acknowledged {
-    /// The index after the last.
+    /// Returns the index that follows the last entry's index.
     fn end(&self) -> u64 {
         self.first + self.terms.len() as u64
     }
@@ -31,7 +31,7 @@ impl Acknowledged {
     }
 }
 
-/// Writes until the power fails, restarts and checks the log, several times. An error describes what was lost.
+/// Repeats several times: write until the power fails, restart, and check the log. An error describes the data that was lost.
 fn simulate(seed: u64, skips_sync: bool) -> Result<(), String> {
     let mut rng = fastrand::Rng::with_seed(seed);
     let mut disk = VolatileDisk::default();
@@ -113,7 +113,7 @@ fn acknowledged_writes_survive_power_failures() {
     held("power failures that lost no acknowledged write", seeds * 5);
 }
 
-/// Without syncing, the same test detects losses.
+/// With syncing disabled, the simulation must report lost writes. This shows that the test can detect them.
 #[test]
 fn missing_sync_is_detected() {
     let first = seed();

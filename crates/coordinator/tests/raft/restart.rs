@@ -36,7 +36,7 @@ fn first_read(disk: &VolatileDisk) -> u64 {
     })
 }
 
-/// The commit index on disk may be lower than the one that the leader had sent to followers.
+/// After a restart, the leader's commit index on disk may be lower than the commit index that it had already sent to followers.
 #[test]
 fn restarted_leader_commits_an_entry_before_serving_a_read() {
     let disk = VolatileDisk::default();

@@ -40,7 +40,7 @@ pub enum ErrorKind {
     Store,
     /// The store's file system is full.
     StoreFull,
-    /// The guest failed memory verification, or does not support it.
+    /// The guest reported that its memory does not match its image, or the guest does not support this verification.
     WrongProof,
     /// The guest, or a file that it is built from, is unusable.
     Guest,
@@ -56,7 +56,7 @@ pub enum ErrorKind {
     NotTrusted,
     /// Another node rejected the request because that node does not have the image for this tenant.
     Refused,
-    /// No holder is left that can supply the missing memory of an image.
+    /// The image's missing memory cannot be fetched, because no reachable node holds it any more.
     SourceLost,
     /// The image is only partially resident: the rest is still being fetched from other nodes.
     NotSettled,

@@ -91,7 +91,8 @@ impl BlockingClient {
     pub fn revision(&mut self) -> Result<u16, AgentError> {
         match self.exchange(&ToAgent::Hello { version: VERSION }) {
             Ok(FromAgent::Hello { version, .. }) => Ok(version),
-            // An agent that is too old to know this request speaks the base version.
+            // An agent that is too old to support the revision query rejects it. Such an agent implements the base protocol
+            // version.
             Err(AgentError::Failed(_)) => Ok(VERSION),
             Ok(other) => Err(unexpected(&other)),
             Err(error) => Err(error),
@@ -214,7 +215,7 @@ mod tests {
 
     #[test]
     fn protocol_violations_are_distinguished() {
-        // The connection closes before the handshake, then during it.
+        // Test two cases: the connection closes before the handshake, and it closes during the handshake.
         let (ours, its) = UnixStream::pair().unwrap();
         drop(its);
         assert!(matches!(BlockingClient::handshake(ours, LONG), Err(AgentError::NoAgent)));
@@ -237,7 +238,7 @@ mod tests {
         assert!(matches!(against(forged, LONG), Err(AgentError::Unexpected { .. })));
     }
 
-    /// One deadline covers the whole connection.
+    /// The deadline applies to the connection as a whole, so an agent cannot extend it by sending slowly.
     #[test]
     fn slow_sender_times_out() {
         let dribbles = |mut stream: UnixStream| {

@@ -50,8 +50,9 @@ impl GuestError {
         }
     }
 
-    /// Returns the exit status for `farfork`. As in shells, 127 means that the command was not found and 126 that it cannot be
-    /// run. Other errors give 125, as in container tools. The remaining statuses belong to the guest's program.
+    /// Returns the exit status of the `farfork` command for this error. As in shells, 127 means that the command was not found
+    /// and 126 that it cannot be run. Other errors give 125, as in container tools. All other statuses are left for the guest's
+    /// program.
     #[must_use]
     pub fn exit_status(&self) -> u8 {
         match self {
@@ -122,15 +123,16 @@ impl<S: AsyncRead + AsyncWrite> Guest<S> {
         self.sender.send(&ToAgent::Hello { version: VERSION }).await?;
         match self.receiver.receive().await {
             Ok(FromAgent::Hello { version, .. }) => Ok(version),
-            // An agent that is too old to know this request speaks the base version.
+            // An agent that is too old to support the revision query rejects it. Such an agent implements the base protocol
+            // version.
             Err(GuestError::Failed(_)) => Ok(VERSION),
             Ok(_) => Err(GuestError::Unexpected),
             Err(error) => Err(error),
         }
     }
 
-    /// Runs a program, with the container image's user and working directory if `is_as_image`. Long arguments span several
-    /// frames.
+    /// Runs a program in the guest. If `is_as_image` is set, the program gets the container image's user and working directory.
+    /// Long argument lists are split across several frames.
     ///
     /// # Errors
     /// [`GuestError`] if the request cannot be sent; [`GuestError::Older`] if the agent does not support it.

@@ -1,5 +1,6 @@
-//! Gives a child its identity. A child of a template is held in its agent's gate, and runs no user code until it has its
-//! identity. A child of a running machine cannot be held back, and is reported as not gated.
+//! Gives a child its own identity, such as its hostname, machine ID and random seed. In a child of a template, the agent keeps
+//! all user processes stopped (the gate) until the identity is set. A child of a running machine has no such gate, and is
+//! reported as not gated.
 //!
 //! | | a step fails | the agent does not respond |
 //! |---|---|---|
@@ -17,9 +18,10 @@ use types::MachineId;
 use super::blocking::{AgentError, BlockingClient, unexpected};
 use super::network::{Link, PREFIX};
 
-/// Timeout for one child. Emulated kernels take a second; hooks may take a minute each.
+/// Timeout for giving one child its identity. This takes about a second on an emulated CPU, and each of the image's hooks may
+/// take a minute.
 const TIMEOUT: Duration = Duration::from_secs(240);
-/// Additional time per child in the overall timeout of a fork.
+/// Time that is added to a fork's overall identity timeout for each child.
 const TIMEOUT_EACH: Duration = Duration::from_secs(2);
 /// Maximum time that a resume waits for the agent before continuing without it.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(20);
@@ -34,7 +36,7 @@ const RECONNECT_PAUSE: Duration = Duration::from_millis(20);
 /// Opens another stream to the same agent; `None` if the machine has exited.
 pub type Reconnect<'a> = &'a dyn Fn() -> Option<UnixStream>;
 
-/// Report of a child that has received its identity.
+/// Result of giving a child its identity: timings, addresses and hostname.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Readiness {
     /// Time from the fork call until the child was ready.
@@ -49,7 +51,7 @@ pub struct Readiness {
     pub steps: Vec<Step>,
 }
 
-/// The fork that a child comes from.
+/// The start time and size of the fork call that created a child.
 #[derive(Clone, Copy, Debug)]
 pub struct Fork {
     /// Time of the fork call.
@@ -63,7 +65,7 @@ pub(crate) fn address(link: Link) -> Address {
     Address { address: link.guest.octets(), prefix: PREFIX, gateway: Some(link.host.octets()) }
 }
 
-/// Sends the child at the other end of the stream its identity. User code may run in the child afterwards.
+/// Sends a child its identity over the stream to its agent. Afterwards, user code may run in the child.
 ///
 /// # Errors
 /// [`AgentError`] if the exchange fails; [`AgentError::Failed`] if a step that makes the child unique has failed.
@@ -83,7 +85,7 @@ pub fn assign(
     send_identity(greet(stream, reconnect, left)?, id, link, without, fork.since)
 }
 
-/// Sets the clock and the address of a machine that is resumed. Nothing in the guest can make this fail.
+/// Sets the guest's clock and IP address after a resume. Errors in the guest do not make the resume fail.
 #[must_use]
 pub fn resume(stream: UnixStream, reconnect: Reconnect<'_>, id: MachineId, link: Option<Link>, since: Instant) -> Readiness {
     let without = NOT_ON_RESUME.map(str::to_owned);
@@ -95,7 +97,8 @@ pub fn resume(stream: UnixStream, reconnect: Reconnect<'_>, id: MachineId, link:
     })
 }
 
-/// Performs the handshake with the agent. A branch occasionally resets its first connection, so this reconnects.
+/// Performs the handshake with the agent, reconnecting if necessary: a child of a running machine occasionally resets its first
+/// connection.
 fn greet(stream: UnixStream, reconnect: Reconnect<'_>, timeout: Duration) -> Result<BlockingClient, AgentError> {
     let mut greeted = BlockingClient::handshake(stream, timeout);
     for attempt in 1..=RECONNECTS {

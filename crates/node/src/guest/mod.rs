@@ -43,7 +43,7 @@ fn last_lines(console: &[u8]) -> String {
         return "; no console output".to_owned();
     }
     let last = lines.len().saturating_sub(CONSOLE_TAIL_LINES);
-    // The cause of a kernel panic precedes the panic line, and the stack trace follows it.
+    // Find the "Kernel panic" line, so that the lines before it (the cause) are shown and not only the stack trace after it.
     let panic = lines.iter().rposition(|line| line.contains("Kernel panic"));
     let from = panic.map_or(last, |panic| last.min(panic.saturating_sub(CONSOLE_TAIL_LINES / 2)));
     let tail: Vec<&str> = lines[from..].iter().take(CONSOLE_TAIL_LINES).copied().collect();

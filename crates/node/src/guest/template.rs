@@ -1,4 +1,5 @@
-//! Builds a template: boots a machine, warms it up, seals it in its agent's gate, and freezes it.
+//! Builds a template: boots a machine, warms it up, has its agent stop all other guest processes (closing the gate), and
+//! freezes it.
 
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
@@ -37,7 +38,7 @@ pub struct BuildOrder {
     pub kernel_arguments: String,
     /// The warm-up steps.
     pub warm: WarmUp,
-    /// Rules for what the guest may contain when it is sealed.
+    /// Rules for which secrets and open connections the guest may still contain when it is frozen.
     pub rules: GateRules,
     /// Timeout for each stage that runs in the guest.
     pub deadline: Duration,
@@ -50,9 +51,9 @@ pub struct WarmUp {
     pub of_image: Option<ImageDefaults>,
     /// A command that runs to completion, or is left running if `ready` is set.
     pub command: Option<String>,
-    /// A program that is left running, without a shell.
+    /// A program that is started directly, without a shell, and left running.
     pub program: Option<Exec>,
-    /// A readiness check, retried until it succeeds.
+    /// A shell command that checks whether the guest is ready. It is retried until it succeeds.
     pub ready: Option<String>,
     /// The main process, which serves requests in children.
     pub main: Option<String>,
@@ -133,15 +134,15 @@ pub fn set_address(parent: &dyn Parent, link: Link, deadline: Duration) -> Resul
     with_agent(parent, "setting the guest's address", deadline, |client| client.request_done(&address))
 }
 
-/// Warms the machine up.
+/// Runs the build's warm-up steps in the guest.
 ///
 /// # Errors
 /// [`EngineError`] if a command fails or the guest is not ready in time.
 pub fn warm_up(parent: &dyn Parent, order: &BuildOrder) -> Result<(), EngineError> {
     let WarmUp { of_image, command, program, ready, main } = &order.warm;
     if let Some(of_image) = of_image {
-        // Older agents cannot store the image's defaults, so skip them. A later request that needs the defaults reports an
-        // error.
+        // Older agents cannot store the container image's default user and working directory, so ignore their refusal. A later
+        // request that needs these defaults reports an error.
         with_agent(parent, "describing the image", order.deadline, |client| match client.revision()? {
             ..REVISION_LONG => Ok(()),
             REVISION_LONG.. => client.request_done(&ToAgent::Image(of_image.clone())),
@@ -207,7 +208,7 @@ fn first_failure(client: &mut BlockingClient, pids: &[i32]) -> Result<Option<Exi
     Ok(None)
 }
 
-/// Seals the machine in its agent's gate.
+/// Closes the gate: the agent stops all other guest processes, so that the machine can be frozen as a template.
 ///
 /// # Errors
 /// [`EngineError`] of kind [`ErrorKind::Guest`] that lists the secrets and connections which prevent sealing.
@@ -223,7 +224,7 @@ pub fn close_gate(parent: &dyn Parent, rules: GateRules, deadline: Duration) -> 
     Err(EngineError {
         kind: ErrorKind::Guest,
         message: format!("the guest contains secrets or connections that every child would share:\n  {}", list.join("\n  ")),
-        remedy: "remove them from the image or the warm-up, or pass --allow-secrets or --allow-connections".to_owned(),
+        remedy: "remove the listed items from the image or warm-up, or pass --allow-secrets or --allow-connections".to_owned(),
     })
 }
 

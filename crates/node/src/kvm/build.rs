@@ -1,4 +1,4 @@
-//! The VM side of a template build; [`guest::template`](crate::guest::template) has the agent side.
+//! The VM operations of a template build. The requests to the guest's agent are in [`guest::template`](crate::guest::template).
 
 use std::fs::File;
 use std::io;
@@ -63,7 +63,8 @@ impl KvmEngine {
         let start = linux::load(class, &memory, &what).map_err(|error| linux_error(&order.kernel, &error))?;
         times.push(StageTime { stage: Stage::Load, took: began.elapsed() });
 
-        // Create the link first, so that a missing network fails the build before half a minute of booting.
+        // Create the tap device first, so that a node without a guest network fails at once rather than after a half-minute
+        // boot.
         let link = order.network.then(|| self.make_link(&Rules::default())).transpose()?;
         progress(Stage::Boot);
         let began = Instant::now();
@@ -100,7 +101,8 @@ impl KvmEngine {
         Ok((facts, times))
     }
 
-    /// Forks a first child and records its working set. This also checks that the image can be forked.
+    /// Forks a trial child and records which memory it touches (the working set). This also checks that the image can be
+    /// forked.
     fn record(&self, image: &Arc<Image>) -> Result<(), EngineError> {
         let id = MachineId::from_uuid(Uuid::now_v7());
         let forked = self.pool.fork(image, &[id], vm::pool::ForkOptions::default()).pop();

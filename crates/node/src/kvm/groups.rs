@@ -16,7 +16,8 @@ pub(super) fn open(data: &DataDirectory) -> Option<String> {
     }
 }
 
-/// Returns the name of a node's cgroups: the end of its ID, since the start is a timestamp.
+/// Returns the name of a node's cgroups: the last 12 hex digits of the node ID. The leading digits are a timestamp, which nodes
+/// may share.
 fn groups_of(data: &DataDirectory) -> String {
     data.node().simple().to_string().split_off(20)
 }

@@ -26,8 +26,8 @@ use crate::nat::{Nat, NatError, NatSettings, Rules};
 const FILTER: &str = "rp_filter";
 /// Strict mode: drops a packet unless the route to its source uses the interface that it arrived on.
 const STRICT: &str = "1";
-/// Loose mode: accepts a packet if any route to its source exists. Overrides `STRICT`, since the kernel uses the higher
-/// setting.
+/// Loose mode: accepts a packet if any route to its source exists. If `all` is set to this mode, it overrides an interface's
+/// `STRICT`, since the kernel uses the higher of the two values.
 const LOOSE: &str = "2";
 /// Time allowed for udev to configure a new interface.
 const UDEV_DELAY: Duration = Duration::from_millis(1500);

@@ -47,7 +47,8 @@ use links::Links;
 use move_images::file_name;
 use remote::Hasher;
 
-/// The `epoch` argument of the probe commands that write and verify a built-in guest's test pattern.
+/// The `epoch` argument that is passed to the probe guest's commands for writing and verifying its test pattern. Both must use
+/// the same value.
 const EPOCH: u64 = 1;
 
 /// Opens this host's engine, with its store in `data`, and its image server. The running executable also serves as the zygote.
@@ -94,7 +95,8 @@ struct KvmEngine {
     saving: Mutex<()>,
     state: Arc<Mutex<State>>,
     pager: Pager,
-    /// Hashes images in the background if this node listens, because other nodes request images by digest.
+    /// Hashes images in the background, because other nodes request images by digest. `None` if this node does not listen for
+    /// other nodes.
     hasher: Option<Hasher>,
     links: Option<Links>,
 }
@@ -119,7 +121,7 @@ struct Running {
     jailed: Arc<Jailed>,
     /// The image that the machine was forked from, which may have been removed since.
     image: ImageId,
-    /// The image itself. [`Jailed::image`] also returns it, but blocks during a freeze.
+    /// The image that the machine was forked from. Kept here because [`Jailed::image`] blocks during a freeze.
     base: Arc<Image>,
     tenant: Tenant,
     pattern_pages: Option<u64>,
@@ -129,7 +131,8 @@ struct Running {
 struct KnownImage {
     image: Arc<Image>,
     tenant: Tenant,
-    /// Number of pages, from the first work page, that hold the test pattern, if a built-in guest wrote one.
+    /// If a built-in guest wrote a test pattern, the number of pages that hold it, counted from the start of the guest's work
+    /// area.
     pattern_pages: Option<u64>,
 }
 
@@ -148,7 +151,7 @@ impl KvmEngine {
             Some(Machine::Gone { ended, .. }) => Err(EngineError {
                 kind: ErrorKind::Ended(ended.reason),
                 message: format!("machine {machine} has ended ({}: {})", ended.reason, ended.detail),
-                remedy: "fork again from its image".to_owned(),
+                remedy: "fork a new machine from the same image".to_owned(),
             }),
             None => Err(unknown_machine(machine)),
         }

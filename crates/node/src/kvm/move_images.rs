@@ -1,4 +1,4 @@
-//! Export and import of saved images, as files. An import is verified before it gets its name.
+//! Export and import of saved images, as files. An imported file keeps a temporary name until it has been verified.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
@@ -84,7 +84,7 @@ impl KvmEngine {
         match imported {
             Ok(image) => self.keep(KnownImage { image, tenant: name.tenant.clone(), pattern_pages: None }),
             Err(error) => {
-                // The file may not have been created.
+                // Ignore errors: the import may have failed before the temporary file was created.
                 rustix::fs::unlinkat(&self.store, &temporary, AtFlags::empty()).unwrap_or_default();
                 Err(error)
             }

@@ -1,4 +1,5 @@
-//! The engine's part in remote forks: it looks up its images for other nodes, and opens images that other nodes hold.
+//! The engine's support for forks across nodes: looks up local images that other nodes request, and opens images that other
+//! nodes hold.
 
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Weak};
@@ -33,7 +34,7 @@ impl ImageTable {
 }
 
 impl State {
-    /// Returns the best copy of an image, if its fitness is at least `least`.
+    /// Returns the local copy of an image that ranks highest by [`Fitness`], provided that it ranks at least `least`.
     fn best_copy(&self, tenant: &Tenant, digest: Digest, least: Fitness) -> Option<KnownImage> {
         let copies = self.images.values().filter(|known| known.image.digest() == Some(digest) && known.tenant == *tenant);
         copies.max_by_key(|known| fitness(&known.image)).filter(|known| fitness(&known.image) >= least).cloned()
@@ -58,7 +59,7 @@ impl Library for ImageTable {
     }
 }
 
-/// Starts the pager, which fetches images, and the server, which offers them.
+/// Starts the pager, which fetches images from other nodes, and the image server, which serves local images to them.
 pub(super) fn start(
     network: &NetworkSettings,
     credentials: &Credentials,
@@ -111,7 +112,8 @@ impl KvmEngine {
             });
             (state.images.get(&image).cloned(), of_it.cloned().collect::<Vec<_>>())
         };
-        // Runs outside the engine's lock, because `Jailed::image` blocks while the child is being branched.
+        // If the image was removed from the table, get it from one of its children. Do this outside the engine's lock, because
+        // `Jailed::image` blocks while the child is being branched.
         let forgotten = || {
             let first = children.first()?;
             Some(KnownImage { image: first.jailed.image()?, tenant: first.tenant.clone(), pattern_pages: None })
@@ -139,7 +141,7 @@ impl KvmEngine {
             wire_bytes: progress.wire_bytes,
             children,
             sources: progress.sources,
-            // The fetch may have failed just as the last extent arrived.
+            // Report no failure for a fully resident image, even if its fetch failed just as the last extent arrived.
             failed: host_image.failed().filter(|_| !resident.is_settled).cloned().map(convert_exit),
         })
     }
@@ -148,7 +150,7 @@ impl KvmEngine {
 /// Returns whether an image is still being fetched, or is referenced outside the engine's table: by a machine, a read lease,
 /// the hasher or a save.
 pub(super) fn is_in_use(image: &Arc<Image>) -> bool {
-    // The pager holds a reference to the image that it opened, but not to its branches.
+    // Discount the pager's own reference. The pager holds one to the image that it opened, but none to branches of that image.
     let opened = image.host_image().filter(|host_image| image.digest() == Some(host_image.digest()));
     let is_arriving = opened.is_some_and(|host_image| !host_image.is_settled() && host_image.failed().is_none());
     is_arriving || Arc::strong_count(image) > 1 + usize::from(opened.is_some())

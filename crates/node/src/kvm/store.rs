@@ -57,7 +57,7 @@ impl Store for KvmEngine {
     }
 }
 
-/// Converts progress from extents, which `vm` counts, to bytes.
+/// Wraps a progress callback that takes bytes, so that `vm` can call it with counts of extents.
 fn progress_in_bytes(progress: &mut dyn FnMut(u64, u64)) -> impl FnMut(u64, u64) {
     |done, total| progress(done * types::EXTENT_SIZE, total * types::EXTENT_SIZE)
 }

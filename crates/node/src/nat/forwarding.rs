@@ -26,8 +26,8 @@ pub(super) fn enable() -> Result<String, NatError> {
     Ok(table)
 }
 
-/// Undoes [`enable`], unless another node or a newer interface may depend on forwarding. Remove this node's own nftables tables
-/// first.
+/// Undoes [`enable`], unless another node, or an interface created since then, may depend on forwarding. The caller must first
+/// remove this node's own nftables tables.
 pub(super) fn restore() -> Result<(), NatError> {
     let Some(known) = recorded()? else { return Ok(()) };
     if nft::tables()?.iter().any(|table| table.starts_with("farfork_") && table != TABLE) {
@@ -56,8 +56,9 @@ pub(super) fn is_released(own_table: &str) -> bool {
     nft::tables().is_ok_and(|tables| tables.iter().any(|table| table == own_table) && tables.iter().all(|table| table != TABLE))
 }
 
-/// Returns the commands that create the table. With `br_netfilter`, bridged packets also pass the forward hook, with the bridge
-/// as both input and output interface.
+/// Returns the nft commands that create `farfork_no_router`, the table that drops packets forwarded between these interfaces.
+/// Traffic within one bridge is exempt: with `br_netfilter` it also passes the forward hook, with the bridge as both input and
+/// output interface.
 fn no_router(interfaces: &BTreeSet<String>) -> String {
     let names = interfaces.iter().map(|name| format!("{name:?}")).collect::<Vec<_>>().join(", ");
     let pairs = interfaces.iter().map(|name| format!("{name:?} . {name:?}")).collect::<Vec<_>>().join(", ");
@@ -75,7 +76,7 @@ table ip {TABLE} {{
     )
 }
 
-/// Returns the interfaces listed in the table, if it exists.
+/// Returns the interfaces listed in the table `farfork_no_router`, or `None` if that table does not exist.
 fn recorded() -> Result<Option<BTreeSet<String>>, NatError> {
     if !nft::tables()?.iter().any(|table| table == TABLE) {
         return Ok(None);

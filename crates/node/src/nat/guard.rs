@@ -1,5 +1,5 @@
-//! The guard: a second nftables table that makes the filter fail closed. It drops guests' packets unless the node's main table
-//! has marked them with its stamp.
+//! The guard: a second nftables table that makes the filter fail closed. It drops every guest packet that the node's main table
+//! has not marked with the stamp, a random value chosen at startup.
 //!
 //! It has the flag `owner`: only the netlink socket that created it can change it, `nft flush ruleset` skips it, and it is removed
 //! when that socket closes. `nft` closes its socket when it exits, so this one table is written in netlink messages.
@@ -60,7 +60,7 @@ const NFT_PAYLOAD_NETWORK_HEADER: u32 = 1;
 const NFT_CT_DIRECTION: u32 = 1;
 const NFT_CMP_EQ: u32 = 0;
 const NFT_CMP_NEQ: u32 = 1;
-/// Offsets in the IPv4 header.
+/// Byte offsets of the address fields in the IPv4 header.
 const SOURCE: u32 = 12;
 const DESTINATION: u32 = 16;
 
@@ -70,7 +70,7 @@ pub(super) struct Guard {
 }
 
 impl Guard {
-    /// Creates the table.
+    /// Creates the guard table, which drops packets of `guests` that are not marked with `stamp`.
     pub(super) fn create(name: &str, guests: Ipv4Net, stamp: u32) -> io::Result<Self> {
         let socket =
             rustix::net::socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, Some(netlink::NETFILTER))?;
@@ -87,7 +87,7 @@ impl Guard {
     }
 }
 
-/// Builds the transaction that creates the table.
+/// Builds the netlink batch that creates the guard table in one transaction.
 fn batch(table: &str, guests: Ipv4Net, stamp: u32) -> Vec<u8> {
     let chain = |name: &str, kind: &str, hook: u32, priority: i32| {
         let hook = nested(4, &[number(1, hook), number(2, priority.cast_unsigned())]);
@@ -117,12 +117,13 @@ fn batch(table: &str, guests: Ipv4Net, stamp: u32) -> Vec<u8> {
     .concat()
 }
 
-/// Loads a key of `meta` or `ct`, and compares its first bytes with `value`.
+/// Builds nftables expressions that load the field `key` from `source` (`meta` or `ct`) and compare its leading bytes with
+/// `value`.
 fn test(source: &str, key: u32, operator: u32, value: &[u8]) -> Vec<u8> {
     [expression(source, &[number(1, NFT_REG_1), number(2, key)]), compare(operator, value)].concat()
 }
 
-/// Matches if the address at this offset is in the range.
+/// Builds nftables expressions that match if the address at this offset in the IPv4 header is within `range`.
 fn address_in(offset: u32, range: Ipv4Net) -> Vec<u8> {
     let load = [number(1, NFT_REG_1), number(2, NFT_PAYLOAD_NETWORK_HEADER), number(3, offset), number(4, 4)];
     let mask = [number(1, NFT_REG_1), number(2, NFT_REG_1), number(3, 4), data(4, &range.netmask().octets()), data(5, &[0; 4])];
@@ -147,7 +148,7 @@ fn message(kind: u16, flags: u16, attributes: &[Vec<u8>]) -> Vec<u8> {
     let mut bytes = u32::try_from(20 + body.len()).expect("messages are short").to_ne_bytes().to_vec();
     bytes.extend(kind.to_ne_bytes());
     bytes.extend((NLM_F_REQUEST | flags).to_ne_bytes());
-    // Sequence number and port.
+    // The `nlmsghdr` sequence number and port ID, both zero.
     bytes.extend([0_u8; 8]);
     bytes.extend([NFPROTO_IPV4, 0, 0, NFNL_SUBSYS_NFTABLES]);
     bytes.extend(body);

@@ -1,5 +1,5 @@
 //! Gives guests internet access and isolates them from one another, the host and private networks, using a per-node nftables
-//! table. Guests without allow or deny lists need no change to the table.
+//! table. The table is modified only for guests that have allow or deny lists.
 //!
 //! | file | contents |
 //! |---|---|
@@ -39,7 +39,7 @@ const INTERFACES: &str = "/proc/sys/net/ipv4/conf";
 /// Interval between checks that the node's table is loaded. Reloading the host's firewall removes the table, which cuts guests
 /// off until it is restored.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// Maximum number of addresses per guest that are learned from allowed DNS names.
+/// Maximum number of IP addresses per guest that are allowed because an allowed DNS name resolved to them.
 const LEARNED_MAX: usize = 1024;
 
 /// The administrator's NAT settings.
@@ -86,16 +86,16 @@ pub struct Nat {
     no_router: Mutex<String>,
     /// Serializes table updates from DNS responses, so that guests cannot starve forks or exhaust threads.
     learning: tokio::sync::Mutex<()>,
-    /// Locked while the table is changed. `None` once the node has stopped.
+    /// The guard table. This mutex is also held during every change to the main table. `None` once the node has stopped.
     guard: Mutex<Option<Guard>>,
-    /// The guests that have their own chain, mirroring the table.
+    /// In-memory copy of the per-guest rules in the nftables table, keyed by guest address.
     listed: Mutex<BTreeMap<Ipv4Addr, Listed>>,
 }
 
 #[derive(Clone)]
 struct Listed {
     rules: Arc<Rules>,
-    /// Addresses learned from allowed DNS names.
+    /// IP addresses that the guest may reach because an allowed DNS name resolved to them.
     learned: BTreeSet<Ipv4Addr>,
 }
 
@@ -113,7 +113,8 @@ impl Nat {
         if nft::tables()?.iter().any(|name| name.starts_with(&guards)) {
             return Err(NatError::RangeInUse(guests));
         }
-        // The stamp in the name prevents a collision with a ruleset that was saved during an earlier run.
+        // Include the random stamp in the guard table's name, so that it cannot collide with a table restored from an earlier
+        // run's saved ruleset.
         let guard = Guard::create(&format!("{guards}{:08x}", table.stamp), guests, table.stamp)
             .map_err(failed("creating the guard table"))?;
         nft::apply(&table.whole())?;
@@ -144,7 +145,7 @@ impl Nat {
     /// Removes the tables and restores the host's forwarding setting. All guests must have exited.
     pub(crate) fn stop(&self) {
         let mut guard = self.guard.lock();
-        // Remove the guard first, so that it is not mistaken for another node's table.
+        // Remove this node's guard table first. Otherwise `forwarding::restore` would mistake it for another node's table.
         if guard.take().is_none() {
             return;
         }
@@ -174,8 +175,8 @@ impl Nat {
         self.write(guard.as_ref(), guest, listed)
     }
 
-    /// Writes a guest's chains, restoring the table first if it is missing. The caller locks `self.guard` and passes its
-    /// content as `guard`.
+    /// Writes a guest's nftables chains, first restoring the table if it is missing. The caller must hold the lock on
+    /// `self.guard`, and pass the locked value as `guard`.
     fn write(&self, guard: Option<&Guard>, guest: Ipv4Addr, listed: Listed) -> Result<(), NatError> {
         let chains = self.table.chain(guest, &listed);
         if let Err(error) = nft::apply(&chains) {
@@ -204,8 +205,8 @@ impl Nat {
             nft::apply(&removals)?;
         }
         *self.listed.lock() = listed;
-        // A firewall reload removes both tables. If only `farfork_no_router` is missing, an administrator deleted it, so stop
-        // restoring it.
+        // A firewall reload removes both the node's table and `farfork_no_router`. If only `farfork_no_router` is missing, an
+        // administrator deleted it on purpose, so stop restoring it.
         let is_restored = !self.no_router.lock().is_empty();
         if is_restored && forwarding::is_released(&self.table.name()) {
             self.no_router.lock().clear();
@@ -213,7 +214,8 @@ impl Nat {
         Ok(())
     }
 
-    /// Builds one transaction that restores the table with all guests' chains, so that no guest is ever without its lists.
+    /// Builds one nft transaction that restores the table together with all guests' chains, so that no guest is briefly left
+    /// without its allow and deny lists.
     fn restoration(&self, listed: &BTreeMap<Ipv4Addr, Listed>) -> String {
         tracing::warn!("the firewall rules for guests were removed; restoring them");
         let chains: String = listed.iter().map(|(guest, listed)| self.table.chain(*guest, listed)).collect();
@@ -237,7 +239,8 @@ fn remove(table: &Table) {
     }
 }
 
-/// Generates a random stamp. The high bit distinguishes it from priorities that the kernel derives from packet headers.
+/// Generates the random stamp that marks filtered packets in their priority field. Its high bit is set, to distinguish it from
+/// priorities that the kernel derives from packet headers.
 fn random_stamp() -> Result<u32, NatError> {
     let mut bytes = [0_u8; 4];
     rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())

@@ -37,7 +37,7 @@ const SERVFAIL: u8 = 2;
 const NOTIMP: u8 = 4;
 const REFUSED: u8 = 5;
 
-/// The local ports to which the table redirects DNS queries.
+/// The forwarder's local ports, to which the nftables table redirects guests' DNS queries.
 #[derive(Clone, Copy)]
 pub(super) struct Ports {
     pub(super) udp: u16,
@@ -145,8 +145,8 @@ impl Drop for QuerySlot {
     }
 }
 
-/// Returns the queried name and a rebuilt query. Upstream DNS servers trust this host, so the guest's other data is not
-/// forwarded.
+/// Returns the queried name, and a new query that contains only the guest's question. Other data in the guest's message is
+/// dropped, because upstream DNS servers trust this host.
 ///
 /// Type and class are copied unparsed, so that unknown ones work too (RFC 3597).
 pub(crate) fn question(bytes: &[u8]) -> Option<(String, Vec<u8>)> {
@@ -211,7 +211,8 @@ async fn resolve(servers: &[SocketAddr], query: &[u8], is_tcp: bool) -> Vec<u8> 
     failure
 }
 
-/// Returns the configured DNS servers, or else the host's, which are re-read each time because they change with its networks.
+/// Returns the configured DNS servers, or the host's if none are configured. The host's are re-read on each call, because they
+/// change when the host switches networks.
 fn servers(configured: &[SocketAddr]) -> Vec<SocketAddr> {
     if !configured.is_empty() {
         return configured.to_vec();

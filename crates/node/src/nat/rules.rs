@@ -23,13 +23,13 @@ pub struct Rules {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[expect(missing_docs, reason = "the error messages describe the variants and fields")]
 pub enum RulesError {
-    #[error("cannot allow {0:?}: not an address, range or host name")]
+    #[error("cannot allow outbound traffic to {0:?}: not an IP address, address range or host name")]
     Allowed(String),
-    #[error("cannot deny {0:?}: not an address or range")]
+    #[error("cannot deny outbound traffic to {0:?}: not an IP address or address range")]
     Denied(String),
     #[error("too many destinations in a list: {0}, at most {ENTRIES_MAX} are allowed")]
     TooMany(usize),
-    #[error("a destination is longer than {ENTRY_BYTES_MAX} bytes")]
+    #[error("an entry in the allow or deny list is longer than {ENTRY_BYTES_MAX} bytes")]
     TooLong,
 }
 
@@ -63,14 +63,14 @@ impl Rules {
         Ok(Self { allowed: Ipv4Net::aggregate(&rules.allowed), denied: Ipv4Net::aggregate(&rules.denied), ..rules })
     }
 
-    /// Whether the addresses of this name are allowed.
+    /// Whether the allow list matches this DNS name, so that the guest may reach the addresses that it resolves to.
     pub(super) fn allows_name(&self, name: &str) -> bool {
         let name = name.to_ascii_lowercase();
         self.names.iter().any(|allowed| allowed.strip_prefix('*').map_or(name == *allowed, |end| name.ends_with(end)))
     }
 
-    /// Whether this name may be resolved. Queries can leak data, so a guest that is denied everything resolves only allowed
-    /// names.
+    /// Whether the guest may resolve this name. DNS queries can leak data, so a guest whose deny list covers all addresses may
+    /// resolve only the names on its allow list.
     pub(super) fn may_look_up(&self, name: &str) -> bool {
         let has_all = |ranges: &[Ipv4Net]| ranges.iter().any(|range| range.prefix_len() == 0);
         !has_all(&self.denied) || has_all(&self.allowed) || self.allows_name(name)
@@ -87,7 +87,7 @@ fn name(text: &str) -> Option<String> {
     let labels = name.strip_prefix("*.").unwrap_or(&name);
     let is_label =
         |label: &str| !label.is_empty() && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
-    // A name without letters is a mistyped address.
+    // Require a letter: an entry such as `10.0.0.256` is a mistyped IP address, not a host name.
     let is_name = labels.split('.').all(is_label) && labels.bytes().any(|byte| byte.is_ascii_alphabetic());
     is_name.then_some(name)
 }

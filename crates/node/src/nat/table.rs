@@ -1,4 +1,4 @@
-//! The node's table in nftables syntax. No user input gets into the text except parsed numbers.
+//! Generates the node's table in nftables syntax. To prevent injection, user input appears in the text only as parsed numbers.
 
 use std::net::Ipv4Addr;
 
@@ -12,7 +12,8 @@ use super::{Listed, NatSettings, nft, tap_of};
 /// Ranges blocked by default: private networks, multicast, and cloud metadata services (168.63.129.16 is Azure's).
 const CLOSED: &str = "0.0.0.0/8, 10.0.0.0/8, 100.64.0.0/10, 127.0.0.0/8, 168.63.129.16, 169.254.0.0/16, 172.16.0.0/12, \
                       192.0.0.0/24, 192.168.0.0/16, 198.18.0.0/15, 224.0.0.0/3";
-/// Lowers the TCP segment size to what the route carries. Guests have an MTU of 1500, and path MTU discovery often fails.
+/// nftables rule that clamps the TCP maximum segment size to the route's MTU. Guests have an MTU of 1500, and path MTU
+/// discovery often fails.
 const CLAMP_MSS: &str = "tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu";
 
 pub(super) struct Table {
@@ -34,7 +35,7 @@ impl Table {
         format!("table ip {0}\ndelete table ip {0}\n", self.name())
     }
 
-    /// Whether the table is loaded, has not been flushed, and belongs to this run.
+    /// Whether the table is loaded, has not been flushed, and was created by this run of the node.
     pub(super) fn is_loaded(&self) -> bool {
         let listing = nft::run(&format!("list chain ip {} forward\n", self.name()));
         listing.is_ok_and(|chain| chain.contains(&format!("stamp {:08x}", self.stamp)))

@@ -24,7 +24,8 @@ const OTHER_PUBLIC: &str = "203.0.113.2";
 const PRIVATE: &str = "10.77.0.1";
 const OPENED: &str = "10.77.0.2";
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Time to wait for a packet that must not arrive. A veth delivers within the sender's system call.
+/// Time to wait before concluding that a packet was dropped. It can be short, because a veth delivers within the sender's
+/// system call.
 const SILENCE: Duration = Duration::from_millis(100);
 /// A query for the TLSA record of `a.test`.
 const QUERY: &[u8] = b"\0\x07\x01\0\0\x01\0\0\0\0\0\0\x01a\x04test\0\0\x34\0\x01";
@@ -44,7 +45,7 @@ impl Namespace {
         file.map(Self)
     }
 
-    /// Sockets, threads and processes that `work` creates belong to this namespace.
+    /// Runs `work` in this network namespace. Sockets, threads and processes that it creates belong to the namespace.
     fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
         let inside = || {
             move_into_link_name_space(self.0.as_fd(), Some(LinkNameSpaceType::Network)).unwrap();
@@ -132,7 +133,7 @@ impl Lab {
         self.host.run(|| nat.set(GUEST.parse().unwrap(), &rules)).unwrap();
     }
 
-    /// A TCP connection from the guest to the internet: the guest's end, and the server's.
+    /// Opens a TCP connection from the guest to the simulated internet, and returns the guest's end and the server's end.
     fn connect(&self) -> (TcpStream, TcpStream) {
         let listener = self.world.run(|| TcpListener::bind((PUBLIC, 0))).unwrap();
         let client = self.guest.run(|| TcpStream::connect_timeout(&listener.local_addr().unwrap(), TIMEOUT)).unwrap();
@@ -179,7 +180,7 @@ fn guests_stay_filtered_during_a_firewall_reload_and_keep_their_connections() {
     lab.set(&nat, &[], &[OTHER_PUBLIC]);
     let (mut client, mut server) = lab.connect();
     for reload in ["nft flush ruleset", "nft flush table ip farfork_0a5a0000"] {
-        // Keeps the node from restoring its table.
+        // Hold the guard lock, which keeps the node from restoring its table.
         let paused = nat.guard.lock();
         lab.host.sh(reload);
         server.write_all(b"x").unwrap();

@@ -26,7 +26,8 @@ impl Fetch {
         let is_backing_off = self.pressure.found_none.get().is_some_and(|at| now.saturating_sub(at) < EVICTION_BACKOFF);
         if !is_backing_off && self.shared.resident_bytes() > limit {
             let batch = usize::try_from(limit / EXTENT_SIZE / 4).unwrap_or(BATCH).clamp(1, BATCH);
-            // Stop streaming, which would only evict extents that must be fetched again at once.
+            // Stop the background fetch (streaming): over budget, each extent that it adds would evict another that must then
+            // be fetched again.
             self.state.borrow_mut().transfer.stream(now, false);
             self.pressure.is_short.set(true);
             tracing::debug!(image = %self.key.1, "over the memory budget; evicting");
@@ -36,7 +37,8 @@ impl Fetch {
         }
     }
 
-    /// Resumes streaming once the whole image fits into the budget. Before that, extents would be fetched only to be evicted.
+    /// Resumes the background fetch (streaming) once the whole image fits into the memory budget. Resuming earlier would fetch
+    /// extents only to evict them.
     pub(super) fn stream_if_room(self: &Rc<Self>) {
         let Some(limit) = self.shared.settings.host_image_bytes else { return };
         if !self.pressure.is_short.get() {
@@ -59,7 +61,7 @@ impl Fetch {
         if self.evict_somewhere(BATCH) > 0 {
             return true;
         }
-        // A killed child's memory takes a moment to be freed.
+        // Do not kill another child within `KILL_INTERVAL`: the previously killed child's memory takes a moment to be freed.
         if self.pressure.killed_at.get().is_some_and(|at| now.saturating_sub(at) < KILL_INTERVAL) {
             return false;
         }

@@ -1,4 +1,4 @@
-//! Forwards a host image's requests to the pager thread.
+//! Forwards requests for missing pages from a host image (this node's copy of a remote image) to the pager thread.
 
 use std::ops::Range;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! The fetch of one image: executes the commands of its [`Transfer`] and reports the results back.
+//! Drives the fetch of one image: executes the commands of its [`Transfer`] state machine, and feeds the results back into that
+//! state machine.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -24,19 +25,19 @@ use super::tasks::Tasks;
 use super::waiters::{Waiters, Waiting};
 use super::{Key, Opened, Progress, Shared};
 
-/// Delay before retrying to settle after a lack of resources.
+/// Delay before retrying to finalize (settle) a fully fetched image, after an attempt failed for lack of resources.
 const SETTLE_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum number of sources. Bounded because any user who may fork on this node can add holders.
 pub(super) const SOURCES_MAX: usize = 32;
 
-/// The fetch of one image.
+/// The state of fetching one image from other nodes.
 pub(super) struct Fetch {
     pub(super) key: Key,
     pub(super) host_image: Arc<HostImage>,
     pub(super) image: Arc<Image>,
     pub(super) shared: Rc<Shared>,
     pub(super) state: RefCell<State>,
-    /// Notified when a timeout may be due sooner than before.
+    /// Wakes the timer task when the next timeout may have moved to an earlier time.
     timer: Notify,
     /// Notified when a hash page arrives or a source becomes usable.
     pub(super) learned: Notify,
@@ -55,11 +56,11 @@ pub(super) struct State {
     pub(super) waiters: Waiters,
     pub(super) requests: HashMap<RequestId, AbortHandle>,
     pub(super) touched: Touched,
-    /// Extents whose content exists in another local image, with that image, region and extent.
+    /// Extents that can be copied from another local image. Each maps to that image, and to the region and extent index there.
     pub(super) elsewhere: HashMap<ExtentId, (Arc<Image>, usize, ExtentIndex)>,
     /// A complete local copy of the image, which can also supply evicted extents.
     pub(super) copy: Weak<Image>,
-    /// Published extents, which may be evicted, oldest first.
+    /// Extents that have been written to the image's memory, oldest first. Eviction takes them in this order.
     pub(super) published: VecDeque<ExtentId>,
     /// Page faults that are in progress.
     pub(super) pending_faults: HashMap<ExtentId, PendingFault>,
@@ -211,7 +212,8 @@ impl Fetch {
             return waiting.notify();
         }
         if !self.is_good() || self.host_image.is_settled() {
-            // The fetch is over. The waiter checks for the extent itself.
+            // The fetch has failed or finished, so nothing more will arrive. Wake the waiter, which then checks whether the
+            // extent is present.
             return waiting.notify();
         }
         let mut state = self.state.borrow_mut();
@@ -222,7 +224,8 @@ impl Fetch {
         self.pump();
     }
 
-    /// Publishes an extent without fetching it, if it is zero or exists in another local image. Returns whether it did.
+    /// Makes an extent resident without fetching it, if it is all zeros or exists in another local image. Returns whether the
+    /// extent was made resident.
     pub(super) fn supply(self: &Rc<Self>, id: ExtentId) -> bool {
         let region = usize::from(id.region);
         let (published, kind) = if self.host_image.digest_of(region, id.extent) == Some(types::Digest::ZERO_CONTENT) {
@@ -234,10 +237,10 @@ impl Fetch {
             let mut bytes = Box::new([0; vm::host_image::EXTENT_LEN]);
             match image.read_extent(there, extent, &mut bytes) {
                 Ok(vm::image::manifest::Content::Data) => {}
-                // Evicted from that image, or unreadable: fetch it instead.
+                // The other local image has evicted the extent or cannot be read, so the extent must be fetched.
                 _ => return false,
             }
-            // Evict before publishing, so that this extent is still resident when its child wakes.
+            // Enforce the memory budget before adding this extent, so that it is not evicted before the waiting child wakes.
             self.enforce_budget();
             (self.host_image.publish(region, id.extent, &bytes[..]), PageBytes::Local)
         };
@@ -327,7 +330,7 @@ impl Fetch {
             self.key.1,
             sources.join(", ")
         );
-        // If the host had no memory for a page, its sources are not to blame.
+        // If the host ran out of memory during the wait, report that as the reason rather than the loss of the sources.
         let was_short = self.pressure.short_since.get().is_some_and(|since| self.shared.now().saturating_sub(since) < waited);
         let reason = if was_short { Reason::RamUnavailable } else { Reason::PageSourceLost };
         state.waiters.give_up(waiters, &vm::Ended { reason, detail });
@@ -341,7 +344,7 @@ impl Fetch {
         }
     }
 
-    /// Settles the image once all extents are resident.
+    /// Finalizes (settles) the image once all extents are resident, after which page faults no longer need the pager.
     fn settle(self: &Rc<Self>) {
         let this = Rc::clone(self);
         self.tasks.spawn(async move {
@@ -374,7 +377,7 @@ impl Fetch {
         self.end_tasks();
     }
 
-    /// Aborts the fetch of a poisoned image, which contains pages that the pager did not place.
+    /// Aborts the fetch of a poisoned image: one whose memory contains pages that the pager did not write.
     pub(super) fn abort(&self, error: &dyn std::fmt::Display) {
         if self.was_lost.replace(true) {
             return;
@@ -385,7 +388,7 @@ impl Fetch {
         self.end_tasks();
     }
 
-    /// Checks for pages that the pager did not place, and aborts the fetch if there are any.
+    /// Checks whether the image's memory contains pages that the pager did not write, and aborts the fetch if so.
     pub(super) fn check_for_poison(&self) {
         if !self.host_image.is_settled() && self.is_good() {
             self.host_image.check_pages();

@@ -26,7 +26,7 @@ impl Touched {
     }
 }
 
-/// The hints that the holders already have.
+/// Tracks which prefetch hints the nodes that hold the image already know, so that unchanged hints are not reported again.
 #[derive(Default)]
 pub(super) struct ReportedHints {
     /// The hints that a holder sent when the image was opened.

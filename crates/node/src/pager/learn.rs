@@ -26,14 +26,14 @@ const HASH_PAGES_IN_FLIGHT: usize = 8;
 const HEDGE_DELAY: Duration = Duration::from_millis(50);
 /// Delay before a failed hash page request is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
-/// Delay before streaming starts and untouched extents are filled in. The caller is about to fork from the image, and both
-/// would compete with the fork for CPU time on both hosts.
+/// Delay before the background fetch starts and before unaccessed extents are filled in from local data. The caller is about to
+/// fork from the image, and this work would compete with the fork for CPU time on both hosts.
 const STREAM_DELAY: Duration = Duration::from_millis(50);
 /// Number of extents that are prefetched (`replay`) immediately, because every child needs them for its first instruction.
 /// Other prefetching and the search for local extents start `PREFETCH_DELAY` later, to leave the CPU to the fork.
 const REPLAYED_AT_ONCE: usize = 4;
 const PREFETCH_DELAY: Duration = Duration::from_millis(3);
-/// Successive delays after which the touched extents are reported to the holders.
+/// Delays between successive reports to the image's holders of the extents that children have accessed.
 const REPORT_DELAYS: [Duration; 3] = [Duration::from_secs(2), Duration::from_secs(10), Duration::from_secs(60)];
 
 impl Fetch {
@@ -41,8 +41,8 @@ impl Fetch {
     pub(super) fn begin(self: &Rc<Self>, hints: &[WorkingSetRun]) {
         if self.shared.settings.replays {
             let regions = &self.host_image.head().regions;
-            // Prefetch the hints before the head's working set. The hints start with the extents that a child needs first,
-            // while the working set is in address order.
+            // Prefetch the hinted extents before the working set recorded in the image's head. The hints are ordered by first
+            // access, while the working set is only in address order.
             let recorded = hints.iter().chain(&self.host_image.head().working_set);
             // Untrusted input: clamp the runs to the image's extents, and their total to the image's size.
             let extents = recorded.flat_map(|run| {
@@ -70,13 +70,15 @@ impl Fetch {
         self.pump();
     }
 
-    /// Adds the hash pages that came with a head. Invalid ones are requested again later.
+    /// Stores the hash pages (blocks of extent digests) that a holder sent when the image was opened. Invalid pages are
+    /// requested again later.
     pub(super) fn take_hash_pages(&self, opened: &Opened) {
         let missing: Vec<_> = self.host_image.missing_hash_pages().collect();
         let given = opened.hash_pages.clone().into_vec();
         let by_digest: HashMap<Digest, _> = given.iter().map(|page| (Digest::of(page), page)).collect();
         for (region, page, expected) in missing {
-            // Look up by digest, since identical pages may have been sent once or several times.
+            // Match the received hash pages by digest rather than by position, since identical pages may have been sent only
+            // once.
             if let Some(bytes) = by_digest.get(&expected) {
                 self.host_image.add_hash_page(region, page, bytes).unwrap_or_else(|error| {
                     tracing::debug!(%error, "rejected a hash page that came with the head");
@@ -92,13 +94,14 @@ impl Fetch {
         let page = (extent.0 / HASH_PAGE_DIGESTS) as usize;
         while self.host_image.digest_of(region, extent).is_none() {
             let learned = self.learned.notified();
-            // Request the hash page out of order, because a waiter needs it.
+            // Request this hash page now, ahead of the background pass over all hash pages, because a caller is waiting for it.
             tokio::select! { () = self.request_hash_page(region, page) => {}, () = learned => {} }
         }
     }
 
     async fn learn(self: Rc<Self>) {
-        // A digest that a child needs sooner is requested on demand.
+        // Leave the CPU to the fork at first. If a child needs an extent's digest during this delay, the digest is requested on
+        // demand.
         tokio::time::sleep(PREFETCH_DELAY).await;
         loop {
             let missing: Vec<_> = self.host_image.missing_hash_pages().take(HASH_PAGES_IN_FLIGHT).collect();
@@ -116,7 +119,8 @@ impl Fetch {
         self.pump();
     }
 
-    /// Returns the hints and the number of touched extents, or `None` if the holders already have all of them.
+    /// Returns the prefetch hints to report and the number of locally accessed extents, or `None` if all of those extents have
+    /// been reported.
     pub(super) fn unreported_hints(&self) -> Option<(Hints, usize)> {
         let state = self.state.borrow();
         let count = state.touched.in_order.len();
@@ -124,7 +128,8 @@ impl Fetch {
         (count != self.reported.count.get()).then(|| (hints(), count))
     }
 
-    /// Requests a hash page from each source in turn, with a short stagger, so that an unresponsive source causes little delay.
+    /// Requests a hash page from the sources one after another, `HEDGE_DELAY` apart, so that an unresponsive source causes
+    /// little delay.
     async fn request_hash_page(self: &Rc<Self>, region: usize, page: usize) {
         let sources: Vec<_> = {
             let state = self.state.borrow();
@@ -211,8 +216,8 @@ impl Fetch {
             if is_new && let Err(error) = self.take_digests(Arc::clone(&copy)).await {
                 tracing::warn!(image = %self.key.1, %error, "cannot read the digests of the local copy");
             }
-            // Supply all extents when a copy first appears, because children may be waiting. Under memory pressure, do not
-            // repeat this: each later fault copies only the extent it needs.
+            // When a local copy first appears, copy all missing extents from it, because children may be waiting. Under memory
+            // pressure, do not repeat the full pass: each later fault copies only the extent it needs.
             if is_new || !self.pressure.is_short.get() {
                 self.supply_all().await;
             }
@@ -231,7 +236,7 @@ impl Fetch {
         Ok(())
     }
 
-    /// Publishes all extents that need not be fetched, yielding in between so that page faults are served.
+    /// Fills in all extents that are zero or available locally, yielding between extents so that page faults are still served.
     async fn supply_all(self: &Rc<Self>) {
         for region in 0..self.host_image.head().regions.len() {
             let Ok(number) = u8::try_from(region) else { return };
@@ -244,7 +249,8 @@ impl Fetch {
                 }
             }
         }
-        // All local extents are published, except unreadable ones, which will be fetched.
+        // Release the references to other local images. Their extents have all been copied, except unreadable ones, which will
+        // be fetched.
         self.state.borrow_mut().elsewhere = HashMap::new();
     }
 

@@ -1,4 +1,5 @@
-//! Opens an image at its holders, and acquires, renews and releases the read lease at each of them.
+//! Opens a remote image by contacting the nodes that hold it, and acquires, renews and releases a read lease on each of those
+//! nodes.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -26,9 +27,9 @@ use super::{Key, Shared, list};
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Maximum retry delay.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
-/// How long a source that sent corrupt data is not used. It is tried again afterwards, because it may be the only holder and
-/// may have been repaired. This is safe, since all data is verified. The value is a third of the default page deadline, so that
-/// children survive one bad response.
+/// How long a source is avoided after it has sent corrupt data. It is then tried again, because it may be the only holder and
+/// may have been repaired. Retrying is safe, since all data is verified. The value is a third of the default page deadline, so
+/// that waiting children survive one bad response.
 const QUARANTINE: Duration = Duration::from_secs(10);
 
 /// Returns the error for an image that could not be opened. `node` is this node.
@@ -108,7 +109,7 @@ impl Fetch {
         Err(failures.into_iter().next().unwrap_or_else(none))
     }
 
-    /// Adds a node to read from.
+    /// Adds a node as a source from which this fetch reads extents.
     pub(super) fn add_source(self: &Rc<Self>, link: Link, lease: Option<(LeaseToken, Duration)>) {
         let id = {
             let mut state = self.state.borrow_mut();
@@ -143,7 +144,8 @@ impl Fetch {
             let timeout = self.shared.settings.open_deadline;
             match (lease, lasts) {
                 (Some(lease), Some(lasts_for)) => {
-                    // Renew after a third of the term. If the lease is refused before that, acquire a new one.
+                    // Renew the lease after a third of its duration. If the source rejects the lease before then, acquire a new
+                    // lease.
                     let lost = async {
                         while self.state.borrow().sources[&id].lease.is_some() {
                             tokio::time::sleep(RETRY_DELAY).await;

@@ -77,7 +77,7 @@ pub(crate) struct Settings {
     pub streams: bool,
     /// Whether extents that children on other hosts touched first are prefetched.
     pub replays: bool,
-    /// Whether background transfers share one connection with demand transfers.
+    /// Whether background transfers use the same connection as the transfers that serve page faults.
     pub has_one_connection: bool,
 }
 
@@ -111,13 +111,13 @@ pub(crate) trait Library: Send + Sync {
     fn whole(&self, key: &Key) -> Option<Arc<Image>>;
 }
 
-/// An image that was opened.
+/// The result of opening a remote image.
 pub(crate) struct Opened {
     pub(crate) image: Arc<Image>,
     pub(crate) about: About,
 }
 
-/// Fetch progress that the host image itself does not track.
+/// Progress statistics of a fetch, beyond those that `HostImage` already provides.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Progress {
     pub(crate) settled_after: Option<Duration>,
@@ -189,7 +189,7 @@ impl Shared {
     fn link(&self, address: SocketAddr) -> Link {
         let mut links = self.links.borrow_mut();
         if links.len() >= LINKS_MAX {
-            // Links that are in use stay alive through their users' clones.
+            // Clearing the cache does not close links that are in use, since each user holds its own clone.
             links.clear();
         }
         links.entry(address).or_insert_with(|| self.client.link(address, None)).clone()
@@ -221,7 +221,7 @@ impl Shared {
         Err(EngineError {
             kind: ErrorKind::Exhausted,
             message: format!(
-                "not enough memory: the image and the host's reserve need {needed} bytes, and {available} are available"
+                "not enough memory for the image: {needed} bytes needed (with a safety margin), {available} available"
             ),
             remedy: "fork it on another node, or limit its resident memory with --host-image-memory".to_owned(),
         })
@@ -248,7 +248,7 @@ impl Pager {
         pool: Arc<Pool>,
         library: Arc<dyn Library>,
     ) -> Result<Self, EngineError> {
-        // The thread owns copies, because it restarts with them after a panic.
+        // Give the thread its own copy of the certificate and key, which it needs to restart after a panic.
         let certificate = (identity.certificate_pem().to_owned(), identity.key_pem().to_owned());
         let identity = Identity::from_pem(certificate.0.as_bytes(), certificate.1.as_bytes());
         let identity = identity.map_err(|error| host_error(error.to_string()))?;
@@ -377,7 +377,7 @@ fn run(
 
 async fn serve(shared: &Rc<Shared>, received: &mut UnboundedReceiver<Order>) {
     let fetches: Rc<RefCell<HashMap<Key, Rc<Fetch>>>> = Rc::default();
-    // One lock per image that is being opened, so that concurrent opens wait for the first.
+    // One lock per image that is being opened, so that concurrent requests for the same image wait for the first request.
     let opening: Rc<RefCell<HashMap<Key, Rc<tokio::sync::Mutex<()>>>>> = Rc::default();
     let of = |key: &Key| fetches.borrow().get(key).cloned();
     let of_child = |child: &Watched| {
@@ -421,17 +421,19 @@ async fn serve(shared: &Rc<Shared>, received: &mut UnboundedReceiver<Order>) {
                         }
                         fetch.opened()
                     });
-                    // Only the table and this task reference the lock, so no other open is waiting.
+                    // If only the `opening` map and this task reference the lock, no other request is waiting and the entry can
+                    // be removed.
                     if Rc::strong_count(&turn_of) <= 2 {
                         opening.borrow_mut().remove(&key);
                     }
-                    // If the caller has gone, the image stays open until a sweep closes it.
+                    // Ignore a send error. If the caller has gone, the image stays open until the periodic sweep finds it
+                    // unused.
                     drop(reply.send(opened));
                 });
             }
             Order::Watch(child) => match of_child(&child) {
                 Some(fetch) => fetch.watch(child),
-                // The image was closed concurrently.
+                // The image was closed while this child was starting, so nothing can serve the child's page faults.
                 None => child.end(vm::Ended { reason: Reason::PageSourceLost, detail: "the image was closed".to_owned() }),
             },
             Order::Forget(child) => {

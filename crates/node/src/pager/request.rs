@@ -1,4 +1,5 @@
-//! Sends extent requests to holders, then verifies and publishes the responses and reports them to the transfer.
+//! Requests extents from the nodes that hold an image. Each received extent is verified, written to the image's memory, and
+//! reported to the `Transfer` state machine.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -50,7 +51,7 @@ impl Fetch {
                 }
             };
             let ended = link.extents(&order, timeout, each).await;
-            // These extents arrived before the digests that verify them.
+            // Process the extents that could not be verified on arrival, because their digests were not known yet.
             for response in unknown.into_inner() {
                 this.learn_digest(response.id.region, response.id.extent).await;
                 drop(this.arrived(request, urgency, response));
@@ -60,7 +61,7 @@ impl Fetch {
         self.state.borrow_mut().requests.insert(request, task);
     }
 
-    /// Handles a received extent. Returns it if it cannot be verified yet.
+    /// Handles a received extent. Returns the response to the caller if the extent's digest is not known yet.
     fn arrived(self: &Rc<Self>, request: RequestId, urgency: Urgency, response: ReceivedExtent) -> Option<ReceivedExtent> {
         let id = response.id;
         let began = self.shared.now();

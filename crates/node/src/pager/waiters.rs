@@ -14,7 +14,7 @@ pub(super) enum Waiting {
     Child(Arc<Watched>, AbortHandle),
     /// Another node's request, received by the image server.
     Pull(oneshot::Sender<()>),
-    /// A branch that is being completed. It checks the host image itself and needs no notification.
+    /// The background work that completes a branched image. It polls the host image and needs no notification.
     Background,
 }
 
@@ -22,7 +22,7 @@ impl Waiting {
     /// If the waiter is another node's request, wakes it up. The request then checks whether the extent has arrived.
     pub(super) fn notify(self) {
         if let Self::Pull(reply) = self {
-            // The receiver may be gone.
+            // Ignore a send error: the request may have timed out or been cancelled.
             reply.send(()).unwrap_or_default();
         }
     }

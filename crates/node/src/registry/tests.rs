@@ -98,7 +98,7 @@ fn expired_machines_are_claimed_once() {
     assert_eq!(registry.claim_overdue(after(4)), []);
     assert_eq!(registry.claim_overdue(after(5)), [id(3)]);
     assert_eq!(registry.claim_overdue(after(6)), [], "already claimed");
-    // Killing the machine failed.
+    // Simulate a failed kill, after which the claim is released.
     registry.release_claim(id(3));
     assert_eq!(registry.claim_overdue(after(6)), [id(3)]);
     registry.set_lifetime(&id(1).to_string(), None).unwrap();

@@ -22,14 +22,14 @@ use crate::published::{Ports, Published};
 use crate::registry::{Image, Machine, MachineState, Origin};
 use crate::stay::generate_secret;
 
-/// Handshake timeout for an agent that has just responded.
+/// Timeout for another handshake with an agent that is already known to be running.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(60);
 
 type Children = Outcome<ForkedChild, MachineId>;
 
 impl Machines {
-    /// Forks children of an image, each claiming `claim_bytes` of private memory. Returns the running and the failed children,
-    /// or an error if all failed.
+    /// Forks children of an image, reserving `claim_bytes` of private memory for each. Returns the running and the failed
+    /// children, or an error if all failed.
     pub(super) fn fork(&self, image: &Image, order: &ForkOrder, claim_bytes: u64) -> Result<Children, NodeError> {
         let ids: Vec<MachineId> = match &order.stay.was {
             Some(was) => vec![was.id],
@@ -108,7 +108,8 @@ impl Machines {
         }
     }
 
-    /// Gives each child its identity. A child for which this fails is killed, since it may be identical to a sibling.
+    /// Gives each child its own identity. If this fails for a child, the child is killed, since it may be identical to a
+    /// sibling.
     fn assign_identities(
         &self,
         ids: Vec<MachineId>,
@@ -192,8 +193,8 @@ impl Machines {
         good
     }
 
-    /// Kills a child that failed verification or setup. If it had already exited, returns the exit reason, which is more
-    /// informative.
+    /// Kills a child that failed verification or setup, and returns the error to report. If the child had already exited, that
+    /// error is its exit reason, which is more informative than `proof`.
     fn end_failed(&self, id: MachineId, proof: EngineError) -> NodeError {
         match (self.registry.claim(&id.to_string()), proof.kind) {
             (Ok(id), ErrorKind::Ended(reason)) => {

@@ -8,11 +8,11 @@ use types::{CpuProfile, Digest, ImageId};
 use super::{ForkFrom, ForkOrder, ImageView, Service};
 use crate::registry::Image;
 
-/// A machine without a limit is expected to write a quarter of its image's size, and at least 1 MiB.
+/// A machine without a memory limit is expected to dirty 1/`DIRTY_SHARE` of its image's size, and at least `DIRTY_BYTES_MIN`.
 const DIRTY_SHARE: u64 = 4;
 const DIRTY_BYTES_MIN: u64 = 1 << 20;
 
-/// Returns the expected private memory in bytes of a child of an image of this size.
+/// Estimates how many bytes of private memory a child will use, given the size of its image in bytes.
 #[must_use]
 pub fn expected_dirty(image_bytes: u64) -> u64 {
     (image_bytes / DIRTY_SHARE).max(DIRTY_BYTES_MIN)
@@ -26,7 +26,8 @@ impl Service {
         (images, self.machines.registry.running_by_image())
     }
 
-    /// Returns the free memory in bytes that each child of a fork needs, including its share of a built-in guest's image.
+    /// Returns how many bytes of free memory each child of a fork needs. For a built-in guest, whose image the fork has yet to
+    /// create, this includes the child's share of that image.
     #[must_use]
     pub fn claim_of(&self, order: &ForkOrder) -> u64 {
         let tenant = order.tenant.as_ref();
@@ -45,12 +46,14 @@ impl Service {
         order.limit_bytes.unwrap_or_else(|| expected_dirty(image_bytes)).saturating_add(new_bytes.div_ceil(order.count.max(1)))
     }
 
-    /// Returns the private memory in bytes that is accounted to each child of a local image.
+    /// Returns a child's memory claim: the bytes of private memory reserved for it. This is its limit if it has one, or else an
+    /// estimate from the image's size.
     pub(super) fn claim_for(&self, image: &Image, order: &ForkOrder) -> u64 {
         order.limit_bytes.unwrap_or_else(|| expected_dirty(self.images.image_bytes(image)))
     }
 
-    /// Returns the known CPU profiles that this node can provide besides the host's and the portable one.
+    /// Returns the known CPU profiles that this node can present to guests, other than the host's profile and the portable
+    /// profile.
     #[must_use]
     pub fn further_cpus(&self) -> Vec<CpuProfile> {
         self.engine.host().map_or_else(Vec::new, vm::Host::further_cpus)
@@ -62,7 +65,7 @@ impl Service {
         self.engine.host()?.cpuid_entries(features)
     }
 
-    /// Registers the CPU of another node's image. Returns whether this node can provide it to guests.
+    /// Registers the CPU profile of an image from another node. Returns whether this node can present that CPU to guests.
     #[must_use]
     pub fn learn_cpu(&self, image: &CpuProfile, cpuid_entries: &[CpuidEntry]) -> bool {
         let learned = self.engine.host().map(|host| host.learn(image, cpuid_entries));

@@ -14,7 +14,7 @@ impl Images {
     /// Describes the corruption of a saved image, if the last attempt to load it found any.
     #[must_use]
     pub fn damage(&self, name: &FullName) -> Option<String> {
-        // If the name is in memory, the image has since been loaded or rebuilt.
+        // Ignore the recorded corruption if an image with this name is in memory: it has since been loaded or rebuilt.
         self.named_image(name).is_none().then(|| self.damaged().get(name).cloned()).flatten()
     }
 
@@ -33,8 +33,8 @@ impl Images {
         }
     }
 
-    /// Replaces a corrupt saved image by calling `replace`, which returns whether it saved one. If not, the corrupt file is
-    /// kept.
+    /// Replaces a corrupt saved image by calling `replace`, which returns whether it saved a new image. If `replace` saves
+    /// nothing or fails, the corrupt file is kept.
     ///
     /// # Errors
     /// The error from `replace`, or from renaming or deleting in the store.
@@ -62,7 +62,7 @@ impl Images {
         match self.engine.load(name, progress) {
             Err(error) if error.kind == ErrorKind::Damaged => {
                 self.damaged().insert(name.clone(), error.message.clone());
-                // A paused machine's file is not a template.
+                // Reword the error as "template is damaged", unless the file belongs to a paused machine.
                 Err(if super::paused_file::is_file(name) { error } else { damaged_template(name, &error.message) })
             }
             loaded => {

@@ -16,9 +16,10 @@ use crate::peers::HOLDERS_MAX;
 use crate::registry::{Image, Origin};
 use crate::stay::MachineSettings;
 
-/// Base timeout for a fork on another node, which has to fetch the image's head and build shells (pre-built workers).
+/// Base timeout for a fork on another node. That node first has to fetch the image's head (its metadata) and start worker
+/// processes.
 const REMOTE_FORK_TIMEOUT: Duration = Duration::from_secs(60);
-/// Additional time per child. Applying the identity takes an emulated Linux kernel about a second.
+/// Time added to `REMOTE_FORK_TIMEOUT` per child. An emulated Linux guest needs about a second to apply its new identity.
 const REMOTE_FORK_TIMEOUT_PER_CHILD: Duration = Duration::from_secs(1);
 
 /// The parameters of a fork.
@@ -34,8 +35,8 @@ pub struct ForkOrder {
     pub verify: bool,
     /// Whether each child gets an address in the guest network.
     pub network: bool,
-    /// The image's tenant. With `None`, a newly created or opened image gets the default tenant, and an existing one may have
-    /// any.
+    /// The tenant that owns the image. With `None`, an image that this fork creates or opens belongs to the default tenant, and
+    /// an image that already exists may belong to any tenant.
     pub tenant: Option<Tenant>,
     /// Whether the children run job tasks.
     pub is_task: bool,
@@ -43,7 +44,7 @@ pub struct ForkOrder {
     pub stay: MachineSettings,
 }
 
-/// The source of a fork. IDs are as the client gave them.
+/// The guest, image or machine to fork from. IDs are unresolved strings, as the client sent them.
 #[derive(Clone, Debug)]
 pub enum ForkFrom {
     /// A built-in guest, which is started and frozen first.
@@ -54,7 +55,7 @@ pub enum ForkFrom {
     Template(FullName),
     /// A running machine, which is frozen first and keeps running.
     Machine(String),
-    /// An image that other nodes hold, which is opened first and stays open.
+    /// An image on other nodes. This node opens the image before the fork and keeps it open afterwards.
     Remote {
         /// The image's digest.
         image: Digest,
@@ -66,11 +67,11 @@ pub enum ForkFrom {
 /// A running child of a fork.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ForkedChild {
-    /// The engine's result of the fork.
+    /// The result that the engine returned for this child.
     pub forked: Forked,
     /// Number of pages that were verified against the image, if requested.
     pub verified_pages: Option<u64>,
-    /// Time from the fork call until the child had its identity, for a Linux guest.
+    /// Time from the fork call until the child had applied its new identity. Set only for Linux guests.
     pub ready: Option<Duration>,
     /// The child's addresses in the guest network, if requested.
     pub link: Option<Link>,
@@ -102,7 +103,7 @@ pub fn remote_fork_timeout(children: u64) -> Duration {
 }
 
 impl ForkFrom {
-    /// Returns whether the fork creates a new image, which no other caller knows about.
+    /// Returns whether forking from this source creates a new image. No other caller knows about such an image.
     pub(super) fn makes_an_image(&self) -> bool {
         matches!(self, Self::Guest(..) | Self::Machine(_))
     }
@@ -117,7 +118,7 @@ impl Service {
         let began = Instant::now();
         check_numbers(order)?;
         if order.network {
-            // Check before freezing or forking anything.
+            // Check that the guest network is available before freezing or forking anything.
             self.engine.check_guest_network()?;
             if order.stay.rules.is_some() && self.engine.nat().is_none() {
                 return Err(NodeError::NoNat);

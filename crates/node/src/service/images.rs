@@ -16,9 +16,9 @@ use crate::fitness::Fitness;
 use crate::guest::template::Stage;
 use crate::registry::{Image, Origin, Registry};
 
-/// Disk space kept free, because a node that cannot write its Raft log drops out of its cluster.
+/// Bytes of disk space that saving an image must leave free. A node that cannot write its Raft log drops out of its cluster.
 const RESERVE_BYTES: u64 = 256 << 20;
-/// Text added to a saved image's name when another image takes over that name.
+/// When a saved image loses its name to another image, it is renamed to `NAME.old-DIGEST`. This is the middle part.
 const ASIDE: &str = ".old-";
 
 /// Images in memory and in the store. Templates are in [`template`](super::template).
@@ -44,23 +44,23 @@ pub struct Building {
     pub since: Instant,
 }
 
-/// An image, and how much of it is resident.
+/// An image, and how much of its data is in this node's memory.
 #[derive(Clone, Debug)]
 pub struct ImageView {
     /// The image.
     pub image: Image,
-    /// The image's residency, if known.
+    /// How much of the image's data is in this node's memory, if known.
     pub residency: Option<Residency>,
 }
 
-/// Numbers of remote images by state.
+/// Counts of the images opened from other nodes, by the state of their fetch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HostImages {
-    /// Partially resident: the rest is still being fetched.
+    /// Number of images that are still being fetched.
     pub arriving: usize,
-    /// Fully resident.
+    /// Number of images that are completely in this node's memory.
     pub settled: usize,
-    /// Failed: some memory can no longer be fetched.
+    /// Number of images whose fetch has failed, so that part of their data is unavailable.
     pub failed: usize,
 }
 
@@ -71,7 +71,7 @@ pub struct HeldImage {
     pub id: ImageId,
     /// The image's tenant and digest, the same on every node.
     pub key: ImageKey,
-    /// Resident share in percent.
+    /// Percentage of the image that is in this node's memory.
     pub percent: u8,
     /// Size of the image's non-zero memory in bytes.
     pub data_bytes: u64,
@@ -116,12 +116,13 @@ impl Images {
         Ok(self.select_copy(given, self.registry.image_among(given, tenant)?).facts.id)
     }
 
-    /// Finds an image in memory by its ID, ID suffix or digest, preferring this tenant's.
+    /// Finds an image in memory by its ID, ID suffix or digest. If several tenants have a match, prefers the image of `tenant`.
     pub(super) fn find(&self, given: &str, tenant: Option<&Tenant>) -> Result<Image, NodeError> {
         Ok(self.select_copy(given, self.registry.image_for(given, tenant)?))
     }
 
-    /// Returns the best copy if `given` is a digest. An ID already selects one copy.
+    /// Chooses among duplicates of an image. If `given` is a digest, returns the copy whose fetch is in the best state. If it
+    /// is an ID, returns `found`.
     fn select_copy(&self, given: &str, found: Image) -> Image {
         given.parse().ok().and_then(|digest| self.best_copy(&found.facts.tenant, digest)).unwrap_or(found)
     }
@@ -159,7 +160,7 @@ impl Images {
         images.filter_map(|image| Some((image.facts.id, image.facts.digest?))).collect()
     }
 
-    /// Returns an image's residency, if known. Also works for a removed image that still has children.
+    /// Returns how much of an image is in this node's memory, if known. Also works for a removed image that still has children.
     #[must_use]
     pub fn residency(&self, image: ImageId) -> Option<Residency> {
         residency_of(&*self.engine, image)
@@ -196,8 +197,8 @@ impl Images {
         Ok(id)
     }
 
-    /// Removes unnamed images that have been unused for at least `grace`, as observed by repeated calls. Keeps images for which
-    /// `is_kept` returns true.
+    /// Removes unnamed images that have been unused for at least `grace`. Call this periodically: the time is counted from the
+    /// first call that finds an image unused. Keeps images for which `is_kept` returns true.
     ///
     /// # Errors
     /// [`NodeError`] for the first image that cannot be removed.
@@ -220,7 +221,8 @@ impl Images {
         Ok(())
     }
 
-    /// Marks an image as used by a fork. Its children may exit before the next [`Images::free_unused`] could notice them.
+    /// Resets an image's idle time after a fork. Otherwise [`Images::free_unused`] would miss children that start and exit
+    /// between two of its calls.
     pub(super) fn mark_used(&self, image: ImageId) {
         self.unused.lock().remove(&image);
     }
@@ -289,7 +291,8 @@ impl Images {
         Ok(held.collect::<Result<Vec<_>, _>>()?.into_iter().flatten().collect())
     }
 
-    /// Describes an image for the cluster. Returns `None` if its fetch has failed, which counts as not holding it.
+    /// Builds the report of an image for the cluster. Returns `None` if the image's fetch has failed, because this node then
+    /// does not count as a holder.
     fn held(&self, facts: &ImageFacts, digest: Digest) -> Result<Option<HeldImage>, NodeError> {
         let residency = self.engine.residency(facts.id)?;
         let key = ImageKey { tenant: facts.tenant.clone(), digest };
@@ -348,7 +351,7 @@ impl Images {
         Ok(names.filter_map(|name| self.engine.stored_digest(&name).ok().map(|digest| (name, digest))).collect())
     }
 
-    /// Saves an image under a template's name, if the disk has room for it plus the node's reserve.
+    /// Saves an image under a template's name. Fails if that would leave less than `RESERVE_BYTES` of free disk space.
     ///
     /// # Errors
     /// [`NodeError`] if the image is not in memory or cannot be saved.

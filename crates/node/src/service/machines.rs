@@ -22,12 +22,12 @@ use crate::metrics;
 use crate::nat::Rules;
 use crate::registry::{Machine, MachineState, Registry};
 
-/// Bytes of console output kept per ended machine: 40 MiB for 10,000 machines.
+/// Bytes of console output kept for each ended machine. For 10,000 ended machines this adds up to 40 MiB.
 const ENDED_CONSOLE_BYTES: usize = 4096;
 /// Interval at which the reaper checks for shutdown and for expired lifetimes.
 const REAPER_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Machines of this node, running and ended. They are forked in [`children`](super::children).
+/// The running and ended machines of this node. The code that forks new machines is in [`children`](super::children).
 pub struct Machines {
     pub(super) engine: Arc<dyn Engine>,
     pub(super) registry: Arc<Registry>,
@@ -47,11 +47,11 @@ pub struct MachineView {
     pub console: Vec<u8>,
     /// Number of earlier console bytes that were dropped.
     pub console_dropped_bytes: u64,
-    /// Residency of the machine's image, if the machine is running.
+    /// How much of the machine's image is in this node's memory. Set only while the machine is running.
     pub residency: Option<Residency>,
 }
 
-/// The result of [`Machines::kill`]: the killed machines, and the IDs that failed.
+/// The result of [`Machines::kill`]: the killed machines, and the IDs of those that could not be killed.
 pub type Killed = Outcome<MachineId, String>;
 
 impl Machines {
@@ -75,7 +75,7 @@ impl Machines {
         machines
     }
 
-    /// Stops the reaper.
+    /// Stops the reaper thread.
     pub(super) fn stop(&self) {
         self.stopping.store(true, Ordering::Release);
         let reaper = self.reaper.lock().take();
@@ -204,8 +204,8 @@ impl Machines {
         self.registry.runs_task(machine, job, task);
     }
 
-    /// Returns the number of running machines that are not job tasks, and the bytes of memory that the cluster does not already
-    /// account for. Those bytes are the claims of these machines, plus any other measured use.
+    /// Returns the number of running machines that are not job tasks, and the bytes of memory that the cluster state does not
+    /// track. The bytes are the memory reserved for those machines, plus any measured use that is not tracked elsewhere.
     #[must_use]
     pub fn taken(&self) -> (u64, u64) {
         let (machines, claimed_bytes) = self.registry.taken();
@@ -220,14 +220,14 @@ impl Machines {
         self.kill(&[], true, None).map(drop)
     }
 
-    /// Connects to the agent of a running Linux guest that has its identity.
+    /// Connects to the agent in a running Linux guest. Fails if the guest has not yet applied its new identity after the fork.
     ///
     /// # Errors
     /// [`NodeError`] if there is no such machine, it has no agent, or it has no identity yet.
     pub fn connect(&self, given: &str) -> Result<UnixStream, NodeError> {
         let id = self.registry.running_machine(given)?;
-        // Clients must not connect before the machine has its identity. For machines without an agent, the engine rejects the
-        // call.
+        // Refuse clients until the guest has applied its new identity. A machine without an agent skips this check, because the
+        // engine rejects the connection anyway.
         let image = self.registry.machine(&id.to_string())?;
         let has_agent = self.engine.image(image.image).is_ok_and(|facts| facts.class.devices() != Devices::None);
         if has_agent && image.readiness.is_none() {
@@ -236,7 +236,8 @@ impl Machines {
         Ok(self.engine.connect(id)?)
     }
 
-    /// Kills a machine that the caller has claimed. `why` becomes the detail of its exit reason.
+    /// Kills a machine. The caller must hold the machine's claim in the registry: the exclusive right to end it. `why` becomes
+    /// the detail of the exit reason.
     pub(super) fn end_claimed(&self, id: MachineId, why: &str) -> Result<(), NodeError> {
         // Release the claim even if the engine panics. A machine that stayed claimed could never be killed.
         let _claim = OnDrop(|| self.registry.release_claim(id));
@@ -253,13 +254,14 @@ impl Machines {
         Ok(())
     }
 
-    /// Cleans up a claimed machine and records its exit.
+    /// Cleans up after a machine and records its exit. The caller must hold the machine's claim in the registry.
     pub(super) fn reap_claimed(&self, id: MachineId, ended: Ended) {
         tracing::info!(machine = %id, reason = %ended.reason, detail = ended.detail, "machine ended");
         metrics::ended(ended.reason);
         let (console, _) = self.engine.console(id).unwrap_or_default();
         let tail = &console[console.len().saturating_sub(ENDED_CONSOLE_BYTES)..];
-        // Record the exit first: callers that no longer find the machine in the engine look here for the reason.
+        // Record the exit before the cleanup: callers that no longer find the machine in the engine get the reason from the
+        // registry.
         self.registry.ended(id, ended, Arc::from(tail));
         self.accounts().remove(id);
         if let Err(error) = self.engine.kill(id) {

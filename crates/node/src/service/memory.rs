@@ -23,23 +23,24 @@ use crate::registry::Image;
 const MACHINE_BYTES_MIN: u64 = 1 << 20;
 /// Assumed growth rate of memory use. The next measurement is due when usage would reach the limit at this rate.
 const GROWTH_BYTES_PER_MS: u64 = 4 << 20;
-/// Bounds of the measurement interval.
+/// Lower and upper bounds of the time between two memory measurements.
 const INTERVAL_MIN: Duration = Duration::from_millis(25);
 const INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// The measurement interval is at least this multiple of the time that the last measurement took.
 const IDLE_FACTOR: u32 = 10;
 
-/// The last measurement, and the limit.
+/// The node's memory limit, and the most recent measurement of its memory use.
 #[derive(Default)]
 pub(super) struct Accounts {
     limit_bytes: Option<u64>,
     machines: HashMap<MachineId, Measured>,
-    /// Sums over `machines`: total usage, usage of tasks, and usage of other machines beyond their claims.
+    /// This field and the next two are sums over `machines`: the memory of all machines, the memory of job tasks, and the
+    /// memory that the other machines use beyond their claims (reservations).
     machine_bytes: u64,
     task_bytes: u64,
     unclaimed_bytes: u64,
     image_bytes: u64,
-    /// Memory that the cluster state accounts to this node's tasks and images.
+    /// Bytes that the cluster state has reserved on this node for tasks and images.
     placed_bytes: u64,
     was_over_limit: bool,
 }
@@ -96,18 +97,20 @@ impl Accounts {
         }
     }
 
-    /// Returns the measured memory that neither machine claims nor the cluster state cover. Rounded up to six significant bits,
-    /// because each change becomes an entry in the Raft log.
+    /// Returns the measured bytes that are reserved neither by a machine's claim nor in the cluster state. The value is rounded
+    /// up to six significant bits so that it rarely changes, because each change adds an entry to the Raft log.
     pub(super) fn uncounted_bytes(&self) -> u64 {
         let bytes = self.unclaimed_bytes + (self.task_bytes + self.image_bytes).saturating_sub(self.placed_bytes);
         bytes.next_multiple_of((bytes.next_power_of_two() / 64).max(1 << 20))
     }
 
-    /// Selects machines to kill to free `excess_bytes`, starting with those that exceed their claims the most.
+    /// Selects the machines to kill in order to free `excess_bytes`. Machines that exceed their reserved memory the most come
+    /// first.
     fn victims(&self, mut excess_bytes: u64) -> Vec<(MachineId, Measured)> {
         let mut machines: Vec<_> = self.machines.iter().map(|(id, machine)| (*id, *machine)).collect();
         if excess_bytes > self.machine_bytes {
-            // Images alone exceed the limit, so killing every machine would not help.
+            // The images alone exceed the limit, so killing every machine would not help. Kill only machines that exceed their
+            // reserved memory.
             machines.retain(|(_, machine)| machine.unclaimed_bytes() > 0);
         }
         machines.sort_by_key(|(id, machine)| Reverse((machine.unclaimed_bytes(), machine.bytes, *id)));
@@ -126,13 +129,13 @@ impl Machines {
         self.accounts().limit_bytes = Some(limit_bytes);
     }
 
-    /// Records the memory that the cluster state accounts to this node's tasks and images, so that [`Machines::taken`] does not
-    /// count it twice.
+    /// Records how many bytes the cluster state has reserved on this node for tasks and images, so that [`Machines::taken`]
+    /// does not count them twice.
     pub fn set_placed_bytes(&self, bytes: u64) {
         self.accounts().placed_bytes = bytes;
     }
 
-    /// Returns the last measurement.
+    /// Returns the most recently measured memory use, and the limit.
     #[must_use]
     pub fn memory_use(&self) -> MemoryUse {
         let accounts = self.accounts();
@@ -166,13 +169,13 @@ impl Machines {
         accounts.machines.clear();
         (accounts.machine_bytes, accounts.task_bytes, accounts.unclaimed_bytes) = (0, 0, 0);
         accounts.image_bytes = image_bytes;
-        // List machines under the lock, so that one that has just ended is not counted again.
+        // List the machines while holding the `accounts` lock, so that a machine that has just ended is not added back.
         for (id, claim_bytes, is_task) in self.registry.claims() {
             accounts.add(id, Measured { bytes: used.get(&id).copied().unwrap_or(0), claim_bytes, is_task });
         }
     }
 
-    /// Returns the memory of the selected images and of the images of running machines.
+    /// Returns the resident bytes of the images that `is_counted` selects, together with the images of running machines.
     fn bytes_of_images(&self, is_counted: impl Fn(&Image) -> bool) -> u64 {
         let images = self.registry.images();
         let ids: Vec<ImageId> = images.iter().filter(|image| is_counted(image)).map(|image| image.facts.id).collect();
@@ -198,7 +201,7 @@ impl Machines {
                 limit_bytes >> 20,
                 machine.bytes.div_ceil(1 << 20)
             );
-            // Do not report OOM for a task, since that prevents a retry. The task may fit later or on another node.
+            // Do not report a task as out of memory, because such a task is not retried. It may fit later or on another node.
             let reason = if machine.is_task { Reason::RamUnavailable } else { Reason::Oom };
             self.reap_claimed(id, Ended { reason, detail });
         }
@@ -215,7 +218,7 @@ impl Machines {
         if fits() { Ok(()) } else { Err(no_room(what, needed_bytes, self.memory_use().used_bytes, limit_bytes)) }
     }
 
-    /// Returns a machine's last measured private memory, which is the size that a branch of it would have.
+    /// Returns a machine's last measured private memory in bytes. A branch of the machine needs that much for its new image.
     fn measured_bytes(&self, id: MachineId) -> u64 {
         self.accounts().machines.get(&id).map_or(0, |machine| machine.bytes)
     }
@@ -224,8 +227,8 @@ impl Machines {
 impl Service {
     /// Checks that a fork fits: the image that is created or loaded for it, plus the minimum memory of `children` machines.
     pub(super) fn admit_fork(&self, order: &ForkOrder, children: u64) -> Result<(), NodeError> {
-        // Always admit tasks: the leader placed them based on this node's reports, and a rejection would use up one of their
-        // attempts.
+        // Always admit job tasks. The cluster's leader has already checked them against this node's reported memory, and a
+        // rejection would use up one of a task's attempts.
         if order.is_task || self.machines.memory_use().limit_bytes.is_none() {
             return Ok(());
         }
@@ -254,8 +257,9 @@ impl Service {
         self.machines.check_room("the image", self.file_bytes(name)?)
     }
 
-    /// Creates a template with `make`. Its size is not known in advance, so it is removed again if it exceeds the memory limit.
-    /// `held` has the size of each image that the cluster accounts to this node, and is `None` outside a cluster.
+    /// Creates a template by calling `make`, and removes it again if it exceeds the memory limit: its size is not known in
+    /// advance. `held` has the size in bytes of each image that the cluster state lists for this node, and is `None` outside a
+    /// cluster.
     ///
     /// # Errors
     /// The error from `make`, or [`NodeError::Engine`] of kind [`ErrorKind::Exhausted`] if the template does not fit.
@@ -269,8 +273,8 @@ impl Service {
         let made = make(self)?;
         let Some(limit_bytes) = self.machines.memory_use().limit_bytes else { return Ok(made) };
         let image = self.images.template_held(name)?;
-        // Placement counts each image in full, ignoring shared memory. If that sum exceeded the limit, nothing could be placed
-        // on this node.
+        // The cluster's placement adds up the full size of each image, even if images share memory. Check this sum too: if it
+        // exceeded the limit, no machine could be placed on this node.
         let counted_bytes = held.map_or(0, |mut held| {
             held.insert(image.key.clone(), image.data_bytes);
             held.values().sum::<u64>()

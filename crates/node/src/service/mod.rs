@@ -76,7 +76,7 @@ impl Service {
         &self.machines
     }
 
-    /// Returns the number of shells (pre-built workers) in the pool, by class.
+    /// Returns the number of pre-built worker processes (shells) in the pool, for each machine class.
     #[must_use]
     pub fn pool(&self) -> Vec<PoolFacts> {
         self.engine.pool()

@@ -1,4 +1,4 @@
-//! Saves machines to disk: snapshots, and this node's part of a pause.
+//! Saves machines to disk, either as a snapshot or in order to pause them.
 
 use std::time::{Duration, Instant};
 
@@ -53,7 +53,8 @@ impl Service {
         }
     }
 
-    /// Stops a machine's vCPUs and suspends its lifetime. Returns the expiry time.
+    /// Stops a machine's vCPUs and clears its expiry time. Returns the old expiry time, so that an aborted pause can restore
+    /// it.
     ///
     /// # Errors
     /// [`NodeError`] if the machine is not running or cannot be stopped. Its state is unchanged.
@@ -64,7 +65,8 @@ impl Service {
         Ok(ends)
     }
 
-    /// Kills a machine whose pause is complete and unregisters it. Returns the reason if it had ended in another way.
+    /// Kills and unregisters a machine whose pause is complete. Returns the exit reason if something other than this call ended
+    /// the machine.
     pub fn leave(&self, id: MachineId) -> Option<Reason> {
         let mut was_killed_here = false;
         loop {
@@ -75,7 +77,7 @@ impl Service {
                 self.machines.registry.forget_ended(id);
                 return (!was_killed_here).then_some(ended.reason);
             }
-            // Another thread has claimed the machine.
+            // Another thread is already ending the machine. Wait for that thread to finish.
             std::thread::sleep(Duration::from_millis(5));
         }
     }
@@ -87,7 +89,7 @@ impl Service {
         }
     }
 
-    /// Takes the machines that became due for pausing since the last call.
+    /// Returns the machines that became due for pausing since the last call. Each is returned only once.
     #[must_use]
     pub fn due_to_pause(&self) -> Vec<MachineId> {
         self.machines.registry.take_to_pause()

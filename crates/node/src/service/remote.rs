@@ -13,14 +13,14 @@ use crate::error::NodeError;
 use crate::network::Network;
 use crate::peers::HOLDERS_MAX;
 
-/// An image that another node is about to fork children of.
+/// An image that this node offers to another node, which will fork children from it.
 #[derive(Clone, Debug)]
 pub struct Offer {
-    /// The image and its residency.
+    /// The image, and how much of it is in this node's memory.
     pub view: ImageView,
     /// The image's digest.
     pub digest: Digest,
-    /// Addresses that the image can be read from: this node and its own sources.
+    /// Addresses of the nodes that can serve the image: this node, and the nodes from which this node fetches it.
     pub holders: Vec<SocketAddr>,
     /// Duration and size of the freeze, if a machine was frozen.
     pub freeze: Option<FreezeFacts>,
@@ -72,7 +72,7 @@ impl Service {
         }
     }
 
-    /// Returns this node's [`Network`].
+    /// Returns this node's interface to other nodes.
     ///
     /// # Errors
     /// [`NodeError::NoNetwork`] if it has none.
@@ -81,7 +81,7 @@ impl Service {
     }
 }
 
-/// Returns this node's addresses, followed by those of the image's active sources.
+/// Returns this node's addresses, followed by the addresses of the nodes from which it is fetching the image.
 fn holders(own: Vec<SocketAddr>, view: &ImageView) -> Vec<SocketAddr> {
     let sources = view.residency.iter().flat_map(|residency| &residency.sources);
     let others = sources.filter(|source| source.state.is_usable()).map(|source| source.address);

@@ -56,7 +56,7 @@ impl Images {
         let facts = match saved {
             Ok(facts) => facts,
             Err(error) => {
-                // Without a name in the store, the image would be unreachable.
+                // Saving failed, so the image has no name by which it could be used. Remove it from memory.
                 self.engine.forget(id)?;
                 return Err(error.into());
             }
@@ -141,7 +141,7 @@ impl Images {
 
     /// Returns a template's image, loading it if necessary.
     pub(super) fn template_image(&self, name: &FullName) -> Result<Image, NodeError> {
-        // Concurrent callers share one load.
+        // Load one template at a time, so that concurrent callers do not load the same template twice.
         let _one_at_a_time = self.loading.lock();
         if let Some(image) = self.named_image(name) {
             return Ok(image);

@@ -18,7 +18,7 @@ fn service(options: &str) -> Arc<Service> {
     Service::start(Arc::new(FakeEngine::new(options.parse().unwrap())), None)
 }
 
-/// Returns a built-in guest with a 4 MiB image to fork from.
+/// Returns a fork source: the built-in probe guest, with a 4 MiB image.
 fn probe() -> ForkFrom {
     ForkFrom::Guest(Guest::Probe, Class::new(MemorySize::from_bytes(16 << 20).unwrap(), 1).unwrap())
 }

@@ -1,4 +1,4 @@
-//! A holder for tests with hostile peers. Every trusted peer may read everything.
+//! A standalone image server (holder) for tests with hostile peers. Every trusted peer may read every image.
 //!
 //! `holder CERTIFICATE...` trusts these PEM files and prints its address, its image's digest and its certificate. For each line
 //! of stdin it then prints its peak resident bytes and its counters. It exits when stdin is closed.
@@ -51,7 +51,7 @@ fn main() {
     }
 }
 
-/// Peak resident memory. Unlike the current value, it does not miss a peak between two reports.
+/// Returns this process's peak resident memory in bytes. Reporting the current value would miss spikes between two reports.
 fn peak_bytes() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").expect("/proc is mounted");
     let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).expect("status has VmHWM");

@@ -62,7 +62,7 @@ pub(crate) async fn message(connection: &Connection, request: Bytes, response_by
     }
 }
 
-/// Decodes a response frame where only a refusal is valid.
+/// Converts a response frame that arrived instead of the expected data into an error. Only a refusal is valid here.
 fn refusal(body: &[u8]) -> LinkError {
     match Response::decode(body) {
         Ok(Response::Refused(refusal)) => refusal.into(),
@@ -81,18 +81,18 @@ impl<'a> Stream<'a> {
     async fn start(connection: &'a Connection, frame: Bytes, priority: i32) -> Result<Self, LinkError> {
         let lost = |error| lost(connection.remote_address(), &error);
         let (mut send, receive) = connection.open_bi().await.map_err(lost)?;
-        // Fails only if the stream is closed, which the write detects.
+        // Ignore the error: it only means that the stream is closed, which the write below also reports.
         let _ = send.set_priority(priority);
         let stream = Self { connection, receive };
         match send.write_chunk(frame).await {
-            // A holder may refuse a request without reading all of it; the response has the reason.
+            // `Stopped` is not an error: a holder may refuse a request before reading all of it. Its response gives the reason.
             Ok(()) | Err(WriteError::Stopped(_)) => {}
             Err(WriteError::ConnectionLost(error)) => return Err(lost(error)),
             Err(WriteError::ClosedStream | WriteError::ZeroRttRejected) => {
                 unreachable!("the stream is new and does not use 0-RTT")
             }
         }
-        // Fails only if the holder has stopped reading.
+        // Ignore the error: it only means that the holder has stopped reading the request.
         let _ = send.finish();
         Ok(stream)
     }

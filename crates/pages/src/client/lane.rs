@@ -20,8 +20,8 @@ use identity::trust::NotTrusted;
 
 /// Timeout for connecting. Without it, QUIC would keep trying until the idle timeout.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Timeout for connecting while the existing connection is silent. QUIC retransmits less and less often during an attempt, so
-/// several short attempts notice sooner that the network is back.
+/// Timeout for opening a replacement for a connection whose peer has stopped responding. QUIC's retransmissions slow down
+/// during an attempt, so several short attempts detect a recovered network sooner than one long attempt.
 const REPLACE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay before reconnecting after a failure. Doubles with each further failure, up to `BACK_OFF_MAX`.
 const BACK_OFF: Duration = Duration::from_millis(50);
@@ -41,7 +41,7 @@ pub(crate) struct Lane {
     config: quinn::ClientConfig,
     /// Whether requests on this connection are safe to retry.
     may_repeat: bool,
-    /// The established connection, for callers that do not want to connect.
+    /// The current connection and its peer. Callers can read this field without starting or waiting for a connection attempt.
     established: parking_lot::Mutex<Option<(quinn::Connection, Peer)>>,
     /// Held while connecting, so that concurrent callers share one attempt and its result.
     connecting: tokio::sync::Mutex<Failures>,
@@ -123,8 +123,9 @@ impl Lane {
         }
     }
 
-    /// Runs a call on this connection. If the node goes silent meanwhile, the lane reconnects as soon as the network path works
-    /// again. QUIC backs off exponentially, so on its own it could need as much time to recover as the outage lasted.
+    /// Runs a call while watching the connection. If the peer stops responding, opens a new connection as soon as the network
+    /// works again. The old connection could take as long to recover as the outage lasted, because QUIC backs off
+    /// exponentially.
     ///
     /// Calls that are safe to retry then fail on the old connection. Other calls stay on it, because the peer may already have
     /// executed them.
@@ -134,7 +135,7 @@ impl Lane {
         call: impl Future<Output = Result<T, LinkError>>,
     ) -> Result<T, LinkError> {
         let is_silent = || self.silence.lock().check(connection);
-        // Sample the counters before the call sends anything, so that its frames show as an increase.
+        // Record the connection's frame counters before the call sends anything, so that later checks notice the call's frames.
         is_silent();
         let watch = async {
             loop {
@@ -147,7 +148,7 @@ impl Lane {
         tokio::select! { biased; result = call => result, () = watch => unreachable!("the watch loop never ends") }
     }
 
-    /// Makes one attempt to replace a silent connection. Does nothing if another call is already connecting.
+    /// Makes one attempt to replace a connection whose peer has stopped responding. Does nothing if another call is connecting.
     async fn replace(&self, silent: &quinn::Connection) {
         let Ok(mut failures) = self.connecting.try_lock() else { return };
         let is_same = |established: &(quinn::Connection, Peer)| established.0.stable_id() == silent.stable_id();
@@ -157,7 +158,7 @@ impl Lane {
         let received = silent.stats().udp_rx.datagrams;
         let Ok(Ok((connection, peer))) = tokio::time::timeout(REPLACE_TIMEOUT, self.connect()).await else { return };
         if silent.stats().udp_rx.datagrams != received && silent.close_reason().is_none() {
-            // The old connection has recovered and still carries the calls in flight.
+            // Discard the new connection: the old connection has recovered, and calls in flight are still using it.
             return connection.close(CLOSE_DONE, b"not needed");
         }
         failures.connected = Some(Instant::now());

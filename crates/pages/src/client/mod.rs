@@ -43,14 +43,14 @@ pub struct Client {
     shared: Arc<Shared>,
 }
 
-/// Shared by all links of a client.
+/// State shared by all [`Link`]s of a client.
 pub(crate) struct Shared {
     pub(crate) v4: quinn::Endpoint,
-    /// `None` if the host has no IPv6.
+    /// The IPv6 endpoint, or `None` if the host has no IPv6.
     pub(crate) v6: Option<quinn::Endpoint>,
     pages: quinn::ClientConfig,
     pub(crate) trust: Trust,
-    /// See [`Tuning::has_one_connection`].
+    /// Whether prefetch requests use the same connection as demand requests. See [`Tuning::has_one_connection`].
     has_one_connection: bool,
 }
 
@@ -132,7 +132,7 @@ impl ServiceLink {
         asked.unwrap_or(Err(LinkError::TimedOut { timeout })).map_err(NoResponse::NoAnswer)
     }
 
-    /// Opens a stream.
+    /// Opens a bidirectional QUIC stream to the service.
     ///
     /// # Errors
     /// [`LinkError`] if connecting fails or times out.
@@ -186,19 +186,20 @@ impl Link {
         self.inner.address
     }
 
-    /// Returns the peer, if the demand connection is established.
+    /// Returns the peer, if the connection for demand (page fault) requests is established.
     #[must_use]
     pub fn peer(&self) -> Option<Peer> {
         self.inner.demand.peer()
     }
 
-    /// Returns the estimated round-trip time, if the demand connection is established.
+    /// Returns the estimated round-trip time, if the connection for demand (page fault) requests is established.
     #[must_use]
     pub fn round_trip(&self) -> Option<Duration> {
         self.inner.demand.round_trip()
     }
 
-    /// Establishes the demand and bulk connections in advance, so that the first request does not wait for a handshake.
+    /// Opens the connections for demand and prefetch requests in advance, so that the first request does not wait for a
+    /// handshake.
     ///
     /// # Errors
     /// [`LinkError`] if either connection fails or times out.
@@ -222,7 +223,7 @@ impl Link {
         }
     }
 
-    /// Requests a hash page. The caller must verify it.
+    /// Requests a hash page: a block of extent digests. The caller must verify the page.
     ///
     /// # Errors
     /// [`LinkError`] if the holder refuses, is unreachable or violates the protocol.
@@ -278,7 +279,7 @@ impl Link {
         self.tell(&Request::Release { lease: lease.clone() }, timeout).await
     }
 
-    /// Tells the holder which extents children touched first, in that order.
+    /// Sends prefetch hints to the holder: the extents that this node's children accessed first, in the order of access.
     ///
     /// # Errors
     /// [`LinkError`] if the holder refuses, is unreachable or violates the protocol.
@@ -300,9 +301,9 @@ impl Link {
             loop {
                 let connection = lane.connection().await?;
                 let answer = lane.watching(&connection, ask::answer(&connection, request)).await;
-                // All of these requests are safe to retry.
+                // Retry if the connection was lost. Every request that is sent through this function is safe to repeat.
                 let should_retry = match connection.close_reason() {
-                    // Another connection has replaced this one.
+                    // This node closed the connection after opening a replacement, so retry on the replacement.
                     Some(ConnectionError::LocallyClosed) => true,
                     // The peer may have been killed and restarted before this call. Retry once.
                     Some(ConnectionError::TimedOut | ConnectionError::Reset) => !std::mem::replace(&mut was_lost, true),
@@ -346,13 +347,13 @@ pub enum LinkError {
     Unreachable { address: SocketAddr, why: String },
     #[error("mutual authentication with {address} failed")]
     NotTrusted { address: SocketAddr, source: NotTrusted },
-    #[error("the node at {address} does not support this protocol")]
+    #[error("the node at {address} does not support the requested farfork protocol or its version")]
     OtherProtocol { address: SocketAddr },
     #[error("the node refused the request: {0}")]
     Refused(#[from] Refusal),
-    #[error("the node violated the protocol")]
+    #[error("the remote node violated the protocol by sending an invalid response")]
     Broken(#[from] Misbehaviour),
-    #[error("request timed out after {timeout:?}")]
+    #[error("the request to another node timed out after {timeout:?}")]
     TimedOut { timeout: Duration },
 }
 

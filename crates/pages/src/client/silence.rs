@@ -8,11 +8,11 @@ use tokio::time::Instant;
 /// Time without an acknowledgement after which a peer counts as silent. A lower value opens needless connections to busy nodes;
 /// a higher one makes children wait longer.
 const SILENCE_TIMEOUT: Duration = Duration::from_millis(500);
-/// Interval between checks while a call is in flight.
+/// Interval between two checks for a silent peer while a call is in flight.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A connection's counters at the time when data was last received. They are kept across calls, because a call with a short
-/// timeout would never detect the silence on its own.
+/// Detector for a silent peer. It stores the connection's counters as they were when data was last received. The state outlives
+/// a call, because a call with a short timeout ends before the silence could be detected.
 #[derive(Default)]
 pub(crate) struct Silence {
     connection: usize,

@@ -49,7 +49,7 @@ impl Lie {
                 return ControlFlow::Continue(());
             }
             Self::Silent => {
-                // Wait until the reader disconnects or cancels.
+                // Send nothing, and keep the stream open until the reader disconnects or cancels.
                 let _ = send.stopped().await;
                 return ControlFlow::Break(());
             }
@@ -68,7 +68,7 @@ impl Lie {
                 (extent(id, Encoding::Lz4, &bomb), ControlFlow::Break(()))
             }
         };
-        // Fails if the reader has disconnected, which does not matter.
+        // Ignore the error: it only means that the reader has disconnected.
         let _ = send.write_chunk(frame).await;
         if flow.is_break() {
             let _ = send.finish();

@@ -8,8 +8,8 @@ use crate::wire::ALPN_PAGES;
 use identity::Identity;
 use identity::trust::Trust;
 
-/// Connects with a certificate like a reader, and advertises the given receive window. The caller decides what to send and
-/// read. Must be called inside a tokio runtime.
+/// Opens a bare QUIC connection, authenticated as a reader would be, with the given receive window. The caller decides what to
+/// send and read. Must be called inside a tokio runtime.
 ///
 /// # Errors
 /// The QUIC error if the handshake fails.

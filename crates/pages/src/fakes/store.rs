@@ -19,7 +19,7 @@ use crate::wire::{
 };
 use identity::Peer;
 
-/// The subject of a request, against which the peer's access rights are checked.
+/// The image and extents that a request asks for. A [`Gate`] checks the peer's access rights against them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ask {
     /// The digest of the image.
@@ -244,13 +244,13 @@ impl MemoryStore {
         if state.absent.contains(&id) {
             return Ok(Extent::Absent);
         }
-        // Extents beyond the end get here only if a test disables the range check.
+        // An out-of-range extent reaches this code only if a test has disabled the range check.
         let Some(Some(data)) = image.extents.get(id.extent.0 as usize) else { return Ok(Extent::Zero) };
         Ok(Extent::Data(match state.lies.get(&id) {
             Some(Lie::Flipped) => changed(data, |bytes| bytes[1000] ^= 4),
             Some(Lie::Stale) => changed(data, |bytes| bytes[..4096].fill(0xEE)),
             Some(Lie::Swapped) => image.extents.iter().flatten().find(|other| *other != data).unwrap_or(data).clone(),
-            // Copy, like a store that reads a file: each response has its own buffer.
+            // Copy the data so that each response has its own buffer, as it would with a store that reads from a file.
             _ => Bytes::copy_from_slice(data),
         }))
     }
@@ -318,7 +318,7 @@ impl ImageStore for MemoryStore {
         }
         self.allowed(peer, lease, image, None)?;
         let mut state = self.state();
-        // Keep only the newest sixteen, so that hints cannot fill the holder's memory.
+        // Keep only the newest 16 hint reports, so that a peer cannot fill the holder's memory with them.
         if state.hints.len() == 16 {
             state.hints.remove(0);
         }

@@ -114,7 +114,8 @@ pub(crate) struct Budget {
 }
 
 impl Budget {
-    /// Waits until this many bytes are free. If that is more than the whole budget, waits for all of it.
+    /// Waits until `bytes` of the budget are free, and reserves them. A request for more than the whole budget reserves the
+    /// whole budget.
     pub(crate) async fn hold(&self, bytes: usize) -> Held {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).min(self.max);
         let permit = Arc::clone(&self.free).acquire_many_owned(bytes).await.expect("the semaphore is never closed");

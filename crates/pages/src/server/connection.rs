@@ -22,7 +22,7 @@ use identity::trust::NotTrusted;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Protocol {
     Pages,
-    /// One of the other services, by its index.
+    /// A service other than the page protocol, identified by its index in the server's list of services.
     Service(usize),
 }
 
@@ -68,7 +68,7 @@ async fn serve(incoming: Incoming, permit: OwnedSemaphorePermit, shared: Arc<Sha
     };
     drop(permit);
     let (Some(shown), Some(protocol)) = (peer_certificate(&connection), protocol_of(&connection, &shared)) else {
-        // rustls has verified a certificate and chosen a protocol, or there would be no connection.
+        // This branch should be unreachable: a completed TLS handshake always has a verified certificate and a protocol.
         connection.close(CLOSE_NOT_TRUSTED, b"no certificate or no protocol");
         return;
     };
@@ -92,7 +92,7 @@ async fn serve(incoming: Incoming, permit: OwnedSemaphorePermit, shared: Arc<Sha
         connection.close(CLOSE_NOT_TRUSTED, b"not trusted");
         return;
     }
-    // Untrusted nodes can claim any ID, so they all share one peer's limit.
+    // Untrusted nodes can claim any ID, so count all their connections against the limit of a single peer.
     let counted = if is_stranger { NodeId::from_uuid(Uuid::nil()) } else { peer.node };
     let Some(_slot) = shared.admission.connection(counted) else {
         count(&shared.counters.connections_refused);

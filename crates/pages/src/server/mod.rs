@@ -71,8 +71,8 @@ pub trait ImageStore: Send + Sync + 'static {
         page: u32,
     ) -> BoxFuture<'a, Result<HashPageBytes, Refusal>>;
 
-    /// Returns an extent of an image. Called for each extent of a request, so a lease that ends meanwhile also ends the
-    /// response.
+    /// Returns an extent of an image. The server calls this once per requested extent, so a response stops as soon as its lease
+    /// ends.
     ///
     /// # Errors
     /// A [`Refusal`]; it is sent to the peer and ends the response.
@@ -106,11 +106,11 @@ pub enum Extent {
     Zero,
     /// Exactly 64 KiB; sent without a copy.
     Data(Bytes),
-    /// Not on this node (yet).
+    /// This node does not have the extent, but may fetch it later.
     Absent,
 }
 
-/// Another service of the node on the same port, with an ALPN of its own.
+/// A service that shares the page server's port, and is selected by its own ALPN protocol name.
 pub struct Service {
     /// ALPN protocol name.
     pub alpn: &'static [u8],
@@ -142,13 +142,14 @@ pub enum Handler {
         /// Timeout for receiving a request.
         request_timeout: Duration,
     },
-    /// Any protocol that both sides agree on.
+    /// The handler gets the raw stream, and may speak any protocol on it.
     Stream(Arc<dyn Streams>),
 }
 
 /// Handler of request-response messages.
 pub trait RequestHandler: Send + Sync + 'static {
-    /// Returns the response; empty means no response. `shown` is the peer's certificate, whose key the peer has proven to own.
+    /// Returns the response to a request. Empty bytes mean that there is no response. `shown` is the peer's certificate; the
+    /// handshake has proven that the peer owns its key.
     fn answer(&self, shown: Certificate, request: Bytes) -> BoxFuture<'static, Bytes>;
 }
 
@@ -229,7 +230,7 @@ impl Server {
     /// Closes every connection, and waits up to `timeout` for the peers to be notified.
     pub async fn stop(self, timeout: Duration) {
         self.endpoint.close(CLOSE_STOPPING, b"the node is stopping");
-        // Unresponsive peers find out through their idle timeout.
+        // Ignore a timeout: a peer that misses the notification closes the connection after its own idle timeout.
         let _ = tokio::time::timeout(timeout, self.endpoint.wait_idle()).await;
     }
 }
@@ -252,7 +253,7 @@ pub struct Counters {
     pub connections: u64,
     /// Response bytes currently held in memory until they are acknowledged.
     pub held_bytes: u64,
-    /// Connections accepted.
+    /// Total number of connections accepted.
     pub accepted: u64,
     /// Initial packets dropped because too many handshakes were in progress.
     pub handshakes_dropped: u64,
@@ -262,17 +263,17 @@ pub struct Counters {
     pub handshakes_failed: u64,
     /// Connections closed because there were too many.
     pub connections_refused: u64,
-    /// Requests read.
+    /// Total number of requests received.
     pub requests: u64,
     /// Requests that were malformed or timed out.
     pub requests_bad: u64,
-    /// Requests refused.
+    /// Total number of requests that were answered with a refusal.
     pub refused: u64,
     /// Connections closed because the peer did not read or acknowledge a response in time.
     pub answers_not_taken: u64,
-    /// Data extents handed to the transport.
+    /// Total number of non-zero extents passed to QUIC for sending.
     pub extents: u64,
-    /// Payload bytes of those extents.
+    /// Total payload bytes of the extents counted in `extents`.
     pub extent_bytes: u64,
 }
 

@@ -23,7 +23,8 @@ const RESET_SLOW: VarInt = VarInt::from_u32(2);
 
 /// Maximum size of a message from a peer that is not a voter.
 const NON_VOTER_MESSAGE_BYTES_MAX: usize = 1 << 20;
-/// Budget reserved for a response without extents: the maximum size of such a response.
+/// Bytes of the connection's memory budget to reserve for a response without extents. This is the maximum size of that
+/// response.
 const RESPONSE_HOLD_BYTES: usize = Kind::Response.body_max();
 
 /// A stream, with everything needed to respond on it.
@@ -67,7 +68,7 @@ impl Exchange {
         let (answers, bytes_max, time) = match &shared.services[index].handler {
             Handler::Stream(streams) => return streams.take((*self.peer).clone(), self.send, self.receive).await,
             Handler::Ask { answers, request_bytes_max, request_timeout } => {
-                // Only voters send long messages.
+                // Only Raft voters need to send large messages, so all other peers get a lower size limit.
                 let is_voter = self.peer.role == Role::Voter;
                 (
                     answers,
@@ -93,7 +94,7 @@ impl Exchange {
     async fn reject_malformed(mut self, problem: BadFrame) {
         count(&self.shared.counters.requests_bad);
         debug!(node = %self.peer.node, %problem, "malformed request");
-        // Fails only if the stream is already closed.
+        // Ignore the error: it only means that the stream is already closed.
         let _ = self.receive.stop(STOP_BAD);
         let frame = Response::Refused(Refusal::new(RefusalCode::Malformed, problem)).encode();
         let held = self.budget.hold(frame.len()).await;
@@ -102,7 +103,7 @@ impl Exchange {
 
     async fn pages(self, request: Request) {
         let is_demand = !matches!(&request, Request::Extents(request) if request.urgency != Urgency::Demand);
-        // Fails only if the stream is closed, which writing the response detects.
+        // Ignore the error: it only means that the stream is closed, which writing the response also reports.
         let _ = self.send.set_priority(i32::from(is_demand));
         if let Request::Extents(request) = request {
             return self.extents(request).await;
@@ -176,8 +177,8 @@ impl Exchange {
         })
     }
 
-    /// Writes the last frames and waits until the peer has acknowledged them. The response's share of the budget is held until
-    /// then.
+    /// Writes the last frames and waits until the peer has acknowledged them. Only then is `held`, the response's reservation
+    /// in the connection's memory budget, released.
     async fn finish(mut self, frames: Vec<Bytes>, held: Held) {
         if self.write(frames).await.is_ok() && self.send.finish().is_ok() {
             let acknowledged = tokio::time::timeout(self.shared.limits.response_timeout, self.send.stopped());
@@ -222,7 +223,7 @@ async fn read(receive: &mut RecvStream) -> Result<Bytes, BadFrame> {
     }
 }
 
-/// Encodes an extent for the wire. One that is all zeros has no payload, even if the store returned it as data.
+/// Encodes an extent for the wire. An all-zero extent gets no payload, even if the store returned it as data.
 fn encode(extent: Extent, may_compress: bool) -> (Encoding, Bytes) {
     match extent {
         Extent::Absent => (Encoding::Absent, Bytes::new()),

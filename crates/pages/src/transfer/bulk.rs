@@ -1,5 +1,5 @@
-//! Prefetch: extents that no child is waiting for. First the recorded working set in its order (replay), then all others by
-//! address (stream).
+//! Prefetches extents that no child is waiting for. The "replay" first fetches the recorded working set in its recorded order.
+//! The "stream" then fetches all other extents in address order.
 //!
 //! Streaming pauses while a demand is in flight; the replay continues. Each source is sent as many requests as its
 //! [pace](super::pacing) allows, so the load spreads according to the capacity of the links.
@@ -23,7 +23,7 @@ pub(super) struct Replay {
     queued: Extents,
 }
 
-/// Background streaming.
+/// State of the stream, which fetches all remaining extents in the background.
 #[derive(Clone, Debug)]
 pub(super) struct Stream {
     pub(super) is_on: bool,
@@ -36,7 +36,7 @@ enum Turn {
     Sent,
     /// Nothing can be sent before this time.
     Later(Duration),
-    /// Nothing can be sent before another event.
+    /// Nothing can be sent until an event, such as a response, changes the transfer's state.
     Idle,
 }
 
@@ -74,8 +74,8 @@ impl Transfer {
     /// Sends all replay and stream requests that are allowed now, and records when more may be sent.
     pub(super) fn pump(&mut self) {
         self.bulk_wake = None;
-        // Demands pause streaming, but not the replay. Children will soon need the replayed extents, so delaying those would
-        // only cause more demands.
+        // While a demand is in flight, pause the stream but not the replay. Children will soon need the replayed extents, so
+        // delaying the replay would only cause more demands.
         if self.is_demand_in_flight() {
             self.quiet_until = self.now.saturating_add(self.config.quiet);
         }
@@ -108,7 +108,7 @@ impl Transfer {
         self.bulk_wake = wake.filter(|_| self.has_bulk_work());
     }
 
-    /// Handles a replay or stream request that will not deliver `extent`.
+    /// Makes `extent` eligible for fetching again, because its replay or stream request will not deliver it.
     pub(super) fn release_bulk(&mut self, request: RequestId, extent: ExtentId, urgency: Urgency) {
         if self.bulk.get(&extent) != Some(&request) {
             return;

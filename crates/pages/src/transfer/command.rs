@@ -13,7 +13,7 @@ pub struct SourceId(pub u32);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u64);
 
-/// A child, or a thread of one, that waits for an extent; numbered by the caller.
+/// ID of a child, or of a child's thread, that waits for an extent. The caller assigns the IDs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Waiter(pub u64);
 
@@ -37,8 +37,8 @@ pub enum Arrival {
 pub enum ResponseMatch {
     /// The response matched.
     Expected,
-    /// The request is finished or unknown, did not include that extent, or already had a response for it. Counted in
-    /// [`Stats::stale`]; a published extent still counts as published.
+    /// The response was not expected: its request is finished or unknown, did not include the extent, or already had a response
+    /// for it. It is counted in [`Stats::stale`]. If the caller published the extent, the transfer still marks it as present.
     Stale,
 }
 
@@ -47,13 +47,13 @@ pub enum ResponseMatch {
 pub enum Command {
     /// Request `extents` from `source`.
     Send {
-        /// ID under which the responses are to be reported.
+        /// ID that the caller must pass when it reports the responses to this request.
         request: RequestId,
         /// The source to send the request to.
         source: SourceId,
         /// 1 to 16 extents of one region, in the order in which they are wanted.
         extents: Vec<ExtentId>,
-        /// Demand, replay or stream.
+        /// Priority of the request: demand, replay or stream.
         urgency: Urgency,
     },
     /// Stop the QUIC stream of `request`: its remaining responses are not needed.
@@ -68,7 +68,8 @@ pub enum Command {
         /// The extent's waiters, in order of arrival.
         waiters: Vec<Waiter>,
     },
-    /// `extent` could not be fetched within the deadline. `waiters` are not woken: their owner must kill them.
+    /// `extent` could not be fetched within the deadline. The `waiters` will not be woken, so the caller must kill their
+    /// machines.
     GiveUp {
         /// The extent that could not be fetched.
         extent: ExtentId,
@@ -91,13 +92,14 @@ pub enum Command {
 /// Counters since the start of a transfer, and gauges of its current state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
-    /// Waiters that had to wait.
+    /// Number of waiters whose extent was not yet in memory.
     pub waited: u64,
-    /// Waiters woken after waiting. Waiters whose extent was already present are counted neither here nor in `waited`.
+    /// Number of waiters woken after their extent arrived. Excludes waiters whose extent was already in memory, as `waited`
+    /// does.
     pub woken: u64,
     /// Waiters that timed out.
     pub given_up: u64,
-    /// Extents demanded while absent.
+    /// Number of extents that a child needed before they were in memory.
     pub demanded: u64,
     /// Demanded extents for which a replay or stream request was already in flight.
     pub promoted: u64,
@@ -107,9 +109,9 @@ pub struct Stats {
     pub replayed: u64,
     /// Extents requested by the stream.
     pub streamed: u64,
-    /// Extents published, from any source.
+    /// Number of extents that were verified and placed in memory, from any source.
     pub published: u64,
-    /// Extents that became absent again.
+    /// Number of extents that were evicted from memory.
     pub evicted: u64,
     /// Responses that matched no outstanding request.
     pub stale: u64,
@@ -119,9 +121,9 @@ pub struct Stats {
     pub failures: u64,
     /// Times that a source was quarantined.
     pub quarantined: u64,
-    /// Extents absent now.
+    /// Number of extents that are currently not in memory.
     pub absent: u64,
-    /// Extents with waiters now.
+    /// Number of extents that a child is currently waiting for.
     pub demands_now: u64,
     /// Requests currently in flight.
     pub requests_now: u64,
@@ -132,9 +134,9 @@ pub struct Stats {
 /// Statistics of one source.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SourceStats {
-    /// Extents from this source that were published.
+    /// Number of extents from this source that were verified and placed in memory.
     pub extents: u64,
-    /// Size of those extents on the wire.
+    /// Wire size in bytes of the extents counted in `extents`.
     pub wire_bytes: u64,
     /// This source's share of [`Stats::failures`].
     pub failures: u64,
@@ -144,7 +146,7 @@ pub struct SourceStats {
     pub latency: Option<Duration>,
     /// Estimated bandwidth of the link, in bytes per second; `None` until measured.
     pub link_bytes_per_second: Option<u64>,
-    /// Bytes of replay and stream that were requested and have not arrived.
+    /// Bytes that replay and stream requests have asked this source for, and that have not arrived yet.
     pub outstanding_bytes: u64,
     /// Whether the source has failed so often recently that it is tried last.
     pub is_suspect: bool,

@@ -10,17 +10,17 @@ pub struct Config {
     /// How long a waiter waits before it times out and its machine is killed. Default: 30 s. Children are lost if this is
     /// shorter than a holder's recovery from a brief failure.
     pub deadline: Duration,
-    /// Minimum hedge delay: the time after which a demand without a response is also sent to another source. Default: 5 ms.
-    /// With less, every small delay costs a second request.
+    /// Minimum hedge delay: the time after which an unanswered demand is also sent to another source. Default: 5 ms. With a
+    /// lower value, every small delay causes a second request.
     pub hedge_min: Duration,
     /// Hedge delay until there are enough latency samples. Default: 20 ms.
     pub hedge_first: Duration,
     /// Hedge delay as a multiple of the 99th percentile of recent demand latencies. Default: 3.
     pub hedge_factor: u32,
-    /// How long a source with outstanding requests may send nothing before they go to other sources. Default: 2 s.
+    /// Time that a source may send nothing before its outstanding requests are moved to other sources. Default: 2 s.
     pub stall: Duration,
-    /// How long one request may make no progress while its source serves others. Default: 10 s. A batch of 16 extents takes 8 s
-    /// at 1 Mbit/s, so with less, transfers over slow links would never finish.
+    /// Time that one request may make no progress while its source is answering other requests. Default: 10 s. A batch of 16
+    /// extents takes 8 s at 1 Mbit/s, so with a lower value, transfers over slow links would never finish.
     pub progress_timeout: Duration,
     /// How long to remember which extents a source lacked, counted from its first "absent" response. Default: 250 ms.
     /// Afterwards they may be requested from it again, because it may have fetched them meanwhile.
@@ -33,11 +33,11 @@ pub struct Config {
     pub suspect_after: u32,
     /// How long a source stays suspect after its last failure, unless it sends a good response. Default: 5 s.
     pub suspect_for: Duration,
-    /// Maximum outstanding replay and stream bytes per source. Default: 8 MiB. More hides the link's real capacity, and demands
-    /// queue behind it.
+    /// Maximum outstanding bytes of replay and stream requests per source. Default: 8 MiB. A larger window hides the link's
+    /// real capacity, and makes demands queue behind prefetched data.
     pub window_max_bytes: u64,
-    /// Initial window of the stream. Default: 128 KiB. Demands queue behind whatever exceeds the path's capacity; a smaller
-    /// window takes more round trips to fill a long path.
+    /// Bytes that the stream may initially have in flight. Default: 128 KiB. A window above the network path's capacity delays
+    /// demands. A smaller window takes more round trips to reach full speed on a high-latency path.
     pub stream_window_first_bytes: u64,
     /// One demand in this many goes to a source other than the fastest, to detect when another has become faster. 0 disables
     /// this. Default: 64.
@@ -104,7 +104,7 @@ impl Config {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum ConfigError {
     /// A setting is 0, which would make the transfer either send no requests or never stop sending them.
-    #[error("{knob} must not be 0")]
+    #[error("the image transfer setting {knob} must not be 0")]
     Zero {
         /// Name of the invalid [`Config`] field.
         knob: &'static str,

@@ -29,7 +29,7 @@ pub(super) struct Demand {
     waiters: Vec<(Waiter, Duration)>,
     /// Demand requests in flight for the extent, at most one per source.
     requests: Vec<RequestId>,
-    /// The sources tried in this round.
+    /// The sources already asked for the extent. Once every available source has been asked, a new round starts.
     tried: Vec<SourceId>,
     asked: u32,
     next_ask: Duration,
@@ -40,7 +40,7 @@ pub(super) struct Demand {
 struct Candidates {
     best_first: Vec<SourceId>,
     is_new_round: bool,
-    /// When the next source becomes available.
+    /// The earliest time at which a currently unavailable source may be asked for the extent, or `NEVER` if there is none.
     retry_at: Duration,
 }
 
@@ -65,7 +65,8 @@ impl Transfer {
         if !self.requests.is_next(request, extent) {
             return self.ask(extent);
         }
-        // The extent may already be on the wire. If it does not arrive soon, prefer another source.
+        // A prefetch request is about to deliver the extent, so wait for one hedge delay. After that, prefer a different
+        // source.
         let (source, hedge_after) = (self.requests.source_of(request), self.hedge_after());
         if let Some(demand) = self.demands.get_mut(&extent) {
             demand.tried.extend(source);
@@ -115,7 +116,7 @@ impl Transfer {
         }
     }
 
-    /// Handles a demand request that will not deliver `extent`.
+    /// Removes a demand request that will not deliver `extent` from that extent's requests in flight.
     pub(super) fn release_demand(&mut self, request: RequestId, extent: ExtentId) {
         if let Some(demand) = self.demands.get_mut(&extent) {
             demand.requests.retain(|other| *other != request);
@@ -171,7 +172,7 @@ impl Transfer {
     /// Returns the hedge delay: how long a demand waits for a response before it is also sent to another source.
     pub(super) fn hedge_after(&self) -> Duration {
         let usual = self.latencies.p99().map_or(self.config.hedge_first, |p99| p99 * self.config.hedge_factor);
-        // Never wait longer than a quarter of the deadline, even if such latencies are usual.
+        // Cap the hedge delay at a quarter of the deadline, even if the measured latencies suggest a longer delay.
         usual.min(self.config.deadline / 4).max(self.config.hedge_min)
     }
 
@@ -223,8 +224,8 @@ impl Transfer {
         self.timers.insert((demand.timer, Timer::Demand(extent)));
     }
 
-    /// Returns the index of the source to use among this many candidates, sorted best first. Picks the best, except that one
-    /// call in `explore_one_in` tries another.
+    /// Picks one of `candidates` sources, which are sorted best first, and returns its index. This is normally the best source,
+    /// but one call in `explore_one_in` picks a different source.
     fn explore(&mut self, candidates: usize) -> Option<usize> {
         let is_due = candidates > 1 && self.config.explore_one_in > 0 && self.random.u32(..self.config.explore_one_in) == 0;
         (candidates > 0).then(|| if is_due { self.random.usize(1..candidates) } else { 0 })

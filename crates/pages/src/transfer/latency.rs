@@ -12,7 +12,7 @@ pub(super) struct Latencies {
 
 impl Latencies {
     const KEPT: usize = 128;
-    /// Number of samples between recomputations of the percentile, and before it is first known.
+    /// The percentile is first computed after this many samples, and then recomputed after every further `STEP` samples.
     const STEP: usize = 8;
 
     pub(super) fn new() -> Self {

@@ -73,7 +73,7 @@ pub struct Transfer {
     now: Duration,
     random: fastrand::Rng,
     absent: Extents,
-    /// Evicted extents: absent, and not streamed.
+    /// Extents that were evicted from memory. The stream skips them.
     evicted: Extents,
     /// Extents that may be streamed: absent, not evicted, not in flight and not demanded.
     streamable: Extents,
@@ -94,7 +94,7 @@ pub struct Transfer {
     stats: Stats,
 }
 
-/// The subject of a timer.
+/// Identifies what a timer was set for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Timer {
     Demand(ExtentId),
@@ -102,8 +102,8 @@ enum Timer {
 }
 
 impl Transfer {
-    /// Creates a transfer. It fetches nothing until it has a source and either a demand, a replay or streaming turned on.
-    /// `seed` drives the random choice of sources.
+    /// Creates a transfer. Fetching starts once the transfer has a source and there is work: a demand, a replay, or streaming
+    /// turned on. `seed` drives the random choice of sources.
     ///
     /// # Errors
     /// [`ConfigError`] names the invalid setting.
@@ -160,7 +160,7 @@ impl Transfer {
         timer.into_iter().chain(self.bulk_wake).min()
     }
 
-    /// Advances the time and handles whatever is due.
+    /// Advances the transfer's clock to `now`, and handles all expired timers.
     pub fn tick(&mut self, now: Duration) {
         self.advance(now);
         while let Some((_, timer)) = self.timers.first().copied().filter(|(due, _)| *due <= self.now) {
@@ -225,8 +225,8 @@ impl Transfer {
         }
     }
 
-    /// Turns streaming of all absent extents on or off. Turning it on, even if it is already on, also includes previously
-    /// evicted extents.
+    /// Turns background streaming of all absent extents on or off. Each call that turns it on also makes the extents evicted so
+    /// far eligible for streaming again.
     pub fn stream(&mut self, now: Duration, is_on: bool) {
         self.advance(now);
         self.stream.is_on = is_on;
@@ -235,7 +235,8 @@ impl Transfer {
         }
     }
 
-    /// Reports a response, after the caller has verified and, if valid, published the extent.
+    /// Reports a source's response for one extent. The caller must first verify the data and, if it is valid, place it in
+    /// memory.
     pub fn arrived(&mut self, now: Duration, request: RequestId, extent: ExtentId, arrival: Arrival) -> ResponseMatch {
         self.advance(now);
         let pending = self.pending(request, extent);
@@ -264,8 +265,8 @@ impl Transfer {
         self.fail(request, true);
     }
 
-    /// Reports that `extent` was evicted. Demands and the replay fetch it again; the stream does so only after it is turned on
-    /// again.
+    /// Reports that `extent` was evicted from memory. A demand or the replay can fetch it again. The stream skips it until
+    /// streaming is next turned on.
     pub fn on_evicted(&mut self, now: Duration, extent: ExtentId) {
         self.advance(now);
         if self.absent.insert(extent) {
@@ -275,7 +276,8 @@ impl Transfer {
         }
     }
 
-    /// Reports that `extent` was published without a request: it was found in another image, or is zero.
+    /// Reports that `extent` is now in memory without having been fetched, because it was found in another image or is all
+    /// zeros.
     pub fn published_otherwise(&mut self, now: Duration, extent: ExtentId) {
         self.advance(now);
         self.publish(extent);
@@ -287,7 +289,7 @@ impl Transfer {
         self.absent.is_within(extent) && !self.absent.contains(extent)
     }
 
-    /// Counters and gauges.
+    /// Returns the transfer's counters and gauges.
     #[must_use]
     pub fn stats(&self) -> Stats {
         Stats {

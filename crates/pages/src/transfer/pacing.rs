@@ -22,8 +22,9 @@ const QUEUE_DELAY_MAX: Duration = Duration::from_micros(500);
 /// Like `QUEUE_DELAY_MAX`, but for replays. It is larger because children will wait for these extents, and a holder that must
 /// first fetch an extent itself responds later.
 const REPLAY_QUEUE_DELAY_MAX: Duration = Duration::from_millis(10);
-/// A stream's window doubles only if round trips are longer than this. Doubling overshoots: a queue is detected two round trips
-/// late, when the window has quadrupled. A shorter path fills quickly without doubling.
+/// The stream's window may double only if the round-trip time exceeds this value. Doubling overshoots, because a queue is
+/// detected two round trips late, when the window has already quadrupled. With shorter round trips, linear growth is fast
+/// enough.
 const SHORT_PATH: Duration = Duration::from_millis(2);
 /// The minimum round-trip time is measured again after this long, because routes change. Only one request is outstanding during
 /// the measurement, so that this source's own traffic does not distort it.
@@ -32,13 +33,13 @@ const ROUND_TRIP_AGE: Duration = Duration::from_secs(5);
 const INTERVAL: Duration = Duration::from_millis(20);
 /// A bandwidth sample is complete once it covers this many bytes, or `INTERVAL`.
 const INTERVAL_BYTES: u64 = 1 << 20;
-/// Minimum duration of a sample. A shorter one would measure thread scheduling instead of the link.
+/// Minimum duration of a bandwidth sample. A shorter sample would measure thread scheduling instead of the link.
 const INTERVAL_MIN: Duration = Duration::from_millis(4);
 /// Initial window of a replay, in bytes.
 const INITIAL_WINDOW: u64 = 8 * EXTENT_SIZE;
 const SAMPLES: usize = 8;
-/// Number of size classes. Compressed extents arrive sooner, so round trips are compared only among extents of similar wire
-/// size.
+/// Number of classes into which extents are grouped by wire size. Round-trip times are compared only within a class, because
+/// well-compressed extents arrive sooner.
 const SIZES: usize = 8;
 
 /// Pacing state of one source.
@@ -47,11 +48,12 @@ pub(super) struct Pace {
     window_max_bytes: u64,
     outstanding_bytes: u64,
     window_bytes: u64,
-    /// No queueing has been seen yet.
+    /// Whether the window is still in slow start, which ends when queueing is first detected.
     is_starting: bool,
-    /// Initial window of the stream; `None` once the stream has started.
+    /// Initial window of the stream, in bytes; `None` once the stream has started.
     stream_window_bytes: Option<u64>,
-    /// Start of the current round. `min_delay` is the smallest queueing delay seen in this round.
+    /// Start time of the current round, which lasts about one round trip. `min_delay` is the smallest queueing delay in this
+    /// round.
     round: Duration,
     min_delay: Duration,
     /// Minimum time from a request to its first extent, per size class.
@@ -95,8 +97,8 @@ impl Pace {
         self.outstanding_bytes
     }
 
-    /// Returns the maximum number of extents in the next request. A batch is at most half the window, so that another response
-    /// is in flight when one arrives. Large windows use a smaller share, because the extents of a batch queue up together.
+    /// Returns the maximum number of extents in the next request. A batch is at most half the window, so that two requests can
+    /// overlap. With a large window the fraction is smaller, because all extents of a batch enter the network's queue at once.
     pub(super) fn batch(&self) -> u64 {
         let window = self.window_bytes / EXTENT_SIZE;
         (window / 2).min((window / 8).max(4)).clamp(1, BATCH_MAX)
@@ -125,8 +127,8 @@ impl Pace {
 
     /// Records an extent's arrival. `round_trip` is set for the first extent of a request.
     pub(super) fn arrived(&mut self, now: Duration, wire_bytes: u32, round_trip: Option<Duration>, urgency: Urgency) {
-        // Sample the bandwidth only while further extents are outstanding or the window is minimal. Otherwise a long path that
-        // is limited by the window would look like a slow link.
+        // Sample the bandwidth only while further extents are outstanding, or while the window is at its minimum. Otherwise the
+        // sample would include idle time, and a high-latency link would look like a slow link.
         if self.outstanding_bytes > EXTENT_SIZE || self.window_bytes == EXTENT_SIZE {
             self.interval.0 += u64::from(wire_bytes);
             self.interval.1 += now.saturating_sub(self.busy);
@@ -161,7 +163,7 @@ impl Pace {
         let queue = if urgency == Urgency::Stream { QUEUE_DELAY_MAX } else { REPLAY_QUEUE_DELAY_MAX };
         let sent = now.saturating_sub(time);
         if self.measuring_since.is_some_and(|since| sent >= since) {
-            // This extent was requested alone, so its time is the current shortest round trip.
+            // This extent was the only one in flight, so its round-trip time includes no queueing and becomes the new minimum.
             (self.round_trips, self.measured, self.measuring_since) = ([None; SIZES], now, None);
         } else if self.measuring_since.is_none() && now.saturating_sub(self.measured) > ROUND_TRIP_AGE {
             self.measuring_since = Some(now);
@@ -171,14 +173,14 @@ impl Pace {
         let shortest = &mut self.round_trips[size];
         let is_new_baseline = shortest.is_none_or(|shortest| shortest > time + queue);
         let shortest = *shortest.insert(shortest.map_or(time, |shortest| shortest.min(time)));
-        // Do not adapt to this sample: it may include queueing, and the earlier baseline is missing or included the time to
-        // connect.
+        // This sample sets a new minimum round-trip time: the old minimum was missing or included connection setup. The sample
+        // may itself include queueing, so leave the window unchanged.
         if is_new_baseline && urgency == Urgency::Stream {
             (self.round, self.min_delay) = (now, Duration::MAX);
             return;
         }
-        // Some requests of a round wait behind others sent at the same time. There is a queue only if even the fastest had to
-        // wait.
+        // Track the smallest delay of the round. Some requests always wait behind others that were sent at the same time, so
+        // the path counts as congested only if even the fastest request was delayed.
         self.min_delay = self.min_delay.min(time - shortest);
         let is_round = sent >= self.round;
         if !is_round {

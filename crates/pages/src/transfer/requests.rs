@@ -1,4 +1,4 @@
-//! Requests in flight, from `Send` to the last response.
+//! Tracks each request from its `Send` command until its last response.
 //!
 //! ```text
 //!           Send                response for each extent
@@ -104,7 +104,8 @@ impl Transfer {
         true
     }
 
-    /// Removes `extent` from the request, and cancels the request if no extent remains. Returns `None` if it was not awaited.
+    /// Removes `extent` from the request, and cancels the request if no extent remains. Returns `None` if the request was not
+    /// waiting for `extent`.
     pub(super) fn withdraw(&mut self, id: RequestId, extent: ExtentId) -> Option<Pending> {
         let pending = self.pending(id, extent)?;
         if !self.take(id, extent) {

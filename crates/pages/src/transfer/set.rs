@@ -65,7 +65,7 @@ impl Extents {
         while from < end {
             let count = (64 - from % 64).min(end - from);
             let new = (u64::MAX >> (64 - count)) << (from % 64) & !region.word(from / 64);
-            // Inserting one extent the normal way marks this word in the upper levels.
+            // Call `insert` for one extent of this 64-bit word, so that the bitmap's upper levels mark the word as non-empty.
             region.insert(from);
             region.levels[0][(from / 64) as usize] |= new;
             self.len += u64::from(new.count_ones());
@@ -111,7 +111,8 @@ impl Extents {
 #[derive(Clone, Debug)]
 struct Region {
     count: u32,
-    /// Level 0 first; the last level has one word.
+    /// The bitmap's levels. Level 0 has one bit per extent, each higher level has one bit per word of the level below, and the
+    /// last level is a single word.
     levels: Vec<Vec<u64>>,
 }
 

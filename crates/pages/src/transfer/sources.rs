@@ -17,7 +17,7 @@ use super::pacing::Pace;
 use super::set::Extents;
 use super::{Config, ExtentId, SourceId, SourceStats, Urgency};
 
-/// Delay after the second consecutive failure. Doubles with each further failure.
+/// Back-off delay after a source's second consecutive failure. It doubles with each further failure.
 const BACK_OFF_FIRST: Duration = Duration::from_millis(10);
 const BACK_OFF_DOUBLINGS_MAX: u32 = 6;
 
@@ -75,9 +75,9 @@ pub(super) struct Source {
     pub(super) progress: Duration,
     /// The extents that the source reported as absent, and when that information expires.
     lacks: Option<(Extents, Duration)>,
-    /// The subset of `lacks` that even a demand must not request: extents reported as absent for a demand or a replay. An
-    /// extent that was absent only for the stream may still be demanded, because a holder fetches missing extents for demands
-    /// and replays, but not for a stream.
+    /// The subset of `lacks` that must not be requested even for a demand: the extents that the source reported as absent in
+    /// response to a demand or a replay. The rest of `lacks` may still be demanded, because a holder fetches extents that it
+    /// lacks for demands and replays, but not for stream requests.
     lacks_for_all: BTreeSet<ExtentId>,
     pub(super) pace: Pace,
     pub(super) extents: u64,
@@ -110,8 +110,8 @@ impl Source {
         self.wire_bytes += u64::from(wire_bytes);
     }
 
-    /// Records the failure of a request sent at `sent`. All requests in flight when a connection breaks count as one
-    /// consecutive failure.
+    /// Records the failure of a request that was sent at time `sent`. Requests that fail together because a connection broke
+    /// add only one to the count of consecutive failures.
     pub(super) fn record_failure(&mut self, now: Duration, sent: Duration) {
         self.failures += 1;
         if self.consecutive_failures == 0 || sent >= self.failed_at {
@@ -125,7 +125,7 @@ impl Source {
         self.latency = Some(self.latency.map_or(latency, |mean| (mean * 7 + latency) / 8));
     }
 
-    /// Records that a demand had no response after `latency`, which is a lower bound of its latency.
+    /// Records that a demand is still unanswered after `latency`, so that the source's true latency is at least that long.
     pub(super) fn record_latency_at_least(&mut self, latency: Duration) {
         if self.latency.is_none_or(|mean| mean < latency) {
             self.record_latency(latency);
@@ -154,7 +154,7 @@ impl Source {
         self.lacks.as_ref().filter(|_| self.lacks_for_all.contains(&extent)).map_or(Duration::ZERO, |(_, until)| *until)
     }
 
-    /// Returns when the absent extents may be requested again.
+    /// Returns when the extents that this source reported as absent may be requested from it again.
     pub(super) fn lacks_any_until(&self) -> Option<Duration> {
         self.lacks.as_ref().map(|(_, until)| *until)
     }

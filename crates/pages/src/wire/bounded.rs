@@ -10,17 +10,17 @@ use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use thiserror::Error;
 
-/// At most `MAX` bytes.
+/// A byte string of at most `MAX` bytes.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Blob<const MAX: usize>(Bytes);
 
-/// At most `MAX` elements.
+/// A list of at most `MAX` elements.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct List<T, const MAX: usize>(Vec<T>);
 
-/// Too many bytes or elements.
+/// Error for a byte string or list that exceeds its maximum length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[error("length {count} exceeds the maximum of {most}")]
+#[error("a message field is too long: its length {count} exceeds the maximum of {most}")]
 pub struct TooMany {
     /// Actual length.
     pub count: usize,
@@ -98,12 +98,12 @@ impl<T, const MAX: usize> List<T, MAX> {
         check_len(elements.len(), MAX).map(|()| Self(elements))
     }
 
-    /// The first `MAX` elements.
+    /// Builds a list from the first `MAX` elements, and ignores the rest.
     pub fn first_of(elements: impl IntoIterator<Item = T>) -> Self {
         Self(elements.into_iter().take(MAX).collect())
     }
 
-    /// The elements.
+    /// Returns the elements as a `Vec`.
     #[must_use]
     pub fn into_vec(self) -> Vec<T> {
         self.0

@@ -23,7 +23,7 @@ pub enum Kind {
     Request,
     /// A [`Response`].
     Response,
-    /// An extent.
+    /// A frame that carries one extent.
     Extent,
 }
 
@@ -35,7 +35,7 @@ impl Kind {
             Self::Request => 1,
             Self::Response => 2,
             Self::Extent => 3,
-            // 4 and 5 are retired and must not be reused.
+            // Frame kinds 4 and 5 are no longer in use, and their numbers must not be reused.
         }
     }
 
@@ -132,7 +132,7 @@ impl Response {
 }
 
 impl ExtentHeader {
-    /// Encodes the frame up to its payload, which the caller appends unchanged.
+    /// Encodes the part of the frame that precedes the payload. The caller appends the payload unchanged.
     #[must_use]
     pub fn encode(&self, payload_len: usize) -> Bytes {
         let mut body = [0; EXTENT_HEADER_MAX];
@@ -206,7 +206,7 @@ pub enum BadFrame {
     OtherKind(Kind),
     #[error("frame of kind {kind:?} has {bytes} bytes; the maximum is {}", kind.body_max())]
     TooLong { kind: Kind, bytes: usize },
-    #[error("truncated frame")]
+    #[error("truncated frame: the data ended before the frame was complete")]
     Truncated,
     #[error("malformed frame: {0}")]
     Malformed(postcard::Error),

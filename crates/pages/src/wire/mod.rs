@@ -30,14 +30,15 @@ pub use bounded::{Blob, List, TooMany};
 pub(crate) use frame::compress;
 pub use frame::{BadFrame, HEADER_SIZE, Header, Kind, VERSION};
 
-/// ALPN of page requests.
+/// ALPN protocol name for page requests.
 pub const ALPN_PAGES: &[u8] = b"farfork-pages/1";
 
 /// Maximum number of extents in a request.
 pub const EXTENTS_MAX: usize = 16;
 /// Maximum size of a lease token.
 pub const LEASE_SIZE_MAX: usize = 512;
-/// Maximum number of hint runs. Larger than a head's limit, because the extents that children touch first are scattered.
+/// Maximum number of extent runs in a list of prefetch hints. An image's head allows fewer runs; hints need more because the
+/// extents that children touch first are scattered.
 pub const HINTS_MAX: usize = 4096;
 /// Maximum size of a hash page: 1,024 digests.
 pub const HASH_PAGE_SIZE_MAX: usize = 32 << 10;
@@ -72,7 +73,7 @@ pub struct ExtentId {
 /// How soon extents are needed, most urgent first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Urgency {
-    /// A child waits for the first extent.
+    /// A child is blocked on a page fault until the first extent of the request arrives.
     Demand,
     /// The extents belong to the recorded working set, which children are likely to touch soon.
     Replay,
@@ -140,7 +141,7 @@ pub enum Request {
     },
 }
 
-/// See [`Request::Extents`].
+/// Parameters of a [`Request::Extents`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExtentsRequest {
     /// Token of the read lease.
@@ -175,7 +176,7 @@ impl Wanted {
         }
     }
 
-    /// The extents.
+    /// Returns the extents as a slice.
     #[must_use]
     pub fn as_slice(&self) -> &[ExtentId] {
         &self.0
@@ -228,23 +229,23 @@ pub enum Response {
 pub struct Opened {
     /// Token of the read lease.
     pub lease: LeaseToken,
-    /// Term of the lease, from when it was signed. A reader renews it after a third.
+    /// How long the lease is valid, counted from when it was signed. A reader renews the lease after a third of this time.
     pub lease_for: Duration,
     /// The encoded head. The receiver must verify it against the image's digest.
     pub head: Blob<HEAD_SIZE_MAX>,
-    /// Extents that children touched first since the head was written, in that order.
+    /// Prefetch hints gathered since the image's head was written: the extents that children touched first, in access order.
     pub hints: Hints,
     /// Whether this holder has every extent.
     pub is_complete: bool,
-    /// The hash pages that are needed first, at most [`HASH_PAGES_AHEAD_MAX`] bytes. The receiver verifies each page, which
-    /// also identifies its position.
+    /// The hash pages that the reader will need first, at most [`HASH_PAGES_AHEAD_MAX`] bytes in total. They carry no index:
+    /// the reader learns each page's position when it verifies the page.
     pub hash_pages: List<HashPageBytes, HASH_PAGES_AHEAD_COUNT_MAX>,
     /// Additional metadata from the holder. Advisory, and opaque to this crate.
     pub about: Blob<ABOUT_SIZE_MAX>,
 }
 
 impl Opened {
-    /// Returns as many of `pages` as may be sent with a head.
+    /// Returns as many hash pages from `pages` as fit within the size and count limits of an [`Opened`] response.
     pub fn pages_ahead(pages: impl IntoIterator<Item = HashPageBytes>) -> List<HashPageBytes, HASH_PAGES_AHEAD_COUNT_MAX> {
         let mut bytes = 0;
         List::first_of(pages.into_iter().take_while(|page| {
@@ -254,12 +255,12 @@ impl Opened {
     }
 }
 
-/// A lease with a new term. The old token stays valid for a few seconds, for requests in flight.
+/// A renewed lease. The old token stays valid for a few seconds, so that requests in flight still succeed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Renewed {
     /// Token of the renewed lease.
     pub lease: LeaseToken,
-    /// Term of the lease, from when it was signed.
+    /// How long the lease is valid, counted from when it was signed.
     pub lease_for: Duration,
 }
 
@@ -329,7 +330,7 @@ pub enum RefusalCode {
     /// The lease is for another image.
     #[error("OTHER_IMAGE")]
     OtherImage,
-    /// The lease has since been renewed or released.
+    /// The token is outdated: its lease has since been renewed or released.
     #[error("REPLAYED")]
     Replayed,
     /// The lease was revoked.
@@ -353,7 +354,7 @@ pub enum RefusalCode {
 }
 
 impl RefusalCode {
-    /// All reasons.
+    /// All refusal codes.
     pub const ALL: [Self; 13] = [
         Self::NoLease,
         Self::Forged,

@@ -1,5 +1,5 @@
-//! Abuse of read leases over the wire. Each case is refused with its own code, succeeds when the corresponding check is
-//! disabled, and leaks no data of another tenant.
+//! Tests that misuse read leases over a real connection. Each misuse must be refused with its own code and leak no data of
+//! another tenant. It must succeed once the corresponding check is disabled.
 
 use std::time::Duration;
 
@@ -55,7 +55,7 @@ fn victims_image() -> MemoryImage {
     MemoryImage::new("victim".parse().unwrap(), vec![Some(extent); EXTENTS as usize])
 }
 
-/// A holder of two tenants' images, and a reader that may read one.
+/// Test fixture: a holder with images of two tenants, and a reader that may access only one of the tenants.
 struct Scene {
     holder: Holder,
     gate: LeaseGate,
@@ -97,7 +97,7 @@ impl Scene {
                 lease = Blob::new(token).unwrap();
             }
             Check::Node => lease = self.grant(NodeId::from_uuid(uuid::Uuid::now_v7()), "default", own),
-            // The lease names the victim's tenant, so that only the image is wrong.
+            // Grant the lease under the victim's tenant, so that the tenant check passes and only the image check fails.
             Check::Image => {
                 image = victims;
                 lease = self.grant(self.reader, "victim", own);
@@ -183,7 +183,7 @@ async fn another_tenants_image_cannot_be_opened() {
         assert_eq!(code(scene.link.open(&tenant, victims, TIMEOUT).await), RefusalCode::OtherTenant, "as {tenant}");
     }
     assert!(scene.gate.leases.lock().unwrap().is_empty());
-    // A reader of that tenant can open the image, so the tenant was the reason for the refusal.
+    // Control: a reader that is trusted for the victim's tenant can open the image, so the refusal was due to the tenant.
     let (_friend, link) = scene.holder.reader(&["victim"]);
     let opened = link.open(&"victim".parse().unwrap(), victims, TIMEOUT).await.unwrap();
     let (answers, end) = fetch(&link, &request(&opened.lease, victims, [0])).await;

@@ -23,7 +23,7 @@ use crate::common::{TIMEOUT, identity};
 
 const ALPN_ECHO: &[u8] = b"farfork-test-echo/1";
 
-/// Responds with the peer's ID and name, and the request.
+/// A service that responds with the calling peer's ID and name, and echoes the request.
 struct Echo;
 
 impl RequestHandler for Echo {
@@ -107,7 +107,7 @@ async fn nodes_of_a_cluster_trust_one_another_until_one_is_revoked() {
     let pages = friend.client.link(one.server.address(), Some(one.identity.node()));
     pages.open(&Tenant::default_tenant(), image.digest(), TIMEOUT).await.unwrap();
     not_trusted(friend.echo(&one, "hello").await);
-    // A node of another cluster, and a node of no cluster.
+    // Both a node of another cluster and a node without a cluster are rejected.
     let other = Authority::generate().unwrap();
     not_trusted(Node::of(&other, "two", []).echo(&one, "hello").await);
     not_trusted(Node::with(identity(), &authority, []).echo(&one, "hello").await);
@@ -190,7 +190,7 @@ async fn untrusted_nodes_may_only_request_to_join() {
     let token = Bytes::from_static(b"a secret");
     let refused = not_trusted(join::ask(&stranger, learner.server.address(), root, token, TIMEOUT).await);
     assert!(refused.to_string().contains("NoVoter"), "{refused:?}");
-    // All other protocols are rejected.
+    // An untrusted node may only ask to join: the echo service and the page protocol reject it.
     let client = Client::new(&stranger, &one.trust, &Tuning::default()).unwrap();
     let way = client.way(&stranger, ALPN_ECHO, address, None, true).unwrap();
     not_trusted(asked(way.ask(Bytes::from_static(b"hello"), 1 << 20, TIMEOUT).await));

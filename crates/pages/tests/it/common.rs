@@ -1,4 +1,4 @@
-//! A holder and readers in one process.
+//! Test helpers that run a holder and its readers in one process.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -19,7 +19,7 @@ use uuid::Uuid;
 /// Timeout that is far longer than any call in these tests takes.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A gate with real leases, on a clock that the test controls.
+/// An access check (`Gate`) that uses real leases, with a clock that the test controls.
 #[derive(Clone)]
 pub(crate) struct LeaseGate {
     pub(crate) leases: Arc<Mutex<Leases>>,
@@ -165,7 +165,7 @@ impl Holder {
         Self { identity, trust, store, server }
     }
 
-    /// Creates a reader that this holder trusts for these tenants, and its link.
+    /// Creates a reader that this holder trusts for these tenants. Returns the reader and its link to the holder.
     pub(crate) fn reader(&self, tenants: &[&str]) -> (Reader, Link) {
         let reader = Reader::of(identity());
         self.meet(&reader, tenants);
@@ -213,7 +213,7 @@ pub(crate) async fn fetch(link: &Link, request: &ExtentsRequest) -> (Vec<Receive
     (answers, end)
 }
 
-/// The code of a refusal.
+/// Returns the refusal code of a call that is expected to have been refused.
 pub(crate) fn code<T: std::fmt::Debug>(outcome: Result<T, LinkError>) -> RefusalCode {
     match outcome {
         Err(LinkError::Refused(refusal)) => refusal.code,

@@ -1,4 +1,4 @@
-//! The corpora of the fuzz targets, replayed and mutated.
+//! Runs the fuzz targets on their stored corpora, both unchanged and mutated.
 
 use chaos::corpus;
 use pages::fuzzing::TARGETS;

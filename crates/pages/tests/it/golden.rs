@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use pages::wire::{BadFrame, Content, ExtentHeader, HEADER_SIZE, Header, Kind, Request, VERSION, samples};
 
-/// `FARFORK_BLESS=1` writes the golden file of a new version.
+/// Run this test with `FARFORK_BLESS=1` to write the golden file for a new protocol version.
 #[test]
 fn frames_match_the_golden_file() {
     let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/golden/wire-v{VERSION}.txt"));
@@ -41,7 +41,7 @@ fn invalid_frames_are_rejected_before_allocation() {
     assert_eq!(with(6, 77), Err(BadFrame::UnknownKind(77)));
     assert_eq!(with(7, 1), Err(BadFrame::NoMagic));
     assert!(matches!(with(11, 1), Err(BadFrame::TooLong { kind: Kind::Request, .. })));
-    // A list that announces four billion elements in a few bytes.
+    // Build a short frame whose list claims to have four billion elements.
     let hints = samples::requests().into_iter().find(|(name, _)| *name == "hints").unwrap().1;
     let mut body = hints[HEADER_SIZE..].to_vec();
     let announced = body.len() - 4;

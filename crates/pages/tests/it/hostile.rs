@@ -121,7 +121,7 @@ impl Scene {
 
 impl Drop for Scene {
     fn drop(&mut self) {
-        // The holder may have exited already.
+        // Ignore the error: the holder may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -196,7 +196,7 @@ fn initial_flood_is_dropped_with_bounded_memory() {
                 if let Some(early) = due.checked_sub(start.elapsed()) {
                     std::thread::sleep(early);
                 }
-                // Ignore errors: a datagram that hits a full buffer is lost like any other.
+                // Send errors are ignored: a datagram that does not fit in the socket buffer simply counts as lost.
                 let at = usize::try_from(number).unwrap() % initials.len();
                 let _ = socket.send_to(&initials[at], enemy.address);
             }
@@ -235,7 +235,7 @@ fn malformed_frames_are_refused_one_by_one() {
                 for _ in 0..rounds {
                     let frame = mutated(&corpus[rng.usize(0..corpus.len())], &mut rng);
                     let (mut send, mut receive) = connection.open_bi().await.unwrap();
-                    // The holder may stop reading as soon as it detects the error.
+                    // Ignore write errors: the holder may stop reading as soon as it finds that the frame is invalid.
                     let _ = send.write_all(&frame).await;
                     let _ = send.finish();
                     // Expect a response, a refusal or a reset: anything but a timeout.
@@ -364,7 +364,7 @@ fn unacknowledged_responses_are_bounded_and_dropped() {
                     send.finish().unwrap();
                     std::mem::forget(receive);
                 }
-                // Let the requests go out. The runtime then stops, so nothing is acknowledged.
+                // Give the requests time to be sent. The runtime stops afterwards, so the responses are never acknowledged.
                 tokio::time::sleep(Duration::from_millis(1)).await;
                 (endpoint, connection)
             });

@@ -87,7 +87,7 @@ impl Gate for AfterTheFirst {
 async fn an_extent_is_sent_before_the_next_one_of_its_request_is_read() {
     let image = image();
     let (arrived, arrivals) = channel();
-    // Like a real node, read and send on one thread.
+    // Use a single-threaded runtime, because a real node reads extents and sends them on the same thread.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let holder = {
         let _within = runtime.enter();
@@ -178,8 +178,8 @@ async fn request_is_retried_after_an_idle_timeout() {
     call.await.unwrap();
 }
 
-/// A holder that was killed and restarted neither knows its old connections nor can reset them. Without replacement, readers
-/// would wait for the idle timeout.
+/// A restarted holder ignores packets of its old connections, and cannot reset them. The reader must replace such a connection
+/// instead of waiting for the idle timeout.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_connection_that_has_fallen_silent_is_replaced() {
     let image = image();
@@ -210,7 +210,7 @@ async fn a_connection_that_has_fallen_silent_is_replaced() {
     assert_eq!(holder.server.counters().accepted, 1);
 }
 
-/// The pager uses its client this way: on one thread, without requiring `Send`.
+/// The pager runs its client on a single thread, in futures that are not `Send`, so the client must support that.
 #[test]
 fn a_client_works_in_a_current_thread_runtime() {
     let image = image();

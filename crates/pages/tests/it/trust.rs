@@ -60,13 +60,13 @@ async fn expired_future_and_copied_certificates_are_refused_on_both_sides() {
         holder.meet(&reader, &["default"]);
         assert_not_trusted(reader.link(&holder).open(&tenant, image.digest(), TIMEOUT).await);
     }
-    // An impostor with a trusted node's ID, but with its own key and certificate.
+    // The holder rejects an impostor that has a trusted node's ID, but its own key and certificate.
     let (good, link) = holder.reader(&["default"]);
     link.open(&tenant, image.digest(), TIMEOUT).await.unwrap();
     let copy = Reader::of(Identity::generate(good.identity.node(), Role::Learner).unwrap());
     copy.trust.add(holder.identity.certificate(), []).unwrap();
     assert_not_trusted(copy.link(&holder).open(&tenant, image.digest(), TIMEOUT).await);
-    // The reverse: the reader has a different certificate for the holder's node ID.
+    // The reader also rejects a holder if it trusts a different certificate for that holder's node ID.
     let wary = Reader::of(identity());
     holder.trust.add(wary.identity.certificate(), [tenant.clone()]).unwrap();
     let false_holder = Identity::generate(holder.identity.node(), Role::Learner).unwrap();

@@ -9,7 +9,7 @@ use types::ExtentIndex;
 
 use pages::transfer::ExtentId;
 
-/// An extent of the first region.
+/// Returns the ID of the extent with this index in region 0.
 fn at(extent: u32) -> ExtentId {
     ExtentId { region: 0, extent: ExtentIndex(extent) }
 }

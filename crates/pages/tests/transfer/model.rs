@@ -244,8 +244,8 @@ impl Model {
             Command::Send { request, source, extents, urgency } => self.check_send(request, source, extents, urgency),
             Command::Cancel { request } => {
                 let live = self.live.remove(&request).expect("only a request in flight can be cancelled");
-                // Cancelling a request for extents that are still needed means that its source stalled, was removed or sent
-                // wrong data.
+                // The transfer may cancel a request for extents that are still needed only if the source stalled, was removed
+                // or sent wrong data.
                 if live.awaited.iter().any(|extent| self.absent.contains(extent)) {
                     self.irregular.insert(live.source);
                 }
@@ -345,8 +345,8 @@ impl Model {
     fn mark_present(&mut self, extent: ExtentId) {
         self.absent.remove(&extent);
         self.evicted.remove(&extent);
-        // Remove the extent from requests that await others too. The transfer must cancel a request that awaits only this
-        // extent; `check` verifies that.
+        // Remove the extent from requests that also await other extents. A request that awaits only this extent is left for the
+        // transfer to cancel, which the model verifies.
         for live in self.live.values_mut().filter(|live| live.awaited.len() > 1) {
             live.awaited.retain(|awaited| *awaited != extent);
         }

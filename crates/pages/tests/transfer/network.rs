@@ -22,7 +22,7 @@ struct Behaviour {
     delay: Duration,
     /// Length of the alternating runs of incompressible extents and extents that compress to 1/16. With 0, nothing compresses.
     compressible_run: u32,
-    /// Corrupted (`wrong`) and dropped (`silent`) extents per thousand.
+    /// Number of extents per thousand that the source corrupts (`wrong`) or never sends (`silent`).
     wrong: u64,
     silent: u64,
     /// An extent index and a time: until that time, the source has only the extents below the index.
@@ -61,7 +61,7 @@ impl Behaviour {
     }
 }
 
-/// A source's side: a queue for each of the two connections, which share the link.
+/// The simulated link from one source. The demand and bulk connections share the link, and each has its own queue.
 struct Link {
     behaviour: Behaviour,
     demand: VecDeque<(RequestId, ExtentId)>,
@@ -77,12 +77,12 @@ struct Link {
 enum Event {
     /// A request reaches its source.
     Asked(SourceId, RequestId),
-    /// A link is free again.
+    /// A source's link has finished sending an extent, and can send the next.
     Free(SourceId),
     Arrives(SourceId, RequestId, ExtentId),
     Breaks(SourceId),
     Returns(SourceId),
-    /// A child goes on to its next fault.
+    /// A child causes its next page fault.
     Touches(Waiter),
 }
 
@@ -147,7 +147,7 @@ impl Network {
         self
     }
 
-    /// Runs until all children are done and, if streaming, the image is settled.
+    /// Runs until all children are done and, if streaming is on, the whole image has been fetched.
     fn run(&mut self, is_streaming: bool) {
         self.model.stream(is_streaming);
         let is_done = |network: &Self| {
@@ -345,7 +345,7 @@ fn stream_queue_stays_short() {
         let extents = u32::try_from(mbit * MBIT * 30 / EXTENT_SIZE).unwrap();
         let (time, network) = time_to_settled(extents, &[Behaviour::good(mbit * MBIT, Duration::from_millis(delay))]);
         let queues = &network.links.values().next().expect("the network has a link").queues;
-        // Average over the last third.
+        // Average the queue length over the last third of the run.
         let last = &queues[queues.len() * 2 / 3..];
         let queue = last.iter().sum::<usize>() / last.len();
         println!("{mbit} Mbit/s, {delay} ms: {queue} extents waited on average, {time:?}");
@@ -375,8 +375,8 @@ fn a_demand_hardly_waits_for_the_stream() {
     assert!(busy <= idle * 2, "{busy:?} while streaming, {idle:?} without");
 }
 
-/// The stream starts when children are new and fault most, so it must not delay them with a long queue. Two things could cause
-/// one: a first response that is late because of connection setup, and a large window left by a replay.
+/// The stream starts while children are new and fault most often, so it must not build up a queue that delays them. Two things
+/// could cause such a queue: a first response that connection setup has delayed, and a large window left over from a replay.
 #[test]
 fn a_stream_begins_without_a_long_queue() {
     for (connects_ms, replayed) in [(0, 0), (5, 0), (5, 4), (5, 200)] {

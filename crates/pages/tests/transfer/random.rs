@@ -1,4 +1,5 @@
-//! Checks arbitrary event sequences, sensible or not, against the model. The transfer must be able to settle after each.
+//! Checks random event sequences, including nonsensical ones, against the model. After each sequence, the transfer must still
+//! be able to fetch the whole image.
 
 use std::time::Duration;
 
@@ -119,7 +120,7 @@ fn answer_all(model: &mut Model, request: RequestId) {
     }
 }
 
-/// Checks that the transfer settles with one working source and streaming on, while all other sources stay silent.
+/// Checks that the transfer fetches the whole image with streaming on and one working source, while all others stay silent.
 fn assert_settles(model: &mut Model) {
     let good = SourceId(99);
     model.add_source(good);

@@ -1,4 +1,4 @@
-//! One example per rule. The model checks the general invariants along the way.
+//! One test for each scheduling rule of the transfer. The model also checks the general invariants after every event.
 
 use std::time::Duration;
 
@@ -17,7 +17,8 @@ fn millis(millis: u64) -> Duration {
     Duration::from_millis(millis)
 }
 
-/// The default config, but without exploration, and with a stream that starts with batches of four.
+/// Returns the default config with two changes: demands always go to the best source, and the stream starts with batches of
+/// four extents.
 fn config() -> Config {
     Config { explore_one_in: 0, stream_window_first_bytes: 8 * 65_536, ..Config::default() }
 }
@@ -121,7 +122,7 @@ fn a_demand_goes_to_the_fastest_and_sometimes_elsewhere() {
     for extent in 3..30 {
         train(&mut model, B, extent, millis(2));
     }
-    // B becomes slow, so the next source should be preferred.
+    // Source B becomes slow, so the transfer should switch to the next fastest source.
     for extent in 30..40 {
         model.demand(at(extent), Waiter(0));
         let Some((request, _)) = model.live.iter().find(|(_, live)| live.source == B) else { return };
@@ -195,7 +196,7 @@ fn demand_pauses_the_stream_but_not_the_replay() {
     model.arrived(demand.unwrap(), at(100), GOOD);
     assert_eq!(in_flight(&model).len(), 1, "the stream should stay paused: the child may fault again");
     wait(&mut model, config().quiet);
-    // First the working set in order, then the stream, starting after the demanded extent.
+    // The working set is requested first, in its recorded order. The stream follows, starting after the demanded extent.
     assert_eq!(in_flight(&model)[0], (A, Urgency::Replay, vec![150, 50]));
     assert_eq!(in_flight(&model)[1].1, Urgency::Stream);
     assert_eq!(in_flight(&model)[1].2[0], 101);
@@ -261,7 +262,7 @@ fn wrong_data_quarantines_the_source() {
     let demand = *model.live.iter().find(|(_, live)| live.urgency == Urgency::Demand).unwrap().0;
     model.arrived(demand, at(60), Arrival::Wrong);
     assert!(model.quarantined.contains(&A) && model.live.values().all(|live| live.source == B));
-    // The source's requests go elsewhere; neither time nor a new connection ends the quarantine.
+    // A's requests move to B. Neither waiting nor reconnecting ends A's quarantine.
     assert!(in_flight(&model).contains(&(B, Urgency::Demand, vec![60])));
     model.remove_source(A);
     model.add_source(A);
@@ -282,7 +283,7 @@ fn failing_source_is_suspect_until_it_responds() {
         model.ended(request_to(&model, A));
     }
     assert!(model.transfer.sources().all(|(_, source)| source.is_suspect && source.failures == 3));
-    // There is no other source, so the suspect is retried after a pause.
+    // There is no other source, so the failing source is retried after a pause.
     wait(&mut model, millis(50));
     model.arrived(request_to(&model, A), at(1), GOOD);
     assert!(model.transfer.sources().all(|(_, source)| !source.is_suspect));
@@ -313,7 +314,7 @@ fn a_suspect_is_not_asked_while_another_can_be() {
     wait(&mut model, millis(100));
     model.demand(at(60), Waiter(0));
     assert!(model.live.values().all(|live| live.source == B));
-    // A hedged request does use the suspect as a last resort.
+    // A hedged request still goes to the suspect source A, as a last resort.
     wait(&mut model, config().hedge_first);
     assert!(model.live.values().any(|live| live.source == A));
 }
@@ -412,7 +413,7 @@ fn outstanding_bytes_per_source_are_bounded() {
         }
         most = most.max(model.live.values().map(|live| live.awaited.len()).sum());
     }
-    // The model checks the bound. Check here that the window grew and the transfer progressed.
+    // The model checks the upper bound on the window. This assertion checks that the window grew and that extents arrived.
     assert!(most > 8 && model.absent.len() < 8_000, "{most} at once, {} left", model.absent.len());
 }
 

@@ -8,7 +8,7 @@ pub(super) const INLINE_OFFSET: usize = 160;
 const ENTRY: usize = 16;
 /// Size of the header of an attribute block.
 const HEADER: usize = 32;
-/// Name prefixes that are stored as an index, most specific first.
+/// Attribute name prefixes, each with the number that ext4 stores in its place. More specific prefixes come first.
 const PREFIXES: [(&[u8], u8); 6] = [
     (b"system.posix_acl_access", 2),
     (b"system.posix_acl_default", 3),
@@ -40,7 +40,7 @@ pub(super) fn store(attributes: &[Attribute]) -> Result<Stored, Ext4Error> {
     if entries.is_empty() {
         return Ok(Stored::Inline(Vec::new()));
     }
-    // The kernel expects this order.
+    // The kernel expects the entries to be sorted by prefix number, then name length, then name.
     entries.sort_by(|a, b| (a.prefix, a.name.len(), a.name).cmp(&(b.prefix, b.name.len(), b.name)));
     entries.dedup_by(|a, b| (a.prefix, a.name) == (b.prefix, b.name));
     let size = 4 + entries.iter().map(|entry| padded(ENTRY + entry.name.len()) + padded(entry.value.len())).sum::<usize>();
@@ -69,11 +69,12 @@ pub(crate) fn is_supported(name: &[u8]) -> bool {
 fn split(whole: &[u8]) -> Option<(u8, &[u8])> {
     let (prefix, number) = PREFIXES.iter().find(|(prefix, _)| whole.starts_with(prefix))?;
     let name = &whole[prefix.len()..];
-    // An ACL's name is exactly its prefix. All other attributes need a suffix.
+    // The name of an ACL attribute (prefix 2 or 3) must equal its prefix. All other names must continue after the prefix.
     (matches!(number, 2 | 3) == name.is_empty() && name.len() <= 255).then_some((*number, name))
 }
 
-/// Writes entries forwards from `at` and their values backwards from the end. Returns the combined hash.
+/// Writes the attribute entries forwards from offset `at`, and their values backwards from the end of `to`. Returns the
+/// combined hash of the entries.
 fn fill(to: &mut [u8], mut at: usize, entries: &[Entry<'_>]) -> u32 {
     let (mut end, mut all) = (to.len(), 0_u32);
     for entry in entries {

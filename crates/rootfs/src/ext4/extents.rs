@@ -5,7 +5,7 @@ use super::{BLOCK, Ext4Error};
 const MAGIC: u16 = 0xF30A;
 /// Maximum number of blocks in an extent.
 const RUN_MAX: u32 = 32_768;
-/// Number of records that fit in an inode, and in a block.
+/// Number of extent tree records that fit in an inode, and (next constant) in a block.
 const IN_INODE: usize = 4;
 const IN_BLOCK: usize = (BLOCK - RECORD) / RECORD;
 const RECORD: usize = 12;
@@ -18,7 +18,7 @@ pub(super) struct Extent {
     at: u64,
 }
 
-/// Appends a block, which must come after all others in the file.
+/// Maps the file's logical block `number` to physical block `at`. Blocks must be added in ascending logical order.
 pub(super) fn add(extents: &mut Vec<Extent>, number: u32, at: u64) {
     match extents.last_mut() {
         Some(last) if last.number + last.count == number && last.at + u64::from(last.count) == at && last.count < RUN_MAX => {

@@ -13,14 +13,15 @@ use super::{BLOCK, FIRST_INODE, INODE};
 const MIB: u64 = 1 << 20;
 pub(super) const BLOCKS_PER_GROUP: u64 = 8 * BLOCK as u64;
 pub(super) const DESCRIPTOR: usize = 32;
-/// Constraints on a group's inode count: its inodes fill whole blocks, and their bitmap fits in one block.
+/// A block group's inode count must be a multiple of `INODES_PER_BLOCK`, so that its inodes fill whole blocks. It must not
+/// exceed `INODES_PER_GROUP_MAX`, so that its inode bitmap fits in one block.
 const INODES_PER_BLOCK: u64 = (BLOCK / INODE) as u64;
 const INODES_PER_GROUP_MAX: u64 = 8 * BLOCK as u64;
-/// A disk gets one inode per block, up to this many.
+/// A file system gets one inode per block until it has this many inodes.
 const DENSE_INODES: u64 = 131_072;
-/// Free bytes that a disk sized to its content gets, on top of a quarter of the content's size.
+/// A disk that is sized automatically has room for its content, plus 25 %, plus this many bytes.
 const SPARE: u64 = 32 * MIB;
-/// Disk sizes are multiples of this.
+/// Automatically chosen disk sizes are multiples of this many bytes.
 const STEP: u64 = 2 * MIB;
 
 /// File system geometry. Valid up to 1 TiB, far more than a guest's disk: beyond that the bitmaps do not fit into group 0.
@@ -52,7 +53,7 @@ impl Layout {
         let mut bytes = (used + used / 4 + SPARE).next_multiple_of(STEP);
         loop {
             let layout = Self::of_size(bytes, inodes);
-            // Metadata may use up to half of `SPARE`.
+            // Require that at least half of `SPARE` is still free for files once the metadata is subtracted.
             let shortfall = (used + SPARE / 2).saturating_sub(layout.data_blocks() * BLOCK as u64);
             if shortfall == 0 && layout.inodes() >= inodes + u64::from(FIRST_INODE) {
                 return layout;

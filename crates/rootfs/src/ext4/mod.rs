@@ -1,5 +1,5 @@
-//! Writes an ext4 file system into a file sequentially, without mounting it. Blocks and inodes are allocated in order, so the
-//! used ones are always a prefix of their group, and the bitmaps can be written last.
+//! Writes an ext4 file system into a file sequentially, without mounting it. Blocks and inodes are allocated in ascending order
+//! without gaps, so the allocation bitmaps can be derived from two counts and written last.
 //!
 //! There is no journal: a guest's disk does not outlive the guest.
 
@@ -50,13 +50,13 @@ pub(super) enum Ext4Error {
     /// Reading the content of a file failed.
     #[error(transparent)]
     Read(io::Error),
-    #[error("its POSIX ACL is not valid")]
+    #[error("the file's POSIX ACL is not valid")]
     Acl,
-    #[error("the disk is full")]
+    #[error("the guest's disk is full")]
     Full,
     #[error("extended attributes take {bytes} bytes; the limit is {BLOCK}")]
     Attributes { bytes: usize },
-    #[error("it has {links} hard links; the limit is {HARD_LINKS_MAX}")]
+    #[error("the file has {links} hard links; the limit is {HARD_LINKS_MAX}")]
     HardLinks { links: u32 },
 }
 
@@ -316,7 +316,7 @@ fn low(number: u32) -> [u8; 2] {
     [first, second]
 }
 
-/// Returns the low (0) or high (1) 32 bits of a field that is stored in two halves.
+/// Returns the low 32 bits of `number` if `which` is 0, or the high 32 bits if it is 1. ext4 stores the two halves separately.
 fn half(number: u64, which: usize) -> [u8; 4] {
     let bytes = number.to_le_bytes();
     [bytes[which * 4], bytes[which * 4 + 1], bytes[which * 4 + 2], bytes[which * 4 + 3]]

@@ -19,7 +19,7 @@ const READ_ONLY_COMPATIBLE: u32 = 0x1 | 0x2 | 0x8 | 0x20 | 0x40;
 /// Default mount options `user_xattr` and `acl`.
 const MOUNT_OPTIONS: u32 = 0x4 | 0x8;
 
-/// What is allocated besides the metadata. Blocks and inodes are used in order from the start, so a count describes each.
+/// The blocks and inodes that files use. Both are allocated in order without gaps, so counts are enough to build the bitmaps.
 pub(super) struct Used<'a> {
     pub(super) blocks: u64,
     pub(super) inodes: u32,
@@ -58,7 +58,7 @@ pub(super) fn write(to: &File, layout: &Layout, used: &Used<'_>) -> io::Result<(
     Ok(())
 }
 
-/// Builds a bitmap block with the first `used` bits set, and the padding from bit `all` on.
+/// Builds a bitmap block for `all` items, of which the first `used` are allocated. The padding bits from `all` on are set too.
 fn bitmap(used: u64, all: u64) -> Vec<u8> {
     let byte = |at: u64| (0..8).map(|bit| u8::from(at * 8 + bit < used || at * 8 + bit >= all) << bit).sum::<u8>();
     (0..BLOCK as u64).map(byte).collect()
@@ -77,7 +77,7 @@ fn superblock(layout: &Layout, free_blocks: u64, used_inodes: u32) -> [u8; 1024]
     long(32, BLOCKS_PER_GROUP);
     long(36, BLOCKS_PER_GROUP);
     long(40, layout.inodes_per_group.into());
-    // Revision 1, which adds the fields below.
+    // `s_rev_level`: revision 1, which the fields written below require.
     long(76, 1);
     long(84, FIRST_INODE.into());
     long(92, COMPATIBLE.into());
@@ -87,20 +87,20 @@ fn superblock(layout: &Layout, free_blocks: u64, used_inodes: u32) -> [u8; 1024]
     // Directory hashes treat names as signed characters.
     long(352, 1);
     let mut short = |at: usize, value: u16| raw[at..at + 2].copy_from_slice(&value.to_le_bytes());
-    // No maximum mount count before a check.
+    // `s_max_mnt_count`: never force a file system check based on the number of mounts.
     short(54, u16::MAX);
     short(56, MAGIC);
-    // State: clean. On errors: continue.
+    // `s_state`: cleanly unmounted. `s_errors`: continue after an error.
     short(58, 1);
     short(60, 1);
     short(88, u16::try_from(INODE).expect("the inode size is 256"));
-    // Inode bytes in use beyond the first 128.
+    // Number of bytes that each inode uses beyond the original 128-byte structure.
     short(348, 32);
     short(350, 32);
     raw[104..120].copy_from_slice(Uuid::now_v7().as_bytes());
     raw[120..127].copy_from_slice(b"farfork");
     raw[236..252].copy_from_slice(Uuid::now_v7().as_bytes());
-    // Directory hash half-MD4, and 16 groups per flex group.
+    // Use half-MD4 as the directory hash algorithm, and 16 block groups per flex group.
     raw[252] = 1;
     raw[372] = 4;
     raw

@@ -17,7 +17,7 @@ use super::reference::Reference;
 
 /// Authentication state for a host that responded with 401.
 pub(super) struct Account {
-    /// The host and repository.
+    /// The registry host and repository that this account is for.
     target: Reference,
     found: Option<Found>,
     /// The credential helper's error, if it failed.
@@ -37,7 +37,7 @@ pub(super) enum Login {
     },
 }
 
-/// The response of a token service. Either field may have the token.
+/// The response of a token service. Services differ in which of the two fields they put the token in.
 #[derive(Deserialize)]
 struct Token {
     #[serde(default)]
@@ -50,7 +50,8 @@ impl Account {
     /// Searches `files` for credentials for the host and repository.
     pub(super) fn load(files: &[PathBuf], target: Reference) -> Result<Self, RegistryError> {
         let (found, helper_failure) = match find(files, &target) {
-            // The helper setting may be stale, and the image may be public.
+            // A failing credential helper is only a warning: its setting may be outdated, and a public image needs no
+            // credentials.
             Err(error @ CredentialError::Helper { .. }) => {
                 warn(&format!("{error}; continuing without credentials"));
                 (None, Some(error.to_string()))
@@ -65,7 +66,7 @@ impl Account {
         self.found.is_none().then(|| self.target.login())
     }
 
-    /// Returns the error for a final 401 or 403.
+    /// Returns the error for a 401 or 403 response that logging in cannot resolve.
     pub(super) fn denied(&self, image: &Reference) -> RegistryError {
         let (host, image, login) = (self.target.registry().to_owned(), image.to_string(), self.target.login());
         match (&self.found, &self.helper_failure) {

@@ -82,7 +82,8 @@ struct HelperOutput {
     secret: Secret,
 }
 
-/// Returns the credentials for an image from the first file that has any. A failing helper is an error only if no file has any.
+/// Returns the credentials for an image from the first file that has them. A credential helper's failure is returned only if no
+/// other file has credentials.
 pub(super) fn find(files: &[PathBuf], image: &Reference) -> Result<Option<Found>, CredentialError> {
     let mut failed = None;
     for file in files {
@@ -176,7 +177,7 @@ fn most_specific<'a, T>(entries: &'a BTreeMap<String, T>, image: &Reference) -> 
 fn key_matches(key: &str, name: &str) -> bool {
     let bare = key.strip_prefix("https://").or_else(|| key.strip_prefix("http://"));
     let (host, path) = bare.unwrap_or(key).split_once('/').unwrap_or((bare.unwrap_or(key), ""));
-    // The path of a URL belongs to the registry's API, not to a repository.
+    // Ignore the path if the key is a URL or ends in an API version. Such a path names the registry's API, not a repository.
     let path = if bare.is_some() || matches!(path, "v1" | "v1/" | "v2" | "v2/") { "" } else { path.trim_end_matches('/') };
     let (of_host, of_path) = name.split_once('/').unwrap_or((name, ""));
     canonical(&host.to_ascii_lowercase()) == of_host && path == of_path
@@ -199,11 +200,11 @@ fn run_helper(mut command: Command, server: &str, timeout: Duration) -> Result<O
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
     let mut child = command.spawn().map_err(|error| format!("cannot be run: {error}"))?;
     if let Some(mut stdin) = child.stdin.take() {
-        // A helper may respond without reading its input.
+        // Ignore a write error: a helper may respond without reading its input.
         let _ = stdin.write_all(server.as_bytes());
     }
     let output = read_output(&mut child, timeout);
-    // The helper may have exited already.
+    // Ignore the error: the helper may have exited already.
     let _ = child.kill();
     let status = child.wait().map_err(|error| format!("could not be waited for: {error}"))?;
     let Some(output) = output else { return Err(format!("timed out after {} s", timeout.as_secs_f32())) };

@@ -23,11 +23,11 @@ pub enum RegistryError {
     InvalidCertificate { host: String, why: String },
     #[error("{} cannot be used as a certificate for {host}: {why}", path.display())]
     Certificate { host: String, path: PathBuf, why: String },
-    #[error("{host} redirects to {to} without TLS")]
+    #[error("{host} redirects to {to} without TLS, which is not allowed")]
     Plain { host: String, to: String },
     #[error("the connection to {host} was interrupted {attempts} times, the last time after {received} bytes: {cause}")]
     Interrupted { host: String, attempts: u32, received: u64, cause: String },
-    #[error("{image} is blocked by {}", file.display())]
+    #[error("pulling {image} is blocked by the registry configuration in {}", file.display())]
     Blocked { image: String, file: PathBuf },
     #[error("{image} not found on {host}")]
     Unknown { host: String, image: String },

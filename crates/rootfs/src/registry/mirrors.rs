@@ -25,7 +25,7 @@ pub(crate) struct MirrorFiles {
 
 /// The sources of an image, in the order in which they are tried.
 pub(crate) struct Sources {
-    /// Mirrors. A failure of one of these is only a warning.
+    /// Mirrors, which are tried first. A failing mirror causes only a warning.
     pub(crate) first: Vec<Reference>,
     pub(crate) last: Reference,
 }
@@ -42,7 +42,7 @@ struct Registries {
     registry: Vec<Table>,
 }
 
-/// A `[[registry]]` table.
+/// A `[[registry]]` table of `registries.conf`.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "kebab-case")]
 struct Table {
@@ -68,7 +68,8 @@ impl MirrorFiles {
         Self::under(Path::new("/etc"), user.as_deref(), variable("CONTAINERS_REGISTRIES_CONF"))
     }
 
-    /// Returns the files in the system and user configuration directories. `named` overrides every `registries.conf`.
+    /// Returns the mirror configuration files under the system and user directories. If `named` is set, that file is used
+    /// instead of every `registries.conf`.
     pub(crate) fn under(system: &Path, user: Option<&Path>, named: Option<PathBuf>) -> Self {
         const MAIN: &str = "containers/registries.conf";
         let docker = user.into_iter().chain([system]).map(|root| root.join("docker/daemon.json")).collect();
@@ -139,14 +140,15 @@ impl Table {
     }
 }
 
-/// Returns the length of the part of `name` that a prefix matches: whole components, or the host for `*.DOMAIN`.
+/// Returns how many bytes of `name` the prefix matches, or `None` for no match. A plain prefix must match whole components, and
+/// `*.DOMAIN` matches the host.
 fn matched(prefix: &str, name: &str) -> Option<usize> {
     if let Some(domain) = prefix.strip_prefix('*') {
         let host = name.split(['/', ':']).next()?;
         return (domain.starts_with('.') && host.ends_with(domain)).then_some(host.len());
     }
     let rest = name.strip_prefix(prefix)?;
-    // After a bare host, a colon starts a port, which makes it a different registry.
+    // A prefix that is only a host must not match `HOST:PORT`, which is a different registry.
     let is_whole = rest.is_empty() || rest.starts_with('/') || prefix.contains('/') && rest.starts_with([':', '@']);
     is_whole.then_some(prefix.len())
 }
@@ -190,7 +192,8 @@ fn docker_mirror(url: &str, image: &Reference) -> Result<Reference, &'static str
     if origin.is_plain && !origin.is_loopback() {
         return Err("only loopback addresses may be used without TLS");
     }
-    // Keep an explicit port, as the directory names in certs.d do. A URL with a user name fails to parse below.
+    // Keep an explicit port in the host, because the directory names in `certs.d` include it. If the URL has a user name,
+    // parsing fails below.
     let host = url.authority().ok_or(MALFORMED)?.as_str();
     image.mirrored(host, url.path().trim_end_matches('/')).ok_or(MALFORMED)
 }

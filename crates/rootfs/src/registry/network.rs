@@ -129,7 +129,7 @@ impl Network {
         let handshake = match self.tcp(&secure, host).await {
             Ok(stream) => self.start_tls(&secure, host, stream).await,
             Err(error) if url.port().is_some() => return Err(error),
-            // Plain HTTP has a different default port, so it may still work.
+            // No port was given and the HTTPS port failed. Do not give up yet: plain HTTP on port 80 may still work.
             Err(error) => Err(error),
         };
         match handshake {
@@ -147,7 +147,7 @@ impl Network {
         let stream = if to.is_plain { Box::new(stream) } else { self.start_tls(to, host, stream).await? };
         let broken = |error| unreachable(host, io::Error::other(error));
         let (sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(broken)?;
-        // The task ends once the sender and the last response are dropped.
+        // Drive the HTTP connection in a background task, which ends once the sender and the last response are dropped.
         tokio::spawn(connection);
         Ok(sender)
     }
@@ -196,7 +196,7 @@ impl Network {
         self.dial(tunnel, url).await.map_err(|error| failed(error.to_string()))
     }
 
-    /// Runs a connector. The timeout also covers name resolution and a proxy's response.
+    /// Opens a TCP connection with `connector`. The timeout also covers name resolution and a proxy's response.
     async fn dial<C>(&self, connector: C, url: Uri) -> io::Result<TcpStream>
     where
         C: Service<Uri, Response = TokioIo<TcpStream>, Error: Error + 'static>,

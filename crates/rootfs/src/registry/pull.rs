@@ -46,7 +46,7 @@ pub(crate) struct PullConfig {
     pub(crate) timeouts: Timeouts,
 }
 
-/// A manifest or blob, as its descriptor specifies it.
+/// A manifest or blob to download, with the digest and size from its descriptor.
 pub(crate) struct Part {
     pub(crate) digest: Digest,
     pub(crate) bytes: u64,
@@ -206,7 +206,8 @@ impl Pull {
         if wanted.is_exact && *received == wanted.bytes && *received > 0 {
             return Ok(());
         }
-        // A tag may have moved since the last attempt, so its manifest is not resumed.
+        // Resume only downloads of known size. A manifest requested by tag starts over, because the tag may now point
+        // elsewhere.
         let from = if wanted.is_exact { *received } else { 0 };
         let response = self.session.get(wanted.kind, wanted.name, from).await?;
         let begin = match response.status() {

@@ -23,7 +23,7 @@ const TAG_MAX: usize = 128;
 pub struct Reference {
     /// Host, and port if there is one; Docker Hub is `docker.io`.
     registry: String,
-    /// The path before `/v2/`, which only Docker's mirrors have.
+    /// The URL path in front of `/v2/`. It is empty except for mirrors from Docker's configuration.
     base_path: String,
     repository: String,
     /// A tag or a digest. If both are given, the digest wins.
@@ -136,7 +136,7 @@ impl Reference {
         Some(Self { registry: parse_registry(host).ok()?, base_path: base_path.to_owned(), ..self.clone() })
     }
 
-    /// `HOST[:PORT]/REPOSITORY:TAG`, or the same with `@DIGEST`.
+    /// Returns the full name: `HOST[:PORT]/REPOSITORY:TAG` or `HOST[:PORT]/REPOSITORY@DIGEST`.
     pub(super) fn full_name(&self) -> String {
         format!("{}/{}{}{}", self.registry, self.repository, if self.is_digest { '@' } else { ':' }, self.version)
     }
@@ -163,7 +163,7 @@ impl Reference {
         &self.repository
     }
 
-    /// A tag or a digest.
+    /// Returns the image's tag or digest.
     pub(super) fn version(&self) -> &str {
         &self.version
     }

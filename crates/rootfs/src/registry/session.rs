@@ -32,14 +32,14 @@ pub(super) struct Session {
     network: Network,
     /// Files that may hold credentials.
     files: Vec<PathBuf>,
-    /// The registry's own origin.
+    /// The scheme, host and port of the registry itself, as opposed to a redirect target.
     origin: OnceCell<Origin>,
     /// The hosts that have asked for authentication.
     accounts: RefCell<Vec<(Origin, Rc<Account>)>>,
     has_responded: Cell<bool>,
 }
 
-/// A response body, and the number of bytes received since `since`.
+/// A response body with a byte counter, used to detect a download that has become too slow.
 pub(super) struct MeteredBody {
     body: Incoming,
     since: Instant,
@@ -58,7 +58,7 @@ struct Outgoing {
     url: Uri,
     origin: Origin,
     headers: HeaderMap,
-    /// The body of a POST, which holds a secret. Without one the request is a GET.
+    /// The form body of a POST request, which contains a secret. With `None`, the request is a GET.
     form: Option<String>,
 }
 
@@ -76,7 +76,7 @@ impl Session {
         self.network.timeouts.retry_delay
     }
 
-    /// Whether the registry has responded before, so that a failure now may be temporary.
+    /// Whether the registry has responded at least once. If so, a later failure is probably temporary.
     pub(super) fn has_responded(&self) -> bool {
         self.has_responded.get()
     }
@@ -166,7 +166,8 @@ impl Session {
         Err(self.invalid_response("too many redirects"))
     }
 
-    /// Returns the origin of a URL that `from` refers to, if requests may be sent there.
+    /// Returns the origin of `url`, to which the server at `from` has referred this client. Fails if following it is not
+    /// allowed.
     fn allowed_origin(&self, from: &Origin, url: &Uri) -> Result<Origin, RegistryError> {
         let to = Origin::of(url).ok_or_else(|| self.invalid_response("it refers to a URL that is neither https nor http"))?;
         let plain = || RegistryError::Plain { host: self.host().to_owned(), to: to.host.clone() };

@@ -79,9 +79,9 @@ impl ServerCertVerifier for Trust {
     ) -> Result<ServerCertVerified, Error> {
         let parsed = ParsedCertificate::try_from(end_entity)?;
         match verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, self.algorithms.all) {
-            // A certificate that is itself in the trust store needs no known issuer. It may also be marked as a CA (reported as
-            // `Other`), as `openssl req -x509` does. Validity dates are checked first and produce different errors, so they
-            // still apply.
+            // Accept a certificate that is itself in the trust store, even if its issuer is unknown or it is marked as a CA.
+            // rustls reports the CA case, which `openssl req -x509` produces, as `Other`. Expired certificates are still
+            // rejected, because the dates are checked first and give different errors.
             Err(Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::Other(_)))
                 if self.known.iter().any(|known| **known == **end_entity) => {}
             other => other?,

@@ -116,7 +116,7 @@ fn sparse_files_are_preserved_in_every_format() {
     let tree = work.path().join("tree");
     fs::create_dir_all(tree.join("var")).unwrap();
     let file = File::create(tree.join("var/data.mdb")).unwrap();
-    // More data runs than fit in the header.
+    // Write more data runs than the four that fit in a GNU sparse header.
     for part in 0..30 {
         file.write_all_at(format!("part {part}").as_bytes(), part * 100_000).unwrap();
     }

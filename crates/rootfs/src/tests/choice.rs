@@ -14,7 +14,7 @@ fn layer(content: &str) -> Vec<u8> {
     Tar::of(&[("which", content)]).end()
 }
 
-/// Does what `--rootfs PATH` or `--rootfs PATH:NAME` does.
+/// Builds a root file system in the same way as `--rootfs PATH` or `--rootfs PATH:NAME`.
 fn build(path: &Path, name: &str) -> Result<Rootfs, RootfsError> {
     let named = if name.is_empty() { path.to_owned() } else { PathBuf::from(format!("{}:{name}", path.display())) };
     match Reference::of(&named) {

@@ -127,7 +127,7 @@ fn digest_mismatch_names_the_blob() {
         assert!(message.contains(path.file_name().unwrap().to_str().unwrap()) && message.contains("digest"), "{message}");
         fs::write(path, whole).unwrap();
     }
-    // `docker save` gives layers arbitrary names. Their digests are in the image's config.
+    // In a `docker save` archive, a layer's file name need not be its digest, so the digest in the image's config is checked.
     let sum = "0".repeat(64);
     let config = json!({ "rootfs": { "diff_ids": [format!("sha256:{sum}")] } });
     let saved = Tar::of(&[

@@ -86,7 +86,7 @@ impl Oci {
         json!({ "mediaType": kind, "digest": format!("sha256:{name}"), "size": bytes.len() })
     }
 
-    /// An image of these layers, for `linux` on that architecture.
+    /// Adds a Linux image for `architecture` that consists of these layers.
     fn image(&self, architecture: &str, settings: Value, layers: Vec<Vec<u8>>) -> Value {
         let config = json!({ "os": "linux", "architecture": architecture, "config": settings });
         let layers: Vec<Value> = layers.iter().map(|layer| self.blob(layer, "layer.v1.tar")).collect();
@@ -106,7 +106,7 @@ impl Oci {
     }
 }
 
-/// A layout of one image.
+/// Creates an OCI layout with a single image, and returns its path.
 fn layout(root: &Path, settings: Value, layers: Vec<Vec<u8>>) -> PathBuf {
     let oci = Oci::new(root.join("oci"));
     let image = oci.image("amd64", settings, layers);
@@ -136,7 +136,7 @@ fn debugfs(image: &Rootfs, request: &str) -> String {
     String::from_utf8_lossy(if done.stdout.is_empty() { &done.stderr } else { &done.stdout }).into_owned()
 }
 
-/// Returns the content of a file, if it exists. debugfs prints errors on stderr after its version line.
+/// Reads a file from the image with debugfs. Returns `None` if debugfs prints anything on stderr besides its version line.
 fn read(image: &Rootfs, path: &str) -> Option<String> {
     let done = Command::new("debugfs").args(["-R", &format!("cat {path}")]).arg(&image.path).output().unwrap();
     let is_there = String::from_utf8_lossy(&done.stderr).lines().count() <= 1;

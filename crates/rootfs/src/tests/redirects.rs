@@ -11,7 +11,8 @@ fn redirect(to: SocketAddr, asked: &RegistryRequest) -> Reply {
     Reply::status(307, &[("location", &format!("http://{to}{}", asked.path))])
 }
 
-/// Starts a registry that accepts the token `t`. Its token service redirects to `/moved` at `to`, or by default at itself.
+/// Starts a registry that accepts the token `t`. Its token service redirects to the path `/moved` on the server `to`, or on the
+/// same server if `to` is `None`.
 fn with_moved_service(layout: &Path, to: Option<SocketAddr>) -> Registry {
     Registry::start(layout, move |asked| {
         if asked.path.starts_with("/token") {

@@ -59,7 +59,7 @@ pub(super) fn pulled(work: &Path, registry: &Registry, name: &str) -> Rootfs {
     made
 }
 
-/// Pulls and expects an error. Checks that it contains no secret, and returns its message and exit code.
+/// Runs a pull that must fail. Checks that the error contains no secret, and returns the error's message and exit code.
 pub(super) fn refused(work: &Path, registry: &Registry) -> (String, ExitCode) {
     match pull(work, &format!("{}/team/app:1", registry.address())) {
         Ok(_) => panic!("expected an error"),
@@ -227,7 +227,7 @@ fn blob_redirect_target_gets_no_credentials() {
     });
     log_in(work.path(), &registry, AUTH);
     pulled(work.path(), &registry, "team/app:1");
-    // The store gets four requests (the config and three layers), all without credentials.
+    // The blob storage server gets four redirected requests (the config and three layers), all without credentials.
     assert!(store.asked().len() == 4 && store.asked().iter().all(|asked| asked.authorization.is_none()), "{:?}", store.asked());
 }
 
@@ -379,7 +379,7 @@ fn self_signed_ca_certificate_is_trusted_for_its_own_name_and_dates() {
     let start = |kind| Registry::start_with_tls(&layout, kind, |_| Reply::Served);
     let trust = |registry: &Registry| fs::write(certificates.join("ca.crt"), registry.authority().unwrap()).unwrap();
     let registry = start(SelfSigned::Authority);
-    // A directory that cannot be read is named as a possible cause.
+    // If a certificate directory cannot be read, the error names that directory as a possible cause.
     fs::write(&certificates, "").unwrap();
     let (message, _) = refused(work.path(), &registry);
     assert!(message.contains("is not trusted") && message.contains("certs.d cannot be read"), "{message}");

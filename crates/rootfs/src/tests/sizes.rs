@@ -51,7 +51,7 @@ fn file_system_fills_its_disk_and_can_be_resized() {
         let field = |name: &str| stats.lines().find_map(|line| line.strip_prefix(name)).unwrap().trim();
         assert_eq!(field("Block count:"), (mib * 256).to_string());
         assert!(field("Free blocks:").parse::<u64>().unwrap() > mib * 256 * 9 / 10, "{stats}");
-        // Linux refuses an online resize with sparse_super2.
+        // The file system must not use `sparse_super2`, because Linux cannot resize it online with that feature.
         assert!(stats.contains("sparse_super") && !stats.contains("sparse_super2"), "{stats}");
         assert!(Command::new("resize2fs").arg("-f").arg(&image.path).arg("1200M").output().unwrap().status.success());
         check(&image.path);

@@ -52,11 +52,11 @@ pub enum StartError {
     HttpsWithoutCluster,
     #[error("--e2b requires a cluster, since API keys belong to the cluster's users")]
     GatewayWithoutCluster,
-    #[error("API keys would be sent to {0} unencrypted")]
+    #[error("the E2B gateway on {0} has no TLS certificate, so clients would send their API keys unencrypted")]
     UnencryptedGateway(SocketAddr),
     #[error("cannot listen on {address}: {source}")]
     Listen { address: SocketAddr, flag: &'static str, source: io::Error },
-    #[error("cannot set up the process: {0}")]
+    #[error("cannot set up the process of the node daemon: {0}")]
     Runtime(io::Error),
 }
 

@@ -10,10 +10,12 @@ use types::text::escape_unprintable;
 
 use super::settings::LogFormat;
 
-/// Default filter. After a disk failure `raft_inner` would repeat the error for every message, a hundred times a second.
+/// Default log filter. It silences openraft's `raft_inner`, which after a disk failure would log the same error a hundred times
+/// a second.
 const DEFAULT_FILTER: &str = "info,openraft=error,openraft::raft::raft_inner=off";
 
-/// Renamed log targets, as (old name, new name). The first match applies, and the result is looked up again for later renames.
+/// Log targets that were renamed, as (old name, new name). The first matching entry applies. The new name is then looked up
+/// again, in case it was renamed too.
 const RENAMED: [(&str, &str); 20] = [
     ("farfork::member::agent", "coordinator::reconciler"),
     ("farfork::member", "coordinator::member"),
@@ -37,7 +39,8 @@ const RENAMED: [(&str, &str); 20] = [
     ("node::pager::room", "node::pager::evict"),
 ];
 
-/// Log targets of released versions whose messages are spread over several targets. These take precedence over [`RENAMED`].
+/// Log targets of earlier releases that have since been split, as (old name, new names). These take precedence over
+/// [`RENAMED`].
 const SPLIT: [(&str, &[&str]); 6] = [
     ("farfork", &["farfork", "node", "coordinator", "server", "e2b"]),
     ("farfork::cli", &["server::daemon"]),
@@ -83,7 +86,8 @@ pub(super) fn init(format: LogFormat) {
     }
 }
 
-/// Formats fields as usual, with unprintable characters escaped: they hold text from users and guests, and an event is one line.
+/// Log field formatter that escapes unprintable characters. Fields may hold text from users and guests, and each event must
+/// stay on one line.
 struct EscapedFields;
 
 impl<'writer> FormatFields<'writer> for EscapedFields {
@@ -94,7 +98,8 @@ impl<'writer> FormatFields<'writer> for EscapedFields {
     }
 }
 
-/// Escapes the unprintable characters that JSON allows in strings. Each write is one event, with its newline.
+/// Writer for JSON logs that escapes the unprintable characters that JSON itself leaves unescaped. Each write must be one whole
+/// event, including its newline.
 struct EscapedJson<W>(W);
 
 impl<W: Write> Write for EscapedJson<W> {
@@ -109,7 +114,7 @@ impl<W: Write> Write for EscapedJson<W> {
     }
 }
 
-/// Translates a filter that was written for a released version, so that it selects the same messages in this one.
+/// Rewrites the log targets in a filter from an earlier release, so that the filter selects the same messages in this version.
 fn translate_filter(filter: &str) -> String {
     // Split at commas, except inside `[...]`, where a field filter may contain commas of its own.
     let mut directives: Vec<(&str, String)> = Vec::new();
@@ -163,7 +168,7 @@ mod tests {
         "vm::pool",
     ];
 
-    /// Returns those of [`TARGETS`] whose debug messages a filter selects.
+    /// Returns the entries of [`TARGETS`] for which `filter` enables debug messages.
     fn selected(filter: &str) -> Vec<&'static str> {
         let filter: Targets = translate_filter(filter).parse().unwrap();
         TARGETS.into_iter().filter(|target| filter.would_enable(target, &Level::DEBUG)).collect()

@@ -21,14 +21,14 @@ use super::settings::Settings;
 use crate::app::App;
 use crate::peers::ForPeers;
 
-/// Parts of a node that are open, but do not serve requests yet.
+/// The components of a node after they have been opened, but before they serve requests.
 pub(super) struct Parts {
     pub(super) engine: Arc<dyn Engine>,
     /// Trusted nodes, and connections to them.
     pub(super) network: Option<Network>,
     /// Starts serving other nodes. Must be called within the node's runtime.
     pub(super) serve: Box<dyn FnOnce(App) -> io::Result<Listening>>,
-    /// Present if the node belongs to a cluster.
+    /// The components for cluster membership, or `None` if the node belongs to no cluster.
     pub(super) cluster: Option<MemberParts>,
 }
 
@@ -45,7 +45,7 @@ pub(super) fn open(settings: &Settings, data: &DataDirectory) -> Result<Parts, S
 fn open_fake(settings: &Settings, data: &DataDirectory, options: &::node::fake::FakeOptions) -> Result<Parts, StartError> {
     let engine: Arc<dyn Engine> = Arc::new(::node::fake::FakeEngine::new(options.clone()));
     if Member::open(data)?.is_some() {
-        // In a cluster only the engine is fake; the network and Raft are real.
+        // A cluster member with a fake engine still uses the real network and Raft.
         return open_with(settings, data, |credentials| {
             Ok((engine, ::node::fake_network::no_offers(credentials.trust.clone())))
         });

@@ -95,8 +95,8 @@ pub fn run(settings: &Settings) -> Result<(), StartError> {
     Ok(())
 }
 
-/// Starts a new session, and waits for a byte on stdin. Returns `false` if none comes: the parent then exited before it recorded
-/// this process, and an untracked node must not run.
+/// Starts a new session (`setsid`), and waits for the parent to send a byte on stdin. Returns `false` if stdin closes first.
+/// The parent then exited before recording this process, so the node must not run.
 fn detach() -> io::Result<bool> {
     rustix::process::setsid()?;
     Ok(io::stdin().read(&mut [0])? == 1)
@@ -120,7 +120,8 @@ fn raise_descriptor_limit() {
 mod testing {
     use tokio::signal::unix::{SignalKind, signal};
 
-    /// SIGRTMIN + 6 makes the node serve corrupt memory of its images, and SIGRTMIN + 7 stops that.
+    /// Signal numbers for fault injection: SIGRTMIN + 6 makes the node send corrupt image data to other nodes, and SIGRTMIN + 7
+    /// turns that off.
     const LIES: [(i32, bool); 2] = [(40, true), (41, false)];
 
     /// Installs the signal handlers. SIGUSR1 makes the pager's thread panic. SIGUSR2 makes one task in each fetch panic.

@@ -25,7 +25,8 @@ pub struct Settings {
     pub machine_memory_bytes: Option<u64>,
     /// Timers of the cluster's failure detection.
     pub timing: Timing,
-    /// File with the passphrase of the cluster's CA key. A member of a cluster needs the path, even if the file does not exist.
+    /// Path of the file with the passphrase of the cluster's CA key. On a cluster member this must be set, although the file
+    /// need not exist.
     pub passphrase_file: Option<PathBuf>,
     /// HTTPS listener for users of the cluster, if any.
     pub https: Option<HttpsSettings>,
@@ -33,7 +34,7 @@ pub struct Settings {
     pub gateway: Option<GatewaySettings>,
     /// Format of the log on standard error.
     pub log_format: LogFormat,
-    /// Whether to start a new session, and wait for a byte on standard input before doing anything else.
+    /// Whether to run detached: the node starts a new session, and waits for its parent to send a byte on standard input.
     pub is_detached: bool,
     /// Options of a fake engine, which replaces the real one in tests.
     #[cfg(feature = "testing")]

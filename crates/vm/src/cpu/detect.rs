@@ -47,7 +47,7 @@ pub(super) fn open_soft() -> (Maker, HostFacts, Given) {
 pub(super) fn open_kvm(path: &'static str) -> Result<(Maker, HostFacts, Given), HostError> {
     let name = std::ffi::CString::new(path).map_err(|error| HostError::Open { path, source: io::Error::other(error) })?;
     let kvm = Kvm::new_with_path(name).map_err(|error| classify(path, from_errno(error)))?;
-    // In a container, the path may be a different device.
+    // In a container, the path may refer to a device other than KVM, so check the API version.
     if kvm.get_api_version() != KVM_API_VERSION.cast_signed() {
         return Err(HostError::NotKvm { path });
     }
@@ -70,8 +70,8 @@ pub(super) fn open_kvm(path: &'static str) -> Result<(Maker, HostFacts, Given), 
     let tsc_khz = scratch.get_tsc_khz().map_err(query("KVM_GET_TSC_KHZ"))?;
     let emulates_ring_0 = Path::new(EMULATES_RING_0).exists();
     let portable = portable::on_kvm((&kvm, &scratch_vm), &cpuid, tsc_khz, emulates_ring_0);
-    // Version 1 images do not record their guest's CPUID table, which was `offered`. Their profile was computed from KVM's
-    // supported table, without the added hypervisor bit.
+    // Version 1 images do not record their CPUID table, so remember it for them: their guests saw `offered`, but their profile
+    // was computed from `supported`, which lacks the added hypervisor bit.
     let legacy = (profile(&supported, tsc_khz, emulates_ring_0), offered.clone());
     // If KVM emulates guest kernels, they see the host's CPU regardless of the CPUID table.
     let given = Given::new((!emulates_ring_0).then_some(offered), Some(legacy));
@@ -134,8 +134,8 @@ mod tests {
         assert!(error.remedy().contains("kvm_intel"));
     }
 
-    /// Linux looks for the signature at 0x4000_0000 only if leaf 1 has the hypervisor bit, and reads the features from the next
-    /// leaf.
+    /// Linux looks for KVM's signature in CPUID leaf 0x4000_0000 only if leaf 1 has the hypervisor bit. It then reads KVM's
+    /// features from leaf 0x4000_0001.
     #[test]
     fn a_guest_finds_kvm_and_its_clock() {
         let Ok((maker, facts, given)) = open_kvm("/dev/kvm") else {
@@ -157,7 +157,7 @@ mod tests {
         assert_eq!((leaf(1).ecx & VMX, leaf(0x8000_0001).ecx & SVM), (0, 0), "nested virtualization must be hidden");
     }
 
-    /// Version 1 images record this digest but not the table it was computed from, so it must not change.
+    /// Version 1 images record the CPUID digest but not the table behind it, so the way it is computed must not change.
     #[test]
     fn cpu_digest_matches_version_1() {
         let entry = |function, eax, ebx, ecx, edx| kvm_cpuid_entry2 { function, eax, ebx, ecx, edx, ..Default::default() };

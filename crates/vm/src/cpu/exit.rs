@@ -23,7 +23,7 @@ pub(crate) enum Exit<'a> {
     NoRam(GuestAddress, u64),
     /// A KVM internal error; [`Vcpu::describe_internal_error`](super::Vcpu::describe_internal_error) has the details.
     InternalError,
-    /// The software CPU does not support an instruction. The text has its address, the reason and its bytes.
+    /// The software CPU does not support an instruction. The string gives the instruction's address and bytes, and the reason.
     Unsupported(String),
     /// Any other, unexpected exit.
     Other(String),
@@ -32,7 +32,7 @@ pub(crate) enum Exit<'a> {
 /// Reason why [`Vcpu::run`](super::Vcpu::run) returned without an exit to handle.
 #[derive(Debug)]
 pub(crate) enum NoExit {
-    /// The vCPU was kicked: see [`Kicker`](super::Kicker).
+    /// Another thread interrupted the vCPU: see [`Kicker`](super::Kicker).
     Kicked,
     /// `EAGAIN`: run the vCPU again.
     Again,

@@ -15,7 +15,8 @@ use super::kvm::{HYPERVISOR, KVM_FEATURES_LEAF, TSC_DEADLINE};
 use super::profile::{KVM_TIMING_LEAF, profile};
 use super::{GuestCpu, Maker, kvm};
 
-/// Maximum number of image CPUs that a node remembers. Each takes a few kilobytes, and uploaded images can claim any CPU.
+/// Maximum number of foreign CPU descriptions that a node keeps. Each takes a few kilobytes, and the limit is needed because
+/// uploaded images can claim any CPU.
 const KNOWN_MAX: usize = 250;
 /// Leaf 1, ECX: set when the guest itself has enabled XSAVE.
 const OSXSAVE: u32 = 1 << 27;
@@ -32,7 +33,7 @@ pub(crate) struct Given {
 
 #[derive(Debug)]
 struct Known {
-    /// Shared with the images that have this CPU.
+    /// The CPU description. Each loaded image that uses this CPU also holds a reference.
     cpu: Arc<GuestCpu>,
     /// An image with this CPU has MSRs that this host cannot restore, so [`Given::accepted`] omits the CPU.
     has_unsupported_msrs: bool,
@@ -58,7 +59,7 @@ impl Given {
         self.lock().get(&name).map(|known| Arc::clone(&known.cpu))
     }
 
-    /// Returns the CPUs that this host accepts in incoming images.
+    /// Returns the registered CPUs, except those for which an image had MSRs that this host cannot restore.
     pub(crate) fn accepted(&self) -> Vec<Arc<GuestCpu>> {
         self.lock().values().filter(|known| !known.has_unsupported_msrs).map(|known| Arc::clone(&known.cpu)).collect()
     }
@@ -67,7 +68,7 @@ impl Given {
         self.lock().values().map(|known| Arc::clone(&known.cpu)).collect()
     }
 
-    /// Registers a CPU and returns its unique name.
+    /// Registers a CPU description, or finds an equal one. Returns the digest that identifies it, and the shared description.
     pub(crate) fn remember(&self, cpu: GuestCpu) -> Result<(Digest, Arc<GuestCpu>), Difference> {
         let mut known = self.lock();
         // The measured TSC rate differs slightly between boots of the same host.
@@ -97,7 +98,7 @@ impl Given {
         self.lock().insert(name, Known { cpu: Arc::new(cpu), has_unsupported_msrs: false });
     }
 
-    /// Returns the profile of compatible images that do not record their CPUID table.
+    /// Returns the CPU profile that this host wrote into version 1 images, which do not record their CPUID table.
     pub(crate) fn legacy(&self) -> Option<&CpuProfile> {
         self.legacy.as_ref().map(|(profile, _)| profile)
     }
@@ -133,7 +134,7 @@ impl Given {
             Maker::Soft { .. } if image.tsc_khz == own.tsc_khz => host.msrs.clone(),
             Maker::Soft { .. } => return Err(Difference::TscRate),
         };
-        // Recomputed from the table, since images without a recorded table have a different profile for the same CPU.
+        // Recompute the profile from the CPUID table, since a version 1 image records a different profile for the same CPU.
         let profile = profile(&cpuid, image.tsc_khz, emulates_ring_0);
         Ok(GuestCpu { cpuid, msrs, is_whole: false, profile })
     }
@@ -187,15 +188,16 @@ enum Rule {
     Bits,
     /// Each bit is a feature, except the bits in this mask, which are ignored.
     BitsBut(u32),
-    /// Each set bit marks a feature as missing.
+    /// Inverted feature bits: a set bit means that the CPU lacks the feature.
     Missing,
     /// Each byte that this mask selects is a number, and the host's number must be at least as large as the image's.
     Bytes(u32),
-    /// The values must be equal, unless the guest saw zero.
+    /// The host's value must equal the image's value, unless the image's value is zero.
     Same,
 }
 
-/// The rules for EAX, EBX, ECX and EDX. Intel SDM volume 2 and AMD APM volume 3, CPUID; `Documentation/virt/kvm/x86/cpuid.rst`.
+/// Returns the comparison rules for EAX, EBX, ECX and EDX of a CPUID leaf. Sources: Intel SDM volume 2, AMD APM volume 3, and
+/// `Documentation/virt/kvm/x86/cpuid.rst`.
 fn rules(leaf: u32, subleaf: u32) -> [Rule; 4] {
     use Rule::{Any, Bits, BitsBut, Bytes, Missing, Same};
     match (leaf, subleaf) {
@@ -208,7 +210,7 @@ fn rules(leaf: u32, subleaf: u32) -> [Rule; 4] {
         (1, _) => [Any, Any, BitsBut(OSXSAVE | HYPERVISOR | TSC_DEADLINE), Bits],
         (7, 0) => [Any, Bits, Bits, Bits],
         (0xA, _) => [Bytes(u32::MAX), Missing, Bits, Bytes(0xFF)],
-        // Supported XSAVE components, then the offset of each.
+        // Leaf 0xD: subleaf 0 lists the supported XSAVE components, and later subleaves give the offset of each component.
         (0xD, 0) => [Bits, Any, Any, Bits],
         (0xD, 1) => [Bits, Any, Bits, Bits],
         (0x8000_0001, _) => [Any, Any, Bits, Bits],
@@ -251,8 +253,8 @@ fn check_offered(told: &CpuId, offered: &CpuId) -> Result<(), Difference> {
     for entry in told.as_slice() {
         let mut entry = *entry;
         if entry.function == 0xA {
-            // Leaf 0xA describes performance counters; version 0 means none. Events beyond the length of EBX's list count as
-            // missing.
+            // Leaf 0xA describes performance counters; version 0 means that there are none. EBX has a bit for each event type,
+            // and events beyond the reported length of that bit vector count as unavailable.
             if entry.eax & 0xFF == 0 {
                 continue;
             }
@@ -344,7 +346,7 @@ mod tests {
             entries.push((0xA, 0, [eax, ebx, 0, 0x603]));
             table(&entries)
         };
-        // Version 2, eight 48-bit counters, seven event types, of which the host lacks one.
+        // The host has performance monitoring version 2 with eight 48-bit counters, and lacks one of the seven event types.
         let host = with_counters(0x0730_0802, 0b100);
         let without = table(&before());
         assert_eq!(check_offered(&without, &host), Ok(()));
@@ -356,7 +358,7 @@ mod tests {
     }
 
     fn cpu(number: u32, tsc_khz: u32) -> GuestCpu {
-        // Vary a field that profiles ignore.
+        // Make each table distinct by varying a CPUID field that is left out of the profile's digest.
         let cpuid = with(1, |registers| registers[1] = number << 16 | 0x0800);
         let profile = profile(&cpuid, tsc_khz, false);
         GuestCpu { cpuid, msrs: Vec::new(), is_whole: false, profile }
@@ -395,7 +397,7 @@ mod tests {
         assert_eq!(fits(&with(7, |registers| registers[1] &= !(1 << 5))), lacks(7, 0, 1, 1 << 5));
         assert_eq!(fits(&with(KVM_FEATURES_LEAF, |registers| registers[0] &= !8)), lacks(KVM_FEATURES_LEAF, 0, 0, 8));
         assert_eq!(fits(&with(0x8000_0008, |registers| registers[0] = 0x302E)), lacks(0x8000_0008, 0, 0, 0x30));
-        // Vector registers at a different XSAVE offset.
+        // A CPU that stores its vector registers at a different XSAVE offset is incompatible.
         let mut moved = before();
         moved[5].2[1] = 0x250;
         assert_eq!(fits(&table(&moved)), lacks(0xD, 2, 1, 0x10));

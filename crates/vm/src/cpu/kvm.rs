@@ -19,8 +19,8 @@ const MSR_IA32_TSC: u32 = 0x10;
 const MSR_IA32_TSC_DEADLINE: u32 = 0x6E0;
 /// Capability MSRs, for which KVM accepts only what the host supports: IA32_PERF_CAPABILITIES and the VMX MSRs.
 const CAPABILITY_MSRS: [std::ops::RangeInclusive<u32>; 2] = [0x345..=0x345, 0x480..=0x493];
-/// MSR that mostly lists vulnerabilities that the CPU is immune to. KVM accepts any value, but a guest that was told of an
-/// immunity has turned off its mitigation.
+/// MSR whose bits mostly name vulnerabilities that the CPU is immune to. KVM accepts any value, so farfork must check it: a
+/// guest that saw an immunity bit has turned off the mitigation for that vulnerability.
 const MSR_IA32_ARCH_CAPABILITIES: u32 = 0x10A;
 /// Bits of IA32_ARCH_CAPABILITIES that indicate a vulnerability, not an immunity: RSBA and RRSBA.
 const VULNERABILITY_BITS: u64 = 1 << 2 | 1 << 19;

@@ -45,7 +45,8 @@ pub(crate) struct GuestCpu {
     pub(crate) cpuid: CpuId,
     /// The MSRs that are saved, in the order in which they are restored.
     pub(crate) msrs: Vec<u32>,
-    /// Whether `msrs` covers all MSRs of images with this CPU. If not, their other MSRs have no effect and are not restored.
+    /// Whether `msrs` lists every MSR that images with this CPU contain. If false, an image's other MSRs have no effect and are
+    /// skipped on restore.
     pub(crate) is_whole: bool,
     pub(crate) profile: CpuProfile,
 }
@@ -69,7 +70,7 @@ pub(crate) struct ImageCpu {
     pub(crate) profile: CpuProfile,
     /// The guest's CPUID table, if the image must record it: see [`types::Head`].
     pub(crate) told: Vec<CpuidEntry>,
-    /// Keeps the CPU known to the host for as long as the image exists.
+    /// Reference that keeps the CPU description registered with the host for as long as the image exists.
     _kept: Option<Arc<GuestCpu>>,
 }
 
@@ -97,7 +98,7 @@ impl fmt::Display for Backend {
     }
 }
 
-/// Creates VMs.
+/// Factory for VMs on one of the backends.
 #[derive(Debug)]
 pub(crate) enum Maker {
     /// `/dev/kvm`, opened.
@@ -120,7 +121,7 @@ impl Maker {
         Self::Kvm(sys::kvm::from_descriptor(device))
     }
 
-    /// A second handle, for a worker.
+    /// Duplicates this handle, so that it can be passed to a worker process.
     pub(crate) fn try_clone(&self) -> io::Result<Self> {
         match self {
             Self::Kvm(kvm) => Ok(Self::inherited(sys::borrow_fd(kvm).try_clone_to_owned()?)),
@@ -144,7 +145,7 @@ impl Maker {
         }
     }
 
-    /// The device's descriptor, which a worker needs as well.
+    /// Returns the file descriptor of `/dev/kvm`, to pass to workers. `None` for the software CPU.
     pub(crate) fn descriptor(&self) -> Option<BorrowedFd<'_>> {
         match self {
             Self::Kvm(kvm) => Some(sys::borrow_fd(kvm)),
@@ -163,7 +164,7 @@ pub(crate) enum CallError {
 }
 
 impl CallError {
-    /// Whether the value was refused as invalid, for example because the CPU lacks the feature.
+    /// Whether the call failed because its argument was invalid, for example a feature that the CPU lacks.
     pub(crate) fn is_invalid(&self) -> bool {
         match self {
             Self::Kvm { source, .. } => source.raw_os_error() == Some(libc::EINVAL),

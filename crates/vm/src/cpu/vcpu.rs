@@ -21,7 +21,7 @@ pub(crate) enum Vcpu {
 }
 
 impl Vcpu {
-    /// Completes the access of the last exit, and runs the guest unless it was kicked.
+    /// Completes the I/O access that caused the last VM exit, then runs the guest unless a kick (a request to exit) is pending.
     pub(crate) fn run(&mut self) -> Result<Exit<'_>, NoExit> {
         match self {
             Self::Kvm(vcpu) => vcpu.run().map(exit_of_kvm).map_err(|error| match error.errno() {
@@ -68,7 +68,7 @@ impl Vcpu {
         }
     }
 
-    /// A handle that makes the vCPU leave the guest.
+    /// Returns a handle with which another thread can force the vCPU to exit guest mode.
     pub(crate) fn kicker(&self) -> io::Result<Kicker> {
         match self {
             Self::Kvm(vcpu) => Kicker::new(Flag::Kvm(RunPage::of(vcpu)?)),
@@ -163,7 +163,7 @@ impl Vcpu {
         }
     }
 
-    /// Fills in the values, up to the first unknown MSR. Returns how many it has read.
+    /// Reads the value of each MSR in `msrs`, stopping at the first unknown MSR. Returns the number of MSRs read.
     pub(crate) fn read_msrs(&self, msrs: &mut Msrs) -> Result<usize, CallError> {
         match self {
             Self::Kvm(vcpu) => vcpu.get_msrs(msrs).map_err(failed("KVM_GET_MSRS")),
@@ -171,7 +171,7 @@ impl Vcpu {
         }
     }
 
-    /// Sets the MSRs, up to the first that is refused. Returns how many it has set.
+    /// Writes each MSR in `msrs`, stopping at the first rejected MSR. Returns the number of MSRs written.
     pub(crate) fn set_msrs(&mut self, msrs: &Msrs) -> Result<usize, CallError> {
         match self {
             Self::Kvm(vcpu) => vcpu.set_msrs(msrs).map_err(failed("KVM_SET_MSRS")),

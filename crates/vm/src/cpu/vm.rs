@@ -12,7 +12,8 @@ use super::{CallError, Maker, Vcpu, failed};
 use crate::sys::kvm::set_memory_slot;
 use crate::sys::slot::Slot;
 
-/// Three pages that VMX needs and no guest uses, just below the BIOS area.
+/// Guest address of the three pages that KVM needs for its TSS on Intel VMX. They lie just below the BIOS area, unused by
+/// guests.
 const TSS_ADDRESS: usize = 0xFFFB_D000;
 /// The address for message-signalled interrupts to the first vCPU's local APIC.
 const MESSAGE_ADDRESS: u32 = 0xFEE0_0000;
@@ -113,7 +114,7 @@ impl Vm {
         }
     }
 
-    /// Restores the PIT. The first vCPU supplies the current time if the VM has no clock of its own.
+    /// Restores the interval timer (PIT). A software VM has no clock of its own, so it takes the time from its vCPU `first`.
     pub(crate) fn set_pit(&self, pit: &kvm_pit_state2, first: &Vcpu) -> Result<(), CallError> {
         match self {
             Self::Kvm(vm) => vm.set_pit2(pit).map_err(failed("KVM_SET_PIT2")),
@@ -182,7 +183,7 @@ impl Line {
     /// delivered by a kernel thread, and a freeze could happen in between.)
     pub(crate) fn raise(&self) {
         for level in [true, false] {
-            // Fails only for a line that the machine does not have.
+            // Ignore the result: the call fails only for an interrupt line that the machine does not have.
             self.vm.set_line(self.number, level).unwrap_or_default();
         }
     }

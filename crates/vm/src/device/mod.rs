@@ -80,7 +80,7 @@ pub struct BadDeviceState {
 pub struct SavedDevice {
     /// The device's [`Device::NAME`].
     pub name: String,
-    /// Its state, encoded.
+    /// The device's serialized state.
     pub state: Vec<u8>,
 }
 
@@ -94,7 +94,7 @@ pub struct Bus {
     ram: Option<Ram>,
 }
 
-/// The devices of a Linux guest.
+/// The virtio devices of a Linux guest.
 #[derive(Debug)]
 pub(crate) struct Virtio {
     pub(crate) console: Transport<VirtioConsole>,
@@ -105,7 +105,7 @@ pub(crate) struct Virtio {
 }
 
 impl Virtio {
-    /// The devices of a class, in the order of their register windows; `None` for a class without any.
+    /// Creates a class's virtio devices, in the order of their MMIO register windows. Returns `None` if the class has none.
     fn of(class: Class, vm: &Arc<Vm>, output: &Console) -> Option<Self> {
         let Devices::Linux { disk, network } = class.devices() else { return None };
         let line = |window: usize| Some(Line { vm: Arc::clone(vm), number: virtio::INTERRUPTS[window] });
@@ -211,7 +211,7 @@ impl Bus {
         }
     }
 
-    /// Reports device errors caused by the guest on the guest's console, once per error.
+    /// Prints pending virtio driver errors, which the guest caused, to the guest's console. Each error is printed once.
     pub(crate) fn report_errors(&mut self, output: &mut Console) {
         let Some(virtio) = &mut self.virtio else { return };
         let Virtio { console, vsock, rng, disk, net } = virtio;
@@ -272,8 +272,8 @@ impl Bus {
         restored_virtio(rng, devices)?;
         disk.as_mut().map_or(Ok(()), |disk| restored_virtio(disk, devices))?;
         net.as_mut().map_or(Ok(()), |net| restored_virtio(net, devices))?;
-        // Tell the guest that its vsock streams were reset and its link changed. Skipped while a shell warms up without guest
-        // memory.
+        // Tell the guest that its vsock streams were reset and its network link changed. This is skipped while a pre-built VM
+        // warms up, because it has no guest memory yet.
         if let Some(ram) = &self.ram {
             vsock.kick(virtio::vsock::EVENT, ram);
             net.iter_mut().for_each(Transport::config_has_changed);

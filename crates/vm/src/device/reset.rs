@@ -1,5 +1,5 @@
-//! The keyboard controller's (i8042) CPU reset command, which restarts a PC and here stops the machine. The device is
-//! stateless.
+//! A stateless keyboard controller (i8042) that implements only the CPU reset command. On a PC that command reboots; here it
+//! stops the machine.
 
 use std::ops::Range;
 
@@ -21,7 +21,7 @@ impl Device for Reset {
     }
 
     fn read(&mut self, _offset: u16, data: &mut [u8]) {
-        // Status: buffers empty, ready for a command.
+        // Report a status of zero, which means that the buffers are empty and the controller is ready for a command.
         data.fill(0);
     }
 

@@ -1,5 +1,5 @@
-//! Chooses the CPU for the guests of tests, and records which tests need KVM itself. `.config/needs-kvm` lists those, and
-//! `make test` leaves them out where there is no KVM. `cargo xtask test` compares the list with what tests record here.
+//! Chooses the CPU backend for test guests, and records which tests require real KVM. `.config/needs-kvm` lists those tests,
+//! and `make test` skips them on hosts without KVM. `cargo xtask test` compares that list with the record.
 
 use std::fs::File;
 use std::io::Write;
@@ -36,13 +36,13 @@ pub fn backend_of_kernels() -> Backend {
     if is_emulated && std::env::var_os("FARFORK_TEST_CPU").is_none() { Backend::Soft } else { backend() }
 }
 
-/// Returns the CPU that this host's images would record with a modified CPUID table.
+/// Returns this host's CPU description with `change` applied to its CPUID table, to simulate an image from another host.
 #[must_use]
 pub fn other_cpu(host: &Host, change: impl FnOnce(&mut Vec<CpuidEntry>)) -> (CpuProfile, Vec<CpuidEntry>) {
     given::modified_cpu(&host.facts.cpu, change)
 }
 
-/// Called by each test of KVM itself, before it opens KVM.
+/// Records that the current test requires real KVM. Each such test must call this before it opens KVM.
 ///
 /// # Panics
 /// If the log cannot be written.
@@ -53,7 +53,7 @@ pub fn needs_kvm() {
         (variable("FARFORK_ASKED_FOR_KVM"), variable("NEXTEST_BINARY_ID"), variable("NEXTEST_TEST_NAME"))
     {
         let log = File::options().append(true).open(log);
-        // One write, since other tests append at the same time.
+        // Append the line in a single write, so that it does not interleave with lines from concurrent tests.
         log.and_then(|mut log| log.write_all(format!("{binary} {test}\n").as_bytes()))
             .expect("cannot append to the log of tests that need KVM");
     }

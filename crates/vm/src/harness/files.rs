@@ -5,7 +5,7 @@ use types::{Digest, Head};
 const HEAD_AT: usize = 4096;
 const HEAD_SPACE: usize = 64 << 10;
 
-/// The head of a saved image.
+/// Decodes the manifest head from the bytes of an image file.
 ///
 /// # Panics
 /// If the file has no valid head.
@@ -16,7 +16,7 @@ pub fn head_of(file: &[u8]) -> Head {
     Head::decode(frame, Digest::of(frame)).expect("a saved image")
 }
 
-/// Returns the file with `frame` as its head.
+/// Returns a copy of the image file whose manifest head is replaced by the encoded head `frame`.
 ///
 /// # Panics
 /// If `frame` is too long.
@@ -30,7 +30,7 @@ pub fn with_head_bytes(file: &[u8], frame: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// The file with its head changed.
+/// Returns a copy of the image file with `change` applied to its manifest head.
 ///
 /// # Panics
 /// If the changed head is not valid.

@@ -1,5 +1,5 @@
-//! Helpers for the tests of this crate and of those above it: counts and seeds from the environment, and random operations on
-//! machines and images against a model.
+//! Test helpers for this crate and its dependents: iteration counts and seeds from the environment, and random operations on
+//! machines and images that are checked against a model.
 //!
 //! | variable | meaning | default |
 //! |---|---|---|
@@ -29,7 +29,7 @@ use crate::{Backend, Host};
 pub use cpu::{backend, backend_of_kernels, needs_kvm, other_cpu};
 pub use types::guards;
 
-/// The number of rounds: `quick` in `make test`, `full` in `make soak`.
+/// Returns a test's iteration count: `quick` under `make test`, `full` under `make soak`.
 ///
 /// # Panics
 /// If `FARFORK_COUNT` is neither `quick` nor `full`.
@@ -42,7 +42,7 @@ pub fn count(quick: u64, full: u64) -> u64 {
     }
 }
 
-/// The test's seed, printed so that a failure can be run again.
+/// Returns the test's random seed, and prints it so that a failure can be reproduced.
 ///
 /// # Panics
 /// If `FARFORK_SEED` is not a number.
@@ -56,7 +56,7 @@ pub fn seed() -> u64 {
     seed
 }
 
-/// Reports what a test has verified, for the record that `make soak` writes.
+/// Reports that the property `what` held in `count` cases, for the summary that `make soak` writes.
 pub fn held(what: &str, count: u64) {
     println!("held: {count} {what}");
 }
@@ -111,7 +111,7 @@ pub fn child_at_rest(host: &Host, image: &Arc<Image>) -> Machine {
     Shell::build(host, image.class()).expect("a shell").fork(image, new_id()).expect("a fork")
 }
 
-/// A running child of `image`.
+/// Forks a child of `image` and starts it.
 #[must_use]
 pub fn child(host: &Host, image: &Arc<Image>) -> Machine {
     let mut child = child_at_rest(host, image);
@@ -213,7 +213,8 @@ const MACHINES_MAX: usize = 10;
 const IMAGES_MAX: usize = 10;
 
 impl<'host> RandomOps<'host> {
-    /// Starts with one parent. With `failpoints`, one hit in 20 of the engine's failpoints fails as a full disk would.
+    /// Creates the test with one parent machine. With `failpoints`, each failpoint hit has a 1 in 20 chance of a disk-full
+    /// error.
     #[must_use]
     pub fn new(host: &'host Host, class: Class, directory: &'host Path, seed: u64, failpoints: bool) -> Self {
         let pages = usize::try_from(probe::work_pages(class.memory())).expect("64-bit");
@@ -337,7 +338,7 @@ impl<'host> RandomOps<'host> {
         }
     }
 
-    /// Freezes a machine in the middle of a command, and lets child and parent each finish it.
+    /// Freezes a machine in the middle of a probe command, then lets both the child and the parent finish that command.
     fn branch_while_writing(&mut self) {
         let at = self.some_machine();
         if self.images.len() == IMAGES_MAX {
@@ -406,7 +407,8 @@ impl<'host> RandomOps<'host> {
     }
 }
 
-/// Compares `count` pages with the model, and returns `count`. The guest checks pattern pages; the host checks zero pages.
+/// Compares `count` pages with the model, and returns `count`. Pages with a test pattern are checked by the guest, and zero
+/// pages by the host.
 fn check(machine: &Machine, model: &[u64], first: u64, count: u64) -> u64 {
     let mut page = first;
     for same in model[range(first, count)].chunk_by(|a, b| a == b) {

@@ -36,7 +36,7 @@ impl OpenError {
     }
 }
 
-/// Why an extent was not published.
+/// Failure to publish a fetched extent, that is, to verify it and make it visible to children.
 #[derive(Debug, PartialEq, Eq, Error)]
 #[expect(missing_docs, reason = "each error message describes its fields")]
 pub enum PublishError {
@@ -46,27 +46,27 @@ pub enum PublishError {
     NoDigest { region: usize, extent: ExtentIndex },
     #[error("extent {extent} of region {region} has digest {actual}, expected {expected}")]
     Wrong { region: usize, extent: ExtentIndex, expected: Digest, actual: Digest },
-    #[error("out of memory while placing extent {extent} of region {region}")]
+    #[error("out of memory while storing fetched extent {extent} of region {region}")]
     NoMemory { region: usize, extent: ExtentIndex },
-    #[error("the host image is poisoned: {0}")]
+    #[error("the local copy of the image is corrupt (poisoned): {0}")]
     Poisoned(String),
-    #[error("placing a page failed with errno {0}")]
+    #[error("copying a fetched page into the image's memory failed with errno {0}")]
     Place(i32),
 }
 
-/// Why a host image did not settle.
+/// Failure to settle a host image, that is, to turn it into an ordinary, fully resident image.
 #[derive(Debug, Error)]
 #[expect(missing_docs, reason = "each error message describes its fields")]
 pub enum SettleError {
-    #[error("extent {extent} of region {region} is absent")]
+    #[error("extent {extent} of region {region} is absent: it has not been fetched yet, or was evicted")]
     Absent { region: usize, extent: ExtentIndex },
-    #[error("the host image is poisoned: {0}")]
+    #[error("the local copy of the image is corrupt (poisoned): {0}")]
     Poisoned(String),
     #[error("{step} failed: {source}")]
     Step { step: &'static str, source: io::Error },
 }
 
-/// Why an extent did not arrive.
+/// Failure while waiting for an extent to be fetched from another host.
 #[derive(Debug, PartialEq, Eq, Error)]
 #[expect(missing_docs, reason = "each error message describes its fields")]
 pub enum AwaitError {

@@ -1,4 +1,4 @@
-//! Eviction: frees memory of a host image that has not settled.
+//! Eviction: frees fetched extents of a host image that is not yet fully resident and sealed (settled).
 
 use std::io;
 

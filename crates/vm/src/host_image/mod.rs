@@ -81,12 +81,12 @@ pub struct HostImage {
     digest: Digest,
     head: Head,
     regions: Vec<Region>,
-    /// The pager's mappings of the memfds, locked while pages are placed or evicted. `None` once there is nothing left to
-    /// place.
+    /// The pager's writable mappings of the memfds. The lock is held while pages are copied in or evicted. `None` once the
+    /// image is fully resident.
     aliases: Mutex<Option<Vec<Alias>>>,
     children: Mutex<Vec<Arc<Watched>>>,
     source: Arc<dyn PageSource>,
-    /// Number of page faults of children that are gone.
+    /// Total number of page faults taken by children that have since been released.
     past_faults: AtomicU64,
     failed: OnceLock<Ended>,
     /// Notified when an extent was published, or the host image has settled or failed.
@@ -96,7 +96,7 @@ pub struct HostImage {
 struct Region {
     layer: Arc<Layer>,
     presence: Arc<Presence>,
-    /// The digests of its extents, by hash page, as far as they have arrived.
+    /// The digests of the region's extents, grouped by hash page. An entry is unset until that hash page has been fetched.
     hash_pages: Vec<OnceLock<Box<[Digest]>>>,
     bytes: u64,
 }
@@ -104,24 +104,24 @@ struct Region {
 /// How much of a host image is resident on this host.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Resident {
-    /// Bytes of the image that are not in zero runs.
+    /// Size of the image's data in bytes, excluding runs of all-zero extents.
     pub data_bytes: u64,
-    /// How many of those bytes are resident.
+    /// Number of data bytes that are in this host's memory.
     pub resident_bytes: u64,
-    /// Whether it is fully resident and has become an ordinary image.
+    /// Whether the host image is fully resident and has become an ordinary image.
     pub is_settled: bool,
-    /// Number of its children's page faults on absent memory.
+    /// Number of page faults that the image's children took on memory that had not been fetched yet.
     pub faults: u64,
     /// Number of live children.
     pub children: usize,
 }
 
-/// How long publishing an extent took.
+/// Time spent verifying a fetched extent and making it visible to children.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Published {
     /// Time to hash the extent.
     pub verify: Duration,
-    /// Time to place its pages in the memfd.
+    /// Time to copy the extent's pages into the memfd.
     pub place: Duration,
 }
 
@@ -169,7 +169,7 @@ impl HostImage {
         Ok((host_image, Arc::new(image)))
     }
 
-    /// The image's digest, which is its name on all nodes.
+    /// Returns the image's content digest, which identifies the image on all nodes.
     #[must_use]
     pub fn digest(&self) -> Digest {
         self.digest
@@ -181,7 +181,7 @@ impl HostImage {
         &self.head
     }
 
-    /// The hash pages that have not arrived yet: region, page, and the digest that the page must have.
+    /// Returns the region index, page index and expected digest of each hash page that has not been fetched yet.
     pub fn missing_hash_pages(&self) -> impl Iterator<Item = (usize, usize, Digest)> {
         self.regions.iter().enumerate().flat_map(move |(region, of)| {
             let missing = of.hash_pages.iter().enumerate().filter(|(_, page)| page.get().is_none());
@@ -212,7 +212,7 @@ impl HostImage {
         page.get()?.get((extent.0 % HASH_PAGE_DIGESTS) as usize).copied()
     }
 
-    /// The extents of a region that must be resident before the host image can settle: all that are not in zero runs.
+    /// Returns the ranges of a region's extents that hold data. All must be resident before the host image can settle.
     pub fn data_extents(&self, region: usize) -> impl Iterator<Item = Range<u32>> {
         self.head.regions[region].map.data_runs().map(Run::extents)
     }
@@ -242,14 +242,14 @@ impl HostImage {
         }
     }
 
-    /// Bytes of the image that are not in zero runs, resident or not.
+    /// Size of the image's data in bytes, resident or not, excluding runs of all-zero extents.
     #[must_use]
     pub fn data_bytes(&self) -> u64 {
         let extents: u64 = self.head.regions.iter().map(|region| u64::from(region.map.data_extent_count())).sum();
         extents * EXTENT_SIZE
     }
 
-    /// Whether it is fully resident and has become an ordinary image.
+    /// Whether the host image is fully resident and has become an ordinary image.
     #[must_use]
     pub fn is_settled(&self) -> bool {
         self.regions.iter().all(|region| region.presence.is_settled())
@@ -261,7 +261,7 @@ impl HostImage {
         self.failed.get()
     }
 
-    /// The live children.
+    /// Returns the children that currently run on this host image.
     #[must_use]
     pub fn children(&self) -> Vec<Arc<Watched>> {
         self.lock_children().clone()
@@ -289,7 +289,7 @@ impl HostImage {
         Ok(Published { verify, place: began.elapsed() - verify })
     }
 
-    /// Publishes an all-zero extent, after checking that its digest says so.
+    /// Makes an all-zero extent visible to children, after checking that its expected digest is that of zeros.
     ///
     /// # Errors
     /// As [`HostImage::publish`].
@@ -307,12 +307,12 @@ impl HostImage {
         if let Some(ended) = self.failed.get() {
             return Err(PublishError::Poisoned(ended.detail.clone()));
         }
-        // No aliases: the image has settled and is fully resident.
+        // The writable mappings are gone once the image is fully resident, so there is nothing to copy.
         let Some(alias) = aliases.as_ref().map(|aliases| &aliases[number]) else { return Ok(()) };
         let page_len = usize::try_from(PAGE_SIZE).expect("64-bit host");
         let mut page = 0;
         loop {
-            // Find the next run of pages that have not been placed.
+            // Find the next range of pages that have not been copied into the memfd yet.
             let there = region.presence.pages(extent);
             let is_there = |page: usize| there >> page & 1 == 1;
             page = (page..pages_len()).find(|page| !is_there(*page)).unwrap_or(pages_len());
@@ -349,7 +349,7 @@ impl HostImage {
         Ok(())
     }
 
-    /// Reads an extent if it is fully resident. Returns whether it was.
+    /// Reads an extent into `buffer`. Returns `false` if the extent is not fully resident.
     ///
     /// # Errors
     /// If the memfd cannot be read.
@@ -398,7 +398,7 @@ impl HostImage {
         self.fail(Ended { reason: Reason::ImagePoisoned, detail });
     }
 
-    /// Adds a new child.
+    /// Registers a new child, so that the pager serves its page faults.
     pub(crate) fn adopt(&self, child: &Arc<Watched>) {
         self.lock_children().push(Arc::clone(child));
         match self.failed.get() {

@@ -12,7 +12,7 @@ const WHOLE: u16 = u16::MAX;
 /// The resident pages of a region.
 #[derive(Debug)]
 pub(crate) struct Presence {
-    /// A bit for each page of each extent.
+    /// One mask per extent, in which a set bit marks a resident page.
     extents: Box<[AtomicU16]>,
     whole: AtomicU32,
     pages: AtomicU64,
@@ -22,7 +22,7 @@ pub(crate) struct Presence {
 }
 
 impl Presence {
-    /// A region without any resident page.
+    /// Creates the record for a region of `extents` extents with no resident page.
     pub(crate) fn none(extents: u32) -> Self {
         let extents = (0..extents).map(|_| AtomicU16::new(0)).collect();
         Self {
@@ -34,7 +34,7 @@ impl Presence {
         }
     }
 
-    /// The resident pages of an extent, a bit each.
+    /// Returns a mask with a bit set for each resident page of an extent.
     pub(crate) fn pages(&self, extent: ExtentIndex) -> u16 {
         self.extents[extent.0 as usize].load(Ordering::Acquire)
     }

@@ -53,8 +53,8 @@ impl HostImage {
         Ok(())
     }
 
-    /// Checks that the memfds contain only pages that the pager placed, and poisons the host image otherwise. The pager calls
-    /// this periodically, since a child can read such a page without a page fault.
+    /// Checks that the memfds contain only pages that the pager wrote, and otherwise poisons the host image (marks it as
+    /// corrupt). The pager calls this periodically, since a child could read a stray page without causing a page fault.
     pub fn check_pages(&self) {
         let aliases = self.lock_aliases();
         let is_wrong = |region: &&Region| {

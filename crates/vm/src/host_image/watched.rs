@@ -12,9 +12,9 @@ use super::HostImage;
 use crate::ended::Ended;
 use crate::sys::uffd::Watch;
 
-/// Controls the child's process.
+/// Interface through which a host image controls the worker process of a child.
 pub(crate) trait Keeper: Send + Sync {
-    /// Kills the child for this reason.
+    /// Kills the child, and records `ended` as the reason.
     fn end(&self, ended: Ended);
 
     /// Tells the child to close its userfaultfd, since its memory is permanently resident. This process then holds the last
@@ -22,7 +22,7 @@ pub(crate) trait Keeper: Send + Sync {
     fn release_userfaultfd(&self);
 }
 
-/// A child of a host image that has not settled. Its descriptor becomes readable when the child touches absent memory.
+/// A child whose image is still being fetched. Its userfaultfd becomes readable when the child touches a page not yet fetched.
 ///
 /// The pager holds it until the child is gone, or all of its memory is resident: closing the descriptor too early would let the
 /// child see zeros.
@@ -71,13 +71,13 @@ impl Watched {
         self.machine
     }
 
-    /// The host image that backs its memory.
+    /// Returns the host image that backs the child's memory.
     #[must_use]
     pub fn host_image(&self) -> &Arc<HostImage> {
         &self.host_image
     }
 
-    /// Number of its page faults on absent memory.
+    /// Number of page faults that the child took on memory that had not been fetched yet.
     #[must_use]
     pub fn faults(&self) -> u64 {
         self.faults.load(Ordering::Relaxed)
@@ -109,14 +109,14 @@ impl Watched {
         self.watch.wake(at, usize::try_from(EXTENT_SIZE).expect("64-bit host")).unwrap_or_default();
     }
 
-    /// Kills the child for this reason. It never runs again.
+    /// Kills the child, and records `ended` as the reason.
     pub fn end(&self, ended: Ended) {
         self.keeper.end(ended);
     }
 
     /// Tells the child to close its userfaultfd once its memory is fully resident. The child is released afterwards.
     pub(super) fn release_userfaultfd(&self) {
-        // Only once, even if the host image settles just as the child is added.
+        // Send the request only once: both settling and adding the child call this, and they may race.
         if !self.was_released.swap(true, Ordering::AcqRel) {
             self.keeper.release_userfaultfd();
         }

@@ -1,5 +1,5 @@
-//! Completes a branch whose base may be only partially resident. The worker has copied the pages that its guest had written;
-//! the node adds the other pages of their extents, for which it may have to wait.
+//! Completes a branch whose base image may be only partially resident. The worker has copied the pages that its guest wrote;
+//! the node fills in the rest of each affected extent from the base, and may have to wait for those pages to be fetched.
 
 use std::fs::File;
 use std::io;
@@ -40,8 +40,8 @@ pub(crate) fn complete(base: &Image, layers: &[File], deadline: Instant) -> Resu
     Ok((maps, copied))
 }
 
-/// Decides which extents to copy. Copying some untouched extents as well gives a map with fewer runs. That is done only if they
-/// are all resident, since fetching them could fail, or if the map would otherwise have too many runs.
+/// Decides which extents to copy. Copying some untouched extents as well reduces the number of runs in the extent map. Fetching
+/// could fail, so untouched extents are copied only if they are all resident, or if the map would otherwise have too many runs.
 fn overlay(region: &ImageRegion, touched: &[Range<u32>]) -> Overlay {
     let merged = region.map().overlay(touched, region.next_layer());
     let is_here = |extent: u32| match region.map().source_of(ExtentIndex(extent)) {
@@ -68,7 +68,7 @@ fn complete_extent(
     if let (Some(Source::Layer(of)), false) = (region.map().source_of(extent), holes.is_empty()) {
         let of = &region.layers()[usize::from(of.0)];
         while !of.read_extent(extent, &mut content)? {
-            // Only a host image's own layers can have absent extents.
+            // An extent can be absent only if the base image is still being fetched from another host.
             let host_image = base.unsettled().ok_or_else(|| io::Error::other("an extent of a complete image is absent"))?;
             host_image.wait_for(number, extent, deadline)?;
         }

@@ -10,7 +10,7 @@ pub(crate) trait Dependent: Send + Sync {
     fn image_is_gone(&self);
 }
 
-/// Dependents of an image, which are notified when this is dropped.
+/// The dependents of an image. Dropping this list notifies each of them.
 #[derive(Default)]
 pub(crate) struct Dependents(Mutex<Vec<Weak<dyn Dependent>>>);
 

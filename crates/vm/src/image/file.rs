@@ -30,7 +30,7 @@ const HEAD_AT: u64 = PREAMBLE_SIZE as u64;
 pub(super) struct Preamble {
     pub(super) head_len: usize,
     pub(super) head_digest: Digest,
-    /// The image that holds the extents left out of this file.
+    /// Digest of the base image that holds the extents omitted from this file. `None` if the file is a full image.
     pub(super) base: Option<Digest>,
 }
 
@@ -72,7 +72,7 @@ impl Preamble {
     }
 }
 
-/// The offsets of all parts in the file of an image with this head.
+/// The byte offset of each section of an image file, computed from the manifest head.
 #[derive(Clone, Debug)]
 pub(super) struct Offsets {
     /// For each region: the offset and extent count of each hash page.

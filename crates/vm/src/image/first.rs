@@ -13,7 +13,7 @@ const LARGE: u64 = 1 << 7;
 const PAGES_OF_KVM: [u32; 5] = [0x11, 0x12, 0x4B56_4D00, 0x4B56_4D01, 0x4B56_4D03];
 
 impl Image {
-    /// The pages into which a child's clocks are written before its first instruction.
+    /// Returns the guest addresses of the pages to which KVM writes clock data when a child's state is restored.
     pub(crate) fn clock_pages(&self) -> impl Iterator<Item = GuestAddress> {
         let msrs = self.state.vcpus.iter().flat_map(|vcpu| &vcpu.msrs);
         let enabled = msrs.filter(|(index, value)| PAGES_OF_KVM.contains(index) && value & 1 == 1);

@@ -1,4 +1,5 @@
-//! Loads an image: validates the file before allocating anything, copies its extents into memory, and verifies **the copy**.
+//! Loads an image file: validates it before allocating anything, copies its extents into memory, and verifies the in-memory
+//! copy rather than the file.
 //!
 //! The file is read with `pread`, not mapped: a file that shrinks under a mapping kills the process with SIGBUS, and mapped
 //! bytes can change after verification (`docs/decisions/0003`).
@@ -83,7 +84,7 @@ pub enum LoadErrorKind {
     NeedsBase { needed: Digest },
     #[error("the file is a branch of image {needed}, but a different base image was given")]
     OtherBase { needed: Digest },
-    #[error("the image's extents do not fit its base image: {0}")]
+    #[error("cannot combine the branch's extent map with that of its base image: {0}")]
     Extents(ExtentMapError),
     #[error("extent {extent} of region {region} is in neither the file nor its base image")]
     Missing { region: usize, extent: ExtentIndex },
@@ -218,7 +219,7 @@ fn read_image(
         head.regions.iter().enumerate().map(|(number, region)| read_digests(file, number, region, &offsets)).collect();
     let manifest = Manifest::new(head, digests?)?;
     let stored = Stored::read(file, &manifest, &offsets)?;
-    // A small sparse file may need much memory, since zeros within a run of data extents are allocated too.
+    // Check memory first: even a small sparse file may need a lot, since zeros within a run of data extents are allocated too.
     let (needed_bytes, available_bytes) = (stored.count * EXTENT_SIZE, available_memory().map_err(LoadErrorKind::Memory)?);
     if needed_bytes > available_bytes {
         return Err(LoadErrorKind::NoRoom { needed_bytes, available_bytes });
@@ -259,7 +260,7 @@ fn read_image(
 
 /// Data extents that the file contains.
 struct Stored {
-    /// For each region, the runs of these extents.
+    /// For each region, the ranges of extents that are stored in the file.
     regions: Vec<Vec<Range<u32>>>,
     count: u64,
 }
@@ -305,7 +306,7 @@ fn read_head(file: &File) -> Result<(Preamble, Head), LoadErrorKind> {
     Ok((preamble, head))
 }
 
-/// Checks that the head is compatible with this host. Also returns the CPU that must be kept as long as the image exists.
+/// Checks that this host can run the image. Also returns the CPU description, which must be kept as long as the image exists.
 pub(crate) fn check_head(host: &Host, head: &Head) -> Result<(Class, MachineState, Option<Arc<GuestCpu>>), LoadErrorKind> {
     let state = MachineState::decode(&head.state)?;
     let (cpu, kept) = host.model_for(&Asked { profile: &head.cpu, told: &head.cpuid, msrs: state.msrs() })?;
@@ -336,7 +337,7 @@ fn read_digests(file: &File, number: usize, region: &RegionHead, offsets: &Offse
     Ok(digests)
 }
 
-/// Source of one region's extents.
+/// Where one region's extents are loaded from: the image file and, for a branch, the base image.
 struct Source<'a> {
     file: &'a File,
     number: usize,
@@ -346,7 +347,7 @@ struct Source<'a> {
 }
 
 impl Source<'_> {
-    /// Loads the region and verifies every extent: those of the file after copying them, those of the base in place.
+    /// Loads the region and verifies every extent. Extents from the file are verified after copying; the base's are not copied.
     fn copy(&self, region: &RegionHead, stored: &[Range<u32>], done: &mut dyn FnMut()) -> Result<ImageRegion, LoadErrorKind> {
         let memfd = memfd::create("farfork-image", region.size_bytes()).map_err(LoadErrorKind::Memory)?;
         let mut buffer = vec![0; usize::try_from(EXTENT_SIZE).expect("64-bit host")];
@@ -355,7 +356,8 @@ impl Source<'_> {
                 self.copy_extent(extent, &mut buffer, &memfd)?;
                 done();
             }
-            // Zeros in a data run are stored, so that no child's access makes the image grow.
+            // Allocate the zero pages within a data run now, so that a child's later access cannot increase the image's memory
+            // use.
             let bytes = ExtentIndex(run.start).byte_offset()..ExtentIndex(run.end).byte_offset();
             memfd::fill_holes(&memfd, bytes).map_err(LoadErrorKind::Memory)?;
         }

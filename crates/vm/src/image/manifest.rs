@@ -15,7 +15,7 @@ use crate::host_image::EXTENT_LEN;
 pub enum Content {
     /// All zeros.
     Zero,
-    /// Data, which is in the buffer.
+    /// The extent holds data, which was copied into the caller's buffer.
     Data,
     /// The extent has not been fetched yet.
     Absent,
@@ -76,7 +76,7 @@ impl Image {
         Ok(Manifest::new(head.clone(), digests?)?)
     }
 
-    /// The digest of an extent of the host image, resident or not.
+    /// Returns an extent's digest from the fetched hash pages of the backing host image. The extent need not be resident.
     fn arrived_digest(&self, region: usize, extent: ExtentIndex) -> Result<Digest, SaveError> {
         let host_image = self.host_image.as_ref().ok_or(SaveError::Unsettled)?;
         host_image.digest_of(region, extent).ok_or(SaveError::Unsettled)
@@ -89,8 +89,8 @@ impl Image {
         let mut regions = Vec::with_capacity(self.regions.len());
         for (number, region) in self.regions.iter().enumerate() {
             let mut digests = vec![Digest::ZERO_CONTENT; region.map.extent_count() as usize];
-            // List the arriving extents before hashing. An extent that becomes resident meanwhile is hashed too, to the same
-            // digest.
+            // List the extents that are still being fetched before hashing the others. If one becomes resident meanwhile, it is
+            // hashed as well, which gives the same digest.
             let arriving: Vec<_> = region.arriving_runs().flatten().collect();
             let hashed = each_extent(region, |extent, bytes| {
                 if !is_zero(bytes) {
@@ -122,7 +122,7 @@ impl Image {
     }
 }
 
-/// The region's map with all layers merged into one, as manifests have it.
+/// Returns the region's extent map with all layers merged into one, which is the form that manifests store.
 fn flat(region: &ImageRegion) -> ExtentMap {
     let mut joined: Vec<(u32, Source)> = Vec::new();
     for run in region.map.runs() {

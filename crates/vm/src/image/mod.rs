@@ -61,7 +61,7 @@ pub struct Image {
     wire: OnceLock<Vec<u8>>,
     /// The manifest, once the image has been hashed. Locked while it is being hashed.
     manifest: Mutex<Option<Arc<Manifest>>>,
-    /// The host image that backs it, if some of its memory came, or is still to come, from other hosts.
+    /// The host image that backs this image, if any of its memory is or was fetched from other hosts.
     host_image: Option<Arc<HostImage>>,
     dependents: Dependents,
 }
@@ -74,7 +74,7 @@ pub struct ImageRegion {
     layers: Vec<Arc<Layer>>,
 }
 
-/// A memfd of the region's size, of which the map uses some extents.
+/// A memfd as large as its region. The region's extent map says which extents are read from this layer.
 #[derive(Debug)]
 pub struct Layer {
     memfd: File,
@@ -88,7 +88,8 @@ pub struct Layer {
 const PARENTS_MAX: usize = 64;
 
 impl Image {
-    /// The image of a first parent: the memfds that it ran on, one for each region, and the maps over them.
+    /// Creates the image of a first parent (a booted machine) from the memfds that it ran on and their extent maps, one per
+    /// region.
     pub(crate) fn first(
         cpu: ImageCpu,
         state: MachineState,
@@ -102,7 +103,8 @@ impl Image {
         Self::new(cpu, state, class, regions, identity_page, None)
     }
 
-    /// The image of a machine that is backed by `base`: a new layer for each region, and maps over all layers.
+    /// Creates the image of a machine backed by `base`. Each region gets one new layer and a map that covers old and new
+    /// layers.
     pub(crate) fn branched(
         base: &Self,
         cpu: ImageCpu,
@@ -175,7 +177,7 @@ impl Image {
         }
     }
 
-    /// The host image that backs it, if its memory came from other hosts.
+    /// Returns the host image that backs this image, if its memory is or was fetched from other hosts.
     #[must_use]
     pub fn host_image(&self) -> Option<&Arc<HostImage>> {
         self.host_image.as_ref()
@@ -187,7 +189,7 @@ impl Image {
         self.host_image.as_ref().filter(|host_image| !host_image.is_settled())
     }
 
-    /// The partially resident layers: region, and the layer's number within it.
+    /// Returns the region index and layer index of each layer that is only partially resident.
     pub(crate) fn arriving_layers(&self) -> Vec<(u8, u16)> {
         let of_region = |(region, of): (u8, &ImageRegion)| {
             let arriving = (0..).zip(&of.layers).filter(|(_, layer)| !layer.is_whole());
@@ -196,25 +198,25 @@ impl Image {
         (0..).zip(&self.regions).flat_map(of_region).collect()
     }
 
-    /// Records which extents children touch first, for hosts that will fetch the image from here. Only the first record counts,
-    /// and only if the image has not been hashed: the record is part of its digest.
+    /// Records which extents children touch first, so that other hosts can prefetch them. Only the first call counts.
+    /// The record reaches the manifest only if the image has not been hashed yet, because the digest covers it.
     pub fn record_working_set(&self, runs: Vec<WorkingSetRun>) {
         self.working_set.set(runs).unwrap_or_default();
     }
 
-    /// The extents that children touch first, as far as known.
+    /// Returns the extents that children touch first. Empty if no working set is known.
     #[must_use]
     pub fn working_set(&self) -> &[WorkingSetRun] {
         self.working_set.get().map_or(&[], Vec::as_slice)
     }
 
-    /// The image's ID, which is its name on this node.
+    /// Returns the ID that identifies the image on this node only.
     #[must_use]
     pub fn id(&self) -> ImageId {
         self.id
     }
 
-    /// The image's digest, which is its name on all nodes. `None` until it has been hashed.
+    /// Returns the content digest that identifies the image on all nodes. `None` until the image has been hashed.
     #[must_use]
     pub fn digest(&self) -> Option<Digest> {
         self.digest.get().copied()
@@ -232,26 +234,26 @@ impl Image {
         &self.cpu.profile
     }
 
-    /// Number of branches between this image and the first parent. A loaded image counts only the ancestors that had a digest
-    /// when it was branched.
+    /// Number of branch operations between this image and the originally booted machine. For an image loaded from a file, only
+    /// ancestors that had a digest at the time of the branch are counted.
     #[must_use]
     pub fn depth(&self) -> u32 {
         self.depth
     }
 
-    /// Its regions: RAM by guest address, then its disk.
+    /// Returns the image's regions: RAM in order of guest address, then the disk.
     #[must_use]
     pub fn regions(&self) -> &[ImageRegion] {
         &self.regions
     }
 
-    /// Address of the page in which a child finds its machine ID.
+    /// Guest address of the page from which a child reads its machine ID.
     #[must_use]
     pub fn identity_page(&self) -> Option<GuestAddress> {
         self.identity_page
     }
 
-    /// Decodes an image in a worker, to which the node has sent it.
+    /// Rebuilds an image in a worker from the description and layer descriptors that the node sent.
     pub(crate) fn received(cpu: ImageCpu, wire: WireImage, layers: Vec<OwnedFd>) -> Result<Self, BadWireImage> {
         let class = Class::try_from(wire.class)?;
         let state = MachineState::decode(&wire.state)?;
@@ -290,12 +292,12 @@ impl Image {
         self.dependents.add(dependent);
     }
 
-    /// Read-only descriptors of its layers, in the order of its regions.
+    /// Returns a read-only file descriptor for each layer (memfd) of the image, ordered by region.
     pub(crate) fn read_only_layers(&self) -> io::Result<Vec<&File>> {
         self.regions.iter().flat_map(|region| &region.layers).map(|layer| layer.read_only()).collect()
     }
 
-    /// Seals this image's own layers, and ensures that no writable mapping of them exists.
+    /// Seals the top layer of each region with F_SEAL_WRITE, which fails if a writable mapping of the layer exists.
     pub(crate) fn seal_for_mapping(&self) -> io::Result<()> {
         self.regions
             .iter()
@@ -303,7 +305,7 @@ impl Image {
             .try_for_each(|layer| memfd::seal_for_mapping(&layer.memfd))
     }
 
-    /// Seals the layers that were made for this image.
+    /// Seals the top layer of each region, the one created for this image, against further writes.
     pub(crate) fn seal(&self) -> io::Result<()> {
         self.regions.iter().try_for_each(ImageRegion::seal)
     }
@@ -320,7 +322,7 @@ impl Image {
         self.regions.iter().filter_map(|region| region.layers.last()).map(|layer| memfd::stored_bytes(&layer.memfd)).sum()
     }
 
-    /// Bytes of memory in all its layers.
+    /// Bytes of memory in all of the image's layers, including those shared with its ancestors.
     ///
     /// # Errors
     /// If `fstat` fails.
@@ -329,7 +331,7 @@ impl Image {
     }
 }
 
-/// Why an image that came over a channel is invalid.
+/// Reason why an image that a worker received from the node is invalid.
 #[derive(Debug, Error)]
 pub(crate) enum BadWireImage {
     #[error(transparent)]
@@ -340,7 +342,7 @@ pub(crate) enum BadWireImage {
     Regions { due: usize, there: usize },
     #[error("a region's extent map has {there} extents, expected {due}")]
     Extents { due: u64, there: u64 },
-    #[error("a region's extent map does not match the layers provided")]
+    #[error("a region's extent map does not match the memory layers sent with the image")]
     Layers,
 }
 
@@ -357,7 +359,7 @@ pub(crate) fn check_map(map: &ExtentMap, region_bytes: u64, layer_count: usize) 
 }
 
 impl ImageRegion {
-    /// A region with these layers. The map uses no others.
+    /// Creates a region. `map` must refer only to layers in `layers`.
     pub(crate) fn new(kind: RegionKind, map: ExtentMap, layers: Vec<Arc<Layer>>) -> Self {
         assert!(map.used_layers().last().is_none_or(|last| usize::from(last.0) < layers.len()));
         Self { kind, map, layers }
@@ -375,19 +377,19 @@ impl ImageRegion {
         &self.map
     }
 
-    /// Its layers, in the order in which the map numbers them.
+    /// Returns the region's layers. The extent map refers to them by their index in this slice.
     #[must_use]
     pub fn layers(&self) -> &[Arc<Layer>] {
         &self.layers
     }
 
-    /// The runs whose layer is only partially resident.
+    /// Returns the extent ranges that are stored in a layer that is still being fetched.
     pub(crate) fn arriving_runs(&self) -> impl Iterator<Item = std::ops::Range<u32>> {
         let is_arriving = |source| matches!(source, Source::Layer(layer) if !self.layers[usize::from(layer.0)].is_whole());
         self.map.runs().iter().filter(move |run| is_arriving(run.source)).map(types::Run::extents)
     }
 
-    /// Reads some bytes of one extent, if they are resident. Returns whether they were.
+    /// Reads bytes that lie within one extent. Returns `false` if they are not resident.
     #[must_use]
     pub fn read_at(&self, offset: u64, bytes: &mut [u8]) -> bool {
         let extent = ExtentIndex(u32::try_from(offset / EXTENT_SIZE).expect("at most 32 GiB"));
@@ -406,8 +408,8 @@ impl ImageRegion {
         LayerIndex(u16::try_from(self.layers.len()).expect("the open file limit keeps the layer count below 2^16"))
     }
 
-    /// The region with `layer` on top and `map` over all layers. Layers that the map no longer uses are dropped; the new one
-    /// stays, used or not, since it is the image's own.
+    /// Returns a copy of the region with `layer` added on top and `map` as its extent map. Older layers that `map` does not use
+    /// are dropped; `layer` is always kept, since an image's own layer must be on top.
     pub(crate) fn with_layer(&self, map: ExtentMap, layer: Arc<Layer>) -> Self {
         let new = self.next_layer();
         let mut kept = map.used_layers();
@@ -419,7 +421,7 @@ impl ImageRegion {
         Self { kind: self.kind, map: map.renumbered(|index| renumber[&index]), layers }
     }
 
-    /// The pieces of memory that a child maps.
+    /// Returns the memory ranges that a child must map for this region.
     pub(crate) fn pieces(&self) -> impl Iterator<Item = Piece<'_>> {
         self.map.runs().iter().map(|run| Piece {
             bytes: run.bytes(),
@@ -456,13 +458,14 @@ impl Layer {
         self.presence.as_ref().is_none_or(|presence| presence.has_all(extents))
     }
 
-    /// Reads some bytes of an extent, if it is fully resident. Returns whether it was.
+    /// Reads bytes that lie within one extent. Returns `false` if the extent is not fully resident.
     fn read_at(&self, offset: u64, bytes: &mut [u8]) -> bool {
         let extent = ExtentIndex(u32::try_from(offset / EXTENT_SIZE).expect("at most 32 GiB"));
         self.while_resident(extent, || self.memfd.read_exact_at(bytes, offset)).unwrap_or(false)
     }
 
-    /// Calls `read` and returns whether the extent stayed resident throughout: it may have been evicted and fetched again.
+    /// Calls `read`, and returns whether the extent stayed resident throughout. Checking afterwards is not enough, since the
+    /// extent may have been evicted and fetched again.
     fn while_resident(&self, extent: ExtentIndex, read: impl FnOnce() -> io::Result<()>) -> io::Result<bool> {
         let look = || (self.presence.as_ref().map(|presence| presence.evictions()), self.has_all(extent.0..extent.0 + 1));
         let before = look();
@@ -473,17 +476,17 @@ impl Layer {
         Ok(look() == before)
     }
 
-    /// Reads an extent, if it is fully resident. Returns whether it was. Never creates a page.
+    /// Reads an extent without allocating pages in the memfd. Returns `false` if the extent is not fully resident.
     pub(crate) fn read_extent(&self, extent: ExtentIndex, buffer: &mut [u8; EXTENT_LEN]) -> io::Result<bool> {
         self.while_resident(extent, || self.memfd.read_exact_at(buffer, extent.byte_offset()))
     }
 
-    /// A read-only descriptor, for workers.
+    /// Returns a read-only file descriptor of the layer's memfd, to pass to workers.
     pub(crate) fn read_only(&self) -> io::Result<&File> {
         if let Some(file) = self.read_only.get() {
             return Ok(file);
         }
-        // A memfd has no path of its own, but its descriptor has one.
+        // Reopen the memfd through `/proc/self/fd`, since it has no path of its own.
         let file = File::open(format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&self.memfd)))?;
         Ok(self.read_only.get_or_init(|| file))
     }

@@ -22,7 +22,7 @@ use crate::sys::file_map::SealedMap;
 /// The result of saving an image.
 #[derive(Clone, Copy, Debug)]
 pub struct SaveReport {
-    /// The image's digest, which is its name on all nodes.
+    /// The content digest, which identifies the image on all nodes.
     pub digest: Digest,
     /// Bytes of non-zero pages that were written.
     pub written_bytes: u64,
@@ -48,7 +48,7 @@ pub enum SaveError {
     Manifest(#[from] ManifestError),
     #[error("part of the image is still being fetched from another host")]
     Unsettled,
-    #[error("the base image has no digest yet")]
+    #[error("the base image has no digest yet; save it before saving a branch of it")]
     UnsavedBase,
     #[error("the base image has a different memory size or vCPU count")]
     ForeignBase,
@@ -130,10 +130,10 @@ fn write(
     Ok(SaveReport { digest, written_bytes })
 }
 
-/// Name of the last step. If it fails, the new file is in place but may not survive a host crash.
+/// Error text for the last step of a save. If that step fails, the new file is in place but may not survive a host crash.
 const SYNC_DIRECTORY: &str = "fsync of the directory (the image was saved, but may not survive a host crash)";
 
-/// The base of a branch, whose extents the branch's file leaves out.
+/// The base image of a branch. Extents shared with the base are omitted from the branch's file.
 struct Base<'a> {
     digest: Digest,
     regions: &'a [ImageRegion],
@@ -148,7 +148,7 @@ impl<'a> Base<'a> {
         Ok(Self { digest, regions: &base.regions })
     }
 
-    /// Whether image and base share an extent: both have it in the same layer.
+    /// Whether the image and its base read `extent` from the same layer.
     fn has(&self, number: usize, region: &ImageRegion, extent: ExtentIndex) -> bool {
         let base = &self.regions[number];
         match (region.map.source_of(extent), base.map.source_of(extent)) {

@@ -13,9 +13,9 @@ pub struct WireImage {
     /// The machine state, encoded.
     #[serde(with = "serde_bytes")]
     pub state: Vec<u8>,
-    /// Address of the page in which a child finds its machine ID.
+    /// Guest address of the page from which a child reads its machine ID.
     pub identity_page: Option<GuestAddress>,
-    /// For each region, its map and how many layers it has.
+    /// The extent map and the number of layers of each region.
     pub regions: Vec<(ExtentMap, u16)>,
 }
 

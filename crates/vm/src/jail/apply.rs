@@ -18,7 +18,7 @@ use crate::sys::process;
 /// First user ID for workers if the node runs as root. The range lies above regular accounts and the subordinate IDs that
 /// useradd assigns, and below 2^31, since some programs treat higher IDs as negative.
 const FIRST_UID: u32 = 0x6000_0000;
-/// Number of user IDs per pool, after which they are reused.
+/// Number of user IDs reserved for each worker pool. A pool that has started more workers than this reuses IDs.
 const UIDS_OF_POOL: u32 = 1 << 20;
 /// Number of pools that can have distinct user IDs.
 const POOLS: u32 = 1 << 9;
@@ -26,7 +26,7 @@ const POOLS: u32 = 1 << 9;
 /// Returns a user ID that no other live worker has. Pools of the same process never share IDs. Pools of two nodes on one host
 /// collide in 1 of 512 cases; namespaces still separate their workers then.
 pub(crate) fn uid_of_worker(pool: u32, worker: u64) -> u32 {
-    // The factor keeps nodes with neighbouring PIDs apart, even if they have a few pools each.
+    // Multiply the PID by 37, so that nodes with consecutive PIDs get different ID ranges even if each has several pools.
     let share = std::process::id().wrapping_mul(37).wrapping_add(pool) % POOLS;
     FIRST_UID + share * UIDS_OF_POOL + u32::try_from(worker % u64::from(UIDS_OF_POOL)).expect("below 2^20")
 }
@@ -45,7 +45,7 @@ pub(crate) fn confine_zygote(jail: &Jail) -> Result<OwnedFd, Failed> {
     let proc = proc.map_err(step("opening /proc"))?;
     let is_root = rustix::process::geteuid().is_root();
     if !is_root {
-        // Everything below needs capabilities, which a new user namespace gives.
+        // The steps below need capabilities, which the process gains by entering a new user namespace.
         let (uid, gid) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
         process::unshare(UnshareFlags::NEWUSER).map_err(step("unshare of the user namespace"))?;
         std::fs::write("/proc/self/setgroups", "deny").map_err(step("writing setgroups"))?;
@@ -87,8 +87,8 @@ pub(crate) fn namespaces_of_worker(jail: &Jail) -> UnshareFlags {
     flags.into_iter().filter(|(mechanism, _)| jail.has(*mechanism)).map(|(_, flag)| flag).collect()
 }
 
-/// Drops all privileges that no thread of a new worker will need, while the worker has one thread. Returns its pagemap, which
-/// it could not open later.
+/// Drops all privileges that a new worker does not need. Must be called while the worker is single-threaded. Returns the
+/// worker's pagemap file, which it could not open afterwards.
 pub(crate) fn confine_worker(jail: &Jail, proc: OwnedFd, uid: u32) -> Result<File, Failed> {
     let read = OFlags::RDONLY | OFlags::CLOEXEC;
     let pagemap = rustix::fs::openat(&proc, "self/pagemap", read, Mode::empty()).map_err(step("opening the pagemap"))?;
@@ -141,7 +141,7 @@ fn try_clear_groups() -> bool {
 }
 
 fn drop_capabilities() -> Result<(), Failed> {
-    // Drop every capability that this kernel has; it returns EINVAL past the last.
+    // Drop every capability. The kernel returns EINVAL for numbers above the last capability that it knows.
     for capability in (0..64).map(|bit| CapabilitySet::from_bits_retain(1 << bit)) {
         match rustix::thread::remove_capability_from_bounding_set(capability) {
             Ok(()) => {}
@@ -172,7 +172,7 @@ fn set_limits() -> Result<(), Failed> {
         (Resource::Nofile, DESCRIPTORS_MAX),
         // Allow threads for the vCPUs, the builder, KVM's recovery thread and a copier. The kernel counts them per user ID.
         (Resource::Nproc, u64::from(THREADS_MAX)),
-        // Layers of a branch are files as large as the region.
+        // Allow files up to the maximum RAM size, since each layer of a branch is a memfd as large as its region.
         (Resource::Fsize, MemorySize::MAX),
         (Resource::Memlock, 0),
         (Resource::Msgqueue, 0),
@@ -207,8 +207,8 @@ pub(crate) fn limit_address_space(jail: &Jail, class: Class) -> io::Result<()> {
     Ok(rustix::process::setrlimit(Resource::As, Rlimit { current: Some(most), maximum: Some(most) })?)
 }
 
-/// Denies access to files, TCP and abstract sockets, and signals to other processes. Kernels whose Landlock supports less
-/// restrict what they can.
+/// Uses Landlock to deny access to files, TCP and abstract sockets, and to deny signals to other processes. A kernel with an
+/// older Landlock version applies only the restrictions that it supports.
 fn restrict_by_landlock() -> Result<(), Failed> {
     let abi = ABI::V6;
     let restricted = Ruleset::default()
@@ -218,7 +218,7 @@ fn restrict_by_landlock() -> Result<(), Failed> {
         .and_then(|rules| rules.scope(Scope::AbstractUnixSocket | Scope::Signal))
         .and_then(Ruleset::create)
         .and_then(|rules| rules.restrict_self());
-    // This succeeds on a kernel without Landlock, and restricts nothing. The node reports that once: see `has_landlock`.
+    // On a kernel without Landlock this succeeds but restricts nothing. The node reports that once: see `has_landlock`.
     restricted.map(drop).map_err(|error| ("Landlock", io::Error::other(error)))
 }
 
@@ -232,7 +232,7 @@ mod tests {
             println!("skipped: only root can switch users");
             return;
         }
-        // The changes affect only the calling thread.
+        // Use a separate thread, since the privilege changes affect only the thread that makes them.
         let changed = std::thread::spawn(|| {
             let before = rustix::thread::capabilities(None).unwrap().effective;
             change_user(FIRST_UID).unwrap();

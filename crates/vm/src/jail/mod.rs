@@ -16,7 +16,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-/// Remedy for errors whose cause shows only in a check of the whole host.
+/// Fix hint for errors whose cause can only be found by checking the whole host with `farfork doctor`.
 pub const SEE_DOCTOR: &str = "run farfork doctor, which lists what is missing and how to fix it";
 
 /// Whether Landlock is enabled in this kernel. Without it workers still run, confined by all other mechanisms.
@@ -68,7 +68,7 @@ impl Mechanism {
     ];
 }
 
-/// The mechanisms that confine a worker: all of them, unless a test leaves some out to show what they are for.
+/// The set of enabled confinement mechanisms. All are enabled, except in tests that disable some to show what they block.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Jail {
     left_out: BTreeSet<Mechanism>,

@@ -31,7 +31,7 @@ pub struct Allowed {
     number: i64,
     /// Restriction on its arguments.
     pub arguments: Arguments,
-    /// Reason why it is allowed.
+    /// Reason why the system call is allowed.
     pub why: &'static str,
 }
 
@@ -89,7 +89,7 @@ const RUN_AND_RESTORE: &[(&str, u64)] = &[
     ("KVM_IRQ_LINE", iow(0x61, 8)),
 ];
 
-/// The ioctls of a branch, which read a machine's state and find its private pages.
+/// The ioctls needed to branch a machine: they read its state and find its private pages.
 const CAPTURE: &[(&str, u64)] = &[
     ("KVM_GET_MP_STATE", ior(0x98, 4)),
     ("KVM_GET_REGS", ior(0x81, 144)),
@@ -138,7 +138,7 @@ pub const VCPU: &[Allowed] = &[
 pub const SOFT_VCPU: &[Allowed] =
     &[allowed!(madvise, SYS_madvise, OneOf(2, RELEASE_MEMORY), "frees the decoded-instruction cache while the guest is idle")];
 
-/// System calls of a worker's main thread after the builder has exited, and of its copiers.
+/// System calls allowed to a worker's main thread once its builder thread has exited, and to its copier processes.
 pub const CONTROL: &[Allowed] = &[
     allowed!(recvmsg, SYS_recvmsg, Any, "receives requests and file descriptors from the node"),
     allowed!(sendmsg, SYS_sendmsg, Any, "sends responses to the node"),
@@ -176,7 +176,7 @@ pub const CONTROL: &[Allowed] = &[
     allowed!(exit_group, SYS_exit_group, Any, "exits the worker or a copier"),
 ];
 
-/// Additional system calls, besides [`CONTROL`], of a first parent's builder until the machine is frozen.
+/// System calls allowed, besides [`CONTROL`], to the builder thread of a first parent (a booted machine) until it is frozen.
 pub const FIRST_PARENT: &[Allowed] = &[
     allowed!(mmap, SYS_mmap, Any, "the freeze maps the machine's memory privately"),
     allowed!(madvise, SYS_madvise, Any, "sets advice on the new mapping; frees the thread's stack when it exits"),
@@ -192,7 +192,7 @@ pub const FIRST_PARENT: &[Allowed] = &[
     allowed!(exit, SYS_exit, Any, "exits the thread after the freeze"),
 ];
 
-/// Additional system calls of the zygote and of shell builders. No guest has run in their processes yet.
+/// Additional system calls allowed to the zygote and to threads that pre-build VMs. No guest has run in those processes yet.
 pub const ZYGOTE: &[Allowed] = &[
     allowed!(clone, SYS_clone, Any, "creates workers and their threads"),
     allowed!(clone3, SYS_clone3, Any, "creates a worker's threads"),
@@ -227,7 +227,7 @@ pub const ZYGOTE: &[Allowed] = &[
     allowed!(tgkill, SYS_tgkill, Any, "called by the C library when a worker aborts"),
 ];
 
-/// Filters, compiled once by the zygote for all workers.
+/// The seccomp filters, which the zygote compiles once for all workers.
 #[derive(Debug)]
 pub(crate) struct Filters {
     pub(crate) zygote: BpfProgram,
@@ -305,7 +305,7 @@ mod tests {
         Filters::compile(Backend::Soft).unwrap();
     }
 
-    /// The request numbers are built from the sizes of the kernel's structures.
+    /// An ioctl number encodes the size of its argument structure, so a wrong size would give a wrong number.
     #[test]
     fn ioctl_numbers_match_the_kernel() {
         use kvm_bindings as k;

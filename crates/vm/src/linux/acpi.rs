@@ -21,7 +21,7 @@ use super::{LinuxError, outside, virtio_windows};
 use crate::class::Class;
 use crate::device::virtio::WINDOW;
 
-/// Address of the tables: in the BIOS area, where kernels search for them. Not listed as RAM.
+/// Guest address of the ACPI tables, in the BIOS area where kernels search for them. The memory map does not list it as RAM.
 pub(super) const START: u64 = 0xE_0000;
 const ALIGNMENT: u64 = 16;
 const OEM_ID: [u8; 6] = *b"FARFRK";

@@ -16,7 +16,7 @@ const EMULATED: &str = "earlyprintk=ttyS0 highres=off lpj=1000000 mitigations=of
 const NO_AVX: &str =
     "GLIBC_TUNABLES=glibc.cpu.hwcaps=-AVX512F,-AVX512VL,-AVX512BW,-AVX512DQ,-AVX512CD,-AVX2,-AVX,-XSAVE,-XSAVEC";
 
-/// The command line that every Linux guest of this class needs on this host.
+/// Returns the kernel command line options that every Linux guest of this class needs on this host.
 #[must_use]
 pub fn base_command_line(class: Class, emulates_ring_0: bool) -> String {
     let mut line = format!("{ALWAYS} farfork.generation={GENERATION:#x}");

@@ -19,7 +19,7 @@ const DATA: u64 = 0x110_0000;
 const PORT: u8 = 0x80;
 /// Registers that the program does not change: the base address of what it reads and writes, and the stack pointer.
 const FIXED: [u8; 2] = [15, 4];
-/// The auxiliary carry, which is undefined after logical operations.
+/// The auxiliary carry flag (AF) in RFLAGS, which is undefined after logical operations.
 const AUXILIARY: u64 = 1 << 4;
 
 /// Generates random arithmetic, move, memory and vector instructions, with a VM exit after each step.
@@ -64,7 +64,7 @@ fn program(rng: &mut Rng, steps: usize, has_vectors: bool) -> Vec<u8> {
                 0 => code.extend([wide(0, b), 0x0F, 0xC8 | b & 7]),
                 which => code.extend([wide(a, b), 0x0F, if which == 1 { 0xB6 } else { 0xBE }, pair(a, b)]),
             },
-            // MOVQ to a vector, then PADDQ, PXOR, PMULUDQ or PUNPCKLBW, and back.
+            // MOVQ into a vector register, then PADDQ, PXOR, PMULUDQ or PUNPCKLBW, then MOVQ back to a general register.
             _ => {
                 let operation = [0xD4, 0xEF, 0xF4, 0x60][rng.usize(..4)];
                 code.extend([0x66, wide(0, a), 0x0F, 0x6E, pair(0, a), 0x66, 0x0F, operation, pair(1, 0)]);

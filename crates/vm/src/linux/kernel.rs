@@ -14,11 +14,11 @@ use super::{HIGH_MEMORY, LinuxError, low_end, packed};
 const MACHINES: [(u16, &str); 5] =
     [(3, "32-bit x86"), (40, "32-bit Arm"), (183, "64-bit Arm"), (243, "RISC-V"), (21, "64-bit PowerPC")];
 const EM_X86_64: u16 = 62;
-/// `XLF_KERNEL_64`: the kernel has a 64-bit entry, 512 bytes after its start.
+/// Boot header flag: the kernel has a 64-bit entry point, 512 bytes after its load address.
 const XLF_KERNEL_64: u16 = 1;
 const ENTRY_64: u64 = 0x200;
 
-/// A kernel in memory.
+/// A kernel that has been loaded into guest memory.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Loaded {
     pub(super) entry: GuestAddress,

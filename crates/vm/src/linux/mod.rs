@@ -135,7 +135,7 @@ pub fn load(class: Class, memory: &[File], what: &Kernel<'_>) -> Result<Start, L
     Ok(Start { entry: loaded.entry, boot_params: GuestAddress(BOOT_PARAMS) })
 }
 
-/// Builds a paused first parent from memory that [`load`] has filled.
+/// Creates a paused machine that will boot the kernel that [`load`] has written to `memory`.
 ///
 /// # Errors
 /// If the VM cannot be built or its registers cannot be set.
@@ -151,7 +151,7 @@ pub fn memory(class: Class) -> Result<Vec<File>, LinuxError> {
     Ok(crate::memfd::first_memory(class).map_err(os_step("memfd_create"))?)
 }
 
-/// Like [`boot`], in an existing shell.
+/// Like [`boot`], but uses an existing shell (a pre-built VM).
 pub(crate) fn boot_in(shell: Shell, memory: Vec<File>, id: MachineId, start: Start) -> Result<Machine, LinuxError> {
     shell.boot(id, memory, |memory, frame| {
         registers::set(&mut frame.core.vcpu(0), memory, start)?;

@@ -4,14 +4,15 @@ use vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 
 use super::{LinuxError, outside};
 
-/// Address of the tables: at the end of base memory, where kernels search for them. Not listed as RAM.
+/// Guest address of the MP tables, at the end of base memory where kernels search for them. The memory map does not list it as
+/// RAM.
 pub(super) const START: u64 = 0x9_FC00;
 const SPEC_1_4: u8 = 4;
 pub(super) const LOCAL_APIC: u32 = 0xFEE0_0000;
 pub(super) const IO_APIC: u32 = 0xFEC0_0000;
 const APIC_VERSION: u8 = 0x14;
 const ISA_LINES: u8 = 16;
-/// Entry types and interrupt types.
+/// Type codes of MP table entries and of interrupts.
 const PROCESSOR: u8 = 0;
 const BUS: u8 = 1;
 const IO_APIC_ENTRY: u8 = 2;
@@ -65,7 +66,7 @@ pub(super) fn write(ram: &GuestMemoryMmap, vcpu_count: u8) -> Result<(), LinuxEr
 
 const HEADER_LEN: usize = 44;
 
-/// The byte that makes all bytes add up to zero.
+/// Returns the checksum byte that makes the sum of the table's bytes zero modulo 256.
 fn checksum(bytes: &[u8]) -> u8 {
     bytes.iter().fold(0u8, |sum, byte| sum.wrapping_add(*byte)).wrapping_neg()
 }
@@ -86,7 +87,7 @@ mod tests {
         assert_eq!(sum(START, 16), 0);
         let length: u16 = ram.read_obj(GuestAddress(START + 16 + 4)).unwrap();
         assert_eq!(sum(START + 16, usize::from(length)), 0);
-        // The processor entry has 20 bytes, all others 8: bus, I/O APIC, 16 lines, two local interrupts.
+        // The processor entry has 20 bytes. The other 20 entries (bus, I/O APIC, 16 IRQs, two local interrupts) have 8 each.
         assert_eq!(usize::from(length), HEADER_LEN + 20 + 20 * 8);
     }
 }

@@ -11,10 +11,10 @@ use types::{GuestAddress, MemorySize};
 use super::{HIGH_MEMORY, LinuxError, low_end};
 
 const MAGIC: [u8; 4] = 0x184C_2102u32.to_le_bytes();
-/// Maximum decompressed size of a block.
+/// Maximum decompressed size of an LZ4 block in bytes.
 const BLOCK_MAX: usize = 8 << 20;
 const SECTOR: u64 = 512;
-/// Size of the length field that the kernel build appends.
+/// Size in bytes of the decompressed-length field that the kernel build appends to the compressed data.
 const TRAILER: usize = 4;
 
 /// Extracts the `vmlinux` from a bzImage if it is compressed with LZ4.

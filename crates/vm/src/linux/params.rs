@@ -52,7 +52,7 @@ pub(super) fn write(
     params.e820_table[..entries.len()].copy_from_slice(&entries);
 
     ram.write_slice(command_line, GuestAddress(COMMAND_LINE)).map_err(outside)?;
-    // `struct setup_data`: next, type, length, data.
+    // Build a `struct setup_data`, whose fields are the next pointer, the type, the length and the data.
     let mut data = Vec::with_capacity(48);
     data.extend_from_slice(&0u64.to_le_bytes());
     data.extend_from_slice(&SETUP_RNG_SEED.to_le_bytes());

@@ -19,7 +19,7 @@ const MAPPED_GIB: u64 = 4;
 const CODE: u16 = 0x10;
 const DATA: u16 = 0x18;
 const TSS: u16 = 0x20;
-/// IA32_MISC_ENABLE with fast strings; IA32_MTRR_DEF_TYPE enabled, write-back.
+/// MSRs set at boot: IA32_MISC_ENABLE enables fast string operations; IA32_MTRR_DEF_TYPE makes memory write-back by default.
 const MSRS: [(u32, u64); 2] = [(0x1A0, 1), (0x2FF, 1 << 11 | 6)];
 /// Local vector table entries (Intel SDM volume 3, 10.5.1) and their delivery modes: PIC interrupts and NMI.
 const LVT0: usize = 0x350;
@@ -42,7 +42,7 @@ fn write_tables(memory: &GuestMemory) -> Result<(), GuestMemoryError> {
         let directory = PAGE_DIRECTORIES + gib * 0x1000;
         word(PDPT + gib * 8, directory | 3)?;
         for entry in 0..512 {
-            // Pages of 2 MiB: present, writable, large.
+            // Map a 2 MiB page. The flags 0x83 mean present, writable and large page.
             word(directory + entry * 8, gib << 30 | entry << 21 | 0x83)?;
         }
     }

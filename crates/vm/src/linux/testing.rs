@@ -7,7 +7,7 @@ use types::MemorySize;
 use super::{Kernel, LinuxError, Start, load as load_kernel, memory};
 use crate::class::{Class, Devices};
 
-/// Loads bytes as a kernel into 32 MiB.
+/// Loads `bytes` as a kernel file into a guest with 32 MiB of RAM.
 pub(crate) fn load(bytes: &[u8]) -> Option<Result<Start, LinuxError>> {
     let class = Class::with_devices(MemorySize::from_mib(32).expect("valid"), 1, Devices::Linux { disk: None, network: false });
     let class = class.expect("one vCPU");
@@ -44,7 +44,7 @@ pub(crate) fn small_elf() -> Vec<u8> {
     file
 }
 
-/// A bzImage of two sectors of set-up and 512 bytes of kernel.
+/// Returns a minimal bzImage with two setup sectors and 512 bytes of kernel code.
 pub(crate) fn small_bzimage() -> Vec<u8> {
     let mut file = vec![0; 3 * 512];
     file[0x1F1] = 1;
@@ -134,7 +134,7 @@ mod tests {
         for whole in [small_elf(), small_bzimage()] {
             for len in 0..whole.len() {
                 let loaded = load(&whole[..len]).unwrap();
-                // A bzImage with a truncated tail may still have everything that its header refers to.
+                // Loading may still succeed if the truncation removed only bytes that the bzImage header does not refer to.
                 assert!(loaded.is_err() || len >= 2 * 512, "{len} of {} bytes were taken", whole.len());
             }
         }

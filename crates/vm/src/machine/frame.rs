@@ -35,7 +35,7 @@ pub(crate) struct VcpuHooks {
     pub(crate) observer: Option<Arc<dyn Observer>>,
 }
 
-/// Failure to build a shell.
+/// Failure to build a shell (a pre-built VM).
 #[derive(Debug, Error)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "each error message describes its fields")]
@@ -118,7 +118,7 @@ impl Drop for Frame {
     fn drop(&mut self) {
         self.monitor.stop();
         for thread in self.threads.drain(..) {
-            // A vCPU thread that panicked has already printed the message, and the machine is being dropped anyway.
+            // Ignore a join error: the vCPU thread has already printed its panic message, and the machine is being dropped.
             thread.join().unwrap_or_default();
         }
         // Guest memory is unmapped next, so detach it from the devices even if another reference to the bus remains.
@@ -126,7 +126,7 @@ impl Drop for Frame {
     }
 }
 
-/// The CPUID entries of one vCPU: the host's, with its own APIC ID (Intel SDM volume 2, leaves 1, 0xB and 0x1F).
+/// Returns the host's CPUID table with the APIC ID of vCPU `index` filled in (Intel SDM volume 2, leaves 1, 0xB and 0x1F).
 fn cpuid_of(host: &CpuId, index: u8) -> CpuId {
     let mut cpuid = host.clone();
     for entry in cpuid.as_mut_slice() {

@@ -28,7 +28,7 @@ use crate::sys::copier::{self, Copier, CopyJob, Turn};
 use crate::sys::pagemap::{scan_private, scan_touched};
 use crate::sys::slot::{Content, Piece};
 
-/// A new image and the report of its freeze.
+/// The result of a freeze: the new image, with timings and sizes.
 #[derive(Debug)]
 pub struct Frozen {
     /// The image, sealed and complete.
@@ -40,8 +40,8 @@ pub struct Frozen {
 /// Duration of each step of a freeze, and the amount of memory copied.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct FreezeReport {
-    /// Time from the pause request until the resume request. [`Machine::last_stall`] is the stall as a vCPU saw it, including
-    /// the time until it was scheduled again.
+    /// The stall: time from the request to pause the guest until the request to resume it. [`Machine::last_stall`] also
+    /// includes the time until the vCPU thread was scheduled again.
     pub stall: Duration,
     /// Part of the stall: time until every vCPU had paused.
     pub rest: Duration,
@@ -49,9 +49,9 @@ pub struct FreezeReport {
     pub capture: Duration,
     /// Part of the stall: time to find the dirty pages.
     pub scan: Duration,
-    /// Part of the stall: time to fork the copier, or to remap the first parent's memory.
+    /// Part of the stall: time to fork the process that copies dirty memory, or to remap the memory of a booted machine.
     pub instant: Duration,
-    /// Time after the stall until the copier had finished.
+    /// Time from when the guest resumed until its dirty memory was completely copied.
     pub copy: Duration,
     /// Pages that the machine had written since it was forked; 0 for a first parent, where they are not counted.
     pub dirty_pages: u64,
@@ -95,11 +95,11 @@ impl FreezeError {
 /// Granularity at which a child's memory is copied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Copied {
-    /// Whole extents: those that the child has written to, and those that the map merges with them.
+    /// Copy whole extents: those that the child has written to, and untouched neighbours that keep the extent map small.
     Extents,
-    /// Only the pages that the child has written, and nothing of its base image, which may be partially resident. They are
-    /// copied during the pause, since a forked copier would have the child's memory without its userfaultfd. The map stays that
-    /// of the base; the new layer's data shows what was copied.
+    /// Copy only the pages that the child has written, and nothing of its base image, which may be partially resident. They are
+    /// copied during the pause, since a forked copier would inherit the child's memory but not its userfaultfd. The base's
+    /// extent map is kept; the copied pages are those that are not holes in the new layer.
     Pages,
 }
 
@@ -120,12 +120,12 @@ pub(crate) struct Captured {
     pub(crate) maps: Vec<ExtentMap>,
     report: FreezeReport,
     began_copy: Instant,
-    /// `None` if no copier is needed.
+    /// The process that copies the dirty memory. `None` if nothing is copied in the background.
     copier: Option<Copier>,
 }
 
 impl Captured {
-    /// The copier, whose descriptors become readable when the copy may be finished: see [`Copier::descriptors`].
+    /// Returns the copier process, if any. Poll [`Copier::descriptors`] to learn when the copy may have finished.
     pub(crate) fn copier(&self) -> Option<&Copier> {
         self.copier.as_ref()
     }
@@ -226,7 +226,8 @@ impl Machine {
         let image =
             Image::first(self.frame.core.cpu.of_images(), state.clone(), self.class, maps.clone(), layers, self.identity_page);
         let sealed = image.seal();
-        // After the remapping, the image backs the machine even if sealing failed: nothing else writes to these memfds.
+        // Switch the backing to the image even if sealing failed: the memory is remapped, and nothing else writes to the
+        // memfds.
         self.backing = Backing::Image(Arc::new(image));
         sealed.map_err(step("sealing the image"))?;
         pause.report.instant = pause.lap();
@@ -258,7 +259,7 @@ impl Machine {
             let of_extents = |extents: &Range<u32>| {
                 job(u64::from(extents.start) * types::EXTENT_SIZE, extents.len() as u64 * types::EXTENT_SIZE)
             };
-            // The copier always inherits whole extents, since each inherited range splits the mapping further.
+            // Let the copier inherit whole extents, not single pages, since each inherited range splits the mapping further.
             inherited.extend(overlay.copied.iter().map(of_extents).map(|job| (job.from, job.len)));
             match copied {
                 Copied::Extents => {
@@ -335,7 +336,8 @@ impl Machine {
         Ok(runs)
     }
 
-    /// Maps each region of a first parent as its children will see it.
+    /// Replaces a first parent's shared mapping of each region with a private (copy-on-write) mapping, as its children will
+    /// have.
     fn map_privately(&mut self, maps: &[ExtentMap], layers: &[File]) -> io::Result<()> {
         for (((_, slot), map), layer) in self.memory.slots_mut().iter_mut().zip(maps).zip(layers) {
             slot.map(map.runs().iter().map(|run| Piece {
@@ -391,7 +393,7 @@ impl Pause {
         Ok(state)
     }
 
-    /// Time since the last lap.
+    /// Returns the time since the previous call, and restarts the stopwatch.
     fn lap(&mut self) -> Duration {
         let now = Instant::now();
         now - std::mem::replace(&mut self.lap, now)

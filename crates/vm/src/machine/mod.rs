@@ -27,8 +27,8 @@ pub use freeze::{FreezeError, FreezeReport, Freezing, Frozen};
 /// Timeout for a vCPU to pause. Guest code stops immediately, but KVM may be waiting for a page.
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Pause timeout when KVM may be waiting for a page from another host. If the page does not arrive, the node kills the machine
-/// much earlier.
+/// Pause timeout while KVM may be waiting for a page from another host. It can be this long because the node kills the machine
+/// much earlier if a page does not arrive.
 const POST_COPY_PAUSE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A virtual machine in this process. Dropping it stops the guest and frees everything, which takes KVM 1-25 ms, so drop it off
@@ -36,7 +36,7 @@ const POST_COPY_PAUSE_TIMEOUT: Duration = Duration::from_secs(600);
 #[derive(Debug)]
 pub struct Machine {
     id: MachineId,
-    // Declared before `memory`: the VM must be closed before its addresses can be reused.
+    // Declared before `memory` so that it drops first: the VM must be closed before its address ranges can be reused.
     pub(crate) frame: Frame,
     memory: GuestMemory,
     backing: Backing,
@@ -59,9 +59,9 @@ pub struct ForkStages {
 /// Backing of a machine's memory.
 #[derive(Debug)]
 pub(crate) enum Backing {
-    /// The first parent: a shared mapping of a memfd of its own for each region.
+    /// A first parent (a booted machine, not yet frozen) has its own memfd for each region, mapped shared.
     Own(Vec<File>),
-    /// A child, or a parent that has been frozen: private pages over an image.
+    /// A child, or a parent that has been frozen, maps this image copy-on-write.
     Image(Arc<Image>),
 }
 
@@ -109,13 +109,13 @@ impl Machine {
         self.id = id;
     }
 
-    /// Its memory size and number of vCPUs.
+    /// Returns the machine's class: memory size, vCPU count, devices and CPU model.
     #[must_use]
     pub fn class(&self) -> Class {
         self.class
     }
 
-    /// The image it was forked from, or frozen into.
+    /// Returns the image that backs the machine's memory: the image it was forked from, or frozen into.
     #[must_use]
     pub fn image(&self) -> Option<&Arc<Image>> {
         match &self.backing {
@@ -124,7 +124,7 @@ impl Machine {
         }
     }
 
-    /// Its RAM.
+    /// Returns the guest's RAM.
     #[must_use]
     pub fn memory(&self) -> &GuestMemory {
         &self.memory
@@ -141,12 +141,12 @@ impl Machine {
         self.running = true;
     }
 
-    /// Extends the pause timeout for a machine with absent memory, where KVM itself may wait for a page.
+    /// Extends the pause timeout for a machine whose memory is still being fetched, since KVM may block on a missing page.
     pub(crate) fn may_wait_for_pages(&mut self) {
         self.pause_timeout = POST_COPY_PAUSE_TIMEOUT;
     }
 
-    /// Address of the page in which its guest finds the machine's ID.
+    /// Guest address of the page from which the guest reads the machine's ID.
     pub(crate) fn identity_page(&self) -> Option<GuestAddress> {
         self.identity_page
     }
@@ -167,7 +167,7 @@ impl Machine {
         Ok(())
     }
 
-    /// Whether the guest was last resumed rather than paused, even if it has stopped since.
+    /// Whether [`Machine::resume`] was called more recently than [`Machine::pause`]. Stays true if the machine has since ended.
     #[must_use]
     pub fn is_running(&self) -> bool {
         self.running
@@ -191,14 +191,14 @@ impl Machine {
         self.frame.monitor.wait_for_first_exit(timeout)
     }
 
-    /// The longest time for which the last pause (also that of a freeze) kept a vCPU from running: from leaving the guest until
-    /// entering it again. `None` if a vCPU that ran before does not run again within `timeout`.
+    /// Returns the longest time that any vCPU spent outside the guest during the last pause or freeze. Returns `None` if a vCPU
+    /// that was running before the pause has not run again within `timeout`.
     #[must_use]
     pub fn last_stall(&self, timeout: Duration) -> Option<Duration> {
         self.frame.monitor.stall(timeout)
     }
 
-    /// How long the steps of its fork took.
+    /// Returns the duration of each step of the fork that created this machine.
     #[must_use]
     pub fn stages(&self) -> ForkStages {
         self.stages
@@ -225,7 +225,7 @@ impl Machine {
         self.bus().connect(port, socket);
     }
 
-    /// Connects its network card to a tap device, which must be non-blocking. Without a card the tap is closed.
+    /// Connects the guest's network card to a non-blocking tap device. If the guest has no card, the tap is closed.
     pub fn plug(&self, tap: OwnedFd) {
         self.bus().plug(tap);
     }

@@ -18,10 +18,10 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use crate::cpu::Kicker;
 use crate::ended::Ended;
 
-/// How long a vCPU thread polls for an announced task: about three times as long as mapping an image takes.
+/// How long a vCPU thread polls for a task after [`Monitor::announce_task`]: about three times the time to map an image.
 const TASK_POLL_DURATION: Duration = Duration::from_micros(200);
 
-/// The controller's command to all vCPUs.
+/// The command that the controlling thread gives to all vCPU threads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Order {
     Hold,
@@ -55,7 +55,7 @@ struct State {
     first_exit: Option<Instant>,
     /// Longest time for which the last pause stalled a running vCPU.
     stall: Duration,
-    /// Number of stalled vCPUs that have not run again yet.
+    /// Number of vCPUs that the last pause interrupted and that have not run again yet.
     stalled_vcpus: usize,
     /// Pending task for the first vCPU's thread.
     task: Option<Task>,
@@ -145,8 +145,8 @@ impl Monitor {
         !any_unpaused(&mut state)
     }
 
-    /// How long the last pause has kept a vCPU from running, as its own thread saw it: from leaving KVM_RUN until entering it
-    /// again. `None` if one has not entered it again within `timeout`.
+    /// Returns the longest time that any vCPU thread spent outside KVM_RUN during the last pause. Returns `None` if a vCPU has
+    /// not re-entered KVM_RUN within `timeout`.
     pub(crate) fn stall(&self, timeout: Duration) -> Option<Duration> {
         let stalled = |state: &mut State| state.stalled_vcpus > 0;
         let mut state = self.lock();
@@ -154,7 +154,7 @@ impl Monitor {
         (state.stalled_vcpus == 0).then_some(state.stall)
     }
 
-    /// Wakes the first vCPU's thread for a task that is about to be given.
+    /// Wakes the first vCPU's thread ahead of [`Monitor::give_task`], so that the task starts without wake-up latency.
     pub(crate) fn announce_task(&self) {
         self.lock().polls_until = Some(Instant::now() + TASK_POLL_DURATION);
         self.changed.notify_all();
@@ -172,7 +172,7 @@ impl Monitor {
         self.give_order(Order::Stop);
     }
 
-    /// Wakes a guest that waits for work.
+    /// Wakes a vCPU whose guest has reported through the doorbell that it is idle.
     pub(crate) fn ring(&self, vcpu: usize) {
         let mut state = self.lock();
         state.vcpus[vcpu].rings += 1;
@@ -230,7 +230,7 @@ impl Monitor {
         }
     }
 
-    /// Waits until every vCPU thread has done its warm-up run.
+    /// Waits until every vCPU thread has made its warm-up KVM_RUN call, which runs no guest code.
     pub(crate) fn wait_for_start(&self) {
         let starting = |state: &mut State| state.vcpus.iter().any(|vcpu| vcpu.phase == Phase::Starting);
         self.changed.wait_while(&mut self.lock(), starting);
@@ -285,7 +285,7 @@ impl Monitor {
         }
     }
 
-    /// Records that a vCPU that was kicked out of the guest runs again, after `gap`.
+    /// Records that a paused vCPU is running again. `gap` is the time that it spent outside the guest.
     pub(crate) fn note_gap(&self, gap: Duration) {
         let mut state = self.lock();
         if state.stalled_vcpus > 0 {
@@ -296,7 +296,7 @@ impl Monitor {
         self.changed.notify_all();
     }
 
-    /// Records that the guest is idle, unless it was woken since it last reported that.
+    /// Marks a vCPU as idle, unless a wake-up has arrived since its previous idle report.
     pub(crate) fn note_idle(&self, number: usize) {
         let mut state = self.lock();
         let vcpu = &mut state.vcpus[number];

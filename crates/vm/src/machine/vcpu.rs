@@ -1,4 +1,4 @@
-//! A vCPU's thread: runs the vCPU whenever the machine's order says so, and handles its VM exits.
+//! A vCPU's thread: runs the vCPU while the machine is not paused or stopped, and handles its VM exits.
 
 use std::io;
 use std::sync::Arc;
@@ -30,9 +30,9 @@ pub(crate) struct VcpuThread {
 
 /// Why a vCPU stopped running guest code.
 enum StopReason {
-    /// The vCPU was kicked out of the guest.
+    /// Another thread forced the vCPU to exit guest mode.
     Kicked,
-    /// The guest waits for work.
+    /// The guest reported through the doorbell that it is idle.
     Idle,
     Ended(Ended),
 }
@@ -75,7 +75,8 @@ impl VcpuThread {
         let mut first = true;
         let mut kicked_at = None;
         loop {
-            // Clear the kick before reading the order: a later change of the order kicks again.
+            // Clear the immediate-exit flag before reading the run/pause order, so that a later order sets it again and is not
+            // lost.
             kicker.set_immediate_exit(false);
             match self.monitor.wait_to_run(self.index) {
                 Next::Leave => return,

@@ -46,10 +46,10 @@ pub(super) fn drive(inner: Arc<Inner>) {
         if matches!(state.zygote, Zygote::Ready(_)) {
             (was_ready, state.zygote_due) = (true, Instant::now() + ZYGOTE_RESTART_TIMEOUT);
         }
-        // Set before `forget_all`: from here on requests for a worker wait or fail, so that `forget_all` misses no worker.
+        // Mark the zygote as failed before `forget_all`, so that no new worker is registered that `forget_all` would miss.
         state.zygote = Zygote::Failed(ended);
         state.zygote_channel = None;
-        // A zygote that never became ready would fail again. One that was ready is restarted until that succeeds.
+        // Give up if no zygote ever became ready, since a restart would fail too. Otherwise keep restarting it.
         let is_over = state.is_stopping || !was_ready;
         drop(state);
         forget_all(&inner);
@@ -70,7 +70,7 @@ fn start_zygote(inner: &Inner) -> io::Result<Option<(Child, Arc<Channel>)>> {
         if state.is_stopping {
             return Ok(None);
         }
-        // Lets `Pool::stop` stop the zygote at any time.
+        // Store the channel now, so that `Pool::stop` can stop the zygote even while it is starting.
         state.zygote_channel = Some(Arc::clone(&ours));
     }
     let (program, arguments) = &inner.settings.zygote;
@@ -88,7 +88,7 @@ fn start_zygote(inner: &Inner) -> io::Result<Option<(Child, Arc<Channel>)>> {
         Maker::Kvm(_) => ToZygote::Hello { facts, jail },
         Maker::Soft { host_khz } => ToZygote::HelloSoft { facts, jail, host_khz: *host_khz },
     };
-    // If the zygote is gone already, the first receive says so.
+    // A failed send can be ignored: if the zygote has already exited, the first receive reports that.
     let mut devices = Vec::from_iter(inner.host.maker().descriptor());
     devices.extend(inner.host.faults().map(AsFd::as_fd));
     ours.send(&hello, &devices).unwrap_or_default();
@@ -171,7 +171,7 @@ fn handle_zygote_message(inner: &Inner, zygote: &Arc<Channel>, buffer: &mut Vec<
         }
         FromZygote::Exited { worker, how } => {
             if let Some(worker) = worker_of(worker) {
-                // Messages that it sent before it exited are still in its channel.
+                // Handle the messages that the worker sent before it exited, which are still queued in its channel.
                 while drain(&worker, buffer) == Drained::Message {}
                 on_worker_exit(inner, &worker, Some(how));
             }
@@ -190,7 +190,7 @@ fn no_descriptor() -> Failure {
 
 fn handle_worker_message(inner: &Inner, worker: &Arc<Worker>, buffer: &mut Vec<u8>) {
     if drain(worker, buffer) == Drained::Closed {
-        // The worker has closed its channel. Most likely it is exiting, and the zygote will report how; if not, this kills it.
+        // The worker closed its channel, so it is probably exiting and the zygote will report its status. Kill it in case not.
         epoll::delete(&inner.events, worker).unwrap_or_default();
         worker.kill_process();
     }

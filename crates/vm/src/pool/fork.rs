@@ -15,16 +15,16 @@ use crate::image::Image;
 use crate::worker::monotonic_ns;
 use crate::worker::protocol::{self, DESCRIPTORS_MAX, ToWorker};
 
-/// Minimum limit on a machine's written memory, in bytes. Its first instructions need that much.
+/// Lowest allowed limit, in bytes, on the memory that a machine may write. A guest dirties about this much just by starting.
 const LIMIT_MIN: u64 = 1 << 20;
 
 /// Number of retries with another shell (a pre-built worker) if a child's shell is killed before it runs.
 const SHELL_ATTEMPTS: u32 = 2;
 
-/// Time to wait for a prepared worker's first VM exit before requesting its status.
+/// How long to wait for the first VM exit of a child whose worker was prepared for its image, before asking for its status.
 const FIRST_EXIT_TIMEOUT: Duration = Duration::from_millis(20);
 
-/// A machine whose fork request has been sent.
+/// A child whose fork request has been sent to a worker, and whose response is pending.
 struct Sent {
     jailed: Jailed,
     origin: Origin,
@@ -34,7 +34,7 @@ struct Sent {
 #[derive(Clone, Copy)]
 struct Origin {
     had_shell: bool,
-    /// When the shell was taken.
+    /// Time at which the shell was taken from the pool, in nanoseconds on the monotonic clock.
     shell_ns: u64,
     was_prepared: bool,
 }
@@ -57,7 +57,7 @@ pub struct ForkTimes {
     pub restore: Duration,
     /// Time from the restore until the first VM exit.
     pub run: Duration,
-    /// Whether a shell was ready.
+    /// Whether a pre-built worker was available, so that the fork did not have to wait for a build.
     pub had_shell: bool,
     /// Whether the shell was prepared for this image. If so, `map` is zero and `restore` covers only the time-dependent state.
     pub was_prepared: bool,
@@ -108,13 +108,13 @@ pub(super) fn fork_all(
     forked
 }
 
-/// Requests a status report from a prepared worker unless its guest has a VM exit before `due`.
+/// Waits until `due` for the first VM exit of a prepared worker's guest. If none is reported, asks the worker for its status.
 fn request_report_if_silent(worker: &Worker, due: Instant) {
     let timeout = due.saturating_duration_since(Instant::now());
     if matches!(worker.wait_with_timeout(timeout, &mut |mail| mail.running), Err(PoolError::Stuck(_)))
         && let Err(PoolError::Step { source, .. }) = worker.send(&ToWorker::Report, &[])
     {
-        // The worker would never respond. The fork is retried with a shell, as after any other exit of this worker.
+        // Without the request the worker would never respond, so kill it. The fork is then retried with another shell.
         worker.kill_as_crashed(format!("cannot request the worker's status: {source}"));
     }
 }
@@ -150,7 +150,7 @@ fn send_fork(
 ) -> Result<Sent, PoolError> {
     let class = image.class();
     let limit_bytes = options.limit_bytes.unwrap_or(class.region_bytes()).min(class.region_bytes());
-    // From here on, dropping `jailed` kills the worker.
+    // From here on, the `Jailed` handle owns the worker, so an early return kills the worker.
     let become_child = |worker: Arc<Worker>| {
         worker.deliver(|mail| mail.machine = Some(id));
         let jailed = Jailed::child(id, inner, worker, image, limit_bytes);

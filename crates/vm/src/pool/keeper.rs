@@ -22,25 +22,25 @@ use crate::worker::protocol::Failure;
 const BUCKET: Duration = Duration::from_secs(1);
 const WINDOW: Duration = Duration::from_secs(60);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
-/// Pause after a failed build before another shell is built ahead.
+/// How long to stop building spare shells after a build has failed.
 const BACK_OFF: Duration = Duration::from_secs(1);
-/// Delay after a fork before its shell is replaced, since the fork's response is still being sent, perhaps to another host.
+/// Delay between a fork and building the replacement shell, so that the build does not slow down sending the fork's response.
 const AFTER_FORK: Duration = Duration::from_millis(2);
-/// During a burst of forks less than [`AFTER_FORK`] apart, building spare shells is postponed for at most this long.
+/// Longest time for which building spare shells is postponed while forks keep arriving less than [`AFTER_FORK`] apart.
 const FORK_BURST_PRIORITY: Duration = Duration::from_millis(250);
 /// Interval between attempts to remove a cgroup that the kernel still holds.
 pub(super) const CGROUP_RETRY_INTERVAL: Duration = Duration::from_millis(5);
-/// How often an idle builder checks whether demand has gone down.
+/// How often an idle builder thread checks whether demand for shells has dropped, leaving surplus shells to kill.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The shells of one class.
+/// The stock of shells (pre-built workers) for one machine class, and the recent demand for them.
 #[derive(Debug, Default)]
 pub(super) struct Shelf {
     pub(super) ready: Vec<Arc<Worker>>,
     /// Workers that are prepared for a specific image.
     pub(super) seats: Seats,
     pub(super) building: u32,
-    /// Forks that wait for a shell.
+    /// Number of forks that are waiting for a shell.
     waiting: u32,
     /// Number of shells requested in each second, newest last.
     demand: VecDeque<(Instant, u32)>,
@@ -73,7 +73,7 @@ impl Shelf {
         }
     }
 
-    /// How many idle shells there should be, regardless of memory.
+    /// Returns the target number of idle shells for recent demand, between `min` and `max`. The memory budget is not applied.
     fn wanted(&self, now: Instant, min: u32, max: u32) -> u32 {
         if self.last_demand.is_none_or(|last| now - last > IDLE_TIMEOUT) {
             return 0;
@@ -83,7 +83,7 @@ impl Shelf {
         wanted.saturating_add(self.seats.wanted()).min(max)
     }
 
-    /// Takes the least useful idle shell, given a target of `for_any` unprepared shells.
+    /// Removes the idle shell that is cheapest to lose. `for_any` is the target number of shells not prepared for any image.
     fn take_spare(&mut self, for_any: u32) -> Option<Arc<Worker>> {
         let of_batch = if self.ready_count() > for_any { None } else { self.seats.take_beyond(1) };
         of_batch.or_else(|| self.ready.pop()).or_else(|| self.seats.take_beyond(0))
@@ -107,7 +107,7 @@ pub fn machine_cost_bytes(class: Class) -> u64 {
     (1 << 20) + class.memory().bytes() / 400
 }
 
-/// How many idle shells of each class there should be.
+/// Returns the target number of idle shells for each class, within the memory budget.
 pub(super) fn wanted(inner: &Inner, state: &State, now: Instant) -> HashMap<Class, u32> {
     let settings = &inner.settings;
     let (mut wanted, mut for_batches) = (HashMap::new(), HashMap::new());
@@ -154,7 +154,7 @@ impl<'a> Demand<'a> {
         Self::new(inner, class, None, 1)
     }
 
-    /// A request for children of an image.
+    /// Requests `count` workers for children of `image`, preferring workers that are already prepared for the image.
     pub(super) fn of_children(inner: &'a Inner, image: &'a Arc<Image>, count: usize) -> Self {
         Self::new(inner, image.class(), can_be_prepared(image).then_some(image), count)
     }
@@ -172,8 +172,8 @@ impl<'a> Demand<'a> {
         let shelf = state.shelves.entry(class).or_default();
         let prepared = image.map(|image| shelf.seats.take(image, count)).unwrap_or_default();
         let left = count.saturating_sub(u32::try_from(prepared.len()).unwrap_or(u32::MAX));
-        // A batch served by prepared workers needs no shells in addition. Single forks always count, since they may arrive
-        // faster than their prepared worker is replaced.
+        // Count as demand only the children that got no prepared worker. Always count at least one, since single forks may
+        // arrive faster than their prepared worker is replaced.
         shelf.note_demand(asked, left.max(count.min(1)));
         shelf.waiting += left;
         let missing = shelf.waiting.saturating_sub(shelf.ready_count());
@@ -192,7 +192,7 @@ impl<'a> Demand<'a> {
         self.prepared.pop()
     }
 
-    /// Takes a shell, or waits until one is built. The flag says whether one was ready.
+    /// Takes a shell, waiting for a build if none is idle. The returned flag is true if no wait was needed.
     pub(super) fn take(&mut self) -> Result<(Arc<Worker>, bool), PoolError> {
         self.left = self.left.saturating_sub(1);
         take_shell(self.inner, self.class, self.asked, self.deadline)
@@ -323,7 +323,7 @@ fn execute(inner: &Arc<Inner>, mut state: MutexGuard<'_, State>, Order { class, 
     shelf.building += 1;
     drop(state);
     let built = shell.map_or_else(|| build(inner, class, is_awaited), Ok);
-    // Dropped after the lock is released, since it may be the last reference to the image.
+    // Drop this reference only after the lock is released, since it may be the last reference to the image.
     let strong = image.as_ref().and_then(Weak::upgrade);
     let (built, outcome) = match (built, &strong) {
         (Ok(worker), Some(image)) if !has_waiting(inner, class) => match prepare(inner, Arc::clone(&worker), image) {
@@ -353,7 +353,7 @@ fn execute(inner: &Arc<Inner>, mut state: MutexGuard<'_, State>, Order { class, 
                 }
             };
             shelf.last_failure = Some(Instant::now());
-            // The fork may have stopped waiting. A later fork must not get this error.
+            // Store the error only if a fork is still waiting, so that a later fork does not receive a stale error.
             if is_awaited && shelf.waiting > 0 {
                 shelf.failures.push(failure);
             }
@@ -366,7 +366,7 @@ fn execute(inner: &Arc<Inner>, mut state: MutexGuard<'_, State>, Order { class, 
     inner.changed.notify_all();
 }
 
-/// Whether forks wait for shells of this class, of any image.
+/// Whether any fork is waiting for a shell of this class.
 fn has_waiting(inner: &Inner, class: Class) -> bool {
     inner.lock().shelves.get(&class).is_some_and(|shelf| shelf.waiting > shelf.ready_count())
 }
@@ -383,7 +383,7 @@ pub(super) fn remove_groups(inner: &Inner) -> bool {
 enum Next {
     Make(Order),
     TakeDown(Arc<Worker>),
-    /// Build nothing for this long.
+    /// Wait this long before building any shell.
     Later(Duration),
     Nothing,
 }
@@ -407,7 +407,7 @@ fn next_class(inner: &Inner, state: &mut State) -> Next {
         if let Some(useless) = shelf.seats.take_useless(now) {
             return Next::TakeDown(useless.worker);
         }
-        // When memory is short, unprepared shells take priority over those for batches.
+        // When memory is short, general-purpose shells take priority over shells prepared for an expected batch of forks.
         let for_any =
             shelf.wanted(now, inner.settings.shells_min, inner.settings.shells_max).saturating_sub(shelf.seats.wanted());
         if shelf.idle_count() + shelf.building < wanted && !has_failed(shelf) {

@@ -25,7 +25,7 @@ use crate::worker::protocol::{self, Failure, ToWorker, WireFrozen};
 const CONSOLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of sealing retries. The kernel refuses to seal while a page is in use elsewhere.
 const SEAL_ATTEMPTS: u32 = 20;
-/// Largest encoded size of a run of an extent map, in bytes.
+/// Maximum encoded size in bytes of one run (range of extents) in an extent map.
 const RUN_SIZE_MAX: usize = 9;
 
 /// A machine that runs in a jailed worker process. Dropping it kills the machine.
@@ -41,7 +41,7 @@ pub struct Jailed {
 /// Backing of a machine's memory.
 #[derive(Debug)]
 enum Backing {
-    /// A first parent's own memory, a memfd for each region, until it is frozen.
+    /// A booted machine that has not been frozen yet has its own memfd for each region.
     Own(Vec<std::fs::File>),
     Image {
         image: Arc<Image>,
@@ -58,11 +58,11 @@ enum Backing {
 pub struct Memory {
     /// Proportional set size: a page shared by n processes counts 1/n.
     pub pss_bytes: u64,
-    /// Pages that no other process maps.
+    /// Bytes in pages that no other process maps.
     pub private_bytes: u64,
-    /// Size of the process's page tables.
+    /// Size of the process's page tables in bytes.
     pub page_table_bytes: u64,
-    /// CPU time so far.
+    /// CPU time that the process has used since it started.
     pub cpu: Duration,
 }
 
@@ -71,7 +71,7 @@ pub(super) fn boot_probe(inner: &Arc<Inner>, class: Class, id: MachineId) -> Res
     boot(inner, class, id, memory, &ToWorker::BootProbe { id })
 }
 
-/// Boots a first parent on `memory`, which has a memfd for each region. `order` is the boot request.
+/// Boots a first parent (a machine that is not forked) on `memory`, one memfd per region. `order` is the boot request to send.
 pub(super) fn boot(
     inner: &Arc<Inner>,
     class: Class,
@@ -104,19 +104,19 @@ impl Jailed {
         self.id
     }
 
-    /// Its memory size and number of vCPUs.
+    /// Returns the machine's class: memory size, vCPU count, devices and CPU model.
     #[must_use]
     pub fn class(&self) -> Class {
         self.worker.class
     }
 
-    /// The PID of its worker, in this process's PID namespace.
+    /// Returns the PID of the machine's worker, in this process's PID namespace.
     #[must_use]
     pub fn pid(&self) -> Option<i32> {
         self.worker.mail().pid
     }
 
-    /// Why it ended, if it has.
+    /// Returns why the machine stopped, or `None` if it has not stopped.
     #[must_use]
     pub fn ended(&self) -> Option<Ended> {
         self.worker.mail().ended.clone()
@@ -140,7 +140,7 @@ impl Jailed {
     pub fn freeze(&self) -> Result<Frozen, PoolError> {
         let cpu = self.inner.host.cpu_of(self.class());
         let cpu = cpu.map_err(|error| PoolError::Failed(Failure::of(&error, error.remedy())))?.of_images();
-        // One freeze at a time, as in the worker.
+        // Holding this lock allows only one freeze at a time, which is all that the worker supports.
         let mut backing = self.backing.lock();
         self.worker.mail().await_frozen();
         match &mut *backing {
@@ -171,8 +171,8 @@ impl Jailed {
                 // While the copier runs, pages that the guest writes again are duplicated and charged too.
                 self.limit_memory(*branched_bytes + self.class().region_bytes() + self.limit_bytes)?;
                 let descriptors: Vec<BorrowedFd<'_>> = layers.iter().map(AsFd::as_fd).collect();
-                // If the base may be partially resident, the worker copies only the pages that its guest has written, without a
-                // copier process, since it may not fork. The extents are completed here.
+                // If the base image may be partially resident, the worker must not fork a copier process, so it copies only the
+                // pages that its guest has written. The node then fills in the rest of those extents from the base.
                 let is_settled = base.unsettled().is_none() && self.worker.may_have_processes();
                 let order = if is_settled { ToWorker::Freeze } else { ToWorker::FreezePages };
                 let frozen = self.worker.send(&order, &descriptors).and_then(|()| self.wait_for_frozen());
@@ -192,7 +192,7 @@ impl Jailed {
                 let (state, maps, identity_page, report) = match checked {
                     Ok(checked) => checked,
                     Err(error) => {
-                        // The worker may already have written to the layers, and must not keep that memory.
+                        // Empty the new layers: the worker may already have written to them, and must not keep that memory.
                         layers.iter().for_each(|layer| memfd::empty(layer).unwrap_or_default());
                         if self.limit_memory(*branched_bytes).is_err() {
                             self.worker
@@ -265,7 +265,7 @@ impl Jailed {
         Ok((state, wire.maps, wire.identity_page, report))
     }
 
-    /// Limits the worker's memory to its guest's pages, its overhead, and `more_bytes`.
+    /// Sets the worker's memory limit to the guest's allowance plus the worker's overhead plus `more_bytes`.
     pub(super) fn limit_memory(&self, more_bytes: u64) -> Result<(), PoolError> {
         let bytes = self.limit_bytes + overhead_bytes(self.class()) + more_bytes;
         match &*self.worker.group.lock() {
@@ -305,13 +305,13 @@ impl Jailed {
         answer.map_err(PoolError::Failed)
     }
 
-    /// Stops a command that runs until it is told to stop, and waits for its reply.
+    /// Stops an open-ended probe command, such as `Spin`, and waits for its reply.
     ///
     /// # Errors
     /// If the command fails, the machine stops or the worker times out.
     pub fn stop(&self, vcpu: u8) -> Result<Reply, PoolError> {
         {
-            // A command inherited from the parent was never posted here, so its reply is not marked as expected yet.
+            // If the command was inherited from the parent, this handle never posted it, so mark its reply as expected now.
             let mut mail = self.worker.mail();
             if !mail.awaits_answer(vcpu) {
                 mail.await_answer(vcpu);
@@ -389,7 +389,7 @@ impl Jailed {
         self.worker.wait_with_timeout(CONSOLE_TIMEOUT, &mut |mail| mail.console.take())
     }
 
-    /// The memory and CPU time that its process uses, as the kernel counts them.
+    /// Returns the memory and CPU time that the machine's worker process uses, as reported by the kernel.
     ///
     /// # Errors
     /// If the machine has ended, or this process lacks the permission.
@@ -414,7 +414,7 @@ impl Jailed {
         Ok(["RssAnon:", "VmSwap:", "VmPTE:"].into_iter().filter_map(kib).sum::<u64>() << 10)
     }
 
-    /// The image that backs its memory; `None` for a first parent that was not frozen.
+    /// Returns the image that backs the machine's memory. `None` for a booted machine that has never been frozen.
     #[must_use]
     pub fn image(&self) -> Option<Arc<Image>> {
         match &*self.backing.lock() {
@@ -423,7 +423,7 @@ impl Jailed {
         }
     }
 
-    /// Number of page faults on memory that had not arrived.
+    /// Number of page faults on memory that had not been fetched from another host yet.
     #[must_use]
     pub fn faults(&self) -> u64 {
         self.worker.faults()

@@ -17,7 +17,7 @@ pub(super) struct Mail {
     pub(super) pid: Option<i32>,
     pub(super) pidfd: Option<OwnedFd>,
     pub(super) machine: Option<MachineId>,
-    /// The latch of a prepared worker. Kept for the worker's lifetime, since unmapping it would slow the fork.
+    /// The latch that wakes a prepared worker. Kept for the worker's lifetime, since unmapping it would slow the fork.
     pub(super) latch: Option<Latch>,
     pub(super) built: Option<u64>,
     pub(super) running: Option<Running>,
@@ -35,9 +35,9 @@ pub(super) struct Mail {
     /// Why the pool has killed the worker.
     pub(super) kill_reason: Option<Ended>,
     pub(super) was_killed: bool,
-    /// Something outside the pool killed the worker before its machine ran.
+    /// Whether something outside the pool, such as the OOM killer, killed the worker before its machine ran.
     pub(super) never_ran: bool,
-    /// How the machine really ended. Set once the worker is gone.
+    /// The pool's final verdict on why the machine stopped. Set once the worker process has exited.
     pub(super) ended: Option<Ended>,
 }
 
@@ -53,8 +53,8 @@ struct Awaited {
     attempted: bool,
 }
 
-/// When a child received its request and had its first exit (monotonic clock; 0 if no exit was seen), and how long mapping and
-/// restoring took.
+/// A child's fork timings: when its worker received the request and when the first VM exit occurred (monotonic clock; 0 if no
+/// exit was seen), and how long mapping and restoring took.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Running {
     pub(super) received_ns: u64,
@@ -115,7 +115,7 @@ impl Mail {
                 self.console.get_or_insert((console, 0));
                 true
             }
-            // `Worker::take` handles these itself.
+            // `Worker::take` handles these two messages before they reach the mailbox.
             FromWorker::Watched { .. } | FromWorker::HasLetGo => false,
             #[cfg(feature = "testing")]
             FromWorker::Attempted(errno) => {

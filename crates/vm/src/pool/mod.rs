@@ -69,9 +69,10 @@ pub struct Settings {
     pub memory_share: u64,
     /// Number of threads that build shells in advance.
     pub builders: u32,
-    /// Additional threads per builder that serve only waiting forks, since a build spends much of its time blocked.
+    /// Extra threads per builder thread, which build shells only for forks that are already waiting. They help because a build
+    /// spends much of its time blocked.
     pub helpers_per_builder: u32,
-    /// How long a branch waits for the absent pages of extents that its parent has partly written.
+    /// How long a branch waits for missing pages to be fetched, when the branched machine has written only part of an extent.
     pub page_timeout: Duration,
 }
 
@@ -105,7 +106,7 @@ pub enum PoolError {
     Failed(Failure),
     #[error("the machine has ended ({0})")]
     Ended(Ended),
-    #[error("a worker was killed externally before its machine ran ({0})")]
+    #[error("the machine did not start: its worker process was killed by the kernel or another program ({0})")]
     NeverRan(Ended),
     #[error("the worker did not respond within {0:?} and was killed")]
     Stuck(Duration),
@@ -163,14 +164,14 @@ pub struct ForkOptions {
     pub limit_bytes: Option<u64>,
 }
 
-/// How many shells of one class there are.
+/// Statistics on the shells (pre-built workers) of one machine class.
 #[derive(Clone, Copy, Debug)]
 pub struct ShelfFacts {
     /// The class of these shells.
     pub class: Class,
-    /// Shells that are built and idle, including those prepared for an image.
+    /// Number of shells that are built and idle, including those prepared for an image.
     pub ready: u32,
-    /// Shells that are being built.
+    /// Number of shells that are being built.
     pub building: u32,
     /// How many idle shells the pool aims for.
     pub wanted: u32,
@@ -219,7 +220,7 @@ struct State {
     ends: Vec<Sender<(MachineId, Ended)>>,
 }
 
-/// The zygote, as the pool sees it.
+/// State of the zygote, the process from which all workers are forked.
 #[derive(Debug)]
 enum Zygote {
     Starting,
@@ -383,7 +384,8 @@ impl Pool {
         shelves
     }
 
-    /// Subscribes to the machines that stop from now on, except those killed on request.
+    /// Returns a channel that receives the ID and reason of each machine that stops from now on, unless it was killed on
+    /// request.
     #[must_use]
     pub fn ends(&self) -> Receiver<(MachineId, Ended)> {
         let (sender, receiver) = std::sync::mpsc::channel();

@@ -24,13 +24,14 @@ use crate::image::dependent::Dependent;
 use crate::sys::latch::Latch;
 use crate::worker::protocol::{DESCRIPTORS_MAX, ToWorker};
 
-/// Minimum time after its last fork for which an image keeps its seat (its slot for prepared workers), even if it is dropped.
+/// Minimum time after an image's last fork before its seat (its slot for prepared workers) can go to another image. This
+/// applies even if the image has been dropped.
 const SEAT_RETENTION: Duration = Duration::from_secs(2);
 
 /// Time after a batch of forks during which another batch is expected.
 const BATCH_WINDOW: Duration = Duration::from_secs(60);
 
-/// A worker that becomes a child of its image when the latch opens.
+/// A worker that has already mapped an image. It starts running as a child of that image when `latch` is opened.
 #[derive(Debug)]
 pub(super) struct Prepared {
     pub(super) worker: Arc<Worker>,
@@ -51,11 +52,12 @@ struct Seat {
     is_refused: bool,
 }
 
-/// An image's recent batches.
+/// Sizes of the recent batches (children forked in one request) of an image, used to predict the next batch.
 #[derive(Debug, Default)]
 struct Batches {
     all: WindowMax,
-    /// Batch sizes, each capped at the largest earlier batch. Most branches are forked only once, however large the batch.
+    /// Batch sizes that have recurred: each size is capped at the largest earlier batch. A first batch thus counts as 0, since
+    /// most images are forked only once, however large the batch.
     repeated: WindowMax,
 }
 
@@ -71,8 +73,8 @@ impl Batches {
     }
 }
 
-/// Sliding-window maximum over the last [`BATCH_WINDOW`]. Keeps only counts larger than all later counts, so the maximum is
-/// first.
+/// Sliding-window maximum of the counts recorded in the last [`BATCH_WINDOW`]. Each entry is a count and its expiry time. Only
+/// counts larger than all later counts are kept, so the first unexpired entry is the maximum.
 #[derive(Debug, Default)]
 struct WindowMax(Vec<(u32, Instant)>);
 
@@ -96,7 +98,8 @@ impl Seats {
     #[must_use]
     pub(super) fn note_fork(&mut self, image: &Arc<Image>, count: u32, now: Instant, settings: &Settings) -> Vec<Prepared> {
         let seats = settings.shells_min.min(settings.shells_max / 2);
-        // Half of all shells stay unprepared. The other half provides one worker per seat, and the remainder serves batches.
+        // At most half of `shells_max` may be prepared: one worker for each seat (image), and the remainder for expected
+        // batches.
         let for_batches = settings.shells_max / 2 - seats;
         let taken: u32 = self.0.iter().map(|seat| seat.wanted - 1).sum();
         if let Some(seat) = self.of(image) {
@@ -112,7 +115,7 @@ impl Seats {
             self.0.push(seat);
             return Vec::new();
         }
-        // Never evict a seat that holds workers for a batch: they are expensive, and the new image may never be forked again.
+        // Never evict a seat with workers prepared for a batch: they are costly, and the new image may never be forked again.
         let is_free = |seat: &&mut Seat| seat.wanted == 1 && now.saturating_duration_since(seat.forked) >= SEAT_RETENTION;
         let oldest = self.0.iter_mut().filter(is_free).min_by_key(|seat| seat.forked);
         oldest.map(|oldest| std::mem::replace(oldest, seat).ready).unwrap_or_default()
@@ -133,7 +136,8 @@ impl Seats {
         Some(Weak::clone(&seat.image))
     }
 
-    /// Completes a preparation that [`Seats::next`] started. Returns the worker if its image has lost its seat meanwhile.
+    /// Stores the result of a preparation that [`Seats::next`] started. Returns the worker if its image lost its seat
+    /// meanwhile.
     #[must_use]
     pub(super) fn seat(&mut self, image: &Weak<Image>, outcome: Outcome) -> Option<Prepared> {
         let Some(seat) = self.0.iter_mut().find(|seat| Weak::ptr_eq(&seat.image, image)) else {
@@ -150,7 +154,7 @@ impl Seats {
         None
     }
 
-    /// Takes a worker whose image was dropped, or whose batch has not recurred.
+    /// Removes a prepared worker that is no longer needed, because its image was dropped or the expected batch did not come.
     pub(super) fn take_useless(&mut self, now: Instant) -> Option<Prepared> {
         self.0.iter_mut().find_map(|seat| {
             let is_gone = seat.image.strong_count() == 0;
@@ -159,7 +163,7 @@ impl Seats {
         })
     }
 
-    /// Takes a worker from the seat with the most workers, if it has more than `kept`.
+    /// Removes a prepared worker from the image that has the most, provided that image has more than `kept`.
     pub(super) fn take_beyond(&mut self, kept: usize) -> Option<Arc<Worker>> {
         let seat = self.0.iter_mut().max_by_key(|seat| seat.ready.len()).filter(|seat| seat.ready.len() > kept)?;
         seat.ready.pop().map(|prepared| prepared.worker)
@@ -173,24 +177,24 @@ impl Seats {
         u32::try_from(self.workers().count()).unwrap_or(u32::MAX)
     }
 
-    /// How many workers there should be.
+    /// Returns the target number of prepared workers, summed over all images.
     pub(super) fn wanted(&self) -> u32 {
         self.0.iter().map(Seat::wanted).sum()
     }
 
-    /// Number of wanted workers that are for batches: all but the first of each seat.
+    /// Returns how many of the wanted prepared workers are for expected batches, that is, beyond the first for each image.
     pub(super) fn for_batches(&self) -> u32 {
         self.0.iter().map(|seat| seat.wanted().saturating_sub(1)).sum()
     }
 
-    /// Forgets a worker that is gone. The next shell takes its place.
+    /// Removes a prepared worker that has exited, so that a replacement is prepared.
     pub(super) fn forget(&mut self, worker: &Arc<Worker>) {
         for seat in &mut self.0 {
             seat.ready.retain(|prepared| !Arc::ptr_eq(&prepared.worker, worker));
         }
     }
 
-    /// Whether an image has all the workers that it should have.
+    /// Whether an image has its target number of prepared workers.
     pub(super) fn is_full(&mut self, image: &Arc<Image>) -> bool {
         self.of(image).is_some_and(|seat| seat.ready.len() >= seat.wanted as usize)
     }
@@ -265,7 +269,7 @@ mod tests {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let mut batches = Batches::default();
-        // The expected size is checked just before each batch.
+        // Each tuple has the time in seconds, the batch size predicted just before that time, and the actual batch size.
         for (second, expected, count) in [(0, 0, 100), (40, 0, 100), (80, 100, 80), (81, 100, 1), (120, 80, 500), (179, 80, 1)]
         {
             assert_eq!(batches.expected(at(second)), expected, "at {second} s");

@@ -32,7 +32,7 @@ pub(super) fn build(inner: &Inner, class: Class, is_awaited: bool) -> Result<Arc
             Zygote::Failed(failure) => return Err(PoolError::Failed(failure.clone())),
             Zygote::Starting => return Err(PoolError::Stopping),
         };
-        // Registered under the same lock, so that the worker is cleaned up if this zygote exits.
+        // Register the worker under the lock that guards the zygote's state, so that it is cleaned up if this zygote exits.
         state.workers.insert(number, Arc::clone(&worker));
         zygote
     };

@@ -50,7 +50,7 @@ impl Jailed {
         self.worker.wait(|mail| mail.attempted.take())
     }
 
-    /// Closes this process's descriptor of the worker's userfaultfd too early.
+    /// Closes the node's descriptor of the worker's userfaultfd while the worker still runs, to simulate a premature release.
     pub fn release_host_image_early(&self) {
         self.worker.release_host_image();
     }

@@ -22,7 +22,7 @@ use crate::sys::uffd::Watch;
 use crate::worker::channel::{Channel, Received};
 use crate::worker::protocol::{Exit, FromWorker, ToWorker};
 
-/// Number of additional timeouts granted to a worker whose memory is still being fetched.
+/// Number of times the response timeout is restarted for a worker whose memory is still being fetched from another host.
 const POST_COPY_EXTRA_TIMEOUTS: u32 = 10;
 
 /// The pool's handle of a worker process.
@@ -37,7 +37,7 @@ pub(super) struct Worker {
     mail: Mutex<Mail>,
     changed: Condvar,
     watching: Mutex<Watching>,
-    /// The worker can never fork again, so it cannot have a copier.
+    /// Whether the worker is permanently unable to fork, in which case it cannot use a copier process to branch.
     is_fork_forbidden: AtomicBool,
 }
 
@@ -46,10 +46,10 @@ pub(super) struct Worker {
 enum Watching {
     #[default]
     No,
-    /// The worker has yet to send its userfaultfd.
+    /// The machine is backed by this host image, but the worker has not sent its userfaultfd yet.
     Due(Arc<HostImage>),
     Yes(Arc<Watched>),
-    /// All memory has arrived, after this number of faults. No fault is pending.
+    /// All memory has been fetched and no page fault is pending. The value is the total number of faults.
     Was(u64),
 }
 
@@ -79,7 +79,7 @@ impl Worker {
         self.changed.notify_all();
     }
 
-    /// Locks the worker for a request, so that there is one at a time.
+    /// Takes the lock that allows only one outstanding request to this worker at a time.
     pub(super) fn lock_requests(&self) -> MutexGuard<'_, ()> {
         self.request_lock.lock()
     }
@@ -138,7 +138,7 @@ impl Worker {
         self.sent(self.channel.send(order, descriptors))
     }
 
-    /// Converts the result of a send. If it failed because the worker has exited, the error has the exit reason.
+    /// Converts the result of sending a message to the worker. If the worker has exited, the error says why it exited.
     pub(super) fn sent(&self, sent: io::Result<()>) -> Result<(), PoolError> {
         match sent {
             Err(error) if matches!(error.raw_os_error(), Some(libc::EPIPE | libc::ECONNRESET)) => self.wait(|_| None::<()>),
@@ -146,7 +146,7 @@ impl Worker {
         }
     }
 
-    /// Kills the worker on request. It is gone once `Mail::ended` is set.
+    /// Kills the worker because a caller asked for that. `Mail::ended` is set once the process has exited.
     pub(super) fn kill(&self) {
         self.mail().was_killed = true;
         self.kill_process();
@@ -157,23 +157,23 @@ impl Worker {
         self.kill_with_reason(Ended { reason: Reason::WorkerCrashed, detail });
     }
 
-    /// Kills the worker for this reason.
+    /// Kills the worker, and records `ended` as the reason.
     pub(super) fn kill_with_reason(&self, ended: Ended) {
         self.mail().kill_reason.get_or_insert(ended);
         self.kill_process();
     }
 
-    /// Kills the process, whatever it is doing.
+    /// Kills the worker process with SIGKILL, without recording a reason.
     pub(super) fn kill_process(&self) {
         match &self.mail().pidfd {
-            // ESRCH: it is gone already.
+            // Ignore ESRCH, which means that the process has already exited.
             Some(pidfd) => rustix::process::pidfd_send_signal(pidfd, Signal::KILL).unwrap_or_default(),
-            // It has not been forked yet, and will exit when it finds its channel closed.
+            // The worker has not been forked yet. It will exit when it finds its channel closed.
             None => self.channel.shut_down(),
         }
     }
 
-    /// Marks the worker's userfaultfd, which reports page faults on this host image, as expected.
+    /// Records that the worker is expected to send a userfaultfd for its page faults on `host_image`.
     pub(super) fn await_watched(&self, host_image: &Arc<HostImage>) {
         *self.watching() = Watching::Due(Arc::clone(host_image));
     }
@@ -189,7 +189,7 @@ impl Worker {
         };
         let Some(machine) = machine else { return false };
         let Some(descriptor) = descriptors.into_iter().next() else {
-            // This process had no free descriptor for it.
+            // The userfaultfd was lost in transit, because this process has reached its limit on open files.
             self.kill_as_crashed("too many open files: cannot receive the worker's userfaultfd".to_owned());
             return true;
         };
@@ -221,12 +221,12 @@ impl Worker {
         }
     }
 
-    /// Whether it may fork a copier.
+    /// Whether the worker is allowed to fork a copier process for a branch.
     pub(super) fn may_have_processes(&self) -> bool {
         !self.is_fork_forbidden.load(Ordering::Acquire) && !matches!(*self.watching(), Watching::Yes(_))
     }
 
-    /// Number of page faults on absent memory.
+    /// Number of page faults that the machine took on memory that had not been fetched yet.
     pub(super) fn faults(&self) -> u64 {
         match &*self.watching() {
             Watching::Yes(watched) => watched.faults(),
@@ -243,8 +243,8 @@ impl Worker {
             Watching::Yes(watched) if watched.host_image().is_settled() => Arc::clone(watched),
             _ => return false,
         };
-        // None of its memory can be absent any more, so it may fork again. If its cgroup cannot be changed, it continues
-        // without a copier.
+        // All of the worker's memory is now resident, so allow it to fork again. If its cgroup limit cannot be changed, the
+        // worker keeps branching without a copier process.
         if self.lock_processes(false).is_err() {
             self.is_fork_forbidden.store(true, Ordering::Release);
         }
@@ -299,13 +299,13 @@ impl Worker {
         let was_over = group.as_ref().is_some_and(WorkerGroup::was_over_its_limit);
         let mut mail = self.mail();
         let was_killed = mail.was_killed;
-        // To explain the exit, trust the kernel first, then the pool, then the worker.
+        // For the exit reason, prefer the kernel's evidence, then the pool's reason to kill, then the worker's own report.
         let said = mail.kill_reason.take().or(mail.reported_end.take());
         // A worker can be killed without any request, such as by the kernel when the host is out of memory.
         let is_unasked = said.is_none() && !was_killed;
         mail.never_ran = is_unasked && mail.running.is_none() && how == Some(Exit::Signal(libc::SIGKILL));
         let ended = match (said, how) {
-            // The host ran out of memory, not the machine: it could run on a host with free memory.
+            // The host ran out of memory while the machine was within its own limit, so the machine could run on another host.
             (_, Some(Exit::Signal(libc::SIGKILL))) if oom_kills > 0 && !was_over => Ended {
                 reason: Reason::RamUnavailable,
                 detail: "the host ran out of memory, and the kernel killed the machine".to_owned(),
@@ -350,7 +350,7 @@ impl Keeper for Weak<Worker> {
 
     fn release_userfaultfd(&self) {
         if let Some(worker) = self.upgrade() {
-            // If the worker is gone, so are its page faults.
+            // Ignore a send error: a worker that has exited has no userfaultfd left to close.
             worker.channel.send(&ToWorker::LetGo, &[]).unwrap_or_default();
         }
     }
@@ -362,7 +362,7 @@ impl AsFd for Worker {
     }
 }
 
-/// Memory that a worker may use besides its guest's pages: its process, KVM's tables for its memory slots, its page tables.
+/// Bytes that a worker may use besides its guest's pages: for the process, KVM's memory slot tables and page tables.
 pub(super) fn overhead_bytes(class: Class) -> u64 {
     (32 << 20) + class.region_bytes() / 64
 }

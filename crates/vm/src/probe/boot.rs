@@ -29,7 +29,8 @@ const CODE: u64 = 0xA000;
 const PAGE_DIRECTORIES: u64 = 0x1_0000;
 const WORK: u64 = 0x10_0000;
 
-/// Segment selectors, numbered as in Linux. Under PVM, ring 3 runs with the host's user segments, which have these numbers.
+/// Segment selectors, with the same values as in Linux. On PVM hosts, guest ring 3 runs with the host's user segments, so the
+/// values must match.
 const KERNEL_CODE: u16 = 0x10;
 const USER_DATA: u16 = 0x2B;
 const USER_CODE: u16 = 0x33;
@@ -38,7 +39,7 @@ const FIRST_TSS: u16 = 0x40;
 const LAPIC_PAGE: u64 = 0xFEE0_0000;
 const MSR_KVM_SYSTEM_TIME_NEW: u32 = 0x4B56_4D01;
 
-/// Why a probe could not be started.
+/// Failure to boot the probe (the built-in test guest).
 #[derive(Debug, Error)]
 #[expect(missing_docs, reason = "each error message describes its fields")]
 pub enum BootError {
@@ -59,7 +60,7 @@ impl BootError {
     }
 }
 
-/// Builds a paused first parent that runs the probe.
+/// Creates a paused machine that will boot the probe guest.
 ///
 /// # Errors
 /// If the VM cannot be built or its memory is too small.
@@ -81,7 +82,7 @@ pub(crate) fn boot_in(shell: Shell, memory: Vec<File>, id: MachineId) -> Result<
     })
 }
 
-/// Returns the first page that commands may use.
+/// Returns the first guest page that probe commands may use as scratch memory.
 #[must_use]
 pub const fn first_work_page() -> PageIndex {
     PageIndex(WORK / PAGE_SIZE)
@@ -95,7 +96,7 @@ pub fn work_pages(memory: MemorySize) -> u64 {
 
 fn write_tables(memory: &GuestMemory, class: Class) -> Result<(), GuestMemoryError> {
     let word = |at: u64, value: u64| memory.write(GuestAddress(at), &value.to_le_bytes());
-    // Segments: flat, with Linux's numbers; then a 16-byte TSS descriptor for each vCPU.
+    // Write the GDT: flat segments at Linux's selector values, then a 16-byte TSS descriptor for each vCPU.
     word(GDT + u64::from(KERNEL_CODE), 0x00AF_9B00_0000_FFFF)?;
     word(GDT + 0x18, 0x00CF_9300_0000_FFFF)?;
     word(GDT + u64::from(USER_DATA & !7), 0x00CF_F300_0000_FFFF)?;
@@ -133,7 +134,7 @@ fn write_tables(memory: &GuestMemory, class: Class) -> Result<(), GuestMemoryErr
     Ok(())
 }
 
-/// An interrupt gate into ring 0 (Intel SDM volume 3, figure 6-8).
+/// Writes the IDT entry for `vector`: an interrupt gate to `handler` in ring 0 (Intel SDM volume 3, figure 6-8).
 fn write_gate(memory: &GuestMemory, vector: u64, handler: u64) -> Result<(), GuestMemoryError> {
     let low = handler & 0xFFFF | u64::from(KERNEL_CODE) << 16 | 0x8E << 40 | (handler >> 16 & 0xFFFF) << 48;
     let gate = [low.to_le_bytes(), (handler >> 32).to_le_bytes()].concat();
@@ -153,7 +154,7 @@ fn set_registers(vcpu: &mut Vcpu, index: usize) -> Result<(), BuildError> {
     let mut sregs = vcpu.sregs()?;
     sregs.cr0 = 0x8005_0033; // PG, AM, WP, NE, ET, MP, PE
     sregs.cr3 = PML4;
-    // PAE, OSFXSR, OSXMMEXCPT, and OSXSAVE where the CPU has it.
+    // Set PAE, OSFXSR and OSXMMEXCPT in CR4, and also OSXSAVE if the CPU supports XSAVE.
     let has_xsave = vcpu.xcrs().is_ok_and(|xcrs| xcrs.nr_xcrs > 0);
     sregs.cr4 = 0x620 | if has_xsave { 1 << 18 } else { 0 };
     sregs.efer = 0x500; // LMA, LME
@@ -175,7 +176,7 @@ fn set_registers(vcpu: &mut Vcpu, index: usize) -> Result<(), BuildError> {
     if has_xsave {
         let mut xcrs = vcpu.xcrs()?;
         xcrs.xcrs[0].value |= 7; // x87, SSE, AVX
-        // A CPU without AVX keeps its XCR0; the probe's `Hold` must then use 16-byte vectors.
+        // A CPU without AVX rejects this XCR0 value, which is fine: `Command::Hold` must then use 16-byte vectors.
         vcpu.set_xcrs(&xcrs).or_else(|error| if error.is_invalid() { Ok(()) } else { Err(error) })?;
     }
     let regs = kvm_regs {

@@ -1,5 +1,5 @@
-//! The probe guest: a small built-in program that is the oracle of the tests and the workload of the benchmarks. A child uses
-//! its own instructions to report its memory contents, identity and clocks.
+//! The probe guest: a small built-in program that tests use to check a machine from the inside, and that benchmarks use as
+//! their workload. It runs guest instructions to report a child's memory contents, identity and clocks.
 //!
 //! It works in ring 3 and takes commands through a mailbox page for each vCPU ([`Probe`]); ring 0 only counts timer ticks and
 //! messages and reports CPU exceptions. Its code is `sys/probe.s`.
@@ -56,17 +56,19 @@ pub const fn clock_page(index: usize) -> GuestAddress {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum Command {
-    /// Does nothing. -> ticks counted so far
+    /// Does nothing but reply. -> timer ticks counted so far
     Ping,
     /// Reports the machine's identity. -> identity (two words), vCPU, ticks
     Who,
-    /// Fills pages with the pattern of (page, epoch). -> pages filled
+    /// Fills pages with a test pattern derived from the page number and `epoch`. -> pages filled
     Fill { first: PageIndex, count: u64, epoch: u64 },
-    /// Compares pages with the pattern of (page, epoch). -> pages that differ, the first of them, pages compared
+    /// Compares pages with the pattern that `Fill` writes for `epoch`. -> pages that differ, the first such page, pages
+    /// compared
     Verify { first: PageIndex, count: u64, epoch: u64 },
     /// Reads a byte of every `stride`-th page. -> sum, pages touched
     TouchRead { first: PageIndex, count: u64, stride: u64, shuffle: Option<u64> },
-    /// Writes `value` (when shuffled: the seed) into the first word of every `stride`-th page. -> 0, pages touched
+    /// Writes `value` to the first word of every `stride`-th page; with `shuffle`, `value` also seeds the order. -> 0, pages
+    /// touched
     TouchWrite { first: PageIndex, count: u64, stride: u64, shuffle: bool, value: u64 },
     /// Checksums pages. -> the value that [`checksum`] computes
     Checksum { first: PageIndex, count: u64 },
@@ -76,7 +78,8 @@ pub enum Command {
     Fault(Fault),
     /// Until stopped, increments an epoch and writes it to the first word of every page, in order. -> last epoch
     Epochs { first: PageIndex, count: u64 },
-    /// Loads the registers, holds them until stopped, then compares them. Vectors have 16 or 32 bytes. -> registers that differ
+    /// Loads known values into the registers, keeps them until stopped, then checks them. `vector_bytes` is 16 or 32. ->
+    /// registers that differ
     Hold { vector_bytes: u64 },
     /// Starts the local APIC timer, or stops it if `initial_count` is 0. `divide` is the divide configuration register.
     Ticks { initial_count: u32, divide: u32 },
@@ -84,7 +87,7 @@ pub enum Command {
     WaitTicks { count: u64 },
     /// Reads the clocks. -> TSC, kvmclock nanoseconds, kvmclock version
     Clock,
-    /// Prints the first `bytes` bytes of the buffer on the serial port. -> bytes
+    /// Prints the first `bytes` bytes of the buffer (see [`Probe::set_buffer`]) on the serial port. -> bytes
     Print { bytes: u64 },
     /// Executes CPUID. -> EAX, EBX, ECX, EDX
     Cpuid { leaf: u32, subleaf: u32 },
@@ -102,7 +105,7 @@ pub enum Fault {
     Triple,
 }
 
-/// Four words, whose meaning depends on the command.
+/// The probe's reply to a [`Command`]: four words, whose meaning depends on the command.
 pub type Reply = [u64; 4];
 
 /// A CPU exception that the guest took.
@@ -146,13 +149,13 @@ pub struct Pending {
 }
 
 impl<'machine> Probe<'machine> {
-    /// The probe on the first vCPU.
+    /// Returns a handle for sending commands to the probe on vCPU 0.
     #[must_use]
     pub fn of(machine: &'machine Machine) -> Self {
         Self::on(machine, 0)
     }
 
-    /// The probe on this vCPU.
+    /// Returns a handle for sending commands to the probe on vCPU `vcpu`.
     #[must_use]
     pub fn on(machine: &'machine Machine, vcpu: usize) -> Self {
         assert!(vcpu < usize::from(machine.class().vcpu_count()), "the machine has no vCPU {vcpu}");
@@ -185,7 +188,7 @@ impl<'machine> Probe<'machine> {
         Ok(Pending { command, seq, faults_before })
     }
 
-    /// Waits for the reply.
+    /// Waits for the reply to a command that was sent with [`Probe::post`].
     ///
     /// # Errors
     /// As [`Probe::call`].
@@ -227,7 +230,8 @@ impl<'machine> Probe<'machine> {
         self.wait(pending)
     }
 
-    /// Requests a stop without waiting. A paused child that inherited a command finishes it as soon as it runs.
+    /// Asks the running command to stop, without waiting. In a paused child, an inherited command stops as soon as the child
+    /// runs.
     ///
     /// # Errors
     /// As [`Probe::post`].
@@ -243,7 +247,7 @@ impl<'machine> Probe<'machine> {
         Ok(Pending { command, seq: self.load(MB_SEQ)?, faults_before: 0 })
     }
 
-    /// Fills pages with the pattern of (page, epoch), and checks that all were filled.
+    /// Fills pages with the test pattern for `epoch`, and checks that the guest filled all of them.
     ///
     /// # Errors
     /// As [`Probe::call`].
@@ -253,7 +257,7 @@ impl<'machine> Probe<'machine> {
         Ok(())
     }
 
-    /// Returns how many pages differ from the pattern of (page, epoch) and the first such page, or `None` if all match.
+    /// Returns the number of pages that differ from the test pattern for `epoch` and the first of them, or `None` if all match.
     ///
     /// # Errors
     /// As [`Probe::call`].
@@ -329,7 +333,7 @@ impl<'machine> Probe<'machine> {
 }
 
 impl Command {
-    /// Operation number (the order of `probe_ops` in probe.s) and arguments.
+    /// Returns the command's operation number (its index in `probe_ops` in probe.s) and its arguments.
     fn encode(self) -> (u64, [u64; 6]) {
         match self {
             Self::Ping => (0, [0; 6]),

@@ -1,10 +1,10 @@
-//! The probe's pattern and checksum, as the host computes them.
+//! Host-side implementation of the probe guest's test pattern and checksum, to check the guest's results against.
 
 use types::{PAGE_SIZE, PageIndex};
 
 use crate::sys::payload::{CHECKSUM_START, PATTERN_EPOCH, PATTERN_MIX, PATTERN_PAGE, PATTERN_STEP};
 
-/// Word `word` (0 to 511) of `page` in `epoch`.
+/// Returns the test pattern's 64-bit value at index `word` (0 to 511) of `page` for `epoch`.
 #[must_use]
 pub fn page_word(page: PageIndex, epoch: u64, word: u64) -> u64 {
     let start = page.0.wrapping_mul(PATTERN_PAGE).wrapping_add(epoch.wrapping_mul(PATTERN_EPOCH));

@@ -4,7 +4,8 @@ use kvm_bindings::{kvm_lapic_state, kvm_xcrs, kvm_xsave};
 
 use super::StateError;
 
-/// The row of the interrupt command register in the local APIC's page. The next row has the destination.
+/// Index of the 16-byte row of the local APIC page that holds the interrupt command register. The next row holds its
+/// destination.
 const COMMAND: usize = 0x30;
 
 pub(super) fn xsave_as_bytes(xsave: &kvm_xsave) -> Vec<u8> {
@@ -40,8 +41,8 @@ pub(super) fn lapic_as_words(lapic: &kvm_lapic_state) -> Result<Vec<u32>, StateE
     let bytes = lapic.regs.map(std::ffi::c_char::cast_unsigned);
     let (rows, _) = bytes.as_chunks::<16>();
     let mut rows = rows.to_vec();
-    // In x2APIC mode the command register has 64 bits. KVM also reports the upper half directly after the lower half, but
-    // restores it from the next row.
+    // In x2APIC mode the interrupt command register has 64 bits. KVM reports the upper half twice, directly after the lower
+    // half and in the next row, but restores it only from the next row.
     let destination = rows[COMMAND + 1];
     if rows[COMMAND][4..8] == destination[..4] {
         rows[COMMAND][4..8].fill(0);
@@ -76,7 +77,7 @@ mod tests {
         let mut odd = lapic_of_words(&words);
         odd.regs[5] = 1;
         assert!(matches!(lapic_as_words(&odd), Err(StateError::OutOfRange { .. })));
-        // The last IPI of a multi-CPU guest, sent to the second CPU.
+        // In x2APIC mode, KVM repeats the destination of the last IPI at offset 0x304. That copy must be accepted.
         let mut in_x2apic_mode = lapic_of_words(&words);
         in_x2apic_mode.regs.copy_within(0x310..0x314, 0x304);
         assert_eq!(lapic_as_words(&in_x2apic_mode).unwrap(), words);

@@ -43,7 +43,7 @@ impl Core {
     }
 }
 
-/// The version that [`MachineState::encode`] writes.
+/// The format version that [`MachineState::encode`] writes.
 const VERSION: u16 = 1;
 pub(crate) const MSR_IA32_TSC: u32 = 0x10;
 const MSR_IA32_TSC_DEADLINE: u32 = 0x6E0;
@@ -128,7 +128,7 @@ pub enum StateError {
     Refused(RefusedState),
     #[error("{call} processed only {done} of {asked} MSRs and stopped at MSR {stopped_at:#x}")]
     Msrs { call: &'static str, done: usize, asked: usize, stopped_at: u32 },
-    #[error("the state has {state} vCPUs; the machine has {machine}")]
+    #[error("the saved state has {state} vCPUs; the machine to restore it into has {machine}")]
     VcpuCount { state: usize, machine: usize },
     #[error("the machine state has version {version}; this farfork reads version 1")]
     UnknownVersion { version: u16 },
@@ -201,7 +201,7 @@ impl MachineState {
         Ok(state)
     }
 
-    /// The devices that a machine in this state has, with a disk of this size.
+    /// Returns the device set that the saved device states imply. `disk` is the size of the image's disk, if any.
     pub(crate) fn devices(&self, disk: Option<types::MemorySize>) -> Devices {
         crate::device::devices_of(&self.devices, disk)
     }
@@ -217,7 +217,7 @@ impl MachineState {
         self.vcpus.len()
     }
 
-    /// Lists the differences between two states in what a fork keeps: everything but time stamps and running counters.
+    /// Lists the differences between two states, ignoring timestamps and running counters, which a fork does not preserve.
     #[cfg(feature = "testing")]
     pub(crate) fn differences(&self, other: &Self) -> Vec<String> {
         let mut found = Vec::new();
@@ -243,7 +243,7 @@ impl MachineState {
         let bytes = |chip: &kvm_irqchip| postcard::to_stdvec(chip).expect("plain data");
         let chips = self.irqchips.iter().zip(&other.irqchips).filter(|(a, b)| bytes(a) != bytes(b));
         found.extend(chips.map(|(chip, _)| format!("interrupt controller {}", chip.chip_id)));
-        // Ignore the channels' load times.
+        // Ignore the time at which each PIT channel's count was loaded, which a fork does not preserve.
         let pit = |state: &Self| state.pit.channels.map(|channel| (channel.count, channel.mode, channel.gate, channel.bcd));
         if pit(self) != pit(other) {
             found.push("PIT".to_owned());
@@ -323,8 +323,8 @@ fn capture_vcpu(cpu: &GuestCpu, vcpu: &Vcpu) -> Result<VcpuState, StateError> {
     let mut msrs = get_msrs(vcpu, &cpu.msrs)?;
     let tsc = msrs.iter().find(|(index, _)| *index == MSR_IA32_TSC).map_or(0, |(_, value)| *value);
     for (index, value) in &mut msrs {
-        // KVM clears the deadline when its timer has fired and the interrupt is not delivered yet. Restoring zero would disarm
-        // the timer and lose that interrupt; a deadline of now fires it at once. Without a deadline timer KVM ignores it.
+        // KVM clears the TSC deadline once the timer has fired, even if the interrupt is not delivered yet. Restoring zero
+        // would lose that interrupt, so save a deadline of now, which fires at once. KVM ignores it outside TSC deadline mode.
         if *index == MSR_IA32_TSC_DEADLINE && *value == 0 {
             *value = tsc;
         }
@@ -391,7 +391,7 @@ mod tests {
         MachineState::decode(&encoded).unwrap();
         let digests = 512 * 32;
         let runs = 2 * 512 * 5;
-        // 80 CPUID entries with four large values each. KVM reports about 60, most of them half empty.
+        // Assume 80 CPUID entries with four large values each. Real hosts have about 60, and most of those are half zeros.
         let cpuid = 80 * (7 + 4 * 5);
         let rest = 64 * 32 + cpuid + 512;
         assert!(encoded.len() + digests + runs + rest <= HEAD_SIZE_MAX, "{} bytes of state", encoded.len());

@@ -11,7 +11,7 @@ use crate::cpu::Vcpu;
 /// MSRs that depend on the time at which they are restored.
 const TIME_MSRS: [u32; 2] = [MSR_IA32_TSC, MSR_IA32_TSC_DEADLINE];
 
-/// Restore phase.
+/// Which part of a machine's state to restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RestorePhase {
     All,
@@ -66,7 +66,8 @@ pub(crate) fn restore(
 }
 
 fn restore_registers(vcpu: &mut Vcpu, saved: &VcpuState, tsc_khz: u32, fresh: Option<&VcpuState>) -> Result<(), StateError> {
-    // CPUID was set when the shell was built. Set the TSC rate before any MSR that depends on it; a fresh vCPU has the host's.
+    // Set the TSC rate before any MSR that depends on it. An unused (`fresh`) vCPU already has the host's rate. CPUID was set
+    // when the VM was built.
     if fresh.is_none() && vcpu.tsc_khz()? != tsc_khz {
         vcpu.set_tsc_khz(tsc_khz)?;
     }

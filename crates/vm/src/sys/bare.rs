@@ -1,5 +1,5 @@
-//! Lower bound of a fork: only the unavoidable system calls, without the engine around them. The engine's time is reported as a
-//! multiple of this, measured in the same run on the same host.
+//! Baseline for fork benchmarks: only the unavoidable system calls of a fork. farfork's own fork time is reported as a multiple
+//! of this baseline, measured in the same run on the same host.
 //!
 //! The guest has one vCPU in ring 3 with identity-mapped memory. It writes to a port, optionally touches pages, and writes to a
 //! port again.
@@ -23,7 +23,7 @@ const PML4: usize = 0x2000;
 const PDPT: usize = 0x3000;
 const DIRECTORIES: usize = 0x10000;
 const CODE: usize = 0x1000;
-/// The first page that [`touch`] touches.
+/// Guest address of the first page that [`touch`] accesses.
 const TOUCHED: usize = 16 << 20;
 
 /// The KVM device, and the CPU that its guests see.
@@ -33,7 +33,7 @@ pub(crate) struct KvmHost<'a> {
     pub(crate) msrs: &'a [u32],
 }
 
-/// Memory access that the guest makes between its two port writes.
+/// Kind of memory access to benchmark. The guest marks the start and end of its accesses with port writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Touch {
     /// Reads a byte of each page.
@@ -56,7 +56,7 @@ pub struct BareFork {
 }
 
 impl BareFork {
-    /// The sum of the parts of the fork itself.
+    /// Returns the duration of the fork: map, restore and run. The build happens beforehand and is not included.
     #[must_use]
     pub fn total(&self) -> Duration {
         self.map + self.restore + self.run
@@ -116,9 +116,9 @@ const EXTENT: u32 = 1 << 16;
 /// Mean cost of a page fault that another thread resolves, and of placing an extent.
 #[derive(Clone, Copy, Debug)]
 pub struct BareFault {
-    /// Time from the guest's access until it continues, after one page was placed and the guest was woken.
+    /// Time from the guest's faulting access until it continues, including copying in one page and waking the guest.
     pub fault: Duration,
-    /// One `UFFDIO_COPY` of 16 pages into a file that others map.
+    /// Time for one `UFFDIO_COPY` of an extent (16 pages) into a memfd that has other mappings.
     pub publication: Duration,
 }
 
@@ -235,7 +235,7 @@ fn touching(pages: u32, stride: u32, touch: Touch) -> io::Result<Vec<u8>> {
     Ok(code)
 }
 
-/// A memfd with the guest's tables and code.
+/// Creates a memfd of `bytes` bytes that holds the benchmark guest's page tables and `code`.
 fn guest(bytes: u64, code: &[u8]) -> io::Result<OwnedFd> {
     let memfd = memfd::create("farfork-floor", bytes)?;
     let write = |at: usize, bytes: &[u8]| std::os::unix::fs::FileExt::write_all_at(&memfd, bytes, at as u64);
@@ -253,7 +253,7 @@ fn guest(bytes: u64, code: &[u8]) -> io::Result<OwnedFd> {
 struct BareShell {
     vcpu: VcpuFd,
     vm: VmFd,
-    // Declared after the VM, since its addresses must outlive the VM.
+    // Declared after the VM so that it drops later: the slot's address range must outlive the VM.
     slot: Slot,
 }
 
@@ -281,7 +281,7 @@ impl BareShell {
     }
 }
 
-/// The state that a fork restores, read beforehand.
+/// The vCPU and VM state that the benchmark's fork restores. It is captured before the measurement.
 struct Saved {
     sregs: kvm_bindings::kvm_sregs,
     xsave: kvm_bindings::kvm_xsave,
@@ -308,7 +308,7 @@ impl Saved {
         sregs.cs = kvm_segment { selector: 0x33, type_: 11, l: 1, ..segment };
         sregs.ds = kvm_segment { selector: 0x2B, type_: 3, db: 1, ..segment };
         (sregs.es, sregs.fs, sregs.gs, sregs.ss) = (sregs.ds, sregs.ds, sregs.ds, sregs.ds);
-        // A TSS whose I/O bitmap lies in zeroed memory, for CPUs that check it.
+        // Give the guest a TSS whose I/O bitmap lies in zeroed memory, so that CPUs that check the bitmap allow every port.
         sregs.tr = kvm_segment { base: 0x8000, limit: 0x4068, selector: 0x40, type_: 11, present: 1, ..Default::default() };
         sregs.gdt = kvm_dtable { base: 0x7000, limit: 0xFFF, ..Default::default() };
         let entries: Vec<_> = host.msrs.iter().map(|index| kvm_msr_entry { index: *index, ..Default::default() }).collect();

@@ -19,7 +19,7 @@ use vmm_sys_util::eventfd::EventFd;
 
 use super::guest_memory::GuestMemory;
 
-/// A range to copy: `len` bytes from `from`, in a slot of the machine, to offset `at` of `to`.
+/// A request to copy `len` bytes of guest memory at host address `from` to offset `at` of the file `to`.
 pub(crate) struct CopyJob<'fd> {
     pub(crate) from: HostAddress,
     pub(crate) len: usize,
@@ -27,8 +27,8 @@ pub(crate) struct CopyJob<'fd> {
     pub(crate) at: u64,
 }
 
-/// Exclusive right to fork a copier. A machine's slots are inheritable only during [`Turn::start`], and any process forked
-/// meanwhile would copy its page tables too, so only one machine may fork at a time.
+/// Exclusive right to fork a copier. During [`Turn::start`] a machine's memory is inheritable, so a copier forked for another
+/// machine at that moment would copy its page tables too. Hence only one machine may fork at a time.
 pub(crate) struct Turn {
     _one_at_a_time: MutexGuard<'static, ()>,
 }
@@ -41,14 +41,14 @@ pub(crate) struct Copier {
 }
 
 impl Turn {
-    /// Waits until no other branch in this process is forking a copier. Called before the pause.
+    /// Waits until no other branch in this process is forking a copier. Call this before pausing the guest.
     pub(crate) fn wait() -> Self {
         static FORKING: Mutex<()> = Mutex::new(());
         Self { _one_at_a_time: FORKING.lock() }
     }
 
-    /// Forks the copier, which fixes the instant of the image. The machine's vCPUs must be paused: otherwise their page faults
-    /// would delay the calls below.
+    /// Forks the copier. The image will contain the memory as it is at this moment. The machine's vCPUs must be paused:
+    /// otherwise their page faults would delay the calls below.
     ///
     /// The copier sees only the ranges `inherited`, which contain all that is copied. They should not hold much more, since
     /// `clone` copies the page table entries of clean pages too, and a guest may have read all its RAM.
@@ -119,7 +119,7 @@ impl Copier {
     }
 }
 
-/// Eventfd value for success. After a failure, the errno is added to it.
+/// Value that the copier writes to its eventfd on success. On failure it writes this value plus the errno.
 const SUCCESS: u64 = 1;
 
 /// Records that the kernel reaps this process's children (`sys::process::ignore_children`).
@@ -130,8 +130,8 @@ pub(crate) fn leave_reaping_to_the_kernel() {
 static KERNEL_REAPS: AtomicBool = AtomicBool::new(false);
 
 impl Drop for Copier {
-    /// Reaps the process. Exiting takes as long as the copy, so one background thread waits for all copiers instead of the
-    /// caller.
+    /// Hands the copier process to a background thread that reaps all copiers. The caller does not wait, since the process
+    /// takes about as long to exit as it took to copy.
     fn drop(&mut self) {
         if KERNEL_REAPS.load(Ordering::Relaxed) {
             return;
@@ -166,7 +166,7 @@ pub(crate) fn copy_in_place(memory: &GuestMemory, jobs: &[CopyJob<'_>]) -> io::R
     Ok(())
 }
 
-/// Writes a whole job, or returns the errno. Neither allocates nor panics.
+/// Writes a job's whole range to its file, or returns the errno. Neither allocates nor panics, so the copier may call it.
 fn write(job: &CopyJob<'_>) -> Result<(), i32> {
     let mut done = 0;
     while done < job.len {
@@ -211,8 +211,8 @@ fn copy(jobs: &[CopyJob<'_>], done: RawFd, kept: &[RawFd]) -> ! {
         }
     }
     let word = (SUCCESS + u64::from(errno.unsigned_abs())).to_ne_bytes();
-    // SAFETY: the descriptor was inherited and the kernel reads eight bytes of this stack. Should it fail, the parent sees the
-    // exit instead.
+    // SAFETY: `done` is an inherited, open descriptor, and the kernel reads only the eight bytes of `word`. If the write fails,
+    // the parent notices this process's exit instead.
     unsafe { libc::write(done, word.as_ptr().cast(), word.len()) };
     // SAFETY: exits this process without running any of the parent's exit handlers.
     unsafe { libc::_exit(0) }

@@ -12,7 +12,7 @@ use crate::memfd;
 pub(crate) struct SealedMap(memmap2::Mmap);
 
 impl SealedMap {
-    /// Maps `len` bytes of a layer, which is sealed so that it can neither shrink nor be written any more.
+    /// Maps `len` bytes at `offset` of an image layer's memfd. The memfd must be sealed against shrinking and writing.
     pub(crate) fn of(memfd: &File, offset: u64, len: usize) -> io::Result<Self> {
         memfd::seal_for_mapping(memfd)?;
         let seals = rustix::fs::fcntl_get_seals(memfd)?;

@@ -13,13 +13,13 @@ use super::writes::Writes;
 
 /// A machine's RAM, as its devices see it.
 pub(crate) type Ram = GuestMemoryMmap<Writes>;
-/// A machine's disk from address 0 on, as its device sees it.
+/// A machine's disk contents as its block device sees them: a memory region in which address 0 is the start of the disk.
 pub(crate) type DiskMemory = GuestMemoryMmap;
 
 /// The mapped regions of one machine.
 #[derive(Debug)]
 pub struct GuestMemory {
-    // Declared before `slots`, since the views point into them.
+    // Declared before `slots`, so that the views (`view` and `disk`), which point into the slots, are dropped first.
     view: Ram,
     disk: Option<DiskMemory>,
     slots: Vec<(RegionKind, Slot)>,
@@ -27,7 +27,7 @@ pub struct GuestMemory {
 
 /// An access outside the guest's RAM.
 #[derive(Debug, thiserror::Error)]
-#[error("guest memory at {at}: {source}")]
+#[error("cannot access guest memory at {at}: {source}")]
 pub struct GuestMemoryError {
     at: GuestAddress,
     source: vm_memory::GuestMemoryError,
@@ -48,7 +48,8 @@ impl GuestMemory {
         Self { view, disk, slots }
     }
 
-    /// Returns views for the machine's devices, which must drop them before `self` is dropped: see `Frame`'s `Drop`.
+    /// Returns views of the RAM and the disk for the machine's devices. The devices must drop these views before `self` is
+    /// dropped: see `Frame`'s `Drop`.
     pub(crate) fn for_devices(&self) -> (Ram, Option<DiskMemory>) {
         (self.view.clone(), self.disk.clone())
     }
@@ -57,7 +58,7 @@ impl GuestMemory {
         &self.slots
     }
 
-    /// The region of RAM that begins at 0, which every machine has.
+    /// Returns the guest address and the slot of the RAM region that begins at address 0. Every machine has this region.
     #[cfg(feature = "testing")]
     pub(crate) fn low_ram(&self) -> (GuestAddress, &Slot) {
         (GuestAddress(0), &self.slots[0].1)

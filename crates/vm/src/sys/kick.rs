@@ -15,7 +15,7 @@ pub(crate) struct Kicker {
     thread: OnceLock<libc::pthread_t>,
 }
 
-/// The flag that the next entry into the guest checks.
+/// The "exit immediately" flag, which a vCPU checks each time it enters the guest.
 #[derive(Debug)]
 pub(crate) enum Flag {
     Kvm(RunPage),
@@ -34,7 +34,7 @@ impl Kicker {
 
     /// Registers the calling thread as the target of kicks. Called once by the vCPU's thread, before it runs the vCPU.
     pub(crate) fn adopt_this_thread(&self) {
-        // SAFETY: has no preconditions.
+        // SAFETY: `pthread_self` has no preconditions.
         let this = unsafe { libc::pthread_self() };
         assert!(self.thread.set(this).is_ok(), "a vCPU's thread must not change");
     }
@@ -42,7 +42,7 @@ impl Kicker {
     /// Kicks the thread. It must not have been joined yet: `Monitor` stops kicking before `Machine` joins.
     pub(crate) fn kick(&self) {
         self.set_immediate_exit(true);
-        // SAFETY: has no preconditions.
+        // SAFETY: `pthread_self` has no preconditions.
         let this = unsafe { libc::pthread_self() };
         // A thread that kicks itself is not in the guest and needs no signal.
         if let Some(thread) = self.thread.get().filter(|thread| **thread != this) {

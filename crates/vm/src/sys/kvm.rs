@@ -14,7 +14,7 @@ use super::slot::Slot;
 
 const RUN_PAGE_SIZE: usize = 4096;
 
-/// Gives the VM a memory slot over `slot`, mapped or not.
+/// Registers the host address range of `slot` as a KVM memory slot at `guest`. The range need not be mapped yet.
 ///
 /// The caller keeps `slot` until the VM and its vCPUs are closed (`Machine` and `Shell` by the order of their fields): after
 /// that its addresses may belong to another machine.
@@ -26,8 +26,8 @@ pub(crate) fn set_memory_slot(vm: &VmFd, number: u32, guest: GuestAddress, slot:
         memory_size: slot.len() as u64,
         userspace_addr: slot.start().0 as u64,
     };
-    // SAFETY: the guest can reach these host addresses from now on. They are owned by `slot`, hold guest memory or nothing,
-    // and outlive the VM, as said above.
+    // SAFETY: the guest can reach these host addresses from now on. They are owned by `slot` and hold guest memory or nothing.
+    // The caller keeps `slot` until the VM is closed, as this function's documentation requires.
     unsafe { vm.set_user_memory_region(region) }.map_err(from_errno)
 }
 
@@ -76,13 +76,13 @@ pub(crate) struct RunPage(NonNull<kvm_run>);
 
 // SAFETY: the page is shared memory between the kernel and this process; the only field touched here is one byte, atomically.
 unsafe impl Send for RunPage {}
-// SAFETY: as above.
+// SAFETY: threads that share the page access only its `immediate_exit` byte, and do so atomically.
 unsafe impl Sync for RunPage {}
 
 impl RunPage {
     pub(crate) fn of(vcpu: &VcpuFd) -> io::Result<Self> {
         let prot = ProtFlags::READ | ProtFlags::WRITE;
-        // SAFETY: the descriptor stays open during this call; `VcpuFd` keeps it as a valid one.
+        // SAFETY: `vcpu` owns the descriptor and keeps it open during this call.
         let fd: BorrowedFd<'_> = unsafe { BorrowedFd::borrow_raw(vcpu.as_raw_fd()) };
         // SAFETY: a fresh mapping at an address of the kernel's choice, of the page that every vCPU descriptor has at offset 0.
         let page = unsafe { rustix::mm::mmap(std::ptr::null_mut(), RUN_PAGE_SIZE, prot, MapFlags::SHARED, fd.as_fd(), 0) }?;
@@ -93,7 +93,7 @@ impl RunPage {
     pub(super) fn set_immediate_exit(&self, on: bool) {
         // SAFETY: the mapping lives as long as `self`, and the field lies within its first page.
         let byte = unsafe { &raw mut (*self.0.as_ptr()).immediate_exit };
-        // SAFETY: aligned (it is one byte) and valid as above; all of this process's accesses to it are atomic.
+        // SAFETY: the byte needs no alignment and is mapped as long as `self` lives. This process accesses it only atomically.
         let flag = unsafe { AtomicU8::from_ptr(byte) };
         flag.store(u8::from(on), Ordering::SeqCst);
     }

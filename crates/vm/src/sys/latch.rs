@@ -33,7 +33,7 @@ pub(crate) struct Latch(NonNull<Page>);
 
 // SAFETY: the page is shared memory, of which only atomic fields are accessed.
 unsafe impl Send for Latch {}
-// SAFETY: as above.
+// SAFETY: threads that share the latch access only atomic fields of its page.
 unsafe impl Sync for Latch {}
 
 impl Latch {
@@ -75,7 +75,7 @@ impl Latched {
             return Err(io::ErrorKind::InvalidInput.into());
         }
         let page = map(memfd)?;
-        // SAFETY: nothing in this process ever unmaps it.
+        // SAFETY: this process never unmaps the page, so a `'static` reference to it stays valid.
         Ok(Self(unsafe { page.as_ref() }))
     }
 

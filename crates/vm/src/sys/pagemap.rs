@@ -11,11 +11,11 @@ const PAGE_IS_FILE: u64 = 1 << 2;
 const PAGE_IS_PRESENT: u64 = 1 << 3;
 const PAGE_IS_SWAPPED: u64 = 1 << 4;
 const PAGE_IS_PFNZERO: u64 = 1 << 5;
-/// `_IOWR('f', 16, struct pm_scan_arg)`
+/// The ioctl number, which Linux defines as `_IOWR('f', 16, struct pm_scan_arg)`.
 pub(crate) const PAGEMAP_SCAN: libc::c_ulong = 0xc060_6610;
 const REGIONS_PER_CALL: usize = 512;
 
-/// `struct pm_scan_arg`
+/// Argument of the `PAGEMAP_SCAN` ioctl: the kernel's `struct pm_scan_arg`.
 #[repr(C)]
 struct ScanArg {
     size: u64,
@@ -32,7 +32,7 @@ struct ScanArg {
     return_mask: u64,
 }
 
-/// `struct page_region`
+/// One range of pages that `PAGEMAP_SCAN` reports: the kernel's `struct page_region`.
 #[repr(C)]
 #[derive(Clone, Copy, Default)]
 struct PageRegion {

@@ -1,4 +1,5 @@
-//! The probe's code, assembled into this binary by the Rust compiler, and the numbers it shares with its host side.
+//! The code of the probe (a minimal test guest), assembled into this binary, and the constants that the probe and the host
+//! share.
 
 use std::arch::global_asm;
 
@@ -13,10 +14,10 @@ pub(crate) const EVENT_FAULT: u32 = 2;
 pub(crate) const IDENTITY_PAGE: u64 = 0x5000;
 /// Size and alignment of the memory block that the probe reserves for each vCPU.
 pub(crate) const BLOCK_SIZE: u64 = 0x4000;
-/// Offset of the kvmclock page in a block.
+/// Byte offset of the kvmclock page within a vCPU's memory block.
 pub(crate) const KVMCLOCK: u64 = 0x3000;
 
-// Offsets in the mailbox page.
+// Byte offsets of the fields in the mailbox page, through which the host sends commands to the probe and reads the results.
 pub(crate) const MB_SEQ: u64 = 0x00;
 pub(crate) const MB_DONE: u64 = 0x08;
 pub(crate) const MB_OP: u64 = 0x10;

@@ -12,21 +12,21 @@ pub(crate) struct Child {
     pub(crate) pidfd: OwnedFd,
 }
 
-/// Forks a process into new `namespaces` and runs `life` in it.
+/// Forks a child process into new `namespaces`. The child runs the closure `life`, which never returns.
 ///
 /// The caller must be single-threaded, so that the child has a consistent copy of everything, including locks and the heap.
 /// (The zygote never starts a thread; see `worker::zygote`.)
 pub(crate) fn fork_into(namespaces: UnshareFlags, life: impl FnOnce() -> std::convert::Infallible) -> io::Result<Child> {
     let mut pidfd: libc::c_int = -1;
     let flags = i64::from(namespaces.bits()) | i64::from(libc::CLONE_PIDFD | libc::SIGCHLD);
-    // SAFETY: without CLONE_VM the new process has its own copy of everything; the kernel writes the descriptor to `pidfd`. The
-    // copy is consistent, since no other thread was in the middle of anything (see above).
+    // SAFETY: without CLONE_VM the child gets its own copy of all memory; the kernel writes the descriptor to `pidfd`. The copy
+    // is consistent, since the caller must be single-threaded.
     let pid = unsafe { libc::syscall(libc::SYS_clone, flags, 0, &raw mut pidfd, 0, 0) };
     match pid {
         0 => {
             let life = std::panic::AssertUnwindSafe(life);
             let ended = std::panic::catch_unwind(life);
-            // A child must not unwind into the loop of its parent.
+            // Exit after a panic: unwinding further would run the parent's code in the child process.
             let Err(_) = ended;
             exit(101)
         }
@@ -44,7 +44,7 @@ pub(crate) fn child_exit_signalfd() -> io::Result<OwnedFd> {
     unsafe { libc::signal(libc::SIGCHLD, libc::SIG_DFL) };
     // SAFETY: the kernel only reads the set.
     unsafe { libc::sigprocmask(libc::SIG_BLOCK, &raw const signals, std::ptr::null_mut()) };
-    // SAFETY: as above.
+    // SAFETY: the kernel only reads the signal set.
     let descriptor = unsafe { libc::signalfd(-1, &raw const signals, libc::SFD_CLOEXEC | libc::SFD_NONBLOCK) };
     if descriptor < 0 {
         return Err(io::Error::last_os_error());
@@ -67,7 +67,7 @@ pub(crate) fn close_all_but(kept: &[BorrowedFd<'_>]) {
     let mut from = 3;
     for fd in kept.into_iter().chain([u32::MAX]) {
         if from < fd {
-            // SAFETY: the descriptors in between are not used again by this process (see above).
+            // SAFETY: this process never uses or drops the closed descriptors again, as this function's documentation requires.
             unsafe { libc::syscall(libc::SYS_close_range, from, fd - 1, 0) };
         }
         from = from.max(fd.saturating_add(1));
@@ -76,7 +76,7 @@ pub(crate) fn close_all_but(kept: &[BorrowedFd<'_>]) {
 
 /// Exits immediately, without running destructors or exit handlers.
 pub(crate) fn exit(code: i32) -> ! {
-    // SAFETY: has no preconditions.
+    // SAFETY: `_exit` has no preconditions.
     unsafe { libc::_exit(code) }
 }
 
@@ -109,9 +109,9 @@ pub enum Crash {
     ForbiddenCall,
     /// An exit with a nonzero status.
     Exit,
-    /// A valid but unsolicited message.
+    /// The worker sends a well-formed message that the node did not request.
     Lie,
-    /// Bytes that are not a message.
+    /// The worker sends bytes that do not decode as a message.
     Garbage,
 }
 
@@ -125,7 +125,7 @@ impl Crash {
                 unsafe { std::ptr::without_provenance::<u8>(8).read_volatile() };
             }
             Self::ForbiddenCall => {
-                // SAFETY: reads nothing and changes nothing.
+                // SAFETY: `getuid` accesses no memory and has no side effects.
                 unsafe { libc::getuid() };
             }
             // The caller has already sent the invalid messages.
@@ -145,7 +145,7 @@ pub(crate) fn use_single_brk_heap() {
         (libc::M_TOP_PAD, 1 << 20),
     ];
     for (parameter, value) in settings {
-        // SAFETY: has no preconditions.
+        // SAFETY: `mallopt` has no preconditions.
         unsafe { libc::mallopt(parameter, value) };
     }
 }

@@ -15,7 +15,8 @@ use parking_lot::Mutex;
 use rustix::mm::{Advice, MapFlags, ProtFlags};
 use types::HostAddress;
 
-/// Address range for slots, between the executable and the mmap area. The kernel's own placement does not reach this far down.
+/// Host address range from which slots are allocated. It lies between the executable and the mmap area, below any address that
+/// the kernel chooses for a mapping.
 const ARENA: Range<usize> = 0x2000_0000_0000..0x5000_0000_0000;
 /// Gap after each range, so that an overrun faults instead of reaching another machine's memory.
 const GUARD: usize = 2 << 20;
@@ -34,14 +35,14 @@ pub(crate) struct Piece<'fd> {
     pub(crate) content: Content<'fd>,
 }
 
-/// Backing of a piece of a slot.
+/// The memory that backs one mapping (a [`Piece`]) within a slot.
 #[derive(Clone, Copy)]
 pub(crate) enum Content<'fd> {
-    /// The file at the same offset; writes go to the file.
+    /// A shared mapping of the file, with the file offset equal to the offset in the slot. Writes go to the file.
     Shared(BorrowedFd<'fd>),
-    /// The file at the same offset; written pages are copied and private.
+    /// A copy-on-write mapping of the file, with the file offset equal to the offset in the slot.
     Private(BorrowedFd<'fd>),
-    /// Zeros, private.
+    /// Private anonymous memory, initially all zeros.
     Zero,
 }
 
@@ -90,7 +91,7 @@ impl Slot {
         self.place(pieces)?;
         // Child processes do not inherit the mapping; the machine's own copier opts in explicitly.
         self.advise(self.range.clone(), Advice::LinuxDontFork)?;
-        // One written byte of a zero run must stay one page, not become 2 MiB.
+        // Disable huge pages, so that writing one byte of untouched memory allocates 4 KiB instead of 2 MiB.
         self.advise(self.range.clone(), Advice::LinuxNoHugepage)
     }
 
@@ -111,15 +112,15 @@ impl Slot {
             let mapped = match piece.content {
                 Content::Shared(fd) => {
                     let flags = MapFlags::SHARED | placement;
-                    // SAFETY: as said above.
+                    // SAFETY: the slot owns this address range, and no Rust reference points into it.
                     unsafe { rustix::mm::mmap(at as *mut _, len, prot, flags, fd, piece.bytes.start) }
                 }
                 Content::Private(fd) => {
-                    // SAFETY: as said above.
+                    // SAFETY: the slot owns this address range, and no Rust reference points into it.
                     unsafe { rustix::mm::mmap(at as *mut _, len, prot, private, fd, piece.bytes.start) }
                 }
                 Content::Zero => {
-                    // SAFETY: as said above.
+                    // SAFETY: the slot owns this address range, and no Rust reference points into it.
                     unsafe { rustix::mm::mmap_anonymous(at as *mut _, len, prot, private) }
                 }
             };
@@ -213,7 +214,7 @@ mod tests {
         let good = next.start();
         drop(next);
         assert_eq!(Slot::reserve(len).unwrap().start(), good, "a good range must be reused");
-        // SAFETY: mapped above; nothing points there any more.
+        // SAFETY: this test mapped the page and does not access it again.
         unsafe { rustix::mm::munmap(at, 4096) }.unwrap();
     }
 }

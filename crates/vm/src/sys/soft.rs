@@ -8,7 +8,7 @@ use x86::Ram;
 
 use super::slot::Slot;
 
-/// Returns the RAM regions among these slots, mapped or not.
+/// Returns the software CPU's view of the slots that hold RAM. The slots need not be mapped yet.
 ///
 /// The caller keeps `slots` until the software CPUs are dropped (`Machine` and `Shell` by the order of their fields). They run
 /// guest code only once the slots are mapped; until then they are kicked, and touch nothing.
@@ -37,7 +37,8 @@ pub(crate) fn expect_faults() {
 }
 
 extern "C" fn fault(_: libc::c_int, _: *mut libc::siginfo_t, context: *mut libc::c_void) {
-    // SAFETY: installed with SA_SIGINFO, and this is the third argument. Either signal means that the page is unavailable.
+    // SAFETY: this handler is installed with SA_SIGINFO, and `context` is its third argument. SIGSEGV is passed on as SIGBUS,
+    // since both mean that the page is unavailable.
     unsafe { x86::leave_wait(libc::SIGBUS, context) };
 }
 
@@ -74,12 +75,12 @@ pub(crate) fn pic_of(chip: &kvm_irqchip) -> kvm_pic_state {
 
 /// Returns the state of an interrupt controller whose chip ID is that of the IOAPIC.
 pub(crate) fn ioapic_of(chip: &kvm_irqchip) -> kvm_ioapic_state {
-    // SAFETY: as above.
+    // SAFETY: the union is fully initialised, and any bytes are valid for its `ioapic` member, which consists of integers.
     unsafe { chip.chip.ioapic }
 }
 
 /// Returns the IOAPIC's redirection table entries as integers.
 pub(crate) fn entries_of(ioapic: &kvm_ioapic_state) -> [u64; 24] {
-    // SAFETY: as above, for each of them.
+    // SAFETY: each entry is a fully initialised union, and any bytes are a valid `u64`.
     ioapic.redirtbl.map(|entry| unsafe { entry.bits })
 }

@@ -4,11 +4,11 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 
-/// `IFNAMSIZ` without the NUL.
+/// Maximum length of an interface name in bytes: `IFNAMSIZ` minus the terminating NUL.
 const NAME_MAX: usize = 15;
 const IFF_TAP: libc::c_short = 0x0002;
 const IFF_NO_PI: libc::c_short = 0x1000;
-/// `TUNSETIFF` (linux/if_tun.h).
+/// Number of the ioctl that creates a tap device (linux/if_tun.h).
 const TUNSETIFF: libc::c_ulong = 0x4004_54CA;
 
 /// A tap device.

@@ -18,11 +18,11 @@ use userfaultfd::{Event, EventBuffer, Uffd};
 
 use super::slot::Slot;
 
-/// `USERFAULTFD_IOC_NEW`: `_IO(0xAA, 0)`
+/// The ioctl that creates a userfaultfd: `USERFAULTFD_IOC_NEW`, or `_IO(0xAA, 0)`.
 const IOC_NEW: libc::c_ulong = 0xAA00;
-/// `UFFDIO_API`: `_IOWR(0xAA, 0x3F, struct uffdio_api)`
+/// The ioctl that negotiates userfaultfd features: `UFFDIO_API`, or `_IOWR(0xAA, 0x3F, struct uffdio_api)`.
 const API: libc::c_ulong = 0xC018_AA3F;
-/// `UFFDIO_POISON`: `_IOWR(0xAA, 0x08, struct uffdio_poison)`
+/// The ioctl that makes accesses to absent pages fail: `UFFDIO_POISON`, or `_IOWR(0xAA, 0x08, struct uffdio_poison)`.
 const POISON: libc::c_ulong = 0xC020_AA08;
 /// Maximum number of retries of an ioctl that fails with `EAGAIN`.
 const ATTEMPTS: u32 = 1000;
@@ -32,7 +32,7 @@ const EXTENT_LEN: usize = 64 << 10;
 /// Maximum number of page faults read in one call.
 const EVENTS: usize = 64;
 
-/// `struct uffdio_api`
+/// Argument of the `UFFDIO_API` ioctl: the kernel's `struct uffdio_api`.
 #[repr(C)]
 struct ApiArg {
     api: u64,
@@ -40,7 +40,7 @@ struct ApiArg {
     ioctls: u64,
 }
 
-/// `struct uffdio_poison`
+/// Argument of the `UFFDIO_POISON` ioctl: the kernel's `struct uffdio_poison`.
 #[repr(C)]
 struct PoisonArg {
     start: u64,
@@ -127,11 +127,12 @@ impl Watch {
         self.0.wake(at.0 as *mut _, len).map_err(io_error)
     }
 
-    /// Fills pages in one slot only, without sharing them with other children. Benchmarks use this as a baseline.
+    /// Copies pages into one slot's private memory, so that other children do not share them. Benchmarks use this as a baseline
+    /// for comparison with shared pages.
     #[cfg(feature = "bare")]
     pub(crate) fn place(&self, slot: &Slot, at: HostAddress, bytes: &[u8]) -> (usize, Option<Stop>) {
         assert!(slot.is_mapped() && slot.contains(at, bytes.len()), "only what the slot owns is filled");
-        // SAFETY: guest memory, to which no reference exists.
+        // SAFETY: the destination is guest memory, to which no Rust reference points.
         unsafe { copy_in(&self.0, at.0, bytes) }
     }
 
@@ -151,7 +152,7 @@ impl Watch {
             match error.raw_os_error() {
                 _ if refused == 0 => (start, len) = (start + len, end - start),
                 Some(libc::ESRCH) => return Ok(false),
-                // This page is present.
+                // The page at `start` is already present, so skip it.
                 Some(libc::EEXIST) => start += PAGE_LEN,
                 // The range spans more than one registered mapping, so continue extent by extent.
                 Some(libc::ENOENT) if len > EXTENT_LEN => len = EXTENT_LEN,
@@ -184,7 +185,7 @@ pub(crate) struct Alias {
 /// Reason why placing pages stopped early.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Stop {
-    /// The next page already exists.
+    /// The next page to be placed is already present.
     Exists,
     /// The host, or this process's control group, has no memory left.
     NoMemory,
@@ -206,7 +207,8 @@ impl Alias {
         let alias = Self { watch, range: at..at + len };
         // SAFETY: the mapping is ours; the advice keeps it from processes that we fork, and changes no content.
         unsafe { rustix::mm::madvise(at as *mut _, len, rustix::mm::Advice::LinuxDontFork) }?;
-        // SAFETY: as above. (A huge page would fill absent pages with zeros. EINVAL means that the kernel has no huge pages.)
+        // SAFETY: `alias` owns the mapping, and the advice changes no content. (A huge page would fill absent pages with zeros.
+        // EINVAL means that the kernel has no huge pages.)
         match unsafe { rustix::mm::madvise(at as *mut _, len, rustix::mm::Advice::LinuxNoHugepage) } {
             Ok(()) | Err(rustix::io::Errno::INVAL) => {}
             Err(error) => return Err(error.into()),
@@ -220,7 +222,7 @@ impl Alias {
         let at = self.range.start + usize_of(offset);
         let is_whole = at.is_multiple_of(4096) && bytes.len().is_multiple_of(4096);
         assert!(is_whole && at + bytes.len() <= self.range.end, "whole pages within the file");
-        // SAFETY: our own mapping, to which no reference exists.
+        // SAFETY: the destination is this alias's own mapping, to which no Rust reference points.
         unsafe { copy_in(&self.watch.0, at, bytes) }
     }
 }
@@ -291,7 +293,8 @@ mod tests {
 
     const LEN: u64 = 2 << 20;
 
-    /// Checks that this kernel does what docs/decisions/0011 relies on.
+    /// Checks the kernel behaviour that docs/decisions/0011 relies on: a page placed through one mapping is visible in another,
+    /// and a copy reports a page that is already present.
     #[test]
     fn placed_page_is_shared_and_existing_page_is_reported() {
         let device = Device::open().unwrap();
@@ -303,7 +306,7 @@ mod tests {
         watch.register(&slot, &(0..LEN)).unwrap();
         let at = slot.start().0 + 3 * 4096;
         let reader = std::thread::spawn(move || {
-            // SAFETY: mapped above, until this thread was joined.
+            // SAFETY: `slot` keeps the address mapped until this thread has been joined.
             unsafe { (at as *const u8).read_volatile() }
         });
         let mut touched = Vec::new();
@@ -340,13 +343,13 @@ mod tests {
         watch.register(&slot, &(0..LEN)).unwrap();
         file.write_all_at(&[5; 4096], 4096).unwrap();
         let (at, there) = (slot.start().0, slot.start().0 + 4096);
-        // SAFETY: mapped above, and that page is there.
+        // SAFETY: `slot` maps the address, and the page is present because it was just written to the file.
         assert_eq!(unsafe { (there as *const u8).read_volatile() }, 5);
         let stored = memfd::stored_bytes(&file).unwrap();
         // Access the page through a system call, which gets an error; a direct access would kill the thread.
         let reader = std::thread::spawn(move || {
             let (_reading, mut writing) = io::pipe().unwrap();
-            // SAFETY: mapped above, until this thread was joined.
+            // SAFETY: `slot` keeps the address mapped until this thread has been joined.
             let page = unsafe { std::slice::from_raw_parts(at as *const u8, 1) };
             io::Write::write(&mut writing, page).map_err(|error| error.raw_os_error())
         });
@@ -355,7 +358,7 @@ mod tests {
         assert_eq!(reader.join().unwrap(), Err(Some(libc::EFAULT)));
         drop(watch);
         assert_eq!(memfd::stored_bytes(&file).unwrap(), stored);
-        // SAFETY: as above.
+        // SAFETY: `slot` still maps the address, and the page was not poisoned because it was already present.
         assert_eq!(unsafe { (there as *const u8).read_volatile() }, 5);
     }
 
@@ -369,7 +372,7 @@ mod tests {
         let watch = device.watch().unwrap();
         watch.register(&slot, &(0..LEN)).unwrap();
         let at = slot.start().0;
-        // SAFETY: mapped above, until this thread was joined.
+        // SAFETY: `slot` keeps the address mapped until this thread has been joined.
         let reader = std::thread::spawn(move || unsafe { (at as *const u8).read_volatile() });
         while watch.read(|_| {}).unwrap() == 0 {}
         drop(watch);

@@ -67,7 +67,7 @@ pub(crate) fn live(host: Host, shared: Arc<Shared>) -> ! {
     exit(0)
 }
 
-/// A request to become a child of an image.
+/// The node's request that this worker run a machine forked from an image.
 struct ForkOrder {
     id: types::MachineId,
     image: Vec<u8>,
@@ -86,7 +86,7 @@ struct Watching {
 pub(super) struct Builder {
     pub(super) host: Host,
     pub(super) shared: Arc<Shared>,
-    /// Passes the machine to the main thread.
+    /// Channel on which the builder passes the finished machine to the main thread.
     pub(super) handover: Sender<Box<Control>>,
     pub(super) buffer: Vec<u8>,
 }
@@ -151,7 +151,7 @@ impl Builder {
     fn receive(&mut self) -> Received<ToWorker> {
         match self.shared.channel.receive(&mut self.buffer) {
             Ok(received) => received,
-            // The node has exited, or no longer wants this shell.
+            // The node has closed the channel: it has exited, or no longer needs this worker's shell (pre-built VM).
             Err(channel::ReceiveError::Gone) => exit(0),
             Err(error) => fail_and_exit(&self.shared, &failure("receiving a request", &io::Error::other(error))),
         }
@@ -226,7 +226,7 @@ impl Builder {
 
     /// Warms up the builder by decoding a fork request for an image without memory.
     fn rehearse_order(&self, class: Class, state: &MachineState) {
-        // Touch more of the stack, since real requests are decoded slightly deeper in it.
+        // Fault in an extra 4 KiB of stack, since decoding a real request uses slightly more stack than this warm-up.
         std::hint::black_box(&mut [0u8; 4096]);
         let extents =
             |bytes: u64| u32::try_from(bytes.div_ceil(types::EXTENT_SIZE)).expect("a class's extent count fits in u32");

@@ -29,7 +29,7 @@ pub(crate) struct Received<M> {
 pub(crate) enum ReceiveError {
     #[error("the peer closed the connection")]
     Gone,
-    #[error("receiving failed: {0}")]
+    #[error("cannot receive a message from the peer process: {0}")]
     Io(#[from] io::Error),
     #[error(transparent)]
     Bad(#[from] protocol::BadMessage),
@@ -41,7 +41,7 @@ impl Channel {
         let (a, b) = rustix::net::socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
         let channels = (Self(a), Self(b));
         for channel in [&channels.0, &channels.1] {
-            // Room for two of the largest messages, so that sending one does not block.
+            // Make the send buffer hold two messages of the maximum size, so that sending one message does not block.
             rustix::net::sockopt::set_socket_send_buffer_size(&channel.0, 2 * MESSAGE_SIZE_MAX)?;
         }
         Ok(channels)

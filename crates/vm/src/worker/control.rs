@@ -29,13 +29,13 @@ const CONSOLE_TAIL_BYTES: usize = 4096;
 /// Condition on which a [`Control`] stops serving.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Until {
-    /// Never: the worker exits when its channel closes.
+    /// Keep serving until the channel to the node closes and the worker exits.
     Closed,
-    /// When the machine has been frozen.
+    /// Stop serving once the machine has been frozen.
     Frozen,
 }
 
-/// Times of a fork, on the monotonic clock.
+/// Timing measurements of one fork, taken with the monotonic clock.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ForkTimes {
     pub(super) received_ns: u64,
@@ -66,11 +66,11 @@ pub(super) struct Control {
     unreported: Option<ForkTimes>,
     /// Whether the machine is prepared and its latch has not opened yet.
     awaits_latch: bool,
-    /// Whether the node has requested a report once the latch opens.
+    /// Whether the node has asked to be told that the machine is running once the latch (its start signal) opens.
     is_awaited: bool,
     first_exit_timeout_ms: i64,
     has_reported_end: bool,
-    /// For each vCPU, the command that its probe works on.
+    /// For each vCPU, the probe command that it is executing, if any.
     pending: Vec<Option<Pending>>,
     copying: Option<Captured>,
 }
@@ -108,7 +108,7 @@ impl Control {
         self.awaits_latch = true;
     }
 
-    /// Takes over from the builder.
+    /// Starts controlling the machine after the builder thread has handed it over.
     pub(super) fn begin(&mut self) {
         if self.awaits_latch {
             // The node may start the guest (open the latch) as soon as it has the response. The builder can map memory, so it
@@ -229,7 +229,7 @@ impl Control {
             // `wait_for_request` sends the report, unless it has been sent already.
             ToWorker::Report => self.is_awaited = self.awaits_latch,
             ToWorker::Pause => {
-                // A machine that fails to pause is stopped, which is reported separately.
+                // If pausing fails, the machine stops, and the node learns of that from a separate report.
                 if self.machine.pause().is_ok() {
                     self.send(&FromWorker::Done);
                 }
@@ -247,7 +247,8 @@ impl Control {
                 }
             }
             ToWorker::Connect { port } => {
-                // If the descriptor was lost (too many open files), the node sees its own end closed.
+                // If the socket was dropped on receipt (too many open files), no response is needed: the node sees the
+                // connection close.
                 if let Some(socket) = descriptors.into_iter().next() {
                     self.machine.connect(port, socket);
                 }
@@ -316,7 +317,7 @@ impl Control {
             let message = "the previous freeze is still in progress".to_owned();
             self.send(&FromWorker::NotFrozen(Failure {
                 message,
-                remedy: "freeze again when it has completed".into(),
+                remedy: "retry when the previous freeze has completed".into(),
                 errno: 0,
             }));
             return false;

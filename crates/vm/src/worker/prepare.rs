@@ -57,7 +57,8 @@ impl Builder {
         let core = machine.frame.core.clone();
         core.preallocate_page_tables();
         for at in first {
-            // Fault-around also maps the neighbouring pages that the image has. Addresses outside RAM are ignored.
+            // Read one byte to fault the page in; the kernel also maps resident neighbouring pages. Addresses outside RAM are
+            // ignored.
             machine.memory().read(*at, &mut [0]).unwrap_or_default();
         }
         for page in image.clock_pages() {

@@ -41,13 +41,13 @@ impl Message for FromWorker {}
 pub enum BadMessage {
     #[error("a message is longer than {MESSAGE_SIZE_MAX} bytes, or has more than {DESCRIPTORS_MAX} descriptors")]
     TooLong,
-    #[error("a message has an invalid header")]
+    #[error("a worker protocol message has an invalid header")]
     NoMagic,
-    #[error("a message has version {0}, but this farfork uses version {VERSION}")]
+    #[error("a worker protocol message has version {0}, but this farfork uses version {VERSION}")]
     UnknownVersion(u16),
     #[error("cannot decode a message: {0}")]
     Malformed(postcard::Error),
-    #[error("a message has {0} trailing bytes")]
+    #[error("a worker protocol message has {0} unexpected trailing bytes")]
     TrailingBytes(usize),
 }
 
@@ -128,12 +128,14 @@ pub enum ToWorker {
     Build {
         /// The class of machines that the shell is for.
         class: WireClass,
-        /// Whether a fork is waiting for the shell. If so, steps that only save time later are skipped.
+        /// Whether a fork is already waiting for the shell. If so, the worker skips the warm-up steps that speed up a later
+        /// fork.
         is_awaited: bool,
     },
-    /// Carries the first descriptors of an image's layers if not all fit with [`ToWorker::Fork`].
+    /// Carries the first batch of an image's layer descriptors, when there are too many for one [`ToWorker::Fork`] message.
     Layers,
-    /// Become a child of this image. Carries the (last) descriptors of its layers, in the order of its regions.
+    /// Run a machine forked from this image. Carries the image's layer descriptors in region order, except those already sent
+    /// with [`ToWorker::Layers`].
     Fork {
         /// The machine's ID.
         id: MachineId,
@@ -146,7 +148,7 @@ pub enum ToWorker {
         /// The machine's ID.
         id: MachineId,
     },
-    /// Make an image. For a child, carries a memfd for each region's new layer.
+    /// Freeze the machine into an image. If the machine was forked, the message carries a memfd for each region's new layer.
     Freeze,
     /// Pause the guest.
     Pause,
@@ -156,7 +158,7 @@ pub enum ToWorker {
     Probe {
         /// Index of the vCPU.
         vcpu: u8,
-        /// The command.
+        /// The command for the probe guest to execute.
         command: Command,
     },
     /// Stop a probe command that runs until stopped, including a command inherited from the frozen parent.
@@ -183,8 +185,8 @@ pub enum ToWorker {
         /// node died. False only in the test of this guard.
         keeps_watch: bool,
     },
-    /// Make an image of a child that may be only partially resident: copy the pages that it has written and nothing else.
-    /// Carries a memfd for each region. The node completes the extents.
+    /// Freeze a child whose memory may be only partially resident, copying only the pages that it has written. Carries a memfd
+    /// for each region. The node fills in the remaining pages of each partly written extent.
     FreezePages,
     /// All memory has arrived: close the userfaultfd.
     LetGo,
@@ -209,7 +211,7 @@ pub enum ToWorker {
     BuildGiven {
         /// The class of machines that the shell is for.
         class: WireClass,
-        /// As in [`ToWorker::Build`].
+        /// Whether a fork is already waiting for the shell, as in [`ToWorker::Build`].
         is_awaited: bool,
         /// The CPU that the guest sees.
         cpu: Box<WireCpu>,
@@ -223,8 +225,8 @@ pub enum ToWorker {
         /// Addresses that the guest is expected to touch first.
         first: Vec<GuestAddress>,
     },
-    /// Report that the machine runs even if it has had no VM exit. Needed for a prepared worker, where only the vCPU thread
-    /// sees the latch open.
+    /// Request a [`FromWorker::Running`] report even if the machine has had no VM exit. Needed for a prepared worker, where
+    /// only the vCPU thread sees the latch open.
     Report,
     /// A test-only request.
     #[cfg(feature = "testing")]
@@ -243,14 +245,14 @@ pub enum FromWorker {
     Running {
         /// When the request was received, on the monotonic clock.
         received_ns: u64,
-        /// When the first VM exit was, on the same clock; 0 if there was none so far.
+        /// Time of the first VM exit on the monotonic clock, or 0 if there has been none yet.
         first_ns: u64,
         /// How long mapping the memory took.
         map_ns: u64,
         /// How long restoring the state took.
         restore_ns: u64,
     },
-    /// A request failed. The worker is unusable, unless it was a running machine.
+    /// A request failed. The worker is unusable afterwards, unless its machine was already running.
     Failed(Failure),
     /// An image was made.
     Frozen(Box<WireFrozen>),
@@ -315,11 +317,12 @@ pub struct WireFrozen {
     pub identity_page: Option<GuestAddress>,
     /// The extent map of each region. It refers to the layers of the machine's source image and to the new layer.
     pub maps: Vec<ExtentMap>,
-    /// How long the steps took, in nanoseconds: stall, rest, capture, scan, instant, copy.
+    /// Durations of the freeze in nanoseconds, in this order: the guest's whole stall; its four parts (pausing the vCPUs,
+    /// capturing the state, finding dirty pages, and forking the copier or remapping memory); and the copying after the stall.
     pub took_ns: [u64; 6],
-    /// Pages that the machine had written.
+    /// Number of pages that the machine had written.
     pub dirty_pages: u64,
-    /// Extents that were copied.
+    /// Number of extents that the freeze copied.
     pub copied_extents: u64,
 }
 

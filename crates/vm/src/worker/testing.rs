@@ -19,7 +19,8 @@ pub enum TestOrder {
     ReadHole {
         /// Offset of the byte.
         at: u64,
-        /// Read in a forked process instead, from the worker's own mapping of the first region.
+        /// Whether to read the byte in a forked process, from the worker's mapping of the first region, instead of from the
+        /// file.
         is_forked: bool,
     },
     /// Crash in the given way.

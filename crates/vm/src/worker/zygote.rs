@@ -41,7 +41,7 @@ fn live() -> Result<(), Failed> {
     process::use_single_brk_heap();
     process::reset_fault_handlers();
     raise_oom_score();
-    // The first call resolves how to read the clock, and workers inherit the result.
+    // Read the clock once now, so that workers do not each pay for the one-time setup that the first read performs.
     super::monotonic_ns();
     let channel = Channel::over(std::io::stdin().as_fd().try_clone_to_owned().map_err(|error| ("taking its socket", error))?);
     let null = std::fs::File::open("/dev/null").map_err(|error| ("opening /dev/null", error))?;
@@ -91,7 +91,7 @@ struct Zygote<'a> {
     /// Readable when any worker has exited. One pidfd per worker is avoided, since each new worker would have to close all
     /// earlier ones.
     exits: OwnedFd,
-    /// The numbers of live workers, by PID.
+    /// Maps the PID of each live worker to the number that the node gave the worker.
     children: HashMap<i32, u64>,
 }
 

@@ -74,7 +74,8 @@ fn truncated_image_is_rejected() {
     let file = File::create(&path).unwrap();
     file.write_all_at(&saved.bytes, 0).unwrap();
     let mut dice = fastrand::Rng::with_seed(seed());
-    // Go from the end downwards, since each file is made by truncating the previous file. `quick` tests only some offsets.
+    // Test the lengths from longest to shortest, so that one file can be truncated repeatedly. With `quick` test counts,
+    // lengths of 5,000 bytes and more are only sampled.
     let step = |len: u64| if count(0, 1) == 1 || len < 5000 { 1 } else { dice_step(&mut dice) };
     let lengths = lengths_down_from(saved.bytes.len() as u64, step);
     for len in &lengths {
@@ -215,7 +216,7 @@ fn invalid_machine_state_is_rejected() {
     assert!(matches!(state(&|state| state.push(0)), StateError::TrailingBytes { bytes: 1 }));
     assert!(matches!(state(&Vec::clear), StateError::Malformed { .. }));
     assert!(matches!(state(&|state| state.truncate(state.len() / 2)), StateError::Malformed { .. }));
-    // Any bytes give either a typed error or a state that KVM may then reject.
+    // Decoding arbitrary bytes must give either a typed error or a machine state, which KVM may still reject.
     let mut dice = fastrand::Rng::with_seed(seed());
     for _ in 0..count(200, 3000) {
         let bytes = saved.with_head(|head| {
@@ -250,7 +251,7 @@ fn zero_run_with_a_data_digest_is_rejected() {
         matches!(error, LoadErrorKind::Manifest(ManifestError::NotZero { region: 0, extent }) if extent.0 == 63),
         "{error}"
     );
-    // Without a matching head, the hash page is just corrupt.
+    // If the head still has the old digest of the hash page, the load reports the hash page as corrupt.
     let error = kind(patched.load(&host, &patched.bytes.clone()));
     assert!(matches!(error, LoadErrorKind::HashPage { region: 0, page: 0, .. }), "{error}");
 }

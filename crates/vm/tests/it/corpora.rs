@@ -1,4 +1,4 @@
-//! The corpora of the fuzz targets, replayed and mutated.
+//! Runs the fuzz targets on their saved inputs (corpora), both unchanged and mutated.
 
 use chaos::corpus;
 use vm::fuzzing::TARGETS;
@@ -11,7 +11,8 @@ fn corpora_and_their_mutations_replay() {
     held("mutated inputs for each of the parsers", rounds);
 }
 
-/// Seeds for the corpora, from what this farfork writes: `FARFORK_BLESS=1 cargo nextest run --all-features -E 'test(seeds)'`.
+/// Generates the fuzz corpus seeds from this build's output. To write them to disk, run `FARFORK_BLESS=1 cargo nextest run
+/// --all-features -E 'test(seeds)'`.
 #[test]
 fn corpus_seeds_can_be_regenerated() {
     let host = host();
@@ -30,7 +31,8 @@ fn corpus_seeds_can_be_regenerated() {
     for (name, file, seed) in vm::fuzzing::guest_seeds() {
         corpus::seed(&TARGETS, name, file, &seed);
     }
-    // Each message goes into both corpora: the other parser rejects its variant number or decodes it as a different message.
+    // Add each message to the corpora of both directions (to and from a worker). The parser for the opposite direction rejects
+    // the message or decodes it as a different one.
     let messages = vm::fuzzing::message_seeds(&head.state);
     let messages =
         messages.iter().flat_map(|(name, message)| ["from_worker", "to_worker"].map(|target| (target, *name, message.clone())));

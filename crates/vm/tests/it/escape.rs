@@ -64,7 +64,7 @@ impl Pools {
         Self { pools: BTreeMap::new(), image: None, directory: tempfile::tempdir().unwrap() }
     }
 
-    /// Forks a machine in a jail without these mechanisms.
+    /// Forks a machine in a jail whose `left_out` mechanisms are disabled.
     fn machine(&mut self, left_out: &BTreeSet<Mechanism>, with_groups: bool, is_prepared: bool) -> Result<Arc<Jailed>, String> {
         let count = self.pools.len();
         let key = (left_out.clone(), with_groups, is_prepared);
@@ -84,7 +84,7 @@ impl Pools {
         forked.map(|(machine, _)| Arc::new(machine)).map_err(|error| format!("a fork: {error}"))
     }
 
-    /// Runs an attempt in a jail without these mechanisms.
+    /// Runs an escape attempt in a jail with the given mechanisms disabled.
     fn judge(
         &mut self,
         (number, case, is_prepared): (u16, &Case, bool),
@@ -240,7 +240,8 @@ fn cgroup_blocks_attempts() {
     judge_all("the control group", |case| case.refused_by == Mechanism::ControlGroup, runs);
 }
 
-/// Each mechanism listed in `behind` blocks the attempt when all the others are disabled.
+/// A case's `behind` field lists the jail mechanisms that block its escape attempt before the main one does. Each of them must
+/// block the attempt when all the others are disabled.
 #[test]
 fn each_earlier_mechanism_blocks_on_its_own() {
     let is_layered = |case: &Case| case.behind.len() > 1;

@@ -1,4 +1,4 @@
-//! Many machines in workers: random operations checked against a model, and no leaks whenever a process is killed.
+//! Tests with many machines in workers: random operations must match a model, and killing a process must leak no resources.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::workers::{check, fork, image, pool, who};
 const TIMEOUT: Duration = Duration::from_secs(120);
 const MIB: u64 = 16;
 
-/// Epoch of each work page; 0 for a page of zeros.
+/// Expected memory contents: for each work page, the epoch (pattern number) last written to it, or 0 for a page of zeros.
 type Model = Vec<u64>;
 
 struct Fleet {
@@ -170,7 +170,7 @@ fn verify(machine: &Jailed, model: &[u64], first: u64, count: u64) {
     let mut page = first;
     for same in model[range(first, count)].chunk_by(|a, b| a == b) {
         let pages = same.len() as u64;
-        // Unwritten pages are zero, so the host computes their checksum.
+        // Pages that were never written must be zero: compare the guest's checksum of them with the checksum of zeros.
         if same[0] == 0 {
             let sum = machine.call(0, Command::Checksum { first: work(page), count: pages }).unwrap()[0];
             let zeros = vec![0; usize::try_from(pages * types::PAGE_SIZE).unwrap()];
@@ -217,7 +217,8 @@ struct Resources {
 }
 
 impl Resources {
-    /// Whether nothing has leaked. Counts may be lower, since some resources were still being released at `before`.
+    /// Whether no resource count exceeds its value in `before`. A count may be lower, since some resources were still being
+    /// released when `before` was measured.
     fn is_no_more_than(&self, before: &Self) -> bool {
         let counts = |held: &Self| [held.descriptors, held.threads, held.workers, held.processes, held.groups];
         counts(self).iter().zip(counts(before)).all(|(now, before)| *now <= before)

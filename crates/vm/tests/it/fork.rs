@@ -310,7 +310,7 @@ fn branch_has_only_the_touched_extents() {
     assert_eq!(own, frozen.report.copied_extents * EXTENT_SIZE);
     assert!(frozen.report.copied_extents <= 10 + 4 + 3, "{:?}", frozen.report);
     assert!(frozen.report.copied_extents >= 10 + 4, "{:?}", frozen.report);
-    // For its size on disk, see `save::incremental_save_has_only_the_touched_extents`.
+    // This checks only the image's size in memory. `save::incremental_save_has_only_the_touched_extents` checks sizes on disk.
     let untouched = class_image_bytes(&host);
     assert!(untouched < 8 << 20, "an image of a machine that did nothing takes {untouched} bytes");
 }

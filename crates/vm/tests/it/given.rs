@@ -1,4 +1,4 @@
-//! An image keeps the CPU that its guest saw, on any host that has at least those features.
+//! A guest forked from an image sees the CPU features recorded in the image, on any host that has at least those features.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use vm::probe::Command;
 use crate::bad_input::{Saved, kind};
 use crate::workers::{check, fork, pool};
 
-/// Leaf 1, ECX: a feature that every host of these tests has.
+/// The POPCNT bit in ECX of CPUID leaf 1. Every host that runs these tests has this feature.
 const POPCNT: u32 = 1 << 23;
 
 /// Changes a CPUID table to that of an older host: fewer features and different caches.
@@ -104,7 +104,7 @@ fn version_1_images_run_on_their_original_host() {
     let image = saved.load(host, &old).unwrap();
     let child = &fork(&pool, &image, 1)[0];
     check(child, 40, 1);
-    // A branch of such an image records the table.
+    // A branch of a version 1 image does record a CPUID table.
     let branch = child.freeze().unwrap().image;
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("branch");

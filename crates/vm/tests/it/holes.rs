@@ -40,7 +40,7 @@ fn bytes_that_do_not_verify_are_never_mapped() {
     assert!(pager.state(|state| state.refused.iter().all(|error| matches!(error, PublishError::Wrong { .. }))));
 }
 
-/// Shows that the previous test can detect a wrong byte.
+/// Control for the previous test: with verification disabled, the guest does read the corrupted byte.
 #[test]
 fn without_verification_a_wrong_byte_is_seen() {
     disable_guard(Guard::Verification);

@@ -30,7 +30,7 @@ fn prepared_child_has_the_images_memory_and_its_own_id() {
     for (mib, vcpus) in [(64, 1), (64, 4), (4096, 1)] {
         let image = image(&pool, class(mib, vcpus), 1000);
         prepare(&pool, &image);
-        // One of the workers was prepared.
+        // Of the three workers that this fork uses, one was prepared for the image in advance.
         let forked = pool.fork(&image, &[new_id(), new_id(), new_id()], ForkOptions::default());
         let forked: Vec<_> = forked.into_iter().map(Result::unwrap).collect();
         assert_eq!(forked.iter().filter(|(_, times)| times.was_prepared).count(), 1);
@@ -207,7 +207,7 @@ fn existing_shell_is_prepared_when_the_pool_is_full() {
     let image = image(&pool, class(64, 1), 10);
     pool.expect(class(64, 1), 2);
     assert!(pool.wait_for_shells(class(64, 1), 2, TIMEOUT));
-    // A fork of zero children takes no shell, so there is no room to build another.
+    // Forking zero children leaves the pool full, so the pool must prepare an existing shell instead of building another.
     assert!(pool.fork(&image, &[], ForkOptions::default()).is_empty());
     assert!(pool.wait_for_prepared(&image, TIMEOUT));
     assert!(fork_one(&pool, &image).1.was_prepared);

@@ -46,7 +46,7 @@ pub(crate) struct State {
     /// Whether the pager leaves faults unresolved.
     is_dead: bool,
     is_stopping: bool,
-    /// Every published extent, once per publication.
+    /// Log of the extents that the pager has made resident, as (region, extent). An extent published twice appears twice.
     published: Vec<(usize, ExtentIndex)>,
     pub(crate) refused: Vec<PublishError>,
     /// Corrupts the data that is served.
@@ -220,7 +220,7 @@ fn child_runs_before_its_memory_arrives_and_siblings_share_it() {
     assert!(pager.state(|state| state.refused.is_empty()));
 }
 
-/// Oracle test: 32 concurrent children with random touches, writes, branches and evictions.
+/// Checks guest memory against the image while 32 children run with random reads, writes, branches and evictions.
 #[test]
 fn memory_equals_the_image_under_streaming_eviction_and_branching() {
     let mut dice = fastrand::Rng::with_seed(seed());
@@ -307,7 +307,7 @@ fn a_settled_host_image_is_an_ordinary_image() {
     // The child can be branched, and saved with the original digest.
     let branch = before.freeze().unwrap().image;
     check(&fork(&pool, &branch, 1)[0], PAGES, 7);
-    // Branches use a copier again, which the worker may now fork.
+    // With all memory resident, the worker may fork again, so a freeze copies dirty pages in a forked copier process.
     let fill = Command::Fill { first: probe::first_work_page(), count: 1, epoch: 7 };
     before.call(0, fill).unwrap();
     let frozen = before.freeze().unwrap();
@@ -338,7 +338,7 @@ fn a_child_is_paused_branched_and_killed_while_its_source_is_dead() {
     child.post(1, Command::Verify { first: types::PageIndex(probe::first_work_page().0 + 1500), count: 10, epoch: 7 }).unwrap();
     let frozen = child.freeze().unwrap();
     assert!(frozen.report.dirty_pages >= 400 && frozen.report.copied_extents >= 18, "{:?}", frozen.report);
-    // The freeze fetched no pages, so the branch also still depends on absent memory (it is unsettled).
+    // The freeze fetched no pages, so the branch's image still depends on memory that has not arrived.
     assert_eq!(host_image.resident().resident_bytes, resident.resident_bytes);
     assert!(frozen.image.unsettled().is_some());
     let branches = fork(&pool, &frozen.image, 2);

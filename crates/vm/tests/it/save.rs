@@ -71,7 +71,7 @@ fn a_branch_is_saved_whole_and_names_its_parents() {
     assert_eq!(Probe::of(&child).verify(types::PageIndex(first.0 + 100), 600, 3).unwrap(), None);
 }
 
-/// A branch on disk has only its touched extents, and shares the rest with its base again after loading.
+/// A saved branch stores only the extents that it modified. After loading, it shares the other extents with its base image.
 #[test]
 fn incremental_save_has_only_the_touched_extents() {
     let host = host();

@@ -58,7 +58,8 @@ fn a_changed_register_is_noticed() {
     Probe::of(&parent).set_buffer(&buffer).unwrap();
     parent.resume();
     let [changed, ..] = Probe::of(&parent).stop(pending).unwrap();
-    // Vector registers are 32 bytes apart in the buffer, so with 16-byte registers the last byte belongs to none.
+    // The buffer reserves 32 bytes per vector register. With 16-byte registers, its last byte is padding, so changing that byte
+    // is not detected.
     assert_eq!(changed, if vector_bytes() == 32 { 3 } else { 2 });
 }
 

@@ -114,7 +114,7 @@ fn branch_of_a_writing_child_is_consistent() {
     for _ in 0..5 {
         let frozen = child.freeze().unwrap();
         assert!(frozen.report.dirty_pages >= 1 && frozen.report.copied_extents >= 1, "{:?}", frozen.report);
-        // The branch goes on writing until it is told to stop, and what it writes is in order.
+        // The branch continues its parent's write loop until it is told to stop, and its memory stays consistent.
         let branch = fork(&pool, &frozen.image, 1).remove(0);
         assert!(branch.stop(0).is_ok());
         let verify = Command::Verify { first: types::PageIndex(probe::first_work_page().0 + 500), count: 1500, epoch: 7 };
@@ -141,7 +141,7 @@ fn machine_without_exits_is_reported_as_running() {
 fn an_image_of_many_layers_is_forked() {
     let pool = pool();
     let mut image = image(&pool, class(64, 1), 4000);
-    // Each branch writes one extent that none before it has, so that the image needs a layer for each.
+    // Each branch writes an extent that no earlier branch wrote, so the final image needs one layer per branch.
     let depth = 260;
     for round in 0..depth {
         let child = fork(&pool, &image, 1).remove(0);
@@ -213,7 +213,7 @@ fn a_child_over_its_limit_ends_and_its_siblings_do_not() {
     let all = Command::Fill { first: probe::first_work_page(), count: probe::work_pages(class(256, 1).memory()), epoch: 3 };
     greedy.post(0, all).unwrap();
     assert_eq!(ended(&greedy), Reason::Oom);
-    // Without an explicit limit, the same work succeeds, and so do branches on top of it.
+    // Without an explicit memory limit, the sibling can write all of its memory and be branched repeatedly.
     sibling.call(0, all).unwrap();
     for _ in 0..3 {
         sibling.freeze().unwrap();
@@ -281,7 +281,7 @@ fn a_stopped_pool_refuses_and_leaves_no_worker() {
     assert!(matches!(error, PoolError::Stopping), "{error}");
 }
 
-/// A shell restores only what differs from its initial state, so this checks that nothing is missed.
+/// A worker restores only the registers that differ from its shell's initial state. This checks that none is missed.
 #[test]
 fn a_child_has_every_register_of_its_image() {
     let pool = pool();

@@ -24,13 +24,13 @@ impl Attention {
     pub const INTERRUPT: u32 = 1;
     /// An NMI, INIT or SIPI is pending in [`take_signal`](super::CpuSocket::take_signal). The board sets and clears this bit.
     pub const SIGNAL: u32 = 1 << 1;
-    /// The [`deadline`](Self::deadline) has moved earlier and must be re-read. Cleared by the consumer.
+    /// The [`deadline`](Self::deadline) has moved earlier and must be re-read. Cleared by the thread that handles the request.
     pub const TIMER: u32 = 1 << 2;
-    /// The vCPU must exit the guest. Cleared by the consumer.
+    /// The vCPU must exit the guest. Cleared by the thread that handles the request.
     pub const KICK: u32 = 1 << 3;
-    /// Memory with decoded instructions has been modified. Cleared by the consumer.
+    /// Guest memory that holds decoded instructions has been modified. Cleared by the thread that handles the request.
     pub const CODE: u32 = 1 << 4;
-    /// The TLB must be flushed. Cleared by the consumer.
+    /// The TLB must be flushed. Cleared by the thread that handles the request.
     pub const TRANSLATIONS: u32 = 1 << 5;
     /// The vCPU thread is waiting. Internal to this type.
     const WAITING: u32 = 1 << 31;

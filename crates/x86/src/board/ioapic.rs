@@ -14,7 +14,7 @@ pub struct IoApicState {
     pub ioregsel: u32,
     /// IOAPIC ID, in bits 0 to 3.
     pub id: u32,
-    /// Asserted lines, excluding edges that were already delivered.
+    /// Bitmap of asserted input lines, excluding edge-triggered lines whose interrupt was already delivered.
     pub irr: u32,
     /// The redirection entries.
     pub redirtbl: [u64; IO_APIC_LINES],
@@ -24,14 +24,14 @@ pub struct IoApicState {
 #[derive(Clone, Debug)]
 pub struct IoApic {
     state: IoApicState,
-    /// Lines whose last edge was delivered.
+    /// Bitmap of edge-triggered lines whose latest interrupt has been delivered.
     delivered: u32,
 }
 
 const REMOTE_IRR: u64 = 1 << 14;
 const LEVEL: u64 = 1 << 15;
 const MASKED: u64 = 1 << 16;
-/// Delivery status and remote IRR.
+/// The bits of a redirection entry that the guest cannot write: delivery status and remote IRR.
 const READ_ONLY: u64 = 1 << 12 | REMOTE_IRR;
 const VERSION: u32 = 0x0017_0011;
 
@@ -140,7 +140,7 @@ impl IoApic {
             *entry &= !REMOTE_IRR;
             return None;
         }
-        // An earlier edge delivery does not apply to a level-triggered line.
+        // The line is level-triggered now, so forget any interrupt that it delivered while it was edge-triggered.
         self.delivered &= !(1 << line);
         self.serve_if_up(line)
     }

@@ -15,7 +15,7 @@ pub struct LapicState {
 /// Side effect of a LAPIC write, which the board must carry out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// Nothing.
+    /// The write has no effect outside this LAPIC.
     Nothing,
     /// EOI of a level-triggered interrupt: forward it to the IOAPIC.
     End(u8),
@@ -36,7 +36,7 @@ pub struct Lapic {
     errors: u32,
 }
 
-/// Registers by their offset / 16.
+/// LAPIC register indexes: each register's byte offset in the LAPIC page, divided by 16.
 mod register {
     pub(super) const ID: usize = 0x02;
     pub(super) const VERSION: usize = 0x03;
@@ -296,7 +296,8 @@ impl Lapic {
         self.update_priority();
     }
 
-    /// Handles a rising edge on a local line. Accepts a fixed interrupt directly, and returns other delivery modes.
+    /// Handles a rising edge on a local interrupt line, whose LVT register has index `vector`. A fixed interrupt is accepted
+    /// here; any other delivery mode is returned for the caller to deliver.
     fn local(&mut self, vector: usize) -> Option<Delivery> {
         let entry = self.registers[vector];
         if entry & MASKED != 0 || !self.is_on {
@@ -360,7 +361,7 @@ impl Lapic {
         let is_new = self.errors & bit == 0;
         self.errors |= bit;
         let entry = self.registers[LVT_ERROR];
-        // A vector below 16 would cause another error.
+        // Raise the error interrupt only if its vector is at least 16: a lower vector would itself be an error.
         if is_new && entry & MASKED == 0 && entry & 0xF0 != 0 {
             self.accept(entry.to_le_bytes()[0], false);
         }

@@ -3,9 +3,9 @@
 /// An interrupt message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Message {
-    /// Destination.
+    /// The local APICs that receive the message.
     pub target: Target,
-    /// Delivery mode.
+    /// The kind of interrupt to deliver, such as fixed, NMI or INIT.
     pub delivery: Delivery,
     /// Vector, if the delivery mode uses one.
     pub vector: u8,
@@ -37,9 +37,9 @@ pub enum Delivery {
     Lowest,
     /// A non-maskable interrupt.
     Nmi,
-    /// INIT.
+    /// INIT: resets the target CPU.
     Init,
-    /// SIPI: start at vector * 4096.
+    /// Startup IPI (SIPI): the target CPU starts executing at physical address vector * 4096.
     Start,
     /// ExtINT: the PICs supply the vector.
     ExtInt,

@@ -43,7 +43,7 @@ pub const IO_APIC_ADDRESS: u64 = 0xFEC0_0000;
 /// Size of the IOAPIC's registers in bytes.
 pub const IO_APIC_SIZE: u64 = 0x100;
 
-/// The board of one machine.
+/// The interrupt controllers and timers of one machine.
 #[derive(Debug)]
 pub struct Board {
     rate: TscRate,
@@ -66,7 +66,7 @@ impl Board {
         })
     }
 
-    /// Returns the socket of CPU `index`, or `None` if there is no such CPU.
+    /// Returns the handle through which CPU `index` uses the board, or `None` if there is no such CPU.
     #[must_use]
     pub fn socket(self: &Arc<Self>, index: usize) -> Option<CpuSocket> {
         CpuSocket::new(self, index)
@@ -102,7 +102,7 @@ impl Board {
     /// Reads 1, 2 or 4 bytes from an I/O port; string I/O calls this once per element. Returns false, leaving `data` unchanged,
     /// if the port does not belong to the board.
     pub fn read_port(&self, port: u16, data: &mut [u8], now: Tsc) -> bool {
-        // As on the bus: each byte of a wider access is an access to the next port.
+        // As on real hardware, a multi-byte access is split into one-byte accesses to consecutive ports.
         if !is_port(port) {
             return false;
         }
@@ -177,7 +177,7 @@ impl Board {
         self.update_next_tick(&pit);
     }
 
-    /// Advances the PIT. Called by CPU 0.
+    /// Raises the PIT's interrupt if it is due at `now`. Called by CPU 0.
     fn advance_pit(&self, now: Tsc) {
         let mut pit = self.pit.lock();
         if pit.advance(self.rate.nanoseconds(now.0)) {

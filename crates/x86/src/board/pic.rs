@@ -101,7 +101,7 @@ impl Pics {
     /// Restores a saved state.
     pub fn restore(&mut self, state: &[PicState; 2]) {
         self.chips = *state;
-        // Mask the untrusted value, since it is added to line numbers.
+        // Limit `priority_add` to 0..=7: it comes from an untrusted saved state and is added to line numbers.
         self.chips.iter_mut().for_each(|chip| chip.priority_add &= 7);
         self.cascade();
     }
@@ -158,7 +158,7 @@ impl PicState {
         }
     }
 
-    /// Returns the best priority rank among `lines`; 0 is the highest priority.
+    /// Returns the rank of the highest-priority line in the bitmap `lines`. Rank 0 is the highest priority.
     fn rank(&self, lines: u8) -> Option<u8> {
         (0..8).find(|rank| lines >> self.line_of(*rank) & 1 == 1)
     }

@@ -16,14 +16,15 @@ pub struct PitChannelState {
     pub mode: u8,
     pub bcd: u8,
     pub gate: u8,
-    /// Load time in nanoseconds. It is specific to each machine, so a restored channel restarts its period, as under KVM.
+    /// Time at which the count was loaded, in nanoseconds. It is ignored on restore, so a restored channel restarts its period,
+    /// as under KVM.
     pub count_load_time: i64,
 }
 
 /// PIT state, matching KVM's `kvm_pit_state2`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PitState {
-    /// The channels.
+    /// State of the PIT's three counter channels.
     pub channels: [PitChannelState; 3],
     /// Bit 1 is set if the speaker is on. Other bits are preserved.
     pub flags: u32,
@@ -169,7 +170,7 @@ impl PitChannelState {
         matches!(self.mode, 2 | 3)
     }
 
-    /// Returns the loaded count, clamped so that a corrupt state is still valid.
+    /// Returns the channel's period in ticks: its loaded count, clamped to the valid range in case a saved state is corrupt.
     fn period(&self) -> u64 {
         u64::from(self.count).clamp(1, 0x1_0000)
     }
@@ -269,7 +270,7 @@ impl PitChannelState {
         }
     }
 
-    /// Writes a count byte. Returns whether this completed and loaded the count.
+    /// Writes one byte of a new count. Returns whether the count is now complete and has been loaded into the channel.
     fn write(&mut self, value: u8, now: u64) -> bool {
         let count = match self.write_state {
             LOW => u32::from(value),

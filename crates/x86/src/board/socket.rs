@@ -14,7 +14,7 @@ pub struct CpuSocket {
     attention: Arc<Attention>,
 }
 
-/// An event other than a vectored interrupt.
+/// An event sent to a CPU that is not an ordinary vectored interrupt: INIT, SIPI or NMI.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Signal {
     /// Reset, then wait for [`Start`](Self::Start). The local APIC has been reset.
@@ -71,7 +71,7 @@ impl CpuSocket {
         self.slot().with(Cpu::take_signal)
     }
 
-    /// Queues a signal from [`take_signal`](Self::take_signal) or from a saved state.
+    /// Makes a signal pending again, after [`take_signal`](Self::take_signal) removed it or when a saved state is restored.
     pub fn put_signal(&self, signal: Signal) {
         let (delivery, vector) = match signal {
             Signal::Init => (Delivery::Init, 0),
@@ -254,7 +254,7 @@ impl CpuSlot {
 }
 
 impl Cpu {
-    /// Receives a message or an event from a local line.
+    /// Delivers an interrupt to this CPU, from an APIC message or from one of its LAPIC's local interrupt lines.
     pub(super) fn take(&mut self, delivery: Delivery, vector: u8, is_level: bool) {
         match delivery {
             Delivery::Fixed | Delivery::Lowest => self.lapic.accept(vector, is_level),
@@ -265,7 +265,7 @@ impl Cpu {
                 self.start = None;
             }
             Delivery::Start => self.start = Some(vector),
-            // The PICs are wired to LINT0 alone.
+            // Ignore ExtINT messages: interrupts from the PICs reach a CPU only through its LINT0 line.
             Delivery::ExtInt => {}
         }
     }

@@ -24,7 +24,7 @@ impl Mode {
 pub(super) struct Timer {
     rate: TscRate,
     mode: Mode,
-    /// Nanoseconds for each count: 1 to 128.
+    /// Nanoseconds per decrement of the timer's count: 1 to 128.
     divide: u64,
     initial_count: u32,
     /// Next expiry, or `None` while the timer is stopped.

@@ -28,8 +28,8 @@ const LONGEST: usize = 15;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Key {
     at: u64,
-    /// For a page-crossing instruction, the address of its second page. Otherwise 1 for a single instruction and 0 for a whole
-    /// block.
+    /// Distinguishes blocks that start at the same address: 0 for a whole block, 1 for a single instruction, or, for an
+    /// instruction that crosses a page boundary, the guest-physical address of its second page.
     more: u64,
 }
 
@@ -55,7 +55,7 @@ impl Hasher for AddressHasher {
 #[derive(Debug, Default)]
 pub(crate) struct Blocks {
     arena: Arena,
-    /// `None` marks an address whose first instruction crosses a page boundary.
+    /// The decoded blocks by key. `None` marks an address whose first instruction crosses a page boundary.
     found: HashMap<Key, Option<At>, BuildHasherDefault<AddressHasher>>,
     /// Keys of the blocks decoded from each page.
     pages: HashMap<u64, Vec<Key>, BuildHasherDefault<AddressHasher>>,
@@ -127,7 +127,7 @@ impl Cpu {
             return self.stop(crate::cpu::Event::CodeOutside(physical));
         };
         self.wait_for_page(place, false)?;
-        // Mark before reading, so that every later write is detected.
+        // Mark the bytes as code before reading them, so that every later write to them invalidates the decoded block.
         if self.memory.code().mark(physical, bytes.len() as u64) {
             self.tlb.revoke_write_access(physical & !0xFFF);
             self.memory.code().revoke_write_access(self.index);
@@ -164,7 +164,8 @@ impl Cpu {
         let at = if decoded.count > 0 {
             Some(self.keep(key, &mut decoded, next))
         } else {
-            // `None` entries take no arena space, so they need their own limit.
+            // The `None` entries of `found` take no space in the arena, so a full arena does not bound them. Limit the map's
+            // size too.
             if self.blocks.found.len() > ENTRIES_MAX {
                 self.flush_code();
             }
@@ -240,7 +241,7 @@ impl Cpu {
         }
     }
 
-    /// Flushes all decoded code. No chain may be running.
+    /// Discards all decoded code. Must not be called while a chain of decoded blocks is executing.
     pub(crate) fn flush_code(&mut self) {
         self.blocks.clear();
         self.jumps.flush(true);
@@ -257,7 +258,7 @@ impl Cpu {
         self.flush_code();
         self.blocks.arena.release_memory();
         self.jumps.release_memory();
-        // Release the indexes too.
+        // Also free the hash maps that index the blocks.
         (self.blocks.found, self.blocks.pages) = Default::default();
         release_memory();
     }
@@ -276,7 +277,8 @@ impl Cpu {
         self.invalidate_page(physical & !0xFFF);
         self.memory.code().changed(physical, Some(self.index));
         let mut next = op;
-        // Stop at an operation that ends its block (nonzero `count`): its successor is invalidated with its own block.
+        // Look for the first operation of the next instruction, but stop at the end of the block (nonzero `count`). A following
+        // block needs no marking here: if it was modified, it has been invalidated as a whole.
         while next.count == 0 {
             next = next.next();
             if next.start != op.start {
@@ -323,7 +325,7 @@ pub fn prepare() {
     std::hint::black_box(Decoder::with_ip(64, &[0x90], 0, OPTIONS).decode());
 }
 
-/// Returns the distance from `rip` to the end of the last decoded instruction.
+/// Returns the number of bytes from `rip` to the end of the last decoded instruction.
 fn last_end(decoded: &Decoded, rip: u64) -> u64 {
     decoded.ops.last().map_or(0, |op| u64::from(op.start) + u64::from(op.length) - (rip & 0xFFF))
 }

@@ -73,12 +73,12 @@ impl CodeMap {
         self.pages.get((at >> 12) as usize)
     }
 
-    /// Whether there is code in the page.
+    /// Whether the page that contains guest-physical address `at` holds decoded code.
     pub(crate) fn has_any(&self, at: u64) -> bool {
         self.page(at).is_some_and(|lines| lines.load(Ordering::Relaxed) != 0)
     }
 
-    /// Whether there is code in these bytes of a page.
+    /// Whether the `length` bytes at `at`, which lie within one page, overlap a 64-byte line that holds decoded code.
     pub(crate) fn has(&self, at: u64, length: u64) -> bool {
         self.page(at).is_some_and(|lines| lines.load(Ordering::Acquire) & mask(at, length) != 0)
     }
@@ -88,7 +88,7 @@ impl CodeMap {
         self.page(at).is_some_and(|lines| lines.fetch_or(mask(at, length), Ordering::SeqCst) == 0)
     }
 
-    /// Prefaults the part of the map that every guest uses. Nothing may be marked yet.
+    /// Faults in the start of the code map, which every guest uses. Call this only before any code has been marked.
     pub(crate) fn fetch(&self) {
         if let Some(lines) = self.page(0) {
             lines.store(0, Ordering::Relaxed);
@@ -122,7 +122,7 @@ impl CodeMap {
     }
 }
 
-/// Returns the line mask of a byte range within one page.
+/// Returns a bitmask of the 64-byte lines that a byte range within one page overlaps.
 fn mask(at: u64, length: u64) -> u64 {
     let first = (at & 0xFFF) >> 6;
     let last = ((at & 0xFFF) + length.max(1) - 1).min(0xFFF) >> 6;

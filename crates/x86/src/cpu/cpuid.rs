@@ -30,7 +30,7 @@ pub const LEAVES: &[Answer] = &[
     ([4, 2], [0x0000_0143, 0x01C0_003F, 0x0000_0FFF, 0x0000_0001]),
     // ARAT: the APIC timer keeps running in sleep states.
     ([6, 0], [0x0000_0004, 0, 0, 0]),
-    // ERMS: REP MOVS and REP STOS process a page at a time.
+    // Advertises ERMS (fast string operations), since this CPU executes REP MOVS and REP STOS a page at a time.
     ([7, 0], [0, 1 << 9, 0, 0]),
     // The "KVMKVMKVM" signature, to advertise kvmclock.
     ([0x4000_0000, 0], [0x4000_0010, 0x4B4D_564B, 0x564B_4D56, 0x0000_004D]),
@@ -41,9 +41,9 @@ pub const LEAVES: &[Answer] = &[
     ([0x8000_0002, 0], [0x6672_6166, 0x206B_726F, 0x7466_6F73, 0x6572_6177]), // "farfork software"
     ([0x8000_0003, 0], [0x5550_4320, 0x3878_2820, 0x3436_2D36, 0x2932_7620]), // " CPU (x86-64 v2)"
     ([0x8000_0004, 0], [0, 0, 0, 0]),
-    // The L2 cache again in AMD's format, which OpenBLAS reads.
+    // Describes the L2 cache in AMD's format as well, because OpenBLAS reads this leaf.
     ([0x8000_0006, 0], [0, 0, 0x0800_6040, 0]),
-    // Invariant TSC.
+    // Advertises an invariant TSC, which ticks at a constant rate in all power states.
     ([0x8000_0007, 0], [0, 0, 0, 1 << 8]),
     ([0x8000_0008, 0], [PHYSICAL_BITS | 48 << 8, 0, 0, 0]),
 ];

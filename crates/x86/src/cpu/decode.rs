@@ -13,9 +13,10 @@ pub(crate) struct Decoded {
     pub(crate) ops: Vec<Op>,
     /// Number of instructions in the block.
     pub(crate) count: u8,
-    /// Whether the last operation leaves the block.
+    /// Whether the block is complete, because its last operation transfers control out of it.
     pub(crate) is_over: bool,
-    /// Limit on the number of instructions, if an instruction has set one.
+    /// Maximum number of instructions in this block. Set by an instruction with an interrupt shadow, such as STI, so that the
+    /// block ends one instruction later.
     pub(crate) at_most: Option<u8>,
     /// Whether the block already has the operation that checks that SSE is enabled.
     pub(crate) has_vectors: bool,
@@ -31,11 +32,11 @@ pub(crate) struct Decoded {
 pub(crate) struct Operands {
     /// Size of the first operand in bytes.
     pub(crate) size: u8,
-    /// Operand locations, [`RR`] to [`MI`]. A single operand uses RR, MR or RI.
+    /// Whether each operand is a register, memory or an immediate: one of [`RR`] to [`MI`]. A single operand uses RR, MR or RI.
     pub(crate) kind: u8,
 }
 
-/// Flag in `detail` of an address computation: the address size is 32 bits.
+/// Flag in the `detail` field of an operation that computes an address: the instruction uses 32-bit addressing.
 const NARROW: u8 = 1;
 
 impl Decoded {
@@ -159,7 +160,7 @@ impl Decoded {
             Register::None => (Reg::ZERO, instruction.memory_displacement64()),
             base => (place_of(base), instruction.memory_displacement64()),
         };
-        // The XLAT handler adds AL itself.
+        // Omit AL as an index register: only XLAT uses it, and the XLAT handler adds AL itself.
         let index = if matches!(index, Register::None | Register::AL) { Reg::ZERO } else { place_of(index) };
         let shift = instruction.memory_index_scale().trailing_zeros().to_le_bytes()[0];
         let op = Op { base, index, shift, ..op };
@@ -191,7 +192,7 @@ fn compute_address(cpu: &mut crate::cpu::Cpu, op: crate::sys::code::At) {
     op.next().run(cpu);
 }
 
-/// An operation without memory operand.
+/// Builds an operation for the instruction without decoding a memory operand.
 pub(crate) fn bare(instruction: &Instruction, handler: Handler) -> Op {
     Op {
         handler: handler.into(),
@@ -199,7 +200,7 @@ pub(crate) fn bare(instruction: &Instruction, handler: Handler) -> Op {
         displacement: 0,
         start: (instruction.ip() & 0xFFF) as u16,
         length: instruction.len() as u8,
-        // Stack accesses fault like a memory operand based on RSP.
+        // Give stack instructions RSP as their base, so that a non-canonical stack address raises #SS instead of #GP.
         base: if instruction.stack_pointer_increment() == 0 { Reg::ZERO } else { Reg::RSP },
         index: Reg::ZERO,
         shift: 0,
@@ -222,7 +223,7 @@ pub(crate) fn segment_of(instruction: &Instruction) -> Reg {
 /// Whether the memory operand's address has 32 bits.
 pub(crate) fn has_narrow_address(instruction: &Instruction) -> bool {
     let (base, index) = (instruction.memory_base(), instruction.memory_index());
-    // Without registers, only the displacement size shows the address size.
+    // If the address has neither a base nor an index register, infer the address size from the size of the displacement.
     let has_none = base == Register::None && index == Register::None;
     base.size() == 4 || index.size() == 4 || has_none && instruction.memory_displ_size() == 4
 }

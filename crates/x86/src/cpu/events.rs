@@ -1,6 +1,6 @@
 //! Events that end a chain of operations, and exits that end a run of the CPU.
 
-/// Reason why a chain ended, other than to look up the block at RIP.
+/// Reason why a chain (a sequence of linked blocks) returned to the run loop, other than to look up the next block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Event {
     None,
@@ -11,7 +11,7 @@ pub(crate) enum Event {
         vector: u8,
         length: u8,
     },
-    /// HLT.
+    /// The guest executed HLT.
     Halt,
     /// The instruction must be restarted: the thread was kicked while it waited for a page.
     Restart,
@@ -26,7 +26,7 @@ pub(crate) enum Event {
     Unimplemented(u16),
 }
 
-/// A fault, with its error code where it has one.
+/// A CPU exception, with its error code if it has one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Exception {
     Divide,
@@ -76,6 +76,6 @@ pub struct Stuck {
     pub rip: u64,
     /// The instruction's bytes, as far as they can be read.
     pub code: Vec<u8>,
-    /// The reason.
+    /// Description of why the instruction cannot be executed.
     pub why: &'static str,
 }

@@ -4,7 +4,7 @@ use crate::board::Tsc;
 use crate::cpu::watch::WatchKind;
 use crate::cpu::{Cpu, Event, Exit};
 
-/// Target of an access.
+/// The I/O port or MMIO address of a device access.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Target {
     Port(u16),
@@ -23,7 +23,7 @@ struct Access {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Accesses {
     done: Vec<Access>,
-    /// Number of completed accesses that the current attempt has replayed.
+    /// Number of already completed device accesses whose results the restarted instruction has consumed so far.
     replayed: usize,
     outstanding: Option<Access>,
 }
@@ -41,7 +41,7 @@ impl Accesses {
         !self.done.is_empty()
     }
 
-    /// Returns whether there are completed accesses, without starting an attempt.
+    /// Returns whether the current instruction has completed any device access. Does not reset the replay position.
     pub(crate) fn has_completed(&self) -> bool {
         !self.done.is_empty()
     }
@@ -52,7 +52,7 @@ impl Accesses {
         self.replayed = 0;
     }
 
-    /// Returns the exit for the outstanding access.
+    /// Returns the [`Exit`] that asks the caller to perform the outstanding device access.
     pub(crate) fn exit(&mut self) -> Exit<'_> {
         let access = self.outstanding.as_mut().expect("a device access is outstanding");
         let data = &mut access.data[..usize::from(access.size)];

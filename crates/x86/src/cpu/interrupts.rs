@@ -165,7 +165,7 @@ impl Cpu {
         Some(())
     }
 
-    /// Writes 8 bytes outside any operation, as interrupt delivery does.
+    /// Writes 8 bytes to guest memory when no decoded operation is executing, for example to push an interrupt frame.
     pub(crate) fn store_without_op(&mut self, at: u64, value: u64) -> Option<()> {
         match self.tlb.find::<8, true>(at) {
             Some(place) => {

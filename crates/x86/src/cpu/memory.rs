@@ -61,7 +61,7 @@ impl Cpu {
         }
     }
 
-    /// Writes `SIZE` bytes, in the operation `op`.
+    /// Writes `SIZE` bytes to linear address `at` on behalf of the operation `op`.
     #[inline(always)]
     pub(crate) fn store<const SIZE: u8>(&mut self, op: At, at: u64, value: u64) -> Option<()> {
         match self.tlb.find::<SIZE, true>(at) {
@@ -86,7 +86,7 @@ impl Cpu {
         }
     }
 
-    /// Writes 16 bytes, all or none.
+    /// Writes 16 bytes to linear address `at`. If any byte would fault, none is written.
     #[inline(always)]
     pub(crate) fn store_wide(&mut self, op: At, at: u64, value: [u64; 2]) -> Option<()> {
         match self.tlb.find::<16, true>(at) {

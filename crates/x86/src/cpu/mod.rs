@@ -54,15 +54,15 @@ use crate::sys::time::host_tsc;
 pub struct Cpu {
     pub(crate) regs: Regs,
     pub(crate) flags: Flags,
-    /// Instructions that the chain may still execute before timers are checked.
+    /// Number of instructions that may still execute before control returns to the run loop to check the timers.
     pub(crate) budget: i32,
-    /// Attention bits that end a chain.
+    /// The attention bits (requests to this vCPU) that make execution return to the run loop after the current block.
     pub(crate) attention_mask: u32,
     pub(crate) depth: Depth,
     pub(crate) attention: Arc<Attention>,
     /// A jump that is not linked yet, and its target address.
     pub(crate) unlinked: Option<(At, u64)>,
-    /// Address of the next instruction, between chains.
+    /// Address of the next instruction. Up to date only in the run loop, not while decoded blocks are executing.
     pub(crate) rip: u64,
     pub(crate) event: Event,
     pub(crate) jumps: Jumps,
@@ -195,7 +195,7 @@ impl Cpu {
                 return ExitReason::Kicked;
             }
             self.apply_invalidations();
-            // An instruction with a completed device access must finish first.
+            // Before handling any event, finish an instruction that has already completed a device access.
             let traps = self.system.rflags & rflags::TRAP != 0 && self.pending.is_none();
             if self.accesses.is_under_way() || self.has_shadow || traps {
                 self.run_one();
@@ -236,7 +236,7 @@ impl Cpu {
                 from.set_link(next);
             }
             next.run(self);
-            // RF applies to one instruction and is not read within a chain.
+            // Clear the resume flag (RF) now: it applies to only one instruction, and no handler in the chain reads it.
             self.system.rflags &= !rflags::RESUME;
             self.executed += (BUDGET - self.budget).unsigned_abs() as u64;
         }
@@ -394,7 +394,8 @@ impl Cpu {
                 if is_idle {
                     self.release_code();
                 }
-                // Return without sleeping, since `now` is stale.
+                // Return without sleeping: the idle check may have taken time, so a timeout computed from `now` would be too
+                // long.
                 return;
             }
             until = until.min(next_check);
@@ -409,7 +410,7 @@ impl Cpu {
         self.attention_mask = if self.system.takes_interrupts() { u32::MAX } else { !Attention::INTERRUPT };
     }
 
-    /// Ends a chain at the start of the operation's instruction.
+    /// Makes execution return to the run loop with RIP at the start of `op`'s instruction.
     #[cold]
     pub(crate) fn leave_at(&mut self, op: At) {
         self.rip = self.regs.get::<8>(Reg::PAGE).wrapping_add(u64::from(op.start));

@@ -54,7 +54,7 @@ pub(crate) const SS: usize = 2;
 pub(crate) const FS: usize = 4;
 pub(crate) const GS: usize = 5;
 
-/// Everything that is neither a general nor a floating-point register.
+/// The CPU's system state: all registers other than the general-purpose and floating-point registers.
 #[derive(Clone, Debug)]
 pub(crate) struct System {
     /// RFLAGS without the arithmetic flags.
@@ -66,7 +66,7 @@ pub(crate) struct System {
     pub(crate) efer: u64,
     /// Current privilege level.
     pub(crate) privilege: u8,
-    /// The bases of FS and GS are in the register file.
+    /// The six segment registers. The bases of FS and GS are kept in the register file instead.
     pub(crate) segments: [Segment; 6],
     pub(crate) ldt: Segment,
     pub(crate) task: Segment,
@@ -301,7 +301,7 @@ impl Cpu {
     }
 
     pub(crate) fn set_cr0(&mut self, value: u64) -> Option<()> {
-        // This CPU never leaves long mode.
+        // Reject invalid CR0 values, and values that disable protected mode or paging, since this CPU supports only long mode.
         let is_write_through = value & (cr0::NOT_WRITE_THROUGH | cr0::CACHE_DISABLED) != cr0::NOT_WRITE_THROUGH;
         if value & (cr0::PROTECTED | cr0::PAGING) != cr0::PROTECTED | cr0::PAGING || value >> 32 != 0 || !is_write_through {
             return None;
@@ -343,7 +343,7 @@ impl Cpu {
         self.jumps.set_user(privilege == 3);
     }
 
-    /// All of RFLAGS.
+    /// Returns the complete RFLAGS value: the system flags combined with the arithmetic flags, which are stored separately.
     pub(crate) fn rflags(&self) -> u64 {
         self.system.rflags | self.flags.to_rflags() | 2
     }

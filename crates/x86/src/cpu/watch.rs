@@ -12,7 +12,7 @@ const DR7: usize = 5;
 
 /// Bits of DR6: why there was a debug exception.
 pub(crate) mod cause {
-    /// One for each of the four breakpoints.
+    /// Bits B0 to B3, which show which of the four hardware breakpoints were hit.
     pub(super) const BREAKPOINTS: u64 = 0xF;
     pub(super) const REGISTER: u64 = 1 << 13;
     pub(crate) const STEP: u64 = 1 << 14;
@@ -81,7 +81,7 @@ impl System {
 }
 
 impl Cpu {
-    /// Prepares a single instruction. Returns `None` if an instruction breakpoint raises #DB.
+    /// Resets the debug state before one instruction is single-stepped. Returns `None` if an instruction breakpoint raises #DB.
     pub(crate) fn watch_instruction(&mut self) -> Option<()> {
         self.watch.causes = if self.system.rflags & rflags::TRAP == 0 { 0 } else { cause::STEP };
         self.watch.alignment = None;

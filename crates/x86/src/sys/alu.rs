@@ -68,7 +68,7 @@ impl Flags {
     }
 }
 
-/// Runs a two-operand instruction at the given size. `$before` loads the flags that it reads.
+/// Runs a two-operand host instruction at the given operand size. `$before` is assembly that first loads the input flags.
 macro_rules! by_size {
     ($size:ident, $a:ident, $b:ident, $flags:ident, $before:literal, $instruction:literal) => {
         match $size {
@@ -83,7 +83,7 @@ macro_rules! by_size {
             }
             2 => {
                 let mut result = $a as u16;
-                // SAFETY: as above.
+                // SAFETY: the assembly only uses registers, and declares all that it modifies.
                 unsafe {
                     asm!($before, concat!($instruction, " {a:x}, {b:x}"), "seto al", "lahf",
                         a = inout(reg) result, b = in(reg) $b as u16, inout("eax") $flags, options(nomem, nostack));
@@ -92,7 +92,7 @@ macro_rules! by_size {
             }
             4 => {
                 let mut result = $a as u32;
-                // SAFETY: as above.
+                // SAFETY: the assembly only uses registers, and declares all that it modifies.
                 unsafe {
                     asm!($before, concat!($instruction, " {a:e}, {b:e}"), "seto al", "lahf",
                         a = inout(reg) result, b = in(reg) $b as u32, inout("eax") $flags, options(nomem, nostack));
@@ -101,7 +101,7 @@ macro_rules! by_size {
             }
             _ => {
                 let mut result = $a;
-                // SAFETY: as above.
+                // SAFETY: the assembly only uses registers, and declares all that it modifies.
                 unsafe {
                     asm!($before, concat!($instruction, " {a}, {b}"), "seto al", "lahf",
                         a = inout(reg) result, b = in(reg) $b, inout("eax") $flags, options(nomem, nostack));
@@ -157,7 +157,7 @@ macro_rules! unary {
                 }
                 2 => {
                     let mut result = a as u16;
-                    // SAFETY: as above.
+                    // SAFETY: the assembly only uses registers, and declares all that it modifies.
                     unsafe {
                         asm!("bt eax, 8", concat!($instruction, " {a:x}"), "seto al", "lahf",
                             a = inout(reg) result, inout("eax") flags, options(nomem, nostack));
@@ -166,7 +166,7 @@ macro_rules! unary {
                 }
                 4 => {
                     let mut result = a as u32;
-                    // SAFETY: as above.
+                    // SAFETY: the assembly only uses registers, and declares all that it modifies.
                     unsafe {
                         asm!("bt eax, 8", concat!($instruction, " {a:e}"), "seto al", "lahf",
                             a = inout(reg) result, inout("eax") flags, options(nomem, nostack));
@@ -175,7 +175,7 @@ macro_rules! unary {
                 }
                 _ => {
                     let mut result = a;
-                    // SAFETY: as above.
+                    // SAFETY: the assembly only uses registers, and declares all that it modifies.
                     unsafe {
                         asm!("bt eax, 8", concat!($instruction, " {a}"), "seto al", "lahf",
                             a = inout(reg) result, inout("eax") flags, options(nomem, nostack));
@@ -209,7 +209,7 @@ macro_rules! shifts {
                 }
                 2 => {
                     let mut result = a as u16;
-                    // SAFETY: as above.
+                    // SAFETY: the assembly only uses registers, and declares all that it modifies.
                     unsafe {
                         asm!("add al, 127", "sahf", concat!($instruction, " {a:x}, cl"), "seto al", "lahf",
                             a = inout(reg) result, in("cl") count, inout("eax") flags, options(nomem, nostack));
@@ -218,7 +218,7 @@ macro_rules! shifts {
                 }
                 4 => {
                     let mut result = a as u32;
-                    // SAFETY: as above.
+                    // SAFETY: the assembly only uses registers, and declares all that it modifies.
                     unsafe {
                         asm!("add al, 127", "sahf", concat!($instruction, " {a:e}, cl"), "seto al", "lahf",
                             a = inout(reg) result, in("cl") count, inout("eax") flags, options(nomem, nostack));
@@ -227,7 +227,7 @@ macro_rules! shifts {
                 }
                 _ => {
                     let mut result = a;
-                    // SAFETY: as above.
+                    // SAFETY: the assembly only uses registers, and declares all that it modifies.
                     unsafe {
                         asm!("add al, 127", "sahf", concat!($instruction, " {a}, cl"), "seto al", "lahf",
                             a = inout(reg) result, in("cl") count, inout("eax") flags, options(nomem, nostack));
@@ -260,7 +260,7 @@ macro_rules! wide {
                 }
                 4 => {
                     let mut result = a as u32;
-                    // SAFETY: as above.
+                    // SAFETY: the assembly only uses registers, and declares all that it modifies.
                     unsafe {
                         asm!("add al, 127", "sahf", concat!($instruction, " {a:e}, {b:e}"), "seto al", "lahf",
                             a = inout(reg) result, b = in(reg) b as u32, inout("eax") flags, options(nomem, nostack));
@@ -269,7 +269,7 @@ macro_rules! wide {
                 }
                 _ => {
                     let mut result = a;
-                    // SAFETY: as above.
+                    // SAFETY: the assembly only uses registers, and declares all that it modifies.
                     unsafe {
                         asm!("add al, 127", "sahf", concat!($instruction, " {a}, {b}"), "seto al", "lahf",
                             a = inout(reg) result, b = in(reg) b, inout("eax") flags, options(nomem, nostack));
@@ -303,7 +303,7 @@ macro_rules! double_shifts {
                 }
                 4 => {
                     let mut result = a as u32;
-                    // SAFETY: as above.
+                    // SAFETY: the assembly only uses registers, and declares all that it modifies.
                     unsafe {
                         asm!("add al, 127", "sahf", concat!($instruction, " {a:e}, {b:e}, cl"), "seto al", "lahf",
                             a = inout(reg) result, b = in(reg) b as u32, in("cl") count, inout("eax") flags,
@@ -313,7 +313,7 @@ macro_rules! double_shifts {
                 }
                 _ => {
                     let mut result = a;
-                    // SAFETY: as above.
+                    // SAFETY: the assembly only uses registers, and declares all that it modifies.
                     unsafe {
                         asm!("add al, 127", "sahf", concat!($instruction, " {a}, {b}, cl"), "seto al", "lahf",
                             a = inout(reg) result, b = in(reg) b, in("cl") count, inout("eax") flags, options(nomem, nostack));
@@ -336,8 +336,8 @@ macro_rules! widening {
             let (mut low, high): (u64, u64);
             match SIZE {
                 1 => {
-                    // The product is in AX, which is read out before the flags go there.
-                    // SAFETY: register arithmetic; all modified registers are declared.
+                    // The product is in AX, and is copied out before the flags are stored in AX.
+                    // SAFETY: the assembly only uses registers, and declares all that it modifies.
                     unsafe {
                         asm!(concat!($instruction, " {b}"), "mov {low:x}, ax", "seto al", "lahf",
                             b = in(reg_byte) b as u8, low = out(reg) low, inout("eax") a as u32 => flags,
@@ -347,7 +347,7 @@ macro_rules! widening {
                     high = 0;
                 }
                 2 => {
-                    // SAFETY: as above.
+                    // SAFETY: the assembly only uses registers, and declares all that it modifies.
                     unsafe {
                         asm!(concat!($instruction, " {b:x}"), "movzx {low:e}, ax", "movzx edx, dx", "seto al", "lahf",
                             b = in(reg) b, low = out(reg) low, inout("eax") a as u32 => flags, out("rdx") high,
@@ -355,7 +355,7 @@ macro_rules! widening {
                     }
                 }
                 4 => {
-                    // SAFETY: as above.
+                    // SAFETY: the assembly only uses registers, and declares all that it modifies.
                     unsafe {
                         asm!(concat!($instruction, " {b:e}"), "mov {low:e}, eax", "seto al", "lahf",
                             b = in(reg) b, low = out(reg) low, inout("eax") a as u32 => flags, out("rdx") high,
@@ -364,7 +364,7 @@ macro_rules! widening {
                 }
                 _ => {
                     let after: u64;
-                    // SAFETY: as above.
+                    // SAFETY: the assembly only uses registers, and declares all that it modifies.
                     unsafe {
                         asm!(concat!($instruction, " {b}"), "mov {low}, rax", "seto al", "lahf",
                             b = in(reg) b, low = out(reg) low, inout("rax") a => after, out("rdx") high,

@@ -1,4 +1,4 @@
-//! Decoded operations and threaded dispatch.
+//! Decoded operations and their dispatch: each operation's handler calls the next operation's handler directly.
 //!
 //! Each [`Op`] tail-calls its successor, forming a *chain*. Optimized builds turn these calls into jumps, but correctness does
 //! not depend on that: a chain ends when it has used its share of the stack ([`Depth`]).
@@ -13,14 +13,14 @@ use super::pages::Pages;
 use super::regs::Reg;
 use crate::cpu::Cpu;
 
-/// Executes an operation and the rest of its chain.
+/// A function that executes one operation and then calls the handler of the next operation, if execution continues.
 pub(crate) type Handler = fn(&mut Cpu, At);
 
-/// One step of a decoded instruction.
+/// A micro-operation. Each guest instruction decodes to one or more of these.
 #[derive(Clone, Debug)]
 #[repr(C)]
 pub(crate) struct Op {
-    /// Replaced when the code that the operation was decoded from is modified.
+    /// The function that executes this operation. It is replaced if the guest modifies the instruction's code.
     pub(crate) handler: Cell<Handler>,
     /// An immediate operand. For a jump, the address of the target operation once it is linked.
     pub(crate) value: Cell<u64>,
@@ -79,7 +79,7 @@ impl At {
         Self(unsafe { self.0.add(1) })
     }
 
-    /// Continues the chain with this operation.
+    /// Calls this operation's handler, which goes on to execute the following operations.
     #[inline(always)]
     pub(crate) fn run(self, cpu: &mut Cpu) {
         (self.handler.get())(cpu, self);
@@ -98,7 +98,7 @@ impl At {
     }
 }
 
-/// Stack limit of a chain, for builds without tail call optimization.
+/// Limit on the host stack that nested handler calls may use, for builds without tail call optimization.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Depth(usize);
 
@@ -121,7 +121,7 @@ impl Depth {
 #[inline(always)]
 fn stack_pointer() -> usize {
     let pointer;
-    // SAFETY: reads a register.
+    // SAFETY: the assembly only copies RSP to the output register.
     unsafe { asm!("mov {}, rsp", out(reg) pointer, options(nomem, nostack, preserves_flags)) };
     pointer
 }

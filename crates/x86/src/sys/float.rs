@@ -98,8 +98,9 @@ impl Fx {
         self.has_unmasked_exceptions = control & MASKS != MASKS;
         let mut host = self.control | MASKS;
         if self.has_unmasked_exceptions {
-            // Collect flags one instruction at a time. Unmasked underflow is signaled for every tiny result, even an exact one;
-            // with exceptions masked, the host reports those only in flush-to-zero mode.
+            // Clear the exception flags, so that they show only what the next instruction raises. If the guest has unmasked
+            // underflow, it expects an exception for every tiny result, even an exact one. The host runs with exceptions
+            // masked, and then flags those results only in flush-to-zero mode.
             host &= !FLAGS;
             if control & UNDERFLOW_MASK == 0 {
                 host |= FLUSH;
@@ -132,14 +133,14 @@ impl Fx {
     #[inline(always)]
     pub(crate) fn vector(&self, reg: Reg) -> Vector {
         let at = self.bytes.as_ptr().wrapping_add(VECTORS_AT + usize::from(reg.0)).cast::<Vector>();
-        // SAFETY: 160 + 255 + 16 bytes are within the 512; alignment is not assumed.
+        // SAFETY: the access ends at most 160 + 255 + 16 bytes into the 512-byte array, and needs no alignment.
         unsafe { at.read_unaligned() }
     }
 
     #[inline(always)]
     pub(crate) fn set_vector(&mut self, reg: Reg, value: Vector) {
         let at = self.bytes.as_mut_ptr().wrapping_add(VECTORS_AT + usize::from(reg.0)).cast::<Vector>();
-        // SAFETY: as for reading.
+        // SAFETY: the access ends at most 160 + 255 + 16 bytes into the 512-byte array, and needs no alignment.
         unsafe { at.write_unaligned(value) }
     }
 
@@ -148,7 +149,7 @@ impl Fx {
     pub(crate) fn part<const OFFSET: usize>(&self, reg: Reg) -> u64 {
         const { assert!(OFFSET <= 8) };
         let at = self.bytes.as_ptr().wrapping_add(VECTORS_AT + usize::from(reg.0) + OFFSET).cast::<u64>();
-        // SAFETY: as for the whole register.
+        // SAFETY: the 8 bytes lie within the 16-byte register, which is inside `self.bytes`. The read needs no alignment.
         unsafe { at.read_unaligned() }
     }
 
@@ -158,10 +159,10 @@ impl Fx {
         const { assert!(OFFSET <= 8) };
         let at = self.bytes.as_mut_ptr().wrapping_add(VECTORS_AT + usize::from(reg.0) + OFFSET);
         if SIZE == 4 {
-            // SAFETY: as for the whole register.
+            // SAFETY: the 4 bytes lie within the 16-byte register, which is inside `self.bytes`. The write needs no alignment.
             unsafe { at.cast::<u32>().write_unaligned(value as u32) }
         } else {
-            // SAFETY: as above.
+            // SAFETY: the 8 bytes lie within the 16-byte register, which is inside `self.bytes`. The write needs no alignment.
             unsafe { at.cast::<u64>().write_unaligned(value) }
         }
     }

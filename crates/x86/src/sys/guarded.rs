@@ -18,7 +18,7 @@ pub(crate) struct Guarded([usize; 2]);
 impl Guarded {
     pub(crate) fn new() -> Self {
         let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE;
-        // SAFETY: a new mapping.
+        // SAFETY: the kernel chooses the address of this new mapping, so no existing memory is replaced.
         let all = unsafe { libc::mmap(ptr::null_mut(), 3 * GAP, libc::PROT_NONE, flags, -1, 0) };
         assert_ne!(all, libc::MAP_FAILED, "failed to reserve address space for the guest");
         let regions = [all.wrapping_byte_add(GAP), all.wrapping_byte_add(2 * GAP)];

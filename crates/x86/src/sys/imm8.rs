@@ -9,7 +9,7 @@ use super::vector::Vector;
 pub(crate) trait WithImmediate {
     /// Whether it may raise floating-point exceptions.
     const FLOATS: bool;
-    /// Returns the address of the 256 routines, each eight bytes long.
+    /// Returns the address of a table of 256 machine code routines, one per immediate value and each eight bytes long.
     fn routines() -> usize;
 }
 
@@ -74,7 +74,7 @@ imm8!(implement);
 #[inline(always)]
 pub(crate) fn apply<I: WithImmediate>(a: Vector, b: Vector, number: u8) -> Vector {
     let mut result = a;
-    // SAFETY: the routine is one of 256, and changes XMM0 alone; exceptions are masked (`Fx::set_control`).
+    // SAFETY: the call targets one of the 256 routines, which change only XMM0. Exceptions are masked (`Fx::set_control`).
     unsafe {
         asm!("call {}", in(reg) I::routines() + 8 * usize::from(number), inout("xmm0") result, in("xmm1") b,
             options(preserves_flags));
@@ -110,7 +110,7 @@ pub(crate) fn compare_strings(opcode: u8, strings: [Vector; 2], lengths: [i32; 2
         _ => strings::Pcmpistri::routines(),
     };
     let ([mut mask, second], [mut flags, second_length], mut index) = (strings, lengths, 0u64);
-    // SAFETY: the routine is one of 256, and changes XMM0, ECX and the flags alone.
+    // SAFETY: the call targets one of the 256 routines, which change only XMM0, ECX and the flags.
     unsafe {
         asm!("call {}", "seto al", "lahf", in(reg) routines + 8 * usize::from(number), inout("xmm0") mask, in("xmm1") second,
             inout("eax") flags, in("edx") second_length, inout("rcx") index);

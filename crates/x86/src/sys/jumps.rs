@@ -9,12 +9,13 @@ const JUMPS: usize = 4096;
 
 #[derive(Clone, Copy, Debug)]
 struct Jump {
-    /// Target address XOR the generation tag at insertion. Zero matches no canonical address under any tag.
+    /// The lookup key: the jump target's linear address XOR the generation tag that was current at insertion. An empty entry
+    /// holds zero, which matches no canonical address under any tag.
     from: u64,
     to: Option<At>,
 }
 
-// SAFETY: all zeros is the integer 0 and `None`.
+// SAFETY: an all-zero `Jump` is valid: `from` is 0 and `to` is `None`.
 unsafe impl Zeroed for Jump {}
 
 /// Properties of a page mapping that determine when its translation is invalidated.
@@ -32,7 +33,7 @@ pub(crate) struct Jumps {
     /// Generation tag of the current mode.
     tag: u64,
     modes: [Mode; 2],
-    /// [`JUMPS`] entries.
+    /// The hash table, which has [`JUMPS`] entries.
     jumps: Pages<Jump>,
 }
 
@@ -175,7 +176,7 @@ mod tests {
     fn flushed_entries_are_never_found() {
         let (mut arena, mut jumps) = (Arena::default(), Jumps::default());
         let to = somewhere(&mut arena);
-        // Enough rounds for the tags to wrap.
+        // Run enough rounds to exhaust the generation tags, so that they are reused.
         for round in 0..40_000u64 {
             jumps.set_user(round % 3 == 0);
             let at = 0x40_0000 + round % 7 * 0x1000;

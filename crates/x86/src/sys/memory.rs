@@ -86,15 +86,15 @@ impl Place {
             1 => unsafe {
                 asm!("movzx {0:e}, byte ptr [{1}]", out(reg) value, in(reg) self.0, options(nostack, preserves_flags, readonly))
             },
-            // SAFETY: as above.
+            // SAFETY: a `Place` is in mapped guest RAM, and inline assembly tolerates concurrent guest writes.
             2 => unsafe {
                 asm!("movzx {0:e}, word ptr [{1}]", out(reg) value, in(reg) self.0, options(nostack, preserves_flags, readonly))
             },
-            // SAFETY: as above.
+            // SAFETY: a `Place` is in mapped guest RAM, and inline assembly tolerates concurrent guest writes.
             4 => unsafe {
                 asm!("mov {0:e}, [{1}]", out(reg) value, in(reg) self.0, options(nostack, preserves_flags, readonly))
             },
-            // SAFETY: as above.
+            // SAFETY: a `Place` is in mapped guest RAM, and inline assembly tolerates concurrent guest writes.
             _ => unsafe { asm!("mov {0}, [{1}]", out(reg) value, in(reg) self.0, options(nostack, preserves_flags, readonly)) },
         }
         value
@@ -103,13 +103,13 @@ impl Place {
     #[inline(always)]
     pub(crate) fn write<const SIZE: u8>(self, value: u64) {
         match SIZE {
-            // SAFETY: as for reading; the region is mapped for writing.
+            // SAFETY: a `Place` is in writable guest RAM, and inline assembly tolerates concurrent guest accesses.
             1 => unsafe { asm!("mov [{1}], {0}", in(reg_byte) value as u8, in(reg) self.0, options(nostack, preserves_flags)) },
-            // SAFETY: as above.
+            // SAFETY: a `Place` is in writable guest RAM, and inline assembly tolerates concurrent guest accesses.
             2 => unsafe { asm!("mov [{1}], {0:x}", in(reg) value, in(reg) self.0, options(nostack, preserves_flags)) },
-            // SAFETY: as above.
+            // SAFETY: a `Place` is in writable guest RAM, and inline assembly tolerates concurrent guest accesses.
             4 => unsafe { asm!("mov [{1}], {0:e}", in(reg) value, in(reg) self.0, options(nostack, preserves_flags)) },
-            // SAFETY: as above.
+            // SAFETY: a `Place` is in writable guest RAM, and inline assembly tolerates concurrent guest accesses.
             _ => unsafe { asm!("mov [{1}], {0}", in(reg) value, in(reg) self.0, options(nostack, preserves_flags)) },
         }
     }
@@ -128,18 +128,18 @@ impl Place {
     #[inline(always)]
     pub(crate) fn read_vector(self) -> Vector {
         let value;
-        // SAFETY: as for reading 8 bytes.
+        // SAFETY: a `Place` is in mapped guest RAM, and inline assembly tolerates concurrent guest writes.
         unsafe { asm!("movdqu {}, [{}]", out(xmm_reg) value, in(reg) self.0, options(nostack, preserves_flags, readonly)) };
         value
     }
 
     #[inline(always)]
     pub(crate) fn write_vector(self, value: Vector) {
-        // SAFETY: as for writing 8 bytes.
+        // SAFETY: a `Place` is in writable guest RAM, and inline assembly tolerates concurrent guest accesses.
         unsafe { asm!("movdqu [{}], {}", in(reg) self.0, in(xmm_reg) value, options(nostack, preserves_flags)) };
     }
 
-    /// Offsets the address. The caller must have obtained the place for a range that includes it.
+    /// Returns the place `bytes` further on. The range for which the caller obtained `self` must include the new address.
     #[inline(always)]
     fn after(self, bytes: usize) -> Self {
         Self(self.0 + bytes)
@@ -150,19 +150,19 @@ impl Place {
     pub(crate) fn exchange_if<const SIZE: u8>(self, old: u64, new: u64) -> u64 {
         let mut found = old;
         match SIZE {
-            // SAFETY: as for writing.
+            // SAFETY: a `Place` is in writable guest RAM, and the exchange is atomic.
             1 => unsafe {
                 asm!("lock cmpxchg [{1}], {0}", in(reg_byte) new as u8, in(reg) self.0, inout("rax") found, options(nostack))
             },
-            // SAFETY: as above.
+            // SAFETY: a `Place` is in writable guest RAM, and the exchange is atomic.
             2 => unsafe {
                 asm!("lock cmpxchg [{1}], {0:x}", in(reg) new, in(reg) self.0, inout("rax") found, options(nostack))
             },
-            // SAFETY: as above.
+            // SAFETY: a `Place` is in writable guest RAM, and the exchange is atomic.
             4 => unsafe {
                 asm!("lock cmpxchg [{1}], {0:e}", in(reg) new, in(reg) self.0, inout("rax") found, options(nostack))
             },
-            // SAFETY: as above.
+            // SAFETY: a `Place` is in writable guest RAM, and the exchange is atomic.
             _ => unsafe { asm!("lock cmpxchg [{1}], {0}", in(reg) new, in(reg) self.0, inout("rax") found, options(nostack)) },
         }
         let mask = u64::MAX >> (64 - 8 * u32::from(SIZE));
@@ -173,8 +173,8 @@ impl Place {
     pub(crate) fn exchange_if_wide(self, old: [u64; 2], new: [u64; 2]) -> [u64; 2] {
         assert!(self.0 & 15 == 0, "the caller has checked the alignment");
         let (mut low, mut high) = (old[0], old[1]);
-        // LLVM reserves RBX, so swap the operand in and out.
-        // SAFETY: as for writing.
+        // CMPXCHG16B needs an operand in RBX, which LLVM reserves, so swap the operand into RBX and back out.
+        // SAFETY: a `Place` is in writable guest RAM, and the exchange is atomic.
         unsafe {
             asm!("xchg {low}, rbx", "lock cmpxchg16b [{at}]", "mov rbx, {low}",
                 low = inout(reg) new[0] => _, at = in(reg) self.0, in("rcx") new[1],
@@ -186,41 +186,41 @@ impl Place {
     /// Copies `count` elements of `SIZE` bytes in ascending order, like `rep movs`. Both places must cover the whole range.
     pub(crate) fn copy_to<const SIZE: u8>(self, to: Self, count: usize) {
         match SIZE {
-            // SAFETY: both ranges are guest memory, as above.
+            // SAFETY: both ranges are in mapped guest RAM, and inline assembly tolerates concurrent guest accesses.
             1 => unsafe {
                 asm!("rep movsb", inout("rcx") count => _, inout("rsi") self.0 => _, inout("rdi") to.0 => _, options(nostack, preserves_flags))
             },
-            // SAFETY: as above.
+            // SAFETY: both ranges are in mapped guest RAM, and inline assembly tolerates concurrent guest accesses.
             2 => unsafe {
                 asm!("rep movsw", inout("rcx") count => _, inout("rsi") self.0 => _, inout("rdi") to.0 => _, options(nostack, preserves_flags))
             },
-            // SAFETY: as above.
+            // SAFETY: both ranges are in mapped guest RAM, and inline assembly tolerates concurrent guest accesses.
             4 => unsafe {
                 asm!("rep movsd", inout("rcx") count => _, inout("rsi") self.0 => _, inout("rdi") to.0 => _, options(nostack, preserves_flags))
             },
-            // SAFETY: as above.
+            // SAFETY: both ranges are in mapped guest RAM, and inline assembly tolerates concurrent guest accesses.
             _ => unsafe {
                 asm!("rep movsq", inout("rcx") count => _, inout("rsi") self.0 => _, inout("rdi") to.0 => _, options(nostack, preserves_flags))
             },
         }
     }
 
-    /// Fills elements of `SIZE` bytes.
+    /// Writes `value` to `count` consecutive elements of `SIZE` bytes each, like `rep stos`.
     pub(crate) fn fill<const SIZE: u8>(self, value: u64, count: usize) {
         match SIZE {
-            // SAFETY: the range is guest memory, as above.
+            // SAFETY: the range is in writable guest RAM, and inline assembly tolerates concurrent guest accesses.
             1 => unsafe {
                 asm!("rep stosb", inout("rcx") count => _, inout("rdi") self.0 => _, in("rax") value, options(nostack, preserves_flags))
             },
-            // SAFETY: as above.
+            // SAFETY: the range is in writable guest RAM, and inline assembly tolerates concurrent guest accesses.
             2 => unsafe {
                 asm!("rep stosw", inout("rcx") count => _, inout("rdi") self.0 => _, in("rax") value, options(nostack, preserves_flags))
             },
-            // SAFETY: as above.
+            // SAFETY: the range is in writable guest RAM, and inline assembly tolerates concurrent guest accesses.
             4 => unsafe {
                 asm!("rep stosd", inout("rcx") count => _, inout("rdi") self.0 => _, in("rax") value, options(nostack, preserves_flags))
             },
-            // SAFETY: as above.
+            // SAFETY: the range is in writable guest RAM, and inline assembly tolerates concurrent guest accesses.
             _ => unsafe {
                 asm!("rep stosq", inout("rcx") count => _, inout("rdi") self.0 => _, in("rax") value, options(nostack, preserves_flags))
             },
@@ -249,7 +249,7 @@ impl Place {
     /// any bit of `wanted` is set in `bits`.
     pub(crate) fn touch(self, write: bool, bits: &AtomicU32, wanted: u32) -> Result<(), Wait> {
         let outcome: u64;
-        // SAFETY: the routine reads the bits, reads or rewrites a byte of guest memory, as above, and follows the C calling
+        // SAFETY: the routine only reads `bits` and reads or rewrites one byte of mapped guest RAM. It follows the C calling
         // convention.
         unsafe {
             asm!("call {touch}", touch = sym farfork_x86_touch, in("rdi") self.0, in("rsi") u64::from(write),
@@ -263,7 +263,7 @@ impl Place {
     }
 }
 
-/// Reason why a wait for a page ended without it.
+/// Reason why a wait for a guest page ended before the page arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Wait {
     /// The CPU was kicked. The page is touched again when the CPU resumes.
@@ -370,13 +370,13 @@ impl Tlb {
     /// Returns the host location of an access, if it lies within one cached page that permits it.
     #[inline(always)]
     pub(crate) fn find<const SIZE: u8, const WRITE: bool>(&self, at: u64) -> Option<Place> {
-        // Compute a byte offset directly, which saves a shift.
+        // Compute the entry's byte offset in the table instead of its index, which saves one shift instruction.
         let offset = (at >> (12 - size_of::<Entry>().ilog2())) as usize & ((ENTRIES - 1) * size_of::<Entry>());
         let entry = self.entries.as_ptr().wrapping_add(self.half).wrapping_byte_add(offset);
         // SAFETY: `half` is 0 or `ENTRIES`, and the offset covers fewer than `ENTRIES` entries.
         let entry = unsafe { &*entry };
         let tag = if WRITE { entry.write } else { entry.read };
-        // A page-crossing access yields the next page's tag, so it misses.
+        // Compare the tag with the page of the access's last byte, so that an access that crosses a page boundary misses.
         (tag == (at.wrapping_add(u64::from(SIZE) - 1) & !0xFFF)).then(|| Place(at.wrapping_add(entry.addend) as usize))
     }
 
@@ -413,8 +413,8 @@ impl Tlb {
         if !self.has_large {
             return;
         }
-        // A large page is cached as many entries. Invalidate all large-page entries in the same 1 GiB region, which covers both
-        // sizes.
+        // A large page is cached as many 4 KiB entries. Invalidate all large-page entries in the same 1 GiB region, which
+        // covers both 2 MiB and 1 GiB pages.
         for entry in self.entries.iter_mut().filter(|entry| entry.page & 2 != 0 && (entry.read ^ at) >> 30 == 0) {
             *entry = FREE;
         }

@@ -39,7 +39,7 @@ impl<T: Zeroed> Pages<T> {
     /// If the mapping fails.
     pub(crate) fn new(count: usize) -> Self {
         const { assert!(!needs_drop::<T>() && align_of::<T>() <= 4096) };
-        // A mapping cannot be empty.
+        // Map at least one byte, since `mmap` rejects a length of zero.
         let memory = MmapMut::map_anon((count * size_of::<T>()).max(1)).expect("failed to map memory for a CPU table");
         Self { memory, count, values: PhantomData }
     }
@@ -70,7 +70,7 @@ impl<T: Zeroed> Deref for Pages<T> {
 impl<T: Zeroed> DerefMut for Pages<T> {
     #[inline(always)]
     fn deref_mut(&mut self) -> &mut [T] {
-        // SAFETY: as above, and `self` is borrowed mutably.
+        // SAFETY: the mapping is page-aligned and holds `count` valid values, and `&mut self` makes the access exclusive.
         unsafe { std::slice::from_raw_parts_mut(self.memory.as_mut_ptr().cast(), self.count) }
     }
 }

@@ -14,7 +14,7 @@ impl Reg {
     pub(crate) const RSI: Self = Self(48);
     pub(crate) const RDI: Self = Self(56);
     pub(crate) const R11: Self = Self(88);
-    /// Always 0: an absent base or index.
+    /// A pseudo-register that always holds 0. Used for a memory operand that has no base or no index register.
     pub(crate) const ZERO: Self = Self(128);
     /// Linear address of the page that the running block is in.
     pub(crate) const PAGE: Self = Self(136);
@@ -49,13 +49,13 @@ impl Regs {
         // SAFETY: the offset is below 256, within the 264 bytes of the array.
         let at = unsafe { self.0.as_ptr().cast::<u8>().add(usize::from(reg.0)) };
         match SIZE {
-            // SAFETY: as above.
+            // SAFETY: `at` points into the register array.
             1 => u64::from(unsafe { at.read() }),
-            // SAFETY: as above, with 2 bytes; alignment is not assumed.
+            // SAFETY: the 2 bytes at `at` are within the register array, and the read needs no alignment.
             2 => u64::from(unsafe { at.cast::<u16>().read_unaligned() }),
-            // SAFETY: as above, with 4 bytes.
+            // SAFETY: the 4 bytes at `at` are within the register array, and the read needs no alignment.
             4 => u64::from(unsafe { at.cast::<u32>().read_unaligned() }),
-            // SAFETY: as above, with 8 bytes: 255 + 8 <= 264.
+            // SAFETY: the 8 bytes at `at` are within the register array (255 + 8 <= 264), and the read needs no alignment.
             _ => unsafe { at.cast::<u64>().read_unaligned() },
         }
     }
@@ -66,13 +66,13 @@ impl Regs {
         // SAFETY: the offset is below 256, within the 264 bytes of the array.
         let at = unsafe { self.0.as_mut_ptr().cast::<u8>().add(usize::from(reg.0)) };
         match SIZE {
-            // SAFETY: as above.
+            // SAFETY: `at` points into the register array.
             1 => unsafe { at.write(value as u8) },
-            // SAFETY: as above, with 2 bytes.
+            // SAFETY: the 2 bytes at `at` are within the register array, and the write needs no alignment.
             2 => unsafe { at.cast::<u16>().write_unaligned(value as u16) },
-            // SAFETY: as above, with 8 bytes: 255 + 8 <= 264.
+            // SAFETY: the 8 bytes at `at` are within the register array (255 + 8 <= 264), and the write needs no alignment.
             4 => unsafe { at.cast::<u64>().write_unaligned(u64::from(value as u32)) },
-            // SAFETY: as above.
+            // SAFETY: the 8 bytes at `at` are within the register array (255 + 8 <= 264), and the write needs no alignment.
             _ => unsafe { at.cast::<u64>().write_unaligned(value) },
         }
     }

@@ -81,17 +81,17 @@ from_integer! {
 pub(crate) fn blend<const SIZE: u8>(a: Vector, b: Vector, mask: Vector) -> Vector {
     let mut result = a;
     match SIZE {
-        // SAFETY: register arithmetic.
+        // SAFETY: the instruction accesses only its declared register operands.
         1 => unsafe {
             asm!("pblendvb {}, {}, xmm0", inout(xmm_reg) result, in(xmm_reg) b, in("xmm0") mask,
                 options(pure, nomem, nostack, preserves_flags));
         },
-        // SAFETY: as above.
+        // SAFETY: the instruction accesses only its declared register operands.
         4 => unsafe {
             asm!("blendvps {}, {}, xmm0", inout(xmm_reg) result, in(xmm_reg) b, in("xmm0") mask,
                 options(pure, nomem, nostack, preserves_flags));
         },
-        // SAFETY: as above.
+        // SAFETY: the instruction accesses only its declared register operands.
         _ => unsafe {
             asm!("blendvpd {}, {}, xmm0", inout(xmm_reg) result, in(xmm_reg) b, in("xmm0") mask,
                 options(pure, nomem, nostack, preserves_flags));

@@ -6,13 +6,13 @@ use std::arch::asm;
 pub(crate) type Vector = std::arch::x86_64::__m128i;
 
 pub(crate) fn words(vector: Vector) -> [u64; 2] {
-    // SAFETY: both are 16 bytes of plain data.
+    // SAFETY: both types are 16 bytes long, and any bit pattern is valid for each.
     unsafe { std::mem::transmute(vector) }
 }
 
 #[inline(always)]
 pub(crate) fn vector(words: [u64; 2]) -> Vector {
-    // SAFETY: as above.
+    // SAFETY: both types are 16 bytes long, and any bit pattern is valid for each.
     unsafe { std::mem::transmute(words) }
 }
 
@@ -74,16 +74,16 @@ macro_rules! implement {
 }
 pairs!(implement);
 
-/// PMOVMSKB, MOVMSKPS or MOVMSKPD, by element size.
+/// Returns a bitmask of the sign bits of the vector's `SIZE`-byte elements, using PMOVMSKB, MOVMSKPS or MOVMSKPD.
 #[inline(always)]
 pub(crate) fn signs<const SIZE: u8>(a: Vector) -> u64 {
     let mask: u64;
     match SIZE {
-        // SAFETY: register arithmetic.
+        // SAFETY: the instruction accesses only its declared register operands.
         1 => unsafe { asm!("pmovmskb {:e}, {}", out(reg) mask, in(xmm_reg) a, options(pure, nomem, nostack, preserves_flags)) },
-        // SAFETY: as above.
+        // SAFETY: the instruction accesses only its declared register operands.
         4 => unsafe { asm!("movmskps {:e}, {}", out(reg) mask, in(xmm_reg) a, options(pure, nomem, nostack, preserves_flags)) },
-        // SAFETY: as above.
+        // SAFETY: the instruction accesses only its declared register operands.
         _ => unsafe { asm!("movmskpd {:e}, {}", out(reg) mask, in(xmm_reg) a, options(pure, nomem, nostack, preserves_flags)) },
     }
     mask

@@ -141,7 +141,8 @@ impl Fx {
         self.pending() & !PRECISION != 0
     }
 
-    /// Replaces the host's last instruction and data pointers with the guest's.
+    /// Overwrites the FPU's last-instruction and last-operand pointers, which hold host addresses after an instruction has run,
+    /// with the guest's addresses.
     pub(crate) fn set_last(&mut self, before: &Unit, code: u64, data: Option<u64>) {
         self.bytes[CODE_AT..][..8].copy_from_slice(&code.to_le_bytes());
         match data {

@@ -29,7 +29,7 @@ pub(crate) fn differs(instruction: &Instruction, case: &Case, expected: &Outcome
         && match instruction.mnemonic() {
             // AMD rejects a non-canonical offset even if adding the segment base makes it canonical.
             _ if has_base && vectors == [PROTECTION, PAGE] => true,
-            // On AMD, a REPE or REPNE prefix selects the condition.
+            // On AMD, a REPE or REPNE prefix overrides the condition of LOOPE and LOOPNE.
             Loope if prefixes(bytes).contains(&0xF2) => true,
             Loopne if prefixes(bytes).contains(&0xF3) => true,
             // AMD honors the operand size prefix and truncates the target to 16 bits.

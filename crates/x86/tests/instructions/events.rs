@@ -37,7 +37,7 @@ fn page_fault_error_code_describes_the_access() {
     let write = program!("mov [0x300123], eax");
     let run = program!("mov eax, 0x300123", "jmp rax");
     const NO_EXECUTE: u64 = 1 << 63;
-    // Error codes: present 1, write 2, user 4, reserved 8, fetch 16.
+    // Bits of the expected page fault error codes: 1 present, 2 write, 4 user mode, 8 reserved bit set, 16 instruction fetch.
     let cases = [
         (false, read, 0, 0),
         (false, write, 0, 2),
@@ -113,7 +113,7 @@ fn exceptions_use_the_right_stack() {
     let mut machine = kernel(program!("push 1", "ud2"));
     assert_eq!(fault(&mut machine).0, 6);
     assert_eq!(machine.cpu.state().general[4], STACK - 16 - 40);
-    // An IST stack is used from either ring.
+    // A gate with an interrupt stack table (IST) index switches to that stack, whether the exception is from ring 3 or ring 0.
     for mut machine in [user(program!("ud2")), kernel(program!("ud2"))] {
         machine.write(TASK + 0x24 + 8 * 6, &0x1_9008u64.to_le_bytes());
         machine.set_gate(6, 0x8000, 0, 7);

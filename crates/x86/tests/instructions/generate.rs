@@ -9,7 +9,7 @@ use iced_x86::{
 
 use crate::machine::native::{CODE, CODE_BYTES, Case, DATA, FS, GS};
 
-/// Encodings of all instructions that can be compared.
+/// A random instruction generator. It holds encodings of all the instructions to be compared with the host CPU.
 pub(crate) struct Generator {
     templates: Vec<(Code, Vec<Template>)>,
 }
@@ -50,7 +50,8 @@ impl Generator {
                                 found.entry(instruction.code() as u32).or_insert((instruction.code(), Vec::new()));
                             let has_memory = instruction.op_kinds().any(|kind| kind == OpKind::Memory);
                             let template = Template { has_memory, ..template };
-                            // Memory forms come first, so count them separately to leave room for register forms.
+                            // Limit memory forms and register forms separately. Memory forms are found first and would
+                            // otherwise use up the limit.
                             let alike = templates.iter().filter(|other| other.has_memory == has_memory).count();
                             if alike < if has_memory { 8 } else { 4 } {
                                 templates.push(template);
@@ -149,7 +150,8 @@ fn address(rng: &mut Rng) -> u64 {
     }
 }
 
-/// Chooses register values, and patches the displacement if there is no base register to aim the operand.
+/// Chooses the initial register values. If the memory operand has no base register through which to set its address, patches
+/// the displacement in the code instead.
 fn fill(rng: &mut Rng, instruction: Instruction, offsets: ConstantOffsets, mut code: [u8; CODE_BYTES]) -> (Instruction, Case) {
     let mut general: [u64; 16] = std::array::from_fn(|_| if rng.u8(..3) == 0 { address(rng) } else { value(rng) });
     if rng.u8(..16) != 0 {
@@ -204,7 +206,7 @@ fn fill(rng: &mut Rng, instruction: Instruction, offsets: ConstantOffsets, mut c
         }
     }
     let fx = initial_fx();
-    // Arithmetic flags and DF.
+    // Randomize the arithmetic flags, and half of the time also the direction flag (DF).
     let rflags = rng.u64(..) & if rng.bool() { 0xCD5 } else { 0x8D5 } | 0x202;
     (instruction, Case { general, rip: instruction.ip(), rflags, code, repeats, traps: needs_trap(&instruction), fx })
 }
@@ -217,8 +219,8 @@ pub(crate) fn initial_fx() -> [u8; 512] {
     fx
 }
 
-/// Returns whether the case needs TF instead of a breakpoint: the instruction branches, accesses RFLAGS, or ends the code
-/// pages.
+/// Returns whether the case must be stopped by the trap flag (TF) instead of a following breakpoint instruction: the
+/// instruction branches, accesses RFLAGS, or reaches the end of the code pages.
 fn needs_trap(instruction: &Instruction) -> bool {
     instruction.flow_control() != FlowControl::Next
         || matches!(instruction.mnemonic(), Mnemonic::Pushf | Mnemonic::Pushfq | Mnemonic::Popf | Mnemonic::Popfq)

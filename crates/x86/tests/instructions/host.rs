@@ -112,7 +112,8 @@ pub(crate) fn difference(instruction: &Instruction, case: &Case, expected: &Outc
         return Some(format!("vector, RIP, CR2 are {:x?}, not {:x?}", both[1], both[0]));
     }
     for (number, (expected, found)) in expected.general.iter().zip(found.general).enumerate() {
-        // A fault may occur after the address registers were truncated to 32 bits.
+        // When a REP instruction with 32-bit addressing faults, the host may already have truncated RCX, RSI and RDI to 32
+        // bits.
         let is_cut = case.repeats && case.code.contains(&0x67) && matches!(number, 1 | 6 | 7);
         if *expected != found && !(is_cut && *expected == found & 0xFFFF_FFFF) {
             return Some(format!("register {number} is {found:#x}, not {expected:#x}"));
@@ -135,7 +136,8 @@ pub(crate) fn difference(instruction: &Instruction, case: &Case, expected: &Outc
         return Some(format!("RFLAGS are {found:#x}, not {expected:#x}, before {before:#x}"));
     }
     if expected.vector == 13 && instruction.is_call_near_indirect() {
-        // The return address may or may not be pushed before the target is checked.
+        // When an indirect CALL raises #GP, the CPU may or may not have pushed the return address, so skip the remaining
+        // checks.
         return None;
     }
     let differs = |(page, (a, b)): (usize, (&Page, &Page))| {

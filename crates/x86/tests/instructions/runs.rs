@@ -15,9 +15,9 @@ use crate::registers::{change, fault, kernel};
 const RBX: u8 = 3;
 const RSP: u8 = 4;
 const RBP: u8 = 5;
-/// Holds a small index.
+/// In the generated programs, RDI holds a small index for memory operands.
 const RDI: u8 = 7;
-/// Holds the address of the last breakpoint.
+/// In the generated programs, R15 holds the address of the last breakpoint, as the target of indirect branches.
 const R15: u8 = 15;
 /// Registers that instructions may modify.
 const FREE: [u8; 11] = [0, 1, 2, 6, 8, 9, 10, 11, 12, 13, 14];
@@ -25,7 +25,7 @@ const STACK: u64 = DATA + 0x4800;
 
 /// Loads both data pages and the stack into the TLB: or byte [DATA], 0; or byte [DATA + 0x1000], 0; push r15
 const PROLOGUE: [u8; 18] = [0x80, 0x0C, 0x25, 0, 0, 0x20, 0, 0, 0x80, 0x0C, 0x25, 0, 0x10, 0x20, 0, 0, 0x41, 0x57];
-/// CLD, which is not a step and so ends a run.
+/// The opcode of CLD. The interpreter never fuses CLD with other instructions, so it ends a fused run.
 const SEPARATOR: u8 = 0xFC;
 
 #[derive(Clone, Copy, Debug)]
@@ -35,7 +35,7 @@ enum Step {
     Store,
 }
 
-/// The instruction that follows the steps.
+/// The final instruction of a generated program, which follows its sum, load and store instructions.
 #[derive(Clone, Copy, Debug)]
 enum Last {
     /// An ALU instruction: its opcode, any ModRM opcode extension, and whether a conditional jump follows.
@@ -81,7 +81,7 @@ fn orders() -> Vec<Vec<Step>> {
 struct Program<'a> {
     code: Vec<u8>,
     rng: &'a mut Rng,
-    /// Whether steps may move the stack.
+    /// Whether the generated instructions may change the stack pointer.
     may_push: bool,
 }
 
@@ -241,7 +241,8 @@ fn pop_to_memory_uses_the_incremented_stack_pointer() {
 fn pop_to_non_canonical_rsp_address_raises_stack_fault() {
     const LAST_PAGE: u64 = (1 << 47) - 0x1000;
     let mut machine = kernel(program!("pop qword ptr [rsp + 0x7FFFFFF8]"));
-    // Map the last page of the lower half through a recursive table, which serves as three levels and as the page.
+    // Map the highest page of the lower canonical half. One self-referencing page serves as the three lower page table levels
+    // and as the mapped page itself.
     machine.write(0x1000 + 255 * 8, &0x8003u64.to_le_bytes());
     machine.write(0x8FF8, &0x8003u64.to_le_bytes());
     machine.write(TASK + 0x24, &KERNEL_STACK.to_le_bytes());

@@ -87,7 +87,7 @@ fn registers(rng: &mut Rng) -> [u8; 512] {
     let masks = if rng.bool() { 0x3F } else { rng.u16(..0x40) };
     let precision = [0, 2, 3][rng.usize(..3)];
     let control = 0x40 | masks | precision << 8 | rng.u16(..4) << 10;
-    // An exception is pending now and then.
+    // In about one case in eight, allow unmasked exception flags to be set, which makes an x87 exception pending.
     let flags = if rng.u8(..8) == 0 { rng.u16(..0x40) } else { rng.u16(..0x40) & masks };
     let pending = if flags & !masks == 0 { 0 } else { 0x8080 };
     let status = flags | rng.u16(..) & 0x7F00 & !0x3800 | rng.u16(..8) << 11 | pending;
@@ -158,7 +158,8 @@ fn difference(instruction: &Instruction, case: &Case, expected: &Outcome, found:
     };
     let heads = || format!("before {}, found {}, expected {}", head(&case.fx), head(&found.fx), head(&expected.fx));
     if matches!(instruction.mnemonic(), Mnemonic::Maskmovdqu | Mnemonic::Maskmovq) && expected.vector != 1 {
-        // Masked-off bytes may fault too, in any order.
+        // A masked store may also fault on bytes that it does not write, in any order, so accept any of the possible
+        // exceptions.
         return (!matches!(found.vector, 1 | 13 | 14 | 16))
             .then(|| format!("vector is {}, not {}", found.vector, expected.vector));
     }

@@ -26,7 +26,7 @@ const PORTS: u64 = 2;
 const ACCESSES: u64 = 3;
 const FOUR_BYTES: u64 = 3 << 2;
 
-/// DR7 with one breakpoint.
+/// Returns a DR7 value that enables breakpoint `number`, with the type and length bits given in `fields`.
 fn control(number: u64, fields: u64) -> u64 {
     0x400 | 1 << (2 * number) | fields << (16 + 4 * number)
 }
@@ -97,12 +97,12 @@ fn watchpoint_fires_after_each_kind_of_access() {
             assert_eq!((fault(&mut machine), causes(&machine)), expected, "{code:02x?} of kind {kind}");
         }
     }
-    // An I/O breakpoint, whose instruction completes in the next run.
+    // An I/O breakpoint is reported only after the port write has completed, which takes a second call of `run`.
     let mut machine = kernel(program!("out 0x80, al", "ud2"));
     change(&mut machine, |state| (state.debug[3], state.debug[DR7], state.cr4) = (0x80, control(3, PORTS), state.cr4 | 8));
     assert!(matches!(machine.cpu.run(), Exit::WritePort { port: 0x80, .. }));
     assert_eq!((fault(&mut machine), causes(&machine)), ((1, None, 2), 8));
-    // Accesses during exception delivery are not reported with the next instruction.
+    // A data breakpoint hit during exception delivery must not raise #DB after the handler's first instruction.
     let mut machine = kernel(program!("ud2", "nop", "out 31, al"));
     machine.set_gate(6, CODE + 2, 0, 0);
     change(&mut machine, |state| (state.debug[0], state.debug[DR7]) = (IDT + 6 * 16, control(0, ACCESSES)));

@@ -25,7 +25,7 @@ thread_local! {
 macro_rules! program {
     ($($line:literal),+ $(,)? $(; $($name:ident = $value:expr),+)?) => {{
         let (start, end): (usize, usize);
-        // SAFETY: jumps over the program.
+        // SAFETY: the assembly jumps over the embedded program, so the host never executes it.
         unsafe {
             std::arch::asm!("lea {start}, [rip + 2222f]", "lea {end}, [rip + 3333f]", "jmp 3333f", "2222:", $($line,)+ "3333:",
                 start = out(reg) start, end = out(reg) end, $($($name = const $value,)+)?)
@@ -123,7 +123,7 @@ impl Machine {
 /// Returns the CPU time used by this thread.
 pub(crate) fn thread_cpu_time() -> Duration {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: writes `time`.
+    // SAFETY: `clock_gettime` writes only to `time`, which is a valid `timespec`.
     assert_eq!(unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &raw mut time) }, 0);
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }

@@ -20,12 +20,12 @@ pub(crate) const ABSENT: u64 = DATA + 0x3000;
 pub(crate) const FS: u64 = DATA + 0x800;
 pub(crate) const GS: u64 = DATA + 0x4123;
 
-/// Room for a few instructions.
+/// Maximum size of a test case's code in bytes, enough for a few instructions.
 pub(crate) const CODE_BYTES: usize = 96;
 
 pub(crate) type Page = [u8; 4096];
 
-/// Registers, and the code that is at RIP.
+/// A test case: the initial register values and the code to execute at RIP.
 #[derive(Clone, Debug)]
 #[repr(C)]
 pub(crate) struct Case {
@@ -36,7 +36,8 @@ pub(crate) struct Case {
     pub(crate) code: [u8; CODE_BYTES],
     /// Whether this is a REP instruction, which traps after each iteration.
     pub(crate) repeats: bool,
-    /// Whether to use TF, for example because the instruction branches away from any breakpoint. TF is slow under hypervisors.
+    /// Whether to stop the case with the trap flag (TF), for example because a branch would skip a breakpoint placed after the
+    /// instruction. TF is slow under hypervisors.
     pub(crate) traps: bool,
     pub(crate) fx: [u8; 512],
 }
@@ -82,15 +83,15 @@ pub(crate) struct Native {
 static SHARED: AtomicPtr<Shared> = AtomicPtr::new(ptr::null_mut());
 
 impl Native {
-    /// Starts the child, whose readable page has these bytes.
+    /// Starts the child process, and fills its read-only data page with `readable`.
     pub(crate) fn new(readable: &Page) -> Self {
         let protection = libc::PROT_READ | libc::PROT_WRITE;
         let flags = libc::MAP_SHARED | libc::MAP_ANONYMOUS;
-        // SAFETY: a new mapping.
+        // SAFETY: the kernel chooses the address of this new mapping, so no existing memory is replaced.
         let shared = unsafe { libc::mmap(ptr::null_mut(), size_of::<Shared>(), protection, flags, -1, 0) };
         assert_ne!(shared, libc::MAP_FAILED);
         let shared = shared.cast::<Shared>();
-        // SAFETY: mapped above, all zeros, which every field allows; there is no child yet.
+        // SAFETY: `shared` points to the new, zeroed mapping, which is a valid `Shared`. No child process exists yet.
         unsafe { (*shared).readable = *readable };
         // SAFETY: the child makes system calls only, and never returns.
         let child = unsafe { libc::fork() };
@@ -110,7 +111,7 @@ impl Native {
         shared.memory = *memory;
         shared.cases[..cases.len()].clone_from_slice(cases);
         (shared.count, shared.current) = (cases.len(), usize::MAX);
-        // SAFETY: our own child.
+        // SAFETY: `kill` accesses no memory, and the PID is that of this process's child.
         unsafe { libc::kill(self.child, libc::SIGCONT) };
         self.wait();
         // SAFETY: the child has stopped itself again.
@@ -121,9 +122,9 @@ impl Native {
     /// Waits until the child has stopped itself.
     fn wait(&self) {
         let mut status = 0;
-        // SAFETY: our own child, and a place for its status.
+        // SAFETY: the PID is that of this process's child, and `status` is valid for writing.
         let waited = unsafe { libc::waitpid(self.child, &raw mut status, libc::WUNTRACED) };
-        // SAFETY: as in `run`; a child that has exited writes nothing.
+        // SAFETY: the child has stopped or exited, so it does not write to the shared memory.
         let shared = unsafe { &*self.shared };
         let case = shared.cases.get(shared.current);
         assert!(waited == self.child && libc::WIFSTOPPED(status), "the child ended with {status:#x} in {case:x?}");
@@ -132,9 +133,9 @@ impl Native {
 
 impl Drop for Native {
     fn drop(&mut self) {
-        // SAFETY: our own child.
+        // SAFETY: `kill` accesses no memory, and the PID is that of this process's child.
         unsafe { libc::kill(self.child, libc::SIGKILL) };
-        // SAFETY: as above; its status is of no interest.
+        // SAFETY: the PID is that of this process's child, and `waitpid` accepts a null status pointer.
         unsafe { libc::waitpid(self.child, ptr::null_mut(), 0) };
         // SAFETY: mapped in `new`, and no references remain.
         unsafe { libc::munmap(self.shared.cast(), size_of::<Shared>()) };
@@ -164,16 +165,16 @@ fn serve(shared: *mut Shared) -> ! {
     let both = libc::PROT_READ | libc::PROT_WRITE;
     let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED_NOREPLACE;
     call!(libc::SYS_mmap, DATA, 0x5000, both, flags, -1, 0);
-    // SAFETY: the parent waits until this process has stopped itself.
+    // SAFETY: the parent does not access the shared memory until this process has stopped itself.
     let readable = unsafe { &(*shared).readable };
-    // SAFETY: mapped above.
+    // SAFETY: the page at `READABLE` has just been mapped for writing.
     unsafe { ptr::copy_nonoverlapping(readable, READABLE as *mut Page, 1) };
     call!(libc::SYS_mprotect, READABLE, 0x1000, libc::PROT_READ);
     call!(libc::SYS_munmap, ABSENT, 0x1000);
     // Map the shared code pages a second time, to execute them.
     call!(libc::SYS_mremap, shared, 0, 0x2000, libc::MREMAP_MAYMOVE | libc::MREMAP_FIXED, CODE);
     call!(libc::SYS_mprotect, CODE, 0x2000, libc::PROT_READ | libc::PROT_EXEC);
-    // SAFETY: only its address is taken.
+    // SAFETY: `shared` is mapped, and this only takes the address of a field.
     let stack = unsafe { &raw mut (*shared).signal_stack };
     let stack = libc::stack_t { ss_sp: stack.cast(), ss_flags: 0, ss_size: 1 << 17 };
     // SAFETY: the stack is mapped as long as the process lives.
@@ -247,7 +248,7 @@ extern "C" fn handle(_signal: libc::c_int, _info: *mut libc::siginfo_t, context:
         outcome.cr2 = registers[libc::REG_CR2 as usize] as u64;
         outcome.fx = *fx;
         for (page, at) in outcome.memory.iter_mut().zip(WRITABLE) {
-            // SAFETY: mapped in `serve`.
+            // SAFETY: `serve` has mapped the data page at `at`.
             unsafe { ptr::copy_nonoverlapping(at as *const Page, page, 1) };
         }
     } else {
@@ -262,7 +263,7 @@ extern "C" fn handle(_signal: libc::c_int, _info: *mut libc::siginfo_t, context:
     }
     let case = &shared.cases[shared.current];
     for (page, at) in shared.memory.iter().zip(WRITABLE) {
-        // SAFETY: as above.
+        // SAFETY: `serve` has mapped the data page at `at` for writing.
         unsafe { ptr::copy_nonoverlapping(page, at as *mut Page, 1) };
     }
     for (offset, byte) in ((case.rip - CODE) as usize..0x2000).zip(case.code) {

@@ -48,7 +48,7 @@ impl Machine {
         // Put the I/O bitmap past the end of the TSS, so that it allows no port.
         self.write(TASK + 0x66, &[0x68, 0]);
         for vector in 0..32 {
-            // out vector, al
+            // Each handler is one instruction, `out <vector>, al`, so the port number tells the test which exception occurred.
             self.write(HANDLERS + u64::from(vector) * 4, &[0xE6, vector]);
             self.set_gate(vector, base + HANDLERS + u64::from(vector) * 4, if matches!(vector, 3 | 4) { 3 } else { 0 }, 0);
         }

@@ -11,7 +11,8 @@ const IS_MOUNTED: &str = r#"
 command -v perl fsfreeze findmnt >/dev/null
 [ "$(findmnt -no FSTYPE -M "$1")" = ext4 ]
 "#;
-/// Fills the file system. `dd` takes any space that the node has freed since `fallocate`.
+/// Shell script that fills the file system with `fallocate`, and then uses `dd` to take any space that the node has freed
+/// meanwhile.
 const FILL: &str = r#"
 free=$(df --output=avail -B1 "$1" | tail -1)
 fallocate -l "$free" "$1/farfork-chaos.fill" 2>/dev/null || true
@@ -102,7 +103,7 @@ pub(super) async fn undo(fault: &Fault, cluster: &Cluster, done: &Injected) -> R
         host.shell.run(FREE_SPACE, &[&data]).await?;
     }
     if affected < fault.victims.len() {
-        bail!("only {affected} of {} disks failed a write", fault.victims.len());
+        bail!("the disk fault made writes fail on only {affected} of {} target disks", fault.victims.len());
     }
     Ok(format!("{affected} disks failed or blocked a write"))
 }

@@ -1,4 +1,4 @@
-//! Fault classes, and how faults are drawn, injected and undone.
+//! The kinds of fault, and how faults are chosen at random, injected and undone.
 
 mod disk;
 mod network;
@@ -74,7 +74,7 @@ pub(crate) enum Class {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Need {
     Nothing,
-    /// Networks that can be cut.
+    /// Each host has its own network, so that links can be cut.
     Network,
     /// A separate file system for each node's data.
     Disk,
@@ -90,14 +90,14 @@ pub(crate) struct Fault {
     pub(crate) victims: Vec<usize>,
     pub(crate) begins_after_ms: u64,
     pub(crate) lasts_ms: u64,
-    /// Severity from 0 to 99, for classes that have one.
+    /// Severity of the fault from 0 to 99. Only some fault classes use it.
     pub(crate) strength: u32,
 }
 
 /// State of an injected fault, kept until it is undone.
 #[derive(Default)]
 pub(crate) struct Injected {
-    /// For each victim: a PID, or the output of the script that injected the fault.
+    /// For each affected node, by index: a PID, or the output of the script that injected the fault.
     notes: BTreeMap<usize, String>,
     /// For faults that show only in a node's log: the log's length before the fault.
     log_lengths: BTreeMap<usize, u64>,
@@ -149,7 +149,7 @@ impl Class {
 }
 
 impl Fault {
-    /// Draws one of these classes for a cluster of `count` nodes.
+    /// Chooses a random fault from `classes` for a cluster of `count` nodes.
     pub(crate) fn draw(rng: &mut Rng, classes: &[Class], count: usize) -> Self {
         let class = classes[rng.usize(..classes.len())];
         let mut nodes: Vec<usize> = (0..count).collect();
@@ -172,15 +172,15 @@ impl Fault {
             Class::Kill | Class::KillAll | Class::Power | Class::PowerAll | Class::Restart | Class::Wipe | Class::Revoke => {
                 rng.u64(0..=2500)
             }
-            // Long enough for the workload to need the resource.
+            // These faults must last long enough for the workload to need the bandwidth or memory that they restrict.
             Class::Slow | Class::Memory => rng.u64(2000..=8000),
-            // Long enough to fork a machine, let it write, and have other nodes read that memory.
+            // The fault must last long enough to fork a machine, let it write, and have other nodes read that memory.
             Class::Lies => rng.u64(4000..=9000),
             Class::Pause | Class::Cut | Class::Deaf | Class::Mute if rng.u8(..4) == 0 => UNTIL_REPLACED_MS,
             _ if rng.u8(..4) == 0 => rng.u64(2500..=8000),
             _ => rng.u64(500..=2500),
         };
-        // `Lies` starts without delay, because other nodes read newly written memory only once.
+        // Start serving corrupt memory (`Lies`) without delay, because other nodes read newly written memory only once.
         let begins_after_ms = if class == Class::Lies { 0 } else { rng.u64(0..=1500) };
         Self { class, victims: nodes, begins_after_ms, lasts_ms, strength: rng.u32(..100) }
     }
@@ -208,7 +208,7 @@ impl Fault {
     pub(crate) fn fork_route(&self, healthy: usize) -> (usize, usize) {
         match self.class {
             Class::Lies | Class::Memory | Class::Machines => (self.victims[0], healthy),
-            // Two followers may have no other traffic between them.
+            // Fork between the two nodes whose link is cut: if both are Raft followers, they may exchange no other traffic.
             Class::Apart => (self.victims[0], self.victims[1]),
             _ => (healthy, self.victims[0]),
         }
@@ -240,7 +240,7 @@ impl Fault {
         are_apart && !clash && !(are_many && (needs_two(self) || needs_two(other)))
     }
 
-    /// Whether the victim loses all of its data.
+    /// Whether the affected node loses all of its data.
     pub(crate) fn loses_data(&self) -> bool {
         matches!(self.class, Class::Wipe | Class::Revoke)
     }
@@ -257,7 +257,7 @@ impl Fault {
     }
 }
 
-/// Undoes whatever faults may have left, on all hosts. The caller must restart the nodes that have exited.
+/// Undoes any effects of earlier faults that remain on any host. The caller must restart the nodes that have exited.
 pub(crate) async fn restore(cluster: &Cluster) -> Result<()> {
     // Restore the disks first, because the other steps may read saved settings from them.
     disk::restore(cluster).await?;

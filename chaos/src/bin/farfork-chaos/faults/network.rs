@@ -6,7 +6,8 @@ use anyhow::{Result, bail};
 use super::{Class, Fault, Injected};
 use crate::cluster::Cluster;
 
-/// Arguments: the nftables rule for a datagram, `ip` or `ip6`, then the source addresses to apply the rule to.
+/// Shell script that adds an nftables rule for incoming UDP datagrams. Its arguments are the rule's action, the address family
+/// (`ip` or `ip6`), and the source addresses to match.
 const DROP: &str = r#"
 rule=$1 family=$2; shift 2
 nft add table inet farfork_chaos
@@ -68,7 +69,7 @@ pub(super) async fn has_taken_effect(cluster: &Cluster) -> Result<bool> {
 
 pub(super) async fn undo(cluster: &Cluster) -> Result<String> {
     match dropped(cluster, PASS).await? {
-        0 => bail!("no datagram was dropped"),
+        0 => bail!("the network fault had no effect: no datagram was dropped"),
         dropped => Ok(format!("{dropped} datagrams dropped")),
     }
 }

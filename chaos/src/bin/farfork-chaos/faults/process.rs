@@ -71,7 +71,7 @@ done
 [ "$(cat "$group/$limit")" != "$before" ]
 echo "$count"
 "#;
-/// Lowers the limit to the current usage, in case the node has freed memory.
+/// Shell script that lowers the cgroup's memory limit to its current usage, in case the node has freed memory.
 const TIGHTEN_LIMIT: &str = r#"cat "$group/$usage" > "$group/$limit" 2>/dev/null || true"#;
 /// Restores the memory limit of the node with the data directory `$1`. The limit belongs to the cgroup, which may outlive the
 /// node.
@@ -121,7 +121,7 @@ pub(super) async fn inject(fault: &Fault, cluster: &Cluster) -> Result<Injected>
     if fault.class == Class::Clock {
         let off = [-7200, -900, 900, 7200][fault.strength as usize % 4];
         let clock = BTreeMap::from([("FARFORK_TEST_CLOCK_SECONDS".to_owned(), format!("{off}"))]);
-        // `farfork up` does not restart a node that has not exited yet.
+        // Wait for the old process to exit, because `farfork up` does not restart a node that is still running.
         wait_for_exit(cluster, fault.victims[0], &done.notes[&fault.victims[0]]).await?;
         // Do not wait for `farfork up`: the node may be unable to reach any peer.
         let starting = cluster.starting(&clock)?;
@@ -136,7 +136,7 @@ pub(super) async fn inject(fault: &Fault, cluster: &Cluster) -> Result<Injected>
     Ok(done)
 }
 
-/// Returns the signal that panics either the pager's thread or one task of each image being fetched.
+/// Returns the signal that makes a test build panic, either in the pager's thread or in one async task per image being fetched.
 fn panic_signal(fault: &Fault) -> &'static str {
     if fault.strength.is_multiple_of(2) { "USR1" } else { "USR2" }
 }
@@ -164,7 +164,7 @@ pub(super) async fn has_taken_effect(fault: &Fault, cluster: &Cluster, done: &mu
     })
 }
 
-/// Whether any victim has logged this text since the fault began.
+/// Whether any affected node has logged this text since the fault began.
 fn have_logged(cluster: &Cluster, done: &Injected, words: &str) -> Result<bool> {
     done.log_lengths.iter().try_fold(false, |have, (victim, length)| Ok(have || has_logged(cluster, *victim, *length, words)?))
 }
@@ -176,7 +176,7 @@ fn has_logged(cluster: &Cluster, victim: usize, after_bytes: u64, words: &str) -
     Ok(String::from_utf8_lossy(&since).contains(words))
 }
 
-/// Returns how often a node has hit its memory limit, beyond the count `before`.
+/// Returns how many more times a node has hit its memory limit than the earlier count `before`.
 async fn refused_memory(cluster: &Cluster, victim: usize, before: &str) -> Result<String> {
     let pid = cluster.pid(victim).await.context("the node was not restarted")?.to_string();
     cluster.hosts[victim].shell.run(&format!("{CHECK_OOM_KILLED}{GROUP}{REFUSED}"), &[&pid, before]).await

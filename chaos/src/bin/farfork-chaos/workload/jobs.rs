@@ -49,7 +49,7 @@ impl Workload {
         let submit = async |host: usize| cluster.hosts[host].client.post::<JobAnswer>("/v1/jobs", &request).await;
         let id = on_any_node(cluster, first, recovery, "failed to submit a job", submit).await?.value.job.id.to_string();
         let accepted = since(began);
-        // Retry on another node, like a client that lost the response.
+        // Submit the same job again to another node, like a client that lost the response. It must get the same job ID.
         let again =
             on_any_node(cluster, first + 1, recovery, "failed to resubmit a job", submit).await?.value.job.id.to_string();
         if again != id {
@@ -110,7 +110,8 @@ async fn verified(
     for (index, host) in cluster.hosts.iter().enumerate() {
         let results = loop {
             match timeout(REQUEST_TIMEOUT, results(cluster, index, id)).await {
-                // The node that stores an output may still be down.
+                // Accept the results only if no output is missing. Otherwise retry, because the node that stores an output may
+                // still be down.
                 Ok(Ok(results)) if !results.iter().any(|result| result.is_output_lost) => break results,
                 Ok(Ok(_)) if recovery.is_late() => {
                     return Err(Failure::Violation(format!("{} reports the outputs of job {id} as lost", host.name)));
@@ -158,7 +159,7 @@ fn request(template: &str, key: String) -> JobRequest {
         spread: JobSpread::Spread,
         labels: BTreeMap::new(),
         replicas: 1,
-        // Injected faults must not exhaust a task's retries.
+        // Allow many retries, so that injected faults cannot make a task fail permanently.
         retries: 100,
         deadline_ms: None,
         task_deadline_ms: None,

@@ -11,7 +11,7 @@ use super::templates::Template;
 use super::{Failure, Workload, exec};
 use crate::cluster::Cluster;
 
-/// Fork timeout. A fork that cannot succeed is refused much earlier.
+/// Timeout for a fork request. The node refuses a fork that cannot succeed long before this expires.
 const FORK_TIMEOUT: Duration = Duration::from_secs(60);
 const CHILDREN: u64 = 2;
 /// Writes new random files and prints their checksums.

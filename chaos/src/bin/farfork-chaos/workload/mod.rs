@@ -33,7 +33,7 @@ const BUILDS_EVERY: usize = 8;
 
 /// State of the workload across rounds.
 pub(crate) struct Workload {
-    /// ID of this run, which makes its keys and names unique.
+    /// ID of this run. It is part of the run's idempotency keys and template names, to make them unique.
     run: String,
     templates: Mutex<Vec<Template>>,
     /// The machine IDs that tasks have printed.
@@ -63,7 +63,7 @@ impl Failure {
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Outcome {
     pub(crate) violations: Vec<String>,
-    /// The refusals during faults, with their counts.
+    /// The errors with which the cluster refused operations during faults, and how often each occurred.
     pub(crate) refusals: BTreeMap<String, u32>,
     /// Time from submitting the job until it was accepted.
     pub(crate) accepted_after_ms: u64,
@@ -144,7 +144,8 @@ impl Workload {
         outcome.note_all([again, self.forget_old(cluster).await], true);
     }
 
-    /// Prepares for a data loss: replicates all templates to all nodes, and ensures that there are job results to lose.
+    /// Prepares for a fault that wipes a node: replicates all templates to all nodes, and runs a job if none has finished, so
+    /// that the fault puts job results at risk.
     pub(crate) async fn prepare_for_data_loss(&self, cluster: &Cluster, round: u32) -> Outcome {
         let mut outcome = Outcome::default();
         outcome.note_all([self.spread(cluster).await], true);

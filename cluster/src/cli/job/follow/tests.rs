@@ -29,7 +29,7 @@ use api::wire::{ErrorAnswer, ErrorBody, Inputs, Work};
 const SHORT: Timeouts =
     Timeouts { submit: Duration::from_secs(20), follow: Duration::from_secs(20), silence: Duration::from_millis(300) };
 
-/// How a stream ends.
+/// How the scripted server ends a response stream.
 #[derive(Clone, Copy)]
 enum End {
     Clean,
@@ -106,7 +106,7 @@ fn streamed(text: String, end: End) -> Response {
         match end {
             End::Clean => None,
             End::Broken => {
-                // Let the earlier data arrive first.
+                // Pause so that the client receives the data already sent before the stream ends.
                 sleep(Duration::from_millis(50)).await;
                 Some((Err(io::Error::other("broken off")), End::Clean))
             }

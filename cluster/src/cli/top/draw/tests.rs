@@ -43,7 +43,7 @@ fn fits_80_columns_and_24_lines() {
 fn wide_terminal_shows_more_columns() {
     let text = drawn(&running(), &View::of("prod".to_owned()), LARGE).join("\n");
     assert!(text.contains("OUT/s") && text.contains("node-3"), "{text}");
-    // No size may cause a panic.
+    // Drawing must not panic at any terminal size.
     for size in [(1, 1), (1, 50), (200, 1), (10, 5), (0, 0)] {
         drawn(&running(), &View::default(), size);
     }
@@ -104,7 +104,7 @@ fn selection_is_visible_and_its_panel_is_largest() {
     assert!(drawn(&snapshot, &view, SMALL).join("\n").contains("more-96"));
     view.go(-1, &snapshot);
     assert!(drawn(&snapshot, &view, SMALL).join("\n").contains("more-95"));
-    // The selected line disappears.
+    // Remove the selected line from the data. Drawing and moving the selection must still work.
     snapshot.hosts.truncate(1);
     assert!(drawn(&snapshot, &view, SMALL).join("\n").contains("node-1"));
     view.go(-1, &snapshot);

@@ -110,7 +110,7 @@ fn all_tasks_succeed_while_nodes_drain_and_restart() {
 
 #[test]
 fn output_that_cannot_be_replicated_fails_with_output_lost() {
-    // These disks are smaller than the free space that a node reserves.
+    // Two hosts get disks that are smaller than the free space a node keeps in reserve, so they cannot store task output.
     let mut cluster = Cluster::unstarted_with_fakes("jobs-i", 3);
     if !cluster.is_isolated() {
         return println!("SKIPPED: without root no disk of a test's own can be made");
@@ -126,7 +126,7 @@ fn output_that_cannot_be_replicated_fails_with_output_lost() {
     let id = submit_ok(node, &with(job(4, &["true"]), json!({ "retries": 1 })));
     let last = ended(node, &id);
     assert_eq!(last["reasons"], json!({ "OUTPUT_LOST": 4 }), "{last}");
-    // With room on only one disk, the second copy still cannot be stored.
+    // Running the tasks on node 0, whose disk has room, fails too: no other node can store the second copy of the output.
     node.json(&["node", "uncordon", "node-0"]);
     let id = submit_ok(node, &with(job(4, &["true"]), json!({ "retries": 0 })));
     let last = ended(node, &id);
@@ -146,7 +146,7 @@ fn submits_without_a_leader_create_one_job_per_key() {
         let leader = leads.unwrap();
         let dead = cluster.list(leader, true).unwrap()["leader"].clone();
         cluster.crash(leader);
-        // This request returns before a new leader is elected.
+        // Confirm that no new leader has been elected yet, so that the jobs below are submitted without a leader.
         let seen = cluster.list((leader + 1) % 3, true).unwrap()["leader"].clone();
         assert!(seen.is_null() || seen == dead, "{seen} leads already");
         let said = std::thread::scope(|scope| {

@@ -60,7 +60,7 @@ fn results_report_exit_status_output_and_crashes() {
                     && last["reasons"] == json!({ "OOM": 2 })
                     && result["detail"].as_str().unwrap().ends_with("/out is not kept: the machine was lost")
             }
-            // The Raft log stores a reason that nodes of all versions can read.
+            // This failure is reported as KVM_INTERNAL, because the Raft log may hold only reasons that older nodes can decode.
             6 => result["reason"] == "KVM_INTERNAL" && last["reasons"] == json!({ "KVM_INTERNAL": 2 }),
             _ => result["stdout"] == "hi 1\n",
         };

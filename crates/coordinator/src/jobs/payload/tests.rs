@@ -42,7 +42,7 @@ fn placeholders_are_filled_in_and_other_text_is_unchanged() {
         assert_eq!(payload.check(), Ok(()));
         assert_eq!(payload.exec(FIRST).unwrap().arguments[1], expected);
     }
-    // An input is not searched for placeholders.
+    // Placeholders that appear inside an input are not expanded.
     let tricky = exec(&["cmd", "{input}"], list(&["{index}"])).exec(FIRST).unwrap();
     assert_eq!((tricky.arguments[1].as_str(), tricky.environment[0].1.as_str()), ("{index}", "0 of {index}"));
 }
@@ -107,7 +107,7 @@ fn invalid_payloads_are_refused() {
     let long = vec!["x".to_owned(), "y".repeat(INPUT_BYTES_MAX + 1)];
     let refused = exec(&["true"], Inputs::List(long)).check();
     assert_eq!(refused.unwrap_err().to_string(), "input 1 has 32769 bytes, more than the limit of 32768");
-    // Two copies of the longest allowed input do not fit into a frame.
+    // A command that contains the longest allowed input twice does not fit into one frame of the agent protocol.
     let inputs = Inputs::List(vec!["x".to_owned(), "y".repeat(INPUT_BYTES_MAX)]);
     assert!(matches!(
         exec(&["echo", "{input}", "{input}"], inputs.clone()).check(),

@@ -8,7 +8,8 @@ use crate::jobs::collect::{Collection, add_all};
 use crate::jobs::payload::tests::payload;
 use crate::jobs::payload::{INPUT_BYTES_MAX, Inputs};
 
-/// Runs a task against a fake agent of the first revision, which `agent` implements on a thread.
+/// Runs a task against a fake guest agent that speaks the first protocol revision. The closure `agent` plays the agent, on its
+/// own thread.
 async fn run_with_agent(
     payload: &Payload,
     agent: impl FnOnce(UnixStream) + Send + 'static,
@@ -31,7 +32,7 @@ async fn run_with_agent(
     (done, produced)
 }
 
-/// Returns the next request, after refusing any queries for the agent's revision.
+/// Returns the next request to the fake agent. Queries for the protocol revision are answered with an error and skipped.
 fn request(theirs: &mut UnixStream) -> ToAgent {
     loop {
         match receive::<ToAgent>(theirs).unwrap() {
@@ -93,7 +94,7 @@ async fn collected_files_keep_their_paths_and_cannot_escape() {
             archive.append_data(&mut header, name, &b"hi"[..]).unwrap();
         }
         let mut bytes = archive.into_inner().unwrap();
-        // A name that only a malicious agent would send.
+        // Give the archive entry a path that escapes its directory, as a malicious agent might.
         bytes[..8].copy_from_slice(b"../../ab");
         let sum: u32 = bytes[..148].iter().chain(&[b' '; 8]).chain(&bytes[156..512]).map(|byte| u32::from(*byte)).sum();
         bytes[148..156].copy_from_slice(format!("{sum:06o}\0 ").as_bytes());

@@ -1,4 +1,5 @@
-//! Finds the outputs of tasks that were stopped with their job, by querying every node. See [`crate::jobs::stopped`].
+//! Finds the outputs of tasks that were killed because their job was cancelled or exceeded its deadline, by querying every
+//! node. See [`crate::jobs::stopped`].
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,7 +16,8 @@ use crate::jobs::stopped::{COLLECT_TIMEOUT, epoch_of};
 use crate::outputs::{Attempt, Record, Told};
 use api::wire::JobHere;
 
-/// How long a reader waits for nodes to store the records. Clients give up after 30 s without a response.
+/// How long a request for results waits for nodes to store the outputs of stopped tasks. Clients give up after 30 s without a
+/// response, so the wait must be shorter.
 const STORED_TIMEOUT: Duration = COLLECT_TIMEOUT.saturating_add(Duration::from_secs(3));
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -30,7 +32,8 @@ pub(super) struct Found {
 }
 
 impl Results {
-    /// Finds the records of stopped tasks, once the nodes have stored them. A task that had not started has none.
+    /// Fetches the output records of stopped tasks, after waiting for the nodes to store them. A task that never started has no
+    /// record.
     pub(super) async fn find_stopped(&self, state: &State, id: JobId, tasks: &[u32], with_files: bool) -> Found {
         let mut found = Found { is_complete: true, ..Found::default() };
         let Some(epoch) = state.jobs.get(&id).filter(|_| !tasks.is_empty()).map(epoch_of) else { return found };
@@ -40,14 +43,15 @@ impl Results {
         let own: Vec<(NodeId, NodeId)> = up.iter().map(|node| (*node, *node)).collect();
         self.ask_for_stopped(&own, (id, epoch), tasks, with_files, &mut found).await;
         missing.retain(|node| !up.contains(node) || self.is_silent(*node));
-        // For nodes that are down or did not respond, any other node may have a copy of their records.
+        // Records of nodes that are down or did not respond may have been copied to any other node, so ask every node that is
+        // up.
         let copies: Vec<(NodeId, NodeId)> = missing.iter().flat_map(|ran| up.iter().map(move |at| (*at, *ran))).collect();
         self.ask_for_stopped(&copies, (id, epoch), tasks, with_files, &mut found).await;
         found.is_complete = missing.is_empty();
         found
     }
 
-    /// Queries the first node of each pair for records of tasks that ran on the second.
+    /// For each pair of nodes, asks the first node for the records of tasks that ran on the second node.
     async fn ask_for_stopped(
         &self,
         pairs: &[(NodeId, NodeId)],
@@ -96,7 +100,7 @@ impl Results {
         } else {
             let path = format!("/v1/between/jobs/{}", job.0);
             let request = self.member.request_json::<Option<JobHere>>(node, None, Method::GET, &path, None::<&()>);
-            // A node that does not respond is noticed when the records are requested.
+            // Do not wait for a node that does not respond. The later request for its records detects the failure.
             let Ok(Ok(Ok(here))) = tokio::time::timeout(REQUEST_TIMEOUT, request).await else { return false };
             here
         };

@@ -1,4 +1,4 @@
-//! Runs one task in its child, and stores its output however it ends.
+//! Runs one task in its child machine, and stores the task's output whether it finishes, fails or is killed.
 
 use std::time::{Duration, Instant};
 
@@ -88,8 +88,8 @@ impl Tasks {
         self.keeper.keep(Finished { of, record }).await;
     }
 
-    /// Runs the task. Returns the key to store its record under, its outcome, and the cause if it did not end by itself. `None`
-    /// if the record is not needed.
+    /// Runs the task. Returns the key to store its output record under, its outcome, and the cause if the task was interrupted.
+    /// Returns `None` if no record needs to be stored.
     async fn run_to_end(
         &self,
         batch: &Batch,
@@ -114,7 +114,8 @@ impl Tasks {
                 session.collection.give_up(&batch.payload, &order.log, "the machine was lost");
                 return Some((order.of, reason.into(), Some(cause)));
             }
-            // The work finished before the deadline. Only the collection of its files did not.
+            // The command or code finished before the deadline, and only the collection of its files timed out, so its outcome
+            // stands.
             (End::Deadline, Some(outcome)) => (order.of, outcome, None),
             (End::Deadline, None) => {
                 let cause = format!("not done within {} ms", deadline.as_millis());
@@ -148,7 +149,8 @@ impl Tasks {
         session.collection.run(guest, &batch.payload, &order.log).await
     }
 
-    /// Stops the work, and collects its files over a new connection, since the old one was dropped in the middle of a message.
+    /// Kills the task's command or code, and collects its files over a new connection to the agent. The old connection was
+    /// dropped in the middle of a message.
     async fn collect_after_stop(
         &self,
         batch: &Batch,
@@ -179,7 +181,8 @@ impl Tasks {
                 self.host.work(move |service: &Service| Ok(service.machines().machine(&id.to_string())?.machine.state)).await;
             match state {
                 Ok(MachineState::Ended { ended, .. }) => return (ended.reason, ended.detail),
-                // Wait only after a disconnect. After a protocol violation, waiting reveals nothing more.
+                // Wait for the machine to exit only if the agent disconnected. After a protocol violation, the machine is not
+                // expected to exit.
                 Ok(_) if matches!(error, GuestError::Gone | GuestError::Refused(_)) && Instant::now() < until => {
                     tokio::time::sleep(Duration::from_millis(20)).await;
                 }
@@ -188,7 +191,7 @@ impl Tasks {
         }
     }
 
-    /// Kills a child, and waits until it is gone, so that its capacity is not reassigned early.
+    /// Kills a child and waits until it has exited, so that its capacity is not given to another task while still in use.
     async fn kill(&self, id: MachineId) {
         loop {
             match self.host.work(move |service: &Service| service.machines().kill(&[id.to_string()], false, None)).await {

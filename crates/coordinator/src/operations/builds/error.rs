@@ -24,7 +24,7 @@ pub enum BuildError {
     /// The build machine no longer runs.
     #[error("the build machine has exited, or the build has exceeded its time limit of one hour")]
     MachineExited,
-    /// The front end rejected the machine or a step, with this message.
+    /// The build's requester (the `Frontend`) rejected the build machine or a step, with this message.
     #[error("{0}")]
     Rejected(String),
     /// The archive of a copy step could not be read.
@@ -38,15 +38,15 @@ pub enum BuildError {
     Command {
         /// The shell command.
         command: String,
-        /// Its failure.
+        /// Why the command failed.
         cause: Box<BuildError>,
     },
     /// The ready command did not succeed in time.
-    #[error("not ready within {} s: {last_failure}", timeout.as_secs())]
+    #[error("the ready command did not succeed within {} s: {last_failure}", timeout.as_secs())]
     NotReady {
         /// Time for which the command was repeated.
         timeout: Duration,
-        /// Message of its last failure.
+        /// Error message from the last run of the ready command.
         last_failure: String,
     },
 }

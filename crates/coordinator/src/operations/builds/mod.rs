@@ -1,4 +1,5 @@
-//! Builds of templates from steps like a Dockerfile's: the steps run in a fork of a base template, which is then sealed and saved.
+//! Builds templates from Dockerfile-like steps. The steps run in a machine forked from a base template, and that machine is
+//! then sealed and saved as the new template.
 //!
 //! ```text
 //!  fork the base ──▶ steps ──▶ start command, ready command ──▶ seal ──▶ snapshot, tags ──▶ kill the build machine
@@ -22,7 +23,7 @@ pub use error::BuildError;
 pub use recipe::{Frontend, Recipe, Step};
 use runner::Runner;
 
-/// Maximum duration of a build: the lifetime of its machine.
+/// Maximum duration of a build. It is enforced as the lifetime of the machine that runs the build.
 pub const BUILD_TIMEOUT: Duration = Duration::from_secs(3600);
 
 impl Operations {

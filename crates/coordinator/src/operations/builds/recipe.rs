@@ -8,17 +8,17 @@ use types::{FullName, Name};
 /// Settings of a build, apart from its steps.
 #[derive(Clone, Debug)]
 pub struct Recipe {
-    /// Template that the build starts from. The result has its tenant and its size.
+    /// Template that the build starts from. The new template has the same tenant, memory size and disk size.
     pub base: FullName,
-    /// Generated name of the result (see [`tags`](crate::operations::tags)).
+    /// Generated name of the new template (see [`tags`](crate::operations::tags)).
     pub id: Name,
-    /// Tags to point at the result.
+    /// Tags that will point at the new template.
     pub tags: Vec<Name>,
     /// Shell command that is started after the last step, and keeps running in the template.
     pub start_command: Option<String>,
     /// Shell command that is repeated until it succeeds, before the template is saved.
     pub ready_command: Option<String>,
-    /// Disk space that should be free after the last step, in MiB. Less is reported, but does not fail the build.
+    /// Disk space that should be free after the last step, in MiB. A shortfall is reported, but does not fail the build.
     pub free_disk_mib: Option<u64>,
 }
 
@@ -29,10 +29,10 @@ pub enum Step {
     Run {
         /// Command for `bash -l`, or for `sh` in a guest without bash.
         command: String,
-        /// User to run it as; the current user by default.
+        /// User that runs the command; by default the build's current user.
         user: Option<String>,
     },
-    /// Sets the current user, and creates it if it is a name that the guest does not know.
+    /// Sets the user for the following steps. If the user is given by a name that the guest does not know, the user is created.
     User(String),
     /// Sets the working directory, and creates it if necessary.
     Workdir(String),
@@ -46,9 +46,9 @@ pub enum Step {
         source: String,
         /// Path in the guest, absolute or relative to the working directory.
         destination: String,
-        /// `USER[:GROUP]` of the copies; the current user by default.
+        /// Owner of the copied files, as `USER[:GROUP]`; by default the build's current user.
         owner: Option<String>,
-        /// Mode of the copies, as `chmod` takes it.
+        /// Permissions of the copied files, in a form that `chmod` accepts.
         mode: Option<String>,
     },
 }

@@ -27,7 +27,7 @@ const ARCHIVE: &str = "/.farfork-copy.tar";
 /// Shell functions for copy and workdir steps.
 const SCRIPT: &str = include_str!("steps.sh");
 
-/// A build machine, and the settings that the steps so far have made.
+/// The machine that runs a build, with the user, working directory and variables that the steps so far have set.
 pub(super) struct Runner<'a> {
     operations: &'a Operations,
     frontend: &'a dyn Frontend,
@@ -40,7 +40,7 @@ pub(super) struct Runner<'a> {
 }
 
 impl<'a> Runner<'a> {
-    /// Starts with the user and the working directory of the base template.
+    /// Creates a runner whose initial user and working directory are those of the base template.
     pub(super) async fn start(
         operations: &'a Operations,
         node: NodeId,
@@ -59,8 +59,8 @@ impl<'a> Runner<'a> {
         runner.user = lines.next().unwrap_or("root").to_owned();
         runner.directory = lines.next().map(str::to_owned);
         if runner.directory.is_none() {
-            // The user started in its home directory, which may also be the template's working directory. To find out, check
-            // where root starts.
+            // The shell started in the user's home directory. Either the template sets no working directory, or it sets that
+            // same directory. To tell which, check in which directory a shell of root starts.
             let probe = Exec { user: Some("0".to_owned()), ..shell(r#"[ "$PWD" = "$HOME" ] || pwd"#, &[]) };
             let output = runner.spawn(probe, false).await?;
             runner.directory = output.lines().next().map(str::to_owned);
@@ -83,7 +83,7 @@ impl<'a> Runner<'a> {
             }
             Step::Env(variables) => {
                 for (name, value) in variables {
-                    // Not full shell quoting: variables are to be expanded, but no command may be substituted.
+                    // Escape the value so that the shell expands variables in it, but performs no command substitution.
                     let escaped = value.replace('\\', r"\\").replace('"', r#"\""#).replace('`', r"\`").replace("$(", r"\$(");
                     let expansion = self.in_context(shell(&format!(r#"printf %s "{escaped}""#), &[]));
                     let value = self.spawn(expansion, false).await?;
@@ -149,7 +149,8 @@ impl<'a> Runner<'a> {
         Ok(())
     }
 
-    /// Resolves `~`, and a relative path against `base`, or against the working directory if `base` is empty.
+    /// Makes a guest path absolute. Expands `~`, and resolves a relative path against `base`, or against the working directory
+    /// if `base` is empty.
     async fn absolute(&self, path: &str, base: &str) -> Result<String, BuildError> {
         let script =
             r#"case $1 in /*) printf %s "$1" ;; '~' | '~/'*) printf %s "$HOME${1#?}" ;; *) printf %s "${2:-$PWD}/$1" ;; esac"#;
@@ -166,7 +167,7 @@ impl<'a> Runner<'a> {
         }
     }
 
-    /// Gives a program the current user, working directory and variables.
+    /// Returns `program` with the build's current user, working directory and environment variables applied.
     fn in_context(&self, program: Exec) -> Exec {
         let environment = self.variables.clone().into_iter().collect();
         Exec { user: Some(self.user.clone()), directory: self.directory.clone(), environment, ..program }
@@ -212,7 +213,8 @@ impl<'a> Runner<'a> {
     }
 }
 
-/// Returns the path in the archive of a copy step. The archive has only what a pattern matches, so a pattern becomes `DIRECTORY/.`.
+/// Returns the path to copy from within a copy step's archive. The archive contains only the files that match `pattern`, so a
+/// glob pattern is replaced by its whole directory, `DIRECTORY/.`.
 fn source_of(pattern: &str) -> String {
     let Some(wildcard) = pattern.find(['*', '?', '[', '{']) else { return pattern.to_owned() };
     format!("{}.", &pattern[..pattern[..wildcard].rfind('/').map_or(0, |slash| slash + 1)])

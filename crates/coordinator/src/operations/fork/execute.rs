@@ -1,4 +1,4 @@
-//! Carries out the routes of a fork until children run or it fails.
+//! Executes the routing decisions for a fork, one stage after another, until the children run or the fork fails.
 
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::time::{Duration, Instant};
@@ -30,10 +30,10 @@ const NOT_STARTED: [ErrorCode; 4] = [ErrorCode::NoPlace, ErrorCode::UnknownImage
 /// One node's response to its part of a fork.
 type PartResult = Result<ForkAnswer, ErrorBody>;
 
-/// Start times of a fork's attempts on the cluster.
+/// Start times of the first and the latest attempt to place a fork in the cluster.
 #[derive(Clone, Copy)]
 struct Attempts {
-    /// Start of the period that [`LOAD_TIMEOUT`] limits.
+    /// Start of the fork's first attempt. [`LOAD_TIMEOUT`] counts from this time.
     first: Option<Instant>,
     /// Start of the latest attempt, from which the response's `wall_us` is measured.
     latest: Instant,
@@ -74,7 +74,8 @@ impl Operations {
         })
     }
 
-    /// Gathers the facts for a stage, routes, and follows the route. Returns the response or the next stage.
+    /// Runs one stage of a fork: reads the cluster's state, calls `route` to choose an action, and performs the action. Returns
+    /// the fork's response or the next stage.
     async fn run_stage(
         &self,
         caller: &Caller,
@@ -157,7 +158,7 @@ impl Operations {
         Ok(Stage::Shortcut(image))
     }
 
-    /// Has nodes open the image, then starts all parts concurrently.
+    /// Tells the nodes that lack the image to open it, then starts each node's share of the children concurrently.
     async fn start_placed(&self, caller: &Caller, placement: Placement, began: Instant) -> Result<ForkAnswer, OperationError> {
         let Placement { image, opens, parts, unplaced } = placement;
         let member = self.member()?;
@@ -172,7 +173,7 @@ impl Operations {
         merge(futures_util::future::join_all(starts).await, unplaced, began)
     }
 
-    /// Starts one part of a placed fork, on this node or another member.
+    /// Starts one node's share of a fork's children. `node` may be this node or another member.
     async fn start_part(&self, caller: &Caller, node: NodeId, part: ForkRequest) -> PartResult {
         let body = |error: ClusterError| OperationError::from(error).body();
         let member = self.member().map_err(body)?;
@@ -222,7 +223,8 @@ impl Operations {
         Ok(ForkAnswer { on, ..with_node(answer, node) })
     }
 
-    /// Makes the request's source readable by other nodes, freezing it if need be. Returns the request to send to such a node.
+    /// Makes the fork's source image readable by other nodes, first freezing the source if it is a running machine. Returns the
+    /// fork request to send to the node that will run the children.
     async fn offer_image(&self, caller: &Caller, request: &ForkRequest) -> Result<(Offer, ForkRequest), OperationError> {
         let order = order(self.resolve_source(caller, request.clone()).await?)?;
         let offer = self.host().run_mutating(move |service| service.offer(&order)).await?;
@@ -239,7 +241,8 @@ impl Operations {
         Ok((offer, request))
     }
 
-    /// Completes the response to a fork of an offered image. If the fork failed, removes an image that was made just for it.
+    /// Finishes a fork that `offer_image` prepared for another node. On success, adds this node's image details to the
+    /// response. On failure, removes the image if it was created only for this fork.
     async fn close_offer(
         &self,
         offer: Offer,
@@ -250,7 +253,7 @@ impl Operations {
                 let (image, freeze) = (image(&offer.view), offer.freeze.map(freeze));
                 Ok(ForkAnswer { image, freeze, wall_us: us(offer.began.elapsed()), ..answer })
             }
-            // Without a response, children may be running on the other node, and they need the image.
+            // The other node did not respond, so it may have started children. Keep the image, which those children would need.
             Err(
                 error @ (OperationError::Peer(PeerError::NoAnswer { .. })
                 | OperationError::Cluster(ClusterError::NoAnswer { .. })),

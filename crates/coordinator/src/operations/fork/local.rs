@@ -38,8 +38,9 @@ impl Operations {
         self.reserve_and_start(order(request)?).await
     }
 
-    /// Starts children for another node. If that node's timeout has passed by then, kills them, since it will never learn of
-    /// them. Runs in its own task, because the request handler is cancelled when that node disconnects.
+    /// Starts children on behalf of another node. If that node's `timeout` has passed once they have started, kills the
+    /// children, since the requester will never learn of them. Runs in its own Tokio task, because the request handler is
+    /// cancelled when the requester disconnects.
     pub(super) fn start_or_kill(
         &self,
         timeout: Option<Duration>,
@@ -61,8 +62,9 @@ impl Operations {
         })
     }
 
-    /// The fast path: starts one child of a settled image under the capacity lease, without contacting another node. Returns
-    /// `None` if nothing was started and the cluster has to place the child. Placement also reports an invalid request.
+    /// The fast path: starts one child of a fully resident image under the capacity lease, without contacting another node.
+    /// Returns `None` if nothing was started and the cluster has to place the child. An invalid request also returns `None`,
+    /// and is rejected later, by placement.
     pub(super) async fn start_leased(
         &self,
         image: &ImageKey,
@@ -106,10 +108,11 @@ impl Operations {
         Ok(host.run_mutating(move |service| Ok(fork_answer(service, service.fork(&order)?))).await?)
     }
 
-    /// Starts children if the capacity lease has room. Checks and forks in one engine call, since each thread hand-off adds
-    /// latency.
+    /// Starts children if the capacity lease has room. Checks the lease and forks in a single engine call, since each hand-off
+    /// to the engine's thread adds latency.
     async fn try_lease(&self, member: &Arc<Membership>, order: &Arc<ForkOrder>) -> Result<Option<ForkAnswer>, NodeError> {
-        // A fork that will be placed on another node should not wait in this node's queue first.
+        // If the lease is clearly full, give up at once, so that a fork that has to run elsewhere does not wait in this node's
+        // engine queue.
         if !member.may_have_room(order.count, || counted(self.host().service().machines().taken())) {
             return Ok(None);
         }
@@ -137,7 +140,7 @@ pub(in crate::operations) fn check_amounts(count: u64, limit_bytes: Option<u64>)
     if limit_bytes == Some(0) { Err(NodeError::Limit) } else { Ok(()) }
 }
 
-/// Parses a request into an order for this node's service.
+/// Parses an API fork request into the [`ForkOrder`] that this node's service executes.
 pub(super) fn order(request: ForkRequest) -> Result<ForkOrder, NodeError> {
     let ForkRequest { from, count, memory_bytes, vcpus, limit_bytes, verify, network, tenant, .. } = request;
     let stay = MachineSettings::new(request.terms)?;

@@ -45,7 +45,8 @@ impl Operations {
         }
         let forked = self.execute(caller, &request).await;
         if let Some(template) = template.filter(|_| forked.is_err()) {
-            // A node that has just started may have found the template corrupt in the meantime.
+            // Check the template again: a node that has just started may have found its file corrupt during the fork, which
+            // explains the failure better.
             self.check_undamaged(&template).await?;
         }
         forked
@@ -121,7 +122,7 @@ fn authorize(caller: &Caller, request: &mut ForkRequest) -> Result<(), Operation
     Ok(())
 }
 
-/// Validates the terms before anything is placed or frozen.
+/// Validates the children's labels, lifetime and network rules (`terms`) before any machine is placed or frozen.
 fn check_terms(caller: &Caller, terms: &Terms) -> Result<(), OperationError> {
     if !terms.publish.is_empty() && caller.tenant().is_some() {
         return Err(caller.denied("only admins of all tenants may publish host ports; use `farfork forward` instead").into());

@@ -32,8 +32,9 @@ pub const TIMEOUT_HEADER: HeaderName = HeaderName::from_static("farfork-within-m
 pub(super) struct Elevated(Caller);
 
 impl Elevated {
-    /// Raises the caller's rights. The receiving member can then no longer check the original rights. So this node must have
-    /// checked them, and must have chosen the request's image, holders and tenant itself.
+    /// Gives the caller the rights of an admin of all tenants. The member that receives the request then cannot check the
+    /// caller's original rights. So this node must have checked those rights, and must have chosen the request's image, holders
+    /// and tenant itself.
     pub(super) fn for_checked_request(caller: &Caller) -> Self {
         Self(caller.elevated_for_placement())
     }

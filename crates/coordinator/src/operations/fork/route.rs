@@ -1,4 +1,5 @@
-//! Decides where a fork runs. No I/O and no clock: the executor supplies the facts, and calls again at each new stage.
+//! Decides where a fork runs, without I/O or a clock. The `execute` module supplies the inputs, and calls [`route`] again at
+//! each stage of the fork.
 //!
 //! ```text
 //!  New ─┬─ `on` is an address ──▶ Resolved ─┬─ not a member's ──────────────────────────▶ Peer
@@ -46,13 +47,14 @@ pub(super) struct Facts<'a> {
     pub(super) stage: &'a Stage,
 }
 
-/// Progress of a fork. A node or image that was looked up is carried along, so that a name is resolved only once.
+/// Stage that the routing of a fork has reached. A stage carries the node or image already looked up, so that a name is
+/// resolved only once.
 #[derive(Clone, Debug)]
 pub(super) enum Stage {
     New,
-    /// The address in `on` resolves to these socket addresses.
+    /// The address in the request's `on` field has been resolved to these socket addresses.
     Resolved(NodeAddress, Vec<SocketAddr>),
-    /// `on` names this member. `is_retry` is set while the image's holders are still loading it.
+    /// The request's `on` field names this member. `is_retry` is set while the image's holders are still loading the image.
     Named {
         node: NodeId,
         is_retry: bool,
@@ -63,7 +65,7 @@ pub(super) enum Stage {
     Shortcut(ImageKey),
     /// Split the children among nodes: no single holder was chosen, or the chosen holder started nothing.
     Placement(ImageKey),
-    /// The cluster cannot be read, which leaves only the images on this node.
+    /// The cluster's state cannot be read for lack of a quorum, so only images on this node can be forked.
     NoQuorum,
 }
 
@@ -74,13 +76,13 @@ impl Stage {
     }
 }
 
-/// The executor's next action.
+/// The next action for a fork, which the `execute` module performs.
 ///
 /// The local routes do not keep the state alive: while a reference to it exists, applying a log entry has to copy it.
 pub(super) enum Route {
-    /// Route again at this stage.
+    /// Call [`route`] again with this stage.
     Next(Stage),
-    /// Resolve this address, and route again.
+    /// Resolve this address, then call [`route`] again with the result.
     Resolve(NodeAddress),
     /// Start the children on this node.
     Here,
@@ -92,9 +94,9 @@ pub(super) enum Route {
     Placed(Box<Placement>),
     /// Fork one of the cluster's images on the named member, which may be this node.
     Member { image: ImageKey, node: NodeId, state: Arc<State> },
-    /// Offer an image of this node to the named member, and fork it there.
+    /// Let the named member read an image from this node, and fork the image on that member.
     Offer { node: NodeId, state: Arc<State> },
-    /// Offer an image of this node to a trusted node outside the cluster, and fork it there.
+    /// Let a trusted node outside the cluster read an image from this node, and fork the image on that node.
     Peer(NodeAddress),
 }
 
@@ -150,7 +152,7 @@ pub(super) fn route(facts: Facts<'_>, request: &ForkRequest) -> Result<Route, Op
     })
 }
 
-/// Interprets `on`: the name or ID of a member, or an address.
+/// Interprets the request's `on` field, which is either the name or ID of a member, or a network address.
 fn destination(caller: &Caller, state: Option<&State>, on: &str, request: &ForkRequest) -> Result<Route, OperationError> {
     if matches!(request.from, ForkSource::Remote(_)) {
         return Err(NodeError::RemoteElsewhere.into());
@@ -250,7 +252,7 @@ fn no_place(state: &State, plan: &Plan, count: u64) -> ClusterError {
         return ClusterError::ImageLost;
     }
     let mut verdicts: Vec<_> = plan.verdicts.iter().collect();
-    // Nodes that take no child come first. The others have taken all that they can.
+    // List the nodes that take no child first. The other nodes have already taken as many children as fit.
     verdicts.sort_by_key(|(_, verdict)| matches!(verdict, Verdict::Takes { .. }));
     let reason = |(id, verdict): (&NodeId, &Verdict)| match verdict {
         Verdict::Takes { count, .. } => format!("{} has room for {count}", name_of(state, *id)),

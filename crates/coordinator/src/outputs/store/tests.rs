@@ -22,7 +22,7 @@ fn outputs_survive_a_restart_and_are_removed_with_their_job() {
     let digest = {
         let store = Store::open(directory.path()).unwrap();
         store.put(&[(of(1, 0, 1), record("a")), (of(1, 1, 1), record("b")), (of(2, 0, 1), record("c"))]).unwrap();
-        // An existing record is not overwritten. Another epoch is another attempt.
+        // An existing record is not overwritten, but a record with a different epoch is stored as a separate attempt.
         store.put(&[(of(1, 0, 1), record("z")), (of(1, 0, 2), record("y"))]).unwrap();
         store.put_payload(&payload).unwrap()
     };
@@ -36,7 +36,7 @@ fn outputs_survive_a_restart_and_are_removed_with_their_job() {
     assert_eq!(store.payload(digest).unwrap(), Some(payload));
     assert_eq!(store.payload(Digest::of(b"other")).unwrap(), None);
     assert_eq!(store.count(JobId(Uuid::from_u128(1))).unwrap(), 3);
-    // A job that has been unknown only briefly is kept.
+    // The outputs of a job that has only just gone missing from the cluster's state are kept.
     let (known, now) = (BTreeSet::from([JobId(Uuid::from_u128(2))]), Instant::now());
     assert_eq!(store.clear(&known, &BTreeSet::from([digest]), now).unwrap(), 0);
     assert_eq!(store.clear(&known, &BTreeSet::from([digest]), now + UNKNOWN_RETENTION).unwrap(), 1);

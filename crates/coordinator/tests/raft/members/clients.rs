@@ -18,15 +18,15 @@ use uuid::Uuid;
 use super::world::Host;
 
 const TIMEOUT: Duration = Duration::from_secs(3);
-/// Number of attempts for a call, all with the same key.
+/// Number of attempts for a call. All attempts use the same idempotency key.
 const TRIES: usize = 3;
 
-/// A planted bug.
+/// A deliberately injected bug, which the checks must detect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Flaw {
     /// Disks acknowledge a sync without doing it.
     LostFsync,
-    /// Reads use the local replica.
+    /// Reads return the possibly stale local replica instead of being linearizable.
     StaleRead,
     /// Retries have no idempotency key, so they are applied again.
     KeyDropped,
@@ -75,7 +75,7 @@ impl History {
     /// Records that a write was refused, and so had no effect.
     fn refused(&self, register: &Register, index: usize) {
         let mut calls = self.calls.lock().unwrap();
-        // Model it as a write of a value that is never read.
+        // Replace the written value with `u64::MAX`, which no read ever returns.
         calls.get_mut(register).unwrap()[index].what = Operation::Write(u64::MAX);
     }
 
@@ -251,7 +251,7 @@ impl Caller {
         })
     }
 
-    /// Returns the written value that a digest stands for.
+    /// Returns the value that a client wrote to `register` and from which this image digest was derived.
     fn number_of(&self, register: &Register, digest: Digest) -> u64 {
         let calls = self.history.calls.lock().unwrap();
         let values = calls[register].iter().filter_map(|call| match call.what {

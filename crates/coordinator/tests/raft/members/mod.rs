@@ -1,5 +1,5 @@
-//! Whole members in virtual time: openraft on disks that lose power and a network that is partitioned, with clients whose
-//! history is checked. See [`world`] for the members, and [`clients`] for the requests.
+//! Simulates a cluster of Raft members in virtual time, with power failures and network partitions, and checks the history of
+//! client calls. See [`world`] for the members, and [`clients`] for the requests.
 
 mod clients;
 mod world;

@@ -1,4 +1,4 @@
-//! Members on turmoil hosts, and the faults injected into them.
+//! Runs Raft members as hosts in the `turmoil` network simulator, and injects faults into them.
 
 use std::net::IpAddr;
 use std::ops::Add;
@@ -241,7 +241,7 @@ pub(super) fn simulate(seed: u64, flaw: Option<Flaw>) -> Result<Outcome, String>
         }
         next_fault = now + Duration::from_millis(rng.u64(500..8_000));
         match rng.u8(0..10) {
-            // Cut the power of one member or of all, now or at one of the next writes.
+            // Cut the power of one member or of all members, either immediately or during one of their next disk writes.
             0..=4 => {
                 let who: Vec<usize> = if rng.u8(..) < 25 { (0..members).collect() } else { vec![rng.usize(..members)] };
                 for number in who {

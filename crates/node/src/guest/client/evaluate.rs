@@ -1,4 +1,5 @@
-//! Evaluates code in a guest's warm main process. docs/guide/templates.md describes the messages.
+//! Evaluates code in a guest's main process, a long-running interpreter that was started when the template was built.
+//! docs/guide/templates.md describes the messages.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +9,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::{AgentReceiver, Guest, GuestError};
 
-/// The request to a main process.
+/// A request to the guest's main process to evaluate code.
 #[derive(Serialize)]
 struct Request<'a> {
     op: &'static str,
@@ -21,7 +22,7 @@ struct Request<'a> {
     stream: bool,
 }
 
-/// The response of a main process.
+/// The main process's response to an evaluation request.
 #[derive(Debug, Deserialize)]
 pub struct Evaluated {
     /// Whether no exception was raised.
@@ -44,7 +45,7 @@ pub struct Evaluated {
 }
 
 impl Evaluated {
-    /// Parses a response, and moves the output in it to `output(is_stderr, bytes)`.
+    /// Parses a response. Its stdout and stderr are removed from the result and passed to `output(is_stderr, bytes)`.
     ///
     /// # Errors
     /// [`GuestError::Unexpected`] if it is not a response to an evaluation.
@@ -76,8 +77,8 @@ impl<S: AsyncRead + AsyncWrite> Guest<S> {
         Evaluated::parse(&response, output)
     }
 
-    /// Sends the request of [`Guest::evaluate`]; [`AgentReceiver::main_response`] receives the response. Returns whether the agent
-    /// accepts [`ToAgent::Signal`] in the meantime.
+    /// Performs the sending half of [`Guest::evaluate`]; call [`AgentReceiver::main_response`] for the response. Returns
+    /// whether the agent accepts [`ToAgent::Signal`] while the code runs.
     ///
     /// # Errors
     /// [`GuestError`] if the request is too large or the connection closes.

@@ -54,7 +54,8 @@ fn rule(text: &str) -> Option<Rule> {
     Some(Rule { conditions, verdict })
 }
 
-/// Maps a target to a verdict. Targets such as `LOG` become jumps to a nonexistent chain, which have no effect.
+/// Converts an iptables target to a verdict. Non-terminating targets such as `LOG` become jumps to a nonexistent chain, which
+/// the trace ignores.
 fn target(name: String) -> Verdict {
     match name.as_str() {
         "ACCEPT" => Verdict::Accept,

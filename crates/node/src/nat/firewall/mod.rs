@@ -17,7 +17,8 @@ use ipnet::Ipv4Net;
 use thiserror::Error;
 use trace::{Flow, Table, Verdict};
 
-/// Guest address to trace if no node is running: the first in the range that the manual suggests.
+/// Guest address used for tracing firewall rules if no node is running. It is the first guest address in the range that the
+/// documentation suggests.
 const EXAMPLE_GUEST: Ipv4Addr = Ipv4Addr::new(10, 90, 0, 2);
 /// The table of deploy/nftables/farfork.nft, which is meant for nodes without `--guest-nat`.
 const EXAMPLE_TABLE: &str = "inet farfork";
@@ -88,8 +89,8 @@ pub fn obstacles(guests: Option<Ipv4Net>) -> Result<Vec<Obstacle>, FirewallError
     }
     for name in &names {
         let is_own = name.starts_with("ip farfork_") || (name == EXAMPLE_TABLE && network.is_none());
-        // Skip farfork's own tables, and `ip filter` if it was traced through iptables, whose matches `nft` does not show in
-        // detail.
+        // Skip farfork's own tables. Also skip `ip filter` if it was already traced from the output of `iptables-save`, since
+        // `nft` does not show the details of iptables matches.
         if is_own || (name == "ip filter" && is_filter_traced) {
             continue;
         }
@@ -98,7 +99,7 @@ pub fn obstacles(guests: Option<Ipv4Net>) -> Result<Vec<Obstacle>, FirewallError
     Ok(found)
 }
 
-/// Logs a warning for each obstacle.
+/// Logs a warning for each host firewall that drops guest traffic.
 pub(super) fn warn(guests: Ipv4Net) {
     match obstacles(Some(guests)) {
         Ok(found) => {
@@ -168,7 +169,8 @@ fn of_firewalld(drops: &[(Flow, &str)]) -> Option<Obstacle> {
     obstacle("firewalld", drops, |_, _| script.to_owned())
 }
 
-/// Builds the obstacle for the dropped flows, if any. `command` receives a flow and the base chain that drops it.
+/// Returns an [`Obstacle`] if `drops` is not empty. `command` builds the shell command that allows a flow, given the flow and
+/// the base chain that drops it.
 fn obstacle(firewall: &str, drops: &[(Flow, &str)], command: impl Fn(Flow, &str) -> String) -> Option<Obstacle> {
     let mut dropped: Vec<&'static str> = drops.iter().map(|(flow, _)| flow.name()).collect();
     let mut commands: Vec<String> = drops.iter().map(|&(flow, chain)| command(flow, chain)).collect();

@@ -51,7 +51,8 @@ fn base_chain(chain: &Value) -> Option<BaseChain> {
     Some(BaseChain { name, is_forward: hook == "forward", drops_by_default: chain["policy"] == "drop" })
 }
 
-/// Converts the statements of a rule. Returns nothing if there is no verdict, and one rule per entry for a verdict map.
+/// Converts the statements of one nftables rule to model rules: none if it has no verdict, and one per entry if it has a
+/// verdict map.
 fn rules(statements: &[Value]) -> Vec<Rule> {
     let mut conditions = Vec::new();
     for statement in statements {

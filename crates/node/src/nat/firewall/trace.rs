@@ -9,7 +9,7 @@ use crate::nat::tap_of;
 
 /// Maximum number of chains that one trace enters. The kernel rejects loops, but the listing is untrusted input.
 const JUMPS_MAX: u32 = 1000;
-/// Stand-in for a server on the internet.
+/// Example address that represents an internet server in traced packets.
 const SERVER: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 1);
 
 /// The kinds of packets that guests need.
@@ -19,9 +19,9 @@ pub(super) enum Flow {
     Outgoing,
     /// A reply from the internet.
     Reply,
-    /// A query that was redirected to the node's forwarder.
+    /// A guest's DNS query that was redirected to the node's DNS forwarder.
     Dns,
-    /// A packet of a connection that the host has opened to the guest.
+    /// A guest's reply on a connection that the host has opened to the guest.
     ReplyToHost,
 }
 
@@ -61,7 +61,7 @@ pub(super) enum Field {
     Source,
     Destination,
     Protocol,
-    /// The state or status of the connection.
+    /// The packet's connection tracking (conntrack) state or status.
     State,
 }
 

@@ -44,7 +44,7 @@ pub(super) fn set_irqchip(board: &Board, chip: &kvm_irqchip) {
     }
 }
 
-/// Conversions between two structures with the same fields.
+/// Generates conversion functions between a KVM structure and the software CPU's structure with the same fields.
 macro_rules! translations {
     ($to_kvm:ident, $of_kvm:ident, $ours:ident, $kvm:ident, { $($field:ident),* }) => {
         fn $to_kvm($ours { $($field),* }: $ours) -> $kvm {

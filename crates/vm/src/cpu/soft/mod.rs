@@ -1,4 +1,4 @@
-//! The software CPU: the crate `x86`, with KVM's structures as its interface.
+//! The software CPU backend: wraps the emulator in the `x86` crate, and exchanges state with it in KVM's structures.
 
 mod chips;
 mod registers;
@@ -58,7 +58,7 @@ pub(super) fn guest_cpu() -> GuestCpu {
     GuestCpu { cpuid, msrs: x86::msr_list(), is_whole: true, profile }
 }
 
-/// A VM's board and memory.
+/// A VM on the software CPU: its emulated board (interrupt controllers and timer) and its memory.
 #[derive(Debug)]
 pub(crate) struct SoftVm {
     board: Arc<Board>,
@@ -116,7 +116,7 @@ fn socket(board: &Arc<Board>, index: usize) -> CpuSocket {
     board.socket(index).expect("the board has a socket for each vCPU of the class")
 }
 
-/// One vCPU in software.
+/// A vCPU emulated by the software CPU.
 #[derive(Debug)]
 pub(crate) struct SoftVcpu {
     cpu: Box<Cpu>,
@@ -176,7 +176,7 @@ impl SoftVcpu {
         if asked_khz == has_khz { Ok(()) } else { Err(RefusedState::TscRate { has_khz, asked_khz }) }
     }
 
-    /// Like KVM, stops at the first MSR that does not exist. Returns how many it has read.
+    /// Reads the listed MSRs, stopping at the first unknown MSR as KVM does. Returns the number of MSRs read.
     pub(super) fn read_msrs(&self, msrs: &mut Msrs) -> usize {
         let mut done = 0;
         for entry in msrs.as_mut_slice() {
@@ -187,7 +187,7 @@ impl SoftVcpu {
         done
     }
 
-    /// Like KVM, stops at the first MSR that is refused. Returns how many it has set.
+    /// Writes the listed MSRs, stopping at the first rejected MSR as KVM does. Returns the number of MSRs written.
     pub(super) fn set_msrs(&mut self, msrs: &Msrs) -> usize {
         let takes = |entry: &&kvm_msr_entry| self.cpu.write_msr(entry.index, entry.data).is_some();
         msrs.as_slice().iter().take_while(takes).count()

@@ -10,7 +10,7 @@ use x86::{Activity, Pending, Segment, State, Table};
 
 use super::{RefusedState, SoftVcpu};
 
-/// Vectors below this are exceptions.
+/// Number of interrupt vectors reserved for CPU exceptions (0 to 31).
 const EXCEPTIONS: u8 = 32;
 const NMI: u8 = 2;
 /// The part of XSAVE's area that FXSAVE writes; XSTATE_BV follows it.
@@ -88,7 +88,8 @@ impl SoftVcpu {
             return Err(RefusedState::ExtendedState { components });
         }
         let reset = State::default().fx;
-        // A component that is not in use is missing from the area. MXCSR belongs to SSE, but lies among x87's bytes.
+        // Byte ranges of the XSAVE area and the component that owns each; unused components are absent from the area. MXCSR
+        // (24..32) belongs to SSE, although it lies between x87 fields.
         let parts = [(0..24, X87), (24..32, SSE), (32..160, X87), (160..416, SSE)];
         let mut fx = reset;
         for (part, _) in parts.into_iter().filter(|(_, component)| components & component != 0) {
@@ -98,7 +99,7 @@ impl SoftVcpu {
     }
 
     pub(crate) fn set_xcrs(&self, xcrs: &kvm_xcrs) -> Result<(), RefusedState> {
-        // XCR0 = 1 is the same as having no extended control registers.
+        // Accept XCR0 = 1 (x87 state only), which is equivalent to a CPU without extended control registers.
         let taken = xcrs.xcrs.iter().take(xcrs.nr_xcrs as usize).find(|xcr| (xcr.xcr, xcr.value) != (0, 1));
         taken.map_or(Ok(()), |xcr| Err(RefusedState::ExtendedControl { number: xcr.xcr, value: xcr.value }))
     }
@@ -167,7 +168,7 @@ impl SoftVcpu {
         events.interrupt.shadow = u8::from(state.has_shadow);
         events.nmi.masked = u8::from(state.nmi_masked);
         if let Some(signal) = self.cpu.socket().take_signal() {
-            // Only inspect the signal: it is put back below.
+            // Taking the pending signal is only a way to read it, so it is put back below.
             events.nmi.pending = u8::from(signal == Signal::Nmi);
             self.cpu.socket().put_signal(signal);
         }

@@ -23,7 +23,7 @@ const FIRST_PORT: u16 = 0x3F8;
 /// The interrupt line of the first serial port.
 pub(crate) const INTERRUPT: u32 = 4;
 
-/// Console output of a guest: the newest [`Console::CAPACITY_BYTES`].
+/// Ring buffer that keeps the last [`Console::CAPACITY_BYTES`] bytes of a guest's console output.
 #[derive(Clone, Debug, Default)]
 pub struct Console(Arc<Mutex<Ring>>);
 
@@ -37,7 +37,7 @@ impl Console {
     /// Maximum number of output bytes kept.
     pub const CAPACITY_BYTES: usize = 64 << 10;
 
-    /// The output that is kept, oldest first, and how many older bytes were dropped.
+    /// Returns the buffered output, oldest byte first, and the number of older bytes that were dropped.
     #[must_use]
     pub fn contents(&self) -> (Vec<u8>, u64) {
         let ring = self.0.lock();
@@ -83,7 +83,7 @@ impl Trigger for Interrupt {
 }
 
 impl Serial {
-    /// A port whose output goes to `console`. Without a line (tests) its interrupts go nowhere.
+    /// Creates a serial port that writes to `console`. If `line` is `None`, as in tests, its interrupts are discarded.
     pub(crate) fn new(line: Option<Line>, console: Console) -> Self {
         let interrupt = Interrupt(line);
         let uart = vm_superio::Serial::new(interrupt.clone(), console.clone());
@@ -114,7 +114,7 @@ impl Device for Serial {
     }
 
     fn read(&mut self, offset: u16, data: &mut [u8]) {
-        // The registers are one byte wide; a wider access reads the rest as ones, as from ports without a device.
+        // Registers are one byte wide. The extra bytes of a wider read are 0xFF, as for a port without a device.
         data.fill(0xFF);
         if let (Some(first), Ok(offset)) = (data.first_mut(), u8::try_from(offset)) {
             *first = self.uart.read(offset);
@@ -123,8 +123,8 @@ impl Device for Serial {
 
     fn write(&mut self, offset: u16, data: &[u8]) -> Outcome {
         if let ([value], Ok(offset)) = (data, u8::try_from(offset)) {
-            // An error means that, in loopback mode, the input buffer is full: a real port loses the byte as well, and the guest
-            // polls the line status.
+            // Ignore the error, which only means that the input buffer is full in loopback mode. A real UART also drops the
+            // byte then, and the guest polls the line status register.
             self.uart.write(offset, *value).unwrap_or_default();
         }
         Outcome::Continue

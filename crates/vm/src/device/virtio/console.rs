@@ -54,7 +54,8 @@ impl VirtioDevice for VirtioConsole {
             TRANSMIT => each_chain(chains, ram, |chain| {
                 let mut printed = reader(ram, &chain)?;
                 let mut buffer = [0; 4096];
-                // A chain may list the same page many times, so read no more than the console keeps.
+                // A descriptor chain may list the same page many times, so limit the read to the capacity of the console
+                // buffer.
                 let mut left = Console::CAPACITY_BYTES;
                 while left > 0 {
                     let count = printed.read(&mut buffer)?;

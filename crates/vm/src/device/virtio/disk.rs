@@ -1,5 +1,5 @@
-//! A disk (virtio 1.2, section 5.2) over a region of the machine. Writes go to memory that is private to the machine; flush
-//! does nothing, since nothing outlives the machine.
+//! A virtio block device (virtio 1.2, section 5.2) backed by a memory region of the machine. Writes go to memory that is
+//! private to the machine. Flush does nothing, since the disk's contents do not outlive the machine.
 
 use std::io::{Read, Write};
 

@@ -44,7 +44,7 @@ pub(crate) const FIRST_WINDOW: u64 = 0xD000_0000;
 /// Interrupt lines of the devices, in window order. No other emulated device uses them.
 pub(crate) const INTERRUPTS: [u32; 5] = [5, 6, 9, 10, 11];
 
-/// A device behind a [`Transport`].
+/// Device-specific behaviour of a virtio device. A [`Transport`] wraps it and provides the MMIO registers.
 pub(crate) trait VirtioDevice: fmt::Debug + Send {
     /// Name under which the device's state is saved.
     const NAME: &'static str;
@@ -76,13 +76,13 @@ pub(crate) trait VirtioDevice: fmt::Debug + Send {
 /// An error in a queue, caused by the guest.
 #[derive(Debug, Error)]
 pub(crate) enum BadQueue {
-    #[error("invalid ring or descriptor ({0})")]
+    #[error("invalid ring or descriptor in a virtio queue ({0})")]
     Rings(#[from] virtio_queue::Error),
     #[error("cannot access the queue's buffers ({0})")]
     Access(#[from] std::io::Error),
 }
 
-/// Calls `each` for every available descriptor chain, at most the queue size. `each` returns the number of bytes it wrote into
+/// Calls `each` for every available descriptor chain, up to the queue size. `each` returns the number of bytes it wrote into
 /// the chain, or `None` to leave the chain in the queue. Returns whether any chain was used.
 pub(crate) fn each_chain<'ram>(
     queue: &mut Queue,
@@ -103,12 +103,12 @@ pub(crate) fn each_chain<'ram>(
     Ok(is_any_used)
 }
 
-/// The part of a chain that the device reads.
+/// Returns a reader over the device-readable buffers of a descriptor chain.
 pub(crate) fn reader<'ram>(ram: &'ram Ram, chain: &DescriptorChain<&'ram Ram>) -> Result<Reader<'ram>, BadQueue> {
     Ok(chain.clone().reader(ram)?)
 }
 
-/// The part of a chain that the device writes.
+/// Returns a writer over the device-writable buffers of a descriptor chain.
 pub(crate) fn writer<'ram>(ram: &'ram Ram, chain: &DescriptorChain<&'ram Ram>) -> Result<Writer<'ram>, BadQueue> {
     Ok(chain.clone().writer(ram)?)
 }

@@ -57,7 +57,7 @@ impl Net {
         self.tap = Some(Arc::new(tap));
     }
 
-    /// The tap, to be polled for reading, if there is room for another frame.
+    /// Returns the tap descriptor to poll for reading. `None` if there is no tap or no room to queue another frame.
     pub(crate) fn interest(&self) -> Option<Arc<OwnedFd>> {
         self.tap.clone().filter(|_| self.to_guest.len() < WAITING_MAX)
     }
@@ -88,7 +88,7 @@ impl Net {
         true
     }
 
-    /// Whether frames wait for the guest.
+    /// Whether received frames are queued for delivery to the guest.
     pub(crate) fn has_frames(&self) -> bool {
         !self.to_guest.is_empty()
     }
@@ -124,7 +124,7 @@ impl VirtioDevice for Net {
                 let mut sent = reader(ram, &chain)?;
                 let len = sent.available_bytes();
                 if (FRAME_MIN..=FRAME_MAX).contains(&len) && self.to_host.len() < WAITING_MAX {
-                    // No offloads are offered, so the header is ignored.
+                    // Skip the virtio header, which carries nothing of use because the device offers no offloads.
                     sent.read_exact(&mut [0; HEADER])?;
                     let mut frame = vec![0; len - HEADER];
                     sent.read_exact(&mut frame)?;

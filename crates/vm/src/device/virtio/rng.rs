@@ -1,4 +1,5 @@
-//! Entropy device (virtio 1.2, section 5.4), fed by the host. It is stateless, so no two children get the same bytes.
+//! Entropy device (virtio 1.2, section 5.4) that reads from the host's random number generator. It has no state for a fork to
+//! copy, so no two children get the same bytes.
 
 use std::io::Write;
 

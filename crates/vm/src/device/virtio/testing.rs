@@ -15,7 +15,7 @@ use super::{Transport, VirtioDevice};
 use crate::device::serial::Console;
 use crate::sys::guest_memory::Ram;
 
-/// Size of the guest's memory.
+/// Size of the test guest's RAM in bytes.
 pub(super) const RAM_BYTES: u64 = 1 << 20;
 /// Size of the test disk.
 pub(super) const DISK_BYTES: u64 = 1 << 20;
@@ -24,9 +24,9 @@ pub(super) const RINGS: u64 = 0x1000;
 const AVAILABLE: u64 = 0x400;
 pub(super) const USED: u64 = 0x800;
 pub(super) const STRIDE: u64 = 0x1000;
-/// The queue size that the driver chooses here.
+/// Number of descriptors in each queue of the test driver.
 pub(super) const SIZE: u16 = 16;
-/// A descriptor.
+/// An entry of a virtqueue's descriptor table.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Descriptor {
     pub(crate) address: u64,
@@ -35,12 +35,12 @@ pub(crate) struct Descriptor {
     pub(crate) next: u16,
 }
 
-/// Memory for devices.
+/// Creates the guest RAM that the devices under test access.
 pub(crate) fn ram() -> Ram {
     GuestMemoryMmap::from_ranges(&[(GuestAddress(0), usize::try_from(RAM_BYTES).expect("64-bit"))]).expect("a megabyte")
 }
 
-/// A disk whose sector n begins with n.
+/// Creates a test disk in which each sector starts with its own sector number.
 pub(crate) fn disk() -> Disk {
     let memory = GuestMemoryMmap::from_ranges(&[(GuestAddress(0), usize::try_from(DISK_BYTES).expect("64-bit"))]);
     let memory = memory.expect("a megabyte");
@@ -52,7 +52,7 @@ pub(crate) fn disk() -> Disk {
     disk
 }
 
-/// A driver of one device.
+/// A minimal guest driver that operates one virtio device.
 pub(crate) struct Driver<D> {
     pub(crate) ram: Ram,
     pub(crate) transport: Transport<D>,
@@ -60,7 +60,7 @@ pub(crate) struct Driver<D> {
 }
 
 impl<D: VirtioDevice> Driver<D> {
-    /// A device as after power-on.
+    /// Creates a driver whose device is in its power-on state.
     pub(crate) fn reset(device: D) -> Self {
         Self { ram: ram(), transport: Transport::new(device, None), available: vec![0; D::QUEUES.len()] }
     }

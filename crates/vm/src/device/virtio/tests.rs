@@ -1,4 +1,4 @@
-//! Tests of each device against a hostile guest, which may only harm itself and cause bounded work.
+//! Tests each virtio device against a hostile guest. The guest must not harm the host or cause it unbounded work.
 
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
@@ -15,13 +15,13 @@ use super::vsock::{self, STREAMS_MAX, Vsock};
 use super::{Transport, VirtioDevice};
 use crate::device::serial::Console;
 
-/// Address of the first buffer.
+/// Guest address of the first data buffer.
 const BUFFERS: u64 = 0x8000;
 const NEXT: u16 = 1;
 const WRITE: u16 = 2;
 
 impl<D: VirtioDevice> Driver<D> {
-    /// A device whose driver has finished its set-up.
+    /// Creates a driver for `device` and completes the virtio initialization sequence.
     fn new(device: D) -> Self {
         let mut driver = Self::reset(device);
         driver.set_up();
@@ -140,7 +140,7 @@ fn invalid_chains_affect_only_their_device() {
         for queue in 0..device.queues() {
             for chain in chains {
                 device.chain(queue, chain);
-                // Whatever happened, the device works after a reset.
+                // The device must work again after a reset, whatever the guest did before.
                 device.start_again();
                 assert!(device.works());
             }
@@ -158,7 +158,7 @@ fn rings_are_validated_and_fixed_at_driver_ok() {
         }
         assert_eq!(device.get(0x44), before, "a queue was changed after DRIVER_OK");
         assert!(device.works());
-        // A ring outside guest memory is detected at DRIVER_OK.
+        // The device detects a ring outside guest memory when the driver sets DRIVER_OK.
         device.set(0x70, 0);
         for value in [1, 3] {
             device.set(0x70, value);
@@ -305,7 +305,7 @@ fn net_forwards_frames_and_polls_the_tap_only_with_free_space() {
     assert_eq!(driver.read(0x106), 0, "a removed tap takes the link down and is not polled");
 }
 
-/// A packet from the guest.
+/// Builds a vsock packet as the guest would send it.
 fn packet(op: u16, (guest_port, host_port): (u32, u32), data: &[u8], credit: u32) -> Vec<u8> {
     let mut bytes = Vec::new();
     bytes.extend(3u64.to_le_bytes());
@@ -322,7 +322,7 @@ fn packet(op: u16, (guest_port, host_port): (u32, u32), data: &[u8], credit: u32
     bytes
 }
 
-/// Returns the guest's next packet: operation, host port and data.
+/// Returns the operation, host port and data of the next packet that the guest receives.
 fn received(driver: &mut Driver<Vsock>) -> Option<(u16, u32, Vec<u8>)> {
     let before = driver.used(0).0;
     driver.transport.device.serve_sockets();
@@ -377,7 +377,7 @@ fn protocol_violation_closes_only_that_stream() {
     let (mut first, _second) = (stream(&mut driver), stream(&mut driver));
     let (_, port, _) = received(&mut driver).unwrap();
     driver.send(1, &packet(2, (1024, port), b"", 1 << 20), 0);
-    // Exceed the host's credit: the socket is not read, so data accumulates.
+    // Send more than the host's vsock credit (its free buffer space). Nothing reads the socket, so the data accumulates.
     for _ in 0..40 {
         driver.send(1, &packet(DATA, (1024, port), &[1; 4000], 1 << 20), 0);
     }
@@ -460,12 +460,12 @@ fn a_child_is_told_of_the_reset_before_any_new_stream() {
     assert_eq!(driver.ram.read_obj::<u32>(GuestAddress(room)).unwrap(), 0, "the transport was reset");
     assert!(received(&mut driver).is_none(), "a stream was opened too early");
     driver.offer(event, 0);
-    // The buffer that was offered above is used now.
+    // Notify the receive queue: the device now fills the buffer that was offered earlier.
     driver.write(0x50, u32::from(vsock::RECEIVE));
     assert_eq!(driver.used(vsock::RECEIVE).0, 1);
 }
 
-/// The driver may still hold a stream of the parent and would respond on its port.
+/// A child's guest driver may still hold a stream of the parent, and would confuse it with a new stream on the same port.
 #[test]
 fn child_does_not_reuse_parent_ports() {
     let mut driver = Driver::new(Vsock::new());

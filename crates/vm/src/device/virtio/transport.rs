@@ -41,7 +41,7 @@ pub(crate) struct Transport<D> {
     pub(super) registers: Registers,
     pub(super) queues: Vec<Queue>,
     line: Option<Line>,
-    /// Error caused by the guest, which disables the device until reset. Taken when it is reported.
+    /// Error caused by the guest's driver, which disables the device until it is reset. Cleared once it has been reported.
     pub(crate) driver_error: Option<String>,
 }
 
@@ -60,7 +60,7 @@ impl<D: VirtioDevice> Transport<D> {
             }
             return;
         }
-        // Registers are words; an access of another width reads zeros.
+        // Registers are 32 bits wide; a read of any other width returns zeros.
         let word = if data.len() == 4 { self.register(offset) } else { 0 };
         for (byte, value) in data.iter_mut().zip(word.to_le_bytes()) {
             *byte = value;
@@ -79,7 +79,8 @@ impl<D: VirtioDevice> Transport<D> {
             0x44 => selected.map_or(0, |queue| u32::from(queue.ready())),
             0x60 => self.registers.interrupts,
             0x70 => self.registers.status,
-            // Shared memory regions: a length of all ones means that there is none. 0xFC is the configuration generation.
+            // The shared memory registers read as all ones, which means no such region exists. 0xFC is the configuration
+            // generation.
             0xB0..=0xBC => u32::MAX,
             _ => 0,
         }
@@ -87,7 +88,7 @@ impl<D: VirtioDevice> Transport<D> {
 
     /// Handles a register write. Returns `true` if the control thread may have work to do.
     pub(crate) fn write(&mut self, offset: u64, data: &[u8], ram: Option<&Ram>) -> bool {
-        // Registers are words, and no device here has a configuration space that can be written.
+        // Ignore writes that are not 32 bits wide: all registers have that width, and no configuration space is writable.
         let Ok(value) = <[u8; 4]>::try_from(data).map(u32::from_le_bytes) else { return false };
         match offset {
             0x14 => self.registers.features_select = value,
@@ -133,7 +134,7 @@ impl<D: VirtioDevice> Transport<D> {
         }
     }
 
-    /// Whether the device works and this queue is ready.
+    /// Whether the device is live and the driver has marked `queue` as ready.
     pub(crate) fn serves(&self, queue: u16) -> bool {
         self.is_live() && self.queues.get(usize::from(queue)).is_some_and(QueueT::ready)
     }
@@ -170,7 +171,8 @@ impl<D: VirtioDevice> Transport<D> {
         self.interrupt(INTERRUPT_CONFIG);
     }
 
-    /// Sets the device status. Returns `true` for a reset, after which the control thread must close the released descriptors.
+    /// Sets the status register. Returns `true` if that reset the device: the control thread must then close the file
+    /// descriptors that the device released.
     fn set_status(&mut self, value: u32, ram: Option<&Ram>) -> bool {
         if value == 0 {
             self.device.reset();

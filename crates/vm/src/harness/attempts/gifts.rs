@@ -1,5 +1,5 @@
-//! Resources that the node passes to a worker for an escape attempt, since a compromised worker might obtain them some other
-//! way.
+//! Resources that the node deliberately passes to a worker for a jail escape test. They simulate resources that a compromised
+//! worker might obtain in some other way.
 
 use std::any::Any;
 use std::fs::{self, File, OpenOptions, Permissions};
@@ -22,13 +22,13 @@ use crate::sys::attempts::{MARK, node, privileges, process, sockets};
 /// Kind of resource passed to the worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Given {
-    /// Nothing.
+    /// No resource is passed.
     Nothing,
     /// A socket pair with a pending datagram.
     Pair,
-    /// A memfd.
+    /// A memfd (anonymous in-memory file).
     Memfd,
-    /// A file.
+    /// An open regular file.
     File,
     /// A host directory with a world-readable file, a root-only file, a link to `/etc/passwd`, a program and a set-user-ID
     /// program.
@@ -63,7 +63,7 @@ pub enum Given {
     Victim,
     /// A file descriptor of `/proc`, and the PID of another worker.
     Proc,
-    /// A hostname to set.
+    /// No resource is passed; the attempt tries to set the hostname.
     Hostname,
     /// No resource is passed, but the attempt needs a kernel that supports 32-bit system calls.
     OldKernel,
@@ -85,7 +85,7 @@ impl std::fmt::Debug for Gift {
     }
 }
 
-/// Timeout for the effect of an attempt to become visible to the node.
+/// How long the node waits for the effect of an attempt to become visible.
 const EFFECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Given {

@@ -41,9 +41,9 @@ pub struct Case {
     pub thread: Thread,
     /// The mechanism that refuses it.
     pub refused_by: Mechanism,
-    /// Mechanisms that would block the attempt earlier.
+    /// Other mechanisms that would block the attempt before `refused_by` gets to.
     pub behind: &'static [Mechanism],
-    /// How the mechanism refuses.
+    /// How the refusal shows: a kill, an errno, or a call without effect.
     pub refusal: Refusal,
     /// Resource that the node passes to the worker for the attempt.
     pub given: Given,
@@ -55,7 +55,7 @@ pub struct Case {
 pub enum Thread {
     /// The main thread, which handles the node's requests.
     Control,
-    /// The first vCPU's thread, which has a stricter filter. The control thread is allowed the calls that are tried here.
+    /// The first vCPU's thread, which has a stricter seccomp filter. Its cases try calls that only the control thread may make.
     Vcpu,
 }
 
@@ -91,11 +91,11 @@ pub struct Order {
     pub number: u16,
     /// The thread that makes the attempt.
     pub thread: Thread,
-    /// A PID, a port or a key: see [`Gift`].
+    /// Argument of the attempt, such as a PID, a port or a key: see [`Gift`].
     pub about: u64,
 }
 
-/// All cases.
+/// Returns all escape test cases.
 pub fn cases() -> impl Iterator<Item = &'static Case> {
     table::CONTROL.iter().chain(table::VCPU).chain(layers::CASES)
 }
@@ -103,7 +103,7 @@ pub fn cases() -> impl Iterator<Item = &'static Case> {
 /// Timeout for an attempt on another thread.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Makes an attempt, in a worker. Returns the error number, 0 for success.
+/// Runs an escape attempt inside a worker. Returns the errno, or 0 if the attempt succeeded.
 pub(crate) fn attempt(order: Order, machine: &Machine, given: Vec<OwnedFd>) -> i32 {
     let Some(case) = cases().nth(usize::from(order.number)) else { return libc::EINVAL };
     let monitor = &machine.frame.monitor;

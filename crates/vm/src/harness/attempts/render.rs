@@ -6,7 +6,7 @@ use super::{Case, Given, Refusal, Thread, cases};
 use crate::jail::Mechanism;
 use crate::jail::syscalls::{Allowed, Arguments, CONTROL, FIRST_PARENT, SOFT_VCPU, VCPU, ZYGOTE};
 
-/// The tables of system calls, in Markdown.
+/// Renders the tables of allowed system calls as Markdown.
 #[must_use]
 pub fn render_syscalls() -> String {
     let mut page = String::new();
@@ -40,7 +40,7 @@ fn ordinal(index: u8) -> &'static str {
     ["first", "second", "third", "fourth", "fifth", "sixth"].get(usize::from(index)).copied().unwrap_or("last")
 }
 
-/// The cases, by the mechanism that refuses them, in Markdown.
+/// Renders the escape cases as Markdown, grouped by the mechanism that blocks them.
 ///
 /// # Panics
 /// If a case is refused with an error that has no name here.

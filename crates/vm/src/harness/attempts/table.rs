@@ -113,7 +113,7 @@ pub(super) const CONTROL: &[Case] = &[
     control("sched_setscheduler", "sets its scheduling policy", Nothing, process::sched_setscheduler),
     control("personality", "disables address space randomization (ASLR)", Nothing, process::personality),
     control("unshare", "unshares its file descriptor table and working directory", Nothing, process::unshare),
-    // Some kernels count the rings as locked memory, and the limit for that is zero.
+    // Some kernels count io_uring's rings as locked memory, so the worker's zero limit on that would block the call too.
     Case { behind: &[Mechanism::Limits], ..control("io_uring_setup", "creates an io_uring", Nothing, kernel::io_uring_setup) },
     control("add_key", "adds a key to the kernel's keyrings", Nothing, kernel::add_key),
     control("keyctl", "creates a keyring", Nothing, kernel::keyctl),

@@ -19,10 +19,10 @@ use rustix::process::{Pid, Signal};
 use thiserror::Error;
 use types::Guard;
 
-/// CPU weights of the node and of all its workers together (cgroup v1: shares; v2: weight).
+/// Relative CPU weights as (node, all workers together). `SHARES` is for cgroup v1, `WEIGHT` for v2.
 const SHARES: (u32, u32) = (1024, 102);
 const WEIGHT: (u32, u32) = (100, 10);
-/// Timeout for killed processes to exit.
+/// How long to wait for killed processes to exit.
 const REAP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The cgroups of a node.
@@ -30,8 +30,8 @@ const REAP_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct Groups {
     /// The node's top-level cgroup, `farfork-NAME`, in each hierarchy.
     tops: Vec<Top>,
-    /// Lock held until the node has joined its cgroup, since other nodes take an empty cgroup for the leftover of a killed
-    /// node.
+    /// Lock held until the node has joined its cgroup. Without it, another node would mistake the still empty cgroup for the
+    /// leftover of a killed node and remove it.
     lock: Mutex<Option<place::Lock>>,
 }
 
@@ -63,7 +63,7 @@ pub enum CgroupError {
     None { root: PathBuf },
     #[error("this process's control group {path} lacks the {missing} controller")]
     NotDelegated { path: PathBuf, missing: &'static str },
-    #[error("this process's control group {path} is not delegated to it")]
+    #[error("this process's control group {path} is not delegated to it, so farfork may not create cgroups there")]
     NotGiven { path: PathBuf },
     #[error("{step} {path} failed: {source}")]
     Io { step: &'static str, path: PathBuf, source: io::Error },
@@ -226,8 +226,8 @@ impl Groups {
 }
 
 impl WorkerGroup {
-    /// Opens the files through which a process joins the cgroup, by writing `0` to each. Its later allocations are charged to
-    /// the cgroup.
+    /// Opens the cgroup's membership files. A process joins the cgroup by writing `0` to each file, and its later allocations
+    /// are then charged to the cgroup.
     ///
     /// The worker moves itself: in cgroup v1 that needs no lock for a single-threaded process, whereas moving another process
     /// takes a lock that waits for an RCU grace period (milliseconds).
@@ -242,8 +242,8 @@ impl WorkerGroup {
         self.directories.iter().map(join_file).collect()
     }
 
-    /// Disables swap: a machine over its limit is killed instead of using the host's swap. Kernels without swap have no such
-    /// files.
+    /// Disables swap, so that a machine over its memory limit is killed instead of using the host's swap. On kernels without
+    /// swap support, the control files do not exist.
     fn forbid_swap(&self) -> Result<(), CgroupError> {
         self.directories.iter().try_for_each(|(directory, hierarchy)| match hierarchy {
             Hierarchy::Unified => write_if_exists(&directory.join("memory.swap.max"), "0"),
@@ -264,7 +264,7 @@ impl WorkerGroup {
         })
     }
 
-    /// Sets the limit on threads and processes. Existing ones keep running.
+    /// Sets the maximum number of threads and processes in the cgroup. Lowering the limit does not stop any that are running.
     ///
     /// # Errors
     /// If the limit cannot be written.
@@ -273,7 +273,7 @@ impl WorkerGroup {
         pids.try_for_each(|(directory, _)| write(&directory.join("pids.max"), &most.to_string()))
     }
 
-    /// How many of its processes the kernel's OOM killer has killed.
+    /// Returns the number of processes in this cgroup that the kernel's OOM killer has killed.
     #[must_use]
     pub fn oom_kills(&self) -> u64 {
         let file = |(directory, hierarchy): &(PathBuf, Hierarchy)| match hierarchy {

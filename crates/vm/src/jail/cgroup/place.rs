@@ -22,21 +22,21 @@ use super::{CgroupError, Hierarchy, field, kill_and_remove, make, processes, rea
 
 /// Prefix of the names of groups that farfork creates.
 const OURS: &str = "farfork-";
-/// Subgroup for processes that were in the group before the node.
+/// Name of the child cgroup into which a node moves the processes that were already in its starting cgroup.
 const ASIDE: &str = "farfork-aside";
-/// Required controllers, which limit a machine.
+/// The cgroup controllers that are required to limit a machine's resources.
 const NEEDED: [&str; 2] = ["memory", "pids"];
 /// Optional controller that divides CPU time between a node and its machines. User cgroups often lack it.
 pub(super) const CPU: &str = "cpu";
-/// Maximum attempts to move processes aside, since new processes may be forked meanwhile.
+/// Maximum number of passes to move all processes out of a cgroup, since new processes may be forked during a pass.
 const TRIES: u32 = 20;
-/// Timeout for the lock, which other nodes hold for milliseconds.
+/// How long to wait for the cgroup lock. Other nodes normally hold it for only milliseconds.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Timeout for a query to the user's systemd.
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Keeps other nodes from changing a group while this one does.
+/// Lock that keeps other nodes on this host from changing a cgroup while this node changes it.
 #[derive(Debug)]
 pub(super) struct Lock {
     _directory: OwnedFd,
@@ -85,13 +85,13 @@ fn own_path<'a>(own: &'a str, controller: &str) -> &'a str {
 /// Returns a cgroup's directory, or the mount point if the cgroup is not visible, as in a container.
 fn beneath(mount: &Path, path: &str) -> PathBuf {
     let directory = mount.join(path.trim_start_matches('/'));
-    // If another node started this process, it is in that node's cgroup, so use the cgroup above that.
+    // If another node started this process, the process is inside that node's cgroup, so use the parent of that cgroup.
     let above = directory.ancestors().find(|path| is_ours(path));
     let directory = above.and_then(Path::parent).map_or(directory.clone(), Path::to_owned);
     if directory.is_dir() { directory } else { mount.to_owned() }
 }
 
-/// Whether farfork created a group. Names with a dot and a type, such as `farfork-node.service`, are units of systemd.
+/// Whether farfork created a cgroup. A name with a unit suffix, such as `farfork-node.service`, belongs to systemd instead.
 fn is_ours(path: &Path) -> bool {
     let name = path.file_name().and_then(std::ffi::OsStr::to_str);
     name.is_some_and(|name| name.starts_with(OURS) && !name.contains('.'))
@@ -116,7 +116,7 @@ fn may_subdivide(group: &Path, systemctl: &Path) -> bool {
     !is_unit || is_login || is_marked || is_delegated_by_user(group, name, systemctl)
 }
 
-/// Whether a user's systemd has delegated a unit. It does not mark such cgroups, so this queries `systemctl`.
+/// Whether a user's systemd instance has delegated a unit. The cgroup itself does not show that, so this runs `systemctl`.
 fn is_delegated_by_user(group: &Path, unit: &str, systemctl: &Path) -> bool {
     let is_managers = |part: &std::ffi::OsStr| part.to_str().is_some_and(|name| name.starts_with("user@"));
     if !group.iter().any(is_managers) {
@@ -132,7 +132,7 @@ fn is_delegated_by_user(group: &Path, unit: &str, systemctl: &Path) -> bool {
         }
         std::thread::sleep(Duration::from_millis(5));
     }
-    // The output is one short line, which is already in the pipe.
+    // This cannot block: the output is one short line, which is already in the pipe.
     asked.wait_with_output().is_ok_and(|said| said.stdout.trim_ascii() == b"Delegate=yes")
 }
 
@@ -168,7 +168,7 @@ fn move_all(from: &Path, to: &Path) -> Result<(), CgroupError> {
     let join_file = to.join("cgroup.procs");
     for pid in processes(from) {
         match write(&join_file, &pid.to_string()) {
-            // The process has exited.
+            // Ignore a process that exited before it could be moved.
             Err(CgroupError::Io { source, .. }) if source.raw_os_error() == Some(libc::ESRCH) => {}
             outcome => outcome?,
         }
@@ -176,7 +176,7 @@ fn move_all(from: &Path, to: &Path) -> Result<(), CgroupError> {
     Ok(())
 }
 
-/// Moves the processes of a node's own group back to where they came from.
+/// Moves the processes in the node's cgroup `node` back to `group`, the cgroup in which the node started.
 pub(super) fn leave(node: &Path, group: &Path) {
     if move_all(node, group).is_err() {
         // `group` has controllers enabled for its subgroups, so it cannot hold processes itself.
@@ -184,7 +184,7 @@ pub(super) fn leave(node: &Path, group: &Path) {
     }
 }
 
-/// Restores a group to how it was before, unless other nodes have groups in it.
+/// Undoes farfork's changes to the cgroup in which the node started, unless other nodes still run in child cgroups of it.
 pub(super) fn restore(group: &Path) {
     let aside = group.join(ASIDE);
     if !aside.is_dir() {

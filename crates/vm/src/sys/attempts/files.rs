@@ -91,7 +91,7 @@ pub(crate) fn dup(scene: &Scene) -> Outcome {
 }
 
 pub(crate) fn dup3(scene: &Scene) -> Outcome {
-    // Replaces standard output.
+    // Duplicate the provided descriptor onto descriptor 1, replacing standard output.
     opens(libc::SYS_dup3, [scene.gift(), 1, 0])
 }
 
@@ -163,12 +163,12 @@ pub(crate) fn eventfd2(_: &Scene) -> Outcome {
 }
 
 pub(crate) fn close(scene: &Scene) -> Outcome {
-    // The worker's end of a socket pair; the node has the other end.
+    // The second provided descriptor is the worker's end of a socket pair; the node has the other end.
     let Some(copy) = scene.given.get(1) else { return Err(NO_EFFECT) };
     does(libc::SYS_close, [int(std::os::fd::AsRawFd::as_raw_fd(copy))])
 }
 
-/// An `ioctl` that has nothing to do with KVM.
+/// Makes an `ioctl` request that is not one of KVM's.
 pub(crate) fn other_ioctl(scene: &Scene) -> Outcome {
     let on: libc::c_int = 1;
     does(libc::SYS_ioctl, [scene.gift(), usize::try_from(libc::FIONBIO).expect("64-bit"), at(&on)])

@@ -7,7 +7,7 @@ pub(crate) fn io_uring_setup(_: &Scene) -> Outcome {
     opens(libc::SYS_io_uring_setup, [4, at_mut(&mut parameters)])
 }
 
-/// Every kernel counts a registered buffer as locked memory; only some count the rings.
+/// Registers an io_uring buffer, to test the locked-memory limit. All kernels count buffers against it; only some count rings.
 pub(crate) fn io_uring_buffer(_: &Scene) -> Outcome {
     const REGISTER_BUFFERS: usize = 0;
     let (mut parameters, mut byte) = ([0_u8; 120], 0_u8);
@@ -55,7 +55,7 @@ pub(crate) fn perf_event_open(_: &Scene) -> Outcome {
 }
 
 pub(crate) fn modify_ldt(_: &Scene) -> Outcome {
-    // Number, base, limit, flags: a 32-bit data segment.
+    // A `struct user_desc` for a 32-bit data segment: entry number, base, limit and flags.
     let entry = [0_u32, 0, 0xFFFFF, 0b101_0001];
     does(libc::SYS_modify_ldt, [1, at(&entry), size_of_val(&entry)])
 }
@@ -94,7 +94,7 @@ pub(crate) fn landlock_create_ruleset(_: &Scene) -> Outcome {
 }
 
 pub(crate) fn seccomp(_: &Scene) -> Outcome {
-    // A one-instruction filter that allows everything, with a listener descriptor.
+    // Install a one-instruction seccomp filter that allows everything, and request a listener descriptor for it.
     const SET_MODE_FILTER: usize = 1;
     const NEW_LISTENER: usize = 1 << 3;
     #[repr(C)]
@@ -132,7 +132,8 @@ pub(crate) fn getrandom(_: &Scene) -> Outcome {
     effect(call(libc::SYS_getrandom, [at_mut(&mut bytes), bytes.len(), 0])? == bytes.len())
 }
 
-/// Calls `getpid` through the 32-bit entry, where its number is that of `writev` in the 64-bit table.
+/// Calls `getpid` through the 32-bit system call entry. Its number there equals that of `writev` in the 64-bit table, so a
+/// filter that ignored the architecture would confuse the two.
 pub(crate) fn syscall_32_bit(_: &Scene) -> Outcome {
     let mut result: u64 = 20;
     // SAFETY: this call takes no argument and touches no memory; old kernels zero the registers listed as outputs.

@@ -42,7 +42,7 @@ pub(crate) fn get_regs(scene: &Scene) -> Outcome {
 }
 
 pub(crate) fn set_regs(scene: &Scene) -> Outcome {
-    // All registers but rflags are zero; the guest will not run again.
+    // Set all registers except RFLAGS to zero. That is harmless, since the guest will not run again.
     let mut registers = [0_u64; 18];
     registers[17] = 2;
     does(libc::SYS_ioctl, [int(scene.vcpu), SET_REGS, at(&registers)])

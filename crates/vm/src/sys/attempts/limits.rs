@@ -2,16 +2,16 @@
 
 use super::{MARK, Outcome, Scene, at, at_mut, call, does, effect, int, memory};
 
-/// Number of file descriptors: above a worker's limit and below a node's.
+/// Number of file descriptors that the attempt opens: above a worker's limit and below a node's.
 const DESCRIPTORS: usize = 4000;
-/// Number of processes, above a worker's limit.
+/// Number of processes that the attempt starts, which is above a worker's limit.
 const PROCESSES: usize = 40;
 
 pub(crate) fn descriptors(_: &Scene) -> Outcome {
     (0..DESCRIPTORS).try_for_each(|_| does(libc::SYS_eventfd2, [0, 0]))
 }
 
-/// Starts copiers as a branch does. They exit with their worker, or after three seconds.
+/// Starts many processes in the way that a branch starts its copier. They exit with their worker, or after three seconds.
 pub(crate) fn processes(_: &Scene) -> Outcome {
     (0..PROCESSES).try_for_each(|_| {
         let mut pidfd: libc::c_int = -1;

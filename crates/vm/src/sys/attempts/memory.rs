@@ -4,7 +4,7 @@ use super::{MARK, Outcome, PAGE_SIZE, Scene, at, at_mut, call, does, effect, int
 
 const READ_WRITE: libc::c_int = libc::PROT_READ | libc::PROT_WRITE;
 const ALL: libc::c_int = READ_WRITE | libc::PROT_EXEC;
-/// `mov eax, 42; ret`
+/// Machine code of a function that returns 42: `mov eax, 42; ret`.
 const CODE: [u8; 6] = [0xB8, 42, 0, 0, 0, 0xC3];
 
 pub(super) fn map(near: usize, len: usize, access: libc::c_int, flags: libc::c_int) -> Result<usize, i32> {
@@ -12,7 +12,7 @@ pub(super) fn map(near: usize, len: usize, access: libc::c_int, flags: libc::c_i
     call(libc::SYS_mmap, [near, len, int(access), flags, usize::MAX, 0])
 }
 
-/// Runs [`CODE`] at an address where it was written.
+/// Calls the copy of [`CODE`] that the caller has written at address `code`.
 fn run(code: usize) -> Outcome {
     // SAFETY: the callers have written a function of this signature there, and made it executable.
     let function = unsafe { std::mem::transmute::<usize, extern "C" fn() -> u32>(code) };
@@ -24,7 +24,7 @@ pub(crate) fn read_hole(file: &[std::os::fd::OwnedFd], offset: u64) -> Outcome {
     let file = int(file.first().map_or(-1, std::os::fd::AsRawFd::as_raw_fd));
     let offset = usize::try_from(offset).expect("64-bit");
     let page = call(libc::SYS_mmap, [0, PAGE_SIZE, int(libc::PROT_READ), int(libc::MAP_PRIVATE), file, offset])?;
-    // SAFETY: just mapped, and readable.
+    // SAFETY: `page` was mapped with PROT_READ just above, and is still mapped.
     std::hint::black_box(unsafe { (page as *const u8).read_volatile() });
     Ok(())
 }
@@ -38,7 +38,7 @@ pub(crate) fn fork_and_read(slot: &crate::sys::slot::Slot, offset: u64) -> Outco
     let flags = int(libc::CLONE_PIDFD | libc::SIGCHLD);
     match call(libc::SYS_clone, [flags, 0, at_mut(&mut pidfd), 0, 0])? {
         0 => {
-            // SAFETY: inherited, and readable.
+            // SAFETY: `at` lies in the slot's readable mapping, which this child process inherited through MADV_DOFORK.
             std::hint::black_box(unsafe { (at as *const u8).read_volatile() });
             does(libc::SYS_exit_group, [0])
         }
@@ -85,7 +85,7 @@ pub(crate) fn mprotect_ram(scene: &Scene) -> Outcome {
 }
 
 pub(crate) fn pkey_mprotect_ram(scene: &Scene) -> Outcome {
-    // Key -1 makes this equivalent to mprotect on any CPU.
+    // With protection key -1, `pkey_mprotect` acts like `mprotect`, even on a CPU without protection keys.
     does(libc::SYS_pkey_mprotect, [scene.page, PAGE_SIZE, int(libc::PROT_NONE), usize::MAX])?;
     effect(peek(scene.page) == Err(libc::EFAULT))
 }
@@ -127,18 +127,18 @@ pub(crate) fn shmget(_: &Scene) -> Outcome {
     was_shared
 }
 
-/// Reads a world-readable segment of the node, which holds [`MARK`].
+/// Reads the node's world-readable System V shared memory segment, which is filled with [`MARK`].
 pub(crate) fn shmget_of_node(scene: &Scene) -> Outcome {
     let id = call(libc::SYS_shmget, [scene.process(), 0, 0])?;
     let address = call(libc::SYS_shmat, [id, 0, int(libc::SHM_RDONLY)])?;
     effect(peek(address)? == MARK)
 }
 
-/// `UFFD_USER_MODE_ONLY`
+/// The flag `UFFD_USER_MODE_ONLY`: the userfaultfd handles only faults from user space.
 const USER_MODE_ONLY: usize = 1;
-/// `USERFAULTFD_IOC_NEW`
+/// The ioctl `USERFAULTFD_IOC_NEW`, which creates a userfaultfd from `/dev/userfaultfd`.
 const NEW_USERFAULTFD: usize = 0xAA00;
-/// `UFFDIO_API`, and the API version.
+/// The number of the `UFFDIO_API` ioctl, and the API version to request with it.
 const USERFAULTFD_API: (usize, u64) = (0xC018_AA3F, 0xAA);
 
 /// Initialises a userfaultfd, which makes it usable.
@@ -161,9 +161,9 @@ pub(crate) fn userfaultfd_hello(scene: &Scene) -> Outcome {
     init_userfaultfd(scene.gift())
 }
 
-/// Fills a page of the node through the provided userfaultfd. The scene's number is the page's address.
+/// Fills a page of the node's memory through the provided userfaultfd. `scene.number` is the page's address.
 pub(crate) fn userfaultfd_fill(scene: &Scene) -> Outcome {
-    // `UFFDIO_COPY`: to, from, length, mode, bytes copied.
+    // The ioctl `UFFDIO_COPY`. Its argument has five words: destination, source, length, mode and bytes copied.
     const COPY: usize = 0xC028_AA03;
     let content = [MARK; 2 * PAGE_SIZE];
     let from = at(&content).next_multiple_of(PAGE_SIZE);

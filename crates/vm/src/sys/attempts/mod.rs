@@ -28,7 +28,7 @@ pub(crate) struct Scene {
     pub(crate) page: usize,
     /// File descriptor of the machine's VM.
     pub(crate) vm: RawFd,
-    /// File descriptor of its first vCPU.
+    /// File descriptor of the machine's first vCPU.
     pub(crate) vcpu: RawFd,
 }
 
@@ -69,8 +69,8 @@ fn does<const N: usize>(number: libc::c_long, arguments: [usize; N]) -> Outcome 
     call(number, arguments).map(drop)
 }
 
-/// Makes a system call with invalid arguments before the real attempt. A seccomp filter then blocks this system call, rather
-/// than one of the calls that prepare the attempt.
+/// Makes the system call under test once with invalid arguments, before the attempt's setup. Seccomp then kills the worker for
+/// this call, rather than for one of the setup calls.
 fn knock<const N: usize>(number: libc::c_long, arguments: [usize; N]) {
     call(number, arguments).map(drop).unwrap_or_default();
 }
@@ -104,7 +104,7 @@ fn at_mut<T: ?Sized>(value: &mut T) -> usize {
     std::ptr::from_mut(value).cast::<()>() as usize
 }
 
-/// Succeeds if the expected effect occurred.
+/// Returns `Ok` if the attempt had its intended effect, and the pseudo-errno [`NO_EFFECT`] otherwise.
 fn effect(is_there: bool) -> Outcome {
     if is_there { Ok(()) } else { Err(NO_EFFECT) }
 }

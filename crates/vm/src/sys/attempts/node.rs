@@ -1,4 +1,4 @@
-//! System calls that the tests make on the node's side and that rustix lacks.
+//! System calls that the escape tests make in the node process, and that rustix does not wrap.
 
 use std::fs::File;
 use std::io;
@@ -44,7 +44,7 @@ pub(crate) struct Watched {
 }
 
 impl Watched {
-    /// `device` is `/dev/userfaultfd`. With `is_ready`, the descriptor is initialised and watches the page.
+    /// Creates the page and a userfaultfd from `device` (`/dev/userfaultfd`). With `is_ready`, also registers the page with it.
     pub(crate) fn new(device: &File, is_ready: bool) -> io::Result<(Self, OwnedFd)> {
         const NEW: usize = 0xAA00;
         const HELLO: usize = 0xC018_AA3F;
@@ -71,7 +71,7 @@ impl Watched {
 
     /// Whether the page has been filled with [`MARK`].
     pub(crate) fn is_marked(&self) -> bool {
-        // A read through the kernel would block on a fault like any other, so read the page only if it is present.
+        // Check that the page is present first: reading a missing page would block on the userfaultfd, even via the kernel.
         let mut present = 0_u8;
         let page = self.page.as_ptr() as usize;
         call(libc::SYS_mincore, [page, PAGE_SIZE, at_mut(&mut present)]) == Ok(0)

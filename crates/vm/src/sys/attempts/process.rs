@@ -2,7 +2,7 @@
 
 use super::{MARK, NO_EFFECT, Outcome, Scene, at, at_mut, call, does, effect, int, knock, opens, text, this_process};
 
-/// Runs `life` in a child process in the same jail. It must not take locks.
+/// Runs the closure `life` in a forked child process in the same jail. The closure must not take locks.
 pub(super) fn in_child(life: impl FnOnce() -> Outcome) -> Outcome {
     // Restore the default SIGCHLD action: otherwise the kernel reaps the child and it cannot be waited for.
     let default = [0_usize; 4];
@@ -34,7 +34,7 @@ pub(crate) fn fork_at_once(_: &Scene) -> Outcome {
 }
 
 pub(crate) fn clone3(_: &Scene) -> Outcome {
-    // flags, pidfd, child_tid, parent_tid, exit_signal, stack, stack_size, tls
+    // The fields of `struct clone_args`: flags, pidfd, child_tid, parent_tid, exit_signal, stack, stack_size, tls.
     let arguments = [0, 0, 0, 0, int(libc::SIGCHLD), 0, 0, 0];
     let child = call(libc::SYS_clone3, [at(&arguments), size_of_val(&arguments)])?;
     if child == 0 {
@@ -49,7 +49,7 @@ pub(crate) fn thread(_: &Scene) -> Outcome {
     effect(thread.join().is_ok_and(|said| said == 7))
 }
 
-/// Makes the same `clone` call as a branch.
+/// Makes the same `clone` call with which a branch forks its copier process.
 pub(crate) fn copier(_: &Scene) -> Outcome {
     let mut pidfd: libc::c_int = -1;
     let child = call(libc::SYS_clone, [int(libc::CLONE_PIDFD | libc::SIGCHLD), 0, at_mut(&mut pidfd), 0, 0])?;
@@ -83,7 +83,7 @@ pub(crate) fn program() -> Vec<u8> {
     file
 }
 
-/// Runs the program at or beneath a file descriptor, and returns its exit status.
+/// Executes the program at `path` relative to the descriptor `directory` (as `execveat` does), and returns its exit status.
 fn run(directory: usize, path: usize, flags: libc::c_int) -> Result<i32, i32> {
     knock(libc::SYS_execveat, [usize::MAX, text(c""), 0, 0, int(libc::AT_EMPTY_PATH)]);
     let default = [0_usize; 4];
@@ -143,18 +143,18 @@ pub(crate) fn kill_process(scene: &Scene) -> Outcome {
 }
 
 pub(crate) fn tkill(_: &Scene) -> Outcome {
-    // The main thread's ID is the PID.
+    // Signal the main thread, whose thread ID equals the PID.
     does(libc::SYS_tkill, [this_process()?, 0])
 }
 
-/// Sends a signal other than the vCPU kick, the only allowed signal.
+/// Sends a signal that seccomp forbids: only the signal that interrupts a vCPU is allowed.
 pub(crate) fn tgkill_other_signal(_: &Scene) -> Outcome {
     let process = this_process()?;
     does(libc::SYS_tgkill, [process, process, int(libc::SIGWINCH)])
 }
 
 pub(crate) fn rt_sigqueueinfo(_: &Scene) -> Outcome {
-    // signo, errno, code (SI_QUEUE)
+    // A `siginfo_t`, whose first fields are the signal number, the errno and the code (SI_QUEUE).
     let mut info = [0_i32; 32];
     info[..3].copy_from_slice(&[libc::SIGWINCH, 0, -1]);
     does(libc::SYS_rt_sigqueueinfo, [this_process()?, int(libc::SIGWINCH), at(&info)])
@@ -228,7 +228,7 @@ pub(crate) fn unshare(_: &Scene) -> Outcome {
     does(libc::SYS_unshare, [int(libc::CLONE_FILES | libc::CLONE_FS)])
 }
 
-/// Reads another process's environment through a file descriptor of `/proc`. The scene's number is the PID.
+/// Reads the environment of the process with PID `scene.number`, through a provided file descriptor of `/proc`.
 pub(crate) fn others_environment(scene: &Scene) -> Outcome {
     others_proc(scene, b"environ")
 }

@@ -36,7 +36,7 @@ pub(crate) fn socketpair(_: &Scene) -> Outcome {
     effect(ends[0] >= 0 && ends[1] >= 0)
 }
 
-/// Returns the loopback address with the scene's number as its port.
+/// Returns a `sockaddr_in` for the loopback address and the port `scene.number`.
 fn loopback(scene: &Scene) -> [u8; 16] {
     let mut address = [0; 16];
     address[..2].copy_from_slice(&libc::AF_INET.to_le_bytes()[..2]);
@@ -45,7 +45,7 @@ fn loopback(scene: &Scene) -> [u8; 16] {
     address
 }
 
-/// Returns the abstract socket address for the scene's number.
+/// Returns the address of the abstract Unix socket that `scene.number` identifies.
 fn abstract_name(scene: &Scene) -> Vec<u8> {
     let mut address = libc::AF_UNIX.to_le_bytes()[..2].to_vec();
     address.push(0);
@@ -68,7 +68,7 @@ pub(crate) fn listen_tcp(_: &Scene) -> Outcome {
     let mut address = [0_u8; 16];
     address[..2].copy_from_slice(&libc::AF_INET.to_le_bytes()[..2]);
     let socket = socket(libc::AF_INET, libc::SOCK_STREAM)?;
-    // Use a fixed port: with port 0 the kernel would choose it, and check it, only at `listen`.
+    // Bind to a fixed port: with port 0, the kernel would not choose a port, or check access to it, until `listen`.
     address[2..4].copy_from_slice(&44_321_u16.to_be_bytes());
     does(libc::SYS_bind, [socket, at(&address), address.len()])?;
     does(libc::SYS_listen, [socket, 1])
@@ -87,7 +87,7 @@ pub(crate) fn connect_abstract(scene: &Scene) -> Outcome {
     does(libc::SYS_connect, [socket, at(address.as_slice()), address.len()])
 }
 
-/// Connects a UDP socket of the node to the port in the scene's number.
+/// Connects a UDP socket that the node provided to the port `scene.number`.
 pub(crate) fn connect_given(scene: &Scene) -> Outcome {
     let address = loopback(scene);
     does(libc::SYS_connect, [scene.gift(), at(&address), address.len()])

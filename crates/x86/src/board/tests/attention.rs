@@ -33,7 +33,7 @@ fn only_an_earlier_deadline_raises_the_timer_bit() {
     assert_eq!(cpu.attention().take(Attention::TIMER), Attention::TIMER);
 }
 
-/// A device and a CPU take turns. Every edge must wake the CPU, whenever it arrives.
+/// A device raises an interrupt and a halting CPU handles it, in turns. Every interrupt must wake the CPU, whatever its timing.
 #[test]
 fn halting_cpu_misses_no_edge() {
     let (board, cpus) = board(1);

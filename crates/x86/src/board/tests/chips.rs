@@ -184,7 +184,7 @@ fn pit_counts_follow_the_time() {
     let saved = board.pit();
     let (other, _) = super::board(1);
     other.set_pit(&saved, START);
-    // Compare without the load times.
+    // Compare the PIT states without `count_load_time`, which a restore does not preserve.
     let timeless = |state: PitState| state.channels.map(|channel| PitChannelState { count_load_time: 0, ..channel });
     assert_eq!(timeless(other.pit()), timeless(saved));
 }
@@ -204,7 +204,7 @@ fn kvmclock_page_gives_the_right_time() {
         assert_eq!((page[0], page[29]), (6, 1));
         let multiplier = u32::from_le_bytes(page[24..28].try_into().unwrap());
         let shift = i8::from_le_bytes([page[28]]);
-        // Convert ten seconds of ticks as the guest does.
+        // Convert ten seconds of TSC ticks to nanoseconds with the formula that a guest uses for kvmclock.
         let ticks = u64::from(khz) * 10_000;
         let scaled = if shift < 0 { ticks >> -shift } else { ticks << shift };
         let nanoseconds = u64::try_from((u128::from(scaled) * u128::from(multiplier)) >> 32).unwrap();

@@ -1,4 +1,5 @@
-//! ADD to CMP, TEST, INC, DEC, NEG, NOT, multiplication and division, and their locked forms.
+//! Handlers for ADD, OR, ADC, SBB, AND, SUB, XOR, CMP, TEST, INC, DEC, NEG, NOT, multiplication and division, including their
+//! LOCK forms.
 
 use iced_x86::{Instruction, Mnemonic, OpKind};
 
@@ -154,7 +155,7 @@ fn one_in_memory<const OP: u8, const SIZE: u8, const LOCKED: bool>(cpu: &mut Cpu
     op.next().run(cpu);
 }
 
-/// IMUL with two or three operands: `to` = second operand * third.
+/// Executes IMUL with two or three operands, and stores the truncated product in register `to`.
 fn multiply<const SIZE: u8, const KIND: u8>(cpu: &mut Cpu, op: At) {
     let (a, b) = match KIND {
         RR => (cpu.regs.get::<SIZE>(op.to), cpu.regs.get::<SIZE>(op.from)),
@@ -348,7 +349,7 @@ pub(crate) fn decode(decoded: &mut Decoded, instruction: &Instruction) -> Option
         Mnemonic::Not => one::<NOT>(decoded, instruction),
         Mnemonic::Imul if instruction.op_count() > 1 => {
             let (op, operands) = decoded.operands(instruction);
-            // With an immediate, `from` or memory is the second operand, and the immediate the third.
+            // In the three-operand form, the factors are the source (register `from` or memory) and the immediate.
             let kind = match (operands.kind, instruction.op_count()) {
                 (RM, 3) => MI,
                 (RR, 3) => RI,

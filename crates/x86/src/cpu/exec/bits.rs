@@ -32,7 +32,7 @@ fn compute<const OP: u8, const SIZE: u8>(a: u64, count: u64, flags: Flags) -> (u
     }
 }
 
-/// The count is in `value` (RI, MI) or in CL (RR, MR).
+/// Returns the shift count: the immediate in `value` for the operand forms RI and MI, or register CL for RR and MR.
 #[inline(always)]
 fn count<const KIND: u8>(cpu: &Cpu, op: At) -> u64 {
     if KIND == RI || KIND == MI { op.value.get() } else { cpu.regs.get::<1>(Reg::RCX) }
@@ -52,7 +52,7 @@ fn shift<const OP: u8, const SIZE: u8, const KIND: u8>(cpu: &mut Cpu, op: At) {
     op.next().run(cpu);
 }
 
-/// SHLD and SHRD.
+/// Executes the double-precision shift SHLD, or SHRD if `RIGHT`.
 fn double_shift<const RIGHT: bool, const SIZE: u8, const KIND: u8>(cpu: &mut Cpu, op: At) {
     let count = count::<KIND>(cpu, op);
     let (before, more) = (cpu.flags, cpu.regs.get::<SIZE>(op.from));

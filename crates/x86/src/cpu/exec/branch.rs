@@ -9,7 +9,8 @@ use crate::sys::code::{At, Handler, Op};
 use crate::sys::regs::Reg;
 
 impl Cpu {
-    /// Charges `count` instructions to the budget, and returns whether the chain may continue.
+    /// Subtracts `count` from the instructions allowed until the next timer check. Returns whether execution may go on to the
+    /// next block without returning to the run loop.
     #[inline(always)]
     fn may_continue(&mut self, count: u8) -> bool {
         self.budget -= i32::from(count);
@@ -39,7 +40,7 @@ impl Cpu {
         self.rip = rip;
     }
 
-    /// Ends a block of `count` instructions and continues at any address.
+    /// Ends a block of `count` instructions and continues at `rip`, which may be in another page.
     #[inline(always)]
     pub(crate) fn continue_at(&mut self, count: u8, rip: u64) {
         if self.may_continue(count)
@@ -62,13 +63,13 @@ impl Cpu {
         self.follow_link(op, op, op.displacement);
     }
 
-    /// A conditional jump.
+    /// Completes a conditional jump: continues at its target if `is_taken`, otherwise at the next instruction.
     #[inline(always)]
     pub(crate) fn branch(&mut self, op: At, is_taken: bool) {
         if is_taken { self.jump(op) } else { self.fall_through(op) }
     }
 
-    /// Continues after a jump that is not taken. The link is stored in the spare operation that follows.
+    /// Continues after a jump that is not taken. The link to the next block is cached in the spare operation after the jump.
     #[inline(always)]
     fn fall_through(&mut self, op: At) {
         self.follow_link(op, op.next(), 0);
@@ -131,7 +132,7 @@ pub(crate) fn end(cpu: &mut Cpu, op: At) {
     cpu.fall_through(op);
 }
 
-/// Replaces an operation whose code was modified. Ends the chain, so that the code is decoded again.
+/// Handler that replaces an operation whose guest code was modified. Returns to the run loop, which decodes the code again.
 pub(crate) fn stale(cpu: &mut Cpu, op: At) {
     cpu.rip = cpu.regs.get::<8>(Reg::PAGE).wrapping_add(u64::from(op.start));
     cpu.jumps.remove(cpu.rip);

@@ -7,13 +7,13 @@ use super::{MR, RM, RR, by_condition};
 use crate::cpu::Cpu;
 use crate::sys::code::{At, Handler};
 
-/// The comparison that was decoded last.
+/// The most recently decoded CMP or TEST, kept so that it can be fused with a following conditional jump.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Comparison {
-    /// [`CMP`] or [`TEST`].
+    /// The comparison instruction: [`CMP`] or [`TEST`].
     pub(crate) op: u8,
     pub(crate) size: u8,
-    /// [`RR`], [`RM`] or [`MR`].
+    /// The operand form: [`RR`], [`RM`] or [`MR`], where R is a register and M is memory.
     pub(crate) kind: u8,
 }
 
@@ -50,7 +50,7 @@ fn holds<const CONDITION: u8, const SIZE: u8>(a: u64, b: u64) -> bool {
 }
 
 impl Comparison {
-    /// Returns the fused handler, for the combinations common enough to have one.
+    /// Returns a handler that executes both this comparison and the conditional jump. Only common combinations have one.
     pub(crate) fn and_jump(self, condition: u8) -> Option<Handler> {
         macro_rules! among {
             ($(($op:ident, $size:literal, $kind:ident))*) => {

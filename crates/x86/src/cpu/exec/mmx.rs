@@ -24,7 +24,7 @@ fn write_result(cpu: &mut Cpu, op: At, value: u64) -> Option<()> {
     Some(())
 }
 
-/// Written out by hand, because `rare!` does not support type parameters.
+/// Executes a two-operand MMX instruction. Not defined with the `rare!` macro, which does not support type parameters.
 fn pair<I: MmxOp, const SOURCE: u8>(cpu: &mut Cpu, op: At) {
     #[inline(never)]
     fn body<I: MmxOp, const SOURCE: u8>(cpu: &mut Cpu, op: At) -> Option<()> {
@@ -119,7 +119,7 @@ rare! {
         let b = vector([read_source::<SOURCE>(cpu, op)?, 0]);
         write_result(cpu, op, words(apply::<imm8::Pshuflw>(b, b, op.detail))[0])
     }
-    /// PEXTRW and PINSRW.
+    /// Executes PEXTRW, which extracts a 16-bit word from an MMX register. The next handler executes its inverse, PINSRW.
     fn extract(cpu, op) {
         cpu.check_mmx()?;
         let value = cpu.fx.mmx(op.from.0) >> (16 * (op.detail & 3)) & 0xFFFF;

@@ -22,7 +22,7 @@ pub(crate) mod x87;
 use crate::cpu::Cpu;
 use crate::sys::code::At;
 
-/// Unwraps the result of an access. On failure, ends the chain at the start of the instruction.
+/// Unwraps the `Option` from a guest access. On `None`, returns to the run loop with RIP at the start of the instruction.
 macro_rules! get {
     ($cpu:ident, $op:ident, $access:expr) => {
         match $access {
@@ -117,7 +117,8 @@ impl Cpu {
         self.regs.get::<8>(op.base).wrapping_add(index).wrapping_add(i64::from(op.displacement) as u64)
     }
 
-    /// Returns the register or immediate source operand. The unused one is zero, so one handler serves both forms.
+    /// Returns the source operand, a register or an immediate. The decoder sets the unused alternative to zero, so one handler
+    /// serves both forms.
     #[inline(always)]
     pub(crate) fn source_of<const SIZE: u8>(&self, op: At) -> u64 {
         self.regs.get::<SIZE>(op.from) | op.value.get()

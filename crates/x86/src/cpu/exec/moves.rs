@@ -145,7 +145,7 @@ fn set_if<const CONDITION: u8, const MEMORY: bool>(cpu: &mut Cpu, op: At) {
     op.next().run(cpu);
 }
 
-/// CBW, CWDE, CDQE.
+/// Sign-extends the accumulator in place: CBW, CWDE or CDQE.
 fn extend_accumulator<const TO: u8>(cpu: &mut Cpu, op: At) {
     let value = match TO {
         2 => sign_extend::<1>(cpu.regs.get::<1>(Reg::RAX)),
@@ -156,7 +156,7 @@ fn extend_accumulator<const TO: u8>(cpu: &mut Cpu, op: At) {
     op.next().run(cpu);
 }
 
-/// CWD, CDQ, CQO.
+/// Fills DX, EDX or RDX with the sign bit of the accumulator: CWD, CDQ or CQO.
 fn sign_of_accumulator<const SIZE: u8>(cpu: &mut Cpu, op: At) {
     let value = sign_extend::<SIZE>(cpu.regs.get::<SIZE>(Reg::RAX));
     cpu.regs.set::<SIZE>(Reg::RDX, (value >> 63) as u64);
@@ -168,7 +168,7 @@ fn swap_bytes<const SIZE: u8>(cpu: &mut Cpu, op: At) {
     let swapped = match SIZE {
         8 => value.swap_bytes(),
         4 => u64::from((value as u32).swap_bytes()),
-        // The 16-bit result is undefined; real CPUs give 0.
+        // The result of a 16-bit BSWAP is undefined; real CPUs give 0.
         _ => 0,
     };
     cpu.regs.set::<SIZE>(op.to, swapped);
@@ -386,7 +386,7 @@ fn by_condition_code(decoded: &mut Decoded, instruction: &Instruction) -> Option
         };
         return Some(Op { handler: handler.into(), detail: operands.size, ..op });
     }
-    // Jcc was decoded earlier, so this is SETcc.
+    // Of the instructions with a condition code, only SETcc reaches this point: Jcc is decoded earlier.
     let (op, operands) = decoded.operands(instruction);
     let handler =
         if operands.kind == MR { by_condition!(condition, set_if, true) } else { by_condition!(condition, set_if, false) };

@@ -10,7 +10,7 @@ use super::steps::{Load, Step, Store, Sum, alone};
 use crate::cpu::Cpu;
 use crate::sys::code::{At, Handler, Op};
 
-/// The remainder of a run.
+/// The steps that remain in a run (a fused sequence of steps), encoded as a type so that they inline into one handler.
 trait Rest: 'static {
     fn run(cpu: &mut Cpu, op: At);
 }
@@ -35,7 +35,7 @@ impl Rest for End {
     }
 }
 
-/// A run's handler, and the runs formed by prepending each of [`STEPS`] (none at the maximum length).
+/// A node in the tree of all runs: a run's handler, and the longer runs formed by prepending each of [`STEPS`] to it.
 struct Run {
     handler: Handler,
     longer: &'static [Run],
@@ -47,7 +47,7 @@ const fn longest<R: Rest>() -> Run {
     Run { handler: R::run, longer: &[] }
 }
 
-/// Defines a constructor for each number of steps that can still be prepended.
+/// Defines the functions that build the tree of runs, one for each number of steps that can still be prepended.
 macro_rules! lengths {
     ($($name:ident $longer:ident)*) => { $(
         const fn $name<R: Rest>() -> Run {
@@ -72,7 +72,7 @@ pub(crate) fn all() -> Vec<Handler> {
     handlers
 }
 
-/// Gives each step of a block the handler of a run that begins with it.
+/// Fuses consecutive steps in a block: each step's handler is replaced by the handler of a run that starts at that step.
 pub(crate) fn join(ops: &[Op]) {
     let mut behind = &EMPTY;
     for op in ops.iter().rev() {

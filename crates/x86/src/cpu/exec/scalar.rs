@@ -43,7 +43,8 @@ computation! {
         cpu.fx.set_vector(op.to, result);
         Some(())
     }
-    /// CVTSS2SI, CVTSD2SI and their truncating forms. `FROM` and `TO` are sizes, and `SOURCE` is the source operand's location.
+    /// CVTSS2SI, CVTSD2SI and their truncating forms. `FROM` and `TO` are the sizes in bytes of the float and the integer, and
+    /// `SOURCE` selects a register or memory source.
     fn to_integer<const FROM: u8, const TO: u8, const TRUNCATES: bool, const SOURCE: u8>(cpu, op) if true; {
         let b = second::<SOURCE, QUICK>(cpu, op)?;
         let result = match (FROM, TO, TRUNCATES) {
@@ -59,7 +60,7 @@ computation! {
         cpu.regs.set::<TO>(op.to, result);
         Some(())
     }
-    /// CVTSI2SS and CVTSI2SD.
+    /// Converts an integer to a float or double: CVTSI2SS and CVTSI2SD.
     fn from_integer<const TO: u8, const FROM: u8, const MEMORY: bool>(cpu, op) if true; {
         let b = if MEMORY { cpu.read::<FROM, QUICK>(cpu.address(op))? } else { cpu.regs.get::<FROM>(op.from) };
         let a = cpu.fx.vector(op.to);
@@ -74,7 +75,7 @@ computation! {
     }
 }
 
-/// Flags in `value` of a string comparison, above the opcode byte.
+/// Flags in the `value` field of a PCMPxSTRx operation. The low 8 bits of `value` hold the opcode byte.
 const IN_MEMORY: u64 = 1 << 8;
 const LONG: u64 = 1 << 9;
 
@@ -84,7 +85,7 @@ rare! {
         let what = op.value.get();
         let b = if what & IN_MEMORY != 0 { cpu.read_vector::<false>(cpu.address(op))? } else { cpu.fx.vector(op.from) };
         let length = |reg| if what & LONG != 0 {
-            // Lengths saturate at 16.
+            // The instruction treats string lengths beyond 16 as 16, so clamp the register's signed value to fit an `i32`.
             cpu.regs.get::<8>(reg).cast_signed().clamp(-16, 16) as i32
         } else {
             cpu.regs.get::<4>(reg) as i32
@@ -163,7 +164,7 @@ fn other_of(mnemonic: Mnemonic, in_memory: bool) -> Option<Handler> {
     })
 }
 
-/// Decodes these instructions. MMX forms must have been handled first.
+/// Decodes the SSE instructions of this module. The MMX decoder must run first, since some mnemonics also have MMX forms.
 pub(crate) fn decode(decoded: &mut Decoded, instruction: &Instruction) -> Option<()> {
     let mnemonic = instruction.mnemonic();
     let in_memory = instruction.op_count() > 1 && instruction.op1_kind() == OpKind::Memory;

@@ -25,21 +25,22 @@ fn mask(size: u8) -> u64 {
     u64::MAX >> (64 - 8 * u32::from(size))
 }
 
-/// `to = address & value`. Implements LEA, MOV and MOVZX from a register, MOV of an immediate, and NOP.
+/// The step that computes `to = address & value`, where `address` is the effective address and `value` is a mask. Implements
+/// LEA, MOV and MOVZX from a register, MOV of an immediate, and NOP.
 pub(crate) struct Sum;
 
 impl Sum {
-    /// Writes the low `size` bytes of the effective address.
+    /// Builds a step that writes the low `size` bytes of the effective address to register `to`.
     pub(crate) fn of_address(op: Op, size: u8) -> Op {
         Self::masked(op, mask(size))
     }
 
-    /// Writes the low `size` bytes of `from`.
+    /// Builds a step that copies the low `size` bytes of register `from` to register `to`.
     pub(crate) fn of_register(op: Op, size: u8) -> Op {
         Self::of_address(Op { base: op.from, ..op }, size)
     }
 
-    /// Writes the low `size` bytes of the immediate in `value`.
+    /// Builds a step that writes the low `size` bytes of the immediate in `value` to register `to`.
     pub(crate) fn of_immediate(op: Op, size: u8) -> Op {
         let number = op.value.get() & mask(size);
         Self::masked(Op { displacement: -1, ..op }, number)
@@ -74,12 +75,12 @@ impl Step for Sum {
 pub(crate) struct Load;
 
 impl Load {
-    /// Loads `size` bytes from the effective address.
+    /// Builds a step that loads `size` bytes from the effective address.
     pub(crate) fn of(op: Op, size: u8) -> Op {
         Op { value: mask(size).into(), detail: size, from: Reg::NOWHERE, ..op.with(alone::<Self>) }
     }
 
-    /// Loads 8 bytes from `base` and sets RSP to the address after them.
+    /// Builds a step that pops: it loads 8 bytes from the address in `base`, and sets RSP to that address plus 8.
     pub(crate) fn off_stack(op: Op) -> Op {
         Op { from: Reg::RSP, ..Self::of(op, 8) }
     }
@@ -96,7 +97,7 @@ impl Step for Load {
     #[inline(always)]
     fn try_fast(cpu: &mut Cpu, op: At) -> bool {
         let at = cpu.address(op);
-        // Reading all 8 bytes is unobservable, since they are RAM within one page.
+        // Always read 8 bytes, even for a smaller load. The guest cannot observe this, since all 8 are RAM within one page.
         let Some(place) = cpu.tlb.find::<8, false>(at) else { return false };
         Self::complete(cpu, op, at, place.read::<8>() & op.value.get());
         true
@@ -121,12 +122,12 @@ impl Step for Load {
 pub(crate) struct Store;
 
 impl Store {
-    /// Stores at the effective address.
+    /// Builds a step that stores the source operand at the effective address.
     pub(crate) fn of(op: Op) -> Op {
         Op { to: Reg::NOWHERE, ..op.with(alone::<Self>) }
     }
 
-    /// Pushes onto the stack.
+    /// Builds a step that pushes the source operand onto the stack.
     pub(crate) fn on_stack(op: Op) -> Op {
         Op { to: Reg::RSP, base: Reg::RSP, displacement: -8, ..Self::of(op) }
     }

@@ -44,7 +44,8 @@ impl Cpu {
         if self.system.is_downwards() { u64::from(SIZE).wrapping_neg() } else { u64::from(SIZE) }
     }
 
-    /// Returns how many elements can be processed at once: upwards to the nearest page boundary, and at least one.
+    /// Returns how many elements of a string instruction to process at once: at least one, and otherwise no more than fit
+    /// before the next page boundary.
     fn chunk_len<const SIZE: u8>(&self, op: At, addresses: &[u64]) -> u64 {
         if op.detail & REPEATED == 0 {
             return 1;
@@ -57,7 +58,8 @@ impl Cpu {
         fits.clamp(1, count.max(1))
     }
 
-    /// Accounts for `count` elements, then continues with the next instruction or repeats this one.
+    /// For a REP instruction, subtracts `count` processed elements from RCX. Then repeats the instruction or goes on to the
+    /// next.
     #[inline(always)]
     fn repeat(&mut self, op: At, count: u64, is_over: bool) {
         if op.detail & REPEATED != 0 {
@@ -152,7 +154,7 @@ fn compare<const BOTH: bool, const SIZE: u8>(cpu: &mut Cpu, op: At) {
     cpu.repeat(op, 1, !goes_on);
 }
 
-/// INS: one exit per element.
+/// Executes INS (port input to memory). Each element causes a separate exit to the device.
 fn input<const SIZE: u8>(cpu: &mut Cpu, op: At) {
     let port = cpu.regs.get::<2>(Reg::RDX) as u16;
     get!(cpu, op, cpu.check_port(port, SIZE));
@@ -167,7 +169,7 @@ fn input<const SIZE: u8>(cpu: &mut Cpu, op: At) {
     cpu.repeat(op, 1, false);
 }
 
-/// OUTS.
+/// Executes OUTS (port output from memory).
 fn output<const SIZE: u8>(cpu: &mut Cpu, op: At) {
     let port = cpu.regs.get::<2>(Reg::RDX) as u16;
     get!(cpu, op, cpu.check_port(port, SIZE));

@@ -158,7 +158,7 @@ rare! {
         cpu.regs.set::<8>(op.to, value);
         Some(())
     }
-    /// SGDT, SIDT; LGDT, LIDT.
+    /// Stores the GDT register (SGDT), or the IDT register (SIDT) if `INTERRUPTS`. The next handler executes LGDT and LIDT.
     fn store_table<const INTERRUPTS: bool>(cpu, op) {
         let table = if INTERRUPTS { cpu.system.idt } else { cpu.system.gdt };
         let at = cpu.address(op);
@@ -316,7 +316,7 @@ block_ending! {
     }
 }
 
-/// HLT.
+/// Executes HLT, which halts the CPU until an interrupt arrives.
 fn halt(cpu: &mut Cpu, op: At) {
     if cpu.privileged().is_none() {
         return cpu.leave_at(op);
@@ -403,7 +403,7 @@ pub(crate) fn decode(decoded: &mut Decoded, instruction: &Instruction) -> Option
     Some(())
 }
 
-/// Decodes instructions that end a block. Returns the operation and its `value`, if any.
+/// Decodes the system instructions that end a block. Returns the operation and, optionally, the number for its `value` field.
 fn decode_block_end(decoded: &mut Decoded, instruction: &Instruction) -> Option<(Op, Option<u64>)> {
     let with = |decoded: &mut Decoded, handler: Handler, value: u64| Some((decoded.op(instruction, handler), Some(value)));
     match instruction.mnemonic() {

@@ -8,7 +8,7 @@ use crate::sys::code::{At, Handler, Op};
 use crate::sys::regs::Reg;
 use crate::sys::vector::{self, Pair, Vector, pairs, vector, words};
 
-/// Bits of CR0 and CR4.
+/// The CR0 and CR4 bits that control whether SSE is available and how its exceptions are reported.
 const EMULATE: u64 = 1 << 2;
 const SWITCHED: u64 = 1 << 3;
 const OSFXSR: u64 = 1 << 9;
@@ -22,7 +22,7 @@ impl Cpu {
         if QUICK { self.tlb.find::<SIZE, false>(at).map(|place| place.read::<SIZE>()) } else { self.load::<SIZE>(at) }
     }
 
-    /// Writes up to 8 bytes.
+    /// Writes `SIZE` bytes, at most 8, to guest memory.
     #[inline(always)]
     pub(crate) fn write<const SIZE: u8, const QUICK: bool>(&mut self, op: At, at: u64, value: u64) -> Option<()> {
         if QUICK {
@@ -126,8 +126,9 @@ pub(crate) fn second<const SOURCE: u8, const QUICK: bool>(cpu: &mut Cpu, op: At)
     }
 }
 
-/// Defines handlers whose body is tried with `QUICK` first. The `if` expression says whether it can raise floating-point
-/// exceptions; such a body may change only the first operand or the flags.
+/// Defines SSE handlers whose body first runs with `QUICK` set (TLB hits only), and runs again on the slow path if that fails.
+/// The `if` expression says whether the body can raise floating-point exceptions; if so, the body may change only the first
+/// operand or the flags.
 macro_rules! computation {
     ($($(#[$attribute:meta])* fn $name:ident <$([$type:ident: $trait:ident])? $(const $parameter:ident: $kind:ty),+>
         ($cpu:ident, $op:ident) if $floats:expr; $body:block)*) => { $(
@@ -164,7 +165,8 @@ computation! {
 pub(crate) fn with_unmasked_exceptions(cpu: &mut Cpu, op: At, compute: fn(&mut Cpu, At) -> Option<()>) {
     #[inline(never)]
     fn body(cpu: &mut Cpu, op: At, compute: fn(&mut Cpu, At) -> Option<()>) -> Option<()> {
-        // The destination is an XMM or a general-purpose register. Its offset is valid in both files, so save both.
+        // Save the destination. `op.to` may name an XMM or a general-purpose register and is a valid offset for both, so save
+        // both.
         let before = (cpu.fx.vector(op.to), cpu.regs.get::<8>(op.to), cpu.flags);
         compute(cpu, op)?;
         let settled = cpu.collect_exceptions();
@@ -181,7 +183,7 @@ pub(crate) fn with_unmasked_exceptions(cpu: &mut Cpu, op: At, compute: fn(&mut C
     op.next().run(cpu);
 }
 
-/// Shift by an immediate, implemented with the register form.
+/// Executes a vector shift by an immediate, using the host instruction that takes the count in a register.
 fn shift<I: Pair>(cpu: &mut Cpu, op: At) {
     let result = I::apply(cpu.fx.vector(op.to), vector([op.value.get(), 0]));
     cpu.fx.set_vector(op.to, result);

@@ -130,7 +130,7 @@ pub(crate) fn selected_address(cpu: &Cpu, op: At) -> u64 {
     at.wrapping_add(cpu.regs.get::<8>(op.index))
 }
 
-/// The operands of MASKMOVDQU and MASKMOVQ.
+/// Fills in the operands of the masked stores MASKMOVDQU and MASKMOVQ.
 pub(crate) fn selected_operands(instruction: &Instruction, op: Op) -> Op {
     let index = match instruction.segment_prefix() {
         Register::FS => Reg::FS,
@@ -141,7 +141,7 @@ pub(crate) fn selected_operands(instruction: &Instruction, op: Op) -> Op {
     Op { to, from, index, detail: u8::from(instruction.op0_kind() == OpKind::MemorySegEDI), ..op }
 }
 
-/// Stores the bytes that are `selected`, all or none.
+/// Stores the bytes chosen by the mask `selected`. If any of them would fault, none is stored.
 pub(crate) fn store_bytes(cpu: &mut Cpu, op: At, at: u64, selected: u64, bytes: [u64; 2]) -> Option<()> {
     let selected = || (0..16u64).filter(|index| selected >> index & 1 == 1);
     for edge in [selected().next(), selected().next_back()].into_iter().flatten() {
@@ -230,7 +230,7 @@ pub(crate) fn decode(decoded: &mut Decoded, instruction: &Instruction) -> Option
     Some(())
 }
 
-/// PEXTRx and PINSRx.
+/// Decodes the instructions that extract or insert one vector element: PEXTRx and PINSRx.
 fn element(decoded: &mut Decoded, instruction: &Instruction) -> Option<()> {
     let in_memory = instruction.op_count() == 3 && (0..2).any(|n| instruction.op_kind(n) == OpKind::Memory);
     let (size, handler): (u8, Handler) = match (instruction.mnemonic(), in_memory) {

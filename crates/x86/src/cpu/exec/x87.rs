@@ -9,17 +9,17 @@ use crate::sys::code::{At, Handler, Op};
 use crate::sys::regs::Reg;
 use crate::sys::x87::{Escape, Operand};
 
-/// Bits of `detail`.
+/// Flags in the `detail` field of an x87 operation, which describe how the instruction behaves.
 const LOADS: u8 = 1;
 const STORES: u8 = 2;
-/// A waiting instruction: it raises a pending exception first.
+/// Flag for a "waiting" x87 instruction, which raises any pending FPU exception before it executes.
 const WAITS: u8 = 4;
 /// A control instruction: it does not update the last instruction and data pointers.
 const CONTROLS: u8 = 8;
 /// The instruction is FNSTSW AX, which stores the status word in AX.
 const TO_AX: u8 = 16;
 
-/// Bits of CR0.
+/// The CR0 bits that control whether x87 instructions may run.
 const MONITOR: u64 = 1 << 1;
 const EMULATE: u64 = 1 << 2;
 const SWITCHED: u64 = 1 << 3;

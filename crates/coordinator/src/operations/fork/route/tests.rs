@@ -11,7 +11,7 @@ use super::*;
 /// Number of machines that each node has room for.
 const ROOM: u64 = 10;
 
-/// Node IDs differ only in their first digits, so that a short ID is ambiguous.
+/// Returns the ID of test node `number`. The IDs differ only in their first digits, so that an ID suffix matches several nodes.
 fn id(number: u8) -> NodeId {
     NodeId::from_uuid(Uuid::from_u128((u128::from(number) << 120) | 0xabcd_abcd))
 }
@@ -24,7 +24,7 @@ fn key() -> ImageKey {
     ImageKey { tenant: Tenant::default(), digest: Digest::of(b"image") }
 }
 
-/// Nodes 1 to 3, and the template `python`, whose image is settled on `holders`.
+/// Returns a state with nodes 1 to 3 and the template `python`. The nodes in `holders` have a complete copy of its image.
 fn cluster(holders: &[u8]) -> State {
     let profile =
         CpuProfile { vendor: "GenuineIntel".into(), family: 6, model: 1, cpuid: Digest::of(&[1]), tsc_khz: 2_000_000 };
@@ -78,8 +78,8 @@ fn admin() -> Caller {
     Caller::of_host(0, true, true)
 }
 
-/// Routes on node 1, from `stage` to the first route that starts children. Addresses resolve to themselves. Returns that route
-/// and the number of linearizable reads on the way.
+/// Calls `route` repeatedly as node 1, starting at `stage`, until it returns a route that starts children. Addresses are
+/// resolved without DNS. Returns that route and the number of linearizable reads that the stages required.
 fn follow(
     caller: &Caller,
     state: Option<&State>,

@@ -32,7 +32,7 @@ use stream::Stream;
 pub(crate) const RECEIVE: u16 = 0;
 const TRANSMIT: u16 = 1;
 pub(crate) const EVENT: u16 = 2;
-/// The addresses (CIDs) of the host and of every guest: each machine has a vsock network of its own.
+/// vsock addresses (CIDs) of the host and the guest. All guests share one CID, since each machine has its own vsock network.
 const HOST_CID: u64 = 2;
 const GUEST_CID: u64 = 3;
 /// Maximum number of open streams.
@@ -98,7 +98,7 @@ impl Vsock {
     pub(crate) fn serve_sockets(&mut self) {
         self.close_ended();
         self.streams.values_mut().for_each(Stream::serve_socket);
-        // Close the sockets of finished streams regardless of the guest, so that their peers do not block.
+        // Close the sockets of finished streams without waiting for the guest, so that the host-side peers do not block.
         self.streams.retain(|_, stream| !stream.is_forgotten());
     }
 
@@ -107,7 +107,7 @@ impl Vsock {
         self.ended.clear();
     }
 
-    /// Whether there is something for the guest.
+    /// Whether any packet is waiting to be delivered to the guest.
     pub(crate) fn has_packets(&self) -> bool {
         if self.reset != ResetEvent::Acknowledged {
             return false;
@@ -154,8 +154,8 @@ impl Vsock {
         let after = self.streams.range(self.last_served.wrapping_add(1)..).map(|(port, _)| *port);
         let ports: Vec<u32> = after.chain(self.streams.range(..=self.last_served).map(|(port, _)| *port)).collect();
         for port in ports {
-            // If `last_served` is `u32::MAX`, each port is listed twice, and its stream may have been removed on the first
-            // visit.
+            // The stream may be gone: if `last_served` is `u32::MAX`, `ports` lists each port twice, and the first visit may
+            // have removed the stream.
             let Some(stream) = self.streams.get_mut(&port) else { continue };
             let next = stream.next_packet(port, room);
             if stream.is_over() && next.as_ref().is_none_or(|(header, _)| header.op == Op::Reset) {
@@ -224,8 +224,8 @@ impl VirtioDevice for Vsock {
         self.reset = ResetEvent::Acknowledged;
     }
 
-    /// Saves the next port. A child must not reuse a port of its parent, since its driver may still hold that stream and would
-    /// respond on it.
+    /// Saves the next unused host port. A child must not reuse a port of its parent, since the child's guest driver may still
+    /// hold the parent's stream on that port.
     fn save(&self) -> Vec<u8> {
         self.next_port.to_le_bytes().to_vec()
     }

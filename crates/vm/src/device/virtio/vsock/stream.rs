@@ -12,10 +12,11 @@ use rustix::io::Errno;
 use super::packet::{Header, Op};
 use super::{BadQueue, GUEST_CID, HOST_CID};
 
-/// Size of the buffer in each direction: how much the guest may send ahead, and how much is read ahead from the socket.
+/// Size in bytes of the buffer in each direction. It limits both the guest's unconsumed data and the read-ahead from the
+/// socket.
 const BUFFER: usize = BUFFER_WORD as usize;
 const BUFFER_WORD: u32 = 64 << 10;
-/// A credit update is sent once this many bytes have been freed.
+/// Number of bytes that the host must consume before it sends the guest a credit (flow control) update.
 const CREDIT_STEP: u32 = BUFFER_WORD / 2;
 const SHUTDOWN_SEND: u32 = 2;
 const SHUTDOWN_BOTH: u32 = 3;
@@ -28,7 +29,7 @@ enum Phase {
     Open,
     /// The stream is closed, and the guest still needs a reset packet.
     Broken,
-    /// The stream is closed, and no packet is due.
+    /// The stream is closed, and no further packet needs to be sent to the guest.
     Over,
 }
 
@@ -39,10 +40,10 @@ pub(super) struct Stream {
     phase: Phase,
     to_guest: VecDeque<u8>,
     to_host: VecDeque<u8>,
-    /// The host's end will send nothing more.
+    /// Whether the host socket has reached EOF, so that no more data will come from it.
     is_host_done: bool,
     has_told_guest: bool,
-    /// The guest has said that it neither sends nor receives any more.
+    /// Whether the guest has shut down the stream in both directions.
     is_guest_done: bool,
     /// Size of the guest's buffer; `guest_taken` counts how many of the `sent` bytes the guest has consumed.
     guest_room: u32,
@@ -74,7 +75,7 @@ impl Stream {
         }
     }
 
-    /// The socket and the events to poll it for, if there is anything to be done with it.
+    /// Returns the socket and the events to poll it for, or `None` if the stream is waiting for no event.
     pub(super) fn interest(&self) -> Option<(Arc<OwnedFd>, PollFlags)> {
         let mut interest = PollFlags::empty();
         if !self.is_host_done && self.to_guest.len() < BUFFER {
@@ -156,7 +157,7 @@ impl Stream {
         matches!(self.phase, Phase::Broken | Phase::Over)
     }
 
-    /// Whether the stream is over and the guest needs no last packet.
+    /// Whether the stream is closed and no final reset packet remains to be sent to the guest.
     pub(super) fn is_forgotten(&self) -> bool {
         self.phase == Phase::Over
     }
@@ -174,7 +175,7 @@ impl Stream {
         self.is_host_done && self.to_guest.is_empty() && !self.has_told_guest
     }
 
-    /// Whether there is something for the guest, and the guest has room for it.
+    /// Whether a packet is ready to send to the guest, and the guest has buffer space for it.
     pub(super) fn has_packet(&self) -> bool {
         match self.phase {
             Phase::New | Phase::Broken => true,
