@@ -8,7 +8,7 @@
 //! | [`extents`] | [`extents::ExtentMap`], the flat index from a region's extents to the layer that holds them |
 //! | [`profile`] | an image's CPU profile, and whether a host can resume it |
 //! | [`guards`] | safety mechanisms that test builds can disable |
-//! | [`manifest`] | the portable description of an image: a head of at most 64 KiB, and hash pages |
+//! | [`manifest`] | the portable description of an image: a head and hash pages |
 //! | [`reason`] | reason codes for stopped machines and failed operations; CLI exit codes |
 //! | [`text`] | decoding of text files; escaping of unprintable characters |
 //! | `document` | TOML parsing with errors that name the line and the field |
@@ -31,9 +31,9 @@ pub mod unit;
 pub use extents::{ExtentMap, LayerIndex, Run, Source};
 pub use guards::Guard;
 pub use id::{Digest, Epoch, ImageId, MachineId, NodeId, Tenant};
-pub use manifest::{Head, Manifest, RegionHead, RegionKind};
+pub use manifest::{HashPage, Head, Manifest, RegionHead, RegionKind};
 pub use name::{FullName, Name, NameError};
 pub use profile::CpuProfile;
 pub use reason::{ExitCode, Reason};
 pub use secret::Secret;
-pub use unit::{EXTENT_PAGES, EXTENT_SIZE, ExtentIndex, GuestAddress, HostAddress, MemorySize, PAGE_SIZE, PageIndex};
+pub use unit::{DiskSize, EXTENT_LEN, EXTENT_PAGES, EXTENT_SIZE, ExtentIndex, GuestAddress, HostAddress, MemorySize, PAGE_SIZE, PageIndex};

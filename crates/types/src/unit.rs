@@ -12,6 +12,8 @@ pub const PAGE_SIZE: u64 = 4096;
 pub const EXTENT_PAGES: u64 = 16;
 /// Size of an extent in bytes (64 KiB). Memory is hashed, transferred and made visible to children in whole extents.
 pub const EXTENT_SIZE: u64 = PAGE_SIZE * EXTENT_PAGES;
+/// [`EXTENT_SIZE`] as a buffer length.
+pub const EXTENT_LEN: usize = 64 << 10;
 
 /// The n-th page of a region, counted from the region's start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -176,6 +178,70 @@ pub enum MemorySizeError {
         /// The requested size.
         asked_bytes: u64,
     },
+}
+
+/// The size of a machine's disk: a multiple of 2 MiB from 2 MiB to 256 GiB.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(try_from = "u64", into = "u64")]
+pub struct DiskSize(u64);
+
+impl DiskSize {
+    /// Sizes are multiples of 2 MiB.
+    pub const STEP: u64 = MemorySize::STEP;
+    /// Maximum size. The digests of its 4,096 hash pages fill half of a manifest head.
+    pub const MAX: u64 = 256 << 30;
+
+    /// Creates a size from a number of bytes.
+    ///
+    /// # Errors
+    /// [`DiskSizeError`] if that is not a valid size.
+    pub const fn from_bytes(bytes: u64) -> Result<Self, DiskSizeError> {
+        if bytes == 0 || bytes > Self::MAX || !bytes.is_multiple_of(Self::STEP) {
+            return Err(DiskSizeError { asked_bytes: bytes });
+        }
+        Ok(Self(bytes))
+    }
+
+    /// The size in bytes.
+    #[must_use]
+    pub const fn bytes(self) -> u64 {
+        self.0
+    }
+
+    /// The number of extents on the disk.
+    #[must_use]
+    #[expect(clippy::cast_possible_truncation, reason = "the largest disk has 2^22 extents")]
+    pub const fn extent_count(self) -> u32 {
+        (self.0 / EXTENT_SIZE) as u32
+    }
+}
+
+impl TryFrom<u64> for DiskSize {
+    type Error = DiskSizeError;
+
+    fn try_from(bytes: u64) -> Result<Self, Self::Error> {
+        Self::from_bytes(bytes)
+    }
+}
+
+impl From<DiskSize> for u64 {
+    fn from(size: DiskSize) -> Self {
+        size.0
+    }
+}
+
+impl fmt::Display for DiskSize {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} MiB", self.0 >> 20)
+    }
+}
+
+/// Error for an invalid disk size.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+#[error("the disk size of {asked_bytes} bytes is not a multiple of 2 MiB from 2 MiB to 256 GiB")]
+pub struct DiskSizeError {
+    /// The requested size.
+    pub asked_bytes: u64,
 }
 
 #[cfg(test)]

@@ -1,31 +1,38 @@
 //! The manifest: the description of an image that is stored on disk and sent to other nodes.
 //!
 //! ```text
-//! head        at most 64 KiB: CPU profile, machine state, regions with their extent maps, digests of the hash pages,
+//! head        CPU profile, machine state, regions with their extent maps, digests of the hash pages,
 //!             recorded working set, parents. Its BLAKE3 digest is the image's digest.
 //! hash pages  1,024 extent digests each, raw, one after the other; verified against the head when they are needed.
 //!             The first instruction of a child waits for the head alone.
 //! ```
 //!
 //! A head is encoded as a frame: magic, version, length, postcard body. Postcard is positional, so each version has its own
-//! decoder. Version 2 is the version 1 body followed by the guest's CPUID entries. A head without them is written as version 1,
-//! so that existing images keep their digest. Decoding also **validates**: the result has passed every host-independent check,
-//! and no allocation exceeds the 64 KiB input.
+//! decoder. Version 2 is the version 1 body followed by the guest's CPUID entries. Version 3 has the same body, and allows a
+//! disk above 32 GiB and a head of up to 256 KiB. A head is written in the oldest version that can express it, so that existing
+//! images keep their digest and older nodes can read most new images.
+//!
+//! Decoding also **validates**: the result has passed every host-independent check, and no allocation exceeds the input.
+
+mod hash_page;
+mod whole;
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::extents::{ExtentMap, LayerIndex, Run, Source};
+use crate::extents::{ExtentMap, LayerIndex};
 use crate::profile::{CpuProfile, CpuidEntry};
-use crate::unit::{EXTENT_SIZE, GuestAddress, MemorySize};
+use crate::unit::{DiskSize, EXTENT_SIZE, GuestAddress, MemorySize};
 use crate::{Digest, ExtentIndex};
+pub use hash_page::{HASH_PAGE_DIGESTS, HashPage, HashPageError, decode_hash_page, encode_hash_page, hash_page_digests};
+pub use whole::{Manifest, ManifestError};
 
 /// Maximum size of an encoded head in bytes.
-pub const HEAD_SIZE_MAX: usize = 64 << 10;
-/// Number of extent digests in a full hash page (the unit in which a manifest's digests are stored and verified).
-pub const HASH_PAGE_DIGESTS: u32 = 1024;
+pub const HEAD_SIZE_MAX: usize = 256 << 10;
+/// Maximum size in bytes of an encoded head of version 1 or 2.
+pub const SMALL_HEAD_SIZE_MAX: usize = 64 << 10;
 /// The newest manifest format version that [`Head::encode`] writes.
-pub const VERSION: u16 = 2;
+pub const VERSION: u16 = 3;
 
 const MAGIC: [u8; 8] = *b"farfork\x1a";
 const FRAME_SIZE: usize = 16;
@@ -92,60 +99,25 @@ pub struct WorkingSetRun {
     pub count: u32,
 }
 
-/// A head and the digests of all its extents, checked against each other.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Manifest {
-    head: Head,
-    extent_digests: Vec<Vec<Digest>>,
-}
-
-impl Manifest {
-    /// Combines a head with the digests of each region's extents ([`Digest::ZERO_CONTENT`] for a zero extent).
-    ///
-    /// # Errors
-    /// [`ManifestError`] if they do not belong to the same image.
-    pub fn new(head: Head, extent_digests: Vec<Vec<Digest>>) -> Result<Self, ManifestError> {
-        head.validate()?;
-        let (expected, actual) = (head.regions.len(), extent_digests.len());
-        if expected != actual {
-            return Err(ManifestError::RegionCount { expected, actual });
-        }
-        for (number, (region, digests)) in head.regions.iter().zip(&extent_digests).enumerate() {
-            if digests.len() != region.map.extent_count() as usize || hash_page_digests(digests) != region.hash_pages {
-                return Err(ManifestError::OtherDigests { region: number });
-            }
-            let zero_runs = region.map.runs().iter().filter(|run| run.source == Source::Zero);
-            let content = |extent: &u32| digests[*extent as usize] != Digest::ZERO_CONTENT;
-            if let Some(extent) = zero_runs.flat_map(Run::extents).find(content) {
-                return Err(ManifestError::NotZero { region: number, extent: ExtentIndex(extent) });
-            }
-        }
-        Ok(Self { head, extent_digests })
-    }
-
-    /// Returns the manifest's head, which is everything but the extent digests.
-    #[must_use]
-    pub fn head(&self) -> &Head {
-        &self.head
-    }
-
-    /// The digest of each extent of a region.
-    ///
-    /// # Panics
-    /// If there is no such region.
-    #[must_use]
-    pub fn extent_digests(&self, region: usize) -> &[Digest] {
-        &self.extent_digests[region]
-    }
-
-    /// Returns the head and discards the extent digests.
-    #[must_use]
-    pub fn into_head(self) -> Head {
-        self.head
-    }
-}
-
 impl RegionHead {
+    /// Whether the region is a disk.
+    #[must_use]
+    pub fn is_disk(&self) -> bool {
+        matches!(self.kind, RegionKind::Disk(_))
+    }
+
+    /// Returns the number of bytes that are not in zero runs.
+    #[must_use]
+    pub fn data_bytes(&self) -> u64 {
+        u64::from(self.map.data_extent_count()) * EXTENT_SIZE
+    }
+
+    /// Returns the number of extents that a hash page covers. Only the last page may be short.
+    #[must_use]
+    pub fn page_len(&self, page: usize) -> u32 {
+        HashPage::len_of(self.map.extent_count(), page)
+    }
+
     /// Size of the region in bytes.
     #[must_use]
     pub fn size_bytes(&self) -> u64 {
@@ -162,14 +134,14 @@ impl Head {
         self.validate()?;
         let malformed = |source| HeadError::Malformed { source };
         let mut body = postcard::to_stdvec(self).map_err(malformed)?;
-        let version: u16 = if self.cpuid.is_empty() { 1 } else { 2 };
-        if version == 2 {
+        let version = self.version();
+        if version >= 2 {
             body = postcard::to_extend(&self.cpuid, body).map_err(malformed)?;
         }
-        if FRAME_SIZE + body.len() > HEAD_SIZE_MAX {
+        if FRAME_SIZE + body.len() > self.size_max() {
             return Err(HeadError::TooLarge { bytes: FRAME_SIZE + body.len() });
         }
-        let length = u32::try_from(body.len()).expect("at most 64 KiB");
+        let length = u32::try_from(body.len()).expect("at most HEAD_SIZE_MAX");
         let mut frame = Vec::with_capacity(FRAME_SIZE + body.len());
         frame.extend_from_slice(&MAGIC);
         frame.extend_from_slice(&version.to_le_bytes());
@@ -192,11 +164,47 @@ impl Head {
         let version = u16::from_le_bytes([header[8], header[9]]);
         let head = match version {
             1 => decode_v1(body)?,
-            2 => decode_v2(body)?,
+            2 | 3 => decode_v2(body)?,
             _ => return Err(HeadError::UnknownVersion { version }),
         };
         head.validate()?;
-        Ok(head)
+        // A head in another version would be encoded differently again, which changes its digest.
+        match head.version() {
+            1 if version == 2 => Err(HeadError::NoCpuid),
+            needed if needed != version => Err(HeadError::WrongVersion { version, needed }),
+            _ if frame.len() > head.size_max() => Err(HeadError::TooLarge { bytes: frame.len() }),
+            _ => Ok(head),
+        }
+    }
+
+    /// Returns the oldest version that can express this head.
+    #[must_use]
+    pub fn version(&self) -> u16 {
+        if self.regions.iter().any(|region| region.size_bytes() > MemorySize::MAX) {
+            3
+        } else if self.cpuid.is_empty() {
+            1
+        } else {
+            2
+        }
+    }
+
+    /// Returns the size limit of this head's version in bytes.
+    #[must_use]
+    pub fn size_max(&self) -> usize {
+        if self.version() < 3 { SMALL_HEAD_SIZE_MAX } else { HEAD_SIZE_MAX }
+    }
+
+    /// Returns the number of RAM bytes that are not in zero runs.
+    #[must_use]
+    pub fn ram_data_bytes(&self) -> u64 {
+        self.regions.iter().filter(|region| !region.is_disk()).map(RegionHead::data_bytes).sum()
+    }
+
+    /// Returns the number of RAM and disk bytes that are not in zero runs.
+    #[must_use]
+    pub fn data_bytes(&self) -> u64 {
+        self.regions.iter().map(RegionHead::data_bytes).sum()
     }
 
     /// Checks that the head is well-formed. Whether a particular host can run the image is not checked here.
@@ -236,7 +244,7 @@ impl Head {
             if region.hash_pages.len() != expected {
                 return Err(HeadError::HashPageCount { region: position, expected, actual: region.hash_pages.len() });
             }
-            if size > MemorySize::MAX {
+            if size > if region.is_disk() { DiskSize::MAX } else { MemorySize::MAX } {
                 return Err(HeadError::RegionTooLarge { region: position, bytes: size });
             }
             if let Some(layer) = region.map.used_layers().into_iter().find(|layer| layer.0 != 0) {
@@ -272,34 +280,6 @@ impl Head {
     }
 }
 
-/// Computes the digests of a region's hash pages, as stored in the head.
-#[must_use]
-pub fn hash_page_digests(extent_digests: &[Digest]) -> Vec<Digest> {
-    extent_digests.chunks(HASH_PAGE_DIGESTS as usize).map(|page| Digest::of(&encode_hash_page(page))).collect()
-}
-
-/// Serializes extent digests into a hash page.
-#[must_use]
-pub fn encode_hash_page(extent_digests: &[Digest]) -> Vec<u8> {
-    extent_digests.iter().flat_map(|digest| *digest.as_bytes()).collect()
-}
-
-/// Decodes a hash page of `count` extent digests, and checks that it hashes to `expected`, its digest in the head.
-///
-/// # Errors
-/// [`HashPageError`] if the length or the digest is wrong.
-pub fn decode_hash_page(bytes: &[u8], count: u32, expected: Digest) -> Result<Vec<Digest>, HashPageError> {
-    if bytes.len() as u64 != u64::from(count) * 32 {
-        return Err(HashPageError::Length { expected_digests: count, actual_bytes: bytes.len() });
-    }
-    let actual = Digest::of(bytes);
-    if actual != expected {
-        return Err(HashPageError::WrongDigest { expected, actual });
-    }
-    let digests = bytes.chunks_exact(32).map(|chunk| Digest::from_bytes(chunk.try_into().expect("chunks of 32")));
-    Ok(digests.collect())
-}
-
 fn split_frame(frame: &[u8]) -> Result<(&[u8], &[u8]), HeadError> {
     if frame.len() > HEAD_SIZE_MAX {
         return Err(HeadError::TooLarge { bytes: frame.len() });
@@ -333,12 +313,7 @@ fn decode_v2(body: &[u8]) -> Result<Head, HeadError> {
     let malformed = |source| HeadError::Malformed { source };
     let (head, rest) = postcard::take_from_bytes::<Head>(body).map_err(malformed)?;
     let (cpuid, rest) = postcard::take_from_bytes::<Vec<CpuidEntry>>(rest).map_err(malformed)?;
-    match (cpuid.is_empty(), rest.is_empty()) {
-        // Reject a version 2 head without CPUID entries: it would be re-encoded as version 1, which changes its digest.
-        (true, _) => Err(HeadError::NoCpuid),
-        (false, true) => Ok(Head { cpuid, ..head }),
-        (false, false) => Err(HeadError::TrailingBytes),
-    }
+    if rest.is_empty() { Ok(Head { cpuid, ..head }) } else { Err(HeadError::TrailingBytes) }
 }
 
 fn bounded(what: &'static str, count: usize, most: usize) -> Result<(), HeadError> {
@@ -356,7 +331,7 @@ pub enum HeadError {
     UnknownVersion { version: u16 },
     #[error("the manifest is truncated: {actual_bytes} of {expected_bytes} bytes; copy it again")]
     Truncated { expected_bytes: usize, actual_bytes: usize },
-    #[error("the manifest head is too large: {bytes} bytes (maximum {HEAD_SIZE_MAX})")]
+    #[error("the manifest head is too large: {bytes} bytes (maximum 64 KiB, or 256 KiB with a disk above 32 GiB)")]
     TooLarge { bytes: usize },
     #[error("the manifest is corrupt: expected digest {expected}, found {actual}; copy it again")]
     WrongDigest { expected: Digest, actual: Digest },
@@ -368,13 +343,15 @@ pub enum HeadError {
     TooMany { what: &'static str, count: usize, most: usize },
     #[error("the manifest is version 2 but has no CPUID entries")]
     NoCpuid,
+    #[error("the manifest is marked as version {version}, but its content is that of version {needed}")]
+    WrongVersion { version: u16, needed: u16 },
     #[error("the manifest has no virtual CPU")]
     NoVcpu,
     #[error("the manifest has no RAM")]
     NoRam,
     #[error("the manifest's RAM regions overlap at {at}")]
     RegionsOverlap { at: GuestAddress },
-    #[error("region {region} is too large: {bytes} bytes (maximum 32 GiB)")]
+    #[error("region {region} is too large: {bytes} bytes (maximum 32 GiB of RAM, 256 GiB of disk)")]
     RegionTooLarge { region: usize, bytes: u64 },
     #[error("the manifest's RAM is too large: {bytes} bytes (maximum 32 GiB)")]
     RamTooLarge { bytes: u64 },
@@ -388,40 +365,4 @@ pub enum HeadError {
     WorkingSetOutside { region: u8, extent: ExtentIndex },
     #[error("the identity page {page} is misaligned or not in RAM")]
     IdentityOutside { page: GuestAddress },
-}
-
-/// Mismatch between a head and its extent digests.
-#[derive(Clone, Debug, PartialEq, Error)]
-#[non_exhaustive]
-#[expect(missing_docs, reason = "the messages describe the fields")]
-pub enum ManifestError {
-    #[error(transparent)]
-    Head(#[from] HeadError),
-    #[error("got extent digests for {actual} regions, but the manifest has {expected} regions")]
-    RegionCount { expected: usize, actual: usize },
-    #[error("the digests of region {region} do not match the head")]
-    OtherDigests { region: usize },
-    #[error("extent {extent} of region {region} has content, but the extent map marks it as zero")]
-    NotZero { region: usize, extent: ExtentIndex },
-}
-
-/// Error verifying a hash page.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-pub enum HashPageError {
-    /// The hash page is too short or too long for the expected number of digests.
-    #[error("a hash page has the wrong length: {actual_bytes} bytes for {expected_digests} digests; copy the image again")]
-    Length {
-        /// The number of digests expected.
-        expected_digests: u32,
-        /// The number of bytes received.
-        actual_bytes: usize,
-    },
-    /// The hash page does not hash to the digest that the head records for it.
-    #[error("a hash page is corrupt: expected digest {expected}, found {actual}; copy the image again")]
-    WrongDigest {
-        /// The digest in the head.
-        expected: Digest,
-        /// The digest computed from the received bytes.
-        actual: Digest,
-    },
 }

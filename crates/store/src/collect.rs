@@ -1,0 +1,214 @@
+//! Garbage collection: marks the blobs that are referred to, then rewrites the packs that hold enough others.
+//!
+//! Readers and writers continue meanwhile. A blob that they claim during the collection counts as marked. Garbage in packs that
+//! are not rewritten stays in the index, where it serves as a cache.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use types::{Digest, HashPage, Head};
+
+use crate::StoreError;
+use crate::blobs::{Claims, Index};
+use crate::pack::{Key, Location, PACK_LEN};
+use crate::tenant::TenantStore;
+
+/// A routine collection rewrites a pack if at least 1/`GARBAGE_SHARE` of it is garbage.
+const GARBAGE_SHARE: u64 = 4;
+/// Packs below this size in bytes are merged when there are more than [`SMALL_PACKS_MAX`] of them.
+const SMALL_PACK_LEN: u64 = PACK_LEN as u64 / 8;
+const SMALL_PACKS_MAX: usize = 16;
+
+/// How much work a collection does to free space.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Effort {
+    /// Rewrites the packs of which at least a quarter is garbage.
+    Routine,
+    /// Rewrites every pack that contains garbage.
+    Full,
+    /// Like `Routine`, and also evicts extents that a durable origin keeps, starting with the least recently used packs.
+    Evict {
+        /// The number of bytes to evict.
+        bytes: u64,
+    },
+}
+
+/// The result of a collection.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Collected {
+    /// Disk space that was freed, in bytes.
+    pub freed_bytes: u64,
+    /// Bytes of live blobs that were copied to new packs.
+    pub moved_bytes: u64,
+}
+
+/// The blobs that are referred to. The value says whether the blob may be evicted all the same.
+type Marks = HashMap<Key, bool>;
+
+/// Ends the recording of new claims, also after an error.
+struct Recording<'a>(&'a TenantStore);
+
+impl Drop for Recording<'_> {
+    fn drop(&mut self) {
+        self.0.blobs.index.lock().newly_claimed = None;
+    }
+}
+
+impl TenantStore {
+    pub(crate) fn collect(&self, effort: Effort) -> Result<Collected, StoreError> {
+        let _one_at_a_time = self.collecting.lock();
+        self.may_have_garbage.store(false, Ordering::Relaxed);
+        self.mark_and_sweep(effort).inspect_err(|_| self.may_have_garbage.store(true, Ordering::Relaxed))
+    }
+
+    fn mark_and_sweep(&self, effort: Effort) -> Result<Collected, StoreError> {
+        self.blobs.seal()?;
+        let recording = Recording(self);
+        // Names are listed under the index lock, as `Hold::claim_named` looks them up. So every image that is open now or is
+        // opened later is found here, by its name or by its hold, unless it is saved later, which claims its blobs anew.
+        let (claims, names) = {
+            let mut index = self.blobs.index.lock();
+            index.newly_claimed = Some(HashSet::new());
+            (index.claims.values().cloned().collect::<Vec<Claims>>(), self.names.all())
+        };
+        let mut images: HashMap<Digest, String> = HashMap::new();
+        images.extend(claims.iter().filter_map(|claims| claims.image).map(|digest| (digest, digest.to_string())));
+        for entry in names {
+            let unknown = || cannot_mark(&entry.name.to_string(), "the file of its name is corrupt");
+            images.insert(entry.digest.ok_or_else(unknown)?, entry.name.to_string());
+        }
+        let marks = self.mark(&images, &claims, matches!(effort, Effort::Evict { .. }))?;
+        let victims = select(&mut self.blobs.index.lock(), &marks, effort);
+        drop(recording);
+        let mut collected = Collected::default();
+        for (pack, len, live) in victims {
+            let moved_bytes = self.rewrite(pack, live)?;
+            collected.moved_bytes += moved_bytes;
+            collected.freed_bytes += len.saturating_sub(moved_bytes);
+        }
+        Ok(collected)
+    }
+
+    fn mark(&self, images: &HashMap<Digest, String>, claims: &[Claims], may_evict: bool) -> Result<Marks, StoreError> {
+        let (mut marks, mut walked) = (Marks::new(), HashSet::new());
+        for (digest, name) in images {
+            marks.insert((*digest).into(), false);
+            let pages = self.pages_of(*digest, |page| walked.insert(page)).map_err(|error| match error {
+                StoreError::Damaged { what } => cannot_mark(name, &what),
+                other => other,
+            })?;
+            for page in pages {
+                marks.insert(page.digest().into(), false);
+                for (_, extent) in page.data(0) {
+                    marks.entry(extent.into()).or_insert_with(|| may_evict && self.is_kept_elsewhere(extent));
+                }
+            }
+        }
+        for claims in claims {
+            let extents = claims.pages.values().flat_map(|page| page.data(0)).map(|(_, extent)| Key::from(extent));
+            marks.extend(extents.chain(claims.blobs.iter().copied()).map(|key| (key, false)));
+        }
+        Ok(marks)
+    }
+
+    /// Reads those hash pages of an image that are not all zeros and that `is_wanted` accepts, from the local store only.
+    pub(crate) fn pages_of(
+        &self,
+        image: Digest,
+        mut is_wanted: impl FnMut(Digest) -> bool,
+    ) -> Result<Vec<Arc<HashPage>>, StoreError> {
+        let damaged = || StoreError::Damaged { what: "its manifest is corrupt".to_owned() };
+        let head = Head::decode(&self.blobs.get(image)?.ok_or_else(damaged)?, image).map_err(|_| damaged())?;
+        let mut pages = Vec::new();
+        for region in &head.regions {
+            for (number, digest) in region.hash_pages.iter().copied().enumerate() {
+                let count = region.page_len(number);
+                if HashPage::zeros(count).digest() != digest && is_wanted(digest) {
+                    let bytes = self.blobs.get(digest)?.ok_or_else(damaged)?;
+                    pages.push(HashPage::decode(&bytes, count, digest).map_err(|_| damaged())?);
+                }
+            }
+        }
+        Ok(pages)
+    }
+
+    /// Copies the live records of a pack to the open pack, and deletes it. Returns the number of bytes copied.
+    fn rewrite(&self, pack: u32, live: Vec<(Location, Key)>) -> Result<u64, StoreError> {
+        let failed_syncs = self.blobs.index.lock().failed_syncs;
+        let mut moved = Vec::new();
+        for (old, key) in live {
+            if let Some((record, _)) = self.blobs.read(key, old)? {
+                moved.push((key, old, self.blobs.append(key, &record, false)?));
+            }
+        }
+        // Sync even if nothing was moved: a blob of this pack may be garbage only because a newer, unsynced copy replaced it.
+        self.blobs.sync()?;
+        let mut index = self.blobs.index.lock();
+        if index.failed_syncs != failed_syncs {
+            let path = self.common.directory.path().to_owned();
+            return Err(StoreError::io("syncing", path, std::io::Error::other("a concurrent sync failed")));
+        }
+        for (key, old, new) in &moved {
+            if let Some(location) = index.locations.get_mut(key).filter(|location| *location == old) {
+                *location = *new;
+            }
+        }
+        drop(index);
+        self.blobs.delete_pack(pack)?;
+        Ok(moved.iter().map(|(_, old, _)| u64::from(old.len)).sum())
+    }
+}
+
+/// A pack to rewrite: its number, its length, and its live records in order.
+type Victim = (u32, u64, Vec<(Location, Key)>);
+
+/// Selects the packs to rewrite and removes their garbage from the index. Packs with the least live data come first, so that a
+/// full disk has gained space before anything is copied.
+fn select(index: &mut Index, marks: &Marks, effort: Effort) -> Vec<Victim> {
+    let claimed = index.newly_claimed.take().unwrap_or_default();
+    let mark_of = |key: &Key| if claimed.contains(key) { Some(false) } else { marks.get(key).copied() };
+    let mut live_bytes: HashMap<u32, u64> = HashMap::new();
+    let mut evictable_bytes: HashMap<u32, u64> = HashMap::new();
+    for (key, location) in &index.locations {
+        if let Some(is_evictable) = mark_of(key) {
+            *live_bytes.entry(location.pack).or_default() += u64::from(location.len);
+            *evictable_bytes.entry(location.pack).or_default() += if is_evictable { u64::from(location.len) } else { 0 };
+        }
+    }
+    let mut sealed: Vec<_> = index.packs.iter().filter(|(_, pack)| pack.is_sealed).map(|(number, of)| (*number, *of)).collect();
+    sealed.sort_by_key(|(number, pack)| (pack.used, *number));
+    let merges_small = sealed.iter().filter(|(_, pack)| pack.len < SMALL_PACK_LEN).count() > SMALL_PACKS_MAX;
+    let mut to_evict = if let Effort::Evict { bytes } = effort { bytes } else { 0 };
+    let (mut victims, mut evicted) = (BTreeMap::new(), HashSet::new());
+    for (number, pack) in sealed {
+        let garbage = pack.len.saturating_sub(live_bytes.get(&number).copied().unwrap_or(0));
+        let evictable = evictable_bytes.get(&number).copied().unwrap_or(0);
+        let is_evicted = to_evict > 0 && evictable > 0;
+        if is_evicted {
+            to_evict = to_evict.saturating_sub(evictable + garbage);
+            evicted.insert(number);
+        }
+        let has_enough_garbage = garbage * GARBAGE_SHARE >= pack.len || effort == Effort::Full && garbage > 0;
+        if is_evicted || has_enough_garbage || merges_small && pack.len < SMALL_PACK_LEN {
+            victims.insert(number, (pack.len, Vec::new()));
+        }
+    }
+    if !victims.is_empty() {
+        index.retain(|key, location| {
+            let Some((_, live)) = victims.get_mut(&location.pack) else { return true };
+            let is_live = mark_of(key).is_some_and(|is_evictable| !(is_evictable && evicted.contains(&location.pack)));
+            live.extend(is_live.then_some((*location, *key)));
+            is_live
+        });
+    }
+    let mut victims: Vec<Victim> = victims.into_iter().map(|(pack, (len, live))| (pack, len, live)).collect();
+    victims.iter_mut().for_each(|(_, _, live)| live.sort_by_key(|(location, _)| *location));
+    victims.sort_by_key(|(_, _, live)| live.len());
+    victims
+}
+
+/// Returns the error for an image whose blobs are unknown. Nothing can be freed then, since any blob may be one of them.
+fn cannot_mark(image: &str, why: &str) -> StoreError {
+    StoreError::Damaged { what: format!("cannot collect garbage while image {image} is damaged: {why}") }
+}

@@ -1,0 +1,153 @@
+//! The names of one tenant's images. Each name is a small JSON file that points at an image's head.
+
+use std::collections::BTreeMap;
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use types::{Digest, FullName, Name, Tenant};
+
+use crate::StoreError;
+use crate::directory::{Directory, TEMPORARY};
+
+const SUFFIX: &str = ".json";
+/// Version of the store's layout: name files, packs and index files.
+const FORMAT: u32 = 1;
+const FILE_LEN_MAX: usize = 16 << 10;
+
+/// A named image.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Entry {
+    /// The name, with its tenant.
+    pub name: FullName,
+    /// The image's digest. `None` if the name's file is corrupt.
+    pub digest: Option<Digest>,
+    /// Size of the extents that are not all zeros, in bytes, before compression and sharing.
+    pub data_bytes: u64,
+    /// Where the rest of an incomplete image comes from. The text is defined by the [`Origin`](crate::Origin) that serves it.
+    pub origin: Option<String>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct NameFile {
+    format: u32,
+    digest: String,
+    data_bytes: u64,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    origin: Option<String>,
+}
+
+/// The only field that every format has.
+#[derive(Deserialize)]
+struct FormatOnly {
+    format: u32,
+}
+
+/// The names of one tenant.
+#[derive(Debug)]
+pub(crate) struct Names {
+    directory: Directory,
+    entries: Mutex<BTreeMap<Name, Entry>>,
+    /// Serializes changes, so that readers need not wait for the disk.
+    changing: Mutex<()>,
+}
+
+impl Names {
+    pub(crate) fn open(directory: Directory, tenant: &Tenant) -> Result<Self, StoreError> {
+        let mut entries = BTreeMap::new();
+        for file in directory.list()? {
+            if file.ends_with(TEMPORARY) {
+                directory.remove(&file)?;
+            }
+            let Some(name) = file.strip_suffix(SUFFIX).and_then(|stem| Name::parse(stem).ok()) else { continue };
+            let bytes = directory.file(&file)?.read_all(FILE_LEN_MAX)?;
+            if let Ok(FormatOnly { format: found @ 2.. }) = serde_json::from_slice(&bytes) {
+                return Err(StoreError::Newer { path: directory.path().join(file), found });
+            }
+            let full = FullName { tenant: tenant.clone(), name: name.clone() };
+            let entry = match serde_json::from_slice::<NameFile>(&bytes) {
+                Ok(NameFile { digest, data_bytes, origin, .. }) => {
+                    Entry { name: full, digest: digest.parse().ok(), data_bytes, origin }
+                }
+                Err(_) => Entry { name: full, digest: None, data_bytes: 0, origin: None },
+            };
+            entries.insert(name, entry);
+        }
+        // A killed process may have left changes in the page cache only. The collector is about to rely on them.
+        directory.sync()?;
+        Ok(Self { directory, entries: Mutex::new(entries), changing: Mutex::new(()) })
+    }
+
+    pub(crate) fn all(&self) -> Vec<Entry> {
+        self.entries.lock().values().cloned().collect()
+    }
+
+    pub(crate) fn get(&self, name: &Name) -> Option<Entry> {
+        self.entries.lock().get(name).cloned()
+    }
+
+    /// Lists the names of an image.
+    pub(crate) fn of_image(&self, digest: Digest) -> Vec<Entry> {
+        self.entries.lock().values().filter(|entry| entry.digest == Some(digest)).cloned().collect()
+    }
+
+    /// Adds a name durably.
+    pub(crate) fn add(&self, entry: Entry) -> Result<(), StoreError> {
+        let _one_at_a_time = self.changing.lock();
+        if self.get(&entry.name.name).is_some() {
+            return Err(StoreError::NameTaken(entry.name));
+        }
+        self.write(&entry)?;
+        // From here on the name may survive a crash, so it must protect its image unless it is durably removed.
+        self.entries.lock().insert(entry.name.name.clone(), entry.clone());
+        self.directory.sync().inspect_err(|_| self.delete(&entry.name).unwrap_or_default())
+    }
+
+    /// Records that an image no longer depends on its origin.
+    pub(crate) fn mark_complete(&self, digest: Digest) -> Result<(), StoreError> {
+        let _one_at_a_time = self.changing.lock();
+        for entry in self.of_image(digest).into_iter().filter(|entry| entry.origin.is_some()) {
+            let entry = Entry { origin: None, ..entry };
+            self.write(&entry)?;
+            self.directory.sync()?;
+            self.entries.lock().insert(entry.name.name.clone(), entry);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn rename(&self, from: &FullName, to: &FullName) -> Result<(), StoreError> {
+        let _one_at_a_time = self.changing.lock();
+        let entry = self.get(&from.name).ok_or_else(|| StoreError::UnknownName(from.clone()))?;
+        if self.get(&to.name).is_some() {
+            return Err(StoreError::NameTaken(to.clone()));
+        }
+        self.directory.rename(&file_of(from), &file_of(to))?;
+        let mut entries = self.entries.lock();
+        entries.remove(&from.name);
+        entries.insert(to.name.clone(), Entry { name: to.clone(), ..entry });
+        drop(entries);
+        self.directory.sync()
+    }
+
+    pub(crate) fn remove(&self, name: &FullName) -> Result<(), StoreError> {
+        let _one_at_a_time = self.changing.lock();
+        self.get(&name.name).ok_or_else(|| StoreError::UnknownName(name.clone()))?;
+        self.delete(name)
+    }
+
+    fn delete(&self, name: &FullName) -> Result<(), StoreError> {
+        self.directory.remove(&file_of(name))?;
+        self.directory.sync()?;
+        self.entries.lock().remove(&name.name);
+        Ok(())
+    }
+
+    fn write(&self, entry: &Entry) -> Result<(), StoreError> {
+        let digest = entry.digest.map(|digest| digest.to_string()).unwrap_or_default();
+        let file = NameFile { format: FORMAT, digest, data_bytes: entry.data_bytes, origin: entry.origin.clone() };
+        self.directory.replace(&file_of(&entry.name), &serde_json::to_vec(&file).expect("strings and numbers serialize"))
+    }
+}
+
+fn file_of(name: &FullName) -> String {
+    format!("{}{SUFFIX}", name.name)
+}

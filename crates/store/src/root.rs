@@ -1,0 +1,270 @@
+//! The store as a whole: all tenants, and the limits and origins that they share.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use parking_lot::{Mutex, RwLock};
+use types::{Digest, FullName, Tenant};
+
+use crate::StoreError;
+use crate::collect::{Collected, Effort};
+use crate::directory::Directory;
+use crate::hold::Hold;
+use crate::image::StoredImage;
+use crate::inspect::{Scrubbed, Usage};
+use crate::names::Entry;
+use crate::origin::Origin;
+pub use crate::tenant::Limits;
+use crate::tenant::{Common, TenantStore};
+
+/// When space runs out, up to 1/`EVICTED_SHARE` of the store is evicted at once.
+const EVICTED_SHARE: u64 = 8;
+
+/// A node's image store. All methods may block on the disk, and may be called from any thread.
+pub struct Store {
+    common: Arc<Common>,
+    tenants: Mutex<BTreeMap<Tenant, Arc<TenantStore>>>,
+}
+
+impl Store {
+    /// Opens the store in the subdirectory `store` of `parent`, which is created if necessary. Only one process may use it.
+    ///
+    /// # Errors
+    /// If the directory cannot be read or written, or was written by a newer version.
+    pub fn open(parent: &Path, limits: Limits) -> Result<Arc<Self>, StoreError> {
+        let directory = Directory::open(parent)?.subdirectory("store")?;
+        let common = Arc::new(Common { directory, limits, used_bytes: Arc::default(), origins: RwLock::default() });
+        let mut tenants = BTreeMap::new();
+        for name in common.directory.list()? {
+            if let Some(tenant) = name.parse::<Tenant>().ok().filter(|_| common.directory.path().join(&name).is_dir()) {
+                tenants.insert(tenant.clone(), TenantStore::open(&common, tenant)?);
+            }
+        }
+        Ok(Arc::new(Self { common, tenants: Mutex::new(tenants) }))
+    }
+
+    /// Returns the store's directory.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        self.common.directory.path()
+    }
+
+    /// Returns the store's limits.
+    #[must_use]
+    pub fn limits(&self) -> Limits {
+        self.common.limits
+    }
+
+    /// Adds a source for blobs that the store lacks. Origins are asked in the order in which they were added.
+    pub fn add_origin(&self, origin: Arc<dyn Origin>) {
+        self.common.origins.write().push(origin);
+    }
+
+    /// Returns a new hold on a tenant's blobs.
+    ///
+    /// # Errors
+    /// If the tenant's directories cannot be created.
+    pub fn hold(self: &Arc<Self>, tenant: &Tenant) -> Result<Hold, StoreError> {
+        let mut tenants = self.tenants.lock();
+        let part = match tenants.get(tenant) {
+            Some(part) => Arc::clone(part),
+            None => Arc::clone(tenants.entry(tenant.clone()).or_insert(TenantStore::open(&self.common, tenant.clone())?)),
+        };
+        let store = Arc::downgrade(self);
+        Ok(Hold::new(part, Box::new(move || store.upgrade().is_some_and(|store| store.make_room()))))
+    }
+
+    /// Lists the named images of all tenants, sorted by name.
+    #[must_use]
+    pub fn entries(&self) -> Vec<Entry> {
+        self.parts(None).iter().flat_map(|part| part.names.all()).collect()
+    }
+
+    /// Looks up a name.
+    #[must_use]
+    pub fn entry(&self, name: &FullName) -> Option<Entry> {
+        self.part(&name.tenant)?.names.get(&name.name)
+    }
+
+    /// Lists the names of an image.
+    #[must_use]
+    pub fn names_of(&self, tenant: &Tenant, image: Digest) -> Vec<Entry> {
+        self.part(tenant).map(|part| part.names.of_image(image)).unwrap_or_default()
+    }
+
+    /// Whether an image is open, with or without a name.
+    #[must_use]
+    pub fn is_held(&self, tenant: &Tenant, image: Digest) -> bool {
+        self.part(tenant).is_some_and(|part| part.blobs.index.lock().claims.values().any(|claims| claims.image == Some(image)))
+    }
+
+    /// Describes the damage of an image, if a read or a scrub has found any.
+    #[must_use]
+    pub fn damage(&self, tenant: &Tenant, image: Digest) -> Option<String> {
+        self.part(tenant)?.damage.lock().get(&image).cloned()
+    }
+
+    /// Opens a named image. This reads only its head.
+    ///
+    /// # Errors
+    /// If there is no such name, or the head cannot be read.
+    pub fn open_image(self: &Arc<Self>, name: &FullName) -> Result<Arc<StoredImage>, StoreError> {
+        let unknown = || StoreError::UnknownName(name.clone());
+        let corrupt = || StoreError::Damaged { what: format!("the file of the name {name} is corrupt") };
+        let digest = self.entry(name).ok_or_else(unknown)?.digest.ok_or_else(corrupt)?;
+        self.find_image(&name.tenant, digest)?.ok_or_else(unknown)
+    }
+
+    /// Opens an image by its digest, if it has a name.
+    ///
+    /// # Errors
+    /// If the head cannot be read.
+    pub fn find_image(self: &Arc<Self>, tenant: &Tenant, digest: Digest) -> Result<Option<Arc<StoredImage>>, StoreError> {
+        if self.part(tenant).is_none() {
+            return Ok(None);
+        }
+        let hold = self.hold(tenant)?;
+        if !hold.claim_named(digest) {
+            return Ok(None);
+        }
+        StoredImage::open(hold, digest).map(|image| Some(Arc::new(image)))
+    }
+
+    /// Renames an image durably.
+    ///
+    /// # Errors
+    /// If `from` does not exist, `to` exists, or the store cannot be written.
+    ///
+    /// # Panics
+    /// If the names belong to different tenants.
+    pub fn rename(&self, from: &FullName, to: &FullName) -> Result<(), StoreError> {
+        assert_eq!(from.tenant, to.tenant, "an image is renamed within its own tenant");
+        self.part(&from.tenant).ok_or_else(|| StoreError::UnknownName(from.clone()))?.names.rename(from, to)
+    }
+
+    /// Removes a name durably. The next collection frees the image's blobs, unless something else refers to them.
+    ///
+    /// # Errors
+    /// If there is no such name, or the store cannot be written.
+    pub fn remove(&self, name: &FullName) -> Result<(), StoreError> {
+        let part = self.part(&name.tenant).ok_or_else(|| StoreError::UnknownName(name.clone()))?;
+        part.names.remove(name)?;
+        part.may_have_garbage.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Returns the size of all packs in bytes.
+    #[must_use]
+    pub fn used_bytes(&self) -> u64 {
+        self.common.used_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of bytes that the store may still grow by, given its limits and the free disk space.
+    ///
+    /// # Errors
+    /// If the file system cannot be queried.
+    pub fn free_bytes(&self) -> Result<u64, StoreError> {
+        self.common.free_bytes()
+    }
+
+    /// Whether less than an eighth of the store's size is left for it to grow.
+    #[must_use]
+    pub fn is_short_of_space(&self) -> bool {
+        self.free_bytes().is_ok_and(|free| free < self.used_bytes() / EVICTED_SHARE)
+    }
+
+    /// Returns the number of corrupt records that were found since the store was opened.
+    #[must_use]
+    pub fn corrupt_records(&self) -> u64 {
+        self.parts(None).iter().map(|part| part.blobs.index.lock().corrupt_records).sum()
+    }
+
+    /// Reports how one tenant, or every tenant, uses the store. Reads all manifests.
+    ///
+    /// # Errors
+    /// If the store cannot be read.
+    pub fn usage(&self, tenant: Option<&Tenant>) -> Result<Vec<Usage>, StoreError> {
+        self.parts(tenant).iter().map(|part| part.usage()).collect()
+    }
+
+    /// Collects the garbage of one tenant, or of every tenant. [`Effort::Routine`] skips tenants that have released nothing.
+    ///
+    /// # Errors
+    /// The first error, after all tenants have been tried. A tenant with a corrupt manifest cannot be collected.
+    pub fn collect(&self, tenant: Option<&Tenant>, effort: Effort) -> Result<Collected, StoreError> {
+        let (mut total, mut failure) = (Collected::default(), None);
+        for part in self.parts(tenant) {
+            let effort = match effort {
+                Effort::Routine if !part.may_have_garbage.load(Ordering::Relaxed) => continue,
+                Effort::Evict { bytes } => Effort::Evict { bytes: bytes.saturating_sub(total.freed_bytes) },
+                other => other,
+            };
+            match part.collect(effort) {
+                Ok(Collected { freed_bytes, moved_bytes }) => {
+                    total.freed_bytes += freed_bytes;
+                    total.moved_bytes += moved_bytes;
+                }
+                Err(error) => failure = failure.or(Some(error)),
+            }
+        }
+        failure.map_or(Ok(total), Err)
+    }
+
+    /// Frees garbage, and evicts cached extents that a durable origin keeps. Returns whether the store has shrunk.
+    pub fn make_room(&self) -> bool {
+        let before = self.used_bytes();
+        let collect = |effort| drop(self.collect(None, effort).inspect_err(|error| tracing::warn!(%error, "cannot free space")));
+        collect(Effort::Evict { bytes: before / EVICTED_SHARE });
+        if self.used_bytes() >= before {
+            collect(Effort::Full);
+        }
+        self.used_bytes() < before
+    }
+
+    /// Verifies every record of one tenant, or of every tenant, and repairs named images from the store's origins.
+    ///
+    /// # Errors
+    /// If the store cannot be read.
+    pub fn scrub(self: &Arc<Self>, tenant: Option<&Tenant>) -> Result<Scrubbed, StoreError> {
+        let mut scrubbed = Scrubbed::default();
+        for part in self.parts(tenant) {
+            part.verify_records(&mut scrubbed)?;
+            // Repairing one image may repair others that share its blobs, so all are examined first.
+            let is_intact = |entry: &Entry| {
+                let pages = entry.digest.and_then(|digest| part.pages_of(digest, |_| true).ok());
+                let is_safe = |extent| part.blobs.contains(extent) || part.is_kept_elsewhere(extent);
+                // An image that is still being fetched lacks extents without being damaged.
+                pages.is_some_and(|pages| {
+                    entry.origin.is_some() || pages.iter().all(|page| page.data(0).all(|(_, extent)| is_safe(extent)))
+                })
+            };
+            let was_damaged = |entry: &Entry| entry.digest.is_some_and(|digest| part.damage.lock().contains_key(&digest));
+            let entries = part.names.all().into_iter().filter(|entry| was_damaged(entry) || !is_intact(entry));
+            for Entry { name, .. } in entries.collect::<Vec<Entry>>() {
+                match self.open_image(&name).and_then(|image| image.fetch_missing(None, &mut |_, _| true)) {
+                    Ok(_) => scrubbed.repaired.push(name),
+                    Err(StoreError::UnknownName(_)) => {}
+                    Err(error) => scrubbed.damaged.push((name, error.to_string())),
+                }
+            }
+        }
+        Ok(scrubbed)
+    }
+
+    fn part(&self, tenant: &Tenant) -> Option<Arc<TenantStore>> {
+        self.tenants.lock().get(tenant).cloned()
+    }
+
+    fn parts(&self, tenant: Option<&Tenant>) -> Vec<Arc<TenantStore>> {
+        self.tenants.lock().values().filter(|part| tenant.is_none_or(|tenant| part.tenant == *tenant)).cloned().collect()
+    }
+}
+
+impl fmt::Debug for Store {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Store").field("path", &self.path()).finish_non_exhaustive()
+    }
+}
