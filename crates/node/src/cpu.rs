@@ -76,6 +76,19 @@ impl fmt::Display for CpuChoice {
     }
 }
 
+/// Converts the error of an image that cannot be opened or loaded. `node` is this node.
+pub(crate) fn load_error(error: vm::image::LoadError, image: &dyn std::fmt::Display, node: NodeId) -> EngineError {
+    use vm::image::LoadError;
+    let kind = match error {
+        LoadError::ForeignCpu(foreign) => return foreign_cpu(&image, &foreign, node),
+        LoadError::Store(error) => return error.into(),
+        LoadError::Memory(_) | LoadError::NoRoom { .. } => ErrorKind::Exhausted,
+        LoadError::Layout | LoadError::VcpuCount { .. } => ErrorKind::Damaged,
+        LoadError::State(_) | LoadError::Host(_) | LoadError::Class(_) => ErrorKind::BadImage,
+    };
+    EngineError { kind, message: error.to_string(), remedy: error.remedy().to_owned() }
+}
+
 /// Returns the error for an intact image that requires a CPU which this node cannot provide to guests. `node` is this node's
 /// ID.
 pub(crate) fn foreign_cpu(image: &dyn fmt::Display, foreign: &ForeignCpu, node: NodeId) -> EngineError {

@@ -4,7 +4,8 @@
 //! /var/lib/farfork   0700
 //!   lock             locked (flock) while the node runs; contains its PID
 //!   node.json        {"format":1,"node":"<uuid>"}
-//!   images/          the store of saved images
+//!   store/           the image store, see the crate `store`
+//!   images/          image files of earlier releases, until they have moved into the store
 //!   trust/           certificates of trusted nodes, see trust.rs
 //! ```
 //!
@@ -44,7 +45,6 @@ pub struct DataDirectory {
     path: PathBuf,
     node: Uuid,
     directory: OwnedFd,
-    images: OwnedFd,
     trust: OwnedFd,
     /// The kernel releases the lock when the process exits, even after a crash.
     _lock: File,
@@ -76,9 +76,9 @@ impl DataDirectory {
         let lock = at.lock(&directory)?;
         at.restrict_permissions(&directory)?;
         let node = at.identity(&directory)?;
-        let images = at.subdirectory(&directory, IMAGES)?;
+        at.subdirectory(&directory, IMAGES)?;
         let trust = at.subdirectory(&directory, TRUST)?;
-        Ok(Self { path: path.to_owned(), node, directory, images, trust, _lock: lock })
+        Ok(Self { path: path.to_owned(), node, directory, trust, _lock: lock })
     }
 
     /// Returns the directory's path, for use in messages.
@@ -93,10 +93,10 @@ impl DataDirectory {
         self.node
     }
 
-    /// Returns the directory of saved images.
+    /// Returns the path of the directory in which earlier releases saved images.
     #[must_use]
-    pub fn images(&self) -> BorrowedFd<'_> {
-        self.images.as_fd()
+    pub fn images(&self) -> PathBuf {
+        self.path.join(IMAGES)
     }
 
     /// Returns the directory of trusted nodes' certificates.

@@ -3,10 +3,9 @@
 //! milliseconds, a load seconds), so the node makes them on blocking threads.
 
 mod error;
+mod saved;
 
 use std::collections::HashMap;
-use std::fs::File;
-use std::io::Read;
 use std::net::SocketAddr;
 use std::os::unix::net::UnixStream;
 use std::sync::mpsc::Receiver;
@@ -14,13 +13,14 @@ use std::time::Duration;
 
 pub use api::wire::{Guest, SourceState};
 use serde::{Deserialize, Serialize};
-use types::{CpuProfile, Digest, FullName, ImageId, MachineId, NodeId, Reason, Tenant};
+use types::{CpuProfile, Digest, ImageId, MachineId, NodeId, Reason, Tenant};
 use vm::Class;
 
 use super::guest::network::Link;
 use super::guest::template::{BuildOrder, Stage, StageTime};
 use super::nat::{Nat, Rules};
 pub use error::{EngineError, ErrorKind};
+pub use saved::{Archive, Holders, Store};
 
 /// The machines on one host. The node chooses their IDs.
 pub trait Machines: Send + Sync + 'static {
@@ -143,8 +143,7 @@ pub trait Images: Send + Sync + 'static {
     /// returned the image's head; nothing is left behind.
     fn open(&self, order: &OpenOrder) -> Result<ImageFacts, EngineError>;
 
-    /// Returns the image's digest, which identifies it on every node. Hashes the image if necessary, at about one second per
-    /// GiB.
+    /// Returns the image's digest, which identifies it on every node. Hashes the extents that have no digest yet.
     ///
     /// # Errors
     /// [`EngineError`] of kind [`ErrorKind::UnknownImage`].
@@ -156,11 +155,9 @@ pub trait Images: Send + Sync + 'static {
     /// [`EngineError`] of kind [`ErrorKind::UnknownImage`]. A removed image can still be queried while it has children.
     fn residency(&self, image: ImageId) -> Result<Residency, EngineError>;
 
-    /// Returns the size of an image's non-zero memory in bytes, resident or not. Does not contact other nodes.
-    ///
-    /// # Errors
-    /// [`EngineError`] of kind [`ErrorKind::UnknownImage`].
-    fn data_bytes(&self, image: ImageId) -> Result<u64, EngineError>;
+    /// Frees up to `bytes` of memory by closing stored images that no machine uses. With `is_urgent`, also closes images that
+    /// were used a moment ago, and evicts extents that running machines can read again.
+    fn release_memory(&self, _bytes: u64, _is_urgent: bool) {}
 
     /// Returns an image's metadata.
     ///
@@ -179,67 +176,6 @@ pub trait Images: Send + Sync + 'static {
     /// # Errors
     /// [`EngineError`] of kind [`ErrorKind::UnknownImage`].
     fn forget(&self, image: ImageId) -> Result<(), EngineError>;
-}
-
-/// The images saved on the host's disk, by name.
-pub trait Store: Send + Sync + 'static {
-    /// Saves an image to the node's store under a name. `progress` receives the bytes done and the total.
-    ///
-    /// # Errors
-    /// [`EngineError`] if the name is taken or the file cannot be written. The store is unchanged.
-    fn save(&self, image: ImageId, name: &FullName, progress: &mut dyn FnMut(u64, u64)) -> Result<ImageFacts, EngineError>;
-
-    /// Loads and verifies a saved image. The image belongs to the tenant in `name`.
-    ///
-    /// # Errors
-    /// [`EngineError`] if the file is missing, corrupt or incompatible, or memory is short. Nothing is loaded.
-    fn load(&self, name: &FullName, progress: &mut dyn FnMut(u64, u64)) -> Result<ImageFacts, EngineError>;
-
-    /// Opens a saved image's file for reading. The file is all that another node needs to import and verify the image.
-    ///
-    /// # Errors
-    /// [`EngineError`] if the image is not in the store or cannot be opened.
-    fn export(&self, _name: &FullName) -> Result<File, EngineError> {
-        Err(no_guests())
-    }
-
-    /// Saves, verifies and loads a file that `export` returned on another node. The image belongs to the tenant in `name`.
-    ///
-    /// # Errors
-    /// [`EngineError`], of kind [`ErrorKind::Damaged`] or [`ErrorKind::BadImage`] for an unusable file. The store is unchanged.
-    fn import(&self, _name: &FullName, _archive: &mut dyn Read) -> Result<ImageFacts, EngineError> {
-        Err(no_guests())
-    }
-
-    /// Lists the names in the node's store, each with its file size in bytes.
-    ///
-    /// # Errors
-    /// [`EngineError`] of kind [`ErrorKind::Store`].
-    fn stored(&self) -> Result<Vec<(FullName, u64)>, EngineError>;
-
-    /// Returns the digest recorded in a saved image's file.
-    ///
-    /// # Errors
-    /// [`EngineError`] if the image is not in the store or cannot be read.
-    fn stored_digest(&self, name: &FullName) -> Result<Digest, EngineError>;
-
-    /// Renames a saved image. The new name must be unused.
-    ///
-    /// # Errors
-    /// [`EngineError`] if the new name is taken or the rename fails. The store is unchanged.
-    fn rename(&self, from: &FullName, to: &FullName) -> Result<(), EngineError>;
-
-    /// Returns the free space on the store's disk in bytes.
-    ///
-    /// # Errors
-    /// [`EngineError`] of kind [`ErrorKind::Store`] if the file system cannot be queried.
-    fn free_bytes(&self) -> Result<u64, EngineError>;
-
-    /// Deletes a saved image from the node's store.
-    ///
-    /// # Errors
-    /// [`EngineError`] if the image is not in the store or cannot be deleted.
-    fn delete(&self, name: &FullName) -> Result<(), EngineError>;
 }
 
 /// The backend that runs machines on one host.
@@ -335,6 +271,8 @@ pub struct ImageFacts {
     pub own_bytes: u64,
     /// Size in bytes of all its layers, including those shared with other images.
     pub stored_bytes: u64,
+    /// Size in bytes of its RAM without long runs of zeros, whether or not it is in memory.
+    pub ram_bytes: u64,
     /// Whether children of this image support memory verification, which yields a [`Proof`].
     pub verifiable: bool,
     /// The CPU that the image was created on, which its children require.

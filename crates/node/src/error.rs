@@ -25,7 +25,7 @@ pub enum NodeError {
     #[error(transparent)]
     Memory(#[from] MemorySizeError),
     #[error("invalid size for the in-memory guest disk: {0}")]
-    Disk(MemorySizeError),
+    Disk(types::unit::DiskSizeError),
     #[error("invalid number of virtual CPUs {asked}: must be 1 to 8")]
     Vcpus { asked: u64 },
     #[error("the memory limit must not be 0 bytes")]
@@ -100,6 +100,12 @@ pub enum NodeError {
     Engine(#[from] EngineError),
 }
 
+impl From<store::StoreError> for NodeError {
+    fn from(error: store::StoreError) -> Self {
+        Self::Engine(error.into())
+    }
+}
+
 impl NodeError {
     /// Returns the machine-readable error code. Codes never change their meaning.
     #[must_use]
@@ -157,7 +163,8 @@ impl NodeError {
             Self::NotTrusted { .. } => "run `farfork trust add FILE --tenant NAME` on the node that rejected the request",
             Self::Late { .. } => "retry: the slow step may have finished in the meantime",
             Self::Count { max, .. } => return format!("request 1 to {max} machines at a time"),
-            Self::Memory(_) | Self::Disk(_) => {
+            Self::Disk(_) => return format!("use a multiple of 2 MiB (2097152) up to {} bytes", types::DiskSize::MAX),
+            Self::Memory(_) => {
                 return format!("use a multiple of 2 MiB (2097152) up to {} bytes", MemorySize::MAX);
             }
             Self::Vcpus { asked } => VcpuCountError { asked: u8::try_from(*asked).unwrap_or(u8::MAX) }.remedy(),

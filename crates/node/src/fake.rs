@@ -219,6 +219,7 @@ impl Machines for FakeEngine {
             depth: base.depth + 1,
             own_bytes: 1 << 20,
             stored_bytes: base.stored_bytes + (1 << 20),
+            ram_bytes: base.stored_bytes + (1 << 20),
             verifiable: false,
             ..base
         };
@@ -300,6 +301,7 @@ impl Images for FakeEngine {
             depth: 0,
             own_bytes: class.memory().bytes() / 4,
             stored_bytes: class.memory().bytes() / 4,
+            ram_bytes: class.memory().bytes() / 4,
             verifiable: true,
             cpu: self.cpu(),
         };
@@ -331,6 +333,7 @@ impl Images for FakeEngine {
             depth: 0,
             own_bytes: OPENED_BYTES,
             stored_bytes: OPENED_BYTES,
+            ram_bytes: OPENED_BYTES,
             verifiable: true,
             cpu: self.cpu(),
         };
@@ -355,10 +358,6 @@ impl Images for FakeEngine {
             None => Residency { is_settled: true, children, ..here },
             Some(opened) => Residency { children, ..self.arriving(opened, here) },
         })
-    }
-
-    fn data_bytes(&self, image: ImageId) -> Result<u64, EngineError> {
-        Ok(self.residency(image)?.data_bytes)
     }
 
     fn image(&self, image: ImageId) -> Result<ImageFacts, EngineError> {
@@ -405,10 +404,9 @@ impl Store for FakeEngine {
         Ok(facts)
     }
 
-    fn load(&self, name: &FullName, progress: &mut dyn FnMut(u64, u64)) -> Result<ImageFacts, EngineError> {
+    fn load(&self, name: &FullName) -> Result<ImageFacts, EngineError> {
         let mut state = self.lock();
         let saved = state.store.get(name).cloned().ok_or_else(|| unknown_image(name))?;
-        progress(saved.stored_bytes, saved.stored_bytes);
         let facts = ImageFacts { id: ImageId::from_uuid(Uuid::now_v7()), ..saved };
         state.images.insert(facts.id, facts.clone());
         Ok(facts)
@@ -430,8 +428,9 @@ impl Store for FakeEngine {
         Ok(())
     }
 
-    fn free_bytes(&self) -> Result<u64, EngineError> {
-        Ok(if self.options.store_full { 0 } else { u64::MAX })
+    fn copy(&self, order: &OpenOrder, name: &FullName) -> Result<(), EngineError> {
+        let image = self.open(order)?.id;
+        self.save(image, name, &mut |_, _| {}).and(self.forget(image))
     }
 
     fn delete(&self, name: &FullName) -> Result<(), EngineError> {

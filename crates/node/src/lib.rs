@@ -44,6 +44,7 @@ pub mod registry;
 pub mod service;
 pub mod short_id;
 pub mod stay;
+mod storage;
 pub mod trust;
 pub mod view;
 
@@ -57,5 +58,6 @@ pub use network::{Network, NetworkSettings};
 pub use service::Service;
 pub use short_id::{ShortId, ShortIdError};
 pub use stay::MachineSettings;
+pub use storage::StorageSettings;
 pub use trust::{TrustError, TrustStore};
 pub use vm::Class;

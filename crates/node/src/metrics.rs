@@ -38,6 +38,8 @@ const FAULT: &str = "farfork_fault_seconds";
 const OPEN: &str = "farfork_open_seconds";
 const PAGE_BYTES: &str = "farfork_page_bytes_total";
 const READ_LEASES: &str = "farfork_read_leases";
+const STORE_BYTES: &str = "farfork_store_bytes";
+const STORE_CORRUPT: &str = "farfork_store_corrupt_records_total";
 const HOST_IMAGES: &str = "farfork_host_images";
 const QUARANTINES: &str = "farfork_quarantines_total";
 const POISONED: &str = "farfork_poisoned_images_total";
@@ -308,6 +310,12 @@ pub fn read_leases_held(count: usize) {
     gauge!(READ_LEASES, "state" => "held").set(as_f64(count));
 }
 
+/// Records the size of the image store, and the number of corrupt records found in it.
+pub fn store(bytes: u64, corrupt_records: u64) {
+    gauge!(STORE_BYTES).set(as_f64(usize::try_from(bytes).unwrap_or(usize::MAX)));
+    counter!(STORE_CORRUPT).absolute(corrupt_records);
+}
+
 /// Counts a source that was quarantined for sending corrupt data.
 pub fn quarantined() {
     counter!(QUARANTINES).increment(1);
@@ -362,6 +370,7 @@ fn start_at_zero() {
     ["SUCCESS", "EXIT"].into_iter().for_each(|how| counter!(TASK_ENDS, "how" => how).increment(0));
     read_leases_granted(0);
     read_leases_held(0);
+    store(0, 0);
 }
 
 #[expect(clippy::cast_precision_loss, reason = "counts of things in memory, far below 2^52")]

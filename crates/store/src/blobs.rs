@@ -3,11 +3,13 @@
 //! Locks are taken in the order `syncing`, `writers`, `index`. No file operation happens under `index`.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::io::ErrorKind::{NotFound, UnexpectedEof};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use parking_lot::Mutex;
+use rustix::io::Errno;
 use types::{Digest, HashPage};
 
 use crate::StoreError;
@@ -29,6 +31,9 @@ pub(crate) struct Blobs {
 #[derive(Debug, Default)]
 pub(crate) struct Index {
     pub(crate) locations: HashMap<Key, Location>,
+    /// Records that the disk failed to read. They count as absent, so that they are replaced from other copies. Until then they
+    /// are kept, and tried again by each read.
+    pub(crate) unreadable: HashMap<Key, Location>,
     pub(crate) packs: BTreeMap<u32, Pack>,
     /// Hash pages of which every extent is known to be present. Cleared whenever a blob is removed.
     pub(crate) complete_pages: HashSet<Key>,
@@ -79,6 +84,11 @@ struct Writer {
 }
 
 impl Index {
+    /// Returns the position of a blob's record, even if that was unreadable.
+    pub(crate) fn location(&self, key: Key) -> Option<Location> {
+        self.locations.get(&key).or_else(|| self.unreadable.get(&key)).copied()
+    }
+
     /// Removes the blobs for which `is_kept` returns false.
     pub(crate) fn retain(&mut self, mut is_kept: impl FnMut(&Key, &Location) -> bool) {
         self.locations.retain(|key, location| is_kept(key, location));
@@ -119,50 +129,90 @@ impl Blobs {
         self.index.lock().locations.get(&digest.into()).is_some_and(is_synced)
     }
 
-    /// Reads and verifies a blob. Returns `None` if it is absent or corrupt.
+    /// Reads and verifies a blob, and marks its pack as recently used. Returns `None` if the blob is absent or corrupt.
     pub(crate) fn get(&self, digest: Digest) -> Result<Option<Vec<u8>>, StoreError> {
-        let key = Key::from(digest);
+        let mut index = self.index.lock();
+        if let Some(location) = index.locations.get(&digest.into()).copied() {
+            index.packs.entry(location.pack).and_modify(|pack| pack.used = Some(Instant::now()));
+        }
+        drop(index);
+        self.peek(digest)
+    }
+
+    /// Like [`Blobs::get`], but has no effect on what is evicted first.
+    pub(crate) fn peek(&self, digest: Digest) -> Result<Option<Vec<u8>>, StoreError> {
+        let (key, mut tried) = (Key::from(digest), None);
         loop {
-            let location = {
-                let mut index = self.index.lock();
-                let Some(location) = index.locations.get(&key).copied() else { return Ok(None) };
-                index.packs.entry(location.pack).and_modify(|pack| pack.used = Some(Instant::now()));
-                location
-            };
+            let location = self.index.lock().location(key).filter(|location| tried != Some(*location));
+            let Some(location) = location else { return Ok(None) };
             // After a miss, look again: the collector may have moved the record.
             if let Some((_, record)) = self.read(key, location)? {
                 return Ok((record.digest == digest).then_some(record.blob));
             }
+            tried = Some(location);
         }
     }
 
-    /// Reads and verifies a record, and returns it both encoded and decoded. Removes it from the index if it is corrupt.
+    /// Reads and verifies a record, and returns it both encoded and decoded. Removes it from the index if that fails.
     pub(crate) fn read(&self, key: Key, location: Location) -> Result<Option<(Vec<u8>, Record)>, StoreError> {
         let file = self.directory.file(&pack::pack_file(location.pack));
-        let cause = match file.and_then(|file| file.read_at(location.len as usize, location.offset.into())) {
+        let (cause, may_pass) = match file.and_then(|file| file.read_at(location.len as usize, location.offset.into())) {
             Ok(bytes) => match record::decode(&bytes) {
-                Ok(record) if Key::from(record.digest) == key => return Ok(Some((bytes, record))),
-                Ok(_) => "the pack record holds another blob".to_owned(),
-                Err(error) => error.to_string(),
+                Ok(record) if Key::from(record.digest) == key => {
+                    let mut index = self.index.lock();
+                    if index.unreadable.get(&key) == Some(&location) {
+                        index.unreadable.remove(&key);
+                        index.locations.entry(key).or_insert(location);
+                    }
+                    return Ok(Some((bytes, record)));
+                }
+                Ok(_) => ("the pack record holds another blob".to_owned(), false),
+                Err(error) => (error.to_string(), false),
             },
-            Err(error) if is_data_loss(&error) => error.to_string(),
+            Err(StoreError::Io { source, .. }) if matches!(source.kind(), NotFound | UnexpectedEof) => {
+                (source.to_string(), false)
+            }
+            Err(StoreError::Io { source, .. }) if Errno::from_io_error(&source) == Some(Errno::IO) => {
+                (source.to_string(), true)
+            }
             Err(error) => return Err(error),
         };
+        self.remove_record(key, location, &cause, may_pass);
+        Ok(None)
+    }
+
+    fn remove_record(&self, key: Key, location: Location, cause: &str, may_pass: bool) {
         let mut index = self.index.lock();
-        if index.locations.get(&key) == Some(&location) {
-            index.locations.remove(&key);
-            index.complete_pages.clear();
-            index.corrupt_records += 1;
-            drop(index);
+        if index.location(key) != Some(location) {
+            return;
+        }
+        let is_new = index.locations.remove(&key).is_some();
+        index.complete_pages.clear();
+        index.corrupt_records += u64::from(is_new);
+        if may_pass {
+            index.unreadable.insert(key, location);
+        } else {
+            index.unreadable.remove(&key);
+        }
+        drop(index);
+        if is_new {
             let pack = self.directory.path().join(pack::pack_file(location.pack));
             tracing::error!(pack = %pack.display(), offset = location.offset, cause, "found a corrupt record in the store");
         }
-        Ok(None)
+        if !may_pass {
+            // Without its index file the pack is verified at the next start, so that no new image relies on this record.
+            self.writers.lock().open.iter_mut().for_each(|writer| writer.records.retain(|(_, other)| *other != location));
+            self.directory.remove(&pack::index_file(location.pack)).unwrap_or_default();
+        }
     }
 
     /// Appends an encoded record. With `is_indexed`, readers use it at once. It is durable after [`Blobs::sync`].
     pub(crate) fn append(self: &Arc<Self>, key: Key, record: &[u8], is_indexed: bool) -> Result<Location, StoreError> {
         let mut writers = self.writers.lock();
+        // Another thread may have stored the blob meanwhile. Its copy may be synced already, so it must not be replaced.
+        if let Some(location) = self.index.lock().locations.get(&key).filter(|_| is_indexed) {
+            return Ok(*location);
+        }
         if writers.open.last().is_none_or(|writer| writer.is_closed) {
             let pack = writers.next_pack;
             let file = Arc::new(self.directory.create(&pack::pack_file(pack))?);
@@ -247,11 +297,4 @@ impl Blobs {
         self.total_bytes.fetch_sub(len, Ordering::Relaxed);
         Ok(())
     }
-}
-
-/// Whether a failed read means that the data is gone, as opposed to a shortage of memory or file descriptors.
-fn is_data_loss(error: &StoreError) -> bool {
-    let StoreError::Io { source, .. } = error else { return false };
-    matches!(source.kind(), std::io::ErrorKind::NotFound | std::io::ErrorKind::UnexpectedEof)
-        || source.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error())
 }

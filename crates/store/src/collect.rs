@@ -78,12 +78,14 @@ impl TenantStore {
             let unknown = || cannot_mark(&entry.name.to_string(), "the file of its name is corrupt");
             images.insert(entry.digest.ok_or_else(unknown)?, entry.name.to_string());
         }
+        // A removed name must not come back after a crash, once its blobs are gone.
+        self.names.sync()?;
         let marks = self.mark(&images, &claims, matches!(effort, Effort::Evict { .. }))?;
         let victims = select(&mut self.blobs.index.lock(), &marks, effort);
         drop(recording);
         let mut collected = Collected::default();
         for (pack, len, live) in victims {
-            let moved_bytes = self.rewrite(pack, live)?;
+            let Some(moved_bytes) = self.rewrite(pack, live)? else { continue };
             collected.moved_bytes += moved_bytes;
             collected.freed_bytes += len.saturating_sub(moved_bytes);
         }
@@ -119,13 +121,13 @@ impl TenantStore {
         mut is_wanted: impl FnMut(Digest) -> bool,
     ) -> Result<Vec<Arc<HashPage>>, StoreError> {
         let damaged = || StoreError::Damaged { what: "its manifest is corrupt".to_owned() };
-        let head = Head::decode(&self.blobs.get(image)?.ok_or_else(damaged)?, image).map_err(|_| damaged())?;
+        let head = Head::decode(&self.blobs.peek(image)?.ok_or_else(damaged)?, image).map_err(|_| damaged())?;
         let mut pages = Vec::new();
         for region in &head.regions {
             for (number, digest) in region.hash_pages.iter().copied().enumerate() {
                 let count = region.page_len(number);
                 if HashPage::zeros(count).digest() != digest && is_wanted(digest) {
-                    let bytes = self.blobs.get(digest)?.ok_or_else(damaged)?;
+                    let bytes = self.blobs.peek(digest)?.ok_or_else(damaged)?;
                     pages.push(HashPage::decode(&bytes, count, digest).map_err(|_| damaged())?);
                 }
             }
@@ -133,8 +135,9 @@ impl TenantStore {
         Ok(pages)
     }
 
-    /// Copies the live records of a pack to the open pack, and deletes it. Returns the number of bytes copied.
-    fn rewrite(&self, pack: u32, live: Vec<(Location, Key)>) -> Result<u64, StoreError> {
+    /// Copies the live records of a pack to the open pack, and deletes it. Returns the number of bytes copied, or `None` if
+    /// the pack must stay because a record was unreadable.
+    fn rewrite(&self, pack: u32, live: Vec<(Location, Key)>) -> Result<Option<u64>, StoreError> {
         let failed_syncs = self.blobs.index.lock().failed_syncs;
         let mut moved = Vec::new();
         for (old, key) in live {
@@ -154,9 +157,12 @@ impl TenantStore {
                 *location = *new;
             }
         }
+        if index.unreadable.values().any(|location| location.pack == pack) {
+            return Ok(None);
+        }
         drop(index);
         self.blobs.delete_pack(pack)?;
-        Ok(moved.iter().map(|(_, old, _)| u64::from(old.len)).sum())
+        Ok(Some(moved.iter().map(|(_, old, _)| u64::from(old.len)).sum()))
     }
 }
 
@@ -168,6 +174,9 @@ type Victim = (u32, u64, Vec<(Location, Key)>);
 fn select(index: &mut Index, marks: &Marks, effort: Effort) -> Vec<Victim> {
     let claimed = index.newly_claimed.take().unwrap_or_default();
     let mark_of = |key: &Key| if claimed.contains(key) { Some(false) } else { marks.get(key).copied() };
+    let Index { unreadable, locations, .. } = index;
+    unreadable.retain(|key, _| mark_of(key).is_some() && !locations.contains_key(key));
+    let has_only_copy: HashSet<u32> = unreadable.values().map(|location| location.pack).collect();
     let mut live_bytes: HashMap<u32, u64> = HashMap::new();
     let mut evictable_bytes: HashMap<u32, u64> = HashMap::new();
     for (key, location) in &index.locations {
@@ -177,6 +186,7 @@ fn select(index: &mut Index, marks: &Marks, effort: Effort) -> Vec<Victim> {
         }
     }
     let mut sealed: Vec<_> = index.packs.iter().filter(|(_, pack)| pack.is_sealed).map(|(number, of)| (*number, *of)).collect();
+    sealed.retain(|(number, _)| !has_only_copy.contains(number));
     sealed.sort_by_key(|(number, pack)| (pack.used, *number));
     let merges_small = sealed.iter().filter(|(_, pack)| pack.len < SMALL_PACK_LEN).count() > SMALL_PACKS_MAX;
     let mut to_evict = if let Effort::Evict { bytes } = effort { bytes } else { 0 };

@@ -167,6 +167,7 @@ impl OpenFile {
 
     /// Frees the disk space of a range, which then reads as zeros.
     pub(crate) fn punch(&self, offset: u64, len: u64) -> Result<(), StoreError> {
+        hook!(Punch { offset, len }, &self.path);
         rustix::fs::fallocate(&self.file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, offset, len)
             .map_err(|error| self.failed("freeing space in", error.into()))
     }

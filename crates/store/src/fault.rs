@@ -15,6 +15,7 @@ pub enum Operation<'a> {
     Read,
     Write { offset: u64, bytes: &'a [u8] },
     Truncate { len: u64 },
+    Punch { offset: u64, len: u64 },
     Sync,
     SyncDirectory,
     Rename { to: &'a Path },

@@ -14,22 +14,35 @@ use crate::StoreError;
 use crate::origin::{Origin, Wanted};
 use crate::pack::Key;
 use crate::record::{self, BLOB_LEN_MAX};
-use crate::tenant::TenantStore;
+use crate::tenant::{Damage, TenantStore};
 
 /// Frees space in the whole store. Returns whether it freed any.
-pub(crate) type MakeRoom = Box<dyn Fn() -> bool + Send + Sync>;
+pub(crate) type MakeRoom = Arc<dyn Fn() -> bool + Send + Sync>;
 
 /// Access to one tenant's blobs. Blobs that were written or claimed through a hold stay in the store until it is dropped.
 pub struct Hold {
     pub(crate) part: Arc<TenantStore>,
     make_room: MakeRoom,
     id: u64,
+    /// Number of failed syncs before this hold was created.
+    failed_syncs: u64,
 }
 
 impl Hold {
     pub(crate) fn new(part: Arc<TenantStore>, make_room: MakeRoom) -> Self {
         static NEXT_ID: AtomicU64 = AtomicU64::new(0);
-        Self { part, make_room, id: NEXT_ID.fetch_add(1, Ordering::Relaxed) }
+        let failed_syncs = part.blobs.index.lock().failed_syncs;
+        Self { part, make_room, id: NEXT_ID.fetch_add(1, Ordering::Relaxed), failed_syncs }
+    }
+
+    /// Whether a sync has failed during this hold's life, which may have removed blobs that were written through it.
+    pub(crate) fn has_lost_writes(&self) -> bool {
+        self.part.blobs.index.lock().failed_syncs != self.failed_syncs
+    }
+
+    /// Returns a new hold on the same tenant's blobs.
+    pub(crate) fn sibling(&self) -> Self {
+        Self::new(Arc::clone(&self.part), Arc::clone(&self.make_room))
     }
 
     /// Returns the tenant that owns the blobs.
@@ -63,9 +76,13 @@ impl Hold {
     /// If the store is full or cannot be written.
     pub fn put(&self, digest: Digest, blob: &[u8]) -> Result<(), StoreError> {
         self.claim_blob(digest);
-        match self.cache(digest, blob) {
-            Err(error) if error.is_full() && (self.make_room)() => self.cache(digest, blob),
-            stored => stored,
+        loop {
+            match self.cache(digest, blob) {
+                // Even if this thread frees nothing, another one may just have.
+                Err(error) if error.is_full() && !(self.make_room)() => return self.cache(digest, blob),
+                Err(error) if error.is_full() => {}
+                stored => return stored,
+            }
         }
     }
 
@@ -202,12 +219,21 @@ impl Hold {
         if !causes.is_empty() {
             return Err(StoreError::Unavailable { image, what: missing.place.to_string(), cause: causes.join("; ") });
         }
-        Err(self.damaged(image, format!("{} is corrupt or missing in the store, and no other copy was found", missing.place)))
+        let what = format!("{} is corrupt or missing in the store, and no other copy was found", missing.place);
+        Err(self.record_damage(image, Damage { what, lost: Some(missing.digest) }))
     }
 
-    /// Records that an image is damaged, and returns the error.
+    /// Records that an image is invalid, and returns the error.
     pub(crate) fn damaged(&self, image: Digest, what: String) -> StoreError {
-        self.part.damage.lock().insert(image, what.clone());
+        self.record_damage(image, Damage { what, lost: None })
+    }
+
+    fn record_damage(&self, image: Digest, damage: Damage) -> StoreError {
+        let what = damage.what.clone();
+        // A failed attempt to fetch a manifest leaves no image behind.
+        if self.part.blobs.index.lock().claims.get(&self.id).is_some_and(|claims| claims.image == Some(image)) {
+            self.part.damage.lock().insert(image, damage);
+        }
         StoreError::Damaged { what }
     }
 }

@@ -1,8 +1,9 @@
 //! An image in the store. Its hash pages and extents are read when they are needed.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, OnceLock};
 
+use parking_lot::Mutex;
 use types::{Digest, EXTENT_LEN, EXTENT_SIZE, ExtentIndex, FullName, HashPage, Head, Manifest, Tenant};
 
 use crate::StoreError;
@@ -20,6 +21,8 @@ pub struct StoredImage {
     digest: Digest,
     head: Head,
     pages: Vec<Vec<OnceLock<Arc<HashPage>>>>,
+    /// The pages that were read, by digest. An untrusted head may list one page thousands of times.
+    decoded: Mutex<HashMap<Digest, Arc<HashPage>>>,
 }
 
 impl StoredImage {
@@ -31,7 +34,7 @@ impl StoredImage {
 
     fn new(hold: Hold, digest: Digest, head: Head) -> Self {
         let pages = head.regions.iter().map(|region| region.hash_pages.iter().map(|_| OnceLock::new()).collect()).collect();
-        Self { hold, digest, head, pages }
+        Self { hold, digest, head, pages, decoded: Mutex::default() }
     }
 
     /// Stores a manifest and claims its extents. The image has no name, and may lack extents.
@@ -80,6 +83,15 @@ impl StoredImage {
         Ok(Arc::new(image))
     }
 
+    /// Opens the image again, without the hash pages and claims that this value has accumulated in memory.
+    #[must_use]
+    pub fn reopen(&self) -> Arc<Self> {
+        let hold = self.hold.sibling();
+        // A running collection has either seen this image, or has recorded the claims on all of its blobs.
+        hold.claim_image(self.digest);
+        Arc::new(Self::new(hold, self.digest, self.head.clone()))
+    }
+
     /// Returns the image's digest.
     #[must_use]
     pub fn digest(&self) -> Digest {
@@ -107,7 +119,7 @@ impl StoredImage {
     /// Describes the damage, if a read has found that a blob of the image is lost.
     #[must_use]
     pub fn damage(&self) -> Option<String> {
-        self.hold.part.damage.lock().get(&self.digest).cloned()
+        self.hold.part.damage_of(self.digest)
     }
 
     /// Returns a hash page.
@@ -127,9 +139,13 @@ impl StoredImage {
         if zeros.digest() == digest {
             return Ok(slot.get_or_init(|| zeros));
         }
+        if let Some(page) = self.decoded.lock().get(&digest).filter(|page| page.extents().len() == count as usize) {
+            return Ok(slot.get_or_init(|| Arc::clone(page)));
+        }
         let wanted = Wanted::hash_page(region, number, digest);
         let page = HashPage::decode(&self.hold.read(self.digest, wanted)?, count, digest);
         let page = page.map_err(|error| self.hold.damaged(self.digest, format!("{} is invalid: {error}", wanted.place)))?;
+        self.decoded.lock().insert(digest, Arc::clone(&page));
         Ok(slot.get_or_init(|| page))
     }
 
@@ -216,10 +232,13 @@ impl StoredImage {
     /// # Errors
     /// As [`Hold::read`].
     pub fn missing(&self) -> Result<Vec<Wanted>, StoreError> {
-        let mut missing = Vec::new();
+        let (mut missing, mut seen) = (Vec::new(), HashSet::new());
         for (region, slots) in self.pages.iter().enumerate() {
             for number in 0..slots.len() {
                 let (page, first) = (self.page(region, number)?, HashPage::first_extent(number));
+                if !seen.insert(page.digest()) {
+                    continue;
+                }
                 for position in self.hold.claim_page(page) {
                     let extent = ExtentIndex(first.0 + u32::try_from(position).expect("a position in a hash page"));
                     missing.push(Wanted::extent(region, extent, page.extents()[position]));
@@ -305,9 +324,12 @@ impl StoredImage {
     pub(crate) fn make_durable(&self, is_complete: bool) -> Result<(), StoreError> {
         let blobs = &self.hold.part.blobs;
         let failed_syncs = blobs.index.lock().failed_syncs;
-        let missing = self.missing()?;
-        if let Some(missing) = missing.first().filter(|_| is_complete) {
-            return Err(StoreError::Damaged { what: format!("{} is missing in the store", missing.place) });
+        let path = || self.hold.part.common.directory.path().to_owned();
+        let sync_failed = || StoreError::io("syncing", path(), std::io::Error::other("a concurrent sync failed"));
+        match self.missing()?.first().filter(|_| is_complete) {
+            Some(_) if self.hold.has_lost_writes() => return Err(sync_failed()),
+            Some(missing) => return Err(StoreError::Damaged { what: format!("{} is missing in the store", missing.place) }),
+            None => {}
         }
         // The manifest is in memory now, so parts of it that were found corrupt can be written again.
         self.hold.put(self.digest, &self.head.encode()?)?;
@@ -319,10 +341,11 @@ impl StoredImage {
         }
         blobs.sync()?;
         if blobs.index.lock().failed_syncs != failed_syncs {
-            let path = self.hold.part.common.directory.path().to_owned();
-            return Err(StoreError::io("syncing", path, std::io::Error::other("a concurrent sync failed")));
+            return Err(sync_failed());
         }
-        self.hold.part.damage.lock().remove(&self.digest);
+        if is_complete {
+            self.hold.part.damage.lock().remove(&self.digest);
+        }
         Ok(())
     }
 }

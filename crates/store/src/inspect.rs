@@ -52,7 +52,7 @@ type Owner = Option<usize>;
 impl TenantStore {
     pub(crate) fn usage(&self) -> Result<Usage, StoreError> {
         let damage = |entry: &Entry| match entry.digest {
-            Some(digest) => self.damage.lock().get(&digest).cloned(),
+            Some(digest) => self.damage_of(digest),
             None => Some("the file of the image's name is corrupt".to_owned()),
         };
         let describe = |entry: Entry| ImageUsage { damage: damage(&entry), entry, exclusive_bytes: 0 };
@@ -104,13 +104,14 @@ impl TenantStore {
 
     /// Reads every record, which removes the corrupt ones from the index.
     pub(crate) fn verify_records(&self, scrubbed: &mut Scrubbed) -> Result<(), StoreError> {
-        // A collection would move records, which would then be skipped.
-        let _no_collection = self.collecting.lock();
         let mut records: Vec<_> = self.blobs.index.lock().locations.iter().map(|(key, location)| (*location, *key)).collect();
         records.sort_unstable_by_key(|(location, _)| *location);
-        for (location, key) in records {
+        for (_, key) in records {
+            // A collection may remove or move records meanwhile. It verifies those that it moves.
+            let Some(location) = self.blobs.index.lock().location(key) else { continue };
             scrubbed.checked_bytes += u64::from(location.len);
-            scrubbed.corrupt_records += u64::from(self.blobs.read(key, location)?.is_none());
+            let is_lost = self.blobs.read(key, location)?.is_none() && !self.blobs.index.lock().locations.contains_key(&key);
+            scrubbed.corrupt_records += u64::from(is_lost);
         }
         Ok(())
     }

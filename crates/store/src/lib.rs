@@ -21,6 +21,8 @@ mod directory;
 mod error;
 #[cfg(feature = "testing")]
 pub mod fault;
+#[cfg(feature = "testing")]
+pub mod fuzzing;
 mod hold;
 mod image;
 mod inspect;

@@ -146,7 +146,13 @@ impl Migration {
         failure.map_or(Ok(left), Err)
     }
 
-    fn finish_file(&self, file: &str, tenant: &Tenant, digest: Digest, is_wanted: &dyn Fn() -> bool) -> Result<bool, StoreError> {
+    fn finish_file(
+        &self,
+        file: &str,
+        tenant: &Tenant,
+        digest: Digest,
+        is_wanted: &dyn Fn() -> bool,
+    ) -> Result<bool, StoreError> {
         match self.store.find_image(tenant, digest)? {
             // Copying again would find the same corrupt extent.
             Some(image) if image.damage().is_some() => return Ok(false),
@@ -156,9 +162,17 @@ impl Migration {
                 }
                 tracing::info!(image = %digest, "moved an image file into the store");
             }
-            // The image was removed. Its running children may still read the file.
-            None if self.store.is_held(tenant, digest) => return Ok(false),
             None => {}
+        }
+        // Lock out `adopt`, which may rename another file to this name.
+        let _no_adoption = self.refused.lock();
+        let names = self.store.names_of(tenant, digest);
+        let has_corrupt_name = self.store.entries().iter().any(|entry| entry.name.tenant == *tenant && entry.digest.is_none());
+        // Children of a removed image may still read the file, and a corrupt name may be that of this image.
+        if names.iter().any(|entry| entry.origin.is_some())
+            || names.is_empty() && (self.store.is_held(tenant, digest) || has_corrupt_name)
+        {
+            return Ok(false);
         }
         self.files.0.remove(file)?;
         self.files.0.sync()?;
@@ -170,7 +184,7 @@ impl Migration {
         let opened = self.files.0.writable_file(file).or_else(|_| self.files.0.file(file))?;
         let (layout, metadata) = (Layout::of(image.head()), opened.metadata()?);
         // A file with a second link, such as a backup, must stay whole, and freeing parts of it would gain nothing.
-        let frees_early = metadata.nlink() == 1 && self.files.0.free_bytes()? < metadata.blocks() * 1024;
+        let frees_early = metadata.nlink() == 1 && self.store.free_bytes()? < metadata.blocks() * 1024;
         for batch in image.missing()?.chunks(BATCH) {
             if !is_wanted() {
                 return Ok(false);

@@ -59,7 +59,8 @@ impl Names {
                 directory.remove(&file)?;
             }
             let Some(name) = file.strip_suffix(SUFFIX).and_then(|stem| Name::parse(stem).ok()) else { continue };
-            let bytes = directory.file(&file)?.read_all(FILE_LEN_MAX)?;
+            // An unreadable file counts as corrupt, so that it does not keep the node from starting.
+            let bytes = directory.file(&file).and_then(|file| file.read_all(FILE_LEN_MAX)).unwrap_or_default();
             if let Ok(FormatOnly { format: found @ 2.. }) = serde_json::from_slice(&bytes) {
                 return Err(StoreError::Newer { path: directory.path().join(file), found });
             }
@@ -97,7 +98,6 @@ impl Names {
             return Err(StoreError::NameTaken(entry.name));
         }
         self.write(&entry)?;
-        // From here on the name may survive a crash, so it must protect its image unless it is durably removed.
         self.entries.lock().insert(entry.name.name.clone(), entry.clone());
         self.directory.sync().inspect_err(|_| self.delete(&entry.name).unwrap_or_default())
     }
@@ -136,15 +136,25 @@ impl Names {
 
     fn delete(&self, name: &FullName) -> Result<(), StoreError> {
         self.directory.remove(&file_of(name))?;
-        self.directory.sync()?;
         self.entries.lock().remove(&name.name);
-        Ok(())
+        self.directory.sync()
+    }
+
+    /// Makes all changes durable, including those whose own sync failed.
+    pub(crate) fn sync(&self) -> Result<(), StoreError> {
+        let _one_at_a_time = self.changing.lock();
+        self.directory.sync()
     }
 
     fn write(&self, entry: &Entry) -> Result<(), StoreError> {
         let digest = entry.digest.map(|digest| digest.to_string()).unwrap_or_default();
         let file = NameFile { format: FORMAT, digest, data_bytes: entry.data_bytes, origin: entry.origin.clone() };
-        self.directory.replace(&file_of(&entry.name), &serde_json::to_vec(&file).expect("strings and numbers serialize"))
+        let bytes = serde_json::to_vec(&file).expect("strings and numbers serialize");
+        if bytes.len() > FILE_LEN_MAX {
+            let path = self.directory.path().join(file_of(&entry.name));
+            return Err(StoreError::io("writing", path, std::io::Error::other("the description of the origin is too long")));
+        }
+        self.directory.replace(&file_of(&entry.name), &bytes)
     }
 }
 

@@ -26,6 +26,7 @@ pub struct Wanted {
 pub trait Origin: Send + Sync {
     /// Calls `deliver` with the uncompressed content of each wanted blob of `image` that this origin has. It may deliver other
     /// blobs of the same tenant too, which the store caches. An origin that does not know the image returns `Ok`.
+    /// `deliver` may collect garbage, so it must be called without any lock that [`Origin::keeps`] takes.
     ///
     /// # Errors
     /// A message for users, if the origin may have a wanted blob but could not deliver it.

@@ -74,7 +74,7 @@ impl Store {
             None => Arc::clone(tenants.entry(tenant.clone()).or_insert(TenantStore::open(&self.common, tenant.clone())?)),
         };
         let store = Arc::downgrade(self);
-        Ok(Hold::new(part, Box::new(move || store.upgrade().is_some_and(|store| store.make_room()))))
+        Ok(Hold::new(part, Arc::new(move || store.upgrade().is_some_and(|store| store.make_room()))))
     }
 
     /// Lists the named images of all tenants, sorted by name.
@@ -104,7 +104,7 @@ impl Store {
     /// Describes the damage of an image, if a read or a scrub has found any.
     #[must_use]
     pub fn damage(&self, tenant: &Tenant, image: Digest) -> Option<String> {
-        self.part(tenant)?.damage.lock().get(&image).cloned()
+        self.part(tenant)?.damage_of(image)
     }
 
     /// Opens a named image. This reads only its head.
@@ -216,7 +216,8 @@ impl Store {
     /// Frees garbage, and evicts cached extents that a durable origin keeps. Returns whether the store has shrunk.
     pub fn make_room(&self) -> bool {
         let before = self.used_bytes();
-        let collect = |effort| drop(self.collect(None, effort).inspect_err(|error| tracing::warn!(%error, "cannot free space")));
+        let collect =
+            |effort| drop(self.collect(None, effort).inspect_err(|error| tracing::warn!(%error, "cannot free space")));
         collect(Effort::Evict { bytes: before / EVICTED_SHARE });
         if self.used_bytes() >= before {
             collect(Effort::Full);

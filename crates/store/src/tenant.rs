@@ -37,12 +37,20 @@ pub(crate) struct TenantStore {
     pub(crate) common: Arc<Common>,
     pub(crate) blobs: Arc<Blobs>,
     pub(crate) names: Names,
-    /// Images that lack a blob which no origin has, each with a description.
-    pub(crate) damage: Mutex<HashMap<Digest, String>>,
+    /// Images that lack a blob which no origin had, or that are invalid.
+    pub(crate) damage: Mutex<HashMap<Digest, Damage>>,
     /// Whether a blob may have lost its last reference since the last collection.
     pub(crate) may_have_garbage: AtomicBool,
     /// Held during a collection.
     pub(crate) collecting: Mutex<()>,
+}
+
+/// The damage of an image.
+#[derive(Clone, Debug)]
+pub(crate) struct Damage {
+    pub(crate) what: String,
+    /// The blob that is missing, if that is the damage.
+    pub(crate) lost: Option<Digest>,
 }
 
 impl Common {
@@ -78,6 +86,12 @@ impl TenantStore {
             may_have_garbage: AtomicBool::new(true),
             collecting: Mutex::new(()),
         }))
+    }
+
+    /// Describes an image's damage, unless the lost blob has been stored again.
+    pub(crate) fn damage_of(&self, image: Digest) -> Option<String> {
+        let Damage { what, lost } = self.damage.lock().get(&image).cloned()?;
+        lost.is_none_or(|lost| !self.blobs.contains(lost)).then_some(what)
     }
 
     /// Whether an origin stores an extent durably.

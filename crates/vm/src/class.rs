@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
-use types::{Digest, GuestAddress, MemorySize, RegionKind};
+use types::{Digest, DiskSize, GuestAddress, MemorySize, RegionKind};
 
 /// Start of the gap below 4 GiB that has no guest RAM, because it holds the registers of interrupt controllers and devices.
 const GAP_START: u64 = 3 << 30;
@@ -39,7 +39,7 @@ pub enum Devices {
     /// Console, vsock and random numbers for a Linux guest, and the optional devices below.
     Linux {
         /// The size of the disk, if there is one.
-        disk: Option<MemorySize>,
+        disk: Option<DiskSize>,
         /// Whether there is a network card.
         network: bool,
     },
@@ -101,23 +101,16 @@ impl Class {
 
     /// Size of the disk, if there is one.
     #[must_use]
-    pub fn disk(&self) -> Option<MemorySize> {
+    pub fn disk(&self) -> Option<DiskSize> {
         match self.devices {
             Devices::None => None,
             Devices::Linux { disk, .. } => disk,
         }
     }
 
-    /// Combined size of RAM and disk in bytes, which is the most that a machine of this class can write.
-    #[must_use]
-    pub fn region_bytes(&self) -> u64 {
-        self.memory.bytes() + self.disk().map_or(0, MemorySize::bytes)
-    }
-
-    /// The regions that a machine of this class consists of, and their sizes: RAM by address, then the disk.
+    /// The regions of RAM that a machine of this class maps, by address, and their sizes.
     pub(crate) fn regions(&self) -> Vec<(RegionKind, u64)> {
-        let ram = RamLayout::of(self.memory).regions().map(|(start, len)| (RegionKind::Ram(start), len));
-        ram.chain(self.disk().map(|disk| (RegionKind::Disk(0), disk.bytes()))).collect()
+        RamLayout::of(self.memory).regions().map(|(start, len)| (RegionKind::Ram(start), len)).collect()
     }
 }
 

@@ -1,11 +1,15 @@
 //! Bodies of the fuzz targets in `fuzz/`, whose corpora the tests replay. Each runs a parser of untrusted bytes and checks the
 //! invariants of accepted input.
 
+use std::sync::Arc;
+
 use types::manifest::{decode_hash_page, encode_hash_page, hash_page_digests};
-use types::{CpuProfile, Digest, Head};
+use types::{CpuProfile, Digest, DiskSize, EXTENT_LEN, EXTENT_SIZE, ExtentIndex, HashPage, Head};
 
 use crate::cpu::ImageCpu;
-use crate::image::{Image, check_map, file};
+use crate::disk::protocol::{FAILED, HEADER_LEN, OK, Operation, Request};
+use crate::disk::{Base, Disk, DiskError, Settings, Space, Volume};
+use crate::image::{Image, check_map};
 use crate::state::MachineState;
 use crate::worker::protocol::{self, FromWorker, FromZygote, ToWorker};
 
@@ -42,10 +46,10 @@ pub type Target = (&'static str, fn(&[u8]));
 pub const TARGETS: [Target; 8] = [
     ("head", head),
     ("hash_page", hash_page),
-    ("image_file", image_file),
     ("machine_state", machine_state),
     ("from_worker", from_worker),
     ("to_worker", to_worker),
+    ("disk_request", disk_request),
     ("virtio", virtio),
     ("kernel", kernel),
 ];
@@ -53,8 +57,7 @@ pub const TARGETS: [Target; 8] = [
 /// Fuzzes a manifest head with a matching digest, which an attacker can compute.
 pub fn head(bytes: &[u8]) {
     let Ok(head) = Head::decode(bytes, Digest::of(bytes)) else { return };
-    let encoded = head.encode().expect("a head that decodes is valid");
-    assert_eq!(Head::decode(&encoded, Digest::of(&encoded)).as_ref(), Ok(&head));
+    assert_eq!(head.encode().expect("a head that decodes is valid"), bytes, "saving the image would change its digest");
 }
 
 /// Fuzzes a hash page. The first two bytes are the number of extents.
@@ -65,20 +68,6 @@ pub fn hash_page(bytes: &[u8]) {
     assert_eq!(digests.len(), count as usize);
     assert_eq!(encode_hash_page(&digests), page);
     assert_eq!(hash_page_digests(&digests).len(), digests.len().div_ceil(1024));
-}
-
-/// Fuzzes the metadata of an image file: once as given, and once with the head digest recomputed so that it matches.
-pub fn image_file(bytes: &[u8]) {
-    file::parse(bytes).map(drop).unwrap_or_default();
-    let mut fixed = bytes.to_vec();
-    if fixed.len() > 4096 {
-        let head_len = u32::from_le_bytes([fixed[12], fixed[13], fixed[14], fixed[15]]) as usize;
-        if let Some(frame) = fixed[4096..].get(..head_len) {
-            let digest = Digest::of(frame);
-            fixed[16..48].copy_from_slice(digest.as_bytes());
-            file::parse(&fixed).map(drop).unwrap_or_default();
-        }
-    }
 }
 
 /// Fuzzes messages from a worker, which its guest may have compromised.
@@ -108,6 +97,47 @@ pub fn to_worker(bytes: &[u8]) {
         let cpu = CpuProfile { vendor: String::new(), family: 0, model: 0, cpuid: Digest::of(&[]), tsc_khz: 1 };
         let cpu = ImageCpu::new(cpu, Vec::new(), None);
         Image::received(cpu, wire, Vec::new()).map(drop).unwrap_or_default();
+    }
+}
+
+/// Fuzzes the disk requests of a worker, which its guest may have compromised: `bytes` as one message, and then as a sequence of
+/// headers, to which the data of writes is added.
+pub fn disk_request(bytes: &[u8]) {
+    const LIMIT_BYTES: u64 = 4 * EXTENT_SIZE;
+    let size = DiskSize::from_bytes(DiskSize::STEP).expect("the smallest disk");
+    let space = Space::new(Settings { limit_bytes: Some(LIMIT_BYTES), ..Settings::default() });
+    let mut volume = Volume::new(Disk::new(size, Arc::new(Blank(size))), space);
+    let with_data = |header: &[u8]| {
+        let len = u32::from_le_bytes([header[4], header[5], header[6], header[7]]) as usize;
+        [header, &vec![1; if header[0] == Operation::Write as u8 { len.min(EXTENT_LEN) } else { 0 }]].concat()
+    };
+    // Snapshots make the volume copy its blocks.
+    let (mut response, mut _snapshot) = (Vec::new(), None);
+    for message in std::iter::once(bytes.to_vec()).chain(bytes.chunks_exact(HEADER_LEN).take(32).map(with_data)) {
+        let Some((request, data)) = Request::decode(&message) else { continue };
+        assert_eq!(request.encode(), message[..HEADER_LEN]);
+        if request.operation == Operation::Mark {
+            _snapshot = Some(volume.disk().clone());
+        }
+        let status = if request.execute(data, &mut volume, &mut response).is_ok() { OK } else { FAILED };
+        assert!(response[0] == status && response.len() <= 1 + EXTENT_LEN);
+        assert!(volume.written_bytes() <= LIMIT_BYTES && volume.written_bytes() == volume.disk().written_bytes());
+    }
+}
+
+/// A disk of zeros that has one hash page.
+#[derive(Debug)]
+struct Blank(DiskSize);
+
+impl Base for Blank {
+    fn page(&self, number: usize) -> Result<Arc<HashPage>, DiskError> {
+        assert_eq!(number, 0, "the page is outside the disk");
+        Ok(HashPage::zeros(self.0.extent_count()))
+    }
+
+    fn read(&self, extent: ExtentIndex) -> Result<Option<Vec<u8>>, DiskError> {
+        assert!(extent.0 < self.0.extent_count(), "the extent is outside the disk");
+        Ok(None)
     }
 }
 

@@ -195,7 +195,7 @@ impl Host {
         self.check_bytes(asked.bytes())
     }
 
-    /// Checks that the host can run machines of this class: their RAM and disk fit, and their CPU model is available.
+    /// Checks that the host can run machines of this class: their RAM fits, and their CPU model is available.
     ///
     /// # Errors
     /// If the class needs more memory than the host has, or its CPU model is unavailable.
@@ -208,7 +208,7 @@ impl Host {
         {
             return Err(HostError::UnknownCpu(name));
         }
-        self.check_bytes(class.region_bytes())
+        self.check_bytes(class.memory().bytes())
     }
 
     fn check_bytes(&self, asked_bytes: u64) -> Result<(), HostError> {

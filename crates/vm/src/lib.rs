@@ -7,7 +7,8 @@
 //! | start the first parent | [`shell`] `Shell::build`, [`probe`] `boot`, [`machine`] |
 //! | fork | [`shell`] `Shell::fork`, [`state`] restores what it captured |
 //! | freeze or branch | [`machine::freeze`], `sys::pagemap`, `sys::copier`, [`types::ExtentMap::overlay`] |
-//! | save and load an image | [`image`] `save`, `load`, `file` |
+//! | save and load an image | [`image`] `save`, `load` |
+//! | read or write a disk | [`disk`], `device::virtio::disk` |
 //!
 //! # The life of a machine
 //!
@@ -40,6 +41,7 @@ pub mod bare;
 pub mod class;
 mod cpu;
 pub mod device;
+pub mod disk;
 pub mod ended;
 mod facts;
 #[cfg(feature = "testing")]

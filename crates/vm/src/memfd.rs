@@ -128,7 +128,7 @@ mod tests {
     #[test]
     fn finds_data_extents_and_fills_holes() {
         let memfd = create("test", 64 * EXTENT_SIZE).unwrap();
-        assert_eq!(data_extents(&memfd).unwrap(), []);
+        assert!(data_extents(&memfd).unwrap().is_empty());
         memfd.write_all_at(&[1], 5 * EXTENT_SIZE + 4096).unwrap();
         memfd.write_all_at(&[1], 6 * EXTENT_SIZE).unwrap();
         memfd.write_all_at(&[1], 64 * EXTENT_SIZE - 1).unwrap();

@@ -1,7 +1,9 @@
 //! Errors of the engine.
 
+use store::StoreError;
 use thiserror::Error;
 use types::Reason;
+use types::manifest::HeadError;
 
 /// An error from an engine call.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -64,4 +66,19 @@ pub enum ErrorKind {
     Stopping,
     /// An internal failure in a worker, the zygote or a system call.
     Internal,
+}
+
+impl From<StoreError> for EngineError {
+    fn from(error: StoreError) -> Self {
+        let kind = match &error {
+            StoreError::DiskFull { .. } | StoreError::OverLimit { .. } => ErrorKind::StoreFull,
+            StoreError::Io { .. } | StoreError::Newer { .. } => ErrorKind::Store,
+            StoreError::UnknownName(_) => ErrorKind::UnknownImage,
+            StoreError::NameTaken(_) => ErrorKind::NameTaken,
+            StoreError::Unavailable { .. } => ErrorKind::SourceLost,
+            StoreError::Head(HeadError::UnknownVersion { .. }) => ErrorKind::BadImage,
+            StoreError::Damaged { .. } | StoreError::Head(_) => ErrorKind::Damaged,
+        };
+        Self { kind, message: error.to_string(), remedy: error.remedy().to_owned() }
+    }
 }

@@ -31,7 +31,7 @@ pub struct BuildOrder {
     /// The CPU model that the guest sees.
     pub cpu_model: ModelChoice,
     /// Disk size; `None` uses the size of the file system.
-    pub disk: Option<MemorySize>,
+    pub disk: Option<types::DiskSize>,
     /// Whether the network interface is connected during the warm-up.
     pub network: bool,
     /// Added to the kernel's command line.
@@ -138,12 +138,12 @@ pub fn set_address(parent: &dyn Parent, link: Link, deadline: Duration) -> Resul
 ///
 /// # Errors
 /// [`EngineError`] if a command fails or the guest is not ready in time.
-pub fn warm_up(parent: &dyn Parent, order: &BuildOrder) -> Result<(), EngineError> {
-    let WarmUp { of_image, command, program, ready, main } = &order.warm;
+pub fn warm_up(parent: &dyn Parent, warm: &WarmUp, deadline: Duration) -> Result<(), EngineError> {
+    let WarmUp { of_image, command, program, ready, main } = warm;
     if let Some(of_image) = of_image {
         // Older agents cannot store the container image's default user and working directory, so ignore their refusal. A later
         // request that needs these defaults reports an error.
-        with_agent(parent, "describing the image", order.deadline, |client| match client.revision()? {
+        with_agent(parent, "describing the image", deadline, |client| match client.revision()? {
             ..REVISION_LONG => Ok(()),
             REVISION_LONG.. => client.request_done(&ToAgent::Image(of_image.clone())),
         })?;
@@ -151,7 +151,7 @@ pub fn warm_up(parent: &dyn Parent, order: &BuildOrder) -> Result<(), EngineErro
     let mut servers = Vec::new();
     if let Some(command) = command {
         let is_left_running = ready.is_some();
-        servers.extend(run(parent, "warming up", &shell(command, is_left_running), order.deadline)?);
+        servers.extend(run(parent, "warming up", &shell(command, is_left_running), deadline)?);
     }
     if let Some(program) = program {
         let program = Exec { is_detached: true, ..program.clone() };
@@ -160,15 +160,15 @@ pub fn warm_up(parent: &dyn Parent, order: &BuildOrder) -> Result<(), EngineErro
             remedy: "specify another command with --warm or --main".to_owned(),
             ..error
         };
-        servers.extend(run(parent, "starting the program", &program, order.deadline).map_err(not_started)?);
+        servers.extend(run(parent, "starting the program", &program, deadline).map_err(not_started)?);
     }
     if let Some(main) = main {
         let program = shell(main, false);
-        with_agent(parent, "starting the main process", order.deadline, |client| {
+        with_agent(parent, "starting the main process", deadline, |client| {
             client.request_done(&ToAgent::StartMain(program.clone()))
         })?;
     }
-    ready.as_ref().map_or(Ok(()), |ready| wait_until_ready(parent, ready, &servers, order.deadline))
+    ready.as_ref().map_or(Ok(()), |ready| wait_until_ready(parent, ready, &servers, deadline))
 }
 
 /// Repeats the readiness check until it succeeds, the deadline passes, or a program that was left running fails.

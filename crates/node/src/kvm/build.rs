@@ -9,10 +9,11 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use agent::protocol::{GROW_ROOT, PORT};
-use types::{MachineId, MemorySize, Tenant};
+use types::{DiskSize, EXTENT_LEN, EXTENT_SIZE, ExtentIndex, MachineId, Tenant};
 use uuid::Uuid;
 use vm::Class;
 use vm::class::Devices;
+use vm::disk::{Base, Disk, Importer};
 use vm::image::Image;
 use vm::linux::{self, Kernel};
 use vm::pool::Jailed;
@@ -26,8 +27,6 @@ use crate::guest::{ended_error, guest_error};
 use crate::nat::Rules;
 use api::wire::ModelChoice;
 
-/// Size of the copy buffer.
-const CHUNK_BYTES: usize = 1 << 20;
 /// Offset of the ext4 magic number (Documentation/filesystems/ext4, super block).
 const EXT4_MAGIC_AT: u64 = 1024 + 0x38;
 const EXT4_MAGIC: [u8; 2] = [0x53, 0xEF];
@@ -46,7 +45,8 @@ impl KvmEngine {
         let class = self.class_of(order, &rootfs)?;
         self.check_memory(class, 1)?;
         let memory = linux::memory(class).map_err(|error| linux_error(&order.kernel, &error))?;
-        copy_root(&rootfs, memory.last().expect("the disk is the last region"), &order.rootfs)?;
+        let size = class.disk().expect("a template has a disk");
+        let disk = Disk::new(size, import_root(&rootfs, Importer::new(self.store.hold(tenant)?, size), size, &order.rootfs)?);
         let (kernel, initrd) = (open("kernel", &order.kernel)?, open("initrd", &order.initrd)?);
         let mut command_line = linux::base_command_line(class, self.pool.host().emulates_ring_0());
         if order.disk.is_some() {
@@ -69,7 +69,7 @@ impl KvmEngine {
         progress(Stage::Boot);
         let began = Instant::now();
         let id = MachineId::from_uuid(Uuid::now_v7());
-        let parent = self.pool.boot_linux(class, id, memory, start).map_err(pool_error)?;
+        let parent = self.pool.boot_linux(class, id, memory, Some(disk), start).map_err(pool_error)?;
         template::wait_for_agent(&parent, order.deadline)?;
         if let Some((tap, link)) = &link {
             parent.plug(tap).map_err(pool_error)?;
@@ -79,7 +79,7 @@ impl KvmEngine {
 
         progress(Stage::Warm);
         let began = Instant::now();
-        template::warm_up(&parent, order)?;
+        template::warm_up(&parent, &order.warm, order.deadline)?;
         times.push(StageTime { stage: Stage::Warm, took: began.elapsed() });
 
         progress(Stage::Gate);
@@ -96,7 +96,7 @@ impl KvmEngine {
         progress(Stage::Record);
         let began = Instant::now();
         self.record(&image)?;
-        let facts = self.keep(KnownImage { image, tenant: tenant.clone(), pattern_pages: None })?;
+        let facts = self.keep(KnownImage::new(image, tenant.clone(), None))?;
         times.push(StageTime { stage: Stage::Record, took: began.elapsed() });
         Ok((facts, times))
     }
@@ -123,15 +123,15 @@ impl KvmEngine {
     fn class_of(&self, order: &BuildOrder, rootfs: &File) -> Result<Class, EngineError> {
         let unfit = |message: String, remedy: &str| EngineError { kind: ErrorKind::Unfit, message, remedy: remedy.to_owned() };
         let bytes = rootfs.metadata().map_err(|error| failed("reading the root file system", &error))?.len();
-        let least = bytes.div_ceil(MemorySize::STEP) * MemorySize::STEP;
+        let least = bytes.div_ceil(DiskSize::STEP) * DiskSize::STEP;
         let disk = match order.disk {
             Some(disk) if disk.bytes() < bytes => {
                 let message = format!("the root file system ({bytes} bytes) does not fit on a disk of {disk}");
                 return Err(unfit(message, "request a larger disk, or omit the disk size"));
             }
             Some(disk) => disk,
-            None => MemorySize::from_bytes(least)
-                .map_err(|error| unfit(format!("invalid disk size: {error}"), "use a root file system of 2 MiB to 32 GiB"))?,
+            None => DiskSize::from_bytes(least)
+                .map_err(|error| unfit(format!("invalid disk size: {error}"), "use a root file system of 2 MiB to 256 GiB"))?,
         };
         let devices = Devices::Linux { disk: Some(disk), network: true };
         let class = Class::with_devices(order.memory, order.vcpus, devices)
@@ -177,8 +177,8 @@ fn open(what: &str, path: &Path) -> Result<File, EngineError> {
     if is_file { Ok(file) } else { Err(refused(format!("the {what} {} is not a regular file", path.display()))) }
 }
 
-/// Copies the file system to the start of the disk, leaving zero pages as holes.
-fn copy_root(from: &File, to: &File, path: &Path) -> Result<(), EngineError> {
+/// Puts a file system into the store as the start of a disk of this size.
+fn import_root(from: &File, mut importer: Importer, size: DiskSize, path: &Path) -> Result<Arc<dyn Base>, EngineError> {
     let mut magic = [0; 2];
     if from.read_exact_at(&mut magic, EXT4_MAGIC_AT).is_err() || magic != EXT4_MAGIC {
         return Err(EngineError {
@@ -188,25 +188,24 @@ fn copy_root(from: &File, to: &File, path: &Path) -> Result<(), EngineError> {
                 .to_owned(),
         });
     }
-    let mut buffer = vec![0; CHUNK_BYTES];
-    let mut at = 0;
+    let unreadable = |error: io::Error| failed("reading the root file system", &error);
+    let len = from.metadata().map_err(unreadable)?.len().min(size.bytes());
+    let (mut buffer, mut at) = (Box::new([0; EXTENT_LEN]), 0);
     loop {
         // Skip holes. If the file system does not support `SEEK_DATA`, read everything.
         match rustix::fs::seek(from, rustix::fs::SeekFrom::Data(at)) {
-            Ok(data) => at = at.max(data - data % 4096),
-            Err(rustix::io::Errno::NXIO) => return Ok(()),
+            Ok(data) => at = at.max(data - data % EXTENT_SIZE),
+            Err(rustix::io::Errno::NXIO) => at = len,
             Err(_) => {}
         }
-        let count = from.read_at(&mut buffer, at).map_err(|error| failed("reading the root file system", &error))?;
-        if count == 0 {
-            return Ok(());
+        if at >= len {
+            return Ok(importer.finish());
         }
-        for (page, bytes) in (0u64..).zip(buffer[..count].chunks(4096)) {
-            if bytes.iter().any(|byte| *byte != 0) {
-                to.write_all_at(bytes, at + page * 4096).map_err(|error| failed("writing the guest's disk", &error))?;
-            }
-        }
-        at += count as u64;
+        let (content, rest) = buffer.split_at_mut(usize::try_from(len - at).map_or(EXTENT_LEN, |left| left.min(EXTENT_LEN)));
+        from.read_exact_at(content, at).map_err(unreadable)?;
+        rest.fill(0);
+        importer.add(ExtentIndex(u32::try_from(at / EXTENT_SIZE).expect("an extent of the disk")), &buffer)?;
+        at += EXTENT_SIZE;
     }
 }
 

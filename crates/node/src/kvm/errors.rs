@@ -1,15 +1,17 @@
 //! Converts errors from `vm` and the store into engine errors.
 
 use rustix::io::Errno;
+use store::StoreError;
+use store::archive::ArchiveError;
 use types::manifest::HeadError;
-use types::{FullName, ImageId, MachineId, NodeId};
+use types::{ImageId, MachineId};
+use vm::disk::DiskError;
 use vm::host_image::AwaitError;
-use vm::image::load::LoadErrorKind;
-use vm::image::{LoadError, SaveError};
+use vm::image::SaveError;
 use vm::pool::PoolError;
 
 use super::super::engine::{Ended, EngineError, ErrorKind};
-use crate::cpu::foreign_cpu;
+pub(super) use crate::cpu::load_error;
 
 pub(super) fn convert_exit(ended: vm::Ended) -> Ended {
     Ended { reason: ended.reason, detail: ended.detail }
@@ -30,42 +32,27 @@ pub(super) fn pool_error(error: PoolError) -> EngineError {
     EngineError { kind, message: error.to_string(), remedy: error.remedy().to_owned() }
 }
 
-pub(super) fn store_error(step: &str, error: Errno) -> EngineError {
-    let message = format!("{step} failed: {error}");
-    EngineError { kind: ErrorKind::Store, message, remedy: "check the disk that holds the node's data directory".to_owned() }
-}
-
-pub(super) fn save_error(error: &SaveError) -> EngineError {
+pub(super) fn save_error(error: SaveError) -> EngineError {
     let kind = match error {
-        SaveError::Full { .. } => ErrorKind::StoreFull,
-        SaveError::Io { .. } => ErrorKind::Store,
+        SaveError::Store(error) => return error.into(),
         SaveError::Memory { .. } => ErrorKind::Exhausted,
+        SaveError::Disk(DiskError::Unavailable(_)) => ErrorKind::SourceLost,
+        SaveError::Disk(_) => ErrorKind::Store,
         SaveError::Unsettled => ErrorKind::NotSettled,
-        _ => ErrorKind::BadImage,
+        SaveError::Head(_) | SaveError::Manifest(_) => ErrorKind::BadImage,
     };
     EngineError { kind, message: error.to_string(), remedy: error.remedy().to_owned() }
 }
 
-/// Returns the error for an image that could not be loaded. `node` is this node.
-pub(super) fn load_error(error: &LoadError, name: &FullName, node: NodeId) -> EngineError {
-    let kind = match error.kind.as_ref() {
-        LoadErrorKind::ForeignCpu(foreign) => return foreign_cpu(name, foreign, node),
-        LoadErrorKind::Open(source) if source.kind() == std::io::ErrorKind::NotFound => return unknown_name(name),
-        LoadErrorKind::Open(_) | LoadErrorKind::Read(_) => ErrorKind::Store,
-        LoadErrorKind::Memory(_) | LoadErrorKind::NoRoom { .. } => ErrorKind::Exhausted,
-        LoadErrorKind::Head(HeadError::UnknownVersion { .. }) => ErrorKind::BadImage,
-        LoadErrorKind::NotAnImage
-        | LoadErrorKind::DamagedPreamble
-        | LoadErrorKind::Length { .. }
-        | LoadErrorKind::Head(_)
-        | LoadErrorKind::Layout(_)
-        | LoadErrorKind::VcpuCount { .. }
-        | LoadErrorKind::HashPage { .. }
-        | LoadErrorKind::Extent { .. }
-        | LoadErrorKind::Manifest(_)
-        | LoadErrorKind::Extents(_)
-        | LoadErrorKind::Missing { .. } => ErrorKind::Damaged,
-        _ => ErrorKind::BadImage,
+pub(super) fn archive_error(error: &ArchiveError) -> EngineError {
+    let kind = match error {
+        ArchiveError::Store(error) if error.is_full() => ErrorKind::StoreFull,
+        ArchiveError::Store(StoreError::NameTaken(_)) => ErrorKind::NameTaken,
+        ArchiveError::Store(_) => ErrorKind::Store,
+        ArchiveError::UnknownVersion { .. }
+        | ArchiveError::Head(HeadError::UnknownVersion { .. })
+        | ArchiveError::Read { .. } => ErrorKind::BadImage,
+        _ => ErrorKind::Damaged,
     };
     EngineError { kind, message: error.to_string(), remedy: error.remedy().to_owned() }
 }
@@ -88,15 +75,11 @@ pub(super) fn unknown_image(image: ImageId) -> EngineError {
     EngineError { kind: ErrorKind::UnknownImage, message, remedy: "`farfork image ls` lists images".to_owned() }
 }
 
-pub(super) fn unknown_name(name: &FullName) -> EngineError {
-    let message = format!("image {name} not found in the store");
-    EngineError { kind: ErrorKind::UnknownImage, message, remedy: "`farfork image ls` lists images".to_owned() }
-}
-
 #[cfg(test)]
 mod tests {
-    use types::{CpuProfile, Digest};
+    use types::{CpuProfile, Digest, FullName, NodeId};
     use uuid::Uuid;
+    use vm::image::LoadError;
 
     use super::*;
 
@@ -106,7 +89,8 @@ mod tests {
             |model, tsc_khz| CpuProfile { vendor: "GenuineIntel".into(), family: 6, model, cpuid: Digest::of(&[]), tsc_khz };
         let (hardware, software) = (cpu(143, 2_000_000), cpu(26, 1_000_000));
         let (node, name) = (NodeId::from_uuid(Uuid::from_u128(7)), FullName::parse("py").unwrap());
-        let error = foreign_cpu(&name, &software.check_resumable_on(&hardware).unwrap_err(), node);
+        let error =
+            load_error(LoadError::ForeignCpu(Box::new(software.check_resumable_on(&hardware).unwrap_err())), &name, node);
         assert_eq!(error.kind, ErrorKind::ForeignCpu);
         for part in ["py", "software CPU", "family 6 model 143", &node.to_string()] {
             assert!(error.message.contains(part), "{error}");

@@ -17,7 +17,7 @@ impl KvmEngine {
     pub(super) fn measure_images(&self, ids: &[ImageId]) -> u64 {
         // Borrow under the lock: cloning the `Arc` would make an image appear to be in use.
         let state = self.lock();
-        let named = ids.iter().filter_map(|id| state.images.get(id)).map(|known| &known.image);
+        let named = ids.iter().filter_map(|id| state.images.get(id)?.open.as_ref());
         let bases = state.machines.values().filter_map(|machine| match machine {
             Machine::Running(running) => Some(&running.base),
             Machine::Gone { .. } => None,

@@ -3,24 +3,25 @@
 mod build;
 mod errors;
 mod groups;
+mod images;
 mod links;
+mod maintenance;
 mod memory;
-mod move_images;
 mod remote;
-mod store;
+mod saved;
+mod table;
 
 use std::collections::HashMap;
 use std::ffi::OsString;
-use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
+use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
-use rustix::fs::AtFlags;
-use rustix::io::Errno;
-use types::{CpuProfile, Digest, FullName, ImageId, MachineId, NodeId, PageIndex, Tenant};
-use uuid::Uuid;
+use store::Limits;
+use store::migrate::Migration;
+use types::{CpuProfile, ImageId, MachineId, NodeId, PageIndex, Tenant};
 use vm::class::Devices;
 use vm::image::Image;
 use vm::pool::{Jailed, PoolError, Settings};
@@ -30,22 +31,22 @@ use vm::{Class, Pool};
 use super::cpu::CpuChoice;
 use super::data::DataDirectory;
 use super::engine::{
-    Ended, Engine, EngineError, ErrorKind, ForkOptions, ForkStages, Forked, FreezeFacts, Guest, ImageFacts, Images, Machines,
-    OpenOrder, PoolFacts, Proof, Residency, Usage,
+    Ended, Engine, EngineError, ErrorKind, ForkOptions, ForkStages, Forked, FreezeFacts, ImageFacts, Machines, PoolFacts,
+    Proof, Usage,
 };
 use super::guest::network::Link;
-use super::guest::template::{BuildOrder, Stage, StageTime};
 use super::nat::{Nat, Rules};
 use super::network::NetworkSettings;
 use super::offer::ImageServer;
-use super::pager::Pager;
-use super::pager::RESERVE_BYTES;
+use super::pager::{Pager, PeerOrigin, RESERVE_BYTES};
 use super::quic::Credentials;
-use errors::{convert_exit, pool_error, save_error, store_error, unknown_image, unknown_machine, wrong_proof};
+use super::storage::StorageSettings;
+use errors::{convert_exit, pool_error, unknown_machine, wrong_proof};
 pub use groups::remove_groups;
 use links::Links;
-use move_images::file_name;
+use maintenance::Maintenance;
 use remote::Hasher;
+use table::{Cache, KnownImage};
 
 /// The `epoch` argument that is passed to the probe guest's commands for writing and verifying its test pattern. Both must use
 /// the same value.
@@ -59,11 +60,15 @@ pub fn open(
     data: &DataDirectory,
     cpu: CpuChoice,
     network: &NetworkSettings,
+    storage: &StorageSettings,
     credentials: &Credentials,
 ) -> Result<(Arc<dyn Engine>, Arc<ImageServer>), EngineError> {
     let host_error = |message: String, remedy: &str| EngineError { kind: ErrorKind::Host, message, remedy: remedy.to_owned() };
     let host = cpu.open().map_err(|error| host_error(error.to_string(), error.remedy()))?;
-    move_images::learn_cpus(&host, data.images());
+    let reserve_bytes = saved::reserve_bytes(data.path());
+    let store = store::Store::open(data.path(), Limits { size_bytes: storage.store_limit_bytes, reserve_bytes })?;
+    let migration = Arc::new(Migration::open(&store, &data.images())?);
+    saved::learn_cpus(&host, &store);
     let mut settings = Settings::new("/proc/self/exe", [OsString::from("zygote")]);
     settings.groups = groups::open(data);
     if !vm::jail::has_landlock() {
@@ -72,31 +77,34 @@ pub fn open(
             "Landlock is unavailable: workers run without it"
         );
     }
-    let store = data
-        .images()
-        .try_clone_to_owned()
-        .map_err(|error| host_error(format!("duplicating a file descriptor failed: {error}"), "raise ulimit -n"))?;
-    move_images::remove_partial_imports(&store).map_err(|error| store_error("removing an incomplete import", error))?;
+    // Machines leave more space than the store does, so that a machine can still be paused after others have filled the disk.
+    let (directory, limit_bytes) = (data.path().to_owned(), storage.machine_disk_bytes);
+    settings.disks = vm::disk::Settings { directory, reserve_bytes: 2 * reserve_bytes, limit_bytes };
     settings.page_timeout = network.page_deadline;
     let pool = Pool::open(host, settings).map_err(|error| EngineError { kind: ErrorKind::Host, ..pool_error(error) })?;
     let (pool, state) = (Arc::new(pool), Arc::<Mutex<State>>::default());
-    let (pager, offers) = remote::start(network, credentials, &pool, &state)?;
+    let (pager, offers) = remote::start(network, credentials, &pool, &store, &state)?;
+    let peers = Arc::new(PeerOrigin::new(pager.handle()));
+    store.add_origin(Arc::clone(&peers) as _);
+    let cache = Arc::new(Cache { state: Arc::clone(&state), store: Arc::clone(&store), pager: pager.handle() });
+    let maintenance = Maintenance::start(&cache, &migration, storage.image_idle_timeout)?;
     let hasher = network.listen.map(|_| Hasher::start()).transpose()?;
     let links = network.guests.map(|guests| Links::open(guests, network.nat.as_ref())).transpose()?;
     let node = credentials.identity.node();
-    Ok((Arc::new(KvmEngine { node, pool, store, saving: Mutex::new(()), state, pager, hasher, links }), offers))
+    Ok((Arc::new(KvmEngine { node, pool, store, migration, peers, state, pager, cache, maintenance, hasher, links }), offers))
 }
 
 struct KvmEngine {
     node: NodeId,
     pool: Arc<Pool>,
-    store: OwnedFd,
-    /// Serializes saves, so that a name stays unused between the check and the write.
-    saving: Mutex<()>,
+    store: Arc<store::Store>,
+    migration: Arc<Migration>,
+    peers: Arc<PeerOrigin>,
     state: Arc<Mutex<State>>,
     pager: Pager,
-    /// Hashes images in the background, because other nodes request images by digest. `None` if this node does not listen for
-    /// other nodes.
+    cache: Arc<Cache>,
+    maintenance: Maintenance,
+    /// Hashes images in the background if this node listens, because other nodes request images by digest.
     hasher: Option<Hasher>,
     links: Option<Links>,
 }
@@ -127,22 +135,9 @@ struct Running {
     pattern_pages: Option<u64>,
 }
 
-#[derive(Clone)]
-struct KnownImage {
-    image: Arc<Image>,
-    tenant: Tenant,
-    /// If a built-in guest wrote a test pattern, the number of pages that hold it, counted from the start of the guest's work
-    /// area.
-    pattern_pages: Option<u64>,
-}
-
 impl KvmEngine {
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock()
-    }
-
-    fn known(&self, image: ImageId) -> Result<KnownImage, EngineError> {
-        self.lock().images.get(&image).cloned().ok_or_else(|| unknown_image(image))
     }
 
     fn running(&self, machine: MachineId) -> Result<Running, EngineError> {
@@ -157,32 +152,15 @@ impl KvmEngine {
         }
     }
 
-    fn keep(&self, known: KnownImage) -> Result<ImageFacts, EngineError> {
-        let facts = facts(&known)?;
-        if let Some(hasher) = &self.hasher {
-            hasher.hash(&known.image);
-        }
-        self.lock().images.insert(facts.id, known);
-        Ok(facts)
-    }
-
-    /// Checks that a name is unused in the store. The result only holds while `saving` is locked.
-    fn check_free(&self, name: &FullName) -> Result<(), EngineError> {
-        match rustix::fs::statat(&self.store, file_name(name), AtFlags::SYMLINK_NOFOLLOW) {
-            Err(Errno::NOENT) => Ok(()),
-            Ok(_) => Err(EngineError {
-                kind: ErrorKind::NameTaken,
-                message: format!("image {name} already exists in the store"),
-                remedy: "choose another name, or remove the existing image (farfork image rm)".to_owned(),
-            }),
-            Err(error) => Err(store_error("checking whether the name exists", error)),
-        }
-    }
-
     /// Rejects a fork whose children would not fit into the host's memory even if they never wrote a page.
     fn check_memory(&self, class: Class, count: usize) -> Result<(), EngineError> {
         let available = vm::host::available_memory().unwrap_or(u64::MAX);
         let needed = RESERVE_BYTES + vm::pool::machine_cost_bytes(class) * u64::try_from(count).unwrap_or(u64::MAX);
+        if needed <= available {
+            return Ok(());
+        }
+        self.cache.release(needed - available, Duration::ZERO);
+        let available = vm::host::available_memory().unwrap_or(u64::MAX);
         if needed <= available {
             return Ok(());
         }
@@ -222,13 +200,13 @@ impl Machines for KvmEngine {
     }
 
     fn fork(&self, image: ImageId, ids: &[MachineId], options: ForkOptions) -> Vec<Result<Forked, EngineError>> {
-        let known = self.known(image).and_then(|known| self.check_memory(known.image.class(), ids.len()).map(|()| known));
-        let known = match known {
-            Ok(known) => known,
+        let (known, base) = match self.open_for_fork(image, ids.len()) {
+            Ok(opened) => opened,
             Err(error) => return ids.iter().map(|_| Err(error.clone())).collect(),
         };
         let options = vm::pool::ForkOptions { limit_bytes: options.limit_bytes };
-        let outcomes = self.pool.fork(&known.image, ids, options);
+        let outcomes = self.pool.fork(&base, ids, options);
+        self.fill_if_hot(&known, &base);
         let mut state = self.lock();
         let keep = |(outcome, id): (Result<_, PoolError>, &MachineId)| {
             let (jailed, times): (Jailed, vm::pool::ForkTimes) = outcome.map_err(pool_error)?;
@@ -240,7 +218,7 @@ impl Machines for KvmEngine {
                     Machine::Running(Running {
                         jailed: Arc::new(jailed),
                         image,
-                        base: Arc::clone(&known.image),
+                        base: Arc::clone(&base),
                         tenant,
                         pattern_pages,
                     })
@@ -263,7 +241,7 @@ impl Machines for KvmEngine {
     fn freeze(&self, machine: MachineId) -> Result<(ImageFacts, FreezeFacts), EngineError> {
         let Running { jailed, tenant, pattern_pages, .. } = self.running(machine)?;
         let frozen = jailed.freeze().map_err(pool_error)?;
-        let facts = self.keep(KnownImage { image: frozen.image, tenant, pattern_pages })?;
+        let facts = self.keep(KnownImage::new(frozen.image, tenant, pattern_pages))?;
         let report = frozen.report;
         let freeze = FreezeFacts {
             stall: report.stall,
@@ -373,71 +351,6 @@ impl Machines for KvmEngine {
     }
 }
 
-impl Images for KvmEngine {
-    fn prepare(&self, guest: Guest, class: Class, tenant: &Tenant) -> Result<ImageFacts, EngineError> {
-        let Guest::Probe = guest;
-        self.pool.host().check_class(class).map_err(|error| EngineError {
-            kind: ErrorKind::Unfit,
-            message: error.to_string(),
-            remedy: error.remedy().to_owned(),
-        })?;
-        self.check_memory(class, 1)?;
-        let count = probe::work_pages(class.memory()).min(class.memory().bytes() / types::PAGE_SIZE / 4);
-        let parent = self.pool.boot_probe(class, MachineId::from_uuid(Uuid::now_v7())).map_err(pool_error)?;
-        let fill = Command::Fill { first: probe::first_work_page(), count, epoch: EPOCH };
-        let [filled, ..] = parent.call(0, fill).map_err(pool_error)?;
-        if filled != count {
-            return Err(wrong_proof(format!("the parent wrote {filled} of {count} pages")));
-        }
-        let image = parent.freeze().map_err(pool_error)?.image;
-        self.keep(KnownImage { image, tenant: tenant.clone(), pattern_pages: Some(count) })
-    }
-
-    fn build(
-        &self,
-        order: &BuildOrder,
-        tenant: &Tenant,
-        progress: &mut dyn FnMut(Stage),
-    ) -> Result<(ImageFacts, Vec<StageTime>), EngineError> {
-        self.build_template(order, tenant, progress)
-    }
-
-    fn open(&self, order: &OpenOrder) -> Result<ImageFacts, EngineError> {
-        self.open_remote(order)
-    }
-
-    fn digest(&self, image: ImageId) -> Result<Digest, EngineError> {
-        let image = self.known(image)?.image;
-        remote::hash(&image).map_err(|error| save_error(&error))?;
-        Ok(image.digest().expect("an image with a manifest has a digest"))
-    }
-
-    fn residency(&self, image: ImageId) -> Result<Residency, EngineError> {
-        self.residency_of(image)
-    }
-
-    fn data_bytes(&self, image: ImageId) -> Result<u64, EngineError> {
-        self.data_bytes_of(image)
-    }
-
-    fn image(&self, image: ImageId) -> Result<ImageFacts, EngineError> {
-        facts(&self.known(image)?)
-    }
-
-    fn resident_bytes(&self, images: &[ImageId]) -> u64 {
-        self.measure_images(images)
-    }
-
-    fn is_in_use(&self, image: ImageId) -> bool {
-        self.lock().images.get(&image).is_some_and(|known| remote::is_in_use(&known.image))
-    }
-
-    fn forget(&self, image: ImageId) -> Result<(), EngineError> {
-        let removed = self.lock().images.remove(&image);
-        removed.map(drop).ok_or_else(|| unknown_image(image))
-    }
-}
-
 impl Engine for KvmEngine {
     fn cpu(&self) -> CpuProfile {
         self.pool.host().cpu().clone()
@@ -458,6 +371,7 @@ impl Engine for KvmEngine {
     }
 
     fn stop(&self) {
+        self.maintenance.stop();
         self.lock().machines.clear();
         self.pool.stop();
         self.pager.stop();
@@ -466,26 +380,4 @@ impl Engine for KvmEngine {
         }
         self.lock().images.clear();
     }
-}
-
-fn facts(known: &KnownImage) -> Result<ImageFacts, EngineError> {
-    let image = &known.image;
-    let bytes = |bytes: std::io::Result<u64>| {
-        bytes.map_err(|error| EngineError {
-            kind: ErrorKind::Internal,
-            message: format!("cannot read the size of image {}: {error}", image.id()),
-            remedy: "check the kernel log for the cause".to_owned(),
-        })
-    };
-    Ok(ImageFacts {
-        id: image.id(),
-        digest: image.digest(),
-        tenant: known.tenant.clone(),
-        class: image.class(),
-        depth: image.depth(),
-        own_bytes: bytes(image.own_bytes())?,
-        stored_bytes: bytes(image.stored_bytes())?,
-        verifiable: known.pattern_pages.is_some(),
-        cpu: image.cpu().clone(),
-    })
 }

@@ -5,7 +5,7 @@ use metrics::{describe_counter, describe_gauge, describe_histogram};
 use super::{
     CERTIFICATE_EXPIRES, CONNECTIONS, CPU, ENDS, FAILURES, FAULT, FORK_FIRST, FORK_READY, FORK_STAGE, FORKS, FREEZE_STALL,
     HEDGES, HOST_IMAGES, IMAGES, JOBS, KILLS, MACHINES, NODES, OPEN, PAGE_BYTES, POISONED, QUARANTINES, QUORUM, READ_LEASES,
-    REFUSED_PEERS, REQUESTS, SHELLS, TASK_ENDS, TASKS, USER_CONNECTIONS,
+    REFUSED_PEERS, REQUESTS, SHELLS, STORE_BYTES, STORE_CORRUPT, TASK_ENDS, TASKS, USER_CONNECTIONS,
 };
 
 /// Registers the description of each metric with the recorder.
@@ -62,6 +62,8 @@ pub fn describe() {
         "Active read leases, which allow a node to read an image from another. `state`: `granted` to other nodes, or \
          `held` by this node"
     );
+    describe_gauge!(STORE_BYTES, "Size of the image store's packs in bytes, including garbage");
+    describe_counter!(STORE_CORRUPT, "Corrupt or unreadable records that were found in the image store");
     describe_gauge!(HOST_IMAGES, "Images opened from other nodes. `state`: `arriving`, `settled` (fully resident) or `failed`");
     describe_counter!(
         QUARANTINES,

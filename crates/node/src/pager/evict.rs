@@ -8,6 +8,7 @@ use std::time::Duration;
 use pages::transfer::ExtentId;
 use types::{EXTENT_SIZE, ExtentIndex, Reason};
 
+use super::Shared;
 use super::fetch::Fetch;
 
 /// Delay before retrying eviction after it found nothing to evict.
@@ -16,6 +17,18 @@ const EVICTION_BACKOFF: Duration = Duration::from_secs(1);
 const KILL_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of extents evicted at once.
 const BATCH: usize = 256;
+
+/// Evicts about `bytes` from stored images, largest first. Their extents can be read again without another node.
+pub(super) fn free(shared: &Shared, bytes: u64) {
+    let mut left = usize::try_from(bytes.div_ceil(EXTENT_SIZE)).unwrap_or(usize::MAX);
+    for fetch in shared.largest().iter().filter(|fetch| fetch.host_image.stored().is_some()) {
+        if left == 0 {
+            return;
+        }
+        fetch.pressure.short_since.set(Some(shared.now()));
+        left -= fetch.evict(left);
+    }
+}
 
 impl Fetch {
     /// Evicts extents if the images exceed their memory budget.
@@ -40,6 +53,11 @@ impl Fetch {
     /// Resumes the background fetch (streaming) once the whole image fits into the memory budget. Resuming earlier would fetch
     /// extents only to evict them.
     pub(super) fn stream_if_room(self: &Rc<Self>) {
+        let has_space = || self.shared.library.store().free_bytes().is_ok_and(|free| free > BATCH as u64 * EXTENT_SIZE);
+        if self.state.borrow_mut().store_error.take_if(|_| has_space()).is_some() && !self.pressure.is_short.get() {
+            self.state.borrow_mut().transfer.stream(self.shared.now(), self.shared.settings.streams);
+            self.pump();
+        }
         let Some(limit) = self.shared.settings.host_image_bytes else { return };
         if !self.pressure.is_short.get() {
             return;
@@ -105,7 +123,7 @@ impl Fetch {
             evicted += gone.len();
             let now = self.shared.now();
             let mut state = self.state.borrow_mut();
-            let kept = extents.into_iter().map(ExtentIndex).filter(|extent| !gone.contains(extent));
+            let kept = extents.into_iter().map(ExtentIndex).filter(|extent| gone.binary_search(extent).is_err());
             let kept: Vec<ExtentId> = kept.map(|extent| ExtentId { region, extent }).collect();
             state.published.extend(kept);
             for extent in gone {

@@ -17,7 +17,7 @@ use vm::host_image::SettleError;
 use vm::image::Image;
 use vm::{HostImage, Watched};
 
-use super::super::metrics::{self, FaultStages, PageBytes};
+use super::super::metrics::{self, FaultStages};
 use super::super::offer::About;
 use super::hints::{ReportedHints, Touched};
 use super::source::Source;
@@ -44,7 +44,8 @@ pub(super) struct Fetch {
     pub(super) reported: ReportedHints,
     about: About,
     opened_at: Duration,
-    settled_after: Cell<Option<Duration>>,
+    /// Whether all RAM of a stored image is being read.
+    pub(super) is_filling: Cell<bool>,
     was_lost: Cell<bool>,
     pub(super) pressure: MemoryPressure,
     pub(super) tasks: Tasks,
@@ -65,6 +66,10 @@ pub(super) struct State {
     /// Page faults that are in progress.
     pub(super) pending_faults: HashMap<ExtentId, PendingFault>,
     pub(super) wire_bytes: u64,
+    /// Extents that are being read from the store on demand, with their waiters.
+    pub(super) loading: HashMap<ExtentId, Vec<Waiter>>,
+    /// The last failure to keep a fetched extent of the disk.
+    pub(super) store_error: Option<String>,
 }
 
 /// A page fault in progress, with the durations of its completed stages.
@@ -120,6 +125,8 @@ impl Fetch {
             published: VecDeque::new(),
             pending_faults: HashMap::new(),
             wire_bytes: 0,
+            loading: HashMap::new(),
+            store_error: None,
         };
         let fetch = Rc::new(Self {
             tasks: Tasks::of(&host_image),
@@ -133,11 +140,14 @@ impl Fetch {
             reported: ReportedHints::default(),
             about,
             opened_at: shared.now(),
-            settled_after: Cell::new(None),
+            is_filling: Cell::new(false),
             was_lost: Cell::new(false),
             pressure: MemoryPressure::default(),
         });
+        shared.all.borrow_mut().retain(|other| other.strong_count() > 0);
         shared.all.borrow_mut().push(Rc::downgrade(&fetch));
+        shared.open.lock().retain(|other| other.strong_count() > 0);
+        shared.open.lock().push(Arc::downgrade(&fetch.host_image));
         let this = Rc::clone(&fetch);
         fetch.tasks.spawn(async move { this.run_timers().await });
         fetch
@@ -156,7 +166,7 @@ impl Fetch {
         for address in holders {
             let is_known = self.state.borrow().sources.values().any(|source| source.link.address() == *address);
             let count = self.state.borrow().sources.len();
-            if !is_known && count < SOURCES_MAX && !self.host_image.is_settled() {
+            if !is_known && count < SOURCES_MAX && !self.host_image.is_settled() && self.host_image.stored().is_none() {
                 self.add_source(self.shared.link(*address), None);
             }
         }
@@ -193,6 +203,7 @@ impl Fetch {
             state.pending_faults.entry(id).or_insert(PendingFault { stages, since: read_at, was_sent: false });
             state.transfer.demand(read_at, id, waiter);
         }
+        self.load_for(id, waiter);
     }
 
     /// Fetches extents that will be needed soon, although no child waits for them.
@@ -219,48 +230,14 @@ impl Fetch {
         let mut state = self.state.borrow_mut();
         let waiter = state.waiters.add(|_| waiting);
         let now = self.shared.now();
+        // An extent of the disk is absent again if the store has found it corrupt.
+        if self.host_image.is_disk(usize::from(id.region)) && state.transfer.is_present(id) {
+            state.transfer.on_evicted(now, id);
+        }
         state.transfer.demand(now, id, waiter);
         drop(state);
+        self.load_for(id, waiter);
         self.pump();
-    }
-
-    /// Makes an extent resident without fetching it, if it is all zeros or exists in another local image. Returns whether the
-    /// extent was made resident.
-    pub(super) fn supply(self: &Rc<Self>, id: ExtentId) -> bool {
-        let region = usize::from(id.region);
-        let (published, kind) = if self.host_image.digest_of(region, id.extent) == Some(types::Digest::ZERO_CONTENT) {
-            (self.host_image.publish_zeros(region, id.extent), PageBytes::Zero)
-        } else {
-            let in_copy = self.state.borrow().copy.upgrade().map(|copy| (copy, region, id.extent));
-            let found = in_copy.or_else(|| self.state.borrow().elsewhere.get(&id).cloned());
-            let Some((image, there, extent)) = found else { return false };
-            let mut bytes = Box::new([0; vm::host_image::EXTENT_LEN]);
-            match image.read_extent(there, extent, &mut bytes) {
-                Ok(vm::image::manifest::Content::Data) => {}
-                // The other local image has evicted the extent or cannot be read, so the extent must be fetched.
-                _ => return false,
-            }
-            // Enforce the memory budget before adding this extent, so that it is not evicted before the waiting child wakes.
-            self.enforce_budget();
-            (self.host_image.publish(region, id.extent, &bytes[..]), PageBytes::Local)
-        };
-        match &published {
-            Ok(_) => {}
-            Err(error @ vm::host_image::PublishError::Poisoned(_)) => {
-                self.abort(error);
-                return false;
-            }
-            Err(error) => {
-                tracing::debug!(%error, "cannot publish an extent from a local copy");
-                return false;
-            }
-        }
-        metrics::page_bytes(kind, EXTENT_SIZE);
-        let mut state = self.state.borrow_mut();
-        state.published.push_back(id);
-        let now = self.shared.now();
-        state.transfer.published_otherwise(now, id);
-        true
     }
 
     /// Executes the transfer's commands until there are none left.
@@ -333,6 +310,7 @@ impl Fetch {
         // If the host ran out of memory during the wait, report that as the reason rather than the loss of the sources.
         let was_short = self.pressure.short_since.get().is_some_and(|since| self.shared.now().saturating_sub(since) < waited);
         let reason = if was_short { Reason::RamUnavailable } else { Reason::PageSourceLost };
+        let detail = state.store_error.as_ref().map_or_else(|| detail.clone(), |error| format!("{detail}; {error}"));
         state.waiters.give_up(waiters, &vm::Ended { reason, detail });
     }
 
@@ -371,7 +349,6 @@ impl Fetch {
 
     fn on_settled(&self) {
         let after = self.shared.now().saturating_sub(self.opened_at);
-        self.settled_after.set(Some(after));
         tracing::info!(image = %self.key.1, seconds = after.as_secs_f64(), "image settled");
         self.release_sources();
         self.end_tasks();
@@ -429,6 +406,6 @@ impl Fetch {
         let state = self.state.borrow();
         let stats: BTreeMap<_, _> = state.transfer.sources().collect();
         let sources = state.sources.iter().map(|(id, source)| source.facts(stats.get(id))).collect();
-        Progress { settled_after: self.settled_after.get(), wire_bytes: state.wire_bytes, sources }
+        Progress { absent_bytes: state.transfer.stats().absent * EXTENT_SIZE, wire_bytes: state.wire_bytes, sources }
     }
 }

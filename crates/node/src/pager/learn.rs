@@ -11,9 +11,10 @@ use futures_util::stream::FuturesUnordered;
 use pages::client::Link;
 use pages::transfer::{ExtentId, SourceId};
 use pages::wire::{Hints, LeaseToken, Opened};
-use types::manifest::{HASH_PAGE_DIGESTS, WorkingSetRun, encode_hash_page};
+use store::StoredImage;
+use types::manifest::{HASH_PAGE_DIGESTS, WorkingSetRun};
 use types::{Digest, ExtentIndex};
-use vm::image::Image;
+use vm::image::{Image, SaveError};
 
 use super::fetch::Fetch;
 use super::hints::runs;
@@ -44,6 +45,8 @@ impl Fetch {
             // Prefetch the hinted extents before the working set recorded in the image's head. The hints are ordered by first
             // access, while the working set is only in address order.
             let recorded = hints.iter().chain(&self.host_image.head().working_set);
+            // The disk's extents are left out: the store may turn out to have them.
+            let recorded = recorded.filter(|run| !self.host_image.is_disk(usize::from(run.region)));
             // Untrusted input: clamp the runs to the image's extents, and their total to the image's size.
             let extents = recorded.flat_map(|run| {
                 let most = regions.get(usize::from(run.region)).map_or(0, |region| region.map.extent_count());
@@ -177,7 +180,7 @@ impl Fetch {
         let (own, host_image) = (self.image.id(), Arc::clone(&self.host_image));
         let found = tokio::task::spawn_blocking(move || {
             let mut wanted: HashMap<Digest, Vec<ExtentId>> = HashMap::new();
-            for region in 0..host_image.head().regions.len() {
+            for region in (0..host_image.head().regions.len()).filter(|region| !host_image.is_disk(*region)) {
                 for extent in host_image.data_extents(region).flatten().map(ExtentIndex) {
                     if let Some(digest) = host_image.digest_of(region, extent).filter(|digest| *digest != Digest::ZERO_CONTENT)
                     {
@@ -189,11 +192,11 @@ impl Fetch {
             let mut found = HashMap::new();
             for image in others.into_iter().filter(|image| image.id() != own) {
                 // The image is already hashed, so this is fast.
-                let Ok(manifest) = image.manifest(|_, _| {}) else { continue };
-                for region in 0..manifest.head().regions.len() {
-                    for (extent, digest) in (0u32..).zip(manifest.extent_digests(region)) {
-                        for id in wanted.remove(digest).into_iter().flatten() {
-                            found.insert(id, (Arc::clone(&image), region, ExtentIndex(extent)));
+                let Ok(manifest) = image.manifest() else { continue };
+                for region in 0..image.regions().len() {
+                    for (extent, digest) in manifest.data(region) {
+                        for id in wanted.remove(&digest).into_iter().flatten() {
+                            found.insert(id, (Arc::clone(&image), region, extent));
                         }
                     }
                 }
@@ -208,12 +211,17 @@ impl Fetch {
     /// Supplies missing extents from a complete local copy of the image, whenever one exists. Such a copy appears when the last
     /// holder is gone and this fetch stalls, because the node then loads the template from its store.
     async fn complete_from_copy(self: Rc<Self>) {
+        let mut has_copy = false;
         loop {
             tokio::time::sleep(COPY_CHECK_INTERVAL).await;
-            let Some(copy) = self.shared.library.whole(&self.key) else { continue };
-            let before = std::mem::replace(&mut self.state.borrow_mut().copy, Arc::downgrade(&copy));
-            let is_new = before.strong_count() == 0;
-            if is_new && let Err(error) = self.take_digests(Arc::clone(&copy)).await {
+            let (copy, stored) = (self.shared.library.whole(&self.key), self.shared.library.stored(&self.key));
+            if copy.is_none() && stored.is_none() {
+                has_copy = false;
+                continue;
+            }
+            self.state.borrow_mut().copy = copy.as_ref().map(Arc::downgrade).unwrap_or_default();
+            let is_new = !std::mem::replace(&mut has_copy, true);
+            if is_new && let Err(error) = self.take_digests(copy, stored).await {
                 tracing::warn!(image = %self.key.1, %error, "cannot read the digests of the local copy");
             }
             // When a local copy first appears, copy all missing extents from it, because children may be waiting. Under memory
@@ -224,13 +232,18 @@ impl Fetch {
         }
     }
 
-    async fn take_digests(&self, copy: Arc<Image>) -> Result<(), Box<dyn std::error::Error>> {
-        let manifest = tokio::task::spawn_blocking(move || copy.manifest(|_, _| {})).await??;
-        for region in 0..manifest.head().regions.len() {
-            for (page, digests) in manifest.extent_digests(region).chunks(HASH_PAGE_DIGESTS as usize).enumerate() {
-                // Both copies have the same image digest, so verification cannot fail.
-                self.host_image.add_hash_page(region, page, &encode_hash_page(digests)).unwrap_or_default();
-            }
+    async fn take_digests(
+        &self,
+        copy: Option<Arc<Image>>,
+        stored: Option<Arc<StoredImage>>,
+    ) -> Result<(), Box<dyn std::error::Error>> {
+        let read = move || match (copy, stored) {
+            (Some(copy), _) => copy.manifest(),
+            (None, stored) => Ok(Arc::new(stored.ok_or(SaveError::Unsettled)?.manifest()?)),
+        };
+        let manifest = tokio::task::spawn_blocking(read).await??;
+        for (region, page, _) in self.host_image.missing_hash_pages().collect::<Vec<_>>() {
+            self.host_image.add_hash_page(region, page, &manifest.pages(region)[page].encode())?;
         }
         self.learned.notify_waiters();
         Ok(())
@@ -242,13 +255,17 @@ impl Fetch {
             let Ok(number) = u8::try_from(region) else { return };
             let extents: Vec<u32> = self.host_image.data_extents(region).flatten().collect();
             for extent in extents.into_iter().map(ExtentIndex) {
-                if !self.host_image.has(region, extent) && self.supply(ExtentId { region: number, extent }) {
+                let id = ExtentId { region: number, extent };
+                let is_absent = !self.state.borrow().transfer.is_present(id);
+                // An extent of the disk needs no copying, so several are handled between two yields.
+                if is_absent && self.supply(id) && (!self.host_image.is_disk(region) || extent.0.is_multiple_of(256)) {
                     self.enforce_budget();
                     self.pump();
                     tokio::task::yield_now().await;
                 }
             }
         }
+        self.pump();
         // Release the references to other local images. Their extents have all been copied, except unreadable ones, which will
         // be fetched.
         self.state.borrow_mut().elsewhere = HashMap::new();

@@ -1,20 +1,22 @@
 //! Opens a remote image by contacting the nodes that hold it, and acquires, renews and releases a read lease on each of those
 //! nodes.
 
+use std::collections::HashMap;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use pages::client::{Link, LinkError};
 use pages::transfer::SourceId;
-use pages::wire::{LeaseToken, RefusalCode};
-use types::{Digest, Head, NodeId};
+use pages::wire::{LeaseToken, Opened, RefusalCode};
+use types::{Digest, HashPage, Head, NodeId, RegionHead};
 use vm::HostImage;
-use vm::host_image::OpenError;
-use vm::image::load::LoadErrorKind;
+use vm::host_image::{Local, OpenError};
+use vm::image::{Image, LoadError};
 
-use super::super::cpu::foreign_cpu;
+use super::super::cpu::load_error;
 use super::super::engine::{EngineError, ErrorKind, SourceState};
 use super::super::metrics::{self, OpenStages};
 use super::super::offer::About;
@@ -31,16 +33,51 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
 /// may have been repaired. Retrying is safe, since all data is verified. The value is a third of the default page deadline, so
 /// that waiting children survive one bad response.
 const QUARANTINE: Duration = Duration::from_secs(10);
+/// Maximum time to wait for the hash pages that show which memory an image shares with a local ancestor.
+const SHARING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the error for an image that could not be opened. `node` is this node.
-fn open_error(error: &OpenError, image: &Digest, node: NodeId) -> EngineError {
+pub(super) fn open_error(error: OpenError, image: &Digest, node: NodeId) -> EngineError {
     let kind = match error {
-        OpenError::Unfit(LoadErrorKind::ForeignCpu(foreign)) => return foreign_cpu(image, foreign, node),
+        OpenError::Unfit(error @ (LoadError::ForeignCpu(_) | LoadError::Store(_))) => return load_error(error, image, node),
         OpenError::NoDevice => ErrorKind::Host,
         OpenError::Unfit(_) => ErrorKind::BadImage,
         OpenError::Step { .. } => ErrorKind::Exhausted,
     };
     EngineError { kind, message: error.to_string(), remedy: error.remedy().to_owned() }
+}
+
+/// Returns hash pages of a remote image: those that it shares with its ancestor, and the others of its RAM, which are fetched.
+/// With all pages of its RAM, the image can map the ancestor's memory. Without them it is fetched like any other image.
+async fn pages_beside(
+    ancestor: &Image,
+    (digest, head): (Digest, &Head),
+    (link, opened): (&Link, &Opened),
+) -> HashMap<Digest, Arc<HashPage>> {
+    let Some(manifest) = ancestor.made_manifest() else { return HashMap::new() };
+    let shared = (0..manifest.head().regions.len()).flat_map(|region| manifest.pages(region));
+    let mut pages: HashMap<Digest, Arc<HashPage>> = shared.map(|page| (page.digest(), Arc::clone(page))).collect();
+    let given = opened.hash_pages.clone().into_vec();
+    let mut requests = FuturesUnordered::new();
+    for (number, region) in (0u8..).zip(&head.regions).filter(|(_, region)| !region.is_disk()) {
+        for (index, expected) in (0u32..).zip(&region.hash_pages) {
+            let count = region.page_len(index as usize);
+            let decode = move |bytes: &[u8]| HashPage::decode(bytes, count, *expected).ok();
+            if pages.contains_key(expected) || HashPage::zeros(count).digest() == *expected {
+                continue;
+            }
+            match given.iter().find_map(|bytes| decode(bytes)) {
+                Some(page) => drop(pages.insert(*expected, page)),
+                None => requests.push(async move {
+                    decode(&link.hash_page(&opened.lease, digest, number, index, SHARING_TIMEOUT).await.ok()?)
+                }),
+            }
+        }
+    }
+    while let Some(page) = requests.next().await {
+        pages.extend(page.map(|page| (page.digest(), page)));
+    }
+    pages
 }
 
 impl Fetch {
@@ -75,17 +112,26 @@ impl Fetch {
                 }
             };
             shared.admit(&head)?;
+            let ancestor = shared.library.resident_ancestor(tenant, &head);
+            let pages = match &ancestor {
+                Some(ancestor) => pages_beside(ancestor, (*digest, &head), (&link, &opened)).await,
+                None => HashMap::new(),
+            };
+            // An image without a disk does not depend on the store.
+            let hold = match shared.library.store().hold(tenant) {
+                Err(error) if head.regions.iter().any(RegionHead::is_disk) => return Err(error.into()),
+                hold => hold.ok(),
+            };
             let asked = shared.now();
-            let feed = std::sync::Arc::new(Feed { key: key.clone(), orders: shared.orders.clone() });
-            let parts = HostImage::open(shared.pool.host(), *digest, head, feed);
-            let parts = parts.map_err(|error| open_error(&error, digest, shared.settings.node))?;
+            let feed = Arc::new(Feed { key: key.clone(), orders: shared.orders.clone() });
+            let parts = HostImage::open_remote(
+                shared.pool.host(),
+                (*digest, head),
+                Local { hold, ancestor: ancestor.as_deref(), pages },
+                feed,
+            );
+            let parts = parts.map_err(|error| open_error(error, digest, shared.settings.node))?;
             let placed = shared.now();
-            let open = std::sync::Arc::downgrade(&parts.0);
-            {
-                let mut all = shared.open.lock();
-                all.retain(|other| other.strong_count() > 0);
-                all.push(open);
-            }
             let fetch = Self::new(shared, key.clone(), parts, About::decode(&opened.about));
             fetch.take_hash_pages(&opened);
             let hints = opened.hints.clone().into_vec();

@@ -1,5 +1,5 @@
-//! The pager: demand paging for images that other nodes hold. It fetches their memory and handles the page faults of children
-//! that run before the memory has arrived (post-copy).
+//! The pager: demand paging for images in the store and on other nodes. It reads or fetches their memory, and handles the page
+//! faults of children that run before the memory has arrived (post-copy).
 //!
 //! ```text
 //!  engine ──Open──▶ ┌───────────── one thread, one runtime ─────────────┐        other nodes
@@ -15,11 +15,16 @@ mod child;
 mod evict;
 mod feed;
 mod fetch;
+mod handle;
 mod hints;
 mod learn;
 mod lease;
+mod peers;
 mod request;
+mod serve;
 mod source;
+mod stored;
+mod supply;
 mod tasks;
 #[cfg(feature = "testing")]
 pub mod testing;
@@ -39,28 +44,26 @@ use identity::{Identity, Trust};
 use pages::client::{Client, Link};
 use pages::endpoint::Tuning;
 use parking_lot::Mutex;
+use store::{Store, StoredImage};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::oneshot;
 use tokio::task::LocalSet;
-use types::{Digest, EXTENT_SIZE, ExtentIndex, Head, NodeId, Reason, Tenant};
+use types::manifest::WorkingSetRun;
+use types::{Digest, ExtentIndex, Head, NodeId, Reason, Tenant};
 use vm::image::Image;
 use vm::{HostImage, Pool, Watched};
 
 use super::engine::{EngineError, ErrorKind, OpenOrder, SourceFacts};
-use super::metrics;
 use super::offer::About;
 use fetch::Fetch;
+pub(crate) use handle::Handle;
+pub(crate) use peers::{PeerOrigin, without_peers};
 
 /// Maximum time to wait for the pager thread to start.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Interval between sweeps for unused images.
-const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
-
 /// Maximum number of cached links to other nodes.
 const LINKS_MAX: usize = 256;
-/// Maximum number of open remote images.
-const FETCHES_MAX: usize = 4096;
 
 /// The settings of a pager.
 #[derive(Clone, Copy, Debug)]
@@ -109,6 +112,14 @@ pub(crate) trait Library: Send + Sync {
     fn images(&self, tenant: &Tenant) -> Vec<Arc<Image>>;
     /// Returns a fully resident copy of this image, if there is one.
     fn whole(&self, key: &Key) -> Option<Arc<Image>>;
+
+    /// Returns a copy of this image in the store, if there is one.
+    fn stored(&self, key: &Key) -> Option<Arc<StoredImage>>;
+
+    /// Returns the nearest ancestor of an image that is fully resident.
+    fn resident_ancestor(&self, tenant: &Tenant, head: &Head) -> Option<Arc<Image>>;
+
+    fn store(&self) -> &Arc<Store>;
 }
 
 /// The result of opening a remote image.
@@ -120,7 +131,8 @@ pub(crate) struct Opened {
 /// Progress statistics of a fetch, beyond those that `HostImage` already provides.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Progress {
-    pub(crate) settled_after: Option<Duration>,
+    /// Bytes of RAM and disk that are still to be fetched.
+    pub(crate) absent_bytes: u64,
     pub(crate) wire_bytes: u64,
     pub(crate) sources: Vec<SourceFacts>,
 }
@@ -131,6 +143,20 @@ enum Order {
         order: OpenOrder,
         reply: oneshot::Sender<Result<Opened, EngineError>>,
     },
+    /// Takes over an image that was opened from the store.
+    Adopt {
+        key: Key,
+        parts: (Arc<HostImage>, Arc<Image>),
+        working_set: Vec<WorkingSetRun>,
+        reply: oneshot::Sender<Arc<Image>>,
+    },
+    Fill(Key),
+    Sweep(oneshot::Sender<()>),
+    Evict {
+        bytes: u64,
+        reply: oneshot::Sender<()>,
+    },
+    ReadBlobs(peers::Request),
     Watch(Arc<Watched>),
     Forget(Arc<Watched>),
     Want {
@@ -160,12 +186,6 @@ enum Order {
 pub(crate) struct Pager {
     orders: UnboundedSender<Order>,
     thread: Mutex<Option<JoinHandle<()>>>,
-}
-
-/// Sends requests to the pager's thread. Clones are cheap.
-#[derive(Clone)]
-pub(crate) struct Handle {
-    orders: UnboundedSender<Order>,
 }
 
 /// State shared by all fetches.
@@ -212,8 +232,7 @@ impl Shared {
 
     /// Rejects an image that does not fit into the host's free memory, unless `host_image_bytes` limits its memory.
     fn admit(&self, head: &Head) -> Result<(), EngineError> {
-        let extents: u64 = head.regions.iter().map(|region| u64::from(region.map.data_extent_count())).sum();
-        let needed = extents * EXTENT_SIZE + RESERVE_BYTES;
+        let needed = head.ram_data_bytes() + RESERVE_BYTES;
         let available = vm::host::available_memory().unwrap_or(u64::MAX);
         if self.settings.host_image_bytes.is_some() || needed <= available {
             return Ok(());
@@ -301,36 +320,6 @@ impl Drop for Pager {
     }
 }
 
-impl Handle {
-    /// Opens an image. Blocks until a holder responds or all have failed.
-    ///
-    /// # Errors
-    /// [`EngineError`] if no holder returns a usable head, memory is short, or the pager is stopping.
-    pub(crate) fn open(&self, order: OpenOrder) -> Result<Opened, EngineError> {
-        self.request(|reply| Order::Open { order, reply }).unwrap_or_else(|| Err(stopping()))
-    }
-
-    /// Returns the fetch progress of an open image.
-    pub(crate) fn progress(&self, key: Key) -> Option<Progress> {
-        self.request(|reply| Order::Progress { key, reply }).flatten()
-    }
-
-    /// Fetches an extent for another node. Completes when it has arrived, or cannot be fetched.
-    pub(crate) async fn pull(&self, key: Key, region: u8, extent: ExtentIndex) {
-        let (reply, response) = oneshot::channel();
-        if self.orders.send(Order::Pull { key, region, extent, reply }).is_ok() {
-            // A dropped sender means that the extent could not be fetched.
-            response.await.unwrap_or_default();
-        }
-    }
-
-    fn request<T>(&self, order: impl FnOnce(oneshot::Sender<T>) -> Order) -> Option<T> {
-        let (reply, response) = oneshot::channel();
-        self.orders.send(order(reply)).ok()?;
-        response.blocking_recv().ok()
-    }
-}
-
 /// Runs the pager until it receives [`Order::Stop`].
 #[expect(clippy::too_many_arguments, reason = "the thread's whole state, passed once")]
 fn run(
@@ -370,101 +359,9 @@ fn run(
             links: RefCell::default(),
             all: RefCell::default(),
         });
-        serve(&shared, received).await;
+        serve::serve(&shared, received).await;
         shared.client.close();
     });
-}
-
-async fn serve(shared: &Rc<Shared>, received: &mut UnboundedReceiver<Order>) {
-    let fetches: Rc<RefCell<HashMap<Key, Rc<Fetch>>>> = Rc::default();
-    // One lock per image that is being opened, so that concurrent requests for the same image wait for the first request.
-    let opening: Rc<RefCell<HashMap<Key, Rc<tokio::sync::Mutex<()>>>>> = Rc::default();
-    let of = |key: &Key| fetches.borrow().get(key).cloned();
-    let of_child = |child: &Watched| {
-        let is_it = |fetch: &&Rc<Fetch>| Arc::ptr_eq(&fetch.host_image, child.host_image());
-        fetches.borrow().values().find(is_it).cloned()
-    };
-    let mut sweep = tokio::time::interval(SWEEP_INTERVAL);
-    loop {
-        let order = tokio::select! {
-            order = received.recv() => order,
-            _ = sweep.tick() => {
-                fetches.borrow_mut().retain(|_, fetch| fetch.is_needed() || fetch.close());
-                let all: Vec<_> = fetches.borrow().values().cloned().collect();
-                all.iter().for_each(Fetch::stream_if_room);
-                all.iter().for_each(|fetch| fetch.check_for_poison());
-                metrics::read_leases_held(fetches.borrow().values().map(|fetch| fetch.leases()).sum());
-                continue;
-            }
-        };
-        let Some(order) = order else { break };
-        match order {
-            Order::Open { order, reply } => {
-                let (shared, fetches, opening) = (Rc::clone(shared), Rc::clone(&fetches), Rc::clone(&opening));
-                tokio::task::spawn_local(async move {
-                    let key = (order.tenant.clone(), order.image);
-                    let turn_of = Rc::clone(opening.borrow_mut().entry(key.clone()).or_default());
-                    let _turn = turn_of.lock().await;
-                    let known = fetches.borrow().get(&key).filter(|fetch| fetch.is_good()).cloned();
-                    let opened = match known {
-                        Some(fetch) => {
-                            fetch.add_holders(&order.holders);
-                            Ok(fetch)
-                        }
-                        None if fetches.borrow().len() >= FETCHES_MAX => Err(too_many()),
-                        None => Fetch::open(&shared, key.clone(), &order.holders).await,
-                    };
-                    let opened = opened.map(|fetch| {
-                        let before = fetches.borrow_mut().insert(key.clone(), Rc::clone(&fetch));
-                        if let Some(failed) = before.filter(|before| !Rc::ptr_eq(before, &fetch)) {
-                            failed.close();
-                        }
-                        fetch.opened()
-                    });
-                    // If only the `opening` map and this task reference the lock, no other request is waiting and the entry can
-                    // be removed.
-                    if Rc::strong_count(&turn_of) <= 2 {
-                        opening.borrow_mut().remove(&key);
-                    }
-                    // Ignore a send error. If the caller has gone, the image stays open until the periodic sweep finds it
-                    // unused.
-                    drop(reply.send(opened));
-                });
-            }
-            Order::Watch(child) => match of_child(&child) {
-                Some(fetch) => fetch.watch(child),
-                // The image was closed while this child was starting, so nothing can serve the child's page faults.
-                None => child.end(vm::Ended { reason: Reason::PageSourceLost, detail: "the image was closed".to_owned() }),
-            },
-            Order::Forget(child) => {
-                if let Some(fetch) = of_child(&child) {
-                    fetch.forget(&child);
-                }
-            }
-            Order::Want { key, region, extents } => {
-                if let (Some(fetch), Ok(region)) = (of(&key), u8::try_from(region)) {
-                    fetch.want(region, extents);
-                }
-            }
-            Order::Pull { key, region, extent, reply } => {
-                if let Some(fetch) = of(&key) {
-                    fetch.pull(region, extent, reply);
-                }
-            }
-            Order::Progress { key, reply } => drop(reply.send(of(&key).map(|fetch| fetch.progress()))),
-            #[cfg(feature = "testing")]
-            Order::Panic { of_task } => {
-                assert!(of_task, "a test asked for it");
-                for fetch in fetches.borrow().values() {
-                    fetch.tasks.spawn(async { panic!("a test asked for it") });
-                }
-            }
-            Order::Stop => break,
-        }
-    }
-    for fetch in fetches.borrow().values() {
-        fetch.close();
-    }
 }
 
 /// Fails an image after the thread or task that handled its page faults has panicked.
@@ -479,19 +376,6 @@ fn fail_after_panic(host_image: &HostImage, panic: &(dyn std::any::Any + Send)) 
 fn host_error(message: String) -> EngineError {
     let remedy = "raise the limits on threads and open files (ulimit -u, ulimit -n)".to_owned();
     EngineError { kind: ErrorKind::Host, message, remedy }
-}
-
-fn too_many() -> EngineError {
-    EngineError {
-        kind: ErrorKind::Exhausted,
-        message: format!("too many open remote images: the limit is {FETCHES_MAX}"),
-        remedy: "remove some images (farfork image rm)".to_owned(),
-    }
-}
-
-fn stopping() -> EngineError {
-    let message = "the pager is stopping".to_owned();
-    EngineError { kind: ErrorKind::Stopping, message, remedy: "retry when the node has restarted".to_owned() }
 }
 
 /// Formats holder addresses for a message.

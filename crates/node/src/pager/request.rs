@@ -92,6 +92,15 @@ impl Fetch {
                 self.abort(&error);
                 return None;
             }
+            Err(error @ PublishError::Store(_)) => {
+                // Streaming would fetch the same extents again and again. It resumes when the store has space.
+                let mut state = self.state.borrow_mut();
+                state.transfer.stream(began, false);
+                if state.store_error.replace(error.to_string()).is_none() {
+                    tracing::warn!(image = %self.key.1, %error, "cannot keep a fetched extent");
+                }
+                Arrival::Absent
+            }
             Err(error) => {
                 tracing::warn!(image = %self.key.1, %error, "cannot publish an extent");
                 Arrival::Absent
@@ -104,7 +113,7 @@ impl Fetch {
             if state.transfer.arrived(now, request, id, arrival) == pages::transfer::ResponseMatch::Stale {
                 tracing::debug!(image = %self.key.1, %id, "received an extent for a stale request");
             }
-            if matches!(arrival, Arrival::Published { .. }) {
+            if matches!(arrival, Arrival::Published { .. }) && !self.host_image.is_disk(usize::from(id.region)) {
                 state.published.push_back(id);
             }
         }

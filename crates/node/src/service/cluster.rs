@@ -31,15 +31,14 @@ impl Service {
     #[must_use]
     pub fn claim_of(&self, order: &ForkOrder) -> u64 {
         let tenant = order.tenant.as_ref();
-        let of_image =
-            |given: &str| self.images.registry.image_for(given, tenant).map_or(0, |image| self.images.image_bytes(&image));
+        let of_image = |given: &str| self.images.registry.image_for(given, tenant).map_or(0, |image| image.facts.ram_bytes);
         let image_bytes = match &order.from {
             ForkFrom::Guest(_, class) => class.memory().bytes(),
             ForkFrom::Image(given) => of_image(given),
             ForkFrom::Machine(given) => {
                 self.machines.registry.machine(given).map_or(0, |machine| of_image(&machine.image.to_string()))
             }
-            ForkFrom::Template(name) => self.images.named_image(name).map_or(0, |image| self.images.image_bytes(&image)),
+            ForkFrom::Template(name) => self.images.named_image(name).map_or(0, |image| image.facts.ram_bytes),
             ForkFrom::Remote { image, .. } => of_image(&image.to_string()),
         };
         let new_bytes = if matches!(order.from, ForkFrom::Guest(..)) { image_bytes / 4 } else { 0 };
@@ -49,7 +48,7 @@ impl Service {
     /// Returns a child's memory claim: the bytes of private memory reserved for it. This is its limit if it has one, or else an
     /// estimate from the image's size.
     pub(super) fn claim_for(&self, image: &Image, order: &ForkOrder) -> u64 {
-        order.limit_bytes.unwrap_or_else(|| expected_dirty(self.images.image_bytes(image)))
+        order.limit_bytes.unwrap_or_else(|| expected_dirty(image.facts.ram_bytes))
     }
 
     /// Returns the known CPU profiles that this node can present to guests, other than the host's profile and the portable

@@ -11,26 +11,19 @@ use crate::engine::{EngineError, ErrorKind, ImageFacts};
 use crate::error::NodeError;
 
 impl Images {
-    /// Describes the corruption of a saved image, if the last attempt to load it found any.
+    /// Describes the corruption of a saved image, if a read, a scrub or the last attempt to load it found any.
     #[must_use]
     pub fn damage(&self, name: &FullName) -> Option<String> {
-        // Ignore the recorded corruption if an image with this name is in memory: it has since been loaded or rebuilt.
-        self.named_image(name).is_none().then(|| self.damaged().get(name).cloned()).flatten()
+        let in_store = self.store().and_then(|store| store.damage(&name.tenant, store.entry(name)?.digest?));
+        // If the name is registered, the image has been loaded or rebuilt since that attempt.
+        in_store.or_else(|| self.damaged().get(name).cloned().filter(|_| self.named_image(name).is_none()))
     }
 
-    /// Checks whether a saved image that is not in memory is corrupt. Reads the whole file.
+    /// Checks whether a saved image is corrupt and cannot be repaired from another copy. Reads the whole image.
     #[must_use]
     pub fn is_damaged(&self, name: &FullName) -> bool {
-        if self.named_image(name).is_some() {
-            return false;
-        }
-        match self.load_file(name, &mut |_, _| {}) {
-            Ok(facts) => {
-                self.engine.forget(facts.id).unwrap_or_else(|error| tracing::warn!(%error, "cannot free a verified image"));
-                false
-            }
-            Err(error) => error.kind == ErrorKind::Damaged,
-        }
+        let error = self.engine.verify_stored(name).err().filter(|error| error.kind == ErrorKind::Damaged);
+        error.map(|error| self.damaged().insert(name.clone(), error.message)).is_some()
     }
 
     /// Replaces a corrupt saved image by calling `replace`, which returns whether it saved a new image. If `replace` saves
@@ -46,6 +39,9 @@ impl Images {
         let aside = Name::parse(&format!("damaged.{}", Uuid::now_v7().simple()))?;
         let aside = FullName { tenant: name.tenant.clone(), name: aside };
         self.engine.rename(name, &aside)?;
+        while let Some(image) = self.named_image(name) {
+            self.forget_image(image.facts.id)?;
+        }
         let damage = self.damaged().remove(name);
         let replaced = replace();
         if matches!(replaced, Ok(true)) {
@@ -58,12 +54,12 @@ impl Images {
     }
 
     /// Loads a saved image and records whether its file is corrupt.
-    pub(super) fn load_file(&self, name: &FullName, progress: &mut dyn FnMut(u64, u64)) -> Result<ImageFacts, EngineError> {
-        match self.engine.load(name, progress) {
+    pub(super) fn load_file(&self, name: &FullName) -> Result<ImageFacts, EngineError> {
+        match self.engine.load(name) {
             Err(error) if error.kind == ErrorKind::Damaged => {
                 self.damaged().insert(name.clone(), error.message.clone());
                 // Reword the error as "template is damaged", unless the file belongs to a paused machine.
-                Err(if super::paused_file::is_file(name) { error } else { damaged_template(name, &error.message) })
+                Err(if super::paused_file::is_paused_machine(name) { error } else { damaged_template(name, &error.message) })
             }
             loaded => {
                 self.damaged().remove(name);

@@ -10,14 +10,12 @@ use parking_lot::Mutex;
 use types::{CpuProfile, Digest, FullName, ImageId, Name, Tenant};
 
 use super::paused_file;
-use crate::engine::{Engine, EngineError, ErrorKind, ImageFacts, OpenOrder, Residency};
+use crate::engine::{Engine, ImageFacts, OpenOrder, Residency};
 use crate::error::NodeError;
 use crate::fitness::Fitness;
 use crate::guest::template::Stage;
 use crate::registry::{Image, Origin, Registry};
 
-/// Bytes of disk space that saving an image must leave free. A node that cannot write its Raft log drops out of its cluster.
-const RESERVE_BYTES: u64 = 256 << 20;
 /// When a saved image loses its name to another image, it is renamed to `NAME.old-DIGEST`. This is the middle part.
 const ASIDE: &str = ".old-";
 
@@ -75,6 +73,8 @@ pub struct HeldImage {
     pub percent: u8,
     /// Size of the image's non-zero memory in bytes.
     pub data_bytes: u64,
+    /// The part of `data_bytes` that is RAM.
+    pub ram_bytes: u64,
     /// The CPU that the image's guest sees.
     pub cpu: CpuProfile,
 }
@@ -105,7 +105,7 @@ impl Images {
 
     /// Lists the saved images, excluding the files of paused machines.
     pub(super) fn saved(&self) -> Result<Vec<(FullName, u64)>, NodeError> {
-        Ok(self.engine.stored()?.into_iter().filter(|(name, _)| !paused_file::is_file(name)).collect())
+        Ok(self.engine.stored()?.into_iter().filter(|(name, _)| !paused_file::is_paused_machine(name)).collect())
     }
 
     /// Resolves the ID, ID suffix or digest of an image in memory, optionally within one tenant.
@@ -183,7 +183,7 @@ impl Images {
     /// # Errors
     /// [`NodeError`] if the file is missing, corrupt or incompatible, or memory is short. Nothing is loaded.
     pub fn load(&self, name: &FullName) -> Result<ImageView, NodeError> {
-        let facts = self.load_file(name, &mut log_progress("load", name))?;
+        let facts = self.load_file(name)?;
         Ok(self.view(self.register_image(facts, Origin::Store, Some(name.clone()))))
     }
 
@@ -297,7 +297,7 @@ impl Images {
         let residency = self.engine.residency(facts.id)?;
         let key = ImageKey { tenant: facts.tenant.clone(), digest };
         let (percent, data_bytes) = (residency.settled_percent(), residency.data_bytes);
-        let held = HeldImage { id: facts.id, key, percent, data_bytes, cpu: facts.cpu.clone() };
+        let held = HeldImage { id: facts.id, key, percent, data_bytes, ram_bytes: facts.ram_bytes, cpu: facts.cpu.clone() };
         Ok(residency.failed.is_none().then_some(held))
     }
 
@@ -351,26 +351,31 @@ impl Images {
         Ok(names.filter_map(|name| self.engine.stored_digest(&name).ok().map(|digest| (name, digest))).collect())
     }
 
-    /// Saves an image under a template's name. Fails if that would leave less than `RESERVE_BYTES` of free disk space.
+    /// Saves an image under a template's name. Writes only what the store lacks.
     ///
     /// # Errors
-    /// [`NodeError`] if the image is not in memory or cannot be saved.
+    /// [`NodeError`] if the image is unknown or cannot be saved.
     pub fn store_image(&self, name: &FullName, key: &ImageKey) -> Result<(), NodeError> {
-        let image = self.image_of_key(key)?.image;
-        let (needed, free) = (self.image_bytes(&image), self.engine.free_bytes()?);
-        if free < needed.saturating_add(RESERVE_BYTES) {
-            return Err(NodeError::Engine(EngineError {
-                kind: ErrorKind::StoreFull,
-                message: format!(
-                    "the image needs {} MiB of disk space and the node keeps a reserve of {} MiB, but only {} MiB are free",
-                    needed.div_ceil(1 << 20),
-                    RESERVE_BYTES >> 20,
-                    free >> 20
-                ),
-                remedy: "free up space on the disk that holds the node's data directory".to_owned(),
-            }));
-        }
-        self.save(&image.facts.id.to_string(), &name.name).map(drop)
+        self.save(&self.image_of_key(key)?.image.facts.id.to_string(), &name.name).map(drop)
+    }
+
+    /// Copies an image from other nodes into the store under a name, without opening it. Fetches only what the store lacks.
+    ///
+    /// # Errors
+    /// [`NodeError`] if the name is taken, no holder delivers the image, or the store cannot be written.
+    pub fn copy_image(&self, name: &FullName, key: &ImageKey, holders: Vec<SocketAddr>) -> Result<(), NodeError> {
+        Ok(self.engine.copy(&OpenOrder { image: key.digest, tenant: key.tenant.clone(), holders }, name)?)
+    }
+
+    /// Returns the content-addressed store. `None` with a fake engine.
+    #[must_use]
+    pub fn store(&self) -> Option<Arc<store::Store>> {
+        self.engine.image_store()
+    }
+
+    /// Sets the function that names the other nodes from which an image's lost blobs are repaired. It must not block.
+    pub fn set_holders(&self, holders: impl Fn(&Tenant, Digest) -> Vec<SocketAddr> + Send + Sync + 'static) {
+        self.engine.set_holders(Box::new(holders));
     }
 
     /// Renames a saved image whose name has been assigned to another image. Returns the new name.
@@ -403,14 +408,6 @@ impl Images {
     /// [`NodeError`] if the engine does not know the image.
     pub fn remove_from_memory(&self, id: ImageId) -> Result<(), NodeError> {
         self.forget_image(id)
-    }
-
-    /// Returns the size of an image's non-zero memory in bytes, resident or not.
-    pub(super) fn image_bytes(&self, image: &Image) -> u64 {
-        match image.origin {
-            Origin::Remote => self.engine.data_bytes(image.facts.id).unwrap_or(0),
-            _ => image.facts.stored_bytes,
-        }
     }
 }
 

@@ -151,6 +151,7 @@ impl Machines {
         let began = Instant::now();
         self.measure();
         let idle = began.elapsed() * IDLE_FACTOR;
+        self.release_images(0);
         let MemoryUse { used_bytes, limit_bytes } = self.memory_use();
         let Some(limit_bytes) = limit_bytes else { return INTERVAL_MAX.max(idle) };
         let excess_bytes = if used_bytes > limit_bytes { self.lasting_bytes().saturating_sub(limit_bytes) } else { 0 };
@@ -160,6 +161,22 @@ impl Machines {
         }
         let until_full = Duration::from_millis(limit_bytes.saturating_sub(used_bytes) / GROWTH_BYTES_PER_MS);
         until_full.clamp(INTERVAL_MIN, INTERVAL_MAX).max(idle)
+    }
+
+    /// Frees the memory of stored images, if memory is tight or would be with `more_bytes`.
+    fn release_images(&self, more_bytes: u64) {
+        let MemoryUse { used_bytes, limit_bytes: Some(limit_bytes) } = self.memory_use() else { return };
+        let wanted = MemoryUse { used_bytes: used_bytes.saturating_add(more_bytes), limit_bytes: Some(limit_bytes) };
+        if !wanted.is_tight() {
+            return;
+        }
+        self.engine.release_memory(wanted.used_bytes - (limit_bytes - limit_bytes / 4), false);
+        self.accounts().image_bytes = self.bytes_of_images(|_| true);
+        let excess_bytes = self.memory_use().used_bytes.saturating_add(more_bytes).saturating_sub(limit_bytes);
+        if excess_bytes > 0 {
+            self.engine.release_memory(excess_bytes, true);
+            self.accounts().image_bytes = self.bytes_of_images(|_| true);
+        }
     }
 
     fn measure(&self) {
@@ -185,7 +202,8 @@ impl Machines {
     /// Returns the memory in use, excluding temporary images that are being saved or transferred or are about to be freed. Such
     /// images must not cause machines to be killed.
     fn lasting_bytes(&self) -> u64 {
-        let image_bytes = self.bytes_of_images(|image| image.name.as_ref().is_some_and(|name| !paused_file::is_file(name)));
+        let image_bytes =
+            self.bytes_of_images(|image| image.name.as_ref().is_some_and(|name| !paused_file::is_paused_machine(name)));
         image_bytes + self.accounts().machine_bytes
     }
 
@@ -214,6 +232,7 @@ impl Machines {
         if !fits() {
             // Images may have been removed since the last measurement.
             self.measure();
+            self.release_images(needed_bytes);
         }
         if fits() { Ok(()) } else { Err(no_room(what, needed_bytes, self.memory_use().used_bytes, limit_bytes)) }
     }
@@ -272,6 +291,12 @@ impl Service {
         let before: Vec<ImageId> = self.images.registry.images().iter().map(|image| image.facts.id).collect();
         let made = make(self)?;
         let Some(limit_bytes) = self.machines.memory_use().limit_bytes else { return Ok(made) };
+        if self.images.store().is_some() {
+            // The template's memory is only a cache of the store.
+            self.machines.measure();
+            self.machines.release_images(0);
+            return Ok(made);
+        }
         let image = self.images.template_held(name)?;
         // The cluster's placement adds up the full size of each image, even if images share memory. Check this sum too: if it
         // exceeded the limit, no machine could be placed on this node.
@@ -296,8 +321,11 @@ impl Service {
         Err(no_room(&format!("template {name}"), image.data_bytes, total_bytes.saturating_sub(image.data_bytes), limit_bytes))
     }
 
-    /// Returns a saved image's disk usage, which approximates its size in memory, or 0 if it does not exist.
+    /// Returns the memory in bytes that loading a saved image takes: none if the engine reads it from its store on demand.
     fn file_bytes(&self, name: &FullName) -> Result<u64, NodeError> {
+        if self.images.store().is_some() {
+            return Ok(0);
+        }
         Ok(self.engine.stored()?.into_iter().find(|(stored, _)| stored == name).map_or(0, |(_, bytes)| bytes))
     }
 }

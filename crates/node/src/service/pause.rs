@@ -5,8 +5,7 @@ use std::time::{Duration, Instant};
 use control::state::ImageKey;
 use types::{FullName, MachineId, Reason};
 
-pub use super::paused_file::file_of;
-use super::paused_file::is_file;
+pub use super::paused_file::{file_of, is_paused_machine};
 use super::{ImageView, Service};
 use crate::error::NodeError;
 use crate::metrics;
@@ -100,6 +99,6 @@ impl Service {
     /// # Errors
     /// [`NodeError`] if the store cannot be read.
     pub fn paused_files(&self) -> Result<Vec<FullName>, NodeError> {
-        Ok(self.engine.stored()?.into_iter().map(|(name, _)| name).filter(is_file).collect())
+        Ok(self.engine.stored()?.into_iter().map(|(name, _)| name).filter(is_paused_machine).collect())
     }
 }

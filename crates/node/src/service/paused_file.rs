@@ -17,7 +17,9 @@ pub fn file_of(id: MachineId, image: &ImageKey) -> FullName {
     FullName { tenant: image.tenant.clone(), name: Name::parse(&name).expect("hex digits are valid") }
 }
 
-pub(super) fn is_file(name: &FullName) -> bool {
+/// Whether a name in the store is that of a paused machine.
+#[must_use]
+pub fn is_paused_machine(name: &FullName) -> bool {
     let name = name.name.as_str();
     let is_of_digits = |rest: &str| rest.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'.');
     name.len() == FILE_LEN && name.strip_prefix(FILE).is_some_and(is_of_digits)

@@ -1,6 +1,5 @@
 //! Templates: named images. A template is built once, saved under its name, and forked by that name.
 
-use std::fs::File;
 use std::io::Read;
 use std::sync::Arc;
 use std::time::Instant;
@@ -8,7 +7,7 @@ use std::time::Instant;
 use types::FullName;
 
 use super::images::{Building, ImageView, Images, log_progress};
-use crate::engine::{EngineError, ErrorKind};
+use crate::engine::{Archive, EngineError, ErrorKind};
 use crate::error::NodeError;
 use crate::guest::template::{BuildOrder, Stage, StageTime};
 use crate::registry::{Image, Origin};
@@ -122,7 +121,7 @@ impl Images {
     ///
     /// # Errors
     /// [`NodeError`] if the template does not exist.
-    pub fn export_template(&self, name: &FullName) -> Result<File, NodeError> {
+    pub fn export_template(&self, name: &FullName) -> Result<Archive, NodeError> {
         match self.engine.export(name) {
             Err(EngineError { kind: ErrorKind::UnknownImage, .. }) => Err(unknown(name)),
             exported => Ok(exported?),

@@ -100,6 +100,12 @@ impl HashPage {
         ExtentIndex(u32::try_from(page).unwrap_or(u32::MAX).saturating_mul(HASH_PAGE_DIGESTS))
     }
 
+    /// Returns the number of pages of a region of `extent_count` extents.
+    #[must_use]
+    pub fn count_of(extent_count: u32) -> usize {
+        extent_count.div_ceil(HASH_PAGE_DIGESTS) as usize
+    }
+
     /// Returns the number of extents that page number `page` covers in a region of `extent_count` extents.
     #[must_use]
     pub fn len_of(extent_count: u32, page: usize) -> u32 {

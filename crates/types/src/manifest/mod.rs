@@ -173,6 +173,8 @@ impl Head {
             1 if version == 2 => Err(HeadError::NoCpuid),
             needed if needed != version => Err(HeadError::WrongVersion { version, needed }),
             _ if frame.len() > head.size_max() => Err(HeadError::TooLarge { bytes: frame.len() }),
+            // Postcard also accepts numbers with needless bytes.
+            _ if head.encode()? != frame => Err(HeadError::TrailingBytes),
             _ => Ok(head),
         }
     }

@@ -17,7 +17,7 @@ pub mod virtio;
 
 use crate::class::{Class, Devices};
 use crate::cpu::{Line, Vm};
-use crate::sys::guest_memory::{DiskMemory, Ram};
+use crate::sys::guest_memory::Ram;
 use doorbell::Doorbell;
 use reset::Reset;
 use serial::{Console, Serial};
@@ -127,12 +127,13 @@ impl Bus {
     }
 
     /// Attaches the machine's memory to the devices, or detaches it before it is unmapped.
-    pub(crate) fn set_memory(&mut self, memory: Option<(Ram, Option<DiskMemory>)>) {
-        let (ram, disk) = memory.map_or((None, None), |(ram, disk)| (Some(ram), disk));
+    pub(crate) fn set_memory(&mut self, ram: Option<Ram>) {
         self.ram = ram;
-        if let Some(of_disk) = self.virtio.as_mut().and_then(|virtio| virtio.disk.as_mut()) {
-            of_disk.device.set_memory(disk);
-        }
+    }
+
+    /// Returns the block device, if the machine has one.
+    pub(crate) fn disk(&mut self) -> Option<&mut Disk> {
+        Some(&mut self.virtio.as_mut()?.disk.as_mut()?.device)
     }
 
     /// Handles an MMIO read. Addresses without a device read as all ones.
@@ -322,7 +323,7 @@ fn window_of(at: u64) -> Option<(u64, u64)> {
 }
 
 /// Derives a machine's device set from its saved device states.
-pub(crate) fn devices_of(saved: &[SavedDevice], disk: Option<types::MemorySize>) -> Devices {
+pub(crate) fn devices_of(saved: &[SavedDevice], disk: Option<types::DiskSize>) -> Devices {
     let has = |name: &str| saved.iter().any(|device| device.name == name);
     if has(Vsock::NAME) { Devices::Linux { disk, network: has(Net::NAME) } } else { Devices::None }
 }

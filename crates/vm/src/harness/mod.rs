@@ -15,6 +15,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use store::{Effort, Limits, Store};
 use types::{GuestAddress, MachineId, MemorySize, PAGE_SIZE, PageIndex};
 use uuid::Uuid;
 
@@ -200,7 +201,7 @@ pub struct Tally {
 pub struct RandomOps<'host> {
     host: &'host Host,
     class: Class,
-    directory: &'host Path,
+    store: Arc<Store>,
     dice: fastrand::Rng,
     machines: Vec<(Machine, Vec<u64>)>,
     images: Vec<(Arc<Image>, Vec<u64>)>,
@@ -220,7 +221,8 @@ impl<'host> RandomOps<'host> {
         let pages = usize::try_from(probe::work_pages(class.memory())).expect("64-bit");
         let machines = vec![(parent(host, class), vec![0; pages])];
         let dice = fastrand::Rng::with_seed(seed);
-        Self { host, class, directory, dice, machines, images: Vec::new(), next_epoch: 1, failpoints, tally: Tally::default() }
+        let store = Store::open(directory, Limits::default()).expect("an empty store");
+        Self { host, class, store, dice, machines, images: Vec::new(), next_epoch: 1, failpoints, tally: Tally::default() }
     }
 
     /// Runs `operations` random operations, then checks every page of every machine and of a child of every image.
@@ -365,13 +367,13 @@ impl<'host> RandomOps<'host> {
             return self.freeze();
         }
         let at = self.dice.usize(0..self.images.len());
-        let path = self.directory.join("image");
+        let hold = self.store.hold(&types::Tenant::default()).expect("a hold");
         let seed = self.dice.u64(..);
         let injected = self.failpoints.then(|| failpoint::arm_all(seed, 20, libc::ENOSPC));
-        let saved = image::save(&self.images[at].0, &path, |_, _| {});
+        let saved = image::save(&self.images[at].0, hold, |_, _| {});
         let loaded = saved
             .map_err(|error| error.to_string())
-            .and_then(|_| image::load(self.host, &path, |_, _| {}).map_err(|error| error.to_string()));
+            .and_then(|stored| image::load(self.host, &stored).map_err(|error| error.to_string()));
         drop(injected);
         match loaded {
             Ok(image) => {
@@ -384,9 +386,7 @@ impl<'host> RandomOps<'host> {
                 self.tally.injected_failures += 1;
             }
         }
-        let names: Vec<_> =
-            std::fs::read_dir(self.directory).expect("directory").map(|entry| entry.expect("entry").file_name()).collect();
-        assert!(names.iter().all(|name| name == "image"), "a save left {names:?} behind");
+        self.store.collect(None, Effort::Routine).expect("a collection");
     }
 
     fn kill(&mut self) {

@@ -7,7 +7,7 @@ use thiserror::Error;
 use types::{Digest, ExtentIndex};
 
 use crate::ended::Ended;
-use crate::image::load::LoadErrorKind;
+use crate::image::LoadError;
 use crate::sys::uffd::Device;
 
 /// Why a host image could not be opened.
@@ -17,7 +17,7 @@ pub enum OpenError {
     #[error("userfaultfd is unavailable on this host: {} is missing or permission is denied", Device::PATH)]
     NoDevice,
     #[error("the image cannot run on this host: {0}")]
-    Unfit(LoadErrorKind),
+    Unfit(#[from] LoadError),
     #[error("{step} failed: {source}")]
     Step { step: &'static str, source: io::Error },
 }
@@ -52,6 +52,18 @@ pub enum PublishError {
     Poisoned(String),
     #[error("copying a fetched page into the image's memory failed with errno {0}")]
     Place(i32),
+    #[error("cannot store an extent of the disk: {0}")]
+    Store(String),
+}
+
+/// Reason why an extent could not be loaded from the store into memory.
+#[derive(Debug, Error)]
+#[expect(missing_docs, reason = "the variants wrap other errors")]
+pub enum LoadExtentError {
+    #[error(transparent)]
+    Store(#[from] store::StoreError),
+    #[error(transparent)]
+    Publish(#[from] PublishError),
 }
 
 /// Failure to settle a host image, that is, to turn it into an ordinary, fully resident image.

@@ -4,10 +4,10 @@ use std::fs::File;
 use std::io;
 use std::time::Duration;
 
-use types::manifest::{HASH_PAGE_DIGESTS, encode_hash_page};
-use types::{Digest, ExtentIndex, Guard};
+use types::{ExtentIndex, Guard};
 
-use super::{EXTENT_LEN, HostImage, Region, SettleError, digest_of_extent};
+use super::publish::digest_of_extent;
+use super::{EXTENT_LEN, HostImage, Region, SettleError};
 use crate::memfd;
 
 /// Maximum number of sealing retries. The kernel refuses to seal while a page is in use elsewhere.
@@ -21,16 +21,7 @@ impl HostImage {
     /// If an extent is absent, verification fails or sealing fails. The host image stays usable unless it is poisoned.
     pub fn settle(&self) -> Result<(), SettleError> {
         for (number, region) in self.regions.iter().enumerate() {
-            let digests = self.check_region(number, region)?;
-            for (page, (digests, expected)) in
-                digests.chunks(HASH_PAGE_DIGESTS as usize).zip(&self.head.regions[number].hash_pages).enumerate()
-            {
-                if Digest::of(&encode_hash_page(digests)) != *expected && Guard::Verification.stands() {
-                    let detail = format!("hash page {page} of region {number} does not match the image");
-                    self.poison(detail.clone());
-                    return Err(SettleError::Poisoned(detail));
-                }
-            }
+            self.check_region(number, region)?;
         }
         let mut aliases = self.lock_aliases();
         if let Some(ended) = self.failed.get() {
@@ -47,6 +38,7 @@ impl HostImage {
             seal_with_retries(region.layer.memfd())
                 .map_err(|source| SettleError::Step { step: "sealing the image", source })?;
         }
+        self.settled_after.get_or_init(|| self.opened_at.elapsed());
         self.regions.iter().for_each(|region| region.presence.settle());
         self.children().iter().for_each(|child| child.release_userfaultfd());
         self.notify_waiters();
@@ -68,18 +60,21 @@ impl HostImage {
         }
     }
 
-    fn check_region(&self, number: usize, region: &Region) -> Result<Vec<Digest>, SettleError> {
-        let mut digests = vec![Digest::ZERO_CONTENT; region.extent_count()];
+    /// Checks a region's memory against its digests, and poisons the host image if they differ.
+    fn check_region(&self, number: usize, region: &Region) -> Result<(), SettleError> {
         let mut buffer = Box::new([0; EXTENT_LEN]);
         for extent in self.data_extents(number).flatten().map(ExtentIndex) {
             let read = region.layer.read_extent(extent, &mut buffer);
-            if !read.map_err(|source| SettleError::Step { step: "reading the image", source })? {
-                return Err(SettleError::Absent { region: number, extent });
+            let is_resident = read.map_err(|source| SettleError::Step { step: "reading the image", source })?;
+            let expected = self.digest_of(number, extent).filter(|_| is_resident);
+            let expected = expected.ok_or(SettleError::Absent { region: number, extent })?;
+            if digest_of_extent(&buffer[..], expected) != expected && Guard::Verification.stands() {
+                let detail = format!("extent {extent} of region {number} does not match the image");
+                self.poison(detail.clone());
+                return Err(SettleError::Poisoned(detail));
             }
-            let expected = self.digest_of(number, extent).ok_or(SettleError::Absent { region: number, extent })?;
-            digests[extent.0 as usize] = digest_of_extent(&buffer[..], expected);
         }
-        Ok(digests)
+        Ok(())
     }
 
     fn first_absent(&self) -> Option<(usize, ExtentIndex)> {

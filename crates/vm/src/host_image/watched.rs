@@ -49,7 +49,7 @@ impl Watched {
         pagemap: Option<std::fs::File>,
         keeper: Box<dyn Keeper>,
     ) -> Option<Self> {
-        if starts.len() != host_image.head().regions.len() {
+        if starts.len() != host_image.regions.len() {
             return None;
         }
         let regions = starts.iter().copied().zip(host_image.head().regions.iter().map(types::RegionHead::size_bytes)).collect();

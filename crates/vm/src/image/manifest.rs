@@ -1,40 +1,82 @@
-//! The manifest of an image in memory. The image is hashed once, when its manifest or digest is first needed.
+//! The manifest of an open image. It is computed once, and only the extents that its ancestors have not hashed are read.
 
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 
-use types::manifest::hash_page_digests;
-use types::{Digest, ExtentIndex, ExtentMap, Head, LayerIndex, Manifest, RegionHead, Source};
+use store::StoreError;
+use thiserror::Error;
+use types::manifest::{HeadError, ManifestError};
+use types::{Digest, EXTENT_LEN, ExtentIndex, ExtentMap, HashPage, Head, LayerIndex, Manifest, RegionHead, RegionKind, Source};
 
-use super::save::{SaveError, each_extent, is_zero};
 use super::{Image, ImageRegion};
-use crate::host_image::EXTENT_LEN;
+use crate::disk::{Disk, DiskError};
 
 /// Result of reading an extent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Content {
-    /// All zeros.
+    /// The extent is all zeros.
     Zero,
-    /// The extent holds data, which was copied into the caller's buffer.
+    /// The extent has data, which is in the buffer.
     Data,
-    /// The extent has not been fetched yet.
+    /// The extent has not been fetched from another node yet.
     Absent,
 }
 
+/// Failure to read, hash or save an image.
+#[derive(Debug, Error)]
+#[expect(missing_docs, reason = "each error message describes its fields")]
+pub enum SaveError {
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error("cannot read the image's memory: {source}")]
+    Memory { source: io::Error },
+    #[error("cannot read the image's disk: {0}")]
+    Disk(DiskError),
+    #[error("cannot encode the image's manifest: {0}")]
+    Head(#[from] HeadError),
+    #[error("the image's manifest is inconsistent: {0}")]
+    Manifest(#[from] ManifestError),
+    #[error("part of the image is still being fetched from another host")]
+    Unsettled,
+}
+
+impl SaveError {
+    /// Returns a one-line hint on how to fix the error.
+    #[must_use]
+    pub fn remedy(&self) -> &'static str {
+        match self {
+            Self::Store(error) => error.remedy(),
+            Self::Memory { .. } => "kill other machines to free memory on the host",
+            Self::Disk(_) => "check the disk that holds the node's data directory, and run farfork store scrub",
+            Self::Unsettled => "wait until the image has settled (farfork watch)",
+            Self::Head(_) | Self::Manifest(_) => "freeze again: the image exceeds the size limits of a manifest",
+        }
+    }
+}
+
+impl From<DiskError> for SaveError {
+    fn from(error: DiskError) -> Self {
+        if matches!(error, DiskError::Absent) { Self::Unsettled } else { Self::Disk(error) }
+    }
+}
+
 impl Image {
-    /// Returns the manifest, which determines the digest. The first call hashes the image's data; the result is cached.
+    /// Returns the manifest, which determines the digest. The result is cached.
     ///
     /// # Errors
-    /// If memory cannot be read, or ([`SaveError::Unsettled`]) the digests of absent extents have not been fetched yet.
-    pub fn manifest(&self, mut progress: impl FnMut(u64, u64)) -> Result<Arc<Manifest>, SaveError> {
+    /// If the image cannot be read, or ([`SaveError::Unsettled`]) the digests of absent extents have not been fetched yet.
+    pub fn manifest(&self) -> Result<Arc<Manifest>, SaveError> {
         let mut manifest = self.manifest.lock();
         if let Some(manifest) = &*manifest {
             return Ok(Arc::clone(manifest));
         }
-        let made = match &self.host_image {
-            // A fetched image already has its digests, and need not be fully resident.
-            Some(host_image) if self.digest() == Some(host_image.digest()) => self.arrived_manifest(host_image.head())?,
-            _ => self.hash(&mut progress)?,
+        let made = match self.host_image.as_ref().filter(|host_image| self.digest() == Some(host_image.digest())) {
+            Some(host_image) => match host_image.stored() {
+                Some(stored) => stored.manifest()?,
+                None => Manifest::new(host_image.head().clone(), host_image.all_pages().ok_or(SaveError::Unsettled)?)?,
+            },
+            None => self.hash()?,
         };
         let digest = Digest::of(&made.head().encode()?);
         let known = *self.digest.get_or_init(|| digest);
@@ -48,65 +90,66 @@ impl Image {
         self.manifest.try_lock()?.clone()
     }
 
-    /// Reads an extent of a region, if it is resident.
+    /// Reads an extent of RAM if it is in memory. Does not block.
     ///
     /// # Errors
-    /// If its memory cannot be read.
-    ///
-    /// # Panics
-    /// If there is no such region.
-    pub fn read_extent(&self, region: usize, extent: ExtentIndex, buffer: &mut [u8; EXTENT_LEN]) -> io::Result<Content> {
-        let region = &self.regions[region];
+    /// If the memory cannot be read.
+    pub fn read_resident(&self, region: usize, extent: ExtentIndex, buffer: &mut [u8; EXTENT_LEN]) -> io::Result<Content> {
+        let Some(region) = self.regions.get(region) else { return Ok(Content::Absent) };
         match region.map.source_of(extent) {
             None | Some(Source::Zero) => Ok(Content::Zero),
             Some(Source::Layer(layer)) => match region.layers[usize::from(layer.0)].read_extent(extent, buffer)? {
-                true if is_zero(&buffer[..]) => Ok(Content::Zero),
+                true if store::is_zero(&buffer[..]) => Ok(Content::Zero),
                 true => Ok(Content::Data),
                 false => Ok(Content::Absent),
             },
         }
     }
 
-    fn arrived_manifest(&self, head: &Head) -> Result<Manifest, SaveError> {
-        let all = |(number, region): (usize, &RegionHead)| {
-            let extents = (0..region.map.extent_count()).map(ExtentIndex);
-            extents.map(|extent| self.arrived_digest(number, extent)).collect::<Result<Vec<_>, _>>()
-        };
-        let digests: Result<Vec<_>, _> = head.regions.iter().enumerate().map(all).collect();
-        Ok(Manifest::new(head.clone(), digests?)?)
-    }
-
-    /// Returns an extent's digest from the fetched hash pages of the backing host image. The extent need not be resident.
-    fn arrived_digest(&self, region: usize, extent: ExtentIndex) -> Result<Digest, SaveError> {
-        let host_image = self.host_image.as_ref().ok_or(SaveError::Unsettled)?;
-        host_image.digest_of(region, extent).ok_or(SaveError::Unsettled)
-    }
-
-    fn hash(&self, progress: &mut impl FnMut(u64, u64)) -> Result<Manifest, SaveError> {
-        let total: u64 = self.regions.iter().map(|region| u64::from(region.map.data_extent_count())).sum();
-        let mut done = 0;
-        let mut extent_digests = Vec::with_capacity(self.regions.len());
-        let mut regions = Vec::with_capacity(self.regions.len());
-        for (number, region) in self.regions.iter().enumerate() {
-            let mut digests = vec![Digest::ZERO_CONTENT; region.map.extent_count() as usize];
-            // List the extents that are still being fetched before hashing the others. If one becomes resident meanwhile, it is
-            // hashed as well, which gives the same digest.
-            let arriving: Vec<_> = region.arriving_runs().flatten().collect();
-            let hashed = each_extent(region, |extent, bytes| {
-                if !is_zero(bytes) {
-                    digests[extent.0 as usize] = Digest::of(bytes);
+    /// Reads an extent of RAM or of the disk, from memory or from the store. `region` is a position in the manifest.
+    ///
+    /// # Errors
+    /// If the extent cannot be read.
+    pub fn read_extent(&self, region: usize, extent: ExtentIndex, buffer: &mut [u8; EXTENT_LEN]) -> Result<Content, SaveError> {
+        let bytes = match self.disk.as_ref().filter(|_| region == self.regions.len()) {
+            Some(disk) => match disk.read_extent(extent) {
+                Err(DiskError::Absent) => return Ok(Content::Absent),
+                read => read?,
+            },
+            None => {
+                let resident = self.read_resident(region, extent, buffer).map_err(|source| SaveError::Memory { source })?;
+                match self.host_image.as_ref().and_then(|host_image| host_image.stored()) {
+                    // Only the host image's own layers can have absent extents.
+                    Some(stored) if resident == Content::Absent && region < self.regions.len() => {
+                        stored.read_extent(region, extent)?
+                    }
+                    _ => return Ok(resident),
                 }
-                done += 1;
-                progress(done, total);
-                Ok(())
-            });
-            hashed.map_err(|source| SaveError::Memory { source })?;
-            for extent in arriving {
-                digests[extent as usize] = self.arrived_digest(number, ExtentIndex(extent))?;
             }
-            let map = flat(region);
-            regions.push(RegionHead { kind: region.kind, map, hash_pages: hash_page_digests(&digests) });
-            extent_digests.push(digests);
+        };
+        let Some(bytes) = bytes else { return Ok(Content::Zero) };
+        buffer.copy_from_slice(&bytes);
+        Ok(Content::Data)
+    }
+
+    /// Returns the size in bytes of the RAM that is not in zero runs, resident or not.
+    #[must_use]
+    pub fn ram_data_bytes(&self) -> u64 {
+        self.regions.iter().map(|region| u64::from(region.map.data_extent_count())).sum::<u64>() * types::EXTENT_SIZE
+    }
+
+    fn hash(&self) -> Result<Manifest, SaveError> {
+        let (mut regions, mut pages) = (Vec::new(), Vec::new());
+        let mut add = |kind: RegionKind, map: ExtentMap, own: Vec<Arc<HashPage>>| {
+            regions.push(RegionHead { kind, map, hash_pages: own.iter().map(|page| page.digest()).collect() });
+            pages.push(own);
+        };
+        for region in &self.regions {
+            add(region.kind, flat(region), pages_of(region)?);
+        }
+        if let Some(disk) = &self.disk {
+            let own = disk.pages()?;
+            add(RegionKind::Disk(0), map_of(disk, &own), own);
         }
         let head = Head {
             cpu: self.cpu.profile.clone(),
@@ -118,8 +161,39 @@ impl Image {
             parents: self.parents.clone(),
             cpuid: self.cpu.told.clone(),
         };
-        Ok(Manifest::new(head, extent_digests)?)
+        Ok(Manifest::new(head, pages)?)
     }
+}
+
+/// Returns the hash pages of a region of RAM.
+pub(crate) fn pages_of(region: &ImageRegion) -> Result<Vec<Arc<HashPage>>, SaveError> {
+    let mut digests = vec![Digest::ZERO_CONTENT; region.map.extent_count() as usize];
+    for run in region.map.runs() {
+        let Source::Layer(layer) = run.source else { continue };
+        let own = &mut digests[run.start.0 as usize..run.extents().end as usize];
+        if !region.layers[usize::from(layer.0)].digests(run.extents(), own).map_err(|source| SaveError::Memory { source })? {
+            return Err(SaveError::Unsettled);
+        }
+    }
+    Ok(HashPage::split(&digests))
+}
+
+/// Returns the extent map of a disk with these hash pages.
+fn map_of(disk: &Disk, pages: &[Arc<HashPage>]) -> ExtentMap {
+    let data = pages.iter().enumerate().flat_map(|(number, page)| page.data(number)).map(|(extent, _)| extent.0);
+    ExtentMap::from_data(disk.size().extent_count(), &ranges(data), LayerIndex(0))
+}
+
+/// Joins ascending extents into ranges.
+pub(crate) fn ranges(extents: impl Iterator<Item = u32>) -> Vec<Range<u32>> {
+    let mut ranges: Vec<Range<u32>> = Vec::new();
+    for extent in extents {
+        match ranges.last_mut() {
+            Some(last) if last.end == extent => last.end += 1,
+            _ => ranges.push(extent..extent + 1),
+        }
+    }
+    ranges
 }
 
 /// Returns the region's extent map with all layers merged into one, which is the form that manifests store.

@@ -1,47 +1,51 @@
 //! Images: immutable snapshots of a machine at one instant.
 //!
-//! In memory an image is a [`MachineState`] and, for each region, an [`ExtentMap`] over sealed memfds, its layers. Images share
-//! layers with the images they were branched from; a layer lives as long as the last image that uses it. On disk an image is
-//! one sparse file (see [`file`]).
+//! An image is a [`MachineState`], a [`Disk`] if its class has one, and for each region of RAM an [`ExtentMap`] over sealed
+//! memfds, its layers. Images share layers with the images they were branched from; a layer lives as long as the last image
+//! that uses it.
 
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::fs::FileExt;
 use std::sync::{Arc, OnceLock, Weak};
 
 use parking_lot::Mutex;
 use thiserror::Error;
 use types::manifest::WorkingSetRun;
 use types::{
-    CpuProfile, Digest, EXTENT_SIZE, ExtentIndex, ExtentMap, GuestAddress, ImageId, LayerIndex, Manifest, RegionKind, Source,
+    CpuProfile, Digest, EXTENT_SIZE, ExtentIndex, ExtentMap, GuestAddress, Head, ImageId, LayerIndex, Manifest, RegionKind,
+    Source,
 };
 use uuid::Uuid;
 
 use crate::class::{Class, VcpuCountError};
 use crate::cpu::ImageCpu;
-use crate::host_image::{EXTENT_LEN, HostImage, Presence};
+use crate::disk::Disk;
+use crate::host_image::HostImage;
 use crate::memfd;
 use crate::state::{MachineState, StateError};
 use crate::sys::slot::{Content, Piece};
+use checked::Checked;
 use dependent::{Dependent, Dependents};
 use wire::WireImage;
 
+pub(crate) mod checked;
 pub(crate) mod complete;
 pub(crate) mod dependent;
-pub mod file;
 pub(crate) mod first;
+mod layer;
 pub mod load;
 pub mod manifest;
 mod resident;
 pub mod save;
 pub mod wire;
 
-pub use file::digest_in;
-pub use load::{LoadError, learn_cpu_in, load, load_branch, load_in};
+pub use checked::{LoadError, class_of};
+pub use layer::Layer;
+pub use load::load;
 pub use resident::resident_bytes;
-pub use save::{SaveError, SaveReport, save, save_branch, save_in};
+pub use save::{SaveError, save};
 
 /// An immutable snapshot of a machine.
 #[derive(Debug)]
@@ -51,6 +55,7 @@ pub struct Image {
     state: MachineState,
     class: Class,
     regions: Vec<ImageRegion>,
+    disk: Option<Disk>,
     identity_page: Option<GuestAddress>,
     depth: u32,
     /// Digests of the known ancestor images, nearest first.
@@ -72,16 +77,6 @@ pub struct ImageRegion {
     kind: RegionKind,
     map: ExtentMap,
     layers: Vec<Arc<Layer>>,
-}
-
-/// A memfd as large as its region. The region's extent map says which extents are read from this layer.
-#[derive(Debug)]
-pub struct Layer {
-    memfd: File,
-    /// The same memfd, opened read-only when first needed.
-    read_only: OnceLock<File>,
-    /// Residency bitmap, if the layer's pages are fetched from other hosts.
-    presence: Option<Arc<Presence>>,
 }
 
 /// Maximum number of ancestors that an image records.
@@ -128,7 +123,11 @@ impl Image {
     ) -> Self {
         let nearest = parent.and_then(|parent| parent.digest.get().copied());
         let further = parent.map_or(&[][..], |parent| &parent.parents);
-        let parents = nearest.into_iter().chain(further.iter().copied()).take(PARENTS_MAX).collect();
+        let mut parents: Vec<Digest> = nearest.into_iter().chain(further.iter().copied()).collect();
+        if parents.len() > PARENTS_MAX {
+            // Keep the oldest ancestor: it is usually the template, whose memory a resumed machine shares.
+            parents.remove(PARENTS_MAX - 1);
+        }
         let depth = parent.map_or(0, |parent| parent.depth + 1);
         let host_image = parent.and_then(|parent| parent.host_image.clone());
         let id = ImageId::from_uuid(Uuid::now_v7());
@@ -138,6 +137,7 @@ impl Image {
             state,
             class,
             regions,
+            disk: None,
             identity_page,
             depth,
             parents,
@@ -150,31 +150,34 @@ impl Image {
         }
     }
 
-    /// Creates an image backed by a host image, which need not be resident yet.
-    pub(crate) fn arriving(
-        host_image: &Arc<HostImage>,
-        cpu: ImageCpu,
-        state: MachineState,
-        class: Class,
+    /// Creates the image that `head` describes, from the store or from another node. With a host image, its memory need not be
+    /// resident yet.
+    pub(crate) fn opened(
+        (digest, head): (Digest, &Head),
+        Checked { class, state, kept }: Checked,
         regions: Vec<ImageRegion>,
+        host_image: Option<Arc<HostImage>>,
     ) -> Self {
-        let head = host_image.head();
+        let cpu = ImageCpu::new(head.cpu.clone(), head.cpuid.clone(), kept);
         Self {
-            id: ImageId::from_uuid(Uuid::now_v7()),
-            cpu,
-            state,
-            class,
-            regions,
-            identity_page: head.identity_page,
             depth: u32::try_from(head.parents.len()).unwrap_or(u32::MAX),
             parents: head.parents.clone(),
-            digest: OnceLock::from(host_image.digest()),
+            digest: OnceLock::from(digest),
             working_set: OnceLock::from(head.working_set.clone()),
-            wire: OnceLock::new(),
-            manifest: Mutex::default(),
-            host_image: Some(Arc::clone(host_image)),
-            dependents: Dependents::default(),
+            host_image,
+            ..Self::new(cpu, state, class, regions, head.identity_page, None)
         }
+    }
+
+    /// Sets the disk of a new image.
+    pub(crate) fn with_disk(self, disk: Option<Disk>) -> Self {
+        Self { disk, ..self }
+    }
+
+    /// Returns the image's disk, if its class has one.
+    #[must_use]
+    pub fn disk(&self) -> Option<&Disk> {
+        self.disk.as_ref()
     }
 
     /// Returns the host image that backs this image, if its memory is or was fetched from other hosts.
@@ -234,14 +237,14 @@ impl Image {
         &self.cpu.profile
     }
 
-    /// Number of branch operations between this image and the originally booted machine. For an image loaded from a file, only
+    /// Number of branch operations between this image and the originally booted machine. For an image from the store, only
     /// ancestors that had a digest at the time of the branch are counted.
     #[must_use]
     pub fn depth(&self) -> u32 {
         self.depth
     }
 
-    /// Returns the image's regions: RAM in order of guest address, then the disk.
+    /// Returns the image's regions of RAM, in order of guest address. In a manifest, the disk follows them.
     #[must_use]
     pub fn regions(&self) -> &[ImageRegion] {
         &self.regions
@@ -383,12 +386,6 @@ impl ImageRegion {
         &self.layers
     }
 
-    /// Returns the extent ranges that are stored in a layer that is still being fetched.
-    pub(crate) fn arriving_runs(&self) -> impl Iterator<Item = std::ops::Range<u32>> {
-        let is_arriving = |source| matches!(source, Source::Layer(layer) if !self.layers[usize::from(layer.0)].is_whole());
-        self.map.runs().iter().filter(move |run| is_arriving(run.source)).map(types::Run::extents)
-    }
-
     /// Reads bytes that lie within one extent. Returns `false` if they are not resident.
     #[must_use]
     pub fn read_at(&self, offset: u64, bytes: &mut [u8]) -> bool {
@@ -435,63 +432,5 @@ impl ImageRegion {
     /// Seals the top layer.
     pub(crate) fn seal(&self) -> io::Result<()> {
         self.layers.last().map_or(Ok(()), |layer| memfd::seal(&layer.memfd))
-    }
-}
-
-impl Layer {
-    pub(crate) fn new(memfd: File) -> Self {
-        Self { memfd, read_only: OnceLock::new(), presence: None }
-    }
-
-    /// Creates a layer whose pages are still being fetched from other hosts.
-    pub(crate) fn arriving(memfd: File, presence: Arc<Presence>) -> Self {
-        Self { memfd, read_only: OnceLock::new(), presence: Some(presence) }
-    }
-
-    /// Whether the layer is permanently and fully resident.
-    pub(crate) fn is_whole(&self) -> bool {
-        self.presence.as_ref().is_none_or(|presence| presence.is_settled())
-    }
-
-    /// Whether all of these extents are resident now.
-    pub(crate) fn has_all(&self, extents: std::ops::Range<u32>) -> bool {
-        self.presence.as_ref().is_none_or(|presence| presence.has_all(extents))
-    }
-
-    /// Reads bytes that lie within one extent. Returns `false` if the extent is not fully resident.
-    fn read_at(&self, offset: u64, bytes: &mut [u8]) -> bool {
-        let extent = ExtentIndex(u32::try_from(offset / EXTENT_SIZE).expect("at most 32 GiB"));
-        self.while_resident(extent, || self.memfd.read_exact_at(bytes, offset)).unwrap_or(false)
-    }
-
-    /// Calls `read`, and returns whether the extent stayed resident throughout. Checking afterwards is not enough, since the
-    /// extent may have been evicted and fetched again.
-    fn while_resident(&self, extent: ExtentIndex, read: impl FnOnce() -> io::Result<()>) -> io::Result<bool> {
-        let look = || (self.presence.as_ref().map(|presence| presence.evictions()), self.has_all(extent.0..extent.0 + 1));
-        let before = look();
-        if !before.1 {
-            return Ok(false);
-        }
-        read()?;
-        Ok(look() == before)
-    }
-
-    /// Reads an extent without allocating pages in the memfd. Returns `false` if the extent is not fully resident.
-    pub(crate) fn read_extent(&self, extent: ExtentIndex, buffer: &mut [u8; EXTENT_LEN]) -> io::Result<bool> {
-        self.while_resident(extent, || self.memfd.read_exact_at(buffer, extent.byte_offset()))
-    }
-
-    /// Returns a read-only file descriptor of the layer's memfd, to pass to workers.
-    pub(crate) fn read_only(&self) -> io::Result<&File> {
-        if let Some(file) = self.read_only.get() {
-            return Ok(file);
-        }
-        // Reopen the memfd through `/proc/self/fd`, since it has no path of its own.
-        let file = File::open(format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&self.memfd)))?;
-        Ok(self.read_only.get_or_init(|| file))
-    }
-
-    pub(crate) fn memfd(&self) -> &File {
-        &self.memfd
     }
 }

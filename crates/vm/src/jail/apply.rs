@@ -203,7 +203,7 @@ pub(crate) fn limit_address_space(jail: &Jail, class: Class) -> io::Result<()> {
     if !jail.has(Mechanism::Limits) {
         return Ok(());
     }
-    let most = class.region_bytes() + (256 << 20);
+    let most = class.memory().bytes() + (256 << 20);
     Ok(rustix::process::setrlimit(Resource::As, Rlimit { current: Some(most), maximum: Some(most) })?)
 }
 

@@ -121,7 +121,8 @@ pub const VCPU: &[Allowed] = &[
         "restores the guest's state, runs the guest, and raises device interrupts"
     ),
     allowed!(futex, SYS_futex, Any, "locks, and waiting for work"),
-    allowed!(write, SYS_write, Any, "wakes the control thread through an eventfd"),
+    allowed!(write, SYS_write, Any, "wakes the control thread through an eventfd; sends disk requests to the node"),
+    allowed!(read, SYS_read, Any, "receives the node's responses to disk requests"),
     allowed!(getrandom, SYS_getrandom, Any, "provides random bytes for the guest's virtio-rng device"),
     allowed!(rt_sigreturn, SYS_rt_sigreturn, Any, "returns from the signal that kicks the vCPU out of the guest"),
     allowed!(tgkill, SYS_tgkill, Kick(2), "kicks the other vCPUs out of the guest when the machine stops"),

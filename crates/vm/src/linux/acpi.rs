@@ -102,7 +102,12 @@ mod tests {
     fn every_table_is_reachable_with_a_valid_checksum() {
         let ram = GuestMemoryMmap::from_ranges(&[(GuestAddress(0), 1 << 20)]).unwrap();
         let size = MemorySize::from_mib(2).unwrap();
-        let class = Class::with_devices(size, 1, Devices::Linux { disk: Some(size), network: false }).unwrap();
+        let class = Class::with_devices(
+            size,
+            1,
+            Devices::Linux { disk: types::DiskSize::from_bytes(size.bytes()).ok(), network: false },
+        )
+        .unwrap();
         write(&ram, class).unwrap();
         let sum = |at: u64, len: usize| {
             let mut bytes = vec![0; len];

@@ -118,6 +118,8 @@ pub(crate) struct Captured {
     pub(crate) state: MachineState,
     /// The new image's extent map for each region. It refers to the base image's layers and to the new layer.
     pub(crate) maps: Vec<ExtentMap>,
+    /// Number of the mark at which the node keeps the disk; 0 without a disk.
+    pub(crate) disk_mark: u64,
     report: FreezeReport,
     began_copy: Instant,
     /// The process that copies the dirty memory. `None` if nothing is copied in the background.
@@ -214,7 +216,7 @@ impl Machine {
         let filled: io::Result<Vec<ExtentMap>> = layers.iter().map(|layer| fill_short_holes(layer, None)).collect();
         let filled = filled.map_err(step("storing short runs of zeros"))?;
         let mut pause = Pause::begin(self)?;
-        let state = pause.capture(self)?;
+        let (state, disk_mark) = pause.capture(self)?;
         let maps: io::Result<Vec<ExtentMap>> =
             layers.iter().zip(&filled).map(|(layer, filled)| fill_short_holes(layer, Some(filled))).collect();
         let maps = maps.map_err(step("storing short runs of zeros"))?;
@@ -231,7 +233,7 @@ impl Machine {
         self.backing = Backing::Image(Arc::new(image));
         sealed.map_err(step("sealing the image"))?;
         pause.report.instant = pause.lap();
-        Ok(Captured { state, maps, report: pause.end(), began_copy: Instant::now(), copier: None })
+        Ok(Captured { state, maps, disk_mark, report: pause.end(), began_copy: Instant::now(), copier: None })
     }
 
     fn freeze_by_copier(
@@ -244,7 +246,7 @@ impl Machine {
         assert_eq!(new_layers.len(), base.regions().len(), "a new layer for each region");
         let turn = Turn::wait();
         let mut pause = Pause::begin(self)?;
-        let state = pause.capture(self)?;
+        let (state, disk_mark) = pause.capture(self)?;
         let mut maps = Vec::with_capacity(new_layers.len());
         let (mut jobs, mut inherited) = (Vec::new(), Vec::new());
         for (number, (region, layer)) in base.regions().iter().zip(new_layers).enumerate() {
@@ -284,7 +286,7 @@ impl Machine {
             }
         };
         pause.report.instant = pause.lap();
-        Ok(Captured { state, maps, report: pause.end(), began_copy: Instant::now(), copier })
+        Ok(Captured { state, maps, disk_mark, report: pause.end(), began_copy: Instant::now(), copier })
     }
 
     /// Returns the extents of a region that contain private pages (ascending and disjoint), and the number of such pages.
@@ -387,10 +389,12 @@ impl Pause {
         }
     }
 
-    fn capture(&mut self, machine: &Machine) -> Result<MachineState, StateError> {
+    /// Returns the machine's state, and the number of the mark on its disk.
+    fn capture(&mut self, machine: &Machine) -> Result<(MachineState, u64), FreezeError> {
         let state = state::capture(&machine.frame.core)?;
+        let disk_mark = machine.frame.core.bus.lock().disk().map_or(Ok(0), |disk| disk.mark());
         self.report.capture = self.lap();
-        Ok(state)
+        Ok((state, disk_mark.map_err(step("taking a snapshot of the disk"))?))
     }
 
     /// Returns the time since the previous call, and restarts the stopwatch.

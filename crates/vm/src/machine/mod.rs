@@ -27,8 +27,8 @@ pub use freeze::{FreezeError, FreezeReport, Freezing, Frozen};
 /// Timeout for a vCPU to pause. Guest code stops immediately, but KVM may be waiting for a page.
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Pause timeout while KVM may be waiting for a page from another host. It can be this long because the node kills the machine
-/// much earlier if a page does not arrive.
+/// Pause timeout when a vCPU may be waiting for a page or a disk extent from another host. If that does not arrive, the node
+/// kills the machine much earlier.
 const POST_COPY_PAUSE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A virtual machine in this process. Dropping it stops the guest and frees everything, which takes KVM 1-25 ms, so drop it off
@@ -87,7 +87,7 @@ impl Machine {
             class,
             identity_page: None,
             running: false,
-            pause_timeout: PAUSE_TIMEOUT,
+            pause_timeout: if class.disk().is_some() { POST_COPY_PAUSE_TIMEOUT } else { PAUSE_TIMEOUT },
             stages: ForkStages::default(),
         }
     }

@@ -149,10 +149,10 @@ fn send_fork(
     options: ForkOptions,
 ) -> Result<Sent, PoolError> {
     let class = image.class();
-    let limit_bytes = options.limit_bytes.unwrap_or(class.region_bytes()).min(class.region_bytes());
+    let limit_bytes = options.limit_bytes.unwrap_or(class.memory().bytes()).min(class.memory().bytes());
     // From here on, the `Jailed` handle owns the worker, so an early return kills the worker.
     let become_child = |worker: Arc<Worker>| {
-        worker.deliver(|mail| mail.machine = Some(id));
+        worker.assign(id, image.disk().cloned());
         let jailed = Jailed::child(id, inner, worker, image, limit_bytes);
         options.limit_bytes.map_or(Ok(()), |_| jailed.limit_memory(0)).map(|()| jailed)
     };

@@ -13,6 +13,7 @@ use types::manifest::{WORKING_SET_RUNS_MAX, WorkingSetRun};
 use super::worker::{Worker, overhead_bytes};
 use super::{Inner, PoolError, keeper};
 use crate::class::Class;
+use crate::disk::Disk;
 use crate::image::complete::{CompleteError, complete};
 use crate::image::{Image, check_map};
 use crate::machine::{Ended, FreezeReport, Frozen};
@@ -66,9 +67,18 @@ pub struct Memory {
     pub cpu: Duration,
 }
 
+/// A worker's report of a freeze, after validation.
+struct Checked {
+    state: MachineState,
+    maps: Vec<types::ExtentMap>,
+    identity_page: Option<types::GuestAddress>,
+    disk: Option<Disk>,
+    report: FreezeReport,
+}
+
 pub(super) fn boot_probe(inner: &Arc<Inner>, class: Class, id: MachineId) -> Result<Jailed, PoolError> {
     let memory = memfd::first_memory(class).map_err(|source| PoolError::Step { step: "memfd_create", source })?;
-    boot(inner, class, id, memory, &ToWorker::BootProbe { id })
+    boot(inner, class, id, memory, None, &ToWorker::BootProbe { id })
 }
 
 /// Boots a first parent (a machine that is not forked) on `memory`, one memfd per region. `order` is the boot request to send.
@@ -77,13 +87,14 @@ pub(super) fn boot(
     class: Class,
     id: MachineId,
     memory: Vec<std::fs::File>,
+    disk: Option<Disk>,
     order: &ToWorker,
 ) -> Result<Jailed, PoolError> {
-    let limit_bytes = class.region_bytes();
+    let limit_bytes = class.memory().bytes();
     let copies: std::io::Result<Vec<_>> = memory.iter().map(std::fs::File::try_clone).collect();
     let copies = copies.map_err(|source| PoolError::Step { step: "duplicating a descriptor", source })?;
     let (worker, _) = keeper::Demand::of(inner, class).take()?;
-    worker.deliver(|mail| mail.machine = Some(id));
+    worker.assign(id, disk);
     let jailed = Jailed { id, inner: Arc::clone(inner), worker, backing: Mutex::new(Backing::Own(memory)), limit_bytes };
     let descriptors: Vec<BorrowedFd<'_>> = copies.iter().map(AsFd::as_fd).collect();
     jailed.worker.send(order, &descriptors)?;
@@ -154,8 +165,8 @@ impl Jailed {
                         return Err(error);
                     }
                 };
-                let (state, maps, identity_page, report) = frozen;
-                let image = Image::first(cpu, state, self.class(), maps, memory, identity_page);
+                let Checked { state, maps, identity_page, disk, report } = frozen;
+                let image = Image::first(cpu, state, self.class(), maps, memory, identity_page).with_disk(disk);
                 let image = Arc::new(image);
                 // The kernel charges the image's memory to the worker.
                 let branched_bytes = image.own_bytes().unwrap_or(0);
@@ -169,7 +180,7 @@ impl Jailed {
                 let layers = layers.map_err(|source| PoolError::Step { step: "memfd_create", source })?;
                 // Raise the worker's limit: the kernel charges the copied memory to the worker for as long as the image lives.
                 // While the copier runs, pages that the guest writes again are duplicated and charged too.
-                self.limit_memory(*branched_bytes + self.class().region_bytes() + self.limit_bytes)?;
+                self.limit_memory(*branched_bytes + self.class().memory().bytes() + self.limit_bytes)?;
                 let descriptors: Vec<BorrowedFd<'_>> = layers.iter().map(AsFd::as_fd).collect();
                 // If the base image may be partially resident, the worker must not fork a copier process, so it copies only the
                 // pages that its guest has written. The node then fills in the rest of those extents from the base.
@@ -178,18 +189,16 @@ impl Jailed {
                 let frozen = self.worker.send(&order, &descriptors).and_then(|()| self.wait_for_frozen());
                 let counts: Vec<usize> = base.regions().iter().map(|region| region.layers().len() + 1).collect();
                 let checked = frozen.and_then(|wire| self.check(*wire, &counts));
-                let checked = checked.and_then(|(state, maps, identity_page, mut report)| {
-                    if is_settled {
-                        return Ok((state, maps, identity_page, report));
+                let checked = checked.and_then(|mut checked| {
+                    if !is_settled {
+                        let began = std::time::Instant::now();
+                        (checked.maps, checked.report.copied_extents) =
+                            complete(base, &layers, began + self.inner.settings.page_timeout).map_err(incomplete)?;
+                        checked.report.copy += began.elapsed();
                     }
-                    let began = std::time::Instant::now();
-                    let (maps, copied) =
-                        complete(base, &layers, began + self.inner.settings.page_timeout).map_err(incomplete)?;
-                    report.copied_extents = copied;
-                    report.copy += began.elapsed();
-                    Ok((state, maps, identity_page, report))
+                    Ok(checked)
                 });
-                let (state, maps, identity_page, report) = match checked {
+                let Checked { state, maps, identity_page, disk, report } = match checked {
                     Ok(checked) => checked,
                     Err(error) => {
                         // Empty the new layers: the worker may already have written to them, and must not keep that memory.
@@ -201,7 +210,7 @@ impl Jailed {
                         return Err(error);
                     }
                 };
-                let image = Image::branched(base, cpu, state, maps, layers, identity_page);
+                let image = Image::branched(base, cpu, state, maps, layers, identity_page).with_disk(disk);
                 if *was_first_parent {
                     self.seal_against_worker(&image)?;
                 } else {
@@ -234,11 +243,7 @@ impl Jailed {
     }
 
     /// Validates what a worker reports about a freeze. Workers are not trusted, so every number is checked.
-    fn check(
-        &self,
-        wire: WireFrozen,
-        layer_counts: &[usize],
-    ) -> Result<(MachineState, Vec<types::ExtentMap>, Option<types::GuestAddress>, FreezeReport), PoolError> {
+    fn check(&self, wire: WireFrozen, layer_counts: &[usize]) -> Result<Checked, PoolError> {
         let invalid = |what: String| PoolError::Lie { what };
         let state = MachineState::decode(&wire.state).map_err(|error| invalid(error.to_string()))?;
         if state.vcpu_count() != usize::from(self.class().vcpu_count()) {
@@ -262,7 +267,8 @@ impl Jailed {
         let [stall, rest, capture, scan, instant, copy] = wire.took_ns.map(Duration::from_nanos);
         let (dirty_pages, copied_extents) = (wire.dirty_pages, wire.copied_extents);
         let report = FreezeReport { stall, rest, capture, scan, instant, copy, dirty_pages, copied_extents };
-        Ok((state, wire.maps, wire.identity_page, report))
+        let disk = self.worker.frozen_disk(wire.disk_mark)?;
+        Ok(Checked { state, maps: wire.maps, identity_page: wire.identity_page, disk, report })
     }
 
     /// Sets the worker's memory limit to the guest's allowance plus the worker's overhead plus `more_bytes`.

@@ -35,6 +35,7 @@ use thiserror::Error;
 use types::MachineId;
 
 use crate::class::Class;
+use crate::disk::{self, Disk};
 use crate::host::Host;
 use crate::host_image::AwaitError;
 use crate::image::Image;
@@ -74,6 +75,8 @@ pub struct Settings {
     pub helpers_per_builder: u32,
     /// How long a branch waits for missing pages to be fetched, when the branched machine has written only part of an extent.
     pub page_timeout: Duration,
+    /// Where the writes to machines' disks go.
+    pub disks: disk::Settings,
 }
 
 impl Settings {
@@ -91,6 +94,7 @@ impl Settings {
             builders: u32::try_from(cores.clamp(1, 8)).unwrap_or(1),
             helpers_per_builder: 2,
             page_timeout: Duration::from_secs(30),
+            disks: disk::Settings::default(),
         }
     }
 }
@@ -197,6 +201,8 @@ pub(crate) struct Inner {
     crowded: Condvar,
     next_worker: AtomicU64,
     events: std::os::fd::OwnedFd,
+    /// The server of all disks, started with the first shell that has a disk.
+    disks: Mutex<Option<Arc<disk::server::Server>>>,
 }
 
 #[derive(Debug)]
@@ -269,6 +275,7 @@ impl Pool {
             crowded: Condvar::new(),
             next_worker,
             events,
+            disks: Mutex::default(),
         });
         let pool = Self { inner: Arc::clone(&inner), threads: Mutex::new(Vec::new()) };
         pool.start("pool", driver::drive)?;
@@ -334,9 +341,10 @@ impl Pool {
         class: Class,
         id: MachineId,
         memory: Vec<std::fs::File>,
+        disk: Option<Disk>,
         start: crate::linux::Start,
     ) -> Result<Jailed, PoolError> {
-        machine::boot(&self.inner, class, id, memory, &ToWorker::BootLinux { id, start })
+        machine::boot(&self.inner, class, id, memory, disk, &ToWorker::BootLinux { id, start })
     }
 
     /// Announces that `count` machines of this class are about to be forked at once, so that shells are built for them.

@@ -1,6 +1,6 @@
 //! Creates a shell (a pre-built worker): its cgroups, its process and its VM.
 
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -8,6 +8,9 @@ use super::worker::{Worker, cgroup_error, overhead_bytes};
 use super::{Inner, PoolError, State, Zygote};
 use crate::class::{Class, CpuModel};
 use crate::cpu::GuestCpu;
+use crate::disk::Space;
+use crate::disk::server::Server;
+use crate::host_image::Keeper;
 use crate::jail::apply::{THREADS_MAX, uid_of_worker};
 use crate::jail::cgroup::WorkerGroup;
 use crate::worker::channel::Channel;
@@ -61,7 +64,7 @@ fn spawn_worker(
     let events = epoll::add(&inner.events, worker.as_fd(), epoll::EventData::new_u64(worker.number), epoll::EventFlags::IN);
     events.map_err(|error| PoolError::Step { step: "epoll_ctl", source: error.into() })?;
     let uid = uid_of_worker(inner.number, worker.number);
-    let memory = worker.class.region_bytes() + overhead_bytes(worker.class);
+    let memory = worker.class.memory().bytes() + overhead_bytes(worker.class);
     let group = inner.groups.as_ref().map(|groups| groups.worker(worker.number, memory, THREADS_MAX)).transpose();
     let group = group.map_err(cgroup_error)?;
     let join_files = group.as_ref().map_or(Ok(Vec::new()), WorkerGroup::join_files).map_err(cgroup_error)?;
@@ -82,6 +85,21 @@ fn spawn_worker(
         }
         CpuModel::Host | CpuModel::Portable => ToWorker::Build { class, is_awaited },
     };
-    worker.send(&build, &[])?;
+    let disk = worker.class.disk().map(|_| attach_disk(inner, worker)).transpose().map_err(step("connecting the disk"))?;
+    worker.send(&build, disk.as_ref().map(AsFd::as_fd).as_slice())?;
+    drop(disk);
     worker.wait(|mail| mail.built.map(drop))
+}
+
+/// Connects a worker to the disk server, and returns the worker's socket.
+fn attach_disk(inner: &Inner, worker: &Arc<Worker>) -> std::io::Result<OwnedFd> {
+    let mut server = inner.disks.lock();
+    let server = match &mut *server {
+        Some(server) => server,
+        none => none.insert(Server::start(Space::new(inner.settings.disks.clone()), inner.settings.page_timeout)?),
+    };
+    let weak = Arc::downgrade(worker);
+    let (attachment, socket) = server.attach(Box::new(move |ended| weak.end(ended)))?;
+    worker.disk.get_or_init(|| attachment);
+    Ok(socket)
 }

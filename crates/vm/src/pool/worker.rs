@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
@@ -14,6 +14,8 @@ use types::{Guard, HostAddress, MachineId, Reason};
 use super::mail::Mail;
 use super::{PoolError, WORKER_TIMEOUT};
 use crate::class::Class;
+use crate::disk::Disk;
+use crate::disk::server::Attachment;
 use crate::host_image::{HostImage, Keeper, Watched};
 use crate::jail::apply::THREADS_MAX;
 use crate::jail::cgroup::{CgroupError, WorkerGroup};
@@ -32,6 +34,8 @@ pub(super) struct Worker {
     pub(super) class: Class,
     pub(super) channel: Channel,
     pub(super) group: Mutex<Option<WorkerGroup>>,
+    /// The node's side of the worker's disk, if its class has one.
+    pub(super) disk: OnceLock<Arc<Attachment>>,
     /// Serializes requests whose responses do not identify the request.
     request_lock: Mutex<()>,
     mail: Mutex<Mail>,
@@ -61,12 +65,30 @@ impl Worker {
             class,
             channel,
             group,
+            disk: OnceLock::new(),
             request_lock,
             mail,
             changed: Condvar::new(),
             watching: Mutex::default(),
             is_fork_forbidden: AtomicBool::new(false),
         }
+    }
+
+    /// Assigns the worker its machine's ID and disk, before the guest runs.
+    pub(super) fn assign(&self, id: MachineId, disk: Option<Disk>) {
+        self.deliver(|mail| mail.machine = Some(id));
+        if let (Some(attachment), Some(disk)) = (self.disk.get(), disk) {
+            attachment.insert(id, disk);
+        }
+    }
+
+    /// Returns the machine's disk as it was at the freeze in which the worker sent its mark number `mark`.
+    pub(super) fn frozen_disk(&self, mark: u64) -> Result<Option<Disk>, PoolError> {
+        let missing = || match self.mail().ended.clone() {
+            Some(ended) => PoolError::Ended(ended),
+            None => PoolError::Lie { what: "a freeze without a snapshot of the disk".to_owned() },
+        };
+        self.disk.get().map(|attachment| attachment.take_marked(mark, WORKER_TIMEOUT).ok_or_else(missing)).transpose()
     }
 
     pub(super) fn mail(&self) -> MutexGuard<'_, Mail> {
@@ -364,7 +386,7 @@ impl AsFd for Worker {
 
 /// Bytes that a worker may use besides its guest's pages: for the process, KVM's memory slot tables and page tables.
 pub(super) fn overhead_bytes(class: Class) -> u64 {
-    (32 << 20) + class.region_bytes() / 64
+    (32 << 20) + class.memory().bytes() / 64
 }
 
 pub(super) fn cgroup_error(error: CgroupError) -> PoolError {

@@ -71,7 +71,7 @@ mod tests {
     fn compact_forms_round_trip() {
         let bytes: Vec<u8> = (0..2687).map(|n| u8::try_from(n % 255 + 1).unwrap()).collect();
         assert_eq!(xsave_as_bytes(&xsave_of_bytes(&bytes)), bytes);
-        assert_eq!(xsave_as_bytes(&kvm_xsave::default()), []);
+        assert!(xsave_as_bytes(&kvm_xsave::default()).is_empty());
         let words: Vec<u32> = (0..64).map(|n| n * 0x0101_0101).collect();
         assert_eq!(lapic_as_words(&lapic_of_words(&words)).unwrap(), words);
         let mut odd = lapic_of_words(&words);

@@ -202,7 +202,7 @@ impl MachineState {
     }
 
     /// Returns the device set that the saved device states imply. `disk` is the size of the image's disk, if any.
-    pub(crate) fn devices(&self, disk: Option<types::MemorySize>) -> Devices {
+    pub(crate) fn devices(&self, disk: Option<types::DiskSize>) -> Devices {
         crate::device::devices_of(&self.devices, disk)
     }
 
@@ -362,7 +362,7 @@ fn all_msrs(call: &'static str, done: usize, entries: &[kvm_msr_entry]) -> Resul
 #[cfg(test)]
 mod tests {
     use super::*;
-    use types::manifest::HEAD_SIZE_MAX;
+    use types::manifest::SMALL_HEAD_SIZE_MAX;
 
     /// The largest state must fit in a 64 KiB manifest head. The test uses eight vCPUs with all AVX-512 registers and 64 MSRs
     /// in use, plus the digests of 32 GiB and two regions of 512 runs.
@@ -394,6 +394,6 @@ mod tests {
         // Assume 80 CPUID entries with four large values each. Real hosts have about 60, and most of those are half zeros.
         let cpuid = 80 * (7 + 4 * 5);
         let rest = 64 * 32 + cpuid + 512;
-        assert!(encoded.len() + digests + runs + rest <= HEAD_SIZE_MAX, "{} bytes of state", encoded.len());
+        assert!(encoded.len() + digests + runs + rest <= SMALL_HEAD_SIZE_MAX, "{} bytes of state", encoded.len());
     }
 }

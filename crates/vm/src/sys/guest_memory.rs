@@ -13,15 +13,12 @@ use super::writes::Writes;
 
 /// A machine's RAM, as its devices see it.
 pub(crate) type Ram = GuestMemoryMmap<Writes>;
-/// A machine's disk contents as its block device sees them: a memory region in which address 0 is the start of the disk.
-pub(crate) type DiskMemory = GuestMemoryMmap;
 
 /// The mapped regions of one machine.
 #[derive(Debug)]
 pub struct GuestMemory {
-    // Declared before `slots`, so that the views (`view` and `disk`), which point into the slots, are dropped first.
+    // Declared before `slots`, so that the view, which points into the slots, is dropped first.
     view: Ram,
-    disk: Option<DiskMemory>,
     slots: Vec<(RegionKind, Slot)>,
 }
 
@@ -41,17 +38,12 @@ impl GuestMemory {
             RegionKind::Disk(_) => None,
         });
         let view = GuestMemoryMmap::from_regions(ram.collect()).expect("regions are sorted and do not overlap");
-        let disk = slots
-            .iter()
-            .find(|(kind, _)| matches!(kind, RegionKind::Disk(_)))
-            .map(|(_, slot)| GuestMemoryMmap::from_regions(vec![region_at(GuestAddress(0), slot, ())]).expect("one region"));
-        Self { view, disk, slots }
+        Self { view, slots }
     }
 
-    /// Returns views of the RAM and the disk for the machine's devices. The devices must drop these views before `self` is
-    /// dropped: see `Frame`'s `Drop`.
-    pub(crate) fn for_devices(&self) -> (Ram, Option<DiskMemory>) {
-        (self.view.clone(), self.disk.clone())
+    /// Returns a view of the RAM for the machine's devices, which must drop it before `self` is dropped: see `Frame`'s `Drop`.
+    pub(crate) fn for_devices(&self) -> Ram {
+        self.view.clone()
     }
 
     pub(crate) fn slots(&self) -> &[(RegionKind, Slot)] {

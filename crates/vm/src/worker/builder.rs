@@ -93,7 +93,8 @@ pub(super) struct Builder {
 
 impl Builder {
     fn build(mut self) {
-        let (class, is_awaited) = match self.receive().message {
+        let Received { message, descriptors } = self.receive();
+        let (class, is_awaited) = match message {
             ToWorker::Build { class, is_awaited } => (class, is_awaited),
             ToWorker::BuildGiven { class, is_awaited, cpu } => {
                 self.host.take_given(cpu.name, cpu.cpu);
@@ -103,6 +104,12 @@ impl Builder {
         };
         let started = Instant::now();
         let (shell, fresh) = if is_awaited { self.shell(class, true) } else { self.build_shell_in_thread(class) };
+        if let Some(disk) = shell.frame.core.bus.lock().disk() {
+            let Some(socket) = descriptors.into_iter().next() else {
+                fail_and_exit(&self.shared, &failure("connecting the disk", &io::ErrorKind::NotFound.into()))
+            };
+            disk.connect(Box::new(File::from(socket)));
+        }
         if let Some(state) = &fresh {
             self.rehearse_order(shell.class(), state);
         }

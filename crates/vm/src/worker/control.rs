@@ -354,6 +354,7 @@ impl Control {
                     state: taken.state.encode(),
                     identity_page: self.machine.identity_page(),
                     maps: taken.maps,
+                    disk_mark: taken.disk_mark,
                     took_ns: [stall, rest, capture, scan, instant, copy].map(ns),
                     dirty_pages,
                     copied_extents,

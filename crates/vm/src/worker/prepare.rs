@@ -67,7 +67,7 @@ impl Builder {
             memory.load_u64(page).and_then(|word| memory.store_u64(page, word)).unwrap_or_default();
         }
         core.vcpu(0).rehearse_start();
-        let (ram, _) = machine.memory().for_devices();
+        let ram = machine.memory().for_devices();
         let identity_page = machine.identity_page();
         let monitor = Arc::clone(&machine.frame.monitor);
         let Self { host, shared, handover, buffer } = self;

@@ -125,6 +125,7 @@ impl Failure {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum ToWorker {
     /// The first request: build a shell (a pre-built VM).
+    /// For a class with a disk, carries the disk's socket, as does [`ToWorker::BuildGiven`].
     Build {
         /// The class of machines that the shell is for.
         class: WireClass,
@@ -317,6 +318,8 @@ pub struct WireFrozen {
     pub identity_page: Option<GuestAddress>,
     /// The extent map of each region. It refers to the layers of the machine's source image and to the new layer.
     pub maps: Vec<ExtentMap>,
+    /// Number of the mark that the worker sent on the disk's socket during the pause; 0 without a disk.
+    pub disk_mark: u64,
     /// Durations of the freeze in nanoseconds, in this order: the guest's whole stall; its four parts (pausing the vCPUs,
     /// capturing the state, finding dirty pages, and forking the copier or remapping memory); and the copying after the stall.
     pub took_ns: [u64; 6],

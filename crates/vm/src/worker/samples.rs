@@ -27,6 +27,7 @@ pub(crate) fn all(state: &[u8]) -> Vec<(&'static str, Vec<u8>)> {
     let image =
         WireImage { class, state: state.to_vec(), identity_page: Some(GuestAddress(0x5000)), regions: vec![(map(), 1)] };
     let frozen = WireFrozen {
+        disk_mark: 1,
         state: state.to_vec(),
         identity_page: Some(GuestAddress(0x5000)),
         maps: vec![map()],

@@ -1,31 +1,33 @@
-//! A virtio block device (virtio 1.2, section 5.2) backed by a memory region of the machine. Writes go to memory that is
-//! private to the machine. Flush does nothing, since the disk's contents do not outlive the machine.
+//! A virtio block device (virtio 1.2, section 5.2). It passes each request to the node, which has the disk: see [`crate::disk`].
+//! Flush does nothing, since the disk's contents do not outlive the machine.
 
-use std::io::{Read, Write};
+use std::io::{self, Read, Write};
 
 use virtio_queue::Queue;
-use vm_memory::Bytes;
 
 use super::{BadQueue, Reader, VirtioDevice, Writer, each_chain, reader, used_len, writer};
 use crate::device::BadDeviceState;
-use crate::sys::guest_memory::{DiskMemory, Ram};
+use crate::disk::protocol::{Connection, HEADER_LEN, MESSAGE_LEN_MAX, OK, Operation, REQUEST_LEN_MAX, Request};
+use crate::sys::guest_memory::Ram;
 
 const SECTOR: u64 = 512;
-/// Size of the copy buffer in bytes.
-const PIECE: usize = 64 << 10;
 /// Maximum size of a request in bytes, far above what guest drivers use.
 const REQUEST_MAX: u64 = 64 << 20;
+/// Discards are aligned to this number of sectors, the block size of ext4.
+const DISCARD_ALIGNMENT: u32 = 8;
 /// Maximum number of buffers in a request, excluding header and status.
 const SEGMENTS_MAX: u32 = 126;
 
 const F_SEG_MAX: u64 = 1 << 2;
 const F_FLUSH: u64 = 1 << 9;
+const F_DISCARD: u64 = 1 << 13;
 const F_WRITE_ZEROES: u64 = 1 << 14;
 
 const IN: u32 = 0;
 const OUT: u32 = 1;
 const FLUSH: u32 = 4;
 const GET_ID: u32 = 8;
+const DISCARD: u32 = 11;
 const WRITE_ZEROES: u32 = 13;
 
 /// The status byte at the end of each request.
@@ -40,18 +42,37 @@ enum Status {
 #[derive(Debug)]
 pub(crate) struct Disk {
     bytes: u64,
-    /// The disk's memory, while it is mapped.
-    memory: Option<DiskMemory>,
-    piece: Vec<u8>,
+    node: Option<Box<dyn Connection>>,
+    /// Number of marks that were sent to the node.
+    marks: u64,
+    message: Vec<u8>,
 }
 
 impl Disk {
     pub(crate) fn new(bytes: u64) -> Self {
-        Self { bytes, memory: None, piece: Vec::new() }
+        Self { bytes, node: None, marks: 0, message: Vec::new() }
     }
 
-    pub(crate) fn set_memory(&mut self, memory: Option<DiskMemory>) {
-        self.memory = memory;
+    /// Connects the device to the node. Until then every request fails.
+    pub(crate) fn connect(&mut self, node: Box<dyn Connection>) {
+        self.node = Some(node);
+    }
+
+    /// Tells the node to keep the disk as it is now, for an image. Returns the number of this mark.
+    pub(crate) fn mark(&mut self) -> io::Result<u64> {
+        let node = self.node.as_mut().ok_or(io::ErrorKind::NotConnected)?;
+        node.send(&Request { operation: Operation::Mark, len: 0, offset: 0 }.encode())?;
+        self.marks += 1;
+        Ok(self.marks)
+    }
+
+    /// Sends a request, with the `data_len` bytes that follow the header in `message`. Returns the response's data on success.
+    fn call(&mut self, request: Request, data_len: usize) -> Option<&[u8]> {
+        let node = self.node.as_mut()?;
+        self.message[..HEADER_LEN].copy_from_slice(&request.encode());
+        node.send(&self.message[..HEADER_LEN + data_len]).ok()?;
+        let len = node.receive(&mut self.message).ok()?;
+        self.message[..len].strip_prefix(&[OK])
     }
 
     /// Serves a request. Returns how many bytes were written into `room`, and the status.
@@ -74,54 +95,51 @@ impl Disk {
                 room.write_all(&id[..len])?;
                 Ok((len, Status::Ok))
             }
-            WRITE_ZEROES => Ok((0, self.write_zeroes(request)?)),
+            DISCARD => Ok((0, self.clear(Operation::Discard, request)?)),
+            WRITE_ZEROES => Ok((0, self.clear(Operation::WriteZeros, request)?)),
             _ => Ok((0, Status::Unsupported)),
         }
     }
 
-    /// Returns the byte offset of a request, or `None` if it is too large, not in whole sectors or out of bounds.
-    fn place(&self, sector: u64, bytes: u64) -> Option<u64> {
-        let at = sector.checked_mul(SECTOR)?;
-        let is_whole = bytes.is_multiple_of(SECTOR) && bytes <= REQUEST_MAX;
-        (is_whole && at.checked_add(bytes)? <= self.bytes).then_some(at)
+    /// Builds a request. Returns `None` if it is too large, not in whole sectors or out of bounds.
+    fn request(&self, operation: Operation, sector: u64, bytes: u64) -> Option<Request> {
+        let offset = sector.checked_mul(SECTOR)?;
+        let bytes_max = if operation == Operation::Discard { REQUEST_LEN_MAX.into() } else { REQUEST_MAX };
+        let is_valid = bytes.is_multiple_of(SECTOR) && bytes <= bytes_max && offset.checked_add(bytes)? <= self.bytes;
+        is_valid.then_some(Request { operation, len: u32::try_from(bytes).ok()?, offset })
     }
 
     fn read(&mut self, sector: u64, room: &mut Writer<'_>) -> Result<(usize, Status), BadQueue> {
-        let wanted = room.available_bytes();
-        let (Some(at), Some(memory)) = (self.place(sector, wanted as u64), &self.memory) else {
+        let Some(mut rest) = self.request(Operation::Read, sector, room.available_bytes() as u64) else {
             return Ok((0, Status::IoError));
         };
-        let mut done = 0;
-        while done < wanted {
-            let piece = &mut self.piece[..PIECE.min(wanted - done)];
-            if memory.read_slice(piece, vm_memory::GuestAddress(at + done as u64)).is_err() {
-                return Ok((done, Status::IoError));
-            }
+        while rest.len > 0 {
+            let Some(piece) = self.call(rest, 0).filter(|piece| piece.len() == rest.first_piece_len()) else {
+                return Ok((room.bytes_written(), Status::IoError));
+            };
             room.write_all(piece)?;
-            done += piece.len();
+            rest = after_first_piece(rest);
         }
-        Ok((done, Status::Ok))
+        Ok((room.bytes_written(), Status::Ok))
     }
 
     fn write(&mut self, sector: u64, data: &mut Reader<'_>) -> Result<Status, BadQueue> {
-        let wanted = data.available_bytes();
-        let (Some(at), Some(memory)) = (self.place(sector, wanted as u64), &self.memory) else {
+        let Some(mut rest) = self.request(Operation::Write, sector, data.available_bytes() as u64) else {
             return Ok(Status::IoError);
         };
-        let mut done = 0;
-        while done < wanted {
-            let piece = &mut self.piece[..PIECE.min(wanted - done)];
-            data.read_exact(piece)?;
-            if memory.write_slice(piece, vm_memory::GuestAddress(at + done as u64)).is_err() {
+        while rest.len > 0 {
+            let len = rest.first_piece_len();
+            data.read_exact(&mut self.message[HEADER_LEN..HEADER_LEN + len])?;
+            if self.call(Request { len: used_len(len), ..rest }, len).is_none() {
                 return Ok(Status::IoError);
             }
-            done += piece.len();
+            rest = after_first_piece(rest);
         }
         Ok(Status::Ok)
     }
 
-    /// Handles `WRITE_ZEROES`. The request has one 16-byte segment: sector, sector count, flags.
-    fn write_zeroes(&mut self, segments: &mut Reader<'_>) -> Result<Status, BadQueue> {
+    /// Handles `DISCARD` and `WRITE_ZEROES`. The request has one 16-byte segment: sector, sector count, flags.
+    fn clear(&mut self, operation: Operation, segments: &mut Reader<'_>) -> Result<Status, BadQueue> {
         let mut segment = [0; 16];
         if segments.available_bytes() != segment.len() {
             return Ok(Status::IoError);
@@ -129,31 +147,33 @@ impl Disk {
         segments.read_exact(&mut segment)?;
         let word =
             |range: std::ops::Range<usize>| segment[range].iter().rev().fold(0u64, |word, byte| word << 8 | u64::from(*byte));
-        let bytes = word(8..12) * SECTOR;
-        let (Some(at), Some(memory)) = (self.place(word(0..8), bytes), &self.memory) else { return Ok(Status::IoError) };
-        self.piece.fill(0);
-        let mut done = 0;
-        while done < bytes {
-            let piece = &self.piece[..PIECE.min(usize::try_from(bytes - done).unwrap_or(PIECE))];
-            if memory.write_slice(piece, vm_memory::GuestAddress(at + done)).is_err() {
-                return Ok(Status::IoError);
-            }
-            done += piece.len() as u64;
-        }
-        Ok(Status::Ok)
+        let request = self.request(operation, word(0..8), word(8..12) * SECTOR);
+        Ok(if request.and_then(|request| self.call(request, 0)).is_some() { Status::Ok } else { Status::IoError })
     }
+}
+
+/// Returns the part of a request that lies behind its first extent.
+fn after_first_piece(request: Request) -> Request {
+    let done = used_len(request.first_piece_len());
+    Request { len: request.len - done, offset: request.offset + u64::from(done), ..request }
 }
 
 impl VirtioDevice for Disk {
     const NAME: &'static str = "virtio-disk";
     const ID: u32 = 2;
     const QUEUES: &'static [u16] = &[128];
-    const FEATURES: u64 = F_SEG_MAX | F_FLUSH | F_WRITE_ZEROES;
+    const FEATURES: u64 = F_SEG_MAX | F_FLUSH | F_DISCARD | F_WRITE_ZEROES;
+    // Earlier releases refuse a state with this feature. Without it they run the image, and answer its discards as unsupported.
+    const UNSAVED_FEATURES: u64 = F_DISCARD;
 
     fn config(&self) -> Vec<u8> {
         let mut config = vec![0; 60];
         config[..8].copy_from_slice(&(self.bytes / SECTOR).to_le_bytes());
         config[12..16].copy_from_slice(&SEGMENTS_MAX.to_le_bytes());
+        // Maximum sectors, maximum segments and alignment of a discard request.
+        config[36..40].copy_from_slice(&(REQUEST_LEN_MAX / 512).to_le_bytes());
+        config[40..44].copy_from_slice(&1u32.to_le_bytes());
+        config[44..48].copy_from_slice(&DISCARD_ALIGNMENT.to_le_bytes());
         // Maximum sectors and segments of a write-zeroes request. Unmapping is not offered.
         let sectors = u32::try_from(REQUEST_MAX / SECTOR).unwrap_or(u32::MAX);
         config[48..52].copy_from_slice(&sectors.to_le_bytes());
@@ -162,7 +182,7 @@ impl VirtioDevice for Disk {
     }
 
     fn notified(&mut self, queue: u16, queues: &mut [Queue], ram: &Ram) -> Result<bool, BadQueue> {
-        self.piece.resize(PIECE, 0);
+        self.message.resize(MESSAGE_LEN_MAX, 0);
         let used = each_chain(&mut queues[usize::from(queue)], ram, |chain| {
             let mut request = reader(ram, &chain)?;
             let mut room = writer(ram, &chain)?;
@@ -174,7 +194,7 @@ impl VirtioDevice for Disk {
             Ok(Some(used_len(written + 1)))
         });
         // Free the copy buffer, so that a machine with an idle disk does not hold it.
-        self.piece = Vec::new();
+        self.message = Vec::new();
         used
     }
 

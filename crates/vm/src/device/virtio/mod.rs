@@ -54,6 +54,8 @@ pub(crate) trait VirtioDevice: fmt::Debug + Send {
     const QUEUES: &'static [u16];
     /// Features offered besides `VIRTIO_F_VERSION_1`.
     const FEATURES: u64;
+    /// Features that are left out of the saved state. The device must behave the same whether or not they were negotiated.
+    const UNSAVED_FEATURES: u64 = 0;
 
     /// Returns the device's configuration space.
     fn config(&self) -> Vec<u8>;

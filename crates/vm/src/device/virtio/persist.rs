@@ -32,7 +32,7 @@ impl<D: VirtioDevice> Transport<D> {
             self.registers;
         TransportState {
             registers: [features_select, driver_features_select, queue_select, status, interrupts],
-            driver_features,
+            driver_features: driver_features & !D::UNSAVED_FEATURES,
             queues: self.queues.iter().map(|queue| SavedQueue::of(queue.state())).collect(),
             device: self.device.save(),
         }

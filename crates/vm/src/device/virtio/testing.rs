@@ -2,7 +2,9 @@
 
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
+use std::sync::Arc;
 
+use types::{DiskSize, EXTENT_LEN, ExtentIndex, HashPage};
 use vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 
 use super::console::VirtioConsole;
@@ -13,12 +15,14 @@ use super::transport::{F_VERSION_1, status};
 use super::vsock::Vsock;
 use super::{Transport, VirtioDevice};
 use crate::device::serial::Console;
+use crate::disk::protocol::{Connection, Request};
+use crate::disk::{Base, DiskError, Settings, Space, Volume};
 use crate::sys::guest_memory::Ram;
 
 /// Size of the test guest's RAM in bytes.
 pub(super) const RAM_BYTES: u64 = 1 << 20;
 /// Size of the test disk.
-pub(super) const DISK_BYTES: u64 = 1 << 20;
+pub(super) const DISK_BYTES: u64 = 2 << 20;
 /// Layout of the rings: address of the first queue, offsets of the available and used rings, and distance between queues.
 pub(super) const RINGS: u64 = 0x1000;
 const AVAILABLE: u64 = 0x400;
@@ -42,14 +46,47 @@ pub(crate) fn ram() -> Ram {
 
 /// Creates a test disk in which each sector starts with its own sector number.
 pub(crate) fn disk() -> Disk {
-    let memory = GuestMemoryMmap::from_ranges(&[(GuestAddress(0), usize::try_from(DISK_BYTES).expect("64-bit"))]);
-    let memory = memory.expect("a megabyte");
-    for sector in 0..DISK_BYTES / 512 {
-        memory.write_obj(sector, GuestAddress(sector * 512)).expect("within");
-    }
+    let size = DiskSize::from_bytes(DISK_BYTES).expect("a valid size");
+    let volume = Volume::new(crate::disk::Disk::new(size, Arc::new(Numbered)), Space::new(Settings::default()));
     let mut disk = Disk::new(DISK_BYTES);
-    disk.set_memory(Some(memory));
+    disk.connect(Box::new(Direct { volume, response: Vec::new() }));
     disk
+}
+
+/// The initial content of the test disk.
+#[derive(Debug)]
+struct Numbered;
+
+impl Base for Numbered {
+    fn page(&self, _: usize) -> Result<Arc<HashPage>, DiskError> {
+        Err(DiskError::Absent)
+    }
+
+    fn read(&self, extent: ExtentIndex) -> Result<Option<Vec<u8>>, DiskError> {
+        let mut bytes = vec![0; EXTENT_LEN];
+        for (number, sector) in (extent.byte_offset() / 512..).zip(bytes.chunks_mut(512)) {
+            sector[..8].copy_from_slice(&number.to_le_bytes());
+        }
+        Ok(Some(bytes))
+    }
+}
+
+/// Executes disk requests as the node does, without a socket.
+#[derive(Debug)]
+struct Direct {
+    volume: Volume,
+    response: Vec<u8>,
+}
+
+impl Connection for Direct {
+    fn send(&mut self, message: &[u8]) -> std::io::Result<()> {
+        let (request, data) = Request::decode(message).expect("the device sends valid requests");
+        request.execute(data, &mut self.volume, &mut self.response).map_err(std::io::Error::other)
+    }
+
+    fn receive(&mut self, response: &mut [u8]) -> std::io::Result<usize> {
+        self.response.as_slice().read(response)
+    }
 }
 
 /// A minimal guest driver that operates one virtio device.

@@ -228,7 +228,7 @@ fn disk_accesses_stay_within_its_sectors() {
     let room = driver.send(0, &request(0, last), 513);
     assert_eq!(driver.ram.read_obj::<u64>(GuestAddress(room)).unwrap(), u64::from_le_bytes([0xAB; 8]));
 
-    // Invalid requests: past the end, overflowing address, half a sector, zeroes past the end, unknown request type.
+    // Invalid requests: past the end, overflowing address, half a sector, zeroes and discards past the end, unknown type.
     let segment = |sector: u64, count: u32| [&sector.to_le_bytes()[..], &count.to_le_bytes(), &[0; 4]].concat();
     let refused = [
         (request(0, last + 1), 513, 1),
@@ -237,7 +237,7 @@ fn disk_accesses_stay_within_its_sectors() {
         (request(0, 0), 101, 1),
         ([request(1, last), vec![0; 1024]].concat(), 1, 1),
         ([request(13, 0), segment(last, 2)].concat(), 1, 1),
-        ([request(13, 0), segment(u64::MAX, 1)].concat(), 1, 1),
+        ([request(11, 0), segment(u64::MAX, 1)].concat(), 1, 1),
         ([request(13, 0), vec![0; 8]].concat(), 1, 1),
         (request(77, 0), 1, 2),
         (vec![0; 3], 1, 1),

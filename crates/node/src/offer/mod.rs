@@ -9,12 +9,13 @@
 //! extent that is not resident, this node first fetches it from its own sources, so a chain of hosts acts as one complete
 //! holder.
 
+mod content;
+
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use control::lease::{Ask, Granted, LeaseKey, LeaseRefusal, Leases, Limits};
 use futures_util::future::BoxFuture;
 use identity::{Peer, Trust};
@@ -22,18 +23,14 @@ use pages::server::{Extent, ImageStore};
 use pages::wire::{Blob, ExtentId, HashPageBytes, Hints, LeaseToken, Opened, Refusal, RefusalCode, Renewed, Urgency};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
-use types::manifest::{HASH_PAGE_DIGESTS, WorkingSetRun, encode_hash_page};
+use types::manifest::{HASH_PAGE_DIGESTS, WorkingSetRun};
 use types::{Digest, ExtentIndex, Manifest, NodeId, Tenant};
 use vm::host_image::EXTENT_LEN;
-use vm::image::manifest::Content;
-use vm::image::{Image, SaveError};
 
 use super::metrics::{self, PageBytes};
 use super::pager::Handle;
+pub(crate) use content::Content;
 
-/// Maximum time to wait for the extent digests of an image that this node has only just opened. After that, the reading node is
-/// told to retry.
-const DIGESTS_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Maximum time to wait for an extent that this node must fetch first. After that it is reported absent, and the reader
 /// retries.
@@ -71,7 +68,7 @@ impl About {
 #[derive(Clone)]
 pub(crate) struct Offered {
     pub(crate) tenant: Tenant,
-    pub(crate) image: Arc<Image>,
+    pub(crate) content: Content,
     pub(crate) about: About,
 }
 
@@ -79,6 +76,11 @@ pub(crate) struct Offered {
 pub(crate) trait Catalogue: Send + Sync {
     /// Returns a tenant's image if it is on this node and has been hashed.
     fn find(&self, tenant: &Tenant, image: Digest) -> Option<Offered>;
+
+    /// Returns a tenant's image if it has a name in the store. Blocks.
+    fn find_stored(&self, _tenant: &Tenant, _image: Digest) -> Option<Offered> {
+        None
+    }
 }
 
 /// Serves this node's images to other nodes, under read leases.
@@ -179,7 +181,7 @@ impl ImageServer {
         let of_tenant = held.iter().find(|held| Some(&held.offered.tenant) == tenant.as_ref());
         let Held { offered, manifest } = of_tenant.cloned().ok_or_else(|| unknown(image))?;
         drop(state);
-        let has_failed = offered.image.unsettled().is_some_and(|host_image| host_image.failed().is_some());
+        let has_failed = offered.content.arriving().is_some_and(|host_image| host_image.failed().is_some());
         // If the leased copy's fetch has failed, prefer a newer copy: the image may have been reopened under the same digest.
         let reopened = if has_failed { self.catalogue.find(&offered.tenant, image) } else { None };
         Ok(Held { offered: reopened.unwrap_or(offered), manifest })
@@ -189,13 +191,20 @@ impl ImageServer {
         if !self.trust.may_read(peer, tenant) {
             return Err(not_this_tenant(peer, tenant));
         }
-        let offered = self.catalogue.find(tenant, image).ok_or_else(|| unknown(image))?;
+        let offered = match self.catalogue.find(tenant, image) {
+            Some(offered) => offered,
+            None => {
+                let (catalogue, tenant) = (Arc::clone(&self.catalogue), tenant.clone());
+                let stored = tokio::task::spawn_blocking(move || catalogue.find_stored(&tenant, image)).await;
+                stored.ok().flatten().ok_or_else(|| unknown(image))?
+            }
+        };
         self.wait_for_grant(peer, tenant, image).await?;
-        let manifest = manifest(&offered.image).await?;
+        let manifest = offered.content.manifest().await?;
         let head = manifest.head().encode().map_err(|error| Refusal::new(RefusalCode::Failed, error))?;
         let about = Blob::new(offered.about.encode()).expect("metadata fits into a blob");
-        let is_complete = offered.image.unsettled().is_none();
-        let first = offered.image.first_touches();
+        let is_complete = offered.content.arriving().is_none();
+        let first = offered.content.first_touches();
         let hash_pages = Opened::pages_ahead(first_hash_pages(&manifest, &first));
         let mut state = self.lock();
         // Check the peer's trust again, since it may have been revoked during hashing. Holding the state lock excludes a
@@ -237,25 +246,12 @@ impl ImageServer {
         let ask = || self.allowed(peer, lease, image, Some((id.region, id.extent.0..id.extent.0.saturating_add(1))));
         let Held { offered, manifest } = ask()?;
         let region = usize::from(id.region);
-        if manifest.extent_digests(region)[id.extent.0 as usize] == Digest::ZERO_CONTENT {
+        if manifest.extent_digest(region, id.extent) == Digest::ZERO_CONTENT {
             return Ok(Extent::Zero);
         }
-        let read = || -> Result<Extent, Refusal> {
-            let mut bytes = Box::new([0; EXTENT_LEN]);
-            let read = offered.image.read_extent(region, id.extent, &mut bytes);
-            Ok(match read.map_err(|error| Refusal::new(RefusalCode::Failed, error))? {
-                Content::Zero => Extent::Zero,
-                Content::Data => {
-                    #[cfg(feature = "testing")]
-                    testing::change(&mut bytes);
-                    Extent::Data(Bytes::from(Vec::from(bytes as Box<[u8]>)))
-                }
-                Content::Absent => Extent::Absent,
-            })
-        };
-        let mut extent = read()?;
+        let mut extent = offered.content.read(region, id.extent).await?;
         if let (Extent::Absent, Urgency::Demand | Urgency::Replay, Some(pager), Some(host_image)) =
-            (&extent, urgency, self.pager.get(), offered.image.unsettled())
+            (&extent, urgency, self.pager.get(), offered.content.arriving())
         {
             let key = (offered.tenant.clone(), host_image.digest());
             let pull = pager.pull(key, id.region, id.extent);
@@ -263,7 +259,7 @@ impl ImageServer {
             tokio::time::timeout(PULL_TIMEOUT, pull).await.unwrap_or_default();
             // The lease may have expired or been revoked in the meantime.
             ask()?;
-            extent = read()?;
+            extent = offered.content.read(region, id.extent).await?;
         }
         if matches!(extent, Extent::Data(_)) {
             metrics::page_bytes(PageBytes::Served, EXTENT_LEN as u64);
@@ -300,8 +296,7 @@ impl ImageStore for ImageServer {
     ) -> BoxFuture<'a, Result<HashPageBytes, Refusal>> {
         let first = page.saturating_mul(HASH_PAGE_DIGESTS);
         let answer = self.allowed(peer, lease, image, Some((region, first..first.saturating_add(1)))).and_then(|held| {
-            let digests = held.manifest.extent_digests(usize::from(region)).chunks(HASH_PAGE_DIGESTS as usize);
-            let bytes = digests.into_iter().nth(page as usize).map(encode_hash_page);
+            let bytes = held.manifest.pages(usize::from(region)).get(page as usize).map(|page| page.encode());
             let bytes = bytes.ok_or_else(|| Refusal::new(RefusalCode::OutOfRange, format!("no hash page {page}")))?;
             Ok(Blob::new(bytes).expect("a page has at most 1,024 digests"))
         });
@@ -364,34 +359,9 @@ fn distinct(runs: &[WorkingSetRun]) -> Vec<WorkingSetRun> {
 fn first_hash_pages(manifest: &Manifest, first: &[(usize, ExtentIndex)]) -> impl Iterator<Item = HashPageBytes> {
     let mut seen = BTreeSet::new();
     let pages = first.iter().map(|(region, extent)| (*region, extent.0 / HASH_PAGE_DIGESTS));
-    let digests = pages
-        .filter(move |page| seen.insert(*page))
-        .filter_map(|(region, page)| manifest.extent_digests(region).chunks(HASH_PAGE_DIGESTS as usize).nth(page as usize));
-    digests.map(|page| Blob::new(encode_hash_page(page)).expect("a page has at most 1,024 digests"))
-}
-
-/// Returns an image's manifest, hashing the image first if necessary.
-async fn manifest(image: &Arc<Image>) -> Result<Arc<Manifest>, Refusal> {
-    // Return an existing manifest directly. Only hashing is slow enough to need a blocking thread.
-    if let Some(made) = image.made_manifest() {
-        return Ok(made);
-    }
-    let deadline = tokio::time::Instant::now() + DIGESTS_TIMEOUT;
-    loop {
-        let image = Arc::clone(image);
-        let made = tokio::task::spawn_blocking(move || image.manifest(|_, _| {})).await;
-        match made {
-            Ok(Ok(manifest)) => return Ok(manifest),
-            Ok(Err(SaveError::Unsettled)) if tokio::time::Instant::now() < deadline => {
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
-            Ok(Err(SaveError::Unsettled)) => {
-                return Err(Refusal::new(RefusalCode::Busy, "the holder is still fetching the image's digests"));
-            }
-            Ok(Err(error)) => return Err(Refusal::new(RefusalCode::Failed, error)),
-            Err(error) => return Err(Refusal::new(RefusalCode::Failed, error)),
-        }
-    }
+    let digests =
+        pages.filter(move |page| seen.insert(*page)).filter_map(|(region, page)| manifest.pages(region).get(page as usize));
+    digests.map(|page| Blob::new(page.encode()).expect("a page has at most 1,024 digests"))
 }
 
 fn not_this_tenant(peer: &Peer, tenant: &Tenant) -> Refusal {
@@ -435,7 +405,7 @@ pub mod testing {
         LIES.store(is_to_lie, Ordering::Relaxed);
     }
 
-    pub(super) fn change(bytes: &mut [u8; EXTENT_LEN]) {
+    pub(super) fn corrupt_if_asked(mut bytes: Box<[u8; EXTENT_LEN]>) -> Box<[u8; EXTENT_LEN]> {
         if LIES.load(Ordering::Relaxed) {
             bytes[EXTENT_LEN / 2] ^= 1;
             if !HAS_LIED.swap(true, Ordering::Relaxed) {
@@ -443,12 +413,13 @@ pub mod testing {
                 tracing::error!("this node has sent wrong bytes");
             }
         }
+        bytes
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use types::manifest::hash_page_digests;
+    use types::manifest::{encode_hash_page, hash_page_digests};
     use types::{CpuProfile, ExtentMap, GuestAddress, Head, LayerIndex, RegionHead, RegionKind, Source};
 
     use super::*;
@@ -471,7 +442,7 @@ mod tests {
             parents: Vec::new(),
             cpuid: Vec::new(),
         };
-        let manifest = Manifest::new(head, vec![digests.clone()]).unwrap();
+        let manifest = Manifest::new(head, vec![types::HashPage::split(&digests)]).unwrap();
         let pages: Vec<_> = digests.chunks(HASH_PAGE_DIGESTS as usize).map(encode_hash_page).collect();
         let of = |first: &[u32]| -> Vec<Vec<u8>> {
             let first: Vec<_> = first.iter().map(|extent| (0, ExtentIndex(*extent))).collect();

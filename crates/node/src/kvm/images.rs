@@ -1,0 +1,163 @@
+//! The engine's images: creating them, and opening stored ones for a fork.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use store::StoredImage;
+use types::manifest::WorkingSetRun;
+use types::{Digest, ImageId, MachineId, Tenant};
+use uuid::Uuid;
+use vm::Class;
+use vm::image::Image;
+use vm::probe::{self, Command};
+
+use super::errors::{load_error, pool_error, save_error, unknown_image, wrong_proof};
+use super::table::KnownImage;
+use super::{EPOCH, KvmEngine, remote};
+use crate::engine::{EngineError, ErrorKind, Guest, ImageFacts, Images, OpenOrder, Residency};
+use crate::guest::template::{BuildOrder, Stage, StageTime};
+
+/// Number of children from which a stored image is made fully resident. An image with one child reads only what that needs.
+const HOT_CHILDREN: u64 = 2;
+/// Time for which an unused image stays open when memory is short but not exhausted, so that a job's image is not closed
+/// between two of its tasks.
+const SHORT_IDLE: Duration = Duration::from_secs(2);
+
+impl KvmEngine {
+    pub(super) fn known(&self, image: ImageId) -> Result<KnownImage, EngineError> {
+        self.lock().images.get(&image).cloned().ok_or_else(|| unknown_image(image))
+    }
+
+    /// Adds an image to the table, unless it is there already.
+    pub(super) fn keep(&self, known: KnownImage) -> Result<ImageFacts, EngineError> {
+        let facts = known.facts()?;
+        if let (Some(hasher), Some(image)) = (&self.hasher, &known.open) {
+            hasher.hash(image);
+        }
+        self.lock().images.entry(facts.id).or_insert(known);
+        Ok(facts)
+    }
+
+    /// Returns an image for a fork of `count` children, and opens it if it is closed.
+    pub(super) fn open_for_fork(&self, id: ImageId, count: usize) -> Result<(KnownImage, Arc<Image>), EngineError> {
+        let mut known = self.known(id)?;
+        self.check_memory(known.class, count)?;
+        if let Some(stored) = known.stored.as_ref().filter(|_| known.damage().is_some()) {
+            // Another copy may have become available since the damage was found.
+            stored.reopen().fetch_missing(None, &mut |_, _| true).map_err(|error| self.damaged(stored, error))?;
+        }
+        let has_failed = |image: &Image| image.unsettled().is_some_and(|host_image| host_image.failed().is_some());
+        let (image, is_new) = match (&known.open, &known.stored) {
+            (Some(image), stored) if stored.is_none() || !has_failed(image) => (Arc::clone(image), false),
+            (_, Some(stored)) => (self.open_stored(&stored.reopen())?, true),
+            (_, None) => return Err(unknown_image(id)),
+        };
+        if let Some(entry) = self.lock().images.get_mut(&id) {
+            if is_new && entry.open.as_ref().is_none_or(|open| has_failed(open)) {
+                (entry.open, entry.children) = (Some(Arc::clone(&image)), 0);
+            }
+            (entry.used, entry.children) = (Instant::now(), entry.children + count as u64);
+            known.children = entry.children;
+        }
+        Ok((known, image))
+    }
+
+    /// Starts reading all RAM of a stored image that has had several children. Once that is done, forks need no pager.
+    pub(super) fn fill_if_hot(&self, known: &KnownImage, image: &Image) {
+        if let Some(host_image) = image.unsettled().filter(|of| of.stored().is_some() && known.children >= HOT_CHILDREN) {
+            self.pager.handle().fill((known.tenant.clone(), host_image.digest()));
+        }
+    }
+
+    fn open_stored(&self, stored: &Arc<StoredImage>) -> Result<Arc<Image>, EngineError> {
+        let host = self.pool.host();
+        let opened = if host.can_watch_memory() {
+            let ancestor = self.lock().resident_ancestor(stored.tenant(), stored.head());
+            self.pager.handle().open_stored(host, stored, ancestor.as_deref(), self.working_set(stored), self.node)
+        } else {
+            vm::image::load(host, stored).map_err(|error| load_error(error, &stored.digest(), self.node))
+        };
+        opened.map_err(|error| self.damaged(stored, error))
+    }
+
+    /// Returns the extents to prefetch. A snapshot has no recorded working set, so it uses that of its template.
+    fn working_set(&self, stored: &StoredImage) -> Vec<WorkingSetRun> {
+        if !stored.head().working_set.is_empty() {
+            return stored.head().working_set.clone();
+        }
+        let ancestors = stored.head().parents.iter().rev();
+        let mut ancestors = ancestors.filter_map(|parent| self.store.find_image(stored.tenant(), *parent).ok().flatten());
+        ancestors.next().map(|oldest| oldest.head().working_set.clone()).unwrap_or_default()
+    }
+}
+
+impl Images for KvmEngine {
+    fn prepare(&self, guest: Guest, class: Class, tenant: &Tenant) -> Result<ImageFacts, EngineError> {
+        let Guest::Probe = guest;
+        self.pool.host().check_class(class).map_err(|error| EngineError {
+            kind: ErrorKind::Unfit,
+            message: error.to_string(),
+            remedy: error.remedy().to_owned(),
+        })?;
+        self.check_memory(class, 1)?;
+        let count = probe::work_pages(class.memory()).min(class.memory().bytes() / types::PAGE_SIZE / 4);
+        let parent = self.pool.boot_probe(class, MachineId::from_uuid(Uuid::now_v7())).map_err(pool_error)?;
+        let fill = Command::Fill { first: probe::first_work_page(), count, epoch: EPOCH };
+        let [filled, ..] = parent.call(0, fill).map_err(pool_error)?;
+        if filled != count {
+            return Err(wrong_proof(format!("the parent wrote {filled} of {count} pages")));
+        }
+        let image = parent.freeze().map_err(pool_error)?.image;
+        self.keep(KnownImage::new(image, tenant.clone(), Some(count)))
+    }
+
+    fn build(
+        &self,
+        order: &BuildOrder,
+        tenant: &Tenant,
+        progress: &mut dyn FnMut(Stage),
+    ) -> Result<(ImageFacts, Vec<StageTime>), EngineError> {
+        self.build_template(order, tenant, progress)
+    }
+
+    fn open(&self, order: &OpenOrder) -> Result<ImageFacts, EngineError> {
+        self.open_remote(order)
+    }
+
+    fn digest(&self, image: ImageId) -> Result<Digest, EngineError> {
+        let known = self.known(image)?;
+        if let (Some(image), None) = (&known.open, &known.stored) {
+            remote::hash(image).map_err(save_error)?;
+        }
+        Ok(known.digest().expect("an image that is hashed or stored has a digest"))
+    }
+
+    fn residency(&self, image: ImageId) -> Result<Residency, EngineError> {
+        self.residency_of(image)
+    }
+
+    fn release_memory(&self, bytes: u64, is_urgent: bool) {
+        let freed = self.cache.release(bytes, if is_urgent { Duration::ZERO } else { SHORT_IDLE });
+        if is_urgent && freed < bytes {
+            self.pager.handle().evict(bytes - freed);
+        }
+    }
+
+    fn image(&self, image: ImageId) -> Result<ImageFacts, EngineError> {
+        self.known(image)?.facts()
+    }
+
+    fn resident_bytes(&self, images: &[ImageId]) -> u64 {
+        self.measure_images(images)
+    }
+
+    fn is_in_use(&self, image: ImageId) -> bool {
+        let state = self.lock();
+        state.images.get(&image).and_then(|known| known.open.as_ref()).is_some_and(|image| state.is_in_use(image))
+    }
+
+    fn forget(&self, image: ImageId) -> Result<(), EngineError> {
+        let removed = self.lock().images.remove(&image);
+        removed.map(drop).ok_or_else(|| unknown_image(image))
+    }
+}

@@ -1,0 +1,121 @@
+//! Background work on images: closes idle ones, collects garbage, and finishes the migration of old image files.
+
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, Mutex};
+use store::migrate::Migration;
+use store::{Effort, Store};
+
+use super::table::Cache;
+use crate::engine::{EngineError, ErrorKind};
+use crate::metrics;
+use crate::pager::RESERVE_BYTES;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Minimum interval between two collections, and between two attempts of a failed migration.
+const COLLECT_INTERVAL: Duration = Duration::from_secs(10);
+/// The interval between collections is at least this multiple of the time that the last one took.
+const IDLE_FACTOR: u32 = 20;
+/// Unused images are closed early when the host has less available memory than this, in bytes.
+const LOW_MEMORY_BYTES: u64 = 4 * RESERVE_BYTES;
+
+/// The background threads.
+pub(super) struct Maintenance {
+    stop: Arc<Stop>,
+    /// The thread that closes images. The store's thread is not joined: the store tolerates an exit at any point.
+    images: Mutex<Option<JoinHandle<()>>>,
+}
+
+#[derive(Default)]
+struct Stop {
+    is_set: Mutex<bool>,
+    changed: Condvar,
+}
+
+impl Stop {
+    /// Waits for `delay`. Returns whether to continue.
+    fn sleep(&self, delay: Duration) -> bool {
+        let mut is_set = self.is_set.lock();
+        self.changed.wait_while_for(&mut is_set, |is_set| !*is_set, delay);
+        !*is_set
+    }
+}
+
+impl Maintenance {
+    pub(super) fn start(cache: &Arc<Cache>, migration: &Arc<Migration>, idle_timeout: Duration) -> Result<Self, EngineError> {
+        let failed = |error: std::io::Error| EngineError {
+            kind: ErrorKind::Host,
+            message: format!("cannot start a maintenance thread: {error}"),
+            remedy: "raise the thread limit (ulimit -u)".to_owned(),
+        };
+        let thread = |name: &str| std::thread::Builder::new().name(name.to_owned());
+        let maintenance = Self { stop: Arc::default(), images: Mutex::default() };
+        let (stop, store, migration) = (Arc::clone(&maintenance.stop), Arc::clone(&cache.store), Arc::clone(migration));
+        thread("store").spawn(move || maintain_store(&stop, &store, &migration)).map_err(failed)?;
+        let (stop, cache) = (Arc::clone(&maintenance.stop), Arc::clone(cache));
+        let images = thread("images").spawn(move || close_idle_images(&stop, &cache, idle_timeout)).map_err(failed)?;
+        *maintenance.images.lock() = Some(images);
+        Ok(maintenance)
+    }
+
+    pub(super) fn stop(&self) {
+        *self.stop.is_set.lock() = true;
+        self.stop.changed.notify_all();
+        let images = self.images.lock().take();
+        images.into_iter().for_each(|thread| thread.join().unwrap_or_default());
+    }
+}
+
+impl Drop for Maintenance {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}
+
+fn close_idle_images(stop: &Stop, cache: &Cache, idle_timeout: Duration) {
+    while stop.sleep(CHECK_INTERVAL) {
+        let short_bytes = LOW_MEMORY_BYTES.saturating_sub(vm::host::available_memory().unwrap_or(u64::MAX));
+        // A copy that no template or job needs is removed after about one timeout. Writing it first would be wasted work.
+        cache.store_remote_copies(if short_bytes > 0 { COLLECT_INTERVAL.min(idle_timeout) } else { idle_timeout * 2 });
+        cache.release(u64::MAX, idle_timeout);
+        if short_bytes > 0 {
+            cache.release(short_bytes, CHECK_INTERVAL);
+        }
+        metrics::store(cache.store.used_bytes(), cache.store.corrupt_records());
+    }
+}
+
+fn maintain_store(stop: &Stop, store: &Store, migration: &Migration) {
+    let (mut migrate_at, mut collect_at) = (Instant::now(), Instant::now() + COLLECT_INTERVAL);
+    let (mut migration_error, mut collection_error) = (None, None);
+    loop {
+        if Instant::now() >= migrate_at {
+            let error = migration.finish(&|| !*stop.is_set.lock()).err();
+            migrate_at = Instant::now() + if error.is_some() { COLLECT_INTERVAL } else { CHECK_INTERVAL };
+            log_once(&mut migration_error, error, "cannot move an image file into the store");
+        }
+        if Instant::now() >= collect_at {
+            let began = Instant::now();
+            let error = store.collect(None, Effort::Routine).err();
+            if store.is_short_of_space() {
+                store.make_room();
+            }
+            collect_at = Instant::now() + COLLECT_INTERVAL.max(began.elapsed() * IDLE_FACTOR);
+            log_once(&mut collection_error, error, "cannot collect garbage");
+        }
+        if !stop.sleep(CHECK_INTERVAL) {
+            return;
+        }
+    }
+}
+
+/// Logs the error of a repeated task, unless it is the same as the last time.
+fn log_once(last: &mut Option<String>, error: Option<store::StoreError>, what: &str) {
+    let text = error.as_ref().map(ToString::to_string);
+    if let Some(error) = error.filter(|_| text != *last) {
+        tracing::warn!(%error, remedy = error.remedy(), "{what}; will retry");
+    }
+    *last = text;
+}

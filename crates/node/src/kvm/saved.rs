@@ -1,0 +1,167 @@
+//! The engine's named images, in the store. Image files that could not be moved into the store are listed too, so that users
+//! see their errors and can remove them.
+
+use std::io::{BufReader, Read};
+use std::path::Path;
+use std::sync::Arc;
+
+use store::archive::{Export, Import};
+use store::migrate::Refused;
+use store::{StoreError, StoredImage};
+use types::{Digest, FullName, ImageId};
+
+use super::KvmEngine;
+use super::errors::{archive_error, load_error, save_error};
+use super::table::KnownImage;
+use crate::engine::{Archive, EngineError, ErrorKind, Holders, ImageFacts, OpenOrder, Store};
+use crate::service::damage::damaged_template;
+use crate::service::pause::is_paused_machine;
+
+/// Disk space that the store leaves free, because a node that cannot write its Raft log drops out of its cluster.
+const RESERVE_BYTES: u64 = 256 << 20;
+/// On a small file system, the reserve is 1/`RESERVE_SHARE` of its size.
+const RESERVE_SHARE: u64 = 16;
+const IMPORT_BUFFER_LEN: usize = 1 << 20;
+
+/// Returns the bytes that the store leaves free on the file system of `directory`.
+pub(super) fn reserve_bytes(directory: &Path) -> u64 {
+    let size = rustix::fs::statvfs(directory).map_or(u64::MAX, |of| of.f_blocks.saturating_mul(of.f_frsize));
+    RESERVE_BYTES.min(size / RESERVE_SHARE)
+}
+
+/// Reads the CPU profiles of the stored images, so that the node can tell its cluster which profiles it supports. After a
+/// kernel update, these profiles may differ from the host's. Unreadable images are skipped here and fail when they are used.
+pub(super) fn learn_cpus(host: &vm::Host, store: &Arc<store::Store>) {
+    for entry in store.entries() {
+        let learned = store.open_image(&entry.name).map_err(|error| error.to_string());
+        let learned = learned.and_then(|image| host.learn(&image.head().cpu, &image.head().cpuid).map_err(|of| of.to_string()));
+        if let Err(error) = learned {
+            tracing::debug!(name = %entry.name, error, "cannot use the CPU profile of a stored image");
+        }
+    }
+}
+
+impl KvmEngine {
+    /// Adds a stored image to the table without opening it. `shown` names it in errors.
+    pub(super) fn keep_stored(&self, stored: &StoredImage, shown: &dyn std::fmt::Display) -> Result<ImageFacts, EngineError> {
+        let class =
+            vm::image::class_of(self.pool.host(), stored.head()).map_err(|error| load_error(error, shown, self.node))?;
+        self.keep(KnownImage::closed(stored, class))
+    }
+
+    /// Converts an error of a stored image. If the image is damaged, the result names its template.
+    pub(super) fn damaged(&self, stored: &StoredImage, error: impl Into<EngineError>) -> EngineError {
+        let error = error.into();
+        let mut names = self.store.names_of(stored.tenant(), stored.digest()).into_iter().map(|entry| entry.name);
+        match names.find(|name| !is_paused_machine(name)) {
+            Some(name) if error.kind == ErrorKind::Damaged => damaged_template(&name, &error.message),
+            _ => error,
+        }
+    }
+
+    /// Returns the image file of this name that could not be moved into the store, unless the store has the name. A file that
+    /// has appeared since the start is moved first.
+    fn refused(&self, name: &FullName) -> Result<Option<Refused>, EngineError> {
+        if self.store.entry(name).is_some() {
+            return Ok(None);
+        }
+        Ok(self.migration.adopt()?.remove(name))
+    }
+
+    fn open_name(&self, name: &FullName) -> Result<Arc<StoredImage>, EngineError> {
+        match self.refused(name)? {
+            Some(refused) => Err(archive_error(&refused.error)),
+            None => Ok(self.store.open_image(name)?),
+        }
+    }
+
+    /// Fails early if a name is taken. The store checks again when the name is added.
+    fn check_free(&self, name: &FullName) -> Result<(), EngineError> {
+        if self.refused(name)?.is_some() || self.store.entry(name).is_some() {
+            return Err(StoreError::NameTaken(name.clone()).into());
+        }
+        Ok(())
+    }
+}
+
+impl Store for KvmEngine {
+    fn save(&self, image: ImageId, name: &FullName, progress: &mut dyn FnMut(u64, u64)) -> Result<ImageFacts, EngineError> {
+        let known = self.known(image)?;
+        self.check_free(name)?;
+        let stored = match (&known.open, &known.stored) {
+            (Some(image), _) => vm::image::save(image, self.store.hold(&known.tenant)?, progress).map_err(save_error)?,
+            (None, stored) => {
+                let stored = stored.as_ref().expect("an image that is not open is stored").reopen();
+                stored.fetch_missing(None, &mut |_, _| true)?;
+                stored
+            }
+        };
+        stored.save_as(name)?;
+        if let Some(known) = self.lock().images.get_mut(&image) {
+            known.stored.get_or_insert_with(|| stored.reopen());
+        }
+        known.facts()
+    }
+
+    fn load(&self, name: &FullName) -> Result<ImageFacts, EngineError> {
+        self.keep_stored(&*self.open_name(name)?, name)
+    }
+
+    fn export(&self, name: &FullName) -> Result<Archive, EngineError> {
+        let stored = self.open_name(name)?;
+        let export = Export::new(Arc::clone(&stored)).map_err(|error| self.damaged(&stored, error))?;
+        Ok(Archive { size_bytes: export.size_bytes(), reader: Box::new(export) })
+    }
+
+    fn copy(&self, order: &OpenOrder, name: &FullName) -> Result<(), EngineError> {
+        self.check_free(name)?;
+        let holders = self.peers.at(order.holders.clone());
+        let stored = StoredImage::fetch(self.store.hold(&order.tenant)?, order.image, Some(&holders))?;
+        stored.fetch_missing(Some(&holders), &mut |_, _| true)?;
+        Ok(stored.save_as(name)?)
+    }
+
+    fn verify_stored(&self, name: &FullName) -> Result<(), EngineError> {
+        Ok(self.open_name(name)?.verify()?)
+    }
+
+    fn image_store(&self) -> Option<Arc<store::Store>> {
+        Some(Arc::clone(&self.store))
+    }
+
+    fn set_holders(&self, holders: Holders) {
+        self.peers.set_holders(holders);
+    }
+
+    fn import(&self, name: &FullName, archive: &mut dyn Read) -> Result<ImageFacts, EngineError> {
+        self.check_free(name)?;
+        let import = Import::begin(BufReader::with_capacity(IMPORT_BUFFER_LEN, archive)).map_err(|of| archive_error(&of))?;
+        vm::image::class_of(self.pool.host(), import.head()).map_err(|error| load_error(error, name, self.node))?;
+        let stored = import.store(self.store.hold(&name.tenant)?).map_err(|error| archive_error(&error))?;
+        stored.save_as(name)?;
+        self.keep_stored(&stored, name)
+    }
+
+    fn stored(&self) -> Result<Vec<(FullName, u64)>, EngineError> {
+        let mut all: std::collections::BTreeMap<FullName, u64> =
+            self.migration.adopt()?.into_iter().map(|(name, refused)| (name, refused.bytes)).collect();
+        all.extend(self.store.entries().into_iter().map(|entry| (entry.name, entry.data_bytes)));
+        Ok(all.into_iter().collect())
+    }
+
+    fn stored_digest(&self, name: &FullName) -> Result<Digest, EngineError> {
+        match self.store.entry(name).and_then(|entry| entry.digest) {
+            Some(digest) => Ok(digest),
+            None => Ok(self.open_name(name)?.digest()),
+        }
+    }
+
+    fn rename(&self, from: &FullName, to: &FullName) -> Result<(), EngineError> {
+        self.check_free(to)?;
+        Ok(if self.refused(from)?.is_some() { self.migration.rename_refused(from, to) } else { self.store.rename(from, to) }?)
+    }
+
+    fn delete(&self, name: &FullName) -> Result<(), EngineError> {
+        Ok(if self.refused(name)?.is_some() { self.migration.remove_refused(name) } else { self.store.remove(name) }?)
+    }
+}

@@ -1,0 +1,227 @@
+//! The engine's table of images, in which memory is a cache of the store.
+//!
+//! ```text
+//!                first fork                    second child
+//! closed ─────────────────────▶ open, lazy ─────────────────────▶ open, resident (hot)
+//!    ▲                              │                                  │
+//!    └──────────────────────────────┴──── idle, or memory is short ────┘
+//! ```
+//!
+//! An image that is not in the store, such as a branch, stays open until it is removed.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use store::{Store, StoredImage};
+use types::{CpuProfile, Digest, Head, ImageId, Tenant};
+use uuid::Uuid;
+use vm::Class;
+use vm::image::Image;
+
+use super::State;
+use crate::engine::{EngineError, ErrorKind, ImageFacts};
+use crate::fitness::Fitness;
+use crate::pager::Handle;
+
+/// An image of the engine. It is open, or stored, or both.
+#[derive(Clone)]
+pub(super) struct KnownImage {
+    pub(super) id: ImageId,
+    pub(super) tenant: Tenant,
+    /// Number of pages, from the first work page, that hold the test pattern, if a built-in guest wrote one.
+    pub(super) pattern_pages: Option<u64>,
+    pub(super) open: Option<Arc<Image>>,
+    /// The image in the store. Use it through [`StoredImage::reopen`], so that a closed image keeps no hash pages in memory.
+    pub(super) stored: Option<Arc<StoredImage>>,
+    /// Number of children that were forked since the image was opened.
+    pub(super) children: u64,
+    /// Time at which the image was last seen in use.
+    pub(super) used: Instant,
+    pub(super) class: Class,
+    /// Size of the RAM and the disk without zeros, in bytes.
+    pub(super) data_bytes: u64,
+    ram_bytes: u64,
+    depth: u32,
+    cpu: CpuProfile,
+}
+
+impl KnownImage {
+    /// Describes an open image.
+    pub(super) fn new(image: Arc<Image>, tenant: Tenant, pattern_pages: Option<u64>) -> Self {
+        let ram_bytes = image.ram_data_bytes();
+        Self {
+            id: image.id(),
+            tenant,
+            pattern_pages,
+            stored: None,
+            children: 0,
+            used: Instant::now(),
+            class: image.class(),
+            data_bytes: ram_bytes + image.disk().map_or(0, vm::disk::Disk::data_bytes),
+            ram_bytes,
+            depth: image.depth(),
+            cpu: image.cpu().clone(),
+            open: Some(image),
+        }
+    }
+
+    /// Describes a stored image that is not open.
+    pub(super) fn closed(stored: &StoredImage, class: Class) -> Self {
+        let head = stored.head();
+        Self {
+            id: ImageId::from_uuid(Uuid::now_v7()),
+            tenant: stored.tenant().clone(),
+            pattern_pages: None,
+            open: None,
+            stored: Some(stored.reopen()),
+            children: 0,
+            used: Instant::now(),
+            class,
+            data_bytes: head.data_bytes(),
+            ram_bytes: head.ram_data_bytes(),
+            depth: u32::try_from(head.parents.len()).unwrap_or(u32::MAX),
+            cpu: head.cpu.clone(),
+        }
+    }
+
+    pub(super) fn digest(&self) -> Option<Digest> {
+        self.stored.as_ref().map(|stored| stored.digest()).or_else(|| self.open.as_ref()?.digest())
+    }
+
+    /// Describes the damage that keeps the image from being forked. A fully resident image needs the store only for its disk.
+    pub(super) fn damage(&self) -> Option<String> {
+        let is_resident = self.open.as_ref().is_some_and(|image| image.unsettled().is_none() && image.disk().is_none());
+        self.stored.as_ref().filter(|_| !is_resident)?.damage()
+    }
+
+    pub(super) fn fitness(&self) -> Fitness {
+        match (&self.stored, self.open.as_ref().and_then(|image| image.unsettled())) {
+            (Some(_), _) if self.damage().is_some() => Fitness::of(false, true),
+            (None, Some(host_image)) => Fitness::of(host_image.stored().is_some(), host_image.failed().is_some()),
+            _ => Fitness::of(true, false),
+        }
+    }
+
+    pub(super) fn facts(&self) -> Result<ImageFacts, EngineError> {
+        let bytes = |measure: fn(&Image) -> std::io::Result<u64>| {
+            self.open.as_deref().map_or(Ok(0), measure).map_err(|error| EngineError {
+                kind: ErrorKind::Internal,
+                message: format!("cannot read the size of image {}: {error}", self.id),
+                remedy: "check the kernel log for the cause".to_owned(),
+            })
+        };
+        Ok(ImageFacts {
+            id: self.id,
+            digest: self.digest(),
+            tenant: self.tenant.clone(),
+            class: self.class,
+            depth: self.depth,
+            own_bytes: bytes(Image::own_bytes)?,
+            stored_bytes: bytes(Image::stored_bytes)?,
+            ram_bytes: self.ram_bytes,
+            verifiable: self.pattern_pages.is_some(),
+            cpu: self.cpu.clone(),
+        })
+    }
+}
+
+impl State {
+    /// Returns the best copy of an image, if its fitness is at least `least`. Of equal copies, an open one is best.
+    pub(super) fn best_copy(&self, tenant: &Tenant, digest: Digest, least: Fitness) -> Option<KnownImage> {
+        let copies = self.images.values().filter(|known| known.digest() == Some(digest) && known.tenant == *tenant);
+        copies.max_by_key(|known| (known.fitness(), known.open.is_some())).filter(|known| known.fitness() >= least).cloned()
+    }
+
+    /// Returns the nearest ancestor of an image that is fully resident, whose memory the image can share.
+    pub(super) fn resident_ancestor(&self, tenant: &Tenant, head: &Head) -> Option<Arc<Image>> {
+        let open = self.images.values().filter(|known| known.tenant == *tenant).filter_map(|known| known.open.as_ref());
+        let distance = |image: &Image| head.parents.iter().position(|parent| image.digest() == Some(*parent));
+        let ancestors = open.filter(|image| image.unsettled().is_none()).filter_map(|image| Some((distance(image)?, image)));
+        ancestors.min_by_key(|(distance, _)| *distance).map(|(_, image)| Arc::clone(image))
+    }
+
+    /// Whether an image is still being fetched from other nodes, or is referenced outside the table: by a machine, a read
+    /// lease, the hasher or a save.
+    pub(super) fn is_in_use(&self, image: &Arc<Image>) -> bool {
+        // The pager holds a reference to the image that it opened, but not to its branches.
+        let opened = image.host_image().filter(|host_image| image.digest() == Some(host_image.digest()));
+        let is_arriving = opened.is_some_and(|of| of.stored().is_none() && !of.is_settled() && of.failed().is_none());
+        // Two names of one digest share their open image.
+        let entries = self.images.values().filter(|known| known.open.as_ref().is_some_and(|open| Arc::ptr_eq(open, image)));
+        is_arriving || Arc::strong_count(image) > entries.count() + usize::from(opened.is_some())
+    }
+}
+
+/// Frees the memory of images.
+pub(super) struct Cache {
+    pub(super) state: Arc<Mutex<State>>,
+    pub(super) store: Arc<Store>,
+    pub(super) pager: Handle,
+}
+
+impl Cache {
+    /// Returns the open images that have been unused for at least `idle`, least recently used first.
+    fn unused(state: &mut State, idle: Duration) -> Vec<ImageId> {
+        let open = state.images.values().filter_map(|known| Some((known.id, state.is_in_use(known.open.as_ref()?))));
+        let mut unused = Vec::new();
+        for (id, is_in_use) in open.collect::<Vec<_>>() {
+            let Some(known) = state.images.get_mut(&id) else { continue };
+            if is_in_use {
+                known.used = Instant::now();
+            } else if known.used.elapsed() >= idle {
+                unused.push((known.used, id));
+            }
+        }
+        unused.sort_unstable();
+        unused.into_iter().map(|(_, id)| id).collect()
+    }
+
+    /// Closes stored images that have been unused for at least `idle`, until `bytes` are freed. Returns the bytes freed.
+    pub(super) fn release(&self, bytes: u64, idle: Duration) -> u64 {
+        let (mut freed, mut closed) = (0, Vec::new());
+        let mut state = self.state.lock();
+        for id in Self::unused(&mut state, idle) {
+            let known = state.images.get_mut(&id).filter(|known| known.stored.is_some() && freed < bytes);
+            if let Some(image) = known.and_then(|known| known.open.take()) {
+                freed += image.own_bytes().unwrap_or(0);
+                closed.push(image);
+            }
+        }
+        drop(state);
+        if !closed.is_empty() {
+            tracing::debug!(images = closed.len(), freed, "closed unused images");
+            drop(closed);
+            self.pager.sweep();
+        }
+        freed
+    }
+
+    /// Writes the complete copies of other nodes' images that have been unused for `idle` to the store, so that they can be
+    /// closed. They get no name, so they last until they are removed or the node restarts.
+    pub(super) fn store_remote_copies(&self, idle: Duration) {
+        let is_copy = |known: &KnownImage, image: &Image| {
+            let is_fetched = image.host_image().is_some_and(|of| of.is_settled() && image.digest() == Some(of.digest()));
+            known.stored.is_none() && is_fetched
+        };
+        let copies: Vec<(ImageId, Tenant, Arc<Image>)> = {
+            let mut state = self.state.lock();
+            let unused = Self::unused(&mut state, idle);
+            let open = unused.iter().filter_map(|id| Some((state.images.get(id)?, state.images.get(id)?.open.as_ref()?)));
+            let copies = open.filter(|(known, image)| is_copy(known, image));
+            copies.map(|(known, image)| (known.id, known.tenant.clone(), Arc::clone(image))).collect()
+        };
+        for (id, tenant, image) in copies {
+            let saved = self.store.hold(&tenant).map_err(Into::into).and_then(|hold| vm::image::save(&image, hold, |_, _| {}));
+            let mut state = self.state.lock();
+            let Some(known) = state.images.get_mut(&id) else { continue };
+            match saved {
+                Ok(stored) => known.stored = Some(stored.reopen()),
+                Err(error) => {
+                    tracing::warn!(image = %id, %error, "cannot move an unused image from memory to the store; will retry");
+                    known.used = Instant::now();
+                }
+            }
+        }
+    }
+}

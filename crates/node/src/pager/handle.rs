@@ -1,0 +1,92 @@
+//! The pager's interface to other threads.
+
+use std::sync::Arc;
+
+use store::StoredImage;
+use tokio::sync::mpsc::UnboundedSender;
+use tokio::sync::oneshot;
+use types::manifest::WorkingSetRun;
+use types::{ExtentIndex, NodeId};
+use vm::HostImage;
+use vm::image::Image;
+
+use super::feed::Feed;
+use super::lease::open_error;
+use super::{Key, Opened, Order, Progress};
+use crate::engine::{EngineError, ErrorKind, OpenOrder};
+
+/// Sends requests to the pager's thread. Clones are cheap.
+#[derive(Clone)]
+pub(crate) struct Handle {
+    pub(super) orders: UnboundedSender<Order>,
+}
+
+impl Handle {
+    /// Opens an image. Blocks until a holder responds or all have failed.
+    ///
+    /// # Errors
+    /// [`EngineError`] if no holder returns a usable head, memory is short, or the pager is stopping.
+    pub(crate) fn open(&self, order: OpenOrder) -> Result<Opened, EngineError> {
+        self.request(|reply| Order::Open { order, reply }).unwrap_or_else(|| Err(stopping()))
+    }
+
+    /// Returns the fetch progress of an open image.
+    pub(crate) fn progress(&self, key: Key) -> Option<Progress> {
+        self.request(|reply| Order::Progress { key, reply }).flatten()
+    }
+
+    /// Fetches an extent for another node. Completes when it has arrived, or cannot be fetched.
+    pub(crate) async fn pull(&self, key: Key, region: u8, extent: ExtentIndex) {
+        let (reply, response) = oneshot::channel();
+        if self.orders.send(Order::Pull { key, region, extent, reply }).is_ok() {
+            // A dropped sender means that the extent could not be fetched.
+            response.await.unwrap_or_default();
+        }
+    }
+
+    /// Opens a stored image and starts prefetching `working_set`. If the image is open already, returns that one. `node` is
+    /// this node.
+    ///
+    /// # Errors
+    /// [`EngineError`] if the image cannot be read or cannot run here, or the pager is stopping.
+    pub(crate) fn open_stored(
+        &self,
+        host: &vm::Host,
+        stored: &Arc<StoredImage>,
+        ancestor: Option<&Image>,
+        working_set: Vec<WorkingSetRun>,
+        node: NodeId,
+    ) -> Result<Arc<Image>, EngineError> {
+        let key = (stored.tenant().clone(), stored.digest());
+        let feed = Arc::new(Feed { key: key.clone(), orders: self.orders.clone() });
+        // This reads the disk, so it must not run on the pager's thread.
+        let parts = HostImage::open_stored(host, stored, ancestor, feed).map_err(|error| open_error(error, &key.1, node))?;
+        self.request(|reply| Order::Adopt { key, parts, working_set, reply }).ok_or_else(stopping)
+    }
+
+    /// Starts reading all RAM of an open stored image.
+    pub(crate) fn fill(&self, key: Key) {
+        self.orders.send(Order::Fill(key)).unwrap_or_default();
+    }
+
+    /// Closes the images that nothing uses any more, and waits until their memory is freed.
+    pub(crate) fn sweep(&self) {
+        self.request(Order::Sweep);
+    }
+
+    /// Evicts about `bytes` of extents that can be read again, and waits until their memory is freed.
+    pub(crate) fn evict(&self, bytes: u64) {
+        self.request(|reply| Order::Evict { bytes, reply });
+    }
+
+    fn request<T>(&self, order: impl FnOnce(oneshot::Sender<T>) -> Order) -> Option<T> {
+        let (reply, response) = oneshot::channel();
+        self.orders.send(order(reply)).ok()?;
+        response.blocking_recv().ok()
+    }
+}
+
+fn stopping() -> EngineError {
+    let message = "the pager is stopping".to_owned();
+    EngineError { kind: ErrorKind::Stopping, message, remedy: "retry when the node has restarted".to_owned() }
+}

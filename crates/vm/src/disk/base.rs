@@ -1,0 +1,127 @@
+//! The base of a disk: the content that no machine on this node has written.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Instant;
+
+use store::{Hold, StoreError, StoredImage};
+use types::{Digest, DiskSize, EXTENT_LEN, ExtentIndex, HashPage};
+
+use super::DiskError;
+
+/// The immutable content beneath a disk's written extents. Callers pass only pages and extents that lie on the disk.
+pub trait Base: fmt::Debug + Send + Sync {
+    /// Returns a hash page of the content.
+    ///
+    /// # Errors
+    /// [`DiskError::Absent`] if the page is still to be fetched; other errors if it cannot be read.
+    fn page(&self, number: usize) -> Result<Arc<HashPage>, DiskError>;
+
+    /// Reads and verifies an extent. Returns `None` if it is all zeros.
+    ///
+    /// # Errors
+    /// [`DiskError::Absent`] if the extent is still to be fetched; other errors if it cannot be read.
+    fn read(&self, extent: ExtentIndex) -> Result<Option<Vec<u8>>, DiskError>;
+
+    /// Estimates the size in bytes of the extents that are not all zeros, without reading anything.
+    fn data_bytes(&self) -> u64 {
+        0
+    }
+
+    /// Requests absent extents, and waits until the first of them has arrived.
+    ///
+    /// # Errors
+    /// If the deadline passes, or the extent can no longer be fetched.
+    fn wait_for(&self, _extents: Range<u32>, _deadline: Instant) -> Result<(), DiskError> {
+        Ok(())
+    }
+}
+
+/// The disk of a stored image, which is its last region.
+impl Base for StoredImage {
+    fn page(&self, number: usize) -> Result<Arc<HashPage>, DiskError> {
+        Ok(Arc::clone(Self::page(self, self.head().regions.len() - 1, number)?))
+    }
+
+    fn read(&self, extent: ExtentIndex) -> Result<Option<Vec<u8>>, DiskError> {
+        Ok(self.read_extent(self.head().regions.len() - 1, extent)?)
+    }
+
+    fn data_bytes(&self) -> u64 {
+        self.head().data_bytes() - self.head().ram_data_bytes()
+    }
+}
+
+/// Puts a root file system into the store, as the base of a machine that is about to boot.
+#[derive(Debug)]
+pub struct Importer {
+    hold: Hold,
+    size: DiskSize,
+    /// The extent digests of each hash page that is not all zeros.
+    digests: BTreeMap<usize, Vec<Digest>>,
+}
+
+#[derive(Debug)]
+struct Imported {
+    hold: Hold,
+    pages: Vec<Arc<HashPage>>,
+}
+
+impl Importer {
+    /// Starts with a disk of zeros.
+    #[must_use]
+    pub fn new(hold: Hold, size: DiskSize) -> Self {
+        Self { hold, size, digests: BTreeMap::new() }
+    }
+
+    /// Sets the content of an extent. Writes nothing if the store already has that content.
+    ///
+    /// # Errors
+    /// If the store is full or cannot be written.
+    ///
+    /// # Panics
+    /// If the extent is outside the disk.
+    pub fn add(&mut self, extent: ExtentIndex, bytes: &[u8; EXTENT_LEN]) -> Result<(), StoreError> {
+        let (digest, (page, position)) = (store::extent_digest(bytes), HashPage::position(extent));
+        if digest != Digest::ZERO_CONTENT {
+            self.hold.put(digest, bytes)?;
+            let len = HashPage::len_of(self.size.extent_count(), page) as usize;
+            self.digests.entry(page).or_insert_with(|| vec![Digest::ZERO_CONTENT; len])[position] = digest;
+        }
+        Ok(())
+    }
+
+    /// Returns the base. Its extents stay in the store for as long as it lives.
+    #[must_use]
+    pub fn finish(mut self) -> Arc<dyn Base> {
+        let count = self.size.extent_count();
+        let page = |number: usize| match self.digests.remove(&number) {
+            Some(digests) => HashPage::new(digests),
+            None => HashPage::zeros(HashPage::len_of(count, number)),
+        };
+        let pages = (0..HashPage::count_of(count)).map(page).collect();
+        Arc::new(Imported { hold: self.hold, pages })
+    }
+}
+
+impl Base for Imported {
+    fn data_bytes(&self) -> u64 {
+        self.pages.iter().map(|page| u64::from(page.data_count())).sum::<u64>() * types::EXTENT_SIZE
+    }
+
+    fn page(&self, number: usize) -> Result<Arc<HashPage>, DiskError> {
+        Ok(Arc::clone(&self.pages[number]))
+    }
+
+    fn read(&self, extent: ExtentIndex) -> Result<Option<Vec<u8>>, DiskError> {
+        let (page, position) = HashPage::position(extent);
+        let digest = self.pages[page].extents()[position];
+        if digest == Digest::ZERO_CONTENT {
+            return Ok(None);
+        }
+        let lost = || DiskError::Lost(format!("extent {extent} of the root file system is corrupt in the store"));
+        self.hold.get(digest)?.ok_or_else(lost).map(Some)
+    }
+}

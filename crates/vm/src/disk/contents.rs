@@ -1,0 +1,121 @@
+//! The content of a disk at one instant: a base, and the extents that were written over it.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+
+use types::{Digest, DiskSize, EXTENT_SIZE, ExtentIndex, HashPage};
+
+use super::scratch::Block;
+use super::{Base, DiskError};
+
+/// The content of a disk. A clone shares all data with the original, and takes time in proportion to the hash pages written.
+#[derive(Clone, Debug)]
+pub struct Disk {
+    size: DiskSize,
+    base: Arc<dyn Base>,
+    /// The written extents, by hash page.
+    written: BTreeMap<usize, Arc<WrittenPage>>,
+}
+
+#[derive(Clone, Debug, Default)]
+struct WrittenPage {
+    /// The written extents by their position in the page. `None` is an extent of zeros.
+    extents: BTreeMap<usize, Option<Arc<Block>>>,
+    /// The base's hash page with these extents applied, once it has been computed.
+    hashed: OnceLock<Arc<HashPage>>,
+}
+
+impl Disk {
+    /// Creates a disk with the content of `base`, which must be of this size.
+    #[must_use]
+    pub fn new(size: DiskSize, base: Arc<dyn Base>) -> Self {
+        Self { size, base, written: BTreeMap::new() }
+    }
+
+    /// Returns the disk's size.
+    #[must_use]
+    pub fn size(&self) -> DiskSize {
+        self.size
+    }
+
+    /// Returns the size in bytes of the extents that machines on this node have written.
+    #[must_use]
+    pub fn written_bytes(&self) -> u64 {
+        self.written.values().map(|page| page.extents.values().flatten().count() as u64).sum::<u64>() * EXTENT_SIZE
+    }
+
+    /// Estimates the size in bytes of the extents that are not all zeros, without reading anything.
+    #[must_use]
+    pub fn data_bytes(&self) -> u64 {
+        (self.base.data_bytes() + self.written_bytes()).min(self.size.bytes())
+    }
+
+    /// Reads and verifies an extent. Returns `None` if it is known to be all zeros.
+    ///
+    /// # Errors
+    /// [`DiskError::Absent`] if the extent is still to be fetched; other errors if it cannot be read.
+    pub fn read_extent(&self, extent: ExtentIndex) -> Result<Option<Vec<u8>>, DiskError> {
+        if extent.0 >= self.size.extent_count() {
+            return Err(DiskError::Outside);
+        }
+        match self.written(extent) {
+            Some(block) => block.as_deref().map(Block::read).transpose(),
+            None => self.base.read(extent),
+        }
+    }
+
+    /// Returns all hash pages. Only extents that were written since the last call on a clone are hashed.
+    ///
+    /// # Errors
+    /// [`DiskError::Absent`] if a page of the base is still to be fetched; other errors if something cannot be read.
+    pub fn pages(&self) -> Result<Vec<Arc<HashPage>>, DiskError> {
+        let page = |number: usize| {
+            let Some(written) = self.written.get(&number) else { return self.base.page(number) };
+            if let Some(page) = written.hashed.get() {
+                return Ok(Arc::clone(page));
+            }
+            let mut digests = self.base.page(number)?.extents().to_vec();
+            for (position, block) in &written.extents {
+                digests[*position] = block.as_deref().map_or(Ok(Digest::ZERO_CONTENT), Block::digest)?;
+            }
+            Ok(Arc::clone(written.hashed.get_or_init(|| HashPage::new(digests))))
+        };
+        (0..HashPage::count_of(self.size.extent_count())).map(page).collect()
+    }
+
+    pub(super) fn base(&self) -> &Arc<dyn Base> {
+        &self.base
+    }
+
+    /// Returns what was written to an extent, or `None` if it has the content of the base.
+    pub(super) fn written(&self, extent: ExtentIndex) -> Option<&Option<Arc<Block>>> {
+        let (page, position) = HashPage::position(extent);
+        self.written.get(&page)?.extents.get(&position)
+    }
+
+    /// Returns an extent's block for writing, if no other disk refers to it.
+    pub(super) fn exclusive_block(&mut self, extent: ExtentIndex) -> Option<&mut Block> {
+        let (page, position) = HashPage::position(extent);
+        Arc::get_mut(change(self.written.get_mut(&page)?).get_mut(&position)?.as_mut()?)
+    }
+
+    /// Replaces an extent with a block or with zeros.
+    pub(super) fn set(&mut self, extent: ExtentIndex, block: Option<Block>) {
+        let (page, position) = HashPage::position(extent);
+        // Record no zeros over zeros, so that trimming a large empty disk takes no memory.
+        if block.is_none() && self.base.page(page).is_ok_and(|page| page.extents()[position] == Digest::ZERO_CONTENT) {
+            if self.written(extent).is_some() {
+                change(self.written.entry(page).or_default()).remove(&position);
+            }
+        } else {
+            change(self.written.entry(page).or_default()).insert(position, block.map(Arc::new));
+        }
+    }
+}
+
+/// Returns a page's extents for changing. Copies the page first if another disk shares it.
+fn change(page: &mut Arc<WrittenPage>) -> &mut BTreeMap<usize, Option<Arc<Block>>> {
+    let page = Arc::make_mut(page);
+    page.hashed.take();
+    &mut page.extents
+}

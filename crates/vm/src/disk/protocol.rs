@@ -1,0 +1,109 @@
+//! The messages between a worker's block device and the node, one per packet of a seqpacket socket.
+//!
+//! ```text
+//! request    operation (u32)   length (u32)   offset (u64)   data, for a write
+//! response   status (u8)       data, for a read
+//! ```
+//!
+//! Numbers are little-endian. A message carries at most one extent. The worker is not trusted, so the node checks every request.
+
+use std::fmt;
+use std::fs::File;
+use std::io::{self, Read, Write};
+
+use types::{EXTENT_LEN, EXTENT_SIZE};
+
+use super::{DiskError, Volume};
+
+pub(crate) const HEADER_LEN: usize = 16;
+/// Size of the longest message in bytes.
+pub(crate) const MESSAGE_LEN_MAX: usize = HEADER_LEN + EXTENT_LEN;
+/// Maximum length of a request in bytes.
+pub(crate) const REQUEST_LEN_MAX: u32 = 1 << 30;
+pub(crate) const OK: u8 = 0;
+pub(crate) const FAILED: u8 = 1;
+
+/// The kind of a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Operation {
+    /// Reads up to the end of the first extent. The rest of the range is about to be read too.
+    Read,
+    Write,
+    WriteZeros,
+    Discard,
+    /// The machine is frozen at this point of the sequence of requests. There is no response.
+    Mark,
+}
+
+/// The header of a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Request {
+    pub(crate) operation: Operation,
+    pub(crate) len: u32,
+    pub(crate) offset: u64,
+}
+
+/// A block device's connection to the node.
+pub(crate) trait Connection: fmt::Debug + Send {
+    fn send(&mut self, request: &[u8]) -> io::Result<()>;
+
+    /// Waits for a response, and returns its length.
+    fn receive(&mut self, response: &mut [u8]) -> io::Result<usize>;
+}
+
+/// A socket as a `File`, which uses `read` and `write`: the seccomp filter of a vCPU's thread allows no socket calls.
+impl Connection for File {
+    fn send(&mut self, request: &[u8]) -> io::Result<()> {
+        self.write_all(request)
+    }
+
+    fn receive(&mut self, response: &mut [u8]) -> io::Result<usize> {
+        loop {
+            match self.read(response) {
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                received => return received,
+            }
+        }
+    }
+}
+
+impl Request {
+    pub(crate) fn encode(self) -> [u8; HEADER_LEN] {
+        (u128::from(self.offset) << 64 | u128::from(self.len) << 32 | self.operation as u128).to_le_bytes()
+    }
+
+    /// Decodes a message into its header and its data. Returns `None` if it is invalid.
+    pub(crate) fn decode(message: &[u8]) -> Option<(Self, &[u8])> {
+        const OPERATIONS: [Operation; 5] =
+            [Operation::Read, Operation::Write, Operation::WriteZeros, Operation::Discard, Operation::Mark];
+        let (operation, rest) = message.split_first_chunk()?;
+        let (len, rest) = rest.split_first_chunk()?;
+        let (offset, data) = rest.split_first_chunk()?;
+        let operation = *OPERATIONS.get(u32::from_le_bytes(*operation) as usize)?;
+        let request = Self { operation, len: u32::from_le_bytes(*len), offset: u64::from_le_bytes(*offset) };
+        let data_len = if operation == Operation::Write { request.len as usize } else { 0 };
+        (request.len <= REQUEST_LEN_MAX && data.len() == data_len).then_some((request, data))
+    }
+
+    /// Returns the number of the request's bytes that lie in its first extent.
+    pub(crate) fn first_piece_len(self) -> usize {
+        usize::try_from(EXTENT_SIZE - self.offset % EXTENT_SIZE).map_or(0, |rest| rest.min(self.len as usize))
+    }
+
+    /// Executes the request, and replaces `response` with its response. It may be repeated after an error.
+    pub(crate) fn execute(self, data: &[u8], volume: &mut Volume, response: &mut Vec<u8>) -> Result<(), DiskError> {
+        response.clear();
+        response.push(OK);
+        let executed = match self.operation {
+            Operation::Read => {
+                response.resize(1 + self.first_piece_len(), 0);
+                volume.read(self.offset, &mut response[1..])
+            }
+            Operation::Write => volume.write(self.offset, data),
+            Operation::WriteZeros => volume.write_zeros(self.offset, self.len.into()),
+            Operation::Discard => volume.discard(self.offset, self.len.into()),
+            Operation::Mark => Ok(()),
+        };
+        executed.inspect_err(|_| *response = vec![FAILED])
+    }
+}

@@ -1,0 +1,239 @@
+//! Serves the disks of all workers. A disk has a thread of its own while it is busy, and none while it is idle, so a machine
+//! that waits for an extent delays no other machine.
+
+use std::collections::HashMap;
+use std::io;
+use std::ops::Range;
+use std::os::fd::OwnedFd;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, Mutex};
+use rustix::event::epoll::{self, EventData, EventFlags};
+use rustix::io::Errno;
+use rustix::net::sockopt::{Timeout, set_socket_timeout};
+use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType};
+use rustix::time::Timespec;
+use types::{EXTENT_SIZE, MachineId, Reason};
+
+use super::protocol::{MESSAGE_LEN_MAX, Operation, Request};
+use super::{Disk, DiskError, Space, Volume};
+use crate::ended::Ended;
+
+/// Time without a request after which a disk's thread exits.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Interval at which the space of released blocks is returned to the file system.
+const RECLAIM_INTERVAL: Duration = Duration::from_secs(1);
+/// Delay before an unreachable origin of an extent is tried again.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// Maximum number of extents that one read requests from another node.
+const READ_AHEAD: u64 = 64;
+const WATCHED: EventFlags = EventFlags::IN.union(EventFlags::ONESHOT);
+
+/// The node's side of all disks. Its thread exits when it is dropped.
+#[derive(Debug)]
+pub(crate) struct Server {
+    epoll: Arc<OwnedFd>,
+    attached: Mutex<HashMap<u64, Arc<Attachment>>>,
+    next_number: AtomicU64,
+    space: Arc<Space>,
+    /// How long a request waits for an extent before its machine is killed.
+    timeout: Duration,
+}
+
+/// The node's side of one worker's disk.
+pub(crate) struct Attachment {
+    number: u64,
+    socket: OwnedFd,
+    space: Arc<Space>,
+    /// The machine and its disk. `None` while the worker is a shell, and after it has exited.
+    volume: Mutex<Option<(MachineId, Volume)>>,
+    marks: Mutex<Marks>,
+    marked: Condvar,
+    has_logged_failure: AtomicBool,
+    /// Kills the worker.
+    kill: Box<dyn Fn(Ended) + Send + Sync>,
+}
+
+#[derive(Default)]
+struct Marks {
+    count: u64,
+    /// The disk as it was at the last mark, until it is taken.
+    last: Option<Disk>,
+    is_closed: bool,
+}
+
+impl Server {
+    pub(crate) fn start(space: Arc<Space>, timeout: Duration) -> io::Result<Arc<Self>> {
+        let epoll = Arc::new(epoll::create(epoll::CreateFlags::CLOEXEC)?);
+        let (attached, next_number) = (Mutex::default(), AtomicU64::new(0));
+        let server = Arc::new(Self { epoll: Arc::clone(&epoll), attached, next_number, space, timeout });
+        let weak = Arc::downgrade(&server);
+        std::thread::Builder::new().name("disks".to_owned()).spawn(move || dispatch(&weak, &epoll))?;
+        Ok(server)
+    }
+
+    /// Creates the connection for a worker. Returns the node's side and the worker's socket.
+    pub(crate) fn attach(&self, kill: Box<dyn Fn(Ended) + Send + Sync>) -> io::Result<(Arc<Attachment>, OwnedFd)> {
+        let (socket, theirs) = rustix::net::socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
+        set_socket_timeout(&socket, Timeout::Recv, Some(IDLE_TIMEOUT))?;
+        let number = self.next_number.fetch_add(1, Ordering::Relaxed);
+        let attachment = Arc::new(Attachment {
+            number,
+            socket,
+            space: Arc::clone(&self.space),
+            volume: Mutex::default(),
+            marks: Mutex::default(),
+            marked: Condvar::new(),
+            has_logged_failure: AtomicBool::new(false),
+            kill,
+        });
+        let mut attached = self.attached.lock();
+        epoll::add(&*self.epoll, &attachment.socket, EventData::new_u64(number), WATCHED)?;
+        attached.insert(number, Arc::clone(&attachment));
+        Ok((attachment, theirs))
+    }
+
+    /// Serves a disk until it is idle or its worker has exited.
+    fn serve(&self, attachment: &Attachment) {
+        let (mut message, mut response) = (vec![0; MESSAGE_LEN_MAX + 1], Vec::new());
+        loop {
+            match rustix::net::recv(&attachment.socket, &mut message[..], RecvFlags::empty()) {
+                Err(Errno::INTR) => {}
+                Err(Errno::AGAIN) => {
+                    attachment.volume.lock().iter_mut().for_each(|(_, volume)| volume.drop_cache());
+                    return self.watch_again(attachment);
+                }
+                Ok((0, _)) | Err(_) => return self.detach(attachment),
+                Ok((len, _)) => {
+                    if let Err(ended) = attachment.handle(&message[..len], &mut response, self.timeout) {
+                        (attachment.kill)(ended);
+                        return self.detach(attachment);
+                    }
+                }
+            }
+        }
+    }
+
+    fn watch_again(&self, attachment: &Attachment) {
+        if let Err(error) = epoll::modify(&*self.epoll, &attachment.socket, EventData::new_u64(attachment.number), WATCHED) {
+            (attachment.kill)(crashed(format!("cannot wait for the machine's disk requests: {error}")));
+            self.detach(attachment);
+        }
+    }
+
+    /// Frees a disk. Closing a large scratch file takes a while, so this runs on the disk's own thread.
+    fn detach(&self, attachment: &Attachment) {
+        self.attached.lock().remove(&attachment.number);
+        attachment.marks.lock().is_closed = true;
+        attachment.marked.notify_all();
+        let volume = attachment.volume.lock().take();
+        drop(volume);
+    }
+}
+
+/// Starts a thread for each disk that gets a request, until the server is dropped.
+fn dispatch(server: &Weak<Server>, epoll: &OwnedFd) {
+    let timeout = Timespec::try_from(RECLAIM_INTERVAL).ok();
+    let (mut events, mut reclaimed) = (Vec::with_capacity(64), Instant::now());
+    loop {
+        events.clear();
+        // After an interruption there are no events.
+        epoll::wait(epoll, rustix::buffer::spare_capacity(&mut events), timeout.as_ref()).map(drop).unwrap_or_default();
+        let Some(server) = server.upgrade() else { return };
+        let thread = || std::thread::Builder::new().name("disk".to_owned());
+        for event in &events {
+            let data = event.data;
+            let Some(attachment) = server.attached.lock().get(&data.u64()).cloned() else { continue };
+            let (own, served) = (Arc::clone(&server), Arc::clone(&attachment));
+            if thread().spawn(move || own.serve(&served)).is_err() {
+                // The host is out of threads. The request waits until one can be started.
+                std::thread::sleep(RETRY_DELAY);
+                server.watch_again(&attachment);
+            }
+        }
+        if reclaimed.elapsed() >= RECLAIM_INTERVAL && server.space.has_released() {
+            reclaimed = Instant::now();
+            let space = Arc::clone(&server.space);
+            drop(thread().spawn(move || space.reclaim()));
+        }
+    }
+}
+
+impl Attachment {
+    /// Gives the worker's machine its disk. This must happen before the guest runs.
+    pub(crate) fn insert(&self, machine: MachineId, disk: Disk) {
+        *self.volume.lock() = Some((machine, Volume::new(disk, Arc::clone(&self.space))));
+    }
+
+    /// Returns the disk as it was at the worker's mark number `count`. Returns `None` if that is not its latest mark.
+    pub(crate) fn take_marked(&self, count: u64, timeout: Duration) -> Option<Disk> {
+        let mut marks = self.marks.lock();
+        self.marked.wait_while_for(&mut marks, |marks| marks.count < count && !marks.is_closed, timeout);
+        marks.last.take().filter(|_| marks.count == count)
+    }
+
+    /// Handles one message. An error is the reason to kill the machine.
+    fn handle(&self, message: &[u8], response: &mut Vec<u8>, timeout: Duration) -> Result<(), Ended> {
+        let mut volume = self.volume.lock();
+        let (Some((request, data)), Some((machine, volume))) = (Request::decode(message), &mut *volume) else {
+            return Err(crashed("the worker sent an invalid disk request".to_owned()));
+        };
+        if request.operation == Operation::Mark {
+            let mut marks = self.marks.lock();
+            (marks.count, marks.last) = (marks.count + 1, Some(volume.disk().clone()));
+            self.marked.notify_all();
+            return Ok(());
+        }
+        let lost =
+            |error: DiskError| Ended { reason: Reason::PageSourceLost, detail: format!("cannot read the disk: {error}") };
+        let deadline = Instant::now() + timeout;
+        loop {
+            match request.execute(data, volume, response) {
+                Ok(()) | Err(DiskError::Outside) => break,
+                Err(DiskError::Absent) if Instant::now() < deadline => {
+                    for extents in needed_extents(request, volume.disk()) {
+                        volume.disk().base().wait_for(extents, deadline).map_err(lost)?;
+                    }
+                }
+                Err(DiskError::Unavailable(_)) if Instant::now() < deadline => std::thread::sleep(RETRY_DELAY),
+                // An I/O error would look like the fault of the guest's program, and a job would not retry its task.
+                Err(error @ (DiskError::Absent | DiskError::Unavailable(_) | DiskError::Lost(_))) => return Err(lost(error)),
+                Err(error @ (DiskError::Limit { .. } | DiskError::HostFull | DiskError::Write(_))) => {
+                    if !self.has_logged_failure.swap(true, Ordering::Relaxed) {
+                        tracing::warn!(%machine, %error, "a write to a machine's disk failed; its guest gets I/O errors");
+                    }
+                    break;
+                }
+            }
+        }
+        // A worker waits for each response before its next request, so the socket has room.
+        match rustix::net::send(&self.socket, response, SendFlags::NOSIGNAL | SendFlags::DONTWAIT) {
+            Ok(_) | Err(Errno::PIPE | Errno::CONNRESET) => Ok(()),
+            Err(error) => Err(crashed(format!("cannot respond to a disk request: {error}"))),
+        }
+    }
+}
+
+/// Returns the ranges of extents to fetch for a request that lies on the disk. The request needs the first extent of each.
+fn needed_extents(request: Request, disk: &Disk) -> Vec<Range<u32>> {
+    let first = request.offset / EXTENT_SIZE;
+    let end = (request.offset + u64::from(request.len)).div_ceil(EXTENT_SIZE);
+    let index = |extent: u64| u32::try_from(extent).unwrap_or(u32::MAX).min(disk.size().extent_count());
+    match request.operation {
+        Operation::Read => std::iter::once(index(first)..index(end.min(first + READ_AHEAD))).collect(),
+        // Only the extents at both ends can be partly written.
+        _ => vec![index(first)..index(first + 1), index(end - 1)..index(end)],
+    }
+}
+
+fn crashed(detail: String) -> Ended {
+    Ended { reason: Reason::WorkerCrashed, detail }
+}
+
+impl std::fmt::Debug for Attachment {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Attachment").field("number", &self.number).finish_non_exhaustive()
+    }
+}
