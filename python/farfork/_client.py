@@ -45,6 +45,27 @@ class Client:
         """Returns a machine that is not paused, by its ID or a suffix of it. Also accepts a sandbox ID from E2B's SDKs."""
         return Machine(self._api, self._api.request("GET", f"/v1/machines/{segment(id)}")["machine"])
 
+    def derive_template(
+        self,
+        name: str,
+        base: str,
+        warm: str | None = None,
+        *,
+        ready: str | None = None,
+        main: str | None = None,
+        network: bool = False,
+        allow_secrets: bool = False,
+        allow_connections: bool = False,
+        timeout: float | None = None,
+    ) -> str:
+        """Builds a template from the template `base`, like `farfork template build --from`, and returns its full name.
+
+        `warm`, `ready` and `main` are shell commands, each of which may take `timeout` seconds (default: 600).
+        """
+        commands = {"warm": warm, "ready": ready, "main": main, "deadline_ms": milliseconds(timeout)}
+        rules = {"network": network, "allow_secrets": allow_secrets, "allow_connections": allow_connections}
+        return str(self._api.request("POST", f"/v1/templates/{segment(base)}/derive", name=name, **commands, **rules)["name"])
+
     def remove_template(self, name: str) -> None:
         self._api.request("DELETE", f"/v1/templates/{segment(name)}")
 

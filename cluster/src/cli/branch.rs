@@ -26,7 +26,7 @@ pub struct Arguments {
     /// Number of children
     #[arg(short = 'n', long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=COUNT_MAX))]
     count: u64,
-    /// Maximum private memory of each child [default: all of its RAM]
+    /// Maximum private memory of each child; writes to its disk do not count [default: all of its RAM]
     #[arg(long, value_name = "SIZE", value_parser = size::parse)]
     limit: Option<u64>,
     /// Connect each child to the node's guest network

@@ -68,7 +68,7 @@ pub struct Arguments {
     /// Virtual CPUs of a built-in guest [default: 1]
     #[arg(long, value_name = "N", conflicts_with_all = ["image", "from"], value_parser = clap::value_parser!(u64).range(1..=8))]
     vcpus: Option<u64>,
-    /// Maximum private memory of each child [default: all of its RAM]
+    /// Maximum private memory of each child; writes to its disk do not count [default: all of its RAM]
     #[arg(long, value_name = "SIZE", value_parser = size::parse)]
     limit: Option<u64>,
     /// Make each child verify its memory against the image and check that its identity is unique; probe guest only

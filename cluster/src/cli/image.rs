@@ -33,7 +33,9 @@ pub struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// List images in memory and in the store
+    /// List images, and the names in the store
+    ///
+    /// OWN is the memory that an image takes. A stored image takes none until it is forked; `farfork store` shows its disk space.
     #[command(after_help = "Example:\n  farfork image ls --output json")]
     Ls,
     /// Print the digest of an image, which identifies it on every node; it is computed if necessary
@@ -46,7 +48,7 @@ Examples:
         #[arg(value_parser = id)]
         id: String,
     },
-    /// Save an image in memory under a name
+    /// Save an image under a name; only data that the store lacks is written
     #[command(after_help = "Example:\n  farfork image save a3d9e37c python-warm")]
     Save {
         /// ID of the image, or its last 4 or more digits
@@ -55,14 +57,14 @@ Examples:
         /// Name for the saved image: 1 to 64 of `a-z 0-9 . _ -`, beginning with a letter or digit
         name: Name,
     },
-    /// Load a saved image into memory and verify it
+    /// Give a saved image an ID, by which it can be forked. Its data is read and verified when machines need it
     #[command(after_help = "Example:\n  farfork image load python-warm")]
     Load {
         /// Name of the saved image
         #[arg(value_parser = full_name)]
         name: String,
     },
-    /// Remove an image from memory, or delete a saved one
+    /// Remove an image by its ID, which frees its memory, or delete a saved one by its name
     #[command(after_help = "\
 Machines that were forked from it keep running.
 
@@ -72,7 +74,7 @@ Examples:
   farfork image rm name:deadbeef         # in the store, although it looks like an ID
   farfork image rm a3d9e37c --on node-2  # in the memory of that node")]
     Rm {
-        /// ID of an image in memory, or its last 4 or more digits; or the name of a saved one
+        /// ID of an image, or its last 4 or more digits; or the name of a saved one
         #[arg(value_name = "ID|NAME", value_parser = which)]
         which: String,
         /// Cluster node whose memory the image is removed from: its name, ID or ID suffix [default: the connected node]
@@ -157,7 +159,7 @@ async fn id_or_name(text: &str, context: &Context) -> Result<String, CliError> {
 
 fn list(answer: &ImagesAnswer) -> String {
     let now = identity::clock::wall();
-    let in_memory = answer.images.iter().map(|image| {
+    let loaded = answer.images.iter().map(|image| {
         [
             short(image.id.as_uuid()),
             image.name.clone().unwrap_or_else(|| "-".to_owned()),
@@ -170,15 +172,14 @@ fn list(answer: &ImagesAnswer) -> String {
             size::age(image.created_unix_ms, now),
         ]
     });
-    // Skip saved images that are loaded: they are already listed among the images in memory.
+    // Skip saved images that are loaded: they are already listed with their IDs.
     let is_loaded = |name: &str| answer.images.iter().any(|image| image.name.as_deref() == Some(name));
     let on_disk = answer.stored.iter().filter(|stored| !is_loaded(&stored.name)).map(|stored| {
         let none = || "-".to_owned();
-        let size = size::bytes(stored.file_bytes);
-        [none(), stored.name.clone(), none(), "saved".to_owned(), none(), none(), size, none(), none()]
+        [none(), stored.name.clone(), none(), "saved".to_owned(), none(), none(), size::bytes(0), none(), none()]
     });
     let head = ["IMAGE", "NAME", "DIGEST", "ORIGIN", "DEPTH", "MEMORY", "OWN", "SETTLED", "AGE"];
-    table(head, &[4, 5, 6, 7, 8], in_memory.chain(on_disk).collect())
+    table(head, &[4, 5, 6, 7, 8], loaded.chain(on_disk).collect())
 }
 
 #[cfg(test)]

@@ -40,10 +40,12 @@ pub mod paths;
 pub mod pause;
 pub mod programs;
 pub mod progress;
+mod push;
 pub mod repair;
 pub mod run;
 pub mod show;
 pub mod size;
+pub mod store;
 pub mod template;
 pub mod text;
 pub mod top;
@@ -140,6 +142,7 @@ enum Command {
     Mcp(mcp::Arguments),
     Template(template::Arguments),
     Image(image::Arguments),
+    Store(store::Arguments),
     Up(up::Arguments),
     Down(up::DownArguments),
     Cluster(cluster::Arguments),
@@ -230,6 +233,7 @@ fn dispatch(command: Command, global: &Global) -> Outcome {
         Command::Logs(arguments) => session()?.run(async |context| logs::run(&arguments, context).await),
         Command::Template(arguments) => session()?.run(async |context| template::run(arguments, context).await),
         Command::Image(arguments) => session()?.run(async |context| image::run(arguments, context).await),
+        Command::Store(arguments) => session()?.run(async |context| store::run(arguments, context).await),
         Command::Trust(arguments) => session()?.run(async |context| trust::run(arguments, context).await),
         Command::User(arguments) => session()?.run(async |context| user::run(arguments, context).await),
         Command::Whoami(_) => session()?.run(async |context| user::whoami(context).await),

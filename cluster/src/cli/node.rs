@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use ::node::guest::network::{GuestNetwork, GuestNetworkError};
 use ::node::nat::{Ipv4Net, NatSettings};
-use ::node::{NetworkSettings, NodeAddress};
+use ::node::{NetworkSettings, NodeAddress, StorageSettings};
 use clap::{Args, ValueEnum};
 use control::Timing;
 use hyper::http::uri::Authority;
@@ -91,6 +91,8 @@ pub struct Arguments {
     #[arg(long, env = "FARFORK_CA_PASSPHRASE_FILE", value_name = "PATH", help_heading = "Cluster")]
     ca_passphrase_file: Option<PathBuf>,
     #[command(flatten)]
+    storage: StorageArguments,
+    #[command(flatten)]
     https: HttpsArguments,
     #[command(flatten)]
     gateway: GatewayArguments,
@@ -113,6 +115,29 @@ pub struct Arguments {
     #[cfg(feature = "testing")]
     #[arg(long, hide = true, value_name = "OPTIONS", num_args = 0..=1, default_missing_value = "")]
     fake_engine: Option<::node::fake::FakeOptions>,
+}
+
+/// Flags of `farfork node` for the store.
+#[derive(Clone, Debug, Args)]
+struct StorageArguments {
+    /// Maximum disk space for templates, snapshots and paused machines, after sharing and compression [default: no limit]
+    #[arg(long, env = "FARFORK_STORE_LIMIT", value_name = "SIZE", value_parser = size::parse, help_heading = "Storage")]
+    store_limit: Option<u64>,
+    /// S3 bucket that keeps the cluster's templates and paused machines, so that the node's disk is only a cache. The endpoint and credentials come from the AWS_* variables
+    #[arg(long, env = "FARFORK_STORE_BUCKET", value_name = "s3://BUCKET/PREFIX", help_heading = "Storage")]
+    store_bucket: Option<bucket::BucketUrl>,
+    /// Maximum host disk space for the data that one machine writes to its disk. Further writes fail in the guest [default: no limit]
+    #[arg(long, env = "FARFORK_MACHINE_DISK", value_name = "SIZE", value_parser = size::parse, help_heading = "Storage")]
+    machine_disk: Option<u64>,
+    /// Free the memory of a stored image after it has been unused for this long. Its next fork reads it from the store again
+    #[arg(long, env = "FARFORK_IMAGE_IDLE_TIMEOUT", value_name = "TIME", default_value = "60s", value_parser = size::long_duration, help_heading = "Storage")]
+    image_idle_timeout: Duration,
+    /// Number of nodes that store each template and snapshot. The largest value among the cluster's nodes applies
+    #[arg(long, env = "FARFORK_TEMPLATE_COPIES", value_name = "N", default_value_t = 2, value_parser = clap::value_parser!(u8).range(1..=16), help_heading = "Storage")]
+    template_copies: u8,
+    /// Pull only templates that this public key has signed (`farfork template key`); may be repeated. Should be the same on all nodes of a cluster [default: no signature is needed]
+    #[arg(long, env = "FARFORK_TEMPLATE_KEYS", value_name = "KEY", value_delimiter = ',', help_heading = "Storage")]
+    template_key: Vec<artifact::PublicKey>,
 }
 
 /// Flags of `farfork node` for HTTPS.
@@ -205,7 +230,7 @@ impl CommandError for StartError {
 
 impl Arguments {
     fn settings(&self, socket: Option<PathBuf>) -> Result<Settings, CliError> {
-        let Self { https, gateway, .. } = self;
+        let Self { storage, https, gateway, .. } = self;
         let files = |chain: &Option<PathBuf>, key: &Option<PathBuf>| {
             Some(CertificateFiles { chain: chain.clone()?, key: key.clone()? })
         };
@@ -215,6 +240,14 @@ impl Arguments {
             cpu: self.cpu.cpu,
             allowed_uids: self.allow_uid.clone(),
             network: self.network_settings(),
+            storage: StorageSettings {
+                store_limit_bytes: storage.store_limit,
+                machine_disk_bytes: storage.machine_disk,
+                image_idle_timeout: storage.image_idle_timeout,
+            },
+            store_bucket: storage.store_bucket.clone(),
+            template_copies: storage.template_copies,
+            template_keys: storage.template_key.clone(),
             labels: self.label.clone(),
             machine_memory_bytes: self.machine_memory,
             timing: self.suspect_after,

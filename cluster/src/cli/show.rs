@@ -14,7 +14,7 @@ use api::client::Found;
 use api::wire::SourceState;
 use api::wire::{Image, MachineAnswer, Residency, Source};
 
-/// Show a machine with its resource usage and console output, or an image in memory
+/// Show a machine with its resource usage and console output, or an image
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -107,7 +107,7 @@ fn image(image: &Image) -> String {
     lines.add_some("processor", image.cpu.as_ref());
     lines.add("depth", image.depth);
     lines.add("own", size::bytes(image.own_bytes));
-    lines.add("stored", size::bytes(image.stored_bytes));
+    lines.add("resident", size::bytes(image.stored_bytes));
     lines.add("proof", if image.verifiable { "children can prove their memory" } else { "none" });
     if let Some(residency) = &image.residency {
         lines.add_residency(residency);

@@ -1,8 +1,7 @@
 //! `farfork template`.
 
-use std::fs::File;
-use std::io::{IsTerminal, Read};
-use std::path::{Path, PathBuf};
+use std::io::IsTerminal;
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -13,13 +12,15 @@ use super::error::CliError;
 use super::names::full_name;
 use super::output::{Output, printable, short, table, time};
 use super::progress::Progress;
-use super::{Context, size};
+use super::{Context, push, size};
 use api::ErrorCode;
 use api::client::{Answer, ClientError};
 use api::wire::ModelChoice;
-use api::wire::{BuildRequest, GuestImage, GuestProgram, Template, TemplatesAnswer};
+use api::wire::{BuildRequest, DeriveRequest, GuestImage, GuestProgram, Template, TemplatesAnswer};
 use rootfs::RootfsError;
+use types::DiskSize;
 
+mod archive;
 mod files;
 
 use super::node_names::LOCAL;
@@ -28,7 +29,7 @@ use files::{Boot, guest_file, is_other_directory, rootfs_named};
 /// Interval at which the build's stage is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Build, list, show, export, import and remove templates: warm Linux machines to fork
+/// Build, list, show, export, import, push, pull and remove templates: warm Linux machines to fork
 ///
 /// A template is a machine that was booted and warmed up once, then sealed before any child-specific code ran.
 #[derive(Debug, Args)]
@@ -47,8 +48,9 @@ enum Command {
     Build(Box<Build>),
     /// List the templates of the whole cluster, including those being built
     ///
-    /// NODES lists the nodes that have each template, or `local` on a node that is not in a cluster. A template is
-    /// `unavailable` if no reachable node has it.
+    /// A `saved` template takes no memory until it is forked. SIZE is its data before sharing and compression; `farfork store`
+    /// shows the disk space. NODES lists the nodes that have each template, or `local` on a node that is not in a cluster. A
+    /// template is `unavailable` if no reachable node has it.
     #[command(after_help = "Example:\n  farfork template ls --output json")]
     Ls,
     /// Show a template, and how long each build stage took
@@ -79,6 +81,8 @@ Examples:
         /// Exported file; - is standard input
         file: PathBuf,
     },
+    #[command(flatten)]
+    Registry(push::Command),
     /// Remove a template; machines that were forked from it keep running
     #[command(after_help = "Example:\n  farfork template rm py")]
     Rm {
@@ -92,6 +96,8 @@ Examples:
 ///
 /// Kernel, agent and the root file systems `base` and `python` come from `make guest`. Where KVM emulates guest kernels a boot
 /// takes half a minute; elsewhere, less than a second.
+///
+/// With --from, nothing boots: the commands run in a fork of another template, and only what they change takes space in the store.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -99,11 +105,21 @@ Examples:
   farfork template build web --rootfs docker://nginx:alpine --ready 'wget -qO- localhost'
   docker save nginx:alpine -o nginx.tar && farfork template build nginx --rootfs nginx.tar --ready 'wget -qO- localhost'
   farfork template build web --rootfs ./web.ext4 --warm 'httpd -p 80' --ready 'wget -qO- localhost'
-  farfork template build py --rootfs python --memory 256MiB --main 'python3 /usr/lib/farfork/main.py json'")]
+  farfork template build py --rootfs python --memory 256MiB --main 'python3 /usr/lib/farfork/main.py json'
+  farfork template build pandas --from py --network --warm 'pip install pandas'")]
 struct Build {
     /// Name of the template
     #[arg(value_parser = full_name)]
     name: String,
+    /// Start from this template. The new one inherits its files, running programs, kernel, RAM, disk size and CPU, so the flags
+    /// that set those cannot be used
+    #[arg(
+        long,
+        value_name = "TEMPLATE",
+        value_parser = full_name,
+        conflicts_with_all = ["rootfs", "kernel", "initrd", "memory", "vcpus", "cpu_model", "disk", "kernel_arguments"]
+    )]
+    from: Option<String>,
     /// Root file system: an ext4 image, a directory, a tar archive, an OCI layout, a `docker save` archive, `base` or `python`
     /// from `make guest`, `sandbox` or `code-interpreter` from `make sandboxes`, or a registry image as
     /// docker://[HOST[:PORT]/]NAME[:TAG], using the credentials of `docker login`. PATH:NAME[:TAG] selects one of several
@@ -125,8 +141,9 @@ struct Build {
     /// CPU model that the template's guests see
     #[arg(long, value_name = "MODEL", value_enum, default_value_t)]
     cpu_model: ModelChoice,
-    /// Disk size, a multiple of 2MiB [default: the size of the root file system; 2GiB for `sandbox` and `code-interpreter`]
-    #[arg(long, value_name = "SIZE", value_parser = size::parse)]
+    /// Disk size, a multiple of 2MiB up to 256GiB. Unused space costs nothing [default: the size of the root file system; 2GiB for
+    /// `sandbox` and `code-interpreter`]
+    #[arg(long, value_name = "SIZE", value_parser = disk_size)]
     disk: Option<u64>,
     /// Warm-up command. It runs to completion, or is left running with --ready [default: for a container image without --main,
     /// the command that `docker run` would start, left running]
@@ -158,7 +175,10 @@ struct Build {
 
 pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitCode, CliError> {
     match arguments.command {
-        Command::Build(build) => self::build(build.with_presets()?, context).await?,
+        Command::Build(mut build) => match build.from.take() {
+            Some(base) => derive(&base, *build, context).await?,
+            None => self::build(build.with_presets()?, context).await?,
+        },
         Command::Ls => {
             let answer = context.client.list_cluster_templates().await?;
             context.output.answer(&answer.raw, || list(&answer.value))?;
@@ -171,10 +191,15 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
         Command::Show { name } => {
             let answer = context.client.template(&name).await?;
             let node = answer.value.node.as_ref().map_or_else(String::new, |node| format!("node      {node}\n"));
-            context.output.answer(&answer.raw, || describe(&answer.value) + &node)?;
+            let pulling = push::pull_lines(&name, context).await;
+            context.output.answer(&answer.raw, || describe(&answer.value) + &node + &pulling)?;
         }
-        Command::Export { name, file } => export(&name, file, context).await?,
-        Command::Import { name, file } => import(&name, file, context).await?,
+        Command::Export { name, file } => archive::export(&name, &file, context).await?,
+        Command::Import { name, file } => {
+            let answer = archive::import(&name, file, context).await?;
+            context.output.answer(&answer.raw, || describe(&answer.value))?;
+        }
+        Command::Registry(command) => push::run(command, context).await?,
         Command::Rm { name } => {
             let answer = context.client.remove_template(&name).await?;
             context.output.answer(&answer.raw, || format!("removed {}\n", answer.value.removed))?;
@@ -196,6 +221,22 @@ impl Build {
         self.warm = Some(format!("/usr/lib/farfork/warm || exit\n{}", self.warm.unwrap_or_default()));
         Ok(self)
     }
+}
+
+/// Parses `--disk`, so that an invalid size is reported before a root file system is fetched.
+fn disk_size(text: &str) -> Result<u64, String> {
+    let bytes = size::parse(text).map_err(|error| error.to_string())?;
+    DiskSize::from_bytes(bytes).map(|_| bytes).map_err(|error| error.to_string())
+}
+
+async fn derive(base: &str, build: Build, context: &Context) -> Result<(), CliError> {
+    let Build { name, warm, ready, main, network, allow_secrets, allow_connections, deadline, .. } = build;
+    let progress = Progress::start(format!("building {name} from {base}"));
+    let deadline_ms = Some(deadline.saturating_mul(1000));
+    let request = DeriveRequest { name, warm, ready, main, network, allow_secrets, allow_connections, deadline_ms };
+    let answer = context.client.derive_template(base, &request).await?;
+    drop(progress);
+    context.output.answer(&answer.raw, || describe(&answer.value))
 }
 
 async fn build(build: Build, context: &Context) -> Result<(), CliError> {
@@ -306,42 +347,6 @@ async fn follow(request: &BuildRequest, context: &Context) -> Result<Answer<Temp
     }
 }
 
-async fn export(name: &str, file: PathBuf, context: &Context) -> Result<(), CliError> {
-    if file == Path::new("-") {
-        return context.client.export_template(name).await?.try_for_each(super::output::print).await;
-    }
-    let mut archive = super::destination::ArchiveWriter::create(&file)?;
-    let _progress = Progress::start(format!("exporting {name}"));
-    context.client.export_template(name).await?.try_for_each(|bytes| archive.append(bytes)).await?;
-    archive.finish()
-}
-
-async fn import(name: &str, file: PathBuf, context: &Context) -> Result<(), CliError> {
-    let mut input: Box<dyn Read + Send> = if file == Path::new("-") {
-        Box::new(std::io::stdin())
-    } else {
-        Box::new(File::open(&file).map_err(|source| CliError::Input { file: file.clone(), source })?)
-    };
-    let progress = Progress::start(format!("importing {name}"));
-    let (sender, pieces) = tokio::sync::mpsc::channel(4);
-    tokio::task::spawn_blocking(move || {
-        loop {
-            let mut piece = vec![0; 256 << 10];
-            let read = input.read(&mut piece).map(|count| {
-                piece.truncate(count);
-                hyper::body::Bytes::from(piece)
-            });
-            let is_last = read.as_ref().map_or(true, |piece| piece.is_empty());
-            if read.as_ref().is_ok_and(|piece| piece.is_empty()) || sender.blocking_send(read).is_err() || is_last {
-                return;
-            }
-        }
-    });
-    let answer = context.client.import_template(name, pieces).await?;
-    drop(progress);
-    context.output.answer(&answer.raw, || describe(&answer.value))
-}
-
 fn stage_name(stage: ::node::guest::template::Stage) -> &'static str {
     use api::wire::Stage;
     match stage {
@@ -361,9 +366,9 @@ fn list(answer: &TemplatesAnswer) -> String {
         let image = template.image.as_ref();
         let state = match (&template.building, image) {
             (Some(now), _) => format!("building: {} for {}", stage_name(now.stage), time(now.for_us)),
-            (None, Some(_)) => "in memory".to_owned(),
-            (None, None) if template.damage.is_some() => "damaged".to_owned(),
-            (None, None) => "saved".to_owned(),
+            (None, _) if template.damage.is_some() => "damaged".to_owned(),
+            (None, Some(image)) if image.stored_bytes > 0 => "in memory".to_owned(),
+            (None, _) => "saved".to_owned(),
         };
         // The response's `nodes` map is empty if the responding node is not in a cluster or runs an older version.
         let nodes = match answer.nodes.get(&template.name).filter(|nodes| !nodes.is_empty()) {
@@ -382,7 +387,7 @@ fn list(answer: &TemplatesAnswer) -> String {
             or_dash(nodes),
         ]
     });
-    table(["TEMPLATE", "STATE", "IMAGE", "MEMORY", "DISK", "FILE", "NODES"], &[3, 4, 5], rows.collect())
+    table(["TEMPLATE", "STATE", "IMAGE", "MEMORY", "DISK", "SIZE", "NODES"], &[3, 4, 5], rows.collect())
 }
 
 fn describe(template: &Template) -> String {
@@ -393,13 +398,13 @@ fn describe(template: &Template) -> String {
         if let Some(disk) = image.disk_bytes {
             text.push_str(&format!("disk      {}\n", size::bytes(disk)));
         }
-        text.push_str(&format!("stored    {}\n", size::bytes(image.stored_bytes)));
+        text.push_str(&format!("resident  {}\n", size::bytes(image.stored_bytes)));
         if let Some(cpu) = &image.cpu {
             text.push_str(&format!("processor {cpu}\n"));
         }
     }
     if let Some(bytes) = template.file_bytes {
-        text.push_str(&format!("file      {}\n", size::bytes(bytes)));
+        text.push_str(&format!("size      {}\n", size::bytes(bytes)));
     }
     if let Some(damage) = &template.damage {
         text.push_str(&format!("damaged   {damage}\n"));

@@ -1,8 +1,10 @@
 //! Typed API client: HTTP/1.1 over a node's Unix socket, or over TLS to a cluster node.
 
 mod path;
+mod push;
 mod raw;
 mod routes;
+mod store;
 mod upload;
 
 use std::fmt;
@@ -147,7 +149,7 @@ impl BodyStream {
 pub enum Found {
     /// A machine.
     Machine(Box<Answer<MachineAnswer>>),
-    /// An image in memory.
+    /// An image.
     Image(Box<Answer<Image>>),
 }
 

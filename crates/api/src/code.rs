@@ -45,7 +45,7 @@ pub enum ErrorCode {
     BadId,
     /// The image is corrupt, or this host's CPU cannot run it.
     ///
-    /// The message says which. Load an intact copy, or fork the image on a node with a suitable CPU.
+    /// The message says which. Run `farfork store scrub` or import an intact copy, or fork the image on a node with a suitable CPU.
     BadImage,
     /// The request body is not valid JSON, or does not match the route's schema.
     ///
@@ -55,7 +55,7 @@ pub enum ErrorCode {
     ///
     /// Omit the limit, or give a larger one.
     BadLimit,
-    /// The memory size is 0, too large, or not a multiple of 2 MiB.
+    /// The memory or disk size is 0, too large, or not a multiple of 2 MiB.
     ///
     /// Give a multiple of 2 MiB.
     BadMemory,
@@ -175,6 +175,10 @@ pub enum ErrorCode {
     ///
     /// Wait for the transfer to finish: `farfork watch ID`.
     NotSettled,
+    /// The node accepts only signed templates, and the artifact has no valid signature from one of its keys.
+    ///
+    /// Push the template with `--sign KEY`, or start the node with the publisher's public key as `--template-key`.
+    NotSigned,
     /// One of two nodes does not trust the other with images of this tenant.
     ///
     /// On the node that refused: `farfork trust add FILE --tenant NAME`.
@@ -208,6 +212,10 @@ pub enum ErrorCode {
     ///
     /// The message has the reason.
     Refused,
+    /// A container registry is unreachable, refused the request, or sent an invalid response.
+    ///
+    /// The message has the cause. Check the reference, and log in with `docker login`.
+    Registry,
     /// The request body did not arrive within 10 s.
     ///
     /// Send the body without delay.
@@ -224,9 +232,9 @@ pub enum ErrorCode {
     ///
     /// Check that disk; the message names the file.
     Store,
-    /// The disk of the node's data directory is full. No partial file is left behind.
+    /// The disk of the node's data directory is full, or the store has reached `--store-limit`. No partial image is left behind.
     ///
-    /// Remove saved images or templates, or free space in another way.
+    /// Remove templates (`farfork store` shows what each would free), run `farfork store gc`, or provide more space.
     StoreFull,
     /// The node already trusts the maximum of 4,096 other nodes.
     ///

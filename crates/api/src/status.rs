@@ -54,12 +54,13 @@ pub fn status(code: ErrorCode) -> StatusCode {
         Code::BadImage
         | Code::Guest
         | Code::NoNetworkCard
+        | Code::NotSigned
         | Code::NotVerifiable
         | Code::ProgramNotStarted
         | Code::WrongProof => StatusCode::UNPROCESSABLE_ENTITY,
         Code::Busy => StatusCode::TOO_MANY_REQUESTS,
         Code::Internal | Code::Store => StatusCode::INTERNAL_SERVER_ERROR,
-        Code::SourceLost | Code::Unreachable => StatusCode::BAD_GATEWAY,
+        Code::Registry | Code::SourceLost | Code::Unreachable => StatusCode::BAD_GATEWAY,
         Code::AuditFailed
         | Code::Exhausted
         | Code::Host

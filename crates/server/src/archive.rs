@@ -3,6 +3,7 @@
 use std::io::{self, Read};
 use std::time::Duration;
 
+use ::node::engine::Archive;
 use api::Caller;
 use api::wire::{ErrorAnswer, Template};
 use axum::Json;
@@ -26,8 +27,8 @@ const CHUNKS_BUFFERED: usize = 4;
 
 /// Exports a template as one archive
 ///
-/// The archive is not compressed, and has long runs of zeros. In a cluster it is read from any node that has the template's
-/// file.
+/// The archive is not compressed, and has long runs of zeros. In a cluster it is read from any node that stores the template. If
+/// data turns out to be lost during the export, the connection is closed before `Content-Length` bytes have been sent.
 #[utoipa::path(
     get,
     path = "/v1/templates/{name}/archive",
@@ -43,38 +44,39 @@ pub(crate) async fn export(
     request: Request,
 ) -> Result<Response, ApiError> {
     let name = caller.name(&name)?;
-    let mut file = match app.operations().export_template(&name, forwarded.is_some()).await? {
-        Export::Local(file) => file,
+    let Archive { size_bytes, reader } = match app.operations().export_template(&name, forwarded.is_some()).await? {
+        Export::Local(archive) => archive,
         Export::Remote(node) => return forward(&app, node, &caller, request).await,
     };
-    let length = file.metadata().map(|metadata| metadata.len()).map_err(|error| {
-        tracing::error!(%error, %name, "cannot read the size of a template's file");
-        ApiError::internal()
-    })?;
-    let (sender, receiver) = mpsc::channel::<io::Result<Bytes>>(CHUNKS_BUFFERED);
+    let (sender, receiver) = mpsc::channel(CHUNKS_BUFFERED);
     tokio::task::spawn_blocking(move || {
-        loop {
-            let mut piece = vec![0; CHUNK_BYTES];
-            let read = file.read(&mut piece).map(|count| {
-                piece.truncate(count);
-                Bytes::from(piece)
-            });
-            let is_last = read.as_ref().map_or(true, Bytes::is_empty);
-            // Stop sending chunks at the end of the file, after a read error, or when the client has disconnected.
-            if read.as_ref().is_ok_and(Bytes::is_empty) || sender.blocking_send(read).is_err() || is_last {
-                return;
-            }
+        if let Err(error) = send_chunks(reader, &sender) {
+            tracing::error!(%error, template = %name, "export failed");
+            // The error closes the connection before the announced length is reached, which every client reports as a failure.
+            sender.blocking_send(Err(error)).unwrap_or_default();
         }
     });
     let pieces = futures_util::stream::unfold(receiver, |mut receiver| async move {
         let piece = receiver.recv().await?;
         Some((piece, receiver))
     });
-    let headers = [(header::CONTENT_TYPE, "application/octet-stream".to_owned()), (header::CONTENT_LENGTH, length.to_string())];
+    let headers =
+        [(header::CONTENT_TYPE, "application/octet-stream".to_owned()), (header::CONTENT_LENGTH, size_bytes.to_string())];
     Ok((headers, Body::from_stream(pieces)).into_response())
 }
 
-/// Imports a template from an archive: verifies the archive, saves and loads it
+/// Sends an archive in chunks, until it ends or the client disconnects.
+fn send_chunks(mut archive: impl Read, sender: &mpsc::Sender<io::Result<Bytes>>) -> io::Result<()> {
+    loop {
+        let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+        let count = archive.by_ref().take(CHUNK_BYTES as u64).read_to_end(&mut chunk)?;
+        if count == 0 || sender.blocking_send(Ok(chunk.into())).is_err() {
+            return Ok(());
+        }
+    }
+}
+
+/// Imports a template from an archive: verifies the archive, and adds its content to the store
 ///
 /// A corrupt template of the same name is replaced.
 #[utoipa::path(

@@ -1,4 +1,4 @@
-//! Handlers for images. In a path, an image in memory is named by its ID, an ID suffix or its digest, and a saved image by
+//! Handlers for images. In a path, a loaded image is named by its ID, an ID suffix or its digest, and a saved image by
 //! `name:` and its name, so the two cannot be confused.
 
 use ::node::NodeError;
@@ -17,7 +17,7 @@ use super::extract::{JsonBody, PathText, QueryOf};
 /// Prefix that marks a value as the name of a saved image, in places that also accept an image ID.
 pub const NAME_PREFIX: &str = "name:";
 
-/// Lists the images in this node's memory and in its store
+/// Lists this node's images, and the names in its store
 #[utoipa::path(
     get,
     path = "/v1/images",
@@ -34,7 +34,7 @@ pub(crate) async fn list(
     Ok(Json(app.operations().list_images(&caller).await?))
 }
 
-/// Shows an image in memory
+/// Shows an image
 #[utoipa::path(
     get,
     path = "/v1/images/{id}",
@@ -50,7 +50,7 @@ pub(crate) async fn show(
     Ok(Json(app.operations().show_image(&caller, id).await?))
 }
 
-/// Saves an image in memory to this node's store, under a name
+/// Saves an image under a name; only data that this node's store lacks is written
 #[utoipa::path(
     post,
     path = "/v1/images/{id}/save",
@@ -76,7 +76,7 @@ pub(crate) async fn save(
     Ok(Json(app.operations().save_image(&caller, id, name).await?))
 }
 
-/// Shows an image in memory with its digest, which is the same on every node; hashes the image if necessary
+/// Shows an image with its digest, which is the same on every node; hashes the image if necessary
 #[utoipa::path(
     post,
     path = "/v1/images/{id}/digest",
@@ -92,17 +92,19 @@ pub(crate) async fn digest(
     Ok(Json(app.operations().hash_image(&caller, id).await?))
 }
 
-/// Loads a saved image into memory, and verifies it
+/// Loads a saved image, which gives it an ID
+///
+/// Only its manifest is read. The data is read and verified when machines need it.
 #[utoipa::path(
     post,
     path = "/v1/images/load",
     tag = "images",
     request_body = NameRequest,
     responses(
-        (status = 200, description = "The image is in memory", body = Image),
+        (status = 200, description = "The image can be forked", body = Image),
         (
             status = "4XX",
-            description = "Refused; 422 BAD_IMAGE if the image is corrupt or needs another CPU",
+            description = "Refused; 422 BAD_IMAGE if the manifest is corrupt or the image needs another CPU",
             body = ErrorAnswer
         )
     )
@@ -129,7 +131,7 @@ pub(crate) async fn load(
     params((
         "id" = String,
         Path,
-        description = "ID of an image in memory, its last 4 or more hex digits, or its digest; or `name:` and a saved image's name"
+        description = "ID of an image, its last 4 or more hex digits, or its digest; or `name:` and a saved image's name"
     ), RemoveImageQuery),
     responses((status = 200, description = "The image was removed", body = RemovedAnswer))
 )]

@@ -17,8 +17,8 @@
 //! | `routes`, `description` | the table of routes and their rights; the OpenAPI document |
 //! | `admit`, `audit_log`, `forward` | middleware: authorization, the audit log, forwarding to other nodes |
 //! | `app` | state that handlers share |
-//! | `machines`, `kill`, `pause`, [`images`], `templates`, `archive`, `jobs`, `job_tasks` | handlers for machines, images and jobs |
-//! | `cluster`, `facts`, `node`, `trust`, `users`, `audit` | handlers for administration |
+//! | `machines`, `kill`, `pause`, [`images`], `templates`, `archive`, `push`, `jobs`, `job_tasks` | handlers for machines, images and jobs |
+//! | `cluster`, `facts`, `node`, `store`, `trust`, `users`, `audit` | handlers for administration |
 //! | `between` | handlers for requests between nodes |
 //! | [`extract`], [`error`] | reading requests within limits; errors as HTTP responses |
 //! | `upgrade`, `write_deadline` | upgraded connections; the write timeout |
@@ -46,9 +46,11 @@ mod machines;
 mod node;
 mod pause;
 mod peers;
+mod push;
 mod routes;
 pub mod server;
 pub mod socket;
+mod store;
 mod templates;
 mod trust;
 mod upgrade;

@@ -27,7 +27,7 @@ use super::app::App;
 use super::error::ApiError;
 use super::{
     archive, audit, audit_log, between, cluster, description, facts, forward, images, job_tasks, jobs, kill, machines, node,
-    pause, templates, trust, users,
+    pause, push, store, templates, trust, users,
 };
 
 const READ: Need = Need::Level(Level::Read);
@@ -52,10 +52,15 @@ fn declare_routes() -> Routes {
     routes.public(SUBMIT, routes!(templates::connect));
     routes.public(READ, routes!(templates::list));
     routes.public(ADMIN, routes!(templates::build));
+    routes.public(ADMIN, routes!(templates::derive));
     routes.public(ADMIN, routes!(archive::export));
     routes.public(ADMIN, routes!(archive::import));
     routes.public(READ, routes!(templates::show));
     routes.public(ADMIN, routes!(templates::remove));
+    // Pushes and pulls make the node connect to a host of the caller's choice.
+    routes.public(Need::Cluster, routes!(push::push));
+    routes.public(Need::Cluster, routes!(push::pull));
+    routes.public(READ, routes!(push::template_content));
     routes.public(READ, routes!(images::list));
     routes.public(ADMIN, routes!(images::load));
     routes.public(READ, routes!(images::show));
@@ -63,6 +68,9 @@ fn declare_routes() -> Routes {
     routes.public(SUBMIT, routes!(images::remove));
     routes.public(ADMIN, routes!(images::save));
     routes.public(SUBMIT, routes!(images::digest));
+    routes.public(READ, routes!(store::usage));
+    routes.public(ADMIN, routes!(store::collect));
+    routes.public(ADMIN, routes!(store::scrub));
     routes.public(Need::Host, routes!(trust::list));
     routes.public(Need::Host, routes!(trust::add));
     routes.public(Need::Host, routes!(trust::own));
@@ -255,6 +263,10 @@ mod tests {
             (&delete, "/v1/images/{id}", [false, true, true, true]),
             (&post, "/v1/images/{id}/save", [false, false, true, true]),
             (&get, "/v1/templates/{name}/archive", [false, false, true, true]),
+            (&post, "/v1/templates/{name}/derive", [false, false, true, true]),
+            (&get, "/v1/store", [true; 4]),
+            (&post, "/v1/store/gc", [false, false, true, true]),
+            (&post, "/v1/store/scrub", [false, false, true, true]),
             (&get, "/v1/cluster", [false, false, false, true]),
             (&get, "/v1/nodes/{id}", [true; 4]),
             (&delete, "/v1/nodes/{id}", [false, false, false, true]),

@@ -7,16 +7,17 @@ use ::node::guest::template::{BuildOrder, WarmUp};
 use agent::protocol::{Exec, GateRules, ImageDefaults};
 use api::Caller;
 use api::client::AGENT_PROTOCOL;
-use api::wire::{BuildRequest, ErrorAnswer, GuestImage, GuestProgram, RemovedAnswer, Template, TemplatesAnswer};
+use api::wire::{BuildRequest, DeriveRequest, ErrorAnswer, GuestImage, GuestProgram, RemovedAnswer, Template, TemplatesAnswer};
 use axum::Json;
 use axum::extract::{Extension, Request, State as Shared};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use coordinator::member::forward::Forwarded;
+use coordinator::operations::builds::Derivation;
 use hyper::upgrade::OnUpgrade;
 use serde::Deserialize;
 use tokio::net::UnixStream;
-use types::{FullName, MemorySize};
+use types::{DiskSize, FullName, MemorySize};
 use utoipa::IntoParams;
 
 use super::app::App;
@@ -53,6 +54,47 @@ pub(crate) async fn build(
     let tenant = caller.tenant_for(request.tenant.as_deref())?.unwrap_or_default();
     let name = FullName::parse_of(&request.name, &tenant).map_err(NodeError::from)?;
     Ok(Json(app.operations().build_template(&name, order(request)?).await?))
+}
+
+/// Derives a template from another: forks it, runs commands in the child, then seals and saves the child
+///
+/// The store keeps only the difference, and the new template does not depend on its base afterwards. The build runs on the
+/// responding node, in a machine with the label `farfork.build`. The response is sent when the template is saved.
+#[utoipa::path(
+    post,
+    path = "/v1/templates/{name}/derive",
+    tag = "templates",
+    params(("name" = String, Path, description = "Name of the base template")),
+    request_body = DeriveRequest,
+    responses(
+        (status = 200, description = "The new template is saved", body = Template),
+        (status = "4XX", description = "Refused; 422 GUEST if a command fails or the guest cannot be sealed", body = ErrorAnswer),
+        (status = "5XX", description = "Failed; the template was not created", body = ErrorAnswer)
+    )
+)]
+pub(crate) async fn derive(
+    Shared(app): Shared<App>,
+    Extension(caller): Extension<Caller>,
+    Extension(about): Extension<AuditSubject>,
+    PathText(base): PathText,
+    JsonBody(request): JsonBody<DeriveRequest>,
+) -> Result<Json<Template>, ApiError> {
+    let DeriveRequest { name, warm, ready, main, network, allow_secrets, allow_connections, deadline_ms } = request;
+    let base = caller.name(&base)?;
+    let name = FullName::parse_of(&name, &base.tenant).map_err(NodeError::from)?;
+    about.set(|| name.to_string());
+    if name.tenant != base.tenant {
+        return Err(ApiError::bad_request(format!("cannot derive {name} from {base}: they belong to different tenants")));
+    }
+    let derivation = Derivation {
+        base,
+        name: name.name,
+        warm: WarmUp { command: warm, ready, main, ..WarmUp::default() },
+        network,
+        rules: GateRules { allow_connections, allow_secrets },
+        deadline: deadline_ms.map_or(STAGE_TIMEOUT, Duration::from_millis),
+    };
+    Ok(Json(app.operations().derive_template(&caller, derivation).await?))
 }
 
 /// Parameters of a request for the list of templates.
@@ -194,7 +236,7 @@ fn order(request: BuildRequest) -> Result<BuildOrder, NodeError> {
         memory: MemorySize::from_bytes(memory_bytes)?,
         vcpus: u8::try_from(vcpus).map_err(|_| NodeError::Vcpus { asked: vcpus })?,
         cpu_model: request.cpu_model,
-        disk: disk_bytes.map(MemorySize::from_bytes).transpose().map_err(NodeError::Disk)?,
+        disk: disk_bytes.map(DiskSize::from_bytes).transpose().map_err(NodeError::Disk)?,
         network: request.network,
         kernel_arguments,
         warm: WarmUp { of_image, command: warm, program: request.program.map(program), ready, main },

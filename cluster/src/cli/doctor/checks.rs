@@ -89,23 +89,23 @@ fn kernel(host: &HostView) -> Item {
     }
 }
 
-/// Checks that `/dev/userfaultfd` can be opened, which only remote forks need. The `userfaultfd` system call is no substitute,
+/// Checks that `/dev/userfaultfd` can be opened, which remote forks and reading stored images on demand need. The `userfaultfd` system call is no substitute,
 /// because workers are jailed and KVM accesses their memory from kernel mode.
 fn userfaultfd(host: &HostView) -> Item {
-    let needed = "/dev/userfaultfd opens, for remote forks";
+    let needed = "/dev/userfaultfd opens, to read images on demand";
     match host.device("/dev/userfaultfd") {
         Device::Opens => ok("userfaultfd", "opens", needed),
         Device::Forbidden => item(
             "userfaultfd",
             Status::Warn,
-            "permission denied: remote forks cannot run here",
+            "permission denied: no remote forks, and stored images are loaded whole",
             needed,
             "run as root, or grant one of this user's groups access with a udev rule: KERNEL==\"userfaultfd\", GROUP=\"kvm\", MODE=\"0660\"",
         ),
         Device::Missing => item(
             "userfaultfd",
             Status::Warn,
-            "missing: remote forks cannot run here",
+            "missing: no remote forks, and stored images are loaded whole",
             needed,
             "use Linux 6.1 or newer with CONFIG_USERFAULTFD, and mount devtmpfs on /dev (a container has to be given the device)",
         ),

@@ -58,7 +58,7 @@ pub(super) struct Host {
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub(super) struct Template {
     pub(super) name: String,
-    /// Digest of the image, or its ID if it has not been hashed; `null` if no node has it in memory.
+    /// Digest of the image, or its ID if it has not been hashed; `null` if no node has loaded it.
     pub(super) image: Option<String>,
     /// Number of nodes with the complete image. `holders` also counts those with part of it.
     pub(super) complete: u64,

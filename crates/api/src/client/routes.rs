@@ -12,11 +12,12 @@ use tokio::sync::mpsc;
 use super::path::path;
 use super::{Answer, BodyStream, Client, ClientError};
 use crate::wire::{
-    AuditAnswer, AuditQuery, BranchRequest, BuildRequest, Certificate, ClusterAnswer, ExplainAnswer, ExplainQuery, ForkAnswer,
-    ForkRequest, Image, ImagesAnswer, JobAnswer, JobRequest, JobsAnswer, KillAnswer, KillRequest, LifetimeRequest, LogQuery,
-    MachineAnswer, MachinesAnswer, MachinesQuery, NameRequest, NodeAnswer, NodeFactsAnswer, PausedAnswer, PausedMachine,
-    RemoveImageQuery, RemovedAnswer, ResultsQuery, ResumeRequest, Resumed, TaskAnswer, TaskLog, Template, TemplatesAnswer,
-    TokenAnswer, TokenRequest, TrustAnswer, TrustRequest, TrustedNode, UserAnswer, UserRequest, UsersAnswer, WhoAnswer,
+    AuditAnswer, AuditQuery, BranchRequest, BuildRequest, Certificate, ClusterAnswer, DeriveRequest, ExplainAnswer,
+    ExplainQuery, ForkAnswer, ForkRequest, Image, ImagesAnswer, JobAnswer, JobRequest, JobsAnswer, KillAnswer, KillRequest,
+    LifetimeRequest, LogQuery, MachineAnswer, MachinesAnswer, MachinesQuery, NameRequest, NodeAnswer, NodeFactsAnswer,
+    PausedAnswer, PausedMachine, RemoveImageQuery, RemovedAnswer, ResultsQuery, ResumeRequest, Resumed, TaskAnswer, TaskLog,
+    Template, TemplatesAnswer, TokenAnswer, TokenRequest, TrustAnswer, TrustRequest, TrustedNode, UserAnswer, UserRequest,
+    UsersAnswer, WhoAnswer,
 };
 
 /// Change to a node's membership, for [`Client::change_node`].
@@ -124,7 +125,7 @@ impl Client {
         self.post(&path(&["machines", id, "snapshot"]), request).await
     }
 
-    /// Lists the node's images, in memory and saved.
+    /// Lists the node's images, and the names in its store.
     ///
     /// # Errors
     /// Fails if the node is unreachable or denies the request.
@@ -132,7 +133,7 @@ impl Client {
         self.get(&path(&["images"])).await
     }
 
-    /// Returns an image in memory, by ID or digest.
+    /// Returns an image, by ID or digest.
     ///
     /// # Errors
     /// Fails if the image is not found.
@@ -156,7 +157,7 @@ impl Client {
         self.post(&path(&["images", id, "save"]), request).await
     }
 
-    /// Loads a saved image into memory.
+    /// Gives a saved image an ID. Its data is read when machines need it.
     ///
     /// # Errors
     /// Fails if the image is not found or is corrupt.
@@ -202,6 +203,14 @@ impl Client {
     /// Fails if the name is taken, or a stage of the build fails.
     pub async fn build_template(&self, request: &BuildRequest) -> Result<Answer<Template>, ClientError> {
         self.post(&path(&["templates"]), request).await
+    }
+
+    /// Builds a template from the template `base`.
+    ///
+    /// # Errors
+    /// Fails if the base is not found, the name is taken, or a command fails.
+    pub async fn derive_template(&self, base: &str, request: &DeriveRequest) -> Result<Answer<Template>, ClientError> {
+        self.post(&path(&["templates", base, "derive"]), request).await
     }
 
     /// Removes a template.

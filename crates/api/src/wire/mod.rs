@@ -2,16 +2,20 @@
 //! Unless a field says otherwise, times are milliseconds since 1970, durations are microseconds and sizes are bytes.
 
 mod audit;
+mod bucket;
 mod cluster;
 mod cpu;
 mod jobs;
 mod machine;
+mod push;
 mod remote;
+mod store;
 mod template;
 mod terms;
 mod users;
 
 pub use audit::{Asked, AuditAnswer, AuditQuery, Line};
+pub use bucket::BucketAnswer;
 pub use cluster::{
     ClusterAnswer, ExplainAnswer, ExplainQuery, Explained, HostImageCounts, ImageHere, NodeFactsAnswer, NodeRow, Role, Room,
     TokenAnswer, TokenRequest,
@@ -22,14 +26,16 @@ pub use jobs::{
     TaskCounts, TaskFrom, TaskLog, TaskOf, TaskResult, TaskRun, Work,
 };
 pub use machine::{EndedBecause, LifetimeRequest, Listed, Machine, MachineAnswer, MachinesAnswer, MachinesQuery, State};
+pub use push::{PullRequest, Pulling, PushAnswer, PushRequest, RegistryCredentials, TemplateContent};
 pub use remote::{
     Certificate, Failed, NetworkAnswer, OtherNode, RemoteSource, Residency, Source, SourceState, TrustAnswer, TrustRequest,
     TrustedNode, format_settled,
 };
 use serde::{Deserialize, Serialize};
+pub use store::{CollectAnswer, DamagedImage, ImageUsage, ScrubAnswer, StoreAnswer, StoreQuery, StoreTotals, TenantUsage};
 pub use template::{
-    BuildRequest, BuildingNow, GuestImage, GuestProgram, ModelChoice, Ready, Stage, StageTook, StepTook, Template,
-    TemplatesAnswer,
+    BuildRequest, BuildingNow, DeriveRequest, GuestImage, GuestProgram, ModelChoice, Ready, Stage, StageTook, StepTook,
+    Template, TemplatesAnswer,
 };
 pub use terms::{AtEnd, Egress, PausedAnswer, PausedMachine, PublishedPort, ResumeRequest, Resumed, Terms};
 use types::{ImageId, MachineId, NodeId};
@@ -55,7 +61,8 @@ pub struct ForkRequest {
     /// Number of virtual CPUs of each child, 1 to 8; 1 by default. Only if `from` is a `guest`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vcpus: Option<u64>,
-    /// Maximum private memory of each child, such as pages that it writes, in bytes; all of its RAM by default.
+    /// Maximum private memory of each child, such as pages that it writes, in bytes; all of its RAM by default. Writes to
+    /// its disk do not count.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limit_bytes: Option<u64>,
     /// Whether each child must prove that its memory matches the image and that it has its own identity; `false` by default.
@@ -100,7 +107,7 @@ pub enum Guest {
 pub enum ForkSource {
     /// Guest that is built into farfork; it is started, warmed up and frozen first.
     Guest(Guest),
-    /// ID or digest of an image in memory.
+    /// ID or digest of an image.
     Image(String),
     /// Name of a template.
     Template(String),
@@ -118,7 +125,8 @@ pub struct BranchRequest {
     #[serde(default = "one")]
     #[schema(default = 1, minimum = 1, maximum = 10_000)]
     pub count: u64,
-    /// Maximum private memory of each child, such as pages that it writes, in bytes; all of its RAM by default.
+    /// Maximum private memory of each child, such as pages that it writes, in bytes; all of its RAM by default. Writes to
+    /// its disk do not count.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limit_bytes: Option<u64>,
     /// Whether each child is connected to the node's guest network; `false` by default.
@@ -230,7 +238,7 @@ pub struct Failure {
     pub reason: Option<String>,
 }
 
-/// Image in a node's memory: a frozen machine, from which others are forked.
+/// Image on a node: a frozen machine, from which others are forked. A stored image takes no memory while it is not in use.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Image {
     /// ID of the image on this node.
@@ -270,10 +278,10 @@ pub struct Image {
     pub cpu: Option<Cpu>,
 }
 
-/// Images of a node: in memory, and saved in its store.
+/// Images of a node, and the names in its store.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct ImagesAnswer {
-    /// Images in memory, oldest first.
+    /// Images that have an ID, oldest first.
     pub images: Vec<Image>,
     /// Images saved in the node's store, sorted by name.
     pub stored: Vec<Stored>,
@@ -284,7 +292,7 @@ pub struct ImagesAnswer {
 pub struct Stored {
     /// Name of the saved image.
     pub name: String,
-    /// Size of the image's file, in bytes.
+    /// Size of the image's data in bytes, before sharing and compression.
     pub file_bytes: u64,
 }
 
@@ -302,7 +310,7 @@ pub struct NameRequest {
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct RemoveImageQuery {
-    /// Node of the cluster that the image in memory is removed from: its name, its ID, or the last 4 or more hex digits of its ID.
+    /// Node of the cluster that the image is removed from: its name, its ID, or the last 4 or more hex digits of its ID.
     /// By default it is the responding node.
     pub on: Option<String>,
 }
@@ -425,7 +433,7 @@ pub struct CountsAnswer {
     pub running: u64,
     /// Number of machines that have exited and are remembered.
     pub ended: u64,
-    /// Number of images in memory.
+    /// Number of images that have an ID.
     pub images: u64,
 }
 

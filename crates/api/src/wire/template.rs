@@ -28,13 +28,13 @@ impl ModelChoice {
     }
 }
 
-/// Stage of building a template. The stages are, in order: `load` reads kernel and root file system into memory, `boot` boots
+/// Stage of building a template. The stages are, in order: `load` reads kernel and root file system, `boot` boots
 /// the guest, `warm` runs the warm-up commands, `gate` inspects and stops the guest, `freeze` freezes it, `record` forks a
 /// first child and records what it touches, `save` hashes the image and writes it to the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Stage {
-    /// The kernel and the root file system are read into memory.
+    /// The kernel and the root file system are read.
     Load,
     /// The guest boots, until its agent responds.
     Boot,
@@ -72,7 +72,7 @@ pub struct BuildRequest {
     /// CPU model that the template's guests see; `host` by default.
     #[serde(default, skip_serializing_if = "ModelChoice::is_host")]
     pub cpu_model: ModelChoice,
-    /// Disk size in bytes, a multiple of 2 MiB; as large as the root file system by default.
+    /// Disk size in bytes, a multiple of 2 MiB up to 256 GiB; as large as the root file system by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk_bytes: Option<u64>,
     /// Whether the template is connected to the node's guest network during warm-up; `false` by default. Its forks can have a
@@ -111,6 +111,35 @@ pub struct BuildRequest {
     pub tenant: Option<String>,
 }
 
+/// Request to derive a template from another. The new template has the same tenant, kernel, RAM, disk size and CPU.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct DeriveRequest {
+    /// Name of the new template.
+    pub name: String,
+    /// Shell command that changes or warms up the guest. It runs until it exits, or is left running if `ready` is given.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warm: Option<String>,
+    /// Shell command that is repeated until it succeeds, which means that the guest is warm.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ready: Option<String>,
+    /// Shell command that starts the main process. Only if the base template has none; otherwise that one keeps running.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub main: Option<String>,
+    /// Whether the guest is connected to the node's guest network while the commands run; `false` by default.
+    #[serde(default)]
+    pub network: bool,
+    /// Whether the template may be sealed although secrets can be seen in it, which every child will have; `false` by default.
+    #[serde(default)]
+    pub allow_secrets: bool,
+    /// Whether the template may be sealed although it has established connections with other hosts; `false` by default.
+    #[serde(default)]
+    pub allow_connections: bool,
+    /// Timeout for each command, in milliseconds; 10 minutes by default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub deadline_ms: Option<u64>,
+}
+
 fn one() -> u64 {
     1
 }
@@ -146,14 +175,14 @@ pub struct GuestImage {
 pub struct Template {
     /// Name of the template.
     pub name: String,
-    /// Image that the template points at, if it is in memory. A saved template is loaded when it is forked.
+    /// Image that the template points at, if the node has loaded it. Loading takes no memory: data is read when machines need it.
     pub image: Option<Image>,
-    /// Size of the template's file in the store, in bytes.
+    /// Size of the template's data in bytes, before sharing and compression.
     pub file_bytes: Option<u64>,
-    /// Name of the node that has the template's file, in a cluster. Missing if no reachable node has it.
+    /// Name of a node that stores the template, in a cluster. Missing if no reachable node has it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
-    /// Description of the damage, if the node has found the template's file corrupt. An import replaces a corrupt template.
+    /// Description of the damage, if the node has found data that it could not repair. An import replaces a damaged template.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub damage: Option<String>,
     /// Current stage of the build, if the template is being built.
@@ -185,11 +214,11 @@ pub struct StageTook {
 pub struct TemplatesAnswer {
     /// Templates of this node, sorted by name.
     pub templates: Vec<Template>,
-    /// Templates of the cluster whose file is not on this node, sorted by name.
+    /// Templates of the cluster that this node does not store, sorted by name.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub elsewhere: Vec<Template>,
-    /// With `cluster=true`, in a cluster: for each template's name, the sorted names of the nodes that have its file, are building
-    /// it, or hold all of it in memory.
+    /// With `cluster=true`, in a cluster: for each template's name, the sorted names of the nodes that store it, are building it,
+    /// or hold all of it in memory.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub nodes: BTreeMap<String, Vec<String>>,
     /// With `cluster=true`: names of the nodes that did not respond, so that the list may be incomplete.

@@ -7,11 +7,12 @@ use node::peers::PeerError;
 use thiserror::Error;
 use types::Reason;
 
+use super::push::TransferError;
 use crate::error::ClusterError;
 use crate::outputs::StoreError;
 
 /// Error codes that are passed on to the client unchanged when another node returns them.
-const FORWARDED_CODES: [ErrorCode; 17] = [
+const FORWARDED_CODES: [ErrorCode; 19] = [
     ErrorCode::Exhausted,
     ErrorCode::NoPlace,
     ErrorCode::NoQuorum,
@@ -29,6 +30,8 @@ const FORWARDED_CODES: [ErrorCode; 17] = [
     ErrorCode::Forbidden,
     ErrorCode::NoAnswer,
     ErrorCode::AuditFailed,
+    ErrorCode::NotSigned,
+    ErrorCode::Registry,
 ];
 
 /// Error of an operation. [`code`](OperationError::code) is for other programs, and `Display` for people.
@@ -46,6 +49,9 @@ pub enum OperationError {
     /// A trusted node outside the cluster refused the request or failed.
     #[error(transparent)]
     Peer(#[from] PeerError),
+    /// A push or pull failed.
+    #[error(transparent)]
+    Transfer(#[from] TransferError),
     /// The request is invalid.
     #[error("{0}")]
     Invalid(String),
@@ -73,6 +79,7 @@ impl OperationError {
             Self::Node(error) => error.code(),
             Self::Cluster(error) => error.code(),
             Self::Peer(error) => error.code(),
+            Self::Transfer(error) => error.code,
             Self::Invalid(_) => ErrorCode::BadRequest,
             Self::Elsewhere(failure) => {
                 ErrorCode::of(&failure.code).filter(|code| FORWARDED_CODES.contains(code)).unwrap_or(ErrorCode::Refused)
@@ -88,6 +95,7 @@ impl OperationError {
             Self::Node(error) => error.remedy(),
             Self::Cluster(error) => error.remedy(),
             Self::Peer(error) => error.remedy(),
+            Self::Transfer(error) => error.remedy.clone(),
             Self::Invalid(_) => "see GET /v1/openapi.json for the parameters of each route".to_owned(),
             Self::Elsewhere(failure) => failure.remedy.clone(),
         }
@@ -100,7 +108,7 @@ impl OperationError {
             Self::Node(error) => error.reason(),
             Self::Elsewhere(failure) => reason_of(failure.reason.as_deref()?),
             Self::Peer(PeerError::Refused { said, .. }) => reason_of(said.reason.as_deref()?),
-            Self::Denied(_) | Self::Cluster(_) | Self::Peer(_) | Self::Invalid(_) => None,
+            Self::Denied(_) | Self::Cluster(_) | Self::Peer(_) | Self::Transfer(_) | Self::Invalid(_) => None,
         }
     }
 

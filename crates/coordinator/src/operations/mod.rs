@@ -9,7 +9,7 @@
 //! | [`node_choice`] | choosing a node for machines that need NAT, for builds and for idempotent requests |
 //! | [`machines`] | finding, listing and killing machines on any node |
 //! | `local` | machines and images of this node |
-//! | [`pause`], `copies` | pausing and resuming machines; the files of paused machines |
+//! | [`pause`], `copies` | pausing and resuming machines; copying templates and paused machines to other nodes' stores |
 //! | `paused` | state and log entries that `pause`, `copies` and `whereabouts` share |
 //! | [`whereabouts`] | locating a machine, running or paused |
 //! | `relay` | forwarding whole requests to other members |
@@ -18,7 +18,10 @@
 //! | [`templates`] | building, importing, listing and removing templates |
 //! | [`template_files`] | which nodes have a template's file, and whether it is corrupt |
 //! | [`snapshots`] | templates made from running machines |
-//! | [`builds`] | templates made by steps like a Dockerfile's |
+//! | [`builds`] | templates made from other templates, by commands or by steps like a Dockerfile's |
+//! | [`push`] | pushing templates to registries, and pulling them |
+//! | `store` | use of the image store, garbage collection and scrubs |
+//! | `bucket` | the bucket as the durable tier: uploads, removals, adoption by a new cluster |
 //! | [`tags`], [`catalog`] | movable names of builds and snapshots; templates grouped by them |
 //! | [`jobs`] | submitting, showing, cancelling and removing jobs |
 //! | [`follow`] | progress and results of running jobs |
@@ -31,6 +34,7 @@
 //! | `cleanup` | freeing outputs of removed jobs, and unused images |
 //! | [`error`] | the error type of operations |
 
+mod bucket;
 pub mod builds;
 pub mod catalog;
 mod cleanup;
@@ -48,10 +52,12 @@ pub mod node_choice;
 pub mod nodes;
 pub mod pause;
 mod paused;
+pub mod push;
 mod relay;
 pub mod snapshots;
 pub mod startup;
 mod status;
+mod store;
 pub mod tags;
 pub mod tasks;
 pub mod template_files;
@@ -98,6 +104,9 @@ struct Shared {
     cluster: OnceLock<(Arc<Membership>, Jobs)>,
     pauses: paused::Pauses,
     places: whereabouts::Places,
+    store_calls: store::StoreCalls,
+    transfers: push::Transfers,
+    bucket: bucket::Slot,
     /// Held while an unknown credential is looked up with a linearizable read, so that unauthenticated clients can cause only
     /// one such read at a time.
     credential_lookup: tokio::sync::Mutex<()>,
@@ -114,6 +123,9 @@ impl Operations {
             cluster: OnceLock::new(),
             pauses: Default::default(),
             places: Default::default(),
+            store_calls: Default::default(),
+            transfers: Default::default(),
+            bucket: Default::default(),
             credential_lookup: tokio::sync::Mutex::default(),
         };
         Self { shared: Arc::new(shared) }

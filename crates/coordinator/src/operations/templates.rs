@@ -1,7 +1,6 @@
 //! Building, importing, exporting, listing and removing templates. In a cluster their names are replicated to all nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
 use std::io::Read;
 use std::time::{Duration, Instant};
 
@@ -10,6 +9,7 @@ use api::{Caller, segment};
 use control::command::{Command, Refusal};
 use control::state::{ImageKey, Life};
 use hyper::Method;
+use node::engine::{Archive, EngineError, ErrorKind};
 use node::guest::template::BuildOrder;
 use node::service::damage::damaged_template;
 use node::{NodeError, Service};
@@ -34,11 +34,10 @@ const REMOVE_TIMEOUT: Duration = Duration::from_secs(3);
 const LIST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Location of a template's archive.
-#[derive(Debug)]
 pub enum Export {
-    /// This node has the file.
-    Local(File),
-    /// Only another node has the file.
+    /// This node has the template.
+    Local(Archive),
+    /// Only another node has the template.
     Remote(NodeId),
 }
 
@@ -114,7 +113,7 @@ impl Operations {
                 let (node, _) = self.find_remote_template(name).await.ok_or(unknown)?;
                 Ok(Export::Remote(node))
             }
-            file => Ok(Export::Local(file?)),
+            archive => Ok(Export::Local(archive?)),
         }
     }
 
@@ -188,6 +187,9 @@ impl Operations {
         if is_forwarded && self.is_named(name).await? {
             return Ok(());
         }
+        if !is_forwarded {
+            self.remove_from_bucket(name).await?;
+        }
         let was_the_clusters = !is_forwarded && self.unpublish(name, caller).await?;
         let removing = name.clone();
         match self.host().run_mutating(move |service| service.images().remove_template(&removing)).await {
@@ -198,12 +200,25 @@ impl Operations {
     }
 
     /// Returns the images for which the cluster's state lists this node as a holder, with their sizes in bytes; `None` outside
-    /// a cluster.
+    /// a cluster, and on a node with a store, whose images reserve no memory.
     fn held_images(&self) -> Option<BTreeMap<ImageKey, u64>> {
-        let member = self.member().ok()?;
+        let member = self.member().ok().filter(|_| self.host().service().images().store().is_none())?;
         let state = member.consensus.stale();
         let held = state.images.iter().filter(|(_, image)| image.holders.contains_key(&member.node()));
         Some(held.map(|(key, image)| (key.clone(), image.facts.data_bytes)).collect())
+    }
+
+    /// Checks that neither the cluster nor this node has a template of this name.
+    pub(super) async fn check_unused(&self, name: &FullName) -> Result<(), OperationError> {
+        let named = name.clone();
+        if self.is_named(name).await? {
+            return Err(ClusterError::NameTaken(name.clone()).into());
+        }
+        if self.host().run_read_only(move |service| Ok(service.images().template(&named).is_ok())).await? {
+            let (message, remedy) = (format!("template {name} already exists"), ClusterError::NameTaken(name.clone()).remedy());
+            return Err(NodeError::Engine(EngineError { kind: ErrorKind::NameTaken, message, remedy }).into());
+        }
+        Ok(())
     }
 
     async fn is_named(&self, name: &FullName) -> Result<bool, OperationError> {
@@ -226,11 +241,14 @@ impl Operations {
     async fn publish(&self, name: &FullName) -> Result<(), OperationError> {
         let Ok(member) = self.member() else { return Ok(()) };
         let named = name.clone();
-        let image = self.host().run_mutating(move |service| service.images().template_held(&named)).await?;
+        let describing = self.host().run_mutating(move |service| {
+            let image = service.images().template_held(&named)?;
+            Ok((facts_of(service, &image), image))
+        });
+        let (facts, image) = describing.await?;
         // Prefer the image metadata that the cluster has already recorded: an image that was loaded from a file may have a
         // different size in memory.
-        let facts =
-            member.consensus.stale().images.get(&image.key).map_or_else(|| facts_of(&image), |known| known.facts.clone());
+        let facts = member.consensus.stale().images.get(&image.key).map_or(facts, |known| known.facts.clone());
         let (deadline, once) = (Instant::now() + PUBLISH_TIMEOUT, Uuid::now_v7());
         let mut unknown = None;
         loop {

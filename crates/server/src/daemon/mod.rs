@@ -1,5 +1,6 @@
 //! Startup and shutdown of a node. [`run`] takes plain [`Settings`], and knows nothing of the command line.
 
+mod bucket;
 mod error;
 mod gateway;
 mod https;

@@ -38,7 +38,7 @@ pub(super) fn open(settings: &Settings, data: &DataDirectory) -> Result<Parts, S
     if let Some(options) = &settings.fake_engine {
         return open_fake(settings, data, options);
     }
-    open_with(settings, data, |credentials| kvm::open(data, settings.cpu, &settings.network, credentials))
+    open_with(settings, data, |credentials| kvm::open(data, settings.cpu, &settings.network, &settings.storage, credentials))
 }
 
 #[cfg(feature = "testing")]
@@ -83,6 +83,7 @@ fn open_with(
                 passphrase_file: settings.passphrase_file.clone().ok_or(StartError::NoPassphrasePath)?,
                 labels: labels(settings, &*engine),
                 timing: settings.timing,
+                template_copies: settings.template_copies,
             };
             Some(MemberParts { member, services: late, identity, trust, client, offers, settings })
         }

@@ -13,7 +13,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use super::error::StartError;
 use super::network::{self, Parts};
 use super::settings::Settings;
-use super::{gateway, https, log};
+use super::{bucket, gateway, https, log};
 use crate::app::{App, HttpsEndpoint, Limits};
 use crate::peers::ForMembers;
 use crate::server::{Access, serve};
@@ -53,6 +53,7 @@ pub fn run(settings: &Settings) -> Result<(), StartError> {
         service.machines().limit_memory(capacity.memory_bytes);
     }
     let app = App::new(service, data.node(), Limits::default());
+    app.operations().start_transfers(settings.template_keys.clone());
     app.auditor().attach(Audit::open(data.path())?);
     if settings.https.is_some() && cluster.is_none() {
         return Err(StartError::HttpsWithoutCluster);
@@ -60,6 +61,7 @@ pub fn run(settings: &Settings) -> Result<(), StartError> {
     let access = Access::of_this_process(settings.allowed_uids.iter().copied());
 
     let served = runtime.block_on(async {
+        bucket::attach(settings.store_bucket.as_ref(), &app, cluster.is_some())?;
         let stop = Stop::listen().map_err(StartError::Runtime)?;
         #[cfg(feature = "testing")]
         testing::listen().map_err(StartError::Runtime)?;

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use ::node::{CpuChoice, NetworkSettings};
+use ::node::{CpuChoice, NetworkSettings, StorageSettings};
 use control::Timing;
 
 /// Settings of a node.
@@ -19,6 +19,14 @@ pub struct Settings {
     pub allowed_uids: Vec<u32>,
     /// Connections to other nodes, and the network of guests.
     pub network: NetworkSettings,
+    /// Limits on the store and on the disks of machines, and the idle timeout of images.
+    pub storage: StorageSettings,
+    /// Bucket that is the durable tier of the store, if any.
+    pub store_bucket: Option<bucket::BucketUrl>,
+    /// Number of cluster nodes that store each template and snapshot.
+    pub template_copies: u8,
+    /// Keys whose signatures are accepted on pulled templates. If there are none, no signature is needed.
+    pub template_keys: Vec<artifact::PublicKey>,
     /// Labels for placement in a cluster, as keys and values.
     pub labels: Vec<(String, String)>,
     /// Memory limit for all machines and images, in bytes. Default: 90 % of the host's memory in a cluster, otherwise none.

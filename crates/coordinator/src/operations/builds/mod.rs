@@ -5,8 +5,10 @@
 //!  fork the base ──▶ steps ──▶ start command, ready command ──▶ seal ──▶ snapshot, tags ──▶ kill the build machine
 //! ```
 //!
-//! A [`Frontend`] translates its own format into [`Step`]s, and keeps the log.
+//! A [`Frontend`] translates its own format into [`Step`]s, and keeps the log. [`Operations::derive_template`] has no steps:
+//! it runs the same warm-up and the same checks as a template that is built from a root file system.
 
+mod derive;
 mod error;
 mod recipe;
 mod runner;
@@ -19,6 +21,7 @@ use api::wire::{Child, Egress, ForkRequest, ForkSource, KillRequest, Terms};
 use futures_util::future::BoxFuture;
 
 use super::Operations;
+pub use derive::Derivation;
 pub use error::BuildError;
 pub use recipe::{Frontend, Recipe, Step};
 use runner::Runner;

@@ -1,0 +1,213 @@
+//! `farfork store`.
+
+use std::process::ExitCode;
+
+use clap::{Args, Subcommand};
+use uuid::Uuid;
+
+use super::error::{CliError, CommandError};
+use super::output::{one_line, short, table};
+use super::progress::Progress;
+use super::{Context, size};
+use api::ErrorCode;
+use api::wire::{CollectAnswer, ImageUsage, ScrubAnswer, StoreAnswer, StoreQuery, TenantUsage};
+
+/// Show how a node's store is used, free its garbage, or verify it
+///
+/// The store keeps templates, snapshots and paused machines on the node's disk. Data that several images of a tenant contain is
+/// stored once. SIZE is an image's size before sharing and compression; EXCLUSIVE is the disk space that removing it would free.
+///
+/// A user of one tenant sees, collects and scrubs only that tenant's part.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  farfork store
+  farfork store --on node-2 --output json
+  farfork store gc
+  farfork store scrub")]
+pub struct Arguments {
+    #[command(subcommand)]
+    command: Option<Command>,
+    /// Cluster node whose store is meant: its name, ID or ID suffix [default: the connected node]
+    #[arg(long, global = true, value_name = "NODE")]
+    on: Option<String>,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Free all data that no image needs
+    ///
+    /// A node frees most garbage by itself, shortly after a removal. This also rewrites the packs that contain only a little.
+    #[command(after_help = "Example:\n  farfork store gc --on node-2")]
+    Gc,
+    /// Verify all stored data, and repair it from other nodes, the bucket or a registry
+    ///
+    /// Reads the whole store while machines keep running. Exits with 4 if an image remains damaged.
+    #[command(after_help = "Example:\n  farfork store scrub --on node-2")]
+    Scrub,
+}
+
+/// Result of a scrub after which images remain damaged.
+#[derive(Debug, thiserror::Error)]
+#[error("{} could not be repaired", count(*_0, "damaged image"))]
+struct DamageRemains(u64);
+
+impl CommandError for DamageRemains {
+    fn code(&self) -> &'static str {
+        ErrorCode::BadImage.as_str()
+    }
+
+    fn remedy(&self) -> String {
+        "start the nodes that have another copy and scrub again, import a backup (farfork template import), or remove the image"
+            .to_owned()
+    }
+
+    fn exit_code(&self) -> types::ExitCode {
+        types::ExitCode::Refused
+    }
+}
+
+pub(crate) async fn run(Arguments { command, on }: Arguments, context: &Context) -> Result<ExitCode, CliError> {
+    let (client, query) = (&context.client, StoreQuery { on });
+    match command {
+        None => {
+            let answer = with_spinner("reading manifests", client.store_usage(&query)).await?;
+            context.output.answer(&answer.raw, || usage(&answer.value))?;
+        }
+        Some(Command::Gc) => {
+            let answer = with_spinner("collecting garbage", client.collect_garbage(&query)).await?;
+            let CollectAnswer { freed_bytes, moved_bytes } = answer.value;
+            let text = || format!("freed {}, rewrote {}\n", size::bytes(freed_bytes), size::bytes(moved_bytes));
+            context.output.answer(&answer.raw, text)?;
+        }
+        Some(Command::Scrub) => {
+            let answer = with_spinner("verifying the store", client.scrub_store(&query)).await?;
+            let printed = context.output.answer(&answer.raw, || scrubbed(&answer.value));
+            // Damage decides the exit code even if nobody reads the output.
+            if !answer.value.damaged.is_empty() {
+                return Err(DamageRemains(answer.value.damaged.len() as u64).into());
+            }
+            printed?;
+        }
+    }
+    Ok(types::ExitCode::Ok.into())
+}
+
+async fn with_spinner<T>(message: &str, request: impl Future<Output = T>) -> T {
+    let _progress = Progress::start(message.to_owned());
+    request.await
+}
+
+fn usage(answer: &StoreAnswer) -> String {
+    let images = || answer.tenants.iter().flat_map(|tenant| &tenant.images);
+    let sum = |of: fn(&TenantUsage) -> u64| answer.tenants.iter().map(of).fold(0, u64::saturating_add);
+    let data_bytes = images().map(|image| image.data_bytes).fold(0, u64::saturating_add);
+    let mut lines = Vec::from_iter(answer.node.iter().map(|node| ("node", one_line(node))));
+    lines.push(("images", format!("{}, with {} before sharing and compression", images().count(), size::bytes(data_bytes))));
+    lines.push(("stored", size::bytes(answer.totals.map_or(sum(|tenant| tenant.stored_bytes), |totals| totals.stored_bytes))));
+    lines.push(("garbage", size::bytes(sum(|tenant| tenant.garbage_bytes))));
+    if let Some(totals) = answer.totals {
+        lines.push(("limit", totals.limit_bytes.map_or_else(|| "none".to_owned(), size::bytes)));
+        lines.push(("free", size::bytes(totals.free_bytes)));
+        if totals.corrupt_records > 0 {
+            lines.push(("corrupt", format!("{} found since the node started", count(totals.corrupt_records, "record"))));
+        }
+    }
+    if let Some(bucket) = &answer.bucket {
+        let stored = format!("{} and {}", count(bucket.templates, "template"), count(bucket.paused_machines, "paused machine"));
+        let state = bucket.error.as_ref().map_or(stored, |error| format!("{}; {}", error.message, error.remedy));
+        lines.push(("bucket", one_line(&format!("{}: {state}", bucket.url))));
+        lines.extend(bucket.pending_templates.iter().chain(&bucket.pending_machines).map(|name| ("pending", one_line(name))));
+    }
+    let mut text: String = lines.into_iter().map(|(name, value)| format!("{name:<9} {value}\n")).collect();
+    if answer.tenants.len() > 1 {
+        let row = |TenantUsage { tenant, stored_bytes, garbage_bytes, images }: &TenantUsage| {
+            [tenant.clone(), images.len().to_string(), size::bytes(*stored_bytes), size::bytes(*garbage_bytes)]
+        };
+        text.push('\n');
+        text.push_str(&table(["TENANT", "IMAGES", "STORED", "GARBAGE"], &[1, 2, 3], answer.tenants.iter().map(row).collect()));
+    }
+    if images().next().is_some() {
+        text.push('\n');
+        text.push_str(&table(["NAME", "KIND", "SIZE", "EXCLUSIVE", "STATE"], &[2, 3], images().map(image_row).collect()));
+    }
+    text
+}
+
+fn image_row(image: &ImageUsage) -> [String; 5] {
+    let (name, kind) = match image.paused_machine.as_deref().map(Uuid::try_parse) {
+        Some(Ok(machine)) => (short(&machine), "paused"),
+        _ => (image.name.clone(), "template"),
+    };
+    let state = match &image.damage {
+        Some(damage) => format!("damaged: {damage}"),
+        None if image.is_incomplete => "incomplete".to_owned(),
+        None => "ok".to_owned(),
+    };
+    [name, kind.to_owned(), size::bytes(image.data_bytes), size::bytes(image.exclusive_bytes), state]
+}
+
+fn scrubbed(answer: &ScrubAnswer) -> String {
+    let ScrubAnswer { checked_bytes, corrupt_records, repaired, damaged } = answer;
+    let summary = format!("verified {}, found {}", size::bytes(*checked_bytes), count(*corrupt_records, "corrupt record"));
+    let repaired = repaired.iter().map(|name| format!("repaired {name}"));
+    let damaged = damaged.iter().map(|image| format!("damaged {}: {}", image.name, image.cause));
+    std::iter::once(summary).chain(repaired).chain(damaged).map(|line| one_line(&line) + "\n").collect()
+}
+
+fn count(number: u64, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn lines(answer: Value) -> Vec<String> {
+        let text = usage(&serde_json::from_value(answer).unwrap());
+        text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect()
+    }
+
+    fn tenant(name: &str, images: &Value) -> Value {
+        json!({"tenant": name, "stored_bytes": 3 << 20, "garbage_bytes": 1 << 20, "images": images})
+    }
+
+    #[test]
+    fn usage_shows_totals_tenants_and_the_state_of_each_image() {
+        let images = json!([
+            {"name": "base", "data_bytes": 8 << 20, "exclusive_bytes": 1024, "is_incomplete": true},
+            {"name": "bad", "data_bytes": 4 << 20, "exclusive_bytes": 0, "is_incomplete": true, "damage": "an extent is lost"},
+            {"name": "paused.x", "data_bytes": 4 << 20, "exclusive_bytes": 0, "is_incomplete": false,
+             "paused_machine": "0192f3a4-0000-7000-8000-0123456789ab"},
+        ]);
+        let totals = json!({"stored_bytes": 6 << 20, "limit_bytes": 1 << 30, "free_bytes": 5 << 20, "corrupt_records": 1});
+        let tenants = [tenant("default", &images), tenant("team-7", &json!([]))];
+        let expected = [
+            "node node-1",
+            "images 3, with 16 MiB before sharing and compression",
+            "stored 6 MiB",
+            "garbage 2 MiB",
+            "limit 1 GiB",
+            "free 5 MiB",
+            "corrupt 1 record found since the node started",
+            "",
+            "TENANT IMAGES STORED GARBAGE",
+            "default 3 3 MiB 1 MiB",
+            "team-7 0 3 MiB 1 MiB",
+            "",
+            "NAME KIND SIZE EXCLUSIVE STATE",
+            "base template 8 MiB 1 KiB incomplete",
+            "bad template 4 MiB 0 B damaged: an extent is lost",
+            "456789ab paused 4 MiB 0 B ok",
+        ];
+        assert_eq!(lines(json!({"node": "node-1", "totals": totals, "tenants": tenants})), expected);
+    }
+
+    #[test]
+    fn usage_of_one_tenant_has_no_limit_or_free_space() {
+        let expected = ["images 0, with 0 B before sharing and compression", "stored 3 MiB", "garbage 1 MiB"];
+        assert_eq!(lines(json!({"tenants": [tenant("team-7", &json!([]))]})), expected);
+    }
+}

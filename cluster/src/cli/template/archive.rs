@@ -1,0 +1,84 @@
+//! `farfork template export` and `farfork template import`.
+
+use std::fs::File;
+use std::io::Read;
+use std::path::{Path, PathBuf};
+
+use api::ErrorCode;
+use api::client::{Answer, ClientError};
+use api::wire::Template;
+
+use crate::cli::Context;
+use crate::cli::destination::ArchiveWriter;
+use crate::cli::error::{CliError, CommandError};
+use crate::cli::output::print;
+use crate::cli::progress::Progress;
+
+/// An export that the node has aborted, because it found the template damaged.
+#[derive(Debug, thiserror::Error)]
+#[error("the export is incomplete, because template {name} is damaged: {damage}")]
+struct Damaged {
+    name: String,
+    damage: String,
+}
+
+impl CommandError for Damaged {
+    fn code(&self) -> &'static str {
+        ErrorCode::BadImage.as_str()
+    }
+
+    fn remedy(&self) -> String {
+        "run `farfork store scrub` while a node with another copy is up, or build the template again".to_owned()
+    }
+
+    fn exit_code(&self) -> types::ExitCode {
+        types::ExitCode::Refused
+    }
+}
+
+pub(super) async fn export(name: &str, file: &Path, context: &Context) -> Result<(), CliError> {
+    let exported = download(name, file, context).await;
+    // Once the response has begun, the node can report a failure only by closing the connection. Ask it for the cause.
+    if matches!(exported, Err(CliError::Client(ClientError::Lost(_))))
+        && let Some(damage) = context.client.template(name).await.ok().and_then(|answer| answer.value.damage)
+    {
+        return Err(Damaged { name: name.to_owned(), damage }.into());
+    }
+    exported
+}
+
+async fn download(name: &str, file: &Path, context: &Context) -> Result<(), CliError> {
+    if file == Path::new("-") {
+        return context.client.export_template(name).await?.try_for_each(print).await;
+    }
+    let mut archive = ArchiveWriter::create(file)?;
+    let _progress = Progress::start(format!("exporting {name}"));
+    context.client.export_template(name).await?.try_for_each(|bytes| archive.append(bytes)).await?;
+    archive.finish()
+}
+
+pub(super) async fn import(name: &str, file: PathBuf, context: &Context) -> Result<Answer<Template>, CliError> {
+    let mut input: Box<dyn Read + Send> = if file == Path::new("-") {
+        Box::new(std::io::stdin())
+    } else {
+        Box::new(File::open(&file).map_err(|source| CliError::Input { file: file.clone(), source })?)
+    };
+    let progress = Progress::start(format!("importing {name}"));
+    let (sender, pieces) = tokio::sync::mpsc::channel(4);
+    tokio::task::spawn_blocking(move || {
+        loop {
+            let mut piece = vec![0; 256 << 10];
+            let read = input.read(&mut piece).map(|count| {
+                piece.truncate(count);
+                hyper::body::Bytes::from(piece)
+            });
+            let is_last = read.as_ref().map_or(true, |piece| piece.is_empty());
+            if read.as_ref().is_ok_and(|piece| piece.is_empty()) || sender.blocking_send(read).is_err() || is_last {
+                return;
+            }
+        }
+    });
+    let answer = context.client.import_template(name, pieces).await?;
+    drop(progress);
+    Ok(answer)
+}

@@ -1,0 +1,111 @@
+//! Derives a template from another: a child of the base is warmed up and sealed like a freshly booted guest, and then saved.
+
+use std::collections::BTreeMap;
+use std::os::unix::net::UnixStream;
+use std::time::Duration;
+
+use agent::protocol::GateRules;
+use api::Caller;
+use api::wire::{ForkRequest, ForkSource, KillRequest, Template, Terms};
+use futures_util::future::BoxFuture;
+use node::engine::{EngineError, ErrorKind};
+use node::guest::template::{Parent, WarmUp, close_gate, warm_up};
+use node::registry::MachineState;
+use node::service::Machines;
+use node::{NodeError, Service};
+use types::{FullName, MachineId, Name};
+
+use crate::operations::{OperationError, Operations};
+
+/// Inputs of a derived template.
+#[derive(Clone, Debug)]
+pub struct Derivation {
+    /// Template that is forked.
+    pub base: FullName,
+    /// Name of the new template, in the base's tenant.
+    pub name: Name,
+    /// Commands that run in the child.
+    pub warm: WarmUp,
+    /// Whether the child is connected to the guest network.
+    pub network: bool,
+    /// Rules for which secrets and open connections the guest may contain when it is sealed.
+    pub rules: GateRules,
+    /// Timeout for each command.
+    pub deadline: Duration,
+}
+
+impl Operations {
+    /// Derives a template on this node. The store keeps only the extents in which it differs from its base.
+    ///
+    /// # Errors
+    /// [`OperationError`] if the name is taken, the base cannot be forked, a command fails, or the guest cannot be sealed.
+    pub fn derive_template<'a>(
+        &'a self,
+        caller: &'a Caller,
+        derivation: Derivation,
+    ) -> BoxFuture<'a, Result<Template, OperationError>> {
+        Box::pin(async move {
+            let name = FullName { tenant: derivation.base.tenant.clone(), name: derivation.name.clone() };
+            // Saving checks the name again, but the commands may run for minutes before that.
+            self.check_unused(&name).await?;
+            let request = ForkRequest {
+                on: self.member().is_ok().then(|| self.node_id().to_string()),
+                network: derivation.network,
+                terms: Terms { labels: BTreeMap::from([("farfork.build".to_owned(), name.to_string())]), ..Terms::default() },
+                ..ForkRequest::of(ForkSource::Template(derivation.base.to_string()))
+            };
+            let child = self.fork(caller, request).await?.children.pop();
+            let machine = child.expect("a fork that succeeds has started a child").id;
+
+            let saved = self.seal_and_save(caller, machine, derivation).await;
+            if let Err(error) = self.kill(caller, true, KillRequest { ids: vec![machine.to_string()], all: false }).await {
+                tracing::debug!(%machine, %error, "cannot kill the build machine; it has probably exited");
+            }
+            saved?;
+            self.show_template(&name, true).await
+        })
+    }
+
+    async fn seal_and_save(&self, caller: &Caller, id: MachineId, derivation: Derivation) -> Result<(), OperationError> {
+        let Derivation { name, warm, rules, deadline, .. } = derivation;
+        let sealing = self.host().run_mutating(move |service: &Service| {
+            let machine = BuildMachine { machines: service.machines(), id };
+            warm_up(&machine, &warm, deadline)?;
+            Ok(close_gate(&machine, rules, deadline)?)
+        });
+        sealing.await?;
+        self.snapshot(caller, &id.to_string(), name).await.map(drop)
+    }
+}
+
+/// The child of the base template, which becomes the new template.
+struct BuildMachine<'a> {
+    machines: &'a Machines,
+    id: MachineId,
+}
+
+impl Parent for BuildMachine<'_> {
+    fn connect(&self) -> Result<UnixStream, EngineError> {
+        self.machines.connect(&self.id.to_string()).map_err(|error| match error {
+            NodeError::Engine(error) => error,
+            other => EngineError { kind: ErrorKind::Guest, message: other.to_string(), remedy: other.remedy() },
+        })
+    }
+
+    fn check(&self, step: &str) -> Result<(), EngineError> {
+        let cause = match self.machines.known(self.id).map(|machine| machine.state) {
+            Some(MachineState::Running) => return Ok(()),
+            Some(MachineState::Ended { ended, .. }) => format!(" ({}: {})", ended.reason, ended.detail),
+            _ => String::new(),
+        };
+        Err(EngineError {
+            kind: ErrorKind::Guest,
+            message: format!("{step}: the machine exited{cause}"),
+            remedy: format!("check its console output (farfork logs {})", self.id),
+        })
+    }
+
+    fn console(&self) -> Vec<u8> {
+        self.machines.machine(&self.id.to_string()).map(|machine| machine.console).unwrap_or_default()
+    }
+}

@@ -1,0 +1,93 @@
+//! Handlers for a node's image store. A request that names another node is forwarded to it, without a timeout.
+
+use api::Caller;
+use api::wire::{CollectAnswer, ScrubAnswer, StoreAnswer, StoreQuery};
+use axum::Json;
+use axum::extract::{Extension, Request, State as Shared};
+use axum::response::{IntoResponse, Response};
+use coordinator::member::forward::Forwarded;
+use types::NodeId;
+
+use super::app::App;
+use super::audit_log::AuditSubject;
+use super::error::ApiError;
+use super::extract::QueryOf;
+use super::forward::forward;
+
+/// Shows how a node's store is used
+///
+/// A caller that is limited to one tenant gets only that tenant's figures, and no totals.
+#[utoipa::path(
+    get,
+    path = "/v1/store",
+    tag = "store",
+    params(StoreQuery),
+    responses((status = 200, description = "Use of the store", body = StoreAnswer))
+)]
+pub(crate) async fn usage(
+    Shared(app): Shared<App>,
+    Extension(caller): Extension<Caller>,
+    QueryOf(query): QueryOf<StoreQuery>,
+    request: Request,
+) -> Result<Response, ApiError> {
+    match other_node(&app, &query, &request)? {
+        Some(node) => forward(&app, node, &caller, request).await,
+        None => Ok(Json(app.operations().store_usage(&caller).await?).into_response()),
+    }
+}
+
+/// Collects garbage: frees all data in a node's store that no image needs
+///
+/// Machines keep running, and images can be forked and saved meanwhile. The response is sent when the collection is complete. A
+/// caller that is limited to one tenant collects only that tenant's garbage.
+#[utoipa::path(
+    post,
+    path = "/v1/store/gc",
+    tag = "store",
+    params(StoreQuery),
+    responses((status = 200, description = "The garbage was collected", body = CollectAnswer))
+)]
+pub(crate) async fn collect(
+    Shared(app): Shared<App>,
+    Extension(caller): Extension<Caller>,
+    QueryOf(query): QueryOf<StoreQuery>,
+    request: Request,
+) -> Result<Response, ApiError> {
+    match other_node(&app, &query, &request)? {
+        Some(node) => forward(&app, node, &caller, request).await,
+        None => Ok(Json(app.operations().collect_garbage(&caller).await?).into_response()),
+    }
+}
+
+/// Scrubs a node's store: verifies all data, and repairs it from other copies
+///
+/// The response is sent when the whole store has been read. Its status is 200 even if damage remains. A caller that is limited to
+/// one tenant scrubs only that tenant's data.
+#[utoipa::path(
+    post,
+    path = "/v1/store/scrub",
+    tag = "store",
+    params(StoreQuery),
+    responses((status = 200, description = "The store was scrubbed; `damaged` lists what could not be repaired", body = ScrubAnswer))
+)]
+pub(crate) async fn scrub(
+    Shared(app): Shared<App>,
+    Extension(caller): Extension<Caller>,
+    QueryOf(query): QueryOf<StoreQuery>,
+    request: Request,
+) -> Result<Response, ApiError> {
+    match other_node(&app, &query, &request)? {
+        Some(node) => forward(&app, node, &caller, request).await,
+        None => Ok(Json(app.operations().scrub_store(&caller).await?).into_response()),
+    }
+}
+
+/// Returns the node to forward a request to, and names it in the audit log. A request is forwarded at most once.
+fn other_node(app: &App, query: &StoreQuery, request: &Request) -> Result<Option<NodeId>, ApiError> {
+    let Some(on) = query.on.as_ref().filter(|_| request.extensions().get::<Forwarded>().is_none()) else { return Ok(None) };
+    let node = app.operations().other_node(on)?;
+    if let Some((node, about)) = node.zip(request.extensions().get::<AuditSubject>()) {
+        about.set(|| format!("node {node}"));
+    }
+    Ok(node)
+}
