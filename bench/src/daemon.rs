@@ -4,6 +4,7 @@ use std::ffi::OsStr;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
@@ -20,8 +21,22 @@ pub(crate) fn program(named: Option<&Path>) -> Result<PathBuf> {
 
 /// Idle time after which a connection is reopened. The daemon closes connections that are idle for 10 s.
 const IDLE_MAX: Duration = Duration::from_secs(5);
-/// Read timeout for responses.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(600);
+/// Timeout for responses and other waits, if a benchmark has set one with [`set_timeout`].
+static TIMEOUT: OnceLock<Duration> = OnceLock::new();
+
+/// Shortens the timeout, so that a node that hangs costs little time. Only the first call has an effect.
+pub(crate) fn set_timeout(timeout: Duration) {
+    TIMEOUT.get_or_init(|| timeout);
+}
+
+/// Returns the timeout for responses and other waits.
+pub(crate) fn timeout() -> Duration {
+    TIMEOUT.get().copied().unwrap_or(Duration::from_secs(600))
+}
+
+/// Settings of all nodes. A template stays on the node that made it, and a hot image stays hot between samples. Releases without
+/// these settings ignore the variables, and a flag overrides them.
+pub(crate) const ENVIRONMENT: [(&str, &str); 2] = [("FARFORK_TEMPLATE_COPIES", "1"), ("FARFORK_IMAGE_IDLE_TIMEOUT", "24h")];
 
 /// A `farfork node` process, and a connection to its API socket.
 pub(crate) struct Daemon {
@@ -43,7 +58,8 @@ impl Daemon {
         Self::start_in(tempfile::tempdir()?, command, more)
     }
 
-    fn start_in<S: AsRef<OsStr>>(
+    /// Like [`Self::start`], with the data directory `data` in `directory`.
+    pub(crate) fn start_in<S: AsRef<OsStr>>(
         directory: tempfile::TempDir,
         mut command: Command,
         more: impl IntoIterator<Item = S>,
@@ -56,6 +72,7 @@ impl Daemon {
             .arg("--socket")
             .arg(&socket)
             .args(more)
+            .envs(ENVIRONMENT)
             .env("FARFORK_LOG", std::env::var_os("FARFORK_LOG").unwrap_or_else(|| "error".into()))
             .stdin(Stdio::null())
             .stdout(Stdio::null())
@@ -72,7 +89,7 @@ impl Daemon {
             ensure!(started.elapsed() < COMMAND_TIMEOUT, "timed out waiting for the daemon's socket");
             std::thread::sleep(Duration::from_millis(5));
         };
-        connection.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
+        connection.set_read_timeout(Some(timeout()))?;
         Ok(Self { own: Some((child, directory)), socket, connection, used: Instant::now() })
     }
 
@@ -123,7 +140,7 @@ impl Daemon {
 
 fn connect(socket: &Path) -> Result<UnixStream> {
     let connection = UnixStream::connect(socket).with_context(|| format!("connecting to the API at {}", socket.display()))?;
-    connection.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
+    connection.set_read_timeout(Some(timeout()))?;
     Ok(connection)
 }
 

@@ -14,8 +14,6 @@ use crate::report::{Report, Row, Samples};
 use crate::{daemon, http};
 
 pub(crate) const NODES: usize = 3;
-/// Timeout of every request and wait.
-const TIMEOUT: Duration = Duration::from_secs(240);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Number of samples in which the leader is killed. `FOLLOWERS` is the number in which a follower is killed.
 const LEADERS: usize = 20;
@@ -25,6 +23,7 @@ pub(crate) struct Nodes {
     program: PathBuf,
     /// CPU back end of the nodes. `None` leaves the choice to `FARFORK_CPU`.
     cpu: Option<&'static str>,
+    environment: Vec<(String, String)>,
     directory: tempfile::TempDir,
     addresses: Vec<String>,
     running: Vec<Option<Child>>,
@@ -42,14 +41,32 @@ impl Drop for Nodes {
 
 impl Nodes {
     pub(crate) fn start(program: PathBuf, cpu: Option<&'static str>) -> Result<Self> {
+        Self::start_with(program, cpu, NODES, Vec::new(), |_| Ok(()))
+    }
+
+    /// Starts `count` nodes with more variables in their `environment`. `prepare` is first called with the path of each data directory, which does not exist yet.
+    pub(crate) fn start_with(
+        program: PathBuf,
+        cpu: Option<&'static str>,
+        count: usize,
+        environment: Vec<(String, String)>,
+        prepare: impl Fn(&Path) -> Result<()>,
+    ) -> Result<Self> {
         let free = || Ok(UdpSocket::bind("127.0.0.1:0")?.local_addr()?.to_string());
-        let addresses: Vec<String> = (0..NODES).map(|_| free()).collect::<Result<_>>()?;
-        let mut nodes =
-            Self { program, cpu, directory: tempfile::tempdir()?, addresses, running: (0..NODES).map(|_| None).collect() };
+        let addresses: Vec<String> = (0..count).map(|_| free()).collect::<Result<_>>()?;
+        let mut nodes = Self {
+            program,
+            cpu,
+            environment,
+            directory: tempfile::tempdir()?,
+            addresses,
+            running: (0..count).map(|_| None).collect(),
+        };
+        (0..count).try_for_each(|index| prepare(&nodes.data(index)))?;
         let address = nodes.addresses[0].clone();
         nodes.offline(0, &["cluster", "init", "--name", "node-0", "--advertise", &address])?;
         nodes.run(0)?;
-        for index in 1..NODES {
+        for index in 1..count {
             let name = format!("node-{index}");
             let token = eventually("the cluster issues a join token", || {
                 let body = format!(r#"{{"name":"{name}","role":"voter"}}"#);
@@ -66,12 +83,12 @@ impl Nodes {
     fn command(&self) -> Command {
         let mut command = Command::new(&self.program);
         command.env("FARFORK_CA_PASSPHRASE_FILE", self.directory.path().join("passphrase"));
-        command.envs(self.cpu.map(|cpu| ("FARFORK_CPU", cpu)));
+        command.envs(self.cpu.map(|cpu| ("FARFORK_CPU", cpu))).envs(daemon::ENVIRONMENT).envs(self.environment.clone());
         command.env("FARFORK_LOG", "error").stdin(Stdio::null()).stdout(Stdio::null());
         command
     }
 
-    fn data(&self, index: usize) -> PathBuf {
+    pub(crate) fn data(&self, index: usize) -> PathBuf {
         self.directory.path().join(format!("data-{index}"))
     }
 
@@ -110,15 +127,16 @@ impl Nodes {
 
     pub(crate) fn request(&self, index: usize, method: &str, path: &str, body: &str) -> Result<Value> {
         let mut connection = UnixStream::connect(self.socket(index))?;
-        connection.set_read_timeout(Some(TIMEOUT))?;
+        connection.set_read_timeout(Some(daemon::timeout()))?;
         http::json(&http::request(&mut connection, method, path, body)?)
     }
 
     /// Waits until all nodes are up and are voters.
     pub(crate) fn settle(&self) -> Result<()> {
         let all = |node: &Value| node["life"] == "up" && node["votes"] == true;
-        let is_whole =
-            |list: &Value| list["nodes"].as_array().is_some_and(|nodes| nodes.len() == NODES && nodes.iter().all(all));
+        let is_whole = |list: &Value| {
+            list["nodes"].as_array().is_some_and(|nodes| nodes.len() == self.running.len() && nodes.iter().all(all))
+        };
         eventually("all nodes are up and vote", || {
             let at = self.running.iter().position(Option::is_some).context("no node is running")?;
             Ok(self.request(at, "GET", "/v1/cluster", "").ok().filter(is_whole).map(drop))
@@ -139,8 +157,8 @@ pub(crate) fn eventually<T>(what: &str, mut look: impl FnMut() -> Result<Option<
         if let Some(seen) = look()? {
             return Ok(seen);
         }
-        if began.elapsed() > TIMEOUT {
-            bail!("timed out after {TIMEOUT:?} waiting until {what}");
+        if began.elapsed() > daemon::timeout() {
+            bail!("timed out after {:?} waiting until {what}", daemon::timeout());
         }
         std::thread::sleep(POLL_INTERVAL);
     }

@@ -14,11 +14,11 @@ use vm::{Backend, Host};
 
 use crate::daemon::{self, Daemon};
 use crate::failover::{Nodes, eventually};
-use crate::linux;
 use crate::report::{Guest, Report, Row, Samples, announce, backend_name};
+use crate::{images, linux};
 
 const TEMPLATE: &str = "python";
-const MAIN: &str = "python3 /usr/lib/farfork/main.py json";
+pub(crate) const MAIN: &str = "python3 /usr/lib/farfork/main.py json";
 const FORK_MIB: u64 = 192;
 const BRANCH_MIB: u64 = 1024;
 /// Shell script that fills 512 MiB of the template for row X2 with incompressible data, in which no two extents (64 KiB blocks)
@@ -27,15 +27,15 @@ const FILL: &str = "mkdir -p /mnt/data && mount -t tmpfs -o size=600m data /mnt/
     block = os.urandom(65528); out = open('/mnt/data/fill', 'wb', 0); \
     [out.write(i.to_bytes(8, 'little') + block) for i in range(8192)]\"";
 /// Path of a file in the parent's tmpfs. A child of a branch must print its content, to prove that it has the parent's memory.
-const TOKEN_FILE: &str = "/mnt/data/token";
+const TOKEN_FILE: &str = "/dev/shm/token";
 /// Number of times that each child repeats the command. The repeats give the baseline that row X1 is compared with.
 const REPEATS: usize = 3;
 /// Pause before a sample, in which the node refills its worker pool and finishes cleaning up.
-const PAUSE: Duration = Duration::from_millis(150);
+pub(crate) const PAUSE: Duration = Duration::from_millis(150);
 /// Time to wait after removing an image, because the node frees the image's memory about a second later.
 const IMAGE_RELEASE_DELAY: Duration = Duration::from_millis(1500);
 
-/// Options of `bench first-output`.
+/// Options of `bench first-output` and `bench store`.
 #[derive(Args)]
 pub(crate) struct Arguments {
     /// The CPU back end that runs the guests
@@ -69,36 +69,25 @@ enum Work {
 enum Preparation {
     /// The template was forked just before, so a worker is prepared for it.
     Forked,
-    /// The node has just started and loaded the template. It has no workers.
+    /// The node has just started and loaded the template, which reads only its manifest. It has no workers.
     Loaded,
-    /// The node has just started. The template is a file in the host's page cache.
+    /// The node has just started. The template's data is in the host's page cache.
     OnDisk,
 }
 
-/// Settings shared by the measurements of rows X1 and X2.
-struct Setup {
-    program: PathBuf,
-    guests: PathBuf,
+/// Settings shared by the measurements of Linux guests.
+pub(crate) struct Setup {
+    pub(crate) program: PathBuf,
+    pub(crate) guests: PathBuf,
     /// Value of `farfork node --cpu`.
-    cpu_flag: &'static str,
+    pub(crate) cpu_flag: &'static str,
     /// Name of the CPU back end in the report.
     cpu_name: &'static str,
     quick: bool,
 }
 
 pub(crate) fn run(json: Option<&Path>, quick: bool, arguments: &Arguments) -> Result<()> {
-    let (backend, cpu_flag) = match arguments.cpu {
-        Cpu::Soft => (Backend::Soft, "soft"),
-        Cpu::Kvm => (Backend::Kvm, "kvm"),
-    };
-    let host = Host::open_for(backend).map_err(|error| anyhow!("{error}; {}", error.remedy()))?;
-    let mut report = Report::new(&host, quick);
-    let program = daemon::program(arguments.farfork.as_deref())?;
-    if arguments.farfork.is_some() {
-        report.note(format!("The measured binary is {}; the commit is that of the working directory.", program.display()));
-    }
-    let guests = arguments.guests.clone().map_or_else(linux::default_guests, Ok)?;
-    let setup = Setup { program, guests, cpu_flag, cpu_name: backend_name(&host), quick };
+    let (setup, mut report) = Setup::open(quick, arguments)?;
     forks(&mut report, &setup)?;
     branches(&mut report, &setup)?;
     report.finish(json)
@@ -112,8 +101,7 @@ fn forks(report: &mut Report, setup: &Setup) -> Result<()> {
     announce("X1: template build");
     let build = linux::build_request(&setup.guests, TEMPLATE, FORK_MIB, ("main", MAIN))?;
     node.request("POST", "/v1/templates", &build.to_string())?;
-    let first = linux::id_of(&linux::fork(&mut node, TEMPLATE)?)?;
-    linux::kill(&mut node, &first)?;
+    images::make_hot(&mut node, &json!({"from": {"template": TEMPLATE}}))?;
 
     for (preparation, state, n, max_ratio) in [
         (Preparation::Forked, "template forked shortly before", 40, Some(1.5)),
@@ -168,8 +156,13 @@ fn print_hostname(node: &Daemon, id: &str, work: Work) -> Result<Instant> {
     }
 }
 
+/// Like [`print_hostname`], with `echo`.
+pub(crate) fn echo_hostname(node: &Daemon, id: &str) -> Result<Instant> {
+    print_hostname(node, id, Work::Echo)
+}
+
 /// Makes a shell echo the first line of a file, and checks the line. Returns the time at which the first output arrived.
-fn echo_file(node: &Daemon, id: &str, file: &str, expected: &str) -> Result<Instant> {
+pub(crate) fn echo_file(node: &Daemon, id: &str, file: &str, expected: &str) -> Result<Instant> {
     let script = format!("read line < {file}; echo $line");
     let (output, arrived) = linux::run_program_timed(&mut linux::agent(node, id)?, &["/bin/sh", "-c", &script])?;
     let output = String::from_utf8_lossy(&output);
@@ -186,19 +179,34 @@ fn branches(report: &mut Report, setup: &Setup) -> Result<()> {
     let mut build = linux::build_request(&setup.guests, TEMPLATE, BRANCH_MIB, ("main", MAIN))?;
     build["warm"] = json!(FILL);
     let built = client.request("POST", "/v1/templates", &build.to_string())?;
-    let digest = &built["image"]["digest"];
-    let data_mib = built["image"]["stored_bytes"].as_u64().context("the template has no size")? >> 20;
-    let fetcher = fork_on(&mut client, "node-1")?;
-    eventually("node-1 has the whole template", || Ok(holds_image(&nodes, 1, digest)?.then_some(())))?;
-    linux::kill(&mut client, &fetcher)?;
+    let data_mib = built["image"]["residency"]["data_bytes"].as_u64().context("the template has no size")? >> 20;
 
     announce("X2: branches");
+    let [local, remote] = time_branches(&nodes, TEMPLATE, &built["image"]["digest"], if setup.quick { 2 } else { 15 })?;
+    let what = "branch to first output of echo, on another node that has the template";
+    let row = keep(report, "X2", what, &remote, &local, Some(1.25));
+    report.add(row.with_guest(setup.guest(BRANCH_MIB)));
+    let row = Row::new("X2", "branch to first output of echo, on the same node", &Samples::of(&local), None);
+    report.add(row.with_guest(setup.guest(BRANCH_MIB)));
+    report.note(format!("X2: the template holds {data_mib} MiB of data in RAM and on disk; the nodes talk over loopback."));
+    Ok(())
+}
+
+/// Makes a template hot on the first two nodes, and times branches of its children on the first. Returns the times of branches
+/// that stay there, and of branches to the second node.
+pub(crate) fn time_branches(nodes: &Nodes, template: &str, digest: &Value, rounds: usize) -> Result<[Vec<Duration>; 2]> {
+    for node in 0..2 {
+        let fork = json!({"from": {"template": template}, "on": format!("node-{node}")});
+        images::make_hot(&mut Daemon::attach(&nodes.socket(node))?, &fork)?;
+    }
+    eventually("node-1 has the whole template", || Ok(holds_image(nodes, 1, digest)?.then_some(())))?;
+    let mut client = Daemon::attach(&nodes.socket(0))?;
     let (mut local, mut remote) = (Vec::new(), Vec::new());
-    for round in 0..if setup.quick { 2 } else { 15 } {
+    for round in 0..rounds {
         for (target, samples) in [(0, &mut local), (1, &mut remote)] {
-            ensure!(holds_image(&nodes, 1, digest)?, "node-1 dropped the template");
+            ensure!(holds_image(nodes, 1, digest)?, "node-1 dropped the template");
             // A new parent for each sample, so that no branch reuses the work of an earlier one.
-            let parent = fork_on(&mut client, "node-0")?;
+            let parent = fork_on(&mut client, template, "node-0")?;
             let token = format!("{parent}-{round}");
             let script = format!("echo {token} > {TOKEN_FILE}");
             linux::run_program(&mut linux::agent(&client, &parent)?, &["/bin/sh", "-c", &script])?;
@@ -212,41 +220,35 @@ fn branches(report: &mut Report, setup: &Setup) -> Result<()> {
 
             linux::kill(&mut client, &child)?;
             linux::kill(&mut client, &parent)?;
-            let copies = remove_images_except(&nodes, 1, digest)?;
+            let copies = remove_images_except(nodes, 1, digest)?;
             ensure!(copies == target, "a branch to node-{target} left {copies} images on node-1");
-            remove_images_except(&nodes, 0, digest)?;
+            remove_images_except(nodes, 0, digest)?;
             if copies > 0 {
                 std::thread::sleep(IMAGE_RELEASE_DELAY);
             }
         }
     }
-    let what = "branch to first output of echo, on another node that has the template";
-    let row = keep(report, "X2", what, &remote, &local, Some(1.25));
-    report.add(row.with_guest(setup.guest(BRANCH_MIB)));
-    let row = Row::new("X2", "branch to first output of echo, on the same node", &Samples::of(&local), None);
-    report.add(row.with_guest(setup.guest(BRANCH_MIB)));
-    report.note(format!("X2: the template holds {data_mib} MiB of data in RAM and on disk; the nodes talk over loopback."));
-    Ok(())
+    Ok([local, remote])
 }
 
-/// Forks the template on the named node and returns the child's ID.
-fn fork_on(client: &mut Daemon, node: &str) -> Result<String> {
-    let forked = client.request("POST", "/v1/forks", &json!({"from": {"template": TEMPLATE}, "on": node}).to_string())?;
+/// Forks a template on the named node and returns the child's ID.
+fn fork_on(client: &mut Daemon, template: &str, node: &str) -> Result<String> {
+    let forked = client.request("POST", "/v1/forks", &json!({"from": {"template": template}, "on": node}).to_string())?;
     linux::id_of(&forked["children"][0])
 }
 
-fn images(nodes: &Nodes, node: usize) -> Result<Vec<Value>> {
+fn images_of(nodes: &Nodes, node: usize) -> Result<Vec<Value>> {
     nodes.request(node, "GET", "/v1/images", "")?["images"].as_array().cloned().context("the response lists no images")
 }
 
 /// Returns whether all memory of the image is on the node.
 fn holds_image(nodes: &Nodes, node: usize, digest: &Value) -> Result<bool> {
-    Ok(images(nodes, node)?.iter().any(|image| image["digest"] == *digest && image["residency"]["is_settled"] == true))
+    Ok(images_of(nodes, node)?.iter().any(|image| image["digest"] == *digest && image["residency"]["is_settled"] == true))
 }
 
 /// Removes all other images from a node, and returns how many there were.
 fn remove_images_except(nodes: &Nodes, node: usize, digest: &Value) -> Result<usize> {
-    let mut others = images(nodes, node)?;
+    let mut others = images_of(nodes, node)?;
     others.retain(|image| image["digest"] != *digest);
     for image in &others {
         nodes.request(node, "DELETE", &format!("/v1/images/{}", linux::id_of(image)?), "")?;
@@ -255,7 +257,14 @@ fn remove_images_except(nodes: &Nodes, node: usize, digest: &Value) -> Result<us
 }
 
 /// Records the raw samples of a measurement and of its baseline in the report, and returns the table row that summarizes them.
-fn keep(report: &mut Report, id: &str, what: &str, times: &[Duration], control: &[Duration], max_ratio: Option<f64>) -> Row {
+pub(crate) fn keep(
+    report: &mut Report,
+    id: &str,
+    what: &str,
+    times: &[Duration],
+    control: &[Duration],
+    max_ratio: Option<f64>,
+) -> Row {
     let (times, control) = (Samples::of(times), Samples::of(control));
     report.keep(&format!("{id} {what}"), &times);
     report.keep(&format!("{id} {what}: control"), &control);
@@ -267,7 +276,23 @@ fn keep(report: &mut Report, id: &str, what: &str, times: &[Duration], control: 
 }
 
 impl Setup {
-    fn guest(&self, memory_mib: u64) -> Guest {
+    /// Returns the settings that the options select, and an empty report.
+    pub(crate) fn open(quick: bool, arguments: &Arguments) -> Result<(Self, Report)> {
+        let (backend, cpu_flag) = match arguments.cpu {
+            Cpu::Soft => (Backend::Soft, "soft"),
+            Cpu::Kvm => (Backend::Kvm, "kvm"),
+        };
+        let host = Host::open_for(backend).map_err(|error| anyhow!("{error}; {}", error.remedy()))?;
+        let mut report = Report::new(&host, quick);
+        let program = daemon::program(arguments.farfork.as_deref())?;
+        if arguments.farfork.is_some() {
+            report.note(format!("The measured binary is {}; the commit is that of the working directory.", program.display()));
+        }
+        let guests = arguments.guests.clone().map_or_else(linux::default_guests, Ok)?;
+        Ok((Self { program, guests, cpu_flag, cpu_name: backend_name(&host), quick }, report))
+    }
+
+    pub(crate) fn guest(&self, memory_mib: u64) -> Guest {
         Guest { name: "Linux with Python".to_owned(), memory_mib, cpu: self.cpu_name.to_owned() }
     }
 }

@@ -12,9 +12,8 @@ use serde_json::{Value, json};
 use types::MachineId;
 
 use crate::daemon::{self, Daemon};
-use crate::floor;
-use crate::http;
 use crate::report::{Report, Row, Samples, announce};
+use crate::{floor, http, images};
 
 const NO_OPTIONS: [&str; 0] = [];
 /// Python modules that the template preloads. The baseline measurement imports them in a new interpreter.
@@ -59,6 +58,9 @@ pub(crate) fn run(json: Option<&Path>, quick: bool, farfork: Option<&Path>, give
     };
     for built in built {
         built?.report(&mut report)?;
+    }
+    for template in ["python", "base"] {
+        images::make_hot(&mut node, &json!({"from": {"template": template}}))?;
     }
 
     let (ready, firsts, control) = readiness(&mut report, &mut node, n)?;

@@ -8,6 +8,7 @@ mod failover;
 mod first_output;
 mod floor;
 mod http;
+mod images;
 mod jobs;
 mod linux;
 mod local;
@@ -18,6 +19,7 @@ mod remote;
 mod report;
 mod scale;
 mod soft;
+mod store;
 mod workers;
 
 use std::path::PathBuf;
@@ -43,6 +45,13 @@ enum Benchmark {
         run: Run,
         #[command(flatten)]
         options: first_output::Arguments,
+    },
+    /// The image store (rows D1 to D10, and X2 by image size): disk space, memory, cold forks, pauses and transfers
+    Store {
+        #[command(flatten)]
+        run: Run,
+        #[command(flatten)]
+        options: store::Arguments,
     },
     /// The bare system calls of a fork and the raw cost of page faults, without farfork's engine
     Floor {
@@ -196,6 +205,7 @@ struct Control {
 fn main() -> ExitCode {
     let outcome = match Arguments::parse().benchmark {
         Benchmark::FirstOutput { run, options } => first_output::run(run.json.as_deref(), run.quick, &options),
+        Benchmark::Store { run, options } => store::run(run.json.as_deref(), run.quick, &options),
         Benchmark::Floor { run } => floor::run(run.json.as_deref(), run.quick),
         Benchmark::Local { run, control } => local::run(run.json.as_deref(), run.quick, control.firecracker.as_deref()),
         Benchmark::Workers { run, others, without, rows } => {

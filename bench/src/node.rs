@@ -2,7 +2,6 @@
 //! daemon.
 
 use std::ffi::OsString;
-use std::os::fd::AsFd;
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -15,7 +14,7 @@ use vm::{Class, Pool};
 
 use crate::daemon::{self, Daemon};
 use crate::report::{Report, Row, Samples, announce};
-use crate::{floor, http, proof};
+use crate::{floor, http, images, proof};
 
 /// The daemon runs with its default options.
 const NO_OPTIONS: [&str; 0] = [];
@@ -68,9 +67,9 @@ fn round_trips(report: &mut Report, node: &mut Daemon, image: &str, n: usize) ->
 fn storm(report: &mut Report, node: &mut Daemon, n: usize) -> Result<()> {
     announce("C2: the API when idle and while a child allocates memory");
     let quiet = listings(node, n)?;
-    stormy_image(&node.directory().context("the node was not started by this process")?.join("data/images"))?;
-    let loaded = node.request("POST", "/v1/images/load", r#"{"name":"storm"}"#)?;
-    let image = loaded["id"].as_str().context("the response has no image ID")?.to_owned();
+    let file = node.directory().context("the node was not started by this process")?.join("storm.img");
+    stormy_image(&file)?;
+    let image = images::load(node, "storm", &file)?;
     let body = format!(r#"{{"from":{{"image":"{image}"}}}}"#);
     let mut stormy = Vec::new();
     // Use several children, because only the first write to a page allocates memory.
@@ -105,7 +104,7 @@ fn listings(node: &mut Daemon, n: usize) -> Result<Vec<Duration>> {
 }
 
 /// Saves an image whose children start overwriting all their memory as soon as they run.
-fn stormy_image(store: &Path) -> Result<()> {
+fn stormy_image(file: &Path) -> Result<()> {
     let settings = Settings { shells_max: 0, ..Settings::new(std::env::current_exe()?, [OsString::from("zygote")]) };
     let failed = |error: vm::pool::PoolError| anyhow!("{error}; {}", error.remedy());
     let pool = Pool::open(floor::open_host()?, settings).map_err(failed)?;
@@ -114,7 +113,5 @@ fn stormy_image(store: &Path) -> Result<()> {
     let count = probe::work_pages(class.memory());
     parent.post(0, Probe::Epochs { first: probe::first_work_page(), count }).map_err(failed)?;
     let image = parent.freeze().map_err(failed)?.image;
-    let directory = std::fs::File::open(store).with_context(|| store.display().to_string())?;
-    vm::image::save_in(&image, directory.as_fd(), "storm.img".as_ref(), |_, _| {})?;
-    Ok(())
+    images::export(&image, file)
 }

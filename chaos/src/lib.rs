@@ -5,6 +5,7 @@
 pub mod corpus;
 pub mod linearizable;
 pub mod network;
+pub mod proxy;
 pub mod registry;
 pub mod relay;
 pub mod simulation;

@@ -101,17 +101,21 @@ impl Bed {
         Ok(())
     }
 
-    /// Returns the bytes received on the host's link, including packet headers. The kernel counts headers only once per batch
-    /// of datagrams.
     pub(super) fn received_bytes(&self, host: usize) -> Result<u64> {
-        let output = self.network.host(host).command("cat").arg("/proc/net/dev").output()?;
-        let interfaces = InterfaceDeviceStatus::from_read(output.stdout.as_slice())?;
-        Ok(interfaces.0.get("eth0").context("network interface eth0 not found")?.recv_bytes)
+        received_bytes(&self.network, host)
     }
 
     fn command(&self, host: usize) -> Result<std::process::Command> {
         Ok(self.network.host(host).command(self.program.to_str().context("the path of the farfork binary is not UTF-8")?))
     }
+}
+
+/// Returns the bytes received on the host's link, including packet headers. The kernel counts headers only once per batch of
+/// datagrams.
+pub(crate) fn received_bytes(network: &Network, host: usize) -> Result<u64> {
+    let output = network.host(host).command("cat").arg("/proc/net/dev").output()?;
+    let interfaces = InterfaceDeviceStatus::from_read(output.stdout.as_slice())?;
+    Ok(interfaces.0.get("eth0").context("network interface eth0 not found")?.recv_bytes)
 }
 
 fn options(address: SocketAddr, more: &[&str]) -> Vec<String> {
@@ -180,12 +184,10 @@ impl Site {
         Ok(())
     }
 
-    /// Loads an image of `mib` MiB, half of which is filled with data. Returns its local ID and its digest.
+    /// Loads an image of `mib` MiB, half of which is filled with data, and makes it hot. Returns its local ID and its digest.
     pub(super) fn load(&mut self, images: &Images, mib: u64) -> Result<(String, String)> {
-        let directory = self.daemon.directory().context("the node was not started by this process")?;
-        let name = images.put(mib, &directory.join("data/images"))?;
-        let loaded = self.daemon.request("POST", "/v1/images/load", &json!({ "name": name }).to_string())?;
-        let id = text(&loaded["id"])?;
+        let (name, file) = images.get(mib)?;
+        let id = crate::images::load(&mut self.daemon, &name, &file)?;
         let hashed = self.daemon.request("POST", &format!("/v1/images/{id}/digest"), "")?;
         Ok((id, text(&hashed["digest"])?))
     }

@@ -26,6 +26,8 @@ use std::time::Duration;
 use anyhow::{Result, bail, ensure};
 use clap::Args;
 
+pub(crate) use bed::received_bytes;
+
 use crate::report::Report;
 use crate::{daemon, floor};
 use bed::Bed;

@@ -4,12 +4,9 @@
 //! tenth of the written pages in 64 runs, plus one in a hundred as single pages in random order. Seeds are fixed, so all hosts
 //! and runs use the same data.
 
-use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::ffi::OsString;
-use std::fs::File;
-use std::os::fd::AsFd;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Result, anyhow, ensure};
 use types::{EXTENT_PAGES, MemorySize, PAGE_SIZE, PageIndex};
@@ -17,7 +14,7 @@ use vm::pool::Settings;
 use vm::probe::{self, Command};
 use vm::{Class, Pool};
 
-use crate::{floor, proof};
+use crate::{floor, images, proof};
 
 const SEED: u64 = 0xFA4F;
 const RUNS: u64 = 64;
@@ -26,29 +23,26 @@ const EPOCH: u64 = 1;
 /// Image files by size, each created once.
 pub(super) struct Images {
     directory: tempfile::TempDir,
-    made: RefCell<BTreeMap<u64, String>>,
 }
 
 impl Images {
     pub(super) fn new() -> Result<Self> {
-        Ok(Self { directory: tempfile::tempdir()?, made: RefCell::default() })
+        Ok(Self { directory: tempfile::tempdir()? })
     }
 
-    /// Copies the image of `mib` MiB into a node's store, and returns its name there.
-    pub(super) fn put(&self, mib: u64, store: &Path) -> Result<String> {
+    /// Returns the name of the image of `mib` MiB, and its file.
+    pub(super) fn get(&self, mib: u64) -> Result<(String, PathBuf)> {
         let name = format!("half-full-{mib}");
-        let file = format!("{name}.img");
-        if !self.made.borrow().contains_key(&mib) {
+        let file = self.directory.path().join(format!("{name}.img"));
+        if !file.exists() {
             crate::report::announce(&format!("an image of {mib} MiB"));
-            save(mib, self.directory.path(), &file)?;
-            self.made.borrow_mut().insert(mib, file.clone());
+            save(mib, &file)?;
         }
-        std::fs::copy(self.directory.path().join(&file), store.join(&file))?;
-        Ok(name)
+        Ok((name, file))
     }
 }
 
-fn save(mib: u64, directory: &Path, file: &str) -> Result<()> {
+fn save(mib: u64, file: &Path) -> Result<()> {
     let settings = Settings { shells_max: 0, ..Settings::new(std::env::current_exe()?, [OsString::from("zygote")]) };
     let failed = |error: vm::pool::PoolError| anyhow!("{error}; {}", error.remedy());
     let pool = Pool::open(floor::open_host()?, settings).map_err(failed)?;
@@ -57,9 +51,7 @@ fn save(mib: u64, directory: &Path, file: &str) -> Result<()> {
     let [filled, ..] = parent.call(0, Command::Fill { first, count, epoch: EPOCH }).map_err(failed)?;
     ensure!(filled == count, "the parent filled {filled} of {count} pages");
     let image = parent.freeze().map_err(failed)?.image;
-    let directory = File::open(directory)?;
-    vm::image::save_in(&image, directory.as_fd(), file.as_ref(), |_, _| {})?;
-    Ok(())
+    images::export(&image, file)
 }
 
 /// Returns the range of an image that is filled with the test pattern, as its first page and its number of pages.

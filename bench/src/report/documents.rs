@@ -96,6 +96,9 @@ fn table(mark: &str, figures: &Figures) -> Result<String> {
     let (bench, ids) = mark.split_once(' ').with_context(|| format!("\"figures {mark}\" names no rows"))?;
     let (all, ids) = ids.strip_prefix("all ").map_or((false, ids), |ids| (true, ids));
     let ids: Vec<&str> = ids.split(' ').collect();
+    if page::is_bench(bench) && !figures.contains_key(bench) {
+        return Ok(format!("\nNo run of `bench {bench}` is recorded.\n\n"));
+    }
     let report = report_of(figures, bench)?;
     let wanted = |row: &&Row| ids.contains(&row.id.as_str()) && (all || row.met.is_some() || !row.reach.is_empty());
     let rows: Vec<&Row> = report.results.iter().filter(wanted).collect();
@@ -146,6 +149,8 @@ mod tests {
         assert!(rewritten(&written, &without_row).is_err(), "the row is not recorded");
         let table = rewritten("<!-- figures cluster C1 -->\nold\n<!-- /figures -->\n", &figures).unwrap();
         assert!(table.contains("| C1 |") && !table.contains("old") && !table.contains("| C2 |"), "{table}");
+        let unrecorded = rewritten(&table, &Figures::new()).unwrap();
+        assert!(unrecorded.contains("No run of `bench cluster`") && !unrecorded.contains("| C1 |"), "{unrecorded}");
         for bad in [
             "<!-- table unknown -->x<!-- /table -->",
             "<!-- table clusters -->x",

@@ -264,6 +264,11 @@ impl Report {
         self.results.push(row);
     }
 
+    /// Writes the rows and samples that were recorded so far as JSON.
+    pub(crate) fn write(&self, path: &Path) -> Result<()> {
+        std::fs::write(path, serde_json::to_vec_pretty(self)?).with_context(|| format!("writing {}", path.display()))
+    }
+
     /// Prints the table, and writes the JSON file if a path is given.
     pub(crate) fn finish(&self, json: Option<&Path>) -> Result<()> {
         let has_rows = !self.results.is_empty() || !self.left_out.is_empty();
@@ -283,8 +288,7 @@ impl Report {
         println!("{table}");
         self.notes.iter().for_each(|note| println!("{note}"));
         if let Some(path) = json {
-            let bytes = serde_json::to_vec_pretty(self)?;
-            std::fs::write(path, bytes).with_context(|| format!("writing {}", path.display()))?;
+            self.write(path)?;
             println!("table and raw samples: {}", path.display());
         }
         Ok(())

@@ -260,7 +260,7 @@ fn ablations(report: &mut Report, jail: &Jail, quick: bool) -> Result<()> {
     for _ in 0..if quick { 2 } else { 10 } {
         let image = half_full(&whole, 512)?;
         let began = Instant::now();
-        image.manifest(|_, _| {})?;
+        image.manifest()?;
         hashes.push(began.elapsed());
     }
     let hashes = Samples::of(&hashes);

@@ -9,16 +9,20 @@ use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use api::client::{RawClient, Target};
-use api::wire::{ClusterAnswer, NodeAnswer, Role, TokenAnswer, TokenRequest};
+use api::client::{ClientError, RawClient, Target};
+use api::wire::{ClusterAnswer, NodeAnswer, Role, ScrubAnswer, StoreAnswer, TokenAnswer, TokenRequest};
+use hyper::StatusCode;
 use serde::Deserialize;
 use tokio::time::{sleep, timeout};
 
 use crate::program::Running;
+use crate::s3::Bucket;
 use crate::shell::Shell;
 
 /// Timeout for one request, after which another node is tried.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
+/// Timeout for a request that reads a whole store.
+pub(crate) const STORE_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Timeout for starting nodes. Longer than the timeout of `farfork up` itself.
 const START_TIMEOUT: Duration = Duration::from_secs(150);
@@ -44,6 +48,8 @@ pub(crate) struct Cluster {
     pub(crate) slowness: u32,
     /// A node that is losing its data or its certificate, and has not been removed from the cluster yet.
     pub(crate) leaving: Cell<Option<Leaving>>,
+    /// The nodes' bucket, if this program runs it.
+    pub(crate) bucket: Option<Bucket>,
 }
 
 /// The node that is being removed from the cluster. See [`Cluster::leaving`].
@@ -129,6 +135,7 @@ impl Cluster {
             is_test_build,
             slowness: 1,
             leaving: Cell::default(),
+            bucket: None,
         })
     }
 
@@ -235,6 +242,31 @@ impl Cluster {
     pub(crate) async fn node(&self, host: usize) -> Result<NodeAnswer> {
         let asked = timeout(REQUEST_TIMEOUT, self.hosts[host].client.get("/v1/node")).await;
         Ok(asked.context("request timed out")??.value)
+    }
+
+    /// Returns the use of a node's store, or `None` if the node runs a release without one.
+    pub(crate) async fn store(&self, host: usize) -> Result<Option<StoreAnswer>> {
+        match timeout(STORE_TIMEOUT, self.hosts[host].client.get("/v1/store")).await.context("request timed out")? {
+            Err(ClientError::Refused { status: StatusCode::NOT_FOUND, .. }) => Ok(None),
+            answer => Ok(Some(answer?.value)),
+        }
+    }
+
+    /// Scrubs a node's store.
+    pub(crate) async fn scrub(&self, host: usize) -> Result<ScrubAnswer> {
+        let Host { name, client, .. } = &self.hosts[host];
+        let scrub = timeout(STORE_TIMEOUT, client.post("/v1/store/scrub", &())).await;
+        Ok(scrub.with_context(|| format!("the scrub of {name} timed out"))??.value)
+    }
+
+    /// Whether all nodes run a release with a store.
+    pub(crate) async fn all_have_stores(&self) -> Result<bool> {
+        for host in 0..self.hosts.len() {
+            if self.store(host).await?.is_none() {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     /// Returns the PID of the node's most recently started process, whether or not that process responds.

@@ -81,6 +81,7 @@ pub(crate) async fn cluster(program: &Path, inventory: &Path) -> Result<(Tunnels
         is_test_build: false,
         slowness: 1,
         leaving: None.into(),
+        bucket: None,
     };
     let view = cluster.view(0).await.context("the cluster does not respond")?;
     let unknown = view.nodes.iter().find(|node| cluster.hosts.iter().all(|host| host.name != node.name));

@@ -1,5 +1,5 @@
-//! Leak checks after each round: machines, processes, file descriptors, network interfaces, cgroups, files and memory. Also
-//! checks how machines exited: no fault may crash a guest.
+//! Leak checks after each round: machines, processes, file descriptors, network interfaces, cgroups, files, memory and space in
+//! the store. Also checks that no guest has crashed and that no store is damaged.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -12,6 +12,7 @@ use types::{MachineId, Reason};
 
 use crate::cluster::{Cluster, Host};
 use crate::shell::Shell;
+use crate::stores;
 
 /// Timeout for processes and files to disappear.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(20);
@@ -86,11 +87,11 @@ impl LeakCheck {
         Ok(Self { nodes, crashed: BTreeSet::new() })
     }
 
-    /// Kills the machines that a round has left, and waits for resource use to return to the baseline. Returns the leaks and
-    /// the crashed machines.
+    /// Kills the machines that a round has left, and waits for resource use to return to the baseline. Returns the leaks,
+    /// the crashed machines and the damaged images.
     pub(crate) async fn close(&mut self, cluster: &Cluster) -> Result<Vec<String>> {
         clear(cluster).await?;
-        let crashes = self.crashes(cluster).await?;
+        let faults = [self.crashes(cluster).await?, stores::damage(cluster).await?].concat();
         let began = Instant::now();
         loop {
             let mut leaks = Vec::new();
@@ -98,7 +99,7 @@ impl LeakCheck {
                 leaks.extend(self.compare(cluster, host).await?);
             }
             if leaks.is_empty() || began.elapsed() > CLEANUP_TIMEOUT {
-                return Ok([leaks, crashes].concat());
+                return Ok([leaks, faults].concat());
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -136,6 +137,7 @@ impl LeakCheck {
                 self.nodes[index] = now;
             }
         }
+        leaks.extend(stores::leaks(cluster, index).await?);
         Ok(leaks.iter().map(|what| format!("{}: {what}", host.name)).collect())
     }
 }

@@ -11,7 +11,9 @@ mod program;
 mod report;
 mod round;
 mod run;
+mod s3;
 mod shell;
+mod stores;
 mod watch;
 mod workload;
 
@@ -37,6 +39,7 @@ const EXAMPLES: &str = "\
 Examples:
   farfork-chaos faults                                  # list the faults
   farfork-chaos run --new 3 --rounds 50                 # a temporary cluster on this host
+  farfork-chaos run --new 3 --bucket                    # the same with an S3 bucket, and its faults
   farfork-chaos run --up /var/lib/farfork-local --rounds 10
   farfork-chaos run --inventory hosts.yml --only kill,cut,pause
   farfork-chaos run --new 3 --seed 7 --first 31 --rounds 1   # repeat one round
@@ -68,7 +71,7 @@ async fn main() -> ExitCode {
     match Arguments::parse().command {
         Command::Faults => {
             for class in Class::value_variants() {
-                println!("{:<12} {}", class.name(), class.about());
+                println!("{:<14} {}", class.name(), class.about());
             }
             ExitCode::SUCCESS
         }

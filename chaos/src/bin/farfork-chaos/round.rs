@@ -70,15 +70,20 @@ pub(crate) async fn run(
     cluster: &Cluster,
     workload: &Workload,
     leak_check: &mut LeakCheck,
-    Plan { round, faults, mut rng }: Plan,
+    Plan { round, mut faults, mut rng }: Plan,
 ) -> Result<Report> {
     let began = Instant::now();
     let loses_data = faults.iter().any(Fault::loses_data);
-    let before = if loses_data { workload.prepare_for_data_loss(cluster, round).await } else { Outcome::default() };
+    let before = workload.prepare(cluster, round, &mut faults[0]).await;
+    let builds = match &faults[0] {
+        // The new template could lose data before it has a second copy.
+        fault if fault.corrupts_packs() => Some(false),
+        fault => (fault.class == Class::BucketDown).then_some(true),
+    };
     let recovery = Recovery::pending(cluster);
     let watch = Watch::start(cluster);
     let mut work_rng = rng.fork();
-    let work = workload.run(cluster, round, &mut work_rng, &recovery);
+    let work = workload.run(cluster, round, builds, &mut work_rng, &recovery);
     let breaking = async {
         let each = faults.iter().map(|fault| run_fault(cluster, workload, fault, &faults));
         let seen = futures_util::future::join_all(each).await;
@@ -178,7 +183,7 @@ async fn run_fault(cluster: &Cluster, workload: &Workload, fault: &Fault, all: &
         let mut outcome = Outcome::default();
         while !is_over.get() {
             if is_missed.take() {
-                workload.provoke(cluster, fault.fork_route(healthy), &mut outcome).await;
+                workload.provoke(cluster, fault, healthy, &mut outcome).await;
             }
             sleep(4 * POLL_INTERVAL).await;
         }
@@ -190,8 +195,7 @@ async fn run_fault(cluster: &Cluster, workload: &Workload, fault: &Fault, all: &
 async fn inject_and_undo(cluster: &Cluster, fault: &Fault, is_missed: &Cell<bool>) -> Result<String> {
     sleep(Duration::from_millis(fault.begins_after_ms)).await;
     let mut done = fault.inject(cluster).await?;
-    // Do not wait for a clock fault's duration here, because `inject` has already done so.
-    if fault.class != Class::Clock {
+    if !fault.lasts_while_injected() {
         sleep(fault.lasts()).await;
     }
     let due = Instant::now();

@@ -17,10 +17,14 @@ use crate::leaks::{self, LeakCheck};
 use crate::own::{Own, keep_mounts_private};
 use crate::report::{Run, Summary};
 use crate::round;
+use crate::s3::Bucket;
+use crate::shell::Shell;
 use crate::workload::{self, Failure, Workload};
 
 /// Time after which a temporary cluster suspects that a silent node has failed. It is low to keep rounds short.
 pub(crate) const SUSPECT_AFTER: &str = "2s";
+/// Time after which a temporary cluster closes an unused image. It is low, so that rounds also read templates from the stores.
+const IMAGE_IDLE_TIMEOUT: &str = "3s";
 /// Timeout for the cluster to become healthy before the first round and after the last.
 const HEALTHY_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -34,6 +38,9 @@ pub(crate) struct Arguments {
     /// Start the new cluster with this older farfork; each node that restarts is upgraded to --farfork
     #[arg(long, value_name = "PATH", requires = "new")]
     from: Option<PathBuf>,
+    /// Give the new cluster an S3 bucket on loopback. Needs SeaweedFS (`weed`), which `make setup` installs
+    #[arg(long, requires = "new", conflicts_with_all = ["from", "up", "inventory"])]
+    bucket: bool,
     /// Number of rounds
     #[arg(long, value_name = "N", default_value_t = 20)]
     rounds: u32,
@@ -178,11 +185,20 @@ async fn find(arguments: &Arguments) -> Result<(Guard, Cluster)> {
         return Ok((Guard::Nothing, cluster));
     }
     let count = arguments.which.new.context("no cluster given: pass --new, --up or --inventory")?;
-    let environment = BTreeMap::from([("FARFORK_SUSPECT_AFTER".to_owned(), SUSPECT_AFTER.to_owned())]);
+    let environment = [("FARFORK_SUSPECT_AFTER", SUSPECT_AFTER), ("FARFORK_IMAGE_IDLE_TIMEOUT", IMAGE_IDLE_TIMEOUT)];
+    let mut environment = BTreeMap::from(environment.map(|(name, value)| (name.to_owned(), value.to_owned())));
+    let bucket = arguments.bucket.then(|| Bucket::start(&arguments.directory)).transpose()?;
+    environment.extend(bucket.iter().flat_map(Bucket::environment));
     println!("starting a cluster of {count} nodes in {}", arguments.directory.display());
     let first = arguments.from.as_ref().unwrap_or(&arguments.farfork);
-    let (own, cluster) =
+    let (own, mut cluster) =
         Own::make(first, &arguments.farfork, &arguments.directory, count, &arguments.disk, environment).await?;
+    for host in &cluster.hosts {
+        if let (Some(bucket), Shell::Here { namespace: Some(namespace) }) = (&bucket, &host.shell) {
+            bucket.follow(namespace);
+        }
+    }
+    cluster.bucket = bucket;
     Ok((Guard::Own(own), cluster))
 }
 
@@ -287,10 +303,11 @@ impl Arguments {
             Some(from) => format!(" {}", flag("from", from)?),
             None => String::new(),
         };
+        let bucket = if self.bucket { " --bucket" } else { "" };
         let slow = if self.slow > 1 { format!(" --slow {}", self.slow) } else { String::new() };
         let only = classes.iter().map(|class| class.name()).collect::<Vec<_>>().join(",");
         let farfork = flag("farfork", &self.farfork)?;
-        Ok(format!("farfork-chaos run {which} {farfork}{from}{slow} --seed {seed} --only {only}"))
+        Ok(format!("farfork-chaos run {which} {farfork}{from}{bucket}{slow} --seed {seed} --only {only}"))
     }
 }
 

@@ -1,4 +1,4 @@
-//! Disk faults (full, stuck, broken) and power loss, on file systems that hold only a node's data.
+//! Disk faults (full, slow, stuck, broken) and power loss, on file systems that hold only a node's data.
 
 use anyhow::{Context, Result, bail};
 use futures_util::future::try_join_all;
@@ -24,6 +24,21 @@ fsfreeze -f "$1"
 (sleep "$2"; fsfreeze -u "$1") >/dev/null 2>&1 &
 (echo > "$1/farfork-chaos.try") >/dev/null 2>&1 &
 echo $!
+"#;
+/// Freezes the file system `$2` times for `$3` seconds each, with short breaks. Prints how many writes had to wait.
+const STUTTER: &str = r#"
+waited=0
+for turn in $(seq "$2"); do
+    fsfreeze -f "$1"
+    (echo > "$1/farfork-chaos.try") >/dev/null 2>&1 &
+    sleep "$3"
+    [ -e "$1/farfork-chaos.try" ] || waited=$((waited + 1))
+    fsfreeze -u "$1"
+    wait
+    rm -f "$1/farfork-chaos.try"
+    sleep 0.01
+done
+echo "$waited"
 "#;
 const IS_STUCK: &str = r#"kill -0 "$1" && echo yes"#;
 const THAW: &str = r#"fsfreeze -u "$1" 2>/dev/null || true"#;
@@ -73,6 +88,11 @@ pub(super) async fn inject(fault: &Fault, cluster: &Cluster) -> Result<Injected>
         let text = match fault.class {
             Class::DiskFull => host.shell.run(FILL, &[&data]).await?,
             Class::DiskStuck => return Ok((*victim, host.shell.run(FREEZE, &[&data, FREEZE_TIMEOUT_S]).await?)),
+            Class::DiskSlow => {
+                let delay_ms = 100 + 4 * u64::from(fault.strength);
+                let (turns, seconds) = (fault.lasts_ms.div_ceil(delay_ms).to_string(), format!("0.{delay_ms}"));
+                return Ok((*victim, host.shell.run(STUTTER, &[&data, &turns, &seconds]).await?));
+            }
             Class::DiskBroken => host.shell.run(SHUT_DOWN, &[&data]).await?,
             Class::Power | Class::PowerAll => host.shell.run(SHUT_DOWN, &[&data, &pid]).await?,
             other => bail!("{other:?} is not a disk fault"),
@@ -85,6 +105,10 @@ pub(super) async fn inject(fault: &Fault, cluster: &Cluster) -> Result<Injected>
 }
 
 pub(super) async fn undo(fault: &Fault, cluster: &Cluster, done: &Injected) -> Result<String> {
+    if fault.class == Class::DiskSlow {
+        let waited = done.notes.get(&fault.victims[0]).filter(|waited| *waited != "0").context("no write had to wait")?;
+        return Ok(format!("the disk delayed writes {waited} times"));
+    }
     let mut affected = 0;
     for victim in &fault.victims {
         let host = &cluster.hosts[*victim];

@@ -3,6 +3,7 @@
 mod disk;
 mod network;
 mod process;
+mod store;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -56,6 +57,8 @@ pub(crate) enum Class {
     Slow,
     /// A node's disk is full
     DiskFull,
+    /// Every write to a node's disk waits for up to half a second
+    DiskSlow,
     /// A node's disk hangs for seconds
     DiskStuck,
     /// A node's disk fails every write, and unsynced data is lost
@@ -64,6 +67,14 @@ pub(crate) enum Class {
     Power,
     /// All hosts lose power at once
     PowerAll,
+    /// Bytes in the packs of a node's store are overwritten
+    PackCorrupt,
+    /// A node is killed while it collects the garbage of its store
+    KillInGc,
+    /// The bucket is unreachable, while a template is built
+    BucketDown,
+    /// The bucket returns wrong data, to a node whose packs are corrupt
+    BucketLies,
     /// A node loses all of its data and rejoins
     Wipe,
     /// A node's certificate is revoked, and the node rejoins
@@ -78,6 +89,8 @@ enum Need {
     Network,
     /// A separate file system for each node's data.
     Disk,
+    /// A store on every node.
+    Store,
     /// A test build of the program.
     TestBuild,
 }
@@ -120,7 +133,8 @@ impl Class {
     fn need(self) -> Need {
         match self {
             Self::Cut | Self::Deaf | Self::Mute | Self::Apart | Self::Lossy | Self::Slow => Need::Network,
-            Self::DiskFull | Self::DiskStuck | Self::DiskBroken | Self::Power | Self::PowerAll => Need::Disk,
+            Self::DiskFull | Self::DiskSlow | Self::DiskStuck | Self::DiskBroken | Self::Power | Self::PowerAll => Need::Disk,
+            Self::PackCorrupt | Self::KillInGc | Self::BucketDown | Self::BucketLies => Need::Store,
             Self::Pager | Self::Clock | Self::Lies => Need::TestBuild,
             _ => Need::Nothing,
         }
@@ -143,6 +157,7 @@ impl Class {
             Need::Nothing => None,
             Need::TestBuild => (!cluster.is_test_build).then(|| "the program is not a test build".to_owned()),
             Need::Network => network::why_unsupported(cluster).await?,
+            Need::Store => store::why_unsupported(self, cluster).await?,
             Need::Disk => disk::why_unsupported(cluster).await?,
         })
     }
@@ -173,7 +188,7 @@ impl Fault {
                 rng.u64(0..=2500)
             }
             // These faults must last long enough for the workload to need the bandwidth or memory that they restrict.
-            Class::Slow | Class::Memory => rng.u64(2000..=8000),
+            Class::Slow | Class::DiskSlow | Class::Memory | Class::BucketDown => rng.u64(2000..=8000),
             // The fault must last long enough to fork a machine, let it write, and have other nodes read that memory.
             Class::Lies => rng.u64(4000..=9000),
             Class::Pause | Class::Cut | Class::Deaf | Class::Mute if rng.u8(..4) == 0 => UNTIL_REPLACED_MS,
@@ -189,6 +204,7 @@ impl Fault {
     pub(crate) async fn inject(&self, cluster: &Cluster) -> Result<Injected> {
         match self.class.need() {
             Need::Network => network::inject(self, cluster).await,
+            Need::Store => store::inject(self, cluster).await,
             Need::Disk => disk::inject(self, cluster).await,
             Need::Nothing | Need::TestBuild => process::inject(self, cluster).await,
         }
@@ -199,6 +215,7 @@ impl Fault {
     pub(crate) async fn has_taken_effect(&self, cluster: &Cluster, done: &mut Injected) -> Result<bool> {
         match self.class.need() {
             Need::Network => network::has_taken_effect(cluster).await,
+            Need::Store => store::has_taken_effect(self, cluster, done).await,
             Need::Disk => Ok(true),
             Need::Nothing | Need::TestBuild => process::has_taken_effect(self, cluster, done).await,
         }
@@ -221,17 +238,19 @@ impl Fault {
     pub(crate) async fn undo(&self, cluster: &Cluster, done: &Injected) -> Result<String> {
         match self.class.need() {
             Need::Network => network::undo(cluster).await,
+            Need::Store => store::undo(self, cluster, done).await,
             Need::Disk => disk::undo(self, cluster, done).await,
             Need::Nothing | Need::TestBuild => process::undo(self, cluster, done).await,
         }
     }
 
     /// Whether both faults can run at once. Neither may mask the other, and the cluster must be able to survive both. Data loss
-    /// is never combined with another fault, which could prevent the data from being replicated first.
+    /// and store faults are never combined with another fault, which could make the other copy of the data unreachable.
     pub(crate) fn is_compatible_with(&self, other: &Self) -> bool {
         let is_of_network = |fault: &Self| fault.class.need() == Need::Network;
         let are_apart = !self.victims.iter().any(|victim| other.victims.contains(victim));
-        let clash = self.loses_data() || other.loses_data() || is_of_network(self) && is_of_network(other);
+        let is_alone = |fault: &Self| fault.loses_data() || fault.class.need() == Need::Store;
+        let clash = is_alone(self) || is_alone(other) || is_of_network(self) && is_of_network(other);
         // These faults take effect only while another node is healthy, and a second fault may leave none.
         let needs_two = |fault: &Self| {
             matches!(fault.class, Class::Lies | Class::Pager | Class::Deaf | Class::Slow | Class::Machines | Class::Memory)
@@ -243,6 +262,16 @@ impl Fault {
     /// Whether the affected node loses all of its data.
     pub(crate) fn loses_data(&self) -> bool {
         matches!(self.class, Class::Wipe | Class::Revoke)
+    }
+
+    /// Whether data in the affected node's store is overwritten.
+    pub(crate) fn corrupts_packs(&self) -> bool {
+        matches!(self.class, Class::PackCorrupt | Class::BucketLies)
+    }
+
+    /// Whether [`Self::inject`] returns only after the fault's duration.
+    pub(crate) fn lasts_while_injected(&self) -> bool {
+        matches!(self.class, Class::Clock | Class::DiskSlow)
     }
 
     /// Returns the fault's duration.
@@ -261,6 +290,7 @@ impl Fault {
 pub(crate) async fn restore(cluster: &Cluster) -> Result<()> {
     // Restore the disks first, because the other steps may read saved settings from them.
     disk::restore(cluster).await?;
+    store::restore(cluster);
     process::restore(cluster).await?;
     network::restore(cluster).await?;
     process::stop_failed_nodes(cluster).await

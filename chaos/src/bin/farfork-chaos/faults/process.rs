@@ -18,10 +18,10 @@ const REMOVE_TIMEOUT: Duration = Duration::from_secs(60);
 
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
-const KILL: &str = r#"kill -KILL "$1""#;
+pub(super) const KILL: &str = r#"kill -KILL "$1""#;
 const TERMINATE: &str = r#"kill -TERM "$1""#;
 const PAUSE: &str = r#"kill -STOP "$1""#;
-const RESUME: &str = r#"kill -CONT "$1" 2>/dev/null || true"#;
+pub(super) const RESUME: &str = r#"kill -CONT "$1" 2>/dev/null || true"#;
 const PANIC: &str = r#"kill -"$2" "$1""#;
 /// Signals that make a test build start and stop serving corrupt image memory.
 const LIE: &str = r#"kill -40 "$1""#;
@@ -294,7 +294,7 @@ pub(super) async fn stop_failed_nodes(cluster: &Cluster) -> Result<()> {
 }
 
 /// Waits until a signalled process has exited.
-async fn wait_for_exit(cluster: &Cluster, victim: usize, pid: &str) -> Result<()> {
+pub(super) async fn wait_for_exit(cluster: &Cluster, victim: usize, pid: &str) -> Result<()> {
     let (began, host) = (Instant::now(), &cluster.hosts[victim]);
     while !host.shell.run(STATE, &[pid]).await?.is_empty() {
         ensure!(began.elapsed() < Duration::from_secs(30), "timed out waiting for {} to exit", host.name);

@@ -1,4 +1,4 @@
-//! Remote fork workload: each child must see its parent's memory as of the fork, whatever the parent writes afterwards.
+//! Remote fork workload: each child must see its parent's memory and disk as of the fork, whatever it writes afterwards.
 
 use std::time::Duration;
 
@@ -14,11 +14,12 @@ use crate::cluster::Cluster;
 /// Timeout for a fork request. The node refuses a fork that cannot succeed long before this expires.
 const FORK_TIMEOUT: Duration = Duration::from_secs(60);
 const CHILDREN: u64 = 2;
-/// Writes new random files and prints their checksums.
-const WRITE: &str = "i=0; while [ $i -lt 8 ]; do head -c 65536 /dev/urandom > /e/new$i; i=$((i+1)); done; md5sum /e/new*";
-const OVERWRITE: &str = "for file in /e/*; do echo over > $file; done";
-/// Prints the checksums of the template's files and of the files that the parent added.
-const READ: &str = "md5sum /e/[0-9]*; md5sum /e/new*";
+/// Writes new random files to the disk and to memory, and prints their checksums.
+const WRITE: &str = "set -e; for file in /e/new0 /e/new1 /e/new2 /e/new3 /dev/shm/0 /dev/shm/1 /dev/shm/2 /dev/shm/3; do \
+    dd if=/dev/urandom of=$file bs=65536 count=1 conv=fsync status=none; done; md5sum /e/new* /dev/shm/[0-3]";
+const OVERWRITE: &str = "for file in /e/* /dev/shm/[0-3]; do echo over > $file; done; sync";
+/// Prints the checksums of the template's files and of the files that the parent added, without the guest's page cache.
+const READ: &str = "echo 1 > /proc/sys/vm/drop_caches; md5sum /e/[0-9]* /e/new* /dev/shm/[0-3]";
 
 impl Workload {
     /// Forks a machine on one node, lets it write, forks it onto another node, and checks that the children have all of its

@@ -1,9 +1,10 @@
 //! A workload with known results that runs while faults are injected.
 //!
 //! Each template has 32 files of random bytes and their checksums. A job's task reads one file and prints a random ID; a child
-//! on another host reads all files, and those that its parent wrote just before the fork. This detects wrong bytes, lost or
-//! duplicated tasks, mixed-up templates, and children that share a sibling's identity.
+//! on another host reads all files from its disk, and those that its parent wrote just before the fork. This detects wrong bytes,
+//! lost or duplicated tasks, mixed-up templates, and children that share a sibling's identity.
 
+mod garbage;
 mod jobs;
 mod memory;
 mod templates;
@@ -20,6 +21,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use crate::cluster::Cluster;
+use crate::faults::{Class, Fault};
 use templates::Template;
 
 /// Number of tasks in a job. Each reads a different file.
@@ -40,6 +42,8 @@ pub(crate) struct Workload {
     identities: Mutex<HashSet<String>>,
     /// The last round's job, whose results must survive the next round.
     ended: Mutex<Option<jobs::Ended>>,
+    /// Snapshots that must survive this round's collection.
+    survivors: Mutex<Vec<garbage::Survivor>>,
 }
 
 /// Failure of an operation of the workload.
@@ -101,20 +105,31 @@ impl Recovery {
 impl Workload {
     /// Builds the first template, and forks it on every node.
     pub(crate) async fn begin(cluster: &Cluster, run: String) -> Result<Self, Failure> {
-        let workload = Self { run, templates: Mutex::default(), identities: Mutex::default(), ended: Mutex::default() };
+        let (templates, identities, ended, survivors) = Default::default();
+        let workload = Self { run, templates, identities, ended, survivors };
         workload.build(cluster, 0, 0).await?;
         workload.read_checksums(cluster).await?;
+        workload.stored(cluster).await?;
+        templates::uploaded(cluster).await?;
         Ok(workload)
     }
 
-    /// Runs a round's workload, which continues until the cluster has recovered.
-    pub(crate) async fn run(&self, cluster: &Cluster, round: u32, rng: &mut Rng, recovery: &Recovery) -> Outcome {
+    /// Runs a round's workload, which continues until the cluster has recovered. Unless `builds` decides, it sometimes builds a
+    /// template.
+    pub(crate) async fn run(
+        &self,
+        cluster: &Cluster,
+        round: u32,
+        builds: Option<bool>,
+        rng: &mut Rng,
+        recovery: &Recovery,
+    ) -> Outcome {
         let mut outcome = Outcome::default();
         let count = cluster.hosts.len();
         let template = self.any_template(rng);
         let (first, parent) = (rng.usize(..count), rng.usize(..count));
         let child = (parent + rng.usize(1..count.max(2))) % count;
-        let builds = rng.usize(..BUILDS_EVERY) == 0;
+        let builds = builds.unwrap_or(rng.usize(..BUILDS_EVERY) == 0);
         let builder = rng.usize(..count);
         let job = self.job(cluster, round.to_string(), &template, first, recovery);
         let memory = self.memory(cluster, &template, parent, child);
@@ -128,10 +143,15 @@ impl Workload {
         outcome
     }
 
-    /// Forks one more machine from one node to another, to make a fault take effect.
-    pub(crate) async fn provoke(&self, cluster: &Cluster, (from, to): (usize, usize), outcome: &mut Outcome) {
+    /// Does more work that `fault` would affect, to make it take effect. `healthy` is a node without a fault.
+    pub(crate) async fn provoke(&self, cluster: &Cluster, fault: &Fault, healthy: usize, outcome: &mut Outcome) {
         let template = self.any_template(&mut Rng::with_seed(0));
-        outcome.note_all([self.memory(cluster, &template, from, to).await], false);
+        let (from, to) = fault.fork_route(healthy);
+        let done = match fault.class {
+            Class::KillInGc => self.make_garbage(cluster, &template.name, fault.victims[0]).await,
+            _ => self.memory(cluster, &template, from, to).await,
+        };
+        outcome.note_all([done], false);
     }
 
     /// Runs the operations that must succeed once the cluster is healthy.
@@ -141,14 +161,36 @@ impl Workload {
         let template = self.any_template(rng);
         outcome.note_all([self.read_checksums(cluster).await], true);
         let again = self.memory(cluster, &template, parent, (parent + 1) % count).await;
-        outcome.note_all([again, self.forget_old(cluster).await], true);
+        outcome.note_all([again, self.check_survivors(cluster).await, self.forget_old(cluster).await], true);
+        outcome.note_all([self.stored(cluster).await.map(drop), templates::uploaded(cluster).await], true);
     }
 
-    /// Prepares for a fault that wipes a node: replicates all templates to all nodes, and runs a job if none has finished, so
-    /// that the fault puts job results at risk.
-    pub(crate) async fn prepare_for_data_loss(&self, cluster: &Cluster, round: u32) -> Outcome {
+    /// Puts data at risk for a round's first fault. A fault that corrupts packs is moved to a node that stores a template.
+    pub(crate) async fn prepare(&self, cluster: &Cluster, round: u32, fault: &mut Fault) -> Outcome {
+        let done = match fault.class {
+            _ if fault.loses_data() => return self.prepare_for_data_loss(cluster, round).await,
+            Class::KillInGc => {
+                let template = self.any_template(&mut Rng::with_seed(0));
+                self.make_garbage(cluster, &template.name, fault.victims[0]).await
+            }
+            _ if fault.corrupts_packs() => self.stored(cluster).await.map(|keepers| {
+                let next = keepers.range(fault.victims[0]..).chain(&keepers).next().copied();
+                fault.victims[0] = next.unwrap_or(fault.victims[0]);
+            }),
+            _ => Ok(()),
+        };
         let mut outcome = Outcome::default();
-        outcome.note_all([self.spread(cluster).await], true);
+        outcome.note_all([done], true);
+        outcome
+    }
+
+    /// Prepares for a fault that wipes a node: runs a job if none has finished, so that the fault puts job results at risk.
+    async fn prepare_for_data_loss(&self, cluster: &Cluster, round: u32) -> Outcome {
+        let mut outcome = Outcome::default();
+        // Releases without a store keep only one copy of a template by themselves.
+        if !cluster.all_have_stores().await.unwrap_or(false) {
+            outcome.note_all([self.spread(cluster).await], true);
+        }
         if self.ended.lock().is_none() {
             let (template, recovery) = (self.any_template(&mut Rng::with_seed(0)), Recovery::pending(cluster));
             recovery.mark_done();
@@ -157,9 +199,9 @@ impl Workload {
         outcome
     }
 
-    /// After a data loss: deletes the last round's job, and waits until every template is on a disk again.
+    /// After a data loss: deletes the last round's job, and waits until every template has its copies again.
     pub(crate) async fn recover(&self, cluster: &Cluster, recovery: &Recovery, outcome: &mut Outcome) {
-        outcome.note_all([self.forget_job(cluster, recovery).await, self.stored(cluster).await], true);
+        outcome.note_all([self.forget_job(cluster, recovery).await, self.stored(cluster).await.map(drop)], true);
     }
 
     fn any_template(&self, rng: &mut Rng) -> Template {

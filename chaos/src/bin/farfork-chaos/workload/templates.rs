@@ -1,6 +1,6 @@
 //! Template workload: builds, verifies, replicates and removes templates.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use api::client::{ClientError, segment};
@@ -13,11 +13,16 @@ use crate::cluster::Cluster;
 
 /// Number of templates kept between rounds.
 const KEPT: usize = 2;
+/// Number of nodes that must store each template.
+const COPIES: usize = 2;
+/// Timeout for the missing copies of templates. A node waits for up to a minute before it retries a copy that failed.
+const COPY_TIMEOUT: Duration = Duration::from_secs(90);
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 const BUILD_TIMEOUT: Duration = Duration::from_secs(240);
-/// Warm-up script: writes files of random bytes, each the size of an extent, and their checksums.
-const WARM: &str =
-    "mkdir /e; i=0; while [ $i -lt 32 ]; do head -c 65536 /dev/urandom > /e/$i; i=$((i+1)); done; md5sum /e/* > /sums";
+/// Warm-up script: writes files of random bytes, each the size of an extent, and their checksums. Each file is synced, so that a
+/// write error fails the build.
+const WARM: &str = "set -e; mkdir /e; for i in $(seq 0 31); do dd if=/dev/urandom of=/e/$i bs=65536 count=1 conv=fsync status=none; \
+    done; md5sum /e/* > /sums";
 
 /// Returns the name prefix of a run's templates.
 pub(super) fn prefix(run: &str) -> String {
@@ -73,7 +78,7 @@ impl Workload {
         Ok(())
     }
 
-    /// Replicates all templates to all nodes: a template on a single node would be lost with that node's data.
+    /// Replicates all templates to the memory of all nodes, by forking them there.
     pub(super) async fn spread(&self, cluster: &Cluster) -> Result<(), Failure> {
         for name in self.names(|_| true) {
             for host in 0..cluster.hosts.len() {
@@ -97,22 +102,25 @@ impl Workload {
         Ok(())
     }
 
-    /// Waits until every template is on a disk again after a data loss. Until then, a power loss would destroy the copies in
-    /// the other nodes' memory.
-    pub(super) async fn stored(&self, cluster: &Cluster) -> Result<(), Failure> {
-        let began = Instant::now();
+    /// Waits until every template is in the stores of two nodes, or of one if a node runs a release without a store. Returns the
+    /// nodes that store any of them.
+    pub(super) async fn stored(&self, cluster: &Cluster) -> Result<BTreeSet<usize>, Failure> {
+        let have_stores = cluster.all_have_stores().await.map_err(|error| Failure::Refused(format!("{error:#}")))?;
+        let (began, wanted) = (Instant::now(), if have_stores { COPIES } else { 1 });
         loop {
-            let mut missing: BTreeSet<String> = self.names(|_| true).into_iter().collect();
-            for host in &cluster.hosts {
+            let mut keepers: BTreeMap<String, Vec<usize>> =
+                self.names(|_| true).into_iter().map(|name| (name, Vec::new())).collect();
+            for (index, host) in cluster.hosts.iter().enumerate() {
                 for stored in host.client.get::<ImagesAnswer>("/v1/images").await?.value.stored {
-                    missing.remove(&stored.name);
+                    keepers.entry(stored.name).and_modify(|keepers| keepers.push(index));
                 }
             }
-            if missing.is_empty() {
-                return Ok(());
+            if keepers.values().all(|keepers| keepers.len() >= wanted) {
+                return Ok(keepers.into_values().flatten().collect());
             }
-            if began.elapsed() > SETTLE_TIMEOUT {
-                return Err(Failure::Violation(format!("no node has these templates on its disk: {missing:?}")));
+            if began.elapsed() > COPY_TIMEOUT {
+                let copies: BTreeMap<&String, usize> = keepers.iter().map(|(name, keepers)| (name, keepers.len())).collect();
+                return Err(Failure::Violation(format!("a template is stored on fewer than {wanted} nodes: {copies:?}")));
             }
             sleep(SETTLE_TIMEOUT / 300).await;
         }
@@ -133,6 +141,22 @@ impl Workload {
     fn names(&self, which: impl Fn(&Template) -> bool) -> Vec<String> {
         let templates = self.templates.lock();
         templates.iter().filter(|template| which(template)).map(|template| template.name.clone()).collect()
+    }
+}
+
+/// Waits until every template is in the cluster's bucket, if it has one.
+pub(super) async fn uploaded(cluster: &Cluster) -> Result<(), Failure> {
+    let began = Instant::now();
+    loop {
+        let store = cluster.store(0).await.map_err(|error| Failure::Refused(format!("{error:#}")))?;
+        let bucket = store.and_then(|store| store.bucket);
+        let Some(behind) = bucket.filter(|bucket| bucket.error.is_some() || !bucket.pending_templates.is_empty()) else {
+            return Ok(());
+        };
+        if began.elapsed() > COPY_TIMEOUT {
+            return Err(Failure::Violation(format!("not all templates have reached the bucket: {behind:?}")));
+        }
+        sleep(SETTLE_TIMEOUT / 300).await;
     }
 }
 
