@@ -1,12 +1,13 @@
 //! Switches from the initial RAM disk to the guest's root file system.
 
+use std::ffi::CStr;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use rustix::mount::{MountFlags, mount, mount_move};
+use rustix::mount::{MountFlags, mount, mount_move, mount_remount};
 
 use super::container::{self, context, mount_new};
 use super::log;
@@ -15,6 +16,9 @@ use crate::sys;
 
 const ROOT: &str = "/root";
 const DISK: &str = "/dev/vda";
+/// Mount options of the root. Without `noinit_itable`, ext4 zeroes inode tables in the background, in every child. `discard`
+/// returns the space of deleted files to the host; if the disk does not support it, the kernel only logs a warning.
+const ROOT_OPTIONS: &CStr = c"noinit_itable,discard";
 /// The kernel modules in the initial RAM disk.
 const MODULES: &str = "/modules";
 /// Location of the Python and Node.js main processes in the initial RAM disk, and where they are installed.
@@ -36,8 +40,7 @@ pub(super) fn prepare() -> io::Result<()> {
     load_modules()?;
     wait_for(Path::new(DISK))?;
     fs::create_dir_all(ROOT)?;
-    // Mount with `noinit_itable`: otherwise ext4 zeroes inode tables in the background, which dirties memory in every child.
-    mount(DISK, ROOT, "ext4", MountFlags::NOATIME, c"noinit_itable")
+    mount(DISK, ROOT, "ext4", MountFlags::NOATIME, ROOT_OPTIONS)
         .map_err(|error| context("mounting /dev/vda as ext4", error.into()))?;
     if std::env::var_os(GROW_ROOT).is_some() {
         grow_root().map_err(|error| context("growing the root file system to the size of the disk", error))?;
@@ -84,7 +87,11 @@ fn grow_root() -> io::Result<()> {
     if disk_bytes < blocks * block_size + DISK_STEP {
         return Ok(());
     }
-    sys::resize_ext4(&File::open(ROOT)?, disk_bytes / block_size)
+    // Under `noinit_itable` the resize itself zeroes every new inode table, which is 8 GiB of writes for a disk of 256 GiB.
+    // Under `init_itable` it leaves them to the background thread, which the second remount stops.
+    mount_remount(ROOT, MountFlags::NOATIME, c"init_itable")?;
+    sys::resize_ext4(&File::open(ROOT)?, disk_bytes / block_size)?;
+    Ok(mount_remount(ROOT, MountFlags::NOATIME, ROOT_OPTIONS)?)
 }
 
 /// Loads the kernel modules that a distribution kernel needs, in name order.
