@@ -4,7 +4,7 @@ use std::io;
 use std::path::PathBuf;
 
 use thiserror::Error;
-use types::{ExitCode, MemorySize};
+use types::{DiskSize, ExitCode};
 
 use super::archive::ArchiveError;
 use super::registry::{ReferenceError, RegistryError};
@@ -42,7 +42,7 @@ pub enum RootfsError {
     Unstorable { path: PathBuf, file: String, what: String },
     #[error("a disk of {} MiB is too small for the root file system; {} MiB is enough", requested >> 20, enough >> 20)]
     TooSmall { requested: u64, enough: u64 },
-    #[error("a disk of {} MiB is too large; the limit is {} GiB", bytes >> 20, MemorySize::MAX >> 30)]
+    #[error("a disk of {} MiB is too large; the limit is {} GiB", bytes >> 20, DiskSize::MAX >> 30)]
     TooLarge { bytes: u64 },
     #[error(transparent)]
     Reference(#[from] ReferenceError),

@@ -1,10 +1,10 @@
 //! Builds ext4 root file systems. May not import the VM, node, coordinator or server crates, nor the command line.
 //!
 //! An existing ext4 image is used unchanged. A directory, tar archive, OCI layout, `docker save` archive or registry image is
-//! converted without unpacking or mounting anything.
+//! converted without unpacking or mounting anything. [`Repository`] offers the registry client to other crates.
 //!
 //! ```text
-//! directory ──────────────▶ tree ──▶ write ──▶ ext4
+//! directory ──────────────▶ tree ──▶ plan ──▶ write ──▶ ext4
 //! packed ──▶ archive ───────▲
 //!    ▲                      │
 //!    └── layout ──▶ image ──┘ layer by layer
@@ -28,6 +28,7 @@ mod layout;
 mod message;
 mod packed;
 mod paths;
+mod plan;
 mod platform;
 mod records;
 mod reference;
@@ -53,8 +54,8 @@ use hyper_util::client::proxy::matcher::Matcher;
 use layout::Layout;
 use packed::Packed;
 pub use reference::Reference;
+pub use registry::{CredentialSource, Credentials, Reference as RegistryReference, ReferenceError, RegistryError, Repository};
 use registry::{MirrorFiles, Pull, PullConfig, Sources, Timeouts};
-pub use registry::{Reference as RegistryReference, ReferenceError, RegistryError};
 use scratch::Scratch;
 pub use scratch::abandon;
 use tree::{Kind, Tree};

@@ -4,14 +4,15 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-use types::MemorySize;
+use types::DiskSize;
 
 use super::archive::{Run, Source};
 use super::error::RootfsError;
-use super::ext4::{self, BLOCK, Ext4Error, FIRST_INODE, Inode, Layout, Writer};
+use super::ext4::{self, Ext4Error, Inode, Layout, Writer};
 use super::message::{escaped, warn};
 use super::packed::Packed;
-use super::tree::{Content, Kind, Node, NodeId, ROOT, Tree};
+use super::plan::{Places, Plan};
+use super::tree::{Content, Kind, Node, NodeId, Tree};
 
 const BUFFER_BYTES: usize = 1 << 16;
 
@@ -25,18 +26,57 @@ pub(super) fn write(
     disk_bytes: Option<u64>,
 ) -> Result<(), RootfsError> {
     let plan = Plan::of(tree);
-    let enough = Layout::of_content(plan.blocks, plan.order.len() as u64);
-    let bytes = disk_bytes.unwrap_or(enough.bytes());
-    if bytes > MemorySize::MAX {
+    let (inodes, padding) = (plan.order.len() as u64, plan.padding());
+    let enough = Layout::of_content(plan.blocks, 0, inodes).bytes();
+    let bytes = disk_bytes.unwrap_or(enough);
+    if bytes > DiskSize::MAX {
         return Err(RootfsError::TooLarge { bytes });
     }
-    let layout = disk_bytes.map_or(enough, |bytes| Layout::of_size(bytes, plan.order.len() as u64));
-    let too_small = || RootfsError::TooSmall { requested: layout.bytes(), enough: enough.bytes() };
+    let padded = Layout::of_content(plan.blocks, padding, inodes).bytes();
+    let layout = Layout::of_size(disk_bytes.unwrap_or(padded.min(DiskSize::MAX)), inodes);
+    let image = Image { tree, archives, path, plan: &plan, layout, enough };
     if layout.data_blocks() == 0 || layout.inodes() < u64::from(plan.last) {
-        return Err(too_small());
+        return Err(image.too_small());
     }
+    warn_of_unsupported_attributes(tree, &plan, path);
+    let places = plan.places(layout.aligned_blocks());
+    let is_aligned = match fill(&image, &places, to.try_clone().map_err(RootfsError::temporary)?) {
+        // The plan cannot foresee extent trees, which depend on the holes in a file. A dense layout may have room for them.
+        Err(RootfsError::TooSmall { .. }) if places.end > 0 => fill(&image, &Places::default(), to).map(|()| false)?,
+        result => result.map(|()| plan.blocks + padding <= layout.aligned_blocks())?,
+    };
+    if !is_aligned && padded <= DiskSize::MAX {
+        warn(&format!(
+            "{}: the disk is too small to align all files, so this template shares less storage with others; {} MiB is enough",
+            path.display(),
+            padded >> 20,
+        ));
+    }
+    Ok(())
+}
+
+/// The inputs for writing an image.
+struct Image<'a> {
+    tree: &'a Tree,
+    archives: &'a [(PathBuf, Packed)],
+    path: &'a Path,
+    plan: &'a Plan,
+    layout: Layout,
+    /// A disk size in bytes on which the tree fits.
+    enough: u64,
+}
+
+impl Image<'_> {
+    fn too_small(&self) -> RootfsError {
+        RootfsError::TooSmall { requested: self.layout.bytes(), enough: self.enough }
+    }
+}
+
+/// Writes the image with its files at `places`, replacing the content of `to`.
+fn fill(image: &Image<'_>, places: &Places, to: File) -> Result<(), RootfsError> {
+    let Image { tree, archives, path, plan, layout, .. } = *image;
     let failed = |of: Option<NodeId>, error: Ext4Error| match error {
-        Ext4Error::Full => too_small(),
+        Ext4Error::Full => image.too_small(),
         Ext4Error::Io(source) => RootfsError::temporary(source),
         Ext4Error::Read(source) => RootfsError::Io { path: path.to_owned(), source },
         Ext4Error::Acl | Ext4Error::Attributes { .. } | Ext4Error::HardLinks { .. } => {
@@ -44,8 +84,7 @@ pub(super) fn write(
             RootfsError::Unstorable { path: path.to_owned(), file, what: error.to_string() }
         }
     };
-    warn_of_unsupported_attributes(tree, &plan, path);
-    let mut writer = Writer::begin(to, layout).map_err(|error| failed(None, error.into()))?;
+    let mut writer = Writer::begin(to, layout, places.end).map_err(|error| failed(None, error.into()))?;
     let mut in_archives: Vec<Vec<(u64, NodeId)>> = archives.iter().map(|_| Vec::new()).collect();
     for (id, parent) in &plan.order {
         let node = tree.get(*id);
@@ -63,10 +102,12 @@ pub(super) fn write(
                 in_archives[*layer as usize].push((data.at, *id));
                 Ok(())
             }
-            Kind::File(Content::Bytes(bytes)) => copy(&mut writer, &inode, &mut &bytes[..], bytes.len() as u64, None),
+            Kind::File(Content::Bytes(bytes)) => {
+                copy(writer.file(places.of(*id)), &inode, &mut &bytes[..], bytes.len() as u64, None)
+            }
             Kind::File(Content::Host { path, size }) => {
                 let at = |source| RootfsError::Io { path: path.clone(), source };
-                match copy(&mut writer, &inode, &mut File::open(path).map_err(at)?, *size, None) {
+                match copy(writer.file(places.of(*id)), &inode, &mut File::open(path).map_err(at)?, *size, None) {
                     Err(Ext4Error::Read(source)) => return Err(at(source)),
                     other => other,
                 }
@@ -83,7 +124,8 @@ pub(super) fn write(
             let Kind::File(Content::Archive { data, .. }) = &node.kind else { continue };
             from.skip(begin - position).map_err(at)?;
             let runs = data.runs.as_deref();
-            copy(&mut writer, &plan.inode(id, node), &mut from, data.size, runs).map_err(|error| failed(Some(id), error))?;
+            copy(writer.file(places.of(id)), &plan.inode(id, node), &mut from, data.size, runs)
+                .map_err(|error| failed(Some(id), error))?;
             position = begin + runs.map_or(data.size, |runs| runs.iter().map(|run| run.length).sum());
         }
     }
@@ -107,8 +149,14 @@ fn warn_of_unsupported_attributes(tree: &Tree, plan: &Plan, path: &Path) {
 }
 
 /// Writes a file whose data runs are stored back to back in `from`.
-fn copy(to: &mut Writer, inode: &Inode<'_>, from: &mut dyn Read, size: u64, runs: Option<&[Run]>) -> Result<(), Ext4Error> {
-    let (mut content, mut buffer) = (to.file(), vec![0; BUFFER_BYTES]);
+fn copy(
+    mut content: ext4::Content<'_>,
+    inode: &Inode<'_>,
+    from: &mut dyn Read,
+    size: u64,
+    runs: Option<&[Run]>,
+) -> Result<(), Ext4Error> {
+    let mut buffer = vec![0; BUFFER_BYTES];
     for run in runs.unwrap_or(&[Run { offset: 0, length: size }]) {
         let (mut offset, end) = (run.offset, run.offset + run.length);
         while offset < end {
@@ -125,74 +173,6 @@ fn copy(to: &mut Writer, inode: &Inode<'_>, from: &mut dyn Read, size: u64, runs
         }
     }
     content.end(inode, ext4::Kind::File, size)
-}
-
-/// Inode numbers for all files, and the space that they need.
-struct Plan {
-    /// Inode number by node index. 0 for nodes that are no longer reachable.
-    numbers: Vec<u32>,
-    /// Hard link count by node index.
-    links: Vec<u32>,
-    /// All reachable nodes, each with the inode of a parent directory.
-    order: Vec<(NodeId, u32)>,
-    last: u32,
-    blocks: u64,
-}
-
-impl Plan {
-    fn of(tree: &Tree) -> Self {
-        let (numbers, links) = (vec![0; tree.len()], vec![0; tree.len()]);
-        let mut plan = Self { numbers, links, order: vec![(ROOT, ext4::ROOT)], last: FIRST_INODE - 1, blocks: 0 };
-        plan.numbers[ROOT.index()] = ext4::ROOT;
-        // A directory has two links, its name and `.`, plus one for each subdirectory.
-        plan.links[ROOT.index()] = 2;
-        let mut next = 0;
-        while let Some((id, _)) = plan.order.get(next).copied() {
-            next += 1;
-            let node = tree.get(id);
-            plan.blocks += blocks(node);
-            let Kind::Directory(names) = &node.kind else { continue };
-            for child in names.values() {
-                let is_directory = matches!(tree.get(*child).kind, Kind::Directory(_));
-                plan.links[child.index()] += if is_directory { 2 } else { 1 };
-                plan.links[id.index()] += u32::from(is_directory);
-                if plan.numbers[child.index()] == 0 {
-                    plan.last += 1;
-                    plan.numbers[child.index()] = plan.last;
-                    plan.order.push((*child, plan.numbers[id.index()]));
-                }
-            }
-        }
-        plan
-    }
-
-    fn inode<'a>(&self, id: NodeId, node: &'a Node) -> Inode<'a> {
-        Inode {
-            number: self.numbers[id.index()],
-            permissions: node.meta.permissions,
-            user: node.meta.user,
-            group: node.meta.group,
-            modified: node.meta.modified,
-            links: self.links[id.index()],
-            attributes: &node.meta.attributes,
-        }
-    }
-}
-
-/// Returns an upper bound on the blocks that a node needs, excluding extent tree blocks.
-fn blocks(node: &Node) -> u64 {
-    let content = match &node.kind {
-        Kind::Directory(names) => ext4::directory_blocks(names.keys().map(|name| name.len())),
-        Kind::Link(_) => 1,
-        Kind::File(Content::Archive { data, .. }) => match &data.runs {
-            None => data.size.div_ceil(BLOCK as u64),
-            Some(runs) => runs.iter().map(|run| run.length.div_ceil(BLOCK as u64) + 1).sum(),
-        },
-        Kind::File(Content::Host { size, .. }) => size.div_ceil(BLOCK as u64),
-        Kind::File(Content::Bytes(bytes)) => bytes.len().div_ceil(BLOCK) as u64,
-        Kind::Fifo | Kind::CharDevice { .. } | Kind::BlockDevice { .. } => 0,
-    };
-    content + u64::from(!node.meta.attributes.is_empty())
 }
 
 fn kind(node: &Node) -> ext4::Kind {

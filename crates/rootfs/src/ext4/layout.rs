@@ -8,7 +8,9 @@
 //!
 //! Backups follow `sparse_super`. `sparse_super2` would need none, but Linux cannot resize it online.
 
-use super::{BLOCK, FIRST_INODE, INODE};
+use std::ops::Range;
+
+use super::{ALIGNMENT, BLOCK, FIRST_INODE, INODE};
 
 const MIB: u64 = 1 << 20;
 pub(super) const BLOCKS_PER_GROUP: u64 = 8 * BLOCK as u64;
@@ -24,7 +26,7 @@ const SPARE: u64 = 32 * MIB;
 /// Automatically chosen disk sizes are multiples of this many bytes.
 const STEP: u64 = 2 * MIB;
 
-/// File system geometry. Valid up to 1 TiB, far more than a guest's disk: beyond that the bitmaps do not fit into group 0.
+/// File system geometry. Valid up to 1 TiB, four times the largest disk: beyond that the bitmaps do not fit into group 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Layout {
     pub(super) blocks: u64,
@@ -35,7 +37,7 @@ impl Layout {
     /// Returns the layout for a file system of `bytes`, with at least `inodes` inodes plus headroom.
     ///
     /// There is an inode for every 4 KiB up to 512 MiB, and for every 8 KiB from 1 GiB on. With the 16 KiB of mke2fs the small
-    /// files of npm and pip would use up the inodes of a disk that is half empty. Unused inodes are zeros and take no memory.
+    /// files of npm and pip would use up the inodes of a disk that is half empty. Unused inodes are zeros and take no space.
     pub(crate) fn of_size(bytes: u64, inodes: u64) -> Self {
         let mut blocks = bytes / BLOCK as u64;
         // Drop a partial last group that is too small for a backup of the superblock and group descriptors.
@@ -47,14 +49,15 @@ impl Layout {
         Self { blocks, inodes_per_group: u32::try_from(per_group).expect("at most INODES_PER_GROUP_MAX") }
     }
 
-    /// Returns the smallest layout, in steps of 2 MiB, that holds `blocks` and `inodes` with space to spare.
-    pub(crate) fn of_content(blocks: u64, inodes: u64) -> Self {
+    /// Returns the smallest layout, in steps of 2 MiB, that holds `blocks` and `inodes` with space to spare. The `padding`
+    /// blocks between files remain free, so they count as spare space.
+    pub(crate) fn of_content(blocks: u64, padding: u64, inodes: u64) -> Self {
         let used = blocks * BLOCK as u64;
         let mut bytes = (used + used / 4 + SPARE).next_multiple_of(STEP);
         loop {
             let layout = Self::of_size(bytes, inodes);
-            // Require that at least half of `SPARE` is still free for files once the metadata is subtracted.
-            let shortfall = (used + SPARE / 2).saturating_sub(layout.data_blocks() * BLOCK as u64);
+            // Require that at least half of `SPARE` is left behind the last file once the metadata is subtracted.
+            let shortfall = (used + padding * BLOCK as u64 + SPARE / 2).saturating_sub(layout.aligned_blocks() * BLOCK as u64);
             if shortfall == 0 && layout.inodes() >= inodes + u64::from(FIRST_INODE) {
                 return layout;
             }
@@ -73,6 +76,20 @@ impl Layout {
     /// Number of blocks available to files.
     pub(crate) fn data_blocks(&self) -> u64 {
         self.blocks.saturating_sub((0..groups(self.blocks)).map(|group| self.metadata_in(group)).sum())
+    }
+
+    /// Number of data blocks in the [aligned space](super::aligned).
+    pub(crate) fn aligned_blocks(&self) -> u64 {
+        self.aligned_ranges().map(|blocks| blocks.end - blocks.start).sum()
+    }
+
+    /// Returns the data blocks of each group, starting at its first multiple of [`ALIGNMENT`].
+    pub(super) fn aligned_ranges(&self) -> impl Iterator<Item = Range<u64>> {
+        (0..groups(self.blocks)).map(|group| {
+            let first = group * BLOCKS_PER_GROUP;
+            let end = self.blocks.min(first + BLOCKS_PER_GROUP);
+            end.min(first + self.metadata_in(group).next_multiple_of(ALIGNMENT))..end
+        })
     }
 
     pub(super) fn groups(&self) -> usize {

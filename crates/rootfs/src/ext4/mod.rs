@@ -1,9 +1,18 @@
-//! Writes an ext4 file system into a file sequentially, without mounting it. Blocks and inodes are allocated in ascending order
-//! without gaps, so the allocation bitmaps can be derived from two counts and written last.
+//! Writes an ext4 file system into a sparse file, without mounting it.
+//!
+//! ```text
+//! data blocks   files at places that the caller chose, with free gaps │ all other blocks, in the order written │ free
+//! ```
+//!
+//! The first part is addressed through the [aligned space](aligned). The second holds directories, long symbolic links,
+//! attribute blocks and extent trees. Most of these contain inode or block numbers, which differ between images, so they are
+//! kept apart from file contents. It also holds the files that were given no place. Inodes are numbered without gaps.
 //!
 //! There is no journal: a guest's disk does not outlive the guest.
 
+mod aligned;
 mod attributes;
+mod crc;
 mod directory;
 mod extents;
 mod layout;
@@ -11,17 +20,23 @@ mod superblock;
 
 use std::fs::File;
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
 use thiserror::Error;
 
+use aligned::AlignedSpace;
 use attributes::Stored;
 pub(super) use attributes::is_supported as is_supported_attribute;
 pub(super) use directory::blocks as directory_blocks;
 use extents::Extent;
+use layout::BLOCKS_PER_GROUP;
 pub(super) use layout::Layout;
+use superblock::Group;
 
 pub(super) const BLOCK: usize = 4096;
+/// Number of blocks in an extent of the store, its unit of sharing. The extents of ext4 are unrelated.
+pub(super) const ALIGNMENT: u64 = types::EXTENT_SIZE / BLOCK as u64;
 const INODE: usize = 256;
 /// The root directory's inode, and the first non-reserved inode.
 pub(super) const ROOT: u32 = 2;
@@ -124,19 +139,26 @@ impl Kind {
 pub(super) struct Writer {
     file: File,
     layout: Layout,
+    aligned: AlignedSpace,
+    /// The block at which [`Self::append`] continues.
+    next: u64,
     /// Allocated blocks that are not written yet, and the block number at which they start.
     pending: Vec<u8>,
     pending_at: u64,
-    /// Number of directories in each group.
-    directories: Vec<u32>,
+    groups: Vec<Group>,
 }
 
 impl Writer {
-    /// Starts a file system in an empty file.
-    pub(super) fn begin(file: File, layout: Layout) -> io::Result<Self> {
-        file.set_len(layout.blocks * BLOCK as u64)?;
-        let directories = vec![0; layout.groups()];
-        Ok(Self { file, pending: Vec::with_capacity(BUFFER_BYTES), pending_at: layout.data_from(0), layout, directories })
+    /// Starts a file system, replacing the content of `file`. The first `reserved` positions of the aligned space are kept for
+    /// files that have a place.
+    pub(super) fn begin(file: File, layout: Layout, reserved: u64) -> io::Result<Self> {
+        assert!(reserved <= layout.aligned_blocks(), "the reserved blocks do not fit on the disk");
+        file.set_len(0)?;
+        file.set_len(layout.bytes())?;
+        let aligned = AlignedSpace::of(&layout);
+        let next = reserved.checked_sub(1).map_or(0, |last| aligned.block(last) + 1);
+        let groups = vec![Group::default(); layout.groups()];
+        Ok(Self { file, layout, aligned, next, pending: Vec::with_capacity(BUFFER_BYTES), pending_at: 0, groups })
     }
 
     /// Writes a directory with the given entries.
@@ -146,18 +168,18 @@ impl Writer {
         parent: u32,
         names: impl Iterator<Item = (&'n [u8], u32, Kind)>,
     ) -> Result<(), Ext4Error> {
-        let mut content = self.file();
+        let mut content = self.file(0..0);
         let size = directory::write(&mut content, inode.number, parent, names)?;
         content.end(inode, Kind::Directory, size)?;
         let group = (inode.number - 1) / self.layout.inodes_per_group;
-        self.directories[group as usize] += 1;
+        self.groups[group as usize].directories += 1;
         Ok(())
     }
 
     /// Writes a symbolic link.
     pub(super) fn link(&mut self, inode: &Inode<'_>, target: &[u8]) -> Result<(), Ext4Error> {
         if target.len() >= SHORT_LINK {
-            let mut content = self.file();
+            let mut content = self.file(0..0);
             content.write_at(0, target)?;
             return content.end(inode, Kind::Link, target.len() as u64);
         }
@@ -178,40 +200,43 @@ impl Writer {
         self.write_inode(inode, kind, 0, &i_block, 0, 0)
     }
 
-    /// Starts a file. Its content is written before its inode.
-    pub(super) fn file(&mut self) -> Content<'_> {
-        Content { to: self, extents: Vec::new(), block: Box::new([0; BLOCK]), number: 0, blocks: 0 }
+    /// Starts a file. Its content is written before its inode. It takes the reserved positions of `place` in order, and then
+    /// the next free blocks.
+    pub(super) fn file(&mut self, place: Range<u64>) -> Content<'_> {
+        Content { to: self, place, extents: Vec::new(), block: Box::new([0; BLOCK]), number: 0, blocks: 0 }
     }
 
     /// Writes the superblock, group descriptors and bitmaps. `last` is the highest inode in use.
     pub(super) fn end(mut self, last: u32) -> Result<(), Ext4Error> {
         self.flush()?;
-        let used = superblock::Used { blocks: self.pending_at, inodes: last, directories: &self.directories };
-        superblock::write(&self.file, &self.layout, &used)?;
+        superblock::write(&self.file, &self.layout, &self.groups, last)?;
         Ok(())
     }
 
     /// Writes to the next free block and returns its number.
     fn append(&mut self, block: &[u8; BLOCK]) -> Result<u64, Ext4Error> {
-        let next = self.pending_at + (self.pending.len() / BLOCK) as u64;
-        let at = self.layout.data_from(next);
+        let at = self.layout.data_from(self.next);
         if at >= self.layout.blocks {
             return Err(Ext4Error::Full);
         }
-        if at != next {
+        self.next = at + 1;
+        self.write_block(at, block)
+    }
+
+    /// Writes to the free block `at` and returns that number.
+    fn write_block(&mut self, at: u64, block: &[u8; BLOCK]) -> Result<u64, Ext4Error> {
+        let group = usize::try_from(at / BLOCKS_PER_GROUP).expect("the group count fits in usize");
+        self.groups[group].allocate(at % BLOCKS_PER_GROUP);
+        if at != self.pending_at + (self.pending.len() / BLOCK) as u64 || self.pending.len() >= BUFFER_BYTES {
             self.flush()?;
             self.pending_at = at;
         }
         self.pending.extend_from_slice(block);
-        if self.pending.len() >= BUFFER_BYTES {
-            self.flush()?;
-        }
         Ok(at)
     }
 
     fn flush(&mut self) -> io::Result<()> {
         self.file.write_all_at(&self.pending, self.pending_at * BLOCK as u64)?;
-        self.pending_at += (self.pending.len() / BLOCK) as u64;
         self.pending.clear();
         Ok(())
     }
@@ -267,6 +292,8 @@ impl Writer {
 /// The content of a file that is being written. Unwritten ranges and all-zero blocks become holes.
 pub(super) struct Content<'a> {
     to: &'a mut Writer,
+    /// The file's unused positions in the aligned space.
+    place: Range<u64>,
     extents: Vec<Extent>,
     /// The block that is being filled, and its number in the file.
     block: Box<[u8; BLOCK]>,
@@ -301,7 +328,10 @@ impl Content<'_> {
 
     fn flush(&mut self) -> Result<(), Ext4Error> {
         if *self.block != [0; BLOCK] {
-            let at = self.to.append(&self.block)?;
+            let at = match self.place.next() {
+                Some(position) => self.to.write_block(self.to.aligned.block(position), &self.block)?,
+                None => self.to.append(&self.block)?,
+            };
             extents::add(&mut self.extents, self.number, at);
             self.blocks += 1;
             self.block.fill(0);

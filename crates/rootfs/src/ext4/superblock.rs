@@ -1,4 +1,7 @@
 //! Writes the superblock, the group descriptors, and the block and inode bitmaps.
+//!
+//! Empty groups are marked as uninitialized (`uninit_bg`). They have no bitmaps on disk, so neither the image nor the guest's
+//! page cache grows with the unused part of a disk.
 
 use std::fs::File;
 use std::io;
@@ -6,6 +9,7 @@ use std::os::unix::fs::FileExt;
 
 use uuid::Uuid;
 
+use super::crc::crc16;
 use super::layout::{BLOCKS_PER_GROUP, DESCRIPTOR, Layout, has_superblock};
 use super::{BLOCK, FIRST_INODE, INODE};
 
@@ -14,40 +18,75 @@ const MAGIC: u16 = 0xEF53;
 const COMPATIBLE: u32 = 0x8 | 0x20;
 /// Features `filetype`, `extent` and `flex_bg`.
 const INCOMPATIBLE: u32 = 0x2 | 0x40 | 0x200;
-/// Features `sparse_super`, `large_file`, `huge_file`, `dir_nlink` and `extra_isize`.
-const READ_ONLY_COMPATIBLE: u32 = 0x1 | 0x2 | 0x8 | 0x20 | 0x40;
+/// Features `sparse_super`, `large_file`, `huge_file`, `uninit_bg`, `dir_nlink` and `extra_isize`.
+const READ_ONLY_COMPATIBLE: u32 = 0x1 | 0x2 | 0x8 | 0x10 | 0x20 | 0x40;
 /// Default mount options `user_xattr` and `acl`.
 const MOUNT_OPTIONS: u32 = 0x4 | 0x8;
+/// Group flags `EXT4_BG_INODE_UNINIT`, `EXT4_BG_BLOCK_UNINIT` and `EXT4_BG_INODE_ZEROED`.
+const NO_INODE_BITMAP: u64 = 0x1;
+const NO_BLOCK_BITMAP: u64 = 0x2;
+const TABLE_IS_ZEROED: u64 = 0x4;
 
-/// The blocks and inodes that files use. Both are allocated in order without gaps, so counts are enough to build the bitmaps.
-pub(super) struct Used<'a> {
-    pub(super) blocks: u64,
-    pub(super) inodes: u32,
-    /// Number of directories in each group.
-    pub(super) directories: &'a [u32],
+/// The directories and data blocks of a block group.
+#[derive(Clone, Default)]
+pub(super) struct Group {
+    pub(super) directories: u32,
+    data_blocks: u64,
+    /// One bit for each allocated data block. Empty until the first allocation.
+    bitmap: Vec<u8>,
 }
 
-pub(super) fn write(to: &File, layout: &Layout, used: &Used<'_>) -> io::Result<()> {
-    let per_group = u64::from(layout.inodes_per_group);
-    let mut descriptors = Vec::with_capacity(layout.groups() * DESCRIPTOR);
+impl Group {
+    /// Marks a free block, counted from the start of the group, as allocated.
+    pub(super) fn allocate(&mut self, block: u64) {
+        self.bitmap.resize(BLOCK, 0);
+        let byte = &mut self.bitmap[usize::try_from(block / 8).expect("less than the block size")];
+        let bit = 1 << (block % 8);
+        assert_eq!(*byte & bit, 0, "a block is allocated twice");
+        *byte |= bit;
+        self.data_blocks += 1;
+    }
+}
+
+/// Writes the metadata of all groups. Inodes 1 to `inodes` are in use.
+pub(super) fn write(to: &File, layout: &Layout, groups: &[Group], inodes: u32) -> io::Result<()> {
+    let (uuid, per_group) = (Uuid::now_v7(), u64::from(layout.inodes_per_group));
+    let mut descriptors = Vec::with_capacity(groups.len() * DESCRIPTOR);
     let mut free_blocks = 0;
-    for (group, directories) in (0..).zip(used.directories) {
+    for (group, used) in (0_u64..).zip(groups) {
         let first = group * BLOCKS_PER_GROUP;
         let blocks = (layout.blocks - first).min(BLOCKS_PER_GROUP);
-        let blocks_used = used.blocks.saturating_sub(first).max(layout.metadata_in(group)).min(blocks);
-        free_blocks += blocks - blocks_used;
-        let inodes_used = u64::from(used.inodes).saturating_sub(group * per_group).min(per_group);
-        to.write_all_at(&bitmap(blocks_used, blocks), layout.block_bitmap_of(group) * BLOCK as u64)?;
-        to.write_all_at(&bitmap(inodes_used, per_group), layout.inode_bitmap_of(group) * BLOCK as u64)?;
+        let metadata = layout.metadata_in(group).min(blocks);
+        let free = blocks - metadata - used.data_blocks;
+        free_blocks += free;
+        let inodes_used = u64::from(inodes).saturating_sub(group * per_group).min(per_group);
+        let mut flags = TABLE_IS_ZEROED;
+        // e2fsck requires a block bitmap in the last group.
+        if used.data_blocks > 0 || inodes_used > 0 || first + blocks == layout.blocks {
+            let mut bits = bitmap(metadata, blocks);
+            bits.iter_mut().zip(&used.bitmap).for_each(|(byte, data)| *byte |= data);
+            to.write_all_at(&bits, layout.block_bitmap_of(group) * BLOCK as u64)?;
+        } else {
+            flags |= NO_BLOCK_BITMAP;
+        }
+        if inodes_used > 0 {
+            to.write_all_at(&bitmap(inodes_used, per_group), layout.inode_bitmap_of(group) * BLOCK as u64)?;
+        } else {
+            flags |= NO_INODE_BITMAP;
+        }
+        let start = descriptors.len();
         for block in [layout.block_bitmap_of(group), layout.inode_bitmap_of(group), layout.table_of(group)] {
             descriptors.extend_from_slice(&block.to_le_bytes()[..4]);
         }
-        for count in [blocks - blocks_used, per_group - inodes_used, u64::from(*directories)] {
-            descriptors.extend_from_slice(&count.to_le_bytes()[..2]);
+        // The zeros are fields of features that are off. The last field counts the unused inodes at the end of the table.
+        let free_inodes = per_group - inodes_used;
+        for field in [free, free_inodes, u64::from(used.directories), flags, 0, 0, 0, 0, free_inodes] {
+            descriptors.extend_from_slice(&field.to_le_bytes()[..2]);
         }
-        descriptors.resize(descriptors.len().next_multiple_of(DESCRIPTOR), 0);
+        let checksum = crc16(&[&uuid.as_bytes()[..], &group.to_le_bytes()[..4], &descriptors[start..]].concat());
+        descriptors.extend_from_slice(&checksum.to_le_bytes());
     }
-    let mut raw = superblock(layout, free_blocks, used.inodes);
+    let mut raw = superblock(layout, uuid, free_blocks, inodes);
     for group in (0..layout.groups() as u64).filter(|group| has_superblock(*group)) {
         let start = group * BLOCKS_PER_GROUP * BLOCK as u64;
         // Each superblock copy records its group number. The copy in group 0 leaves room for a boot sector.
@@ -64,7 +103,7 @@ fn bitmap(used: u64, all: u64) -> Vec<u8> {
     (0..BLOCK as u64).map(byte).collect()
 }
 
-fn superblock(layout: &Layout, free_blocks: u64, used_inodes: u32) -> [u8; 1024] {
+fn superblock(layout: &Layout, uuid: Uuid, free_blocks: u64, used_inodes: u32) -> [u8; 1024] {
     let mut raw = [0; 1024];
     let mut long = |at: usize, value: u64| raw[at..at + 4].copy_from_slice(&value.to_le_bytes()[..4]);
     long(0, layout.inodes());
@@ -97,7 +136,7 @@ fn superblock(layout: &Layout, free_blocks: u64, used_inodes: u32) -> [u8; 1024]
     // Number of bytes that each inode uses beyond the original 128-byte structure.
     short(348, 32);
     short(350, 32);
-    raw[104..120].copy_from_slice(Uuid::now_v7().as_bytes());
+    raw[104..120].copy_from_slice(uuid.as_bytes());
     raw[120..127].copy_from_slice(b"farfork");
     raw[236..252].copy_from_slice(Uuid::now_v7().as_bytes());
     // Use half-MD4 as the directory hash algorithm, and 16 block groups per flex group.

@@ -7,6 +7,7 @@ mod layers;
 mod mirrors;
 mod redirects;
 mod registry;
+mod sharing;
 mod sizes;
 
 use std::fs::{self, File};
@@ -128,7 +129,8 @@ fn warnings() -> String {
 fn check(image: &Path) {
     let checked = Command::new("e2fsck").args(["-f", "-n"]).arg(image).output().unwrap();
     let message = String::from_utf8_lossy(&checked.stdout);
-    assert!(checked.status.success(), "{message}{}", String::from_utf8_lossy(&checked.stderr));
+    // With -n, e2fsck exits with 0 after some problems, such as a wrong checksum or count. It still asks whether to fix them.
+    assert!(checked.status.success() && !message.contains("? no"), "{message}{}", String::from_utf8_lossy(&checked.stderr));
 }
 
 fn debugfs(image: &Rootfs, request: &str) -> String {

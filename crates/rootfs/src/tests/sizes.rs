@@ -1,13 +1,16 @@
 //! Disk sizes and capacity.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::process::Command;
+
+use types::DiskSize;
 
 use super::super::error::RootfsError;
 use super::super::ext4::Layout;
 use super::super::prepare;
 use super::super::scratch::Scratch;
-use super::{Tar, archive, check, debugfs, made};
+use super::{Tar, archive, check, debugfs, made, read};
 
 #[test]
 fn very_many_small_files_have_an_inode_each() {
@@ -35,7 +38,19 @@ fn disk_has_the_requested_size_or_the_error_suggests_one() {
         assert!(prepare(&path, Some(enough)).is_ok(), "{error}");
     }
     assert!(prepare(&path, Some(0)).is_err());
-    assert!(matches!(prepare(&path, Some(64 << 30)), Err(RootfsError::TooLarge { .. })));
+    assert!(matches!(prepare(&path, Some(DiskSize::MAX + DiskSize::STEP)), Err(RootfsError::TooLarge { .. })));
+}
+
+#[test]
+fn largest_disk_is_valid_and_sparse() {
+    let work = tempfile::tempdir().unwrap();
+    let path = archive(work.path(), Tar::of(&[("etc/a", "1")]).end());
+    let image = prepare(&path, Some(DiskSize::MAX)).unwrap_or_else(|error| panic!("{error}"));
+    let file = image.path.metadata().unwrap();
+    assert_eq!(file.len(), DiskSize::MAX);
+    assert!(file.blocks() * 512 < 2 << 20, "{} bytes are allocated", file.blocks() * 512);
+    check(&image.path);
+    assert_eq!(read(&image, "/etc/a").as_deref(), Some("1"));
 }
 
 #[test]
@@ -74,7 +89,7 @@ fn file_that_spans_groups_leaves_their_metadata_intact() {
 
 #[test]
 fn small_files_of_package_managers_do_not_use_up_the_inodes() {
-    for mib in [64_u64, 510, 512, 1024, 2048, 32_768] {
+    for mib in [64_u64, 510, 512, 1024, 2048, 32_768, 262_144] {
         let layout = Layout::of_size(mib << 20, 10_000);
         assert!(layout.inodes() >= (mib << 20) / 8192, "{mib} MiB: {layout:?}");
     }
@@ -84,9 +99,9 @@ fn small_files_of_package_managers_do_not_use_up_the_inodes() {
 fn layouts_fit_their_content() {
     for blocks in [0, 1, 100, 32_767, 32_768, 200_000, 10_000_000] {
         for inodes in [1, 1000, 40_000, 3_000_000] {
-            let layout = Layout::of_content(blocks, inodes);
+            let layout = Layout::of_content(blocks, blocks / 2, inodes);
             assert!(layout.inodes() > inodes + 10, "{blocks} {inodes}: {layout:?}");
-            assert!(blocks <= layout.data_blocks(), "{blocks} {inodes}: {layout:?}");
+            assert!(blocks + blocks / 2 <= layout.aligned_blocks(), "{blocks} {inodes}: {layout:?}");
             assert_eq!(layout.bytes() % (2 << 20), 0);
         }
     }
