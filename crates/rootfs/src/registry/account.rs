@@ -1,6 +1,5 @@
 //! Authentication with one host: its credentials and the responses to its challenges. Sends no requests itself.
 
-use std::cell::RefCell;
 use std::path::PathBuf;
 
 use base64::Engine;
@@ -8,6 +7,7 @@ use base64::engine::general_purpose::STANDARD;
 use http_auth::ChallengeRef;
 use hyper::Uri;
 use hyper::header::{self, HeaderMap, HeaderValue};
+use parking_lot::Mutex;
 use serde::Deserialize;
 
 use super::super::message::warn;
@@ -23,7 +23,7 @@ pub(super) struct Account {
     /// The credential helper's error, if it failed.
     helper_failure: Option<String>,
     /// The `Authorization` header, sent only to this host.
-    pub(super) authorization: RefCell<Option<HeaderValue>>,
+    pub(super) authorization: Mutex<Option<HeaderValue>>,
 }
 
 /// The response to an authentication challenge.
@@ -58,7 +58,17 @@ impl Account {
             }
             found => (found?, None),
         };
-        Ok(Self { target, found, helper_failure, authorization: RefCell::new(None) })
+        Ok(Self { target, found, helper_failure, authorization: Mutex::new(None) })
+    }
+
+    /// Creates an account with these credentials, or an anonymous one.
+    pub(super) fn given(credentials: Option<Credentials>, target: Reference) -> Self {
+        let found = credentials.map(|credentials| Found { credentials, file: None });
+        Self { target, found, helper_failure: None, authorization: Mutex::new(None) }
+    }
+
+    pub(super) fn into_credentials(self) -> Option<Credentials> {
+        self.found.map(|found| found.credentials)
     }
 
     /// Returns the login command to suggest if there are no credentials.
@@ -70,20 +80,22 @@ impl Account {
     pub(super) fn denied(&self, image: &Reference) -> RegistryError {
         let (host, image, login) = (self.target.registry().to_owned(), image.to_string(), self.target.login());
         match (&self.found, &self.helper_failure) {
-            (Some(found), _) => RegistryError::Denied { host, image, file: found.file.clone(), login },
+            (Some(Found { file: Some(file), .. }), _) => RegistryError::Denied { host, image, file: file.clone(), login },
+            (Some(_), _) => RegistryError::DeniedGiven { host, image, login },
             (None, Some(why)) => RegistryError::HelperFailed { host, image, why: why.clone() },
             (None, None) => RegistryError::Anonymous { host, image, login },
         }
     }
 
-    /// Chooses the response to the challenges in the headers of a 401.
-    pub(super) fn login(&self, headers: &HeaderMap, image: &Reference) -> Result<Login, RegistryError> {
+    /// Chooses the response to the challenges in the headers of a 401. `is_write` tells whether the request changes the
+    /// repository.
+    pub(super) fn login(&self, headers: &HeaderMap, image: &Reference, is_write: bool) -> Result<Login, RegistryError> {
         let texts = headers.get_all(header::WWW_AUTHENTICATE).iter().filter_map(|text| text.to_str().ok());
         let challenges: Vec<ChallengeRef<'_>> =
             texts.flat_map(|text| http_auth::parse_challenges(text).unwrap_or_default()).collect();
         let of = |scheme: &str| challenges.iter().find(|challenge| challenge.scheme.eq_ignore_ascii_case(scheme));
         if let Some(bearer) = of("Bearer") {
-            return self.token_request(bearer);
+            return self.token_request(bearer, is_write);
         }
         if of("Basic").is_none() {
             return Err(self.malformed("HTTP 401 without a Basic or Bearer challenge"));
@@ -101,14 +113,15 @@ impl Account {
         value.map(secret).map_err(|_| self.malformed("the token contains invalid characters"))
     }
 
-    fn token_request(&self, bearer: &ChallengeRef<'_>) -> Result<Login, RegistryError> {
+    fn token_request(&self, bearer: &ChallengeRef<'_>, is_write: bool) -> Result<Login, RegistryError> {
         let parameter = |name: &str| {
             let found = bearer.params.iter().find(|(key, _)| key.eq_ignore_ascii_case(name));
             found.map(|(_, value)| value.to_unescaped())
         };
         let no_realm = || self.malformed("the Bearer challenge has no valid realm");
         let realm: Uri = parameter("realm").and_then(|realm| realm.parse().ok()).ok_or_else(no_realm)?;
-        let scope = parameter("scope").unwrap_or_else(|| format!("repository:{}:pull", self.target.repository()));
+        let actions = if is_write { "pull,push" } else { "pull" };
+        let scope = parameter("scope").unwrap_or_else(|| format!("repository:{}:{actions}", self.target.repository()));
         let mut fields = vec![("scope", scope)];
         fields.extend(parameter("service").map(|service| ("service", service)));
         if let Some(Found { credentials: Credentials::Identity(token), .. }) = &self.found {

@@ -33,21 +33,34 @@ const TOKEN_USER: &str = "<token>";
 const PADDING: GeneralPurposeConfig = GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent);
 const BASE64: GeneralPurpose = GeneralPurpose::new(&STANDARD, PADDING);
 
-#[derive(Debug)]
-pub(super) enum Credentials {
+/// Credentials for a registry.
+#[derive(Clone, Debug)]
+pub enum Credentials {
+    /// A user name and password.
     Password {
+        /// The user name.
         user: String,
+        /// The password or access token.
         password: Secret,
     },
     /// An identity token, which the registry's token service exchanges for access tokens.
     Identity(Secret),
 }
 
+/// Where a client takes its credentials from.
+#[derive(Clone, Debug)]
+pub enum CredentialSource {
+    /// Files of container tools, which need not exist. The first match wins.
+    Files(Vec<PathBuf>),
+    /// Credentials for the registry itself, if any. Hosts that it redirects to never receive them.
+    Given(Option<Credentials>),
+}
+
 #[derive(Debug)]
 pub(super) struct Found {
     pub(super) credentials: Credentials,
-    /// The file that holds the credentials or names their helper.
-    pub(super) file: PathBuf,
+    /// The file that holds the credentials or names their helper. `None` for given credentials.
+    pub(super) file: Option<PathBuf>,
 }
 
 /// A credentials file, as written by `docker login`, `podman login` and others.
@@ -109,7 +122,7 @@ pub(super) fn find(files: &[PathBuf], image: &Reference) -> Result<Option<Found>
             if let Some(error) = failed {
                 warn(&format!("{error}; using the credentials of {}", file.display()));
             }
-            return Ok(Some(Found { credentials, file: file.clone() }));
+            return Ok(Some(Found { credentials, file: Some(file.clone()) }));
         }
     }
     failed.map_or(Ok(None), Err)

@@ -7,7 +7,7 @@ use std::time::Duration;
 use thiserror::Error;
 use types::ExitCode;
 
-/// An error from pulling an image from a registry.
+/// An error from a transfer to or from a registry.
 #[derive(Debug, Error)]
 #[expect(missing_docs, reason = "the error messages describe the fields")]
 pub enum RegistryError {
@@ -39,6 +39,10 @@ pub enum RegistryError {
     HelperFailed { host: String, image: String, why: String },
     #[error("{host} denied access to {image} with the credentials in {}", file.display())]
     Denied { host: String, image: String, file: PathBuf, login: String },
+    #[error("{host} denied access to {image} with the given credentials")]
+    DeniedGiven { host: String, image: String, login: String },
+    #[error("{host} rejected the upload of {part} with HTTP status {status}")]
+    Rejected { host: String, part: &'static str, status: u16 },
     #[error("rate limit reached on {host} (HTTP 429, too many requests){}", after.map_or_else(String::new, |after| format!("; retry in {} s", after.as_secs())))]
     RateLimited { host: String, after: Option<Duration>, login: Option<String> },
     #[error("{host} responded with HTTP status {status}")]
@@ -81,7 +85,8 @@ impl RegistryError {
     }
 
     /// Returns a one-line suggestion for fixing the error.
-    pub(crate) fn remedy(&self) -> String {
+    #[must_use]
+    pub fn remedy(&self) -> String {
         match self {
             Self::Unreachable { .. } => {
                 "check the registry's name and port, and HTTPS_PROXY if you use a proxy; TLS is required except on loopback addresses"
@@ -97,7 +102,10 @@ impl RegistryError {
             Self::Blocked { .. } => "use another registry, or remove `blocked = true` from that file",
             Self::Unknown { .. } => "check the image name and tag",
             Self::Anonymous { login, .. } => return format!("check the image name, or log in with `{login}`"),
-            Self::Denied { login, .. } => return format!("check the image name, or log in as another user with `{login}`"),
+            Self::Denied { login, .. } | Self::DeniedGiven { login, .. } => {
+                return format!("check the image name, or log in as another user with `{login}`");
+            }
+            Self::Rejected { .. } => "check that the repository is writable, is within its quota, and accepts OCI artifacts",
             Self::RateLimited { login: Some(login), .. } => return format!("wait, or log in with `{login}` for a higher limit"),
             Self::RateLimited { .. } => "wait, and try again",
             Self::Status { .. } if self.is_transient() => "try again later, or tell the registry's administrator",

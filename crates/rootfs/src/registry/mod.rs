@@ -1,5 +1,5 @@
 //! Registry client. An image is presented as a layout whose blobs are downloaded on demand, so only the platform that guests
-//! need is fetched.
+//! need is fetched. A [`Repository`] gives other crates the same access, with uploads and range requests.
 //!
 //! ```text
 //! image ── layout ──▶ pull ──▶ session ──▶ network ──▶ trust
@@ -14,14 +14,18 @@ mod error;
 pub(super) mod fuzzing;
 mod mirrors;
 mod network;
+mod pool;
 mod pull;
 mod reference;
+mod repository;
 mod session;
 mod trust;
 
+pub use credentials::{CredentialSource, Credentials};
 pub use error::RegistryError;
 pub(super) use mirrors::{MirrorFiles, Sources};
 pub(super) use network::Timeouts;
 pub(super) use pull::{Part, Pull, PullConfig};
 pub use reference::Reference;
 pub use reference::ReferenceError;
+pub use repository::Repository;

@@ -19,20 +19,21 @@ use tokio::runtime::{Builder, Runtime};
 
 use super::super::digest::Digest;
 use super::super::packed::Packed;
+use super::credentials::CredentialSource;
 use super::error::RegistryError;
 use super::network::{Network, Timeouts};
 use super::reference::Reference;
 use super::session::{MeteredBody, Session};
 
 /// Maximum manifest size, which is the size that registries are required to accept.
-const MANIFEST_MAX: u64 = 4 << 20;
+pub(super) const MANIFEST_MAX: u64 = 4 << 20;
 /// Maximum number of concurrent downloads.
 const CONCURRENT_DOWNLOADS: usize = 3;
 /// Maximum number of attempts per download. The count resets after every `PROGRESS_BYTES` received.
-const ATTEMPTS_MAX: u32 = 5;
+pub(super) const ATTEMPTS_MAX: u32 = 5;
 const PROGRESS_BYTES: u64 = 1 << 20;
 /// Longest `Retry-After` delay that is honoured. A longer delay fails the pull.
-const RETRY_AFTER_MAX: Duration = Duration::from_secs(10);
+pub(super) const RETRY_AFTER_MAX: Duration = Duration::from_secs(10);
 /// The entry point of an OCI layout.
 const INDEX: &str = "index.json";
 
@@ -99,7 +100,7 @@ impl Pull {
         let network = Network::new(image.registry(), &config.certificates, config.proxies, config.timeouts)?;
         let pull = Self {
             name: PathBuf::from(image.to_string()),
-            session: Session::new(image, network, config.credentials),
+            session: Session::new(image, network, CredentialSource::Files(config.credentials)),
             runtime,
             parts: RefCell::new(Parts { file, end: 0, ranges: BTreeMap::new() }),
             progress: Progress { on_progress, received: Cell::new(0), of: Cell::new(0) },
@@ -282,6 +283,6 @@ impl Progress {
 }
 
 /// Parses the start offset from `Content-Range: bytes START-END/TOTAL`.
-fn range_start(headers: &HeaderMap) -> Option<u64> {
+pub(super) fn range_start(headers: &HeaderMap) -> Option<u64> {
     headers.get(header::CONTENT_RANGE)?.to_str().ok()?.strip_prefix("bytes ")?.split_once('-')?.0.parse().ok()
 }

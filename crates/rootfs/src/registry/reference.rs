@@ -35,6 +35,8 @@ pub struct Reference {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[expect(missing_docs, reason = "the error messages describe the fields")]
 pub enum ReferenceError {
+    #[error("the registry reference does not begin with docker://")]
+    NoScheme,
     #[error("missing image name after docker://")]
     Empty,
     #[error("the image name contains a space, a control character or a non-ASCII character")]
@@ -60,7 +62,8 @@ pub enum ReferenceError {
 
 impl ReferenceError {
     /// Returns a one-line suggestion for fixing the error.
-    pub(crate) fn remedy(&self) -> String {
+    #[must_use]
+    pub fn remedy(&self) -> String {
         match self {
             Self::NoImage { registry } => format!("add an image name, as in docker://{registry}/NAME:TAG"),
             Self::Capitals { name } => format!("write {}", name.to_ascii_lowercase()),
@@ -77,6 +80,33 @@ impl Reference {
     pub fn of(named: &Path) -> Option<Result<Self, ReferenceError>> {
         let text = named.to_string_lossy();
         text.strip_prefix(SCHEME).filter(|_| !named.exists()).map(Self::parse)
+    }
+
+    /// Parses `docker://[HOST[:PORT]/]NAME[:TAG][@DIGEST]`.
+    ///
+    /// # Errors
+    /// [`ReferenceError`] if the text has another form.
+    pub fn from_url(text: &str) -> Result<Self, ReferenceError> {
+        Self::parse(text.strip_prefix(SCHEME).ok_or(ReferenceError::NoScheme)?)
+    }
+
+    /// Parses the output of `Display`, whose first component is always a host.
+    #[must_use]
+    pub fn from_display(text: &str) -> Option<Self> {
+        Self::qualified(text.strip_prefix(SCHEME)?)
+    }
+
+    /// Returns the reference to another tag or digest of the same repository, or `None` if `version` is neither.
+    #[must_use]
+    pub fn with_version(&self, version: &str) -> Option<Self> {
+        let is_digest = Digest::parse(version).is_some();
+        (is_digest || is_tag(version)).then(|| Self { version: version.to_owned(), is_digest, ..self.clone() })
+    }
+
+    /// Returns the tag, or `None` if the reference has a digest.
+    #[must_use]
+    pub fn tag(&self) -> Option<&str> {
+        (!self.is_digest).then_some(&self.version)
     }
 
     /// Parses what follows `docker://`.

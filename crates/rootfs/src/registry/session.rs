@@ -1,21 +1,23 @@
 //! Requests to one registry, following the OCI distribution specification. Redirects are followed. Each host receives only its
 //! own credentials, and only after it has sent a challenge.
 
-use std::cell::{Cell, OnceCell, RefCell};
 use std::error::Error;
-use std::path::PathBuf;
-use std::rc::Rc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
 
 use http_body_util::{BodyExt, Full};
 use hyper::body::{Bytes, Incoming};
 use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode, Uri};
+use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use super::account::{Account, Login};
+use super::credentials::CredentialSource;
 use super::error::RegistryError;
-use super::network::{Network, Origin};
+use super::network::{Network, Origin, Sender};
+use super::pool::Pool;
 use super::reference::Reference;
 
 const REDIRECTS_MAX: usize = 5;
@@ -30,13 +32,14 @@ const MANIFESTS: &str = "application/vnd.oci.image.index.v1+json, application/vn
 pub(super) struct Session {
     pub(super) image: Reference,
     network: Network,
-    /// Files that may hold credentials.
-    files: Vec<PathBuf>,
+    credentials: CredentialSource,
+    /// Connections that are kept for further requests. With `None`, each request opens its own.
+    pool: Option<Pool>,
     /// The scheme, host and port of the registry itself, as opposed to a redirect target.
-    origin: OnceCell<Origin>,
+    origin: OnceLock<Origin>,
     /// The hosts that have asked for authentication.
-    accounts: RefCell<Vec<(Origin, Rc<Account>)>>,
-    has_responded: Cell<bool>,
+    accounts: Mutex<Vec<(Origin, Arc<Account>)>>,
+    has_responded: AtomicBool,
 }
 
 /// A response body with a byte counter, used to detect a download that has become too slow.
@@ -54,18 +57,31 @@ impl MeteredBody {
 
 /// A request without its `Authorization` header, which depends on the origin.
 #[derive(Clone)]
-struct Outgoing {
-    url: Uri,
+pub(super) struct Outgoing {
+    method: Method,
+    pub(super) url: Uri,
     origin: Origin,
-    headers: HeaderMap,
-    /// The form body of a POST request, which contains a secret. With `None`, the request is a GET.
-    form: Option<String>,
+    pub(super) headers: HeaderMap,
+    pub(super) body: Bytes,
+    /// Whether the body contains a secret, which must not follow a redirect to another host.
+    has_secret: bool,
+}
+
+impl Outgoing {
+    fn new(method: Method, url: Uri, origin: Origin) -> Self {
+        Self { method, url, origin, headers: HeaderMap::new(), body: Bytes::new(), has_secret: false }
+    }
 }
 
 impl Session {
-    pub(super) fn new(image: Reference, network: Network, files: Vec<PathBuf>) -> Self {
+    pub(super) fn new(image: Reference, network: Network, credentials: CredentialSource) -> Self {
         let (origin, accounts, has_responded) = Default::default();
-        Self { image, network, files, origin, accounts, has_responded }
+        Self { image, network, credentials, pool: None, origin, accounts, has_responded }
+    }
+
+    /// Makes the session reuse its connections, which pays for many small requests.
+    pub(super) fn with_pool(self) -> Self {
+        Self { pool: Some(Pool::default()), ..self }
     }
 
     pub(super) fn host(&self) -> &str {
@@ -78,11 +94,20 @@ impl Session {
 
     /// Whether the registry has responded at least once. If so, a later failure is probably temporary.
     pub(super) fn has_responded(&self) -> bool {
-        self.has_responded.get()
+        self.has_responded.load(Ordering::Relaxed)
     }
 
     /// Sends a GET for the image's `kind/name`, starting at byte `from`. Any unsuccessful response becomes an error.
     pub(super) async fn get(&self, kind: &str, name: &str, from: u64) -> Result<Response<Incoming>, RegistryError> {
+        let mut request = self.prepare(Method::GET, kind, name).await?;
+        if from > 0 {
+            request.headers.insert(header::RANGE, HeaderValue::try_from(format!("bytes={from}-")).expect("the range is ASCII"));
+        }
+        Ok(self.request(request).await?.1)
+    }
+
+    /// Builds a request for the repository's `kind/name`.
+    pub(super) async fn prepare(&self, method: Method, kind: &str, name: &str) -> Result<Outgoing, RegistryError> {
         let origin = match self.origin.get() {
             Some(origin) => origin,
             None => {
@@ -94,24 +119,40 @@ impl Session {
         let url =
             format!("{scheme}://{}{}/v2/{}/{kind}/{name}", self.image.host(), self.image.base_path(), self.image.repository());
         let url: Uri = url.parse().map_err(|_| self.invalid_response("the registry's address does not form a valid URL"))?;
-        let mut headers = HeaderMap::new();
+        let mut request = Outgoing::new(method, url, origin.clone());
         // Accept any type for blobs: some registries reject a request whose `Accept` types do not match the blob.
-        headers.insert(header::ACCEPT, HeaderValue::from_static(if kind == "manifests" { MANIFESTS } else { "*/*" }));
-        if from > 0 {
-            headers.insert(header::RANGE, HeaderValue::try_from(format!("bytes={from}-")).expect("the range is ASCII"));
-        }
-        let request = Outgoing { url, origin: origin.clone(), headers, form: None };
-        // A token can expire during a pull, so each request may log in once per host.
+        request.headers.insert(header::ACCEPT, HeaderValue::from_static(if kind == "manifests" { MANIFESTS } else { "*/*" }));
+        Ok(request)
+    }
+
+    /// Builds a request for the `Location` in the response to `from`.
+    pub(super) fn referral(&self, method: Method, from: &Outgoing, response: &HeaderMap) -> Result<Outgoing, RegistryError> {
+        let to = response.get(header::LOCATION).and_then(|to| to.to_str().ok());
+        let url = to
+            .and_then(|to| resolve(&from.url, to))
+            .ok_or_else(|| self.invalid_response("redirect without a valid Location header"))?;
+        let origin = self.allowed_origin(&from.origin, &url)?;
+        Ok(Outgoing::new(method, url, origin))
+    }
+
+    /// Sends a request, following redirects and logging in as necessary. Returns the last request and its response. Any
+    /// unsuccessful response becomes an error.
+    pub(super) async fn request(&self, request: Outgoing) -> Result<(Outgoing, Response<Incoming>), RegistryError> {
+        // A token can expire during a transfer, so each request may log in once per host.
         let mut logged_in: Vec<Origin> = Vec::new();
         loop {
             let (last, response) = self.follow(request.clone(), |to| self.authorization(to)).await?;
             let is_final = logged_in.contains(&last.origin) || logged_in.len() > REDIRECTS_MAX;
             if response.status() != StatusCode::UNAUTHORIZED || is_final {
-                return self.check_status(response, &last.origin, self.account(&last.origin).as_deref());
+                let is_stored = !last.method.is_safe() && response.status().is_success();
+                let account = self.account(&last.origin);
+                let response =
+                    if is_stored { response } else { self.check_status(response, &last.origin, account.as_deref())? };
+                return Ok((last, response));
             }
             let account = self.open_account(&last)?;
-            let authorization = self.log_in(&account, response.headers(), &last.origin).await?;
-            account.authorization.replace(Some(authorization));
+            let authorization = self.log_in(&account, response.headers(), &last).await?;
+            *account.authorization.lock() = Some(authorization);
             logged_in.push(last.origin);
         }
     }
@@ -151,12 +192,8 @@ impl Session {
             if !response.status().is_redirection() {
                 return Ok((request, response));
             }
-            let to = response.headers().get(header::LOCATION).and_then(|to| to.to_str().ok());
-            let url = to
-                .and_then(|to| resolve(&request.url, to))
-                .ok_or_else(|| self.invalid_response("redirect without a valid Location header"))?;
-            let origin = self.allowed_origin(&request.origin, &url)?;
-            if request.form.is_some() && origin != request.origin {
+            let Outgoing { url, origin, .. } = self.referral(request.method.clone(), &request, response.headers())?;
+            if request.has_secret && origin != request.origin {
                 return Err(self.invalid_response(
                     "the token service redirects to another host, which must not receive the identity token",
                 ));
@@ -176,12 +213,27 @@ impl Session {
 
     async fn send(&self, outgoing: &Outgoing, authorization: Option<HeaderValue>) -> Result<Response<Incoming>, RegistryError> {
         let host = self.name_of(&outgoing.origin);
-        let mut sender = self.network.connect(&outgoing.origin, &host).await?;
+        if let Some(sender) = self.pool.as_ref().and_then(|pool| pool.take(&outgoing.origin)) {
+            match self.send_on(sender, &host, outgoing, authorization.clone()).await {
+                // The server may have closed the idle connection.
+                Err(RegistryError::Interrupted { .. }) => {}
+                other => return other,
+            }
+        }
+        let sender = self.network.connect(&outgoing.origin, &host).await?;
+        self.send_on(sender, &host, outgoing, authorization).await
+    }
+
+    async fn send_on(
+        &self,
+        mut sender: Sender,
+        host: &str,
+        outgoing: &Outgoing,
+        authorization: Option<HeaderValue>,
+    ) -> Result<Response<Incoming>, RegistryError> {
         let path = outgoing.url.path_and_query().map_or("/", |path| path.as_str());
-        let method = if outgoing.form.is_some() { Method::POST } else { Method::GET };
-        let body = Full::new(Bytes::from(outgoing.form.clone().unwrap_or_default()));
-        let mut request =
-            Request::builder().method(method).uri(path).body(body).map_err(|_| self.invalid_response("invalid URL"))?;
+        let request = Request::builder().method(outgoing.method.clone()).uri(path).body(Full::new(outgoing.body.clone()));
+        let mut request = request.map_err(|_| self.invalid_response("invalid URL"))?;
         *request.headers_mut() = outgoing.headers.clone();
         let authority = outgoing.url.authority().map(|authority| authority.as_str()).unwrap_or_default();
         // Strip user information before an @.
@@ -189,11 +241,22 @@ impl Session {
         let authority = HeaderValue::try_from(authority).map_err(|_| self.invalid_response("invalid URL"))?;
         request.headers_mut().insert(header::HOST, authority);
         request.headers_mut().insert(header::USER_AGENT, HeaderValue::from_static(USER_AGENT));
+        if !outgoing.method.is_safe() {
+            request.headers_mut().insert(header::CONTENT_LENGTH, HeaderValue::from(outgoing.body.len()));
+        }
         if let Some(authorization) = authorization {
             request.headers_mut().insert(header::AUTHORIZATION, authorization);
         }
-        let response = self.with_timeout(&host, sender.send_request(request)).await?.map_err(|error| broken(&host, &error))?;
-        self.has_responded.set(true);
+        // The response follows the body, so an upload gets one more read timeout for each MiB.
+        let periods = u32::try_from(1 + (outgoing.body.len() >> 20)).unwrap_or(u32::MAX);
+        let limit = self.network.timeouts.read.saturating_mul(periods);
+        let response = timeout(limit, sender.send_request(request)).await;
+        let response = response.map_err(|_| RegistryError::Timeout { host: host.to_owned(), timeout: limit })?;
+        let response = response.map_err(|error| broken(host, &error))?;
+        self.has_responded.store(true, Ordering::Relaxed);
+        if let Some(pool) = &self.pool {
+            pool.put(&outgoing.origin, sender);
+        }
         Ok(response)
     }
 
@@ -235,16 +298,16 @@ impl Session {
         if self.is_registry(origin) { self.host().to_owned() } else { origin.to_string() }
     }
 
-    fn account(&self, origin: &Origin) -> Option<Rc<Account>> {
-        self.accounts.borrow().iter().find(|(of, _)| of == origin).map(|(_, account)| Rc::clone(account))
+    fn account(&self, origin: &Origin) -> Option<Arc<Account>> {
+        self.accounts.lock().iter().find(|(of, _)| of == origin).map(|(_, account)| Arc::clone(account))
     }
 
     fn authorization(&self, origin: &Origin) -> Option<HeaderValue> {
-        self.account(origin).and_then(|account| account.authorization.borrow().clone())
+        self.account(origin).and_then(|account| account.authorization.lock().clone())
     }
 
     /// Returns the account for the host that responded to this request with 401, loading it on first use.
-    fn open_account(&self, request: &Outgoing) -> Result<Rc<Account>, RegistryError> {
+    fn open_account(&self, request: &Outgoing) -> Result<Arc<Account>, RegistryError> {
         let origin = &request.origin;
         if let Some(account) = self.account(origin) {
             return Ok(account);
@@ -256,23 +319,27 @@ impl Session {
             repository_in(request.url.path()).and_then(at).or_else(|| at(self.image.repository()))
         };
         let place = place.ok_or_else(|| RegistryError::Status { host: origin.to_string(), status: 401 })?;
-        let account = Rc::new(Account::load(&self.files, place)?);
-        self.accounts.borrow_mut().push((origin.clone(), Rc::clone(&account)));
-        Ok(account)
+        let account = Arc::new(match &self.credentials {
+            CredentialSource::Files(files) => Account::load(files, place)?,
+            CredentialSource::Given(given) => Account::given(given.clone().filter(|_| self.is_registry(origin)), place),
+        });
+        self.accounts.lock().push((origin.clone(), Arc::clone(&account)));
+        // If another request has added an account meanwhile, the first one counts.
+        Ok(self.account(origin).unwrap_or(account))
     }
 
-    /// Responds to the authentication challenges of the host at `from`. Returns the `Authorization` header.
-    async fn log_in(&self, account: &Account, challenges: &HeaderMap, from: &Origin) -> Result<HeaderValue, RegistryError> {
-        let (url, authorization, form) = match account.login(challenges, &self.image)? {
+    /// Responds to the authentication challenges in the response to `from`. Returns the `Authorization` header.
+    async fn log_in(&self, account: &Account, challenges: &HeaderMap, from: &Outgoing) -> Result<HeaderValue, RegistryError> {
+        let (url, authorization, form) = match account.login(challenges, &self.image, !from.method.is_safe())? {
             Login::Basic(authorization) => return Ok(authorization),
             Login::Token { url, authorization, form } => (url, authorization, form),
         };
-        let service = self.allowed_origin(from, &url)?;
-        let mut headers = HeaderMap::new();
-        if form.is_some() {
-            headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/x-www-form-urlencoded"));
+        let service = self.allowed_origin(&from.origin, &url)?;
+        let mut request = Outgoing::new(Method::GET, url, service.clone());
+        if let Some(form) = form {
+            request.headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/x-www-form-urlencoded"));
+            (request.method, request.body, request.has_secret) = (Method::POST, form.into(), true);
         }
-        let request = Outgoing { url, origin: service.clone(), headers, form };
         let (last, response) = self.follow(request, |to| authorization.clone().filter(|_| *to == service)).await?;
         match response.status() {
             StatusCode::BAD_REQUEST => return Err(account.denied(&self.image)),

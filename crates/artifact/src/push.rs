@@ -1,0 +1,246 @@
+//! Pushes an image as an artifact.
+//!
+//! 1. Blobs that the packs of related tags already contain are listed in the new index at their old positions.
+//! 2. The other blobs are grouped into new packs. The grouping depends only on the blobs, so a repeated push finds the packs
+//!    that an interrupted one has uploaded.
+//! 3. The manifest comes last, so a tag never points at a partial artifact.
+
+use std::cmp::Reverse;
+use std::collections::HashSet;
+
+use rootfs::{CredentialSource, RegistryError, RegistryReference as Reference, Repository};
+use store::{Place, StoredImage, Wanted, record};
+use types::{Digest, Head};
+
+use crate::error::ArtifactError;
+use crate::index::{Entry, Index};
+use crate::manifest::{CONFIG, Layer, MEDIA_TYPE, Manifest};
+use crate::signature::{SIGNATURES_MAX, Signature};
+use crate::{parallel, remote};
+
+/// A pack ends after a blob whose digest starts with a zero byte, within these limits. It has about 20 MiB before compression.
+const PACK_BLOBS_MIN: usize = 128;
+const PACK_BLOBS_MAX: usize = 512;
+/// A pack of another tag is reused only if the image needs at least 1/`REUSED_SHARE` of it.
+const REUSED_SHARE: u64 = 4;
+/// Maximum number of tags whose manifests are read to find related images.
+const TAGS_MAX: usize = 32;
+/// Maximum number of those tags whose indexes are read.
+const BASES_MAX: usize = 8;
+/// Maximum number of concurrent uploads, each of which keeps a pack in memory.
+const UPLOADS_MAX: usize = 3;
+const LOOKUPS_MAX: usize = 8;
+
+/// Settings of a push.
+#[derive(Clone, Debug)]
+pub struct PushOptions {
+    /// Credentials for the registry.
+    pub credentials: CredentialSource,
+    /// Signatures of the image.
+    pub signatures: Vec<Signature>,
+    /// The tags whose packs the artifact may share.
+    pub reuse: Reuse,
+}
+
+/// The tags whose packs a new artifact may share. A shared pack also contains blobs of the other tag's image.
+#[derive(Clone, Debug)]
+pub enum Reuse {
+    /// Tags that seem to be related to the image.
+    Related,
+    /// These tags of the destination's repository, which must be templates. If there are none, the artifact stands alone.
+    Only(Vec<Reference>),
+}
+
+/// The result of a push.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Pushed {
+    /// The artifact, named by the digest of its manifest.
+    pub reference: Reference,
+    /// Size of the image's records in bytes, which a pull into an empty store downloads.
+    pub total_bytes: u64,
+    /// Size of the blobs that were uploaded, in bytes.
+    pub uploaded_bytes: u64,
+}
+
+/// The packs of a new artifact, and the entries of its index.
+#[derive(Default)]
+struct Contents {
+    packs: Vec<Layer>,
+    entries: Vec<Entry>,
+}
+
+impl Contents {
+    fn add(&mut self, pack: Layer, entries: Vec<Entry>) {
+        let number = u32::try_from(self.packs.len()).expect("an image has fewer than 2^32 blobs");
+        self.packs.push(pack);
+        self.entries.extend(entries.into_iter().map(|entry| Entry { pack: number, ..entry }));
+    }
+}
+
+/// Pushes an image to a tag, which is replaced if it exists. Blocks until the registry has the whole artifact.
+///
+/// # Errors
+/// If a signature is not the image's, the image cannot be read, or the registry fails. A repeated push continues the upload.
+pub fn push(image: &StoredImage, to: &Reference, options: PushOptions) -> Result<Pushed, ArtifactError> {
+    let PushOptions { credentials, signatures, reuse } = options;
+    if to.tag().is_none() {
+        return Err(ArtifactError::NoTag { reference: to.to_string() });
+    }
+    if signatures.len() > SIGNATURES_MAX {
+        return Err(ArtifactError::TooManySignatures { count: signatures.len(), max: SIGNATURES_MAX });
+    }
+    if signatures.iter().any(|signature| signature.signer_of(image.digest()).is_none()) {
+        return Err(ArtifactError::WrongSignature { image: image.digest() });
+    }
+    let repository = Repository::new(to.clone(), credentials)?;
+    let mut uploaded_bytes = upload(&repository, CONFIG.to_vec())?.1;
+
+    let mut blobs = image.blobs()?;
+    let mut pending: HashSet<Digest> = blobs.iter().map(|blob| blob.digest).collect();
+    let mut contents = Contents::default();
+    match reuse {
+        Reuse::Only(tags) => {
+            for tag in &tags {
+                reuse_packs(&repository, &remote::read_manifest(&repository, tag)?.0, &mut pending, &mut contents)?;
+            }
+        }
+        Reuse::Related => {
+            for base in related(&repository, image) {
+                if let Err(error) = reuse_packs(&repository, &base, &mut pending, &mut contents) {
+                    tracing::warn!(%error, "cannot reuse the packs of another tag");
+                }
+            }
+        }
+    }
+    blobs.retain(|blob| pending.contains(&blob.digest));
+
+    let mut built = Vec::new();
+    let build = |group: &Vec<Wanted>| -> Result<_, ArtifactError> {
+        let (pack, entries) = build_pack(image, group)?;
+        Ok((upload(&repository, pack)?, entries))
+    };
+    parallel::each(&group(image.head(), blobs), UPLOADS_MAX, build, |at, pack| built.push((at, pack)))?;
+    built.sort_by_key(|(at, _)| *at);
+    for (_, ((pack, sent_bytes), entries)) in built {
+        uploaded_bytes += sent_bytes;
+        contents.add(pack, entries);
+    }
+
+    let (index, sent_bytes) = upload(&repository, Index::encode(&contents.entries))?;
+    let manifest = Manifest { image: image.digest(), signatures, index, packs: contents.packs }.encode();
+    let reference = remote::pinned(to, &manifest);
+    repository.put_manifest(MEDIA_TYPE, manifest)?;
+    let total_bytes = contents.entries.iter().map(|entry| u64::from(entry.len)).sum();
+    Ok(Pushed { reference, total_bytes, uploaded_bytes: uploaded_bytes + sent_bytes })
+}
+
+/// Uploads a blob unless the repository has it. Also returns the number of bytes sent.
+fn upload(repository: &Repository, content: Vec<u8>) -> Result<(Layer, u64), ArtifactError> {
+    let layer = Layer::of(&content);
+    if repository.has_blob(&layer.to_string())? {
+        return Ok((layer, 0));
+    }
+    repository.put_blob(&layer.to_string(), content)?;
+    Ok((layer, layer.size_bytes.into()))
+}
+
+/// Finds the templates in the repository that probably share most with the image: the image itself, its ancestors, then the
+/// tags whose names are most like the destination's. Failures only cost sharing.
+fn related(repository: &Repository, image: &StoredImage) -> Vec<Manifest> {
+    let own = repository.reference();
+    let name = own.tag().unwrap_or_default();
+    let mut tags = repository.tags().unwrap_or_default();
+    tags.retain(|tag| tag != own);
+    let common_prefix = |tag: &str| tag.bytes().zip(name.bytes()).take_while(|(one, other)| one == other).count();
+    tags.sort_by_cached_key(|tag| Reverse(tag.tag().map(|tag| (common_prefix(tag), tag.to_owned()))));
+    let mut manifests = Vec::new();
+    for tag in [own].into_iter().chain(&tags).take(TAGS_MAX) {
+        match remote::read_manifest(repository, tag) {
+            Ok((manifest, _)) => manifests.push(manifest),
+            Err(ArtifactError::Registry(error)) if !matches!(error, RegistryError::Unknown { .. }) => break,
+            Err(_) => {}
+        }
+    }
+    let lineage: Vec<Digest> = [image.digest()].into_iter().chain(image.head().parents.iter().copied()).collect();
+    manifests.sort_by_key(|manifest| lineage.iter().position(|digest| *digest == manifest.image).unwrap_or(usize::MAX));
+    manifests.truncate(BASES_MAX);
+    manifests
+}
+
+/// Adds those packs of `base` to `contents` that hold enough of the `pending` blobs, and that the repository still has.
+fn reuse_packs(
+    repository: &Repository,
+    base: &Manifest,
+    pending: &mut HashSet<Digest>,
+    contents: &mut Contents,
+) -> Result<(), ArtifactError> {
+    if pending.is_empty() {
+        return Ok(());
+    }
+    let index = remote::read_index(repository, base)?;
+    let mut useful: Vec<(Layer, Vec<Entry>)> = Vec::new();
+    for entries in index.entries().chunk_by(|one, next| one.pack == next.pack) {
+        let pack = base.packs[entries[0].pack as usize];
+        let needed: Vec<Entry> = entries.iter().filter(|entry| pending.contains(&entry.digest)).copied().collect();
+        if needed.iter().map(|entry| u64::from(entry.len)).sum::<u64>() * REUSED_SHARE >= u64::from(pack.size_bytes) {
+            useful.push((pack, needed));
+        }
+    }
+    let mut are_present = vec![false; useful.len()];
+    let look_up = |(pack, _): &(Layer, Vec<Entry>)| repository.has_blob(&pack.to_string());
+    parallel::each(&useful, LOOKUPS_MAX, look_up, |at, is_present| are_present[at] = is_present)?;
+    for ((pack, entries), _) in useful.into_iter().zip(are_present).filter(|(_, is_present)| *is_present) {
+        for entry in &entries {
+            pending.remove(&entry.digest);
+        }
+        contents.add(pack, entries);
+    }
+    Ok(())
+}
+
+/// Groups blobs into packs. The manifest and the recorded working set get their own, since a first fork reads them together.
+fn group(head: &Head, blobs: Vec<Wanted>) -> Vec<Vec<Wanted>> {
+    let mut classes: [Vec<Wanted>; 3] = Default::default();
+    for blob in blobs {
+        let Place::Extent { region, extent } = blob.place else {
+            classes[0].push(blob);
+            continue;
+        };
+        let mut runs = head.working_set.iter().filter(|run| run.region == region);
+        let is_early = runs.any(|run| (run.start.0..run.start.0 + run.count).contains(&extent.0));
+        classes[if is_early { 1 } else { 2 }].push(blob);
+    }
+    let mut packs = Vec::new();
+    for class in classes {
+        let mut pack = Vec::new();
+        for blob in class {
+            pack.push(blob);
+            if pack.len() == PACK_BLOBS_MAX || (pack.len() >= PACK_BLOBS_MIN && blob.digest.as_bytes()[0] == 0) {
+                packs.push(std::mem::take(&mut pack));
+            }
+        }
+        packs.extend((!pack.is_empty()).then_some(pack));
+    }
+    packs
+}
+
+/// Encodes a pack. The entries have no pack number yet.
+fn build_pack(image: &StoredImage, blobs: &[Wanted]) -> Result<(Vec<u8>, Vec<Entry>), ArtifactError> {
+    let extents = blobs.iter().filter_map(|blob| match blob.place {
+        Place::Extent { region, extent } => Some((usize::from(region), extent)),
+        Place::Head | Place::HashPage { .. } => None,
+    });
+    // Extents that only an origin has are fetched together. If there is no space to cache them, they are read one by one.
+    match image.prefetch(extents) {
+        Err(error) if !error.is_full() => return Err(error.into()),
+        _ => {}
+    }
+    let (mut pack, mut entries) = (Vec::new(), Vec::new());
+    let small = |len: usize| u32::try_from(len).expect("a pack has at most 512 records");
+    for blob in blobs {
+        let record = record::encode(blob.digest, &image.hold().read(image.digest(), *blob)?);
+        entries.push(Entry { digest: blob.digest, pack: 0, offset: small(pack.len()), len: small(record.len()) });
+        pack.extend_from_slice(&record);
+    }
+    Ok((pack, entries))
+}

@@ -1,0 +1,230 @@
+//! Pushing templates to container registries, and pulling them. Transfers take no slot of the node's queues, since they wait
+//! for the network.
+
+use std::sync::{Arc, OnceLock};
+
+use ::store::{Store, StoreError};
+use api::wire::{ErrorAnswer, PullRequest, Pulling, PushAnswer, PushRequest, RegistryCredentials, TemplateContent};
+use api::{Caller, ErrorCode, segment};
+use artifact::{ArtifactError, CredentialSource, Credentials, PublicKey, Pulls, PushOptions, Reference, Reuse, Signature};
+use hyper::Method;
+use node::engine::{EngineError, ErrorKind};
+use node::{NodeError, Service};
+use serde::de::DeserializeOwned;
+use thiserror::Error;
+use tokio::sync::Semaphore;
+use types::{EXTENT_SIZE, FullName};
+
+use super::{OperationError, Operations};
+use crate::error::ClusterError;
+use crate::member::Membership;
+
+/// Maximum number of concurrent pushes, each of which keeps a few packs in memory. Further ones wait.
+const PUSHES_MAX: usize = 4;
+
+/// A node's transfers to and from registries.
+pub(super) struct Transfers {
+    /// Set at startup, if the engine has a store.
+    pulls: OnceLock<(Arc<Store>, Arc<Pulls>)>,
+    pushes: Arc<Semaphore>,
+}
+
+impl Default for Transfers {
+    fn default() -> Self {
+        Self { pulls: OnceLock::new(), pushes: Arc::new(Semaphore::new(PUSHES_MAX)) }
+    }
+}
+
+/// Failure of a push or pull.
+#[derive(Clone, Debug, Error)]
+#[error("{message}")]
+pub struct TransferError {
+    /// The error code.
+    pub code: ErrorCode,
+    /// One-line description of the cause.
+    pub message: String,
+    /// One-line hint on how to fix the error.
+    pub remedy: String,
+}
+
+impl From<ArtifactError> for OperationError {
+    fn from(error: ArtifactError) -> Self {
+        use ArtifactError as E;
+        let (message, remedy) = (error.to_string(), error.remedy());
+        let code = match error {
+            E::Store(error) => return NodeError::from(error).into(),
+            E::Reference(_) | E::NoTag { .. } | E::WrongSignature { .. } | E::TooManySignatures { .. } => ErrorCode::BadRequest,
+            E::Registry(_) => ErrorCode::Registry,
+            E::NotATemplate { .. } | E::Corrupt { .. } => ErrorCode::BadImage,
+            E::Unsigned { .. } | E::Untrusted { .. } => ErrorCode::NotSigned,
+            E::Removed => ErrorCode::UnknownTemplate,
+        };
+        TransferError { code, message, remedy }.into()
+    }
+}
+
+impl Operations {
+    /// Enables pushes and pulls, and resumes the incomplete pulls with the registry credentials of the node's user. If `keys` is
+    /// not empty, a pull needs a signature from one of them. Call this once, before any template is forked.
+    pub fn start_transfers(&self, keys: Vec<PublicKey>) {
+        if let Some(store) = self.host().service().images().store() {
+            let pulls = || (Arc::clone(&store), Pulls::start(&store, keys, &CredentialSource::of_user()));
+            self.shared.transfers.pulls.get_or_init(pulls);
+        }
+    }
+
+    /// Pushes a template. If this node lacks it and the request was not forwarded, a node that has it does the push.
+    ///
+    /// # Errors
+    /// [`OperationError`] if the request is invalid, the template is not found or cannot be read, or the registry fails.
+    pub async fn push_template(
+        &self,
+        caller: &Caller,
+        name: &FullName,
+        request: PushRequest,
+        is_forwarded: bool,
+    ) -> Result<PushAnswer, OperationError> {
+        let to = Reference::from_url(&request.to).map_err(ArtifactError::from)?;
+        let signatures: Result<Vec<Signature>, _> = request.signatures.iter().map(|text| text.parse::<Signature>()).collect();
+        let signatures = signatures.map_err(|error| OperationError::Invalid(error.to_string()))?;
+        let reuse = match &request.bases {
+            Some(tags) => {
+                let bases: Option<Vec<Reference>> = tags.iter().map(|tag| to.with_version(tag)).collect();
+                Reuse::Only(bases.ok_or_else(|| OperationError::Invalid("a base must be a tag or a digest".to_owned()))?)
+            }
+            None => Reuse::Related,
+        };
+        let (store, _) = self.store_and_pulls()?;
+        if store.entry(name).is_none() {
+            return self.ask_template_holder(caller, name, Some(&request), is_forwarded).await;
+        }
+        let options = PushOptions { credentials: credentials(request.credentials), signatures, reuse };
+        let turn = Arc::clone(&self.shared.transfers.pushes).acquire_owned().await;
+        let named = name.clone();
+        let pushed = blocking(move || {
+            let _turn = turn;
+            artifact::push(&*store.open_image(&named)?, &to, options)
+        });
+        let artifact::Pushed { reference, total_bytes, uploaded_bytes } = pushed.await?;
+        tracing::info!(%name, %reference, total_bytes, uploaded_bytes, "pushed a template");
+        Ok(PushAnswer { name: name.to_string(), reference: reference.to_string(), total_bytes, uploaded_bytes })
+    }
+
+    /// Pulls a template to this node, and publishes its name. If the name already refers to the same image, the pull continues,
+    /// repairs or restores it.
+    ///
+    /// # Errors
+    /// [`OperationError`] if another image has the name, the artifact is not accepted, or the registry fails. If only waiting
+    /// fails, the template exists and its download is retried.
+    pub async fn pull_template(&self, name: &FullName, request: PullRequest) -> Result<TemplateContent, OperationError> {
+        let from = Reference::from_url(&request.from).map_err(ArtifactError::from)?;
+        let (store, pulls) = self.store_and_pulls()?;
+        let (beginner, tenant, source) = (Arc::clone(&pulls), name.tenant.clone(), credentials(request.credentials));
+        let pulled = blocking(move || beginner.begin(&tenant, &from, source)).await?;
+        let digest = pulled.digest();
+
+        let (saver, named) = (Arc::clone(&pulls), name.clone());
+        let save = move |service: &Service| -> Result<(), NodeError> {
+            let is_new = saver.save(&pulled, &named)?;
+            let registered = service.images().template_held(&named);
+            if registered.is_err() && is_new {
+                store.remove(&named)?;
+            }
+            registered.map(drop)
+        };
+        let published = match self.member() {
+            Ok(member) => Membership::template(&*member.read().await?, name),
+            Err(_) => None,
+        };
+        match published {
+            Some(other) if other != digest => return Err(ClusterError::NameTaken(name.clone()).into()),
+            Some(_) => self.host().run_mutating(save).await?,
+            None => self.make_template(name, save).await?,
+        }
+
+        if request.wait {
+            let tenant = name.tenant.clone();
+            blocking(move || pulls.complete(&tenant, digest)).await?;
+        }
+        self.local_content(name).await
+    }
+
+    /// Returns the digest of a template and the state of its pull. If this node lacks the template and the request was not
+    /// forwarded, asks a node that has it.
+    ///
+    /// # Errors
+    /// [`OperationError`] if the template is not found, or its manifest cannot be read.
+    pub async fn template_content(
+        &self,
+        caller: &Caller,
+        name: &FullName,
+        is_forwarded: bool,
+    ) -> Result<TemplateContent, OperationError> {
+        if self.store_and_pulls()?.0.entry(name).is_none() {
+            return self.ask_template_holder(caller, name, None, is_forwarded).await;
+        }
+        self.local_content(name).await
+    }
+
+    async fn local_content(&self, name: &FullName) -> Result<TemplateContent, OperationError> {
+        let ((store, pulls), name) = (self.store_and_pulls()?, name.clone());
+        let reading = self.host().run_read_only(move |_| {
+            let image = store.open_image(&name).map_err(|error| match error {
+                StoreError::UnknownName(name) => NodeError::UnknownTemplate { name: name.to_string() },
+                other => other.into(),
+            })?;
+            let pulling = match store.entry(&name).and_then(|entry| entry.origin) {
+                Some(from) => {
+                    let missing_bytes = image.missing()?.len() as u64 * EXTENT_SIZE;
+                    Some(Pulling { from, missing_bytes, error: pulls.error(&name.tenant, image.digest()) })
+                }
+                None => None,
+            };
+            Ok(TemplateContent { name: name.to_string(), digest: image.digest().to_string(), pulling })
+        });
+        Ok(reading.await?)
+    }
+
+    /// Sends `push`, or else a request for the template's content, to another node that has the template.
+    async fn ask_template_holder<T: DeserializeOwned>(
+        &self,
+        caller: &Caller,
+        name: &FullName,
+        push: Option<&PushRequest>,
+        is_forwarded: bool,
+    ) -> Result<T, OperationError> {
+        let found = if is_forwarded { None } else { self.find_remote_template(name).await };
+        let (node, _) = found.ok_or_else(|| NodeError::UnknownTemplate { name: name.to_string() })?;
+        let (method, route) = if push.is_some() { (Method::POST, "push") } else { (Method::GET, "content") };
+        let path = format!("/v1/templates/{}/{route}", segment(&name.to_string()));
+        let answer = self.member()?.request_json::<T>(node, Some(caller), method, &path, push).await?;
+        answer.map_err(|(status, bytes)| match serde_json::from_slice::<ErrorAnswer>(&bytes) {
+            Ok(response) => OperationError::Elsewhere(Box::new(response.error.of(format!("node {node}")))),
+            Err(_) => ClusterError::NodeUnreachable { node, detail: format!("unexpected HTTP status {status}") }.into(),
+        })
+    }
+
+    fn store_and_pulls(&self) -> Result<(Arc<Store>, Arc<Pulls>), NodeError> {
+        self.shared.transfers.pulls.get().cloned().ok_or_else(|| {
+            NodeError::Engine(EngineError {
+                kind: ErrorKind::Host,
+                message: "this node has no image store, so it cannot push or pull templates".to_owned(),
+                remedy: "use a node that runs real machines".to_owned(),
+            })
+        })
+    }
+}
+
+fn credentials(given: Option<RegistryCredentials>) -> CredentialSource {
+    CredentialSource::Given(given.map(|RegistryCredentials { user, secret }| match user {
+        Some(user) => Credentials::Password { user, password: secret },
+        None => Credentials::Identity(secret),
+    }))
+}
+
+async fn blocking<T: Send + 'static>(
+    transfer: impl FnOnce() -> Result<T, ArtifactError> + Send + 'static,
+) -> Result<T, OperationError> {
+    let span = tracing::Span::current();
+    Ok(tokio::task::spawn_blocking(move || span.in_scope(transfer)).await.map_err(|_| NodeError::Panicked)??)
+}
