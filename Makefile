@@ -2,6 +2,8 @@
 NEXTEST_VERSION := 0.9.143
 DENY_VERSION := 0.20.2
 SCHEMATHESIS_VERSION := 4.32.5
+# 4.18 accepts no writes for 15 s after it has started.
+SEAWEEDFS_VERSION := 4.09
 ANSIBLE_VERSION := 2.19.15
 ANSIBLE_LINT_VERSION := 26.11.0
 MDBOOK_VERSION := 0.5.4
@@ -62,8 +64,9 @@ docs: setup-docs ## build the manual as a searchable website in target/docs
 setup-build: ## install build dependencies (a C compiler, libclang)
 	@./deploy/setup.sh build
 
-setup: ## install build and test dependencies: a C compiler, libclang, cargo-nextest, schemathesis, rpm
-	@NEXTEST_VERSION=$(NEXTEST_VERSION) SCHEMATHESIS_VERSION=$(SCHEMATHESIS_VERSION) ./deploy/setup.sh build test package
+setup: ## install build and test dependencies: a C compiler, libclang, cargo-nextest, schemathesis, rpm, docker-registry, SeaweedFS
+	@NEXTEST_VERSION=$(NEXTEST_VERSION) SCHEMATHESIS_VERSION=$(SCHEMATHESIS_VERSION) SEAWEEDFS_VERSION=$(SEAWEEDFS_VERSION) \
+		./deploy/setup.sh build test package
 
 setup-deploy: ## install deployment test dependencies into the cache: Ansible and two Debian root file systems
 	@ANSIBLE_VERSION=$(ANSIBLE_VERSION) ANSIBLE_LINT_VERSION=$(ANSIBLE_LINT_VERSION) ./deploy/setup.sh deploy
@@ -111,6 +114,7 @@ bench: setup-build ## measure every row of docs/performance.md, local, remote, c
 		--features "$(BENCH_FEATURES)" --target-dir target/for-bench
 	./deploy/guest/build.sh
 	$(BENCH) first-output --json target/bench/first-output.json $(BENCH_ARGS)
+	$(BENCH) store --json target/bench/store.json $(BENCH_ARGS)
 	$(BENCH) floor --json target/bench/floor.json
 	$(BENCH) local --json target/bench/local.json $(BENCH_ARGS)
 	$(BENCH) workers --json target/bench/workers.json $(BENCH_ARGS) $(BENCH_PEERS)
@@ -130,7 +134,7 @@ chaos: setup-build guest ## start a test cluster, inject rounds of faults, and c
 soak: setup setup-deploy setup-sdks guest sandboxes ## run all tests, including the long ones, with full iteration counts for each seed; resumable; writes target/soak/soak.json (SEEDS=1 SOAK_ARGS="--only TEXT")
 	@./deploy/setup.sh newest-sdks
 	./deploy/guest/build.sh python-tests test-debian
-	cargo xtask soak --seeds $(SEEDS) $(SOAK_ARGS)
+	released=$$(./cluster/tests/released.sh) && FARFORK_TEST_RELEASED=$$released cargo xtask soak --seeds $(SEEDS) $(SOAK_ARGS)
 	cargo xtask host
 
 verify: setup-build ## check format, lints, import rules, where unsafe is used, file lengths, links, licences; changes nothing

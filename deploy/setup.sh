@@ -86,19 +86,46 @@ need_host() { # need_host SUITE
     mv "$made.new" "$made"
 }
 
+# Installs a package of conda-forge into a directory. Fails if no conda client is installed.
+conda_install() { # conda_install DIRECTORY PACKAGE
+    for conda in micromamba mamba conda; do
+        command -v "$conda" >/dev/null 2>&1 || continue
+        echo "setup: installing $2 into $1"
+        rm -rf "$1"
+        "$conda" create --quiet --yes --prefix "$1" --override-channels --channel conda-forge "$2" >/dev/null && return 0
+    done
+    return 1
+}
+
 # Debian has no Terraform; conda-forge has.
 need_terraform() {
     made=$cache/terraform-cli
     if command -v terraform >/dev/null 2>&1 || [ -x "$made/bin/terraform" ]; then
         return 0
     fi
-    for conda in micromamba mamba conda; do
-        command -v "$conda" >/dev/null 2>&1 || continue
-        echo "setup: installing terraform into $made"
-        rm -rf "$made"
-        "$conda" create --quiet --yes --prefix "$made" --override-channels --channel conda-forge 'terraform>=1.9' >/dev/null && return 0
-    done
-    echo "setup: install Terraform, or micromamba to get it with: tests of its modules will be SKIPPED" >&2
+    conda_install "$made" 'terraform>=1.9' ||
+        echo "setup: install Terraform, or micromamba to get it with: tests of its modules will be SKIPPED" >&2
+}
+
+# The S3 server of the tests. Debian has none.
+need_seaweedfs() {
+    made=$cache/seaweedfs
+    if "$made/bin/weed" version 2>/dev/null | grep -qw -- "$SEAWEEDFS_VERSION"; then
+        return 0
+    fi
+    conda_install "$made" "seaweedfs=$SEAWEEDFS_VERSION" || command -v weed >/dev/null 2>&1 ||
+        echo "setup: install SeaweedFS, or micromamba to get it with: tests of buckets will be SKIPPED" >&2
+}
+
+need_registry() {
+    if command -v docker-registry >/dev/null 2>&1; then
+        return 0
+    fi
+    install_packages docker-registry docker-registry
+    # The package starts a registry on all interfaces. The tests run their own, on loopback.
+    if [ -d /run/systemd/system ]; then
+        $sudo systemctl disable --now docker-registry
+    fi
 }
 
 if ! command -v cargo >/dev/null 2>&1; then
@@ -129,6 +156,8 @@ for what in "$@"; do
         # For the manual's examples.
         need_package curl curl
         need_package jq jq
+        need_registry
+        need_seaweedfs
         need_python schemathesis "the test of the API by its description" "schemathesis==$SCHEMATHESIS_VERSION"
         ;;
     python)

@@ -56,6 +56,7 @@ resource "aws_instance" "host" {
   ami                         = var.ami == null ? data.aws_ami.debian[0].id : var.ami
   instance_type               = each.value.type
   key_name                    = var.key_name
+  iam_instance_profile        = var.instance_profile
   subnet_id                   = coalesce(each.value.subnet_id, var.subnet_id)
   associate_public_ip_address = var.public
   vpc_security_group_ids      = [aws_security_group.nodes.id]
@@ -104,6 +105,8 @@ module "cluster" {
       labels       = host.labels
     }
   }
+  store_bucket     = var.store_bucket
+  store_limit      = var.store_limit
   wait             = var.wait
   private_key_file = var.private_key_file
 }

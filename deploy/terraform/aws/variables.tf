@@ -63,6 +63,24 @@ variable "disk_gib" {
   default     = 100
 }
 
+variable "store_bucket" {
+  description = "An existing bucket that keeps the cluster's templates and paused machines, for example \"s3://images/farfork\". null: none."
+  type        = string
+  default     = null
+}
+
+variable "store_limit" {
+  description = "Maximum size of each node's image store, for example \"80GiB\". null: only the disk limits it."
+  type        = string
+  default     = null
+}
+
+variable "instance_profile" {
+  description = "Name of an existing IAM instance profile for the hosts, whose role may use store_bucket. null: none."
+  type        = string
+  default     = null
+}
+
 variable "ami" {
   description = "A custom AMI: x86-64 with Linux 6.7 or newer. null: the newest Debian 13."
   type        = string

@@ -13,6 +13,8 @@ locals {
           host.votes ? { farfork_votes = true } : {},
           host.node_address == null ? {} : { farfork_address = host.node_address },
           length(host.labels) == 0 ? {} : { farfork_labels = host.labels },
+          var.store_limit == null ? {} : { farfork_store_limit = var.store_limit },
+          var.store_bucket == null ? {} : { farfork_store_bucket = var.store_bucket },
         )
       }
     }

@@ -58,6 +58,28 @@ variable "hosts" {
   }
 }
 
+variable "store_bucket" {
+  description = "Bucket that keeps the cluster's templates and paused machines, for example \"s3://images/farfork\". null: none."
+  type        = string
+  default     = null
+
+  validation {
+    condition     = var.store_bucket == null || can(regex("^s3://[A-Za-z0-9._-]{3,63}(/[A-Za-z0-9._-]+)*/?$", var.store_bucket))
+    error_message = "Write the bucket as s3://BUCKET or s3://BUCKET/PREFIX."
+  }
+}
+
+variable "store_limit" {
+  description = "Maximum size of each node's image store, for example \"80GiB\". null: only the disk limits it."
+  type        = string
+  default     = null
+
+  validation {
+    condition     = var.store_limit == null || can(regex("^[1-9][0-9]*[MG]iB$", var.store_limit))
+    error_message = "Write the limit as 500MiB or 80GiB."
+  }
+}
+
 variable "wait" {
   description = "Timeout for each host to accept ssh, for example \"10m\". Terraform then waits for cloud-init to finish. null: do not wait."
   type        = string

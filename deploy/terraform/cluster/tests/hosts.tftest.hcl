@@ -33,6 +33,21 @@ run "inventory" {
   }
 }
 
+run "store" {
+  variables {
+    hosts        = var.three
+    store_bucket = "s3://images/farfork"
+    store_limit  = "80GiB"
+  }
+
+  assert {
+    condition = alltrue([for host in yamldecode(output.inventory).farfork.hosts :
+      host.farfork_store_bucket == "s3://images/farfork" && host.farfork_store_limit == "80GiB"
+    ])
+    error_message = output.inventory
+  }
+}
+
 # Each case differs from a valid input in one way.
 
 run "refuses_an_even_number_of_voters" {
@@ -122,4 +137,13 @@ run "refuses_a_time_without_a_unit" {
     wait  = "10"
   }
   expect_failures = [var.wait]
+}
+
+run "refuses_a_bucket_without_a_scheme" {
+  command = plan
+  variables {
+    hosts        = var.three
+    store_bucket = "images/farfork"
+  }
+  expect_failures = [var.store_bucket]
 }

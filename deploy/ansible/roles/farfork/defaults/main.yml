@@ -8,6 +8,14 @@ farfork_port: 7117
 farfork_https_port:
 # Labels for placement, such as {zone: a}.
 farfork_labels: {}
+# Maximum size of the node's image store, for example 200GiB.
+farfork_store_limit:
+# Bucket that keeps the cluster's templates and paused machines, for example s3://images/farfork. The same for all hosts.
+farfork_store_bucket:
+# The bucket's endpoint, region and credentials, such as {AWS_REGION: eu-central-1}. Keep secret keys in Ansible Vault.
+farfork_store_bucket_env: {}
+# Public keys, one of which must have signed a template that is pulled from a registry. The same for all hosts.
+farfork_template_keys: []
 # Additional flags for `farfork node`, as one string.
 farfork_flags: ""
 

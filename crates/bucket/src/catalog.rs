@@ -1,0 +1,125 @@
+//! The catalog of one tenant: the place of each of its blobs in the bucket. It is built from the index objects.
+
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::ops::Range;
+use std::time::Instant;
+
+use types::Digest;
+
+use crate::BucketError;
+
+/// Maximum number of blobs of a tenant, which limits the catalog's memory. It corresponds to 2 TiB of distinct extents.
+const BLOBS_MAX: usize = 1 << 25;
+
+/// The first half of a digest, which saves memory. A blob is verified against its whole digest when it is read.
+type Key = [u8; 16];
+
+/// The place of a blob: the position of its pack in the catalog, and of its record in the pack.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct Location {
+    pub(crate) pack: u32,
+    pub(crate) record: u32,
+}
+
+#[derive(Debug)]
+pub(crate) struct Pack {
+    pub(crate) id: Digest,
+    /// The offset of each record, followed by the length of the pack.
+    offsets: Vec<u32>,
+    added: Instant,
+    /// Whether the latest listing showed the pack with its index and the right length.
+    is_present: bool,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Catalog {
+    packs: Vec<Pack>,
+    numbers: HashMap<Digest, u32>,
+    first: HashMap<Key, Location>,
+    /// The other places of blobs that were uploaded more than once.
+    further: HashMap<Key, Vec<Location>>,
+    /// Records whose latest read returned invalid data, with the digests of their blobs.
+    pub(crate) suspects: HashMap<Location, Digest>,
+}
+
+impl Pack {
+    /// Returns the number of records.
+    pub(crate) fn records(&self) -> u32 {
+        u32::try_from(self.offsets.len() - 1).expect("an index has at most 65,536 rows")
+    }
+
+    /// Returns the byte range of consecutive records.
+    pub(crate) fn bytes(&self, records: Range<u32>) -> Range<u64> {
+        self.offsets[records.start as usize].into()..self.offsets[records.end as usize].into()
+    }
+}
+
+impl Catalog {
+    /// Adds a pack with a valid index. A pack that is known has been written again, so its records are no longer suspect.
+    pub(crate) fn add(&mut self, id: Digest, rows: &[(Digest, u32)]) -> Result<(), BucketError> {
+        if let Some(number) = self.numbers.get(&id).copied() {
+            let pack = &mut self.packs[number as usize];
+            (pack.added, pack.is_present) = (Instant::now(), true);
+            self.suspects.retain(|location, _| location.pack != number);
+            return Ok(());
+        }
+        if self.packs.iter().map(|pack| pack.offsets.len()).sum::<usize>() + rows.len() > BLOBS_MAX {
+            return Err(BucketError::TooLarge { limit: BLOBS_MAX, what: "blobs of one tenant" });
+        }
+        let pack = u32::try_from(self.packs.len()).expect("at most BLOBS_MAX");
+        let mut offsets = Vec::with_capacity(rows.len() + 1);
+        offsets.push(0);
+        for (record, (digest, len)) in (0..).zip(rows) {
+            offsets.push(offsets[offsets.len() - 1] + len);
+            match self.first.entry(key(*digest)) {
+                Entry::Vacant(slot) => drop(slot.insert(Location { pack, record })),
+                Entry::Occupied(_) => self.further.entry(key(*digest)).or_default().push(Location { pack, record }),
+            }
+        }
+        self.numbers.insert(id, pack);
+        self.packs.push(Pack { id, offsets, added: Instant::now(), is_present: true });
+        Ok(())
+    }
+
+    /// Records which packs exist, given the lengths of those that a listing has found since `began`.
+    pub(crate) fn set_listed(&mut self, listed: &HashMap<Digest, u64>, began: Instant) {
+        for pack in &mut self.packs {
+            let len = listed.get(&pack.id);
+            if len.is_some() || pack.added < began {
+                pack.is_present = len == Some(&pack.bytes(0..pack.records()).end);
+            }
+        }
+    }
+
+    pub(crate) fn has_pack(&self, id: Digest) -> bool {
+        self.numbers.contains_key(&id)
+    }
+
+    pub(crate) fn pack(&self, number: u32) -> &Pack {
+        &self.packs[number as usize]
+    }
+
+    /// Whether the bucket has a copy of a blob that is not known to be lost.
+    pub(crate) fn keeps(&self, digest: Digest) -> bool {
+        self.locations(digest).any(|location| self.is_sound(location))
+    }
+
+    /// Returns the place from which to read a blob. If all are doubtful, each `attempt` gets another one.
+    pub(crate) fn locate(&self, digest: Digest, attempt: usize) -> Option<Location> {
+        let sound = self.locations(digest).find(|location| self.is_sound(*location));
+        sound.or_else(|| self.locations(digest).nth(attempt.checked_rem(self.locations(digest).count())?))
+    }
+
+    fn locations(&self, digest: Digest) -> impl Iterator<Item = Location> {
+        self.first.get(&key(digest)).into_iter().chain(self.further.get(&key(digest)).into_iter().flatten()).copied()
+    }
+
+    fn is_sound(&self, location: Location) -> bool {
+        self.pack(location.pack).is_present && !self.suspects.contains_key(&location)
+    }
+}
+
+fn key(digest: Digest) -> Key {
+    *digest.as_bytes().first_chunk().expect("a digest has 32 bytes")
+}

@@ -1,0 +1,54 @@
+//! Errors of the bucket.
+
+use store::StoreError;
+use thiserror::Error;
+
+/// Failure of an operation on the bucket.
+#[derive(Debug, Error)]
+#[expect(missing_docs, reason = "each error message describes its fields")]
+pub enum BucketError {
+    #[error("invalid bucket URL: {0}")]
+    Url(&'static str),
+    #[error("invalid settings for the bucket: {0}")]
+    Settings(String),
+    #[error("cannot start the threads of the bucket's client: {0}")]
+    Threads(std::io::Error),
+    #[error("the bucket is unavailable: {cause}")]
+    Unavailable { cause: String },
+    #[error("the bucket refused a request: {cause}")]
+    Refused { cause: String },
+    #[error("object {key} is missing in the bucket")]
+    Missing { key: String },
+    #[error("the bucket returned invalid data for {key}: {why}")]
+    Corrupt { key: String, why: String },
+    #[error("the bucket has more than {limit} {what}")]
+    TooLarge { limit: usize, what: &'static str },
+    #[error("another cluster has taken over the bucket's prefix")]
+    Superseded,
+    #[error(transparent)]
+    Store(#[from] StoreError),
+}
+
+impl BucketError {
+    /// Returns a one-line hint on how to fix the error.
+    #[must_use]
+    pub fn remedy(&self) -> &'static str {
+        match self {
+            Self::Url(_) => "use the form s3://BUCKET or s3://BUCKET/PREFIX",
+            Self::Settings(_) => "correct the AWS_* variables in the node's environment",
+            Self::Threads(_) => "check the limits on processes and file descriptors (`farfork doctor`)",
+            Self::Unavailable { .. } => "check that the S3 server is running and reachable from the node, then retry",
+            Self::Refused { .. } => "check that the bucket exists, and the region and credentials in the AWS_* variables",
+            Self::Missing { .. } => "restore the object, and make sure that no lifecycle rule deletes objects under the prefix",
+            Self::Corrupt { .. } => "retry; if the error persists, restore the object from a backup of the bucket",
+            Self::TooLarge { .. } => "spread the images over several tenants or clusters",
+            Self::Superseded => "retire this cluster, or stop the other one and delete the objects under PREFIX/clusters/",
+            Self::Store(error) => error.remedy(),
+        }
+    }
+
+    /// Whether only one object is affected, and the server works otherwise.
+    pub(crate) fn is_of_one_object(&self) -> bool {
+        matches!(self, Self::Missing { .. } | Self::Corrupt { .. })
+    }
+}

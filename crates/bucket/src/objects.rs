@@ -1,0 +1,182 @@
+//! Requests for the objects under a prefix, with retries and deadlines.
+//!
+//! Requests run on threads of their own, so that a page fault never waits for the node's runtime, and callers may block on any
+//! thread.
+
+use std::ops::Range;
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::TryStreamExt;
+use object_store::aws::AmazonS3;
+use object_store::path::Path;
+use object_store::{ObjectStore, ObjectStoreExt};
+use tokio::runtime::Runtime;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::http::{Rejection, causes};
+use crate::{BucketError, Settings};
+
+/// The slowest transfer that does not time out, in bytes per second.
+const RATE_MIN: u64 = 256 << 10;
+/// Time by which each listed object extends the deadline of a listing.
+const TIME_PER_LISTED: Duration = Duration::from_millis(2);
+const LISTED_MAX: usize = 1 << 20;
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(50);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
+/// Number of times that invalid data is requested before it counts as corrupt.
+pub(crate) const READ_ATTEMPTS: usize = 3;
+/// Maximum length of a cause in an error, in characters.
+const CAUSE_LEN_MAX: usize = 200;
+
+/// The objects under a prefix. Keys are relative to it.
+pub(crate) struct Objects {
+    s3: AmazonS3,
+    prefix: Arc<str>,
+    /// `None` only while this value is dropped.
+    runtime: Option<Runtime>,
+}
+
+/// A running request.
+#[must_use]
+pub(crate) struct Pending<T>(mpsc::Receiver<Result<T, BucketError>>);
+
+impl<T> Pending<T> {
+    /// Blocks until the request has succeeded, or its last attempt has failed.
+    pub(crate) fn wait(self) -> Result<T, BucketError> {
+        self.0.recv().unwrap_or_else(|_| Err(BucketError::Unavailable { cause: "the request was aborted".to_owned() }))
+    }
+}
+
+impl Objects {
+    pub(crate) fn new(settings: &Settings) -> Result<Self, BucketError> {
+        let s3 = settings.client()?;
+        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).thread_name("bucket").enable_all().build();
+        Ok(Self { s3, prefix: settings.url.prefix.as_str().into(), runtime: Some(runtime.map_err(BucketError::Threads)?) })
+    }
+
+    /// Reads a whole object, and returns what `verify` makes of it.
+    pub(crate) fn get<T: Send + 'static>(
+        &self,
+        key: &str,
+        timeout: Duration,
+        verify: impl Fn(&[u8]) -> Result<T, String> + Clone + Send + 'static,
+    ) -> Pending<T> {
+        self.start(key, timeout, move |s3, path, deadline| {
+            let verify = verify.clone();
+            async move {
+                let bytes = within(deadline, &path, async { s3.get(&path).await?.bytes().await }).await?;
+                verify(&bytes).map_err(|why| BucketError::Corrupt { key: path.to_string(), why })
+            }
+        })
+    }
+
+    /// Reads a part of an object. The caller verifies it, including its length.
+    pub(crate) fn get_range(&self, key: &str, range: Range<u64>, timeout: Duration) -> Pending<Bytes> {
+        self.start(key, timeout, move |s3, path, deadline| {
+            let range = range.clone();
+            async move { within(deadline + transfer_time(range.end - range.start), &path, s3.get_range(&path, range)).await }
+        })
+    }
+
+    pub(crate) fn put(&self, key: &str, content: Bytes, timeout: Duration) -> Pending<()> {
+        self.start(key, timeout, move |s3, path, deadline| {
+            let (deadline, content) = (deadline + transfer_time(content.len() as u64), content.clone());
+            async move { within(deadline, &path, s3.put(&path, content.into())).await.map(drop) }
+        })
+    }
+
+    /// Deletes an object, if it exists.
+    pub(crate) fn delete(&self, key: &str, timeout: Duration) -> Pending<()> {
+        self.start(key, timeout, |s3, path, deadline| async move {
+            match within(deadline, &path, s3.delete(&path)).await {
+                Err(BucketError::Missing { .. }) => Ok(()),
+                deleted => deleted,
+            }
+        })
+    }
+
+    /// Lists the keys and sizes of all objects below a directory.
+    pub(crate) fn list(&self, directory: &str, timeout: Duration) -> Pending<Vec<(String, u64)>> {
+        let prefix = Arc::clone(&self.prefix);
+        self.start(directory, timeout, move |s3, path, mut deadline| {
+            let prefix = Arc::clone(&prefix);
+            async move {
+                let (mut objects, mut listed) = (s3.list(Some(&path)), Vec::new());
+                for _ in 0..=LISTED_MAX {
+                    let Some(object) = within(deadline, &path, objects.try_next()).await? else { return Ok(listed) };
+                    listed.extend(object.location.as_ref().strip_prefix(&*prefix).map(|key| (key.to_owned(), object.size)));
+                    deadline += TIME_PER_LISTED;
+                }
+                Err(BucketError::TooLarge { limit: LISTED_MAX, what: "objects in one directory" })
+            }
+        })
+    }
+
+    /// Starts a request. `attempt` receives the client, the object's path and its deadline, and is repeated for `timeout`.
+    fn start<T: Send + 'static, F: Future<Output = Result<T, BucketError>> + Send>(
+        &self,
+        key: &str,
+        timeout: Duration,
+        attempt: impl Fn(AmazonS3, Path, Instant) -> F + Send + 'static,
+    ) -> Pending<T> {
+        let (s3, path) = (self.s3.clone(), Path::from(format!("{}{key}", self.prefix)));
+        let (sender, receiver) = mpsc::sync_channel(1);
+        self.runtime.as_ref().expect("not dropped yet").spawn(async move {
+            let (began, mut delay, mut reads) = (Instant::now(), RETRY_DELAY_MIN, 1);
+            let outcome = loop {
+                let attempting = attempt(s3.clone(), path.clone(), Instant::now() + timeout / 2);
+                match attempting.await {
+                    Err(BucketError::Corrupt { .. }) if reads < READ_ATTEMPTS => reads += 1,
+                    Err(BucketError::Unavailable { .. }) if began.elapsed() + delay < timeout => {}
+                    outcome => break outcome,
+                }
+                sleep(delay).await;
+                delay = (delay * 2).min(RETRY_DELAY_MAX);
+            };
+            // The caller may have given up because another request has failed.
+            drop(sender.try_send(outcome));
+        });
+        Pending(receiver)
+    }
+}
+
+impl Drop for Objects {
+    fn drop(&mut self) {
+        // A blocking shutdown is not allowed inside another runtime.
+        if let Some(runtime) = self.runtime.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
+fn transfer_time(bytes: u64) -> Duration {
+    Duration::from_millis(bytes * 1000 / RATE_MIN)
+}
+
+async fn within<T>(
+    deadline: Instant,
+    path: &Path,
+    request: impl Future<Output = object_store::Result<T>>,
+) -> Result<T, BucketError> {
+    match timeout_at(deadline, request).await {
+        Ok(outcome) => outcome.map_err(|error| classify(&error, path)),
+        Err(_) => Err(BucketError::Unavailable { cause: "the request timed out".to_owned() }),
+    }
+}
+
+fn classify(error: &object_store::Error, path: &Path) -> BucketError {
+    let Some(rejection) = causes(error).find_map(|cause| cause.downcast_ref::<Rejection>()) else {
+        // The cause may quote the server's response.
+        let cause = causes(error).last().map(ToString::to_string).unwrap_or_default();
+        return BucketError::Unavailable { cause: cause.chars().filter(|c| !c.is_control()).take(CAUSE_LEN_MAX).collect() };
+    };
+    let (key, cause) = (path.to_string(), rejection.to_string());
+    match (rejection.status.as_u16(), rejection.code.as_deref()) {
+        (404, Some("NoSuchKey")) => BucketError::Missing { key },
+        (416, _) => BucketError::Corrupt { key, why: "the object is truncated".to_owned() },
+        (408 | 409 | 429 | 500.., _) | (_, Some("RequestTimeout")) => BucketError::Unavailable { cause },
+        _ => BucketError::Refused { cause },
+    }
+}
