@@ -58,6 +58,8 @@ Examples:
         name: Name,
     },
     /// Give a saved image an ID, by which it can be forked. Its data is read and verified when machines need it
+    ///
+    /// Prints the ID, the name, and the memory that the image takes now.
     #[command(after_help = "Example:\n  farfork image load python-warm")]
     Load {
         /// Name of the saved image

@@ -96,6 +96,8 @@ fn real_damage_fails_an_export_and_a_scrub() {
 
     let memory = Archive::open(&file).region(0);
     let last = memory.chunks(EXTENT_LEN).rfind(|extent| extent.iter().any(|byte| *byte != 0)).unwrap();
+    // A collection writes the pack's index. Without one, the restarted node would skip the corrupt record without counting it.
+    node.json(&["store", "gc"]);
     let directory = node.crash();
     Stored::of(directory.path()).flip(Digest::of(last));
     let node = Node::start_in(directory, &[]);

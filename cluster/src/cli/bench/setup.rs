@@ -114,7 +114,12 @@ impl Setup {
             if self.here.is_in_cluster { &[ErrorCode::UnknownTemplate] } else { &[] },
         )?;
         self.here.has_template |= !self.here.is_in_cluster;
-        self.each_bytes = known.and_then(|(known, _)| known.image).map(|image| expected_dirty(image.stored_bytes));
+        // A stored template may take no memory yet, so estimate from its size, without what exceeds its RAM.
+        let ram_bytes = known.and_then(|(known, _)| {
+            let image = known.image?;
+            Some(known.file_bytes.unwrap_or(image.stored_bytes).min(image.memory_bytes))
+        });
+        self.each_bytes = ram_bytes.map(expected_dirty);
         Ok(())
     }
 
