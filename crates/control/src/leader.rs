@@ -9,6 +9,7 @@ use types::NodeId;
 
 use crate::clock::Tick;
 use crate::command::Command;
+use crate::copies::Copies;
 use crate::place::{SAME_NODE_BACKOFF, Verdict, home, is_cut_off, place_all, plan, rescue, wanted};
 use crate::state::{Image, ImageKey, Job, Life, Resources, State, Task};
 use crate::timing::Timing;
@@ -54,8 +55,14 @@ impl Heard {
 pub fn tend(state: &State, heard: &Heard, now: Tick) -> Vec<Command> {
     let mut commands = nodes(state, heard, now);
     let needed = state.needed();
+    let (copies, mut replicas) = (Copies::of(state), BTreeMap::<&ImageKey, usize>::new());
+    for job in state.jobs.values().filter(|job| job.ended.is_none()) {
+        let most = replicas.entry(&job.spec.image).or_default();
+        *most = usize::from(job.spec.replicas).max(*most);
+    }
     for (key, image) in &state.images {
-        images(state, key, image, needed.contains(key), now, &mut commands);
+        let need = needed.contains(key).then(|| replicas.get(key).copied().unwrap_or(0));
+        images((state, &copies), key, image, need, now, &mut commands);
     }
     let (placed, left) = place_all(state);
     commands.extend(placed);
@@ -88,7 +95,16 @@ fn nodes(state: &State, heard: &Heard, now: Tick) -> Vec<Command> {
     state.nodes.iter().filter_map(of_node).collect()
 }
 
-fn images(state: &State, key: &ImageKey, image: &Image, is_needed: bool, now: Tick, commands: &mut Vec<Command>) {
+/// Appends the commands for one image. `need` is the number of replicas that its jobs require, or `None` if neither a template
+/// nor a job needs the image.
+fn images(
+    (state, copies): (&State, &Copies<'_>),
+    key: &ImageKey,
+    image: &Image,
+    need: Option<usize>,
+    now: Tick,
+    commands: &mut Vec<Command>,
+) {
     let is_draining = |id: &NodeId| state.nodes.get(id).is_some_and(|node| node.is_draining);
     // Assign new sources to nodes that have an incomplete copy of the image and no source left to fetch the rest from.
     let cut_off = image.holders.iter().filter(|(_, holder)| is_cut_off(holder));
@@ -100,7 +116,8 @@ fn images(state: &State, key: &ImageKey, image: &Image, is_needed: bool, now: Ti
     let settled_elsewhere = state.settled_and_up(image).filter(|id| !is_draining(id)).count();
     let is_forgotten = image.unneeded.is_some_and(|since| now - since >= UNNEEDED_TIMEOUT);
     for (id, holder) in image.holders.iter().filter(|(_, holder)| holder.is_kept()) {
-        let should_release = is_forgotten || is_draining(id) && (!holder.is_settled() || !is_needed || settled_elsewhere > 0);
+        let should_release =
+            is_forgotten || is_draining(id) && (!holder.is_settled() || need.is_none() || settled_elsewhere > 0);
         // Call `has_tasks` last, because it scans all tasks.
         if should_release && image.readers_of(*id).next().is_none() && !has_tasks(state, key, *id) {
             commands.push(Command::LetGo { key: key.clone(), node: *id });
@@ -108,9 +125,10 @@ fn images(state: &State, key: &ImageKey, image: &Image, is_needed: bool, now: Ti
     }
     // Replicate the image if only draining nodes have it, or if its jobs require more replicas.
     let viable_copies = image.holders.keys().filter(|id| stays(id) && image.reaches_full_copy(**id)).count();
-    let is_on_drained = image.settled().any(|id| is_draining(&id));
-    if is_needed
-        && viable_copies < replicas(state, key).max(usize::from(is_on_drained))
+    // Stored templates move from disk to disk without an order. Opening them would read them all into memory at once.
+    let is_being_copied = || image.facts.is_stored() && !copies.copiers(key).is_empty() && copies.is_template(key);
+    let must_move = viable_copies == 0 && image.settled().any(|id| is_draining(&id)) && !is_being_copied();
+    if need.is_some_and(|replicas| must_move || viable_copies < replicas)
         && let Some((node, sources)) = home(state, key)
     {
         commands.push(Command::Open { key: key.clone(), node, sources });
@@ -118,6 +136,7 @@ fn images(state: &State, key: &ImageKey, image: &Image, is_needed: bool, now: Ti
 }
 
 /// Makes room for a job whose tasks fit on no node, by telling a node to release a redundant copy of another image.
+/// Stored images reserve no memory, so they are left alone.
 fn make_room(state: &State, job: &Job) -> Option<Command> {
     let is_waiting = |(range, task): (Range<u32>, Task)| matches!(task, Task::Waiting { .. }).then_some(range);
     let waiting: u64 = job.tasks.iter().filter_map(is_waiting).map(|range| u64::from(range.end - range.start)).sum();
@@ -125,7 +144,7 @@ fn make_room(state: &State, job: &Job) -> Option<Command> {
         return None;
     }
     let plan = plan(state, &wanted(job, waiting, None));
-    let others = || state.images.iter().filter(|(key, _)| **key != job.spec.image);
+    let others = || state.images.iter().filter(|(key, image)| **key != job.spec.image && image.facts.data_bytes > 0);
     plan.verdicts.iter().find_map(|(id, verdict)| {
         let Verdict::Full { free, needed } = verdict else { return None };
         let is_redundant = |(key, image): &(&ImageKey, &Image)| {

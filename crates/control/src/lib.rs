@@ -16,6 +16,7 @@
 //! | [`validate`] | the invariants of the state |
 //! | [`place`] | placement of tasks and images, with reasons |
 //! | [`leader`] | the leader's duties: failure detection, image replication, scheduling |
+//! | [`copies`] | which nodes keep a template on disk |
 //! | [`reconcile`] | the actions that a node must take to match the state |
 //! | [`timing`] | failure detection timeouts |
 //! | [`clock`] | the cluster's time |
@@ -25,6 +26,7 @@
 pub mod apply;
 pub mod clock;
 pub mod command;
+pub mod copies;
 pub mod leader;
 pub mod lease;
 pub mod place;

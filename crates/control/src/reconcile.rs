@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use types::{Epoch, FullName, Guard, NodeId};
+use types::{Epoch, Guard, NodeId};
 
 use crate::command::{Command, Ended, Kept};
 use crate::state::{Hold, Holder, ImageKey, JobId, Life, Outcome, Resources, State, Task};
@@ -147,19 +147,6 @@ pub fn reconcile(state: &State, id: NodeId, observed: &Observed) -> Vec<Action> 
         actions.push(Action::Report(Box::new(report)));
     }
     actions
-}
-
-/// Returns the templates that a node must save to disk in addition to its own. Normally a template is on disk only on the node
-/// that built it. Once any node is draining, removed or revoked, each template must also be saved by the first remaining node
-/// that has its whole image in memory.
-pub fn to_store(state: &State, id: NodeId) -> impl Iterator<Item = (FullName, ImageKey)> + '_ {
-    let is_draining = |id: &NodeId| state.nodes.get(id).is_some_and(|node| node.is_draining);
-    let has_left = !state.removed.is_empty() || !state.revoked.is_empty() || state.nodes.values().any(|node| node.is_draining);
-    state.templates.iter().filter(move |_| has_left).filter_map(move |((tenant, name), digest)| {
-        let key = ImageKey { tenant: tenant.clone(), digest: *digest };
-        let first = state.settled_and_up(state.images.get(&key)?).find(|holder| !is_draining(holder));
-        (first == Some(id)).then(|| (FullName { tenant: tenant.clone(), name: name.clone() }, key))
-    })
 }
 
 /// Appends the actions for tasks, and returns the finished tasks to report.

@@ -1,23 +1,24 @@
-//! Task placement. Nodes that have the image, or are fetching it, are preferred over nodes that would have to open it. Nodes
-//! with KVM are preferred over nodes with the software CPU. Bulk data flows down a tree: each holder is the primary source of
-//! at most [`DEGREE`] fetching nodes.
+//! Task placement. Nodes that have the image, or are fetching it, are preferred over nodes that would have to open it. Among
+//! those, nodes with a related image come first, and nodes that are short of disk space last. Nodes with KVM are preferred over
+//! nodes with the software CPU. Bulk data flows down a tree: each holder is the primary source of at most [`DEGREE`] fetching
+//! nodes.
 //!
 //! Every node gets a [`Verdict`], which explains a placement or why a task is still waiting.
 
 mod tree;
+mod verdict;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::ops::Range;
 use std::time::Duration;
 
-use types::profile::ForeignCpu;
 use types::{NodeId, Tenant};
 
 use crate::command::Command;
 pub use crate::state::node::{CPU, EXTRA_CPUS, IN_SOFTWARE, PORTABLE_CPU};
 use crate::state::{Holder, Image, ImageKey, Job, JobId, Life, Resources, Spread, State, Task};
 use tree::Tree;
+pub use verdict::{Tier, Verdict};
 
 /// Maximum number of nodes that fetch an image from the same node as their primary source (the fan-out of the tree).
 pub const DEGREE: usize = 2;
@@ -25,6 +26,8 @@ pub const DEGREE: usize = 2;
 const JOBS_PER_PASS_MAX: usize = 64;
 /// Maximum number of source nodes (primary and fallbacks) from which one node fetches an image.
 const SOURCES_MAX: usize = 3;
+/// A node that has a related image is assumed to lack 1/`RELATED_SHARE` of an image.
+const RELATED_SHARE: u64 = 4;
 /// Delay before a task may be retried on the node where it failed. Applies while the job has tasks on other nodes, because
 /// those nodes may soon have room for the retry.
 pub(crate) const SAME_NODE_BACKOFF: Duration = Duration::from_secs(30);
@@ -63,64 +66,6 @@ pub struct Plan {
     pub verdicts: BTreeMap<NodeId, Verdict>,
 }
 
-/// Why a node was chosen, or was not.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Verdict {
-    /// Machines are placed on the node.
-    Takes {
-        /// Number of machines.
-        count: u64,
-        /// The node's preference tier.
-        because: Tier,
-    },
-    /// The node has room, but others were preferred.
-    NotNeeded {
-        /// Number of machines that would fit.
-        room: u64,
-        /// The node's preference tier.
-        tier: Tier,
-        /// Whether the node uses the software CPU.
-        in_software: bool,
-    },
-    /// The node accepts no new work: it is not up, or is cordoned or draining.
-    Closed {
-        /// The node's liveness.
-        life: Life,
-    },
-    /// The node cannot provide the image's CPU.
-    ForeignCpu(ForeignCpu),
-    /// The node lacks this label.
-    Label(String),
-    /// The node has no room for even one machine.
-    Full {
-        /// The node's free resources.
-        free: Resources,
-        /// Resources needed for one machine, plus the memory for the image if the node does not have it yet.
-        needed: Resources,
-    },
-    /// The node is releasing the image.
-    LetsGo,
-    /// The node has no complete copy of the image, and no chain of sources that leads to a complete copy.
-    NoSource,
-    /// The task's last attempt failed on this node.
-    FailedLast,
-}
-
-/// Preference tier of a node, best first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Tier {
-    /// The node has a complete copy of the image.
-    Settled,
-    /// The node is fetching the image, and already has at least as many bytes as the image's working set.
-    MostOfIt,
-    /// The node is fetching the image.
-    Open,
-    /// The node does not have the image, but a node in its zone does.
-    Near,
-    /// No node in this node's zone has the image.
-    Far,
-}
-
 /// Chooses a node for each of the `wanted.count` machines.
 #[must_use]
 pub fn plan(state: &State, wanted: &Wanted<'_>) -> Plan {
@@ -132,7 +77,7 @@ fn plan_with_usage(state: &State, usage: &BTreeMap<NodeId, Resources>, wanted: &
     let Some(image) = state.images.get(wanted.image) else { return Plan { left: wanted.count, ..Plan::default() } };
     let mut plan = Plan { left: wanted.count, ..Plan::default() };
     let mut rooms: BTreeMap<(bool, Tier), Vec<(NodeId, u64)>> = BTreeMap::new();
-    let near = Near::to(state, image);
+    let near = Near::to(state, wanted.image, image);
     for (id, node) in &state.nodes {
         if wanted.not_on == Some(*id) {
             plan.verdicts.insert(*id, Verdict::FailedLast);
@@ -149,7 +94,7 @@ fn plan_with_usage(state: &State, usage: &BTreeMap<NodeId, Resources>, wanted: &
     }
     let mut tree = Tree::of(state, image);
     for ((_, tier), mut nodes) in rooms {
-        if tier >= Tier::Near {
+        if tier.must_open() {
             // These nodes do not have the image yet, and each would need a full transfer of it, so use as few of them as
             // possible.
             nodes.sort_by_key(|(id, room)| (std::cmp::Reverse(*room), *id));
@@ -161,7 +106,7 @@ fn plan_with_usage(state: &State, usage: &BTreeMap<NodeId, Resources>, wanted: &
             });
         }
         for (id, count) in share(plan.left, &nodes, wanted.spread) {
-            if tier >= Tier::Near {
+            if tier.must_open() {
                 let sources = tree.sources_for(id);
                 if sources.is_empty() {
                     plan.verdicts.insert(id, Verdict::NoSource);
@@ -177,16 +122,22 @@ fn plan_with_usage(state: &State, usage: &BTreeMap<NodeId, Resources>, wanted: &
     plan
 }
 
-/// Whether any node has a complete copy of an image, and in which zones the complete copies are.
+/// Whether any node has a complete copy of an image, in which zones the complete copies are, and which nodes have related images.
 struct Near<'a> {
     is_anywhere: bool,
     zones: BTreeSet<&'a str>,
+    related: BTreeSet<NodeId>,
 }
 
 impl<'a> Near<'a> {
-    fn to(state: &'a State, image: &Image) -> Self {
+    fn to(state: &'a State, key: &ImageKey, image: &Image) -> Self {
         let zone_of = |node| state.nodes.get(&node).and_then(|node| node.facts.labels.get(ZONE)).map(String::as_str);
-        Self { is_anywhere: image.settled().next().is_some(), zones: image.settled().filter_map(zone_of).collect() }
+        let is_related = |(other, of): &(&ImageKey, &Image)| {
+            let sketches = image.facts.sketch().zip(of.facts.sketch());
+            sketches.is_some_and(|(one, other)| one.is_related_to(other)) && other.tenant == key.tenant
+        };
+        let related = state.images.iter().filter(is_related).flat_map(|(_, other)| other.settled()).collect();
+        Self { is_anywhere: image.settled().next().is_some(), zones: image.settled().filter_map(zone_of).collect(), related }
     }
 }
 
@@ -212,16 +163,27 @@ fn evaluate_node(
         Some(holder) if holder.is_settled() => (Tier::Settled, 0),
         Some(_) if !image.reaches_full_copy(id) => return Err(Verdict::NoSource),
         Some(holder) => {
-            let here = u128::from(image.facts.data_bytes) * u128::from(holder.percent) / 100;
-            let has_most = here >= u128::from(image.facts.working_set_bytes);
+            let here = u128::from(image.facts.size_bytes()) * u128::from(holder.percent) / 100;
+            let has_most = here >= u128::from(image.facts.first_touched_bytes());
             (if has_most { Tier::MostOfIt } else { Tier::Open }, 0)
         }
         None => {
             if !near.is_anywhere {
                 return Err(Verdict::NoSource);
             }
-            let is_near = zone.is_some_and(|zone| near.zones.contains(zone.as_str()));
-            (if is_near { Tier::Near } else { Tier::Far }, image.facts.data_bytes)
+            // Only a store shares extents between images.
+            let is_related = node.has_store() && near.related.contains(&id);
+            let lacking_bytes = image.facts.size_bytes() / if is_related { RELATED_SHARE } else { 1 };
+            let tier = if !node.has_disk_space(lacking_bytes) {
+                Tier::ShortOfDisk
+            } else if is_related {
+                Tier::Related
+            } else if zone.is_some_and(|zone| near.zones.contains(zone.as_str())) {
+                Tier::Near
+            } else {
+                Tier::Far
+            };
+            (tier, image.facts.data_bytes)
         }
     };
     let left = Resources { memory_bytes: free.memory_bytes.saturating_sub(before), ..free };
@@ -416,10 +378,10 @@ pub fn home(state: &State, key: &ImageKey) -> Option<(NodeId, Vec<NodeId>)> {
     let each = Resources { memory_bytes: 0, cpu_millis: 0, machines: 0 };
     let wanted = Wanted { image: key, count: 1, each, spread: Spread::Spread, labels: &BTreeMap::new(), not_on: None };
     let image = state.images.get(key)?;
-    let (usage, near) = (state.usage(), Near::to(state, image));
+    let (usage, near) = (state.usage(), Near::to(state, key, image));
     let suits = |id: &NodeId| {
         let (tier, _) = evaluate_node(state, (image, &near), *id, &wanted, state.free(*id, &usage)).ok()?;
-        (tier >= Tier::Near).then_some((tier, std::cmp::Reverse(state.free(*id, &usage).memory_bytes), *id))
+        tier.must_open().then_some((tier, std::cmp::Reverse(state.free(*id, &usage).memory_bytes), *id))
     };
     let (_, _, id) = state.nodes.keys().filter_map(suits).min()?;
     let sources = Tree::of(state, image).sources_for(id);
@@ -430,42 +392,4 @@ pub fn home(state: &State, key: &ImageKey) -> Option<(NodeId, Vec<NodeId>)> {
 #[must_use]
 pub fn is_cut_off(holder: &Holder) -> bool {
     holder.is_kept() && !holder.is_settled() && holder.sources.is_empty()
-}
-
-impl fmt::Display for Verdict {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Takes { count, because } => write!(f, "takes {count}: {because}"),
-            Self::NotNeeded { room, tier, in_software } => {
-                let slower = if *in_software { ", and it uses the software CPU" } else { "" };
-                write!(f, "has room for {room}, but other nodes are preferred: {tier}{slower}")
-            }
-            Self::Closed { life: Life::Up } => write!(f, "is cordoned or drained"),
-            Self::Closed { life } => write!(f, "is {life:?}"),
-            Self::ForeignCpu(ForeignCpu { image, host, difference }) => {
-                write!(f, "has a different CPU than the image: {host}, not {image} ({difference})")
-            }
-            Self::Label(label) => write!(f, "does not have the label {label}"),
-            Self::Full { free, needed } => write!(
-                f,
-                "is full: {} bytes, {} millicores and {} machines are free, and one task needs {}, {} and {}",
-                free.memory_bytes, free.cpu_millis, free.machines, needed.memory_bytes, needed.cpu_millis, needed.machines
-            ),
-            Self::LetsGo => write!(f, "is releasing the image"),
-            Self::NoSource => write!(f, "cannot get the image: no node has a complete copy"),
-            Self::FailedLast => write!(f, "ran the last failed attempt, and is retried after a delay"),
-        }
-    }
-}
-
-impl fmt::Display for Tier {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Settled => "the image is fully resident",
-            Self::MostOfIt => "the image is being fetched, and its working set is resident",
-            Self::Open => "the image is being fetched",
-            Self::Near => "the image is in its zone",
-            Self::Far => "the image is in another zone",
-        })
-    }
 }

@@ -6,7 +6,11 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use types::{CpuProfile, Digest, Epoch, NodeId, Tenant};
 
+use super::sketch::Sketch;
 use crate::clock::Tick;
+
+/// Set in [`ImageFacts::working_set_bytes`] of a stored image. The bits below it are the size in MiB, then the sketch.
+const STORED: u64 = 1 << 63;
 
 /// Identifies a tenant's image. Identical images of two tenants are distinct and share nothing.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -31,13 +35,17 @@ pub struct Image {
 }
 
 /// Immutable properties of an image.
+///
+/// A node with a store registers *stored* images ([`ImageFacts::stored`]), which reserve no memory. They use the same fields as
+/// other images, so that versions without a store apply the log in the same way.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageFacts {
     /// The CPU that the image was created on.
     pub profile: CpuProfile,
-    /// Size of the image's non-zero memory in bytes. A node needs this much memory to hold the image.
+    /// Memory that each holder reserves for the image, in bytes: its whole size, or 0 for a stored image.
     pub data_bytes: u64,
-    /// Size of the working set (the memory that a child touches first) in bytes.
+    /// Size of the working set (the memory that a child touches first) in bytes. For a stored image, this field encodes the
+    /// image's size and sketch instead. Only placement reads it.
     pub working_set_bytes: u64,
     /// Memory that a child is expected to write to, in bytes. Placement reserves this much per child unless the job sets its
     /// own amount.
@@ -49,7 +57,7 @@ pub struct ImageFacts {
 pub struct Holder {
     /// Epoch in which the node was last told to open or release the image. Reports with another epoch are ignored.
     pub epoch: Epoch,
-    /// Percentage of the image that is in the holder's memory; 100 once the copy is complete (settled).
+    /// Percentage of the image that the holder has, in memory or on disk; 100 once the copy is complete (settled).
     pub percent: u8,
     /// The nodes that the holder reads from until its copy is complete, the preferred one first.
     pub sources: Vec<NodeId>,
@@ -64,6 +72,39 @@ pub enum Hold {
     Kept,
     /// The holder may release the image, and reports when it has done so. The holder gets no new readers or tasks.
     LetGo,
+}
+
+impl ImageFacts {
+    /// Describes an image that its holders keep on disk and read on demand. They report the part that is in memory themselves.
+    #[must_use]
+    pub fn stored(profile: CpuProfile, size_bytes: u64, dirty_bytes: u64, sketch: Sketch) -> Self {
+        let size_mib = size_bytes.div_ceil(1 << 20).min((STORED - 1) >> Sketch::BITS);
+        Self { profile, data_bytes: 0, working_set_bytes: STORED | (size_mib << Sketch::BITS) | sketch.0, dirty_bytes }
+    }
+
+    /// Returns whether these facts were made by [`ImageFacts::stored`].
+    #[must_use]
+    pub fn is_stored(&self) -> bool {
+        self.data_bytes == 0 && self.working_set_bytes >= STORED
+    }
+
+    /// Returns the size of the image's non-zero memory and disk in bytes. A stored image's size is rounded up to whole MiB.
+    #[must_use]
+    pub fn size_bytes(&self) -> u64 {
+        if self.is_stored() { ((self.working_set_bytes - STORED) >> Sketch::BITS) << 20 } else { self.data_bytes }
+    }
+
+    /// Returns the number of bytes that a child is expected to touch first.
+    #[must_use]
+    pub fn first_touched_bytes(&self) -> u64 {
+        if self.is_stored() { self.dirty_bytes } else { self.working_set_bytes }
+    }
+
+    /// Returns the sketch of a stored image.
+    #[must_use]
+    pub fn sketch(&self) -> Option<Sketch> {
+        self.is_stored().then_some(Sketch(self.working_set_bytes % (1 << Sketch::BITS)))
+    }
 }
 
 impl Holder {

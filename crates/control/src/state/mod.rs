@@ -4,6 +4,7 @@ pub mod image;
 pub mod job;
 pub mod node;
 pub mod paused;
+pub mod sketch;
 pub mod tasks;
 pub mod user;
 
@@ -18,6 +19,7 @@ pub use image::{Hold, Holder, Image, ImageFacts, ImageKey};
 pub use job::{About, Job, JobId, JobSpec, Spread, Work};
 pub use node::{CapacityLease, Life, Node, NodeFacts, Replaced, Resources, Role, Token};
 pub use paused::{PauseStep, Paused, PausedMachines};
+pub use sketch::Sketch;
 pub use tasks::{Counts, Outcome, Output, Task, Tasks};
 pub use user::{Level, Rights, User};
 

@@ -1,5 +1,6 @@
 //! Tests of the cluster state machine.
 
+mod copies;
 mod jobs;
 mod paused;
 mod places;

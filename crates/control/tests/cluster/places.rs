@@ -8,7 +8,7 @@ use control::command::Command;
 use control::command::Kept;
 use control::leader::{Heard, UNNEEDED_TIMEOUT, tend};
 use control::place::{CPU, DEGREE, IN_SOFTWARE, Plan, Tier, Verdict, ZONE, plan, wanted};
-use control::reconcile::{Action, Observed, Run, Seen, reconcile, to_store};
+use control::reconcile::{Action, Observed, Run, Seen, reconcile};
 use control::state::{JobSpec, Outcome, Spread, Task};
 use types::NodeId;
 
@@ -285,27 +285,4 @@ fn redundant_copy_is_released_to_make_room() {
     assert!(orders == [spared(1)] || orders == [spared(2)], "{orders:?}");
     orders.into_iter().for_each(|command| drop(cluster.run(command).unwrap()));
     assert!(cluster.state.jobs[&id].ended.is_none());
-}
-
-#[test]
-fn templates_are_persisted_elsewhere_when_nodes_leave() {
-    let mut cluster = Cluster::new(4, 10);
-    let (tenant, name) = (types::Tenant::default(), types::Name::parse("warm").unwrap());
-    cluster.run(Command::PutTemplate { tenant, name, digest: key(1).digest }).unwrap();
-    for other in [2, 3] {
-        cluster.open(other, &[1]).unwrap();
-    }
-    cluster.has(3, 100);
-    let stores =
-        |cluster: &Cluster| (1..=4).filter(|id| to_store(&cluster.state, node(*id)).next().is_some()).collect::<Vec<_>>();
-    assert_eq!(stores(&cluster), [], "the node that built it has it on disk and is not leaving");
-    cluster.run(Command::Drain { node: node(1), is_draining: true }).unwrap();
-    assert_eq!(stores(&cluster), [3], "node 2 has no complete copy");
-    cluster.has(2, 100);
-    assert_eq!(stores(&cluster), [2], "one is enough");
-    cluster.run(Command::Drain { node: node(1), is_draining: false }).unwrap();
-    assert_eq!(stores(&cluster), []);
-    cluster.lose(4);
-    cluster.run(Command::Remove { node: node(4) }).unwrap();
-    assert_eq!(stores(&cluster), [1], "the removed node may have had the only file");
 }

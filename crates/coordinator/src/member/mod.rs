@@ -34,7 +34,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use control::command::{Answer, Command, Key};
-use control::state::{ImageFacts, ImageKey, NodeFacts, Resources, Role};
+use control::copies::Copies;
+use control::state::{ImageFacts, ImageKey, Life, NodeFacts, Resources, Role};
 use control::{State, Timing};
 use identity::{Authority, Identity, Trust};
 use pages::server::{Admits, Handler, Service as Served};
@@ -50,6 +51,7 @@ use crate::raft::{Consensus, ConsensusError, Disk};
 use claims::Claims;
 use files::{Member, MemberFilesError};
 use node::DataDirectory;
+use node::peers::HOLDERS_MAX;
 use node::quic::DeferredHandler;
 use node::short_id::ShortId;
 use seal::{Passphrase, Sealed};
@@ -85,6 +87,8 @@ pub struct Membership {
     pub(crate) capacity: capacity::CapacityLease,
     pub(crate) claims: Claims,
     pub(crate) timing: Timing,
+    /// This node's setting for the number of nodes that keep each template on disk.
+    pub(crate) template_copies: u8,
     /// Images that another node may read from this node because a user forks them on that node, each with the time at which the
     /// permission was given.
     lent: Mutex<BTreeMap<(NodeId, ImageKey), Instant>>,
@@ -101,6 +105,8 @@ pub struct Settings {
     pub passphrase_file: std::path::PathBuf,
     /// Failure detection timeouts.
     pub timing: Timing,
+    /// Number of nodes that keep each template on disk. The largest value among the cluster's nodes applies.
+    pub template_copies: u8,
 }
 
 /// A member's network services. They can be registered with the QUIC server at startup, and get their request handlers later.
@@ -171,7 +177,7 @@ impl Membership {
             consensus.begin(address).await.map_err(stopped)?;
         }
         consensus.seed(place.seeds.clone());
-        let Settings { address, labels, timing, .. } = settings;
+        let Settings { address, labels, timing, template_copies, .. } = settings;
         let name = place.name;
         let membership = Arc::new(Self {
             consensus: consensus.clone(),
@@ -190,6 +196,7 @@ impl Membership {
             capacity: capacity::CapacityLease::default(),
             claims: Claims::default(),
             timing,
+            template_copies,
             lent: Mutex::default(),
         });
         services.raft.set(Arc::new(carrier::RaftHandler(consensus)));
@@ -202,13 +209,36 @@ impl Membership {
         services.api.set(api);
     }
 
-    /// Returns whether `node` may read an image from this node. It may if the cluster lists `node` as a holder of the image, or
-    /// if [`Self::lend`] has given it permission.
+    /// Returns whether `node` may read an image from this node. It may if the cluster lists `node` as a holder of the image or as
+    /// having a copy of the paused machine, if the image is a template that needs another copy, or if [`Self::lend`] has given
+    /// it permission.
     #[must_use]
     pub fn may_read(&self, node: NodeId, tenant: &Tenant, image: Digest) -> bool {
-        let key = ImageKey { tenant: tenant.clone(), digest: image };
-        let is_holder = self.consensus.stale().images.get(&key).is_some_and(|image| image.holders.contains_key(&node));
-        is_holder || self.lent.lock().contains_key(&(node, key))
+        let (state, key) = (self.consensus.stale(), ImageKey { tenant: tenant.clone(), digest: image });
+        state.images.get(&key).is_some_and(|image| image.holders.contains_key(&node))
+            || self.lent.lock().contains_key(&(node, key.clone()))
+            || state.paused.values().any(|paused| paused.image == key && paused.copies.contains(&node))
+            || Copies::of(&state).may_copy(&key, node)
+    }
+
+    /// Returns the addresses of the other nodes that are up and may have a whole image, from which its lost blobs are repaired.
+    pub(crate) fn copy_addresses(&self, tenant: &Tenant, image: Digest) -> Vec<SocketAddr> {
+        let (state, key) = (self.consensus.stale(), ImageKey { tenant: tenant.clone(), digest: image });
+        let image = state.images.get(&key);
+        let mut nodes: Vec<NodeId> = image.into_iter().flat_map(|image| image.settled()).collect();
+        nodes.extend(state.paused.values().filter(|paused| paused.image == key).flat_map(|paused| &paused.copies));
+        if image.is_some_and(|image| !image.facts.is_stored()) {
+            // Further copies of an image that reserves memory are not announced.
+            nodes.extend(Copies::of(&state).copiers(&key));
+        }
+        let others = nodes.iter().filter(|id| **id != self.node).filter_map(|id| state.nodes.get(id));
+        others.filter(|node| node.life == Life::Up).map(|node| node.facts.address).take(HOLDERS_MAX).collect()
+    }
+
+    /// Returns whether `state` lists this node's current incarnation. An earlier state may be far out of date.
+    pub(crate) fn is_registered(&self, state: &State) -> bool {
+        let incarnation = self.capacity.incarnation();
+        state.nodes.get(&self.node).is_some_and(|node| node.incarnation == incarnation && node.life != Life::Lost)
     }
 
     /// Lets another node read an image that is not in the cluster's state, so that a user can fork the image on that node.

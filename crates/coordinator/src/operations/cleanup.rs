@@ -1,10 +1,11 @@
-//! Background tasks that free unused data: the outputs of removed jobs, and unused images that are not registered with the
-//! cluster.
+//! Background tasks that free unused data: the outputs of removed jobs, unused images that are not registered with the
+//! cluster, and spare copies of its images.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use control::copies::Copies;
 use control::leader::UNNEEDED_TIMEOUT;
 use control::state::{ImageKey, Job, JobId, Work};
 use types::Digest;
@@ -16,8 +17,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval at which the store is scanned for outputs of removed jobs even if no job was just removed. This is needed because
 /// outputs may arrive after their job's removal.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(30);
-/// How long an unused image is kept when the node is short of memory.
-const LOW_MEMORY_GRACE: Duration = Duration::from_secs(3);
+/// How long an unused image is kept when the node is short of memory or disk space.
+const SHORTAGE_GRACE: Duration = Duration::from_secs(3);
 
 impl Operations {
     /// Deletes the outputs of jobs as soon as the jobs are removed, until the runtime shuts down.
@@ -47,7 +48,8 @@ impl Operations {
     }
 
     /// Frees images left over from forks and branches, until the runtime shuts down. Images that are registered with the
-    /// cluster are left alone, because the leader decides when to release them.
+    /// cluster are released by the leader. Only if the store is short of space does this node drop those that it merely caches;
+    /// the reconciler then reports them as gone.
     pub(super) async fn free_unused_images(self) {
         let Ok(member) = self.member() else { return };
         loop {
@@ -55,12 +57,14 @@ impl Operations {
             let member = Arc::clone(member);
             let freeing = self.host().work(move |service| {
                 let state = member.consensus.stale();
-                let is_cluster_image = |key: &ImageKey| {
-                    member.claims.contains(key)
-                        || state.images.get(key).is_some_and(|image| image.holders.contains_key(&member.node()))
+                let (copies, own) = (Copies::of(&state), member.node());
+                let is_disk_short = service.images().store().is_some_and(|store| store.is_short_of_space());
+                let is_kept = |key: &ImageKey| {
+                    let is_held = state.images.get(key).is_some_and(|image| image.holders.contains_key(&own));
+                    member.claims.contains(key) || is_held && !(is_disk_short && copies.is_spare(key, own))
                 };
-                let grace = if service.machines().memory_use().is_tight() { LOW_MEMORY_GRACE } else { UNNEEDED_TIMEOUT };
-                service.images().free_unused(Instant::now(), grace, is_cluster_image)
+                let is_short = is_disk_short || service.machines().memory_use().is_tight();
+                service.images().free_unused(Instant::now(), if is_short { SHORTAGE_GRACE } else { UNNEEDED_TIMEOUT }, is_kept)
             });
             if let Err(error) = freeing.await {
                 tracing::debug!(%error, "cannot free unused images");

@@ -95,7 +95,7 @@ impl Operations {
             let (first, others) = holders.split_first().ok_or(ClusterError::NoCopy(id))?;
             let nodes = match &request.on {
                 Some(on) => vec![Membership::find(&state, on)?],
-                None => [holders.clone(), copy_candidates(&state, id, &paused.copies)].concat(),
+                None => [holders.clone(), copy_candidates(&state, id, &paused.copies, None)].concat(),
             };
             let Some(node) = nodes.into_iter().find(|node| !tried.contains(node)) else {
                 return Err(failure.expect("a node was tried"));
@@ -129,6 +129,7 @@ impl Operations {
         let Some(id) = self.find_paused(caller, given).await? else { return Ok(None) };
         let _guard = self.lock_machine(id).await;
         let image = entry(&*self.member()?.read().await?, id)?.image.clone();
+        self.kill_in_bucket(id, &image).await?;
         self.commit_step(id, &image, PauseStep::Remove).await?;
         Ok(Some(id))
     }
@@ -168,11 +169,13 @@ impl Operations {
         }
         let (record, ends) = (record(&machine), machine.ends);
         self.until_settled(machine.image).await?;
+        let base = self.host().service().images().digests().get(&machine.image).copied();
+        let base = base.map(|digest| ImageKey { tenant: machine.tenant.clone(), digest });
         drop(machine);
         let image = self.host().run_mutating(move |service| service.stop_and_save(id)).await?;
         self.retain_file(id, &image, TRANSFER_TIMEOUT * 4);
         let mut copies = vec![member.node()];
-        match self.copy(id, &image, copy_candidates(&state, id, &copies)).await {
+        match self.copy(id, &image, copy_candidates(&state, id, &copies, base.as_ref())).await {
             Ok(second) => copies.extend(second),
             Err(error) => tracing::warn!(machine = %id, %error, "cannot copy a paused machine to a second node; will retry"),
         }
@@ -213,6 +216,7 @@ impl Operations {
         let stay = MachineSettings::for_resume(was)?;
         self.commit_step(id, &paused.image, PauseStep::Take).await?;
         let forking = async {
+            self.resume_in_bucket(id, &paused.image).await?;
             let file = file_of(id, &paused.image);
             self.host().run_mutating(move |service| service.admit_load(&file)).await?;
             let from = ForkFrom::Image(self.load(id, &paused.image).await?.to_string());

@@ -26,6 +26,7 @@ pub(super) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long to keep retrying to commit a pause or resume step to the Raft log.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(15);
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const SETTLED_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Number of machines that a node pauses concurrently. Other machines that are due to be paused keep running until their turn.
 const PAUSE_CONCURRENCY: usize = 4;
 
@@ -64,6 +65,19 @@ impl Operations {
         work: impl FnOnce(&Service) -> T + Send + 'static,
     ) -> Result<T, NodeError> {
         self.host().work(move |service| Ok(work(service))).await
+    }
+
+    /// Waits until the whole image has arrived on this node (is settled), which is required for saving it. If the transfer
+    /// fails, the later attempt to save the image reports the cause.
+    pub(super) async fn until_settled(&self, image: types::ImageId) -> Result<(), NodeError> {
+        let began = Instant::now();
+        loop {
+            let here = self.host().run_read_only(move |service| Ok(service.images().residency(image))).await?;
+            if here.is_none_or(|here| here.is_settled || here.failed.is_some()) || began.elapsed() > TRANSFER_TIMEOUT {
+                return Ok(());
+            }
+            tokio::time::sleep(SETTLED_POLL_INTERVAL).await;
+        }
     }
 
     pub(super) async fn load(&self, id: MachineId, image: &ImageKey) -> Result<types::ImageId, NodeError> {

@@ -68,11 +68,14 @@ impl Operations {
             offers.set_grants(move |node, tenant, image| grants.may_read(node, tenant, image));
 
             let host = self.host();
+            let holders = Arc::clone(&membership);
+            host.service().images().set_holders(move |tenant, image| holders.copy_addresses(tenant, image));
             let jobs = Jobs::begin(data.path(), host, &membership)?;
             let tasks = Arc::clone(&jobs.tasks);
             self.shared.cluster.get_or_init(|| (Arc::clone(&membership), jobs));
             tokio::spawn(self.clone().pause_expired());
             tokio::spawn(self.clone().maintain_copies());
+            tokio::spawn(self.clone().maintain_templates());
             tokio::spawn(self.clone().remove_outputs());
             tokio::spawn(self.clone().free_unused_images());
             Membership::serve(&services, api);

@@ -10,8 +10,8 @@ use control::State;
 use control::command::{Answer, Command};
 use control::place::EXTRA_CPUS;
 use control::reconcile::{Action, Observed, Seen, reconcile};
-use control::state::node::extra_cpus_label;
-use control::state::{ImageFacts, ImageKey, Life, NodeFacts, Resources};
+use control::state::node::{STORE_FREE, TEMPLATE_COPIES, extra_cpus_label};
+use control::state::{ImageKey, Life, NodeFacts, Resources};
 use parking_lot::{Mutex, MutexGuard};
 use types::{CpuProfile, Epoch, Guard, NodeId};
 
@@ -24,13 +24,16 @@ use crate::member::files::MemberRecord;
 use crate::member::{Membership, join};
 use crate::raft::{DiskError, Registration};
 use node::quic::CERTIFICATE;
-use node::service::{HeldImage, expected_dirty};
+use node::service::HeldImage;
 use node::{DataDirectory, Host, metrics};
+pub use stored::facts_of;
 
 /// Interval between reconciliations while nothing changes, and between heartbeats.
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum interval between reconciliations.
 const RECONCILE_INTERVAL_MIN: Duration = Duration::from_millis(50);
+/// Each image of the cluster lengthens the minimum interval, since a reconciliation visits them all.
+const INTERVAL_PER_IMAGE: Duration = Duration::from_micros(50);
 /// Minimum interval between this node's reports to the cluster. Each report adds an entry to the Raft log.
 const REPORT_INTERVAL_MIN: Duration = Duration::from_millis(250);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -63,17 +66,8 @@ struct Inner {
     has_logged_stop: bool,
     last_report: Option<Instant>,
     revoked: BTreeSet<NodeId>,
-}
-
-/// Returns the facts about an image that are reported to the cluster.
-#[must_use]
-pub fn facts_of(image: &HeldImage) -> ImageFacts {
-    ImageFacts {
-        profile: image.cpu.clone(),
-        data_bytes: image.data_bytes,
-        working_set_bytes: expected_dirty(image.data_bytes),
-        dirty_bytes: expected_dirty(image.data_bytes),
-    }
+    /// The store's free space in bytes as reported to the cluster, and the time of the latest measurement.
+    free_space: Option<(u64, Instant)>,
 }
 
 impl Reconciler {
@@ -118,13 +112,12 @@ impl Reconciler {
                 tokio::time::sleep(RECONCILE_INTERVAL).await;
             }
         });
-        let loads = Arc::clone(&self);
-        tokio::spawn(async move { loads.load_stored().await });
-        tokio::spawn(Arc::clone(&self).store_templates());
+        tokio::spawn(Arc::clone(&self).announce_stored());
         tokio::spawn(Arc::clone(&self).learn_cpus());
         loop {
             self.reconcile_once().await;
-            tokio::time::sleep(RECONCILE_INTERVAL_MIN).await;
+            let images = u32::try_from(self.member.consensus.stale().images.len()).unwrap_or(u32::MAX);
+            tokio::time::sleep((INTERVAL_PER_IMAGE * images).clamp(RECONCILE_INTERVAL_MIN, RECONCILE_INTERVAL)).await;
             let news = async {
                 tokio::select! {
                     () = self.member.consensus.changed() => {}
@@ -223,6 +216,12 @@ impl Reconciler {
         if !further.is_empty() {
             facts.labels.insert(EXTRA_CPUS.to_owned(), extra_cpus_label(&further));
         }
+        if self.host.service().images().store().is_some() {
+            facts.labels.insert(TEMPLATE_COPIES.to_owned(), self.member.template_copies.to_string());
+        }
+        if let Some(bytes) = self.reported_free_bytes().await {
+            facts.labels.insert(STORE_FREE.to_owned(), bytes.to_string());
+        }
         facts
     }
 
@@ -265,9 +264,13 @@ impl Reconciler {
         }
     }
 
-    /// Returns the images on this node. `None` means that they cannot be listed now, not that there are none.
+    /// Returns the images on this node. `None` means that they cannot be listed now, not that there are none. Damaged images
+    /// are left out, so that their forks go to other nodes.
     async fn held(&self) -> Option<Vec<HeldImage>> {
-        self.host.run_read_only(|service| service.images().held_images()).await.ok()
+        let mut held = self.host.run_read_only(|service| service.images().held_images()).await.ok()?;
+        // If an image is here twice, the more complete copy comes last, and is the one that is reported.
+        held.sort_by_key(|image| image.percent);
+        Some(held)
     }
 
     async fn reconcile_once(self: &Arc<Self>) {
@@ -355,7 +358,7 @@ impl Reconciler {
             Action::Drop { key } if self.member.claims.contains(&key) => {}
             Action::Drop { key } => {
                 let Some(image) = held.iter().find(|image| image.key == key).map(|image| image.id) else { return };
-                // Remove the image from memory only. Its file stays on disk until a user removes it.
+                // A named image stays in the store until a user removes it.
                 let dropped = self.host.run_mutating(move |service| service.images().remove_from_memory(image)).await;
                 tracing::info!(image = %key, is_done = dropped.is_ok(), "released an image, as ordered by the cluster");
             }

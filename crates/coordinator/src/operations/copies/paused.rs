@@ -10,37 +10,47 @@ use node::engine::{EngineError, ErrorKind};
 use node::service::pause::file_of;
 use types::{Digest, FullName, MachineId, NodeId};
 
-use super::paused::{TRANSFER_TIMEOUT, entry};
-use super::whereabouts::Order;
-use super::{OperationError, Operations};
 use crate::error::ClusterError;
+use crate::operations::paused::{TRANSFER_TIMEOUT, entry};
+use crate::operations::whereabouts::Order;
+use crate::operations::{OperationError, Operations};
 
 /// Number of nodes that store each paused machine.
 const COPIES: usize = 2;
 /// Maximum number of nodes that are tried for a copy, one after the other.
 const CANDIDATES_MAX: usize = 3;
 const DECIDED_ATTEMPTS: u32 = 5;
-const SETTLED_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Nodes whose stores have less free space than this are tried last.
+const FREE_BYTES_MIN: u64 = 1 << 30;
 const TEND_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before retrying after no node has accepted a copy.
 const COPY_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Returns the nodes that could store another copy of a paused machine. The order differs for each machine, to spread the
-/// copies.
-pub(super) fn copy_candidates(state: &State, id: MachineId, holders: &[NodeId]) -> Vec<NodeId> {
+/// Returns the nodes that could store another copy of a paused machine. Holders of `base`, the image that the machine was
+/// forked from, come first: they lack only what it has written. Otherwise the order differs for each machine, to spread the copies.
+pub(in crate::operations) fn copy_candidates(
+    state: &State,
+    id: MachineId,
+    holders: &[NodeId],
+    base: Option<&ImageKey>,
+) -> Vec<NodeId> {
     let open = state.nodes.iter().filter(|(node, of)| of.is_open() && !holders.contains(node));
     let mut nodes: Vec<NodeId> = open.map(|(node, _)| *node).collect();
     // Prefer nodes with the same CPU profile as a current holder: others may not be able to run the machine.
     let profile = |node: &NodeId| state.nodes.get(node).map(|of| &of.facts.profile);
     let is_foreign = |node: &NodeId| holders.iter().all(|holder| profile(holder) != profile(node));
-    nodes.sort_by_cached_key(|node| (is_foreign(node), Digest::of(format!("{id}{node}").as_bytes())));
+    let is_short = |node: &NodeId| !state.nodes[node].has_disk_space(FREE_BYTES_MIN);
+    let base = base.and_then(|key| state.images.get(key));
+    let lacks_base = |node: &NodeId| base.is_none_or(|image| image.settled().all(|holder| holder != *node));
+    let hash = |node: &NodeId| Digest::of(format!("{id}{node}").as_bytes());
+    nodes.sort_by_cached_key(|node| (is_foreign(node), is_short(node), lacks_base(node), hash(node)));
     nodes.truncate(CANDIDATES_MAX);
     nodes
 }
 
 impl Operations {
-    /// Copies an image from this node's memory to the first node in `to` that can save it. `None` if `to` is empty.
-    pub(super) async fn copy(
+    /// Copies an image that is registered on this node to the first node in `to` that can save it. `None` if `to` is empty.
+    pub(in crate::operations) async fn copy(
         &self,
         id: MachineId,
         image: &ImageKey,
@@ -61,7 +71,7 @@ impl Operations {
     }
 
     /// Copies the file of a paused machine from this node to one of the nodes in `to`.
-    pub(super) async fn replicate(&self, id: MachineId, to: Vec<NodeId>) -> Result<(), OperationError> {
+    pub(in crate::operations) async fn replicate(&self, id: MachineId, to: Vec<NodeId>) -> Result<(), OperationError> {
         let _guard = self.lock_machine(id).await;
         let paused = entry(&*self.member()?.read().await?, id)?;
         self.load(id, &paused.image).await?;
@@ -77,7 +87,7 @@ impl Operations {
 
     /// Tells a node that it may delete its copy as soon as the cluster's state does not list the copy. Without this message the
     /// node keeps the file for several minutes.
-    pub(super) fn send_decided(&self, id: MachineId, image: &ImageKey, node: NodeId) {
+    pub(in crate::operations) fn send_decided(&self, id: MachineId, image: &ImageKey, node: NodeId) {
         let (own, image) = (self.clone(), image.clone());
         tokio::spawn(async move {
             // Retry on failure: if the request is lost, the other node keeps an obsolete file for minutes.
@@ -90,45 +100,24 @@ impl Operations {
         });
     }
 
-    /// Fetches a paused machine's image from another node, as a remote fork would, and saves it to this node's disk.
-    pub(super) async fn save_copy(&self, id: MachineId, image: ImageKey, from: NodeId) -> Result<(), OperationError> {
+    /// Copies a paused machine's image from another node into this node's store.
+    pub(in crate::operations) async fn save_copy(
+        &self,
+        id: MachineId,
+        image: ImageKey,
+        from: NodeId,
+    ) -> Result<(), OperationError> {
         let _guard = self.lock_machine(id).await;
-        let holder = self.member()?.consensus.stale().nodes.get(&from).map(|node| node.facts.address);
-        let holder = holder.ok_or_else(|| ClusterError::UnknownNode(from.to_string()))?;
-        let key = image.clone();
-        let opened =
-            self.host().run_mutating(move |service| service.images().open_image(&key.tenant, key.digest, vec![holder])).await?;
-        let saving = async {
-            self.until_settled(opened).await?;
-            let (file, key) = (file_of(id, &image), image.clone());
-            self.retain_file(id, &image, TRANSFER_TIMEOUT * 2);
-            match self.host().run_mutating(move |service| service.images().store_image(&file, &key)).await {
-                // An earlier attempt saved the file, and its response was lost.
-                Err(NodeError::Engine(EngineError { kind: ErrorKind::NameTaken, .. })) => Ok(()),
-                saved => saved,
-            }
-        };
-        let saved = saving.await;
-        self.unload(&image).await;
-        Ok(saved?)
-    }
-
-    /// Waits until the whole image has arrived on this node (is settled), which is required for saving it. If the transfer
-    /// fails, the later attempt to save the image reports the cause.
-    pub(super) async fn until_settled(&self, image: types::ImageId) -> Result<(), NodeError> {
-        let began = Instant::now();
-        loop {
-            let here = self.host().run_read_only(move |service| Ok(service.images().residency(image))).await?;
-            if here.is_none_or(|here| here.is_settled || here.failed.is_some()) || began.elapsed() > TRANSFER_TIMEOUT {
-                return Ok(());
-            }
-            tokio::time::sleep(SETTLED_POLL_INTERVAL).await;
-        }
+        // Keep the copy until the sender has had time to record it. The time counts again from the end of the transfer.
+        self.retain_file(id, &image, TRANSFER_TIMEOUT * 2);
+        let saved = self.fetch_copy(file_of(id, &image), image.clone(), &[from]).await;
+        self.retain_file(id, &image, TRANSFER_TIMEOUT * 2);
+        saved
     }
 
     /// Maintains paused machines until the runtime shuts down: deletes unneeded files, replaces lost copies, and releases this
     /// node's claim on machines that it meant to resume but does not run.
-    pub(super) async fn maintain_copies(self) {
+    pub(in crate::operations) async fn maintain_copies(self) {
         match self.host().work(node::Service::paused_files).await {
             // Keep the files found at startup for a while: another node may be about to record one of them in the cluster's
             // state.
@@ -150,7 +139,7 @@ impl Operations {
                     None if node_to_copy_from(&state, paused) == Some(member.node()) && !failed.contains_key(id) => {
                         // Read the state again: nodes may have come back while other machines were being copied.
                         let now = member.consensus.stale();
-                        let to = copy_candidates(&now, *id, &paused.copies);
+                        let to = copy_candidates(&now, *id, &paused.copies, None);
                         if to.is_empty() || node_to_copy_from(&now, paused).is_none() {
                             Ok(())
                         } else {

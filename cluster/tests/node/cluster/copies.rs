@@ -1,0 +1,111 @@
+//! Copies of templates on the disks of several nodes.
+
+use serde_json::{Value, json};
+
+use super::stage::Cluster;
+use crate::stored::{Archive, Stored};
+use crate::support::{eventually, ids};
+
+/// Starts a cluster that keeps two copies of each template, and notices failures quickly.
+fn with_two_copies(name: &str, nodes: usize, voters: usize) -> Cluster {
+    let mut cluster = Cluster::unstarted(name, nodes);
+    cluster.node_args.extend(["--template-copies=2", "--suspect-after=2s"].map(str::to_owned));
+    cluster.joined(voters)
+}
+
+/// Returns the hosts that hold all of the template `warm`, according to node `at`.
+fn holders(cluster: &Cluster, at: usize) -> Vec<usize> {
+    let explained: Value =
+        serde_json::from_str(&cluster.node(at).cli(&["explain", "warm", "--output=json"]).out).unwrap_or_default();
+    let settled = explained["nodes"].as_array().into_iter().flatten().filter(|node| node["settled_percent"] == 100);
+    let mut hosts: Vec<usize> = settled.map(|node| node["name"].as_str().unwrap()["node-".len()..].parse().unwrap()).collect();
+    hosts.sort_unstable();
+    hosts
+}
+
+fn stored(cluster: &Cluster, host: usize) -> Stored {
+    Stored::of(cluster.node(host).path())
+}
+
+#[test]
+fn template_survives_the_loss_of_its_node_and_is_copied_again() {
+    let mut cluster = with_two_copies("copies", 3, 3);
+    cluster.template(0, "warm");
+    let digest = stored(&cluster, 0).digest("warm");
+    eventually("a second node holds the template", || holders(&cluster, 0).len() >= 2);
+
+    cluster.crash(0);
+    eventually("the lost copy is replaced", || holders(&cluster, 1) == [1, 2]);
+    for host in [1, 2] {
+        assert_eq!(stored(&cluster, host).digest("warm"), digest);
+        cluster.node(host).json(&["fork", "warm", "--on", &format!("node-{host}")]);
+    }
+
+    cluster.start(0);
+    eventually("the restarted node announces its copy, although others hold the template", || {
+        holders(&cluster, 1) == [0, 1, 2]
+    });
+    cluster.node(1).json(&["template", "rm", "warm"]);
+    eventually("every copy is removed", || (0..3).all(|host| stored(&cluster, host).names().is_empty()));
+}
+
+#[test]
+fn damaged_pack_is_repaired_from_the_other_copy() {
+    let mut cluster = with_two_copies("repaired", 2, 1);
+    // Node 0 has the template only on disk, so it cannot serve it from memory once its copy is damaged.
+    cluster.template(1, "warm");
+    eventually("both nodes hold the template", || holders(&cluster, 0) == [0, 1] && holders(&cluster, 1) == [0, 1]);
+    let exported = |cluster: &Cluster, host: usize| {
+        let file = cluster.node(host).path().join(format!("{}.img", uuid::Uuid::now_v7()));
+        cluster.node(host).export("warm", &file);
+        file
+    };
+    let original = exported(&cluster, 0);
+    let (extent, bytes) = (Archive::open(&original).cold_extent(0), std::fs::read(&original).unwrap());
+
+    for host in [0, 1] {
+        stored(&cluster, host).flip(extent);
+        let scrubbed = cluster.node(host).json(&["store", "scrub"]);
+        assert_eq!((&scrubbed["repaired"], &scrubbed["damaged"]), (&json!(["warm"]), &json!([])), "{scrubbed}");
+        assert!(std::fs::read(exported(&cluster, host)).unwrap() == bytes, "the export of node {host} has changed");
+    }
+
+    let machine = ids(&cluster.node(0).json(&["fork", "--guest", "probe", "--memory", "16MiB"])["children"]).remove(0);
+    assert_eq!(cluster.node(0).json(&["pause", &machine])["copies"].as_array().unwrap().len(), 2);
+    let paused = stored(&cluster, 0).names().into_iter().find(|name| name.starts_with("paused.")).unwrap();
+    stored(&cluster, 0).flip(stored(&cluster, 0).digest(&paused));
+    let scrubbed = cluster.node(0).json(&["store", "scrub"]);
+    assert_eq!((&scrubbed["corrupt_records"], &scrubbed["damaged"]), (&json!(1), &json!([])), "{scrubbed}");
+    cluster.node(0).json(&["resume", &machine]);
+    cluster.node(0).json(&["kill", &machine]);
+
+    // Without the other copy the damage stays, and the node stops offering the template. It repairs it when the other returns.
+    cluster.crash(1);
+    eventually("the other node is missed", || cluster.row(0, 1)["life"] != "up");
+    cluster.node(0).json(&["store", "gc"]);
+    stored(&cluster, 0).flip(extent);
+    let said = cluster.node(0).cli(&["store", "scrub"]);
+    assert_eq!(said.code, Some(4), "{said:?}");
+    eventually("the damaged copy is withdrawn", || !holders(&cluster, 0).contains(&0));
+    cluster.start(1);
+    eventually("the repaired copy is announced", || holders(&cluster, 0) == [0, 1]);
+    cluster.crash(1);
+    cluster.node(0).json(&["fork", "warm", "--on", "node-0"]);
+    assert!(std::fs::read(exported(&cluster, 0)).unwrap() == bytes, "the export has changed");
+}
+
+#[test]
+fn cached_copy_is_dropped_when_the_store_is_short_of_space() {
+    let mut cluster = Cluster::new("spare", 2, 1);
+    cluster.template(0, "warm");
+    cluster.template(1, "own");
+    let limit = format!("--store-limit={}KiB", (stored(&cluster, 1).bytes() >> 10) + 64);
+    cluster.crash(1);
+    cluster.start_with(1, &[&limit, "--machine-memory=1GiB"]);
+    eventually("the node is up again", || cluster.row(0, 1)["capacity"]["memory_bytes"] == 1 << 30);
+    let child = ids(&cluster.node(0).json(&["fork", "warm", "--on", "node-1"])["children"]).remove(0);
+    eventually("the node holds the template", || holders(&cluster, 0) == [0, 1]);
+    cluster.node(0).json(&["kill", &child]);
+    eventually("the unused copy is dropped", || holders(&cluster, 0) == [0]);
+    assert_eq!(stored(&cluster, 1).names(), ["own"]);
+}

@@ -1,0 +1,117 @@
+//! The reasons for a placement, node by node.
+
+use std::fmt;
+
+use types::profile::ForeignCpu;
+
+use crate::state::{Life, Resources};
+
+/// Why a node was chosen, or was not.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// Machines are placed on the node.
+    Takes {
+        /// Number of machines.
+        count: u64,
+        /// The node's preference tier.
+        because: Tier,
+    },
+    /// The node has room, but others were preferred.
+    NotNeeded {
+        /// Number of machines that would fit.
+        room: u64,
+        /// The node's preference tier.
+        tier: Tier,
+        /// Whether the node uses the software CPU.
+        in_software: bool,
+    },
+    /// The node accepts no new work: it is not up, or is cordoned or draining.
+    Closed {
+        /// The node's liveness.
+        life: Life,
+    },
+    /// The node cannot provide the image's CPU.
+    ForeignCpu(ForeignCpu),
+    /// The node lacks this label.
+    Label(String),
+    /// The node has no room for even one machine.
+    Full {
+        /// The node's free resources.
+        free: Resources,
+        /// Resources needed for one machine, plus the memory that the image reserves if the node does not have it yet.
+        needed: Resources,
+    },
+    /// The node is releasing the image.
+    LetsGo,
+    /// The node has no complete copy of the image, and no chain of sources that leads to a complete copy.
+    NoSource,
+    /// The task's last attempt failed on this node.
+    FailedLast,
+}
+
+/// Preference tier of a node, best first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Tier {
+    /// The node has a complete copy of the image, in memory or on disk.
+    Settled,
+    /// The node is fetching the image, and already has at least as many bytes as the image's working set.
+    MostOfIt,
+    /// The node is fetching the image.
+    Open,
+    /// The node does not have the image, but has another that probably shares most of its extents.
+    Related,
+    /// The node does not have the image, but a node in its zone does.
+    Near,
+    /// No node in this node's zone has the image.
+    Far,
+    /// The node does not have the image, and may lack the disk space for it.
+    ShortOfDisk,
+}
+
+impl Tier {
+    /// Returns whether a node of this tier has yet to open the image.
+    #[must_use]
+    pub fn must_open(self) -> bool {
+        self > Self::Open
+    }
+}
+
+impl fmt::Display for Verdict {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Takes { count, because } => write!(f, "takes {count}: {because}"),
+            Self::NotNeeded { room, tier, in_software } => {
+                let slower = if *in_software { ", and it uses the software CPU" } else { "" };
+                write!(f, "has room for {room}, but other nodes are preferred: {tier}{slower}")
+            }
+            Self::Closed { life: Life::Up } => write!(f, "is cordoned or drained"),
+            Self::Closed { life } => write!(f, "is {life:?}"),
+            Self::ForeignCpu(ForeignCpu { image, host, difference }) => {
+                write!(f, "has a different CPU than the image: {host}, not {image} ({difference})")
+            }
+            Self::Label(label) => write!(f, "does not have the label {label}"),
+            Self::Full { free, needed } => write!(
+                f,
+                "is full: {} bytes, {} millicores and {} machines are free, and one task needs {}, {} and {}",
+                free.memory_bytes, free.cpu_millis, free.machines, needed.memory_bytes, needed.cpu_millis, needed.machines
+            ),
+            Self::LetsGo => write!(f, "is releasing the image"),
+            Self::NoSource => write!(f, "cannot get the image: no node has a complete copy"),
+            Self::FailedLast => write!(f, "ran the last failed attempt, and is retried after a delay"),
+        }
+    }
+}
+
+impl fmt::Display for Tier {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Settled => "it has the whole image",
+            Self::MostOfIt => "the image is being fetched, and its working set is resident",
+            Self::Open => "the image is being fetched",
+            Self::Related => "it has a similar image",
+            Self::ShortOfDisk => "it lacks the image, and is short of disk space",
+            Self::Near => "the image is in its zone",
+            Self::Far => "the image is in another zone",
+        })
+    }
+}
