@@ -5,6 +5,12 @@ use coordinator::jobs;
 use farfork::cli;
 use vm::harness::{count, held, seed};
 
+const STORAGE_TARGETS: [corpus::Target; 3] = [
+    ("artifact_manifest", artifact::fuzzing::manifest),
+    ("artifact_index", artifact::fuzzing::index),
+    ("bucket_objects", bucket::fuzzing::objects),
+];
+
 #[test]
 fn corpora_replay_with_mutations() {
     let rounds = count(3000, 1_000_000);
@@ -12,6 +18,7 @@ fn corpora_replay_with_mutations() {
     corpus::replay(&coordinator::fuzzing::TARGETS, seed(), rounds);
     corpus::replay(&cli::fuzzing::TARGETS, seed(), rounds);
     corpus::replay(&jobs::fuzzing::TARGETS, seed(), rounds);
+    corpus::replay(&STORAGE_TARGETS, seed(), rounds);
     held("mutated inputs for each of the parsers", rounds);
 }
 
@@ -26,6 +33,9 @@ fn corpus_seeds_can_be_regenerated() {
     }
     for (target, name, bytes) in cli::fuzzing::seeds() {
         corpus::seed(&cli::fuzzing::TARGETS, target, name, &bytes);
+    }
+    for (target, name, bytes) in artifact::fuzzing::seeds().into_iter().chain(bucket::fuzzing::seeds()) {
+        corpus::seed(&STORAGE_TARGETS, target, name, &bytes);
     }
     for (name, bytes) in e2b::fuzzing::SEEDS {
         corpus::seed(&cli::fuzzing::TARGETS, "gateway", name, bytes);

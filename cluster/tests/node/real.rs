@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde_json::Value;
 use vm::harness::{count, held, seed};
 
+use crate::stored::Stored;
 use crate::support::{Node, eventually, ids, is_root, remove_groups};
 
 fn start() -> Node {
@@ -176,7 +177,7 @@ fn full_store_rejects_a_save_and_is_unchanged() {
         return;
     }
     let directory = tempfile::tempdir().unwrap();
-    let store = directory.path().join("data/images");
+    let store = directory.path().join("data/store");
     std::fs::create_dir_all(&store).unwrap();
     let small = std::process::Command::new("mount").args(["-t", "tmpfs", "-o", "size=1m", "none"]).arg(&store).status();
     assert!(small.unwrap().success(), "this test mounts a small file system: it needs root");
@@ -186,7 +187,9 @@ fn full_store_rejects_a_save_and_is_unchanged() {
     let refused = node.cli(&["image", "save", forked["image"]["id"].as_str().unwrap(), "warm", "--output", "json"]);
     assert_eq!((refused.code, refused.error_code().as_str()), (Some(4), "STORE_FULL"), "{refused:?}");
     assert!(refused.err.contains("no space"), "{refused:?}");
-    assert_eq!(std::fs::read_dir(&store).unwrap().count(), 0);
+    node.json(&["store", "gc"]);
+    let stored = Stored::of(node.path());
+    assert_eq!((stored.names(), stored.bytes()), (Vec::new(), 0));
     assert_eq!(node.machines().len(), 1);
     drop(node);
     drop(unmount);

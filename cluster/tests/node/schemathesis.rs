@@ -23,6 +23,9 @@ const CHECKS: &str = "not_a_server_error,status_code_conformance,content_type_co
 type Without = [(&'static str, &'static str)];
 
 const AGENT: (&str, &str) = ("machines_connect", "the connection is upgraded to another protocol");
+/// Operations that no run may include.
+const OUTBOUND: &Without =
+    &[("templates_push", "the node would connect to generated registry addresses"), ("templates_pull", "the same")];
 
 #[test]
 fn responses_match_the_description() {
@@ -67,7 +70,7 @@ fn run(node: &Node, without: &Without) {
     command.args(["--seed", &harness::seed().to_string(), "--generation-database", "none", "--continue-on-failure"]);
     // Disable Schemathesis's health checks and use a long timeout, so that load from other tests does not fail this test.
     command.args(["--suppress-health-check", "all", "--request-timeout", "60", "--no-color", "--warnings", "off"]);
-    for (name, why) in without {
+    for (name, why) in OUTBOUND.iter().chain(without) {
         assert!(described.contains(&format!("\"operationId\": \"{name}\"")), "no operation is named {name}");
         println!("without {name}: {why}");
         command.args(["--exclude-operation-id", name]);

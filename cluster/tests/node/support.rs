@@ -20,6 +20,8 @@ pub(crate) const DEADLINE: Duration = Duration::from_secs(60);
 pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_farfork");
 /// Environment variable that selects a node's CPU backend.
 pub(crate) const CPU: &str = "FARFORK_CPU";
+/// Environment variable for the number of nodes that store each template. Test nodes use 1 unless a test asks for more.
+const TEMPLATE_COPIES: &str = "FARFORK_TEMPLATE_COPIES";
 
 /// `farfork node` process, killed on drop.
 pub(crate) struct Node {
@@ -65,8 +67,10 @@ impl Node {
         let log = File::create(directory.path().join("log")).unwrap();
         command.arg("node").arg("--data").arg(directory.path().join("data"));
         command.arg("--socket").arg(&socket).args(more).stdout(Stdio::null()).stderr(log);
-        if !command.get_envs().any(|(name, _)| name == CPU) {
-            command.env(CPU, vm::harness::backend().to_string());
+        for (variable, default) in [(CPU, vm::harness::backend().to_string()), (TEMPLATE_COPIES, "1".to_owned())] {
+            if !command.get_envs().any(|(name, _)| name == variable) {
+                command.env(variable, default);
+            }
         }
         let mut node = Self { child: command.spawn().unwrap(), directory: Some(directory), socket };
         eventually("the node is ready", || {
@@ -124,6 +128,12 @@ impl Node {
 
     pub(crate) fn http(&self, method: &str, path: &str, body: &[u8]) -> Answer {
         http(&self.socket, method, path, body)
+    }
+
+    /// Exports a template to a file.
+    pub(crate) fn export(&self, template: &str, file: &Path) {
+        let said = self.cli(&["template", "export", template, file.to_str().unwrap()]);
+        assert_eq!(said.code, Some(0), "{said:?}");
     }
 
     pub(crate) fn machines(&self) -> Vec<String> {

@@ -150,3 +150,12 @@ def test_mcp_batches_versions_progress_and_cancellation() -> None:
         cancel = {"jsonrpc": "2.0", "method": "notifications/cancelled", "params": {"requestId": 4}}
         assert '"id"' not in server.communicate(json.dumps(cancel) + "\n")[0]
     eventually(lambda: not client.machines())
+
+
+def test_derived_template_keeps_the_main_process() -> None:
+    with pytest.raises(farfork.Error, match="exited with status 3"):
+        client.derive_template("derived", "py", "exit 3")
+    assert client.derive_template("derived", "py", "echo added > /tmp/added") == "derived"
+    with client.fork("derived") as (machine,):
+        assert machine.eval("open('/tmp/added').read()") == "added\n"
+    client.remove_template("derived")

@@ -47,8 +47,9 @@ fn images_from_before_a_host_update_run_on_all_nodes() {
     }
     let mut cluster = Cluster::new("cpus-before", 2, 1);
     cluster.template(0, "after");
-    let stored = fs::read_dir(cluster.node(0).path().join("data/images")).unwrap().next().unwrap().unwrap().path();
     let directory = tempfile::tempdir().unwrap();
+    let stored = directory.path().join("after");
+    cluster.node(0).export("after", &stored);
     let import = |name: &str, change: &dyn Fn(&mut CpuidEntry)| {
         let (cpu, told) = other_cpu(&here, |told| told.iter_mut().for_each(change));
         let file = directory.path().join(name);

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 
 use super::stage::Cluster;
+use crate::stored::{Archive, Stored};
 use crate::support::{eventually, ids};
 
 /// Counts the children on each node.
@@ -31,7 +32,8 @@ fn forks_prefer_the_node_with_the_image() {
     let explained = cluster.node(2).json(&["explain", "warm", "-n", "4"]);
     let why: Vec<&str> = explained["nodes"].as_array().unwrap().iter().map(|node| node["why"].as_str().unwrap()).collect();
     assert!(
-        why.iter().any(|why| why.contains("fully resident")) && why.iter().any(|why| why.contains("other nodes are preferred")),
+        why.iter().any(|why| why.contains("has the whole image"))
+            && why.iter().any(|why| why.contains("other nodes are preferred")),
         "{why:?}"
     );
     let of_machine = cluster.node(2).json(&["explain", forked["children"][0]["id"].as_str().unwrap()]);
@@ -73,7 +75,7 @@ fn forks_prefer_the_node_with_the_image() {
     assert_eq!((gone.code, &*gone.error_code()), (Some(4), "UNKNOWN_TEMPLATE"), "{gone:?}");
 }
 
-/// A node loads its templates in the background after startup. A fork on another node must succeed during that time too.
+/// A node registers its templates in the background after startup. A fork on another node must succeed during that time too.
 #[test]
 fn template_of_a_just_restarted_node_is_forked_on_another_node() {
     let mut cluster = Cluster::new("started", 2, 1);
@@ -127,7 +129,7 @@ fn template_survives_a_restart_of_its_only_node() {
     cluster.template(2, "warm");
     cluster.crash(2);
     cluster.start(2);
-    // Fork immediately: the caller must not notice that the template is still loading.
+    // Fork immediately: the caller must not notice that the template is not registered yet.
     let forked = cluster.node(2).cli(&["fork", "warm", "-n", "2"]);
     assert_eq!(forked.code, Some(0), "{forked:?}");
     assert_eq!(cluster.node(1).machines().len(), 2);
@@ -221,8 +223,17 @@ fn template_is_reloaded_from_its_file_when_other_holders_are_gone() {
 }
 
 #[test]
-fn corrupt_template_is_reported_on_every_node_and_replaced_by_an_import() {
-    let mut cluster = Cluster::new("damaged", 2, 1);
+fn template_with_a_corrupt_manifest_is_reported_on_every_node_and_replaced_by_an_import() {
+    corrupt_template_is_reported_and_replaced("damaged", false);
+}
+
+#[test]
+fn template_with_a_corrupt_extent_is_reported_after_a_scrub_and_replaced_by_an_import() {
+    corrupt_template_is_reported_and_replaced("scrubbed", true);
+}
+
+fn corrupt_template_is_reported_and_replaced(name: &str, is_in_extent: bool) {
+    let mut cluster = Cluster::new(name, 2, 1);
     cluster.template(1, "warm");
     let files = tempfile::tempdir().unwrap();
     let backup = files.path().join("backup").to_str().unwrap().to_owned();
@@ -230,9 +241,14 @@ fn corrupt_template_is_reported_on_every_node_and_replaced_by_an_import() {
     assert_eq!(cluster.node(0).cli(&["template", "export", "warm", &backup]).code, Some(0));
     assert_eq!(cluster.node(0).json(&["template", "show", "warm"])["node"], "node-1");
     cluster.crash(1);
-    let file = std::fs::File::options().write(true).open(cluster.directory(1).join("data/images/warm.img")).unwrap();
-    file.set_len(file.metadata().unwrap().len() - 4096).unwrap();
+    let archive = Archive::open(backup.as_ref());
+    Stored::of(cluster.directory(1)).flip(if is_in_extent { archive.cold_extent(0) } else { archive.digest });
     cluster.start(1);
+    // A node reads the head of each manifest when it starts, but no extent.
+    if is_in_extent {
+        let scrubbed = cluster.node(1).http("POST", "/v1/store/scrub", b"");
+        assert!(scrubbed.status == 200 && scrubbed.body.contains("warm"), "{scrubbed:?}");
+    }
     eventually("the template is listed as damaged", || {
         cluster.node(0).json(&["template", "ls"])["elsewhere"][0]["damage"].is_string()
     });
@@ -249,4 +265,5 @@ fn corrupt_template_is_reported_on_every_node_and_replaced_by_an_import() {
     cluster.node(1).json(&["template", "import", "warm", &backup]);
     assert_eq!(cluster.node(1).json(&["template", "ls"])["templates"].as_array().unwrap().len(), 1);
     cluster.node(1).json(&["fork", "warm"]);
+    cluster.node(0).export("warm", &files.path().join("repaired"));
 }

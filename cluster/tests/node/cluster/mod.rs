@@ -2,8 +2,10 @@
 //! tests print their recovery times. Also covers the local clusters of `farfork up`.
 
 mod bench;
+mod bucket;
 mod capacity;
 mod clocks;
+mod copies;
 mod cpus;
 mod doors;
 mod execs;
@@ -17,8 +19,9 @@ mod repair;
 mod restarted;
 mod resumed;
 mod sdks;
-mod stage;
+pub(crate) mod stage;
 mod templates;
+mod upgrade;
 mod users;
 mod versions;
 mod watch;

@@ -4,6 +4,7 @@ use serde_json::Value;
 
 use super::stage::Cluster;
 use crate::linux::{self, in_time, sh};
+use crate::stored::Stored;
 use crate::support::{eventually, ids, is_root};
 
 /// Forks a machine on the first host and writes a note that exists only in its memory.
@@ -14,8 +15,7 @@ fn machine(cluster: &Cluster, more: &[&str]) -> String {
 }
 
 fn files(cluster: &Cluster, host: usize) -> usize {
-    let store = cluster.node(host).path().join("data/images").read_dir().unwrap();
-    store.flatten().filter(|file| file.file_name().to_string_lossy().starts_with("paused.")).count()
+    Stored::of(cluster.node(host).path()).names().iter().filter(|name| name.starts_with("paused.")).count()
 }
 
 fn paused(cluster: &Cluster, at: usize) -> Vec<Value> {
@@ -63,26 +63,33 @@ fn real_failed_pause_keeps_running_and_failed_resume_stays_paused() {
         return println!("SKIPPED: a disk of its own takes root");
     }
     let mut cluster = Cluster::unstarted("nopause", 1);
-    let _disk = cluster.on_small_disk(0, "512m");
+    let disk = cluster.on_small_disk(0, "512m");
     cluster.node_args.push(linux::cpu());
-    let cluster = cluster.joined(1);
+    let mut cluster = cluster.joined(1);
     let node = cluster.node(0);
     linux::provide(node, linux::BASE);
     let id = machine(&cluster, &["--lifetime", "1h"]);
-    let ballast = node.path().join("data/ballast");
-    std::fs::write(&ballast, vec![1; 300 << 20]).unwrap();
+    // A pause stores only what changed, so change more than the disk has room for.
+    sh(node, &id, "head -c 12m /dev/urandom >/dev/shm/changed && sync");
+    // The store leaves a sixteenth of the file system free, so the pause fails after it has written 4 MiB.
+    disk.fill_except((32 + 4) << 20);
     assert_eq!(node.cli(&["pause", &id, "--output", "json"]).error_code(), "STORE_FULL");
     assert_eq!((sh(node, &id, "cat /tmp/note").as_str(), files(&cluster, 0)), ("kept", 0));
     assert!(node.json(&["show", &id])["machine"]["ends_unix_ms"].is_u64());
-    std::fs::remove_file(ballast).unwrap();
+    disk.make_room();
 
     node.json(&["pause", &id]);
-    let mut store = node.path().join("data/images").read_dir().unwrap().map(|file| file.unwrap().path());
-    let file = store.find(|file| !file.ends_with("base.img")).unwrap();
-    let whole = std::fs::read(&file).unwrap();
-    std::fs::write(&file, &whole[..4096]).unwrap();
+    let stored = Stored::of(node.path());
+    let image = stored.digest(stored.names().iter().find(|name| name.starts_with("paused.")).unwrap());
+    stored.flip(image);
     assert_eq!(node.cli(&["resume", &id, "--output", "json"]).error_code(), "BAD_IMAGE");
-    std::fs::write(&file, whole).unwrap();
-    node.json(&["resume", &id]);
-    assert_eq!(sh(node, &id, "cat /tmp/note"), "kept");
+    assert_eq!(paused(&cluster, 0).len(), 1);
+    // A node does not read a corrupt record again, so it finds the restored one only after a restart.
+    cluster.crash(0);
+    stored.flip(image);
+    stored.remove_indexes();
+    cluster.start(0);
+    cluster.wait_for_nodes(1, 1);
+    cluster.node(0).json(&["resume", &id]);
+    assert_eq!(sh(cluster.node(0), &id, "cat /tmp/note"), "kept");
 }

@@ -8,6 +8,7 @@ use tempfile::TempDir;
 
 use super::stage::Cluster;
 use crate::linux;
+use crate::stored::Stored;
 use crate::support::{PROGRAM, eventually, is_root};
 
 const TESTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/sdk");
@@ -81,7 +82,7 @@ impl Stage {
         assert_eq!(self.cluster.node(0).machines(), [""; 0]);
         for (host, files) in [(0, templates), (1, 0)] {
             let node = self.cluster.node(host);
-            eventually("no file is left", || node.path().join("data/images").read_dir().unwrap().count() == files);
+            eventually("no other image is stored", || Stored::of(node.path()).names().len() == files);
             let images = node.json(&["image", "ls"]);
             assert!(images["images"].as_array().unwrap().iter().all(|image| image["origin"] != "machine"), "{images}");
             let written = node.log() + &node.cli(&["audit", "ls", "--count", "1000"]).out;

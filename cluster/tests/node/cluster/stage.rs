@@ -12,7 +12,7 @@ use tempfile::TempDir;
 use crate::support::{Node, PROGRAM, Said, eventually};
 
 /// A set of hosts, each with a running or a stopped node.
-pub(super) struct Cluster {
+pub(crate) struct Cluster {
     network: Network,
     ports: Vec<u16>,
     nodes: Vec<Option<Node>>,
@@ -21,21 +21,30 @@ pub(super) struct Cluster {
     passphrase: TempDir,
     /// Clock offset in seconds for programs started on each host.
     clocks: Vec<i64>,
+    /// The `farfork` program of each host.
+    programs: Vec<std::path::PathBuf>,
     /// Extra arguments for every node.
-    pub(super) node_args: Vec<String>,
+    pub(crate) node_args: Vec<String>,
 }
 
 /// A small tmpfs, unmounted on drop.
-pub(super) struct SmallDisk(std::path::PathBuf);
+pub(crate) struct SmallDisk(std::path::PathBuf);
 
 impl SmallDisk {
     /// Uses up all free space.
-    pub(super) fn fill(&self) {
+    pub(crate) fn fill(&self) {
         let mut file = std::fs::File::create(self.0.join("fill")).unwrap();
         while std::io::Write::write_all(&mut file, &[1; 4096]).is_ok() {}
     }
 
-    pub(super) fn make_room(&self) {
+    /// Uses up the free space except for `bytes`.
+    pub(crate) fn fill_except(&self, bytes: u64) {
+        let space = rustix::fs::statvfs(&self.0).unwrap();
+        let file = std::fs::File::create(self.0.join("fill")).unwrap();
+        rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, space.f_bavail * space.f_frsize - bytes).unwrap();
+    }
+
+    pub(crate) fn make_room(&self) {
         std::fs::remove_file(self.0.join("fill")).unwrap();
     }
 }
@@ -49,28 +58,28 @@ impl Drop for SmallDisk {
 
 impl Cluster {
     /// Starts a cluster of `node-0`, `node-1` and so on. The first `voters` nodes vote.
-    pub(super) fn new(name: &str, nodes: usize, voters: usize) -> Self {
+    pub(crate) fn new(name: &str, nodes: usize, voters: usize) -> Self {
         Self::unstarted(name, nodes).joined(voters)
     }
 
     /// Like `new`, on the CPU backend that Linux guests are tested with.
-    pub(super) fn for_linux(name: &str, nodes: usize, voters: usize) -> Self {
+    pub(crate) fn for_linux(name: &str, nodes: usize, voters: usize) -> Self {
         Self { node_args: vec![crate::linux::cpu()], ..Self::unstarted(name, nodes) }.joined(voters)
     }
 
     /// Like `new`, with fake engines, for tests that need no real machines. A fake engine loses its images when it exits.
-    pub(super) fn with_fakes(name: &str, nodes: usize, voters: usize) -> Self {
+    pub(crate) fn with_fakes(name: &str, nodes: usize, voters: usize) -> Self {
         Self::unstarted_with_fakes(name, nodes).joined(voters)
     }
 
     /// Like `with_fakes`, with nodes that are suspected after `seconds` of silence.
-    pub(super) fn with_fakes_suspected_after(seconds: u64, name: &str, nodes: usize, voters: usize) -> Self {
+    pub(crate) fn with_fakes_suspected_after(seconds: u64, name: &str, nodes: usize, voters: usize) -> Self {
         let mut cluster = Self::unstarted_with_fakes(name, nodes);
         cluster.node_args.extend(["--suspect-after".to_owned(), format!("{seconds}s")]);
         cluster.joined(voters)
     }
 
-    pub(super) fn joined(mut self, voters: usize) -> Self {
+    pub(crate) fn joined(mut self, voters: usize) -> Self {
         let nodes = self.nodes.len();
         self.init(0);
         for index in 1..nodes {
@@ -81,12 +90,12 @@ impl Cluster {
     }
 
     /// Like `unstarted`, with fake engines.
-    pub(super) fn unstarted_with_fakes(name: &str, hosts: usize) -> Self {
+    pub(crate) fn unstarted_with_fakes(name: &str, hosts: usize) -> Self {
         Self { node_args: vec!["--fake-engine".to_owned(), "opens_all=1".to_owned()], ..Self::unstarted(name, hosts) }
     }
 
     /// Creates the hosts without starting any nodes.
-    pub(super) fn unstarted(name: &str, hosts: usize) -> Self {
+    pub(crate) fn unstarted(name: &str, hosts: usize) -> Self {
         let network = Network::new(name, hosts).unwrap();
         if let Some(why) = network.why_shared() {
             println!("all hosts are on loopback: {why}");
@@ -105,59 +114,65 @@ impl Cluster {
             directories,
             passphrase: tempfile::tempdir().unwrap(),
             clocks: vec![0; hosts],
+            programs: vec![PROGRAM.into(); hosts],
             node_args: Vec::new(),
         }
     }
 
-    pub(super) fn is_isolated(&self) -> bool {
+    pub(crate) fn is_isolated(&self) -> bool {
         self.network.is_isolated()
     }
 
-    pub(super) fn address(&self, host: usize) -> String {
+    pub(crate) fn address(&self, host: usize) -> String {
         format!("{}:{}", self.network.host(host).address(), self.ports[host])
     }
 
-    pub(super) fn node(&self, host: usize) -> &Node {
+    pub(crate) fn node(&self, host: usize) -> &Node {
         self.nodes[host].as_ref().unwrap_or_else(|| panic!("node {host} is not running"))
     }
 
     /// Runs a command on the data directory of a stopped node.
-    pub(super) fn offline(&self, host: usize, arguments: &[&str]) -> Said {
+    pub(crate) fn offline(&self, host: usize, arguments: &[&str]) -> Said {
         let directory = self.directories[host].as_ref().unwrap_or_else(|| panic!("node {host} runs"));
         Said::of(self.command(host).args(arguments).arg("--data").arg(directory.path().join("data")).output().unwrap())
     }
 
     fn command(&self, host: usize) -> Command {
-        let mut command = self.network.host(host).command(PROGRAM);
+        let mut command = self.network.host(host).command(self.programs[host].to_str().unwrap());
         command.env("FARFORK_CA_PASSPHRASE_FILE", self.passphrase.path().join("passphrase")).stdin(Stdio::null());
         command.env("FARFORK_TEST_CLOCK_SECONDS", self.clocks[host].to_string());
         command
     }
 
     /// Runs a closure in a host's network namespace.
-    pub(super) fn run_on<T: Send>(&self, host: usize, what: impl FnOnce() -> T + Send) -> T {
+    pub(crate) fn run_on<T: Send>(&self, host: usize, what: impl FnOnce() -> T + Send) -> T {
         self.network.host(host).run_in(what)
     }
 
     /// Returns a command that runs on a host.
-    pub(super) fn program(&self, host: usize, program: &str) -> Command {
+    pub(crate) fn program(&self, host: usize, program: &str) -> Command {
         self.network.host(host).command(program)
     }
 
-    pub(super) fn host_address(&self, host: usize) -> std::net::IpAddr {
+    pub(crate) fn host_address(&self, host: usize) -> std::net::IpAddr {
         self.network.host(host).address()
     }
 
     /// Sets the clock offset for programs that start on a host from now on.
-    pub(super) fn set_clock(&mut self, host: usize, seconds: i64) {
+    pub(crate) fn set_clock(&mut self, host: usize, seconds: i64) {
         self.clocks[host] = seconds;
     }
 
-    pub(super) fn directory(&self, host: usize) -> &std::path::Path {
+    /// Sets the `farfork` program that runs on a host from now on.
+    pub(crate) fn set_program(&mut self, host: usize, program: &std::path::Path) {
+        self.programs[host] = program.to_owned();
+    }
+
+    pub(crate) fn directory(&self, host: usize) -> &std::path::Path {
         self.directories[host].as_ref().unwrap_or_else(|| panic!("node {host} runs")).path()
     }
 
-    pub(super) fn init(&mut self, host: usize) {
+    pub(crate) fn init(&mut self, host: usize) {
         let name = format!("node-{host}");
         let said = self.offline(host, &["cluster", "init", "--name", &name, "--advertise", &self.address(host)]);
         assert_eq!(said.code, Some(0), "{said:?}");
@@ -166,7 +181,7 @@ impl Cluster {
     }
 
     /// Joins a host's node to the cluster and starts it.
-    pub(super) fn add_node(&mut self, host: usize, votes: bool) {
+    pub(crate) fn add_node(&mut self, host: usize, votes: bool) {
         let token = self.token(0, &format!("node-{host}"), votes);
         // Pass the token on stdin, as an administrator of a shared host would.
         let data = self.directory(host).join("data");
@@ -178,7 +193,7 @@ impl Cluster {
         self.start(host);
     }
 
-    pub(super) fn token(&self, at: usize, name: &str, votes: bool) -> String {
+    pub(crate) fn token(&self, at: usize, name: &str, votes: bool) -> String {
         let mut arguments = vec!["cluster", "token", name];
         arguments.extend(votes.then_some("--voter"));
         let said = self.node(at).cli(&arguments);
@@ -186,12 +201,12 @@ impl Cluster {
         said.out.trim().to_owned()
     }
 
-    pub(super) fn start(&mut self, host: usize) {
+    pub(crate) fn start(&mut self, host: usize) {
         self.start_with(host, &[]);
     }
 
     /// Starts a host's node with extra arguments.
-    pub(super) fn start_with(&mut self, host: usize, more: &[&str]) {
+    pub(crate) fn start_with(&mut self, host: usize, more: &[&str]) {
         let directory = self.directories[host].take().unwrap_or_else(|| panic!("node {host} runs"));
         let address = self.address(host);
         let node_args: Vec<&str> = self.node_args.iter().map(String::as_str).collect();
@@ -200,34 +215,34 @@ impl Cluster {
     }
 
     /// Runs a closure in a host's network namespace.
-    pub(super) fn run_in<T: Send>(&self, host: usize, work: impl FnOnce() -> T + Send) -> T {
+    pub(crate) fn run_in<T: Send>(&self, host: usize, work: impl FnOnce() -> T + Send) -> T {
         self.network.host(host).run_in(work)
     }
 
     /// Waits for a node to exit after it was signalled.
-    pub(super) fn wait(&mut self, host: usize) {
+    pub(crate) fn wait(&mut self, host: usize) {
         let mut node = self.nodes[host].take().unwrap_or_else(|| panic!("node {host} is not running"));
         node.wait();
         self.directories[host] = Some(node.crash());
     }
 
     /// Kills a node to simulate a crash.
-    pub(super) fn crash(&mut self, host: usize) {
+    pub(crate) fn crash(&mut self, host: usize) {
         let node = self.nodes[host].take().unwrap_or_else(|| panic!("node {host} is not running"));
         self.directories[host] = Some(node.crash());
     }
 
-    pub(super) fn signal(&self, host: usize, signal: Signal) {
+    pub(crate) fn signal(&self, host: usize, signal: Signal) {
         self.node(host).signal(signal);
     }
 
     /// Brings a host's network link up or down.
-    pub(super) fn set_link(&mut self, host: usize, is_up: bool) {
+    pub(crate) fn set_link(&mut self, host: usize, is_up: bool) {
         self.network.set_link(host, is_up).unwrap();
     }
 
     /// Blocks or unblocks traffic from one host to another. The opposite direction is unaffected.
-    pub(super) fn set_one_way(&self, from: usize, to: usize, arrives: bool) {
+    pub(crate) fn set_one_way(&self, from: usize, to: usize, arrives: bool) {
         let verb = if arrives { "del" } else { "add" };
         let to = self.network.host(to).address().to_string();
         let said = self.network.host(from).command("ip").args(["route", verb, "blackhole", &to]).output().unwrap();
@@ -235,7 +250,7 @@ impl Cluster {
     }
 
     /// Mounts a tmpfs of `size` as a host's data directory. Call this before the directory is used.
-    pub(super) fn on_small_disk(&self, host: usize, size: &str) -> SmallDisk {
+    pub(crate) fn on_small_disk(&self, host: usize, size: &str) -> SmallDisk {
         let path = self.directory(host).join("data");
         std::fs::create_dir(&path).unwrap();
         let said = Command::new("mount")
@@ -247,14 +262,14 @@ impl Cluster {
         SmallDisk(path)
     }
 
-    pub(super) fn list(&self, at: usize, stale: bool) -> Option<Value> {
+    pub(crate) fn list(&self, at: usize, stale: bool) -> Option<Value> {
         let arguments = ["node", "ls", "--output=json", "--stale"];
         let said = self.node(at).cli(if stale { &arguments } else { &arguments[..3] });
         (said.code == Some(0)).then(|| serde_json::from_str(&said.out).unwrap())
     }
 
     /// Returns the leader according to node `at`.
-    pub(super) fn leader(&self, at: usize) -> Option<usize> {
+    pub(crate) fn leader(&self, at: usize) -> Option<usize> {
         let list = self.list(at, false)?;
         let leader = list["leader"].as_str()?;
         let nodes = list["nodes"].as_array()?;
@@ -263,7 +278,7 @@ impl Cluster {
     }
 
     /// Waits until `up` nodes are up and `votes` nodes vote.
-    pub(super) fn wait_for_nodes(&self, up: usize, votes: usize) {
+    pub(crate) fn wait_for_nodes(&self, up: usize, votes: usize) {
         let at = self.nodes.iter().position(Option::is_some).unwrap();
         eventually(&format!("{up} nodes are up, and {votes} vote"), || {
             let Some(list) = self.list(at, false) else { return false };
@@ -274,7 +289,7 @@ impl Cluster {
     }
 
     /// Returns the `node ls` entry for `host` as seen by node `at`, or null.
-    pub(super) fn row(&self, at: usize, host: usize) -> Value {
+    pub(crate) fn row(&self, at: usize, host: usize) -> Value {
         let list = self.list(at, false).unwrap_or_default();
         let name = format!("node-{host}");
         let rows = list["nodes"].as_array().cloned().unwrap_or_default();
@@ -282,7 +297,7 @@ impl Cluster {
     }
 
     /// Starts a probe guest on a host and saves its image as a template.
-    pub(super) fn template(&self, host: usize, name: &str) {
+    pub(crate) fn template(&self, host: usize, name: &str) {
         let node = self.node(host);
         let forked = node.json(&["fork", "--guest", "probe", "--memory", "16MiB"]);
         let image = forked["image"]["id"].as_str().unwrap().to_owned();
@@ -291,7 +306,7 @@ impl Cluster {
     }
 
     /// Waits until node `at` serves a quorum read. Returns the time elapsed since `since`.
-    pub(super) fn time_to_quorum(&self, at: usize, since: Instant) -> Duration {
+    pub(crate) fn time_to_quorum(&self, at: usize, since: Instant) -> Duration {
         eventually("there is a quorum", || self.node(at).cli(&["node", "ls"]).code == Some(0));
         since.elapsed()
     }

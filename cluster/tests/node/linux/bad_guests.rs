@@ -2,6 +2,8 @@
 
 use std::fs;
 
+use serde_json::json;
+
 use super::{BASE, exec, fork, guests, in_time, node_with, sh};
 use crate::support::{Node, Said, is_root};
 
@@ -42,7 +44,11 @@ fn real_invalid_guest_files_are_rejected_before_boot() {
     refused(&build(&node, "t", &["--rootfs", "/dev/null"]), "ROOTFS", &["is not an ext4 image"]);
     refused(&build(&node, "t", &["--rootfs", "/nonexistent.ext4"]), "INPUT", &["/nonexistent.ext4"]);
     refused(&build(&node, "t", &["--disk", "2MiB"]), "UNFIT", &["does not fit on a disk of 2 MiB"]);
-    refused(&build(&node, "t", &["--disk", "64GiB"]), "BAD_MEMORY", &["the disk", "32 GiB"]);
+    let too_large = build(&node, "t", &["--disk", "258GiB"]);
+    assert!(too_large.code == Some(2) && too_large.err.contains("256 GiB"), "{too_large:?}");
+    let [kernel, initrd, rootfs] = ["vmlinux", "initrd", "base.ext4"].map(|file| guests().join(file));
+    let request = json!({ "name": "t", "memory_bytes": 64 << 20, "disk_bytes": 258_u64 << 30, "kernel": kernel, "initrd": initrd, "rootfs": rootfs });
+    node.http("POST", "/v1/templates", request.to_string().as_bytes()).refused(400, "BAD_MEMORY");
     refused(&build(&node, "t", &["--vcpus", "2"]), "GUEST", &["only one vCPU"]);
     refused(&build(&node, "t", &["--kernel-arguments", &"x".repeat(2048)]), "GUEST", &["command line"]);
     refused(&node.cli(&["fork", "nosuch", "--output", "json"]), "UNKNOWN_TEMPLATE", &[]);

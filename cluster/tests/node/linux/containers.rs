@@ -78,8 +78,11 @@ fn template_runs_the_image_entrypoint() {
     let machine = &ids(&forked["children"])[0];
     assert_eq!(sh(&node, machine, SEEN), "1000 /srv/app hello\nruns\n0\n/");
     // An explicit `--warm` replaces the image's command.
+    let warm =
+        "! test -e /tmp/seen && mkdir /new && dd if=/bin/busybox of=/new/file conv=fsync && ! dmesg | grep 'EXT4-fs error'";
+    // On the largest disk, most block groups are uninitialized. The warm-up checks that Linux can write to that file system.
     let built =
-        node.cli(&["template", "build", "own", "--rootfs", image, "--warm", "! test -e /tmp/seen", "--memory", "64MiB"]);
+        node.cli(&["template", "build", "own", "--rootfs", image, "--warm", warm, "--memory", "64MiB", "--disk", "256GiB"]);
     assert_eq!(built.code, Some(0), "{built:?}");
 }
 
@@ -184,6 +187,12 @@ fn root_file_system_fills_the_disk_and_contains_tmp() {
     let machine = &ids(&node.json(&["fork", "large"])["children"])[0];
     let free: u64 = sh(&node, machine, "df -m / | awk 'NR == 2 { print $4 }'").parse().unwrap();
     assert!(free > 450, "{free} MiB");
+    // Growing the file system remounts it, and must leave its options as they were.
+    let options = sh(&node, machine, "cat /proc/fs/ext4/vda/options");
+    assert!(
+        options.lines().any(|line| line == "discard") && !options.lines().any(|line| line.starts_with("init_itable")),
+        "{options}"
+    );
     sh(&node, machine, "dd if=/dev/zero of=/tmp/more-than-ram bs=1M count=80");
 }
 

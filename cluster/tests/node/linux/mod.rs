@@ -5,9 +5,11 @@
 
 mod bad_guests;
 mod containers;
+mod disks;
 mod exec;
 mod images;
 mod kernels;
+mod lazy;
 mod main_process;
 mod nat;
 mod network;
@@ -22,7 +24,6 @@ mod uniqueness;
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use crate::support::{Node, Said};
@@ -55,25 +56,25 @@ pub(super) const PYTHON: Shared = Shared {
     ],
 };
 
-/// Copies a template into a node's store, building it first if it is not cached.
-pub(super) fn provide(node: &Node, template: Shared) {
+/// Imports a template into a node, or builds it there if it is not cached. Returns the path of the cached file.
+pub(super) fn provide(node: &Node, template: Shared) -> PathBuf {
     let facts = node.http("GET", "/v1/node", b"").json();
     let cpu = facts["cpu"]["kind"].as_str().unwrap();
-    let in_store = node.path().join(format!("data/images/{}.img", template.name));
     let mut is_there = false;
     let kept = kept(template.name, template.arguments, cpu, |new| {
         let arguments = [&["template", "build", template.name][..], template.arguments].concat();
         let built = node.cli(&arguments);
         assert_eq!(built.code, Some(0), "{built:?}");
         println!("{}", built.out);
-        copy(&in_store, new);
+        node.export(template.name, new);
         is_there = true;
         Ok(())
     });
     let kept = kept.unwrap();
     if !is_there {
-        copy(&kept, &in_store);
+        node.json(&["template", "import", template.name, kept.to_str().unwrap()]);
     }
+    kept
 }
 
 /// Returns the path of a cached template. If no file matches the current inputs, calls `build` to write it.
@@ -92,6 +93,8 @@ pub(super) fn kept(
     rustix::fs::flock(&lock, rustix::fs::FlockOperation::LockExclusive).unwrap();
     if !kept.exists() {
         let new = kept.with_extension("new");
+        // An interrupted test may have left this file, and an export never overwrites one.
+        let _ = fs::remove_file(&new);
         build(&new)?;
         // Sync before the rename, so that a cached file is complete even after a crash.
         File::open(&new).unwrap().sync_all().unwrap();
@@ -99,12 +102,6 @@ pub(super) fn kept(
         remove_older(&directory, name);
     }
     Ok(kept)
-}
-
-/// Copies a file and preserves its holes.
-fn copy(from: &Path, to: &Path) {
-    let copied = Command::new("cp").arg("--sparse=always").arg(from).arg(to).status().unwrap();
-    assert!(copied.success());
 }
 
 /// Removes all but the newest few versions of a template.

@@ -1,10 +1,9 @@
 //! A child's memory and disk match its image. Digests computed in the guest are compared with the image itself.
 
-use std::os::unix::fs::FileExt;
+use std::io::{Seek, Write};
 
-use types::RegionKind;
-
-use super::{PYTHON, eval, fork, node_with};
+use super::{PYTHON, eval, fork, node, provide};
+use crate::stored::Archive;
 
 /// Hashes the whole disk with the cheapest digest, 1 MiB at a time, bypassing the guest's page cache. The root is read-only, so
 /// the disk is unchanged.
@@ -24,7 +23,8 @@ def digest_of_disk():
 
 #[test]
 fn real_child_memory_and_disk_match_the_image() {
-    let node = node_with(PYTHON);
+    let node = node(&[]);
+    let image = Archive::open(&provide(&node, PYTHON));
     let child = fork(&node, PYTHON, 1).remove(0);
 
     // Rehash the 12 MB file that exists only in memory, and compare with the digest that the parent computed before the freeze.
@@ -36,25 +36,16 @@ fn real_child_memory_and_disk_match_the_image() {
     eval(&node, &child, DIGEST_OF_DISK);
     let said = eval(&node, &child, "digest_of_disk()");
     let (size, digest) = said.trim_matches('\'').split_once(' ').unwrap();
-    // Compute the same digest from the image file.
-    let host = vm::Host::open_for(vm::harness::backend_of_kernels()).unwrap();
-    let image = vm::image::load(&host, &node.path().join("data/images/py.img"), |_, _| {}).unwrap();
     // The image records the extents that the first child touched, so that other hosts can prefetch them.
-    let recorded: u32 = image.working_set().iter().map(|run| run.count).sum();
-    let all: u32 = image.regions().iter().map(|region| region.map().extent_count()).sum();
+    let recorded: u32 = image.head.working_set.iter().map(|run| run.count).sum();
+    let all: u32 = image.head.regions.iter().map(|region| region.map.extent_count()).sum();
     assert!(recorded > 16 && recorded < all / 2, "{recorded} of {all} extents are recorded as touched");
-    let disk = image.regions().iter().find(|region| region.kind() == RegionKind::Disk(0)).unwrap();
-    let bytes = u64::from(disk.map().extent_count()) * types::EXTENT_SIZE;
-    assert_eq!(size.parse::<u64>().unwrap(), bytes);
-    let file = tempfile::tempfile().unwrap();
-    file.set_len(bytes).unwrap();
-    for extent in 0..bytes >> 16 {
-        let mut buffer = [0; 1 << 16];
-        assert!(disk.read_at(extent << 16, &mut buffer), "extent {extent} is missing");
-        file.write_all_at(&buffer, extent << 16).unwrap();
-    }
-    let mut file = file;
-    std::io::Seek::rewind(&mut file).unwrap();
+    // Compute the same digest from the image file.
+    let disk = image.region(image.disk());
+    assert_eq!(size.parse::<usize>().unwrap(), disk.len());
+    let mut file = tempfile::tempfile().unwrap();
+    file.write_all(&disk).unwrap();
+    file.rewind().unwrap();
     let sum = std::process::Command::new("b2sum").stdin(file).output().unwrap();
     assert_eq!(String::from_utf8(sum.stdout).unwrap().split(' ').next(), Some(digest));
 }

@@ -1,34 +1,130 @@
-//! Templates and a paused machine stored by commit 1edf0eb, with its agent and kernel, work on this build.
+//! The data directories of earlier releases move into the store, and their templates and paused machines work on this build.
 
-use std::process::Command;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::fs::{self, File};
+use std::io::Read;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use chaos::network::Network;
 use serde_json::Value;
+use tempfile::TempDir;
 
 use super::{in_time, sh};
-use crate::support::{Node, PROGRAM, ids};
+use crate::stored::{Archive, Stored};
+use crate::support::{Node, PROGRAM, eventually, ids};
 
-/// The data directory of a node at 127.0.0.1:7117 on the software CPU, and an exported template.
-const DATA: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/node/linux/data-1edf0eb.tar.zst");
-/// A time at which the certificates in `DATA` are valid: 2026-12-26.
-const WRITTEN_S: u64 = 1_798_275_600;
+/// The data directory of a node at 127.0.0.1:7117, as a release wrote it.
+struct Release {
+    archive: &'static str,
+    /// A time at which the directory's certificates are valid.
+    written_s: u64,
+}
 
+/// Commit 49a0916, on 2026-12-20. Its template was built on KVM, so it does not run on every host.
+const FIRST: Release = Release {
+    archive: concat!(env!("CARGO_MANIFEST_DIR"), "/tests/node/deploy/data-49a0916.tar.zst"),
+    written_s: 1_797_724_800,
+};
+/// Commit 1edf0eb, on 2026-12-26, on the software CPU. The archive also contains an exported template.
+const SECOND: Release = Release {
+    archive: concat!(env!("CARGO_MANIFEST_DIR"), "/tests/node/linux/data-1edf0eb.tar.zst"),
+    written_s: 1_798_275_600,
+};
+
+impl Release {
+    fn unpack(&self) -> TempDir {
+        let home = tempfile::tempdir().unwrap();
+        let mut unpack = Command::new("tar");
+        unpack.args(["--use-compress-program", "zstd --long=27", "-xf", self.archive, "--directory"]).arg(home.path());
+        assert!(unpack.status().unwrap().success());
+        fs::rename(home.path().join("farfork"), home.path().join("data")).unwrap();
+        home
+    }
+
+    fn start(&self, network: &Network, home: TempDir, more: &[&str]) -> Node {
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
+        let mut command = network.host(0).command(PROGRAM);
+        command.env("FARFORK_TEST_CLOCK_SECONDS", (i128::from(self.written_s) - i128::from(now)).to_string());
+        Node::start_by(command, home, &[&["--cpu=soft", "--listen=127.0.0.1:7117"], more].concat())
+    }
+
+    /// Migrates the directory with a node that is killed twice, and checks that every image is unchanged. Returns the node.
+    fn migrate(&self, network: &Network) -> Node {
+        let home = self.unpack();
+        let (images, stored) = (home.path().join("data/images"), Stored::of(home.path()));
+        let files = || fs::read_dir(&images).into_iter().flatten().map(|entry| entry.unwrap().path());
+        let name_of = |file: &Path| file.file_stem().unwrap().to_str().unwrap().to_owned();
+        let mut digests: Vec<_> = files().map(|file| (name_of(&file), Archive::open(&file).digest)).collect();
+        digests.sort_by(|one, other| one.0.cmp(&other.0));
+        let templates = files().filter(|file| !name_of(file).starts_with("paused."));
+        let templates: Vec<_> = templates.map(|file| (name_of(&file), checksum(File::open(&file).unwrap()))).collect();
+        assert!(!templates.is_empty());
+
+        // The limit stops the migration in the middle of a file.
+        let node = self.start(network, home, &["--store-limit", "3MiB"]);
+        eventually("the migration has reached the limit", || stored.bytes() > 2 << 20);
+        assert_eq!(exported(&node, &templates[0].0), templates[0].1, "in the middle of the migration");
+        let home = node.crash();
+        assert_eq!(files().count(), digests.len(), "the files stay until their images are complete");
+
+        let (node, before) = (self.start(network, home, &[]), stored.bytes());
+        eventually("the migration continues", || stored.bytes() > before || files().count() == 0);
+        std::thread::sleep(Duration::from_millis(fastrand::Rng::with_seed(vm::harness::seed()).u64(0..100)));
+        let node = self.start(network, node.crash(), &[]);
+        eventually("no image file is left", || files().count() == 0);
+
+        assert_eq!(stored.names().into_iter().map(|name| (name.clone(), stored.digest(&name))).collect::<Vec<_>>(), digests);
+        for (name, sum) in templates {
+            assert_eq!(exported(&node, &name), sum, "{name}");
+        }
+        node
+    }
+}
+
+fn checksum(bytes: impl Read) -> blake3::Hash {
+    blake3::Hasher::new().update_reader(bytes).unwrap().finalize()
+}
+
+/// Returns the checksum of a template's export.
+fn exported(node: &Node, name: &str) -> blake3::Hash {
+    in_time("the node lists the template", || node.cli(&["template", "show", name]).code == Some(0));
+    let mut export = node.command(&["template", "export", name, "-"]).stdout(Stdio::piped()).spawn().unwrap();
+    let sum = checksum(export.stdout.take().unwrap());
+    assert!(export.wait().unwrap().success(), "exporting {name} failed");
+    sum
+}
+
+#[test]
+fn images_of_the_first_release_move_into_the_store_unchanged() {
+    let network = Network::new("first", 1).unwrap();
+    if let Some(why) = network.why_shared() {
+        return println!("SKIPPED: {why}");
+    }
+    FIRST.migrate(&network);
+}
+
+#[test]
+fn real_images_of_the_second_release_move_into_the_store_unchanged() {
+    let network = Network::new("second", 1).unwrap();
+    if let Some(why) = network.why_shared() {
+        return println!("SKIPPED: {why}");
+    }
+    let node = SECOND.migrate(&network);
+    in_time("the node serves its templates", || node.cli(&["explain", "checkpoint"]).code == Some(0));
+    let paused = ids(&node.json(&["ls", "--paused"])["machines"]).remove(0);
+    node.json(&["resume", &paused]);
+    assert_eq!(sh(&node, &paused, "echo 3 >/proc/sys/vm/drop_caches; cat /root/note"), "kept in a pause");
+}
+
+/// This test does not wait for the migration, so its machines may start while their images are still being moved.
 #[test]
 fn real_templates_and_paused_machines_of_the_second_release_run() {
     let network = Network::new("released", 1).unwrap();
     if let Some(why) = network.why_shared() {
         return println!("SKIPPED: {why}");
     }
-    let home = tempfile::tempdir().unwrap();
-    let mut unpack = Command::new("tar");
-    unpack.args(["--use-compress-program", "zstd --long=27", "-xf", DATA, "--directory"]).arg(home.path());
-    assert!(unpack.status().unwrap().success());
-    std::fs::rename(home.path().join("farfork"), home.path().join("data")).unwrap();
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
-    let mut command = network.host(0).command(PROGRAM);
-    command.env("FARFORK_TEST_CLOCK_SECONDS", (i128::from(WRITTEN_S) - i128::from(now)).to_string());
-    let node = Node::start_by(command, home, &["--cpu=soft", "--listen=127.0.0.1:7117"]);
+    let node = SECOND.start(&network, SECOND.unpack(), &[]);
     in_time("the node serves its templates", || node.cli(&["explain", "checkpoint"]).code == Some(0));
 
     let paused = ids(&node.json(&["ls", "--paused"])["machines"]).remove(0);

@@ -8,6 +8,7 @@ use vm::harness::{count, held, seed};
 use super::{BASE, PYTHON, eval, exec, fork, in_time, node_with, provide, sh};
 use crate::between::{listening, trust_each_other};
 use crate::real::has_only_shells;
+use crate::stored::Stored;
 use crate::support::{Node, eventually};
 
 /// Prints a guest's identity, mostly with shell builtins: starting a program takes a second where KVM emulates the kernel.
@@ -208,8 +209,7 @@ fn real_exported_templates_are_verified_on_import() {
         let refused = b.cli(&["template", "import", "bad", bad.to_str().unwrap(), "--output", "json"]);
         assert_eq!((refused.code, refused.error_code().as_str()), (Some(4), "BAD_IMAGE"), "{refused:?}");
     }
-    let left = std::fs::read_dir(b.path().join("data/images")).unwrap().count();
-    assert_eq!(left, 1, "rejected imports leave no file");
+    assert_eq!(Stored::of(b.path()).names(), ["moved"], "rejected imports leave no name");
     let none = a.cli(&["template", "export", "nosuch", "-", "--output", "json"]);
     assert_eq!(none.error_code(), "UNKNOWN_TEMPLATE");
 }

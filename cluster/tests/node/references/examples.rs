@@ -28,7 +28,7 @@ pub(super) const SETUP: [&str; 3] = [
 pub(super) const ASK: &str =
     "ask() { curl --silent --show-error --unix-socket /run/farfork/farfork.sock \"http://node$1\" \"${@:2}\" | jq; }";
 
-pub(super) const SECTIONS: [(&str, &[Example]); 8] = [
+pub(super) const SECTIONS: [(&str, &[Example]); 9] = [
     (
         "Machines",
         &[
@@ -68,11 +68,24 @@ pub(super) const SECTIONS: [(&str, &[Example]); 8] = [
                    \"rootfs\":\"/srv/python.ext4\",\"main\":\"python3 /usr/lib/farfork/main.py json\"}'",
                 ],
             ),
+            shown(
+                "templates_derive",
+                &["ask /v1/templates/py/derive -d '{\"name\":\"pandas\",\"network\":true,\"warm\":\"pip install pandas\"}'"],
+            ),
             runs(
                 "templates_export",
                 &["curl --silent --unix-socket /run/farfork/farfork.sock http://node/v1/templates/base/archive > base.img"],
             ),
             runs("templates_import", &["ask /v1/templates/copy/archive --upload-file base.img"]),
+            shown(
+                "templates_push",
+                &["ask /v1/templates/base/push -d '{\"to\":\"docker://registry.example.com/team/base:1\"}'"],
+            ),
+            shown(
+                "templates_pull",
+                &["ask /v1/templates/pulled/pull -d '{\"from\":\"docker://registry.example.com/team/base:1\"}'"],
+            ),
+            runs("templates_template_content", &["ask /v1/templates/base/content"]),
             runs("templates_remove", &["ask /v1/templates/copy -X DELETE"]),
         ],
     ),
@@ -85,6 +98,14 @@ pub(super) const SECTIONS: [(&str, &[Example]); 8] = [
             runs("images_save", &["ask /v1/images/$image/save -d '{\"name\":\"warm\"}'"]),
             runs("images_load", &["ask /v1/images/load -d '{\"name\":\"warm\"}'"]),
             runs("images_remove", &["ask /v1/images/name:warm -X DELETE"]),
+        ],
+    ),
+    (
+        "Store",
+        &[
+            runs("store_usage", &["ask /v1/store | jq '.tenants[].images | map(.name)'"]),
+            runs("store_collect", &["ask /v1/store/gc -X POST"]),
+            runs("store_scrub", &["ask /v1/store/scrub -X POST"]),
         ],
     ),
     (

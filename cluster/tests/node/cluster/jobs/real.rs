@@ -8,7 +8,7 @@ use vm::harness::{count, held};
 
 use super::{check, counts, job, results, show, submit_ok, with};
 use crate::cluster::stage::Cluster;
-use crate::linux::{BASE, PYTHON, Shared, in_time, node_with};
+use crate::linux::{BASE, PYTHON, Shared, in_time, node, provide};
 use crate::support::eventually;
 
 /// Starts three nodes and imports the template on the first.
@@ -20,8 +20,7 @@ fn real(name: &str, template: Shared, more: &[&str]) -> Cluster {
     cluster.add_node(1, true);
     cluster.add_node(2, true);
     cluster.wait_for_nodes(3, 3);
-    let builder = node_with(template);
-    let file = builder.path().join("data/images").join(format!("{}.img", template.name));
+    let file = provide(&node(&[]), template);
     cluster.node(0).json(&["template", "import", "warm", file.to_str().unwrap()]);
     cluster
 }

@@ -1,0 +1,149 @@
+//! Templates stay in the store until they are forked, share what is equal, and are verified when they are read.
+
+use types::{Digest, EXTENT_LEN};
+
+use super::disks::{only_child, open_bytes, read, write};
+use super::{BASE, cpu, exec, fork, in_time, node, provide, sh};
+use crate::cluster::stage::Cluster;
+use crate::stored::{Archive, Stored};
+use crate::support::{Node, eventually};
+
+/// Returns the memory in bytes that a node's images take.
+fn image_bytes(node: &Node) -> u64 {
+    open_bytes(node, |path| path.starts_with("/memfd:"))
+}
+
+fn collect_garbage(node: &Node) {
+    node.json(&["store", "gc"]);
+}
+
+#[test]
+fn real_templates_take_memory_only_while_they_are_used() {
+    const UNUSED_BYTES_MAX: u64 = 1 << 20;
+    let node = node(&[]);
+    provide(&node, BASE);
+    let node = Node::start_in(node.crash(), &[&cpu(), "--image-idle-timeout", "1s"]);
+    node.json(&["image", "load", BASE.name]);
+    assert!(image_bytes(&node) < UNUSED_BYTES_MAX, "{} bytes after a restart and a load", image_bytes(&node));
+    // One child runs on demand. Several children make the template resident.
+    for count in [1, 3, 1] {
+        for child in fork(&node, BASE, count) {
+            assert_eq!(sh(&node, &child, "echo here"), "here");
+        }
+        assert!(image_bytes(&node) > UNUSED_BYTES_MAX, "{} bytes with {count} children", image_bytes(&node));
+        node.json(&["kill", "--all"]);
+        eventually("the idle template is closed", || image_bytes(&node) < UNUSED_BYTES_MAX);
+    }
+}
+
+#[test]
+fn real_snapshot_stores_only_what_changed() {
+    let node = node(&[]);
+    provide(&node, BASE);
+    let stored = Stored::of(node.path());
+    let parent = &fork(&node, BASE, 1)[0];
+    let large = write(&node, parent, "/root/large", 12 << 10);
+    node.json(&["snapshot", parent, "first"]);
+    let before = stored.bytes();
+
+    let child = only_child(&node.json(&["fork", "first"]));
+    let small = write(&node, &child, "/root/small", 256);
+    node.json(&["snapshot", &child, "second"]);
+    let added = stored.bytes() - before;
+    assert!((256 << 10..before / 4).contains(&added), "the snapshot added {added} bytes to {before}");
+
+    // The snapshot does not depend on the templates that it shares its extents with.
+    node.json(&["kill", "--all"]);
+    for name in [BASE.name, "first"] {
+        node.json(&["template", "rm", name]);
+    }
+    collect_garbage(&node);
+    let node = Node::start_in(node.crash(), &[&cpu()]);
+    let child = only_child(&node.json(&["fork", "second"]));
+    assert_eq!(["/root/large", "/root/small"].map(|file| read(&node, &child, file)), [large, small]);
+}
+
+#[test]
+fn real_paused_and_resumed_machines_survive_the_removal_of_their_template() {
+    const READ_ALL: &str = "echo 3 >/proc/sys/vm/drop_caches && cat /usr/bin/busybox /root/file /dev/shm/note | md5sum";
+    let cluster = Cluster::for_linux("orphans", 1, 1);
+    let node = cluster.node(0);
+    provide(node, BASE);
+    let stored = Stored::of(node.path());
+    let machines = fork(node, BASE, 2);
+    let prepare = |machine: &String| {
+        write(node, machine, "/root/file", 256);
+        let sum = sh(node, machine, &format!("hostname >/dev/shm/note && {READ_ALL}"));
+        node.json(&["pause", machine]);
+        sum
+    };
+    let sums: Vec<String> = machines.iter().map(prepare).collect();
+    node.json(&["resume", &machines[0]]);
+    node.json(&["template", "rm", BASE.name]);
+    in_time("only the paused machine has a name in the store", || stored.names().len() == 1);
+    collect_garbage(node);
+    node.json(&["resume", &machines[1]]);
+    in_time("no name is left in the store", || stored.names().is_empty());
+    collect_garbage(node);
+    for (machine, sum) in machines.iter().zip(sums) {
+        assert_eq!(sh(node, machine, READ_ALL), sum);
+    }
+    node.json(&["kill", "--all"]);
+    in_time("the store is empty", || {
+        collect_garbage(node);
+        stored.bytes() == 0
+    });
+}
+
+#[test]
+fn real_corrupt_disk_extent_ends_its_reader_and_an_import_repairs_the_template() {
+    const READ_DISK: &str = "echo 3 >/proc/sys/vm/drop_caches && dd if=/dev/vda of=/dev/null bs=1M";
+    let node = node(&[]);
+    let backup = provide(&node, BASE);
+    let (archive, directory) = (Archive::open(&backup), node.crash());
+    let stored = Stored::of(directory.path());
+    stored.flip(archive.cold_extent(archive.disk()));
+    let node = Node::start_in(directory, &[&cpu()]);
+
+    let machines = fork(&node, BASE, 2);
+    let said = exec(&node, &machines[0], READ_DISK);
+    assert_eq!(said.code, Some(125), "{said:?}");
+    let ended = || node.json(&["show", &machines[0]])["machine"]["ended"].take();
+    in_time("the reader has ended", || ended().is_object());
+    assert!(ended()["reason"] == "PAGE_SOURCE_LOST" && ended().to_string().contains("corrupt"), "{}", ended());
+    assert_eq!(sh(&node, &machines[1], "echo here"), "here", "a machine that does not read the extent keeps running");
+    let shown = node.json(&["template", "show", BASE.name]);
+    assert!(shown["damage"].is_string(), "{shown}");
+    let refused = node.cli(&["fork", BASE.name]);
+    assert!(refused.code == Some(4) && refused.err.contains("template base is damaged"), "{refused:?}");
+
+    node.json(&["template", "import", BASE.name, backup.to_str().unwrap()]);
+    let shown = node.json(&["template", "show", BASE.name]);
+    assert!(shown["damage"].is_null() && stored.names() == [BASE.name], "{shown}, {:?}", stored.names());
+    sh(&node, &fork(&node, BASE, 1)[0], READ_DISK);
+}
+
+#[test]
+fn real_corrupt_memory_in_the_store_never_reaches_a_guest() {
+    let node = node(&[]);
+    provide(&node, BASE);
+    let parent = &fork(&node, BASE, 1)[0];
+    // Every page of this file is the same, so each extent that it fills has a known digest.
+    sh(&node, parent, "yes 0123456789abcde | head -c 8m >/dev/shm/data");
+    node.json(&["snapshot", parent, "filled"]);
+    let directory = node.crash();
+    Stored::of(directory.path()).flip(Digest::of(&b"0123456789abcde\n".repeat(EXTENT_LEN / 16)));
+    let node = Node::start_in(directory, &[&cpu()]);
+
+    // The fork itself fails if the child needs one of those extents to start.
+    let forked = node.cli(&["fork", "filled"]);
+    for child in node.machines() {
+        let said = exec(&node, &child, "md5sum /dev/shm/data");
+        assert_eq!((said.code, said.out.as_str()), (Some(125), ""), "{said:?} after {forked:?}");
+    }
+    eventually("no machine runs", || node.machines().is_empty());
+    let shown = node.json(&["template", "show", "filled"]);
+    assert!(shown["damage"].is_string(), "{shown}");
+    // The template that does not contain the extent is unaffected.
+    assert_eq!(sh(&node, &fork(&node, BASE, 1)[0], "echo here"), "here");
+}
