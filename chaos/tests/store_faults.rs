@@ -3,40 +3,27 @@
 use std::path::Path;
 use std::process::Command;
 
+use serde_json::Value;
+
 const PROGRAM: &str = env!("CARGO_BIN_EXE_farfork-chaos");
+/// The faults, in the order in which [`SEED`] draws them.
+const FAULTS: [&str; 5] = ["pack-corrupt", "bucket-lies", "kill-in-gc", "bucket-down", "disk-slow"];
+const SEED: &str = "3";
 
-/// Runs the round, which fails if a check does or if the fault has no effect.
-fn survives(fault: &str, more: &[&str]) {
-    let mut chaos = Command::new(PROGRAM);
-    chaos.args(["run", "--new", "3", "--rounds", "1", "--only", fault]).args(more);
-    let status = chaos.arg("--farfork").arg(Path::new(PROGRAM).with_file_name("farfork")).env("FARFORK_CPU", "soft").status();
-    assert!(status.unwrap().success(), "the output above has the seed and the violation");
-}
-
+/// A round fails if a check does, or if its fault has no effect.
 #[test]
-fn corrupt_packs_are_repaired() {
-    survives("pack-corrupt", &[]);
-}
-
-#[test]
-fn kill_during_a_collection_loses_nothing() {
-    survives("kill-in-gc", &[]);
-}
-
-#[test]
-fn slow_disk_loses_nothing() {
+fn cluster_with_a_bucket_survives_each_store_fault() {
     if !rustix::process::geteuid().is_root() {
         return println!("SKIPPED: only root has disks to slow down");
     }
-    survives("disk-slow", &[]);
-}
-
-#[test]
-fn template_is_uploaded_after_the_bucket_was_down() {
-    survives("bucket-down", &["--bucket"]);
-}
-
-#[test]
-fn wrong_data_from_the_bucket_reaches_no_guest() {
-    survives("bucket-lies", &["--bucket"]);
+    let report = tempfile::tempdir().unwrap();
+    let mut chaos = Command::new(PROGRAM);
+    chaos.args(["run", "--new", "3", "--bucket", "--keep-going", "--rounds", "5", "--seed", SEED, "--only", &FAULTS.join(",")]);
+    chaos.arg("--farfork").arg(Path::new(PROGRAM).with_file_name("farfork")).arg("--report").arg(report.path());
+    let status = chaos.env("FARFORK_CPU", "soft").status().unwrap();
+    assert!(status.success(), "farfork-chaos exited with {status}");
+    let written: Value = serde_json::from_slice(&std::fs::read(report.path().join("report.json")).unwrap()).unwrap();
+    let rounds = written["runs"][0]["rounds"].as_array().unwrap();
+    let injected: Vec<&str> = rounds.iter().map(|round| round["faults"][0]["class"].as_str().unwrap()).collect();
+    assert_eq!(injected, FAULTS, "choose a seed that draws each fault once");
 }

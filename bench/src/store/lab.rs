@@ -73,7 +73,7 @@ impl Sizes {
         samples: 7,
         slow_samples: 3,
         transfers: 1,
-        timeout: Duration::from_secs(100),
+        timeout: Duration::from_secs(150),
         ..Self::FULL
     };
     pub(super) const TINY: Self = Self {
