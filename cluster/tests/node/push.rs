@@ -1,4 +1,4 @@
-//! `farfork template push`, `pull` and `key` with a Linux guest, against `docker-registry` on loopback.
+//! `farfork template push`, `pull` and `key` with real guests, against `docker-registry` on loopback.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -8,6 +8,7 @@ use artifact::testing::{Action, PASSWORD, Registry};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use crate::cluster::stage::Cluster;
 use crate::linux::{self, BASE, sh};
 use crate::support::{Node, PROGRAM, Said, eventually};
 
@@ -79,10 +80,13 @@ fn real_signed_template_is_forked_from_a_registry_before_it_has_arrived() {
 
     // After a restart the node uses its own user's credentials. The fork begins with none of the guest's memory.
     let directory = target.crash();
+    registry.take_requests();
     registry.set_rule(|_| Action::Pass);
     let target = start(directory, &public, &login);
     let child = &linux::fork(&target, BASE, 1)[0];
     assert_eq!(sh(&target, child, "echo here"), "here");
+    let moved_bytes: usize = registry.take_requests().iter().map(|request| request.received_bytes).sum();
+    println!("{moved_bytes} of {} bytes had arrived at the first output", pushed["total_bytes"]);
     eventually("the pull is complete", || pulling(&target).is_null());
     assert!(answer(&run(&target, &login, &[&pull[..], &["--wait"]].concat()))["pulling"].is_null());
 
@@ -92,4 +96,30 @@ fn real_signed_template_is_forked_from_a_registry_before_it_has_arrived() {
         std::fs::read(node.path().join("base.img")).unwrap()
     });
     assert!(files[0] == files[1], "the exported templates differ");
+}
+
+#[test]
+fn real_cluster_pushes_from_the_node_with_the_template_and_publishes_a_pull() {
+    let (cluster, work) = (Cluster::new("push", 2, 1), tempfile::tempdir().unwrap());
+    let registry = cluster.run_in(0, || Registry::start(work.path(), false));
+    let (holder, other, no_login) = (cluster.node(0), cluster.node(1), work.path().join("none"));
+    let (one, two) = (registry.url("one"), registry.url("two"));
+    for (name, memory) in [("one", "16MiB"), ("two", "32MiB")] {
+        let forked = holder.json(&["fork", "--guest", "probe", "--memory", memory]);
+        holder.json(&["image", "save", forked["image"]["id"].as_str().unwrap(), name]);
+        answer(&run(other, &no_login, &["template", "push", name, &registry.url(name)]));
+    }
+    let digest =
+        |node: &Node, name: &str| node.http("GET", &format!("/v1/templates/{name}/content"), b"").json()["digest"].clone();
+    let pushed = digest(other, "one");
+    holder.json(&["kill", "--all"]);
+    holder.json(&["template", "rm", "one"]);
+    holder.json(&["store", "gc"]);
+
+    let pulled = answer(&run(holder, &no_login, &["template", "pull", "pulled", &one]));
+    assert!(pushed.is_string() && pulled["digest"] == pushed && digest(other, "pulled") == pushed, "{pushed}: {pulled}");
+    assert_eq!(other.json(&["fork", "pulled", "--on", "node-1"])["children"].as_array().unwrap().len(), 1);
+    assert_eq!(run(holder, &no_login, &["template", "pull", "pulled", &two]).error_code(), "NAME_TAKEN");
+    registry.set_rule(|_| Action::status(403));
+    assert_eq!(run(other, &no_login, &["template", "push", "two", &two]).error_code(), "REGISTRY");
 }

@@ -160,7 +160,7 @@ impl Operations {
         name: &FullName,
         is_forwarded: bool,
     ) -> Result<TemplateContent, OperationError> {
-        if self.store_and_pulls()?.0.entry(name).is_none() {
+        if self.shared.transfers.pulls.get().is_none_or(|(store, _)| store.entry(name).is_none()) {
             return self.ask_template_holder(caller, name, None, is_forwarded).await;
         }
         self.local_content(name).await
