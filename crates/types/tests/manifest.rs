@@ -3,12 +3,13 @@
 use std::path::{Path, PathBuf};
 
 use types::manifest::{
-    HASH_PAGE_DIGESTS, HEAD_SIZE_MAX, HashPageError, HeadError, VERSION, WorkingSetRun, decode_hash_page, encode_hash_page,
-    hash_page_digests,
+    HASH_PAGE_DIGESTS, HEAD_SIZE_MAX, HashPageError, HeadError, ManifestError, SMALL_HEAD_SIZE_MAX, VERSION, WorkingSetRun,
+    decode_hash_page, encode_hash_page, hash_page_digests,
 };
 use types::profile::CpuidEntry;
 use types::{
-    CpuProfile, Digest, ExtentIndex, ExtentMap, GuestAddress, Head, LayerIndex, MemorySize, RegionHead, RegionKind, Source,
+    CpuProfile, Digest, DiskSize, ExtentIndex, ExtentMap, GuestAddress, HashPage, Head, LayerIndex, Manifest, MemorySize,
+    RegionHead, RegionKind, Source,
 };
 
 fn region(kind: RegionKind, extents: u32, data: &[std::ops::Range<u32>]) -> RegionHead {
@@ -48,7 +49,24 @@ fn head() -> Head {
 
 /// Returns the test head, limited to the fields of `version`.
 fn head_of(version: u16) -> Head {
-    if version == 1 { Head { cpuid: Vec::new(), ..head() } } else { head() }
+    match version {
+        1 => Head { cpuid: Vec::new(), ..head() },
+        2 => head(),
+        _ => with_disk(head(), MemorySize::MAX + (2 << 20)),
+    }
+}
+
+/// Replaces the disk of the test head by an empty one of this size.
+fn with_disk(mut head: Head, bytes: u64) -> Head {
+    let extents = u32::try_from(bytes >> 16).unwrap();
+    let pages = (0..extents.div_ceil(HASH_PAGE_DIGESTS) as usize).map(|page| HashPage::zeros(HashPage::len_of(extents, page)));
+    head.regions[2].hash_pages = pages.map(|page| page.digest()).collect();
+    head.regions[2].map = ExtentMap::from_data(extents, &[], LayerIndex(0));
+    head
+}
+
+fn decode(frame: &[u8]) -> Result<Head, HeadError> {
+    Head::decode(frame, Digest::of(frame))
 }
 
 fn golden(version: u16) -> PathBuf {
@@ -60,7 +78,7 @@ fn golden_files_of_every_version_read_as_they_were_written() {
     for version in 1..=VERSION {
         let path = golden(version);
         if std::env::var_os("FARFORK_BLESS").is_some() && version == VERSION && !path.exists() {
-            std::fs::write(&path, head().encode().unwrap()).unwrap();
+            std::fs::write(&path, head_of(version).encode().unwrap()).unwrap();
         }
         let frame = std::fs::read(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
         assert_eq!(Head::decode(&frame, Digest::of(&frame)).unwrap(), head_of(version), "version {version}");
@@ -103,7 +121,7 @@ fn changed_heads_with_the_right_digest_are_refused_or_valid() {
             let mut changed = frame.clone();
             changed[at] = value;
             if let Ok(head) = Head::decode(&changed, Digest::of(&changed)) {
-                head.encode().expect("a decoded head is valid");
+                assert_eq!(head.encode().expect("a decoded head is valid"), changed, "byte {at}");
                 accepted += 1;
             }
         }
@@ -162,7 +180,7 @@ impl HashPages for Head {
 #[test]
 fn frames_of_other_things_and_versions_are_refused() {
     let frame = head().encode().unwrap();
-    let decode = |frame: &[u8]| Head::decode(frame, Digest::of(frame)).unwrap_err();
+    let decode = |frame: &[u8]| decode(frame).unwrap_err();
     let with = |at: usize, value: u8| {
         let mut changed = frame.clone();
         changed[at] = value;
@@ -171,7 +189,8 @@ fn frames_of_other_things_and_versions_are_refused() {
     assert_eq!(with(0, b'F'), HeadError::NotAManifest);
     assert_eq!(with(8, 0), HeadError::UnknownVersion { version: 0 });
     assert_eq!(with(8, 1), HeadError::TrailingBytes, "version 1 has no CPUID entries");
-    assert_eq!(with(8, 3), HeadError::UnknownVersion { version: 3 });
+    assert_eq!(with(8, 3), HeadError::WrongVersion { version: 3, needed: 2 });
+    assert_eq!(with(8, 4), HeadError::UnknownVersion { version: 4 });
     assert_eq!(with(9, 1), HeadError::UnknownVersion { version: 258 });
     let mut silent = head_of(1).encode().unwrap();
     (silent[8], silent[12]) = (2, silent[12] + 1);
@@ -209,6 +228,74 @@ fn the_largest_machine_fits_a_head() {
     assert_eq!(head.regions[0].hash_pages.len(), 512);
     let frame = head.encode().unwrap();
     assert_eq!(Head::decode(&frame, Digest::of(&frame)).unwrap(), head);
+}
+
+/// Older nodes can read every head that does not need version 3.
+#[test]
+fn only_a_disk_above_32_gib_needs_version_3() {
+    for (version, small) in [(1, head_of(1)), (2, head_of(2))] {
+        assert_eq!(with_disk(small.clone(), MemorySize::MAX).encode().unwrap()[8], version);
+        let large = with_disk(small, MemorySize::MAX + (64 << 10));
+        let mut frame = large.encode().unwrap();
+        assert_eq!((frame[8], decode(&frame)), (3, Ok(large)));
+        frame[8] = 2;
+        assert_eq!(decode(&frame), Err(HeadError::WrongVersion { version: 2, needed: 3 }));
+    }
+    let error = with_disk(head(), DiskSize::MAX + (64 << 10)).encode().unwrap_err();
+    assert!(matches!(error, HeadError::RegionTooLarge { region: 2, .. }), "{error}");
+}
+
+#[test]
+fn only_version_3_allows_a_head_above_64_kib() {
+    let state = vec![1; SMALL_HEAD_SIZE_MAX];
+    assert!(matches!(Head { state: state.clone(), ..head() }.encode(), Err(HeadError::TooLarge { .. })));
+    let body = postcard::to_stdvec(&Head { state: state.clone(), ..head() }).unwrap();
+    let len = u32::try_from(body.len()).unwrap().to_le_bytes();
+    let frame = [&head_of(1).encode().unwrap()[..12], &len, &body].concat();
+    assert_eq!(decode(&frame), Err(HeadError::TooLarge { bytes: frame.len() }));
+
+    let largest = with_disk(Head { state, ..head() }, DiskSize::MAX);
+    assert_eq!(decode(&largest.encode().unwrap()).as_ref(), Ok(&largest));
+    assert!(matches!(Head { state: vec![1; HEAD_SIZE_MAX], ..largest }.encode(), Err(HeadError::TooLarge { .. })));
+}
+
+/// Such a head would get another digest when it is saved.
+#[test]
+fn head_with_an_overlong_number_is_rejected() {
+    let mut frame = head().encode().unwrap();
+    // The body begins with the length of the vendor's name.
+    frame[16] |= 0x80;
+    frame.insert(17, 0);
+    let len = u32::try_from(frame.len() - 16).unwrap();
+    frame[12..16].copy_from_slice(&len.to_le_bytes());
+    decode(&frame).unwrap_err();
+}
+
+#[test]
+fn manifest_requires_the_hash_pages_of_its_head() {
+    let manifest_of = |digests: &[Digest]| {
+        let map = ExtentMap::from_data(3000, &[0..10, 2990..3000], LayerIndex(0));
+        let ram = RegionHead { kind: RegionKind::Ram(GuestAddress(0)), map, hash_pages: hash_page_digests(digests) };
+        Manifest::new(Head { regions: vec![ram], working_set: Vec::new(), ..head() }, vec![HashPage::split(digests)])
+    };
+    let (mut digests, data) = (vec![Digest::ZERO_CONTENT; 3000], Digest::of(b"data"));
+    (digests[9], digests[2990]) = (data, data);
+    let manifest = manifest_of(&digests).unwrap();
+    assert_eq!(manifest.data(0).collect::<Vec<_>>(), [(ExtentIndex(9), data), (ExtentIndex(2990), data)]);
+    assert_eq!([2989, 2990].map(|extent| manifest.extent_digest(0, ExtentIndex(extent))), [Digest::ZERO_CONTENT, data]);
+
+    let with_pages = |pages| Manifest::new(manifest.head().clone(), pages).unwrap_err();
+    let pages = manifest.pages(0);
+    assert_eq!(with_pages(Vec::new()), ManifestError::RegionCount { expected: 1, actual: 0 });
+    for order in [&[0, 1][..], &[1, 0, 2], &[0, 1, 2, 2]] {
+        let other = order.iter().map(|page| pages[*page].clone()).collect();
+        assert_eq!(with_pages(vec![other]), ManifestError::OtherDigests { region: 0 });
+    }
+    for extent in [10, 1500, 2989] {
+        let mut digests = digests.clone();
+        digests[extent as usize] = data;
+        assert_eq!(manifest_of(&digests).unwrap_err(), ManifestError::NotZero { region: 0, extent: ExtentIndex(extent) });
+    }
 }
 
 #[test]

@@ -1,214 +1,125 @@
 //! Invalid input is rejected with a typed one-line error and a one-line remedy.
 
-use std::fs::{self, File, OpenOptions};
-use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
+use std::fs;
 use std::sync::Arc;
 
-use types::manifest::{HeadError, ManifestError};
+use store::{StoreError, StoredImage};
 use types::profile::Difference;
 use types::unit::MemorySizeError;
-use types::{Digest, GuestAddress, Head, MemorySize, RegionKind};
+use types::{Digest, ExtentIndex, GuestAddress, Head, Manifest, MemorySize, RegionHead, RegionKind};
 use vm::class::VcpuCountError;
-use vm::harness::{class, count, files, held, host, parent, seed};
+use vm::harness::{class, count, host, parent, seed};
 use vm::host::HostError;
-use vm::image::load::LoadErrorKind;
-use vm::image::{LoadError, load, save};
+use vm::image::{LoadError, class_of, load};
 use vm::machine::state::StateError;
 use vm::probe::{self, Probe};
 use vm::shell::BuildError;
 use vm::{Class, Host, Image, Shell};
 
-const HEAD_AT: usize = 4096;
-
-fn quiet(_: u64, _: u64) {}
+use crate::save::TestStore;
 
 /// A saved image of 4 MiB with 40 pages of data.
 pub(crate) struct Saved {
-    directory: tempfile::TempDir,
-    path: PathBuf,
-    pub(crate) bytes: Vec<u8>,
-    digest: Digest,
+    store: TestStore,
+    stored: Arc<StoredImage>,
 }
 
 impl Saved {
     pub(crate) fn new(host: &Host) -> Self {
         let mut parent = parent(host, class(4, 1));
         Probe::of(&parent).fill(probe::first_work_page(), 40, 1).unwrap();
-        let image = parent.freeze(host).unwrap().image;
-        let directory = tempfile::tempdir().unwrap();
-        let path = directory.path().join("image");
-        let digest = save(&image, &path, quiet).unwrap().digest;
-        let bytes = fs::read(&path).unwrap();
-        Self { directory, path, bytes, digest }
+        let store = TestStore::new();
+        let stored = store.save(&parent.freeze(host).unwrap().image);
+        Self { store, stored }
     }
 
-    /// Replaces the image file with these bytes and loads it.
-    pub(crate) fn load(&self, host: &Host, bytes: &[u8]) -> Result<Arc<Image>, LoadError> {
-        let path = self.directory.path().join("changed");
-        fs::write(&path, bytes).unwrap();
-        load(host, &path, quiet)
-    }
-
-    fn with_head_bytes(&self, frame: &[u8]) -> Vec<u8> {
-        files::with_head_bytes(&self.bytes, frame)
-    }
-
-    pub(crate) fn with_head(&self, change: impl FnOnce(&mut Head)) -> Vec<u8> {
-        files::with_head(&self.bytes, change)
+    /// Stores the image with a changed head and a matching digest, as an attacker could, and loads it.
+    pub(crate) fn load_with(&self, host: &Host, change: impl FnOnce(&mut Head)) -> Result<Arc<Image>, LoadError> {
+        let mut head = self.stored.head().clone();
+        change(&mut head);
+        let manifest = Manifest::new(head, vec![self.stored.manifest().unwrap().pages(0).to_vec()]).unwrap();
+        load(host, &StoredImage::create(self.store.hold(), &manifest).unwrap())
     }
 }
 
-pub(crate) fn kind(result: Result<Arc<Image>, LoadError>) -> LoadErrorKind {
+pub(crate) fn rejection<T: std::fmt::Debug>(result: Result<T, LoadError>) -> LoadError {
     let error = result.unwrap_err();
     assert!(!error.to_string().contains('\n'), "one line of cause: {error}");
     assert!(!error.remedy().is_empty() && !error.remedy().contains('\n'), "one line of remedy: {error}");
-    *error.kind
-}
-
-#[test]
-fn truncated_image_is_rejected() {
-    let host = host();
-    let saved = Saved::new(&host);
-    let path = saved.directory.path().join("cut");
-    let file = File::create(&path).unwrap();
-    file.write_all_at(&saved.bytes, 0).unwrap();
-    let mut dice = fastrand::Rng::with_seed(seed());
-    // Test the lengths from longest to shortest, so that one file can be truncated repeatedly. With `quick` test counts,
-    // lengths of 5,000 bytes and more are only sampled.
-    let step = |len: u64| if count(0, 1) == 1 || len < 5000 { 1 } else { dice_step(&mut dice) };
-    let lengths = lengths_down_from(saved.bytes.len() as u64, step);
-    for len in &lengths {
-        file.set_len(*len).unwrap();
-        let error = kind(load(&host, &path, quiet));
-        match len {
-            0..4096 => assert!(matches!(error, LoadErrorKind::NotAnImage), "{len}: {error}"),
-            _ => assert!(matches!(error, LoadErrorKind::Shrank | LoadErrorKind::Length { .. }), "{len}: {error}"),
-        }
-    }
-    held("lengths at which a cut image is refused", lengths.len() as u64);
-}
-
-fn dice_step(dice: &mut fastrand::Rng) -> u64 {
-    dice.u64(1..3000)
-}
-
-fn lengths_down_from(end: u64, mut step: impl FnMut(u64) -> u64) -> Vec<u64> {
-    let mut lengths = Vec::new();
-    let mut len = end;
-    while len > 0 {
-        len -= step(len).min(len);
-        lengths.push(len);
-    }
-    lengths
-}
-
-/// Every byte that matters is covered by a digest; changes to other bytes (padding, holes) do not affect the loaded image.
-#[test]
-fn corrupt_image_is_rejected_or_loads_unchanged() {
-    let host = host();
-    let saved = Saved::new(&host);
-    let mut dice = fastrand::Rng::with_seed(seed());
-    let path = saved.directory.path().join("damaged");
-    fs::write(&path, &saved.bytes).unwrap();
-    let file = OpenOptions::new().write(true).open(&path).unwrap();
-    let head_end = HEAD_AT + u32::from_le_bytes(saved.bytes[12..16].try_into().unwrap()) as usize;
-    let rounds = count(400, 5000);
-    let (mut refused, mut same) = (0, 0);
-    for round in 0..rounds {
-        let at = match round % 4 {
-            0 => dice.usize(0..48),
-            1 => dice.usize(HEAD_AT..head_end),
-            _ => dice.usize(0..saved.bytes.len()),
-        };
-        let damaged = saved.bytes[at] ^ 1 << dice.u32(0..8);
-        file.write_all_at(&[damaged], at as u64).unwrap();
-        match load(&host, &path, quiet) {
-            Ok(image) => {
-                assert!(at >= head_end, "a changed byte {at} of the head goes unnoticed");
-                assert_eq!(image.digest(), Some(saved.digest));
-                let child = vm::harness::child(&host, &image);
-                assert_eq!(Probe::of(&child).verify(probe::first_work_page(), 40, 1).unwrap(), None);
-                same += 1;
-            }
-            Err(_) => refused += 1,
-        }
-        file.write_all_at(&[saved.bytes[at]], at as u64).unwrap();
-    }
-    assert!(refused > rounds / 2 && same > 0, "{refused} refused, {same} the same");
-    held("damaged images refused", refused);
+    error
 }
 
 #[test]
 fn corrupt_extent_is_detected() {
     let host = host();
     let saved = Saved::new(&host);
-    let mut bytes = saved.bytes.clone();
-    let at = bytes.len() - (4 << 20) + usize::try_from(probe::first_work_page().byte_offset()).unwrap() + 17;
-    bytes[at] ^= 0x80;
-    assert!(matches!(kind(saved.load(&host, &bytes)), LoadErrorKind::Extent { region: 0, extent, .. } if extent.0 == 16));
+    let pack = saved.store.store.path().join("default/packs/00000000.pack");
+    let mut bytes = fs::read(&pack).unwrap();
+    // A record has its digest, two lengths and then its payload.
+    let digest = saved.stored.extent_digest(0, ExtentIndex(16)).unwrap();
+    let at = bytes.windows(36).position(|window| window[..4] == *b"ffb1" && window[4..] == *digest.as_bytes()).unwrap();
+    bytes[at + store::record::HEADER_LEN + 17] ^= 0x80;
+    fs::write(pack, bytes).unwrap();
+    let error = rejection(load(&host, &saved.stored));
+    assert!(
+        matches!(&error, LoadError::Store(StoreError::Damaged { what }) if what.contains("extent 16 of region 0")),
+        "{error}"
+    );
 }
 
 #[test]
-fn foreign_and_future_images_are_refused_before_anything_is_allocated() {
+fn foreign_images_are_refused_before_anything_is_allocated() {
     let host = host();
     let saved = Saved::new(&host);
-    let refused = |bytes: &[u8]| kind(saved.load(&host, bytes));
+    let _armed = vm::failpoint::arm("memfd.create", 0, 12);
+    let refused = |change: &dyn Fn(&mut Head)| rejection(saved.load_with(&host, change));
 
-    let mut future = saved.bytes.clone();
-    future[8] = 9;
-    assert!(matches!(refused(&future), LoadErrorKind::UnknownVersion { version: 9 }));
-    let len = u32::from_le_bytes(saved.bytes[12..16].try_into().unwrap()) as usize;
-    let mut frame = saved.bytes[HEAD_AT..HEAD_AT + len].to_vec();
-    frame[8] = 9;
-    let error = refused(&saved.with_head_bytes(&frame));
-    assert!(matches!(error, LoadErrorKind::Head(HeadError::UnknownVersion { version: 9 })), "{error}");
-
-    let foreign = |change: fn(&mut types::CpuProfile)| match refused(&saved.with_head(|head| change(&mut head.cpu))) {
-        LoadErrorKind::ForeignCpu(foreign) => foreign.difference,
+    let foreign = |change: fn(&mut types::CpuProfile)| match refused(&|head| change(&mut head.cpu)) {
+        LoadError::ForeignCpu(foreign) => foreign.difference,
         other => panic!("{other}"),
     };
     assert_eq!(foreign(|cpu| cpu.vendor = "AuthenticAMD".to_owned() + &cpu.vendor), Difference::Model);
     assert_eq!(foreign(|cpu| cpu.cpuid = Digest::of(b"other")), Difference::Features);
     assert_eq!(foreign(|cpu| cpu.tsc_khz *= 2), Difference::TscRate);
 
-    let error = refused(&saved.with_head(|head| head.vcpu_count = 2));
-    assert!(matches!(error, LoadErrorKind::VcpuCount { state: 1, head: 2 }), "{error}");
-    let error = refused(&saved.with_head(|head| head.vcpu_count = 9));
-    assert!(matches!(error, LoadErrorKind::Class(VcpuCountError { asked: 9 })), "{error}");
-    let error = refused(&saved.with_head(|head| {
+    let error = refused(&|head| head.vcpu_count = 2);
+    assert!(matches!(error, LoadError::VcpuCount { state: 1, head: 2 }), "{error}");
+    let error = refused(&|head| head.vcpu_count = 9);
+    assert!(matches!(error, LoadError::Class(VcpuCountError { asked: 9 })), "{error}");
+    let error = refused(&|head| {
         head.regions[0].kind = RegionKind::Ram(GuestAddress(4 << 30));
         head.identity_page = None;
-    }));
-    assert!(matches!(error, LoadErrorKind::Layout(_)), "{error}");
+    });
+    assert!(matches!(error, LoadError::Layout), "{error}");
 }
 
-/// The regions have the right total size and start addresses, but the wrong individual sizes.
 #[test]
-fn regions_with_wrong_sizes_are_rejected() {
+fn regions_that_no_machine_has_are_rejected() {
     let host = host();
-    if host.check_memory(MemorySize::from_mib(4096).unwrap()).is_err() {
-        println!("skipped: this host has less than 4 GiB");
-        return;
-    }
     let saved = Saved::new(&host);
-    let region = |start: u64, gib: u32| {
-        let map = types::ExtentMap::from_data(gib << 14, &[], types::LayerIndex(0));
-        let digests = vec![Digest::ZERO_CONTENT; (gib << 14) as usize];
-        let hash_pages = types::manifest::hash_page_digests(&digests);
-        types::RegionHead { kind: RegionKind::Ram(GuestAddress(start)), map, hash_pages }
+    let region = |kind: RegionKind, mib: u32| {
+        let map = types::ExtentMap::from_data(mib << 4, &[], types::LayerIndex(0));
+        let digests = vec![Digest::ZERO_CONTENT; (mib << 4) as usize];
+        RegionHead { kind, map, hash_pages: types::manifest::hash_page_digests(&digests) }
     };
-    let error = kind(saved.load(&host, &saved.with_head(|head| head.regions = vec![region(0, 1), region(4 << 30, 3)])));
-    assert!(matches!(error, LoadErrorKind::Layout(_)), "{error}");
+    let ram = |start: u64, mib: u32| region(RegionKind::Ram(GuestAddress(start)), mib);
+    // The probe guest has no block device.
+    let mut layouts = vec![vec![ram(0, 3)], vec![ram(0, 2), ram(2 << 20, 2)], vec![ram(0, 4), region(RegionKind::Disk(0), 2)]];
+    // These have the right total size and start addresses, but the wrong individual sizes.
+    let fits = host.check_memory(MemorySize::from_mib(4096).unwrap()).is_ok();
+    layouts.extend(fits.then(|| vec![ram(0, 1024), ram(4 << 30, 3072)]));
+    for regions in layouts {
+        let error = rejection(class_of(&host, &Head { regions, ..saved.stored.head().clone() }));
+        assert!(matches!(error, LoadError::Layout), "{error}");
+    }
 }
 
 #[test]
 fn invalid_machine_state_is_rejected() {
     let host = host();
     let saved = Saved::new(&host);
-    let state = |change: &dyn Fn(&mut Vec<u8>)| match kind(saved.load(&host, &saved.with_head(|head| change(&mut head.state))))
-    {
-        LoadErrorKind::State(error) => error,
+    let state = |change: &dyn Fn(&mut Vec<u8>)| match rejection(saved.load_with(&host, |head| change(&mut head.state))) {
+        LoadError::State(error) => error,
         other => panic!("{other}"),
     };
     assert!(matches!(state(&|state| state[0] = 9), StateError::UnknownVersion { version: 9 }));
@@ -219,11 +130,11 @@ fn invalid_machine_state_is_rejected() {
     // Decoding arbitrary bytes must give either a typed error or a machine state, which KVM may still reject.
     let mut dice = fastrand::Rng::with_seed(seed());
     for _ in 0..count(200, 3000) {
-        let bytes = saved.with_head(|head| {
+        let loaded = saved.load_with(&host, |head| {
             let at = dice.usize(0..head.state.len());
             head.state[at] = dice.u8(..);
         });
-        if let Ok(image) = saved.load(&host, &bytes) {
+        if let Ok(image) = loaded {
             let forked = Shell::build(&host, image.class()).unwrap().fork(&image, vm::harness::new_id());
             if let Err(error) = forked {
                 assert!(!error.remedy().is_empty(), "{error}");
@@ -233,82 +144,16 @@ fn invalid_machine_state_is_rejected() {
 }
 
 #[test]
-fn zero_run_with_a_data_digest_is_rejected() {
-    let host = host();
-    let saved = Saved::new(&host);
-    // The last 2 MiB are a run of zeros. Give the last extent a data digest in the hash page, and update the head to match.
-    let hash_page_at = HEAD_AT + (64 << 10);
-    let extents = 64;
-    let mut bytes = saved.bytes.clone();
-    bytes[hash_page_at + (extents - 1) * 32] = 1;
-    let digest = Digest::of(&bytes[hash_page_at..hash_page_at + extents * 32]);
-    let mut head = files::head_of(&saved.bytes);
-    head.regions[0].hash_pages[0] = digest;
-    let frame = head.encode().unwrap();
-    let patched = Saved { bytes, directory: tempfile::tempdir().unwrap(), path: saved.path.clone(), digest: saved.digest };
-    let error = kind(patched.load(&host, &patched.with_head_bytes(&frame)));
-    assert!(
-        matches!(error, LoadErrorKind::Manifest(ManifestError::NotZero { region: 0, extent }) if extent.0 == 63),
-        "{error}"
-    );
-    // If the head still has the old digest of the hash page, the load reports the hash page as corrupt.
-    let error = kind(patched.load(&host, &patched.bytes.clone()));
-    assert!(matches!(error, LoadErrorKind::HashPage { region: 0, page: 0, .. }), "{error}");
-}
-
-#[test]
-fn non_image_files_are_rejected_without_hanging() {
-    let host = host();
-    let directory = tempfile::tempdir().unwrap();
-    let path = |name: &str| directory.path().join(name);
-    let refused = |path: &Path| kind(load(&host, path, quiet));
-    assert!(matches!(refused(&path("missing")), LoadErrorKind::Open(_)));
-    assert!(matches!(refused(directory.path()), LoadErrorKind::NotAFile));
-    assert!(matches!(refused(Path::new("/dev/zero")), LoadErrorKind::NotAFile));
-    rustix::fs::mknodat(rustix::fs::CWD, path("fifo"), rustix::fs::FileType::Fifo, 0o600.into(), 0).unwrap();
-    assert!(matches!(refused(&path("fifo")), LoadErrorKind::NotAFile));
-    fs::write(path("empty"), b"").unwrap();
-    assert!(matches!(refused(&path("empty")), LoadErrorKind::NotAnImage));
-    fs::write(path("text"), vec![b'x'; 100_000]).unwrap();
-    assert!(matches!(refused(&path("text")), LoadErrorKind::NotAnImage));
-    fs::write(path("\u{1F980} name"), b"").unwrap();
-    assert!(matches!(refused(&path("\u{1F980} name")), LoadErrorKind::NotAnImage));
-}
-
-#[test]
-fn a_file_that_changes_while_it_is_loaded_is_noticed() {
-    let host = host();
-    let saved = Saved::new(&host);
-    let path = saved.directory.path().join("changing");
-    let while_loading = |change: &dyn Fn(&File)| {
-        fs::write(&path, &saved.bytes).unwrap();
-        let file = OpenOptions::new().write(true).open(&path).unwrap();
-        kind(load(&host, &path, |done, _| {
-            if done == 2 {
-                change(&file);
-            }
-        }))
-    };
-    assert!(matches!(while_loading(&|file| file.set_len(100_000).unwrap()), LoadErrorKind::Shrank));
-    let last_data = saved.bytes.len() as u64 - (4 << 20) + probe::first_work_page().byte_offset();
-    let error = while_loading(&|file| file.write_all_at(&[0; 4096], last_data).unwrap());
-    assert!(matches!(error, LoadErrorKind::Extent { .. }), "{error}");
-}
-
-#[test]
 fn load_without_memory_leaks_nothing() {
     let host = host();
     let saved = Saved::new(&host);
     for point in ["memfd.create", "memfd.allocate", "memfd.seal"] {
         let armed = vm::failpoint::arm(point, 0, 12);
-        let error = kind(load(&host, &saved.path, quiet));
+        let error = rejection(load(&host, &saved.stored));
         drop(armed);
-        assert!(matches!(error, LoadErrorKind::Memory(_)), "{point}: {error}");
+        assert!(matches!(error, LoadError::Memory(_)), "{point}: {error}");
     }
-    let armed = vm::failpoint::arm("load.read", 3, 5);
-    assert!(matches!(kind(load(&host, &saved.path, quiet)), LoadErrorKind::Read(_)));
-    drop(armed);
-    assert!(load(&host, &saved.path, quiet).is_ok());
+    assert!(load(&host, &saved.stored).is_ok());
 }
 
 /// Runs only as the child process of the test below, as a user who may not open the device.

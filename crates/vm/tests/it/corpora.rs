@@ -16,18 +16,11 @@ fn corpora_and_their_mutations_replay() {
 #[test]
 fn corpus_seeds_can_be_regenerated() {
     let host = host();
-    let directory = tempfile::tempdir().unwrap();
-    let path = directory.path().join("image");
-    let mut machine = parent(&host, class(4, 2));
-    vm::image::save(&machine.freeze(&host).unwrap().image, &path, |_, _| {}).unwrap();
-    let file = std::fs::read(&path).unwrap();
-    let head_len = u32::from_le_bytes(file[12..16].try_into().unwrap()) as usize;
-    let frame = &file[4096..4096 + head_len];
-    let head = types::Head::decode(frame, types::Digest::of(frame)).unwrap();
-    let hash_page = [&64u16.to_le_bytes()[..], &file[4096 + (64 << 10)..][..64 * 32]].concat();
-    let seeds =
-        [("head", frame), ("hash_page", &hash_page), ("image_file", &file[..4096 + head_len]), ("machine_state", &head.state)];
-    let seeds = seeds.into_iter().map(|(name, seed)| (name, "seed", seed.to_vec()));
+    let manifest = parent(&host, class(4, 2)).freeze(&host).unwrap().image.manifest().unwrap();
+    let head = manifest.head();
+    let hash_page = [&64u16.to_le_bytes()[..], &manifest.pages(0)[0].encode()].concat();
+    let seeds = [("head", head.encode().unwrap()), ("hash_page", hash_page), ("machine_state", head.state.clone())];
+    let seeds = seeds.into_iter().map(|(name, seed)| (name, "seed", seed));
     for (name, file, seed) in vm::fuzzing::guest_seeds() {
         corpus::seed(&TARGETS, name, file, &seed);
     }

@@ -338,10 +338,7 @@ fn a_sealed_image_never_grows_whatever_children_write() {
         .call(Command::TouchWrite { first: PageIndex(first), count: 30, stride: 100, shuffle: true, value: 7 })
         .unwrap();
     let branch = branch_parent.freeze(&host).unwrap().image;
-    let directory = tempfile::tempdir().unwrap();
-    let path = directory.path().join("image");
-    vm::image::save(&branch, &path, |_, _| {}).unwrap();
-    let loaded = vm::image::load(&host, &path, |_, _| {}).unwrap();
+    let loaded = crate::save::reloaded(&host, &branch);
     for image in [&base, &branch, &loaded] {
         let before = image.stored_bytes().unwrap();
         for epoch in 1..4 {

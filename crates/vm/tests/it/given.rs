@@ -1,15 +1,13 @@
 //! A guest forked from an image sees the CPU features recorded in the image, on any host that has at least those features.
 
-use std::sync::Arc;
-
 use types::profile::{CpuidEntry, Difference};
 use vm::harness::{host, other_cpu};
-use vm::image::load::LoadErrorKind;
-use vm::image::{Image, load, save};
+use vm::image::LoadError;
 use vm::pool::Jailed;
 use vm::probe::Command;
 
-use crate::bad_input::{Saved, kind};
+use crate::bad_input::{Saved, rejection};
+use crate::save::reloaded;
 use crate::workers::{check, fork, pool};
 
 /// The POPCNT bit in ECX of CPUID leaf 1. Every host that runs these tests has this feature.
@@ -42,8 +40,8 @@ fn children_and_branches_keep_the_images_cpu() {
     let saved = Saved::new(host);
     let (cpu, told) = other_cpu(host, less);
     assert_ne!(&cpu, host.cpu());
-    let of_before = saved.with_head(|head| (head.cpu, head.cpuid) = (cpu.clone(), told.clone()));
-    let [own, given] = [&saved.bytes, &of_before].map(|bytes| saved.load(host, bytes).unwrap());
+    let own = saved.load_with(host, |_| {}).unwrap();
+    let given = saved.load_with(host, |head| (head.cpu, head.cpuid) = (cpu.clone(), told)).unwrap();
     assert_ne!(own.class(), given.class(), "a shell for one does not fit the other");
 
     let children = fork(&pool, &given, 2);
@@ -56,10 +54,7 @@ fn children_and_branches_keep_the_images_cpu() {
     // A branch of a child keeps the same CPU, even after save and load.
     let branch = children[0].freeze().unwrap().image;
     assert_eq!(branch.cpu(), &cpu);
-    let directory = tempfile::tempdir().unwrap();
-    let path = directory.path().join("branch");
-    save(&branch, &path, |_, _| {}).unwrap();
-    let again: Arc<Image> = load(host, &path, |_, _| {}).unwrap();
+    let again = reloaded(host, &branch);
     assert_eq!((again.cpu(), again.class()), (&cpu, given.class()));
     let child = &fork(&pool, &again, 1)[0];
     check(child, 40, 1);
@@ -75,8 +70,8 @@ fn missing_host_feature_is_named() {
         if !is_true {
             cpu.cpuid = types::Digest::of(b"another table");
         }
-        match kind(saved.load(&host, &saved.with_head(|head| (head.cpu, head.cpuid) = (cpu, told)))) {
-            LoadErrorKind::ForeignCpu(foreign) => foreign.difference,
+        match rejection(saved.load_with(&host, |head| (head.cpu, head.cpuid) = (cpu, told))) {
+            LoadError::ForeignCpu(foreign) => foreign.difference,
             other => panic!("{other}"),
         }
     };
@@ -100,15 +95,11 @@ fn version_1_images_run_on_their_original_host() {
     let pool = pool();
     let host = pool.host();
     let saved = Saved::new(host);
-    let old = saved.with_head(|head| (head.cpu, head.cpuid) = (host.legacy_cpu().clone(), Vec::new()));
-    let image = saved.load(host, &old).unwrap();
+    let image = saved.load_with(host, |head| (head.cpu, head.cpuid) = (host.legacy_cpu().clone(), Vec::new())).unwrap();
     let child = &fork(&pool, &image, 1)[0];
     check(child, 40, 1);
     // A branch of a version 1 image does record a CPUID table.
     let branch = child.freeze().unwrap().image;
-    let directory = tempfile::tempdir().unwrap();
-    let path = directory.path().join("branch");
-    save(&branch, &path, |_, _| {}).unwrap();
-    let again = load(host, &path, |_, _| {}).unwrap();
+    let again = reloaded(host, &branch);
     check(&fork(&pool, &again, 1)[0], 40, 1);
 }

@@ -66,7 +66,9 @@ fn machines_and_images_leave_nothing_behind() {
 #[test]
 fn failures_leave_nothing_behind() {
     let host = host();
-    let directory = tempfile::tempdir().unwrap();
+    let (directory, limits) = (tempfile::tempdir().unwrap(), store::Limits { size_bytes: Some(0), reserve_bytes: 0 });
+    let full = store::Store::open(directory.path(), limits).unwrap();
+    let saved = crate::save::TestStore::new();
     let mut parent = parent(&host, class(8, 1));
     let image = parent.freeze(&host).unwrap().image;
     let mut machine = child(&host, &image);
@@ -76,9 +78,11 @@ fn failures_leave_nothing_behind() {
             machine.freeze(&host).unwrap_err();
             drop(armed);
         }
-        for point in ["save.write", "save.sync", "save.rename"] {
-            let armed = vm::failpoint::arm(point, 0, 28);
-            vm::image::save(&image, &directory.path().join("image"), |_, _| {}).unwrap_err();
+        vm::image::save(&image, full.hold(&types::Tenant::default()).unwrap(), |_, _| {}).unwrap_err();
+        for point in ["memfd.create", "memfd.seal"] {
+            let stored = saved.save(&image);
+            let armed = vm::failpoint::arm(point, 0, 12);
+            vm::image::load(&host, &stored).unwrap_err();
             drop(armed);
         }
         Probe::of(&machine).fill(probe::first_work_page(), 10, 3).unwrap();
@@ -90,5 +94,5 @@ fn failures_leave_nothing_behind() {
         failing();
     }
     wait_for(&before);
-    assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0);
+    assert_eq!(full.used_bytes(), 0);
 }

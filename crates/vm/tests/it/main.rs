@@ -2,6 +2,7 @@
 
 mod bad_input;
 mod corpora;
+mod disk;
 mod escape;
 mod exits;
 mod fleet;

@@ -7,7 +7,6 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, poll};
-use types::manifest::encode_hash_page;
 use types::{Digest, ExtentIndex, GuestAddress, Manifest};
 use vm::harness::{class, count, held, seed};
 use vm::host_image::{EXTENT_LEN, PublishError};
@@ -55,7 +54,7 @@ pub(crate) struct State {
 
 impl Pager {
     pub(crate) fn of(source: &Arc<Image>) -> Self {
-        let manifest = source.manifest(|_, _| {}).unwrap();
+        let manifest = source.manifest().unwrap();
         let inner = Inner {
             source: Arc::clone(source),
             manifest,
@@ -75,8 +74,7 @@ impl Pager {
         let (host_image, image) = HostImage::open(pool.host(), digest, head, source).unwrap();
         let missing: Vec<_> = host_image.missing_hash_pages().collect();
         for (region, page, _) in missing {
-            let digests = self.inner.manifest.extent_digests(region).chunks(1024).nth(page).unwrap();
-            host_image.add_hash_page(region, page, &encode_hash_page(digests)).unwrap();
+            host_image.add_hash_page(region, page, &self.inner.manifest.pages(region)[page].encode()).unwrap();
         }
         (host_image, image)
     }
@@ -312,9 +310,7 @@ fn a_settled_host_image_is_an_ordinary_image() {
     before.call(0, fill).unwrap();
     let frozen = before.freeze().unwrap();
     assert!(frozen.report.copied_extents >= 1 && frozen.report.copy > Duration::ZERO, "{:?}", frozen.report);
-    let directory = tempfile::tempdir().unwrap();
-    let saved = vm::image::save(&image, &directory.path().join("image"), |_, _| {}).unwrap();
-    assert_eq!(saved.digest, host_image.digest());
+    assert_eq!(crate::save::TestStore::new().save(&image).digest(), host_image.digest());
     assert!(host_image.evict(0, &[0, 1, 63]).unwrap().is_empty(), "a settled image must not be evicted in part");
 }
 
@@ -355,7 +351,7 @@ fn a_child_is_paused_branched_and_killed_while_its_source_is_dead() {
     branches.iter().for_each(|branch| check(branch, PAGES, 7));
     assert_eq!(branches[0].stop(1).unwrap()[0], 0, "the branch must finish the command that its parent was waiting in");
     // The digest is the same as if the memory had always been resident.
-    let manifest = frozen.image.manifest(|_, _| {}).unwrap();
+    let manifest = frozen.image.manifest().unwrap();
     assert_eq!(frozen.image.digest(), Some(Digest::of(&manifest.head().encode().unwrap())));
 }
 
