@@ -29,8 +29,12 @@ const OUTBOUND: &Without =
 
 #[test]
 fn responses_match_the_description() {
-    let without =
-        [AGENT, ("templates_export", "the fake engine has no guests and responds with 503"), ("templates_import", "the same")];
+    let without = [
+        AGENT,
+        ("templates_export", "the fake engine has no guests and responds with 503"),
+        ("templates_import", "the same"),
+        ("templates_content", "the same"),
+    ];
     run(&Node::start(""), &without);
 }
 
