@@ -85,7 +85,7 @@ pub(super) const SECTIONS: [(&str, &[Example]); 9] = [
                 "templates_pull",
                 &["ask /v1/templates/pulled/pull -d '{\"from\":\"docker://registry.example.com/team/base:1\"}'"],
             ),
-            runs("templates_template_content", &["ask /v1/templates/base/content"]),
+            runs("templates_content", &["ask /v1/templates/base/content"]),
             runs("templates_remove", &["ask /v1/templates/copy -X DELETE"]),
         ],
     ),
