@@ -76,7 +76,7 @@ pub(crate) async fn pull(
     params(("name" = String, Path, description = "Name of the template")),
     responses((status = 200, description = "Content of the template", body = TemplateContent))
 )]
-pub(crate) async fn template_content(
+pub(crate) async fn content(
     Shared(app): Shared<App>,
     Extension(caller): Extension<Caller>,
     forwarded: Option<Extension<Forwarded>>,

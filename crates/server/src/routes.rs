@@ -60,7 +60,7 @@ fn declare_routes() -> Routes {
     // Pushes and pulls make the node connect to a host of the caller's choice.
     routes.public(Need::Cluster, routes!(push::push));
     routes.public(Need::Cluster, routes!(push::pull));
-    routes.public(READ, routes!(push::template_content));
+    routes.public(READ, routes!(push::content));
     routes.public(READ, routes!(images::list));
     routes.public(ADMIN, routes!(images::load));
     routes.public(READ, routes!(images::show));

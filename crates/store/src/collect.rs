@@ -85,7 +85,7 @@ impl TenantStore {
         drop(recording);
         let mut collected = Collected::default();
         for (pack, len, live) in victims {
-            let Some(moved_bytes) = self.rewrite(pack, live)? else { continue };
+            let Some(moved_bytes) = self.rewrite(pack, &live)? else { continue };
             collected.moved_bytes += moved_bytes;
             collected.freed_bytes += len.saturating_sub(moved_bytes);
         }
@@ -137,10 +137,10 @@ impl TenantStore {
 
     /// Copies the live records of a pack to the open pack, and deletes it. Returns the number of bytes copied, or `None` if
     /// the pack must stay because a record was unreadable.
-    fn rewrite(&self, pack: u32, live: Vec<(Location, Key)>) -> Result<Option<u64>, StoreError> {
+    fn rewrite(&self, pack: u32, live: &[(Location, Key)]) -> Result<Option<u64>, StoreError> {
         let failed_syncs = self.blobs.index.lock().failed_syncs;
         let mut moved = Vec::new();
-        for (old, key) in live {
+        for &(old, key) in live {
             if let Some((record, _)) = self.blobs.read(key, old)? {
                 moved.push((key, old, self.blobs.append(key, &record, false)?));
             }
@@ -157,7 +157,9 @@ impl TenantStore {
                 *location = *new;
             }
         }
-        if index.unreadable.values().any(|location| location.pack == pack) {
+        // A record that could not be copied may have become readable again meanwhile.
+        let is_left = |(old, key): &(Location, Key)| index.location(*key) == Some(*old);
+        if live.iter().any(is_left) || index.unreadable.values().any(|location| location.pack == pack) {
             return Ok(None);
         }
         drop(index);

@@ -13,8 +13,8 @@ use types::{Digest, FullName};
 pub enum StoreError {
     #[error("{step} {} failed: {source}", path.display())]
     Io { step: &'static str, path: PathBuf, source: io::Error },
-    #[error("the disk of {} has no space left for images", path.display())]
-    DiskFull { path: PathBuf },
+    #[error("the disk of {} has no space left for images{}", path.display(), beyond(*reserve_bytes))]
+    DiskFull { path: PathBuf, reserve_bytes: u64 },
     #[error("the image store has reached its size limit of {} MiB", limit_bytes >> 20)]
     OverLimit { limit_bytes: u64 },
     #[error("image {0} not found in the store")]
@@ -61,7 +61,9 @@ impl StoreError {
     pub(crate) fn io(step: &'static str, path: PathBuf, source: impl Into<io::Error>) -> Self {
         let source = source.into();
         match source.kind() {
-            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded | io::ErrorKind::FileTooLarge => Self::DiskFull { path },
+            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded | io::ErrorKind::FileTooLarge => {
+                Self::DiskFull { path, reserve_bytes: 0 }
+            }
             _ => Self::Io { step, path, source },
         }
     }
@@ -69,4 +71,9 @@ impl StoreError {
     pub(crate) fn is_not_found(&self) -> bool {
         matches!(self, Self::Io { source, .. } if source.kind() == io::ErrorKind::NotFound)
     }
+}
+
+/// Names the reserve, which explains why a disk that has free space counts as full.
+fn beyond(reserve_bytes: u64) -> String {
+    if reserve_bytes == 0 { String::new() } else { format!(", since the node keeps a reserve of {} MiB", reserve_bytes >> 20) }
 }

@@ -36,6 +36,11 @@ pub trait Origin: Send + Sync {
     fn keeps(&self, _tenant: &Tenant, _extent: Digest) -> bool {
         false
     }
+
+    /// Whether this origin is asked after all others, because it takes a request to learn that it lacks a blob.
+    fn is_last_resort(&self) -> bool {
+        false
+    }
 }
 
 impl Wanted {

@@ -102,6 +102,13 @@ pub(crate) fn load(directory: &Directory, pack: u32) -> Result<(u64, Vec<(Key, L
         (Key::from(record.digest), Location { pack, offset: number(offset), len: number(record.len) })
     };
     let records: Vec<_> = record::salvage(&bytes).map(locate).collect();
+    // A torn record at the end is normal after a crash. A gap before a valid record is corruption, or a power failure.
+    let end = records.last().map_or(0, |(_, last)| last.offset + last.len);
+    let skipped_bytes = end - records.iter().map(|(_, location)| location.len).sum::<u32>();
+    if skipped_bytes > 0 {
+        let path = directory.path().join(pack_file(pack));
+        tracing::warn!(pack = %path.display(), skipped_bytes, "skipped corrupt records; run farfork store scrub");
+    }
     write_index(directory, pack, pack_len, &records);
     Ok((pack_len, records))
 }

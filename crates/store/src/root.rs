@@ -58,9 +58,12 @@ impl Store {
         self.common.limits
     }
 
-    /// Adds a source for blobs that the store lacks. Origins are asked in the order in which they were added.
+    /// Adds a source for blobs that the store lacks. Origins are asked in the order in which they were added, except for
+    /// [`Origin::is_last_resort`].
     pub fn add_origin(&self, origin: Arc<dyn Origin>) {
-        self.common.origins.write().push(origin);
+        let mut origins = self.common.origins.write();
+        origins.push(origin);
+        origins.sort_by_key(|origin| origin.is_last_resort());
     }
 
     /// Returns a new hold on a tenant's blobs.

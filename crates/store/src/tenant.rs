@@ -65,7 +65,9 @@ impl Common {
         let used = self.used_bytes.load(Ordering::Relaxed);
         match self.limits.size_bytes {
             Some(limit_bytes) if used + bytes > limit_bytes => Err(StoreError::OverLimit { limit_bytes }),
-            _ if self.free_bytes()? < bytes => Err(StoreError::DiskFull { path: self.directory.path().to_owned() }),
+            _ if self.free_bytes()? < bytes => {
+                Err(StoreError::DiskFull { path: self.directory.path().to_owned(), reserve_bytes: self.limits.reserve_bytes })
+            }
             _ => Ok(()),
         }
     }

@@ -36,4 +36,6 @@ pub use name::{FullName, Name, NameError};
 pub use profile::CpuProfile;
 pub use reason::{ExitCode, Reason};
 pub use secret::Secret;
-pub use unit::{DiskSize, EXTENT_LEN, EXTENT_PAGES, EXTENT_SIZE, ExtentIndex, GuestAddress, HostAddress, MemorySize, PAGE_SIZE, PageIndex};
+pub use unit::{
+    DiskSize, EXTENT_LEN, EXTENT_PAGES, EXTENT_SIZE, ExtentIndex, GuestAddress, HostAddress, MemorySize, PAGE_SIZE, PageIndex,
+};

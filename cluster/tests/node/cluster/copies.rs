@@ -38,7 +38,7 @@ fn template_survives_the_loss_of_its_node_and_is_copied_again() {
     eventually("the lost copy is replaced", || holders(&cluster, 1) == [1, 2]);
     for host in [1, 2] {
         assert_eq!(stored(&cluster, host).digest("warm"), digest);
-        cluster.node(host).json(&["fork", "warm", "--on", &format!("node-{host}")]);
+        cluster.node(host).json(&["fork", "warm", "--verify", "--on", &format!("node-{host}")]);
     }
 
     cluster.start(0);

@@ -88,7 +88,8 @@ fn close_idle_images(stop: &Stop, cache: &Cache, idle_timeout: Duration) {
 }
 
 fn maintain_store(stop: &Stop, store: &Store, migration: &Migration) {
-    let (mut migrate_at, mut collect_at) = (Instant::now(), Instant::now() + COLLECT_INTERVAL);
+    let (mut migrate_at, mut make_room_at, mut collect_at) =
+        (Instant::now(), Instant::now(), Instant::now() + COLLECT_INTERVAL);
     let (mut migration_error, mut collection_error) = (None, None);
     loop {
         if Instant::now() >= migrate_at {
@@ -99,11 +100,15 @@ fn maintain_store(stop: &Stop, store: &Store, migration: &Migration) {
         if Instant::now() >= collect_at {
             let began = Instant::now();
             let error = store.collect(None, Effort::Routine).err();
-            if store.is_short_of_space() {
-                store.make_room();
-            }
             collect_at = Instant::now() + COLLECT_INTERVAL.max(began.elapsed() * IDLE_FACTOR);
             log_once(&mut collection_error, error, "cannot collect garbage");
+        }
+        // Children of remote images wait for this, since fetched disk extents need space.
+        if Instant::now() >= make_room_at && store.is_short_of_space() {
+            let began = Instant::now();
+            if !store.make_room() {
+                make_room_at = Instant::now() + COLLECT_INTERVAL.max(began.elapsed() * IDLE_FACTOR);
+            }
         }
         if !stop.sleep(CHECK_INTERVAL) {
             return;

@@ -113,6 +113,8 @@ struct KvmEngine {
 struct State {
     machines: HashMap<MachineId, Machine>,
     images: HashMap<ImageId, KnownImage>,
+    /// `KnownImage::pattern_pages` of the probe images that were copied from other nodes, since the store does not keep it.
+    patterns: HashMap<(Tenant, types::Digest), u64>,
 }
 
 enum Machine {

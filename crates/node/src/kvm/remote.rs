@@ -63,7 +63,8 @@ impl Library for ImageTable {
     }
 
     fn stored(&self, (tenant, digest): &Key) -> Option<Arc<StoredImage>> {
-        Some(self.lock().best_copy(tenant, *digest, Fitness::Whole)?.stored?.reopen())
+        let known = self.lock().best_copy(tenant, *digest, Fitness::Whole)?;
+        Some(known.stored?.reopen())
     }
 
     fn resident_ancestor(&self, tenant: &Tenant, head: &Head) -> Option<Arc<Image>> {

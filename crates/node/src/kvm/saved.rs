@@ -46,7 +46,9 @@ impl KvmEngine {
     pub(super) fn keep_stored(&self, stored: &StoredImage, shown: &dyn std::fmt::Display) -> Result<ImageFacts, EngineError> {
         let class =
             vm::image::class_of(self.pool.host(), stored.head()).map_err(|error| load_error(error, shown, self.node))?;
-        self.keep(KnownImage::closed(stored, class))
+        let mut known = KnownImage::closed(stored, class);
+        known.pattern_pages = self.lock().patterns.get(&(stored.tenant().clone(), stored.digest())).copied();
+        self.keep(known)
     }
 
     /// Converts an error of a stored image. If the image is damaged, the result names its template.
@@ -118,6 +120,9 @@ impl Store for KvmEngine {
         let holders = self.peers.at(order.holders.clone());
         let stored = StoredImage::fetch(self.store.hold(&order.tenant)?, order.image, Some(&holders))?;
         stored.fetch_missing(Some(&holders), &mut |_, _| true)?;
+        if let Some(pages) = holders.about().and_then(|about| about.pattern_pages) {
+            self.lock().patterns.insert((order.tenant.clone(), order.image), pages);
+        }
         Ok(stored.save_as(name)?)
     }
 
@@ -162,6 +167,9 @@ impl Store for KvmEngine {
     }
 
     fn delete(&self, name: &FullName) -> Result<(), EngineError> {
+        if let Some(digest) = self.store.entry(name).and_then(|entry| entry.digest) {
+            self.lock().patterns.remove(&(name.tenant.clone(), digest));
+        }
         Ok(if self.refused(name)?.is_some() { self.migration.remove_refused(name) } else { self.store.remove(name) }?)
     }
 }

@@ -44,7 +44,11 @@ impl Fetch {
             let regions = &self.host_image.head().regions;
             // Prefetch the hinted extents before the working set recorded in the image's head. The hints are ordered by first
             // access, while the working set is only in address order.
-            let recorded = hints.iter().chain(&self.host_image.head().working_set);
+            // A branch has no recorded working set, but its children touch much the same extents as those of its template.
+            let head = self.host_image.head();
+            let ancestor =
+                head.working_set.is_empty().then(|| self.shared.library.resident_ancestor(&self.key.0, head)).flatten();
+            let recorded = hints.iter().chain(ancestor.as_deref().map_or(&head.working_set[..], Image::working_set));
             // The disk's extents are left out: the store may turn out to have them.
             let recorded = recorded.filter(|run| !self.host_image.is_disk(usize::from(run.region)));
             // Untrusted input: clamp the runs to the image's extents, and their total to the image's size.
@@ -54,7 +58,7 @@ impl Fetch {
                 extents.map(|extent| ExtentId { region: run.region, extent: ExtentIndex(extent) })
             });
             let most = regions.iter().map(|region| region.map.extent_count() as usize).sum();
-            let mut extents = extents.take(most);
+            let mut extents = extents.take(most).filter(|id| !self.host_image.has(usize::from(id.region), id.extent));
             let now = self.shared.now();
             self.state.borrow_mut().transfer.replay(now, extents.by_ref().take(REPLAYED_AT_ONCE));
             let (rest, replaying): (Vec<_>, _) = (extents.collect(), Rc::clone(self));

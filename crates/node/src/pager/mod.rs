@@ -320,6 +320,15 @@ impl Drop for Pager {
     }
 }
 
+/// A runtime that does not wait for its blocking threads when it is dropped. They may be waiting for the pager itself.
+struct Detaching(Option<tokio::runtime::Runtime>);
+
+impl Drop for Detaching {
+    fn drop(&mut self) {
+        self.0.take().into_iter().for_each(tokio::runtime::Runtime::shutdown_background);
+    }
+}
+
 /// Runs the pager until it receives [`Order::Stop`].
 #[expect(clippy::too_many_arguments, reason = "the thread's whole state, passed once")]
 fn run(
@@ -341,7 +350,8 @@ fn run(
             return started.send(Err(error)).unwrap_or_default();
         }
     };
-    LocalSet::new().block_on(&runtime, async {
+    let runtime = Detaching(Some(runtime));
+    LocalSet::new().block_on(runtime.0.as_ref().expect("set above"), async {
         let tuning = Tuning { has_one_connection: settings.has_one_connection, ..Tuning::default() };
         let client = match Client::new(identity, trust, &tuning) {
             Ok(client) => client,

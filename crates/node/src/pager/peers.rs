@@ -4,8 +4,8 @@ use std::cell::{Cell, RefCell};
 use std::collections::HashSet;
 use std::net::SocketAddr;
 use std::rc::Rc;
-use std::sync::OnceLock;
 use std::sync::mpsc::{Sender, channel};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt};
@@ -19,9 +19,12 @@ use super::handle::Handle;
 use super::{Key, Order, Shared};
 use crate::engine::Holders;
 use crate::metrics::{self, PageBytes};
+use crate::offer::About;
 
 /// Number of concurrent requests to a holder.
 const IN_FLIGHT: usize = 8;
+/// A holder has 1/`OPEN_SHARE` of the page deadline to respond to a repair, so that a waiting child has time for other holders.
+const OPEN_SHARE: u32 = 4;
 
 thread_local! {
     /// Whether this thread is serving another node.
@@ -47,6 +50,8 @@ pub(crate) struct PeerOrigin {
     holders: OnceLock<Holders>,
     /// Whether a holder that lacks a blob has failed. In a repair it has not: the blob is then known to be lost.
     must_deliver: bool,
+    /// The metadata that the first holder sent with an image.
+    about: Arc<OnceLock<About>>,
 }
 
 /// A request to the pager's thread.
@@ -54,6 +59,8 @@ pub(super) struct Request {
     key: Key,
     holder: SocketAddr,
     wanted: Vec<Wanted>,
+    is_repair: bool,
+    about: Arc<OnceLock<About>>,
     /// Receives unverified blobs, and an error if the holder fails.
     reply: Sender<Result<Bytes, LinkError>>,
 }
@@ -61,7 +68,7 @@ pub(super) struct Request {
 impl PeerOrigin {
     /// Creates the origin for repairs, which knows no holders until [`PeerOrigin::set_holders`].
     pub(crate) fn new(pager: Handle) -> Self {
-        Self { pager, holders: OnceLock::new(), must_deliver: false }
+        Self { pager, holders: OnceLock::new(), must_deliver: false, about: Arc::default() }
     }
 
     pub(crate) fn set_holders(&self, holders: Holders) {
@@ -71,7 +78,12 @@ impl PeerOrigin {
     /// Returns an origin that reads from these nodes.
     pub(crate) fn at(&self, holders: Vec<SocketAddr>) -> Self {
         let holders: Holders = Box::new(move |_, _| holders.clone());
-        Self { pager: self.pager.clone(), holders: OnceLock::from(holders), must_deliver: true }
+        Self { pager: self.pager.clone(), holders: OnceLock::from(holders), must_deliver: true, about: Arc::default() }
+    }
+
+    /// Returns the metadata of the image that was read through an origin from [`PeerOrigin::at`].
+    pub(crate) fn about(&self) -> Option<&About> {
+        self.about.get()
     }
 }
 
@@ -86,7 +98,8 @@ impl Origin for PeerOrigin {
         for holder in holders {
             let (reply, responses) = channel();
             let wanted = wanted.iter().filter(|wanted| pending.contains(&wanted.digest)).copied().collect();
-            let request = Request { key: (tenant.clone(), image), holder, wanted, reply };
+            let about = Arc::clone(&self.about);
+            let request = Request { about, key: (tenant.clone(), image), holder, wanted, is_repair: !self.must_deliver, reply };
             self.pager.orders.send(Order::ReadBlobs(request)).map_err(|_| "the node is stopping".to_owned())?;
             let mut failure = None;
             for response in responses {
@@ -106,16 +119,21 @@ impl Origin for PeerOrigin {
         }
         if failures.is_empty() { Ok(()) } else { Err(failures.join("; ")) }
     }
+
+    fn is_last_resort(&self) -> bool {
+        true
+    }
 }
 
 /// Reads blobs from one holder, under a lease that lasts for this call.
-pub(super) async fn read_blobs(shared: Rc<Shared>, Request { key, holder, wanted, reply }: Request) {
+pub(super) async fn read_blobs(shared: Rc<Shared>, Request { key, holder, wanted, is_repair, about, reply }: Request) {
     let (link, timeout) = (shared.link(holder), shared.settings.deadline);
     let send = |response| reply.send(response).unwrap_or_default();
-    let opened = match link.open(&key.0, key.1, timeout).await {
+    let opened = match link.open(&key.0, key.1, if is_repair { timeout / OPEN_SHARE } else { timeout }).await {
         Ok(opened) => opened,
         Err(error) => return send(Err(error)),
     };
+    about.get_or_init(|| About::decode(&opened.about));
     if wanted.iter().any(|wanted| wanted.place == Place::Head) {
         send(Ok(Bytes::copy_from_slice(&opened.head)));
     }

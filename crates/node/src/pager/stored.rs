@@ -45,7 +45,12 @@ impl Fetch {
         let ended = loop {
             // Evict first, so that this extent is still resident when its child wakes.
             self.enforce_budget();
-            let Err(error) = self.load(vec![id]).await else { break None };
+            let error = match self.load(vec![id]).await {
+                // The extent was evicted again, and a child that faulted on it since then relies on this task.
+                Ok(()) if !self.host_image.has(usize::from(id.region), id.extent) && self.shared.now() < deadline => continue,
+                Ok(()) => break None,
+                Err(error) => error,
+            };
             let (reason, may_pass) = match &error {
                 LoadExtentError::Publish(PublishError::NoMemory { .. }) if self.make_room() => continue,
                 LoadExtentError::Publish(PublishError::NoMemory { .. }) => (Reason::RamUnavailable, true),
@@ -98,12 +103,12 @@ impl Fetch {
     pub(super) fn prefetch_stored(self: &Rc<Self>, working_set: &[WorkingSetRun]) {
         let first = self.image.first_touches().into_iter();
         let first = first.filter_map(|(region, extent)| Some(ExtentId { region: u8::try_from(region).ok()?, extent }));
-        let recorded = working_set.iter().flat_map(|run| {
+        let recorded = working_set.iter().filter(|run| !self.host_image.is_disk(usize::from(run.region))).flat_map(|run| {
             (run.start.0..run.start.0 + run.count).map(|extent| ExtentId { region: run.region, extent: ExtentIndex(extent) })
         });
         // A head from outside may list the same extents again and again.
         let most = usize::try_from(self.image.class().memory().bytes() / EXTENT_SIZE).unwrap_or(usize::MAX);
-        let ids = first.chain(recorded.filter(|id| !self.host_image.is_disk(usize::from(id.region))).take(most)).collect();
+        let ids = first.chain(recorded.take(most)).collect();
         let this = Rc::clone(self);
         self.tasks.spawn(async move { this.load_all(ids, PREFETCH_BATCHES).await });
         self.pump();

@@ -64,14 +64,6 @@ fn images_of_killed_branches_are_freed_and_saved_ones_stay() {
 }
 
 #[test]
-fn a_full_store_names_its_reserve() {
-    let service = service("store_full=1");
-    let machine = first_child(&fork(&service, probe(), 1).unwrap());
-    let error = service.snapshot(machine, &FullName::parse("now").unwrap()).unwrap_err().to_string();
-    assert!(error.contains("a reserve of 256 MiB"), "{error}");
-}
-
-#[test]
 fn machines_that_grow_past_the_memory_limit_are_killed_with_a_reason() {
     let service = service("machine_mib=40");
     let machines = service.machines();

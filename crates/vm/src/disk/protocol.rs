@@ -8,9 +8,11 @@
 //! Numbers are little-endian. A message carries at most one extent. The worker is not trusted, so the node checks every request.
 
 use std::fmt;
-use std::fs::File;
-use std::io::{self, Read, Write};
+use std::io;
+use std::os::fd::OwnedFd;
 
+use rustix::io::retry_on_intr;
+use rustix::stdio::stdin;
 use types::{EXTENT_LEN, EXTENT_SIZE};
 
 use super::{DiskError, Volume};
@@ -51,19 +53,25 @@ pub(crate) trait Connection: fmt::Debug + Send {
     fn receive(&mut self, response: &mut [u8]) -> io::Result<usize>;
 }
 
-/// A socket as a `File`, which uses `read` and `write`: the seccomp filter of a vCPU's thread allows no socket calls.
-impl Connection for File {
+/// A worker's socket. It replaces standard input, the only file descriptor that the seccomp filter lets a vCPU's thread read.
+#[derive(Debug)]
+pub(crate) struct Socket(());
+
+impl Socket {
+    pub(crate) fn install(socket: OwnedFd) -> io::Result<Self> {
+        rustix::stdio::dup2_stdin(socket)?;
+        Ok(Self(()))
+    }
+}
+
+impl Connection for Socket {
     fn send(&mut self, request: &[u8]) -> io::Result<()> {
-        self.write_all(request)
+        // A packet is sent whole or not at all.
+        Ok(retry_on_intr(|| rustix::io::write(stdin(), request)).map(drop)?)
     }
 
     fn receive(&mut self, response: &mut [u8]) -> io::Result<usize> {
-        loop {
-            match self.read(response) {
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                received => return received,
-            }
-        }
+        Ok(retry_on_intr(|| rustix::io::read(stdin(), &mut *response))?)
     }
 }
 

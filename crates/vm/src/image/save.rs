@@ -25,7 +25,11 @@ pub fn save(image: &Image, hold: Hold, mut progress: impl FnMut(u64, u64)) -> Re
     if let Some(ancestor) = image.host_image().and_then(|host_image| host_image.stored()) {
         let is_inherited =
             |(region, extent, digest): &&_| ancestor.extent_digest(*region, *extent).is_ok_and(|of| of == *digest);
-        ancestor.prefetch(missing.iter().filter(is_inherited).map(|(region, extent, _)| (*region, *extent)))?;
+        match ancestor.prefetch(missing.iter().filter(is_inherited).map(|(region, extent, _)| (*region, *extent))) {
+            // Unlike a prefetch, the writes below make room.
+            Err(error) if error.is_full() => {}
+            fetched => fetched?,
+        }
     }
     let mut bytes = Box::new([0; EXTENT_LEN]);
     for (done, (region, extent, digest)) in (1u64..).zip(&missing) {

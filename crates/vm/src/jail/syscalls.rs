@@ -108,6 +108,7 @@ const CAPTURE: &[(&str, u64)] = &[
 ];
 
 const COPIER_FLAGS: &[(&str, u64)] = &[("CLONE_PIDFD|SIGCHLD", libc::CLONE_PIDFD as u64 | libc::SIGCHLD as u64)];
+const DISK_SOCKET: &[(&str, u64)] = &[("STDIN_FILENO", 0)];
 const CHECK: &[(&str, u64)] = &[("F_GETFD", 1)];
 const RELEASE_MEMORY: &[(&str, u64)] = &[("MADV_DONTNEED", 4)];
 const INHERITANCE: &[(&str, u64)] = &[("MADV_DONTFORK", 10), ("MADV_DOFORK", 11)];
@@ -122,7 +123,7 @@ pub const VCPU: &[Allowed] = &[
     ),
     allowed!(futex, SYS_futex, Any, "locks, and waiting for work"),
     allowed!(write, SYS_write, Any, "wakes the control thread through an eventfd; sends disk requests to the node"),
-    allowed!(read, SYS_read, Any, "receives the node's responses to disk requests"),
+    allowed!(read, SYS_read, OneOf(0, DISK_SOCKET), "receives the node's responses to disk requests"),
     allowed!(getrandom, SYS_getrandom, Any, "provides random bytes for the guest's virtio-rng device"),
     allowed!(rt_sigreturn, SYS_rt_sigreturn, Any, "returns from the signal that kicks the vCPU out of the guest"),
     allowed!(tgkill, SYS_tgkill, Kick(2), "kicks the other vCPUs out of the guest when the machine stops"),
@@ -210,6 +211,7 @@ pub const ZYGOTE: &[Allowed] = &[
     allowed!(landlock_restrict_self, SYS_landlock_restrict_self, Any, "Landlock"),
     allowed!(seccomp, SYS_seccomp, Any, "installs the filters of a worker's threads"),
     allowed!(openat, SYS_openat, Any, "opens a worker's own pagemap through the file descriptor of /proc"),
+    allowed!(dup2, SYS_dup2, OneOf(1, DISK_SOCKET), "makes the disk's socket a worker's standard input"),
     allowed!(wait4, SYS_wait4, Any, "reaps workers that have exited"),
     allowed!(epoll_wait, SYS_epoll_wait, Any, "waits for the node's requests and for workers to exit"),
     allowed!(epoll_pwait, SYS_epoll_pwait, Any, "same as epoll_wait"),

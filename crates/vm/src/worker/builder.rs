@@ -25,6 +25,7 @@ use super::protocol::{self, Failure, FromWorker, ToWorker, WireClass, WireImage}
 use super::{REPORT, Shared, fail_and_exit, failure, monotonic_ns};
 use crate::class::Class;
 use crate::cpu::ImageCpu;
+use crate::disk::protocol::Socket;
 use crate::host::Host;
 use crate::image::Image;
 use crate::jail::apply::{forbid_fork, limit_address_space};
@@ -105,10 +106,10 @@ impl Builder {
         let started = Instant::now();
         let (shell, fresh) = if is_awaited { self.shell(class, true) } else { self.build_shell_in_thread(class) };
         if let Some(disk) = shell.frame.core.bus.lock().disk() {
-            let Some(socket) = descriptors.into_iter().next() else {
-                fail_and_exit(&self.shared, &failure("connecting the disk", &io::ErrorKind::NotFound.into()))
-            };
-            disk.connect(Box::new(File::from(socket)));
+            match descriptors.into_iter().next().ok_or_else(|| io::ErrorKind::NotFound.into()).and_then(Socket::install) {
+                Ok(socket) => disk.connect(Box::new(socket)),
+                Err(error) => fail_and_exit(&self.shared, &failure("connecting the disk", &error)),
+            }
         }
         if let Some(state) = &fresh {
             self.rehearse_order(shell.class(), state);
