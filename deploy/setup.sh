@@ -125,6 +125,9 @@ need_registry() {
     # The package starts a registry on all interfaces. The tests run their own, on loopback.
     if [ -d /run/systemd/system ]; then
         $sudo systemctl disable --now docker-registry
+    else
+        $sudo invoke-rc.d docker-registry stop >/dev/null 2>&1 || true
+        $sudo update-rc.d docker-registry disable >/dev/null 2>&1 || true
     fi
 }
 

@@ -155,6 +155,7 @@ impl Pulls {
         if existing.is_none() {
             image.save_incomplete_as(name, &pinned.to_string())?;
         }
+        image.set_origin(&pinned.to_string())?;
         Ok(existing.is_none())
     }
 
@@ -331,7 +332,10 @@ impl Origin for Pulls {
         // An image without a transfer of its own may be a branch of one that is being pulled.
         let transfers = match self.transfer(tenant, image) {
             Some(own) => vec![own],
-            None => self.state.lock().transfers.iter().filter(|transfer| transfer.tenant == *tenant).cloned().collect(),
+            None => {
+                let all = self.state.lock().transfers.clone();
+                all.into_iter().filter(|transfer| transfer.tenant == *tenant && !transfer.has_failed_to_open()).collect()
+            }
         };
         let (mut wanted, mut failures) = (wanted.iter().map(|wanted| wanted.digest).collect::<Vec<_>>(), Vec::new());
         for transfer in &transfers {
@@ -358,6 +362,12 @@ impl Transfer {
 
     fn is_of(&self, tenant: &Tenant, image: Digest) -> bool {
         self.tenant == *tenant && self.image == image
+    }
+
+    /// Whether the artifact could not be opened since a restart. Reads of other images must not wait for further attempts.
+    fn has_failed_to_open(&self) -> bool {
+        let has_failed = self.schedule.lock().error.is_some();
+        has_failed && self.remote.try_lock().is_none_or(|remote| remote.is_none())
     }
 
     fn remote(&self) -> Result<Arc<Remote>, ArtifactError> {

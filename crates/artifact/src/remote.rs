@@ -1,6 +1,6 @@
 //! Reads an artifact from its registry.
 
-use rootfs::{RegistryReference as Reference, Repository};
+use rootfs::{RegistryError, RegistryReference as Reference, Repository};
 use store::{Origin, Wanted, record};
 use types::{Digest, Tenant};
 
@@ -28,7 +28,11 @@ pub(crate) struct Remote {
 
 /// Downloads a manifest. Also returns a reference that names it by its digest.
 pub(crate) fn read_manifest(repository: &Repository, version: &Reference) -> Result<(Manifest, Reference), ArtifactError> {
-    let bytes = repository.manifest(version)?;
+    let bytes = repository.manifest(version).map_err(|error| match error {
+        // The repository names its own tag, which may be another.
+        RegistryError::Unknown { host, .. } => RegistryError::Unknown { host, image: version.to_string() },
+        other => other,
+    })?;
     match Manifest::decode(&bytes) {
         Ok(manifest) => Ok((manifest, pinned(version, &bytes))),
         Err(ManifestError::NotATemplate) => Err(ArtifactError::NotATemplate { reference: version.to_string() }),

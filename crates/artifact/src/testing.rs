@@ -119,7 +119,13 @@ impl Registry {
         }
         fs::write(file("yml"), settings.to_string()).unwrap();
         let mut command = Command::new("docker-registry");
-        command.arg("serve").arg(file("yml")).env_clear().stdin(Stdio::null()).stdout(Stdio::null());
+        command
+            .arg("serve")
+            .arg(file("yml"))
+            .env_clear()
+            .envs(std::env::var_os("PATH").map(|path| ("PATH", path)))
+            .stdin(Stdio::null())
+            .stdout(Stdio::null());
         let child =
             command.stderr(File::create(file("log")).unwrap()).spawn().expect("docker-registry is installed (make setup)");
 

@@ -11,6 +11,8 @@ use crate::BucketError;
 
 /// Maximum number of blobs of a tenant, which limits the catalog's memory. It corresponds to 2 TiB of distinct extents.
 const BLOBS_MAX: usize = 1 << 25;
+/// Number of a tenant's packs at which uploads stop. Each is two objects, and a listing must stay below its own limit.
+const PACKS_MAX: usize = 500_000;
 
 /// The first half of a digest, which saves memory. A blob is verified against its whole digest when it is read.
 type Key = [u8; 16];
@@ -35,6 +37,8 @@ pub(crate) struct Pack {
 #[derive(Debug, Default)]
 pub(crate) struct Catalog {
     packs: Vec<Pack>,
+    /// Number of records in all packs.
+    records: usize,
     numbers: HashMap<Digest, u32>,
     first: HashMap<Key, Location>,
     /// The other places of blobs that were uploaded more than once.
@@ -64,7 +68,7 @@ impl Catalog {
             self.suspects.retain(|location, _| location.pack != number);
             return Ok(());
         }
-        if self.packs.iter().map(|pack| pack.offsets.len()).sum::<usize>() + rows.len() > BLOBS_MAX {
+        if self.records + rows.len() > BLOBS_MAX {
             return Err(BucketError::TooLarge { limit: BLOBS_MAX, what: "blobs of one tenant" });
         }
         let pack = u32::try_from(self.packs.len()).expect("at most BLOBS_MAX");
@@ -78,7 +82,19 @@ impl Catalog {
             }
         }
         self.numbers.insert(id, pack);
+        self.records += rows.len();
         self.packs.push(Pack { id, offsets, added: Instant::now(), is_present: true });
+        Ok(())
+    }
+
+    /// Checks that another pack may be uploaded. This fails well before the limits of readers, since packs are never deleted.
+    pub(crate) fn check_room(&self) -> Result<(), BucketError> {
+        if self.packs.len() >= PACKS_MAX {
+            return Err(BucketError::TooLarge { limit: PACKS_MAX, what: "packs of one tenant" });
+        }
+        if self.records > BLOBS_MAX - BLOBS_MAX / 32 {
+            return Err(BucketError::TooLarge { limit: BLOBS_MAX, what: "blobs of one tenant" });
+        }
         Ok(())
     }
 
@@ -122,4 +138,18 @@ impl Catalog {
 
 fn key(digest: Digest) -> Key {
     *digest.as_bytes().first_chunk().expect("a digest has 32 bytes")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn uploads_stop_while_readers_still_accept_packs() {
+        let mut catalog = Catalog { records: BLOBS_MAX / 2, ..Catalog::default() };
+        catalog.check_room().unwrap();
+        catalog.records = BLOBS_MAX - 1000;
+        assert!(matches!(catalog.check_room(), Err(BucketError::TooLarge { .. })));
+        catalog.add(Digest::of(b"pack"), &[(Digest::of(b"blob"), 100)]).unwrap();
+    }
 }

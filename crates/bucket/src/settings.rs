@@ -76,7 +76,8 @@ impl Settings {
     /// Creates the S3 client, which makes no request yet. It does not retry: its caller does, after verifying the response.
     pub(crate) fn client(&self) -> Result<AmazonS3, BucketError> {
         let invalid = |name: &str, why: &str| BucketError::Settings(format!("{name} {why}"));
-        let allows_http = self.variables.iter().any(|(name, value)| name == "AWS_ALLOW_HTTP" && value.expose() == "true");
+        let allows_http =
+            self.variables.iter().any(|(name, value)| name == "AWS_ALLOW_HTTP" && value.expose().eq_ignore_ascii_case("true"));
         let mut variables: Vec<(&str, &str)> = self.variables.iter().map(|(name, value)| (&**name, value.expose())).collect();
         variables.retain(|(_, value)| !value.is_empty());
         // Apply the default first, so that AWS_REGION overrides it.
@@ -146,6 +147,16 @@ mod tests {
             assert!(check_endpoint(bad, false).is_err(), "{bad}");
         }
         assert_eq!(check_endpoint("http://s3.example", true), Ok(()));
+    }
+
+    #[test]
+    fn permission_for_plain_http_may_be_capitalized_as_ansible_writes_it() {
+        for (allows, is_valid) in [("True", true), ("true", true), ("False", false)] {
+            let keys = [("AWS_ACCESS_KEY_ID", "a"), ("AWS_SECRET_ACCESS_KEY", "b")];
+            let variables = keys.into_iter().chain([("AWS_ENDPOINT_URL", "http://s3.example"), ("AWS_ALLOW_HTTP", allows)]);
+            let variables = variables.map(|(name, value)| (name.to_owned(), value.to_owned().into())).collect();
+            assert_eq!(Settings { url: "s3://abc".parse().unwrap(), variables, timeout: TIMEOUT }.client().is_ok(), is_valid);
+        }
     }
 
     #[test]

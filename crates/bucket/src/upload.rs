@@ -82,6 +82,9 @@ impl<'a> Writer<'a> {
     }
 
     fn add(&mut self, digest: Digest, blob: &[u8]) -> Result<(), BucketError> {
+        if self.rows.is_empty() {
+            self.bucket.part(self.tenant).catalog.read().check_room()?;
+        }
         let record = record::encode(digest, blob);
         self.rows.push((digest, u32::try_from(record.len()).expect("at most RECORD_LEN_MAX")));
         self.pack.extend_from_slice(&record);

@@ -59,10 +59,14 @@ impl<'a> Copies<'a> {
         if lacking == 0 || self.sources(image).next().is_none() {
             return Vec::new();
         }
+        // The only copy of an image is tried even on a node that seems too full: its store may share most of the data. The
+        // alternative is to move the image through memory.
+        let is_leaving = self.staying(image).next().is_none();
+        let has_space = |node: &Node| node.has_disk_space(image.facts.size_bytes());
         let suits = |(id, node): &(&NodeId, &Node)| {
             node.is_open()
                 && node.has_store()
-                && node.has_disk_space(image.facts.size_bytes())
+                && (is_leaving || has_space(node))
                 && image.holders.get(id).is_none_or(|holder| holder.is_kept() && !holder.is_settled())
                 && node.facts.check_runs(&image.facts.profile).is_ok()
         };
@@ -72,7 +76,11 @@ impl<'a> Copies<'a> {
         let family = image.facts.sketch().map_or_else(|| key.digest.to_string(), |sketch| sketch.family().to_string());
         let mut nodes: Vec<NodeId> = self.state.nodes.iter().filter(suits).map(|(id, _)| *id).collect();
         nodes.sort_by_cached_key(|id| {
-            (zones.contains(&zone_of(*id)), Digest::of(format!("{}/{family}/{id}", key.tenant).as_bytes()))
+            (
+                !has_space(&self.state.nodes[id]),
+                zones.contains(&zone_of(*id)),
+                Digest::of(format!("{}/{family}/{id}", key.tenant).as_bytes()),
+            )
         });
         nodes.truncate(lacking);
         nodes

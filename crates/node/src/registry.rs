@@ -368,6 +368,12 @@ impl Registry {
         self.lock().images.values().cloned().collect()
     }
 
+    /// Returns the images that `is_wanted` accepts, oldest first. A node may have thousands, so the others are not copied.
+    #[must_use]
+    pub(crate) fn images_where(&self, is_wanted: impl Fn(&Image) -> bool) -> Vec<Image> {
+        self.lock().images.values().filter(|image| is_wanted(image)).cloned().collect()
+    }
+
     /// Returns the number of running machines that are not job tasks, and the sum of their [`Machine::claim_bytes`].
     #[must_use]
     pub fn taken(&self) -> (u64, u64) {

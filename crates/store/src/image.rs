@@ -272,7 +272,7 @@ impl StoredImage {
         }
         progress(total, total);
         self.make_durable(true)?;
-        self.hold.part.names.mark_complete(self.digest)?;
+        self.hold.part.names.set_origin(self.digest, None)?;
         self.hold.keep_only_image();
         Ok(true)
     }
@@ -308,6 +308,14 @@ impl StoredImage {
     /// If the name belongs to another tenant.
     pub fn save_incomplete_as(&self, name: &FullName, origin: &str) -> Result<(), StoreError> {
         self.add_name(name, Some(origin.to_owned()))
+    }
+
+    /// Changes [`Entry::origin`] in the image's incomplete names.
+    ///
+    /// # Errors
+    /// If the store cannot be written.
+    pub fn set_origin(&self, origin: &str) -> Result<(), StoreError> {
+        self.hold.part.names.set_origin(self.digest, Some(origin))
     }
 
     fn add_name(&self, name: &FullName, origin: Option<String>) -> Result<(), StoreError> {

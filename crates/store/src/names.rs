@@ -102,11 +102,13 @@ impl Names {
         self.directory.sync().inspect_err(|_| self.delete(&entry.name).unwrap_or_default())
     }
 
-    /// Records that an image no longer depends on its origin.
-    pub(crate) fn mark_complete(&self, digest: Digest) -> Result<(), StoreError> {
+    /// Changes the origin of an image's incomplete names. `None` records that the image is complete.
+    pub(crate) fn set_origin(&self, digest: Digest, origin: Option<&str>) -> Result<(), StoreError> {
         let _one_at_a_time = self.changing.lock();
-        for entry in self.of_image(digest).into_iter().filter(|entry| entry.origin.is_some()) {
-            let entry = Entry { origin: None, ..entry };
+        for entry in
+            self.of_image(digest).into_iter().filter(|entry| entry.origin.is_some() && entry.origin.as_deref() != origin)
+        {
+            let entry = Entry { origin: origin.map(str::to_owned), ..entry };
             self.write(&entry)?;
             self.directory.sync()?;
             self.entries.lock().insert(entry.name.name.clone(), entry);

@@ -238,7 +238,7 @@ impl fmt::Display for DiskSize {
 
 /// Error for an invalid disk size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[error("the disk size of {asked_bytes} bytes is not a multiple of 2 MiB from 2 MiB to 256 GiB")]
+#[error("invalid disk size of {asked_bytes} bytes: it must be a multiple of 2 MiB, and at most 256 GiB")]
 pub struct DiskSizeError {
     /// The requested size.
     pub asked_bytes: u64,

@@ -163,3 +163,17 @@ fn repeated_pull_repairs_a_damaged_image() {
     assert_eq!(image.damage(), None);
     assert_content(&image, &seeds(8));
 }
+
+#[test]
+fn repeated_pull_from_another_registry_is_remembered() {
+    let (first, second, host) = (Stage::new(false), Stage::new(false), Host::new(&[]));
+    first.publish(&seeds(8));
+    second.publish(&seeds(8));
+    first.pull_manifest_only(&host, ANONYMOUS);
+    let pulled = host.pulls.begin(&Tenant::default(), &second.tag("one"), ANONYMOUS).unwrap();
+    second.close();
+    host.pulls.save(&pulled, &name()).unwrap();
+    let restarted = host.restarted(&ANONYMOUS);
+    second.reopen();
+    eventually("the image is complete", || restarted.is_complete());
+}

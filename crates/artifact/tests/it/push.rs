@@ -25,7 +25,8 @@ fn derived_image_uploads_only_its_changes() {
 
     let with = |bases| artifact::push(&image, &stage.tag("three"), PushOptions { reuse: Reuse::Only(bases), ..options() });
     assert_eq!(with(vec![stage.tag("one")]).unwrap().reference, pushed.reference);
-    assert!(matches!(with(vec![stage.tag("none")]), Err(ArtifactError::Registry(RegistryError::Unknown { .. }))));
+    let unknown = with(vec![stage.tag("none")]).unwrap_err().to_string();
+    assert!(unknown.contains(":none not found"), "{unknown}");
     let alone = with(Vec::new()).unwrap();
     assert!(alone.uploaded_bytes > alone.total_bytes * 9 / 10, "{alone:?}");
 }

@@ -234,6 +234,15 @@ fn drain_moves_stored_templates_from_disk_to_disk() {
 }
 
 #[test]
+fn drain_towards_full_nodes_does_not_move_templates_through_memory() {
+    let mut cluster = Cluster::with_stores(2, 2);
+    cluster.label(2, STORE_FREE, "0");
+    assert_eq!(cluster.copiers(), []);
+    cluster.drain(1, true);
+    assert_eq!((cluster.copiers(), cluster.orders()), (vec![node(2)], vec![]));
+}
+
+#[test]
 fn without_further_copies_templates_are_saved_only_when_nodes_leave() {
     for mut cluster in [Cluster::new(4, 10), Cluster::with_stores(4, 1)] {
         for other in [2, 3] {

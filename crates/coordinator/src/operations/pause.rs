@@ -216,11 +216,11 @@ impl Operations {
         let stay = MachineSettings::for_resume(was)?;
         self.commit_step(id, &paused.image, PauseStep::Take).await?;
         let forking = async {
-            self.resume_in_bucket(id, &paused.image).await?;
             let file = file_of(id, &paused.image);
             self.host().run_mutating(move |service| service.admit_load(&file)).await?;
             let from = ForkFrom::Image(self.load(id, &paused.image).await?.to_string());
             let order = ForkOrder { from, count: 1, limit_bytes, verify: false, network, tenant, is_task: false, stay };
+            self.resume_in_bucket(id, &paused.image).await?;
             self.reserve_and_start(order).await
         };
         let forked = forking.await;

@@ -1,5 +1,6 @@
 //! The files of the cluster's templates: which nodes have one, and whether it is damaged.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use api::wire::{Template, TemplatesAnswer};
@@ -41,11 +42,12 @@ impl Operations {
         let mut answer = TemplatesAnswer { templates, ..TemplatesAnswer::default() };
         let Some(member) = self.member().ok().filter(|_| !is_forwarded) else { return Ok(answer) };
         let state = member.consensus.stale();
-        let missing: Vec<String> = state
+        let local: BTreeSet<&FullName> = here.iter().map(|view| &view.name).collect();
+        let missing: BTreeSet<String> = state
             .templates
             .keys()
             .map(|(tenant, name)| FullName { tenant: tenant.clone(), name: name.clone() })
-            .filter(|name| caller.sees(&name.tenant) && here.iter().all(|view| view.name != *name))
+            .filter(|name| caller.sees(&name.tenant) && !local.contains(name))
             .map(|name| name.to_string())
             .collect();
         if missing.is_empty() {
@@ -56,8 +58,9 @@ impl Operations {
                 answer.elsewhere.push(Template { node: Some(name_of(&state, node)), ..template });
             }
         }
+        let found: BTreeSet<String> = answer.elsewhere.iter().map(|template| template.name.clone()).collect();
         for name in missing {
-            if answer.elsewhere.iter().all(|template| template.name != name) {
+            if !found.contains(&name) {
                 let (image, building, built) = (None, None, Vec::new());
                 answer.elsewhere.push(Template { name, image, file_bytes: None, node: None, damage: None, building, built });
             }

@@ -300,6 +300,7 @@ fn with_nodes(
 ) -> TemplatesAnswer {
     in_memory.extend(list.templates.iter().map(|template| (template.name.clone(), own_name.to_owned())));
     let mut places = BTreeSet::from_iter(in_memory);
+    let mut names: BTreeSet<String> = list.templates.iter().chain(&list.elsewhere).map(|listed| listed.name.clone()).collect();
     for (node, templates) in others {
         let Some(templates) = templates else {
             list.unheard.push(node);
@@ -307,7 +308,7 @@ fn with_nodes(
         };
         for template in templates {
             places.insert((template.name.clone(), node.clone()));
-            if list.templates.iter().chain(&list.elsewhere).all(|listed| listed.name != template.name) {
+            if names.insert(template.name.clone()) {
                 list.elsewhere.push(Template { node: Some(node.clone()), ..template });
             }
         }

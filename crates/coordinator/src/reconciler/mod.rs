@@ -235,7 +235,9 @@ impl Reconciler {
         let incarnation = self.lock().incarnation;
         let state = self.member.consensus.stale();
         let Some(held) = self.held().await else { return };
-        let is_known = |image: &&HeldImage| image.percent == 100 && state.images.contains_key(&image.key);
+        // For a known incarnation the command only updates the labels, so thousands of images need not go into the log.
+        let is_new = state.nodes.get(&self.member.node()).is_none_or(|node| node.incarnation != incarnation);
+        let is_known = |image: &&HeldImage| is_new && image.percent == 100 && state.images.contains_key(&image.key);
         let images = held.iter().filter(is_known).map(|image| (image.key.clone(), state.images[&image.key].facts.clone()));
         let facts = self.facts().await;
         let command = Command::Register { node: self.member.node(), incarnation, facts, images: images.collect() };

@@ -111,6 +111,10 @@ impl Store for KvmEngine {
 
     fn export(&self, name: &FullName) -> Result<Archive, EngineError> {
         let stored = self.open_name(name)?;
+        // Once the response has begun, a client cannot be told that the registry has failed.
+        if self.store.entry(name).and_then(|entry| entry.origin).is_some_and(|origin| origin != store::migrate::ORIGIN) {
+            stored.fetch_missing(None, &mut |_, _| true).map_err(|error| self.damaged(&stored, error))?;
+        }
         let export = Export::new(Arc::clone(&stored)).map_err(|error| self.damaged(&stored, error))?;
         Ok(Archive { size_bytes: export.size_bytes(), reader: Box::new(export) })
     }

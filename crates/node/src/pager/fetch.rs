@@ -70,6 +70,8 @@ pub(super) struct State {
     pub(super) loading: HashMap<ExtentId, Vec<Waiter>>,
     /// The last failure to keep a fetched extent of the disk.
     pub(super) store_error: Option<String>,
+    /// The last failure to read an extent of a stored image.
+    pub(super) load_error: Option<String>,
 }
 
 /// A page fault in progress, with the durations of its completed stages.
@@ -127,6 +129,7 @@ impl Fetch {
             wire_bytes: 0,
             loading: HashMap::new(),
             store_error: None,
+            load_error: None,
         };
         let fetch = Rc::new(Self {
             tasks: Tasks::of(&host_image),
@@ -300,13 +303,13 @@ impl Fetch {
         let mut state = self.state.borrow_mut();
         state.pending_faults.remove(&id);
         let sources: Vec<String> = state.sources.values().map(ToString::to_string).collect();
-        let detail = format!(
-            "extent {} of region {} of image {} did not arrive within {waited:.1?}; sources: {}",
-            id.extent,
-            id.region,
-            self.key.1,
-            sources.join(", ")
-        );
+        let cause = match (self.host_image.stored(), &state.load_error) {
+            (None, _) => format!("sources: {}", sources.join(", ")),
+            (Some(_), Some(error)) => error.clone(),
+            (Some(_), None) => "the disk, bucket or registry that has it does not respond".to_owned(),
+        };
+        let (ExtentId { region, extent }, image) = (id, self.key.1);
+        let detail = format!("extent {extent} of region {region} of image {image} did not arrive within {waited:.1?}; {cause}");
         // If the host ran out of memory during the wait, report that as the reason rather than the loss of the sources.
         let was_short = self.pressure.short_since.get().is_some_and(|since| self.shared.now().saturating_sub(since) < waited);
         let reason = if was_short { Reason::RamUnavailable } else { Reason::PageSourceLost };

@@ -62,6 +62,7 @@ impl Fetch {
             if !may_pass || self.shared.now() >= deadline {
                 break Some(vm::Ended { reason, detail: format!("cannot read the memory of image {}: {error}", self.key.1) });
             }
+            self.state.borrow_mut().load_error = Some(error.to_string());
             tokio::time::sleep(RETRY_DELAY).await;
         };
         let mut state = self.state.borrow_mut();

@@ -1,5 +1,6 @@
 //! Templates: named images. A template is built once, saved under its name, and forked by that name.
 
+use std::collections::HashMap;
 use std::io::Read;
 use std::sync::Arc;
 use std::time::Instant;
@@ -76,11 +77,20 @@ impl Images {
     /// # Errors
     /// [`NodeError::Engine`] if the store cannot be read.
     pub fn templates(&self) -> Result<Vec<TemplateView>, NodeError> {
+        self.templates_where(|_| true)
+    }
+
+    fn templates_where(&self, is_wanted: impl Fn(&FullName) -> bool) -> Result<Vec<TemplateView>, NodeError> {
+        let named = self.registry.images_where(|image| image.name.as_ref().is_some_and(&is_wanted));
+        // Of several images with one name, the newest remains.
+        let mut named: HashMap<FullName, Image> =
+            named.into_iter().filter_map(|image| Some((image.name.clone()?, image))).collect();
         let mut views: Vec<TemplateView> = self
             .saved()?
             .into_iter()
+            .filter(|(name, _)| is_wanted(name))
             .map(|(name, bytes)| TemplateView {
-                image: self.named_image(&name).map(|image| self.view(image)),
+                image: named.remove(&name).map(|image| self.view(image)),
                 building: None,
                 file_bytes: Some(bytes),
                 name,
@@ -88,7 +98,7 @@ impl Images {
             .collect();
         let builds = self.builds.lock().clone();
         let being_built = |(name, building)| TemplateView { name, image: None, file_bytes: None, building: Some(building) };
-        views.extend(builds.into_iter().map(being_built));
+        views.extend(builds.into_iter().filter(|(name, _)| is_wanted(name)).map(being_built));
         Ok(views)
     }
 
@@ -97,7 +107,7 @@ impl Images {
     /// # Errors
     /// [`NodeError`] if the template does not exist.
     pub fn template(&self, name: &FullName) -> Result<TemplateView, NodeError> {
-        self.templates()?.into_iter().find(|view| view.name == *name).ok_or_else(|| unknown(name))
+        self.templates_where(|other| other == name)?.into_iter().next().ok_or_else(|| unknown(name))
     }
 
     /// Removes a template from memory and from the store. Its children keep running.
@@ -154,7 +164,7 @@ impl Images {
 
     /// Returns the newest image in memory with this name.
     pub(super) fn named_image(&self, name: &FullName) -> Option<Image> {
-        self.registry.images().into_iter().rev().find(|image| image.name.as_ref() == Some(name))
+        self.registry.images_where(|image| image.name.as_ref() == Some(name)).pop()
     }
 
     fn check_free(&self, name: &FullName) -> Result<(), NodeError> {

@@ -13,9 +13,13 @@ use node::guest::template::{Parent, WarmUp, close_gate, warm_up};
 use node::registry::MachineState;
 use node::service::Machines;
 use node::{NodeError, Service};
+use tokio::sync::Semaphore;
 use types::{FullName, MachineId, Name};
 
 use crate::operations::{OperationError, Operations};
+
+/// Limits concurrent derivations. Each occupies a slot of the node's request queue, which forks and kills need too.
+static TURNS: Semaphore = Semaphore::const_new(8);
 
 /// Inputs of a derived template.
 #[derive(Clone, Debug)]
@@ -46,6 +50,7 @@ impl Operations {
     ) -> BoxFuture<'a, Result<Template, OperationError>> {
         Box::pin(async move {
             let name = FullName { tenant: derivation.base.tenant.clone(), name: derivation.name.clone() };
+            let _turn = TURNS.acquire().await;
             // Saving checks the name again, but the commands may run for minutes before that.
             self.check_unused(&name).await?;
             let request = ForkRequest {

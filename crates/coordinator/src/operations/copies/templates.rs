@@ -61,11 +61,17 @@ impl Operations {
                 continue;
             }
             let Ok(stored) = self.host().run_read_only(|service| service.images().stored_digests()).await else { continue };
-            for template in self.find_due(member, &stored, &mut upkeep) {
+            let (due, listed) = (self.find_due(member, &stored, &mut upkeep), upkeep.made.len());
+            // Copies are listed before they are made, all in one write.
+            upkeep.made.extend(due.iter().filter(|template| !stored.contains_key(&parts(template).0)).cloned());
+            if upkeep.made.len() != listed {
+                save_made(member, &upkeep.made).await;
+            }
+            for template in due {
                 let (name, key) = parts(&template);
                 let result = match stored.contains_key(&name) {
                     true => self.repair(name.clone(), &key).await,
-                    false => self.write_copy(member, &template, &mut upkeep).await,
+                    false => self.write_copy(member, &template).await,
                 };
                 if let Err(error) = result {
                     tracing::warn!(%name, %error, remedy = error.remedy(), "cannot store a copy of a template; will retry");
@@ -131,7 +137,7 @@ impl Operations {
         Ok(())
     }
 
-    async fn write_copy(&self, member: &Membership, template: &Template, upkeep: &mut Upkeep) -> Result<(), OperationError> {
+    async fn write_copy(&self, member: &Membership, template: &Template) -> Result<(), OperationError> {
         let (name, key) = parts(template);
         // Check the state again, since earlier copies of this pass may have taken long.
         let duty = {
@@ -139,9 +145,6 @@ impl Operations {
             Copies::of(&state).duty(&key, member.node()).filter(|_| is_listed(&state, template))
         };
         let Some(duty) = duty else { return Ok(()) };
-        if upkeep.made.insert(template.clone()) {
-            save_made(member, &upkeep.made).await;
-        }
         match duty {
             Duty::Fetch(from) => {
                 // The name may belong to an image that is too corrupt to have a digest.
