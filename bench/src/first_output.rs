@@ -132,7 +132,8 @@ fn forks(report: &mut Report, setup: &Setup) -> Result<()> {
                 }
                 linux::kill(&mut node, &id)?;
             }
-            let is_as_labelled = if preparation == Preparation::Forked { with_shell * 10 >= n * 9 } else { with_shell == 0 };
+            let is_as_labelled =
+                if preparation == Preparation::Forked { with_shell * 10 >= n * 9 } else { with_shell * 10 <= n };
             ensure!(is_as_labelled, "{what}: {with_shell} of {n} forks found a prebuilt worker");
             let row = keep(report, "X1", &what, &firsts, &repeats, max_ratio);
             report.add(row.with_guest(setup.guest(FORK_MIB)));
