@@ -101,6 +101,10 @@ impl Cluster {
             println!("all hosts are on loopback: {why}");
         }
         let port = |host: usize| {
+            // A port from the ephemeral range could be taken by one of the node's own client sockets.
+            if network.is_isolated() {
+                return 17_117 + u16::try_from(host).unwrap();
+            }
             let address = (network.host(host).address(), 0);
             network.host(host).run_in(|| std::net::UdpSocket::bind(address).unwrap().local_addr().unwrap().port())
         };
