@@ -60,6 +60,10 @@ fn shape_of_word(word: &str) -> String {
     if word.len() >= 3 && word.chars().all(|c| matches!(c, '-' | '=' | '─' | '═')) {
         return "---".to_owned();
     }
+    // Any voter may win an election.
+    if word == "leader" {
+        return "voter".to_owned();
+    }
     let mut shape = String::new();
     let mut rest = word;
     while let Some(first) = rest.chars().next() {
