@@ -69,7 +69,7 @@ enum Work {
 enum Preparation {
     /// The template was forked just before, so a worker is prepared for it.
     Forked,
-    /// The node has just started and loaded the template, which reads only its manifest. It has no workers.
+    /// The node has just started and loaded the template into memory. It has no workers.
     Loaded,
     /// The node has just started. The template's data is in the host's page cache.
     OnDisk,

@@ -31,9 +31,6 @@ pub(super) fn unused_template(report: &mut Report, lab: &Lab) -> Result<()> {
     let with_templates = |mut node: Daemon, count: usize| {
         let listed = node.request("GET", "/v1/templates", "")?;
         ensure!(listed["templates"].as_array().map(Vec::len) == Some(count), "expected {count} templates: {listed}");
-        if count > 0 {
-            node.request("POST", "/v1/images/load", &format!(r#"{{"name":"{TEMPLATE}"}}"#))?;
-        }
         host::settled_memory_mib()
     };
     let mut pinned = Vec::new();

@@ -81,8 +81,10 @@ fn from_peer(lab: &Lab) -> Result<Result<Vec<Sample>, String>> {
         let mut node = Daemon::start(farfork(1), ["--listen", &address])?;
         trust(&mut source, &mut node)?;
         trust(&mut node, &mut source)?;
-        let image = source.request("POST", "/v1/images/load", &json!({"name": TEMPLATE}).to_string())?;
-        let fork = json!({"from": {"remote": {"image": image["digest"], "holders": [holder]}}}).to_string();
+        // A fork reveals the digest. Unlike a load, it leaves most of the image on the source's disk.
+        let own = source.request("POST", "/v1/forks", &json!({"from": {"template": TEMPLATE}}).to_string())?;
+        linux::kill(&mut source, &linux::id_of(&own["children"][0])?)?;
+        let fork = json!({"from": {"remote": {"image": own["image"]["digest"], "holders": [holder]}}}).to_string();
 
         let before = remote::received_bytes(&network, 1)?;
         let started = Instant::now();

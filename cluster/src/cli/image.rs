@@ -57,7 +57,7 @@ Examples:
         /// Name for the saved image: 1 to 64 of `a-z 0-9 . _ -`, beginning with a letter or digit
         name: Name,
     },
-    /// Give a saved image an ID, by which it can be forked. Its data is read and verified when machines need it
+    /// Load a saved image, so that its first fork is fast. Its RAM is read and verified now, if it fits into memory
     ///
     /// Prints the ID, the name, and the memory that the image takes now.
     #[command(after_help = "Example:\n  farfork image load python-warm")]

@@ -20,7 +20,7 @@ pub fn request(bytes: &[u8]) {
     {
         let encoded = request.encode();
         assert_eq!(Request::decode(&encoded[HEADER_SIZE..]).as_ref(), Ok(&request));
-        if let Request::Extents(request) = request {
+        if let Request::Extents(request) | Request::Patches { request, .. } = request {
             assert!((1..=16).contains(&request.extents.as_slice().len()));
         }
     }
@@ -38,11 +38,11 @@ pub fn answer(bytes: &[u8]) {
                 assert!(!refusal.to_string().chars().any(char::is_control));
             }
         }
-        Kind::Extent => {
-            if let Ok((_, Content::Data(data))) = ExtentHeader::decode(&Bytes::copy_from_slice(body)) {
-                assert_eq!(data.len(), EXTENT_BYTES);
-            }
-        }
+        Kind::Extent => match ExtentHeader::decode(&Bytes::copy_from_slice(body)) {
+            Ok((_, Content::Data(data))) => assert_eq!(data.len(), EXTENT_BYTES),
+            Ok((_, Content::Patch(patch))) => patch.apply(&mut [0; EXTENT_BYTES]),
+            _ => {}
+        },
         Kind::Request => {}
     }
 }

@@ -13,6 +13,8 @@ use crate::origin::{Origin, Wanted};
 
 /// Number of blobs that are requested from an origin in one call.
 const BATCH: usize = 256;
+/// Maximum number of threads that verify one image's changes.
+const VERIFY_THREADS_MAX: usize = 4;
 
 /// An image in the store. Its blobs are protected from the garbage collector for as long as this value lives.
 #[derive(Debug)]
@@ -286,6 +288,41 @@ impl StoredImage {
             self.hold.get(wanted.digest)?;
         }
         self.fetch_missing(None, &mut |_, _| true).map(drop)
+    }
+
+    /// Reads and verifies the extents that differ from those of `ancestor`, and replaces the lost ones from the store's origins.
+    /// Skips extents that a durable origin keeps. Takes time in proportion to the difference.
+    ///
+    /// # Errors
+    /// As [`Hold::read`].
+    pub fn verify_changes(&self, ancestor: Option<&Self>) -> Result<(), StoreError> {
+        let mut changed = Vec::new();
+        for (region, head) in self.head.regions.iter().enumerate() {
+            for (number, digest) in head.hash_pages.iter().enumerate() {
+                let before = ancestor.and_then(|of| Some((of, of.head.regions.get(region)?.hash_pages.get(number)?)));
+                if before.is_some_and(|(_, before)| before == digest) {
+                    continue;
+                }
+                let before = before.and_then(|(of, _)| of.page(region, number).ok());
+                let is_new = |(extent, digest): &(ExtentIndex, Digest)| {
+                    before.is_none_or(|page| page.extents().get(HashPage::position(*extent).1) != Some(digest))
+                };
+                let new = self.page(region, number)?.data(number).filter(is_new);
+                changed.extend(new.map(|(extent, digest)| Wanted::extent(region, extent, digest)));
+            }
+        }
+        let changed = distinct(changed.into_iter().filter(|wanted| !self.hold.is_kept_elsewhere(wanted.digest)));
+        let verify = |part: &[Wanted]| part.iter().try_for_each(|wanted| self.hold.read(self.digest, *wanted).map(drop));
+        let threads = std::thread::available_parallelism().map_or(1, usize::from).min(VERIFY_THREADS_MAX);
+        std::thread::scope(|scope| {
+            let parts = changed.chunks(changed.len().div_ceil(threads).max(1));
+            let started: Vec<_> =
+                parts.map(|part| (part, std::thread::Builder::new().spawn_scoped(scope, move || verify(part)))).collect();
+            started.into_iter().try_for_each(|(part, thread)| match thread {
+                Ok(thread) => thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
+                Err(_) => verify(part),
+            })
+        })
     }
 
     /// Gives a complete image a name. When this returns, the image survives a power failure.

@@ -185,7 +185,9 @@ async fn find(arguments: &Arguments) -> Result<(Guard, Cluster)> {
         return Ok((Guard::Nothing, cluster));
     }
     let count = arguments.which.new.context("no cluster given: pass --new, --up or --inventory")?;
-    let environment = [("FARFORK_SUSPECT_AFTER", SUSPECT_AFTER), ("FARFORK_IMAGE_IDLE_TIMEOUT", IMAGE_IDLE_TIMEOUT)];
+    // The backtrace of an injected panic would load the debug symbols, which the memory check would report as a leak.
+    let environment =
+        [("FARFORK_SUSPECT_AFTER", SUSPECT_AFTER), ("FARFORK_IMAGE_IDLE_TIMEOUT", IMAGE_IDLE_TIMEOUT), ("RUST_BACKTRACE", "0")];
     let mut environment = BTreeMap::from(environment.map(|(name, value)| (name.to_owned(), value.to_owned())));
     let bucket = arguments.bucket.then(|| Bucket::start(&arguments.directory)).transpose()?;
     environment.extend(bucket.iter().flat_map(Bucket::environment));

@@ -18,6 +18,8 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tempfile::TempDir;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Number of consecutive failures to listen after which the cause is printed.
+const FAILURES_REPORTED: u32 = 250;
 
 /// A bucket. Dropping it stops the server and removes its data.
 pub(crate) struct Bucket {
@@ -53,11 +55,17 @@ impl Bucket {
         let path = Path::new("/run/netns").join(namespace);
         thread::spawn(move || {
             let mut current: Option<(u64, Listening)> = None;
+            let mut failures = 0;
             while alive.strong_count() > 0 {
                 let inode = path.metadata().ok().map(|metadata| metadata.ino());
                 if current.as_ref().map(|(inode, _)| *inode) != inode {
-                    // This fails while the namespace is being set up, and is then tried again.
-                    current = listen_in(&path, address, &proxy).ok();
+                    let listening = listen_in(&path, address, &proxy);
+                    // This fails briefly while the namespace is being set up, so only a lasting failure is reported.
+                    failures = if listening.is_ok() { 0 } else { failures + 1 };
+                    if let (Err(error), FAILURES_REPORTED) = (&listening, failures) {
+                        eprintln!("cannot listen for the bucket in {}: {error:#}", path.display());
+                    }
+                    current = listening.ok();
                 }
                 thread::sleep(POLL_INTERVAL);
             }

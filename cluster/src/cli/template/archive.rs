@@ -60,6 +60,8 @@ async fn download(name: &str, file: &Path, context: &Context) -> Result<(), CliE
 pub(super) async fn import(name: &str, file: PathBuf, context: &Context) -> Result<Answer<Template>, CliError> {
     let mut input: Box<dyn Read + Send> = if file == Path::new("-") {
         Box::new(std::io::stdin())
+    } else if file.is_dir() {
+        return Err(CliError::Input { file, source: std::io::ErrorKind::IsADirectory.into() });
     } else {
         Box::new(File::open(&file).map_err(|source| CliError::Input { file: file.clone(), source })?)
     };

@@ -76,7 +76,10 @@ fn damaged_pack_is_repaired_from_the_other_copy() {
     stored(&cluster, 0).flip(stored(&cluster, 0).digest(&paused));
     let scrubbed = cluster.node(0).json(&["store", "scrub"]);
     assert_eq!((&scrubbed["corrupt_records"], &scrubbed["damaged"]), (&json!(1), &json!([])), "{scrubbed}");
+    // The other copy is deleted by the resume, so the resume repairs what the guest has not read yet.
+    stored(&cluster, 0).flip(extent);
     cluster.node(0).json(&["resume", &machine]);
+    assert_eq!(cluster.node(0).json(&["store", "scrub"])["corrupt_records"], 0);
     cluster.node(0).json(&["kill", &machine]);
 
     // Without the other copy the damage stays, and the node stops offering the template. It repairs it when the other returns.

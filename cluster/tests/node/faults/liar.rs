@@ -139,6 +139,7 @@ impl Forger {
                 Content::Data(bytes) => Extent::Data(bytes),
                 Content::Zero => Extent::Zero,
                 Content::Absent => Extent::Absent,
+                Content::Patch(_) => unreachable!("no patch was requested"),
             };
         };
         self.honest.extents(&request, UPSTREAM_TIMEOUT, each).await.map_err(refused)?;

@@ -23,8 +23,7 @@ fn real_templates_take_memory_only_while_they_are_used() {
     let node = node(&[]);
     provide(&node, BASE);
     let node = Node::start_in(node.crash(), &[&cpu(), "--image-idle-timeout", "1s"]);
-    node.json(&["image", "load", BASE.name]);
-    assert!(image_bytes(&node) < UNUSED_BYTES_MAX, "{} bytes after a restart and a load", image_bytes(&node));
+    assert!(image_bytes(&node) < UNUSED_BYTES_MAX, "{} bytes after a restart", image_bytes(&node));
     // One child runs on demand. Several children make the template resident.
     for count in [1, 3, 1] {
         for child in fork(&node, BASE, count) {
@@ -34,6 +33,18 @@ fn real_templates_take_memory_only_while_they_are_used() {
         node.json(&["kill", "--all"]);
         eventually("the idle template is closed", || image_bytes(&node) < UNUSED_BYTES_MAX);
     }
+}
+
+#[test]
+fn real_explicit_load_reads_all_ram() {
+    let node = node(&[]);
+    provide(&node, BASE);
+    let node = Node::start_in(node.crash(), &[&cpu()]);
+    node.json(&["image", "load", BASE.name]);
+    assert!(image_bytes(&node) > 8 << 20, "{} bytes after a load", image_bytes(&node));
+    let child = &fork(&node, BASE, 1)[0];
+    assert_eq!(sh(&node, child, "echo here"), "here");
+    assert_eq!(node.json(&["show", child])["residency"]["faults"], 0);
 }
 
 #[test]
@@ -96,6 +107,45 @@ fn real_paused_and_resumed_machines_survive_the_removal_of_their_template() {
 }
 
 #[test]
+fn real_resumed_machine_does_not_hold_overwritten_memory_twice() {
+    const SUM: &str = "md5sum /dev/shm/data";
+    let cluster = Cluster::for_linux("overwritten", 1, 1);
+    let node = cluster.node(0);
+    provide(node, BASE);
+    let machine = &fork(node, BASE, 1)[0];
+    sh(node, machine, "yes old | head -c 8m >/dev/shm/data");
+    node.json(&["pause", machine]);
+    node.json(&["resume", machine]);
+    let read = sh(node, machine, SUM);
+    let before = image_bytes(node);
+    let written = sh(node, machine, &format!("yes new | head -c 6m | dd of=/dev/shm/data conv=notrunc 2>/dev/null; {SUM}"));
+    assert_ne!(read, written);
+    in_time("the overwritten pages are freed", || image_bytes(node) + (5 << 20) < before);
+    // A branch needs the rest of each extent that is partly freed.
+    let child = only_child(&node.json(&["branch", machine]));
+    assert_eq!([sh(node, machine, SUM), sh(node, &child, SUM)], [written.clone(), written]);
+}
+
+#[test]
+fn real_branch_to_a_node_with_the_template_sends_only_changed_pages() {
+    let cluster = Cluster::for_linux("patches", 2, 1);
+    let node = cluster.node(0);
+    provide(node, BASE);
+    let warm = only_child(&node.json(&["fork", BASE.name, "--on", "node-1"]));
+    let is_settled = |machine: &str| cluster.node(1).json(&["show", machine])["residency"]["is_settled"] == true;
+    in_time("the other node has the template", || is_settled(&warm));
+    let parent = only_child(&node.json(&["fork", BASE.name, "--on", "node-0"]));
+    sh(node, &parent, "echo token >/dev/shm/token");
+    let branched = node.json(&["branch", &parent, "--on", "node-1"]);
+    let child = only_child(&branched);
+    assert_eq!(sh(node, &child, "cat /dev/shm/token"), "token");
+    in_time("the branch has arrived", || is_settled(&child));
+    let sent = cluster.node(1).json(&["show", &child])["residency"]["wire_bytes"].as_u64().unwrap();
+    let dirty = branched["freeze"]["dirty_pages"].as_u64().unwrap() * 4096;
+    assert!(sent > 0 && sent < dirty * 2, "{sent} bytes were sent for {dirty} dirty bytes: {branched}");
+}
+
+#[test]
 fn real_corrupt_disk_extent_ends_its_reader_and_an_import_repairs_the_template() {
     const READ_DISK: &str = "echo 3 >/proc/sys/vm/drop_caches && dd if=/dev/vda of=/dev/null bs=1M";
     let node = node(&[]);
@@ -117,6 +167,8 @@ fn real_corrupt_disk_extent_ends_its_reader_and_an_import_repairs_the_template()
     let refused = node.cli(&["fork", BASE.name]);
     assert!(refused.code == Some(4) && refused.err.contains("template base is damaged"), "{refused:?}");
 
+    let refused = node.cli(&["template", "import", BASE.name, "/usr"]);
+    assert!(refused.err.contains("/usr: is a directory"), "{refused:?}");
     node.json(&["template", "import", BASE.name, backup.to_str().unwrap()]);
     let shown = node.json(&["template", "show", BASE.name]);
     assert!(shown["damage"].is_null() && stored.names() == [BASE.name], "{shown}, {:?}", stored.names());

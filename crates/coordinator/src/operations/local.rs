@@ -137,14 +137,12 @@ impl Operations {
         Ok(view::image(&self.host().run_mutating(move |service| service.images().hashed(&id)).await?))
     }
 
-    /// Loads a saved image into memory, and verifies it.
+    /// Loads a saved image. Its RAM is read and verified now if it fits into memory, and otherwise on demand.
     ///
     /// # Errors
-    /// [`OperationError`] if the image is not found, is corrupt, needs another CPU, or does not fit into memory.
+    /// [`OperationError`] if the image is not found, is corrupt, or needs another CPU.
     pub async fn load_image(&self, name: FullName) -> Result<Image, OperationError> {
-        let loading =
-            self.host().run_mutating(move |service| service.admit_load(&name).and_then(|()| service.images().load(&name)));
-        Ok(view::image(&loading.await?))
+        Ok(view::image(&self.host().run_mutating(move |service| service.load_resident(&name)).await?))
     }
 
     /// Saves an in-memory image to the store, under a name in the image's own tenant. In a cluster, the name is also registered

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  pause    stop ─▶ save ─▶ a second node saves ─▶ log: Add (taken) ─▶ kill ─▶ log: GiveBack
-//!  resume   log: Take ─▶ load ─▶ fork under its ID ─▶ log: Remove ─▶ each node deletes its file
+//!  resume   log: Take ─▶ verify ─▶ load ─▶ fork under its ID ─▶ log: Remove ─▶ each node deletes its file
 //! ```
 //!
 //! While a node has taken a machine, no other node may run it. While it is unknown whether `Add` or `Remove` was committed, the
@@ -13,7 +13,7 @@ use std::time::Duration;
 use api::Caller;
 use api::wire::{PausedMachine, ResumeRequest};
 use control::command::Refusal;
-use control::state::{ImageKey, Life, PauseStep};
+use control::state::{ImageKey, Life, PauseStep, Paused};
 use node::service::pause::file_of;
 use node::service::{ForkFrom, ForkOrder};
 use node::stay::{Record, lifetime};
@@ -30,7 +30,7 @@ use crate::error::ClusterError;
 use crate::member::Membership;
 use crate::member::placing::name_of;
 
-/// How long a resumed machine may run before the cluster confirms the resume. This is shorter than the time that any cluster
+/// Time for which a resumed machine may run before the cluster confirms the resume. This is shorter than the time that any cluster
 /// takes to declare a node lost.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -128,9 +128,10 @@ impl Operations {
     pub async fn kill_paused(&self, caller: &Caller, given: &str) -> Result<Option<MachineId>, OperationError> {
         let Some(id) = self.find_paused(caller, given).await? else { return Ok(None) };
         let _guard = self.lock_machine(id).await;
-        let image = entry(&*self.member()?.read().await?, id)?.image.clone();
-        self.kill_in_bucket(id, &image).await?;
-        self.commit_step(id, &image, PauseStep::Remove).await?;
+        let paused = entry(&*self.member()?.read().await?, id)?;
+        self.kill_in_bucket(id, &paused.image).await?;
+        self.commit_step(id, &paused.image, PauseStep::Remove).await?;
+        self.release_copies(id, &paused);
         Ok(Some(id))
     }
 
@@ -216,8 +217,10 @@ impl Operations {
         let stay = MachineSettings::for_resume(was)?;
         self.commit_step(id, &paused.image, PauseStep::Take).await?;
         let forking = async {
-            let file = file_of(id, &paused.image);
-            self.host().run_mutating(move |service| service.admit_load(&file)).await?;
+            let (file, image) = (file_of(id, &paused.image), paused.image.clone());
+            self.host()
+                .run_mutating(move |service| service.admit_load(&file).and_then(|()| service.verify_paused(id, &image)))
+                .await?;
             let from = ForkFrom::Image(self.load(id, &paused.image).await?.to_string());
             let order = ForkOrder { from, count: 1, limit_bytes, verify: false, network, tenant, is_task: false, stay };
             self.resume_in_bucket(id, &paused.image).await?;
@@ -235,9 +238,20 @@ impl Operations {
             self.release(id, &paused.image).await;
             return Err(error);
         }
-        self.retain_file(id, &paused.image, Duration::ZERO);
+        self.release_copies(id, &paused);
         tracing::info!(machine = %id, "resumed");
         Ok(record(&self.host().service().machines().known(id).ok_or(NodeError::UnknownMachine { id: id.to_string() })?))
+    }
+
+    /// Lets the nodes delete their copies of a machine that is no longer paused. A node that has just started would otherwise
+    /// keep its copy for several minutes.
+    fn release_copies(&self, id: MachineId, paused: &Paused) {
+        self.retain_file(id, &paused.image, Duration::ZERO);
+        paused
+            .copies
+            .iter()
+            .filter(|node| **node != self.node_id())
+            .for_each(|node| self.send_decided(id, &paused.image, *node));
     }
 
     /// Tells the cluster that a resumed machine runs on this node. If that takes long, this node may be declared lost and

@@ -41,6 +41,24 @@ pub trait Store: Send + Sync + 'static {
     /// [`EngineError`] if the image is not in the store, its head is corrupt, or it cannot run on this host.
     fn load(&self, name: &FullName) -> Result<ImageFacts, EngineError>;
 
+    /// Reads and verifies all RAM of an image that [`Store::load`] has registered, so that its forks need no pager. Does nothing
+    /// if that takes more than `room_bytes`, or more than the host can spare.
+    ///
+    /// # Errors
+    /// [`EngineError`] if the image is unknown, or is corrupt and no other copy was found.
+    fn make_resident(&self, _image: ImageId, _room_bytes: u64) -> Result<(), EngineError> {
+        Ok(())
+    }
+
+    /// Verifies the extents in which a saved image differs from its nearest saved ancestor, and repairs them from other copies
+    /// if necessary.
+    ///
+    /// # Errors
+    /// As [`Store::verify_stored`].
+    fn verify_changes(&self, name: &FullName) -> Result<(), EngineError> {
+        self.stored_digest(name).map(drop)
+    }
+
     /// Starts the archive of a saved image, which is all that another node needs to import and verify the image.
     ///
     /// # Errors

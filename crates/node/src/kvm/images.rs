@@ -16,6 +16,8 @@ use super::table::KnownImage;
 use super::{EPOCH, KvmEngine, remote};
 use crate::engine::{EngineError, ErrorKind, Guest, ImageFacts, Images, OpenOrder, Residency};
 use crate::guest::template::{BuildOrder, Stage, StageTime};
+use crate::pager::Usage;
+use crate::service::pause::is_paused_machine;
 
 /// Number of children from which a stored image is made fully resident. An image with one child reads only what that needs.
 const HOT_CHILDREN: u64 = 2;
@@ -73,7 +75,9 @@ impl KvmEngine {
         let host = self.pool.host();
         let opened = if host.can_watch_memory() {
             let ancestor = self.lock().resident_ancestor(stored.tenant(), stored.head());
-            self.pager.handle().open_stored(host, stored, ancestor.as_deref(), self.working_set(stored), self.node)
+            let is_resumed = self.store.names_of(stored.tenant(), stored.digest()).iter().any(|of| is_paused_machine(&of.name));
+            let usage = Usage { working_set: self.working_set(stored), is_resumed, has_ancestor: ancestor.is_some() };
+            self.pager.handle().open_stored(host, stored, ancestor.as_deref(), usage, self.node)
         } else {
             vm::image::load(host, stored).map_err(|error| load_error(error, &stored.digest(), self.node))
         };

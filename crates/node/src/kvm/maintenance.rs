@@ -19,7 +19,7 @@ const COLLECT_INTERVAL: Duration = Duration::from_secs(10);
 /// The interval between collections is at least this multiple of the time that the last one took.
 const IDLE_FACTOR: u32 = 20;
 /// Unused images are closed early when the host has less available memory than this, in bytes.
-const LOW_MEMORY_BYTES: u64 = 4 * RESERVE_BYTES;
+pub(super) const LOW_MEMORY_BYTES: u64 = 4 * RESERVE_BYTES;
 
 /// The background threads.
 pub(super) struct Maintenance {

@@ -18,7 +18,7 @@ use super::{KvmEngine, Machine, State};
 use crate::engine::{Ended, EngineError, ErrorKind, ImageFacts, OpenOrder, Residency};
 use crate::fitness::Fitness;
 use crate::network::NetworkSettings;
-use crate::offer::{About, Catalogue, Content, ImageServer, Offered};
+use crate::offer::{Catalogue, Content, ImageServer, Offered};
 use crate::pager::{Key, Library, Pager, Settings};
 use crate::quic::Credentials;
 
@@ -42,12 +42,12 @@ impl Catalogue for ImageTable {
     fn find(&self, tenant: &Tenant, image: Digest) -> Option<Offered> {
         let KnownImage { open, stored, pattern_pages, .. } = self.lock().best_copy(tenant, image, Fitness::Arriving)?;
         let content = open.map(Content::Open).or_else(|| Some(Content::Stored(stored?.reopen())))?;
-        Some(Offered { tenant: tenant.clone(), content, about: About { pattern_pages } })
+        Some(Offered { tenant: tenant.clone(), content, pattern_pages })
     }
 
     fn find_stored(&self, tenant: &Tenant, image: Digest) -> Option<Offered> {
         let content = Content::Stored(self.store.find_image(tenant, image).ok()??);
-        Some(Offered { tenant: tenant.clone(), content, about: About::default() })
+        Some(Offered { tenant: tenant.clone(), content, pattern_pages: None })
     }
 }
 

@@ -4,6 +4,7 @@
 use std::io::{BufReader, Read};
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Instant;
 
 use store::archive::{Export, Import};
 use store::migrate::Refused;
@@ -12,8 +13,10 @@ use types::{Digest, FullName, ImageId};
 
 use super::KvmEngine;
 use super::errors::{archive_error, load_error, save_error};
+use super::maintenance::LOW_MEMORY_BYTES;
 use super::table::KnownImage;
 use crate::engine::{Archive, EngineError, ErrorKind, Holders, ImageFacts, OpenOrder, Store};
+use crate::fitness::Fitness;
 use crate::service::damage::damaged_template;
 use crate::service::pause::is_paused_machine;
 
@@ -107,6 +110,30 @@ impl Store for KvmEngine {
 
     fn load(&self, name: &FullName) -> Result<ImageFacts, EngineError> {
         self.keep_stored(&*self.open_name(name)?, name)
+    }
+
+    fn make_resident(&self, image: ImageId, room_bytes: u64) -> Result<(), EngineError> {
+        let KnownImage { open: None, stored: Some(stored), tenant, .. } = self.known(image)? else { return Ok(()) };
+        let copy = self.lock().best_copy(&tenant, stored.digest(), Fitness::Whole).and_then(|copy| copy.open);
+        let spare_bytes = vm::host::available_memory().unwrap_or(u64::MAX).saturating_sub(LOW_MEMORY_BYTES);
+        let loaded = match copy.filter(|copy| copy.unsettled().is_none()) {
+            Some(copy) => copy,
+            None if stored.head().ram_data_bytes() > room_bytes.min(spare_bytes) => return Ok(()),
+            None => vm::image::load(self.pool.host(), &stored.reopen())
+                .map_err(|error| self.damaged(&stored, load_error(error, &stored.digest(), self.node)))?,
+        };
+        if let Some(known) = self.lock().images.get_mut(&image) {
+            known.open.get_or_insert(loaded);
+            known.used = Instant::now();
+        }
+        Ok(())
+    }
+
+    fn verify_changes(&self, name: &FullName) -> Result<(), EngineError> {
+        let stored = self.open_name(name)?;
+        let mut ancestors = stored.head().parents.iter();
+        let ancestor = ancestors.find_map(|parent| self.store.find_image(&name.tenant, *parent).ok().flatten());
+        Ok(stored.verify_changes(ancestor.as_deref())?)
     }
 
     fn export(&self, name: &FullName) -> Result<Archive, EngineError> {

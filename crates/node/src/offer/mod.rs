@@ -9,6 +9,7 @@
 //! extent that is not resident, this node first fetches it from its own sources, so a chain of hosts acts as one complete
 //! holder.
 
+mod about;
 mod content;
 
 use std::collections::{BTreeSet, HashMap};
@@ -19,16 +20,16 @@ use std::time::{Duration, Instant};
 use control::lease::{Ask, Granted, LeaseKey, LeaseRefusal, Leases, Limits};
 use futures_util::future::BoxFuture;
 use identity::{Peer, Trust};
-use pages::server::{Extent, ImageStore};
+use pages::server::{Extent, ImageStore, ReadBase};
 use pages::wire::{Blob, ExtentId, HashPageBytes, Hints, LeaseToken, Opened, Refusal, RefusalCode, Renewed, Urgency};
 use parking_lot::{Mutex, MutexGuard};
-use serde::{Deserialize, Serialize};
 use types::manifest::{HASH_PAGE_DIGESTS, WorkingSetRun};
 use types::{Digest, ExtentIndex, Manifest, NodeId, Tenant};
 use vm::host_image::EXTENT_LEN;
 
 use super::metrics::{self, PageBytes};
 use super::pager::Handle;
+pub(crate) use about::About;
 pub(crate) use content::Content;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -43,33 +44,12 @@ const GRANT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of images for which prefetch hints are kept.
 const HINTS_MAX: usize = 1024;
 
-/// Metadata that a holder sends along with an image's header (its head). The metadata is not verified, so treat it as a hint.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct About {
-    /// If a built-in guest wrote a test pattern, the number of pages that hold it, counted from the start of the guest's work
-    /// area.
-    pub(crate) pattern_pages: Option<u64>,
-}
-
-impl About {
-    pub(crate) fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).expect("metadata serializes")
-    }
-
-    /// Decodes a holder's metadata. Returns the default if it is invalid.
-    pub(crate) fn decode(bytes: &[u8]) -> Self {
-        let decoded: Self = postcard::from_bytes(bytes).unwrap_or_default();
-        // Treat 0 pages as no pattern, since verifying 0 pages would always succeed.
-        Self { pattern_pages: decoded.pattern_pages.filter(|pages| *pages > 0) }
-    }
-}
-
 /// An image that can be served to other nodes.
 #[derive(Clone)]
 pub(crate) struct Offered {
     pub(crate) tenant: Tenant,
     pub(crate) content: Content,
-    pub(crate) about: About,
+    pub(crate) pattern_pages: Option<u64>,
 }
 
 /// Looks up images by digest.
@@ -202,7 +182,8 @@ impl ImageServer {
         self.wait_for_grant(peer, tenant, image).await?;
         let manifest = offered.content.manifest().await?;
         let head = manifest.head().encode().map_err(|error| Refusal::new(RefusalCode::Failed, error))?;
-        let about = Blob::new(offered.about.encode()).expect("metadata fits into a blob");
+        let about = About { pattern_pages: offered.pattern_pages, sends_patches: true };
+        let about = Blob::new(about.encode()).expect("metadata fits into a blob");
         let is_complete = offered.content.arriving().is_none();
         let first = offered.content.first_touches();
         let hash_pages = Opened::pages_ahead(first_hash_pages(&manifest, &first));
@@ -312,6 +293,12 @@ impl ImageStore for ImageServer {
         urgency: Urgency,
     ) -> BoxFuture<'a, Result<Extent, Refusal>> {
         Box::pin(self.extent(peer, lease, image, id, urgency))
+    }
+
+    fn base(&self, peer: &Peer, lease: &LeaseToken, image: Digest, base: Digest) -> Option<Box<ReadBase>> {
+        let held = self.allowed(peer, lease, image, None).ok().filter(|held| held.manifest.head().parents.contains(&base))?;
+        let Content::Open(base) = self.catalogue.find(&held.offered.tenant, base)?.content else { return None };
+        Some(Box::new(move |id| base.resident_extent(usize::from(id.region), id.extent)))
     }
 
     /// Records a reader's prefetch hints, keeping only the longest list per image. That list comes from the host whose children

@@ -18,6 +18,12 @@ const KILL_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of extents evicted at once.
 const BATCH: usize = 256;
 
+/// Shortest and longest interval between two searches for the pages that a resumed machine has overwritten.
+const OVERWRITTEN_INTERVAL_MIN: Duration = Duration::from_millis(500);
+const OVERWRITTEN_INTERVAL_MAX: Duration = Duration::from_secs(60);
+/// Maximum number of extents whose overwritten pages are freed at once, since page faults wait meanwhile.
+const OVERWRITTEN_BATCH: usize = 1024;
+
 /// Evicts about `bytes` from stored images, largest first. Their extents can be read again without another node.
 pub(super) fn free(shared: &Shared, bytes: u64) {
     let mut left = usize::try_from(bytes.div_ceil(EXTENT_SIZE)).unwrap_or(usize::MAX);
@@ -31,6 +37,27 @@ pub(super) fn free(shared: &Shared, bytes: u64) {
 }
 
 impl Fetch {
+    /// Keeps freeing the image's copies of the pages that its only child has overwritten. Otherwise a resumed machine could take
+    /// twice the memory that it had before its pause.
+    pub(super) async fn free_overwritten_pages(self: Rc<Self>) {
+        let mut interval = OVERWRITTEN_INTERVAL_MIN;
+        loop {
+            tokio::time::sleep(interval).await;
+            let freed = self.host_image.free_overwritten(OVERWRITTEN_BATCH);
+            interval = match freed.len() {
+                OVERWRITTEN_BATCH => OVERWRITTEN_INTERVAL_MIN,
+                _ => (interval * 2).min(OVERWRITTEN_INTERVAL_MAX),
+            };
+            let mut state = self.state.borrow_mut();
+            for (region, extent) in freed {
+                let id = ExtentId { region: u8::try_from(region).expect("a head has at most 8 regions"), extent };
+                if state.transfer.is_present(id) {
+                    state.transfer.on_evicted(self.shared.now(), id);
+                }
+            }
+        }
+    }
+
     /// Evicts extents if the images exceed their memory budget.
     pub(super) fn enforce_budget(&self) {
         let Some(limit) = self.shared.settings.host_image_bytes else { return };

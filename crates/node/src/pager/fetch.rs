@@ -61,6 +61,8 @@ pub(super) struct State {
     pub(super) elsewhere: HashMap<ExtentId, (Arc<Image>, usize, ExtentIndex)>,
     /// A complete local copy of the image, which can also supply evicted extents.
     pub(super) copy: Weak<Image>,
+    /// The nearest ancestor in memory when the image was opened. Sources send only the pages that differ from it.
+    pub(super) ancestor: Weak<Image>,
     /// Extents that have been written to the image's memory, oldest first. Eviction takes them in this order.
     pub(super) published: VecDeque<ExtentId>,
     /// Page faults that are in progress.
@@ -124,6 +126,7 @@ impl Fetch {
             touched: Touched::default(),
             elsewhere: HashMap::new(),
             copy: Weak::new(),
+            ancestor: Weak::new(),
             published: VecDeque::new(),
             pending_faults: HashMap::new(),
             wire_bytes: 0,

@@ -5,14 +5,13 @@ use std::sync::Arc;
 use store::StoredImage;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::oneshot;
-use types::manifest::WorkingSetRun;
 use types::{ExtentIndex, NodeId};
 use vm::HostImage;
 use vm::image::Image;
 
 use super::feed::Feed;
 use super::lease::open_error;
-use super::{Key, Opened, Order, Progress};
+use super::{Key, Opened, Order, Progress, Usage};
 use crate::engine::{EngineError, ErrorKind, OpenOrder};
 
 /// Sends requests to the pager's thread. Clones are cheap.
@@ -44,7 +43,7 @@ impl Handle {
         }
     }
 
-    /// Opens a stored image and starts prefetching `working_set`. If the image is open already, returns that one. `node` is
+    /// Opens a stored image and starts prefetching its working set. If the image is open already, returns that one. `node` is
     /// this node.
     ///
     /// # Errors
@@ -54,14 +53,14 @@ impl Handle {
         host: &vm::Host,
         stored: &Arc<StoredImage>,
         ancestor: Option<&Image>,
-        working_set: Vec<WorkingSetRun>,
+        usage: Usage,
         node: NodeId,
     ) -> Result<Arc<Image>, EngineError> {
         let key = (stored.tenant().clone(), stored.digest());
         let feed = Arc::new(Feed { key: key.clone(), orders: self.orders.clone() });
         // This reads the disk, so it must not run on the pager's thread.
         let parts = HostImage::open_stored(host, stored, ancestor, feed).map_err(|error| open_error(error, &key.1, node))?;
-        self.request(|reply| Order::Adopt { key, parts, working_set, reply }).ok_or_else(stopping)
+        self.request(|reply| Order::Adopt { key, parts, usage, reply }).ok_or_else(stopping)
     }
 
     /// Starts reading all RAM of an open stored image.

@@ -46,8 +46,7 @@ impl Fetch {
             // access, while the working set is only in address order.
             // A branch has no recorded working set, but its children touch much the same extents as those of its template.
             let head = self.host_image.head();
-            let ancestor =
-                head.working_set.is_empty().then(|| self.shared.library.resident_ancestor(&self.key.0, head)).flatten();
+            let ancestor = self.state.borrow().ancestor.upgrade().filter(|_| head.working_set.is_empty());
             let recorded = hints.iter().chain(ancestor.as_deref().map_or(&head.working_set[..], Image::working_set));
             // The disk's extents are left out: the store may turn out to have them.
             let recorded = recorded.filter(|run| !self.host_image.is_disk(usize::from(run.region)));
@@ -60,7 +59,9 @@ impl Fetch {
             let most = regions.iter().map(|region| region.map.extent_count() as usize).sum();
             let mut extents = extents.take(most).filter(|id| !self.host_image.has(usize::from(id.region), id.extent));
             let now = self.shared.now();
-            self.state.borrow_mut().transfer.replay(now, extents.by_ref().take(REPLAYED_AT_ONCE));
+            // Patches against an ancestor are small, so they take little from the fork.
+            let at_once = if ancestor.is_some() { usize::MAX } else { REPLAYED_AT_ONCE };
+            self.state.borrow_mut().transfer.replay(now, extents.by_ref().take(at_once));
             let (rest, replaying): (Vec<_>, _) = (extents.collect(), Rc::clone(self));
             self.tasks.spawn(async move {
                 tokio::time::sleep(PREFETCH_DELAY).await;

@@ -29,7 +29,7 @@ use super::{Key, Shared, list};
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Maximum retry delay.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
-/// How long a source is avoided after it has sent corrupt data. It is then tried again, because it may be the only holder and
+/// Time for which a source is avoided after it has sent corrupt data. It is then tried again, because it may be the only holder and
 /// may have been repaired. Retrying is safe, since all data is verified. The value is a third of the default page deadline, so
 /// that waiting children survive one bad response.
 const QUARANTINE: Duration = Duration::from_secs(10);
@@ -133,11 +133,11 @@ impl Fetch {
             let parts = parts.map_err(|error| open_error(error, digest, shared.settings.node))?;
             let placed = shared.now();
             let fetch = Self::new(shared, key.clone(), parts, About::decode(&opened.about));
-            fetch.take_hash_pages(&opened);
+            fetch.state.borrow_mut().ancestor = ancestor.as_ref().map(Arc::downgrade).unwrap_or_default();
             let hints = opened.hints.clone().into_vec();
             for other in links {
                 let is_it = other.address() == link.address();
-                fetch.add_source(other, is_it.then(|| (opened.lease.clone(), opened.lease_for)));
+                fetch.add_source(other, is_it.then_some(&opened));
             }
             fetch.begin(&hints);
             let stages = OpenStages { ask: asked - began, place: placed - asked, plan: shared.now() - placed };
@@ -156,19 +156,26 @@ impl Fetch {
     }
 
     /// Adds a node as a source from which this fetch reads extents.
-    pub(super) fn add_source(self: &Rc<Self>, link: Link, lease: Option<(LeaseToken, Duration)>) {
+    pub(super) fn add_source(self: &Rc<Self>, link: Link, opened: Option<&Opened>) {
         let id = {
             let mut state = self.state.borrow_mut();
             let id = SourceId(u32::try_from(state.sources.len()).expect("at most SOURCES_MAX sources"));
-            let source = Source { link, lease: None, state: SourceState::Gone, last_error: None };
+            let source = Source { link, lease: None, state: SourceState::Gone, sends_patches: false, last_error: None };
             state.sources.insert(id, source);
             id
         };
-        if let Some((lease, _)) = &lease {
-            self.on_lease(id, lease.clone());
+        if let Some(opened) = opened {
+            self.on_opened(id, opened);
         }
-        let this = Rc::clone(self);
-        self.tasks.spawn(async move { this.keep_source(id, lease.map(|(_, lasts)| lasts)).await });
+        let (this, lasts) = (Rc::clone(self), opened.map(|opened| opened.lease_for));
+        self.tasks.spawn(async move { this.keep_source(id, lasts).await });
+    }
+
+    fn on_opened(self: &Rc<Self>, id: SourceId, opened: &Opened) {
+        self.take_hash_pages(opened);
+        let sends_patches = About::decode(&opened.about).sends_patches;
+        self.state.borrow_mut().sources.entry(id).and_modify(|source| source.sends_patches = sends_patches);
+        self.on_lease(id, opened.lease.clone());
     }
 
     /// Renews the lease at a source, and acquires a new one if it is lost, until the fetch ends.
@@ -212,8 +219,7 @@ impl Fetch {
                     Ok(opened) => {
                         pause = RETRY_DELAY;
                         lasts = Some(opened.lease_for);
-                        self.take_hash_pages(&opened);
-                        self.on_lease(id, opened.lease);
+                        self.on_opened(id, &opened);
                     }
                     Err(error) => {
                         self.source_failed(id, &error);

@@ -128,6 +128,16 @@ pub(crate) struct Opened {
     pub(crate) about: About,
 }
 
+/// The expected use of a stored image.
+pub(crate) struct Usage {
+    /// The extents that a child touches first.
+    pub(crate) working_set: Vec<WorkingSetRun>,
+    /// Whether the image is a paused machine, and so has a single child.
+    pub(crate) is_resumed: bool,
+    /// Whether the image shares the memory of an ancestor.
+    pub(crate) has_ancestor: bool,
+}
+
 /// Progress statistics of a fetch, beyond those that `HostImage` already provides.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Progress {
@@ -147,7 +157,7 @@ enum Order {
     Adopt {
         key: Key,
         parts: (Arc<HostImage>, Arc<Image>),
-        working_set: Vec<WorkingSetRun>,
+        usage: Usage,
         reply: oneshot::Sender<Arc<Image>>,
     },
     Fill(Key),

@@ -8,6 +8,7 @@ use pages::client::{LinkError, ReceivedExtent};
 use pages::transfer::{Arrival, ExtentId, RequestId, SourceId, Urgency};
 use pages::wire::{Content, ExtentsRequest, Wanted};
 use vm::host_image::{PublishError, Published};
+use vm::image::Image;
 
 use super::super::metrics::{self, PageBytes};
 use super::fetch::Fetch;
@@ -19,10 +20,11 @@ impl Fetch {
             let stats = state.transfer.sources().find(|(id, _)| *id == source);
             let may_compress = stats.is_some_and(|(_, stats)| super::source::may_compress(&stats));
             let source = state.sources.get(&source);
-            source.and_then(|source| Some((source.link.clone(), source.lease.clone()?, may_compress)))
+            let base = state.ancestor.upgrade().filter(|_| source.is_some_and(|source| source.sends_patches));
+            source.and_then(|source| Some((source.link.clone(), source.lease.clone()?, may_compress, base)))
         };
         let wanted = Wanted::new(extents.clone());
-        let (Some((link, lease, may_compress)), Ok(wanted)) = (target, wanted) else {
+        let (Some((link, lease, may_compress, base)), Ok(wanted)) = (target, wanted) else {
             let now = self.shared.now();
             return self.state.borrow_mut().transfer.ended(now, request);
         };
@@ -46,11 +48,11 @@ impl Fetch {
         let task = self.tasks.spawn(async move {
             let unknown = RefCell::new(Vec::new());
             let each = |response: ReceivedExtent| {
-                if let Some(response) = this.arrived(request, urgency, response) {
+                if let Some(response) = this.arrived(request, urgency, apply_patch(response, base.as_deref())) {
                     unknown.borrow_mut().push(response);
                 }
             };
-            let ended = link.extents(&order, timeout, each).await;
+            let ended = link.extents_or_patches(&order, base.as_deref().and_then(Image::digest), timeout, each).await;
             // Process the extents that could not be verified on arrival, because their digests were not known yet.
             for response in unknown.into_inner() {
                 this.learn_digest(response.id.region, response.id.extent).await;
@@ -66,7 +68,7 @@ impl Fetch {
         let id = response.id;
         let began = self.shared.now();
         let published = match &response.content {
-            Content::Absent => Ok(None),
+            Content::Absent | Content::Patch(_) => Ok(None),
             Content::Zero => self.publish(id, None).map(Some),
             Content::Data(bytes) => self.publish(id, Some(bytes)).map(Some),
         };
@@ -146,6 +148,18 @@ impl Fetch {
         drop(state);
         self.pump();
     }
+}
+
+/// Turns a patch into the extent's data, which is then verified like any other. A patch that cannot be applied is kept, and
+/// counts as an absent extent.
+fn apply_patch(mut response: ReceivedExtent, base: Option<&Image>) -> ReceivedExtent {
+    if let Content::Patch(patch) = &response.content
+        && let Some(mut bytes) = base.and_then(|base| base.resident_extent(usize::from(response.id.region), response.id.extent))
+    {
+        patch.apply(&mut bytes);
+        response.content = Content::Data(Vec::from(bytes as Box<[u8]>).into());
+    }
+    response
 }
 
 fn page_bytes(urgency: Urgency) -> PageBytes {

@@ -77,11 +77,14 @@ pub(super) async fn serve(shared: &Rc<Shared>, received: &mut UnboundedReceiver<
                     drop(reply.send(opened));
                 });
             }
-            Order::Adopt { key, parts, working_set, reply } => {
+            Order::Adopt { key, parts, usage, reply } => {
                 let fetch = of(&key).filter(|fetch| fetch.is_good()).unwrap_or_else(|| {
                     let fetch = Fetch::new(shared, key.clone(), parts, About::default());
                     fetches.borrow_mut().insert(key, Rc::clone(&fetch)).inspect(|failed| _ = failed.close());
-                    fetch.prefetch_stored(&working_set);
+                    fetch.prefetch_stored(&usage.working_set, usage.is_resumed && usage.has_ancestor);
+                    if usage.is_resumed {
+                        fetch.tasks.spawn(Rc::clone(&fetch).free_overwritten_pages());
+                    }
                     fetch
                 });
                 drop(reply.send(Arc::clone(&fetch.image)));

@@ -101,7 +101,7 @@ impl Fetch {
     }
 
     /// Starts reading the extents that a child touches first.
-    pub(super) fn prefetch_stored(self: &Rc<Self>, working_set: &[WorkingSetRun]) {
+    pub(super) fn prefetch_stored(self: &Rc<Self>, working_set: &[WorkingSetRun], is_resumed: bool) {
         let first = self.image.first_touches().into_iter();
         let first = first.filter_map(|(region, extent)| Some(ExtentId { region: u8::try_from(region).ok()?, extent }));
         let recorded = working_set.iter().filter(|run| !self.host_image.is_disk(usize::from(run.region))).flat_map(|run| {
@@ -109,7 +109,13 @@ impl Fetch {
         });
         // A head from outside may list the same extents again and again.
         let most = usize::try_from(self.image.class().memory().bytes() / EXTENT_SIZE).unwrap_or(usize::MAX);
-        let ids = first.chain(recorded.take(most)).collect();
+        // A resume has just read the local extents, so faults on them are cheap. Prefetching would only take memory.
+        let is_local = |id: &ExtentId| {
+            let digest = self.host_image.digest_of(usize::from(id.region), id.extent);
+            digest.zip(self.host_image.stored()).is_some_and(|(digest, stored)| stored.hold().contains(digest))
+        };
+        let is_wanted = |id: &ExtentId| !(is_resumed && is_local(id));
+        let ids = first.chain(recorded.take(most).filter(is_wanted)).collect();
         let this = Rc::clone(self);
         self.tasks.spawn(async move { this.load_all(ids, PREFETCH_BATCHES).await });
         self.pump();

@@ -14,7 +14,7 @@ use types::{FullName, ImageId, MachineId, Reason};
 
 use super::fork::{ForkFrom, ForkOrder};
 use super::machines::Machines;
-use super::{Service, paused_file};
+use super::{ImageView, Service, paused_file};
 use crate::engine::{Ended, EngineError, ErrorKind};
 use crate::error::NodeError;
 use crate::registry::Image;
@@ -274,6 +274,20 @@ impl Service {
     /// [`NodeError::Engine`] of kind [`ErrorKind::Exhausted`], or if the store cannot be read.
     pub fn admit_load(&self, name: &FullName) -> Result<(), NodeError> {
         self.machines.check_room("the image", self.file_bytes(name)?)
+    }
+
+    /// Loads a saved image, and reads its RAM at once if that fits within the memory limit.
+    ///
+    /// # Errors
+    /// [`NodeError`] if the image is missing, corrupt or incompatible. Nothing is loaded.
+    pub fn load_resident(&self, name: &FullName) -> Result<ImageView, NodeError> {
+        self.admit_load(name)?;
+        let image = self.images.load(name)?.image;
+        let usage = self.machines.memory_use();
+        let room_bytes = usage.limit_bytes.map_or(u64::MAX, |limit| limit.saturating_sub(usage.used_bytes));
+        self.engine.make_resident(image.facts.id, room_bytes).inspect_err(|_| self.discard_image(&image))?;
+        self.machines.measure();
+        Ok(self.images.view(image))
     }
 
     /// Creates a template by calling `make`, and removes it again if it exceeds the memory limit: its size is not known in

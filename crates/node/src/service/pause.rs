@@ -81,6 +81,15 @@ impl Service {
         }
     }
 
+    /// Verifies the data that a paused machine does not share with its template, and repairs it from other copies. Those copies
+    /// are deleted once the machine runs again.
+    ///
+    /// # Errors
+    /// [`NodeError`] if the data is corrupt and no other copy delivers it.
+    pub fn verify_paused(&self, id: MachineId, key: &ImageKey) -> Result<(), NodeError> {
+        Ok(self.engine.verify_changes(&file_of(id, key))?)
+    }
+
     /// Removes a paused machine's image from memory, if present.
     pub fn unload(&self, key: &ImageKey) {
         if let Ok(view) = self.images.image_of_key(key) {

@@ -28,11 +28,16 @@ pub(crate) async fn answer(connection: &Connection, request: &Request) -> Result
 pub(crate) async fn extents(
     connection: &Connection,
     request: &ExtentsRequest,
+    base: Option<types::Digest>,
     mut each: impl FnMut(ReceivedExtent),
 ) -> Result<(), LinkError> {
     let mut missing: BTreeSet<_> = request.extents.as_slice().iter().copied().collect();
     let priority = i32::from(request.urgency == Urgency::Demand);
-    let mut stream = Stream::start(connection, Request::Extents(request.clone()).encode(), priority).await?;
+    let request = match base {
+        Some(base) => Request::Patches { request: request.clone(), base },
+        None => Request::Extents(request.clone()),
+    };
+    let mut stream = Stream::start(connection, request.encode(), priority).await?;
     while let Some((kind, body)) = stream.next_frame().await? {
         let wire_bytes = HEADER_SIZE + body.len();
         let (id, content) = match kind {
@@ -40,7 +45,8 @@ pub(crate) async fn extents(
             Kind::Response => return Err(refusal(&body)),
             other => return Err(Misbehaviour::Frame(BadFrame::OtherKind(other)).into()),
         };
-        if !missing.remove(&id) {
+        let is_allowed = base.is_some() || !matches!(content, crate::wire::Content::Patch(_));
+        if !is_allowed || !missing.remove(&id) {
             return Err(Misbehaviour::Unsolicited(id).into());
         }
         each(ReceivedExtent { id, content, wire_bytes });

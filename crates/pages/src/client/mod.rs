@@ -252,10 +252,24 @@ impl Link {
         timeout: Duration,
         each: impl FnMut(ReceivedExtent),
     ) -> Result<(), LinkError> {
+        self.extents_or_patches(request, None, timeout, each).await
+    }
+
+    /// Like [`Link::extents`]. With a `base`, extents may arrive as patches against that image: see [`Request::Patches`].
+    ///
+    /// # Errors
+    /// As [`Link::extents`].
+    pub async fn extents_or_patches(
+        &self,
+        request: &ExtentsRequest,
+        base: Option<Digest>,
+        timeout: Duration,
+        each: impl FnMut(ReceivedExtent),
+    ) -> Result<(), LinkError> {
         let lane = if request.urgency == Urgency::Demand { &self.inner.demand } else { &self.inner.bulk };
         timed(timeout, async {
             let connection = lane.connection().await?;
-            lane.watching(&connection, ask::extents(&connection, request, each)).await
+            lane.watching(&connection, ask::extents(&connection, request, base, each)).await
         })
         .await
     }

@@ -85,6 +85,12 @@ pub trait ImageStore: Send + Sync + 'static {
         urgency: Urgency,
     ) -> BoxFuture<'a, Result<Extent, Refusal>>;
 
+    /// Returns a reader of `base`, if that is an ancestor of the leased image and is in memory.
+    fn base(&self, peer: &Peer, lease: &LeaseToken, image: Digest, base: Digest) -> Option<Box<ReadBase>> {
+        let _ = (peer, lease, image, base);
+        None
+    }
+
     /// Records hints about which extents children touch first.
     ///
     /// # Errors
@@ -98,6 +104,9 @@ pub trait ImageStore: Send + Sync + 'static {
         None
     }
 }
+
+/// Reads an extent of the image against which patches are made. Returns `None` if the extent is not in memory.
+pub type ReadBase = dyn Fn(ExtentId) -> Option<Box<[u8; crate::wire::EXTENT_BYTES]>> + Send + Sync;
 
 /// An extent as returned by a store.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -9,10 +9,10 @@ use tracing::debug;
 
 use super::admission::{Budget, Held};
 use super::connection::Protocol;
-use super::{CLOSE_SLOW, Extent, Handler, Shared, count};
+use super::{CLOSE_SLOW, Extent, Handler, ReadBase, Shared, count};
 use crate::wire::{
-    self, BadFrame, EXTENT_BYTES, Encoding, ExtentHeader, ExtentsRequest, HEADER_SIZE, Header, Kind, Refusal, RefusalCode,
-    Request, Response, Urgency,
+    self, BadFrame, EXTENT_BYTES, Encoding, ExtentHeader, ExtentsRequest, HEADER_SIZE, Header, Kind, Patch, Refusal,
+    RefusalCode, Request, Response, Urgency,
 };
 use identity::{Certificate, Peer, Role};
 
@@ -102,11 +102,19 @@ impl Exchange {
     }
 
     async fn pages(self, request: Request) {
-        let is_demand = !matches!(&request, Request::Extents(request) if request.urgency != Urgency::Demand);
+        let is_demand = match &request {
+            Request::Extents(request) | Request::Patches { request, .. } => request.urgency == Urgency::Demand,
+            _ => true,
+        };
         // Ignore the error: it only means that the stream is closed, which writing the response also reports.
         let _ = self.send.set_priority(i32::from(is_demand));
-        if let Request::Extents(request) = request {
-            return self.extents(request).await;
+        match request {
+            Request::Extents(request) => return self.extents(request, None).await,
+            Request::Patches { request, base } => {
+                let base = self.shared.store.base(&self.peer, &request.lease, request.image, base);
+                return self.extents(request, base).await;
+            }
+            _ => {}
         }
         let held = self.budget.hold(RESPONSE_HOLD_BYTES).await;
         let shared = Arc::clone(&self.shared);
@@ -125,14 +133,14 @@ impl Exchange {
             Request::Renew { lease } => store.renew(&peer, &lease).map(Response::Renewed),
             Request::Release { lease } => store.release(&peer, &lease).map(|()| Response::Done),
             Request::Hints { lease, image, runs } => store.hints(&peer, &lease, image, runs).map(|()| Response::Done),
-            Request::Extents(_) => unreachable!("handled above"),
+            Request::Extents(_) | Request::Patches { .. } => unreachable!("handled above"),
         };
         let frame = self.counted(answer).unwrap_or_else(Response::Refused).encode();
         self.finish(vec![frame], held).await;
     }
 
     /// Sends the extents one after the other, each as soon as the store has it.
-    async fn extents(mut self, request: ExtentsRequest) {
+    async fn extents(mut self, request: ExtentsRequest, base: Option<Box<ReadBase>>) {
         let wanted = request.extents.as_slice();
         let held = self.budget.hold(wanted.len() * EXTENT_BYTES).await;
         for (number, id) in wanted.iter().enumerate() {
@@ -151,7 +159,7 @@ impl Exchange {
             let extent = store.extent(&self.peer, &request.lease, request.image, *id, request.urgency).await;
             let (frames, is_last) = match self.counted(extent) {
                 Ok(extent) => {
-                    let (encoding, payload) = encode(extent, request.may_compress);
+                    let (encoding, payload) = encode(extent, request.may_compress, || base.as_ref()?(*id));
                     if !payload.is_empty() {
                         count(&self.shared.counters.extents);
                         self.shared.counters.extent_bytes.fetch_add(payload.len() as u64, Ordering::Relaxed);
@@ -224,14 +232,18 @@ async fn read(receive: &mut RecvStream) -> Result<Bytes, BadFrame> {
 }
 
 /// Encodes an extent for the wire. An all-zero extent gets no payload, even if the store returned it as data.
-fn encode(extent: Extent, may_compress: bool) -> (Encoding, Bytes) {
+fn encode(extent: Extent, may_compress: bool, base: impl FnOnce() -> Option<Box<[u8; EXTENT_BYTES]>>) -> (Encoding, Bytes) {
     match extent {
         Extent::Absent => (Encoding::Absent, Bytes::new()),
         Extent::Zero => (Encoding::Zero, Bytes::new()),
         Extent::Data(data) if data.iter().all(|byte| *byte == 0) => (Encoding::Zero, Bytes::new()),
-        Extent::Data(data) => match may_compress.then(|| wire::compress(&data)).flatten() {
-            Some(block) => (Encoding::Lz4, block),
-            None => (Encoding::Raw, data),
-        },
+        Extent::Data(data) => {
+            let patch =
+                base().and_then(|base| Patch::between(&base, &data)).map(|patch| (Encoding::Patch, patch.into_payload()));
+            let is_small = patch.as_ref().is_some_and(|(_, patch)| patch.len() < EXTENT_BYTES / 4);
+            let block =
+                (may_compress && !is_small).then(|| wire::compress(&data)).flatten().map(|block| (Encoding::Lz4, block));
+            patch.into_iter().chain(block).min_by_key(|(_, payload)| payload.len()).unwrap_or((Encoding::Raw, data))
+        }
     }
 }

@@ -5,7 +5,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use thiserror::Error;
 
-use super::{Content, EXTENT_BYTES, Encoding, ExtentHeader, ExtentId, Request, Response};
+use super::{Content, EXTENT_BYTES, Encoding, ExtentHeader, ExtentId, Patch, Request, Response};
 
 /// Protocol version. No other version is accepted.
 pub const VERSION: u16 = 1;
@@ -156,6 +156,7 @@ impl ExtentHeader {
             Encoding::Lz4 if payload.len() <= EXTENT_BYTES => Content::Data(decompress(&payload)?),
             Encoding::Zero if payload.is_empty() => Content::Zero,
             Encoding::Absent if payload.is_empty() => Content::Absent,
+            Encoding::Patch => Content::Patch(Patch::decode(payload).ok_or(wrong_length)?),
             _ => return Err(wrong_length),
         };
         Ok((header.id, content))

@@ -15,6 +15,7 @@
 
 mod bounded;
 mod frame;
+mod patch;
 pub mod samples;
 
 use std::collections::BTreeSet;
@@ -29,6 +30,7 @@ use types::{Digest, EXTENT_SIZE, ExtentIndex, Tenant};
 pub use bounded::{Blob, List, TooMany};
 pub(crate) use frame::compress;
 pub use frame::{BadFrame, HEADER_SIZE, Header, Kind, VERSION};
+pub use patch::Patch;
 
 /// ALPN protocol name for page requests.
 pub const ALPN_PAGES: &[u8] = b"farfork-pages/1";
@@ -70,7 +72,7 @@ pub struct ExtentId {
     pub extent: ExtentIndex,
 }
 
-/// How soon extents are needed, most urgent first.
+/// Urgency of a request, most urgent first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Urgency {
     /// A child is blocked on a page fault until the first extent of the request arrives.
@@ -138,6 +140,14 @@ pub enum Request {
         image: Digest,
         /// Runs of extents in the order of first touch.
         runs: Hints,
+    },
+    /// Like [`Request::Extents`], but the holder may send a [`Patch`] instead of an extent. Nodes that do not know this request
+    /// refuse it as malformed, so it is sent only to holders that announce it.
+    Patches {
+        /// The extents.
+        request: ExtentsRequest,
+        /// Digest of an ancestor of the image, whose RAM the reader has in memory.
+        base: Digest,
     },
 }
 
@@ -229,7 +239,7 @@ pub enum Response {
 pub struct Opened {
     /// Token of the read lease.
     pub lease: LeaseToken,
-    /// How long the lease is valid, counted from when it was signed. A reader renews the lease after a third of this time.
+    /// Duration of the lease, counted from when it was signed. A reader renews the lease after a third of this time.
     pub lease_for: Duration,
     /// The encoded head. The receiver must verify it against the image's digest.
     pub head: Blob<HEAD_SIZE_MAX>,
@@ -260,7 +270,7 @@ impl Opened {
 pub struct Renewed {
     /// Token of the renewed lease.
     pub lease: LeaseToken,
-    /// How long the lease is valid, counted from when it was signed.
+    /// Duration of the lease, counted from when it was signed.
     pub lease_for: Duration,
 }
 
@@ -392,6 +402,8 @@ pub enum Encoding {
     Zero,
     /// No payload: this holder does not have the extent (yet).
     Absent,
+    /// A [`Patch`].
+    Patch,
 }
 
 /// Content of an extent as received, not yet verified.
@@ -403,4 +415,6 @@ pub enum Content {
     Zero,
     /// The holder does not have the extent (yet).
     Absent,
+    /// The pages that differ from the base of a [`Request::Patches`].
+    Patch(Patch),
 }

@@ -32,10 +32,11 @@ pub fn requests() -> Vec<(&'static str, Bytes)> {
     let all = [
         ("open", open),
         ("hash-page", hash_page),
-        ("extents", Request::Extents(extents)),
+        ("extents", Request::Extents(extents.clone())),
         ("renew", Request::Renew { lease: lease() }),
         ("release", Request::Release { lease: lease() }),
         ("hints", hints),
+        ("patches", Request::Patches { request: extents, base: Digest::of(b"base") }),
     ];
     all.into_iter().map(|(name, request)| (name, request.encode())).collect()
 }
@@ -65,9 +66,12 @@ pub fn answers() -> Vec<(&'static str, Bytes)> {
         ("refused-no-lease", refused(RefusalCode::NoLease).encode()),
         ("refused-failed", refused(RefusalCode::Failed).encode()),
     ];
-    for (name, encoding, payload) in
-        [("zero", Encoding::Zero, &b""[..]), ("absent", Encoding::Absent, b""), ("lz4", Encoding::Lz4, &LZ4_OF_SEVENS)]
-    {
+    for (name, encoding, payload) in [
+        ("zero", Encoding::Zero, &b""[..]),
+        ("absent", Encoding::Absent, b""),
+        ("lz4", Encoding::Lz4, &LZ4_OF_SEVENS),
+        ("patch", Encoding::Patch, &[0, 0]),
+    ] {
         let header = ExtentHeader { id: ExtentId { region: 1, extent: ExtentIndex(70_000) }, encoding };
         all.push((name, [&header.encode(payload.len()), payload].concat().into()));
     }

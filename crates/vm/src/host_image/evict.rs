@@ -2,7 +2,7 @@
 
 use std::io;
 
-use types::{EXTENT_SIZE, ExtentIndex};
+use types::{EXTENT_PAGES, EXTENT_SIZE, ExtentIndex, PAGE_SIZE, PageIndex};
 
 use super::HostImage;
 use crate::memfd;
@@ -20,8 +20,12 @@ impl HostImage {
         }
         let mut private = Vec::new();
         for child in self.children() {
-            match child.private_extents() {
-                Some(mut regions) => private.append(&mut regions[region]),
+            match child.private_pages() {
+                Some(regions) => private.extend(
+                    regions[region]
+                        .iter()
+                        .map(|pages| PageIndex(pages.start).extent().0..PageIndex(pages.end - 1).extent().0 + 1),
+                ),
                 // This child's private pages are unknown, so no extent is safe to evict.
                 None => return Ok(Vec::new()),
             }
@@ -34,7 +38,7 @@ impl HostImage {
             }
             // Mark the extent as absent before freeing it, so that a concurrent access either finds the page or faults on an
             // extent that is known to be absent.
-            of.presence.remove(extent);
+            of.presence.remove(extent, u16::MAX);
             if let Err(error) = memfd::punch(of.layer.memfd(), extent.byte_offset(), EXTENT_SIZE) {
                 // Nothing was freed, so the extent is still resident.
                 of.presence.add(extent, u16::MAX);
@@ -44,5 +48,40 @@ impl HostImage {
         }
         drop(aliases);
         Ok(evicted)
+    }
+
+    /// Frees the pages of which the only child has private copies, in at most `extents_max` extents. Returns the region and index
+    /// of those extents, which count as absent until they are read again. Does nothing unless there is exactly one child.
+    #[must_use]
+    pub fn free_overwritten(&self, extents_max: usize) -> Vec<(usize, ExtentIndex)> {
+        let (aliases, mut freed) = (self.lock_aliases(), Vec::new());
+        let [child] = &self.children()[..] else { return freed };
+        let Some(private) = child.private_pages().filter(|_| aliases.is_some() && self.failed.get().is_none()) else {
+            return freed;
+        };
+        for (region, (of, ranges)) in self.regions.iter().zip(private).enumerate() {
+            for mut pages in ranges {
+                while !pages.is_empty() {
+                    let (first, extent) = (pages.start, PageIndex(pages.start).extent());
+                    pages.start = pages.end.min((u64::from(extent.0) + 1) * EXTENT_PAGES);
+                    let count = pages.start - first;
+                    let mask = u16::MAX >> (EXTENT_PAGES - count) << (first % EXTENT_PAGES) & of.presence.pages(extent);
+                    if mask == 0 {
+                        continue;
+                    }
+                    if freed.last() != Some(&(region, extent)) {
+                        if freed.len() == extents_max {
+                            return freed;
+                        }
+                        freed.push((region, extent));
+                    }
+                    of.presence.remove(extent, mask);
+                    if memfd::punch(of.layer.memfd(), first * PAGE_SIZE, count * PAGE_SIZE).is_err() {
+                        of.presence.add(extent, mask);
+                    }
+                }
+            }
+        }
+        freed
     }
 }

@@ -100,7 +100,10 @@ impl HostImage {
             let base = ancestor.map(|ancestor| &ancestor.regions()[number]);
             let extents = match base.and_then(|base| Some((base, changed_extents(base, &pages[number])?))) {
                 Some((base, changed)) => {
-                    let overlay = base.map().overlay(&changed, base.next_layer());
+                    // An unchanged extent between two changed ones would be held twice. Leave room for the runs of branches.
+                    let exact = base.map().overlay_exactly(&changed, base.next_layer());
+                    let exact = exact.filter(|overlay| overlay.map.runs().len() <= types::extents::MAX_RUNS / 2);
+                    let overlay = exact.unwrap_or_else(|| base.map().overlay(&changed, base.next_layer()));
                     ram.push(base.with_layer(overlay.map, Arc::clone(&layer)));
                     overlay.copied
                 }

@@ -78,11 +78,11 @@ impl Presence {
         }
     }
 
-    /// Marks an extent as absent, just before it is evicted.
-    pub(super) fn remove(&self, extent: ExtentIndex) {
+    /// Marks pages of an extent as absent, just before they are freed.
+    pub(super) fn remove(&self, extent: ExtentIndex, pages: u16) {
         self.evictions.fetch_add(1, Ordering::AcqRel);
-        let before = self.extents[extent.0 as usize].swap(0, Ordering::AcqRel);
-        self.pages.fetch_sub(u64::from(before.count_ones()), Ordering::AcqRel);
+        let before = self.extents[extent.0 as usize].fetch_and(!pages, Ordering::AcqRel);
+        self.pages.fetch_sub(u64::from((before & pages).count_ones()), Ordering::AcqRel);
         if before == WHOLE {
             self.whole.fetch_sub(1, Ordering::Relaxed);
         }

@@ -138,17 +138,13 @@ impl Watched {
         Ok(())
     }
 
-    /// Returns the extents of each region in which the child has private pages; `None` if the pagemap cannot be read.
-    pub(super) fn private_extents(&self) -> Option<Vec<Vec<std::ops::Range<u32>>>> {
+    /// Returns the child's private pages in each region; `None` if the pagemap cannot be read.
+    pub(super) fn private_pages(&self) -> Option<Vec<Vec<std::ops::Range<u64>>>> {
         let pagemap = self.pagemap.as_ref()?;
         let of_region = |(start, len): &(HostAddress, u64)| {
-            let mut extents = Vec::new();
-            let each = |pages: std::ops::Range<u64>| {
-                let extent = |page| types::PageIndex(page).extent().0;
-                extents.push(extent(pages.start)..extent(pages.end - 1) + 1);
-            };
-            crate::sys::pagemap::scan_private(pagemap, *start, *len, each).ok()?;
-            Some(extents)
+            let mut ranges = Vec::new();
+            crate::sys::pagemap::scan_private(pagemap, *start, *len, |pages| ranges.push(pages)).ok()?;
+            Some(ranges)
         };
         self.regions.iter().map(of_region).collect()
     }

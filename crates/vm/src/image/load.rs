@@ -1,5 +1,5 @@
-//! Loads all RAM of a stored image at once. This is for hosts without userfaultfd; others open a
-//! [`HostImage`](crate::HostImage), which reads RAM on demand.
+//! Loads all RAM of a stored image at once. This is for `farfork image load`, and for hosts without userfaultfd. Other forks
+//! open a [`HostImage`](crate::HostImage), which reads RAM on demand.
 
 use std::os::unix::fs::FileExt;
 use std::sync::{Arc, OnceLock};

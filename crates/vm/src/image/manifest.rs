@@ -106,6 +106,13 @@ impl Image {
         }
     }
 
+    /// Returns an extent of RAM if it is in memory and can be read. Does not block.
+    #[must_use]
+    pub fn resident_extent(&self, region: usize, extent: ExtentIndex) -> Option<Box<[u8; EXTENT_LEN]>> {
+        let mut buffer = Box::new([0; EXTENT_LEN]);
+        (self.read_resident(region, extent, &mut buffer).ok()? != Content::Absent).then_some(buffer)
+    }
+
     /// Reads an extent of RAM or of the disk, from memory or from the store. `region` is a position in the manifest.
     ///
     /// # Errors

@@ -1,0 +1,40 @@
+//! Metadata that a holder sends along with an image's head.
+
+/// Metadata of an image and its holder. It is not verified, so treat it as a hint.
+///
+/// Fields are only added at the end: older nodes ignore trailing bytes, and do not send the newer fields.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct About {
+    /// If a built-in guest wrote a test pattern, the number of pages that hold it, counted from the start of the guest's work
+    /// area.
+    pub(crate) pattern_pages: Option<u64>,
+    /// Whether the holder understands [`pages::wire::Request::Patches`].
+    pub(crate) sends_patches: bool,
+}
+
+impl About {
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        postcard::to_stdvec(&(self.pattern_pages, self.sends_patches)).expect("metadata serializes")
+    }
+
+    /// Decodes a holder's metadata. Returns the default if it is invalid.
+    pub(crate) fn decode(bytes: &[u8]) -> Self {
+        let (pattern_pages, rest) = postcard::take_from_bytes::<Option<u64>>(bytes).unwrap_or_default();
+        // Treat 0 pages as no pattern, since verifying 0 pages would always succeed.
+        let pattern_pages = pattern_pages.filter(|pages| *pages > 0);
+        Self { pattern_pages, sends_patches: postcard::from_bytes(rest).unwrap_or_default() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn older_and_newer_nodes_read_each_other() {
+        assert_eq!(About::decode(&[1, 7]), About { pattern_pages: Some(7), sends_patches: false });
+        let new = About { pattern_pages: Some(7), sends_patches: true };
+        assert_eq!(About::decode(&new.encode()), new);
+        assert_eq!(postcard::from_bytes::<Option<u64>>(&new.encode()), Ok(Some(7)));
+    }
+}
