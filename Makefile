@@ -9,6 +9,7 @@ ANSIBLE_LINT_VERSION := 26.11.0
 MDBOOK_VERSION := 0.5.4
 RUFF_VERSION := 0.17.8
 MYPY_VERSION := 2.5.0
+HARBOR_VERSION := 0.26.0
 # The pinned SDKs that the gateway is tested with; `make soak` also runs the newest.
 SDKS_PYTHON := e2b==2.45.1 e2b-code-interpreter==2.9.1 mcp==2.4.1 pytest==9.2.0
 SDKS_NODE := e2b@2.52.0 @e2b/code-interpreter@2.8.0
@@ -64,7 +65,7 @@ docs: setup-docs ## build the manual as a searchable website in target/docs
 setup-build: ## install build dependencies (a C compiler, libclang)
 	@./deploy/setup.sh build
 
-setup: ## install build and test dependencies: a C compiler, libclang, cargo-nextest, schemathesis, rpm, docker-registry, SeaweedFS
+setup: ## install build and test dependencies: a C compiler, libclang, cargo-nextest, schemathesis, rpm, docker-registry, buildah, SeaweedFS
 	@NEXTEST_VERSION=$(NEXTEST_VERSION) SCHEMATHESIS_VERSION=$(SCHEMATHESIS_VERSION) SEAWEEDFS_VERSION=$(SEAWEEDFS_VERSION) \
 		./deploy/setup.sh build test package
 
@@ -74,8 +75,8 @@ setup-deploy: ## install deployment test dependencies into the cache: Ansible an
 setup-python: ## install ruff, mypy, and the SDKs that tests are written against, into the cache
 	@PYTHON_TOOLS="ruff==$(RUFF_VERSION) mypy==$(MYPY_VERSION) $(SDKS_PYTHON)" ./deploy/setup.sh python
 
-setup-sdks: setup-python ## install E2B's SDKs for JavaScript, and Node.js
-	@SDKS_NODE="$(SDKS_NODE)" ./deploy/setup.sh sdks
+setup-sdks: setup-python ## install E2B's SDKs for JavaScript, Node.js, and Harbor
+	@SDKS_NODE="$(SDKS_NODE)" HARBOR_VERSION=$(HARBOR_VERSION) ./deploy/setup.sh sdks
 
 check-python: setup-python ## check format, lints and types of the Python code
 	"$(PYTHON_TOOLS)/ruff" format --check --quiet

@@ -45,12 +45,36 @@ need_python() { # need_python NAME WHAT_IS_SKIPPED REQUIREMENT...
     # An interrupted run may have left an incomplete environment.
     rm -rf "$made"
     mkdir -p "$cache"
-    if ! { python3 -m venv "$made" && "$made/bin/pip" install --prefer-binary --quiet --disable-pip-version-check "$@"; }; then
+    if ! { "${interpreter:-python3}" -m venv "$made" && "$made/bin/pip" install --prefer-binary --quiet --disable-pip-version-check "$@"; }; then
         rm -rf "$made"
         echo "setup: $name cannot be installed (is PyPI reachable?): $what will be SKIPPED" >&2
         return 0
     fi
     echo "$*" >"$made/farfork-version"
+}
+
+# Harbor needs Python 3.12, which Debian 12 does not have.
+need_harbor() {
+    interpreter=$(find_new_python)
+    if [ -z "$interpreter" ] && command -v micromamba >/dev/null 2>&1; then
+        micromamba create --yes --quiet --prefix "$cache/python3.12" --channel conda-forge python=3.12 || true
+        interpreter=$(find_new_python)
+    fi
+    if [ -n "$interpreter" ]; then
+        need_python harbor "the test with Harbor" "harbor[e2b]==$HARBOR_VERSION"
+    else
+        echo "setup: there is no Python 3.12 or newer: the test with Harbor will be SKIPPED" >&2
+    fi
+    unset interpreter
+}
+
+find_new_python() {
+    for python in python3 python3.13 python3.12 "$(pyenv root 2>/dev/null)"/versions/3.*/bin/python3 "$cache/python3.12/bin/python3"; do
+        if "$python" -c 'import sys; sys.exit(sys.version_info < (3, 12))' >/dev/null 2>&1; then
+            echo "$python"
+            return 0
+        fi
+    done
 }
 
 # The same for packages of npm.
@@ -160,6 +184,9 @@ for what in "$@"; do
         need_package curl curl
         need_package jq jq
         need_registry
+        need_package buildah buildah
+        need_package xz xz-utils
+        need_package debugfs e2fsprogs
         need_seaweedfs
         need_python schemathesis "the test of the API by its description" "schemathesis==$SCHEMATHESIS_VERSION"
         ;;
@@ -172,6 +199,7 @@ for what in "$@"; do
         need_package openssl openssl
         # shellcheck disable=SC2086
         need_node node $SDKS_NODE
+        need_harbor
         ;;
     newest-sdks)
         # The newest releases that run on this host's Python and Node.js are looked up once a day.

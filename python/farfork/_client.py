@@ -23,7 +23,8 @@ class Client:
         self._api = Node(os.fspath(where or os.environ.get("FARFORK_SOCKET") or _default_socket()), token, ca)
 
     def fork(self, template: str, count: int = 1, **terms: Unpack[Terms]) -> Machines:
-        """Starts `count` machines from a template. If any of them fails, kills the others and raises `Error`."""
+        """Starts `count` machines from a template or `docker://IMAGE`. If any fails, kills the others and raises `Error`."""
+        template = self.prepare(template) if template.startswith("docker://") else template
         response = self._api.request("POST", "/v1/forks", count=count, **{"from": {"template": template}}, **fields_of(terms))
         children = Machines(Machine(self._api, child) for child in response["children"])
         if response["failures"]:
@@ -44,6 +45,32 @@ class Client:
     def machine(self, id: str) -> Machine:
         """Returns a machine that is not paused, by its ID or a suffix of it. Also accepts a sandbox ID from E2B's SDKs."""
         return Machine(self._api, self._api.request("GET", f"/v1/machines/{segment(id)}")["machine"])
+
+    def prepare(
+        self,
+        source: str,
+        *,
+        memory: int | None = None,
+        disk: int | None = None,
+        login: tuple[str, str, str] | None = None,
+        pull: bool = False,
+    ) -> str:
+        """Returns a template for `fork` and `submit`, made from `docker://IMAGE` or from a template of another size.
+
+        The cluster pulls and boots it once. `memory` and `disk` are in bytes. `login` is a registry host, a user and a password.
+        `pull` asks the registry for a newer version of a cached image.
+        """
+        credentials = {} if login is None else {login[0]: {"user": login[1], "secret": login[2]}}
+        origin = {"image" if source.startswith("docker://") else "template": source}
+        request = {"from": origin, "memory_bytes": memory, "disk_bytes": disk, "credentials": credentials, "pull": pull}
+        for event in self._api.lines("/v1/builds", request):
+            if "done" in event:
+                return str(event["done"]["template"])
+            if "error" in event:
+                raise Error(event["error"]["code"], event["error"]["message"], event["error"]["remedy"])
+            if "warning" in event:
+                warnings.warn(event["warning"], stacklevel=2)
+        raise Error("NO_ANSWER", "the build ended without a result", "retry: finished steps are cached")
 
     def derive_template(
         self,

@@ -34,8 +34,8 @@ class Node:
         with self.open(method, path, {name: value for name, value in body.items() if value is not None}) as (response, _):
             return json.loads(response.read())
 
-    def lines(self, path: str) -> Iterator[Any]:
-        with self.open("GET", path) as (response, _):
+    def lines(self, path: str, body: object = None) -> Iterator[Any]:
+        with self.open("GET" if body is None else "POST", path, body) as (response, _):
             # `readline` would mistake a truncated response for a complete one.
             rest = b""
             while piece := response.read1(1 << 20):

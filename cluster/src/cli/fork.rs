@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use clap::Args;
 use types::{Digest, Tenant};
 
+use super::builds::{self, Sizes, Verbosity};
 use super::error::CliError;
 use super::lifetime::TermsArguments;
 use super::names::{full_name, id_digest_or_name, id_or_digest, node_or_address};
@@ -27,6 +28,9 @@ use api::wire::{Failure, ForkAnswer, ForkRequest, ForkSource, OtherNode, RemoteS
 /// their memory has arrived: pages are fetched on first access, and the rest in the background (`farfork watch`). Nodes outside
 /// a cluster must listen (`farfork node --listen`) and trust each other (`farfork trust`).
 ///
+/// docker://IMAGE forks a container image, in which its command runs. The cluster pulls and boots it once. With --memory or
+/// --disk, a template's disk is booted once with that size, and its programs are started again.
+///
 /// READY is the time from the start of the fork until a Linux guest has its own identity, or until the probe guest's first VM
 /// exit.
 #[derive(Debug, Args)]
@@ -35,6 +39,7 @@ Examples:
   farfork fork --guest probe -n 100 --memory 64MiB --verify   # start a guest, freeze it, fork it
   farfork fork a3d9e37c -n 10                                 # from an image or a running machine
   farfork fork python -n 10                                   # from a template (farfork template)
+  farfork fork docker://python:3.13 --memory 4GiB             # from a container image
   farfork fork a3d9e37c --limit 16MiB --output json
   farfork fork python --label owner=ci --lifetime 30m         # labelled, and killed after 30 minutes
   farfork fork web -n 10 --network                            # each has an address (farfork node --guest-network)
@@ -44,8 +49,8 @@ Examples:
   farfork fork $(farfork --socket /run/b.sock image digest 77f0) -n 8 --from 192.0.2.7:7117   # here, from a remote image")]
 #[command(group(clap::ArgGroup::new("source").required(true).multiple(true).args(["guest", "image", "from"])))]
 pub struct Arguments {
-    /// Source: a template name, a machine or image ID (or its last 4 or more digits), or an image digest
-    #[arg(value_name = "NAME|ID|DIGEST", value_parser = id_digest_or_name, conflicts_with = "guest")]
+    /// Source: a template name, docker://IMAGE, a machine or image ID (or its last 4 or more digits), or an image digest
+    #[arg(value_name = "NAME|ID|DIGEST", value_parser = source_text, conflicts_with = "guest")]
     image: Option<String>,
     /// Fork a guest that is built into farfork: it is started, warmed up and frozen first
     #[arg(long, value_enum)]
@@ -62,9 +67,15 @@ pub struct Arguments {
     /// Number of children
     #[arg(short = 'n', long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=COUNT_MAX))]
     count: u64,
-    /// RAM of a built-in guest, a multiple of 2MiB [default: 64MiB]
-    #[arg(long, value_name = "SIZE", conflicts_with_all = ["image", "from"], value_parser = size::parse)]
+    /// RAM, a multiple of 2MiB [default: the template's; 1GiB for a container image; 64MiB for a built-in guest]
+    #[arg(long, value_name = "SIZE", conflicts_with = "from", value_parser = size::parse)]
     memory: Option<u64>,
+    /// Disk size, a multiple of 2MiB up to 256GiB [default: the template's; 20GiB for a container image]
+    #[arg(long, value_name = "SIZE", conflicts_with_all = ["guest", "from"], value_parser = super::template::disk_size)]
+    disk: Option<u64>,
+    /// Ask the registry for a newer version of a container image that is cached
+    #[arg(long, conflicts_with_all = ["guest", "from"])]
+    pull: bool,
     /// Virtual CPUs of a built-in guest [default: 1]
     #[arg(long, value_name = "N", conflicts_with_all = ["image", "from"], value_parser = clap::value_parser!(u64).range(1..=8))]
     vcpus: Option<u64>,
@@ -101,16 +112,45 @@ impl FromValue {
     }
 }
 
+fn source_text(text: &str) -> Result<String, String> {
+    if builds::is_image(text) { Ok(text.to_owned()) } else { id_digest_or_name(text) }
+}
+
 pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitCode, CliError> {
-    let Arguments { image, guest, from, on, tenant, count, memory, vcpus, limit, verify, network, timings, terms } = arguments;
-    let origin = origin(image, from, on.is_some())?;
-    let progress = Progress::start(format!("forking {count}"));
-    let from = match (guest, origin) {
+    let Arguments {
+        image,
+        guest,
+        from,
+        on,
+        tenant,
+        count,
+        mut memory,
+        disk,
+        pull,
+        vcpus,
+        limit,
+        verify,
+        network,
+        timings,
+        terms,
+    } = arguments;
+    let tenant = tenant.map(String::from);
+    let from = match (guest, origin(image, from, on.is_some())?) {
         (Some(guest), _) => ForkSource::Guest(guest),
-        (None, Origin::Local(id)) => source(&id, context).await?,
+        (None, Origin::Local(id)) => {
+            let sizes = Sizes { memory_bytes: memory.take(), disk_bytes: disk };
+            match source(&id, context).await? {
+                ForkSource::Template(name) => ForkSource::Template(prepared(name, sizes, pull, tenant.clone(), context).await?),
+                other if sizes == Sizes::default() => other,
+                _ => {
+                    let message = format!("--memory and --disk need a template or a container image, and {id} is neither");
+                    return Err(CliError::Usage { message, remedy: "omit them: children have their parent's size".to_owned() });
+                }
+            }
+        }
         (None, Origin::Remote(remote)) => ForkSource::Remote(remote),
     };
-    let tenant = tenant.map(String::from);
+    let progress = Progress::start(format!("forking {count}"));
     let request = ForkRequest {
         from,
         count,
@@ -126,6 +166,19 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
     let answer = context.client.fork(&request).await?;
     drop(progress);
     finish(&answer, timings, context).await
+}
+
+/// Returns the template to fork for a container image or another size. The cluster builds it unless it is cached.
+async fn prepared(
+    name: String,
+    sizes: Sizes,
+    pull: bool,
+    tenant: Option<String>,
+    context: &Context,
+) -> Result<String, CliError> {
+    let Some(request) = builds::request_for(&name, sizes).await? else { return Ok(name) };
+    let request = api::wire::ClusterBuildRequest { pull, tenant, ..request };
+    Ok(builds::run(&context.client, &request, None, Verbosity::Spinner).await?.template)
 }
 
 /// Prints the result of a fork or branch, and returns the exit code.

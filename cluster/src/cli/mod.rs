@@ -7,6 +7,7 @@
 pub mod audit;
 pub mod bench;
 pub mod branch;
+pub mod builds;
 pub mod cluster;
 pub mod completions;
 pub mod context;
@@ -158,6 +159,9 @@ enum Command {
     /// Internal: the process that a node forks its workers from
     #[command(hide = true)]
     Zygote,
+    /// Internal: the jailed process in which a node downloads and unpacks images
+    #[command(hide = true, name = rootfs::helper::SUBCOMMAND)]
+    ImageHelper,
 }
 
 /// Client and output format for subcommands that send requests to a node.
@@ -208,6 +212,7 @@ fn dispatch(command: Command, global: &Global) -> Outcome {
         Command::Completions(arguments) => completions::run(&arguments),
         Command::Man(arguments) => man::run(&arguments),
         Command::Zygote => Ok(vm::worker::zygote::main()),
+        Command::ImageHelper => Ok(rootfs::helper::main()),
         Command::Exec(arguments) => Ok(session()?.run_for_guest(async |context| exec::run(arguments, context).await)),
         Command::Eval(arguments) => Ok(session()?.run_for_guest(async |context| eval::run(arguments, context).await)),
         Command::Attach(arguments) => Ok(session()?.run_for_guest(async |context| programs::attach(arguments, context).await)),

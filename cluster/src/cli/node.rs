@@ -78,6 +78,9 @@ pub struct Arguments {
     /// DNS server for machines; may be repeated [default: those of this host]
     #[arg(long, value_name = "ADDRESS:PORT", requires = "guest_nat")]
     guest_dns: Vec<SocketAddr>,
+    /// Let the builds of all users pull images and ADD URLs from private and loopback addresses [default: only admins of all tenants]
+    #[arg(long, env = "FARFORK_BUILD_PRIVATE_ADDRESSES")]
+    build_private_addresses: bool,
     /// Label that jobs can select, as KEY=VALUE; nodes with the same `zone` are near one another. May be repeated
     #[arg(long, value_name = "KEY=VALUE", value_parser = label, help_heading = "Cluster")]
     label: Vec<(String, String)>,
@@ -248,6 +251,8 @@ impl Arguments {
             store_bucket: storage.store_bucket.clone(),
             template_copies: storage.template_copies,
             template_keys: storage.template_key.clone(),
+            guests: paths::guests().unwrap_or_else(|_| paths::PACKAGED_GUESTS.into()),
+            build_private_addresses: self.build_private_addresses,
             labels: self.label.clone(),
             machine_memory_bytes: self.machine_memory,
             timing: self.suspect_after,

@@ -70,7 +70,7 @@ pub fn contexts() -> Result<PathBuf, PathError> {
 }
 
 /// Directory in which packages install the guest kernel and root file systems.
-const PACKAGED_GUESTS: &str = "/usr/lib/farfork/guest";
+pub(super) const PACKAGED_GUESTS: &str = "/usr/lib/farfork/guest";
 
 /// Returns the directory of the guest kernel and root file systems: the output of `make guest`, or else a package's.
 ///

@@ -161,7 +161,7 @@ fn describe_pull(pulling: &Pulling) -> String {
 }
 
 /// Validates a reference, and looks up this user's credentials for its registry.
-async fn credentials(reference: &str) -> Result<Option<RegistryCredentials>, CliError> {
+pub(super) async fn credentials(reference: &str) -> Result<Option<RegistryCredentials>, CliError> {
     let reference = Reference::from_url(reference).map_err(RootfsError::from)?;
     // A credential helper may wait for a passphrase.
     let found = tokio::task::spawn_blocking(move || CredentialSource::of_user().find(&reference)).await;

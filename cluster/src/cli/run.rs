@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use clap::{ArgGroup, Args};
 
+use super::builds::{Sizes, Verbosity};
 use super::error::CliError;
 use super::job::attach::{self, Outputs};
 use super::job::display::tasks_in_words;
@@ -14,6 +15,7 @@ use super::job::file;
 use super::job::follow::{Timeouts, submit};
 use super::job::limits;
 use super::job::or_interrupted;
+use super::job::per_template::{self, Run};
 use super::job::spec::{InputsFrom, SentFile, Spec};
 use super::{Context, INTERRUPTED};
 use api::client::Answer;
@@ -29,6 +31,9 @@ use api::wire::{JobAnswer, JobRequest, JobSpread, Work};
 /// command, in --eval and in the values of --env: {index} by the task's number, {input} by its input, and {input.NAME} by a
 /// field of it. {literal:index} becomes {index}.
 ///
+/// The template may be a container image, docker://IMAGE, which the cluster pulls and boots once. With placeholders, each task has
+/// its own template or image: the tasks of each become a job, and an image that cannot be built fails only its own tasks.
+///
 /// After Ctrl-C the job keeps running; `farfork job attach` follows it again. The exit code is 0 if all tasks succeeded, and 5
 /// otherwise. A job file can be given instead of a template (docs/guide/jobs.md).
 #[derive(Debug, Args)]
@@ -40,12 +45,23 @@ Examples:
   farfork run py --csv cities.csv --eval 'INPUT[\"city\"].upper()'
   farfork run py --jsonl tasks.jsonl --file grade.py:/srv/ --network --allow pypi.org -- python3 /srv/grade.py
   farfork run py --range 0..300 --file ./task.py:/srv/ --keep /srv/out --files ./out -- python3 /srv/task.py
+  farfork run docker://python:3.13 -n 10 -- python3 -V
+  farfork run --jsonl tasks.jsonl --template 'docker://{input.image}' -- ./test.sh
   farfork run job.toml --detach")]
 #[command(group(ArgGroup::new("tasks").args(["count", "inputs", "input", "range", "jsonl", "csv"])))]
 pub struct Arguments {
-    /// The template to fork, or a job file, whose name ends with .toml
-    #[arg(value_name = "TEMPLATE|FILE.toml")]
-    template: String,
+    /// The template to fork, docker://IMAGE, or a job file, whose name ends with .toml
+    #[arg(value_name = "TEMPLATE|FILE.toml", required_unless_present = "template")]
+    source: Option<String>,
+    /// The template or docker://IMAGE; it may have placeholders
+    #[arg(long, value_name = "TEMPLATE", value_parser = limits::template)]
+    template: Option<String>,
+    /// RAM of each machine; the template's disk is booted once with that size [default: the template's; 1GiB for an image]
+    #[arg(long, value_name = "SIZE", value_parser = super::size::parse)]
+    ram: Option<u64>,
+    /// Disk size of each machine [default: the template's; 20GiB for an image]
+    #[arg(long, value_name = "SIZE", value_parser = super::template::disk_size)]
+    disk: Option<u64>,
     /// Run this many tasks, without inputs
     #[arg(short = 'n', long, value_name = "N", value_parser = |text: &str| limits::whole(text, limits::count))]
     count: Option<u32>,
@@ -147,7 +163,20 @@ pub struct Arguments {
 pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitCode, CliError> {
     let (detach, to, quiet) = (arguments.detach, arguments.to.clone(), arguments.quiet);
     // Read inputs before installing the Ctrl-C handler, so that Ctrl-C still interrupts a blocked read of stdin.
-    let request = request_of(arguments)?;
+    let sizes = Sizes { memory_bytes: arguments.ram, disk_bytes: arguments.disk };
+    let mut request = request_of(arguments)?;
+    if per_template::has_placeholders(&request.template) {
+        let key = request.key.clone().unwrap_or_default();
+        let run = Run { client: &context.client, request, sizes, is_detached: detach, is_quiet: quiet };
+        return Ok(or_interrupted(run.run(to)).await?.unwrap_or_else(|| {
+            eprintln!("jobs that were submitted keep running; to continue, repeat the command with --key {key}");
+            ExitCode::from(INTERRUPTED)
+        }));
+    }
+    let verbosity = if quiet { Verbosity::Quiet } else { Verbosity::Spinner };
+    if or_interrupted(per_template::prepare(&context.client, &mut request, sizes, verbosity)).await?.is_none() {
+        return Ok(ExitCode::from(INTERRUPTED));
+    }
     let submitting = submit(&context.client, &request, Timeouts::default());
     let Some(Answer { raw, value: job }) = or_interrupted(submitting).await? else {
         print_resubmit_hint(&request);
@@ -199,16 +228,25 @@ fn request_of(arguments: Arguments) -> Result<JobRequest, CliError> {
 
 /// Combines the flags with the job file, if one is given.
 fn spec_of(arguments: Arguments) -> Result<Spec, CliError> {
-    let named = Path::new(&arguments.template);
+    let Some(source) = arguments.source.clone() else {
+        let template = arguments.template.clone();
+        return Ok(flags(arguments, template));
+    };
+    let named = Path::new(&source);
     let is_file_name = named.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("toml"));
     // An argument that ends in .toml may be a job file or a template name. Treat it as a template only if no such file exists
     // and a command or --eval is given. A mistyped file name is then reported as a missing file.
     let is_template = !named.is_file() && (arguments.eval.is_some() || !arguments.program.is_empty());
     if is_file_name && !is_template {
         let spec = file::read(named)?;
-        return Ok(spec.and(flags(arguments, None))?);
+        let template = arguments.template.clone();
+        return Ok(spec.and(flags(arguments, template))?);
     }
-    let template = limits::template(&arguments.template).map_err(|why| CliError::Usage {
+    if arguments.template.is_some() {
+        let message = format!("two templates are given: {source} and --template");
+        return Err(CliError::Usage { message, remedy: "give only one, and write -- before the command".to_owned() });
+    }
+    let template = limits::template(&source).map_err(|why| CliError::Usage {
         message: format!("invalid template name: {why}"),
         remedy: "name a template (`farfork template ls`), or a job file, whose name ends with .toml".to_owned(),
     })?;
@@ -311,6 +349,7 @@ mod tests {
                 allow: vec!["pypi.org".to_owned(), "192.0.2.1".to_owned()],
                 deny: vec![Egress::ALL.to_owned()],
             }),
+            task_numbers: Vec::new(),
         };
         assert_eq!(request, expected);
     }

@@ -5,6 +5,7 @@ mod api;
 mod bad_input;
 mod between;
 mod breaking;
+mod builds;
 mod cli;
 mod cluster;
 mod corpora;

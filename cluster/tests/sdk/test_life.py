@@ -110,11 +110,20 @@ def test_templates_are_built_from_steps(tmp_path: Path) -> None:
         assert said == 'app/lib/a b.txt c.txt b.txt in "/srv/app"\n1\nbuilder 600\nbuilder\n'
         assert [box.commands.run("pwd", user=user).stdout for user in ("root", "user")] == ["/srv/app\n"] * 2
         assert box.commands.run("stat -c %U /usr/bin/tool /etc /srv/new").stdout.split() == ["builder", "root", "builder"]
+    log.clear()
+    Template.build(steps, "app:v1", on_build_logs=lambda entry: log.append(entry.message))
+    assert "seen in the log" not in log and sum(line.endswith("(cached)") for line in log) == 9
+    with Sandbox.create("app:v1") as box:
+        assert box.commands.run("echo $USER; pwd; pgrep -c sleep").stdout == "builder\n/srv/app\n1\n"
     with pytest.raises(BuildException, match="exit status 3"):
         Template.build(Template().from_template("app:v1").run_cmd("exit 3"), "app:v1")
     Template.build(Template().from_template("app:v1").run_cmd("echo new >all"), "app:v1")
     with Sandbox.create("app:v1") as box:
         assert box.commands.run("cat all").stdout == "new\n"
-    with pytest.raises(BuildException, match="does not support registry images"):
-        Template.build(Template().from_python_image(), "other")
+    Template.build(Template().from_template("app:v1"), "app:v1", cpu_count=4, memory_mb=1536)
+    with Sandbox.create("app:v1") as box:
+        assert box.get_info().memory_mb == 1536
+        assert box.commands.run("echo $USER; cat all; pgrep -c sleep").stdout == "builder\nnew\n1\n"
+    with pytest.raises(BuildException, match="cannot connect to 127.0.0.1:1"):
+        Template.build(Template().from_image("127.0.0.1:1/none"), "other")
     assert Sandbox.delete_snapshot("app:v1")

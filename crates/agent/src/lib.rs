@@ -3,6 +3,7 @@
 //! | module | contents |
 //! |---|---|
 //! | `archive` | tar archives for copying files into and out of a guest (feature `archive`) |
+//! | [`build`] | message payloads for the steps of a Dockerfile |
 //! | [`interface`] | network interface configuration, in the guest and on the host |
 //! | [`protocol`] | the vsock protocol between host and agent |
 //! | [`sandbox`] | message payloads for spawned programs and file operations |
@@ -11,6 +12,7 @@
 
 #[cfg(feature = "archive")]
 pub mod archive;
+pub mod build;
 pub mod interface;
 pub mod protocol;
 pub mod sandbox;

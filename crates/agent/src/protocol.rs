@@ -22,6 +22,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use types::MachineId;
 
+use crate::build::BuildRequest;
 use crate::sandbox::{Changed, Entry, FileOrder, ProgramAction, ProgramSelector, Running, Spawn};
 
 /// The port on which agents listen.
@@ -31,13 +32,15 @@ pub const GROW_ROOT: &str = "FARFORK_GROW_ROOT";
 /// The protocol version of this build.
 pub const VERSION: u16 = 1;
 /// The protocol revision that this build supports. Each revision adds messages without changing [`VERSION`].
-pub const REVISION: u16 = 4;
+pub const REVISION: u16 = 5;
 /// First revision with long messages, the container image's default user and directory, and sparse file transfer.
 pub const REVISION_LONG: u16 = 2;
 /// First revision with spawned programs and single-file operations.
 pub const REVISION_SPAWN: u16 = 3;
 /// First revision that streams the main process's output, and reports OOM kills and exits of detached programs.
 pub const REVISION_STREAMING: u16 = 4;
+/// First revision with the file transfers and mounts of Dockerfile builds.
+pub const REVISION_BUILD: u16 = 5;
 /// Maximum size of a frame's body, in bytes.
 pub const FRAME_MAX: usize = 64 << 10;
 /// Maximum bytes of stream data (output or file content) in one frame.
@@ -158,6 +161,8 @@ pub enum ToAgent {
         /// The program's PID, from [`FromAgent::Started`].
         pid: i32,
     },
+    /// Transfers or mounts files for a step of a Dockerfile.
+    Build(BuildRequest),
 }
 
 /// A message from the agent to the host.

@@ -1,5 +1,6 @@
 //! Typed API client: HTTP/1.1 over a node's Unix socket, or over TLS to a cluster node.
 
+mod builds;
 mod path;
 mod push;
 mod raw;
@@ -167,6 +168,12 @@ impl Client {
             Target::Socket(socket) => socket.display().to_string(),
             Target::Users(remote) => remote.name.clone(),
         }
+    }
+
+    /// Returns the path of the node's socket, or `None` if the target is a cluster's HTTPS endpoint.
+    #[must_use]
+    pub fn socket(&self) -> Option<&Path> {
+        if let Target::Socket(socket) = &self.target { Some(socket) } else { None }
     }
 
     /// Starts a request with the host and authorization headers.

@@ -83,6 +83,10 @@ pub enum ErrorCode {
     ///
     /// Split it into several requests.
     BodyTooLarge,
+    /// A Dockerfile or its context is invalid, one of its steps failed, or an image cannot be unpacked.
+    ///
+    /// The message has the file and line, and the step's last output.
+    BuildFailed,
     /// Too many requests are already queued on this node.
     ///
     /// Retry after a short delay.

@@ -52,6 +52,7 @@ pub fn status(code: ErrorCode) -> StatusCode {
         | Code::TooManyNodes => StatusCode::CONFLICT,
         Code::BodyTooLarge => StatusCode::PAYLOAD_TOO_LARGE,
         Code::BadImage
+        | Code::BuildFailed
         | Code::Guest
         | Code::NoNetworkCard
         | Code::NotSigned

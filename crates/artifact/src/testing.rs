@@ -144,6 +144,12 @@ impl Registry {
         registry
     }
 
+    /// Makes the proxy also listen in the calling thread's network namespace, at the same address.
+    pub fn listen_here(&self) {
+        let (listener, proxy) = (TcpListener::bind(self.address).unwrap(), Arc::downgrade(&self.proxy));
+        thread::spawn(move || accept(&listener, &proxy));
+    }
+
     /// Returns the address of the proxy.
     #[must_use]
     pub fn address(&self) -> SocketAddr {

@@ -11,16 +11,16 @@ use axum::http::{StatusCode, Uri, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
-use coordinator::operations::builds::{BUILD_TIMEOUT, Frontend, Recipe, Step};
+use coordinator::operations::builds::{BUILD_TIMEOUT, Frontend, Recipe};
 use coordinator::operations::tags::{BUILD, DEFAULT_TAG, generate_name, generated_id, source_of};
 use coordinator::operations::users::Level;
 use futures_util::StreamExt;
-use node::stay::{Record, generate_secret};
+use node::stay::generate_secret;
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
-use types::{FullName, Name, NodeId, Secret, Tenant};
+use types::{Name, NodeId, Secret, Tenant};
 
 use crate::access::check_level;
 use crate::error::{JsonBody, parse_json, query, read_body};
@@ -266,8 +266,21 @@ pub(crate) async fn start(
 }
 
 async fn run(gateway: &Gateway, caller: &Caller, build: &Build, request: &SdkRecipe) -> Result<(), Refusal> {
+    let base = request.base(gateway, caller, &build.tenant).await?;
+    let translate = |(index, step): (usize, &SdkStep)| {
+        let mut now = build.now.lock();
+        step.translate(&now.uploads).inspect_err(|_| now.step = Some((index + 1).to_string()))
+    };
+    let is_forced = request.force == Some(true);
+    build.log(&build.resources.cpu_warning().unwrap_or_default());
     let recipe = Recipe {
-        base: request.base(gateway, caller, &build.tenant).await?,
+        tenant: build.tenant.clone(),
+        base,
+        pull: is_forced,
+        memory_bytes: build.resources.memory_bytes(),
+        is_memory_a_default: build.resources.is_memory_a_default(),
+        steps: request.steps.iter().enumerate().map(translate).collect::<Result<_, _>>()?,
+        rebuild_from: request.steps.iter().position(|step| is_forced || step.force == Some(true)),
         id: build.id.clone(),
         tags: build.names.clone(),
         start_command: request.start_cmd.clone(),
@@ -278,32 +291,19 @@ async fn run(gateway: &Gateway, caller: &Caller, build: &Build, request: &SdkRec
     Ok(gateway.operations.run_build(caller, &recipe, &frontend).await?)
 }
 
-/// Supplies an SDK's steps to the build operation, and writes its progress to the build's log.
+/// Writes the progress of the build operation to the build's log.
 struct SdkFrontend<'a> {
     build: &'a Build,
     steps: &'a [SdkStep],
 }
 
 impl Frontend for SdkFrontend<'_> {
-    fn machine_started(&self, base: &FullName, machine: &Record) -> Result<(), String> {
-        let (cpus, memory_mb) = (machine.vcpus, machine.memory_bytes >> 20);
-        let network = if machine.is_connected { "a" } else { "no" };
-        self.build.log(&format!("FROM {base} ({cpus} CPU, {memory_mb} MiB). The build has {network} network"));
-        for warning in self.build.resources.check(u64::from(cpus), memory_mb).map_err(|refusal| refusal.message)? {
-            self.build.log(&warning);
+    fn step_started(&self, index: Option<usize>, is_cached: bool) {
+        self.build.now.lock().step = Some(index.map_or_else(|| "finalize".to_owned(), |index| (index + 1).to_string()));
+        if let Some(index) = index {
+            let cached = if is_cached { " (cached)" } else { "" };
+            self.build.log(&format!("[{}/{}] {}{cached}", index + 1, self.steps.len(), self.steps[index].summary()));
         }
-        Ok(())
-    }
-
-    fn step(&self, index: usize) -> Result<Option<Step>, String> {
-        let Some(step) = self.steps.get(index) else {
-            self.build.now.lock().step = Some("finalize".to_owned());
-            return Ok(None);
-        };
-        let number = index + 1;
-        self.build.now.lock().step = Some(number.to_string());
-        self.build.log(&format!("[{number}/{}] {}", self.steps.len(), step.summary()));
-        step.translate(&self.build.now.lock().uploads).map(Some).map_err(|refusal| refusal.message)
     }
 
     fn output(&self, text: &str) {
@@ -326,8 +326,7 @@ pub(crate) async fn status(Extension(build): Extension<Arc<Build>>, uri: Uri) ->
         logs_offset: Option<usize>,
     }
     let now = build.now.lock();
-    let lines = now.log.iter().skip(query::<From>(&uri)?.logs_offset.unwrap_or(0));
-    let lines: Vec<_> = lines.map(|(at, line)| json!({ "timestamp": date(*at), "message": line, "level": "info" })).collect();
+    let lines: Vec<Value> = now.log.iter().skip(query::<From>(&uri)?.logs_offset.unwrap_or(0)).map(log_entry).collect();
     let mut response = json!({ "templateID": build.id, "buildID": generated_id(&build.id), "logs": [], "logEntries": lines });
     response["status"] = json!(match &now.outcome {
         None if now.step.is_none() => "waiting",
@@ -339,6 +338,30 @@ pub(crate) async fn status(Extension(build): Extension<Arc<Build>>, uri: Uri) ->
         }
     });
     Ok(Json(response))
+}
+
+/// Returns a page of the build's log. `cursor` is the time in milliseconds at which the page begins.
+pub(crate) async fn logs(Extension(build): Extension<Arc<Build>>, uri: Uri) -> Result<Json<Value>, Refusal> {
+    const PAGE_MAX: usize = 100;
+    #[derive(Deserialize)]
+    struct Page {
+        cursor: Option<u64>,
+        limit: Option<usize>,
+        direction: Option<String>,
+    }
+    let Page { cursor, limit, direction } = query(&uri)?;
+    let (now, limit) = (build.now.lock(), limit.unwrap_or(PAGE_MAX).min(PAGE_MAX));
+    let lines: Vec<Value> = match direction.as_deref() {
+        Some("backward") => {
+            now.log.iter().rev().filter(|(at, _)| *at <= cursor.unwrap_or(u64::MAX)).take(limit).map(log_entry).collect()
+        }
+        _ => now.log.iter().filter(|(at, _)| *at >= cursor.unwrap_or(0)).take(limit).map(log_entry).collect(),
+    };
+    Ok(Json(json!({ "logs": lines })))
+}
+
+fn log_entry((at, line): &(u64, String)) -> Value {
+    json!({ "timestamp": date(*at), "message": line, "level": "info" })
 }
 
 #[cfg(test)]

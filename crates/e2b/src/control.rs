@@ -36,6 +36,7 @@ pub(crate) fn router(gateway: &Arc<Gateway>) -> Router {
         .route("/templates/{id}/files/{hash}", get(builds::where_to_upload))
         .route("/v2/templates/{id}/builds/{build}", post(builds::start))
         .route("/templates/{id}/builds/{build}/status", get(builds::status))
+        .route("/templates/{id}/builds/{build}/logs", get(builds::logs))
         .route_layer(route_to_build_node.clone());
     let unsupported = async |method: Method, uri: Uri| Refusal::unsupported(format!("{method} {}", uri.path()));
     Router::new()

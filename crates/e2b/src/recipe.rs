@@ -4,10 +4,10 @@ use std::collections::HashMap;
 use std::fs::File;
 
 use api::Caller;
-use coordinator::operations::builds::{BuildError, Step};
+use api::wire::RegistryCredentials;
+use coordinator::operations::builds::{BuildError, RecipeBase, Step};
 use serde::Deserialize;
-use serde_json::Value;
-use types::{FullName, Tenant};
+use types::{Secret, Tenant};
 
 use crate::{Gateway, Refusal, templates};
 
@@ -17,7 +17,9 @@ use crate::{Gateway, Refusal, templates};
 pub(crate) struct SdkRecipe {
     from_image: Option<String>,
     from_template: Option<String>,
-    from_image_registry: Option<Value>,
+    from_image_registry: Option<SdkRegistry>,
+    /// Whether the whole cache is skipped.
+    pub(crate) force: Option<bool>,
     #[serde(default)]
     pub(crate) steps: Vec<SdkStep>,
     pub(crate) start_cmd: Option<String>,
@@ -31,29 +33,51 @@ pub(crate) struct SdkStep {
     #[serde(default)]
     args: Vec<String>,
     files_hash: Option<String>,
+    /// Whether this step and the following ones run even if they are cached.
+    pub(crate) force: Option<bool>,
+}
+
+/// Credentials for the registry of a build's image.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct SdkRegistry {
+    r#type: String,
+    username: Option<String>,
+    password: Option<Secret>,
+    service_account_json: Option<Secret>,
+}
+
+impl SdkRegistry {
+    fn credentials(&self) -> Result<RegistryCredentials, Refusal> {
+        match (self.r#type.as_str(), self.password.clone(), self.service_account_json.clone()) {
+            ("registry", Some(secret), _) => Ok(RegistryCredentials { user: self.username.clone(), secret }),
+            // Google's registries accept a service account's key as the password of this user.
+            ("gcp", _, Some(secret)) => Ok(RegistryCredentials { user: Some("_json_key".to_owned()), secret }),
+            (kind, ..) => Err(Refusal::unsupported(format!(
+                "these registry credentials of type {kind:.20}: give a user name and password (for ECR, AWS and the output of \
+                 `aws ecr get-login-password`)"
+            ))),
+        }
+    }
 }
 
 impl SdkRecipe {
-    /// Returns the template that the build starts from, which must belong to the build's tenant.
-    pub(crate) async fn base(&self, gateway: &Gateway, caller: &Caller, tenant: &Tenant) -> Result<FullName, Refusal> {
+    /// Returns what the build starts from. A template must belong to the build's tenant.
+    pub(crate) async fn base(&self, gateway: &Gateway, caller: &Caller, tenant: &Tenant) -> Result<RecipeBase, Refusal> {
         let base = match (&self.from_template, self.from_image.as_deref().map(|image| image.trim_end_matches(":latest"))) {
             (Some(template), _) => template.as_str(),
             (None, None | Some("e2bdev/base")) => "base",
             (None, Some("e2bdev/code-interpreter")) => "code-interpreter",
             (None, Some(image)) => {
-                let how =
-                    format!("on a node, run `farfork template build NAME --rootfs docker://{image}`, and build from that");
-                return Err(Refusal::unsupported(format!("registry images as the base of a build: {how} template")));
+                let credentials = self.from_image_registry.as_ref().map(SdkRegistry::credentials).transpose()?;
+                return Ok(RecipeBase::Image { image: image.to_owned(), credentials });
             }
         };
-        if self.from_image_registry.is_some() {
-            return Err(Refusal::unsupported("registry credentials in builds"));
-        }
         let (base, _) = templates::resolve(gateway, caller, base).await?;
         if base.tenant != *tenant {
             return Err(Refusal::bad(format!("template {base} does not belong to tenant {tenant}")));
         }
-        Ok(base)
+        Ok(RecipeBase::Template(base))
     }
 }
 
@@ -79,10 +103,17 @@ impl SdkStep {
                 Step::Env(pairs.iter().map(|[name, value]| (name.clone(), value.clone())).collect())
             }
             "COPY" => {
-                let upload = uploads.get(self.files_hash.as_deref().unwrap_or_default());
-                let upload = upload.ok_or_else(|| Refusal::bad("the files of this COPY step were not uploaded"))?;
+                let hash = self.files_hash.clone().unwrap_or_default();
+                let upload = uploads.get(&hash).ok_or_else(|| Refusal::bad("the files of this COPY step were not uploaded"))?;
                 let archive = upload.try_clone().map_err(Refusal::bad)?;
-                Step::Copy { archive, source: required(0)?, destination: required(1)?, owner: optional(2), mode: optional(3) }
+                Step::Copy {
+                    archive,
+                    hash,
+                    source: required(0)?,
+                    destination: required(1)?,
+                    owner: optional(2),
+                    mode: optional(3),
+                }
             }
             other => return Err(Refusal::unsupported(format!("steps of type {other}"))),
         })

@@ -1,13 +1,9 @@
-//! Checks the CPUs, memory and disk space that a build requests. A build cannot resize its base template, so each requested
-//! value is treated as a minimum.
+//! The CPUs, memory and disk space that a build requests.
 
 use serde::Deserialize;
 
-use crate::Refusal;
-
 /// The CPU count and memory size that older SDKs send when the user has not specified any.
-const DEFAULT_CPUS: u64 = 2;
-const DEFAULT_MEMORY_MB: u64 = 1024;
+const DEFAULTS: (Option<u64>, Option<u64>) = (Some(2), Some(1024));
 
 #[derive(Deserialize)]
 pub(crate) struct Resources {
@@ -25,28 +21,20 @@ pub(crate) struct Resources {
 }
 
 impl Resources {
-    /// Checks the requested CPUs and memory against those of the base template. Requesting more is an error, unless the value
-    /// is an older SDK's default, which only produces a warning.
-    pub(crate) fn check(&self, cpus: u64, memory_mb: u64) -> Result<Vec<String>, Refusal> {
-        let has_both = self.cpus.is_some() && self.memory_mb.is_some();
-        let options = [
-            ("cpuCount", self.cpus, cpus, Some(DEFAULT_CPUS)),
-            ("memoryMB", self.memory_mb, memory_mb, has_both.then_some(DEFAULT_MEMORY_MB)),
-            ("maxCpuCount", self.max_cpus, cpus, None),
-            ("maxMemoryMB", self.max_memory_mb, memory_mb, None),
-        ];
-        let mut warnings = Vec::new();
-        for (name, requested, actual, default) in options {
-            let Some(requested) = requested.filter(|requested| *requested > actual) else { continue };
-            if Some(requested) != default {
-                return Err(Refusal::unsupported(format!(
-                    "builds larger than their base: {name} is {requested}, and the base has {actual}; leave it out. Guests have one CPU; \
-                     for more memory start from a template made with `farfork template build --memory`"
-                )));
-            }
-            warnings.push(format!("warning: {name} is {requested}, the default of older SDKs, but the template gets {actual}"));
-        }
-        Ok(warnings)
+    /// Returns the RAM that the template needs in bytes, rounded up to a size that machines can have.
+    pub(crate) fn memory_bytes(&self) -> Option<u64> {
+        self.memory_mb.max(self.max_memory_mb).map(|mib| mib.div_ceil(2).saturating_mul(2 << 20))
+    }
+
+    /// Returns whether the memory size may be an older SDK's default rather than the user's choice.
+    pub(crate) fn is_memory_a_default(&self) -> bool {
+        (self.cpus, self.memory_mb) == DEFAULTS && self.max_memory_mb.is_none()
+    }
+
+    /// Returns the line for the build log if the build requests more CPUs than guests have.
+    pub(crate) fn cpu_warning(&self) -> Option<String> {
+        let cpus = self.cpus.max(self.max_cpus).filter(|cpus| *cpus > 1)?;
+        Some(format!("warning: the build requests {cpus} CPUs, but the template gets 1"))
     }
 }
 
@@ -54,24 +42,19 @@ impl Resources {
 mod tests {
     use super::*;
 
-    fn warnings(request: &str) -> Option<usize> {
-        serde_json::from_str::<Resources>(request).unwrap().check(1, 512).ok().map(|warnings| warnings.len())
-    }
-
     #[test]
-    fn sizes_above_the_base_are_refused_unless_they_are_sdk_defaults() {
-        assert_eq!(warnings("{}"), Some(0));
-        assert_eq!(warnings(r#"{"cpuCount":1,"memoryMB":256,"maxMemoryMB":512}"#), Some(0));
-        assert_eq!(warnings(r#"{"cpuCount":2,"memoryMB":1024}"#), Some(2));
-        assert_eq!(warnings(r#"{"cpuCount":2}"#), Some(1));
-        for request in [
-            r#"{"memoryMB":1024}"#,
-            r#"{"cpuCount":4,"memoryMB":512}"#,
-            r#"{"cpuCount":2,"memoryMB":768}"#,
-            r#"{"maxCpuCount":2}"#,
-            r#"{"maxMemoryMB":1024}"#,
-        ] {
-            assert_eq!(warnings(request), None, "{request}");
-        }
+    fn memory_is_rounded_up_and_more_cpus_only_warn() {
+        let of = |request: &str| {
+            let resources: Resources = serde_json::from_str(request).unwrap();
+            (
+                resources.memory_bytes().map(|bytes| bytes >> 20),
+                resources.is_memory_a_default(),
+                resources.cpu_warning().is_some(),
+            )
+        };
+        assert_eq!(of("{}"), (None, false, false));
+        assert_eq!(of(r#"{"cpuCount":1,"memoryMB":256,"maxMemoryMB":511}"#), (Some(512), false, false));
+        assert_eq!(of(r#"{"cpuCount":2,"memoryMB":1024}"#), (Some(1024), true, true));
+        assert_eq!(of(r#"{"maxCpuCount":4,"memoryMB":1024}"#), (Some(1024), false, true));
     }
 }

@@ -6,7 +6,7 @@ use std::io::{self, Read};
 use ring::digest::{Algorithm, Context, SHA256, SHA512};
 
 #[derive(Clone, Debug)]
-pub(super) struct Digest {
+pub(crate) struct Digest {
     algorithm: &'static Algorithm,
     name: &'static str,
     digits: String,

@@ -44,6 +44,10 @@ pub enum RootfsError {
     TooSmall { requested: u64, enough: u64 },
     #[error("a disk of {} MiB is too large; the limit is {} GiB", bytes >> 20, DiskSize::MAX >> 30)]
     TooLarge { bytes: u64 },
+    #[error("{} does not have the checksum {expected}", path.display())]
+    Checksum { path: PathBuf, expected: String },
+    #[error("cannot confine the process that unpacks images: {step}: {source}")]
+    Jail { step: &'static str, source: io::Error },
     #[error(transparent)]
     Reference(#[from] ReferenceError),
     #[error(transparent)]
@@ -90,6 +94,8 @@ impl RootfsError {
             }
             Self::Digest { .. } | Self::Archive { .. } => "download or export it again: it is truncated or corrupt",
             Self::File { .. } | Self::Unstorable { .. } => "remove or rename that file",
+            Self::Checksum { .. } => "check the URL, and write the checksum as sha256:HEX",
+            Self::Jail { .. } => "run farfork doctor on the node, which lists what is missing",
             Self::TooLarge { .. } => "pass a --disk within the limit, or use a smaller root file system",
             Self::TooSmall { .. } => "pass a larger --disk, or omit it to size the disk automatically",
         }

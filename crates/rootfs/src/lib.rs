@@ -1,7 +1,8 @@
 //! Builds ext4 root file systems. May not import the VM, node, coordinator or server crates, nor the command line.
 //!
 //! An existing ext4 image is used unchanged. A directory, tar archive, OCI layout, `docker save` archive or registry image is
-//! converted without unpacking or mounting anything. [`Repository`] offers the registry client to other crates.
+//! converted without unpacking or mounting anything. [`Repository`] offers the registry client to other crates, and [`helper`]
+//! is the jailed process in which a node does this work.
 //!
 //! ```text
 //! directory ──────────────▶ tree ──▶ plan ──▶ write ──▶ ext4
@@ -23,7 +24,9 @@ mod error;
 mod ext4;
 #[cfg(feature = "testing")]
 pub mod fuzzing;
+pub mod helper;
 mod image;
+mod jail;
 mod layout;
 mod message;
 mod packed;
@@ -58,6 +61,7 @@ pub use registry::{CredentialSource, Credentials, Reference as RegistryReference
 use registry::{MirrorFiles, Pull, PullConfig, Sources, Timeouts};
 use scratch::Scratch;
 pub use scratch::abandon;
+use settings::Settings;
 use tree::{Kind, Tree};
 
 /// Byte offset of the magic number in an ext4 image.
@@ -85,10 +89,12 @@ pub fn pull(image: Reference, disk_bytes: Option<u64>, on_progress: impl Fn(Stri
         Reference::Registry(image) => image,
     };
     let config = |source: &registry::Reference| PullConfig {
-        credentials: paths::registry_credentials(),
+        credentials: CredentialSource::of_user(),
         certificates: paths::registry_certificates(source.registry()),
         proxies: Matcher::from_env(),
         timeouts: Timeouts::default(),
+        allows_private: true,
+        layers: None,
     };
     of_sources(MirrorFiles::of_host().sources(&image)?, config, disk_bytes, on_progress)
 }
@@ -103,7 +109,6 @@ fn of_path(path: &Path, image: Option<&str>, disk_bytes: Option<u64>) -> Result<
     build(if path.is_dir() { of_directory(path, image)? } else { of_archive(path, image)? }, path, disk_bytes)
 }
 
-/// Tries the image's sources (mirrors, then the registry) in order, and pulls from the first that serves the whole image.
 fn of_sources(
     sources: Sources,
     config: impl Fn(&registry::Reference) -> PullConfig,
@@ -111,10 +116,14 @@ fn of_sources(
     on_progress: impl Fn(String) + 'static,
 ) -> Result<Rootfs, RootfsError> {
     let on_progress = Rc::new(on_progress);
-    let attempt = |source: registry::Reference| {
+    try_sources(sources, |source| {
         let (config, on_progress) = (config(&source), Rc::clone(&on_progress));
         of_registry(source, config, disk_bytes, Box::new(move |text: String| (*on_progress)(text)))
-    };
+    })
+}
+
+/// Tries the image's sources (mirrors, then the registry) in order, until one serves the whole image.
+fn try_sources<T>(sources: Sources, attempt: impl Fn(registry::Reference) -> Result<T, RootfsError>) -> Result<T, RootfsError> {
     for mirror in sources.first {
         match attempt(mirror) {
             Err(error) if error.is_source_specific() => {
@@ -137,12 +146,17 @@ fn of_registry(
 }
 
 fn build(contents: Contents, path: &Path, disk_bytes: Option<u64>) -> Result<Rootfs, RootfsError> {
-    let Contents { mut tree, archives, program } = contents;
+    let (program, scratch) =
+        (contents.settings.clone().map(settings::program), Scratch::new().map_err(RootfsError::temporary)?);
+    write_contents(contents, scratch.file().map_err(RootfsError::temporary)?, path, disk_bytes)?;
+    Ok(Rootfs { path: scratch.path().to_owned(), program, _scratch: Some(scratch) })
+}
+
+fn write_contents(contents: Contents, to: File, path: &Path, disk_bytes: Option<u64>) -> Result<(), RootfsError> {
+    let Contents { mut tree, archives, .. } = contents;
     // Create `lost+found`, where e2fsck puts recovered files.
     tree.add("lost+found", 0o700, Kind::directory()).map_err(|source| file_error(path, "lost+found", source))?;
-    let scratch = Scratch::new().map_err(RootfsError::temporary)?;
-    write::write(&tree, &archives, scratch.file().map_err(RootfsError::temporary)?, path, disk_bytes)?;
-    Ok(Rootfs { path: scratch.path().to_owned(), program, _scratch: Some(scratch) })
+    write::write(&tree, &archives, to, path, disk_bytes)
 }
 
 fn is_ext4(path: &Path) -> io::Result<bool> {
@@ -155,7 +169,8 @@ struct Contents {
     tree: Tree,
     /// The archives that hold the file contents, indexed by layer.
     archives: Vec<(PathBuf, Packed)>,
-    program: Option<GuestProgram>,
+    /// The settings of a container image.
+    settings: Option<Settings>,
 }
 
 fn of_directory(path: &Path, name: Option<&str>) -> Result<Contents, RootfsError> {
@@ -164,7 +179,7 @@ fn of_directory(path: &Path, name: Option<&str>) -> Result<Contents, RootfsError
         return of_image(&layout, name);
     }
     refuse_name(path, name)?;
-    Ok(Contents { tree: directory::read(path)?, archives: Vec::new(), program: None })
+    Ok(Contents { tree: directory::read(path)?, archives: Vec::new(), settings: None })
 }
 
 fn of_archive(path: &Path, name: Option<&str>) -> Result<Contents, RootfsError> {
@@ -192,7 +207,7 @@ fn of_archive(path: &Path, name: Option<&str>) -> Result<Contents, RootfsError> 
         layout if image::has_images(&layout) => of_image(&layout, name),
         Layout::Archive { files, .. } => {
             refuse_name(path, name)?;
-            Ok(Contents { tree: files, archives: vec![(path.to_owned(), packed)], program: None })
+            Ok(Contents { tree: files, archives: vec![(path.to_owned(), packed)], settings: None })
         }
         Layout::Directory(_) | Layout::Registry(_) => unreachable!("the layout was just built from an archive"),
     }
@@ -212,7 +227,7 @@ fn of_image(layout: &Layout, name: Option<&str>) -> Result<Contents, RootfsError
         archives.push((layer.path, layer.packed));
     }
     settings::write(&image.settings, &mut tree).map_err(|source| file_error(layout.path(), "etc/farfork", source))?;
-    Ok(Contents { tree, archives, program: Some(settings::program(image.settings)) })
+    Ok(Contents { tree, archives, settings: Some(image.settings) })
 }
 
 /// Reads all entries of an archive.

@@ -2,7 +2,8 @@
 //! agent reads, and the default command is returned to the caller.
 
 use api::wire::GuestProgram;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
 
 use super::message::warn;
 use super::tree::{Content, Kind, Tree, TreeError};
@@ -13,7 +14,7 @@ const ENVIRONMENT_FILE: &str = "etc/farfork/environment";
 const MULTILINE_FILE: &str = "etc/farfork/variables";
 
 /// The part of an image's config that describes how to run its processes.
-#[derive(Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Settings {
     #[serde(default, rename = "Env")]
     environment: Option<Vec<String>>,
@@ -25,6 +26,9 @@ pub(super) struct Settings {
     directory: Option<String>,
     #[serde(default, rename = "User")]
     user: Option<String>,
+    /// The other fields, which only builds read.
+    #[serde(flatten)]
+    rest: Map<String, Value>,
 }
 
 /// Adds the environment files and the working directory to the tree. Files that the image already has are kept.

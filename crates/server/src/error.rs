@@ -10,6 +10,7 @@ use axum::Json;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use coordinator::operations::OperationError;
+use coordinator::operations::builds::BuildError;
 use types::Reason;
 use types::secret::without_values;
 
@@ -97,6 +98,13 @@ impl From<OperationError> for ApiError {
             OperationError::Denied(error) => error.into(),
             other => Self { reason: other.reason(), ..Self::new(other.api_code(), other.to_string(), other.remedy()) },
         }
+    }
+}
+
+impl From<BuildError> for ApiError {
+    fn from(error: BuildError) -> Self {
+        let (code, remedy) = error.code_and_remedy();
+        Self::new(code, error.to_string(), remedy)
     }
 }
 

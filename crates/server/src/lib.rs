@@ -30,6 +30,7 @@ mod archive;
 mod audit;
 mod audit_log;
 mod between;
+mod builds;
 mod cluster;
 pub mod daemon;
 mod description;

@@ -26,8 +26,8 @@ use super::admit::{self, Need, RouteRights};
 use super::app::App;
 use super::error::ApiError;
 use super::{
-    archive, audit, audit_log, between, cluster, description, facts, forward, images, job_tasks, jobs, kill, machines, node,
-    pause, push, store, templates, trust, users,
+    archive, audit, audit_log, between, builds, cluster, description, facts, forward, images, job_tasks, jobs, kill, machines,
+    node, pause, push, store, templates, trust, users,
 };
 
 const READ: Need = Need::Level(Level::Read);
@@ -53,6 +53,9 @@ fn declare_routes() -> Routes {
     routes.public(READ, routes!(templates::list));
     routes.public(ADMIN, routes!(templates::build));
     routes.public(ADMIN, routes!(templates::derive));
+    // Anything but preparing a fork requires more rights, which `Operations::prepare_build` checks.
+    routes.public(SUBMIT, routes!(builds::build_in_cluster));
+    routes.public(ADMIN, routes!(builds::prune));
     routes.public(ADMIN, routes!(archive::export));
     routes.public(ADMIN, routes!(archive::import));
     routes.public(READ, routes!(templates::show));

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use ::node::NodeError;
-use ::node::guest::template::{BuildOrder, WarmUp};
+use ::node::guest::template::{BuildOrder, Root, WarmUp};
 use agent::protocol::{Exec, GateRules, ImageDefaults};
 use api::Caller;
 use api::client::AGENT_PROTOCOL;
@@ -232,15 +232,16 @@ fn order(request: BuildRequest) -> Result<BuildOrder, NodeError> {
     Ok(BuildOrder {
         kernel: kernel.into(),
         initrd: initrd.into(),
-        rootfs: rootfs.into(),
+        root: Root::File(rootfs.into()),
         memory: MemorySize::from_bytes(memory_bytes)?,
         vcpus: u8::try_from(vcpus).map_err(|_| NodeError::Vcpus { asked: vcpus })?,
         cpu_model: request.cpu_model,
         disk: disk_bytes.map(DiskSize::from_bytes).transpose().map_err(NodeError::Disk)?,
         network: request.network,
         kernel_arguments,
-        warm: WarmUp { of_image, command: warm, program: request.program.map(program), ready, main },
+        warm: WarmUp { of_image, command: warm, program: request.program.map(program), ready, health_check: None, main },
         rules: GateRules { allow_connections: request.allow_connections, allow_secrets: request.allow_secrets },
         deadline: request.deadline_ms.map_or(STAGE_TIMEOUT, Duration::from_millis),
+        is_cancelled: Default::default(),
     })
 }

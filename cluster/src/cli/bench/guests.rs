@@ -106,6 +106,7 @@ pub(super) async fn jobs(session: &mut Session<'_>, template: &str, tasks: u32, 
             json_inputs: false,
             network: false,
             egress: None,
+            task_numbers: Vec::new(),
         };
         session.own_jobs();
         let began = Instant::now();

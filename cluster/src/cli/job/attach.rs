@@ -143,17 +143,7 @@ pub(super) async fn results(job: &JobAnswer, follows: bool, to: Outputs, context
         sink.write(line)
     };
     if follows {
-        // Also read the job's progress events, whose count of finished tasks shows whether results are missing.
-        let events = async {
-            match follower.events(|_| {}).await {
-                Ok(()) => std::future::pending().await,
-                Err(error) => error,
-            }
-        };
-        tokio::select! {
-            results = follower.results(job.job.tasks, take) => results?,
-            error = events => return Err(error),
-        }
+        follower.with_events(follower.results(job.job.tasks, take)).await?;
     } else {
         follower.results_so_far(job.job.tasks, take).await?;
     }
@@ -176,13 +166,13 @@ fn code(job: &JobAnswer, unfetched: usize) -> Code {
 }
 
 /// Where the job's result lines are written.
-enum Sink {
+pub(super) enum Sink {
     Stdout,
     File(PathBuf, File),
 }
 
 impl Sink {
-    fn open(path: Option<PathBuf>) -> Result<Self, CliError> {
+    pub(super) fn open(path: Option<PathBuf>) -> Result<Self, CliError> {
         let Some(path) = path.filter(|path| path != Path::new("-")) else { return Ok(Self::Stdout) };
         let opened = Destination::of(&path).and_then(|destination| match destination {
             Destination::Stream(stream) => Ok(stream),
@@ -195,7 +185,7 @@ impl Sink {
     }
 
     /// Writes a line without buffering, since a reader may be waiting for it.
-    fn write(&mut self, line: &[u8]) -> Result<(), CliError> {
+    pub(super) fn write(&mut self, line: &[u8]) -> Result<(), CliError> {
         let is_terminal = match self {
             Self::Stdout => io::stdout().is_terminal(),
             Self::File(_, file) => file.is_terminal(),
@@ -211,7 +201,7 @@ impl Sink {
         }
     }
 
-    fn finish(self) -> Result<(), CliError> {
+    pub(super) fn finish(self) -> Result<(), CliError> {
         let Self::File(path, file) = self else { return Ok(()) };
         // Pipes and devices cannot be synced.
         let synced = file.metadata().and_then(|metadata| if metadata.is_file() { file.sync_all() } else { Ok(()) });

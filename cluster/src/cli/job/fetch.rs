@@ -25,7 +25,7 @@ const SHOWN_MAX: usize = 10;
 
 /// Fetches files in the background.
 pub(super) struct Fetcher {
-    tasks: mpsc::UnboundedSender<u32>,
+    tasks: mpsc::UnboundedSender<(u32, u32)>,
     fetching: JoinHandle<usize>,
 }
 
@@ -40,8 +40,13 @@ impl Fetcher {
 
     /// Queues the download of a task's files.
     pub(super) fn fetch(&self, task: u32) {
+        self.fetch_as(task, task);
+    }
+
+    /// Queues the download of a task's files into the directory of the task `number`.
+    pub(super) fn fetch_as(&self, task: u32, number: u32) {
         // Ignore the result: the background task keeps receiving until this `Fetcher` is dropped.
-        self.tasks.send(task).unwrap_or_default();
+        self.tasks.send((task, number)).unwrap_or_default();
     }
 
     /// Waits for all downloads, and returns the number that failed.
@@ -56,7 +61,7 @@ async fn fetch_all(
     job: Uuid,
     directory: Arc<Path>,
     timeouts: Timeouts,
-    mut tasks: mpsc::UnboundedReceiver<u32>,
+    mut tasks: mpsc::UnboundedReceiver<(u32, u32)>,
 ) -> usize {
     let (mut downloads, mut failed) = (JoinSet::new(), 0);
     let mut note = |fetched: Option<Result<(u32, Result<(), CliError>), _>>| match fetched {
@@ -69,12 +74,12 @@ async fn fetch_all(
         Some(Err(_)) => failed += 1,
         _ => {}
     };
-    while let Some(task) = tasks.recv().await {
+    while let Some((task, number)) = tasks.recv().await {
         if downloads.len() >= CONCURRENCY {
             note(downloads.join_next().await);
         }
-        let (client, directory) = (client.clone(), Arc::clone(&directory));
-        downloads.spawn(async move { (task, fetch(&client, job, task, &directory, timeouts).await) });
+        let (client, directory) = (client.clone(), directory.join(number.to_string()));
+        downloads.spawn(async move { (number, fetch(&client, job, task, directory, timeouts).await) });
     }
     while let Some(fetched) = downloads.join_next().await {
         note(Some(fetched));
@@ -85,9 +90,8 @@ async fn fetch_all(
     failed
 }
 
-async fn fetch(client: &Client, job: Uuid, task: u32, directory: &Path, timeouts: Timeouts) -> Result<(), CliError> {
+async fn fetch(client: &Client, job: Uuid, task: u32, into: PathBuf, timeouts: Timeouts) -> Result<(), CliError> {
     let archive = Follower::new(client, job, timeouts).files(task, ARCHIVE_MAX).await?;
-    let into = directory.join(task.to_string());
     let unpacking = into.clone();
     let unpacked = tokio::task::spawn_blocking(move || unpack(&archive, &unpacking)).await;
     let unpacked = unpacked.map_err(io::Error::other).and_then(|unpacked| unpacked);

@@ -183,6 +183,18 @@ impl<'a> Follower<'a> {
         Ok(())
     }
 
+    /// Runs `results` while it reads the job's progress events, whose count of finished tasks shows whether results are missing.
+    pub(super) async fn with_events(&self, results: impl Future<Output = Result<(), CliError>>) -> Result<(), CliError> {
+        let events = async {
+            self.events(|_| {}).await?;
+            std::future::pending().await
+        };
+        tokio::select! {
+            results = results => results,
+            failure = events => failure,
+        }
+    }
+
     /// Passes the results that are available now to `take`, in task order.
     pub(super) async fn results_so_far(
         &self,

@@ -17,7 +17,14 @@ pub const REQUEST_MAX: usize = 64 << 20;
 /// Maximum size of a task's stored output, in bytes.
 pub const OUTPUT_MAX: u64 = 16 << 20;
 
+/// Validates a template's name or a `docker://` image. With placeholders, each task's value is validated later.
 pub(in crate::cli) fn template(text: &str) -> Result<String, String> {
+    if super::per_template::has_placeholders(text) {
+        return Ok(text.to_owned());
+    }
+    if crate::cli::builds::is_image(text) {
+        return rootfs::RegistryReference::from_url(text).map(|_| text.to_owned()).map_err(|error| error.to_string());
+    }
     full_name(text).map_err(|error| error.to_string())
 }
 

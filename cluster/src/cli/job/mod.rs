@@ -8,6 +8,7 @@
 //! | [`file`] | job files |
 //! | [`follow`], [`stream`] | submitting and following, with retries |
 //! | [`attach`], [`fetch`] | results, files, the exit code |
+//! | [`per_template`] | container images, other sizes, and a template for each task |
 //! | [`tally`], [`display`] | progress and summary |
 
 pub(super) mod attach;
@@ -21,6 +22,7 @@ mod inputs;
 pub mod limits;
 mod lints;
 mod pack;
+pub(super) mod per_template;
 mod request;
 #[cfg(test)]
 mod samples;

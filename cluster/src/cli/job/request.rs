@@ -55,6 +55,7 @@ impl Spec {
             json_inputs: false,
             network,
             egress,
+            task_numbers: Vec::new(),
         };
         request.json_inputs = is_json && checks::may_read_input(&request);
         checks::check(&request, &origin)?;

@@ -1,46 +1,19 @@
 //! Finds the files that a template is built from: those given by the user, or those from `make guest`.
 
-use std::fs::File;
-use std::io;
 use std::path::{Path, PathBuf};
 
-use tempfile::NamedTempFile;
+use ::node::guest::boot_files::{BootFiles, BootFilesError};
 
 use crate::cli::error::CliError;
 use crate::cli::paths;
 
-/// The kernel and the initial RAM disk of a build.
-pub(super) struct Boot {
-    pub(super) kernel: PathBuf,
-    pub(super) initrd: PathBuf,
-    /// Default RAM for this kernel, in bytes.
-    pub(super) default_memory: u64,
-    /// Keeps alive the temporary initial RAM disk that was concatenated for this build.
-    _joined: Option<NamedTempFile>,
-}
-
-impl Boot {
-    /// Uses the given files, else farfork's kernel, else Debian's kernel with its modules.
-    pub(super) fn find(kernel: Option<PathBuf>, initrd: Option<PathBuf>) -> Result<Self, CliError> {
-        let initrd = initrd.map_or_else(|| guest_file("initrd"), Ok)?;
-        let missing = match kernel.map_or_else(|| guest_file("vmlinux"), Ok) {
-            Ok(kernel) => return Ok(Self { kernel, initrd, default_memory: 128 << 20, _joined: None }),
-            Err(missing) => missing,
-        };
-        let (Ok(kernel), Ok(modules)) = (guest_file("debian-vmlinuz"), guest_file("debian-modules")) else {
-            return Err(missing);
-        };
-        let mut joined = NamedTempFile::new().map_err(|source| CliError::Input { file: std::env::temp_dir(), source })?;
-        for file in [modules, initrd] {
-            File::open(&file)
-                .and_then(|mut part| io::copy(&mut part, &mut joined))
-                .map_err(|source| CliError::Input { file, source })?;
-        }
-        // The node may run as another user, and the file contains no secrets.
-        let readable = std::os::unix::fs::PermissionsExt::from_mode(0o644);
-        joined.as_file().set_permissions(readable).map_err(CliError::Runtime)?;
-        Ok(Self { kernel, initrd: joined.path().to_owned(), default_memory: 192 << 20, _joined: Some(joined) })
-    }
+/// Finds the kernel and the initial RAM disk, unless they are given.
+pub(super) fn boot_files(kernel: Option<PathBuf>, initrd: Option<PathBuf>) -> Result<BootFiles, CliError> {
+    let directory = if kernel.is_some() && initrd.is_some() { PathBuf::new() } else { paths::guests()? };
+    BootFiles::find(&directory, kernel, initrd).map_err(|error| match error {
+        BootFilesError::Missing(path) => missing(&path),
+        BootFilesError::Io { file, source } => CliError::Input { file, source },
+    })
 }
 
 /// Resolves `--rootfs`: a path, or the name of a root file system from `make guest`.
@@ -62,16 +35,16 @@ pub(super) fn is_other_directory(path: &Path) -> bool {
 }
 
 pub(super) fn guest_file(file: &str) -> Result<PathBuf, CliError> {
-    let directory = paths::guests()?;
-    let path = directory.join(file);
-    if path.exists() {
-        return Ok(path);
-    }
-    let target = if file.ends_with(".tar") { "sandboxes" } else { "guest" };
-    Err(CliError::Usage {
+    let path = paths::guests()?.join(file);
+    if path.exists() { Ok(path) } else { Err(missing(&path)) }
+}
+
+fn missing(path: &Path) -> CliError {
+    let target = if path.extension().is_some_and(|extension| extension == "tar") { "sandboxes" } else { "guest" };
+    CliError::Usage {
         message: format!("{} not found", path.display()),
         remedy: format!("build it with `make {target}`, give a file, or set FARFORK_GUESTS to another directory"),
-    })
+    }
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use std::process::Command;
 use tempfile::TempDir;
 
 use super::stage::Cluster;
+use crate::builds::Images;
 use crate::linux;
 use crate::stored::Stored;
 use crate::support::{PROGRAM, eventually, is_root};
@@ -36,6 +37,7 @@ impl Stage {
         assert!(cluster.is_isolated(), "SDKs may only run in an isolated network");
         // A hundred machines and their clients compete with these nodes for CPU time.
         cluster.node_args = vec![linux::cpu(), "--e2b-plain".to_owned(), "--suspect-after=15s".to_owned()];
+        cluster.node_args.push("--build-private-addresses".to_owned());
         for (flag, port) in [("e2b", 3000), ("https", 7443)] {
             cluster.node_args.push(format!("--{flag}=0.0.0.0:{port}"));
             cluster
@@ -80,6 +82,7 @@ impl Stage {
     /// Asserts that only `templates` templates are left, and that no API key was logged.
     fn assert_clean(&self, templates: usize) {
         assert_eq!(self.cluster.node(0).machines(), [""; 0]);
+        self.cluster.node(0).json(&["template", "prune"]);
         for (host, files) in [(0, templates), (1, 0)] {
             let node = self.cluster.node(host);
             eventually("no other image is stored", || Stored::of(node.path()).names().len() == files);
@@ -149,4 +152,26 @@ fn real_python_wheel_runs_its_examples_and_mcp_works() {
     succeeds(stage.command(&pip).args(["install", "--no-index", "--find-links", ".", "--target", "installed", "farfork"]));
     succeeds(&mut stage.pytest("python", &["client"]));
     stage.assert_clean(1);
+}
+
+/// Runs the published Harbor with its oracle agent on `harbor-task`, whose Dockerfile starts from a Debian image in a registry.
+#[test]
+fn real_harbor_gets_its_reward_from_a_dockerfile() {
+    let harbor = cached("python").with_file_name("harbor").join("bin/harbor");
+    if !is_root() || !harbor.exists() {
+        return println!("SKIPPED: Harbor, which takes namespaces, and Python 3.12 for `make setup-sdks`");
+    }
+    let (stage, images) = (Stage::with(&[]), Images::start(false));
+    stage.cluster.run_in(1, || images.registry.listen_here());
+    let debian = std::fs::read(linux::guests().join("sandbox.tar")).unwrap();
+    let image = images.push_layers("debian", &[(&debian, &debian)], serde_json::json!({ "Cmd": ["bash"] }));
+    let copy = r#"cp -r "$0/harbor-task" task; sed -i "s|BASE_IMAGE|$1|" task/environment/Dockerfile"#;
+    succeeds(Command::new("sh").args(["-ec", copy, TESTS, &image]).current_dir(stage.files.path()));
+    let mut run = stage.command(&harbor);
+    run.args(["run", "--path", "task", "--agent", "oracle", "--env", "e2b", "--job-name", "job"]);
+    succeeds(run.env("HOME", stage.files.path()).env("HARBOR_TELEMETRY", "off"));
+    let show = "cat jobs/job/*/verifier/reward.txt || cat jobs/job/*/exception.txt jobs/job/job.log";
+    let reward = Command::new("sh").args(["-c", show]).current_dir(stage.files.path()).output().unwrap().stdout;
+    assert_eq!(String::from_utf8_lossy(&reward), "1\n");
+    assert_eq!(stage.cluster.node(0).machines(), [""; 0]);
 }

@@ -72,6 +72,8 @@ pub(super) const SECTIONS: [(&str, &[Example]); 9] = [
                 "templates_derive",
                 &["ask /v1/templates/py/derive -d '{\"name\":\"pandas\",\"network\":true,\"warm\":\"pip install pandas\"}'"],
             ),
+            shown("templates_build_in_cluster", &["ask /v1/builds -d '{\"from\":{\"image\":\"docker://python:3.13-slim\"}}'"]),
+            runs("templates_prune", &["ask /v1/builds/prune -X POST"]),
             runs(
                 "templates_export",
                 &["curl --silent --unix-socket /run/farfork/farfork.sock http://node/v1/templates/base/archive > base.img"],

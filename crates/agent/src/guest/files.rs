@@ -35,7 +35,7 @@ fn unpack(from: &mut impl Read, directory: &Path) -> io::Result<()> {
 /// because some hosts reject sparse archive entries.
 pub(super) fn get(stream: &mut VsockStream, path: &str, is_sparse: bool) -> Result<(), FrameError> {
     let path = Path::new(path);
-    let mut builder = tar::Builder::new(DataWriter { stream, buffer: Vec::with_capacity(PIECE) });
+    let mut builder = tar::Builder::new(DataWriter::new(stream));
     let name = path.file_name().unwrap_or(std::ffi::OsStr::new("root"));
     let packed = pack(&mut builder, path.to_owned(), name.into(), is_sparse).and_then(|skipped| {
         let is_special = skipped.iter().any(|skipped| skipped == path);
@@ -83,9 +83,15 @@ impl Read for DataReader<'_> {
 }
 
 /// Adapts [`Write`] to a stream of [`FromAgent::Data`] messages.
-struct DataWriter<'a> {
+pub(super) struct DataWriter<'a> {
     stream: &'a mut VsockStream,
     buffer: Vec<u8>,
+}
+
+impl<'a> DataWriter<'a> {
+    pub(super) fn new(stream: &'a mut VsockStream) -> Self {
+        Self { stream, buffer: Vec::with_capacity(PIECE) }
+    }
 }
 
 impl Write for DataWriter<'_> {

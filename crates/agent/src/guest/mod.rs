@@ -10,6 +10,7 @@
 
 mod attached;
 mod boot;
+mod build;
 mod container;
 mod dial;
 mod entries;
@@ -66,6 +67,7 @@ struct Guest {
     oom: Arc<OomLog>,
     /// The container image's default user and working directory, if any. Children inherit them from their template.
     of_image: Mutex<Option<ImageDefaults>>,
+    mounts: Mutex<build::Mounts>,
 }
 
 impl Guest {
@@ -112,6 +114,7 @@ pub fn main() -> ExitCode {
         urandom,
         oom: Arc::new(OomLog::open()),
         of_image: Mutex::default(),
+        mounts: Mutex::default(),
     };
     let sessions = Threads::new(move |stream| session::serve(&guest, stream));
     log("ready");

@@ -5,7 +5,7 @@ use std::io;
 use vsock::VsockStream;
 
 use super::response::{failed, refused, respond};
-use super::{Guest, dial, entries, etc, exec, files, gate, identity, log, programs};
+use super::{Guest, build, dial, entries, etc, exec, files, gate, identity, log, programs};
 use crate::protocol::{
     FrameError, FromAgent, LONG_MAX, Phase, REVISION, ToAgent, VERSION, decode, receive, receive_pieces, send,
 };
@@ -68,6 +68,7 @@ fn serve_one(guest: &Guest, stream: &mut VsockStream, request: ToAgent) -> Resul
             | ToAgent::Tell { .. }
             | ToAgent::Dial { .. }
             | ToAgent::File(_)
+            | ToAgent::Build(_)
     );
     if is_gated && runs_user_code {
         return send(stream, &refused("the machine is not ready: it has not received its identity yet"));
@@ -108,6 +109,7 @@ fn serve_one(guest: &Guest, stream: &mut VsockStream, request: ToAgent) -> Resul
         ToAgent::Tell { which, what } => programs::tell(guest, stream, &which, what),
         ToAgent::Dial { port } => dial::dial(stream, port),
         ToAgent::File(order) => entries::serve(stream, FileOrder { user: guest.resolve_user(order.user), ..order }),
+        ToAgent::Build(request) => build::serve(guest, stream, request),
         ToAgent::Address(address) => respond(stream, identity::set_address(&address)),
         ToAgent::Shutdown => respond(stream, gate::shut_down()),
         other => send(stream, &refused(&format!("unexpected message: {}", name_of(&other)))),

@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use crate::build::{ENVIRONMENT_FILE, MULTILINE_FILE};
 use crate::sandbox::VARIABLES;
 
 /// The environment that every program starts from.
@@ -11,15 +12,11 @@ pub(super) const DEFAULTS: [(&str, &str); 4] = [
     ("TERM", "linux"),
     ("LANG", "C.UTF-8"),
 ];
-/// File with one `NAME=value` per line. Lines that begin with # are comments.
-const LINE_FILE: &str = "/etc/farfork/environment";
-/// File with NUL-terminated `NAME=value` entries, for multi-line values.
-const NUL_FILE: &str = "/etc/farfork/variables";
 
-/// Returns the image's variables from both files. Those of `LINE_FILE` come last and take precedence.
+/// Returns the image's variables from both files. Those of `ENVIRONMENT_FILE` come last and take precedence.
 pub(super) fn of_image() -> Vec<(String, String)> {
     let text = |path| String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned();
-    parse(&text(LINE_FILE), &text(NUL_FILE))
+    parse(&text(ENVIRONMENT_FILE), &text(MULTILINE_FILE))
 }
 
 /// Returns the variables that were set for this machine.

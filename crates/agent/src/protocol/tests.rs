@@ -37,7 +37,7 @@ fn only_long_messages_are_split() {
 #[test]
 fn encodings_are_stable() {
     let exec = Exec { arguments: vec!["a".into()], has_input: true, ..Exec::default() };
-    let to: [(ToAgent, &[u8]); 14] = [
+    let to: [(ToAgent, &[u8]); 15] = [
         (ToAgent::Hello { version: 1 }, &[0, 1]),
         (ToAgent::Exec(exec.clone()), &[4, 1, 1, b'a', 0, 0, 0, 0, 1, 0]),
         (ToAgent::StdinEnd, &[6]),
@@ -52,6 +52,7 @@ fn encodings_are_stable() {
         (ToAgent::AskStreaming { bytes: 5 }, &[27, 5]),
         (ToAgent::OomKills, &[28]),
         (ToAgent::Status { pid: 1 }, &[29, 2]),
+        (ToAgent::Build(BuildRequest::Unmount), &[30, 3]),
     ];
     for (message, bytes) in to {
         assert_eq!(&encode(&message).unwrap()[4..], bytes, "{message:?}");

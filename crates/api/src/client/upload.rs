@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use futures_util::{Stream, StreamExt, stream};
 use http_body_util::StreamBody;
-use hyper::body::{Bytes, Frame};
+use hyper::body::{Bytes, Frame, Incoming};
 use hyper::http::request;
-use hyper::{StatusCode, header};
+use hyper::{Response, StatusCode, header};
 use serde::de::DeserializeOwned;
 use tokio::sync::Notify;
 
@@ -28,6 +28,15 @@ impl Client {
         request: request::Builder,
         pieces: impl Stream<Item = io::Result<Bytes>> + Send + 'static,
     ) -> Result<Answer<T>, ClientError> {
+        parse_response(self.start_large(request, pieces).await?).await
+    }
+
+    /// Sends a request with a large body, and returns the response once its headers have arrived.
+    pub(super) async fn start_large(
+        &self,
+        request: request::Builder,
+        pieces: impl Stream<Item = io::Result<Bytes>> + Send + 'static,
+    ) -> Result<Response<Incoming>, ClientError> {
         let wanted = Arc::new(Notify::new());
         let waiting = Arc::clone(&wanted);
         let pieces = stream::once(async move {
@@ -43,7 +52,7 @@ impl Client {
         });
         let (mut sender, connection) = self.connect().await?;
         tokio::spawn(connection);
-        parse_response(sender.send_request(request).await?).await
+        Ok(sender.send_request(request).await?)
     }
 }
 

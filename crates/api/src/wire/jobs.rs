@@ -92,6 +92,10 @@ pub struct JobRequest {
     /// Restrictions on each child's internet access. Needs `network`, and a node with `--guest-nat`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub egress: Option<Egress>,
+    /// For each task, the number that it sees in `{index}`, `FARFORK_TASK` and `INDEX`, if this job is part of a larger run. By
+    /// default a task sees its position in the job, which is also what results and routes use.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub task_numbers: Vec<u32>,
 }
 
 impl JobRequest {
@@ -123,6 +127,7 @@ impl JobRequest {
             json_inputs: false,
             network: false,
             egress: None,
+            task_numbers: Vec::new(),
         }
     }
 }

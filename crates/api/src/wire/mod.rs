@@ -3,6 +3,7 @@
 
 mod audit;
 mod bucket;
+mod build;
 mod cluster;
 mod cpu;
 mod jobs;
@@ -16,6 +17,7 @@ mod users;
 
 pub use audit::{Asked, AuditAnswer, AuditQuery, Line};
 pub use bucket::BucketAnswer;
+pub use build::{BuildEvent, BuildSource, BuildStart, Built, ClusterBuildRequest, DockerfileSource, PruneAnswer};
 pub use cluster::{
     ClusterAnswer, ExplainAnswer, ExplainQuery, Explained, HostImageCounts, ImageHere, NodeFactsAnswer, NodeRow, Role, Room,
     TokenAnswer, TokenRequest,

@@ -12,6 +12,10 @@ use super::payload::Payload;
 
 /// Label of a node that supports payload format 2, inputs in variables and files, and escaped placeholders.
 const FORMAT_2: &str = "farfork-job-format-2";
+/// Label of a node that supports payload format 3.
+const FORMAT_3: &str = "farfork-job-format-3";
+/// Label of a node that builds templates from images and Dockerfiles.
+pub const BUILDS: &str = "farfork-builds";
 /// Label of a node that can connect tasks to a guest network.
 const NETWORK: &str = "farfork-job-network";
 /// Label of a node that itself routes and filters the traffic of its guest network.
@@ -20,7 +24,13 @@ pub const NAT: &str = "farfork-job-nat";
 /// Returns the labels that advertise the job features that a node with this engine supports.
 #[must_use]
 pub fn of_node(engine: &dyn Engine) -> BTreeMap<String, String> {
-    let features = [(FORMAT_2, true), (NETWORK, engine.check_guest_network().is_ok()), (NAT, engine.nat().is_some())];
+    let features = [
+        (FORMAT_2, true),
+        (FORMAT_3, true),
+        (BUILDS, engine.image_store().is_some()),
+        (NETWORK, engine.check_guest_network().is_ok()),
+        (NAT, engine.nat().is_some()),
+    ];
     features.into_iter().filter(|(_, is_there)| *is_there).map(|(name, _)| label(name)).collect()
 }
 
@@ -50,6 +60,9 @@ fn required(
     let mut labels = asked.clone();
     if payload.needs_format_2() {
         labels.extend([label(FORMAT_2)]);
+    }
+    if !payload.task_numbers.is_empty() {
+        labels.extend([label(FORMAT_3)]);
     }
     if !payload.options.network {
         return Ok(labels);

@@ -1,7 +1,7 @@
 //! The payload of a job: its command or code, inputs and files, as stored in the Raft log or on nodes' disks.
 //!
 //! Format 1 is the number 1 and the [`Payload`] without its options. Format 2 is the number 2, the same bytes, and the
-//! [`Options`]. A payload with default options is written in format 1, which every node reads.
+//! [`Options`]. Format 3 adds the task numbers. A payload is written in the oldest format that can hold it.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -17,6 +17,7 @@ use super::placeholders::{FieldError, Fields, Piece, Usage, pieces};
 
 const FORMAT_1: u8 = 1;
 const FORMAT_2: u8 = 2;
+const FORMAT_3: u8 = 3;
 /// Maximum size of a payload, which is sent between nodes in one piece.
 pub const PAYLOAD_BYTES_MAX: usize = 48 << 20;
 /// Maximum size of a task's input.
@@ -63,6 +64,9 @@ pub struct Payload {
     /// Job settings that were added in payload format 2.
     #[serde(skip)]
     pub options: Options,
+    /// The number that each task sees; empty if that is its position in the job.
+    #[serde(skip)]
+    pub task_numbers: Vec<u32>,
 }
 
 /// Job settings that were added in payload format 2.
@@ -188,10 +192,14 @@ impl Payload {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let body = postcard::to_stdvec(self).expect("serialization cannot fail");
+        let options = postcard::to_stdvec(&self.options).expect("serialization cannot fail");
+        if !self.task_numbers.is_empty() {
+            let numbers = postcard::to_stdvec(&self.task_numbers).expect("serialization cannot fail");
+            return [&[FORMAT_3], &body[..], &options[..], &numbers[..]].concat();
+        }
         if self.options == Options::default() {
             return [&[FORMAT_1], &body[..]].concat();
         }
-        let options = postcard::to_stdvec(&self.options).expect("serialization cannot fail");
         [&[FORMAT_2], &body[..], &options[..]].concat()
     }
 
@@ -203,12 +211,15 @@ impl Payload {
         let malformed = |what: &str| PayloadError::Malformed(what.to_owned());
         let undecodable = |error: postcard::Error| PayloadError::Malformed(error.to_string());
         let (&format, body) = bytes.split_first().ok_or_else(|| malformed("it is empty"))?;
-        if format != FORMAT_1 && format != FORMAT_2 {
+        if !(FORMAT_1..=FORMAT_3).contains(&format) {
             return Err(PayloadError::Malformed(format!("unknown format version {format}")));
         }
         let (mut payload, mut rest) = postcard::take_from_bytes::<Self>(body).map_err(undecodable)?;
-        if format == FORMAT_2 {
+        if format >= FORMAT_2 {
             (payload.options, rest) = postcard::take_from_bytes::<Options>(rest).map_err(undecodable)?;
+        }
+        if format == FORMAT_3 {
+            (payload.task_numbers, rest) = postcard::take_from_bytes(rest).map_err(undecodable)?;
         }
         if !rest.is_empty() {
             return Err(malformed("it has trailing bytes"));
@@ -260,6 +271,11 @@ impl Payload {
         Terms { egress, ..Terms::default() }
     }
 
+    /// Returns the number that a task sees.
+    fn number(&self, task: u32) -> String {
+        self.task_numbers.get(task as usize).unwrap_or(&task).to_string()
+    }
+
     /// Returns the strings that may contain placeholders.
     fn texts(&self) -> impl Iterator<Item = &str> {
         let work = match &self.work {
@@ -279,6 +295,9 @@ impl Payload {
             if range.contains(&number) { Ok(()) } else { Err(PayloadError::Range { what, number, least, most }) }
         };
         in_range("the number of tasks", self.inputs.count() as u64, 1..u64::from(control::apply::TASKS_MAX) + 1)?;
+        if let (count, numbers @ 1..) = (self.inputs.count() as u64, self.task_numbers.len() as u64) {
+            in_range("the length of task_numbers", numbers, count..count + 1)?;
+        }
         in_range("the limit of a task's output in bytes", self.output_limit, 0..OUTPUT_BYTES_MAX + 1)?;
         in_range("the number of files to keep", self.outputs.len() as u64, 0..OUTPUTS_MAX as u64 + 1)?;
         if let Some(limit) = self.limit_bytes {
@@ -361,7 +380,7 @@ impl Payload {
             budget.take(name.len())?;
             environment.push((name.clone(), self.filled(value, context, &fields, &mut budget)?));
         }
-        let values = [context.job.to_owned(), context.task.to_string(), context.attempt.to_string()];
+        let values = [context.job.to_owned(), self.number(context.task), context.attempt.to_string()];
         environment.extend(TASK_VARIABLES.map(str::to_owned).into_iter().zip(values));
         let exec = Exec {
             arguments: arguments?,
@@ -396,7 +415,7 @@ impl Payload {
             true => input.to_owned(),
             false => serde_json::Value::from(input).to_string(),
         };
-        let mut globals = vec![(INDEX_GLOBAL, task.to_string())];
+        let mut globals = vec![(INDEX_GLOBAL, self.number(task))];
         globals.extend(self.inputs.of(task).map(|input| (INPUT_GLOBAL, json(input))));
         globals
     }
@@ -418,7 +437,7 @@ impl Payload {
             let part = match piece {
                 Piece::Text(text) => Cow::Borrowed(text),
                 Piece::Escaped(name) => Cow::Owned(format!("{{{name}}}")),
-                Piece::Index => Cow::Owned(context.task.to_string()),
+                Piece::Index => Cow::Owned(self.number(context.task)),
                 Piece::Input => Cow::Borrowed(self.inputs.of(context.task).unwrap_or("{input}")),
                 // New jobs with a missing field are refused at submission. An older node may have accepted such a job, though;
                 // then the placeholder stays as literal text.

@@ -123,13 +123,15 @@ impl FieldError {
 
 /// The fields of an input, each with its value exactly as written. If a name occurs twice, the last value wins, as in Python,
 /// JavaScript and jq.
-pub(super) struct Fields<'a> {
+pub struct Fields<'a> {
     /// `None` if the input is not a JSON object.
     values: Option<BTreeMap<String, &'a RawValue>>,
 }
 
 impl<'a> Fields<'a> {
-    pub(super) fn of(input: &'a str) -> Self {
+    /// Parses an input.
+    #[must_use]
+    pub fn of(input: &'a str) -> Self {
         Self { values: serde_json::from_str(input).ok() }
     }
 
@@ -138,7 +140,10 @@ impl<'a> Fields<'a> {
     }
 
     /// Returns the text that replaces `{input.NAME}`: a string without its quotes and escapes, any other value as written.
-    pub(super) fn value(&self, name: &str) -> Result<Cow<'a, str>, String> {
+    ///
+    /// # Errors
+    /// Why the field cannot be filled in.
+    pub fn value(&self, name: &str) -> Result<Cow<'a, str>, String> {
         let values = self.values.as_ref().ok_or("the input is not a JSON object")?;
         let Some(value) = values.get(name).copied() else {
             let mut names: Vec<String> = values.keys().take(FIELDS_SHOWN).map(|name| format!("{:?}", shown(name))).collect();

@@ -14,6 +14,7 @@ use hyper::Method;
 use types::{Digest, FullName, Name, NodeId, Tenant};
 use uuid::Uuid;
 
+use super::builds::is_cache_name;
 use super::tags::{DEFAULT_TAG, SNAPSHOT, build_id, generated_id, is_generated, names, source_of, tag_of};
 use super::{OperationError, Operations};
 use crate::member::Membership;
@@ -121,7 +122,11 @@ impl TaggedTemplate {
         let mut all = BTreeMap::<FullName, Self>::new();
         for ((tenant, name), digest) in &state.templates {
             let id = generated.get(&(tenant, *digest)).copied();
-            if !caller.sees(tenant) || is_generated(name) || id.is_some_and(|id| source_of(SNAPSHOT, id.as_str()).is_some()) {
+            if !caller.sees(tenant)
+                || is_generated(name)
+                || is_cache_name(name)
+                || id.is_some_and(|id| source_of(SNAPSHOT, id.as_str()).is_some())
+            {
                 continue;
             }
             // Only templates made by a build have tags. In other template names, such as `python3.12`, a dot is part of the

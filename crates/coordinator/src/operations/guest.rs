@@ -90,11 +90,19 @@ pub async fn round_trip(agent: &mut Agent, request: &ToAgent) -> Result<FromAgen
 ///
 /// # Errors
 /// [`AgentError`] if the content cannot be read, or the guest cannot write the file.
-pub async fn write_file(
+pub async fn write_file(agent: &mut Agent, request: &ToAgent, content: impl AsyncRead + Unpin) -> Result<Entry, AgentError> {
+    match send_content(agent, request, content).await? {
+        FromAgent::File(entry) => Ok(entry),
+        _ => Err(GuestError::Unexpected.into()),
+    }
+}
+
+/// Sends a request followed by data, and returns the response.
+pub(super) async fn send_content(
     agent: &mut Agent,
     request: &ToAgent,
     mut content: impl AsyncRead + Unpin,
-) -> Result<Entry, AgentError> {
+) -> Result<FromAgent, AgentError> {
     agent.sender.send(request).await?;
     let mut chunk = vec![0; PIECE];
     loop {
@@ -104,10 +112,7 @@ pub async fn write_file(
         }
         agent.sender.send_data(&chunk[..count]).await?;
     }
-    match round_trip(agent, &ToAgent::DataEnd).await? {
-        FromAgent::File(entry) => Ok(entry),
-        _ => Err(GuestError::Unexpected.into()),
-    }
+    Ok(round_trip(agent, &ToAgent::DataEnd).await?)
 }
 
 /// Runs a program until it exits, and returns about the first MiB of its standard output and standard error.

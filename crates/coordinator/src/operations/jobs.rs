@@ -386,6 +386,7 @@ fn payload(request: &JobRequest) -> Result<Payload, OperationError> {
             network: request.network,
             egress: request.egress.clone().map(|egress| payload::Rules { allow: egress.allow, deny: egress.deny }),
         },
+        task_numbers: request.task_numbers.clone(),
     };
     payload.check().map_err(|error| OperationError::Invalid(error.to_string()))?;
     MachineSettings::new(payload.terms())?;

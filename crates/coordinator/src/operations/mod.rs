@@ -18,7 +18,7 @@
 //! | [`templates`] | building, importing, listing and removing templates |
 //! | [`template_files`] | which nodes have a template's file, and whether it is corrupt |
 //! | [`snapshots`] | templates made from running machines |
-//! | [`builds`] | templates made from other templates, by commands or by steps like a Dockerfile's |
+//! | [`builds`] | templates made from images, Dockerfiles and other templates; the build cache |
 //! | [`push`] | pushing templates to registries, and pulling them |
 //! | `store` | use of the image store, garbage collection and scrubs |
 //! | `bucket` | the bucket as the durable tier: uploads, removals, adoption by a new cluster |
@@ -107,6 +107,7 @@ struct Shared {
     store_calls: store::StoreCalls,
     transfers: push::Transfers,
     bucket: bucket::Slot,
+    builder: builds::Builder,
     /// Held while an unknown credential is looked up with a linearizable read, so that unauthenticated clients can cause only
     /// one such read at a time.
     credential_lookup: tokio::sync::Mutex<()>,
@@ -126,6 +127,7 @@ impl Operations {
             store_calls: Default::default(),
             transfers: Default::default(),
             bucket: Default::default(),
+            builder: Default::default(),
             credential_lookup: tokio::sync::Mutex::default(),
         };
         Self { shared: Arc::new(shared) }

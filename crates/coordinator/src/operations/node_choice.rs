@@ -67,6 +67,15 @@ impl Operations {
         Ok(if nodes.contains(&self.node_id()) { None } else { nodes.first().copied() })
     }
 
+    /// Returns the other node that runs builds on this base, or `None` if this node runs them. All nodes choose the same one.
+    pub(super) fn node_for_base(&self, base: &str, prefers_nat: bool) -> Option<NodeId> {
+        let state = self.member().ok()?.consensus.stale();
+        let able = state.nodes.iter().filter(|(_, node)| node.is_open() && node.facts.labels.contains_key(labels::BUILDS));
+        let chosen =
+            able.min_by_key(|(id, node)| (prefers_nat && !has_nat(node), Digest::of(format!("{base}{id}").as_bytes())));
+        chosen.map(|(id, _)| *id).filter(|id| *id != self.node_id())
+    }
+
     /// Returns the other node that handles requests with this idempotency key, or `None` if this node handles them. Rendezvous
     /// hashing makes all nodes choose the same node.
     ///

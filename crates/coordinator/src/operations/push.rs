@@ -216,10 +216,7 @@ impl Operations {
 }
 
 fn credentials(given: Option<RegistryCredentials>) -> CredentialSource {
-    CredentialSource::Given(given.map(|RegistryCredentials { user, secret }| match user {
-        Some(user) => Credentials::Password { user, password: secret },
-        None => Credentials::Identity(secret),
-    }))
+    CredentialSource::Given(given.map(Credentials::from))
 }
 
 async fn blocking<T: Send + 'static>(

@@ -16,6 +16,7 @@ use node::{NodeError, Service};
 use types::{Digest, FullName, NodeId};
 use uuid::Uuid;
 
+use super::builds::is_cache_name;
 use super::{OperationError, Operations};
 use crate::error::ClusterError;
 use crate::member::Membership;
@@ -89,7 +90,9 @@ impl Operations {
         let others = responses.into_iter().map(|(node, templates)| (name_of(&state, node), templates)).collect();
         // A node may hold a template in memory without having its file.
         let mut in_memory = Vec::new();
-        for ((tenant, name), digest) in state.templates.iter().filter(|((tenant, _), _)| caller.sees(tenant)) {
+        for ((tenant, name), digest) in
+            state.templates.iter().filter(|((tenant, name), _)| caller.sees(tenant) && !is_cache_name(name))
+        {
             let Some(image) = state.images.get(&ImageKey { tenant: tenant.clone(), digest: *digest }) else { continue };
             let name = FullName { tenant: tenant.clone(), name: name.clone() }.to_string();
             in_memory.extend(state.settled_and_up(image).map(|node| (name.clone(), name_of(&state, node))));

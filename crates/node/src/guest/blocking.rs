@@ -139,6 +139,20 @@ impl BlockingClient {
         }
     }
 
+    /// Writes a file as root, and creates its directory if necessary.
+    ///
+    /// # Errors
+    /// As for [`BlockingClient::exchange`].
+    pub fn write_file(&mut self, path: &str, content: &[u8]) -> Result<(), AgentError> {
+        let operation = agent::sandbox::FileOperation::Write { attributes: Vec::new() };
+        let request = ToAgent::File(agent::sandbox::FileOrder { user: None, path: path.to_owned(), operation });
+        let pieces = content.chunks(agent::protocol::PIECE).map(|piece| ToAgent::Data(piece.to_vec()));
+        for message in std::iter::once(request).chain(pieces) {
+            send(&mut Timed(self), &message).map_err(|error| self.map_timeout(error.into()))?;
+        }
+        self.exchange(&ToAgent::DataEnd).map(drop)
+    }
+
     fn map_timeout(&self, error: AgentError) -> AgentError {
         match error {
             AgentError::Io(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {

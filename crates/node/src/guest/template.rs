@@ -3,27 +3,32 @@
 
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
-use agent::protocol::{Exec, Exit, FromAgent, GateRules, ImageDefaults, REVISION_LONG, REVISION_STREAMING, ToAgent};
+use agent::build::START_FILE;
+use agent::protocol::{
+    Exec, Exit, FromAgent, GateRules, ImageDefaults, REVISION_BUILD, REVISION_LONG, REVISION_STREAMING, ToAgent,
+};
 pub use api::wire::Stage;
-use types::MemorySize;
+use types::{MachineId, MemorySize};
 
 use super::blocking::{AgentError, BlockingClient, unexpected};
 use super::network::Link;
-use super::{guest_error, identity, last_lines};
+use super::{guest_error, identity, last_lines, start};
 use crate::engine::{EngineError, ErrorKind};
 use api::wire::ModelChoice;
 
 /// Inputs of a template build.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub struct BuildOrder {
     /// `vmlinux` or `bzImage`.
     pub kernel: PathBuf,
     /// The initial RAM disk with the agent.
     pub initrd: PathBuf,
-    /// An ext4 file system, which is copied to the start of the disk.
-    pub rootfs: PathBuf,
+    /// The content of the disk.
+    pub root: Root,
     /// RAM size.
     pub memory: MemorySize,
     /// Number of virtual CPUs.
@@ -42,10 +47,21 @@ pub struct BuildOrder {
     pub rules: GateRules,
     /// Timeout for each stage that runs in the guest.
     pub deadline: Duration,
+    /// Set by the requester to end the build early. It is checked while the build waits for the guest.
+    pub is_cancelled: Arc<AtomicBool>,
+}
+
+/// The source of a new template's disk.
+#[derive(Clone, Debug)]
+pub enum Root {
+    /// An ext4 file system, which is copied to the start of the disk.
+    File(PathBuf),
+    /// The disk of a machine on this node, which has ended its programs and synced the disk. The template gets its CPU model.
+    Machine(MachineId),
 }
 
 /// The warm-up steps of a template. Commands run in the guest's `/bin/sh`.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize)]
 pub struct WarmUp {
     /// The container image's default user and working directory, if known.
     pub of_image: Option<ImageDefaults>,
@@ -55,6 +71,8 @@ pub struct WarmUp {
     pub program: Option<Exec>,
     /// A shell command that checks whether the guest is ready. It is retried until it succeeds.
     pub ready: Option<String>,
+    /// A program that serves as the readiness check if `ready` is not set.
+    pub health_check: Option<Exec>,
     /// The main process, which serves requests in children.
     pub main: Option<String>,
 }
@@ -134,12 +152,21 @@ pub fn set_address(parent: &dyn Parent, link: Link, deadline: Duration) -> Resul
     with_agent(parent, "setting the guest's address", deadline, |client| client.request_done(&address))
 }
 
+/// Records on the disk what the warm-up starts. A disk that is full or read-only does not fail the build.
+pub fn record_start(parent: &dyn Parent, warm: &WarmUp, deadline: Duration) {
+    let recorded = with_agent(parent, "recording the warm-up", deadline, |client| match client.revision()? {
+        ..REVISION_BUILD => Ok(()),
+        REVISION_BUILD.. => client.write_file(START_FILE, &start::encode(warm)),
+    });
+    recorded.unwrap_or_else(|error| tracing::warn!(%error, "another size of this template will not start its programs"));
+}
+
 /// Runs the build's warm-up steps in the guest.
 ///
 /// # Errors
 /// [`EngineError`] if a command fails or the guest is not ready in time.
 pub fn warm_up(parent: &dyn Parent, warm: &WarmUp, deadline: Duration) -> Result<(), EngineError> {
-    let WarmUp { of_image, command, program, ready, main } = warm;
+    let WarmUp { of_image, command, program, ready, health_check, main } = warm;
     if let Some(of_image) = of_image {
         // Older agents cannot store the container image's default user and working directory, so ignore their refusal. A later
         // request that needs these defaults reports an error.
@@ -168,14 +195,15 @@ pub fn warm_up(parent: &dyn Parent, warm: &WarmUp, deadline: Duration) -> Result
             client.request_done(&ToAgent::StartMain(program.clone()))
         })?;
     }
-    ready.as_ref().map_or(Ok(()), |ready| wait_until_ready(parent, ready, &servers, deadline))
+    let check = ready.as_ref().map(|ready| shell(ready, false)).or_else(|| health_check.clone());
+    check.map_or(Ok(()), |check| wait_until_ready(parent, &check, &servers, deadline))
 }
 
 /// Repeats the readiness check until it succeeds, the deadline passes, or a program that was left running fails.
-fn wait_until_ready(parent: &dyn Parent, check: &str, servers: &[i32], deadline: Duration) -> Result<(), EngineError> {
+fn wait_until_ready(parent: &dyn Parent, check: &Exec, servers: &[i32], deadline: Duration) -> Result<(), EngineError> {
     const STEP: &str = "waiting for readiness";
     let (started, mut failure) = (Instant::now(), None);
-    while let Err(mut error) = run(parent, STEP, &shell(check, false), deadline) {
+    while let Err(mut error) = run(parent, STEP, check, deadline) {
         parent.check(STEP)?;
         if failure.is_none() {
             failure =
@@ -260,8 +288,10 @@ fn run(parent: &dyn Parent, step: &str, program: &Exec, deadline: Duration) -> R
     }
     let how = describe(exit);
     let output = String::from_utf8_lossy(&output);
-    // Only shell commands get here, since detached programs report no exit status. The last argument is the command's text.
-    let command = program.arguments.last().map_or("", String::as_str);
+    let command = match &program.arguments[..] {
+        [_shell, flag, command] if flag == "-c" => command.clone(),
+        arguments => arguments.join(" "),
+    };
     let message = format!("{step}: `{command}` {how}; output:\n  {}", output.trim_end().replace('\n', "\n  "));
     Err(EngineError { kind: ErrorKind::Guest, message, remedy: "fix the command and build again".to_owned() })
 }

@@ -6,6 +6,7 @@ use std::os::unix::fs::FileExt;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use agent::protocol::{GROW_ROOT, PORT};
@@ -22,7 +23,7 @@ use super::errors::{convert_exit, pool_error};
 use super::{KnownImage, KvmEngine};
 use crate::engine::{EngineError, ErrorKind, ImageFacts};
 use crate::guest::identity::{self, Fork};
-use crate::guest::template::{self, BuildOrder, Parent, Stage, StageTime};
+use crate::guest::template::{self, BuildOrder, Parent, Root, Stage, StageTime};
 use crate::guest::{ended_error, guest_error};
 use crate::nat::Rules;
 use api::wire::ModelChoice;
@@ -41,12 +42,8 @@ impl KvmEngine {
         let mut times = Vec::new();
         progress(Stage::Load);
         let began = Instant::now();
-        let rootfs = open("root file system", &order.rootfs)?;
-        let class = self.class_of(order, &rootfs)?;
-        self.check_memory(class, 1)?;
+        let (class, disk) = self.open_root(order, tenant)?;
         let memory = linux::memory(class).map_err(|error| linux_error(&order.kernel, &error))?;
-        let size = class.disk().expect("a template has a disk");
-        let disk = Disk::new(size, import_root(&rootfs, Importer::new(self.store.hold(tenant)?, size), size, &order.rootfs)?);
         let (kernel, initrd) = (open("kernel", &order.kernel)?, open("initrd", &order.initrd)?);
         let mut command_line = linux::base_command_line(class, self.pool.host().emulates_ring_0());
         if order.disk.is_some() {
@@ -70,7 +67,8 @@ impl KvmEngine {
         let began = Instant::now();
         let id = MachineId::from_uuid(Uuid::now_v7());
         let parent = self.pool.boot_linux(class, id, memory, Some(disk), start).map_err(pool_error)?;
-        template::wait_for_agent(&parent, order.deadline)?;
+        let watched = Cancellable { parent: &parent, is_cancelled: &order.is_cancelled };
+        template::wait_for_agent(&watched, order.deadline)?;
         if let Some((tap, link)) = &link {
             parent.plug(tap).map_err(pool_error)?;
             template::set_address(&parent, *link, order.deadline)?;
@@ -79,7 +77,8 @@ impl KvmEngine {
 
         progress(Stage::Warm);
         let began = Instant::now();
-        template::warm_up(&parent, &order.warm, order.deadline)?;
+        template::record_start(&watched, &order.warm, order.deadline);
+        template::warm_up(&watched, &order.warm, order.deadline)?;
         times.push(StageTime { stage: Stage::Warm, took: began.elapsed() });
 
         progress(Stage::Gate);
@@ -120,9 +119,34 @@ impl KvmEngine {
         Ok(())
     }
 
-    fn class_of(&self, order: &BuildOrder, rootfs: &File) -> Result<Class, EngineError> {
+    /// Returns the template's class and its disk, if there is memory for such a machine.
+    fn open_root(&self, order: &BuildOrder, tenant: &Tenant) -> Result<(Class, Disk), EngineError> {
+        let prepare = |bytes: u64, like: Option<Class>| {
+            let class = self.class_of(order, bytes, like)?;
+            self.check_memory(class, 1)?;
+            let size = class.disk().expect("a template has a disk");
+            Ok::<_, EngineError>((class, size, Importer::new(self.store.hold(tenant)?, size)))
+        };
+        match &order.root {
+            Root::File(path) => {
+                let file = open("root file system", path)?;
+                let bytes = file.metadata().map_err(|error| failed("reading the root file system", &error))?.len();
+                let (class, size, importer) = prepare(bytes, None)?;
+                Ok((class, Disk::new(size, import_root(&file, importer, size, path)?)))
+            }
+            Root::Machine(id) => {
+                let image = self.running(*id)?.jailed.freeze().map_err(pool_error)?.image;
+                let disk = image.disk().ok_or_else(|| failed("copying the disk", &io::Error::other("there is none")))?;
+                let (class, size, mut importer) = prepare(disk.size().bytes(), Some(image.class()))?;
+                importer.copy(disk).map_err(|error| failed("copying the disk", &io::Error::other(error)))?;
+                Ok((class, Disk::new(size, importer.finish())))
+            }
+        }
+    }
+
+    /// Returns the class for a root file system of this size. It has the CPU model of `like`, if that is given.
+    fn class_of(&self, order: &BuildOrder, bytes: u64, like: Option<Class>) -> Result<Class, EngineError> {
         let unfit = |message: String, remedy: &str| EngineError { kind: ErrorKind::Unfit, message, remedy: remedy.to_owned() };
-        let bytes = rootfs.metadata().map_err(|error| failed("reading the root file system", &error))?.len();
         let least = bytes.div_ceil(DiskSize::STEP) * DiskSize::STEP;
         let disk = match order.disk {
             Some(disk) if disk.bytes() < bytes => {
@@ -137,12 +161,39 @@ impl KvmEngine {
         let class = Class::with_devices(order.memory, order.vcpus, devices)
             .map_err(|error| unfit(error.to_string(), error.remedy()))?;
         let host = self.pool.host();
-        let class = match order.cpu_model {
-            ModelChoice::Host => class,
-            ModelChoice::Portable => class.with_cpu(host.portable().map_err(|error| unfit(error.to_string(), error.remedy()))?),
+        let class = match (like, order.cpu_model) {
+            (Some(like), _) => class.with_cpu(like.cpu()),
+            (None, ModelChoice::Host) => class,
+            (None, ModelChoice::Portable) => {
+                class.with_cpu(host.portable().map_err(|error| unfit(error.to_string(), error.remedy()))?)
+            }
         };
         host.check_class(class).map_err(|error| unfit(error.to_string(), error.remedy()))?;
         Ok(class)
+    }
+}
+
+/// A machine whose checks fail once its build is cancelled.
+struct Cancellable<'a> {
+    parent: &'a dyn Parent,
+    is_cancelled: &'a AtomicBool,
+}
+
+impl Parent for Cancellable<'_> {
+    fn connect(&self) -> Result<UnixStream, EngineError> {
+        self.parent.connect()
+    }
+
+    fn check(&self, step: &str) -> Result<(), EngineError> {
+        if self.is_cancelled.load(Ordering::Relaxed) {
+            let message = format!("{step}: the build was cancelled");
+            return Err(EngineError { kind: ErrorKind::Guest, message, remedy: "build again".to_owned() });
+        }
+        self.parent.check(step)
+    }
+
+    fn console(&self) -> Vec<u8> {
+        self.parent.console()
     }
 }
 

@@ -74,6 +74,12 @@ impl Service {
         matches!(learned, Some(Ok(())))
     }
 
+    /// Returns whether this node gives machines internet access.
+    #[must_use]
+    pub fn has_nat(&self) -> bool {
+        self.engine.nat().is_some()
+    }
+
     /// Returns the CPU that guests see on this node.
     #[must_use]
     pub fn cpu(&self) -> CpuProfile {

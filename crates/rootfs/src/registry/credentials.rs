@@ -9,6 +9,7 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use api::wire::RegistryCredentials;
 use base64::Engine;
 use base64::alphabet::STANDARD;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
@@ -45,6 +46,15 @@ pub enum Credentials {
     },
     /// An identity token, which the registry's token service exchanges for access tokens.
     Identity(Secret),
+}
+
+impl From<RegistryCredentials> for Credentials {
+    fn from(RegistryCredentials { user, secret }: RegistryCredentials) -> Self {
+        match user {
+            Some(user) => Self::Password { user, password: secret },
+            None => Self::Identity(secret),
+        }
+    }
 }
 
 /// Where a client takes its credentials from.

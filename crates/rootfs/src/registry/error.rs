@@ -13,6 +13,10 @@ use types::ExitCode;
 pub enum RegistryError {
     #[error("cannot connect to {host}: {source}")]
     Unreachable { host: String, source: io::Error },
+    #[error("{host} is at a private or loopback address, which this user's builds may not reach")]
+    Private { host: String },
+    #[error("{url} {what}")]
+    Url { url: String, what: String },
     #[error("cannot use the proxy for {host}: {what}")]
     Proxy { host: String, what: String },
     #[error("{host} timed out: little or no data for {} s", timeout.as_secs_f32())]
@@ -91,6 +95,8 @@ impl RegistryError {
             Self::Unreachable { .. } => {
                 "check the registry's name and port, and HTTPS_PROXY if you use a proxy; TLS is required except on loopback addresses"
             }
+            Self::Private { .. } => "build as an admin of all tenants, or start the nodes with --build-private-addresses",
+            Self::Url { .. } => "check the URL",
             Self::Proxy { .. } => "set HTTPS_PROXY to the http://HOST:PORT of a proxy that can reach the registry, or add the registry to NO_PROXY",
             Self::Timeout { .. } | Self::Interrupted { .. } => "try again, or check whether the registry is overloaded",
             Self::Untrusted { registry, .. } => {

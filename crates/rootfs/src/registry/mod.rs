@@ -8,10 +8,13 @@
 //! ```
 
 mod account;
+mod addresses;
 mod credentials;
+mod download;
 mod error;
 #[cfg(feature = "testing")]
 pub(super) mod fuzzing;
+mod layers;
 mod mirrors;
 mod network;
 mod pool;
@@ -22,7 +25,9 @@ mod session;
 mod trust;
 
 pub use credentials::{CredentialSource, Credentials};
+pub(super) use download::download;
 pub use error::RegistryError;
+pub(super) use layers::LayerCache;
 pub(super) use mirrors::{MirrorFiles, Sources};
 pub(super) use network::Timeouts;
 pub(super) use pull::{Part, Pull, PullConfig};

@@ -3,6 +3,7 @@
 
 use std::error::Error;
 use std::fmt::{self, Display};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,6 +25,7 @@ use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::{self, ClientConfig, crypto};
 use tower::{Service, ServiceExt};
 
+use super::addresses::is_public;
 use super::error::RegistryError;
 use super::trust::Trust;
 
@@ -98,6 +100,8 @@ pub(super) struct Network {
     trust: Arc<Trust>,
     proxies: Matcher,
     pub(super) timeouts: Timeouts,
+    allows_private: bool,
+    allows_plain: bool,
 }
 
 impl Network {
@@ -116,7 +120,17 @@ impl Network {
             .dangerous()
             .with_custom_certificate_verifier(trust.clone())
             .with_no_client_auth();
-        Ok(Self { tls: Arc::new(tls), trust, proxies, timeouts })
+        Ok(Self { tls: Arc::new(tls), trust, proxies, timeouts, allows_private: true, allows_plain: false })
+    }
+
+    /// Sets whether connections to addresses that are not public are allowed, as they are by default.
+    pub(super) fn allowing_private(self, allows_private: bool) -> Self {
+        Self { allows_private, ..self }
+    }
+
+    /// Allows plain HTTP to any host.
+    pub(super) fn allowing_plain(self) -> Self {
+        Self { allows_plain: true, ..self }
     }
 
     /// Returns the origin of a registry. On loopback, probes whether it uses TLS.
@@ -167,7 +181,7 @@ impl Network {
     }
 
     async fn tcp(&self, to: &Origin, host: &str) -> Result<TcpStream, RegistryError> {
-        if to.is_plain && !to.is_loopback() {
+        if to.is_plain && !to.is_loopback() && !self.allows_plain {
             return Err(RegistryError::Plain { host: host.to_owned(), to: to.host.clone() });
         }
         let url: Uri = format!("{}://{to}/", if to.is_plain { "http" } else { "https" })
@@ -177,7 +191,20 @@ impl Network {
         direct.enforce_http(false);
         direct.set_nodelay(true);
         direct.set_connect_timeout(Some(self.timeouts.connect));
-        let Some(proxy) = self.proxies.intercept(&url).filter(|_| !to.is_loopback()) else {
+        let proxy = self.proxies.intercept(&url).filter(|_| !to.is_loopback());
+        if !self.allows_private {
+            match self.public_addresses(to, host).await {
+                // Connect to the addresses that were checked: a second lookup might return others.
+                Ok(addresses) if proxy.is_none() => {
+                    return self.dial_first(&addresses).await.map_err(|error| unreachable(host, error));
+                }
+                // Behind a proxy, this host may be unable to resolve names. The proxy then decides what is reachable.
+                Ok(_) => {}
+                Err(RegistryError::Unreachable { .. }) if proxy.is_some() => {}
+                Err(error) => return Err(error),
+            }
+        }
+        let Some(proxy) = proxy else {
             let stream = self.dial(direct, url).await.map_err(|error| unreachable(host, error))?;
             // Check the peer's address, because `localhost` may resolve to another host.
             if to.is_loopback() && !stream.peer_addr().is_ok_and(|peer| peer.ip().is_loopback()) {
@@ -194,6 +221,28 @@ impl Network {
             tunnel = tunnel.with_auth(credentials.clone());
         }
         self.dial(tunnel, url).await.map_err(|error| failed(error.to_string()))
+    }
+
+    /// Resolves a host, and fails unless all of its addresses are public.
+    async fn public_addresses(&self, to: &Origin, host: &str) -> Result<Vec<SocketAddr>, RegistryError> {
+        let found = timeout(self.timeouts.read, tokio::net::lookup_host((to.host.as_str(), to.port))).await;
+        let found = found.unwrap_or_else(|late| Err(late.into())).map_err(|error| unreachable(host, error));
+        match found.map(Vec::from_iter) {
+            Ok(addresses) if addresses.iter().all(|address| is_public(address.ip())) => Ok(addresses),
+            Ok(_) => Err(RegistryError::Private { host: host.to_owned() }),
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn dial_first(&self, addresses: &[SocketAddr]) -> io::Result<TcpStream> {
+        let mut failure = io::Error::from(io::ErrorKind::AddrNotAvailable);
+        for address in addresses {
+            match timeout(self.timeouts.connect, TcpStream::connect(address)).await.unwrap_or_else(|late| Err(late.into())) {
+                Ok(stream) => return stream.set_nodelay(true).map(|()| stream),
+                Err(error) => failure = error,
+            }
+        }
+        Err(failure)
     }
 
     /// Opens a TCP connection with `connector`. The timeout also covers name resolution and a proxy's response.

@@ -18,9 +18,11 @@ use serde_json::json;
 use tokio::runtime::{Builder, Runtime};
 
 use super::super::digest::Digest;
+use super::super::message::warn;
 use super::super::packed::Packed;
 use super::credentials::CredentialSource;
 use super::error::RegistryError;
+use super::layers::LayerCache;
 use super::network::{Network, Timeouts};
 use super::reference::Reference;
 use super::session::{MeteredBody, Session};
@@ -39,12 +41,14 @@ const INDEX: &str = "index.json";
 
 /// Host configuration for pulling an image.
 pub(crate) struct PullConfig {
-    /// Files that may hold credentials. The first match wins.
-    pub(crate) credentials: Vec<PathBuf>,
+    pub(crate) credentials: CredentialSource,
     /// Directories with CA certificates that are trusted in addition to the system's.
     pub(crate) certificates: Vec<PathBuf>,
     pub(crate) proxies: Matcher,
     pub(crate) timeouts: Timeouts,
+    /// Whether the registry and the hosts that it refers to may have private addresses.
+    pub(crate) allows_private: bool,
+    pub(crate) layers: Option<LayerCache>,
 }
 
 /// A manifest or blob to download, with the digest and size from its descriptor.
@@ -64,13 +68,16 @@ pub(crate) struct Pull {
     runtime: Runtime,
     parts: RefCell<Parts>,
     progress: Progress,
+    layers: Option<LayerCache>,
+    /// Digest of the top-level manifest.
+    digest: String,
 }
 
-/// Downloaded parts, stored back to back in an unnamed temporary file and indexed by layout path.
+/// Downloaded parts, stored back to back in an unnamed temporary file, and cached ones. They are indexed by layout path.
 struct Parts {
     file: Arc<File>,
     end: u64,
-    ranges: BTreeMap<String, (u64, u64)>,
+    ranges: BTreeMap<String, Packed>,
 }
 
 /// Download progress: bytes received, and the total known so far.
@@ -98,15 +105,21 @@ impl Pull {
         let runtime = Builder::new_current_thread().enable_all().build().map_err(disk)?;
         let file = Arc::new(tempfile::tempfile().map_err(disk)?);
         let network = Network::new(image.registry(), &config.certificates, config.proxies, config.timeouts)?;
-        let pull = Self {
+        let mut pull = Self {
             name: PathBuf::from(image.to_string()),
-            session: Session::new(image, network, CredentialSource::Files(config.credentials)),
+            session: Session::new(image, network.allowing_private(config.allows_private), config.credentials),
             runtime,
             parts: RefCell::new(Parts { file, end: 0, ranges: BTreeMap::new() }),
             progress: Progress { on_progress, received: Cell::new(0), of: Cell::new(0) },
+            layers: config.layers,
+            digest: String::new(),
         };
-        pull.index()?;
+        pull.digest = pull.index()?.to_string();
         Ok(pull)
+    }
+
+    pub(crate) fn digest(&self) -> &str {
+        &self.digest
     }
 
     pub(crate) fn name(&self) -> &PathBuf {
@@ -118,9 +131,7 @@ impl Pull {
     }
 
     pub(crate) fn open(&self, path: &str) -> Option<Packed> {
-        let parts = self.parts.borrow();
-        let (begin, length) = *parts.ranges.get(path)?;
-        Some(Packed { file: Arc::clone(&parts.file), begin, length })
+        self.parts.borrow().ranges.get(path).cloned()
     }
 
     /// Downloads the parts that are missing. Their digests are verified later, when they are read.
@@ -128,15 +139,28 @@ impl Pull {
         let mut ranges = BTreeMap::new();
         for part in wanted {
             let path = part.digest.path();
-            if !self.has(&path) && !ranges.contains_key(&path) {
+            if self.has(&path) || ranges.contains_key(&path) {
+                continue;
+            }
+            if let Some(cached) = self.layers.as_ref().and_then(|layers| layers.get(&part.digest)) {
+                self.parts.borrow_mut().ranges.insert(path, cached);
+            } else {
                 ranges.insert(path, (self.parts.borrow_mut().reserve(part.bytes).map_err(|source| self.disk(source))?, part));
             }
         }
         self.progress.expect(ranges.values().map(|(_, part)| part.bytes).sum());
         let fetched = stream::iter(&ranges).map(|(_, (at, part))| self.part(part, *at)).buffer_unordered(CONCURRENT_DOWNLOADS);
         self.runtime.block_on(fetched.try_collect::<()>())?;
-        let ranges = ranges.into_iter().map(|(path, (at, part))| (path, (at, part.bytes)));
-        self.parts.borrow_mut().ranges.extend(ranges);
+        let used: Vec<String> = wanted.iter().map(|part| part.digest.to_string()).collect();
+        for (path, (at, part)) in ranges {
+            let packed = self.parts.borrow().packed(at, part.bytes);
+            if let Some(layers) = self.layers.as_ref().filter(|_| !part.is_manifest) {
+                layers
+                    .put(&part.digest, &packed, &used)
+                    .unwrap_or_else(|error| warn(&format!("cannot cache a layer: {error}")));
+            }
+            self.parts.borrow_mut().ranges.insert(path, packed);
+        }
         Ok(())
     }
 
@@ -150,14 +174,14 @@ impl Pull {
         })
     }
 
-    /// Fetches the manifest for the image's tag or digest, and creates an `index.json` that points to it.
-    fn index(&self) -> Result<(), RegistryError> {
+    /// Fetches the manifest for the image's tag or digest, and creates an `index.json` that points to it. Returns its digest.
+    fn index(&self) -> Result<Digest, RegistryError> {
         let version = self.session.image.version();
         let wanted = Download { kind: "manifests", name: version, part: "the manifest", bytes: MANIFEST_MAX, is_exact: false };
         let at = self.parts.borrow().end;
         let bytes = self.runtime.block_on(self.download(&wanted, at))?;
         let mut parts = self.parts.borrow_mut();
-        let manifest = Packed { file: Arc::clone(&parts.file), begin: at, length: bytes };
+        let manifest = parts.packed(at, bytes);
         let digest = match self.session.image.digest() {
             Some(digest) => digest,
             None => Digest::of(manifest.part()).map_err(|source| self.disk(source))?,
@@ -168,8 +192,9 @@ impl Pull {
             .reserve(index.len() as u64)
             .and_then(|begin| parts.file.write_all_at(index.as_bytes(), begin).map(|()| begin));
         let begin = begin.map_err(|source| self.disk(source))?;
-        parts.ranges.extend([(digest.path(), (at, bytes)), (INDEX.to_owned(), (begin, index.len() as u64))]);
-        Ok(())
+        let index = parts.packed(begin, index.len() as u64);
+        parts.ranges.extend([(digest.path(), manifest), (INDEX.to_owned(), index)]);
+        Ok(digest)
     }
 
     /// Downloads to offset `at` of the file, retrying transient failures. Returns the length.
@@ -255,6 +280,10 @@ impl Pull {
 }
 
 impl Parts {
+    fn packed(&self, begin: u64, length: u64) -> Packed {
+        Packed { file: Arc::clone(&self.file), begin, length }
+    }
+
     /// Reserves `bytes` bytes in the file and returns their offset.
     fn reserve(&mut self, bytes: u64) -> io::Result<u64> {
         let begin = self.end;

@@ -172,7 +172,8 @@ impl Reference {
     }
 
     /// The registry's `HOST[:PORT]`, as used in credentials files and certificate directories.
-    pub(crate) fn registry(&self) -> &str {
+    #[must_use]
+    pub fn registry(&self) -> &str {
         &self.registry
     }
 

@@ -24,7 +24,7 @@ const REDIRECTS_MAX: usize = 5;
 const TOKEN_RESPONSE_MAX: usize = 1 << 20;
 /// A response times out if fewer bytes than this arrive within the read timeout.
 const MIN_BYTES_PER_TIMEOUT: u64 = 64 << 10;
-const USER_AGENT: &str = concat!("farfork/", env!("CARGO_PKG_VERSION"));
+pub(super) const USER_AGENT: &str = concat!("farfork/", env!("CARGO_PKG_VERSION"));
 /// The supported manifest media types.
 const MANIFESTS: &str = "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, \
     application/vnd.docker.distribution.manifest.list.v2+json, application/vnd.docker.distribution.manifest.v2+json";
@@ -358,7 +358,7 @@ impl Session {
     }
 }
 
-fn broken(host: &str, error: &hyper::Error) -> RegistryError {
+pub(super) fn broken(host: &str, error: &hyper::Error) -> RegistryError {
     let cause = error.source().map_or_else(|| error.to_string(), |source| format!("{error}: {source}"));
     RegistryError::Interrupted { host: host.to_owned(), attempts: 1, received: 0, cause }
 }
@@ -376,7 +376,7 @@ fn retry_after(headers: &HeaderMap) -> Option<Duration> {
 }
 
 /// Resolves a redirect location against the request's URL.
-fn resolve(from: &Uri, to: &str) -> Option<Uri> {
+pub(super) fn resolve(from: &Uri, to: &str) -> Option<Uri> {
     let (scheme, authority) = (from.scheme_str()?, from.authority()?);
     let url = match to {
         _ if to.contains("://") && !to.starts_with(['/', '?']) => to.to_owned(),

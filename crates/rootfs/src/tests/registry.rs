@@ -36,10 +36,12 @@ pub(super) fn config(work: &Path) -> PullConfig {
     let timeouts =
         Timeouts { connect: Duration::from_secs(20), read: Duration::from_secs(20), retry_delay: Duration::from_millis(1) };
     PullConfig {
-        credentials: vec![work.join("auth.json")],
+        credentials: crate::CredentialSource::Files(vec![work.join("auth.json")]),
         certificates: vec![work.join("certs.d")],
         proxies: Matcher::builder().build(),
         timeouts,
+        allows_private: true,
+        layers: None,
     }
 }
 
@@ -160,7 +162,7 @@ fn broken_credential_helper_fails_only_private_images() {
     let users = with_tokens(&layout, |asked| asked.authorization.as_deref() == Some(USER));
     fs::write(work.path().join("second.json"), format!(r#"{{ "auths": {{ "{}": {AUTH} }} }}"#, users.address())).unwrap();
     let mut both = config(work.path());
-    both.credentials.push(work.path().join("second.json"));
+    both.credentials = crate::CredentialSource::Files(["auth.json", "second.json"].map(|file| work.path().join(file)).into());
     assert!(of_registry(reference(&format!("{}/team/app:1", users.address())), both, None, Box::new(|_| ())).is_ok());
     assert!(warnings().contains("using the credentials of"));
 }

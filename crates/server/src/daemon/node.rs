@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use ::node::audit::Audit;
 use ::node::{DataDirectory, Service};
+use coordinator::operations::builds::BuildSettings;
 use rustix::fs::Mode;
 use rustix::process::{Resource, Rlimit};
 use sd_notify::NotifyState;
@@ -62,6 +63,11 @@ pub fn run(settings: &Settings) -> Result<(), StartError> {
 
     let served = runtime.block_on(async {
         bucket::attach(settings.store_bucket.as_ref(), &app, cluster.is_some())?;
+        app.operations().start_builds(BuildSettings {
+            directory: data.path().join("builds"),
+            guests: settings.guests.clone(),
+            allows_private: settings.build_private_addresses,
+        });
         let stop = Stop::listen().map_err(StartError::Runtime)?;
         #[cfg(feature = "testing")]
         testing::listen().map_err(StartError::Runtime)?;

@@ -27,6 +27,10 @@ pub struct Settings {
     pub template_copies: u8,
     /// Keys whose signatures are accepted on pulled templates. If there are none, no signature is needed.
     pub template_keys: Vec<artifact::PublicKey>,
+    /// Directory with the guest kernel and the agent, for builds.
+    pub guests: PathBuf,
+    /// Whether builds of all users may download from private and loopback addresses.
+    pub build_private_addresses: bool,
     /// Labels for placement in a cluster, as keys and values.
     pub labels: Vec<(String, String)>,
     /// Memory limit for all machines and images, in bytes. Default: 90 % of the host's memory in a cluster, otherwise none.

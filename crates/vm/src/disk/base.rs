@@ -4,12 +4,15 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use store::{Hold, StoreError, StoredImage};
 use types::{Digest, DiskSize, EXTENT_LEN, ExtentIndex, HashPage};
 
-use super::DiskError;
+use super::{Disk, DiskError};
+
+/// Timeout for an extent that a copy needs from another node.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The immutable content beneath a disk's written extents. Callers pass only pages and extents that lie on the disk.
 pub trait Base: fmt::Debug + Send + Sync {
@@ -84,13 +87,44 @@ impl Importer {
     /// # Panics
     /// If the extent is outside the disk.
     pub fn add(&mut self, extent: ExtentIndex, bytes: &[u8; EXTENT_LEN]) -> Result<(), StoreError> {
-        let (digest, (page, position)) = (store::extent_digest(bytes), HashPage::position(extent));
+        let digest = store::extent_digest(bytes);
         if digest != Digest::ZERO_CONTENT {
             self.hold.put(digest, bytes)?;
-            let len = HashPage::len_of(self.size.extent_count(), page) as usize;
-            self.digests.entry(page).or_insert_with(|| vec![Digest::ZERO_CONTENT; len])[position] = digest;
+            self.set(extent, digest);
         }
         Ok(())
+    }
+
+    /// Sets the start of the disk to the content of a disk that is no larger. Reads only the extents that the store lacks.
+    ///
+    /// # Errors
+    /// If an extent cannot be read or fetched, or the store cannot be written.
+    ///
+    /// # Panics
+    /// If the other disk is larger.
+    pub fn copy(&mut self, from: &Disk) -> Result<(), DiskError> {
+        for (number, page) in from.pages()?.iter().enumerate() {
+            let missing = self.hold.claim_page(page);
+            let is_missing = |extent: ExtentIndex| missing.binary_search(&HashPage::position(extent).1).is_ok();
+            for (extent, digest) in page.data(number).filter(|(extent, _)| is_missing(*extent)) {
+                let read = match from.read_extent(extent) {
+                    Err(DiskError::Absent) => {
+                        from.base().wait_for(extent.0..extent.0 + 1, Instant::now() + FETCH_TIMEOUT)?;
+                        from.read_extent(extent)
+                    }
+                    read => read,
+                };
+                self.hold.put(digest, &read?.unwrap_or_default())?;
+            }
+            page.data(number).for_each(|(extent, digest)| self.set(extent, digest));
+        }
+        Ok(())
+    }
+
+    fn set(&mut self, extent: ExtentIndex, digest: Digest) {
+        let (page, position) = HashPage::position(extent);
+        let len = HashPage::len_of(self.size.extent_count(), page) as usize;
+        self.digests.entry(page).or_insert_with(|| vec![Digest::ZERO_CONTENT; len])[position] = digest;
     }
 
     /// Returns the base. Its extents stay in the store for as long as it lives.

@@ -12,11 +12,11 @@ command -v perl fsfreeze findmnt >/dev/null
 [ "$(findmnt -no FSTYPE -M "$1")" = ext4 ]
 "#;
 /// Shell script that fills the file system with `fallocate`, and then uses `dd` to take any space that the node has freed
-/// meanwhile.
+/// meanwhile. It fails unless a write has found the disk full.
 const FILL: &str = r#"
 free=$(df --output=avail -B1 "$1" | tail -1)
 fallocate -l "$free" "$1/farfork-chaos.fill" 2>/dev/null || true
-! dd if=/dev/zero of="$1/farfork-chaos.rest" bs=4096 2>/dev/null
+LC_ALL=C dd if=/dev/zero of="$1/farfork-chaos.rest" bs=4096 2>&1 | grep -q 'No space left'
 "#;
 /// Freezes the file system for `$2` seconds, or until it is thawed. Prints the PID of a process that attempts a write.
 const FREEZE: &str = r#"
@@ -116,6 +116,8 @@ pub(super) async fn undo(fault: &Fault, cluster: &Cluster, done: &Injected) -> R
         let pid = done.notes.get(victim).context("the fault was never injected")?;
         let probe = match fault.class {
             Class::DiskStuck => host.shell.run(IS_STUCK, &[pid]).await,
+            // `FILL` has seen a write fail. By now the node may have made room by collecting garbage.
+            Class::DiskFull => Ok("yes".to_owned()),
             _ => host.shell.run(WRITE_FAILS, &[&data]).await,
         };
         affected += usize::from(probe.is_ok_and(|text| text == "yes"));

@@ -168,6 +168,7 @@ fn request(template: &str, key: String) -> JobRequest {
         json_inputs: false,
         network: false,
         egress: None,
+        task_numbers: Vec::new(),
     }
 }
 

@@ -13,6 +13,7 @@ pub(crate) fn payload(work: Work, inputs: Inputs) -> Payload {
         limit_bytes: None,
         task_deadline_ms: None,
         options: Options::default(),
+        task_numbers: Vec::new(),
     }
 }
 

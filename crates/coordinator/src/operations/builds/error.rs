@@ -3,9 +3,15 @@
 use std::io;
 use std::time::Duration;
 
+use api::ErrorCode;
+use api::wire::ErrorBody;
+use dockerfile::ContextError;
+use node::NodeError;
+use node::guest::boot_files::BootFilesError;
 use node::guest::client::GuestError;
 use thiserror::Error;
 
+use crate::error::ClusterError;
 use crate::operations::OperationError;
 use crate::operations::guest::AgentError;
 
@@ -22,14 +28,47 @@ pub enum BuildError {
     #[error(transparent)]
     Agent(AgentError),
     /// The build machine no longer runs.
-    #[error("the build machine has exited, or the build has exceeded its time limit of one hour")]
+    #[error("the build machine has exited")]
     MachineExited,
-    /// The build's requester (the `Frontend`) rejected the build machine or a step, with this message.
-    #[error("{0}")]
-    Rejected(String),
-    /// The archive of a copy step could not be read.
-    #[error("cannot read the files to copy: {0}")]
-    Archive(io::Error),
+    /// The build took too long.
+    #[error("the build has exceeded its time limit of one hour")]
+    Timeout,
+    /// The node has a fake engine.
+    #[error("this node cannot run builds")]
+    Unavailable,
+    /// The node lacks the guest kernel or the agent.
+    #[error("the node that runs the build has no guest files: {0}")]
+    BootFiles(#[from] BootFilesError),
+    /// An image or a URL could not be downloaded or unpacked.
+    #[error("{}", _0.message)]
+    Download(Box<ErrorBody>),
+    /// The helper process could not be started, or has crashed.
+    #[error("the process that downloads and unpacks images failed: {0}")]
+    Helper(String),
+    /// The context is invalid, or lacks a file.
+    #[error(transparent)]
+    Context(#[from] ContextError),
+    /// An input of the build is invalid.
+    #[error("{message}")]
+    Invalid {
+        /// What is wrong.
+        message: String,
+        /// How to fix it.
+        remedy: String,
+    },
+    /// An instruction of a Dockerfile failed.
+    #[error("{path}:{line}: {cause}")]
+    At {
+        /// Name of the Dockerfile.
+        path: String,
+        /// Number of the instruction's first line.
+        line: usize,
+        /// Why it failed.
+        cause: Box<BuildError>,
+    },
+    /// One of the node's files for builds could not be read or written.
+    #[error("cannot use the node's files for builds: {0}")]
+    Io(#[from] io::Error),
     /// The free disk space could not be determined; contains the output of `stat`.
     #[error("cannot determine the free disk space: stat printed {0:.200}")]
     DiskSpace(String),
@@ -49,6 +88,62 @@ pub enum BuildError {
         /// Error message from the last run of the ready command.
         last_failure: String,
     },
+}
+
+impl BuildError {
+    pub(super) fn at(self, path: &str, line: usize) -> Self {
+        Self::At { path: path.to_owned(), line, cause: Box::new(self) }
+    }
+
+    pub(super) fn of_dockerfile(path: &str, error: dockerfile::Error) -> Self {
+        let remedy = "fix that line; docs/guide/dockerfiles.md lists what is supported".to_owned();
+        Self::Invalid { message: error.message, remedy }.at(path, error.line)
+    }
+
+    /// Returns the error code, and one line that says how to fix the error.
+    #[must_use]
+    pub fn code_and_remedy(&self) -> (ErrorCode, String) {
+        let (code, remedy) = match self {
+            Self::Fork(error) | Self::Operation(error) => return (error.api_code(), error.remedy()),
+            Self::At { cause, .. } | Self::Command { cause, .. } => return cause.code_and_remedy(),
+            Self::Download(body) => (ErrorCode::of(&body.code).unwrap_or(ErrorCode::BuildFailed), body.remedy.as_str()),
+            Self::Invalid { remedy, .. } => (ErrorCode::BuildFailed, remedy.as_str()),
+            Self::Unavailable | Self::BootFiles(_) => {
+                (ErrorCode::Host, "on every node, install farfork's package, run `make guest`, or set FARFORK_GUESTS")
+            }
+            Self::Io(error) if error.kind() == io::ErrorKind::StorageFull => {
+                (ErrorCode::StoreFull, "free space in the node's data directory, for example with `farfork template prune`")
+            }
+            Self::Io(_) | Self::Helper(_) => (ErrorCode::Store, "check the node's data directory, memory and log"),
+            Self::Context(ContextError::TooLarge) => (ErrorCode::BuildFailed, "exclude files with .dockerignore"),
+            Self::Context(_) => (ErrorCode::BuildFailed, "check the path, which is relative to the build context"),
+            Self::MachineExited => (ErrorCode::BuildFailed, "`farfork ls --all` shows why; finished steps are cached"),
+            Self::Timeout => (ErrorCode::BuildFailed, "build again: finished steps are cached"),
+            Self::Agent(_) | Self::DiskSpace(_) | Self::NotReady { .. } => {
+                (ErrorCode::BuildFailed, "fix the step and build again")
+            }
+        };
+        (code, remedy.to_owned())
+    }
+
+    /// Returns the error as the body of an API response.
+    #[must_use]
+    pub fn body(&self) -> ErrorBody {
+        let (code, remedy) = self.code_and_remedy();
+        ErrorBody { code: code.as_str().to_owned(), message: self.to_string(), remedy, reason: None }
+    }
+}
+
+impl From<NodeError> for BuildError {
+    fn from(error: NodeError) -> Self {
+        Self::Operation(error.into())
+    }
+}
+
+impl From<ClusterError> for BuildError {
+    fn from(error: ClusterError) -> Self {
+        Self::Operation(error.into())
+    }
 }
 
 impl From<AgentError> for BuildError {

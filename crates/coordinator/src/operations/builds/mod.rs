@@ -1,84 +1,176 @@
-//! Builds templates from Dockerfile-like steps. The steps run in a machine forked from a base template, and that machine is
-//! then sealed and saved as the new template.
+//! Builds templates from images, Dockerfiles and other templates (docs/design/builds.md).
 //!
 //! ```text
-//!  fork the base ──▶ steps ──▶ start command, ready command ──▶ seal ──▶ snapshot, tags ──▶ kill the build machine
+//!  image ──▶ helper ──▶ boot ──▶ entry ──▶ fork, step, snapshot ──▶ entry ··▶ boot from the disk, warm up ──▶ entry ──▶ name
 //! ```
 //!
-//! A [`Frontend`] translates its own format into [`Step`]s, and keeps the log. [`Operations::derive_template`] has no steps:
-//! it runs the same warm-up and the same checks as a template that is built from a root file system.
+//! Every intermediate result is an entry of the build cache: a hidden template whose name is a hash of how it was made.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `request` | checks and runs a request of the API |
+//! | `stages`, `copy`, `run` | the steps of a Dockerfile |
+//! | `recipe`, `sdk`, `runner` | the steps of a [`Frontend`], such as E2B's SDKs |
+//! | `images`, `helper` | the first entry of a build, made from a registry image by a jailed process |
+//! | `boot` | entries that are made by booting a disk: the final template, and other sizes |
+//! | `cache`, `prune` | finding, locking, naming and removing entries |
+//! | `machine` | the forks in which steps run |
+//! | `derive` | `template build --from`, which uses no cache |
 
+mod boot;
+mod cache;
+mod copy;
 mod derive;
 mod error;
+mod helper;
+mod images;
+mod machine;
+mod prune;
 mod recipe;
+mod request;
+mod run;
 mod runner;
+mod sdk;
+mod stages;
 
 use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::path::PathBuf;
+use std::sync::OnceLock;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use api::Caller;
-use api::wire::{Child, Egress, ForkRequest, ForkSource, KillRequest, Terms};
-use futures_util::future::BoxFuture;
+use api::wire::{BuildEvent, ModelChoice, RegistryCredentials};
+use node::NodeError;
+use types::Tenant;
 
 use super::Operations;
+pub use cache::is_cache_name;
 pub use derive::Derivation;
 pub use error::BuildError;
-pub use recipe::{Frontend, Recipe, Step};
-use runner::Runner;
+pub use recipe::{Frontend, Recipe, RecipeBase, Step};
+pub use request::PreparedBuild;
 
-/// Maximum duration of a build. It is enforced as the lifetime of the machine that runs the build.
+/// Maximum duration of a build. It is also the lifetime of the machines that run its steps.
 pub const BUILD_TIMEOUT: Duration = Duration::from_secs(3600);
 
+/// Receives the events of a build. It must not block.
+pub type Log<'a> = &'a (dyn Fn(BuildEvent) + Send + Sync);
+
+/// A node's settings for builds.
+#[derive(Clone, Debug)]
+pub struct BuildSettings {
+    /// Directory for downloaded layers, cache mounts and temporary files.
+    pub directory: PathBuf,
+    /// Directory with the guest kernel and the agent.
+    pub guests: PathBuf,
+    /// Whether builds of all users may download from private and loopback addresses.
+    pub allows_private: bool,
+}
+
+/// State that all builds of a node share.
+#[derive(Default)]
+pub(super) struct Builder {
+    settings: OnceLock<BuildSettings>,
+    locks: cache::Locks,
+    facts: machine::KnownFacts,
+    boot: boot::KnownBoot,
+}
+
+/// Choices that apply to all steps of a build.
+#[derive(Default)]
+struct Options {
+    credentials: BTreeMap<String, RegistryCredentials>,
+    memory_bytes: Option<u64>,
+    disk_bytes: Option<u64>,
+    cpu_model: ModelChoice,
+    pull: bool,
+    no_cache: bool,
+}
+
+/// A running build.
+struct Build<'a> {
+    operations: &'a Operations,
+    settings: &'a BuildSettings,
+    caller: &'a Caller,
+    tenant: Tenant,
+    options: Options,
+    log: Log<'a>,
+    /// Whether anything was missing from the cache.
+    has_missed: AtomicBool,
+}
+
 impl Operations {
-    /// Runs a build on this node, and saves the result as a template of the cluster.
+    /// Lets this node run builds, and starts the task that prunes their cache. Must be called within a Tokio runtime.
+    pub fn start_builds(&self, settings: BuildSettings) {
+        if self.host().service().images().store().is_some() && self.builder().settings.set(settings).is_ok() {
+            tokio::spawn(self.clone().prune_unused_builds());
+        }
+    }
+
+    /// Creates an unnamed file for a build's context.
     ///
     /// # Errors
-    /// [`BuildError`] if the base cannot be forked, a step fails, or the template cannot be saved.
-    pub fn run_build<'a>(
+    /// [`BuildError`] if this node cannot run builds, or its data directory cannot be written.
+    pub fn build_file(&self) -> Result<File, BuildError> {
+        let directory = &self.build_settings()?.directory;
+        Ok(fs::create_dir_all(directory).and_then(|()| tempfile::tempfile_in(directory))?)
+    }
+
+    fn builder(&self) -> &Builder {
+        &self.shared.builder
+    }
+
+    fn build_settings(&self) -> Result<&BuildSettings, BuildError> {
+        self.builder().settings.get().ok_or(BuildError::Unavailable)
+    }
+
+    async fn begin_build<'a>(
         &'a self,
         caller: &'a Caller,
-        recipe: &'a Recipe,
-        frontend: &'a dyn Frontend,
-    ) -> BoxFuture<'a, Result<(), BuildError>> {
-        Box::pin(async move {
-            let terms = Terms {
-                labels: BTreeMap::from([("farfork.build".to_owned(), recipe.id.to_string())]),
-                lifetime_ms: Some(BUILD_TIMEOUT.as_secs() * 1000),
-                egress: Some(Egress::default()),
-                ..Terms::default()
-            };
-            let source = ForkSource::Template(recipe.base.to_string());
-            let request = ForkRequest { on: Some(self.node_id().to_string()), terms, ..ForkRequest::of(source) };
-            let mut forked = self.fork(caller, request).await.map_err(BuildError::Fork)?;
-            let child = forked.children.pop().ok_or(BuildError::MachineExited)?;
-
-            let outcome = self.build_in(&child, caller, recipe, frontend).await;
-            // If the kill fails, the machine still exits at the end of its lifetime.
-            if let Err(error) = self.kill(caller, false, KillRequest { ids: vec![child.id.to_string()], all: false }).await {
-                tracing::debug!(machine = %child.id, %error, "cannot kill the build machine");
-            }
-            outcome
-        })
-    }
-
-    async fn build_in(
-        &self,
-        child: &Child,
-        caller: &Caller,
-        recipe: &Recipe,
-        frontend: &dyn Frontend,
-    ) -> Result<(), BuildError> {
-        let found = self.find(child.id, child.node).await?.ok_or(BuildError::MachineExited)?;
-        frontend.machine_started(&recipe.base, &found.record).map_err(BuildError::Rejected)?;
-        let node = found.node.ok_or(BuildError::MachineExited)?;
-        let mut runner = Runner::start(self, node, child.id, frontend).await?;
-        let mut index = 0;
-        while let Some(step) = frontend.step(index).map_err(BuildError::Rejected)? {
-            runner.run(step).await?;
-            index += 1;
+        tenant: Tenant,
+        options: Options,
+        log: Log<'a>,
+    ) -> Result<Build<'a>, BuildError> {
+        // Lookups use the local replica, which after this read has all earlier changes.
+        if let Ok(member) = self.member() {
+            member.read().await?;
         }
-        runner.check_free_disk(recipe).await?;
-        runner.finish(recipe).await?;
-        Ok(self.snapshot_with_tags(caller, &found.record, &recipe.id, &recipe.tags).await?)
+        Ok(Build { operations: self, settings: self.build_settings()?, caller, tenant, options, log, has_missed: false.into() })
     }
+}
+
+impl Build<'_> {
+    /// Returns a directory that only builds of this tenant use, and creates it if necessary.
+    fn directory(&self, name: &str) -> Result<PathBuf, BuildError> {
+        let path = self.settings.directory.join(self.tenant.to_string()).join(name);
+        fs::create_dir_all(&path)?;
+        Ok(path)
+    }
+
+    fn report_step(&self, text: &str, is_cached: bool) {
+        if !text.is_empty() {
+            (self.log)(BuildEvent::Step(format!("{text:.200}{}", if is_cached { " (cached)" } else { "" })));
+        }
+    }
+
+    fn warn(&self, text: String) {
+        (self.log)(BuildEvent::Warning(text));
+    }
+}
+
+async fn with_timeout<T>(build: impl Future<Output = Result<T, BuildError>>) -> Result<T, BuildError> {
+    tokio::time::timeout(BUILD_TIMEOUT, build).await.unwrap_or(Err(BuildError::Timeout))
+}
+
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T, BuildError> + Send + 'static) -> Result<T, BuildError> {
+    tokio::task::spawn_blocking(work).await.map_err(|_| NodeError::Panicked)?
+}
+
+/// Runs `work` in a task of its own, so that it completes even if the build is cancelled.
+async fn uncancelled<T: Send + 'static>(
+    work: impl Future<Output = Result<T, BuildError>> + Send + 'static,
+) -> Result<T, BuildError> {
+    tokio::spawn(work).await.map_err(|_| NodeError::Panicked)?
 }

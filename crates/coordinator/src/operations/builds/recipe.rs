@@ -2,14 +2,41 @@
 
 use std::fs::File;
 
-use node::stay::Record;
-use types::{FullName, Name};
+use api::wire::RegistryCredentials;
+use serde::Serialize;
+use types::{FullName, Name, Tenant};
 
-/// Settings of a build, apart from its steps.
-#[derive(Clone, Debug)]
+/// What a build starts from.
+#[derive(Debug)]
+pub enum RecipeBase {
+    /// A template. The new template has its disk size, and at least its memory.
+    Template(FullName),
+    /// An image in a registry.
+    Image {
+        /// Name of the image.
+        image: String,
+        /// Credentials for its registry.
+        credentials: Option<RegistryCredentials>,
+    },
+}
+
+/// Description of a build.
+#[derive(Debug)]
 pub struct Recipe {
-    /// Template that the build starts from. The new template has the same tenant, memory size and disk size.
-    pub base: FullName,
+    /// Tenant of the new template, and of its base.
+    pub tenant: Tenant,
+    /// What the build starts from.
+    pub base: RecipeBase,
+    /// Whether to ask the registry for a newer version of a cached image.
+    pub pull: bool,
+    /// RAM of the new template, in bytes.
+    pub memory_bytes: Option<u64>,
+    /// Whether `memory_bytes` may be a client's default, for which a smaller template is not booted again.
+    pub is_memory_a_default: bool,
+    /// The steps.
+    pub steps: Vec<Step>,
+    /// Index of the first step that runs even if it is cached.
+    pub rebuild_from: Option<usize>,
     /// Generated name of the new template (see [`tags`](crate::operations::tags)).
     pub id: Name,
     /// Tags that will point at the new template.
@@ -23,7 +50,7 @@ pub struct Recipe {
 }
 
 /// Step of a build, with the meaning of the Dockerfile instruction of the same name.
-#[derive(Debug)]
+#[derive(Debug, Serialize)]
 pub enum Step {
     /// Runs a shell command.
     Run {
@@ -41,7 +68,10 @@ pub enum Step {
     /// Copies files from the build context into the guest.
     Copy {
         /// Tar archive, optionally gzipped, of exactly the files that `source` matches.
+        #[serde(skip)]
         archive: File,
+        /// Hash of those files, for the cache key.
+        hash: String,
         /// Path or glob pattern in the archive.
         source: String,
         /// Path in the guest, absolute or relative to the working directory.
@@ -53,21 +83,19 @@ pub enum Step {
     },
 }
 
-/// Requester of a build: supplies its steps and receives its progress.
+impl Step {
+    /// Returns whether the step ends an entry of the build cache. The other steps mainly change settings.
+    pub(super) fn changes_files(&self) -> bool {
+        matches!(self, Self::Run { .. } | Self::Copy { .. })
+    }
+}
+
+/// Requester of a build, which receives its progress.
 pub trait Frontend: Send + Sync {
-    /// Called once the build machine runs, before the first step.
-    ///
-    /// # Errors
-    /// A message that fails the build, if the machine is not suitable.
-    fn machine_started(&self, base: &FullName, machine: &Record) -> Result<(), String>;
+    /// Called before the step with this index, and with `None` after the last step.
+    fn step_started(&self, index: Option<usize>, is_cached: bool);
 
-    /// Returns the step with this index (from 0), right before it runs; `None` after the last step.
-    ///
-    /// # Errors
-    /// A message that fails the build, if the step is invalid.
-    fn step(&self, index: usize) -> Result<Option<Step>, String>;
-
-    /// Receives output of [`Step::Run`] and of the start command.
+    /// Receives messages, and the output of [`Step::Run`] and of the start command.
     fn output(&self, text: &str);
 
     /// Called if less disk space is free than [`Recipe::free_disk_mib`].

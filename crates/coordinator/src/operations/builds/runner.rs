@@ -1,21 +1,22 @@
-//! Execution of build steps in the build machine.
+//! Runs the steps of a [`Recipe`] in a machine. It uses the guest's shell, so that it also works with the agents of older templates.
 
 use std::collections::BTreeMap;
 use std::io::Seek;
 use std::time::Duration;
 
-use agent::protocol::{Exec, Exit, FromAgent, GateRules, ImageDefaults, ToAgent};
+use agent::build::START_FILE;
+use agent::protocol::{Exec, Exit, FromAgent, ImageDefaults, ToAgent};
 use agent::sandbox::{DEFAULT_USER, FileOperation, Spawn};
-use api::ErrorCode;
 use node::guest::client::GuestError;
+use node::guest::start;
 use parking_lot::Mutex;
-use types::{MachineId, NodeId};
 
+use super::boot::ALLOW_ALL;
 use super::error::BuildError;
+use super::machine::Machine;
 use super::recipe::{Frontend, Recipe, Step};
-use crate::operations::Operations;
 use crate::operations::guest::{
-    Agent, AgentError, TAIL_BYTES, check_revision, file_request, output_of, round_trip, shell, write_file,
+    AgentError, TAIL_BYTES, check_revision, file_request, output_of, round_trip, shell, write_file,
 };
 
 /// Interval at which the ready command is repeated.
@@ -27,59 +28,55 @@ const ARCHIVE: &str = "/.farfork-copy.tar";
 /// Shell functions for copy and workdir steps.
 const SCRIPT: &str = include_str!("steps.sh");
 
-/// The machine that runs a build, with the user, working directory and variables that the steps so far have set.
-pub(super) struct Runner<'a> {
-    operations: &'a Operations,
-    frontend: &'a dyn Frontend,
-    node: NodeId,
-    machine: MachineId,
+/// The user, working directory and variables that the steps so far have set.
+pub(super) struct Settings {
     user: String,
     /// Working directory; `None` for the user's home.
     directory: Option<String>,
     variables: BTreeMap<String, String>,
 }
 
-impl<'a> Runner<'a> {
-    /// Creates a runner whose initial user and working directory are those of the base template.
-    pub(super) async fn start(
-        operations: &'a Operations,
-        node: NodeId,
-        machine: MachineId,
-        frontend: &'a dyn Frontend,
-    ) -> Result<Self, BuildError> {
-        let user = DEFAULT_USER.to_owned();
-        let mut runner = Self { operations, frontend, node, machine, user, directory: None, variables: BTreeMap::new() };
-        let mut agent = runner.connect().await?;
-        check_revision(&mut agent, "cannot run build steps").await?;
-        drop(agent);
+pub(super) struct Runner<'a> {
+    machine: &'a Machine,
+    frontend: &'a dyn Frontend,
+    pub(super) settings: Settings,
+}
 
+impl<'a> Runner<'a> {
+    pub(super) fn new(machine: &'a Machine, settings: Settings, frontend: &'a dyn Frontend) -> Self {
+        Self { machine, frontend, settings }
+    }
+
+    /// Returns the settings before the first step, which are those of the machine's template.
+    pub(super) async fn probe(machine: &'a Machine, frontend: &'a dyn Frontend) -> Result<Settings, BuildError> {
+        check_revision(&mut machine.connect().await?, "cannot run build steps").await?;
+        let runner =
+            Self::new(machine, Settings { user: String::new(), directory: None, variables: BTreeMap::new() }, frontend);
         let probe = shell(r#"id -un 2>/dev/null || true; [ "$PWD" = "$HOME" ] || pwd"#, &[]);
-        let output = runner.spawn(Exec { user: Some(runner.user.clone()), ..probe }, false).await?;
+        let output = runner.spawn(Exec { user: Some(DEFAULT_USER.to_owned()), ..probe }, false).await?;
         let mut lines = output.lines();
-        runner.user = lines.next().unwrap_or("root").to_owned();
-        runner.directory = lines.next().map(str::to_owned);
-        if runner.directory.is_none() {
+        let (user, mut directory) = (lines.next().unwrap_or("root").to_owned(), lines.next().map(str::to_owned));
+        if directory.is_none() {
             // The shell started in the user's home directory. Either the template sets no working directory, or it sets that
             // same directory. To tell which, check in which directory a shell of root starts.
             let probe = Exec { user: Some("0".to_owned()), ..shell(r#"[ "$PWD" = "$HOME" ] || pwd"#, &[]) };
-            let output = runner.spawn(probe, false).await?;
-            runner.directory = output.lines().next().map(str::to_owned);
+            directory = runner.spawn(probe, false).await?.lines().next().map(str::to_owned);
         }
-        Ok(runner)
+        Ok(Settings { user, directory, ..runner.settings })
     }
 
-    pub(super) async fn run(&mut self, step: Step) -> Result<(), BuildError> {
+    pub(super) async fn run(&mut self, step: &Step) -> Result<(), BuildError> {
         match step {
-            Step::Run { command, user } => self.command(&command, user.as_deref().unwrap_or(&self.user), true).await?,
+            Step::Run { command, user } => self.command(command, user.as_deref().unwrap_or(&self.settings.user), true).await?,
             Step::User(user) => {
                 let script =
                     r#"case $1 in *:* | [0-9]*) ;; *) id "$1" || useradd -m -s /bin/bash "$1" || adduser -D "$1" ;; esac"#;
-                self.as_root(script, &[&user]).await?;
-                self.user = user;
+                self.as_root(script, &[user]).await?;
+                self.settings.user.clone_from(user);
             }
             Step::Workdir(path) => {
-                let path = self.absolute(&path, self.directory.as_deref().unwrap_or("/")).await?;
-                self.directory = Some(self.as_root(SCRIPT, &["workdir", &path, &self.user]).await?);
+                let path = self.absolute(path, self.settings.directory.as_deref().unwrap_or("/")).await?;
+                self.settings.directory = Some(self.as_root(SCRIPT, &["workdir", &path, &self.settings.user]).await?);
             }
             Step::Env(variables) => {
                 for (name, value) in variables {
@@ -87,17 +84,18 @@ impl<'a> Runner<'a> {
                     let escaped = value.replace('\\', r"\\").replace('"', r#"\""#).replace('`', r"\`").replace("$(", r"\$(");
                     let expansion = self.in_context(shell(&format!(r#"printf %s "{escaped}""#), &[]));
                     let value = self.spawn(expansion, false).await?;
-                    self.variables.insert(name, value);
+                    self.settings.variables.insert(name.clone(), value);
                 }
             }
-            Step::Copy { mut archive, source, destination, owner, mode } => {
-                archive.rewind().map_err(BuildError::Archive)?;
+            Step::Copy { archive, source, destination, owner, mode, .. } => {
+                let mut archive = archive.try_clone()?;
+                archive.rewind()?;
                 let request = file_request("0", ARCHIVE, FileOperation::Write { attributes: Vec::new() });
-                let mut agent = self.connect().await?;
+                let mut agent = self.machine.connect().await?;
                 write_file(&mut agent, &request, tokio::fs::File::from_std(archive)).await?;
                 drop(agent);
-                let (from, to) = (source_of(&source), self.absolute(&destination, "").await?);
-                let (owner, mode) = (owner.as_deref().unwrap_or(&self.user), mode.as_deref().unwrap_or_default());
+                let (from, to) = (source_of(source), self.absolute(destination, "").await?);
+                let (owner, mode) = (owner.as_deref().unwrap_or(&self.settings.user), mode.as_deref().unwrap_or_default());
                 self.as_root(SCRIPT, &["copy", ARCHIVE, &from, &to, owner, mode]).await?;
             }
         }
@@ -119,7 +117,7 @@ impl<'a> Runner<'a> {
         let last_failure = Mutex::new("the ready command has not exited".to_owned());
         let start = async {
             if let Some(command) = &recipe.start_command {
-                self.command(command, &self.user, true).await?;
+                self.command(command, &self.settings.user, true).await?;
             }
             std::future::pending::<Result<(), BuildError>>().await
         };
@@ -129,7 +127,7 @@ impl<'a> Runner<'a> {
             };
             loop {
                 tokio::time::sleep(READY_INTERVAL).await;
-                match self.command(command, &self.user, false).await {
+                match self.command(command, &self.settings.user, false).await {
                     Err(error @ BuildError::Command { .. }) => *last_failure.lock() = error.to_string(),
                     outcome => return outcome,
                 }
@@ -142,11 +140,27 @@ impl<'a> Runner<'a> {
                 ready.map_err(|_| BuildError::NotReady { timeout: READY_TIMEOUT, last_failure: last_failure.lock().clone() })??;
             }
         }
-        let mut agent = self.connect().await?;
-        let defaults = ImageDefaults { directory: self.directory.clone(), user: Some(self.user.clone()) };
+        let defaults = ImageDefaults { directory: self.settings.directory.clone(), user: Some(self.settings.user.clone()) };
+        self.record_start(recipe, &defaults).await?;
+        let mut agent = self.machine.connect().await?;
         round_trip(&mut agent, &ToAgent::Image(defaults)).await?;
-        round_trip(&mut agent, &ToAgent::Gate(GateRules { allow_connections: true, allow_secrets: true })).await?;
+        round_trip(&mut agent, &ToAgent::Gate(ALLOW_ALL)).await?;
         Ok(())
+    }
+
+    /// Adds the new defaults and the start command to the record from which another size of the template is started.
+    async fn record_start(&self, recipe: &Recipe, defaults: &ImageDefaults) -> Result<(), BuildError> {
+        let Some(mut warm) = start::decode(&self.machine.read_file(START_FILE).await?) else { return Ok(()) };
+        warm.of_image = Some(defaults.clone());
+        if let Some(command) = &recipe.start_command {
+            warm.program = Some(self.in_context(login_shell(command)));
+            warm.health_check = recipe.ready_command.as_ref().map(|ready| self.in_context(login_shell(ready)));
+        }
+        match self.machine.write_file(START_FILE, &start::encode(&warm)).await {
+            // The disk may be full or read-only.
+            Err(BuildError::Agent(_)) => Ok(()),
+            written => written,
+        }
     }
 
     /// Makes a guest path absolute. Expands `~`, and resolves a relative path against `base`, or against the working directory
@@ -159,8 +173,7 @@ impl<'a> Runner<'a> {
 
     /// Runs a command of the recipe.
     async fn command(&self, command: &str, user: &str, is_logged: bool) -> Result<(), BuildError> {
-        let program = shell(r#"[ ! -x /bin/bash ] || exec /bin/bash -l -c "$1"; exec /bin/sh -c "$1""#, &[command]);
-        match self.spawn(Exec { user: Some(user.to_owned()), ..self.in_context(program) }, is_logged).await {
+        match self.spawn(Exec { user: Some(user.to_owned()), ..self.in_context(login_shell(command)) }, is_logged).await {
             Ok(_) => Ok(()),
             Err(BuildError::MachineExited) => Err(BuildError::MachineExited),
             Err(cause) => Err(BuildError::Command { command: command.to_owned(), cause: Box::new(cause) }),
@@ -169,13 +182,13 @@ impl<'a> Runner<'a> {
 
     /// Returns `program` with the build's current user, working directory and environment variables applied.
     fn in_context(&self, program: Exec) -> Exec {
-        let environment = self.variables.clone().into_iter().collect();
-        Exec { user: Some(self.user.clone()), directory: self.directory.clone(), environment, ..program }
+        let environment = self.settings.variables.clone().into_iter().collect();
+        Exec { user: Some(self.settings.user.clone()), directory: self.settings.directory.clone(), environment, ..program }
     }
 
     /// Runs a helper script as root, and returns its output.
     async fn as_root(&self, script: &str, arguments: &[&str]) -> Result<String, BuildError> {
-        let mut agent = self.connect().await?;
+        let mut agent = self.machine.connect().await?;
         Ok(output_of(&mut agent, shell(script, arguments)).await?)
     }
 
@@ -183,7 +196,7 @@ impl<'a> Runner<'a> {
     /// the output to the build's log.
     async fn spawn(&self, program: Exec, is_logged: bool) -> Result<String, BuildError> {
         const KEPT_BYTES_MAX: usize = 128 << 10;
-        let mut agent = self.connect().await?;
+        let mut agent = self.machine.connect().await?;
         let (mut stdout, mut stderr_tail) = (Vec::new(), Vec::new());
         agent.spawn(Spawn { program, tag: None, deadline_ms: None }).await?;
         loop {
@@ -203,14 +216,10 @@ impl<'a> Runner<'a> {
             }
         }
     }
+}
 
-    async fn connect(&self) -> Result<Agent, BuildError> {
-        let stream = self.operations.agent(self.node, self.machine).await.map_err(|error| match error.api_code() {
-            ErrorCode::Ended | ErrorCode::UnknownMachine => BuildError::MachineExited,
-            _ => BuildError::Operation(error),
-        })?;
-        Ok(Agent::handshake(stream).await?)
-    }
+fn login_shell(command: &str) -> Exec {
+    shell(r#"[ ! -x /bin/bash ] || exec /bin/bash -l -c "$1"; exec /bin/sh -c "$1""#, &[command])
 }
 
 /// Returns the path to copy from within a copy step's archive. The archive contains only the files that match `pattern`, so a

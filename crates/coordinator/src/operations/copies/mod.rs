@@ -21,7 +21,7 @@ pub(super) use paused::copy_candidates;
 
 impl Operations {
     /// Copies an image from other nodes into this node's store. Succeeds if an earlier attempt has already made the copy.
-    async fn fetch_copy(&self, name: FullName, image: ImageKey, from: &[NodeId]) -> Result<(), OperationError> {
+    pub(super) async fn fetch_copy(&self, name: FullName, image: ImageKey, from: &[NodeId]) -> Result<(), OperationError> {
         let state = self.member()?.consensus.stale();
         let address_of = |id: &NodeId| {
             state.nodes.get(id).map(|node| node.facts.address).ok_or_else(|| ClusterError::UnknownNode(id.to_string()))

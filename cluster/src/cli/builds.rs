@@ -1,0 +1,163 @@
+//! Requests builds from the cluster, for `template build`, `fork` and `run`.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use api::ErrorCode;
+use api::client::{Client, ClientError};
+use api::wire::{BuildEvent, BuildSource, Built, ClusterBuildRequest, RegistryCredentials};
+use rootfs::RegistryReference;
+
+use super::error::CliError;
+use super::output::printable;
+use super::progress::Progress;
+use super::push;
+
+const SCHEME: &str = "docker://";
+/// Time for which a build is retried after its node has failed. By then the cluster has chosen another node.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+
+/// How much of a build is printed to stderr.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Verbosity {
+    /// Steps and their output.
+    Log,
+    /// A spinner, and warnings.
+    Spinner,
+    /// Only warnings.
+    Quiet,
+}
+
+/// Sizes that a fork or a job requests instead of its template's.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Sizes {
+    /// RAM in bytes.
+    pub memory_bytes: Option<u64>,
+    /// Disk size in bytes.
+    pub disk_bytes: Option<u64>,
+}
+
+pub(super) fn is_image(source: &str) -> bool {
+    source.starts_with(SCHEME)
+}
+
+/// Returns the request that makes a template of an image or of another size, or `None` if `source` can be forked as it is.
+pub(super) async fn request_for(source: &str, sizes: Sizes) -> Result<Option<ClusterBuildRequest>, CliError> {
+    let (from, credentials) = match is_image(source) {
+        true => (BuildSource::Image(source.to_owned()), credentials([source]).await?),
+        false if sizes == Sizes::default() => return Ok(None),
+        false => (BuildSource::Template(source.to_owned()), BTreeMap::new()),
+    };
+    let Sizes { memory_bytes, disk_bytes } = sizes;
+    Ok(Some(ClusterBuildRequest { credentials, memory_bytes, disk_bytes, ..ClusterBuildRequest::of(from) }))
+}
+
+/// Looks up this user's credentials for the registries of some images, which may lack `docker://`.
+pub(super) async fn credentials(
+    images: impl IntoIterator<Item = &str>,
+) -> Result<BTreeMap<String, RegistryCredentials>, CliError> {
+    let mut all = BTreeMap::new();
+    for image in images {
+        let url = format!("{SCHEME}{}", image.trim_start_matches(SCHEME));
+        // The node reports an invalid name, with its line in the Dockerfile.
+        let Ok(reference) = RegistryReference::from_url(&url) else { continue };
+        if !all.contains_key(reference.registry()) {
+            all.extend(push::credentials(&url).await?.map(|found| (reference.registry().to_owned(), found)));
+        }
+    }
+    Ok(all)
+}
+
+/// Runs a build. If its node fails, starts it again; the finished steps are then usually in the cache.
+pub(super) async fn run(
+    client: &Client,
+    request: &ClusterBuildRequest,
+    context: Option<File>,
+    verbosity: Verbosity,
+) -> Result<Built, CliError> {
+    let (context, mut failing_since) = (context.map(Arc::new), None);
+    loop {
+        let (mut printer, began) =
+            (Printer { verbosity, spinner: None, step: String::new(), is_mid_line: false }, Instant::now());
+        let built = client.build(request, context.clone(), |event| printer.print(event)).await;
+        printer.end_line();
+        let error = match built {
+            Ok(built) => return Ok(built),
+            Err(error) => error,
+        };
+        // An attempt that ran for long failed anew.
+        let since =
+            *failing_since.insert(failing_since.filter(|_| began.elapsed() < RETRY_TIMEOUT).unwrap_or_else(Instant::now));
+        if !is_node_failure(&error) || since.elapsed() > RETRY_TIMEOUT {
+            return Err(error.into());
+        }
+        eprintln!("{}", printable(&format!("warning: the build was interrupted: {error}; retrying")));
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+}
+
+fn is_node_failure(error: &ClientError) -> bool {
+    const CODES: [ErrorCode; 5] =
+        [ErrorCode::NoAnswer, ErrorCode::NoQuorum, ErrorCode::OutcomeUnknown, ErrorCode::Stopping, ErrorCode::Unreachable];
+    match error {
+        ClientError::Lost(_) => true,
+        ClientError::Refused { body, .. } => body.is_one_of(&CODES),
+        _ => false,
+    }
+}
+
+struct Printer {
+    verbosity: Verbosity,
+    spinner: Option<Progress>,
+    step: String,
+    /// Whether the last output did not end with a newline.
+    is_mid_line: bool,
+}
+
+impl Printer {
+    fn print(&mut self, event: BuildEvent) {
+        match (event, self.verbosity) {
+            (BuildEvent::Warning(text), _) => {
+                self.end_line();
+                eprintln!("warning: {}", printable(&text));
+            }
+            (_, Verbosity::Quiet) => {}
+            (BuildEvent::Step(text), Verbosity::Log) => {
+                self.end_line();
+                eprintln!("==> {}", printable(&text));
+            }
+            (BuildEvent::Step(text), _) => {
+                self.spin(text.clone());
+                self.step = text;
+            }
+            (BuildEvent::Progress(text), _) => self.spin(format!("{} {text}", self.step)),
+            (BuildEvent::Output(text), Verbosity::Log) if !text.is_empty() => {
+                self.spinner = None;
+                self.is_mid_line = !text.ends_with(['\n', '\r']);
+                // Progress bars redraw their line with a carriage return.
+                eprint!("{}", printable(&text.replace("\r\n", "\n").replace('\r', "\n")));
+            }
+            _ => {}
+        }
+    }
+
+    fn spin(&mut self, text: String) {
+        match &self.spinner {
+            Some(spinner) => spinner.say(text),
+            None => {
+                self.end_line();
+                self.spinner = Some(Progress::start(text));
+            }
+        }
+    }
+
+    fn end_line(&mut self) {
+        self.spinner = None;
+        if std::mem::take(&mut self.is_mid_line) {
+            eprintln!();
+        }
+    }
+}

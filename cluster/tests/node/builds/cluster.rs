@@ -1,0 +1,142 @@
+//! Builds in a cluster: users over HTTPS, a template for each task, and the loss of a node.
+
+use std::fs;
+use std::io::{BufRead, BufReader, Read};
+use std::process::Stdio;
+
+use serde_json::{Value, json};
+
+use super::{Images, build_command, in_fork};
+use crate::cluster::stage::Cluster;
+use crate::linux;
+use crate::support::{Node, PROGRAM, Said, is_root};
+
+/// Starts a registry, and a cluster whose nodes all reach it on their loopback interface.
+fn cluster(nodes: usize, more: &[&str]) -> (Images, Cluster) {
+    let (images, mut cluster) = (Images::start(false), Cluster::unstarted("builds", nodes));
+    cluster.node_args =
+        [&[linux::cpu().as_str(), "--suspect-after=10s"], more].concat().into_iter().map(str::to_owned).collect();
+    for host in (0..nodes).filter(|_| cluster.is_isolated()) {
+        cluster.run_in(host, || images.registry.listen_here());
+    }
+    (images, cluster.joined(nodes))
+}
+
+/// Runs one task for each image, and checks that each sees its own image and number. The image `missing` does not exist.
+fn run_per_image(node: &Node, images: &Images, tags: &[String]) {
+    let config = json!({ "WorkingDir": "/work", "User": "nobody", "Cmd": ["touch", "/tmp/command"] });
+    let push = |tag: &String| match tag.as_str() {
+        "missing" => format!("{}/team/app:missing", images.registry.address()),
+        _ => images.push(tag, tag, config.clone()),
+    };
+    let (tasks, kept) = (images.work.path().join("tasks.jsonl"), images.work.path().join("kept"));
+    fs::write(&tasks, tags.iter().map(|tag| format!("{}\n", json!({ "image": push(tag) }))).collect::<String>()).unwrap();
+    let script = "echo $(cat /version) {index} $FARFORK_TASK $PWD $(id -un) $(ls /tmp)";
+    let (tasks, files) = (tasks.to_str().unwrap(), kept.to_str().unwrap());
+    let template = "docker://{input.image}";
+    let flags = ["run", "--jsonl", tasks, "--template", template, "--ram", "128MiB", "--keep", "/version", "--files", files];
+    let said = node.cli(&[&flags[..], &["--", "sh", "-c", script]].concat());
+    let mut results: Vec<Value> = said.out.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    results.sort_by_key(|result| result["task"].as_u64());
+    assert_eq!((said.code, results.len()), (Some(5), tags.len()), "{said:?}");
+    for (task, (result, tag)) in results.iter().zip(tags).enumerate() {
+        if tag == "missing" {
+            assert!(result["reason"] == "BUILD_FAILED" && result["detail"].as_str().unwrap().contains("not found"), "{result}");
+        } else {
+            assert_eq!(result["stdout"], format!("{tag} {task} {task} /work nobody\n"), "{result}");
+            assert_eq!(&fs::read_to_string(kept.join(format!("{task}/version"))).unwrap(), tag);
+        }
+    }
+}
+
+#[test]
+fn real_each_task_has_its_own_image_and_a_missing_one_fails_only_its_tasks() {
+    let (images, cluster) = cluster(2, &[]);
+    run_per_image(cluster.node(0), &images, &["a", "missing", "b", "a"].map(str::to_owned));
+    // The other node finds the images in the cluster's cache.
+    images.registry.take_requests();
+    let image = format!("docker://{}/team/app:b", images.registry.address());
+    let said = cluster.node(1).cli(&["run", &image, "--ram", "128MiB", "-n", "1", "--", "cat", "/version"]);
+    assert!(said.code == Some(0) && said.out.contains(r#""stdout":"b""#), "{said:?}");
+    assert_eq!(images.registry.take_requests().len(), 0);
+}
+
+#[test]
+fn real_many_images_on_one_base_download_it_once_for_each_node() {
+    let (images, cluster) = cluster(3, &[]);
+    let tags = (0..vm::harness::count(12, 200)).map(|number| format!("v{number}")).chain(["missing".to_owned()]);
+    run_per_image(cluster.node(0), &images, &tags.collect::<Vec<_>>());
+    assert!((1..=3).contains(&images.base_downloads()));
+}
+
+#[test]
+fn real_private_addresses_and_named_builds_need_their_rights() {
+    if !is_root() {
+        return println!("SKIPPED: builds over HTTPS, which take a namespace");
+    }
+    let (images, mut cluster) = cluster(1, &["--https", "127.0.0.1:7443"]);
+    let (name, work) = (images.push("1", "one", json!({})), images.work.path());
+    let image = format!("docker://{name}");
+    let as_user = |cluster: &Cluster, user: &str, arguments: &[&str]| {
+        let mut command = cluster.program(0, PROGRAM);
+        command.args(arguments).current_dir(work).env("FARFORK_CONFIG", work.join(format!("{user}.toml")));
+        Said::of(command.env_remove("FARFORK_SOCKET").output().unwrap())
+    };
+    for level in ["submit", "admin"] {
+        let added = cluster.node(0).json(&["user", "add", level, "--level", level, "--tenant", "team"]);
+        fs::write(work.join("token"), added["token"].as_str().unwrap()).unwrap();
+        let (url, authority) = ("https://127.0.0.1:7443", added["authority"].as_str().unwrap());
+        let flags = ["context", "add", "team", "--url", url, "--authority", authority, "--token-file", "token"];
+        assert_eq!(as_user(&cluster, level, &flags).code, Some(0));
+    }
+    fs::write(work.join("Dockerfile"), format!("FROM scratch\nADD http://{}/v2/ /file", images.registry.address())).unwrap();
+    let fork = ["fork", &image, "--memory", "128MiB"];
+    let named = ["template", "build", "app", "--rootfs", &image, "--memory", "128MiB"];
+    for (user, arguments, why) in [
+        ("submit", &fork[..], "private or loopback address"),
+        ("submit", &named, "only admins"),
+        ("submit", &["template", "build", "app", "."], "only admins"),
+        ("admin", &["template", "build", "app", "."], "private or loopback address"),
+        ("admin", &["template", "build", "other/app", "."], "no template"),
+    ] {
+        let said = as_user(&cluster, user, arguments);
+        assert!(said.code == Some(4) && said.err.contains(why), "{arguments:?}: {said:?}");
+    }
+    assert_eq!(images.registry.take_requests().len(), 0);
+
+    cluster.crash(0);
+    cluster.start_with(0, &["--build-private-addresses"]);
+    cluster.wait_for_nodes(1, 1);
+    for (user, arguments) in [("submit", &fork[..]), ("admin", &named)] {
+        let said = as_user(&cluster, user, arguments);
+        assert_eq!(said.code, Some(0), "{said:?}");
+    }
+    assert_eq!(in_fork(cluster.node(0), &["team/app"], "cat /version"), "one");
+}
+
+#[test]
+fn real_build_continues_on_another_node_when_its_node_dies() {
+    let (images, mut cluster) = cluster(3, &[]);
+    let context = tempfile::tempdir().unwrap();
+    let text = format!("FROM {}\nRUN echo started; sleep 10; echo done >/result", images.push("1", "one", json!({})));
+    let start = |cluster: &Cluster, host: usize| {
+        let mut command = build_command(cluster.node(host), "app", context.path(), &text, &[]);
+        let mut child = command.stderr(Stdio::piped()).spawn().unwrap();
+        let mut log = BufReader::new(child.stderr.take().unwrap());
+        assert!((&mut log).lines().any(|line| line.unwrap() == "started"));
+        (child, log)
+    };
+    // A first attempt shows which node builds on this base.
+    let (mut probe, _log) = start(&cluster, 0);
+    let node = cluster.node(0).json(&["ls"])["machines"][0]["node"].clone();
+    let builder = (0..3).find(|host| cluster.row(0, *host)["id"] == node).unwrap();
+    probe.kill().unwrap();
+    probe.wait().unwrap();
+
+    let asked = (builder + 1) % 3;
+    let ((mut child, mut log), mut rest) = (start(&cluster, asked), String::new());
+    cluster.crash(builder);
+    log.read_to_string(&mut rest).unwrap();
+    assert!(child.wait().unwrap().success() && rest.contains("retrying"), "{rest}");
+    assert_eq!(in_fork(cluster.node(asked), &["app"], "cat /result"), "done");
+}

@@ -1,0 +1,118 @@
+//! Dockerfiles on one node: the cache, secrets, failures and cancellation.
+
+use std::fs;
+use std::io::{BufRead, BufReader};
+use std::process::Stdio;
+
+use artifact::testing::Action;
+use serde_json::json;
+
+use super::{Images, build, build_command, in_fork, sha256, shell, steps_run};
+use crate::linux;
+use crate::stored::Stored;
+use crate::support::{Said, eventually};
+
+#[test]
+fn real_only_changed_steps_are_repeated_and_the_template_is_ready() {
+    let (images, node, context) = (Images::start(false), linux::node(&[]), tempfile::tempdir().unwrap());
+    let base = images.push("1", "one", json!({ "Env": ["PATH=/bin", "OF_BASE=kept"], "Cmd": ["false"] }));
+    let files = "mkdir -p src/deep; echo a >src/a; echo b >src/deep/b; echo c >src/c.log; echo '**/*.log' >.dockerignore
+        tar -czf archive -C src deep";
+    shell(context.path(), files, &[]);
+    let dockerfile = |last: &str| {
+        format!(
+            "FROM {base} AS tools\nRUN <<EOF\nmkdir /out; echo tool >/out/tool; echo seen in the log\nEOF\n\
+             FROM {base}\nARG WORD=default\nENV GREETING=\"hello $WORD\"\nWORKDIR /app\nCOPY --chown=nobody --chmod=700 src src/\n\
+             ADD archive /unpacked\nCOPY --from=tools /out/* /opt/\n\
+             RUN --mount=type=cache,target=/cache echo {last} >>/cache/all && cp /cache/all /run/all\nUSER nobody\n\
+             HEALTHCHECK CMD test -e /tmp/ready\nCMD sleep 1; pwd >/tmp/ready; exec sleep 1000\n"
+        )
+    };
+    let built = |last: &str| build(&node, "app", context.path(), &dockerfile(last), &["--build-arg", "WORD=you"]);
+    let first = built("first");
+    assert_eq!(steps_run(&first), ["FROM", "RUN", "WORKDIR", "COPY", "ADD", "COPY", "RUN", "start"]);
+    assert!(first.err.contains("\nseen in the log\n") && first.out.contains("20.0 GiB"), "{first:?}");
+    let command =
+        "echo $OF_BASE $GREETING; stat -c '%U %a' src/deep/b /tmp/ready; ls src; cat /tmp/ready /unpacked/deep/b /opt/tool
+        cat /run/all; pidof sleep | wc -w; ls -d /cache /.farfork* 2>/dev/null; true";
+    let expected = "kept hello you\nnobody 700\nnobody 644\na\ndeep\n/app\nb\ntool\nfirst\n1";
+    assert_eq!(in_fork(&node, &["app"], &format!("cd /app; {command}")), expected);
+
+    // Neither modification times nor ignored files count, and the registry is not asked again.
+    images.registry.take_requests();
+    shell(context.path(), "touch -d @1000 src/a; echo other >src/c.log", &[]);
+    assert_eq!(steps_run(&built("first")), [""; 0]);
+    assert_eq!(steps_run(&built("second")), ["RUN", "start"]);
+    assert_eq!(images.registry.take_requests().len(), 0);
+    assert_eq!(in_fork(&node, &["app"], "cat /run/all"), "first\nsecond");
+    assert_eq!(node.json(&["template", "ls"])["templates"].as_array().unwrap().len(), 1);
+
+    assert_eq!(node.json(&["template", "prune"])["removed"], 9);
+    assert_eq!(Stored::of(node.path()).names().len(), 2);
+    node.json(&["store", "gc"]);
+    // Another size starts the command again, as the image's user.
+    let resized =
+        in_fork(&node, &["app", "--memory", "256MiB"], "free -m | awk '/Mem/ { print ($2 > 200) }'; pidof sleep | wc -w");
+    assert_eq!((resized.as_str(), node.machines().len()), ("1\n1", 0));
+}
+
+#[test]
+fn real_secrets_and_failed_or_cancelled_steps_leave_nothing_behind() {
+    const SECRET: &str = "a1b2c3-never-stored";
+    let (images, node, context) = (Images::start(false), linux::node(&[]), tempfile::tempdir().unwrap());
+    let base = images.push("1", "one", json!({}));
+    let built = |text: &str, more: &[&str]| build(&node, "app", context.path(), &format!("FROM {base}\n{text}"), more);
+    fs::write(context.path().join("token"), SECRET).unwrap();
+    let mounts =
+        "RUN --mount=type=secret,id=t,required --mount=type=secret,id=t,env=T echo $T | cat - /run/secrets/t | wc -c >/size";
+    steps_run(&built(mounts, &["--secret", "id=t,src=token"]));
+    assert_eq!(in_fork(&node, &["app"], "cat /size; ls /run"), (2 * SECRET.len() + 1).to_string());
+    for name in Stored::of(node.path()).names() {
+        // The archive is mostly the zeros of the disk, so only its start is searched, which has the RAM and the disk's files.
+        let script = r#"! "$0" --socket "$1" template export "$2" - | head -c 2400M | tr -d '\0' | grep -qaF "$3""#;
+        let arguments = [crate::support::PROGRAM, node.socket.to_str().unwrap(), &name, SECRET];
+        assert!(std::process::Command::new("sh").args(["-c", script]).args(arguments).status().unwrap().success(), "{name}");
+    }
+    assert!(!(node.log() + &node.cli(&["audit", "ls"]).out).contains(SECRET));
+
+    images.registry.set_rule(|request| match request.url() {
+        "/file" => Action::Respond { status: 200, headers: String::new(), body: "served".to_owned() },
+        "/moved" => Action::Respond { status: 302, headers: "Location: /file\r\n".to_owned(), body: String::new() },
+        _ => Action::Pass,
+    });
+    let (server, before) = (images.registry.address(), Stored::of(node.path()).names());
+    for (text, line, part) in [
+        ("RUN echo why; exit 3".to_owned(), 2, "exit status 3: why"),
+        ("\nCOPY missing /".to_owned(), 3, "missing is not in the build context"),
+        ("RUN --mount=type=secret,id=other,required true".to_owned(), 2, "the secret other is required"),
+        ("ONBUILD RUN true".to_owned(), 2, "ONBUILD is not supported"),
+        (format!("COPY --from={server}/team/none / /"), 2, "not found"),
+        (format!("ADD --checksum={} http://{server}/moved /", sha256(b"other")), 2, "does not have the checksum"),
+    ] {
+        let said = built(&text, &[]);
+        assert!(said.code != Some(0) && said.err.contains(&format!("error: app.Dockerfile:{line}: ")), "{said:?}");
+        assert!(said.err.contains(part), "{said:?}");
+    }
+
+    let endless = format!("FROM {base}\nRUN echo started; sleep 1000");
+    let mut child = build_command(&node, "app", context.path(), &endless, &[]).stderr(Stdio::piped()).spawn().unwrap();
+    assert!(BufReader::new(child.stderr.as_mut().unwrap()).lines().any(|line| line.unwrap() == "started"));
+    child.kill().unwrap();
+    child.wait().unwrap();
+    eventually("the build's machine is gone", || node.machines().is_empty());
+    assert_eq!(Stored::of(node.path()).names(), before);
+
+    // Equal builds that run at once share their steps.
+    let text = format!("FROM {base}\nADD http://{server}/moved /");
+    let spawn =
+        |name| build_command(&node, name, context.path(), &text, &[]).stderr(Stdio::piped()).stdout(Stdio::null()).spawn();
+    let both = ["one", "two"].map(spawn).map(|child| Said::of(child.unwrap().wait_with_output().unwrap()));
+    let mut steps = both.iter().flat_map(steps_run).collect::<Vec<_>>();
+    steps.sort_unstable();
+    assert_eq!((steps, in_fork(&node, &["two"], "cat /moved").as_str()), (vec!["ADD", "start"], "served"));
+
+    let machine = crate::support::ids(&node.json(&["fork", "one"])["children"]).remove(0);
+    node.json(&["snapshot", &machine, "mine"]);
+    assert!(build(&node, "mine", context.path(), &text, &[]).err.contains("mine"));
+    assert_ne!(Stored::of(node.path()).digest("mine"), Stored::of(node.path()).digest("one"));
+}

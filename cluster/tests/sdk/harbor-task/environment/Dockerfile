@@ -1,0 +1,4 @@
+FROM BASE_IMAGE
+WORKDIR /app
+COPY input.txt .
+RUN echo built >marker

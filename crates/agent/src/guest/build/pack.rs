@@ -1,0 +1,110 @@
+//! Packs files for `COPY --from` and for mounts, with their owners, hard links and extended attributes.
+
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::fs::{self, File, Metadata};
+use std::io::{self, Write};
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::{Path, PathBuf};
+
+use tar::{Builder, EntryType, Header};
+
+use super::super::container::context;
+use super::ATTRIBUTE_PREFIX;
+use crate::build::{DIRECTORY_PREFIX, ENVIRONMENT_FILE, FILE_PREFIX, IMAGE_FILE, MULTILINE_FILE, START_FILE};
+
+/// Files that describe this image, and would misdescribe the one that they are copied to.
+const OWN_FILES: [&str; 4] = [ENVIRONMENT_FILE, MULTILINE_FILE, IMAGE_FILE, START_FILE];
+/// Linux's limit on the size of an extended attribute, and of the list of their names.
+const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
+
+struct Packer<W: Write> {
+    builder: Builder<W>,
+    /// The first name in the archive of each inode that has several.
+    linked: HashMap<u64, PathBuf>,
+    buffer: Vec<u8>,
+}
+
+pub(super) fn pack<W: Write>(to: W, patterns: &[String]) -> io::Result<W> {
+    let mut packer = Packer { builder: Builder::new(to), linked: HashMap::new(), buffer: vec![0; ATTRIBUTE_BYTES_MAX] };
+    for pattern in patterns {
+        let matches: Vec<PathBuf> = match pattern.contains(['*', '?', '[']) {
+            true => glob::glob(pattern).map_err(io::Error::other)?.flatten().filter(|path| path.exists()).collect(),
+            false => vec![PathBuf::from(pattern)],
+        };
+        for path in matches {
+            packer.source(&path).map_err(|error| context(&path.display().to_string(), error))?;
+        }
+    }
+    packer.builder.into_inner()
+}
+
+impl<W: Write> Packer<W> {
+    /// Packs a file or the content of a directory. Only a link in `path` itself is followed.
+    fn source(&mut self, path: &Path) -> io::Result<()> {
+        let real = path.canonicalize()?;
+        let top = real.metadata()?;
+        self.linked.clear();
+        let name = if top.is_dir() {
+            DIRECTORY_PREFIX.into()
+        } else {
+            Path::new(FILE_PREFIX).join(path.file_name().unwrap_or_default())
+        };
+        let mut rest = vec![(real, name)];
+        while let Some((path, name)) = rest.pop() {
+            let metadata = path.symlink_metadata()?;
+            // Leave out /proc, /sys and /dev.
+            if metadata.dev() != top.dev()
+                || metadata.file_type().is_socket()
+                || OWN_FILES.iter().any(|own| path == Path::new(own))
+            {
+                continue;
+            }
+            self.append(&path, &name, &metadata)?;
+            if metadata.is_dir() {
+                for entry in fs::read_dir(&path)? {
+                    let entry = entry?;
+                    rest.push((entry.path(), name.join(entry.file_name())));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn append(&mut self, path: &Path, name: &Path, metadata: &Metadata) -> io::Result<()> {
+        let mut header = Header::new_gnu();
+        header.set_metadata(metadata);
+        if metadata.is_file() && metadata.nlink() > 1 {
+            match self.linked.entry(metadata.ino()) {
+                Entry::Occupied(first) => {
+                    header.set_entry_type(EntryType::Link);
+                    header.set_size(0);
+                    return self.builder.append_link(&mut header, name, first.get());
+                }
+                Entry::Vacant(entry) => drop(entry.insert(name.to_owned())),
+            }
+        }
+        let attributes = self.attributes(path)?;
+        self.builder.append_pax_extensions(attributes.iter().map(|(key, value)| (key.as_str(), &value[..])))?;
+        if metadata.is_symlink() {
+            self.builder.append_link(&mut header, name, fs::read_link(path)?)
+        } else if metadata.is_file() {
+            self.builder.append_data(&mut header, name, File::open(path)?)
+        } else {
+            header.set_device_major(rustix::fs::major(metadata.rdev()))?;
+            header.set_device_minor(rustix::fs::minor(metadata.rdev()))?;
+            self.builder.append_data(&mut header, name, io::empty())
+        }
+    }
+
+    fn attributes(&mut self, path: &Path) -> io::Result<Vec<(String, Vec<u8>)>> {
+        let length = rustix::fs::llistxattr(path, &mut self.buffer[..]).unwrap_or(0);
+        let names = String::from_utf8_lossy(&self.buffer[..length]).into_owned();
+        let mut attributes = Vec::new();
+        for name in names.split_terminator('\0') {
+            let length = rustix::fs::lgetxattr(path, name, &mut self.buffer[..])?;
+            attributes.push((format!("{ATTRIBUTE_PREFIX}{name}"), self.buffer[..length].to_vec()));
+        }
+        Ok(attributes)
+    }
+}

@@ -1,0 +1,160 @@
+//! API types for builds from images and Dockerfiles.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use types::Secret;
+use utoipa::ToSchema;
+
+use super::{ErrorBody, ModelChoice, RegistryCredentials};
+
+/// Request to build a template in the cluster. Whatever has been built before for the same tenant comes from the build cache.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ClusterBuildRequest {
+    /// What the template is built from.
+    pub from: BuildSource,
+    /// Name of the template. It replaces an earlier build of that name. By default the template has only its name in the cache.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
+    /// Tenant of a template without a name; by default the caller's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<String>,
+    /// Credentials by registry host, such as `docker.io` or `registry.example:5000`. They are not stored.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub credentials: BTreeMap<String, RegistryCredentials>,
+    /// RAM in bytes, a multiple of 2 MiB; by default 1 GiB, or that of the source template.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub memory_bytes: Option<u64>,
+    /// Disk size in bytes, a multiple of 2 MiB up to 256 GiB; by default 20 GiB, or that of the source template.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk_bytes: Option<u64>,
+    /// CPU model that the guests of an image or a Dockerfile see; `host` by default.
+    #[serde(default, skip_serializing_if = "ModelChoice::is_host")]
+    pub cpu_model: ModelChoice,
+    /// Whether to ask the registry for newer versions of cached images; `false` by default.
+    #[serde(default)]
+    pub pull: bool,
+    /// Whether to repeat cached steps; `false` by default.
+    #[serde(default)]
+    pub no_cache: bool,
+    /// How the template of an image or a Dockerfile is warmed up.
+    #[serde(default)]
+    pub start: BuildStart,
+}
+
+impl ClusterBuildRequest {
+    /// Creates a request with the API's defaults for all optional fields.
+    #[must_use]
+    pub fn of(from: BuildSource) -> Self {
+        Self {
+            from,
+            name: None,
+            tenant: None,
+            credentials: BTreeMap::new(),
+            memory_bytes: None,
+            disk_bytes: None,
+            cpu_model: ModelChoice::Host,
+            pull: false,
+            no_cache: false,
+            start: BuildStart::default(),
+        }
+    }
+}
+
+/// Source of a build: an `image`, a `template` or a `dockerfile`.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum BuildSource {
+    /// An image in a registry, as `docker://[HOST[:PORT]/]NAME[:TAG][@DIGEST]`.
+    Image(String),
+    /// A template. If it has another size than the request, its disk is booted again and its programs are restarted.
+    Template(String),
+    /// A Dockerfile.
+    Dockerfile(DockerfileSource),
+}
+
+/// A Dockerfile with its inputs.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct DockerfileSource {
+    /// Content of the Dockerfile; at most 512 KiB.
+    pub text: String,
+    /// Name of the file in error messages; `Dockerfile` by default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub path: Option<String>,
+    /// Stage to build; the last by default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub target: Option<String>,
+    /// Values of build arguments.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub arguments: BTreeMap<String, String>,
+    /// Values for `RUN --mount=type=secret` by ID, in base64. They are not stored.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[schema(value_type = BTreeMap<String, String>)]
+    pub secrets: BTreeMap<String, Secret>,
+}
+
+/// What runs in a template before it is sealed. By default that is the image's command, until its health check succeeds.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct BuildStart {
+    /// Whether the image's command is not started, as is also the case with `warm` or `main`; `false` by default.
+    pub no_command: bool,
+    /// Shell command that warms the guest up. It runs until it exits, or is left running if `ready` is given.
+    pub warm: Option<String>,
+    /// Shell command that is repeated until it succeeds, instead of the image's health check.
+    pub ready: Option<String>,
+    /// Shell command that starts the main process, which handles requests to evaluate code in the template's children.
+    pub main: Option<String>,
+    /// Whether the guest is connected to the node's guest network meanwhile; `false` by default.
+    pub network: bool,
+    /// Whether a named template may be sealed although secrets can be seen in it; `false` by default.
+    pub allow_secrets: bool,
+    /// Whether the template may be sealed although it has established connections with other hosts; `false` by default.
+    pub allow_connections: bool,
+    /// Timeout for each stage in the guest, in milliseconds; 10 minutes by default.
+    pub deadline_ms: Option<u64>,
+}
+
+/// Line in the response to a build. The last line is `done` or `error`.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum BuildEvent {
+    /// A step has begun or was found in the cache.
+    Step(String),
+    /// The state of a download or of another long step.
+    Progress(String),
+    /// Output of a command.
+    Output(String),
+    /// Something that does not fail the build.
+    Warning(String),
+    /// The template is built.
+    Done(Built),
+    /// The build has failed.
+    Error(ErrorBody),
+}
+
+/// Result of a build.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct Built {
+    /// Name by which the template is forked.
+    pub template: String,
+    /// Digest of the template's image.
+    pub digest: String,
+    /// Whether everything came from the cache.
+    pub is_cached: bool,
+    /// The container image's working directory, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub workdir: Option<String>,
+    /// The container image's user, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub user: Option<String>,
+}
+
+/// Result of pruning the build cache.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct PruneAnswer {
+    /// Number of cache entries that were removed.
+    pub removed: u64,
+}

@@ -1,0 +1,247 @@
+//! Entries that are made by booting a disk. A boot drops the memory of earlier steps, and may change the machine's size.
+
+use std::fs::{self, File};
+use std::os::fd::AsRawFd;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use agent::build::{BUILD_MODE, ENVIRONMENT_FILE, IMAGE_FILE, MULTILINE_FILE};
+use agent::protocol::{Exec, GateRules, ImageDefaults};
+use api::ErrorCode;
+use api::wire::{BuildEvent, BuildStart, ModelChoice};
+use dockerfile::Config;
+use node::NodeError;
+use node::guest::boot_files::{self, BootFiles};
+use node::guest::template::{BuildOrder, Root, WarmUp};
+use parking_lot::Mutex;
+use serde::Serialize;
+use types::{Digest, DiskSize, MemorySize};
+
+use super::cache::{Claim, Layer, Slot};
+use super::error::BuildError;
+use super::machine::{ImageRecord, Machine, Network, WARM_SCRIPT};
+use super::{Build, blocking, uncancelled};
+
+/// RAM of the machines that run a Dockerfile's steps, unless the template gets more.
+pub(super) const BUILD_MEMORY_BYTES: u64 = 2 << 30;
+/// Default RAM of a template.
+const MEMORY_BYTES: u64 = 1 << 30;
+const STAGE_TIMEOUT: Duration = Duration::from_secs(600);
+pub(super) const ALLOW_ALL: GateRules = GateRules { allow_connections: true, allow_secrets: true };
+
+/// The boot files with their hash, and the file metadata for which both are valid.
+pub(super) type KnownBoot = Mutex<Option<(String, Arc<(BootFiles, Digest)>)>>;
+
+/// The disk that is booted.
+pub(super) enum Disk {
+    /// An ext4 file system.
+    File(File),
+    /// The disk of a machine that has [shut down](Machine::shut_down).
+    Of(Machine),
+}
+
+/// How a disk is booted and sealed. It is part of the entry's key.
+#[derive(Serialize)]
+pub(super) struct Boot {
+    memory_bytes: u64,
+    disk_bytes: Option<u64>,
+    is_for_steps: bool,
+    warm: WarmUp,
+    network: bool,
+    rules: GateRules,
+    #[serde(skip)]
+    deadline: Duration,
+}
+
+impl Boot {
+    /// Boots a machine for build steps, in which nothing runs.
+    pub(super) fn for_steps(memory_bytes: u64) -> Self {
+        let warm = WarmUp { of_image: Some(ImageDefaults::default()), ..WarmUp::default() };
+        Self {
+            memory_bytes,
+            disk_bytes: None,
+            is_for_steps: true,
+            warm,
+            network: false,
+            rules: ALLOW_ALL,
+            deadline: STAGE_TIMEOUT,
+        }
+    }
+}
+
+/// Cancels a boot when its build is dropped.
+struct CancelOnDrop(Arc<AtomicBool>);
+
+impl Drop for CancelOnDrop {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+impl Build<'_> {
+    /// Returns what identifies the kernel, the agent and the CPU that this build boots with.
+    pub(super) async fn platform(&self) -> Result<String, BuildError> {
+        let files = self.boot_files().await?.1;
+        Ok(match self.options.cpu_model {
+            ModelChoice::Portable => format!("{files} portable"),
+            ModelChoice::Host => format!("{files} {:?}", self.operations.host().service().cpu()),
+        })
+    }
+
+    async fn boot_files(&self) -> Result<Arc<(BootFiles, Digest)>, BuildError> {
+        let (directory, known) = (self.settings.guests.clone(), &self.operations.builder().boot);
+        let stamp = |name: &str| fs::metadata(directory.join(name)).ok().map(|file| (file.len(), file.modified().ok()));
+        let stamp = format!("{:?} {:?}", directory.canonicalize().ok(), boot_files::NAMES.map(stamp));
+        if let Some((_, files)) = known.lock().as_ref().filter(|(of, _)| *of == stamp) {
+            return Ok(Arc::clone(files));
+        }
+        let finding = blocking(move || {
+            let files = BootFiles::find(&directory, None, None)?;
+            let digest = Digest::of(&[fs::read(&files.kernel)?, fs::read(&files.initrd)?].concat());
+            Ok(Arc::new((files, digest)))
+        });
+        let files = finding.await?;
+        *known.lock() = Some((stamp, Arc::clone(&files)));
+        Ok(files)
+    }
+
+    /// Boots a disk, and saves the sealed machine as an entry.
+    pub(super) async fn boot(&self, slot: Slot, disk: Disk, boot: Boot) -> Result<Layer, BuildError> {
+        (self.log)(BuildEvent::Progress("booting".to_owned()));
+        let (files, cancel) = (self.boot_files().await?, CancelOnDrop(Arc::default()));
+        let mut order = BuildOrder {
+            kernel: files.0.kernel.clone(),
+            initrd: files.0.initrd.clone(),
+            root: match &disk {
+                Disk::File(file) => Root::File(format!("/proc/self/fd/{}", file.as_raw_fd()).into()),
+                Disk::Of(machine) => Root::Machine(machine.id),
+            },
+            memory: MemorySize::from_bytes(boot.memory_bytes).map_err(NodeError::from)?,
+            vcpus: 1,
+            cpu_model: self.options.cpu_model,
+            disk: boot.disk_bytes.map(DiskSize::from_bytes).transpose().map_err(NodeError::Disk)?,
+            network: boot.network,
+            kernel_arguments: if boot.is_for_steps { format!("{BUILD_MODE}=1") } else { String::new() },
+            warm: boot.warm,
+            rules: boot.rules,
+            deadline: boot.deadline,
+            is_cancelled: Arc::clone(&cancel.0),
+        };
+        let operations = self.operations.clone();
+        let booting = uncancelled(async move {
+            let (mut built, mut warning) = (operations.build_template(&slot.name, order.clone()).await, None);
+            // A failure of the image's own command is not fatal: the template is still useful for other commands.
+            let has_check = order.warm.ready.is_some() || order.warm.health_check.is_some();
+            if !has_check && built.as_ref().is_err_and(|error| error.api_code() == ErrorCode::ProgramNotStarted) {
+                order.warm.program = None;
+                warning = std::mem::replace(&mut built, operations.build_template(&slot.name, order).await).err();
+            }
+            if let Disk::Of(machine) = disk {
+                machine.end().await;
+            }
+            drop(files);
+            Ok((operations.saved_layer(&slot, built.map(drop)).await?, warning))
+        });
+        let (layer, warning) = booting.await?;
+        if let Some(error) = warning {
+            self.warn(format!("the template runs nothing, because its image's command could not be started: {error}"));
+        }
+        Ok(layer)
+    }
+
+    /// Returns the entry that is made by writing `files` to the disk of a layer, and booting that disk.
+    pub(super) async fn reboot(
+        &self,
+        step: &str,
+        layer: &Layer,
+        boot: Boot,
+        files: &[(&str, String)],
+    ) -> Result<Layer, BuildError> {
+        let key = ("boot", layer.digest.to_string(), &boot, files, self.boot_files().await?.1.to_string());
+        let is_forced = self.options.no_cache && boot.warm.command.is_some();
+        let slot = match self.claim(step, &key, is_forced).await? {
+            Claim::Hit(layer) => return Ok(layer),
+            Claim::Miss(slot) => slot,
+        };
+        let machine = self.fork(layer, Network::None).await?;
+        for (path, content) in files {
+            machine.write_file(path, content.as_bytes()).await?;
+        }
+        machine.shut_down().await?;
+        self.boot(slot, Disk::Of(machine), boot).await
+    }
+
+    /// Makes the template that users fork from the last entry of a build. `is_changed` says that `config` is not the base
+    /// image's.
+    pub(super) async fn finish(
+        &self,
+        layer: &Layer,
+        config: &Config,
+        is_changed: bool,
+        start: &BuildStart,
+    ) -> Result<Layer, BuildError> {
+        let (directory, user) = (config.directory(), config.user());
+        let as_image = |arguments| Exec { arguments, directory: directory.clone(), user: user.clone(), ..Exec::default() };
+        let has_command = !start.no_command && start.warm.is_none() && start.main.is_none();
+        let program = Some(config.command()).filter(|command| has_command && !command.is_empty()).map(as_image);
+        let warm = WarmUp {
+            of_image: Some(ImageDefaults { directory: directory.clone(), user: user.clone() }),
+            command: start.warm.clone(),
+            health_check: config.health_command().filter(|_| program.is_some()).map(as_image),
+            program,
+            ready: start.ready.clone(),
+            main: start.main.clone(),
+        };
+        let memory_bytes = self.options.memory_bytes.unwrap_or(MEMORY_BYTES);
+        let boot = Boot {
+            is_for_steps: false,
+            warm,
+            network: start.network,
+            rules: GateRules { allow_connections: start.allow_connections, allow_secrets: start.allow_secrets },
+            deadline: start.deadline_ms.map_or(STAGE_TIMEOUT, Duration::from_millis),
+            ..Boot::for_steps(memory_bytes)
+        };
+        let files = if is_changed { settings_files(config) } else { Vec::new() };
+        self.reboot(&format!("start with {} MiB", memory_bytes >> 20), layer, boot, &files).await
+    }
+
+    /// Returns a template with the build's sizes: the template itself if it has them, or else its disk, booted again.
+    pub(super) async fn resize(&self, template: Layer, memory_bytes: Option<u64>) -> Result<Layer, BuildError> {
+        let facts = self.facts(&template).await?;
+        let memory_bytes = memory_bytes.unwrap_or(facts.memory_bytes);
+        let disk_bytes = self.options.disk_bytes.filter(|bytes| *bytes != facts.disk_bytes);
+        if memory_bytes == facts.memory_bytes && disk_bytes.is_none() {
+            return Ok(template);
+        }
+        if disk_bytes.is_some_and(|bytes| bytes < facts.disk_bytes) {
+            let message = format!("the disk of {} has {} MiB, and cannot shrink", template.name, facts.disk_bytes >> 20);
+            return Err(BuildError::Invalid { message, remedy: "omit the disk size: unused space costs nothing".to_owned() });
+        }
+        let mut warm = facts.start.clone().unwrap_or_else(|| {
+            self.warn(format!("{} has no record of its programs, so nothing runs in it; build it again", template.name));
+            WarmUp::default()
+        });
+        let server = warm.command.clone().unwrap_or_default();
+        if facts.has_warm_script && !server.starts_with(WARM_SCRIPT) {
+            warm.command = Some(format!("{WARM_SCRIPT} || exit\n{server}"));
+        }
+        let boot = Boot { disk_bytes, is_for_steps: false, warm, ..Boot::for_steps(memory_bytes) };
+        self.reboot(&format!("start {} with {} MiB", template.name, memory_bytes >> 20), &template, boot, &[]).await
+    }
+}
+
+/// Returns the paths and contents of the files from which the agent and later builds read an image's settings.
+fn settings_files(config: &Config) -> Vec<(&'static str, String)> {
+    let variables = |is_multiline: bool, end: &str| {
+        config
+            .env
+            .iter()
+            .filter(|variable| variable.contains('\n') == is_multiline)
+            .flat_map(|variable| [variable, end])
+            .collect()
+    };
+    let record = ImageRecord { format: rootfs::helper::IMAGE_FORMAT, digest: String::new(), config: config.clone() };
+    let record = serde_json::to_string(&record).expect("serializing plain data cannot fail");
+    vec![(ENVIRONMENT_FILE, variables(false, "\n")), (MULTILINE_FILE, variables(true, "\0")), (IMAGE_FILE, record)]
+}

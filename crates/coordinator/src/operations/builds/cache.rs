@@ -1,0 +1,224 @@
+//! The build cache. An entry is a template named `cache.HASH`, so it is stored, replicated and forked like any other.
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
+use std::time::SystemTime;
+
+use api::wire::BuildEvent;
+use api::{Caller, ErrorCode};
+use control::state::ImageKey;
+use node::NodeError;
+use parking_lot::Mutex;
+use serde::Serialize;
+use tokio::sync::{OwnedMutexGuard, OwnedSemaphorePermit, Semaphore};
+use types::{Digest, FullName, Name};
+
+use super::error::BuildError;
+use super::{Build, uncancelled};
+use crate::error::ClusterError;
+use crate::member::Membership;
+use crate::operations::{OperationError, Operations, tags};
+
+const PREFIX: &str = "cache.";
+/// Number of hex digits in an entry's name.
+const DIGITS: usize = 40;
+/// Number of steps that a node runs at once, if it has fewer CPUs.
+const STEPS_MIN: usize = 4;
+/// Name of the tenant's directory in which a file's modification time is the last use of the entry of that name.
+pub(super) const USED: &str = "used";
+
+/// A template that a build continues from.
+#[derive(Clone, Debug)]
+pub(super) struct Layer {
+    pub(super) name: FullName,
+    pub(super) digest: Digest,
+}
+
+/// Result of looking for an entry.
+pub(super) enum Claim {
+    Hit(Layer),
+    Miss(Slot),
+}
+
+/// The right to make an entry. Equal builds on this node wait until it is dropped.
+pub(super) struct Slot {
+    pub(super) name: FullName,
+    _lock: OwnedMutexGuard<()>,
+    _turn: OwnedSemaphorePermit,
+}
+
+pub(super) struct Locks {
+    names: Mutex<HashMap<FullName, Weak<tokio::sync::Mutex<()>>>>,
+    turns: Arc<Semaphore>,
+}
+
+impl Default for Locks {
+    fn default() -> Self {
+        let steps = std::thread::available_parallelism().map_or(STEPS_MIN, usize::from).max(STEPS_MIN);
+        Self { names: Mutex::default(), turns: Arc::new(Semaphore::new(steps)) }
+    }
+}
+
+impl Locks {
+    pub(super) fn of(&self, name: &FullName) -> Arc<tokio::sync::Mutex<()>> {
+        let mut names = self.names.lock();
+        names.retain(|_, lock| lock.strong_count() > 0);
+        names.get(name).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let lock = Arc::default();
+            names.insert(name.clone(), Arc::downgrade(&lock));
+            lock
+        })
+    }
+}
+
+/// Returns whether a template is an entry of the build cache. Listings leave those out.
+#[must_use]
+pub fn is_cache_name(name: &Name) -> bool {
+    name.as_str()
+        .strip_prefix(PREFIX)
+        .is_some_and(|hash| hash.len() == DIGITS && hash.bytes().all(|byte| byte.is_ascii_hexdigit()))
+}
+
+impl Build<'_> {
+    /// Finds the entry that `key` describes, or reserves its name. `is_forced` removes an existing entry. `step` is logged.
+    pub(super) async fn claim(&self, step: &str, key: &(impl Serialize + Sync), is_forced: bool) -> Result<Claim, BuildError> {
+        let (operations, name) = (self.operations, self.name_of(key));
+        let lock = operations.builder().locks.of(&name);
+        let lock = match Arc::clone(&lock).try_lock_owned() {
+            Ok(lock) => lock,
+            Err(_) => {
+                (self.log)(BuildEvent::Progress("waiting for another build of the same step".to_owned()));
+                lock.lock_owned().await
+            }
+        };
+        File::create(self.directory(USED)?.join(name.name.as_str()))?.set_modified(SystemTime::now())?;
+        if let Some(layer) = operations.find_layer(&name).filter(|_| !is_forced) {
+            self.report_step(step, true);
+            return Ok(Claim::Hit(layer));
+        }
+        self.has_missed.store(true, Ordering::Relaxed);
+        self.report_step(step, false);
+        let turn = Arc::clone(&operations.builder().locks.turns).acquire_owned().await.map_err(|_| NodeError::Panicked)?;
+        // An entry whose nodes are down, or that was never published, would keep the name taken.
+        if operations.digest_of_name(&name).is_some() || operations.stored_digest(&name).is_some() {
+            operations.remove_if_present(self.caller, &name).await?;
+        }
+        Ok(Claim::Miss(Slot { name, _lock: lock, _turn: turn }))
+    }
+
+    pub(super) fn name_of(&self, key: &impl Serialize) -> FullName {
+        let hash = Digest::of(&serde_json::to_vec(key).expect("keys are plain data")).to_string();
+        let name = Name::parse(&format!("{PREFIX}{hash:.DIGITS$}")).expect("hex digits are a valid name");
+        FullName { tenant: self.tenant.clone(), name }
+    }
+
+    /// Returns a user's template as a layer.
+    pub(super) fn template(&self, name: &FullName) -> Result<Layer, BuildError> {
+        let digest =
+            self.operations.digest_of_name(name).ok_or_else(|| NodeError::UnknownTemplate { name: name.to_string() })?;
+        Ok(Layer { name: name.clone(), digest })
+    }
+
+    /// Checks that a name is unused, or names the result of an earlier build.
+    pub(super) fn check_replaceable(&self, name: &FullName) -> Result<(), BuildError> {
+        let names = self.operations.digest_of_name(name).map(|digest| self.operations.names_of(name, digest));
+        if is_cache_name(&name.name) || names.is_some_and(|names| !names.iter().any(is_cache_name)) {
+            return Err(ClusterError::NameTaken(name.clone()).into());
+        }
+        Ok(())
+    }
+
+    /// Gives an entry's image a second name, in place of the build that had it.
+    pub(super) async fn assign(&self, name: FullName, layer: Layer) -> Result<(), BuildError> {
+        let (operations, caller) = (self.operations.clone(), self.caller.clone());
+        uncancelled(async move {
+            let _lock = operations.builder().locks.of(&name).lock_owned().await;
+            let old = operations.digest_of_name(&name);
+            if old == Some(layer.digest) {
+                return Ok(());
+            }
+            let key = ImageKey { tenant: name.tenant.clone(), digest: layer.digest };
+            if operations.stored_digest(&layer.name) != Some(layer.digest) {
+                let holders = holders(&operations.member()?.consensus.stale(), &key);
+                operations.fetch_copy(layer.name.clone(), key.clone(), &holders).await?;
+            }
+            if old.is_some() {
+                operations.remove_if_present(&caller, &name).await?;
+            }
+            let named = name.clone();
+            let naming = operations.make_template(&name, move |service| {
+                service.images().template_held(&layer.name)?;
+                service.images().store_image(&named, &key)
+            });
+            Ok(naming.await?)
+        })
+        .await
+    }
+}
+
+fn holders(state: &control::State, key: &ImageKey) -> Vec<types::NodeId> {
+    state.images.get(key).map(|image| state.settled_and_up(image).collect()).unwrap_or_default()
+}
+
+impl Operations {
+    /// Returns an entry, if it exists and a node that is up has it.
+    pub(super) fn find_layer(&self, name: &FullName) -> Option<Layer> {
+        let key = ImageKey { tenant: name.tenant.clone(), digest: self.digest_of_name(name)? };
+        let is_available = self.stored_digest(name) == Some(key.digest)
+            || self.member().is_ok_and(|member| !holders(&member.consensus.stale(), &key).is_empty());
+        is_available.then(|| Layer { name: name.clone(), digest: key.digest })
+    }
+
+    /// Returns the entry that has just been saved in a slot. If another node has published the same entry first, returns that
+    /// one and removes this node's.
+    pub(super) async fn saved_layer(&self, slot: &Slot, saved: Result<(), OperationError>) -> Result<Layer, BuildError> {
+        if saved.as_ref().is_err_and(|error| !matches!(error.api_code(), ErrorCode::NameTaken | ErrorCode::Refused)) {
+            saved.clone()?;
+        }
+        if let Ok(member) = self.member() {
+            let published = Membership::template(&*member.read().await?, &slot.name);
+            if self.stored_digest(&slot.name).is_some_and(|own| Some(own) != published) {
+                let name = slot.name.clone();
+                self.host().run_mutating(move |service| service.images().remove_template(&name)).await?;
+            }
+        }
+        let unknown = || NodeError::UnknownTemplate { name: slot.name.to_string() }.into();
+        Ok(self.find_layer(&slot.name).ok_or_else(|| saved.err().unwrap_or_else(unknown))?)
+    }
+
+    /// Returns the image that a name points at in the cluster, or on a node without a cluster.
+    fn digest_of_name(&self, name: &FullName) -> Option<Digest> {
+        match self.member() {
+            Ok(member) => Membership::template(&member.consensus.stale(), name),
+            Err(_) => self.stored_digest(name),
+        }
+    }
+
+    fn stored_digest(&self, name: &FullName) -> Option<Digest> {
+        self.host().service().images().store()?.entry(name)?.digest
+    }
+
+    /// Returns all names of an image in the tenant of `like`.
+    fn names_of(&self, like: &FullName, digest: Digest) -> Vec<Name> {
+        match (self.member(), self.host().service().images().store()) {
+            (Ok(member), _) => tags::names(&member.consensus.stale(), &like.tenant, digest).cloned().collect(),
+            (_, Some(store)) => store.names_of(&like.tenant, digest).into_iter().map(|entry| entry.name.name).collect(),
+            (_, None) => Vec::new(),
+        }
+    }
+
+    /// Returns whether a template's image also has a name that a user gave it.
+    pub(super) fn has_user_name(&self, name: &FullName) -> bool {
+        self.digest_of_name(name).is_some_and(|digest| !self.names_of(name, digest).iter().all(is_cache_name))
+    }
+
+    /// Removes a template. Returns whether it existed.
+    pub(super) async fn remove_if_present(&self, caller: &Caller, name: &FullName) -> Result<bool, OperationError> {
+        match self.remove_template(caller, name, false).await {
+            Err(OperationError::Node(NodeError::UnknownTemplate { .. })) => Ok(false),
+            removed => removed.map(|()| true),
+        }
+    }
+}

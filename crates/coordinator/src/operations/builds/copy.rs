@@ -1,0 +1,229 @@
+//! The files that `COPY`, `ADD` and bind mounts bring into a step. They reach the guest as tar archives, which its agent unpacks.
+
+use std::fs::File;
+use std::io::{self, BufWriter, Read, Seek};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::UNIX_EPOCH;
+
+use agent::build::{DIRECTORY_PREFIX, FILE_PREFIX, Unpack};
+use dockerfile::{Action, Context, CopyFiles, Item, ItemKind, MountKind, Origin, Selected, Source};
+use rootfs::helper::Job;
+use tar::{Builder, EntryType, Header};
+
+use super::cache::Layer;
+use super::error::BuildError;
+use super::machine::{Machine, Network};
+use super::stages::Inputs;
+use super::{Build, blocking};
+
+/// The first bytes of gzip, zstd, xz and bzip2 streams.
+const COMPRESSED: [&[u8]; 4] = [b"\x1F\x8B", b"\x28\xB5\x2F\xFD", b"\xFD7zXZ\0", b"BZh"];
+/// The magic number of a tar header, and its offset.
+const TAR_MAGIC: (&[u8], usize) = (b"ustar", 257);
+const TAR_BLOCK: usize = 512;
+
+/// A source of a step.
+pub(super) struct Files {
+    /// What the step's cache key has of the content.
+    pub(super) hash: String,
+    location: Location,
+}
+
+enum Location {
+    Context(Arc<Context>, Vec<Selected>),
+    /// What a pattern matches in another entry.
+    Layer(Layer, String),
+    /// A download. With a checksum, it is made only if the step is not cached.
+    Url {
+        url: String,
+        checksum: Option<String>,
+        file: Option<File>,
+    },
+    Text {
+        name: String,
+        content: String,
+    },
+}
+
+/// Builds the archive for an [`Unpack`] request.
+pub(super) struct Archive(Builder<BufWriter<File>>);
+
+impl Archive {
+    pub(super) fn new(file: File) -> Self {
+        Self(Builder::new(BufWriter::with_capacity(1 << 20, file)))
+    }
+
+    /// Adds an entry. `content` must have the size of the item.
+    pub(super) fn add(&mut self, name: &Path, item: &Item, content: impl Read) -> io::Result<()> {
+        let mut header = Header::new_gnu();
+        header.set_mode(item.mode);
+        header.set_mtime(item.modified);
+        header.set_size(if let ItemKind::File { size, .. } = item.kind { size } else { 0 });
+        match &item.kind {
+            ItemKind::File { .. } => {}
+            ItemKind::Directory => header.set_entry_type(EntryType::Directory),
+            ItemKind::Link(target) => {
+                header.set_entry_type(EntryType::Symlink);
+                return self.0.append_link(&mut header, name, target);
+            }
+        }
+        self.0.append_data(&mut header, name, content)
+    }
+
+    /// Returns an archive of one file.
+    pub(super) fn of_file(mut self, name: &str, mode: u32, size: u64, content: impl Read) -> io::Result<File> {
+        let modified = identity::clock::wall().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+        let item = Item { kind: ItemKind::File { offset: 0, size }, mode, modified };
+        self.add(&Path::new(FILE_PREFIX).join(name), &item, content)?;
+        self.finish()
+    }
+
+    pub(super) fn finish(self) -> io::Result<File> {
+        Ok(self.0.into_inner()?.into_inner()?)
+    }
+}
+
+impl Build<'_> {
+    /// Finds and hashes the sources of a copy, or of the bind mounts of a command, in their order.
+    pub(super) async fn sources(&self, inputs: &Inputs, action: &Action) -> Result<Vec<Files>, BuildError> {
+        let mut all = Vec::new();
+        match action {
+            Action::Copy(copy) => {
+                for source in &copy.sources {
+                    all.push(match source.clone() {
+                        Source::Path(path) => self.find_path(inputs, &copy.from, path).await?,
+                        Source::Url { url, checksum } => self.find_url(url, checksum).await?,
+                        Source::Text { name, content } => {
+                            Files { hash: String::new(), location: Location::Text { name, content } }
+                        }
+                    });
+                }
+            }
+            Action::Run(run) => {
+                for mount in &run.mounts {
+                    if let MountKind::Bind { from, source } = &mount.kind {
+                        all.push(self.find_path(inputs, from, source.clone()).await?);
+                    }
+                }
+            }
+            Action::Directory { .. } => {}
+        }
+        Ok(all)
+    }
+
+    async fn find_path(&self, inputs: &Inputs, from: &Origin, path: String) -> Result<Files, BuildError> {
+        let layer = match from {
+            Origin::Stage(index) => inputs.stages[index].0.clone(),
+            Origin::Image(image) => self.image(Some(image)).await?.0,
+            Origin::Context => {
+                let context = Arc::clone(&inputs.context);
+                let finding = blocking(move || {
+                    let selection = context.select(&path)?;
+                    Ok(Files { hash: context.digest(&selection)?, location: Location::Context(context, selection) })
+                });
+                return finding.await;
+            }
+        };
+        let pattern = dockerfile::guest_pattern(&path).map_err(dockerfile::ContextError::Invalid)?;
+        Ok(Files { hash: layer.digest.to_string(), location: Location::Layer(layer, pattern) })
+    }
+
+    async fn find_url(&self, url: String, checksum: Option<String>) -> Result<Files, BuildError> {
+        if checksum.is_some() {
+            return Ok(Files { hash: String::new(), location: Location::Url { url, checksum, file: None } });
+        }
+        let file = self.run_helper(Job::Download { url: url.clone(), checksum: None }, None).await?;
+        blocking(move || {
+            let hash = blake3::Hasher::new().update_reader(&file)?.finalize().to_string();
+            Ok(Files { hash, location: Location::Url { url, checksum, file: Some(file) } })
+        })
+        .await
+    }
+
+    pub(super) async fn copy(&self, machine: &Machine, copy: &CopyFiles, sources: Vec<Files>) -> Result<(), BuildError> {
+        let mut order =
+            Unpack { destination: copy.destination.clone(), owner: copy.owner.clone(), mode: copy.mode, is_plain: false };
+        for files in sources {
+            let Location::Context(context, selection) = files.location else {
+                machine.unpack(order.clone(), self.archive(files).await?).await?;
+                continue;
+            };
+            if selection.len() > 1 && !order.destination.ends_with('/') {
+                order.destination.push('/');
+            }
+            let mut others = Vec::new();
+            for selected in selection {
+                match if copy.unpacks { self.as_tar(&context, &selected).await? } else { None } {
+                    Some(archive) => machine.unpack(Unpack { is_plain: true, ..order.clone() }, archive).await?,
+                    None => others.push(selected),
+                }
+            }
+            let others = Files { hash: files.hash, location: Location::Context(context, others) };
+            machine.unpack(order.clone(), self.archive(others).await?).await?;
+        }
+        Ok(())
+    }
+
+    /// Packs a source for the agent.
+    pub(super) async fn archive(&self, files: Files) -> Result<File, BuildError> {
+        let to = self.operations.build_file()?;
+        match files.location {
+            Location::Context(context, selection) => blocking(move || Ok(pack(&context, &selection, Archive::new(to))?)).await,
+            Location::Text { name, content } => {
+                Ok(Archive::new(to).of_file(&name, 0o644, content.len() as u64, content.as_bytes())?)
+            }
+            Location::Layer(layer, pattern) => {
+                let machine = self.fork(&layer, Network::None).await?;
+                let fits = machine.pack(vec![pattern], &to, machine.disk_bytes).await?;
+                machine.end().await;
+                let message = "the files are larger than the disk that they are on".to_owned();
+                if fits { Ok(to) } else { Err(BuildError::Invalid { message, remedy: "leave out sparse files".to_owned() }) }
+            }
+            Location::Url { url, checksum, file } => {
+                let path = url.split(['?', '#']).next().and_then(|url| url.splitn(4, '/').nth(3)).unwrap_or_default();
+                let name = Path::new(path).file_name().map_or_else(|| "download".to_owned(), |name| name.display().to_string());
+                let mut file = match file {
+                    Some(file) => file,
+                    None => self.run_helper(Job::Download { url, checksum }, None).await?,
+                };
+                file.rewind()?;
+                blocking(move || Ok(Archive::new(to).of_file(&name, 0o600, file.metadata()?.len(), file)?)).await
+            }
+        }
+    }
+
+    /// Returns a file of the context as an uncompressed tar archive, or `None` if it is not an archive. As in Docker, the content
+    /// decides and not the name.
+    async fn as_tar(&self, context: &Arc<Context>, selected: &Selected) -> Result<Option<File>, BuildError> {
+        let is_tar = |head: &[u8]| head.get(TAR_MAGIC.1..).is_some_and(|rest| rest.starts_with(TAR_MAGIC.0));
+        let mut head = Vec::new();
+        context.content(&selected.item).take(TAR_BLOCK as u64).read_to_end(&mut head)?;
+        let is_compressed = !is_tar(&head) && COMPRESSED.iter().any(|magic| head.starts_with(magic));
+        if !is_compressed && !is_tar(&head) {
+            return Ok(None);
+        }
+        let (context, item, mut file) = (Arc::clone(context), selected.item.clone(), self.operations.build_file()?);
+        file = blocking(move || {
+            Ok(io::copy(&mut context.content(&item), &mut file).and_then(|_| file.rewind()).map(|()| file)?)
+        })
+        .await?;
+        if is_compressed {
+            file = self.run_helper(Job::Decompress, Some(file)).await?;
+        }
+        let mut head = [0; TAR_BLOCK];
+        Ok((file.read_exact_at(&mut head, 0).is_ok() && is_tar(&head)).then_some(file))
+    }
+}
+
+fn pack(context: &Context, selection: &[Selected], mut archive: Archive) -> io::Result<File> {
+    for Selected { name, item, children } in selection {
+        let top = if item.kind == ItemKind::Directory { DIRECTORY_PREFIX.into() } else { Path::new(FILE_PREFIX).join(name) };
+        archive.add(&top, item, context.content(item))?;
+        for (path, item) in children.iter().filter(|_| item.kind == ItemKind::Directory) {
+            archive.add(&top.join(path), item, context.content(item))?;
+        }
+    }
+    archive.finish()
+}

@@ -1,0 +1,80 @@
+//! Runs the jailed helper process that downloads and unpacks images ([`rootfs::helper`]).
+
+use std::fs::File;
+use std::io::Seek;
+use std::process::Stdio;
+
+use api::wire::BuildEvent;
+use control::state::Rights;
+use rootfs::helper::{Event, Job, Request, SUBCOMMAND};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::process::Command;
+use types::Digest;
+
+use super::Build;
+use super::error::BuildError;
+
+/// Name of the tenant's directory that the helper owns and keeps layers in.
+pub(super) const LAYERS: &str = "layers";
+/// First of the 2^24 user IDs of helpers. They lie right below those of workers.
+const FIRST_UID: u32 = 0x5F00_0000;
+/// Maximum size of all messages of a helper, in bytes.
+const MESSAGES_BYTES_MAX: u64 = 16 << 20;
+/// The variables that a helper inherits. Others may hold the node's secrets.
+const VARIABLES: [&str; 11] = [
+    "ALL_PROXY",
+    "CONTAINERS_REGISTRIES_CONF",
+    "HOME",
+    "HTTPS_PROXY",
+    "HTTP_PROXY",
+    "NO_PROXY",
+    "RES_OPTIONS",
+    "SSL_CERT_DIR",
+    "SSL_CERT_FILE",
+    "TZ",
+    "XDG_CONFIG_HOME",
+];
+
+impl Build<'_> {
+    /// Runs a job, and returns the file with its result. Dropping the future kills the helper.
+    pub(super) async fn run_helper(&self, job: Job, input: Option<File>) -> Result<File, BuildError> {
+        let [a, b, c, ..] = *Digest::of(self.tenant.to_string().as_bytes()).as_bytes();
+        let allows_private = self.settings.allows_private || self.caller.rights == Some(Rights::ALL);
+        let request = Request { job, allows_private, uid: FIRST_UID + u32::from_be_bytes([0, a, b, c]) };
+        let mut output = self.operations.build_file()?;
+        let is_inherited = |name: &str| VARIABLES.iter().any(|known| name.eq_ignore_ascii_case(known));
+        let mut command = Command::new("/proc/self/exe");
+        command.arg0("farfork").arg(SUBCOMMAND).current_dir(self.directory(LAYERS)?).kill_on_drop(true);
+        command
+            .env_clear()
+            .env("TMPDIR", ".")
+            .envs(std::env::vars_os().filter(|(name, _)| name.to_str().is_some_and(is_inherited)));
+        let spawned = command.stdin(Stdio::piped()).stdout(output.try_clone()?).stderr(Stdio::piped()).spawn();
+        let mut child = spawned.map_err(|error| BuildError::Helper(error.to_string()))?;
+        let (mut stdin, stderr) = (child.stdin.take().expect("it is piped"), child.stderr.take().expect("it is piped"));
+        let write = async move {
+            stdin.write_all((serde_json::to_string(&request)? + "\n").as_bytes()).await?;
+            if let Some(input) = input {
+                tokio::io::copy(&mut tokio::fs::File::from_std(input), &mut stdin).await?;
+            }
+            std::io::Result::Ok(())
+        };
+        let read = async {
+            let (mut lines, mut failure) = (BufReader::new(stderr.take(MESSAGES_BYTES_MAX)).lines(), None);
+            while let Ok(Some(line)) = lines.next_line().await {
+                match serde_json::from_str(&line) {
+                    Ok(Event::Progress(text)) => (self.log)(BuildEvent::Progress(format!("downloaded {text}"))),
+                    Ok(Event::Failed(body)) => failure = Some(body),
+                    Err(_) => self.warn(line.trim_start_matches("warning: ").to_owned()),
+                }
+            }
+            failure
+        };
+        let (written, failure) = tokio::join!(write, read);
+        match (failure, child.wait().await?) {
+            (Some(body), _) => Err(BuildError::Download(body.into())),
+            (None, status) if status.success() => Ok(written.and_then(|()| output.rewind()).map(|()| output)?),
+            (None, status) => Err(BuildError::Helper(status.to_string())),
+        }
+    }
+}

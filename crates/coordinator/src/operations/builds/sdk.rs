@@ -1,0 +1,172 @@
+//! Builds a [`Recipe`]. Unlike a Dockerfile's, its steps run in a machine of the final size, and what they start keeps running.
+
+use agent::protocol::Exec;
+use api::Caller;
+use api::wire::{BuildEvent, BuildStart};
+use futures_util::future::BoxFuture;
+
+use super::cache::{Claim, Layer};
+use super::error::BuildError;
+use super::images::{self, DISK_BYTES};
+use super::machine::Network;
+use super::recipe::{Frontend, Recipe, RecipeBase, Step};
+use super::runner::{Runner, Settings};
+use super::{Build, Options, with_timeout};
+use crate::operations::Operations;
+use crate::operations::guest::shell;
+
+/// Adds to an image what programs written for E2B expect.
+const PROVISION: &str = include_str!("provision.sh");
+
+impl Operations {
+    /// Runs a build on this node, and saves the result as a template of the cluster.
+    ///
+    /// # Errors
+    /// [`BuildError`] if the base cannot be pulled or forked, a step fails, or the template cannot be saved.
+    pub fn run_build<'a>(
+        &'a self,
+        caller: &'a Caller,
+        recipe: &'a Recipe,
+        frontend: &'a dyn Frontend,
+    ) -> BoxFuture<'a, Result<(), BuildError>> {
+        Box::pin(with_timeout(async move {
+            let log = |event: BuildEvent| match event {
+                BuildEvent::Step(text) | BuildEvent::Output(text) => frontend.output(&text),
+                BuildEvent::Warning(text) => frontend.output(&format!("warning: {text}")),
+                BuildEvent::Progress(_) | BuildEvent::Done(_) | BuildEvent::Error(_) => {}
+            };
+            let build = self.begin_build(caller, recipe.tenant.clone(), options(recipe)?, &log).await?;
+            let base = build.recipe_base(recipe).await?;
+            let (layer, done, settings) = build.cached_steps(recipe, &base, frontend).await?;
+
+            let settings = build.settings_after(&base, &layer, &recipe.steps[..done], settings, frontend).await?;
+            let machine = build.fork(&layer, Network::IfOffered).await?;
+            let mut runner = Runner::new(&machine, settings, frontend);
+            for (index, step) in recipe.steps.iter().enumerate().skip(done) {
+                frontend.step_started(Some(index), false);
+                runner.run(step).await?;
+            }
+            frontend.step_started(None, false);
+            runner.check_free_disk(recipe).await?;
+            runner.finish(recipe).await?;
+            let found = self.find(machine.id, Some(self.node_id())).await?.ok_or(BuildError::MachineExited)?;
+            let saved = self.snapshot_with_tags(caller, &found.record, &recipe.id, &recipe.tags).await;
+            machine.end().await;
+            Ok(saved?)
+        }))
+    }
+}
+
+fn options(recipe: &Recipe) -> Result<Options, BuildError> {
+    let RecipeBase::Image { image, credentials } = &recipe.base else { return Ok(Options::default()) };
+    let registry = images::reference(image)?.registry().to_owned();
+    // Leave half of the default disk to the image and the steps.
+    let disk_bytes = recipe.free_disk_mib.map(|mib| mib.div_ceil(1024).saturating_mul(1 << 30).saturating_add(DISK_BYTES / 2));
+    Ok(Options {
+        credentials: credentials.iter().map(|credentials| (registry.clone(), credentials.clone())).collect(),
+        memory_bytes: recipe.memory_bytes,
+        disk_bytes: disk_bytes.map(|bytes| bytes.clamp(DISK_BYTES, types::DiskSize::MAX)),
+        pull: recipe.pull,
+        ..Options::default()
+    })
+}
+
+impl Build<'_> {
+    /// Returns the template in which the first step runs.
+    async fn recipe_base(&self, recipe: &Recipe) -> Result<Layer, BuildError> {
+        let image = match &recipe.base {
+            RecipeBase::Image { image, .. } => image,
+            RecipeBase::Template(name) => {
+                let template = self.template(name)?;
+                let memory_bytes = self.facts(&template).await?.memory_bytes;
+                self.report_step(&format!("FROM {name} (1 CPU, {} MiB)", memory_bytes >> 20), false);
+                let wanted = recipe.memory_bytes.filter(|wanted| *wanted > memory_bytes);
+                if let Some(wanted) = wanted.filter(|_| recipe.is_memory_a_default) {
+                    let (wanted, actual) = (wanted >> 20, memory_bytes >> 20);
+                    self.warn(format!("memoryMB is {wanted}, the default of older SDKs, but the template gets {actual}"));
+                    return Ok(template);
+                }
+                return self.resize(template, wanted).await;
+            }
+        };
+        let (layer, config) = self.image(Some(image)).await?;
+        let key = ("provision", layer.digest.to_string(), PROVISION, self.operations.host().service().has_nat());
+        let layer = match self.claim("add E2B's user and tools", &key, recipe.pull).await? {
+            Claim::Hit(layer) => layer,
+            Claim::Miss(slot) => {
+                let machine = self.fork(&layer, Network::IfOffered).await?;
+                let program: Exec = shell(PROVISION, &[if machine.is_connected { "online" } else { "offline" }]);
+                self.execute(&machine, program).await?;
+                machine.shut_down().await?;
+                self.snapshot(slot, machine).await?
+            }
+        };
+        self.finish(&layer, &config, false, &BuildStart { no_command: true, allow_secrets: true, ..BuildStart::default() })
+            .await
+    }
+
+    /// Runs the steps up to the last that changes files, or takes them from the cache. Returns the last entry, the number of steps
+    /// in it, and the settings after them if they are known.
+    async fn cached_steps(
+        &self,
+        recipe: &Recipe,
+        base: &Layer,
+        frontend: &dyn Frontend,
+    ) -> Result<(Layer, usize, Option<Settings>), BuildError> {
+        let (mut layer, mut done, mut settings) = (base.clone(), 0, None);
+        for end in (1..=recipe.steps.len()).filter(|end| recipe.steps[end - 1].changes_files()) {
+            let key = ("recipe", layer.digest.to_string(), &recipe.steps[done..end]);
+            let is_forced = recipe.rebuild_from.is_some_and(|first| first < end);
+            match self.claim("", &key, is_forced).await? {
+                Claim::Hit(hit) => {
+                    (done..end).for_each(|index| frontend.step_started(Some(index), true));
+                    (layer, settings) = (hit, None);
+                }
+                Claim::Miss(slot) => {
+                    let before = self.settings_after(base, &layer, &recipe.steps[..done], settings, frontend).await?;
+                    let machine = self.fork(&layer, Network::IfOffered).await?;
+                    let mut runner = Runner::new(&machine, before, frontend);
+                    for index in done..end {
+                        frontend.step_started(Some(index), false);
+                        runner.run(&recipe.steps[index]).await?;
+                    }
+                    settings = Some(runner.settings);
+                    layer = self.snapshot(slot, machine).await?;
+                }
+            }
+            done = end;
+        }
+        Ok((layer, done, settings))
+    }
+
+    /// Returns the user, directory and variables after the steps that are in `layer`. If they are not `known`, the steps that set
+    /// them are repeated in a fork that is then discarded.
+    async fn settings_after(
+        &self,
+        base: &Layer,
+        layer: &Layer,
+        steps: &[Step],
+        known: Option<Settings>,
+        frontend: &dyn Frontend,
+    ) -> Result<Settings, BuildError> {
+        if let Some(settings) = known {
+            return Ok(settings);
+        }
+        let machine = self.fork(base, Network::IfOffered).await?;
+        if !machine.is_connected {
+            frontend.output("The build has no network");
+        }
+        let mut settings = Runner::probe(&machine, frontend).await?;
+        machine.end().await;
+        if !steps.iter().all(Step::changes_files) {
+            let machine = self.fork(layer, Network::None).await?;
+            let mut runner = Runner::new(&machine, settings, frontend);
+            for step in steps.iter().filter(|step| !step.changes_files()) {
+                runner.run(step).await?;
+            }
+            settings = runner.settings;
+            machine.end().await;
+        }
+        Ok(settings)
+    }
+}

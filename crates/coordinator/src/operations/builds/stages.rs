@@ -1,0 +1,107 @@
+//! Builds the stages of a Dockerfile. Each instruction that changes files runs in a fork of the previous entry.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use agent::build::Unpack;
+use dockerfile::{Action, Base, Config, Context, Instruction, Plan, State};
+
+use super::Build;
+use super::boot::{BUILD_MEMORY_BYTES, Boot, Disk};
+use super::cache::{Claim, Layer};
+use super::error::BuildError;
+use super::machine::Network;
+
+/// A step that has written more memory than this, in bytes, is saved by a boot from its disk. Most of that memory is the page
+/// cache, so a snapshot would store the step's files twice.
+const SNAPSHOT_BYTES_MAX: u64 = 256 << 20;
+
+/// A Dockerfile with everything that its steps use.
+pub(super) struct Inputs {
+    /// Name of the Dockerfile in errors.
+    pub(super) path: String,
+    pub(super) plan: Plan,
+    pub(super) context: Arc<Context>,
+    pub(super) secrets: BTreeMap<String, Vec<u8>>,
+    /// The network of `RUN` steps.
+    pub(super) network: Network,
+    /// The finished stages by index.
+    pub(super) stages: BTreeMap<usize, (Layer, State)>,
+}
+
+impl Build<'_> {
+    /// Builds the target stage, and returns its last entry and its settings.
+    pub(super) async fn dockerfile(&self, mut inputs: Inputs) -> Result<(Layer, Config), BuildError> {
+        for name in inputs.plan.unused_arguments() {
+            self.warn(format!("no ARG instruction declares the build argument {name:.80}"));
+        }
+        for (index, base) in inputs.plan.stages.clone() {
+            let stage = &inputs.plan.file.stages[index];
+            let started = self.start_stage(&inputs, &base).await;
+            let (mut layer, mut state) = started.map_err(|error| error.at(&inputs.path, stage.line))?;
+            for instruction in &stage.instructions {
+                let evaluated = state.evaluate(&inputs.plan, index, instruction);
+                match evaluated.map_err(|error| BuildError::of_dockerfile(&inputs.path, error))? {
+                    None => self.report_step(&instruction.text, false),
+                    Some(action) => {
+                        let stepped = self.step(&inputs, &layer, instruction, &action).await;
+                        layer = stepped.map_err(|error| error.at(&inputs.path, instruction.line))?;
+                    }
+                }
+            }
+            inputs.stages.insert(index, (layer, state));
+        }
+        let (_, (layer, state)) = inputs.stages.pop_last().expect("a plan has a target");
+        Ok((layer, state.config))
+    }
+
+    async fn start_stage(&self, inputs: &Inputs, base: &Base) -> Result<(Layer, State), BuildError> {
+        let (mut layer, config) = match base {
+            Base::Stage(earlier) => return Ok(inputs.stages[earlier].clone()),
+            Base::Scratch => self.image(None).await?,
+            Base::Image(image) => self.image(Some(image)).await?,
+        };
+        if !config.on_build.is_empty() {
+            let message = "the image has ONBUILD instructions, which are not supported".to_owned();
+            return Err(BuildError::Invalid { message, remedy: "use a variant of the image without them".to_owned() });
+        }
+        if let Some(bytes) = self.options.memory_bytes.filter(|bytes| *bytes > BUILD_MEMORY_BYTES) {
+            layer = self.reboot(&format!("build with {} MiB", bytes >> 20), &layer, Boot::for_steps(bytes), &[]).await?;
+        }
+        Ok((layer, State::new(config)))
+    }
+
+    async fn step(
+        &self,
+        inputs: &Inputs,
+        layer: &Layer,
+        instruction: &Instruction,
+        action: &Action,
+    ) -> Result<Layer, BuildError> {
+        let sources = self.sources(inputs, action).await?;
+        let hashes: Vec<&str> = sources.iter().map(|source| source.hash.as_str()).collect();
+        let key = ("step", layer.digest.to_string(), action, hashes);
+        let slot = match self.claim(&instruction.text, &key, self.options.no_cache).await? {
+            Claim::Hit(layer) => return Ok(layer),
+            Claim::Miss(slot) => slot,
+        };
+        let network = if matches!(action, Action::Run(run) if run.has_network) { inputs.network } else { Network::None };
+        let machine = self.fork(layer, network).await?;
+        let mut has_secrets = false;
+        match action {
+            Action::Run(run) => has_secrets = self.run(&machine, run, sources, &inputs.secrets).await?,
+            Action::Copy(copy) => self.copy(&machine, copy, sources).await?,
+            Action::Directory { path, owner } => {
+                let order = Unpack { destination: format!("{path}/"), owner: owner.clone(), ..Unpack::default() };
+                machine.unpack(order, self.operations.build_file()?).await?;
+            }
+        }
+        // Freed memory still holds the secrets, so it must not be saved.
+        if has_secrets || machine.private_bytes().await? > SNAPSHOT_BYTES_MAX {
+            machine.shut_down().await?;
+            let boot = Boot::for_steps(machine.memory_bytes);
+            return self.boot(slot, Disk::Of(machine), boot).await;
+        }
+        self.snapshot(slot, machine).await
+    }
+}

@@ -1,0 +1,199 @@
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::Read;
+use std::os::unix::fs::symlink;
+use std::path::Path;
+
+use super::*;
+
+fn plan(text: &str, arguments: &[(&str, &str)], target: Option<&str>) -> Result<Plan, Error> {
+    let arguments: BTreeMap<_, _> = arguments.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect();
+    Plan::new(Dockerfile::parse(text)?, arguments, target)
+}
+
+/// Evaluates the last stage on a base whose command is `old`.
+fn evaluate(text: &str) -> Result<(Config, Vec<Action>), Error> {
+    let plan = plan(text, &[("GIVEN", "given")], None)?;
+    let index = plan.file.stages.len() - 1;
+    let (mut state, mut actions) = (State::new(Config { cmd: vec!["old".into()], ..Config::default() }), Vec::new());
+    for instruction in &plan.file.stages[index].instructions {
+        actions.extend(state.evaluate(&plan, index, instruction)?);
+    }
+    Ok((state.config, actions))
+}
+
+fn run(instruction: &str) -> Run {
+    match evaluate(&format!("FROM a\n{instruction}")).unwrap().1.pop() {
+        Some(Action::Run(run)) => run,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn variables_expand_as_in_docker() {
+    for (written, value) in [
+        ("$A-${A}x", "1.2.3-1.2.3x"),
+        ("'$A'\\$A\"$A \\\" \\n\"", "$A$A1.2.3 \" \\n"),
+        ("${E:-d}${E-d}${N-d}${N:-${A}}", "dd1.2.3"),
+        ("${A:+p}${E:+q}${E+r}${N+s}", "pr"),
+        ("${A#*.}/${A##*.}/${A%.*}/${A%%.*}", "2.3/3/1.2/1"),
+        ("${A/./-}/${A//./}", "1-2.3/123"),
+        ("a\\ b$", "a b$"),
+        ("$GIVEN$GLOBAL$HIDDEN", "giveng"),
+    ] {
+        let text = format!("ARG GLOBAL=g HIDDEN=h\nFROM a\nARG GIVEN=no GLOBAL\nENV A=1.2.3 E=\nENV X={written}");
+        assert_eq!(evaluate(&text).unwrap().0.env.last().unwrap(), &format!("X={value}"), "{written}");
+    }
+    let (config, _) = evaluate("FROM a\nENV A=1\nENV A=2 B=$A\nENV C  two  words $A\nARG A=3\nENV D=$A").unwrap();
+    assert_eq!(config.env[1..], ["A=2", "B=1", "C=two  words 2", "D=2"]);
+}
+
+#[test]
+fn line_endings_and_comments_do_not_matter() {
+    let clean = "FROM a\nRUN echo a \\\n  # comment\n\n  b\nCOPY <<EOF /x\n# kept\nEOF\nCMD [\"a\", \\\n \"b\"]\n";
+    let expected = evaluate(clean).unwrap();
+    assert_eq!(expected.0.cmd, ["a", "b"]);
+    assert!(matches!(&expected.1[0], Action::Run(run) if run.arguments[2] == "echo a   b"));
+    for variant in [
+        clean.replace('\n', "\r\n"),
+        clean.replace('\n', "\r"),
+        format!("\u{FEFF}{}", clean.trim_end()),
+        clean.replace("\\\n", "\\ \t\n").replace("RUN ", "  run\t"),
+        format!("# escape=`\n{}", clean.replace('\\', "`")),
+    ] {
+        assert_eq!(evaluate(&variant).unwrap(), expected, "{variant:?}");
+    }
+}
+
+#[test]
+fn heredocs_are_scripts_or_redirections() {
+    assert_eq!(run("RUN <<-EOF\n\techo $A\n\tEOF").arguments, ["/bin/sh", "-c", "echo $A\n"]);
+    assert_eq!(run("RUN cat <<A >a && cat << 'B'\n1\nA\n2\nB").arguments[2], "cat <<A >a && cat << 'B'\n1\nA\n2\nB");
+    assert_eq!(run("RUN <<EOF\n#!/bin/bash\nx\nEOF").script.as_deref(), Some("#!/bin/bash\nx\n"));
+    for command in ["echo $(( 1 << n ))", "cat <<<word", "echo '<<A'"] {
+        assert_eq!(run(&format!("RUN {command}")).arguments[2], command);
+    }
+    let (_, actions) = evaluate("FROM a\nENV V=v\nCOPY <<a <<'b' to\n'$V' \\$V\na\n$V\nb").unwrap();
+    let [Action::Copy(copy)] = &actions[..] else { panic!("{actions:?}") };
+    let text = |name: &str, content: &str| Source::Text { name: name.into(), content: content.into() };
+    assert_eq!((&copy.sources[..], copy.destination.as_str()), (&[text("a", "'v' $V\n"), text("b", "$V\n")][..], "/to/"));
+}
+
+#[test]
+fn entry_point_clears_only_an_inherited_command() {
+    assert_eq!(evaluate("FROM a\nENTRYPOINT [\"e\"]").unwrap().0.command(), ["e"]);
+    assert_eq!(evaluate("FROM a\nCMD [\"c\"]\nENTRYPOINT [\"e\"]").unwrap().0.command(), ["e", "c"]);
+    assert_eq!(evaluate("FROM a\nENTRYPOINT []\nSHELL [\"sh\", \"-ec\"]\nCMD c").unwrap().0.command(), ["sh", "-ec", "c"]);
+}
+
+#[test]
+fn only_the_stages_of_the_target_are_built() {
+    let text = "ARG V=1\nFROM a:$V AS First\nCOPY one two* /\nFROM b AS unused\nCOPY three /\nFROM first AS last\n\
+                COPY --from=c x y\nRUN --mount=source=four,target=/m --mount=from=0,target=/n x\nFROM scratch\nCOPY $X /";
+    let last = plan(text, &[("V", "2"), ("TYPO", ""), ("http_proxy", "")], Some("LAST")).unwrap();
+    assert_eq!(last.stages, [(0, Base::Image("a:2".into())), (2, Base::Stage(0))].into());
+    assert_eq!(Vec::from_iter(&last.images), ["a:2", "c"]);
+    assert_eq!((last.context_sources(), last.unused_arguments()), (vec!["one", "two*", "four"], vec!["TYPO"]));
+    assert_eq!(plan(text, &[], None).unwrap().context_sources(), ["."]);
+}
+
+#[test]
+fn errors_name_their_line() {
+    let doubling = format!("ENV A=x{}", "\nENV A=$A$A".repeat(30));
+    for (instructions, line, part) in [
+        ("RNU x", 3, "RNU"),
+        ("ONBUILD RUN x", 3, "ONBUILD is not supported"),
+        ("RUN a \\\n b\nRUN --mount=type=ssh x", 5, "type=ssh is not supported"),
+        ("RUN --mount=type=cache x", 3, "no target"),
+        ("RUN --security=insecure x", 3, "--security is not supported"),
+        ("RUN --network=host x", 3, "--network=host"),
+        ("RUN <<EOF\nx", 3, "does not end"),
+        ("COPY --parents a b", 3, "--parents is not supported"),
+        ("COPY --chmod=u+x a b", 3, "octal"),
+        ("COPY --from=1 a b", 3, "does not come before"),
+        ("COPY a", 3, "two arguments"),
+        ("ADD https://example.com/a.git#main /a", 3, "Git"),
+        ("ENV A", 3, "no value"),
+        ("ENV A=\"b", 3, "closing"),
+        ("ENV A=\"${B:?give B}\"", 3, "give B"),
+        ("FROM --platform=linux/arm64 b", 3, "linux/arm64"),
+        ("FROM $UNSET", 3, "empty"),
+        (&doubling, 24, "larger than"),
+    ] {
+        let error = evaluate(&format!("# comment\nFROM a\n{instructions}")).unwrap_err();
+        assert!(error.line == line && error.message.contains(part), "{instructions}: {error}");
+    }
+    for text in ["", "RUN x\nFROM a", "# syntax=other/frontend\nFROM a", "FROM a\0"] {
+        assert_eq!(evaluate(text).unwrap_err().line, 1, "{text}");
+    }
+}
+
+fn packed(directory: &Path, sources: &[&str], ignore: &str) -> Context {
+    Context::open(pack(directory, sources, &Ignore::parse(ignore).unwrap()).unwrap()).unwrap()
+}
+
+fn files(context: &Context) -> Vec<String> {
+    let all = context.select(".").unwrap().remove(0).children.into_iter();
+    all.filter(|(_, item)| item.kind != ItemKind::Directory).map(|(name, _)| name.display().to_string()).collect()
+}
+
+fn tree(names: &[&str]) -> tempfile::TempDir {
+    let directory = tempfile::tempdir().unwrap();
+    for name in names {
+        fs::create_dir_all(directory.path().join(name).parent().unwrap()).unwrap();
+        fs::write(directory.path().join(name), name).unwrap();
+    }
+    directory
+}
+
+#[test]
+fn only_needed_files_that_are_not_ignored_are_packed() {
+    let directory = tree(&["a.log", "a.txt", "docs/a.md", "docs/keep/b.md", "src/a.log", "src/deep/a.tmp", "src/main"]);
+    let ignore = "# comment\r\n*.log\r\n**/*.tmp\r\n/docs/\r\n!docs/keep\r\n";
+    assert_eq!(files(&packed(directory.path(), &["."], ignore)), ["a.txt", "docs/keep/b.md", "src/a.log", "src/main"]);
+    assert_eq!(files(&packed(directory.path(), &["*.txt", "./src/m*"], "")), ["a.txt", "src/main"]);
+    assert_eq!(files(&packed(directory.path(), &["."], "*\n!src\n**.log\n**/deep")), ["src/main"]);
+    let missing = packed(directory.path(), &["."], ignore).select("a.log").unwrap_err();
+    assert!(missing.to_string().contains(".dockerignore"), "{missing}");
+}
+
+#[test]
+fn links_are_followed_only_within_the_context() {
+    let directory = tree(&["real/file", "etc/hostname"]);
+    for (link, target) in [("link", "real"), ("out", "../../../etc/hostname"), ("host", "/etc/passwd"), ("loop", "loop")] {
+        symlink(target, directory.path().join(link)).unwrap();
+    }
+    for (source, expected) in [("link/file", Some("real/file")), ("out", Some("etc/hostname")), ("host", None), ("loop", None)]
+    {
+        let context = packed(directory.path(), &[source], "");
+        let content = context.select(source).ok().map(|selected| {
+            let mut text = String::new();
+            context.content(&selected[0].item).read_to_string(&mut text).unwrap();
+            text
+        });
+        assert_eq!(content.as_deref(), expected, "{source}");
+    }
+}
+
+#[test]
+fn digest_depends_on_content_but_not_on_times_or_other_files() {
+    let directory = tree(&["a/x", "a.b", "b"]);
+    let digest = || {
+        let context = packed(directory.path(), &["."], "");
+        context.digest(&context.select("a").unwrap()).unwrap()
+    };
+    let first = digest();
+    fs::File::open(directory.path().join("a/x")).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+    fs::write(directory.path().join("a.b"), "other").unwrap();
+    assert_eq!(digest(), first);
+    fs::write(directory.path().join("a/x"), "a/y").unwrap();
+    assert_ne!(digest(), first);
+}
+
+#[test]
+fn large_context_is_refused_before_it_is_read() {
+    let directory = tree(&["small"]);
+    fs::File::create(directory.path().join("large")).unwrap().set_len(10 << 30).unwrap();
+    assert!(matches!(pack(directory.path(), &["."], &Ignore::default()), Err(ContextError::TooLarge)));
+    assert_eq!(files(&packed(directory.path(), &["small"], "")), ["small"]);
+}

@@ -1,0 +1,94 @@
+//! The record, on a template's disk, of what was started after its boot. With it the same disk can be booted with another size.
+
+use agent::protocol::{Exec, ImageDefaults};
+use serde::{Deserialize, Serialize};
+
+use super::template::WarmUp;
+
+const FORMAT: u32 = 1;
+
+/// The content of [`START_FILE`](agent::build::START_FILE). A warm-up command that ran to completion is left out: its effect on
+/// the disk is already there, and it may not be repeatable.
+#[derive(Debug, Serialize, Deserialize)]
+struct Record {
+    format: u32,
+    image: Option<Program>,
+    server: Option<String>,
+    program: Option<Program>,
+    ready: Option<String>,
+    health_check: Option<Program>,
+    main: Option<String>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Program {
+    arguments: Vec<String>,
+    directory: Option<String>,
+    user: Option<String>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    environment: Vec<(String, String)>,
+}
+
+impl Program {
+    fn of(exec: Exec) -> Self {
+        Self { arguments: exec.arguments, directory: exec.directory, user: exec.user, environment: exec.environment }
+    }
+
+    fn into_exec(self) -> Exec {
+        Exec {
+            arguments: self.arguments,
+            directory: self.directory,
+            user: self.user,
+            environment: self.environment,
+            ..Exec::default()
+        }
+    }
+}
+
+/// Returns the record of a warm-up.
+///
+/// # Panics
+/// Never: the record is plain data.
+#[must_use]
+pub fn encode(warm: &WarmUp) -> Vec<u8> {
+    let WarmUp { of_image, command, program, ready, health_check, main } = warm.clone();
+    let record = Record {
+        format: FORMAT,
+        image: of_image.map(|ImageDefaults { directory, user }| Program::of(Exec { directory, user, ..Exec::default() })),
+        server: command.filter(|_| ready.is_some()),
+        program: program.map(Program::of),
+        ready,
+        health_check: health_check.map(Program::of),
+        main,
+    };
+    serde_json::to_vec(&record).expect("serializing plain data cannot fail")
+}
+
+/// Returns the warm-up that starts the recorded programs again, or `None` if the record is invalid or has an unknown format.
+#[must_use]
+pub fn decode(bytes: &[u8]) -> Option<WarmUp> {
+    let record = serde_json::from_slice::<Record>(bytes).ok().filter(|record| record.format == FORMAT)?;
+    Some(WarmUp {
+        of_image: record.image.map(|Program { directory, user, .. }| ImageDefaults { directory, user }),
+        command: record.server,
+        program: record.program.map(Program::into_exec),
+        ready: record.ready,
+        health_check: record.health_check.map(Program::into_exec),
+        main: record.main,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn format_1_is_read_and_completed_commands_are_not_repeated() {
+        let stored = r#"{"format":1,"image":{"arguments":[],"directory":"/app","user":null},"server":"httpd","program":null,"ready":"true","health_check":null,"main":"python3"}"#;
+        let warm = decode(stored.as_bytes()).unwrap();
+        assert_eq!((warm.command.as_deref(), warm.main.as_deref()), (Some("httpd"), Some("python3")));
+        assert_eq!(encode(&warm), stored.as_bytes());
+        assert_eq!(decode(&encode(&WarmUp { ready: None, ..warm })).unwrap().command, None);
+        assert_eq!(decode(stored.replace(":1,", ":2,").as_bytes()), None);
+    }
+}

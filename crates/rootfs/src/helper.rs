@@ -1,0 +1,178 @@
+//! The helper process in which a node downloads and unpacks untrusted data. It runs one job, in a [jail](crate::jail).
+//!
+//! | stream | content |
+//! |---|---|
+//! | standard input | a [`Request`] as one line of JSON, followed by the job's input |
+//! | standard output | an empty file, open for reading and writing, that receives the result |
+//! | standard error | one [`Event`] per line, and warnings as plain text |
+//! | working directory | the tenant's cache of image layers, and temporary files |
+
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Read, Seek};
+use std::os::fd::AsFd;
+use std::path::Path;
+use std::process::ExitCode;
+
+use api::ErrorCode;
+use api::wire::{ErrorBody, RegistryCredentials};
+use hyper_util::client::proxy::matcher::Matcher;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use crate::digest::Digest;
+use crate::layout::{Layout, spool};
+use crate::registry::{self, LayerCache, MirrorFiles, Pull, PullConfig, Timeouts};
+use crate::tree::{Content, Kind, Tree};
+use crate::{Contents, CredentialSource, RootfsError, file_error, jail, of_image, paths, try_sources, write_contents};
+
+/// Name of the hidden subcommand that calls [`main`].
+pub const SUBCOMMAND: &str = "image-helper";
+/// Maximum size of a downloaded or decompressed file, in bytes.
+pub const FILE_BYTES_MAX: u64 = 4 << 30;
+/// Format of [`IMAGE_FILE`].
+pub const IMAGE_FORMAT: u32 = 1;
+/// File in a root file system that has the image's `config` and the `digest` of its manifest.
+const IMAGE_FILE: &str = "etc/farfork/image.json";
+/// Maximum size of the window of an xz stream, in KiB.
+const XZ_MEMORY_KIB: u32 = 256 << 10;
+const XZ_MAGIC: [u8; 6] = [0xFD, b'7', b'z', b'X', b'Z', 0];
+
+/// A job with its permissions.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Request {
+    /// The job.
+    pub job: Job,
+    /// Whether it may connect to private, loopback and link-local addresses. The host's registry mirrors always may.
+    pub allows_private: bool,
+    /// The user ID under which it runs, if the node runs as root.
+    pub uid: u32,
+}
+
+/// What the helper writes to its output.
+#[derive(Debug, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the variants describe their fields")]
+pub enum Job {
+    /// An ext4 file system of `disk_bytes` with the `docker://` image. Nothing, if its manifest has the digest `known`.
+    Pull { image: String, credentials: Option<RegistryCredentials>, disk_bytes: u64, known: Option<String> },
+    /// An empty ext4 file system.
+    Empty { disk_bytes: u64 },
+    /// The content of a URL, which must have the digest `checksum`.
+    Download { url: String, checksum: Option<String> },
+    /// The input, decompressed if it is in gzip, zstd or xz format.
+    Decompress,
+}
+
+/// A message from the helper.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Event {
+    /// The state of a download.
+    Progress(String),
+    /// The job has failed.
+    Failed(ErrorBody),
+}
+
+/// Runs the helper. The process must have only one thread, and `TMPDIR` must be `.`.
+#[must_use]
+pub fn main() -> ExitCode {
+    let Err(error) = run() else { return ExitCode::SUCCESS };
+    let (code, remedy) = match &error {
+        RootfsError::Registry(registry::RegistryError::Private { .. }) => (ErrorCode::Forbidden, error.remedy()),
+        RootfsError::Temporary { .. } | RootfsError::Registry(registry::RegistryError::Disk { .. }) => {
+            (ErrorCode::StoreFull, "free space in the node's data directory".to_owned())
+        }
+        RootfsError::Registry(_) => (ErrorCode::Registry, error.remedy()),
+        RootfsError::Jail { .. } => (ErrorCode::Host, error.remedy()),
+        _ => (ErrorCode::BuildFailed, error.remedy()),
+    };
+    report(&Event::Failed(ErrorBody { code: code.as_str().to_owned(), message: error.to_string(), remedy, reason: None }));
+    ExitCode::FAILURE
+}
+
+fn report(event: &Event) {
+    eprintln!("{}", serde_json::to_string(event).expect("serializing plain data cannot fail"));
+}
+
+fn run() -> Result<(), RootfsError> {
+    let broken = |source| RootfsError::Io { path: "the helper's input".into(), source };
+    let (mut input, mut line) = (io::stdin().lock(), String::new());
+    input.read_line(&mut line).map_err(broken)?;
+    let Request { job, allows_private, uid } =
+        serde_json::from_str(&line).map_err(|_| broken(io::ErrorKind::InvalidData.into()))?;
+    let output = File::from(io::stdout().as_fd().try_clone_to_owned().map_err(broken)?);
+    let config = |registry: &str| PullConfig {
+        credentials: CredentialSource::Given(None),
+        certificates: paths::registry_certificates(registry),
+        proxies: Matcher::from_env(),
+        timeouts: Timeouts::default(),
+        allows_private,
+        layers: Some(LayerCache::new(".")),
+    };
+    match job {
+        Job::Pull { image, credentials, disk_bytes, known } => {
+            let image = registry::Reference::from_url(&image)?;
+            let sources = MirrorFiles::of_host().sources(&image)?;
+            jail::enter(uid)?;
+            try_sources(sources, |source| {
+                let is_requested = source == image;
+                let credentials = CredentialSource::Given(credentials.clone().filter(|_| is_requested).map(Into::into));
+                let allows_private = allows_private || source.registry() != image.registry();
+                let config = PullConfig { credentials, allows_private, ..config(source.registry()) };
+                let pull = Pull::begin(source, config, Box::new(|text| report(&Event::Progress(text))))?;
+                let digest = pull.digest().to_owned();
+                if known.as_ref() == Some(&digest) {
+                    return Ok(());
+                }
+                let layout = Layout::Registry(Box::new(pull));
+                write_image(of_image(&layout, None)?, &digest, layout.path(), &output, disk_bytes)
+            })
+        }
+        Job::Empty { disk_bytes } => {
+            jail::enter(uid)?;
+            let contents = Contents { tree: Tree::new(), archives: Vec::new(), settings: None };
+            write_image(contents, "", Path::new("scratch"), &output, disk_bytes)
+        }
+        Job::Download { url, checksum } => {
+            jail::enter(uid)?;
+            let name = registry::download(&url, config, &output, FILE_BYTES_MAX)?;
+            checksum.map_or(Ok(()), |checksum| verify(&output, &checksum, Path::new(&name)))
+        }
+        Job::Decompress => {
+            jail::enter(uid)?;
+            decompress(input, &output)
+        }
+    }
+}
+
+fn write_image(mut contents: Contents, digest: &str, path: &Path, to: &File, disk_bytes: u64) -> Result<(), RootfsError> {
+    let config = contents.settings.as_ref().map_or_else(|| json!({}), |settings| json!(settings));
+    let record = json!({ "format": IMAGE_FORMAT, "digest": digest, "config": config }).to_string();
+    let added = contents.tree.add(IMAGE_FILE, 0o644, Kind::File(Content::Bytes(record.into_bytes())));
+    added.map_err(|source| file_error(path, IMAGE_FILE, source))?;
+    // An earlier source may have failed halfway.
+    let emptied = to.set_len(0).and_then(|()| to.try_clone());
+    write_contents(contents, emptied.map_err(RootfsError::temporary)?, path, Some(disk_bytes))
+}
+
+fn verify(mut file: &File, checksum: &str, name: &Path) -> Result<(), RootfsError> {
+    let matches = Digest::parse(checksum).map(|digest| file.rewind().and_then(|()| digest.matches(file)));
+    match matches.transpose().map_err(RootfsError::temporary)? {
+        Some(true) => Ok(()),
+        _ => Err(RootfsError::Checksum { path: name.to_owned(), expected: crate::message::escaped(checksum) }),
+    }
+}
+
+fn decompress(input: impl Read, mut to: &File) -> Result<(), RootfsError> {
+    let path = Path::new("the archive");
+    let bad = |error: io::Error| RootfsError::Archive { path: path.to_owned(), source: error.into() };
+    let packed = spool(path, input)?;
+    let mut magic = Vec::new();
+    packed.part().take(XZ_MAGIC.len() as u64).read_to_end(&mut magic).map_err(bad)?;
+    let content: Box<dyn Read> = match magic == XZ_MAGIC {
+        true => Box::new(lzma_rust2::XzReader::new_mem_limit(BufReader::new(packed.part()), true, XZ_MEMORY_KIB)),
+        false => Box::new(packed.open().map_err(bad)?),
+    };
+    match io::copy(&mut content.take(FILE_BYTES_MAX + 1), &mut to).map_err(bad)? {
+        ..=FILE_BYTES_MAX => Ok(()),
+        _ => Err(bad(io::Error::other(format!("it is larger than {} GiB when decompressed", FILE_BYTES_MAX >> 30)))),
+    }
+}

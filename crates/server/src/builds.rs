@@ -1,0 +1,178 @@
+//! Handlers for builds from images and Dockerfiles.
+
+use std::convert::Infallible;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use api::Caller;
+use api::wire::{BuildEvent, ClusterBuildRequest, ErrorAnswer, PruneAnswer};
+use axum::Json;
+use axum::body::{Body, BodyDataStream, Bytes};
+use axum::extract::{Extension, Request, State as Shared};
+use axum::http::header;
+use axum::response::{IntoResponse, Response};
+use coordinator::member::forward::{Forwarded, Lane};
+use coordinator::operations::builds::{BuildError, PreparedBuild};
+use futures_util::{StreamExt, stream};
+use tokio::io::AsyncWriteExt;
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tracing::Instrument;
+
+use super::app::App;
+use super::audit_log::AuditSubject;
+use super::error::ApiError;
+use super::forward::forward;
+
+/// Maximum size of the JSON object at the start of the body, in bytes.
+const REQUEST_BYTES_MAX: usize = 2 << 20;
+/// Maximum size of the whole body: the largest context with its tar headers.
+const BODY_BYTES_MAX: usize = 5 << 30;
+/// Maximum size of a build's events, in bytes. They are queued in memory for a slow client.
+const LOG_BYTES_MAX: usize = 16 << 20;
+/// Interval of the empty lines by which proxies and both ends see that a quiet build's connection is alive.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Builds a template from an image, a Dockerfile, or a template of another size
+///
+/// For a Dockerfile, the JSON object may be followed by a newline and the build context, as an uncompressed tar archive of at most
+/// 4 GiB. The response has one event per line, and empty lines; the last event is `done` or `error`. Closing the connection
+/// cancels the build. A `name`, a Dockerfile, `no_cache`, and `start` settings other than `no_command` need the level `admin`.
+#[utoipa::path(
+    post,
+    path = "/v1/builds",
+    tag = "templates",
+    request_body = ClusterBuildRequest,
+    responses(
+        (status = 200, description = "Events of the build", body = BuildEvent, content_type = "application/x-ndjson"),
+        (status = "4XX", description = "Refused; 422 BUILD_FAILED if the Dockerfile is invalid", body = ErrorAnswer),
+        (status = "5XX", description = "Failed; nothing was built", body = ErrorAnswer)
+    )
+)]
+pub(crate) async fn build_in_cluster(
+    Shared(app): Shared<App>,
+    Extension(caller): Extension<Caller>,
+    Extension(about): Extension<AuditSubject>,
+    forwarded: Option<Extension<Forwarded>>,
+    request: Request,
+) -> Result<Response, ApiError> {
+    let mut upload = Upload { body: request.into_body().into_data_stream(), timeout: app.limits().read_timeout, received: 0 };
+    let (request, head, length) = upload.request().await?;
+    let prepared = app.operations().prepare_build(&caller, request).map_err(ApiError::from);
+    let (prepared, slot) = match prepared.and_then(|prepared| Ok((prepared, app.stream_slot()?))) {
+        Ok(admitted) => admitted,
+        Err(error) => {
+            // A client that is still sending would miss the response.
+            while let Ok(Some(_)) = upload.next().await {}
+            return Err(error);
+        }
+    };
+    about.set(|| prepared.subject());
+    if let Some(node) = app.operations().node_for_build(&prepared).filter(|_| forwarded.is_none()) {
+        let body = Body::from_stream(stream::iter([Ok(head)]).chain(upload.body));
+        let request = Request::post("/v1/builds").extension(Lane::next()).body(body).expect("the request is valid");
+        return forward(&app, node, &caller, request).await;
+    }
+
+    let mut file = tokio::fs::File::from_std(app.operations().build_file()?);
+    let (mut piece, mut is_before_context) = (Some(head.slice(length..)), true);
+    while let Some(bytes) = piece {
+        let bytes = if is_before_context { bytes.trim_ascii_start() } else { &bytes };
+        is_before_context &= bytes.is_empty();
+        if !is_before_context && !prepared.has_context() {
+            return Err(ApiError::bad_request("only the request for a Dockerfile may be followed by a context"));
+        }
+        file.write_all(bytes).await.map_err(BuildError::Io)?;
+        piece = upload.next().await?;
+    }
+    file.flush().await.map_err(BuildError::Io)?;
+    Ok(start(app, caller, prepared, file.into_std().await, slot))
+}
+
+/// Starts a build, and returns the response with its events. Dropping the response's body cancels the build.
+fn start(app: App, caller: Caller, prepared: PreparedBuild, context: std::fs::File, slot: OwnedSemaphorePermit) -> Response {
+    let (sender, receiver) = mpsc::unbounded_channel::<Bytes>();
+    let run = async move {
+        let line = |event: &BuildEvent| Bytes::from(serde_json::to_string(event).expect("events are plain data") + "\n");
+        let logged = AtomicUsize::new(0);
+        let log = |event: BuildEvent| {
+            let mut bytes = line(&event);
+            let before = logged.fetch_add(bytes.len(), Ordering::Relaxed);
+            if before + bytes.len() > LOG_BYTES_MAX {
+                bytes = line(&BuildEvent::Warning(format!("the log is cut off after {} MiB", LOG_BYTES_MAX >> 20)));
+            }
+            if before <= LOG_BYTES_MAX {
+                sender.send(bytes).unwrap_or_default();
+            }
+        };
+        tokio::select! {
+            outcome = app.operations().build(&caller, prepared, context, &log) => {
+                let last = outcome.map_or_else(|error| BuildEvent::Error(error.body()), BuildEvent::Done);
+                sender.send(line(&last)).unwrap_or_default();
+            }
+            () = sender.closed() => tracing::info!("cancelled a build: its client has disconnected"),
+        }
+        drop(slot);
+    };
+    tokio::spawn(run.in_current_span());
+    let lines = stream::unfold(receiver, |mut receiver| async move {
+        let line =
+            tokio::time::timeout(HEARTBEAT_INTERVAL, receiver.recv()).await.unwrap_or(Some(Bytes::from_static(b"\n")))?;
+        Some((Ok::<Bytes, Infallible>(line), receiver))
+    });
+    ([(header::CONTENT_TYPE, "application/x-ndjson")], Body::from_stream(lines)).into_response()
+}
+
+/// A request body with a size limit, and a timeout between its chunks.
+struct Upload {
+    body: BodyDataStream,
+    timeout: Duration,
+    received: usize,
+}
+
+impl Upload {
+    async fn next(&mut self) -> Result<Option<Bytes>, ApiError> {
+        let piece =
+            tokio::time::timeout(self.timeout, self.body.next()).await.map_err(|_| ApiError::slow_request(self.timeout))?;
+        let piece = piece.transpose().map_err(|error| ApiError::bad_request(format!("cannot read the body: {error}")))?;
+        self.received += piece.as_ref().map_or(0, Bytes::len);
+        if self.received > BODY_BYTES_MAX { Err(ApiError::body_too_large(BODY_BYTES_MAX)) } else { Ok(piece) }
+    }
+
+    /// Reads the JSON object at the start. Returns it with all bytes that were read, and its length in them.
+    async fn request(&mut self) -> Result<(ClusterBuildRequest, Bytes, usize), ApiError> {
+        let mut head = Vec::new();
+        loop {
+            let piece = self.next().await?;
+            head.extend(piece.iter().flatten());
+            if piece.as_ref().is_none_or(|piece| piece.contains(&b'}')) {
+                let mut values = serde_json::Deserializer::from_slice(&head).into_iter::<ClusterBuildRequest>();
+                match (values.next(), values.byte_offset()) {
+                    (Some(Ok(request)), length) => return Ok((request, head.into(), length)),
+                    (Some(Err(error)), _) if error.is_eof() && piece.is_some() => {}
+                    (Some(Err(error)), _) => return Err(ApiError::bad_json(&error)),
+                    (None, _) => return Err(ApiError::bad_request("the request has no body")),
+                }
+            }
+            if head.len() > REQUEST_BYTES_MAX {
+                return Err(ApiError::body_too_large(REQUEST_BYTES_MAX));
+            }
+        }
+    }
+}
+
+/// Empties the build cache
+///
+/// Removes the caller's cache entries on all nodes, except those that a named template points at, and the responding node's
+/// downloaded layers and cache mounts. Builds that are running may fail.
+#[utoipa::path(
+    post,
+    path = "/v1/builds/prune",
+    tag = "templates",
+    responses((status = 200, description = "The cache was pruned", body = PruneAnswer))
+)]
+pub(crate) async fn prune(
+    Shared(app): Shared<App>,
+    Extension(caller): Extension<Caller>,
+) -> Result<Json<PruneAnswer>, ApiError> {
+    Ok(Json(PruneAnswer { removed: app.operations().prune_builds(&caller).await? }))
+}
