@@ -48,7 +48,7 @@ const ALLOWED: &[i64] = &[
     libc::SYS_openat, libc::SYS_open, libc::SYS_close, libc::SYS_read, libc::SYS_write, libc::SYS_readv, libc::SYS_writev,
     libc::SYS_pread64, libc::SYS_pwrite64, libc::SYS_lseek, libc::SYS_ftruncate, libc::SYS_fcntl, libc::SYS_fstat,
     libc::SYS_newfstatat, libc::SYS_statx, libc::SYS_stat, libc::SYS_getdents64, libc::SYS_readlink, libc::SYS_access,
-    libc::SYS_rename, libc::SYS_unlink, libc::SYS_copy_file_range,
+    libc::SYS_flock, libc::SYS_rename, libc::SYS_unlink, libc::SYS_copy_file_range,
     // Connections.
     libc::SYS_connect, libc::SYS_sendto, libc::SYS_sendmmsg, libc::SYS_recvfrom, libc::SYS_recvmsg, libc::SYS_shutdown,
     libc::SYS_getsockopt, libc::SYS_setsockopt, libc::SYS_getsockname, libc::SYS_getpeername,

@@ -31,7 +31,7 @@ fn real_only_changed_steps_are_repeated_and_the_template_is_ready() {
     let built = |last: &str| build(&node, "app", context.path(), &dockerfile(last), &["--build-arg", "WORD=you"]);
     let first = built("first");
     assert_eq!(steps_run(&first), ["FROM", "RUN", "WORKDIR", "COPY", "ADD", "COPY", "RUN", "start"]);
-    assert!(first.err.contains("\nseen in the log\n") && first.out.contains("20.0 GiB"), "{first:?}");
+    assert!(first.err.contains("\nseen in the log\n") && first.out.contains("20 GiB"), "{first:?}");
     let command =
         "echo $OF_BASE $GREETING; stat -c '%U %a' src/deep/b /tmp/ready; ls src; cat /tmp/ready /unpacked/deep/b /opt/tool
         cat /run/all; pidof sleep | wc -w; ls -d /cache /.farfork* 2>/dev/null; true";

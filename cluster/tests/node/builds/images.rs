@@ -40,7 +40,7 @@ fn real_other_size_keeps_the_disk_and_restarts_the_main_process() {
     let fork = || node.json(&["fork", "py", "--memory", "256MiB", "--disk", "1GiB"]);
     let (first, second) = (fork(), fork());
     assert_eq!((&first["image"]["memory_bytes"], &first["image"]["id"]), (&json!(256 << 20), &second["image"]["id"]));
-    let code = "import os; (os.path.isdir('/once'), os.statvfs('/').f_blocks > 200_000)";
-    assert_eq!(linux::eval(&node, &ids(&first["children"])[0], code), "(True, True)");
+    let code = "import os; print(os.path.isdir('/once'), os.statvfs('/').f_blocks > 200_000)";
+    assert_eq!(linux::eval(&node, &ids(&first["children"])[0], code), "True True");
     assert!(node.cli(&["fork", "py", "--disk", "2MiB"]).err.contains("cannot shrink"));
 }

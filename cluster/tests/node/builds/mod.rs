@@ -60,7 +60,8 @@ impl Images {
             json!({ "mediaType": format!("application/vnd.oci.image.{kind}"), "digest": sha256(bytes), "size": bytes.len() })
         };
         let rootfs = json!({ "type": "layers", "diff_ids": layers.iter().map(|(_, plain)| sha256(plain)).collect::<Vec<_>>() });
-        let config = json!({ "architecture": "amd64", "os": "linux", "config": config, "rootfs": rootfs });
+        let history = vec![json!({ "created": "2020-01-01T00:00:00Z" }); layers.len()];
+        let config = json!({ "architecture": "amd64", "os": "linux", "config": config, "rootfs": rootfs, "history": history });
         let kind = |stored: &[u8]| if stored.starts_with(b"\x1F\x8B") { "layer.v1.tar+gzip" } else { "layer.v1.tar" };
         let layers: Vec<Value> = layers.iter().map(|(stored, _)| put(kind(stored), stored)).collect();
         let kind = "application/vnd.oci.image.manifest.v1+json";

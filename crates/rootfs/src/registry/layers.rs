@@ -14,6 +14,19 @@ pub(crate) struct LayerCache {
     directory: PathBuf,
 }
 
+/// The right to download a layer.
+pub(super) struct LayerLock {
+    path: PathBuf,
+    _file: File,
+}
+
+impl Drop for LayerLock {
+    fn drop(&mut self) {
+        // If the download has failed, a waiting process and a new one may now both repeat it, which is harmless.
+        fs::remove_file(&self.path).unwrap_or_default();
+    }
+}
+
 impl LayerCache {
     pub(crate) fn new(directory: impl Into<PathBuf>) -> Self {
         Self { directory: directory.into() }
@@ -25,6 +38,15 @@ impl LayerCache {
         digest.matches(packed.part()).ok()?.then_some(packed)
     }
 
+    /// Waits until no other process downloads a layer. Others then wait until the result is dropped. A process takes its locks
+    /// in the order of their digests, so there is no deadlock.
+    pub(super) fn lock(&self, digest: &Digest) -> io::Result<LayerLock> {
+        let path = self.directory.join(format!("{digest}.lock"));
+        let file = File::create(&path)?;
+        file.lock()?;
+        Ok(LayerLock { path, _file: file })
+    }
+
     /// Adds a layer, and makes room by deleting others than those in `used`.
     pub(super) fn put(&self, digest: &Digest, layer: &Packed, used: &[String]) -> io::Result<()> {
         let mut files = Vec::new();
@@ -34,7 +56,9 @@ impl LayerCache {
         }
         files.sort();
         let mut total = layer.length + files.iter().map(|(_, _, bytes, _)| bytes).sum::<u64>();
-        for (_, _, bytes, path) in files.iter().filter(|(is_used, ..)| !is_used && layer.length <= BYTES_MAX) {
+        for (_, _, bytes, path) in
+            files.iter().filter(|(is_used, _, bytes, _)| !is_used && *bytes > 0 && layer.length <= BYTES_MAX)
+        {
             if total > BYTES_MAX && fs::remove_file(path).is_ok() {
                 total -= bytes;
             }

@@ -22,7 +22,7 @@ use super::super::message::warn;
 use super::super::packed::Packed;
 use super::credentials::CredentialSource;
 use super::error::RegistryError;
-use super::layers::LayerCache;
+use super::layers::{LayerCache, LayerLock};
 use super::network::{Network, Timeouts};
 use super::reference::Reference;
 use super::session::{MeteredBody, Session};
@@ -136,31 +136,31 @@ impl Pull {
 
     /// Downloads the parts that are missing. Their digests are verified later, when they are read.
     pub(crate) fn fetch(&self, wanted: &[Part]) -> Result<(), RegistryError> {
-        let mut ranges = BTreeMap::new();
-        for part in wanted {
-            let path = part.digest.path();
-            if self.has(&path) || ranges.contains_key(&path) {
-                continue;
-            }
-            if let Some(cached) = self.layers.as_ref().and_then(|layers| layers.get(&part.digest)) {
-                self.parts.borrow_mut().ranges.insert(path, cached);
-            } else {
-                ranges.insert(path, (self.parts.borrow_mut().reserve(part.bytes).map_err(|source| self.disk(source))?, part));
+        let (by_path, mut missing): (BTreeMap<String, &Part>, _) =
+            (wanted.iter().map(|part| (part.digest.path(), part)).collect(), Vec::new());
+        for (path, part) in by_path.into_iter().filter(|(path, _)| !self.has(path)) {
+            let layers = self.layers.as_ref().filter(|_| !part.is_manifest);
+            let lock = layers.map(|layers| layers.lock(&part.digest)).transpose().map_err(|source| self.disk(source))?;
+            let mut parts = self.parts.borrow_mut();
+            match layers.and_then(|layers| layers.get(&part.digest)) {
+                Some(cached) => drop(parts.ranges.insert(path, cached)),
+                None => missing.push((part, parts.reserve(part.bytes).map_err(|source| self.disk(source))?, lock)),
             }
         }
-        self.progress.expect(ranges.values().map(|(_, part)| part.bytes).sum());
-        let fetched = stream::iter(&ranges).map(|(_, (at, part))| self.part(part, *at)).buffer_unordered(CONCURRENT_DOWNLOADS);
-        self.runtime.block_on(fetched.try_collect::<()>())?;
+        self.progress.expect(missing.iter().map(|(part, ..)| part.bytes).sum());
         let used: Vec<String> = wanted.iter().map(|part| part.digest.to_string()).collect();
-        for (path, (at, part)) in ranges {
-            let packed = self.parts.borrow().packed(at, part.bytes);
-            if let Some(layers) = self.layers.as_ref().filter(|_| !part.is_manifest) {
-                layers
-                    .put(&part.digest, &packed, &used)
-                    .unwrap_or_else(|error| warn(&format!("cannot cache a layer: {error}")));
-            }
-            self.parts.borrow_mut().ranges.insert(path, packed);
+        let fetched = stream::iter(missing).map(|(part, at, lock)| self.fetch_one(part, at, lock, &used));
+        self.runtime.block_on(fetched.buffer_unordered(CONCURRENT_DOWNLOADS).try_collect::<()>())
+    }
+
+    /// Downloads a part, and caches it if it is locked. `used` names the layers that must stay in the cache.
+    async fn fetch_one(&self, part: &Part, at: u64, lock: Option<LayerLock>, used: &[String]) -> Result<(), RegistryError> {
+        self.part(part, at).await?;
+        let packed = self.parts.borrow().packed(at, part.bytes);
+        if let Some((layers, _lock)) = self.layers.as_ref().zip(lock) {
+            layers.put(&part.digest, &packed, used).unwrap_or_else(|error| warn(&format!("cannot cache a layer: {error}")));
         }
+        self.parts.borrow_mut().ranges.insert(part.digest.path(), packed);
         Ok(())
     }
 
