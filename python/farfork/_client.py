@@ -57,7 +57,7 @@ class Client:
     ) -> str:
         """Returns a template for `fork` and `submit`, made from `docker://IMAGE` or from a template of another size.
 
-        The cluster pulls and boots it once. `memory` and `disk` are in bytes. `login` is a registry host, a user and a password.
+        The cluster pulls and boots it once. `memory` and `disk` are in bytes. `login` is a host, a user and a password.
         `pull` asks the registry for a newer version of a cached image.
         """
         credentials = {} if login is None else {login[0]: {"user": login[1], "secret": login[2]}}

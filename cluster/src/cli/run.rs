@@ -165,7 +165,7 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
     // Read inputs before installing the Ctrl-C handler, so that Ctrl-C still interrupts a blocked read of stdin.
     let sizes = Sizes { memory_bytes: arguments.ram, disk_bytes: arguments.disk };
     let mut request = request_of(arguments)?;
-    if per_template::has_placeholders(&request.template) {
+    if limits::has_placeholders(&request.template) {
         let key = request.key.clone().unwrap_or_default();
         let run = Run { client: &context.client, request, sizes, is_detached: detach, is_quiet: quiet };
         return Ok(or_interrupted(run.run(to)).await?.unwrap_or_else(|| {

@@ -34,7 +34,7 @@ pub struct Config {
     /// Ports as `PORT/PROTOCOL`, which have no effect.
     #[serde(deserialize_with = "or_default")]
     pub exposed_ports: BTreeMap<String, Empty>,
-    /// Paths of volumes, which have no effect.
+    /// Paths of volumes, which become plain directories.
     #[serde(deserialize_with = "or_default")]
     pub volumes: BTreeMap<String, Empty>,
     /// The signal that stops the command, which has no effect.

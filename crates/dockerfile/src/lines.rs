@@ -2,6 +2,8 @@
 //!
 //! `parse-dockerfile` knows only one here-document, at the start of a `RUN`, so it is given one joined instruction at a time.
 
+use std::collections::HashMap;
+
 use crate::Error;
 use crate::expand::raw_words;
 
@@ -45,6 +47,7 @@ impl Heredoc {
 pub(crate) fn split(text: &str, escape: char) -> Result<Vec<Line>, Error> {
     let is_blank = |line: &str| line.trim_start().starts_with('#') || line.trim().is_empty();
     let (mut rest, mut lines) = (text.split('\n').zip(1..), Vec::new());
+    let last: HashMap<&str, usize> = rest.clone().map(|(line, number)| (line.trim_start_matches('\t'), number)).collect();
     while let Some((first, number)) = rest.find(|(line, _)| !is_blank(line)) {
         let (mut text, mut next) = (String::new(), Some(first.trim_start()));
         while let Some(line) = next {
@@ -54,6 +57,10 @@ pub(crate) fn split(text: &str, escape: char) -> Result<Vec<Line>, Error> {
         }
         let mut heredocs = Vec::new();
         for mut heredoc in heredocs_of(&text) {
+            // Older versions of Docker leave `<< NAME` to the shell, which accepts it without an end.
+            if heredoc.word.contains(' ') && last.get(heredoc.name.as_str()).is_none_or(|end| *end < number) {
+                continue;
+            }
             loop {
                 let unterminated = || Error { line: number, message: format!("here-document {} does not end", heredoc.word) };
                 let (line, _) = rest.next().ok_or_else(unterminated)?;

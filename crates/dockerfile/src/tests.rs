@@ -67,6 +67,7 @@ fn line_endings_and_comments_do_not_matter() {
 
 #[test]
 fn heredocs_are_scripts_or_redirections() {
+    assert_eq!(evaluate("FROM a\nRUN cat << EOF\nRUN next").unwrap().1.len(), 2);
     assert_eq!(run("RUN <<-EOF\n\techo $A\n\tEOF").arguments, ["/bin/sh", "-c", "echo $A\n"]);
     assert_eq!(run("RUN cat <<A >a && cat << 'B'\n1\nA\n2\nB").arguments[2], "cat <<A >a && cat << 'B'\n1\nA\n2\nB");
     assert_eq!(run("RUN <<EOF\n#!/bin/bash\nx\nEOF").script.as_deref(), Some("#!/bin/bash\nx\n"));

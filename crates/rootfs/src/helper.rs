@@ -35,6 +35,10 @@ pub const IMAGE_FORMAT: u32 = 1;
 const IMAGE_FILE: &str = "etc/farfork/image.json";
 /// Maximum size of the window of an xz stream, in KiB.
 const XZ_MEMORY_KIB: u32 = 256 << 10;
+/// Size of a tar header in bytes.
+pub const TAR_BLOCK: usize = 512;
+/// The magic number of a tar header, and its offset.
+const TAR_MAGIC: (&[u8], usize) = (b"ustar", 257);
 const XZ_MAGIC: [u8; 6] = [0xFD, b'7', b'z', b'X', b'Z', 0];
 
 /// A job with its permissions.
@@ -58,7 +62,7 @@ pub enum Job {
     Empty { disk_bytes: u64 },
     /// The content of a URL, which must have the digest `checksum`.
     Download { url: String, checksum: Option<String> },
-    /// The input, decompressed if it is in gzip, zstd or xz format.
+    /// The tar archive that the input holds in gzip, zstd or xz format. Nothing, if the input holds something else.
     Decompress,
 }
 
@@ -161,17 +165,27 @@ fn verify(mut file: &File, checksum: &str, name: &Path) -> Result<(), RootfsErro
     }
 }
 
+/// Returns whether a file with these first bytes is a tar archive.
+#[must_use]
+pub fn is_tar(head: &[u8]) -> bool {
+    head.get(TAR_MAGIC.1..).is_some_and(|rest| rest.starts_with(TAR_MAGIC.0))
+}
+
 fn decompress(input: impl Read, mut to: &File) -> Result<(), RootfsError> {
     let path = Path::new("the archive");
     let bad = |error: io::Error| RootfsError::Archive { path: path.to_owned(), source: error.into() };
     let packed = spool(path, input)?;
     let mut magic = Vec::new();
     packed.part().take(XZ_MAGIC.len() as u64).read_to_end(&mut magic).map_err(bad)?;
-    let content: Box<dyn Read> = match magic == XZ_MAGIC {
+    let mut content: Box<dyn Read> = match magic == XZ_MAGIC {
         true => Box::new(lzma_rust2::XzReader::new_mem_limit(BufReader::new(packed.part()), true, XZ_MEMORY_KIB)),
         false => Box::new(packed.open().map_err(bad)?),
     };
-    match io::copy(&mut content.take(FILE_BYTES_MAX + 1), &mut to).map_err(bad)? {
+    let mut head = [0; TAR_BLOCK];
+    if content.read_exact(&mut head).is_err() || !is_tar(&head) {
+        return Ok(());
+    }
+    match io::copy(&mut head.chain(content).take(FILE_BYTES_MAX + 1), &mut to).map_err(bad)? {
         ..=FILE_BYTES_MAX => Ok(()),
         _ => Err(bad(io::Error::other(format!("it is larger than {} GiB when decompressed", FILE_BYTES_MAX >> 30)))),
     }

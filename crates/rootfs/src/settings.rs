@@ -26,12 +26,12 @@ pub(super) struct Settings {
     directory: Option<String>,
     #[serde(default, rename = "User")]
     user: Option<String>,
-    /// The other fields, which only builds read.
+    /// The other fields.
     #[serde(flatten)]
     rest: Map<String, Value>,
 }
 
-/// Adds the environment files and the working directory to the tree. Files that the image already has are kept.
+/// Adds the environment files, the working directory and the volumes to the tree. Files that the image already has are kept.
 pub(super) fn write(settings: &Settings, tree: &mut Tree) -> Result<(), TreeError> {
     let variables = settings.environment.iter().flatten().filter(|variable| variable.contains('='));
     let (multiline, lines): (Vec<&String>, Vec<&String>) = variables.partition(|variable| variable.contains('\n'));
@@ -45,8 +45,9 @@ pub(super) fn write(settings: &Settings, tree: &mut Tree) -> Result<(), TreeErro
         }
         tree.add(path, 0o644, Kind::File(Content::Bytes(text.into_bytes())))?;
     }
-    // Container runtimes create the working directory even if no layer has it.
-    settings.directory.iter().try_for_each(|directory| tree.add(directory, 0o755, Kind::directory()))
+    // Container runtimes create the working directory and the volumes even if no layer has them.
+    let volumes = settings.rest.get("Volumes").and_then(Value::as_object).into_iter().flat_map(Map::keys);
+    settings.directory.iter().chain(volumes).try_for_each(|directory| tree.add(directory, 0o755, Kind::directory()))
 }
 
 /// Returns the entry point followed by the command, with the working directory and user.

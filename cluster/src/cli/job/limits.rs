@@ -3,6 +3,8 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use coordinator::jobs::placeholders::{Piece, pieces};
+
 use crate::cli::names::full_name;
 use crate::cli::size;
 
@@ -17,9 +19,14 @@ pub const REQUEST_MAX: usize = 64 << 20;
 /// Maximum size of a task's stored output, in bytes.
 pub const OUTPUT_MAX: u64 = 16 << 20;
 
+/// Returns whether a template's name has placeholders.
+pub(in crate::cli) fn has_placeholders(template: &str) -> bool {
+    pieces(template).any(|piece| !matches!(piece, Piece::Text(_)))
+}
+
 /// Validates a template's name or a `docker://` image. With placeholders, each task's value is validated later.
 pub(in crate::cli) fn template(text: &str) -> Result<String, String> {
-    if super::per_template::has_placeholders(text) {
+    if has_placeholders(text) {
         return Ok(text.to_owned());
     }
     if crate::cli::builds::is_image(text) {

@@ -16,10 +16,11 @@ use std::process::ExitCode;
 use api::client::Client;
 use api::wire::{Inputs, JobRequest, JobSpread, TaskResult, Work};
 use coordinator::jobs::placeholders::{Fields, Piece, pieces};
+use coordinator::operations::jobs::id_of;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde_json::json;
 use tokio::sync::Semaphore;
-use types::{Digest, ExitCode as Code};
+use types::{Digest, ExitCode as Code, Tenant};
 
 use super::attach::{Outputs, Sink};
 use super::error::JobError;
@@ -42,11 +43,6 @@ struct Group {
     template: String,
     /// The numbers of the tasks in the whole run.
     tasks: Vec<u32>,
-}
-
-/// Returns whether a template's name has placeholders.
-pub(in crate::cli) fn has_placeholders(template: &str) -> bool {
-    pieces(template).any(|piece| !matches!(piece, Piece::Text(_)))
 }
 
 /// Makes the template of a request ready to fork, and replaces it by the result. The tasks of an image run as its user and in its
@@ -107,6 +103,10 @@ pub(in crate::cli) struct Run<'a> {
 struct Shared {
     /// The inputs of all tasks; empty if they have none.
     inputs: Vec<String>,
+    /// Digest of the request without its inputs.
+    request: Digest,
+    /// The tenant of the jobs, unless a template's name has another.
+    tenant: String,
     sink: RefCell<Sink>,
     files: Option<PathBuf>,
     builds: Semaphore,
@@ -125,6 +125,8 @@ impl Run<'_> {
         let inputs = std::mem::replace(&mut self.request.inputs, Inputs::Count(0));
         let shared = Shared {
             inputs: if let Inputs::List(list) = inputs { list } else { Vec::new() },
+            request: Digest::of(json!(self.request).to_string().as_bytes()),
+            tenant: self.client.whoami().await?.value.tenant.unwrap_or_else(|| Tenant::default().to_string()),
             sink: RefCell::new(Sink::open(to.results)?),
             files: to.files,
             builds: Semaphore::new(BUILDS_MAX),
@@ -145,23 +147,38 @@ impl Run<'_> {
         let count = u32::try_from(group.tasks.len()).expect("a run has at most a million tasks");
         let inputs: Option<Vec<String>> = group.tasks.iter().map(|task| shared.inputs.get(*task as usize).cloned()).collect();
         let turn = shared.builds.acquire().await;
-        let key = format!("{} {}", self.request.key.as_deref().unwrap_or_default(), group.template);
+        let key = json!([
+            shared.request.to_string(),
+            self.sizes.memory_bytes,
+            self.sizes.disk_bytes,
+            group.template,
+            group.tasks,
+            inputs
+        ]);
         let mut request = JobRequest {
             template: group.template.clone(),
             inputs: inputs.map_or(Inputs::Count(count), Inputs::List),
             task_numbers: group.tasks.clone(),
-            key: Some(Digest::of(key.as_bytes()).to_string()),
+            key: Some(Digest::of(key.to_string().as_bytes()).to_string()),
             // Few nodes then have to fetch each image.
             spread: JobSpread::Pack,
             ..self.request.clone()
         };
         let submitted = async {
             limits::template(&request.template).map_err(|why| JobError::Field { field: "template", why })?;
-            prepare(self.client, &mut request, self.sizes, Verbosity::Quiet).await?;
+            // The template of an earlier attempt may have been pruned, and would be built again under another name.
+            let earlier = self.client.job(&id_of(&shared.tenant, request.key.as_deref()).0.to_string()).await.ok();
+            if earlier.is_none() {
+                prepare(self.client, &mut request, self.sizes, Verbosity::Quiet).await?;
+            }
             drop(turn);
             let share = request.max_parallel.filter(|_| !self.is_detached).map_or(0, |most| most.min(count));
             let permits = shared.parallel.acquire_many(share).await;
-            Ok::<_, CliError>((submit(self.client, &request, Timeouts::default()).await?.value.job.id, permits))
+            let answer = match earlier {
+                Some(answer) => answer,
+                None => submit(self.client, &request, Timeouts::default()).await?,
+            };
+            Ok::<_, CliError>((answer.value.job.id, permits))
         };
         let (job, _permits) = match submitted.await {
             Ok(submitted) => submitted,

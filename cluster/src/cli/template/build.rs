@@ -172,7 +172,9 @@ async fn build_in_cluster(build: Build, context: &Context) -> Result<(), CliErro
     } else {
         let image = build.rootfs.display().to_string();
         let credentials = builds::credentials([image.as_str()]).await?;
-        (ClusterBuildRequest { credentials, pull: true, ..ClusterBuildRequest::of(BuildSource::Image(image)) }, None)
+        // As in a build on the node's own host, the warm-up runs every time.
+        let no_cache = warm.is_some();
+        (ClusterBuildRequest { credentials, pull: true, no_cache, ..ClusterBuildRequest::of(BuildSource::Image(image)) }, None)
     };
     let deadline_ms = Some(deadline.saturating_mul(1000));
     let request = ClusterBuildRequest {

@@ -35,7 +35,7 @@ fn run_per_image(node: &Node, images: &Images, tags: &[String]) {
     let (tasks, files) = (tasks.to_str().unwrap(), kept.to_str().unwrap());
     let template = "docker://{input.image}";
     let flags = ["run", "--jsonl", tasks, "--template", template, "--ram", "128MiB", "--keep", "/version", "--files", files];
-    let said = node.cli(&[&flags[..], &["--", "sh", "-c", script]].concat());
+    let said = node.cli(&[&flags[..], &["--key", "run", "--", "sh", "-c", script]].concat());
     let mut results: Vec<Value> = said.out.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     results.sort_by_key(|result| result["task"].as_u64());
     assert_eq!((said.code, results.len()), (Some(5), tags.len()), "{said:?}");
@@ -59,6 +59,12 @@ fn real_each_task_has_its_own_image_and_a_missing_one_fails_only_its_tasks() {
     let said = cluster.node(1).cli(&["run", &image, "--ram", "128MiB", "-n", "1", "--", "cat", "/version"]);
     assert!(said.code == Some(0) && said.out.contains(r#""stdout":"b""#), "{said:?}");
     assert_eq!(images.registry.take_requests().len(), 0);
+    // A repeated run finds its jobs, and does not pull their pruned images again.
+    cluster.node(0).json(&["template", "prune"]);
+    run_per_image(cluster.node(0), &images, &["a", "missing", "b", "a"].map(str::to_owned));
+    assert!(
+        images.registry.take_requests().iter().all(|request| request.url().ends_with("/missing") || request.url() == "/v2/")
+    );
 }
 
 #[test]

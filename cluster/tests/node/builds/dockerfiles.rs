@@ -116,3 +116,27 @@ fn real_secrets_and_failed_or_cancelled_steps_leave_nothing_behind() {
     assert!(build(&node, "mine", context.path(), &text, &[]).err.contains("mine"));
     assert_ne!(Stored::of(node.path()).digest("mine"), Stored::of(node.path()).digest("one"));
 }
+
+#[test]
+fn real_forced_builds_keep_their_own_steps_and_a_warm_up_can_be_cancelled() {
+    let (images, node, context) = (Images::start(false), linux::node(&[]), tempfile::tempdir().unwrap());
+    let base = images.push("1", "one", json!({ "Volumes": { "/of-base": {} } }));
+    shell(context.path(), "echo text | gzip >text.gz; echo BZh >plain.bz2; head -c 12 text.gz >short.gz", &[]);
+    let text = format!(
+        "FROM {base} AS a\nRUN echo x >/x\nFROM {base}\nRUN echo x >/x\nCOPY --from=a /x /y\nADD *.gz *.bz2 /in/\nVOLUME /data"
+    );
+    steps_run(&build(&node, "app", context.path(), &text, &["--no-cache"]));
+    let seen = in_fork(&node, &["app"], "cat /y /in/plain.bz2; zcat /in/text.gz; wc -c </in/short.gz; ls -d /data /of-base");
+    assert_eq!(seen, "x\nBZh\ntext\n12\n/data\n/of-base");
+
+    // Both builds have the same last entry, so the second runs only once the first has released it.
+    let warm = ["--warm", "sleep 1000", "--deadline"];
+    let mut first = build_command(&node, "app", context.path(), &text, &[&warm[..], &["1000"]].concat());
+    let mut child = first.stderr(Stdio::piped()).spawn().unwrap();
+    assert!(BufReader::new(child.stderr.as_mut().unwrap()).lines().any(|line| line.unwrap().contains("start with")));
+    std::thread::sleep(std::time::Duration::from_secs(4));
+    child.kill().unwrap();
+    child.wait().unwrap();
+    let second = build(&node, "app", context.path(), &text, &[&warm[..], &["1"]].concat());
+    assert!(second.code != Some(0) && second.err.contains("1 s"), "{second:?}");
+}

@@ -4,6 +4,7 @@ mod buildah;
 mod cluster;
 mod dockerfiles;
 mod images;
+mod recipes;
 
 use std::fs;
 use std::path::Path;

@@ -320,7 +320,8 @@ pub(super) fn find(state: &State, caller: &Caller, given: &str) -> Result<JobId,
 }
 
 /// Derives a job's ID from its tenant and key, or generates a new ID if there is no key.
-fn id_of(tenant: &str, key: Option<&str>) -> JobId {
+#[must_use]
+pub fn id_of(tenant: &str, key: Option<&str>) -> JobId {
     let Some(key) = key else { return JobId(Uuid::now_v7()) };
     let digest = blake3::hash(format!("farfork job\0{tenant}\0{key}").as_bytes());
     let mut bytes = [0; 16];

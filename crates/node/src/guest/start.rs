@@ -7,6 +7,15 @@ use super::template::WarmUp;
 
 const FORMAT: u32 = 1;
 
+/// How a template was started.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Start {
+    /// The warm-up steps.
+    pub warm: WarmUp,
+    /// Whether the network interface was connected during them.
+    pub network: bool,
+}
+
 /// The content of [`START_FILE`](agent::build::START_FILE). A warm-up command that ran to completion is left out: its effect on
 /// the disk is already there, and it may not be repeatable.
 #[derive(Debug, Serialize, Deserialize)]
@@ -18,6 +27,7 @@ struct Record {
     ready: Option<String>,
     health_check: Option<Program>,
     main: Option<String>,
+    network: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -50,8 +60,8 @@ impl Program {
 /// # Panics
 /// Never: the record is plain data.
 #[must_use]
-pub fn encode(warm: &WarmUp) -> Vec<u8> {
-    let WarmUp { of_image, command, program, ready, health_check, main } = warm.clone();
+pub fn encode(start: &Start) -> Vec<u8> {
+    let WarmUp { of_image, command, program, ready, health_check, main } = start.warm.clone();
     let record = Record {
         format: FORMAT,
         image: of_image.map(|ImageDefaults { directory, user }| Program::of(Exec { directory, user, ..Exec::default() })),
@@ -60,22 +70,24 @@ pub fn encode(warm: &WarmUp) -> Vec<u8> {
         ready,
         health_check: health_check.map(Program::of),
         main,
+        network: start.network,
     };
     serde_json::to_vec(&record).expect("serializing plain data cannot fail")
 }
 
 /// Returns the warm-up that starts the recorded programs again, or `None` if the record is invalid or has an unknown format.
 #[must_use]
-pub fn decode(bytes: &[u8]) -> Option<WarmUp> {
+pub fn decode(bytes: &[u8]) -> Option<Start> {
     let record = serde_json::from_slice::<Record>(bytes).ok().filter(|record| record.format == FORMAT)?;
-    Some(WarmUp {
+    let warm = WarmUp {
         of_image: record.image.map(|Program { directory, user, .. }| ImageDefaults { directory, user }),
         command: record.server,
         program: record.program.map(Program::into_exec),
         ready: record.ready,
         health_check: record.health_check.map(Program::into_exec),
         main: record.main,
-    })
+    };
+    Some(Start { warm, network: record.network })
 }
 
 #[cfg(test)]
@@ -84,11 +96,11 @@ mod tests {
 
     #[test]
     fn format_1_is_read_and_completed_commands_are_not_repeated() {
-        let stored = r#"{"format":1,"image":{"arguments":[],"directory":"/app","user":null},"server":"httpd","program":null,"ready":"true","health_check":null,"main":"python3"}"#;
-        let warm = decode(stored.as_bytes()).unwrap();
+        let stored = r#"{"format":1,"image":{"arguments":[],"directory":"/app","user":null},"server":"httpd","program":null,"ready":"true","health_check":null,"main":"python3","network":true}"#;
+        let Start { warm, network } = decode(stored.as_bytes()).unwrap();
         assert_eq!((warm.command.as_deref(), warm.main.as_deref()), (Some("httpd"), Some("python3")));
-        assert_eq!(encode(&warm), stored.as_bytes());
-        assert_eq!(decode(&encode(&WarmUp { ready: None, ..warm })).unwrap().command, None);
+        assert_eq!(encode(&Start { warm: warm.clone(), network }), stored.as_bytes());
+        assert_eq!(decode(&encode(&Start { warm: WarmUp { ready: None, ..warm }, network })).unwrap().warm.command, None);
         assert_eq!(decode(stored.replace(":1,", ":2,").as_bytes()), None);
     }
 }

@@ -1,10 +1,12 @@
 //! Builds a template: boots a machine, warms it up, has its agent stop all other guest processes (closing the gate), and
 //! freezes it.
 
+use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use agent::build::START_FILE;
@@ -88,6 +90,8 @@ pub struct StageTime {
 
 /// Interval between connection attempts while the agent is not listening yet.
 const BOOT_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Interval between checks for cancellation during a request to the agent.
+const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval between readiness checks.
 const READY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long readiness checks continue after a background program has failed. The program may have started a server that is
@@ -112,6 +116,10 @@ pub trait Parent {
     fn check(&self, step: &str) -> Result<(), EngineError>;
     /// Returns the machine's console output.
     fn console(&self) -> Vec<u8>;
+    /// Returns the flag that cancels the build, if it can be cancelled.
+    fn cancel_flag(&self) -> Option<&AtomicBool> {
+        None
+    }
 }
 
 /// Waits until the agent responds.
@@ -153,10 +161,10 @@ pub fn set_address(parent: &dyn Parent, link: Link, deadline: Duration) -> Resul
 }
 
 /// Records on the disk what the warm-up starts. A disk that is full or read-only does not fail the build.
-pub fn record_start(parent: &dyn Parent, warm: &WarmUp, deadline: Duration) {
+pub fn record_start(parent: &dyn Parent, start: &start::Start, deadline: Duration) {
     let recorded = with_agent(parent, "recording the warm-up", deadline, |client| match client.revision()? {
         ..REVISION_BUILD => Ok(()),
-        REVISION_BUILD.. => client.write_file(START_FILE, &start::encode(warm)),
+        REVISION_BUILD.. => client.write_file(START_FILE, &start::encode(start)),
     });
     recorded.unwrap_or_else(|error| tracing::warn!(%error, "another size of this template will not start its programs"));
 }
@@ -310,7 +318,21 @@ fn with_agent<T>(
     deadline: Duration,
     action: impl FnOnce(&mut BlockingClient) -> Result<T, AgentError>,
 ) -> Result<T, EngineError> {
-    let outcome = BlockingClient::handshake(connect(parent, step)?, deadline).and_then(|mut client| action(&mut client));
+    let stream = connect(parent, step)?;
+    let outcome = std::thread::scope(|scope| {
+        let (_running, ended) = mpsc::channel::<()>();
+        if let Some((is_cancelled, stream)) = parent.cancel_flag().zip(stream.try_clone().ok()) {
+            scope.spawn(move || {
+                while ended.recv_timeout(CANCEL_POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                    if is_cancelled.load(Ordering::Relaxed) {
+                        // This ends the blocked read.
+                        return stream.shutdown(Shutdown::Both).unwrap_or_default();
+                    }
+                }
+            });
+        }
+        BlockingClient::handshake(stream, deadline).and_then(|mut client| action(&mut client))
+    });
     outcome.or_else(|error| {
         parent.check(step)?;
         Err(guest_error(step, &error, &parent.console()))

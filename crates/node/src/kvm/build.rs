@@ -23,6 +23,7 @@ use super::errors::{convert_exit, pool_error};
 use super::{KnownImage, KvmEngine};
 use crate::engine::{EngineError, ErrorKind, ImageFacts};
 use crate::guest::identity::{self, Fork};
+use crate::guest::start::Start;
 use crate::guest::template::{self, BuildOrder, Parent, Root, Stage, StageTime};
 use crate::guest::{ended_error, guest_error};
 use crate::nat::Rules;
@@ -77,7 +78,7 @@ impl KvmEngine {
 
         progress(Stage::Warm);
         let began = Instant::now();
-        template::record_start(&watched, &order.warm, order.deadline);
+        template::record_start(&watched, &Start { warm: order.warm.clone(), network: order.network }, order.deadline);
         template::warm_up(&watched, &order.warm, order.deadline)?;
         times.push(StageTime { stage: Stage::Warm, took: began.elapsed() });
 
@@ -194,6 +195,10 @@ impl Parent for Cancellable<'_> {
 
     fn console(&self) -> Vec<u8> {
         self.parent.console()
+    }
+
+    fn cancel_flag(&self) -> Option<&AtomicBool> {
+        Some(self.is_cancelled)
     }
 }
 

@@ -137,3 +137,12 @@ fn payload_round_trips_and_malformed_bytes_are_rejected() {
     assert!(Payload::decode(&[&bytes[..], &[0]].concat()).is_err());
     assert!(Payload::decode(&[&[9], &bytes[1..]].concat()).is_err());
 }
+
+#[test]
+fn task_numbers_need_format_3_and_one_number_for_each_task() {
+    let mut numbered = Payload { task_numbers: vec![7, 9], ..exec(&["cmd", "{index}"], Inputs::Count(2)) };
+    assert_eq!(numbered.encode()[0], 3);
+    assert_eq!(Payload::decode(&numbered.encode()).unwrap(), numbered);
+    numbered.task_numbers.pop();
+    assert!(Payload::decode(&numbered.encode()).is_err());
+}

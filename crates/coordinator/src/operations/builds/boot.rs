@@ -6,13 +6,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use agent::build::{BUILD_MODE, ENVIRONMENT_FILE, IMAGE_FILE, MULTILINE_FILE};
+use agent::build::{BUILD_MODE, ENVIRONMENT_FILE, IMAGE_FILE, MULTILINE_FILE, Unpack};
 use agent::protocol::{Exec, GateRules, ImageDefaults};
 use api::ErrorCode;
 use api::wire::{BuildEvent, BuildStart, ModelChoice};
 use dockerfile::Config;
 use node::NodeError;
 use node::guest::boot_files::{self, BootFiles};
+use node::guest::start::Start;
 use node::guest::template::{BuildOrder, Root, WarmUp};
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -28,6 +29,8 @@ pub(super) const BUILD_MEMORY_BYTES: u64 = 2 << 30;
 /// Default RAM of a template.
 const MEMORY_BYTES: u64 = 1 << 30;
 const STAGE_TIMEOUT: Duration = Duration::from_secs(600);
+/// Time for which an optional health check is repeated.
+const OPTIONAL_HEALTH_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) const ALLOW_ALL: GateRules = GateRules { allow_connections: true, allow_secrets: true };
 
 /// The boot files with their hash, and the file metadata for which both are valid.
@@ -50,6 +53,7 @@ pub(super) struct Boot {
     warm: WarmUp,
     network: bool,
     rules: GateRules,
+    is_health_optional: bool,
     #[serde(skip)]
     deadline: Duration,
 }
@@ -65,6 +69,7 @@ impl Boot {
             warm,
             network: false,
             rules: ALLOW_ALL,
+            is_health_optional: false,
             deadline: STAGE_TIMEOUT,
         }
     }
@@ -131,11 +136,19 @@ impl Build<'_> {
         let operations = self.operations.clone();
         let booting = uncancelled(async move {
             let (mut built, mut warning) = (operations.build_template(&slot.name, order.clone()).await, None);
+            if boot.is_health_optional && built.as_ref().is_err_and(|error| error.api_code() == ErrorCode::Guest) {
+                order.warm.health_check = None;
+                let failed = std::mem::replace(&mut built, operations.build_template(&slot.name, order.clone()).await);
+                warning = failed.err().map(|error| format!("the image's health check did not pass: {error}"));
+            }
             // A failure of the image's own command is not fatal: the template is still useful for other commands.
             let has_check = order.warm.ready.is_some() || order.warm.health_check.is_some();
             if !has_check && built.as_ref().is_err_and(|error| error.api_code() == ErrorCode::ProgramNotStarted) {
                 order.warm.program = None;
-                warning = std::mem::replace(&mut built, operations.build_template(&slot.name, order).await).err();
+                let failed = std::mem::replace(&mut built, operations.build_template(&slot.name, order).await).err();
+                warning = failed.map(|error| {
+                    format!("the template runs nothing, because its image's command could not be started: {error}")
+                });
             }
             if let Disk::Of(machine) = disk {
                 machine.end().await;
@@ -144,29 +157,31 @@ impl Build<'_> {
             Ok((operations.saved_layer(&slot, built.map(drop)).await?, warning))
         });
         let (layer, warning) = booting.await?;
-        if let Some(error) = warning {
-            self.warn(format!("the template runs nothing, because its image's command could not be started: {error}"));
-        }
+        warning.into_iter().for_each(|text| self.warn(text));
         Ok(layer)
     }
 
-    /// Returns the entry that is made by writing `files` to the disk of a layer, and booting that disk.
+    /// Returns the entry that is made by writing an image's `settings` to the disk of a layer, and booting that disk.
     pub(super) async fn reboot(
         &self,
         step: &str,
         layer: &Layer,
         boot: Boot,
-        files: &[(&str, String)],
+        settings: Option<&Config>,
     ) -> Result<Layer, BuildError> {
-        let key = ("boot", layer.digest.to_string(), &boot, files, self.boot_files().await?.1.to_string());
+        let key = ("boot", layer.digest.to_string(), &boot, settings, self.boot_files().await?.1.to_string());
         let is_forced = self.options.no_cache && boot.warm.command.is_some();
         let slot = match self.claim(step, &key, is_forced).await? {
             Claim::Hit(layer) => return Ok(layer),
             Claim::Miss(slot) => slot,
         };
         let machine = self.fork(layer, Network::None).await?;
-        for (path, content) in files {
+        for (path, content) in settings.into_iter().flat_map(settings_files) {
             machine.write_file(path, content.as_bytes()).await?;
+        }
+        for volume in settings.iter().flat_map(|settings| settings.volumes.keys()) {
+            let order = Unpack { destination: format!("/{}/", volume.trim_matches('/')), ..Unpack::default() };
+            machine.unpack(order, self.operations.build_file()?).await?;
         }
         machine.shut_down().await?;
         self.boot(slot, Disk::Of(machine), boot).await
@@ -194,16 +209,18 @@ impl Build<'_> {
             main: start.main.clone(),
         };
         let memory_bytes = self.options.memory_bytes.unwrap_or(MEMORY_BYTES);
+        let is_health_optional = self.options.is_health_optional && warm.health_check.is_some() && warm.ready.is_none();
+        let timeout = if is_health_optional { OPTIONAL_HEALTH_TIMEOUT } else { STAGE_TIMEOUT };
         let boot = Boot {
             is_for_steps: false,
+            is_health_optional,
             warm,
             network: start.network,
             rules: GateRules { allow_connections: start.allow_connections, allow_secrets: start.allow_secrets },
-            deadline: start.deadline_ms.map_or(STAGE_TIMEOUT, Duration::from_millis),
+            deadline: start.deadline_ms.map_or(timeout, Duration::from_millis),
             ..Boot::for_steps(memory_bytes)
         };
-        let files = if is_changed { settings_files(config) } else { Vec::new() };
-        self.reboot(&format!("start with {} MiB", memory_bytes >> 20), layer, boot, &files).await
+        self.reboot(&format!("start with {} MiB", memory_bytes >> 20), layer, boot, is_changed.then_some(config)).await
     }
 
     /// Returns a template with the build's sizes: the template itself if it has them, or else its disk, booted again.
@@ -218,16 +235,16 @@ impl Build<'_> {
             let message = format!("the disk of {} has {} MiB, and cannot shrink", template.name, facts.disk_bytes >> 20);
             return Err(BuildError::Invalid { message, remedy: "omit the disk size: unused space costs nothing".to_owned() });
         }
-        let mut warm = facts.start.clone().unwrap_or_else(|| {
+        let Start { mut warm, network } = facts.start.clone().unwrap_or_else(|| {
             self.warn(format!("{} has no record of its programs, so nothing runs in it; build it again", template.name));
-            WarmUp::default()
+            Start::default()
         });
         let server = warm.command.clone().unwrap_or_default();
         if facts.has_warm_script && !server.starts_with(WARM_SCRIPT) {
             warm.command = Some(format!("{WARM_SCRIPT} || exit\n{server}"));
         }
-        let boot = Boot { disk_bytes, is_for_steps: false, warm, ..Boot::for_steps(memory_bytes) };
-        self.reboot(&format!("start {} with {} MiB", template.name, memory_bytes >> 20), &template, boot, &[]).await
+        let boot = Boot { disk_bytes, is_for_steps: false, warm, network, ..Boot::for_steps(memory_bytes) };
+        self.reboot(&format!("start {} with {} MiB", template.name, memory_bytes >> 20), &template, boot, None).await
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::fs::File;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
-use std::time::SystemTime;
+use std::time::{Instant, SystemTime};
 
 use api::wire::BuildEvent;
 use api::{Caller, ErrorCode};
@@ -16,7 +16,7 @@ use tokio::sync::{OwnedMutexGuard, OwnedSemaphorePermit, Semaphore};
 use types::{Digest, FullName, Name};
 
 use super::error::BuildError;
-use super::{Build, uncancelled};
+use super::{BUILD_TIMEOUT, Build, uncancelled};
 use crate::error::ClusterError;
 use crate::member::Membership;
 use crate::operations::{OperationError, Operations, tags};
@@ -52,12 +52,14 @@ pub(super) struct Slot {
 pub(super) struct Locks {
     names: Mutex<HashMap<FullName, Weak<tokio::sync::Mutex<()>>>>,
     turns: Arc<Semaphore>,
+    /// When the entries that running builds may use were made.
+    made: Mutex<HashMap<FullName, Instant>>,
 }
 
 impl Default for Locks {
     fn default() -> Self {
         let steps = std::thread::available_parallelism().map_or(STEPS_MIN, usize::from).max(STEPS_MIN);
-        Self { names: Mutex::default(), turns: Arc::new(Semaphore::new(steps)) }
+        Self { names: Mutex::default(), turns: Arc::new(Semaphore::new(steps)), made: Mutex::default() }
     }
 }
 
@@ -82,7 +84,8 @@ pub fn is_cache_name(name: &Name) -> bool {
 }
 
 impl Build<'_> {
-    /// Finds the entry that `key` describes, or reserves its name. `is_forced` removes an existing entry. `step` is logged.
+    /// Finds the entry that `key` describes, or reserves its name. `is_forced` removes an entry that is older than this
+    /// build; a newer one is as fresh, and its maker is about to fork it. `step` is logged.
     pub(super) async fn claim(&self, step: &str, key: &(impl Serialize + Sync), is_forced: bool) -> Result<Claim, BuildError> {
         let (operations, name) = (self.operations, self.name_of(key));
         let lock = operations.builder().locks.of(&name);
@@ -94,18 +97,28 @@ impl Build<'_> {
             }
         };
         File::create(self.directory(USED)?.join(name.name.as_str()))?.set_modified(SystemTime::now())?;
-        if let Some(layer) = operations.find_layer(&name).filter(|_| !is_forced) {
+        let is_new = operations.builder().locks.made.lock().get(&name).is_some_and(|made| *made > self.started);
+        if let Some(layer) = operations.find_layer(&name).filter(|_| !is_forced || is_new) {
             self.report_step(step, true);
             return Ok(Claim::Hit(layer));
         }
         self.has_missed.store(true, Ordering::Relaxed);
         self.report_step(step, false);
-        let turn = Arc::clone(&operations.builder().locks.turns).acquire_owned().await.map_err(|_| NodeError::Panicked)?;
+        let turn = self.turn().await?;
         // An entry whose nodes are down, or that was never published, would keep the name taken.
         if operations.digest_of_name(&name).is_some() || operations.stored_digest(&name).is_some() {
             operations.remove_if_present(self.caller, &name).await?;
         }
         Ok(Claim::Miss(Slot { name, _lock: lock, _turn: turn }))
+    }
+
+    /// Waits until the node may run another step.
+    pub(super) async fn turn(&self) -> Result<OwnedSemaphorePermit, BuildError> {
+        let turns = Arc::clone(&self.operations.builder().locks.turns);
+        if turns.available_permits() == 0 {
+            (self.log)(BuildEvent::Progress("waiting for other builds on the node".to_owned()));
+        }
+        Ok(turns.acquire_owned().await.map_err(|_| NodeError::Panicked)?)
     }
 
     pub(super) fn name_of(&self, key: &impl Serialize) -> FullName {
@@ -121,21 +134,16 @@ impl Build<'_> {
         Ok(Layer { name: name.clone(), digest })
     }
 
-    /// Checks that a name is unused, or names the result of an earlier build.
-    pub(super) fn check_replaceable(&self, name: &FullName) -> Result<(), BuildError> {
-        let names = self.operations.digest_of_name(name).map(|digest| self.operations.names_of(name, digest));
-        if is_cache_name(&name.name) || names.is_some_and(|names| !names.iter().any(is_cache_name)) {
-            return Err(ClusterError::NameTaken(name.clone()).into());
-        }
-        Ok(())
-    }
-
-    /// Gives an entry's image a second name, in place of the build that had it.
-    pub(super) async fn assign(&self, name: FullName, layer: Layer) -> Result<(), BuildError> {
+    /// Gives an entry's image a second name, in place of the build that had it. `replaces` is the image that had the name when
+    /// this build began, which may since have lost its entry.
+    pub(super) async fn assign(&self, name: FullName, layer: Layer, replaces: Option<Digest>) -> Result<(), BuildError> {
         let (operations, caller) = (self.operations.clone(), self.caller.clone());
         uncancelled(async move {
             let _lock = operations.builder().locks.of(&name).lock_owned().await;
             let old = operations.digest_of_name(&name);
+            if old != replaces {
+                operations.replaceable(&name)?;
+            }
             if old == Some(layer.digest) {
                 return Ok(());
             }
@@ -163,6 +171,15 @@ fn holders(state: &control::State, key: &ImageKey) -> Vec<types::NodeId> {
 }
 
 impl Operations {
+    /// Checks that a name is unused, or names the result of an earlier build. Returns that result.
+    pub(super) fn replaceable(&self, name: &FullName) -> Result<Option<Digest>, BuildError> {
+        let digest = self.digest_of_name(name);
+        if is_cache_name(&name.name) || digest.is_some_and(|digest| !self.names_of(name, digest).iter().any(is_cache_name)) {
+            return Err(ClusterError::NameTaken(name.clone()).into());
+        }
+        Ok(digest)
+    }
+
     /// Returns an entry, if it exists and a node that is up has it.
     pub(super) fn find_layer(&self, name: &FullName) -> Option<Layer> {
         let key = ImageKey { tenant: name.tenant.clone(), digest: self.digest_of_name(name)? };
@@ -184,6 +201,10 @@ impl Operations {
                 self.host().run_mutating(move |service| service.images().remove_template(&name)).await?;
             }
         }
+        let mut made = self.builder().locks.made.lock();
+        made.retain(|_, made| made.elapsed() < BUILD_TIMEOUT);
+        made.insert(slot.name.clone(), Instant::now());
+        drop(made);
         let unknown = || NodeError::UnknownTemplate { name: slot.name.to_string() }.into();
         Ok(self.find_layer(&slot.name).ok_or_else(|| saved.err().unwrap_or_else(unknown))?)
     }

@@ -2,14 +2,13 @@
 
 use std::fs::File;
 use std::io::{self, BufWriter, Read, Seek};
-use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
 use agent::build::{DIRECTORY_PREFIX, FILE_PREFIX, Unpack};
 use dockerfile::{Action, Context, CopyFiles, Item, ItemKind, MountKind, Origin, Selected, Source};
-use rootfs::helper::Job;
+use rootfs::helper::{Job, TAR_BLOCK, is_tar};
 use tar::{Builder, EntryType, Header};
 
 use super::cache::Layer;
@@ -18,11 +17,10 @@ use super::machine::{Machine, Network};
 use super::stages::Inputs;
 use super::{Build, blocking};
 
-/// The first bytes of gzip, zstd, xz and bzip2 streams.
-const COMPRESSED: [&[u8]; 4] = [b"\x1F\x8B", b"\x28\xB5\x2F\xFD", b"\xFD7zXZ\0", b"BZh"];
-/// The magic number of a tar header, and its offset.
-const TAR_MAGIC: (&[u8], usize) = (b"ustar", 257);
-const TAR_BLOCK: usize = 512;
+/// The first bytes of gzip, zstd and xz streams.
+const COMPRESSED: [&[u8]; 3] = [b"\x1F\x8B", b"\x28\xB5\x2F\xFD", b"\xFD7zXZ\0"];
+/// The name endings of bzip2 archives. Their content cannot be examined, so only these are refused.
+const BZIP2_ARCHIVES: [&str; 3] = [".tar.bz2", ".tbz2", ".tbz"];
 
 /// A source of a step.
 pub(super) struct Files {
@@ -197,9 +195,13 @@ impl Build<'_> {
     /// Returns a file of the context as an uncompressed tar archive, or `None` if it is not an archive. As in Docker, the content
     /// decides and not the name.
     async fn as_tar(&self, context: &Arc<Context>, selected: &Selected) -> Result<Option<File>, BuildError> {
-        let is_tar = |head: &[u8]| head.get(TAR_MAGIC.1..).is_some_and(|rest| rest.starts_with(TAR_MAGIC.0));
         let mut head = Vec::new();
         context.content(&selected.item).take(TAR_BLOCK as u64).read_to_end(&mut head)?;
+        let name = Path::new(&selected.name).display().to_string();
+        if head.starts_with(b"BZh") && BZIP2_ARCHIVES.iter().any(|ending| name.ends_with(ending)) {
+            let remedy = "COPY the archive, and unpack it with RUN".to_owned();
+            return Err(BuildError::Invalid { message: format!("{name:.200}: bzip2 archives are not supported"), remedy });
+        }
         let is_compressed = !is_tar(&head) && COMPRESSED.iter().any(|magic| head.starts_with(magic));
         if !is_compressed && !is_tar(&head) {
             return Ok(None);
@@ -212,8 +214,7 @@ impl Build<'_> {
         if is_compressed {
             file = self.run_helper(Job::Decompress, Some(file)).await?;
         }
-        let mut head = [0; TAR_BLOCK];
-        Ok((file.read_exact_at(&mut head, 0).is_ok() && is_tar(&head)).then_some(file))
+        Ok((file.metadata()?.len() > 0).then_some(file))
     }
 }
 

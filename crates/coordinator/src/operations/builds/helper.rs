@@ -1,8 +1,9 @@
 //! Runs the jailed helper process that downloads and unpacks images ([`rootfs::helper`]).
 
 use std::fs::File;
-use std::io::Seek;
+use std::io::{self, Seek};
 use std::process::Stdio;
+use std::time::Duration;
 
 use api::wire::BuildEvent;
 use control::state::Rights;
@@ -20,6 +21,10 @@ pub(super) const LAYERS: &str = "layers";
 const FIRST_UID: u32 = 0x5F00_0000;
 /// Maximum size of all messages of a helper, in bytes.
 const MESSAGES_BYTES_MAX: u64 = 16 << 20;
+/// Free space in bytes below which a helper is killed, so that the node can still write its log. On a small file system it is a
+/// twentieth of the size.
+const RESERVE_BYTES: u64 = 1 << 30;
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The variables that a helper inherits. Others may hold the node's secrets.
 const VARIABLES: [&str; 11] = [
     "ALL_PROXY",
@@ -57,7 +62,7 @@ impl Build<'_> {
             if let Some(input) = input {
                 tokio::io::copy(&mut tokio::fs::File::from_std(input), &mut stdin).await?;
             }
-            std::io::Result::Ok(())
+            io::Result::Ok(())
         };
         let read = async {
             let (mut lines, mut failure) = (BufReader::new(stderr.take(MESSAGES_BYTES_MAX)).lines(), None);
@@ -70,11 +75,26 @@ impl Build<'_> {
             }
             failure
         };
-        let (written, failure) = tokio::join!(write, read);
+        let (written, failure) = tokio::select! {
+            ended = async { tokio::join!(write, read) } => ended,
+            error = until_short_of_space(&output) => return Err(error.into()),
+        };
         match (failure, child.wait().await?) {
             (Some(body), _) => Err(BuildError::Download(body.into())),
             (None, status) if status.success() => Ok(written.and_then(|()| output.rewind()).map(|()| output)?),
             (None, status) => Err(BuildError::Helper(status.to_string())),
+        }
+    }
+}
+
+/// Waits until the file system of `file` has less free space than the reserve.
+async fn until_short_of_space(file: &File) -> io::Error {
+    loop {
+        tokio::time::sleep(SPACE_CHECK_INTERVAL).await;
+        let Ok(space) = rustix::fs::fstatvfs(file) else { continue };
+        let (free, size) = (space.f_bavail.saturating_mul(space.f_frsize), space.f_blocks.saturating_mul(space.f_frsize));
+        if free < RESERVE_BYTES.min(size / 20) {
+            return io::Error::new(io::ErrorKind::StorageFull, format!("only {} MiB are free", free >> 20));
         }
     }
 }

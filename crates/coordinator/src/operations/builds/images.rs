@@ -39,6 +39,7 @@ impl Build<'_> {
             && let Some(cached) = self.operations.find_layer(&self.name_of(&key))
         {
             let known = self.facts(&cached).await?.image.as_ref().map(|image| image.digest.clone());
+            let _turn = self.turn().await?;
             let file = self.run_helper(job(known), None).await?;
             newer = (file.metadata()?.len() > 0).then_some(file);
         }

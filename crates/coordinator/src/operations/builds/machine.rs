@@ -12,8 +12,7 @@ use api::ErrorCode;
 use api::wire::{Egress, ForkRequest, ForkSource, Terms};
 use dockerfile::Config;
 use node::guest::client::GuestError;
-use node::guest::start;
-use node::guest::template::WarmUp;
+use node::guest::start::{self, Start};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncWrite, AsyncWriteExt};
@@ -41,7 +40,7 @@ pub(super) struct Facts {
     pub(super) memory_bytes: u64,
     pub(super) disk_bytes: u64,
     pub(super) image: Option<ImageRecord>,
-    pub(super) start: Option<WarmUp>,
+    pub(super) start: Option<Start>,
     pub(super) has_warm_script: bool,
 }
 

@@ -38,7 +38,7 @@ use std::fs::{self, File};
 use std::path::PathBuf;
 use std::sync::OnceLock;
 use std::sync::atomic::AtomicBool;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use api::Caller;
 use api::wire::{BuildEvent, ModelChoice, RegistryCredentials};
@@ -87,6 +87,8 @@ struct Options {
     cpu_model: ModelChoice,
     pull: bool,
     no_cache: bool,
+    /// Whether the result is used even if the image's health check does not pass, as a container would be.
+    is_health_optional: bool,
 }
 
 /// A running build.
@@ -99,6 +101,7 @@ struct Build<'a> {
     log: Log<'a>,
     /// Whether anything was missing from the cache.
     has_missed: AtomicBool,
+    started: Instant,
 }
 
 impl Operations {
@@ -137,7 +140,8 @@ impl Operations {
         if let Ok(member) = self.member() {
             member.read().await?;
         }
-        Ok(Build { operations: self, settings: self.build_settings()?, caller, tenant, options, log, has_missed: false.into() })
+        let (settings, started) = (self.build_settings()?, Instant::now());
+        Ok(Build { operations: self, settings, caller, tenant, options, log, has_missed: false.into(), started })
     }
 }
 

@@ -17,12 +17,16 @@ install() {
     elif has yum; then
         yum -q install -y $missing
     else
-        false
+        echo "warning: the image lacks$missing, and has no known package manager"
     fi
 }
 
-if [ -n "$missing" ] && ! { [ "$1" = online ] && install; }; then
-    echo "warning: the image lacks$missing, which could not be installed (the build is $1)"
+if [ -n "$missing" ] && [ "$1" = offline ]; then
+    echo "warning: the image lacks$missing, which could not be installed (the build is offline)"
+elif [ -n "$missing" ] && ! install; then
+    # The result is cached, so it must not record a temporary failure.
+    echo "the image lacks$missing, and installing them failed"
+    exit 1
 fi
 if [ ! -x /bin/bash ]; then
     echo "E2B's SDKs need /bin/bash, and the image has none"

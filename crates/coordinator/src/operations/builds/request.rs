@@ -109,7 +109,8 @@ impl Operations {
         };
         // Whoever forks an image directly gets what a container of it would have.
         start.allow_secrets |= name.is_none();
-        let options = Options { credentials, memory_bytes, disk_bytes, cpu_model, pull, no_cache };
+        let options =
+            Options { credentials, memory_bytes, disk_bytes, cpu_model, pull, no_cache, is_health_optional: name.is_none() };
         Ok(PreparedBuild { tenant, name, source, options, start })
     }
 
@@ -135,7 +136,7 @@ impl Operations {
         Box::pin(with_timeout(async move {
             let PreparedBuild { tenant, name, source, options, start } = prepared;
             let build = self.begin_build(caller, tenant, options, log).await?;
-            name.iter().try_for_each(|name| build.check_replaceable(name))?;
+            let replaces = name.as_ref().map(|name| self.replaceable(name)).transpose()?.flatten();
             let (layer, config) = match source {
                 Source::Template(template) => {
                     (build.resize(build.template(&template)?, build.options.memory_bytes).await?, Config::default())
@@ -153,8 +154,7 @@ impl Operations {
                 }
             };
             if let Some(name) = &name {
-                build.check_replaceable(name).or_else(|error| if build.options.no_cache { Ok(()) } else { Err(error) })?;
-                build.assign(name.clone(), layer.clone()).await?;
+                build.assign(name.clone(), layer.clone(), replaces).await?;
             }
             Ok(Built {
                 template: name.unwrap_or(layer.name).to_string(),

@@ -150,13 +150,14 @@ impl<'a> Runner<'a> {
 
     /// Adds the new defaults and the start command to the record from which another size of the template is started.
     async fn record_start(&self, recipe: &Recipe, defaults: &ImageDefaults) -> Result<(), BuildError> {
-        let Some(mut warm) = start::decode(&self.machine.read_file(START_FILE).await?) else { return Ok(()) };
+        let Some(mut record) = start::decode(&self.machine.read_file(START_FILE).await?) else { return Ok(()) };
+        let warm = &mut record.warm;
         warm.of_image = Some(defaults.clone());
         if let Some(command) = &recipe.start_command {
             warm.program = Some(self.in_context(login_shell(command)));
             warm.health_check = recipe.ready_command.as_ref().map(|ready| self.in_context(login_shell(ready)));
         }
-        match self.machine.write_file(START_FILE, &start::encode(&warm)).await {
+        match self.machine.write_file(START_FILE, &start::encode(&record)).await {
             // The disk may be full or read-only.
             Err(BuildError::Agent(_)) => Ok(()),
             written => written,

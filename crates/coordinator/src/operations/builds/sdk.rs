@@ -115,7 +115,8 @@ impl Build<'_> {
     ) -> Result<(Layer, usize, Option<Settings>), BuildError> {
         let (mut layer, mut done, mut settings) = (base.clone(), 0, None);
         for end in (1..=recipe.steps.len()).filter(|end| recipe.steps[end - 1].changes_files()) {
-            let key = ("recipe", layer.digest.to_string(), &recipe.steps[done..end]);
+            let is_online = self.operations.host().service().has_nat();
+            let key = ("recipe", layer.digest.to_string(), &recipe.steps[done..end], is_online);
             let is_forced = recipe.rebuild_from.is_some_and(|first| first < end);
             match self.claim("", &key, is_forced).await? {
                 Claim::Hit(hit) => {

@@ -66,7 +66,7 @@ impl Build<'_> {
             return Err(BuildError::Invalid { message, remedy: "use a variant of the image without them".to_owned() });
         }
         if let Some(bytes) = self.options.memory_bytes.filter(|bytes| *bytes > BUILD_MEMORY_BYTES) {
-            layer = self.reboot(&format!("build with {} MiB", bytes >> 20), &layer, Boot::for_steps(bytes), &[]).await?;
+            layer = self.reboot(&format!("build with {} MiB", bytes >> 20), &layer, Boot::for_steps(bytes), None).await?;
         }
         Ok((layer, State::new(config)))
     }
@@ -80,12 +80,14 @@ impl Build<'_> {
     ) -> Result<Layer, BuildError> {
         let sources = self.sources(inputs, action).await?;
         let hashes: Vec<&str> = sources.iter().map(|source| source.hash.as_str()).collect();
-        let key = ("step", layer.digest.to_string(), action, hashes);
+        let network = if matches!(action, Action::Run(run) if run.has_network) { inputs.network } else { Network::None };
+        // Some commands, such as `apt-get update`, succeed without the internet and leave other files.
+        let is_online = network != Network::None && self.operations.host().service().has_nat();
+        let key = ("step", layer.digest.to_string(), action, hashes, is_online, network == Network::Required);
         let slot = match self.claim(&instruction.text, &key, self.options.no_cache).await? {
             Claim::Hit(layer) => return Ok(layer),
             Claim::Miss(slot) => slot,
         };
-        let network = if matches!(action, Action::Run(run) if run.has_network) { inputs.network } else { Network::None };
         let machine = self.fork(layer, network).await?;
         let mut has_secrets = false;
         match action {

@@ -1,0 +1,72 @@
+//! The recipes in `recipes/`, each built with the command in its header, on a base that has their packages.
+
+use std::process::Command;
+
+use serde_json::json;
+
+use super::{Images, steps_run};
+use crate::linux;
+use crate::support::{Node, Said, ids, is_root};
+
+const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
+
+/// Builds a recipe, and calls `check` with two forks of it.
+fn with_forks(name: &str, check: impl FnOnce(&Node, &str, &str)) {
+    if !is_root() {
+        return println!("SKIPPED: the recipes, whose base needs root");
+    }
+    let made = Command::new("flock").arg(ROOT).arg(format!("{ROOT}/cluster/tests/recipes-base.sh")).output().unwrap();
+    assert!(made.status.success(), "{made:?}");
+    let (images, node) = (Images::start(false), linux::node(&[]));
+    let debian = std::fs::read(String::from_utf8(made.stdout).unwrap().trim()).unwrap();
+    let base = images.push_layers("debian", &[(&debian, &debian)], json!({ "Cmd": ["bash"] }));
+    drop(debian);
+    let text = std::fs::read_to_string(format!("{ROOT}/recipes/{name}/Dockerfile")).unwrap();
+    let words = shlex::split(text.lines().find_map(|line| line.strip_prefix("#   farfork ")).unwrap()).unwrap();
+    let mut command = node.command(&words.iter().map(String::as_str).collect::<Vec<_>>());
+    steps_run(&Said::of(command.args(["--build-arg", &format!("BASE={base}")]).current_dir(ROOT).output().unwrap()));
+    let forks = ids(&node.json(&["fork", name, "-n", "2"])["children"]);
+    check(&node, &forks[0], &forks[1]);
+}
+
+#[test]
+fn real_python_has_numpy_imported() {
+    with_forks("python", |node, one, other| {
+        assert_eq!(linux::eval(node, one, "int(numpy.arange(4).sum())"), "6");
+        assert_ne!(linux::eval(node, one, "numpy.random.rand()"), linux::eval(node, other, "numpy.random.rand()"));
+    });
+}
+
+#[test]
+fn real_node_is_running() {
+    with_forks("node", |node, one, _| assert_eq!(linux::eval(node, one, "[1, 2, 3].length * 14"), "42"));
+}
+
+#[test]
+fn real_postgres_gives_each_fork_its_own_database() {
+    with_forks("postgres", |node, one, other| {
+        linux::sh(node, one, "psql -c \"INSERT INTO notes (body) VALUES ('new')\"");
+        assert_eq!([one, other].map(|machine| linux::sh(node, machine, "psql -Atc 'SELECT count(*) FROM notes'")), ["2", "1"]);
+    });
+}
+
+#[test]
+fn real_chromium_opens_a_page_in_one_fork() {
+    with_forks("chromium", |node, one, other| {
+        linux::sh(node, one, "curl -sf -X PUT 'http://127.0.0.1:9222/json/new?data:text/html,<title>forked</title>'");
+        let has_page =
+            |machine| linux::sh(node, machine, "curl -sf http://127.0.0.1:9222/json/list").contains(r#""title": "forked""#);
+        linux::in_time("the page has loaded", || has_page(one));
+        assert!(!has_page(other));
+    });
+}
+
+#[test]
+fn real_agent_can_compile_and_commit() {
+    with_forks("agent", |node, one, _| {
+        let script = "echo 'int main() { return 0; }' >a.c && gcc a.c && ./a.out && git init -q && git add a.c && git commit -qm a \
+                      && rg -l main -g '*.c' . && sudo id -u";
+        let said = node.cli(&["exec", one, "-u", "agent", "-w", "/workspace", "--", "sh", "-c", script]);
+        assert_eq!(said.out, "./a.c\n0\n", "{said:?}");
+    });
+}
