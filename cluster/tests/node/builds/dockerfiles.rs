@@ -138,5 +138,5 @@ fn real_forced_builds_keep_their_own_steps_and_a_warm_up_can_be_cancelled() {
     child.kill().unwrap();
     child.wait().unwrap();
     let second = build(&node, "app", context.path(), &text, &[&warm[..], &["1"]].concat());
-    assert!(second.code != Some(0) && second.err.contains("1 s"), "{second:?}");
+    assert!(second.code != Some(0) && second.err.contains("within 1000 ms"), "{second:?}");
 }
