@@ -159,3 +159,12 @@ def test_derived_template_keeps_the_main_process() -> None:
     with client.fork("derived") as (machine,):
         assert machine.eval("open('/tmp/added').read()") == "added\n"
     client.remove_template("derived")
+
+
+def test_another_size_is_prepared_once() -> None:
+    with pytest.raises(farfork.Error, match="cannot connect to 127.0.0.1:1"):
+        client.prepare("docker://127.0.0.1:1/none")
+    larger = client.prepare("py", memory=320 << 20)
+    assert client.prepare("py", memory=320 << 20) == larger
+    with client.fork(larger) as (machine,):
+        assert 256 < int(machine.run("free -m | awk '/Mem/ { print $2 }'").stdout) <= 320 and machine.eval("6 * 7") == 42

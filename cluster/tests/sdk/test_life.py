@@ -1,11 +1,13 @@
 """The sandbox lifecycle: create, fork, pause, snapshot and kill."""
 
+import json
+import os
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from conftest import GATEWAYS, eventually
+from conftest import GATEWAYS, eventually, http
 from e2b import BuildException, NotFoundException, Sandbox, SandboxException, SandboxQuery, SandboxState, Template
 
 
@@ -102,6 +104,9 @@ def test_templates_are_built_from_steps(tmp_path: Path) -> None:
     log: list[str] = []
     built = Template.build(steps, "app:v1", on_build_logs=lambda entry: log.append(entry.message))
     assert "seen in the log" in log and Template.exists("app:v1") and not Template.exists("app")
+    route = f"{GATEWAYS[0]}/templates/{built.template_id}/builds/{built.build_id}/logs?limit=2"
+    page = json.loads(http(route, b"", "GET", x_api_key=os.environ["E2B_API_KEY"])[1])["logs"]
+    assert len(page) == 2 and all(entry["message"] in log for entry in page)
     Template.assign_tags("app:v1", ["best"])
     assert [(one.tag, one.build_id) for one in Template.get_tags("app")] == [("best", built.build_id), ("v1", built.build_id)]
     Template.remove_tags("app", ["best"])

@@ -62,7 +62,7 @@ impl Plan {
                 check_size(globals.values()).map_err(Error::at(instruction.line))?;
             }
         }
-        let unknown = |name: &str| Error { line: 1, message: format!("there is no stage named {name}") };
+        let unknown = |name: &str| Error { line: 1, message: format!("there is no stage named {name} to build as the target") };
         let last = target.map_or(Ok(file.stages.len() - 1), |name| file.stage_named(name).ok_or_else(|| unknown(name)))?;
         let mut plan = Self { file, stages: BTreeMap::new(), images: BTreeSet::new(), arguments, globals };
         let mut needed = BTreeSet::from([last]);

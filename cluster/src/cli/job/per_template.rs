@@ -13,7 +13,8 @@ use std::collections::HashMap;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use api::client::Client;
+use api::ErrorCode;
+use api::client::{Client, ClientError};
 use api::wire::{Inputs, JobRequest, JobSpread, TaskResult, Work};
 use coordinator::jobs::placeholders::{Fields, Piece, pieces};
 use coordinator::operations::jobs::id_of;
@@ -62,6 +63,12 @@ pub(in crate::cli) async fn prepare(
         request.user = request.user.take().or(built.user);
     }
     Ok(())
+}
+
+/// Returns whether an error would fail every job of a run.
+fn ends_run(error: &ClientError) -> bool {
+    matches!(error, ClientError::NoNode { .. } | ClientError::NoCluster { .. })
+        || error.body().is_one_of(&[ErrorCode::NoCluster])
 }
 
 /// Groups the tasks by template, in the order of each template's first task.
@@ -159,6 +166,8 @@ impl Run<'_> {
             template: group.template.clone(),
             inputs: inputs.map_or(Inputs::Count(count), Inputs::List),
             task_numbers: group.tasks.clone(),
+            // Listings show only the cache entry, so name the job after its image.
+            name: self.request.name.clone().or_else(|| limits::name(group.template.rsplit('/').next()?).ok()),
             key: Some(Digest::of(key.to_string().as_bytes()).to_string()),
             // Few nodes then have to fetch each image.
             spread: JobSpread::Pack,
@@ -167,7 +176,10 @@ impl Run<'_> {
         let submitted = async {
             limits::template(&request.template).map_err(|why| JobError::Field { field: "template", why })?;
             // The template of an earlier attempt may have been pruned, and would be built again under another name.
-            let earlier = self.client.job(&id_of(&shared.tenant, request.key.as_deref()).0.to_string()).await.ok();
+            let earlier = match self.client.job(&id_of(&shared.tenant, request.key.as_deref()).0.to_string()).await {
+                Err(error) if ends_run(&error) => return Err(error.into()),
+                found => found.ok(),
+            };
             if earlier.is_none() {
                 prepare(self.client, &mut request, self.sizes, Verbosity::Quiet).await?;
             }
@@ -182,11 +194,7 @@ impl Run<'_> {
         };
         let (job, _permits) = match submitted.await {
             Ok(submitted) => submitted,
-            Err(
-                error @ CliError::Client(api::client::ClientError::NoNode { .. } | api::client::ClientError::NoCluster { .. }),
-            ) => {
-                return Err(error);
-            }
+            Err(CliError::Client(error)) if ends_run(&error) => return Err(error.into()),
             Err(error) => return self.fail_group(group, &error, shared),
         };
         if self.is_detached {

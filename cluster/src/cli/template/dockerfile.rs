@@ -59,6 +59,10 @@ impl Arguments {
     pub(super) async fn read(self) -> Result<(ClusterBuildRequest, File), CliError> {
         let Self { build_context, file, target, build_arg, secret, pull, no_cache } = self;
         let directory = build_context.unwrap_or_else(|| PathBuf::from("."));
+        if directory.is_file() {
+            let message = format!("the context {} is not a directory", directory.display());
+            return Err(CliError::Usage { message, remedy: "give a Dockerfile's path with -f".to_owned() });
+        }
         directory.read_dir().map_err(|source| CliError::Input { file: directory.clone(), source })?;
         let file = file.unwrap_or_else(|| directory.join("Dockerfile"));
         let content = text::read(&file, TEXT_BYTES_MAX)?;

@@ -146,3 +146,16 @@ fn real_build_continues_on_another_node_when_its_node_dies() {
     assert!(child.wait().unwrap().success() && rest.contains("retrying"), "{rest}");
     assert_eq!(in_fork(cluster.node(asked), &["app"], "cat /result"), "done");
 }
+
+#[test]
+fn real_template_from_before_the_cluster_can_be_resized_and_rebuilt() {
+    let (node, context) = (linux::node(&[]), tempfile::tempdir().unwrap());
+    let built = |node: &Node| super::build(node, "app", context.path(), "FROM scratch\nCOPY app.Dockerfile /", &[]);
+    super::steps_run(&built(&node));
+    let mut cluster = Cluster::unstarted("builds", 1);
+    cluster.node_args = vec![linux::cpu()];
+    cluster.adopt(0, node.crash());
+    let cluster = cluster.joined(1);
+    assert_eq!(cluster.node(0).json(&["fork", "app", "--memory", "160MiB"])["image"]["memory_bytes"], 160 << 20);
+    super::steps_run(&built(cluster.node(0)));
+}

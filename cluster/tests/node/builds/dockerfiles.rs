@@ -129,6 +129,10 @@ fn real_forced_builds_keep_their_own_steps_and_a_warm_up_can_be_cancelled() {
     let seen = in_fork(&node, &["app"], "cat /y /in/plain.bz2; zcat /in/text.gz; wc -c </in/short.gz; ls -d /data /of-base");
     assert_eq!(seen, "x\nBZh\ntext\n12\n/data\n/of-base");
 
+    assert!(node.cli(&["fork", "app", "--memory", "8MiB"]).err.contains("give the machine more memory"));
+    let said = node.cli(&["run", "-n", "2", "--template", "docker://127.0.0.1:1/a:{index}", "--", "true"]);
+    assert!(said.out.is_empty() && said.err.contains("farfork cluster init"), "{said:?}");
+
     // Both builds have the same last entry, so the second runs only once the first has released it.
     let warm = ["--warm", "sleep 1000", "--deadline"];
     let mut first = build_command(&node, "app", context.path(), &text, &[&warm[..], &["1000"]].concat());

@@ -123,6 +123,11 @@ impl Cluster {
         }
     }
 
+    /// Gives a host the directory of a node that has run without a cluster.
+    pub(crate) fn adopt(&mut self, host: usize, directory: tempfile::TempDir) {
+        self.directories[host] = Some(directory);
+    }
+
     pub(crate) fn is_isolated(&self) -> bool {
         self.network.is_isolated()
     }

@@ -4,9 +4,10 @@ use std::fs::File;
 use std::io::{self, Cursor, Read, Seek};
 use std::os::unix::fs::FileExt;
 
+use linux_loader::elf;
 use linux_loader::loader::{BzImage, Elf, KernelLoader, KernelLoaderResult, bootparam};
 use types::{GuestAddress, MemorySize, PAGE_SIZE};
-use vm_memory::{Bytes, GuestMemoryMmap, ReadVolatile};
+use vm_memory::{ByteValued, Bytes, GuestMemoryMmap, ReadVolatile};
 
 use super::{HIGH_MEMORY, LinuxError, low_end, packed};
 
@@ -65,9 +66,29 @@ fn load_elf<F: Read + ReadVolatile + Seek>(
     memory: MemorySize,
     file: &mut F,
 ) -> Result<Loaded, LinuxError> {
-    let loaded = Elf::load(ram, None, file, Some(vm_memory::GuestAddress(HIGH_MEMORY))).map_err(damaged)?;
-    let KernelLoaderResult { kernel_load, kernel_end, .. } = loaded;
+    let loaded = Elf::load(ram, None, file, Some(vm_memory::GuestAddress(HIGH_MEMORY)));
+    // The loader reports a segment that lies outside RAM as a read error.
+    let KernelLoaderResult { kernel_load, kernel_end, .. } = loaded.map_err(|error| match segments_end(file) {
+        Ok(end) if end > low_end(memory) => {
+            LinuxError::NoRoom { end: GuestAddress(end), low_end: GuestAddress(low_end(memory)), memory }
+        }
+        _ => damaged(error),
+    })?;
     fitting(memory, kernel_load.0, kernel_end, None)
+}
+
+/// Returns the physical address at which the loadable segments of an ELF file end.
+fn segments_end(file: &mut (impl Read + Seek)) -> io::Result<u64> {
+    let (mut header, mut segment, mut end) = (elf::Elf64_Ehdr::default(), elf::Elf64_Phdr::default(), 0);
+    file.rewind().and_then(|()| file.read_exact(header.as_mut_slice()))?;
+    file.seek(io::SeekFrom::Start(header.e_phoff))?;
+    for _ in 0..header.e_phnum {
+        file.read_exact(segment.as_mut_slice())?;
+        if segment.p_type == elf::PT_LOAD {
+            end = segment.p_paddr.saturating_add(segment.p_memsz).max(end);
+        }
+    }
+    Ok(end)
 }
 
 fn fitting(memory: MemorySize, entry: u64, end: u64, header: Option<bootparam::setup_header>) -> Result<Loaded, LinuxError> {

@@ -106,7 +106,7 @@ impl Build<'_> {
         self.report_step(step, false);
         let turn = self.turn().await?;
         // An entry whose nodes are down, or that was never published, would keep the name taken.
-        if operations.digest_of_name(&name).is_some() || operations.stored_digest(&name).is_some() {
+        if operations.known_digest(&name).is_some() {
             operations.remove_if_present(self.caller, &name).await?;
         }
         Ok(Claim::Miss(Slot { name, _lock: lock, _turn: turn }))
@@ -129,8 +129,7 @@ impl Build<'_> {
 
     /// Returns a user's template as a layer.
     pub(super) fn template(&self, name: &FullName) -> Result<Layer, BuildError> {
-        let digest =
-            self.operations.digest_of_name(name).ok_or_else(|| NodeError::UnknownTemplate { name: name.to_string() })?;
+        let digest = self.operations.known_digest(name).ok_or_else(|| NodeError::UnknownTemplate { name: name.to_string() })?;
         Ok(Layer { name: name.clone(), digest })
     }
 
@@ -140,7 +139,7 @@ impl Build<'_> {
         let (operations, caller) = (self.operations.clone(), self.caller.clone());
         uncancelled(async move {
             let _lock = operations.builder().locks.of(&name).lock_owned().await;
-            let old = operations.digest_of_name(&name);
+            let old = operations.known_digest(&name);
             if old != replaces {
                 operations.replaceable(&name)?;
             }
@@ -173,7 +172,7 @@ fn holders(state: &control::State, key: &ImageKey) -> Vec<types::NodeId> {
 impl Operations {
     /// Checks that a name is unused, or names the result of an earlier build. Returns that result.
     pub(super) fn replaceable(&self, name: &FullName) -> Result<Option<Digest>, BuildError> {
-        let digest = self.digest_of_name(name);
+        let digest = self.known_digest(name);
         if is_cache_name(&name.name) || digest.is_some_and(|digest| !self.names_of(name, digest).iter().any(is_cache_name)) {
             return Err(ClusterError::NameTaken(name.clone()).into());
         }
@@ -210,11 +209,16 @@ impl Operations {
     }
 
     /// Returns the image that a name points at in the cluster, or on a node without a cluster.
-    fn digest_of_name(&self, name: &FullName) -> Option<Digest> {
+    pub(super) fn digest_of_name(&self, name: &FullName) -> Option<Digest> {
         match self.member() {
             Ok(member) => Membership::template(&member.consensus.stale(), name),
             Err(_) => self.stored_digest(name),
         }
+    }
+
+    /// Also finds a template that only this node knows, such as one from before it joined the cluster.
+    fn known_digest(&self, name: &FullName) -> Option<Digest> {
+        self.digest_of_name(name).or_else(|| self.stored_digest(name))
     }
 
     fn stored_digest(&self, name: &FullName) -> Option<Digest> {
@@ -224,7 +228,9 @@ impl Operations {
     /// Returns all names of an image in the tenant of `like`.
     fn names_of(&self, like: &FullName, digest: Digest) -> Vec<Name> {
         match (self.member(), self.host().service().images().store()) {
-            (Ok(member), _) => tags::names(&member.consensus.stale(), &like.tenant, digest).cloned().collect(),
+            (Ok(member), _) if self.digest_of_name(like).is_some() => {
+                tags::names(&member.consensus.stale(), &like.tenant, digest).cloned().collect()
+            }
             (_, Some(store)) => store.names_of(&like.tenant, digest).into_iter().map(|entry| entry.name.name).collect(),
             (_, None) => Vec::new(),
         }
@@ -232,7 +238,7 @@ impl Operations {
 
     /// Returns whether a template's image also has a name that a user gave it.
     pub(super) fn has_user_name(&self, name: &FullName) -> bool {
-        self.digest_of_name(name).is_some_and(|digest| !self.names_of(name, digest).iter().all(is_cache_name))
+        self.known_digest(name).is_some_and(|digest| !self.names_of(name, digest).iter().all(is_cache_name))
     }
 
     /// Removes a template. Returns whether it existed.

@@ -117,6 +117,10 @@ impl Operations {
     /// Returns the other node that should run a build. Builds on one base go to the same node, which runs equal steps once.
     #[must_use]
     pub fn node_for_build(&self, build: &PreparedBuild) -> Option<NodeId> {
+        if let Source::Template(name) = &build.source {
+            // A template that the cluster does not know may still be on this node.
+            self.digest_of_name(name)?;
+        }
         let needs_internet = build.has_context() || build.start.network;
         self.node_for_base(&format!("{} {}", build.tenant, build.base()), needs_internet)
     }
