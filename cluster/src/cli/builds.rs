@@ -20,7 +20,7 @@ const SCHEME: &str = "docker://";
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// How much of a build is printed to stderr.
+/// Verbosity of the build log on stderr.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Verbosity {
     /// Steps and their output.

@@ -40,7 +40,7 @@ pub enum BuildRequest {
     Pack(Vec<String>),
     /// Mounts a file or directory, and creates the mount point if necessary.
     Mount {
-        /// What is mounted; `None` for an empty tmpfs.
+        /// Source of the mount; `None` for an empty tmpfs.
         source: Option<String>,
         /// The mount point.
         target: String,

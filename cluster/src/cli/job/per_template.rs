@@ -106,7 +106,7 @@ pub(in crate::cli) struct Run<'a> {
     pub(in crate::cli) is_quiet: bool,
 }
 
-/// What the groups of a run share.
+/// State shared by the groups of a run.
 struct Shared {
     /// The inputs of all tasks; empty if they have none.
     inputs: Vec<String>,

@@ -12,7 +12,7 @@ use super::{ErrorBody, ModelChoice, RegistryCredentials};
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ClusterBuildRequest {
-    /// What the template is built from.
+    /// Source of the template.
     pub from: BuildSource,
     /// Name of the template. It replaces an earlier build of that name. By default the template has only its name in the cache.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -38,7 +38,7 @@ pub struct ClusterBuildRequest {
     /// Whether to repeat cached steps; `false` by default.
     #[serde(default)]
     pub no_cache: bool,
-    /// How the template of an image or a Dockerfile is warmed up.
+    /// Warm-up of the template of an image or a Dockerfile.
     #[serde(default)]
     pub start: BuildStart,
 }
@@ -95,7 +95,7 @@ pub struct DockerfileSource {
     pub secrets: BTreeMap<String, Secret>,
 }
 
-/// What runs in a template before it is sealed. By default that is the image's command, until its health check succeeds.
+/// Warm-up of a template before it is sealed. By default it runs the image's command, until its health check succeeds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct BuildStart {

@@ -10,7 +10,7 @@ use super::super::container::{context, mount_new};
 use super::unpack::create_directories;
 use crate::build::{DISK_STAGING, MEMORY_STAGING};
 
-/// What has to be undone after a step.
+/// Changes to undo after a step.
 #[derive(Default)]
 pub(in crate::guest) struct Mounts {
     mounted: Vec<String>,

@@ -44,7 +44,7 @@ pub(super) enum Disk {
     Of(Machine),
 }
 
-/// How a disk is booted and sealed. It is part of the entry's key.
+/// Settings for booting and sealing a disk. They are part of the entry's key.
 #[derive(Serialize)]
 pub(super) struct Boot {
     memory_bytes: u64,

@@ -24,14 +24,14 @@ const BZIP2_ARCHIVES: [&str; 3] = [".tar.bz2", ".tbz2", ".tbz"];
 
 /// A source of a step.
 pub(super) struct Files {
-    /// What the step's cache key has of the content.
+    /// Hash of the content, for the step's cache key.
     pub(super) hash: String,
     location: Location,
 }
 
 enum Location {
     Context(Arc<Context>, Vec<Selected>),
-    /// What a pattern matches in another entry.
+    /// Files of another entry that match a pattern.
     Layer(Layer, String),
     /// A download. With a checksum, it is made only if the step is not cached.
     Url {

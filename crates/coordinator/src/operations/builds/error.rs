@@ -51,9 +51,9 @@ pub enum BuildError {
     /// An input of the build is invalid.
     #[error("{message}")]
     Invalid {
-        /// What is wrong.
+        /// The error message.
         message: String,
-        /// How to fix it.
+        /// The suggested fix.
         remedy: String,
     },
     /// An instruction of a Dockerfile failed.
