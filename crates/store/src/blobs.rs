@@ -35,7 +35,8 @@ pub(crate) struct Index {
     /// are kept, and tried again by each read.
     pub(crate) unreadable: HashMap<Key, Location>,
     pub(crate) packs: BTreeMap<u32, Pack>,
-    /// Hash pages of which every extent is known to be present. Cleared whenever a blob is removed.
+    /// Hash pages of which every extent is known to be present. Whoever removes a blob must remove the pages that
+    /// may list it.
     pub(crate) complete_pages: HashSet<Key>,
     /// The claims of each live hold.
     pub(crate) claims: HashMap<u64, Claims>,

@@ -80,8 +80,8 @@ impl TenantStore {
         }
         // A removed name must not come back after a crash, once its blobs are gone.
         self.names.sync()?;
-        let marks = self.mark(&images, &claims, matches!(effort, Effort::Evict { .. }))?;
-        let victims = select(&mut self.blobs.index.lock(), &marks, effort);
+        let (marks, live_pages) = self.mark(&images, &claims, matches!(effort, Effort::Evict { .. }))?;
+        let victims = select(&mut self.blobs.index.lock(), &marks, &live_pages, effort);
         drop(recording);
         let mut collected = Collected::default();
         for (pack, len, live) in victims {
@@ -92,11 +92,17 @@ impl TenantStore {
         Ok(collected)
     }
 
-    fn mark(&self, images: &HashMap<Digest, String>, claims: &[Claims], may_evict: bool) -> Result<Marks, StoreError> {
+    /// Returns the marks, and the hash pages of the images, of which every extent is marked.
+    fn mark(
+        &self,
+        images: &HashMap<Digest, String>,
+        claims: &[Claims],
+        may_evict: bool,
+    ) -> Result<(Marks, HashSet<Key>), StoreError> {
         let (mut marks, mut walked) = (Marks::new(), HashSet::new());
         for (digest, name) in images {
             marks.insert((*digest).into(), false);
-            let pages = self.pages_of(*digest, |page| walked.insert(page)).map_err(|error| match error {
+            let pages = self.pages_of(*digest, |page| walked.insert(Key::from(page))).map_err(|error| match error {
                 StoreError::Damaged { what } => cannot_mark(name, &what),
                 other => other,
             })?;
@@ -111,7 +117,7 @@ impl TenantStore {
             let extents = claims.pages.values().flat_map(|page| page.data(0)).map(|(_, extent)| Key::from(extent));
             marks.extend(extents.chain(claims.blobs.iter().copied()).map(|key| (key, false)));
         }
-        Ok(marks)
+        Ok((marks, walked))
     }
 
     /// Reads those hash pages of an image that are not all zeros and that `is_wanted` accepts, from the local store only.
@@ -173,7 +179,7 @@ type Victim = (u32, u64, Vec<(Location, Key)>);
 
 /// Selects the packs to rewrite and removes their garbage from the index. Packs with the least live data come first, so that a
 /// full disk has gained space before anything is copied.
-fn select(index: &mut Index, marks: &Marks, effort: Effort) -> Vec<Victim> {
+fn select(index: &mut Index, marks: &Marks, live_pages: &HashSet<Key>, effort: Effort) -> Vec<Victim> {
     let claimed = index.newly_claimed.take().unwrap_or_default();
     let mark_of = |key: &Key| if claimed.contains(key) { Some(false) } else { marks.get(key).copied() };
     let Index { unreadable, locations, .. } = index;
@@ -207,12 +213,16 @@ fn select(index: &mut Index, marks: &Marks, effort: Effort) -> Vec<Victim> {
         }
     }
     if !victims.is_empty() {
+        // Unless extents are evicted, live pages stay complete. The next save then need not look up all of their extents.
+        let mut still_complete = std::mem::take(&mut index.complete_pages);
+        still_complete.retain(|page| evicted.is_empty() && live_pages.contains(page));
         index.retain(|key, location| {
             let Some((_, live)) = victims.get_mut(&location.pack) else { return true };
             let is_live = mark_of(key).is_some_and(|is_evictable| !(is_evictable && evicted.contains(&location.pack)));
             live.extend(is_live.then_some((*location, *key)));
             is_live
         });
+        index.complete_pages = still_complete;
     }
     let mut victims: Vec<Victim> = victims.into_iter().map(|(pack, (len, live))| (pack, len, live)).collect();
     victims.iter_mut().for_each(|(_, _, live)| live.sort_by_key(|(location, _)| *location));

@@ -81,6 +81,24 @@ fn holds_protect_the_blobs_of_unfinished_saves() {
     assert_eq!(store.used_bytes(), packed_bytes([&sample]));
 }
 
+#[test]
+fn a_save_after_a_collection_asks_for_exactly_the_freed_extents() {
+    let root = directory();
+    let store = open(&root);
+    let missing = |sample: &Sample| {
+        let image = StoredImage::create(store.hold(&tenant()).unwrap(), &sample.manifest).unwrap();
+        image.missing().unwrap().iter().map(|wanted| wanted.digest).collect::<Vec<_>>()
+    };
+    let (kept, removed) = (Sample::new([1, 2]), Sample::new([2, 3]));
+    kept.save(&store, "kept");
+    removed.save(&store, "removed");
+    // From here on, the store remembers that it has all extents of both hash pages.
+    assert_eq!((missing(&kept), missing(&removed)), (vec![], vec![]));
+    store.remove(&name("removed")).unwrap();
+    store.collect(None, Effort::Full).unwrap();
+    assert_eq!((missing(&kept), missing(&removed)), (vec![], vec![digest(3)]));
+}
+
 /// Runs `interrupt` at each point at which a collection reads or removes a file, with a fresh store each time. The store has the
 /// image `kept`, and the blobs of `garbage`. `check` runs after the collection.
 fn at_each_point<T: Send + 'static>(

@@ -195,6 +195,21 @@ fn least_recently_used_extents_are_evicted_first() {
 }
 
 #[test]
+fn a_save_after_an_eviction_sees_that_extents_are_gone() {
+    let root = directory();
+    let store = open(&root);
+    let (bucket, sample) = (FakeOrigin::durable(), large(0));
+    store.add_origin(Arc::clone(&bucket) as _);
+    sample.save(&store, "a");
+    bucket.add(&tenant(), &sample);
+    let page = Arc::clone(store.open_image(&name("a")).unwrap().page(0, 0).unwrap());
+    let absent = || store.hold(&tenant()).unwrap().claim_page(&page);
+    assert!(absent().is_empty());
+    store.collect(None, Effort::Evict { bytes: u64::MAX }).unwrap();
+    assert_eq!(absent(), [0, 1, 2, 3]);
+}
+
+#[test]
 fn extents_of_an_unfinished_save_are_not_evicted() {
     let root = directory();
     let store = open(&root);

@@ -187,20 +187,31 @@ pub(crate) fn pages_of(region: &ImageRegion) -> Result<Vec<Arc<HashPage>>, SaveE
 
 /// Returns the extent map of a disk with these hash pages.
 fn map_of(disk: &Disk, pages: &[Arc<HashPage>]) -> ExtentMap {
-    let data = pages.iter().enumerate().flat_map(|(number, page)| page.data(number)).map(|(extent, _)| extent.0);
-    ExtentMap::from_data(disk.size().extent_count(), &ranges(data), LayerIndex(0))
+    let mut data = Vec::new();
+    for (number, page) in pages.iter().enumerate() {
+        let first = HashPage::first_extent(number).0;
+        // Most pages of a large disk are full, and need not be read.
+        if page.data_count() as usize == page.extents().len() {
+            append(&mut data, first..first + page.data_count());
+        } else {
+            page.data(number).for_each(|(extent, _)| append(&mut data, extent.0..extent.0 + 1));
+        }
+    }
+    ExtentMap::from_data(disk.size().extent_count(), &data, LayerIndex(0))
 }
 
 /// Joins ascending extents into ranges.
 pub(crate) fn ranges(extents: impl Iterator<Item = u32>) -> Vec<Range<u32>> {
-    let mut ranges: Vec<Range<u32>> = Vec::new();
-    for extent in extents {
-        match ranges.last_mut() {
-            Some(last) if last.end == extent => last.end += 1,
-            _ => ranges.push(extent..extent + 1),
-        }
-    }
+    let mut ranges = Vec::new();
+    extents.for_each(|extent| append(&mut ranges, extent..extent + 1));
     ranges
+}
+
+fn append(ranges: &mut Vec<Range<u32>>, next: Range<u32>) {
+    match ranges.last_mut() {
+        Some(last) if last.end == next.start => last.end = next.end,
+        _ => ranges.push(next),
+    }
 }
 
 /// Returns the region's extent map with all layers merged into one, which is the form that manifests store.
