@@ -10,12 +10,18 @@ MDBOOK_VERSION := 0.5.4
 RUFF_VERSION := 0.17.8
 MYPY_VERSION := 2.5.0
 HARBOR_VERSION := 0.26.0
+# inspect-sandboxes 0.6.1 imports all its providers, and fails with newer SDKs of two of them.
+INSPECT := inspect-ai==0.3.298 inspect-sandboxes==0.6.1 daytona==0.242.0 modal==1.5.5
 # The pinned SDKs that the gateway is tested with; `make soak` also runs the newest.
 SDKS_PYTHON := e2b==2.45.1 e2b-code-interpreter==2.9.1 mcp==2.4.1 pytest==9.2.0
 SDKS_NODE := e2b@2.52.0 @e2b/code-interpreter@2.8.0
 PYTHON_TOOLS = $${XDG_CACHE_HOME:-$$HOME/.cache}/farfork/python/bin
 SEEDS ?= 1
 SOAK_ARGS ?=
+# The directory `tasks` of a Terminal-Bench 1 checkout, and the host names of the package mirrors that its tasks may reach.
+TERMINAL_BENCH ?=
+MIRRORS ?=
+TERMINAL_BENCH_ARGS ?=
 BENCH_ARGS ?=
 CHAOS_ARGS ?=
 PROGRESS := ./deploy/progress.sh
@@ -23,7 +29,7 @@ CARGO_HOME ?= $(HOME)/.cargo
 export PATH := $(CARGO_HOME)/bin:$(PATH)
 
 .DEFAULT_GOAL := help
-.PHONY: help demo demo-guest demo-program check test test-deploy docs setup setup-build setup-deploy setup-docs setup-python setup-sdks check-python build guest sandboxes package bench chaos soak verify fix audit fuzz
+.PHONY: help demo demo-guest demo-program check test test-deploy docs setup setup-build setup-deploy setup-docs setup-python setup-sdks check-python build guest sandboxes package bench chaos soak terminal-bench verify fix audit fuzz
 
 help: ## print this list
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /\1\t/' | expand -t 14
@@ -109,13 +115,16 @@ BENCH_FEATURES ?= farfork/bench
 BENCH_PEERS ?=
 BENCH := target/for-bench/release/bench
 
-bench: setup-build ## measure every row of docs/performance.md, local, remote, cluster, Linux and the software CPU, into target/bench (BENCH_ARGS=--quick)
+bench: setup ## measure every row of docs/performance.md, local, remote, cluster, Linux and the software CPU, into target/bench (BENCH_ARGS=--quick)
 	@mkdir -p target/bench
 	$(PROGRESS) "compiling benchmarks" cargo build --release --package farfork --package farfork-bench --package farfork-chaos \
 		--features "$(BENCH_FEATURES)" --target-dir target/for-bench
 	./deploy/guest/build.sh
+	./deploy/guest/build.sh sandboxes
 	$(BENCH) first-output --json target/bench/first-output.json $(BENCH_ARGS)
+	$(BENCH) density --json target/bench/density.json $(BENCH_ARGS)
 	$(BENCH) store --json target/bench/store.json $(BENCH_ARGS)
+	$(BENCH) builds --json target/bench/builds.json $(BENCH_ARGS)
 	$(BENCH) floor --json target/bench/floor.json
 	$(BENCH) local --json target/bench/local.json $(BENCH_ARGS)
 	$(BENCH) workers --json target/bench/workers.json $(BENCH_ARGS) $(BENCH_PEERS)
@@ -133,10 +142,15 @@ chaos: setup-build guest ## start a test cluster, inject rounds of faults, and c
 		"$$target/farfork-chaos" run --new 3 --farfork "$$target/farfork" --report target/chaos $(CHAOS_ARGS)
 
 soak: setup setup-deploy setup-sdks guest sandboxes ## run all tests, including the long ones, with full iteration counts for each seed; resumable; writes target/soak/soak.json (SEEDS=1 SOAK_ARGS="--only TEXT")
-	@./deploy/setup.sh newest-sdks
+	@INSPECT='$(INSPECT)' ./deploy/setup.sh inspect newest-sdks
 	./deploy/guest/build.sh python-tests test-debian
 	released=$$(./cluster/tests/released.sh) && FARFORK_TEST_RELEASED=$$released cargo xtask soak --seeds $(SEEDS) $(SOAK_ARGS)
 	cargo xtask host
+	@if [ -n "$(TERMINAL_BENCH)" ]; then $(MAKE) --no-print-directory terminal-bench; else echo "SKIPPED Terminal-Bench: TERMINAL_BENCH is not set"; fi
+
+terminal-bench: setup setup-deploy setup-sdks guest build ## run real Terminal-Bench tasks with Harbor; resumable; writes target/terminal-bench/report.md (TERMINAL_BENCH=DIRECTORY MIRRORS="HOST...")
+	python3 cluster/tests/terminal_bench/run.py "$(TERMINAL_BENCH)" target/terminal-bench $(addprefix --mirror ,$(MIRRORS)) $(TERMINAL_BENCH_ARGS) \
+		--farfork "$${CARGO_TARGET_DIR:-target}/release/farfork" --harbor "$${XDG_CACHE_HOME:-$$HOME/.cache}/farfork/harbor/bin/harbor"
 
 verify: setup-build ## check format, lints, import rules, where unsafe is used, file lengths, links, licences; changes nothing
 	cargo fmt --all --check

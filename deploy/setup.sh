@@ -1,6 +1,6 @@
 #!/bin/sh
 # Installs missing dependencies of the build and the tests. Leaves installed ones unchanged.
-# usage: deploy/setup.sh build [test] [python] [sdks] [newest-sdks] [package] [deploy] [docs]
+# usage: deploy/setup.sh build [test] [python] [sdks] [inspect] [newest-sdks] [package] [deploy] [docs]
 set -eu
 progress=$(dirname "$0")/progress.sh
 
@@ -53,17 +53,19 @@ need_python() { # need_python NAME WHAT_IS_SKIPPED REQUIREMENT...
     echo "$*" >"$made/farfork-version"
 }
 
-# Harbor needs Python 3.12, which Debian 12 does not have.
-need_harbor() {
+# Like need_python, for harnesses that need Python 3.12, which Debian 12 does not have.
+need_harness() { # need_harness NAME REQUIREMENT...
     interpreter=$(find_new_python)
     if [ -z "$interpreter" ] && command -v micromamba >/dev/null 2>&1; then
         micromamba create --yes --quiet --prefix "$cache/python3.12" --channel conda-forge python=3.12 || true
         interpreter=$(find_new_python)
     fi
+    harness=$1
+    shift
     if [ -n "$interpreter" ]; then
-        need_python harbor "the test with Harbor" "harbor[e2b]==$HARBOR_VERSION"
+        need_python "$harness" "the test with $harness" "$@"
     else
-        echo "setup: there is no Python 3.12 or newer: the test with Harbor will be SKIPPED" >&2
+        echo "setup: there is no Python 3.12 or newer: the test with $harness will be SKIPPED" >&2
     fi
     unset interpreter
 }
@@ -199,7 +201,11 @@ for what in "$@"; do
         need_package openssl openssl
         # shellcheck disable=SC2086
         need_node node $SDKS_NODE
-        need_harbor
+        need_harness harbor "harbor[e2b]==$HARBOR_VERSION"
+        ;;
+    inspect)
+        # shellcheck disable=SC2086
+        need_harness inspect $INSPECT
         ;;
     newest-sdks)
         # The newest releases that run on this host's Python and Node.js are looked up once a day.
@@ -231,7 +237,7 @@ for what in "$@"; do
         fi
         ;;
     *)
-        echo "usage: deploy/setup.sh build [test] [python] [sdks] [newest-sdks] [package] [deploy] [docs]" >&2
+        echo "usage: deploy/setup.sh build [test] [python] [sdks] [inspect] [newest-sdks] [package] [deploy] [docs]" >&2
         exit 2
         ;;
     esac

@@ -35,7 +35,7 @@ pub(crate) const PAUSE: Duration = Duration::from_millis(150);
 /// Time to wait after removing an image, because the node frees the image's memory about a second later.
 const IMAGE_RELEASE_DELAY: Duration = Duration::from_millis(1500);
 
-/// Options of `bench first-output` and `bench store`.
+/// Options of the benchmarks that time Linux guests at the client.
 #[derive(Args)]
 pub(crate) struct Arguments {
     /// The CPU back end that runs the guests

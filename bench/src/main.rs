@@ -2,11 +2,14 @@
 #![forbid(unsafe_code)]
 
 mod beside;
+mod builds;
 mod cluster;
 mod daemon;
+mod density;
 mod failover;
 mod first_output;
 mod floor;
+mod host;
 mod http;
 mod images;
 mod jobs;
@@ -46,12 +49,26 @@ enum Benchmark {
         #[command(flatten)]
         options: first_output::Arguments,
     },
+    /// Many Linux guests (rows X3 to X6): processor time for each task, 1,000 children, their idle cost, and shared files
+    Density {
+        #[command(flatten)]
+        run: Run,
+        #[command(flatten)]
+        options: density::Arguments,
+    },
     /// The image store (rows D1 to D10, and X2 by image size): disk space, memory, cold forks, pauses and transfers
     Store {
         #[command(flatten)]
         run: Run,
         #[command(flatten)]
         options: store::Arguments,
+    },
+    /// Dockerfile builds (rows B1 to B3): unchanged, with a changed last step, and with an empty cache
+    Builds {
+        #[command(flatten)]
+        run: Run,
+        #[command(flatten)]
+        options: first_output::Arguments,
     },
     /// The bare system calls of a fork and the raw cost of page faults, without farfork's engine
     Floor {
@@ -205,7 +222,9 @@ struct Control {
 fn main() -> ExitCode {
     let outcome = match Arguments::parse().benchmark {
         Benchmark::FirstOutput { run, options } => first_output::run(run.json.as_deref(), run.quick, &options),
+        Benchmark::Density { run, options } => density::run(run.json.as_deref(), run.quick, &options),
         Benchmark::Store { run, options } => store::run(run.json.as_deref(), run.quick, &options),
+        Benchmark::Builds { run, options } => builds::run(run.json.as_deref(), run.quick, &options),
         Benchmark::Floor { run } => floor::run(run.json.as_deref(), run.quick),
         Benchmark::Local { run, control } => local::run(run.json.as_deref(), run.quick, control.firecracker.as_deref()),
         Benchmark::Workers { run, others, without, rows } => {

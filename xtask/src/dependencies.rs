@@ -69,7 +69,10 @@ const MAY_USE: &[(&str, &[&str])] = &[
             "report",
         ],
     ),
-    ("bench", &["types", "store", "bucket", "vm", "identity", "pages", "control", "agent", "chaos", "report"]),
+    (
+        "bench",
+        &["types", "store", "bucket", "vm", "identity", "pages", "control", "agent", "api", "artifact", "chaos", "report"],
+    ),
     ("chaos", &["types", "store", "bucket", "vm", "pages", "control", "api", "report"]),
     ("xtask", &[]),
 ];

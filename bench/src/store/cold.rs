@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use serde_json::json;
 
-use super::host;
 use super::lab::{self, Lab, TEMPLATE, mib_row};
+use crate::host;
 use crate::report::{Report, announce};
 use crate::{first_output, linux};
 

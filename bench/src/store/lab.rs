@@ -12,10 +12,10 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::files::{Files, Layers};
-use super::host;
 use crate::daemon::Daemon;
 use crate::failover::{Nodes, eventually};
 use crate::first_output::{self, MAIN, PAUSE, Setup};
+use crate::host;
 use crate::report::{Report, Row, Samples, announce};
 use crate::{images, linux};
 

@@ -4,7 +4,6 @@
 mod branches;
 mod cold;
 mod files;
-mod host;
 mod lab;
 mod sharing;
 mod transfer;

@@ -3,9 +3,9 @@
 use anyhow::{Result, ensure};
 
 use super::files::{EXTRA_LEN, Layers, PACKAGE};
-use super::host::{self, mib};
 use super::lab::{self, Lab, TEMPLATE, at_most, mib_row, ratio_at_most};
 use crate::daemon::Daemon;
+use crate::host::{self, mib};
 use crate::linux;
 use crate::report::Report;
 

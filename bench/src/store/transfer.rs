@@ -10,11 +10,11 @@ use chaos::network::Network;
 use chaos::proxy::{Listening, Proxy};
 use serde_json::json;
 
-use super::host::mib;
 use super::lab::{self, CLUSTER_TEMPLATE, Lab, TEMPLATE, mib_row, ratio_at_most};
 use crate::daemon::Daemon;
 use crate::failover::{Nodes, eventually};
 use crate::first_output::echo_hostname;
+use crate::host::mib;
 use crate::report::{Report, announce};
 use crate::{linux, remote};
 

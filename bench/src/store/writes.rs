@@ -6,10 +6,10 @@ use anyhow::{Result, ensure};
 use serde_json::json;
 
 use super::cold::time_first_fork;
-use super::host::{self, mib};
 use super::lab::{self, CLUSTER_TEMPLATE, Lab, TEMPLATE, at_most, mib_row, ratio_at_most};
 use crate::daemon::Daemon;
 use crate::first_output::{PAUSE, echo_file};
+use crate::host::{self, mib};
 use crate::linux;
 use crate::report::Report;
 

@@ -1,4 +1,4 @@
-//! Requests builds from the cluster, for `template build`, `fork` and `run`.
+//! Requests builds from the cluster, for `template build`, `fork`, `run` and `mcp`.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -42,6 +42,25 @@ pub struct Sizes {
 
 pub(super) fn is_image(source: &str) -> bool {
     source.starts_with(SCHEME)
+}
+
+/// Extends the error for an invalid template name, if the name is that of a container image without `docker://`.
+pub(super) fn with_image_hint(name: &str, error: String) -> String {
+    let url = format!("{SCHEME}{name}");
+    if RegistryReference::from_url(&url).is_ok() { format!("{error}; a container image is written {url}") } else { error }
+}
+
+/// Returns the template to fork for a container image or another size. The cluster builds it unless it is cached.
+pub(super) async fn prepared(
+    client: &Client,
+    source: String,
+    sizes: Sizes,
+    pull: bool,
+    tenant: Option<String>,
+    verbosity: Verbosity,
+) -> Result<String, CliError> {
+    let Some(request) = request_for(&source, sizes).await? else { return Ok(source) };
+    Ok(run(client, &ClusterBuildRequest { pull, tenant, ..request }, None, verbosity).await?.template)
 }
 
 /// Returns the request that makes a template of an image or of another size, or `None` if `source` can be forked as it is.

@@ -113,7 +113,11 @@ impl FromValue {
 }
 
 fn source_text(text: &str) -> Result<String, String> {
-    if builds::is_image(text) { Ok(text.to_owned()) } else { id_digest_or_name(text) }
+    if builds::is_image(text) {
+        Ok(text.to_owned())
+    } else {
+        id_digest_or_name(text).map_err(|error| builds::with_image_hint(text, error))
+    }
 }
 
 pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitCode, CliError> {
@@ -140,7 +144,10 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
         (None, Origin::Local(id)) => {
             let sizes = Sizes { memory_bytes: memory.take(), disk_bytes: disk };
             match source(&id, context).await? {
-                ForkSource::Template(name) => ForkSource::Template(prepared(name, sizes, pull, tenant.clone(), context).await?),
+                ForkSource::Template(name) => {
+                    let preparing = builds::prepared(&context.client, name, sizes, pull, tenant.clone(), Verbosity::Spinner);
+                    ForkSource::Template(preparing.await?)
+                }
                 other if sizes == Sizes::default() => other,
                 _ => {
                     let message = format!("--memory and --disk need a template or a container image, and {id} is neither");
@@ -166,19 +173,6 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
     let answer = context.client.fork(&request).await?;
     drop(progress);
     finish(&answer, timings, context).await
-}
-
-/// Returns the template to fork for a container image or another size. The cluster builds it unless it is cached.
-async fn prepared(
-    name: String,
-    sizes: Sizes,
-    pull: bool,
-    tenant: Option<String>,
-    context: &Context,
-) -> Result<String, CliError> {
-    let Some(request) = builds::request_for(&name, sizes).await? else { return Ok(name) };
-    let request = api::wire::ClusterBuildRequest { pull, tenant, ..request };
-    Ok(builds::run(&context.client, &request, None, Verbosity::Spinner).await?.template)
 }
 
 /// Prints the result of a fork or branch, and returns the exit code.

@@ -14,7 +14,10 @@ use std::time::{Duration, Instant};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use parking_lot::Mutex;
-use serde_json::json;
+use rootfs::{CredentialSource, Credentials, RegistryReference, Repository};
+use serde_json::{Value, json};
+
+use crate::manifest::{Layer, MEDIA_TYPE};
 
 /// The user that a private registry accepts.
 pub const USER: &str = "ann";
@@ -160,6 +163,34 @@ impl Registry {
     #[must_use]
     pub fn url(&self, tag: &str) -> String {
         format!("docker://{}/team/templates:{tag}", self.address)
+    }
+
+    /// Pushes a container image to a tag of `team/app`, and returns its name without `docker://`. Each layer is given as it is
+    /// stored, and uncompressed.
+    #[must_use]
+    pub fn push_image(&self, tag: &str, layers: &[(&[u8], &[u8])], config: &Value) -> String {
+        let name = format!("{}/team/app:{tag}", self.address);
+        let login = Credentials::Password { user: USER.to_owned(), password: PASSWORD.parse().unwrap() };
+        let reference = RegistryReference::from_url(&format!("docker://{name}")).unwrap();
+        let repository = Repository::new(reference, CredentialSource::Given(Some(login))).unwrap();
+        let put = |kind: &str, bytes: &[u8]| {
+            let digest = Layer::of(bytes).to_string();
+            if !repository.has_blob(&digest).unwrap() {
+                repository.put_blob(&digest, bytes.to_vec()).unwrap();
+            }
+            json!({ "mediaType": format!("application/vnd.oci.image.{kind}"), "digest": digest, "size": bytes.len() })
+        };
+        let diff_ids: Vec<String> = layers.iter().map(|(_, plain)| Layer::of(plain).to_string()).collect();
+        let rootfs = json!({ "type": "layers", "diff_ids": diff_ids });
+        let history = vec![json!({ "created": "2020-01-01T00:00:00Z" }); layers.len()];
+        let config = json!({ "architecture": "amd64", "os": "linux", "config": config, "rootfs": rootfs, "history": history });
+        let kind = |stored: &[u8]| if stored.starts_with(b"\x1F\x8B") { "layer.v1.tar+gzip" } else { "layer.v1.tar" };
+        let layers: Vec<Value> = layers.iter().map(|(stored, _)| put(kind(stored), stored)).collect();
+        let config = put("config.v1+json", config.to_string().as_bytes());
+        let manifest = json!({ "schemaVersion": 2, "mediaType": MEDIA_TYPE, "config": config, "layers": layers });
+        repository.put_manifest(MEDIA_TYPE, manifest.to_string().into_bytes()).unwrap();
+        self.take_requests();
+        name
     }
 
     /// Writes a Docker configuration file with the credentials for this registry.

@@ -32,7 +32,7 @@ pub(in crate::cli) fn template(text: &str) -> Result<String, String> {
     if crate::cli::builds::is_image(text) {
         return rootfs::RegistryReference::from_url(text).map(|_| text.to_owned()).map_err(|error| error.to_string());
     }
-    full_name(text).map_err(|error| error.to_string())
+    full_name(text).map_err(|error| crate::cli::builds::with_image_hint(text, error.to_string()))
 }
 
 pub(in crate::cli) fn name(text: &str) -> Result<String, String> {

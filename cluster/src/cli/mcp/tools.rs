@@ -17,8 +17,10 @@ use utoipa::{PartialSchema, ToSchema};
 use super::call::{Call, TEXT_BYTES_MAX, text};
 use super::{Arguments, jobs, programs};
 use crate::cli::Context;
+use crate::cli::builds::{self, Sizes, Verbosity};
 use crate::cli::error::CliError;
 use crate::cli::guest::GuestError;
+use crate::cli::job::per_template;
 use crate::cli::lifetime::milliseconds;
 use crate::cli::programs::connect;
 
@@ -35,6 +37,7 @@ enum Tool {
     List {},
     /// Starts machines from a template, and returns their IDs.
     Fork {
+        /// A template's name, or a container image as `docker://IMAGE`, which is pulled on first use.
         template: String,
         /// Number of machines; 1 by default.
         count: Option<u64>,
@@ -82,6 +85,7 @@ enum Tool {
     /// Runs a shell command once per input, each time in a new machine forked from a template, across all nodes. Returns the
     /// job's ID and its results. If `is_ended` is false, the job is still running: call `job_results` to wait for the rest.
     Job {
+        /// A template's name, or a container image as `docker://IMAGE`, which is pulled on first use.
         template: String,
         /// Shell command, which is run as written and gets its input as `$1`.
         command: String,
@@ -143,6 +147,10 @@ impl Tools<'_> {
         match serde_json::from_value(fields.into()).map_err(invalid_arguments)? {
             Tool::List {} => self.list().await,
             Tool::Fork { template, count, on } => {
+                let preparing = builds::prepared(&context.client, template, Sizes::default(), false, None, Verbosity::Quiet);
+                let Some(template) = call.cancellation.run_until_cancelled(preparing).await.transpose()? else {
+                    return Ok(Value::Null);
+                };
                 let (count, network, terms) = (count.unwrap_or(1), self.arguments.network, self.terms());
                 let request = ForkRequest { count, on, network, terms, ..ForkRequest::of(ForkSource::Template(template)) };
                 let forked = context.client.fork(&request).await?.value;
@@ -173,7 +181,11 @@ impl Tools<'_> {
             Tool::Pause { machine } => as_json(&context.client.pause(&machine).await?),
             Tool::Resume { machine } => as_json(&context.client.resume(&machine, &ResumeRequest::default()).await?),
             Tool::Job { template, command, inputs, wait } => {
-                let request = jobs::request(template, &command, inputs, lifetime, self.arguments.network);
+                let mut request = jobs::request(template, &command, inputs, lifetime, self.arguments.network);
+                let preparing = per_template::prepare(&context.client, &mut request, Sizes::default(), Verbosity::Quiet);
+                if call.cancellation.run_until_cancelled(preparing).await.transpose()?.is_none() {
+                    return Ok(Value::Null);
+                }
                 jobs::run(context, call, &request, time(wait, lifetime)).await
             }
             Tool::JobResults { job, wait } => jobs::results(context, call, &job, time(wait, RESULTS_TIMEOUT)).await,

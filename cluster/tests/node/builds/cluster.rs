@@ -1,7 +1,7 @@
 //! Builds in a cluster: users over HTTPS, a template for each task, and the loss of a node.
 
 use std::fs;
-use std::io::{BufRead, BufReader, Read};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::process::Stdio;
 
 use serde_json::{Value, json};
@@ -49,6 +49,18 @@ fn run_per_image(node: &Node, images: &Images, tags: &[String]) {
     }
 }
 
+/// Calls a tool of `farfork mcp`, and returns the text of its result.
+fn mcp(node: &Node, tool: &str, arguments: Value) -> String {
+    let mut server = node.command(&["mcp"]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let call = json!({ "jsonrpc": "2.0", "id": 1, "method": "tools/call", "params": { "name": tool, "arguments": arguments } });
+    writeln!(server.stdin.as_mut().unwrap(), "{call}").unwrap();
+    let response = BufReader::new(server.stdout.take().unwrap()).lines().next().unwrap().unwrap();
+    server.wait().unwrap();
+    let result = serde_json::from_str::<Value>(&response).unwrap()["result"].take();
+    assert_eq!(result["isError"], false, "{response}");
+    result["content"][0]["text"].as_str().unwrap().to_owned()
+}
+
 #[test]
 fn real_each_task_has_its_own_image_and_a_missing_one_fails_only_its_tasks() {
     let (images, cluster) = cluster(2, &[]);
@@ -59,6 +71,14 @@ fn real_each_task_has_its_own_image_and_a_missing_one_fails_only_its_tasks() {
     let said = cluster.node(1).cli(&["run", &image, "--ram", "128MiB", "-n", "1", "--", "cat", "/version"]);
     assert!(said.code == Some(0) && said.out.contains(r#""stdout":"b""#), "{said:?}");
     assert_eq!(images.registry.take_requests().len(), 0);
+    assert!(
+        mcp(cluster.node(1), "job", json!({ "template": image, "command": "cat /version", "inputs": [""] }))
+            .contains(r#""stdout":"b""#)
+    );
+    assert!(mcp(cluster.node(1), "fork", json!({ "template": image })).contains(r#""machines":[{"id""#));
+    cluster.node(1).json(&["kill", "--all"]);
+    let said = cluster.node(1).cli(&["fork", "python:3.13"]);
+    assert!(said.code == Some(2) && said.err.contains("is written docker://python:3.13"), "{said:?}");
     // A repeated run finds its jobs, and does not pull their pruned images again.
     cluster.node(0).json(&["template", "prune"]);
     run_per_image(cluster.node(0), &images, &["a", "missing", "b", "a"].map(str::to_owned));

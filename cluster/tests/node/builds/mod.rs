@@ -3,6 +3,7 @@
 mod buildah;
 mod cluster;
 mod dockerfiles;
+mod guide;
 mod images;
 mod recipes;
 
@@ -10,9 +11,8 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use artifact::testing::{PASSWORD, Registry, USER};
-use rootfs::{CredentialSource, Credentials, RegistryReference, Repository};
-use serde_json::{Value, json};
+use artifact::testing::Registry;
+use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::linux;
@@ -45,32 +45,14 @@ impl Images {
         let busybox = fs::File::open(self.work.path().join("busybox.tgz")).unwrap();
         let unpacked = Command::new("gzip").arg("-dc").stdin(busybox).output().unwrap().stdout;
         let layer = layer.into_inner().unwrap();
-        self.push_layers(tag, &[(&self.busybox, &unpacked), (&layer, &layer)], config)
+        self.registry.push_image(tag, &[(&self.busybox, &unpacked), (&layer, &layer)], &config)
     }
 
-    /// Pushes an image whose layers are given as stored and as uncompressed.
-    pub(crate) fn push_layers(&self, tag: &str, layers: &[(&[u8], &[u8])], config: Value) -> String {
-        let name = format!("{}/team/app:{tag}", self.registry.address());
-        let login = Credentials::Password { user: USER.to_owned(), password: PASSWORD.parse().unwrap() };
-        let reference = RegistryReference::from_url(&format!("docker://{name}")).unwrap();
-        let repository = Repository::new(reference, CredentialSource::Given(Some(login))).unwrap();
-        let put = |kind: &str, bytes: &[u8]| {
-            if !repository.has_blob(&sha256(bytes)).unwrap() {
-                repository.put_blob(&sha256(bytes), bytes.to_vec()).unwrap();
-            }
-            json!({ "mediaType": format!("application/vnd.oci.image.{kind}"), "digest": sha256(bytes), "size": bytes.len() })
-        };
-        let rootfs = json!({ "type": "layers", "diff_ids": layers.iter().map(|(_, plain)| sha256(plain)).collect::<Vec<_>>() });
-        let history = vec![json!({ "created": "2020-01-01T00:00:00Z" }); layers.len()];
-        let config = json!({ "architecture": "amd64", "os": "linux", "config": config, "rootfs": rootfs, "history": history });
-        let kind = |stored: &[u8]| if stored.starts_with(b"\x1F\x8B") { "layer.v1.tar+gzip" } else { "layer.v1.tar" };
-        let layers: Vec<Value> = layers.iter().map(|(stored, _)| put(kind(stored), stored)).collect();
-        let kind = "application/vnd.oci.image.manifest.v1+json";
-        let config = put("config.v1+json", config.to_string().as_bytes());
-        let manifest = json!({ "schemaVersion": 2, "mediaType": kind, "config": config, "layers": layers });
-        repository.put_manifest(kind, manifest.to_string().into_bytes()).unwrap();
-        self.registry.take_requests();
-        name
+    /// Pushes Debian 12 with Python and git, and further layers. Needs the output of `make sandboxes`.
+    pub(crate) fn push_debian(&self, tag: &str, layers: &[&[u8]], config: &Value) -> String {
+        let debian = fs::read(linux::guests().join("sandbox.tar")).unwrap();
+        let layers: Vec<(&[u8], &[u8])> = [&debian[..]].iter().chain(layers).map(|layer| (*layer, *layer)).collect();
+        self.registry.push_image(tag, &layers, config)
     }
 
     /// Returns how often the BusyBox layer was downloaded since the last call.

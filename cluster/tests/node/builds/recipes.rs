@@ -19,7 +19,7 @@ fn with_forks(name: &str, check: impl FnOnce(&Node, &str, &str)) {
     assert!(made.status.success(), "{made:?}");
     let (images, node) = (Images::start(false), linux::node(&[]));
     let debian = std::fs::read(String::from_utf8(made.stdout).unwrap().trim()).unwrap();
-    let base = images.push_layers("debian", &[(&debian, &debian)], json!({ "Cmd": ["bash"] }));
+    let base = images.registry.push_image("debian", &[(&debian, &debian)], &json!({ "Cmd": ["bash"] }));
     drop(debian);
     let text = std::fs::read_to_string(format!("{ROOT}/recipes/{name}/Dockerfile")).unwrap();
     let words = shlex::split(text.lines().find_map(|line| line.strip_prefix("#   farfork ")).unwrap()).unwrap();

@@ -154,24 +154,56 @@ fn real_python_wheel_runs_its_examples_and_mcp_works() {
     stage.assert_clean(1);
 }
 
-/// Runs the published Harbor with its oracle agent on `harbor-task`, whose Dockerfile starts from a Debian image in a registry.
-#[test]
-fn real_harbor_gets_its_reward_from_a_dockerfile() {
-    let harbor = cached("python").with_file_name("harbor").join("bin/harbor");
-    if !is_root() || !harbor.exists() {
-        return println!("SKIPPED: Harbor, which takes namespaces, and Python 3.12 for `make setup-sdks`");
+/// Starts a cluster and a registry, and copies a harness's task to `task`. Its Dockerfile then starts from a Debian image in that
+/// registry. Also returns a command for the harness. `None` if it cannot run here.
+fn with_harness(harness: &str, dockerfile: &str) -> Option<(Stage, Images, Command)> {
+    let program = cached("python").with_file_name(harness).join("bin").join(harness);
+    if !is_root() || !program.exists() {
+        println!("SKIPPED: {harness}, which takes namespaces, and Python 3.12 for its installation");
+        return None;
     }
     let (stage, images) = (Stage::with(&[]), Images::start(false));
     stage.cluster.run_in(1, || images.registry.listen_here());
-    let debian = std::fs::read(linux::guests().join("sandbox.tar")).unwrap();
-    let image = images.push_layers("debian", &[(&debian, &debian)], serde_json::json!({ "Cmd": ["bash"] }));
-    let copy = r#"cp -r "$0/harbor-task" task; sed -i "s|BASE_IMAGE|$1|" task/environment/Dockerfile"#;
-    succeeds(Command::new("sh").args(["-ec", copy, TESTS, &image]).current_dir(stage.files.path()));
-    let mut run = stage.command(&harbor);
-    run.args(["run", "--path", "task", "--agent", "oracle", "--env", "e2b", "--job-name", "job"]);
-    succeeds(run.env("HOME", stage.files.path()).env("HARBOR_TELEMETRY", "off"));
+    let image = images.push_debian("debian", &[], &serde_json::json!({ "Cmd": ["bash"] }));
+    let copy = r#"cp -r "$0/$1-task" task; sed -i "s|BASE_IMAGE|$2|" "task/$3""#;
+    succeeds(Command::new("sh").args(["-ec", copy, TESTS, harness, &image, dockerfile]).current_dir(stage.files.path()));
+    let mut command = stage.command(&program);
+    command.env("HOME", stage.files.path());
+    Some((stage, images, command))
+}
+
+/// Returns the arguments of the guide's command that starts with `start`.
+fn from_guide(start: &str) -> Vec<&str> {
+    let line = include_str!("../../../../docs/guide/evaluations.md").lines().find(|line| line.starts_with(start));
+    line.unwrap().split(' ').skip(1).map(|word| if word == "TASK_DIRECTORY" { "task" } else { word }).collect()
+}
+
+#[test]
+fn real_harbor_gets_its_reward_from_a_dockerfile() {
+    let Some((stage, _images, mut run)) = with_harness("harbor", "environment/Dockerfile") else { return };
+    succeeds(run.args(from_guide("harbor run")).args(["--job-name", "job"]).env("HARBOR_TELEMETRY", "off"));
     let show = "cat jobs/job/*/verifier/reward.txt || cat jobs/job/*/exception.txt jobs/job/job.log";
     let reward = Command::new("sh").args(["-c", show]).current_dir(stage.files.path()).output().unwrap().stdout;
     assert_eq!(String::from_utf8_lossy(&reward), "1\n");
+    assert_eq!(stage.cluster.node(0).machines(), [""; 0]);
+}
+
+/// Inspect builds its template once for the task and again for each sample.
+#[test]
+fn real_inspect_solves_its_samples_and_each_step_runs_once() {
+    let Some((stage, _images, mut run)) = with_harness("inspect", "Dockerfile") else { return };
+    succeeds(
+        run.args(from_guide("inspect eval").iter().map(|word| word.replace("task.py", "task/task.py")))
+            .arg("--log-format=json"),
+    );
+    let log = std::fs::read_dir(stage.files.path().join("logs")).unwrap().next().unwrap().unwrap().path();
+    let log: serde_json::Value = serde_json::from_slice(&std::fs::read(log).unwrap()).unwrap();
+    assert_eq!(log["status"], "success", "{}", log["error"]);
+    let samples = log["samples"].as_array().unwrap();
+    assert_eq!(samples.len(), 3);
+    for sample in samples {
+        assert_eq!(sample["scores"]["includes"]["value"], "C", "{}", sample["output"]);
+        assert_eq!(sample["metadata"]["build"].as_str().unwrap(), samples[0]["metadata"]["build"]);
+    }
     assert_eq!(stage.cluster.node(0).machines(), [""; 0]);
 }

@@ -2,6 +2,7 @@
 //! freezes it.
 
 use std::net::Shutdown;
+use std::ops::Range;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -88,12 +89,12 @@ pub struct StageTime {
     pub took: Duration,
 }
 
-/// Interval between connection attempts while the agent is not listening yet.
-const BOOT_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Limits of the interval between connection attempts while the agent is not listening yet.
+const BOOT_POLL_INTERVAL: Range<Duration> = Duration::from_millis(5)..Duration::from_millis(250);
 /// Interval between checks for cancellation during a request to the agent.
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Interval between readiness checks.
-const READY_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Limits of the interval between readiness checks.
+const READY_POLL_INTERVAL: Range<Duration> = Duration::from_millis(100)..Duration::from_secs(1);
 /// How long readiness checks continue after a background program has failed. The program may have started a server that is
 /// still running.
 const READY_GRACE: Duration = Duration::from_secs(5);
@@ -133,7 +134,7 @@ pub fn wait_for_agent(parent: &dyn Parent, deadline: Duration) -> Result<(), Eng
         match BlockingClient::handshake(connect(parent, "booting")?, HANDSHAKE_TIMEOUT) {
             Ok(_) => return Ok(()),
             Err(error @ AgentError::OtherVersion { .. }) => return Err(guest_error("booting", &error, &parent.console())),
-            Err(_) if started.elapsed() < deadline => std::thread::sleep(BOOT_POLL_INTERVAL),
+            Err(_) if started.elapsed() < deadline => pause(started, &BOOT_POLL_INTERVAL),
             Err(_) => {
                 parent.check("booting")?;
                 let error = AgentError::Timeout { deadline };
@@ -141,6 +142,12 @@ pub fn wait_for_agent(parent: &dyn Parent, deadline: Duration) -> Result<(), Eng
             }
         }
     }
+}
+
+/// Sleeps between two polls for a twentieth of the time waited so far, so that a short wait ends promptly and a long one costs the
+/// guest little.
+fn pause(started: Instant, limits: &Range<Duration>) {
+    std::thread::sleep((started.elapsed() / 20).clamp(limits.start, limits.end));
 }
 
 /// Connects to the agent. If the machine has exited, the error says so and includes its console output.
@@ -226,7 +233,7 @@ fn wait_until_ready(parent: &dyn Parent, check: &Exec, servers: &[i32], deadline
             error.message.push_str(&last_lines(&parent.console()));
             return Err(error);
         }
-        std::thread::sleep(READY_POLL_INTERVAL);
+        pause(started, &READY_POLL_INTERVAL);
     }
     Ok(())
 }
