@@ -48,6 +48,10 @@ pub struct Arguments {
     data: Option<PathBuf>,
     #[command(flatten)]
     cpu: CpuArguments,
+    /// On the software CPU, let each machine decode its code itself. Children start more slowly, but cannot tell by timing which
+    /// code of their template the others have run
+    #[arg(long)]
+    no_shared_code: bool,
     /// Also allow this user of the host, who needs access to the socket file as well; may be repeated
     #[arg(long, value_name = "UID")]
     allow_uid: Vec<u32>,
@@ -241,6 +245,7 @@ impl Arguments {
             socket: socket.map_or_else(paths::socket, Ok)?,
             data: self.data.clone().map_or_else(paths::data, Ok)?,
             cpu: self.cpu.cpu,
+            shares_code: !self.no_shared_code,
             allowed_uids: self.allow_uid.clone(),
             network: self.network_settings(),
             storage: StorageSettings {

@@ -222,6 +222,10 @@ pub struct OpenOrder {
 pub struct ForkOptions {
     /// Maximum private memory of each child in bytes (written pages plus its worker process). `None` allows all of its RAM.
     pub limit_bytes: Option<u64>,
+    /// Number of further children that the caller will fork next. The fork is refused unless there is memory for them too.
+    pub reserved: usize,
+    /// Time for which the children have already waited. It counts as waiting for a worker.
+    pub waited: Duration,
 }
 
 /// A successfully forked child.

@@ -5,8 +5,8 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 
 use crate::board::{Board, TscRate};
-use crate::sys::guarded::{Guarded, REGION, REGIONS};
-use crate::{Activity, BadState, Cpu, Exit, Memory, Segment, State, Table};
+use crate::sys::guarded::{Guarded, REGION, REGIONS, shared_code};
+use crate::{Activity, BadState, Cpu, Exit, LoggedBlock, Memory, Segment, State, Table};
 
 /// A fuzz target: its name, which is also the name of its corpus, and its body.
 pub type Target = (&'static str, fn(&[u8]));
@@ -84,6 +84,8 @@ thread_local! {
 
 /// Runs an arbitrary guest. The first eight bytes seed the registers, page tables and descriptors; the rest is code. The run is
 /// bounded, and must always return one of the [exits](Exit).
+///
+/// If the eighth byte is at least 0xF0, the code is also read as a block log, and runs as shared code.
 pub fn guest_code(bytes: &[u8]) {
     let Some((seed, code)) = bytes.split_first_chunk::<8>() else { return };
     let mut rng = Rng(u64::from_le_bytes(*seed));
@@ -98,6 +100,11 @@ pub fn guest_code(bytes: &[u8]) {
         machine.guarded.fill([low, high]);
         for region in REGIONS {
             machine.memory.wrote(region, REGION as u64);
+        }
+        if seed[7] >= 0xF0 {
+            let logged = LoggedBlock::parse(code).flat_map(|block| [block.address(), block.address() % REGION as u64]);
+            let blocks: Vec<u64> = (CODE as u64..).take(code.len().min(256)).chain(logged).collect();
+            machine.cpu.use_shared_code(shared_code(&blocks, low));
         }
         if machine.cpu.set_state(&state(&mut rng)).is_ok() {
             run(&mut machine.cpu, &mut rng);

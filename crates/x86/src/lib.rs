@@ -33,7 +33,9 @@ pub use cpu::code_map::Memory;
 pub use cpu::cpuid;
 #[cfg(feature = "testing")]
 pub use cpu::reach;
+pub use cpu::shared::{LoggedBlock, decode_shared};
 pub use cpu::system::{is_inert_msr, msr_list};
 pub use cpu::{Cpu, Exit, Stuck};
 pub use state::{Activity, BadState, Pending, Segment, State, Table};
 pub use sys::memory::{Ram, leave_wait};
+pub use sys::shared::{BlockLog, SharedCode};

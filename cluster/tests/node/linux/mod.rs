@@ -18,6 +18,7 @@ mod oracle;
 mod programs;
 mod python;
 mod released;
+mod shared_code;
 mod stock;
 mod stories;
 mod uniqueness;

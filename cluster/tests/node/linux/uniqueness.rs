@@ -77,3 +77,21 @@ fn real_branches_get_distinct_openssl_random_numbers() {
     let numbers = openssl_of_branches(&node);
     assert!(numbers.iter().all(|number| *number == numbers[0]), "identical without the step: {numbers:?}");
 }
+
+#[test]
+fn later_waves_of_a_large_fork_start_after_earlier_ones_are_ready() {
+    // The node inherits this, and a wave has 64 children for each processor.
+    let (mut one, wave) = (rustix::thread::CpuSet::new(), 64);
+    one.set(rustix::thread::sched_getcpu());
+    rustix::thread::sched_setaffinity(None, &one).unwrap();
+    let node = Node::start_in(tempfile::tempdir().unwrap(), &["--cpu=soft"]);
+    provide(&node, super::BASE);
+    let forked = node.json(&["fork", super::BASE.name, "-n", &(wave + 2).to_string()]);
+    let (earlier, later) = forked["children"].as_array().unwrap().split_at(wave);
+    let last_ready = earlier.iter().map(|child| child["ready_us"].as_u64().unwrap()).max().unwrap();
+    assert_eq!(later.len(), 2);
+    for child in later {
+        assert!(child["first_us"].as_u64().unwrap() >= last_ready, "{child} {last_ready}");
+        assert!(super::sh(&node, child["id"].as_str().unwrap(), "hostname").starts_with("m-"));
+    }
+}

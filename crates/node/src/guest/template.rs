@@ -100,6 +100,8 @@ const READY_POLL_INTERVAL: Range<Duration> = Duration::from_millis(100)..Duratio
 const READY_GRACE: Duration = Duration::from_secs(5);
 /// Timeout for the handshake: far longer than a handshake takes, far shorter than a boot.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(20);
+/// An empty command takes seconds where KVM emulates the guest's kernel.
+const EMPTY_COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
 /// Bytes of a failed warm-up's output that are included in the error.
 const OUTPUT_TAIL: usize = 2048;
 
@@ -249,6 +251,14 @@ fn first_failure(client: &mut BlockingClient, pids: &[i32]) -> Result<Option<Exi
         }
     }
     Ok(None)
+}
+
+/// Runs an empty shell command, which warms up what a child's first command needs. An image need not have a shell, so a failure is
+/// no error.
+pub fn run_empty_command(parent: &dyn Parent) {
+    if let Err(error) = run(parent, "running an empty command", &shell(":", false), EMPTY_COMMAND_TIMEOUT) {
+        tracing::debug!(%error, "the first command in a child will be slower");
+    }
 }
 
 /// Closes the gate: the agent stops all other guest processes, so that the machine can be frozen as a template.

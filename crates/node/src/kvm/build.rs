@@ -80,6 +80,7 @@ impl KvmEngine {
         let began = Instant::now();
         template::record_start(&watched, &Start { warm: order.warm.clone(), network: order.network }, order.deadline);
         template::warm_up(&watched, &order.warm, order.deadline)?;
+        template::run_empty_command(&watched);
         times.push(StageTime { stage: Stage::Warm, took: began.elapsed() });
 
         progress(Stage::Gate);
@@ -101,8 +102,8 @@ impl KvmEngine {
         Ok((facts, times))
     }
 
-    /// Forks a trial child and records which memory it touches (the working set). This also checks that the image can be
-    /// forked.
+    /// Forks a trial child and records which memory it touches (the working set) and which code it runs. This also checks that
+    /// the image can be forked.
     fn record(&self, image: &Arc<Image>) -> Result<(), EngineError> {
         let id = MachineId::from_uuid(Uuid::now_v7());
         let forked = self.pool.fork(image, &[id], vm::pool::ForkOptions::default()).pop();
@@ -116,7 +117,11 @@ impl KvmEngine {
             Fork { since: Instant::now(), children: 1 },
         );
         assigned.map_err(|error| guest_error("starting the first child", &error, &Parent::console(&child)))?;
+        template::run_empty_command(&child);
         image.record_working_set(child.touched().map_err(pool_error)?);
+        if let Err(error) = self.pool.share_code(image) {
+            tracing::warn!(image = %image.id(), %error, "cannot share decoded code: children start more slowly");
+        }
         Ok(())
     }
 

@@ -40,10 +40,15 @@ impl KvmEngine {
         Ok(facts)
     }
 
-    /// Returns an image for a fork of `count` children, and opens it if it is closed.
-    pub(super) fn open_for_fork(&self, id: ImageId, count: usize) -> Result<(KnownImage, Arc<Image>), EngineError> {
+    /// Returns an image for a fork of `count` children, and opens it if it is closed. There must be memory for `reserved` more.
+    pub(super) fn open_for_fork(
+        &self,
+        id: ImageId,
+        count: usize,
+        reserved: usize,
+    ) -> Result<(KnownImage, Arc<Image>), EngineError> {
         let mut known = self.known(id)?;
-        self.check_memory(known.class, count)?;
+        self.check_memory(known.class, count + reserved)?;
         if let Some(stored) = known.stored.as_ref().filter(|_| known.damage().is_some()) {
             // Another copy may have become available since the damage was found.
             stored.reopen().fetch_missing(None, &mut |_, _| true).map_err(|error| self.damaged(stored, error))?;

@@ -59,6 +59,7 @@ const EPOCH: u64 = 1;
 pub fn open(
     data: &DataDirectory,
     cpu: CpuChoice,
+    shares_code: bool,
     network: &NetworkSettings,
     storage: &StorageSettings,
     credentials: &Credentials,
@@ -71,6 +72,7 @@ pub fn open(
     saved::learn_cpus(&host, &store);
     let mut settings = Settings::new("/proc/self/exe", [OsString::from("zygote")]);
     settings.groups = groups::open(data);
+    settings.shares_code = shares_code;
     if !vm::jail::has_landlock() {
         tracing::warn!(
             remedy = "add landlock to the kernel's lsm= parameter",
@@ -202,12 +204,11 @@ impl Machines for KvmEngine {
     }
 
     fn fork(&self, image: ImageId, ids: &[MachineId], options: ForkOptions) -> Vec<Result<Forked, EngineError>> {
-        let (known, base) = match self.open_for_fork(image, ids.len()) {
+        let (known, base) = match self.open_for_fork(image, ids.len(), options.reserved) {
             Ok(opened) => opened,
             Err(error) => return ids.iter().map(|_| Err(error.clone())).collect(),
         };
-        let options = vm::pool::ForkOptions { limit_bytes: options.limit_bytes };
-        let outcomes = self.pool.fork(&base, ids, options);
+        let outcomes = self.pool.fork(&base, ids, vm::pool::ForkOptions { limit_bytes: options.limit_bytes });
         self.fill_if_hot(&known, &base);
         let mut state = self.lock();
         let keep = |(outcome, id): (Result<_, PoolError>, &MachineId)| {
@@ -228,14 +229,14 @@ impl Machines for KvmEngine {
             };
             state.machines.insert(*id, machine);
             let stages = ForkStages {
-                shell: times.shell,
+                shell: options.waited + times.shell,
                 send: times.send,
                 map: times.map,
                 restore: times.restore,
                 run: times.run,
                 first_exit_seen: times.first_exit_seen,
             };
-            Ok(Forked { id: *id, first: times.first, stages, had_shell: times.had_shell })
+            Ok(Forked { id: *id, first: options.waited + times.first, stages, had_shell: times.had_shell })
         };
         outcomes.into_iter().zip(ids).map(keep).collect()
     }

@@ -25,6 +25,9 @@ use crate::stay::generate_secret;
 /// Timeout for another handshake with an agent that is already known to be running.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Number of children with an agent that start at once, for each of the host's processors.
+const WAVE_PER_CPU: usize = 64;
+
 type Children = Outcome<ForkedChild, MachineId>;
 
 impl Machines {
@@ -38,24 +41,27 @@ impl Machines {
         self.registry.starting(&ids);
         let _starting = OnDrop(|| self.registry.finish_starting(&ids));
         let (began, is_resume) = (Instant::now(), order.stay.was.is_some());
-        let outcomes = self.engine.fork(image.facts.id, &ids, ForkOptions { limit_bytes: order.limit_bytes });
-        assert_eq!(outcomes.len(), ids.len(), "the engine returns one result per ID");
+        let fork = Fork { since: began, children: u32::try_from(ids.len()).unwrap_or(u32::MAX) };
         let (mut running, mut failures) = (Vec::new(), Vec::new());
-        for (id, outcome) in ids.iter().zip(outcomes) {
-            match outcome {
-                Ok(forked) => {
-                    assert_eq!(forked.id, *id, "the engine returns results in the order of the IDs");
-                    self.register_child(forked, image, order, claim_bytes);
-                    running.push(*id);
-                }
-                Err(error) => failures.push((*id, NodeError::Engine(error))),
-            }
-        }
-        if image.facts.class.devices() != Devices::None {
+        let mut options = ForkOptions { limit_bytes: order.limit_bytes, ..ForkOptions::default() };
+        if image.facts.class.devices() == Devices::None {
+            running = self.start_children(image, &ids, (order, options), claim_bytes, &mut failures);
+        } else {
             let has_interface = matches!(image.facts.class.devices(), Devices::Linux { network: true, .. });
             let is_connected = order.network || order.stay.rules.is_some() && has_interface && self.engine.nat().is_some();
             let rules = is_connected.then(|| order.stay.rules.clone().unwrap_or_default());
-            running = self.assign_identities(running, began, rules.as_ref(), is_resume, &mut failures);
+            // A guest that waits for its identity uses the processors too, so a large fork starts its children in waves.
+            let size = wave_size(ids.len());
+            options.reserved = ids.len().saturating_sub(size);
+            for wave in ids.chunks(size) {
+                let started = self.start_children(image, wave, (order, options), claim_bytes, &mut failures);
+                running.extend(self.assign_identities(started, fork, rules.as_ref(), is_resume, &mut failures));
+                if running.is_empty() {
+                    // The whole fork fails with the first wave's error.
+                    break;
+                }
+                (options.reserved, options.waited) = (0, began.elapsed());
+            }
         }
         if !order.stay.ports.is_empty() {
             running.retain(|id| {
@@ -76,6 +82,31 @@ impl Machines {
             published: machine.published.iter().map(Published::view).collect(),
         });
         Ok((children.collect(), failures))
+    }
+
+    /// Forks and registers children. Returns those that run.
+    fn start_children(
+        &self,
+        image: &Image,
+        ids: &[MachineId],
+        (order, options): (&ForkOrder, ForkOptions),
+        claim_bytes: u64,
+        failures: &mut Vec<(MachineId, NodeError)>,
+    ) -> Vec<MachineId> {
+        let outcomes = self.engine.fork(image.facts.id, ids, options);
+        assert_eq!(outcomes.len(), ids.len(), "the engine returns one result per ID");
+        let mut running = Vec::with_capacity(ids.len());
+        for (id, outcome) in ids.iter().zip(outcomes) {
+            match outcome {
+                Ok(forked) => {
+                    assert_eq!(forked.id, *id, "the engine returns results in the order of the IDs");
+                    self.register_child(forked, image, order, claim_bytes);
+                    running.push(*id);
+                }
+                Err(error) => failures.push((*id, NodeError::Engine(error))),
+            }
+        }
+        running
     }
 
     fn register_child(&self, forked: Forked, image: &Image, order: &ForkOrder, claim_bytes: u64) {
@@ -113,18 +144,17 @@ impl Machines {
     fn assign_identities(
         &self,
         ids: Vec<MachineId>,
-        began: Instant,
+        fork: Fork,
         network: Option<&Rules>,
         is_resume: bool,
         failures: &mut Vec<(MachineId, NodeError)>,
     ) -> Vec<MachineId> {
-        let fork = Fork { since: began, children: u32::try_from(ids.len()).unwrap_or(u32::MAX) };
         let result = in_parallel(&ids, |id| {
             let link = network.map(|rules| self.engine.plug(*id, rules)).transpose()?;
             let stream = self.engine.connect(*id)?;
             let reconnect = || self.engine.connect(*id).ok();
             if is_resume {
-                return Ok(identity::resume(stream, &reconnect, *id, link, began));
+                return Ok(identity::resume(stream, &reconnect, *id, link, fork.since));
             }
             identity::assign(stream, &reconnect, *id, link, &skipped_steps(), fork).map_err(|error| {
                 let (console, _) = self.engine.console(*id).unwrap_or_default();
@@ -211,6 +241,13 @@ impl Machines {
             (Err(_), _) => proof.into(),
         }
     }
+}
+
+/// Returns how many of `count` children start at once.
+fn wave_size(count: usize) -> usize {
+    // Counting the processors reads several files, which a small fork need not wait for.
+    let cpus = if count <= WAVE_PER_CPU { 1 } else { std::thread::available_parallelism().map_or(1, usize::from) };
+    WAVE_PER_CPU * cpus
 }
 
 /// Returns the identity steps that children skip: none, except in tests that show why each step is needed.

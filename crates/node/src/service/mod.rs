@@ -125,6 +125,9 @@ pub fn check_count(asked: u64) -> Result<(), NodeError> {
 
 /// Runs `work` on each item, with one thread per CPU. Results are in the order of the items.
 fn in_parallel<I: Sync, T: Send>(items: &[I], work: impl Fn(&I) -> T + Sync) -> Vec<T> {
+    if let [item] = items {
+        return vec![work(item)];
+    }
     let threads = std::thread::available_parallelism().map_or(1, usize::from).min(items.len()).max(1);
     let share = items.len().div_ceil(threads).max(1);
     let work = &work;

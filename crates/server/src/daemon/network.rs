@@ -38,7 +38,9 @@ pub(super) fn open(settings: &Settings, data: &DataDirectory) -> Result<Parts, S
     if let Some(options) = &settings.fake_engine {
         return open_fake(settings, data, options);
     }
-    open_with(settings, data, |credentials| kvm::open(data, settings.cpu, &settings.network, &settings.storage, credentials))
+    open_with(settings, data, |credentials| {
+        kvm::open(data, settings.cpu, settings.shares_code, &settings.network, &settings.storage, credentials)
+    })
 }
 
 #[cfg(feature = "testing")]

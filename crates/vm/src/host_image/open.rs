@@ -135,7 +135,7 @@ impl HostImage {
         };
         let disk = checked.class.disk().map(|size| Disk::new(size, base));
         let image = Image::opened((digest, &host_image.head), checked, ram, Some(Arc::clone(&host_image))).with_disk(disk);
-        Ok((host_image, Arc::new(image)))
+        Ok((host_image, Arc::new(image.with_ancestor(ancestor))))
     }
 }
 

@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 
 /// Owner of a resource that keeps an image's memory in use and is useless once the image is dropped.
 pub(crate) trait Dependent: Send + Sync {
-    /// Called when an image is dropped. The caller may hold locks, so this must only wake other threads.
+    /// Called when an image is dropped. The caller may hold locks, so this must take none that is held around other code.
     fn image_is_gone(&self);
 }
 

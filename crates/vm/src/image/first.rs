@@ -1,9 +1,9 @@
 //! Predicts from an image's registers and page tables which extents a child touches first. Prefetching them saves the first
 //! child a series of page faults. This is only a hint: other extents are fetched on demand.
 
-use types::{ExtentIndex, GuestAddress, PAGE_SIZE, PageIndex, RegionKind};
+use types::{ExtentIndex, GuestAddress, PAGE_SIZE, PageIndex};
 
-use super::{Image, ImageRegion};
+use super::Image;
 use crate::state::translation::{ADDRESS, Translation};
 
 /// Bits of page table entries: present, and a page larger than 4 KiB.
@@ -44,7 +44,7 @@ struct Touched<'a> {
 
 impl Touched<'_> {
     fn physical(&mut self, address: u64) {
-        if let Some((region, offset, _)) = self.place(address) {
+        if let Some((region, offset)) = self.image.locate(GuestAddress(address)) {
             let extent = PageIndex(offset / PAGE_SIZE).extent();
             if !self.extents.contains(&(region, extent)) {
                 self.extents.push((region, extent));
@@ -73,17 +73,7 @@ impl Touched<'_> {
 
     /// Reads an 8-byte word of guest memory, if it is resident.
     fn read(&self, address: u64) -> Option<u64> {
-        let (_, offset, region) = self.place(address)?;
         let mut bytes = [0; 8];
-        region.read_at(offset, &mut bytes).then(|| u64::from_le_bytes(bytes))
-    }
-
-    fn place(&self, address: u64) -> Option<(usize, u64, &ImageRegion)> {
-        self.image.regions.iter().enumerate().find_map(|(number, region)| {
-            let RegionKind::Ram(start) = region.kind else { return None };
-            let bytes = u64::from(region.map.extent_count()) * types::EXTENT_SIZE;
-            let offset = address.checked_sub(start.0).filter(|offset| *offset < bytes)?;
-            Some((number, offset, region))
-        })
+        self.image.read_ram(GuestAddress(address), &mut bytes).then(|| u64::from_le_bytes(bytes))
     }
 }

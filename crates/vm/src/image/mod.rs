@@ -60,6 +60,8 @@ pub struct Image {
     depth: u32,
     /// Digests of the known ancestor images, nearest first.
     parents: Vec<Digest>,
+    /// IDs of the ancestor images on this node: the nearest few, and the oldest.
+    ancestor_ids: Vec<ImageId>,
     digest: OnceLock<Digest>,
     /// The extents that children touch first, if they were recorded before the image was hashed.
     working_set: OnceLock<Vec<WorkingSetRun>>,
@@ -81,6 +83,7 @@ pub struct ImageRegion {
 
 /// Maximum number of ancestors that an image records.
 const PARENTS_MAX: usize = 64;
+const ANCESTOR_IDS_MAX: usize = 4;
 
 impl Image {
     /// Creates the image of a first parent (a booted machine) from the memfds that it ran on and their extent maps, one per
@@ -141,6 +144,7 @@ impl Image {
             identity_page,
             depth,
             parents,
+            ancestor_ids: parent.map(Self::ids_for_descendant).unwrap_or_default(),
             digest: OnceLock::new(),
             working_set: OnceLock::new(),
             wire: OnceLock::new(),
@@ -167,6 +171,23 @@ impl Image {
             host_image,
             ..Self::new(cpu, state, class, regions, head.identity_page, None)
         }
+    }
+
+    fn ids_for_descendant(&self) -> Vec<ImageId> {
+        let mut ids = [&[self.id], &self.ancestor_ids[..]].concat();
+        if ids.len() > ANCESTOR_IDS_MAX {
+            ids.remove(ANCESTOR_IDS_MAX - 1);
+        }
+        ids
+    }
+
+    /// Records the ancestor of an image that was opened.
+    pub(crate) fn with_ancestor(self, ancestor: Option<&Self>) -> Self {
+        Self { ancestor_ids: ancestor.map(Self::ids_for_descendant).unwrap_or_default(), ..self }
+    }
+
+    pub(crate) fn ancestor_ids(&self) -> &[ImageId] {
+        &self.ancestor_ids
     }
 
     /// Sets the disk of a new image.
@@ -248,6 +269,20 @@ impl Image {
     #[must_use]
     pub fn regions(&self) -> &[ImageRegion] {
         &self.regions
+    }
+
+    /// Returns the region that contains a guest address, and the offset in it.
+    fn locate(&self, address: GuestAddress) -> Option<(usize, u64)> {
+        self.regions.iter().enumerate().find_map(|(number, region)| {
+            let RegionKind::Ram(start) = region.kind else { return None };
+            let bytes = u64::from(region.map.extent_count()) * EXTENT_SIZE;
+            Some((number, address.0.checked_sub(start.0).filter(|offset| *offset < bytes)?))
+        })
+    }
+
+    /// Reads bytes that lie within one extent. Returns `false` if they are outside RAM or not resident.
+    pub(crate) fn read_ram(&self, address: GuestAddress, bytes: &mut [u8]) -> bool {
+        self.locate(address).is_some_and(|(region, offset)| self.regions[region].read_at(offset, bytes))
     }
 
     /// Guest address of the page from which a child reads its machine ID.

@@ -53,6 +53,7 @@ pub(super) fn drive(inner: Arc<Inner>) {
         let is_over = state.is_stopping || !was_ready;
         drop(state);
         forget_all(&inner);
+        inner.code.clear();
         inner.changed.notify_all();
         if is_over {
             return;

@@ -10,7 +10,7 @@ use super::machine::Jailed;
 use super::mail::Running;
 use super::seats::Prepared;
 use super::worker::{Worker, cgroup_error};
-use super::{ForkOptions, Inner, PoolError, keeper};
+use super::{ForkOptions, Inner, PoolError, code, keeper};
 use crate::image::Image;
 use crate::worker::monotonic_ns;
 use crate::worker::protocol::{self, DESCRIPTORS_MAX, ToWorker};
@@ -167,6 +167,7 @@ fn send_fork(
     let (worker, had_shell) = demand.take()?;
     let shell_ns = monotonic_ns();
     let jailed = become_child(worker)?;
+    code::attach(inner, &jailed.worker, image)?;
     let bytes = image.wire().to_vec();
     let fork = match image.unsettled() {
         None => ToWorker::Fork { id, image: bytes },

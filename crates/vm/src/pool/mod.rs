@@ -9,6 +9,7 @@
 //! The pool's threads build, replace and tear down shells off the fork path. A fork takes a shell, sends it the image's file
 //! descriptors, and waits. If no shell of the class is ready, the fork waits until one is built.
 
+mod code;
 mod driver;
 mod fork;
 mod keeper;
@@ -77,6 +78,8 @@ pub struct Settings {
     pub page_timeout: Duration,
     /// Where the writes to machines' disks go.
     pub disks: disk::Settings,
+    /// Whether the Linux children of an image share decoded code on the software CPU.
+    pub shares_code: bool,
 }
 
 impl Settings {
@@ -95,6 +98,7 @@ impl Settings {
             helpers_per_builder: 2,
             page_timeout: Duration::from_secs(30),
             disks: disk::Settings::default(),
+            shares_code: true,
         }
     }
 }
@@ -203,6 +207,7 @@ pub(crate) struct Inner {
     events: std::os::fd::OwnedFd,
     /// The server of all disks, started with the first shell that has a disk.
     disks: Mutex<Option<Arc<disk::server::Server>>>,
+    code: code::Caches,
 }
 
 #[derive(Debug)]
@@ -276,6 +281,7 @@ impl Pool {
             next_worker,
             events,
             disks: Mutex::default(),
+            code: code::Caches::default(),
         });
         let pool = Self { inner: Arc::clone(&inner), threads: Mutex::new(Vec::new()) };
         pool.start("pool", driver::drive)?;
@@ -289,6 +295,7 @@ impl Pool {
                 Zygote::Starting => return Err(PoolError::Stuck(WORKER_TIMEOUT)),
             }
         }
+        pool.start("shared-code", code::read_logs)?;
         for _ in 0..inner.settings.builders {
             pool.start("builder", keeper::build_shells)?;
             for _ in 0..inner.settings.helpers_per_builder {
@@ -322,6 +329,15 @@ impl Pool {
         options: ForkOptions,
     ) -> Vec<Result<(Jailed, ForkTimes), PoolError>> {
         fork::fork_all(&self.inner, image, ids, options)
+    }
+
+    /// Shares the code that a child of `image` has decoded so far with later children. Otherwise that happens in the background
+    /// when the image is forked again.
+    ///
+    /// # Errors
+    /// If the worker that decodes the code fails. The image can still be forked.
+    pub fn share_code(&self, image: &Arc<Image>) -> Result<(), PoolError> {
+        code::update(&self.inner, image)
     }
 
     /// Boots a first parent (a machine that is not forked) that runs the probe guest.
@@ -426,6 +442,7 @@ impl Pool {
         };
         self.inner.changed.notify_all();
         self.inner.crowded.notify_all();
+        self.inner.code.stop();
         workers.iter().for_each(|worker| worker.kill());
         let _all_gone = self.wait_for_workers(0, WORKER_TIMEOUT);
         // Closing the channel stops the zygote, and with it the thread that listens to the zygote.

@@ -15,10 +15,10 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use types::{GuestAddress, RegionKind};
+use types::{ExtentIndex, GuestAddress, RegionKind};
 
 use super::worker::Worker;
-use super::{Inner, PoolError, Settings};
+use super::{Inner, PoolError, Settings, code};
 use crate::image::Image;
 use crate::image::dependent::Dependent;
 use crate::sys::latch::Latch;
@@ -30,6 +30,9 @@ const SEAT_RETENTION: Duration = Duration::from_secs(2);
 
 /// Time after a batch of forks during which another batch is expected.
 const BATCH_WINDOW: Duration = Duration::from_secs(60);
+
+/// Maximum number of extents of an image's working set that a prepared worker maps in advance (64 MiB).
+const MAPPED_AHEAD_MAX: usize = 1024;
 
 /// A worker that has already mapped an image. It starts running as a child of that image when `latch` is opened.
 #[derive(Debug)]
@@ -243,8 +246,13 @@ pub(super) fn prepare(inner: &Arc<Inner>, worker: Arc<Worker>, image: &Arc<Image
     let descriptors: Vec<BorrowedFd<'_>> = std::iter::once(&memfd).chain(layers).map(AsFd::as_fd).collect();
     let dependent: Weak<Inner> = Arc::downgrade(inner);
     image.notify_on_drop(dependent);
+    code::attach(inner, &worker, image)?;
     worker.mail().await_done();
-    let first = image.first_touches().into_iter().filter_map(|(region, extent)| match image.regions()[region].kind() {
+    let recorded = image.working_set().iter().flat_map(|run| {
+        (run.start.0..run.start.0.saturating_add(run.count)).map(|extent| (usize::from(run.region), ExtentIndex(extent)))
+    });
+    let extents = image.first_touches().into_iter().chain(recorded.take(MAPPED_AHEAD_MAX));
+    let first = extents.filter_map(|(region, extent)| match image.regions().get(region)?.kind() {
         RegionKind::Ram(start) => Some(GuestAddress(start.0 + extent.byte_offset())),
         RegionKind::Disk(_) => None,
     });
@@ -255,6 +263,7 @@ pub(super) fn prepare(inner: &Arc<Inner>, worker: Arc<Worker>, image: &Arc<Image
 
 impl Dependent for Inner {
     fn image_is_gone(&self) {
+        self.code.forget_dropped();
         // A builder that misses this notification checks again after `keeper::IDLE_CHECK_INTERVAL`.
         self.changed.notify_all();
     }

@@ -1,10 +1,13 @@
 //! Unsafe code for the software CPU: guest memory by address, faults in the guest's accesses, the host's time stamp counter.
 
+use std::fs::File;
+use std::io;
 use std::time::{Duration, Instant};
 
 use kvm_bindings::{kvm_ioapic_state, kvm_irqchip, kvm_pic_state};
+use rustix::fs::SealFlags;
 use types::RegionKind;
-use x86::Ram;
+use x86::{Ram, SharedCode};
 
 use super::slot::Slot;
 
@@ -20,6 +23,16 @@ pub(crate) fn ram_of(slots: &[(RegionKind, Slot)]) -> Ram {
     // SAFETY: the slots own these addresses, hold guest memory or nothing, and outlive the CPUs, as required above; all other
     // code uses volatile access (`guest_memory`).
     unsafe { Ram::new(regions) }
+}
+
+/// Maps the decoded code that the node has sent to this worker. Returns `None` if it is from a worker of another zygote.
+pub(crate) fn map_shared_code(memfd: &File) -> io::Result<Option<SharedCode>> {
+    let is_sealed = rustix::fs::fcntl_get_seals(memfd)?.contains(SealFlags::SHRINK | SealFlags::WRITE);
+    if !is_sealed || memfd.metadata()?.len() != SharedCode::FILE_LEN as u64 {
+        return Err(io::Error::other("shared code must be a sealed memfd"));
+    }
+    // SAFETY: the seals keep the file as it is. The node sends only what a worker without a guest has decoded (`pool::code`).
+    unsafe { SharedCode::map(memfd) }
 }
 
 /// Installs a handler that reports faults in the software CPU's guest memory accesses to that CPU. Any other fault still kills

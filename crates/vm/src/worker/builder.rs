@@ -22,7 +22,7 @@ use types::{RegionKind, Source};
 use super::channel::{self, Received};
 use super::control::{self, Control, Until};
 use super::protocol::{self, Failure, FromWorker, ToWorker, WireClass, WireImage};
-use super::{REPORT, Shared, fail_and_exit, failure, monotonic_ns};
+use super::{REPORT, Shared, code, fail_and_exit, failure, monotonic_ns};
 use crate::class::Class;
 use crate::cpu::ImageCpu;
 use crate::disk::protocol::Socket;
@@ -121,14 +121,23 @@ impl Builder {
         let mut layers = Vec::new();
         loop {
             let received_ns;
-            let Received { message, descriptors } = {
+            let Received { message, mut descriptors } = {
                 let received = self.receive();
                 received_ns = monotonic_ns();
                 received
             };
-            layers.extend(descriptors);
+            if !matches!(message, ToWorker::SharedCode | ToWorker::BlockLog | ToWorker::Decode) {
+                layers.append(&mut descriptors);
+            }
             match message {
                 ToWorker::Layers => {}
+                ToWorker::SharedCode => self.check("mapping shared code", code::use_shared(&shell, descriptors)),
+                ToWorker::BlockLog => self.check("mapping the block log", code::use_log(&shell, descriptors)),
+                ToWorker::Decode => {
+                    self.check("decoding shared code", code::decode(descriptors));
+                    self.shared.channel.send(&FromWorker::Done, &[]).unwrap_or_default();
+                    exit(0);
+                }
                 ToWorker::Fork { id, image } => {
                     let order = ForkOrder { id, image, layers, received_ns, watched: None };
                     return self.fork((shell, fresh), order);
@@ -162,6 +171,12 @@ impl Builder {
             // The node has closed the channel: it has exited, or no longer needs this worker's shell (pre-built VM).
             Err(channel::ReceiveError::Gone) => exit(0),
             Err(error) => fail_and_exit(&self.shared, &failure("receiving a request", &io::Error::other(error))),
+        }
+    }
+
+    fn check(&self, step: &str, result: io::Result<()>) {
+        if let Err(error) = result {
+            fail_and_exit(&self.shared, &failure(step, &error));
         }
     }
 

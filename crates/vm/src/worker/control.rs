@@ -280,6 +280,9 @@ impl Control {
             ToWorker::Build { .. }
             | ToWorker::BuildGiven { .. }
             | ToWorker::Layers
+            | ToWorker::SharedCode
+            | ToWorker::BlockLog
+            | ToWorker::Decode
             | ToWorker::Fork { .. }
             | ToWorker::ForkWatched { .. }
             | ToWorker::Prepare { .. }

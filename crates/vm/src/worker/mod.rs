@@ -15,6 +15,7 @@
 
 pub(crate) mod builder;
 pub(crate) mod channel;
+pub(crate) mod code;
 pub(crate) mod control;
 mod prepare;
 pub mod protocol;

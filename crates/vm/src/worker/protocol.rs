@@ -229,6 +229,13 @@ pub enum ToWorker {
     /// Request a [`FromWorker::Running`] report even if the machine has had no VM exit. Needed for a prepared worker, where
     /// only the vCPU thread sees the latch open.
     Report,
+    /// Before a fork or [`ToWorker::Prepare`]: use decoded code. Carries its sealed memfd.
+    SharedCode,
+    /// Before a fork or [`ToWorker::Prepare`]: log the blocks that the guest's CPU decodes. Carries a memfd for the log.
+    BlockLog,
+    /// In place of a fork: decode blocks of code. Carries a memfd with the request, and one for the result. The response is
+    /// [`FromWorker::Done`].
+    Decode,
     /// A test-only request.
     #[cfg(feature = "testing")]
     Test(super::testing::TestOrder),
@@ -259,7 +266,7 @@ pub enum FromWorker {
     Frozen(Box<WireFrozen>),
     /// The freeze failed; the machine continues unchanged.
     NotFrozen(Failure),
-    /// A request to pause, resume, plug or prepare has completed.
+    /// A request to pause, resume, plug, prepare or decode has completed.
     Done,
     /// A probe's reply to a command.
     Answer {

@@ -6,23 +6,22 @@ use std::hash::{BuildHasherDefault, Hasher};
 use iced_x86::{Decoder, DecoderOptions};
 
 use crate::cpu::Cpu;
-use crate::cpu::decode::Decoded;
-use crate::cpu::exec::{branch, runs};
+use crate::cpu::code_map::lines_of;
+use crate::cpu::decode::{Decoded, LONGEST, WINDOW, window_at};
+use crate::cpu::exec::branch;
 use crate::cpu::memory::{Access, Translation};
-use crate::sys::code::{Arena, At, Handler, Op};
-use crate::sys::memory::release_memory;
+use crate::cpu::shared::Shared;
+use crate::sys::code::{Arena, At, Op};
+use crate::sys::memory::{Place, release_memory};
 use crate::sys::regs::Reg;
+use crate::sys::shared::{BlockLog, KEY};
 
-/// Maximum number of instructions in a block.
-const BLOCK_INSTRUCTIONS_MAX: u8 = 48;
-/// Number of code bytes fetched to decode a block.
-const WINDOW: usize = 256;
 /// Number of operations that an idle guest may keep cached: 256 KiB, more than its timer handler needs.
 const IDLE_OPS_MAX: usize = 8 << 10;
+/// Cost of a link in shared code, counted in operations. Setting it copies a page, which usually has further links.
+const SHARED_LINK_OPS: usize = 32;
 /// Maximum number of cache entries, equal to the most blocks that fit in the arena.
 const ENTRIES_MAX: usize = 128 << 10;
-/// The longest instruction, in bytes.
-const LONGEST: usize = 15;
 
 /// Cache key of a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -35,7 +34,9 @@ struct Key {
 
 /// A hasher with a single multiplication, which is enough for addresses.
 #[derive(Debug, Default)]
-struct AddressHasher(u64);
+pub(crate) struct AddressHasher(u64);
+
+pub(crate) type AddressMap<K, V> = HashMap<K, V, BuildHasherDefault<AddressHasher>>;
 
 impl Hasher for AddressHasher {
     fn finish(&self) -> u64 {
@@ -56,10 +57,12 @@ impl Hasher for AddressHasher {
 pub(crate) struct Blocks {
     arena: Arena,
     /// The decoded blocks by key. `None` marks an address whose first instruction crosses a page boundary.
-    found: HashMap<Key, Option<At>, BuildHasherDefault<AddressHasher>>,
+    found: AddressMap<Key, Option<At>>,
     /// Keys of the blocks decoded from each page.
-    pages: HashMap<u64, Vec<Key>, BuildHasherDefault<AddressHasher>>,
+    pages: AddressMap<u64, Vec<Key>>,
     decoded: Decoded,
+    pub(super) shared: Option<Shared>,
+    pub(super) log: Option<BlockLog>,
 }
 
 impl Blocks {
@@ -67,6 +70,12 @@ impl Blocks {
         self.arena.clear();
         self.found.clear();
         self.pages.clear();
+        self.shared.iter_mut().for_each(Shared::reset);
+    }
+
+    pub(crate) fn link(&mut self, jump: At, target: At) {
+        jump.set_link(target);
+        self.shared.iter_mut().for_each(|shared| shared.note_link(jump));
     }
 
     fn add(&mut self, key: Key, found: Option<At>) {
@@ -81,6 +90,7 @@ impl Blocks {
                 at.handler.set(branch::stale);
             }
         }
+        self.shared.iter_mut().for_each(|shared| shared.forget(page));
     }
 }
 
@@ -102,6 +112,10 @@ impl Cpu {
         let key = Key { at: physical, more: u64::from(wanted == Wanted::One) };
         let found = match self.blocks.found.get(&key) {
             Some(found) => *found,
+            None if wanted == Wanted::Block => match self.find_shared(physical)? {
+                None => self.build(key, wanted)?,
+                shared => shared,
+            },
             None => self.build(key, wanted)?,
         };
         if let Some(at) = found {
@@ -121,59 +135,44 @@ impl Cpu {
         self.build_page_crossing(key).map(|at| (at, false))
     }
 
-    /// Reads code bytes within one page.
-    fn read_code(&mut self, physical: u64, bytes: &mut [u8]) -> Option<()> {
-        let Ok(place) = self.memory.ram().place(physical, bytes.len() as u64) else {
+    /// Marks lines of a page as code, so that every later write to them invalidates the page's blocks. Call this before reading
+    /// them. Returns the page.
+    pub(super) fn watch_code(&mut self, physical: u64, lines: u64) -> Option<Place> {
+        let page = physical & !0xFFF;
+        let Ok(place) = self.memory.ram().place(page, 0x1000) else {
             return self.stop(crate::cpu::Event::CodeOutside(physical));
         };
         self.wait_for_page(place, false)?;
-        // Mark the bytes as code before reading them, so that every later write to them invalidates the decoded block.
-        if self.memory.code().mark(physical, bytes.len() as u64) {
-            self.tlb.revoke_write_access(physical & !0xFFF);
+        if self.memory.code().mark(page, lines) {
+            self.tlb.revoke_write_access(page);
             self.memory.code().revoke_write_access(self.index);
         }
-        place.read_bytes(bytes);
+        Some(place)
+    }
+
+    /// Reads code bytes within one page.
+    fn read_code(&mut self, physical: u64, bytes: &mut [u8]) -> Option<()> {
+        self.watch_code(physical, lines_of(physical, bytes.len() as u64))?;
+        self.memory.ram().place(physical, bytes.len() as u64).expect("its page is RAM").read_bytes(bytes);
         Some(())
     }
 
     /// Decodes a block. Returns `Some(None)` if its first instruction crosses a page boundary.
     fn build(&mut self, key: Key, wanted: Wanted) -> Option<Option<At>> {
-        let mut bytes = [0; WINDOW];
-        let length = WINDOW.min(0x1000 - (key.at & 0xFFF) as usize);
-        self.read_code(key.at, &mut bytes[..length])?;
-        let is_whole_page = length < WINDOW;
-        let mut decoded = std::mem::take(&mut self.blocks.decoded);
-        decoded.clear();
-        let mut decoder = Decoder::with_ip(64, &bytes[..length], self.rip, OPTIONS);
-        let most = if wanted == Wanted::One { 1 } else { BLOCK_INSTRUCTIONS_MAX };
-        while !decoded.is_over && decoded.count < decoded.at_most.unwrap_or(most).min(most) {
-            let left = length - decoder.position();
-            if left < LONGEST && !is_whole_page && decoded.count > 0 {
-                break;
+        let window = &mut [0; WINDOW][..window_at(key.at)];
+        self.read_code(key.at, window)?;
+        if self.blocks.decoded.block(window, self.rip, wanted).is_some() {
+            if wanted == Wanted::Block {
+                self.log_block(key.at, window);
             }
-            let instruction = decoder.decode();
-            if instruction.is_invalid() && decoder.last_error() == iced_x86::DecoderError::NoMoreBytes && left < LONGEST {
-                break;
-            }
-            decoded.add(&instruction, &bytes[decoder.position() - instruction.len()..]);
-            if decoder.position() == length {
-                break;
-            }
+            return Some(Some(self.keep(key)));
         }
-        let next = self.rip.wrapping_add(last_end(&decoded, self.rip));
-        let at = if decoded.count > 0 {
-            Some(self.keep(key, &mut decoded, next))
-        } else {
-            // The `None` entries of `found` take no space in the arena, so a full arena does not bound them. Limit the map's
-            // size too.
-            if self.blocks.found.len() > ENTRIES_MAX {
-                self.flush_code();
-            }
-            self.blocks.add(key, None);
-            None
-        };
-        self.blocks.decoded = decoded;
-        Some(at)
+        // The `None` entries of `found` take no space in the arena, so a full arena does not bound them. Limit the map's size too.
+        if self.blocks.found.len() > ENTRIES_MAX {
+            self.flush_code();
+        }
+        self.blocks.add(key, None);
+        Some(None)
     }
 
     /// Decodes one instruction whose bytes are in two pages.
@@ -182,33 +181,23 @@ impl Cpu {
         let first = 0x1000 - (key.at & 0xFFF) as usize;
         self.read_code(key.at, &mut bytes[..first])?;
         self.read_code(key.more, &mut bytes[first..first + LONGEST])?;
-        let mut decoded = std::mem::take(&mut self.blocks.decoded);
+        let decoded = &mut self.blocks.decoded;
         decoded.clear();
-        let instruction = Decoder::with_ip(64, &bytes[..first + LONGEST], self.rip, OPTIONS).decode();
-        decoded.add(&instruction, &bytes);
-        let at = self.keep(key, &mut decoded, instruction.next_ip());
+        decoded.add(&Decoder::with_ip(64, &bytes[..first + LONGEST], self.rip, OPTIONS).decode(), &bytes);
+        decoded.finish();
+        let at = self.keep(key);
         self.blocks.pages.entry(key.more & !0xFFF).or_default().push(key);
-        self.blocks.decoded = decoded;
         Some(at)
     }
 
-    /// Adds a block to the cache. Unless it ends with a branch, it falls through to `next`.
-    fn keep(&mut self, key: Key, decoded: &mut Decoded, next: u64) -> At {
-        decoded.finish();
-        if !decoded.is_over {
-            let start = (next.wrapping_sub(self.rip & !0xFFF)) as u16;
-            let last = decoded.ops.last().expect("an instruction has an operation");
-            let end =
-                Op { handler: (branch::end as Handler).into(), value: 0.into(), start, length: 0, detail: 0, ..last.clone() };
-            decoded.end_with(end);
-        }
-        runs::join(&decoded.ops);
-        if !self.blocks.arena.has_room(decoded.ops.len() + 1) {
+    /// Adds the block that has just been decoded to the cache.
+    fn keep(&mut self, key: Key) -> At {
+        if !self.blocks.arena.has_room(self.blocks.decoded.ops.len() + 1) {
             self.flush_code();
         }
-        let at = self.blocks.arena.push(&decoded.ops);
+        let at = self.blocks.arena.push(&self.blocks.decoded.ops);
         #[cfg(feature = "testing")]
-        crate::cpu::reach::observe(at, decoded.ops.len());
+        crate::cpu::reach::observe(at, self.blocks.decoded.ops.len());
         self.blocks.add(key, Some(at));
         at
     }
@@ -216,15 +205,15 @@ impl Cpu {
     /// Decodes and discards sample instructions, to fault in the decoder's memory before the guest runs. In a new process, the
     /// page faults cost more than the decoding.
     pub fn rehearse(&mut self) {
-        let mut decoded = std::mem::take(&mut self.blocks.decoded);
+        let decoded = &mut self.blocks.decoded;
         decoded.clear();
         for instruction in Decoder::with_ip(64, WARM_UP_CODE, 0, OPTIONS) {
             decoded.add(&instruction, WARM_UP_CODE);
         }
-        // No guest address maps to this key.
-        self.keep(Key { at: u64::MAX, more: 0 }, &mut decoded, 0);
+        decoded.finish();
         decoded.ops.iter().for_each(Op::prefault_handler);
-        self.blocks.decoded = decoded;
+        // No guest address maps to this key.
+        self.keep(Key { at: u64::MAX, more: 0 });
         self.flush_code();
         self.memory.code().fetch();
     }
@@ -232,6 +221,7 @@ impl Cpu {
     /// Decodes the next block ahead of time, like a hardware prefetch. The only effect visible to the guest is on accessed bits
     /// in its page tables. A fault is discarded, and recurs when the CPU runs.
     pub fn rehearse_start(&mut self) {
+        self.blocks.shared.iter().for_each(Shared::populate);
         let event = self.event;
         self.apply_invalidations();
         self.find_code(Wanted::Block);
@@ -250,7 +240,7 @@ impl Cpu {
 
     /// Returns whether the decoded code is large enough to release when idle.
     pub(crate) fn has_much_code(&self) -> bool {
-        self.blocks.arena.len() > IDLE_OPS_MAX
+        self.blocks.arena.len() + self.blocks.shared.as_ref().map_or(0, |shared| SHARED_LINK_OPS * shared.links) > IDLE_OPS_MAX
     }
 
     /// Flushes all decoded code and releases its memory.
@@ -320,12 +310,8 @@ const WARM_UP_CODE: &[u8] = &[
     0xF4, // hlt
 ];
 
-/// Builds the decoder's tables. Forked processes inherit them, which saves each one milliseconds and private memory.
+/// Builds the decoder's tables. Forked processes inherit them, which saves each one milliseconds and private memory. Processes
+/// that are forked after this call can also share decoded code.
 pub fn prepare() {
-    std::hint::black_box(Decoder::with_ip(64, &[0x90], 0, OPTIONS).decode());
-}
-
-/// Returns the number of bytes from `rip` to the end of the last decoded instruction.
-fn last_end(decoded: &Decoded, rip: u64) -> u64 {
-    decoded.ops.last().map_or(0, |op| u64::from(op.start) + u64::from(op.length) - (rip & 0xFFF))
+    std::hint::black_box((Decoder::with_ip(64, &[0x90], 0, OPTIONS).decode(), *KEY));
 }

@@ -80,12 +80,12 @@ impl CodeMap {
 
     /// Whether the `length` bytes at `at`, which lie within one page, overlap a 64-byte line that holds decoded code.
     pub(crate) fn has(&self, at: u64, length: u64) -> bool {
-        self.page(at).is_some_and(|lines| lines.load(Ordering::Acquire) & mask(at, length) != 0)
+        self.page(at).is_some_and(|lines| lines.load(Ordering::Acquire) & lines_of(at, length) != 0)
     }
 
-    /// Marks a range within a page as code, before it is decoded. Returns whether the page had no code before.
-    pub(crate) fn mark(&self, at: u64, length: u64) -> bool {
-        self.page(at).is_some_and(|lines| lines.fetch_or(mask(at, length), Ordering::SeqCst) == 0)
+    /// Marks lines of a page as code, before they are decoded. Returns whether the page had no code before.
+    pub(crate) fn mark(&self, page: u64, lines: u64) -> bool {
+        self.page(page).is_some_and(|marked| marked.fetch_or(lines, Ordering::SeqCst) == 0)
     }
 
     /// Faults in the start of the code map, which every guest uses. Call this only before any code has been marked.
@@ -123,7 +123,7 @@ impl CodeMap {
 }
 
 /// Returns a bitmask of the 64-byte lines that a byte range within one page overlaps.
-fn mask(at: u64, length: u64) -> u64 {
+pub(crate) fn lines_of(at: u64, length: u64) -> u64 {
     let first = (at & 0xFFF) >> 6;
     let last = ((at & 0xFFF) + length.max(1) - 1).min(0xFFF) >> 6;
     (u64::MAX >> (63 - last)) & (u64::MAX << first)
@@ -131,13 +131,13 @@ fn mask(at: u64, length: u64) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::mask;
+    use super::lines_of;
 
     #[test]
     fn mask_covers_the_touched_lines() {
-        assert_eq!(mask(0, 1), 1);
-        assert_eq!(mask(63, 2), 3);
-        assert_eq!(mask(0x1FC0, 64), 1 << 63);
-        assert_eq!(mask(0, 4096), u64::MAX);
+        assert_eq!(lines_of(0, 1), 1);
+        assert_eq!(lines_of(63, 2), 3);
+        assert_eq!(lines_of(0x1FC0, 64), 1 << 63);
+        assert_eq!(lines_of(0, 4096), u64::MAX);
     }
 }

@@ -1,11 +1,24 @@
 //! Decodes instructions into operations, one block at a time.
 
-use iced_x86::{Instruction, Mnemonic, OpKind, Register};
+use iced_x86::{Decoder, DecoderError, Instruction, Mnemonic, OpKind, Register};
 
+use crate::cpu::blocks::{OPTIONS, Wanted};
 use crate::cpu::exec::compare::Comparison;
 use crate::cpu::exec::{self, MI, MR, RI, RM, RR};
 use crate::sys::code::{Handler, Op};
 use crate::sys::regs::Reg;
+
+/// Maximum number of instructions in a block.
+const BLOCK_INSTRUCTIONS_MAX: u8 = 48;
+/// Number of code bytes fetched to decode a block.
+pub(crate) const WINDOW: usize = 256;
+/// The longest instruction, in bytes.
+pub(crate) const LONGEST: usize = 15;
+
+/// Returns how many code bytes [`Decoded::block`] needs for the block at an address.
+pub(crate) fn window_at(address: u64) -> usize {
+    WINDOW.min(0x1000 - (address & 0xFFF) as usize)
+}
 
 /// The operations of a block under construction.
 #[derive(Debug, Default)]
@@ -15,6 +28,8 @@ pub(crate) struct Decoded {
     pub(crate) count: u8,
     /// Whether the block is complete, because its last operation transfers control out of it.
     pub(crate) is_over: bool,
+    /// Whether the last operation is a jump or call whose target is its displacement, and whose value is a link.
+    pub(crate) ends_with_direct_branch: bool,
     /// Maximum number of instructions in this block. Set by an instruction with an interrupt shadow, such as STI, so that the
     /// block ends one instruction later.
     pub(crate) at_most: Option<u8>,
@@ -43,7 +58,31 @@ impl Decoded {
     pub(crate) fn clear(&mut self) {
         self.ops.clear();
         (self.count, self.is_over, self.at_most, self.alone) = (0, false, None, None);
-        (self.has_vectors, self.comparison) = (false, None);
+        (self.has_vectors, self.comparison, self.ends_with_direct_branch) = (false, None, false);
+    }
+
+    /// Decodes the block at `rip`, of which only the offset in its page matters. Returns the offset at which the block ends, or
+    /// `None` if its first instruction crosses a page boundary.
+    pub(crate) fn block(&mut self, window: &[u8], rip: u64, wanted: Wanted) -> Option<u16> {
+        self.clear();
+        let reaches_end_of_page = window.len() < WINDOW;
+        let mut decoder = Decoder::with_ip(64, window, rip, OPTIONS);
+        let most = if wanted == Wanted::One { 1 } else { BLOCK_INSTRUCTIONS_MAX };
+        while !self.is_over && self.count < self.at_most.unwrap_or(most).min(most) {
+            let left = window.len() - decoder.position();
+            if left < LONGEST && !reaches_end_of_page && self.count > 0 {
+                break;
+            }
+            let instruction = decoder.decode();
+            if instruction.is_invalid() && decoder.last_error() == DecoderError::NoMoreBytes && left < LONGEST {
+                break;
+            }
+            self.add(&instruction, &window[decoder.position() - instruction.len()..]);
+            if decoder.position() == window.len() {
+                break;
+            }
+        }
+        (self.count > 0).then(|| self.finish())
     }
 
     /// Appends the operations for an instruction. `code` starts with the instruction's bytes.
@@ -95,14 +134,21 @@ impl Decoded {
         self.alone = Some(alone);
     }
 
-    /// Completes the block after its last instruction has been added.
-    pub(crate) fn finish(&mut self) {
+    /// Completes the block after its last instruction has been added. Returns the offset in the page at which the block ends.
+    pub(crate) fn finish(&mut self) -> u16 {
         if let Some(alone) = self.alone
             && self.at_most == Some(self.count + 1)
             && let Some(op) = self.ops.pop()
         {
             self.end_with(Op { handler: alone.into(), ..op });
         }
+        let last = self.ops.last().expect("an instruction has an operation").clone();
+        let end = last.start + u16::from(last.length);
+        if !self.is_over {
+            self.end_with(Op { value: 0.into(), start: end, length: 0, detail: 0, ..last }.with(exec::branch::end));
+        }
+        exec::runs::join(&self.ops);
+        end
     }
 
     /// Builds an operation for the instruction, including its memory operand if it has one.

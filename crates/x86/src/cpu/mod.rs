@@ -2,7 +2,7 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | [`decode`], [`blocks`] | decoding of instructions into operations; the block cache |
+//! | [`decode`], [`blocks`], [`shared`] | decoding of instructions into operations; the block cache; blocks shared by machines |
 //! | [`exec`] | the handlers that execute operations |
 //! | [`memory`], [`paging_cache`], [`code_map`] | address translation; detection of self-modifying code |
 //! | [`system`], [`cpuid`], [`time`] | system registers, CPUID entries and guest time |
@@ -21,6 +21,7 @@ pub(crate) mod memory;
 pub(crate) mod paging_cache;
 #[cfg(feature = "testing")]
 pub mod reach;
+pub(crate) mod shared;
 pub(crate) mod system;
 pub(crate) mod time;
 pub(crate) mod watch;
@@ -233,7 +234,7 @@ impl Cpu {
                 && may_link
                 && to == self.rip
             {
-                from.set_link(next);
+                self.blocks.link(from, next);
             }
             next.run(self);
             // Clear the resume flag (RF) now: it applies to only one instruction, and no handler in the chain reads it.

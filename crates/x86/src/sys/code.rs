@@ -5,8 +5,11 @@
 
 use std::arch::asm;
 use std::cell::Cell;
+use std::fs::File;
+use std::io;
 use std::mem::MaybeUninit;
 use std::ops::Deref;
+use std::os::fd::AsRawFd;
 use std::ptr::NonNull;
 
 use super::pages::Pages;
@@ -22,7 +25,7 @@ pub(crate) type Handler = fn(&mut Cpu, At);
 pub(crate) struct Op {
     /// The function that executes this operation. It is replaced if the guest modifies the instruction's code.
     pub(crate) handler: Cell<Handler>,
-    /// An immediate operand. For a jump, the address of the target operation once it is linked.
+    /// An immediate operand. For a jump, its link: see [`At::link`].
     pub(crate) value: Cell<u64>,
     pub(crate) displacement: i32,
     /// Offset of the instruction within its page.
@@ -53,7 +56,7 @@ impl Op {
     }
 }
 
-/// A pointer to an operation in the [arena](Arena), from which the rest of its block can be reached.
+/// A pointer to an operation in the [arena](Arena) or in shared code, from which the rest of its block can be reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct At(NonNull<Op>);
 
@@ -65,13 +68,23 @@ impl Deref for At {
 
     #[inline(always)]
     fn deref(&self) -> &Op {
-        // SAFETY: an `At` only points into the arena, which never moves. The arena is cleared only between chains, when the
-        // only remaining `At`s are in caches that are cleared with it (`Cpu::flush_code`).
+        // SAFETY: an `At` only points into the arena or into shared code, which never move. Both are cleared only between
+        // chains, when the only remaining `At`s are in caches that are cleared with them (`Cpu::flush_code`).
         unsafe { self.0.as_ref() }
     }
 }
 
 impl At {
+    /// # Safety
+    /// `op` points into a copy of an arena's operations, which is treated like the CPU's own arena.
+    pub(super) unsafe fn new(op: *mut Op) -> Self {
+        Self(NonNull::new(op).expect("within a mapping"))
+    }
+
+    pub(super) fn address(self) -> usize {
+        self.0.as_ptr().expose_provenance()
+    }
+
     /// The next operation of the block.
     #[inline(always)]
     pub(crate) fn next(self) -> Self {
@@ -85,16 +98,19 @@ impl At {
         (self.handler.get())(cpu, self);
     }
 
-    /// Returns the target of this jump, if it is linked.
+    /// Returns the target of this jump, if it is linked. A link is an offset, so that operations work at any address. It is
+    /// one too large, so that zero is never a link.
     #[inline(always)]
     pub(crate) fn link(self) -> Option<Self> {
-        let address = self.value.get() as usize;
-        // `set_link` exposed the address. The target is in the same page as the jump, so both are invalidated together.
-        NonNull::new(std::ptr::with_exposed_provenance_mut(address)).map(Self)
+        let link = self.value.get() as usize;
+        let target = std::ptr::with_exposed_provenance_mut(self.address().wrapping_add(link).wrapping_sub(1));
+        // SAFETY: `set_link` stored the offset of an operation. The target is in the same guest page as the jump, so both are
+        // invalidated together.
+        (link != 0).then(|| Self(unsafe { NonNull::new_unchecked(target) }))
     }
 
     pub(crate) fn set_link(self, target: Self) {
-        self.value.set(target.0.as_ptr().expose_provenance() as u64);
+        self.value.set(target.address().wrapping_sub(self.address()).wrapping_add(1) as u64);
     }
 }
 
@@ -127,7 +143,7 @@ fn stack_pointer() -> usize {
 }
 
 /// Capacity of an arena in operations (8 MiB).
-const OPS: usize = 256 << 10;
+pub(super) const OPS: usize = 256 << 10;
 
 /// Storage for all operations of a CPU, block after block.
 #[derive(Debug)]
@@ -169,6 +185,23 @@ impl Arena {
         }
         self.used += block.len() + 1;
         At(NonNull::new(first).expect("within the arena"))
+    }
+
+    /// Returns how many operations precede `op` in this arena.
+    pub(crate) fn position_of(&self, op: At) -> usize {
+        (op.address() - self.ops.as_ptr().addr()) / size_of::<Op>()
+    }
+
+    /// Writes all operations to a file.
+    pub(super) fn write_to(&self, file: &File, offset: usize) -> io::Result<()> {
+        let length = self.used * size_of::<Op>();
+        // SAFETY: the range is within the mapping. Only the kernel reads it, so the padding in operations does no harm.
+        let written = unsafe { libc::pwrite(file.as_raw_fd(), self.ops.as_ptr().cast(), length, offset as libc::off_t) };
+        match usize::try_from(written) {
+            Ok(written) if written == length => Ok(()),
+            Ok(_) => Err(io::ErrorKind::WriteZero.into()),
+            Err(_) => Err(io::Error::last_os_error()),
+        }
     }
 
     /// Removes all operations. No chain may be running, and the caller must discard every [`At`].

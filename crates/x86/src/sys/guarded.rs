@@ -1,8 +1,11 @@
 //! Guest memory for fuzzing: two regions between guard areas, so that an out-of-bounds access crashes the process.
 
+use std::fs::File;
+use std::os::fd::FromRawFd;
 use std::ptr;
 
 use super::memory::Ram;
+use super::shared::SharedCode;
 
 /// Size of each region in bytes.
 pub(crate) const REGION: usize = 32 << 12;
@@ -44,4 +47,17 @@ impl Guarded {
             unsafe { region.copy_from_nonoverlapping(bytes, 1) };
         }
     }
+}
+
+/// Decodes blocks of the first region as shared code.
+pub(crate) fn shared_code(blocks: &[u64], low: &[u8; REGION]) -> SharedCode {
+    // SAFETY: the name is a C string.
+    let descriptor = unsafe { libc::memfd_create(c"shared-code".as_ptr(), libc::MFD_CLOEXEC) };
+    assert!(descriptor >= 0, "failed to create a memfd");
+    // SAFETY: the descriptor is new.
+    let file = unsafe { File::from_raw_fd(descriptor) };
+    file.set_len(SharedCode::FILE_LEN as u64).expect("a memfd can grow");
+    crate::decode_shared(blocks, |page| low.as_chunks().0.get(page as usize >> 12), &file).expect("a memfd can be written");
+    // SAFETY: the file has just been decoded, and its only descriptor is closed on return.
+    unsafe { SharedCode::map(&file) }.expect("a memfd can be mapped").expect("this process has written it")
 }

@@ -239,6 +239,11 @@ impl Place {
         }
     }
 
+    /// Whether the memory `offset` bytes further on equals `words`. The place must cover the whole range.
+    pub(crate) fn has_words(self, offset: usize, words: &[u64]) -> bool {
+        words.iter().enumerate().all(|(index, word)| self.after(offset + 8 * index).read::<8>() == *word)
+    }
+
     pub(crate) fn write_bytes(self, bytes: &[u8]) {
         for (index, byte) in bytes.iter().enumerate() {
             self.after(index).write::<1>(u64::from(*byte));

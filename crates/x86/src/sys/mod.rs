@@ -12,6 +12,7 @@ pub(crate) mod mmx;
 pub(crate) mod pages;
 pub(crate) mod regs;
 pub(crate) mod scalar;
+pub(crate) mod shared;
 pub(crate) mod time;
 pub(crate) mod vector;
 pub(crate) mod x87;

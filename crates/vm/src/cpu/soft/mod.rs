@@ -146,6 +146,14 @@ impl SoftVcpu {
         self.cpu.rehearse_start();
     }
 
+    pub(crate) fn use_shared_code(&mut self, code: x86::SharedCode) {
+        self.cpu.use_shared_code(code);
+    }
+
+    pub(crate) fn log_blocks(&mut self, log: x86::BlockLog) {
+        self.cpu.log_blocks(log);
+    }
+
     pub(super) fn flag(&self) -> Flag {
         Flag::Soft(Arc::clone(self.cpu.socket().attention()))
     }

@@ -211,6 +211,7 @@ pub(crate) fn decode(decoded: &mut Decoded, instruction: &Instruction) -> Option
             _ => return None,
         }
     };
+    decoded.ends_with_direct_branch = instruction.op_count() == 1 && instruction.op0_kind() == OpKind::NearBranch64;
     decoded.end_with(op);
     Some(())
 }

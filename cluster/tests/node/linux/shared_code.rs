@@ -1,0 +1,112 @@
+//! Decoded code that children share on the software CPU.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::os::unix::fs::{FileExt, MetadataExt};
+
+use rustix::process::{Pid, Signal};
+
+use super::{BASE, fork, in_time, provide, sh};
+use crate::real::family;
+use crate::support::{Node, eventually, ids};
+
+const CODE: &str = "/memfd:farfork-code";
+/// Runs much code of the kernel and of BusyBox that a template build does not.
+const WORK: &str =
+    "mkdir /tmp/d && seq 100 | awk '{ sum += $1 } END { print sum }' > /tmp/d/f && gzip /tmp/d/f && zcat /tmp/d/*";
+
+fn node(more: &[&str]) -> Node {
+    Node::start_in(tempfile::tempdir().unwrap(), &[&["--cpu=soft"], more].concat())
+}
+
+/// The node's memfds whose names start with `name`, by inode.
+fn files(node: &Node, name: &str) -> BTreeSet<u64> {
+    let descriptors =
+        fs::read_dir(format!("/proc/{}/fd", node.pid().as_raw_pid())).unwrap().flatten().map(|entry| entry.path());
+    let named = descriptors.filter(|path| fs::read_link(path).is_ok_and(|target| target.to_string_lossy().starts_with(name)));
+    named.filter_map(|path| Some(fs::metadata(path).ok()?.ino())).collect()
+}
+
+/// Checks that the workers' mappings of shared code are private, not executable, and of sealed files. Returns their inodes.
+fn mapped(node: &Node) -> Vec<u64> {
+    let mut inodes = Vec::new();
+    for pid in family(node.pid().as_raw_pid()) {
+        for line in
+            fs::read_to_string(format!("/proc/{pid}/maps")).unwrap_or_default().lines().filter(|line| line.contains(CODE))
+        {
+            let fields: Vec<&str> = line.split_whitespace().collect();
+            assert_eq!(fields[1], "rw-p", "{line}");
+            // A spare worker may have exited meanwhile.
+            let Ok(file) = File::options().write(true).open(format!("/proc/{pid}/map_files/{}", fields[0])) else { continue };
+            assert_eq!(file.write_at(&[0], 0).unwrap_err().raw_os_error(), Some(rustix::io::Errno::PERM.raw_os_error()));
+            inodes.push(fields[4].parse().unwrap());
+        }
+    }
+    inodes
+}
+
+fn work_in_a_child(node: &Node) {
+    let child = fork(node, BASE, 1).remove(0);
+    assert_eq!(sh(node, &child, WORK), "5050");
+    node.json(&["kill", &child]);
+}
+
+#[test]
+fn children_and_branches_share_sealed_code_that_grows_and_ends_with_the_template() {
+    let node = node(&[]);
+    node.json(&[&["template", "build", BASE.name], BASE.arguments].concat());
+    let first = files(&node, CODE).pop_first().expect("the build leaves shared code");
+    let users = |inode| mapped(&node).into_iter().filter(|other| *other == inode).count();
+    let children = fork(&node, BASE, 3);
+    let branched = node.json(&["branch", &children[0], "-n", "6"]);
+    let branches = ids(&branched["children"]);
+    // The first child's log may have led to newer code by now.
+    assert!(users(first) >= 2 && mapped(&node).len() >= 8, "{:?}", mapped(&node));
+    assert_eq!(sh(&node, &branches[5], WORK), "5050");
+    node.json(&["kill", "--all"]);
+    node.json(&["image", "rm", branched["image"]["id"].as_str().unwrap()]);
+
+    in_time("the code of the work is shared", || {
+        work_in_a_child(&node);
+        !files(&node, CODE).contains(&first)
+    });
+    work_in_a_child(&node);
+
+    node.json(&["template", "rm", BASE.name]);
+    eventually("the code and the logs are freed", || {
+        files(&node, CODE).is_empty() && files(&node, "/memfd:farfork-block-log").is_empty() && mapped(&node).is_empty()
+    });
+}
+
+#[test]
+fn code_of_an_imported_template_is_shared_and_is_decoded_again_for_a_new_zygote() {
+    let node = node(&[]);
+    provide(&node, BASE);
+    let shares_other_than = |old: &BTreeSet<u64>| {
+        in_time("children map new code", || {
+            work_in_a_child(&node);
+            let child = fork(&node, BASE, 1).remove(0);
+            let is_shared = mapped(&node).iter().any(|inode| !old.contains(inode));
+            node.json(&["kill", &child]);
+            is_shared
+        });
+    };
+    shares_other_than(&BTreeSet::new());
+    let (old, own) = (files(&node, CODE), node.pid().as_raw_pid());
+    let is_zygote = |pid: &i32| {
+        fs::read_to_string(format!("/proc/{pid}/status")).is_ok_and(|status| status.contains(&format!("\nPPid:\t{own}\n")))
+    };
+    let zygote = family(own).into_iter().find(is_zygote).unwrap();
+    rustix::process::kill_process(Pid::from_raw(zygote).unwrap(), Signal::KILL).unwrap();
+    in_time("the old code is freed", || files(&node, CODE).is_disjoint(&old));
+    shares_other_than(&old);
+}
+
+#[test]
+fn sharing_can_be_turned_off() {
+    let node = node(&["--no-shared-code"]);
+    provide(&node, BASE);
+    (0..4).for_each(|_| work_in_a_child(&node));
+    fork(&node, BASE, 1);
+    assert_eq!((files(&node, CODE), files(&node, "/memfd:farfork-block-log"), mapped(&node)), Default::default());
+}

@@ -1,0 +1,52 @@
+//! A worker's part in sharing decoded code: see [`crate::pool`]'s module `code`.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::fd::OwnedFd;
+
+use serde::{Deserialize, Serialize};
+use serde_bytes::ByteArray;
+use x86::BlockLog;
+
+use crate::cpu::Vcpu;
+use crate::shell::Shell;
+use crate::sys::soft::map_shared_code;
+
+/// The input of [`ToWorker::Decode`](super::protocol::ToWorker::Decode). All addresses are guest-physical.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct DecodeRequest {
+    /// Addresses of the blocks, in the order of their first execution.
+    pub(crate) blocks: Vec<u64>,
+    pub(crate) pages: BTreeMap<u64, ByteArray<4096>>,
+}
+
+fn files<const COUNT: usize>(descriptors: Vec<OwnedFd>) -> io::Result<[File; COUNT]> {
+    // Descriptors are lost in transit if the process has too many open files.
+    let descriptors: [OwnedFd; COUNT] = descriptors.try_into().map_err(|_| io::Error::from_raw_os_error(libc::EMFILE))?;
+    Ok(descriptors.map(File::from))
+}
+
+pub(super) fn decode(descriptors: Vec<OwnedFd>) -> io::Result<()> {
+    let ([mut input, output], mut bytes) = (files(descriptors)?, Vec::new());
+    input.read_to_end(&mut bytes)?;
+    let request: DecodeRequest = postcard::from_bytes(&bytes).map_err(io::Error::other)?;
+    x86::decode_shared(&request.blocks, |address| request.pages.get(&address).map(|page| &**page), &output)
+}
+
+/// Maps shared code for the first vCPU. Further vCPUs decode for themselves.
+pub(super) fn use_shared(shell: &Shell, descriptors: Vec<OwnedFd>) -> io::Result<()> {
+    let [file] = files(descriptors)?;
+    if let (Some(code), Vcpu::Soft(vcpu)) = (map_shared_code(&file)?, &mut *shell.frame.core.vcpu(0)) {
+        vcpu.use_shared_code(code);
+    }
+    Ok(())
+}
+
+pub(super) fn use_log(shell: &Shell, descriptors: Vec<OwnedFd>) -> io::Result<()> {
+    let [file] = files(descriptors)?;
+    if let Vcpu::Soft(vcpu) = &mut *shell.frame.core.vcpu(0) {
+        vcpu.log_blocks(BlockLog::map(&file)?);
+    }
+    Ok(())
+}
