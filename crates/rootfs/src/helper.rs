@@ -152,9 +152,7 @@ fn write_image(mut contents: Contents, digest: &str, path: &Path, to: &File, dis
     let record = json!({ "format": IMAGE_FORMAT, "digest": digest, "config": config }).to_string();
     let added = contents.tree.add(IMAGE_FILE, 0o644, Kind::File(Content::Bytes(record.into_bytes())));
     added.map_err(|source| file_error(path, IMAGE_FILE, source))?;
-    // An earlier source may have failed halfway.
-    let emptied = to.set_len(0).and_then(|()| to.try_clone());
-    write_contents(contents, emptied.map_err(RootfsError::temporary)?, path, Some(disk_bytes))
+    write_contents(contents, to.try_clone().map_err(RootfsError::temporary)?, path, Some(disk_bytes))
 }
 
 fn verify(mut file: &File, checksum: &str, name: &Path) -> Result<(), RootfsError> {

@@ -153,7 +153,10 @@ impl Writer {
     /// files that have a place.
     pub(super) fn begin(file: File, layout: Layout, reserved: u64) -> io::Result<Self> {
         assert!(reserved <= layout.aligned_blocks(), "the reserved blocks do not fit on the disk");
-        file.set_len(0)?;
+        // After any truncation to zero, ext4 writes a file to disk when it is closed, even a deleted one. That takes seconds.
+        if file.metadata()?.len() > 0 {
+            file.set_len(0)?;
+        }
         file.set_len(layout.bytes())?;
         let aligned = AlignedSpace::of(&layout);
         let next = reserved.checked_sub(1).map_or(0, |last| aligned.block(last) + 1);

@@ -150,8 +150,10 @@ impl Build<'_> {
                     format!("the template runs nothing, because its image's command could not be started: {error}")
                 });
             }
-            if let Disk::Of(machine) = disk {
-                machine.end().await;
+            match disk {
+                Disk::Of(machine) => machine.end().await,
+                // Freeing a large file takes time, for which the build need not wait.
+                Disk::File(file) => drop(tokio::task::spawn_blocking(move || drop(file))),
             }
             drop(files);
             Ok((operations.saved_layer(&slot, built.map(drop)).await?, warning))
