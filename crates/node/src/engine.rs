@@ -224,7 +224,7 @@ pub struct ForkOptions {
     pub limit_bytes: Option<u64>,
     /// Number of further children that the caller will fork next. The fork is refused unless there is memory for them too.
     pub reserved: usize,
-    /// Time for which the children have already waited. It counts as waiting for a worker.
+    /// Time for which the children have waited for earlier ones of the same request. It counts as waiting for a worker.
     pub waited: Duration,
 }
 

@@ -19,12 +19,17 @@ fn node(more: &[&str]) -> Node {
     Node::start_in(tempfile::tempdir().unwrap(), &[&["--cpu=soft"], more].concat())
 }
 
-/// The node's memfds whose names start with `name`, by inode.
-fn files(node: &Node, name: &str) -> BTreeSet<u64> {
+/// The node's memfds whose names start with `name`.
+fn metadata(node: &Node, name: &str) -> Vec<fs::Metadata> {
     let descriptors =
         fs::read_dir(format!("/proc/{}/fd", node.pid().as_raw_pid())).unwrap().flatten().map(|entry| entry.path());
     let named = descriptors.filter(|path| fs::read_link(path).is_ok_and(|target| target.to_string_lossy().starts_with(name)));
-    named.filter_map(|path| Some(fs::metadata(path).ok()?.ino())).collect()
+    named.filter_map(|path| fs::metadata(path).ok()).collect()
+}
+
+/// The inodes of those memfds.
+fn files(node: &Node, name: &str) -> BTreeSet<u64> {
+    metadata(node, name).iter().map(MetadataExt::ino).collect()
 }
 
 /// Checks that the workers' mappings of shared code are private, not executable, and of sealed files. Returns their inodes.
@@ -109,4 +114,21 @@ fn sharing_can_be_turned_off() {
     (0..4).for_each(|_| work_in_a_child(&node));
     fork(&node, BASE, 1);
     assert_eq!((files(&node, CODE), files(&node, "/memfd:farfork-block-log"), mapped(&node)), Default::default());
+}
+
+#[test]
+fn branches_that_are_forked_once_extend_the_code_of_their_template() {
+    let node = node(&[]);
+    node.json(&[&["template", "build", BASE.name], BASE.arguments].concat());
+    let parent = fork(&node, BASE, 1).remove(0);
+    let size = || metadata(&node, CODE).iter().map(|file| file.blocks() * 512).max().unwrap_or(0);
+    let before = size();
+    in_time("the template's code has grown by the work", || {
+        let branched = node.json(&["branch", &parent]);
+        let child = ids(&branched["children"]).remove(0);
+        assert_eq!(sh(&node, &child, WORK), "5050");
+        node.json(&["kill", &child]);
+        node.json(&["image", "rm", branched["image"]["id"].as_str().unwrap()]);
+        size() > before + (256 << 10)
+    });
 }

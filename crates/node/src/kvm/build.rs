@@ -117,8 +117,10 @@ impl KvmEngine {
             Fork { since: Instant::now(), children: 1 },
         );
         assigned.map_err(|error| guest_error("starting the first child", &error, &Parent::console(&child)))?;
+        let until_ready = child.touched().map_err(pool_error)?;
         template::run_empty_command(&child);
-        image.record_working_set(child.touched().map_err(pool_error)?);
+        // The template's own programs are running by now, and may have ended the child.
+        image.record_working_set(child.touched().unwrap_or(until_ready));
         if let Err(error) = self.pool.share_code(image) {
             tracing::warn!(image = %image.id(), %error, "cannot share decoded code: children start more slowly");
         }

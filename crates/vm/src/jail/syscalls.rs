@@ -4,7 +4,7 @@
 //! | filter | applies to |
 //! |---|---|
 //! | [`ZYGOTE`] | the zygote, and by inheritance every thread of its workers, whose own filters are added to it |
-//! | [`FIRST_PARENT`] | the builder of a first parent, from boot until the freeze, which remaps its memory |
+//! | [`FIRST_PARENT`] | the builder of a first parent, from boot until the freeze, which remaps its memory; a builder that decodes shared code |
 //! | [`CONTROL`] | a worker's main thread, which takes over when the builder has exited, and its copiers |
 //! | [`VCPU`] | each vCPU's thread |
 //! | [`SOFT_VCPU`] | the same thread in addition, if it runs the software CPU |

@@ -8,7 +8,7 @@
 //! A child contributes only addresses, so no byte from one child reaches another. A log is read when its image is forked again,
 //! since most images are forked only once.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashSet, btree_map};
 use std::fs::File;
 use std::os::fd::AsFd;
 use std::os::unix::fs::FileExt;
@@ -75,6 +75,8 @@ struct Entry {
 struct Code {
     file: File,
     blocks: Vec<LoggedBlock>,
+    /// Whether it has reached a limit, so that further logs would be useless.
+    is_full: bool,
 }
 
 #[derive(Debug)]
@@ -105,12 +107,23 @@ impl State {
         self.entries.push_mut(entry)
     }
 
+    /// Returns the image whose code is to grow by what a new child of `image` logs. Most branches are forked only once, so a
+    /// first child logs for the oldest ancestor, which is usually the template.
+    fn learner(&mut self, image: &Arc<Image>) -> ImageId {
+        let is_first = self.entry(image.id()).is_none();
+        self.use_entry(image);
+        let oldest = image.ancestor_ids().last().copied();
+        oldest.filter(|oldest| is_first && self.entry(*oldest).is_some()).unwrap_or(image.id())
+    }
+
     /// Makes room for one more entry with or without code. The two kinds are limited separately, so that images that are forked
     /// only once displace no code.
     fn make_room(&mut self, with_code: bool) {
         let is_alike = |entry: &Entry| entry.code.is_some() == with_code;
         if self.entries.iter().filter(|entry| is_alike(entry)).count() >= IMAGES_MAX {
-            self.entries.remove(self.entries.iter().position(is_alike).expect("there are several"));
+            let is_idle = |entry: &Entry| is_alike(entry) && !matches!(entry.log, Log::Due(_) | Log::Reading);
+            let oldest = self.entries.iter().position(is_idle).or_else(|| self.entries.iter().position(is_alike));
+            self.entries.remove(oldest.expect("there are several"));
         }
     }
 
@@ -169,17 +182,18 @@ pub(super) fn attach(inner: &Arc<Inner>, worker: &Arc<Worker>, image: &Arc<Image
     }
     let dependent: Weak<Inner> = Arc::downgrade(inner);
     image.notify_on_drop(dependent);
-    inner.code.check_log(image.id());
+    let learner = inner.code.state.lock().learner(image);
+    inner.code.check_log(learner);
     let mut state = inner.code.state.lock();
     let code = state.use_code(image);
-    let entry = state.use_entry(image);
-    let is_full = code.as_ref().is_some_and(|code| code.blocks.len() >= BLOCKS_MAX);
-    let wants_log = !is_full && matches!(entry.log, Log::After(time) if time <= Instant::now());
-    // A child works without a log, so a failure to create one is left to the next child.
-    let log = wants_log.then(|| memfd::create("farfork-block-log", BlockLog::FILE_LEN as u64).ok()).flatten().map(Arc::new);
-    if let Some(log) = &log {
-        entry.log = Log::Writing(Arc::clone(log), Arc::downgrade(worker));
-    }
+    let is_full = code.as_ref().is_some_and(|code| code.is_full);
+    let wants_log = |entry: &&mut Entry| !is_full && matches!(entry.log, Log::After(time) if time <= Instant::now());
+    let log = state.entry(learner).filter(wants_log).and_then(|entry| {
+        // A child works without a log, so a failure to create one is left to the next child.
+        let log = Arc::new(memfd::create("farfork-block-log", BlockLog::FILE_LEN as u64).ok()?);
+        entry.log = Log::Writing(Arc::clone(&log), Arc::downgrade(worker));
+        Some(log)
+    });
     drop(state);
     code.map_or(Ok(()), |code| worker.send(&ToWorker::SharedCode, &[code.file.as_fd()]))?;
     log.map_or(Ok(()), |log| worker.send(&ToWorker::BlockLog, &[log.as_fd()]))
@@ -254,15 +268,18 @@ fn read_log(log: &File) -> Result<Vec<LoggedBlock>, PoolError> {
 fn select(image: &Image, blocks: impl Iterator<Item = LoggedBlock>) -> (Vec<LoggedBlock>, DecodeRequest) {
     let (mut pages, mut selected) = (BTreeMap::new(), Vec::new());
     for block in blocks {
-        let address = block.address() & !(types::PAGE_SIZE - 1);
-        let is_loaded = pages.contains_key(&address);
-        let mut loaded = ByteArray::new([0; _]);
-        if selected.len() == BLOCKS_MAX
-            || !is_loaded && (pages.len() == PAGES_MAX || !image.read_ram(GuestAddress(address), &mut loaded[..]))
-        {
-            continue;
-        }
-        if block.is_in(pages.entry(address).or_insert(loaded)) {
+        let (address, has_room) = (block.address() & !(types::PAGE_SIZE - 1), pages.len() < PAGES_MAX);
+        let page = match pages.entry(address) {
+            btree_map::Entry::Occupied(known) => known.into_mut(),
+            btree_map::Entry::Vacant(new) => {
+                let mut bytes = ByteArray::new([0; _]);
+                if !has_room || !image.read_ram(GuestAddress(address), &mut bytes[..]) {
+                    continue;
+                }
+                new.insert(bytes)
+            }
+        };
+        if selected.len() < BLOCKS_MAX && block.is_in(page) {
             selected.push(block);
         }
     }
@@ -274,6 +291,7 @@ fn select(image: &Image, blocks: impl Iterator<Item = LoggedBlock>) -> (Vec<Logg
 fn decode(inner: &Inner, image: &Image, blocks: impl Iterator<Item = LoggedBlock>) -> Result<Code, PoolError> {
     let step = |step| move |source| PoolError::Step { step, source };
     let (blocks, request) = select(image, blocks);
+    let is_full = blocks.len() == BLOCKS_MAX || request.pages.len() == PAGES_MAX;
     let bytes = postcard::to_stdvec(&request).expect("plain data");
     let input = memfd::create("farfork-decode-request", bytes.len() as u64).map_err(step("memfd_create"))?;
     input.write_all_at(&bytes, 0).map_err(step("writing a decode request"))?;
@@ -286,7 +304,7 @@ fn decode(inner: &Inner, image: &Image, blocks: impl Iterator<Item = LoggedBlock
     worker.kill();
     done?;
     memfd::seal_for_mapping(&file).map_err(step("sealing decoded code"))?;
-    Ok(Code { file, blocks })
+    Ok(Code { file, blocks, is_full })
 }
 
 /// Kills the workers that were prepared with an image's old code. The pool prepares new ones.

@@ -187,6 +187,11 @@ impl<'a> Demand<'a> {
         Self { inner, class, image, prepared, count, left, asked, deadline }
     }
 
+    /// Makes the request count as a single fork when the pool predicts batches.
+    pub(super) fn continue_batch(&mut self) {
+        self.count = 1;
+    }
+
     /// Takes a worker that is prepared for the image, if there is one.
     pub(super) fn take_prepared(&mut self) -> Option<Prepared> {
         self.prepared.pop()

@@ -170,6 +170,8 @@ pub struct ForkOptions {
     /// Limit on the private pages that the machine may create by writing, in bytes; `None` for all of its RAM. The overhead of
     /// its worker process is not counted.
     pub limit_bytes: Option<u64>,
+    /// Whether these children continue the batch of an earlier call. They are then no sign that batches recur.
+    pub continues_batch: bool,
 }
 
 /// Statistics on the shells (pre-built workers) of one machine class.

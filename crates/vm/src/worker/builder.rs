@@ -134,6 +134,12 @@ impl Builder {
                 ToWorker::SharedCode => self.check("mapping shared code", code::use_shared(&shell, descriptors)),
                 ToWorker::BlockLog => self.check("mapping the block log", code::use_log(&shell, descriptors)),
                 ToWorker::Decode => {
+                    // The image and a child's log are not trusted. This filter allows memory and files, but no new processes.
+                    self.host.close_faults();
+                    self.check(
+                        "installing the seccomp filter",
+                        confine_thread(&self.shared.jail, &self.shared.filters.first_parent),
+                    );
                     self.check("decoding shared code", code::decode(descriptors));
                     self.shared.channel.send(&FromWorker::Done, &[]).unwrap_or_default();
                     exit(0);

@@ -70,12 +70,23 @@ fn repeated_batch_gets_prepared_workers_up_to_half_of_the_shells() {
         assert!(pool.wait_for_prepared(&batched, TIMEOUT));
     }
     assert!(pool.wait_for_shells(class(16, 1), 16, TIMEOUT));
-    let refused = pool.fork(&batched, &[new_id(), new_id()], ForkOptions { limit_bytes: Some(4096) });
+    let refused = pool.fork(&batched, &[new_id(), new_id()], ForkOptions { limit_bytes: Some(4096), ..ForkOptions::default() });
     assert!(
         refused.iter().all(Result::is_err) && pool.wait_for_prepared(&batched, Duration::ZERO),
         "a rejected fork must not use up a prepared worker"
     );
     assert!(batch(&other, 20, 8).iter().all(|times| times.had_shell && !times.was_prepared));
+}
+
+#[test]
+fn waves_of_one_batch_are_no_repeated_batch() {
+    let pool = Pool::open(host(), Settings { shells_min: 1, shells_max: 16, ..settings() }).unwrap();
+    let image = image(&pool, class(16, 1), 10);
+    for (continues_batch, prepared) in [(false, 0), (true, 1), (true, 1), (true, 1)] {
+        let wave = pool.fork(&image, &[(); 5].map(|()| new_id()), ForkOptions { continues_batch, ..ForkOptions::default() });
+        assert_eq!(wave.iter().filter(|forked| forked.as_ref().unwrap().1.was_prepared).count(), prepared);
+        assert!(pool.wait_for_prepared(&image, TIMEOUT));
+    }
 }
 
 #[test]
@@ -249,7 +260,7 @@ fn memory_limit_applies_to_a_prepared_child() {
     let pool = pool();
     let image = image(&pool, class(256, 1), 100);
     prepare(&pool, &image);
-    let limited = ForkOptions { limit_bytes: Some(16 << 20) };
+    let limited = ForkOptions { limit_bytes: Some(16 << 20), ..ForkOptions::default() };
     let (greedy, times) = pool.fork(&image, &[new_id()], limited).remove(0).unwrap();
     assert!(times.was_prepared);
     let count = probe::work_pages(class(256, 1).memory());

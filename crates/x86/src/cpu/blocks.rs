@@ -18,8 +18,8 @@ use crate::sys::shared::{BlockLog, KEY};
 
 /// Number of operations that an idle guest may keep cached: 256 KiB, more than its timer handler needs.
 const IDLE_OPS_MAX: usize = 8 << 10;
-/// Cost of a link in shared code, counted in operations. Setting it copies a page, which usually has further links.
-const SHARED_LINK_OPS: usize = 32;
+/// Cost of a change to shared code, counted in operations. It copies a page, which usually gets further changes.
+const SHARED_CHANGE_OPS: usize = 32;
 /// Maximum number of cache entries, equal to the most blocks that fit in the arena.
 const ENTRIES_MAX: usize = 128 << 10;
 
@@ -240,7 +240,8 @@ impl Cpu {
 
     /// Returns whether the decoded code is large enough to release when idle.
     pub(crate) fn has_much_code(&self) -> bool {
-        self.blocks.arena.len() + self.blocks.shared.as_ref().map_or(0, |shared| SHARED_LINK_OPS * shared.links) > IDLE_OPS_MAX
+        self.blocks.arena.len() + self.blocks.shared.as_ref().map_or(0, |shared| SHARED_CHANGE_OPS * shared.changes)
+            > IDLE_OPS_MAX
     }
 
     /// Flushes all decoded code and releases its memory.

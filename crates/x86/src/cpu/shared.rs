@@ -137,8 +137,8 @@ pub(crate) struct Shared {
     code: SharedCode,
     /// For each adopted page, where the index lists its blocks. The range is empty if the page differs or has been modified.
     pages: AddressMap<u64, Range<u32>>,
-    /// Number of links that the CPU has set in shared operations.
-    pub(crate) links: usize,
+    /// Number of shared operations that the CPU has changed, by linking or invalidating them.
+    pub(crate) changes: usize,
 }
 
 impl Shared {
@@ -160,12 +160,13 @@ impl Shared {
     }
 
     pub(crate) fn note_link(&mut self, jump: At) {
-        self.links += usize::from(self.code.contains(jump));
+        self.changes += usize::from(self.code.contains(jump));
     }
 
     /// Invalidates the blocks of a page.
     pub(crate) fn forget(&mut self, page: u64) {
         let Some(range) = self.pages.get_mut(&page).map(std::mem::take) else { return };
+        self.changes += range.len();
         for block in self.blocks(&range) {
             self.code.block(*block as u32 as usize).handler.set(branch::stale);
         }
@@ -174,7 +175,7 @@ impl Shared {
     /// Returns to the state in which no page is adopted, and frees the CPU's copies of operations.
     pub(crate) fn reset(&mut self) {
         self.code.revert();
-        (self.pages, self.links) = (HashMap::default(), 0);
+        (self.pages, self.changes) = (HashMap::default(), 0);
     }
 
     pub(crate) fn populate(&self) {
@@ -186,7 +187,7 @@ impl Cpu {
     /// Makes the CPU use decoded blocks from `code` wherever its memory has the same instructions.
     pub fn use_shared_code(&mut self, code: SharedCode) {
         self.flush_code();
-        self.blocks.shared = Some(Shared { code, pages: HashMap::default(), links: 0 });
+        self.blocks.shared = Some(Shared { code, pages: HashMap::default(), changes: 0 });
     }
 
     /// Makes the CPU list the blocks that it decodes in `log`.
