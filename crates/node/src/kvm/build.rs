@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use agent::protocol::{GROW_ROOT, PORT};
+use parking_lot::Mutex;
 use types::{DiskSize, EXTENT_LEN, EXTENT_SIZE, ExtentIndex, MachineId, Tenant};
 use uuid::Uuid;
 use vm::Class;
@@ -28,6 +29,9 @@ use crate::guest::template::{self, BuildOrder, Parent, Root, Stage, StageTime};
 use crate::guest::{ended_error, guest_error};
 use crate::nat::Rules;
 use api::wire::ModelChoice;
+
+/// Maximum number of threads that hash and compress a root file system.
+const IMPORT_THREADS_MAX: usize = 4;
 
 /// Offset of the ext4 magic number (Documentation/filesystems/ext4, super block).
 const EXT4_MAGIC_AT: u64 = 1024 + 0x38;
@@ -145,7 +149,7 @@ impl KvmEngine {
             Root::Machine(id) => {
                 let image = self.running(*id)?.jailed.freeze().map_err(pool_error)?.image;
                 let disk = image.disk().ok_or_else(|| failed("copying the disk", &io::Error::other("there is none")))?;
-                let (class, size, mut importer) = prepare(disk.size().bytes(), Some(image.class()))?;
+                let (class, size, importer) = prepare(disk.size().bytes(), Some(image.class()))?;
                 importer.copy(disk).map_err(|error| failed("copying the disk", &io::Error::other(error)))?;
                 Ok((class, Disk::new(size, importer.finish())))
             }
@@ -241,7 +245,7 @@ fn open(what: &str, path: &Path) -> Result<File, EngineError> {
 }
 
 /// Puts a file system into the store as the start of a disk of this size.
-fn import_root(from: &File, mut importer: Importer, size: DiskSize, path: &Path) -> Result<Arc<dyn Base>, EngineError> {
+fn import_root(from: &File, importer: Importer, size: DiskSize, path: &Path) -> Result<Arc<dyn Base>, EngineError> {
     let mut magic = [0; 2];
     if from.read_exact_at(&mut magic, EXT4_MAGIC_AT).is_err() || magic != EXT4_MAGIC {
         return Err(EngineError {
@@ -253,23 +257,39 @@ fn import_root(from: &File, mut importer: Importer, size: DiskSize, path: &Path)
     }
     let unreadable = |error: io::Error| failed("reading the root file system", &error);
     let len = from.metadata().map_err(unreadable)?.len().min(size.bytes());
-    let (mut buffer, mut at) = (Box::new([0; EXTENT_LEN]), 0);
-    loop {
+    // The threads take extents one by one, which keeps them almost in order in the store.
+    let next = Mutex::new(0);
+    let take = || {
+        let mut next = next.lock();
         // Skip holes. If the file system does not support `SEEK_DATA`, read everything.
-        match rustix::fs::seek(from, rustix::fs::SeekFrom::Data(at)) {
-            Ok(data) => at = at.max(data - data % EXTENT_SIZE),
-            Err(rustix::io::Errno::NXIO) => at = len,
-            Err(_) => {}
+        let at = match rustix::fs::seek(from, rustix::fs::SeekFrom::Data(*next)) {
+            Ok(data) => (*next).max(data - data % EXTENT_SIZE),
+            Err(rustix::io::Errno::NXIO) => len,
+            Err(_) => *next,
+        };
+        *next = at + EXTENT_SIZE;
+        (at < len).then_some(at)
+    };
+    let import = || {
+        let mut buffer = Box::new([0; EXTENT_LEN]);
+        while let Some(at) = take() {
+            let (content, rest) =
+                buffer.split_at_mut(usize::try_from(len - at).map_or(EXTENT_LEN, |left| left.min(EXTENT_LEN)));
+            from.read_exact_at(content, at).map_err(unreadable)?;
+            rest.fill(0);
+            importer.add(ExtentIndex(u32::try_from(at / EXTENT_SIZE).expect("an extent of the disk")), &buffer)?;
         }
-        if at >= len {
-            return Ok(importer.finish());
-        }
-        let (content, rest) = buffer.split_at_mut(usize::try_from(len - at).map_or(EXTENT_LEN, |left| left.min(EXTENT_LEN)));
-        from.read_exact_at(content, at).map_err(unreadable)?;
-        rest.fill(0);
-        importer.add(ExtentIndex(u32::try_from(at / EXTENT_SIZE).expect("an extent of the disk")), &buffer)?;
-        at += EXTENT_SIZE;
-    }
+        Ok::<(), EngineError>(())
+    };
+    // After an error, the other threads stop too.
+    let work = || import().inspect_err(|_| *next.lock() = len);
+    let threads = std::thread::available_parallelism().map_or(1, usize::from).min(IMPORT_THREADS_MAX);
+    std::thread::scope(|scope| {
+        let others: Vec<_> = (1..threads).filter_map(|_| std::thread::Builder::new().spawn_scoped(scope, work).ok()).collect();
+        work()?;
+        others.into_iter().try_for_each(|other| other.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+    })?;
+    Ok(importer.finish())
 }
 
 fn failed(what: &str, error: &io::Error) -> EngineError {

@@ -6,6 +6,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use store::{Hold, StoreError, StoredImage};
 use types::{Digest, DiskSize, EXTENT_LEN, ExtentIndex, HashPage};
 
@@ -63,7 +64,7 @@ pub struct Importer {
     hold: Hold,
     size: DiskSize,
     /// The extent digests of each hash page that is not all zeros.
-    digests: BTreeMap<usize, Vec<Digest>>,
+    digests: Mutex<BTreeMap<usize, Vec<Digest>>>,
 }
 
 #[derive(Debug)]
@@ -76,7 +77,7 @@ impl Importer {
     /// Starts with a disk of zeros.
     #[must_use]
     pub fn new(hold: Hold, size: DiskSize) -> Self {
-        Self { hold, size, digests: BTreeMap::new() }
+        Self { hold, size, digests: Mutex::default() }
     }
 
     /// Sets the content of an extent. Writes nothing if the store already has that content.
@@ -86,7 +87,7 @@ impl Importer {
     ///
     /// # Panics
     /// If the extent is outside the disk.
-    pub fn add(&mut self, extent: ExtentIndex, bytes: &[u8; EXTENT_LEN]) -> Result<(), StoreError> {
+    pub fn add(&self, extent: ExtentIndex, bytes: &[u8; EXTENT_LEN]) -> Result<(), StoreError> {
         let digest = store::extent_digest(bytes);
         if digest != Digest::ZERO_CONTENT {
             self.hold.put(digest, bytes)?;
@@ -102,7 +103,7 @@ impl Importer {
     ///
     /// # Panics
     /// If the other disk is larger.
-    pub fn copy(&mut self, from: &Disk) -> Result<(), DiskError> {
+    pub fn copy(&self, from: &Disk) -> Result<(), DiskError> {
         for (number, page) in from.pages()?.iter().enumerate() {
             let missing = self.hold.claim_page(page);
             let is_missing = |extent: ExtentIndex| missing.binary_search(&HashPage::position(extent).1).is_ok();
@@ -121,17 +122,17 @@ impl Importer {
         Ok(())
     }
 
-    fn set(&mut self, extent: ExtentIndex, digest: Digest) {
+    fn set(&self, extent: ExtentIndex, digest: Digest) {
         let (page, position) = HashPage::position(extent);
         let len = HashPage::len_of(self.size.extent_count(), page) as usize;
-        self.digests.entry(page).or_insert_with(|| vec![Digest::ZERO_CONTENT; len])[position] = digest;
+        self.digests.lock().entry(page).or_insert_with(|| vec![Digest::ZERO_CONTENT; len])[position] = digest;
     }
 
     /// Returns the base. Its extents stay in the store for as long as it lives.
     #[must_use]
     pub fn finish(mut self) -> Arc<dyn Base> {
         let count = self.size.extent_count();
-        let page = |number: usize| match self.digests.remove(&number) {
+        let page = |number: usize| match self.digests.get_mut().remove(&number) {
             Some(digests) => HashPage::new(digests),
             None => HashPage::zeros(HashPage::len_of(count, number)),
         };

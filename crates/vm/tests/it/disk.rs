@@ -154,7 +154,7 @@ fn volumes_and_snapshots_agree_with_a_flat_model() {
     let mut dice = Rng::with_seed(seed());
     let (store, scratch) = (TestStore::new(), Scratch::new(None, 0));
     let size = DiskSize::from_bytes(u64::from(EXTENTS) * EXTENT_SIZE).unwrap();
-    let (mut importer, mut model) = (Importer::new(store.hold(), size), WINDOWS.map(|_| vec![0; WINDOW_LEN]));
+    let (importer, mut model) = (Importer::new(store.hold(), size), WINDOWS.map(|_| vec![0; WINDOW_LEN]));
     for (first, window) in WINDOWS.into_iter().zip(&mut model) {
         for (extent, bytes) in (first..).zip(window.as_chunks_mut::<EXTENT_LEN>().0) {
             dice.fill(&mut bytes[..if extent % 3 == 0 { 0 } else { EXTENT_LEN }]);
