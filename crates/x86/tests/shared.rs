@@ -1,26 +1,13 @@
 //! Decoded code that CPUs share through a file.
 
-#![allow(unsafe_code, reason = "shared code is mapped here")]
-
 mod machine;
 
 use std::collections::HashMap;
 use std::fs::File;
-use std::os::fd::FromRawFd;
 use std::os::unix::fs::FileExt;
 
-use machine::{CODE, Machine, SIZE};
+use machine::{CODE, Machine, SIZE, map_shared, memfd};
 use x86::{BlockLog, Exit, LoggedBlock, SharedCode};
-
-fn memfd(length: usize) -> File {
-    // SAFETY: the name is a C string.
-    let descriptor = unsafe { libc::memfd_create(c"test".as_ptr(), 0) };
-    assert!(descriptor >= 0);
-    // SAFETY: the descriptor is new.
-    let file = unsafe { File::from_raw_fd(descriptor) };
-    file.set_len(length as u64).unwrap();
-    file
-}
 
 fn content(file: &File) -> Vec<u8> {
     let mut bytes = vec![0; usize::try_from(file.metadata().unwrap().len()).unwrap()];
@@ -49,8 +36,7 @@ fn decode(program: &[u8], blocks: &[u64]) -> File {
 
 fn child(program: &[u8], code: &File) -> Machine {
     let mut machine = Machine::new(program);
-    // SAFETY: `decode` has written the file, and nothing changes it.
-    machine.cpu.use_shared_code(unsafe { SharedCode::map(code) }.unwrap().unwrap());
+    machine.cpu.use_shared_code(map_shared(code).unwrap());
     machine
 }
 
@@ -189,8 +175,7 @@ fn links_into_a_flushed_cache_are_discarded() {
 fn code_from_an_unrelated_process_is_not_used() {
     let code = decode(sums(), &[CODE]);
     code.write_all_at(&[!content(&code)[0]], 0).unwrap();
-    // SAFETY: the file is what another process would have written.
-    assert!(unsafe { SharedCode::map(&code) }.unwrap().is_none());
+    assert!(map_shared(&code).is_none());
 }
 
 #[test]

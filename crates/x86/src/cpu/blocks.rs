@@ -1,13 +1,10 @@
 //! The cache of decoded blocks, by guest-physical address.
 
-use std::collections::HashMap;
-use std::hash::{BuildHasherDefault, Hasher};
-
-use iced_x86::{Decoder, DecoderOptions};
+use iced_x86::Decoder;
 
 use crate::cpu::Cpu;
-use crate::cpu::code_map::lines_of;
-use crate::cpu::decode::{Decoded, LONGEST, WINDOW, window_at};
+use crate::cpu::code_map::{AddressMap, lines_of};
+use crate::cpu::decode::{Decoded, LONGEST, OPTIONS, WINDOW, Wanted, window_at};
 use crate::cpu::exec::branch;
 use crate::cpu::memory::{Access, Translation};
 use crate::cpu::shared::Shared;
@@ -30,26 +27,6 @@ struct Key {
     /// Distinguishes blocks that start at the same address: 0 for a whole block, 1 for a single instruction, or, for an
     /// instruction that crosses a page boundary, the guest-physical address of its second page.
     more: u64,
-}
-
-/// A hasher with a single multiplication, which is enough for addresses.
-#[derive(Debug, Default)]
-pub(crate) struct AddressHasher(u64);
-
-pub(crate) type AddressMap<K, V> = HashMap<K, V, BuildHasherDefault<AddressHasher>>;
-
-impl Hasher for AddressHasher {
-    fn finish(&self) -> u64 {
-        self.0 ^ self.0 >> 32
-    }
-
-    fn write(&mut self, bytes: &[u8]) {
-        bytes.iter().for_each(|byte| self.write_u64(u64::from(*byte)));
-    }
-
-    fn write_u64(&mut self, word: u64) {
-        self.0 = (self.0.rotate_left(5) ^ word).wrapping_mul(0x9E37_79B9_7F4A_7C15);
-    }
 }
 
 /// The cache of decoded blocks. It is flushed entirely when full.
@@ -92,14 +69,6 @@ impl Blocks {
         }
         self.shared.iter_mut().for_each(|shared| shared.forget(page));
     }
-}
-
-/// Whether to decode a whole block or a single instruction.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Wanted {
-    Block,
-    /// A single instruction.
-    One,
 }
 
 impl Cpu {
@@ -279,9 +248,6 @@ impl Cpu {
         }
     }
 }
-
-/// Decoder options. This CPU has no TZCNT or LZCNT, so BSF and BSR ignore a REP prefix.
-pub(crate) const OPTIONS: u32 = DecoderOptions::NO_MPFX_0FBC | DecoderOptions::NO_MPFX_0FBD | DecoderOptions::NO_WBNOINVD;
 
 /// Instructions typical of a guest that resumes: leaving a wait loop, an interrupt, a system call, a branch.
 const WARM_UP_CODE: &[u8] = &[

@@ -1,5 +1,7 @@
 //! Tracks which guest memory has been decoded as code, so that writes to it invalidate the decoded blocks.
 
+use std::collections::HashMap;
+use std::hash::{BuildHasherDefault, Hasher};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -119,6 +121,26 @@ impl CodeMap {
         for (_, watcher) in self.watchers.iter().enumerate().filter(|(index, _)| *index != but) {
             watcher.attention.raise(Attention::TRANSLATIONS);
         }
+    }
+}
+
+/// A hasher with a single multiplication, which is enough for addresses.
+#[derive(Debug, Default)]
+pub(crate) struct AddressHasher(u64);
+
+pub(crate) type AddressMap<K, V> = HashMap<K, V, BuildHasherDefault<AddressHasher>>;
+
+impl Hasher for AddressHasher {
+    fn finish(&self) -> u64 {
+        self.0 ^ self.0 >> 32
+    }
+
+    fn write(&mut self, bytes: &[u8]) {
+        bytes.iter().for_each(|byte| self.write_u64(u64::from(*byte)));
+    }
+
+    fn write_u64(&mut self, word: u64) {
+        self.0 = (self.0.rotate_left(5) ^ word).wrapping_mul(0x9E37_79B9_7F4A_7C15);
     }
 }
 

@@ -1,8 +1,7 @@
 //! Decodes instructions into operations, one block at a time.
 
-use iced_x86::{Decoder, DecoderError, Instruction, Mnemonic, OpKind, Register};
+use iced_x86::{Decoder, DecoderError, DecoderOptions, Instruction, Mnemonic, OpKind, Register};
 
-use crate::cpu::blocks::{OPTIONS, Wanted};
 use crate::cpu::exec::compare::Comparison;
 use crate::cpu::exec::{self, MI, MR, RI, RM, RR};
 use crate::sys::code::{Handler, Op};
@@ -14,6 +13,17 @@ const BLOCK_INSTRUCTIONS_MAX: u8 = 48;
 pub(crate) const WINDOW: usize = 256;
 /// The longest instruction, in bytes.
 pub(crate) const LONGEST: usize = 15;
+
+/// Decoder options. This CPU has no TZCNT or LZCNT, so BSF and BSR ignore a REP prefix.
+pub(crate) const OPTIONS: u32 = DecoderOptions::NO_MPFX_0FBC | DecoderOptions::NO_MPFX_0FBD | DecoderOptions::NO_WBNOINVD;
+
+/// Whether to decode a whole block or a single instruction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Wanted {
+    Block,
+    /// A single instruction.
+    One,
+}
 
 /// Returns how many code bytes [`Decoded::block`] needs for the block at an address.
 pub(crate) fn window_at(address: u64) -> usize {

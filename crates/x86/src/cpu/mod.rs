@@ -33,8 +33,9 @@ pub(crate) use events::{Event, Exception};
 pub use events::{Exit, Stuck};
 
 use crate::board::{Attention, CpuSocket, Signal, Tsc};
-use crate::cpu::blocks::{Blocks, Wanted};
+use crate::cpu::blocks::Blocks;
 use crate::cpu::code_map::Memory;
+use crate::cpu::decode::Wanted;
 use crate::cpu::exec::branch;
 use crate::cpu::exits::Accesses;
 use crate::cpu::paging_cache::PagingCache;

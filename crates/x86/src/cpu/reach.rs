@@ -6,8 +6,8 @@ use std::collections::{HashMap, HashSet};
 use iced_x86::{Decoder, Instruction};
 
 use crate::cpu::Cpu;
-use crate::cpu::blocks::OPTIONS;
 use crate::cpu::decode::Decoded;
+use crate::cpu::decode::OPTIONS;
 use crate::cpu::exec::{branch, runs};
 use crate::sys::code::{At, Handler};
 

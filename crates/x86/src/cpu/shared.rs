@@ -21,9 +21,8 @@ use std::io;
 use std::ops::Range;
 
 use crate::cpu::Cpu;
-use crate::cpu::blocks::{AddressMap, Wanted};
-use crate::cpu::code_map::lines_of;
-use crate::cpu::decode::{Decoded, LONGEST, window_at};
+use crate::cpu::code_map::{AddressMap, lines_of};
+use crate::cpu::decode::{Decoded, LONGEST, Wanted, window_at};
 use crate::cpu::exec::branch;
 use crate::sys::code::{Arena, At};
 use crate::sys::shared::{self, BlockLog, INDEX_WORDS_MAX, SharedCode};

@@ -7,13 +7,15 @@ pub(crate) mod native;
 pub(crate) mod tables;
 
 use std::cell::RefCell;
+use std::fs::File;
 use std::num::NonZeroU32;
+use std::os::fd::FromRawFd;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use x86::board::{Board, TscRate};
-use x86::{Cpu, Memory, Ram, State};
+use x86::{Cpu, Memory, Ram, SharedCode, State};
 
 thread_local! {
     /// All programs loaded on this thread, for the coverage check.
@@ -126,4 +128,20 @@ pub(crate) fn thread_cpu_time() -> Duration {
     // SAFETY: `clock_gettime` writes only to `time`, which is a valid `timespec`.
     assert_eq!(unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &raw mut time) }, 0);
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
+}
+
+pub(crate) fn memfd(length: usize) -> File {
+    // SAFETY: the name is a C string.
+    let descriptor = unsafe { libc::memfd_create(c"test".as_ptr(), 0) };
+    assert!(descriptor >= 0);
+    // SAFETY: the descriptor is new.
+    let file = unsafe { File::from_raw_fd(descriptor) };
+    file.set_len(length as u64).unwrap();
+    file
+}
+
+/// Maps a file that `decode_shared` has written, and that the test no longer changes.
+pub(crate) fn map_shared(code: &File) -> Option<SharedCode> {
+    // SAFETY: as required above.
+    unsafe { SharedCode::map(code) }.unwrap()
 }
