@@ -7,6 +7,7 @@ use types::manifest::{decode_hash_page, encode_hash_page, hash_page_digests};
 use types::{CpuProfile, Digest, DiskSize, EXTENT_LEN, EXTENT_SIZE, ExtentIndex, HashPage, Head};
 
 use crate::cpu::ImageCpu;
+use crate::device::virtio::net::coalesce;
 use crate::disk::protocol::{FAILED, HEADER_LEN, OK, Operation, Request};
 use crate::disk::{Base, Disk, DiskError, Settings, Space, Volume};
 use crate::image::{Image, check_map};
@@ -19,7 +20,7 @@ pub fn message_seeds(state: &[u8]) -> Vec<(&'static str, Vec<u8>)> {
     crate::worker::samples::all(state)
 }
 
-/// Returns corpus seeds for the fuzz targets that cover virtio device accesses and kernel files.
+/// Returns corpus seeds for the fuzz targets that cover virtio device accesses, network frames and kernel files.
 #[must_use]
 pub fn guest_seeds() -> Vec<(&'static str, &'static str, Vec<u8>)> {
     let step = |what: u8, near: u16, value: u32, last: u8| {
@@ -36,14 +37,14 @@ pub fn guest_seeds() -> Vec<(&'static str, &'static str, Vec<u8>)> {
         ("packed", crate::linux::testing::small_packed_bzimage()),
     ];
     let kernels = kernels.into_iter().map(|(name, bytes)| ("kernel", name, bytes));
-    (0..).zip(devices).map(of_device).chain(kernels).collect()
+    (0..).zip(devices).map(of_device).chain(kernels).chain([("frames", "segments", coalesce::testing::seed())]).collect()
 }
 
 /// A fuzz target: its name, which is also the name of its corpus, and its body.
 pub type Target = (&'static str, fn(&[u8]));
 
 /// All fuzz targets.
-pub const TARGETS: [Target; 8] = [
+pub const TARGETS: [Target; 9] = [
     ("head", head),
     ("hash_page", hash_page),
     ("machine_state", machine_state),
@@ -51,8 +52,14 @@ pub const TARGETS: [Target; 8] = [
     ("to_worker", to_worker),
     ("disk_request", disk_request),
     ("virtio", virtio),
+    ("frames", frames),
     ("kernel", kernel),
 ];
+
+/// Fuzzes the merging of network frames, which come from any host that a guest talks to.
+pub fn frames(bytes: &[u8]) {
+    coalesce::testing::fuzz(bytes);
+}
 
 /// Fuzzes a manifest head with a matching digest, which an attacker can compute.
 pub fn head(bytes: &[u8]) {

@@ -80,6 +80,25 @@ fn assert_host_reaches_guest(host: &Host, node: &Node, machine: &str, address: &
     assert_eq!(heard, b"to the guest");
 }
 
+/// Asserts that a download arrives whole, in packets that are larger than Ethernet frames.
+fn assert_download_is_coalesced(host: &Host, node: &Node, machine: &str, address: &str) {
+    let listener = host.run_in(|| TcpListener::bind((gateway(address), 0)).unwrap());
+    let port = listener.local_addr().unwrap().port();
+    let lines: String = (1..=300_000).map(|number| format!("{number}\n")).collect();
+    let server = std::thread::spawn(move || listener.accept().unwrap().0.write_all(lines.as_bytes()).unwrap());
+    let counters = || {
+        let text = sh(node, machine, "cd /sys/class/net/eth0/statistics; cat rx_bytes rx_packets");
+        text.lines().map(|line| line.parse().unwrap()).collect::<Vec<u64>>()
+    };
+    let before = counters();
+    let command =
+        format!("nc {} {port} -e sh -c 'cat > /tmp/lines'; seq 300000 | cmp - /tmp/lines && echo same", gateway(address));
+    assert_eq!(sh(node, machine, &command), "same");
+    server.join().unwrap();
+    let after = counters();
+    assert!((after[0] - before[0]) / (after[1] - before[1]) > 1514, "{before:?} {after:?}");
+}
+
 /// Returns the number of pings that this host has received.
 fn pings(host: &Host) -> u64 {
     let table = host.run_in(|| std::fs::read_to_string("/proc/thread-self/net/snmp").unwrap());
@@ -130,6 +149,7 @@ fn real_guests_get_their_own_network_on_request() {
     let (branch, its) = (ids(&branched["children"]).remove(0), self::addresses(&branched).remove(0));
     assert!(!addresses.contains(&its));
     assert_guest_reaches_host(host, &node, &branch, &its);
+    assert_download_is_coalesced(host, &node, &branch, &its);
     let without = node.json(&["fork", NET.name]);
     assert!(without["children"][0]["address"].is_null(), "{without}");
     assert_eq!(sh(&node, &ids(&without["children"])[0], "cat /sys/class/net/eth0/carrier"), "0");

@@ -54,9 +54,11 @@ pub(crate) trait VirtioDevice: fmt::Debug + Send {
     const QUEUES: &'static [u16];
     /// Features offered besides `VIRTIO_F_VERSION_1`.
     const FEATURES: u64;
-    /// Features that are left out of the saved state. The device must behave the same whether or not they were negotiated.
+    /// Features that are left out of the saved registers. The driver must work even if the device forgets that it has accepted them.
     const UNSAVED_FEATURES: u64 = 0;
 
+    /// Tells the device which features the driver has accepted.
+    fn negotiated(&mut self, _features: u64) {}
     /// Returns the device's configuration space.
     fn config(&self) -> Vec<u8>;
     /// Processes a queue after the guest added buffers or the device got new data. Returns whether any buffers were used.

@@ -10,6 +10,7 @@ use vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 use super::console::VirtioConsole;
 use super::disk::Disk;
 use super::net::Net;
+use super::net::coalesce::testing::segment;
 use super::rng::Rng;
 use super::transport::{F_VERSION_1, status};
 use super::vsock::Vsock;
@@ -103,10 +104,15 @@ impl<D: VirtioDevice> Driver<D> {
     }
 
     pub(crate) fn set_up(&mut self) {
+        self.set_up_with(D::FEATURES);
+    }
+
+    /// Sets the device up, and accepts these of its features.
+    pub(crate) fn set_up_with(&mut self, features: u64) {
         for value in [0, 1, 1 | status::DRIVER] {
             self.write(0x70, value);
         }
-        for (half, value) in (0u32..).zip([0, F_VERSION_1 >> 32]) {
+        for (half, value) in (0u32..).zip([features, F_VERSION_1 >> 32]) {
             self.write(0x24, half);
             self.write(0x20, u32::try_from(value).expect("half a word"));
         }
@@ -168,7 +174,11 @@ pub(crate) fn play(bytes: &[u8]) {
         0 => play_on(disk(), script, |_, _| {}),
         1 => play_on(Rng, script, |_, _| {}),
         2 => play_on(VirtioConsole::new(Console::default()), script, |_, _| {}),
-        3 => play_on(Net::new(), script, |_, _| {}),
+        3 => play_on(Net::new(), script, |driver, value| {
+            let data = vec![0; usize::from(value) * 8];
+            (0..3).for_each(|index| driver.transport.device.enqueue(&segment(index * u32::from(value) * 8, &data)));
+            driver.transport.kick(super::net::RECEIVE, &driver.ram);
+        }),
         _ => {
             let mut ours = None;
             play_on(Vsock::new(), script, move |driver: &mut Driver<Vsock>, value| match value % 3 {

@@ -24,7 +24,7 @@ impl<D: VirtioDevice> Driver<D> {
     /// Creates a driver for `device` and completes the virtio initialization sequence.
     fn new(device: D) -> Self {
         let mut driver = Self::reset(device);
-        driver.set_up();
+        driver.set_up_with(0);
         driver
     }
 

@@ -1,6 +1,9 @@
 //! The registers of one device (virtio 1.2, section 4.2.2), and its interrupt line.
 
+use std::sync::atomic::{Ordering, fence};
+
 use virtio_queue::{Queue, QueueT};
+use vm_memory::{Bytes, GuestAddress};
 
 use super::VirtioDevice;
 use crate::cpu::Line;
@@ -23,6 +26,8 @@ pub(super) mod status {
 
 const INTERRUPT_USED: u32 = 1;
 const INTERRUPT_CONFIG: u32 = 2;
+/// A flag of the available ring.
+const NO_INTERRUPT: u16 = 1;
 
 /// The registers that a driver sets.
 #[derive(Clone, Copy, Debug, Default)]
@@ -127,9 +132,11 @@ impl<D: VirtioDevice> Transport<D> {
         if !self.serves(queue) {
             return;
         }
+        let before: Vec<u16> = self.queues.iter().map(QueueT::next_used).collect();
+        let is_awaited = |(queue, before): (&Queue, u16)| queue.next_used() != before && wants_interrupts(queue, ram);
         match self.device.notified(queue, &mut self.queues, ram) {
-            Ok(false) => {}
-            Ok(true) => self.interrupt(INTERRUPT_USED),
+            Ok(true) if self.queues.iter().zip(before).any(is_awaited) => self.interrupt(INTERRUPT_USED),
+            Ok(_) => {}
             Err(error) => self.fail(format!("{} queue {queue}: {error}", D::NAME)),
         }
     }
@@ -185,6 +192,8 @@ impl<D: VirtioDevice> Transport<D> {
             let wanted = self.registers.driver_features;
             if wanted & !self.offered() != 0 || wanted & F_VERSION_1 == 0 || !self.has(status::DRIVER) {
                 new &= !status::FEATURES_OK;
+            } else {
+                self.device.negotiated(wanted);
             }
         }
         let becomes_live = new & status::DRIVER_OK != 0;
@@ -227,6 +236,13 @@ impl<D: std::fmt::Debug> std::fmt::Debug for Transport<D> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Transport").field("device", &self.device).field("registers", &self.registers).finish_non_exhaustive()
     }
+}
+
+/// Whether the driver wants an interrupt for buffers that were just used. It turns them off while it polls the queue.
+fn wants_interrupts(queue: &Queue, ram: &Ram) -> bool {
+    // A driver turns interrupts on and then checks the used ring. With this fence, at least one side sees the other's write.
+    fence(Ordering::SeqCst);
+    !ram.load::<u16>(GuestAddress(queue.avail_ring()), Ordering::Relaxed).is_ok_and(|flags| flags & NO_INTERRUPT != 0)
 }
 
 fn half(word: u64, select: u32) -> u32 {
