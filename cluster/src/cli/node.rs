@@ -52,6 +52,10 @@ pub struct Arguments {
     /// code of their template the others have run
     #[arg(long)]
     no_shared_code: bool,
+    /// Maximum number of children of a recently forked template that get their identity in advance and wait for the next fork.
+    /// With 0, fork hooks run only after a request
+    #[arg(long, env = "FARFORK_SPARE_CHILDREN", value_name = "COUNT", default_value_t = 4, value_parser = clap::value_parser!(u64).range(..=64))]
+    spare_children: u64,
     /// Also allow this user of the host, who needs access to the socket file as well; may be repeated
     #[arg(long, value_name = "UID")]
     allow_uid: Vec<u32>,
@@ -245,7 +249,7 @@ impl Arguments {
             socket: socket.map_or_else(paths::socket, Ok)?,
             data: self.data.clone().map_or_else(paths::data, Ok)?,
             cpu: self.cpu.cpu,
-            shares_code: !self.no_shared_code,
+            preparation: ::node::kvm::Preparation { shares_code: !self.no_shared_code, spare_children: self.spare_children },
             allowed_uids: self.allow_uid.clone(),
             network: self.network_settings(),
             storage: StorageSettings {

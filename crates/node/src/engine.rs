@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use types::{CpuProfile, Digest, ImageId, MachineId, NodeId, Reason, Tenant};
 use vm::Class;
 
+use super::guest::identity::Identified;
 use super::guest::network::Link;
 use super::guest::template::{BuildOrder, Stage, StageTime};
 use super::nat::{Nat, Rules};
@@ -64,6 +65,14 @@ pub trait Machines: Send + Sync + 'static {
 
     /// Forks one child of `image` for each ID, concurrently. Results are in the order of the IDs.
     fn fork(&self, image: ImageId, ids: &[MachineId], options: ForkOptions) -> Vec<Result<Forked, EngineError>>;
+
+    /// Takes spare children for a fork: as many as it asks for, or none. They are machines from now on, and are paused.
+    fn take_spares(&self, _request: &SpareRequest) -> Vec<(MachineId, Identified)> {
+        Vec::new()
+    }
+
+    /// Prepares spare children in the background, for another fork like this one of a template.
+    fn keep_spares(&self, _request: &SpareRequest) {}
 
     /// Freezes a running machine into an image of its current state. The machine keeps running.
     ///
@@ -226,6 +235,19 @@ pub struct ForkOptions {
     pub reserved: usize,
     /// Time for which the children have waited for earlier ones of the same request. It counts as waiting for a worker.
     pub waited: Duration,
+}
+
+/// What a fork needs of spare children, which were forked and given their identity in advance.
+#[derive(Clone, Copy, Debug)]
+pub struct SpareRequest {
+    /// The template's image.
+    pub image: ImageId,
+    /// Number of children.
+    pub count: u64,
+    /// See [`ForkOptions::limit_bytes`].
+    pub limit_bytes: Option<u64>,
+    /// Whether the children get a network. Spare children that have run hooks of the image without one then do not qualify.
+    pub is_connected: bool,
 }
 
 /// A successfully forked child.

@@ -19,6 +19,7 @@ mod programs;
 mod python;
 mod released;
 mod shared_code;
+mod spares;
 mod stock;
 mod stories;
 mod uniqueness;

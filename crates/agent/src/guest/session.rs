@@ -52,8 +52,13 @@ fn receive_long(stream: &mut VsockStream, bytes: u32) -> Result<ToAgent, FrameEr
 }
 
 fn serve_one(guest: &Guest, stream: &mut VsockStream, request: ToAgent) -> Result<(), FrameError> {
-    // Requests that run user code are rejected until the machine has its identity.
-    let is_gated = guest.phase() != Phase::Running;
+    // Requests that run user code are rejected until the machine has its identity. From then on, the host may run a command
+    // before it opens the gate, to warm up a spare child.
+    let is_gated = match guest.phase() {
+        Phase::Gated => true,
+        Phase::Ready => !matches!(request, ToAgent::Exec(_)),
+        Phase::Running => false,
+    };
     let runs_user_code = matches!(
         request,
         ToAgent::Exec(_)

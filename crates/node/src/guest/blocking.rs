@@ -105,6 +105,21 @@ impl BlockingClient {
         self.phase
     }
 
+    /// Starts a new timeout for all further requests together.
+    pub fn set_timeout(&mut self, timeout: Duration) {
+        (self.until, self.deadline) = (Instant::now() + timeout, timeout);
+    }
+
+    /// Sends several messages in one write, without waiting for their responses.
+    ///
+    /// # Errors
+    /// [`AgentError`] if the connection fails or times out.
+    pub fn send_all(&mut self, messages: &[ToAgent]) -> Result<(), AgentError> {
+        let mut frames = Vec::new();
+        messages.iter().try_for_each(|message| send(&mut frames, message))?;
+        Timed(self).write_all(&frames).map_err(|error| self.map_timeout(FrameError::Io(error).into()))
+    }
+
     /// Sends a message and waits for the agent's next message.
     ///
     /// # Errors

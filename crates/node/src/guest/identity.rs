@@ -11,12 +11,13 @@
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use agent::protocol::{Address, FromAgent, Identity, Outcome, Phase, STEPS_MAX, Step, TEXT_MAX, ToAgent};
+use agent::protocol::{Address, FromAgent, Identity, Outcome, Phase, REVISION_STREAMING, STEPS_MAX, Step, TEXT_MAX, ToAgent};
 use serde::{Deserialize, Serialize};
-use types::MachineId;
+use types::{Guard, MachineId};
 
 use super::blocking::{AgentError, BlockingClient, unexpected};
 use super::network::{Link, PREFIX};
+use super::template::shell;
 
 /// Timeout for giving one child its identity. This takes about a second on an emulated CPU, and each of the image's hooks may
 /// take a minute.
@@ -51,6 +52,81 @@ pub struct Readiness {
     pub steps: Vec<Step>,
 }
 
+impl Readiness {
+    /// Whether code of the image ran as part of the identity: a fork hook, or the hooks of the main process.
+    #[must_use]
+    pub fn ran_hooks(&self) -> bool {
+        let is_hook = |step: &Step| step.name == "main" || step.name.starts_with("fork.d/");
+        self.steps.iter().any(|step| is_hook(step) && step.outcome == Outcome::Done)
+    }
+}
+
+/// A child of a template that has its identity, and whose processes are still stopped.
+#[derive(Debug)]
+pub struct Identified {
+    id: MachineId,
+    client: BlockingClient,
+    readiness: Readiness,
+}
+
+impl Identified {
+    /// Gives a child its identity without addresses, and warms it up with an empty command. Returns `None` if the image is not a
+    /// template, or its agent is too old to set the clock and addresses alone.
+    ///
+    /// # Errors
+    /// As for [`assign`].
+    pub fn new(stream: UnixStream, id: MachineId) -> Result<Option<Self>, AgentError> {
+        let mut client = BlockingClient::handshake(stream, TIMEOUT)?;
+        if client.phase() != Phase::Gated || client.revision()? < REVISION_STREAMING {
+            return Ok(None);
+        }
+        client.send_all(&[identity_message(id, None, &skipped_steps())?])?;
+        let readiness = receive_report(&mut client, id, None, Instant::now())?;
+        client.send_all(&[ToAgent::Exec(shell(":", false))])?;
+        loop {
+            match client.next_message() {
+                // The image may have no shell, and older agents refuse the command.
+                Ok(FromAgent::Exited(_)) | Err(AgentError::Failed(_)) => return Ok(Some(Self { id, client, readiness })),
+                Ok(_) => {}
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// See [`Readiness::ran_hooks`].
+    #[must_use]
+    pub fn ran_hooks(&self) -> bool {
+        self.readiness.ran_hooks()
+    }
+
+    /// Sets the child's clock and addresses, and lets its processes run. `since` is the time of the fork call.
+    ///
+    /// # Errors
+    /// As for [`assign`].
+    pub fn start(mut self, link: Option<Link>, since: Instant) -> Result<Readiness, AgentError> {
+        self.client.set_timeout(RESUME_TIMEOUT);
+        // The agent treats a second identity with the same ID as a resume. Only the addresses can fail, so without them the gate
+        // can open in the same round trip.
+        let update = identity_message(self.id, link, &skipped_steps())?;
+        let mut updated = if link.is_some() {
+            self.client.send_all(&[update])?;
+            let updated = receive_report(&mut self.client, self.id, link, since)?;
+            self.client.send_all(&[ToAgent::Go])?;
+            updated
+        } else {
+            self.client.send_all(&[update, ToAgent::Go])?;
+            receive_report(&mut self.client, self.id, link, since)?
+        };
+        match self.client.next_message()? {
+            FromAgent::Done => {}
+            other => return Err(unexpected(&other)),
+        }
+        let newest = |step: Step| updated.steps.iter().find(|other| other.name == step.name).cloned().unwrap_or(step);
+        updated.steps = self.readiness.steps.into_iter().map(newest).collect();
+        Ok(Readiness { after: since.elapsed(), ..updated })
+    }
+}
+
 /// The start time and size of the fork call that created a child.
 #[derive(Clone, Copy, Debug)]
 pub struct Fork {
@@ -74,7 +150,6 @@ pub fn assign(
     reconnect: Reconnect<'_>,
     id: MachineId,
     link: Option<Link>,
-    without: &[String],
     fork: Fork,
 ) -> Result<Readiness, AgentError> {
     let all = TIMEOUT + TIMEOUT_EACH * fork.children;
@@ -82,7 +157,7 @@ pub fn assign(
     if left.is_zero() {
         return Err(AgentError::Timeout { deadline: all });
     }
-    send_identity(greet(stream, reconnect, left)?, id, link, without, fork.since)
+    send_identity(greet(stream, reconnect, left)?, id, link, &skipped_steps(), fork.since)
 }
 
 /// Sets the guest's clock and IP address after a resume. Errors in the guest do not make the resume fail.
@@ -119,27 +194,51 @@ fn send_identity(
     without: &[String],
     since: Instant,
 ) -> Result<Readiness, AgentError> {
-    let was_gated = client.phase() == Phase::Gated;
+    client.send_all(&[identity_message(id, link, without)?])?;
+    let readiness = receive_report(&mut client, id, link, since)?;
+    if readiness.was_gated {
+        client.request_done(&ToAgent::Go)?;
+    }
+    Ok(Readiness { after: since.elapsed(), ..readiness })
+}
+
+/// Returns a machine's identity, with a new seed and the current time.
+fn identity_message(id: MachineId, link: Option<Link>, without: &[String]) -> Result<ToAgent, AgentError> {
     let mut seed = [0; 32];
     rustix::rand::getrandom(&mut seed, rustix::rand::GetRandomFlags::empty()).map_err(|error| AgentError::Io(error.into()))?;
     let now = identity::clock::wall().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let hostname = hostname(id);
-    let identity = Identity {
+    Ok(ToAgent::Identity(Identity {
         id,
-        hostname: hostname.clone(),
+        hostname: hostname(id),
         seed,
         unix_ns: u64::try_from(now.as_nanos()).unwrap_or(u64::MAX),
         address: link.map(address),
         without: without.to_vec(),
-    };
-    let steps = match client.exchange(&ToAgent::Identity(identity))? {
+    }))
+}
+
+/// Waits for the response to an identity.
+fn receive_report(
+    client: &mut BlockingClient,
+    id: MachineId,
+    link: Option<Link>,
+    since: Instant,
+) -> Result<Readiness, AgentError> {
+    let was_gated = client.phase() == Phase::Gated;
+    let steps = match client.next_message()? {
         FromAgent::Ready(steps) => validate_steps(steps, was_gated)?,
         other => return Err(unexpected(&other)),
     };
-    if was_gated {
-        client.request_done(&ToAgent::Go)?;
+    Ok(Readiness { after: since.elapsed(), link, was_gated, hostname: hostname(id), steps })
+}
+
+/// Returns the identity steps that children skip: none, except in tests that show why each step is needed.
+fn skipped_steps() -> Vec<String> {
+    #[cfg(feature = "testing")]
+    if let Ok(steps) = std::env::var("FARFORK_TEST_LEAVE_OUT") {
+        return steps.split(',').map(str::to_owned).collect();
     }
-    Ok(Readiness { after: since.elapsed(), link, was_gated, hostname, steps })
+    if Guard::Randomness.stands() { Vec::new() } else { vec!["rng".to_owned()] }
 }
 
 /// Returns a unique hostname, based on the last 12 digits of the machine's ID.
@@ -199,7 +298,7 @@ mod tests {
     #[test]
     fn a_failed_step_fails_a_fork_of_a_template_but_not_a_branch() {
         let fork = |phase, step| {
-            assign(failing_agent(phase, step).0, &|| None, id(), None, &[], Fork { since: Instant::now(), children: 1 })
+            assign(failing_agent(phase, step).0, &|| None, id(), None, Fork { since: Instant::now(), children: 1 })
         };
         assert!(matches!(fork(Phase::Gated, "main"), Err(AgentError::Failed(_))));
         assert!(matches!(fork(Phase::Running, "rng"), Err(AgentError::Failed(_))));
@@ -223,9 +322,6 @@ mod tests {
     fn reconnects_after_a_reset() {
         let (reset, _) = UnixStream::pair().unwrap();
         let reconnect = || Some(failing_agent(Phase::Running, "main").0);
-        assert_eq!(
-            assign(reset, &reconnect, id(), None, &[], Fork { since: Instant::now(), children: 1 }).unwrap().steps.len(),
-            1
-        );
+        assert_eq!(assign(reset, &reconnect, id(), None, Fork { since: Instant::now(), children: 1 }).unwrap().steps.len(), 1);
     }
 }

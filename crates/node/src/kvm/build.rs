@@ -117,7 +117,6 @@ impl KvmEngine {
             &|| Parent::connect(&child).ok(),
             id,
             None,
-            &[],
             Fork { since: Instant::now(), children: 1 },
         );
         assigned.map_err(|error| guest_error("starting the first child", &error, &Parent::console(&child)))?;

@@ -20,7 +20,7 @@ use crate::pager::Usage;
 use crate::service::pause::is_paused_machine;
 
 /// Number of children from which a stored image is made fully resident. An image with one child reads only what that needs.
-const HOT_CHILDREN: u64 = 2;
+pub(super) const HOT_CHILDREN: u64 = 2;
 /// Time for which an unused image stays open when memory is short but not exhausted, so that a job's image is not closed
 /// between two of its tasks.
 const SHORT_IDLE: Duration = Duration::from_secs(2);
@@ -146,6 +146,7 @@ impl Images for KvmEngine {
     }
 
     fn release_memory(&self, bytes: u64, is_urgent: bool) {
+        self.spares.clear();
         let freed = self.cache.release(bytes, if is_urgent { Duration::ZERO } else { SHORT_IDLE });
         if is_urgent && freed < bytes {
             self.pager.handle().evict(bytes - freed);
@@ -167,6 +168,7 @@ impl Images for KvmEngine {
 
     fn forget(&self, image: ImageId) -> Result<(), EngineError> {
         let removed = self.lock().images.remove(&image);
+        self.spares.remove(image);
         removed.map(drop).ok_or_else(|| unknown_image(image))
     }
 }

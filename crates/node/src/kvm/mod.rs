@@ -9,6 +9,7 @@ mod maintenance;
 mod memory;
 mod remote;
 mod saved;
+mod spares;
 mod table;
 
 use std::collections::HashMap;
@@ -16,7 +17,7 @@ use std::ffi::OsString;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
 use store::Limits;
@@ -32,8 +33,9 @@ use super::cpu::CpuChoice;
 use super::data::DataDirectory;
 use super::engine::{
     Ended, Engine, EngineError, ErrorKind, ForkOptions, ForkStages, Forked, FreezeFacts, ImageFacts, Machines, PoolFacts,
-    Proof, Usage,
+    Proof, SpareRequest, Usage,
 };
+use super::guest::identity::Identified;
 use super::guest::network::Link;
 use super::nat::{Nat, Rules};
 use super::network::NetworkSettings;
@@ -46,11 +48,21 @@ pub use groups::remove_groups;
 use links::Links;
 use maintenance::Maintenance;
 use remote::Hasher;
+use spares::{Spare, Spares};
 use table::{Cache, KnownImage};
 
 /// The `epoch` argument that is passed to the probe guest's commands for writing and verifying its test pattern. Both must use
 /// the same value.
 const EPOCH: u64 = 1;
+
+/// Work that a node does in advance, so that children start sooner.
+#[derive(Clone, Copy, Debug)]
+pub struct Preparation {
+    /// Whether the children of an image share decoded code on the software CPU.
+    pub shares_code: bool,
+    /// Maximum number of spare children of a template.
+    pub spare_children: u64,
+}
 
 /// Opens this host's engine, with its store in `data`, and its image server. The running executable also serves as the zygote.
 ///
@@ -59,7 +71,7 @@ const EPOCH: u64 = 1;
 pub fn open(
     data: &DataDirectory,
     cpu: CpuChoice,
-    shares_code: bool,
+    preparation: Preparation,
     network: &NetworkSettings,
     storage: &StorageSettings,
     credentials: &Credentials,
@@ -72,7 +84,7 @@ pub fn open(
     saved::learn_cpus(&host, &store);
     let mut settings = Settings::new("/proc/self/exe", [OsString::from("zygote")]);
     settings.groups = groups::open(data);
-    settings.shares_code = shares_code;
+    settings.shares_code = preparation.shares_code;
     if !vm::jail::has_landlock() {
         tracing::warn!(
             remedy = "add landlock to the kernel's lsm= parameter",
@@ -93,7 +105,11 @@ pub fn open(
     let hasher = network.listen.map(|_| Hasher::start()).transpose()?;
     let links = network.guests.map(|guests| Links::open(guests, network.nat.as_ref())).transpose()?;
     let node = credentials.identity.node();
-    Ok((Arc::new(KvmEngine { node, pool, store, migration, peers, state, pager, cache, maintenance, hasher, links }), offers))
+    let spares = Spares::start(&pool, preparation.spare_children)
+        .map_err(|error| host_error(format!("cannot start a thread: {error}"), "raise the thread limit (ulimit -u)"))?;
+    state.lock().spares = Arc::clone(&spares);
+    let engine = KvmEngine { node, pool, store, migration, peers, state, pager, cache, maintenance, spares, hasher, links };
+    Ok((Arc::new(engine), offers))
 }
 
 struct KvmEngine {
@@ -106,6 +122,7 @@ struct KvmEngine {
     pager: Pager,
     cache: Arc<Cache>,
     maintenance: Maintenance,
+    spares: Arc<Spares>,
     /// Hashes images in the background if this node listens, because other nodes request images by digest.
     hasher: Option<Hasher>,
     links: Option<Links>,
@@ -115,6 +132,8 @@ struct KvmEngine {
 struct State {
     machines: HashMap<MachineId, Machine>,
     images: HashMap<ImageId, KnownImage>,
+    /// The engine's spare children, which do not keep their images open.
+    spares: Arc<Spares>,
     /// `KnownImage::pattern_pages` of the probe images that were copied from other nodes, since the store does not keep it.
     patterns: HashMap<(Tenant, types::Digest), u64>,
 }
@@ -163,6 +182,7 @@ impl KvmEngine {
         if needed <= available {
             return Ok(());
         }
+        self.spares.clear();
         self.cache.release(needed - available, Duration::ZERO);
         let available = vm::host::available_memory().unwrap_or(u64::MAX);
         if needed <= available {
@@ -209,6 +229,7 @@ impl Machines for KvmEngine {
             Err(error) => return ids.iter().map(|_| Err(error.clone())).collect(),
         };
         let (limit_bytes, continues_batch) = (options.limit_bytes, !options.waited.is_zero());
+        self.spares.note_fork();
         let outcomes = self.pool.fork(&base, ids, vm::pool::ForkOptions { limit_bytes, continues_batch });
         self.fill_if_hot(&known, &base);
         let mut state = self.lock();
@@ -240,6 +261,33 @@ impl Machines for KvmEngine {
             Ok(Forked { id: *id, first: options.waited + times.first, stages, had_shell: times.had_shell })
         };
         outcomes.into_iter().zip(ids).map(keep).collect()
+    }
+
+    fn take_spares(&self, request: &SpareRequest) -> Vec<(MachineId, Identified)> {
+        let mut state = self.lock();
+        let Some(known) = state.images.get_mut(&request.image).filter(|known| known.damage().is_none()) else {
+            return Vec::new();
+        };
+        let Some(base) = known.open.clone() else { return Vec::new() };
+        let (spares, tenant) = (self.spares.take(request), known.tenant.clone());
+        known.used = Instant::now();
+        let register = |Spare { jailed, identified }: Spare| {
+            let (id, base, tenant) = (jailed.id(), Arc::clone(&base), tenant.clone());
+            state
+                .machines
+                .insert(id, Machine::Running(Running { jailed, image: request.image, base, tenant, pattern_pages: None }));
+            (id, identified)
+        };
+        spares.into_iter().map(register).collect()
+    }
+
+    fn keep_spares(&self, request: &SpareRequest) {
+        // Hold the lock, so that the image is not removed or closed in between.
+        let state = self.lock();
+        let hot = state.images.get(&request.image).filter(|known| known.children >= images::HOT_CHILDREN);
+        if let Some(image) = hot.and_then(|known| known.open.as_ref()).filter(|image| image.unsettled().is_none()) {
+            self.spares.keep(request, image);
+        }
     }
 
     fn freeze(&self, machine: MachineId) -> Result<(ImageFacts, FreezeFacts), EngineError> {
@@ -376,6 +424,7 @@ impl Engine for KvmEngine {
 
     fn stop(&self) {
         self.maintenance.stop();
+        self.spares.stop();
         self.lock().machines.clear();
         self.pool.stop();
         self.pager.stop();

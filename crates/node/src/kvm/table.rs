@@ -142,14 +142,15 @@ impl State {
     }
 
     /// Whether an image is still being fetched from other nodes, or is referenced outside the table: by a machine, a read
-    /// lease, the hasher or a save.
+    /// lease, the hasher or a save. Spare children do not count.
     pub(super) fn is_in_use(&self, image: &Arc<Image>) -> bool {
         // The pager holds a reference to the image that it opened, but not to its branches.
         let opened = image.host_image().filter(|host_image| image.digest() == Some(host_image.digest()));
         let is_arriving = opened.is_some_and(|of| of.stored().is_none() && !of.is_settled() && of.failed().is_none());
         // Two names of one digest share their open image.
         let entries = self.images.values().filter(|known| known.open.as_ref().is_some_and(|open| Arc::ptr_eq(open, image)));
-        is_arriving || Arc::strong_count(image) > entries.count() + usize::from(opened.is_some())
+        let own_references = entries.count() + usize::from(opened.is_some()) + self.spares.references_to(image);
+        is_arriving || Arc::strong_count(image) > own_references
     }
 }
 
@@ -185,6 +186,7 @@ impl Cache {
             let known = state.images.get_mut(&id).filter(|known| known.stored.is_some() && freed < bytes);
             if let Some(image) = known.and_then(|known| known.open.take()) {
                 freed += image.own_bytes().unwrap_or(0);
+                state.spares.remove(id);
                 closed.push(image);
             }
         }

@@ -4,18 +4,18 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use agent::protocol::REVISION_SPAWN;
-use types::{Guard, MachineId};
+use types::MachineId;
 use uuid::Uuid;
 use vm::class::Devices;
 
 use super::fork::{ForkOrder, ForkedChild};
 use super::machines::Machines;
 use super::{OnDrop, Outcome, batch_outcome, in_parallel};
-use crate::engine::{Ended, EngineError, ErrorKind, ForkOptions, Forked};
+use crate::engine::{Ended, EngineError, ErrorKind, ForkOptions, ForkStages, Forked, SpareRequest};
 use crate::error::NodeError;
 use crate::guest::blocking::BlockingClient;
 use crate::guest::guest_error;
-use crate::guest::identity::{self, Fork};
+use crate::guest::identity::{self, Fork, Identified};
 use crate::metrics;
 use crate::nat::Rules;
 use crate::published::{Ports, Published};
@@ -34,22 +34,32 @@ impl Machines {
     /// Forks children of an image, reserving `claim_bytes` of private memory for each. Returns the running and the failed
     /// children, or an error if all failed.
     pub(super) fn fork(&self, image: &Image, order: &ForkOrder, claim_bytes: u64) -> Result<Children, NodeError> {
+        let (began, is_resume) = (Instant::now(), order.stay.was.is_some());
+        let has_agent = image.facts.class.devices() != Devices::None;
+        let has_interface = matches!(image.facts.class.devices(), Devices::Linux { network: true, .. });
+        let is_connected = order.network || order.stay.rules.is_some() && has_interface && self.engine.nat().is_some();
+        let rules = is_connected.then(|| order.stay.rules.clone().unwrap_or_default());
+        // A job keeps the processors busy, so spare children would only add work.
+        let spares = (has_agent && !is_resume && !order.is_task).then_some(SpareRequest {
+            image: image.facts.id,
+            count: order.count,
+            limit_bytes: order.limit_bytes,
+            is_connected,
+        });
+        let mut running = match &spares {
+            Some(request) => self.start_spares(image, request, (order, rules.as_ref()), claim_bytes, began),
+            None => Vec::new(),
+        };
         let ids: Vec<MachineId> = match &order.stay.was {
             Some(was) => vec![was.id],
-            None => (0..order.count).map(|_| MachineId::from_uuid(Uuid::now_v7())).collect(),
+            None => (running.len() as u64..order.count).map(|_| MachineId::from_uuid(Uuid::now_v7())).collect(),
         };
         self.registry.starting(&ids);
         let _starting = OnDrop(|| self.registry.finish_starting(&ids));
-        let (began, is_resume) = (Instant::now(), order.stay.was.is_some());
         let fork = Fork { since: began, children: u32::try_from(ids.len()).unwrap_or(u32::MAX) };
-        let (mut running, mut failures) = (Vec::new(), Vec::new());
+        let mut failures = Vec::new();
         let mut options = ForkOptions { limit_bytes: order.limit_bytes, ..ForkOptions::default() };
-        if image.facts.class.devices() == Devices::None {
-            running = self.start_children(image, &ids, (order, options), claim_bytes, &mut failures);
-        } else {
-            let has_interface = matches!(image.facts.class.devices(), Devices::Linux { network: true, .. });
-            let is_connected = order.network || order.stay.rules.is_some() && has_interface && self.engine.nat().is_some();
-            let rules = is_connected.then(|| order.stay.rules.clone().unwrap_or_default());
+        if has_agent {
             // A guest that waits for its identity uses the processors too, so a large fork starts its children in waves.
             let size = wave_size(ids.len());
             options.reserved = ids.len().saturating_sub(size);
@@ -62,6 +72,8 @@ impl Machines {
                 }
                 (options.reserved, options.waited) = (0, began.elapsed());
             }
+        } else {
+            running = self.start_children(image, &ids, (order, options), claim_bytes, &mut failures);
         }
         if !order.stay.ports.is_empty() {
             running.retain(|id| {
@@ -73,8 +85,15 @@ impl Machines {
         }
         tracing::info!(image = %image.facts.id, children = running.len(), failures = failures.len(), "fork");
         let (running, failures) = batch_outcome(running, failures)?;
-        let machines = running.iter().filter_map(|id| self.registry.machine(&id.to_string()).ok());
-        let children = machines.map(|machine| ForkedChild {
+        let machines: Vec<Machine> = running.iter().filter_map(|id| self.registry.machine(&id.to_string()).ok()).collect();
+        // A spare child runs the image's hooks before it has a network, which they may need.
+        if let Some((request, readiness)) = spares.zip(machines.first().and_then(|machine| machine.readiness.as_ref()))
+            && readiness.was_gated
+            && !(is_connected && readiness.ran_hooks())
+        {
+            self.engine.keep_spares(&request);
+        }
+        let children = machines.into_iter().map(|machine| ForkedChild {
             forked: machine.forked,
             verified_pages: machine.verified_pages,
             ready: machine.readiness.as_ref().map(|readiness| readiness.after),
@@ -82,6 +101,38 @@ impl Machines {
             published: machine.published.iter().map(Published::view).collect(),
         });
         Ok((children.collect(), failures))
+    }
+
+    /// Starts and registers spare children, if the engine has some. Returns those that run; a new child replaces one that fails.
+    fn start_spares(
+        &self,
+        image: &Image,
+        request: &SpareRequest,
+        (order, network): (&ForkOrder, Option<&Rules>),
+        claim_bytes: u64,
+        began: Instant,
+    ) -> Vec<MachineId> {
+        let start = |(id, identified): (MachineId, Identified)| {
+            self.registry.starting(&[id]);
+            let _starting = OnDrop(|| self.registry.finish_starting(&[id]));
+            let started = self.engine.set_running(id, true).and_then(|()| {
+                let first = began.elapsed();
+                let link = network.map(|rules| self.engine.plug(id, rules)).transpose()?;
+                Ok((first, identified.start(link, began).map_err(|error| guest_error("setting the clock", &error, &[]))?))
+            });
+            let (first, readiness) = started
+                .inspect_err(|error| {
+                    tracing::warn!(machine = %id, %error, "cannot start a spare child; forking a new one");
+                    self.engine.kill(id).unwrap_or_default();
+                })
+                .ok()?;
+            let stages = ForkStages { restore: first, first_exit_seen: true, ..ForkStages::default() };
+            self.register_child(Forked { id, first, stages, had_shell: true }, image, order, claim_bytes);
+            metrics::ready(&readiness);
+            self.registry.ready(id, readiness);
+            Some(id)
+        };
+        self.engine.take_spares(request).into_iter().filter_map(start).collect()
     }
 
     /// Forks and registers children. Returns those that run.
@@ -156,7 +207,7 @@ impl Machines {
             if is_resume {
                 return Ok(identity::resume(stream, &reconnect, *id, link, fork.since));
             }
-            identity::assign(stream, &reconnect, *id, link, &skipped_steps(), fork).map_err(|error| {
+            identity::assign(stream, &reconnect, *id, link, fork).map_err(|error| {
                 let (console, _) = self.engine.console(*id).unwrap_or_default();
                 guest_error(&format!("setting the identity of machine {id}"), &error, &console)
             })
@@ -248,13 +299,4 @@ fn wave_size(count: usize) -> usize {
     // Counting the processors reads several files, which a small fork need not wait for.
     let cpus = if count <= WAVE_PER_CPU { 1 } else { std::thread::available_parallelism().map_or(1, usize::from) };
     WAVE_PER_CPU * cpus
-}
-
-/// Returns the identity steps that children skip: none, except in tests that show why each step is needed.
-fn skipped_steps() -> Vec<String> {
-    #[cfg(feature = "testing")]
-    if let Ok(steps) = std::env::var("FARFORK_TEST_LEAVE_OUT") {
-        return steps.split(',').map(str::to_owned).collect();
-    }
-    if Guard::Randomness.stands() { Vec::new() } else { vec!["rng".to_owned()] }
 }

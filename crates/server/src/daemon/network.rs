@@ -39,7 +39,7 @@ pub(super) fn open(settings: &Settings, data: &DataDirectory) -> Result<Parts, S
         return open_fake(settings, data, options);
     }
     open_with(settings, data, |credentials| {
-        kvm::open(data, settings.cpu, settings.shares_code, &settings.network, &settings.storage, credentials)
+        kvm::open(data, settings.cpu, settings.preparation, &settings.network, &settings.storage, credentials)
     })
 }
 

@@ -15,8 +15,8 @@ pub struct Settings {
     pub data: PathBuf,
     /// CPU backend that runs guests.
     pub cpu: CpuChoice,
-    /// Whether the children of an image share decoded code on the software CPU.
-    pub shares_code: bool,
+    /// Work that is done in advance of forks.
+    pub preparation: ::node::kvm::Preparation,
     /// Users of the host who may use the socket, besides root and the node's own user.
     pub allowed_uids: Vec<u32>,
     /// Connections to other nodes, and the network of guests.

@@ -3,6 +3,7 @@
 pub(crate) mod frame;
 pub mod freeze;
 pub(crate) mod monitor;
+mod suspend;
 pub(crate) mod vcpu;
 
 use std::fs::File;
@@ -43,6 +44,8 @@ pub struct Machine {
     class: Class,
     identity_page: Option<GuestAddress>,
     running: bool,
+    /// The state at which the clocks stand, while the machine is suspended.
+    suspended: Option<Box<state::MachineState>>,
     pause_timeout: Duration,
     pub(crate) stages: ForkStages,
 }
@@ -87,6 +90,7 @@ impl Machine {
             class,
             identity_page: None,
             running: false,
+            suspended: None,
             pause_timeout: if class.disk().is_some() { POST_COPY_PAUSE_TIMEOUT } else { PAUSE_TIMEOUT },
             stages: ForkStages::default(),
         }
@@ -153,6 +157,7 @@ impl Machine {
 
     /// Lets the guest run.
     pub fn resume(&mut self) {
+        self.restore_clocks();
         self.running = true;
         self.frame.monitor.run();
     }

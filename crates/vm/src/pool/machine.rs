@@ -364,10 +364,7 @@ impl Jailed {
     /// # Errors
     /// If the machine stops or the worker times out.
     pub fn plug(&self, tap: &crate::Tap) -> Result<(), PoolError> {
-        let _one_at_a_time = self.worker.lock_requests();
-        self.worker.mail().await_done();
-        self.worker.send(&ToWorker::Plug, &[tap.as_fd()])?;
-        self.worker.wait(|mail| mail.is_done.then_some(()))
+        self.request_done(&ToWorker::Plug, &[tap.as_fd()])
     }
 
     /// Pauses the machine, or resumes it.
@@ -375,9 +372,21 @@ impl Jailed {
     /// # Errors
     /// If the machine stops or the worker times out.
     pub fn set_running(&self, is_to_run: bool) -> Result<(), PoolError> {
+        self.request_done(if is_to_run { &ToWorker::Resume } else { &ToWorker::Pause }, &[])
+    }
+
+    /// Pauses the machine and its clocks, until [`Jailed::set_running`] resumes it. Make no other request in between.
+    ///
+    /// # Errors
+    /// If the machine stops or the worker times out.
+    pub fn suspend(&self) -> Result<(), PoolError> {
+        self.request_done(&ToWorker::Suspend, &[])
+    }
+
+    fn request_done(&self, request: &ToWorker, descriptors: &[BorrowedFd<'_>]) -> Result<(), PoolError> {
         let _one_at_a_time = self.worker.lock_requests();
         self.worker.mail().await_done();
-        self.worker.send(if is_to_run { &ToWorker::Resume } else { &ToWorker::Pause }, &[])?;
+        self.worker.send(request, descriptors)?;
         self.worker.wait(|mail| mail.is_done.then_some(()))
     }
 

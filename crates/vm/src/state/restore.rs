@@ -19,6 +19,9 @@ pub(crate) enum RestorePhase {
     Ahead,
     /// State that is restored just before the guest runs: everything that `Ahead` leaves out.
     Rest,
+    /// Like `Rest`, without the devices. Turns a paused machine's clocks and timers back to the time at which its state was
+    /// captured.
+    Clocks,
 }
 
 /// Restores a captured state into a shell. Guest memory must be mapped, since restoring registers may read it (page table
@@ -35,10 +38,11 @@ pub(crate) fn restore(
     if state.vcpus.len() != core.vcpus.len() {
         return Err(StateError::VcpuCount { state: state.vcpus.len(), machine: core.vcpus.len() });
     }
+    let has_registers = matches!(phase, RestorePhase::Rest | RestorePhase::Clocks);
     for (index, saved) in state.vcpus.iter().enumerate() {
         let fresh = fresh.filter(|fresh| fresh.tsc_khz == state.tsc_khz).and_then(|fresh| fresh.vcpus.get(index));
         let vcpu = &mut core.vcpu(index);
-        if phase != RestorePhase::Rest {
+        if !has_registers {
             restore_registers(vcpu, saved, state.tsc_khz, fresh)?;
         }
         if phase != RestorePhase::Ahead {
@@ -51,7 +55,7 @@ pub(crate) fn restore(
             set_msrs(vcpu, &saved.msrs)?;
         } else {
             let is_known = |index: &u32| core.cpu.is_whole || core.cpu.msrs.contains(index);
-            let is_due = |index: &u32| phase == RestorePhase::All || (phase == RestorePhase::Rest) == TIME_MSRS.contains(index);
+            let is_due = |index: &u32| phase == RestorePhase::All || has_registers == TIME_MSRS.contains(index);
             let due = saved.msrs.iter().copied().filter(|(index, _)| is_known(index) && is_due(index));
             set_msrs(vcpu, &due.collect::<Vec<_>>())?;
         }
@@ -62,7 +66,14 @@ pub(crate) fn restore(
             }
         }
     }
-    if phase == RestorePhase::Ahead { Ok(()) } else { restore_board(core, state) }
+    if phase != RestorePhase::Ahead {
+        restore_board(core, state)?;
+    }
+    // Devices come last, since restoring them may raise interrupts.
+    if matches!(phase, RestorePhase::All | RestorePhase::Rest) {
+        core.bus.lock().restore(&state.devices)?;
+    }
+    Ok(())
 }
 
 fn restore_registers(vcpu: &mut Vcpu, saved: &VcpuState, tsc_khz: u32, fresh: Option<&VcpuState>) -> Result<(), StateError> {
@@ -86,7 +97,7 @@ fn restore_registers(vcpu: &mut Vcpu, saved: &VcpuState, tsc_khz: u32, fresh: Op
     Ok(())
 }
 
-/// Restores the timer, clock, interrupt controllers and devices.
+/// Restores the timer, the clock and the interrupt controllers.
 fn restore_board(core: &Core, state: &MachineState) -> Result<(), StateError> {
     core.vm.set_pit(&state.pit, &core.vcpu(0))?;
     core.vm.set_clock_ns(state.clock_ns)?;
@@ -96,8 +107,6 @@ fn restore_board(core: &Core, state: &MachineState) -> Result<(), StateError> {
     for chip in &state.irqchips {
         core.vm.set_irqchip(chip)?;
     }
-    // Devices come last, since restoring them may raise interrupts.
-    core.bus.lock().restore(&state.devices)?;
     Ok(())
 }
 

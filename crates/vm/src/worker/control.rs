@@ -234,6 +234,11 @@ impl Control {
                     self.send(&FromWorker::Done);
                 }
             }
+            ToWorker::Suspend => {
+                if self.machine.suspend() {
+                    self.send(&FromWorker::Done);
+                }
+            }
             ToWorker::Resume => {
                 self.machine.resume();
                 self.send(&FromWorker::Done);

@@ -236,6 +236,8 @@ pub enum ToWorker {
     /// In place of a fork: decode blocks of code. Carries a memfd with the request, and one for the result. The response is
     /// [`FromWorker::Done`].
     Decode,
+    /// Like [`ToWorker::Pause`], but the guest's clocks stop too.
+    Suspend,
     /// A test-only request.
     #[cfg(feature = "testing")]
     Test(super::testing::TestOrder),

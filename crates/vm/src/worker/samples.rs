@@ -80,6 +80,7 @@ pub(crate) fn all(state: &[u8]) -> Vec<(&'static str, Vec<u8>)> {
         ("shared-code", encode(&ToWorker::SharedCode)),
         ("block-log", encode(&ToWorker::BlockLog)),
         ("decode", encode(&ToWorker::Decode)),
+        ("suspend", encode(&ToWorker::Suspend)),
         ("touches", encode(&FromWorker::Touched(vec![WorkingSetRun { region: 1, start: ExtentIndex(2), count: 3 }]))),
         ("has-let-go", encode(&FromWorker::HasLetGo)),
         ("watched", encode(&FromWorker::Watched { starts: vec![1 << 45] })),

@@ -1,0 +1,215 @@
+//! Spare children: children of a hot template that are forked and given their identity before anyone asks for them, and then
+//! suspended (docs/decisions/0055-spare-children.md).
+
+use std::sync::{Arc, Weak};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use agent::protocol::PORT;
+use parking_lot::{Condvar, Mutex, MutexGuard};
+use types::{ImageId, MachineId};
+use uuid::Uuid;
+use vm::Pool;
+use vm::image::Image;
+use vm::pool::{ForkOptions, Jailed};
+
+use crate::engine::SpareRequest;
+use crate::guest::identity::Identified;
+
+/// Maximum number of images with spare children.
+const IMAGES_MAX: usize = 4;
+/// Time after an image's last fork for which its spare children are kept.
+const RETENTION: Duration = Duration::from_secs(60);
+/// Time without a fork before a spare child is prepared, so that this does not delay the first command of the last child.
+const QUIET_TIME: Duration = Duration::from_millis(25);
+
+/// A suspended child with its identity.
+pub(super) struct Spare {
+    pub(super) jailed: Arc<Jailed>,
+    pub(super) identified: Identified,
+}
+
+/// The spare children of all images.
+#[derive(Default)]
+pub(super) struct Spares {
+    /// Maximum number of spare children of one image.
+    count_max: u64,
+    table: Mutex<Table>,
+    changed: Condvar,
+    thread: Mutex<Option<JoinHandle<()>>>,
+}
+
+#[derive(Default)]
+struct Table {
+    /// The least recently forked image comes first.
+    entries: Vec<Entry>,
+    last_fork: Option<Instant>,
+    is_stopped: bool,
+}
+
+/// The spare children of one image. Dropping it kills them.
+struct Entry {
+    /// The last fork, which the next one is expected to resemble.
+    request: SpareRequest,
+    forked: Instant,
+    image: Weak<Image>,
+    ready: Vec<Spare>,
+    preparing: Option<Arc<Jailed>>,
+    /// Whether a child could not be prepared. No more are tried while the entry lasts.
+    has_failed: bool,
+}
+
+impl Entry {
+    fn needs_more(&self) -> bool {
+        !self.has_failed && (self.ready.len() as u64) < self.request.count
+    }
+}
+
+impl Drop for Entry {
+    fn drop(&mut self) {
+        // The thread that prepares this child has a reference too, and may be waiting for a hook.
+        self.preparing.iter().for_each(|child| child.kill());
+    }
+}
+
+impl Table {
+    fn entry(&mut self, image: ImageId) -> Option<&mut Entry> {
+        self.entries.iter_mut().find(|entry| entry.request.image == image)
+    }
+}
+
+impl Spares {
+    /// Starts the thread that prepares up to `count_max` children of each image.
+    pub(super) fn start(pool: &Arc<Pool>, count_max: u64) -> std::io::Result<Arc<Self>> {
+        let spares = Arc::new(Self { count_max, ..Self::default() });
+        let (shared, pool) = (Arc::clone(&spares), Arc::clone(pool));
+        *spares.thread.lock() = Some(std::thread::Builder::new().name("spares".to_owned()).spawn(move || shared.run(&pool))?);
+        Ok(spares)
+    }
+
+    /// Kills all spare children and stops the thread.
+    pub(super) fn stop(&self) {
+        self.table.lock().is_stopped = true;
+        self.clear();
+        self.changed.notify_all();
+        let thread = self.thread.lock().take();
+        thread.into_iter().for_each(|thread| thread.join().unwrap_or_default());
+    }
+
+    /// Records that the processors are busy with a fork.
+    pub(super) fn note_fork(&self) {
+        self.table.lock().last_fork = Some(Instant::now());
+    }
+
+    /// Asks for spare children that would serve `request`, which is a fork of `image` that has just finished.
+    pub(super) fn keep(&self, request: &SpareRequest, image: &Arc<Image>) {
+        if request.count > self.count_max {
+            return;
+        }
+        let (mut table, now) = (self.table.lock(), Instant::now());
+        let old = table.entries.extract_if(.., |entry| entry.request.image == request.image).next();
+        let is_alike = |old: &Entry| old.request.limit_bytes == request.limit_bytes && old.image.as_ptr() == Arc::as_ptr(image);
+        let mut entry = old.filter(is_alike).unwrap_or_else(|| {
+            let image = Arc::downgrade(image);
+            Entry { request: *request, forked: now, image, ready: Vec::new(), preparing: None, has_failed: false }
+        });
+        // With more images in use than there are entries, replacing one would waste a child on every fork.
+        if table.entries.len() == IMAGES_MAX {
+            if table.entries[0].forked.elapsed() < RETENTION / 6 {
+                return;
+            }
+            table.entries.remove(0);
+        }
+        (entry.request, entry.forked, table.last_fork) = (*request, now, Some(now));
+        table.entries.push(entry);
+        self.changed.notify_all();
+    }
+
+    /// Takes as many children as `request` asks for, or none.
+    pub(super) fn take(&self, request: &SpareRequest) -> Vec<Spare> {
+        let mut table = self.table.lock();
+        let Some(entry) = table.entry(request.image).filter(|entry| entry.request.limit_bytes == request.limit_bytes) else {
+            return Vec::new();
+        };
+        entry.ready.retain(|spare| spare.jailed.ended().is_none());
+        let count = usize::try_from(request.count).unwrap_or(usize::MAX);
+        if entry.ready.len() < count || request.is_connected && entry.ready.iter().any(|spare| spare.identified.ran_hooks()) {
+            return Vec::new();
+        }
+        let taken = entry.ready.drain(..count).collect();
+        table.last_fork = Some(Instant::now());
+        taken
+    }
+
+    /// Returns the number of references to an image that its spare children hold.
+    pub(super) fn references_to(&self, image: &Arc<Image>) -> usize {
+        let table = self.table.lock();
+        let entries = table.entries.iter().filter(|entry| entry.image.as_ptr() == Arc::as_ptr(image));
+        entries.map(|entry| entry.ready.len() + usize::from(entry.preparing.is_some())).sum()
+    }
+
+    /// Kills the spare children of an image.
+    pub(super) fn remove(&self, image: ImageId) {
+        let removed = self.table.lock().entries.extract_if(.., |entry| entry.request.image == image).next();
+        drop(removed);
+    }
+
+    /// Kills all spare children.
+    pub(super) fn clear(&self) {
+        let removed = std::mem::take(&mut self.table.lock().entries);
+        drop(removed);
+    }
+
+    fn run(&self, pool: &Pool) {
+        let mut table = self.table.lock();
+        while !table.is_stopped {
+            let now = Instant::now();
+            table.entries.retain(|entry| now < entry.forked + RETENTION && entry.image.strong_count() > 0);
+            let quiet_at = table.last_fork.map_or(now, |last| last + QUIET_TIME);
+            let next = table.entries.iter().rfind(|entry| entry.needs_more()).map(|entry| (entry.request, entry.image.clone()));
+            match (next, table.entries.first().map(|oldest| oldest.forked + RETENTION)) {
+                (Some((request, image)), _) if quiet_at <= now => {
+                    MutexGuard::unlocked(&mut table, || self.add_one(pool, &request, &image));
+                }
+                (Some(_), _) => drop(self.changed.wait_until(&mut table, quiet_at)),
+                (None, Some(expiry)) => drop(self.changed.wait_until(&mut table, expiry)),
+                (None, None) => self.changed.wait(&mut table),
+            }
+        }
+    }
+
+    fn add_one(&self, pool: &Pool, request: &SpareRequest, image: &Weak<Image>) {
+        let prepared = self.prepare(pool, request, image);
+        let mut table = self.table.lock();
+        // The entry may have been removed or replaced meanwhile.
+        let Some(entry) = table.entry(request.image).filter(|entry| entry.request.limit_bytes == request.limit_bytes) else {
+            return;
+        };
+        let is_wanted = entry.preparing.take().is_some();
+        match prepared {
+            Ok(spare) => entry.ready.extend(spare.filter(|_| is_wanted)),
+            Err(error) => {
+                tracing::debug!(image = %request.image, error, "cannot prepare a spare child");
+                entry.has_failed = true;
+            }
+        }
+    }
+
+    /// Forks a child and prepares it. Returns `None` if it is no longer wanted.
+    fn prepare(&self, pool: &Pool, request: &SpareRequest, image: &Weak<Image>) -> Result<Option<Spare>, String> {
+        let Some(open) = image.upgrade() else { return Ok(None) };
+        let id = MachineId::from_uuid(Uuid::now_v7());
+        let forked = pool.fork(&open, &[id], ForkOptions { limit_bytes: request.limit_bytes, continues_batch: false }).pop();
+        drop(open);
+        let jailed = Arc::new(forked.expect("fork returns one result per ID").map_err(|error| error.to_string())?.0);
+        match self.table.lock().entry(request.image).filter(|entry| entry.image.ptr_eq(image)) {
+            Some(entry) => entry.preparing = Some(Arc::clone(&jailed)),
+            None => return Ok(None),
+        }
+        let stream = jailed.connect(PORT).map_err(|error| error.to_string())?;
+        let identified =
+            Identified::new(stream, id).map_err(|error| error.to_string())?.ok_or("the guest's agent is too old")?;
+        jailed.suspend().map_err(|error| error.to_string())?;
+        Ok(Some(Spare { jailed, identified }))
+    }
+}
