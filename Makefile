@@ -123,6 +123,7 @@ bench: setup ## measure every row of docs/performance.md, local, remote, cluster
 	./deploy/guest/build.sh sandboxes
 	$(BENCH) first-output --json target/bench/first-output.json $(BENCH_ARGS)
 	$(BENCH) density --json target/bench/density.json $(BENCH_ARGS)
+	$(BENCH) qemu --json target/bench/qemu.json $(BENCH_ARGS)
 	$(BENCH) store --json target/bench/store.json $(BENCH_ARGS)
 	$(BENCH) builds --json target/bench/builds.json $(BENCH_ARGS)
 	$(BENCH) floor --json target/bench/floor.json

@@ -34,9 +34,19 @@ pub(crate) fn timeout() -> Duration {
     TIMEOUT.get().copied().unwrap_or(Duration::from_secs(600))
 }
 
-/// Settings of all nodes. A template stays on the node that made it, and a hot image stays hot between samples. Releases without
-/// these settings ignore the variables, and a flag overrides them.
-pub(crate) const ENVIRONMENT: [(&str, &str); 2] = [("FARFORK_TEMPLATE_COPIES", "1"), ("FARFORK_IMAGE_IDLE_TIMEOUT", "24h")];
+const SPARE_CHILDREN: &str = "FARFORK_SPARE_CHILDREN";
+
+/// Returns a command for a node that keeps spare children, as it does by default.
+pub(crate) fn with_spare_children(program: &Path) -> Command {
+    let mut command = Command::new("env");
+    command.args(["-u", SPARE_CHILDREN]).arg(program);
+    command
+}
+
+/// Settings of all nodes. A template stays on the node that made it, and a hot image stays hot between samples. No child is forked
+/// before its request. Releases without these settings ignore the variables, and a flag overrides them.
+pub(crate) const ENVIRONMENT: [(&str, &str); 3] =
+    [(SPARE_CHILDREN, "0"), ("FARFORK_TEMPLATE_COPIES", "1"), ("FARFORK_IMAGE_IDLE_TIMEOUT", "24h")];
 
 /// A `farfork node` process, and a connection to its API socket.
 pub(crate) struct Daemon {

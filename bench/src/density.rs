@@ -19,6 +19,9 @@ const MEMORY_MIB: u64 = 192;
 /// Time after a fork from which its children count as idle, and the time for which they are then observed.
 const SETTLE_TIME: Duration = Duration::from_secs(10);
 const IDLE_TIME: Duration = Duration::from_secs(5);
+/// Time after which a guest's kernel reseeds its random generator only once a minute, and that interval.
+const STEADY_TIME: Duration = Duration::from_secs(100);
+const RESEED_INTERVAL: Duration = Duration::from_secs(60);
 /// Time in which a node finishes killing its machines.
 const CLEANUP_TIME: Duration = Duration::from_secs(2);
 const READER_MIB: u64 = 512;
@@ -74,6 +77,13 @@ pub(crate) fn run(json: Option<&std::path::Path>, quick: bool, arguments: &Argum
     report.finish(json)
 }
 
+/// Returns the average number of the host's processors that are busy during `time`.
+fn busy_cores(time: Duration) -> Result<f64> {
+    let (busy, started) = (host::busy_time()?, Instant::now());
+    std::thread::sleep(time);
+    Ok((host::busy_time()? - busy).as_secs_f64() / started.elapsed().as_secs_f64())
+}
+
 impl Bed {
     /// Measures row X3: the host's processor time for each task of a job.
     fn tasks(&mut self, report: &mut Report) -> Result<()> {
@@ -120,7 +130,8 @@ impl Bed {
         let many = self.scaled(1000);
         let few = many.div_ceil(10);
         let (mut times, mut controls, mut cores, mut memory) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-        for _ in 0..self.rounds {
+        let mut steady = Vec::new();
+        for round in 1..=self.rounds {
             // A new node for each sample, so that none finds the workers of the last.
             self.restart()?;
             controls.push(self.fork(TEMPLATE, few)?.0);
@@ -129,10 +140,12 @@ impl Bed {
             let (took, children) = self.fork(TEMPLATE, many)?;
             times.push(took);
             std::thread::sleep(SETTLE_TIME);
-            let (busy, started) = (host::busy_time()?, Instant::now());
-            std::thread::sleep(IDLE_TIME);
-            cores.push((host::busy_time()? - busy).as_secs_f64() / started.elapsed().as_secs_f64());
+            cores.push(busy_cores(IDLE_TIME)?);
             memory.push((host::memory_mib()? - before) / f64::from(many));
+            if round > 1 && round == self.rounds {
+                std::thread::sleep(STEADY_TIME - SETTLE_TIME - IDLE_TIME);
+                steady.push(busy_cores(RESEED_INTERVAL)?);
+            }
             children.iter().step_by(50).try_for_each(|child| echo_hostname(&self.node, child).map(drop))?;
         }
         self.kill_all()?;
@@ -146,6 +159,9 @@ impl Bed {
             "cores",
             Some(max_cores),
         );
+        if !steady.is_empty() {
+            self.add(report, ("X5", "the same, 100 s after the fork"), steady, "cores", Some(max_cores));
+        }
         self.add(report, ("X5", "host memory of each, with its share of the node's spare workers"), memory, "MiB", Some(1.0));
         Ok(())
     }

@@ -19,7 +19,7 @@ use crate::{images, linux};
 
 const TEMPLATE: &str = "python";
 pub(crate) const MAIN: &str = "python3 /usr/lib/farfork/main.py json";
-const FORK_MIB: u64 = 192;
+pub(crate) const FORK_MIB: u64 = 192;
 const BRANCH_MIB: u64 = 1024;
 /// Shell script that fills 512 MiB of the template for row X2 with incompressible data, in which no two extents (64 KiB blocks)
 /// are equal.
@@ -67,8 +67,10 @@ enum Work {
 /// How warm the node is when it receives a fork request for row X1.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Preparation {
-    /// The template was forked just before, so a worker is prepared for it.
-    Forked,
+    /// The template was forked just before, so a spare child waits.
+    Spare,
+    /// The same on a node without spare children, where only a worker is prepared.
+    Worker,
     /// The node has just started and loaded the template into memory. It has no workers.
     Loaded,
     /// The node has just started. The template's data is in the host's page cache.
@@ -104,17 +106,30 @@ fn forks(report: &mut Report, setup: &Setup) -> Result<()> {
     images::make_hot(&mut node, &json!({"from": {"template": TEMPLATE}}))?;
 
     for (preparation, state, n, max_ratio) in [
-        (Preparation::Forked, "template forked shortly before", 40, Some(1.5)),
+        (Preparation::Worker, "no spare children", 40, None),
+        (Preparation::Spare, "template forked shortly before", 40, Some(1.5)),
         (Preparation::Loaded, "nothing prepared", 15, Some(2.5)),
         (Preparation::OnDisk, "nothing prepared, template not loaded", 15, None),
     ] {
+        let is_prepared = matches!(preparation, Preparation::Worker | Preparation::Spare);
+        if preparation == Preparation::Spare {
+            node = node.restart(daemon::with_spare_children(&setup.program), flags)?;
+            images::make_hot(&mut node, &json!({"from": {"template": TEMPLATE}}))?;
+            // A restarted node learns the shared code from its first children.
+            for work in [Work::Echo, Work::Eval].repeat(5) {
+                std::thread::sleep(PAUSE);
+                let id = linux::id_of(&linux::fork(&mut node, TEMPLATE)?)?;
+                print_hostname(&node, &id, work)?;
+                linux::kill(&mut node, &id)?;
+            }
+        }
         for (work, command) in [(Work::Echo, "echo"), (Work::Eval, "eval")] {
             let what = format!("fork to first output of {command}, {state}");
             announce(&format!("X1: {what}"));
             let n = if setup.quick { 3 } else { n };
             let (mut firsts, mut repeats, mut with_shell) = (Vec::new(), Vec::new(), 0);
             for _ in 0..n {
-                if preparation != Preparation::Forked {
+                if !is_prepared {
                     node = node.restart(Command::new(&setup.program), flags)?;
                 }
                 std::thread::sleep(PAUSE);
@@ -132,8 +147,7 @@ fn forks(report: &mut Report, setup: &Setup) -> Result<()> {
                 }
                 linux::kill(&mut node, &id)?;
             }
-            let is_as_labelled =
-                if preparation == Preparation::Forked { with_shell * 10 >= n * 9 } else { with_shell * 10 <= n };
+            let is_as_labelled = if is_prepared { with_shell * 10 >= n * 9 } else { with_shell * 10 <= n };
             ensure!(is_as_labelled, "{what}: {with_shell} of {n} forks found a prebuilt worker");
             let row = keep(report, "X1", &what, &firsts, &repeats, max_ratio);
             report.add(row.with_guest(setup.guest(FORK_MIB)));

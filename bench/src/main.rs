@@ -2,6 +2,7 @@
 #![forbid(unsafe_code)]
 
 mod beside;
+mod beside_qemu;
 mod builds;
 mod cluster;
 mod daemon;
@@ -18,6 +19,7 @@ mod local;
 mod node;
 mod peers;
 mod proof;
+mod qemu;
 mod remote;
 mod report;
 mod scale;
@@ -55,6 +57,13 @@ enum Benchmark {
         run: Run,
         #[command(flatten)]
         options: density::Arguments,
+    },
+    /// The software CPU beside QEMU (rows X7, X8): restoring snapshots, downloads, and disk writes
+    Qemu {
+        #[command(flatten)]
+        run: Run,
+        #[command(flatten)]
+        options: beside_qemu::Arguments,
     },
     /// The image store (rows D1 to D10, and X2 by image size): disk space, memory, cold forks, pauses and transfers
     Store {
@@ -223,6 +232,7 @@ fn main() -> ExitCode {
     let outcome = match Arguments::parse().benchmark {
         Benchmark::FirstOutput { run, options } => first_output::run(run.json.as_deref(), run.quick, &options),
         Benchmark::Density { run, options } => density::run(run.json.as_deref(), run.quick, &options),
+        Benchmark::Qemu { run, options } => beside_qemu::run(run.json.as_deref(), run.quick, &options),
         Benchmark::Store { run, options } => store::run(run.json.as_deref(), run.quick, &options),
         Benchmark::Builds { run, options } => builds::run(run.json.as_deref(), run.quick, &options),
         Benchmark::Floor { run } => floor::run(run.json.as_deref(), run.quick),

@@ -13,9 +13,10 @@ use super::figures::{self, Ablation, Drawn, Figure, Measured};
 use super::{HEADER, Machine, Report, Row, format_value};
 
 /// The benchmarks of `make bench` and their headings, in the order of the report.
-const BENCHES: [(&str, &str); 12] = [
+const BENCHES: [(&str, &str); 13] = [
     ("first-output", "Linux guests until their first output (X1, X2)"),
     ("density", "Many Linux guests (X3 to X6)"),
+    ("qemu", "Linux guests beside QEMU (X7, X8)"),
     ("store", "Images and disks (D1 to D10, X2)"),
     ("builds", "Dockerfile builds (B1 to B3)"),
     ("floor", "The floor: bare system calls"),

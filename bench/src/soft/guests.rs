@@ -7,9 +7,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
 
-use super::{count, qemu};
+use super::count;
 use crate::daemon::Daemon;
 use crate::linux;
+use crate::qemu;
 use crate::report::{Report, Row, Samples, announce};
 
 const MIB: u64 = 192;
@@ -192,11 +193,12 @@ fn in_farfork(report: &mut Report, farfork: &Path, guests: &Path, rootfs: &Path,
 
 fn in_qemu(qemu: &Path, guests: &Path, rootfs: &Path, times: &Times) -> Result<Timings> {
     let mut took = Timings::default();
+    let machine = qemu::Machine { guests, rootfs, mib: MIB, writes_through: false };
     announce("the control: boots in QEMU");
     for _ in 1..times.boots {
-        took.boot.push(qemu::Guest::boot(qemu, guests, rootfs, MIB)?.1);
+        took.boot.push(qemu::Guest::boot(Command::new(qemu), &machine)?.1);
     }
-    let (mut guest, boot) = qemu::Guest::boot(qemu, guests, rootfs, MIB)?;
+    let (mut guest, boot) = qemu::Guest::boot(Command::new(qemu), &machine)?;
     took.boot.push(boot);
     announce("the control: programs in QEMU");
     let mut timed =

@@ -4,7 +4,6 @@
 //! | module | purpose |
 //! |---|---|
 //! | [`guests`] | Linux guests: boots, programs, computation (S1 to S3) and idle memory (S5) |
-//! | [`qemu`] | the same in QEMU |
 //! | [`count`] | counts a program's instructions |
 //! | [`forks`] | the probe guest in jailed workers (S4, S5) |
 //! | [`demo`] | `make demo` from a fresh clone, and a second time (S6, S7) |
@@ -13,7 +12,6 @@ mod count;
 mod demo;
 mod forks;
 mod guests;
-mod qemu;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -20,6 +20,8 @@ use api::wire::{ForkSource, Inputs, JobRequest, JobSpread, ResultsQuery, TaskRes
 const PROGRAM: &str = "true";
 /// Number of untimed warm-up runs. The first run pages in the guest code that starts programs.
 const WARM_UP: usize = 1;
+/// Pause before a timed fork, in which the node can prepare a spare child.
+const FORK_PAUSE: Duration = Duration::from_millis(150);
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Times a program from the request until it has exited.
@@ -40,6 +42,25 @@ pub(super) async fn programs(session: &mut Session<'_>, from: &ForkSource, scale
             }
         }
         session.kill(&[child.id]).await?;
+    }
+    Ok(took)
+}
+
+/// Times forks until a program has exited in the child (row X1 of docs/performance.md).
+pub(super) async fn first_programs(
+    session: &mut Session<'_>,
+    from: &ForkSource,
+    scale: &Scale,
+) -> Result<Vec<Duration>, CliError> {
+    let (mut took, all) = (Vec::new(), Instant::now());
+    while took.len() < scale.programs && (took.is_empty() || all.elapsed() < scale.programs_budget) {
+        session.pause(FORK_PAUSE).await?;
+        let began = Instant::now();
+        let (response, _) = session.fork(fork_request(from, 1, None)).await?;
+        let child = response.children.first().ok_or_else(|| BenchError::Work("the fork returned no child".to_owned()))?.id;
+        session.with_timeout(PROGRAM_TIMEOUT, run(session, &child.to_string())).await?;
+        took.push(began.elapsed());
+        session.kill(&[child]).await?;
     }
     Ok(took)
 }

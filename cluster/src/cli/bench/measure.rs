@@ -1,11 +1,9 @@
 //! Runs all measurements in order, and turns them into figures.
 
-use std::time::Duration;
-
 use super::crowd;
 use super::figure::{Control, Figure, LeftOut};
 use super::forks::{Rounds, firsts, fork_request, rounds};
-use super::guests::{jobs, programs};
+use super::guests::{first_programs, jobs, programs};
 use super::plan::Scale;
 use super::samples::{Samples, fits};
 use super::session::Session;
@@ -97,7 +95,7 @@ pub(super) async fn all(
     match &setup.template {
         Some(template) => {
             progress.say("programs".to_owned());
-            let ran = programs(session, &from, scale).await.map(|took| vec![program(&took, &request.as_control())]);
+            let ran = program_figures(session, &from, &request.as_control(), scale).await;
             let can_run = add("programs", ran, session, &mut figures, &mut left_out)?;
             if !setup.here.is_in_cluster {
                 left_out.push(LeftOut::because("jobs", "jobs need a cluster, and this node is standalone"));
@@ -191,9 +189,21 @@ fn forked(setup: &Setup) -> &'static str {
     }
 }
 
-fn program(took: &[Duration], request: &Control) -> Figure {
+async fn program_figures(
+    session: &mut Session<'_>,
+    from: &ForkSource,
+    request: &Control,
+    scale: &Scale,
+) -> Result<Vec<Figure>, CliError> {
     let method = "From connecting to a running machine until `true` has exited with status 0.";
-    Figure::new("exec", "a program in a machine".to_owned(), method, &Samples::of(took)).with_control(request)
+    let took = Samples::of(&programs(session, from, scale).await?);
+    let repeated = Figure::new("exec", "a program in a machine".to_owned(), method, &took).with_control(request);
+    let method = "From the fork request until `true` has exited in the child. The template was forked 150 ms before, so the node \
+                  may have a spare child.";
+    let took = Samples::of(&first_programs(session, from, scale).await?);
+    let first = Figure::new("first-exec", "a fork and its first program".to_owned(), method, &took)
+        .with_control(&repeated.as_control());
+    Ok(vec![repeated, first])
 }
 
 async fn job(session: &mut Session<'_>, template: &str, fork: &Control, scale: &Scale) -> Result<Figure, CliError> {

@@ -66,7 +66,7 @@ impl Scale {
     fn budget(&self, setup: &Setup) -> Duration {
         let firsts = setup.others.iter().filter(|host| !host.has_template).count();
         let of_nodes = self.firsts_budget * u32::try_from(firsts).unwrap_or(u32::MAX);
-        let of_guests = if setup.template.is_some() { self.programs_budget + self.jobs_budget } else { Duration::ZERO };
+        let of_guests = if setup.template.is_some() { self.programs_budget * 2 + self.jobs_budget } else { Duration::ZERO };
         self.rounds_budget + of_nodes + self.crowds_budget + of_guests
     }
 }
