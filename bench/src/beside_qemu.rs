@@ -12,7 +12,7 @@ use chaos::network::{Host, Network};
 use clap::Args;
 use serde_json::json;
 
-use crate::daemon::{self, Daemon};
+use crate::daemon::Daemon;
 use crate::first_output::{self, FORK_MIB, MAIN, PAUSE, Setup, echo_hostname, keep};
 use crate::qemu::{self, Guest, Machine};
 use crate::report::{Report, announce};
@@ -151,31 +151,27 @@ fn time_fork(node: &mut Daemon, count: usize) -> Result<Duration> {
 fn restores(report: &mut Report, setup: &Setup, qemu: &Path, quick: bool) -> Result<()> {
     announce("X7: template and snapshot");
     let snapshot = Snapshot::take(qemu, &setup.guests)?;
-    for is_prepared in [true, false] {
-        let command = if is_prepared { daemon::with_spare_children(&setup.program) } else { Command::new(&setup.program) };
-        let mut node = Daemon::start(command, ["--cpu", "soft"])?;
-        node.request(
-            "POST",
-            "/v1/templates",
-            &linux::build_request(&setup.guests, TEMPLATE, FORK_MIB, ("main", MAIN))?.to_string(),
-        )?;
-        images::make_hot(&mut node, &json!({"from": {"template": TEMPLATE}}))?;
-        for (count, rounds) in [(1, if quick { 3 } else { 20 }), (100, if quick { 1 } else { 3 })] {
-            let what = match (count, is_prepared) {
-                (1, true) => "first output of one child; control: QEMU, its process started in advance",
-                (1, false) => "the same without spare children; control: QEMU, including its start",
-                (_, true) => "first output of 100 children; control: QEMU, its processes started in advance",
-                (_, false) => continue,
-            };
-            announce(&format!("X7: {what}"));
-            let (mut ours, mut theirs) = (Vec::new(), Vec::new());
-            for _ in 0..rounds {
-                ours.push(time_fork(&mut node, count)?);
-                theirs.push(snapshot.time(count, is_prepared)?);
-            }
-            let row = keep(report, "X7", what, &ours, &theirs, Some(0.33));
-            report.add(row.with_guest(setup.guest(FORK_MIB)));
+    let mut node = Daemon::start(Command::new(&setup.program), ["--cpu", "soft"])?;
+    node.request(
+        "POST",
+        "/v1/templates",
+        &linux::build_request(&setup.guests, TEMPLATE, FORK_MIB, ("main", MAIN))?.to_string(),
+    )?;
+    images::make_hot(&mut node, &json!({"from": {"template": TEMPLATE}}))?;
+    let (singles, batches) = if quick { (3, 1) } else { (20, 3) };
+    for (count, is_prepared, rounds, what) in [
+        (1, true, singles, "first output of one child; control: QEMU, its process started in advance"),
+        (1, false, singles, "the same; control: QEMU, including its start"),
+        (100, true, batches, "first output of 100 children; control: QEMU, its processes started in advance"),
+    ] {
+        announce(&format!("X7: {what}"));
+        let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+        for _ in 0..rounds {
+            ours.push(time_fork(&mut node, count)?);
+            theirs.push(snapshot.time(count, is_prepared)?);
         }
+        let row = keep(report, "X7", what, &ours, &theirs, Some(0.33));
+        report.add(row.with_guest(setup.guest(FORK_MIB)));
     }
     Ok(())
 }

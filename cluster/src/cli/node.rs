@@ -53,7 +53,7 @@ pub struct Arguments {
     #[arg(long)]
     no_shared_code: bool,
     /// Maximum number of children of a recently forked template that get their identity in advance and wait for the next fork.
-    /// With 0, fork hooks run only after a request
+    /// With 0, the hooks of a main process run only after the request
     #[arg(long, env = "FARFORK_SPARE_CHILDREN", value_name = "COUNT", default_value_t = 4, value_parser = clap::value_parser!(u64).range(..=64))]
     spare_children: u64,
     /// Also allow this user of the host, who needs access to the socket file as well; may be repeated

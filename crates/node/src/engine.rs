@@ -246,7 +246,7 @@ pub struct SpareRequest {
     pub count: u64,
     /// See [`ForkOptions::limit_bytes`].
     pub limit_bytes: Option<u64>,
-    /// Whether the children get a network. Spare children that have run hooks of the image without one then do not qualify.
+    /// Whether the children get a network.
     pub is_connected: bool,
 }
 

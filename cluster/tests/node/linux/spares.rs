@@ -1,30 +1,21 @@
 //! Spare children, which get their identity before a fork asks for them.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use chaos::network::Network;
 use rustix::process::{Pid, Signal};
 use serde_json::Value;
 
 use super::network::gateway;
-use super::{BASE, Shared, fork, in_time, node, provide, sh};
+use super::{BASE, PYTHON, Shared, eval, fork, in_time, node, provide, sh};
 use crate::real::family;
 use crate::support::Node;
 
-/// Has a fork hook that logs its runs, and a program that logs the time as long as it runs.
-const HOOKED: Shared = Shared {
-    name: "hooked",
-    arguments: &[
-        "--rootfs",
-        "base",
-        "--memory",
-        "64MiB",
-        "--warm",
-        "mkdir -p /etc/farfork/fork.d && cd /etc/farfork/fork.d && \
-         printf '#!/bin/sh\\necho $FARFORK_HOSTNAME $(head -c 16 /dev/urandom | md5sum) >> /tmp/hook; cat /proc/uptime > /tmp/uptime' > log && \
-         chmod +x log && (while sleep 0.1; do date +%s >> /tmp/ticks; done > /dev/null 2>&1 &)",
-    ],
+/// Has a program that logs the time as long as it runs.
+const TICKING: Shared = Shared {
+    name: "ticking",
+    arguments: &["--rootfs", "base", "--memory", "64MiB", "--warm", "(while sleep 0.1; do date +%s; done > /tmp/ticks 2>&1 &)"],
 };
 
 fn unix_time() -> f64 {
@@ -68,35 +59,77 @@ fn workers(node: &Node) -> Vec<i32> {
     family(node.pid().as_raw_pid()).into_iter().filter(|pid| *pid != node.pid().as_raw_pid()).filter(has_image).collect()
 }
 
-#[test]
-fn a_spare_child_is_unique_and_no_time_passes_in_it_until_it_is_taken() {
-    let node = node(&[]);
-    provide(&node, HOOKED);
-    let ordinary = fork(&node, HOOKED, 2).remove(0);
-    let (first, _) = take_spare(&node, HOOKED, &[], Duration::ZERO);
-    let (second, age) = take_spare(&node, HOOKED, &[], Duration::from_secs(4));
-    let taken = unix_time();
-    let times = sh(&node, id(&second), "date +%s; cut -d ' ' -f 1 /proc/uptime /tmp/uptime");
-    let [clock, uptime, uptime_of_hook] = times.lines().map(|line| line.parse().unwrap()).collect::<Vec<f64>>()[..] else {
-        panic!("{times}")
-    };
-    assert!(clock > taken - 2.0 && clock < unix_time() + 1.0, "{clock} at {taken}");
-    assert!(uptime - uptime_of_hook < unix_time() - taken + age - 3.0, "{times} after {age} s");
-    let ticks = sh(&node, id(&second), "sleep 1; cat /tmp/ticks");
-    let ticks: Vec<f64> = ticks.lines().map(|line| line.parse().unwrap()).collect();
-    assert!(ticks.last().is_some_and(|last| *last >= clock), "the template's program runs: {ticks:?}");
-    assert!(!ticks.iter().any(|tick| (taken - age - 1.0..taken - 3.0).contains(tick)), "it ran early: {ticks:?} {taken}");
-
-    let mut seeds = BTreeSet::new();
-    for child in [&ordinary, id(&first), id(&second)] {
-        let (hook, hostname) = (sh(&node, child, "cat /tmp/hook"), format!("m-{}", child.rsplit('-').next().unwrap()));
-        assert_eq!((hook.lines().count(), hook.split(' ').next()), (1, Some(&*hostname)), "{hook}");
-        assert!(seeds.insert(hook.split(' ').nth(1).unwrap().to_owned()));
-        assert_eq!(sh(&node, child, "cat /etc/machine-id"), child.replace('-', ""));
+/// Asserts that the image's workers end well before spare children expire on their own.
+fn assert_workers_end(node: &Node) {
+    let began = Instant::now();
+    while !workers(node).is_empty() {
+        assert!(began.elapsed() < Duration::from_secs(30), "workers still have the image");
+        std::thread::sleep(Duration::from_millis(50));
     }
-    let branch = node.json(&["branch", id(&second)]);
-    assert_eq!(sh(&node, id(&branch["children"][0]), "wc -l < /tmp/hook"), "2");
-    assert_eq!(node.json(&["ls"])["machines"].as_array().unwrap().len(), 5, "spare children are not listed");
+}
+
+/// Asserts that repeated forks get no spare child.
+fn assert_no_spares(node: &Node, template: Shared, more: &[&str]) {
+    for _ in 0..5 {
+        assert!(fork_one(node, template, more).1 < 0.01);
+        std::thread::sleep(Duration::from_millis(300));
+    }
+}
+
+#[test]
+fn no_time_passes_in_a_spare_child_until_it_is_taken() {
+    let node = node(&[]);
+    provide(&node, TICKING);
+    let numbers =
+        |child: &str, command: &str| sh(&node, child, command).lines().map(|line| line.parse().unwrap()).collect::<Vec<f64>>();
+    let uptime_at_fork = numbers(&fork(&node, TICKING, 2)[0], "cut -d ' ' -f 1 /proc/uptime")[0];
+    take_spare(&node, TICKING, &[], Duration::ZERO);
+    let (child, age) = take_spare(&node, TICKING, &[], Duration::from_secs(5));
+    let taken = unix_time();
+    let [clock, uptime] = numbers(id(&child), "date +%s; cut -d ' ' -f 1 /proc/uptime")[..] else { panic!("two lines") };
+    assert!(clock > taken - 3.0 && clock < unix_time() + 1.0, "{clock} at {taken}");
+    assert!(uptime - uptime_at_fork < unix_time() - taken + 3.0, "from {uptime_at_fork} to {uptime} in {age} s");
+    in_time("the template's program runs", || {
+        numbers(id(&child), "tail -n 1 /tmp/ticks").first().is_some_and(|last| *last > clock)
+    });
+    let ticks = numbers(id(&child), "cat /tmp/ticks");
+    assert!(!ticks.iter().any(|tick| (taken - age..taken - 3.0).contains(tick)), "it ran before {taken}: {ticks:?}");
+    assert_eq!(node.json(&["ls"])["machines"].as_array().unwrap().len(), 4, "spare children are not listed");
+}
+
+#[test]
+fn spare_children_and_their_branches_are_unique() {
+    let node = node(&[]);
+    provide(&node, PYTHON);
+    let mut children = fork(&node, PYTHON, 2);
+    children.extend((0..2).map(|_| id(&take_spare(&node, PYTHON, &[], Duration::ZERO).0).to_owned()));
+    children.push(id(&node.json(&["branch", &children[3]])["children"][0]).to_owned());
+    let mut seen = BTreeSet::new();
+    for child in &children {
+        let names = format!("m-{}\n{}", child.rsplit('-').next().unwrap(), child.replace('-', ""));
+        assert_eq!(sh(&node, child, "hostname; cat /etc/machine-id"), names);
+        assert!(seen.insert(eval(&node, child, "random.random()")) && seen.insert(eval(&node, child, "uuid.uuid4()")));
+    }
+}
+
+#[test]
+fn a_template_with_a_fork_hook_has_no_spare_children() {
+    let node = node(&[]);
+    let hook = "mkdir -p /etc/farfork/fork.d && cd /etc/farfork/fork.d && echo '#!/bin/sh' > hook && chmod +x hook";
+    node.json(&[&["template", "build", BASE.name], BASE.arguments, &["--warm", hook]].concat());
+    assert_no_spares(&node, BASE, &[]);
+}
+
+#[test]
+fn a_spare_child_that_takes_much_memory_is_not_kept() {
+    let node = node(&[]);
+    let shell = r#"rm /bin/sh && printf '#!/bin/ash\n[ "$2" = echo ] && dd if=/dev/zero of=/tmp/a bs=1M count=40\nexec /bin/ash "$@"' > /bin/sh && chmod +x /bin/sh"#;
+    node.json(&["template", "build", BASE.name, "--rootfs", "base", "--memory", "128MiB", "--warm", shell]);
+    let child = fork(&node, BASE, 2).remove(0);
+    node.cli(&["exec", &child, "--", "/bin/sh", "-c", "echo"]);
+    assert_eq!(sh(&node, &child, "stat -c %s /tmp/a"), (40 << 20).to_string());
+    std::thread::sleep(Duration::from_secs(3));
+    assert_no_spares(&node, BASE, &[]);
 }
 
 #[test]
@@ -122,7 +155,7 @@ fn spare_children_fit_their_fork_are_replaced_when_lost_and_end_with_the_templat
     node.json(&["kill", "--all"]);
     std::thread::sleep(Duration::from_millis(500));
     node.json(&["template", "rm", BASE.name]);
-    crate::support::eventually("no worker has the image", || workers(&node).is_empty());
+    assert_workers_end(&node);
 }
 
 #[test]
@@ -132,11 +165,11 @@ fn spare_children_do_not_keep_an_idle_template_in_memory() {
     fork(&node, BASE, 2);
     take_spare(&node, BASE, &[], Duration::ZERO);
     node.json(&["kill", "--all"]);
-    crate::support::eventually("no worker has the image", || workers(&node).is_empty());
+    assert_workers_end(&node);
 }
 
 #[test]
-fn a_connected_fork_takes_a_spare_child_only_if_the_image_has_no_hooks() {
+fn a_connected_fork_takes_a_spare_child_only_if_the_template_has_no_main_process() {
     let network = Network::new("spares", 1).unwrap();
     if let Some(reason) = network.why_shared() {
         return println!("SKIPPED: guests with a network, since there are no network namespaces here: {reason}");
@@ -146,18 +179,15 @@ fn a_connected_fork_takes_a_spare_child_only_if_the_image_has_no_hooks() {
     let (child, _) = take_spare(&node, BASE, &["--network"], Duration::ZERO);
     sh(&node, id(&child), &format!("ping -c 1 -W 60 {}", gateway(child["address"].as_str().unwrap())));
 
-    provide(&node, HOOKED);
-    take_spare(&node, HOOKED, &[], Duration::ZERO);
+    provide(&node, PYTHON);
+    take_spare(&node, PYTHON, &[], Duration::ZERO);
     std::thread::sleep(Duration::from_millis(500));
-    assert!(fork_one(&node, HOOKED, &["--network"]).1 < 0.01);
+    assert_no_spares(&node, PYTHON, &["--network"]);
 }
 
 #[test]
 fn spare_children_can_be_turned_off() {
     let node = node(&["--spare-children", "0"]);
     provide(&node, BASE);
-    for _ in 0..5 {
-        assert!(fork_one(&node, BASE, &[]).1 < 0.01);
-        std::thread::sleep(Duration::from_millis(300));
-    }
+    assert_no_spares(&node, BASE, &[]);
 }

@@ -70,7 +70,7 @@ pub(super) fn apply(guest: &Guest, identity: &Identity) -> Vec<Step> {
         None => Ok(Some("no main process".to_owned())),
     });
     let mut phase = guest.phase.lock();
-    if *phase == Phase::Gated {
+    if *phase == Phase::Gated && !steps.iter().any(|step| matches!(step.outcome, Outcome::Failed(_))) {
         *phase = Phase::Ready;
     }
     steps

@@ -24,6 +24,8 @@ use super::template::shell;
 const TIMEOUT: Duration = Duration::from_secs(240);
 /// Time that is added to a fork's overall identity timeout for each child.
 const TIMEOUT_EACH: Duration = Duration::from_secs(2);
+/// Timeout for preparing a spare child, which holds up the spare children of other images.
+const SPARE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time that a resume waits for the agent before continuing without it.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(20);
 /// Identity steps that a resume must not repeat. Agents of revision 4 and later skip these steps and the image's hooks without
@@ -53,11 +55,14 @@ pub struct Readiness {
 }
 
 impl Readiness {
-    /// Whether code of the image ran as part of the identity: a fork hook, or the hooks of the main process.
+    /// Whether a child like this one could have got its identity before its fork was requested. Programs in `fork.d` may depend
+    /// on the time of the request, and the hooks of a main process on the network, if the fork has one.
     #[must_use]
-    pub fn ran_hooks(&self) -> bool {
-        let is_hook = |step: &Step| step.name == "main" || step.name.starts_with("fork.d/");
-        self.steps.iter().any(|step| is_hook(step) && step.outcome == Outcome::Done)
+    pub fn allows_spares(&self, is_connected: bool) -> bool {
+        let needs_request = |step: &Step| {
+            step.name.starts_with("fork.d/") || is_connected && step.name == "main" && step.outcome == Outcome::Done
+        };
+        self.was_gated && !self.steps.iter().any(needs_request)
     }
 }
 
@@ -70,33 +75,34 @@ pub struct Identified {
 }
 
 impl Identified {
-    /// Gives a child its identity without addresses, and warms it up with an empty command. Returns `None` if the image is not a
+    /// Gives a child its identity without addresses, and warms it up with a trivial command. Returns `None` if the image is not a
     /// template, or its agent is too old to set the clock and addresses alone.
     ///
     /// # Errors
     /// As for [`assign`].
-    pub fn new(stream: UnixStream, id: MachineId) -> Result<Option<Self>, AgentError> {
-        let mut client = BlockingClient::handshake(stream, TIMEOUT)?;
+    pub fn new(connect: Reconnect<'_>, id: MachineId) -> Result<Option<Self>, AgentError> {
+        let began = Instant::now();
+        let open =
+            || BlockingClient::handshake(connect().ok_or(AgentError::Gone)?, SPARE_TIMEOUT.saturating_sub(began.elapsed()));
+        let mut client = open()?;
         if client.phase() != Phase::Gated || client.revision()? < REVISION_STREAMING {
             return Ok(None);
         }
         client.send_all(&[identity_message(id, None, &skipped_steps())?])?;
         let readiness = receive_report(&mut client, id, None, Instant::now())?;
-        client.send_all(&[ToAgent::Exec(shell(":", false))])?;
-        loop {
-            match client.next_message() {
-                // The image may have no shell, and older agents refuse the command.
-                Ok(FromAgent::Exited(_)) | Err(AgentError::Failed(_)) => return Ok(Some(Self { id, client, readiness })),
-                Ok(_) => {}
-                Err(error) => return Err(error),
-            }
+        // The first run copies the pages that a command writes, and the second those that the guest's allocators then move on to.
+        for _ in 0..2 {
+            warm_up(open()?)?;
         }
+        // By the time of this response, the agent has cleaned up after the commands.
+        client.revision()?;
+        Ok(Some(Self { id, client, readiness }))
     }
 
-    /// See [`Readiness::ran_hooks`].
+    /// Whether the child can serve a fork: see [`Readiness::allows_spares`].
     #[must_use]
-    pub fn ran_hooks(&self) -> bool {
-        self.readiness.ran_hooks()
+    pub fn fits(&self, is_connected: bool) -> bool {
+        self.readiness.allows_spares(is_connected)
     }
 
     /// Sets the child's clock and addresses, and lets its processes run. `since` is the time of the fork call.
@@ -124,6 +130,19 @@ impl Identified {
         let newest = |step: Step| updated.steps.iter().find(|other| other.name == step.name).cloned().unwrap_or(step);
         updated.steps = self.readiness.steps.into_iter().map(newest).collect();
         Ok(Readiness { after: since.elapsed(), ..updated })
+    }
+}
+
+/// Runs a trivial command on a connection of its own, as a client does.
+fn warm_up(mut client: BlockingClient) -> Result<(), AgentError> {
+    client.send_all(&[ToAgent::Exec(shell("echo", false))])?;
+    loop {
+        match client.next_message() {
+            // The image may have no shell, and older agents refuse the command.
+            Ok(FromAgent::Exited(_)) | Err(AgentError::Failed(_)) => return Ok(()),
+            Ok(_) => {}
+            Err(error) => return Err(error),
+        }
     }
 }
 

@@ -13,6 +13,7 @@ use vm::Pool;
 use vm::image::Image;
 use vm::pool::{ForkOptions, Jailed};
 
+use super::maintenance::LOW_MEMORY_BYTES;
 use crate::engine::SpareRequest;
 use crate::guest::identity::Identified;
 
@@ -22,6 +23,11 @@ const IMAGES_MAX: usize = 4;
 const RETENTION: Duration = Duration::from_secs(60);
 /// Time without a fork before a spare child is prepared, so that this does not delay the first command of the last child.
 const QUIET_TIME: Duration = Duration::from_millis(25);
+
+/// Time after a failed preparation in which an image's forks lead to no other.
+const RETRY_DELAY: Duration = Duration::from_secs(20);
+/// Maximum private memory of a spare child in bytes. The node's memory limit does not count it, and code of the image has run.
+const PRIVATE_BYTES_MAX: u64 = 32 << 20;
 
 /// A suspended child with its identity.
 pub(super) struct Spare {
@@ -55,13 +61,13 @@ struct Entry {
     image: Weak<Image>,
     ready: Vec<Spare>,
     preparing: Option<Arc<Jailed>>,
-    /// Whether a child could not be prepared. No more are tried while the entry lasts.
-    has_failed: bool,
+    /// Time at which a child could not be prepared, until a fork after [`RETRY_DELAY`].
+    failed: Option<Instant>,
 }
 
 impl Entry {
     fn needs_more(&self) -> bool {
-        !self.has_failed && (self.ready.len() as u64) < self.request.count
+        self.failed.is_none() && (self.ready.len() as u64) < self.request.count
     }
 }
 
@@ -111,7 +117,7 @@ impl Spares {
         let is_alike = |old: &Entry| old.request.limit_bytes == request.limit_bytes && old.image.as_ptr() == Arc::as_ptr(image);
         let mut entry = old.filter(is_alike).unwrap_or_else(|| {
             let image = Arc::downgrade(image);
-            Entry { request: *request, forked: now, image, ready: Vec::new(), preparing: None, has_failed: false }
+            Entry { request: *request, forked: now, image, ready: Vec::new(), preparing: None, failed: None }
         });
         // With more images in use than there are entries, replacing one would waste a child on every fork.
         if table.entries.len() == IMAGES_MAX {
@@ -121,6 +127,7 @@ impl Spares {
             table.entries.remove(0);
         }
         (entry.request, entry.forked, table.last_fork) = (*request, now, Some(now));
+        entry.failed.take_if(|failed| failed.elapsed() >= RETRY_DELAY);
         table.entries.push(entry);
         self.changed.notify_all();
     }
@@ -133,7 +140,7 @@ impl Spares {
         };
         entry.ready.retain(|spare| spare.jailed.ended().is_none());
         let count = usize::try_from(request.count).unwrap_or(usize::MAX);
-        if entry.ready.len() < count || request.is_connected && entry.ready.iter().any(|spare| spare.identified.ran_hooks()) {
+        if entry.ready.len() < count || !entry.ready.iter().all(|spare| spare.identified.fits(request.is_connected)) {
             return Vec::new();
         }
         let taken = entry.ready.drain(..count).collect();
@@ -141,11 +148,12 @@ impl Spares {
         taken
     }
 
-    /// Returns the number of references to an image that its spare children hold.
-    pub(super) fn references_to(&self, image: &Arc<Image>) -> usize {
+    /// Returns the number of references to an image, without those of its spare children.
+    pub(super) fn other_references(&self, image: &Arc<Image>) -> usize {
         let table = self.table.lock();
         let entries = table.entries.iter().filter(|entry| entry.image.as_ptr() == Arc::as_ptr(image));
-        entries.map(|entry| entry.ready.len() + usize::from(entry.preparing.is_some())).sum()
+        Arc::strong_count(image)
+            .saturating_sub(entries.map(|entry| entry.ready.len() + usize::from(entry.preparing.is_some())).sum())
     }
 
     /// Kills the spare children of an image.
@@ -190,7 +198,7 @@ impl Spares {
             Ok(spare) => entry.ready.extend(spare.filter(|_| is_wanted)),
             Err(error) => {
                 tracing::debug!(image = %request.image, error, "cannot prepare a spare child");
-                entry.has_failed = true;
+                entry.failed = Some(Instant::now());
             }
         }
     }
@@ -198,6 +206,9 @@ impl Spares {
     /// Forks a child and prepares it. Returns `None` if it is no longer wanted.
     fn prepare(&self, pool: &Pool, request: &SpareRequest, image: &Weak<Image>) -> Result<Option<Spare>, String> {
         let Some(open) = image.upgrade() else { return Ok(None) };
+        if vm::host::available_memory().unwrap_or(u64::MAX) < LOW_MEMORY_BYTES {
+            return Err("the host is short of memory".to_owned());
+        }
         let id = MachineId::from_uuid(Uuid::now_v7());
         let forked = pool.fork(&open, &[id], ForkOptions { limit_bytes: request.limit_bytes, continues_batch: false }).pop();
         drop(open);
@@ -206,10 +217,12 @@ impl Spares {
             Some(entry) => entry.preparing = Some(Arc::clone(&jailed)),
             None => return Ok(None),
         }
-        let stream = jailed.connect(PORT).map_err(|error| error.to_string())?;
-        let identified =
-            Identified::new(stream, id).map_err(|error| error.to_string())?.ok_or("the guest's agent is too old")?;
+        let identified = Identified::new(&|| jailed.connect(PORT).ok(), id).map_err(|error| error.to_string())?;
+        let identified = identified.ok_or("the guest's agent is too old")?;
         jailed.suspend().map_err(|error| error.to_string())?;
-        Ok(Some(Spare { jailed, identified }))
+        match jailed.private_bytes().map_err(|error| error.to_string())? {
+            ..=PRIVATE_BYTES_MAX => Ok(Some(Spare { jailed, identified })),
+            bytes => Err(format!("it has {bytes} bytes of private memory")),
+        }
     }
 }

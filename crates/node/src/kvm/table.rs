@@ -149,8 +149,7 @@ impl State {
         let is_arriving = opened.is_some_and(|of| of.stored().is_none() && !of.is_settled() && of.failed().is_none());
         // Two names of one digest share their open image.
         let entries = self.images.values().filter(|known| known.open.as_ref().is_some_and(|open| Arc::ptr_eq(open, image)));
-        let own_references = entries.count() + usize::from(opened.is_some()) + self.spares.references_to(image);
-        is_arriving || Arc::strong_count(image) > own_references
+        is_arriving || self.spares.other_references(image) > entries.count() + usize::from(opened.is_some())
     }
 }
 

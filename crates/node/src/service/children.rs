@@ -86,10 +86,8 @@ impl Machines {
         tracing::info!(image = %image.facts.id, children = running.len(), failures = failures.len(), "fork");
         let (running, failures) = batch_outcome(running, failures)?;
         let machines: Vec<Machine> = running.iter().filter_map(|id| self.registry.machine(&id.to_string()).ok()).collect();
-        // A spare child runs the image's hooks before it has a network, which they may need.
         if let Some((request, readiness)) = spares.zip(machines.first().and_then(|machine| machine.readiness.as_ref()))
-            && readiness.was_gated
-            && !(is_connected && readiness.ran_hooks())
+            && readiness.allows_spares(is_connected)
         {
             self.engine.keep_spares(&request);
         }

@@ -228,9 +228,8 @@ impl Machines {
         let id = self.registry.running_machine(given)?;
         // Refuse clients until the guest has applied its new identity. A machine without an agent skips this check, because the
         // engine rejects the connection anyway.
-        let image = self.registry.machine(&id.to_string())?;
-        let has_agent = self.engine.image(image.image).is_ok_and(|facts| facts.class.devices() != Devices::None);
-        if has_agent && image.readiness.is_none() {
+        let machine = self.registry.machine(&id.to_string())?;
+        if machine.class.devices() != Devices::None && machine.readiness.is_none() {
             return Err(NodeError::NotReady { id: id.to_string() });
         }
         Ok(self.engine.connect(id)?)
