@@ -11,13 +11,14 @@
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use agent::protocol::{Address, FromAgent, Identity, Outcome, Phase, REVISION_STREAMING, STEPS_MAX, Step, TEXT_MAX, ToAgent};
+use agent::protocol::{
+    Address, Exec, FromAgent, Identity, Outcome, Phase, REVISION_STREAMING, STEPS_MAX, Step, TEXT_MAX, ToAgent,
+};
 use serde::{Deserialize, Serialize};
 use types::{Guard, MachineId};
 
 use super::blocking::{AgentError, BlockingClient, unexpected};
 use super::network::{Link, PREFIX};
-use super::template::shell;
 
 /// Timeout for giving one child its identity. This takes about a second on an emulated CPU, and each of the image's hooks may
 /// take a minute.
@@ -135,7 +136,8 @@ impl Identified {
 
 /// Runs a trivial command on a connection of its own, as a client does.
 fn warm_up(mut client: BlockingClient) -> Result<(), AgentError> {
-    client.send_all(&[ToAgent::Exec(shell("echo", false))])?;
+    let arguments = ["/bin/sh", "-c", "echo"].map(str::to_owned).to_vec();
+    client.send_all(&[ToAgent::Exec(Exec { arguments, ..Exec::default() })])?;
     loop {
         match client.next_message() {
             // The image may have no shell, and older agents refuse the command.

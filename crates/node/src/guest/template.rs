@@ -281,7 +281,7 @@ pub fn close_gate(parent: &dyn Parent, rules: GateRules, deadline: Duration) -> 
     })
 }
 
-pub(super) fn shell(command: &str, is_detached: bool) -> Exec {
+fn shell(command: &str, is_detached: bool) -> Exec {
     let arguments = ["/bin/sh", "-c", command].map(str::to_owned).to_vec();
     Exec { arguments, is_detached, ..Exec::default() }
 }
