@@ -21,6 +21,10 @@ fn a_linux_guest_forks_and_branches_on_kvm() {
     assert_eq!([&parent, &child].map(|machine| exec(&node, machine, "cat /root/file").out), ["before\n", "before\nafter\n"]);
     assert!(sh(&node, &parent, "uname -n").starts_with("m-"));
     assert_eq!(node.json(&["show", &parent])["cpu"]["kind"], "kvm");
+
+    // The timers of a spare child work after its clocks were set back.
+    let (spare, _) = super::spares::take_spare(&node, BASE, &[], Duration::from_secs(2));
+    assert_eq!(sh(&node, spare["id"].as_str().unwrap(), "sleep 0.2; echo awake"), "awake");
 }
 
 /// A template built for the portable CPU model x86-64-v2 can be forked on KVM and on the software CPU. If KVM cannot provide
@@ -66,7 +70,7 @@ fn an_idle_child_exits_to_kvm_at_most_5_times_a_second() {
     provide(&node, BASE);
     let child = fork(&node, BASE, 1).remove(0);
     sh(&node, &child, "true");
-    // For the first few seconds the guest kernel does deferred work: writeback and RNG seeding.
+    // For the first few seconds the guest kernel reseeds its random generator.
     let mut made = Vec::new();
     for _ in 0..TRIES {
         let before = exits().unwrap();

@@ -35,10 +35,13 @@ fn id(child: &Value) -> &str {
 }
 
 /// Forks until a child has waited for at least `wait`. Returns it and its age.
-fn take_spare(node: &Node, template: Shared, more: &[&str], wait: Duration) -> (Value, f64) {
+pub(super) fn take_spare(node: &Node, template: Shared, more: &[&str], wait: Duration) -> (Value, f64) {
     let mut found = None;
+    let mut preparation = Duration::from_millis(200);
     in_time("a fork gets a spare child", || {
-        std::thread::sleep(wait + Duration::from_millis(400));
+        // Preparing one takes seconds where KVM emulates the guest's kernel.
+        preparation = (preparation * 2).min(Duration::from_secs(10));
+        std::thread::sleep(wait + preparation);
         let (child, age) = fork_one(node, template, more);
         if age > wait.as_secs_f64() {
             found = Some((child, age));
