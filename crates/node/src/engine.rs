@@ -423,4 +423,6 @@ pub struct PoolFacts {
     pub building: u32,
     /// Target number of ready shells.
     pub wanted: u32,
+    /// Number of spare children, including one that is being prepared.
+    pub spare_children: u32,
 }

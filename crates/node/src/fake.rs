@@ -452,7 +452,7 @@ impl Engine for FakeEngine {
     fn pool(&self) -> Vec<PoolFacts> {
         let mut classes: HashMap<Class, PoolFacts> = HashMap::new();
         for facts in self.lock().images.values() {
-            let facts = PoolFacts { class: facts.class, ready: 4, building: 1, wanted: 8 };
+            let facts = PoolFacts { class: facts.class, ready: 4, building: 1, wanted: 8, spare_children: 0 };
             classes.insert(facts.class, facts);
         }
         classes.into_values().collect()

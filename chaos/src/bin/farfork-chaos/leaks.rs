@@ -121,7 +121,7 @@ impl LeakCheck {
         let (host, before) = (&cluster.hosts[index], self.nodes[index].clone());
         let now = count(cluster, index).await?;
         let facts = cluster.node(index).await?;
-        let shells: usize = facts.pool.iter().map(|pool| (pool.ready + pool.building) as usize).sum();
+        let shells: usize = facts.pool.iter().map(|pool| (pool.ready + pool.building + pool.spare_children) as usize).sum();
         let mut leaks = now.leaks_since(&before, shells);
         if facts.counts.running > 0 {
             leaks.push(format!("{} machines are still running", facts.counts.running));
@@ -154,7 +154,7 @@ impl Node {
         Ok(Self { pid, descriptors, interfaces, groups, unfinished, memory_kib, processes })
     }
 
-    /// Returns the resources that exceed the baseline `before`, given the number of shells (pre-built workers).
+    /// Returns the resources that exceed the baseline `before`, given the number of idle workers, including spare children.
     fn leaks_since(&self, before: &Self, shells: usize) -> Vec<String> {
         let mut leaks = Vec::new();
         let mut check = |is_leak: bool, what: String| leaks.extend(is_leak.then_some(what));

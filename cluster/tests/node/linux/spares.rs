@@ -146,6 +146,7 @@ fn spare_children_fit_their_fork_are_replaced_when_lost_and_end_with_the_templat
     node.json(&["kill", "--all"]);
 
     std::thread::sleep(Duration::from_millis(500));
+    in_time("the node reports its spare child", || node.http("GET", "/v1/node", b"").json()["pool"][0]["spare_children"] == 1);
     let lost = workers(&node);
     assert!(!lost.is_empty());
     for pid in lost {

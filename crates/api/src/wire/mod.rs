@@ -426,6 +426,9 @@ pub struct Pool {
     pub building: u32,
     /// Target number of ready shells.
     pub wanted: u32,
+    /// Number of spare children: workers whose guest has got its identity in advance of a fork. They are not listed as machines.
+    #[serde(default)]
+    pub spare_children: u32,
 }
 
 /// Number of machines and images on a node.

@@ -29,6 +29,7 @@ impl Operations {
             vcpus: facts.class.vcpu_count(),
             ready: facts.ready,
             building: facts.building,
+            spare_children: facts.spare_children,
             wanted: facts.wanted,
         });
         Ok(NodeAnswer {

@@ -418,6 +418,7 @@ impl Engine for KvmEngine {
             ready: shelf.ready,
             building: shelf.building,
             wanted: shelf.wanted,
+            spare_children: self.spares.count(shelf.class),
         };
         self.pool.shelves().into_iter().map(facts).collect()
     }

@@ -9,9 +9,9 @@ use agent::protocol::PORT;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use types::{ImageId, MachineId};
 use uuid::Uuid;
-use vm::Pool;
 use vm::image::Image;
 use vm::pool::{ForkOptions, Jailed};
+use vm::{Class, Pool};
 
 use super::maintenance::LOW_MEMORY_BYTES;
 use crate::engine::SpareRequest;
@@ -154,6 +154,13 @@ impl Spares {
         let entries = table.entries.iter().filter(|entry| entry.image.as_ptr() == Arc::as_ptr(image));
         Arc::strong_count(image)
             .saturating_sub(entries.map(|entry| entry.ready.len() + usize::from(entry.preparing.is_some())).sum())
+    }
+
+    /// Returns the number of spare children of a class, including one that is being prepared.
+    pub(super) fn count(&self, class: Class) -> u32 {
+        let table = self.table.lock();
+        let all = table.entries.iter().flat_map(|entry| entry.ready.iter().map(|spare| &spare.jailed).chain(&entry.preparing));
+        all.filter(|child| child.class() == class && child.ended().is_none()).map(|_| 1).sum()
     }
 
     /// Kills the spare children of an image.
