@@ -13,7 +13,6 @@ if [ ! -e "$made" ]; then
     cat >"$cache/hook" <<'END'
 set -eu
 update-ca-certificates
-sed -i /security/d /etc/apt/sources.list
 rm /usr/lib/python3*/EXTERNALLY-MANAGED
 ln -s /usr/bin/python3 /usr/bin/pip /usr/local/bin/
 ln -s /usr/bin/python3 /usr/local/bin/python
@@ -24,9 +23,11 @@ echo 'PATH=$HOME/.local/bin:$PATH' >/root/.local/bin/env
 printf '#!/bin/sh\nexit 101\n' >/usr/sbin/policy-rc.d.new
 chmod 755 /usr/sbin/policy-rc.d.new
 END
+    # The security archive is no mirror. Packages from there would not match those that tasks install later.
     mmdebstrap --quiet --variant=minbase --skip=cleanup/apt/lists --aptopt='Acquire::Languages "none"' \
         --dpkgopt=force-unsafe-io --dpkgopt='path-exclude=/usr/share/doc/*' --dpkgopt='path-exclude=/usr/share/locale/*' \
         --include=ca-certificates,curl,git,jq,procps,sudo,tmux,tzdata,netbase,python3,python3-pip,python3-venv \
+        --setup-hook="sed -i /security/d \"\$1/etc/apt/sources.list\"" \
         --customize-hook="sync-in $cache/authorities /usr/local/share/ca-certificates" \
         --customize-hook="copy-in $cache/venv/bin/uv $cache/venv/bin/uvx /usr/local/bin" \
         --customize-hook="env -i PATH=/usr/sbin:/usr/bin chroot \"\$1\" sh <'$cache/hook'" \
