@@ -237,7 +237,7 @@ pub struct ForkOptions {
     pub waited: Duration,
 }
 
-/// What a fork needs of spare children, which were forked and given their identity in advance.
+/// A request for spare children, which were forked and given their identity in advance.
 #[derive(Clone, Copy, Debug)]
 pub struct SpareRequest {
     /// The template's image.

@@ -112,8 +112,8 @@ impl Identified {
     /// As for [`assign`].
     pub fn start(mut self, link: Option<Link>, since: Instant) -> Result<Readiness, AgentError> {
         self.client.set_timeout(RESUME_TIMEOUT);
-        // The agent treats a second identity with the same ID as a resume. Only the addresses can fail, so without them the gate
-        // can open in the same round trip.
+        // The agent treats a second identity with the same ID as a resume. User code must not run with wrong addresses, so the
+        // gate opens in the same round trip only if there are none.
         let update = identity_message(self.id, link, &skipped_steps())?;
         let mut updated = if link.is_some() {
             self.client.send_all(&[update])?;

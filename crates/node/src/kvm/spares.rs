@@ -23,10 +23,9 @@ const IMAGES_MAX: usize = 4;
 const RETENTION: Duration = Duration::from_secs(60);
 /// Time without a fork before a spare child is prepared, so that this does not delay the first command of the last child.
 const QUIET_TIME: Duration = Duration::from_millis(25);
-
-/// Time after a failed preparation in which an image's forks lead to no other.
+/// Minimum delay before a failed preparation is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(20);
-/// Maximum private memory of a spare child in bytes. The node's memory limit does not count it, and code of the image has run.
+/// Maximum private memory of a spare child in bytes. It runs code of the image outside the node's memory limit.
 const PRIVATE_BYTES_MAX: u64 = 32 << 20;
 
 /// A suspended child with its identity.
@@ -61,7 +60,7 @@ struct Entry {
     image: Weak<Image>,
     ready: Vec<Spare>,
     preparing: Option<Arc<Jailed>>,
-    /// Time at which a child could not be prepared, until a fork after [`RETRY_DELAY`].
+    /// Time of the last failed preparation. The first fork after [`RETRY_DELAY`] clears it.
     failed: Option<Instant>,
 }
 
