@@ -1,6 +1,6 @@
 #!/usr/bin/perl
-# Edits a Linux 6.1 source tree: its random number generator notices forks, and the kernel also runs where KVM emulates ring 0
-# (docs/guide/templates.md says which hosts do). On other hosts the latter edits change nothing: one kernel serves both.
+# Edits a Linux 6.1 source tree: its random number generator notices forks, it reports free pages promptly, and it also runs where KVM
+# emulates ring 0 (docs/guide/templates.md says which hosts do). On other hosts the latter edits change nothing: one kernel serves both.
 #
 # usage: edit-kernel.pl SOURCE_DIRECTORY
 #
@@ -54,6 +54,33 @@ END
         file => 'drivers/char/random.c',
         at   => qr/^\tlocal_lock_irqsave\(&crngs\.lock, flags\);\n/m,
         with => "\treseed_if_forked();\n\n\tlocal_lock_irqsave(&crngs.lock, flags);\n",
+    },
+    {
+        # Report all free pages in one pass, instead of a sixteenth every two seconds.
+        file => 'mm/page_reporting.c',
+        at   => qr/PAGE_REPORTING_CAPACITY \* 16\);/,
+        with => 'PAGE_REPORTING_CAPACITY) + 1;',
+    },
+    {
+        # Writing to /sys/module/page_reporting/parameters/flush runs the pending pass now. The agent does that before a template
+        # is frozen, or else every child would run it.
+        file => 'mm/page_reporting.c',
+        at   => qr/^int page_reporting_register\(/m,
+        with => <<'END' . 'int page_reporting_register(',
+static int flush_reports(const char *value, const struct kernel_param *parameter)
+{
+	struct page_reporting_dev_info *prdev;
+
+	mutex_lock(&page_reporting_mutex);
+	prdev = rcu_dereference_protected(pr_dev_info, true);
+	if (prdev)
+		flush_delayed_work(&prdev->work);
+	mutex_unlock(&page_reporting_mutex);
+	return 0;
+}
+module_param_call(flush, flush_reports, NULL, NULL, 0200);
+
+END
     },
     {
         # There SYSCALL arrives at its entry point while still in ring 3, which the kernel sees as a page fault of user code at

@@ -51,6 +51,7 @@ class Client:
         source: str,
         *,
         memory: int | None = None,
+        vcpus: int | None = None,
         disk: int | None = None,
         login: tuple[str, str, str] | None = None,
         pull: bool = False,
@@ -63,7 +64,7 @@ class Client:
         credentials = {} if login is None else {login[0]: {"user": login[1], "secret": login[2]}}
         origin = {"image" if source.startswith("docker://") else "template": source}
         request = {"from": origin, "memory_bytes": memory, "disk_bytes": disk, "credentials": credentials, "pull": pull}
-        for event in self._api.lines("/v1/builds", request):
+        for event in self._api.lines("/v1/builds", request if vcpus is None else request | {"vcpus": vcpus}):
             if "done" in event:
                 return str(event["done"]["template"])
             if "error" in event:

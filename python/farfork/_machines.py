@@ -26,13 +26,19 @@ GONE = ("ENDED", "UNKNOWN_MACHINE")
 
 
 class Terms(TypedDict, total=False):
-    """Options for new machines, matching the flags of `farfork fork`. `lifetime` is in seconds, `limit` in bytes."""
+    """Options for new machines, matching the flags of `farfork fork`.
+
+    `lifetime` is in seconds, `limit` in bytes, `cpu_limit` in CPUs, and the rates in bytes per second.
+    """
 
     on: str
     labels: Mapping[str, str]
     lifetime: float
     at_end: Literal["kill", "pause"]
     limit: int
+    cpu_limit: float
+    disk_rate: int
+    network_rate: int
     network: bool
     allow: list[str]
     deny: list[str]
@@ -47,13 +53,19 @@ def fields_of(given: Terms) -> dict[str, object]:
     if unknown := given.keys() - Terms.__optional_keys__:
         raise TypeError(f"unexpected keyword argument {unknown.pop()!r}")
     has_lists = "allow" in given or "deny" in given
-    terms = {
+    terms: dict[str, object] = {
         "labels": dict(given.get("labels", {})),
         "lifetime_ms": milliseconds(given.get("lifetime")),
         "at_end": given.get("at_end", "kill"),
         "publish": given.get("publish", []),
         "egress": {"allow": given.get("allow", []), "deny": given.get("deny", ["0.0.0.0/0"])} if has_lists else None,
     }
+    if given.keys() & {"cpu_limit", "disk_rate", "network_rate"}:
+        terms["rate_limits"] = {
+            "cpu_millis": round(given["cpu_limit"] * 1000) if "cpu_limit" in given else None,
+            "disk_bytes_per_second": given.get("disk_rate"),
+            "network_bytes_per_second": given.get("network_rate"),
+        }
     if has_lists and not given.get("network"):
         raise ValueError("allow and deny need network=True")
     return {"on": given.get("on"), "limit_bytes": given.get("limit"), "network": given.get("network"), "terms": terms}

@@ -36,6 +36,8 @@ pub(super) enum Verbosity {
 pub struct Sizes {
     /// RAM in bytes.
     pub memory_bytes: Option<u64>,
+    /// Number of virtual CPUs.
+    pub vcpus: Option<u64>,
     /// Disk size in bytes.
     pub disk_bytes: Option<u64>,
 }
@@ -70,8 +72,8 @@ pub(super) async fn request_for(source: &str, sizes: Sizes) -> Result<Option<Clu
         false if sizes == Sizes::default() => return Ok(None),
         false => (BuildSource::Template(source.to_owned()), BTreeMap::new()),
     };
-    let Sizes { memory_bytes, disk_bytes } = sizes;
-    Ok(Some(ClusterBuildRequest { credentials, memory_bytes, disk_bytes, ..ClusterBuildRequest::of(from) }))
+    let Sizes { memory_bytes, vcpus, disk_bytes } = sizes;
+    Ok(Some(ClusterBuildRequest { credentials, memory_bytes, vcpus, disk_bytes, ..ClusterBuildRequest::of(from) }))
 }
 
 /// Looks up this user's credentials for the registries of some images, which may lack `docker://`.

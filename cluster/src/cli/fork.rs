@@ -28,8 +28,8 @@ use api::wire::{Failure, ForkAnswer, ForkRequest, ForkSource, OtherNode, RemoteS
 /// their memory has arrived: pages are fetched on first access, and the rest in the background (`farfork watch`). Nodes outside
 /// a cluster must listen (`farfork node --listen`) and trust each other (`farfork trust`).
 ///
-/// docker://IMAGE forks a container image, in which its command runs. The cluster pulls and boots it once. With --memory or
-/// --disk, a template's disk is booted once with that size, and its programs are started again.
+/// docker://IMAGE forks a container image, in which its command runs. The cluster pulls and boots it once. With --memory,
+/// --vcpus or --disk, a template's disk is booted once with that size, and its programs are started again.
 ///
 /// READY is the time from the start of the fork until a Linux guest has its own identity, or until the probe guest's first VM
 /// exit.
@@ -76,8 +76,8 @@ pub struct Arguments {
     /// Ask the registry for a newer version of a container image that is cached
     #[arg(long, conflicts_with_all = ["guest", "from"])]
     pull: bool,
-    /// Virtual CPUs of a built-in guest [default: 1]
-    #[arg(long, value_name = "N", conflicts_with_all = ["image", "from"], value_parser = clap::value_parser!(u64).range(1..=8))]
+    /// Virtual CPUs: up to 32 on KVM, and 8 on the software CPU or for a built-in guest [default: the template's; otherwise 1]
+    #[arg(long, value_name = "N", conflicts_with = "from", value_parser = clap::value_parser!(u64).range(1..=32))]
     vcpus: Option<u64>,
     /// Maximum private memory of each child; writes to its disk do not count [default: all of its RAM]
     #[arg(long, value_name = "SIZE", value_parser = size::parse)]
@@ -131,7 +131,7 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
         mut memory,
         disk,
         pull,
-        vcpus,
+        mut vcpus,
         limit,
         verify,
         network,
@@ -142,7 +142,7 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
     let from = match (guest, origin(image, from, on.is_some())?) {
         (Some(guest), _) => ForkSource::Guest(guest),
         (None, Origin::Local(id)) => {
-            let sizes = Sizes { memory_bytes: memory.take(), disk_bytes: disk };
+            let sizes = Sizes { memory_bytes: memory.take(), vcpus: vcpus.take(), disk_bytes: disk };
             match source(&id, context).await? {
                 ForkSource::Template(name) => {
                     let preparing = builds::prepared(&context.client, name, sizes, pull, tenant.clone(), Verbosity::Spinner);
@@ -150,7 +150,8 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
                 }
                 other if sizes == Sizes::default() => other,
                 _ => {
-                    let message = format!("--memory and --disk need a template or a container image, and {id} is neither");
+                    let message =
+                        format!("--memory, --vcpus and --disk need a template or a container image, and {id} is neither");
                     return Err(CliError::Usage { message, remedy: "omit them: children have their parent's size".to_owned() });
                 }
             }

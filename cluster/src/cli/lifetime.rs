@@ -8,6 +8,7 @@ use clap::Args;
 use super::error::CliError;
 use super::names::id;
 use super::output::short;
+use super::rates::RateArguments;
 use super::{Context, size};
 use api::wire::{AtEnd, Egress, LifetimeRequest, Machine, Terms};
 
@@ -34,16 +35,25 @@ pub struct TermsArguments {
     /// repeated
     #[arg(short, long, value_name = "[ADDRESS:]HOST_PORT:PORT")]
     publish: Vec<String>,
+    #[command(flatten)]
+    rates: RateArguments,
 }
 
 impl TermsArguments {
     pub(super) fn into_terms(self) -> Terms {
-        let Self { label, lifetime, at_end, allow, mut deny, publish } = self;
+        let Self { label, lifetime, at_end, allow, mut deny, publish, rates } = self;
         if deny.is_empty() && !allow.is_empty() {
             deny.push(Egress::ALL.to_owned());
         }
         let egress = (!deny.is_empty()).then_some(Egress { allow, deny });
-        Terms { labels: label.into_iter().collect(), lifetime_ms: lifetime.map(milliseconds), at_end, egress, publish }
+        Terms {
+            labels: label.into_iter().collect(),
+            lifetime_ms: lifetime.map(milliseconds),
+            at_end,
+            egress,
+            publish,
+            rate_limits: rates.limits(),
+        }
     }
 }
 
@@ -66,18 +76,18 @@ pub struct Arguments {
     id: String,
     /// Time from now until the lifetime expires, or `none`
     #[arg(value_name = "TIME|none", value_parser = time_or_none)]
-    lifetime: Lifetime,
+    lifetime: TimeOrNone,
 }
 
-/// A lifetime; `None` is unlimited.
+/// A duration; `None` is unlimited.
 #[derive(Clone, Copy, Debug)]
-struct Lifetime(Option<Duration>);
+pub(super) struct TimeOrNone(pub(super) Option<Duration>);
 
-fn time_or_none(text: &str) -> Result<Lifetime, String> {
+pub(super) fn time_or_none(text: &str) -> Result<TimeOrNone, String> {
     if text == "none" {
-        return Ok(Lifetime(None));
+        return Ok(TimeOrNone(None));
     }
-    size::long_duration(text).map(|time| Lifetime(Some(time))).map_err(|error| error.to_string())
+    size::long_duration(text).map(|time| TimeOrNone(Some(time))).map_err(|error| error.to_string())
 }
 
 pub(super) fn milliseconds(time: Duration) -> u64 {

@@ -15,6 +15,7 @@ use server::daemon::{self, CertificateFiles, GatewaySettings, HttpsSettings, Log
 
 use super::cpu::CpuArguments;
 use super::error::{CliError, CommandError};
+use super::lifetime::{TimeOrNone, time_or_none};
 use super::{nodes, paths, size};
 
 /// Run a node: the daemon that runs machines on this host, and serves the other subcommands
@@ -56,6 +57,9 @@ pub struct Arguments {
     /// With 0, the hooks of a main process run only after the request
     #[arg(long, env = "FARFORK_SPARE_CHILDREN", value_name = "COUNT", default_value_t = 4, value_parser = clap::value_parser!(u64).range(..=64))]
     spare_children: u64,
+    /// Time after which an idle guest whose memory has grown by 32MiB drops its page cache, or `none`
+    #[arg(long, env = "FARFORK_DROP_CACHES_AFTER", value_name = "TIME|none", default_value = "30s", value_parser = time_or_none)]
+    drop_caches_after: TimeOrNone,
     /// Also allow this user of the host, who needs access to the socket file as well; may be repeated
     #[arg(long, value_name = "UID")]
     allow_uid: Vec<u32>,
@@ -92,9 +96,12 @@ pub struct Arguments {
     /// Label that jobs can select, as KEY=VALUE; nodes with the same `zone` are near one another. May be repeated
     #[arg(long, value_name = "KEY=VALUE", value_parser = label, help_heading = "Cluster")]
     label: Vec<(String, String)>,
-    /// Total memory limit for machines and images. Forks beyond it are refused, and machines that grow past it are killed [default: 90 % of the host's memory in a cluster, otherwise no limit]
+    /// Total memory limit for machines and images. Near it, idle machines are paged out. Forks beyond it are refused, and machines that grow past it are killed [default: 90 % of the host's memory in a cluster, otherwise no limit]
     #[arg(long, value_name = "SIZE", value_parser = size::parse, help_heading = "Cluster")]
     machine_memory: Option<u64>,
+    /// Number of vCPUs that placement admits for each CPU of the host, 1 to 1000. Should be the same on all nodes of a cluster
+    #[arg(long, env = "FARFORK_VCPU_OVERCOMMIT", value_name = "RATIO", default_value_t = 1000, value_parser = clap::value_parser!(u64).range(1..=1000), help_heading = "Cluster")]
+    vcpu_overcommit: u64,
     /// Stop placing new machines on a node that has not responded for this long, and treat it as lost after three times that. Must be the same on all nodes of a cluster; raise it for slow links
     #[arg(long, env = "FARFORK_SUSPECT_AFTER", value_name = "TIME", default_value = "5s", value_parser = suspect_after, help_heading = "Cluster")]
     suspect_after: Timing,
@@ -264,6 +271,8 @@ impl Arguments {
             build_private_addresses: self.build_private_addresses,
             labels: self.label.clone(),
             machine_memory_bytes: self.machine_memory,
+            vcpu_millis: 1000 / self.vcpu_overcommit,
+            drop_caches_after: self.drop_caches_after.0,
             timing: self.suspect_after,
             // A missing default path is not an error here. Only cluster members need the file, and the daemon reports the error
             // then.

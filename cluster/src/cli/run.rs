@@ -59,6 +59,9 @@ pub struct Arguments {
     /// RAM of each machine; the template's disk is booted once with that size [default: the template's; 1GiB for an image]
     #[arg(long, value_name = "SIZE", value_parser = super::size::parse)]
     ram: Option<u64>,
+    /// Virtual CPUs of each machine; the template's disk is booted once with that many [default: the template's; 1 for an image]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=32))]
+    vcpus: Option<u64>,
     /// Disk size of each machine [default: the template's; 20GiB for an image]
     #[arg(long, value_name = "SIZE", value_parser = super::template::disk_size)]
     disk: Option<u64>,
@@ -116,6 +119,8 @@ pub struct Arguments {
     /// CPUs that placement reserves for each machine [default: 0.01]
     #[arg(long, value_name = "NUMBER", value_parser = limits::cpus)]
     cpus: Option<u64>,
+    #[command(flatten)]
+    rates: super::rates::RateArguments,
     /// Use as few nodes as possible [default: spread tasks over all suitable nodes]
     #[arg(long)]
     pack: bool,
@@ -163,8 +168,8 @@ pub struct Arguments {
 pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitCode, CliError> {
     let (detach, to, quiet) = (arguments.detach, arguments.to.clone(), arguments.quiet);
     // Read inputs before installing the Ctrl-C handler, so that Ctrl-C still interrupts a blocked read of stdin.
-    let sizes = Sizes { memory_bytes: arguments.ram, disk_bytes: arguments.disk };
-    let mut request = request_of(arguments)?;
+    let sizes = Sizes { memory_bytes: arguments.ram, vcpus: arguments.vcpus, disk_bytes: arguments.disk };
+    let mut request = JobRequest { rate_limits: arguments.rates.limits(), ..request_of(arguments)? };
     if limits::has_placeholders(&request.template) {
         let key = request.key.clone().unwrap_or_default();
         let run = Run { client: &context.client, request, sizes, is_detached: detach, is_quiet: quiet };
@@ -350,6 +355,7 @@ mod tests {
                 deny: vec![Egress::ALL.to_owned()],
             }),
             task_numbers: Vec::new(),
+            rate_limits: Default::default(),
         };
         assert_eq!(request, expected);
     }

@@ -73,10 +73,12 @@ fn machine(answer: &MachineAnswer) -> String {
     }
     lines.add_some("verified", machine.verified_pages.map(|pages| format!("{pages} pages")));
     lines.add_some("limit", machine.limit_bytes.map(size::bytes));
+    lines.add_some("rates", super::rates::describe(machine.rate_limits));
     if let Some(usage) = &answer.usage {
         lines.add("share", size::bytes(usage.pss_bytes));
         lines.add("private", size::bytes(usage.private_bytes));
         lines.add("tables", size::bytes(usage.page_table_bytes));
+        lines.add_some("paged out", (usage.paged_out_bytes > 0).then(|| size::bytes(usage.paged_out_bytes)));
         lines.add("cpu", format!("{} us", usage.cpu_us));
         lines.add("faults", usage.faults);
     }

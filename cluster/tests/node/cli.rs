@@ -118,7 +118,7 @@ fn usage_errors_exit_with_2() {
         &["fork", "--guest", "probe", "--memory", "64"],
         &["fork", "--guest", "probe", "--memory", "-64MiB"],
         &["fork", "--guest", "probe", "--vcpus", "0"],
-        &["fork", "--guest", "probe", "--vcpus", "9"],
+        &["fork", "--guest", "probe", "--vcpus", "33"],
         &["fork", "--guest", "probe", "--limit", "1GB"],
         &["branch"],
         &["branch", "abcd", "-n", "0"],

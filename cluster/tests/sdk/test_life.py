@@ -127,7 +127,7 @@ def test_templates_are_built_from_steps(tmp_path: Path) -> None:
         assert box.commands.run("cat all").stdout == "new\n"
     Template.build(Template().from_template("app:v1"), "app:v1", cpu_count=4, memory_mb=1536)
     with Sandbox.create("app:v1") as box:
-        assert box.get_info().memory_mb == 1536
+        assert (box.get_info().memory_mb, box.get_info().cpu_count, box.commands.run("nproc").stdout) == (1536, 4, "4\n")
         assert box.commands.run("echo $USER; cat all; pgrep -c sleep").stdout == "builder\nnew\n1\n"
     with pytest.raises(BuildException, match="cannot connect to 127.0.0.1:1"):
         Template.build(Template().from_image("127.0.0.1:1/none"), "other")

@@ -32,7 +32,7 @@ pub const GROW_ROOT: &str = "FARFORK_GROW_ROOT";
 /// The protocol version of this build.
 pub const VERSION: u16 = 1;
 /// The protocol revision that this build supports. Each revision adds messages without changing [`VERSION`].
-pub const REVISION: u16 = 5;
+pub const REVISION: u16 = 6;
 /// First revision with long messages, the container image's default user and directory, and sparse file transfer.
 pub const REVISION_LONG: u16 = 2;
 /// First revision with spawned programs and single-file operations.
@@ -163,6 +163,9 @@ pub enum ToAgent {
     },
     /// Transfers or mounts files for a step of a Dockerfile.
     Build(BuildRequest),
+    /// Drops the page cache if it has grown much since the fork, so that its memory returns to the host. Response:
+    /// [`FromAgent::Done`]. Agents before revision 6 close the connection.
+    DropCaches,
 }
 
 /// A message from the agent to the host.

@@ -77,7 +77,7 @@ pub enum ErrorCode {
     BadTenant,
     /// The number of virtual CPUs is not allowed for this guest.
     ///
-    /// Request 1 to 8; a Linux guest has 1.
+    /// Request 1 to 8, or up to 32 for a Linux guest on KVM.
     BadVcpus,
     /// The request body exceeds the route's size limit.
     ///

@@ -272,13 +272,13 @@ async fn run(gateway: &Gateway, caller: &Caller, build: &Build, request: &SdkRec
         step.translate(&now.uploads).inspect_err(|_| now.step = Some((index + 1).to_string()))
     };
     let is_forced = request.force == Some(true);
-    build.log(&build.resources.cpu_warning().unwrap_or_default());
     let recipe = Recipe {
         tenant: build.tenant.clone(),
         base,
         pull: is_forced,
         memory_bytes: build.resources.memory_bytes(),
-        is_memory_a_default: build.resources.is_memory_a_default(),
+        vcpus: build.resources.vcpus(),
+        is_size_a_default: build.resources.is_default(),
         steps: request.steps.iter().enumerate().map(translate).collect::<Result<_, _>>()?,
         rebuild_from: request.steps.iter().position(|step| is_forced || step.force == Some(true)),
         id: build.id.clone(),

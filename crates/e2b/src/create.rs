@@ -148,7 +148,7 @@ impl New {
             return Err(Refusal::bad(format!("the metadata key {SETTINGS} is reserved")));
         }
         let lifetime_ms = Some(lifetime_ms(self.timeout.unwrap_or(DEFAULT_LIFETIME_S).max(1)));
-        Ok(Terms { labels, lifetime_ms, at_end, egress: Some(network.egress()?), publish: Vec::new() })
+        Ok(Terms { labels, lifetime_ms, at_end, egress: Some(network.egress()?), ..Terms::default() })
     }
 }
 

@@ -26,15 +26,13 @@ impl Resources {
         self.memory_mb.max(self.max_memory_mb).map(|mib| mib.div_ceil(2).saturating_mul(2 << 20))
     }
 
-    /// Returns whether the memory size may be an older SDK's default rather than the user's choice.
-    pub(crate) fn is_memory_a_default(&self) -> bool {
-        (self.cpus, self.memory_mb) == DEFAULTS && self.max_memory_mb.is_none()
+    pub(crate) fn vcpus(&self) -> Option<u64> {
+        self.cpus.max(self.max_cpus)
     }
 
-    /// Returns the line for the build log if the build requests more CPUs than guests have.
-    pub(crate) fn cpu_warning(&self) -> Option<String> {
-        let cpus = self.cpus.max(self.max_cpus).filter(|cpus| *cpus > 1)?;
-        Some(format!("warning: the build requests {cpus} CPUs, but the template gets 1"))
+    /// Returns whether the sizes may be an older SDK's defaults rather than the user's choice.
+    pub(crate) fn is_default(&self) -> bool {
+        (self.cpus, self.memory_mb) == DEFAULTS && self.max_memory_mb.is_none() && self.max_cpus.is_none()
     }
 }
 
@@ -43,18 +41,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_is_rounded_up_and_more_cpus_only_warn() {
+    fn memory_is_rounded_up_and_defaults_are_recognized() {
         let of = |request: &str| {
             let resources: Resources = serde_json::from_str(request).unwrap();
-            (
-                resources.memory_bytes().map(|bytes| bytes >> 20),
-                resources.is_memory_a_default(),
-                resources.cpu_warning().is_some(),
-            )
+            (resources.memory_bytes().map(|bytes| bytes >> 20), resources.vcpus(), resources.is_default())
         };
-        assert_eq!(of("{}"), (None, false, false));
-        assert_eq!(of(r#"{"cpuCount":1,"memoryMB":256,"maxMemoryMB":511}"#), (Some(512), false, false));
-        assert_eq!(of(r#"{"cpuCount":2,"memoryMB":1024}"#), (Some(1024), true, true));
-        assert_eq!(of(r#"{"maxCpuCount":4,"memoryMB":1024}"#), (Some(1024), false, true));
+        assert_eq!(of("{}"), (None, None, false));
+        assert_eq!(of(r#"{"cpuCount":1,"memoryMB":256,"maxMemoryMB":511}"#), (Some(512), Some(1), false));
+        assert_eq!(of(r#"{"cpuCount":2,"memoryMB":1024}"#), (Some(1024), Some(2), true));
+        assert_eq!(of(r#"{"maxCpuCount":4,"memoryMB":1024}"#), (Some(1024), Some(4), false));
     }
 }

@@ -23,6 +23,9 @@ use super::nat::{Nat, Rules};
 pub use error::{EngineError, ErrorKind};
 pub use saved::{Archive, Holders, Store};
 
+/// Host memory in bytes that images and forks must leave free for other processes.
+pub(crate) const RESERVE_BYTES: u64 = 256 << 20;
+
 /// The machines on one host. The node chooses their IDs.
 pub trait Machines: Send + Sync + 'static {
     /// Connects to the agent of a running Linux guest. Nothing has been sent on the stream yet.
@@ -108,8 +111,35 @@ pub trait Machines: Send + Sync + 'static {
     /// [`EngineError`] of kind [`ErrorKind::UnknownMachine`].
     fn usage(&self, machine: MachineId) -> Result<Usage, EngineError>;
 
-    /// Returns each running machine's private memory in bytes. Cheap enough to poll many times a second.
-    fn private_bytes(&self) -> HashMap<MachineId, u64>;
+    /// Returns each running machine's private memory in bytes, and its CPU time so far. Cheap enough to poll many times a second.
+    fn measure(&self) -> HashMap<MachineId, (u64, Duration)>;
+
+    /// Returns the CPU time that a running machine has used.
+    fn cpu_time(&self, _machine: MachineId) -> Option<Duration> {
+        None
+    }
+
+    /// Moves some of a machine's private memory to disk, and returns the bytes that this has freed. With `is_urgent`, that
+    /// includes memory that the machine will probably need soon.
+    ///
+    /// # Errors
+    /// [`EngineError`] if the machine is unknown, or the disk is full or fails.
+    fn page_out(&self, _machine: MachineId, _is_urgent: bool) -> Result<u64, EngineError> {
+        Ok(0)
+    }
+
+    /// Returns the disk space of a machine's memory that has been paged out, in bytes.
+    fn paged_out_bytes(&self, _machine: MachineId) -> u64 {
+        0
+    }
+
+    /// Applies rate limits to a new machine.
+    ///
+    /// # Errors
+    /// [`EngineError`] if the machine is unknown, or this host cannot enforce a limit.
+    fn limit_rates(&self, _machine: MachineId, _limits: api::wire::RateLimits) -> Result<(), EngineError> {
+        Ok(())
+    }
 
     /// Returns the last 64 KiB of a machine's serial console, oldest first, and the number of older bytes that were dropped.
     ///
@@ -397,6 +427,8 @@ pub struct Usage {
     pub private_bytes: u64,
     /// Size of the worker process's page tables on the host.
     pub page_table_bytes: u64,
+    /// Disk space of the memory that has been paged out.
+    pub paged_out_bytes: u64,
     /// CPU time so far.
     pub cpu: Duration,
     /// Number of page faults so far on image memory that was not resident yet.

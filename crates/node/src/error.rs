@@ -26,7 +26,7 @@ pub enum NodeError {
     Memory(#[from] MemorySizeError),
     #[error("invalid size for the in-memory guest disk: {0}")]
     Disk(types::unit::DiskSizeError),
-    #[error("invalid number of virtual CPUs {asked}: must be 1 to 8")]
+    #[error("invalid number of virtual CPUs {asked}: must be 1 to 8, or up to 32 for a Linux guest on KVM")]
     Vcpus { asked: u64 },
     #[error("the memory limit must not be 0 bytes")]
     Limit,
@@ -34,6 +34,8 @@ pub enum NodeError {
     Labels { count: usize, bytes: usize },
     #[error("the machine's lifetime must not be 0 ms")]
     Lifetime,
+    #[error("{0}")]
+    RateLimit(&'static str),
     #[error(transparent)]
     Egress(#[from] crate::nat::RulesError),
     #[error("this node does not manage the machine's outbound traffic")]
@@ -115,6 +117,7 @@ impl NodeError {
             Self::Memory(_) | Self::Disk(_) => ErrorCode::BadMemory,
             Self::Vcpus { .. } => ErrorCode::BadVcpus,
             Self::Limit => ErrorCode::BadLimit,
+            Self::RateLimit(_) => ErrorCode::BadRequest,
             Self::Labels { .. } | Self::Lifetime | Self::Egress(_) | Self::Publish { .. } => ErrorCode::BadRequest,
             Self::NoNat => ErrorCode::NoGuestNetwork,
             Self::ClassIsGiven | Self::NothingNamed | Self::IdsAndAll | Self::RemoteElsewhere => ErrorCode::BadRequest,
@@ -170,6 +173,7 @@ impl NodeError {
             Self::Vcpus { asked } => VcpuCountError { asked: u8::try_from(*asked).unwrap_or(u8::MAX) }.remedy(),
             Self::Limit => "omit the limit, or set it above 0",
             Self::Labels { .. } => "use fewer or shorter labels, or store long values in a file in the machine",
+            Self::RateLimit(_) => "omit the limit, or choose one in that range",
             Self::Lifetime => "omit the lifetime, or stop the machine with `farfork kill`",
             Self::Egress(_) => {
                 "use addresses or ranges such as 192.0.2.0/24; allow rules also accept example.com or *.example.com"

@@ -270,14 +270,15 @@ impl Machines for FakeEngine {
             pss_bytes: 2 << 20,
             private_bytes: 1 << 20,
             page_table_bytes: 40 << 10,
+            paged_out_bytes: 0,
             cpu: Duration::from_millis(3),
             faults: 5,
         };
         self.lock().machines.get(&machine).map(|_| cost).ok_or_else(|| unknown_machine(&machine))
     }
 
-    fn private_bytes(&self) -> HashMap<MachineId, u64> {
-        self.lock().machines.keys().map(|id| (*id, self.options.machine_bytes)).collect()
+    fn measure(&self) -> HashMap<MachineId, (u64, Duration)> {
+        self.lock().machines.keys().map(|id| (*id, (self.options.machine_bytes, Duration::ZERO))).collect()
     }
 
     fn console(&self, machine: MachineId) -> Result<(Vec<u8>, u64), EngineError> {

@@ -25,6 +25,7 @@ const FREEZE_STALL: &str = "farfork_freeze_stall_seconds";
 const FORKS: &str = "farfork_forks_total";
 const FAILURES: &str = "farfork_failures_total";
 const KILLS: &str = "farfork_kills_total";
+const PAGED_OUT: &str = "farfork_paged_out_bytes_total";
 const ENDS: &str = "farfork_ends_total";
 const REQUESTS: &str = "farfork_api_requests_total";
 const REFUSED_PEERS: &str = "farfork_api_refused_peers_total";
@@ -176,6 +177,11 @@ pub fn frozen(facts: &FreezeFacts) {
 /// Counts a machine that was killed on request.
 pub fn killed() {
     counter!(KILLS).increment(1);
+}
+
+/// Counts memory of an idle machine that was moved to disk.
+pub fn paged_out(bytes: u64) {
+    counter!(PAGED_OUT).increment(bytes);
 }
 
 /// Counts a machine exit, for any reason.

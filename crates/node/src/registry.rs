@@ -45,6 +45,8 @@ struct Inner {
     running: usize,
     /// Sum of [`Machine::claim_bytes`] of running machines that are not tasks of jobs.
     claimed_bytes: u64,
+    /// Number of vCPUs of those machines.
+    vcpus: u64,
     /// Number of running machines that are job tasks.
     tasks: usize,
     /// No running machine's lifetime expires before this time.
@@ -174,6 +176,7 @@ impl Registry {
             inner.tasks += 1;
         } else {
             inner.claimed_bytes += machine.claim_bytes;
+            inner.vcpus += u64::from(machine.class.vcpu_count());
         }
         inner.expect_end(machine.ends);
         inner.machines.insert(id, machine);
@@ -232,12 +235,13 @@ impl Registry {
         debug_assert!(matches!(machine.state, MachineState::Ending), "{id} was not claimed");
         machine.state = MachineState::Ended { ended, at: identity::clock::wall(), console };
         machine.published = Arc::default();
-        let (claim_bytes, is_task) = (machine.claim_bytes, machine.is_task);
+        let (claim_bytes, vcpus, is_task) = (machine.claim_bytes, machine.class.vcpu_count(), machine.is_task);
         inner.running -= 1;
         if is_task {
             inner.tasks -= 1;
         } else {
             inner.claimed_bytes -= claim_bytes;
+            inner.vcpus -= u64::from(vcpus);
         }
         inner.ended.push_back(id);
         if inner.ended.len() > ENDED_MAX
@@ -374,11 +378,11 @@ impl Registry {
         self.lock().images.values().filter(|image| is_wanted(image)).cloned().collect()
     }
 
-    /// Returns the number of running machines that are not job tasks, and the sum of their [`Machine::claim_bytes`].
+    /// Returns the number of running machines that are not job tasks, their vCPUs, and the bytes of memory reserved for them.
     #[must_use]
-    pub fn taken(&self) -> (u64, u64) {
+    pub fn taken(&self) -> (u64, u64, u64) {
         let inner = self.lock();
-        ((inner.running - inner.tasks) as u64, inner.claimed_bytes)
+        ((inner.running - inner.tasks) as u64, inner.vcpus, inner.claimed_bytes)
     }
 
     /// Returns each running machine's ID, [`Machine::claim_bytes`] and [`Machine::is_task`].

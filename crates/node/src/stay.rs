@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::wire::Terms;
+use api::wire::{RateLimits, Terms};
 use serde::{Deserialize, Serialize};
 use types::{MachineId, Secret, Tenant};
 
@@ -65,7 +65,8 @@ impl MachineSettings {
     /// # Errors
     /// [`NodeError`] that names the invalid setting.
     pub fn new(terms: Terms) -> Result<Self, NodeError> {
-        let Terms { labels, lifetime_ms, egress, publish, .. } = &terms;
+        let Terms { labels, lifetime_ms, egress, publish, rate_limits, .. } = &terms;
+        check_rate_limits(rate_limits)?;
         let bytes: usize = labels.iter().map(|(name, value)| name.len() + value.len()).sum();
         if labels.len() > LABELS_MAX || bytes > LABEL_BYTES_MAX || labels.contains_key("") {
             return Err(NodeError::Labels { count: labels.len(), bytes });
@@ -96,6 +97,17 @@ impl MachineSettings {
     pub fn for_resume(record: Record) -> Result<Self, NodeError> {
         let stay = Self::new(record.terms.clone())?;
         Ok(Self { was: Some(Arc::new(record)), ..stay })
+    }
+}
+
+fn check_rate_limits(limits: &RateLimits) -> Result<(), NodeError> {
+    let is_too_low = |rate: Option<u64>| rate.is_some_and(|rate| rate < 64 << 10);
+    if limits.cpu_millis.is_some_and(|millis| !(50..=32_000).contains(&millis)) {
+        Err(NodeError::RateLimit("the CPU limit must be 0.05 to 32 CPUs"))
+    } else if is_too_low(limits.disk_bytes_per_second) || is_too_low(limits.network_bytes_per_second) {
+        Err(NodeError::RateLimit("the limits of the disk and the network must be at least 64 KiB per second"))
+    } else {
+        Ok(())
     }
 }
 

@@ -72,6 +72,7 @@ pub fn machine(
         verified_pages: machine.verified_pages,
         ready: machine.readiness.as_deref().map(ready),
         limit_bytes: machine.limit_bytes,
+        rate_limits: machine.terms.rate_limits,
         labels: machine.terms.labels.clone(),
         at_end: machine.terms.at_end,
         published: machine.published.iter().map(crate::published::Published::view).collect(),
@@ -112,6 +113,7 @@ pub fn machine_answer(service: &Service, view: MachineView) -> MachineAnswer {
         pss_bytes: usage.pss_bytes,
         private_bytes: usage.private_bytes,
         page_table_bytes: usage.page_table_bytes,
+        paged_out_bytes: usage.paged_out_bytes,
         cpu_us: us(usage.cpu),
         faults: usage.faults,
     });

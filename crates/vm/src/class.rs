@@ -42,17 +42,23 @@ pub enum Devices {
         disk: Option<DiskSize>,
         /// Whether there is a network card.
         network: bool,
+        /// Whether there is a device to which the guest reports its free pages.
+        balloon: bool,
     },
 }
 
 impl Class {
-    /// Maximum number of vCPUs: the state of eight fits in a manifest head even with every vector register in use.
-    pub const VCPUS_MAX: u8 = 8;
+    /// Maximum number of vCPUs. Their state fits in a manifest head even with every vector register in use.
+    pub const VCPUS_MAX: u8 = 32;
+    /// Maximum number of vCPUs on the software CPU.
+    pub const SOFT_VCPUS_MAX: u8 = 8;
+    /// Maximum number of vCPUs of the probe guest.
+    pub const PROBE_VCPUS_MAX: u8 = 8;
 
     /// Creates a class without additional devices.
     ///
     /// # Errors
-    /// If `vcpu_count` is not between 1 and [`Class::VCPUS_MAX`].
+    /// If `vcpu_count` is not between 1 and [`Class::PROBE_VCPUS_MAX`].
     pub fn new(memory: MemorySize, vcpu_count: u8) -> Result<Self, VcpuCountError> {
         Self::with_devices(memory, vcpu_count, Devices::None)
     }
@@ -62,7 +68,8 @@ impl Class {
     /// # Errors
     /// If `vcpu_count` is not between 1 and [`Class::VCPUS_MAX`].
     pub fn with_devices(memory: MemorySize, vcpu_count: u8, devices: Devices) -> Result<Self, VcpuCountError> {
-        if (1..=Self::VCPUS_MAX).contains(&vcpu_count) {
+        let most = if devices == Devices::None { Self::PROBE_VCPUS_MAX } else { Self::VCPUS_MAX };
+        if (1..=most).contains(&vcpu_count) {
             Ok(Self { memory, vcpu_count, devices, cpu: CpuModel::Host })
         } else {
             Err(VcpuCountError { asked: vcpu_count })
@@ -116,7 +123,7 @@ impl Class {
 
 /// The number of vCPUs is out of range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[error("invalid vCPU count {asked}: a machine has 1 to 8 vCPUs")]
+#[error("invalid vCPU count {asked}: a Linux guest has 1 to 32 vCPUs, and the probe guest 1 to 8")]
 pub struct VcpuCountError {
     /// The requested number of vCPUs.
     pub asked: u8,
@@ -126,7 +133,7 @@ impl VcpuCountError {
     /// Returns a one-line hint on how to fix the error.
     #[must_use]
     pub fn remedy(&self) -> &'static str {
-        "use 1 to 8 vCPUs"
+        "use 1 to 8 vCPUs, or up to 32 for a Linux guest on KVM"
     }
 }
 

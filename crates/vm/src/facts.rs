@@ -42,6 +42,8 @@ pub enum HostError {
     ExtendedState { bytes: i32 },
     #[error("memory and disk of {} MiB exceed this host's {host_bytes} bytes of memory", asked_bytes >> 20)]
     MemoryBeyondHost { asked_bytes: u64, host_bytes: u64 },
+    #[error("the software CPU runs at most 8 vCPUs, but the machine has {asked}")]
+    SoftVcpus { asked: u8 },
     #[error(transparent)]
     NoPortableCpu(#[from] NoPortableCpu),
     #[error("no image with CPU {0} is loaded on this host")]
@@ -62,6 +64,7 @@ impl HostError {
             Self::Lacks { .. } => "use Linux 6.7 or newer with KVM's in-kernel interrupt controller",
             Self::ExtendedState { .. } => "use a host without AMX, or disable AMX in the kernel (clearcpuid)",
             Self::MemoryBeyondHost { .. } => "request less memory, or use a larger host",
+            Self::SoftVcpus { .. } => "use at most 8 vCPUs, or a node with KVM",
             Self::NoPortableCpu(error) => error.remedy(),
             Self::UnknownCpu(_) => "load the image again",
         }

@@ -208,6 +208,9 @@ impl Host {
         {
             return Err(HostError::UnknownCpu(name));
         }
+        if self.backend() == Backend::Soft && class.vcpu_count() > Class::SOFT_VCPUS_MAX {
+            return Err(HostError::SoftVcpus { asked: class.vcpu_count() });
+        }
         self.check_bytes(class.memory().bytes())
     }
 

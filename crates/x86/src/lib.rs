@@ -1,7 +1,8 @@
 //! A software x86-64 CPU and its interrupt controllers, for running guests without KVM.
 //!
 //! This crate does not depend on KVM, images or devices. The CPU interprets cached blocks of decoded instructions. It supports
-//! only 64-bit mode with paging and the x86-64-v2 features. Integer, SSE and x87 arithmetic uses the host's own instructions.
+//! only 64-bit mode with paging, apart from the startup of further CPUs, and the x86-64-v2 features.
+//! Integer, SSE and x87 arithmetic uses the host's own instructions.
 //!
 //! ```text
 //!  Cpu::run ── event ── interrupts ── poll events ── blocks ──▶ chain of operations ──▶ exit

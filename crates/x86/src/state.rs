@@ -15,6 +15,14 @@ impl Segment {
     pub(crate) const LONG: u16 = 1 << 13;
     pub(crate) const PRESENT: u16 = 1 << 7;
 
+    /// Decodes an entry of the GDT or LDT.
+    pub(crate) fn from_descriptor(selector: u16, word: u64) -> Self {
+        let attributes = (word >> 40) as u16 & 0xF0FF;
+        let limit = (word & 0xFFFF | word >> 32 & 0xF_0000) as u32;
+        let limit = if attributes & 0x8000 != 0 { limit << 12 | 0xFFF } else { limit };
+        Self { selector, base: word >> 16 & 0xFF_FFFF | word >> 32 & 0xFF00_0000, limit, attributes }
+    }
+
     pub(crate) fn privilege(self) -> u8 {
         (self.attributes >> 5 & 3) as u8
     }

@@ -18,7 +18,7 @@ fn content(file: &File) -> Vec<u8> {
 /// Runs a machine until it writes to a port. Returns RAX, and the addresses of the blocks that it decoded itself.
 fn run(machine: &mut Machine) -> (u64, Vec<u64>) {
     let log = memfd(BlockLog::FILE_LEN);
-    machine.cpu.log_blocks(BlockLog::map(&log).unwrap());
+    machine.cpu.log_blocks(BlockLog::map(&log).unwrap().into());
     let exit = machine.cpu.run();
     assert!(matches!(exit, Exit::WritePort { port: 0x10, .. }), "{exit:?}");
     (machine.cpu.state().general[0], LoggedBlock::parse(&content(&log)).map(LoggedBlock::address).collect())
@@ -182,7 +182,7 @@ fn code_from_an_unrelated_process_is_not_used() {
 fn a_logged_block_is_recognized_only_in_the_same_code() {
     let mut machine = Machine::new(sums());
     let log = memfd(BlockLog::FILE_LEN);
-    machine.cpu.log_blocks(BlockLog::map(&log).unwrap());
+    machine.cpu.log_blocks(BlockLog::map(&log).unwrap().into());
     machine.cpu.run();
     for block in LoggedBlock::parse(&content(&log)) {
         assert!(block.is_in(&machine.read(block.address() & !0xFFF, 4096).try_into().unwrap()));

@@ -128,6 +128,7 @@ pub(super) async fn jobs(session: &mut Session<'_>, template: &str, tasks: u32, 
             network: false,
             egress: None,
             task_numbers: Vec::new(),
+            rate_limits: Default::default(),
         };
         session.own_jobs();
         let began = Instant::now();

@@ -158,6 +158,7 @@ impl Run<'_> {
             shared.request.to_string(),
             self.sizes.memory_bytes,
             self.sizes.disk_bytes,
+            self.sizes.vcpus,
             group.template,
             group.tasks,
             inputs

@@ -56,6 +56,7 @@ impl Spec {
             network,
             egress,
             task_numbers: Vec::new(),
+            rate_limits: Default::default(),
         };
         request.json_inputs = is_json && checks::may_read_input(&request);
         checks::check(&request, &origin)?;

@@ -74,8 +74,8 @@ pub(super) struct Build {
     /// RAM, a multiple of 2MiB [default: 128MiB; 192MiB with Debian's kernel; 1GiB for `sandbox` and `code-interpreter`]
     #[arg(long, value_name = "SIZE", value_parser = size::parse)]
     memory: Option<u64>,
-    /// Virtual CPUs
-    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=8))]
+    /// Virtual CPUs: up to 32 on KVM, and 8 on the software CPU
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=32))]
     vcpus: u64,
     /// CPU model that the template's guests see
     #[arg(long, value_name = "MODEL", value_enum, default_value_t)]
@@ -164,9 +164,6 @@ async fn derive(base: &str, build: Build, context: &Context) -> Result<(), CliEr
 
 async fn build_in_cluster(build: Build, context: &Context) -> Result<(), CliError> {
     let Build { name, warm, ready, main, network, allow_secrets, allow_connections, deadline, .. } = build;
-    if build.vcpus != 1 {
-        return Err(::node::NodeError::Vcpus { asked: build.vcpus }.into());
-    }
     let (request, files) = if build.dockerfile.is_given() {
         build.dockerfile.read().await.map(|(request, files)| (request, Some(files)))?
     } else {
@@ -180,6 +177,8 @@ async fn build_in_cluster(build: Build, context: &Context) -> Result<(), CliErro
     let request = ClusterBuildRequest {
         name: Some(name),
         memory_bytes: build.memory,
+        // Older nodes refuse the field.
+        vcpus: Some(build.vcpus).filter(|vcpus| *vcpus > 1),
         disk_bytes: build.disk,
         cpu_model: build.cpu_model,
         start: BuildStart { no_command: false, warm, ready, main, network, allow_secrets, allow_connections, deadline_ms },

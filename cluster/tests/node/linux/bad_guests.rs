@@ -49,7 +49,7 @@ fn real_invalid_guest_files_are_rejected_before_boot() {
     let [kernel, initrd, rootfs] = ["vmlinux", "initrd", "base.ext4"].map(|file| guests().join(file));
     let request = json!({ "name": "t", "memory_bytes": 64 << 20, "disk_bytes": 258_u64 << 30, "kernel": kernel, "initrd": initrd, "rootfs": rootfs });
     node.http("POST", "/v1/templates", request.to_string().as_bytes()).refused(400, "BAD_MEMORY");
-    refused(&build(&node, "t", &["--vcpus", "2"]), "GUEST", &["only one vCPU"]);
+    assert_eq!(build(&node, "t", &["--vcpus", "33"]).code, Some(2));
     refused(&build(&node, "t", &["--kernel-arguments", &"x".repeat(2048)]), "GUEST", &["command line"]);
     refused(&node.cli(&["fork", "nosuch", "--output", "json"]), "UNKNOWN_TEMPLATE", &[]);
     refused(&node.cli(&["template", "rm", "nosuch", "--output", "json"]), "UNKNOWN_TEMPLATE", &[]);

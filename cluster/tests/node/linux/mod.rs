@@ -11,6 +11,7 @@ mod images;
 mod kernels;
 mod lazy;
 mod main_process;
+mod memory;
 mod nat;
 mod network;
 mod on_kvm;
@@ -23,6 +24,7 @@ mod spares;
 mod stock;
 mod stories;
 mod uniqueness;
+mod vcpus;
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};

@@ -121,6 +121,12 @@ fn real_guests_get_their_own_network_on_request() {
     }
     let host = network.host(0);
     let node = node_in(host);
+    let limited = node.json(&["fork", NET.name, "--network", "--network-rate", "64KiB"]);
+    let (machine, began) = (&ids(&limited["children"])[0], std::time::Instant::now());
+    assert_guest_reaches_host(host, &node, machine, &addresses(&limited)[0]);
+    assert!(began.elapsed() > Duration::from_secs(1), "64 KiB passed in each direction in {:?}", began.elapsed());
+    node.json(&["kill", machine]);
+
     let forked = node.json(&["fork", NET.name, "-n", &count(2, 40).to_string(), "--network"]);
     let (children, addresses) = (ids(&forked["children"]), addresses(&forked));
     let different: std::collections::BTreeSet<_> = addresses.iter().collect();

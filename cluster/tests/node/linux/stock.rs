@@ -145,7 +145,7 @@ fn assert_kernel_features(node: &Node, machine: &str) {
     assert_eq!(sandboxed.code, Some(0), "{sandboxed:?}");
     assert_eq!(
         sh(node, machine, "cat /sys/fs/cgroup/cgroup.controllers /proc/sys/kernel/pid_max"),
-        "cpu io memory pids\n32768"
+        "cpuset cpu io memory pids\n32768"
     );
     sh(
         node,

@@ -6,9 +6,11 @@ use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process_group};
+use rustix::process::Signal;
 
-use super::{Guest, identity, secrets};
+use super::freezer::{Freezer, processes, signal_all};
+use super::main_process::MainProcess;
+use super::{Guest, identity, memory, secrets};
 use crate::protocol::{GateRules, Phase};
 
 /// Time allowed for processes to exit after SIGTERM.
@@ -26,14 +28,19 @@ pub(super) fn close(guest: &Guest, rules: GateRules) -> io::Result<Vec<String>> 
         found.extend(connections());
     }
     if !rules.allow_secrets {
-        found.extend(secrets::find(processes()));
+        found.extend(secrets::find(processes().map(|(pid, _)| pid)));
     }
     if found.is_empty() {
         identity::warm_page_cache();
         let mut phase = guest.phase.lock();
         rustix::fs::sync();
-        signal_all(Signal::STOP)?;
+        let mut freezer = guest.freezer.lock();
+        if freezer.is_none() {
+            *freezer = Some(Freezer::freeze(guest.main.get().map(MainProcess::group))?);
+        }
         *phase = Phase::Gated;
+        guest.page_cache.mark_inherited();
+        memory::report_free_pages();
     }
     found.truncate(FOUND_MAX);
     Ok(found)
@@ -42,13 +49,18 @@ pub(super) fn close(guest: &Guest, rules: GateRules) -> io::Result<Vec<String>> 
 /// Resumes every process.
 pub(super) fn open(guest: &Guest) -> io::Result<()> {
     let mut phase = guest.phase.lock();
-    signal_all(Signal::CONT)?;
+    thaw(guest)?;
     *phase = Phase::Running;
     Ok(())
 }
 
+fn thaw(guest: &Guest) -> io::Result<()> {
+    guest.freezer.lock().take().map_or(Ok(()), Freezer::thaw)
+}
+
 /// Terminates every process and syncs the disk.
-pub(super) fn shut_down() -> io::Result<()> {
+pub(super) fn shut_down(guest: &Guest) -> io::Result<()> {
+    thaw(guest)?;
     signal_all(Signal::CONT)?;
     signal_all(Signal::TERM)?;
     let started = std::time::Instant::now();
@@ -58,13 +70,6 @@ pub(super) fn shut_down() -> io::Result<()> {
     signal_all(Signal::KILL)?;
     rustix::fs::sync();
     Ok(())
-}
-
-/// Returns the PIDs of all user processes except the agent. Kernel threads are recognized by their empty command line.
-fn processes() -> impl Iterator<Item = i32> {
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok()).filter(|pid| *pid != 1);
-    pids.filter(|pid| fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| !line.is_empty()))
 }
 
 /// Describes each established TCP connection to another host.
@@ -94,14 +99,6 @@ fn connections_in(table: &str) -> Vec<String> {
         }
     }
     found
-}
-
-/// Sends a signal to every process except the agent, as `kill(-1)` does.
-fn signal_all(signal: Signal) -> io::Result<()> {
-    match kill_process_group(Pid::INIT, signal) {
-        Ok(()) | Err(rustix::io::Errno::SRCH) => Ok(()),
-        Err(error) => Err(error.into()),
-    }
 }
 
 #[cfg(test)]

@@ -32,7 +32,6 @@ type StepResult = io::Result<Option<String>>;
 /// clock and addresses are set.
 pub(super) fn apply(guest: &Guest, identity: &Identity) -> Vec<Step> {
     let is_resume = guest.machine.lock().replace(identity.id) == Some(identity.id);
-    let was_gated = guest.phase() == Phase::Gated;
     let mut steps = Vec::new();
     let mut step = |name: &str, action: &mut dyn FnMut() -> StepResult| {
         let started = Instant::now();
@@ -66,7 +65,7 @@ pub(super) fn apply(guest: &Guest, identity: &Identity) -> Vec<Step> {
         step(&format!("fork.d/{hook}"), &mut || run_hook(guest, &hook, identity));
     }
     step("main", &mut || match guest.main.get() {
-        Some(main) => main.notify_fork(identity, was_gated),
+        Some(main) => main.notify_fork(identity, guest.freezer.lock().as_ref()),
         None => Ok(Some("no main process".to_owned())),
     });
     let mut phase = guest.phase.lock();

@@ -20,6 +20,7 @@ use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process_group};
 use vsock::VsockStream;
 
+use super::freezer::Freezer;
 use super::log;
 use super::oom::OomLog;
 use super::reaper::{Reaper, pid_of};
@@ -120,6 +121,11 @@ impl MainProcess {
         }
     }
 
+    /// Returns the process group of the main process.
+    pub(super) fn group(&self) -> Pid {
+        self.group
+    }
+
     /// Sends a request to the main process and returns its response. While waiting, forwards the process's output to `client`,
     /// if given, and the client's signals to the process.
     pub(super) fn request(&self, request: &[u8], mut client: Client<'_>) -> io::Result<Vec<u8>> {
@@ -150,7 +156,8 @@ impl MainProcess {
     }
 
     /// Tells the main process to reseed its random generators. Returns the reason if that was deferred or skipped.
-    pub(super) fn notify_fork(&self, identity: &Identity, was_stopped: bool) -> io::Result<Option<String>> {
+    pub(super) fn notify_fork(&self, identity: &Identity, freezer: Option<&Freezer>) -> io::Result<Option<String>> {
+        let was_stopped = freezer.is_some();
         let seed: String = identity.seed.iter().map(|byte| format!("{byte:02x}")).collect();
         let message = format!(r#"{{"op":"forked","seed":"{seed}","machine":"{}"}}"#, identity.id.as_uuid());
         *self.pending_fork.lock() = Some(message.clone());
@@ -162,9 +169,7 @@ impl MainProcess {
             return Ok(Some("the main process is busy and was signalled".to_owned()));
         };
         self.pending_fork.lock().take();
-        if was_stopped {
-            self.signal(Signal::CONT);
-        }
+        freezer.map_or(Ok(()), |freezer| freezer.set_main(false))?;
         let outcome = channel.send(message.as_bytes()).and_then(|()| {
             let timeout = if was_stopped { FORKED_TIMEOUT } else { BRANCHED_TIMEOUT };
             let mut fds = [PollFd::new(&channel.socket, PollFlags::IN)];
@@ -175,9 +180,7 @@ impl MainProcess {
             channel.fork_failure = fork_failure(&channel.receive()?);
             channel.fork_failure.clone().map_or(Ok(None), |why| Err(io::Error::other(why)))
         });
-        if was_stopped {
-            self.signal(Signal::STOP);
-        }
+        freezer.map_or(Ok(()), |freezer| freezer.set_main(true))?;
         match outcome {
             Err(error) if is_closed(&error) && !was_stopped => Ok(Some("the main process has exited".to_owned())),
             outcome => outcome.map_err(|error| self.explain(error)),

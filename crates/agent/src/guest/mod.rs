@@ -17,11 +17,13 @@ mod entries;
 mod etc;
 mod exec;
 mod files;
+mod freezer;
 mod gate;
 mod identity;
 mod keeper;
 mod lookup;
 mod main_process;
+mod memory;
 mod metadata;
 mod oom;
 mod paths;
@@ -56,6 +58,9 @@ use threads::Threads;
 /// State that all sessions share.
 struct Guest {
     phase: Mutex<Phase>,
+    /// Holds the processes while the gate is closed.
+    freezer: Mutex<Option<freezer::Freezer>>,
+    page_cache: memory::PageCache,
     reaper: Arc<Reaper>,
     /// Programs that outlive their connections.
     programs: Arc<Programs>,
@@ -98,6 +103,7 @@ pub fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
+    memory::configure_reporting();
     let listener = match VsockListener::bind_with_cid_port(VMADDR_CID_ANY, PORT) {
         Ok(listener) => listener,
         Err(error) => {
@@ -107,6 +113,8 @@ pub fn main() -> ExitCode {
     };
     let guest = Guest {
         phase: Mutex::new(Phase::Running),
+        freezer: Mutex::default(),
+        page_cache: memory::PageCache::default(),
         reaper: Reaper::start(),
         programs: Arc::default(),
         main: OnceLock::new(),

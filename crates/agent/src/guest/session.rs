@@ -116,7 +116,8 @@ fn serve_one(guest: &Guest, stream: &mut VsockStream, request: ToAgent) -> Resul
         ToAgent::File(order) => entries::serve(stream, FileOrder { user: guest.resolve_user(order.user), ..order }),
         ToAgent::Build(request) => build::serve(guest, stream, request),
         ToAgent::Address(address) => respond(stream, identity::set_address(&address)),
-        ToAgent::Shutdown => respond(stream, gate::shut_down()),
+        ToAgent::DropCaches => respond(stream, guest.page_cache.drop_if_grown()),
+        ToAgent::Shutdown => respond(stream, gate::shut_down(guest)),
         other => send(stream, &refused(&format!("unexpected message: {}", name_of(&other)))),
     }
 }

@@ -26,6 +26,9 @@ pub struct ClusterBuildRequest {
     /// RAM in bytes, a multiple of 2 MiB; by default 1 GiB, or that of the source template.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory_bytes: Option<u64>,
+    /// Number of virtual CPUs: 1 to 32 on KVM, and 1 to 8 on the software CPU. By default 1, or that of the source template.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub vcpus: Option<u64>,
     /// Disk size in bytes, a multiple of 2 MiB up to 256 GiB; by default 20 GiB, or that of the source template.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk_bytes: Option<u64>,
@@ -53,6 +56,7 @@ impl ClusterBuildRequest {
             tenant: None,
             credentials: BTreeMap::new(),
             memory_bytes: None,
+            vcpus: None,
             disk_bytes: None,
             cpu_model: ModelChoice::Host,
             pull: false,

@@ -7,7 +7,7 @@ use types::{MachineId, NodeId};
 use utoipa::{IntoParams, ToSchema};
 use uuid::Uuid;
 
-use super::terms::Egress;
+use super::terms::{Egress, RateLimits};
 
 /// Request for a job: one machine is forked from a template for each task, and does the task's work.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -49,7 +49,8 @@ pub struct JobRequest {
     /// template's estimated need. Twice the output limit is reserved in addition.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory_bytes: Option<u64>,
-    /// CPU time that placement reserves for each child, in thousandths of a CPU; 10 by default.
+    /// CPU time that placement reserves for each child, in thousandths of a CPU. By default 10, or what its vCPUs count for if that
+    /// is more.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cpu_millis: Option<u64>,
     /// Distribution of tasks over equally suitable nodes: all of them (`spread`, the default), or as few as possible (`pack`).
@@ -96,6 +97,9 @@ pub struct JobRequest {
     /// default a task sees its position in the job, which is also what results and routes use.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub task_numbers: Vec<u32>,
+    /// Limits on each child's CPU time, disk and network; none by default.
+    #[serde(default, skip_serializing_if = "RateLimits::is_empty")]
+    pub rate_limits: RateLimits,
 }
 
 impl JobRequest {
@@ -128,6 +132,7 @@ impl JobRequest {
             network: false,
             egress: None,
             task_numbers: Vec::new(),
+            rate_limits: RateLimits::default(),
         }
     }
 }

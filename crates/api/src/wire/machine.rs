@@ -41,6 +41,9 @@ pub struct Machine {
     pub verified_pages: Option<u64>,
     /// Maximum private memory of the machine, such as pages that it writes, in bytes; `null` if no limit was given.
     pub limit_bytes: Option<u64>,
+    /// Limits on the machine's CPU time, disk and network, if it has any.
+    #[serde(default, skip_serializing_if = "super::RateLimits::is_empty")]
+    pub rate_limits: super::RateLimits,
     /// Report that the guest sent once it had its own identity. Only for Linux guests.
     pub ready: Option<Ready>,
     /// Share of the machine's image that is resident on its node, in percent; 100 only once the image is fully resident

@@ -39,7 +39,7 @@ pub use template::{
     BuildRequest, BuildingNow, DeriveRequest, GuestImage, GuestProgram, ModelChoice, Ready, Stage, StageTook, StepTook,
     Template, TemplatesAnswer,
 };
-pub use terms::{AtEnd, Egress, PausedAnswer, PausedMachine, PublishedPort, ResumeRequest, Resumed, Terms};
+pub use terms::{AtEnd, Egress, PausedAnswer, PausedMachine, PublishedPort, RateLimits, ResumeRequest, Resumed, Terms};
 use types::{ImageId, MachineId, NodeId};
 pub use users::{UserAnswer, UserRequest, UserRow, UsersAnswer, WhoAnswer};
 use utoipa::{IntoParams, ToSchema};
@@ -333,6 +333,9 @@ pub struct Usage {
     pub private_bytes: u64,
     /// Size of the machine's page tables, in bytes.
     pub page_table_bytes: u64,
+    /// Disk space of the memory that the node has paged out, in bytes.
+    #[serde(default)]
+    pub paged_out_bytes: u64,
     /// CPU time that the machine has used so far, in microseconds.
     pub cpu_us: u64,
     /// Number of page faults so far on memory of the image that was not resident yet.

@@ -65,7 +65,7 @@ pub struct BuildRequest {
     pub rootfs: String,
     /// RAM of the template's machines in bytes, a multiple of 2 MiB.
     pub memory_bytes: u64,
-    /// Number of virtual CPUs, which has to be 1.
+    /// Number of virtual CPUs: 1 to 32 on KVM, and 1 to 8 on the software CPU; 1 by default.
     #[serde(default = "one")]
     #[schema(default = 1)]
     pub vcpus: u64,

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use types::{MachineId, NodeId};
 use utoipa::ToSchema;
 
-/// Labels, lifetime and network rules of machines. They survive a pause; branches get those of their own request.
+/// Labels, lifetime, rate limits and network rules of machines. They survive a pause; branches get those of their own request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Terms {
@@ -23,6 +23,32 @@ pub struct Terms {
     /// Ports of each machine to publish on its node, as `[ADDRESS:]HOST_PORT:PORT`; at most 16. The address is 127.0.0.1 by
     /// default, and host port 0 picks a free port. Only for admins of all tenants.
     pub publish: Vec<String>,
+    /// Limits on each machine's CPU time, disk and network; none by default.
+    #[serde(skip_serializing_if = "RateLimits::is_empty")]
+    pub rate_limits: RateLimits,
+}
+
+/// Limits on how fast a machine may use its host. A machine that reaches one is slowed down.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct RateLimits {
+    /// CPU time of all vCPUs together, in thousandths of a CPU, 50 to 32,000. The node needs control groups.
+    #[schema(minimum = 50, maximum = 32_000)]
+    pub cpu_millis: Option<u64>,
+    /// Bytes per second that are read from and written to the disk; at least 65,536. A request counts for at least 4 KiB.
+    #[schema(minimum = 65_536)]
+    pub disk_bytes_per_second: Option<u64>,
+    /// Bytes per second in each direction of the network interface; at least 65,536.
+    #[schema(minimum = 65_536)]
+    pub network_bytes_per_second: Option<u64>,
+}
+
+impl RateLimits {
+    /// Returns whether nothing is limited.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 impl Terms {

@@ -15,7 +15,7 @@ use std::time::Duration;
 use types::{NodeId, Tenant};
 
 use crate::command::Command;
-pub use crate::state::node::{CPU, EXTRA_CPUS, IN_SOFTWARE, PORTABLE_CPU};
+pub use crate::state::node::{CPU, EXTRA_CPUS, IN_SOFTWARE, PORTABLE_CPU, VCPU_MILLIS};
 use crate::state::{Holder, Image, ImageKey, Job, JobId, Life, Resources, Spread, State, Task};
 use tree::Tree;
 pub use verdict::{Tier, Verdict};
@@ -64,6 +64,14 @@ pub struct Plan {
     pub left: u64,
     /// For each node, why it was or was not chosen.
     pub verdicts: BTreeMap<NodeId, Verdict>,
+}
+
+/// Returns the resources that are reserved for a child of an image by default. The largest [`VCPU_MILLIS`] of all nodes applies.
+#[must_use]
+pub fn needs_of_child(state: &State, image: &ImageKey) -> Resources {
+    let millis = state.nodes.values().filter_map(|node| node.facts.labels.get(VCPU_MILLIS)?.parse::<u64>().ok()).max();
+    let (memory_bytes, vcpus) = state.images.get(image).map_or((0, 1), |image| (image.facts.dirty_bytes, image.facts.vcpus()));
+    Resources { memory_bytes, cpu_millis: millis.unwrap_or(1).saturating_mul(vcpus), machines: 1 }
 }
 
 /// Chooses a node for each of the `wanted.count` machines.

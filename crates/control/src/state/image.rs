@@ -12,6 +12,9 @@ use crate::clock::Tick;
 /// Set in [`ImageFacts::working_set_bytes`] of a stored image. The bits below it are the size in MiB, then the sketch.
 const STORED: u64 = 1 << 63;
 
+/// The bits of [`ImageFacts::dirty_bytes`] that hold the vCPU count of a stored image. They are 0 if an older version wrote them.
+const VCPU_BITS: u64 = 0xFF;
+
 /// Identifies a tenant's image. Identical images of two tenants are distinct and share nothing.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ImageKey {
@@ -48,7 +51,7 @@ pub struct ImageFacts {
     /// image's size and sketch instead. Only placement reads it.
     pub working_set_bytes: u64,
     /// Memory that a child is expected to write to, in bytes. Placement reserves this much per child unless the job sets its
-    /// own amount.
+    /// own amount. For a stored image, the lowest bits are the number of vCPUs minus one.
     pub dirty_bytes: u64,
 }
 
@@ -80,6 +83,18 @@ impl ImageFacts {
     pub fn stored(profile: CpuProfile, size_bytes: u64, dirty_bytes: u64, sketch: Sketch) -> Self {
         let size_mib = size_bytes.div_ceil(1 << 20).min((STORED - 1) >> Sketch::BITS);
         Self { profile, data_bytes: 0, working_set_bytes: STORED | (size_mib << Sketch::BITS) | sketch.0, dirty_bytes }
+    }
+
+    /// Records the number of vCPUs of a stored image.
+    #[must_use]
+    pub fn with_vcpus(self, vcpus: u8) -> Self {
+        Self { dirty_bytes: self.dirty_bytes & !VCPU_BITS | u64::from(vcpus.saturating_sub(1)), ..self }
+    }
+
+    /// Returns the number of vCPUs, or 1 if it was not recorded.
+    #[must_use]
+    pub fn vcpus(&self) -> u64 {
+        1 + if self.is_stored() { self.dirty_bytes & VCPU_BITS } else { 0 }
     }
 
     /// Returns whether these facts were made by [`ImageFacts::stored`].

@@ -26,6 +26,9 @@ pub const TEMPLATE_COPIES: &str = "farfork-template-copies";
 /// Label with the approximate number of bytes by which a node's store may still grow.
 pub const STORE_FREE: &str = "farfork-store-free";
 
+/// Label with the CPU time that each vCPU counts for, in thousandths of a CPU; 1 without it.
+pub const VCPU_MILLIS: &str = "farfork-vcpu-millis";
+
 /// One host of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {

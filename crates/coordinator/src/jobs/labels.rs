@@ -14,6 +14,8 @@ use super::payload::Payload;
 const FORMAT_2: &str = "farfork-job-format-2";
 /// Label of a node that supports payload format 3.
 const FORMAT_3: &str = "farfork-job-format-3";
+/// Label of a node that supports payload format 4.
+const FORMAT_4: &str = "farfork-job-format-4";
 /// Label of a node that builds templates from images and Dockerfiles.
 pub const BUILDS: &str = "farfork-builds";
 /// Label of a node that can connect tasks to a guest network.
@@ -27,6 +29,7 @@ pub fn of_node(engine: &dyn Engine) -> BTreeMap<String, String> {
     let features = [
         (FORMAT_2, true),
         (FORMAT_3, true),
+        (FORMAT_4, true),
         (BUILDS, engine.image_store().is_some()),
         (NETWORK, engine.check_guest_network().is_ok()),
         (NAT, engine.nat().is_some()),
@@ -63,6 +66,9 @@ fn required(
     }
     if !payload.task_numbers.is_empty() {
         labels.extend([label(FORMAT_3)]);
+    }
+    if !payload.rate_limits.is_empty() {
+        labels.extend([label(FORMAT_4)]);
     }
     if !payload.options.network {
         return Ok(labels);

@@ -1,14 +1,14 @@
 //! The payload of a job: its command or code, inputs and files, as stored in the Raft log or on nodes' disks.
 //!
 //! Format 1 is the number 1 and the [`Payload`] without its options. Format 2 is the number 2, the same bytes, and the
-//! [`Options`]. Format 3 adds the task numbers. A payload is written in the oldest format that can hold it.
+//! [`Options`]. Format 3 adds the task numbers, and format 4 the rate limits. A payload is written in the oldest format that can hold it.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
 use agent::protocol::{Exec, FRAME_MAX, MAIN_MESSAGE_MAX, ToAgent, encode};
-use api::wire::{Egress, Terms};
+use api::wire::{Egress, RateLimits, Terms};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -18,6 +18,7 @@ use super::placeholders::{FieldError, Fields, Piece, Usage, pieces};
 const FORMAT_1: u8 = 1;
 const FORMAT_2: u8 = 2;
 const FORMAT_3: u8 = 3;
+const FORMAT_4: u8 = 4;
 /// Maximum size of a payload, which is sent between nodes in one piece.
 pub const PAYLOAD_BYTES_MAX: usize = 48 << 20;
 /// Maximum size of a task's input.
@@ -67,6 +68,9 @@ pub struct Payload {
     /// The number that each task sees; empty if that is its position in the job.
     #[serde(skip)]
     pub task_numbers: Vec<u32>,
+    /// Limits on each child's CPU time, disk and network.
+    #[serde(skip)]
+    pub rate_limits: RateLimits,
 }
 
 /// Job settings that were added in payload format 2.
@@ -193,8 +197,13 @@ impl Payload {
     pub fn encode(&self) -> Vec<u8> {
         let body = postcard::to_stdvec(self).expect("serialization cannot fail");
         let options = postcard::to_stdvec(&self.options).expect("serialization cannot fail");
+        let numbers = postcard::to_stdvec(&self.task_numbers).expect("serialization cannot fail");
+        if !self.rate_limits.is_empty() {
+            let RateLimits { cpu_millis, disk_bytes_per_second: disk, network_bytes_per_second: network } = self.rate_limits;
+            let limits = postcard::to_stdvec(&[cpu_millis, disk, network]).expect("serialization cannot fail");
+            return [&[FORMAT_4], &body[..], &options[..], &numbers[..], &limits[..]].concat();
+        }
         if !self.task_numbers.is_empty() {
-            let numbers = postcard::to_stdvec(&self.task_numbers).expect("serialization cannot fail");
             return [&[FORMAT_3], &body[..], &options[..], &numbers[..]].concat();
         }
         if self.options == Options::default() {
@@ -211,15 +220,20 @@ impl Payload {
         let malformed = |what: &str| PayloadError::Malformed(what.to_owned());
         let undecodable = |error: postcard::Error| PayloadError::Malformed(error.to_string());
         let (&format, body) = bytes.split_first().ok_or_else(|| malformed("it is empty"))?;
-        if !(FORMAT_1..=FORMAT_3).contains(&format) {
+        if !(FORMAT_1..=FORMAT_4).contains(&format) {
             return Err(PayloadError::Malformed(format!("unknown format version {format}")));
         }
         let (mut payload, mut rest) = postcard::take_from_bytes::<Self>(body).map_err(undecodable)?;
         if format >= FORMAT_2 {
             (payload.options, rest) = postcard::take_from_bytes::<Options>(rest).map_err(undecodable)?;
         }
-        if format == FORMAT_3 {
+        if format >= FORMAT_3 {
             (payload.task_numbers, rest) = postcard::take_from_bytes(rest).map_err(undecodable)?;
+        }
+        if format >= FORMAT_4 {
+            let limits = &mut payload.rate_limits;
+            ([limits.cpu_millis, limits.disk_bytes_per_second, limits.network_bytes_per_second], rest) =
+                postcard::take_from_bytes(rest).map_err(undecodable)?;
         }
         if !rest.is_empty() {
             return Err(malformed("it has trailing bytes"));
@@ -264,11 +278,11 @@ impl Payload {
         self.options != Options::default() || usage.escape || !usage.fields.is_empty() || reads_data
     }
 
-    /// Returns the [`Terms`] of the machines that run the job's tasks, which carry the job's egress rules.
+    /// Returns the [`Terms`] of the machines that run the job's tasks, which carry the job's egress rules and rate limits.
     #[must_use]
     pub fn terms(&self) -> Terms {
         let egress = self.options.egress.clone().map(|Rules { allow, deny }| Egress { allow, deny });
-        Terms { egress, ..Terms::default() }
+        Terms { egress, rate_limits: self.rate_limits, ..Terms::default() }
     }
 
     /// Returns the number that a task sees.

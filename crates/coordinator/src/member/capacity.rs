@@ -27,7 +27,7 @@ use control::state::Resources;
 use parking_lot::{Mutex, MutexGuard};
 use types::Epoch;
 
-use super::{EACH_CPU_MILLIS, Membership};
+use super::Membership;
 use crate::error::ClusterError;
 
 /// How long a lease lasts.
@@ -136,16 +136,15 @@ impl CapacityLease {
 }
 
 impl Membership {
-    /// Reserves resources for `count` machines with `each_bytes` of memory each. Returns `None` if the lease does not cover
-    /// them.
-    pub(crate) fn reserve_in_lease(&self, count: u64, each_bytes: u64, taken: impl Fn() -> Resources) -> Option<Room<'_>> {
-        self.capacity.take(taken, each(each_bytes).times(count), Instant::now())
+    /// Reserves resources for new machines. Returns `None` if the lease does not cover them.
+    pub(crate) fn reserve_in_lease(&self, room: Resources, taken: impl Fn() -> Resources) -> Option<Room<'_>> {
+        self.capacity.take(taken, room, Instant::now())
     }
 
-    /// Returns whether the lease has room for `count` machines, ignoring their memory. If it has none, the caller can skip
+    /// Returns whether the lease has room for `count` machines, ignoring their size. If it has none, the caller can skip
     /// asking the engine how much memory the machines need.
     pub(crate) fn may_have_room(&self, count: u64, taken: impl Fn() -> Resources) -> bool {
-        self.capacity.has(taken, each(0).times(count), Instant::now())
+        self.capacity.has(taken, Resources { machines: count, cpu_millis: count, memory_bytes: 0 }, Instant::now())
     }
 
     /// Reserves room for machines that the leader has not placed, and requests more capacity if the lease is too small. `taken`
@@ -156,10 +155,10 @@ impl Membership {
     pub(crate) async fn reserve_or_request(
         &self,
         count: u64,
-        each_bytes: u64,
+        each: Resources,
         taken: impl Fn() -> Resources,
     ) -> Result<Room<'_>, ClusterError> {
-        let room = each(each_bytes).times(count);
+        let room = each.times(count);
         if let Some(room) = self.capacity.take(&taken, room, Instant::now()) {
             return Ok(room);
         }
@@ -256,23 +255,12 @@ impl Membership {
     }
 }
 
-/// Returns the resources that count against the lease for `machines` machines that use `memory_bytes` in total.
-#[must_use]
-pub fn counted((machines, memory_bytes): (u64, u64)) -> Resources {
-    Resources { memory_bytes, cpu_millis: machines * EACH_CPU_MILLIS, machines }
-}
-
-/// Returns the resources that count against the lease for one machine that uses `memory_bytes`.
-pub(crate) fn each(memory_bytes: u64) -> Resources {
-    Resources { memory_bytes, cpu_millis: EACH_CPU_MILLIS, machines: 1 }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn machines(count: u64) -> Resources {
-        Resources { memory_bytes: 1 << 20, cpu_millis: EACH_CPU_MILLIS, machines: 1 }.times(count)
+        Resources { memory_bytes: 1 << 20, cpu_millis: 1, machines: 1 }.times(count)
     }
 
     #[test]

@@ -63,9 +63,6 @@ pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of read permissions that [`Membership::lend`] remembers. The oldest permission is evicted first.
 const LENT_MAX: usize = 4096;
-/// CPU time that counts against a node's capacity for each machine that does not run a job task, in thousandths of a CPU. It is
-/// small because most such machines are idle, so memory limits their number.
-pub const EACH_CPU_MILLIS: u64 = 1;
 
 /// This node as a member of the cluster.
 pub struct Membership {

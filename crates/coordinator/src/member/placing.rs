@@ -3,12 +3,11 @@
 use std::collections::BTreeMap;
 
 use control::State;
-use control::place::{Plan, Wanted, plan};
+use control::place::{Plan, Wanted, needs_of_child, plan};
 use control::state::{ImageKey, Spread};
 use types::{Digest, FullName, Guard, NodeId};
 
 use super::Membership;
-use super::capacity::each;
 
 impl Membership {
     /// Returns the digest of the image that a cluster template points at.
@@ -21,8 +20,8 @@ impl Membership {
     /// Plans where `count` machines of an image would run, with a verdict for each node.
     #[must_use]
     pub fn place(state: &State, image: &ImageKey, count: u64, limit_bytes: Option<u64>) -> Plan {
-        let dirty = state.images.get(image).map_or(0, |image| image.facts.dirty_bytes);
-        let each = each(limit_bytes.unwrap_or(dirty));
+        let mut each = needs_of_child(state, image);
+        each.memory_bytes = limit_bytes.unwrap_or(each.memory_bytes);
         let labels = BTreeMap::new();
         plan(state, &Wanted { image, count, each, spread: Spread::Spread, labels: &labels, not_on: None })
     }

@@ -72,11 +72,11 @@ impl Submission {
         format!("{} x {count}, job {}", self.request.template, self.id)
     }
 
-    /// Builds the job's entry for the cluster's state. `dirty_bytes` is how much memory a child of the image writes.
+    /// Builds the job's entry for the cluster's state. `child` is what a child of the image needs by default.
     fn spec(
         &self,
         image: ImageKey,
-        dirty_bytes: u64,
+        child: Resources,
         payload: &Payload,
         work: Work,
         labels: BTreeMap<String, String>,
@@ -97,9 +97,9 @@ impl Submission {
                 // Also reserve memory for the task's output and collected files, which the node buffers until they are stored.
                 memory_bytes: request
                     .memory_bytes
-                    .unwrap_or(dirty_bytes)
+                    .unwrap_or(child.memory_bytes)
                     .saturating_add(payload.output_limit.saturating_mul(2)),
-                cpu_millis: request.cpu_millis.unwrap_or(TASK_CPU_MILLIS),
+                cpu_millis: request.cpu_millis.unwrap_or(child.cpu_millis.max(TASK_CPU_MILLIS)),
                 machines: 1,
             },
             spread: if request.spread == JobSpread::Pack { Spread::Pack } else { Spread::Spread },
@@ -133,7 +133,7 @@ impl Operations {
         let digest = digest.ok_or_else(|| NodeError::UnknownTemplate { name: submission.request.template.clone() })?;
         self.check_undamaged(&submission.template).await?;
         let image = ImageKey { tenant: submission.template.tenant.clone(), digest };
-        let dirty_bytes = state.images.get(&image).map_or(0, |image| image.facts.dirty_bytes);
+        let child = control::place::needs_of_child(&state, &image);
         check_numbers(&submission.request)?;
         // Encode the payload on another thread: a large payload takes long enough to block the async runtime.
         let cluster = Arc::clone(&state);
@@ -155,7 +155,7 @@ impl Operations {
                 payload::PAYLOAD_BYTES_MAX
             )));
         };
-        let spec = submission.spec(image, dirty_bytes, &payload, work, labels);
+        let spec = submission.spec(image, child, &payload, work, labels);
         #[cfg(feature = "testing")]
         if !Guard::Majority.stands() {
             return self.accept_alone(&state, id, spec).await;
@@ -388,6 +388,7 @@ fn payload(request: &JobRequest) -> Result<Payload, OperationError> {
             egress: request.egress.clone().map(|egress| payload::Rules { allow: egress.allow, deny: egress.deny }),
         },
         task_numbers: request.task_numbers.clone(),
+        rate_limits: request.rate_limits,
     };
     payload.check().map_err(|error| OperationError::Invalid(error.to_string()))?;
     MachineSettings::new(payload.terms())?;

@@ -19,7 +19,6 @@ mod cpus;
 mod stored;
 
 use crate::jobs::tasks::Tasks;
-use crate::member::capacity::counted;
 use crate::member::files::MemberRecord;
 use crate::member::{Membership, join};
 use crate::raft::{DiskError, Registration};
@@ -293,7 +292,6 @@ impl Reconciler {
         else {
             return;
         };
-        let local = counted(local);
         self.member.maintain_lease(&state, local).await;
         let observed = self.observed(&state, &held, local);
         let (mut orders, mut others) = (Vec::new(), Vec::new());

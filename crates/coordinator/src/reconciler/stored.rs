@@ -40,7 +40,7 @@ pub fn facts_of(service: &Service, image: &HeldImage) -> ImageFacts {
         // The sketch is only a hint. This one is related to no other.
         None => Sketch::of([image.key.digest]),
     };
-    ImageFacts::stored(profile, image.data_bytes, dirty_bytes, sketch)
+    ImageFacts::stored(profile, image.data_bytes, dirty_bytes, sketch).with_vcpus(image.vcpus)
 }
 
 impl Reconciler {

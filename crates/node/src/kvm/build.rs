@@ -168,7 +168,7 @@ impl KvmEngine {
             None => DiskSize::from_bytes(least)
                 .map_err(|error| unfit(format!("invalid disk size: {error}"), "use a root file system of 2 MiB to 256 GiB"))?,
         };
-        let devices = Devices::Linux { disk: Some(disk), network: true };
+        let devices = Devices::Linux { disk: Some(disk), network: true, balloon: true };
         let class = Class::with_devices(order.memory, order.vcpus, devices)
             .map_err(|error| unfit(error.to_string(), error.remedy()))?;
         let host = self.pool.host();

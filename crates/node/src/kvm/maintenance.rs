@@ -9,9 +9,9 @@ use store::migrate::Migration;
 use store::{Effort, Store};
 
 use super::table::Cache;
+use crate::engine::RESERVE_BYTES;
 use crate::engine::{EngineError, ErrorKind};
 use crate::metrics;
-use crate::pager::RESERVE_BYTES;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum interval between two collections, and between two attempts of a failed migration.

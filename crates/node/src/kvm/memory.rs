@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use types::{ImageId, MachineId};
 use vm::image::Image;
@@ -9,9 +10,11 @@ use vm::image::Image;
 use super::{KvmEngine, Machine, Running};
 
 impl KvmEngine {
-    pub(super) fn measure_machines(&self) -> HashMap<MachineId, u64> {
+    pub(super) fn measure_machines(&self) -> HashMap<MachineId, (u64, Duration)> {
         // Skip machines that cannot be measured: they have just exited.
-        self.all_running().iter().filter_map(|one| Some((one.jailed.id(), one.jailed.private_bytes().ok()?))).collect()
+        let measure =
+            |Running { jailed, .. }: &Running| Some((jailed.id(), (jailed.private_bytes().ok()?, jailed.cpu_time().ok()?)));
+        self.all_running().iter().filter_map(measure).collect()
     }
 
     pub(super) fn measure_images(&self, ids: &[ImageId]) -> u64 {

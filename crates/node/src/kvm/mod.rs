@@ -14,6 +14,7 @@ mod table;
 
 use std::collections::HashMap;
 use std::ffi::OsString;
+use std::num::NonZeroU64;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
@@ -40,9 +41,10 @@ use super::guest::network::Link;
 use super::nat::{Nat, Rules};
 use super::network::NetworkSettings;
 use super::offer::ImageServer;
-use super::pager::{Pager, PeerOrigin, RESERVE_BYTES};
+use super::pager::{Pager, PeerOrigin};
 use super::quic::Credentials;
 use super::storage::StorageSettings;
+use crate::engine::RESERVE_BYTES;
 use errors::{convert_exit, pool_error, unknown_machine, wrong_proof};
 pub use groups::remove_groups;
 use links::Links;
@@ -355,11 +357,37 @@ impl Machines for KvmEngine {
             remedy: "retry: the machine may have just exited".to_owned(),
         })?;
         let vm::pool::Memory { pss_bytes, private_bytes, page_table_bytes, cpu } = memory;
-        Ok(Usage { pss_bytes, private_bytes, page_table_bytes, cpu, faults: jailed.faults() })
+        Ok(Usage {
+            pss_bytes,
+            private_bytes,
+            page_table_bytes,
+            paged_out_bytes: jailed.paged_out_bytes(),
+            cpu,
+            faults: jailed.faults(),
+        })
     }
 
-    fn private_bytes(&self) -> HashMap<MachineId, u64> {
+    fn measure(&self) -> HashMap<MachineId, (u64, Duration)> {
         self.measure_machines()
+    }
+
+    fn cpu_time(&self, machine: MachineId) -> Option<Duration> {
+        self.running(machine).ok()?.jailed.cpu_time().ok()
+    }
+
+    fn page_out(&self, machine: MachineId, is_urgent: bool) -> Result<u64, EngineError> {
+        self.running(machine)?.jailed.page_out(is_urgent).map_err(pool_error)
+    }
+
+    fn paged_out_bytes(&self, machine: MachineId) -> u64 {
+        self.running(machine).map_or(0, |running| running.jailed.paged_out_bytes())
+    }
+
+    fn limit_rates(&self, machine: MachineId, limits: api::wire::RateLimits) -> Result<(), EngineError> {
+        let [disk, network] =
+            [limits.disk_bytes_per_second, limits.network_bytes_per_second].map(|rate| NonZeroU64::new(rate?));
+        let limits = vm::pool::RateLimits { cpu_millis: limits.cpu_millis, disk, network };
+        self.running(machine)?.jailed.limit_rates(limits).map_err(pool_error)
     }
 
     fn console(&self, machine: MachineId) -> Result<(Vec<u8>, u64), EngineError> {

@@ -53,7 +53,7 @@ use types::{Digest, ExtentIndex, Head, NodeId, Reason, Tenant};
 use vm::image::Image;
 use vm::{HostImage, Pool, Watched};
 
-use super::engine::{EngineError, ErrorKind, OpenOrder, SourceFacts};
+use super::engine::{EngineError, ErrorKind, OpenOrder, RESERVE_BYTES, SourceFacts};
 use super::offer::About;
 use fetch::Fetch;
 pub(crate) use handle::Handle;
@@ -99,9 +99,6 @@ impl Settings {
         }
     }
 }
-
-/// Host memory in bytes that images and forks must leave free for other processes.
-pub(crate) const RESERVE_BYTES: u64 = 256 << 20;
 
 /// Identifies an image by tenant and digest. Tenants never share memory.
 pub(crate) type Key = (Tenant, Digest);

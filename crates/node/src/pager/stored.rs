@@ -14,8 +14,8 @@ use types::manifest::WorkingSetRun;
 use types::{EXTENT_SIZE, ExtentIndex, Reason};
 use vm::host_image::{LoadExtentError, PublishError};
 
-use super::RESERVE_BYTES;
 use super::fetch::Fetch;
+use crate::engine::RESERVE_BYTES;
 use crate::metrics::{self, PageBytes};
 
 /// Delay before a read is retried after a failure that may pass.

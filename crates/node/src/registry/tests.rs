@@ -51,7 +51,7 @@ fn a_machine_is_ended_once() {
     let registry = Registry::default();
     let full = id(0xABCD_1234).to_string();
     assert_eq!(registry.started(machine(id(0xABCD_1234))), None);
-    assert_eq!(registry.taken(), (1, 1 << 20));
+    assert_eq!(registry.taken(), (1, 1, 1 << 20));
     assert_eq!(registry.claim("1234").unwrap(), id(0xABCD_1234));
     assert!(matches!(registry.claim(&full), Err(NodeError::Ended { reason: Reason::Killed, .. })));
     assert!(!registry.report_exit(id(0xABCD_1234), &guest_exit()));
@@ -60,7 +60,7 @@ fn a_machine_is_ended_once() {
     registry.ended(id(0xABCD_1234), guest_exit(), Arc::from([]));
     assert!(matches!(registry.running_machine(&full), Err(NodeError::Ended { reason: Reason::GuestShutdown, .. })));
     assert_eq!(registry.counts(), Counts { running: 0, ended: 1, images: 0 });
-    assert_eq!(registry.taken(), (0, 0));
+    assert_eq!(registry.taken(), (0, 0, 0));
 }
 
 #[test]

@@ -40,12 +40,13 @@ impl Machines {
         let is_connected = order.network || order.stay.rules.is_some() && has_interface && self.engine.nat().is_some();
         let rules = is_connected.then(|| order.stay.rules.clone().unwrap_or_default());
         // A job keeps the processors busy, so spare children would only add work.
-        let spares = (has_agent && !is_resume && !order.is_task).then_some(SpareRequest {
-            image: image.facts.id,
-            count: order.count,
-            limit_bytes: order.limit_bytes,
-            is_connected,
-        });
+        let spares =
+            (has_agent && !is_resume && !order.is_task && order.stay.terms.rate_limits.is_empty()).then_some(SpareRequest {
+                image: image.facts.id,
+                count: order.count,
+                limit_bytes: order.limit_bytes,
+                is_connected,
+            });
         let mut running = match &spares {
             Some(request) => self.start_spares(image, request, (order, rules.as_ref()), claim_bytes, began),
             None => Vec::new(),
@@ -146,7 +147,12 @@ impl Machines {
         assert_eq!(outcomes.len(), ids.len(), "the engine returns one result per ID");
         let mut running = Vec::with_capacity(ids.len());
         for (id, outcome) in ids.iter().zip(outcomes) {
-            match outcome {
+            let limits = Some(order.stay.terms.rate_limits).filter(|limits| !limits.is_empty());
+            let limit = |forked| {
+                let limited = limits.map_or(Ok(()), |limits| self.engine.limit_rates(*id, limits));
+                limited.inspect_err(|_| self.engine.kill(*id).unwrap_or_default()).map(|()| forked)
+            };
+            match outcome.and_then(limit) {
                 Ok(forked) => {
                     assert_eq!(forked.id, *id, "the engine returns results in the order of the IDs");
                     self.register_child(forked, image, order, claim_bytes);

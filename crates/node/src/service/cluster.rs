@@ -1,7 +1,9 @@
 //! Queries that the cluster layer makes of this node: its images, the expected memory use of forks, and guest CPUs.
 
 use std::collections::HashMap;
+use std::sync::atomic::Ordering;
 
+use control::state::Resources;
 use types::profile::CpuidEntry;
 use types::{CpuProfile, Digest, ImageId};
 
@@ -26,23 +28,29 @@ impl Service {
         (images, self.machines.registry.running_by_image())
     }
 
-    /// Returns how many bytes of free memory each child of a fork needs. For a built-in guest, whose image the fork has yet to
-    /// create, this includes the child's share of that image.
+    /// Returns the resources that each child of a fork needs. For a built-in guest, whose image the fork has yet to create, this
+    /// includes the child's share of that image.
     #[must_use]
-    pub fn claim_of(&self, order: &ForkOrder) -> u64 {
-        let tenant = order.tenant.as_ref();
-        let of_image = |given: &str| self.images.registry.image_for(given, tenant).map_or(0, |image| image.facts.ram_bytes);
-        let image_bytes = match &order.from {
-            ForkFrom::Guest(_, class) => class.memory().bytes(),
+    pub fn claim_of(&self, order: &ForkOrder) -> Resources {
+        let size_of = |image: Image| (image.facts.ram_bytes, image.facts.class.vcpu_count());
+        let of_image = |given: &str| self.images.registry.image_for(given, order.tenant.as_ref()).ok().map(size_of);
+        let size = match &order.from {
+            ForkFrom::Guest(_, class) => Some((class.memory().bytes(), class.vcpu_count())),
             ForkFrom::Image(given) => of_image(given),
-            ForkFrom::Machine(given) => {
-                self.machines.registry.machine(given).map_or(0, |machine| of_image(&machine.image.to_string()))
-            }
-            ForkFrom::Template(name) => self.images.named_image(name).map_or(0, |image| image.facts.ram_bytes),
+            ForkFrom::Machine(given) => self.machines.registry.machine(given).ok().map(|machine| {
+                (of_image(&machine.image.to_string()).map_or(0, |(bytes, _)| bytes), machine.class.vcpu_count())
+            }),
+            ForkFrom::Template(name) => self.images.named_image(name).map(size_of),
             ForkFrom::Remote { image, .. } => of_image(&image.to_string()),
         };
+        let (image_bytes, vcpus) = size.unwrap_or((0, 1));
         let new_bytes = if matches!(order.from, ForkFrom::Guest(..)) { image_bytes / 4 } else { 0 };
-        order.limit_bytes.unwrap_or_else(|| expected_dirty(image_bytes)).saturating_add(new_bytes.div_ceil(order.count.max(1)))
+        let own_bytes = order.limit_bytes.unwrap_or_else(|| expected_dirty(image_bytes));
+        Resources {
+            memory_bytes: own_bytes.saturating_add(new_bytes.div_ceil(order.count.max(1))),
+            cpu_millis: u64::from(vcpus) * self.machines.vcpu_millis.load(Ordering::Relaxed),
+            machines: 1,
+        }
     }
 
     /// Returns a child's memory claim: the bytes of private memory reserved for it. This is its limit if it has one, or else an

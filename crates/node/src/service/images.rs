@@ -75,12 +75,14 @@ pub struct HeldImage {
     pub data_bytes: u64,
     /// The part of `data_bytes` that is RAM.
     pub ram_bytes: u64,
+    /// Number of virtual CPUs.
+    pub vcpus: u8,
     /// The CPU that the image's guest sees.
     pub cpu: CpuProfile,
 }
 
 /// Images in memory, and names in the store with the size of each file in bytes.
-pub type Listed = (Vec<ImageView>, Vec<(FullName, u64)>);
+pub(crate) type Listed = (Vec<ImageView>, Vec<(FullName, u64)>);
 
 impl Images {
     pub(super) fn new(engine: Arc<dyn Engine>, registry: Arc<Registry>) -> Self {
@@ -297,7 +299,15 @@ impl Images {
         let residency = self.engine.residency(facts.id)?;
         let key = ImageKey { tenant: facts.tenant.clone(), digest };
         let (percent, data_bytes) = (residency.settled_percent(), residency.data_bytes);
-        let held = HeldImage { id: facts.id, key, percent, data_bytes, ram_bytes: facts.ram_bytes, cpu: facts.cpu.clone() };
+        let held = HeldImage {
+            id: facts.id,
+            key,
+            percent,
+            data_bytes,
+            ram_bytes: facts.ram_bytes,
+            vcpus: facts.class.vcpu_count(),
+            cpu: facts.cpu.clone(),
+        };
         Ok(residency.failed.is_none().then_some(held))
     }
 

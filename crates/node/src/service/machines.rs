@@ -1,18 +1,20 @@
 //! Machines of this node, running and ended.
 
 use std::os::unix::net::UnixStream;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use api::wire::Egress;
+use control::state::Resources;
 use parking_lot::Mutex;
 use types::{MachineId, Reason, Tenant};
 use uuid::Uuid;
 use vm::class::Devices;
 
+use super::idle::Activity;
 use super::images::residency_of;
 use super::memory::Accounts;
 use super::{OnDrop, Outcome, batch_outcome, check_count, in_parallel};
@@ -32,6 +34,8 @@ pub struct Machines {
     pub(super) engine: Arc<dyn Engine>,
     pub(super) registry: Arc<Registry>,
     pub(super) accounts: Mutex<Accounts>,
+    pub(super) activity: Mutex<Activity>,
+    pub(super) vcpu_millis: AtomicU64,
     reaper: Mutex<Option<JoinHandle<()>>>,
     stopping: AtomicBool,
 }
@@ -62,6 +66,8 @@ impl Machines {
             engine,
             registry,
             accounts: Mutex::default(),
+            activity: Mutex::default(),
+            vcpu_millis: AtomicU64::new(1),
             reaper: Mutex::new(None),
             stopping: AtomicBool::new(false),
         });
@@ -204,12 +210,18 @@ impl Machines {
         self.registry.runs_task(machine, job, task);
     }
 
-    /// Returns the number of running machines that are not job tasks, and the bytes of memory that the cluster state does not
-    /// track. The bytes are the memory reserved for those machines, plus any measured use that is not tracked elsewhere.
+    /// Returns the resources that the cluster state does not track: what is reserved for running machines that are not job tasks,
+    /// plus any measured memory that is not tracked elsewhere.
     #[must_use]
-    pub fn taken(&self) -> (u64, u64) {
-        let (machines, claimed_bytes) = self.registry.taken();
-        (machines, claimed_bytes.saturating_add(self.accounts().uncounted_bytes()))
+    pub fn taken(&self) -> Resources {
+        let (machines, vcpus, claimed_bytes) = self.registry.taken();
+        let memory_bytes = claimed_bytes.saturating_add(self.accounts().uncounted_bytes());
+        Resources { memory_bytes, cpu_millis: vcpus * self.vcpu_millis.load(Ordering::Relaxed), machines }
+    }
+
+    /// Sets the CPU time that each vCPU counts for, in thousandths of a CPU.
+    pub fn set_vcpu_millis(&self, millis: u64) {
+        self.vcpu_millis.store(millis, Ordering::Relaxed);
     }
 
     /// Kills every machine.

@@ -1,24 +1,30 @@
-//! Enforces the node's memory limit (`--machine-memory`). A thread measures the memory of machines and images. Requests that do
-//! not fit are rejected, and machines are killed when usage grows past the limit.
+//! Enforces the node's memory limit (`--machine-memory`). A thread measures the memory of machines and images. When memory is
+//! short, stored images are closed and [idle machines](super::idle) are paged out. Only then are requests rejected, and machines
+//! are killed last.
 //!
 //! The limit is not a cgroup limit, for three reasons: images are charged to the node or to workers that have exited, many
 //! hosts give a node no cgroups, and the kernel would choose its own victims, including idle workers and machines being paused.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use agent::protocol::ToAgent;
 use control::state::ImageKey;
 use parking_lot::MutexGuard;
 use types::{FullName, ImageId, MachineId, Reason};
+use vm::class::Devices;
 
 use super::fork::{ForkFrom, ForkOrder};
 use super::machines::Machines;
 use super::{ImageView, Service, paused_file};
-use crate::engine::{Ended, EngineError, ErrorKind};
+use crate::engine::{Ended, EngineError, ErrorKind, RESERVE_BYTES};
 use crate::error::NodeError;
+use crate::guest::blocking::BlockingClient;
 use crate::registry::Image;
 
+const DROP_CACHES_TIMEOUT: Duration = Duration::from_secs(10);
 /// Minimum memory that a new machine needs.
 const MACHINE_BYTES_MIN: u64 = 1 << 20;
 /// Assumed growth rate of memory use. The next measurement is due when usage would reach the limit at this rate.
@@ -28,6 +34,9 @@ const INTERVAL_MIN: Duration = Duration::from_millis(25);
 const INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// The measurement interval is at least this multiple of the time that the last measurement took.
 const IDLE_FACTOR: u32 = 10;
+/// Maximum time for which machines are paged out between two measurements, and for which a request waits for that.
+const PAGE_OUT_ROUND: Duration = Duration::from_millis(250);
+const PAGE_OUT_WAIT: Duration = Duration::from_secs(30);
 
 /// The node's memory limit, and the most recent measurement of its memory use.
 #[derive(Default)]
@@ -97,6 +106,14 @@ impl Accounts {
         }
     }
 
+    /// Records that a machine has given memory back since it was measured.
+    pub(super) fn subtract(&mut self, id: MachineId, bytes: u64) {
+        if let Some(machine) = self.machines.get(&id).copied() {
+            self.remove(id);
+            self.add(id, Measured { bytes: machine.bytes.saturating_sub(bytes), ..machine });
+        }
+    }
+
     /// Returns the measured bytes that are reserved neither by a machine's claim nor in the cluster state. The value is rounded
     /// up to six significant bits so that it rarely changes, because each change adds an entry to the Raft log.
     pub(super) fn uncounted_bytes(&self) -> u64 {
@@ -151,7 +168,14 @@ impl Machines {
         let began = Instant::now();
         self.measure();
         let idle = began.elapsed() * IDLE_FACTOR;
+        self.drop_idle_caches();
         self.release_images(0);
+        let has_paged_out = self.page_out(0, PAGE_OUT_ROUND);
+        // Machines may exceed the limit while others are being paged out, as long as the host has memory.
+        if has_paged_out && vm::host::available_memory().ok().is_none_or(|bytes| bytes > RESERVE_BYTES) {
+            self.accounts().was_over_limit = false;
+            return idle;
+        }
         let MemoryUse { used_bytes, limit_bytes } = self.memory_use();
         let Some(limit_bytes) = limit_bytes else { return INTERVAL_MAX.max(idle) };
         let excess_bytes = if used_bytes > limit_bytes { self.lasting_bytes().saturating_sub(limit_bytes) } else { 0 };
@@ -179,8 +203,66 @@ impl Machines {
         }
     }
 
+    /// Pages out idle machines for at most `timeout`: until `more_bytes` fit within the limit or, if that is 0, until memory is no
+    /// longer tight. Returns whether that has freed anything.
+    fn page_out(&self, more_bytes: u64, timeout: Duration) -> bool {
+        let (deadline, mut has_freed) = (Instant::now() + timeout, false);
+        while Instant::now() < deadline {
+            let usage = self.memory_use();
+            let is_over = usage.limit_bytes.is_some_and(|limit| usage.used_bytes.saturating_add(more_bytes) > limit);
+            // A node without a limit is short of memory when its host is.
+            let is_host_short = || vm::host::available_memory().is_ok_and(|bytes| bytes < 2 * RESERVE_BYTES);
+            if !is_over && (more_bytes > 0 || !usage.is_tight() && !is_host_short()) {
+                break;
+            }
+            let Some(freed_bytes) = self.page_out_some(false).or_else(|| self.page_out_some(is_over)) else { break };
+            has_freed |= freed_bytes > 0;
+        }
+        has_freed
+    }
+
+    /// Sets the time after which an idle guest whose memory has grown is asked to drop its page cache.
+    pub fn drop_caches_after(&self, idle: Option<Duration>) {
+        self.activity.lock().drop_caches_after = idle;
+    }
+
+    /// Pages out a part of one idle machine. Returns the bytes that this has freed, or `None` if there is no such machine.
+    fn page_out_some(&self, is_urgent: bool) -> Option<u64> {
+        let id = self.activity.lock().next_to_page_out(is_urgent, Instant::now())?;
+        let freed_bytes = self.engine.page_out(id, is_urgent).unwrap_or_else(|error| {
+            tracing::debug!(machine = %id, %error, "cannot page a machine out");
+            0
+        });
+        // The worker's time for paging out does not make its machine busy.
+        let cpu = self.engine.cpu_time(id);
+        self.activity.lock().record_page_out(id, freed_bytes, cpu, is_urgent);
+        self.accounts().subtract(id, freed_bytes);
+        crate::metrics::paged_out(freed_bytes);
+        Some(freed_bytes)
+    }
+
+    /// Asks idle guests to drop their page cache, without waiting for them.
+    fn drop_idle_caches(&self) {
+        let grown = self.activity.lock().take_grown(Instant::now());
+        let has_balloon = |id: &MachineId| {
+            self.known(*id).is_some_and(|machine| matches!(machine.class.devices(), Devices::Linux { balloon: true, .. }))
+        };
+        for id in grown.into_iter().filter(has_balloon) {
+            let engine = Arc::clone(&self.engine);
+            let ask = move || {
+                let Ok(stream) = engine.connect(id) else { return };
+                let client = BlockingClient::handshake(stream, DROP_CACHES_TIMEOUT);
+                if let Err(error) = client.and_then(|mut client| client.request_done(&ToAgent::DropCaches)) {
+                    tracing::debug!(machine = %id, %error, "an idle guest did not drop its page cache");
+                }
+            };
+            drop(std::thread::Builder::new().name("caches".to_owned()).spawn(ask));
+        }
+    }
+
     fn measure(&self) {
-        let used = self.engine.private_bytes();
+        let used = self.engine.measure();
+        self.activity.lock().record(&used, Instant::now());
         let image_bytes = self.bytes_of_images(|_| true);
         let mut accounts = self.accounts();
         accounts.machines.clear();
@@ -188,7 +270,7 @@ impl Machines {
         accounts.image_bytes = image_bytes;
         // List the machines while holding the `accounts` lock, so that a machine that has just ended is not added back.
         for (id, claim_bytes, is_task) in self.registry.claims() {
-            accounts.add(id, Measured { bytes: used.get(&id).copied().unwrap_or(0), claim_bytes, is_task });
+            accounts.add(id, Measured { bytes: used.get(&id).map_or(0, |(bytes, _)| *bytes), claim_bytes, is_task });
         }
     }
 
@@ -233,13 +315,18 @@ impl Machines {
             // Images may have been removed since the last measurement.
             self.measure();
             self.release_images(needed_bytes);
+            if needed_bytes <= limit_bytes {
+                self.page_out(needed_bytes, PAGE_OUT_WAIT);
+            }
         }
         if fits() { Ok(()) } else { Err(no_room(what, needed_bytes, self.memory_use().used_bytes, limit_bytes)) }
     }
 
-    /// Returns a machine's last measured private memory in bytes. A branch of the machine needs that much for its new image.
+    /// Returns a machine's last measured private memory in bytes, with what is paged out. A branch of the machine needs that much
+    /// for its new image.
     fn measured_bytes(&self, id: MachineId) -> u64 {
-        self.accounts().machines.get(&id).map_or(0, |machine| machine.bytes)
+        let paged_out_bytes = self.engine.paged_out_bytes(id);
+        self.accounts().machines.get(&id).map_or(0, |machine| machine.bytes) + paged_out_bytes
     }
 }
 

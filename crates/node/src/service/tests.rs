@@ -76,7 +76,7 @@ fn machines_that_grow_past_the_memory_limit_are_killed_with_a_reason() {
     }
     machines.check_memory();
     assert_eq!((service.counts().running, machines.memory_use().used_bytes), (6, 244 << 20));
-    assert!(machines.taken().1 >= 244 << 20, "measured usage is reported to the cluster");
+    assert!(machines.taken().memory_bytes >= 244 << 20, "measured usage is reported to the cluster");
     for machine in machines.all() {
         if let MachineState::Ended { ended, .. } = machine.state {
             assert!(ended.reason == Reason::Oom && ended.detail.contains("--machine-memory (256 MiB)"), "{ended:?}");

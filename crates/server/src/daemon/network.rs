@@ -109,6 +109,9 @@ fn labels(settings: &Settings, engine: &dyn Engine) -> BTreeMap<String, String> 
     let mut labels: BTreeMap<_, _> = settings.labels.iter().cloned().collect();
     labels.insert(VERSION.to_owned(), crate::VERSION.to_owned());
     labels.insert(paused::LOG_FORMAT.to_owned(), paused::FORMAT.to_string());
+    if settings.vcpu_millis > 1 {
+        labels.insert(place::VCPU_MILLIS.to_owned(), settings.vcpu_millis.to_string());
+    }
     labels.extend(coordinator::jobs::labels::of_node(engine));
     labels.entry(place::CPU.to_owned()).or_insert_with(|| cpu_kind(&engine.cpu()).to_owned());
     if let Some(portable) = engine.host().and_then(vm::Host::portable_cpu) {

@@ -53,6 +53,8 @@ pub fn run(settings: &Settings) -> Result<(), StartError> {
     if cluster.is_some() || settings.machine_memory_bytes.is_some() {
         service.machines().limit_memory(capacity.memory_bytes);
     }
+    service.machines().set_vcpu_millis(settings.vcpu_millis);
+    service.machines().drop_caches_after(settings.drop_caches_after);
     let app = App::new(service, data.node(), Limits::default());
     app.operations().start_transfers(settings.template_keys.clone());
     app.auditor().attach(Audit::open(data.path())?);

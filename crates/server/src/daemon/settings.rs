@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use ::node::{CpuChoice, NetworkSettings, StorageSettings};
 use control::Timing;
@@ -37,6 +38,10 @@ pub struct Settings {
     pub labels: Vec<(String, String)>,
     /// Memory limit for all machines and images, in bytes. Default: 90 % of the host's memory in a cluster, otherwise none.
     pub machine_memory_bytes: Option<u64>,
+    /// CPU time that placement counts for each vCPU, in thousandths of a CPU.
+    pub vcpu_millis: u64,
+    /// Time after which an idle guest whose memory has grown is asked to drop its page cache; `None` is never.
+    pub drop_caches_after: Option<Duration>,
     /// Timers of the cluster's failure detection.
     pub timing: Timing,
     /// Path of the file with the passphrase of the cluster's CA key. On a cluster member this must be set, although the file

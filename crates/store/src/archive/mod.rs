@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! offset 0      preamble, 4 KiB: magic, version, length of the head, digest of the head; zeros
-//! offset 4 KiB  the manifest's head, padded to 64 KiB (256 KiB for a head of version 3)
+//! offset 4 KiB  the manifest's head, padded to 64 KiB (256 KiB for version 3, and 320 KiB for version 4)
 //! then          the hash pages of each region, each padded to 4 KiB
 //! then          each region at full size, with every extent at its own offset
 //! ```

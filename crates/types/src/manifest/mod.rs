@@ -9,8 +9,8 @@
 //!
 //! A head is encoded as a frame: magic, version, length, postcard body. Postcard is positional, so each version has its own
 //! decoder. Version 2 is the version 1 body followed by the guest's CPUID entries. Version 3 has the same body, and allows a
-//! disk above 32 GiB and a head of up to 256 KiB. A head is written in the oldest version that can express it, so that existing
-//! images keep their digest and older nodes can read most new images.
+//! disk above 32 GiB and a head of up to 256 KiB; version 4 more than 8 vCPUs and 320 KiB. A head is written in the oldest version
+//! that can express it, so that existing images keep their digest and older nodes can read most new images.
 //!
 //! Decoding also **validates**: the result has passed every host-independent check, and no allocation exceeds the input.
 
@@ -28,11 +28,13 @@ pub use hash_page::{HASH_PAGE_DIGESTS, HashPage, HashPageError, decode_hash_page
 pub use whole::{Manifest, ManifestError};
 
 /// Maximum size of an encoded head in bytes.
-pub const HEAD_SIZE_MAX: usize = 256 << 10;
+pub const HEAD_SIZE_MAX: usize = 320 << 10;
 /// Maximum size in bytes of an encoded head of version 1 or 2.
 pub const SMALL_HEAD_SIZE_MAX: usize = 64 << 10;
+/// Maximum number of vCPUs in a head of version 1 to 3.
+pub const SMALL_HEAD_VCPUS_MAX: u8 = 8;
 /// The newest manifest format version that [`Head::encode`] writes.
-pub const VERSION: u16 = 3;
+pub const VERSION: u16 = 4;
 
 const MAGIC: [u8; 8] = *b"farfork\x1a";
 const FRAME_SIZE: usize = 16;
@@ -164,7 +166,7 @@ impl Head {
         let version = u16::from_le_bytes([header[8], header[9]]);
         let head = match version {
             1 => decode_v1(body)?,
-            2 | 3 => decode_v2(body)?,
+            2..=4 => decode_v2(body)?,
             _ => return Err(HeadError::UnknownVersion { version }),
         };
         head.validate()?;
@@ -182,7 +184,9 @@ impl Head {
     /// Returns the oldest version that can express this head.
     #[must_use]
     pub fn version(&self) -> u16 {
-        if self.regions.iter().any(|region| region.size_bytes() > MemorySize::MAX) {
+        if self.vcpu_count > SMALL_HEAD_VCPUS_MAX {
+            4
+        } else if self.regions.iter().any(|region| region.size_bytes() > MemorySize::MAX) {
             3
         } else if self.cpuid.is_empty() {
             1
@@ -194,7 +198,11 @@ impl Head {
     /// Returns the size limit of this head's version in bytes.
     #[must_use]
     pub fn size_max(&self) -> usize {
-        if self.version() < 3 { SMALL_HEAD_SIZE_MAX } else { HEAD_SIZE_MAX }
+        match self.version() {
+            ..=2 => SMALL_HEAD_SIZE_MAX,
+            3 => 256 << 10,
+            _ => HEAD_SIZE_MAX,
+        }
     }
 
     /// Returns the number of RAM bytes that are not in zero runs.
@@ -333,7 +341,9 @@ pub enum HeadError {
     UnknownVersion { version: u16 },
     #[error("the manifest is truncated: {actual_bytes} of {expected_bytes} bytes; copy it again")]
     Truncated { expected_bytes: usize, actual_bytes: usize },
-    #[error("the manifest head is too large: {bytes} bytes (maximum 64 KiB, or 256 KiB with a disk above 32 GiB)")]
+    #[error(
+        "the manifest head is too large: {bytes} bytes (maximum 64 KiB, 256 KiB with a disk above 32 GiB, or 320 KiB with more than 8 vCPUs)"
+    )]
     TooLarge { bytes: usize },
     #[error("the manifest is corrupt: expected digest {expected}, found {actual}; copy it again")]
     WrongDigest { expected: Digest, actual: Digest },

@@ -14,6 +14,7 @@ pub(crate) mod kvm;
 mod portable;
 mod profile;
 mod soft;
+pub(crate) mod topology;
 mod vcpu;
 mod vm;
 

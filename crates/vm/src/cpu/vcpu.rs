@@ -244,6 +244,13 @@ impl Vcpu {
         }
     }
 
+    /// Gives a software vCPU the TSC and clock of `first`. KVM does that itself, since each vCPU's TSC is set to about one value.
+    pub(crate) fn synchronize_time(&mut self, first: &Self) {
+        if let (Self::Soft(vcpu), Self::Soft(first)) = (self, first) {
+            vcpu.synchronize_time(first);
+        }
+    }
+
     /// The software vCPU, if this is one.
     pub(super) fn soft(&self) -> Option<&SoftVcpu> {
         match self {

@@ -2,9 +2,11 @@
 //! serial port and the doorbell use I/O ports, which a guest can reach without any setup; the rest are [`virtio`].
 
 use std::io::Write;
+use std::num::NonZeroU64;
 use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
+use std::time::Duration;
 
 use rustix::event::PollFlags;
 use serde::{Deserialize, Serialize};
@@ -21,10 +23,12 @@ use crate::sys::guest_memory::Ram;
 use doorbell::Doorbell;
 use reset::Reset;
 use serial::{Console, Serial};
+use virtio::balloon::Balloon;
 use virtio::console::VirtioConsole;
 use virtio::disk::Disk;
 use virtio::net::Net;
 use virtio::rng::Rng;
+use virtio::throttle::Throttle;
 use virtio::vsock::Vsock;
 use virtio::{Transport, TransportState, VirtioDevice};
 
@@ -84,6 +88,15 @@ pub struct SavedDevice {
     pub state: Vec<u8>,
 }
 
+/// What a machine's devices wait for.
+#[derive(Debug, Default)]
+pub struct Interest {
+    /// File descriptors, and the events to poll them for.
+    pub descriptors: Vec<(Arc<OwnedFd>, PollFlags)>,
+    /// Time until a rate limit lets deferred work continue.
+    pub timeout: Option<Duration>,
+}
+
 /// The devices of one machine.
 #[derive(Debug)]
 pub struct Bus {
@@ -102,12 +115,13 @@ pub(crate) struct Virtio {
     rng: Transport<Rng>,
     disk: Option<Transport<Disk>>,
     pub(crate) net: Option<Transport<Net>>,
+    balloon: Option<Transport<Balloon>>,
 }
 
 impl Virtio {
     /// Creates a class's virtio devices, in the order of their MMIO register windows. Returns `None` if the class has none.
     fn of(class: Class, vm: &Arc<Vm>, output: &Console) -> Option<Self> {
-        let Devices::Linux { disk, network } = class.devices() else { return None };
+        let Devices::Linux { disk, network, balloon } = class.devices() else { return None };
         let line = |window: usize| Some(Line { vm: Arc::clone(vm), number: virtio::INTERRUPTS[window] });
         Some(Self {
             console: Transport::new(VirtioConsole::new(output.clone()), line(0)),
@@ -115,6 +129,7 @@ impl Virtio {
             rng: Transport::new(Rng, line(2)),
             disk: disk.map(|size| Transport::new(Disk::new(size.bytes()), line(3))),
             net: network.then(|| Transport::new(Net::new(), line(4))),
+            balloon: balloon.then(|| Transport::new(Balloon, line(5))),
         })
     }
 }
@@ -145,6 +160,7 @@ impl Bus {
             (2, Some(virtio)) => virtio.rng.read(offset, data),
             (3, Some(Virtio { disk: Some(disk), .. })) => disk.read(offset, data),
             (4, Some(Virtio { net: Some(net), .. })) => net.read(offset, data),
+            (5, Some(Virtio { balloon: Some(balloon), .. })) => balloon.read(offset, data),
             _ => data.fill(0xFF),
         }
     }
@@ -163,9 +179,13 @@ impl Bus {
             }
             (3, Some(Virtio { disk: Some(disk), .. })) => {
                 disk.write(offset, data, ram);
-                false
+                disk.device.deferred().is_some()
             }
             (4, Some(Virtio { net: Some(net), .. })) => net.write(offset, data, ram),
+            (5, Some(Virtio { balloon: Some(balloon), .. })) => {
+                balloon.write(offset, data, ram);
+                false
+            }
             _ => false,
         };
         if is_news { Outcome::News } else { Outcome::Continue }
@@ -186,11 +206,27 @@ impl Bus {
         }
     }
 
-    /// The descriptors to poll before [`serve`](Self::serve) is called, and the events to poll for.
-    pub(crate) fn descriptors(&self) -> Vec<(Arc<OwnedFd>, PollFlags)> {
-        let Some(virtio) = &self.virtio else { return Vec::new() };
-        let tap = virtio.net.as_ref().filter(|net| net.serves(virtio::net::RECEIVE)).and_then(|net| net.device.interest());
-        virtio.vsock.device.sockets().chain(tap.map(|tap| (tap, PollFlags::IN))).collect()
+    /// Limits the bytes per second of the disk, and of each direction of the network card.
+    pub(crate) fn limit_rates(&mut self, disk_rate: Option<NonZeroU64>, network_rate: Option<NonZeroU64>) {
+        let Some(Virtio { disk, net, .. }) = &mut self.virtio else { return };
+        disk.iter_mut().for_each(|disk| disk.device.throttle = Throttle::new(disk_rate));
+        net.iter_mut().for_each(|net| net.device.set_throttle(Throttle::new(network_rate)));
+    }
+
+    /// Returns what to wait for before [`serve`](Self::serve) is called.
+    pub(crate) fn interest(&self) -> Interest {
+        let Some(virtio) = &self.virtio else { return Interest::default() };
+        let net = |queue| virtio.net.as_ref().filter(|net| net.serves(queue)).map(|net| &net.device);
+        let receive_delay = net(virtio::net::RECEIVE).map(Net::receive_delay).filter(|delay| !delay.is_zero());
+        let tap = net(virtio::net::RECEIVE).filter(|_| receive_delay.is_none()).and_then(Net::interest);
+        let disk_delay = virtio.disk.as_ref().filter(|disk| disk.serves(0)).and_then(|disk| disk.device.deferred());
+        Interest {
+            descriptors: virtio.vsock.device.sockets().chain(tap.map(|tap| (tap, PollFlags::IN))).collect(),
+            timeout: [receive_delay, net(virtio::net::TRANSMIT).and_then(Net::deferred), disk_delay]
+                .into_iter()
+                .flatten()
+                .min(),
+        }
     }
 
     /// Moves data between the guest and the host's descriptors, as far as that is possible without waiting.
@@ -202,7 +238,13 @@ impl Bus {
             virtio.vsock.kick(virtio::vsock::RECEIVE, ram);
             virtio.vsock.device.close_ended();
         }
+        if let Some(disk) = virtio.disk.as_mut().filter(|disk| disk.device.deferred() == Some(Duration::ZERO)) {
+            disk.kick(0, ram);
+        }
         if let Some(net) = &mut virtio.net {
+            if net.device.deferred() == Some(Duration::ZERO) {
+                net.kick(virtio::net::TRANSMIT, ram);
+            }
             if !net.device.serve_tap() {
                 net.config_has_changed();
             }
@@ -215,13 +257,14 @@ impl Bus {
     /// Prints pending virtio driver errors, which the guest caused, to the guest's console. Each error is printed once.
     pub(crate) fn report_errors(&mut self, output: &mut Console) {
         let Some(virtio) = &mut self.virtio else { return };
-        let Virtio { console, vsock, rng, disk, net } = virtio;
+        let Virtio { console, vsock, rng, disk, net, balloon } = virtio;
         let all = [
             console.driver_error.take(),
             vsock.driver_error.take(),
             rng.driver_error.take(),
             disk.as_mut().and_then(|disk| disk.driver_error.take()),
             net.as_mut().and_then(|net| net.driver_error.take()),
+            balloon.as_mut().and_then(|balloon| balloon.driver_error.take()),
         ];
         for driver_error in all.into_iter().flatten() {
             writeln!(output, "\nfarfork: device disabled until it is reset: {driver_error}").unwrap_or_default();
@@ -256,10 +299,11 @@ impl Bus {
 
     pub(crate) fn save(&self) -> Vec<SavedDevice> {
         let mut devices = vec![saved(&self.serial), saved(&self.doorbell)];
-        if let Some(Virtio { console, vsock, rng, disk, net }) = &self.virtio {
+        if let Some(Virtio { console, vsock, rng, disk, net, balloon }) = &self.virtio {
             devices.extend([saved_virtio(console), saved_virtio(vsock), saved_virtio(rng)]);
             devices.extend(disk.as_ref().map(saved_virtio));
             devices.extend(net.as_ref().map(saved_virtio));
+            devices.extend(balloon.as_ref().map(saved_virtio));
         }
         devices
     }
@@ -267,12 +311,13 @@ impl Bus {
     pub(crate) fn restore(&mut self, devices: &[SavedDevice]) -> Result<(), BadDeviceState> {
         restored(&mut self.serial, devices)?;
         restored(&mut self.doorbell, devices)?;
-        let Some(Virtio { console, vsock, rng, disk, net }) = &mut self.virtio else { return Ok(()) };
+        let Some(Virtio { console, vsock, rng, disk, net, balloon }) = &mut self.virtio else { return Ok(()) };
         restored_virtio(console, devices)?;
         restored_virtio(vsock, devices)?;
         restored_virtio(rng, devices)?;
         disk.as_mut().map_or(Ok(()), |disk| restored_virtio(disk, devices))?;
         net.as_mut().map_or(Ok(()), |net| restored_virtio(net, devices))?;
+        balloon.as_mut().map_or(Ok(()), |balloon| restored_virtio(balloon, devices))?;
         // Tell the guest that its vsock streams were reset and its network link changed. This is skipped while a pre-built VM
         // warms up, because it has no guest memory yet.
         if let Some(ram) = &self.ram {
@@ -325,5 +370,5 @@ fn window_of(at: u64) -> Option<(u64, u64)> {
 /// Derives a machine's device set from its saved device states.
 pub(crate) fn devices_of(saved: &[SavedDevice], disk: Option<types::DiskSize>) -> Devices {
     let has = |name: &str| saved.iter().any(|device| device.name == name);
-    if has(Vsock::NAME) { Devices::Linux { disk, network: has(Net::NAME) } } else { Devices::None }
+    if has(Vsock::NAME) { Devices::Linux { disk, network: has(Net::NAME), balloon: has(Balloon::NAME) } } else { Devices::None }
 }

@@ -194,16 +194,20 @@ pub(crate) fn forbid_fork() -> io::Result<()> {
 }
 
 /// Maximum number of threads and processes of a worker.
-pub(crate) const THREADS_MAX: u32 = 16;
+pub(crate) const THREADS_MAX: u32 = Class::VCPUS_MAX as u32 + 8;
 /// Maximum number of open files of a worker.
 pub(crate) const DESCRIPTORS_MAX: u64 = 2048;
 
-/// Limits the worker's address space to what its class needs.
+/// Limits the worker's address space and the size of its page file to what its class needs.
 pub(crate) fn limit_address_space(jail: &Jail, class: Class) -> io::Result<()> {
     if !jail.has(Mechanism::Limits) {
         return Ok(());
     }
-    let most = class.memory().bytes() + (256 << 20);
+    // A worker that decodes shared code writes a file for it instead.
+    let file_bytes = Some(class.memory().bytes().max(x86::SharedCode::FILE_LEN as u64));
+    rustix::process::setrlimit(Resource::Fsize, Rlimit { current: file_bytes, maximum: file_bytes })?;
+    // Each software CPU maps its own and the shared decoded code.
+    let most = class.memory().bytes() + (224 << 20) + u64::from(class.vcpu_count()) * (32 << 20);
     Ok(rustix::process::setrlimit(Resource::As, Rlimit { current: Some(most), maximum: Some(most) })?)
 }
 

@@ -7,7 +7,6 @@
 //! | [`FIRST_PARENT`] | the builder of a first parent, from boot until the freeze, which remaps its memory; a builder that decodes shared code |
 //! | [`CONTROL`] | a worker's main thread, which takes over when the builder has exited, and its copiers |
 //! | [`VCPU`] | each vCPU's thread |
-//! | [`SOFT_VCPU`] | the same thread in addition, if it runs the software CPU |
 //!
 //! With the software CPU, KVM ioctls are not allowed.
 
@@ -42,6 +41,8 @@ pub enum Arguments {
     Any,
     /// The argument at this index must be one of these named values.
     OneOf(u8, &'static [(&'static str, u64)]),
+    /// Each of the arguments at these indexes must have its named value.
+    AllOf(&'static [(u8, &'static str, u64)]),
     /// The argument at this index must be the signal that kicks a vCPU out of the guest.
     Kick(u8),
 }
@@ -52,7 +53,7 @@ macro_rules! allowed {
     };
 }
 
-use Arguments::{Any, Kick, OneOf};
+use Arguments::{AllOf, Any, Kick, OneOf};
 
 const KVM: u64 = 0xAE;
 const fn io(number: u64) -> u64 {
@@ -111,6 +112,12 @@ const COPIER_FLAGS: &[(&str, u64)] = &[("CLONE_PIDFD|SIGCHLD", libc::CLONE_PIDFD
 const DISK_SOCKET: &[(&str, u64)] = &[("STDIN_FILENO", 0)];
 const CHECK: &[(&str, u64)] = &[("F_GETFD", 1)];
 const RELEASE_MEMORY: &[(&str, u64)] = &[("MADV_DONTNEED", 4)];
+/// Mapping any other file would let a compromised worker read absent pages of an image, which would put zeros there.
+const PAGE_FILE: &[(u8, &str, u64)] = &[
+    (2, "PROT_READ|PROT_WRITE", (libc::PROT_READ | libc::PROT_WRITE) as u64),
+    (3, "MAP_PRIVATE|MAP_FIXED|MAP_NORESERVE", (libc::MAP_PRIVATE | libc::MAP_FIXED | libc::MAP_NORESERVE) as u64),
+    (4, "STDOUT_FILENO", 1),
+];
 const INHERITANCE: &[(&str, u64)] = &[("MADV_DONTFORK", 10), ("MADV_DOFORK", 11)];
 
 /// System calls of a vCPU's thread.
@@ -125,6 +132,12 @@ pub const VCPU: &[Allowed] = &[
     allowed!(write, SYS_write, Any, "wakes the control thread through an eventfd; sends disk requests to the node"),
     allowed!(read, SYS_read, OneOf(0, DISK_SOCKET), "receives the node's responses to disk requests"),
     allowed!(getrandom, SYS_getrandom, Any, "provides random bytes for the guest's virtio-rng device"),
+    allowed!(
+        madvise,
+        SYS_madvise,
+        OneOf(2, RELEASE_MEMORY),
+        "frees pages that the guest reports as free, and the software CPU's decoded code while the guest is idle"
+    ),
     allowed!(rt_sigreturn, SYS_rt_sigreturn, Any, "returns from the signal that kicks the vCPU out of the guest"),
     allowed!(tgkill, SYS_tgkill, Kick(2), "kicks the other vCPUs out of the guest when the machine stops"),
     allowed!(getpid, SYS_getpid, Any, "called by the C library before tgkill"),
@@ -135,10 +148,6 @@ pub const VCPU: &[Allowed] = &[
     allowed!(restart_syscall, SYS_restart_syscall, Any, "resumes a wait that a signal interrupted"),
     allowed!(exit_group, SYS_exit_group, Any, "exits the worker"),
 ];
-
-/// Additional system calls of a vCPU's thread that runs the software CPU.
-pub const SOFT_VCPU: &[Allowed] =
-    &[allowed!(madvise, SYS_madvise, OneOf(2, RELEASE_MEMORY), "frees the decoded-instruction cache while the guest is idle")];
 
 /// System calls allowed to a worker's main thread once its builder thread has exited, and to its copier processes.
 pub const CONTROL: &[Allowed] = &[
@@ -165,7 +174,8 @@ pub const CONTROL: &[Allowed] = &[
     allowed!(clone, SYS_clone, OneOf(0, COPIER_FLAGS), "starts a branch's copier, always a process and never a thread"),
     allowed!(eventfd2, SYS_eventfd2, Any, "creates the eventfd on which a copier reports completion"),
     allowed!(close_range, SYS_close_range, Any, "a copier closes its inherited file descriptors"),
-    allowed!(pwrite64, SYS_pwrite64, Any, "a copier writes the extents into the new layer"),
+    allowed!(pwrite64, SYS_pwrite64, Any, "a copier writes the extents into the new layer; writes the page file"),
+    allowed!(mmap, SYS_mmap, AllOf(PAGE_FILE), "maps the page file in place of memory that has been paged out"),
     allowed!(tgkill, SYS_tgkill, Kick(2), "kicks a vCPU out of the guest"),
     allowed!(getpid, SYS_getpid, Any, "called by the C library before tgkill"),
     allowed!(rt_sigprocmask, SYS_rt_sigprocmask, Any, "the C library blocks signals during tgkill"),
@@ -246,7 +256,7 @@ impl Filters {
             zygote: compile(&[ZYGOTE, FIRST_PARENT, CONTROL, VCPU])?,
             first_parent: compile(&[FIRST_PARENT, CONTROL])?,
             control: compile(&[CONTROL])?,
-            vcpu: compile(if backend == Backend::Soft { &[VCPU, SOFT_VCPU] } else { &[VCPU] })?,
+            vcpu: compile(&[VCPU])?,
         })
     }
 }
@@ -263,7 +273,8 @@ fn compile(tables: &[&[Allowed]], backend: Backend) -> io::Result<BpfProgram> {
     let mut rules: BTreeMap<i64, Vec<SeccompRule>> = BTreeMap::new();
     let mut unconditional = std::collections::BTreeSet::new();
     for allowed in tables.iter().copied().flatten() {
-        let (index, values): (u8, Vec<u64>) = match allowed.arguments {
+        // Each alternative is a list of argument indexes and their values.
+        let alternatives: Vec<Vec<(u8, u64)>> = match allowed.arguments {
             Any => {
                 unconditional.insert(allowed.number);
                 rules.insert(allowed.number, Vec::new());
@@ -271,18 +282,15 @@ fn compile(tables: &[&[Allowed]], backend: Backend) -> io::Result<BpfProgram> {
             }
             OneOf(index, values) => {
                 let is_there = |name: &str| backend == Backend::Kvm || !name.starts_with("KVM_");
-                (index, values.iter().filter(|(name, _)| is_there(name)).map(|(_, value)| *value).collect())
+                values.iter().filter(|(name, _)| is_there(name)).map(|(_, value)| vec![(index, *value)]).collect()
             }
-            Kick(index) => (index, vec![u64::try_from(kick_signal()).expect("a signal number")]),
+            AllOf(values) => vec![values.iter().map(|(index, _, value)| (*index, *value)).collect()],
+            Kick(index) => vec![vec![(index, u64::try_from(kick_signal()).expect("a signal number"))]],
         };
-        if unconditional.contains(&allowed.number) || values.is_empty() {
-            continue;
-        }
-        let of_call = rules.entry(allowed.number).or_default();
-        for value in values {
-            let is =
-                SeccompCondition::new(index, SeccompCmpArgLen::Dword, SeccompCmpOp::Eq, value).map_err(io::Error::other)?;
-            of_call.push(SeccompRule::new(vec![is]).map_err(io::Error::other)?);
+        for values in alternatives.into_iter().filter(|_| !unconditional.contains(&allowed.number)) {
+            let is = |(index, value)| SeccompCondition::new(index, SeccompCmpArgLen::Dword, SeccompCmpOp::Eq, value);
+            let rule = values.into_iter().map(is).collect::<Result<_, _>>().and_then(SeccompRule::new);
+            rules.entry(allowed.number).or_default().push(rule.map_err(io::Error::other)?);
         }
     }
     let filter = SeccompFilter::new(rules, SeccompAction::KillProcess, SeccompAction::Allow, TargetArch::x86_64);
@@ -295,8 +303,8 @@ mod tests {
 
     #[test]
     fn vcpu_filter_is_small_and_tables_have_no_duplicates() {
-        assert!(VCPU.len() + SOFT_VCPU.len() <= 20);
-        for table in [VCPU, SOFT_VCPU, CONTROL, FIRST_PARENT, ZYGOTE] {
+        assert!(VCPU.len() <= 20);
+        for table in [VCPU, CONTROL, FIRST_PARENT, ZYGOTE] {
             let mut names: Vec<_> = table.iter().map(|allowed| allowed.name).collect();
             names.sort_unstable();
             let count = names.len();

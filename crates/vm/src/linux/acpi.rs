@@ -105,7 +105,7 @@ mod tests {
         let class = Class::with_devices(
             size,
             1,
-            Devices::Linux { disk: types::DiskSize::from_bytes(size.bytes()).ok(), network: false },
+            Devices::Linux { disk: types::DiskSize::from_bytes(size.bytes()).ok(), network: false, balloon: false },
         )
         .unwrap();
         write(&ram, class).unwrap();

@@ -4,8 +4,8 @@ use super::{COMMAND_LINE_SIZE, GENERATION, LinuxError, virtio_windows};
 use crate::class::Class;
 
 /// Options for every host: the console is the serial port, and a reboot or panic resets through the keyboard controller, which
-/// stops the machine.
-const ALWAYS: &str = "console=ttyS0 reboot=k panic=-1 tsc=reliable no_timer_check random.trust_cpu=on";
+/// stops the machine. Expedited RCU keeps unmounting and moving processes between cgroups from waiting for timer ticks.
+const ALWAYS: &str = "console=ttyS0 reboot=k panic=-1 tsc=reliable no_timer_check random.trust_cpu=on rcupdate.rcu_expedited=1";
 /// Options for hosts whose KVM emulates ring 0 (docs/guide/templates.md), which disable what the emulator does not support. The
 /// kernel sees the host's CPUID there regardless of KVM's table, so features are cleared by number: SMAP, POPCNT, MOVBE,
 /// CMPXCHG16B, the XSAVE family, RDRAND, RDSEED, ERMS, FSRM.

@@ -91,8 +91,6 @@ pub enum LinuxError {
     CommandLineTooLong { bytes: usize },
     #[error("the kernel command line contains a byte that is not printable ASCII")]
     CommandLineBytes,
-    #[error("Linux guests support only one vCPU, but {asked} were requested")]
-    VcpuCount { asked: u8 },
     #[error("{what}: {source}")]
     Io { what: &'static str, source: io::Error },
     #[error("writing the guest's memory failed: {0}")]
@@ -110,7 +108,6 @@ impl LinuxError {
             Self::Damaged(_) => "copy or build the kernel again",
             Self::NoRoom { .. } | Self::InitrdTooLarge { .. } => "give the machine more memory",
             Self::CommandLineTooLong { .. } | Self::CommandLineBytes => "shorten or fix the additional kernel arguments",
-            Self::VcpuCount { .. } => "use 1 vCPU",
             Self::Io { .. } => "check the host's kernel log (dmesg) for the cause",
             Self::Memory(_) => "give the machine more memory",
         }
@@ -122,9 +119,6 @@ impl LinuxError {
 /// # Errors
 /// If the kernel, initrd or command line is invalid or does not fit. The memfds may then be partly written.
 pub fn load(class: Class, memory: &[File], what: &Kernel<'_>) -> Result<Start, LinuxError> {
-    if class.vcpu_count() != 1 {
-        return Err(LinuxError::VcpuCount { asked: class.vcpu_count() });
-    }
     let command_line = command_line::checked(what.command_line)?;
     let ram = map(class, memory)?;
     let loaded = kernel::load(&ram, class.memory(), what.kernel)?;
@@ -176,8 +170,8 @@ fn map(class: Class, memory: &[File]) -> Result<GuestMemoryMmap, LinuxError> {
 /// Returns the register address and interrupt line of each virtio device of a class.
 fn virtio_windows(class: Class) -> impl Iterator<Item = (u64, u32)> {
     let there = match class.devices() {
-        Devices::None => [false; 5],
-        Devices::Linux { disk, network } => [true, true, true, disk.is_some(), network],
+        Devices::None => [false; 6],
+        Devices::Linux { disk, network, balloon } => [true, true, true, disk.is_some(), network, balloon],
     };
     let windows = (0..).map(|window| FIRST_WINDOW + window * WINDOW).zip(INTERRUPTS);
     windows.zip(there).filter_map(|(window, is_there)| is_there.then_some(window))

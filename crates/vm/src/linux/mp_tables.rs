@@ -41,7 +41,7 @@ pub(super) fn write(ram: &GuestMemoryMmap, vcpu_count: u8) -> Result<(), LinuxEr
     entries.push(vec![LOCAL_INTERRUPT, NMI, 0, 0, bus, 0, 0xFF, 1]);
 
     let body = entries.concat();
-    let length = u16::try_from(HEADER_LEN + body.len()).expect("a few hundred bytes");
+    let length = u16::try_from(HEADER_LEN + body.len()).expect("less than 1 KiB");
     let mut table = Vec::with_capacity(usize::from(length));
     table.extend_from_slice(b"PCMP");
     table.extend_from_slice(&length.to_le_bytes());

@@ -9,7 +9,11 @@ use crate::class::{Class, Devices};
 
 /// Loads `bytes` as a kernel file into a guest with 32 MiB of RAM.
 pub(crate) fn load(bytes: &[u8]) -> Option<Result<Start, LinuxError>> {
-    let class = Class::with_devices(MemorySize::from_mib(32).expect("valid"), 1, Devices::Linux { disk: None, network: false });
+    let class = Class::with_devices(
+        MemorySize::from_mib(32).expect("valid"),
+        1,
+        Devices::Linux { disk: None, network: false, balloon: false },
+    );
     let class = class.expect("one vCPU");
     let (memory, file) = (memory(class).ok()?, tempfile(bytes)?);
     let what = Kernel { kernel: &file, initrd: None, command_line: "console=ttyS0", seed: [0; 32] };
@@ -142,7 +146,11 @@ mod tests {
 
     #[test]
     fn command_lines_and_initrds_that_do_not_fit_are_refused() {
-        let class = Class::with_devices(MemorySize::from_mib(32).unwrap(), 1, Devices::Linux { disk: None, network: true });
+        let class = Class::with_devices(
+            MemorySize::from_mib(32).unwrap(),
+            1,
+            Devices::Linux { disk: None, network: true, balloon: true },
+        );
         let class = class.unwrap();
         let (kernel, memory) = (tempfile(&small_elf()).unwrap(), memory(class).unwrap());
         let load = |initrd: Option<&std::fs::File>, command_line: &str| {
@@ -158,8 +166,5 @@ mod tests {
         assert!(matches!(load(Some(&initrd), ""), Err(LinuxError::InitrdTooLarge { .. })));
         let base = super::super::base_command_line(class, true);
         assert!(base.contains("4K@0xd0004000:11") && !base.contains("0xd0003000"), "{base}");
-        let two = Class::with_devices(MemorySize::from_mib(32).unwrap(), 2, Devices::None).unwrap();
-        let what = Kernel { kernel: &kernel, initrd: None, command_line: "", seed: [0; 32] };
-        assert!(matches!(load_kernel(two, &memory, &what), Err(LinuxError::VcpuCount { asked: 2 })));
     }
 }

@@ -4,14 +4,13 @@ use std::io;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
-use kvm_bindings::CpuId;
 use parking_lot::Mutex;
 use thiserror::Error;
 
 use super::monitor::{Monitor, Observer};
 use super::vcpu::{self, VcpuThread};
 use crate::class::{Class, CpuModel, RamLayout};
-use crate::cpu::{CallError, Vm};
+use crate::cpu::{CallError, Vm, topology};
 use crate::device::Bus;
 use crate::device::serial::Console;
 use crate::host::{Host, HostError};
@@ -86,7 +85,7 @@ impl Frame {
         let mut vcpus = Vec::with_capacity(usize::from(class.vcpu_count()));
         let mut kickers = Vec::with_capacity(usize::from(class.vcpu_count()));
         for index in 0..class.vcpu_count() {
-            let mut vcpu = vm.create_vcpu(index, &cpuid_of(&cpu.cpuid, index))?;
+            let mut vcpu = vm.create_vcpu(index, &topology::cpuid_of(&cpu.cpuid, index, class.vcpu_count()))?;
             if class.cpu() != CpuModel::Host {
                 vcpu.set_tsc_khz(cpu.profile.tsc_khz)?;
             }
@@ -95,6 +94,7 @@ impl Frame {
         }
         let monitor = Arc::new(Monitor::new(kickers, observer));
         let core = Core { vcpus, vm, bus, cpu };
+        core.synchronize_time();
         // From here on, dropping the frame stops the threads that were started.
         let mut frame = Self { threads: Vec::with_capacity(core.vcpus.len()), monitor, core, console };
         for index in 0..frame.core.vcpus.len() {
@@ -124,19 +124,6 @@ impl Drop for Frame {
         // Guest memory is unmapped next, so detach it from the devices even if another reference to the bus remains.
         self.core.bus.lock().set_memory(None);
     }
-}
-
-/// Returns the host's CPUID table with the APIC ID of vCPU `index` filled in (Intel SDM volume 2, leaves 1, 0xB and 0x1F).
-fn cpuid_of(host: &CpuId, index: u8) -> CpuId {
-    let mut cpuid = host.clone();
-    for entry in cpuid.as_mut_slice() {
-        match entry.function {
-            1 => entry.ebx = entry.ebx & 0x00FF_FFFF | u32::from(index) << 24,
-            0xB | 0x1F => entry.edx = u32::from(index),
-            _ => {}
-        }
-    }
-    cpuid
 }
 
 pub(crate) fn os_step(step: &'static str) -> impl Fn(io::Error) -> BuildError {

@@ -25,7 +25,7 @@ use crate::image::Image;
 use crate::memfd;
 use crate::state::{self, MachineState, StateError};
 use crate::sys::copier::{self, Copier, CopyJob, Turn};
-use crate::sys::pagemap::{scan_private, scan_touched};
+use crate::sys::pagemap::scan_touched;
 use crate::sys::slot::{Content, Piece};
 
 /// The result of a freeze: the new image, with timings and sizes.
@@ -250,10 +250,9 @@ impl Machine {
         let mut maps = Vec::with_capacity(new_layers.len());
         let (mut jobs, mut inherited) = (Vec::new(), Vec::new());
         for (number, (region, layer)) in base.regions().iter().zip(new_layers).enumerate() {
-            let mut pages = Vec::new();
-            let (touched, dirty_pages) = self.touched_extents(host, number, &mut pages).map_err(step("PAGEMAP_SCAN"))?;
-            pause.report.dirty_pages += dirty_pages;
-            let overlay = region.map().overlay(&touched, region.next_layer());
+            let pages = self.written_pages(host, number).map_err(step("PAGEMAP_SCAN"))?;
+            pause.report.dirty_pages += pages.iter().map(|pages| pages.end - pages.start).sum::<u64>();
+            let overlay = region.map().overlay(&extents_of(&pages), region.next_layer());
             let job = |at: u64, bytes: u64| {
                 let len = usize::try_from(bytes).expect("64-bit host");
                 CopyJob { from: self.memory.slot_address(number, at), len, to: layer.as_fd(), at }
@@ -287,24 +286,6 @@ impl Machine {
         };
         pause.report.instant = pause.lap();
         Ok(Captured { state, maps, disk_mark, report: pause.end(), began_copy: Instant::now(), copier })
-    }
-
-    /// Returns the extents of a region that contain private pages (ascending and disjoint), and the number of such pages.
-    /// Appends the page ranges to `private`.
-    fn touched_extents(&self, host: &Host, region: usize, private: &mut Vec<Range<u64>>) -> io::Result<(Vec<Range<u32>>, u64)> {
-        let mut touched: Vec<Range<u32>> = Vec::new();
-        let mut dirty_pages = 0;
-        let slot = &self.memory.slots()[region].1;
-        scan_private(&host.pagemap, slot.start(), slot.len() as u64, |pages| {
-            dirty_pages += pages.end - pages.start;
-            let extents = PageIndex(pages.start).extent().0..PageIndex(pages.end - 1).extent().0 + 1;
-            match touched.last_mut() {
-                Some(last) if extents.start <= last.end => last.end = last.end.max(extents.end),
-                _ => touched.push(extents),
-            }
-            private.push(pages);
-        })?;
-        Ok((touched, dirty_pages))
     }
 
     /// Returns the extents that the machine has read or written so far. Nearby runs are merged until they fit in a manifest
@@ -369,7 +350,7 @@ impl Machine {
 }
 
 /// Keeps a machine paused for a freeze. Dropping it resumes the guest, even on an error path.
-struct Pause {
+pub(super) struct Pause {
     monitor: Option<Arc<super::monitor::Monitor>>,
     began: Instant,
     lap: Instant,
@@ -377,7 +358,7 @@ struct Pause {
 }
 
 impl Pause {
-    fn begin(machine: &Machine) -> Result<Self, FreezeError> {
+    pub(super) fn begin(machine: &Machine) -> Result<Self, FreezeError> {
         let began = Instant::now();
         machine.pause_vcpus()?;
         let monitor = machine.running.then(|| Arc::clone(&machine.frame.monitor));
@@ -417,6 +398,19 @@ impl Drop for Pause {
     }
 }
 
+/// Returns the extents that contain these pages. Both lists are ascending and disjoint.
+fn extents_of(pages: &[Range<u64>]) -> Vec<Range<u32>> {
+    let mut touched: Vec<Range<u32>> = Vec::new();
+    for pages in pages {
+        let extents = PageIndex(pages.start).extent().0..PageIndex(pages.end - 1).extent().0 + 1;
+        match touched.last_mut() {
+            Some(last) if extents.start <= last.end => last.end = last.end.max(extents.end),
+            _ => touched.push(extents),
+        }
+    }
+    touched
+}
+
 /// Fills all holes shorter than [`types::extents::ZERO_RUN_EXTENTS`] with zeros, and returns the resulting map. `filled` is the
 /// map from an earlier call, whose filled ranges are skipped.
 fn fill_short_holes(memfd: &File, filled: Option<&ExtentMap>) -> io::Result<ExtentMap> {
@@ -437,6 +431,6 @@ fn fill_short_holes(memfd: &File, filled: Option<&ExtentMap>) -> io::Result<Exte
     Ok(map)
 }
 
-fn step(step: &'static str) -> impl Fn(io::Error) -> FreezeError {
+pub(super) fn step(step: &'static str) -> impl Fn(io::Error) -> FreezeError {
     move |source| FreezeError::Step { step, source }
 }

@@ -3,19 +3,21 @@
 pub(crate) mod frame;
 pub mod freeze;
 pub(crate) mod monitor;
+mod page_out;
 mod suspend;
 pub(crate) mod vcpu;
 
 use std::fs::File;
+use std::num::NonZeroU64;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use rustix::event::PollFlags;
 use thiserror::Error;
 use types::{GuestAddress, MachineId, RegionKind};
 
 use crate::class::Class;
+use crate::device::Interest;
 use crate::device::serial::Console;
 pub use crate::ended::Ended;
 use crate::image::Image;
@@ -47,6 +49,7 @@ pub struct Machine {
     /// The state at which the clocks stand, while the machine is suspended.
     suspended: Option<Box<state::MachineState>>,
     pause_timeout: Duration,
+    paged_out: page_out::PagedOut,
     pub(crate) stages: ForkStages,
 }
 
@@ -92,6 +95,7 @@ impl Machine {
             running: false,
             suspended: None,
             pause_timeout: if class.disk().is_some() { POST_COPY_PAUSE_TIMEOUT } else { PAUSE_TIMEOUT },
+            paged_out: page_out::PagedOut::default(),
             stages: ForkStages::default(),
         }
     }
@@ -235,10 +239,15 @@ impl Machine {
         self.bus().plug(tap);
     }
 
-    /// The descriptors to poll before calling [`Self::serve_devices`], and for which events.
+    /// Limits the bytes per second of the disk, and of each direction of the network card.
+    pub fn limit_rates(&self, disk_rate: Option<NonZeroU64>, network_rate: Option<NonZeroU64>) {
+        self.bus().limit_rates(disk_rate, network_rate);
+    }
+
+    /// Returns what to wait for before calling [`Self::serve_devices`].
     #[must_use]
-    pub fn device_descriptors(&self) -> Vec<(Arc<OwnedFd>, PollFlags)> {
-        self.bus().descriptors()
+    pub fn device_interest(&self) -> Interest {
+        self.bus().interest()
     }
 
     /// Moves data between the guest's devices and this process's file descriptors without blocking. Call it when a descriptor

@@ -1,12 +1,10 @@
 //! Node-side handle of a machine in its worker process: boot, freeze and other requests.
 
 use std::os::fd::{AsFd, BorrowedFd};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use procfs::ProcResult;
-use procfs::process::Process;
 use types::MachineId;
 use types::manifest::{WORKING_SET_RUNS_MAX, WorkingSetRun};
 
@@ -33,15 +31,16 @@ const RUN_SIZE_MAX: usize = 9;
 #[derive(Debug)]
 pub struct Jailed {
     id: MachineId,
-    inner: Arc<Inner>,
+    pub(super) inner: Arc<Inner>,
     pub(super) worker: Arc<Worker>,
-    backing: Mutex<Backing>,
+    pub(super) backing: Mutex<Backing>,
+    pub(super) page_file: OnceLock<std::fs::File>,
     limit_bytes: u64,
 }
 
 /// Backing of a machine's memory.
 #[derive(Debug)]
-enum Backing {
+pub(super) enum Backing {
     /// A booted machine that has not been frozen yet has its own memfd for each region.
     Own(Vec<std::fs::File>),
     Image {
@@ -52,19 +51,6 @@ enum Backing {
         /// [`Image::seal_for_mapping`].
         was_first_parent: bool,
     },
-}
-
-/// The memory and CPU time that a machine's process uses.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Memory {
-    /// Proportional set size: a page shared by n processes counts 1/n.
-    pub pss_bytes: u64,
-    /// Bytes in pages that no other process maps.
-    pub private_bytes: u64,
-    /// Size of the process's page tables in bytes.
-    pub page_table_bytes: u64,
-    /// CPU time that the process has used since it started.
-    pub cpu: Duration,
 }
 
 /// A worker's report of a freeze, after validation.
@@ -95,7 +81,14 @@ pub(super) fn boot(
     let copies = copies.map_err(|source| PoolError::Step { step: "duplicating a descriptor", source })?;
     let (worker, _) = keeper::Demand::of(inner, class).take()?;
     worker.assign(id, disk);
-    let jailed = Jailed { id, inner: Arc::clone(inner), worker, backing: Mutex::new(Backing::Own(memory)), limit_bytes };
+    let jailed = Jailed {
+        id,
+        inner: Arc::clone(inner),
+        worker,
+        backing: Mutex::new(Backing::Own(memory)),
+        page_file: OnceLock::new(),
+        limit_bytes,
+    };
     let descriptors: Vec<BorrowedFd<'_>> = copies.iter().map(AsFd::as_fd).collect();
     jailed.worker.send(order, &descriptors)?;
     jailed.worker.wait(|mail| mail.running)?;
@@ -106,7 +99,7 @@ impl Jailed {
     /// Creates the handle of a child whose worker has not received the fork request yet.
     pub(super) fn child(id: MachineId, inner: &Arc<Inner>, worker: Arc<Worker>, image: &Arc<Image>, limit_bytes: u64) -> Self {
         let backing = Backing::Image { image: Arc::clone(image), branched_bytes: 0, was_first_parent: false };
-        Self { id, inner: Arc::clone(inner), worker, backing: Mutex::new(backing), limit_bytes }
+        Self { id, inner: Arc::clone(inner), worker, backing: Mutex::new(backing), page_file: OnceLock::new(), limit_bytes }
     }
 
     /// The machine's ID.
@@ -383,7 +376,7 @@ impl Jailed {
         self.request_done(&ToWorker::Suspend, &[])
     }
 
-    fn request_done(&self, request: &ToWorker, descriptors: &[BorrowedFd<'_>]) -> Result<(), PoolError> {
+    pub(super) fn request_done(&self, request: &ToWorker, descriptors: &[BorrowedFd<'_>]) -> Result<(), PoolError> {
         let _one_at_a_time = self.worker.lock_requests();
         self.worker.mail().await_done();
         self.worker.send(request, descriptors)?;
@@ -402,31 +395,6 @@ impl Jailed {
         self.worker.mail().await_console();
         self.worker.send(&ToWorker::Console, &[])?;
         self.worker.wait_with_timeout(CONSOLE_TIMEOUT, &mut |mail| mail.console.take())
-    }
-
-    /// Returns the memory and CPU time that the machine's worker process uses, as reported by the kernel.
-    ///
-    /// # Errors
-    /// If the machine has ended, or this process lacks the permission.
-    pub fn memory(&self) -> std::io::Result<Memory> {
-        let pid = self.pid().filter(|_| self.ended().is_none()).ok_or(std::io::ErrorKind::NotFound)?;
-        Memory::of_process(pid)
-    }
-
-    /// Returns the bytes that the guest has written, plus the worker's own memory and page tables. Unlike [`Jailed::memory`],
-    /// this walks no page tables and needs no privilege.
-    ///
-    /// # Errors
-    /// If the machine has ended.
-    pub fn private_bytes(&self) -> std::io::Result<u64> {
-        let pid = self.pid().filter(|_| self.ended().is_none()).ok_or(std::io::ErrorKind::NotFound)?;
-        // Parsed by hand, since the node polls this for every machine and needs only three lines.
-        let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-        let kib = |name: &str| {
-            let line = status.lines().find_map(|line| line.strip_prefix(name))?;
-            line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()
-        };
-        Ok(["RssAnon:", "VmSwap:", "VmPTE:"].into_iter().filter_map(kib).sum::<u64>() << 10)
     }
 
     /// Returns the image that backs the machine's memory. `None` for a booted machine that has never been frozen.
@@ -455,26 +423,5 @@ fn incomplete(error: CompleteError) -> PoolError {
 impl Drop for Jailed {
     fn drop(&mut self) {
         self.worker.kill();
-    }
-}
-
-impl Memory {
-    /// Reads the usage of any process from `/proc/PID/smaps_rollup`, `status` and `stat`.
-    ///
-    /// # Errors
-    /// If the process does not exist or permission is denied.
-    pub fn of_process(pid: i32) -> std::io::Result<Self> {
-        let read = || -> ProcResult<Self> {
-            let process = Process::new(pid)?;
-            let (rollup, stat) = (process.smaps_rollup()?.memory_map_rollup, process.stat()?);
-            let bytes = |name: &str| rollup.0.iter().filter_map(|map| map.extension.map.get(name)).sum::<u64>();
-            Ok(Self {
-                pss_bytes: bytes("Pss"),
-                private_bytes: bytes("Private_Clean") + bytes("Private_Dirty"),
-                page_table_bytes: process.status()?.vmpte.unwrap_or(0) << 10,
-                cpu: Duration::from_millis((stat.utime + stat.stime) * 1000 / rustix::param::clock_ticks_per_second().max(1)),
-            })
-        };
-        read().map_err(std::io::Error::other)
     }
 }

@@ -27,6 +27,7 @@ pub(super) struct Mail {
     pub(super) answers: [Option<Result<Reply, Failure>>; 8],
     pub(super) console: Option<(Vec<u8>, u64)>,
     pub(super) touched: Option<Vec<WorkingSetRun>>,
+    pub(super) paged_out: Option<Result<u64, Failure>>,
     #[cfg(feature = "testing")]
     pub(super) attempted: Option<i32>,
     awaits: Awaited,
@@ -48,6 +49,7 @@ struct Awaited {
     frozen: bool,
     console: bool,
     touched: bool,
+    paged_out: bool,
     done: bool,
     #[cfg(feature = "testing")]
     attempted: bool,
@@ -110,6 +112,11 @@ impl Mail {
                 self.touched = is_due.then_some(runs);
                 is_due
             }
+            FromWorker::PagedOut(freed_pages) => {
+                let is_due = std::mem::take(&mut self.awaits.paged_out);
+                self.paged_out = is_due.then(|| freed_pages.map_err(bounded));
+                is_due
+            }
             FromWorker::Ended { reason, detail, console } => {
                 self.reported_end.get_or_insert(Ended { reason, detail: shortened(detail) });
                 self.console.get_or_insert((console, 0));
@@ -151,6 +158,11 @@ impl Mail {
     /// Marks the list of touched extents as expected.
     pub(super) fn await_touched(&mut self) {
         (self.touched, self.awaits.touched) = (None, true);
+    }
+
+    /// Marks the result of paging out as expected.
+    pub(super) fn await_paged_out(&mut self) {
+        (self.paged_out, self.awaits.paged_out) = (None, true);
     }
 
     /// Marks the acknowledgement of a request such as pause or resume as expected.

@@ -15,6 +15,7 @@ mod fork;
 mod keeper;
 mod machine;
 mod mail;
+mod resources;
 mod seats;
 mod spawn;
 #[cfg(feature = "testing")]
@@ -48,7 +49,8 @@ use crate::worker::protocol::{Failure, ToWorker};
 pub use fork::ForkTimes;
 use keeper::Shelf;
 pub use keeper::machine_cost_bytes;
-pub use machine::{Jailed, Memory};
+pub use machine::Jailed;
+pub use resources::{Memory, RateLimits};
 use worker::Worker;
 
 /// Timeout for requests that a worker usually handles within milliseconds. Generous, since test hosts are slow and shared.

@@ -74,7 +74,10 @@ fn spawn_worker(
     zygote.send(&spawn, &descriptors).map_err(step("requesting a worker"))?;
     drop(descriptors);
     drop(theirs);
-    worker.wait(|mail| mail.pid)?;
+    let pid = worker.wait(|mail| mail.pid)?;
+    if let (Some(groups), Some(group), 2..) = (&inner.groups, &mut *worker.group.lock(), worker.class.vcpu_count()) {
+        groups.separate_cpu(group, worker.number, pid).map_err(cgroup_error)?;
+    }
     let class = worker.class.into();
     let build = match worker.class.cpu() {
         CpuModel::Given(name) => {

@@ -384,9 +384,9 @@ impl AsFd for Worker {
     }
 }
 
-/// Bytes that a worker may use besides its guest's pages: for the process, KVM's memory slot tables and page tables.
+/// Bytes that a worker may use besides its guest's pages: for the process, its vCPUs, KVM's tables and page tables.
 pub(super) fn overhead_bytes(class: Class) -> u64 {
-    (32 << 20) + class.memory().bytes() / 64
+    (16 << 20) + u64::from(class.vcpu_count()) * (16 << 20) + class.memory().bytes() / 64
 }
 
 pub(super) fn cgroup_error(error: CgroupError) -> PoolError {

@@ -37,6 +37,11 @@ impl Core {
         self.vcpus[index].lock()
     }
 
+    /// Gives all vCPUs the time of the first.
+    pub(crate) fn synchronize_time(&self) {
+        (1..self.vcpus.len()).for_each(|index| self.vcpu(index).synchronize_time(&self.vcpu(0)));
+    }
+
     /// Makes KVM preallocate its page table structures, which a vCPU's first entry into the guest would otherwise wait for.
     pub(crate) fn preallocate_page_tables(&self) {
         (0..self.vcpus.len()).for_each(|index| self.vcpu(index).preallocate_page_tables());
@@ -362,12 +367,17 @@ fn all_msrs(call: &'static str, done: usize, entries: &[kvm_msr_entry]) -> Resul
 #[cfg(test)]
 mod tests {
     use super::*;
-    use types::manifest::SMALL_HEAD_SIZE_MAX;
+    use types::manifest::{HEAD_SIZE_MAX, SMALL_HEAD_SIZE_MAX, SMALL_HEAD_VCPUS_MAX};
 
-    /// The largest state must fit in a 64 KiB manifest head. The test uses eight vCPUs with all AVX-512 registers and 64 MSRs
-    /// in use, plus the digests of 32 GiB and two regions of 512 runs.
     #[test]
     fn the_largest_state_fits_a_manifest_head() {
+        assert!(largest_head_len(SMALL_HEAD_VCPUS_MAX, 32) <= SMALL_HEAD_SIZE_MAX);
+        assert!(largest_head_len(crate::class::Class::VCPUS_MAX, 32 + 256) <= HEAD_SIZE_MAX);
+    }
+
+    /// Each vCPU has all AVX-512 registers and 64 MSRs in use. The head also has the digests of `gib` GiB, and two regions of 512
+    /// runs.
+    fn largest_head_len(vcpus: u8, gib: usize) -> usize {
         let vcpu = VcpuState {
             mp_state: kvm_mp_state::default(),
             regs: kvm_regs::default(),
@@ -381,7 +391,7 @@ mod tests {
         };
         let state = MachineState {
             tsc_khz: u32::MAX,
-            vcpus: vec![vcpu; usize::from(crate::class::Class::VCPUS_MAX)],
+            vcpus: vec![vcpu; usize::from(vcpus)],
             pit: kvm_pit_state2::default(),
             clock_ns: u64::MAX,
             irqchips: IRQCHIPS.map(|chip_id| kvm_irqchip { chip_id, ..Default::default() }).to_vec(),
@@ -389,11 +399,12 @@ mod tests {
         };
         let encoded = state.encode();
         MachineState::decode(&encoded).unwrap();
-        let digests = 512 * 32;
+        let digests = gib * 16 * 32;
         let runs = 2 * 512 * 5;
         // Assume 80 CPUID entries with four large values each. Real hosts have about 60, and most of those are half zeros.
         let cpuid = 80 * (7 + 4 * 5);
         let rest = 64 * 32 + cpuid + 512;
-        assert!(encoded.len() + digests + runs + rest <= SMALL_HEAD_SIZE_MAX, "{} bytes of state", encoded.len());
+        assert!(encoded.len() + runs + 1024 <= crate::worker::protocol::MESSAGE_SIZE_MAX, "{} bytes of state", encoded.len());
+        encoded.len() + digests + runs + rest
     }
 }

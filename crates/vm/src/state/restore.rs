@@ -101,9 +101,8 @@ fn restore_registers(vcpu: &mut Vcpu, saved: &VcpuState, tsc_khz: u32, fresh: Op
 fn restore_board(core: &Core, state: &MachineState) -> Result<(), StateError> {
     core.vm.set_pit(&state.pit, &core.vcpu(0))?;
     core.vm.set_clock_ns(state.clock_ns)?;
-    for index in 0..core.vcpus.len() {
-        core.vcpu(index).set_clock_ns(state.clock_ns);
-    }
+    core.vcpu(0).set_clock_ns(state.clock_ns);
+    core.synchronize_time();
     for chip in &state.irqchips {
         core.vm.set_irqchip(chip)?;
     }

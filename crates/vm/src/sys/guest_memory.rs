@@ -1,9 +1,11 @@
 //! Guest memory as the VMM sees it: volatile access only, since the guest may write at any time.
 
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use types::{GuestAddress, HostAddress, RegionKind};
+use rustix::mm::Advice;
+use types::{GuestAddress, HostAddress, PAGE_SIZE, RegionKind};
 use vm_memory::bitmap::Bitmap;
 use vm_memory::mmap::MmapRegionBuilder;
 use vm_memory::{Bytes, GuestMemoryBackend, GuestMemoryMmap, GuestRegionMmap};
@@ -110,6 +112,20 @@ impl GuestMemory {
 /// Copies `bytes` into RAM from `at` on, as [`GuestMemory::write`] does.
 pub(crate) fn write(ram: &Ram, at: GuestAddress, bytes: &[u8]) -> Result<(), GuestMemoryError> {
     ram.write_slice(bytes, vm_memory::GuestAddress(at.0)).map_err(|source| GuestMemoryError { at, source })
+}
+
+/// Frees the machine's own copies of whole pages. They then show the content of the file that is mapped there, or zeros.
+///
+/// # Errors
+/// If the range is not page-aligned, or not within one region of RAM.
+pub(crate) fn discard(ram: &Ram, at: GuestAddress, len: u64) -> io::Result<()> {
+    let len =
+        usize::try_from(len).ok().filter(|_| (at.0 | len).is_multiple_of(PAGE_SIZE)).ok_or(io::ErrorKind::InvalidInput)?;
+    let pages = ram.get_slice(vm_memory::GuestAddress(at.0), len).map_err(io::Error::other)?;
+    // SAFETY: the pages are guest RAM, which is only accessed as volatile memory whose content may change at any time.
+    unsafe { rustix::mm::madvise(pages.ptr_guard_mut().as_ptr().cast(), len, Advice::LinuxDontNeed) }?;
+    pages.bitmap().mark_dirty(0, len);
+    Ok(())
 }
 
 /// Creates a `vm-memory` region over a slot. The caller must keep the slot alive for as long as the region.

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
+use std::time::Duration;
 
 use rustix::thread::UnshareFlags;
 
@@ -72,6 +73,23 @@ pub(crate) fn close_all_but(kept: &[BorrowedFd<'_>]) {
         }
         from = from.max(fd.saturating_add(1));
     }
+}
+
+/// Closes standard output, so that the next file that this process receives gets its number. Call this at most once.
+pub(crate) fn close_stdout() {
+    // SAFETY: a worker's standard output is `/dev/null`, which no object owns and nothing writes to.
+    unsafe { libc::close(libc::STDOUT_FILENO) };
+}
+
+/// Returns the CPU time that another process has used.
+pub(crate) fn cpu_time(pid: i32) -> io::Result<Duration> {
+    // The ID of the process's scheduler clock, which clock_getcpuclockid(3) would compute with a further system call.
+    let (clock, mut time) = (!pid << 3 | 2, libc::timespec { tv_sec: 0, tv_nsec: 0 });
+    // SAFETY: the kernel only writes to `time`.
+    if unsafe { libc::clock_gettime(clock, &raw mut time) } != 0 {
+        return Err(io::Error::last_os_error());
+    }
+    Ok(Duration::from_secs(time.tv_sec.unsigned_abs()) + Duration::from_nanos(time.tv_nsec.unsigned_abs()))
 }
 
 /// Exits immediately, without running destructors or exit handlers.

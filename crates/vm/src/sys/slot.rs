@@ -134,6 +134,16 @@ impl Slot {
         Ok(())
     }
 
+    /// Replaces part of the slot with a copy-on-write mapping of `file` from `offset` on.
+    pub(crate) fn map_file_over(&mut self, bytes: Range<u64>, file: BorrowedFd<'_>, offset: u64) -> io::Result<()> {
+        let (at, len) = (self.range.start + usize_of(bytes.start), usize_of(bytes.end - bytes.start));
+        assert!(self.is_mapped() && self.contains(HostAddress(at), len));
+        let flags = MapFlags::PRIVATE | MapFlags::NORESERVE | MapFlags::FIXED;
+        // SAFETY: the slot owns this address range, and no Rust reference points into it.
+        unsafe { rustix::mm::mmap(at as *mut _, len, ProtFlags::READ | ProtFlags::WRITE, flags, file, offset) }?;
+        self.advise(at..at + len, Advice::LinuxDontFork)
+    }
+
     /// Lets forked processes inherit the `len` bytes at `from`.
     pub(super) fn let_inherit(&self, from: HostAddress, len: usize) -> io::Result<()> {
         assert!(self.contains(from, len));

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::fd::OwnedFd;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteArray;
@@ -34,19 +35,24 @@ pub(super) fn decode(descriptors: Vec<OwnedFd>) -> io::Result<()> {
     x86::decode_shared(&request.blocks, |address| request.pages.get(&address).map(|page| &**page), &output)
 }
 
-/// Maps shared code for the first vCPU. Further vCPUs decode for themselves.
+/// Maps shared code for each vCPU. A vCPU changes its own mapping when it links or invalidates blocks.
 pub(super) fn use_shared(shell: &Shell, descriptors: Vec<OwnedFd>) -> io::Result<()> {
     let [file] = files(descriptors)?;
-    if let (Some(code), Vcpu::Soft(vcpu)) = (map_shared_code(&file)?, &mut *shell.frame.core.vcpu(0)) {
-        vcpu.use_shared_code(code);
+    for vcpu in &shell.frame.core.vcpus {
+        if let (Some(code), Vcpu::Soft(vcpu)) = (map_shared_code(&file)?, &mut *vcpu.lock()) {
+            vcpu.use_shared_code(code);
+        }
     }
     Ok(())
 }
 
 pub(super) fn use_log(shell: &Shell, descriptors: Vec<OwnedFd>) -> io::Result<()> {
     let [file] = files(descriptors)?;
-    if let Vcpu::Soft(vcpu) = &mut *shell.frame.core.vcpu(0) {
-        vcpu.log_blocks(BlockLog::map(&file)?);
+    let log = Arc::new(BlockLog::map(&file)?);
+    for vcpu in &shell.frame.core.vcpus {
+        if let Vcpu::Soft(vcpu) = &mut *vcpu.lock() {
+            vcpu.log_blocks(Arc::clone(&log));
+        }
     }
     Ok(())
 }

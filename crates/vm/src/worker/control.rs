@@ -2,9 +2,10 @@
 
 use std::fs::File;
 use std::io;
-use std::os::fd::BorrowedFd;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags};
 use rustix::time::Timespec;
@@ -13,16 +14,17 @@ use types::MachineId;
 use super::Shared;
 use super::channel::{ReceiveError, Received};
 use super::protocol::{Failure, FromWorker, ToWorker, WireFrozen};
+use crate::device::Interest;
 use crate::host::Host;
 use crate::machine::freeze::{Captured, Copied, FreezeError};
 use crate::machine::{FreezeReport, Machine};
 use crate::probe::{Command, Pending, Probe, ProbeError};
-use crate::sys::process::exit;
+use crate::sys::process::{close_stdout, exit};
 
 /// Time after which a guest without a VM exit is reported as running anyway.
-const FIRST_EXIT_TIMEOUT_MS: i64 = 20;
-/// Like [`FIRST_EXIT_TIMEOUT_MS`], for a guest whose first instructions may have to be fetched from another host.
-const POST_COPY_FIRST_EXIT_TIMEOUT_MS: i64 = 500;
+const FIRST_EXIT_TIMEOUT: Duration = Duration::from_millis(20);
+/// Like [`FIRST_EXIT_TIMEOUT`], for a guest whose first instructions may have to be fetched from another host.
+const POST_COPY_FIRST_EXIT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Bytes of console output that are sent with the report that a machine has stopped.
 const CONSOLE_TAIL_BYTES: usize = 4096;
 
@@ -68,11 +70,12 @@ pub(super) struct Control {
     awaits_latch: bool,
     /// Whether the node has asked to be told that the machine is running once the latch (its start signal) opens.
     is_awaited: bool,
-    first_exit_timeout_ms: i64,
+    first_exit_timeout: Duration,
     has_reported_end: bool,
     /// For each vCPU, the probe command that it is executing, if any.
     pending: Vec<Option<Pending>>,
     copying: Option<Captured>,
+    page_file: Option<OwnedFd>,
 }
 
 impl Control {
@@ -86,10 +89,11 @@ impl Control {
             unreported: None,
             awaits_latch: false,
             is_awaited: false,
-            first_exit_timeout_ms: FIRST_EXIT_TIMEOUT_MS,
+            first_exit_timeout: FIRST_EXIT_TIMEOUT,
             has_reported_end: false,
             pending,
             copying: None,
+            page_file: None,
         }
     }
 
@@ -97,7 +101,7 @@ impl Control {
     pub(super) fn on_forked(&mut self, times: ForkTimes, is_watched: bool) {
         self.machine.mark_running();
         if is_watched {
-            self.first_exit_timeout_ms = POST_COPY_FIRST_EXIT_TIMEOUT_MS;
+            self.first_exit_timeout = POST_COPY_FIRST_EXIT_TIMEOUT;
             self.machine.may_wait_for_pages();
         }
         self.unreported = Some(times);
@@ -151,11 +155,11 @@ impl Control {
         let copier: Option<[BorrowedFd<'_>; 2]> =
             self.copying.as_ref().and_then(Captured::copier).map(|copier| copier.descriptors());
         fds.extend(copier.into_iter().flatten().map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)));
-        let of_devices = if self.machine.is_running() { self.machine.device_descriptors() } else { Vec::new() };
+        let of_devices = if self.machine.is_running() { self.machine.device_interest() } else { Interest::default() };
         let devices_from = fds.len();
-        fds.extend(of_devices.iter().map(|(fd, interest)| PollFd::new(fd, *interest)));
-        let timeout = Timespec { tv_sec: 0, tv_nsec: self.first_exit_timeout_ms * 1_000_000 };
-        let timeout = (self.unreported.is_some() || self.is_awaited).then_some(timeout);
+        fds.extend(of_devices.descriptors.iter().map(|(fd, interest)| PollFd::new(fd, *interest)));
+        let timeout = (self.unreported.is_some() || self.is_awaited).then_some(self.first_exit_timeout);
+        let timeout = timeout.into_iter().chain(of_devices.timeout).min().and_then(|timeout| Timespec::try_from(timeout).ok());
         let ready = rustix::io::retry_on_intr(|| rustix::event::poll(&mut fds, timeout.as_ref()));
         let is_readable = |fd: &PollFd<'_>| !fd.revents().is_empty();
         let (order, rung) = (is_readable(&fds[0]), is_readable(&fds[1]));
@@ -190,7 +194,7 @@ impl Control {
             let Some(pending) = self.pending[vcpu] else { continue };
             if let Some(answer) = Probe::on(&self.machine, vcpu).look(pending) {
                 self.pending[vcpu] = None;
-                let vcpu = u8::try_from(vcpu).expect("at most 8");
+                let vcpu = u8::try_from(vcpu).expect("a class has few vCPUs");
                 let answer = answer.map_err(|error| probe_failure(&error));
                 self.send(&FromWorker::Answer { vcpu, answer });
             }
@@ -242,6 +246,16 @@ impl Control {
             ToWorker::Resume => {
                 self.machine.resume();
                 self.send(&FromWorker::Done);
+            }
+            ToWorker::LimitRates { disk, network } => {
+                self.machine.limit_rates(disk, network);
+                self.send(&FromWorker::Done);
+            }
+            ToWorker::ExpectPageFile => close_stdout(),
+            ToWorker::PageOut { extents_max, pages_min } => {
+                self.page_file = self.page_file.take().or(descriptors.into_iter().next());
+                let freed_pages = self.page_out(extents_max as usize, pages_min.into());
+                self.send(&FromWorker::PagedOut(freed_pages));
             }
             ToWorker::Probe { vcpu, command } => self.post_command(vcpu, command),
             ToWorker::StopProbe { vcpu } => {
@@ -304,6 +318,12 @@ impl Control {
         false
     }
 
+    fn page_out(&mut self, extents_max: usize, pages_min: u64) -> Result<u64, Failure> {
+        let file = self.page_file.as_ref().filter(|_| self.copying.is_none());
+        let file = file.ok_or_else(|| super::failure("paging out", &io::ErrorKind::ResourceBusy.into()))?;
+        self.machine.page_out(&self.host, file.as_fd(), extents_max, pages_min).map_err(|error| freeze_failure(&error))
+    }
+
     fn post_command(&mut self, vcpu: u8, command: Command) {
         let index = usize::from(vcpu);
         let answer = match self.pending.get(index) {
@@ -357,7 +377,7 @@ impl Control {
         match taken.finish_copy() {
             Ok(report) => {
                 let FreezeReport { stall, rest, capture, scan, instant, copy, dirty_pages, copied_extents } = report;
-                let ns = |duration: std::time::Duration| u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
+                let ns = |duration: Duration| u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
                 self.send(&FromWorker::Frozen(Box::new(WireFrozen {
                     state: taken.state.encode(),
                     identity_page: self.machine.identity_page(),

@@ -5,6 +5,8 @@
 //!
 //! Add new variants at the end. Changing an existing variant needs a new version.
 
+use std::num::NonZeroU64;
+
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -19,7 +21,7 @@ use crate::linux::Start;
 use crate::probe::{Command, Reply};
 
 /// Maximum message size: a machine state, and the maps of two regions with 512 runs each.
-pub const MESSAGE_SIZE_MAX: usize = 128 << 10;
+pub const MESSAGE_SIZE_MAX: usize = 192 << 10;
 /// Maximum number of file descriptors per message (the kernel allows 253).
 pub const DESCRIPTORS_MAX: usize = 200;
 
@@ -238,6 +240,23 @@ pub enum ToWorker {
     Decode,
     /// Like [`ToWorker::Pause`], but the guest's clocks stop too.
     Suspend,
+    /// Limit the bytes per second that the guest's devices move. The response is [`FromWorker::Done`].
+    LimitRates {
+        /// Limit of the disk.
+        disk: Option<NonZeroU64>,
+        /// Limit of each direction of the network card.
+        network: Option<NonZeroU64>,
+    },
+    /// Free the number of standard output for the page file, which is the only file descriptor that a running worker may map.
+    ExpectPageFile,
+    /// Move private memory to the page file. The first such request directly follows [`ToWorker::ExpectPageFile`], and carries
+    /// the file. The response is [`FromWorker::PagedOut`].
+    PageOut {
+        /// Maximum number of extents.
+        extents_max: u32,
+        /// Minimum number of private pages in each extent.
+        pages_min: u8,
+    },
     /// A test-only request.
     #[cfg(feature = "testing")]
     Test(super::testing::TestOrder),
@@ -304,6 +323,8 @@ pub enum FromWorker {
     HasLetGo,
     /// The extents that the machine has touched.
     Touched(Vec<WorkingSetRun>),
+    /// The number of pages that were freed by paging out.
+    PagedOut(Result<u64, Failure>),
     /// The result of an escape attempt: 0 for success, or the errno.
     #[cfg(feature = "testing")]
     Attempted(i32),

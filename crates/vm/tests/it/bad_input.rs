@@ -211,6 +211,6 @@ fn invalid_machine_sizes_are_rejected() {
     let smallest = MemorySize::from_mib(2).unwrap();
     for vcpus in [0, 9, 255] {
         let error = Class::new(smallest, vcpus).unwrap_err();
-        assert_eq!((error.asked, error.remedy()), (vcpus, "use 1 to 8 vCPUs"));
+        assert_eq!((error.asked, error.remedy()), (vcpus, "use 1 to 8 vCPUs, or up to 32 for a Linux guest on KVM"));
     }
 }

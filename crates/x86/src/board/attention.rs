@@ -30,9 +30,9 @@ impl Attention {
     pub const KICK: u32 = 1 << 3;
     /// Guest memory that holds decoded instructions has been modified. Cleared by the thread that handles the request.
     pub const CODE: u32 = 1 << 4;
-    /// The TLB must be flushed. Cleared by the thread that handles the request.
+    /// The TLB must be flushed, because it may allow writes to new code. Cleared by the thread that handles the request.
     pub const TRANSLATIONS: u32 = 1 << 5;
-    /// The vCPU thread is waiting. Internal to this type.
+    /// The vCPU executes no guest code: its thread waits, or is [parked](Self::park). Internal to this type.
     const WAITING: u32 = 1 << 31;
 
     pub(super) fn new() -> Self {
@@ -59,6 +59,25 @@ impl Attention {
             drop(self.mutex.lock());
             self.condvar.notify_all();
         }
+    }
+
+    /// Sets `bits` without waking the vCPU, for requests that matter only once it runs again.
+    pub(crate) fn raise_without_waking(&self, bits: u32) {
+        self.bits.fetch_or(bits, Ordering::SeqCst);
+    }
+
+    /// Whether the vCPU may be executing guest code although `bit` is set.
+    pub(crate) fn runs_despite(&self, bit: u32) -> bool {
+        self.bits.load(Ordering::SeqCst) & (bit | Self::WAITING) == bit
+    }
+
+    /// Declares that the vCPU executes no guest code until [`unpark`](Self::unpark), after which it checks its bits first.
+    pub(crate) fn park(&self) {
+        self.bits.fetch_or(Self::WAITING, Ordering::SeqCst);
+    }
+
+    pub(crate) fn unpark(&self) {
+        self.bits.fetch_and(!Self::WAITING, Ordering::SeqCst);
     }
 
     /// Clears `bits` and returns those that were set. Writes made before they were raised are visible afterwards.

@@ -1,5 +1,8 @@
 //! The cache of decoded blocks, by guest-physical address.
 
+use std::sync::Arc;
+use std::sync::atomic::{Ordering, fence};
+
 use iced_x86::Decoder;
 
 use crate::cpu::Cpu;
@@ -19,6 +22,8 @@ const IDLE_OPS_MAX: usize = 8 << 10;
 const SHARED_CHANGE_OPS: usize = 32;
 /// Maximum number of cache entries, equal to the most blocks that fit in the arena.
 const ENTRIES_MAX: usize = 128 << 10;
+/// How often to check whether the other CPUs have flushed their TLBs. One that is running takes less than a microsecond.
+const SETTLE_SPINS: u32 = 100;
 
 /// Cache key of a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -38,8 +43,10 @@ pub(crate) struct Blocks {
     /// Keys of the blocks decoded from each page.
     pages: AddressMap<u64, Vec<Key>>,
     decoded: Decoded,
+    /// Whether the block that is being decoded must not be cached, since another CPU could still modify it unnoticed.
+    pub(super) is_provisional: bool,
     pub(super) shared: Option<Shared>,
-    pub(super) log: Option<BlockLog>,
+    pub(super) log: Option<Arc<BlockLog>>,
 }
 
 impl Blocks {
@@ -56,6 +63,9 @@ impl Blocks {
     }
 
     fn add(&mut self, key: Key, found: Option<At>) {
+        if self.is_provisional {
+            return;
+        }
         self.found.insert(key, found);
         self.pages.entry(key.at & !0xFFF).or_default().push(key);
     }
@@ -79,6 +89,7 @@ impl Cpu {
         let Translation { physical, mapping } = self.translate(rip, Access::Execute)?;
         self.regs.set::<8>(Reg::PAGE, rip & !0xFFF);
         let key = Key { at: physical, more: u64::from(wanted == Wanted::One) };
+        self.blocks.is_provisional = false;
         let found = match self.blocks.found.get(&key) {
             Some(found) => *found,
             None if wanted == Wanted::Block => match self.find_shared(physical)? {
@@ -88,7 +99,7 @@ impl Cpu {
             None => self.build(key, wanted)?,
         };
         if let Some(at) = found {
-            let may_link = wanted == Wanted::Block;
+            let may_link = wanted == Wanted::Block && !self.blocks.is_provisional;
             if may_link {
                 self.jumps.insert(rip, at, mapping);
             }
@@ -112,11 +123,25 @@ impl Cpu {
             return self.stop(crate::cpu::Event::CodeOutside(physical));
         };
         self.wait_for_page(place, false)?;
-        if self.memory.code().mark(page, lines) {
+        if self.memory.code().mark(page, lines, self.index) {
             self.tlb.revoke_write_access(page);
-            self.memory.code().revoke_write_access(self.index);
         }
+        self.blocks.is_provisional |= !self.wait_until_settled();
         Some(place)
+    }
+
+    /// Waits briefly for the other CPUs to flush their TLBs. Returns `false` if one is descheduled or waits for a page.
+    fn wait_until_settled(&mut self) -> bool {
+        for _ in 0..SETTLE_SPINS {
+            if self.memory.code().is_settled(self.index) {
+                return true;
+            }
+            // The other CPU may be waiting here too.
+            self.flush_tlb_on_request();
+            std::hint::spin_loop();
+        }
+        std::thread::yield_now();
+        self.memory.code().is_settled(self.index)
     }
 
     /// Reads code bytes within one page.
@@ -131,7 +156,7 @@ impl Cpu {
         let window = &mut [0; WINDOW][..window_at(key.at)];
         self.read_code(key.at, window)?;
         if self.blocks.decoded.block(window, self.rip, wanted).is_some() {
-            if wanted == Wanted::Block {
+            if wanted == Wanted::Block && !self.blocks.is_provisional {
                 self.log_block(key.at, window);
             }
             return Some(Some(self.keep(key)));
@@ -155,7 +180,9 @@ impl Cpu {
         decoded.add(&Decoder::with_ip(64, &bytes[..first + LONGEST], self.rip, OPTIONS).decode(), &bytes);
         decoded.finish();
         let at = self.keep(key);
-        self.blocks.pages.entry(key.more & !0xFFF).or_default().push(key);
+        if !self.blocks.is_provisional {
+            self.blocks.pages.entry(key.more & !0xFFF).or_default().push(key);
+        }
         Some(at)
     }
 
@@ -228,10 +255,19 @@ impl Cpu {
         self.blocks.forget(page);
     }
 
+    /// Whether bytes that this CPU has just written were decoded as code.
+    pub(crate) fn is_write_to_code(&self, physical: u64, size: u64) -> bool {
+        if self.memory.code().is_multiprocessor() {
+            // Order the write before the check, as other CPUs order marking a line before decoding it.
+            fence(Ordering::SeqCst);
+        }
+        self.memory.code().has(physical, size)
+    }
+
     /// Handles a write by `op` that may have modified code: invalidates the affected blocks and ends the chain after the
     /// instruction.
     pub(crate) fn wrote_to_code(&mut self, op: At, physical: u64, size: u64) {
-        if !self.memory.code().has(physical, size) {
+        if !self.is_write_to_code(physical, size) {
             return;
         }
         self.invalidate_page(physical & !0xFFF);

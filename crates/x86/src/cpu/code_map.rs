@@ -1,9 +1,13 @@
 //! Tracks which guest memory has been decoded as code, so that writes to it invalidate the decoded blocks.
+//!
+//! A CPU checks a write against this map unless its TLB allows the write. So when a page first gets code, the other CPUs are told
+//! to flush their TLBs. Until they all have, the map is not [settled](CodeMap::is_settled), and a decoded block may be executed
+//! but not cached. No CPU ever blocks on another.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering, fence};
 
 use parking_lot::Mutex;
 
@@ -35,6 +39,8 @@ impl Memory {
     /// Invalidates code decoded from a range that a device has written. Call this after the write and before notifying the
     /// guest.
     pub fn wrote(&self, at: u64, length: u64) {
+        // Order the write before the check, as a CPU orders marking a line before decoding it.
+        fence(Ordering::SeqCst);
         let mut page = at & !0xFFF;
         let end = at.saturating_add(length);
         while page < end {
@@ -51,24 +57,31 @@ impl Memory {
     }
 }
 
+/// Number of modified pages at which a halted CPU is woken to invalidate them, which bounds the list.
+const CHANGED_PAGES_MAX: usize = 1024;
+
 /// One word per page, with a bit for each 64-byte line that contains decoded code.
 #[derive(Debug)]
 pub(crate) struct CodeMap {
     pages: Pages<AtomicU64>,
-    watchers: Vec<Watcher>,
-}
-
-/// A CPU and the modified pages that it has yet to invalidate.
-#[derive(Debug)]
-struct Watcher {
-    attention: Arc<Attention>,
-    changed: Mutex<Vec<u64>>,
+    cpus: Vec<Arc<Attention>>,
+    /// For each CPU, the modified pages that it has yet to invalidate. The lock also makes each change of a page's word atomic
+    /// with the requests that announce it.
+    changed: Mutex<Vec<Vec<u64>>>,
 }
 
 impl CodeMap {
     fn new(pages: u64, cpus: Vec<Arc<Attention>>) -> Self {
-        let watchers = cpus.into_iter().map(|attention| Watcher { attention, changed: Mutex::default() });
-        Self { pages: Pages::new(pages as usize), watchers: watchers.collect() }
+        Self { pages: Pages::new(pages as usize), changed: Mutex::new(vec![Vec::new(); cpus.len()]), cpus }
+    }
+
+    /// Whether the machine has more than one CPU.
+    pub(crate) fn is_multiprocessor(&self) -> bool {
+        self.cpus.len() > 1
+    }
+
+    fn others(&self, but: Option<usize>) -> impl Iterator<Item = (usize, &Arc<Attention>)> {
+        self.cpus.iter().enumerate().filter(move |(index, _)| but != Some(*index))
     }
 
     fn page(&self, at: u64) -> Option<&AtomicU64> {
@@ -85,9 +98,20 @@ impl CodeMap {
         self.page(at).is_some_and(|lines| lines.load(Ordering::Acquire) & lines_of(at, length) != 0)
     }
 
-    /// Marks lines of a page as code, before they are decoded. Returns whether the page had no code before.
-    pub(crate) fn mark(&self, page: u64, lines: u64) -> bool {
-        self.page(page).is_some_and(|marked| marked.fetch_or(lines, Ordering::SeqCst) == 0)
+    /// Marks lines of a page as code, before `cpu` decodes them. Returns whether the page had no code before; the other CPUs have
+    /// then been told to flush their TLBs.
+    pub(crate) fn mark(&self, page: u64, lines: u64, cpu: usize) -> bool {
+        let _changed = self.changed.lock();
+        let is_new = self.page(page).is_some_and(|marked| marked.fetch_or(lines, Ordering::SeqCst) == 0);
+        if is_new {
+            self.others(Some(cpu)).for_each(|(_, other)| other.raise_without_waking(Attention::TRANSLATIONS));
+        }
+        is_new
+    }
+
+    /// Whether every CPU except `cpu` will report its writes to the lines that are marked now.
+    pub(crate) fn is_settled(&self, cpu: usize) -> bool {
+        !self.others(Some(cpu)).any(|(_, other)| other.runs_despite(Attention::TRANSLATIONS))
     }
 
     /// Faults in the start of the code map, which every guest uses. Call this only before any code has been marked.
@@ -99,28 +123,24 @@ impl CodeMap {
 
     /// Reports a modified page to all CPUs except `but`, so that they invalidate its blocks.
     pub(crate) fn changed(&self, at: u64, but: Option<usize>) {
+        let mut changed = self.changed.lock();
+        for (index, other) in self.others(but) {
+            changed[index].push(at & !0xFFF);
+            if changed[index].len() < CHANGED_PAGES_MAX {
+                other.raise_without_waking(Attention::CODE);
+            } else {
+                other.raise(Attention::CODE);
+            }
+        }
+        // Last, because further writes to the page are not reported.
         if let Some(lines) = self.page(at) {
             lines.store(0, Ordering::Release);
-        }
-        for (index, watcher) in self.watchers.iter().enumerate() {
-            if but != Some(index) {
-                watcher.changed.lock().push(at & !0xFFF);
-                watcher.attention.raise(Attention::CODE);
-            }
         }
     }
 
     /// Takes the list of pages that a CPU must invalidate.
     pub(crate) fn take_changed(&self, cpu: usize) -> Vec<u64> {
-        let watcher = self.watchers.get(cpu);
-        watcher.map(|watcher| std::mem::take(&mut *watcher.changed.lock())).unwrap_or_default()
-    }
-
-    /// Invalidates write permissions in the TLBs of all CPUs except `but`, by requesting a flush.
-    pub(crate) fn revoke_write_access(&self, but: usize) {
-        for (_, watcher) in self.watchers.iter().enumerate().filter(|(index, _)| *index != but) {
-            watcher.attention.raise(Attention::TRANSLATIONS);
-        }
+        self.changed.lock().get_mut(cpu).map(std::mem::take).unwrap_or_default()
     }
 }
 

@@ -178,7 +178,7 @@ impl Cpu {
                     Ok(place) => {
                         self.wait_for_page(place, true)?;
                         place.write::<1>(value >> (8 * index));
-                        if self.memory.code().has(translation.physical, 1) {
+                        if self.is_write_to_code(translation.physical, 1) {
                             self.invalidate_page(translation.physical & !0xFFF);
                             self.memory.code().changed(translation.physical, Some(self.index));
                         }
@@ -206,11 +206,7 @@ impl Cpu {
         self.set_privilege(0);
         let word = self.load::<8>(base.wrapping_add(u64::from(offset)));
         self.set_privilege(privilege);
-        let word = word?;
-        let attributes = (word >> 40) as u16 & 0xF0FF;
-        let limit = (word & 0xFFFF | word >> 32 & 0xF_0000) as u32;
-        let limit = if attributes & 0x8000 != 0 { limit << 12 | 0xFFF } else { limit };
-        Some(Segment { selector, base: word >> 16 & 0xFF_FFFF | word >> 32 & 0xFF00_0000, limit, attributes })
+        Some(Segment::from_descriptor(selector, word?))
     }
 
     /// Reads a descriptor and checks that it is a present 64-bit code segment.
@@ -223,7 +219,10 @@ impl Cpu {
             return self.stop(Event::Raise(Exception::NotPresent(selector & !3)));
         }
         if code.attributes & Segment::LONG == 0 {
-            return self.stop(Event::Unimplemented(0));
+            // 32-bit code is not supported. A program that tries to run some gets a fault, and the machine continues.
+            let is_of_kernel = !self.system.is_user() && code.privilege() == 0;
+            let fault = Event::Raise(Exception::General(selector & !3));
+            return self.stop(if is_of_kernel { Event::Unimplemented(0) } else { fault });
         }
         Some(code)
     }

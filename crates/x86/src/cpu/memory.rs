@@ -262,6 +262,16 @@ impl Cpu {
     /// Walks the page tables and sets their accessed and dirty bits. Raises #PF if the access is not allowed.
     pub(crate) fn translate(&mut self, at: u64, access: Access) -> Option<Translation> {
         self.check_address(at)?;
+        loop {
+            if let Some(translation) = self.walk(at, access)? {
+                return Some(translation);
+            }
+        }
+    }
+
+    /// Returns `Some(None)` if another CPU has changed an entry during the walk.
+    #[inline(always)]
+    fn walk(&mut self, at: u64, access: Access) -> Option<Option<Translation>> {
         let system = &self.system;
         let user = system.is_user();
         let mut code = if access == Access::Write { WRITE } else { 0 }
@@ -291,7 +301,9 @@ impl Cpu {
                 return self.page_fault(at, code | PRESENT | RESERVED);
             }
             if !is_page {
-                self.mark(place, found, entry::ACCESSED)?;
+                if !self.mark(place, found, entry::ACCESSED)? {
+                    return Some(None);
+                }
                 table = found & entry::ADDRESS;
                 if level == 1 {
                     self.paging_cache.insert(at, LastTable { physical: table, rights, no_execute });
@@ -305,30 +317,26 @@ impl Cpu {
             if denied {
                 return self.page_fault(at, code);
             }
-            self.mark(place, found, entry::ACCESSED | if access == Access::Write { entry::DIRTY } else { 0 })?;
+            if !self.mark(place, found, entry::ACCESSED | if access == Access::Write { entry::DIRTY } else { 0 })? {
+                return Some(None);
+            }
             let within = (1u64 << (12 + 9 * level)) - 1;
             let physical = found & entry::ADDRESS & !within | at & within;
-            return Some(Translation {
+            return Some(Some(Translation {
                 physical,
                 mapping: Mapping { global: found & entry::GLOBAL != 0 && self.system.has_global_pages(), is_large: level > 0 },
-            });
+            }));
         }
         unreachable!("last-level entries always map a page")
     }
 
-    fn mark(&mut self, place: Place, found: u64, bits: u64) -> Option<()> {
+    /// Sets bits in a page table entry. Returns `false`, and sets nothing, if the entry is no longer `found`.
+    fn mark(&mut self, place: Place, found: u64, bits: u64) -> Option<bool> {
         if found & bits == bits {
-            return Some(());
+            return Some(true);
         }
         self.wait_for_page(place, true)?;
-        let mut old = found;
-        loop {
-            let now = place.exchange_if::<8>(old, old | bits);
-            if now == old {
-                return Some(());
-            }
-            old = now;
-        }
+        Some(place.exchange_if::<8>(found, found | bits) == found)
     }
 
     fn page_fault<T>(&mut self, at: u64, code: u32) -> Option<T> {

@@ -6,6 +6,7 @@
 //! | [`exec`] | the handlers that execute operations |
 //! | [`memory`], [`paging_cache`], [`code_map`] | address translation; detection of self-modifying code |
 //! | [`system`], [`cpuid`], [`time`] | system registers, CPUID entries and guest time |
+//! | [`startup`] | real mode and protected mode, as far as starting a further CPU needs them |
 //! | [`watch`] | hardware breakpoints and alignment checks |
 //! | [`events`], [`interrupts`], [`exits`] | reasons why a chain ends; interrupt delivery; device accesses |
 
@@ -22,6 +23,7 @@ pub(crate) mod paging_cache;
 #[cfg(feature = "testing")]
 pub mod reach;
 pub(crate) mod shared;
+mod startup;
 pub(crate) mod system;
 pub(crate) mod time;
 pub(crate) mod watch;
@@ -87,6 +89,8 @@ pub struct Cpu {
     pub(crate) has_shadow: bool,
     pub(crate) nmi_masked: bool,
     pub(crate) pending: Option<Pending>,
+    /// Number of PAUSE instructions executed.
+    pub(crate) pauses: u32,
     executed: u64,
     idle: IdleSample,
     /// Remaining iterations of the run loop, if a test has set a limit.
@@ -144,6 +148,7 @@ impl Cpu {
             has_shadow: false,
             nmi_masked: false,
             pending: None,
+            pauses: 0,
             executed: 0,
             idle: IdleSample::default(),
             #[cfg(feature = "testing")]
@@ -173,7 +178,11 @@ impl Cpu {
         self.accesses.complete_outstanding();
         self.depth = Depth::from_here();
         self.fx.enter();
+        self.attention.unpark();
         let why = self.run_loop();
+        if self.memory.code().is_multiprocessor() {
+            self.attention.park();
+        }
         self.fx.leave();
         match why {
             ExitReason::Device => self.accesses.exit(),
@@ -314,16 +323,19 @@ impl Cpu {
 
     /// Applies code invalidations and TLB flushes requested by other threads.
     fn apply_invalidations(&mut self) {
-        let bits = self.attention.bits();
-        if bits & Attention::CODE != 0 {
+        if self.attention.bits() & Attention::CODE != 0 {
             self.attention.take(Attention::CODE);
             for page in self.memory.code().take_changed(self.index) {
                 self.invalidate_page(page);
             }
         }
-        if bits & Attention::TRANSLATIONS != 0 {
+        self.flush_tlb_on_request();
+    }
+
+    pub(crate) fn flush_tlb_on_request(&mut self) {
+        if self.attention.bits() & Attention::TRANSLATIONS != 0 {
             self.attention.take(Attention::TRANSLATIONS);
-            self.flush_translations(true);
+            self.tlb.flush(true);
         }
     }
 
@@ -361,11 +373,13 @@ impl Cpu {
                     }
                 }
                 Some(Signal::Init) => self.activity = Activity::Waiting,
-                Some(Signal::Start(_)) if self.activity == Activity::Waiting => {
-                    return Some(ExitReason::Stuck(
-                        "the guest started a CPU in real mode, which the software CPU does not support",
-                    ));
-                }
+                Some(Signal::Start(vector)) if self.activity == Activity::Waiting => match self.start_up(vector) {
+                    Ok(()) => {}
+                    Err(startup::Failure::Lost) => return Some(ExitReason::Lost),
+                    Err(startup::Failure::Unsupported) => {
+                        return Some(ExitReason::Stuck("the software CPU does not support the guest's CPU startup code"));
+                    }
+                },
                 _ => {}
             }
         }

@@ -19,6 +19,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::fs::File;
 use std::io;
 use std::ops::Range;
+use std::sync::Arc;
 
 use crate::cpu::Cpu;
 use crate::cpu::code_map::{AddressMap, lines_of};
@@ -190,12 +191,12 @@ impl Cpu {
     }
 
     /// Makes the CPU list the blocks that it decodes in `log`.
-    pub fn log_blocks(&mut self, log: BlockLog) {
+    pub fn log_blocks(&mut self, log: Arc<BlockLog>) {
         self.blocks.log = Some(log);
     }
 
     pub(crate) fn log_block(&mut self, physical: u64, code: &[u8]) {
-        if let Some(log) = &mut self.blocks.log {
+        if let Some(log) = &self.blocks.log {
             log.push(LoggedBlock::new(physical, code).0);
         }
     }
@@ -210,6 +211,9 @@ impl Cpu {
         let Some(record) = shared.record_of(page) else { return Some(None) };
         let [lines, block_count] = [0, 1].map(|word| shared.code.index()[record + word]);
         let place = self.watch_code(page, lines)?;
+        if self.blocks.is_provisional {
+            return Some(None);
+        }
         let shared = self.blocks.shared.as_mut().expect("checked above");
         let expected = shared.code.index()[record + 2..].as_chunks::<LINE_WORDS>().0;
         let is_equal = line_offsets(lines).zip(expected).all(|(offset, words)| place.has_words(offset, words));

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use crate::board::{ClockPage, KvmClock, Tsc, system_time, wall_clock};
 use crate::cpu::Cpu;
 use crate::cpu::cpuid::PHYSICAL_BITS;
+use crate::cpu::time::Time;
 use crate::state::{BadState, Segment, State, Table};
 use crate::sys::memory::Place;
 use crate::sys::regs::Reg;
@@ -122,7 +123,7 @@ impl System {
 const TSC: u32 = 0x10;
 const APIC_BASE: u32 = 0x1B;
 const TSC_DEADLINE: u32 = 0x6E0;
-const EFER: u32 = 0xC000_0080;
+pub(super) const EFER: u32 = 0xC000_0080;
 const STAR: u32 = 0xC000_0081;
 const LSTAR: u32 = 0xC000_0082;
 const FMASK: u32 = 0xC000_0084;
@@ -199,7 +200,11 @@ impl Cpu {
     pub fn write_msr(&mut self, index: u32, value: u64) -> Option<()> {
         let is_canonical = (value as i64) << 16 >> 16 == value as i64;
         match index {
-            TSC => self.set_counter(value),
+            TSC => {
+                let mut time = self.time;
+                time.set(host_tsc(), value);
+                self.set_time(time);
+            }
             APIC_BASE => return self.socket.set_apic_base(value).then_some(()),
             TSC_DEADLINE => self.socket.set_tsc_deadline(value, Tsc(self.tsc())),
             EFER => {
@@ -232,13 +237,18 @@ impl Cpu {
         Some(())
     }
 
-    /// Sets the TSC. Running countdown timers keep their remaining time.
-    fn set_counter(&mut self, value: u64) {
+    /// Gives this CPU exactly the TSC and clock of another, so that time never runs backwards between them.
+    pub fn synchronize_time(&mut self, other: &Self) {
+        self.set_time(other.time);
+    }
+
+    /// Running countdown timers keep their remaining time.
+    fn set_time(&mut self, time: Time) {
         let now = Tsc(self.tsc());
         let (lapic, deadline) = (self.socket.lapic(now), self.socket.tsc_deadline());
         let board = Arc::clone(self.socket.board());
         let pit = board.pit();
-        self.time.set(host_tsc(), value);
+        self.time = time;
         let now = Tsc(self.tsc());
         self.socket.set_lapic(&lapic, now);
         self.socket.set_tsc_deadline(deadline, now);

@@ -10,6 +10,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::sync::LazyLock;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use memmap2::{Advice, MmapOptions, MmapRaw, UncheckedAdvice};
 
@@ -102,11 +103,11 @@ impl SharedCode {
     }
 }
 
-/// A file in which a CPU lists the blocks that it had to decode itself. Another process may read it at any time.
+/// A file in which a machine's CPUs list the blocks that they had to decode. Another process may read it at any time.
 #[derive(Debug)]
 pub struct BlockLog {
     map: MmapRaw,
-    used: usize,
+    used: AtomicUsize,
 }
 
 impl BlockLog {
@@ -120,15 +121,16 @@ impl BlockLog {
     pub fn map(file: &File) -> io::Result<Self> {
         let map = MmapOptions::new().len(Self::FILE_LEN).map_raw(file)?;
         map.advise(Advice::DontFork)?;
-        Ok(Self { map, used: 0 })
+        Ok(Self { map, used: AtomicUsize::new(0) })
     }
 
     /// Appends an entry, unless the log is full.
-    pub(crate) fn push(&mut self, entry: u64) {
-        if self.used < Self::FILE_LEN / 8 {
-            // SAFETY: the word is aligned and within the mapping, to which this process has no references.
-            unsafe { self.map.as_mut_ptr().cast::<u64>().wrapping_add(self.used).write_volatile(entry) };
-            self.used += 1;
+    pub(crate) fn push(&self, entry: u64) {
+        let index = self.used.fetch_add(1, Ordering::Relaxed);
+        if index < Self::FILE_LEN / 8 {
+            // SAFETY: the word is aligned and within the mapping, to which this process has no references. No other call has
+            // this index.
+            unsafe { self.map.as_mut_ptr().cast::<u64>().wrapping_add(index).write_volatile(entry) };
         }
     }
 }

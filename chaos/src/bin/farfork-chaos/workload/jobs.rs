@@ -169,6 +169,7 @@ fn request(template: &str, key: String) -> JobRequest {
         network: false,
         egress: None,
         task_numbers: Vec::new(),
+        rate_limits: Default::default(),
     }
 }
 

@@ -14,6 +14,7 @@ pub(crate) fn payload(work: Work, inputs: Inputs) -> Payload {
         task_deadline_ms: None,
         options: Options::default(),
         task_numbers: Vec::new(),
+        rate_limits: RateLimits::default(),
     }
 }
 
@@ -145,4 +146,13 @@ fn task_numbers_need_format_3_and_one_number_for_each_task() {
     assert_eq!(Payload::decode(&numbered.encode()).unwrap(), numbered);
     numbered.task_numbers.pop();
     assert!(Payload::decode(&numbered.encode()).is_err());
+}
+
+#[test]
+fn rate_limits_need_format_4() {
+    let rate_limits =
+        RateLimits { cpu_millis: Some(500), disk_bytes_per_second: None, network_bytes_per_second: Some(1 << 20) };
+    let limited = Payload { rate_limits, ..exec(&["cmd"], Inputs::Count(2)) };
+    assert_eq!(limited.encode()[0], 4);
+    assert_eq!(Payload::decode(&limited.encode()).unwrap(), limited);
 }

@@ -48,6 +48,8 @@ pub(super) enum Disk {
 #[derive(Serialize)]
 pub(super) struct Boot {
     memory_bytes: u64,
+    #[serde(skip_serializing_if = "is_one")]
+    vcpus: u8,
     disk_bytes: Option<u64>,
     is_for_steps: bool,
     warm: WarmUp,
@@ -58,12 +60,24 @@ pub(super) struct Boot {
     deadline: Duration,
 }
 
+/// A single vCPU is left out of keys, so that they match the entries of earlier versions.
+fn is_one(vcpus: &u8) -> bool {
+    *vcpus == 1
+}
+
+/// Describes a machine's size in a build's log.
+pub(super) fn size_text(memory_bytes: u64, vcpus: u8) -> String {
+    let mib = memory_bytes >> 20;
+    if vcpus == 1 { format!("{mib} MiB") } else { format!("{mib} MiB and {vcpus} vCPUs") }
+}
+
 impl Boot {
     /// Boots a machine for build steps, in which nothing runs.
-    pub(super) fn for_steps(memory_bytes: u64) -> Self {
+    pub(super) fn for_steps(memory_bytes: u64, vcpus: u8) -> Self {
         let warm = WarmUp { of_image: Some(ImageDefaults::default()), ..WarmUp::default() };
         Self {
             memory_bytes,
+            vcpus,
             disk_bytes: None,
             is_for_steps: true,
             warm,
@@ -123,7 +137,7 @@ impl Build<'_> {
                 Disk::Of(machine) => Root::Machine(machine.id),
             },
             memory: MemorySize::from_bytes(boot.memory_bytes).map_err(NodeError::from)?,
-            vcpus: 1,
+            vcpus: boot.vcpus,
             cpu_model: self.options.cpu_model,
             disk: boot.disk_bytes.map(DiskSize::from_bytes).transpose().map_err(NodeError::Disk)?,
             network: boot.network,
@@ -210,7 +224,7 @@ impl Build<'_> {
             ready: start.ready.clone(),
             main: start.main.clone(),
         };
-        let memory_bytes = self.options.memory_bytes.unwrap_or(MEMORY_BYTES);
+        let (memory_bytes, vcpus) = (self.options.memory_bytes.unwrap_or(MEMORY_BYTES), self.options.vcpus.unwrap_or(1));
         let is_health_optional = self.options.is_health_optional && warm.health_check.is_some() && warm.ready.is_none();
         let timeout = if is_health_optional { OPTIONAL_HEALTH_TIMEOUT } else { STAGE_TIMEOUT };
         let boot = Boot {
@@ -220,17 +234,22 @@ impl Build<'_> {
             network: start.network,
             rules: GateRules { allow_connections: start.allow_connections, allow_secrets: start.allow_secrets },
             deadline: start.deadline_ms.map_or(timeout, Duration::from_millis),
-            ..Boot::for_steps(memory_bytes)
+            ..Boot::for_steps(memory_bytes, vcpus)
         };
-        self.reboot(&format!("start with {} MiB", memory_bytes >> 20), layer, boot, is_changed.then_some(config)).await
+        self.reboot(&format!("start with {}", size_text(memory_bytes, vcpus)), layer, boot, is_changed.then_some(config)).await
     }
 
     /// Returns a template with the build's sizes: the template itself if it has them, or else its disk, booted again.
-    pub(super) async fn resize(&self, template: Layer, memory_bytes: Option<u64>) -> Result<Layer, BuildError> {
+    pub(super) async fn resize(
+        &self,
+        template: Layer,
+        memory_bytes: Option<u64>,
+        vcpus: Option<u8>,
+    ) -> Result<Layer, BuildError> {
         let facts = self.facts(&template).await?;
-        let memory_bytes = memory_bytes.unwrap_or(facts.memory_bytes);
+        let (memory_bytes, vcpus) = (memory_bytes.unwrap_or(facts.memory_bytes), vcpus.unwrap_or(facts.vcpus));
         let disk_bytes = self.options.disk_bytes.filter(|bytes| *bytes != facts.disk_bytes);
-        if memory_bytes == facts.memory_bytes && disk_bytes.is_none() {
+        if (memory_bytes, vcpus) == (facts.memory_bytes, facts.vcpus) && disk_bytes.is_none() {
             return Ok(template);
         }
         if disk_bytes.is_some_and(|bytes| bytes < facts.disk_bytes) {
@@ -245,8 +264,8 @@ impl Build<'_> {
         if facts.has_warm_script && !server.starts_with(WARM_SCRIPT) {
             warm.command = Some(format!("{WARM_SCRIPT} || exit\n{server}"));
         }
-        let boot = Boot { disk_bytes, is_for_steps: false, warm, network, ..Boot::for_steps(memory_bytes) };
-        self.reboot(&format!("start {} with {} MiB", template.name, memory_bytes >> 20), &template, boot, None).await
+        let boot = Boot { disk_bytes, is_for_steps: false, warm, network, ..Boot::for_steps(memory_bytes, vcpus) };
+        self.reboot(&format!("start {} with {}", template.name, size_text(memory_bytes, vcpus)), &template, boot, None).await
     }
 }
 

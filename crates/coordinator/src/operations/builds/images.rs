@@ -50,7 +50,7 @@ impl Build<'_> {
                     Some(file) => file,
                     None => self.run_helper(job(None), None).await?,
                 };
-                self.boot(slot, Disk::File(file), Boot::for_steps(BUILD_MEMORY_BYTES)).await?
+                self.boot(slot, Disk::File(file), Boot::for_steps(BUILD_MEMORY_BYTES, 1)).await?
             }
         };
         let config = self.facts(&layer).await?.image.as_ref().map(|image| image.config.clone());

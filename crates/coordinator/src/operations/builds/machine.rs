@@ -38,6 +38,7 @@ pub(super) type KnownFacts = Mutex<(HashMap<Digest, Arc<Facts>>, usize)>;
 /// What a build needs to know about a template.
 pub(super) struct Facts {
     pub(super) memory_bytes: u64,
+    pub(super) vcpus: u8,
     pub(super) disk_bytes: u64,
     pub(super) image: Option<ImageRecord>,
     pub(super) start: Option<Start>,
@@ -68,6 +69,7 @@ pub(super) struct Machine {
     operations: Option<Operations>,
     pub(super) id: MachineId,
     pub(super) memory_bytes: u64,
+    pub(super) vcpus: u8,
     pub(super) disk_bytes: u64,
     pub(super) is_connected: bool,
 }
@@ -95,6 +97,7 @@ impl Build<'_> {
                 operations: Some(operations),
                 id: child.id,
                 memory_bytes: image.memory_bytes,
+                vcpus: image.vcpus,
                 disk_bytes: image.disk_bytes.unwrap_or(0),
                 is_connected: child.address.is_some(),
             };
@@ -118,6 +121,7 @@ impl Build<'_> {
         let record = serde_json::from_slice::<ImageRecord>(&image).ok();
         let facts = Arc::new(Facts {
             memory_bytes: machine.memory_bytes,
+            vcpus: machine.vcpus,
             disk_bytes: machine.disk_bytes,
             image: record.filter(|record| record.format == rootfs::helper::IMAGE_FORMAT),
             start: start::decode(&start),

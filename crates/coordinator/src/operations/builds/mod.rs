@@ -83,6 +83,7 @@ pub(super) struct Builder {
 struct Options {
     credentials: BTreeMap<String, RegistryCredentials>,
     memory_bytes: Option<u64>,
+    vcpus: Option<u8>,
     disk_bytes: Option<u64>,
     cpu_model: ModelChoice,
     pull: bool,

@@ -9,7 +9,7 @@ use types::{FullName, Name, Tenant};
 /// What a build starts from.
 #[derive(Debug)]
 pub enum RecipeBase {
-    /// A template. The new template has its disk size, and at least its memory.
+    /// A template. The new template has its disk size, and at least its memory and vCPUs.
     Template(FullName),
     /// An image in a registry.
     Image {
@@ -31,8 +31,10 @@ pub struct Recipe {
     pub pull: bool,
     /// RAM of the new template, in bytes.
     pub memory_bytes: Option<u64>,
-    /// Whether `memory_bytes` may be a client's default, for which a smaller template is not booted again.
-    pub is_memory_a_default: bool,
+    /// Number of vCPUs of the new template. It gets fewer, with a warning, if the node cannot run that many.
+    pub vcpus: Option<u64>,
+    /// Whether `memory_bytes` and `vcpus` may be a client's defaults, for which a smaller template is not booted again.
+    pub is_size_a_default: bool,
     /// The steps.
     pub steps: Vec<Step>,
     /// Index of the first step that runs even if it is cached.

@@ -12,7 +12,7 @@ use base64::engine::general_purpose::STANDARD;
 use control::state::Level;
 use dockerfile::{Config, Context, Dockerfile, Plan};
 use futures_util::future::BoxFuture;
-use node::NodeError;
+use node::{Class, NodeError};
 use types::{DiskSize, FullName, MemorySize, NodeId, Tenant};
 
 use super::error::BuildError;
@@ -74,6 +74,7 @@ impl Operations {
             tenant,
             credentials,
             memory_bytes,
+            vcpus,
             disk_bytes,
             cpu_model,
             pull,
@@ -87,6 +88,8 @@ impl Operations {
         }
         memory_bytes.map(MemorySize::from_bytes).transpose().map_err(NodeError::from)?;
         disk_bytes.map(DiskSize::from_bytes).transpose().map_err(NodeError::Disk)?;
+        let check = |asked: u64| u8::try_from(asked).ok().filter(|vcpus| (1..=Class::VCPUS_MAX).contains(vcpus));
+        let vcpus = vcpus.map(|asked| check(asked).ok_or(NodeError::Vcpus { asked })).transpose()?;
         let own = caller.tenant_for(tenant.as_deref()).map_err(OperationError::from)?.unwrap_or_default();
         let full_name = |text: &str| {
             let name = FullName::parse_of(text, &own).map_err(NodeError::from)?;
@@ -109,8 +112,16 @@ impl Operations {
         };
         // Whoever forks an image directly gets what a container of it would have.
         start.allow_secrets |= name.is_none();
-        let options =
-            Options { credentials, memory_bytes, disk_bytes, cpu_model, pull, no_cache, is_health_optional: name.is_none() };
+        let options = Options {
+            credentials,
+            memory_bytes,
+            vcpus,
+            disk_bytes,
+            cpu_model,
+            pull,
+            no_cache,
+            is_health_optional: name.is_none(),
+        };
         Ok(PreparedBuild { tenant, name, source, options, start })
     }
 
@@ -142,9 +153,10 @@ impl Operations {
             let build = self.begin_build(caller, tenant, options, log).await?;
             let replaces = name.as_ref().map(|name| self.replaceable(name)).transpose()?.flatten();
             let (layer, config) = match source {
-                Source::Template(template) => {
-                    (build.resize(build.template(&template)?, build.options.memory_bytes).await?, Config::default())
-                }
+                Source::Template(template) => (
+                    build.resize(build.template(&template)?, build.options.memory_bytes, build.options.vcpus).await?,
+                    Config::default(),
+                ),
                 Source::Image(image) => {
                     let (layer, config) = build.image(Some(&image)).await?;
                     (build.finish(&layer, &config, false, &start).await?, config)

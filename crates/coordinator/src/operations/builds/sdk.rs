@@ -4,7 +4,9 @@ use agent::protocol::Exec;
 use api::Caller;
 use api::wire::{BuildEvent, BuildStart};
 use futures_util::future::BoxFuture;
+use node::Class;
 
+use super::boot::size_text;
 use super::cache::{Claim, Layer};
 use super::error::BuildError;
 use super::images::{self, DISK_BYTES};
@@ -35,7 +37,12 @@ impl Operations {
                 BuildEvent::Warning(text) => frontend.output(&format!("warning: {text}")),
                 BuildEvent::Progress(_) | BuildEvent::Done(_) | BuildEvent::Error(_) => {}
             };
-            let build = self.begin_build(caller, recipe.tenant.clone(), options(recipe)?, &log).await?;
+            let vcpus_max = if self.host().service().cpu().is_software() { Class::SOFT_VCPUS_MAX } else { Class::VCPUS_MAX };
+            let vcpus = recipe.vcpus.map(|asked| u8::try_from(asked).unwrap_or(u8::MAX).clamp(1, vcpus_max));
+            let build = self.begin_build(caller, recipe.tenant.clone(), Options { vcpus, ..options(recipe)? }, &log).await?;
+            if let Some(asked) = recipe.vcpus.filter(|asked| *asked > u64::from(vcpus_max)) {
+                build.warn(format!("the build requests {asked} CPUs, but the template gets {vcpus_max}"));
+            }
             let base = build.recipe_base(recipe).await?;
             let (layer, done, settings) = build.cached_steps(recipe, &base, frontend).await?;
 
@@ -78,15 +85,16 @@ impl Build<'_> {
             RecipeBase::Image { image, .. } => image,
             RecipeBase::Template(name) => {
                 let template = self.template(name)?;
-                let memory_bytes = self.facts(&template).await?.memory_bytes;
-                self.report_step(&format!("FROM {name} (1 CPU, {} MiB)", memory_bytes >> 20), false);
-                let wanted = recipe.memory_bytes.filter(|wanted| *wanted > memory_bytes);
-                if let Some(wanted) = wanted.filter(|_| recipe.is_memory_a_default) {
-                    let (wanted, actual) = (wanted >> 20, memory_bytes >> 20);
-                    self.warn(format!("memoryMB is {wanted}, the default of older SDKs, but the template gets {actual}"));
+                let facts = self.facts(&template).await?;
+                let size = size_text(facts.memory_bytes, facts.vcpus);
+                self.report_step(&format!("FROM {name} ({size})"), false);
+                let memory_bytes = recipe.memory_bytes.filter(|wanted| *wanted > facts.memory_bytes);
+                let vcpus = self.options.vcpus.filter(|wanted| *wanted > facts.vcpus);
+                if recipe.is_size_a_default && (memory_bytes, vcpus) != (None, None) {
+                    self.warn(format!("2 CPUs with 1024 MiB is the default of older SDKs, so the template keeps {size}"));
                     return Ok(template);
                 }
-                return self.resize(template, wanted).await;
+                return self.resize(template, memory_bytes, vcpus).await;
             }
         };
         let (layer, config) = self.image(Some(image)).await?;

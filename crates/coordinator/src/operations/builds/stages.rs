@@ -7,7 +7,7 @@ use agent::build::Unpack;
 use dockerfile::{Action, Base, Config, Context, Instruction, Plan, State};
 
 use super::Build;
-use super::boot::{BUILD_MEMORY_BYTES, Boot, Disk};
+use super::boot::{BUILD_MEMORY_BYTES, Boot, Disk, size_text};
 use super::cache::{Claim, Layer};
 use super::error::BuildError;
 use super::machine::Network;
@@ -65,8 +65,10 @@ impl Build<'_> {
             let message = "the image has ONBUILD instructions, which are not supported".to_owned();
             return Err(BuildError::Invalid { message, remedy: "use a variant of the image without them".to_owned() });
         }
-        if let Some(bytes) = self.options.memory_bytes.filter(|bytes| *bytes > BUILD_MEMORY_BYTES) {
-            layer = self.reboot(&format!("build with {} MiB", bytes >> 20), &layer, Boot::for_steps(bytes), None).await?;
+        let (bytes, vcpus) = (self.options.memory_bytes.unwrap_or(0).max(BUILD_MEMORY_BYTES), self.options.vcpus.unwrap_or(1));
+        if (bytes, vcpus) != (BUILD_MEMORY_BYTES, 1) {
+            let step = format!("build with {}", size_text(bytes, vcpus));
+            layer = self.reboot(&step, &layer, Boot::for_steps(bytes, vcpus), None).await?;
         }
         Ok((layer, State::new(config)))
     }
@@ -101,7 +103,7 @@ impl Build<'_> {
         // Freed memory still holds the secrets, so it must not be saved.
         if has_secrets || machine.private_bytes().await? > SNAPSHOT_BYTES_MAX {
             machine.shut_down().await?;
-            let boot = Boot::for_steps(machine.memory_bytes);
+            let boot = Boot::for_steps(machine.memory_bytes, machine.vcpus);
             return self.boot(slot, Disk::Of(machine), boot).await;
         }
         self.snapshot(slot, machine).await

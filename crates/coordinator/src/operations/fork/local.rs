@@ -14,7 +14,6 @@ use node::{Class, MachineSettings, NodeAddress, NodeError};
 use types::{Digest, FullName, MemorySize, NodeId, Tenant};
 
 use crate::member::Membership;
-use crate::member::capacity::counted;
 use crate::operations::{OperationError, Operations};
 
 const DEFAULT_MEMORY_BYTES: u64 = 64 << 20;
@@ -94,12 +93,8 @@ impl Operations {
                 Some(answer) => return Ok(answer),
                 None => {
                     let shared = Arc::clone(&order);
-                    let each_bytes = host.run_read_only(move |service| Ok(service.claim_of(&shared))).await?;
-                    Some(
-                        member
-                            .reserve_or_request(order.count, each_bytes, || counted(host.service().machines().taken()))
-                            .await?,
-                    )
+                    let each = host.run_read_only(move |service| Ok(service.claim_of(&shared))).await?;
+                    Some(member.reserve_or_request(order.count, each, || host.service().machines().taken()).await?)
                 }
             },
             Err(alone) if order.stay.is_paused_at_end() => return Err(alone.into()),
@@ -113,13 +108,13 @@ impl Operations {
     async fn try_lease(&self, member: &Arc<Membership>, order: &Arc<ForkOrder>) -> Result<Option<ForkAnswer>, NodeError> {
         // If the lease is clearly full, give up at once, so that a fork that has to run elsewhere does not wait in this node's
         // engine queue.
-        if !member.may_have_room(order.count, || counted(self.host().service().machines().taken())) {
+        if !member.may_have_room(order.count, || self.host().service().machines().taken()) {
             return Ok(None);
         }
         let (member, order) = (Arc::clone(member), Arc::clone(order));
         let forked = self.host().run_mutating(move |service| {
-            let each_bytes = service.claim_of(&order);
-            let Some(_room) = member.reserve_in_lease(order.count, each_bytes, || counted(service.machines().taken())) else {
+            let room = service.claim_of(&order).times(order.count);
+            let Some(_room) = member.reserve_in_lease(room, || service.machines().taken()) else {
                 return Ok(None);
             };
             Ok(Some(fork_answer(service, service.fork(&order)?)))

@@ -150,7 +150,7 @@ impl SoftVcpu {
         self.cpu.use_shared_code(code);
     }
 
-    pub(crate) fn log_blocks(&mut self, log: x86::BlockLog) {
+    pub(crate) fn log_blocks(&mut self, log: Arc<x86::BlockLog>) {
         self.cpu.log_blocks(log);
     }
 
@@ -169,6 +169,10 @@ impl SoftVcpu {
     pub(super) fn set_clock_ns(&mut self, nanoseconds: u64) {
         self.cpu.set_clock_nanoseconds(nanoseconds);
         self.notify_paused();
+    }
+
+    pub(super) fn synchronize_time(&mut self, other: &Self) {
+        self.cpu.synchronize_time(&other.cpu);
     }
 
     pub(super) fn notify_paused(&mut self) {

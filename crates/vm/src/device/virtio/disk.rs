@@ -2,9 +2,11 @@
 //! Flush does nothing, since the disk's contents do not outlive the machine.
 
 use std::io::{self, Read, Write};
+use std::time::Duration;
 
 use virtio_queue::Queue;
 
+use super::throttle::Throttle;
 use super::{BadQueue, Reader, VirtioDevice, Writer, each_chain, reader, used_len, writer};
 use crate::device::BadDeviceState;
 use crate::disk::protocol::{Connection, HEADER_LEN, MESSAGE_LEN_MAX, OK, Operation, REQUEST_LEN_MAX, Request};
@@ -17,6 +19,9 @@ const REQUEST_MAX: u64 = 64 << 20;
 const DISCARD_ALIGNMENT: u32 = 8;
 /// Maximum number of buffers in a request, excluding header and status.
 const SEGMENTS_MAX: u32 = 126;
+
+/// Bytes that each request counts for at least, so that a rate limit also bounds the number of requests.
+const CHARGE_MIN: usize = 4096;
 
 const F_SEG_MAX: u64 = 1 << 2;
 const F_FLUSH: u64 = 1 << 9;
@@ -46,11 +51,19 @@ pub(crate) struct Disk {
     /// Number of marks that were sent to the node.
     marks: u64,
     message: Vec<u8>,
+    pub(crate) throttle: Throttle,
+    /// Whether requests were left in the queue because of the rate limit.
+    has_deferred: bool,
 }
 
 impl Disk {
     pub(crate) fn new(bytes: u64) -> Self {
-        Self { bytes, node: None, marks: 0, message: Vec::new() }
+        Self { bytes, node: None, marks: 0, message: Vec::new(), throttle: Throttle::default(), has_deferred: false }
+    }
+
+    /// Returns the time until deferred requests may be served, if there are any.
+    pub(crate) fn deferred(&self) -> Option<Duration> {
+        self.has_deferred.then(|| self.throttle.delay())
     }
 
     /// Connects the device to the node. Until then every request fails.
@@ -183,9 +196,15 @@ impl VirtioDevice for Disk {
 
     fn notified(&mut self, queue: u16, queues: &mut [Queue], ram: &Ram) -> Result<bool, BadQueue> {
         self.message.resize(MESSAGE_LEN_MAX, 0);
+        self.has_deferred = false;
         let used = each_chain(&mut queues[usize::from(queue)], ram, |chain| {
+            if !self.throttle.is_open() {
+                self.has_deferred = true;
+                return Ok(None);
+            }
             let mut request = reader(ram, &chain)?;
             let mut room = writer(ram, &chain)?;
+            self.throttle.charge((request.available_bytes() + room.available_bytes()).max(CHARGE_MIN));
             // The status goes in the last writable byte.
             let Some(data_len) = room.available_bytes().checked_sub(1) else { return Ok(Some(0)) };
             let mut status_byte = room.split_at(data_len)?;
@@ -198,13 +217,16 @@ impl VirtioDevice for Disk {
         used
     }
 
-    fn reset(&mut self) {}
-
-    fn save(&self) -> Vec<u8> {
-        Vec::new()
+    fn reset(&mut self) {
+        self.has_deferred = false;
     }
 
-    fn restore(&mut self, _: &[u8]) -> Result<(), BadDeviceState> {
+    fn save(&self) -> Vec<u8> {
+        if self.has_deferred { vec![1] } else { Vec::new() }
+    }
+
+    fn restore(&mut self, state: &[u8]) -> Result<(), BadDeviceState> {
+        self.has_deferred = state.first() == Some(&1);
         Ok(())
     }
 }

@@ -9,6 +9,7 @@
 //! The guest may be hostile. Queue settings are fixed once the driver sets DRIVER_OK; rings, descriptors and lengths are
 //! checked on every use; all work is bounded.
 
+pub mod balloon;
 pub mod console;
 pub mod disk;
 pub mod net;
@@ -18,6 +19,7 @@ pub mod rng;
 pub(crate) mod testing;
 #[cfg(test)]
 mod tests;
+pub(crate) mod throttle;
 mod transport;
 pub mod vsock;
 
@@ -42,7 +44,7 @@ pub(crate) const WINDOW: u64 = 0x1000;
 /// Address of the first register window, in the RAM gap below 4 GiB.
 pub(crate) const FIRST_WINDOW: u64 = 0xD000_0000;
 /// Interrupt lines of the devices, in window order. No other emulated device uses them.
-pub(crate) const INTERRUPTS: [u32; 5] = [5, 6, 9, 10, 11];
+pub(crate) const INTERRUPTS: [u32; 6] = [5, 6, 9, 10, 11, 12];
 
 /// Device-specific behaviour of a virtio device. A [`Transport`] wraps it and provides the MMIO registers.
 pub(crate) trait VirtioDevice: fmt::Debug + Send {

@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use super::{Case, Given, Refusal, Thread, cases};
 use crate::jail::Mechanism;
-use crate::jail::syscalls::{Allowed, Arguments, CONTROL, FIRST_PARENT, SOFT_VCPU, VCPU, ZYGOTE};
+use crate::jail::syscalls::{Allowed, Arguments, CONTROL, FIRST_PARENT, VCPU, ZYGOTE};
 
 /// Renders the tables of allowed system calls as Markdown.
 #[must_use]
@@ -12,7 +12,6 @@ pub fn render_syscalls() -> String {
     let mut page = String::new();
     for (title, table) in [
         ("vCPU threads", VCPU),
-        ("vCPU threads of the software CPU, in addition", SOFT_VCPU),
         ("Control thread and copiers", CONTROL),
         ("Builder of a first parent, in addition to the control thread's", FIRST_PARENT),
         ("Zygote and shell builders, in addition to all of the above", ZYGOTE),
@@ -31,6 +30,10 @@ fn describe(arguments: Arguments) -> String {
         Arguments::OneOf(index, values) => {
             let names: Vec<String> = values.iter().map(|(name, _)| format!("`{}`", name.replace('|', "\\|"))).collect();
             format!("{}: {}", ordinal(index), names.join(", "))
+        }
+        Arguments::AllOf(values) => {
+            let each = values.iter().map(|(index, name, _)| format!("{}: `{}`", ordinal(*index), name.replace('|', "\\|")));
+            each.collect::<Vec<_>>().join("; ")
         }
         Arguments::Kick(index) => format!("{}: the signal that kicks a vCPU out of the guest (`SIGRTMIN`)", ordinal(index)),
     }

@@ -4,9 +4,10 @@
 //! ```text
 //! farfork-NAME/node           the node
 //! farfork-NAME/workers        a tenth of the node's CPU weight, for the zygote and all workers
-//! farfork-NAME/workers/N      one worker: memory, processes
+//! farfork-NAME/workers/N      one worker: memory, processes, CPU time
 //! ```
 
+mod cpu;
 mod place;
 
 use std::fs::{self, File};

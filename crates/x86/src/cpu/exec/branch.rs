@@ -2,7 +2,7 @@
 
 use iced_x86::{Instruction, Mnemonic, OpKind};
 
-use super::{RM, RR, by_condition, get, rare};
+use super::{RM, RR, by_condition, get};
 use crate::cpu::decode::{Decoded, condition_of};
 use crate::cpu::{Cpu, Event, Exception};
 use crate::sys::code::{At, Handler, Op};
@@ -164,13 +164,6 @@ const WHILE_EQUAL: u8 = 1;
 const WHILE_UNEQUAL: u8 = 2;
 const BY_ZERO: u8 = 3;
 
-rare! {
-    /// 16-bit branches, which 64-bit programs do not use.
-    fn narrow_branch(cpu, op) {
-        cpu.stop(Event::Unimplemented(op.start))
-    }
-}
-
 /// Decodes a near branch and ends the block. Returns `None` for other instructions.
 pub(crate) fn decode(decoded: &mut Decoded, instruction: &Instruction) -> Option<()> {
     let near = |op: Op| {
@@ -198,12 +191,11 @@ pub(crate) fn decode(decoded: &mut Decoded, instruction: &Instruction) -> Option
         Op { handler: handler.into(), ..op }
     } else {
         match instruction.mnemonic() {
-            Mnemonic::Ret if instruction.stack_pointer_increment() >= 8 => {
+            Mnemonic::Ret => {
                 let op = decoded.op(instruction, ret);
                 op.value.set(if instruction.op_count() == 1 { u64::from(instruction.immediate16()) } else { 0 });
                 op
             }
-            Mnemonic::Ret => decoded.op(instruction, narrow_branch),
             Mnemonic::Loop => near(decoded.op(instruction, looping::<PLAIN>(instruction))),
             Mnemonic::Loope => near(decoded.op(instruction, looping::<WHILE_EQUAL>(instruction))),
             Mnemonic::Loopne => near(decoded.op(instruction, looping::<WHILE_UNEQUAL>(instruction))),

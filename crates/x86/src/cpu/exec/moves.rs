@@ -205,13 +205,19 @@ fn nothing(instruction: &Instruction) -> Op {
     Sum::of_nothing(bare(instruction, undefined))
 }
 
-/// PAUSE: hints that this is a spin loop, since another vCPU may need the host CPU.
-fn pause(cpu: &mut Cpu, op: At) {
-    std::hint::spin_loop();
-    op.next().run(cpu);
-}
+/// Number of PAUSE instructions after which a CPU offers its host CPU to other threads: about 10 microseconds of spinning.
+const PAUSES_PER_YIELD: u32 = 128;
 
 rare! {
+    /// PAUSE marks a spin loop. The CPU that the guest waits for may need this host CPU to run.
+    fn pause(cpu, _op) {
+        cpu.pauses = cpu.pauses.wrapping_add(1);
+        if cpu.pauses.is_multiple_of(PAUSES_PER_YIELD) && cpu.memory.code().is_multiprocessor() {
+            std::thread::yield_now();
+        }
+        std::hint::spin_loop();
+        Some(())
+    }
     /// Guest fences map to a host fence.
     fn fence(_cpu, _op) {
         std::sync::atomic::fence(std::sync::atomic::Ordering::SeqCst);

@@ -10,18 +10,20 @@ use std::collections::VecDeque;
 use std::io::{Read, Write};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
+use std::time::Duration;
 
 use rustix::io::Errno;
 use virtio_queue::{Queue, QueueOwnedT, QueueT};
 use vm_memory::{Bytes, GuestAddress};
 
+use super::throttle::Throttle;
 use super::{BadQueue, VirtioDevice, each_chain, reader, used_len, writer};
 use crate::device::BadDeviceState;
 use crate::sys::guest_memory::Ram;
 use coalesce::{Packet, Segment};
 
 pub(crate) const RECEIVE: u16 = 0;
-const TRANSMIT: u16 = 1;
+pub(crate) const TRANSMIT: u16 = 1;
 /// Maximum frame size: 64 KiB, more than a tap without offloads delivers, plus the virtio header.
 const FRAME_MAX: usize = (64 << 10) + HEADER;
 /// Minimum frame size: the virtio header, two MAC addresses and the EtherType.
@@ -53,6 +55,10 @@ pub(crate) struct Net {
     has_offloads: bool,
     to_guest: VecDeque<Packet>,
     to_host: VecDeque<Vec<u8>>,
+    receive_throttle: Throttle,
+    transmit_throttle: Throttle,
+    /// Whether frames were left in the transmit queue because of the rate limit.
+    has_deferred: bool,
 }
 
 impl Net {
@@ -60,7 +66,32 @@ impl Net {
     pub(crate) fn new() -> Self {
         // A locally administered MAC address. All machines can share it, because each has its own network.
         let mac = [0x02, b'f', b'a', b'r', b'f', b'k'];
-        Self { tap: None, mac, has_offloads: false, to_guest: VecDeque::new(), to_host: VecDeque::new() }
+        let (to_guest, to_host, receive_throttle, transmit_throttle) = Default::default();
+        Self {
+            tap: None,
+            mac,
+            has_offloads: false,
+            to_guest,
+            to_host,
+            receive_throttle,
+            transmit_throttle,
+            has_deferred: false,
+        }
+    }
+
+    /// Limits the rate of each direction.
+    pub(crate) fn set_throttle(&mut self, throttle: Throttle) {
+        (self.receive_throttle, self.transmit_throttle) = (throttle, throttle);
+    }
+
+    /// Returns the time until deferred frames may be sent, if there are any.
+    pub(crate) fn deferred(&self) -> Option<Duration> {
+        self.has_deferred.then(|| self.transmit_throttle.delay())
+    }
+
+    /// Returns the time until the rate limit allows reading the tap again.
+    pub(crate) fn receive_delay(&self) -> Duration {
+        self.receive_throttle.delay()
     }
 
     /// Connects the card to a tap device.
@@ -91,7 +122,7 @@ impl Net {
             rustix::io::write(&tap, &frame).unwrap_or_default();
         }
         let mut buffer = Vec::new();
-        while self.has_room() {
+        while self.has_room() && self.receive_throttle.is_open() {
             buffer.resize(FRAME_MAX - HEADER, 0);
             match rustix::io::read(&tap, &mut buffer[..]) {
                 Ok(len) if len > 0 => self.enqueue(&buffer[..len]),
@@ -106,6 +137,7 @@ impl Net {
     }
 
     pub(super) fn enqueue(&mut self, frame: &[u8]) {
+        self.receive_throttle.charge(frame.len());
         let segment = if self.has_offloads { Segment::parse(frame) } else { None };
         if !segment.zip(self.to_guest.back_mut()).is_some_and(|(segment, last)| last.append(frame, segment)) {
             self.to_guest.push_back(Packet::new(frame, segment));
@@ -142,6 +174,27 @@ impl Net {
             }
         }
         Ok(true)
+    }
+
+    fn transmit(&mut self, queue: &mut Queue, ram: &Ram) -> Result<bool, BadQueue> {
+        self.has_deferred = false;
+        each_chain(queue, ram, |chain| {
+            if !self.transmit_throttle.is_open() {
+                self.has_deferred = true;
+                return Ok(None);
+            }
+            let mut sent = reader(ram, &chain)?;
+            let len = sent.available_bytes();
+            if (FRAME_MIN..=FRAME_MAX).contains(&len) && self.to_host.len() < WAITING_MAX {
+                // Skip the virtio header, which carries nothing of use because the device offers no transmit offloads.
+                sent.read_exact(&mut [0; HEADER])?;
+                let mut frame = vec![0; len - HEADER];
+                sent.read_exact(&mut frame)?;
+                self.transmit_throttle.charge(frame.len());
+                self.to_host.push_back(frame);
+            }
+            Ok(Some(0))
+        })
     }
 
     /// Whether received frames are queued for delivery to the guest.
@@ -181,34 +234,27 @@ impl VirtioDevice for Net {
                 }
                 Ok(is_any_used)
             }
-            TRANSMIT => each_chain(chains, ram, |chain| {
-                let mut sent = reader(ram, &chain)?;
-                let len = sent.available_bytes();
-                if (FRAME_MIN..=FRAME_MAX).contains(&len) && self.to_host.len() < WAITING_MAX {
-                    // Skip the virtio header, which carries nothing of use because the device offers no transmit offloads.
-                    sent.read_exact(&mut [0; HEADER])?;
-                    let mut frame = vec![0; len - HEADER];
-                    sent.read_exact(&mut frame)?;
-                    self.to_host.push_back(frame);
-                }
-                Ok(Some(0))
-            }),
+            TRANSMIT => self.transmit(chains, ram),
             _ => Ok(false),
         }
     }
 
     fn reset(&mut self) {
-        self.has_offloads = false;
+        (self.has_offloads, self.has_deferred) = (false, false);
         self.to_guest.clear();
         self.to_host.clear();
     }
 
     fn save(&self) -> Vec<u8> {
-        if self.has_offloads { vec![1] } else { Vec::new() }
+        match (self.has_offloads, self.has_deferred) {
+            (false, false) => Vec::new(),
+            (true, false) => vec![1],
+            (has_offloads, true) => vec![has_offloads.into(), 1],
+        }
     }
 
     fn restore(&mut self, state: &[u8]) -> Result<(), BadDeviceState> {
-        self.has_offloads = state.first() == Some(&1);
+        (self.has_offloads, self.has_deferred) = (state.first() == Some(&1), state.get(1) == Some(&1));
         Ok(())
     }
 }

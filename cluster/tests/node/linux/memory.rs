@@ -1,0 +1,70 @@
+//! Memory returns to the host: pages that a guest frees, and the memory of idle machines when the node is short of it.
+
+use serde_json::Value;
+
+use super::disks::only_child;
+use super::{Shared, fork, in_time, node, provide, sh};
+use crate::support::Node;
+
+const MIB: u64 = 1 << 20;
+const ROOMY: Shared = Shared { name: "roomy", arguments: &["--rootfs", "base", "--memory", "256MiB"] };
+const SUM: &str = "md5sum </dev/shm/data";
+
+fn usage(node: &Node, machine: &str) -> Value {
+    node.json(&["show", machine])["usage"].clone()
+}
+
+fn private_bytes(node: &Node, machine: &str) -> u64 {
+    usage(node, machine)["private_bytes"].as_u64().unwrap()
+}
+
+/// Fills `/dev/shm/data` with bytes that no other machine has, and returns their checksum.
+fn fill(node: &Node, machine: &str, mib: u64) -> String {
+    let copies = format!("for _ in $(seq {}); do cat /dev/shm/seed; done", mib * 8);
+    sh(node, machine, &format!("head -c 131071 /dev/urandom >/dev/shm/seed; {copies} >/dev/shm/data; {SUM}"))
+}
+
+#[test]
+fn real_memory_that_a_guest_frees_returns_to_the_host() {
+    let node = node(&[]);
+    provide(&node, ROOMY);
+    let machine = &fork(&node, ROOMY, 1)[0];
+    let kept = fill(&node, machine, 2);
+    let before = private_bytes(&node, machine);
+    sh(&node, machine, "dd if=/dev/zero of=/dev/shm/freed bs=1M count=100");
+    assert!(private_bytes(&node, machine) > before + 95 * MIB);
+    sh(&node, machine, "rm /dev/shm/freed");
+    in_time("the host has 80 % back", || private_bytes(&node, machine) < before + 20 * MIB);
+    let child = only_child(&node.json(&["branch", machine]));
+    assert_eq!([sh(&node, machine, SUM), sh(&node, &child, SUM)], [kept.clone(), kept]);
+}
+
+/// Machines write `mib_each` in turn on a node that has `limit_mib` for them, and are then asked for their checksums.
+fn overcommit(limit_mib: u64, count: u64, mib_each: u64) {
+    let node = node(&["--machine-memory", &format!("{limit_mib}MiB")]);
+    provide(&node, ROOMY);
+    let start = |_| {
+        let machine = fork(&node, ROOMY, 1).remove(0);
+        let sum = fill(&node, &machine, mib_each);
+        (machine, sum)
+    };
+    let machines: Vec<(String, String)> = (0..count).map(start).collect();
+    let (first, first_sum) = &machines[0];
+    in_time("the first machine is paged out", || usage(&node, first)["paged_out_bytes"].as_u64() > Some(mib_each / 2 * MIB));
+    let child = only_child(&node.json(&["branch", first]));
+    assert_eq!(&sh(&node, &child, SUM), first_sum, "a branch of a machine that is paged out");
+    for (machine, sum) in &machines {
+        assert_eq!(&sh(&node, machine, SUM), sum);
+    }
+    assert_eq!(node.machines().len(), machines.len() + 1);
+}
+
+#[test]
+fn real_idle_machines_are_paged_out_and_keep_their_memory() {
+    overcommit(112, 4, 24);
+}
+
+#[test]
+fn real_machines_that_wrote_ten_times_the_limit_all_stay_alive() {
+    overcommit(256, 27, 96);
+}
