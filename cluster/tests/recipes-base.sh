@@ -1,11 +1,16 @@
 #!/bin/sh
-# Prints the path of a minimal Debian 12 whose only package source is a directory with what the recipes install. With it as their
+# Prints the path of a minimal Debian whose only package source is a directory with what the recipes install. With it as their
 # base, the recipes build unchanged without a network. It is made once, which needs mmdebstrap and takes a few minutes.
+# usage: recipes-base.sh 12|13
 set -eu
+case $1 in
+    12) suite=bookworm ;;
+    13) suite=trixie ;;
+esac
 root=$(cd "$(dirname "$0")/../.." && pwd)
 # Each recipe lists its packages on the line after `apt-get install`.
-packages=$(sed -n '/apt-get install/{n;s/\\$//;p}' "$root"/recipes/*/Dockerfile | xargs)
-cache=${XDG_CACHE_HOME:-$HOME/.cache}/farfork/recipes
+packages=$(cd "$root" && grep -l "^ARG BASE=debian:$1" recipes/*/Dockerfile | xargs sed -n '/apt-get install/{n;s/\\$//;p}' | xargs)
+cache=${XDG_CACHE_HOME:-$HOME/.cache}/farfork/recipes/$suite
 made=$cache/$( (echo "$packages" && cat "$0") | sha256sum | cut -c1-16).tar
 if [ ! -e "$made" ]; then
     rm -rf "$cache"
@@ -26,7 +31,7 @@ echo 'deb [trusted=yes] file:/srv/debs ./' >/etc/apt/sources.list
 END
     mmdebstrap --quiet --variant=minbase --dpkgopt='path-exclude=/usr/share/doc/*' --dpkgopt='path-exclude=/usr/share/locale/*' \
         --customize-hook="env -i PATH=/usr/sbin:/usr/bin chroot \"\$1\" sh <'$cache/hook'" \
-        bookworm "$cache/new.tar" >&2
+        "$suite" "$cache/new.tar" >&2
     # As in Debian's container images, installing a package starts no service.
     printf '#!/bin/sh\nexit 101\n' >"$cache/policy-rc.d"
     tar --append --file "$cache/new.tar" --owner=0 --group=0 --mode=755 --directory "$cache" --transform 's,^,./usr/sbin/,' policy-rc.d

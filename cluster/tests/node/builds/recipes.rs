@@ -5,6 +5,7 @@ use std::process::Command;
 use serde_json::json;
 
 use super::{Images, steps_run};
+use crate::cluster::stage::Cluster;
 use crate::linux;
 use crate::support::{Node, Said, ids, is_root};
 
@@ -15,13 +16,14 @@ fn with_forks(name: &str, check: impl FnOnce(&Node, &str, &str)) {
     if !is_root() {
         return println!("SKIPPED: the recipes, whose base needs root");
     }
-    let made = Command::new("flock").arg(ROOT).arg(format!("{ROOT}/cluster/tests/recipes-base.sh")).output().unwrap();
+    let text = std::fs::read_to_string(format!("{ROOT}/recipes/{name}/Dockerfile")).unwrap();
+    let release = &text.split_once("ARG BASE=debian:").unwrap().1[..2];
+    let made = Command::new("flock").args([ROOT, &format!("{ROOT}/cluster/tests/recipes-base.sh"), release]).output().unwrap();
     assert!(made.status.success(), "{made:?}");
     let (images, node) = (Images::start(false), linux::node(&[]));
     let debian = std::fs::read(String::from_utf8(made.stdout).unwrap().trim()).unwrap();
     let base = images.registry.push_image("debian", &[(&debian, &debian)], &json!({ "Cmd": ["bash"] }));
     drop(debian);
-    let text = std::fs::read_to_string(format!("{ROOT}/recipes/{name}/Dockerfile")).unwrap();
     let words = shlex::split(text.lines().find_map(|line| line.strip_prefix("#   farfork ")).unwrap()).unwrap();
     let mut command = node.command(&words.iter().map(String::as_str).collect::<Vec<_>>());
     steps_run(&Said::of(command.args(["--build-arg", &format!("BASE={base}")]).current_dir(ROOT).output().unwrap()));
@@ -68,5 +70,28 @@ fn real_agent_can_compile_and_commit() {
                       && rg -l main -g '*.c' . && sudo id -u";
         let said = node.cli(&["exec", one, "-u", "agent", "-w", "/workspace", "--", "sh", "-c", script]);
         assert_eq!(said.out, "./a.c\n0\n", "{said:?}");
+    });
+}
+
+#[test]
+fn real_compose_stack_keeps_running_in_a_branch_on_another_node() {
+    with_forks("docker", |node, _, _| {
+        let file = node.path().join("docker.img");
+        node.json(&["kill", "--all"]);
+        node.export("docker", &file);
+        let cluster = Cluster::for_linux("compose", 2, 1);
+        let node = cluster.node(0);
+        node.json(&["template", "import", "docker", file.to_str().unwrap()]);
+        let parent = &ids(&node.json(&["fork", "docker", "--on", "node-0"])["children"])[0];
+        let run = |machine: &str, service: &str, command: &str| {
+            linux::sh(node, machine, &format!("docker exec stack-{service}-1 /bin/busybox sh -c '{command}'"))
+        };
+        run(parent, "web", "echo before >/www/index.html");
+        let child = &ids(&node.json(&["branch", parent, "--on", "node-1"])["children"])[0];
+        run(parent, "web", "echo after >/www/index.html");
+        assert_eq!([parent, child].map(|machine| run(machine, "client", "wget -qO- http://web")), ["after", "before"]);
+        assert_eq!(linux::sh(node, child, "busybox wget -qO- http://127.0.0.1:8080"), "before");
+        let status = linux::sh(node, child, "cd /stack && docker compose ps --format '{{.Service}} {{.State}} {{.Health}}'");
+        assert_eq!(status, "client running \nweb running healthy");
     });
 }
