@@ -66,5 +66,6 @@ fn real_idle_machines_are_paged_out_and_keep_their_memory() {
 
 #[test]
 fn real_machines_that_wrote_ten_times_the_limit_all_stay_alive() {
-    overcommit(256, 27, 96);
+    // The limit also has to hold the template, the active machine, and about 5 MiB that each idle machine keeps.
+    overcommit(400, 42, 96);
 }

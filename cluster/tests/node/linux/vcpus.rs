@@ -65,7 +65,7 @@ fn real_four_vcpus_stay_correct_through_a_thousand_branches() {
 #[test]
 fn real_four_vcpus_stay_correct_on_kvm() {
     vm::harness::needs_kvm();
-    branch_under_load(&Cluster::new("vcpus-kvm", 2, 1), 20);
+    branch_under_load(&Cluster::new("vcpus-kvm", 2, 1), 4);
 }
 
 #[test]

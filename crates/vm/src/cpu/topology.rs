@@ -4,6 +4,11 @@
 
 use kvm_bindings::{CpuId, KVM_CPUID_FLAG_SIGNIFCANT_INDEX, kvm_cpuid_entry2};
 
+use super::kvm::KVM_FEATURES_LEAF;
+
+/// KVM's features that a guest with several vCPUs uses through hypercalls: waking a vCPU, sending IPIs, and yielding. A hypercall
+/// crashes the guest where KVM emulates its kernel.
+const HYPERCALLS: u32 = 1 << 7 | 1 << 11 | 1 << 13;
 /// Leaf 1, EDX: the count of logical processors in EBX is valid.
 const HAS_COUNT: u32 = 1 << 28;
 /// Leaves 4 and 0x8000_001D, EAX: the number of threads that share the cache, and in leaf 4 the number of cores, each minus one.
@@ -39,6 +44,7 @@ fn describe_cores(entries: &mut Vec<kvm_cpuid_entry2>, index: u32, count: u32) {
             4 if is_cache => entry.eax = entry.eax & !(CACHE_SHARERS | CACHE_CORES) | sharers | (ids - 1) << 26,
             0x8000_0008 if is_amd => entry.ecx = entry.ecx & !0xF0FF | id_bits << 12 | (count - 1),
             0x8000_001D if is_cache => entry.eax = entry.eax & !CACHE_SHARERS | sharers,
+            KVM_FEATURES_LEAF => entry.eax &= !HYPERCALLS,
             0x8000_001E => (entry.eax, entry.ebx, entry.ecx) = (index, index, 0),
             _ => {}
         }
