@@ -88,7 +88,7 @@ pub struct SavedDevice {
     pub state: Vec<u8>,
 }
 
-/// What a machine's devices wait for.
+/// The poll set and poll timeout of a machine's devices.
 #[derive(Debug, Default)]
 pub struct Interest {
     /// File descriptors, and the events to poll them for.

@@ -22,7 +22,7 @@ const IDLE_OPS_MAX: usize = 8 << 10;
 const SHARED_CHANGE_OPS: usize = 32;
 /// Maximum number of cache entries, equal to the most blocks that fit in the arena.
 const ENTRIES_MAX: usize = 128 << 10;
-/// How often to check whether the other CPUs have flushed their TLBs. One that is running takes less than a microsecond.
+/// Maximum number of spins while waiting for the TLB flushes of other CPUs. A running CPU flushes within a microsecond.
 const SETTLE_SPINS: u32 = 100;
 
 /// Cache key of a block.
