@@ -9,7 +9,8 @@ from typing import Any, Unpack
 from ._errors import Error
 from ._http import Node, segment
 from ._jobs import Job
-from ._machines import Machine, Machines, Terms, arguments_of, fields_of, milliseconds, raise_first_failure
+from ._machines import Machine, Machines, Terms, arguments_of, fields_of, milliseconds, raise_first_failure, rate_limits_of
+from ._volumes import Volume, create, mounts_of, volume_of
 
 
 class Client:
@@ -97,6 +98,16 @@ class Client:
     def remove_template(self, name: str) -> None:
         self._api.request("DELETE", f"/v1/templates/{segment(name)}")
 
+    def create_volume(self, name: str, source: str | os.PathLike[str] | None = None, *, size: int | None = None) -> Volume:
+        """Creates a volume of `size` bytes, empty or with a copy of `source`, which is a directory or a tar archive."""
+        return create(self._api, name, source, size)
+
+    def volumes(self) -> list[Volume]:
+        return [volume_of(row) for row in self._api.request("GET", "/v1/volumes")["volumes"]]
+
+    def remove_volume(self, name: str) -> None:
+        self._api.request("DELETE", f"/v1/volumes/{segment(name)}")
+
     def submit(
         self,
         template: str,
@@ -112,6 +123,10 @@ class Client:
         network: bool = False,
         allow: Sequence[str] = (),
         deny: Sequence[str] = (),
+        volumes: Sequence[str] = (),
+        cpu_limit: float | None = None,
+        disk_rate: int | None = None,
+        network_rate: int | None = None,
     ) -> Job:
         """Submits a job that runs a command or evaluates code, either `inputs` times or once per item of `inputs`.
 
@@ -119,7 +134,7 @@ class Client:
         string, in the variable FARFORK_INPUT and in the file named by FARFORK_INPUT_FILE. The placeholders `{index}`,
         `{input}` and `{input.NAME}` are replaced textually, unless `placeholders` is false.
 
-        `network`, `allow` and `deny` work as in `fork`. `key` is an idempotency key: a retry with it creates no second job.
+        `key` is an idempotency key: a retry with it creates no second job. The arguments from `network` on work as in `fork`.
         """
         if (command is None) == (eval is None) or isinstance(inputs, str):
             raise TypeError("pass exactly one of command and eval, and a number or a list as inputs")
@@ -151,6 +166,8 @@ class Client:
             "json_inputs": is_json or None,
             "network": network or None,
             "egress": {"allow": list(allow), "deny": list(deny) or ["0.0.0.0/0"]} if allow or deny else None,
+            "volumes": mounts_of(volumes) or None,
+            "rate_limits": rate_limits_of(cpu_limit, disk_rate, network_rate),
         }
         return self.job(self._api.request("POST", "/v1/jobs", template=template, inputs=tasks, work=work, **more)["job"]["id"])
 

@@ -3,10 +3,11 @@
 import contextlib
 import http.client
 import json
+import os
 import socket
 import ssl
 from collections.abc import Iterator
-from typing import Any
+from typing import IO, Any
 from urllib.parse import quote, urlsplit
 
 from ._errors import Error
@@ -34,6 +35,11 @@ class Node:
         with self.open(method, path, {name: value for name, value in body.items() if value is not None}) as (response, _):
             return json.loads(response.read())
 
+    def upload(self, path: str, file: IO[bytes]) -> Any:
+        """Sends a file as the body of a PUT request, and returns the parsed response."""
+        with self.open("PUT", path, file=file) as (response, _):
+            return json.loads(response.read())
+
     def lines(self, path: str, body: object = None) -> Iterator[Any]:
         with self.open("GET" if body is None else "POST", path, body) as (response, _):
             # `readline` would mistake a truncated response for a complete one.
@@ -44,14 +50,19 @@ class Node:
 
     @contextlib.contextmanager
     def open(
-        self, method: str, path: str, body: object = None, upgrade: str | None = None
+        self, method: str, path: str, body: object = None, upgrade: str | None = None, file: IO[bytes] | None = None
     ) -> Iterator[tuple[http.client.HTTPResponse, socket.socket]]:
         content = json.dumps(body).encode() if method == "POST" and not upgrade else b""
+        length = os.fstat(file.fileno()).st_size if file else len(content)
         connection = f"upgrade\r\nUpgrade: {upgrade}" if upgrade else "close"
-        head = f"{method} {path} HTTP/1.1\r\nHost: farfork\r\nConnection: {connection}\r\nContent-Length: {len(content)}\r\n"
+        head = f"{method} {path} HTTP/1.1\r\nHost: farfork\r\nConnection: {connection}\r\nContent-Length: {length}\r\n"
         with self._connect() as stream, http.client.HTTPResponse(stream) as response:
             try:
                 stream.sendall(f"{head}{self._credentials}\r\n".encode() + content)
+                if file and length:
+                    # A node that refuses the request may close the connection early, after its response.
+                    with contextlib.suppress(ConnectionError):
+                        stream.sendfile(file)
                 response.begin()
                 if response.status >= 300:
                     raise _refusal(response)

@@ -17,6 +17,7 @@ from typing import Any, Literal, Self, TextIO, TypedDict, TypeVar, Unpack
 from ._agent import From, connect
 from ._errors import CommandError, Error, GuestError
 from ._http import Node
+from ._volumes import mounts_of
 
 T = TypeVar("T")
 VARIABLES = "/run/farfork-variables"
@@ -28,7 +29,8 @@ GONE = ("ENDED", "UNKNOWN_MACHINE")
 class Terms(TypedDict, total=False):
     """Options for new machines, matching the flags of `farfork fork`.
 
-    `lifetime` is in seconds, `limit` in bytes, `cpu_limit` in CPUs, and the rates in bytes per second.
+    `lifetime` is in seconds, `limit` in bytes, `cpu_limit` in CPUs, and the rates in bytes per second. Each of `volumes` is
+    `NAME:/PATH`, `NAME:/PATH:ro` or `NAME:/PATH:cow`.
     """
 
     on: str
@@ -43,10 +45,17 @@ class Terms(TypedDict, total=False):
     allow: list[str]
     deny: list[str]
     publish: list[str]
+    volumes: list[str]
 
 
 def milliseconds(seconds: float | None) -> int | None:
     return None if seconds is None else math.ceil(seconds * 1000)
+
+
+def rate_limits_of(cpus: float | None, disk: int | None, network: int | None) -> dict[str, int] | None:
+    millis = None if cpus is None else round(cpus * 1000)
+    limits = {"cpu_millis": millis, "disk_bytes_per_second": disk, "network_bytes_per_second": network}
+    return {name: limit for name, limit in limits.items() if limit is not None} or None
 
 
 def fields_of(given: Terms) -> dict[str, object]:
@@ -60,12 +69,10 @@ def fields_of(given: Terms) -> dict[str, object]:
         "publish": given.get("publish", []),
         "egress": {"allow": given.get("allow", []), "deny": given.get("deny", ["0.0.0.0/0"])} if has_lists else None,
     }
-    if given.keys() & {"cpu_limit", "disk_rate", "network_rate"}:
-        terms["rate_limits"] = {
-            "cpu_millis": round(given["cpu_limit"] * 1000) if "cpu_limit" in given else None,
-            "disk_bytes_per_second": given.get("disk_rate"),
-            "network_bytes_per_second": given.get("network_rate"),
-        }
+    if limits := rate_limits_of(given.get("cpu_limit"), given.get("disk_rate"), given.get("network_rate")):
+        terms["rate_limits"] = limits
+    if "volumes" in given:
+        terms["volumes"] = mounts_of(given["volumes"])
     if has_lists and not given.get("network"):
         raise ValueError("allow and deny need network=True")
     return {"on": given.get("on"), "limit_bytes": given.get("limit"), "network": given.get("network"), "terms": terms}

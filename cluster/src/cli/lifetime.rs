@@ -10,7 +10,7 @@ use super::names::id;
 use super::output::short;
 use super::rates::RateArguments;
 use super::{Context, size};
-use api::wire::{AtEnd, Egress, LifetimeRequest, Machine, Terms};
+use api::wire::{AtEnd, Egress, LifetimeRequest, Machine, Terms, VolumeMount};
 
 /// Labels, lifetime and network rules of new machines.
 #[derive(Debug, Args)]
@@ -35,13 +35,17 @@ pub struct TermsArguments {
     /// repeated
     #[arg(short, long, value_name = "[ADDRESS:]HOST_PORT:PORT")]
     publish: Vec<String>,
+    /// Mount a volume. By default the child writes to the volume itself; `ro` is read-only, and with `cow` each child has its own
+    /// changes. May be repeated
+    #[arg(long, value_name = "NAME:/PATH[:ro|cow]")]
+    volume: Vec<VolumeMount>,
     #[command(flatten)]
     rates: RateArguments,
 }
 
 impl TermsArguments {
     pub(super) fn into_terms(self) -> Terms {
-        let Self { label, lifetime, at_end, allow, mut deny, publish, rates } = self;
+        let Self { label, lifetime, at_end, allow, mut deny, publish, volume, rates } = self;
         if deny.is_empty() && !allow.is_empty() {
             deny.push(Egress::ALL.to_owned());
         }
@@ -53,6 +57,7 @@ impl TermsArguments {
             egress,
             publish,
             rate_limits: rates.limits(),
+            volumes: volume,
         }
     }
 }

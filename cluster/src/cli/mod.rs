@@ -54,8 +54,10 @@ pub mod top;
 pub mod tree;
 pub mod trust;
 pub mod up;
+mod upload;
 mod usage;
 pub mod user;
+pub mod volume;
 pub mod watch;
 
 use std::path::PathBuf;
@@ -144,6 +146,7 @@ enum Command {
     Mcp(mcp::Arguments),
     Template(template::Arguments),
     Image(image::Arguments),
+    Volume(volume::Arguments),
     Store(store::Arguments),
     Up(up::Arguments),
     Down(up::DownArguments),
@@ -239,6 +242,7 @@ fn dispatch(command: Command, global: &Global) -> Outcome {
         Command::Logs(arguments) => session()?.run(async |context| logs::run(&arguments, context).await),
         Command::Template(arguments) => session()?.run(async |context| template::run(arguments, context).await),
         Command::Image(arguments) => session()?.run(async |context| image::run(arguments, context).await),
+        Command::Volume(arguments) => session()?.run(async |context| volume::run(arguments, context).await),
         Command::Store(arguments) => session()?.run(async |context| store::run(arguments, context).await),
         Command::Trust(arguments) => session()?.run(async |context| trust::run(arguments, context).await),
         Command::User(arguments) => session()?.run(async |context| user::run(arguments, context).await),

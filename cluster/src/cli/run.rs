@@ -119,6 +119,10 @@ pub struct Arguments {
     /// CPUs that placement reserves for each machine [default: 0.01]
     #[arg(long, value_name = "NUMBER", value_parser = limits::cpus)]
     cpus: Option<u64>,
+    /// Mount a volume in each machine: `ro` is read-only, and with `cow` each task has its own changes. Without either, the job's
+    /// only task writes to the volume. May be repeated
+    #[arg(long, value_name = "NAME:/PATH[:ro|cow]")]
+    volume: Vec<api::wire::VolumeMount>,
     #[command(flatten)]
     rates: super::rates::RateArguments,
     /// Use as few nodes as possible [default: spread tasks over all suitable nodes]
@@ -169,7 +173,7 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
     let (detach, to, quiet) = (arguments.detach, arguments.to.clone(), arguments.quiet);
     // Read inputs before installing the Ctrl-C handler, so that Ctrl-C still interrupts a blocked read of stdin.
     let sizes = Sizes { memory_bytes: arguments.ram, vcpus: arguments.vcpus, disk_bytes: arguments.disk };
-    let mut request = JobRequest { rate_limits: arguments.rates.limits(), ..request_of(arguments)? };
+    let mut request = request_of(arguments)?;
     if limits::has_placeholders(&request.template) {
         let key = request.key.clone().unwrap_or_default();
         let run = Run { client: &context.client, request, sizes, is_detached: detach, is_quiet: quiet };
@@ -291,6 +295,8 @@ fn flags(arguments: Arguments, template: Option<String>) -> Spec {
         network: arguments.network.then_some(true),
         allow: arguments.allow,
         deny: arguments.deny,
+        volumes: arguments.volume,
+        rate_limits: arguments.rates.limits(),
     }
 }
 
@@ -356,6 +362,7 @@ mod tests {
             }),
             task_numbers: Vec::new(),
             rate_limits: Default::default(),
+            volumes: Vec::new(),
         };
         assert_eq!(request, expected);
     }

@@ -74,6 +74,7 @@ fn machine(answer: &MachineAnswer) -> String {
     lines.add_some("verified", machine.verified_pages.map(|pages| format!("{pages} pages")));
     lines.add_some("limit", machine.limit_bytes.map(size::bytes));
     lines.add_some("rates", super::rates::describe(machine.rate_limits));
+    machine.volumes.iter().for_each(|mount| lines.add("volume", mount.to_string()));
     if let Some(usage) = &answer.usage {
         lines.add("share", size::bytes(usage.pss_bytes));
         lines.add("private", size::bytes(usage.private_bytes));

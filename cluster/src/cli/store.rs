@@ -14,7 +14,7 @@ use api::wire::{CollectAnswer, ImageUsage, ScrubAnswer, StoreAnswer, StoreQuery,
 
 /// Show how a node's store is used, free its garbage, or verify it
 ///
-/// The store keeps templates, snapshots and paused machines on the node's disk. Data that several images of a tenant contain is
+/// The store keeps templates, snapshots, paused machines and volumes on the node's disk. Data that several of them contain is
 /// stored once. SIZE is an image's size before sharing and compression; EXCLUSIVE is the disk space that removing it would free.
 ///
 /// A user of one tenant sees, collects and scrubs only that tenant's part.
@@ -137,7 +137,11 @@ fn usage(answer: &StoreAnswer) -> String {
 fn image_row(image: &ImageUsage) -> [String; 5] {
     let (name, kind) = match image.paused_machine.as_deref().map(Uuid::try_parse) {
         Some(Ok(machine)) => (short(&machine), "paused"),
-        _ => (image.name.clone(), "template"),
+        _ => match image.volume.as_deref() {
+            Some("") => ("(earlier version)".to_owned(), "volume"),
+            Some(volume) => (volume.to_owned(), "volume"),
+            None => (image.name.clone(), "template"),
+        },
     };
     let state = match &image.damage {
         Some(damage) => format!("damaged: {damage}"),

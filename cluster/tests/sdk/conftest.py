@@ -14,7 +14,7 @@ from e2b import Sandbox
 # Without these the SDKs would connect to E2B's own service.
 GATEWAYS = os.environ["GATEWAYS"].split()
 KEY, READER_KEY, OTHER_KEY = (os.environ[name] for name in ("E2B_API_KEY", "READER_KEY", "OTHER_KEY"))
-assert os.environ["E2B_API_URL"] in GATEWAYS
+assert os.environ["E2B_API_URL"] in GATEWAYS and os.environ["E2B_VOLUME_API_URL"] in GATEWAYS
 
 
 @pytest.fixture(scope="session", autouse=True)

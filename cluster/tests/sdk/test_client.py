@@ -168,3 +168,26 @@ def test_another_size_is_prepared_once() -> None:
     assert client.prepare("py", memory=320 << 20) == larger
     with client.fork(larger) as (machine,):
         assert 256 < int(machine.run("free -m | awk '/Mem/ { print $2 }'").stdout) <= 320 and machine.eval("6 * 7") == 42
+
+
+def test_rate_limits() -> None:
+    with client.fork("py", disk_rate=1 << 20) as (machine,):
+        assert machine.info()["rate_limits"]["disk_bytes_per_second"] == 1 << 20
+    with pytest.raises(farfork.Error, match="at least"):
+        client.submit("py", 1, command="true", network_rate=1)
+
+
+def test_volumes(tmp_path: Path) -> None:
+    (tmp_path / "input").write_text("21")
+    assert client.create_volume("numbers", tmp_path, size=(31 << 20) + 1).size == 32 << 20
+    with pytest.raises(farfork.Error, match="already exists"):
+        client.create_volume("numbers", tmp_path)
+    with pytest.raises(ValueError, match="empty file"):
+        client.create_volume("nothing", "/dev/null")
+    with client.fork("py", volumes=["numbers:/n"]) as (writer,):
+        writer.run("echo 42 >/n/input")
+        assert [volume.writer for volume in client.volumes()] == [writer.id]
+    job = client.submit("py", 2, command="cat /n/input", volumes=["numbers:/n:ro"])
+    assert [result.stdout for result in job.results()] == ["42\n"] * 2
+    client.remove_volume("numbers")
+    assert client.volumes() == []

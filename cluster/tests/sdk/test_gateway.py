@@ -103,13 +103,12 @@ def test_tenants_are_isolated(box: Sandbox) -> None:
 
 def test_unsupported_features_are_rejected_with_a_message(box: Sandbox) -> None:
     more: list[dict[str, object]] = [
-        {"volumeMounts": [{}]},
         {"cpuCount": 2},
         {"network": {"exposeLocalhostPorts": False}},
         {"network": {"rules": {"a.test": []}}},
     ]
     asked: list[tuple[str, object]] = [("/sandboxes", {"templateID": "base", **one}) for one in more]
-    for path, body in [*asked, ("/volumes", {}), (f"/sandboxes/{box.sandbox_id}/pause", {"memory": False})]:
+    for path, body in [*asked, ("/secrets", {}), (f"/sandboxes/{box.sandbox_id}/pause", {"memory": False})]:
         status, said = api("POST", path, body)
         assert (status, said["code"]) == (400, 400) and said["message"].startswith("farfork does not support"), said
     assert [row["sandboxID"] for row in api("GET", "/v2/sandboxes")[1]] == [box.sandbox_id]

@@ -23,7 +23,7 @@ use thiserror::Error;
 use types::MachineId;
 
 use crate::build::BuildRequest;
-use crate::sandbox::{Changed, Entry, FileOrder, ProgramAction, ProgramSelector, Running, Spawn};
+use crate::sandbox::{Changed, Entry, FileOrder, ProgramAction, ProgramSelector, Running, Spawn, Stat};
 
 /// The port on which agents listen.
 pub const PORT: u32 = 1024;
@@ -32,7 +32,7 @@ pub const GROW_ROOT: &str = "FARFORK_GROW_ROOT";
 /// The protocol version of this build.
 pub const VERSION: u16 = 1;
 /// The protocol revision that this build supports. Each revision adds messages without changing [`VERSION`].
-pub const REVISION: u16 = 6;
+pub const REVISION: u16 = 7;
 /// First revision with long messages, the container image's default user and directory, and sparse file transfer.
 pub const REVISION_LONG: u16 = 2;
 /// First revision with spawned programs and single-file operations.
@@ -41,6 +41,8 @@ pub const REVISION_SPAWN: u16 = 3;
 pub const REVISION_STREAMING: u16 = 4;
 /// First revision with the file transfers and mounts of Dockerfile builds.
 pub const REVISION_BUILD: u16 = 5;
+/// First revision that mounts volumes.
+pub const REVISION_VOLUMES: u16 = 7;
 /// Maximum size of a frame's body, in bytes.
 pub const FRAME_MAX: usize = 64 << 10;
 /// Maximum bytes of stream data (output or file content) in one frame.
@@ -166,6 +168,16 @@ pub enum ToAgent {
     /// Drops the page cache if it has grown much since the fork, so that its memory returns to the host. Response:
     /// [`FromAgent::Done`]. Agents before revision 6 close the connection.
     DropCaches,
+    /// Mounts the volume that the host has attached to a slot of the volume device. Response: [`FromAgent::Done`].
+    MountVolume {
+        /// The slot.
+        slot: u8,
+        /// The volume.
+        mount: types::volume::Mount,
+    },
+    /// Writes all cached changes to persistent volumes, and blocks further ones, before the machine is killed. Response:
+    /// [`FromAgent::Done`].
+    FreezeVolumes,
 }
 
 /// A message from the agent to the host.
@@ -219,6 +231,8 @@ pub enum FromAgent {
     Terminal(Vec<u8>),
     /// Names of OOM-killed processes, oldest first; at most [`OOM_KILLS_MAX`].
     OomKills(Vec<String>),
+    /// The numeric metadata of a file or directory.
+    Stat(Stat),
 }
 
 /// State of the agent: whether the guest's processes are running, or are stopped for a fork.

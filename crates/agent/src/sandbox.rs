@@ -114,6 +114,23 @@ pub enum FileOperation {
         /// Whether each reported change includes the metadata of the changed file.
         has_entries: bool,
     },
+    /// Returns numeric metadata. Responses: a [`FromAgent::Stat`](crate::protocol::FromAgent::Stat) for each entry, then `Done`.
+    /// Needs revision 7.
+    Stat {
+        /// Number of levels to list; 0 describes the path itself.
+        depth: u32,
+    },
+    /// Changes the owner and permissions, and syncs the file system. Response: `Done`. Needs revision 7.
+    Change {
+        /// The new owner.
+        uid: Option<u32>,
+        /// The new group.
+        gid: Option<u32>,
+        /// The new permission bits.
+        mode: Option<u32>,
+    },
+    /// Like `Write`, but the file changes only once all of its content has arrived. Needs revision 7.
+    Replace,
 }
 
 /// The metadata of a file or directory.
@@ -137,6 +154,23 @@ pub struct Entry {
     pub target: Option<String>,
     /// The file's extended attributes whose names start with [`ATTRIBUTES`], as name and value. Names omit that prefix.
     pub attributes: Vec<(String, String)>,
+}
+
+/// The result of `lstat`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Stat {
+    /// The absolute path.
+    pub path: String,
+    /// Type and permissions.
+    pub mode: u32,
+    /// Length in bytes.
+    pub size: u64,
+    /// UID and GID.
+    pub owner: (u32, u32),
+    /// Times of the last access, modification and change, in seconds and nanoseconds since the Unix epoch.
+    pub times: [(i64, i64); 3],
+    /// The content of a symlink.
+    pub target: Option<String>,
 }
 
 /// A change in a watched directory.

@@ -7,6 +7,7 @@ mod raw;
 mod routes;
 mod store;
 mod upload;
+mod volumes;
 
 use std::fmt;
 use std::io;

@@ -127,7 +127,7 @@ pub enum ErrorCode {
     ///
     /// The header `Allow` lists its methods.
     MethodNotAllowed,
-    /// An image, template or node with this name already exists.
+    /// An image, template, volume or node with this name already exists.
     ///
     /// Choose another name, or remove the existing one.
     NameTaken,
@@ -276,10 +276,18 @@ pub enum ErrorCode {
     ///
     /// `farfork template ls` lists templates; `farfork template build` creates one.
     UnknownTemplate,
+    /// There is no volume with this name.
+    ///
+    /// `farfork volume ls` lists volumes; `farfork volume create` creates one.
+    UnknownVolume,
     /// Another node is unreachable. The request was not sent to it.
     ///
     /// Check that it is running, and that UDP packets reach its port.
     Unreachable,
+    /// A machine writes to the volume. Meanwhile no other can, the volume cannot be removed, and the machine cannot be branched.
+    ///
+    /// Kill that machine, or mount the volume with the mode `ro` or `cow`.
+    VolumeInUse,
     /// A child's memory does not match its image, or the child could not prove that it does.
     ///
     /// Do not use the child. Test the host's memory, and report it with the node's log.

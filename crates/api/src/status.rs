@@ -31,7 +31,8 @@ pub fn status(code: ErrorCode) -> StatusCode {
         | Code::UnknownMachine
         | Code::UnknownNode
         | Code::UnknownRoute
-        | Code::UnknownTemplate => StatusCode::NOT_FOUND,
+        | Code::UnknownTemplate
+        | Code::UnknownVolume => StatusCode::NOT_FOUND,
         Code::MethodNotAllowed => StatusCode::METHOD_NOT_ALLOWED,
         Code::SlowRequest => StatusCode::REQUEST_TIMEOUT,
         Code::AmbiguousId
@@ -49,7 +50,8 @@ pub fn status(code: ErrorCode) -> StatusCode {
         | Code::OtherTenant
         | Code::OutputLost
         | Code::Refused
-        | Code::TooManyNodes => StatusCode::CONFLICT,
+        | Code::TooManyNodes
+        | Code::VolumeInUse => StatusCode::CONFLICT,
         Code::BodyTooLarge => StatusCode::PAYLOAD_TOO_LARGE,
         Code::BadImage
         | Code::BuildFailed

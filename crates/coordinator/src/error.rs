@@ -62,8 +62,10 @@ pub enum ClusterError {
     Paused(MachineId),
     #[error("no node that is up has a copy of paused machine {0}")]
     NoCopy(MachineId),
-    #[error("node {0} runs a version of farfork that does not support paused machines")]
-    OlderNode(String),
+    #[error("node {0} runs a version of farfork that does not support {1}")]
+    OlderNode(String, &'static str),
+    #[error("the latest data of volume {name} is on node {node}, which does not supply it: {detail}")]
+    VolumeUnavailable { name: FullName, node: String, detail: String },
 }
 
 impl ClusterError {
@@ -76,7 +78,11 @@ impl ClusterError {
             Self::Consensus(ConsensusError::Unknown { .. }) => ErrorCode::OutcomeUnknown,
             Self::Consensus(ConsensusError::Forbidden { .. }) => ErrorCode::NotAVoter,
             Self::Consensus(ConsensusError::Stopped { .. }) => ErrorCode::LogFailed,
+            Self::Refused(Refusal::UnknownVolume(_)) => ErrorCode::UnknownVolume,
+            Self::Refused(Refusal::VolumeExists(_)) => ErrorCode::NameTaken,
+            Self::Refused(Refusal::VolumeLocked { .. }) => ErrorCode::VolumeInUse,
             Self::Refused(_) => ErrorCode::Refused,
+            Self::VolumeUnavailable { .. } => ErrorCode::SourceLost,
             Self::UnknownNode(_) => ErrorCode::UnknownNode,
             Self::AmbiguousNode { .. } => ErrorCode::AmbiguousId,
             Self::Sealed => ErrorCode::AuthoritySealed,
@@ -94,7 +100,7 @@ impl ClusterError {
             Self::Outputs(StoreError::Io { .. }) => ErrorCode::Store,
             Self::Paused(_) => ErrorCode::NotReady,
             Self::NoCopy(_) => ErrorCode::NoPlace,
-            Self::LastVote(_) | Self::OlderNode(_) => ErrorCode::Refused,
+            Self::LastVote(_) | Self::OlderNode(..) => ErrorCode::Refused,
             Self::NameTaken(_) | Self::NameTakenByLostTemplate(_) => ErrorCode::NameTaken,
             Self::LocalImage { .. } => ErrorCode::UnknownImage,
         }
@@ -136,7 +142,10 @@ impl ClusterError {
             Self::AmbiguousMachine { .. } => "give more digits from the end of the ID",
             Self::Paused(_) => "resume the machine with `farfork resume`",
             Self::NoCopy(_) => "start one of the nodes that have a copy (farfork ls --paused)",
-            Self::OlderNode(_) => "upgrade that node, or remove it",
+            Self::OlderNode(..) => "upgrade that node, or remove it",
+            Self::VolumeUnavailable { .. } => {
+                "start that node; if it is permanently gone, revoke it, and the volume returns to its last copy on another node"
+            }
             Self::LastVote(_) => "add another voter first: a cluster without voters can never commit a change",
             Self::LocalImage { .. } => {
                 "add the image to the cluster with `farfork image save` or `template build`, and fork it by that name"

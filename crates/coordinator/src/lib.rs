@@ -10,6 +10,8 @@
 //!                   outputs                             output and files of tasks, on disk
 //! ```
 //!
+//! [`volumes`] opens volumes for forks and tasks, and maintains their copies.
+//!
 //! Large operations return a `BoxFuture`. The body of an `async fn` is compiled again in every crate that awaits it, with that
 //! crate's optimisation level; a boxed one is compiled once, here.
 #![forbid(unsafe_code)]
@@ -23,5 +25,6 @@ pub mod operations;
 pub mod outputs;
 pub mod raft;
 pub mod reconciler;
+pub mod volumes;
 
 pub use error::ClusterError;

@@ -14,7 +14,9 @@ use tower_http::catch_panic::CatchPanicLayer;
 
 use crate::access::check_level;
 use crate::sandbox::{Sandbox, id_of};
-use crate::{Gateway, Refusal, builds, catalog, create, forward, header_text, sandboxes, segment_after, templates};
+use crate::{
+    Gateway, Refusal, builds, catalog, create, forward, header_text, sandboxes, segment_after, templates, volume_files, volumes,
+};
 
 pub(crate) fn router(gateway: &Arc<Gateway>) -> Router {
     let of_sandbox = Router::new()
@@ -38,6 +40,13 @@ pub(crate) fn router(gateway: &Arc<Gateway>) -> Router {
         .route("/templates/{id}/builds/{build}/status", get(builds::status))
         .route("/templates/{id}/builds/{build}/logs", get(builds::logs))
         .route_layer(route_to_build_node.clone());
+    let of_volume = Router::new()
+        .route("/volumecontent/{id}/path", get(volume_files::describe).patch(volume_files::change).delete(volume_files::remove))
+        .route("/volumecontent/{id}/dir", get(volume_files::list).post(volume_files::make_directory))
+        .route("/volumecontent/{id}/file", get(volume_files::read).put(volume_files::write))
+        .route_layer(CatchPanicLayer::new())
+        .route_layer(from_fn_with_state(gateway.clone(), audit))
+        .route_layer(from_fn_with_state(gateway.clone(), volumes::authenticate));
     let unsupported = async |method: Method, uri: Uri| Refusal::unsupported(format!("{method} {}", uri.path()));
     Router::new()
         .route("/sandboxes", get(sandboxes::list).post(create::create))
@@ -52,6 +61,8 @@ pub(crate) fn router(gateway: &Arc<Gateway>) -> Router {
         .route("/templates/{id}/tags", get(catalog::tags))
         .route("/templates/aliases/{name}", get(templates::show))
         .route("/templates/tags", post(catalog::assign_tags).delete(catalog::remove_tags))
+        .route("/volumes", get(volumes::list).post(volumes::create))
+        .route("/volumes/{id}", get(volumes::show).delete(volumes::remove))
         .merge(of_sandbox)
         .merge(of_build)
         .fallback(unsupported)
@@ -60,7 +71,9 @@ pub(crate) fn router(gateway: &Arc<Gateway>) -> Router {
         .layer(CatchPanicLayer::new())
         .layer(from_fn_with_state(gateway.clone(), audit))
         .layer(from_fn_with_state(gateway.clone(), identify))
-        // These two routes need no API key: the health check is for load balancers, and an upload has a secret in its URL.
+        // These routes need no API key: a volume has its own token, the health check is for load balancers, and an upload has a
+        // secret in its URL.
+        .merge(of_volume)
         .route("/health", get(async || StatusCode::NO_CONTENT))
         .route("/templates/{id}/uploads/{hash}", put(builds::upload).route_layer(route_to_build_node))
         .with_state(gateway.clone())

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use api::Caller;
-use api::wire::{AtEnd, BranchRequest, Child, Egress, ForkRequest, ForkSource, KillRequest, Terms};
+use api::wire::{AtEnd, BranchRequest, Child, Egress, ForkRequest, ForkSource, KillRequest, Terms, VolumeMode, VolumeMount};
 use axum::extract::{Request, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, StatusCode};
@@ -55,9 +55,15 @@ pub(crate) struct New {
     network: Option<Network>,
     #[serde(flatten)]
     size: Size,
-    volume_mounts: Value,
+    volume_mounts: Option<Vec<Mount>>,
     iam: Value,
     paused_retention_seconds: Value,
+}
+
+#[derive(Deserialize)]
+struct Mount {
+    name: String,
+    path: String,
 }
 
 #[derive(Clone, Default, Deserialize)]
@@ -119,7 +125,6 @@ impl Network {
 
 impl New {
     pub(crate) fn terms(&self) -> Result<Terms, Refusal> {
-        check_unused(&self.volume_mounts, "volumes")?;
         check_unused(&self.iam, "identity tokens (iam)")?;
         check_unused(&self.paused_retention_seconds, "a limit on how long a sandbox stays paused")?;
         let at_end = if self.auto_pause == Some(true) { AtEnd::Pause } else { AtEnd::Kill };
@@ -148,7 +153,9 @@ impl New {
             return Err(Refusal::bad(format!("the metadata key {SETTINGS} is reserved")));
         }
         let lifetime_ms = Some(lifetime_ms(self.timeout.unwrap_or(DEFAULT_LIFETIME_S).max(1)));
-        Ok(Terms { labels, lifetime_ms, at_end, egress: Some(network.egress()?), ..Terms::default() })
+        let mount = |Mount { name, path }: &Mount| VolumeMount { name: name.clone(), path: path.clone(), mode: VolumeMode::Rw };
+        let volumes = self.volume_mounts.iter().flatten().map(mount).collect();
+        Ok(Terms { labels, lifetime_ms, at_end, volumes, egress: Some(network.egress()?), ..Terms::default() })
     }
 }
 
@@ -208,7 +215,7 @@ async fn create_sandbox(gateway: &Gateway, caller: &Caller, origin: &Origin, new
 
 /// Kills a machine whose ID will never be returned to a client. If the kill fails, the machine still exits at the end of its
 /// lifetime.
-async fn discard(gateway: &Gateway, caller: &Caller, id: MachineId) {
+pub(crate) async fn discard(gateway: &Gateway, caller: &Caller, id: MachineId) {
     if let Err(error) = gateway.operations.kill(caller, false, KillRequest { ids: vec![id.to_string()], all: false }).await {
         tracing::debug!(machine = %id, %error, "cannot kill an unused sandbox");
     }
@@ -241,7 +248,7 @@ pub(crate) async fn fork(
     check_count(count)?;
     check_running(&parent)?;
     let (lifetime_ms, record) = (Some(lifetime_ms(timeout.unwrap_or(DEFAULT_LIFETIME_S).max(1))), parent.record);
-    let terms = Terms { lifetime_ms, publish: Vec::new(), ..record.terms };
+    let terms = Terms { lifetime_ms, publish: Vec::new(), volumes: Vec::new(), ..record.terms };
     let request = BranchRequest { on: None, count, limit_bytes: record.limit_bytes, network: record.is_connected, terms };
     let forking = async {
         let forked = gateway.operations.branch(&caller, record.id.to_string(), request).await.map_err(Refusal::of_start)?;

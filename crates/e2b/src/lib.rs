@@ -3,7 +3,7 @@
 //! the same ID.
 //!
 //! ```text
-//!  request ──▶ names a sandbox? ──no──▶ control: API key ─▶ sandboxes, create, templates, catalog, builds ─▶ operations
+//!  request ──▶ names a sandbox? ──no──▶ control: API key ─▶ sandboxes, create, templates, catalog, builds, volumes ─▶ operations
 //!                 │ by host name, header or signature
 //!                 ▼
 //!              traffic: its token ─▶ port 49983: processes, filesystem, files ─▶ the guest's agent
@@ -34,6 +34,8 @@ mod sandbox;
 mod sandboxes;
 mod templates;
 mod traffic;
+mod volume_files;
+mod volumes;
 
 use std::sync::{Arc, OnceLock};
 

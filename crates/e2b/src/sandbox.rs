@@ -109,6 +109,7 @@ impl Sandbox {
             "lifecycle": { "autoResume": self.settings.resumes, "onTimeout": terms.at_end },
             "allowInternetAccess": self.record.is_connected && !deny.iter().any(|range| range == Egress::ALL),
             "network": { "allowOut": allow, "denyOut": deny, "allowPublicTraffic": self.settings.is_public },
+            "volumeMounts": Vec::from_iter(terms.volumes.iter().map(|mount| json!({ "name": crate::volumes::bare(&mount.name), "path": mount.path }))),
             "pausedRetentionSeconds": null,
             "expiresAt": null,
         })

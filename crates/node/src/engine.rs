@@ -141,6 +141,14 @@ pub trait Machines: Send + Sync + 'static {
         Ok(())
     }
 
+    /// Attaches a volume to a new machine, and returns its slot on the guest's volume device.
+    ///
+    /// # Errors
+    /// [`EngineError`] if the machine is unknown, or has no room for the volume.
+    fn attach_volume(&self, _machine: MachineId, _volume: &vm::disk::Volume) -> Result<usize, EngineError> {
+        Err(no_guests())
+    }
+
     /// Returns the last 64 KiB of a machine's serial console, oldest first, and the number of older bytes that were dropped.
     ///
     /// # Errors
@@ -333,6 +341,8 @@ pub struct ImageFacts {
     pub verifiable: bool,
     /// The CPU that the image was created on, which its children require.
     pub cpu: CpuProfile,
+    /// The volumes that its children inherit.
+    pub volumes: Vec<types::volume::Mount>,
 }
 
 /// How much of an image is in this node's memory, and which nodes the rest is fetched from.

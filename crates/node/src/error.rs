@@ -36,6 +36,8 @@ pub enum NodeError {
     Lifetime,
     #[error("{0}")]
     RateLimit(&'static str),
+    #[error("cannot mount volume {given}: {why}")]
+    Mount { given: String, why: &'static str, remedy: &'static str },
     #[error(transparent)]
     Egress(#[from] crate::nat::RulesError),
     #[error("this node does not manage the machine's outbound traffic")]
@@ -117,7 +119,7 @@ impl NodeError {
             Self::Memory(_) | Self::Disk(_) => ErrorCode::BadMemory,
             Self::Vcpus { .. } => ErrorCode::BadVcpus,
             Self::Limit => ErrorCode::BadLimit,
-            Self::RateLimit(_) => ErrorCode::BadRequest,
+            Self::RateLimit(_) | Self::Mount { .. } => ErrorCode::BadRequest,
             Self::Labels { .. } | Self::Lifetime | Self::Egress(_) | Self::Publish { .. } => ErrorCode::BadRequest,
             Self::NoNat => ErrorCode::NoGuestNetwork,
             Self::ClassIsGiven | Self::NothingNamed | Self::IdsAndAll | Self::RemoteElsewhere => ErrorCode::BadRequest,
@@ -173,6 +175,7 @@ impl NodeError {
             Self::Vcpus { asked } => VcpuCountError { asked: u8::try_from(*asked).unwrap_or(u8::MAX) }.remedy(),
             Self::Limit => "omit the limit, or set it above 0",
             Self::Labels { .. } => "use fewer or shorter labels, or store long values in a file in the machine",
+            Self::Mount { remedy, .. } => remedy,
             Self::RateLimit(_) => "omit the limit, or choose one in that range",
             Self::Lifetime => "omit the lifetime, or stop the machine with `farfork kill`",
             Self::Egress(_) => {
@@ -229,6 +232,7 @@ fn engine_code(kind: ErrorKind) -> ErrorCode {
         ErrorKind::Store => ErrorCode::Store,
         ErrorKind::StoreFull => ErrorCode::StoreFull,
         ErrorKind::WrongProof => ErrorCode::WrongProof,
+        ErrorKind::WritesVolume => ErrorCode::VolumeInUse,
         ErrorKind::Guest => ErrorCode::Guest,
         ErrorKind::ProgramNotStarted => ErrorCode::ProgramNotStarted,
         ErrorKind::Host => ErrorCode::Host,

@@ -47,6 +47,7 @@ pub mod stay;
 mod storage;
 pub mod trust;
 pub mod view;
+pub mod volumes;
 
 pub use address::{AddressError, NodeAddress};
 pub use cpu::CpuChoice;

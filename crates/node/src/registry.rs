@@ -78,6 +78,8 @@ pub struct Machine {
     pub class: vm::Class,
     /// The machine's labels, lifetime and network settings.
     pub terms: Arc<Terms>,
+    /// The volumes that the machine has mounted or inherited.
+    pub volumes: Arc<[api::wire::VolumeMount]>,
     /// The secret from which the machine's access tokens are derived.
     pub secret: Secret,
     /// The machine's published ports, while it runs.

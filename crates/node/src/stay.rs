@@ -1,11 +1,14 @@
-//! Validated machine settings (labels, lifetime, egress rules, published ports), and the metadata that survives a pause.
+//! Validated machine settings (labels, lifetime, egress rules, published ports, volumes), and the metadata that survives a pause.
 
+use std::path::{Component, Path};
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::wire::{RateLimits, Terms};
+use api::wire::{RateLimits, Terms, VolumeMount};
 use serde::{Deserialize, Serialize};
-use types::{MachineId, Secret, Tenant};
+use types::volume::{MOUNTS_MAX, PATH_BYTES_MAX};
+use types::{FullName, MachineId, Secret, Tenant};
+use vm::disk::Volume;
 
 use super::error::NodeError;
 use super::nat::Rules;
@@ -16,6 +19,7 @@ const LABELS_MAX: usize = 64;
 const LABEL_BYTES_MAX: usize = 16 << 10;
 /// Maximum number of published ports per machine.
 const PUBLISHED_MAX: usize = 16;
+const FORKABLE_MODES: &str = "mount it read-only (NAME:/PATH:ro), or with private changes (NAME:/PATH:cow)";
 /// Lifetimes are capped at a century, so that the expiry time is representable as a date.
 const LIFETIME_MAX: Duration = Duration::from_secs(100 * 365 * 86_400);
 
@@ -26,6 +30,10 @@ pub struct MachineSettings {
     pub(crate) lifetime: Option<Duration>,
     pub(crate) rules: Option<Rules>,
     pub(crate) ports: Vec<Ports>,
+    /// The volumes of `terms`, once they have been opened.
+    pub(crate) volumes: Vec<Volume>,
+    /// The ID of the only child, if it has to be known in advance.
+    pub(crate) id: Option<MachineId>,
     /// The paused machine that this fork resumes, if any.
     pub(crate) was: Option<Arc<Record>>,
 }
@@ -67,6 +75,7 @@ impl MachineSettings {
     pub fn new(terms: Terms) -> Result<Self, NodeError> {
         let Terms { labels, lifetime_ms, egress, publish, rate_limits, .. } = &terms;
         check_rate_limits(rate_limits)?;
+        check_volumes(&terms)?;
         let bytes: usize = labels.iter().map(|(name, value)| name.len() + value.len()).sum();
         if labels.len() > LABELS_MAX || bytes > LABEL_BYTES_MAX || labels.contains_key("") {
             return Err(NodeError::Labels { count: labels.len(), bytes });
@@ -80,6 +89,8 @@ impl MachineSettings {
             rules: egress.as_ref().map(Rules::of).transpose()?,
             ports: publish.iter().map(|text| text.parse()).collect::<Result<_, _>>()?,
             terms: Arc::new(terms),
+            volumes: Vec::new(),
+            id: None,
             was: None,
         })
     }
@@ -90,15 +101,71 @@ impl MachineSettings {
         !self.terms.at_end.is_kill()
     }
 
+    /// Returns the volumes that have to be opened for these machines. A resumed machine has its volumes already.
+    #[must_use]
+    pub fn wanted_volumes(&self) -> &[VolumeMount] {
+        if self.was.is_some() { &[] } else { &self.terms.volumes }
+    }
+
+    /// Sets the opened volumes. `writer` is the ID of the only child, if it writes to one of them.
+    pub fn set_volumes(&mut self, volumes: Vec<Volume>, writer: Option<MachineId>) {
+        (self.volumes, self.id) = (volumes, writer);
+    }
+
+    /// Checks that `count` machines can have these volumes.
+    ///
+    /// # Errors
+    /// [`NodeError::Mount`] if several machines would write to one.
+    pub fn check_writers(&self, count: u64) -> Result<(), NodeError> {
+        match self.terms.volumes.iter().find(|mount| mount.is_persistent() && count > 1) {
+            Some(mount) => Err(mount_error(mount, "only one machine at a time can write to a volume", FORKABLE_MODES)),
+            None => Ok(()),
+        }
+    }
+
     /// Returns the settings for resuming a paused machine.
     ///
     /// # Errors
     /// As [`MachineSettings::new`].
     pub fn for_resume(record: Record) -> Result<Self, NodeError> {
         let stay = Self::new(record.terms.clone())?;
-        Ok(Self { was: Some(Arc::new(record)), ..stay })
+        Ok(Self { id: Some(record.id), was: Some(Arc::new(record)), ..stay })
     }
 }
+
+fn check_volumes(Terms { volumes, at_end, .. }: &Terms) -> Result<(), NodeError> {
+    for (position, mount) in volumes.iter().enumerate() {
+        let (path, before) = (Path::new(&mount.path), &volumes[..position.min(MOUNTS_MAX)]);
+        let is_plain = |part: Component<'_>| matches!(part, Component::RootDir | Component::Normal(_));
+        let is_valid = path.is_absolute() && path.components().all(is_plain) && !mount.path.contains(char::is_control);
+        let (why, remedy) = if position == MOUNTS_MAX {
+            ("a machine has at most 8 volumes", "put several directories into one volume")
+        } else if !is_valid || mount.path.len() > PATH_BYTES_MAX {
+            ("the path must be absolute, have no `..` and be at most 255 bytes long", "use a path such as /data")
+        } else if path.parent().is_none() || ["/dev", "/proc", "/sys"].iter().any(|system| path.starts_with(system)) {
+            ("the guest needs that path itself", "use a path such as /data")
+        } else if before.iter().any(|other| Path::new(&other.path).starts_with(path)) {
+            ("it would hide another volume", "give each volume its own path, and list outer paths first")
+        } else if before.iter().any(|other| other.name == mount.name && other.is_persistent() && mount.is_persistent()) {
+            ("it is already mounted for writing", "mount it once")
+        } else if mount.is_persistent() && !at_end.is_kill() {
+            ("a machine that writes to a volume cannot be paused", FORKABLE_MODES)
+        } else {
+            FullName::parse(&mount.name)?;
+            continue;
+        };
+        return Err(mount_error(mount, why, remedy));
+    }
+    Ok(())
+}
+
+pub(crate) fn mount_error(mount: &VolumeMount, why: &'static str, remedy: &'static str) -> NodeError {
+    NodeError::Mount { given: format!("{:.400}", mount.to_string().escape_debug().to_string()), why, remedy }
+}
+
+/// The remedy for a template that cannot mount volumes.
+pub(crate) const REBUILD: &str =
+    "use a Linux template that was built with this version of farfork and its guest files (make guest)";
 
 fn check_rate_limits(limits: &RateLimits) -> Result<(), NodeError> {
     let is_too_low = |rate: Option<u64>| rate.is_some_and(|rate| rate < 64 << 10);

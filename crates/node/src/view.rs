@@ -73,6 +73,7 @@ pub fn machine(
         ready: machine.readiness.as_deref().map(ready),
         limit_bytes: machine.limit_bytes,
         rate_limits: machine.terms.rate_limits,
+        volumes: machine.volumes.to_vec(),
         labels: machine.terms.labels.clone(),
         at_end: machine.terms.at_end,
         published: machine.published.iter().map(crate::published::Published::view).collect(),

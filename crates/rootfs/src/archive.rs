@@ -101,11 +101,17 @@ pub(super) struct Archive<S> {
     position: u64,
     /// Byte offset of the next header.
     next: u64,
+    has_end_marker: bool,
 }
 
 impl<S: Source> Archive<S> {
     pub(super) fn new(from: S) -> Self {
-        Self { from, position: 0, next: 0 }
+        Self { from, position: 0, next: 0, has_end_marker: false }
+    }
+
+    /// Checks, after the last entry, that the archive was not cut off between two entries.
+    pub(super) fn check_end(&self) -> Result<(), ArchiveError> {
+        if self.has_end_marker { Ok(()) } else { Err(self.bad("the archive has no end marker")) }
     }
 
     pub(super) fn next(&mut self) -> Result<Option<Entry>, ArchiveError> {
@@ -296,6 +302,7 @@ impl<S: Source> Archive<S> {
         self.next = self.position;
         let bytes = header.as_bytes();
         if bytes.iter().all(|byte| *byte == 0) {
+            self.has_end_marker = true;
             return Ok(None);
         }
         // The checksum is computed with its own field set to spaces.

@@ -42,6 +42,8 @@ pub enum RootfsError {
     Unstorable { path: PathBuf, file: String, what: String },
     #[error("a disk of {} MiB is too small for the root file system; {} MiB is enough", requested >> 20, enough >> 20)]
     TooSmall { requested: u64, enough: u64 },
+    #[error("the files do not fit into a volume of {} MiB; {} MiB is enough", requested >> 20, enough >> 20)]
+    VolumeTooSmall { requested: u64, enough: u64 },
     #[error("a disk of {} MiB is too large; the limit is {} GiB", bytes >> 20, DiskSize::MAX >> 30)]
     TooLarge { bytes: u64 },
     #[error("{} does not have the checksum {expected}", path.display())]
@@ -97,6 +99,7 @@ impl RootfsError {
             Self::Checksum { .. } => "check the URL, and write the checksum as sha256:HEX",
             Self::Jail { .. } => "run farfork doctor on the node, which lists what is missing",
             Self::TooLarge { .. } => "pass a --disk within the limit, or use a smaller root file system",
+            Self::VolumeTooSmall { .. } => "give a larger size or none, or split files above 256 GiB into several volumes",
             Self::TooSmall { .. } => "pass a larger --disk, or omit it to size the disk automatically",
         }
         .to_owned()

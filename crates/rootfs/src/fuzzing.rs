@@ -35,7 +35,7 @@ pub fn layer(bytes: &[u8]) {
     let packed = Packed::whole(file).expect("cannot stat a temporary file");
     let (path, mut tree) = (Path::new("layer"), Tree::new());
     for _ in 0..2 {
-        if super::read(path, &packed, |entry| tree.apply(entry)).is_err() {
+        if super::read(path, &packed, false, |entry| tree.apply(entry)).is_err() {
             return;
         }
         tree.next_layer();

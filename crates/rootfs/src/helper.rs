@@ -60,6 +60,8 @@ pub enum Job {
     Pull { image: String, credentials: Option<RegistryCredentials>, disk_bytes: u64, known: Option<String> },
     /// An empty ext4 file system.
     Empty { disk_bytes: u64 },
+    /// A volume with the files of the input, which is a tar archive or empty.
+    Volume { size_bytes: Option<u64> },
     /// The content of a URL, which must have the digest `checksum`.
     Download { url: String, checksum: Option<String> },
     /// The tar archive that the input holds in gzip, zstd or xz format. Nothing, if the input holds something else.
@@ -135,6 +137,10 @@ fn run() -> Result<(), RootfsError> {
             let contents = Contents { tree: Tree::new(), archives: Vec::new(), settings: None };
             write_image(contents, "", Path::new("scratch"), &output, disk_bytes)
         }
+        Job::Volume { size_bytes } => {
+            jail::enter(uid)?;
+            write_volume(input, output, size_bytes)
+        }
         Job::Download { url, checksum } => {
             jail::enter(uid)?;
             let name = registry::download(&url, config, &output, FILE_BYTES_MAX)?;
@@ -153,6 +159,16 @@ fn write_image(mut contents: Contents, digest: &str, path: &Path, to: &File, dis
     let added = contents.tree.add(IMAGE_FILE, 0o644, Kind::File(Content::Bytes(record.into_bytes())));
     added.map_err(|source| file_error(path, IMAGE_FILE, source))?;
     write_contents(contents, to.try_clone().map_err(RootfsError::temporary)?, path, Some(disk_bytes))
+}
+
+/// Writes a volume. Its root directory is writable for everyone, unless the archive has an entry for it.
+pub(crate) fn write_volume(input: impl Read, to: File, size_bytes: Option<u64>) -> Result<(), RootfsError> {
+    let path = Path::new("the volume's files");
+    let (packed, mut tree) = (spool(path, input)?, Tree::with_root_permissions(0o1777));
+    if packed.part().read(&mut [0]).map_err(RootfsError::temporary)? > 0 {
+        crate::read(path, &packed, true, |entry| tree.put(entry))?;
+    }
+    crate::write::write_volume(&tree, &[(path.to_owned(), packed)], to, path, size_bytes)
 }
 
 fn verify(mut file: &File, checksum: &str, name: &Path) -> Result<(), RootfsError> {

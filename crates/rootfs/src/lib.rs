@@ -188,7 +188,7 @@ fn of_archive(path: &Path, name: Option<&str>) -> Result<Contents, RootfsError> 
     // The archive is read more than once, so a pipe is first copied to a temporary file.
     let mut packed = if path.is_file() { Packed::whole(file).map_err(at)? } else { layout::spool(path, file)? };
     let mut tree = Tree::new();
-    read(path, &packed, |entry| tree.put(entry)).map_err(|error| match error {
+    read(path, &packed, false, |entry| tree.put(entry)).map_err(|error| match error {
         RootfsError::Archive { source: ArchiveError::Malformed { at: 0, .. }, .. } => {
             RootfsError::Unknown { path: path.to_owned() }
         }
@@ -222,7 +222,7 @@ fn of_image(layout: &Layout, name: Option<&str>) -> Result<Contents, RootfsError
     let image = image::open(layout, name)?;
     let (mut tree, mut archives) = (Tree::new(), Vec::new());
     for layer in image.layers {
-        read(&layer.path, &layer.packed, |entry| tree.apply(entry))?;
+        read(&layer.path, &layer.packed, false, |entry| tree.apply(entry))?;
         tree.next_layer();
         archives.push((layer.path, layer.packed));
     }
@@ -234,6 +234,7 @@ fn of_image(layout: &Layout, name: Option<&str>) -> Result<Contents, RootfsError
 fn read(
     path: &Path,
     packed: &Packed,
+    needs_end_marker: bool,
     mut put: impl FnMut(archive::Entry) -> Result<(), tree::TreeError>,
 ) -> Result<(), RootfsError> {
     let bad = |source| RootfsError::Archive { path: path.to_owned(), source };
@@ -246,6 +247,9 @@ fn read(
             example = message::escaped(&String::from_utf8_lossy(&name));
         }
         put(entry).map_err(|source| file_error(path, &String::from_utf8_lossy(&name), source))?;
+    }
+    if needs_end_marker {
+        archive.check_end().map_err(bad)?;
     }
     if lost_acls > 0 {
         message::warn(&format!(

@@ -111,6 +111,12 @@ impl Tree {
         Self { nodes: vec![root], layer: 0, memory: 0 }
     }
 
+    pub(super) fn with_root_permissions(permissions: u16) -> Self {
+        let mut tree = Self::new();
+        tree.nodes[ROOT.index()].meta.permissions = permissions;
+        tree
+    }
+
     pub(super) fn get(&self, id: NodeId) -> &Node {
         &self.nodes[id.index()]
     }

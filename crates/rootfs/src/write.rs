@@ -15,6 +15,8 @@ use super::plan::{Places, Plan};
 use super::tree::{Content, Kind, Node, NodeId, Tree};
 
 const BUFFER_BYTES: usize = 1 << 16;
+/// The smallest size of a volume for which none is given, in bytes. Its free space costs nothing.
+const VOLUME_BYTES: u64 = 10 << 30;
 
 /// Writes the tree into an empty file. `archives` holds the name and archive of each layer. The disk has `disk_bytes`, or by
 /// default is sized to fit the content.
@@ -34,7 +36,7 @@ pub(super) fn write(
     }
     let padded = Layout::of_content(plan.blocks, padding, inodes).bytes();
     let layout = Layout::of_size(disk_bytes.unwrap_or(padded.min(DiskSize::MAX)), inodes);
-    let image = Image { tree, archives, path, plan: &plan, layout, enough };
+    let image = Image { tree, archives, path, plan: &plan, layout, enough, has_journal: false };
     if layout.data_blocks() == 0 || layout.inodes() < u64::from(plan.last) {
         return Err(image.too_small());
     }
@@ -55,6 +57,32 @@ pub(super) fn write(
     Ok(())
 }
 
+/// Writes the tree as a volume, which has a journal. By default it has twice the size that the tree needs, and at least 10 GiB.
+pub(super) fn write_volume(
+    tree: &Tree,
+    archives: &[(PathBuf, Packed)],
+    to: File,
+    path: &Path,
+    size_bytes: Option<u64>,
+) -> Result<(), RootfsError> {
+    let plan = Plan::of(tree);
+    let inodes = plan.order.len() as u64;
+    // Its spare space has room for the journal.
+    let enough = Layout::of_content(plan.blocks, 0, inodes).bytes();
+    let bytes = size_bytes.unwrap_or((2 * enough).clamp(VOLUME_BYTES, DiskSize::MAX));
+    let layout = Layout::of_size(bytes, inodes);
+    let image = Image { tree, archives, path, plan: &plan, layout, enough, has_journal: true };
+    if layout.data_blocks() == 0 || layout.inodes() < u64::from(plan.last) {
+        return Err(image.too_small());
+    }
+    let file = || to.try_clone().map_err(RootfsError::temporary);
+    match fill(&image, &plan.places(layout.aligned_blocks()), file()?) {
+        Err(RootfsError::VolumeTooSmall { .. }) => fill(&image, &Places::default(), file()?),
+        result => result,
+    }?;
+    to.set_len(bytes).map_err(RootfsError::temporary)
+}
+
 /// The inputs for writing an image.
 struct Image<'a> {
     tree: &'a Tree,
@@ -64,11 +92,17 @@ struct Image<'a> {
     layout: Layout,
     /// A disk size in bytes on which the tree fits.
     enough: u64,
+    has_journal: bool,
 }
 
 impl Image<'_> {
     fn too_small(&self) -> RootfsError {
-        RootfsError::TooSmall { requested: self.layout.bytes(), enough: self.enough }
+        let (requested, enough) = (self.layout.bytes(), self.enough);
+        if self.has_journal {
+            RootfsError::VolumeTooSmall { requested, enough }
+        } else {
+            RootfsError::TooSmall { requested, enough }
+        }
     }
 }
 
@@ -128,6 +162,9 @@ fn fill(image: &Image<'_>, places: &Places, to: File) -> Result<(), RootfsError>
                 .map_err(|error| failed(Some(id), error))?;
             position = begin + runs.map_or(data.size, |runs| runs.iter().map(|run| run.length).sum());
         }
+    }
+    if image.has_journal {
+        writer.add_journal().map_err(|error| failed(None, error))?;
     }
     writer.end(plan.last).map_err(|error| failed(None, error))
 }

@@ -23,7 +23,7 @@ use super::forward::forward;
 
 /// Size of one chunk in bytes, and the number of chunks that may be buffered.
 const CHUNK_BYTES: usize = 256 << 10;
-const CHUNKS_BUFFERED: usize = 4;
+pub(crate) const CHUNKS_BUFFERED: usize = 4;
 
 /// Exports a template as one archive
 ///
@@ -116,7 +116,7 @@ pub(crate) async fn import(
 
 /// Sends the body's chunks to the importer, and fails if none arrives within `timeout`. Once the importer has stopped reading,
 /// the rest is read and discarded.
-async fn feed(mut body: Body, sender: mpsc::Sender<io::Result<Bytes>>, timeout: Duration) {
+pub(crate) async fn feed(mut body: Body, sender: mpsc::Sender<io::Result<Bytes>>, timeout: Duration) {
     let mut is_wanted = true;
     loop {
         let piece = match tokio::time::timeout(timeout, body.frame()).await {

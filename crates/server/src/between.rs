@@ -92,6 +92,11 @@ pub(crate) async fn handle_order(
     Ok(Json(app.operations().handle_order(from.node, order).await?))
 }
 
+/// Publishes what this node's writer of a volume has flushed.
+pub(crate) async fn publish_volume(Shared(app): Shared<App>, JsonBody(name): JsonBody<String>) -> Result<Json<()>, ApiError> {
+    Ok(Json(app.operations().publish_volume(&name).await?))
+}
+
 /// Handles a request of an E2B SDK that another node's gateway has forwarded.
 pub(crate) async fn gateway(Shared(app): Shared<App>, request: Request) -> Response {
     app.gateway().handle_forwarded(request).await

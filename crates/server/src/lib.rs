@@ -17,7 +17,7 @@
 //! | `routes`, `description` | the table of routes and their rights; the OpenAPI document |
 //! | `admit`, `audit_log`, `forward` | middleware: authorization, the audit log, forwarding to other nodes |
 //! | `app` | state that handlers share |
-//! | `machines`, `kill`, `pause`, [`images`], `templates`, `archive`, `push`, `jobs`, `job_tasks` | handlers for machines, images and jobs |
+//! | `machines`, `kill`, `pause`, [`images`], `templates`, `archive`, `push`, `volumes`, `jobs`, `job_tasks` | handlers for machines, images, volumes and jobs |
 //! | `cluster`, `facts`, `node`, `store`, `trust`, `users`, `audit` | handlers for administration |
 //! | `between` | handlers for requests between nodes |
 //! | [`extract`], [`error`] | reading requests within limits; errors as HTTP responses |
@@ -56,6 +56,7 @@ mod templates;
 mod trust;
 mod upgrade;
 mod users;
+mod volumes;
 mod write_deadline;
 
 pub use api::status::status;

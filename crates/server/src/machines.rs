@@ -138,6 +138,24 @@ pub(crate) async fn set_lifetime(
     Ok(Json(app.operations().set_lifetime(&caller, id, request.lifetime_ms).await?))
 }
 
+/// Pages a running machine's memory out to the disk
+///
+/// The machine keeps running and keeps its connections. A node does this by itself when it is short of memory.
+#[utoipa::path(
+    post,
+    path = "/v1/machines/{id}/page-out",
+    tag = "machines",
+    params(("id" = String, Path, description = "ID of the machine, or its last 4 or more hex digits")),
+    responses((status = 200, description = "The machine; `usage.paged_out_bytes` has the size on disk", body = MachineAnswer))
+)]
+pub(crate) async fn page_out(
+    Shared(app): Shared<App>,
+    Extension(caller): Extension<Caller>,
+    PathText(id): PathText,
+) -> Result<Json<MachineAnswer>, ApiError> {
+    Ok(Json(app.operations().page_out(&caller, id).await?))
+}
+
 /// Runs commands in a probe guest. Exists only in builds for benchmarks, so it is not in the OpenAPI document.
 #[cfg(feature = "bench")]
 pub(crate) async fn probe(

@@ -27,7 +27,7 @@ use super::app::App;
 use super::error::ApiError;
 use super::{
     archive, audit, audit_log, between, builds, cluster, description, facts, forward, images, job_tasks, jobs, kill, machines,
-    node, pause, push, store, templates, trust, users,
+    node, pause, push, store, templates, trust, users, volumes,
 };
 
 const READ: Need = Need::Level(Level::Read);
@@ -45,6 +45,7 @@ fn declare_routes() -> Routes {
     routes.public(SUBMIT, routes!(kill::kill_one));
     routes.public(SUBMIT, routes!(machines::branch));
     routes.public(SUBMIT, routes!(machines::set_lifetime));
+    routes.public(SUBMIT, routes!(machines::page_out));
     routes.public(SUBMIT, routes!(pause::pause));
     routes.public(ADMIN, routes!(pause::snapshot));
     routes.public(READ, routes!(pause::list_paused));
@@ -71,6 +72,10 @@ fn declare_routes() -> Routes {
     routes.public(SUBMIT, routes!(images::remove));
     routes.public(ADMIN, routes!(images::save));
     routes.public(SUBMIT, routes!(images::digest));
+    routes.public(READ, routes!(volumes::list));
+    routes.public(SUBMIT, routes!(volumes::create));
+    routes.public(READ, routes!(volumes::show));
+    routes.public(SUBMIT, routes!(volumes::remove));
     routes.public(READ, routes!(store::usage));
     routes.public(ADMIN, routes!(store::collect));
     routes.public(ADMIN, routes!(store::scrub));
@@ -104,6 +109,7 @@ fn declare_routes() -> Routes {
     routes.public(Need::Cluster, routes!(node::metrics));
 
     routes.internal(Need::Node, Method::POST, ORDERS, post(between::handle_order));
+    routes.internal(Need::Node, Method::POST, coordinator::volumes::PUBLISH_PATH, post(between::publish_volume));
     // This route accepts any HTTP method. Every method requires the rights declared here for POST.
     routes.internal(Need::Node, Method::POST, e2b::FORWARDED_PATH, any(between::gateway));
     routes.internal(Need::Node, Method::PUT, "/v1/between/outputs", put(between::keep_outputs));

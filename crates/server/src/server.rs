@@ -247,6 +247,7 @@ pub async fn serve(
     if !app.operations().drain_calls(deadline.saturating_duration_since(Instant::now()).max(Duration::from_millis(100))).await {
         tracing::warn!("calls to the engine did not finish in time");
     }
+    app.operations().release_volumes().await;
     let stopped = tokio::task::spawn_blocking(move || app.operations().stop_engine()).await;
     upkeep.abort();
     stopped.map_err(io::Error::other)

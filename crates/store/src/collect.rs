@@ -27,7 +27,8 @@ pub enum Effort {
     Routine,
     /// Rewrites every pack that contains garbage.
     Full,
-    /// Like `Routine`, and also evicts extents that a durable origin keeps, starting with the least recently used packs.
+    /// Like `Routine`, and also evicts extents that a durable origin keeps or that are cached for a volume, starting with the
+    /// least recently used packs.
     Evict {
         /// The number of bytes to evict.
         bytes: u64,
@@ -72,11 +73,11 @@ impl TenantStore {
             index.newly_claimed = Some(HashSet::new());
             (index.claims.values().cloned().collect::<Vec<Claims>>(), self.names.all())
         };
-        let mut images: HashMap<Digest, String> = HashMap::new();
-        images.extend(claims.iter().filter_map(|claims| claims.image).map(|digest| (digest, digest.to_string())));
+        let mut images: HashMap<Digest, Option<String>> = HashMap::new();
+        images.extend(claims.iter().filter_map(|claims| claims.image).map(|digest| (digest, None)));
         for entry in names {
             let unknown = || cannot_mark(&entry.name.to_string(), "the file of its name is corrupt");
-            images.insert(entry.digest.ok_or_else(unknown)?, entry.name.to_string());
+            images.insert(entry.digest.ok_or_else(unknown)?, Some(entry.name.to_string()));
         }
         // A removed name must not come back after a crash, once its blobs are gone.
         self.names.sync()?;
@@ -95,21 +96,27 @@ impl TenantStore {
     /// Returns the marks, and the hash pages of the images, of which every extent is marked.
     fn mark(
         &self,
-        images: &HashMap<Digest, String>,
+        images: &HashMap<Digest, Option<String>>,
         claims: &[Claims],
         may_evict: bool,
     ) -> Result<(Marks, HashSet<Key>), StoreError> {
         let (mut marks, mut walked) = (Marks::new(), HashSet::new());
-        for (digest, name) in images {
+        // Other nodes have all of a volume that has no name here. Such images come last, since an extent's first mark stays.
+        let mut images: Vec<_> = images
+            .iter()
+            .map(|(digest, name)| (may_evict && name.is_none() && self.is_volume(*digest), digest, name))
+            .collect();
+        images.sort_by_key(|(is_cache, ..)| *is_cache);
+        for (is_cache, digest, name) in images {
             marks.insert((*digest).into(), false);
             let pages = self.pages_of(*digest, |page| walked.insert(Key::from(page))).map_err(|error| match error {
-                StoreError::Damaged { what } => cannot_mark(name, &what),
+                StoreError::Damaged { what } => cannot_mark(name.as_ref().unwrap_or(&digest.to_string()), &what),
                 other => other,
             })?;
             for page in pages {
                 marks.insert(page.digest().into(), false);
                 for (_, extent) in page.data(0) {
-                    marks.entry(extent.into()).or_insert_with(|| may_evict && self.is_kept_elsewhere(extent));
+                    marks.entry(extent.into()).or_insert_with(|| is_cache || may_evict && self.is_kept_elsewhere(extent));
                 }
             }
         }
@@ -118,6 +125,14 @@ impl TenantStore {
             marks.extend(extents.chain(claims.blobs.iter().copied()).map(|key| (key, false)));
         }
         Ok((marks, walked))
+    }
+
+    fn is_volume(&self, image: Digest) -> bool {
+        self.blobs
+            .peek(image)
+            .ok()
+            .flatten()
+            .is_some_and(|frame| Head::decode(&frame, image).is_ok_and(|head| head.is_volume()))
     }
 
     /// Reads those hash pages of an image that are not all zeros and that `is_wanted` accepts, from the local store only.

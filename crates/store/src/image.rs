@@ -34,7 +34,7 @@ impl StoredImage {
         Ok(Self::new(hold, digest, head))
     }
 
-    fn new(hold: Hold, digest: Digest, head: Head) -> Self {
+    pub(crate) fn new(hold: Hold, digest: Digest, head: Head) -> Self {
         let pages = head.regions.iter().map(|region| region.hash_pages.iter().map(|_| OnceLock::new()).collect()).collect();
         Self { hold, digest, head, pages, decoded: Mutex::default() }
     }

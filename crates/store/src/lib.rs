@@ -33,6 +33,7 @@ mod pack;
 pub mod record;
 mod root;
 mod tenant;
+mod volume;
 
 pub use collect::{Collected, Effort};
 pub use error::StoreError;
@@ -55,3 +56,4 @@ pub fn is_zero(bytes: &[u8]) -> bool {
 pub fn extent_digest(bytes: &[u8]) -> types::Digest {
     if is_zero(bytes) { types::Digest::ZERO_CONTENT } else { types::Digest::of(bytes) }
 }
+pub use volume::Revision;

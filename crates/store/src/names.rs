@@ -102,6 +102,25 @@ impl Names {
         self.directory.sync().inspect_err(|_| self.delete(&entry.name).unwrap_or_default())
     }
 
+    /// Adds a name durably, or points it at another image. After an error, the name has either image.
+    pub(crate) fn replace(&self, entry: Entry) -> Result<(), StoreError> {
+        let _one_at_a_time = self.changing.lock();
+        self.write(&entry)?;
+        self.entries.lock().insert(entry.name.name.clone(), entry);
+        self.directory.sync()
+    }
+
+    /// Gives the image that `from` has now the further name that `name_of` derives from its digest.
+    pub(crate) fn duplicate(&self, from: &FullName, name_of: &dyn Fn(Digest) -> FullName) -> Result<Entry, StoreError> {
+        let _one_at_a_time = self.changing.lock();
+        let entry = self.get(&from.name).ok_or_else(|| StoreError::UnknownName(from.clone()))?;
+        let corrupt = || StoreError::Damaged { what: format!("the file of the name {from} is corrupt") };
+        let entry = Entry { name: name_of(entry.digest.ok_or_else(corrupt)?), ..entry };
+        self.write(&entry)?;
+        self.entries.lock().insert(entry.name.name.clone(), entry.clone());
+        self.directory.sync().map(|()| entry)
+    }
+
     /// Changes the origin of an image's incomplete names. `None` records that the image is complete.
     pub(crate) fn set_origin(&self, digest: Digest, origin: Option<&str>) -> Result<(), StoreError> {
         let _one_at_a_time = self.changing.lock();

@@ -148,6 +148,15 @@ impl Store {
         self.part(&from.tenant).ok_or_else(|| StoreError::UnknownName(from.clone()))?.names.rename(from, to)
     }
 
+    /// Durably gives the image that `from` has now the further name that `name_of` derives from its digest, within the same
+    /// tenant. Returns the entry of that name.
+    ///
+    /// # Errors
+    /// If `from` does not exist, or the store cannot be written.
+    pub fn duplicate(&self, from: &FullName, name_of: &dyn Fn(Digest) -> FullName) -> Result<Entry, StoreError> {
+        self.part(&from.tenant).ok_or_else(|| StoreError::UnknownName(from.clone()))?.names.duplicate(from, name_of)
+    }
+
     /// Removes a name durably. The next collection frees the image's blobs, unless something else refers to them.
     ///
     /// # Errors

@@ -9,6 +9,7 @@
 //! | [`profile`] | an image's CPU profile, and whether a host can resume it |
 //! | [`guards`] | safety mechanisms that test builds can disable |
 //! | [`manifest`] | the portable description of an image: a head and hash pages |
+//! | [`volume`] | modes and limits of volumes |
 //! | [`reason`] | reason codes for stopped machines and failed operations; CLI exit codes |
 //! | [`text`] | decoding of text files; escaping of unprintable characters |
 //! | `document` | TOML parsing with errors that name the line and the field |
@@ -27,6 +28,7 @@ pub mod reason;
 pub mod secret;
 pub mod text;
 pub mod unit;
+pub mod volume;
 
 pub use extents::{ExtentMap, LayerIndex, Run, Source};
 pub use guards::Guard;

@@ -50,6 +50,7 @@ fn head() -> Head {
 /// Returns the test head, limited to the fields of `version`.
 fn head_of(version: u16) -> Head {
     match version {
+        5 => Head::of_volume(DiskSize::from_bytes(66 << 20).unwrap(), vec![Digest::of(b"first"), Digest::of(b"second")]),
         4 => Head { vcpu_count: 32, ..head() },
         1 => Head { cpuid: Vec::new(), ..head() },
         2 => head(),
@@ -192,7 +193,8 @@ fn frames_of_other_things_and_versions_are_refused() {
     assert_eq!(with(8, 1), HeadError::TrailingBytes, "version 1 has no CPUID entries");
     assert_eq!(with(8, 3), HeadError::WrongVersion { version: 3, needed: 2 });
     assert_eq!(with(8, 4), HeadError::WrongVersion { version: 4, needed: 2 });
-    assert_eq!(with(8, 5), HeadError::UnknownVersion { version: 5 });
+    assert_eq!(with(8, 5), HeadError::WrongVersion { version: 5, needed: 2 });
+    assert_eq!(with(8, 6), HeadError::UnknownVersion { version: 6 });
     assert_eq!(with(9, 1), HeadError::UnknownVersion { version: 258 });
     let mut silent = head_of(1).encode().unwrap();
     (silent[8], silent[12]) = (2, silent[12] + 1);

@@ -44,6 +44,8 @@ pub enum Devices {
         network: bool,
         /// Whether there is a device to which the guest reports its free pages.
         balloon: bool,
+        /// Whether there is a block device for volumes.
+        volumes: bool,
     },
 }
 

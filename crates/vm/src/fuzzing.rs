@@ -9,10 +9,11 @@ use types::{CpuProfile, Digest, DiskSize, EXTENT_LEN, EXTENT_SIZE, ExtentIndex, 
 use crate::cpu::ImageCpu;
 use crate::device::virtio::net::coalesce;
 use crate::disk::protocol::{FAILED, HEADER_LEN, OK, Operation, Request};
-use crate::disk::{Base, Disk, DiskError, Settings, Space, Volume};
+use crate::disk::{Base, Disk, DiskError, Drives, Settings, Space, Volume};
 use crate::image::{Image, check_map};
 use crate::state::MachineState;
 use crate::worker::protocol::{self, FromWorker, FromZygote, ToWorker};
+use types::volume::{Mode, Mount};
 
 /// Returns corpus seeds for the protocol messages, one of each kind. `state` is used where a message has a machine state.
 #[must_use]
@@ -113,22 +114,27 @@ pub fn disk_request(bytes: &[u8]) {
     const LIMIT_BYTES: u64 = 4 * EXTENT_SIZE;
     let size = DiskSize::from_bytes(DiskSize::STEP).expect("the smallest disk");
     let space = Space::new(Settings { limit_bytes: Some(LIMIT_BYTES), ..Settings::default() });
-    let mut volume = Volume::new(Disk::new(size, Arc::new(Blank(size))), space);
+    let mut drives = Drives::new(Disk::new(size, Arc::new(Blank(size))), &[], space);
+    for (mode, has_overlay) in [(Mode::ReadOnly, false), (Mode::CopyOnWrite, true)] {
+        let name = "data".parse().expect("a valid name");
+        let mount = Mount { name, path: "/data".to_owned(), mode, digest: types::Digest::ZERO_CONTENT, size, has_overlay };
+        drives.attach(&Volume { mount, base: Arc::new(Blank(size)), store: None }).expect("there is room");
+    }
     let with_data = |header: &[u8]| {
         let len = u32::from_le_bytes([header[4], header[5], header[6], header[7]]) as usize;
         [header, &vec![1; if header[0] == Operation::Write as u8 { len.min(EXTENT_LEN) } else { 0 }]].concat()
     };
-    // Snapshots make the volume copy its blocks.
+    // Snapshots make the drive copy its blocks.
     let (mut response, mut _snapshot) = (Vec::new(), None);
     for message in std::iter::once(bytes.to_vec()).chain(bytes.chunks_exact(HEADER_LEN).take(32).map(with_data)) {
         let Some((request, data)) = Request::decode(&message) else { continue };
         assert_eq!(request.encode(), message[..HEADER_LEN]);
         if request.operation == Operation::Mark {
-            _snapshot = Some(volume.disk().clone());
+            _snapshot = Some(drives.snapshot());
         }
-        let status = if request.execute(data, &mut volume, &mut response).is_ok() { OK } else { FAILED };
+        let status = if drives.execute(request, data, &mut response).is_ok() { OK } else { FAILED };
         assert!(response[0] == status && response.len() <= 1 + EXTENT_LEN);
-        assert!(volume.written_bytes() <= LIMIT_BYTES && volume.written_bytes() == volume.disk().written_bytes());
+        assert!(drives.snapshot().0.written_bytes() <= LIMIT_BYTES);
     }
 }
 

@@ -129,6 +129,7 @@ pub(super) async fn jobs(session: &mut Session<'_>, template: &str, tasks: u32, 
             egress: None,
             task_numbers: Vec::new(),
             rate_limits: Default::default(),
+            volumes: Vec::new(),
         };
         session.own_jobs();
         let began = Instant::now();

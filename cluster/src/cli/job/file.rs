@@ -13,8 +13,8 @@ use super::error::JobError;
 use super::limits::{self, INPUT_MAX, REQUEST_MAX};
 use super::spec::{InputsFrom, SentFile, Spec};
 use crate::cli::error::CliError;
-use crate::cli::text;
-use api::wire::{JobSpread, Work};
+use crate::cli::{size, text};
+use api::wire::{JobSpread, RateLimits, Work};
 use types::document::{self, Wrong};
 
 /// Contents of a job file. Missing fields may come from the command line.
@@ -79,6 +79,15 @@ struct Written {
     /// Addresses and ranges that machines may not reach; `0.0.0.0/0` is all.
     #[serde(default)]
     deny: Vec<String>,
+    /// Volumes that each machine mounts, as `NAME:/PATH:ro` or `NAME:/PATH:cow`. A job of one task may write to one: `NAME:/PATH`.
+    #[serde(default)]
+    volumes: Vec<Spanned<String>>,
+    /// Maximum CPU time of each machine, as a number of CPUs from 0.05 to 32; unlimited by default.
+    cpu_limit: Option<Spanned<toml::Value>>,
+    /// Maximum bytes per second that each machine reads from and writes to its disk, such as `50MiB`; unlimited by default.
+    disk_rate: Option<Spanned<String>>,
+    /// Maximum bytes per second that each machine sends, and that it receives; unlimited by default.
+    network_rate: Option<Spanned<String>>,
 }
 
 /// The inputs; exactly one of these is given.
@@ -133,6 +142,19 @@ fn may_quote(field: &str) -> bool {
     !["env", "command", "eval", "inputs"].iter().any(|secret| field.starts_with(secret))
 }
 
+fn cpus(value: toml::Value) -> Result<u64, String> {
+    match value {
+        toml::Value::Integer(number) => limits::cpus(&number.to_string()),
+        toml::Value::Float(number) => limits::cpus(&number.to_string()),
+        toml::Value::String(text) => limits::cpus(&text),
+        other => Err(format!("expected a number, found {}", kind(&other))),
+    }
+}
+
+fn rate(text: &str) -> Result<u64, String> {
+    size::parse(text).map_err(|error| error.to_string())
+}
+
 struct Source<'a> {
     text: &'a str,
     path: &'a Path,
@@ -178,12 +200,12 @@ impl Source<'_> {
             keep: self.keep(written.keep)?,
             output_limit_bytes: self.text("output_limit", written.output_limit, limits::output_limit)?,
             memory_bytes: self.text("memory", written.memory, limits::memory)?,
-            cpu_millis: self.checked("cpus", written.cpus, |value| match value {
-                toml::Value::Integer(number) => limits::cpus(&number.to_string()),
-                toml::Value::Float(number) => limits::cpus(&number.to_string()),
-                toml::Value::String(text) => limits::cpus(&text),
-                other => Err(format!("expected a number, found {}", kind(&other))),
-            })?,
+            cpu_millis: self.checked("cpus", written.cpus, cpus)?,
+            rate_limits: RateLimits {
+                cpu_millis: self.checked("cpu_limit", written.cpu_limit, cpus)?,
+                disk_bytes_per_second: self.text("disk_rate", written.disk_rate, rate)?,
+                network_bytes_per_second: self.text("network_rate", written.network_rate, rate)?,
+            },
             spread: self.text("spread", written.spread, |text| match text {
                 "pack" => Ok(JobSpread::Pack),
                 "spread" => Ok(JobSpread::Spread),
@@ -199,6 +221,9 @@ impl Source<'_> {
             network: written.network,
             allow: written.allow,
             deny: written.deny,
+            volumes: (written.volumes.into_iter())
+                .filter_map(|one| self.text("volumes", Some(one), str::parse).transpose())
+                .collect::<Result<_, _>>()?,
         })
     }
 

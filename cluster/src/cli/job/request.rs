@@ -56,7 +56,8 @@ impl Spec {
             network,
             egress,
             task_numbers: Vec::new(),
-            rate_limits: Default::default(),
+            rate_limits: self.rate_limits,
+            volumes: self.volumes,
         };
         request.json_inputs = is_json && checks::may_read_input(&request);
         checks::check(&request, &origin)?;

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::error::JobError;
-use api::wire::{JobSpread, Work};
+use api::wire::{JobSpread, RateLimits, VolumeMount, Work};
 
 /// Settings of a job. Unset fields get their defaults when the request is built.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -59,6 +59,10 @@ pub struct Spec {
     pub allow: Vec<String>,
     /// Addresses and ranges that children may not reach.
     pub deny: Vec<String>,
+    /// Volumes that each child mounts.
+    pub volumes: Vec<VolumeMount>,
+    /// Limits on each child's CPU time, disk and network.
+    pub rate_limits: RateLimits,
 }
 
 /// Source of a job's inputs.
@@ -119,6 +123,15 @@ fn both(
     Ok(file)
 }
 
+fn both_rates(file: RateLimits, flags: RateLimits) -> Result<RateLimits, JobError> {
+    let merge = |of: fn(RateLimits) -> Option<u64>, field: &str, flag: &'static str| either(of(file), of(flags), field, flag);
+    Ok(RateLimits {
+        cpu_millis: merge(|limits| limits.cpu_millis, "cpu_limit", "--cpu-limit")?,
+        disk_bytes_per_second: merge(|limits| limits.disk_bytes_per_second, "disk_rate", "--disk-rate")?,
+        network_bytes_per_second: merge(|limits| limits.network_bytes_per_second, "network_rate", "--network-rate")?,
+    })
+}
+
 impl Spec {
     /// Merges the settings from flags into those of a job file.
     ///
@@ -150,6 +163,8 @@ impl Spec {
             network: either(self.network, flags.network, "network", "--network")?,
             allow: [self.allow, flags.allow].concat(),
             deny: [self.deny, flags.deny].concat(),
+            volumes: [self.volumes, flags.volumes].concat(),
+            rate_limits: both_rates(self.rate_limits, flags.rate_limits)?,
         })
     }
 }

@@ -8,11 +8,11 @@ use api::ErrorCode;
 use api::client::{Answer, ClientError};
 use api::wire::Template;
 
-use crate::cli::Context;
 use crate::cli::destination::ArchiveWriter;
 use crate::cli::error::{CliError, CommandError};
 use crate::cli::output::print;
 use crate::cli::progress::Progress;
+use crate::cli::{Context, upload};
 
 /// An export that the node has aborted, because it found the template damaged.
 #[derive(Debug, thiserror::Error)]
@@ -66,20 +66,7 @@ pub(super) async fn import(name: &str, file: PathBuf, context: &Context) -> Resu
         Box::new(File::open(&file).map_err(|source| CliError::Input { file: file.clone(), source })?)
     };
     let progress = Progress::start(format!("importing {name}"));
-    let (sender, pieces) = tokio::sync::mpsc::channel(4);
-    tokio::task::spawn_blocking(move || {
-        loop {
-            let mut piece = vec![0; 256 << 10];
-            let read = input.read(&mut piece).map(|count| {
-                piece.truncate(count);
-                hyper::body::Bytes::from(piece)
-            });
-            let is_last = read.as_ref().map_or(true, |piece| piece.is_empty());
-            if read.as_ref().is_ok_and(|piece| piece.is_empty()) || sender.blocking_send(read).is_err() || is_last {
-                return;
-            }
-        }
-    });
+    let pieces = upload::stream(move |body| std::io::copy(&mut input, body).map(drop));
     let answer = context.client.import_template(name, pieces).await?;
     drop(progress);
     Ok(answer)

@@ -51,6 +51,19 @@ fn unplaced_forks_do_not_exceed_node_capacity() {
 }
 
 #[test]
+fn node_admits_only_as_many_vcpus_as_its_overcommit_ratio_allows() {
+    let mut cluster = Cluster::with_fakes("overcommit", 1, 1);
+    cluster.crash(0);
+    cluster.start_with(0, &["--vcpu-overcommit", "2"]);
+    eventually("the node has registered again", || cluster.node(0).log().contains("incarnation=2"));
+    let room = cluster.row(0, 0)["capacity"]["cpu_millis"].as_u64().unwrap() / 500;
+    let fork = |count: u64| cluster.node(0).cli(&[&FORK[..], &["-n", &count.to_string(), "--output", "json"]].concat());
+    assert_eq!(fork(room + 1).error_code(), "NO_PLACE");
+    assert_eq!(fork(room).code, Some(0));
+    assert_eq!(fork(1).error_code(), "NO_PLACE");
+}
+
+#[test]
 fn drained_node_releases_its_lease_and_isolated_node_keeps_forking() {
     let mut cluster = small(Cluster::with_fakes("lease", 2, 2));
     assert_eq!(cluster.node(0).cli(&FORK).code, Some(0));

@@ -66,6 +66,7 @@ impl Stage {
         command.args(["--mount", "sh", "-ec", PRIVATE_DNS, "sh"]).arg(program).current_dir(self.files.path());
         command.env_clear().env("PATH", std::env::var_os("PATH").unwrap()).envs(self.keys.clone());
         command.envs([("E2B_API_URL", &gateways[0]), ("E2B_SANDBOX_URL", &gateways[0]), ("GATEWAYS", &gateways.join(" "))]);
+        command.env("E2B_VOLUME_API_URL", &gateways[0]);
         command.envs([("E2B_DOMAIN", "farfork.test:3000"), ("FARFORK", PROGRAM), ("PYTHONDONTWRITEBYTECODE", "1")]);
         command.envs([("SSL_CERT_FILE", at("ca.pem")), ("PYTHONPATH", at("installed"))]);
         command.env("FARFORK_SOCKET", &self.cluster.node(1).socket);
@@ -85,7 +86,9 @@ impl Stage {
         self.cluster.node(0).json(&["template", "prune"]);
         for (host, files) in [(0, templates), (1, 0)] {
             let node = self.cluster.node(host);
-            eventually("no other image is stored", || Stored::of(node.path()).names().len() == files);
+            // The files of removed volumes stay for a while, and `linux::volumes` waits for them.
+            let images = || Stored::of(node.path()).names().into_iter().filter(|name| !name.starts_with("volume.")).count();
+            eventually("no other image is stored", || images() == files);
             let images = node.json(&["image", "ls"]);
             assert!(images["images"].as_array().unwrap().iter().all(|image| image["origin"] != "machine"), "{images}");
             let written = node.log() + &node.cli(&["audit", "ls", "--count", "1000"]).out;
@@ -113,7 +116,7 @@ fn run_official_sdks(python: &str, node: &str) {
     let stage = Stage::with(&[&["sandbox", "--rootfs", "sandbox"], &["code-interpreter", "--rootfs", "code-interpreter"]]);
     let mut javascript = stage.command(Path::new("node"));
     javascript.arg(format!("{TESTS}/sdk.test.cjs")).env("NODE_PATH", cached(node).join("node_modules"));
-    let suites = [stage.pytest(python, &["gateway", "inside", "life"]), javascript];
+    let suites = [stage.pytest(python, &["gateway", "inside", "life", "volumes"]), javascript];
     assert_eq!(suites.map(|mut suite| suite.status().unwrap().success()), [true; 2]);
     stage.assert_clean(2);
 }
@@ -125,7 +128,9 @@ fn real_the_python_sdk_works_unchanged() {
         return println!("SKIPPED: SDKs, which take namespaces");
     }
     let stage = Stage::with(&[&["sandbox", "--rootfs", "sandbox"]]);
-    succeeds(stage.pytest("python", &["gateway", "inside", "life"]).args(["-k", "not run_code and not with_their_sizes"]));
+    succeeds(
+        stage.pytest("python", &["gateway", "inside", "life", "volumes"]).args(["-k", "not run_code and not with_their_sizes"]),
+    );
     stage.assert_clean(1);
 }
 

@@ -39,6 +39,32 @@ fn real_memory_that_a_guest_frees_returns_to_the_host() {
     assert_eq!([sh(&node, machine, SUM), sh(&node, &child, SUM)], [kept.clone(), kept]);
 }
 
+#[test]
+fn real_connections_and_memory_survive_a_page_out() {
+    use std::io::{BufRead, BufReader, Write};
+    let node = node(&[]);
+    provide(&node, ROOMY);
+    let forked = node.json(&["fork", ROOMY.name, "--publish", "0:7"]);
+    let (machine, address) = (only_child(&forked), forked["children"][0]["published"][0]["address"].as_str().unwrap());
+    let sum = fill(&node, &machine, 24);
+    sh(
+        &node,
+        &machine,
+        "setsid nc -l -p 7 -e cat </dev/null >/dev/null 2>&1 & until netstat -ltn | grep -q :7; do sleep 0.1; done",
+    );
+    let mut connection = BufReader::new(std::net::TcpStream::connect(address).unwrap());
+    connection.get_ref().set_read_timeout(Some(super::GUEST_TIMEOUT)).unwrap();
+    for text in ["before\n", "after\n"] {
+        let mut echoed = String::new();
+        connection.get_mut().write_all(text.as_bytes()).unwrap();
+        connection.read_line(&mut echoed).unwrap();
+        assert_eq!(echoed, text);
+        let usage = &node.http("POST", &format!("/v1/machines/{machine}/page-out"), b"").json()["usage"];
+        assert!(usage["paged_out_bytes"].as_u64() > Some(24 * MIB), "{usage}");
+    }
+    assert_eq!(sh(&node, &machine, SUM), sum);
+}
+
 /// Machines write `mib_each` in turn on a node that has `limit_mib` for them, and are then asked for their checksums.
 fn overcommit(limit_mib: u64, count: u64, mib_each: u64) {
     let node = node(&["--machine-memory", &format!("{limit_mib}MiB")]);

@@ -25,6 +25,7 @@ mod stock;
 mod stories;
 mod uniqueness;
 mod vcpus;
+mod volumes;
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};

@@ -8,6 +8,7 @@ use crate::cluster::stage::Cluster;
 use crate::support::Node;
 
 const FOUR: Shared = Shared { name: "four", arguments: &["--rootfs", "base", "--memory", "96MiB", "--vcpus", "4"] };
+const EIGHT: Shared = Shared { name: "eight", arguments: &["--rootfs", "base", "--memory", "128MiB", "--vcpus", "8"] };
 
 /// Compiles the oracle and copies it into a machine.
 fn install_oracle(node: &Node, machine: &str) {
@@ -20,17 +21,14 @@ fn install_oracle(node: &Node, machine: &str) {
     assert_eq!(copied.code, Some(0), "{copied:?}");
 }
 
-fn check(node: &Node, machine: &str) {
-    assert_eq!(sh(node, machine, "/root/oracle check"), "4 CPUs are correct");
-}
-
 /// Branches a machine that runs the oracle, alternately on its own node and on the other one. Every third child replaces it.
-fn branch_under_load(cluster: &Cluster, branches: usize) {
-    let node = cluster.node(0);
-    provide(node, FOUR);
-    let (mut parent, mut host) = (only_child(&node.json(&["fork", FOUR.name, "--on", "node-0"])), 0);
+fn branch_under_load(cluster: &Cluster, template: Shared, branches: usize) {
+    let (node, vcpus) = (cluster.node(0), template.arguments.last().unwrap().parse::<u8>().unwrap());
+    let check = |node, machine: &str| assert_eq!(sh(node, machine, "/root/oracle check"), format!("{vcpus} CPUs are correct"));
+    provide(node, template);
+    let (mut parent, mut host) = (only_child(&node.json(&["fork", template.name, "--on", "node-0"])), 0);
     let topology = "nproc; cd /sys/devices/system/cpu/cpu3/topology; cat core_id package_cpus_list thread_siblings_list";
-    assert_eq!(sh(node, &parent, topology), "4\n3\n0-3\n3");
+    assert_eq!(sh(node, &parent, topology), format!("{vcpus}\n3\n0-{}\n3", vcpus - 1));
     install_oracle(node, &parent);
     sh(node, &parent, "setsid /root/oracle run </dev/null >/dev/null 2>&1 &");
     check(node, &parent);
@@ -54,18 +52,23 @@ fn branch_under_load(cluster: &Cluster, branches: usize) {
 
 #[test]
 fn real_four_vcpus_stay_correct_through_branches_and_a_pause() {
-    branch_under_load(&Cluster::for_linux("vcpus", 2, 1), 4);
+    branch_under_load(&Cluster::for_linux("vcpus", 2, 1), FOUR, 4);
 }
 
 #[test]
 fn real_four_vcpus_stay_correct_through_a_thousand_branches() {
-    branch_under_load(&Cluster::for_linux("vcpus-many", 2, 1), 1000);
+    branch_under_load(&Cluster::for_linux("vcpus-many", 2, 1), FOUR, 1000);
+}
+
+#[test]
+fn real_eight_vcpus_stay_correct() {
+    branch_under_load(&Cluster::for_linux("vcpus-eight", 2, 1), EIGHT, 4);
 }
 
 #[test]
 fn real_four_vcpus_stay_correct_on_kvm() {
     vm::harness::needs_kvm();
-    branch_under_load(&Cluster::new("vcpus-kvm", 2, 1), 4);
+    branch_under_load(&Cluster::new("vcpus-kvm", 2, 1), FOUR, 4);
 }
 
 #[test]

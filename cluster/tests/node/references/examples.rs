@@ -28,7 +28,7 @@ pub(super) const SETUP: [&str; 3] = [
 pub(super) const ASK: &str =
     "ask() { curl --silent --show-error --unix-socket /run/farfork/farfork.sock \"http://node$1\" \"${@:2}\" | jq; }";
 
-pub(super) const SECTIONS: [(&str, &[Example]); 9] = [
+pub(super) const SECTIONS: [(&str, &[Example]); 10] = [
     (
         "Machines",
         &[
@@ -45,6 +45,7 @@ pub(super) const SECTIONS: [(&str, &[Example]); 9] = [
                 "machines_set_lifetime",
                 &["ask /v1/machines/$machine/lifetime -d '{\"lifetime_ms\":600000}' | jq .machine.ends_unix_ms"],
             ),
+            runs("machines_page_out", &["ask /v1/machines/$machine/page-out -X POST | jq .usage.paged_out_bytes"]),
             runs("machines_pause", &["ask /v1/machines/$machine/pause -X POST"]),
             runs("machines_list_paused", &["ask /v1/paused | jq '.machines | map(.id)'"]),
             runs("machines_resume", &["ask /v1/paused/$machine/resume -d '{}'"]),
@@ -108,6 +109,15 @@ pub(super) const SECTIONS: [(&str, &[Example]); 9] = [
             runs("store_usage", &["ask /v1/store | jq '.tenants[].images | map(.name)'"]),
             runs("store_collect", &["ask /v1/store/gc -X POST"]),
             runs("store_scrub", &["ask /v1/store/scrub -X POST"]),
+        ],
+    ),
+    (
+        "Volumes",
+        &[
+            runs("volumes_create", &["tar -c -C /etc passwd | ask '/v1/volumes/data?size_bytes=1073741824' --upload-file -"]),
+            runs("volumes_list", &["ask /v1/volumes | jq '.volumes | map(.name)'"]),
+            runs("volumes_show", &["ask /v1/volumes/data | jq .writer"]),
+            runs("volumes_remove", &["ask /v1/volumes/data -X DELETE | jq .name"]),
         ],
     ),
     (

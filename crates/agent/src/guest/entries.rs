@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, lchown, symlink};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown, lchown, symlink};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::XattrFlags;
@@ -15,13 +15,17 @@ use super::paths::{Home, Names, of_user};
 use super::response::{failed, respond};
 use super::watch;
 use crate::protocol::{FrameError, FromAgent, PIECE, send};
-use crate::sandbox::{ATTRIBUTES, Entry, FileOperation, FileOrder};
+use crate::sandbox::{ATTRIBUTES, Entry, FileOperation, FileOrder, Stat};
 
 pub(super) fn serve(stream: &mut VsockStream, order: FileOrder) -> Result<(), FrameError> {
     let FileOrder { user, path, operation } = order;
     let home = of_user(user.as_deref());
-    if let FileOperation::Write { attributes } = operation {
-        return write(stream, home, &path, &attributes);
+    match &operation {
+        FileOperation::Write { attributes } => {
+            return write(stream, home, |content, home| write_file(content, home, &home.path(&path), attributes));
+        }
+        FileOperation::Replace => return write(stream, home, |content, home| replace_file(content, home, &home.path(&path))),
+        _ => {}
     }
     let home = match home {
         Ok(home) => home,
@@ -34,10 +38,21 @@ pub(super) fn serve(stream: &mut VsockStream, order: FileOrder) -> Result<(), Fr
         FileOperation::MakeDirectory => home.make_directory(&at).and_then(|()| describe(&at)),
         FileOperation::Rename { to } => rename(&home, &at, &home.path(&to)),
         FileOperation::Remove => return respond(stream, remove(&at)),
-        FileOperation::List { depth } => return list(stream, &at, depth),
+        FileOperation::List { depth } => {
+            let (users, groups) = (Names::of("/etc/passwd"), Names::of("/etc/group"));
+            return list(stream, &at, depth, |path| describe_with(path, &users, &groups).map(FromAgent::File));
+        }
+        FileOperation::Stat { depth: 0 } => {
+            return match stat(&at) {
+                Ok(found) => send(stream, &found).and_then(|()| send(stream, &FromAgent::Done)),
+                Err(error) => send(stream, &failed("", &error)),
+            };
+        }
+        FileOperation::Stat { depth } => return list(stream, &at, depth, stat),
+        FileOperation::Change { uid, gid, mode } => return respond(stream, change(&at, uid, gid, mode)),
         FileOperation::Read => return read(stream, &at),
         FileOperation::Watch { is_recursive, has_entries } => return watch::report(stream, &at, is_recursive, has_entries),
-        FileOperation::Write { .. } => unreachable!("writes are handled above"),
+        FileOperation::Write { .. } | FileOperation::Replace => unreachable!("writes are handled above"),
     };
     reply(stream, done)
 }
@@ -106,9 +121,31 @@ fn remove(path: &Path) -> io::Result<()> {
     }
 }
 
-fn list(stream: &mut VsockStream, path: &Path, depth: u32) -> Result<(), FrameError> {
+fn stat(path: &Path) -> io::Result<FromAgent> {
+    let of = fs::symlink_metadata(path)?;
+    Ok(FromAgent::Stat(Stat {
+        path: path.to_string_lossy().into_owned(),
+        mode: of.mode(),
+        size: of.len(),
+        owner: (of.uid(), of.gid()),
+        times: [(of.atime(), of.atime_nsec()), (of.mtime(), of.mtime_nsec()), (of.ctime(), of.ctime_nsec())],
+        target: fs::read_link(path).ok().map(|target| target.to_string_lossy().into_owned()),
+    }))
+}
+
+fn change(path: &Path, uid: Option<u32>, gid: Option<u32>, mode: Option<u32>) -> io::Result<()> {
+    std::os::unix::fs::chown(path, uid, gid)?;
+    mode.map_or(Ok(()), |mode| fs::set_permissions(path, fs::Permissions::from_mode(mode)))?;
+    Ok(rustix::fs::syncfs(File::options().read(true).custom_flags(libc::O_NONBLOCK).open(path)?)?)
+}
+
+fn list(
+    stream: &mut VsockStream,
+    path: &Path,
+    depth: u32,
+    describe: impl Fn(&Path) -> io::Result<FromAgent>,
+) -> Result<(), FrameError> {
     // If `path` is a symlink to a directory, the entries are reported with paths under `path`, not under the link's target.
-    let (users, groups) = (Names::of("/etc/passwd"), Names::of("/etc/group"));
     let sorted = |path: &Path| -> io::Result<Vec<PathBuf>> {
         let mut entries: Vec<_> = fs::read_dir(path)?.map(|entry| Ok(entry?.path())).collect::<io::Result<_>>()?;
         entries.sort_unstable_by(|a, b| b.cmp(a));
@@ -120,10 +157,9 @@ fn list(stream: &mut VsockStream, path: &Path, depth: u32) -> Result<(), FrameEr
     };
     while let Some((path, levels)) = rest.pop() {
         // The entry may have been removed since the listing.
-        let Ok(entry) = describe_with(&path, &users, &groups) else { continue };
-        let is_directory = entry.target.is_none() && path.is_dir();
-        send(stream, &FromAgent::File(entry))?;
-        if is_directory && levels > 1 {
+        let Ok(entry) = describe(&path) else { continue };
+        send(stream, &entry)?;
+        if levels > 1 && fs::symlink_metadata(&path).is_ok_and(|of| of.is_dir()) {
             rest.extend(sorted(&path).unwrap_or_default().into_iter().map(|path| (path, levels - 1)));
         }
     }
@@ -155,11 +191,10 @@ fn read(stream: &mut VsockStream, path: &Path) -> Result<(), FrameError> {
 fn write(
     stream: &mut VsockStream,
     home: io::Result<Home>,
-    path: &str,
-    attributes: &[(String, String)],
+    store: impl FnOnce(&mut DataReader<'_>, &Home) -> io::Result<Entry>,
 ) -> Result<(), FrameError> {
     let mut pieces = DataReader::new(stream);
-    let written = home.and_then(|home| write_file(&mut pieces, &home, &home.path(path), attributes));
+    let written = home.and_then(|home| store(&mut pieces, &home));
     // Drain the stream even if the write failed, since the response must follow the content.
     let drained = io::copy(&mut pieces, &mut io::sink());
     reply(stream, written.and_then(|entry| drained.map(|_| entry)))
@@ -183,9 +218,44 @@ fn write_file(content: &mut impl Read, home: &Home, path: &Path, attributes: &[(
     describe(path)
 }
 
+/// Writes a file without a name, so that an interruption leaves nothing, and then renames it. An old file's owner and mode stay.
+fn replace_file(content: &mut impl Read, home: &Home, path: &Path) -> io::Result<Entry> {
+    let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
+    let directory = path.parent().filter(|_| !path.is_dir()).ok_or(Errno::ISDIR)?;
+    home.make_directory(directory)?;
+    let mut file = File::options().write(true).custom_flags(libc::O_TMPFILE).mode(0o644).open(directory)?;
+    home.own(&file)?;
+    io::copy(content, &mut file)?;
+    if let Ok(old) = path.metadata() {
+        fchown(&file, Some(old.uid()), Some(old.gid()))?;
+        file.set_permissions(old.permissions())?;
+    }
+    let temporary = directory.join(format!(".farfork-{}", file.metadata()?.ino()));
+    rustix::fs::linkat(&file, "", rustix::fs::CWD, &temporary, rustix::fs::AtFlags::EMPTY_PATH)?;
+    fs::rename(&temporary, &path).inspect_err(|_| fs::remove_file(&temporary).unwrap_or_default())?;
+    describe(&path)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_interrupted_replacement_changes_nothing() {
+        if !rustix::process::geteuid().is_root() {
+            eprintln!("SKIPPED: changing a file's owner to root requires root");
+            return;
+        }
+        let (directory, home) = (tempfile::tempdir().unwrap(), of_user(None).unwrap());
+        let path = directory.path().join("file");
+        replace_file(&mut &b"old"[..], &home, &path).unwrap();
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
+        // Reading a directory fails.
+        replace_file(&mut b"half".chain(File::open("/").unwrap()), &home, &path).unwrap_err();
+        assert_eq!((fs::read_to_string(&path).unwrap().as_str(), directory.path().read_dir().unwrap().count()), ("old", 1));
+        let entry = replace_file(&mut &b"newer"[..], &home, &path).unwrap();
+        assert_eq!((entry.size, entry.mode), (5, 0o100_600));
+    }
 
     #[test]
     fn files_are_written_described_moved_and_removed() {

@@ -36,6 +36,7 @@ mod streams;
 mod threads;
 mod users;
 mod variables;
+mod volumes;
 mod watch;
 
 use std::fs::File;
@@ -73,6 +74,7 @@ struct Guest {
     /// The container image's default user and working directory, if any. Children inherit them from their template.
     of_image: Mutex<Option<ImageDefaults>>,
     mounts: Mutex<build::Mounts>,
+    volumes: volumes::Volumes,
 }
 
 impl Guest {
@@ -123,6 +125,7 @@ pub fn main() -> ExitCode {
         oom: Arc::new(OomLog::open()),
         of_image: Mutex::default(),
         mounts: Mutex::default(),
+        volumes: volumes::Volumes::default(),
     };
     let sessions = Threads::new(move |stream| session::serve(&guest, stream));
     log("ready");

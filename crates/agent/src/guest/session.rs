@@ -117,6 +117,8 @@ fn serve_one(guest: &Guest, stream: &mut VsockStream, request: ToAgent) -> Resul
         ToAgent::Build(request) => build::serve(guest, stream, request),
         ToAgent::Address(address) => respond(stream, identity::set_address(&address)),
         ToAgent::DropCaches => respond(stream, guest.page_cache.drop_if_grown()),
+        ToAgent::MountVolume { slot, mount } => respond(stream, guest.volumes.mount(slot, &mount)),
+        ToAgent::FreezeVolumes => respond(stream, guest.volumes.freeze()),
         ToAgent::Shutdown => respond(stream, gate::shut_down(guest)),
         other => send(stream, &refused(&format!("unexpected message: {}", name_of(&other)))),
     }

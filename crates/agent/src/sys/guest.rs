@@ -14,6 +14,29 @@ const RNDRESEEDCRNG: libc::c_ulong = 0x5207;
 /// Ioctl number for resizing a mounted ext4 file system, from fs/ext4/ext4.h.
 const EXT4_IOC_RESIZE_FS: libc::c_ulong = 0x4008_6610;
 
+/// Ioctl numbers for changing partitions and for freezing a file system, from linux/fs.h.
+const BLKPG: libc::c_ulong = 0x1269;
+const FIFREEZE: libc::c_ulong = 0xC004_5877;
+const BLKPG_ADD_PARTITION: libc::c_int = 1;
+
+/// `struct blkpg_ioctl_arg`.
+#[repr(C)]
+struct PartitionRequest {
+    operation: libc::c_int,
+    flags: libc::c_int,
+    len: libc::c_int,
+    partition: *const Partition,
+}
+
+/// `struct blkpg_partition`.
+#[repr(C)]
+struct Partition {
+    start: u64,
+    len: u64,
+    number: libc::c_int,
+    names: [u8; 128],
+}
+
 /// `struct rand_pool_info`, followed by its buffer.
 #[repr(C)]
 struct Pool {
@@ -35,6 +58,23 @@ pub(crate) fn reseed(urandom: &impl AsFd, seed: &[u8; 32]) -> io::Result<()> {
 pub(crate) fn resize_ext4(root: &impl AsFd, blocks: u64) -> io::Result<()> {
     // SAFETY: the ioctl reads one `u64`, which `blocks` provides.
     check(unsafe { libc::ioctl(root.as_fd().as_raw_fd(), EXT4_IOC_RESIZE_FS, &raw const blocks) })
+}
+
+/// Adds a partition to the kernel's view of a disk. `start` and `len` are in bytes.
+pub(crate) fn add_partition(disk: &impl AsFd, number: libc::c_int, start: u64, len: u64) -> io::Result<()> {
+    let partition = Partition { start, len, number, names: [0; 128] };
+    let len = libc::c_int::try_from(size_of::<Partition>()).map_err(io::Error::other)?;
+    let request = PartitionRequest { operation: BLKPG_ADD_PARTITION, flags: 0, len, partition: &raw const partition };
+    // SAFETY: the ioctl reads `request` and the `partition` that it points at, both of which outlive the call.
+    check(unsafe { libc::ioctl(disk.as_fd().as_raw_fd(), BLKPG, &raw const request) })
+}
+
+/// Syncs the file system that `root` is on, marks it as clean, and blocks all further writes to it.
+pub(crate) fn freeze(root: &impl AsFd) -> io::Result<()> {
+    // SAFETY: the ioctl ignores its argument.
+    let frozen = check(unsafe { libc::ioctl(root.as_fd().as_raw_fd(), FIFREEZE, 0) });
+    // `EBUSY` means that it is frozen already.
+    frozen.or_else(|error| if error.raw_os_error() == Some(libc::EBUSY) { Ok(()) } else { Err(error) })
 }
 
 /// Makes the program a session leader, with its standard input as its controlling terminal.

@@ -100,6 +100,9 @@ pub struct JobRequest {
     /// Limits on each child's CPU time, disk and network; none by default.
     #[serde(default, skip_serializing_if = "RateLimits::is_empty")]
     pub rate_limits: RateLimits,
+    /// Volumes that each child mounts. The mode `rw` needs a job of one task.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub volumes: Vec<super::VolumeMount>,
 }
 
 impl JobRequest {
@@ -133,6 +136,7 @@ impl JobRequest {
             egress: None,
             task_numbers: Vec::new(),
             rate_limits: RateLimits::default(),
+            volumes: Vec::new(),
         }
     }
 }

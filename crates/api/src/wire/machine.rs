@@ -44,6 +44,9 @@ pub struct Machine {
     /// Limits on the machine's CPU time, disk and network, if it has any.
     #[serde(default, skip_serializing_if = "super::RateLimits::is_empty")]
     pub rate_limits: super::RateLimits,
+    /// Volumes that the machine has mounted.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub volumes: Vec<super::VolumeMount>,
     /// Report that the guest sent once it had its own identity. Only for Linux guests.
     pub ready: Option<Ready>,
     /// Share of the machine's image that is resident on its node, in percent; 100 only once the image is fully resident

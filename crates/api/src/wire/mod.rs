@@ -14,6 +14,7 @@ mod store;
 mod template;
 mod terms;
 mod users;
+mod volume;
 
 pub use audit::{Asked, AuditAnswer, AuditQuery, Line};
 pub use bucket::BucketAnswer;
@@ -44,6 +45,7 @@ use types::{ImageId, MachineId, NodeId};
 pub use users::{UserAnswer, UserRequest, UserRow, UsersAnswer, WhoAnswer};
 use utoipa::{IntoParams, ToSchema};
 use uuid::Uuid;
+pub use volume::{CreateVolumeQuery, Volume, VolumeMode, VolumeMount, VolumeWriter, VolumesAnswer};
 
 use crate::code::ErrorCode;
 

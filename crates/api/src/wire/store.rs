@@ -65,6 +65,9 @@ pub struct ImageUsage {
     /// ID of the paused machine, if the image is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub paused_machine: Option<String>,
+    /// Name of the volume, if the image is a version of one; empty if only machines still use that version.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub volume: Option<String>,
     /// Digest of the image (BLAKE3, in hex); `null` if the file of its name is corrupt.
     pub digest: Option<String>,
     /// Size of the image's memory and disk in bytes, without extents of zeros, and before sharing and compression.

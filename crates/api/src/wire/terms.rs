@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use types::{MachineId, NodeId};
 use utoipa::ToSchema;
 
-/// Labels, lifetime, rate limits and network rules of machines. They survive a pause; branches get those of their own request.
+/// Labels, lifetime, rate limits, volumes and network rules of machines. They survive a pause; branches get those of their own request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Terms {
@@ -26,6 +26,9 @@ pub struct Terms {
     /// Limits on each machine's CPU time, disk and network; none by default.
     #[serde(skip_serializing_if = "RateLimits::is_empty")]
     pub rate_limits: RateLimits,
+    /// Volumes to mount; at most 8, including those that the machines inherit. Needs a cluster.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub volumes: Vec<super::VolumeMount>,
 }
 
 /// Limits on how fast a machine may use its host. A machine that reaches one is slowed down.

@@ -7,6 +7,7 @@ mod nodes;
 mod paused;
 mod tasks;
 mod users;
+mod volumes;
 
 use std::time::Duration;
 
@@ -91,10 +92,16 @@ fn execute(state: &mut State, command: &Command, flaws: Flaws) -> CommandResult 
         Command::UseToken { token, node, proven, name } => nodes::use_token(state, *token, (*node, *proven), name),
         Command::AddUser { name, credential, rights, lasts_ms } => users::add(state, name, *credential, rights, *lasts_ms),
         Command::RemoveUser { name } => users::remove(state, name),
-        Command::Revoke { node } => nodes::revoke(state, *node),
-        Command::Remove { node } => paused::check_copies(state, *node).and_then(|()| nodes::remove(state, *node)),
+        Command::Revoke { node } => nodes::revoke(state, *node).inspect(|_| volumes::hand_over(state, *node, None)),
+        Command::Remove { node } => {
+            paused::check_copies(state, *node).and_then(|()| volumes::check_copies(state, *node))?;
+            nodes::remove(state, *node).inspect(|_| volumes::hand_over(state, *node, None))
+        }
+        Command::Volume { tenant, node, step } => volumes::step(state, tenant, *node, step),
         Command::Pause { machine, image, node, step } => paused::step(state, *machine, image, *node, step),
-        Command::Replace { old, new, proven } => nodes::replace(state, *old, (*new, *proven)),
+        Command::Replace { old, new, proven } => {
+            nodes::replace(state, *old, (*new, *proven)).inspect(|_| volumes::hand_over(state, *old, Some(*new)))
+        }
         Command::GrantCapacity { node, incarnation, resources, lasts_ms } => {
             nodes::grant(state, *node, *incarnation, *resources, *lasts_ms, flaws)
         }

@@ -60,6 +60,7 @@ impl fmt::Display for Command {
                 opens.iter().try_for_each(|(node, sources)| write!(f, "; {node} opens from {}", list(sources)))
             }
             Self::Pause { machine, node, step, .. } => write!(f, "paused machine {machine}, by node {node}: {step:?}"),
+            Self::Volume { tenant, node, step } => write!(f, "volumes of {tenant}, by node {node}: {step:?}"),
             Self::Cancel { job } => write!(f, "job {job} is cancelled"),
             Self::Forget { job } => write!(f, "job {job} is removed"),
             Self::Report { node, progress, gone, ended, .. } => {

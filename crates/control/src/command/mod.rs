@@ -12,7 +12,7 @@ use uuid::Uuid;
 pub use refusal::Refusal;
 
 use crate::clock::Tick;
-use crate::state::{ImageFacts, ImageKey, JobId, JobSpec, NodeFacts, Outcome, PauseStep, Resources, Rights, Role};
+use crate::state::{ImageFacts, ImageKey, JobId, JobSpec, NodeFacts, Outcome, PauseStep, Resources, Rights, Role, VolumeStep};
 
 /// One entry of the log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -257,6 +257,15 @@ pub enum Command {
         /// The change to the record of the paused machine.
         step: PauseStep,
     },
+    /// A change to a volume. Requires log format 3.
+    Volume {
+        /// The tenant that owns the volume.
+        tenant: Tenant,
+        /// The node that makes the change.
+        node: NodeId,
+        /// The change.
+        step: VolumeStep,
+    },
 }
 
 /// Tasks of one job that have finished on a node.
@@ -319,6 +328,7 @@ impl Command {
             | Self::GrantCapacity { node, .. }
             | Self::ReturnCapacity { node, .. }
             | Self::Pause { node, .. }
+            | Self::Volume { node, .. }
             | Self::Report { node, .. } => *node == from,
             Self::Cordon { .. }
             | Self::Drain { .. }

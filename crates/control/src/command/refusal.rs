@@ -81,6 +81,18 @@ pub enum Refusal {
     TooManyPaused(usize),
     #[error("node {node} has the only copy of paused machine {machine}")]
     HasPaused { node: NodeId, machine: MachineId },
+    #[error("volume {0} not found")]
+    UnknownVolume(Name),
+    #[error("volume {0} already exists")]
+    VolumeExists(Name),
+    #[error("the cluster has reached its limit of {0} volumes")]
+    TooManyVolumes(usize),
+    #[error("volume {name} is in use: machine {machine} on node {node} writes to it")]
+    VolumeLocked { name: Name, machine: MachineId, node: NodeId },
+    #[error("the volume has changed in the meantime")]
+    VolumeChanged,
+    #[error("node {node} has the only copy of data of volume {}", name.as_ref().map_or("versions that machines still use", Name::as_str))]
+    HasVolume { node: NodeId, name: Option<Name> },
 }
 
 impl Refusal {
@@ -119,7 +131,14 @@ impl Refusal {
             Self::UnknownUser(_) => "`farfork user ls` lists users",
             Self::NoTenant => "specify a tenant: farfork user add NAME --tenant default",
             Self::NotPaused(_) => "`farfork ls --paused` lists paused machines",
-            Self::Taken { .. } => "retry shortly",
+            Self::Taken { .. } | Self::VolumeChanged => "retry shortly",
+            Self::UnknownVolume(_) => "`farfork volume ls` lists volumes, and `farfork volume create` creates one",
+            Self::VolumeExists(_) => "choose another name, or remove the existing volume (farfork volume rm)",
+            Self::TooManyVolumes(_) => "remove volumes that are no longer needed (farfork volume rm)",
+            Self::VolumeLocked { .. } => "kill that machine first; others can mount the volume with :ro or :cow meanwhile",
+            Self::HasVolume { .. } => {
+                "drain it and wait until `farfork volume ls` shows other copies; revoke it if it is permanently gone"
+            }
             Self::TooManyPaused(_) => "kill paused machines that are no longer needed (farfork ls --paused)",
             Self::HasPaused { .. } => "drain it and wait until another node has a copy, or kill the machine",
             Self::KeyReused(_) => "use a new idempotency key for each request",

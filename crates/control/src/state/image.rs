@@ -16,7 +16,7 @@ const STORED: u64 = 1 << 63;
 const VCPU_BITS: u64 = 0xFF;
 
 /// Identifies a tenant's image. Identical images of two tenants are distinct and share nothing.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ImageKey {
     /// The tenant that owns the image.
     pub tenant: Tenant,

@@ -1,5 +1,6 @@
 //! The state that a cluster agrees on. Only [`apply`](crate::apply::apply) changes it, in the same way on every node.
 
+pub mod format;
 pub mod image;
 pub mod job;
 pub mod node;
@@ -7,6 +8,7 @@ pub mod paused;
 pub mod sketch;
 pub mod tasks;
 pub mod user;
+pub mod volume;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,9 +24,12 @@ pub use paused::{PauseStep, Paused, PausedMachines};
 pub use sketch::Sketch;
 pub use tasks::{Counts, Outcome, Output, Task, Tasks};
 pub use user::{Level, Rights, User};
+pub use volume::{Version, Volume, VolumeStep, Volumes, Writer};
 
 /// The replicated state of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+// The derived functions encode format 1 alone: see `format`.
+#[serde(remote = "Self")]
 pub struct State {
     /// The latest timestamp of any applied log entry.
     pub time: Tick,
@@ -50,10 +55,12 @@ pub struct State {
     pub replaced: BTreeMap<NodeId, Replaced>,
     /// Users of the API over HTTPS.
     pub users: BTreeMap<Name, User>,
-    /// Paused machines. The field is omitted from the encoding when empty, so it must be the last field, and a `State` must
-    /// come last in any encoding that contains one.
-    #[serde(default, with = "paused::appended", skip_serializing_if = "BTreeMap::is_empty")]
+    /// Paused machines.
+    #[serde(skip)]
     pub paused: PausedMachines,
+    /// Volumes.
+    #[serde(skip)]
+    pub volumes: Volumes,
 }
 
 /// The cached response to a request with an idempotency key.

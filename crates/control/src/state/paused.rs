@@ -8,12 +8,6 @@ use types::{MachineId, NodeId, Secret};
 
 use super::{ImageKey, Life, State};
 
-/// Name of the node label that gives the newest Raft log format that the node can read. A node without the label reads only
-/// format 1.
-pub const LOG_FORMAT: &str = "farfork-log-format";
-/// The log format that supports paused machines.
-pub const FORMAT: u8 = 2;
-
 /// All paused machines. Entries are reference-counted because the cluster's state is cloned often.
 pub type PausedMachines = BTreeMap<MachineId, Arc<Paused>>;
 
@@ -60,48 +54,5 @@ impl State {
     pub fn taker(&self, paused: &Paused) -> Option<NodeId> {
         let (id, incarnation) = paused.taken?;
         self.nodes.get(&id).is_some_and(|node| node.incarnation == incarnation && node.life != Life::Lost).then_some(id)
-    }
-
-    /// Returns a node that cannot read log entries about paused machines, if there is one.
-    #[must_use]
-    pub fn node_of_format_1(&self) -> Option<NodeId> {
-        self.nodes.iter().find(|(_, node)| !node.facts.labels.contains_key(LOG_FORMAT)).map(|(id, _)| *id)
-    }
-}
-
-/// Serde encoding of the paused machines at the end of the state. A state in format 2 is a state in format 1, followed by the
-/// byte 2 and the paused machines. A state without paused machines is written in format 1.
-pub(super) mod appended {
-    use serde::de::{Error, SeqAccess, Visitor};
-    use serde::{Deserializer, Serialize, Serializer};
-
-    use super::{FORMAT, PausedMachines};
-
-    pub(crate) fn serialize<S: Serializer>(paused: &PausedMachines, to: S) -> Result<S::Ok, S::Error> {
-        (FORMAT, paused).serialize(to)
-    }
-
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<PausedMachines, D::Error> {
-        from.deserialize_tuple(2, Rest)
-    }
-
-    struct Rest;
-
-    impl<'de> Visitor<'de> for Rest {
-        type Value = PausedMachines;
-
-        fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-            f.write_str("the end of a state, or its paused machines")
-        }
-
-        fn visit_seq<A: SeqAccess<'de>>(self, mut rest: A) -> Result<PausedMachines, A::Error> {
-            match rest.next_element::<u8>() {
-                // Reading the format byte can fail only at the end of the input, which means format 1: there are no paused
-                // machines.
-                Err(_) | Ok(None) => Ok(PausedMachines::new()),
-                Ok(Some(FORMAT)) => rest.next_element()?.ok_or_else(|| Error::invalid_length(1, &self)),
-                Ok(Some(other)) => Err(Error::custom(format!("unsupported state format {other}"))),
-            }
-        }
     }
 }

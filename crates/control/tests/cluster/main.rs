@@ -8,6 +8,7 @@ mod replace;
 mod rules;
 mod tasks;
 mod users;
+mod volumes;
 
 use std::collections::BTreeMap;
 use std::time::Duration;

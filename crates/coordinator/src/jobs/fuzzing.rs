@@ -83,6 +83,7 @@ pub fn seeds() -> Vec<(&'static str, &'static str, Vec<u8>)> {
         options: Options::default(),
         task_numbers: Vec::new(),
         rate_limits: Default::default(),
+        volumes: Vec::new(),
     };
     let exec = Work::Exec(vec!["cmd".to_owned(), "{index}".to_owned(), "{input.a}".to_owned()]);
     let list = Inputs::List(vec!["x".to_owned(), r#"{"a":1}"#.to_owned()]);

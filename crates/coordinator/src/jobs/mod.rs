@@ -42,6 +42,7 @@ use node::Host;
 
 use crate::member::Membership;
 use crate::outputs::{Store, StoreError, blocking};
+use crate::volumes::Volumes;
 use payloads::Payloads;
 use results::Results;
 use tasks::Tasks;
@@ -69,10 +70,15 @@ impl Jobs {
     ///
     /// # Errors
     /// Fails if the store cannot be opened or created.
-    pub fn begin(directory: &Path, host: &Arc<Host>, member: &Arc<Membership>) -> Result<Self, StoreError> {
+    pub fn begin(
+        directory: &Path,
+        host: &Arc<Host>,
+        member: &Arc<Membership>,
+        volumes: &Arc<Volumes>,
+    ) -> Result<Self, StoreError> {
         let store = Arc::new(Store::open(directory)?);
         let payloads = Payloads::new(Arc::clone(&store), Arc::clone(member));
-        let tasks = Tasks::new(Arc::clone(host), Arc::clone(member), Arc::clone(&store), payloads.clone());
+        let tasks = Tasks::new(Arc::clone(host), Arc::clone(member), Arc::clone(&store), payloads.clone(), Arc::clone(volumes));
         let results = Results::new(Arc::clone(&store), Arc::clone(member), Arc::clone(&tasks));
         tokio::spawn(clear(Arc::clone(&store), Arc::clone(member)));
         Ok(Self { tasks, store, payloads, results })

@@ -1,24 +1,29 @@
 //! The payload of a job: its command or code, inputs and files, as stored in the Raft log or on nodes' disks.
 //!
 //! Format 1 is the number 1 and the [`Payload`] without its options. Format 2 is the number 2, the same bytes, and the
-//! [`Options`]. Format 3 adds the task numbers, and format 4 the rate limits. A payload is written in the oldest format that can hold it.
+//! [`Options`]. Format 3 adds the task numbers, format 4 the rate limits, and format 5 the volumes. A payload is written in the
+//! oldest format that can hold it.
+
+mod error;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
 use agent::protocol::{Exec, FRAME_MAX, MAIN_MESSAGE_MAX, ToAgent, encode};
-use api::wire::{Egress, RateLimits, Terms};
+use api::wire::{Egress, RateLimits, Terms, VolumeMount};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
-use thiserror::Error;
+use types::volume::Mode;
 
 use super::placeholders::{FieldError, Fields, Piece, Usage, pieces};
+pub use error::PayloadError;
 
 const FORMAT_1: u8 = 1;
 const FORMAT_2: u8 = 2;
 const FORMAT_3: u8 = 3;
 const FORMAT_4: u8 = 4;
+const FORMAT_5: u8 = 5;
 /// Maximum size of a payload, which is sent between nodes in one piece.
 pub const PAYLOAD_BYTES_MAX: usize = 48 << 20;
 /// Maximum size of a task's input.
@@ -71,6 +76,9 @@ pub struct Payload {
     /// Limits on each child's CPU time, disk and network.
     #[serde(skip)]
     pub rate_limits: RateLimits,
+    /// The volumes that each child mounts, with their full names.
+    #[serde(skip)]
+    pub volumes: Vec<VolumeMount>,
 }
 
 /// Job settings that were added in payload format 2.
@@ -111,38 +119,6 @@ pub enum Inputs {
     Count(u32),
     /// One input string for each task.
     List(Vec<String>),
-}
-
-/// Reason why a payload is invalid.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[expect(missing_docs, reason = "each message says what its fields are")]
-pub enum PayloadError {
-    #[error("{what} has {bytes} bytes, more than the limit of {max}")]
-    TooLong { what: String, bytes: usize, max: usize },
-    #[error("{what} is empty")]
-    Empty { what: &'static str },
-    #[error("{what} has a zero byte")]
-    ZeroByte { what: String },
-    #[error("{name:?} is not a valid environment variable name")]
-    BadName { name: String },
-    #[error("the command or code of task {task} has more than {max} bytes once its input is filled in")]
-    MessageTooLarge { task: u32, max: usize },
-    #[error("{what} applies only to commands, not to evaluated code")]
-    CommandOnly { what: &'static str },
-    #[error("{what} is {number}, but must be between {least} and {most}")]
-    Range { what: &'static str, number: u64, least: u64, most: u64 },
-    #[error(
-        "task {}: {} (if this is plain text and not a placeholder, write {{literal:input.NAME}} or disable placeholders)",
-        _0.task,
-        _0
-    )]
-    Field(FieldError),
-    #[error("input {task} is not JSON: {why}")]
-    NotJson { task: usize, why: String },
-    #[error("egress rules need a network")]
-    RulesWithoutNetwork,
-    #[error("cannot decode the job's payload: {0}")]
-    Malformed(String),
 }
 
 /// Number of bytes left in the message that sends a task's command or code to the guest's agent.
@@ -195,21 +171,21 @@ impl Payload {
     /// Encodes the payload for storage.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let body = postcard::to_stdvec(self).expect("serialization cannot fail");
-        let options = postcard::to_stdvec(&self.options).expect("serialization cannot fail");
-        let numbers = postcard::to_stdvec(&self.task_numbers).expect("serialization cannot fail");
-        if !self.rate_limits.is_empty() {
-            let RateLimits { cpu_millis, disk_bytes_per_second: disk, network_bytes_per_second: network } = self.rate_limits;
-            let limits = postcard::to_stdvec(&[cpu_millis, disk, network]).expect("serialization cannot fail");
-            return [&[FORMAT_4], &body[..], &options[..], &numbers[..], &limits[..]].concat();
-        }
-        if !self.task_numbers.is_empty() {
-            return [&[FORMAT_3], &body[..], &options[..], &numbers[..]].concat();
-        }
-        if self.options == Options::default() {
-            return [&[FORMAT_1], &body[..]].concat();
-        }
-        [&[FORMAT_2], &body[..], &options[..]].concat()
+        let RateLimits { cpu_millis, disk_bytes_per_second: disk, network_bytes_per_second: network } = self.rate_limits;
+        let volumes: Vec<_> = self.volumes.iter().map(|of| (&of.name, &of.path, Mode::from(of.mode))).collect();
+        // Each format adds one part, and is needed if that part is not the default.
+        let parts = [
+            (true, postcard::to_stdvec(self)),
+            (self.options != Options::default(), postcard::to_stdvec(&self.options)),
+            (!self.task_numbers.is_empty(), postcard::to_stdvec(&self.task_numbers)),
+            (!self.rate_limits.is_empty(), postcard::to_stdvec(&[cpu_millis, disk, network])),
+            (!volumes.is_empty(), postcard::to_stdvec(&volumes)),
+        ];
+        let format =
+            (FORMAT_1..=FORMAT_5).zip(&parts).filter(|(_, part)| part.0).map(|(format, _)| format).max().unwrap_or(FORMAT_1);
+        let mut bytes = vec![format];
+        parts.into_iter().take(format.into()).for_each(|(_, part)| bytes.extend(part.expect("serialization cannot fail")));
+        bytes
     }
 
     /// Decodes a payload, which may come from another node.
@@ -220,7 +196,7 @@ impl Payload {
         let malformed = |what: &str| PayloadError::Malformed(what.to_owned());
         let undecodable = |error: postcard::Error| PayloadError::Malformed(error.to_string());
         let (&format, body) = bytes.split_first().ok_or_else(|| malformed("it is empty"))?;
-        if !(FORMAT_1..=FORMAT_4).contains(&format) {
+        if !(FORMAT_1..=FORMAT_5).contains(&format) {
             return Err(PayloadError::Malformed(format!("unknown format version {format}")));
         }
         let (mut payload, mut rest) = postcard::take_from_bytes::<Self>(body).map_err(undecodable)?;
@@ -234,6 +210,12 @@ impl Payload {
             let limits = &mut payload.rate_limits;
             ([limits.cpu_millis, limits.disk_bytes_per_second, limits.network_bytes_per_second], rest) =
                 postcard::take_from_bytes(rest).map_err(undecodable)?;
+        }
+        if format >= FORMAT_5 {
+            let volumes: Vec<(String, String, Mode)>;
+            (volumes, rest) = postcard::take_from_bytes(rest).map_err(undecodable)?;
+            payload.volumes =
+                volumes.into_iter().map(|(name, path, mode)| VolumeMount { name, path, mode: mode.into() }).collect();
         }
         if !rest.is_empty() {
             return Err(malformed("it has trailing bytes"));
@@ -278,11 +260,11 @@ impl Payload {
         self.options != Options::default() || usage.escape || !usage.fields.is_empty() || reads_data
     }
 
-    /// Returns the [`Terms`] of the machines that run the job's tasks, which carry the job's egress rules and rate limits.
+    /// Returns the [`Terms`] of the machines that run the job's tasks, which carry the job's egress rules, rate limits and volumes.
     #[must_use]
     pub fn terms(&self) -> Terms {
         let egress = self.options.egress.clone().map(|Rules { allow, deny }| Egress { allow, deny });
-        Terms { egress, rate_limits: self.rate_limits, ..Terms::default() }
+        Terms { egress, rate_limits: self.rate_limits, volumes: self.volumes.clone(), ..Terms::default() }
     }
 
     /// Returns the number that a task sees.

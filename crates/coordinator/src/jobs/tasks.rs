@@ -21,6 +21,7 @@ use super::perform::Log;
 use super::stopped;
 use crate::member::Membership;
 use crate::outputs::{Attempt, Printed, Record, Store, blocking};
+use crate::volumes::{VolumeError, Volumes};
 use api::wire::{JobHere, LogQuery, TaskFrom};
 use node::registry::{MachineState, Origin};
 use node::service::{ForkFrom, ForkOrder, ForkReport};
@@ -38,6 +39,7 @@ pub struct Tasks {
     member: Arc<Membership>,
     store: Arc<Store>,
     payloads: Payloads,
+    volumes: Arc<Volumes>,
     keeper: Keeper,
     forks: Semaphore,
     inner: Mutex<Inner>,
@@ -82,7 +84,13 @@ impl Tasks {
     /// Creates an empty set of tasks, and starts the [`Keeper`] that stores their outputs. Must be called within a Tokio
     /// runtime.
     #[must_use]
-    pub fn new(host: Arc<Host>, member: Arc<Membership>, store: Arc<Store>, payloads: Payloads) -> Arc<Self> {
+    pub fn new(
+        host: Arc<Host>,
+        member: Arc<Membership>,
+        store: Arc<Store>,
+        payloads: Payloads,
+        volumes: Arc<Volumes>,
+    ) -> Arc<Self> {
         let (forks, inner, news) = (Semaphore::new(BATCHES), Mutex::default(), Notify::new());
         Arc::new_cyclic(|tasks: &Weak<Self>| {
             let tasks = Weak::clone(tasks);
@@ -92,7 +100,7 @@ impl Tasks {
                 }
             };
             let keeper = Keeper::start(Arc::clone(&store), Arc::clone(&member), Box::new(on_stored));
-            Self { host, member, store, payloads, keeper, forks, inner, news }
+            Self { host, member, store, payloads, volumes, keeper, forks, inner, news }
         })
     }
 
@@ -203,8 +211,11 @@ impl Tasks {
     }
 
     async fn run(self: Arc<Self>, spec: Arc<JobSpec>, orders: Vec<Order>) {
-        // Fetch the payload before taking a fork permit, so that a slow fetch from another node does not block other batches.
-        let payload = self.payloads.of(&spec).await;
+        // Fetch the payload and the volumes before taking a fork permit, so that a slow fetch does not block other batches.
+        let prepared = match self.payloads.of(&spec).await {
+            Ok(payload) => self.settings_of(&payload).await.map(|settings| (payload, settings)),
+            Err(error) => Err(error.to_string()),
+        };
         let permit = self.forks.acquire().await.expect("the semaphore is never closed");
         let (wanted, over): (Vec<Order>, Vec<Order>) = orders.into_iter().partition(|order| !*order.is_over.borrow());
         over.iter().for_each(|order| self.drop_run(&order.of));
@@ -213,12 +224,12 @@ impl Tasks {
         }
         let began_ms = identity::clock::wall().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis());
         let began_ms = u64::try_from(began_ms).unwrap_or(u64::MAX);
-        let payload = match payload {
-            Ok(payload) => payload,
-            Err(error) => return self.fail(wanted, Reason::ForkFailed, &error.to_string(), began_ms).await,
+        let (payload, settings) = match prepared {
+            Ok(prepared) => prepared,
+            Err(detail) => return self.fail(wanted, Reason::ForkFailed, &detail, began_ms).await,
         };
         let batch = Arc::new(Batch { key: spec.image.clone(), payload, began: Instant::now(), began_ms });
-        let forked = self.fork(&batch, wanted.len()).await;
+        let forked = self.fork(&batch, wanted.len(), settings).await;
         drop(permit);
         let (report, from) = match forked {
             Ok(forked) => forked,
@@ -256,9 +267,18 @@ impl Tasks {
         self.fail(orders.collect(), Reason::ForkFailed, "the task's child exited before the task could start", began_ms).await;
     }
 
-    async fn fork(&self, batch: &Batch, count: usize) -> Result<(ForkReport, TaskFrom), NodeError> {
-        let (key, limit_bytes) = (batch.key.clone(), batch.payload.limit_bytes);
-        let (network, stay) = (batch.payload.options.network, MachineSettings::new(batch.payload.terms())?);
+    /// Returns the settings of a batch's machines, with their volumes opened.
+    async fn settings_of(&self, payload: &Payload) -> Result<MachineSettings, String> {
+        let mut settings = MachineSettings::new(payload.terms()).map_err(|error| format!("{error}; {}", error.remedy()))?;
+        self.volumes.open(&mut settings).await.map_err(|error| match error {
+            VolumeError::Node(error) => format!("{error}; {}", error.remedy()),
+            VolumeError::Cluster(error) => format!("{error}; {}", error.remedy()),
+        })?;
+        Ok(settings)
+    }
+
+    async fn fork(&self, batch: &Batch, count: usize, stay: MachineSettings) -> Result<(ForkReport, TaskFrom), NodeError> {
+        let (key, limit_bytes, network) = (batch.key.clone(), batch.payload.limit_bytes, batch.payload.options.network);
         let forked = self.host.work(move |service: &Service| {
             let image = service.images().image_of_key(&key)?;
             let is_settled = image.residency.as_ref().is_none_or(|residency| residency.is_settled);

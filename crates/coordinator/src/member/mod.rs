@@ -215,6 +215,7 @@ impl Membership {
         state.images.get(&key).is_some_and(|image| image.holders.contains_key(&node))
             || self.lent.lock().contains_key(&(node, key.clone()))
             || state.paused.values().any(|paused| paused.image == key && paused.copies.contains(&node))
+            || state.volumes.versions.contains_key(&key) && state.nodes.contains_key(&node)
             || Copies::of(&state).may_copy(&key, node)
     }
 
@@ -224,6 +225,7 @@ impl Membership {
         let image = state.images.get(&key);
         let mut nodes: Vec<NodeId> = image.into_iter().flat_map(|image| image.settled()).collect();
         nodes.extend(state.paused.values().filter(|paused| paused.image == key).flat_map(|paused| &paused.copies));
+        nodes.extend(state.volumes.versions.get(&key).into_iter().flat_map(|version| &version.copies));
         if image.is_some_and(|image| !image.facts.is_stored()) {
             // Further copies of an image that reserves memory are not announced.
             nodes.extend(Copies::of(&state).copiers(&key));
@@ -279,8 +281,12 @@ impl Membership {
     /// # Errors
     /// Fails if the command is refused, or is not known to be committed in time.
     pub async fn propose(&self, key: Option<Uuid>, command: Command) -> Result<Answer, ClusterError> {
-        let key = Key(key.unwrap_or_else(Uuid::now_v7));
-        match self.consensus.propose(Some(key), command, self.timing.stretch(REQUEST_TIMEOUT)).await? {
+        self.propose_with(Some(key.unwrap_or_else(Uuid::now_v7)), command).await
+    }
+
+    /// Like [`Self::propose`], but `None` means that the command has no idempotency key.
+    pub(crate) async fn propose_with(&self, key: Option<Uuid>, command: Command) -> Result<Answer, ClusterError> {
+        match self.consensus.propose(key.map(Key), command, self.timing.stretch(REQUEST_TIMEOUT)).await? {
             Answer::Refused(refusal) => Err(refusal.into()),
             answer => Ok(answer),
         }

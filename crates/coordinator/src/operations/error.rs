@@ -10,9 +10,10 @@ use types::Reason;
 use super::push::TransferError;
 use crate::error::ClusterError;
 use crate::outputs::StoreError;
+use crate::volumes::VolumeError;
 
 /// Error codes that are passed on to the client unchanged when another node returns them.
-const FORWARDED_CODES: [ErrorCode; 19] = [
+const FORWARDED_CODES: [ErrorCode; 21] = [
     ErrorCode::Exhausted,
     ErrorCode::NoPlace,
     ErrorCode::NoQuorum,
@@ -32,6 +33,8 @@ const FORWARDED_CODES: [ErrorCode; 19] = [
     ErrorCode::AuditFailed,
     ErrorCode::NotSigned,
     ErrorCode::Registry,
+    ErrorCode::UnknownVolume,
+    ErrorCode::VolumeInUse,
 ];
 
 /// Error of an operation. [`code`](OperationError::code) is for other programs, and `Display` for people.
@@ -134,6 +137,15 @@ pub fn is_out_of_capacity(code: &str) -> bool {
 
 fn reason_of(code: &str) -> Option<Reason> {
     Reason::ALL.into_iter().find(|reason| reason.code() == code)
+}
+
+impl From<VolumeError> for OperationError {
+    fn from(error: VolumeError) -> Self {
+        match error {
+            VolumeError::Node(error) => error.into(),
+            VolumeError::Cluster(error) => error.into(),
+        }
+    }
 }
 
 impl From<StoreError> for OperationError {

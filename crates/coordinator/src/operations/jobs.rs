@@ -119,7 +119,7 @@ impl Operations {
     /// # Errors
     /// Fails if the request is invalid, if its template is unknown or damaged, if the key belongs to a different request, or
     /// without a quorum.
-    pub async fn submit(&self, submission: Submission) -> Result<JobAnswer, OperationError> {
+    pub async fn submit(&self, mut submission: Submission) -> Result<JobAnswer, OperationError> {
         let (member, jobs, id) = (self.member()?, self.jobs()?, submission.id);
         let state = if Guard::Majority.stands() { member.read().await? } else { member.consensus.stale() };
         if let Some(known) = state.jobs.get(&id) {
@@ -135,6 +135,7 @@ impl Operations {
         let image = ImageKey { tenant: submission.template.tenant.clone(), digest };
         let child = control::place::needs_of_child(&state, &image);
         check_numbers(&submission.request)?;
+        super::volumes::resolve_for_job(&state, &image.tenant, &mut submission.request.volumes)?;
         // Encode the payload on another thread: a large payload takes long enough to block the async runtime.
         let cluster = Arc::clone(&state);
         let made = tokio::task::spawn_blocking(move || {
@@ -389,9 +390,10 @@ fn payload(request: &JobRequest) -> Result<Payload, OperationError> {
         },
         task_numbers: request.task_numbers.clone(),
         rate_limits: request.rate_limits,
+        volumes: request.volumes.clone(),
     };
     payload.check().map_err(|error| OperationError::Invalid(error.to_string()))?;
-    MachineSettings::new(payload.terms())?;
+    MachineSettings::new(payload.terms())?.check_writers(payload.inputs.count() as u64)?;
     Ok(payload)
 }
 

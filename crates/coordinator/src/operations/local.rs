@@ -23,6 +23,19 @@ impl Operations {
         Ok(self.host().run_read_only(move |service| Ok(machine_answer(service, service.machines().machine(&id)?))).await?)
     }
 
+    /// Moves a running machine's private memory to the disk, and describes the machine.
+    ///
+    /// # Errors
+    /// [`OperationError`] if the caller has no such running machine on this node, or the disk is full or fails.
+    pub async fn page_out(&self, caller: &Caller, given: String) -> Result<MachineAnswer, OperationError> {
+        let id = self.machine_of(caller, given).await?;
+        let page_out = move |service: &Service| {
+            service.machines().page_out_now(&id)?;
+            Ok(machine_answer(service, service.machines().machine(&id)?))
+        };
+        Ok(self.host().run_mutating(page_out).await?)
+    }
+
     /// Sets the remaining lifetime of a running machine (`None`: unlimited), and describes the machine.
     ///
     /// # Errors

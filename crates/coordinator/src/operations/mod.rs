@@ -20,6 +20,7 @@
 //! | [`snapshots`] | templates made from running machines |
 //! | [`builds`] | templates made from images, Dockerfiles and other templates; the build cache |
 //! | [`push`] | pushing templates to registries, and pulling them |
+//! | [`volumes`] | creating, listing and removing volumes |
 //! | `store` | use of the image store, garbage collection and scrubs |
 //! | `bucket` | the bucket as the durable tier: uploads, removals, adoption by a new cluster |
 //! | [`tags`], [`catalog`] | movable names of builds and snapshots; templates grouped by them |
@@ -64,6 +65,7 @@ pub mod template_files;
 pub mod templates;
 mod trust;
 pub mod users;
+pub mod volumes;
 pub mod whereabouts;
 
 use std::sync::{Arc, OnceLock};
@@ -75,6 +77,7 @@ use types::NodeId;
 use crate::error::ClusterError;
 use crate::jobs::Jobs;
 use crate::member::Membership;
+use crate::volumes::Volumes;
 pub use error::OperationError;
 
 /// Handle to the operations of a node. Clones share their state.
@@ -101,7 +104,7 @@ struct Shared {
     settings: NodeSettings,
     started: Instant,
     /// Set once the node has started as a member of a cluster.
-    cluster: OnceLock<(Arc<Membership>, Jobs)>,
+    cluster: OnceLock<(Arc<Membership>, Jobs, Arc<Volumes>)>,
     pauses: paused::Pauses,
     places: whereabouts::Places,
     store_calls: store::StoreCalls,
@@ -155,11 +158,16 @@ impl Operations {
 
     /// Returns this node's membership, or [`ClusterError::Alone`] outside a cluster.
     pub(crate) fn member(&self) -> Result<&Arc<Membership>, ClusterError> {
-        self.shared.cluster.get().map(|(member, _)| member).ok_or(ClusterError::Alone)
+        self.shared.cluster.get().map(|(member, ..)| member).ok_or(ClusterError::Alone)
+    }
+
+    /// Returns this node's part in the cluster's volumes, or [`ClusterError::Alone`] outside a cluster.
+    pub(crate) fn volumes(&self) -> Result<&Arc<Volumes>, ClusterError> {
+        self.shared.cluster.get().map(|(.., volumes)| volumes).ok_or(ClusterError::Alone)
     }
 
     /// Returns this node's tasks, payloads and results, or [`ClusterError::Alone`] outside a cluster.
     pub(crate) fn jobs(&self) -> Result<&Jobs, ClusterError> {
-        self.shared.cluster.get().map(|(_, jobs)| jobs).ok_or(ClusterError::Alone)
+        self.shared.cluster.get().map(|(_, jobs, _)| jobs).ok_or(ClusterError::Alone)
     }
 }

@@ -7,7 +7,7 @@ use api::wire::{Egress, ForkAnswer, ForkRequest};
 use api::{Caller, ErrorCode};
 use control::State;
 use control::place::{Plan, Verdict};
-use control::state::paused::LOG_FORMAT;
+use control::state::format::LOG_FORMAT;
 use control::state::{ImageKey, Life, Node};
 use thiserror::Error;
 use types::{Digest, NodeId, Tenant};

@@ -161,8 +161,8 @@ impl Operations {
     async fn pause_here(&self, id: MachineId) -> Result<PausedMachine, OperationError> {
         let member = self.member()?;
         let state = member.read().await?;
-        if let Some(node) = state.node_of_format_1() {
-            return Err(ClusterError::OlderNode(name_of(&state, node)).into());
+        if let Some(node) = state.node_older_than(control::state::format::WITH_PAUSED) {
+            return Err(ClusterError::OlderNode(name_of(&state, node), "paused machines").into());
         }
         let machine = self.host().service().machines().known(id).ok_or(ClusterError::Paused(id))?;
         if machine.is_task {

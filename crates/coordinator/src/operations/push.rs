@@ -98,6 +98,9 @@ impl Operations {
         if store.entry(name).is_none() {
             return self.ask_template_holder(caller, name, Some(&request), is_forwarded).await;
         }
+        if let Ok(image) = store.open_image(name) {
+            node::service::volumes::check_self_contained(&image, name).map_err(node::NodeError::from)?;
+        }
         let options = PushOptions { credentials: credentials(request.credentials), signatures, reuse };
         let turn = Arc::clone(&self.shared.transfers.pushes).acquire_owned().await;
         let named = name.clone();

@@ -17,6 +17,7 @@ use crate::member::forward::Serve;
 use crate::member::{LateServices, Membership, Settings};
 use crate::outputs::StoreError;
 use crate::reconciler::Reconciler;
+use crate::volumes::Volumes;
 
 /// Everything that a node needs to take part in its cluster.
 pub struct MemberParts {
@@ -70,9 +71,10 @@ impl Operations {
             let host = self.host();
             let holders = Arc::clone(&membership);
             host.service().images().set_holders(move |tenant, image| holders.copy_addresses(tenant, image));
-            let jobs = Jobs::begin(data.path(), host, &membership)?;
+            let volumes = Volumes::start(host, &membership);
+            let jobs = Jobs::begin(data.path(), host, &membership, &volumes)?;
             let tasks = Arc::clone(&jobs.tasks);
-            self.shared.cluster.get_or_init(|| (Arc::clone(&membership), jobs));
+            self.shared.cluster.get_or_init(|| (Arc::clone(&membership), jobs, volumes));
             tokio::spawn(self.clone().pause_expired());
             tokio::spawn(self.clone().maintain_copies());
             tokio::spawn(self.clone().maintain_templates());

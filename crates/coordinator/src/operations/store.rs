@@ -1,7 +1,8 @@
 //! Operations on this node's image store: reporting its use, collecting garbage and scrubbing. A caller that is limited to one
 //! tenant affects only that tenant's part, and learns nothing about the others.
 
-use std::collections::BTreeSet;
+use node::volumes::{is_volume_file, version_file, writer_file};
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use ::store::{Collected, Effort, Scrubbed, Store, StoreError};
@@ -40,11 +41,13 @@ impl Operations {
     pub async fn store_usage(&self, caller: &Caller) -> Result<StoreAnswer, OperationError> {
         let node = self.member().ok().map(|member| member.name().to_string());
         let (tenant, turn) = (caller.tenant().cloned(), Arc::clone(&self.shared.store_calls.report).lock_owned().await);
+        let volumes = self.member().map(|member| volumes_by_file(&member.consensus.stale())).unwrap_or_default();
         let reporting = self.host().run_read_only(move |service: &Service| {
             let _turn = turn;
             let Some(store) = service.images().store() else { return Ok(StoreAnswer::default()) };
             let paused = BTreeSet::from_iter(service.paused_files()?);
-            let tenants = store.usage(tenant.as_ref())?.into_iter().map(|usage| tenant_usage(usage, &paused)).collect();
+            let tenants =
+                store.usage(tenant.as_ref())?.into_iter().map(|usage| tenant_usage(usage, &paused, &volumes)).collect();
             let totals = tenant.is_none().then(|| totals(&store)).transpose()?;
             Ok(StoreAnswer { node: None, bucket: None, totals, tenants })
         });
@@ -100,10 +103,22 @@ fn totals(store: &Store) -> Result<StoreTotals, StoreError> {
     })
 }
 
-fn tenant_usage(usage: ::store::Usage, paused: &BTreeSet<FullName>) -> TenantUsage {
+/// Returns the volume that each file in a store may belong to.
+fn volumes_by_file(state: &control::State) -> HashMap<FullName, String> {
+    let each = state.volumes.named.iter().flat_map(|((tenant, name), volume)| {
+        let versions = [volume.digest].into_iter().chain(volume.fallback);
+        let versions = versions.map(|digest| version_file(&control::state::ImageKey { tenant: tenant.clone(), digest }));
+        let files = versions.chain(volume.writer.map(|writer| writer_file(tenant, volume.id, writer.machine)));
+        files.map(|file| (file, FullName { tenant: tenant.clone(), name: name.clone() }.to_string()))
+    });
+    each.collect()
+}
+
+fn tenant_usage(usage: ::store::Usage, paused: &BTreeSet<FullName>, volumes: &HashMap<FullName, String>) -> TenantUsage {
     let describe = |::store::ImageUsage { entry, exclusive_bytes, damage }| ImageUsage {
         name: entry.name.to_string(),
         paused_machine: paused.get(&entry.name).and_then(machine_of_paused_image),
+        volume: is_volume_file(&entry.name).then(|| volumes.get(&entry.name).cloned().unwrap_or_default()),
         digest: entry.digest.map(|digest| digest.to_string()),
         data_bytes: entry.data_bytes,
         exclusive_bytes,

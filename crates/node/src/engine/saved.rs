@@ -1,14 +1,18 @@
 //! The engine's interface to its store of named images.
 
+use std::collections::BTreeSet;
+use std::fs::File;
 use std::io::Read;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use types::{Digest, FullName, ImageId, Tenant};
+use control::state::ImageKey;
+use types::{Digest, DiskSize, FullName, ImageId, Tenant};
 
 #[cfg(doc)]
 use super::ErrorKind;
 use super::{EngineError, ImageFacts, OpenOrder, no_guests};
+use crate::volumes::Volumes;
 
 /// Returns the addresses of the other nodes that have a tenant's image. Must not block.
 pub type Holders = Box<dyn Fn(&Tenant, Digest) -> Vec<SocketAddr> + Send + Sync>;
@@ -84,6 +88,27 @@ pub trait Store: Send + Sync + 'static {
     /// Returns the content-addressed store. `None` for a fake engine.
     fn image_store(&self) -> Option<Arc<store::Store>> {
         None
+    }
+
+    /// Returns the volumes in the store. `None` for a fake engine.
+    fn volumes(&self) -> Option<Arc<Volumes>> {
+        None
+    }
+
+    /// Stores an ext4 file system as a version of a volume. Returns its digest, its size, and the size of its data in bytes.
+    ///
+    /// # Errors
+    /// [`EngineError`] if the file cannot be read, or the store cannot be written.
+    fn import_volume(&self, _tenant: &Tenant, _file: &File) -> Result<(Digest, DiskSize, u64), EngineError> {
+        Err(no_guests())
+    }
+
+    /// Returns the versions of volumes that machines and images use.
+    ///
+    /// # Errors
+    /// [`EngineError`] if the store cannot be read.
+    fn used_volumes(&self) -> Result<BTreeSet<ImageKey>, EngineError> {
+        Ok(BTreeSet::new())
     }
 
     /// Sets the function that names the other nodes from which an image can be repaired.

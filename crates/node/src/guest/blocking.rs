@@ -221,7 +221,7 @@ pub fn unexpected(message: &FromAgent) -> AgentError {
         FromAgent::Started { .. } => "program started",
         FromAgent::Runs(_) => "program listing",
         FromAgent::Overdue => "program timed out",
-        FromAgent::File(_) => "file entry",
+        FromAgent::File(_) | FromAgent::Stat(_) => "file entry",
         FromAgent::Changed(_) => "file change",
         FromAgent::OomKills(_) => "list of OOM kills",
     };

@@ -195,7 +195,7 @@ pub fn resume(stream: UnixStream, reconnect: Reconnect<'_>, id: MachineId, link:
 
 /// Performs the handshake with the agent, reconnecting if necessary: a child of a running machine occasionally resets its first
 /// connection.
-fn greet(stream: UnixStream, reconnect: Reconnect<'_>, timeout: Duration) -> Result<BlockingClient, AgentError> {
+pub(crate) fn greet(stream: UnixStream, reconnect: Reconnect<'_>, timeout: Duration) -> Result<BlockingClient, AgentError> {
     let mut greeted = BlockingClient::handshake(stream, timeout);
     for attempt in 1..=RECONNECTS {
         if !matches!(greeted, Err(AgentError::NoAgent)) {

@@ -147,6 +147,9 @@ impl KvmEngine {
             }
             Root::Machine(id) => {
                 let image = self.running(*id)?.jailed.freeze().map_err(pool_error)?.image;
+                if !image.mounts().is_empty() {
+                    return Err(failed("copying the disk", &io::Error::other("a machine with volumes cannot be booted again")));
+                }
                 let disk = image.disk().ok_or_else(|| failed("copying the disk", &io::Error::other("there is none")))?;
                 let (class, size, importer) = prepare(disk.size().bytes(), Some(image.class()))?;
                 importer.copy(disk).map_err(|error| failed("copying the disk", &io::Error::other(error)))?;
@@ -168,7 +171,7 @@ impl KvmEngine {
             None => DiskSize::from_bytes(least)
                 .map_err(|error| unfit(format!("invalid disk size: {error}"), "use a root file system of 2 MiB to 256 GiB"))?,
         };
-        let devices = Devices::Linux { disk: Some(disk), network: true, balloon: true };
+        let devices = Devices::Linux { disk: Some(disk), network: true, balloon: true, volumes: true };
         let class = Class::with_devices(order.memory, order.vcpus, devices)
             .map_err(|error| unfit(error.to_string(), error.remedy()))?;
         let host = self.pool.host();
@@ -244,7 +247,7 @@ fn open(what: &str, path: &Path) -> Result<File, EngineError> {
 }
 
 /// Puts a file system into the store as the start of a disk of this size.
-fn import_root(from: &File, importer: Importer, size: DiskSize, path: &Path) -> Result<Arc<dyn Base>, EngineError> {
+pub(super) fn import_root(from: &File, importer: Importer, size: DiskSize, path: &Path) -> Result<Arc<dyn Base>, EngineError> {
     let mut magic = [0; 2];
     if from.read_exact_at(&mut magic, EXT4_MAGIC_AT).is_err() || magic != EXT4_MAGIC {
         return Err(EngineError {

@@ -21,7 +21,8 @@ pub(super) fn pool_error(error: PoolError) -> EngineError {
     let kind = match &error {
         PoolError::Ended(ended) | PoolError::NeverRan(ended) => ErrorKind::Ended(ended.reason),
         PoolError::Stopping => ErrorKind::Stopping,
-        PoolError::Limit { .. } => ErrorKind::Unfit,
+        PoolError::Limit { .. } | PoolError::Volume(_) => ErrorKind::Unfit,
+        PoolError::WritesVolume(_) => ErrorKind::WritesVolume,
         PoolError::Absent(AwaitError::Failed(ended)) => ErrorKind::Ended(ended.reason),
         PoolError::Absent(AwaitError::TimedOut { .. }) => ErrorKind::SourceLost,
         _ => match error.errno().map(Errno::from_raw_os_error) {

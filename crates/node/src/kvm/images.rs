@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use control::state::ImageKey;
 use store::StoredImage;
 use types::manifest::WorkingSetRun;
 use types::{Digest, ImageId, MachineId, Tenant};
@@ -59,6 +60,17 @@ impl KvmEngine {
             (_, Some(stored)) => (self.open_stored(&stored.reopen())?, true),
             (_, None) => return Err(unknown_image(id)),
         };
+        image.open_volumes(|mount| {
+            match self.volumes.open(&ImageKey { tenant: known.tenant.clone(), digest: mount.digest }) {
+                Ok(content) => Ok(content as _),
+                Err(error) => Err(EngineError {
+                    kind: ErrorKind::SourceLost,
+                    message: format!("cannot open volume {}, which the image has mounted: {error}", mount.name),
+                    remedy: "start the nodes that store the volume; an image with volumes runs only in their cluster"
+                        .to_owned(),
+                }),
+            }
+        })?;
         if let Some(entry) = self.lock().images.get_mut(&id) {
             if is_new && entry.open.as_ref().is_none_or(|open| has_failed(open)) {
                 (entry.open, entry.children) = (Some(Arc::clone(&image)), 0);

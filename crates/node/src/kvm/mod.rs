@@ -45,6 +45,7 @@ use super::pager::{Pager, PeerOrigin};
 use super::quic::Credentials;
 use super::storage::StorageSettings;
 use crate::engine::RESERVE_BYTES;
+use crate::volumes::Volumes;
 use errors::{convert_exit, pool_error, unknown_machine, wrong_proof};
 pub use groups::remove_groups;
 use links::Links;
@@ -99,7 +100,8 @@ pub fn open(
     settings.page_timeout = network.page_deadline;
     let pool = Pool::open(host, settings).map_err(|error| EngineError { kind: ErrorKind::Host, ..pool_error(error) })?;
     let (pool, state) = (Arc::new(pool), Arc::<Mutex<State>>::default());
-    let (pager, offers) = remote::start(network, credentials, &pool, &store, &state)?;
+    let volumes = Volumes::new(Arc::clone(&store));
+    let (pager, offers) = remote::start(network, credentials, &pool, &volumes, &state)?;
     let peers = Arc::new(PeerOrigin::new(pager.handle()));
     store.add_origin(Arc::clone(&peers) as _);
     let cache = Arc::new(Cache { state: Arc::clone(&state), store: Arc::clone(&store), pager: pager.handle() });
@@ -110,7 +112,8 @@ pub fn open(
     let spares = Spares::start(&pool, preparation.spare_children)
         .map_err(|error| host_error(format!("cannot start a thread: {error}"), "raise the thread limit (ulimit -u)"))?;
     state.lock().spares = Arc::clone(&spares);
-    let engine = KvmEngine { node, pool, store, migration, peers, state, pager, cache, maintenance, spares, hasher, links };
+    let engine =
+        KvmEngine { node, pool, store, volumes, migration, peers, state, pager, cache, maintenance, spares, hasher, links };
     Ok((Arc::new(engine), offers))
 }
 
@@ -118,6 +121,7 @@ struct KvmEngine {
     node: NodeId,
     pool: Arc<Pool>,
     store: Arc<store::Store>,
+    volumes: Arc<Volumes>,
     migration: Arc<Migration>,
     peers: Arc<PeerOrigin>,
     state: Arc<Mutex<State>>,
@@ -388,6 +392,10 @@ impl Machines for KvmEngine {
             [limits.disk_bytes_per_second, limits.network_bytes_per_second].map(|rate| NonZeroU64::new(rate?));
         let limits = vm::pool::RateLimits { cpu_millis: limits.cpu_millis, disk, network };
         self.running(machine)?.jailed.limit_rates(limits).map_err(pool_error)
+    }
+
+    fn attach_volume(&self, machine: MachineId, volume: &vm::disk::Volume) -> Result<usize, EngineError> {
+        self.running(machine)?.jailed.attach(volume).map_err(pool_error)
     }
 
     fn console(&self, machine: MachineId) -> Result<(Vec<u8>, u64), EngineError> {

@@ -21,6 +21,7 @@ use crate::network::NetworkSettings;
 use crate::offer::{Catalogue, Content, ImageServer, Offered};
 use crate::pager::{Key, Library, Pager, Settings};
 use crate::quic::Credentials;
+use crate::volumes::Volumes;
 
 /// Maximum time to wait for the digests of non-resident extents.
 const DIGESTS_TIMEOUT: Duration = Duration::from_secs(10);
@@ -29,7 +30,7 @@ const DIGESTS_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Read access to the engine's images for the pager and the image server.
 struct ImageTable {
     state: Arc<Mutex<State>>,
-    store: Arc<Store>,
+    volumes: Arc<Volumes>,
 }
 
 impl ImageTable {
@@ -46,7 +47,13 @@ impl Catalogue for ImageTable {
     }
 
     fn find_stored(&self, tenant: &Tenant, image: Digest) -> Option<Offered> {
-        let content = Content::Stored(self.store.find_image(tenant, image).ok()??);
+        let mut stored = self.volumes.store().find_image(tenant, image).ok()??;
+        if stored.head().is_volume() {
+            // Readers of a volume take many short leases, each of which needs all hash pages.
+            let key = control::state::ImageKey { tenant: tenant.clone(), digest: image };
+            stored = Arc::clone(crate::pager::without_peers(|| self.volumes.open(&key)).ok()?.stored());
+        }
+        let content = Content::Stored(stored);
         Some(Offered { tenant: tenant.clone(), content, pattern_pages: None })
     }
 }
@@ -72,7 +79,7 @@ impl Library for ImageTable {
     }
 
     fn store(&self) -> &Arc<Store> {
-        &self.store
+        self.volumes.store()
     }
 }
 
@@ -81,7 +88,7 @@ pub(super) fn start(
     network: &NetworkSettings,
     credentials: &Credentials,
     pool: &Arc<Pool>,
-    store: &Arc<Store>,
+    volumes: &Arc<Volumes>,
     state: &Arc<Mutex<State>>,
 ) -> Result<(Pager, Arc<ImageServer>), EngineError> {
     let settings = Settings {
@@ -92,7 +99,7 @@ pub(super) fn start(
         ..Settings::new(credentials.identity.node(), network.page_deadline)
     };
     let Credentials { identity, trust } = credentials;
-    let table = Arc::new(ImageTable { state: Arc::clone(state), store: Arc::clone(store) });
+    let table = Arc::new(ImageTable { state: Arc::clone(state), volumes: Arc::clone(volumes) });
     let pager = Pager::start(settings, identity, trust, Arc::clone(pool), Arc::clone(&table) as _)?;
     let mut key = [0; 32];
     rustix::rand::getrandom(&mut key, rustix::rand::GetRandomFlags::empty()).map_err(|error| EngineError {

@@ -1,15 +1,19 @@
 //! The engine's named images, in the store. Image files that could not be moved into the store are listed too, so that users
 //! see their errors and can remove them.
 
+use std::collections::BTreeSet;
+use std::fs::File;
 use std::io::{BufReader, Read};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
+use control::state::ImageKey;
 use store::archive::{Export, Import};
 use store::migrate::Refused;
 use store::{StoreError, StoredImage};
-use types::{Digest, FullName, ImageId};
+use types::{Digest, DiskSize, FullName, ImageId, Tenant};
+use vm::disk::{Disk, Importer};
 
 use super::KvmEngine;
 use super::errors::{archive_error, load_error, save_error};
@@ -19,6 +23,8 @@ use crate::engine::{Archive, EngineError, ErrorKind, Holders, ImageFacts, OpenOr
 use crate::fitness::Fitness;
 use crate::service::damage::damaged_template;
 use crate::service::pause::is_paused_machine;
+use crate::service::volumes::check_self_contained;
+use crate::volumes::{Volumes, is_volume_file};
 
 /// Disk space that the store leaves free, because a node that cannot write its Raft log drops out of its cluster.
 const RESERVE_BYTES: u64 = 256 << 20;
@@ -35,13 +41,18 @@ pub(super) fn reserve_bytes(directory: &Path) -> u64 {
 /// Reads the CPU profiles of the stored images, so that the node can tell its cluster which profiles it supports. After a
 /// kernel update, these profiles may differ from the host's. Unreadable images are skipped here and fail when they are used.
 pub(super) fn learn_cpus(host: &vm::Host, store: &Arc<store::Store>) {
-    for entry in store.entries() {
+    for entry in store.entries().into_iter().filter(|entry| !is_volume_file(&entry.name)) {
         let learned = store.open_image(&entry.name).map_err(|error| error.to_string());
         let learned = learned.and_then(|image| host.learn(&image.head().cpu, &image.head().cpuid).map_err(|of| of.to_string()));
         if let Err(error) = learned {
             tracing::debug!(name = %entry.name, error, "cannot use the CPU profile of a stored image");
         }
     }
+}
+
+/// Keeps requests about images away from the files of volumes.
+fn check_image_name(name: &FullName) -> Result<(), StoreError> {
+    if is_volume_file(name) { Err(StoreError::UnknownName(name.clone())) } else { Ok(()) }
 }
 
 impl KvmEngine {
@@ -74,6 +85,7 @@ impl KvmEngine {
     }
 
     fn open_name(&self, name: &FullName) -> Result<Arc<StoredImage>, EngineError> {
+        check_image_name(name)?;
         match self.refused(name)? {
             Some(refused) => Err(archive_error(&refused.error)),
             None => Ok(self.store.open_image(name)?),
@@ -82,7 +94,7 @@ impl KvmEngine {
 
     /// Fails early if a name is taken. The store checks again when the name is added.
     fn check_free(&self, name: &FullName) -> Result<(), EngineError> {
-        if self.refused(name)?.is_some() || self.store.entry(name).is_some() {
+        if is_volume_file(name) || self.refused(name)?.is_some() || self.store.entry(name).is_some() {
             return Err(StoreError::NameTaken(name.clone()).into());
         }
         Ok(())
@@ -138,6 +150,7 @@ impl Store for KvmEngine {
 
     fn export(&self, name: &FullName) -> Result<Archive, EngineError> {
         let stored = self.open_name(name)?;
+        check_self_contained(&stored, name)?;
         // Once the response has begun, a client cannot be told that the registry has failed.
         if self.store.entry(name).and_then(|entry| entry.origin).is_some_and(|origin| origin != store::migrate::ORIGIN) {
             stored.fetch_missing(None, &mut |_, _| true).map_err(|error| self.damaged(&stored, error))?;
@@ -165,6 +178,31 @@ impl Store for KvmEngine {
         Some(Arc::clone(&self.store))
     }
 
+    fn volumes(&self) -> Option<Arc<Volumes>> {
+        Some(Arc::clone(&self.volumes))
+    }
+
+    fn import_volume(&self, tenant: &Tenant, file: &File) -> Result<(Digest, DiskSize, u64), EngineError> {
+        let invalid =
+            |message: String| EngineError { kind: ErrorKind::Internal, message, remedy: "report this bug".to_owned() };
+        let len = file.metadata().map_err(|error| invalid(error.to_string()))?.len();
+        let size = DiskSize::from_bytes(len).map_err(|error| invalid(error.to_string()))?;
+        let base =
+            super::build::import_root(file, Importer::new(self.store.hold(tenant)?, size), size, Path::new("the volume"))?;
+        // The disk holds the extents until the version has its name.
+        let disk = Disk::new(size, base);
+        let (digest, data_bytes) = self.volumes.save(tenant, size, disk.pages().map_err(|error| save_error(error.into()))?)?;
+        Ok((digest, size, data_bytes))
+    }
+
+    fn used_volumes(&self) -> Result<BTreeSet<ImageKey>, EngineError> {
+        let of_image = |known: &KnownImage| -> Vec<ImageKey> {
+            known.volumes.iter().map(|mount| ImageKey { tenant: known.tenant.clone(), digest: mount.digest }).collect()
+        };
+        let of_images = self.lock().images.values().flat_map(of_image).collect();
+        Ok(self.volumes.used(of_images)?)
+    }
+
     fn set_holders(&self, holders: Holders) {
         self.peers.set_holders(holders);
     }
@@ -181,7 +219,8 @@ impl Store for KvmEngine {
     fn stored(&self) -> Result<Vec<(FullName, u64)>, EngineError> {
         let mut all: std::collections::BTreeMap<FullName, u64> =
             self.migration.adopt()?.into_iter().map(|(name, refused)| (name, refused.bytes)).collect();
-        all.extend(self.store.entries().into_iter().map(|entry| (entry.name, entry.data_bytes)));
+        let images = self.store.entries().into_iter().filter(|entry| !is_volume_file(&entry.name));
+        all.extend(images.map(|entry| (entry.name, entry.data_bytes)));
         Ok(all.into_iter().collect())
     }
 
@@ -193,11 +232,13 @@ impl Store for KvmEngine {
     }
 
     fn rename(&self, from: &FullName, to: &FullName) -> Result<(), EngineError> {
+        check_image_name(from)?;
         self.check_free(to)?;
         Ok(if self.refused(from)?.is_some() { self.migration.rename_refused(from, to) } else { self.store.rename(from, to) }?)
     }
 
     fn delete(&self, name: &FullName) -> Result<(), EngineError> {
+        check_image_name(name)?;
         if let Some(digest) = self.store.entry(name).and_then(|entry| entry.digest) {
             self.lock().patterns.remove(&(name.tenant.clone(), digest));
         }

@@ -44,6 +44,7 @@ pub(super) struct KnownImage {
     ram_bytes: u64,
     depth: u32,
     cpu: CpuProfile,
+    pub(super) volumes: Vec<types::volume::Mount>,
 }
 
 impl KnownImage {
@@ -62,6 +63,7 @@ impl KnownImage {
             ram_bytes,
             depth: image.depth(),
             cpu: image.cpu().clone(),
+            volumes: image.mounts().to_vec(),
             open: Some(image),
         }
     }
@@ -82,6 +84,7 @@ impl KnownImage {
             ram_bytes: head.ram_data_bytes(),
             depth: u32::try_from(head.parents.len()).unwrap_or(u32::MAX),
             cpu: head.cpu.clone(),
+            volumes: vm::image::volumes_of(head),
         }
     }
 
@@ -122,6 +125,7 @@ impl KnownImage {
             ram_bytes: self.ram_bytes,
             verifiable: self.pattern_pages.is_some(),
             cpu: self.cpu.clone(),
+            volumes: self.volumes.clone(),
         })
     }
 }

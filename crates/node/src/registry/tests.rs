@@ -24,6 +24,7 @@ fn machine(id: MachineId) -> Machine {
         published: Arc::default(),
         ends: None,
         is_due: false,
+        volumes: Arc::default(),
         task: None,
         verified_pages: None,
         readiness: None,

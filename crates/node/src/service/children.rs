@@ -20,7 +20,7 @@ use crate::metrics;
 use crate::nat::Rules;
 use crate::published::{Ports, Published};
 use crate::registry::{Image, Machine, MachineState, Origin};
-use crate::stay::generate_secret;
+use crate::stay::{MachineSettings, generate_secret};
 
 /// Timeout for another handshake with an agent that is already known to be running.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -40,19 +40,19 @@ impl Machines {
         let is_connected = order.network || order.stay.rules.is_some() && has_interface && self.engine.nat().is_some();
         let rules = is_connected.then(|| order.stay.rules.clone().unwrap_or_default());
         // A job keeps the processors busy, so spare children would only add work.
-        let spares =
-            (has_agent && !is_resume && !order.is_task && order.stay.terms.rate_limits.is_empty()).then_some(SpareRequest {
-                image: image.facts.id,
-                count: order.count,
-                limit_bytes: order.limit_bytes,
-                is_connected,
-            });
+        let is_plain = order.stay.terms.rate_limits.is_empty() && order.stay.terms.volumes.is_empty();
+        let spares = (has_agent && !is_resume && !order.is_task && is_plain).then_some(SpareRequest {
+            image: image.facts.id,
+            count: order.count,
+            limit_bytes: order.limit_bytes,
+            is_connected,
+        });
         let mut running = match &spares {
             Some(request) => self.start_spares(image, request, (order, rules.as_ref()), claim_bytes, began),
             None => Vec::new(),
         };
-        let ids: Vec<MachineId> = match &order.stay.was {
-            Some(was) => vec![was.id],
+        let ids: Vec<MachineId> = match order.stay.id {
+            Some(id) => vec![id],
             None => (running.len() as u64..order.count).map(|_| MachineId::from_uuid(Uuid::now_v7())).collect(),
         };
         self.registry.starting(&ids);
@@ -66,7 +66,7 @@ impl Machines {
             options.reserved = ids.len().saturating_sub(size);
             for wave in ids.chunks(size) {
                 let started = self.start_children(image, wave, (order, options), claim_bytes, &mut failures);
-                running.extend(self.assign_identities(started, fork, rules.as_ref(), is_resume, &mut failures));
+                running.extend(self.assign_identities(started, fork, rules.as_ref(), &order.stay, &mut failures));
                 if running.is_empty() {
                     // The whole fork fails with the first wave's error.
                     break;
@@ -178,6 +178,7 @@ impl Machines {
             is_task: order.is_task,
             class: image.facts.class,
             terms: Arc::clone(&order.stay.terms),
+            volumes: image.facts.volumes.iter().chain(order.stay.volumes.iter().map(|of| &of.mount)).map(Into::into).collect(),
             secret: was.map_or_else(generate_secret, |was| was.secret.clone()),
             published: Arc::default(),
             ends: order.stay.lifetime.map(|lifetime| Instant::now() + lifetime),
@@ -201,14 +202,15 @@ impl Machines {
         ids: Vec<MachineId>,
         fork: Fork,
         network: Option<&Rules>,
-        is_resume: bool,
+        settings: &MachineSettings,
         failures: &mut Vec<(MachineId, NodeError)>,
     ) -> Vec<MachineId> {
         let result = in_parallel(&ids, |id| {
+            self.mount_volumes(*id, &settings.volumes)?;
             let link = network.map(|rules| self.engine.plug(*id, rules)).transpose()?;
             let stream = self.engine.connect(*id)?;
             let reconnect = || self.engine.connect(*id).ok();
-            if is_resume {
+            if settings.was.is_some() {
                 return Ok(identity::resume(stream, &reconnect, *id, link, fork.since));
             }
             identity::assign(stream, &reconnect, *id, link, fork).map_err(|error| {

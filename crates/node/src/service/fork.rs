@@ -1,5 +1,6 @@
 //! The fork operation: finds or creates the image, then forks its children.
 
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use types::{Digest, FullName, MachineId, Tenant};
@@ -8,13 +9,13 @@ use vm::class::Devices;
 
 use super::{Service, check_count};
 use crate::address::NodeAddress;
-use crate::engine::{Forked, FreezeFacts, Guest, OpenOrder};
+use crate::engine::{Forked, FreezeFacts, Guest, ImageFacts, OpenOrder};
 use crate::error::NodeError;
 use crate::guest::network::Link;
 use crate::metrics;
 use crate::peers::HOLDERS_MAX;
 use crate::registry::{Image, Origin};
-use crate::stay::MachineSettings;
+use crate::stay::{MachineSettings, REBUILD, mount_error};
 
 /// Base timeout for a fork on another node. That node first has to fetch the image's head (its metadata) and start worker
 /// processes.
@@ -128,7 +129,8 @@ impl Service {
         let (image, freeze) = self.origin_of(order)?;
         self.images.mark_used(image.facts.id);
         let image_after = began.elapsed();
-        match check_image(&image, order).and_then(|()| self.machines.fork(&image, order, self.claim_for(&image, order))) {
+        let checked = check_image(&image, order).and_then(|()| check_mounts(&image.facts, &order.stay));
+        match checked.and_then(|()| self.machines.fork(&image, order, self.claim_for(&image, order))) {
             Ok((children, failures)) => Ok(ForkReport { image, freeze, children, failures, began, image_after }),
             Err(error) => {
                 if order.from.makes_an_image() {
@@ -191,4 +193,23 @@ pub(super) fn check_image(image: &Image, order: &ForkOrder) -> Result<(), NodeEr
     }
     let has_interface = matches!(facts.class.devices(), Devices::Linux { network: true, .. });
     if order.network && !has_interface { Err(NodeError::NoNetworkCard { id: id() }) } else { Ok(()) }
+}
+
+/// Checks that the children of an image can mount the requested volumes, and that those have been opened.
+fn check_mounts(image: &ImageFacts, settings: &MachineSettings) -> Result<(), NodeError> {
+    for mount in settings.wanted_volumes() {
+        let (why, remedy) = if !matches!(image.class.devices(), Devices::Linux { volumes: true, .. }) {
+            ("machines of this image have no device for volumes", REBUILD)
+        } else if FullName::parse(&mount.name)?.tenant != image.tenant {
+            ("it belongs to another tenant than the image", "name it as TENANT/NAME, with the image's tenant")
+        } else if image.volumes.iter().any(|inherited| Path::new(&inherited.path).starts_with(&mount.path)) {
+            ("it would hide a volume that the machine inherits", "omit it: children keep the volumes of their parent")
+        } else if settings.volumes.is_empty() {
+            ("volumes are not available here", "send the request to a node of the cluster that has the volume")
+        } else {
+            continue;
+        };
+        return Err(mount_error(mount, why, remedy));
+    }
+    Ok(())
 }

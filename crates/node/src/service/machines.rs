@@ -114,8 +114,9 @@ impl Machines {
             }
         }
         let mut killed = Vec::with_capacity(claimed.len());
+        let mut unflushed = self.flush_volumes_of(&claimed);
         for (id, outcome) in claimed.iter().zip(in_parallel(&claimed, |id| self.end_claimed(*id, "killed on request"))) {
-            match outcome {
+            match outcome.and_then(|()| unflushed.remove(id).map_or(Ok(()), |error| Err(error.into()))) {
                 Ok(()) => killed.push(*id),
                 Err(error) => failures.push((id.to_string(), error)),
             }
@@ -195,14 +196,23 @@ impl Machines {
         self.registry.machine(&id.to_string()).ok()
     }
 
-    fn end_overdue(&self) {
-        let overdue = self.registry.claim_overdue(Instant::now());
-        for (id, ended) in overdue.iter().zip(in_parallel(&overdue, |id| self.end_claimed(*id, "its lifetime expired"))) {
-            match ended {
-                Ok(()) => tracing::info!(machine = %id, "killed a machine whose lifetime expired"),
-                Err(error) => tracing::warn!(machine = %id, %error, "cannot kill a machine whose lifetime expired"),
-            }
-        }
+    fn end_overdue(self: &Arc<Self>) {
+        let end = |machines: &Self, id: MachineId| match machines.end_claimed(id, "its lifetime expired") {
+            Ok(()) => tracing::info!(machine = %id, "killed a machine whose lifetime expired"),
+            Err(error) => tracing::warn!(machine = %id, %error, "cannot kill a machine whose lifetime expired"),
+        };
+        let mut overdue = self.registry.claim_overdue(Instant::now());
+        // A guest may take long to flush its volumes, which must not delay the reaper.
+        overdue.retain(|&id| {
+            let machines = Arc::clone(self);
+            let flush_and_end = move || {
+                machines.flush_volumes(id).unwrap_or_default();
+                end(&machines, id);
+            };
+            !self.known(id).is_some_and(|machine| machine.writes_to_volume())
+                || std::thread::Builder::new().spawn(flush_and_end).is_err()
+        });
+        in_parallel(&overdue, |id| end(self, *id));
     }
 
     /// Records the job task that a machine runs.

@@ -36,6 +36,8 @@ const INTERVAL_MAX: Duration = Duration::from_secs(1);
 const IDLE_FACTOR: u32 = 10;
 /// Maximum time for which machines are paged out between two measurements, and for which a request waits for that.
 const PAGE_OUT_ROUND: Duration = Duration::from_millis(250);
+/// A step that frees fewer bytes than this has reached the end of a machine's private memory.
+const PAGE_OUT_PART_MIN: u64 = 1 << 20;
 const PAGE_OUT_WAIT: Duration = Duration::from_secs(30);
 
 /// The node's memory limit, and the most recent measurement of its memory use.
@@ -229,16 +231,36 @@ impl Machines {
     /// Pages out a part of one idle machine. Returns the bytes that this has freed, or `None` if there is no such machine.
     fn page_out_some(&self, is_urgent: bool) -> Option<u64> {
         let id = self.activity.lock().next_to_page_out(is_urgent, Instant::now())?;
-        let freed_bytes = self.engine.page_out(id, is_urgent).unwrap_or_else(|error| {
-            tracing::debug!(machine = %id, %error, "cannot page a machine out");
-            0
-        });
+        let paged_out = self.page_out_part(id, is_urgent);
+        Some(paged_out.inspect_err(|error| tracing::debug!(machine = %id, %error, "cannot page a machine out")).unwrap_or(0))
+    }
+
+    /// Pages a machine out, whether or not it is idle.
+    ///
+    /// # Errors
+    /// [`NodeError`] if the machine is not running, or the disk is full or fails.
+    pub fn page_out_now(&self, given: &str) -> Result<(), NodeError> {
+        let id = self.registry.running_machine(given)?;
+        // A busy guest writes pages again, so the work is bounded by its size.
+        let mut left_bytes = self.registry.machine(given)?.class.memory().bytes();
+        loop {
+            let freed_bytes = self.page_out_part(id, true)?;
+            left_bytes = left_bytes.saturating_sub(freed_bytes);
+            if freed_bytes < PAGE_OUT_PART_MIN || left_bytes == 0 {
+                return Ok(());
+            }
+        }
+    }
+
+    fn page_out_part(&self, id: MachineId, is_urgent: bool) -> Result<u64, EngineError> {
+        let paged_out = self.engine.page_out(id, is_urgent);
+        let freed_bytes = *paged_out.as_ref().unwrap_or(&0);
         // The worker's time for paging out does not make its machine busy.
         let cpu = self.engine.cpu_time(id);
         self.activity.lock().record_page_out(id, freed_bytes, cpu, is_urgent);
         self.accounts().subtract(id, freed_bytes);
         crate::metrics::paged_out(freed_bytes);
-        Some(freed_bytes)
+        paged_out
     }
 
     /// Asks idle guests to drop their page cache, without waiting for them.

@@ -9,6 +9,7 @@
 //! | [`fork`], [`remote`] | fork, here and for other nodes |
 //! | [`memory`] | the limit on the memory of machines and images |
 //! | [`pause`] | saving machines to disk: pause and snapshot |
+//! | [`volumes`] | mounting volumes, and flushing them before a kill |
 //! | [`cluster`] | queries from the cluster layer |
 
 pub mod children;
@@ -25,6 +26,7 @@ pub mod remote;
 pub mod template;
 #[cfg(all(test, feature = "testing"))]
 mod tests;
+pub mod volumes;
 
 use std::sync::Arc;
 

@@ -8,13 +8,14 @@
 //! attribute blocks and extent trees. Most of these contain inode or block numbers, which differ between images, so they are
 //! kept apart from file contents. It also holds the files that were given no place. Inodes are numbered without gaps.
 //!
-//! There is no journal: a guest's disk does not outlive the guest.
+//! Only volumes get a journal: a guest's root disk does not outlive the guest.
 
 mod aligned;
 mod attributes;
 mod crc;
 mod directory;
 mod extents;
+mod journal;
 mod layout;
 mod superblock;
 
@@ -146,6 +147,7 @@ pub(super) struct Writer {
     pending: Vec<u8>,
     pending_at: u64,
     groups: Vec<Group>,
+    has_journal: bool,
 }
 
 impl Writer {
@@ -161,7 +163,16 @@ impl Writer {
         let aligned = AlignedSpace::of(&layout);
         let next = reserved.checked_sub(1).map_or(0, |last| aligned.block(last) + 1);
         let groups = vec![Group::default(); layout.groups()];
-        Ok(Self { file, layout, aligned, next, pending: Vec::with_capacity(BUFFER_BYTES), pending_at: 0, groups })
+        Ok(Self {
+            file,
+            layout,
+            aligned,
+            next,
+            pending: Vec::with_capacity(BUFFER_BYTES),
+            pending_at: 0,
+            groups,
+            has_journal: false,
+        })
     }
 
     /// Writes a directory with the given entries.
@@ -212,7 +223,7 @@ impl Writer {
     /// Writes the superblock, group descriptors and bitmaps. `last` is the highest inode in use.
     pub(super) fn end(mut self, last: u32) -> Result<(), Ext4Error> {
         self.flush()?;
-        superblock::write(&self.file, &self.layout, &self.groups, last)?;
+        superblock::write(&self.file, &self.layout, &self.groups, last, self.has_journal)?;
         Ok(())
     }
 

@@ -16,6 +16,7 @@ use super::{BLOCK, FIRST_INODE, INODE};
 const MAGIC: u16 = 0xEF53;
 /// Features `ext_attr` and `dir_index` (the kernel indexes directories as they grow).
 const COMPATIBLE: u32 = 0x8 | 0x20;
+const HAS_JOURNAL: u32 = 0x4;
 /// Features `filetype`, `extent` and `flex_bg`.
 const INCOMPATIBLE: u32 = 0x2 | 0x40 | 0x200;
 /// Features `sparse_super`, `large_file`, `huge_file`, `uninit_bg`, `dir_nlink` and `extra_isize`.
@@ -49,7 +50,7 @@ impl Group {
 }
 
 /// Writes the metadata of all groups. Inodes 1 to `inodes` are in use.
-pub(super) fn write(to: &File, layout: &Layout, groups: &[Group], inodes: u32) -> io::Result<()> {
+pub(super) fn write(to: &File, layout: &Layout, groups: &[Group], inodes: u32, has_journal: bool) -> io::Result<()> {
     let (uuid, per_group) = (Uuid::now_v7(), u64::from(layout.inodes_per_group));
     let mut descriptors = Vec::with_capacity(groups.len() * DESCRIPTOR);
     let mut free_blocks = 0;
@@ -61,8 +62,9 @@ pub(super) fn write(to: &File, layout: &Layout, groups: &[Group], inodes: u32) -
         free_blocks += free;
         let inodes_used = u64::from(inodes).saturating_sub(group * per_group).min(per_group);
         let mut flags = TABLE_IS_ZEROED;
-        // e2fsck requires a block bitmap in the last group.
-        if used.data_blocks > 0 || inodes_used > 0 || first + blocks == layout.blocks {
+        // e2fsck requires a block bitmap in the last group. Volumes, which have a journal, get all of them: at every mount, Linux
+        // takes time for each group without one.
+        if has_journal || used.data_blocks > 0 || inodes_used > 0 || first + blocks == layout.blocks {
             let mut bits = bitmap(metadata, blocks);
             bits.iter_mut().zip(&used.bitmap).for_each(|(byte, data)| *byte |= data);
             to.write_all_at(&bits, layout.block_bitmap_of(group) * BLOCK as u64)?;
@@ -86,7 +88,7 @@ pub(super) fn write(to: &File, layout: &Layout, groups: &[Group], inodes: u32) -
         let checksum = crc16(&[&uuid.as_bytes()[..], &group.to_le_bytes()[..4], &descriptors[start..]].concat());
         descriptors.extend_from_slice(&checksum.to_le_bytes());
     }
-    let mut raw = superblock(layout, uuid, free_blocks, inodes);
+    let mut raw = superblock(layout, uuid, free_blocks, inodes, has_journal);
     for group in (0..layout.groups() as u64).filter(|group| has_superblock(*group)) {
         let start = group * BLOCKS_PER_GROUP * BLOCK as u64;
         // Each superblock copy records its group number. The copy in group 0 leaves room for a boot sector.
@@ -99,11 +101,11 @@ pub(super) fn write(to: &File, layout: &Layout, groups: &[Group], inodes: u32) -
 
 /// Builds a bitmap block for `all` items, of which the first `used` are allocated. The padding bits from `all` on are set too.
 fn bitmap(used: u64, all: u64) -> Vec<u8> {
-    let byte = |at: u64| (0..8).map(|bit| u8::from(at * 8 + bit < used || at * 8 + bit >= all) << bit).sum::<u8>();
-    (0..BLOCK as u64).map(byte).collect()
+    let bits_from = |first: u64, byte: u64| (0xFF_u16 << first.saturating_sub(byte * 8).min(8)).to_le_bytes()[0];
+    (0..BLOCK as u64).map(|byte| !bits_from(used, byte) | bits_from(all, byte)).collect()
 }
 
-fn superblock(layout: &Layout, uuid: Uuid, free_blocks: u64, used_inodes: u32) -> [u8; 1024] {
+fn superblock(layout: &Layout, uuid: Uuid, free_blocks: u64, used_inodes: u32, has_journal: bool) -> [u8; 1024] {
     let mut raw = [0; 1024];
     let mut long = |at: usize, value: u64| raw[at..at + 4].copy_from_slice(&value.to_le_bytes()[..4]);
     long(0, layout.inodes());
@@ -120,6 +122,10 @@ fn superblock(layout: &Layout, uuid: Uuid, free_blocks: u64, used_inodes: u32) -
     long(76, 1);
     long(84, FIRST_INODE.into());
     long(92, COMPATIBLE.into());
+    if has_journal {
+        long(92, (COMPATIBLE | HAS_JOURNAL).into());
+        long(224, super::journal::INODE.into());
+    }
     long(96, INCOMPATIBLE.into());
     long(100, READ_ONLY_COMPATIBLE.into());
     long(256, MOUNT_OPTIONS.into());

@@ -9,6 +9,7 @@ mod redirects;
 mod registry;
 mod sharing;
 mod sizes;
+mod volumes;
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};

@@ -11,7 +11,7 @@ use ::node::{DataDirectory, Engine, Network, kvm};
 use api::wire::cpu_kind;
 use control::place;
 use control::state::node::{VERSION, portable_label};
-use control::state::{Resources, paused};
+use control::state::{Resources, format};
 use coordinator::member::files::Member;
 use coordinator::member::{self, LateServices};
 use coordinator::operations::startup::MemberParts;
@@ -108,7 +108,7 @@ pub fn capacity(memory_bytes: Option<u64>) -> Resources {
 fn labels(settings: &Settings, engine: &dyn Engine) -> BTreeMap<String, String> {
     let mut labels: BTreeMap<_, _> = settings.labels.iter().cloned().collect();
     labels.insert(VERSION.to_owned(), crate::VERSION.to_owned());
-    labels.insert(paused::LOG_FORMAT.to_owned(), paused::FORMAT.to_string());
+    labels.insert(format::LOG_FORMAT.to_owned(), format::WITH_VOLUMES.to_string());
     if settings.vcpu_millis > 1 {
         labels.insert(place::VCPU_MILLIS.to_owned(), settings.vcpu_millis.to_string());
     }

@@ -13,3 +13,4 @@ mod model;
 mod origins;
 mod power;
 mod sharing;
+mod volumes;

@@ -9,8 +9,9 @@
 //!
 //! A head is encoded as a frame: magic, version, length, postcard body. Postcard is positional, so each version has its own
 //! decoder. Version 2 is the version 1 body followed by the guest's CPUID entries. Version 3 has the same body, and allows a
-//! disk above 32 GiB and a head of up to 256 KiB; version 4 more than 8 vCPUs and 320 KiB. A head is written in the oldest version
-//! that can express it, so that existing images keep their digest and older nodes can read most new images.
+//! disk above 32 GiB and a head of up to 256 KiB; version 4 more than 8 vCPUs and 320 KiB. Version 5 is a
+//! [volume](crate::volume): one disk without a machine. A head is written in the oldest version that can express it, so that existing
+//! images keep their digest and older nodes can read most new images.
 //!
 //! Decoding also **validates**: the result has passed every host-independent check, and no allocation exceeds the input.
 
@@ -34,7 +35,7 @@ pub const SMALL_HEAD_SIZE_MAX: usize = 64 << 10;
 /// Maximum number of vCPUs in a head of version 1 to 3.
 pub const SMALL_HEAD_VCPUS_MAX: u8 = 8;
 /// The newest manifest format version that [`Head::encode`] writes.
-pub const VERSION: u16 = 4;
+pub const VERSION: u16 = 5;
 
 const MAGIC: [u8; 8] = *b"farfork\x1a";
 const FRAME_SIZE: usize = 16;
@@ -128,6 +129,32 @@ impl RegionHead {
 }
 
 impl Head {
+    /// Creates the head of a volume. Its map has no zero runs, so that a write changes nothing but hash pages.
+    ///
+    /// # Panics
+    /// Never: a disk has at least one extent.
+    #[must_use]
+    pub fn of_volume(size: DiskSize, hash_pages: Vec<Digest>) -> Self {
+        let map = ExtentMap::from_lengths([(size.extent_count(), crate::Source::Layer(LayerIndex(0)))]).expect("one run");
+        Self {
+            cpu: CpuProfile { vendor: String::new(), family: 0, model: 0, cpuid: Digest::ZERO_CONTENT, tsc_khz: 0 },
+            vcpu_count: 0,
+            state: Vec::new(),
+            regions: vec![RegionHead { kind: RegionKind::Disk(0), map, hash_pages }],
+            identity_page: None,
+            working_set: Vec::new(),
+            parents: Vec::new(),
+            cpuid: Vec::new(),
+        }
+    }
+
+    /// Whether this is the head of a volume.
+    #[must_use]
+    pub fn is_volume(&self) -> bool {
+        let (0, [region]) = (self.vcpu_count, &self.regions[..]) else { return false };
+        DiskSize::from_bytes(region.size_bytes()).is_ok_and(|size| *self == Self::of_volume(size, region.hash_pages.clone()))
+    }
+
     /// Serializes the head into a frame, the byte format that is stored on disk and sent to peers.
     ///
     /// # Errors
@@ -166,7 +193,7 @@ impl Head {
         let version = u16::from_le_bytes([header[8], header[9]]);
         let head = match version {
             1 => decode_v1(body)?,
-            2..=4 => decode_v2(body)?,
+            2..=5 => decode_v2(body)?,
             _ => return Err(HeadError::UnknownVersion { version }),
         };
         head.validate()?;
@@ -184,7 +211,9 @@ impl Head {
     /// Returns the oldest version that can express this head.
     #[must_use]
     pub fn version(&self) -> u16 {
-        if self.vcpu_count > SMALL_HEAD_VCPUS_MAX {
+        if self.is_volume() {
+            5
+        } else if self.vcpu_count > SMALL_HEAD_VCPUS_MAX {
             4
         } else if self.regions.iter().any(|region| region.size_bytes() > MemorySize::MAX) {
             3
@@ -219,6 +248,9 @@ impl Head {
 
     /// Checks that the head is well-formed. Whether a particular host can run the image is not checked here.
     fn validate(&self) -> Result<(), HeadError> {
+        if self.is_volume() {
+            return self.check_regions().map(drop);
+        }
         if self.vcpu_count == 0 {
             return Err(HeadError::NoVcpu);
         }

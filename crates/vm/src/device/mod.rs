@@ -19,13 +19,14 @@ pub mod virtio;
 
 use crate::class::{Class, Devices};
 use crate::cpu::{Line, Vm};
+use crate::disk::protocol::Socket;
 use crate::sys::guest_memory::Ram;
 use doorbell::Doorbell;
 use reset::Reset;
 use serial::{Console, Serial};
 use virtio::balloon::Balloon;
 use virtio::console::VirtioConsole;
-use virtio::disk::Disk;
+use virtio::disk::{Disk, VolumeDisk};
 use virtio::net::Net;
 use virtio::rng::Rng;
 use virtio::throttle::Throttle;
@@ -116,12 +117,13 @@ pub(crate) struct Virtio {
     disk: Option<Transport<Disk>>,
     pub(crate) net: Option<Transport<Net>>,
     balloon: Option<Transport<Balloon>>,
+    volumes: Option<Transport<VolumeDisk>>,
 }
 
 impl Virtio {
     /// Creates a class's virtio devices, in the order of their MMIO register windows. Returns `None` if the class has none.
     fn of(class: Class, vm: &Arc<Vm>, output: &Console) -> Option<Self> {
-        let Devices::Linux { disk, network, balloon } = class.devices() else { return None };
+        let Devices::Linux { disk, network, balloon, volumes } = class.devices() else { return None };
         let line = |window: usize| Some(Line { vm: Arc::clone(vm), number: virtio::INTERRUPTS[window] });
         Some(Self {
             console: Transport::new(VirtioConsole::new(output.clone()), line(0)),
@@ -130,6 +132,7 @@ impl Virtio {
             disk: disk.map(|size| Transport::new(Disk::new(size.bytes()), line(3))),
             net: network.then(|| Transport::new(Net::new(), line(4))),
             balloon: balloon.then(|| Transport::new(Balloon, line(5))),
+            volumes: volumes.then(|| Transport::new(Disk::for_volumes(), line(6))),
         })
     }
 }
@@ -151,6 +154,13 @@ impl Bus {
         Some(&mut self.virtio.as_mut()?.disk.as_mut()?.device)
     }
 
+    /// Connects the block devices to the node.
+    pub(crate) fn connect_disks(&mut self, node: Socket) {
+        let Some(Virtio { disk, volumes, .. }) = &mut self.virtio else { return };
+        disk.iter_mut().for_each(|disk| disk.device.connect(Box::new(node)));
+        volumes.iter_mut().for_each(|volumes| volumes.device.connect(Box::new(node)));
+    }
+
     /// Handles an MMIO read. Addresses without a device read as all ones.
     pub(crate) fn read_memory(&self, at: u64, data: &mut [u8]) {
         let Some((window, offset)) = window_of(at) else { return data.fill(0xFF) };
@@ -161,6 +171,7 @@ impl Bus {
             (3, Some(Virtio { disk: Some(disk), .. })) => disk.read(offset, data),
             (4, Some(Virtio { net: Some(net), .. })) => net.read(offset, data),
             (5, Some(Virtio { balloon: Some(balloon), .. })) => balloon.read(offset, data),
+            (6, Some(Virtio { volumes: Some(volumes), .. })) => volumes.read(offset, data),
             _ => data.fill(0xFF),
         }
     }
@@ -186,6 +197,10 @@ impl Bus {
                 balloon.write(offset, data, ram);
                 false
             }
+            (6, Some(Virtio { volumes: Some(volumes), .. })) => {
+                volumes.write(offset, data, ram);
+                volumes.device.deferred().is_some()
+            }
             _ => false,
         };
         if is_news { Outcome::News } else { Outcome::Continue }
@@ -206,9 +221,10 @@ impl Bus {
         }
     }
 
-    /// Limits the bytes per second of the disk, and of each direction of the network card.
+    /// Limits the bytes per second of each block device, and of each direction of the network card.
     pub(crate) fn limit_rates(&mut self, disk_rate: Option<NonZeroU64>, network_rate: Option<NonZeroU64>) {
-        let Some(Virtio { disk, net, .. }) = &mut self.virtio else { return };
+        let Some(Virtio { disk, net, volumes, .. }) = &mut self.virtio else { return };
+        volumes.iter_mut().for_each(|volumes| volumes.device.throttle = Throttle::new(disk_rate));
         disk.iter_mut().for_each(|disk| disk.device.throttle = Throttle::new(disk_rate));
         net.iter_mut().for_each(|net| net.device.set_throttle(Throttle::new(network_rate)));
     }
@@ -220,9 +236,10 @@ impl Bus {
         let receive_delay = net(virtio::net::RECEIVE).map(Net::receive_delay).filter(|delay| !delay.is_zero());
         let tap = net(virtio::net::RECEIVE).filter(|_| receive_delay.is_none()).and_then(Net::interest);
         let disk_delay = virtio.disk.as_ref().filter(|disk| disk.serves(0)).and_then(|disk| disk.device.deferred());
+        let volumes_delay = virtio.volumes.as_ref().filter(|disk| disk.serves(0)).and_then(|disk| disk.device.deferred());
         Interest {
             descriptors: virtio.vsock.device.sockets().chain(tap.map(|tap| (tap, PollFlags::IN))).collect(),
-            timeout: [receive_delay, net(virtio::net::TRANSMIT).and_then(Net::deferred), disk_delay]
+            timeout: [receive_delay, net(virtio::net::TRANSMIT).and_then(Net::deferred), disk_delay, volumes_delay]
                 .into_iter()
                 .flatten()
                 .min(),
@@ -241,6 +258,9 @@ impl Bus {
         if let Some(disk) = virtio.disk.as_mut().filter(|disk| disk.device.deferred() == Some(Duration::ZERO)) {
             disk.kick(0, ram);
         }
+        if let Some(disk) = virtio.volumes.as_mut().filter(|disk| disk.device.deferred() == Some(Duration::ZERO)) {
+            disk.kick(0, ram);
+        }
         if let Some(net) = &mut virtio.net {
             if net.device.deferred() == Some(Duration::ZERO) {
                 net.kick(virtio::net::TRANSMIT, ram);
@@ -257,7 +277,7 @@ impl Bus {
     /// Prints pending virtio driver errors, which the guest caused, to the guest's console. Each error is printed once.
     pub(crate) fn report_errors(&mut self, output: &mut Console) {
         let Some(virtio) = &mut self.virtio else { return };
-        let Virtio { console, vsock, rng, disk, net, balloon } = virtio;
+        let Virtio { console, vsock, rng, disk, net, balloon, volumes } = virtio;
         let all = [
             console.driver_error.take(),
             vsock.driver_error.take(),
@@ -265,6 +285,7 @@ impl Bus {
             disk.as_mut().and_then(|disk| disk.driver_error.take()),
             net.as_mut().and_then(|net| net.driver_error.take()),
             balloon.as_mut().and_then(|balloon| balloon.driver_error.take()),
+            volumes.as_mut().and_then(|volumes| volumes.driver_error.take()),
         ];
         for driver_error in all.into_iter().flatten() {
             writeln!(output, "\nfarfork: device disabled until it is reset: {driver_error}").unwrap_or_default();
@@ -299,11 +320,12 @@ impl Bus {
 
     pub(crate) fn save(&self) -> Vec<SavedDevice> {
         let mut devices = vec![saved(&self.serial), saved(&self.doorbell)];
-        if let Some(Virtio { console, vsock, rng, disk, net, balloon }) = &self.virtio {
+        if let Some(Virtio { console, vsock, rng, disk, net, balloon, volumes }) = &self.virtio {
             devices.extend([saved_virtio(console), saved_virtio(vsock), saved_virtio(rng)]);
             devices.extend(disk.as_ref().map(saved_virtio));
             devices.extend(net.as_ref().map(saved_virtio));
             devices.extend(balloon.as_ref().map(saved_virtio));
+            devices.extend(volumes.as_ref().map(saved_virtio));
         }
         devices
     }
@@ -311,13 +333,14 @@ impl Bus {
     pub(crate) fn restore(&mut self, devices: &[SavedDevice]) -> Result<(), BadDeviceState> {
         restored(&mut self.serial, devices)?;
         restored(&mut self.doorbell, devices)?;
-        let Some(Virtio { console, vsock, rng, disk, net, balloon }) = &mut self.virtio else { return Ok(()) };
+        let Some(Virtio { console, vsock, rng, disk, net, balloon, volumes }) = &mut self.virtio else { return Ok(()) };
         restored_virtio(console, devices)?;
         restored_virtio(vsock, devices)?;
         restored_virtio(rng, devices)?;
         disk.as_mut().map_or(Ok(()), |disk| restored_virtio(disk, devices))?;
         net.as_mut().map_or(Ok(()), |net| restored_virtio(net, devices))?;
         balloon.as_mut().map_or(Ok(()), |balloon| restored_virtio(balloon, devices))?;
+        volumes.as_mut().map_or(Ok(()), |volumes| restored_virtio(volumes, devices))?;
         // Tell the guest that its vsock streams were reset and its network link changed. This is skipped while a pre-built VM
         // warms up, because it has no guest memory yet.
         if let Some(ram) = &self.ram {
@@ -370,5 +393,9 @@ fn window_of(at: u64) -> Option<(u64, u64)> {
 /// Derives a machine's device set from its saved device states.
 pub(crate) fn devices_of(saved: &[SavedDevice], disk: Option<types::DiskSize>) -> Devices {
     let has = |name: &str| saved.iter().any(|device| device.name == name);
-    if has(Vsock::NAME) { Devices::Linux { disk, network: has(Net::NAME), balloon: has(Balloon::NAME) } } else { Devices::None }
+    if has(Vsock::NAME) {
+        Devices::Linux { disk, network: has(Net::NAME), balloon: has(Balloon::NAME), volumes: has(VolumeDisk::NAME) }
+    } else {
+        Devices::None
+    }
 }

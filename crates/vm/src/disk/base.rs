@@ -34,6 +34,9 @@ pub trait Base: fmt::Debug + Send + Sync {
         0
     }
 
+    /// Announces that these extents are about to be read in order.
+    fn will_read(&self, _extents: Range<u32>) {}
+
     /// Requests absent extents, and waits until the first of them has arrived.
     ///
     /// # Errors
@@ -55,6 +58,42 @@ impl Base for StoredImage {
 
     fn data_bytes(&self) -> u64 {
         self.head().data_bytes() - self.head().ram_data_bytes()
+    }
+}
+
+/// A base followed by zeros.
+#[derive(Debug)]
+pub(super) struct Extended {
+    pub(super) inner: Arc<dyn Base>,
+    pub(super) inner_size: DiskSize,
+    pub(super) size: DiskSize,
+}
+
+impl Base for Extended {
+    fn page(&self, number: usize) -> Result<Arc<HashPage>, DiskError> {
+        let len = HashPage::len_of(self.size.extent_count(), number);
+        match HashPage::len_of(self.inner_size.extent_count(), number) {
+            0 => Ok(HashPage::zeros(len)),
+            inner_len if inner_len == len => self.inner.page(number),
+            _ => {
+                let mut digests = self.inner.page(number)?.extents().to_vec();
+                digests.resize(len as usize, Digest::ZERO_CONTENT);
+                Ok(HashPage::new(digests))
+            }
+        }
+    }
+
+    fn read(&self, extent: ExtentIndex) -> Result<Option<Vec<u8>>, DiskError> {
+        if extent.0 < self.inner_size.extent_count() { self.inner.read(extent) } else { Ok(None) }
+    }
+
+    fn data_bytes(&self) -> u64 {
+        self.inner.data_bytes()
+    }
+
+    fn wait_for(&self, extents: Range<u32>, deadline: Instant) -> Result<(), DiskError> {
+        let inner = extents.start..extents.end.min(self.inner_size.extent_count());
+        if inner.is_empty() { Ok(()) } else { self.inner.wait_for(inner, deadline) }
     }
 }
 

@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock};
 
 use types::{Digest, DiskSize, EXTENT_SIZE, ExtentIndex, HashPage};
 
+use super::base::Extended;
 use super::scratch::Block;
 use super::{Base, DiskError};
 
@@ -81,6 +82,23 @@ impl Disk {
             Ok(Arc::clone(written.hashed.get_or_init(|| HashPage::new(digests))))
         };
         (0..HashPage::count_of(self.size.extent_count())).map(page).collect()
+    }
+
+    /// Lists the extents that were written over the base.
+    pub fn written_extents(&self) -> impl Iterator<Item = ExtentIndex> + '_ {
+        self.written.iter().flat_map(|(number, page)| {
+            let first = HashPage::first_extent(*number).0;
+            page.extents.keys().filter_map(move |position| Some(ExtentIndex(first + u32::try_from(*position).ok()?)))
+        })
+    }
+
+    /// Appends zeros, so that the disk has this size.
+    pub(super) fn extend(&mut self, size: DiskSize) {
+        if let Some(last) = self.written.get_mut(&(HashPage::count_of(self.size.extent_count()) - 1)) {
+            change(last);
+        }
+        self.base = Arc::new(Extended { inner: Arc::clone(&self.base), inner_size: self.size, size });
+        self.size = size;
     }
 
     pub(super) fn base(&self) -> &Arc<dyn Base> {

@@ -13,6 +13,10 @@ pub enum DiskError {
     Outside,
     #[error("the machine has written its limit of {} MiB to its disk (--machine-disk)", limit_bytes >> 20)]
     Limit { limit_bytes: u64 },
+    #[error("the volume is read-only")]
+    ReadOnly,
+    #[error("cannot save the volume: {0}")]
+    Commit(String),
     #[error("the host's disk is full")]
     HostFull,
     #[error("cannot write to the host's disk: {0}")]

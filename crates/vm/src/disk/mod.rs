@@ -2,24 +2,28 @@
 //! unlinked file on the host's disk.
 //!
 //! ```text
-//! guest ──virtio──▶ worker ──socket──▶ node: Volume ──▶ written extents   blocks of scratch files, shared with branches
+//! guest ──virtio──▶ worker ──socket──▶ node: Drive ──▶ written extents   blocks of scratch files, shared with branches
 //!                                                  └──▶ other extents     the base: the store, or another node
 //! ```
 //!
 //! The worker gets no file, so the jail needs no exception, and the node verifies every extent that it reads. A branch shares
 //! the machine's blocks, and the machine copies a shared block before it writes to it. So a branch copies no data, and there is
 //! no chain of layers.
+//!
+//! A machine's volumes are served over the same socket: see [`Drives`].
 
 mod base;
 mod contents;
+mod drive;
+mod drives;
 mod error;
 pub(crate) mod protocol;
 mod scratch;
 pub(crate) mod server;
-mod volume;
 
 pub use base::{Base, Importer};
 pub use contents::Disk;
+pub use drive::Drive;
+pub use drives::{Drives, Store, Volume};
 pub use error::DiskError;
 pub use scratch::{Settings, Space};
-pub use volume::Volume;

@@ -15,13 +15,13 @@ use rustix::io::retry_on_intr;
 use rustix::stdio::stdin;
 use types::{EXTENT_LEN, EXTENT_SIZE};
 
-use super::{DiskError, Volume};
-
 pub(crate) const HEADER_LEN: usize = 16;
 /// Size of the longest message in bytes.
 pub(crate) const MESSAGE_LEN_MAX: usize = HEADER_LEN + EXTENT_LEN;
 /// Maximum length of a request in bytes.
 pub(crate) const REQUEST_LEN_MAX: u32 = 1 << 30;
+/// The offset at which requests address the volume device instead of the root disk.
+pub(crate) const VOLUMES_OFFSET: u64 = 1 << 48;
 pub(crate) const OK: u8 = 0;
 pub(crate) const FAILED: u8 = 1;
 
@@ -35,6 +35,8 @@ pub(crate) enum Operation {
     Discard,
     /// The machine is frozen at this point of the sequence of requests. There is no response.
     Mark,
+    /// Makes all earlier writes to persistent volumes durable.
+    Flush,
 }
 
 /// The header of a request.
@@ -54,7 +56,7 @@ pub(crate) trait Connection: fmt::Debug + Send {
 }
 
 /// A worker's socket. It replaces standard input, the only file descriptor that the seccomp filter lets a vCPU's thread read.
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 pub(crate) struct Socket(());
 
 impl Socket {
@@ -82,8 +84,8 @@ impl Request {
 
     /// Decodes a message into its header and its data. Returns `None` if it is invalid.
     pub(crate) fn decode(message: &[u8]) -> Option<(Self, &[u8])> {
-        const OPERATIONS: [Operation; 5] =
-            [Operation::Read, Operation::Write, Operation::WriteZeros, Operation::Discard, Operation::Mark];
+        const OPERATIONS: [Operation; 6] =
+            [Operation::Read, Operation::Write, Operation::WriteZeros, Operation::Discard, Operation::Mark, Operation::Flush];
         let (operation, rest) = message.split_first_chunk()?;
         let (len, rest) = rest.split_first_chunk()?;
         let (offset, data) = rest.split_first_chunk()?;
@@ -96,22 +98,5 @@ impl Request {
     /// Returns the number of the request's bytes that lie in its first extent.
     pub(crate) fn first_piece_len(self) -> usize {
         usize::try_from(EXTENT_SIZE - self.offset % EXTENT_SIZE).map_or(0, |rest| rest.min(self.len as usize))
-    }
-
-    /// Executes the request, and replaces `response` with its response. It may be repeated after an error.
-    pub(crate) fn execute(self, data: &[u8], volume: &mut Volume, response: &mut Vec<u8>) -> Result<(), DiskError> {
-        response.clear();
-        response.push(OK);
-        let executed = match self.operation {
-            Operation::Read => {
-                response.resize(1 + self.first_piece_len(), 0);
-                volume.read(self.offset, &mut response[1..])
-            }
-            Operation::Write => volume.write(self.offset, data),
-            Operation::WriteZeros => volume.write_zeros(self.offset, self.len.into()),
-            Operation::Discard => volume.discard(self.offset, self.len.into()),
-            Operation::Mark => Ok(()),
-        };
-        executed.inspect_err(|_| *response = vec![FAILED])
     }
 }

@@ -3,7 +3,6 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -15,10 +14,11 @@ use rustix::io::Errno;
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType};
 use rustix::time::Timespec;
-use types::{EXTENT_SIZE, MachineId, Reason};
+use types::volume::Mount;
+use types::{MachineId, Reason};
 
 use super::protocol::{MESSAGE_LEN_MAX, Operation, Request};
-use super::{Disk, DiskError, Space, Volume};
+use super::{Disk, DiskError, Drives, Space, Volume};
 use crate::ended::Ended;
 
 /// Time without a request after which a disk's thread exits.
@@ -27,8 +27,6 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 const RECLAIM_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before an unreachable origin of an extent is tried again.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
-/// Maximum number of extents that one read requests from another node.
-const READ_AHEAD: u64 = 64;
 const WATCHED: EventFlags = EventFlags::IN.union(EventFlags::ONESHOT);
 
 /// The node's side of all disks. Its thread exits when it is dropped.
@@ -48,7 +46,7 @@ pub(crate) struct Attachment {
     socket: OwnedFd,
     space: Arc<Space>,
     /// The machine and its disk. `None` while the worker is a shell, and after it has exited.
-    volume: Mutex<Option<(MachineId, Volume)>>,
+    drives: Mutex<Option<(MachineId, Drives)>>,
     marks: Mutex<Marks>,
     marked: Condvar,
     has_logged_failure: AtomicBool,
@@ -60,7 +58,7 @@ pub(crate) struct Attachment {
 struct Marks {
     count: u64,
     /// The disk as it was at the last mark, until it is taken.
-    last: Option<Disk>,
+    last: Option<(Disk, Vec<Mount>)>,
     is_closed: bool,
 }
 
@@ -83,7 +81,7 @@ impl Server {
             number,
             socket,
             space: Arc::clone(&self.space),
-            volume: Mutex::default(),
+            drives: Mutex::default(),
             marks: Mutex::default(),
             marked: Condvar::new(),
             has_logged_failure: AtomicBool::new(false),
@@ -102,7 +100,7 @@ impl Server {
             match rustix::net::recv(&attachment.socket, &mut message[..], RecvFlags::empty()) {
                 Err(Errno::INTR) => {}
                 Err(Errno::AGAIN) => {
-                    attachment.volume.lock().iter_mut().for_each(|(_, volume)| volume.drop_cache());
+                    attachment.drives.lock().iter_mut().for_each(|(_, drives)| drives.drop_caches());
                     return self.watch_again(attachment);
                 }
                 Ok((0, _)) | Err(_) => return self.detach(attachment),
@@ -128,8 +126,8 @@ impl Server {
         self.attached.lock().remove(&attachment.number);
         attachment.marks.lock().is_closed = true;
         attachment.marked.notify_all();
-        let volume = attachment.volume.lock().take();
-        drop(volume);
+        let drives = attachment.drives.lock().take();
+        drop(drives);
     }
 }
 
@@ -163,12 +161,17 @@ fn dispatch(server: &Weak<Server>, epoll: &OwnedFd) {
 
 impl Attachment {
     /// Gives the worker's machine its disk. This must happen before the guest runs.
-    pub(crate) fn insert(&self, machine: MachineId, disk: Disk) {
-        *self.volume.lock() = Some((machine, Volume::new(disk, Arc::clone(&self.space))));
+    pub(crate) fn insert(&self, machine: MachineId, disk: Disk, volumes: &[Volume]) {
+        *self.drives.lock() = Some((machine, Drives::new(disk, volumes, Arc::clone(&self.space))));
+    }
+
+    /// Gives the machine another volume, and returns its slot. `None` if the machine has exited or has no room for it.
+    pub(crate) fn attach(&self, volume: &Volume) -> Option<usize> {
+        self.drives.lock().as_mut()?.1.attach(volume).ok()
     }
 
     /// Returns the disk as it was at the worker's mark number `count`. Returns `None` if that is not its latest mark.
-    pub(crate) fn take_marked(&self, count: u64, timeout: Duration) -> Option<Disk> {
+    pub(crate) fn take_marked(&self, count: u64, timeout: Duration) -> Option<(Disk, Vec<Mount>)> {
         let mut marks = self.marks.lock();
         self.marked.wait_while_for(&mut marks, |marks| marks.count < count && !marks.is_closed, timeout);
         marks.last.take().filter(|_| marks.count == count)
@@ -176,13 +179,13 @@ impl Attachment {
 
     /// Handles one message. An error is the reason to kill the machine.
     fn handle(&self, message: &[u8], response: &mut Vec<u8>, timeout: Duration) -> Result<(), Ended> {
-        let mut volume = self.volume.lock();
-        let (Some((request, data)), Some((machine, volume))) = (Request::decode(message), &mut *volume) else {
+        let mut drives = self.drives.lock();
+        let (Some((request, data)), Some((machine, drives))) = (Request::decode(message), &mut *drives) else {
             return Err(crashed("the worker sent an invalid disk request".to_owned()));
         };
         if request.operation == Operation::Mark {
             let mut marks = self.marks.lock();
-            (marks.count, marks.last) = (marks.count + 1, Some(volume.disk().clone()));
+            (marks.count, marks.last) = (marks.count + 1, Some(drives.snapshot()));
             self.marked.notify_all();
             return Ok(());
         }
@@ -190,17 +193,21 @@ impl Attachment {
             |error: DiskError| Ended { reason: Reason::PageSourceLost, detail: format!("cannot read the disk: {error}") };
         let deadline = Instant::now() + timeout;
         loop {
-            match request.execute(data, volume, response) {
-                Ok(()) | Err(DiskError::Outside) => break,
+            match drives.execute(request, data, response) {
+                Ok(()) | Err(DiskError::Outside | DiskError::ReadOnly) => break,
                 Err(DiskError::Absent) if Instant::now() < deadline => {
-                    for extents in needed_extents(request, volume.disk()) {
-                        volume.disk().base().wait_for(extents, deadline).map_err(lost)?;
-                    }
+                    let (base, needed) = drives.needed_extents(request);
+                    needed.into_iter().try_for_each(|extents| base.wait_for(extents, deadline)).map_err(lost)?;
                 }
                 Err(DiskError::Unavailable(_)) if Instant::now() < deadline => std::thread::sleep(RETRY_DELAY),
                 // An I/O error would look like the fault of the guest's program, and a job would not retry its task.
                 Err(error @ (DiskError::Absent | DiskError::Unavailable(_) | DiskError::Lost(_))) => return Err(lost(error)),
-                Err(error @ (DiskError::Limit { .. } | DiskError::HostFull | DiskError::Write(_))) => {
+                // After an I/O error, ext4 aborts its journal, and programs can then wait forever for their dirty pages.
+                Err(error) if request.offset >= super::protocol::VOLUMES_OFFSET => {
+                    let detail = format!("a volume has lost what was written since its last sync: {error}");
+                    return Err(Ended { reason: Reason::OutputLost, detail });
+                }
+                Err(error @ (DiskError::Limit { .. } | DiskError::HostFull | DiskError::Write(_) | DiskError::Commit(_))) => {
                     if !self.has_logged_failure.swap(true, Ordering::Relaxed) {
                         tracing::warn!(%machine, %error, "a write to a machine's disk failed; its guest gets I/O errors");
                     }
@@ -213,18 +220,6 @@ impl Attachment {
             Ok(_) | Err(Errno::PIPE | Errno::CONNRESET) => Ok(()),
             Err(error) => Err(crashed(format!("cannot respond to a disk request: {error}"))),
         }
-    }
-}
-
-/// Returns the ranges of extents to fetch for a request that lies on the disk. The request needs the first extent of each.
-fn needed_extents(request: Request, disk: &Disk) -> Vec<Range<u32>> {
-    let first = request.offset / EXTENT_SIZE;
-    let end = (request.offset + u64::from(request.len)).div_ceil(EXTENT_SIZE);
-    let index = |extent: u64| u32::try_from(extent).unwrap_or(u32::MAX).min(disk.size().extent_count());
-    match request.operation {
-        Operation::Read => std::iter::once(index(first)..index(end.min(first + READ_AHEAD))).collect(),
-        // Only the extents at both ends can be partly written.
-        _ => vec![index(first)..index(first + 1), index(end - 1)..index(end)],
     }
 }
 

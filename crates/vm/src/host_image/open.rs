@@ -133,7 +133,7 @@ impl HostImage {
             Some(stored) => Arc::clone(stored) as _,
             None => Arc::new(RemoteDisk(Arc::downgrade(&host_image))),
         };
-        let disk = checked.class.disk().map(|size| Disk::new(size, base));
+        let disk = crate::image::checked::disk_size(&host_image.head).map(|size| Disk::new(size, base));
         let image = Image::opened((digest, &host_image.head), checked, ram, Some(Arc::clone(&host_image))).with_disk(disk);
         Ok((host_image, Arc::new(image.with_ancestor(ancestor))))
     }

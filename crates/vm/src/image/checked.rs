@@ -6,6 +6,7 @@ use std::sync::Arc;
 use store::StoreError;
 use thiserror::Error;
 use types::profile::ForeignCpu;
+use types::volume::{Mount, overlay_bytes};
 use types::{DiskSize, Head, MemorySize, RegionHead, RegionKind};
 
 use crate::class::{Class, VcpuCountError};
@@ -70,16 +71,30 @@ pub fn class_of(host: &Host, head: &Head) -> Result<Class, LoadError> {
     check_head(host, head).map(|checked| checked.class)
 }
 
+/// Returns the volumes that an image's machines have mounted. Empty if its state is invalid.
+#[must_use]
+pub fn volumes_of(head: &Head) -> Vec<Mount> {
+    MachineState::decode(&head.state).map(|state| state.volumes).unwrap_or_default()
+}
+
+/// Returns the size of a checked image's disk, including the overlays of its volumes.
+pub(crate) fn disk_size(head: &Head) -> Option<DiskSize> {
+    DiskSize::from_bytes(head.regions.iter().find(|region| region.is_disk())?.size_bytes()).ok()
+}
+
 pub(crate) fn check_head(host: &Host, head: &Head) -> Result<Checked, LoadError> {
     let state = MachineState::decode(&head.state)?;
     let (cpu, kept) = host.model_for(&Asked { profile: &head.cpu, told: &head.cpuid, msrs: state.msrs() }).map_err(Box::new)?;
     let memory =
         MemorySize::from_bytes(head.regions.iter().filter(|region| !region.is_disk()).map(RegionHead::size_bytes).sum());
-    let disk = head.regions.iter().find(|region| region.is_disk()).map(|region| DiskSize::from_bytes(region.size_bytes()));
+    let overlay_bytes = overlay_bytes(&state.volumes);
+    let disk = head.regions.iter().find(|region| region.is_disk());
+    let disk = disk.map(|region| DiskSize::from_bytes(region.size_bytes().saturating_sub(overlay_bytes)));
     let (Ok(memory), Ok(disk)) = (memory, disk.transpose()) else { return Err(LoadError::Layout) };
     let class = Class::with_devices(memory, head.vcpu_count, state.devices(disk))?.with_cpu(cpu);
     host.check_class(class)?;
-    let expected = class.regions().into_iter().chain(class.disk().map(|disk| (RegionKind::Disk(0), disk.bytes())));
+    let expected =
+        class.regions().into_iter().chain(class.disk().map(|disk| (RegionKind::Disk(0), disk.bytes() + overlay_bytes)));
     if !head.regions.iter().map(|region| (region.kind, region.size_bytes())).eq(expected) {
         return Err(LoadError::Layout);
     }

@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 
 use store::StoredImage;
 
-use super::checked::{LoadError, check_head};
+use super::checked::{LoadError, check_head, disk_size};
 use super::{Image, ImageRegion, Layer};
 use crate::disk::Disk;
 use crate::host::{Host, available_memory};
@@ -36,7 +36,7 @@ pub fn load(host: &Host, stored: &Arc<StoredImage>) -> Result<Arc<Image>, LoadEr
         let layer = Layer::loaded(memfd, manifest.pages(number).iter().cloned().map(OnceLock::from).collect());
         regions.push(ImageRegion::new(region.kind, region.map.clone(), vec![Arc::new(layer)]));
     }
-    let disk = checked.class.disk().map(|size| Disk::new(size, Arc::clone(stored) as _));
+    let disk = disk_size(head).map(|size| Disk::new(size, Arc::clone(stored) as _));
     let image = Image::opened((stored.digest(), head), checked, regions, None).with_disk(disk);
     image.seal().map_err(LoadError::Memory)?;
     *image.manifest.lock() = Some(Arc::new(manifest));

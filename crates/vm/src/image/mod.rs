@@ -21,7 +21,7 @@ use uuid::Uuid;
 
 use crate::class::{Class, VcpuCountError};
 use crate::cpu::ImageCpu;
-use crate::disk::Disk;
+use crate::disk::{Disk, Volume};
 use crate::host_image::HostImage;
 use crate::memfd;
 use crate::state::{MachineState, StateError};
@@ -39,9 +39,10 @@ pub mod load;
 pub mod manifest;
 mod resident;
 pub mod save;
+mod volumes;
 pub mod wire;
 
-pub use checked::{LoadError, class_of};
+pub use checked::{LoadError, class_of, volumes_of};
 pub use layer::Layer;
 pub use load::load;
 pub use resident::resident_bytes;
@@ -56,6 +57,8 @@ pub struct Image {
     class: Class,
     regions: Vec<ImageRegion>,
     disk: Option<Disk>,
+    /// The volumes that `state` lists, once they have been opened.
+    volumes: OnceLock<Vec<Volume>>,
     identity_page: Option<GuestAddress>,
     depth: u32,
     /// Digests of the known ancestor images, nearest first.
@@ -141,6 +144,7 @@ impl Image {
             class,
             regions,
             disk: None,
+            volumes: OnceLock::new(),
             identity_page,
             depth,
             parents,

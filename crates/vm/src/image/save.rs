@@ -23,8 +23,11 @@ pub fn save(image: &Image, hold: Hold, mut progress: impl FnMut(u64, u64)) -> Re
     let missing: Vec<_> = stored.missing()?.into_iter().filter_map(locate).collect();
     // If the image descends from one that is still being pulled, fetch the inherited extents in batches.
     if let Some(ancestor) = image.host_image().and_then(|host_image| host_image.stored()) {
-        let is_inherited =
-            |(region, extent, digest): &&_| ancestor.extent_digest(*region, *extent).is_ok_and(|of| of == *digest);
+        // The overlays of volumes make a disk larger than its ancestor's.
+        let is_inherited = |(region, extent, digest): &&(usize, types::ExtentIndex, _)| {
+            extent.byte_offset() < ancestor.head().regions[*region].size_bytes()
+                && ancestor.extent_digest(*region, *extent).is_ok_and(|of| of == *digest)
+        };
         match ancestor.prefetch(missing.iter().filter(is_inherited).map(|(region, extent, _)| (*region, *extent))) {
             // Unlike a prefetch, the writes below make room.
             Err(error) if error.is_full() => {}

@@ -105,7 +105,12 @@ mod tests {
         let class = Class::with_devices(
             size,
             1,
-            Devices::Linux { disk: types::DiskSize::from_bytes(size.bytes()).ok(), network: false, balloon: false },
+            Devices::Linux {
+                disk: types::DiskSize::from_bytes(size.bytes()).ok(),
+                network: false,
+                balloon: false,
+                volumes: false,
+            },
         )
         .unwrap();
         write(&ram, class).unwrap();

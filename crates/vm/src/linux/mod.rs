@@ -170,8 +170,8 @@ fn map(class: Class, memory: &[File]) -> Result<GuestMemoryMmap, LinuxError> {
 /// Returns the register address and interrupt line of each virtio device of a class.
 fn virtio_windows(class: Class) -> impl Iterator<Item = (u64, u32)> {
     let there = match class.devices() {
-        Devices::None => [false; 6],
-        Devices::Linux { disk, network, balloon } => [true, true, true, disk.is_some(), network, balloon],
+        Devices::None => [false; 7],
+        Devices::Linux { disk, network, balloon, volumes } => [true, true, true, disk.is_some(), network, balloon, volumes],
     };
     let windows = (0..).map(|window| FIRST_WINDOW + window * WINDOW).zip(INTERRUPTS);
     windows.zip(there).filter_map(|(window, is_there)| is_there.then_some(window))

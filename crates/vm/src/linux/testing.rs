@@ -12,7 +12,7 @@ pub(crate) fn load(bytes: &[u8]) -> Option<Result<Start, LinuxError>> {
     let class = Class::with_devices(
         MemorySize::from_mib(32).expect("valid"),
         1,
-        Devices::Linux { disk: None, network: false, balloon: false },
+        Devices::Linux { disk: None, network: false, balloon: false, volumes: false },
     );
     let class = class.expect("one vCPU");
     let (memory, file) = (memory(class).ok()?, tempfile(bytes)?);
@@ -149,7 +149,7 @@ mod tests {
         let class = Class::with_devices(
             MemorySize::from_mib(32).unwrap(),
             1,
-            Devices::Linux { disk: None, network: true, balloon: true },
+            Devices::Linux { disk: None, network: true, balloon: true, volumes: false },
         );
         let class = class.unwrap();
         let (kernel, memory) = (tempfile(&small_elf()).unwrap(), memory(class).unwrap());

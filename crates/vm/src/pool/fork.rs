@@ -153,9 +153,10 @@ fn send_fork(
 ) -> Result<Sent, PoolError> {
     let class = image.class();
     let limit_bytes = options.limit_bytes.unwrap_or(class.memory().bytes()).min(class.memory().bytes());
+    let volumes = image.volumes().ok_or_else(|| PoolError::Volume("the image's volumes are not open".to_owned()))?;
     // From here on, the `Jailed` handle owns the worker, so an early return kills the worker.
     let become_child = |worker: Arc<Worker>| {
-        worker.assign(id, image.disk().cloned());
+        worker.assign(id, image.disk().cloned(), volumes);
         let jailed = Jailed::child(id, inner, worker, image, limit_bytes);
         options.limit_bytes.map_or(Ok(()), |_| jailed.limit_memory(0)).map(|()| jailed)
     };

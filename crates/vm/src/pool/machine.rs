@@ -7,11 +7,12 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use types::MachineId;
 use types::manifest::{WORKING_SET_RUNS_MAX, WorkingSetRun};
+use types::volume::{MOUNTS_MAX, Mode};
 
 use super::worker::{Worker, overhead_bytes};
 use super::{Inner, PoolError, keeper};
 use crate::class::Class;
-use crate::disk::Disk;
+use crate::disk::{Disk, Volume};
 use crate::image::complete::{CompleteError, complete};
 use crate::image::{Image, check_map};
 use crate::machine::{Ended, FreezeReport, Frozen};
@@ -26,6 +27,8 @@ const CONSOLE_TIMEOUT: Duration = Duration::from_secs(5);
 const SEAL_ATTEMPTS: u32 = 20;
 /// Maximum encoded size in bytes of one run (range of extents) in an extent map.
 const RUN_SIZE_MAX: usize = 9;
+/// Maximum encoded size in bytes of an image's other fields, including its volumes.
+const OTHER_SIZE_MAX: usize = 1024 + MOUNTS_MAX * 512;
 
 /// A machine that runs in a jailed worker process. Dropping it kills the machine.
 #[derive(Debug)]
@@ -80,7 +83,7 @@ pub(super) fn boot(
     let copies: std::io::Result<Vec<_>> = memory.iter().map(std::fs::File::try_clone).collect();
     let copies = copies.map_err(|source| PoolError::Step { step: "duplicating a descriptor", source })?;
     let (worker, _) = keeper::Demand::of(inner, class).take()?;
-    worker.assign(id, disk);
+    worker.assign(id, disk, &[]);
     let jailed = Jailed {
         id,
         inner: Arc::clone(inner),
@@ -238,7 +241,7 @@ impl Jailed {
     /// Validates what a worker reports about a freeze. Workers are not trusted, so every number is checked.
     fn check(&self, wire: WireFrozen, layer_counts: &[usize]) -> Result<Checked, PoolError> {
         let invalid = |what: String| PoolError::Lie { what };
-        let state = MachineState::decode(&wire.state).map_err(|error| invalid(error.to_string()))?;
+        let mut state = MachineState::decode(&wire.state).map_err(|error| invalid(error.to_string()))?;
         if state.vcpu_count() != usize::from(self.class().vcpu_count()) {
             return Err(invalid(format!("a state with {} vCPUs", state.vcpu_count())));
         }
@@ -254,13 +257,17 @@ impl Jailed {
             return Err(invalid(format!("an identity page at {page}")));
         }
         let runs: usize = wire.maps.iter().map(|map| map.runs().len()).sum();
-        if wire.state.len() + runs * RUN_SIZE_MAX + 1024 > protocol::MESSAGE_SIZE_MAX {
+        if wire.state.len() + runs * RUN_SIZE_MAX + OTHER_SIZE_MAX > protocol::MESSAGE_SIZE_MAX {
             return Err(invalid("an image too large to send to a worker".to_owned()));
         }
         let [stall, rest, capture, scan, instant, copy] = wire.took_ns.map(Duration::from_nanos);
         let (dirty_pages, copied_extents) = (wire.dirty_pages, wire.copied_extents);
         let report = FreezeReport { stall, rest, capture, scan, instant, copy, dirty_pages, copied_extents };
-        let disk = self.worker.frozen_disk(wire.disk_mark)?;
+        let (disk, mounts) = self.worker.frozen_disk(wire.disk_mark)?.unzip();
+        state.volumes = mounts.unwrap_or_default();
+        if let Some(mount) = state.volumes.iter().find(|mount| mount.mode == Mode::Persistent) {
+            return Err(PoolError::WritesVolume(mount.name.clone()));
+        }
         Ok(Checked { state, maps: wire.maps, identity_page: wire.identity_page, disk, report })
     }
 
@@ -350,6 +357,22 @@ impl Jailed {
         its.set_nonblocking(true).map_err(step)?;
         self.worker.send(&ToWorker::Connect { port }, &[its.as_fd()])?;
         Ok(ours)
+    }
+
+    /// Attaches a volume, and returns its slot on the guest's volume device.
+    ///
+    /// # Errors
+    /// If the machine has stopped, or has no room for the volume.
+    pub fn attach(&self, volume: &Volume) -> Result<usize, PoolError> {
+        let no_room = || {
+            PoolError::Volume(format!(
+                "cannot mount volume {}: a machine has at most {MOUNTS_MAX} volumes, and its disk and its copy-on-write volumes \
+                 have at most 256 GiB together",
+                volume.mount.name
+            ))
+        };
+        let slot = self.worker.disk.get().and_then(|disks| disks.attach(volume));
+        slot.ok_or_else(|| self.ended().map_or_else(no_room, PoolError::Ended))
     }
 
     /// Connects the guest's network card to a tap device.

@@ -130,6 +130,10 @@ pub enum PoolError {
     Stopping,
     #[error("a memory limit of {asked_bytes} bytes is too low for a machine; the minimum is {least_bytes}")]
     Limit { asked_bytes: u64, least_bytes: u64 },
+    #[error("{0}")]
+    Volume(String),
+    #[error("the machine cannot be branched, paused or saved, because it writes to volume {0}")]
+    WritesVolume(types::Name),
 }
 
 impl PoolError {
@@ -152,6 +156,8 @@ impl PoolError {
             Self::Absent(_) => "find the image's holders with farfork show, and branch again when one is reachable",
             Self::Stopping => "retry when the node has restarted",
             Self::Limit { .. } => "raise the limit",
+            Self::Volume(_) => "mount fewer or smaller volumes, or mount them with :ro",
+            Self::WritesVolume(_) => "mount the volume with :ro or :cow, which fork with their machine",
         }
     }
 

@@ -14,8 +14,8 @@ use types::{Guard, HostAddress, MachineId, Reason};
 use super::mail::Mail;
 use super::{PoolError, WORKER_TIMEOUT};
 use crate::class::Class;
-use crate::disk::Disk;
 use crate::disk::server::Attachment;
+use crate::disk::{Disk, Volume};
 use crate::host_image::{HostImage, Keeper, Watched};
 use crate::jail::apply::THREADS_MAX;
 use crate::jail::cgroup::{CgroupError, WorkerGroup};
@@ -23,6 +23,7 @@ use crate::machine::Ended;
 use crate::sys::uffd::Watch;
 use crate::worker::channel::{Channel, Received};
 use crate::worker::protocol::{Exit, FromWorker, ToWorker};
+use types::volume::Mount;
 
 /// Number of times the response timeout is restarted for a worker whose memory is still being fetched from another host.
 const POST_COPY_EXTRA_TIMEOUTS: u32 = 10;
@@ -75,15 +76,15 @@ impl Worker {
     }
 
     /// Assigns the worker its machine's ID and disk, before the guest runs.
-    pub(super) fn assign(&self, id: MachineId, disk: Option<Disk>) {
+    pub(super) fn assign(&self, id: MachineId, disk: Option<Disk>, volumes: &[Volume]) {
         self.deliver(|mail| mail.machine = Some(id));
         if let (Some(attachment), Some(disk)) = (self.disk.get(), disk) {
-            attachment.insert(id, disk);
+            attachment.insert(id, disk, volumes);
         }
     }
 
-    /// Returns the machine's disk as it was at the freeze in which the worker sent its mark number `mark`.
-    pub(super) fn frozen_disk(&self, mark: u64) -> Result<Option<Disk>, PoolError> {
+    /// Returns the machine's disk and volumes as they were at the freeze in which the worker sent its mark number `mark`.
+    pub(super) fn frozen_disk(&self, mark: u64) -> Result<Option<(Disk, Vec<Mount>)>, PoolError> {
         let missing = || match self.mail().ended.clone() {
             Some(ended) => PoolError::Ended(ended),
             None => PoolError::Lie { what: "a freeze without a snapshot of the disk".to_owned() },

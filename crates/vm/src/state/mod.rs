@@ -13,6 +13,7 @@ use kvm_bindings::{
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
+use types::volume::{MOUNTS_MAX, Mode, Mount, PATH_BYTES_MAX};
 
 use crate::class::Devices;
 use crate::cpu::{CallError, GuestCpu, RefusedState, Vcpu, Vm};
@@ -48,8 +49,9 @@ impl Core {
     }
 }
 
-/// The format version that [`MachineState::encode`] writes.
+/// The format versions that [`MachineState::encode`] writes. The second is the first followed by the machine's volumes.
 const VERSION: u16 = 1;
+const VERSION_WITH_VOLUMES: u16 = 2;
 pub(crate) const MSR_IA32_TSC: u32 = 0x10;
 const MSR_IA32_TSC_DEADLINE: u32 = 0x6E0;
 
@@ -63,6 +65,9 @@ pub struct MachineState {
     clock_ns: u64,
     irqchips: Vec<kvm_irqchip>,
     devices: Vec<SavedDevice>,
+    /// The volumes, by slot. The node sets them, not the worker.
+    #[serde(skip)]
+    pub(crate) volumes: Vec<Mount>,
 }
 
 /// The state of one vCPU.
@@ -135,7 +140,7 @@ pub enum StateError {
     Msrs { call: &'static str, done: usize, asked: usize, stopped_at: u32 },
     #[error("the saved state has {state} vCPUs; the machine to restore it into has {machine}")]
     VcpuCount { state: usize, machine: usize },
-    #[error("the machine state has version {version}; this farfork reads version 1")]
+    #[error("the machine state has version {version}; this farfork reads versions 1 and 2")]
     UnknownVersion { version: u16 },
     #[error("the machine state was written by a build with different KVM structure sizes")]
     ForeignLayout,
@@ -181,7 +186,11 @@ impl StateError {
 impl MachineState {
     /// Encodes the state for a manifest.
     pub(crate) fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(&(VERSION, SIZES, self)).expect("plain data")
+        let encoded = match &self.volumes[..] {
+            [] => postcard::to_stdvec(&(VERSION, SIZES, self)),
+            volumes => postcard::to_stdvec(&(VERSION_WITH_VOLUMES, SIZES, self, volumes)),
+        };
+        encoded.expect("plain data")
     }
 
     /// Decodes and validates the state in a manifest. The bytes are untrusted.
@@ -191,14 +200,21 @@ impl MachineState {
     pub fn decode(bytes: &[u8]) -> Result<Self, StateError> {
         let malformed = |source| StateError::Malformed { source };
         let (version, rest) = postcard::take_from_bytes::<u16>(bytes).map_err(malformed)?;
-        if version != VERSION {
+        if version != VERSION && version != VERSION_WITH_VOLUMES {
             return Err(StateError::UnknownVersion { version });
         }
         let (sizes, rest) = postcard::take_from_bytes::<Sizes>(rest).map_err(malformed)?;
         if sizes != SIZES {
             return Err(StateError::ForeignLayout);
         }
-        let (state, rest) = postcard::take_from_bytes::<Self>(rest).map_err(malformed)?;
+        let (mut state, mut rest) = postcard::take_from_bytes::<Self>(rest).map_err(malformed)?;
+        if version == VERSION_WITH_VOLUMES {
+            (state.volumes, rest) = postcard::take_from_bytes(rest).map_err(malformed)?;
+            let is_valid = |mount: &Mount| mount.mode != Mode::Persistent && mount.path.len() <= PATH_BYTES_MAX;
+            if !(1..=MOUNTS_MAX).contains(&state.volumes.len()) || !state.volumes.iter().all(is_valid) {
+                return Err(StateError::OutOfRange { what: "list of volumes" });
+            }
+        }
         if !rest.is_empty() {
             return Err(StateError::TrailingBytes { bytes: rest.len() });
         }
@@ -312,6 +328,7 @@ pub(crate) fn capture(core: &Core) -> Result<MachineState, StateError> {
     let vcpus: Result<Vec<_>, _> = (0..core.vcpus.len()).map(|index| capture_vcpu(&core.cpu, &core.vcpu(index))).collect();
     let irqchips: Result<Vec<_>, _> = IRQCHIPS.iter().map(|chip_id| core.vm.irqchip(*chip_id)).collect();
     Ok(MachineState {
+        volumes: Vec::new(),
         tsc_khz: core.cpu.profile.tsc_khz,
         vcpus: vcpus?,
         pit: core.vm.pit()?,
@@ -390,6 +407,7 @@ mod tests {
             events: kvm_vcpu_events::default(),
         };
         let state = MachineState {
+            volumes: Vec::new(),
             tsc_khz: u32::MAX,
             vcpus: vec![vcpu; usize::from(vcpus)],
             pit: kvm_pit_state2::default(),

@@ -105,9 +105,9 @@ impl Builder {
         };
         let started = Instant::now();
         let (shell, fresh) = if is_awaited { self.shell(class, true) } else { self.build_shell_in_thread(class) };
-        if let Some(disk) = shell.frame.core.bus.lock().disk() {
+        if shell.class().disk().is_some() {
             match descriptors.into_iter().next().ok_or_else(|| io::ErrorKind::NotFound.into()).and_then(Socket::install) {
-                Ok(socket) => disk.connect(Box::new(socket)),
+                Ok(socket) => shell.frame.core.bus.lock().connect_disks(socket),
                 Err(error) => fail_and_exit(&self.shared, &failure("connecting the disk", &error)),
             }
         }

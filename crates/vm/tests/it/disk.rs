@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use fastrand::Rng;
 use tempfile::TempDir;
 use types::{Digest, DiskSize, EXTENT_LEN, EXTENT_SIZE, ExtentIndex, HashPage};
-use vm::disk::{Base, Disk, DiskError, Importer, Settings, Space, Volume};
+use vm::disk::{Base, Disk, DiskError, Drive, Importer, Settings, Space};
 use vm::harness::{count, held, seed};
 
 use crate::save::TestStore;
@@ -38,8 +38,8 @@ impl Scratch {
         Self { space: Space::new(Settings { directory: directory.path().to_owned(), reserve_bytes, limit_bytes }), directory }
     }
 
-    fn volume(&self, disk: &Disk) -> Volume {
-        Volume::new(disk.clone(), Arc::clone(&self.space))
+    fn drive(&self, disk: &Disk) -> Drive {
+        Drive::new(disk.clone(), Arc::clone(&self.space))
     }
 
     /// Returns paths to the open scratch files, which have no name.
@@ -93,14 +93,14 @@ impl Base for FakeBase {
     }
 }
 
-fn read(volume: &mut Volume, offset: u64, len: usize) -> Vec<u8> {
+fn read(drive: &mut Drive, offset: u64, len: usize) -> Vec<u8> {
     let mut bytes = vec![0xEE; len];
-    volume.read(offset, &mut bytes).unwrap();
+    drive.read(offset, &mut bytes).unwrap();
     bytes
 }
 
-fn fill(volume: &mut Volume, extents: Range<u64>, value: u8) -> Result<(), DiskError> {
-    extents.into_iter().try_for_each(|extent| volume.write(extent * EXTENT_SIZE, &[value; EXTENT_LEN]))
+fn fill(drive: &mut Drive, extents: Range<u64>, value: u8) -> Result<(), DiskError> {
+    extents.into_iter().try_for_each(|extent| drive.write(extent * EXTENT_SIZE, &[value; EXTENT_LEN]))
 }
 
 /// Compares a disk's extents with the model, and its hash pages with freshly computed ones.
@@ -124,8 +124,8 @@ fn some_range(dice: &mut Rng) -> Range<usize> {
     start..(start + dice.usize(0..=most) * unit).min(WINDOW_LEN)
 }
 
-/// Applies a random request to a volume and its model.
-fn request(volume: &mut Volume, model: &mut Model, dice: &mut Rng) {
+/// Applies a random request to a drive and its model.
+fn request(drive: &mut Drive, model: &mut Model, dice: &mut Rng) {
     let (window, range) = (dice.usize(0..WINDOWS.len()), some_range(dice));
     let offset = u64::from(WINDOWS[window]) * EXTENT_SIZE + range.start as u64;
     let expected = &mut model[window][range];
@@ -133,19 +133,19 @@ fn request(volume: &mut Volume, model: &mut Model, dice: &mut Rng) {
         0..4 => {
             expected.fill(if dice.u8(0..5) == 0 { 0 } else { dice.u8(..) });
             expected.iter_mut().step_by(509).filter(|byte| **byte != 0).for_each(|byte| *byte = dice.u8(..));
-            volume.write(offset, expected).unwrap();
+            drive.write(offset, expected).unwrap();
         }
         4 => {
             expected.fill(0);
-            volume.write_zeros(offset, expected.len() as u64).unwrap();
+            drive.write_zeros(offset, expected.len() as u64).unwrap();
         }
         5 => {
-            volume.discard(offset, expected.len() as u64).unwrap();
-            let after = read(volume, offset, expected.len());
+            drive.discard(offset, expected.len() as u64).unwrap();
+            let after = read(drive, offset, expected.len());
             assert!(after.iter().zip(&*expected).all(|(now, before)| *now == 0 || now == before), "a discard wrote data");
             expected.copy_from_slice(&after);
         }
-        _ => assert!(read(volume, offset, expected.len()) == *expected, "{} bytes at {offset} differ", expected.len()),
+        _ => assert!(read(drive, offset, expected.len()) == *expected, "{} bytes at {offset} differ", expected.len()),
     }
 }
 
@@ -163,32 +163,32 @@ fn volumes_and_snapshots_agree_with_a_flat_model() {
     }
     let base = Disk::new(size, importer.finish());
     store.store.collect(None, store::Effort::Full).unwrap();
-    let mut volumes = vec![(scratch.volume(&base), model.clone())];
+    let mut drives = vec![(scratch.drive(&base), model.clone())];
     let mut snapshots = vec![(base, model)];
     let operations = count(5000, 500_000);
     for _ in 0..operations {
-        let (volume, snapshot) = (dice.usize(..volumes.len()), dice.usize(..snapshots.len()));
+        let (drive, snapshot) = (dice.usize(..drives.len()), dice.usize(..snapshots.len()));
         match dice.u8(0..100) {
-            0..3 if snapshots.len() < 5 => snapshots.push((volumes[volume].0.disk().clone(), volumes[volume].1.clone())),
+            0..3 if snapshots.len() < 5 => snapshots.push((drives[drive].0.disk().clone(), drives[drive].1.clone())),
             3..6 if snapshots.len() > 1 => {
                 let (disk, model) = snapshots.swap_remove(snapshot);
                 check(&disk, &model);
             }
-            6 if volumes.len() < 4 => volumes.push((scratch.volume(&snapshots[snapshot].0), snapshots[snapshot].1.clone())),
-            7 if volumes.len() > 1 => drop(volumes.swap_remove(volume)),
+            6 if drives.len() < 4 => drives.push((scratch.drive(&snapshots[snapshot].0), snapshots[snapshot].1.clone())),
+            7 if drives.len() > 1 => drop(drives.swap_remove(drive)),
             8..10 => check(&snapshots[snapshot].0, &snapshots[snapshot].1),
-            10..12 => check(volumes[volume].0.disk(), &volumes[volume].1),
+            10..12 => check(drives[drive].0.disk(), &drives[drive].1),
             12..15 => scratch.space.reclaim(),
             _ => {
-                let (volume, model) = &mut volumes[volume];
-                request(volume, model, &mut dice);
-                assert!(volume.written_bytes() <= volume.disk().written_bytes());
+                let (drive, model) = &mut drives[drive];
+                request(drive, model, &mut dice);
+                assert!(drive.written_bytes() <= drive.disk().written_bytes());
             }
         }
     }
     snapshots.into_iter().for_each(|(disk, model)| check(&disk, &model));
-    volumes.truncate(1);
-    let (last, model) = volumes.pop().unwrap();
+    drives.truncate(1);
+    let (last, model) = drives.pop().unwrap();
     assert_eq!(scratch.used_extents() * EXTENT_SIZE, last.disk().written_bytes());
     check(last.disk(), &model);
     drop(last);
@@ -200,13 +200,13 @@ fn volumes_and_snapshots_agree_with_a_flat_model() {
 fn hashing_a_large_disk_reads_only_what_was_written() {
     let scratch = Scratch::new(None, 0);
     let (base, disk) = FakeBase::disk(DiskSize::MAX);
-    let mut volume = scratch.volume(&disk);
+    let mut drive = scratch.drive(&disk);
     let last = DiskSize::MAX / EXTENT_SIZE - 1;
-    fill(&mut volume, 3..4, 1).unwrap();
-    fill(&mut volume, last..last + 1, 2).unwrap();
-    let first = volume.disk().clone().pages().unwrap();
-    fill(&mut volume, 4..5, 3).unwrap();
-    let second = volume.disk().clone().pages().unwrap();
+    fill(&mut drive, 3..4, 1).unwrap();
+    fill(&mut drive, last..last + 1, 2).unwrap();
+    let first = drive.disk().clone().pages().unwrap();
+    fill(&mut drive, 4..5, 3).unwrap();
+    let second = drive.disk().clone().pages().unwrap();
     let changed = |old: &[Arc<HashPage>], new: &[Arc<HashPage>]| -> Vec<usize> {
         (0..old.len()).filter(|page| !Arc::ptr_eq(&old[*page], &new[*page])).collect()
     };
@@ -218,34 +218,34 @@ fn hashing_a_large_disk_reads_only_what_was_written() {
 #[test]
 fn discarded_and_zeroed_extents_give_their_space_back() {
     let scratch = Scratch::new(None, 0);
-    let mut volume = scratch.volume(&FakeBase::disk(4 << 20).1);
-    fill(&mut volume, 0..32, 0).unwrap();
+    let mut drive = scratch.drive(&FakeBase::disk(4 << 20).1);
+    fill(&mut drive, 0..32, 0).unwrap();
     assert_eq!(scratch.files().len(), 0, "zeros take no space");
-    fill(&mut volume, 0..32, 1).unwrap();
-    fill(&mut volume, 0..32, 2).unwrap();
-    assert_eq!((scratch.used_extents(), volume.written_bytes()), (32, 32 * EXTENT_SIZE));
-    volume.discard(0, 8 * EXTENT_SIZE).unwrap();
-    volume.write_zeros(8 * EXTENT_SIZE, 8 * EXTENT_SIZE).unwrap();
+    fill(&mut drive, 0..32, 1).unwrap();
+    fill(&mut drive, 0..32, 2).unwrap();
+    assert_eq!((scratch.used_extents(), drive.written_bytes()), (32, 32 * EXTENT_SIZE));
+    drive.discard(0, 8 * EXTENT_SIZE).unwrap();
+    drive.write_zeros(8 * EXTENT_SIZE, 8 * EXTENT_SIZE).unwrap();
     // A guest discards in blocks of its file system.
-    (16 * 16..24 * 16).for_each(|block| volume.discard(block * 4096, 4096).unwrap());
-    assert_eq!((scratch.used_extents(), volume.written_bytes()), (8, 8 * EXTENT_SIZE));
-    assert!(store::is_zero(&read(&mut volume, 0, 24 * EXTENT_LEN)), "the base shows through");
+    (16 * 16..24 * 16).for_each(|block| drive.discard(block * 4096, 4096).unwrap());
+    assert_eq!((scratch.used_extents(), drive.written_bytes()), (8, 8 * EXTENT_SIZE));
+    assert!(store::is_zero(&read(&mut drive, 0, 24 * EXTENT_LEN)), "the base shows through");
 }
 
 #[test]
 fn snapshot_copies_nothing_and_keeps_only_its_own_extents() {
     let scratch = Scratch::new(None, 0);
-    let mut volume = scratch.volume(&FakeBase::disk(4 << 20).1);
-    fill(&mut volume, 0..8, 1).unwrap();
-    let snapshot = volume.disk().clone();
-    volume.discard(4096, 4096).unwrap();
+    let mut drive = scratch.drive(&FakeBase::disk(4 << 20).1);
+    fill(&mut drive, 0..8, 1).unwrap();
+    let snapshot = drive.disk().clone();
+    drive.discard(4096, 4096).unwrap();
     assert_eq!(scratch.used_extents(), 8);
-    volume.write(5, &[2]).unwrap();
-    fill(&mut volume, 20..24, 3).unwrap();
+    drive.write(5, &[2]).unwrap();
+    fill(&mut drive, 20..24, 3).unwrap();
     assert_eq!(scratch.used_extents(), 13);
-    drop(volume);
+    drop(drive);
     assert_eq!(scratch.used_extents(), 8);
-    assert!(read(&mut scratch.volume(&snapshot), 0, 8 * EXTENT_LEN).iter().all(|byte| *byte == 1));
+    assert!(read(&mut scratch.drive(&snapshot), 0, 8 * EXTENT_LEN).iter().all(|byte| *byte == 1));
     drop(snapshot);
     assert_eq!(scratch.files().len(), 0);
 }
@@ -253,75 +253,75 @@ fn snapshot_copies_nothing_and_keeps_only_its_own_extents() {
 #[test]
 fn write_limit_applies_to_each_machine_and_discards_lift_it() {
     let scratch = Scratch::new(Some(4 * EXTENT_SIZE), 0);
-    let mut volume = scratch.volume(&FakeBase::disk(4 << 20).1);
-    assert!(matches!(fill(&mut volume, 0..5, 1), Err(DiskError::Limit { limit_bytes }) if limit_bytes == 4 * EXTENT_SIZE));
-    assert!(matches!(volume.write(40 * EXTENT_SIZE, &[1]), Err(DiskError::Limit { .. })));
-    assert_eq!(read(&mut volume, 4 * EXTENT_SIZE - 1, 2), [1, 0xBA]);
+    let mut drive = scratch.drive(&FakeBase::disk(4 << 20).1);
+    assert!(matches!(fill(&mut drive, 0..5, 1), Err(DiskError::Limit { limit_bytes }) if limit_bytes == 4 * EXTENT_SIZE));
+    assert!(matches!(drive.write(40 * EXTENT_SIZE, &[1]), Err(DiskError::Limit { .. })));
+    assert_eq!(read(&mut drive, 4 * EXTENT_SIZE - 1, 2), [1, 0xBA]);
 
     // At the limit, a machine can still overwrite its own extents, also those that a branch shares.
-    let image = volume.disk().clone();
-    let mut branch = scratch.volume(&image);
-    fill(&mut volume, 0..4, 2).unwrap();
+    let image = drive.disk().clone();
+    let mut branch = scratch.drive(&image);
+    fill(&mut drive, 0..4, 2).unwrap();
     fill(&mut branch, 2..6, 3).unwrap();
     assert!(matches!(fill(&mut branch, 6..7, 3), Err(DiskError::Limit { .. })));
-    volume.discard(0, EXTENT_SIZE).unwrap();
-    fill(&mut volume, 4..5, 2).unwrap();
-    assert_eq!((volume.written_bytes(), branch.written_bytes()), (4 * EXTENT_SIZE, 4 * EXTENT_SIZE));
+    drive.discard(0, EXTENT_SIZE).unwrap();
+    fill(&mut drive, 4..5, 2).unwrap();
+    assert_eq!((drive.written_bytes(), branch.written_bytes()), (4 * EXTENT_SIZE, 4 * EXTENT_SIZE));
 }
 
 #[test]
 fn full_host_disk_fails_writes_but_not_reads_or_discards() {
     let scratch = Scratch::new(None, u64::MAX);
-    let mut volume = scratch.volume(&FakeBase::disk(4 << 20).1);
-    assert!(matches!(volume.write(0, &[1]), Err(DiskError::HostFull)));
-    volume.discard(EXTENT_SIZE - 4096, 2 * EXTENT_SIZE).unwrap();
-    assert_eq!(read(&mut volume, EXTENT_SIZE - 1, 2), [0xBA, 0]);
-    assert_eq!((volume.written_bytes(), scratch.used_extents()), (0, 0));
+    let mut drive = scratch.drive(&FakeBase::disk(4 << 20).1);
+    assert!(matches!(drive.write(0, &[1]), Err(DiskError::HostFull)));
+    drive.discard(EXTENT_SIZE - 4096, 2 * EXTENT_SIZE).unwrap();
+    assert_eq!(read(&mut drive, EXTENT_SIZE - 1, 2), [0xBA, 0]);
+    assert_eq!((drive.written_bytes(), scratch.used_extents()), (0, 0));
 }
 
 #[test]
 fn requests_outside_the_disk_have_no_effect() {
     let scratch = Scratch::new(None, 0);
     let (size, disk) = (2 << 20, FakeBase::disk(2 << 20).1);
-    let mut volume = scratch.volume(&disk);
+    let mut drive = scratch.drive(&disk);
     for offset in [size - 1, size, size + 1, 1 << 48, u64::MAX - 1, u64::MAX] {
         let results = [
-            volume.read(offset, &mut [0; 2]),
-            volume.write(offset, &[1; 2]),
-            volume.write_zeros(offset, 2),
-            volume.discard(offset, 2),
+            drive.read(offset, &mut [0; 2]),
+            drive.write(offset, &[1; 2]),
+            drive.write_zeros(offset, 2),
+            drive.discard(offset, 2),
         ];
         assert!(results.iter().all(|result| matches!(result, Err(DiskError::Outside))), "{offset}: {results:?}");
     }
-    assert!(matches!(volume.discard(1, u64::MAX), Err(DiskError::Outside)));
+    assert!(matches!(drive.discard(1, u64::MAX), Err(DiskError::Outside)));
     assert!(matches!(disk.read_extent(ExtentIndex(32)), Err(DiskError::Outside)));
-    assert!(volume.disk().pages().unwrap() == disk.pages().unwrap());
+    assert!(drive.disk().pages().unwrap() == disk.pages().unwrap());
 }
 
 #[test]
 fn request_for_an_absent_extent_can_be_repeated() {
     let scratch = Scratch::new(None, 0);
     let (base, disk) = FakeBase::disk(2 << 20);
-    let mut volume = scratch.volume(&disk);
+    let mut drive = scratch.drive(&disk);
     base.is_absent.store(true, Ordering::Relaxed);
     // Whole extents are written without the base.
-    volume.write_zeros(0, EXTENT_SIZE).unwrap();
+    drive.write_zeros(0, EXTENT_SIZE).unwrap();
     let data = vec![1; EXTENT_LEN + 1];
-    assert!(matches!(volume.write(EXTENT_SIZE, &data), Err(DiskError::Absent)));
-    assert!(matches!(volume.read(2 * EXTENT_SIZE, &mut [0]), Err(DiskError::Absent)));
-    assert!(matches!(volume.disk().pages(), Err(DiskError::Absent)));
+    assert!(matches!(drive.write(EXTENT_SIZE, &data), Err(DiskError::Absent)));
+    assert!(matches!(drive.read(2 * EXTENT_SIZE, &mut [0]), Err(DiskError::Absent)));
+    assert!(matches!(drive.disk().pages(), Err(DiskError::Absent)));
     base.is_absent.store(false, Ordering::Relaxed);
-    volume.write(EXTENT_SIZE, &data).unwrap();
-    assert!(read(&mut volume, EXTENT_SIZE - 1, EXTENT_LEN + 3) == [&[0], &data[..], &[0xBA]].concat());
-    assert_eq!(volume.disk().pages().unwrap()[0].data_count(), 15);
+    drive.write(EXTENT_SIZE, &data).unwrap();
+    assert!(read(&mut drive, EXTENT_SIZE - 1, EXTENT_LEN + 3) == [&[0], &data[..], &[0xBA]].concat());
+    assert_eq!(drive.disk().pages().unwrap()[0].data_count(), 15);
 }
 
 #[test]
 fn hashed_extent_that_changes_on_the_host_is_reported_as_lost() {
     let scratch = Scratch::new(None, 0);
-    let mut volume = scratch.volume(&FakeBase::disk(2 << 20).1);
-    fill(&mut volume, 0..1, 1).unwrap();
-    let snapshot = volume.disk().clone();
+    let mut drive = scratch.drive(&FakeBase::disk(2 << 20).1);
+    fill(&mut drive, 0..1, 1).unwrap();
+    let snapshot = drive.disk().clone();
     snapshot.pages().unwrap();
     OpenOptions::new().write(true).open(&scratch.files()[0]).unwrap().write_all_at(&[2], 100).unwrap();
     assert!(matches!(snapshot.read_extent(ExtentIndex(0)), Err(DiskError::Lost(_))));

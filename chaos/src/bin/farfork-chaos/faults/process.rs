@@ -312,7 +312,12 @@ async fn revoke(cluster: &Cluster, victim: usize) -> Result<String> {
 /// Removes a node from the cluster.
 async fn remove(cluster: &Cluster, victim: usize) -> Result<()> {
     let path = format!("/v1/nodes/{}", cluster.hosts[victim].name);
-    via_other_node(cluster, victim, async |client| client.delete::<ClusterAnswer>(&path).await).await
+    let remove_or_revoke = async |client: &api::client::RawClient| match client.delete::<ClusterAnswer>(&path).await {
+        // The node had locked a volume, or had its only copy.
+        Err(error) if error.body().message.contains("of data of volume") => client.post(&format!("{path}/revoke"), &()).await,
+        removed => removed,
+    };
+    via_other_node(cluster, victim, remove_or_revoke).await
 }
 
 /// Sends a request to the other nodes in turn until one succeeds. "Not found" counts as success.

@@ -170,6 +170,7 @@ fn request(template: &str, key: String) -> JobRequest {
         egress: None,
         task_numbers: Vec::new(),
         rate_limits: Default::default(),
+        volumes: Vec::new(),
     }
 }
 

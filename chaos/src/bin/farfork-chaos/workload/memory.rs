@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use api::client::{ClientError, RawClient};
-use api::wire::{ForkAnswer, ForkRequest, ForkSource, KillAnswer, KillRequest};
+use api::wire::{ForkAnswer, ForkRequest, ForkSource, KillAnswer, KillRequest, MachineAnswer, Terms, VolumeMount};
 use tokio::time::timeout;
 use types::NodeId;
 
@@ -17,6 +17,7 @@ const CHILDREN: u64 = 2;
 /// Writes new random files to the disk and to memory, and prints their checksums.
 const WRITE: &str = "set -e; for file in /e/new0 /e/new1 /e/new2 /e/new3 /dev/shm/0 /dev/shm/1 /dev/shm/2 /dev/shm/3; do \
     dd if=/dev/urandom of=$file bs=65536 count=1 conv=fsync status=none; done; md5sum /e/new* /dev/shm/[0-3]";
+const READ_WRITTEN: &str = "md5sum /e/new* /dev/shm/[0-3]";
 const OVERWRITE: &str = "for file in /e/* /dev/shm/[0-3]; do echo over > $file; done; sync";
 /// Prints the checksums of the template's files and of the files that the parent added, without the guest's page cache.
 const READ: &str = "echo 1 > /proc/sys/vm/drop_caches; md5sum /e/[0-9]* /e/new* /dev/shm/[0-3]";
@@ -33,7 +34,12 @@ impl Workload {
     ) -> Result<(), Failure> {
         let (parent, on) = fork_one(cluster, on, &template.name, on).await?;
         let written = exec(cluster, on, &parent, WRITE).await?;
-        let (children, _) = fork_from(cluster, on, ForkSource::Machine(parent.clone()), then_on, CHILDREN).await?;
+        let (children, _) = fork_from(cluster, on, ForkSource::Machine(parent.clone()), then_on, CHILDREN, Vec::new()).await?;
+        page_out(cluster, then_on, &children[0]).await?;
+        page_out(cluster, on, &parent).await?;
+        if exec(cluster, on, &parent, READ_WRITTEN).await? != written {
+            return Err(Failure::Violation(format!("machine {parent} read wrong bytes after it was paged out")));
+        }
         exec(cluster, on, &parent, OVERWRITE).await?;
         let expected = format!("{}\n{written}", template.sums.join("\n"));
         for child in &children {
@@ -52,6 +58,16 @@ impl Workload {
     }
 }
 
+/// Pages a machine out, unless its node is too old for that.
+async fn page_out(cluster: &Cluster, host: usize, machine: &str) -> Result<(), Failure> {
+    let path = format!("/v1/machines/{machine}/page-out");
+    match timeout(FORK_TIMEOUT, cluster.hosts[host].client.post::<MachineAnswer>(&path, &())).await {
+        Ok(Err(error)) if error.body().code != "UNKNOWN_ROUTE" => Err(error.into()),
+        Ok(_) => Ok(()),
+        Err(_) => Err(Failure::Violation(format!("paging out timed out after {} s", FORK_TIMEOUT.as_secs()))),
+    }
+}
+
 /// Forks one machine of a template.
 pub(super) async fn fork(cluster: &Cluster, asked: usize, template: &str, on: usize) -> Result<String, Failure> {
     Ok(fork_one(cluster, asked, template, on).await?.0)
@@ -60,7 +76,7 @@ pub(super) async fn fork(cluster: &Cluster, asked: usize, template: &str, on: us
 /// Like [`fork`], but also returns the host that the machine runs on. A node of the first release may choose a host other than
 /// `on`, and can branch only its own machines.
 async fn fork_one(cluster: &Cluster, asked: usize, template: &str, on: usize) -> Result<(String, usize), Failure> {
-    let (children, chosen) = fork_from(cluster, asked, ForkSource::Template(template.to_owned()), on, 1).await?;
+    let (children, chosen) = fork_from(cluster, asked, ForkSource::Template(template.to_owned()), on, 1, Vec::new()).await?;
     let child = children.into_iter().next();
     let child = child.ok_or_else(|| Failure::Violation("a fork returned neither a machine nor an error".to_owned()))?;
     let Some(chosen) = chosen else { return Ok((child, on)) };
@@ -73,12 +89,13 @@ async fn fork_one(cluster: &Cluster, asked: usize, template: &str, on: usize) ->
 }
 
 /// Forks, and returns the children's IDs. If the node is too old to accept `on`, also returns the first child's node.
-async fn fork_from(
+pub(super) async fn fork_from(
     cluster: &Cluster,
     asked: usize,
     from: ForkSource,
     on: usize,
     count: u64,
+    volumes: Vec<VolumeMount>,
 ) -> Result<(Vec<String>, Option<NodeId>), Failure> {
     let request = ForkRequest {
         from,
@@ -90,7 +107,7 @@ async fn fork_from(
         network: cluster.has_guest_networks(),
         tenant: None,
         on: Some(cluster.hosts[on].name.clone()),
-        terms: api::wire::Terms::default(),
+        terms: Terms { volumes, ..Terms::default() },
     };
     let Ok(answer) = timeout(FORK_TIMEOUT, send_fork(&cluster.hosts[asked].client, request)).await else {
         return Err(Failure::Violation(format!("a fork timed out after {} s", FORK_TIMEOUT.as_secs())));

@@ -2,12 +2,14 @@
 //!
 //! Each template has 32 files of random bytes and their checksums. A job's task reads one file and prints a random ID; a child
 //! on another host reads all files from its disk, and those that its parent wrote just before the fork. This detects wrong bytes,
-//! lost or duplicated tasks, mixed-up templates, and children that share a sibling's identity.
+//! lost or duplicated tasks, mixed-up templates, and children that share a sibling's identity. Machines also append
+//! to a volume, which must keep everything that they have flushed.
 
 mod garbage;
 mod jobs;
 mod memory;
 mod templates;
+mod volumes;
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::OnceLock;
@@ -44,6 +46,8 @@ pub(crate) struct Workload {
     ended: Mutex<Option<jobs::Ended>>,
     /// Snapshots that must survive this round's collection.
     survivors: Mutex<Vec<garbage::Survivor>>,
+    /// `None` if a node is too old for volumes.
+    volume: Mutex<Option<volumes::Ledger>>,
 }
 
 /// Failure of an operation of the workload.
@@ -105,12 +109,13 @@ impl Recovery {
 impl Workload {
     /// Builds the first template, and forks it on every node.
     pub(crate) async fn begin(cluster: &Cluster, run: String) -> Result<Self, Failure> {
-        let (templates, identities, ended, survivors) = Default::default();
-        let workload = Self { run, templates, identities, ended, survivors };
+        let (templates, identities, ended, survivors, volume) = Default::default();
+        let workload = Self { run, templates, identities, ended, survivors, volume };
         workload.build(cluster, 0, 0).await?;
         workload.read_checksums(cluster).await?;
         workload.stored(cluster).await?;
         templates::uploaded(cluster).await?;
+        workload.create_volume(cluster).await?;
         Ok(workload)
     }
 
@@ -129,17 +134,20 @@ impl Workload {
         let template = self.any_template(rng);
         let (first, parent) = (rng.usize(..count), rng.usize(..count));
         let child = (parent + rng.usize(1..count.max(2))) % count;
+        // Like a new template, a new version of the volume has only one copy at first.
+        let may_add_data = builds != Some(false);
         let builds = builds.unwrap_or(rng.usize(..BUILDS_EVERY) == 0);
         let builder = rng.usize(..count);
         let job = self.job(cluster, round.to_string(), &template, first, recovery);
         let memory = self.memory(cluster, &template, parent, child);
         let change = async { if builds { self.build(cluster, builder, round).await } else { Ok(()) } };
-        let (job, memory, change) = tokio::join!(job, memory, change);
+        let volume = async { if may_add_data { self.use_volume(cluster, &template, child, parent).await } else { Ok(()) } };
+        let (job, memory, change, volume) = tokio::join!(job, memory, change, volume);
         match job {
             Ok(times) => (outcome.accepted_after_ms, outcome.done_after_ms) = times,
             Err(failure) => outcome.note(failure, true),
         }
-        outcome.note_all([memory, change], false);
+        outcome.note_all([memory, change, volume], false);
         outcome
     }
 
@@ -162,6 +170,8 @@ impl Workload {
         outcome.note_all([self.read_checksums(cluster).await], true);
         let again = self.memory(cluster, &template, parent, (parent + 1) % count).await;
         outcome.note_all([again, self.check_survivors(cluster).await, self.forget_old(cluster).await], true);
+        outcome.note_all([self.use_volume(cluster, &template, parent, (parent + 1) % count).await], true);
+        outcome.note_all([self.settle_volume(cluster).await], true);
         outcome.note_all([self.stored(cluster).await.map(drop), templates::uploaded(cluster).await], true);
     }
 
@@ -201,6 +211,7 @@ impl Workload {
 
     /// After a data loss: deletes the last round's job, and waits until every template has its copies again.
     pub(crate) async fn recover(&self, cluster: &Cluster, recovery: &Recovery, outcome: &mut Outcome) {
+        self.allow_volume_rollback();
         outcome.note_all([self.forget_job(cluster, recovery).await, self.stored(cluster).await.map(drop)], true);
     }
 
@@ -211,7 +222,7 @@ impl Workload {
     }
 }
 
-/// Removes the jobs and templates that a run has left in a cluster.
+/// Removes the jobs, templates and volumes that a run has left in a cluster.
 pub(crate) async fn clean(cluster: &Cluster, run: &str) -> Result<(), Failure> {
     let (client, prefix) = (&cluster.hosts[0].client, templates::prefix(run));
     for job in client.get::<JobsAnswer>("/v1/jobs").await?.value.jobs {
@@ -227,7 +238,7 @@ pub(crate) async fn clean(cluster: &Cluster, run: &str) -> Result<(), Failure> {
             templates::remove(cluster, &template.name).await?;
         }
     }
-    Ok(())
+    volumes::remove(cluster, run).await
 }
 
 impl Outcome {

@@ -30,6 +30,10 @@ placeholders = true
 network = true
 allow = ["pypi.org"]
 deny = ["192.0.2.0/24"]
+volumes = ["data:/data:ro"]
+cpu_limit = 1.5
+disk_rate = "2MiB"
+network_rate = "1MiB"
 
 [env]
 SEED = "{index}"
@@ -49,6 +53,12 @@ target = "/etc/hosts"
     let sent = |source: &str, target: &str| SentFile { source: source.into(), target: target.to_owned() };
     let command = ["python3", "/srv/job.py", "{index}", "{input}"].map(str::to_owned).to_vec();
     let expected = Spec {
+        volumes: vec!["data:/data:ro".parse().unwrap()],
+        rate_limits: RateLimits {
+            cpu_millis: Some(1500),
+            disk_bytes_per_second: Some(2 << 20),
+            network_bytes_per_second: Some(1 << 20),
+        },
         template: Some("team-7/python".to_owned()),
         inputs: Some(InputsFrom::Range(0..300)),
         work: Some(Work::Exec(command)),

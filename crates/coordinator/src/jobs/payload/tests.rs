@@ -15,6 +15,7 @@ pub(crate) fn payload(work: Work, inputs: Inputs) -> Payload {
         options: Options::default(),
         task_numbers: Vec::new(),
         rate_limits: RateLimits::default(),
+        volumes: Vec::new(),
     }
 }
 
@@ -155,4 +156,13 @@ fn rate_limits_need_format_4() {
     let limited = Payload { rate_limits, ..exec(&["cmd"], Inputs::Count(2)) };
     assert_eq!(limited.encode()[0], 4);
     assert_eq!(Payload::decode(&limited.encode()).unwrap(), limited);
+}
+
+#[test]
+fn volumes_need_format_5() {
+    let plain = exec(&["cmd"], Inputs::Count(2));
+    let mounted = Payload { volumes: vec!["data:/d:cow".parse().unwrap()], ..plain.clone() };
+    let bytes = [&[5], &plain.encode()[1..], &[0; 8][..], b"\x01\x04data\x02/d\x01"].concat();
+    assert_eq!(mounted.encode(), bytes);
+    assert_eq!(Payload::decode(&bytes).unwrap(), mounted);
 }

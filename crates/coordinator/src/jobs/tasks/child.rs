@@ -53,7 +53,13 @@ impl Tasks {
         });
         self.host.service().machines().runs_task(id, order.of.job.0, order.of.task);
         let mut session = Session::default();
-        let ended = self.run_to_end(batch, id, &order, &mut session).await;
+        let mut ended = self.run_to_end(batch, id, &order, &mut session).await;
+        if let Some((_, outcome @ Outcome::Exited(_), cause)) = &mut ended
+            && self.host.service().machines().known(id).is_some_and(|machine| machine.writes_to_volume())
+            && let Err(error) = self.host.work(move |service: &Service| Ok(service.machines().flush_volumes(id)?)).await
+        {
+            (*outcome, *cause) = (Outcome::Failed(Reason::OutputLost), Some(error.to_string()));
+        }
         let ended_after = batch.began.elapsed();
         self.kill(id).await;
         // The job may have been removed in the meantime.

@@ -101,8 +101,8 @@ impl Transfers {
             Subject::Template(name) => {
                 self.adopt_template(FullName { tenant: image.tenant.clone(), name }, image, once).await?
             }
-            Subject::Paused(id) => match state.node_of_format_1() {
-                Some(node) => return Err(ClusterError::OlderNode(name_of(&state, node)).into()),
+            Subject::Paused(id) => match state.node_older_than(control::state::format::WITH_PAUSED) {
+                Some(node) => return Err(ClusterError::OlderNode(name_of(&state, node), "paused machines").into()),
                 None => self.adopt_paused(id, image, record, once).await?,
             },
         }

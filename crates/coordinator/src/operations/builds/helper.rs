@@ -5,15 +5,17 @@ use std::io::{self, Seek};
 use std::process::Stdio;
 use std::time::Duration;
 
+use api::Caller;
 use api::wire::BuildEvent;
 use control::state::Rights;
 use rootfs::helper::{Event, Job, Request, SUBCOMMAND};
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::process::Command;
-use types::Digest;
+use types::{Digest, Tenant};
 
-use super::Build;
 use super::error::BuildError;
+use super::{Build, Options};
+use crate::operations::Operations;
 
 /// Name of the tenant's directory that the helper owns and keeps layers in.
 pub(super) const LAYERS: &str = "layers";
@@ -24,6 +26,7 @@ const MESSAGES_BYTES_MAX: u64 = 16 << 20;
 /// Free space in bytes below which a helper is killed, so that the node can still write its log. On a small file system it is a
 /// twentieth of the size.
 const RESERVE_BYTES: u64 = 1 << 30;
+const INPUT_BUFFER_LEN: usize = 256 << 10;
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The variables that a helper inherits. Others may hold the node's secrets.
 const VARIABLES: [&str; 11] = [
@@ -40,9 +43,30 @@ const VARIABLES: [&str; 11] = [
     "XDG_CONFIG_HOME",
 ];
 
+impl Operations {
+    /// Converts a tar archive to the file system of a volume.
+    pub(in crate::operations) async fn volume_file_system(
+        &self,
+        caller: &Caller,
+        tenant: Tenant,
+        size_bytes: Option<u64>,
+        archive: &mut (dyn AsyncRead + Send + Unpin),
+    ) -> Result<File, BuildError> {
+        let build = self.begin_build(caller, tenant, Options::default(), &|_| {}).await?;
+        build.run_helper_on(Job::Volume { size_bytes }, archive).await
+    }
+}
+
 impl Build<'_> {
     /// Runs a job, and returns the file with its result. Dropping the future kills the helper.
     pub(super) async fn run_helper(&self, job: Job, input: Option<File>) -> Result<File, BuildError> {
+        match input {
+            Some(file) => self.run_helper_on(job, &mut tokio::fs::File::from_std(file)).await,
+            None => self.run_helper_on(job, &mut tokio::io::empty()).await,
+        }
+    }
+
+    async fn run_helper_on(&self, job: Job, input: &mut (dyn AsyncRead + Send + Unpin)) -> Result<File, BuildError> {
         let [a, b, c, ..] = *Digest::of(self.tenant.to_string().as_bytes()).as_bytes();
         let allows_private = self.settings.allows_private || self.caller.rights == Some(Rights::ALL);
         let request = Request { job, allows_private, uid: FIRST_UID + u32::from_be_bytes([0, a, b, c]) };
@@ -59,10 +83,7 @@ impl Build<'_> {
         let (mut stdin, stderr) = (child.stdin.take().expect("it is piped"), child.stderr.take().expect("it is piped"));
         let write = async move {
             stdin.write_all((serde_json::to_string(&request)? + "\n").as_bytes()).await?;
-            if let Some(input) = input {
-                tokio::io::copy(&mut tokio::fs::File::from_std(input), &mut stdin).await?;
-            }
-            io::Result::Ok(())
+            tokio::io::copy_buf(&mut BufReader::with_capacity(INPUT_BUFFER_LEN, input), &mut stdin).await.map(drop)
         };
         let read = async {
             let (mut lines, mut failure) = (BufReader::new(stderr.take(MESSAGES_BYTES_MAX)).lines(), None);

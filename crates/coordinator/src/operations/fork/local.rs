@@ -34,7 +34,12 @@ impl Operations {
     /// Starts all children of a request on this node.
     pub(super) async fn start_here(&self, request: ForkRequest) -> Result<ForkAnswer, OperationError> {
         check_amounts(request.count, request.limit_bytes)?;
-        self.reserve_and_start(order(request)?).await
+        let mut order = order(request)?;
+        if !order.stay.wanted_volumes().is_empty() {
+            order.stay.check_writers(order.count)?;
+            Box::pin(self.volumes()?.open(&mut order.stay)).await?;
+        }
+        self.reserve_and_start(order).await
     }
 
     /// Starts children on behalf of another node. If that node's `timeout` has passed once they have started, kills the

@@ -36,7 +36,7 @@ impl Operations {
     /// Fails if no child was started. If only some were, the others are listed in the response's `failures`.
     pub async fn fork(&self, caller: &Caller, mut request: ForkRequest) -> Result<ForkAnswer, OperationError> {
         authorize(caller, &mut request)?;
-        check_terms(caller, &request.terms)?;
+        check_terms(caller, &request.terms, request.count)?;
         check_limits(&request)?;
         let template = if let ForkSource::Template(name) = &request.from { caller.name(name).ok() } else { None };
         if let Some(template) = &template {
@@ -104,8 +104,9 @@ impl Operations {
         if !network.trust.allows(peer, &tenant) {
             return Err(NodeError::NotTrusted { node: peer, tenant }.into());
         }
-        if request.on.is_some() || !request.terms.publish.is_empty() || !matches!(request.from, ForkSource::Remote(_)) {
-            let message = "a node outside the cluster may only fork a remote image, without `on` and without published ports";
+        let uses_node = !request.terms.publish.is_empty() || !request.terms.volumes.is_empty();
+        if request.on.is_some() || uses_node || !matches!(request.from, ForkSource::Remote(_)) {
+            let message = "a node outside the cluster may only fork a remote image, without `on`, published ports or volumes";
             return Err(OperationError::Invalid(message.to_owned()));
         }
         let answer = self.start_or_kill(timeout, ForkRequest { tenant: Some(tenant.to_string()), ..request }).await?;
@@ -116,6 +117,7 @@ impl Operations {
 /// Restricts the request to the caller's tenant, and checks that the caller may name the holders of a remote image.
 fn authorize(caller: &Caller, request: &mut ForkRequest) -> Result<(), OperationError> {
     request.tenant = caller.tenant_for(request.tenant.as_deref())?.map(String::from);
+    super::volumes::qualify(caller, &mut request.terms.volumes)?;
     if matches!(request.from, ForkSource::Remote(_)) {
         caller.check_may_name_nodes()?;
     }
@@ -123,12 +125,11 @@ fn authorize(caller: &Caller, request: &mut ForkRequest) -> Result<(), Operation
 }
 
 /// Validates the children's labels, lifetime and network rules (`terms`) before any machine is placed or frozen.
-fn check_terms(caller: &Caller, terms: &Terms) -> Result<(), OperationError> {
+fn check_terms(caller: &Caller, terms: &Terms, count: u64) -> Result<(), OperationError> {
     if !terms.publish.is_empty() && caller.tenant().is_some() {
         return Err(caller.denied("only admins of all tenants may publish host ports; use `farfork forward` instead").into());
     }
-    MachineSettings::new(terms.clone())?;
-    Ok(())
+    Ok(MachineSettings::new(terms.clone())?.check_writers(count)?)
 }
 
 /// Checks the limits of a request before it is split among nodes, each of which sees only its own part.

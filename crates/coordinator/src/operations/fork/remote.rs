@@ -47,12 +47,30 @@ pub(super) async fn send_to_member(
     node: NodeId,
     request: &ForkRequest,
 ) -> Result<Result<ForkAnswer, ErrorBody>, ClusterError> {
-    let timeout = remote_fork_timeout(request.count);
+    let timeout = remote_fork_timeout(request.count) + copy_timeout(&member.consensus.stale(), node, request);
     let no_answer = |detail: String| ClusterError::NoAnswer { node, detail };
     let sending = member.ask(node, http_request(request, timeout, Some(&caller.0)));
     let timed_out = |_| Err(no_answer(format!("timed out after {timeout:?}")));
     let (status, bytes) = tokio::time::timeout(timeout, sending).await.unwrap_or_else(timed_out)?;
     parse_response(status, &bytes, request.count).map_err(no_answer)
+}
+
+/// Returns the time that a node gets for copying the volumes that a child will write to.
+fn copy_timeout(state: &control::State, node: NodeId, request: &ForkRequest) -> Duration {
+    const BYTES_PER_SECOND_MIN: u64 = 5 << 20;
+    let missing = written_versions(state, request).filter(|version| !version.copies.contains(&node));
+    Duration::from_secs(missing.map(|version| version.data_bytes / BYTES_PER_SECOND_MIN).sum())
+}
+
+/// Returns the current versions of the volumes that a child will write to.
+pub(super) fn written_versions<'a>(
+    state: &'a control::State,
+    request: &'a ForkRequest,
+) -> impl Iterator<Item = &'a control::state::Version> {
+    request.terms.volumes.iter().filter(|mount| mount.is_persistent()).filter_map(|mount| {
+        let name = types::FullName::parse(&mount.name).ok()?;
+        state.volumes.version(&name.tenant, state.volumes.get(&name)?.digest)
+    })
 }
 
 impl Operations {

@@ -135,7 +135,9 @@ pub(super) fn route(facts: Facts<'_>, request: &ForkRequest) -> Result<Route, Op
             }
         }
         Stage::New | Stage::Lookup => match image_of(&state, request, caller) {
-            Some(image) if request.count == 1 && is_ready_on(&state, &image, own) => Route::Leased(image),
+            Some(image) if request.count == 1 && request.terms.volumes.is_empty() && is_ready_on(&state, &image, own) => {
+                Route::Leased(image)
+            }
             Some(image) => Route::Next(Stage::Shortcut(image)),
             None if matches!((stage, &request.from), (Stage::New, ForkSource::Template(_))) => Route::Next(Stage::Lookup),
             None => Route::Here,
@@ -204,6 +206,10 @@ fn is_ready_on(state: &State, image: &ImageKey, node: NodeId) -> bool {
 fn chosen_holder(state: &State, image: &ImageKey, request: &ForkRequest) -> Option<NodeId> {
     if request.count != 1 {
         return None;
+    }
+    // A machine that writes to a volume needs a complete copy on its node.
+    if let Some(version) = super::remote::written_versions(state, request).max_by_key(|version| version.data_bytes) {
+        return version.copies.iter().copied().find(|node| is_ready_on(state, image, *node));
     }
     let [(node, _)] = Membership::place(state, image, 1, request.limit_bytes).on[..] else { return None };
     is_ready_on(state, image, node).then_some(node)

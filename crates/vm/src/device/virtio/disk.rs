@@ -1,15 +1,16 @@
 //! A virtio block device (virtio 1.2, section 5.2). It passes each request to the node, which has the disk: see [`crate::disk`].
-//! Flush does nothing, since the disk's contents do not outlive the machine.
+//! A guest has one for its root disk, and one for all volumes. Only the latter flushes: the root disk does not outlive the machine.
 
 use std::io::{self, Read, Write};
 use std::time::Duration;
 
+use types::volume::{MOUNTS_MAX, SLOT_BYTES};
 use virtio_queue::Queue;
 
 use super::throttle::Throttle;
 use super::{BadQueue, Reader, VirtioDevice, Writer, each_chain, reader, used_len, writer};
 use crate::device::BadDeviceState;
-use crate::disk::protocol::{Connection, HEADER_LEN, MESSAGE_LEN_MAX, OK, Operation, REQUEST_LEN_MAX, Request};
+use crate::disk::protocol::{Connection, HEADER_LEN, MESSAGE_LEN_MAX, OK, Operation, REQUEST_LEN_MAX, Request, VOLUMES_OFFSET};
 use crate::sys::guest_memory::Ram;
 
 const SECTOR: u64 = 512;
@@ -43,9 +44,12 @@ enum Status {
     Unsupported = 2,
 }
 
-/// The disk device.
+/// The device for volumes.
+pub(crate) type VolumeDisk = Disk<true>;
+
+/// A block device: the root disk, or with `VOLUMES` the device for volumes.
 #[derive(Debug)]
-pub(crate) struct Disk {
+pub(crate) struct Disk<const VOLUMES: bool = false> {
     bytes: u64,
     node: Option<Box<dyn Connection>>,
     /// Number of marks that were sent to the node.
@@ -58,6 +62,18 @@ pub(crate) struct Disk {
 
 impl Disk {
     pub(crate) fn new(bytes: u64) -> Self {
+        Self::of_size(bytes)
+    }
+}
+
+impl VolumeDisk {
+    pub(crate) fn for_volumes() -> Self {
+        Self::of_size(MOUNTS_MAX as u64 * SLOT_BYTES)
+    }
+}
+
+impl<const VOLUMES: bool> Disk<VOLUMES> {
+    fn of_size(bytes: u64) -> Self {
         Self { bytes, node: None, marks: 0, message: Vec::new(), throttle: Throttle::default(), has_deferred: false }
     }
 
@@ -100,10 +116,15 @@ impl Disk {
         match kind {
             IN => self.read(sector, room),
             OUT => Ok((0, self.write(sector, request)?)),
-            FLUSH => Ok((0, Status::Ok)),
+            FLUSH => {
+                // A commit writes at least one extent.
+                self.throttle.charge(if VOLUMES { types::EXTENT_LEN } else { 0 });
+                let flush = Request { operation: Operation::Flush, len: 0, offset: VOLUMES_OFFSET };
+                Ok((0, if !VOLUMES || self.call(flush, 0).is_some() { Status::Ok } else { Status::IoError }))
+            }
             GET_ID => {
                 let mut id = [0; 20];
-                id[..7].copy_from_slice(b"farfork");
+                id[..7].copy_from_slice(if VOLUMES { b"volumes" } else { b"farfork" });
                 let len = room.available_bytes().min(id.len());
                 room.write_all(&id[..len])?;
                 Ok((len, Status::Ok))
@@ -119,6 +140,7 @@ impl Disk {
         let offset = sector.checked_mul(SECTOR)?;
         let bytes_max = if operation == Operation::Discard { REQUEST_LEN_MAX.into() } else { REQUEST_MAX };
         let is_valid = bytes.is_multiple_of(SECTOR) && bytes <= bytes_max && offset.checked_add(bytes)? <= self.bytes;
+        let offset = if VOLUMES { offset.checked_add(VOLUMES_OFFSET)? } else { offset };
         is_valid.then_some(Request { operation, len: u32::try_from(bytes).ok()?, offset })
     }
 
@@ -161,6 +183,10 @@ impl Disk {
         let word =
             |range: std::ops::Range<usize>| segment[range].iter().rev().fold(0u64, |word, byte| word << 8 | u64::from(*byte));
         let request = self.request(operation, word(0..8), word(8..12) * SECTOR);
+        if let Some(request) = request.filter(|_| VOLUMES && operation == Operation::WriteZeros) {
+            // Zeros in an overlay cost as much as other data.
+            self.throttle.charge(request.len as usize);
+        }
         Ok(if request.and_then(|request| self.call(request, 0)).is_some() { Status::Ok } else { Status::IoError })
     }
 }
@@ -171,8 +197,8 @@ fn after_first_piece(request: Request) -> Request {
     Request { len: request.len - done, offset: request.offset + u64::from(done), ..request }
 }
 
-impl VirtioDevice for Disk {
-    const NAME: &'static str = "virtio-disk";
+impl<const VOLUMES: bool> VirtioDevice for Disk<VOLUMES> {
+    const NAME: &'static str = if VOLUMES { "virtio-volumes" } else { "virtio-disk" };
     const ID: u32 = 2;
     const QUEUES: &'static [u16] = &[128];
     const FEATURES: u64 = F_SEG_MAX | F_FLUSH | F_DISCARD | F_WRITE_ZEROES;

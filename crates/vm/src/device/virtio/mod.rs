@@ -44,7 +44,7 @@ pub(crate) const WINDOW: u64 = 0x1000;
 /// Address of the first register window, in the RAM gap below 4 GiB.
 pub(crate) const FIRST_WINDOW: u64 = 0xD000_0000;
 /// Interrupt lines of the devices, in window order. No other emulated device uses them.
-pub(crate) const INTERRUPTS: [u32; 6] = [5, 6, 9, 10, 11, 12];
+pub(crate) const INTERRUPTS: [u32; 7] = [5, 6, 9, 10, 11, 12, 14];
 
 /// Device-specific behaviour of a virtio device. A [`Transport`] wraps it and provides the MMIO registers.
 pub(crate) trait VirtioDevice: fmt::Debug + Send {

@@ -17,7 +17,7 @@ use super::vsock::Vsock;
 use super::{Transport, VirtioDevice};
 use crate::device::serial::Console;
 use crate::disk::protocol::{Connection, Request};
-use crate::disk::{Base, DiskError, Settings, Space, Volume};
+use crate::disk::{Base, DiskError, Drives, Settings, Space};
 use crate::sys::guest_memory::Ram;
 
 /// Size of the test guest's RAM in bytes.
@@ -48,9 +48,9 @@ pub(crate) fn ram() -> Ram {
 /// Creates a test disk in which each sector starts with its own sector number.
 pub(crate) fn disk() -> Disk {
     let size = DiskSize::from_bytes(DISK_BYTES).expect("a valid size");
-    let volume = Volume::new(crate::disk::Disk::new(size, Arc::new(Numbered)), Space::new(Settings::default()));
+    let drives = Drives::new(crate::disk::Disk::new(size, Arc::new(Numbered)), &[], Space::new(Settings::default()));
     let mut disk = Disk::new(DISK_BYTES);
-    disk.connect(Box::new(Direct { volume, response: Vec::new() }));
+    disk.connect(Box::new(Direct { drives, response: Vec::new() }));
     disk
 }
 
@@ -75,14 +75,14 @@ impl Base for Numbered {
 /// Executes disk requests as the node does, without a socket.
 #[derive(Debug)]
 struct Direct {
-    volume: Volume,
+    drives: Drives,
     response: Vec<u8>,
 }
 
 impl Connection for Direct {
     fn send(&mut self, message: &[u8]) -> std::io::Result<()> {
         let (request, data) = Request::decode(message).expect("the device sends valid requests");
-        request.execute(data, &mut self.volume, &mut self.response).map_err(std::io::Error::other)
+        self.drives.execute(request, data, &mut self.response).map_err(std::io::Error::other)
     }
 
     fn receive(&mut self, response: &mut [u8]) -> std::io::Result<usize> {

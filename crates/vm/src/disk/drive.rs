@@ -3,14 +3,14 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use types::{EXTENT_LEN, EXTENT_SIZE, ExtentIndex};
+use types::{DiskSize, EXTENT_LEN, EXTENT_SIZE, ExtentIndex};
 
 use super::scratch::{Scratch, Space};
-use super::{Disk, DiskError};
+use super::{Base, Disk, DiskError};
 
 /// A disk that one machine reads and writes. Offsets and lengths are in bytes. After an error, a write may be partly done.
 #[derive(Debug)]
-pub struct Volume {
+pub struct Drive {
     disk: Disk,
     space: Arc<Space>,
     /// The machine's scratch file, created by its first write.
@@ -21,8 +21,8 @@ pub struct Volume {
     cached: Option<(ExtentIndex, Option<Vec<u8>>)>,
 }
 
-impl Volume {
-    /// Creates a volume that starts with the content of `disk`.
+impl Drive {
+    /// Creates a drive that starts with the content of `disk`.
     #[must_use]
     pub fn new(disk: Disk, space: Arc<Space>) -> Self {
         Self { disk, space, scratch: None, own_blocks: 0, cached: None }
@@ -72,7 +72,7 @@ impl Volume {
     /// Writes zeros, which take no space in whole extents.
     ///
     /// # Errors
-    /// As [`Volume::write`].
+    /// As [`Drive::write`].
     pub fn write_zeros(&mut self, offset: u64, len: u64) -> Result<(), DiskError> {
         self.pieces(offset, len)?.try_for_each(|(extent, range)| self.zero_piece(extent, range))
     }
@@ -91,13 +91,27 @@ impl Volume {
         Ok(())
     }
 
+    /// Appends zeros, so that the disk has this size.
+    pub(super) fn extend(&mut self, size: DiskSize) {
+        self.disk.extend(size);
+    }
+
+    /// Replaces the base with one that includes everything that was written, and frees the blocks.
+    pub(super) fn rebase(&mut self, base: Arc<dyn Base>) {
+        (self.disk, self.own_blocks) = (Disk::new(self.disk.size(), base), 0);
+    }
+
     /// Frees the memory that only a busy disk needs.
     pub(super) fn drop_cache(&mut self) {
         self.cached = None;
     }
 
     /// Splits a range of the disk into extents and the ranges within them.
-    fn pieces(&self, offset: u64, len: u64) -> Result<impl Iterator<Item = (ExtentIndex, Range<usize>)> + use<>, DiskError> {
+    pub(super) fn pieces(
+        &self,
+        offset: u64,
+        len: u64,
+    ) -> Result<impl Iterator<Item = (ExtentIndex, Range<usize>)> + use<>, DiskError> {
         let end = offset.checked_add(len).filter(|end| *end <= self.disk.size().bytes()).ok_or(DiskError::Outside)?;
         let extents = if len == 0 { 0..0 } else { offset / EXTENT_SIZE..end.div_ceil(EXTENT_SIZE) };
         Ok(extents.map(move |extent| {

@@ -1,0 +1,130 @@
+//! `farfork volume`.
+
+use std::fs::File;
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use api::client::Answer;
+use api::wire::{CreateVolumeQuery, Volume};
+use clap::{Args, Subcommand};
+
+use super::error::CliError;
+use super::names::full_name;
+use super::output::{one_line, short, table};
+use super::progress::Progress;
+use super::{Context, size, upload};
+
+/// Create, list and remove volumes
+///
+/// A volume is a file system in the cluster's store. Machines on any node mount it with `--volume`, and read it on demand.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  farfork volume create data --from ./data
+  farfork run base -n 100 --volume data:/data:ro -- ls /data
+  farfork volume create home --size 20GiB
+  farfork fork base --volume home:/home/user     # what it writes outlives it")]
+pub struct Arguments {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Create a volume, empty or with a copy of some files
+    #[command(after_help = "Examples:\n  farfork volume create data --from ./data\n  farfork volume create cache --size 50GiB")]
+    Create {
+        /// Name of the volume
+        #[arg(value_parser = full_name)]
+        name: String,
+        /// Directory or tar archive to copy, with owners and permissions; `-` reads an archive from standard input
+        #[arg(long, value_name = "PATH")]
+        from: Option<PathBuf>,
+        /// Size of the file system, from 16MiB to 256GiB. Free space costs nothing [default: twice the files, at least 10GiB]
+        #[arg(long, value_name = "SIZE", value_parser = size::parse)]
+        size: Option<u64>,
+    },
+    /// List volumes
+    #[command(after_help = "Example:\n  farfork volume ls")]
+    Ls,
+    /// Remove a volume
+    ///
+    /// Refused while a machine writes to it. Machines and snapshots that have mounted it with `ro` or `cow` keep its data.
+    #[command(after_help = "Example:\n  farfork volume rm data")]
+    Rm {
+        /// Name of the volume
+        #[arg(value_parser = full_name)]
+        name: String,
+    },
+}
+
+pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitCode, CliError> {
+    match arguments.command {
+        Command::Create { name, from, size } => {
+            let size_bytes = size.map(|bytes| bytes.checked_next_multiple_of(types::DiskSize::STEP).unwrap_or(bytes));
+            let answer = create(&name, from, CreateVolumeQuery { size_bytes }, context).await?;
+            context.output.answer(&answer.raw, || list(std::slice::from_ref(&answer.value)))?;
+        }
+        Command::Ls => {
+            let answer = context.client.volumes().await?;
+            context.output.answer(&answer.raw, || list(&answer.value.volumes))?;
+        }
+        Command::Rm { name } => {
+            let answer = context.client.remove_volume(&name).await?;
+            context.output.answer(&answer.raw, || format!("removed {}\n", answer.value.name))?;
+        }
+    }
+    Ok(types::ExitCode::Ok.into())
+}
+
+async fn create(
+    name: &str,
+    from: Option<PathBuf>,
+    query: CreateVolumeQuery,
+    context: &Context,
+) -> Result<Answer<Volume>, CliError> {
+    let _progress = Progress::start(format!("creating {name}"));
+    let file = from.clone().unwrap_or_default();
+    let (failure, mut failed) = tokio::sync::oneshot::channel();
+    let archive = upload::stream(move |body| {
+        // The client would report a failed read as a lost connection.
+        from.map_or(Ok(()), |from| write_archive(&from, body)).map_err(|error| {
+            let kind = error.kind();
+            failure.send(error).unwrap_or_default();
+            kind.into()
+        })
+    });
+    let created = context.client.create_volume(name, query, archive).await;
+    match failed.try_recv() {
+        Ok(source) if source.kind() != io::ErrorKind::BrokenPipe => Err(CliError::Input { file, source }),
+        _ => Ok(created?),
+    }
+}
+
+fn write_archive(from: &Path, body: &mut impl Write) -> io::Result<()> {
+    // Without this check, a failed command before a pipe would create an empty volume.
+    let check = |bytes: u64| if bytes == 0 { Err(io::Error::other("it is empty, but must be a tar archive")) } else { Ok(()) };
+    if from == Path::new("-") {
+        return io::copy(&mut io::stdin().lock(), body).and_then(check);
+    }
+    if !from.metadata()?.is_dir() {
+        return io::copy(&mut File::open(from)?, body).and_then(check);
+    }
+    // A builder that is dropped ends its archive, but the request is aborted after an error.
+    let mut archive = tar::Builder::new(body);
+    for path in agent::archive::pack(&mut archive, from.canonicalize()?, ".".into(), true)? {
+        eprintln!("warning: {} is left out: it is a socket, a pipe or a device", one_line(&path.to_string_lossy()));
+    }
+    archive.finish()
+}
+
+fn list(volumes: &[Volume]) -> String {
+    let now = identity::clock::wall();
+    let row = |volume: &Volume| {
+        let writer = volume.writer.as_ref().map_or_else(|| "-".to_owned(), |writer| short(writer.machine.as_uuid()));
+        let (size, data) = (size::bytes(volume.size_bytes), size::bytes(volume.data_bytes));
+        [volume.name.clone(), size, data, size::age(volume.created_unix_ms, now), volume.copies.join(","), writer]
+    };
+    table(["NAME", "SIZE", "DATA", "AGE", "COPIES", "WRITER"], &[1, 2], volumes.iter().map(row).collect())
+}

@@ -1,0 +1,215 @@
+//! Volumes in Linux guests, on clusters of real nodes.
+
+use std::fs;
+use std::path::Path;
+
+use serde_json::{Value, json};
+
+use super::disks::only_child;
+use super::{BASE, exec, in_time, provide, sh};
+use crate::cluster::stage::Cluster;
+use crate::stored::Stored;
+use crate::support::Node;
+
+const MIB: u64 = 1 << 20;
+
+fn mount(node: &Node, volume: &str, on: usize) -> String {
+    only_child(&node.json(&["fork", BASE.name, "--volume", volume, "--on", &format!("node-{on}")]))
+}
+
+fn refused(node: &Node, arguments: &[&str], cause: &str) {
+    let said = node.cli(&[&["--output", "json"], arguments].concat());
+    assert!(said.code != Some(0) && said.err.contains(cause), "{arguments:?}: {said:?}");
+}
+
+fn listed(node: &Node) -> Value {
+    node.json(&["volume", "ls"])["volumes"][0].clone()
+}
+
+/// Waits for the second copy, and returns the hosts that have one.
+fn copies(node: &Node) -> Vec<usize> {
+    in_time("the volume has two copies", || listed(node)["copies"].as_array().unwrap().len() == 2);
+    listed(node)["copies"].as_array().unwrap().iter().map(|name| name.as_str().unwrap()[5..].parse().unwrap()).collect()
+}
+
+fn has_volume_files(cluster: &Cluster, host: usize) -> bool {
+    Stored::of(cluster.node(host).path()).names().iter().any(|name| name.starts_with("volume."))
+}
+
+fn data_set(directory: &Path) {
+    fs::create_dir(directory.join("sub dir")).unwrap();
+    fs::write(directory.join("sub dir/ü.txt"), "original").unwrap();
+    std::os::unix::fs::symlink("sub dir/ü.txt", directory.join("link")).unwrap();
+    let mut large = vec![0; 48 << 20];
+    fastrand::Rng::with_seed(1).fill(&mut large);
+    large[40 << 20..][..6].copy_from_slice(b"needle");
+    fs::write(directory.join("large"), large).unwrap();
+}
+
+#[test]
+fn real_volumes_are_read_on_demand_and_fork_with_their_machine() {
+    let (cluster, files) = (Cluster::for_linux("volumes", 3, 1), tempfile::tempdir().unwrap());
+    let node = cluster.node(0);
+    provide(node, BASE);
+    data_set(files.path());
+    node.json(&["volume", "create", "data", "--from", files.path().to_str().unwrap(), "--size", "100GiB"]);
+    let holders = copies(node);
+    let far = (0..3).find(|host| !holders.contains(host)).unwrap();
+    let needle = "dd if=/d/large bs=4096 skip=10240 count=1 status=none | head -c 6";
+
+    let reader = mount(node, "data:/d:ro", far);
+    assert_eq!(sh(node, &reader, &format!("cat /d/link; {needle}; ls /d")), "originalneedlelarge\nlink\nsub dir");
+    assert!(exec(node, &reader, "echo >/d/new").err.contains("Read-only file system"));
+    assert_ne!(exec(node, &reader, "dd if=/dev/zero of=/dev/vdb1 count=1 conv=fsync").code, Some(0));
+    assert!(Stored::of(cluster.node(far).path()).bytes() < 24 * MIB, "the node has fetched the whole volume");
+
+    let parent = mount(node, "data:/d:cow", 0);
+    sh(node, &parent, "echo parent >/d/link; printf thread | dd of=/d/large bs=4096 seek=10240 conv=notrunc; sync");
+    node.json(&["snapshot", &parent, "of-parent"]);
+    let child = only_child(&node.json(&["branch", &parent, "--on", &format!("node-{far}"), "--volume", "data:/e:ro"]));
+    sh(node, &parent, "echo later >/d/link; sync");
+    let state = format!("echo 3 >/proc/sys/vm/drop_caches; cat /d/link /e/link; {needle}");
+    assert_eq!(sh(node, &child, &state), "parent\noriginalthread");
+    let mounts = json!([{ "name": "data", "path": "/d", "mode": "cow" }, { "name": "data", "path": "/e", "mode": "ro" }]);
+    assert_eq!(node.json(&["show", &child])["machine"]["volumes"], mounts);
+    refused(node, &["branch", &parent, "--volume", "data:/d:ro"], "would hide a volume");
+
+    let job = node.cli(&[
+        "run",
+        BASE.name,
+        "-n",
+        "4",
+        "--volume",
+        "data:/d:cow",
+        "--",
+        "sh",
+        "-c",
+        "echo {index} >>/d/link; cat /d/link",
+    ]);
+    assert!(job.code == Some(0) && (0..4).all(|index| job.out.contains(&format!("original{index}"))), "{job:?}");
+
+    // Snapshots and paused machines keep the data of a volume that is removed.
+    node.json(&["snapshot", &child, "kept"]);
+    refused(node, &["template", "export", "kept", files.path().join("kept").to_str().unwrap()], "has mounted volume data");
+    node.json(&["pause", &child]);
+    node.json(&["volume", "rm", "data"]);
+    refused(node, &["fork", BASE.name, "--volume", "data:/d:ro"], "UNKNOWN_VOLUME");
+    node.json(&["resume", &child, "--on", &format!("node-{}", holders[1])]);
+    for machine in [child, only_child(&node.json(&["fork", "kept"]))] {
+        assert_eq!(sh(node, &machine, &state), "parent\noriginalthread");
+    }
+    assert!(Stored::of(cluster.node(far).path()).bytes() < 48 * MIB, "a branch or a snapshot has copied the volume");
+}
+
+#[test]
+fn real_persistent_volume_has_one_writer_and_survives_a_crash() {
+    let mut cluster = Cluster::for_linux("writers", 2, 1);
+    let node = cluster.node(0);
+    provide(node, BASE);
+    node.json(&["volume", "create", "home"]);
+    refused(node, &["volume", "create", "home"], "NAME_TAKEN");
+    refused(node, &["fork", BASE.name, "-n", "2", "--volume", "home:/h"], "only one machine at a time");
+    refused(node, &["run", BASE.name, "-n", "2", "--volume", "home:/h", "--", "true"], "only one machine at a time");
+    refused(node, &["fork", "--guest", "probe", "--volume", "home:/h"], "no device for volumes");
+    refused(node, &["fork", BASE.name, "--volume", "home:/bin/sh/h"], "creating /bin/sh/h");
+
+    // A kill flushes what the guest has not.
+    let first = mount(node, "home:/h", 0);
+    sh(node, &first, "echo one >/h/log");
+    for arguments in
+        [&["fork", BASE.name, "--volume", "home:/h"][..], &["branch", &first], &["pause", &first], &["volume", "rm", "home"]]
+    {
+        refused(node, arguments, "VOLUME_IN_USE");
+    }
+    assert_eq!(listed(node)["writer"]["machine"], first);
+    node.json(&["kill", &first]);
+    let job = node.cli(&["run", BASE.name, "-n", "1", "--volume", "home:/h", "--", "sh", "-c", "echo two >>/h/log"]);
+    assert_eq!(job.code, Some(0), "{job:?}");
+
+    // A reader gets what has been flushed, by replaying the journal for itself.
+    let second = mount(node, "home:/h", 1);
+    let append = |text: &str| format!("echo {text} | dd of=/h/{text} conv=fsync; echo {text} >>/h/log; sync /h/log");
+    sh(node, &second, &append("three"));
+    let reader = mount(node, "home:/h:ro", 0);
+    assert_eq!(sh(node, &reader, "cat /h/log /h/three"), "one\ntwo\nthree\nthree");
+    sh(node, &second, &append("four"));
+
+    cluster.crash(1);
+    refused(cluster.node(0), &["fork", BASE.name, "--volume", "home:/h", "--on", "node-0"], "is on node node-1");
+    cluster.start(1);
+    cluster.wait_for_nodes(2, 1);
+    let node = cluster.node(0);
+    let third = mount(node, "home:/h", 0);
+    assert_eq!(
+        sh(node, &third, "cat /h/log /h/four; dmesg | grep -c 'EXT4-fs error' || true"),
+        "one\ntwo\nthree\nfour\nfour\n0"
+    );
+    assert_eq!(sh(node, &reader, "echo 3 >/proc/sys/vm/drop_caches; tail -n 1 /h/log"), "three");
+
+    sh(node, &third, "echo five >/h/log");
+    node.json(&["lifetime", &third, "1ms"]);
+    in_time("the lock ends with the lifetime", || listed(node)["writer"].is_null());
+
+    // A node that shuts down hands its volumes on.
+    sh(node, &mount(node, "home:/h", 1), "echo six >>/h/log");
+    cluster.signal(1, rustix::process::Signal::TERM);
+    cluster.wait(1);
+    assert_eq!(sh(cluster.node(0), &mount(cluster.node(0), "home:/h", 0), "cat /h/log"), "five\nsix");
+    cluster.start(1);
+    cluster.wait_for_nodes(2, 1);
+    let node = cluster.node(0);
+    node.json(&["kill", "--all"]);
+    node.json(&["volume", "rm", "home"]);
+    in_time("all versions are deleted", || !has_volume_files(&cluster, 0) && !has_volume_files(&cluster, 1));
+}
+
+#[test]
+fn real_writes_that_do_not_fit_the_store_fail_their_task_and_their_kill() {
+    let mut cluster = Cluster::for_linux("full-volume", 1, 1);
+    cluster.crash(0);
+    cluster.start_with(0, &["--store-limit", "20MiB"]);
+    cluster.wait_for_nodes(1, 1);
+    let node = cluster.node(0);
+    provide(node, BASE);
+    node.json(&["volume", "create", "home"]);
+    let fill = "mount -o remount,commit=600 /h; head -c 131071 /dev/urandom >/tmp/seed; \
+                for _ in $(seq 120); do cat /tmp/seed; done >/h/large";
+    let job = node.cli(&["run", BASE.name, "-n", "1", "--retries", "0", "--volume", "home:/h", "--", "sh", "-c", fill]);
+    assert!(job.code != Some(0) && job.out.contains("since its last sync"), "{job:?}");
+    let machine = mount(node, "home:/h", 0);
+    sh(node, &machine, fill);
+    refused(node, &["kill", &machine], "since its last sync");
+    let machine = mount(node, "home:/h", 0);
+    assert_ne!(exec(node, &machine, &format!("{fill}; sync")).code, Some(0));
+    in_time("the machine ends with the cause", || node.cli(&["show", &machine]).out.contains("size limit of 20 MiB"));
+    assert_eq!(sh(node, &mount(node, "home:/h", 0), "rm -f /h/large; echo small >/h/file; sync /h/file; cat /h/file"), "small");
+}
+
+#[test]
+fn real_invalid_volumes_and_mounts_are_refused_with_their_cause() {
+    let (cluster, files) = (Cluster::for_linux("bad-volumes", 1, 1), tempfile::tempdir().unwrap());
+    let (node, text) = (cluster.node(0), files.path().join("text"));
+    fs::write(&text, "x".repeat(20 << 20)).unwrap();
+    let create = |more: &[&str], cause| refused(node, &[&["volume", "create", "a"], more].concat(), cause);
+    create(&["--from", "/no/such/directory"], "/no/such/directory");
+    create(&["--from", text.to_str().unwrap()], "invalid tar header");
+    create(&["--from", files.path().to_str().unwrap(), "--size", "16MiB"], "do not fit");
+    create(&["--from", "/dev/null"], "is empty");
+    create(&["--size", "257GiB"], "256 GiB");
+    assert_eq!(listed(node), Value::Null);
+    let mounts = [
+        ("a", "NAME:/PATH"),
+        ("./a:/a", "host directory"),
+        ("a:a", "absolute"),
+        ("a:/x/..", "absolute"),
+        ("a:/", "needs that path"),
+        ("a:/proc/x", "needs that path"),
+    ];
+    mounts.into_iter().for_each(|(mount, cause)| refused(node, &["fork", "--guest", "probe", "--volume", mount], cause));
+    refused(node, &["fork", "--guest", "probe", "--volume", "a:/a/b:ro", "--volume", "a:/a:ro"], "hide another volume");
+    refused(node, &["fork", "--guest", "probe", "--volume", "a:/a", "--at-end", "pause"], "cannot be paused");
+    node.json(&["volume", "create", "a"]);
+    let file = Stored::of(node.path()).names().remove(0);
+    refused(node, &["template", "rm", &file], "not found");
+    assert!(has_volume_files(&cluster, 0) && node.cli(&["store"]).out.contains("volume"));
+}

@@ -1,0 +1,42 @@
+//! Requests about volumes.
+
+use std::io;
+
+use hyper::Method;
+use hyper::body::Bytes;
+use tokio::sync::mpsc;
+
+use super::path::path;
+use super::{Answer, Client, ClientError};
+use crate::wire::{CreateVolumeQuery, Volume, VolumesAnswer};
+
+impl Client {
+    /// Creates a volume with the files of a tar archive, which may have no bytes.
+    ///
+    /// # Errors
+    /// Fails if the name is taken, the archive is invalid, or its files do not fit.
+    pub async fn create_volume(
+        &self,
+        name: &str,
+        query: CreateVolumeQuery,
+        archive: mpsc::Receiver<io::Result<Bytes>>,
+    ) -> Result<Answer<Volume>, ClientError> {
+        self.upload(&path(&["volumes", name]).optional("size_bytes", query.size_bytes), archive).await
+    }
+
+    /// Lists the caller's volumes.
+    ///
+    /// # Errors
+    /// Fails outside a cluster, or without a quorum.
+    pub async fn volumes(&self) -> Result<Answer<VolumesAnswer>, ClientError> {
+        self.get(&path(&["volumes"])).await
+    }
+
+    /// Removes a volume, and returns its last description.
+    ///
+    /// # Errors
+    /// Fails if the volume is not found, or a machine writes to it.
+    pub async fn remove_volume(&self, name: &str) -> Result<Answer<Volume>, ClientError> {
+        self.call(Method::DELETE, &path(&["volumes", name]), Bytes::new()).await
+    }
+}

@@ -1,0 +1,126 @@
+//! State transitions for volumes. A volume has at most one writer, and a version stays while anything refers to it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use types::{Digest, Name, NodeId, Tenant};
+use uuid::Uuid;
+
+use super::CommandResult;
+use crate::command::{Answer, Refusal};
+use crate::state::volume::COPIES;
+use crate::state::{ImageKey, State, Version, Volume, VolumeStep, Volumes, Writer};
+
+/// Maximum number of volumes, whose records every node keeps in memory.
+const VOLUMES_MAX: usize = 10_000;
+
+pub(super) fn step(state: &mut State, tenant: &Tenant, node: NodeId, step: &VolumeStep) -> CommandResult {
+    state.nodes.get(&node).ok_or(Refusal::UnknownNode(node))?;
+    let Volumes { named, versions } = &mut state.volumes;
+    let key = |digest: &Digest| ImageKey { tenant: tenant.clone(), digest: *digest };
+    let of = |name: &Name| (tenant.clone(), name.clone());
+    let unknown = |name: &Name| Refusal::UnknownVolume(name.clone());
+    let is_locked =
+        |name: &Name, writer: Writer| Refusal::VolumeLocked { name: name.clone(), machine: writer.machine, node: writer.node };
+    match step {
+        VolumeStep::Create { name, id, size, digest, data_bytes, token } => {
+            if named.contains_key(&of(name)) {
+                return Err(Refusal::VolumeExists(name.clone()));
+            }
+            if named.len() >= VOLUMES_MAX {
+                return Err(Refusal::TooManyVolumes(VOLUMES_MAX));
+            }
+            let (id, token) = (*id, token.clone());
+            named.insert(
+                of(name),
+                Volume { id, size: *size, digest: *digest, fallback: None, pending: None, writer: None, token },
+            );
+            add_copy(versions, key(digest), id, *data_bytes, node);
+        }
+        VolumeStep::Remove { name, id } => {
+            let volume = named.get(&of(name)).filter(|volume| volume.id == *id).ok_or_else(|| unknown(name))?;
+            volume.writer.map_or(Ok(()), |writer| Err(is_locked(name, writer)))?;
+            named.remove(&of(name));
+        }
+        VolumeStep::Lock { name, machine, digest } => {
+            let volume = named.get_mut(&of(name)).ok_or_else(|| unknown(name))?;
+            volume.writer.map_or(Ok(()), |writer| Err(is_locked(name, writer)))?;
+            if volume.digest != *digest || !versions.get(&key(digest)).is_some_and(|version| version.copies.contains(&node)) {
+                return Err(Refusal::VolumeChanged);
+            }
+            volume.writer = Some(Writer { node, machine: *machine });
+        }
+        VolumeStep::Commit { name, machine, .. } | VolumeStep::Unlock { name, machine } => {
+            let volume = named.get_mut(&of(name)).filter(|volume| volume.writer == Some(Writer { node, machine: *machine }));
+            let volume = volume.ok_or(Refusal::VolumeChanged)?;
+            if let VolumeStep::Commit { digest, data_bytes, .. } = step {
+                if versions.get(&key(&volume.digest)).is_some_and(|version| version.copies.len() >= COPIES) {
+                    volume.fallback = Some(volume.digest);
+                } else if state.nodes.len() >= COPIES {
+                    volume.pending.get_or_insert(volume.digest);
+                }
+                volume.digest = *digest;
+                add_copy(versions, key(digest), volume.id, *data_bytes, node);
+            } else {
+                volume.writer = None;
+            }
+        }
+        VolumeStep::Copied(digest) => _ = versions.get_mut(&key(digest)).ok_or(Refusal::VolumeChanged)?.copies.insert(node),
+        VolumeStep::Uses(digest, true) => _ = versions.get_mut(&key(digest)).ok_or(Refusal::VolumeChanged)?.users.insert(node),
+        VolumeStep::Uses(digest, false) => _ = versions.get_mut(&key(digest)).map(|version| version.users.remove(&node)),
+    }
+    prune(&mut state.volumes);
+    Ok(Answer::Done)
+}
+
+fn add_copy(versions: &mut BTreeMap<ImageKey, Version>, key: ImageKey, volume: Uuid, data_bytes: u64, node: NodeId) {
+    versions.entry(key).or_insert(Version { volume, data_bytes, ..Version::default() }).copies.insert(node);
+}
+
+/// Checks that no volume would lose data if `node` left the cluster.
+pub(super) fn check_copies(state: &State, node: NodeId) -> Result<(), Refusal> {
+    let is_alone = |version: &Version| version.copies.iter().eq([&node]);
+    let needs_node = |((tenant, _), volume): &(&(Tenant, Name), &Volume)| {
+        volume.writer.is_some_and(|writer| writer.node == node)
+            || state.volumes.version(tenant, volume.digest).is_some_and(is_alone)
+    };
+    let name = state.volumes.named.iter().find(needs_node).map(|((_, name), _)| name.clone());
+    let is_needed =
+        name.is_some() || state.volumes.versions.values().any(|version| is_alone(version) && !version.users.is_empty());
+    if is_needed { Err(Refusal::HasVolume { node, name }) } else { Ok(()) }
+}
+
+/// Passes what a node has to the ID under which it continues. Without a successor its locks end, and a volume whose current version
+/// only that node had returns to its fallback.
+pub(super) fn hand_over(state: &mut State, old: NodeId, successor: Option<NodeId>) {
+    let Volumes { named, versions } = &mut state.volumes;
+    for nodes in versions.values_mut().flat_map(|version| [&mut version.copies, &mut version.users]) {
+        if nodes.remove(&old) {
+            nodes.extend(successor);
+        }
+    }
+    for ((tenant, _), volume) in named {
+        if let Some(writer) = volume.writer.filter(|writer| writer.node == old) {
+            volume.writer = successor.map(|node| Writer { node, ..writer });
+        }
+        if versions.get(&ImageKey { tenant: tenant.clone(), digest: volume.digest }).is_none_or(|of| of.copies.is_empty()) {
+            (volume.digest, volume.pending) = (volume.fallback.take().unwrap_or(volume.digest), None);
+        }
+    }
+    prune(&mut state.volumes);
+}
+
+/// Advances each fallback to the newest version with enough copies, and drops the versions that nothing refers to.
+fn prune(Volumes { named, versions }: &mut Volumes) {
+    let mut needed = BTreeSet::new();
+    for ((tenant, _), volume) in named {
+        let key = |digest: Digest| ImageKey { tenant: tenant.clone(), digest };
+        let copies = |digest: Digest| versions.get(&key(digest)).map_or(0, |version| version.copies.len());
+        volume.fallback = volume.pending.take_if(|pending| copies(*pending) >= COPIES).or(volume.fallback);
+        volume.pending.take_if(|pending| copies(*pending) == 0);
+        if copies(volume.digest) >= COPIES {
+            (volume.fallback, volume.pending) = (None, None);
+        }
+        needed.extend([volume.digest].into_iter().chain(volume.fallback).chain(volume.pending).map(key));
+    }
+    versions.retain(|key, version| needed.contains(key) || !version.users.is_empty());
+}

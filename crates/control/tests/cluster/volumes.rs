@@ -1,0 +1,161 @@
+//! Volumes: their lock, their versions and their copies.
+
+use control::State;
+use control::command::{Answer, Command, Refusal};
+use control::state::VolumeStep::{self, Copied, Uses};
+use control::state::node::STORE_FREE;
+use control::state::{Role, Volume};
+use types::{Digest, DiskSize, MachineId, Name, Tenant};
+use uuid::Uuid;
+
+use super::{Cluster, node};
+
+fn name() -> Name {
+    Name::parse("data").unwrap()
+}
+
+fn version(number: u8) -> Digest {
+    Digest::of(&[number])
+}
+
+fn machine(number: u128) -> MachineId {
+    MachineId::from_uuid(Uuid::from_u128(number))
+}
+
+fn lock(by: u128, number: u8) -> VolumeStep {
+    VolumeStep::Lock { name: name(), machine: machine(by), digest: version(number) }
+}
+
+fn commit(by: u128, number: u8) -> VolumeStep {
+    VolumeStep::Commit { name: name(), machine: machine(by), digest: version(number), data_bytes: 1 }
+}
+
+fn unlock(by: u128) -> VolumeStep {
+    VolumeStep::Unlock { name: name(), machine: machine(by) }
+}
+
+fn remove() -> VolumeStep {
+    VolumeStep::Remove { name: name(), id: Uuid::from_u128(9) }
+}
+
+fn step(cluster: &mut Cluster, by: u128, step: VolumeStep) -> Result<Answer, Refusal> {
+    cluster.run(Command::Volume { tenant: Tenant::default(), node: node(by), step })
+}
+
+fn volume(cluster: &Cluster) -> &Volume {
+    &cluster.state.volumes.named[&(Tenant::default(), name())]
+}
+
+fn versions(cluster: &Cluster) -> Vec<u8> {
+    (0..10).filter(|number| cluster.state.volumes.version(&Tenant::default(), version(*number)).is_some()).collect()
+}
+
+/// Returns a cluster of four in which nodes 2 and 3 have version 1.
+fn with_volume() -> Cluster {
+    let (mut cluster, size) = (Cluster::new(4, 10), DiskSize::from_bytes(1 << 30).unwrap());
+    let token = "its token".to_owned().into();
+    let create = VolumeStep::Create { name: name(), id: Uuid::from_u128(9), size, digest: version(1), data_bytes: 1, token };
+    step(&mut cluster, 2, create.clone()).unwrap();
+    assert_eq!(step(&mut cluster, 3, create), Err(Refusal::VolumeExists(name())));
+    step(&mut cluster, 3, Copied(version(1))).unwrap();
+    cluster
+}
+
+#[test]
+fn lock_is_exclusive_and_outlasts_its_node_being_lost() {
+    let mut cluster = with_volume();
+    assert_eq!(step(&mut cluster, 1, lock(7, 1)), Err(Refusal::VolumeChanged), "node 1 has no copy");
+    step(&mut cluster, 2, lock(7, 1)).unwrap();
+    cluster.lose(2);
+    for refused in [lock(8, 1), remove()] {
+        assert_eq!(
+            step(&mut cluster, 3, refused),
+            Err(Refusal::VolumeLocked { name: name(), machine: machine(7), node: node(2) })
+        );
+    }
+    for (by, refused) in [(3, commit(7, 2)), (3, unlock(7)), (2, commit(8, 2)), (2, unlock(8))] {
+        assert_eq!(step(&mut cluster, by, refused), Err(Refusal::VolumeChanged));
+    }
+    assert_eq!(cluster.run(Command::Remove { node: node(2) }), Err(Refusal::HasVolume { node: node(2), name: Some(name()) }));
+    cluster.register(2, 2, 10, &[]).unwrap();
+    step(&mut cluster, 2, commit(7, 2)).unwrap();
+    step(&mut cluster, 2, unlock(7)).unwrap();
+    assert_eq!(step(&mut cluster, 2, commit(7, 3)), Err(Refusal::VolumeChanged), "a late commit");
+    assert_eq!(step(&mut cluster, 3, lock(8, 1)), Err(Refusal::VolumeChanged), "node 3 would lose the last writer's changes");
+}
+
+#[test]
+fn versions_stay_while_they_are_used_or_are_the_last_with_two_copies() {
+    let mut cluster = with_volume();
+    step(&mut cluster, 4, Uses(version(1), true)).unwrap();
+    for next in [lock(7, 1), commit(7, 2)] {
+        step(&mut cluster, 2, next).unwrap();
+    }
+    let copiers =
+        |cluster: &Cluster| Vec::from_iter((1..=4).filter(|id| !cluster.state.versions_to_copy(node(*id)).is_empty()));
+    assert_eq!(copiers(&cluster), [3], "it has the previous version");
+    step(&mut cluster, 3, Copied(version(2))).unwrap();
+    assert_eq!(copiers(&cluster), [0; 0]);
+    for next in [commit(7, 3), commit(7, 4), unlock(7)] {
+        step(&mut cluster, 2, next).unwrap();
+    }
+    assert_eq!(versions(&cluster), [1, 2, 3, 4]);
+    step(&mut cluster, 1, remove()).unwrap();
+    assert_eq!(versions(&cluster), [1]);
+    cluster.run(Command::Drain { node: node(3), is_draining: true }).unwrap();
+    assert_eq!(copiers(&cluster).len(), 1);
+    step(&mut cluster, 4, Uses(version(1), false)).unwrap();
+    assert_eq!(cluster.state.volumes, Default::default());
+}
+
+#[test]
+fn a_revoked_writer_loses_its_changes_and_a_repaired_one_keeps_them() {
+    let mut cluster = with_volume();
+    for next in [lock(7, 1), commit(7, 2)] {
+        step(&mut cluster, 2, next).unwrap();
+    }
+    cluster.run(Command::SetRole { node: node(1), role: Role::Voter }).unwrap();
+    cluster.run(Command::Replace { old: node(2), new: node(12), proven: version(0) }).unwrap();
+    assert_eq!((volume(&cluster).digest, volume(&cluster).writer.unwrap().node), (version(2), node(12)));
+    cluster.run(Command::Revoke { node: node(12) }).unwrap();
+    assert_eq!((volume(&cluster).digest, volume(&cluster).writer), (version(1), None));
+    step(&mut cluster, 3, lock(8, 1)).unwrap();
+}
+
+#[test]
+fn fallback_follows_a_writer_that_is_faster_than_the_copies() {
+    let mut cluster = with_volume();
+    for next in [lock(7, 1), commit(7, 2), commit(7, 3), commit(7, 4)] {
+        step(&mut cluster, 2, next).unwrap();
+    }
+    assert_eq!(versions(&cluster), [1, 2, 4]);
+    step(&mut cluster, 3, Copied(version(2))).unwrap();
+    step(&mut cluster, 2, commit(7, 5)).unwrap();
+    assert_eq!(versions(&cluster), [2, 4, 5]);
+    assert_eq!(cluster.state.versions_to_copy(node(3)).len(), 2, "one node gets all versions");
+    cluster.run(Command::SetRole { node: node(1), role: Role::Voter }).unwrap();
+    cluster.run(Command::Revoke { node: node(2) }).unwrap();
+    assert_eq!((volume(&cluster).digest, versions(&cluster)), (version(2), vec![2]));
+}
+
+#[test]
+fn a_full_node_gets_no_copy_even_if_it_has_the_previous_version() {
+    let mut cluster = with_volume();
+    cluster.state.nodes.get_mut(&node(3)).unwrap().facts.labels.insert(STORE_FREE.to_owned(), "0".to_owned());
+    for next in [lock(7, 1), commit(7, 2)] {
+        step(&mut cluster, 2, next).unwrap();
+    }
+    let [first, full, last] = [1, 3, 4].map(|id| cluster.state.versions_to_copy(node(id)).len());
+    assert_eq!((full, first + last), (0, 1));
+}
+
+#[test]
+fn states_with_volumes_are_of_format_3() {
+    let state = with_volume().state;
+    assert!(!format!("{state:?}").contains("its token") && state.node_older_than(3).is_some());
+    let without = State { volumes: Default::default(), ..state.clone() };
+    let [first, third] = [&without, &state].map(|state| postcard::to_stdvec(state).unwrap());
+    assert!(third.starts_with(&[&first[..], &[3, 0]].concat()));
+    assert_eq!(postcard::from_bytes(&third), Ok(state));
+    assert!((first.len() + 1..third.len()).all(|cut| postcard::from_bytes::<State>(&third[..cut]).is_err()));
+}

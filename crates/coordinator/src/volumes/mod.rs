@@ -1,0 +1,168 @@
+//! Connects this node's volumes to the cluster (docs/design/volumes.md).
+//!
+//! | module | contents |
+//! |---|---|
+//! | this one | opens volumes for new machines |
+//! | `publish` | tells the cluster what this node's writers have flushed, and ends their locks |
+//! | `upkeep` | reports the versions in use, makes copies, and deletes obsolete ones |
+
+mod publish;
+mod upkeep;
+
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+
+use api::wire::{VolumeMode, VolumeMount};
+use control::command::{Command, Refusal};
+use control::state::{self, ImageKey, VolumeStep};
+use node::volumes::{Content, Volume, Writer, version_file, writer_file};
+use node::{Host, MachineSettings, NodeError};
+use parking_lot::Mutex;
+use thiserror::Error;
+use types::volume::Mount;
+use types::{FullName, MachineId, Tenant};
+use uuid::Uuid;
+
+use crate::error::ClusterError;
+use crate::member::Membership;
+use crate::member::placing::name_of;
+pub use publish::PUBLISH_PATH;
+
+/// Number of attempts to open a volume that changes meanwhile.
+const OPEN_ATTEMPTS: u32 = 20;
+
+/// An error of an operation on volumes.
+#[derive(Clone, Debug, Error)]
+pub enum VolumeError {
+    /// This node failed.
+    #[error(transparent)]
+    Node(#[from] NodeError),
+    /// The cluster refused the request or failed.
+    #[error(transparent)]
+    Cluster(#[from] ClusterError),
+}
+
+/// This node's part in the cluster's volumes.
+pub struct Volumes {
+    host: Arc<Host>,
+    member: Arc<Membership>,
+    /// This node's writers, by their file. A lock without a living writer is ended.
+    writers: Mutex<HashMap<FullName, Weak<Writer>>>,
+    /// Shared while a version is opened, and exclusive while the node reports that it no longer uses one.
+    opening: tokio::sync::RwLock<()>,
+    /// Held from naming a version until the cluster knows it, and while files are deleted.
+    publishing: tokio::sync::Mutex<()>,
+    /// Files that the cluster has just listed. They may be deleted as soon as it no longer does.
+    listed: Mutex<Vec<FullName>>,
+}
+
+impl Volumes {
+    /// Starts the background tasks. Must be called within a Tokio runtime.
+    pub(crate) fn start(host: &Arc<Host>, member: &Arc<Membership>) -> Arc<Self> {
+        let (host, member) = (Arc::clone(host), Arc::clone(member));
+        let volumes = Arc::new(Self {
+            host,
+            member,
+            writers: Mutex::default(),
+            opening: Default::default(),
+            publishing: Default::default(),
+            listed: Mutex::default(),
+        });
+        if volumes.host.service().volumes().is_some() {
+            tokio::spawn(Arc::clone(&volumes).publish_writes());
+            tokio::spawn(Arc::clone(&volumes).report_use());
+            tokio::spawn(Arc::clone(&volumes).maintain_copies());
+        }
+        volumes
+    }
+
+    /// Opens the volumes that `settings` asks for, with everything that their writers have flushed. Those that are to be written
+    /// stay locked until both the settings and the machine are gone.
+    pub(crate) async fn open(&self, settings: &mut MachineSettings) -> Result<(), VolumeError> {
+        let (machine, mut volumes) = (MachineId::from_uuid(Uuid::now_v7()), Vec::new());
+        for mount in settings.wanted_volumes() {
+            let name = FullName::parse(&mount.name).map_err(NodeError::from)?;
+            self.latest(&name).await?;
+            let mut opened = self.open_one(&name, mount, machine).await;
+            for _ in 1..OPEN_ATTEMPTS {
+                if matches!(opened, Err(VolumeError::Cluster(ClusterError::Refused(Refusal::VolumeChanged)))) {
+                    opened = self.open_one(&name, mount, machine).await;
+                }
+            }
+            volumes.push(opened?);
+        }
+        let writer = volumes.iter().any(|volume| volume.store.is_some()).then_some(machine);
+        settings.set_volumes(volumes, writer);
+        Ok(())
+    }
+
+    async fn open_one(&self, name: &FullName, wanted: &VolumeMount, machine: MachineId) -> Result<Volume, VolumeError> {
+        let _opening = self.opening.read().await;
+        let (name, (volume, version)) = (name.clone(), publish::find(&*self.member.read().await?, name)?);
+        let (key, node) = (ImageKey { tenant: name.tenant.clone(), digest: volume.digest }, self.member.node());
+        if let Some(state::Writer { node, machine }) = volume.writer.filter(|_| wanted.is_persistent()) {
+            return Err(ClusterError::from(Refusal::VolumeLocked { name: name.name, machine, node }).into());
+        }
+        if !wanted.is_persistent() && !version.users.contains(&node) {
+            self.propose(&name.tenant, VolumeStep::Uses(key.digest, true)).await?;
+        }
+        let content = self.open_content(&key, wanted.is_persistent()).await.map_err(|error| match error {
+            error if version.copies.contains(&node) || error.code() == api::ErrorCode::StoreFull => VolumeError::from(error),
+            error => {
+                let state = self.member.consensus.stale();
+                let nodes: Vec<String> = version.copies.iter().map(|node| name_of(&state, *node)).collect();
+                ClusterError::VolumeUnavailable { name: name.clone(), node: nodes.join(" and "), detail: error.to_string() }
+                    .into()
+            }
+        })?;
+        let mount = Mount {
+            name: name.name.clone(),
+            path: wanted.path.clone(),
+            mode: wanted.mode.into(),
+            digest: key.digest,
+            size: content.size(),
+            has_overlay: wanted.mode == VolumeMode::Cow || wanted.mode == VolumeMode::Ro && !content.is_clean(),
+        };
+        if !wanted.is_persistent() {
+            return Ok(Volume { mount, base: content, store: None });
+        }
+        if !version.copies.contains(&node) {
+            self.propose(&name.tenant, VolumeStep::Copied(key.digest)).await?;
+        }
+        let file = writer_file(&name.tenant, volume.id, machine);
+        let (writer, base) = Writer::new(file.clone(), &content);
+        self.writers.lock().insert(file, Arc::downgrade(&writer));
+        self.propose(&name.tenant, VolumeStep::Lock { name: name.name, machine, digest: key.digest }).await?;
+        Ok(Volume { mount, base, store: Some(writer) })
+    }
+
+    async fn open_content(&self, key: &ImageKey, needs_copy: bool) -> Result<Arc<Content>, NodeError> {
+        let key = key.clone();
+        self.on_store(move |volumes| if needs_copy { volumes.copy(&key) } else { Ok(()) }.and_then(|()| volumes.open(&key)))
+            .await
+    }
+
+    /// Runs blocking work on the node's volumes. It may take long, so it uses none of the engine's queues.
+    async fn on_store<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&node::volumes::Volumes) -> Result<T, store::StoreError> + Send + 'static,
+    ) -> Result<T, NodeError> {
+        let volumes = self.host.service().volumes().ok_or(NodeError::NoNetwork)?;
+        Ok(tokio::task::spawn_blocking(move || work(&volumes)).await.map_err(|_| NodeError::Panicked)??)
+    }
+
+    pub(crate) async fn propose(&self, tenant: &Tenant, step: VolumeStep) -> Result<(), ClusterError> {
+        let file = match &step {
+            VolumeStep::Create { digest, .. } | VolumeStep::Commit { digest, .. } | VolumeStep::Copied(digest) => {
+                Some(version_file(&ImageKey { tenant: tenant.clone(), digest: *digest }))
+            }
+            _ => None,
+        };
+        // The cluster keeps an idempotency key for a day. The frequent steps can be repeated, and need none.
+        let is_repeatable = matches!(step, VolumeStep::Commit { .. } | VolumeStep::Copied(_) | VolumeStep::Uses(..));
+        let command = Command::Volume { tenant: tenant.clone(), node: self.member.node(), step };
+        self.member.propose_with((!is_repeatable).then(Uuid::now_v7), command).await?;
+        self.listed.lock().extend(file);
+        Ok(())
+    }
+}

@@ -1,0 +1,172 @@
+//! Publishes what this node's writers have flushed. A flush changes only the local store; the cluster learns of it when another
+//! machine mounts the volume, at intervals, and when the writer has ended.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use api::wire::ErrorAnswer;
+use control::State;
+use control::command::Refusal;
+use control::state::volume::COPIES;
+use control::state::{ImageKey, Version, Volume, VolumeStep};
+use hyper::Method;
+use node::registry::MachineState;
+use node::volumes::{version_file, writer_file};
+use types::{FullName, NodeId};
+
+use super::{VolumeError, Volumes};
+use crate::error::ClusterError;
+use crate::member::placing::name_of;
+
+/// API path at which a node is asked to publish a volume. The body is the volume's name.
+pub const PUBLISH_PATH: &str = "/v1/between/volumes";
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval at which the writes of a running machine are published, and so copied to a second node.
+const PUBLISH_INTERVAL: Duration = Duration::from_secs(30);
+/// Time for which a writer may outlive its machine, until the node has closed the machine's disks.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
+const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// Time for which a node that shuts down publishes its volumes and waits for their copies.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
+const COPY_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+
+impl Volumes {
+    /// Returns a volume and its current version, after its writer's node has published what it has.
+    pub(crate) async fn latest(&self, name: &FullName) -> Result<(Volume, Version), VolumeError> {
+        let found = find(&*self.member.read().await?, name)?;
+        match found.0.writer {
+            None => return Ok(found),
+            Some(writer) if writer.node == self.member.node() => self.publish(name).await?,
+            Some(writer) => self.ask_to_publish(writer.node, name).await.map_err(|detail| {
+                let node = name_of(&self.member.consensus.stale(), writer.node);
+                ClusterError::VolumeUnavailable { name: name.clone(), node, detail }
+            })?,
+        }
+        Ok(find(&*self.member.read().await?, name)?)
+    }
+
+    async fn ask_to_publish(&self, node: NodeId, name: &FullName) -> Result<(), String> {
+        let body = name.to_string();
+        let request = self.member.request_json::<()>(node, None, Method::POST, PUBLISH_PATH, Some(&body));
+        let response = tokio::time::timeout(REQUEST_TIMEOUT, request).await.map_err(|error| error.to_string())?;
+        response.map_err(|error| error.to_string())?.map_err(|(status, bytes)| {
+            serde_json::from_slice::<ErrorAnswer>(&bytes).map_or_else(|_| status.to_string(), |response| response.error.message)
+        })
+    }
+
+    /// Publishes what the volume's writer has flushed, if it is on this node, and ends its lock if it has ended.
+    pub(crate) async fn publish(&self, name: &FullName) -> Result<(), VolumeError> {
+        let own = |state: &State| {
+            let volume = state.volumes.get(name)?;
+            let writer = volume.writer.filter(|writer| writer.node == self.member.node())?;
+            Some((writer.machine, writer_file(&name.tenant, volume.id, writer.machine), volume.digest))
+        };
+        let Some((machine, file, _)) = own(&*self.member.read().await?) else { return Ok(()) };
+        let has_ended =
+            || self.host.service().machines().known(machine).is_some_and(|of| matches!(of.state, MachineState::Ended { .. }));
+        let deadline = Instant::now() + CLOSE_TIMEOUT;
+        while self.is_writing(&file) && has_ended() && Instant::now() < deadline {
+            tokio::time::sleep(CLOSE_POLL_INTERVAL).await;
+        }
+        let _publishing = self.publishing.lock().await;
+        let Some((machine, file, published)) = own(&*self.member.read().await?) else { return Ok(()) };
+        // This is checked first, so that no flush can follow the last version.
+        let (is_last, own_file) = (!self.is_writing(&file), file.clone());
+        let flushed = self.on_store(move |volumes| match volumes.store().entry(&file) {
+            Some(entry) if entry.digest.is_none() => {
+                tracing::error!(%file, "a file of the store is corrupt: a volume loses the changes that were not published");
+                Ok(None)
+            }
+            Some(entry) if entry.digest != Some(published) => volumes
+                .store()
+                .duplicate(&file, &|digest| version_file(&ImageKey { tenant: file.tenant.clone(), digest }))
+                .map(Some),
+            _ => Ok(None),
+        });
+        if let Some((digest, data_bytes)) = flushed.await?.and_then(|entry| Some((entry.digest?, entry.data_bytes))) {
+            self.propose(&name.tenant, VolumeStep::Commit { name: name.name.clone(), machine, digest, data_bytes }).await?;
+        }
+        if is_last {
+            self.propose(&name.tenant, VolumeStep::Unlock { name: name.name.clone(), machine }).await?;
+            self.listed.lock().push(own_file);
+        }
+        Ok(())
+    }
+
+    /// Flushes and unlocks this node's volumes before it shuts down, and gives another node some time to copy them.
+    pub(crate) async fn release(self: &Arc<Self>) {
+        let locked = self.locked(&self.member.consensus.stale());
+        if locked.is_empty() {
+            return;
+        }
+        let this = Arc::clone(self);
+        let closing = tokio::task::spawn_blocking(move || {
+            let machines = this.host.service().machines();
+            let running = machines.all().into_iter().filter(|of| !matches!(of.state, MachineState::Ended { .. }));
+            machines.flush_volumes_of(&running.map(|of| of.forked.id).collect::<Vec<_>>());
+            let writers: Vec<_> = this.writers.lock().values().filter_map(Weak::upgrade).collect();
+            writers.iter().for_each(|writer| writer.close());
+            this.writers.lock().clear();
+        });
+        closing.await.unwrap_or_default();
+        let awaits_copy = |name: &FullName| {
+            let state = self.member.consensus.stale();
+            let has_peer = state.nodes.iter().any(|(id, node)| *id != self.member.node() && node.is_open());
+            find(&state, name)
+                .is_ok_and(|(volume, version)| volume.writer.is_some() || has_peer && version.copies.len() < COPIES)
+        };
+        let releasing = async {
+            for name in locked.values() {
+                self.publish(name).await?;
+            }
+            while locked.values().any(awaits_copy) {
+                tokio::time::sleep(COPY_POLL_INTERVAL).await;
+            }
+            Ok::<_, VolumeError>(())
+        };
+        if !matches!(tokio::time::timeout(RELEASE_TIMEOUT, releasing).await, Ok(Ok(()))) {
+            tracing::warn!("the latest changes of some volumes are only on this node, which must start again to pass them on");
+        }
+    }
+
+    pub(super) fn is_writing(&self, file: &FullName) -> bool {
+        self.writers.lock().get(file).is_some_and(|writer| writer.strong_count() > 0)
+    }
+
+    /// Publishes the volumes that this node has locked, until the runtime shuts down.
+    pub(super) async fn publish_writes(self: Arc<Self>) {
+        let mut published: HashMap<FullName, Instant> = HashMap::new();
+        loop {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            self.writers.lock().retain(|_, writer| writer.strong_count() > 0);
+            let locked = self.locked(&self.member.consensus.stale());
+            published.retain(|file, _| locked.contains_key(file));
+            for (file, name) in locked {
+                let last = published.entry(file.clone()).or_insert_with(Instant::now);
+                if self.is_writing(&file) && last.elapsed() < PUBLISH_INTERVAL {
+                    continue;
+                }
+                *last = Instant::now();
+                if let Err(error) = self.publish(&name).await {
+                    tracing::warn!(volume = %name, %error, "cannot publish a volume's changes; will retry");
+                }
+            }
+        }
+    }
+
+    /// Returns the volumes that this node has locked, by their writers' files.
+    pub(super) fn locked(&self, state: &State) -> HashMap<FullName, FullName> {
+        let each = state.volumes.named.iter().filter_map(|((tenant, name), volume)| {
+            let writer = volume.writer.filter(|writer| writer.node == self.member.node())?;
+            Some((writer_file(tenant, volume.id, writer.machine), FullName { tenant: tenant.clone(), name: name.clone() }))
+        });
+        each.collect()
+    }
+}
+
+pub(super) fn find(state: &State, name: &FullName) -> Result<(Volume, Version), ClusterError> {
+    let volume = state.volumes.get(name).ok_or_else(|| Refusal::UnknownVolume(name.name.clone()))?;
+    Ok((volume.clone(), state.volumes.version(&name.tenant, volume.digest).cloned().unwrap_or_default()))
+}

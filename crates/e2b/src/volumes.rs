@@ -1,0 +1,112 @@
+//! `/volumes`: creating, listing and removing volumes, and the tokens for their files.
+
+use std::sync::Arc;
+
+use api::Caller;
+use api::wire::CreateVolumeQuery;
+use axum::extract::{Path, Request, State};
+use axum::http::{Method, StatusCode, header};
+use axum::middleware::Next;
+use axum::response::Response;
+use axum::{Extension, Json};
+use coordinator::operations::users::{Level, Rights};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use types::{FullName, Name, Secret};
+use uuid::Uuid;
+
+use crate::access::check_level;
+use crate::error::JsonBody;
+use crate::sandbox::secrets_equal;
+use crate::{Gateway, Refusal, header_text, segment_after};
+
+/// The user that the audit log names for requests with a volume's token.
+const TOKEN_USER: &str = "volume-token";
+
+#[derive(Deserialize)]
+pub(crate) struct New {
+    name: String,
+}
+
+/// The volume whose token a request has.
+#[derive(Clone)]
+pub(crate) struct Authorized {
+    pub(crate) id: Uuid,
+    pub(crate) name: FullName,
+}
+
+/// Returns a volume's name without its tenant.
+pub(crate) fn bare(name: &str) -> &str {
+    name.rsplit('/').next().unwrap_or(name)
+}
+
+pub(crate) async fn create(
+    State(gateway): State<Arc<Gateway>>,
+    Extension(caller): Extension<Caller>,
+    JsonBody(New { name }): JsonBody<New>,
+) -> Result<(StatusCode, Json<Value>), Refusal> {
+    let created =
+        gateway.operations.create_volume(&caller, &name, CreateVolumeQuery::default(), &mut tokio::io::empty()).await?;
+    Ok((StatusCode::CREATED, show(State(gateway), Extension(caller), Path(created.id.to_string())).await?))
+}
+
+pub(crate) async fn list(
+    State(gateway): State<Arc<Gateway>>,
+    Extension(caller): Extension<Caller>,
+) -> Result<Json<Value>, Refusal> {
+    let volumes = gateway.operations.list_volumes(&caller).await?.volumes;
+    Ok(Json(volumes.iter().map(|volume| json!({ "volumeID": volume.id, "name": shown(&caller, &volume.name) })).collect()))
+}
+
+pub(crate) async fn show(
+    State(gateway): State<Arc<Gateway>>,
+    Extension(caller): Extension<Caller>,
+    Path(given): Path<String>,
+) -> Result<Json<Value>, Refusal> {
+    // The token allows writes.
+    check_level(&caller, Level::Submit)?;
+    let (Authorized { id, name }, token) = find(&gateway, &given, |name| caller.sees(&name.tenant)).await?;
+    Ok(Json(json!({ "volumeID": id, "name": shown(&caller, &name.to_string()), "token": token.expose() })))
+}
+
+pub(crate) async fn remove(
+    State(gateway): State<Arc<Gateway>>,
+    Extension(caller): Extension<Caller>,
+    Path(given): Path<String>,
+) -> Result<StatusCode, Refusal> {
+    let (volume, _) = find(&gateway, &given, |name| caller.sees(&name.tenant)).await?;
+    gateway.operations.remove_volume(&caller, &volume.name.to_string()).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Middleware that checks a volume's token. The request then acts as a user of the volume's tenant.
+pub(crate) async fn authenticate(
+    State(gateway): State<Arc<Gateway>>,
+    mut request: Request,
+    next: Next,
+) -> Result<Response, Refusal> {
+    let (volume, token) = find(&gateway, segment_after(request.uri(), "volumecontent"), |_| true).await?;
+    let given = header_text(request.headers(), header::AUTHORIZATION).strip_prefix("Bearer ").unwrap_or_default();
+    if !secrets_equal(given, token.expose()) {
+        return Err(Refusal::new(StatusCode::UNAUTHORIZED, "invalid volume token"));
+    }
+    if request.method() != Method::GET {
+        gateway.audit.check()?;
+    }
+    let rights = Rights { level: Level::Submit, tenant: Some(volume.name.tenant.clone()) };
+    request.extensions_mut().insert(Caller::of_user(&Name::parse(TOKEN_USER).expect("a valid name"), &rights));
+    request.extensions_mut().insert(volume);
+    Ok(next.run(request).await)
+}
+
+async fn find(gateway: &Gateway, given: &str, is_visible: impl Fn(&FullName) -> bool) -> Result<(Authorized, Secret), Refusal> {
+    let unknown = || Refusal::not_found(format!("volume {given:.64}"));
+    let id = Uuid::try_parse(given).map_err(|_| unknown())?;
+    let (name, volume) = gateway.operations.find_volume(id).await?.filter(|(name, _)| is_visible(name)).ok_or_else(unknown)?;
+    Ok((Authorized { id, name }, volume.token))
+}
+
+/// Returns the name by which the caller mounts a volume.
+fn shown(caller: &Caller, name: &str) -> String {
+    if caller.tenant().is_some() { bare(name) } else { name }.to_owned()
+}

@@ -1,0 +1,129 @@
+//! Mounts volumes in new machines, and has guests flush them before they are killed.
+
+use std::collections::{BTreeSet, HashMap};
+use std::fs::File;
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent::protocol::{Failed, REVISION_VOLUMES, ToAgent};
+use control::state::ImageKey;
+use store::StoredImage;
+use types::{Digest, DiskSize, FullName, MachineId, Tenant};
+
+use super::Service;
+use super::machines::Machines;
+use crate::engine::{EngineError, ErrorKind};
+use crate::error::NodeError;
+use crate::guest::blocking::{AgentError, BlockingClient};
+use crate::guest::guest_error;
+use crate::guest::identity::greet;
+use crate::registry::Machine;
+use crate::stay::REBUILD;
+use crate::volumes::{Volume, Volumes};
+
+/// Timeout for mounting a machine's volumes, which may include replaying their journals.
+const MOUNT_TIMEOUT: Duration = Duration::from_secs(240);
+/// Time that a guest gets for writing its cached changes before it is killed.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
+
+impl Service {
+    /// Returns the volumes in this node's store. `None` for a fake engine.
+    #[must_use]
+    pub fn volumes(&self) -> Option<Arc<Volumes>> {
+        self.engine.volumes()
+    }
+
+    /// Stores an ext4 file system as a version of a volume. Returns its digest, its size, and the size of its data in bytes.
+    ///
+    /// # Errors
+    /// [`NodeError`] if the file cannot be read, or the store cannot be written.
+    pub fn import_volume(&self, tenant: &Tenant, file: &File) -> Result<(Digest, DiskSize, u64), NodeError> {
+        Ok(self.engine.import_volume(tenant, file)?)
+    }
+
+    /// Returns the versions of volumes that this node's machines and images use, or have used a moment ago.
+    ///
+    /// # Errors
+    /// [`NodeError`] if the store cannot be read.
+    pub fn used_volumes(&self) -> Result<BTreeSet<ImageKey>, NodeError> {
+        Ok(self.engine.used_volumes()?)
+    }
+}
+
+impl Machine {
+    /// Whether the machine has mounted a volume that keeps its writes.
+    #[must_use]
+    pub fn writes_to_volume(&self) -> bool {
+        self.volumes.iter().any(api::wire::VolumeMount::is_persistent)
+    }
+}
+
+impl Machines {
+    /// Attaches volumes to a new machine, and has its agent mount them.
+    pub(super) fn mount_volumes(&self, id: MachineId, volumes: &[Volume]) -> Result<(), EngineError> {
+        if volumes.is_empty() {
+            return Ok(());
+        }
+        let failed = |step: &str, error: AgentError| guest_error(step, &error, &self.engine.console(id).unwrap_or_default().0);
+        let connect = || {
+            let mut client =
+                greet(self.engine.connect(id).map_err(|_| AgentError::Gone)?, &|| self.engine.connect(id).ok(), MOUNT_TIMEOUT)?;
+            if client.revision()? < REVISION_VOLUMES {
+                return Err(AgentError::Failed(Failed {
+                    message: format!("the guest's agent is too old: {REBUILD}"),
+                    errno: 0,
+                }));
+            }
+            Ok(client)
+        };
+        let mut client = connect().map_err(|error| failed("mounting volumes", error))?;
+        for volume in volumes {
+            let slot = u8::try_from(self.engine.attach_volume(id, volume)?).expect("there are 8 slots");
+            let mounted = client.request_done(&ToAgent::MountVolume { slot, mount: volume.mount.clone() });
+            mounted.map_err(|error| failed(&format!("mounting volume {}", volume.mount.name), error))?;
+        }
+        Ok(())
+    }
+
+    /// Has a machine that is about to be killed write everything to its persistent volumes. Later writes to them block.
+    ///
+    /// # Errors
+    /// If the guest fails or takes too long. The volumes then keep what it has flushed before.
+    pub fn flush_volumes(&self, id: MachineId) -> Result<(), EngineError> {
+        if !self.known(id).is_some_and(|machine| machine.writes_to_volume()) {
+            return Ok(());
+        }
+        let stream = self.engine.connect(id).map_err(|_| AgentError::Gone);
+        let client = stream.and_then(|stream| BlockingClient::handshake(stream, FLUSH_TIMEOUT));
+        client.and_then(|mut client| client.request_done(&ToAgent::FreezeVolumes)).map_err(|error| {
+            let message = format!("machine {id} has lost what it wrote to its volumes since its last sync: {error}");
+            tracing::warn!("{message}");
+            let remedy =
+                "check that the node's store has room (farfork store), and run `sync` before a machine ends".to_owned();
+            EngineError { kind: ErrorKind::Refused, message, remedy }
+        })
+    }
+
+    /// Flushes the volumes of several machines, each in its own thread, so that no guest delays another. Returns the failures.
+    pub fn flush_volumes_of(&self, ids: &[MachineId]) -> HashMap<MachineId, EngineError> {
+        let writers = ids.iter().copied().filter(|id| self.known(*id).is_some_and(|machine| machine.writes_to_volume()));
+        std::thread::scope(|scope| {
+            let threads: Vec<_> = writers.map(|id| (id, scope.spawn(move || self.flush_volumes(id)))).collect();
+            threads.into_iter().filter_map(|(id, thread)| Some((id, thread.join().ok()?.err()?))).collect()
+        })
+    }
+}
+
+/// Checks that an image can leave its cluster, which it cannot if it refers to volumes.
+///
+/// # Errors
+/// [`EngineError`] that names a volume.
+pub fn check_self_contained(image: &StoredImage, name: &FullName) -> Result<(), EngineError> {
+    vm::image::volumes_of(image.head()).first().map_or(Ok(()), |mount| {
+        Err(EngineError {
+            kind: ErrorKind::Unfit,
+            message: format!("template {name} cannot leave its cluster, because it has mounted volume {}", mount.name),
+            remedy: "make the snapshot from a machine without volumes".to_owned(),
+        })
+    })
+}

@@ -1,0 +1,174 @@
+//! Volumes in this node's store. The cluster gives them their names; a node knows only versions, by digest.
+//!
+//! | name in the store | content |
+//! |---|---|
+//! | `volume.DIGEST` | a complete copy of a version |
+//! | `volume.VOLUME_ID.MACHINE_ID` | what a machine that writes to the volume has flushed last |
+//!
+//! A version that is read on demand has no name, and its extents are cached until the next garbage collection after its use, or until
+//! the store is short of space.
+
+mod content;
+mod writer;
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use control::state::ImageKey;
+use parking_lot::Mutex;
+use store::{Entry, Store, StoreError, StoredImage};
+use types::{Digest, DiskSize, FullName, HashPage, Head, Manifest, Name, Tenant};
+
+pub use content::Content;
+pub use vm::disk::Volume;
+pub use writer::{Writer, writer_file};
+
+const PREFIX: &str = "volume.";
+/// Number of characters after the prefix.
+const SUFFIX_LEN: usize = 56;
+/// Time for which an unused version stays open, and counts as used. A node that gets a branch must report its use within this time.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The versions that this node has open.
+#[derive(Debug)]
+pub struct Volumes {
+    store: Arc<Store>,
+    open: Mutex<HashMap<ImageKey, Open>>,
+    /// The versions that each stored image refers to.
+    referenced: Mutex<HashMap<ImageKey, Vec<Digest>>>,
+}
+
+#[derive(Debug)]
+struct Open {
+    /// Locked while the version's manifest is fetched.
+    content: Arc<Mutex<Option<Arc<Content>>>>,
+    used: Instant,
+}
+
+/// Returns the name of a version's copy in the store.
+#[must_use]
+pub fn version_file(key: &ImageKey) -> FullName {
+    file(&key.tenant, &key.digest.to_string())
+}
+
+/// Whether a name in the store belongs to a volume.
+#[must_use]
+pub fn is_volume_file(name: &FullName) -> bool {
+    let is_suffix = |rest: &str| rest.len() == SUFFIX_LEN && rest.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'.');
+    name.name.as_str().strip_prefix(PREFIX).is_some_and(is_suffix)
+}
+
+fn file(tenant: &Tenant, suffix: &str) -> FullName {
+    let name = Name::parse(&format!("{PREFIX}{}", &suffix[..SUFFIX_LEN])).expect("hex digits are valid");
+    FullName { tenant: tenant.clone(), name }
+}
+
+impl Volumes {
+    pub(crate) fn new(store: Arc<Store>) -> Arc<Self> {
+        Arc::new(Self { store, open: Mutex::default(), referenced: Mutex::default() })
+    }
+
+    /// Returns the store.
+    #[must_use]
+    pub fn store(&self) -> &Arc<Store> {
+        &self.store
+    }
+
+    /// Lists this node's files of volumes.
+    #[must_use]
+    pub fn files(&self) -> Vec<Entry> {
+        self.store.entries().into_iter().filter(|entry| is_volume_file(&entry.name)).collect()
+    }
+
+    /// Saves a new version whose extents are in the store.
+    pub(crate) fn save(&self, tenant: &Tenant, size: DiskSize, pages: Vec<Arc<HashPage>>) -> Result<(Digest, u64), StoreError> {
+        let data_bytes = pages.iter().map(|page| u64::from(page.data_count())).sum::<u64>() * types::EXTENT_SIZE;
+        let head = Head::of_volume(size, pages.iter().map(|page| page.digest()).collect());
+        let manifest = Manifest::new(head, vec![pages]).expect("the head is made from these pages");
+        let stored = StoredImage::create(self.store.hold(tenant)?, &manifest)?;
+        stored.save_as(&version_file(&ImageKey { tenant: tenant.clone(), digest: stored.digest() }))?;
+        Ok((stored.digest(), data_bytes))
+    }
+
+    /// Opens a version. If this node has no copy, it fetches only the manifest.
+    ///
+    /// # Errors
+    /// If neither this node nor another can supply the manifest.
+    pub fn open(&self, key: &ImageKey) -> Result<Arc<Content>, StoreError> {
+        let slot = Arc::clone(&self.touch(key));
+        let mut slot = slot.lock();
+        if let Some(content) = &*slot {
+            return Ok(Arc::clone(content));
+        }
+        let stored = match self.store.find_image(&key.tenant, key.digest)? {
+            Some(stored) => stored,
+            None => StoredImage::fetch(self.store.hold(&key.tenant)?, key.digest, None)?.reopen(),
+        };
+        Ok(Arc::clone(slot.insert(Content::new(stored, Arc::clone(&self.store))?)))
+    }
+
+    fn touch(&self, key: &ImageKey) -> Arc<Mutex<Option<Arc<Content>>>> {
+        let (mut open, used) = (self.open.lock(), Instant::now());
+        let open = open.entry(key.clone()).or_insert_with(|| Open { content: Arc::default(), used });
+        open.used = used;
+        Arc::clone(&open.content)
+    }
+
+    /// Makes sure that this node has a complete copy of a version. Fetches only what the store lacks.
+    ///
+    /// # Errors
+    /// If no other node supplies the version, or the store cannot be written.
+    pub fn copy(&self, key: &ImageKey) -> Result<(), StoreError> {
+        let name = version_file(key);
+        match self.store.entry(&name) {
+            Some(entry) if entry.digest.is_none() => self.store.remove(&name)?,
+            Some(_) if self.store.damage(&key.tenant, key.digest).is_none() => return Ok(()),
+            _ => {}
+        }
+        let stored = StoredImage::fetch(self.store.hold(&key.tenant)?, key.digest, None)?;
+        stored.fetch_missing(None, &mut |_, _| true)?;
+        match stored.save_as(&name) {
+            Err(StoreError::NameTaken(_)) => Ok(()),
+            saved => saved,
+        }
+    }
+
+    /// Returns the versions that this node uses or has used a moment ago, and closes the others. `of_open_images` are those that
+    /// images in memory refer to.
+    ///
+    /// # Errors
+    /// If the head of a stored image cannot be read now, so that the result might be incomplete.
+    pub(crate) fn used(&self, of_open_images: Vec<ImageKey>) -> Result<BTreeSet<ImageKey>, StoreError> {
+        for key in of_open_images.into_iter().chain(self.of_stored_images()?) {
+            self.touch(&key);
+        }
+        let mut open = self.open.lock();
+        open.retain(|_, Open { content, used }| {
+            let is_mounted = |content: &Option<Arc<Content>>| content.as_ref().is_some_and(|of| Arc::strong_count(of) > 1);
+            if content.try_lock().is_none_or(|content| is_mounted(&content)) {
+                *used = Instant::now();
+            }
+            used.elapsed() < IDLE_TIMEOUT
+        });
+        Ok(open.keys().cloned().collect())
+    }
+
+    fn of_stored_images(&self) -> Result<Vec<ImageKey>, StoreError> {
+        let entries = self.store.entries().into_iter().filter(|entry| !is_volume_file(&entry.name));
+        let images: BTreeSet<ImageKey> =
+            entries.filter_map(|of| Some(ImageKey { digest: of.digest?, tenant: of.name.tenant })).collect();
+        let mut referenced = self.referenced.lock();
+        referenced.retain(|image, _| images.contains(image));
+        for image in images {
+            if referenced.contains_key(&image) || self.store.damage(&image.tenant, image.digest).is_some() {
+                continue;
+            }
+            if let Some(stored) = self.store.find_image(&image.tenant, image.digest)? {
+                referenced.insert(image, vm::image::volumes_of(stored.head()).iter().map(|mount| mount.digest).collect());
+            }
+        }
+        let all = referenced.iter().flat_map(|(image, digests)| digests.iter().map(move |digest| (image, *digest)));
+        Ok(all.map(|(image, digest)| ImageKey { tenant: image.tenant.clone(), digest }).collect())
+    }
+}
