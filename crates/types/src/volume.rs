@@ -16,7 +16,7 @@ pub const SLOT_BYTES: u64 = DiskSize::MAX;
 /// Maximum length of a mount point, in bytes.
 pub const PATH_BYTES_MAX: usize = 255;
 
-/// What happens to a machine's writes to a volume.
+/// The write mode of a mounted volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Mode {
     /// They fail.
@@ -34,7 +34,7 @@ pub struct Mount {
     pub name: Name,
     /// The mount point in the guest.
     pub path: String,
-    /// What happens to writes.
+    /// The write mode.
     pub mode: Mode,
     /// The volume's content at the time of the mount.
     pub digest: Digest,

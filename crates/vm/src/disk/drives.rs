@@ -33,7 +33,7 @@ pub trait Store: fmt::Debug + Send + Sync {
 /// A volume that is ready to be attached to a machine.
 #[derive(Clone, Debug)]
 pub struct Volume {
-    /// How it is mounted.
+    /// The mount point and mode.
     pub mount: Mount,
     /// Its content.
     pub base: Arc<dyn Base>,

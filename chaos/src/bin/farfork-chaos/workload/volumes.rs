@@ -17,7 +17,7 @@ const ADD: &str =
     "set -e; file=/v/$(hostname); dd if=/dev/urandom of=$file bs=20000 count=1 conv=fsync status=none; sync /v; md5sum $file";
 const READ: &str = "echo 1 > /proc/sys/vm/drop_caches; find /v -type f -exec md5sum {} +";
 
-/// What the volume must contain.
+/// The files that the volume must contain.
 #[derive(Clone, Default)]
 pub(super) struct Ledger {
     /// The `md5sum` line of each file whose flush was acknowledged.
