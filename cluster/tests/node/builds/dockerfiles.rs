@@ -144,3 +144,21 @@ fn real_forced_builds_keep_their_own_steps_and_a_warm_up_can_be_cancelled() {
     let second = build(&node, "app", context.path(), &text, &[&warm[..], &["1"]].concat());
     assert!(second.code != Some(0) && second.err.contains("within 1000 ms"), "{second:?}");
 }
+
+#[test]
+fn real_build_starts_again_when_a_forced_build_replaces_its_step() {
+    let (images, node, context) = (Images::start(false), linux::node(&[]), tempfile::tempdir().unwrap());
+    let base = images.push("1", "one", json!({}));
+    let first = format!("FROM {base} AS first\nRUN cat /proc/sys/kernel/random/uuid >/id\n");
+    let text =
+        format!("{first}FROM {base}\nRUN echo waiting; until rm /go; do sleep 0.2; done 2>&-\nCOPY --from=first /id /id");
+    let mut waiting = build_command(&node, "app", context.path(), &text, &[]).stderr(Stdio::piped()).spawn().unwrap();
+    let mut log = BufReader::new(waiting.stderr.take().unwrap()).lines().map(Result::unwrap);
+    assert!(log.any(|line| line.trim() == "waiting"));
+    let machine = node.machines().remove(0);
+    steps_run(&build(&node, "forced", context.path(), &first, &["--no-cache"]));
+    node.cli(&["exec", &machine, "--", "touch", "/go"]);
+    let rest: Vec<String> = log.collect();
+    assert!(waiting.wait().unwrap().success() && rest.iter().any(|line| line.contains("starting again")), "{rest:?}");
+    assert_eq!(in_fork(&node, &["app"], "cat /id"), in_fork(&node, &["forced"], "cat /id"));
+}

@@ -137,7 +137,8 @@ impl Build<'_> {
     /// this build began, which may since have lost its entry.
     pub(super) async fn assign(&self, name: FullName, layer: Layer, replaces: Option<Digest>) -> Result<(), BuildError> {
         let (operations, caller) = (self.operations.clone(), self.caller.clone());
-        uncancelled(async move {
+        let entry = layer.clone();
+        let assigning = uncancelled(async move {
             let _lock = operations.builder().locks.of(&name).lock_owned().await;
             let old = operations.known_digest(&name);
             if old != replaces {
@@ -151,6 +152,10 @@ impl Build<'_> {
                 let holders = holders(&operations.member()?.consensus.stale(), &key);
                 operations.fetch_copy(layer.name.clone(), key.clone(), &holders).await?;
             }
+            // The old template must stay if the new one is no longer there.
+            if operations.stored_digest(&layer.name) != Some(layer.digest) {
+                return Err(BuildError::Replaced(layer.name));
+            }
             if old.is_some() {
                 operations.remove_if_present(&caller, &name).await?;
             }
@@ -160,8 +165,8 @@ impl Build<'_> {
                 service.images().store_image(&named, &key)
             });
             Ok(naming.await?)
-        })
-        .await
+        });
+        assigning.await.map_err(|error| self.operations.unless_replaced(&entry, error))
     }
 }
 
@@ -177,6 +182,11 @@ impl Operations {
             return Err(ClusterError::NameTaken(name.clone()).into());
         }
         Ok(digest)
+    }
+
+    /// Returns `error`, or [`BuildError::Replaced`] if the layer's name no longer points at its image.
+    pub(super) fn unless_replaced(&self, layer: &Layer, error: BuildError) -> BuildError {
+        if self.known_digest(&layer.name) == Some(layer.digest) { error } else { BuildError::Replaced(layer.name.clone()) }
     }
 
     /// Returns an entry, if it exists and a node that is up has it.

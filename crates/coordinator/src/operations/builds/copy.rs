@@ -85,7 +85,7 @@ impl Archive {
 
 impl Build<'_> {
     /// Finds and hashes the sources of a copy, or of the bind mounts of a command, in their order.
-    pub(super) async fn sources(&self, inputs: &Inputs, action: &Action) -> Result<Vec<Files>, BuildError> {
+    pub(super) async fn sources(&self, inputs: &Inputs<'_>, action: &Action) -> Result<Vec<Files>, BuildError> {
         let mut all = Vec::new();
         match action {
             Action::Copy(copy) => {
@@ -111,7 +111,7 @@ impl Build<'_> {
         Ok(all)
     }
 
-    async fn find_path(&self, inputs: &Inputs, from: &Origin, path: String) -> Result<Files, BuildError> {
+    async fn find_path(&self, inputs: &Inputs<'_>, from: &Origin, path: String) -> Result<Files, BuildError> {
         let layer = match from {
             Origin::Stage(index) => inputs.stages[index].0.clone(),
             Origin::Image(image) => self.image(Some(image)).await?.0,

@@ -10,6 +10,7 @@ use node::NodeError;
 use node::guest::boot_files::BootFilesError;
 use node::guest::client::GuestError;
 use thiserror::Error;
+use types::FullName;
 
 use crate::error::ClusterError;
 use crate::operations::OperationError;
@@ -30,6 +31,9 @@ pub enum BuildError {
     /// The build machine no longer runs.
     #[error("the build machine has exited")]
     MachineExited,
+    /// A template that the build continues from has been replaced or removed.
+    #[error("template {0} was replaced or removed during the build")]
+    Replaced(FullName),
     /// The build took too long.
     #[error("the build has exceeded its time limit of one hour")]
     Timeout,
@@ -95,6 +99,13 @@ impl BuildError {
         Self::At { path: path.to_owned(), line, cause: Box::new(self) }
     }
 
+    pub(super) fn is_replaced(&self) -> bool {
+        match self {
+            Self::At { cause, .. } => cause.is_replaced(),
+            other => matches!(other, Self::Replaced(_)),
+        }
+    }
+
     pub(super) fn of_dockerfile(path: &str, error: dockerfile::Error) -> Self {
         let remedy = "fix that line; docs/guide/dockerfiles.md lists what is supported".to_owned();
         Self::Invalid { message: error.message, remedy }.at(path, error.line)
@@ -118,7 +129,7 @@ impl BuildError {
             Self::Context(ContextError::TooLarge) => (ErrorCode::BuildFailed, "exclude files with .dockerignore"),
             Self::Context(_) => (ErrorCode::BuildFailed, "check the path, which is relative to the build context"),
             Self::MachineExited => (ErrorCode::BuildFailed, "`farfork ls --all` shows why; finished steps are cached"),
-            Self::Timeout => (ErrorCode::BuildFailed, "build again: finished steps are cached"),
+            Self::Timeout | Self::Replaced(_) => (ErrorCode::BuildFailed, "build again: finished steps are cached"),
             Self::Agent(_) | Self::DiskSpace(_) | Self::NotReady { .. } => {
                 (ErrorCode::BuildFailed, "fix the step and build again")
             }

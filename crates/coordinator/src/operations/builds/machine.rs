@@ -91,7 +91,8 @@ impl Build<'_> {
         };
         // If the build is cancelled meanwhile, the task drops its result, which kills the machine.
         uncancelled(async move {
-            let mut forked = operations.fork(&caller, request).await.map_err(BuildError::Fork)?;
+            let forked = operations.fork(&caller, request).await;
+            let mut forked = forked.map_err(|error| operations.unless_replaced(&layer, BuildError::Fork(error)))?;
             let (child, image) = (forked.children.pop().ok_or(BuildError::MachineExited)?, forked.image);
             let machine = Machine {
                 operations: Some(operations),
@@ -102,8 +103,7 @@ impl Build<'_> {
                 is_connected: child.address.is_some(),
             };
             if image.digest.is_some_and(|digest| digest != layer.digest.to_string()) {
-                let message = format!("template {} was replaced during the build", layer.name);
-                return Err(BuildError::Invalid { message, remedy: "build again".to_owned() });
+                return Err(BuildError::Replaced(layer.name));
             }
             Ok(machine)
         })

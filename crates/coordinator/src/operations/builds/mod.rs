@@ -55,6 +55,9 @@ pub use request::PreparedBuild;
 /// Maximum duration of a build. It is also the lifetime of the machines that run its steps.
 pub const BUILD_TIMEOUT: Duration = Duration::from_secs(3600);
 
+/// Maximum number of times that a build starts again because a forced build or a prune has removed one of its entries.
+const RESTARTS_MAX: usize = 3;
+
 /// Receives the events of a build. It must not block.
 pub type Log<'a> = &'a (dyn Fn(BuildEvent) + Send + Sync);
 
@@ -152,6 +155,20 @@ impl Build<'_> {
         let path = self.settings.directory.join(self.tenant.to_string()).join(name);
         fs::create_dir_all(&path)?;
         Ok(path)
+    }
+
+    /// Runs `attempt`, and again if it has lost an entry. Its other steps are then in the cache.
+    async fn with_restarts<T, F: Future<Output = Result<T, BuildError>>>(
+        &self,
+        attempt: impl Fn() -> F,
+    ) -> Result<T, BuildError> {
+        for _ in 0..RESTARTS_MAX {
+            match attempt().await {
+                Err(error) if error.is_replaced() => self.warn(format!("{error}; starting again")),
+                outcome => return outcome,
+            }
+        }
+        attempt().await
     }
 
     fn report_step(&self, text: &str, is_cached: bool) {

@@ -15,10 +15,11 @@ use futures_util::future::BoxFuture;
 use node::{Class, NodeError};
 use types::{DiskSize, FullName, MemorySize, NodeId, Tenant};
 
+use super::cache::Layer;
 use super::error::BuildError;
 use super::machine::Network;
 use super::stages::Inputs;
-use super::{Log, Options, blocking, images, with_timeout};
+use super::{Build, Log, Options, blocking, images, with_timeout};
 use crate::operations::{OperationError, Operations};
 
 /// A build request whose permissions, sizes and Dockerfile have been checked.
@@ -152,26 +153,15 @@ impl Operations {
             let PreparedBuild { tenant, name, source, options, start } = prepared;
             let build = self.begin_build(caller, tenant, options, log).await?;
             let replaces = name.as_ref().map(|name| self.replaceable(name)).transpose()?.flatten();
-            let (layer, config) = match source {
-                Source::Template(template) => (
-                    build.resize(build.template(&template)?, build.options.memory_bytes, build.options.vcpus).await?,
-                    Config::default(),
-                ),
-                Source::Image(image) => {
-                    let (layer, config) = build.image(Some(&image)).await?;
-                    (build.finish(&layer, &config, false, &start).await?, config)
+            let context = Arc::new(blocking(move || Ok(Context::open(context)?)).await?);
+            let attempt = || async {
+                let (layer, config) = build.source(&source, &context, &start).await?;
+                if let Some(name) = &name {
+                    build.assign(name.clone(), layer.clone(), replaces).await?;
                 }
-                Source::Dockerfile { path, plan, secrets } => {
-                    let context = Arc::new(blocking(move || Ok(Context::open(context)?)).await?);
-                    let network = if start.network { Network::Required } else { Network::IfOffered };
-                    let inputs = Inputs { path, plan: *plan, context, secrets, network, stages: BTreeMap::new() };
-                    let (layer, config) = build.dockerfile(inputs).await?;
-                    (build.finish(&layer, &config, true, &start).await?, config)
-                }
+                Ok((layer, config))
             };
-            if let Some(name) = &name {
-                build.assign(name.clone(), layer.clone(), replaces).await?;
-            }
+            let (layer, config) = build.with_restarts(attempt).await?;
             Ok(Built {
                 template: name.unwrap_or(layer.name).to_string(),
                 digest: layer.digest.to_string(),
@@ -180,6 +170,28 @@ impl Operations {
                 user: config.user(),
             })
         }))
+    }
+}
+
+impl Build<'_> {
+    /// Returns the entry that users fork, and its settings.
+    async fn source(&self, source: &Source, context: &Arc<Context>, start: &BuildStart) -> Result<(Layer, Config), BuildError> {
+        match source {
+            Source::Template(template) => Ok((
+                self.resize(self.template(template)?, self.options.memory_bytes, self.options.vcpus).await?,
+                Config::default(),
+            )),
+            Source::Image(image) => {
+                let (layer, config) = self.image(Some(image)).await?;
+                Ok((self.finish(&layer, &config, false, start).await?, config))
+            }
+            Source::Dockerfile { path, plan, secrets } => {
+                let network = if start.network { Network::Required } else { Network::IfOffered };
+                let inputs = Inputs { path, plan, context: Arc::clone(context), secrets, network, stages: BTreeMap::new() };
+                let (layer, config) = self.dockerfile(inputs).await?;
+                Ok((self.finish(&layer, &config, true, start).await?, config))
+            }
+        }
     }
 }
 

@@ -43,11 +43,13 @@ impl Operations {
             if let Some(asked) = recipe.vcpus.filter(|asked| *asked > u64::from(vcpus_max)) {
                 build.warn(format!("the build requests {asked} CPUs, but the template gets {vcpus_max}"));
             }
-            let base = build.recipe_base(recipe).await?;
-            let (layer, done, settings) = build.cached_steps(recipe, &base, frontend).await?;
-
-            let settings = build.settings_after(&base, &layer, &recipe.steps[..done], settings, frontend).await?;
-            let machine = build.fork(&layer, Network::IfOffered).await?;
+            let attempt = || async {
+                let base = build.recipe_base(recipe).await?;
+                let (layer, done, settings) = build.cached_steps(recipe, &base, frontend).await?;
+                let settings = build.settings_after(&base, &layer, &recipe.steps[..done], settings, frontend).await?;
+                Ok((build.fork(&layer, Network::IfOffered).await?, done, settings))
+            };
+            let (machine, done, settings) = build.with_restarts(attempt).await?;
             let mut runner = Runner::new(&machine, settings, frontend);
             for (index, step) in recipe.steps.iter().enumerate().skip(done) {
                 frontend.step_started(Some(index), false);

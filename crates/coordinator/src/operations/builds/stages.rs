@@ -17,12 +17,12 @@ use super::machine::Network;
 const SNAPSHOT_BYTES_MAX: u64 = 256 << 20;
 
 /// A Dockerfile with everything that its steps use.
-pub(super) struct Inputs {
+pub(super) struct Inputs<'a> {
     /// Name of the Dockerfile in errors.
-    pub(super) path: String,
-    pub(super) plan: Plan,
+    pub(super) path: &'a str,
+    pub(super) plan: &'a Plan,
     pub(super) context: Arc<Context>,
-    pub(super) secrets: BTreeMap<String, Vec<u8>>,
+    pub(super) secrets: &'a BTreeMap<String, Vec<u8>>,
     /// The network of `RUN` steps.
     pub(super) network: Network,
     /// The finished stages by index.
@@ -31,21 +31,21 @@ pub(super) struct Inputs {
 
 impl Build<'_> {
     /// Builds the target stage, and returns its last entry and its settings.
-    pub(super) async fn dockerfile(&self, mut inputs: Inputs) -> Result<(Layer, Config), BuildError> {
+    pub(super) async fn dockerfile(&self, mut inputs: Inputs<'_>) -> Result<(Layer, Config), BuildError> {
         for name in inputs.plan.unused_arguments() {
             self.warn(format!("no ARG instruction declares the build argument {name:.80}"));
         }
         for (index, base) in inputs.plan.stages.clone() {
             let stage = &inputs.plan.file.stages[index];
             let started = self.start_stage(&inputs, &base).await;
-            let (mut layer, mut state) = started.map_err(|error| error.at(&inputs.path, stage.line))?;
+            let (mut layer, mut state) = started.map_err(|error| error.at(inputs.path, stage.line))?;
             for instruction in &stage.instructions {
-                let evaluated = state.evaluate(&inputs.plan, index, instruction);
-                match evaluated.map_err(|error| BuildError::of_dockerfile(&inputs.path, error))? {
+                let evaluated = state.evaluate(inputs.plan, index, instruction);
+                match evaluated.map_err(|error| BuildError::of_dockerfile(inputs.path, error))? {
                     None => self.report_step(&instruction.text, false),
                     Some(action) => {
                         let stepped = self.step(&inputs, &layer, instruction, &action).await;
-                        layer = stepped.map_err(|error| error.at(&inputs.path, instruction.line))?;
+                        layer = stepped.map_err(|error| error.at(inputs.path, instruction.line))?;
                     }
                 }
             }
@@ -55,7 +55,7 @@ impl Build<'_> {
         Ok((layer, state.config))
     }
 
-    async fn start_stage(&self, inputs: &Inputs, base: &Base) -> Result<(Layer, State), BuildError> {
+    async fn start_stage(&self, inputs: &Inputs<'_>, base: &Base) -> Result<(Layer, State), BuildError> {
         let (mut layer, config) = match base {
             Base::Stage(earlier) => return Ok(inputs.stages[earlier].clone()),
             Base::Scratch => self.image(None).await?,
@@ -75,7 +75,7 @@ impl Build<'_> {
 
     async fn step(
         &self,
-        inputs: &Inputs,
+        inputs: &Inputs<'_>,
         layer: &Layer,
         instruction: &Instruction,
         action: &Action,
@@ -93,7 +93,7 @@ impl Build<'_> {
         let machine = self.fork(layer, network).await?;
         let mut has_secrets = false;
         match action {
-            Action::Run(run) => has_secrets = self.run(&machine, run, sources, &inputs.secrets).await?,
+            Action::Run(run) => has_secrets = self.run(&machine, run, sources, inputs.secrets).await?,
             Action::Copy(copy) => self.copy(&machine, copy, sources).await?,
             Action::Directory { path, owner } => {
                 let order = Unpack { destination: format!("{path}/"), owner: owner.clone(), ..Unpack::default() };
