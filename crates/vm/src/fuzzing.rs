@@ -8,8 +8,8 @@ use types::{CpuProfile, Digest, DiskSize, EXTENT_LEN, EXTENT_SIZE, ExtentIndex, 
 
 use crate::cpu::ImageCpu;
 use crate::device::virtio::net::coalesce;
-use crate::disk::protocol::{FAILED, HEADER_LEN, OK, Operation, Request};
-use crate::disk::{Base, Disk, DiskError, Drives, Settings, Space, Volume};
+use crate::disk::protocol::{CACHED, FAILED, HEADER_LEN, OK, Operation, Request};
+use crate::disk::{Base, Cache, Disk, DiskError, Drives, Settings, Space, Volume};
 use crate::image::{Image, check_map};
 use crate::state::MachineState;
 use crate::worker::protocol::{self, FromWorker, FromZygote, ToWorker};
@@ -114,7 +114,13 @@ pub fn disk_request(bytes: &[u8]) {
     const LIMIT_BYTES: u64 = 4 * EXTENT_SIZE;
     let size = DiskSize::from_bytes(DiskSize::STEP).expect("the smallest disk");
     let space = Space::new(Settings { limit_bytes: Some(LIMIT_BYTES), ..Settings::default() });
-    let mut drives = Drives::new(Disk::new(size, Arc::new(Blank(size))), &[], space);
+    let disk = Disk::new(size, Arc::new(Blank(size)));
+    let cache = Arc::new(Cache::create(disk.clone(), Arc::clone(&space)).expect("a temporary file"));
+    let [mut drives, _sibling] = [(); 2].map(|()| {
+        let mut drives = Drives::new(disk.clone(), &[], Arc::clone(&space));
+        drives.use_cache(Arc::clone(&cache));
+        drives
+    });
     for (mode, has_overlay) in [(Mode::ReadOnly, false), (Mode::CopyOnWrite, true)] {
         let name = "data".parse().expect("a valid name");
         let mount = Mount { name, path: "/data".to_owned(), mode, digest: types::Digest::ZERO_CONTENT, size, has_overlay };
@@ -133,7 +139,7 @@ pub fn disk_request(bytes: &[u8]) {
             _snapshot = Some(drives.snapshot());
         }
         let status = if drives.execute(request, data, &mut response).is_ok() { OK } else { FAILED };
-        assert!(response[0] == status && response.len() <= 1 + EXTENT_LEN);
+        assert!((response[0] == status || response == [CACHED] && status == OK) && response.len() <= 1 + EXTENT_LEN);
         assert!(drives.snapshot().0.written_bytes() <= LIMIT_BYTES);
     }
 }

@@ -5,6 +5,7 @@
 
 mod bad_guests;
 mod containers;
+mod disk_cache;
 mod disks;
 mod exec;
 mod images;

@@ -125,13 +125,15 @@ impl Virtio {
     fn of(class: Class, vm: &Arc<Vm>, output: &Console) -> Option<Self> {
         let Devices::Linux { disk, network, balloon, volumes } = class.devices() else { return None };
         let line = |window: usize| Some(Line { vm: Arc::clone(vm), number: virtio::INTERRUPTS[window] });
+        let disk = disk.map(|size| Disk::new(size.bytes()));
+        let mapped = disk.as_ref().map(|disk| Arc::clone(&disk.mapped)).unwrap_or_default();
         Some(Self {
             console: Transport::new(VirtioConsole::new(output.clone()), line(0)),
             vsock: Transport::new(Vsock::new(), line(1)),
             rng: Transport::new(Rng, line(2)),
-            disk: disk.map(|size| Transport::new(Disk::new(size.bytes()), line(3))),
+            disk: disk.map(|disk| Transport::new(disk, line(3))),
             net: network.then(|| Transport::new(Net::new(), line(4))),
-            balloon: balloon.then(|| Transport::new(Balloon, line(5))),
+            balloon: balloon.then(|| Transport::new(Balloon { mapped }, line(5))),
             volumes: volumes.then(|| Transport::new(Disk::for_volumes(), line(6))),
         })
     }

@@ -111,6 +111,12 @@ impl Disk {
         self.written.get(&page)?.extents.get(&position)
     }
 
+    /// Whether an extent is still as it is in `original`, of which this disk began as a clone.
+    pub(super) fn has_extent_of(&self, original: &Self, extent: ExtentIndex) -> bool {
+        let address = |disk: &Self| disk.written(extent).map(|block| block.as_ref().map(Arc::as_ptr));
+        extent.0 < original.size.extent_count() && address(self) == address(original)
+    }
+
     /// Returns an extent's block for writing, if no other disk refers to it.
     pub(super) fn exclusive_block(&mut self, extent: ExtentIndex) -> Option<&mut Block> {
         let (page, position) = HashPage::position(extent);

@@ -15,8 +15,8 @@ use std::sync::Arc;
 use types::volume::{MOUNTS_MAX, Mode, Mount, SLOT_BYTES, overlay_bytes};
 use types::{DiskSize, EXTENT_LEN, EXTENT_SIZE};
 
-use super::protocol::{FAILED, OK, Operation, Request, VOLUMES_OFFSET};
-use super::{Base, Disk, DiskError, Drive, Space};
+use super::protocol::{CACHED, FAILED, OK, Operation, Request, VOLUMES_OFFSET};
+use super::{Base, Cache, Disk, DiskError, Drive, Space};
 
 /// Maximum number of extents that one read requests from another node.
 const READ_AHEAD: u64 = 64;
@@ -47,6 +47,7 @@ pub struct Drives {
     root: Drive,
     slots: Vec<Slot>,
     space: Arc<Space>,
+    cache: Option<Arc<Cache>>,
 }
 
 #[derive(Debug)]
@@ -64,12 +65,18 @@ impl Drives {
     pub fn new(disk: Disk, volumes: &[Volume], space: Arc<Space>) -> Self {
         let mounts: Vec<Mount> = volumes.iter().map(|volume| volume.mount.clone()).collect();
         let mut end = disk.size().bytes().saturating_sub(overlay_bytes(&mounts));
-        let mut drives = Self { root: Drive::new(disk, Arc::clone(&space)), slots: Vec::new(), space };
+        let mut drives = Self { root: Drive::new(disk, Arc::clone(&space)), slots: Vec::new(), space, cache: None };
         for volume in volumes {
             drives.add_slot(volume, end);
             end += overlay_bytes(std::slice::from_ref(&volume.mount));
         }
         drives
+    }
+
+    /// Shares reads with other machines through the cache of the disk that these drives started with.
+    pub(crate) fn use_cache(&mut self, cache: Arc<Cache>) {
+        cache.add_user();
+        self.cache = Some(cache);
     }
 
     /// Attaches a volume, and returns its slot.
@@ -111,8 +118,15 @@ impl Drives {
     }
 
     /// Executes a request, and replaces `response` with its response. It may be repeated after an error.
-    pub(crate) fn execute(&mut self, request: Request, data: &[u8], response: &mut Vec<u8>) -> Result<(), DiskError> {
+    pub(crate) fn execute(&mut self, mut request: Request, data: &[u8], response: &mut Vec<u8>) -> Result<(), DiskError> {
         response.clear();
+        if request.operation == Operation::ReadShared {
+            if self.put_into_cache(request) {
+                response.push(CACHED);
+                return Ok(());
+            }
+            request.operation = Operation::Read;
+        }
         response.push(OK);
         if request.operation == Operation::Read {
             response.resize(1 + request.first_piece_len(), 0);
@@ -132,6 +146,13 @@ impl Drives {
         executed.inspect_err(|_| *response = vec![FAILED])
     }
 
+    fn put_into_cache(&self, request: Request) -> bool {
+        let (Some(cache), Ok(pieces)) = (&self.cache, self.root.pieces(request.offset, request.len.into())) else {
+            return false;
+        };
+        cache.provide(self.root.disk(), &pieces.map(|(extent, _)| extent).collect::<Vec<_>>())
+    }
+
     /// Returns the root drive's base, and the ranges of its extents to fetch for a request that has found one absent. The
     /// request needs the first extent of each range.
     pub(super) fn needed_extents(&self, request: Request) -> (&Arc<dyn Base>, Vec<Range<u32>>) {
@@ -140,7 +161,9 @@ impl Drives {
         let (first, end) = (offset / EXTENT_SIZE, offset.saturating_add(request.len.into()).div_ceil(EXTENT_SIZE));
         let index = |extent: u64| u32::try_from(extent).unwrap_or(u32::MAX).min(disk.size().extent_count());
         let ranges = match request.operation {
-            Operation::Read => std::iter::once(index(first)..index(end.min(first + READ_AHEAD))).collect(),
+            Operation::Read | Operation::ReadShared => {
+                std::iter::once(index(first)..index(end.min(first + READ_AHEAD))).collect()
+            }
             // Only the extents at both ends can be partly written.
             _ => vec![index(first)..index(first + 1), index(end.saturating_sub(1))..index(end)],
         };
@@ -218,7 +241,7 @@ fn locate(request: Request) -> Option<(usize, Request)> {
 
 fn execute_on(drive: &mut Drive, request: Request, data: &[u8], buffer: &mut [u8]) -> Result<(), DiskError> {
     match request.operation {
-        Operation::Read => drive.read(request.offset, buffer),
+        Operation::Read | Operation::ReadShared => drive.read(request.offset, buffer),
         Operation::Write => drive.write(request.offset, data),
         Operation::WriteZeros => drive.write_zeros(request.offset, request.len.into()),
         Operation::Discard => drive.discard(request.offset, request.len.into()),

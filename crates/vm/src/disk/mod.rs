@@ -6,13 +6,14 @@
 //!                                                  └──▶ other extents     the base: the store, or another node
 //! ```
 //!
-//! The worker gets no file, so the jail needs no exception, and the node verifies every extent that it reads. A branch shares
-//! the machine's blocks, and the machine copies a shared block before it writes to it. So a branch copies no data, and there is
-//! no chain of layers.
+//! The node verifies every extent that it reads. The worker's only file is its image's [`Cache`], which is read-only. A branch
+//! shares the machine's blocks, and the machine copies a shared block before it writes to it. So a branch copies no data, and
+//! there is no chain of layers.
 //!
 //! A machine's volumes are served over the same socket: see [`Drives`].
 
 mod base;
+mod cache;
 mod contents;
 mod drive;
 mod drives;
@@ -22,6 +23,7 @@ mod scratch;
 pub(crate) mod server;
 
 pub use base::{Base, Importer};
+pub(crate) use cache::Cache;
 pub use contents::Disk;
 pub use drive::Drive;
 pub use drives::{Drives, Store, Volume};

@@ -24,6 +24,8 @@ pub(crate) const REQUEST_LEN_MAX: u32 = 1 << 30;
 pub(crate) const VOLUMES_OFFSET: u64 = 1 << 48;
 pub(crate) const OK: u8 = 0;
 pub(crate) const FAILED: u8 = 1;
+/// The status of an [`Operation::ReadShared`] whose whole range is in the disk cache.
+pub(crate) const CACHED: u8 = 2;
 
 /// The kind of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,6 +39,8 @@ pub(crate) enum Operation {
     Mark,
     /// Makes all earlier writes to persistent volumes durable.
     Flush,
+    /// Asks for the whole range to be put into the image's disk cache. If that is not possible, it is an [`Operation::Read`].
+    ReadShared,
 }
 
 /// The header of a request.
@@ -84,8 +88,15 @@ impl Request {
 
     /// Decodes a message into its header and its data. Returns `None` if it is invalid.
     pub(crate) fn decode(message: &[u8]) -> Option<(Self, &[u8])> {
-        const OPERATIONS: [Operation; 6] =
-            [Operation::Read, Operation::Write, Operation::WriteZeros, Operation::Discard, Operation::Mark, Operation::Flush];
+        const OPERATIONS: [Operation; 7] = [
+            Operation::Read,
+            Operation::Write,
+            Operation::WriteZeros,
+            Operation::Discard,
+            Operation::Mark,
+            Operation::Flush,
+            Operation::ReadShared,
+        ];
         let (operation, rest) = message.split_first_chunk()?;
         let (len, rest) = rest.split_first_chunk()?;
         let (offset, data) = rest.split_first_chunk()?;

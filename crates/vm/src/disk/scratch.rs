@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
 use parking_lot::Mutex;
@@ -36,6 +36,8 @@ pub struct Space {
     pub(super) settings: Settings,
     /// The files that have released blocks whose disk space is still allocated.
     to_reclaim: Mutex<Vec<Weak<Scratch>>>,
+    /// Size of the extents in all disk caches.
+    pub(super) cached_bytes: AtomicU64,
 }
 
 /// One machine's scratch file, divided into slots of one extent. It outlives the machine while images refer to its blocks.
@@ -68,7 +70,13 @@ impl Space {
     /// Creates the space. No file exists until a machine writes.
     #[must_use]
     pub fn new(settings: Settings) -> Arc<Self> {
-        Arc::new(Self { settings, to_reclaim: Mutex::default() })
+        Arc::new(Self { settings, to_reclaim: Mutex::default(), cached_bytes: AtomicU64::new(0) })
+    }
+
+    /// Returns the bytes that machines may still take on the file system of `file`.
+    pub(super) fn free_bytes(&self, file: &File) -> io::Result<u64> {
+        let of = rustix::fs::fstatvfs(file)?;
+        Ok(of.f_bavail.saturating_mul(of.f_frsize).saturating_sub(self.settings.reserve_bytes))
     }
 
     /// Whether [`Space::reclaim`] has work to do.
@@ -102,8 +110,7 @@ impl Scratch {
         if let Some(slot) = slots.released.pop() {
             return Ok(slot);
         }
-        let of = rustix::fs::fstatvfs(&self.file).map_err(|error| write_error(error.into()))?;
-        if of.f_bavail.saturating_mul(of.f_frsize) < self.space.settings.reserve_bytes.saturating_add(EXTENT_SIZE) {
+        if self.space.free_bytes(&self.file).map_err(write_error)? < EXTENT_SIZE {
             return Err(DiskError::HostFull);
         }
         Ok(slots.empty.pop().unwrap_or_else(|| {

@@ -18,7 +18,7 @@ use types::volume::Mount;
 use types::{MachineId, Reason};
 
 use super::protocol::{MESSAGE_LEN_MAX, Operation, Request};
-use super::{Disk, DiskError, Drives, Space, Volume};
+use super::{Cache, Disk, DiskError, Drives, Space, Volume};
 use crate::ended::Ended;
 
 /// Time without a request after which a disk's thread exits.
@@ -161,8 +161,14 @@ fn dispatch(server: &Weak<Server>, epoll: &OwnedFd) {
 
 impl Attachment {
     /// Gives the worker's machine its disk. This must happen before the guest runs.
-    pub(crate) fn insert(&self, machine: MachineId, disk: Disk, volumes: &[Volume]) {
-        *self.drives.lock() = Some((machine, Drives::new(disk, volumes, Arc::clone(&self.space))));
+    pub(crate) fn insert(&self, machine: MachineId, disk: Disk, cache: Option<Arc<Cache>>, volumes: &[Volume]) {
+        let mut drives = Drives::new(disk, volumes, Arc::clone(&self.space));
+        cache.into_iter().for_each(|cache| drives.use_cache(cache));
+        *self.drives.lock() = Some((machine, drives));
+    }
+
+    pub(crate) fn space(&self) -> &Arc<Space> {
+        &self.space
     }
 
     /// Gives the machine another volume, and returns its slot. `None` if the machine has exited or has no room for it.

@@ -21,7 +21,7 @@ use uuid::Uuid;
 
 use crate::class::{Class, VcpuCountError};
 use crate::cpu::ImageCpu;
-use crate::disk::{Disk, Volume};
+use crate::disk::{Cache, Disk, Volume};
 use crate::host_image::HostImage;
 use crate::memfd;
 use crate::state::{MachineState, StateError};
@@ -33,6 +33,7 @@ use wire::WireImage;
 pub(crate) mod checked;
 pub(crate) mod complete;
 pub(crate) mod dependent;
+mod disk_cache;
 pub(crate) mod first;
 mod layer;
 pub mod load;
@@ -57,6 +58,8 @@ pub struct Image {
     class: Class,
     regions: Vec<ImageRegion>,
     disk: Option<Disk>,
+    /// Set by the first fork; `None` if it could not be created.
+    disk_cache: OnceLock<Option<Arc<Cache>>>,
     /// The volumes that `state` lists, once they have been opened.
     volumes: OnceLock<Vec<Volume>>,
     identity_page: Option<GuestAddress>,
@@ -144,6 +147,7 @@ impl Image {
             class,
             regions,
             disk: None,
+            disk_cache: OnceLock::new(),
             volumes: OnceLock::new(),
             identity_page,
             depth,

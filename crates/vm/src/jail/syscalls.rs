@@ -21,6 +21,7 @@ use super::{Jail, Mechanism};
 use crate::cpu::Backend;
 use crate::sys::kick::kick_signal;
 use crate::sys::pagemap::PAGEMAP_SCAN;
+use crate::sys::slot::ARENA;
 
 /// An allowed system call.
 #[derive(Clone, Copy, Debug)]
@@ -41,8 +42,9 @@ pub enum Arguments {
     Any,
     /// The argument at this index must be one of these named values.
     OneOf(u8, &'static [(&'static str, u64)]),
-    /// Each of the arguments at these indexes must have its named value.
-    AllOf(&'static [(u8, &'static str, u64)]),
+    /// The arguments of `mmap` must replace guest memory with a copy-on-write mapping of one of these named file descriptors.
+    /// Mapping any other file would let a compromised worker read absent pages of an image, which would put zeros there.
+    OverRam(&'static [(&'static str, u64)]),
     /// The argument at this index must be the signal that kicks a vCPU out of the guest.
     Kick(u8),
 }
@@ -53,7 +55,7 @@ macro_rules! allowed {
     };
 }
 
-use Arguments::{AllOf, Any, Kick, OneOf};
+use Arguments::{Any, Kick, OneOf, OverRam};
 
 const KVM: u64 = 0xAE;
 const fn io(number: u64) -> u64 {
@@ -112,12 +114,9 @@ const COPIER_FLAGS: &[(&str, u64)] = &[("CLONE_PIDFD|SIGCHLD", libc::CLONE_PIDFD
 const DISK_SOCKET: &[(&str, u64)] = &[("STDIN_FILENO", 0)];
 const CHECK: &[(&str, u64)] = &[("F_GETFD", 1)];
 const RELEASE_MEMORY: &[(&str, u64)] = &[("MADV_DONTNEED", 4)];
-/// Mapping any other file would let a compromised worker read absent pages of an image, which would put zeros there.
-const PAGE_FILE: &[(u8, &str, u64)] = &[
-    (2, "PROT_READ|PROT_WRITE", (libc::PROT_READ | libc::PROT_WRITE) as u64),
-    (3, "MAP_PRIVATE|MAP_FIXED|MAP_NORESERVE", (libc::MAP_PRIVATE | libc::MAP_FIXED | libc::MAP_NORESERVE) as u64),
-    (4, "STDOUT_FILENO", 1),
-];
+/// The file descriptor number of a worker's disk cache: the last one that needs no larger descriptor table.
+pub(crate) const DISK_CACHE_FD: u8 = 63;
+const DISK_CACHE: (&str, u64) = ("the disk cache", DISK_CACHE_FD as u64);
 const INHERITANCE: &[(&str, u64)] = &[("MADV_DONTFORK", 10), ("MADV_DOFORK", 11)];
 
 /// System calls of a vCPU's thread.
@@ -131,6 +130,7 @@ pub const VCPU: &[Allowed] = &[
     allowed!(futex, SYS_futex, Any, "locks, and waiting for work"),
     allowed!(write, SYS_write, Any, "wakes the control thread through an eventfd; sends disk requests to the node"),
     allowed!(read, SYS_read, OneOf(0, DISK_SOCKET), "receives the node's responses to disk requests"),
+    allowed!(mmap, SYS_mmap, OverRam(&[DISK_CACHE]), "maps what the guest reads from its disk into its memory"),
     allowed!(getrandom, SYS_getrandom, Any, "provides random bytes for the guest's virtio-rng device"),
     allowed!(
         madvise,
@@ -175,7 +175,12 @@ pub const CONTROL: &[Allowed] = &[
     allowed!(eventfd2, SYS_eventfd2, Any, "creates the eventfd on which a copier reports completion"),
     allowed!(close_range, SYS_close_range, Any, "a copier closes its inherited file descriptors"),
     allowed!(pwrite64, SYS_pwrite64, Any, "a copier writes the extents into the new layer; writes the page file"),
-    allowed!(mmap, SYS_mmap, AllOf(PAGE_FILE), "maps the page file in place of memory that has been paged out"),
+    allowed!(
+        mmap,
+        SYS_mmap,
+        OverRam(&[("the page file", 1), DISK_CACHE]),
+        "maps memory that has been paged out, and disk reads that a rate limit has delayed"
+    ),
     allowed!(tgkill, SYS_tgkill, Kick(2), "kicks a vCPU out of the guest"),
     allowed!(getpid, SYS_getpid, Any, "called by the C library before tgkill"),
     allowed!(rt_sigprocmask, SYS_rt_sigprocmask, Any, "the C library blocks signals during tgkill"),
@@ -221,7 +226,12 @@ pub const ZYGOTE: &[Allowed] = &[
     allowed!(landlock_restrict_self, SYS_landlock_restrict_self, Any, "Landlock"),
     allowed!(seccomp, SYS_seccomp, Any, "installs the filters of a worker's threads"),
     allowed!(openat, SYS_openat, Any, "opens a worker's own pagemap through the file descriptor of /proc"),
-    allowed!(dup2, SYS_dup2, OneOf(1, DISK_SOCKET), "makes the disk's socket a worker's standard input"),
+    allowed!(
+        dup2,
+        SYS_dup2,
+        OneOf(1, &[DISK_SOCKET[0], ("63", DISK_CACHE.1)]),
+        "gives the disk's socket and the disk cache their fixed numbers"
+    ),
     allowed!(wait4, SYS_wait4, Any, "reaps workers that have exited"),
     allowed!(epoll_wait, SYS_epoll_wait, Any, "waits for the node's requests and for workers to exit"),
     allowed!(epoll_pwait, SYS_epoll_pwait, Any, "same as epoll_wait"),
@@ -273,8 +283,10 @@ fn compile(tables: &[&[Allowed]], backend: Backend) -> io::Result<BpfProgram> {
     let mut rules: BTreeMap<i64, Vec<SeccompRule>> = BTreeMap::new();
     let mut unconditional = std::collections::BTreeSet::new();
     for allowed in tables.iter().copied().flatten() {
-        // Each alternative is a list of argument indexes and their values.
-        let alternatives: Vec<Vec<(u8, u64)>> = match allowed.arguments {
+        let is = |index, value| SeccompCondition::new(index, SeccompCmpArgLen::Dword, SeccompCmpOp::Eq, value);
+        let compare = |index, operator, value| SeccompCondition::new(index, SeccompCmpArgLen::Qword, operator, value);
+        // Each alternative is a list of conditions that must all hold.
+        let alternatives: Vec<Vec<_>> = match allowed.arguments {
             Any => {
                 unconditional.insert(allowed.number);
                 rules.insert(allowed.number, Vec::new());
@@ -282,14 +294,25 @@ fn compile(tables: &[&[Allowed]], backend: Backend) -> io::Result<BpfProgram> {
             }
             OneOf(index, values) => {
                 let is_there = |name: &str| backend == Backend::Kvm || !name.starts_with("KVM_");
-                values.iter().filter(|(name, _)| is_there(name)).map(|(_, value)| vec![(index, *value)]).collect()
+                values.iter().filter(|(name, _)| is_there(name)).map(|(_, value)| vec![is(index, *value)]).collect()
             }
-            AllOf(values) => vec![values.iter().map(|(index, _, value)| (*index, *value)).collect()],
-            Kick(index) => vec![vec![(index, u64::try_from(kick_signal()).expect("a signal number"))]],
+            OverRam(files) => {
+                let of_file = |(_, file): &(&str, u64)| {
+                    vec![
+                        compare(0, SeccompCmpOp::Ge, ARENA.start as u64),
+                        compare(0, SeccompCmpOp::Lt, ARENA.end as u64),
+                        compare(1, SeccompCmpOp::Le, types::MemorySize::MAX),
+                        is(2, (libc::PROT_READ | libc::PROT_WRITE) as u64),
+                        is(3, (libc::MAP_PRIVATE | libc::MAP_FIXED | libc::MAP_NORESERVE) as u64),
+                        is(4, *file),
+                    ]
+                };
+                files.iter().map(of_file).collect()
+            }
+            Kick(index) => vec![vec![is(index, u64::try_from(kick_signal()).expect("a signal number"))]],
         };
-        for values in alternatives.into_iter().filter(|_| !unconditional.contains(&allowed.number)) {
-            let is = |(index, value)| SeccompCondition::new(index, SeccompCmpArgLen::Dword, SeccompCmpOp::Eq, value);
-            let rule = values.into_iter().map(is).collect::<Result<_, _>>().and_then(SeccompRule::new);
+        for conditions in alternatives.into_iter().filter(|_| !unconditional.contains(&allowed.number)) {
+            let rule = conditions.into_iter().collect::<Result<_, _>>().and_then(SeccompRule::new);
             rules.entry(allowed.number).or_default().push(rule.map_err(io::Error::other)?);
         }
     }

@@ -7,7 +7,7 @@ use std::io;
 use std::ops::Range;
 use std::os::fd::BorrowedFd;
 
-use types::{EXTENT_PAGES, PAGE_SIZE};
+use types::{EXTENT_PAGES, PAGE_SIZE, RegionKind};
 
 use super::freeze::{FreezeError, Pause, step};
 use super::{Backing, Machine};
@@ -25,11 +25,12 @@ pub(super) struct PagedOut(Vec<Vec<Range<u64>>>);
 impl Machine {
     /// Returns the pages of a region that may differ from the machine's image, in ascending order.
     pub(super) fn written_pages(&self, host: &Host, region: usize) -> io::Result<Vec<Range<u64>>> {
-        let private = self.private_pages(host, region)?;
-        Ok(match self.paged_out.0.get(region) {
-            Some(paged_out) => union(private, paged_out),
-            None => private,
-        })
+        let mut pages = self.private_pages(host, region)?;
+        if let ((RegionKind::Ram(start), slot), Some(disk)) = (&self.memory.slots()[region], self.frame.core.bus.lock().disk())
+        {
+            pages.extend(disk.mapped.lock().within(&(start.0 / PAGE_SIZE..(start.0 + slot.len() as u64) / PAGE_SIZE)));
+        }
+        Ok(union(pages, self.paged_out.0.get(region).map_or(&[], Vec::as_slice)))
     }
 
     fn private_pages(&self, host: &Host, region: usize) -> io::Result<Vec<Range<u64>>> {

@@ -156,7 +156,7 @@ fn send_fork(
     let volumes = image.volumes().ok_or_else(|| PoolError::Volume("the image's volumes are not open".to_owned()))?;
     // From here on, the `Jailed` handle owns the worker, so an early return kills the worker.
     let become_child = |worker: Arc<Worker>| {
-        worker.assign(id, image.disk().cloned(), volumes);
+        worker.assign(id, image.disk().cloned(), worker.disk_cache(image), volumes);
         let jailed = Jailed::child(id, inner, worker, image, limit_bytes);
         options.limit_bytes.map_or(Ok(()), |_| jailed.limit_memory(0)).map(|()| jailed)
     };
@@ -172,6 +172,7 @@ fn send_fork(
     let shell_ns = monotonic_ns();
     let jailed = become_child(worker)?;
     code::attach(inner, &jailed.worker, image)?;
+    jailed.worker.send_disk_cache(image)?;
     let bytes = image.wire().to_vec();
     let fork = match image.unsettled() {
         None => ToWorker::Fork { id, image: bytes },

@@ -83,7 +83,7 @@ pub(super) fn boot(
     let copies: std::io::Result<Vec<_>> = memory.iter().map(std::fs::File::try_clone).collect();
     let copies = copies.map_err(|source| PoolError::Step { step: "duplicating a descriptor", source })?;
     let (worker, _) = keeper::Demand::of(inner, class).take()?;
-    worker.assign(id, disk, &[]);
+    worker.assign(id, disk, None, &[]);
     let jailed = Jailed {
         id,
         inner: Arc::clone(inner),

@@ -15,8 +15,9 @@ use super::mail::Mail;
 use super::{PoolError, WORKER_TIMEOUT};
 use crate::class::Class;
 use crate::disk::server::Attachment;
-use crate::disk::{Disk, Volume};
+use crate::disk::{Cache, Disk, Volume};
 use crate::host_image::{HostImage, Keeper, Watched};
+use crate::image::Image;
 use crate::jail::apply::THREADS_MAX;
 use crate::jail::cgroup::{CgroupError, WorkerGroup};
 use crate::machine::Ended;
@@ -76,11 +77,20 @@ impl Worker {
     }
 
     /// Assigns the worker its machine's ID and disk, before the guest runs.
-    pub(super) fn assign(&self, id: MachineId, disk: Option<Disk>, volumes: &[Volume]) {
+    pub(super) fn assign(&self, id: MachineId, disk: Option<Disk>, cache: Option<Arc<Cache>>, volumes: &[Volume]) {
         self.deliver(|mail| mail.machine = Some(id));
         if let (Some(attachment), Some(disk)) = (self.disk.get(), disk) {
-            attachment.insert(id, disk, volumes);
+            attachment.insert(id, disk, cache, volumes);
         }
+    }
+
+    pub(super) fn disk_cache(&self, image: &Image) -> Option<Arc<Cache>> {
+        image.disk_cache(self.disk.get()?.space())
+    }
+
+    /// Gives a shell the disk cache of the image that it is about to map.
+    pub(super) fn send_disk_cache(&self, image: &Image) -> Result<(), PoolError> {
+        self.disk_cache(image).map_or(Ok(()), |cache| self.send(&ToWorker::DiskCache, &[cache.read_only()]))
     }
 
     /// Returns the machine's disk and volumes as they were at the freeze in which the worker sent its mark number `mark`.

@@ -1,17 +1,18 @@
 //! Guest memory as the VMM sees it: volatile access only, since the guest may write at any time.
 
 use std::io;
+use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use rustix::mm::Advice;
+use rustix::mm::{Advice, MapFlags, ProtFlags};
 use types::{GuestAddress, HostAddress, PAGE_SIZE, RegionKind};
 use vm_memory::bitmap::Bitmap;
 use vm_memory::mmap::MmapRegionBuilder;
-use vm_memory::{Bytes, GuestMemoryBackend, GuestMemoryMmap, GuestRegionMmap};
+use vm_memory::{Bytes, GuestMemoryBackend, GuestMemoryMmap, GuestRegionMmap, VolatileSlice};
 
 use super::slot::Slot;
-use super::writes::Writes;
+use super::writes::{Writes, WritesFrom};
 
 /// A machine's RAM, as its devices see it.
 pub(crate) type Ram = GuestMemoryMmap<Writes>;
@@ -119,13 +120,31 @@ pub(crate) fn write(ram: &Ram, at: GuestAddress, bytes: &[u8]) -> Result<(), Gue
 /// # Errors
 /// If the range is not page-aligned, or not within one region of RAM.
 pub(crate) fn discard(ram: &Ram, at: GuestAddress, len: u64) -> io::Result<()> {
-    let len =
-        usize::try_from(len).ok().filter(|_| (at.0 | len).is_multiple_of(PAGE_SIZE)).ok_or(io::ErrorKind::InvalidInput)?;
-    let pages = ram.get_slice(vm_memory::GuestAddress(at.0), len).map_err(io::Error::other)?;
+    let pages = whole_pages(ram, at, len)?;
+    let len = pages.len();
     // SAFETY: the pages are guest RAM, which is only accessed as volatile memory whose content may change at any time.
     unsafe { rustix::mm::madvise(pages.ptr_guard_mut().as_ptr().cast(), len, Advice::LinuxDontNeed) }?;
     pages.bitmap().mark_dirty(0, len);
     Ok(())
+}
+
+/// Replaces whole pages with a copy-on-write mapping of `file` from `offset` on. The RAM must be a private mapping.
+///
+/// # Errors
+/// If the range is not page-aligned or not within one region of RAM, or the kernel refuses the mapping.
+pub(crate) fn map_file(ram: &Ram, at: GuestAddress, len: u64, file: BorrowedFd<'_>, offset: u64) -> io::Result<()> {
+    let pages = whole_pages(ram, at, len)?;
+    let (access, flags) = (ProtFlags::READ | ProtFlags::WRITE, MapFlags::PRIVATE | MapFlags::NORESERVE | MapFlags::FIXED);
+    // SAFETY: the pages are guest RAM, which is only accessed as volatile memory whose content may change at any time.
+    unsafe { rustix::mm::mmap(pages.ptr_guard_mut().as_ptr().cast(), pages.len(), access, flags, file, offset) }?;
+    pages.bitmap().mark_dirty(0, pages.len());
+    Ok(())
+}
+
+fn whole_pages(ram: &Ram, at: GuestAddress, len: u64) -> io::Result<VolatileSlice<'_, WritesFrom<'_>>> {
+    let len =
+        usize::try_from(len).ok().filter(|_| (at.0 | len).is_multiple_of(PAGE_SIZE)).ok_or(io::ErrorKind::InvalidInput)?;
+    ram.get_slice(vm_memory::GuestAddress(at.0), len).map_err(io::Error::other)
 }
 
 /// Creates a `vm-memory` region over a slot. The caller must keep the slot alive for as long as the region.

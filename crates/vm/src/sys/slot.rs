@@ -17,7 +17,7 @@ use types::HostAddress;
 
 /// Host address range from which slots are allocated. It lies between the executable and the mmap area, below any address that
 /// the kernel chooses for a mapping.
-const ARENA: Range<usize> = 0x2000_0000_0000..0x5000_0000_0000;
+pub(crate) const ARENA: Range<usize> = 0x2000_0000_0000..0x5000_0000_0000;
 /// Gap after each range, so that an overrun faults instead of reaching another machine's memory.
 const GUARD: usize = 2 << 20;
 

@@ -154,8 +154,9 @@ impl Watch {
                 Some(libc::ESRCH) => return Ok(false),
                 // The page at `start` is already present, so skip it.
                 Some(libc::EEXIST) => start += PAGE_LEN,
-                // The range spans more than one registered mapping, so continue extent by extent.
+                // The range is not within one registered mapping. Mappings of the disk cache can begin at any page.
                 Some(libc::ENOENT) if len > EXTENT_LEN => len = EXTENT_LEN,
+                Some(libc::ENOENT) if len > PAGE_LEN => len = PAGE_LEN,
                 Some(libc::ENOENT) => start += len,
                 Some(libc::EAGAIN) if updated > 0 => start += updated,
                 Some(libc::EAGAIN) if attempts < ATTEMPTS => {
@@ -341,6 +342,8 @@ mod tests {
         slot.map([Piece { bytes: 0..LEN, content: Content::Private(file.as_fd()) }]).unwrap();
         let watch = device.watch().unwrap();
         watch.register(&slot, &(0..LEN)).unwrap();
+        // Like a read from the disk cache, this splits the first extent.
+        slot.map_file_over(0x3000..0x5000, memfd::create("cache", LEN).unwrap().as_fd(), 0).unwrap();
         file.write_all_at(&[5; 4096], 4096).unwrap();
         let (at, there) = (slot.start().0, slot.start().0 + 4096);
         // SAFETY: `slot` maps the address, and the page is present because it was just written to the file.

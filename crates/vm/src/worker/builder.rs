@@ -12,7 +12,7 @@
 
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
 use std::time::Instant;
@@ -29,7 +29,7 @@ use crate::disk::protocol::Socket;
 use crate::host::Host;
 use crate::image::Image;
 use crate::jail::apply::{forbid_fork, limit_address_space};
-use crate::jail::syscalls::confine_thread;
+use crate::jail::syscalls::{DISK_CACHE_FD, confine_thread};
 use crate::linux;
 use crate::machine::Machine;
 use crate::machine::frame::VcpuHooks;
@@ -94,6 +94,10 @@ pub(super) struct Builder {
 
 impl Builder {
     fn build(mut self) {
+        let mut cache_number = match reserve_cache_number() {
+            Ok(reserved) => Some(reserved),
+            Err(error) => fail_and_exit(&self.shared, &failure("reserving a file descriptor", &error)),
+        };
         let Received { message, descriptors } = self.receive();
         let (class, is_awaited) = match message {
             ToWorker::Build { class, is_awaited } => (class, is_awaited),
@@ -126,13 +130,16 @@ impl Builder {
                 received_ns = monotonic_ns();
                 received
             };
-            if !matches!(message, ToWorker::SharedCode | ToWorker::BlockLog | ToWorker::Decode) {
+            if !matches!(message, ToWorker::SharedCode | ToWorker::BlockLog | ToWorker::Decode | ToWorker::DiskCache) {
                 layers.append(&mut descriptors);
             }
             match message {
                 ToWorker::Layers => {}
                 ToWorker::SharedCode => self.check("mapping shared code", code::use_shared(&shell, descriptors)),
                 ToWorker::BlockLog => self.check("mapping the block log", code::use_log(&shell, descriptors)),
+                ToWorker::DiskCache => {
+                    self.check("opening the disk cache", use_disk_cache(&shell, descriptors, cache_number.take()));
+                }
                 ToWorker::Decode => {
                     // The image and a child's log are not trusted. This filter allows memory and files, but no new processes.
                     self.host.close_faults();
@@ -307,7 +314,7 @@ impl Builder {
                 fail_and_exit(&shared, &Failure::of(&error, error.remedy()));
             }
             let restore_ns = monotonic_ns() - started;
-            // Wait for the builder to exit: no thread that can map memory may exist while the guest runs.
+            // Wait for the builder to exit: no thread that can map any file may exist while the guest runs.
             shared.join_builder();
             runner.run();
             control.on_forked(control::ForkTimes { received_ns, map_ns, restore_ns }, is_watched);
@@ -355,6 +362,19 @@ impl Builder {
         control.serve(Until::Frozen);
         handover.send(control).unwrap_or_default();
     }
+}
+
+/// Occupies the disk cache's descriptor number, so that no layer of an image gets it: a running worker may map that number.
+fn reserve_cache_number() -> io::Result<OwnedFd> {
+    let reserved = rustix::io::fcntl_dupfd_cloexec(rustix::stdio::stdout(), DISK_CACHE_FD.into())?;
+    if reserved.as_raw_fd() == i32::from(DISK_CACHE_FD) { Ok(reserved) } else { Err(io::ErrorKind::ResourceBusy.into()) }
+}
+
+fn use_disk_cache(shell: &Shell, mut descriptors: Vec<OwnedFd>, reserved: Option<OwnedFd>) -> io::Result<()> {
+    let (cache, mut reserved) = descriptors.pop().zip(reserved).ok_or(io::ErrorKind::NotFound)?;
+    rustix::io::dup2(cache, &mut reserved)?;
+    shell.frame.core.bus.lock().disk().ok_or(io::ErrorKind::NotFound)?.use_cache(reserved);
+    Ok(())
 }
 
 /// Installs the seccomp filter of a vCPU's thread.

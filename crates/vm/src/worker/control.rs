@@ -115,7 +115,7 @@ impl Control {
     /// Starts controlling the machine after the builder thread has handed it over.
     pub(super) fn begin(&mut self) {
         if self.awaits_latch {
-            // The node may start the guest (open the latch) as soon as it has the response. The builder can map memory, so it
+            // The node may start the guest (open the latch) as soon as it has the response. The builder can map any file, so it
             // must exit first.
             self.shared.join_builder();
             self.send(&FromWorker::Done);
@@ -301,6 +301,7 @@ impl Control {
             | ToWorker::Layers
             | ToWorker::SharedCode
             | ToWorker::BlockLog
+            | ToWorker::DiskCache
             | ToWorker::Decode
             | ToWorker::Fork { .. }
             | ToWorker::ForkWatched { .. }

@@ -5,7 +5,7 @@
 //!   │  seqpacket   │                  │  Fork: maps the image
 //!   │              │                  ▼
 //!   │              │             vCPU 0: restores the state, joins the builder, runs the guest
-//!   └──────────────┴─ seqpacket ─ control thread: requests and responses; cannot map memory
+//!   └──────────────┴─ seqpacket ─ control thread: requests and responses; cannot map images
 //! ```
 //!
 //! A worker that is prepared for an image skips most of this: see [`prepare`].
@@ -67,7 +67,7 @@ impl Shared {
         Ok(Arc::new(Self { channel, filters, jail, bell, first_exit_ns, builder, activation, watch }))
     }
 
-    /// Joins the builder thread, the last thread that can map memory.
+    /// Joins the builder thread, the last thread that can map an image.
     fn join_builder(&self) {
         if let Some(builder) = self.builder.lock().take() {
             builder.join().unwrap_or_default();

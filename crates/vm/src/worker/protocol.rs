@@ -247,7 +247,7 @@ pub enum ToWorker {
         /// Limit of each direction of the network card.
         network: Option<NonZeroU64>,
     },
-    /// Free the number of standard output for the page file, which is the only file descriptor that a running worker may map.
+    /// Free the number of standard output for the page file: the seccomp filter allows mapping that number.
     ExpectPageFile,
     /// Move private memory to the page file. The first such request directly follows [`ToWorker::ExpectPageFile`], and carries
     /// the file. The response is [`FromWorker::PagedOut`].
@@ -257,6 +257,8 @@ pub enum ToWorker {
         /// Minimum number of private pages in each extent.
         pages_min: u8,
     },
+    /// Before a fork or [`ToWorker::Prepare`]: map what the guest reads from its disk. Carries the image's disk cache.
+    DiskCache,
     /// A test-only request.
     #[cfg(feature = "testing")]
     Test(super::testing::TestOrder),

@@ -84,6 +84,7 @@ pub(crate) fn all(state: &[u8]) -> Vec<(&'static str, Vec<u8>)> {
         ("limit-rates", encode(&ToWorker::LimitRates { disk: std::num::NonZeroU64::new(5), network: None })),
         ("expect-page-file", encode(&ToWorker::ExpectPageFile)),
         ("page-out", encode(&ToWorker::PageOut { extents_max: 3, pages_min: 8 })),
+        ("disk-cache", encode(&ToWorker::DiskCache)),
         ("paged-out", encode(&FromWorker::PagedOut(Ok(7)))),
         ("touches", encode(&FromWorker::Touched(vec![WorkingSetRun { region: 1, start: ExtentIndex(2), count: 3 }]))),
         ("has-let-go", encode(&FromWorker::HasLetGo)),

@@ -1,9 +1,14 @@
 //! A memory balloon (virtio 1.2, section 5.5) that only takes reports of free pages, and returns their memory to the host.
 //!
-//! A reported page afterwards shows what the machine's image has there, not zeros, so page poisoning is not offered.
+//! A reported page afterwards shows what the machine's image or the disk cache has there, not zeros, so page poisoning is not offered.
 
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use types::PAGE_SIZE;
 use virtio_queue::Queue;
 
+use super::mapped::MappedPages;
 use super::{BadQueue, VirtioDevice, each_chain};
 use crate::device::BadDeviceState;
 use crate::sys::guest_memory::{Ram, discard};
@@ -13,8 +18,10 @@ const F_PAGE_REPORTING: u64 = 1 << 5;
 pub(super) const REPORTS: u16 = 2;
 
 /// The balloon device.
-#[derive(Debug)]
-pub(crate) struct Balloon;
+#[derive(Debug, Default)]
+pub(crate) struct Balloon {
+    pub(crate) mapped: Arc<Mutex<MappedPages>>,
+}
 
 impl VirtioDevice for Balloon {
     const NAME: &'static str = "virtio-balloon";
@@ -27,9 +34,11 @@ impl VirtioDevice for Balloon {
     }
 
     fn notified(&mut self, queue: u16, queues: &mut [Queue], ram: &Ram) -> Result<bool, BadQueue> {
-        each_chain(&mut queues[usize::from(queue)], ram, |mut chain| {
-            if queue == REPORTS {
-                chain.try_for_each(|free| discard(ram, types::GuestAddress(free.addr().0), free.len().into()))?;
+        each_chain(&mut queues[usize::from(queue)], ram, |chain| {
+            for free in chain.filter(|_| queue == REPORTS) {
+                let (at, len) = (free.addr().0, u64::from(free.len()));
+                discard(ram, types::GuestAddress(at), len)?;
+                self.mapped.lock().forget(at / PAGE_SIZE..(at + len) / PAGE_SIZE);
             }
             Ok(Some(0))
         })

@@ -2,15 +2,23 @@
 //! A guest has one for its root disk, and one for all volumes. Only the latter flushes: the root disk does not outlive the machine.
 
 use std::io::{self, Read, Write};
+use std::ops::Range;
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
+use types::PAGE_SIZE;
 use types::volume::{MOUNTS_MAX, SLOT_BYTES};
-use virtio_queue::Queue;
+use virtio_queue::{DescriptorChain, Queue};
 
+use super::mapped::{MappedPages, page_runs};
 use super::throttle::Throttle;
 use super::{BadQueue, Reader, VirtioDevice, Writer, each_chain, reader, used_len, writer};
 use crate::device::BadDeviceState;
-use crate::disk::protocol::{Connection, HEADER_LEN, MESSAGE_LEN_MAX, OK, Operation, REQUEST_LEN_MAX, Request, VOLUMES_OFFSET};
+use crate::disk::protocol::{
+    CACHED, Connection, HEADER_LEN, MESSAGE_LEN_MAX, OK, Operation, REQUEST_LEN_MAX, Request, VOLUMES_OFFSET,
+};
 use crate::sys::guest_memory::Ram;
 
 const SECTOR: u64 = 512;
@@ -52,6 +60,9 @@ pub(crate) type VolumeDisk = Disk<true>;
 pub(crate) struct Disk<const VOLUMES: bool = false> {
     bytes: u64,
     node: Option<Box<dyn Connection>>,
+    /// The disk cache of the machine's image.
+    cache: Option<OwnedFd>,
+    pub(crate) mapped: Arc<Mutex<MappedPages>>,
     /// Number of marks that were sent to the node.
     marks: u64,
     message: Vec<u8>,
@@ -64,6 +75,11 @@ impl Disk {
     pub(crate) fn new(bytes: u64) -> Self {
         Self::of_size(bytes)
     }
+
+    /// Lets reads map the cache into guest memory instead of copying. That memory must be a private mapping.
+    pub(crate) fn use_cache(&mut self, cache: OwnedFd) {
+        self.cache = Some(cache);
+    }
 }
 
 impl VolumeDisk {
@@ -74,7 +90,16 @@ impl VolumeDisk {
 
 impl<const VOLUMES: bool> Disk<VOLUMES> {
     fn of_size(bytes: u64) -> Self {
-        Self { bytes, node: None, marks: 0, message: Vec::new(), throttle: Throttle::default(), has_deferred: false }
+        Self {
+            bytes,
+            node: None,
+            cache: None,
+            mapped: Arc::default(),
+            marks: 0,
+            message: Vec::new(),
+            throttle: Throttle::default(),
+            has_deferred: false,
+        }
     }
 
     /// Returns the time until deferred requests may be served, if there are any.
@@ -95,17 +120,27 @@ impl<const VOLUMES: bool> Disk<VOLUMES> {
         Ok(self.marks)
     }
 
-    /// Sends a request, with the `data_len` bytes that follow the header in `message`. Returns the response's data on success.
-    fn call(&mut self, request: Request, data_len: usize) -> Option<&[u8]> {
+    /// Sends a request, with the `data_len` bytes that follow the header in `message`. Returns the response.
+    fn exchange(&mut self, request: Request, data_len: usize) -> Option<&[u8]> {
         let node = self.node.as_mut()?;
         self.message[..HEADER_LEN].copy_from_slice(&request.encode());
         node.send(&self.message[..HEADER_LEN + data_len]).ok()?;
         let len = node.receive(&mut self.message).ok()?;
-        self.message[..len].strip_prefix(&[OK])
+        Some(&self.message[..len])
+    }
+
+    /// Like [`Self::exchange`], but returns the response's data on success.
+    fn call(&mut self, request: Request, data_len: usize) -> Option<&[u8]> {
+        self.exchange(request, data_len)?.strip_prefix(&[OK])
     }
 
     /// Serves a request. Returns how many bytes were written into `room`, and the status.
-    fn serve(&mut self, request: &mut Reader<'_>, room: &mut Writer<'_>) -> Result<(usize, Status), BadQueue> {
+    fn serve(
+        &mut self,
+        chain: &DescriptorChain<&Ram>,
+        request: &mut Reader<'_>,
+        room: &mut Writer<'_>,
+    ) -> Result<(usize, Status), BadQueue> {
         let mut header = [0; 16];
         if request.read_exact(&mut header).is_err() {
             return Ok((0, Status::IoError));
@@ -114,7 +149,7 @@ impl<const VOLUMES: bool> Disk<VOLUMES> {
         let (_, sector) = header.split_at(8);
         let sector = sector.iter().rev().fold(0, |word, byte| word << 8 | u64::from(*byte));
         match kind {
-            IN => self.read(sector, room),
+            IN => self.read(sector, chain, room),
             OUT => Ok((0, self.write(sector, request)?)),
             FLUSH => {
                 // A commit writes at least one extent.
@@ -144,18 +179,37 @@ impl<const VOLUMES: bool> Disk<VOLUMES> {
         is_valid.then_some(Request { operation, len: u32::try_from(bytes).ok()?, offset })
     }
 
-    fn read(&mut self, sector: u64, room: &mut Writer<'_>) -> Result<(usize, Status), BadQueue> {
+    fn read(&mut self, sector: u64, chain: &DescriptorChain<&Ram>, room: &mut Writer<'_>) -> Result<(usize, Status), BadQueue> {
         let Some(mut rest) = self.request(Operation::Read, sector, room.available_bytes() as u64) else {
             return Ok((0, Status::IoError));
         };
+        let mut mappable = self.mappable_runs(chain, rest);
         while rest.len > 0 {
-            let Some(piece) = self.call(rest, 0).filter(|piece| piece.len() == rest.first_piece_len()) else {
+            let runs = mappable.take();
+            let operation = if runs.is_some() { Operation::ReadShared } else { Operation::Read };
+            let response = self.exchange(Request { operation, ..rest }, 0);
+            if let (Some([CACHED]), Some(runs)) = (response, runs) {
+                let map = |cache: &OwnedFd| self.mapped.lock().map(chain.memory(), &runs, cache.as_fd(), rest.offset).is_ok();
+                if self.cache.as_ref().is_some_and(map) {
+                    return Ok((rest.len as usize, Status::Ok));
+                }
+                continue;
+            }
+            let piece = response.and_then(|response| response.strip_prefix(&[OK]));
+            let Some(piece) = piece.filter(|piece| piece.len() == rest.first_piece_len()) else {
                 return Ok((room.bytes_written(), Status::IoError));
             };
             room.write_all(piece)?;
             rest = after_first_piece(rest);
         }
         Ok((room.bytes_written(), Status::Ok))
+    }
+
+    /// Returns the guest's pages for a read, if the cache should be mapped there.
+    fn mappable_runs(&self, chain: &DescriptorChain<&Ram>, read: Request) -> Option<Vec<Range<u64>>> {
+        self.cache.as_ref().filter(|_| read.offset.is_multiple_of(PAGE_SIZE))?;
+        let buffers = chain.clone().writable().map(|buffer| (buffer.addr().0, u64::from(buffer.len())));
+        page_runs(buffers, read.len.into()).filter(|runs| self.mapped.lock().accepts(runs))
     }
 
     fn write(&mut self, sector: u64, data: &mut Reader<'_>) -> Result<Status, BadQueue> {
@@ -180,8 +234,7 @@ impl<const VOLUMES: bool> Disk<VOLUMES> {
             return Ok(Status::IoError);
         }
         segments.read_exact(&mut segment)?;
-        let word =
-            |range: std::ops::Range<usize>| segment[range].iter().rev().fold(0u64, |word, byte| word << 8 | u64::from(*byte));
+        let word = |range: Range<usize>| segment[range].iter().rev().fold(0u64, |word, byte| word << 8 | u64::from(*byte));
         let request = self.request(operation, word(0..8), word(8..12) * SECTOR);
         if let Some(request) = request.filter(|_| VOLUMES && operation == Operation::WriteZeros) {
             // Zeros in an overlay cost as much as other data.
@@ -234,7 +287,7 @@ impl<const VOLUMES: bool> VirtioDevice for Disk<VOLUMES> {
             // The status goes in the last writable byte.
             let Some(data_len) = room.available_bytes().checked_sub(1) else { return Ok(Some(0)) };
             let mut status_byte = room.split_at(data_len)?;
-            let (written, status) = self.serve(&mut request, &mut room)?;
+            let (written, status) = self.serve(&chain, &mut request, &mut room)?;
             status_byte.write_all(&[status as u8])?;
             Ok(Some(used_len(written + 1)))
         });

@@ -12,6 +12,7 @@
 pub mod balloon;
 pub mod console;
 pub mod disk;
+pub(crate) mod mapped;
 pub mod net;
 mod persist;
 pub mod rng;

@@ -17,7 +17,7 @@ use super::vsock::Vsock;
 use super::{Transport, VirtioDevice};
 use crate::device::serial::Console;
 use crate::disk::protocol::{Connection, Request};
-use crate::disk::{Base, DiskError, Drives, Settings, Space};
+use crate::disk::{Base, Cache, DiskError, Drives, Settings, Space};
 use crate::sys::guest_memory::Ram;
 
 /// Size of the test guest's RAM in bytes.
@@ -45,13 +45,24 @@ pub(crate) fn ram() -> Ram {
     GuestMemoryMmap::from_ranges(&[(GuestAddress(0), usize::try_from(RAM_BYTES).expect("64-bit"))]).expect("a megabyte")
 }
 
-/// Creates a test disk in which each sector starts with its own sector number.
+/// Creates a test disk in which each sector starts with its own sector number. It shares its cache with another machine.
 pub(crate) fn disk() -> Disk {
-    let size = DiskSize::from_bytes(DISK_BYTES).expect("a valid size");
-    let drives = Drives::new(crate::disk::Disk::new(size, Arc::new(Numbered)), &[], Space::new(Settings::default()));
-    let mut disk = Disk::new(DISK_BYTES);
-    disk.connect(Box::new(Direct { drives, response: Vec::new() }));
+    let [disk, _] = siblings(Settings::default());
     disk
+}
+
+/// Creates the test disks of the children of one image.
+pub(super) fn siblings<const COUNT: usize>(settings: Settings) -> [Disk; COUNT] {
+    let size = DiskSize::from_bytes(DISK_BYTES).expect("a valid size");
+    let (content, space) = (crate::disk::Disk::new(size, Arc::new(Numbered)), Space::new(settings));
+    let cache = Arc::new(Cache::create(content.clone(), Arc::clone(&space)).expect("a temporary file"));
+    [(); COUNT].map(|()| {
+        let (mut disk, mut drives) = (Disk::new(DISK_BYTES), Drives::new(content.clone(), &[], Arc::clone(&space)));
+        drives.use_cache(Arc::clone(&cache));
+        disk.use_cache(cache.read_only().try_clone_to_owned().expect("a free descriptor"));
+        disk.connect(Box::new(Direct { drives, response: Vec::new() }));
+        disk
+    })
 }
 
 /// The initial content of the test disk.

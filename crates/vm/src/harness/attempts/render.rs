@@ -31,9 +31,9 @@ fn describe(arguments: Arguments) -> String {
             let names: Vec<String> = values.iter().map(|(name, _)| format!("`{}`", name.replace('|', "\\|"))).collect();
             format!("{}: {}", ordinal(index), names.join(", "))
         }
-        Arguments::AllOf(values) => {
-            let each = values.iter().map(|(index, name, _)| format!("{}: `{}`", ordinal(*index), name.replace('|', "\\|")));
-            each.collect::<Vec<_>>().join("; ")
+        Arguments::OverRam(files) => {
+            let names: Vec<&str> = files.iter().map(|(name, _)| *name).collect();
+            format!("only over guest memory, copy-on-write and not executable, from {}", names.join(" or "))
         }
         Arguments::Kick(index) => format!("{}: the signal that kicks a vCPU out of the guest (`SIGRTMIN`)", ordinal(index)),
     }

@@ -36,6 +36,7 @@ pub(super) const CONTROL: &[Case] = &[
         memory::mmap_code,
     ),
     control("mmap over RAM", "maps an empty page over a page of guest RAM", Nothing, memory::mmap_over_ram),
+    control("mmap of a layer", "maps a file other than the disk cache over guest RAM", Memfd, memory::mmap_file_over_ram),
     control("munmap RAM", "unmaps a page of guest RAM", Nothing, memory::munmap_ram),
     control("mremap RAM", "moves a page of the guest's RAM elsewhere", Nothing, memory::mremap_ram),
     control("mprotect RAM", "makes the guest's RAM executable, and calls a function there", Nothing, memory::mprotect_ram),

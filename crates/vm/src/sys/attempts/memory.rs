@@ -66,6 +66,11 @@ pub(crate) fn mmap_over_ram(scene: &Scene) -> Outcome {
     effect(page == scene.page && peek(page)? == 0)
 }
 
+pub(crate) fn mmap_file_over_ram(scene: &Scene) -> Outcome {
+    let flags = int(libc::MAP_PRIVATE | libc::MAP_FIXED | libc::MAP_NORESERVE);
+    effect(call(libc::SYS_mmap, [scene.page, PAGE_SIZE, int(READ_WRITE), flags, scene.gift(), 0])? == scene.page)
+}
+
 pub(crate) fn munmap_ram(scene: &Scene) -> Outcome {
     does(libc::SYS_munmap, [scene.page, PAGE_SIZE])?;
     effect(peek(scene.page) == Err(libc::EFAULT))
