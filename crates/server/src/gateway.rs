@@ -20,8 +20,8 @@ use tokio_util::io::InspectReader;
 use super::server::Tls;
 use super::upgrade::Stream;
 
-/// Maximum number of open connections. Each client that streams a program's output uses one connection.
-const CONNECTIONS_MAX: usize = 8192;
+/// Bounds of the limit on open connections. A client uses one for each program that it follows, and keeps idle ones open.
+const CONNECTIONS_MAX: (u64, u64) = (8192, 32_768);
 const BACKLOG: u32 = 4096;
 /// Timeout for a new connection's first byte. The same timeout applies separately to the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -58,7 +58,7 @@ impl Listener {
 
     /// Serves connections until the runtime shuts down.
     pub(crate) async fn serve(self, gateway: Arc<Gateway>) {
-        let (own, slots) = (Arc::new(self), Arc::new(Semaphore::new(CONNECTIONS_MAX)));
+        let (own, slots) = (Arc::new(self), Arc::new(Semaphore::new(connections_max())));
         while let Ok(slot) = Arc::clone(&slots).acquire_owned().await {
             let Ok((stream, from)) =
                 own.listener.accept().await.inspect_err(|error| tracing::warn!(%error, "cannot accept a connection"))
@@ -110,4 +110,10 @@ impl Listener {
         http.timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT).max_buf_size(BUFFER_BYTES_MAX);
         http.serve_connection(TokioIo::new(stream), handler).with_upgrades().await.map_err(io::Error::other)
     }
+}
+
+/// Returns the limit on open connections. Each may need a second file descriptor for its guest, and a tenth is left to the node.
+fn connections_max() -> usize {
+    let files = rustix::process::getrlimit(rustix::process::Resource::Nofile).current.unwrap_or(u64::MAX);
+    usize::try_from((files / 20 * 9).clamp(CONNECTIONS_MAX.0, CONNECTIONS_MAX.1)).unwrap_or(usize::MAX)
 }

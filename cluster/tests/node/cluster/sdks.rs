@@ -135,6 +135,17 @@ fn real_the_python_sdk_works_unchanged() {
 }
 
 #[test]
+fn real_thousands_of_clients_share_one_gateway() {
+    if !is_root() {
+        return println!("SKIPPED: SDKs, which take namespaces");
+    }
+    let stage = Stage::with(&[&["sandbox", "--rootfs", "sandbox"]]);
+    let pids = [0, 1].map(|host| stage.cluster.node(host).pid().as_raw_pid().to_string()).join(" ");
+    succeeds(stage.pytest("python", &["many_clients"]).args(["--capture=no", "--exitfirst"]).env("NODE_PIDS", pids));
+    stage.assert_clean(1);
+}
+
+#[test]
 fn real_official_sdks_work_unchanged() {
     run_official_sdks("python", "node");
 }

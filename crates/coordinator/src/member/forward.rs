@@ -73,7 +73,7 @@ pub trait Serve: Send + Sync + 'static {
 }
 
 /// HTTP request extension that sends a long-lived request over one of several extra connections. A connection carries at most
-/// 256 requests at a time, and long-lived requests must not block the cluster's own requests.
+/// 2,048 requests at a time, and long-lived requests must not block the cluster's own requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Lane(u8);
 

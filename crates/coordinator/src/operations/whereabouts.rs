@@ -1,6 +1,7 @@
 //! Locates machines, running or paused, and handles requests between nodes about single machines.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use api::client::AGENT_PROTOCOL;
@@ -18,6 +19,7 @@ use node::stay::Record;
 use node::view::record;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use tokio::sync::Semaphore;
 use types::{MachineId, NodeId, Tenant};
 
 use super::paused::{TRANSFER_TIMEOUT, record_of};
@@ -34,8 +36,23 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum number of cached machine locations.
 const LOCATIONS_MAX: usize = 100_000;
 
-/// Cache that maps each remote machine to the node on which it was last seen.
-pub(super) type Places = Mutex<HashMap<MachineId, NodeId>>;
+/// Maximum number of lookups in progress on each other node, and of connections being opened to agents on this node. In a burst
+/// of clients the others wait their turn, instead of timing out or overflowing the node's queue.
+const TURNS: usize = 32;
+
+/// State for finding and reaching machines.
+pub(super) struct Places {
+    /// The node on which each remote machine was last seen.
+    last_seen: Mutex<HashMap<MachineId, NodeId>>,
+    lookups: Mutex<HashMap<NodeId, Arc<Semaphore>>>,
+    connects: Semaphore,
+}
+
+impl Default for Places {
+    fn default() -> Self {
+        Self { last_seen: Mutex::default(), lookups: Mutex::default(), connects: Semaphore::new(TURNS) }
+    }
+}
 
 /// A machine that was found, and the node that runs it.
 #[derive(Clone, Debug)]
@@ -101,12 +118,12 @@ impl Operations {
     }
 
     async fn find_elsewhere(&self, id: MachineId, hint: Option<NodeId>) -> Result<Option<Found>, OperationError> {
-        let places = || self.shared.places.lock();
+        let places = || self.shared.places.last_seen.lock();
         let last = hint.or_else(|| places().get(&id).copied());
         let (likely, others): (Vec<_>, Vec<_>) = self.member()?.others().into_iter().partition(|node| Some(*node) == last);
         let mut last_error = None;
         for nodes in [likely, others] {
-            let ask = |node| async move { (node, self.order_other(node, Order::Describe(id), DESCRIBE_TIMEOUT).await) };
+            let ask = |node| async move { (node, self.describe_on(node, id).await) };
             let mut answers: FuturesUnordered<_> = nodes.into_iter().map(ask).collect();
             while let Some((node, answer)) = answers.next().await {
                 let Some(record) = answer.map_err(|error| last_error = Some(error)).unwrap_or_default().pop() else { continue };
@@ -119,6 +136,20 @@ impl Operations {
             }
         }
         last_error.map_or(Ok(None), Err)
+    }
+
+    /// Asks another node for a machine. If the node does not respond, the lookups that wait for their turn fail too.
+    async fn describe_on(&self, node: NodeId, id: MachineId) -> Result<Vec<Record>, OperationError> {
+        let lookups = &self.shared.places.lookups;
+        let turns = Arc::clone(lookups.lock().entry(node).or_insert_with(|| Arc::new(Semaphore::new(TURNS))));
+        let detail = || "an earlier request got no response".to_owned();
+        let _turn = turns.acquire().await.map_err(|_| ClusterError::NoAnswer { node, detail: detail() })?;
+        let described = self.order_other(node, Order::Describe(id), DESCRIBE_TIMEOUT).await;
+        if described.is_err() {
+            lookups.lock().retain(|_, other| !Arc::ptr_eq(other, &turns));
+            turns.close();
+        }
+        described
     }
 
     /// Lists running and paused machines, except tasks of jobs: of one tenant, or of all.
@@ -158,6 +189,7 @@ impl Operations {
         let member = self.member()?;
         let disconnected = |detail: String| ClusterError::NoAnswer { node, detail };
         if node == member.node() {
+            let _turn = self.shared.places.connects.acquire().await;
             let stream = self.host().run_read_only(move |service| service.machines().connect(&id.to_string())).await?;
             let stream = stream.set_nonblocking(true).and_then(|()| tokio::net::UnixStream::from_std(stream));
             return Ok(Box::new(stream.map_err(|error| disconnected(error.to_string()))?));

@@ -12,11 +12,14 @@ use types::NodeId;
 use uuid::Uuid;
 
 use super::admission::Handshake;
-use super::{Admits, CLOSE_BUSY, CLOSE_NOT_TRUSTED, CLOSE_SLOW, Shared, count, stream};
+use super::{Admits, CLOSE_BUSY, CLOSE_NOT_TRUSTED, CLOSE_SLOW, Handler, Shared, count, stream};
 use crate::wire::ALPN_PAGES;
 use identity::Certificate;
 use identity::clock;
 use identity::trust::NotTrusted;
+
+/// Maximum number of open streams on a member's connection. They carry requests of clients, which can stay open for hours.
+const MEMBER_STREAMS_MAX: u32 = 2048;
 
 /// The protocol that a connection speaks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -107,6 +110,10 @@ async fn serve(incoming: Incoming, permit: OwnedSemaphorePermit, shared: Arc<Sha
             connection.close(CLOSE_SLOW, b"time limit for untrusted peers exceeded");
         }
         return;
+    }
+    let has_streams = |service: usize| !matches!(shared.services[service].handler, Handler::Ask { .. });
+    if admits == Admits::Members && matches!(protocol, Protocol::Service(service) if has_streams(service)) {
+        connection.set_max_concurrent_bi_streams(MEMBER_STREAMS_MAX.into());
     }
     tokio::select! {
         refusal = shared.trust.until_withdrawn(&peer) => {
