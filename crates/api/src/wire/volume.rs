@@ -17,12 +17,12 @@ pub struct VolumeMount {
     pub name: String,
     /// Absolute path at which the volume is mounted; at most 255 bytes. It is created if necessary.
     pub path: String,
-    /// What happens to the machine's writes; `rw` by default.
+    /// The access mode; `rw` by default.
     #[serde(default)]
     pub mode: VolumeMode,
 }
 
-/// What happens to a machine's writes to a volume: `rw`, `ro` or `cow`.
+/// The access mode of a volume: `rw`, `ro` or `cow`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum VolumeMode {
