@@ -101,12 +101,14 @@ guest: setup-build ## build the kernel, agent and root file systems for Linux gu
 sandboxes: setup-build ## build the root file systems for E2B's SDKs, `sandbox` and `code-interpreter`, into the cache (docs/guide/e2b.md)
 	@./deploy/guest/build.sh sandboxes
 
-package: setup-build ## package farfork, its guests and farfork-chaos into target/package as reproducible .deb, .rpm and tar archives
+package: setup-build ## package farfork, its guests, farfork-chaos and farfork-bench into target/package as reproducible .deb, .rpm and tar archives
 	@./deploy/setup.sh package
 	FARFORK_VERSION=$$(./deploy/package/build.sh version) $(PROGRESS) "compiling farfork" cargo build --release --package farfork --package farfork-chaos
+	@# Separately, so that the features of its dependencies do not get into farfork.
+	$(PROGRESS) "compiling benchmarks" cargo build --release --package farfork-bench
 	@rm -rf target/package
 	@release="$${CARGO_TARGET_DIR:-target}/release" && \
-		./deploy/package/build.sh "$$release/farfork" "$$(./deploy/guest/build.sh)" target/package "$$release/farfork-chaos"
+		./deploy/package/build.sh "$$release/farfork" "$$(./deploy/guest/build.sh)" target/package "$$release/farfork-chaos" "$$release/bench"
 
 # `bench remote` needs a route that makes children touch memory. Installed builds must not have it, hence a separate target
 # directory.

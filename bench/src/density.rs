@@ -47,6 +47,12 @@ pub(crate) struct Arguments {
     scale: f64,
 }
 
+impl Arguments {
+    pub(crate) fn all_rows(common: first_output::Arguments, scale: f64) -> Self {
+        Self { common, rows: Vec::new(), scale }
+    }
+}
+
 /// A node with the hot template.
 struct Bed {
     setup: Setup,
@@ -171,15 +177,19 @@ impl Bed {
         let mut build = linux::build_request(&self.setup.guests, TEMPLATE, READER_MIB, ("warm", WRITE_FILE))?;
         (build["name"], build["disk_bytes"]) = (json!("files"), json!(512 << 20));
         self.node.request("POST", "/v1/templates", &build.to_string())?;
-        let (count, before) = (if self.rounds == 1 { 5 } else { 50 }, host::settled_memory_mib()?);
+        // The disk cache is in the page cache, which the host's memory otherwise leaves out.
+        let memory_mib = || Ok::<f64, anyhow::Error>(host::settled_memory_mib()? + host::mapped_files_mib()?);
+        let (count, before) = (if self.rounds == 1 { 5 } else { 50 }, memory_mib()?);
         for child in self.fork("files", count)?.1 {
             let sum = linux::run_program(&mut linux::agent(&self.node, &child)?, &["python3", "-c", READ_FILE])?;
             ensure!(sum == b"5118400\n", "machine {child} read other data");
         }
-        let samples = Samples::from_us(vec![(host::settled_memory_mib()? - before) / f64::from(count)]);
+        let samples = Samples::from_us(vec![(memory_mib()? - before) / f64::from(count)]);
         let what = format!("host memory of each of {count} children that have read the same 200 MiB");
         report.keep(&format!("X6 {what}"), &samples);
-        let row = Row::new("X6", what, &samples, None).in_mib().with_target("<= 20 MiB", samples.p50() <= 20.0);
+        let row = Row::new("X6", what, &samples, None).in_mib();
+        // Fewer children have a larger share of the file.
+        let row = if count == 50 { row.with_target("<= 20 MiB", samples.p50() <= 20.0) } else { row };
         report.add(row.with_guest(self.setup.guest(READER_MIB)));
         self.kill_all()
     }

@@ -36,7 +36,7 @@ pub(crate) const PAUSE: Duration = Duration::from_millis(150);
 const IMAGE_RELEASE_DELAY: Duration = Duration::from_millis(1500);
 
 /// Options of the benchmarks that time Linux guests at the client.
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub(crate) struct Arguments {
     /// The CPU back end that runs the guests
     #[arg(long, value_enum, default_value = "soft")]
@@ -55,6 +55,8 @@ enum Cpu {
     Soft,
     /// KVM
     Kvm,
+    /// KVM if it runs guest kernels in hardware, or else the software CPU
+    Auto,
 }
 
 /// The command that runs in the child. The benchmark times its first output.
@@ -85,6 +87,8 @@ pub(crate) struct Setup {
     pub(crate) cpu_flag: &'static str,
     /// Name of the CPU back end in the report.
     cpu_name: &'static str,
+    /// Whether the back end is a KVM that emulates guest kernels, which makes system calls a thousand times slower.
+    pub(crate) is_kernel_emulated: bool,
     quick: bool,
 }
 
@@ -293,18 +297,21 @@ pub(crate) fn keep(
 impl Setup {
     /// Returns the settings that the options select, and an empty report.
     pub(crate) fn open(quick: bool, arguments: &Arguments) -> Result<(Self, Report)> {
+        let has_hardware = || Host::open_for(Backend::Kvm).is_ok_and(|host| !host.emulates_ring_0());
         let (backend, cpu_flag) = match arguments.cpu {
-            Cpu::Soft => (Backend::Soft, "soft"),
             Cpu::Kvm => (Backend::Kvm, "kvm"),
+            Cpu::Auto if has_hardware() => (Backend::Kvm, "kvm"),
+            Cpu::Soft | Cpu::Auto => (Backend::Soft, "soft"),
         };
         let host = Host::open_for(backend).map_err(|error| anyhow!("{error}; {}", error.remedy()))?;
         let mut report = Report::new(&host, quick);
         let program = daemon::program(arguments.farfork.as_deref())?;
         if arguments.farfork.is_some() {
-            report.note(format!("The measured binary is {}; the commit is that of the working directory.", program.display()));
+            report.name_version_of(&program)?;
         }
         let guests = arguments.guests.clone().map_or_else(linux::default_guests, Ok)?;
-        Ok((Self { program, guests, cpu_flag, cpu_name: backend_name(&host), quick }, report))
+        let is_kernel_emulated = backend == Backend::Kvm && host.emulates_ring_0();
+        Ok((Self { program, guests, cpu_flag, cpu_name: backend_name(&host), is_kernel_emulated, quick }, report))
     }
 
     pub(crate) fn guest(&self, memory_mib: u64) -> Guest {

@@ -29,6 +29,11 @@ pub(crate) fn settled_memory_mib() -> Result<f64> {
     memory_mib()
 }
 
+/// Returns the size in MiB of the file pages that any process maps. This includes shared memory.
+pub(crate) fn mapped_files_mib() -> Result<f64> {
+    Ok(mib(Meminfo::current()?.mapped))
+}
+
 /// Returns the time for which the host's processors have been busy since it started, summed over all of them.
 pub(crate) fn busy_time() -> Result<Duration> {
     let of = KernelStats::current()?.total;

@@ -5,9 +5,11 @@ mod beside;
 mod beside_qemu;
 mod builds;
 mod cluster;
+mod console;
 mod daemon;
 mod density;
 mod failover;
+mod firecracker;
 mod first_output;
 mod floor;
 mod host;
@@ -22,9 +24,11 @@ mod proof;
 mod qemu;
 mod remote;
 mod report;
+mod rival;
 mod scale;
 mod soft;
 mod store;
+mod targets;
 mod workers;
 
 use std::path::PathBuf;
@@ -58,13 +62,15 @@ enum Benchmark {
         #[command(flatten)]
         options: density::Arguments,
     },
-    /// The software CPU beside QEMU (rows X7, X8): restoring snapshots, downloads, and disk writes
+    /// Beside QEMU, or on KVM beside Firecracker (rows X7, X8): restoring snapshots, downloads, and disk writes
     Qemu {
         #[command(flatten)]
         run: Run,
         #[command(flatten)]
         options: beside_qemu::Arguments,
     },
+    /// All of rows X1 to X8, with a page of their tables
+    Targets(targets::Arguments),
     /// The image store (rows D1 to D10, and X2 by image size): disk space, memory, cold forks, pauses and transfers
     Store {
         #[command(flatten)]
@@ -233,6 +239,7 @@ fn main() -> ExitCode {
         Benchmark::FirstOutput { run, options } => first_output::run(run.json.as_deref(), run.quick, &options),
         Benchmark::Density { run, options } => density::run(run.json.as_deref(), run.quick, &options),
         Benchmark::Qemu { run, options } => beside_qemu::run(run.json.as_deref(), run.quick, &options),
+        Benchmark::Targets(options) => targets::run(&options),
         Benchmark::Store { run, options } => store::run(run.json.as_deref(), run.quick, &options),
         Benchmark::Builds { run, options } => builds::run(run.json.as_deref(), run.quick, &options),
         Benchmark::Floor { run } => floor::run(run.json.as_deref(), run.quick),

@@ -1,24 +1,20 @@
 //! The control of the software CPU: QEMU's TCG, which translates guest code where farfork interprets it. It boots the same kernel
 //! and root file system, and is driven through its serial port.
 
-use std::io::{ErrorKind, Read, Write};
-use std::os::unix::net::{UnixListener, UnixStream};
-use std::path::Path;
+use std::io::Write;
+use std::os::unix::net::UnixListener;
+use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 
-/// Read timeout of the serial console.
-const TIMEOUT: Duration = Duration::from_secs(300);
-/// Marker that the guest prints after each command. Commands contain it only in pieces, so that the console's echo of a command
-/// is not mistaken for the marker.
-const DONE: &str = "@done";
-/// The kernel command line of farfork's guests without the device options, with a shell as init.
-const COMMAND_LINE: &str =
-    "console=ttyS0 reboot=k panic=-1 tsc=reliable no_timer_check random.trust_cpu=on root=/dev/vda rw init=/bin/sh";
-/// Script that turns off echo and then runs commands from the serial port.
-const SHELL: &str = r#"stty -echo; mount -t devtmpfs dev /dev; mount -t proc proc /proc; while read -r line; do eval "$line"; echo "@"done; done"#;
+use crate::console::{Console, INIT, TIMEOUT, read_until};
+use crate::first_output::FORK_MIB;
+use crate::rival::{Rival, TAP};
+
+/// The kernel command line of farfork's guests without the device options.
+const COMMAND_LINE: &str = "console=ttyS0 reboot=k panic=-1 tsc=reliable no_timer_check random.trust_cpu=on";
 
 /// A QEMU process.
 pub(crate) struct Guest {
@@ -26,7 +22,7 @@ pub(crate) struct Guest {
     monitor: ChildStdin,
     responses: ChildStdout,
     listener: UnixListener,
-    console: Option<UnixStream>,
+    console: Option<Console>,
     _directory: tempfile::TempDir,
 }
 
@@ -39,15 +35,9 @@ pub(crate) struct Machine<'a> {
     pub(crate) writes_through: bool,
 }
 
-/// Returns QEMU's version, or `None` if it is not installed.
-pub(crate) fn version(qemu: &Path) -> Option<String> {
-    let output = Command::new(qemu).arg("--version").output().ok()?;
-    Some(String::from_utf8_lossy(&output.stdout).lines().next()?.to_owned())
-}
-
 impl Guest {
     /// Starts QEMU with the guest paused, and does not wait for it. `qemu` may have further arguments.
-    pub(crate) fn spawn(mut qemu: Command, machine: &Machine<'_>) -> Result<Self> {
+    fn spawn(mut qemu: Command, machine: &Machine<'_>) -> Result<Self> {
         let directory = tempfile::tempdir()?;
         let socket = directory.path().join("console");
         let listener = UnixListener::bind(&socket)?;
@@ -56,7 +46,15 @@ impl Guest {
             .args(["-M", "microvm,acpi=off,auto-kernel-cmdline=on", "-accel", "tcg", "-cpu", "Nehalem", "-smp", "1"])
             .args(["-m", &machine.mib.to_string()])
             .args(["-nodefaults", "-no-user-config", "-display", "none", "-no-reboot", "-S", "-monitor", "stdio"])
-            .args(["-append", COMMAND_LINE, "-device", "virtio-blk-device,drive=root", "-serial", "chardev:console", "-kernel"])
+            .args([
+                "-append",
+                &format!("{COMMAND_LINE} {INIT}"),
+                "-device",
+                "virtio-blk-device,drive=root",
+                "-serial",
+                "chardev:console",
+                "-kernel",
+            ])
             .arg(machine.guests.join("vmlinux"))
             .arg("-drive")
             .arg(format!("id=root,if=none,format=raw,cache=unsafe,snapshot={overlay},file={}", machine.rootfs.display()))
@@ -76,32 +74,28 @@ impl Guest {
         guest.wait_for_start()?;
         let started = Instant::now();
         guest.control("cont")?;
-        guest.read_until("/ # ")?;
-        let took = started.elapsed();
-        guest.send_line(SHELL)?;
-        guest.run("true")?;
+        let took = guest.console()?.wait_for_boot()? - started;
         Ok((guest, took))
     }
 
     /// Waits until QEMU has finished setting up: its monitor responds to a command only then.
-    pub(crate) fn wait_for_start(&mut self) -> Result<()> {
+    fn wait_for_start(&mut self) -> Result<()> {
         if self.console.is_none() {
             self.control("info status")?;
             read_until(&mut self.responses, "VM status")?;
             let (console, _) = self.listener.accept()?;
-            console.set_read_timeout(Some(TIMEOUT))?;
-            self.console = Some(console);
+            self.console = Some(Console::new(console.try_clone()?, console)?);
         }
         Ok(())
     }
 
     /// Sends commands to QEMU's monitor.
-    pub(crate) fn control(&mut self, lines: &str) -> Result<()> {
+    fn control(&mut self, lines: &str) -> Result<()> {
         Ok(self.monitor.write_all(format!("{lines}\n").as_bytes())?)
     }
 
     /// Waits until a guest that is being restored runs.
-    pub(crate) fn wait_until_running(&mut self) -> Result<()> {
+    fn wait_until_running(&mut self) -> Result<()> {
         let started = Instant::now();
         loop {
             self.control("info status")?;
@@ -120,7 +114,7 @@ impl Guest {
     }
 
     /// Saves the state of the devices to a file, and waits for QEMU to exit. The memory must be in a shared file.
-    pub(crate) fn save(mut self, state: &Path) -> Result<()> {
+    fn save(mut self, state: &Path) -> Result<()> {
         self.control(&format!("stop\nmigrate_set_capability x-ignore-shared on\nmigrate \"exec:cat > {}\"", state.display()))?;
         self.control("info migrate")?;
         read_until(&mut self.responses, "status: completed")?;
@@ -128,43 +122,70 @@ impl Guest {
         Ok(self.process.wait().map(drop)?)
     }
 
-    fn console(&mut self) -> Result<&mut UnixStream> {
+    pub(crate) fn console(&mut self) -> Result<&mut Console> {
         self.console.as_mut().context("QEMU has not started yet")
-    }
-
-    /// Writes a line to the console.
-    pub(crate) fn send_line(&mut self, line: &str) -> Result<()> {
-        Ok(self.console()?.write_all(format!("{line}\n").as_bytes())?)
-    }
-
-    /// Reads the console until `text` appears, and returns everything read.
-    pub(crate) fn read_until(&mut self, text: &str) -> Result<String> {
-        read_until(self.console()?, text)
-    }
-
-    /// Runs a shell command, and returns its duration and output.
-    pub(crate) fn run(&mut self, line: &str) -> Result<(Duration, String)> {
-        let started = Instant::now();
-        self.send_line(line)?;
-        let output = self.read_until(DONE)?;
-        Ok((started.elapsed(), output))
     }
 }
 
-/// Reads until `text` appears, and returns everything read.
-fn read_until(from: &mut impl Read, text: &str) -> Result<String> {
-    let mut seen = Vec::new();
-    let mut part = [0; 4096];
-    while !String::from_utf8_lossy(&seen).contains(text) {
-        match from.read(&mut part) {
-            Ok(0) => bail!("QEMU exited after printing {:?}", String::from_utf8_lossy(&seen)),
-            Ok(read) => seen.extend(&part[..read]),
-            Err(error) if error.kind() == ErrorKind::Interrupted => {}
-            Err(error) => bail!("waiting for {text:?} from QEMU failed ({error}); got {:?}", String::from_utf8_lossy(&seen)),
-        }
-        ensure!(seen.len() < 1 << 20, "no {text:?} in a mebibyte of output");
+/// QEMU with TCG. Its snapshot leaves out the memory, which the restored guests map copy-on-write.
+pub(crate) struct Qemu<'a> {
+    pub(crate) program: &'a Path,
+    pub(crate) guests: &'a Path,
+}
+
+impl Qemu<'_> {
+    fn command(&self, snapshot: &Path, share: &str) -> Command {
+        let (mut command, file) = (Command::new(self.program), snapshot.join("ram"));
+        let memory = format!("memory-backend-file,id=ram,size={FORK_MIB}M,share={share},mem-path={}", file.display());
+        command.args(["-M", "memory-backend=ram", "-object", &memory]);
+        command
     }
-    Ok(String::from_utf8_lossy(&seen).into_owned())
+
+    fn machine<'a>(&'a self, rootfs: &'a Path, writes_through: bool) -> Machine<'a> {
+        Machine { guests: self.guests, rootfs, mib: FORK_MIB, writes_through }
+    }
+}
+
+impl Rival for Qemu<'_> {
+    const NAME: &'static str = "QEMU";
+    type Guest = Guest;
+
+    fn program(&self) -> PathBuf {
+        self.program.to_owned()
+    }
+
+    fn console(guest: &mut Guest) -> Result<&mut Console> {
+        guest.console()
+    }
+
+    fn take_snapshot(&self, snapshot: &Path, script: &str) -> Result<()> {
+        let (mut parent, _) = Guest::boot(self.command(snapshot, "on"), &self.machine(&snapshot.join("rootfs"), true))?;
+        parent.console()?.run(script)?;
+        parent.save(&snapshot.join("state"))
+    }
+
+    fn spawn(&self, snapshot: &Path) -> Result<Guest> {
+        let mut command = self.command(snapshot, "off");
+        command.args(["-incoming", "defer"]);
+        Guest::spawn(command, &self.machine(&snapshot.join("rootfs"), false))
+    }
+
+    fn wait_for_start(guest: &mut Guest) -> Result<()> {
+        guest.wait_for_start()
+    }
+
+    fn restore(guest: &mut Guest, snapshot: &Path) -> Result<()> {
+        let load = format!("migrate_incoming \"exec:cat {}\"", snapshot.join("state").display());
+        guest.control(&format!("migrate_set_capability x-ignore-shared on\n{load}\ncont"))?;
+        // Input that arrives before the serial port is restored would be lost.
+        guest.wait_until_running()
+    }
+
+    fn boot_with_tap(&self, mut command: Command, rootfs: &Path) -> Result<Guest> {
+        let tap = format!("tap,id=net,ifname={TAP},script=no,downscript=no,vnet_hdr=on");
+        command.args(["-netdev", &tap, "-device", "virtio-net-device,netdev=net"]);
+        Ok(Guest::boot(command, &self.machine(rootfs, true))?.0)
+    }
 }
 
 impl Drop for Guest {

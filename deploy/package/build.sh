@@ -1,10 +1,11 @@
 #!/bin/sh
 # Packages farfork and its Linux guest files as .deb, .rpm and tar archives. The output is reproducible.
-# usage: deploy/package/build.sh PROGRAM GUESTS OUT [CHAOS]
+# usage: deploy/package/build.sh PROGRAM GUESTS OUT [CHAOS [BENCH]]
 #   PROGRAM  an optimised farfork binary
 #   GUESTS   the directory that deploy/guest/build.sh prints
 #   OUT      the output directory
 #   CHAOS    a farfork-chaos binary; its packages go to OUT/chaos, because the playbooks install all of OUT and hosts do not need it
+#   BENCH    the binary `bench`, which is installed as farfork-bench; its packages go to OUT/bench
 #        deploy/package/build.sh version   prints the FARFORK_VERSION to build the program with
 # VERSION and SOURCE_DATE_EPOCH override the program's version and the last commit's time. ZSTD_CLEVEL sets the compression level.
 set -eu
@@ -18,7 +19,7 @@ if [ "$*" = version ]; then
     echo "$(sed -n 's/^version = "\(.*\)"/\1/p' "$here/../../Cargo.toml")+$time"
     exit
 fi
-[ $# -eq 3 ] || [ $# -eq 4 ] || {
+[ $# -ge 3 ] && [ $# -le 5 ] || {
     sed -n 's/^# usage: /usage: /p' "$0" >&2
     exit 2
 }
@@ -27,6 +28,7 @@ guests=$(realpath "$2")
 mkdir -p "$3"
 out=$(realpath "$3")
 chaos=${4:+$(realpath "$4")}
+bench=${5:+$(realpath "$5")}
 
 # Later commits get higher package versions, all of which sort before the release with that version number.
 version=${VERSION:-$("$program" --version | cut -d' ' -f2 | cut -d+ -f1)~$time}
@@ -70,13 +72,15 @@ for source in edit-kernel.pl guest-kernel.config; do
 done
 file 644 "$here/guests.copyright" /usr/share/doc/farfork-guests/copyright
 
-if [ -n "$chaos" ]; then
-    tree=$work/farfork-chaos
-    file 755 "$chaos" /usr/bin/farfork-chaos
-    strip "$tree/usr/bin/farfork-chaos"
-    file 644 "$here/../../LICENSE" /usr/share/doc/farfork-chaos/copyright
-    file 644 "$here/../../docs/chaos.md" /usr/share/doc/farfork-chaos/chaos.md
-fi
+tool() { # tool NAME BINARY DOCUMENT
+    tree=$work/$1
+    file 755 "$2" "/usr/bin/$1"
+    strip "$tree/usr/bin/$1"
+    file 644 "$here/../../LICENSE" "/usr/share/doc/$1/copyright"
+    file 644 "$here/../../docs/$3" "/usr/share/doc/$1/$3"
+}
+[ -z "$chaos" ] || tool farfork-chaos "$chaos" chaos.md
+[ -z "$bench" ] || tool farfork-bench "$bench" performance.md
 
 pack_tar() { # pack_tar NAME
     tar --create --directory="$work/$1" --sort=name --mtime="@$SOURCE_DATE_EPOCH" --owner=0 --group=0 --numeric-owner --sparse . |
@@ -150,7 +154,8 @@ fi
 ls "$out" | grep -F -- "$version"
 
 [ -n "$chaos" ] || exit 0
-out=$out/chaos
+root=$out
+out=$root/chaos
 mkdir -p "$out"
 about='injects faults into a farfork cluster and checks that no data is lost'
 pack_tar farfork-chaos
@@ -163,3 +168,17 @@ if command -v rpmbuild >/dev/null; then
         'Recommends: e2fsprogs, nftables, perl' 'Suggests: ansible-core, openssh-clients' 'AutoReqProv: no'
 fi
 ls "$out" | grep -F -- "$version" | sed 's|^|chaos/|'
+
+[ -n "$bench" ] || exit 0
+out=$root/bench
+mkdir -p "$out"
+about='the benchmarks of farfork, for farfork bench --targets'
+pack_tar farfork-bench
+if command -v dpkg-deb >/dev/null; then
+    pack_deb farfork-bench "$about" "Depends: libc6 (>= $glibc), libgcc-s1, farfork, farfork-guests, e2fsprogs, util-linux" \
+        'Suggests: qemu-system-x86'
+fi
+if command -v rpmbuild >/dev/null; then
+    pack_rpm farfork-bench "$about" Apache-2.0 "Requires: glibc >= $glibc, farfork, farfork-guests, e2fsprogs, util-linux" 'AutoReqProv: no'
+fi
+ls "$out" | grep -F -- "$version" | sed 's|^|bench/|'

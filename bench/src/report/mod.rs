@@ -235,6 +235,14 @@ impl Report {
         Self { machine, results: Vec::new(), notes: Vec::new(), left_out: BTreeSet::new(), samples: BTreeMap::new() }
     }
 
+    /// Records the version of another farfork binary in place of the working directory's commit.
+    pub(crate) fn name_version_of(&mut self, program: &Path) -> Result<()> {
+        let output = std::process::Command::new(program).arg("--version").output();
+        let output = output.with_context(|| format!("running {}", program.display()))?;
+        String::from_utf8_lossy(&output.stdout).trim().clone_into(&mut self.machine.commit);
+        Ok(())
+    }
+
     /// Reads a file written by [`Self::finish`].
     pub(crate) fn read(path: &Path) -> Result<Self> {
         let bytes = std::fs::read(path).with_context(|| format!("reading {}", path.display()))?;

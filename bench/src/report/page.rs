@@ -16,7 +16,7 @@ use super::{HEADER, Machine, Report, Row, format_value};
 const BENCHES: [(&str, &str); 13] = [
     ("first-output", "Linux guests until their first output (X1, X2)"),
     ("density", "Many Linux guests (X3 to X6)"),
-    ("qemu", "Linux guests beside QEMU (X7, X8)"),
+    ("qemu", "Linux guests beside QEMU or Firecracker (X7, X8)"),
     ("store", "Images and disks (D1 to D10, X2)"),
     ("builds", "Dockerfile builds (B1 to B3)"),
     ("floor", "The floor: bare system calls"),
@@ -130,13 +130,28 @@ fn page(reports: &BTreeMap<&str, Report>, figures: &Drawn<(&str, Figure)>, ablat
     for reason in &ablations.left_out {
         page.text(reason);
     }
-    for (bench, title) in BENCHES {
-        page.heading(title).table(&Table::new(&HEADER, 2..7, reports[bench].results.iter().map(Row::cells)).with_failure("NO"));
-        for note in &reports[bench].notes {
+    add_tables(&mut page, reports);
+    page
+}
+
+/// Writes a page with only the tables of some benchmarks. `failures` explain what is missing.
+pub(crate) fn write_tables(reports: &BTreeMap<&str, Report>, failures: &[String], file: &Path) -> Result<()> {
+    let mut page = Page::new("farfork: Linux guests");
+    page.text(&circumstances(reports).join(" "));
+    for failure in failures {
+        page.text(failure);
+    }
+    add_tables(&mut page, reports);
+    write(file, &page.html())
+}
+
+fn add_tables(page: &mut Page, reports: &BTreeMap<&str, Report>) {
+    for (report, title) in BENCHES.iter().filter_map(|(bench, title)| Some((reports.get(bench)?, title))) {
+        page.heading(title).table(&Table::new(&HEADER, 2..7, report.results.iter().map(Row::cells)).with_failure("NO"));
+        for note in &report.notes {
             page.text(note);
         }
     }
-    page
 }
 
 fn ablation_cells(ablation: &Ablation) -> [String; 6] {

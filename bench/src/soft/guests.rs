@@ -10,8 +10,8 @@ use serde_json::json;
 use super::count;
 use crate::daemon::Daemon;
 use crate::linux;
-use crate::qemu;
 use crate::report::{Report, Row, Samples, announce};
+use crate::{qemu, rival};
 
 const MIB: u64 = 192;
 
@@ -48,7 +48,7 @@ pub(super) fn run(report: &mut Report, quick: bool, farfork: &Path, guests: &Pat
     announce("the mix's instructions, step by step");
     let instructions = count::instructions_per_round(&mix)?;
     let native = natively(&mix, &times)?;
-    let control = match qemu::version(qemu) {
+    let control = match rival::version(qemu) {
         None => {
             report.note(format!(
                 "S1, S2, S3: no control: {} is not installed (Debian's package qemu-system-x86)",
@@ -198,7 +198,8 @@ fn in_qemu(qemu: &Path, guests: &Path, rootfs: &Path, times: &Times) -> Result<T
     for _ in 1..times.boots {
         took.boot.push(qemu::Guest::boot(Command::new(qemu), &machine)?.1);
     }
-    let (mut guest, boot) = qemu::Guest::boot(Command::new(qemu), &machine)?;
+    let (mut process, boot) = qemu::Guest::boot(Command::new(qemu), &machine)?;
+    let guest = process.console()?;
     took.boot.push(boot);
     announce("the control: programs in QEMU");
     let mut timed =

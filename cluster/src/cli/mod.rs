@@ -223,7 +223,10 @@ fn dispatch(command: Command, global: &Global) -> Outcome {
         Command::Mcp(arguments) => session()?.run_reading_stdin(async |context| mcp::run(&arguments, context).await),
         Command::Run(arguments) => session()?.run_to_completion(async |context| run::run(arguments, context).await),
         Command::Job(arguments) => session()?.run_to_completion(async |context| job::run(arguments, context).await),
-        Command::Bench(arguments) => session()?.run_to_completion(async |context| bench::run(arguments, context).await),
+        Command::Bench(arguments) => {
+            arguments.hand_over(output)?;
+            session()?.run_to_completion(async |context| bench::run(arguments, context).await)
+        }
         Command::Fork(arguments) => session()?.run(async |context| fork::run(arguments, context).await),
         Command::Branch(arguments) => session()?.run(async |context| branch::run(arguments, context).await),
         Command::Ls(arguments) => session()?.run(async |context| ls::run(&arguments, context).await),

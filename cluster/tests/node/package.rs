@@ -36,6 +36,8 @@ fn packages_are_reproducible_and_complete() {
         let out = directory.path().join(out);
         let mut build = Command::new(deploy("build.sh"));
         build.arg(PROGRAM).args([&guests, &out, &Path::new(PROGRAM).with_file_name("farfork-chaos")]);
+        // In place of the benchmarks, a program that prints its arguments.
+        build.arg("/bin/echo");
         build.env("SOURCE_DATE_EPOCH", "1700000000").env("ZSTD_CLEVEL", "1");
         run(&mut build);
         out
@@ -93,6 +95,19 @@ fn packages_are_reproducible_and_complete() {
         .arg("--extract")
         .args([&first.join(format!("chaos/farfork-chaos_{version}_amd64.deb")), &root]));
     assert!(run(Command::new(root.join("usr/bin/farfork-chaos")).arg("faults")).contains("kill-all"));
+
+    let mut targets = Command::new(root.join("usr/bin/farfork"));
+    targets.args(["bench", "--targets", "--quick", "--report", "a b.html"]).env("FARFORK_GUESTS", "/guests");
+    let without = targets.output().unwrap();
+    assert!(
+        !without.status.success() && String::from_utf8_lossy(&without.stderr).contains("install the package farfork-bench")
+    );
+    run(Command::new("dpkg-deb")
+        .arg("--extract")
+        .args([&first.join(format!("bench/farfork-bench_{version}_amd64.deb")), &root]));
+    let passed =
+        format!("targets --cpu auto --farfork {}/usr/bin/farfork --guests /guests --quick --report a b.html", root.display());
+    assert_eq!(run(&mut targets).trim(), passed);
 
     let of_guests = run(Command::new("dpkg-deb").arg("--contents").arg(named(format!("farfork-guests_{version}_amd64.deb"))));
     assert!(of_guests.contains("/usr/lib/farfork/guest/initrd") && !of_guests.contains("tests"), "{of_guests}");

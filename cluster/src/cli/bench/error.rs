@@ -27,12 +27,16 @@ pub(super) enum BenchError {
     Tasks(u32),
     #[error("cannot remove some of the benchmark's resources: {0}")]
     Left(String),
+    #[error("cannot run farfork-bench: {0}")]
+    Program(io::Error),
+    #[error("--targets prints only tables")]
+    NoJson,
 }
 
 impl CommandError for BenchError {
     fn exit_code(&self) -> ExitCode {
         match self {
-            Self::Report { .. } => ExitCode::Usage,
+            Self::Report { .. } | Self::NoJson => ExitCode::Usage,
             Self::Left(_) => ExitCode::Partial,
             _ => ExitCode::Refused,
         }
@@ -46,6 +50,8 @@ impl CommandError for BenchError {
             Self::Work(_) | Self::Tasks(_) => "GUEST",
             Self::NotSettled { .. } => "NOT_SETTLED",
             Self::Left(_) => "LEFT",
+            Self::Program(_) => "HOST",
+            Self::NoJson => "USAGE",
         }
     }
 
@@ -58,6 +64,8 @@ impl CommandError for BenchError {
             Self::NotSettled { .. } => {
                 "check the link between the nodes and other traffic on it, for example with `farfork top`"
             }
+            Self::Program(_) => "install the package farfork-bench; in the source tree, run `make bench`",
+            Self::NoJson => "omit --output: it prints the paths of JSON files with all samples",
             Self::Tasks(_) => "run a task of this template with `farfork run`, and check `farfork job show`",
             Self::Left(_) => {
                 "`farfork ls` and `farfork image ls` list them once their node responds; remove them with `farfork kill`, \

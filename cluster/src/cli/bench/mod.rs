@@ -18,6 +18,7 @@ mod plan;
 mod samples;
 mod session;
 mod setup;
+mod targets;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -52,6 +53,7 @@ use setup::Setup;
 Examples:
   farfork bench --quick                          # about a minute, on any cluster
   farfork bench --template python --report latency.html
+  farfork bench --targets --report targets.html  # the manual's table, on this host
   farfork bench --on node-2 --on node-3
   farfork bench --output json | jq '.figures[] | {what, ratio, p50_us, p99_us}'
 
@@ -63,12 +65,23 @@ pub struct Arguments {
     /// Another node to fork on: its name, its ID or the end of its ID; may be repeated [default: up to 4 nodes that are up]
     #[arg(long, value_name = "NODE")]
     on: Vec<String>,
+    /// Do not measure a cluster, but rows X1 to X8 of the manual on this host, with temporary nodes. Needs the package
+    /// farfork-bench, an idle host with 24 GiB of memory, and about 20 minutes
+    #[arg(long, conflicts_with_all = ["template", "on"])]
+    targets: bool,
     /// Take fewer samples, on at most two other nodes
     #[arg(long)]
     quick: bool,
     /// Also write an HTML page with histograms to this file
     #[arg(long, value_name = "FILE.html")]
     report: Option<PathBuf>,
+}
+
+impl Arguments {
+    /// With `--targets`, replaces this process. That needs no running node.
+    pub(crate) fn hand_over(&self, output: Output) -> Result<(), CliError> {
+        if self.targets { Err(targets::exec(self.quick, self.report.as_deref(), output)) } else { Ok(()) }
+    }
 }
 
 pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitCode, CliError> {

@@ -1,0 +1,135 @@
+//! The control on KVM: Firecracker, without its jailer. It boots the same kernel and root file system, and is driven through its
+//! API and its serial port.
+
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, anyhow, ensure};
+use serde_json::{Value, json};
+use types::MemorySize;
+use vm::{Backend, Class, Host};
+
+use crate::console::{Console, INIT, TIMEOUT};
+use crate::first_output::FORK_MIB;
+use crate::http;
+use crate::rival::{Rival, TAP};
+
+/// Firecracker. Restored guests map the snapshot's memory file copy-on-write, and share a read-only disk.
+pub(crate) struct Firecracker<'a> {
+    program: &'a Path,
+    guests: &'a Path,
+    command_line: String,
+}
+
+/// A Firecracker process.
+pub(crate) struct Guest {
+    process: Child,
+    console: Console,
+    api: Option<UnixStream>,
+    directory: tempfile::TempDir,
+}
+
+impl<'a> Firecracker<'a> {
+    pub(crate) fn new(program: &'a Path, guests: &'a Path) -> Result<Self> {
+        let host = Host::open_for(Backend::Kvm).map_err(|error| anyhow!("{error}; {}", error.remedy()))?;
+        // This class has no devices: Firecracker adds the options of its own.
+        let options = vm::linux::base_command_line(Class::new(MemorySize::from_mib(FORK_MIB)?, 1)?, host.emulates_ring_0());
+        Ok(Self { program, guests, command_line: format!("{options} {INIT}") })
+    }
+
+    fn boot(&self, command: Command, rootfs: &Path, has_tap: bool) -> Result<Guest> {
+        let mut guest = Guest::spawn(command)?;
+        guest.connect()?;
+        guest.request("PUT", "/machine-config", &json!({"vcpu_count": 1, "mem_size_mib": FORK_MIB}))?;
+        let source = json!({"kernel_image_path": self.guests.join("vmlinux"), "boot_args": self.command_line});
+        guest.request("PUT", "/boot-source", &source)?;
+        // Firecracker appends `ro` or `rw` to the command line. Its default cache type ignores flushes.
+        let drive = json!({"drive_id": "root", "path_on_host": rootfs, "is_root_device": true, "is_read_only": !has_tap});
+        guest.request("PUT", "/drives/root", &drive)?;
+        if has_tap {
+            guest.request("PUT", "/network-interfaces/net", &json!({"iface_id": "net", "host_dev_name": TAP}))?;
+        }
+        guest.request("PUT", "/actions", &json!({"action_type": "InstanceStart"}))?;
+        guest.console.wait_for_boot()?;
+        Ok(guest)
+    }
+}
+
+impl Rival for Firecracker<'_> {
+    const NAME: &'static str = "Firecracker";
+    type Guest = Guest;
+
+    fn program(&self) -> PathBuf {
+        self.program.to_owned()
+    }
+
+    fn console(guest: &mut Guest) -> Result<&mut Console> {
+        Ok(&mut guest.console)
+    }
+
+    fn take_snapshot(&self, snapshot: &Path, script: &str) -> Result<()> {
+        let mut parent = self.boot(Command::new(self.program), &snapshot.join("rootfs"), false)?;
+        parent.console.run(script)?;
+        parent.request("PATCH", "/vm", &json!({"state": "Paused"}))?;
+        let files = json!({"snapshot_path": snapshot.join("state"), "mem_file_path": snapshot.join("ram")});
+        parent.request("PUT", "/snapshot/create", &files)
+    }
+
+    fn spawn(&self, _: &Path) -> Result<Guest> {
+        Guest::spawn(Command::new(self.program))
+    }
+
+    fn wait_for_start(guest: &mut Guest) -> Result<()> {
+        guest.connect()
+    }
+
+    fn restore(guest: &mut Guest, snapshot: &Path) -> Result<()> {
+        let memory = json!({"backend_type": "File", "backend_path": snapshot.join("ram")});
+        let load = json!({"snapshot_path": snapshot.join("state"), "mem_backend": memory, "resume_vm": true});
+        guest.request("PUT", "/snapshot/load", &load)
+    }
+
+    fn boot_with_tap(&self, command: Command, rootfs: &Path) -> Result<Guest> {
+        self.boot(command, rootfs, true)
+    }
+}
+
+impl Guest {
+    fn spawn(mut command: Command) -> Result<Self> {
+        let (directory, (output, theirs)) = (tempfile::tempdir()?, UnixStream::pair()?);
+        // Its log goes to the console too. It reads the console's input only from a pipe or a terminal.
+        command.args(["--level", "Error", "--api-sock"]).arg(directory.path().join("api"));
+        let mut process = command.stdin(Stdio::piped()).stdout(OwnedFd::from(theirs)).spawn()?;
+        let console = Console::new(process.stdin.take().context("Firecracker has no stdin")?, output)?;
+        Ok(Self { process, console, api: None, directory })
+    }
+
+    fn connect(&mut self) -> Result<()> {
+        let started = Instant::now();
+        while self.api.is_none() {
+            if let Ok(api) = UnixStream::connect(self.directory.path().join("api")) {
+                api.set_read_timeout(Some(TIMEOUT))?;
+                self.api = Some(api);
+            } else {
+                ensure!(self.process.try_wait()?.is_none(), "Firecracker exited before it served its API");
+                ensure!(started.elapsed() < TIMEOUT, "timed out waiting for Firecracker's API socket");
+                std::thread::sleep(Duration::from_micros(100));
+            }
+        }
+        Ok(())
+    }
+
+    fn request(&mut self, method: &str, path: &str, body: &Value) -> Result<()> {
+        http::request(self.api.as_mut().context("Firecracker has not started yet")?, method, path, &body.to_string()).map(drop)
+    }
+}
+
+impl Drop for Guest {
+    fn drop(&mut self) {
+        self.process.kill().unwrap_or_default();
+        self.process.wait().map(drop).unwrap_or_default();
+    }
+}
