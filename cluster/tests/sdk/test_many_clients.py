@@ -1,4 +1,4 @@
-"""Thousands of clients follow commands through one gateway at once. The SDK is too slow for that, so they speak its protocol."""
+"""Thousands of clients follow commands through one gateway at once. They speak its protocol, because the SDK is too slow."""
 
 import asyncio
 import base64
@@ -19,13 +19,13 @@ PER_SANDBOX = 40
 TIMEOUT = 200
 
 
-def nodes_mib():
+def nodes_mib() -> int:
     """Returns the anonymous memory of the nodes, without their workers."""
-    statuses = (Path(f"/proc/{pid}/status").read_text() for pid in os.environ["NODE_PIDS"].split())
-    return sum(int(re.search(r"RssAnon:\s+(\d+)", status)[1]) for status in statuses) >> 10
+    statuses = "".join(Path(f"/proc/{pid}/status").read_text() for pid in os.environ["NODE_PIDS"].split())
+    return sum(map(int, re.findall(r"RssAnon:\s+(\d+)", statuses))) >> 10
 
 
-async def read_until(reader, wanted):
+async def read_until(reader: asyncio.StreamReader, wanted: bytes) -> None:
     seen = b""
     while wanted not in seen:
         more = await reader.read(4096)
@@ -33,7 +33,7 @@ async def read_until(reader, wanted):
         seen += more
 
 
-async def follow(url, sandbox, pid):
+async def follow(url: str, sandbox: Sandbox, pid: int) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
     """Connects to a command, and returns the connection once the gateway has confirmed it."""
     gateway, message = urlsplit(url), json.dumps({"process": {"pid": pid}}).encode()
     reader, writer = await asyncio.open_connection(gateway.hostname, gateway.port)
@@ -50,7 +50,7 @@ async def follow(url, sandbox, pid):
     return reader, writer
 
 
-async def follow_all(url, commands, count):
+async def follow_all(url: str, commands: list[tuple[Sandbox, int]], count: int) -> None:
     before, started = nodes_mib(), time.monotonic()
     targets = [commands[index // PER_SANDBOX] for index in range(count)]
     clients = await asyncio.gather(*(follow(url, *target) for target in targets))
@@ -65,7 +65,7 @@ async def follow_all(url, commands, count):
 
 @pytest.mark.parametrize("count", [819, 8192])
 @pytest.mark.parametrize("url", GATEWAYS)
-def test_every_client_gets_the_output_of_its_command(url, count):
+def test_every_client_gets_the_output_of_its_command(url: str, count: int) -> None:
     """The first gateway forwards most requests to the node of the second, which has the template."""
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     sandboxes = [Sandbox.create(timeout=900) for _ in range(0, count, PER_SANDBOX)]
