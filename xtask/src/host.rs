@@ -34,7 +34,7 @@ Delegate=yes
 LimitNOFILE=1048576
 TasksMax=infinity
 Environment=HOME=/root LC_ALL=C
-ExecStartPre=modprobe --dirname @cache@/tree kvm_amd
+ExecStartPre=modprobe --dirname @cache@/tree --all kvm_amd bridge veth
 ExecStart=/bin/sh @directory@/command
 ExecStopPost=/bin/sh -c 'echo \"@ended@$$EXIT_STATUS\"; echo o >/proc/sysrq-trigger; sleep 60'
 StandardOutput=tty
