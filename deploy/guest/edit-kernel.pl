@@ -1,6 +1,7 @@
 #!/usr/bin/perl
-# Edits a Linux 6.1 source tree: its random number generator notices forks, it reports free pages promptly, and it also runs where KVM
-# emulates ring 0 (docs/guide/templates.md says which hosts do). On other hosts the latter edits change nothing: one kernel serves both.
+# Edits a Linux 6.1 source tree: its random number generator notices forks, it reports free pages promptly, its fault-around size
+# is a boot parameter, and it also runs where KVM emulates ring 0 (docs/guide/templates.md says which hosts do). On other hosts the last
+# group of edits changes nothing: one kernel serves both.
 #
 # usage: edit-kernel.pl SOURCE_DIRECTORY
 #
@@ -81,6 +82,17 @@ static int flush_reports(const char *value, const struct kernel_param *parameter
 module_param_call(flush, flush_reports, NULL, NULL, 0200);
 
 END
+    },
+    {
+        # The boot parameter `memory.fault_around_bytes`, a power of two from 4096 to 2097152. Linux has it only in debugfs.
+        file => 'mm/memory.c',
+        at   => qr/^\trounddown_pow_of_two\(65536\);\n/m,
+        with => "\trounddown_pow_of_two(65536);\nmodule_param(fault_around_bytes, ulong, 0444);\n",
+    },
+    {
+        file => 'mm/memory.c',
+        at   => qr/^#include <linux\/export\.h>\n/m,
+        with => "#include <linux/export.h>\n#include <linux/moduleparam.h>\n",
     },
     {
         # There SYSCALL arrives at its entry point while still in ring 3, which the kernel sees as a page fault of user code at

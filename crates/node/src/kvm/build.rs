@@ -51,6 +51,9 @@ impl KvmEngine {
         let memory = linux::memory(class).map_err(|error| linux_error(&order.kernel, &error))?;
         let (kernel, initrd) = (open("kernel", &order.kernel)?, open("initrd", &order.initrd)?);
         let mut command_line = linux::base_command_line(class, self.pool.host().emulates_ring_0());
+        if self.pool.host().backend() == vm::Backend::Soft {
+            command_line.push_str(&format!(" {}", linux::SOFTWARE_CPU_OPTIONS));
+        }
         if order.disk.is_some() {
             command_line.push_str(&format!(" {GROW_ROOT}=1"));
         }

@@ -15,6 +15,9 @@ const EMULATED: &str = "earlyprintk=ttyS0 highres=off lpj=1000000 mitigations=of
 /// in init and in all processes that inherit it.
 const NO_AVX: &str =
     "GLIBC_TUNABLES=glibc.cpu.hwcaps=-AVX512F,-AVX512VL,-AVX512BW,-AVX512DQ,-AVX512CD,-AVX2,-AVX,-XSAVE,-XSAVEC";
+/// On the software CPU, mapping a page costs almost as much as a page fault, so a fault maps 4 pages of a file instead of 16.
+/// Processes then start in a fifth fewer instructions. Only farfork's kernel has this option.
+pub const SOFTWARE_CPU_OPTIONS: &str = "memory.fault_around_bytes=16384";
 
 /// Returns the kernel command line options that every Linux guest of this class needs on this host.
 #[must_use]

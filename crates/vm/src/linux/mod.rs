@@ -36,7 +36,7 @@ use crate::machine::frame::{BuildError, os_step};
 use crate::shell::Shell;
 use crate::sys::guest_memory::GuestMemoryError;
 
-pub use command_line::base_command_line;
+pub use command_line::{SOFTWARE_CPU_OPTIONS, base_command_line};
 
 /// Start of high memory on a PC, and the lowest address for a kernel.
 const HIGH_MEMORY: u64 = 1 << 20;

@@ -215,7 +215,16 @@ impl Cpu {
 
     /// Returns the host location of a range within one page, for bulk operations. Returns `Some(None)` for MMIO, or for a write
     /// to a page with code. Must not be used while breakpoints or alignment checks are active.
+    #[inline(always)]
     pub(crate) fn place_of(&mut self, at: u64, size: u64, write: bool) -> Option<Option<Place>> {
+        match self.tlb.find_range(at, size, write) {
+            None => self.place_of_slowly(at, size, write),
+            found => Some(found),
+        }
+    }
+
+    #[inline(never)]
+    fn place_of_slowly(&mut self, at: u64, size: u64, write: bool) -> Option<Option<Place>> {
         let access = if write { Access::Write } else { Access::Read };
         let translation = self.translate(at, access)?;
         if write && self.memory.code().has_any(translation.physical) {

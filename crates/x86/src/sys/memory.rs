@@ -385,6 +385,13 @@ impl Tlb {
         (tag == (at.wrapping_add(u64::from(SIZE) - 1) & !0xFFF)).then(|| Place(at.wrapping_add(entry.addend) as usize))
     }
 
+    /// Like [`Self::find`], for any number of bytes.
+    #[inline(always)]
+    pub(crate) fn find_range(&self, at: u64, size: u64, write: bool) -> Option<Place> {
+        let first = if write { self.find::<1, true>(at) } else { self.find::<1, false>(at) };
+        first.filter(|_| size <= 0x1000 - (at & 0xFFF))
+    }
+
     /// Caches the translation of linear address `at` to guest-physical `page` and `host`.
     pub(crate) fn insert(&mut self, at: u64, page: u64, host: Place, write: bool, mapping: Mapping) {
         let Mapping { global, is_large } = mapping;

@@ -23,6 +23,9 @@ const XOR: u8 = 6;
 pub(crate) const CMP: u8 = 7;
 pub(crate) const TEST: u8 = 8;
 
+/// The `detail` of an XADD or a compare-and-exchange that must be atomic.
+const HAS_LOCK_PREFIX: u8 = 1;
+
 #[inline(always)]
 pub(crate) fn compute<const OP: u8, const SIZE: u8>(a: u64, b: u64, flags: Flags) -> (u64, Flags) {
     match OP {
@@ -75,6 +78,18 @@ impl Cpu {
         match self.tlb.find::<SIZE, true>(at) {
             Some(place) => Some(change_at::<SIZE, LOCKED, T>(place, change)),
             None => self.change_slowly::<SIZE, LOCKED, T>(op, at, change),
+        }
+    }
+
+    /// Like [`Self::change`], atomic if the operation's `detail` is [`HAS_LOCK_PREFIX`]. Linux has no prefix on per-CPU data, and
+    /// removes it from its spinlocks when it has one CPU.
+    #[inline(always)]
+    fn change_as_prefixed<const SIZE: u8, T>(&mut self, op: At, change: impl Fn(u64) -> (u64, T)) -> Option<(u64, T)> {
+        let at = self.address(op);
+        match self.tlb.find::<SIZE, true>(at) {
+            Some(place) if op.detail == HAS_LOCK_PREFIX => Some(change_at::<SIZE, true, T>(place, change)),
+            Some(place) => Some(change_at::<SIZE, false, T>(place, change)),
+            None => self.change_slowly::<SIZE, true, T>(op, at, change),
         }
     }
 
@@ -263,8 +278,7 @@ pub(crate) fn sign_extend<const SIZE: u8>(value: u64) -> i64 {
 fn exchange_and_add<const SIZE: u8, const KIND: u8>(cpu: &mut Cpu, op: At) {
     let b = cpu.regs.get::<SIZE>(op.from);
     let (old, flags) = if KIND == MR {
-        let at = cpu.address(op);
-        get!(cpu, op, cpu.change::<SIZE, true, _>(op, at, |a| alu::add::<SIZE>(a, b)))
+        get!(cpu, op, cpu.change_as_prefixed::<SIZE, _>(op, |a| alu::add::<SIZE>(a, b)))
     } else {
         let a = cpu.regs.get::<SIZE>(op.to);
         (a, alu::add::<SIZE>(a, b).1)
@@ -281,8 +295,7 @@ fn exchange_and_add<const SIZE: u8, const KIND: u8>(cpu: &mut Cpu, op: At) {
 fn compare_and_exchange<const SIZE: u8, const KIND: u8>(cpu: &mut Cpu, op: At) {
     let (expected, new) = (cpu.regs.get::<SIZE>(Reg::RAX), cpu.regs.get::<SIZE>(op.from));
     let found = if KIND == MR {
-        let at = cpu.address(op);
-        get!(cpu, op, cpu.change::<SIZE, true, _>(op, at, |a| (if a == expected { new } else { a }, ()))).0
+        get!(cpu, op, cpu.change_as_prefixed::<SIZE, _>(op, |a| (if a == expected { new } else { a }, ()))).0
     } else {
         cpu.regs.get::<SIZE>(op.to)
     };
@@ -309,17 +322,22 @@ rare! {
             if at & 15 != 0 {
                 return cpu.stop(Event::Raise(Exception::General(0)));
             }
-            match cpu.place_to_lock(at, 16)? {
-                Some((place, physical)) => {
-                    let found = place.exchange_if_wide(expected, new);
-                    cpu.wrote_to_code(op, physical, 16);
+            if let Some(place) = cpu.tlb.find::<16, true>(at) {
+                if op.detail == HAS_LOCK_PREFIX {
+                    place.exchange_if_wide(expected, new)
+                } else {
+                    let found = place.read_wide();
+                    place.write_wide(if found == expected { new } else { found });
                     found
                 }
-                None => {
-                    let found = [cpu.load_to_store(at, 8)?, cpu.load_to_store(at + 8, 8)?];
-                    cpu.store_wide(op, at, if found == expected { new } else { found })?;
-                    found
-                }
+            } else if let Some((place, physical)) = cpu.place_to_lock(at, 16)? {
+                let found = place.exchange_if_wide(expected, new);
+                cpu.wrote_to_code(op, physical, 16);
+                found
+            } else {
+                let found = [cpu.load_to_store(at, 8)?, cpu.load_to_store(at + 8, 8)?];
+                cpu.store_wide(op, at, if found == expected { new } else { found })?;
+                found
             }
         };
         let same = found == expected;
@@ -333,6 +351,7 @@ rare! {
 }
 
 pub(crate) fn decode(decoded: &mut Decoded, instruction: &Instruction) -> Option<()> {
+    let detail = if instruction.has_lock_prefix() { HAS_LOCK_PREFIX } else { 0 };
     let op = match instruction.mnemonic() {
         Mnemonic::Add => two::<ADD>(decoded, instruction),
         Mnemonic::Or => two::<OR>(decoded, instruction),
@@ -365,14 +384,14 @@ pub(crate) fn decode(decoded: &mut Decoded, instruction: &Instruction) -> Option
         Mnemonic::Idiv => wide::<true, false>(decoded, instruction),
         Mnemonic::Xadd => {
             let (op, operands) = decoded.operands(instruction);
-            Op { handler: by_kind!(operands.kind, operands.size, exchange_and_add).into(), ..op }
+            Op { handler: by_kind!(operands.kind, operands.size, exchange_and_add).into(), detail, ..op }
         }
         Mnemonic::Cmpxchg => {
             let (op, operands) = decoded.operands(instruction);
-            Op { handler: by_kind!(operands.kind, operands.size, compare_and_exchange).into(), ..op }
+            Op { handler: by_kind!(operands.kind, operands.size, compare_and_exchange).into(), detail, ..op }
         }
         Mnemonic::Cmpxchg8b => decoded.op(instruction, compare_and_exchange_pair::<4>),
-        Mnemonic::Cmpxchg16b => decoded.op(instruction, compare_and_exchange_pair::<8>),
+        Mnemonic::Cmpxchg16b => Op { detail, ..decoded.op(instruction, compare_and_exchange_pair::<8>) },
         _ => return None,
     };
     decoded.push(op);
