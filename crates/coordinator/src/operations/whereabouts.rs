@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use api::client::AGENT_PROTOCOL;
@@ -38,19 +39,46 @@ const LOCATIONS_MAX: usize = 100_000;
 
 /// Maximum number of lookups in progress on each other node, and of connections being opened to agents on this node. In a burst
 /// of clients the others wait their turn, instead of timing out or overflowing the node's queue.
-const TURNS: usize = 32;
+const CONCURRENT_REQUESTS_MAX: usize = 32;
 
 /// State for finding and reaching machines.
 pub(super) struct Places {
     /// The node on which each remote machine was last seen.
     last_seen: Mutex<HashMap<MachineId, NodeId>>,
-    lookups: Mutex<HashMap<NodeId, Arc<Semaphore>>>,
+    lookups: Mutex<HashMap<NodeId, Arc<Lookups>>>,
     connects: Semaphore,
+}
+
+/// The lookups on one other node.
+struct Lookups {
+    permits: Semaphore,
+    responses: AtomicU64,
+}
+
+impl Lookups {
+    fn new() -> Arc<Self> {
+        Arc::new(Self { permits: Semaphore::new(CONCURRENT_REQUESTS_MAX), responses: AtomicU64::new(0) })
+    }
+
+    /// Runs a lookup when its turn comes. If the node responds neither to it nor to another meanwhile, the waiting lookups
+    /// fail too, instead of timing out one after another.
+    async fn run<T>(&self, node: NodeId, lookup: impl Future<Output = Result<T, OperationError>>) -> Result<T, OperationError> {
+        let skipped = |_| ClusterError::NoAnswer { node, detail: "an earlier request got no response".to_owned() };
+        let _permit = self.permits.acquire().await.map_err(skipped)?;
+        let responses_before = self.responses.load(Ordering::Relaxed);
+        let result = lookup.await;
+        if matches!(result, Ok(_) | Err(OperationError::Elsewhere(_))) {
+            self.responses.fetch_add(1, Ordering::Relaxed);
+        } else if self.responses.load(Ordering::Relaxed) == responses_before {
+            self.permits.close();
+        }
+        result
+    }
 }
 
 impl Default for Places {
     fn default() -> Self {
-        Self { last_seen: Mutex::default(), lookups: Mutex::default(), connects: Semaphore::new(TURNS) }
+        Self { last_seen: Mutex::default(), lookups: Mutex::default(), connects: Semaphore::new(CONCURRENT_REQUESTS_MAX) }
     }
 }
 
@@ -138,18 +166,14 @@ impl Operations {
         last_error.map_or(Ok(None), Err)
     }
 
-    /// Asks another node for a machine. If the node does not respond, the lookups that wait for their turn fail too.
+    /// Asks another node for a machine.
     async fn describe_on(&self, node: NodeId, id: MachineId) -> Result<Vec<Record>, OperationError> {
-        let lookups = &self.shared.places.lookups;
-        let turns = Arc::clone(lookups.lock().entry(node).or_insert_with(|| Arc::new(Semaphore::new(TURNS))));
-        let detail = || "an earlier request got no response".to_owned();
-        let _turn = turns.acquire().await.map_err(|_| ClusterError::NoAnswer { node, detail: detail() })?;
-        let described = self.order_other(node, Order::Describe(id), DESCRIBE_TIMEOUT).await;
-        if described.is_err() {
-            lookups.lock().retain(|_, other| !Arc::ptr_eq(other, &turns));
-            turns.close();
-        }
-        described
+        let lookups = {
+            let mut all = self.shared.places.lookups.lock();
+            all.retain(|_, lookups| !lookups.permits.is_closed());
+            Arc::clone(all.entry(node).or_insert_with(Lookups::new))
+        };
+        lookups.run(node, self.order_other(node, Order::Describe(id), DESCRIBE_TIMEOUT)).await
     }
 
     /// Lists running and paused machines, except tasks of jobs: of one tenant, or of all.
@@ -266,4 +290,26 @@ pub(super) async fn run_to_completion<T: Send + 'static>(
 
 fn runs(machine: &Machine) -> bool {
     matches!(machine.state, MachineState::Running) && !machine.is_task
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn waiting_lookups_fail_only_if_the_node_responds_to_none() {
+        let node = NodeId::from_uuid(uuid::Uuid::from_u128(1));
+        for (failing, expected) in [(1, 99), (CONCURRENT_REQUESTS_MAX, 0)] {
+            let lookups = Lookups::new();
+            let lookup = |number| async move {
+                // Responses arrive before timeouts.
+                for _ in 0..if number < failing { 2 } else { 1 } {
+                    tokio::task::yield_now().await;
+                }
+                if number < failing { Err(ClusterError::NoAnswer { node, detail: String::new() }.into()) } else { Ok(()) }
+            };
+            let results = futures_util::future::join_all((0..100).map(|number| lookups.run(node, lookup(number)))).await;
+            assert_eq!(results.iter().flatten().count(), expected);
+        }
+    }
 }
