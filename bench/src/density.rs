@@ -219,6 +219,8 @@ impl Bed {
     fn restart(&mut self) -> Result<()> {
         self.kill_all()?;
         self.nodes.kill(0)?;
+        // Placement reserves more for a child than an idle one uses, and would refuse 2,000 on a host of 24 GiB.
+        self.nodes.arguments = &["--machine-memory", "1024GiB"];
         self.nodes.run(0)?;
         self.nodes.settle()?;
         self.node = Daemon::attach(&self.nodes.socket(0))?;

@@ -24,6 +24,8 @@ pub(crate) struct Nodes {
     /// CPU back end of the nodes. `None` leaves the choice to `FARFORK_CPU`.
     cpu: Option<&'static str>,
     environment: Vec<(String, String)>,
+    /// More arguments for the nodes that start from now on.
+    pub(crate) arguments: &'static [&'static str],
     directory: tempfile::TempDir,
     addresses: Vec<String>,
     running: Vec<Option<Child>>,
@@ -58,6 +60,7 @@ impl Nodes {
             program,
             cpu,
             environment,
+            arguments: &[],
             directory: tempfile::tempdir()?,
             addresses,
             running: (0..count).map(|_| None).collect(),
@@ -114,7 +117,7 @@ impl Nodes {
     pub(crate) fn run(&mut self, index: usize) -> Result<()> {
         let mut command = self.command();
         command.arg("node").arg("--data").arg(self.data(index)).arg("--socket").arg(self.socket(index));
-        self.running[index] = Some(command.arg("--listen").arg(&self.addresses[index]).spawn()?);
+        self.running[index] = Some(command.arg("--listen").arg(&self.addresses[index]).args(self.arguments).spawn()?);
         Ok(())
     }
 
