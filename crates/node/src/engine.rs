@@ -133,6 +133,11 @@ pub trait Machines: Send + Sync + 'static {
         0
     }
 
+    /// Returns the total of the disk reads that a machine has shared with its siblings. They are not in its private memory.
+    fn mapped_bytes(&self, _machine: MachineId) -> u64 {
+        0
+    }
+
     /// Applies rate limits to a new machine.
     ///
     /// # Errors

@@ -65,7 +65,7 @@ impl CommandError for BenchError {
                 "check the link between the nodes and other traffic on it, for example with `farfork top`"
             }
             Self::Program(_) => "install the package farfork-bench; in the source tree, run `make bench`",
-            Self::NoJson => "omit --output: it prints the paths of JSON files with all samples",
+            Self::NoJson => "omit --output; the command prints the paths of JSON files with all samples",
             Self::Tasks(_) => "run a task of this template with `farfork run`, and check `farfork job show`",
             Self::Left(_) => {
                 "`farfork ls` and `farfork image ls` list them once their node responds; remove them with `farfork kill`, \

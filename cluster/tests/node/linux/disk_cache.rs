@@ -17,7 +17,7 @@ fn private_bytes(node: &Node, machine: &str) -> u64 {
 
 #[test]
 fn real_children_share_what_they_read_and_keep_what_they_write() {
-    let node = node(&[]);
+    let node = node(&["--machine-memory", "900MiB"]);
     provide(&node, WITH_FILE);
     let machines = fork(&node, WITH_FILE, 3);
     let sum = sh(&node, &machines[0], "cat /sum");
@@ -25,6 +25,10 @@ fn real_children_share_what_they_read_and_keep_what_they_write() {
     assert_eq!([sh(&node, &machines[0], SUM), sh(&node, &machines[1], SUM)], [sum.as_str(); 2]);
     let grown = private_bytes(&node, &machines[0]).saturating_sub(before);
     assert!(grown < 16 * MIB, "reading 32 MiB took {grown} bytes");
+    // A branch would copy the file, so it counts when one is admitted, beside 1 MiB for each child.
+    let refusal = node.cli(&["branch", &machines[0], "-n", "1000"]).err;
+    let needed_mib = refusal.split_once("needs ").and_then(|(_, rest)| rest.split(' ').next()?.parse::<u64>().ok());
+    assert!(needed_mib > Some(1000 + 32), "{refusal}");
 
     let change = format!("echo changed | dd of=/data bs=1 seek=5000000 conv=notrunc 2>&-; sync; {SUM}");
     let changed = sh(&node, &machines[0], &change);

@@ -387,6 +387,10 @@ impl Machines for KvmEngine {
         self.running(machine).map_or(0, |running| running.jailed.paged_out_bytes())
     }
 
+    fn mapped_bytes(&self, machine: MachineId) -> u64 {
+        self.running(machine).map_or(0, |running| running.jailed.mapped_bytes())
+    }
+
     fn limit_rates(&self, machine: MachineId, limits: api::wire::RateLimits) -> Result<(), EngineError> {
         let [disk, network] =
             [limits.disk_bytes_per_second, limits.network_bytes_per_second].map(|rate| NonZeroU64::new(rate?));

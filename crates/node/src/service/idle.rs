@@ -15,7 +15,7 @@ const PAGE_OUT_AFTER: Duration = Duration::from_secs(1);
 const PAGE_OUT_BYTES_MIN: u64 = 4 << 20;
 /// Delay before a machine is tried again after paging it out has freed nothing.
 const PAGE_OUT_RETRY: Duration = Duration::from_secs(2);
-/// A guest is asked to drop its page cache once its private memory has grown by this many bytes.
+/// A guest is asked to drop its page cache once its private memory and its shared disk reads have grown by this many bytes.
 const DROP_CACHES_BYTES_MIN: u64 = 32 << 20;
 /// Maximum number of guests that are asked after one measurement.
 const DROP_CACHES_AT_ONCE: usize = 16;
@@ -31,6 +31,8 @@ struct Tracked {
     bytes: u64,
     /// The least private memory since the guest was last asked to drop its page cache.
     least_bytes: u64,
+    /// The total of its shared disk reads at that request.
+    mapped_bytes: u64,
     cpu: Duration,
     sampled_at: Instant,
     idle_since: Option<Instant>,
@@ -43,7 +45,8 @@ impl Activity {
     pub(super) fn record(&mut self, measured: &HashMap<MachineId, (u64, Duration)>, now: Instant) {
         self.machines.retain(|id, _| measured.contains_key(id));
         for (id, &(bytes, cpu)) in measured {
-            let new = Tracked { bytes, least_bytes: 0, cpu, sampled_at: now, idle_since: None, exhausted: None };
+            let new =
+                Tracked { bytes, least_bytes: 0, mapped_bytes: 0, cpu, sampled_at: now, idle_since: None, exhausted: None };
             let machine = self.machines.entry(*id).or_insert(new);
             (machine.bytes, machine.least_bytes) = (bytes, machine.least_bytes.min(bytes));
             let passed = now.saturating_duration_since(machine.sampled_at);
@@ -75,14 +78,15 @@ impl Activity {
     }
 
     /// Returns machines that should drop their page cache now, and records that they have.
-    pub(super) fn take_grown(&mut self, now: Instant) -> Vec<MachineId> {
+    pub(super) fn take_grown(&mut self, now: Instant, mapped_bytes: impl Fn(MachineId) -> u64) -> Vec<MachineId> {
         let Some(after) = self.drop_caches_after else { return Vec::new() };
-        let due = self.machines.iter_mut().filter(|(_, machine)| {
+        let due = self.machines.iter_mut().filter(|(id, machine)| {
             let has_rested = machine.idle_since.is_some_and(|since| now.saturating_duration_since(since) >= after);
-            has_rested && machine.bytes >= machine.least_bytes + DROP_CACHES_BYTES_MIN
+            has_rested
+                && machine.bytes + mapped_bytes(**id) >= machine.least_bytes + machine.mapped_bytes + DROP_CACHES_BYTES_MIN
         });
         let take = |(id, machine): (&MachineId, &mut Tracked)| {
-            machine.least_bytes = machine.bytes;
+            (machine.least_bytes, machine.mapped_bytes) = (machine.bytes, mapped_bytes(*id));
             *id
         };
         due.take(DROP_CACHES_AT_ONCE).map(take).collect()
@@ -111,12 +115,14 @@ mod tests {
         let now = measure(&mut activity, 100);
         assert_eq!((activity.next_to_page_out(false, now), activity.next_to_page_out(true, now)), (None, Some(idle)));
         let now = measure(&mut activity, 2000);
-        assert_eq!((activity.next_to_page_out(false, now), activity.take_grown(now)), (Some(idle), vec![]));
+        assert_eq!((activity.next_to_page_out(false, now), activity.take_grown(now, |_| 0)), (Some(idle), vec![]));
         activity.machines.get_mut(&idle).unwrap().exhausted = Some((now, false));
         assert_eq!((activity.next_to_page_out(false, now), activity.next_to_page_out(true, now)), (None, Some(idle)));
         let now = measure(&mut activity, 31_000);
-        assert_eq!(activity.take_grown(now), [idle]);
+        assert_eq!(activity.take_grown(now, |_| 0), [idle]);
         let now = measure(&mut activity, 90_000);
-        assert_eq!(activity.take_grown(now), [], "it has not grown since");
+        assert_eq!(activity.take_grown(now, |_| 0), [], "it has not grown since");
+        let has_read = |id| if id == small { 40 * MIB } else { 0 };
+        assert_eq!([activity.take_grown(now, has_read), activity.take_grown(now, has_read)], [vec![small], vec![]]);
     }
 }

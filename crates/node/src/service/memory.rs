@@ -265,7 +265,7 @@ impl Machines {
 
     /// Asks idle guests to drop their page cache, without waiting for them.
     fn drop_idle_caches(&self) {
-        let grown = self.activity.lock().take_grown(Instant::now());
+        let grown = self.activity.lock().take_grown(Instant::now(), |id| self.engine.mapped_bytes(id));
         let has_balloon = |id: &MachineId| {
             self.known(*id).is_some_and(|machine| matches!(machine.class.devices(), Devices::Linux { balloon: true, .. }))
         };
@@ -344,11 +344,13 @@ impl Machines {
         if fits() { Ok(()) } else { Err(no_room(what, needed_bytes, self.memory_use().used_bytes, limit_bytes)) }
     }
 
-    /// Returns a machine's last measured private memory in bytes, with what is paged out. A branch of the machine needs that much
-    /// for its new image.
+    /// Returns the most memory in bytes that the image of a machine's branch needs: its last measured private memory, what is
+    /// paged out, and what it has mapped from the disk cache.
     fn measured_bytes(&self, id: MachineId) -> u64 {
-        let paged_out_bytes = self.engine.paged_out_bytes(id);
-        self.accounts().machines.get(&id).map_or(0, |machine| machine.bytes) + paged_out_bytes
+        let private_bytes = self.accounts().machines.get(&id).map_or(0, |machine| machine.bytes);
+        let written_bytes = private_bytes + self.engine.paged_out_bytes(id);
+        let ram_bytes = self.known(id).map_or(0, |machine| machine.class.memory().bytes());
+        written_bytes + self.engine.mapped_bytes(id).min(ram_bytes.saturating_sub(written_bytes))
     }
 }
 

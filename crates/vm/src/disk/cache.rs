@@ -7,14 +7,15 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use types::{EXTENT_SIZE, ExtentIndex};
 
 use super::{Disk, Space};
 
-/// All caches together stay below this fraction of the space that is left for machines' writes.
+/// All caches together, with the growing one counted twice, stay below this fraction of the space that is left for machines'
+/// writes. So one image cannot take all of it.
 const FREE_SPACE_DIVISOR: u64 = 4;
 
 /// A cache. An extent never changes once it has been added, since running guests have it in their memory.
@@ -25,9 +26,17 @@ pub(crate) struct Cache {
     read_only: File,
     space: Arc<Space>,
     extents: Mutex<HashSet<u32>>,
-    /// Number of machines that have been given this cache.
+    /// Size of the extents that are not holes.
+    bytes: AtomicU64,
+    /// Number of running machines that have this cache.
     users: AtomicU64,
+    is_dirty: AtomicBool,
+    has_failed: AtomicBool,
 }
+
+/// A machine's use of a cache.
+#[derive(Debug)]
+pub(super) struct CacheUser(Arc<Cache>);
 
 impl Cache {
     /// Creates an empty cache of an image's disk.
@@ -35,7 +44,17 @@ impl Cache {
         let file = tempfile::tempfile_in(&space.settings.directory)?;
         file.set_len(disk.size().bytes())?;
         let read_only = File::open(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
-        Ok(Self { disk, file, read_only, space, extents: Mutex::default(), users: AtomicU64::new(0) })
+        Ok(Self {
+            disk,
+            file,
+            read_only,
+            space,
+            extents: Mutex::default(),
+            bytes: AtomicU64::new(0),
+            users: AtomicU64::new(0),
+            is_dirty: AtomicBool::new(false),
+            has_failed: AtomicBool::new(false),
+        })
     }
 
     /// Returns the descriptor for workers.
@@ -43,39 +62,65 @@ impl Cache {
         self.read_only.as_fd()
     }
 
-    pub(super) fn add_user(&self) {
-        self.users.fetch_add(1, Ordering::Relaxed);
+    /// Writes new extents to the host's disk. After an error they may read as zeros, so the cache provides nothing more, and
+    /// the caller must end its machines.
+    pub(super) fn sync(&self) -> io::Result<()> {
+        self.is_dirty.store(false, Ordering::SeqCst);
+        self.file.sync_data().inspect_err(|_| self.has_failed.store(true, Ordering::SeqCst))
     }
 
-    /// Adds extents of a child's disk, and returns whether the cache now has the child's content of all of them. It has not if
-    /// the child has written one, space is short, or an extent cannot be read yet. An only child has nothing to share.
-    pub(super) fn provide(&self, child: &Disk, extents: &[ExtentIndex]) -> bool {
-        self.users.load(Ordering::Relaxed) > 1
-            && extents.iter().all(|extent| child.has_extent_of(&self.disk, *extent))
-            && extents.iter().all(|extent| self.add(*extent))
-    }
-
-    fn add(&self, extent: ExtentIndex) -> bool {
+    fn add(self: &Arc<Self>, extent: ExtentIndex) -> bool {
         if self.extents.lock().contains(&extent.0) {
             return true;
         }
-        let cached_bytes = &self.space.cached_bytes;
-        if !self.space.free_bytes(&self.file).is_ok_and(|free| cached_bytes.load(Ordering::Relaxed) < free / FREE_SPACE_DIVISOR)
-        {
+        let used_bytes = self.space.cached_bytes.load(Ordering::Relaxed) + self.bytes.load(Ordering::Relaxed);
+        if !self.space.free_bytes(&self.file).is_ok_and(|free| used_bytes < free / FREE_SPACE_DIVISOR) {
             return false;
         }
+        let Ok(content) = self.disk.read_extent(extent) else { return false };
         // Two children may add the same extent at once. They write the same bytes.
-        let write = |bytes: Vec<u8>| self.file.write_all_at(&bytes, extent.byte_offset()).is_ok();
-        let is_added = self.disk.read_extent(extent).is_ok_and(|bytes| bytes.is_none_or(write));
-        if is_added && self.extents.lock().insert(extent.0) {
-            cached_bytes.fetch_add(EXTENT_SIZE, Ordering::Relaxed);
+        if content.as_ref().is_some_and(|bytes| self.file.write_all_at(bytes, extent.byte_offset()).is_err()) {
+            return false;
         }
-        is_added
+        if self.extents.lock().insert(extent.0) && content.is_some() {
+            self.bytes.fetch_add(EXTENT_SIZE, Ordering::Relaxed);
+            self.space.cached_bytes.fetch_add(EXTENT_SIZE, Ordering::Relaxed);
+            if !self.is_dirty.swap(true, Ordering::SeqCst) {
+                self.space.dirty_caches.lock().push(Arc::downgrade(self));
+            }
+        }
+        true
     }
 }
 
 impl Drop for Cache {
     fn drop(&mut self) {
-        self.space.cached_bytes.fetch_sub(self.extents.get_mut().len() as u64 * EXTENT_SIZE, Ordering::Relaxed);
+        self.space.cached_bytes.fetch_sub(*self.bytes.get_mut(), Ordering::Relaxed);
     }
 }
+
+impl CacheUser {
+    pub(super) fn new(cache: Arc<Cache>) -> Self {
+        cache.users.fetch_add(1, Ordering::Relaxed);
+        Self(cache)
+    }
+
+    /// Adds extents of the machine's disk to the cache. Returns `false` if the machine has written one of them, has no running
+    /// sibling, space is short, or an extent cannot be read yet.
+    pub(super) fn provide(&self, disk: &Disk, extents: &[ExtentIndex]) -> bool {
+        let cache = &self.0;
+        cache.users.load(Ordering::Relaxed) > 1
+            && extents.iter().all(|extent| disk.has_extent_of(&cache.disk, *extent))
+            && !cache.has_failed.load(Ordering::SeqCst)
+            && extents.iter().all(|extent| cache.add(*extent))
+    }
+}
+
+impl Drop for CacheUser {
+    fn drop(&mut self) {
+        self.0.users.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use types::volume::{MOUNTS_MAX, Mode, Mount, SLOT_BYTES, overlay_bytes};
 use types::{DiskSize, EXTENT_LEN, EXTENT_SIZE};
 
+use super::cache::CacheUser;
 use super::protocol::{CACHED, FAILED, OK, Operation, Request, VOLUMES_OFFSET};
 use super::{Base, Cache, Disk, DiskError, Drive, Space};
 
@@ -47,7 +48,7 @@ pub struct Drives {
     root: Drive,
     slots: Vec<Slot>,
     space: Arc<Space>,
-    cache: Option<Arc<Cache>>,
+    cache: Option<CacheUser>,
 }
 
 #[derive(Debug)]
@@ -75,8 +76,7 @@ impl Drives {
 
     /// Shares reads with other machines through the cache of the disk that these drives started with.
     pub(crate) fn use_cache(&mut self, cache: Arc<Cache>) {
-        cache.add_user();
-        self.cache = Some(cache);
+        self.cache = Some(CacheUser::new(cache));
     }
 
     /// Attaches a volume, and returns its slot.

@@ -38,6 +38,8 @@ pub struct Space {
     to_reclaim: Mutex<Vec<Weak<Scratch>>>,
     /// Size of the extents in all disk caches.
     pub(super) cached_bytes: AtomicU64,
+    /// The disk caches that have been written since their last sync.
+    pub(super) dirty_caches: Mutex<Vec<Weak<super::Cache>>>,
 }
 
 /// One machine's scratch file, divided into slots of one extent. It outlives the machine while images refer to its blocks.
@@ -70,7 +72,12 @@ impl Space {
     /// Creates the space. No file exists until a machine writes.
     #[must_use]
     pub fn new(settings: Settings) -> Arc<Self> {
-        Arc::new(Self { settings, to_reclaim: Mutex::default(), cached_bytes: AtomicU64::new(0) })
+        Arc::new(Self {
+            settings,
+            to_reclaim: Mutex::default(),
+            cached_bytes: AtomicU64::new(0),
+            dirty_caches: Mutex::default(),
+        })
     }
 
     /// Returns the bytes that machines may still take on the file system of `file`.

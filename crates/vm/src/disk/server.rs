@@ -17,13 +17,13 @@ use rustix::time::Timespec;
 use types::volume::Mount;
 use types::{MachineId, Reason};
 
-use super::protocol::{MESSAGE_LEN_MAX, Operation, Request};
+use super::protocol::{CACHED, MESSAGE_LEN_MAX, Operation, Request};
 use super::{Cache, Disk, DiskError, Drives, Space, Volume};
 use crate::ended::Ended;
 
 /// Time without a request after which a disk's thread exits.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Interval at which the space of released blocks is returned to the file system.
+/// Interval at which the space of released blocks is returned to the file system, and disk caches are synced.
 const RECLAIM_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before an unreachable origin of an extent is tried again.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
@@ -47,6 +47,9 @@ pub(crate) struct Attachment {
     space: Arc<Space>,
     /// The machine and its disk. `None` while the worker is a shell, and after it has exited.
     drives: Mutex<Option<(MachineId, Drives)>>,
+    cache: Mutex<Weak<Cache>>,
+    /// Bytes that the worker has been told to map from the cache.
+    mapped_bytes: AtomicU64,
     marks: Mutex<Marks>,
     marked: Condvar,
     has_logged_failure: AtomicBool,
@@ -82,6 +85,8 @@ impl Server {
             socket,
             space: Arc::clone(&self.space),
             drives: Mutex::default(),
+            cache: Mutex::default(),
+            mapped_bytes: AtomicU64::new(0),
             marks: Mutex::default(),
             marked: Condvar::new(),
             has_logged_failure: AtomicBool::new(false),
@@ -121,6 +126,19 @@ impl Server {
         }
     }
 
+    /// Syncs the disk caches that have grown, and kills the machines that have mapped one that fails.
+    fn sync_caches(&self) {
+        let dirty = std::mem::take(&mut *self.space.dirty_caches.lock());
+        for cache in dirty {
+            let Some(Err(error)) = cache.upgrade().map(|cache| cache.sync()) else { continue };
+            let attached: Vec<_> = self.attached.lock().values().cloned().collect();
+            for user in attached.iter().filter(|user| user.mapped_bytes() > 0 && user.cache.lock().ptr_eq(&cache)) {
+                let detail = format!("cannot write the disk cache, which is part of the machine's memory: {error}");
+                (user.kill)(Ended { reason: Reason::RamUnavailable, detail });
+            }
+        }
+    }
+
     /// Frees a disk. Closing a large scratch file takes a while, so this runs on the disk's own thread.
     fn detach(&self, attachment: &Attachment) {
         self.attached.lock().remove(&attachment.number);
@@ -151,10 +169,14 @@ fn dispatch(server: &Weak<Server>, epoll: &OwnedFd) {
                 server.watch_again(&attachment);
             }
         }
-        if reclaimed.elapsed() >= RECLAIM_INTERVAL && server.space.has_released() {
+        if reclaimed.elapsed() >= RECLAIM_INTERVAL
+            && (server.space.has_released() || !server.space.dirty_caches.lock().is_empty())
+        {
             reclaimed = Instant::now();
-            let space = Arc::clone(&server.space);
-            drop(thread().spawn(move || space.reclaim()));
+            drop(thread().spawn(move || {
+                server.space.reclaim();
+                server.sync_caches();
+            }));
         }
     }
 }
@@ -163,8 +185,21 @@ impl Attachment {
     /// Gives the worker's machine its disk. This must happen before the guest runs.
     pub(crate) fn insert(&self, machine: MachineId, disk: Disk, cache: Option<Arc<Cache>>, volumes: &[Volume]) {
         let mut drives = Drives::new(disk, volumes, Arc::clone(&self.space));
-        cache.into_iter().for_each(|cache| drives.use_cache(cache));
+        if let Some(cache) = cache {
+            *self.cache.lock() = Arc::downgrade(&cache);
+            drives.use_cache(cache);
+        }
         *self.drives.lock() = Some((machine, drives));
+    }
+
+    /// Returns the disk cache that the machine was given.
+    pub(crate) fn cache(&self) -> Option<Arc<Cache>> {
+        self.cache.lock().upgrade()
+    }
+
+    /// Returns the total of all reads that were mapped from the disk cache.
+    pub(crate) fn mapped_bytes(&self) -> u64 {
+        self.mapped_bytes.load(Ordering::Relaxed)
     }
 
     pub(crate) fn space(&self) -> &Arc<Space> {
@@ -220,6 +255,9 @@ impl Attachment {
                     break;
                 }
             }
+        }
+        if *response == [CACHED] {
+            self.mapped_bytes.fetch_add(request.len.into(), Ordering::Relaxed);
         }
         // A worker waits for each response before its next request, so the socket has room.
         match rustix::net::send(&self.socket, response, SendFlags::NOSIGNAL | SendFlags::DONTWAIT) {

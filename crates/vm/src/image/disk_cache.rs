@@ -6,15 +6,16 @@ use super::Image;
 use crate::disk::{Cache, Space};
 
 impl Image {
-    /// Returns the disk's cache, which the first call creates. Without one, each child reads into its own memory.
+    /// Returns the disk's cache, and creates it if no worker has it. Without one, a child reads into its own memory.
     pub(crate) fn disk_cache(&self, space: &Arc<Space>) -> Option<Arc<Cache>> {
-        let create = || {
+        let mut current = self.disk_cache.lock();
+        current.upgrade().or_else(|| {
             let created = Cache::create(self.disk.clone()?, Arc::clone(space));
-            created
-                .inspect_err(|error| tracing::warn!(image = %self.id, %error, "cannot create a disk cache"))
-                .ok()
-                .map(Arc::new)
-        };
-        self.disk_cache.get_or_init(create).clone()
+            let cache =
+                created.inspect_err(|error| tracing::warn!(image = %self.id, %error, "cannot create a disk cache")).ok()?;
+            let cache = Arc::new(cache);
+            *current = Arc::downgrade(&cache);
+            Some(cache)
+        })
     }
 }

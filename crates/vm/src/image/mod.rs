@@ -58,8 +58,8 @@ pub struct Image {
     class: Class,
     regions: Vec<ImageRegion>,
     disk: Option<Disk>,
-    /// Set by the first fork; `None` if it could not be created.
-    disk_cache: OnceLock<Option<Arc<Cache>>>,
+    /// It exists while the image has children or prepared workers.
+    disk_cache: Mutex<Weak<Cache>>,
     /// The volumes that `state` lists, once they have been opened.
     volumes: OnceLock<Vec<Volume>>,
     identity_page: Option<GuestAddress>,
@@ -147,7 +147,7 @@ impl Image {
             class,
             regions,
             disk: None,
-            disk_cache: OnceLock::new(),
+            disk_cache: Mutex::default(),
             volumes: OnceLock::new(),
             identity_page,
             depth,

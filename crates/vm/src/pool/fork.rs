@@ -172,7 +172,7 @@ fn send_fork(
     let shell_ns = monotonic_ns();
     let jailed = become_child(worker)?;
     code::attach(inner, &jailed.worker, image)?;
-    jailed.worker.send_disk_cache(image)?;
+    jailed.worker.send_disk_cache(jailed.worker.disk.get().and_then(|disk| disk.cache()).as_deref())?;
     let bytes = image.wire().to_vec();
     let fork = match image.unsettled() {
         None => ToWorker::Fork { id, image: bytes },

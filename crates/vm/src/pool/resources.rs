@@ -141,6 +141,13 @@ impl Jailed {
     pub fn paged_out_bytes(&self) -> u64 {
         self.page_file.get().and_then(|file| file.metadata().ok()).map_or(0, |metadata| metadata.blocks() * 512)
     }
+
+    /// Returns the total of the disk reads that were mapped into the guest's memory instead of copied. The guest may have freed
+    /// some of them.
+    #[must_use]
+    pub fn mapped_bytes(&self) -> u64 {
+        self.worker.disk.get().map_or(0, |disk| disk.mapped_bytes())
+    }
 }
 
 impl Memory {

@@ -247,7 +247,9 @@ pub(super) fn prepare(inner: &Arc<Inner>, worker: Arc<Worker>, image: &Arc<Image
     let dependent: Weak<Inner> = Arc::downgrade(inner);
     image.notify_on_drop(dependent);
     code::attach(inner, &worker, image)?;
-    worker.send_disk_cache(image)?;
+    let cache = worker.disk_cache(image);
+    worker.send_disk_cache(cache.as_deref())?;
+    *worker.prepared_cache.lock() = cache;
     worker.mail().await_done();
     let recorded = image.working_set().iter().flat_map(|run| {
         (run.start.0..run.start.0.saturating_add(run.count)).map(|extent| (usize::from(run.region), ExtentIndex(extent)))

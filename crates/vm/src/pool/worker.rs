@@ -38,6 +38,8 @@ pub(super) struct Worker {
     pub(super) group: Mutex<Option<WorkerGroup>>,
     /// The node's side of the worker's disk, if its class has one.
     pub(super) disk: OnceLock<Arc<Attachment>>,
+    /// Keeps the disk cache of a prepared worker until its machine does.
+    pub(super) prepared_cache: Mutex<Option<Arc<Cache>>>,
     /// Serializes requests whose responses do not identify the request.
     request_lock: Mutex<()>,
     mail: Mutex<Mail>,
@@ -68,6 +70,7 @@ impl Worker {
             channel,
             group,
             disk: OnceLock::new(),
+            prepared_cache: Mutex::default(),
             request_lock,
             mail,
             changed: Condvar::new(),
@@ -82,15 +85,17 @@ impl Worker {
         if let (Some(attachment), Some(disk)) = (self.disk.get(), disk) {
             attachment.insert(id, disk, cache, volumes);
         }
+        self.prepared_cache.lock().take();
     }
 
     pub(super) fn disk_cache(&self, image: &Image) -> Option<Arc<Cache>> {
         image.disk_cache(self.disk.get()?.space())
     }
 
-    /// Gives a shell the disk cache of the image that it is about to map.
-    pub(super) fn send_disk_cache(&self, image: &Image) -> Result<(), PoolError> {
-        self.disk_cache(image).map_or(Ok(()), |cache| self.send(&ToWorker::DiskCache, &[cache.read_only()]))
+    /// Gives a shell the disk cache of the image that it is about to map. The cache must be kept until the worker exits, or else
+    /// the node would fill another file than the one that the worker maps.
+    pub(super) fn send_disk_cache(&self, cache: Option<&Cache>) -> Result<(), PoolError> {
+        cache.map_or(Ok(()), |cache| self.send(&ToWorker::DiskCache, &[cache.read_only()]))
     }
 
     /// Returns the machine's disk and volumes as they were at the freeze in which the worker sent its mark number `mark`.

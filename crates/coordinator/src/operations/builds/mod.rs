@@ -157,7 +157,7 @@ impl Build<'_> {
         Ok(path)
     }
 
-    /// Runs `attempt`, and again if it has lost an entry. Its other steps are then in the cache.
+    /// Runs `attempt`, and again if it has lost an entry. The steps before that entry are then in the cache.
     async fn with_restarts<T, F: Future<Output = Result<T, BuildError>>>(
         &self,
         attempt: impl Fn() -> F,

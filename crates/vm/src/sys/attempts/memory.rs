@@ -71,6 +71,29 @@ pub(crate) fn mmap_file_over_ram(scene: &Scene) -> Outcome {
     effect(call(libc::SYS_mmap, [scene.page, PAGE_SIZE, int(READ_WRITE), flags, scene.gift(), 0])? == scene.page)
 }
 
+/// Succeeds if the call passes the filter. The kernel may still refuse it, since the worker of a test has no disk cache.
+fn mmap_cache(at: usize, protection: libc::c_int, sharing: libc::c_int) -> Outcome {
+    let (flags, cache) = (int(sharing | libc::MAP_FIXED | libc::MAP_NORESERVE), crate::jail::syscalls::DISK_CACHE_FD.into());
+    let result = call(libc::SYS_mmap, [at, PAGE_SIZE, int(protection), flags, cache, 0]);
+    effect(result == Ok(at) || matches!(result, Err(libc::EBADF | libc::ENODEV | libc::EACCES)))
+}
+
+pub(crate) fn mmap_cache_below_ram(_: &Scene) -> Outcome {
+    mmap_cache(crate::sys::slot::ARENA.start - PAGE_SIZE, READ_WRITE, libc::MAP_PRIVATE)
+}
+
+pub(crate) fn mmap_cache_above_ram(_: &Scene) -> Outcome {
+    mmap_cache(crate::sys::slot::ARENA.end, READ_WRITE, libc::MAP_PRIVATE)
+}
+
+pub(crate) fn mmap_cache_shared(scene: &Scene) -> Outcome {
+    mmap_cache(scene.page, READ_WRITE, libc::MAP_SHARED)
+}
+
+pub(crate) fn mmap_cache_as_code(scene: &Scene) -> Outcome {
+    mmap_cache(scene.page, ALL, libc::MAP_PRIVATE)
+}
+
 pub(crate) fn munmap_ram(scene: &Scene) -> Outcome {
     does(libc::SYS_munmap, [scene.page, PAGE_SIZE])?;
     effect(peek(scene.page) == Err(libc::EFAULT))

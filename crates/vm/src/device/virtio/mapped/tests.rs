@@ -82,7 +82,7 @@ fn siblings_see_only_their_own_writes_to_memory_and_disk() {
 
 #[test]
 fn mapped_pages_are_tracked_until_the_guest_frees_them() {
-    let [mut disk, _] = siblings(Settings::default()).map(driver);
+    let [mut disk, _sibling] = siblings(Settings::default()).map(driver);
     transfer(&mut disk, false, 0x1_0000, &[pages(60, 2), pages(62, 8), pages(100, 1)]);
     assert_eq!(mapped(&disk), [(60, 70), (100, 101)]);
     assert_eq!(disk.transport.device.mapped.lock().within(&(64..100)), std::slice::from_ref(&(0..6)));
@@ -95,8 +95,8 @@ fn mapped_pages_are_tracked_until_the_guest_frees_them() {
 #[test]
 fn reads_are_copied_where_mapping_does_not_pay_or_space_is_short() {
     let [only_child] = siblings(Settings::default());
-    let [on_full_host, _] = siblings(Settings { reserve_bytes: u64::MAX, ..Settings::default() });
-    let [scattered, at_limit] = siblings(Settings::default());
+    let [on_full_host, _sibling] = siblings(Settings { reserve_bytes: u64::MAX, ..Settings::default() });
+    let [scattered, at_limit, _sibling] = siblings(Settings::default());
     at_limit.mapped.lock().splits.set(1000..1000 + SPLITS_MAX, true);
     let (whole, apart) = ([pages(60, 1), pages(61, 1)], [pages(60, 1), pages(62, 1)]);
     for (disk, buffers) in [(only_child, whole), (on_full_host, whole), (scattered, apart), (at_limit, whole)] {
