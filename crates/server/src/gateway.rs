@@ -21,7 +21,7 @@ use super::server::Tls;
 use super::upgrade::Stream;
 
 /// Bounds of the limit on open connections. A client uses one for each program that it follows, and keeps idle ones open.
-const CONNECTIONS_MAX: (u64, u64) = (8192, 32_768);
+const CONNECTION_LIMITS: std::ops::RangeInclusive<u64> = 8192..=32_768;
 const BACKLOG: u32 = 4096;
 /// Timeout for a new connection's first byte. The same timeout applies separately to the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -115,5 +115,5 @@ impl Listener {
 /// Returns the limit on open connections. Each may need a second file descriptor for its guest, and a tenth is left to the node.
 fn connections_max() -> usize {
     let files = rustix::process::getrlimit(rustix::process::Resource::Nofile).current.unwrap_or(u64::MAX);
-    usize::try_from((files / 20 * 9).clamp(CONNECTIONS_MAX.0, CONNECTIONS_MAX.1)).unwrap_or(usize::MAX)
+    usize::try_from((files / 20 * 9).clamp(*CONNECTION_LIMITS.start(), *CONNECTION_LIMITS.end())).unwrap_or(usize::MAX)
 }

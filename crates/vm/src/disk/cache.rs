@@ -65,11 +65,13 @@ impl Cache {
     /// Writes new extents to the host's disk. After an error they may read as zeros, so the cache provides nothing more, and
     /// the caller must end its machines.
     pub(super) fn sync(&self) -> io::Result<()> {
-        self.is_dirty.store(false, Ordering::SeqCst);
+        if !self.is_dirty.swap(false, Ordering::SeqCst) {
+            return Ok(());
+        }
         self.file.sync_data().inspect_err(|_| self.has_failed.store(true, Ordering::SeqCst))
     }
 
-    fn add(self: &Arc<Self>, extent: ExtentIndex) -> bool {
+    fn add(&self, extent: ExtentIndex) -> bool {
         if self.extents.lock().contains(&extent.0) {
             return true;
         }
@@ -85,9 +87,7 @@ impl Cache {
         if self.extents.lock().insert(extent.0) && content.is_some() {
             self.bytes.fetch_add(EXTENT_SIZE, Ordering::Relaxed);
             self.space.cached_bytes.fetch_add(EXTENT_SIZE, Ordering::Relaxed);
-            if !self.is_dirty.swap(true, Ordering::SeqCst) {
-                self.space.dirty_caches.lock().push(Arc::downgrade(self));
-            }
+            self.is_dirty.store(true, Ordering::SeqCst);
         }
         true
     }
@@ -109,10 +109,14 @@ impl CacheUser {
     /// sibling, space is short, or an extent cannot be read yet.
     pub(super) fn provide(&self, disk: &Disk, extents: &[ExtentIndex]) -> bool {
         let cache = &self.0;
-        cache.users.load(Ordering::Relaxed) > 1
+        let is_provided = cache.users.load(Ordering::Relaxed) > 1
             && extents.iter().all(|extent| disk.has_extent_of(&cache.disk, *extent))
             && !cache.has_failed.load(Ordering::SeqCst)
-            && extents.iter().all(|extent| cache.add(*extent))
+            && extents.iter().all(|extent| cache.add(*extent));
+        if cache.is_dirty.load(Ordering::SeqCst) {
+            cache.space.has_dirty_cache.store(true, Ordering::SeqCst);
+        }
+        is_provided
     }
 }
 

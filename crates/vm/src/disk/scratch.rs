@@ -38,8 +38,8 @@ pub struct Space {
     to_reclaim: Mutex<Vec<Weak<Scratch>>>,
     /// Size of the extents in all disk caches.
     pub(super) cached_bytes: AtomicU64,
-    /// The disk caches that have been written since their last sync.
-    pub(super) dirty_caches: Mutex<Vec<Weak<super::Cache>>>,
+    /// Whether a machine has mapped a disk cache that needs a sync.
+    pub(super) has_dirty_cache: AtomicBool,
 }
 
 /// One machine's scratch file, divided into slots of one extent. It outlives the machine while images refer to its blocks.
@@ -76,7 +76,7 @@ impl Space {
             settings,
             to_reclaim: Mutex::default(),
             cached_bytes: AtomicU64::new(0),
-            dirty_caches: Mutex::default(),
+            has_dirty_cache: AtomicBool::new(false),
         })
     }
 

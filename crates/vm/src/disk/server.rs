@@ -126,13 +126,13 @@ impl Server {
         }
     }
 
-    /// Syncs the disk caches that have grown, and kills the machines that have mapped one that fails.
+    /// Syncs the disk caches that have grown, and kills the machines of one that fails.
     fn sync_caches(&self) {
-        let dirty = std::mem::take(&mut *self.space.dirty_caches.lock());
-        for cache in dirty {
-            let Some(Err(error)) = cache.upgrade().map(|cache| cache.sync()) else { continue };
-            let attached: Vec<_> = self.attached.lock().values().cloned().collect();
-            for user in attached.iter().filter(|user| user.mapped_bytes() > 0 && user.cache.lock().ptr_eq(&cache)) {
+        self.space.has_dirty_cache.store(false, Ordering::SeqCst);
+        let attachments = || self.attached.lock().values().cloned().collect::<Vec<_>>();
+        for cache in attachments().iter().filter_map(|attachment| attachment.cache()) {
+            let Err(error) = cache.sync() else { continue };
+            for user in attachments().iter().filter(|user| user.cache().is_some_and(|own| Arc::ptr_eq(&own, &cache))) {
                 let detail = format!("cannot write the disk cache, which is part of the machine's memory: {error}");
                 (user.kill)(Ended { reason: Reason::RamUnavailable, detail });
             }
@@ -170,7 +170,7 @@ fn dispatch(server: &Weak<Server>, epoll: &OwnedFd) {
             }
         }
         if reclaimed.elapsed() >= RECLAIM_INTERVAL
-            && (server.space.has_released() || !server.space.dirty_caches.lock().is_empty())
+            && (server.space.has_released() || server.space.has_dirty_cache.load(Ordering::SeqCst))
         {
             reclaimed = Instant::now();
             drop(thread().spawn(move || {

@@ -19,6 +19,7 @@ use seccompiler::{
 
 use super::{Jail, Mechanism};
 use crate::cpu::Backend;
+use crate::sys::guest_memory::DISK_CACHE_FD;
 use crate::sys::kick::kick_signal;
 use crate::sys::pagemap::PAGEMAP_SCAN;
 use crate::sys::slot::ARENA;
@@ -114,8 +115,6 @@ const COPIER_FLAGS: &[(&str, u64)] = &[("CLONE_PIDFD|SIGCHLD", libc::CLONE_PIDFD
 const DISK_SOCKET: &[(&str, u64)] = &[("STDIN_FILENO", 0)];
 const CHECK: &[(&str, u64)] = &[("F_GETFD", 1)];
 const RELEASE_MEMORY: &[(&str, u64)] = &[("MADV_DONTNEED", 4)];
-/// The file descriptor number of a worker's disk cache: the last one that needs no larger descriptor table.
-pub(crate) const DISK_CACHE_FD: u8 = 63;
 const DISK_CACHE: (&str, u64) = ("the disk cache", DISK_CACHE_FD as u64);
 const INHERITANCE: &[(&str, u64)] = &[("MADV_DONTFORK", 10), ("MADV_DOFORK", 11)];
 

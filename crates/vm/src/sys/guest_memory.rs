@@ -14,6 +14,9 @@ use vm_memory::{Bytes, GuestMemoryBackend, GuestMemoryMmap, GuestRegionMmap, Vol
 use super::slot::Slot;
 use super::writes::{Writes, WritesFrom};
 
+/// The file descriptor number of a worker's disk cache: the last one that needs no larger descriptor table.
+pub(crate) const DISK_CACHE_FD: u8 = 63;
+
 /// A machine's RAM, as its devices see it.
 pub(crate) type Ram = GuestMemoryMmap<Writes>;
 

@@ -29,13 +29,14 @@ use crate::disk::protocol::Socket;
 use crate::host::Host;
 use crate::image::Image;
 use crate::jail::apply::{forbid_fork, limit_address_space};
-use crate::jail::syscalls::{DISK_CACHE_FD, confine_thread};
+use crate::jail::syscalls::confine_thread;
 use crate::linux;
 use crate::machine::Machine;
 use crate::machine::frame::VcpuHooks;
 use crate::probe;
 use crate::shell::{ForkError, Shell};
 use crate::state::{self, MSR_IA32_TSC, MachineState, RestorePhase};
+use crate::sys::guest_memory::DISK_CACHE_FD;
 use crate::sys::process::exit;
 use crate::sys::slot::Slot;
 

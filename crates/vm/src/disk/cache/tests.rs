@@ -51,6 +51,7 @@ fn cache_that_cannot_be_synced_provides_nothing() {
     Arc::get_mut(&mut cache).unwrap().file = File::options().write(true).open("/dev/null").unwrap();
     let [first, _second] = users(&cache);
     cache.extents.lock().insert(0);
+    cache.is_dirty.store(true, Ordering::SeqCst);
     assert!(first.provide(&cache.disk, &[ExtentIndex(0)]));
     cache.sync().unwrap_err();
     assert!(!first.provide(&cache.disk, &[ExtentIndex(0)]));

@@ -73,7 +73,7 @@ pub(crate) fn mmap_file_over_ram(scene: &Scene) -> Outcome {
 
 /// Succeeds if the call passes the filter. The kernel may still refuse it, since the worker of a test has no disk cache.
 fn mmap_cache(at: usize, protection: libc::c_int, sharing: libc::c_int) -> Outcome {
-    let (flags, cache) = (int(sharing | libc::MAP_FIXED | libc::MAP_NORESERVE), crate::jail::syscalls::DISK_CACHE_FD.into());
+    let (flags, cache) = (int(sharing | libc::MAP_FIXED | libc::MAP_NORESERVE), crate::sys::guest_memory::DISK_CACHE_FD.into());
     let result = call(libc::SYS_mmap, [at, PAGE_SIZE, int(protection), flags, cache, 0]);
     effect(result == Ok(at) || matches!(result, Err(libc::EBADF | libc::ENODEV | libc::EACCES)))
 }
