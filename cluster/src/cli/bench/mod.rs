@@ -66,7 +66,7 @@ pub struct Arguments {
     #[arg(long, value_name = "NODE")]
     on: Vec<String>,
     /// Measure rows X1 to X8 of the manual on this host instead of a cluster, with temporary nodes. Needs the package
-    /// farfork-bench, an idle host with 24 GiB of memory, and about 20 minutes
+    /// farfork-bench, an idle host with 24 GiB of memory, and about 15 minutes
     #[arg(long, conflicts_with_all = ["template", "on"])]
     targets: bool,
     /// Take fewer samples, on at most two other nodes
