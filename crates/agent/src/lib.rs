@@ -4,15 +4,18 @@
 //! |---|---|
 //! | `archive` | tar archives for copying files into and out of a guest (feature `archive`) |
 //! | [`build`] | message payloads for the steps of a Dockerfile |
+//! | [`compare`] | message payloads for diffs and merges |
 //! | [`interface`] | network interface configuration, in the guest and on the host |
 //! | [`protocol`] | the vsock protocol between host and agent |
 //! | [`sandbox`] | message payloads for spawned programs and file operations |
 //! | `guest` | the agent itself: PID 1, sessions, and the steps after a fork (feature `guest`) |
+//! | `trees` | diffs and merges of file trees (feature `guest`) |
 #![deny(unsafe_code)]
 
 #[cfg(feature = "archive")]
 pub mod archive;
 pub mod build;
+pub mod compare;
 pub mod interface;
 pub mod protocol;
 pub mod sandbox;
@@ -20,3 +23,5 @@ pub mod sandbox;
 #[cfg(feature = "guest")]
 pub mod guest;
 mod sys;
+#[cfg(feature = "guest")]
+mod trees;

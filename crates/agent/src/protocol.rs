@@ -15,15 +15,16 @@
 //! which determines the variants that it supports. Agents that predate revisions reject the second `Hello` and carry on. A host
 //! trusts a guest's messages only about that guest.
 
-use std::io::{self, Read, Write};
+mod frame;
 
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use types::MachineId;
 
 use crate::build::BuildRequest;
+use crate::compare::{Change, CompareRequest, Conflict};
 use crate::sandbox::{Changed, Entry, FileOrder, ProgramAction, ProgramSelector, Running, Spawn, Stat};
+pub use frame::{FrameError, body_len, decode, encode, encode_long, receive, receive_pieces, send};
 
 /// The port on which agents listen.
 pub const PORT: u32 = 1024;
@@ -32,7 +33,7 @@ pub const GROW_ROOT: &str = "FARFORK_GROW_ROOT";
 /// The protocol version of this build.
 pub const VERSION: u16 = 1;
 /// The protocol revision that this build supports. Each revision adds messages without changing [`VERSION`].
-pub const REVISION: u16 = 7;
+pub const REVISION: u16 = 8;
 /// First revision with long messages, the container image's default user and directory, and sparse file transfer.
 pub const REVISION_LONG: u16 = 2;
 /// First revision with spawned programs and single-file operations.
@@ -43,6 +44,8 @@ pub const REVISION_STREAMING: u16 = 4;
 pub const REVISION_BUILD: u16 = 5;
 /// First revision that mounts volumes.
 pub const REVISION_VOLUMES: u16 = 7;
+/// First revision that compares and merges files.
+pub const REVISION_COMPARE: u16 = 8;
 /// Maximum size of a frame's body, in bytes.
 pub const FRAME_MAX: usize = 64 << 10;
 /// Maximum bytes of stream data (output or file content) in one frame.
@@ -178,6 +181,15 @@ pub enum ToAgent {
     /// Writes all cached changes to persistent volumes, and blocks further ones, before the machine is killed. Response:
     /// [`FromAgent::Done`].
     FreezeVolumes,
+    /// Takes part in a diff or a merge.
+    Compare(CompareRequest),
+    /// Bytes from another guest, during a diff or a merge.
+    Relay {
+        /// The number of that guest's side.
+        side: u8,
+        /// At most [`PIECE`] bytes.
+        data: Vec<u8>,
+    },
 }
 
 /// A message from the agent to the host.
@@ -233,6 +245,22 @@ pub enum FromAgent {
     OomKills(Vec<String>),
     /// The numeric metadata of a file or directory.
     Stat(Stat),
+    /// Bytes for another guest, during a diff or a merge.
+    Relay {
+        /// The number of that guest's side.
+        side: u8,
+        /// At most [`PIECE`] bytes.
+        data: Vec<u8>,
+    },
+    /// A path that differs, or that a merge changes.
+    Change(Change),
+    /// A path that cannot be merged.
+    Conflict {
+        /// The absolute path.
+        path: Vec<u8>,
+        /// The reason.
+        why: Conflict,
+    },
 }
 
 /// State of the agent: whether the guest's processes are running, or are stopped for a fork.
@@ -357,119 +385,6 @@ pub enum Outcome {
     Skipped(String),
     /// The step failed with this error. The state that it should have made unique may still be the same as in other children.
     Failed(String),
-}
-
-/// An error reading or writing a frame.
-#[derive(Debug, Error)]
-#[non_exhaustive]
-#[expect(missing_docs, reason = "the error messages describe the variants and fields")]
-pub enum FrameError {
-    #[error("the connection was closed")]
-    Gone,
-    #[error("frame too large: {bytes} bytes, the limit is {FRAME_MAX}")]
-    TooLong { bytes: usize },
-    #[error("malformed frame: {0}")]
-    Malformed(postcard::Error),
-    #[error("a multi-frame message does not match its announced length")]
-    Pieces,
-    #[error("the connection was handed over to another handler")]
-    HandedOver,
-    #[error(transparent)]
-    Io(#[from] io::Error),
-}
-
-/// Encodes a message as a frame.
-///
-/// # Errors
-/// If the message does not fit into a frame.
-pub fn encode<M: Serialize>(message: &M) -> Result<Vec<u8>, FrameError> {
-    let body = postcard::to_extend(message, vec![0; 4]).map_err(FrameError::Malformed)?;
-    let bytes = body.len() - 4;
-    if bytes > FRAME_MAX {
-        return Err(FrameError::TooLong { bytes });
-    }
-    let mut frame = body;
-    frame[..4].copy_from_slice(&u32::try_from(bytes).expect("at most 64 KiB").to_le_bytes());
-    Ok(frame)
-}
-
-/// Encodes a message as one frame if it fits, or else as several. Only agents of [`REVISION_LONG`] or later accept several.
-///
-/// # Errors
-/// If the message is longer than [`LONG_MAX`].
-pub fn encode_long(message: &ToAgent) -> Result<Vec<Vec<u8>>, FrameError> {
-    match encode(message) {
-        Err(FrameError::TooLong { bytes }) if bytes <= LONG_MAX => {
-            let body = postcard::to_stdvec(message).map_err(FrameError::Malformed)?;
-            let first = ToAgent::Long { bytes: u32::try_from(bytes).expect("at most 4 MiB") };
-            let pieces = body.chunks(PIECE).map(|piece| ToAgent::Data(piece.to_vec()));
-            std::iter::once(first).chain(pieces).map(|message| encode(&message)).collect()
-        }
-        frame => Ok(vec![frame?]),
-    }
-}
-
-/// Parses a frame's length header.
-///
-/// # Errors
-/// [`FrameError::TooLong`] if the length exceeds [`FRAME_MAX`].
-pub fn body_len(header: [u8; 4]) -> Result<usize, FrameError> {
-    let bytes = usize::try_from(u32::from_le_bytes(header)).unwrap_or(usize::MAX);
-    if bytes <= FRAME_MAX { Ok(bytes) } else { Err(FrameError::TooLong { bytes }) }
-}
-
-/// Decodes the body of a frame.
-///
-/// # Errors
-/// [`FrameError::Malformed`] if the body is invalid or has trailing bytes.
-pub fn decode<M: DeserializeOwned>(body: &[u8]) -> Result<M, FrameError> {
-    match postcard::take_from_bytes(body) {
-        Ok((message, [])) => Ok(message),
-        Ok(_) => Err(FrameError::Malformed(postcard::Error::DeserializeBadEncoding)),
-        Err(error) => Err(FrameError::Malformed(error)),
-    }
-}
-
-/// Writes a frame.
-///
-/// # Errors
-/// [`FrameError`] if the message does not fit into a frame or the write fails.
-pub fn send<M: Serialize>(to: &mut impl Write, message: &M) -> Result<(), FrameError> {
-    Ok(to.write_all(&encode(message)?)?)
-}
-
-/// Receives exactly `bytes` bytes that the host sends as [`ToAgent::Data`].
-///
-/// # Errors
-/// As for [`receive`]; [`FrameError::Pieces`] on too much data or another message.
-pub fn receive_pieces(from: &mut impl Read, bytes: usize) -> Result<Vec<u8>, FrameError> {
-    let mut whole = Vec::new();
-    while whole.len() < bytes {
-        match receive(from)? {
-            ToAgent::Data(piece) if piece.len() <= bytes - whole.len() => whole.extend(piece),
-            _ => return Err(FrameError::Pieces),
-        }
-    }
-    Ok(whole)
-}
-
-/// Reads a frame and decodes it.
-///
-/// # Errors
-/// [`FrameError`] if the connection is closed or the frame is too long or malformed.
-pub fn receive<M: DeserializeOwned>(from: &mut impl Read) -> Result<M, FrameError> {
-    let mut header = [0; 4];
-    read_whole(from, &mut header)?;
-    let mut body = vec![0; body_len(header)?];
-    read_whole(from, &mut body)?;
-    decode(&body)
-}
-
-fn read_whole(from: &mut impl Read, bytes: &mut [u8]) -> Result<(), FrameError> {
-    from.read_exact(bytes).map_err(|error| match error.kind() {
-        io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe => FrameError::Gone,
-        _ => FrameError::Io(error),
-    })
 }
 
 #[cfg(test)]

@@ -34,16 +34,24 @@ pub(super) fn close(guest: &Guest, rules: GateRules) -> io::Result<Vec<String>> 
         identity::warm_page_cache();
         let mut phase = guest.phase.lock();
         rustix::fs::sync();
-        let mut freezer = guest.freezer.lock();
-        if freezer.is_none() {
-            *freezer = Some(Freezer::freeze(guest.main.get().map(MainProcess::group))?);
-        }
+        stop_processes(guest)?;
+        guest.changes.before_freeze();
         *phase = Phase::Gated;
         guest.page_cache.mark_inherited();
         memory::report_free_pages();
     }
     found.truncate(FOUND_MAX);
     Ok(found)
+}
+
+/// Stops every process except the agent. Returns `false` if they were stopped already.
+pub(super) fn stop_processes(guest: &Guest) -> io::Result<bool> {
+    let mut freezer = guest.freezer.lock();
+    let were_running = freezer.is_none();
+    if were_running {
+        *freezer = Some(Freezer::freeze(guest.main.get().map(MainProcess::group))?);
+    }
+    Ok(were_running)
 }
 
 /// Resumes every process.
@@ -54,7 +62,7 @@ pub(super) fn open(guest: &Guest) -> io::Result<()> {
     Ok(())
 }
 
-fn thaw(guest: &Guest) -> io::Result<()> {
+pub(super) fn thaw(guest: &Guest) -> io::Result<()> {
     guest.freezer.lock().take().map_or(Ok(()), Freezer::thaw)
 }
 

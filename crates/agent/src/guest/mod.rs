@@ -11,6 +11,8 @@
 mod attached;
 mod boot;
 mod build;
+mod changes;
+mod compare;
 mod container;
 mod dial;
 mod entries;
@@ -48,6 +50,7 @@ use parking_lot::Mutex;
 use types::MachineId;
 use vsock::{VMADDR_CID_ANY, VMADDR_CID_HOST, VsockListener};
 
+use crate::build::BUILD_MODE;
 use crate::protocol::{ImageDefaults, PORT, Phase};
 use crate::sandbox::DEFAULT_USER;
 use main_process::MainProcess;
@@ -59,7 +62,7 @@ use threads::Threads;
 /// State that all sessions share.
 struct Guest {
     phase: Mutex<Phase>,
-    /// Holds the processes while the gate is closed.
+    /// Holds the processes while the gate is closed, and during a merge.
     freezer: Mutex<Option<freezer::Freezer>>,
     page_cache: memory::PageCache,
     reaper: Arc<Reaper>,
@@ -75,6 +78,7 @@ struct Guest {
     of_image: Mutex<Option<ImageDefaults>>,
     mounts: Mutex<build::Mounts>,
     volumes: volumes::Volumes,
+    changes: Arc<changes::Changes>,
 }
 
 impl Guest {
@@ -113,7 +117,11 @@ pub fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
+    // The template of a build boots again, so the steps need no journal.
+    let changes = if std::env::var_os(BUILD_MODE).is_some() { Ok(Arc::default()) } else { changes::Changes::start() };
+    let changes = changes.inspect_err(|error| log(&format!("cannot record changed files, so diffs will be slow: {error}")));
     let guest = Guest {
+        changes: changes.unwrap_or_default(),
         phase: Mutex::new(Phase::Running),
         freezer: Mutex::default(),
         page_cache: memory::PageCache::default(),

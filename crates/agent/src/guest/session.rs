@@ -5,7 +5,7 @@ use std::io;
 use vsock::VsockStream;
 
 use super::response::{failed, refused, respond};
-use super::{Guest, build, dial, entries, etc, exec, files, gate, identity, log, programs};
+use super::{Guest, build, compare, dial, entries, etc, exec, files, gate, identity, log, programs};
 use crate::protocol::{
     FrameError, FromAgent, LONG_MAX, Phase, REVISION, ToAgent, VERSION, decode, receive, receive_pieces, send,
 };
@@ -115,6 +115,7 @@ fn serve_one(guest: &Guest, stream: &mut VsockStream, request: ToAgent) -> Resul
         ToAgent::Dial { port } => dial::dial(stream, port),
         ToAgent::File(order) => entries::serve(stream, FileOrder { user: guest.resolve_user(order.user), ..order }),
         ToAgent::Build(request) => build::serve(guest, stream, request),
+        ToAgent::Compare(request) => compare::serve(guest, stream, request),
         ToAgent::Address(address) => respond(stream, identity::set_address(&address)),
         ToAgent::DropCaches => respond(stream, guest.page_cache.drop_if_grown()),
         ToAgent::MountVolume { slot, mount } => respond(stream, guest.volumes.mount(slot, &mount)),

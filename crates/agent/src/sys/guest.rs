@@ -1,7 +1,8 @@
 //! System calls that only the guest's agent makes.
 
+use std::ffi::CString;
 use std::io;
-use std::os::fd::{AsFd, AsRawFd};
+use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd};
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
@@ -75,6 +76,34 @@ pub(crate) fn freeze(root: &impl AsFd) -> io::Result<()> {
     let frozen = check(unsafe { libc::ioctl(root.as_fd().as_raw_fd(), FIFREEZE, 0) });
     // `EBUSY` means that it is frozen already.
     frozen.or_else(|error| if error.raw_os_error() == Some(libc::EBUSY) { Ok(()) } else { Err(error) })
+}
+
+/// Creates a non-blocking fanotify group whose events carry a directory's handle and a name.
+pub(crate) fn fanotify_group() -> io::Result<OwnedFd> {
+    // SAFETY: the call takes only integers.
+    let fd = unsafe { libc::fanotify_init(libc::FAN_REPORT_DFID_NAME | libc::FAN_CLOEXEC | libc::FAN_NONBLOCK, 0) };
+    // SAFETY: the call has returned a new descriptor.
+    check(fd).map(|()| unsafe { OwnedFd::from_raw_fd(fd) })
+}
+
+/// Adds a mark to a fanotify group.
+pub(crate) fn fanotify_mark(group: &impl AsFd, flags: libc::c_uint, events: u64, path: &str) -> io::Result<()> {
+    let (group, path) = (group.as_fd().as_raw_fd(), CString::new(path)?);
+    // SAFETY: `path` is NUL-terminated and outlives the call.
+    check(unsafe { libc::fanotify_mark(group, libc::FAN_MARK_ADD | flags, events, libc::AT_FDCWD, path.as_ptr()) })
+}
+
+/// Opens the file that a `struct file_handle` names on the file system of `mount`, with `O_PATH`.
+pub(crate) fn open_by_handle(mount: &impl AsFd, handle: &[u8]) -> io::Result<OwnedFd> {
+    // The header, and the longest handle that the kernel accepts.
+    let mut padded = [0_u8; 8 + 128];
+    padded.get_mut(..handle.len()).ok_or(io::ErrorKind::InvalidInput)?.copy_from_slice(handle);
+    let (mount, flags) = (mount.as_fd().as_raw_fd(), libc::O_PATH | libc::O_CLOEXEC);
+    // SAFETY: the kernel reads at most the length of `padded`, and needs no alignment.
+    let fd = unsafe { libc::syscall(libc::SYS_open_by_handle_at, mount, padded.as_ptr(), flags) };
+    let fd = libc::c_int::try_from(fd).map_err(io::Error::other)?;
+    // SAFETY: the call has returned a new descriptor.
+    check(fd).map(|()| unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
 /// Makes the program a session leader, with its standard input as its controlling terminal.

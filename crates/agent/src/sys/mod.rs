@@ -6,7 +6,10 @@ mod guest;
 pub(crate) mod interface;
 
 #[cfg(feature = "guest")]
-pub(crate) use guest::{add_partition, as_user, by_execvp, freeze, reseed, resize_ext4, with_terminal};
+pub(crate) use guest::{
+    add_partition, as_user, by_execvp, fanotify_group, fanotify_mark, freeze, open_by_handle, reseed, resize_ext4,
+    with_terminal,
+};
 
 use std::io;
 

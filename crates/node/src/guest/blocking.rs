@@ -223,6 +223,7 @@ pub fn unexpected(message: &FromAgent) -> AgentError {
         FromAgent::Overdue => "program timed out",
         FromAgent::File(_) | FromAgent::Stat(_) => "file entry",
         FromAgent::Changed(_) => "file change",
+        FromAgent::Relay { .. } | FromAgent::Change(_) | FromAgent::Conflict { .. } => "part of a diff",
         FromAgent::OomKills(_) => "list of OOM kills",
     };
     AgentError::Unexpected { what: what.to_owned() }

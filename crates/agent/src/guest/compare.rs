@@ -1,0 +1,122 @@
+//! Serves the requests of diffs and merges.
+
+use std::cell::RefCell;
+use std::io::{self, Read, Write};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use rustix::event::{PollFd, PollFlags};
+use vsock::VsockStream;
+
+use super::changes::mapped_files;
+use super::response::respond;
+use super::streams::wait_for;
+use super::{Guest, gate, log};
+use crate::compare::{CompareRequest, SOURCE, Scope, Side, TARGET};
+use crate::protocol::{FrameError, FromAgent, PIECE, ToAgent, receive, send};
+use crate::trees::{self, Filter, Local, Remote};
+
+const TURN_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+pub(super) fn serve(guest: &Guest, stream: &mut VsockStream, request: CompareRequest) -> Result<(), FrameError> {
+    let result = match request {
+        CompareRequest::Stop => gate::stop_processes(guest).map(drop),
+        CompareRequest::Serve { stops_processes, is_writable } => match serve_tree(guest, stream, stops_processes, is_writable)
+        {
+            Ok(()) => return Err(FrameError::Gone),
+            failed => failed,
+        },
+        CompareRequest::Diff { scope, with_patches } => diff(guest, &RefCell::new(stream), &scope, with_patches),
+        CompareRequest::Merge { scope, winner, is_dry_run } => merge(guest, &RefCell::new(stream), &scope, winner, is_dry_run),
+    };
+    respond(stream, result)
+}
+
+fn root(guest: &Guest, is_writable: bool) -> Local<'_> {
+    // In this order, a file that is unmapped in between has its event.
+    let mapped = mapped_files();
+    guest.changes.collect();
+    Local::new(Path::new("/"), &guest.changes.journal, mapped, is_writable)
+}
+
+/// Serves this guest's files until the connection closes, which it does in a branch too.
+fn serve_tree(guest: &Guest, stream: &mut VsockStream, stops_processes: bool, is_writable: bool) -> io::Result<()> {
+    // Merges take turns. The host sends nothing before the response, so a readable stream is closed.
+    while stops_processes && !gate::stop_processes(guest)? {
+        let mut closed = [PollFd::new(&*stream, PollFlags::IN)];
+        if wait_for(&mut closed, Some(Instant::now() + TURN_POLL_INTERVAL)) && !closed[0].revents().is_empty() {
+            return Ok(());
+        }
+    }
+    if send(stream, &FromAgent::Done).is_ok() {
+        trees::serve(&mut root(guest, is_writable), &mut Channel::new(&RefCell::new(stream), None));
+    }
+    if stops_processes {
+        gate::thaw(guest).unwrap_or_else(|error| log(&format!("cannot resume the processes after a merge: {error}")));
+    }
+    Ok(())
+}
+
+type Shared<'a> = RefCell<&'a mut VsockStream>;
+
+fn report(stream: &Shared<'_>, message: &FromAgent) -> io::Result<()> {
+    send(*stream.borrow_mut(), message).map_err(io::Error::other)
+}
+
+fn diff(guest: &Guest, stream: &Shared<'_>, scope: &Scope, with_patches: bool) -> io::Result<()> {
+    let (mut old, mut new) = (root(guest, false), Remote(Channel::new(stream, Some(SOURCE))));
+    let found = trees::differences(&mut old, &mut new, &Filter::new(scope)?)?;
+    trees::patches(&mut old, &mut new, &found, with_patches, |change, hunks| {
+        hunks.chunks(PIECE).try_for_each(|piece| report(stream, &FromAgent::Data(piece.to_vec())))?;
+        report(stream, &FromAgent::Change(change))
+    })
+}
+
+fn merge(guest: &Guest, stream: &Shared<'_>, scope: &Scope, winner: Option<Side>, is_dry_run: bool) -> io::Result<()> {
+    let [mut ours, mut theirs] = [TARGET, SOURCE].map(|side| Remote(Channel::new(stream, Some(side))));
+    let (mut base, mut announce) = (root(guest, false), |change| report(stream, &FromAgent::Change(change)));
+    let conflicts = trees::merge([&mut base, &mut ours, &mut theirs], &Filter::new(scope)?, winner, is_dry_run, &mut announce)?;
+    conflicts.into_iter().try_for_each(|(path, why)| report(stream, &FromAgent::Conflict { path, why }))
+}
+
+/// A byte stream to another guest: `Relay` messages to one side, or the `Data` messages in which they arrive there.
+struct Channel<'a, 'b> {
+    stream: &'a Shared<'b>,
+    side: Option<u8>,
+    received: io::Cursor<Vec<u8>>,
+}
+
+impl<'a, 'b> Channel<'a, 'b> {
+    fn new(stream: &'a Shared<'b>, side: Option<u8>) -> Self {
+        Self { stream, side, received: io::Cursor::default() }
+    }
+}
+
+impl Read for Channel<'_, '_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.received.position() == self.received.get_ref().len() as u64 {
+            self.received = io::Cursor::new(match receive(*self.stream.borrow_mut()).map_err(io::Error::other)? {
+                ToAgent::Data(data) if self.side.is_none() => data,
+                ToAgent::Relay { side, data } if self.side == Some(side) => data,
+                _ => return Err(io::Error::other("unexpected message from the other machine's agent")),
+            });
+        }
+        self.received.read(buffer)
+    }
+}
+
+impl Write for Channel<'_, '_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let len = bytes.len().min(PIECE);
+        let data = bytes[..len].to_vec();
+        let message = match self.side {
+            Some(side) => FromAgent::Relay { side, data },
+            None => FromAgent::Data(data),
+        };
+        report(self.stream, &message).map(|()| len)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

@@ -1,0 +1,185 @@
+//! A directory of this guest as a tree. Other file systems that are mounted within it are not part of it.
+
+use std::collections::{BTreeMap, HashMap};
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use parking_lot::Mutex;
+use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, StatxAttributes, StatxFlags};
+use rustix::io::Errno;
+use types::Digest;
+
+use super::apply::Transaction;
+use super::journal::Journal;
+use super::tree::{CONTENT_BYTES_MAX, Changed, Node, Range, Request, Response, Tree, TreePath, ancestors, at, is_valid};
+
+/// Linux's limit on the value of an extended attribute, and on the list of their names.
+const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
+
+/// A directory of this guest.
+pub(crate) struct Local<'a> {
+    root: &'a Path,
+    journal: &'a Mutex<Journal>,
+    /// Files that may change without an entry in the journal.
+    mapped: Vec<TreePath>,
+    /// `None` if the tree is read-only.
+    transaction: Option<Transaction>,
+}
+
+impl<'a> Local<'a> {
+    pub(crate) fn new(root: &'a Path, journal: &'a Mutex<Journal>, mapped: Vec<TreePath>, is_writable: bool) -> Self {
+        Self { root, journal, mapped, transaction: is_writable.then(|| Transaction::new(root)) }
+    }
+
+    fn transaction(&mut self) -> io::Result<&mut Transaction> {
+        self.transaction.as_mut().ok_or_else(|| io::Error::other("this machine's files may only be read"))
+    }
+
+    fn changed_after(&self, batch: Option<u64>) -> Changed {
+        let mut changed = self.journal.lock().changed_after(batch);
+        changed.paths.extend(self.mapped.iter().map(|path| (path.clone(), false)));
+        changed
+    }
+
+    fn stat_all(&self, paths: &[TreePath]) -> io::Result<Vec<Option<Node>>> {
+        let mut known: HashMap<&[u8], Option<Node>> = HashMap::new();
+        let mut nodes = Vec::with_capacity(paths.len());
+        'paths: for path in paths {
+            for ancestor in ancestors(path) {
+                if !known.contains_key(ancestor) {
+                    known.insert(ancestor, stat(self.root, ancestor)?);
+                }
+                let node = known[ancestor].as_ref();
+                if !node.is_some_and(Node::is_directory) {
+                    nodes.push(node.filter(|node| node.is_mounted()).cloned());
+                    continue 'paths;
+                }
+            }
+            nodes.push(stat(self.root, path)?);
+        }
+        Ok(nodes)
+    }
+
+    fn list(&self, path: &[u8]) -> io::Result<Vec<Vec<u8>>> {
+        let Some(entries) = unless_gone(fs::read_dir(resolve(self.root, path)?))? else { return Ok(Vec::new()) };
+        entries.map(|entry| Ok(entry?.file_name().into_vec())).collect()
+    }
+
+    /// Opens a file, without blocking if it has been replaced with a pipe.
+    fn open(&self, path: &[u8]) -> io::Result<File> {
+        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        let file = File::from(rustix::fs::open(resolve(self.root, path)?, flags, Mode::empty())?);
+        if file.metadata()?.is_file() { Ok(file) } else { Err(io::ErrorKind::NotFound.into()) }
+    }
+
+    fn digest(&self, path: &[u8]) -> io::Result<Option<Digest>> {
+        let Some(mut file) = unless_gone(self.open(path))? else { return Ok(None) };
+        let mut hasher = blake3::Hasher::new();
+        io::copy(&mut file, &mut hasher)?;
+        Ok(Some(Digest::of(hasher.finalize().as_bytes())))
+    }
+
+    /// Reads a range, or less if the file has shrunk or is gone.
+    fn read(&self, (path, offset, len): &Range) -> io::Result<Vec<u8>> {
+        let Some(file) = unless_gone(self.open(path))? else { return Ok(Vec::new()) };
+        let mut data = vec![0; usize::try_from(CONTENT_BYTES_MAX.min(*len)).map_err(io::Error::other)?];
+        let count = file.read_at(&mut data, *offset)?;
+        data.truncate(count);
+        Ok(data)
+    }
+}
+
+impl Tree for Local<'_> {
+    fn call(&mut self, request: Request) -> io::Result<Response> {
+        fn each<T>(paths: &[TreePath], work: impl Fn(&[u8]) -> io::Result<T>) -> io::Result<Vec<T>> {
+            paths.iter().map(|path| work(path).map_err(|error| at(path, error))).collect()
+        }
+        Ok(match request {
+            Request::Match(batches) => {
+                let journal = self.journal.lock();
+                Response::Matched(journal.newest_of(&batches), journal.sample())
+            }
+            Request::Changed(batch) => Response::Changed(self.changed_after(batch)),
+            Request::Stat(paths) => Response::Nodes(self.stat_all(&paths)?),
+            Request::List(paths) => Response::Names(each(&paths, |path| self.list(path))?),
+            Request::Digest(paths) => Response::Digests(each(&paths, |path| self.digest(path))?),
+            Request::Read(ranges) => {
+                let read = |range: &Range| self.read(range).map_err(|error| at(&range.0, error));
+                Response::Contents(ranges.iter().map(read).collect::<Result<_, _>>()?)
+            }
+            Request::Write(parts) => self.transaction()?.write(&parts).map(|()| Response::Done)?,
+            Request::Plan(steps) => self.transaction()?.plan(steps).map(|()| Response::Done)?,
+            Request::Commit => {
+                let paths: Vec<TreePath> = self.transaction()?.steps.iter().map(|step| step.path.clone()).collect();
+                let nodes = self.stat_all(&paths)?;
+                self.transaction()?.commit(&nodes).map(|()| Response::Done)?
+            }
+        })
+    }
+}
+
+/// Returns the location of a tree's path in this guest.
+fn resolve(root: &Path, path: &[u8]) -> io::Result<PathBuf> {
+    if !is_valid(path) {
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, "invalid path"));
+    }
+    Ok(root.join(OsStr::from_bytes(path.get(1..).unwrap_or_default())))
+}
+
+fn unless_gone<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => Ok(None),
+        other => other.map(Some),
+    }
+}
+
+/// Describes a path whose ancestors are directories. A socket counts as absent, since it means nothing without its process.
+fn stat(root: &Path, path: &[u8]) -> io::Result<Option<Node>> {
+    let describe = || {
+        let location = resolve(root, path)?;
+        // The flags keep a stopped FUSE server from blocking the call.
+        let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT | AtFlags::STATX_DONT_SYNC;
+        let found = match rustix::fs::statx(CWD, &location, flags, StatxFlags::BASIC_STATS) {
+            // FUSE denies root access to the mounts of other users.
+            Err(Errno::ACCESS | Errno::NOTCONN) => return Ok(Some(Node::default())),
+            found => found?,
+        };
+        if !path.is_empty() && found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT) {
+            return Ok(Some(Node::default()));
+        }
+        let (size, target) = match FileType::from_raw_mode(found.stx_mode.into()) {
+            FileType::Socket => return Ok(None),
+            FileType::RegularFile => (found.stx_size, Vec::new()),
+            FileType::Symlink => (0, fs::read_link(&location)?.into_os_string().into_vec()),
+            _ => (rustix::fs::makedev(found.stx_rdev_major, found.stx_rdev_minor), Vec::new()),
+        };
+        Ok(Some(Node {
+            mode: found.stx_mode.into(),
+            owner: (found.stx_uid, found.stx_gid),
+            attributes: attributes(&location)?,
+            size,
+            target,
+            inode: found.stx_ino,
+            links: found.stx_nlink,
+            times: [found.stx_mtime, found.stx_ctime].map(|time| (time.tv_sec, time.tv_nsec)),
+        }))
+    };
+    Ok(unless_gone(describe()).map_err(|error| at(path, error))?.flatten())
+}
+
+fn attributes(location: &Path) -> io::Result<BTreeMap<Vec<u8>, Vec<u8>>> {
+    if matches!(rustix::fs::llistxattr(location, &mut [0_u8; 0][..]), Ok(0) | Err(Errno::NOTSUP)) {
+        return Ok(BTreeMap::new());
+    }
+    let (mut names, mut value) = (vec![0_u8; ATTRIBUTE_BYTES_MAX], vec![0_u8; ATTRIBUTE_BYTES_MAX]);
+    let len = rustix::fs::llistxattr(location, &mut names[..])?;
+    let read = |name: &[u8]| {
+        let len = rustix::fs::lgetxattr(location, name, &mut value[..])?;
+        Ok((name.to_vec(), value[..len].to_vec()))
+    };
+    names[..len].split(|byte| *byte == 0).filter(|name| !name.is_empty()).map(read).collect()
+}
