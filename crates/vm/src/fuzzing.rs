@@ -8,6 +8,7 @@ use types::{CpuProfile, Digest, DiskSize, EXTENT_LEN, EXTENT_SIZE, ExtentIndex, 
 
 use crate::cpu::ImageCpu;
 use crate::device::virtio::net::coalesce;
+use crate::device::virtio::net::flows::Flows;
 use crate::disk::protocol::{CACHED, FAILED, HEADER_LEN, OK, Operation, Request};
 use crate::disk::{Base, Cache, Disk, DiskError, Drives, Settings, Space, Volume};
 use crate::image::{Image, check_map};
@@ -57,8 +58,11 @@ pub const TARGETS: [Target; 9] = [
     ("kernel", kernel),
 ];
 
-/// Fuzzes the merging of network frames, which come from any host that a guest talks to.
+/// Fuzzes the merging and counting of network frames, which come from a guest or any host that it talks to.
 pub fn frames(bytes: &[u8]) {
+    let mut flows = Flows::default();
+    (0..bytes.len().min(4))
+        .for_each(|start| [true, false].into_iter().for_each(|is_sent| flows.count(&bytes[start..], is_sent)));
     coalesce::testing::fuzz(bytes);
 }
 

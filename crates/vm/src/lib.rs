@@ -66,6 +66,7 @@ pub mod worker;
 
 pub use class::Class;
 pub use cpu::{Backend, RefusedState};
+pub use device::virtio::net::flows::{FLOWS_MAX, Flow};
 pub use host::{Host, HostError};
 pub use host_image::{HostImage, PageSource, Watched};
 pub use image::Image;

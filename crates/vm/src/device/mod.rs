@@ -223,6 +223,11 @@ impl Bus {
         }
     }
 
+    /// Returns the outbound traffic of the network card, by destination.
+    pub(crate) fn flows(&self) -> Vec<virtio::net::flows::Flow> {
+        self.virtio.iter().flat_map(|virtio| &virtio.net).flat_map(|net| net.device.flows.all()).collect()
+    }
+
     /// Limits the bytes per second of each block device, and of each direction of the network card.
     pub(crate) fn limit_rates(&mut self, disk_rate: Option<NonZeroU64>, network_rate: Option<NonZeroU64>) {
         let Some(Virtio { disk, net, volumes, .. }) = &mut self.virtio else { return };

@@ -239,6 +239,12 @@ impl Machine {
         self.bus().plug(tap);
     }
 
+    /// Returns the outbound traffic of the network card, by destination.
+    #[must_use]
+    pub fn flows(&self) -> Vec<crate::device::virtio::net::flows::Flow> {
+        self.bus().flows()
+    }
+
     /// Limits the bytes per second of the disk, and of each direction of the network card.
     pub fn limit_rates(&self, disk_rate: Option<NonZeroU64>, network_rate: Option<NonZeroU64>) {
         self.bus().limit_rates(disk_rate, network_rate);

@@ -6,6 +6,7 @@ use std::os::fd::OwnedFd;
 use types::MachineId;
 use types::manifest::WorkingSetRun;
 
+use crate::device::virtio::net::flows::{FLOWS_MAX, Flow};
 use crate::machine::Ended;
 use crate::probe::Reply;
 use crate::sys::latch::Latch;
@@ -27,6 +28,7 @@ pub(super) struct Mail {
     pub(super) answers: [Option<Result<Reply, Failure>>; 8],
     pub(super) console: Option<(Vec<u8>, u64)>,
     pub(super) touched: Option<Vec<WorkingSetRun>>,
+    pub(super) flows: Option<Vec<Flow>>,
     pub(super) paged_out: Option<Result<u64, Failure>>,
     #[cfg(feature = "testing")]
     pub(super) attempted: Option<i32>,
@@ -49,6 +51,7 @@ struct Awaited {
     frozen: bool,
     console: bool,
     touched: bool,
+    flows: bool,
     paged_out: bool,
     done: bool,
     #[cfg(feature = "testing")]
@@ -112,6 +115,12 @@ impl Mail {
                 self.touched = is_due.then_some(runs);
                 is_due
             }
+            FromWorker::Flows(flows) => {
+                // Each protocol has one more entry, for the destinations beyond the limit.
+                let is_due = std::mem::take(&mut self.awaits.flows) && flows.len() <= FLOWS_MAX + 2;
+                self.flows = is_due.then_some(flows);
+                is_due
+            }
             FromWorker::PagedOut(freed_pages) => {
                 let is_due = std::mem::take(&mut self.awaits.paged_out);
                 self.paged_out = is_due.then(|| freed_pages.map_err(bounded));
@@ -153,6 +162,11 @@ impl Mail {
     /// Marks console output as expected.
     pub(super) fn await_console(&mut self) {
         (self.console, self.awaits.console) = (None, true);
+    }
+
+    /// Marks the guest's traffic as expected.
+    pub(super) fn await_flows(&mut self) {
+        (self.flows, self.awaits.flows) = (None, true);
     }
 
     /// Marks the list of touched extents as expected.

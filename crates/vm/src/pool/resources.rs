@@ -77,6 +77,17 @@ impl Jailed {
         crate::sys::process::cpu_time(self.pid().ok_or(std::io::ErrorKind::NotFound)?)
     }
 
+    /// Returns the machine's outbound traffic since its fork, by destination.
+    ///
+    /// # Errors
+    /// If the machine stops or the worker times out.
+    pub fn flows(&self) -> Result<Vec<crate::device::virtio::net::flows::Flow>, PoolError> {
+        let _one_at_a_time = self.worker.lock_requests();
+        self.worker.mail().await_flows();
+        self.worker.send(&ToWorker::Flows, &[])?;
+        self.worker.wait(|mail| mail.flows.take())
+    }
+
     /// Applies rate limits to a machine that has none yet.
     ///
     /// # Errors

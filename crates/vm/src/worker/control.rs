@@ -251,6 +251,7 @@ impl Control {
                 self.machine.limit_rates(disk, network);
                 self.send(&FromWorker::Done);
             }
+            ToWorker::Flows => self.send(&FromWorker::Flows(self.machine.flows())),
             ToWorker::ExpectPageFile => close_stdout(),
             ToWorker::PageOut { extents_max, pages_min } => {
                 self.page_file = self.page_file.take().or(descriptors.into_iter().next());

@@ -14,6 +14,7 @@ use types::manifest::WorkingSetRun;
 use types::{Digest, ExtentMap, GuestAddress, MachineId, Reason};
 
 use crate::cpu::GuestCpu;
+use crate::device::virtio::net::flows::Flow;
 use crate::facts::HostFacts;
 pub use crate::image::wire::{WireClass, WireImage};
 use crate::jail::Jail;
@@ -259,6 +260,8 @@ pub enum ToWorker {
     },
     /// Before a fork or [`ToWorker::Prepare`]: map what the guest reads from its disk. Carries the image's disk cache.
     DiskCache,
+    /// Report the guest's outbound traffic.
+    Flows,
     /// A test-only request.
     #[cfg(feature = "testing")]
     Test(super::testing::TestOrder),
@@ -327,6 +330,8 @@ pub enum FromWorker {
     Touched(Vec<WorkingSetRun>),
     /// The number of pages that were freed by paging out.
     PagedOut(Result<u64, Failure>),
+    /// The guest's outbound traffic since the fork.
+    Flows(Vec<Flow>),
     /// The result of an escape attempt: 0 for success, or the errno.
     #[cfg(feature = "testing")]
     Attempted(i32),

@@ -5,6 +5,7 @@
 //! a queue is full.
 
 pub(crate) mod coalesce;
+pub(crate) mod flows;
 
 use std::collections::VecDeque;
 use std::io::{Read, Write};
@@ -21,6 +22,7 @@ use super::{BadQueue, VirtioDevice, each_chain, reader, used_len, writer};
 use crate::device::BadDeviceState;
 use crate::sys::guest_memory::Ram;
 use coalesce::{Packet, Segment};
+use flows::Flows;
 
 pub(crate) const RECEIVE: u16 = 0;
 pub(crate) const TRANSMIT: u16 = 1;
@@ -59,6 +61,7 @@ pub(crate) struct Net {
     transmit_throttle: Throttle,
     /// Whether frames were left in the transmit queue because of the rate limit.
     has_deferred: bool,
+    pub(crate) flows: Flows,
 }
 
 impl Net {
@@ -76,6 +79,7 @@ impl Net {
             receive_throttle,
             transmit_throttle,
             has_deferred: false,
+            flows: Flows::default(),
         }
     }
 
@@ -118,6 +122,7 @@ impl Net {
             return true;
         };
         for frame in self.to_host.drain(..).filter(|frame| !is_blocked(frame)) {
+            self.flows.count(&frame, true);
             // The frame is dropped if the tap is full or gone.
             rustix::io::write(&tap, &frame).unwrap_or_default();
         }
@@ -138,6 +143,7 @@ impl Net {
 
     pub(super) fn enqueue(&mut self, frame: &[u8]) {
         self.receive_throttle.charge(frame.len());
+        self.flows.count(frame, false);
         let segment = if self.has_offloads { Segment::parse(frame) } else { None };
         if !segment.zip(self.to_guest.back_mut()).is_some_and(|(segment, last)| last.append(frame, segment)) {
             self.to_guest.push_back(Packet::new(frame, segment));
