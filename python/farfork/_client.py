@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Unpack
 
 from ._errors import Error
+from ._history import Checkpoint
 from ._http import Node, segment
 from ._jobs import Job
 from ._machines import Machine, Machines, Terms, arguments_of, fields_of, milliseconds, raise_first_failure, rate_limits_of
@@ -94,6 +95,9 @@ class Client:
         commands = {"warm": warm, "ready": ready, "main": main, "deadline_ms": milliseconds(timeout)}
         rules = {"network": network, "allow_secrets": allow_secrets, "allow_connections": allow_connections}
         return str(self._api.request("POST", f"/v1/templates/{segment(base)}/derive", name=name, **commands, **rules)["name"])
+
+    def remove_checkpoint(self, checkpoint: Checkpoint | str) -> None:
+        self._api.request("DELETE", f"/v1/checkpoints/{segment(checkpoint if isinstance(checkpoint, str) else checkpoint.id)}")
 
     def remove_template(self, name: str) -> None:
         self._api.request("DELETE", f"/v1/templates/{segment(name)}")

@@ -22,3 +22,12 @@ class GuestError(Error):
 
 class CommandError(GuestError):
     """A program exited with a non-zero status, or evaluated code raised an exception."""
+
+
+class ConflictError(Error):
+    """A merge has conflicts, and has changed nothing. `conflicts` maps each path to its reason."""
+
+    def __init__(self, conflicts: dict[str, str]) -> None:
+        message = f"{len(conflicts)} paths conflict, such as {next(iter(conflicts))!r}"
+        super().__init__("CONFLICT", message, 'pass prefer="ours" or prefer="theirs", or exclude them')
+        self.conflicts = conflicts

@@ -15,7 +15,8 @@ from dataclasses import dataclass, field
 from typing import Any, Literal, Self, TextIO, TypedDict, TypeVar, Unpack
 
 from ._agent import From, connect
-from ._errors import CommandError, Error, GuestError
+from ._errors import CommandError, ConflictError, Error, GuestError
+from ._history import Checkpoint, Claim, Diff, Effect, Event, Log, as_list, parse, parse_all, parse_diff
 from ._http import Node
 from ._volumes import mounts_of
 
@@ -265,6 +266,67 @@ class Machine:
         """Saves the machine's current state as a template."""
         self._api.request("POST", f"/v1/machines/{self.id}/snapshot", name=name)
 
+    def diff(
+        self,
+        old: Machine | Checkpoint | str | None = None,
+        *,
+        paths: str | Iterable[str] = (),
+        exclude: str | Iterable[str] = (),
+        patch: bool = False,
+    ) -> Diff:
+        """Returns the files that differ from `old`, by default the state that this machine was forked or branched from."""
+        scope = {"paths": as_list(paths), "exclude": as_list(exclude)}
+        return parse_diff(self._api.request("POST", "/v1/diffs", new=self.id, old=id_of(old), patch=patch, **scope))
+
+    def merge(
+        self,
+        source: Machine | Checkpoint | str,
+        *,
+        base: Machine | Checkpoint | str | None = None,
+        paths: str | Iterable[str] = (),
+        exclude: str | Iterable[str] = (),
+        prefer: Literal["ours", "theirs"] | None = None,
+        dry_run: bool = False,
+    ) -> Diff:
+        """Applies the file changes of `source` to this machine, and returns them. Raises `ConflictError` instead of a part."""
+        fields = {"paths": as_list(paths), "exclude": as_list(exclude), "prefer": prefer, "dry_run": dry_run}
+        response = self._api.request("POST", "/v1/merges", source=id_of(source), into=self.id, base=id_of(base), **fields)
+        if response["conflicts"]:
+            raise ConflictError({conflict["path"]: conflict["reason"] for conflict in response["conflicts"]})
+        return parse_diff(response)
+
+    def adopt(self, child: Machine) -> None:
+        """Replaces this machine with `child`, which continues under this machine's ID. The child's own ID ceases to exist."""
+        self._api.request("POST", f"/v1/machines/{self.id}/adopt", child=child.id)
+
+    def checkpoint(self, message: str | None = None) -> Checkpoint:
+        """Saves the machine's memory, processes and files."""
+        return parse(Checkpoint, self._api.request("POST", f"/v1/machines/{self.id}/checkpoint", message=message))
+
+    def rollback(self, checkpoint: Checkpoint | str | None = None) -> list[Effect]:
+        """Returns to a checkpoint, by default the last one. Returns the effects since then, which cannot be taken back."""
+        response = self._api.request("POST", f"/v1/machines/{self.id}/rollback", checkpoint=id_of(checkpoint))
+        return parse_all(Effect, response["effects"])
+
+    def log(self) -> Log:
+        """Returns the history of the machine and its ancestors."""
+        log = self._api.request("GET", f"/v1/histories/{self.id}")
+        events, checkpoints = parse_all(Event, log["events"]), parse_all(Checkpoint, log["checkpoints"])
+        return Log(events, checkpoints, parse_all(Effect, log["effects"]), parse_all(Claim, log["claims"]))
+
+    def claim(self, key: str) -> Claim:
+        """Claims an effect. The result is true for exactly one call among all branches of the machine's lineage."""
+        response = self._api.request("POST", f"/v1/machines/{self.id}/claims", key=key)
+        return parse(Claim, response["claim"] | {"is_won": response["is_won"]})
+
+    def record(self, key: str, result: str) -> None:
+        """Records the result of an effect that this machine has won, for the other branches."""
+        self._api.request("POST", f"/v1/machines/{self.id}/claims", key=key, result=result)
+
+    def move(self, to: str | None = None) -> None:
+        """Moves the running machine to another node, by default any with room."""
+        self.node = self._api.request("POST", f"/v1/machines/{self.id}/move", to=to)["node"]
+
     def kill(self) -> None:
         """Kills the machine. Does nothing if it has already exited."""
         Machines([self]).kill()
@@ -312,6 +374,10 @@ class Machines(tuple[Machine, ...]):
                 # The image may have been lost with its node.
                 with contextlib.suppress(Error):
                     via.request("DELETE", left.paths.pop(0))
+
+
+def id_of(side: Machine | Checkpoint | str | None) -> str | None:
+    return side.id if isinstance(side, Machine | Checkpoint) else side
 
 
 def raise_first_failure(response: Mapping[str, Any]) -> None:

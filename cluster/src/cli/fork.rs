@@ -160,6 +160,7 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
     };
     let progress = Progress::start(format!("forking {count}"));
     let request = ForkRequest {
+        purpose: None,
         from,
         count,
         memory_bytes: memory,

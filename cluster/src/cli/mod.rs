@@ -1,7 +1,7 @@
 //! The command line, with one module per subcommand. Results go to stdout and everything else to stderr; `--output json` prints
 //! the API's response unchanged.
 //!
-//! Exit codes: 0 success; 2 usage error; 3 node unreachable; 4 refused or failed; 5 partial success; 130 interrupted. `exec`
+//! Exit codes: 0 success; 2 usage error; 3 node unreachable; 4 refused or failed; 5 partial success; 6 conflict; 130 interrupted. `exec`
 //! and `eval` exit with the guest program's code, or with 125 if farfork itself failed.
 
 pub mod audit;
@@ -15,6 +15,7 @@ pub mod contexts;
 pub mod cp;
 pub mod cpu;
 pub mod destination;
+pub mod diff;
 pub mod doctor;
 pub mod error;
 pub mod eval;
@@ -24,6 +25,7 @@ pub mod forward;
 #[cfg(feature = "testing")]
 pub mod fuzzing;
 pub mod guest;
+pub mod history;
 pub mod image;
 pub mod job;
 pub mod kill;
@@ -101,7 +103,7 @@ Examples:
   farfork up                                # a cluster on this host, to try it
   farfork cluster init --help               # several hosts that place forks together
 
-Exit codes: 0 done, 2 usage, 3 node unreachable, 4 refused, 5 partly done";
+Exit codes: 0 done, 2 usage, 3 node unreachable, 4 refused, 5 partly done, 6 conflict";
 
 /// Options that every subcommand accepts.
 #[derive(Debug, Args)]
@@ -143,6 +145,14 @@ enum Command {
     Pause(pause::PauseArguments),
     Resume(pause::ResumeArguments),
     Snapshot(pause::SnapshotArguments),
+    Diff(diff::DiffArguments),
+    Merge(diff::MergeArguments),
+    Adopt(history::AdoptArguments),
+    Checkpoint(history::CheckpointArguments),
+    Log(history::LogArguments),
+    Rollback(history::RollbackArguments),
+    Claim(history::ClaimArguments),
+    Move(history::MoveArguments),
     Mcp(mcp::Arguments),
     Template(template::Arguments),
     Image(image::Arguments),
@@ -239,6 +249,14 @@ fn dispatch(command: Command, global: &Global) -> Outcome {
         Command::Pause(arguments) => session()?.run(async |context| pause::pause(arguments, context).await),
         Command::Resume(arguments) => session()?.run(async |context| pause::resume(arguments, context).await),
         Command::Snapshot(arguments) => session()?.run(async |context| pause::snapshot(arguments, context).await),
+        Command::Diff(arguments) => session()?.run(async |context| diff::diff(arguments, context).await),
+        Command::Merge(arguments) => session()?.run(async |context| diff::merge(arguments, context).await),
+        Command::Adopt(arguments) => session()?.run(async |context| history::adopt(arguments, context).await),
+        Command::Checkpoint(arguments) => session()?.run(async |context| history::checkpoint(arguments, context).await),
+        Command::Log(arguments) => session()?.run(async |context| history::log(arguments, context).await),
+        Command::Rollback(arguments) => session()?.run(async |context| history::roll_back(arguments, context).await),
+        Command::Claim(arguments) => session()?.run(async |context| history::claim(arguments, context).await),
+        Command::Move(arguments) => session()?.run(async |context| history::move_machine(arguments, context).await),
         Command::Ps(arguments) => session()?.run(async |context| programs::list(&arguments, context).await),
         Command::Cp(arguments) => session()?.run(async |context| cp::run(arguments, context).await),
         Command::Forward(arguments) => session()?.run(async |context| forward::run(&arguments, context).await),

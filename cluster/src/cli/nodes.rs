@@ -22,8 +22,8 @@ pub(super) enum Command {
     /// Allow new machines to be placed on a cordoned node
     #[command(after_help = "Examples:\n  farfork node uncordon node-2")]
     Uncordon(NodeArgument),
-    /// Drain a node: place nothing new on it, and copy images that only it holds to other nodes. Its machines keep running
-    #[command(after_help = "Examples:\n  farfork node drain node-2 && farfork node ls    # until it has no images")]
+    /// Drain a node: place nothing new on it, and move its machines and images to other nodes. A machine that cannot move keeps running
+    #[command(after_help = "Examples:\n  farfork node drain node-2 && farfork node ls    # until it is drained")]
     Drain(NodeArgument),
     /// Stop draining a node, and allow new machines on it
     #[command(after_help = "Examples:\n  farfork node undrain node-2")]
@@ -134,6 +134,7 @@ async fn show(node: Option<String>, context: &Context) -> Result<ExitCode, CliEr
 fn to_text(answer: &ClusterAnswer) -> String {
     let rows = answer.nodes.iter().map(|node| {
         let state = match (node.is_draining, node.is_cordoned) {
+            (true, _) if node.images + node.moves + node.taken.machines == 0 => format!("{}, drained", node.life),
             (true, _) => format!("{}, draining", node.life),
             (_, true) => format!("{}, cordoned", node.life),
             _ => node.life.clone(),

@@ -69,13 +69,43 @@ def test_branches_vary_and_the_best_is_kept(on: str) -> None:
 
 @pytest.mark.parametrize(
     ("example", "says"),
-    [("tree_search", "worth 49 by taking [False, True, "), ("shards", "100 tests passed in 100 of 100 shards")],
+    [
+        ("tree_search", "worth 49 by taking [False, True, "),
+        ("shards", "100 tests passed in 100 of 100 shards"),
+        ("five_attempts", "// 2]) / 2\nmerged attempt 3 and the test passes"),
+    ],
 )
 def test_examples(example: str, says: str, tmp_path: Path) -> None:
     assert says in subprocess.check_output(
         [sys.executable, CHECKOUT / f"python/examples/{example}.py"], cwd=tmp_path, text=True
     )
     assert not client.machines()
+
+
+def test_history() -> None:
+    with client.fork("py", on="node-0") as (parent,):
+        parent.write("/note", "base\n")
+        saved = parent.checkpoint("base")
+        with parent.branch(2) as (one, other):
+            for child in (one, other):
+                child.write("/note", child.id)
+            assert [(change.path, change.change) for change in parent.merge(one).changes] == [("/note", "changed")]
+            with pytest.raises(farfork.ConflictError) as raised:
+                parent.merge(other)
+            assert raised.value.conflicts == {"/note": "content"}
+            assert f"-base\n+{one.id}" in parent.diff(saved, patch=True).patch
+            assert one.claim("mail")
+            one.record("mail", "sent")
+            assert not (lost := other.claim("mail")) and (lost.machine, lost.result) == (one.id, "sent")
+            assert parent.rollback() == [] and parent.read("/note") == b"base\n"
+            parent.adopt(other)
+        assert parent.read("/note") == other.id.encode()
+        log = parent.log()
+        assert [event.kind for event in log.events] == ["fork", "checkpoint", "branch", "adopt"] and log.checkpoints == [saved]
+        client.remove_checkpoint(saved)
+        before = parent.node
+        parent.move("node-1")
+        assert parent.node != before and parent.eval("6 * 7") == 42
 
 
 def test_mcp() -> None:
@@ -95,6 +125,16 @@ def test_mcp() -> None:
         ran = await call("run", machines=ids, command="echo $(($(cat /tmp/n) + MORE)) | tee /tmp/sum")
         assert [one["stdout"] for one in ran] == ["41\n", "42\n"]
         assert (await call("keep", machine=ids[1]))["killed"] == ids[:1]
+        await call("run", machines=ids[1:], command="echo won >/note")
+        assert [change["path"] for change in (await call("diff", machine=ids[1], exclude=["*.pyc"]))["changes"]] == ["/note"]
+        assert (await call("merge", machine=ids[1], into=parent, prefer="theirs"))["is_applied"]
+        assert [(await call("claim", machine=one, key="mail"))["is_won"] for one in (parent, ids[1])] == [True, False]
+        saved = await call("checkpoint", machine=parent, message="merged")
+        assert (await call("rollback", machine=parent))["checkpoint"] == saved
+        client.remove_checkpoint(saved["id"])
+        await call("move", machine=parent)
+        await call("adopt", machine=(await call("branch", machine=parent))["machines"][0]["id"], parent=parent)
+        assert [event["kind"] for event in (await call("log", machine=parent))["events"][-3:]] == ["move", "branch", "adopt"]
         await call("pause", machine=ids[1])
         await call("resume", machine=ids[1])
         assert await call("read_file", machine=ids[1], path="/tmp/sum") == "42\n"

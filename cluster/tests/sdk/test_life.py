@@ -2,6 +2,7 @@
 
 import json
 import os
+import subprocess
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -52,6 +53,14 @@ def test_programs_continue_in_forks(box: Sandbox) -> None:
     forks = [fork for fork in box.fork(count=2) if isinstance(fork, Sandbox)]
     assert [adds(one, pid, more) for more, one in enumerate([box, *forks])] == [40, 41, 42]
     assert [fork.kill() for fork in forks] == [True, True]
+
+
+def test_clients_follow_a_move(box: Sandbox) -> None:
+    pid = counter(box)
+    for node in "node-0", "node-1", "node-0":
+        subprocess.run([os.environ["FARFORK"], "move", box.sandbox_id, "--to", node], check=True)
+        assert box.commands.run("echo here").stdout == "here\n"
+    assert adds(box, pid, 2) == 42
 
 
 def test_programs_and_files_survive_pauses(box: Sandbox) -> None:

@@ -1,6 +1,7 @@
 //! Typed API client: HTTP/1.1 over a node's Unix socket, or over TLS to a cluster node.
 
 mod builds;
+mod history;
 mod path;
 mod push;
 mod raw;

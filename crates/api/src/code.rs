@@ -131,6 +131,10 @@ pub enum ErrorCode {
     ///
     /// Choose another name, or remove the existing one.
     NameTaken,
+    /// The state that a diff or merge starts from no longer exists, or the machines have no common ancestor.
+    ///
+    /// Name a checkpoint or template to start from: `farfork diff OLD NEW`, or `farfork merge --base OLD`.
+    NoAncestor,
     /// Another node did not respond in time. It may have carried out the request.
     ///
     /// Check the outcome with `farfork ls`, then retry if necessary.
@@ -252,6 +256,10 @@ pub enum ErrorCode {
     ///
     /// Request less memory, or set a higher limit.
     Unfit,
+    /// The checkpoint was not found. It may have expired, or newer ones may have replaced it.
+    ///
+    /// `farfork log ID` lists a machine's checkpoints.
+    UnknownCheckpoint,
     /// The node has no image with this ID, digest or name.
     ///
     /// `farfork image ls` lists images; a saved one is loaded by `farfork image load`.

@@ -26,7 +26,8 @@ pub fn status(code: ErrorCode) -> StatusCode {
         | Code::Unfit => StatusCode::BAD_REQUEST,
         Code::Unauthorized => StatusCode::UNAUTHORIZED,
         Code::Forbidden | Code::NotAVoter | Code::NotTrusted => StatusCode::FORBIDDEN,
-        Code::UnknownImage
+        Code::UnknownCheckpoint
+        | Code::UnknownImage
         | Code::UnknownJob
         | Code::UnknownMachine
         | Code::UnknownNode
@@ -39,6 +40,7 @@ pub fn status(code: ErrorCode) -> StatusCode {
         | Code::AuthoritySealed
         | Code::Ended
         | Code::NameTaken
+        | Code::NoAncestor
         | Code::NoCluster
         | Code::NoGuestNetwork
         | Code::NoNetwork

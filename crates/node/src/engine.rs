@@ -3,17 +3,16 @@
 //! milliseconds, a load seconds), so the node makes them on blocking threads.
 
 mod error;
+mod facts;
 mod saved;
 
 use std::collections::HashMap;
-use std::net::SocketAddr;
 use std::os::unix::net::UnixStream;
 use std::sync::mpsc::Receiver;
 use std::time::Duration;
 
 pub use api::wire::{Guest, SourceState};
-use serde::{Deserialize, Serialize};
-use types::{CpuProfile, Digest, ImageId, MachineId, NodeId, Reason, Tenant};
+use types::{CpuProfile, Digest, ImageId, MachineId, Tenant};
 use vm::Class;
 
 use super::guest::identity::Identified;
@@ -21,6 +20,12 @@ use super::guest::network::Link;
 use super::guest::template::{BuildOrder, Stage, StageTime};
 use super::nat::{Nat, Rules};
 pub use error::{EngineError, ErrorKind};
+#[cfg(feature = "bench")]
+pub use facts::Probed;
+pub use facts::{
+    Ended, ForkOptions, ForkStages, Forked, FreezeFacts, ImageFacts, OpenOrder, PoolFacts, Proof, Residency, SourceFacts,
+    SpareRequest, Usage,
+};
 pub use saved::{Archive, Holders, Store};
 
 /// Host memory in bytes that images and forks must leave free for other processes.
@@ -146,6 +151,30 @@ pub trait Machines: Send + Sync + 'static {
         Ok(())
     }
 
+    /// Returns a machine's outbound traffic since its fork.
+    ///
+    /// # Errors
+    /// [`EngineError`] of kind [`ErrorKind::UnknownMachine`] or [`ErrorKind::Ended`].
+    fn flows(&self, _machine: MachineId) -> Result<Vec<vm::Flow>, EngineError> {
+        Ok(Vec::new())
+    }
+
+    /// Gives a machine an ID that no other has. Does not block.
+    ///
+    /// # Errors
+    /// [`EngineError`] of kind [`ErrorKind::UnknownMachine`].
+    fn rename_machine(&self, _from: MachineId, _to: MachineId) -> Result<(), EngineError> {
+        Err(no_guests())
+    }
+
+    /// Registers the image that a machine was forked from under a new ID, even if it has been removed.
+    ///
+    /// # Errors
+    /// [`EngineError`] of kind [`ErrorKind::UnknownMachine`] or [`ErrorKind::Ended`].
+    fn image_of(&self, _machine: MachineId) -> Result<ImageFacts, EngineError> {
+        Err(no_guests())
+    }
+
     /// Attaches a volume to a new machine, and returns its slot on the guest's volume device.
     ///
     /// # Errors
@@ -256,220 +285,4 @@ pub(crate) fn no_guest_network() -> EngineError {
     let message = "this node has no guest network".to_owned();
     let remedy = "start the node with --guest-network RANGE, or omit --network".to_owned();
     EngineError { kind: ErrorKind::NoGuestNetwork, message, remedy }
-}
-
-/// A request to open an image that other nodes hold.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct OpenOrder {
-    /// The image's digest.
-    pub image: Digest,
-    /// The tenant that owns the image.
-    pub tenant: Tenant,
-    /// Nodes that hold all or part of the image; at least one.
-    pub holders: Vec<SocketAddr>,
-}
-
-/// Options of a fork.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct ForkOptions {
-    /// Maximum private memory of each child in bytes (written pages plus its worker process). `None` allows all of its RAM.
-    pub limit_bytes: Option<u64>,
-    /// Number of further children that the caller will fork next. The fork is refused unless there is memory for them too.
-    pub reserved: usize,
-    /// Time for which the children have waited for earlier ones of the same request. It counts as waiting for a worker.
-    pub waited: Duration,
-}
-
-/// A request for spare children, which were forked and given their identity in advance.
-#[derive(Clone, Copy, Debug)]
-pub struct SpareRequest {
-    /// The template's image.
-    pub image: ImageId,
-    /// Number of children.
-    pub count: u64,
-    /// See [`ForkOptions::limit_bytes`].
-    pub limit_bytes: Option<u64>,
-    /// Whether the children get a network.
-    pub is_connected: bool,
-}
-
-/// A successfully forked child.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Forked {
-    /// The child's ID.
-    pub id: MachineId,
-    /// Time from the call until the child's first VM exit. Only a lower bound unless [`ForkStages::first_exit_seen`].
-    pub first: Duration,
-    /// Breakdown of that time by stage.
-    pub stages: ForkStages,
-    /// Whether the pool had a shell (a pre-built worker process) ready for the child.
-    pub had_shell: bool,
-}
-
-/// The stages of a fork. Their sum is [`Forked::first`].
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ForkStages {
-    /// Time taken to get a shell (a pre-built worker process) from the pool, or to build one.
-    pub shell: Duration,
-    /// Time taken to send the image's file descriptors and the child's identity to the worker.
-    pub send: Duration,
-    /// Time taken to map the image's memory.
-    pub map: Duration,
-    /// Time taken to restore registers and devices.
-    pub restore: Duration,
-    /// Time for which the guest ran until its first VM exit.
-    pub run: Duration,
-    /// Whether the guest had a VM exit before the fork stopped waiting for it. If not, `run` is zero.
-    pub first_exit_seen: bool,
-}
-
-/// Metadata of an image.
-#[derive(Clone, Debug)]
-pub struct ImageFacts {
-    /// The image's ID on this node.
-    pub id: ImageId,
-    /// The image's digest, the same on every node. `None` until the image has been hashed.
-    pub digest: Option<Digest>,
-    /// The owning tenant. Only nodes that are trusted with this tenant may read the image.
-    pub tenant: Tenant,
-    /// The class of shell (pre-built worker) that the image's children need.
-    pub class: Class,
-    /// Number of branch operations that lead from the original image to this image.
-    pub depth: u32,
-    /// Size in bytes of the layers that were created for this image.
-    pub own_bytes: u64,
-    /// Size in bytes of all its layers, including those shared with other images.
-    pub stored_bytes: u64,
-    /// Size in bytes of its RAM without long runs of zeros, whether or not it is in memory.
-    pub ram_bytes: u64,
-    /// Whether children of this image support memory verification, which yields a [`Proof`].
-    pub verifiable: bool,
-    /// The CPU that the image was created on, which its children require.
-    pub cpu: CpuProfile,
-    /// The volumes that its children inherit.
-    pub volumes: Vec<types::volume::Mount>,
-}
-
-/// How much of an image is in this node's memory, and which nodes the rest is fetched from.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Residency {
-    /// Size of the image's non-zero memory in bytes.
-    pub data_bytes: u64,
-    /// Number of bytes of `data_bytes` that are in this node's memory.
-    pub resident_bytes: u64,
-    /// Whether the image is fully resident and verified, so that no page fault waits for another node.
-    pub is_settled: bool,
-    /// Time from opening the image until it was fully resident and verified. `None` before that, and for images created or
-    /// loaded on this node.
-    pub settled_after: Option<Duration>,
-    /// Number of children's page faults on memory that was not resident yet.
-    pub faults: u64,
-    /// Bytes of extents received from other nodes, after compression.
-    pub wire_bytes: u64,
-    /// Number of running children on this node.
-    pub children: u32,
-    /// The nodes that the image is read from, in the order in which they were given.
-    pub sources: Vec<SourceFacts>,
-    /// The reason that the missing memory can no longer be fetched, if the fetch has failed.
-    pub failed: Option<Ended>,
-}
-
-impl Residency {
-    /// Returns the resident share of the memory in percent. Reaches 100 only once the image is settled.
-    #[must_use]
-    pub fn settled_percent(&self) -> u8 {
-        if self.is_settled {
-            return 100;
-        }
-        let percent = u128::from(self.resident_bytes) * 100 / u128::from(self.data_bytes.max(1));
-        u8::try_from(percent.min(99)).unwrap_or(99)
-    }
-}
-
-/// A node that an image's memory is read from.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SourceFacts {
-    /// The source's listen address.
-    pub address: SocketAddr,
-    /// The source's node ID, known once it has been reached.
-    pub node: Option<NodeId>,
-    /// Number of extents received from the source.
-    pub extents: u64,
-    /// Total size in bytes of the extents received from the source, as transferred.
-    pub bytes: u64,
-    /// Number of failed requests.
-    pub failures: u64,
-    /// Whether this node still sends requests to the source.
-    pub state: SourceState,
-}
-
-/// Duration and size of a freeze.
-#[derive(Clone, Copy, Debug)]
-pub struct FreezeFacts {
-    /// Time for which the machine was paused.
-    pub stall: Duration,
-    /// Time from the end of the pause until the image was complete.
-    pub copy: Duration,
-    /// Number of pages written since the fork.
-    pub dirty_pages: u64,
-    /// Number of extents copied.
-    pub copied_extents: u64,
-}
-
-/// The result of a successful check of a child's memory and identity.
-#[derive(Clone, Copy, Debug)]
-pub struct Proof {
-    /// Number of pages that the guest compared.
-    pub pages: u64,
-}
-
-/// The probe guest's reply to a command.
-#[cfg(feature = "bench")]
-#[derive(Clone, Copy, Debug)]
-pub struct Probed {
-    /// The reply's 64-bit words.
-    pub reply: vm::probe::Reply,
-    /// Time from sending the command until the reply arrived.
-    pub took: Duration,
-}
-
-/// A machine's memory use in bytes and its CPU time, read from the kernel at the time of the call.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Usage {
-    /// Proportional set size (PSS).
-    pub pss_bytes: u64,
-    /// Memory that no other process maps.
-    pub private_bytes: u64,
-    /// Size of the worker process's page tables on the host.
-    pub page_table_bytes: u64,
-    /// Disk space of the memory that has been paged out.
-    pub paged_out_bytes: u64,
-    /// CPU time so far.
-    pub cpu: Duration,
-    /// Number of page faults so far on image memory that was not resident yet.
-    pub faults: u64,
-}
-
-/// The reason that a machine exited, or that an image's missing memory can no longer be fetched.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Ended {
-    /// The reason code.
-    pub reason: Reason,
-    /// Human-readable details.
-    pub detail: String,
-}
-
-/// Counts of the pool's shells (pre-built worker processes) for one machine class.
-#[derive(Clone, Copy, Debug)]
-pub struct PoolFacts {
-    /// The class that the shells are built for.
-    pub class: Class,
-    /// Number of ready shells.
-    pub ready: u32,
-    /// Number of shells being built.
-    pub building: u32,
-    /// Target number of ready shells.
-    pub wanted: u32,
-    /// Number of spare children, including one that is being prepared.
-    pub spare_children: u32,
 }

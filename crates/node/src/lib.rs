@@ -15,6 +15,7 @@
 pub mod address;
 pub mod audit;
 pub mod calls;
+mod clock;
 pub mod cpu;
 pub mod data;
 pub mod engine;
@@ -30,6 +31,7 @@ mod fitness;
 #[cfg(feature = "testing")]
 pub mod fuzzing;
 pub mod guest;
+pub mod history;
 pub mod host;
 pub mod kvm;
 pub mod metrics;

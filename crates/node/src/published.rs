@@ -66,6 +66,12 @@ impl Published {
         Ok(Self { ports: Ports { host, ..ports }, task })
     }
 
+    /// Returns the ports, with the one that the host has chosen.
+    #[must_use]
+    pub fn ports(&self) -> Ports {
+        self.ports
+    }
+
     /// Returns the API representation.
     #[must_use]
     pub fn view(&self) -> PublishedPort {

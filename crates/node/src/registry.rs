@@ -8,23 +8,23 @@
 //! *Starting* records an exit that the engine reports before the machine's fork has returned. *Ending* means that one caller
 //! has claimed the machine, so it is killed or reaped only once.
 
+mod entries;
+mod rename;
 mod stays;
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
-use std::time::{Instant, SystemTime};
+use std::time::Instant;
 
-use api::wire::Terms;
 use parking_lot::{Mutex, MutexGuard};
-use types::{Digest, FullName, ImageId, MachineId, Reason, Secret, Tenant};
+use types::{Digest, FullName, ImageId, MachineId, Reason, Tenant};
 use uuid::Uuid;
 
-use super::engine::{Ended, Forked, Guest, ImageFacts};
+use super::engine::{Ended, ImageFacts};
 use super::error::NodeError;
 use super::guest::identity::Readiness;
-use super::guest::template::StageTime;
-use super::published::Published;
 use super::short_id::ShortId;
+pub use entries::{Image, Machine, MachineState, Origin};
 
 /// Maximum number of ended machines that are remembered.
 pub const ENDED_MAX: usize = 10_000;
@@ -53,97 +53,6 @@ struct Inner {
     next_end: Option<Instant>,
     /// Machines whose lifetime has expired and that are to be paused.
     to_pause: Vec<MachineId>,
-}
-
-/// A running or ended machine on this node.
-#[derive(Clone, Debug)]
-pub struct Machine {
-    /// The engine's result of the fork.
-    pub forked: Forked,
-    /// The image that the machine was forked from.
-    pub image: ImageId,
-    /// The owning tenant, the same as the image's.
-    pub tenant: Tenant,
-    /// The machine that the image was frozen from, if it was one of this node's.
-    pub parent: Option<MachineId>,
-    /// Time of the fork.
-    pub created: SystemTime,
-    /// Limit on the machine's private memory in bytes, if any.
-    pub limit_bytes: Option<u64>,
-    /// Private memory in bytes that capacity accounting assumes for the machine.
-    pub claim_bytes: u64,
-    /// Whether the machine runs a job task. The cluster's scheduler accounts for the memory of such machines, not this node.
-    pub is_task: bool,
-    /// The machine's size and devices.
-    pub class: vm::Class,
-    /// The machine's labels, lifetime and network settings.
-    pub terms: Arc<Terms>,
-    /// The volumes that the machine has mounted or inherited.
-    pub volumes: Arc<[api::wire::VolumeMount]>,
-    /// The secret from which the machine's access tokens are derived.
-    pub secret: Secret,
-    /// The machine's published ports, while it runs.
-    pub published: Arc<[Published]>,
-    /// Time at which the machine's lifetime expires.
-    pub ends: Option<Instant>,
-    /// Whether the lifetime has expired and the machine is waiting to be paused.
-    pub is_due: bool,
-    /// The job ID and task number, if the machine runs a job task and they have been recorded.
-    pub task: Option<(Uuid, u32)>,
-    /// Number of pages that were verified against the image.
-    pub verified_pages: Option<u64>,
-    /// The result of giving the machine its identity. Only Linux guests have one.
-    pub readiness: Option<Arc<Readiness>>,
-    /// The lifecycle state.
-    pub state: MachineState,
-}
-
-/// The state of a machine.
-#[derive(Clone, Debug)]
-pub enum MachineState {
-    /// The machine is running, as far as the node knows.
-    Running,
-    /// The machine is being killed or reaped.
-    Ending,
-    /// The machine has exited or was killed.
-    Ended {
-        /// The reason, with details.
-        ended: Ended,
-        /// Time of the exit.
-        at: SystemTime,
-        /// The tail of the console output.
-        console: Arc<[u8]>,
-    },
-}
-
-/// An image in this node's memory.
-#[derive(Clone, Debug)]
-pub struct Image {
-    /// The engine's metadata.
-    pub facts: ImageFacts,
-    /// The image's origin.
-    pub origin: Origin,
-    /// The image's name in the store, if it was saved or loaded.
-    pub name: Option<FullName>,
-    /// Time at which the image was created or loaded.
-    pub created: SystemTime,
-    /// Durations of the build stages, if the image was built on this node as a template.
-    pub built: Arc<[StageTime]>,
-}
-
-/// The origin of an image.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Origin {
-    /// A built-in guest was started and frozen.
-    Guest(Guest),
-    /// A machine was branched.
-    Machine(MachineId),
-    /// The image was built as a template.
-    Template,
-    /// The image was loaded from the store.
-    Store,
-    /// The image was opened from other nodes.
-    Remote,
 }
 
 /// Numbers of machines and images.
@@ -311,6 +220,16 @@ impl Registry {
         self.lock().machines.values().cloned().collect()
     }
 
+    /// Returns a running machine that `is_wanted` accepts.
+    #[must_use]
+    pub(crate) fn running_where(&self, is_wanted: impl Fn(&Machine) -> bool) -> Option<Machine> {
+        self.lock()
+            .machines
+            .values()
+            .find(|machine| matches!(machine.state, MachineState::Running) && is_wanted(machine))
+            .cloned()
+    }
+
     /// Registers an image, unless it is already registered. Returns the registered one.
     pub fn add_image(&self, image: Image) -> Image {
         self.lock().images.entry(image.facts.id).or_insert(image).clone()
@@ -327,7 +246,7 @@ impl Registry {
     pub fn saved_image(&self, facts: ImageFacts, name: FullName) {
         if let Some(image) = self.lock().images.get_mut(&facts.id) {
             image.facts = facts;
-            image.name = Some(name);
+            (image.name, image.inheritance) = (Some(name), None);
         }
     }
 

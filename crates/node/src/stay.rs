@@ -4,7 +4,7 @@ use std::path::{Component, Path};
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::wire::{RateLimits, Terms, VolumeMount};
+use api::wire::{ForkPurpose, History, RateLimits, Terms, VolumeMount};
 use serde::{Deserialize, Serialize};
 use types::volume::{MOUNTS_MAX, PATH_BYTES_MAX};
 use types::{FullName, MachineId, Secret, Tenant};
@@ -36,6 +36,8 @@ pub struct MachineSettings {
     pub(crate) id: Option<MachineId>,
     /// The paused machine that this fork resumes, if any.
     pub(crate) was: Option<Arc<Record>>,
+    /// Set by the cluster for a branch from another node, or an inspection.
+    pub purpose: Option<ForkPurpose>,
 }
 
 /// The metadata that a machine keeps across a pause. The cluster stores it as JSON, so new fields need defaults.
@@ -65,6 +67,9 @@ pub struct Record {
     pub vcpus: u8,
     /// Whether the machine is connected to the guest network.
     pub is_connected: bool,
+    /// The machine's history. Lookups and listings leave it out, and older versions did not record it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub history: Option<History>,
 }
 
 impl MachineSettings {
@@ -92,6 +97,7 @@ impl MachineSettings {
             volumes: Vec::new(),
             id: None,
             was: None,
+            purpose: None,
         })
     }
 
@@ -130,6 +136,18 @@ impl MachineSettings {
     pub fn for_resume(record: Record) -> Result<Self, NodeError> {
         let stay = Self::new(record.terms.clone())?;
         Ok(Self { id: Some(record.id), was: Some(Arc::new(record)), ..stay })
+    }
+
+    /// Returns the settings for continuing a machine from another node, which has this much of its lifetime left.
+    ///
+    /// # Errors
+    /// As [`MachineSettings::new`].
+    pub fn for_move(record: Record, lifetime: Option<Duration>) -> Result<Self, NodeError> {
+        Ok(Self { lifetime, ..Self::for_resume(record)? })
+    }
+
+    pub(crate) fn is_inspection(&self) -> bool {
+        matches!(self.purpose, Some(ForkPurpose::Inspection))
     }
 }
 

@@ -1,6 +1,6 @@
 //! Converts the node's machines and images into API types.
 
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use agent::protocol::Outcome;
 use api::wire::{
@@ -9,6 +9,7 @@ use api::wire::{
 };
 use types::{Digest, ImageId};
 
+pub use crate::clock::unix_ms;
 use crate::engine::{self, ForkStages, FreezeFacts};
 use crate::error::NodeError;
 use crate::guest::identity::Readiness;
@@ -77,33 +78,10 @@ pub fn machine(
         labels: machine.terms.labels.clone(),
         at_end: machine.terms.at_end,
         published: machine.published.iter().map(crate::published::Published::view).collect(),
-        ends_unix_ms: ends_unix_ms(machine).filter(|_| runs),
+        ends_unix_ms: machine.ends_unix_ms().filter(|_| runs),
         task: machine.task.map(|(job, task)| TaskOf { job, task }),
         node: None,
     }
-}
-
-/// Returns the metadata that a machine keeps across a pause.
-#[must_use]
-pub fn record(machine: &registry::Machine) -> crate::stay::Record {
-    crate::stay::Record {
-        id: machine.forked.id,
-        tenant: machine.tenant.clone(),
-        parent: machine.parent,
-        terms: (*machine.terms).clone(),
-        secret: machine.secret.clone(),
-        created_unix_ms: unix_ms(machine.created),
-        ends_unix_ms: ends_unix_ms(machine),
-        limit_bytes: machine.limit_bytes,
-        memory_bytes: machine.class.memory().bytes(),
-        disk_bytes: machine.class.disk().map(|disk| disk.bytes()),
-        vcpus: machine.class.vcpu_count(),
-        is_connected: machine.readiness.as_ref().is_some_and(|readiness| readiness.link.is_some()),
-    }
-}
-
-fn ends_unix_ms(machine: &registry::Machine) -> Option<u64> {
-    machine.ends.map(|ends| unix_ms(::identity::clock::wall() + ends.saturating_duration_since(Instant::now())))
 }
 
 /// Builds the response for one machine, with its resource usage and console output.
@@ -255,13 +233,6 @@ pub fn failure(id: String, error: &NodeError) -> Failure {
 #[must_use]
 pub fn us(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
-}
-
-/// Converts a time to milliseconds since the Unix epoch.
-#[must_use]
-pub fn unix_ms(time: SystemTime) -> u64 {
-    let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

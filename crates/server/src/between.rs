@@ -13,6 +13,7 @@ use coordinator::jobs::keeper::{Copies, MESSAGE_BYTES_MAX};
 use coordinator::jobs::payload::PAYLOAD_BYTES_MAX;
 use coordinator::jobs::results::Asked;
 use coordinator::member::forward::Forwarded;
+use coordinator::operations::history::HistoryOrder;
 use coordinator::operations::whereabouts::Order;
 use types::Digest;
 use uuid::Uuid;
@@ -93,6 +94,13 @@ pub(crate) async fn handle_order(
 }
 
 /// Publishes what this node's writer of a volume has flushed.
+pub(crate) async fn handle_history_order(
+    Shared(app): Shared<App>,
+    JsonBody(order): JsonBody<HistoryOrder>,
+) -> Result<Json<Option<Record>>, ApiError> {
+    Ok(Json(app.operations().handle_history_order(order).await?))
+}
+
 pub(crate) async fn publish_volume(Shared(app): Shared<App>, JsonBody(name): JsonBody<String>) -> Result<Json<()>, ApiError> {
     Ok(Json(app.operations().publish_volume(&name).await?))
 }

@@ -13,11 +13,12 @@
 //! | [`socket`] | the Unix socket, and the lock that reserves it for one node |
 //! | [`server`] | connections: authentication, limits, timeouts, shutdown |
 //! | `gateway` | the listener for E2B's SDKs, whose requests the `e2b` crate handles |
+//! | `guest_claims` | the listener for claims from inside guests |
 //! | `peers` | requests that arrive on streams from other nodes |
 //! | `routes`, `description` | the table of routes and their rights; the OpenAPI document |
 //! | `admit`, `audit_log`, `forward` | middleware: authorization, the audit log, forwarding to other nodes |
 //! | `app` | state that handlers share |
-//! | `machines`, `kill`, `pause`, [`images`], `templates`, `archive`, `push`, `volumes`, `jobs`, `job_tasks` | handlers for machines, images, volumes and jobs |
+//! | `machines`, `kill`, `pause`, `history`, [`images`], `templates`, `archive`, `push`, `volumes`, `jobs`, `job_tasks` | handlers for machines, images, volumes and jobs |
 //! | `cluster`, `facts`, `node`, `store`, `trust`, `users`, `audit` | handlers for administration |
 //! | `between` | handlers for requests between nodes |
 //! | [`extract`], [`error`] | reading requests within limits; errors as HTTP responses |
@@ -39,6 +40,8 @@ pub mod extract;
 mod facts;
 mod forward;
 mod gateway;
+mod guest_claims;
+mod history;
 pub mod images;
 mod job_tasks;
 mod jobs;

@@ -16,6 +16,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, any, get, post, put};
 use axum::{Extension, Router};
 use control::state::Level;
+use coordinator::operations::history::HISTORY_ORDERS;
 use coordinator::operations::whereabouts::ORDERS;
 use tower_http::catch_panic::CatchPanicLayer;
 use tracing::Instrument;
@@ -26,8 +27,8 @@ use super::admit::{self, Need, RouteRights};
 use super::app::App;
 use super::error::ApiError;
 use super::{
-    archive, audit, audit_log, between, builds, cluster, description, facts, forward, images, job_tasks, jobs, kill, machines,
-    node, pause, push, store, templates, trust, users, volumes,
+    archive, audit, audit_log, between, builds, cluster, description, facts, forward, history, images, job_tasks, jobs, kill,
+    machines, node, pause, push, store, templates, trust, users, volumes,
 };
 
 const READ: Need = Need::Level(Level::Read);
@@ -50,6 +51,15 @@ fn declare_routes() -> Routes {
     routes.public(ADMIN, routes!(pause::snapshot));
     routes.public(READ, routes!(pause::list_paused));
     routes.public(SUBMIT, routes!(pause::resume));
+    routes.public(READ, routes!(history::show));
+    routes.public(SUBMIT, routes!(history::diff));
+    routes.public(SUBMIT, routes!(history::merge));
+    routes.public(SUBMIT, routes!(history::adopt));
+    routes.public(SUBMIT, routes!(history::checkpoint));
+    routes.public(SUBMIT, routes!(history::remove_checkpoint));
+    routes.public(SUBMIT, routes!(history::roll_back));
+    routes.public(SUBMIT, routes!(history::claim));
+    routes.public(SUBMIT, routes!(history::move_machine));
     routes.public(SUBMIT, routes!(templates::connect));
     routes.public(READ, routes!(templates::list));
     routes.public(ADMIN, routes!(templates::build));
@@ -109,6 +119,7 @@ fn declare_routes() -> Routes {
     routes.public(Need::Cluster, routes!(node::metrics));
 
     routes.internal(Need::Node, Method::POST, ORDERS, post(between::handle_order));
+    routes.internal(Need::Node, Method::POST, HISTORY_ORDERS, post(between::handle_history_order));
     routes.internal(Need::Node, Method::POST, coordinator::volumes::PUBLISH_PATH, post(between::publish_volume));
     // This route accepts any HTTP method. Every method requires the rights declared here for POST.
     routes.internal(Need::Node, Method::POST, e2b::FORWARDED_PATH, any(between::gateway));
@@ -303,9 +314,14 @@ mod tests {
 
     #[test]
     fn routes_between_nodes_refuse_users_with_any_method() {
-        for route in
-            [ORDERS, e2b::FORWARDED_PATH, "/v1/between/outputs", "/v1/between/payloads/{digest}", "/v1/between/jobs/{job}"]
-        {
+        for route in [
+            ORDERS,
+            HISTORY_ORDERS,
+            e2b::FORWARDED_PATH,
+            "/v1/between/outputs",
+            "/v1/between/payloads/{digest}",
+            "/v1/between/jobs/{job}",
+        ] {
             for method in [Method::GET, Method::HEAD, Method::POST, Method::PUT, Method::DELETE] {
                 assert_eq!(ROUTES.rights.need(&method, route), Need::Node, "{method} {route}");
             }

@@ -121,6 +121,8 @@ pub enum ExitCode {
     Refused = 4,
     /// The request succeeded only in part.
     Partial = 5,
+    /// A merge has conflicts, or another claim has won. Nothing was changed.
+    Conflict = 6,
 }
 
 impl From<ExitCode> for std::process::ExitCode {

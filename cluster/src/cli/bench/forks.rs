@@ -28,6 +28,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub(super) fn fork_request(from: &ForkSource, count: u64, on: Option<&Host>) -> ForkRequest {
     let on = on.map(|host| host.id.to_string());
     ForkRequest {
+        purpose: None,
         from: from.clone(),
         count,
         memory_bytes: None,

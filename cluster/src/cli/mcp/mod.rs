@@ -3,6 +3,7 @@
 mod call;
 mod jobs;
 mod programs;
+mod schema;
 mod tools;
 
 use std::collections::HashMap;
@@ -184,8 +185,8 @@ async fn handle(tools: &Tools<'_>, message: &Value, call: &Call) -> Result<Value
             json!({ "supportedVersions": supported(), "capabilities": { "tools": {} }, "instructions": INSTRUCTIONS })
         }
         "ping" => json!({}),
-        "tools/list" => json!({ "tools": tools::described() }),
-        "tools/call" if !tools::described().iter().any(|tool| tool["name"] == params["name"]) => {
+        "tools/list" => json!({ "tools": schema::described() }),
+        "tools/call" if !schema::described().iter().any(|tool| tool["name"] == params["name"]) => {
             return Err(error(INVALID_PARAMS, &format!("unknown tool {}", params["name"])));
         }
         "tools/call" => {

@@ -1,4 +1,4 @@
-//! The MCP tools. The doc comments of [`Tool`] are the descriptions that AI agents read.
+//! Carries out the MCP tools.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,14 +7,14 @@ use agent::protocol::{FromAgent, ToAgent};
 use agent::sandbox::{DEFAULT_USER, FileOperation, FileOrder, VARIABLES};
 use api::client::Answer;
 use api::wire::{
-    BranchRequest, ForkAnswer, ForkRequest, ForkSource, KillRequest, MachinesQuery, RemoveImageQuery, ResumeRequest, Terms,
+    AdoptRequest, BranchRequest, CheckpointRequest, ClaimRequest, DiffRequest, ForkAnswer, ForkRequest, ForkSource,
+    KillRequest, MachinesQuery, MergeRequest, MoveRequest, RemoveImageQuery, ResumeRequest, RollbackRequest, Terms,
 };
 use futures_util::StreamExt;
-use serde::Deserialize;
 use serde_json::{Value, json};
-use utoipa::{PartialSchema, ToSchema};
 
 use super::call::{Call, TEXT_BYTES_MAX, text};
+use super::schema::Tool;
 use super::{Arguments, jobs, programs};
 use crate::cli::Context;
 use crate::cli::builds::{self, Sizes, Verbosity};
@@ -29,105 +29,6 @@ const CONCURRENCY: usize = 32;
 /// Default timeouts of `run` and `job_results`.
 const RUN_TIMEOUT: Duration = Duration::from_secs(60);
 const RESULTS_TIMEOUT: Duration = Duration::from_secs(50);
-
-#[derive(Deserialize, ToSchema)]
-#[serde(tag = "tool", rename_all = "snake_case", deny_unknown_fields)]
-enum Tool {
-    /// Lists the templates of the node, running machines with their parents (lineage), and paused machines.
-    List {},
-    /// Starts machines from a template, and returns their IDs.
-    Fork {
-        /// A template's name, or a container image as `docker://IMAGE`, which is pulled on first use.
-        template: String,
-        /// Number of machines; 1 by default.
-        count: Option<u64>,
-        /// Name of the node to run the machines on; by default any node with capacity.
-        on: Option<String>,
-    },
-    /// Copies a running machine as it is now, with its processes, memory and files, and returns the IDs of the copies.
-    Branch {
-        machine: String,
-        /// Number of copies, for each combination in `vary`; 1 by default.
-        count: Option<u64>,
-        /// Environment variables, each with a list of values. Values other than strings are set as JSON text. One copy is made
-        /// for each combination.
-        #[serde(default)]
-        vary: BTreeMap<String, Vec<Value>>,
-    },
-    /// Runs a shell command in each of these machines, and returns the exit status and output of each.
-    Run {
-        machines: Vec<String>,
-        command: String,
-        /// Seconds after which the command is killed; 60 by default. Many clients cancel a call after 60 s: use 50 to get the
-        /// output so far.
-        timeout: Option<u32>,
-    },
-    /// Evaluates code in a machine's warm interpreter, if its template has one, and returns the value and output. Definitions
-    /// persist between calls.
-    Eval {
-        machine: String,
-        code: String,
-        /// Seconds after which the code is interrupted. Many clients cancel a call after 60 s: use 50 to get the output so far.
-        timeout: Option<u32>,
-    },
-    /// Returns the first 64 KiB of a text file.
-    ReadFile { machine: String, path: String },
-    /// Writes a text file, creating its directory if necessary.
-    WriteFile { machine: String, path: String, text: String },
-    /// Keeps this child of a branch, and kills the other children of the same branch.
-    Keep { machine: String },
-    /// Kills running or paused machines.
-    Kill { machines: Vec<String> },
-    /// Saves a machine on disk and frees its memory, until it is resumed.
-    Pause { machine: String },
-    /// Resumes a paused machine where it left off.
-    Resume { machine: String },
-    /// Runs a shell command once per input, each time in a new machine forked from a template, across all nodes. Returns the
-    /// job's ID and its results. If `is_ended` is false, the job is still running: call `job_results` to wait for the rest.
-    Job {
-        /// A template's name, or a container image as `docker://IMAGE`, which is pulled on first use.
-        template: String,
-        /// Shell command, which is run as written and gets its input as `$1`.
-        command: String,
-        inputs: Vec<String>,
-        /// Seconds to wait for the job to finish; unlimited by default. Many clients cancel a call after 60 s, which cancels
-        /// the job: use 50 for a long job.
-        wait: Option<u32>,
-    },
-    /// Waits for a job, and returns the results of all finished tasks.
-    JobResults {
-        job: String,
-        /// Seconds to wait for the job to finish; 50 by default.
-        wait: Option<u32>,
-    },
-    /// Cancels a job. The results of finished tasks are kept.
-    CancelJob { job: String },
-}
-
-/// Returns the name, description and input schema of each tool.
-pub(super) fn described() -> Vec<Value> {
-    let Value::Array(schemas) = json!(Tool::schema())["oneOf"].take() else { unreachable!("the schema of an enum has oneOf") };
-    let described = |mut schema: Value| {
-        let name = schema["properties"].as_object_mut()?.remove("tool")?["enum"][0].take();
-        schema["required"].as_array_mut()?.retain(|field| field != "tool");
-        let description = schema.as_object_mut()?.remove("description")?;
-        let annotations = annotations(name.as_str()?);
-        Some(json!({ "name": name, "description": description, "inputSchema": schema, "annotations": annotations }))
-    };
-    schemas.into_iter().map(|schema| described(schema).expect("every tool has a tag and a description")).collect()
-}
-
-/// Returns the hints that clients use to decide whether a call needs the user's confirmation.
-fn annotations(tool: &str) -> Value {
-    let is_read_only = matches!(tool, "list" | "read_file" | "job_results");
-    json!({
-        "readOnlyHint": is_read_only,
-        "destructiveHint": !is_read_only && !matches!(tool, "fork" | "branch" | "pause" | "resume" | "job"),
-        "idempotentHint": !matches!(tool, "fork" | "branch" | "run" | "eval" | "job"),
-        // Code may use the network, if its machine has one.
-        "openWorldHint": matches!(tool, "run" | "eval" | "job"),
-    })
-}
 
 pub(super) struct Tools<'a> {
     pub(super) arguments: &'a Arguments,
@@ -180,6 +81,29 @@ impl Tools<'_> {
             Tool::Kill { machines } => self.kill(machines).await,
             Tool::Pause { machine } => as_json(&context.client.pause(&machine).await?),
             Tool::Resume { machine } => as_json(&context.client.resume(&machine, &ResumeRequest::default()).await?),
+            Tool::Diff { machine, old, paths, exclude, patch } => {
+                let request = DiffRequest { new: machine, old, paths, exclude, patch };
+                let answer = call.cancellation.run_until_cancelled(context.client.diff(&request)).await.transpose()?;
+                answer.map_or(Ok(Value::Null), |answer| as_json(&answer).map(with_first_changes))
+            }
+            Tool::Merge { machine, into, paths, exclude, prefer, dry_run } => {
+                let request = MergeRequest { source: machine, into, base: None, paths, exclude, prefer, dry_run };
+                as_json(&context.client.merge(&request).await?).map(with_first_changes)
+            }
+            Tool::Adopt { machine, parent } => {
+                Ok(json!({ "id": context.client.adopt(&parent, &AdoptRequest { child: machine }).await?.value.machine.id }))
+            }
+            Tool::Checkpoint { machine, message } => {
+                as_json(&context.client.checkpoint(&machine, &CheckpointRequest { message }).await?)
+            }
+            Tool::Log { machine } => as_json(&context.client.history(&machine).await?),
+            Tool::Rollback { machine, checkpoint } => {
+                as_json(&context.client.roll_back(&machine, &RollbackRequest { checkpoint }).await?)
+            }
+            Tool::Claim { machine, key, result } => {
+                as_json(&context.client.claim(&machine, &ClaimRequest { key, result }).await?)
+            }
+            Tool::Move { machine, to } => as_json(&context.client.move_machine(&machine, &MoveRequest { to }).await?),
             Tool::Job { template, command, inputs, wait } => {
                 let mut request = jobs::request(template, &command, inputs, lifetime, self.arguments.network);
                 let preparing = per_template::prepare(&context.client, &mut request, Sizes::default(), Verbosity::Quiet);
@@ -318,6 +242,22 @@ impl Tools<'_> {
 /// Returns the response as the node sent it, including fields that this version does not know.
 fn as_json<T>(answer: &Answer<T>) -> Result<Value, CliError> {
     serde_json::from_slice(&answer.raw).map_err(|error| CliError::Runtime(error.into()))
+}
+
+/// Cuts the lists of a diff or merge to [`TEXT_BYTES_MAX`], and says how many entries are left out.
+fn with_first_changes(mut answer: Value) -> Value {
+    for list in ["changes", "conflicts"] {
+        let Some(Value::Array(entries)) = answer.get_mut(list) else { continue };
+        let (count, mut bytes) = (entries.len(), 0);
+        entries.retain(|entry| {
+            bytes += entry.to_string().len();
+            bytes <= TEXT_BYTES_MAX
+        });
+        if entries.len() < count {
+            answer[format!("{list}_left_out")] = (count - entries.len()).into();
+        }
+    }
+    answer
 }
 
 fn file_request(user: &str, path: &str, operation: FileOperation) -> ToAgent {

@@ -87,10 +87,14 @@ impl Stage {
         for (host, files) in [(0, templates), (1, 0)] {
             let node = self.cluster.node(host);
             // The files of removed volumes stay for a while, and `linux::volumes` waits for them.
-            let images = || Stored::of(node.path()).names().into_iter().filter(|name| !name.starts_with("volume.")).count();
+            // So does the state at the branch of a machine that was paused or moved.
+            let is_counted = |name: &String| !name.starts_with("volume.") && !name.starts_with("farfork-checkpoint.");
+            let images = || Stored::of(node.path()).names().into_iter().filter(is_counted).count();
             eventually("no other image is stored", || images() == files);
-            let images = node.json(&["image", "ls"]);
-            assert!(images["images"].as_array().unwrap().iter().all(|image| image["origin"] != "machine"), "{images}");
+            let is_left = |image: &serde_json::Value| image["origin"] == "machine";
+            eventually("no branch is in memory", || {
+                !node.json(&["image", "ls"])["images"].as_array().unwrap().iter().any(is_left)
+            });
             let written = node.log() + &node.cli(&["audit", "ls", "--count", "1000"]).out;
             assert!(written.contains("e2b_api_key") && self.keys.iter().all(|(_, key)| !written.contains(&key[4..])));
         }

@@ -102,6 +102,7 @@ pub(super) fn playbook(lab: &Lab, inventory: &Inventory, name: &str, more: &[&st
         "farfork_packages": inventory.packages,
         "farfork_flags": "--cpu soft",
         "farfork_drain_seconds": 120,
+        "farfork_move_seconds": 10,
     });
     let mut command = Command::new(cache().join("ansible/bin/ansible-playbook"));
     command.arg("--inventory").arg(&inventory.path).arg(format!("{DEPLOY}/ansible/{name}.yml")).arg("-vv");

@@ -23,7 +23,12 @@ fn cluster_is_installed_upgraded_under_load_resized_and_restored() {
         node.sh("farfork template build base --rootfs base --memory 64MiB");
         let command = format!("farfork run base -n {TASKS} --max-parallel 8 --detach -- sh -c 'sleep 1; echo {{index}}'");
         let job = node.sh(&command).trim().to_owned();
+        let sandbox = node.sh("farfork fork base --on node-2 --output json");
+        let sandbox = serde_json::from_str::<Value>(&sandbox).unwrap()["children"][0]["id"].as_str().unwrap().to_owned();
+        node.sh(&format!("farfork exec {sandbox} -- sh -c 'echo kept >/dev/shm/note'"));
         play(lab, &inventory(lab, &newer, &hosts), "upgrade", &[]).assert_ok();
+        assert_eq!(node.sh(&format!("farfork exec {sandbox} -- cat /dev/shm/note")), "kept\n");
+        node.sh(&format!("farfork kill {sandbox}"));
         for host in lab.hosts() {
             let program = host.sh("readlink /proc/$(systemctl show --property MainPID --value farfork)/exe");
             assert_eq!(program, "/usr/bin/farfork\n", "{} runs the installed binary", host.name);

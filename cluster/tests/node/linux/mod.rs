@@ -5,9 +5,11 @@
 
 mod bad_guests;
 mod containers;
+mod diffs;
 mod disk_cache;
 mod disks;
 mod exec;
+mod history;
 mod images;
 mod kernels;
 mod lazy;

@@ -31,9 +31,8 @@ fn mirror(host: &Host) {
     });
 }
 
-/// Starts a DNS server on loopback that resolves every name to the second public address.
-fn name_server(host: &Host) {
-    let socket = host.run_in(|| UdpSocket::bind("127.0.0.1:5353").unwrap());
+/// Starts a DNS server that resolves every name to one address.
+pub(super) fn name_server(socket: UdpSocket, address: std::net::Ipv4Addr) {
     std::thread::spawn(move || {
         let mut query = [0; 512];
         while let Ok((len, from)) = socket.recv_from(&mut query) {
@@ -41,7 +40,7 @@ fn name_server(host: &Host) {
             answer[2..4].copy_from_slice(&[0x81, 0x80]);
             if answer.ends_with(&[0, 1, 0, 1]) {
                 answer[7] = 1;
-                answer.extend([0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 60, 0, 4, 203, 0, 113, 2]);
+                answer.extend([0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 60, 0, 4].into_iter().chain(address.octets()));
             }
             socket.send_to(&answer, from).unwrap();
         }
@@ -62,7 +61,7 @@ fn real_guests_reach_the_internet_by_name_and_nothing_else() {
     }
     on(host, "echo 0 >/proc/sys/net/ipv4/ip_forward");
     [host, world].into_iter().for_each(mirror);
-    name_server(host);
+    name_server(host.run_in(|| UdpSocket::bind("127.0.0.1:5353").unwrap()), PUBLIC[1].parse().unwrap());
     // The guest address range has room for only four guests, so this test makes the node reuse addresses.
     let flags = format!(
         "--guest-network=10.90.0.0/28 --guest-nat --guest-dns=127.0.0.1:5353 --guest-open={OPENED}/32 --guest-close={CLOSED}/32"

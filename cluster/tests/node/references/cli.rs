@@ -124,7 +124,8 @@ fn examples(after: &str) -> String {
 
 fn exit_codes() -> String {
     let codes = documented(include_str!("../../../../crates/types/src/reason.rs"), "ExitCode");
-    let values = [ExitCode::Ok, ExitCode::Usage, ExitCode::Unreachable, ExitCode::Refused, ExitCode::Partial];
+    let values =
+        [ExitCode::Ok, ExitCode::Usage, ExitCode::Unreachable, ExitCode::Refused, ExitCode::Partial, ExitCode::Conflict];
     assert_eq!(codes.len(), values.len());
     let rows = codes.into_iter().zip(values).map(|(code, value)| ((value as u8).to_string(), code.paragraphs.join(" ")));
     let interrupted = ("130".to_owned(), "The command was interrupted by Ctrl-C.".to_owned());

@@ -28,7 +28,7 @@ pub(super) const SETUP: [&str; 3] = [
 pub(super) const ASK: &str =
     "ask() { curl --silent --show-error --unix-socket /run/farfork/farfork.sock \"http://node$1\" \"${@:2}\" | jq; }";
 
-pub(super) const SECTIONS: [(&str, &[Example]); 10] = [
+pub(super) const SECTIONS: [(&str, &[Example]); 11] = [
     (
         "Machines",
         &[
@@ -118,6 +118,43 @@ pub(super) const SECTIONS: [(&str, &[Example]); 10] = [
             runs("volumes_list", &["ask /v1/volumes | jq '.volumes | map(.name)'"]),
             runs("volumes_show", &["ask /v1/volumes/data | jq .writer"]),
             runs("volumes_remove", &["ask /v1/volumes/data -X DELETE | jq .name"]),
+        ],
+    ),
+    (
+        "History",
+        &[
+            runs(
+                "history_checkpoint",
+                &[
+                    "machine=$(ask /v1/forks -d '{\"from\":{\"template\":\"base\"}}' | jq -r '.children[0].id')",
+                    "ask /v1/machines/$machine/checkpoint -d '{\"message\":\"fresh\"}' | jq '{id, message}'",
+                ],
+            ),
+            runs(
+                "history_diff",
+                &[
+                    "child=$(ask /v1/machines/$machine/branch -d '{}' | jq -r '.children[0].id')",
+                    "farfork exec $child -- sh -c 'echo hello > /root/note'",
+                    "ask /v1/diffs -d '{\"new\":\"'$child'\",\"patch\":true}'",
+                ],
+            ),
+            runs(
+                "history_merge",
+                &["ask /v1/merges -d '{\"source\":\"'$child'\",\"into\":\"'$machine'\"}' | jq '.is_applied, .conflicts'"],
+            ),
+            runs("history_claim", &["ask /v1/machines/$child/claims -d '{\"key\":\"welcome-mail\"}'"]),
+            runs("history_adopt", &["ask /v1/machines/$machine/adopt -d '{\"child\":\"'$child'\"}' | jq .machine.id"]),
+            runs("history_roll_back", &["ask /v1/machines/$machine/rollback -d '{}' | jq .checkpoint.message"]),
+            runs("history_show", &["ask /v1/histories/$machine | jq '.events | map(.kind)'"]),
+            shown("history_move_machine", &["ask /v1/machines/$machine/move -d '{\"to\":\"node-2\"}'"]),
+            runs(
+                "history_remove_checkpoint",
+                &[
+                    "checkpoint=$(ask /v1/histories/$machine | jq -r '.checkpoints[0].id')",
+                    "ask /v1/checkpoints/$checkpoint -X DELETE | jq .message",
+                    "ask /v1/machines/$machine -X DELETE",
+                ],
+            ),
         ],
     ),
     (

@@ -28,7 +28,7 @@ pub enum NodeChange {
     Cordon,
     /// Undoes [`Self::Cordon`].
     Uncordon,
-    /// Stops placing new machines on the node, and copies its images to other nodes.
+    /// Stops placing new machines on the node, and moves its machines and images to other nodes.
     Drain,
     /// Undoes [`Self::Drain`].
     Undrain,

@@ -53,8 +53,11 @@ pub struct NodeRow {
     pub votes: bool,
     /// Whether the node is cordoned: nothing new is placed on it.
     pub is_cordoned: bool,
-    /// Whether the node is being drained: its images move to other nodes, and nothing new is placed on it.
+    /// Whether the node is being drained: its machines and images move to other nodes, and nothing new is placed on it.
     pub is_draining: bool,
+    /// Number of machines that have moved away, and still read their memory from this node.
+    #[serde(default)]
+    pub moves: u64,
     /// Resources that the node has for machines.
     pub capacity: Room,
     /// Resources that placement has reserved: for images, for machines, and for machines that the node may start without

@@ -1,6 +1,7 @@
 //! Applies log entries to the state. This is deterministic: the same entries in the same order give the same state on every
 //! node. A refused command changes only the time, the epoch and the response cached for its idempotency key.
 
+mod history;
 mod images;
 mod jobs;
 mod nodes;
@@ -98,6 +99,7 @@ fn execute(state: &mut State, command: &Command, flaws: Flaws) -> CommandResult 
             nodes::remove(state, *node).inspect(|_| volumes::hand_over(state, *node, None))
         }
         Command::Volume { tenant, node, step } => volumes::step(state, tenant, *node, step),
+        Command::History { node, step } => history::step(state, *node, step),
         Command::Pause { machine, image, node, step } => paused::step(state, *machine, image, *node, step),
         Command::Replace { old, new, proven } => {
             nodes::replace(state, *old, (*new, *proven)).inspect(|_| volumes::hand_over(state, *old, Some(*new)))
@@ -160,6 +162,7 @@ fn advance(state: &mut State, at: Tick) {
             holder.sources.clear();
         }
     }
+    history::expire(&mut state.histories, now);
     state.tokens.retain(|_, token| token.until > now);
     state.users.retain(|_, user| user.until.is_none_or(|until| until > now));
     state.keys.retain(|_, remembered| now - remembered.at < REMEMBERED);

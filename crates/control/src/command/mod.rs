@@ -12,7 +12,9 @@ use uuid::Uuid;
 pub use refusal::Refusal;
 
 use crate::clock::Tick;
-use crate::state::{ImageFacts, ImageKey, JobId, JobSpec, NodeFacts, Outcome, PauseStep, Resources, Rights, Role, VolumeStep};
+use crate::state::{
+    HistoryStep, ImageFacts, ImageKey, JobId, JobSpec, NodeFacts, Outcome, PauseStep, Resources, Rights, Role, VolumeStep,
+};
 
 /// One entry of the log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -266,6 +268,13 @@ pub enum Command {
         /// The change.
         step: VolumeStep,
     },
+    /// A change to checkpoints, claims or handovers. Requires log format 4.
+    History {
+        /// The node that makes the change.
+        node: NodeId,
+        /// The change.
+        step: HistoryStep,
+    },
 }
 
 /// Tasks of one job that have finished on a node.
@@ -329,6 +338,7 @@ impl Command {
             | Self::ReturnCapacity { node, .. }
             | Self::Pause { node, .. }
             | Self::Volume { node, .. }
+            | Self::History { node, .. }
             | Self::Report { node, .. } => *node == from,
             Self::Cordon { .. }
             | Self::Drain { .. }

@@ -93,6 +93,14 @@ pub enum Refusal {
     VolumeChanged,
     #[error("node {node} has the only copy of data of volume {}", name.as_ref().map_or("versions that machines still use", Name::as_str))]
     HasVolume { node: NodeId, name: Option<Name> },
+    #[error("the lineage or its tenant has reached its limit of {0} claims")]
+    TooManyClaims(usize),
+    #[error("this machine has not won a claim of this key")]
+    NotClaimed,
+    #[error("the claim already has another result")]
+    OtherResult,
+    #[error("the move has been decided otherwise")]
+    HandoverDecided,
 }
 
 impl Refusal {
@@ -131,7 +139,10 @@ impl Refusal {
             Self::UnknownUser(_) => "`farfork user ls` lists users",
             Self::NoTenant => "specify a tenant: farfork user add NAME --tenant default",
             Self::NotPaused(_) => "`farfork ls --paused` lists paused machines",
-            Self::Taken { .. } | Self::VolumeChanged => "retry shortly",
+            Self::Taken { .. } | Self::VolumeChanged | Self::HandoverDecided => "retry shortly",
+            Self::TooManyClaims(_) => "claim fewer effects, or wait for claims to expire, which they do after 30 days",
+            Self::NotClaimed => "record a result only in the machine whose claim has succeeded",
+            Self::OtherResult => "a result is recorded once; use a new key for a new effect",
             Self::UnknownVolume(_) => "`farfork volume ls` lists volumes, and `farfork volume create` creates one",
             Self::VolumeExists(_) => "choose another name, or remove the existing volume (farfork volume rm)",
             Self::TooManyVolumes(_) => "remove volumes that are no longer needed (farfork volume rm)",

@@ -5,6 +5,7 @@
 //! | 1 | | its other fields |
 //! | 2 | paused machines | those, the byte 2, and the paused machines |
 //! | 3 | volumes | those, the byte 3, the paused machines, and the volumes |
+//! | 4 | checkpoints, claims, handovers | those, the byte 4, the paused machines, the volumes, and the histories |
 //!
 //! A state is written in the oldest format that can hold it. It must come last in any encoding that contains one.
 
@@ -12,21 +13,30 @@ use serde::de::{Error, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use types::NodeId;
 
-use super::{State, Volumes};
+use super::{Histories, Node, State, Volumes};
 
 /// Name of the node label that gives the newest format that the node can read. A node without the label reads only format 1.
 pub const LOG_FORMAT: &str = "farfork-log-format";
 /// The first format with paused machines.
 pub const WITH_PAUSED: u8 = 2;
-/// The first format with volumes, and the newest one.
+/// The first format with volumes.
 pub const WITH_VOLUMES: u8 = 3;
+/// The first format with checkpoints, claims and handovers, and the newest one.
+pub const WITH_HISTORIES: u8 = 4;
 
 impl State {
     /// Returns a node that cannot read log entries of this format, if there is one.
     #[must_use]
     pub fn node_older_than(&self, format: u8) -> Option<NodeId> {
-        let newest = |label: Option<&String>| label.and_then(|text| text.parse().ok()).unwrap_or(1);
-        self.nodes.iter().find(|(_, node)| format > newest(node.facts.labels.get(LOG_FORMAT))).map(|(id, _)| *id)
+        self.nodes.iter().find(|(_, node)| !node.reads(format)).map(|(id, _)| *id)
+    }
+}
+
+impl Node {
+    /// Returns whether the node can read log entries of this format.
+    #[must_use]
+    pub fn reads(&self, format: u8) -> bool {
+        format <= self.facts.labels.get(LOG_FORMAT).and_then(|text| text.parse().ok()).unwrap_or(1)
     }
 }
 
@@ -39,7 +49,9 @@ struct Owned(#[serde(deserialize_with = "State::deserialize")] State);
 
 impl Serialize for State {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        if self.volumes != Volumes::default() {
+        if self.histories != Histories::default() {
+            (Borrowed(self), WITH_HISTORIES, &self.paused, &self.volumes, &self.histories).serialize(to)
+        } else if self.volumes != Volumes::default() {
             (Borrowed(self), WITH_VOLUMES, &self.paused, &self.volumes).serialize(to)
         } else if self.paused.is_empty() {
             (Borrowed(self),).serialize(to)
@@ -51,7 +63,7 @@ impl Serialize for State {
 
 impl<'de> Deserialize<'de> for State {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        from.deserialize_tuple(4, Parts)
+        from.deserialize_tuple(5, Parts)
     }
 }
 
@@ -68,12 +80,15 @@ impl<'de> Visitor<'de> for Parts {
         let Owned(mut state) = parts.next_element()?.ok_or_else(|| Error::invalid_length(0, &self))?;
         // Reading a byte can fail only at the end of the input.
         let Ok(Some(format)) = parts.next_element::<u8>() else { return Ok(state) };
-        if !(WITH_PAUSED..=WITH_VOLUMES).contains(&format) {
+        if !(WITH_PAUSED..=WITH_HISTORIES).contains(&format) {
             return Err(Error::custom(format!("unsupported state format {format}")));
         }
         state.paused = parts.next_element()?.ok_or_else(|| Error::invalid_length(2, &self))?;
-        if format == WITH_VOLUMES {
+        if format >= WITH_VOLUMES {
             state.volumes = parts.next_element()?.ok_or_else(|| Error::invalid_length(3, &self))?;
+        }
+        if format >= WITH_HISTORIES {
+            state.histories = parts.next_element()?.ok_or_else(|| Error::invalid_length(4, &self))?;
         }
         Ok(state)
     }

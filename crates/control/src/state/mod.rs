@@ -1,6 +1,7 @@
 //! The state that a cluster agrees on. Only [`apply`](crate::apply::apply) changes it, in the same way on every node.
 
 pub mod format;
+pub mod history;
 pub mod image;
 pub mod job;
 pub mod node;
@@ -17,6 +18,7 @@ use types::{Digest, Epoch, Name, NodeId, Tenant};
 
 use crate::clock::Tick;
 use crate::command::{Answer, Key};
+pub use history::{Checkpoint, Claim, ClaimKey, Handover, HandoverStage, Histories, HistoryStep};
 pub use image::{Hold, Holder, Image, ImageFacts, ImageKey};
 pub use job::{About, Job, JobId, JobSpec, Spread, Work};
 pub use node::{CapacityLease, Life, Node, NodeFacts, Replaced, Resources, Role, Token};
@@ -61,6 +63,9 @@ pub struct State {
     /// Volumes.
     #[serde(skip)]
     pub volumes: Volumes,
+    /// Checkpoints, claims of effects, and handovers.
+    #[serde(skip)]
+    pub histories: Histories,
 }
 
 /// The cached response to a request with an idempotency key.

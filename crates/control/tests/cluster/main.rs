@@ -1,6 +1,7 @@
 //! Tests of the cluster state machine.
 
 mod copies;
+mod history;
 mod jobs;
 mod paused;
 mod places;

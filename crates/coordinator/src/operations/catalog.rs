@@ -15,6 +15,7 @@ use types::{Digest, FullName, Name, NodeId, Tenant};
 use uuid::Uuid;
 
 use super::builds::is_cache_name;
+use super::checkpoint_names::is_checkpoint_name;
 use super::tags::{DEFAULT_TAG, SNAPSHOT, build_id, generated_id, is_generated, names, source_of, tag_of};
 use super::{OperationError, Operations};
 use crate::member::Membership;
@@ -125,6 +126,7 @@ impl TaggedTemplate {
             if !caller.sees(tenant)
                 || is_generated(name)
                 || is_cache_name(name)
+                || is_checkpoint_name(name)
                 || id.is_some_and(|id| source_of(SNAPSHOT, id.as_str()).is_some())
             {
                 continue;

@@ -7,6 +7,7 @@ use node::peers::PeerError;
 use thiserror::Error;
 use types::Reason;
 
+use super::history_error::HistoryError;
 use super::push::TransferError;
 use crate::error::ClusterError;
 use crate::outputs::StoreError;
@@ -55,6 +56,9 @@ pub enum OperationError {
     /// A push or pull failed.
     #[error(transparent)]
     Transfer(#[from] TransferError),
+    /// An operation on the history of a machine failed.
+    #[error(transparent)]
+    History(#[from] HistoryError),
     /// The request is invalid.
     #[error("{0}")]
     Invalid(String),
@@ -83,6 +87,7 @@ impl OperationError {
             Self::Cluster(error) => error.code(),
             Self::Peer(error) => error.code(),
             Self::Transfer(error) => error.code,
+            Self::History(error) => error.code(),
             Self::Invalid(_) => ErrorCode::BadRequest,
             Self::Elsewhere(failure) => {
                 ErrorCode::of(&failure.code).filter(|code| FORWARDED_CODES.contains(code)).unwrap_or(ErrorCode::Refused)
@@ -99,6 +104,7 @@ impl OperationError {
             Self::Cluster(error) => error.remedy(),
             Self::Peer(error) => error.remedy(),
             Self::Transfer(error) => error.remedy.clone(),
+            Self::History(error) => error.remedy().to_owned(),
             Self::Invalid(_) => "see GET /v1/openapi.json for the parameters of each route".to_owned(),
             Self::Elsewhere(failure) => failure.remedy.clone(),
         }
@@ -111,7 +117,9 @@ impl OperationError {
             Self::Node(error) => error.reason(),
             Self::Elsewhere(failure) => reason_of(failure.reason.as_deref()?),
             Self::Peer(PeerError::Refused { said, .. }) => reason_of(said.reason.as_deref()?),
-            Self::Denied(_) | Self::Cluster(_) | Self::Peer(_) | Self::Transfer(_) | Self::Invalid(_) => None,
+            Self::Denied(_) | Self::Cluster(_) | Self::Peer(_) | Self::Transfer(_) | Self::History(_) | Self::Invalid(_) => {
+                None
+            }
         }
     }
 

@@ -150,6 +150,7 @@ impl Operations {
         let (away, here): (Vec<String>, Vec<String>) =
             self.host().run_read_only(move |service| Ok(ids.into_iter().partition(|id| is_remote(service, id)))).await?;
         let located = futures_util::stream::iter(away).map(async |id| {
+            self.wait_for_move(&id).await;
             let node = member.locate(&id, caller).await;
             let asked = match &node {
                 Ok(Some(node)) => Some(ask(*node, KillRequest { ids: vec![id.clone()], all: false }).await),

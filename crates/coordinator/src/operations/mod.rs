@@ -12,6 +12,7 @@
 //! | [`pause`], `copies` | pausing and resuming machines; copying templates and paused machines to other nodes' stores |
 //! | `paused` | state and log entries that `pause`, `copies` and `whereabouts` share |
 //! | [`whereabouts`] | locating a machine, running or paused |
+//! | [`history`], `checkpoint_names` | diffs, merges, checkpoints, rollbacks, claims and moves |
 //! | `relay` | forwarding whole requests to other members |
 //! | [`guest`] | requests to a guest's agent |
 //! | [`images`] | removing images on any node |
@@ -33,11 +34,12 @@
 //! | `trust` | trusted nodes outside the cluster |
 //! | [`users`] | users of the cluster, and their authentication |
 //! | `cleanup` | freeing outputs of removed jobs, and unused images |
-//! | [`error`] | the error type of operations |
+//! | [`error`], `history_error` | the error types of operations |
 
 mod bucket;
 pub mod builds;
 pub mod catalog;
+mod checkpoint_names;
 mod cleanup;
 mod copies;
 pub mod error;
@@ -45,6 +47,8 @@ mod exchange;
 pub mod follow;
 pub mod fork;
 pub mod guest;
+pub mod history;
+mod history_error;
 pub mod images;
 pub mod jobs;
 mod local;
@@ -79,6 +83,7 @@ use crate::jobs::Jobs;
 use crate::member::Membership;
 use crate::volumes::Volumes;
 pub use error::OperationError;
+pub use history_error::HistoryError;
 
 /// Handle to the operations of a node. Clones share their state.
 #[derive(Clone)]

@@ -63,6 +63,7 @@ impl Operations {
             votes: voters.contains(id),
             is_cordoned: node.is_cordoned,
             is_draining: node.is_draining,
+            moves: state.moves_from(*id) as u64,
             capacity: room(node.facts.capacity),
             taken: room(usage.get(id).copied().unwrap_or_default()),
             in_use: Some(room(in_use.get(id).copied().unwrap_or_default())),

@@ -17,7 +17,6 @@ use control::state::{ImageKey, Life, PauseStep, Paused};
 use node::service::pause::file_of;
 use node::service::{ForkFrom, ForkOrder};
 use node::stay::{Record, lifetime};
-use node::view::record;
 use node::{MachineSettings, NodeError, ShortId};
 use types::{MachineId, NodeId, Reason};
 
@@ -168,12 +167,18 @@ impl Operations {
         if machine.is_task {
             return Err(OperationError::Invalid(format!("machine {id} runs a task of a job, and cannot be paused")));
         }
-        let (record, ends) = (record(&machine), machine.ends);
+        let (mut record, ends) = (machine.record(), machine.ends);
+        self.keep_branch_state(id).await;
         self.until_settled(machine.image).await?;
         let base = self.host().service().images().digests().get(&machine.image).copied();
         let base = base.map(|digest| ImageKey { tenant: machine.tenant.clone(), digest });
         drop(machine);
-        let image = self.host().run_mutating(move |service| service.stop_and_save(id)).await?;
+        let saving = self.host().run_mutating(move |service| {
+            let (image, machines) = (service.stop_and_save(id)?, service.machines());
+            Ok((image, machines.known(id).map(|machine| machines.history_of(&machine))))
+        });
+        let image;
+        (image, record.history) = saving.await?;
         self.retain_file(id, &image, TRANSFER_TIMEOUT * 4);
         let mut copies = vec![member.node()];
         match self.copy(id, &image, copy_candidates(&state, id, &copies, base.as_ref())).await {
@@ -208,7 +213,7 @@ impl Operations {
     pub(super) async fn resume_here(&self, id: MachineId, lifetime_ms: Option<u64>) -> Result<Record, OperationError> {
         let _guard = self.lock_machine(id).await;
         if let Some(machine) = self.host().service().machines().known(id) {
-            return Ok(record(&machine));
+            return Ok(machine.record());
         }
         let paused = entry(&*self.member()?.read().await?, id)?;
         let mut was = record_of(&paused)?;
@@ -240,7 +245,7 @@ impl Operations {
         }
         self.release_copies(id, &paused);
         tracing::info!(machine = %id, "resumed");
-        Ok(record(&self.host().service().machines().known(id).ok_or(NodeError::UnknownMachine { id: id.to_string() })?))
+        Ok(self.host().service().machines().known(id).ok_or(NodeError::UnknownMachine { id: id.to_string() })?.record())
     }
 
     /// Lets the nodes delete their copies of a machine that is no longer paused. A node that has just started would otherwise

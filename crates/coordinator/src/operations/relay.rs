@@ -1,14 +1,23 @@
 //! Forwarding of whole requests to the member that has to handle them.
 
+use std::time::Duration;
+
 use api::Caller;
+use control::state::{Handover, HandoverStage};
 use hyper::body::Incoming;
 use hyper::{Request, Response};
-use node::NodeError;
+use node::{NodeError, ShortId};
 use types::NodeId;
 
 use super::{OperationError, Operations};
 use crate::error::ClusterError;
 use crate::member::forward::{Body, Lane};
+
+/// Time after which a handover no longer concerns the search for its machine, and the longest that a request waits for one.
+const MOVE_TIMEOUT: Duration = Duration::from_secs(60);
+const MOVE_WAIT_TIMEOUT: Duration = Duration::from_secs(4);
+const MOVE_POLL_INTERVAL: Duration = Duration::from_millis(2);
+const SEARCH_RETRIES: u32 = 3;
 
 impl Operations {
     /// Returns the other node that has the machine with this ID or ID suffix, or `None` if this node handles the request. This
@@ -17,6 +26,48 @@ impl Operations {
     /// # Errors
     /// [`ClusterError::Paused`] for any other request about a paused machine; other errors if the search fails.
     pub async fn node_of_machine(&self, caller: &Caller, given: &str, is_kill: bool) -> Result<Option<NodeId>, OperationError> {
+        self.wait_for_move(given).await;
+        let mut found = self.search_machine(caller, given, is_kill).await;
+        // A search that overlaps a move may find the machine on both nodes, or on neither.
+        for _ in 0..SEARCH_RETRIES {
+            let is_here = || self.host().service().machines().id_of(given, caller.tenant()).is_ok();
+            let is_unclear = matches!(found, Err(OperationError::Cluster(ClusterError::AmbiguousMachine { .. })))
+                || matches!(found, Ok(None)) && self.last_handover(given).is_some() && !is_here();
+            if !is_unclear || !self.wait_for_move(given).await {
+                break;
+            }
+            tokio::time::sleep(MOVE_POLL_INTERVAL * 10).await;
+            found = self.search_machine(caller, given, is_kill).await;
+        }
+        found
+    }
+
+    /// Returns the last handover of a machine, if that began a moment ago.
+    fn last_handover(&self, given: &str) -> Option<Handover> {
+        let state = self.member().ok()?.consensus.stale();
+        let mut recent =
+            state.histories.handovers.values().filter(|handover| state.time - handover.at < MOVE_TIMEOUT).peekable();
+        let short = recent.peek().and_then(|_| ShortId::parse(given).ok())?;
+        recent.filter(|handover| short.matches(handover.machine.as_uuid())).max_by_key(|handover| handover.at).copied()
+    }
+
+    /// Waits a while for a machine that is being moved. Returns whether it has been part of a move recently.
+    pub(super) async fn wait_for_move(&self, given: &str) -> bool {
+        let Some(handover) = self.last_handover(given) else { return false };
+        let waiting = async {
+            if handover.from == self.node_id() {
+                // The source holds the lock until the machine runs again or is gone.
+                drop(self.lock_machine(handover.machine).await);
+            }
+            while self.last_handover(given).is_some_and(|of| matches!(of.stage, HandoverStage::Offered | HandoverStage::Taken))
+            {
+                tokio::time::sleep(MOVE_POLL_INTERVAL).await;
+            }
+        };
+        tokio::time::timeout(MOVE_WAIT_TIMEOUT, waiting).await.is_ok()
+    }
+
+    async fn search_machine(&self, caller: &Caller, given: &str, is_kill: bool) -> Result<Option<NodeId>, OperationError> {
         let Ok(member) = self.member() else { return Ok(None) };
         let (looked_up, tenant) = (given.to_owned(), caller.tenant().cloned());
         let is_local = self.host().run_read_only(move |service| {

@@ -78,6 +78,8 @@ impl Operations {
             tokio::spawn(self.clone().pause_expired());
             tokio::spawn(self.clone().maintain_copies());
             tokio::spawn(self.clone().maintain_templates());
+            tokio::spawn(self.clone().sweep_checkpoints());
+            tokio::spawn(self.clone().drain_machines());
             tokio::spawn(self.clone().remove_outputs());
             tokio::spawn(self.clone().free_unused_images());
             Membership::serve(&services, api);

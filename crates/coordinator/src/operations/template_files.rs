@@ -14,6 +14,7 @@ use serde::de::DeserializeOwned;
 use types::{FullName, NodeId};
 
 use super::builds::is_cache_name;
+use super::checkpoint_names::is_checkpoint_name;
 use super::{OperationError, Operations};
 use crate::member::Membership;
 use crate::member::placing::name_of;
@@ -38,7 +39,9 @@ impl Operations {
     /// [`OperationError`] if this node's store cannot be read.
     pub async fn list_templates(&self, caller: &Caller, is_forwarded: bool) -> Result<TemplatesAnswer, OperationError> {
         let mut here = self.host().run_read_only(|service| service.images().templates()).await?;
-        here.retain(|view| caller.sees(&view.name.tenant) && !is_cache_name(&view.name.name));
+        here.retain(|view| {
+            caller.sees(&view.name.tenant) && !is_cache_name(&view.name.name) && !is_checkpoint_name(&view.name.name)
+        });
         let templates = here.iter().map(|view| self.describe_template(view)).collect();
         let mut answer = TemplatesAnswer { templates, ..TemplatesAnswer::default() };
         let Some(member) = self.member().ok().filter(|_| !is_forwarded) else { return Ok(answer) };
@@ -48,7 +51,12 @@ impl Operations {
             .templates
             .keys()
             .map(|(tenant, name)| FullName { tenant: tenant.clone(), name: name.clone() })
-            .filter(|name| caller.sees(&name.tenant) && !is_cache_name(&name.name) && !local.contains(name))
+            .filter(|name| {
+                caller.sees(&name.tenant)
+                    && !is_cache_name(&name.name)
+                    && !is_checkpoint_name(&name.name)
+                    && !local.contains(name)
+            })
             .map(|name| name.to_string())
             .collect();
         if missing.is_empty() {

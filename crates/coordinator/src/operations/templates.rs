@@ -17,6 +17,7 @@ use types::{Digest, FullName, NodeId};
 use uuid::Uuid;
 
 use super::builds::is_cache_name;
+use super::checkpoint_names::is_checkpoint_name;
 use super::{OperationError, Operations};
 use crate::error::ClusterError;
 use crate::member::Membership;
@@ -90,8 +91,10 @@ impl Operations {
         let others = responses.into_iter().map(|(node, templates)| (name_of(&state, node), templates)).collect();
         // A node may hold a template in memory without having its file.
         let mut in_memory = Vec::new();
-        for ((tenant, name), digest) in
-            state.templates.iter().filter(|((tenant, name), _)| caller.sees(tenant) && !is_cache_name(name))
+        for ((tenant, name), digest) in state
+            .templates
+            .iter()
+            .filter(|((tenant, name), _)| caller.sees(tenant) && !is_cache_name(name) && !is_checkpoint_name(name))
         {
             let Some(image) = state.images.get(&ImageKey { tenant: tenant.clone(), digest: *digest }) else { continue };
             let name = FullName { tenant: tenant.clone(), name: name.clone() }.to_string();

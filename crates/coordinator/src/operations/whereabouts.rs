@@ -17,7 +17,6 @@ use node::NodeError;
 use node::peers::Stream;
 use node::registry::{Machine, MachineState};
 use node::stay::Record;
-use node::view::record;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
@@ -120,7 +119,7 @@ impl Operations {
             let taken = |node| ClusterError::from(Refusal::Taken { machine: id, node });
             let lock = tokio::time::timeout(TRANSFER_TIMEOUT, self.lock_machine(id)).await.map_err(|_| taken(member.node()))?;
             if let Some(machine) = self.host().service().machines().known(id) {
-                return Ok(runs(&machine).then(|| Found { record: record(&machine), node: Some(member.node()) }));
+                return Ok(runs(&machine).then(|| Found { record: machine.record(), node: Some(member.node()) }));
             }
             drop(lock);
             // If the machine is paused, do not search other nodes, so that unresponsive nodes do not block access to it.
@@ -202,7 +201,7 @@ impl Operations {
     pub fn find_here(&self, tenant: Option<&Tenant>) -> Result<Vec<Found>, OperationError> {
         let (node, all) = (Some(self.member()?.node()), self.host().service().machines().all());
         let wanted = all.iter().filter(|machine| runs(machine) && tenant.is_none_or(|own| machine.tenant == *own));
-        Ok(wanted.map(|machine| Found { record: record(machine), node }).collect())
+        Ok(wanted.map(|machine| Found { record: machine.record(), node }).collect())
     }
 
     /// Opens a stream to the agent of a machine on the given node.
@@ -210,9 +209,8 @@ impl Operations {
     /// # Errors
     /// Fails if the node does not respond, or if the machine is not running there.
     pub async fn agent(&self, node: NodeId, id: MachineId) -> Result<Box<dyn Stream>, OperationError> {
-        let member = self.member()?;
         let disconnected = |detail: String| ClusterError::NoAnswer { node, detail };
-        if node == member.node() {
+        if node == self.node_id() {
             let _turn = self.shared.places.connects.acquire().await;
             let stream = self.host().run_read_only(move |service| service.machines().connect(&id.to_string())).await?;
             let stream = stream.set_nonblocking(true).and_then(|()| tokio::net::UnixStream::from_std(stream));
@@ -220,8 +218,10 @@ impl Operations {
         }
         let request = Request::post(format!("/v1/machines/{id}/agent")).extension(Lane::next());
         let request = request.header(header::CONNECTION, "upgrade").header(header::UPGRADE, AGENT_PROTOCOL);
-        let answer =
-            member.send(node, request.body(whole(Default::default())).expect("a machine ID is valid in a path")).await?;
+        let answer = self
+            .member()?
+            .send(node, request.body(whole(Default::default())).expect("a machine ID is valid in a path"))
+            .await?;
         if answer.status() != StatusCode::SWITCHING_PROTOCOLS {
             return Err(NodeError::NotReady { id: id.to_string() }.into());
         }
@@ -235,7 +235,10 @@ impl Operations {
     pub async fn handle_order(&self, from: NodeId, order: Order) -> Result<Vec<Record>, OperationError> {
         let (machines, own) = (self.host().service().machines(), self.clone());
         match order {
-            Order::Describe(id) => Ok(machines.known(id).iter().filter(|machine| runs(machine)).map(record).collect()),
+            Order::Describe(id) => {
+                self.wait_for_move(&id.to_string()).await;
+                Ok(machines.known(id).iter().filter(|machine| runs(machine)).map(Machine::record).collect())
+            }
             Order::List(tenant) => Ok(self.find_here(tenant.as_ref())?.into_iter().map(|found| found.record).collect()),
             Order::Resume(id, lifetime_ms) => {
                 run_to_completion(async move { Ok(vec![own.resume_here(id, lifetime_ms).await?]) }).await
@@ -289,7 +292,7 @@ pub(super) async fn run_to_completion<T: Send + 'static>(
 }
 
 fn runs(machine: &Machine) -> bool {
-    matches!(machine.state, MachineState::Running) && !machine.is_task
+    matches!(machine.state, MachineState::Running) && !machine.is_task && !machine.is_inspection
 }
 
 #[cfg(test)]

@@ -11,8 +11,10 @@
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
+use agent::compare::CompareRequest;
 use agent::protocol::{
-    Address, Exec, FromAgent, Identity, Outcome, Phase, REVISION_STREAMING, STEPS_MAX, Step, TEXT_MAX, ToAgent,
+    Address, Exec, FromAgent, Identity, Outcome, Phase, REVISION_COMPARE, REVISION_STREAMING, STEPS_MAX, Step, TEXT_MAX,
+    ToAgent,
 };
 use serde::{Deserialize, Serialize};
 use types::{Guard, MachineId};
@@ -191,6 +193,20 @@ pub fn resume(stream: UnixStream, reconnect: Reconnect<'_>, id: MachineId, link:
         let steps = vec![Step { name: "clock".to_owned(), took_us: 0, outcome: Outcome::Skipped(format!("failed: {error}")) }];
         Readiness { after: since.elapsed(), link, was_gated: false, hostname: hostname(id), steps }
     })
+}
+
+/// Stops the processes of a child that exists only so that its files can be read. It gets no identity.
+///
+/// # Errors
+/// [`AgentError`] if the exchange fails, or the agent cannot compare files.
+pub fn stop(stream: UnixStream, reconnect: Reconnect<'_>, id: MachineId, since: Instant) -> Result<Readiness, AgentError> {
+    let mut client = greet(stream, reconnect, TIMEOUT)?;
+    if client.revision()? < REVISION_COMPARE {
+        let message = "the guest's agent is from an older farfork version: rebuild the template (make guest)".to_owned();
+        return Err(AgentError::Failed(agent::protocol::Failed { message, errno: 0 }));
+    }
+    client.request_done(&ToAgent::Compare(CompareRequest::Stop))?;
+    Ok(Readiness { after: since.elapsed(), link: None, was_gated: true, hostname: hostname(id), steps: Vec::new() })
 }
 
 /// Performs the handshake with the agent, reconnecting if necessary: a child of a running machine occasionally resets its first

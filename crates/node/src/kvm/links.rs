@@ -134,7 +134,7 @@ impl KvmEngine {
         let links = self.links()?;
         let (tap, link) = links.make().map_err(|error| step_error("creating a tap device", &error))?;
         if let Some(nat) = &links.nat {
-            nat.set(link.guest, rules)?;
+            nat.add(link.guest, rules)?;
         }
         Ok((tap, link))
     }

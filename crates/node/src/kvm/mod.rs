@@ -2,6 +2,7 @@
 
 mod build;
 mod errors;
+mod exits;
 mod groups;
 mod images;
 mod links;
@@ -17,7 +18,7 @@ use std::ffi::OsString;
 use std::num::NonZeroU64;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, channel};
+use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
@@ -398,6 +399,24 @@ impl Machines for KvmEngine {
         self.running(machine)?.jailed.limit_rates(limits).map_err(pool_error)
     }
 
+    fn flows(&self, machine: MachineId) -> Result<Vec<vm::Flow>, EngineError> {
+        self.running(machine)?.jailed.flows().map_err(pool_error)
+    }
+
+    fn rename_machine(&self, from: MachineId, to: MachineId) -> Result<(), EngineError> {
+        let mut state = self.lock();
+        let machine = state.machines.remove(&from).ok_or_else(|| unknown_machine(from))?;
+        state.machines.insert(to, machine);
+        Ok(())
+    }
+
+    fn image_of(&self, machine: MachineId) -> Result<ImageFacts, EngineError> {
+        let Running { base, tenant, pattern_pages, .. } = self.running(machine)?;
+        let mut known = KnownImage::new(base, tenant, pattern_pages);
+        known.id = ImageId::from_uuid(uuid::Uuid::now_v7());
+        self.keep(known)
+    }
+
     fn attach_volume(&self, machine: MachineId, volume: &vm::disk::Volume) -> Result<usize, EngineError> {
         self.running(machine)?.jailed.attach(volume).map_err(pool_error)
     }
@@ -410,36 +429,7 @@ impl Machines for KvmEngine {
     }
 
     fn ended(&self) -> Receiver<(MachineId, Ended)> {
-        let ends = self.pool.ends();
-        let (sender, receiver) = channel();
-        let state = Arc::clone(&self.state);
-        let relay = move || {
-            for (id, ended) in ends {
-                let ended = convert_exit(ended);
-                let gone = {
-                    let mut state = state.lock();
-                    match state.machines.get_mut(&id) {
-                        Some(machine) => match machine {
-                            Machine::Running(running) => {
-                                let console = running.jailed.console().unwrap_or_default();
-                                let gone = Machine::Gone { ended: ended.clone(), console };
-                                Some(std::mem::replace(machine, gone))
-                            }
-                            Machine::Gone { .. } => None,
-                        },
-                        None => None,
-                    }
-                };
-                drop(gone);
-                if sender.send((id, ended)).is_err() {
-                    return;
-                }
-            }
-        };
-        if let Err(error) = std::thread::Builder::new().name("ends".into()).spawn(relay) {
-            tracing::error!(%error, "cannot start the exit monitor thread: machine exits will go unnoticed");
-        }
-        receiver
+        exits::watch(self)
     }
 }
 

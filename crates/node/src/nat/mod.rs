@@ -9,6 +9,7 @@
 //! | `forwarding` | `net.ipv4.ip_forward`, and a table that keeps the host from becoming a router |
 //! | `firewall` | finds other firewalls that drop guests' traffic |
 //! | `names` | the DNS forwarder |
+//! | `resolved` | the names that guests have resolved |
 //! | `nft` | runs `nft` |
 
 pub mod firewall;
@@ -16,6 +17,7 @@ mod forwarding;
 mod guard;
 pub(crate) mod names;
 mod nft;
+mod resolved;
 mod rules;
 mod table;
 #[cfg(test)]
@@ -23,7 +25,7 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -31,6 +33,7 @@ use std::time::Duration;
 use guard::Guard;
 pub use ipnet::Ipv4Net;
 use parking_lot::Mutex;
+use resolved::Resolved;
 pub use rules::{Rules, RulesError};
 use table::Table;
 use thiserror::Error;
@@ -90,6 +93,9 @@ pub struct Nat {
     guard: Mutex<Option<Guard>>,
     /// In-memory copy of the per-guest rules in the nftables table, keyed by guest address.
     listed: Mutex<BTreeMap<Ipv4Addr, Listed>>,
+    resolved: Resolved,
+    /// The listener for guests' HTTP requests to their node, until it is taken.
+    http: Mutex<Option<TcpListener>>,
 }
 
 #[derive(Clone)]
@@ -108,7 +114,9 @@ impl Nat {
     /// Creates the tables and switches forwarding on. Must be called within a Tokio runtime.
     pub(crate) fn start(guests: Ipv4Net, settings: NatSettings) -> Result<Arc<Self>, NatError> {
         let (server, ports) = names::Server::bind().map_err(failed("listening for guests' DNS queries"))?;
-        let table = Table { guests, settings, ports, stamp: random_stamp()? };
+        let listen = || TcpListener::bind((Ipv4Addr::UNSPECIFIED, 0)).and_then(|http| Ok((http.local_addr()?.port(), http)));
+        let (http_port, http) = listen().map_err(failed("listening for guests' claims"))?;
+        let table = Table { guests, settings, ports, http_port, stamp: random_stamp()? };
         let guards = format!("{}_guard_", table.name());
         if nft::tables()?.iter().any(|name| name.starts_with(&guards)) {
             return Err(NatError::RangeInUse(guests));
@@ -125,12 +133,30 @@ impl Nat {
             learning: Default::default(),
             guard: Mutex::new(Some(guard)),
             listed: Mutex::default(),
+            resolved: Resolved::default(),
+            http: Mutex::new(Some(http)),
         });
         server.serve(&nat);
         firewall::warn(guests);
         let weak = Arc::downgrade(&nat);
         std::thread::Builder::new().name("nat".to_owned()).spawn(move || watch(&weak)).map_err(failed("starting a thread"))?;
         Ok(nat)
+    }
+
+    /// Returns the listener that gets guests' connections to port 80 of their name server, on the first call.
+    pub fn take_http_listener(&self) -> Option<TcpListener> {
+        self.http.lock().take()
+    }
+
+    /// Returns the last name that a guest has resolved to an address.
+    pub(crate) fn name_of(&self, guest: Ipv4Addr, address: Ipv4Addr) -> Option<String> {
+        self.resolved.name_of(guest, address)
+    }
+
+    /// Sets up a new guest, whose address may have belonged to another.
+    pub(crate) fn add(&self, guest: Ipv4Addr, rules: &Rules) -> Result<(), NatError> {
+        self.resolved.remove(guest);
+        self.set(guest, rules)
     }
 
     /// Applies these rules to the guest at this address, including its open connections.
@@ -197,8 +223,10 @@ impl Nat {
             return Ok(());
         }
         let mut listed = self.listed.lock().clone();
-        let is_gone = |guest: &Ipv4Addr, _: &mut Listed| !Path::new(INTERFACES).join(tap_of(*guest)).exists();
-        let removals: String = listed.extract_if(.., is_gone).map(|(guest, _)| self.table.without(guest)).collect();
+        let is_gone = |guest: &Ipv4Addr| !Path::new(INTERFACES).join(tap_of(*guest)).exists();
+        self.resolved.guests().into_iter().filter(is_gone).for_each(|guest| self.resolved.remove(guest));
+        let removals: String =
+            listed.extract_if(.., |guest, _| is_gone(guest)).map(|(guest, _)| self.table.without(guest)).collect();
         if !self.table.is_loaded() {
             nft::apply(&self.restoration(&listed))?;
         } else if !removals.is_empty() {

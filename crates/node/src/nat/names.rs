@@ -125,9 +125,11 @@ impl QuerySlot {
             return Some(error_response(&query, REFUSED));
         }
         let response = resolve(&servers(&self.nat.table.settings.name_servers), &query, is_tcp).await;
+        let found = addresses(&response);
+        self.nat.resolved.add(self.guest, &name, &found);
         if rules.is_some_and(|rules| rules.allows_name(&name)) {
             let _turn = self.nat.learning.lock().await;
-            let (nat, guest, found) = (Arc::clone(&self.nat), self.guest, addresses(&response));
+            let (nat, guest) = (Arc::clone(&self.nat), self.guest);
             if let Err(error) = tokio::task::spawn_blocking(move || nat.learn(guest, &name, &found)).await.ok()? {
                 tracing::warn!(%guest, %error, "opening the addresses of an allowed name failed");
             }

@@ -20,6 +20,8 @@ pub(super) struct Table {
     pub(super) guests: Ipv4Net,
     pub(super) settings: NatSettings,
     pub(super) ports: Ports,
+    /// The local port that serves guests' claims.
+    pub(super) http_port: u16,
     /// The value with which this table marks the packets it has filtered, for the guard to check. It is random, so that the
     /// guard does not accept a table saved in an earlier run.
     pub(super) stamp: u32,
@@ -48,6 +50,7 @@ impl Table {
     /// these hooks too if `br_netfilter` is loaded.
     pub(super) fn whole(&self) -> String {
         let (removal, name, guests, Ports { udp, tcp }) = (self.removal(), self.name(), self.guests, self.ports);
+        let http = self.http_port;
         let closed = rule(&self.settings.closed, "goto refuse");
         let opened = rule(&self.settings.opened, "goto listed");
         let opened_servers = rule(&self.settings.opened, "accept");
@@ -81,7 +84,7 @@ impl Table {
     chain to_host {{
         ct direction reply accept
         udp dport {udp} accept
-        tcp dport {tcp} accept
+        tcp dport {{ {tcp}, {http} }} accept
         icmp type echo-request accept
         goto refuse
     }}
@@ -104,7 +107,7 @@ impl Table {
         iifname "ff*" ip saddr {guests} meta priority set {class} goto to_host
         iifname "ff*" ip saddr 0.0.0.0/8 drop
         udp dport {udp} ct direction original drop
-        tcp dport {tcp} ct direction original drop
+        tcp dport {{ {tcp}, {http} }} ct direction original drop
     }}
     chain forward {{
         type filter hook forward priority {before_guard}; policy accept;
@@ -122,6 +125,7 @@ impl Table {
     chain names {{
         type nat hook prerouting priority dstnat;
         iifname "ff*" ip saddr {guests} meta l4proto {{ udp, tcp }} th dport 53 goto dns
+        iifname "ff*" ip saddr {guests} ip daddr {NAME_SERVER} tcp dport 80 redirect to :{http}
     }}
     chain translate {{
         type nat hook postrouting priority srcnat;

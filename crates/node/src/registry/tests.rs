@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
+use api::wire::Terms;
+
 use super::*;
+use crate::engine::Forked;
 
 fn id(number: u128) -> MachineId {
     MachineId::from_uuid(Uuid::from_u128(number))
@@ -28,6 +31,9 @@ fn machine(id: MachineId) -> Machine {
         task: None,
         verified_pages: None,
         readiness: None,
+        history: Arc::new(crate::history::of_fork(id, None)),
+        state_at_branch: None,
+        is_inspection: false,
         state: MachineState::Running,
     }
 }

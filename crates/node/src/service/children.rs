@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use agent::protocol::REVISION_SPAWN;
+use api::wire::ForkPurpose;
 use types::MachineId;
 use uuid::Uuid;
 use vm::class::Devices;
@@ -16,6 +17,7 @@ use crate::error::NodeError;
 use crate::guest::blocking::BlockingClient;
 use crate::guest::guest_error;
 use crate::guest::identity::{self, Fork, Identified};
+use crate::history;
 use crate::metrics;
 use crate::nat::Rules;
 use crate::published::{Ports, Published};
@@ -40,7 +42,8 @@ impl Machines {
         let is_connected = order.network || order.stay.rules.is_some() && has_interface && self.engine.nat().is_some();
         let rules = is_connected.then(|| order.stay.rules.clone().unwrap_or_default());
         // A job keeps the processors busy, so spare children would only add work.
-        let is_plain = order.stay.terms.rate_limits.is_empty() && order.stay.terms.volumes.is_empty();
+        let is_plain =
+            order.stay.terms.rate_limits.is_empty() && order.stay.terms.volumes.is_empty() && !order.stay.is_inspection();
         let spares = (has_agent && !is_resume && !order.is_task && is_plain).then_some(SpareRequest {
             image: image.facts.id,
             count: order.count,
@@ -167,11 +170,22 @@ impl Machines {
     fn register_child(&self, forked: Forked, image: &Image, order: &ForkOrder, claim_bytes: u64) {
         metrics::forked(&forked);
         let (id, was) = (forked.id, order.stay.was.as_deref());
+        let inheritance = match &order.stay.purpose {
+            _ if was.is_some() || order.stay.is_inspection() => None,
+            Some(ForkPurpose::Branch(inheritance)) => Some(inheritance),
+            _ => image.inheritance.as_ref(),
+        };
+        let history = match (was, inheritance) {
+            (Some(was), _) => was.history.clone().unwrap_or_else(|| history::of_fork(id, None)),
+            (None, Some(inheritance)) => history::of_branch(id, inheritance),
+            (None, None) => history::of_fork(id, image.facts.digest),
+        };
+        let frozen = if let Origin::Machine(parent) = image.origin { Some(parent) } else { None };
         let early_end = self.registry.started(Machine {
             forked,
             image: image.facts.id,
             tenant: image.facts.tenant.clone(),
-            parent: if let Origin::Machine(parent) = image.origin { Some(parent) } else { was.and_then(|was| was.parent) },
+            parent: was.map_or(inheritance.map(|of| of.parent).or(frozen), |was| was.parent),
             created: was.map_or_else(::identity::clock::wall, |was| UNIX_EPOCH + Duration::from_millis(was.created_unix_ms)),
             limit_bytes: order.limit_bytes,
             claim_bytes,
@@ -186,6 +200,9 @@ impl Machines {
             task: None,
             verified_pages: None,
             readiness: None,
+            history: Arc::new(history),
+            state_at_branch: inheritance.map(|of| of.state),
+            is_inspection: order.stay.is_inspection(),
             state: MachineState::Running,
         });
         if let Some(ended) = early_end
@@ -210,6 +227,10 @@ impl Machines {
             let link = network.map(|rules| self.engine.plug(*id, rules)).transpose()?;
             let stream = self.engine.connect(*id)?;
             let reconnect = || self.engine.connect(*id).ok();
+            if settings.is_inspection() {
+                return identity::stop(stream, &reconnect, *id, fork.since)
+                    .map_err(|error| guest_error("reading files", &error, &[]));
+            }
             if settings.was.is_some() {
                 return Ok(identity::resume(stream, &reconnect, *id, link, fork.since));
             }
@@ -250,7 +271,7 @@ impl Machines {
                 let why = "the template was built by an older farfork version and must be rebuilt".to_owned();
                 return Err(NodeError::Publish { given: "the machine's ports".to_owned(), why });
             }
-            ports.iter().map(|one| Published::open(*one, ports.len(), Arc::clone(&self.engine), id)).collect()
+            self.open_ports(id, ports)
         };
         match open() {
             Ok(published) => self.registry.change(&id.to_string(), |machine| machine.published = published).map(drop),
@@ -258,6 +279,10 @@ impl Machines {
                 self.end_claimed(self.registry.claim(&id.to_string())?, "its ports could not be published").and(Err(error))
             }
         }
+    }
+
+    pub(super) fn open_ports(&self, id: MachineId, ports: &[Ports]) -> Result<Arc<[Published]>, NodeError> {
+        ports.iter().map(|one| Published::open(*one, ports.len(), Arc::clone(&self.engine), id)).collect()
     }
 
     /// Verifies each child's memory and identity. A child that fails is killed, so that it is not mistaken for a good one.
@@ -282,7 +307,7 @@ impl Machines {
 
     /// Kills a child that failed verification or setup, and returns the error to report. If the child had already exited, that
     /// error is its exit reason, which is more informative than `proof`.
-    fn end_failed(&self, id: MachineId, proof: EngineError) -> NodeError {
+    pub(super) fn end_failed(&self, id: MachineId, proof: EngineError) -> NodeError {
         match (self.registry.claim(&id.to_string()), proof.kind) {
             (Ok(id), ErrorKind::Ended(reason)) => {
                 self.reap_claimed(id, Ended { reason, detail: proof.message.clone() });

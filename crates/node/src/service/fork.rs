@@ -131,7 +131,12 @@ impl Service {
         let image_after = began.elapsed();
         let checked = check_image(&image, order).and_then(|()| check_mounts(&image.facts, &order.stay));
         match checked.and_then(|()| self.machines.fork(&image, order, self.claim_for(&image, order))) {
-            Ok((children, failures)) => Ok(ForkReport { image, freeze, children, failures, began, image_after }),
+            Ok((children, failures)) => {
+                if order.stay.is_inspection() && order.from.makes_an_image() {
+                    self.discard_image(&image);
+                }
+                Ok(ForkReport { image, freeze, children, failures, began, image_after })
+            }
             Err(error) => {
                 if order.from.makes_an_image() {
                     self.discard_image(&image);
@@ -161,7 +166,8 @@ impl Service {
                 let id = self.machines.registry.running_machine(given)?;
                 let (facts, freeze) = self.engine.freeze(id)?;
                 metrics::frozen(&freeze);
-                Ok((self.images.register_image(facts, Origin::Machine(id), None), Some(freeze)))
+                let inheritance = self.machines.inheritance(id, facts.id);
+                Ok((self.images.register(Image { inheritance, ..Image::new(facts, Origin::Machine(id), None) }), Some(freeze)))
             }
             ForkFrom::Remote { image, holders } => {
                 self.network()?;

@@ -272,7 +272,10 @@ impl Images {
     }
 
     pub(super) fn register_image(&self, facts: ImageFacts, origin: Origin, name: Option<FullName>) -> Image {
-        let image = Image { facts, origin, name, created: identity::clock::wall(), built: Arc::from([]) };
+        self.register(Image::new(facts, origin, name))
+    }
+
+    pub(super) fn register(&self, image: Image) -> Image {
         tracing::info!(image = %image.facts.id, origin = ?image.origin, "image registered");
         self.registry.add_image(image)
     }

@@ -7,6 +7,7 @@
 //! | [`damage`] | saved images whose files are corrupt |
 //! | [`machines`], [`children`] | existing machines; forking children of an image |
 //! | [`fork`], [`remote`] | fork, here and for other nodes |
+//! | `history` | histories, and one machine taking over the ID of another |
 //! | [`memory`] | the limit on the memory of machines and images |
 //! | [`pause`] | saving machines to disk: pause and snapshot |
 //! | [`volumes`] | mounting volumes, and flushing them before a kill |
@@ -16,6 +17,7 @@ pub mod children;
 pub mod cluster;
 pub mod damage;
 pub mod fork;
+mod history;
 pub mod idle;
 mod images;
 pub mod machines;
@@ -83,6 +85,12 @@ impl Service {
     #[must_use]
     pub fn pool(&self) -> Vec<PoolFacts> {
         self.engine.pool()
+    }
+
+    /// Returns the NAT that gives guests outbound access, if this node manages it.
+    #[must_use]
+    pub fn nat(&self) -> Option<&crate::nat::Nat> {
+        self.engine.nat()
     }
 
     /// Returns the numbers of machines and images.

@@ -63,6 +63,7 @@ impl Images {
         };
         times.push(StageTime { stage: Stage::Save, took: began.elapsed() });
         let image = Image {
+            inheritance: None,
             facts,
             origin: Origin::Template,
             name: Some(name.clone()),

@@ -86,6 +86,7 @@ pub fn run(settings: &Settings) -> Result<(), StartError> {
             tracing::info!(%address, "listening for users over HTTPS");
             app.set_https(HttpsEndpoint { address, has_custom_certificate: wanted.certificate.is_some() });
         }
+        crate::guest_claims::start(app.operations()).map_err(StartError::Runtime)?;
         if let Some(gateway) = gateway {
             tokio::spawn(gateway.serve(app.gateway()));
         }

@@ -108,6 +108,7 @@ pub(super) async fn fork_from(
         tenant: None,
         on: Some(cluster.hosts[on].name.clone()),
         terms: Terms { volumes, ..Terms::default() },
+        purpose: None,
     };
     let Ok(answer) = timeout(FORK_TIMEOUT, send_fork(&cluster.hosts[asked].client, request)).await else {
         return Err(Failure::Violation(format!("a fork timed out after {} s", FORK_TIMEOUT.as_secs())));

@@ -3,9 +3,10 @@
 //! Each template has 32 files of random bytes and their checksums. A job's task reads one file and prints a random ID; a child
 //! on another host reads all files from its disk, and those that its parent wrote just before the fork. This detects wrong bytes,
 //! lost or duplicated tasks, mixed-up templates, and children that share a sibling's identity. Machines also append
-//! to a volume, which must keep everything that they have flushed.
+//! to a volume, which must keep everything that they have flushed, claim an effect, and move.
 
 mod garbage;
+mod history;
 mod jobs;
 mod memory;
 mod templates;
@@ -142,12 +143,13 @@ impl Workload {
         let memory = self.memory(cluster, &template, parent, child);
         let change = async { if builds { self.build(cluster, builder, round).await } else { Ok(()) } };
         let volume = async { if may_add_data { self.use_volume(cluster, &template, child, parent).await } else { Ok(()) } };
-        let (job, memory, change, volume) = tokio::join!(job, memory, change, volume);
+        let moved = self.claim_and_move(cluster, &template, [parent, child], recovery);
+        let (job, memory, change, volume, moved) = tokio::join!(job, memory, change, volume, moved);
         match job {
             Ok(times) => (outcome.accepted_after_ms, outcome.done_after_ms) = times,
             Err(failure) => outcome.note(failure, true),
         }
-        outcome.note_all([memory, change, volume], false);
+        outcome.note_all([memory, change, volume, moved], false);
         outcome
     }
 
@@ -172,6 +174,9 @@ impl Workload {
         outcome.note_all([again, self.check_survivors(cluster).await, self.forget_old(cluster).await], true);
         outcome.note_all([self.use_volume(cluster, &template, parent, (parent + 1) % count).await], true);
         outcome.note_all([self.settle_volume(cluster).await], true);
+        let recovery = Recovery::pending(cluster);
+        recovery.mark_done();
+        outcome.note_all([self.claim_and_move(cluster, &template, [parent, (parent + 1) % count], &recovery).await], true);
         outcome.note_all([self.stored(cluster).await.map(drop), templates::uploaded(cluster).await], true);
     }
 

@@ -252,7 +252,11 @@ impl Operations {
     }
 
     /// Removes a template. Returns whether it existed.
-    pub(super) async fn remove_if_present(&self, caller: &Caller, name: &FullName) -> Result<bool, OperationError> {
+    pub(in crate::operations) async fn remove_if_present(
+        &self,
+        caller: &Caller,
+        name: &FullName,
+    ) -> Result<bool, OperationError> {
         match self.remove_template(caller, name, false).await {
             Err(OperationError::Node(NodeError::UnknownTemplate { .. })) => Ok(false),
             removed => removed.map(|()| true),

@@ -3,9 +3,10 @@
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::time::{Duration, Instant};
 
-use api::wire::{ErrorBody, Failure, ForkAnswer, ForkRequest, ForkSource, OtherNode, RemoteSource};
+use api::wire::{ErrorBody, Failure, ForkAnswer, ForkPurpose, ForkRequest, ForkSource, OtherNode, RemoteSource};
 use api::{Caller, ErrorCode};
 use control::command::Command;
+use control::state::format::WITH_HISTORIES;
 use control::state::{Holder, ImageKey, State};
 use futures_util::future::BoxFuture;
 use node::peers::{HOLDERS_MAX, PeerError};
@@ -52,7 +53,7 @@ impl Attempts {
 
 impl Operations {
     /// Runs a fork whose permissions and limits have been checked.
-    pub(super) fn execute<'a>(
+    pub(in crate::operations) fn execute<'a>(
         &'a self,
         caller: &'a Caller,
         request: &'a ForkRequest,
@@ -119,7 +120,11 @@ impl Operations {
                 }
             }
             Route::Offer { node, state } => {
-                let (offer, request) = self.offer_image(caller, request).await?;
+                let (offer, mut request) = self.offer_image(caller, request).await?;
+                // An older node refuses unknown fields. Its children begin new lineages.
+                if state.nodes.get(&node).is_some_and(|node| node.reads(WITH_HISTORIES)) {
+                    request.purpose = request.purpose.or(offer.view.image.inheritance.clone().map(ForkPurpose::Branch));
+                }
                 let image = ImageKey { tenant: offer.view.image.facts.tenant.clone(), digest: offer.digest };
                 let result = if state.images.contains_key(&image) {
                     self.open_and_start(caller, &state, node, &image, request).await

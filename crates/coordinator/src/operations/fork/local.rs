@@ -141,9 +141,10 @@ pub(in crate::operations) fn check_amounts(count: u64, limit_bytes: Option<u64>)
 }
 
 /// Parses an API fork request into the [`ForkOrder`] that this node's service executes.
-pub(super) fn order(request: ForkRequest) -> Result<ForkOrder, NodeError> {
+pub(in crate::operations) fn order(request: ForkRequest) -> Result<ForkOrder, NodeError> {
     let ForkRequest { from, count, memory_bytes, vcpus, limit_bytes, verify, network, tenant, .. } = request;
-    let stay = MachineSettings::new(request.terms)?;
+    let mut stay = MachineSettings::new(request.terms)?;
+    stay.purpose = request.purpose;
     let class_is_given = memory_bytes.is_some() || vcpus.is_some();
     let from = match from {
         ForkSource::Guest(guest) => {

@@ -25,7 +25,7 @@ use types::{FullName, NodeId, Tenant};
 
 use super::{OperationError, Operations};
 
-pub(super) use local::check_amounts;
+pub(super) use local::{check_amounts, order};
 pub use remote::TIMEOUT_HEADER;
 pub(super) use route::check_open;
 
@@ -35,6 +35,7 @@ impl Operations {
     /// # Errors
     /// Fails if no child was started. If only some were, the others are listed in the response's `failures`.
     pub async fn fork(&self, caller: &Caller, mut request: ForkRequest) -> Result<ForkAnswer, OperationError> {
+        check_no_purpose(&request)?;
         authorize(caller, &mut request)?;
         check_terms(caller, &request.terms, request.count)?;
         check_limits(&request)?;
@@ -42,6 +43,7 @@ impl Operations {
         if let Some(template) = &template {
             check_tenant(template, request.tenant.as_deref())?;
             self.check_undamaged(template).await?;
+            request.purpose = self.inheritance_of(template).await?;
         }
         let forked = self.execute(caller, &request).await;
         if let Some(template) = template.filter(|_| forked.is_err()) {
@@ -104,6 +106,7 @@ impl Operations {
         if !network.trust.allows(peer, &tenant) {
             return Err(NodeError::NotTrusted { node: peer, tenant }.into());
         }
+        check_no_purpose(&request)?;
         let uses_node = !request.terms.publish.is_empty() || !request.terms.volumes.is_empty();
         if request.on.is_some() || uses_node || !matches!(request.from, ForkSource::Remote(_)) {
             let message = "a node outside the cluster may only fork a remote image, without `on`, published ports or volumes";
@@ -112,6 +115,11 @@ impl Operations {
         let answer = self.start_or_kill(timeout, ForkRequest { tenant: Some(tenant.to_string()), ..request }).await?;
         Ok(ForkAnswer { on: Some(OtherNode { node: network.trust.own().node, address: String::new() }), ..answer })
     }
+}
+
+/// Refuses the field that only members of the cluster may set.
+fn check_no_purpose(request: &ForkRequest) -> Result<(), OperationError> {
+    request.purpose.as_ref().map_or(Ok(()), |_| Err(OperationError::Invalid("unknown field `purpose`".to_owned())))
 }
 
 /// Restricts the request to the caller's tenant, and checks that the caller may name the holders of a remote image.

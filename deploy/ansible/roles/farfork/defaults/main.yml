@@ -23,3 +23,5 @@ farfork_flags: ""
 farfork_packages: "{{ playbook_dir }}/../../target/package"
 # Timeout for draining a node during an upgrade or a removal.
 farfork_drain_seconds: 3600
+# Time that an upgrade gives a node for moving its machines, before it pauses the rest.
+farfork_move_seconds: 60

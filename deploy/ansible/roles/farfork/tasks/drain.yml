@@ -4,6 +4,10 @@
   delegate_to: "{{ farfork_voter }}"
   changed_when: true
 
+- name: Pause the machines that cannot move
+  ansible.builtin.include_tasks: pause.yml
+  when: farfork_will_restart | default(false)
+
 - name: Wait until the node is empty
   ansible.builtin.command: farfork node ls --output json
   register: farfork_nodes

@@ -18,7 +18,7 @@ farfork_is_heard: "{{ farfork_row.life | default('') == 'up' and farfork_row.vot
 # A cluster's only node keeps its images, because no other node can take them.
 farfork_is_empty: >-
   {{ farfork_row != {} and farfork_row.in_use.machines | default(farfork_row.taken.machines) == 0
-  and (farfork_row.images == 0 or farfork_rows | length == 1) }}
+  and farfork_row.moves | default(0) == 0 and (farfork_row.images == 0 or farfork_rows | length == 1) }}
 
 # Resolve a relative path against the directory in which the playbook was started.
 farfork_backup: "{{ [lookup('ansible.builtin.env', 'PWD'), backup] | path_join }}"

@@ -1,0 +1,223 @@
+//! `farfork checkpoint`, `log`, `rollback`, `adopt`, `move` and `claim`.
+
+use std::process::ExitCode;
+
+use api::wire::{
+    AdoptRequest, CheckpointRequest, Claim, ClaimRequest, Effect, Event, EventKind, HistoryAnswer, MoveRequest, RollbackRequest,
+};
+use clap::Args;
+use types::ExitCode as Code;
+use uuid::Uuid;
+
+use super::error::CliError;
+use super::names::id;
+use super::output::{one_line, short, table, time};
+use super::progress::Progress;
+use super::{Context, size};
+
+/// Save the state of a machine, which keeps running, and print the checkpoint's ID
+///
+/// A checkpoint has the machine's memory, processes and files, and costs what they have changed. A machine keeps its newest 32
+/// checkpoints, each for 7 days. This needs a cluster; a single-node cluster is enough.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  farfork checkpoint a3d9e37c -m 'before the upgrade'
+  farfork checkpoint --remove 5e1f09ab")]
+pub struct CheckpointArguments {
+    /// ID of the machine, or its last 4 or more digits; with --remove, of the checkpoint
+    #[arg(value_name = "ID", value_parser = id)]
+    id: String,
+    /// Description for `farfork log`; at most 500 bytes
+    #[arg(short, long, value_name = "TEXT")]
+    message: Option<String>,
+    /// Remove a checkpoint
+    #[arg(long, conflicts_with = "message")]
+    remove: bool,
+}
+
+/// Show the history of a machine and its ancestors, with its effects and claims
+#[derive(Debug, Args)]
+#[command(after_help = "Example:\n  farfork log a3d9e37c")]
+pub struct LogArguments {
+    /// ID of a running, ended or paused machine, or its last 4 or more digits
+    #[arg(value_name = "ID", value_parser = id)]
+    id: String,
+}
+
+/// Return a machine to a checkpoint, under the same ID
+///
+/// What the machine has done since is discarded, unless it has a later checkpoint. What it has sent to other hosts cannot be taken
+/// back, and is listed.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  farfork rollback a3d9e37c\n  farfork rollback a3d9e37c 5e1f09ab")]
+pub struct RollbackArguments {
+    /// ID of a running or ended machine, or its last 4 or more digits
+    #[arg(value_name = "ID", value_parser = id)]
+    id: String,
+    /// ID of a checkpoint of its lineage [default: the last one in its history]
+    #[arg(value_parser = id)]
+    checkpoint: Option<String>,
+}
+
+/// Let a machine take over the ID, labels, lifetime and ports of another, which is killed
+#[derive(Debug, Args)]
+#[command(after_help = "Example:\n  farfork adopt 77b2c01d --as a3d9e37c")]
+pub struct AdoptArguments {
+    /// ID of the machine that continues, with its memory and processes
+    #[arg(value_parser = id)]
+    child: String,
+    /// ID of the machine that it replaces
+    #[arg(long = "as", value_name = "PARENT", value_parser = id)]
+    parent: String,
+}
+
+/// Move a running machine to another node, under the same ID
+///
+/// The machine runs there before its memory has arrived; `farfork watch ID` follows the transfer. Its programs keep running, and
+/// its connections are closed.
+#[derive(Debug, Args)]
+#[command(after_help = "Example:\n  farfork move a3d9e37c --to node-3")]
+pub struct MoveArguments {
+    /// ID of the machine, or its last 4 or more digits
+    #[arg(value_name = "ID", value_parser = id)]
+    id: String,
+    /// Node to move to [default: any other with room]
+    #[arg(long, value_name = "NODE")]
+    to: Option<String>,
+}
+
+/// Claim an effect for a machine, so that no other branch causes it too
+///
+/// Among all machines of a lineage, exactly one claim of a key succeeds. The others print the winner's result, and exit with status
+/// 6. Programs in a guest with internet access can claim at `http://169.254.0.53/claims/KEY`.
+#[derive(Debug, Args)]
+#[command(after_help = "Example:\n  farfork claim a3d9e37c welcome-mail && farfork claim a3d9e37c welcome-mail --result sent")]
+pub struct ClaimArguments {
+    /// ID of the machine, or its last 4 or more digits
+    #[arg(value_name = "ID", value_parser = id)]
+    id: String,
+    /// Name of the effect; at most 200 bytes
+    key: String,
+    /// Record the result of an effect that this machine has won; at most 2,048 bytes
+    #[arg(long, value_name = "TEXT")]
+    result: Option<String>,
+}
+
+pub(crate) async fn checkpoint(arguments: CheckpointArguments, context: &Context) -> Result<ExitCode, CliError> {
+    let (CheckpointArguments { id, message, remove }, client) = (arguments, &context.client);
+    let progress = Progress::start(format!("{} {id}", if remove { "removing" } else { "saving" }));
+    let answer = if remove {
+        client.remove_checkpoint(&id).await
+    } else {
+        client.checkpoint(&id, &CheckpointRequest { message }).await
+    }?;
+    drop(progress);
+    context.output.answer(&answer.raw, || format!("{}\n", short(&answer.value.id)))?;
+    Ok(Code::Ok.into())
+}
+
+pub(crate) async fn log(LogArguments { id }: LogArguments, context: &Context) -> Result<ExitCode, CliError> {
+    let answer = context.client.history(&id).await?;
+    context.output.answer(&answer.raw, || log_text(&answer.value))?;
+    Ok(Code::Ok.into())
+}
+
+fn log_text(HistoryAnswer { events, checkpoints, effects, claims, .. }: &HistoryAnswer) -> String {
+    let of_event = |event: &Event| {
+        let (source, message) = (event.source.clone().unwrap_or_default(), event.message.clone());
+        let source = Uuid::try_parse(&source).map_or(source, |id| short(&id));
+        let is_kept = checkpoints.iter().any(|checkpoint| checkpoint.id == event.id);
+        let detail = match event.kind {
+            EventKind::Checkpoint if is_kept => format!("{}  {}", short(&event.id), message.unwrap_or_default()),
+            EventKind::Checkpoint => format!("(removed)  {}", message.unwrap_or_default()),
+            EventKind::Fork => message.map_or_else(|| format!("of image {source:.12}"), |name| format!("of {name}")),
+            EventKind::Rollback => format!("to {source}"),
+            EventKind::Move => format!("from {source}"),
+            EventKind::Branch | EventKind::Merge | EventKind::Adopt => format!("of {source}"),
+        };
+        (event.unix_ms, event.machine, <&str>::from(event.kind), detail)
+    };
+    let mut rows: Vec<_> = events.iter().map(of_event).collect();
+    for left in checkpoints.iter().filter(|checkpoint| events.iter().all(|event| event.id != checkpoint.id)) {
+        let detail = format!("{}  {} (left behind)", short(&left.id), left.message.as_deref().unwrap_or_default());
+        let position = rows.iter().rposition(|row| row.0 <= left.unix_ms).map_or(0, |before| before + 1);
+        rows.insert(position, (left.unix_ms, left.machine, "checkpoint", detail));
+    }
+    let now = identity::clock::wall();
+    let rows = rows
+        .into_iter()
+        .map(|(at, machine, kind, detail)| [size::age(at, now), short(machine.as_uuid()), kind.to_owned(), detail]);
+    table(["AGE", "MACHINE", "EVENT", "DETAIL"], &[0], rows.collect()) + &effects_table(effects) + &claims_table(claims)
+}
+
+/// Lists effects below other output. Returns nothing if there are none.
+pub(super) fn effects_table(effects: &[Effect]) -> String {
+    let rows = effects.iter().map(|effect| {
+        let destination = format!("{}:{}/{}", effect.address, effect.port, effect.protocol);
+        let destination = if effect.address.is_unspecified() { "others".to_owned() } else { destination };
+        let (name, connections) = (effect.name.clone().unwrap_or_else(|| "-".to_owned()), effect.connections.to_string());
+        [
+            short(effect.machine.as_uuid()),
+            name,
+            destination,
+            connections,
+            size::bytes(effect.sent_bytes),
+            size::bytes(effect.received_bytes),
+        ]
+    });
+    let table = table(["MACHINE", "NAME", "DESTINATION", "CONNECTIONS", "SENT", "RECEIVED"], &[3, 4, 5], rows.collect());
+    if effects.is_empty() { String::new() } else { format!("\neffects that cannot be taken back:\n{table}") }
+}
+
+fn claims_table(claims: &[Claim]) -> String {
+    let rows = claims
+        .iter()
+        .map(|of| [of.key.clone(), short(of.machine.as_uuid()), of.result.clone().unwrap_or_else(|| "-".to_owned())]);
+    if claims.is_empty() { String::new() } else { format!("\n{}", table(["CLAIM", "WON BY", "RESULT"], &[], rows.collect())) }
+}
+
+pub(crate) async fn roll_back(
+    RollbackArguments { id, checkpoint }: RollbackArguments,
+    context: &Context,
+) -> Result<ExitCode, CliError> {
+    let progress = Progress::start(format!("rolling back {id}"));
+    let answer = context.client.roll_back(&id, &RollbackRequest { checkpoint }).await?;
+    drop(progress);
+    let done = &answer.value;
+    context.output.answer(&answer.raw, || {
+        let (id, checkpoint) = (short(done.id.as_uuid()), short(&done.checkpoint.id));
+        format!("{id} is back at {checkpoint}\n{}{}", effects_table(&done.effects), claims_table(&done.claims))
+    })?;
+    Ok(Code::Ok.into())
+}
+
+pub(crate) async fn adopt(AdoptArguments { child, parent }: AdoptArguments, context: &Context) -> Result<ExitCode, CliError> {
+    let answer = context.client.adopt(&parent, &AdoptRequest { child: child.clone() }).await?;
+    context.output.answer(&answer.raw, || format!("{child} continues as {}\n", short(answer.value.machine.id.as_uuid())))?;
+    Ok(Code::Ok.into())
+}
+
+pub(crate) async fn move_machine(MoveArguments { id, to }: MoveArguments, context: &Context) -> Result<ExitCode, CliError> {
+    let progress = Progress::start(format!("moving {id}"));
+    let answer = context.client.move_machine(&id, &MoveRequest { to }).await?;
+    drop(progress);
+    let (id, node) = (short(answer.value.id.as_uuid()), short(answer.value.node.as_uuid()));
+    context
+        .output
+        .answer(&answer.raw, || format!("{id} runs on node {node}, after a pause of {}\n", time(answer.value.pause_us)))?;
+    Ok(Code::Ok.into())
+}
+
+pub(crate) async fn claim(ClaimArguments { id, key, result }: ClaimArguments, context: &Context) -> Result<ExitCode, CliError> {
+    let is_recording = result.is_some();
+    let answer = context.client.claim(&id, &ClaimRequest { key, result }).await?;
+    let (is_won, Claim { machine, result, .. }) = (answer.value.is_won, &answer.value.claim);
+    context.output.answer(&answer.raw, || match result {
+        _ if is_won => "claimed\n".to_owned(),
+        _ if is_recording => "recorded\n".to_owned(),
+        Some(result) => format!("already claimed by {}: {}\n", short(machine.as_uuid()), one_line(result)),
+        None => format!("already claimed by {}, which has no result yet\n", short(machine.as_uuid())),
+    })?;
+    Ok(if is_won || is_recording { Code::Ok } else { Code::Conflict }.into())
+}

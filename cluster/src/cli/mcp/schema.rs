@@ -1,0 +1,165 @@
+//! The names and arguments of the MCP tools. The doc comments of [`Tool`] are the descriptions that AI agents read.
+
+use std::collections::BTreeMap;
+
+use api::wire::MergeSide;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use utoipa::{PartialSchema, ToSchema};
+
+#[derive(Deserialize, ToSchema)]
+#[serde(tag = "tool", rename_all = "snake_case", deny_unknown_fields)]
+pub(super) enum Tool {
+    /// Lists the templates of the node, running machines with their parents (lineage), and paused machines.
+    List {},
+    /// Starts machines from a template, and returns their IDs.
+    Fork {
+        /// A template's name, or a container image as `docker://IMAGE`, which is pulled on first use.
+        template: String,
+        /// Number of machines; 1 by default.
+        count: Option<u64>,
+        /// Name of the node to run the machines on; by default any node with capacity.
+        on: Option<String>,
+    },
+    /// Copies a running machine as it is now, with its processes, memory and files, and returns the IDs of the copies.
+    Branch {
+        machine: String,
+        /// Number of copies, for each combination in `vary`; 1 by default.
+        count: Option<u64>,
+        /// Environment variables, each with a list of values. Values other than strings are set as JSON text. One copy is made
+        /// for each combination.
+        #[serde(default)]
+        vary: BTreeMap<String, Vec<Value>>,
+    },
+    /// Runs a shell command in each of these machines, and returns the exit status and output of each.
+    Run {
+        machines: Vec<String>,
+        command: String,
+        /// Seconds after which the command is killed; 60 by default. Many clients cancel a call after 60 s: use 50 to get the
+        /// output so far.
+        timeout: Option<u32>,
+    },
+    /// Evaluates code in a machine's warm interpreter, if its template has one, and returns the value and output. Definitions
+    /// persist between calls.
+    Eval {
+        machine: String,
+        code: String,
+        /// Seconds after which the code is interrupted. Many clients cancel a call after 60 s: use 50 to get the output so far.
+        timeout: Option<u32>,
+    },
+    /// Returns the first 64 KiB of a text file.
+    ReadFile { machine: String, path: String },
+    /// Writes a text file, creating its directory if necessary.
+    WriteFile { machine: String, path: String, text: String },
+    /// Keeps this child of a branch, and kills the other children of the same branch.
+    Keep { machine: String },
+    /// Kills running or paused machines.
+    Kill { machines: Vec<String> },
+    /// Saves a machine on disk and frees its memory, until it is resumed.
+    Pause { machine: String },
+    /// Resumes a paused machine where it left off.
+    Resume { machine: String },
+    /// Lists the files that a machine has added, changed or removed, and the connections that it has made.
+    Diff {
+        /// ID of a machine or a checkpoint, or a template's name.
+        machine: String,
+        /// What to compare it with; by default the state that it was forked or branched from.
+        old: Option<String>,
+        /// Absolute paths to compare; all by default.
+        #[serde(default)]
+        paths: Vec<String>,
+        /// Glob patterns to leave out, such as `__pycache__`.
+        #[serde(default)]
+        exclude: Vec<String>,
+        /// Whether to include a unified diff of each text file.
+        #[serde(default)]
+        patch: bool,
+    },
+    /// Applies a machine's file changes to another, such as its parent. If there are conflicts, lists them and changes nothing.
+    Merge {
+        machine: String,
+        into: String,
+        /// Absolute paths to merge; all by default.
+        #[serde(default)]
+        paths: Vec<String>,
+        /// Glob patterns to leave out, such as `__pycache__`.
+        #[serde(default)]
+        exclude: Vec<String>,
+        /// The side that wins conflicts: `ours` is `into`, and `theirs` is `machine`.
+        #[schema(inline)]
+        prefer: Option<MergeSide>,
+        /// Whether to report the outcome without changing anything.
+        #[serde(default)]
+        dry_run: bool,
+    },
+    /// Kills `parent`, and lets `machine` continue under its ID, with its own memory, processes and files.
+    Adopt { machine: String, parent: String },
+    /// Saves a machine's memory, processes and files, so that `rollback` can return to them. Returns the checkpoint's ID.
+    Checkpoint { machine: String, message: Option<String> },
+    /// Returns a machine's history through its ancestors, its checkpoints, its connections and its claims.
+    Log { machine: String },
+    /// Returns a machine to a checkpoint, and lists the connections that it has made since, which cannot be undone.
+    Rollback {
+        machine: String,
+        /// ID of the checkpoint; by default the last one.
+        checkpoint: Option<String>,
+    },
+    /// Claims an action that must happen only once among all branches, such as sending an email. Do it only if `is_won` is true.
+    Claim {
+        machine: String,
+        key: String,
+        /// Records the outcome of an action that this machine has won, for the other branches.
+        result: Option<String>,
+    },
+    /// Moves a running machine to another node. It keeps its ID and its processes.
+    Move {
+        machine: String,
+        /// Name of the node; by default any other with room.
+        to: Option<String>,
+    },
+    /// Runs a shell command once per input, each time in a new machine forked from a template, across all nodes. Returns the
+    /// job's ID and its results. If `is_ended` is false, the job is still running: call `job_results` to wait for the rest.
+    Job {
+        /// A template's name, or a container image as `docker://IMAGE`, which is pulled on first use.
+        template: String,
+        /// Shell command, which is run as written and gets its input as `$1`.
+        command: String,
+        inputs: Vec<String>,
+        /// Seconds to wait for the job to finish; unlimited by default. Many clients cancel a call after 60 s, which cancels
+        /// the job: use 50 for a long job.
+        wait: Option<u32>,
+    },
+    /// Waits for a job, and returns the results of all finished tasks.
+    JobResults {
+        job: String,
+        /// Seconds to wait for the job to finish; 50 by default.
+        wait: Option<u32>,
+    },
+    /// Cancels a job. The results of finished tasks are kept.
+    CancelJob { job: String },
+}
+
+/// Returns the name, description and input schema of each tool.
+pub(super) fn described() -> Vec<Value> {
+    let Value::Array(schemas) = json!(Tool::schema())["oneOf"].take() else { unreachable!("the schema of an enum has oneOf") };
+    let described = |mut schema: Value| {
+        let name = schema["properties"].as_object_mut()?.remove("tool")?["enum"][0].take();
+        schema["required"].as_array_mut()?.retain(|field| field != "tool");
+        let description = schema.as_object_mut()?.remove("description")?;
+        let annotations = annotations(name.as_str()?);
+        Some(json!({ "name": name, "description": description, "inputSchema": schema, "annotations": annotations }))
+    };
+    schemas.into_iter().map(|schema| described(schema).expect("every tool has a tag and a description")).collect()
+}
+
+/// Returns the hints that clients use to decide whether a call needs the user's confirmation.
+fn annotations(tool: &str) -> Value {
+    let is_read_only = matches!(tool, "list" | "read_file" | "job_results" | "diff" | "log");
+    json!({
+        "readOnlyHint": is_read_only,
+        "destructiveHint": !is_read_only && !matches!(tool, "fork" | "branch" | "pause" | "resume" | "job" | "checkpoint" | "claim" | "move"),
+        "idempotentHint": !matches!(tool, "fork" | "branch" | "run" | "eval" | "job" | "checkpoint" | "claim" | "move"),
+        // Code may use the network, if its machine has one.
+        "openWorldHint": matches!(tool, "run" | "eval" | "job"),
+    })
+}

@@ -1,0 +1,146 @@
+//! Diffs, merges and adoptions between the Linux guests of one node.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+
+use serde_json::Value;
+
+use super::disks::only_child;
+use super::{BASE, exec, in_time, node_with, sh};
+use crate::support::Node;
+
+/// Returns each change as `CHANGE PATH`.
+pub(super) fn changes(answer: &Value) -> Vec<String> {
+    let text = |change: &Value| format!("{} {}", change["change"].as_str().unwrap(), change["path"].as_str().unwrap());
+    answer["changes"].as_array().unwrap().iter().map(text).collect()
+}
+
+pub(super) fn branch(node: &Node, machine: &str) -> String {
+    only_child(&node.json(&["branch", machine]))
+}
+
+const REPOSITORY: &str = "mkdir -p /src/old/deep /src/moved && cd /src && seq 20 >text && echo a >old/deep/a && echo m >moved/m && \
+                          echo s >script && printf 'b\\0' >binary && echo same >same && echo 1 >one && ln one two";
+
+#[test]
+fn real_diffs_show_what_a_branch_has_changed() {
+    let node = node_with(BASE);
+    let parent = only_child(&node.json(&["fork", BASE.name]));
+    assert_eq!(changes(&node.json(&["diff", &parent])), [""; 0], "identity files do not count");
+    sh(&node, &parent, REPOSITORY);
+    let forked = node.json(&["branch", &parent]);
+    let child = only_child(&forked);
+    node.json(&["image", "rm", forked["image"]["id"].as_str().unwrap()]);
+    sh(&node, &parent, "echo later >/src/later");
+    let work = "cd /src; sed -i s/^3$/three/ text; rm -r old; mv moved new; chmod 700 script; echo same >same; echo x >/tmp/x; \
+                ln -s text \"$(printf 'odd\\n\\377')\"; printf 'c\\0' >binary";
+    sh(&node, &child, work);
+    let expected = [
+        "changed /src/binary",
+        "removed /src/moved",
+        "removed /src/moved/m",
+        "added /src/new",
+        "added /src/new/m",
+        "added /src/odd\n\\xff",
+        "removed /src/old",
+        "removed /src/old/deep",
+        "removed /src/old/deep/a",
+        "changed /src/script",
+        "changed /src/text",
+    ];
+    assert_eq!(changes(&node.json(&["diff", &child])), expected);
+    let said = node.cli(&["diff", &child, "--patch", "--path", "/src/text", "--path", "/src/script"]);
+    assert_eq!(said.out, "--- a/src/text\n+++ b/src/text\n@@ -1,6 +1,6 @@\n 1\n 2\n-3\n+three\n 4\n 5\n 6\n");
+    assert_eq!(said.err, "changed  /src/script  (mode 644 -> mode 700)\n");
+    assert_eq!(changes(&node.json(&["diff", &parent, &child, "--path", "/src/later"])), ["removed /src/later"]);
+    assert_eq!(changes(&node.json(&["diff", BASE.name, &child, "--exclude", "/src/*"])), ["added /src"]);
+
+    // A write through one name changes the other too.
+    let sibling = branch(&node, &parent);
+    sh(&node, &sibling, "echo 2 >/src/one");
+    assert_eq!(changes(&node.json(&["diff", &sibling])), ["changed /src/one", "changed /src/two"]);
+    node.json(&["snapshot", &sibling, "saved"]);
+    assert_eq!(changes(&node.json(&["diff", BASE.name, "saved", "--path", "/src/two"])), ["added /src/two"]);
+
+    for (arguments, code) in [
+        (&["diff", "nothing"][..], "UNKNOWN_MACHINE"),
+        (&["diff", BASE.name], "BAD_REQUEST"),
+        (&["diff", &child, "--path", "src"], "BAD_REQUEST"),
+        (&["diff", &child, "--exclude", "[a"], "GUEST"),
+        (&["merge", &child, "--into", &child], "REFUSED"),
+        (&["merge", "saved", "--into", &child], "NO_ANCESTOR"),
+        (&["checkpoint", &child], "NO_CLUSTER"),
+    ] {
+        assert_eq!(node.cli(&[arguments, &["--output", "json"]].concat()).error_code(), code, "{arguments:?}");
+    }
+    assert!(!node.cli(&["logs", &child]).out.contains("diffs will be slow"));
+    assert_eq!(node.json(&["ls", "--all"])["machines"].as_array().unwrap().len(), 3, "no temporary machine is left");
+}
+
+#[test]
+fn real_merges_are_complete_or_change_nothing() {
+    let node = node_with(BASE);
+    let parent = only_child(&node.json(&["fork", BASE.name]));
+    sh(&node, &parent, &format!("{REPOSITORY}; while :; do sleep 0.1; date +%N%s >/tmp/tick; done >/dev/null 2>&1 &"));
+    let [winner, rival, large] = [(); 3].map(|()| branch(&node, &parent));
+    sh(&node, &parent, "sed -i s/^1$/parent/ /src/text");
+    let work = "cd /src; sed -i s/^20$/winner/ text; rm -r old; mkdir -m 750 d; head -c 3000000 /dev/urandom >d/f; chown 7:8 d/f; \
+                chmod 4711 d/f; ln d/f d/g; ln -s ../text d/l; mkfifo d/p; rm script; mkdir script; echo x >script/x";
+    sh(&node, &winner, work);
+    sh(&node, &rival, "cd /src; sed -i -e s/^20$/rival/ -e s/^10$/ten/ text; echo new >of-rival");
+    let state = |machine: &str| {
+        sh(&node, machine, "cd /src; find . | sort | xargs stat -c '%N %F %a %u:%g %h'; md5sum d/f; sed -n '1p;10p;$p' text")
+    };
+
+    assert_eq!(node.json(&["merge", &winner, "--into", &parent, "--dry-run"])["is_applied"], false);
+    sh(&node, &parent, "test -d /src/old");
+    assert_eq!(node.json(&["merge", &winner, "--into", &parent])["is_applied"], true);
+    let merged = state(&parent);
+    assert_eq!(merged, state(&winner).replace("\n1\n", "\nparent\n"));
+    assert_eq!(changes(&node.json(&["merge", &winner, "--into", &parent])), [""; 0]);
+
+    let said = node.cli(&["merge", &rival, "--into", &parent]);
+    assert!(said.code == Some(6) && said.out.starts_with("conflict  /src/text "), "{said:?}");
+    assert_eq!(state(&parent), merged);
+
+    sh(&node, &parent, "head -c 20000000 /dev/urandom >/filler; cat /dev/zero >/full; truncate -s -1000000 /full || true");
+    sh(&node, &large, "echo first >/src/a; head -c 5000000 /dev/urandom >/src/z");
+    let said = node.cli(&["merge", &large, "--into", &parent]);
+    assert!(said.code == Some(4) && said.err.contains("No space left"), "{said:?}");
+    in_time("the staged files are gone", || exec(&node, &parent, "rm -f /full; test -e /.farfork-merge").code == Some(1));
+    assert_eq!(state(&parent), merged);
+
+    node.json(&["merge", &rival, "--into", &parent, "--theirs"]);
+    assert_eq!(sh(&node, &parent, "sed -n '1p;10p;$p' /src/text; cat /src/of-rival"), "parent\nten\nrival\nnew");
+    let many = [(); 4].map(|()| branch(&node, &parent));
+    many.iter().for_each(|child| drop(sh(&node, child, "mkdir /all; touch /all/$(hostname)")));
+    let merges = many.each_ref().map(|child| node.command(&["merge", child, "--into", &parent]).spawn().unwrap());
+    assert_eq!(merges.map(|mut merge| merge.wait().unwrap().success()), [true; 4], "concurrent merges take turns");
+    assert_eq!(sh(&node, &parent, "ls /all | wc -l"), "4");
+    for machine in [&parent, &rival] {
+        sh(&node, machine, "rm /tmp/tick; until test -e /tmp/tick; do sleep 0.1; done");
+    }
+}
+
+#[test]
+fn real_adopted_child_has_the_id_labels_and_ports_of_its_parent() {
+    let node = node_with(BASE);
+    let forked = node.json(&["fork", BASE.name, "--label", "role=main", "--publish", "0:80", "--lifetime", "1h"]);
+    let (parent, address) =
+        (only_child(&forked), forked["children"][0]["published"][0]["address"].as_str().unwrap().to_owned());
+    let hostname = sh(&node, &parent, "echo parent >/tmp/index.html; httpd -h /tmp; hostname");
+    let child = branch(&node, &parent);
+    sh(&node, &child, "echo child >/tmp/index.html; echo work >/work");
+    let adopted = node.json(&["adopt", &child, "--as", &parent])["machine"].take();
+    assert!(adopted["labels"]["role"] == "main" && adopted["ends_unix_ms"].is_u64(), "{adopted}");
+    assert_eq!((node.machines(), sh(&node, &parent, "hostname")), (vec![parent.clone()], hostname));
+    let (mut stream, mut page) = (TcpStream::connect(address).unwrap(), String::new());
+    stream.write_all(b"GET / HTTP/1.0\r\n\r\n").unwrap();
+    stream.read_to_string(&mut page).unwrap();
+    assert!(page.ends_with("child\n"), "{page}");
+    assert_eq!(changes(&node.json(&["diff", &parent])), ["added /work"]);
+
+    // The worker still has the child's ID.
+    exec(&node, &parent, "reboot -f");
+    in_time("the exit is noticed under the new ID", || node.json(&["show", &parent])["machine"]["state"] == "ended");
+}

@@ -1,0 +1,127 @@
+//! Checkpoints, claims and handovers.
+
+use std::time::Duration;
+
+use control::State;
+use control::command::{Answer, Command, Refusal};
+use control::state::HandoverStage::{Cancelled, Settled, Started, Taken};
+use control::state::{ClaimKey, HandoverStage, Histories, HistoryStep};
+use types::{MachineId, Tenant};
+use uuid::Uuid;
+
+use super::{Cluster, node};
+
+const DAY: Duration = Duration::from_secs(24 * 3600);
+const MOVE: Uuid = Uuid::from_u128(9);
+
+fn machine(number: u128) -> MachineId {
+    MachineId::from_uuid(Uuid::from_u128(number))
+}
+
+fn step(cluster: &mut Cluster, by: u128, step: HistoryStep) -> Result<Answer, Refusal> {
+    cluster.run(Command::History { node: node(by), step })
+}
+
+fn offered() -> Cluster {
+    let mut cluster = Cluster::new(3, 10);
+    step(&mut cluster, 1, HistoryStep::Offer { id: MOVE, machine: machine(1), to: node(2) }).unwrap();
+    cluster
+}
+
+fn advance(cluster: &mut Cluster, by: u128, stage: HandoverStage) -> bool {
+    step(cluster, by, HistoryStep::Advance(MOVE, stage)).is_ok()
+}
+
+fn checkpoint(cluster: &mut Cluster, id: u128, tenant: &str, of: u128) {
+    let (tenant, history) = (tenant.parse().unwrap(), "its history".to_owned().into());
+    step(cluster, 1, HistoryStep::AddCheckpoint { id: Uuid::from_u128(id), tenant, machine: Some(machine(of)), history })
+        .unwrap();
+}
+
+#[test]
+fn either_the_source_cancels_or_the_destination_takes() {
+    let mut cancelled = offered();
+    assert!(
+        !advance(&mut cancelled, 3, Cancelled) && !advance(&mut cancelled, 3, Taken) && !advance(&mut cancelled, 2, Started)
+    );
+    assert!(advance(&mut cancelled, 1, Cancelled) && !advance(&mut cancelled, 2, Taken));
+    assert_eq!(cancelled.state.may_source_resume(MOVE), Some(true));
+    assert!(!advance(&mut cancelled, 2, Settled) && advance(&mut cancelled, 1, Settled) && !advance(&mut cancelled, 2, Taken));
+
+    let mut taken = offered();
+    assert!(advance(&mut taken, 2, Taken) && !advance(&mut taken, 1, Cancelled));
+    assert_eq!((taken.state.may_source_resume(MOVE), taken.state.moves_from(node(1))), (None, 1));
+    assert!(advance(&mut taken, 2, Started) && !advance(&mut taken, 2, Cancelled) && !advance(&mut taken, 2, Taken));
+    assert!(advance(&mut taken, 2, Settled));
+    assert_eq!((taken.state.may_source_resume(MOVE), taken.state.moves_from(node(1))), (Some(false), 0));
+}
+
+#[test]
+fn a_restart_of_the_destination_or_the_expiry_of_the_entry_never_gives_two_machines() {
+    let mut early = offered();
+    early.register(2, 2, 10, &[]).unwrap();
+    assert!(!advance(&mut early, 2, Taken) && advance(&mut early, 1, Cancelled));
+    early.wait(DAY);
+    assert!(!advance(&mut early, 2, Taken) && early.state.histories == Histories::default());
+
+    let mut late = offered();
+    assert!(advance(&mut late, 2, Taken));
+    late.register(2, 2, 10, &[]).unwrap();
+    assert_eq!((late.state.may_source_resume(MOVE), late.state.moves_from(node(1))), (Some(false), 0));
+}
+
+#[test]
+fn the_first_claim_and_its_first_result_stand() {
+    let mut cluster = Cluster::new(2, 10);
+    let key = |root: u128| ClaimKey { tenant: Tenant::default(), root: machine(root), key: "mail".to_owned() };
+    for (root, by) in [(1, 1), (1, 2), (3, 3)] {
+        step(&mut cluster, 1, HistoryStep::Claim { key: key(root), request: Uuid::from_u128(by), machine: machine(by) })
+            .unwrap();
+    }
+    assert!(cluster.state.histories.claims.values().map(|claim| claim.machine).eq([machine(1), machine(3)]));
+    let mut resolve = |by: u128, result: &str| {
+        step(
+            &mut cluster,
+            2,
+            HistoryStep::Resolve { key: key(1), request: Uuid::from_u128(by), result: result.to_owned().into() },
+        )
+    };
+    assert_eq!(resolve(2, "lost"), Err(Refusal::NotClaimed));
+    assert_eq!(
+        [resolve(1, "sent"), resolve(1, "sent"), resolve(1, "other")],
+        [Ok(Answer::Done), Ok(Answer::Done), Err(Refusal::OtherResult)]
+    );
+    cluster.wait(DAY * 29);
+    assert_eq!(cluster.state.histories.claims.len(), 2);
+    cluster.wait(DAY);
+    assert!(cluster.state.histories.claims.is_empty());
+    let mut claim = |root: u128, number: u32| {
+        let key = ClaimKey { key: number.to_string(), ..key(root) };
+        step(&mut cluster, 1, HistoryStep::Claim { key, request: Uuid::nil(), machine: machine(root) })
+    };
+    assert_eq!((0..2000).position(|number| claim(1, number).is_err()), Some(1000));
+    claim(2, 0).unwrap();
+}
+
+#[test]
+fn checkpoints_are_bounded_for_each_machine_and_tenant_and_in_time() {
+    let mut cluster = Cluster::new(1, 10);
+    checkpoint(&mut cluster, 0, "other", 0);
+    (1..=40).for_each(|id| checkpoint(&mut cluster, id, "default", 1));
+    assert!(cluster.state.histories.checkpoints.keys().map(Uuid::as_u128).eq([0].into_iter().chain(9..=40)));
+    cluster.wait(DAY);
+    (100..4200).for_each(|id| checkpoint(&mut cluster, id, "default", id / 20));
+    assert!(cluster.state.histories.checkpoints.keys().map(Uuid::as_u128).eq([0].into_iter().chain(104..4200)));
+    cluster.wait(DAY * 6);
+    assert_eq!(cluster.state.histories.checkpoints.len(), 4096);
+}
+
+#[test]
+fn a_state_keeps_its_old_encoding_until_it_has_a_history() {
+    let mut cluster = Cluster::new(2, 10);
+    let before = postcard::to_stdvec(&cluster.state).unwrap();
+    checkpoint(&mut cluster, 1, "default", 1);
+    let after = postcard::to_stdvec(&cluster.state).unwrap();
+    assert_eq!(after[..=before.len()], [&before[..], &[4]].concat());
+    assert_eq!(postcard::from_bytes::<State>(&after).unwrap(), cluster.state);
+}

@@ -1,0 +1,245 @@
+//! Checkpoints. The image of each is a hidden template, which is stored and replicated like any other.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use api::Caller;
+use api::wire::{Checkpoint, Event, EventKind, ForkPurpose, History, HistoryAnswer, Inheritance};
+use control::State;
+use control::state::{self, HistoryStep};
+use node::history::{self, Ancestor};
+use node::{NodeError, ShortId};
+use types::{FullName, MachineId, Tenant};
+use uuid::Uuid;
+
+use super::claims::claims_of;
+use super::peers::history_in;
+use crate::error::ClusterError;
+use crate::operations::checkpoint_names::{id_in, is_checkpoint_name, template_of};
+use crate::operations::history_error::HistoryError;
+use crate::operations::paused::{entry, record_of};
+use crate::operations::whereabouts::run_to_completion;
+use crate::operations::{OperationError, Operations};
+
+const MESSAGE_BYTES_MAX: usize = 500;
+const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
+/// Time for which an image is kept that the cluster has never listed as a checkpoint, since it may be about to.
+const ORPHAN_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// A checkpoint of a machine, decoded.
+pub(super) struct Saved {
+    pub(super) tenant: Tenant,
+    pub(super) view: Checkpoint,
+    /// Its last event is the checkpoint.
+    pub(super) history: History,
+}
+
+/// Decodes a checkpoint. Returns `None` for the state at a branch.
+fn decode(id: Uuid, checkpoint: &state::Checkpoint) -> Option<Saved> {
+    let (machine, tenant) = (checkpoint.machine?, checkpoint.tenant.clone());
+    let history: History = serde_json::from_str(checkpoint.history.expose()).ok()?;
+    let (event, template) = (history.events.last()?, template_of(&tenant, id).to_string());
+    let view = Checkpoint { id, machine, unix_ms: event.unix_ms, message: event.message.clone(), template };
+    Some(Saved { tenant, view, history })
+}
+
+/// Finds a caller's checkpoint by its ID or ID suffix.
+pub(super) fn find_checkpoint(state: &State, caller: &Caller, given: &str) -> Result<Saved, OperationError> {
+    let short = ShortId::parse(given).map_err(NodeError::from)?;
+    let all =
+        state.histories.checkpoints.iter().filter(|(id, checkpoint)| short.matches(id) && caller.sees(&checkpoint.tenant));
+    let mut found: Vec<Saved> = all.filter_map(|(id, checkpoint)| decode(*id, checkpoint)).take(8).collect();
+    if found.len() > 1 {
+        let candidates = found.iter().map(|saved| saved.view.id.to_string()).collect();
+        return Err(NodeError::Ambiguous { given: given.to_owned(), candidates }.into());
+    }
+    Ok(found.pop().ok_or_else(|| HistoryError::UnknownCheckpoint(given.to_owned()))?)
+}
+
+impl Operations {
+    /// Saves a checkpoint of a machine of this node, which keeps running.
+    ///
+    /// # Errors
+    /// Fails if the machine is not running or cannot be saved, outside a cluster, or without a quorum.
+    pub async fn checkpoint(
+        &self,
+        caller: &Caller,
+        given: &str,
+        message: Option<String>,
+    ) -> Result<Checkpoint, OperationError> {
+        if message.as_ref().is_some_and(|message| message.len() > MESSAGE_BYTES_MAX) {
+            return Err(OperationError::Invalid(format!("the message is longer than {MESSAGE_BYTES_MAX} bytes")));
+        }
+        let (id, own) = (self.host().service().machines().id_of(given, caller.tenant())?, self.clone());
+        self.state_with_histories().await?;
+        run_to_completion(async move {
+            let _guard = own.lock_machine(id).await;
+            let machine = own.known_here(id)?;
+            own.until_settled(machine.image).await?;
+            let event = Event { message, ..history::event(EventKind::Checkpoint, id, None) };
+            let (tenant, name) = (machine.tenant.clone(), template_of(&machine.tenant, event.id));
+            let named = name.clone();
+            let saving = own.make_template(&name, move |service| {
+                let history = service.machines().history_of(&machine);
+                service.admit_snapshot(id).and_then(|()| service.snapshot(id, &named)).map(|_| history)
+            });
+            let history = history::with_event(&saving.await?, event.clone());
+            let history = serde_json::to_string(&history).expect("a history serializes to JSON").into();
+            own.commit_history(HistoryStep::AddCheckpoint { id: event.id, tenant, machine: Some(id), history }).await?;
+            own.host().service().machines().add_event(event.clone(), &[])?;
+            Ok(Checkpoint {
+                id: event.id,
+                machine: id,
+                unix_ms: event.unix_ms,
+                message: event.message,
+                template: name.to_string(),
+            })
+        })
+        .await
+    }
+
+    /// Removes a checkpoint.
+    ///
+    /// # Errors
+    /// Fails if the checkpoint is not found, or without a quorum.
+    pub async fn remove_checkpoint(&self, caller: &Caller, given: &str) -> Result<Checkpoint, OperationError> {
+        let saved = find_checkpoint(&*self.member()?.read().await?, caller, given)?;
+        self.commit_history(HistoryStep::RemoveCheckpoint(saved.view.id)).await?;
+        self.remove_if_present(&self.own_caller(), &template_of(&saved.tenant, saved.view.id)).await?;
+        Ok(saved.view)
+    }
+
+    /// Returns what the children of a template inherit if it holds a checkpoint: they stay in its lineage.
+    pub(in crate::operations) async fn inheritance_of(&self, template: &FullName) -> Result<Option<ForkPurpose>, ClusterError> {
+        let (Some(id), Ok(member)) = (id_in(&template.name), self.member()) else { return Ok(None) };
+        let saved = member.read().await?.histories.checkpoints.get(&id).and_then(|checkpoint| decode(id, checkpoint));
+        let inherited = |saved: Saved| Inheritance { parent: saved.view.machine, state: id, history: saved.history };
+        Ok(saved.filter(|saved| saved.tenant == template.tenant).map(|saved| ForkPurpose::Branch(inherited(saved).into())))
+    }
+
+    pub(super) fn known_here(&self, id: MachineId) -> Result<node::registry::Machine, NodeError> {
+        self.host().service().machines().known(id).ok_or_else(|| NodeError::UnknownMachine { id: id.to_string() })
+    }
+
+    /// Saves the state that a machine was branched from, before the machine stops running from it. If that fails, only later
+    /// diffs and merges suffer.
+    pub(in crate::operations) async fn keep_branch_state(&self, id: MachineId) {
+        let Ok(machine) = self.known_here(id) else { return };
+        let Some(state) = machine.state_at_branch.filter(|_| self.member().is_ok() && machine.class.disk().is_some()) else {
+            return;
+        };
+        let saving = async {
+            // Siblings share the state, so they take turns.
+            let _guard = self.lock_machine(MachineId::from_uuid(state)).await;
+            let (tenant, name) = (machine.tenant.clone(), template_of(&machine.tenant, state));
+            let known = self.state_with_histories().await?.histories.checkpoints.get(&state).map(|known| known.machine);
+            if known.flatten().is_some() {
+                return Ok(());
+            }
+            if known.is_none() {
+                self.until_settled(machine.image).await?;
+                let named = name.clone();
+                let making = self.make_template(&name, move |service| {
+                    service.with_state(&named.tenant, state, |image| service.images().save(&image.to_string(), &named.name))
+                });
+                match making.await {
+                    Ok(_) | Err(OperationError::Cluster(ClusterError::NameTaken(_))) => {}
+                    Err(error) => return Err(error),
+                }
+            }
+            let step = HistoryStep::AddCheckpoint { id: state, tenant, machine: None, history: String::new().into() };
+            Ok(self.commit_history(step).await?)
+        };
+        if let Err(error) = saving.await {
+            tracing::warn!(machine = %id, %error, "cannot save the state at a machine's branch; merges will need --base");
+        }
+    }
+
+    /// Returns the history of a running, ended or paused machine. That of a machine that is gone ends at its last checkpoint.
+    ///
+    /// # Errors
+    /// Fails if the machine is not found, or without a quorum.
+    pub async fn history(&self, caller: &Caller, given: &str) -> Result<HistoryAnswer, OperationError> {
+        let found = self.find_with_history(caller, given).await;
+        let state = match self.member() {
+            Ok(member) => member.read().await?,
+            Err(_) => Default::default(),
+        };
+        let (id, tenant, history) = match found {
+            Ok((record, _)) => (record.id, record.tenant.clone(), history_in(&record)),
+            Err(OperationError::Cluster(ClusterError::Paused(id))) => {
+                let record = record_of(&*entry(&state, id)?)?;
+                (id, record.tenant.clone(), history_in(&record))
+            }
+            Err(unknown @ OperationError::Node(NodeError::UnknownMachine { .. })) => {
+                let short = ShortId::parse(given).map_err(NodeError::from)?;
+                let is_of = |of: &state::Checkpoint| {
+                    caller.sees(&of.tenant) && of.machine.is_some_and(|id| short.matches(id.as_uuid()))
+                };
+                let last = state.histories.checkpoints.iter().rfind(|(_, checkpoint)| is_of(checkpoint));
+                let saved = last.and_then(|(id, checkpoint)| decode(*id, checkpoint)).ok_or(unknown)?;
+                (saved.view.machine, saved.tenant, saved.history)
+            }
+            Err(error) => return Err(error),
+        };
+        let is_listed = |(key, checkpoint): &(&Uuid, &std::sync::Arc<state::Checkpoint>)| {
+            checkpoint.machine == Some(id) || history.events.iter().any(|event| event.id == **key)
+        };
+        let checkpoints =
+            state.histories.checkpoints.iter().filter(is_listed).filter_map(|(id, of)| Some(decode(*id, of)?.view));
+        let mut events: Vec<Event> = history.events.iter().map(|event| Event::clone(event)).collect();
+        for event in events.iter_mut().filter(|event| event.kind == EventKind::Fork) {
+            let digest = event.source.as_ref().and_then(|digest| digest.parse().ok());
+            event.message = digest.and_then(|digest| self.template_with(&state, &tenant, digest)).map(|name| name.to_string());
+        }
+        let claims = claims_of(&state, &tenant, history.root).collect();
+        Ok(HistoryAnswer { id, events, checkpoints: checkpoints.collect(), effects: history.effects.to_vec(), claims })
+    }
+
+    /// Returns the shortest name of an image.
+    pub(super) fn template_with(&self, state: &State, tenant: &Tenant, digest: types::Digest) -> Option<FullName> {
+        let named = state.templates.iter().filter(|((owner, _), of)| owner == tenant && **of == digest);
+        let named = named.map(|((_, name), _)| FullName { tenant: tenant.clone(), name: name.clone() });
+        let stored = self.host().service().images().store().into_iter().flat_map(|store| store.names_of(tenant, digest));
+        named.chain(stored.map(|entry| entry.name)).min_by_key(|name| name.name.as_str().len())
+    }
+
+    /// Returns the template that holds an earlier state, if there is one.
+    pub(super) fn template_of_ancestor(&self, state: &State, tenant: &Tenant, ancestor: Ancestor) -> Option<FullName> {
+        match ancestor {
+            Ancestor::Image(digest) => self.template_with(state, tenant, digest),
+            Ancestor::State(id) => {
+                state.histories.checkpoints.get(&id).filter(|of| of.tenant == *tenant).map(|_| template_of(tenant, id))
+            }
+        }
+    }
+
+    /// Removes the images of checkpoints that have expired or were dropped, until the runtime shuts down.
+    pub(in crate::operations) async fn sweep_checkpoints(self) {
+        let Ok(member) = self.member() else { return };
+        // The time from which each image may be removed if the cluster does not list its checkpoint.
+        let mut deadlines: BTreeMap<FullName, Instant> = BTreeMap::new();
+        loop {
+            tokio::time::sleep(SWEEP_INTERVAL).await;
+            let (state, now) = (member.consensus.stale(), Instant::now());
+            let stored = self.host().service().images().store().into_iter().flat_map(|store| store.entries());
+            let named = state.templates.keys().map(|(tenant, name)| FullName { tenant: tenant.clone(), name: name.clone() });
+            let names: BTreeSet<FullName> =
+                stored.map(|of| of.name).chain(named).filter(|of| is_checkpoint_name(&of.name)).collect();
+            let is_listed = |state: &State, name: &FullName| {
+                id_in(&name.name).is_some_and(|id| state.histories.checkpoints.contains_key(&id))
+            };
+            let deadline = |name: &FullName| {
+                if is_listed(&state, name) { now } else { *deadlines.get(name).unwrap_or(&(now + ORPHAN_TIMEOUT)) }
+            };
+            deadlines = names.into_iter().map(|name| (name.clone(), deadline(&name))).collect();
+            for (name, _) in deadlines.iter().filter(|(name, deadline)| **deadline <= now && !is_listed(&state, name)) {
+                if member.read().await.is_ok_and(|state| !is_listed(&state, name))
+                    && let Err(error) = self.remove_if_present(&self.own_caller(), name).await
+                {
+                    tracing::debug!(%name, %error, "cannot remove the image of a checkpoint; will retry");
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,25 @@
+//! The history of machines (docs/design/history.md).
+//!
+//! | module | contents |
+//! |---|---|
+//! | `peers` | requests to other nodes, and steps in the Raft log |
+//! | `checkpoints` | saving, listing and removing checkpoints; the log of a machine |
+//! | `claims` | claims of effects |
+//! | `sides` | finds what a diff or merge names, and makes its files readable |
+//! | `compare` | diffs and merges |
+//! | `report` | the result of a diff or merge, as the API shows it |
+//! | `replace` | rollbacks and adoptions |
+//! | `moves` | moves to another node, and the draining of this one |
+//! | `orders` | serves the requests of other nodes |
+
+mod checkpoints;
+mod claims;
+mod compare;
+mod moves;
+mod orders;
+mod peers;
+mod replace;
+mod report;
+mod sides;
+
+pub use peers::{HISTORY_ORDERS, HistoryOrder};

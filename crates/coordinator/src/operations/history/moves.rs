@@ -1,0 +1,270 @@
+//! Moves running machines to other nodes, with post-copy.
+//!
+//! ```text
+//!  source       log: Offered ─▶ stop ─▶ freeze ─▶ send ─────────────────────────────────▶ kill
+//!  destination                                    log: Taken ─▶ fork ─▶ log: Started ─▶ fetch the rest ─▶ log: Settled
+//! ```
+//!
+//! The source runs the machine again only if the log says `Cancelled`, and the destination only if it says `Taken`.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use api::Caller;
+use api::wire::{EventKind, ForkRequest, ForkSource, Moved, RemoteSource};
+use control::State;
+use control::state::HandoverStage::{Cancelled, Settled, Started, Taken};
+use control::state::{HistoryStep, ImageKey};
+use futures_util::StreamExt;
+use node::published::{Ports, Published};
+use node::registry::{Machine, MachineState};
+use node::service::Offer;
+use node::view::us;
+use node::{MachineSettings, NodeError, Service, history};
+use types::{Guard, MachineId, NodeId, Reason};
+use uuid::Uuid;
+
+use super::peers::{Arrival, HistoryOrder, history_in};
+use super::replace::check_own;
+use crate::member::Membership;
+use crate::member::placing::name_of;
+use crate::operations::copies::copy_candidates;
+use crate::operations::fork::{check_open, order};
+use crate::operations::history_error::HistoryError;
+use crate::operations::paused::POLL_INTERVAL;
+use crate::operations::whereabouts::run_to_completion;
+use crate::operations::{OperationError, Operations};
+
+const DRAIN_INTERVAL: Duration = Duration::from_millis(500);
+/// Number of machines that a draining node moves at once.
+const DRAIN_CONCURRENCY: usize = 4;
+/// Delay before a draining node tries a machine again. Each attempt may stop it briefly.
+const DRAIN_RETRY_DELAY: Duration = Duration::from_secs(15);
+
+impl Operations {
+    /// Moves a machine of this node to another one, by default any with room.
+    ///
+    /// # Errors
+    /// Fails if the machine cannot move. It then keeps running here, unless the error is [`HistoryError::LostInMove`].
+    pub async fn move_machine(&self, caller: &Caller, given: &str, to: Option<&str>) -> Result<Moved, OperationError> {
+        let (id, own) = (self.host().service().machines().id_of(given, caller.tenant())?, self.clone());
+        let state = self.state_with_histories().await?;
+        let to = to.map(|to| Membership::find(&state, to)).transpose()?;
+        run_to_completion(async move {
+            match to {
+                Some(to) => own.move_from_here(id, to).await,
+                None => own.move_anywhere(id).await,
+            }
+        })
+        .await
+    }
+
+    async fn move_anywhere(&self, id: MachineId) -> Result<Moved, OperationError> {
+        let mut result = Err(HistoryError::NoDestination(id).into());
+        let destinations = self.destinations(&*self.state_with_histories().await?, &self.known_here(id)?);
+        for node in destinations {
+            result = self.move_from_here(id, node).await;
+            if result.is_ok() || self.known_here(id).is_err() {
+                break;
+            }
+        }
+        result
+    }
+
+    /// Returns a few nodes with room for a machine, those that have its template first.
+    fn destinations(&self, state: &State, machine: &Machine) -> Vec<NodeId> {
+        let usage = state.in_use();
+        let is_full = |node: &NodeId| state.free(*node, &usage).memory_bytes < machine.claim_bytes;
+        let mut excluded: Vec<NodeId> = state.nodes.keys().copied().filter(is_full).collect();
+        excluded.push(self.node_id());
+        let digest = machine.history.events.first().and_then(|event| event.source.as_ref()?.parse().ok());
+        let template = digest.map(|digest| ImageKey { tenant: machine.tenant.clone(), digest });
+        copy_candidates(state, machine.forked.id, &excluded, template.as_ref())
+    }
+
+    pub(super) async fn move_from_here(&self, id: MachineId, to: NodeId) -> Result<Moved, OperationError> {
+        let (_guard, state) = (self.lock_machine(id).await, self.state_with_histories().await?);
+        let machine = self.known_here(id)?;
+        check_movable(&machine)?;
+        if to == self.node_id() {
+            return Ok(Moved { id, node: to, pause_us: 0 });
+        }
+        check_open(&state, to)?;
+        self.until_settled(machine.image).await?;
+        self.keep_branch_state(id).await;
+        // The machine's entry keeps its ports open.
+        let ports: Vec<Ports> = machine.published.iter().map(Published::ports).collect();
+        drop(machine);
+        let handover = Uuid::now_v7();
+        self.commit_history(HistoryStep::Offer { id: handover, machine: id, to }).await?;
+        let (began, mut ends, mut offer) = (Instant::now(), None, None);
+        let sending = async {
+            let until = *ends.insert(self.host().run_mutating(move |service| service.stop_vcpus(id)).await?);
+            let (frozen, arrival) = self.freeze_for_move(id, handover, until).await?;
+            self.member()?.lend(to, ImageKey { tenant: arrival.record.tenant.clone(), digest: frozen.digest });
+            offer = Some(frozen);
+            self.send_history_order(to, &HistoryOrder::Receive(Box::new(arrival))).await
+        };
+        let (sent, pause_us) = (sending.await, us(began.elapsed()));
+        let mut is_lost = false;
+        if let Err(error) = sent {
+            if self.cancel_handover(handover).await? {
+                self.run_unlimited(move |service| {
+                    offer.iter().for_each(|offer| service.withdraw(offer));
+                    let published = service.machines().set_published(id, &ports);
+                    published.unwrap_or_else(|error| tracing::warn!(machine = %id, %error, "cannot publish ports again"));
+                    ends.into_iter().for_each(|ends| service.resume_vcpus(id, ends));
+                })
+                .await?;
+                let own = self.clone();
+                tokio::spawn(async move { own.commit_history(HistoryStep::Advance(handover, Settled)).await });
+                return Err(error);
+            }
+            is_lost = self.member()?.consensus.stale().histories.handovers.get(&handover).is_none_or(|of| of.stage == Taken);
+        }
+        if self.run_unlimited(move |service| service.leave(id)).await? == Some(Reason::Killed) {
+            let path = format!("/v1/machines/{id}");
+            self.member()?.request_raw(to, None, hyper::Method::DELETE, &path, None).await?;
+            let detail = "killed while being moved".to_owned();
+            return Err(NodeError::Ended { id: id.to_string(), reason: Reason::Killed, detail }.into());
+        }
+        if is_lost {
+            return Err(HistoryError::LostInMove { id, node: name_of(&state, to) }.into());
+        }
+        tokio::spawn(self.clone().free_when_settled(handover, offer));
+        tracing::info!(machine = %id, node = %to, pause_us, "moved");
+        Ok(Moved { id, node: to, pause_us })
+    }
+
+    /// Frees the memory of a machine that has left, once it has all arrived. If its new node fails, the image is freed as unused.
+    async fn free_when_settled(self, handover: Uuid, offer: Option<Offer>) -> Result<(), OperationError> {
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let state = self.member()?.consensus.stale();
+            match state.histories.handovers.get(&handover) {
+                Some(of) if of.stage == Settled => break,
+                Some(of) if state.has_destination(of) => {}
+                _ => return Ok(()),
+            }
+        }
+        Ok(self.run_unlimited(move |service| offer.iter().for_each(|offer| service.withdraw(offer))).await?)
+    }
+
+    /// Freezes a stopped machine, and closes its ports, which the other node may open on the same host.
+    async fn freeze_for_move(
+        &self,
+        id: MachineId,
+        handover: Uuid,
+        ends: Option<Instant>,
+    ) -> Result<(Offer, Arrival), OperationError> {
+        let (order, from) = (order(ForkRequest::of(ForkSource::Machine(id.to_string())))?, self.member()?.name().to_string());
+        let freezing = self.host().run_mutating(move |service| {
+            service.machines().set_published(id, &[])?;
+            let mut record = service.machines().full_record(&id.to_string(), None)?;
+            record.history = Some(history::with_event(&history_in(&record), history::event(EventKind::Move, id, Some(from))));
+            let offer = service.offer(&order)?;
+            let source = RemoteSource {
+                image: offer.digest.to_string(),
+                holders: offer.holders.iter().map(ToString::to_string).collect(),
+            };
+            let lifetime = ends.map(|ends| ends.saturating_duration_since(Instant::now()));
+            Ok((offer, Arrival { handover, record, source, lifetime }))
+        });
+        Ok(freezing.await?)
+    }
+
+    /// Tries to cancel a handover, and waits for the decision. Returns whether this node may run the machine again.
+    async fn cancel_handover(&self, handover: Uuid) -> Result<bool, OperationError> {
+        loop {
+            if self.commit_history_definitely(HistoryStep::Advance(handover, Cancelled)).await.is_ok()
+                || !Guard::Fences.stands()
+            {
+                return Ok(true);
+            }
+            if let Some(may_resume) = self.member()?.read().await.ok().and_then(|state| state.may_source_resume(handover)) {
+                return Ok(may_resume);
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Takes a machine from another node, and runs it.
+    pub(super) async fn receive(&self, Arrival { handover, record, source, lifetime }: Arrival) -> Result<(), OperationError> {
+        let id = record.id;
+        let guard = self.lock_machine(id).await;
+        let mut order = order(ForkRequest {
+            limit_bytes: record.limit_bytes,
+            network: record.is_connected,
+            tenant: Some(record.tenant.to_string()),
+            ..ForkRequest::of(ForkSource::Remote(source))
+        })?;
+        order.stay = MachineSettings::for_move(record, lifetime)?;
+        self.commit_history_definitely(HistoryStep::Advance(handover, Taken)).await?;
+        let image = match self.reserve_and_start(order).await {
+            Ok(forked) => forked.image.id,
+            Err(error) => {
+                self.run_unlimited(move |service| service.leave(id)).await?;
+                self.commit_history_definitely(HistoryStep::Advance(handover, Cancelled)).await?;
+                return Err(error);
+            }
+        };
+        drop(guard);
+        let own = self.clone();
+        tokio::spawn(async move {
+            own.commit_history_definitely(HistoryStep::Advance(handover, Started)).await?;
+            let is_arriving = move |service: &Service| {
+                service.images().residency(image).is_some_and(|of| !of.is_settled && of.failed.is_none())
+            };
+            while own.run_unlimited(is_arriving).await? {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+            Ok::<_, OperationError>(own.commit_history_definitely(HistoryStep::Advance(handover, Settled)).await?)
+        });
+        Ok(())
+    }
+
+    /// Moves this node's machines away whenever it is draining, until the runtime shuts down.
+    pub(in crate::operations) async fn drain_machines(self) {
+        let Ok(member) = self.member() else { return };
+        let mut failed: BTreeMap<MachineId, Instant> = BTreeMap::new();
+        let is_draining = || member.consensus.stale().nodes.get(&member.node()).is_some_and(|node| node.is_draining);
+        loop {
+            tokio::time::sleep(DRAIN_INTERVAL).await;
+            failed.retain(|_, at| at.elapsed() < DRAIN_RETRY_DELAY && is_draining());
+            if !is_draining() {
+                continue;
+            }
+            // The cluster's own machines, such as those of builds, end by themselves and are expected to stay.
+            let is_wanted = |machine: &Machine| {
+                check_movable(machine).is_ok() && !machine.terms.labels.keys().any(|label| label.starts_with("farfork."))
+            };
+            let movable = self.host().service().machines().all().into_iter().filter(is_wanted);
+            let ids: Vec<MachineId> = movable.map(|machine| machine.forked.id).filter(|id| !failed.contains_key(id)).collect();
+            let own = &self;
+            let moves = futures_util::stream::iter(ids).take_while(|_| std::future::ready(is_draining()));
+            let results: Vec<_> = moves
+                .map(|id| async move { (id, own.move_anywhere(id).await) })
+                .buffer_unordered(DRAIN_CONCURRENCY)
+                .collect()
+                .await;
+            for (id, error) in results.into_iter().filter_map(|(id, result)| Some((id, result.err()?))) {
+                tracing::warn!(machine = %id, %error, remedy = error.remedy(), "cannot move a machine off a draining node; will retry");
+                failed.insert(id, Instant::now());
+            }
+        }
+    }
+}
+
+fn check_movable(machine: &Machine) -> Result<(), HistoryError> {
+    let unfit = |why| Err(HistoryError::Unfit { action: "move", id: machine.forked.id, why });
+    check_own(machine, "move")?;
+    if !matches!(machine.state, MachineState::Running) {
+        unfit("it has ended")
+    } else if machine.class.devices() != vm::class::Devices::None && machine.readiness.is_none() {
+        unfit("it is still starting")
+    } else if machine.writes_to_volume() {
+        unfit("it writes to a volume")
+    } else {
+        Ok(())
+    }
+}

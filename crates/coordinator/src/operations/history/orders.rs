@@ -1,0 +1,34 @@
+//! Serves the requests of other nodes about the history of machines.
+
+use node::stay::Record;
+
+use super::peers::HistoryOrder;
+use crate::operations::whereabouts::run_to_completion;
+use crate::operations::{OperationError, Operations};
+
+impl Operations {
+    /// Carries out an order from another node.
+    ///
+    /// # Errors
+    /// Fails if the order names a machine that is not here, or cannot be carried out.
+    pub async fn handle_history_order(&self, order: HistoryOrder) -> Result<Option<Record>, OperationError> {
+        let own = self.clone();
+        run_to_completion(async move {
+            match order {
+                HistoryOrder::Describe(given, tenant) => {
+                    let reading =
+                        own.host().run_read_only(move |service| service.machines().full_record(&given, tenant.as_ref()));
+                    Ok(Some(reading.await?))
+                }
+                HistoryOrder::Inspect(tenant, state) => own.inspect_state_here(tenant, state).await,
+                HistoryOrder::InspectMachine(id) => own.inspect_machine_here(id).await.map(Some),
+                HistoryOrder::AddEvent(event, effects) => {
+                    Ok(own.host().service().machines().add_event(event, &effects).map(|()| None)?)
+                }
+                HistoryOrder::Move(id, to) => own.move_from_here(id, to).await.map(|_| None),
+                HistoryOrder::Receive(arrival) => own.receive(*arrival).await.map(|()| None),
+            }
+        })
+        .await
+    }
+}

@@ -1,0 +1,144 @@
+//! Requests to other nodes about the history of machines, and its steps in the Raft log.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::Caller;
+use api::wire::{ErrorAnswer, ForkRequest, RemoteSource};
+use control::State;
+use control::command::Command;
+use control::state::HistoryStep;
+use control::state::format::WITH_HISTORIES;
+use hyper::Method;
+use node::stay::Record;
+use serde::{Deserialize, Serialize};
+use types::{MachineId, NodeId, Tenant};
+use uuid::Uuid;
+
+use crate::error::ClusterError;
+use crate::member::placing::name_of;
+use crate::operations::paused::{POLL_INTERVAL, TRANSFER_TIMEOUT};
+use crate::operations::{OperationError, Operations};
+use crate::raft::ConsensusError;
+
+/// API path at which nodes accept a [`HistoryOrder`].
+pub const HISTORY_ORDERS: &str = "/v1/between/history";
+const FEATURE: &str = "the history of machines";
+/// Number of attempts to commit a step that a client waits for.
+const COMMIT_ATTEMPTS: u32 = 3;
+
+/// A request from one node to another. The response is an optional [`Record`].
+#[derive(Debug, Serialize, Deserialize)]
+pub enum HistoryOrder {
+    /// Describe the machine with this ID or ID suffix, with its history.
+    Describe(String, Option<Tenant>),
+    /// Fork a machine for inspection from the state at a branch, if the receiver has that.
+    Inspect(Tenant, Uuid),
+    /// Fork a machine for inspection from a machine of the receiver.
+    InspectMachine(MachineId),
+    /// Add an event to a machine's history, and the effects of another machine.
+    AddEvent(api::wire::Event, Vec<api::wire::Effect>),
+    /// Move a machine of the receiver to this node.
+    Move(MachineId, NodeId),
+    /// Take a machine that the sender has stopped, and run it.
+    Receive(Box<Arrival>),
+}
+
+/// A machine that moves to the receiving node.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Arrival {
+    pub(super) handover: Uuid,
+    pub(super) record: Record,
+    pub(super) source: RemoteSource,
+    pub(super) lifetime: Option<Duration>,
+}
+
+/// Returns a request for a child whose files are to be read. It ends by itself if its node is not told to kill it.
+pub(super) fn inspection(from: api::wire::ForkSource, tenant: &Tenant) -> ForkRequest {
+    let mut request = ForkRequest::of(from);
+    (request.tenant, request.purpose) = (Some(tenant.to_string()), Some(api::wire::ForkPurpose::Inspection));
+    request.terms.labels.insert("farfork.diff".to_owned(), String::new());
+    request.terms.lifetime_ms = u64::try_from((COMPARE_TIMEOUT + Duration::from_secs(60)).as_millis()).ok();
+    request
+}
+
+/// Timeout for a diff or merge.
+pub(super) const COMPARE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+
+impl Operations {
+    /// Returns the caller for what this node does on its own authority.
+    pub(super) fn own_caller(&self) -> Caller {
+        Caller::of_node(self.node_id(), None)
+    }
+
+    /// Returns the cluster's state, if all nodes can read steps of histories.
+    pub(super) async fn state_with_histories(&self) -> Result<Arc<State>, ClusterError> {
+        let state = self.member()?.read().await?;
+        match state.node_older_than(WITH_HISTORIES) {
+            Some(node) => Err(ClusterError::OlderNode(name_of(&state, node), FEATURE)),
+            None => Ok(state),
+        }
+    }
+
+    /// Commits a step. Retries a few times if there is no response, after which the step may still have been committed.
+    pub(super) async fn commit_history(&self, step: HistoryStep) -> Result<(), ClusterError> {
+        let (member, mut attempts) = (self.member()?, 1);
+        loop {
+            match member.propose_with(None, Command::History { node: member.node(), step: step.clone() }).await {
+                Err(ClusterError::Consensus(ConsensusError::Unknown { .. })) if attempts < COMMIT_ATTEMPTS => attempts += 1,
+                Err(ClusterError::Consensus(error)) if attempts > 1 => {
+                    return Err(ClusterError::NoAnswer { node: member.node(), detail: error.to_string() });
+                }
+                result => return result.map(drop),
+            }
+        }
+    }
+
+    /// Retries a step until the cluster has applied or refused it.
+    pub(super) async fn commit_history_definitely(&self, step: HistoryStep) -> Result<(), ClusterError> {
+        loop {
+            match self.commit_history(step.clone()).await {
+                Err(ClusterError::Consensus(_) | ClusterError::NoAnswer { .. }) => tokio::time::sleep(POLL_INTERVAL).await,
+                result => return result,
+            }
+        }
+    }
+
+    /// Sends an order to another node. Gives up as soon as the cluster no longer considers that node up.
+    pub(super) async fn send_history_order(
+        &self,
+        node: NodeId,
+        order: &HistoryOrder,
+    ) -> Result<Option<Record>, OperationError> {
+        let (member, no_answer) = (self.member()?, |detail| ClusterError::NoAnswer { node, detail });
+        let request = member.request_json(node, None, Method::POST, HISTORY_ORDERS, Some(order));
+        let response = tokio::select! {
+            response = tokio::time::timeout(TRANSFER_TIMEOUT, request) => response,
+            silent = self.until_down(node) => return Err(silent.into()),
+        };
+        let response = response.map_err(|_| no_answer(format!("timed out after {TRANSFER_TIMEOUT:?}")))??;
+        response.map_err(|(status, bytes)| match serde_json::from_slice::<ErrorAnswer>(&bytes) {
+            Ok(ErrorAnswer { error }) if error.code == api::ErrorCode::UnknownRoute.as_str() => {
+                ClusterError::OlderNode(name_of(&member.consensus.stale(), node), FEATURE).into()
+            }
+            Ok(ErrorAnswer { error }) => OperationError::Elsewhere(Box::new(error.of(format!("node {node}")))),
+            Err(_) => no_answer(format!("unexpected HTTP status {status}")).into(),
+        })
+    }
+
+    /// Finds a caller's running or ended machine on any node. Returns its record, with its history, and the node.
+    pub(super) async fn find_with_history(&self, caller: &Caller, given: &str) -> Result<(Record, NodeId), OperationError> {
+        let (given, tenant) = (given.to_owned(), caller.tenant().cloned());
+        let Some(node) = self.node_of_machine(caller, &given, false).await? else {
+            let reading = self.host().run_read_only(move |service| service.machines().full_record(&given, tenant.as_ref()));
+            return Ok((reading.await?, self.node_id()));
+        };
+        let record = self.send_history_order(node, &HistoryOrder::Describe(given.clone(), tenant)).await?;
+        Ok((record.ok_or(node::NodeError::UnknownMachine { id: given })?, node))
+    }
+}
+
+/// Returns the history in a record. Older versions paused machines without one.
+pub(super) fn history_in(record: &Record) -> api::wire::History {
+    record.history.clone().unwrap_or_else(|| node::history::of_fork(record.id, None))
+}

@@ -1,0 +1,131 @@
+//! Rollbacks and adoptions. In both, a running machine takes over the ID of another, which is killed only then.
+
+use api::Caller;
+use api::wire::{Event, EventKind, ForkRequest, ForkSource, History, MachineAnswer, RolledBack, Terms};
+use node::NodeError;
+use node::history;
+use node::registry::{Machine, MachineState};
+use types::MachineId;
+
+use super::checkpoints::{Saved, find_checkpoint};
+use super::claims::claims_of;
+use super::peers::{HistoryOrder, history_in};
+use crate::operations::history_error::HistoryError;
+use crate::operations::whereabouts::run_to_completion;
+use crate::operations::{OperationError, Operations};
+
+/// Checks that a machine is neither the task of a job nor temporary.
+pub(super) fn check_own(machine: &Machine, action: &'static str) -> Result<(), HistoryError> {
+    let unfit = HistoryError::Unfit { action, id: machine.forked.id, why: "it belongs to a job, a diff or a merge" };
+    if machine.is_task || machine.is_inspection { Err(unfit) } else { Ok(()) }
+}
+
+impl Operations {
+    /// Returns a running or ended machine of this node to a checkpoint, by default the last one in its history.
+    ///
+    /// # Errors
+    /// Fails if the checkpoint is not found, or this node has no room for it. The machine then keeps running.
+    pub async fn roll_back(
+        &self,
+        caller: &Caller,
+        given: &str,
+        checkpoint: Option<String>,
+    ) -> Result<RolledBack, OperationError> {
+        let (id, own, caller) = (self.host().service().machines().id_of(given, caller.tenant())?, self.clone(), caller.clone());
+        run_to_completion(async move {
+            let _guard = own.lock_machine(id).await;
+            let (machine, state) = (own.known_here(id)?, own.member()?.read().await?);
+            check_own(&machine, "roll back")?;
+            if machine.writes_to_volume() {
+                return Err(HistoryError::Unfit { action: "roll back", id, why: "it writes to a volume" }.into());
+            }
+            let last = machine.history.events.iter().rfind(|event| event.kind == EventKind::Checkpoint);
+            let wanted = checkpoint.or(last.map(|event| event.id.to_string())).ok_or(HistoryError::NoCheckpoint(id))?;
+            let saved = find_checkpoint(&state, &caller, &wanted)?;
+            if saved.history.root != machine.history.root {
+                return Err(
+                    HistoryError::Unfit { action: "roll back", id, why: "the checkpoint belongs to another lineage" }.into()
+                );
+            }
+            own.keep_branch_state(id).await;
+            let is_running = matches!(machine.state, MachineState::Running);
+            // The two states never run at the same time.
+            let ends = if is_running { own.host().run_mutating(move |service| service.stop_vcpus(id)).await? } else { None };
+            let effects = match own.restore(machine.clone(), &saved).await {
+                Ok(effects) => effects,
+                Err(error) => {
+                    own.run_unlimited(move |service| service.resume_vcpus(id, ends)).await?;
+                    return Err(error);
+                }
+            };
+            let claims =
+                claims_of(&state, &machine.tenant, machine.history.root).filter(|claim| claim.unix_ms >= saved.view.unix_ms);
+            Ok(RolledBack { id, effects, claims: claims.collect(), checkpoint: saved.view })
+        })
+        .await
+    }
+
+    /// Replaces a stopped machine with a child of a checkpoint. Returns the machine's effects since the checkpoint.
+    async fn restore(&self, machine: Machine, saved: &Saved) -> Result<Vec<api::wire::Effect>, OperationError> {
+        let (id, checkpoint) = (machine.forked.id, saved.view.id);
+        let request = ForkRequest {
+            limit_bytes: machine.limit_bytes,
+            network: machine.readiness.as_ref().is_some_and(|readiness| readiness.link.is_some()),
+            tenant: Some(machine.tenant.to_string()),
+            on: Some(self.node_id().to_string()),
+            terms: Terms { egress: machine.terms.egress.clone(), rate_limits: machine.terms.rate_limits, ..Terms::default() },
+            ..ForkRequest::of(ForkSource::Template(saved.view.template.clone()))
+        };
+        let successor = self.fork(&self.own_caller(), request).await?.children.first().ok_or(NodeError::Panicked)?.id;
+        let event = Event { state: Some(checkpoint), ..history::event(EventKind::Rollback, id, Some(checkpoint.to_string())) };
+        let past = history::with_event(&saved.history, event);
+        let replacing = self.run_unlimited(move |service| {
+            let current = service.machines().history_of(&machine).effects;
+            let effects = history::difference(&current, &past.effects);
+            let history = History { effects: history::union(&current, &past.effects), ..past };
+            service.take_over(&machine, successor, history).map(|()| effects).inspect_err(|_| _ = service.leave(successor))
+        });
+        Ok(replacing.await??)
+    }
+
+    /// Lets `child` take over the ID of a machine of this node, which is killed. A child on another node moves here first.
+    ///
+    /// # Errors
+    /// Fails if either machine is not found, or the child is not running or cannot move. Both are then unchanged.
+    pub async fn adopt(&self, caller: &Caller, given: &str, child: &str) -> Result<MachineAnswer, OperationError> {
+        let (id, own) = (self.host().service().machines().id_of(given, caller.tenant())?, self.clone());
+        let ((record, node), parent) = (self.find_with_history(caller, child).await?, self.known_here(id)?);
+        let child = record.id;
+        check_own(&parent, "replace")?;
+        if child == id || history_in(&record).root != parent.history.root {
+            return Err(HistoryError::Unfit {
+                action: "adopt",
+                id: child,
+                why: "it must be another machine of the same lineage",
+            }
+            .into());
+        }
+        run_to_completion(async move {
+            if node != own.node_id() {
+                own.send_history_order(node, &HistoryOrder::Move(child, own.node_id())).await?;
+            }
+            let _guards = (own.lock_machine(id.min(child)).await, own.lock_machine(id.max(child)).await);
+            own.adopt_here(id, child).await
+        })
+        .await?;
+        self.show_machine(caller, id.to_string()).await
+    }
+
+    async fn adopt_here(&self, id: MachineId, child: MachineId) -> Result<(), OperationError> {
+        let (parent, successor) = (self.known_here(id)?, self.known_here(child)?);
+        check_own(&successor, "adopt")?;
+        self.keep_branch_state(id).await;
+        let replacing = self.host().run_mutating(move |service| {
+            // The successor's worker still counts its own traffic.
+            let effects = history::union(&successor.history.effects, &service.machines().history_of(&parent).effects);
+            let event = history::event(EventKind::Adopt, id, Some(child.to_string()));
+            service.take_over(&parent, child, History { effects, ..history::with_event(&successor.history, event) })
+        });
+        Ok(replacing.await?)
+    }
+}

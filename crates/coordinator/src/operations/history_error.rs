@@ -1,0 +1,80 @@
+//! Errors of operations on the history of machines.
+
+use api::ErrorCode;
+use node::guest::client::GuestError;
+use thiserror::Error;
+use types::MachineId;
+
+/// Reason why a diff, merge, checkpoint, rollback, adoption or move failed.
+#[derive(Clone, Debug, Error)]
+#[expect(missing_docs, reason = "each message says what its fields are")]
+pub enum HistoryError {
+    #[error("checkpoint {0} not found")]
+    UnknownCheckpoint(String),
+    #[error("machine {0} has no checkpoint")]
+    NoCheckpoint(MachineId),
+    #[error("no template, machine or checkpoint {0:?} found")]
+    UnknownSide(String),
+    #[error("{0} and {1} have no known common ancestor")]
+    Unrelated(String, String),
+    #[error("the state that {0} was forked or branched from no longer exists")]
+    AncestorGone(String),
+    #[error("cannot {action} machine {id}: {why}")]
+    Unfit { action: &'static str, id: MachineId, why: &'static str },
+    #[error("{message}")]
+    Guest { message: String, remedy: &'static str },
+    #[error("the connection to a guest was closed: a machine has ended or moved, or has run out of memory")]
+    Disconnected,
+    #[error("the merge was interrupted; it has been applied completely or not at all")]
+    MergeInterrupted,
+    #[error("machine {id} was handed over to node {node}, which has failed since")]
+    LostInMove { id: MachineId, node: String },
+    #[error("no other node has room for machine {0}")]
+    NoDestination(MachineId),
+}
+
+impl HistoryError {
+    /// Returns the machine-readable error code.
+    #[must_use]
+    pub fn code(&self) -> ErrorCode {
+        match self {
+            Self::UnknownCheckpoint(_) | Self::NoCheckpoint(_) => ErrorCode::UnknownCheckpoint,
+            Self::UnknownSide(_) => ErrorCode::UnknownMachine,
+            Self::Unrelated(..) | Self::AncestorGone(_) => ErrorCode::NoAncestor,
+            Self::Unfit { .. } => ErrorCode::Refused,
+            Self::Guest { .. } | Self::Disconnected => ErrorCode::Guest,
+            Self::LostInMove { .. } | Self::MergeInterrupted => ErrorCode::OutcomeUnknown,
+            Self::NoDestination(_) => ErrorCode::NoPlace,
+        }
+    }
+
+    /// Returns a one-line suggestion for fixing the error.
+    #[must_use]
+    pub fn remedy(&self) -> &'static str {
+        match self {
+            Self::UnknownCheckpoint(_) => "`farfork log ID` lists a machine's checkpoints, which are kept for 7 days",
+            Self::NoCheckpoint(_) => "save one with `farfork checkpoint ID`",
+            Self::UnknownSide(_) => "`farfork ls`, `farfork template ls` and `farfork log ID` list them",
+            Self::Unrelated(..) | Self::AncestorGone(_) => {
+                "name a checkpoint or template to start from: farfork diff OLD NEW, or farfork merge --base OLD"
+            }
+            Self::Unfit { .. } => "`farfork show ID` describes the machine",
+            Self::Guest { remedy, .. } => remedy,
+            Self::Disconnected => "retry; for very many files, narrow it with --path or --exclude",
+            Self::MergeInterrupted => "repeat the merge, which changes nothing that it has changed already",
+            Self::LostInMove { .. } => {
+                "if that node comes back without a restart, so does the machine; or else fork a checkpoint"
+            }
+            Self::NoDestination(_) => "`farfork node ls` shows the nodes and their memory; or pause the machine",
+        }
+    }
+}
+
+impl From<GuestError> for HistoryError {
+    fn from(error: GuestError) -> Self {
+        match error {
+            GuestError::Gone => Self::Disconnected,
+            error => Self::Guest { message: format!("{:.1024}", error.to_string()), remedy: error.remedy() },
+        }
+    }
+}

@@ -1,0 +1,224 @@
+//! Operations on the history that a machine carries: adding events, finding common ancestors, and comparing ledgers of effects.
+
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+use api::wire::{Effect, Event, EventKind, History, Inheritance};
+use types::{Digest, MachineId};
+use uuid::Uuid;
+
+use crate::clock::unix_ms;
+
+/// Maximum number of events in a history, and of destinations in a ledger.
+const EVENTS_MAX: usize = 128;
+const EFFECTS_MAX: usize = 256;
+
+/// An earlier state of a machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Ancestor {
+    /// The image that began the lineage.
+    Image(Digest),
+    /// A checkpoint, or the state at a branch.
+    State(Uuid),
+}
+
+/// Returns an event that happens now.
+#[must_use]
+pub fn event(kind: EventKind, machine: MachineId, source: Option<String>) -> Event {
+    Event { id: Uuid::now_v7(), kind, machine, unix_ms: unix_ms(identity::clock::wall()), source, message: None, state: None }
+}
+
+/// Returns the history of a machine that begins a lineage.
+#[must_use]
+pub fn of_fork(machine: MachineId, image: Option<Digest>) -> History {
+    let fork = event(EventKind::Fork, machine, image.map(|digest| digest.to_string()));
+    History { root: machine, events: vec![Arc::new(fork)], effects: Arc::default() }
+}
+
+/// Returns the history of a child of a branch.
+#[must_use]
+pub fn of_branch(machine: MachineId, Inheritance { parent, state, history }: &Inheritance) -> History {
+    with_event(history, Event { state: Some(*state), ..event(EventKind::Branch, machine, Some(parent.to_string())) })
+}
+
+/// Appends an event. A full history drops its oldest event that marks no state, or else the oldest but the machine's origin.
+#[must_use]
+pub fn with_event(history: &History, event: Event) -> History {
+    let mut events = history.events.clone();
+    if events.len() >= EVENTS_MAX {
+        let is_origin_first = events.iter().rposition(|event| is_origin(event)) == Some(0);
+        events.remove(events.iter().position(|event| !marks_state(event)).unwrap_or(is_origin_first.into()));
+    }
+    events.push(Arc::new(event));
+    History { events, root: history.root, effects: Arc::clone(&history.effects) }
+}
+
+fn is_origin(event: &Event) -> bool {
+    matches!(event.kind, EventKind::Fork | EventKind::Branch)
+}
+
+fn marks_state(event: &Event) -> bool {
+    !matches!(event.kind, EventKind::Merge | EventKind::Adopt | EventKind::Move)
+}
+
+fn ancestor_of(event: &Event) -> Option<Ancestor> {
+    event.state.map(Ancestor::State).or_else(|| event.source.as_ref()?.parse().ok().map(Ancestor::Image))
+}
+
+/// Returns the state that a machine was forked or branched from.
+#[must_use]
+pub fn origin(history: &History) -> Option<Ancestor> {
+    ancestor_of(history.events.iter().rfind(|event| is_origin(event))?)
+}
+
+/// Returns the last state that two histories share.
+#[must_use]
+pub fn common_ancestor(one: &History, other: &History) -> Option<Ancestor> {
+    let [one, other] = [one, other].map(|of| of.events.iter().filter(|event| marks_state(event)).collect::<Vec<_>>());
+    let mut shared =
+        one.iter().enumerate().filter_map(|(at, event)| Some((at, other.iter().position(|of| of.id == event.id)?)));
+    let Some((in_one, in_other)) = shared.next_back() else {
+        let image = |events: &[&Arc<Event>]| ancestor_of(events.first().filter(|event| event.kind == EventKind::Fork)?);
+        return image(&one).filter(|found| Some(*found) == image(&other));
+    };
+    let (last, next) = (one[in_one].id, [one.get(in_one + 1), other.get(in_other + 1)]);
+    let is_at_checkpoint =
+        |event: Option<&&Arc<Event>>| event.map_or(one[in_one].kind == EventKind::Checkpoint, |of| of.state == Some(last));
+    if next.iter().flatten().any(|event| event.state == Some(last)) || next.into_iter().all(is_at_checkpoint) {
+        return Some(Ancestor::State(last));
+    }
+    // The IDs of states begin with their time.
+    next.into_iter()
+        .flatten()
+        .filter(|event| event.kind == EventKind::Branch)
+        .filter_map(|event| event.state)
+        .min()
+        .map(Ancestor::State)
+}
+
+/// Returns the effects that are not inherited from before the machine's fork or branch.
+#[must_use]
+pub fn effects_since_origin(history: &History) -> Vec<Effect> {
+    let start = history.events.iter().rposition(|event| is_origin(event)).unwrap_or(0);
+    let (before, after) = history.events.split_at(start.min(history.events.len()));
+    let has = |events: &[Arc<Event>], effect: &Effect| events.iter().any(|event| event.machine == effect.machine);
+    history.effects.iter().filter(|effect| has(after, effect) || !has(before, effect)).cloned().collect()
+}
+
+fn key(effect: &Effect) -> (MachineId, Ipv4Addr, u16, bool) {
+    (effect.machine, effect.address, effect.port, effect.protocol == "tcp")
+}
+
+fn combine(effect: &mut Effect, other: &Effect, operation: fn(u64, u64) -> u64) {
+    effect.connections = operation(effect.connections, other.connections);
+    effect.sent_bytes = operation(effect.sent_bytes, other.sent_bytes);
+    effect.received_bytes = operation(effect.received_bytes, other.received_bytes);
+    effect.name = effect.name.take().or_else(|| other.name.clone());
+}
+
+/// Combines two ledgers. New destinations beyond the limit are combined under 0.0.0.0:0.
+fn combined(ledger: &[Effect], more: &[Effect], operation: fn(u64, u64) -> u64) -> Arc<[Effect]> {
+    let mut all: BTreeMap<_, _> = ledger.iter().map(|effect| (key(effect), effect.clone())).collect();
+    for mut effect in more.iter().cloned() {
+        let mut operation = operation;
+        if all.len() >= EFFECTS_MAX && !all.contains_key(&key(&effect)) {
+            // One machine's entry takes them all, or each merged machine would add its own.
+            let machine = all.values().find(|of| of.address.is_unspecified()).map_or(effect.machine, |of| of.machine);
+            (effect, operation) =
+                (Effect { machine, name: None, address: Ipv4Addr::UNSPECIFIED, port: 0, ..effect }, u64::saturating_add);
+        }
+        all.entry(key(&effect)).and_modify(|known| combine(known, &effect, operation)).or_insert(effect);
+    }
+    all.into_values().collect()
+}
+
+/// Adds new traffic to a ledger.
+#[must_use]
+pub fn sum(ledger: &[Effect], traffic: &[Effect]) -> Arc<[Effect]> {
+    combined(ledger, traffic, u64::saturating_add)
+}
+
+/// Combines two ledgers that may have inherited the same effects.
+#[must_use]
+pub fn union(one: &[Effect], other: &[Effect]) -> Arc<[Effect]> {
+    combined(one, other, u64::max)
+}
+
+/// Returns what `new` has beyond `old`.
+#[must_use]
+pub fn difference(new: &[Effect], old: &[Effect]) -> Vec<Effect> {
+    let beyond = |effect: &Effect| {
+        let mut effect = effect.clone();
+        let Some(known) = old.iter().find(|known| key(known) == key(&effect)) else { return Some(effect) };
+        combine(&mut effect, known, u64::saturating_sub);
+        (effect.connections | effect.sent_bytes | effect.received_bytes != 0).then_some(effect)
+    };
+    new.iter().filter_map(beyond).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn id() -> MachineId {
+        MachineId::from_uuid(Uuid::now_v7())
+    }
+
+    fn branch(history: &History) -> (History, Option<Ancestor>) {
+        let state = Uuid::now_v7();
+        (of_branch(id(), &Inheritance { parent: id(), state, history: history.clone() }), Some(Ancestor::State(state)))
+    }
+
+    fn then(history: &History, kind: EventKind) -> History {
+        with_event(history, event(kind, history.root, None))
+    }
+
+    #[test]
+    fn the_common_ancestor_is_the_last_shared_state() {
+        let image = Digest::of(b"template");
+        let parent = of_fork(id(), Some(image));
+        let (first, at_first) = branch(&parent);
+        let saved = then(&parent, EventKind::Checkpoint);
+        let checkpoint = saved.events[1].id;
+        let ((second, at_second), (third, _)) = (branch(&saved), branch(&saved));
+        let rolled_back =
+            with_event(&saved, Event { state: Some(checkpoint), ..event(EventKind::Rollback, parent.root, None) });
+        let busy = (0..500).fold(parent.clone(), |history, _| then(&history, EventKind::Merge));
+        let long = (0..500).fold(parent.clone(), |history, _| then(&history, EventKind::Checkpoint));
+        let cases = [
+            (&first, &parent, at_first),
+            (&first, &saved, at_first),
+            (&first, &second, at_first),
+            (&branch(&first).0, &parent, at_first),
+            (&second, &third, at_second),
+            (&second, &rolled_back, Some(Ancestor::State(checkpoint))),
+            (&first, &busy, at_first),
+            (&first, &long, at_first),
+            (&first, &of_fork(id(), Some(image)), Some(Ancestor::Image(image))),
+            (&first, &of_fork(id(), Some(Digest::of(b"other"))), None),
+            (&of_fork(id(), None), &of_fork(id(), None), None),
+        ];
+        for (number, (one, other, expected)) in cases.into_iter().enumerate() {
+            assert_eq!((common_ancestor(one, other), common_ancestor(other, one)), (expected, expected), "case {number}");
+        }
+        assert_eq!((long.events.len(), origin(&long), origin(&second)), (EVENTS_MAX, Some(Ancestor::Image(image)), at_second));
+    }
+
+    #[test]
+    fn ledgers_count_inherited_traffic_once_and_stay_bounded() {
+        let (parent, child) = (id(), id());
+        let effect = |machine, port, sent_bytes| {
+            let (address, protocol) = (Ipv4Addr::new(192, 0, 2, 1), "tcp".to_owned());
+            Effect { machine, name: None, address, port, protocol, connections: 0, sent_bytes, received_bytes: 0 }
+        };
+        let at_branch = [effect(parent, 80, 10)];
+        let (ours, theirs) = (sum(&at_branch, &[effect(parent, 80, 5)]), sum(&at_branch, &[effect(child, 80, 7)]));
+        assert_eq!(*union(&ours, &theirs), [effect(parent, 80, 15), effect(child, 80, 7)]);
+        assert_eq!(difference(&theirs, &ours), [effect(child, 80, 7)]);
+        assert_eq!(difference(&ours, &at_branch), [effect(parent, 80, 5)]);
+
+        let many = (1..=1000).fold(Arc::default(), |ledger: Arc<[Effect]>, port| union(&ledger, &[effect(id(), port, 1)]));
+        assert_eq!((many.len(), many.iter().map(|effect| effect.sent_bytes).sum()), (EFFECTS_MAX + 1, 1000_u64));
+    }
+}

@@ -1,0 +1,148 @@
+//! What the registry records about each machine and image.
+
+use std::sync::Arc;
+use std::time::{Instant, SystemTime};
+
+use api::wire::{History, Inheritance, Terms};
+use types::{FullName, ImageId, MachineId, Secret, Tenant};
+use uuid::Uuid;
+
+use crate::clock::unix_ms;
+use crate::engine::{Ended, Forked, Guest, ImageFacts};
+use crate::guest::identity::Readiness;
+use crate::guest::template::StageTime;
+use crate::published::Published;
+use crate::stay::Record;
+
+/// A running or ended machine on this node.
+#[derive(Clone, Debug)]
+pub struct Machine {
+    /// The engine's result of the fork.
+    pub forked: Forked,
+    /// The image that the machine was forked from.
+    pub image: ImageId,
+    /// The owning tenant, the same as the image's.
+    pub tenant: Tenant,
+    /// The machine that the image was frozen from, if it was one of this node's.
+    pub parent: Option<MachineId>,
+    /// Time of the fork.
+    pub created: SystemTime,
+    /// Limit on the machine's private memory in bytes, if any.
+    pub limit_bytes: Option<u64>,
+    /// Private memory in bytes that capacity accounting assumes for the machine.
+    pub claim_bytes: u64,
+    /// Whether the machine runs a job task. The cluster's scheduler accounts for the memory of such machines, not this node.
+    pub is_task: bool,
+    /// The machine's size and devices.
+    pub class: vm::Class,
+    /// The machine's labels, lifetime and network settings.
+    pub terms: Arc<Terms>,
+    /// The volumes that the machine has mounted or inherited.
+    pub volumes: Arc<[api::wire::VolumeMount]>,
+    /// The secret from which the machine's access tokens are derived.
+    pub secret: Secret,
+    /// The machine's published ports, while it runs.
+    pub published: Arc<[Published]>,
+    /// Time at which the machine's lifetime expires.
+    pub ends: Option<Instant>,
+    /// Whether the lifetime has expired and the machine is waiting to be paused.
+    pub is_due: bool,
+    /// The job ID and task number, if the machine runs a job task and they have been recorded.
+    pub task: Option<(Uuid, u32)>,
+    /// Number of pages that were verified against the image.
+    pub verified_pages: Option<u64>,
+    /// The result of giving the machine its identity. Only Linux guests have one.
+    pub readiness: Option<Arc<Readiness>>,
+    /// The machine's history, without the traffic since its fork.
+    pub history: Arc<History>,
+    /// ID of the state that the machine's image holds, if it was branched and has not been resumed or moved since.
+    pub state_at_branch: Option<Uuid>,
+    /// Whether the machine exists only so that its files can be read.
+    pub is_inspection: bool,
+    /// The lifecycle state.
+    pub state: MachineState,
+}
+
+impl Machine {
+    /// Returns the metadata that a machine keeps across a pause.
+    #[must_use]
+    pub fn record(&self) -> Record {
+        Record {
+            id: self.forked.id,
+            tenant: self.tenant.clone(),
+            parent: self.parent,
+            terms: (*self.terms).clone(),
+            secret: self.secret.clone(),
+            created_unix_ms: unix_ms(self.created),
+            ends_unix_ms: self.ends_unix_ms(),
+            limit_bytes: self.limit_bytes,
+            memory_bytes: self.class.memory().bytes(),
+            disk_bytes: self.class.disk().map(|disk| disk.bytes()),
+            vcpus: self.class.vcpu_count(),
+            is_connected: self.readiness.as_ref().is_some_and(|readiness| readiness.link.is_some()),
+            history: None,
+        }
+    }
+
+    pub(crate) fn ends_unix_ms(&self) -> Option<u64> {
+        self.ends.map(|ends| unix_ms(::identity::clock::wall() + ends.saturating_duration_since(Instant::now())))
+    }
+}
+
+/// The state of a machine.
+#[derive(Clone, Debug)]
+pub enum MachineState {
+    /// The machine is running, as far as the node knows.
+    Running,
+    /// The machine is being killed or reaped.
+    Ending,
+    /// The machine has exited or was killed.
+    Ended {
+        /// The reason, with details.
+        ended: Ended,
+        /// Time of the exit.
+        at: SystemTime,
+        /// The tail of the console output.
+        console: Arc<[u8]>,
+    },
+}
+
+/// An image in this node's memory.
+#[derive(Clone, Debug)]
+pub struct Image {
+    /// The engine's metadata.
+    pub facts: ImageFacts,
+    /// The image's origin.
+    pub origin: Origin,
+    /// The image's name in the store, if it was saved or loaded.
+    pub name: Option<FullName>,
+    /// Time at which the image was created or loaded.
+    pub created: SystemTime,
+    /// Durations of the build stages, if the image was built on this node as a template.
+    pub built: Arc<[StageTime]>,
+    /// What its children inherit, if it is a branch. The children of a saved image begin lineages of their own.
+    pub inheritance: Option<Arc<Inheritance>>,
+}
+
+/// The origin of an image.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Origin {
+    /// A built-in guest was started and frozen.
+    Guest(Guest),
+    /// A machine was branched.
+    Machine(MachineId),
+    /// The image was built as a template.
+    Template,
+    /// The image was loaded from the store.
+    Store,
+    /// The image was opened from other nodes.
+    Remote,
+}
+
+impl Image {
+    /// Describes an image that was created or loaded just now.
+    #[must_use]
+    pub fn new(facts: ImageFacts, origin: Origin, name: Option<FullName>) -> Self {
+        Self { facts, origin, name, created: identity::clock::wall(), built: Arc::from([]), inheritance: None }
+    }
+}

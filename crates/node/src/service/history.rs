@@ -1,0 +1,163 @@
+//! Reads and extends the histories of this node's machines, and lets one machine take over the ID of another.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use agent::sandbox::NAME_SERVER;
+use api::wire::{Effect, Event, History, Inheritance};
+use types::{ImageId, MachineId, Reason, Tenant};
+use uuid::Uuid;
+use vm::class::Devices;
+
+use super::Service;
+use super::machines::Machines;
+use crate::engine::{EngineError, ErrorKind};
+use crate::error::NodeError;
+use crate::guest::identity::{self, Fork};
+use crate::history::{Ancestor, origin, sum, union, with_event};
+use crate::published::{Ports, Published};
+use crate::registry::{Machine, MachineState, Origin};
+use crate::stay::{MachineSettings, Record, lifetime};
+
+impl Machines {
+    /// Returns a machine's history, with the traffic that its worker has counted so far.
+    #[must_use]
+    pub fn history_of(&self, machine: &Machine) -> History {
+        let (id, mut history) = (machine.forked.id, History::clone(&machine.history));
+        let Some(link) = machine.readiness.as_ref().and_then(|readiness| readiness.link) else { return history };
+        let flows =
+            self.engine.flows(id).inspect_err(|error| tracing::debug!(machine = %id, %error, "cannot read the traffic"));
+        // DNS queries and claims go to the node itself.
+        let outbound = flows.unwrap_or_default().into_iter().filter(|flow| *flow.peer.ip() != NAME_SERVER);
+        let effect = |flow: vm::Flow| Effect {
+            machine: id,
+            name: self.engine.nat().and_then(|nat| nat.name_of(link.guest, *flow.peer.ip())),
+            address: *flow.peer.ip(),
+            port: flow.peer.port(),
+            protocol: if flow.is_tcp { "tcp" } else { "udp" }.to_owned(),
+            connections: flow.connections,
+            sent_bytes: flow.sent_bytes,
+            received_bytes: flow.received_bytes,
+        };
+        history.effects = sum(&history.effects, &outbound.map(effect).collect::<Vec<_>>());
+        history
+    }
+
+    /// Returns all that a machine keeps across a pause or a move, including its history.
+    ///
+    /// # Errors
+    /// [`NodeError`] if the ID is unknown or ambiguous.
+    pub fn full_record(&self, given: &str, tenant: Option<&Tenant>) -> Result<Record, NodeError> {
+        let machine = self.registry.machine(&self.id_of(given, tenant)?.to_string())?;
+        Ok(Record { history: Some(self.history_of(&machine)), ..machine.record() })
+    }
+
+    /// Appends an event to a running machine's history, and adds the effects of another machine.
+    ///
+    /// # Errors
+    /// [`NodeError`] if the machine is not running.
+    pub fn add_event(&self, event: Event, effects: &[Effect]) -> Result<(), NodeError> {
+        // The machine's own effects are counted by its worker.
+        let others: Vec<Effect> = effects.iter().filter(|effect| effect.machine != event.machine).cloned().collect();
+        let changed = self.registry.change(&event.machine.to_string(), |machine| {
+            let effects = union(&machine.history.effects, &others);
+            machine.history = Arc::new(History { effects, ..with_event(&machine.history, event) });
+        });
+        changed.map(drop)
+    }
+
+    /// Returns the running machine that has this address in the guest network.
+    #[must_use]
+    pub fn at_address(&self, address: std::net::Ipv4Addr) -> Option<Machine> {
+        let has_address =
+            |machine: &Machine| machine.readiness.as_ref().and_then(|of| of.link).is_some_and(|link| link.guest == address);
+        self.registry.running_where(has_address)
+    }
+
+    /// Returns what the children inherit of a machine that has just been frozen as `image`.
+    pub(super) fn inheritance(&self, parent: MachineId, image: ImageId) -> Option<Arc<Inheritance>> {
+        Some(Arc::new(Inheritance { parent, state: *image.as_uuid(), history: self.history_of(&self.known(parent)?) }))
+    }
+
+    /// Replaces a machine's published ports, unless it has these already.
+    ///
+    /// # Errors
+    /// [`NodeError`] if the machine is not running, or a port is in use.
+    pub fn set_published(&self, id: MachineId, ports: &[Ports]) -> Result<(), NodeError> {
+        if self.known(id).is_some_and(|machine| machine.published.iter().map(Published::ports).eq(ports.iter().copied())) {
+            return Ok(());
+        }
+        let published = self.open_ports(id, ports)?;
+        self.registry.change(&id.to_string(), |machine| machine.published = published).map(drop)
+    }
+}
+
+impl Service {
+    /// Calls `work` with the image of the state at a branch. Returns `None` unless a machine of this node still runs from it.
+    ///
+    /// # Errors
+    /// Those of `work`.
+    pub fn with_state<T>(
+        &self,
+        tenant: &Tenant,
+        state: Uuid,
+        work: impl FnOnce(ImageId) -> Result<T, NodeError>,
+    ) -> Result<Option<T>, NodeError> {
+        let is_child = |machine: &Machine| machine.state_at_branch == Some(state) && machine.tenant == *tenant;
+        let Some(child) = self.machines.registry.running_where(is_child) else { return Ok(None) };
+        // The image gets a second ID, since the user may have removed it or may do so meanwhile.
+        let image = self.images.register_image(self.engine.image_of(child.forked.id)?, Origin::Store, None);
+        let result = work(image.facts.id);
+        self.discard_image(&image);
+        result.map(Some)
+    }
+
+    /// Kills a machine if it runs, and gives `successor` its ID, labels, lifetime, ports and access tokens. `old` is its entry from
+    /// the start of the operation.
+    ///
+    /// # Errors
+    /// [`NodeError`] if `successor` is not running, or the machine has been killed since.
+    pub fn take_over(&self, old: &Machine, successor: MachineId, history: History) -> Result<(), NodeError> {
+        let (id, machines, began) = (old.forked.id, &self.machines, Instant::now());
+        machines.registry.running_machine(&successor.to_string())?;
+        machines.flush_volumes(id)?;
+        let was_running = matches!(old.state, MachineState::Running);
+        if self.leave(id) == Some(Reason::Killed) && was_running {
+            return Err(NodeError::Ended { id: id.to_string(), reason: Reason::Killed, detail: "killed meanwhile".to_owned() });
+        }
+        // A machine that had ended gets its whole lifetime again.
+        let ends = if was_running { old.ends } else { lifetime(old.terms.lifetime_ms)?.map(|lifetime| began + lifetime) };
+        let mut link = None;
+        machines.registry.rename(successor, id, |machine| {
+            self.engine.rename_machine(successor, id)?;
+            let terms = Arc::make_mut(&mut machine.terms);
+            (terms.labels, terms.publish) = (old.terms.labels.clone(), old.terms.publish.clone());
+            (terms.lifetime_ms, terms.at_end) = (old.terms.lifetime_ms, old.terms.at_end);
+            (machine.secret, machine.published, machine.parent) = (old.secret.clone(), Arc::clone(&old.published), old.parent);
+            (machine.created, machine.ends, machine.is_due) = (old.created, ends, false);
+            machine.state_at_branch.take_if(|state| origin(&history) != Some(Ancestor::State(*state)));
+            machine.history = Arc::new(history);
+            link = machine.readiness.as_ref().and_then(|readiness| readiness.link);
+            Ok(())
+        })?;
+        machines.accounts().remove(successor);
+        if !was_running
+            && let Err(error) = MachineSettings::new((*old.terms).clone()).and_then(|of| machines.set_published(id, &of.ports))
+        {
+            tracing::warn!(machine = %id, %error, "cannot publish ports again");
+        }
+        if machines.known(id).is_some_and(|machine| machine.class.devices() != Devices::None) {
+            let fork = Fork { since: began, children: 1 };
+            let assign = |stream| {
+                let assigned = identity::assign(stream, &|| self.engine.connect(id).ok(), id, link, fork);
+                assigned.map_err(|error| crate::guest::guest_error("setting the identity", &error, &[]))
+            };
+            match self.engine.connect(id).and_then(assign) {
+                Ok(readiness) => machines.registry.ready(id, readiness),
+                Err(error @ EngineError { kind: ErrorKind::Ended(_), .. }) => return Err(machines.end_failed(id, error)),
+                Err(error) => tracing::warn!(machine = %id, %error, "the guest keeps its previous host name"),
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,120 @@
+//! Serves the claims that programs make from inside their guests, at `http://169.254.0.53`. The source address identifies the
+//! machine; the node's firewall rules keep guests from forging it.
+//!
+//! | request | response |
+//! |---|---|
+//! | `POST /claims/KEY` | 201 if this claim has won, or else 409; the body is the winning claim |
+//! | `POST /results/KEY`, with the result as the body | 200, for the winner |
+//! | `GET /claims/KEY` | the winning claim, or 404 |
+
+use std::collections::HashMap;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use api::wire::ClaimRequest;
+use axum::extract::{DefaultBodyLimit, Path, State as Shared};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use axum::routing::post;
+use axum::{Extension, Json, Router};
+use coordinator::operations::{OperationError, Operations};
+use hyper::server::conn::http1;
+use hyper_util::rt::TokioIo;
+use hyper_util::service::TowerToHyperService;
+use tokio::net::TcpListener;
+
+use super::error::ApiError;
+
+/// Maximum number of connections from each guest. Further ones are closed.
+const CONNECTIONS_MAX: usize = 16;
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
+const BUFFER_BYTES_MAX: usize = 16 << 10;
+
+/// An error. Its status is never 404 or 409, which tell a program about the claim.
+struct Failed(OperationError);
+
+impl From<OperationError> for Failed {
+    fn from(error: OperationError) -> Self {
+        Self(error)
+    }
+}
+
+impl IntoResponse for Failed {
+    fn into_response(self) -> Response {
+        let mut response = ApiError::from(self.0).into_response();
+        if matches!(response.status(), StatusCode::NOT_FOUND | StatusCode::CONFLICT) {
+            *response.status_mut() = StatusCode::UNPROCESSABLE_ENTITY;
+        }
+        response
+    }
+}
+
+/// Starts serving, if the node manages NAT. Must be called within a Tokio runtime.
+pub(crate) fn start(operations: &Operations) -> io::Result<()> {
+    let Some(listener) = operations.take_claims_listener() else { return Ok(()) };
+    listener.set_nonblocking(true)?;
+    let routes = Router::new().route("/claims/{*key}", post(claim).get(show)).route("/results/{*key}", post(record));
+    let routes = routes.layer(DefaultBodyLimit::max(BUFFER_BYTES_MAX)).with_state(operations.clone());
+    tokio::spawn(serve(TcpListener::from_std(listener)?, routes));
+    Ok(())
+}
+
+async fn serve(listener: TcpListener, routes: Router) {
+    // Each connection holds a reference to its guest's entry.
+    let mut open: HashMap<Ipv4Addr, Weak<()>> = HashMap::new();
+    loop {
+        let Ok((stream, from)) = listener.accept().await else {
+            // Most likely the process is out of file descriptors.
+            tokio::time::sleep(Duration::from_millis(50)).await;
+            continue;
+        };
+        let IpAddr::V4(guest) = from.ip() else { continue };
+        open.retain(|_, entry| entry.strong_count() > 0);
+        let entry = open.get(&guest).and_then(Weak::upgrade).unwrap_or_default();
+        if Arc::strong_count(&entry) > CONNECTIONS_MAX {
+            continue;
+        }
+        open.insert(guest, Arc::downgrade(&entry));
+        let service = TowerToHyperService::new(routes.clone().layer(Extension(guest)));
+        tokio::spawn(async move {
+            let mut http = http1::Builder::new();
+            let serving = http
+                .keep_alive(false)
+                .half_close(true)
+                .max_buf_size(BUFFER_BYTES_MAX)
+                .serve_connection(TokioIo::new(stream), service);
+            let served = tokio::time::timeout(CONNECTION_TIMEOUT, serving).await;
+            tracing::debug!(%guest, ?served, "served a guest's claim");
+            drop(entry);
+        });
+    }
+}
+
+async fn claim(
+    Shared(operations): Shared<Operations>,
+    Extension(guest): Extension<Ipv4Addr>,
+    Path(key): Path<String>,
+) -> Result<Response, Failed> {
+    let answer = operations.claim_from(guest, ClaimRequest { key, result: None }).await?;
+    Ok((if answer.is_won { StatusCode::CREATED } else { StatusCode::CONFLICT }, Json(answer.claim)).into_response())
+}
+
+async fn record(
+    Shared(operations): Shared<Operations>,
+    Extension(guest): Extension<Ipv4Addr>,
+    Path(key): Path<String>,
+    result: String,
+) -> Result<Response, Failed> {
+    Ok(Json(operations.claim_from(guest, ClaimRequest { key, result: Some(result) }).await?.claim).into_response())
+}
+
+async fn show(
+    Shared(operations): Shared<Operations>,
+    Extension(guest): Extension<Ipv4Addr>,
+    Path(key): Path<String>,
+) -> Result<Response, Failed> {
+    let claim = operations.claim_seen_from(guest, key).await?;
+    Ok(claim.map_or_else(|| StatusCode::NOT_FOUND.into_response(), |claim| Json(claim).into_response()))
+}

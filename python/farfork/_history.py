@@ -1,0 +1,103 @@
+"""Results of diffs, merges, checkpoints, rollbacks and claims."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any, Literal, TypeVar
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class Change:
+    """A path that differs. `patch` is a unified diff, if one was requested and the file is text."""
+
+    path: str
+    change: Literal["added", "changed", "removed"]
+    patch: str | None
+
+
+@dataclass(frozen=True)
+class Effect:
+    """Outbound traffic of one machine with one destination."""
+
+    machine: str
+    name: str | None
+    address: str
+    port: int
+    protocol: str
+    connections: int
+    sent_bytes: int
+    received_bytes: int
+
+
+@dataclass(frozen=True)
+class Diff:
+    changes: list[Change]
+    effects: list[Effect]
+
+    @property
+    def patch(self) -> str:
+        """The patches of all text files."""
+        return "".join(change.patch or "" for change in self.changes)
+
+
+@dataclass(frozen=True)
+class Checkpoint:
+    id: str
+    machine: str
+    unix_ms: int
+    message: str | None
+    template: str
+    """The name under which the checkpoint can be forked."""
+
+
+@dataclass(frozen=True)
+class Event:
+    id: str
+    kind: str
+    machine: str
+    unix_ms: int
+    source: str | None
+    message: str | None
+
+
+@dataclass(frozen=True)
+class Claim:
+    """The winning claim of a key. It is true only for the call that has won."""
+
+    key: str
+    machine: str
+    result: str | None
+    is_won: bool | None
+
+    def __bool__(self) -> bool:
+        return bool(self.is_won)
+
+
+@dataclass(frozen=True)
+class Log:
+    events: list[Event]
+    checkpoints: list[Checkpoint]
+    effects: list[Effect]
+    claims: list[Claim]
+
+
+def parse(kind: type[T], fields: Mapping[str, Any]) -> T:
+    """Builds a dataclass from a response, which may omit fields or have new ones."""
+    assert dataclasses.is_dataclass(kind)
+    return kind(**{field.name: fields.get(field.name) for field in dataclasses.fields(kind)})
+
+
+def parse_all(kind: type[T], items: Iterable[Mapping[str, Any]]) -> list[T]:
+    return [parse(kind, fields) for fields in items]
+
+
+def parse_diff(response: Mapping[str, Any]) -> Diff:
+    return Diff(parse_all(Change, response["changes"]), parse_all(Effect, response["effects"]))
+
+
+def as_list(texts: str | Iterable[str]) -> list[str]:
+    return [texts] if isinstance(texts, str) else [str(text) for text in texts]
