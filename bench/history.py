@@ -1,4 +1,4 @@
-"""Times diffs, merges, checkpoints and moves, each in turn with its control (docs/guide/history.md).
+"""Times diffs, merges, checkpoints and moves, each in turn with its control.
 
 usage: PYTHONPATH=python python3 bench/history.py NODE NODE TEMPLATE... > samples.json
 

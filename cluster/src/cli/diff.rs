@@ -101,8 +101,12 @@ pub(crate) async fn diff(arguments: DiffArguments, context: &Context) -> Result<
             Some(patch) => print(patch.as_bytes())?,
             None => {}
         }
+        // `patch` and `git apply` create files without the executable bits.
+        let new_program = change.new.as_ref().filter(|new| change.old.is_none() && new.mode & 0o111 != 0);
         if change.patch.is_none() || !details(change).is_empty() {
             eprint!("{}", line(change));
+        } else if let Some(new) = new_program {
+            eprintln!("{}  (mode {:o}, which is not in the patch)", line(change).trim_end(), new.mode);
         }
     }
     eprint!("{effects}");
@@ -112,6 +116,7 @@ pub(crate) async fn diff(arguments: DiffArguments, context: &Context) -> Result<
 pub(crate) async fn merge(arguments: MergeArguments, context: &Context) -> Result<ExitCode, CliError> {
     let MergeArguments { source, into, base, ours, theirs, dry_run, scope: Scope { paths, exclude } } = arguments;
     let prefer = ours.then_some(MergeSide::Ours).or(theirs.then_some(MergeSide::Theirs));
+    let scope = if paths.is_empty() { String::new() } else { format!(" in {}", one_line(&paths.join(", "))) };
     let progress = Progress::start(format!("merging {source} into {into}"));
     let answer = context.client.merge(&MergeRequest { source, into, base, paths, exclude, prefer, dry_run }).await?;
     drop(progress);
@@ -131,7 +136,7 @@ pub(crate) async fn merge(arguments: MergeArguments, context: &Context) -> Resul
             (false, _) => {
                 format!("{into} is unchanged; settle the conflicts with --ours or --theirs, or leave them out with --exclude")
             }
-            (true, 0) => "nothing to merge".to_owned(),
+            (true, 0) => format!("nothing to merge{scope}"),
             (true, _) if dry_run => format!("{into} is unchanged, since this is a dry run"),
             (true, _) => format!("merged into {into}"),
         };

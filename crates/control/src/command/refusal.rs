@@ -115,7 +115,7 @@ impl Refusal {
             Self::Revoked(_) => "join the node again with an empty data directory and a new token",
             Self::OldStart { .. } => "no action needed: the node's newer incarnation has taken over",
             Self::GivenUp(_) => "no action needed: the node rejoins automatically when it can reach the cluster",
-            Self::Closed(_) => "uncordon it, or choose another node",
+            Self::Closed(_) => "undrain or uncordon it, or choose another node",
             Self::Busy(_) => {
                 "drain it first (farfork node drain) and kill its machines; or revoke it if it is permanently gone"
             }

@@ -29,7 +29,7 @@ pub enum HistoryError {
     MergeInterrupted,
     #[error("machine {id} was handed over to node {node}, which has failed since")]
     LostInMove { id: MachineId, node: String },
-    #[error("no other node has room for machine {0}")]
+    #[error("no other node is open and has room for machine {0}")]
     NoDestination(MachineId),
 }
 
@@ -65,7 +65,7 @@ impl HistoryError {
             Self::LostInMove { .. } => {
                 "if that node comes back without a restart, so does the machine; or else fork a checkpoint"
             }
-            Self::NoDestination(_) => "`farfork node ls` shows the nodes and their memory; or pause the machine",
+            Self::NoDestination(_) => "`farfork node ls` shows their states and memory; or pause the machine",
         }
     }
 }

@@ -58,6 +58,14 @@ pub struct MachineView {
 /// The result of [`Machines::kill`]: the killed machines, and the IDs of those that could not be killed.
 pub type Killed = Outcome<MachineId, String>;
 
+impl Machine {
+    /// Returns whether the guest has an agent that is not ready yet.
+    #[must_use]
+    pub fn is_starting(&self) -> bool {
+        self.class.devices() != Devices::None && self.readiness.is_none()
+    }
+}
+
 impl Machines {
     /// Starts the reaper thread, which handles machines that exit on their own, and the memory monitor thread.
     pub(super) fn start(engine: Arc<dyn Engine>, registry: Arc<Registry>) -> Arc<Self> {
@@ -251,7 +259,7 @@ impl Machines {
         // Refuse clients until the guest has applied its new identity. A machine without an agent skips this check, because the
         // engine rejects the connection anyway.
         let machine = self.registry.machine(&id.to_string())?;
-        if machine.class.devices() != Devices::None && machine.readiness.is_none() {
+        if machine.is_starting() {
             return Err(NodeError::NotReady { id: id.to_string() });
         }
         Ok(self.engine.connect(id)?)

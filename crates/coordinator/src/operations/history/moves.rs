@@ -260,7 +260,7 @@ fn check_movable(machine: &Machine) -> Result<(), HistoryError> {
     check_own(machine, "move")?;
     if !matches!(machine.state, MachineState::Running) {
         unfit("it has ended")
-    } else if machine.class.devices() != vm::class::Devices::None && machine.readiness.is_none() {
+    } else if machine.is_starting() {
         unfit("it is still starting")
     } else if machine.writes_to_volume() {
         unfit("it writes to a volume")
