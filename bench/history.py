@@ -17,7 +17,7 @@ from farfork import Client, Machine
 
 NEAR, FAR, *TEMPLATES = sys.argv[1:]
 SAMPLES = 20
-CHANGE = "for name in 0 1 2 3 4 5 6 7 8 9; do echo $0 > /work/$name; done"
+CHANGE = "for name in 0 1 2 3 4 5 6 7 8 9; do echo $0 > /repo/$name; done"
 client = Client()
 samples_ms: dict[str, list[float]] = defaultdict(list)
 
@@ -37,7 +37,7 @@ def fork(template: str, on: str = NEAR) -> Machine:
 
 
 def check(machine: Machine, token: str) -> None:
-    assert machine.run(["cat", "/work/9"]).stdout == f"{token}\n"
+    assert machine.run(["cat", "/repo/9"]).stdout == f"{token}\n"
 
 
 def measure(template: str) -> None:
@@ -45,7 +45,7 @@ def measure(template: str) -> None:
         parent = fork(template)
         assert parent.run(["echo", "42"]).stdout == "42\n"
     with parent:
-        parent.run(["sh", "-c", f"mkdir /work; {CHANGE}", "parent"])
+        parent.run(["sh", "-c", f"mkdir /repo; {CHANGE}", "parent"])
         with parent.branch() as (child,):
             child.run(["sh", "-c", CHANGE, "child"])
             with timed(f"{template}: diff of 10 files"):
@@ -60,10 +60,10 @@ def measure(template: str) -> None:
             parent.move(FAR)
             check(parent, "child")
     with fork(template) as machine:
-        machine.run(["sh", "-c", f"mkdir /work; {CHANGE}", "saved"])
+        machine.run(["sh", "-c", f"mkdir /repo; {CHANGE}", "saved"])
         with timed(f"{template}: checkpoint"):
             saved = machine.checkpoint()
-        machine.run("rm -r /work")
+        machine.run("rm -r /repo")
         with timed(f"{template}: rollback and cat"):
             machine.rollback()
             check(machine, "saved")
