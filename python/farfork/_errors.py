@@ -28,6 +28,6 @@ class ConflictError(Error):
     """A merge has conflicts, and has changed nothing. `conflicts` maps each path to its reason."""
 
     def __init__(self, conflicts: dict[str, str]) -> None:
-        message = f"{len(conflicts)} paths conflict, such as {next(iter(conflicts))!r}"
+        message = f"conflict in {next(iter(conflicts))!r}" + (f" and {len(conflicts) - 1} more" if len(conflicts) > 1 else "")
         super().__init__("CONFLICT", message, 'pass prefer="ours" or prefer="theirs", or exclude them')
         self.conflicts = conflicts

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use api::wire::{
-    AdoptRequest, CheckpointRequest, Claim, ClaimRequest, Effect, Event, EventKind, HistoryAnswer, MoveRequest, RollbackRequest,
+    AdoptRequest, CheckpointRequest, Claim, ClaimRequest, Effect, Event, EventKind, HistoryAnswer, MoveRequest, Moved, RollbackRequest,
 };
 use clap::Args;
 use types::ExitCode as Code;
@@ -11,6 +11,7 @@ use uuid::Uuid;
 
 use super::error::CliError;
 use super::names::id;
+use super::node_names::NodeNames;
 use super::output::{one_line, short, table, time};
 use super::progress::Progress;
 use super::{Context, size};
@@ -47,8 +48,7 @@ pub struct LogArguments {
 
 /// Return a machine to a checkpoint, under the same ID
 ///
-/// What the machine has done since is discarded, unless it has a later checkpoint. What it has sent to other hosts cannot be taken
-/// back, and is listed.
+/// Later changes are discarded, unless a later checkpoint has them. Traffic to other hosts cannot be taken back, and is listed.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  farfork rollback a3d9e37c\n  farfork rollback a3d9e37c 5e1f09ab")]
 pub struct RollbackArguments {
@@ -202,10 +202,12 @@ pub(crate) async fn move_machine(MoveArguments { id, to }: MoveArguments, contex
     let progress = Progress::start(format!("moving {id}"));
     let answer = context.client.move_machine(&id, &MoveRequest { to }).await?;
     drop(progress);
-    let (id, node) = (short(answer.value.id.as_uuid()), short(answer.value.node.as_uuid()));
-    context
-        .output
-        .answer(&answer.raw, || format!("{id} runs on node {node}, after a pause of {}\n", time(answer.value.pause_us)))?;
+    let Moved { id, node, pause_us, .. } = answer.value;
+    let (id, node) = (short(id.as_uuid()), NodeNames::resolve(context, [Some(node)].into_iter()).await.get(Some(node)));
+    context.output.answer(&answer.raw, || match pause_us {
+        0 => format!("{id} already runs on {node}\n"),
+        _ => format!("{id} runs on {node}, after a pause of {}\n", time(pause_us)),
+    })?;
     Ok(Code::Ok.into())
 }
 

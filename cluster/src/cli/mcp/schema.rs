@@ -63,7 +63,7 @@ pub(super) enum Tool {
     Diff {
         /// ID of a machine or a checkpoint, or a template's name.
         machine: String,
-        /// What to compare it with; by default the state that it was forked or branched from.
+        /// The old side of the comparison; by default the state that it was forked or branched from.
         old: Option<String>,
         /// Absolute paths to compare; all by default.
         #[serde(default)]

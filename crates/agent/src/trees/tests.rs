@@ -309,3 +309,43 @@ fn a_write_through_a_link_outside_the_scope_is_found() {
     let filter = Filter::new(&Scope { paths: vec!["/repo".to_owned()], excluded: Vec::new() }).unwrap();
     assert!(differences(&mut sides.tree(0), &mut sides.tree(2), &filter).unwrap().into_keys().eq([b"/repo/f"]));
 }
+
+/// A tree whose encoded responses have random bytes changed, as a hostile guest might send them.
+struct Corrupt<'a>(Local<'a>, Rng);
+
+impl Tree for Corrupt<'_> {
+    fn call(&mut self, request: Request) -> std::io::Result<Response> {
+        let mut bytes = postcard::to_stdvec(&self.0.call(request)?).unwrap();
+        for _ in 0..self.1.usize(..6).saturating_sub(3) {
+            let at = self.1.usize(..bytes.len());
+            bytes[at] = [self.1.u8(..), 0, b'/', b'.', bytes[at].wrapping_add(1), 0xff][self.1.usize(..6)];
+        }
+        postcard::from_bytes(&bytes).map_err(std::io::Error::other)
+    }
+}
+
+/// A panic would end the target machine, whose agent runs the merge.
+#[test]
+fn corrupt_responses_cause_no_panic_and_no_partial_merge() {
+    let first = std::env::var("FARFORK_SEED").map_or_else(|_| fastrand::u64(..1 << 60), |seed| seed.parse().unwrap());
+    println!("FARFORK_SEED={first}");
+    let mut failures = 0;
+    for seed in first..first + 2000 {
+        let (mut rng, mut base) = (Rng::with_seed(seed), Files::new());
+        (0..6).for_each(|_| change(&mut base, &mut rng));
+        let mut theirs = base.clone();
+        (0..3).for_each(|_| change(&mut theirs, &mut rng));
+        let sides = Sides::new([&base, &base, &theirs]);
+        if rng.bool() {
+            sides.journal(base.keys().chain(theirs.keys()).map(|path| (path.clone(), true)));
+        }
+        let trees: [&mut dyn Tree; 3] = [&mut sides.tree(0), &mut sides.tree(1), &mut Corrupt(sides.tree(2), rng)];
+        let merged = merge(trees, &Filter::new(&Scope::default()).unwrap(), None, false, &mut |_| Ok(()));
+        if !merged.is_ok_and(|conflicts| conflicts.is_empty()) {
+            failures += 1;
+            assert_eq!(sides.ours(), base, "seed {seed}");
+        }
+        assert_eq!(fs::read_dir(sides.roots[1].parent().unwrap()).unwrap().count(), 3, "seed {seed} wrote outside the target");
+    }
+    assert!(failures > 200, "only {failures} merges noticed the corruption");
+}

@@ -76,7 +76,7 @@ pub(super) type Range = (TreePath, u64, u64);
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Step {
     pub(super) path: TreePath,
-    /// What the merge has seen at the path.
+    /// The entry that the merge expects at the path.
     pub(super) old: Option<Node>,
     pub(super) new: Option<Node>,
     /// The number of the staged file with the content. Steps with the same number become hard links.

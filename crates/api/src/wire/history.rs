@@ -14,7 +14,7 @@ pub struct Event {
     /// ID of the event. That of a checkpoint is the checkpoint's ID.
     #[schema(value_type = String, format = "uuid")]
     pub id: Uuid,
-    /// What happened.
+    /// Kind of event.
     pub kind: EventKind,
     /// ID of the machine that it happened to.
     #[schema(value_type = String, format = "uuid")]
@@ -90,7 +90,7 @@ pub struct History {
     pub effects: Arc<[Effect]>,
 }
 
-/// What the children of a branch inherit.
+/// History that the children of a branch inherit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Inheritance {
     /// The machine that was frozen.

@@ -14,7 +14,7 @@ use crate::clock::Tick;
 const LINEAGE_CLAIMS_MAX: usize = 1000;
 const CLAIMS_MAX: usize = 20_000;
 
-/// What the cluster records about the history of machines. The maps are shared because the state is cloned often.
+/// Checkpoints, claims and handovers of the cluster. The maps are shared because the state is cloned often.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Histories {
     /// Checkpoints by ID, and therefore by age. The image of each is a hidden template.
@@ -75,7 +75,7 @@ pub struct Handover {
     pub to: NodeId,
     /// The incarnation of `to` that may take it.
     pub incarnation: u64,
-    /// How far the handover has come.
+    /// Stage of the handover.
     pub stage: HandoverStage,
     /// Time of the offer.
     pub at: Tick,

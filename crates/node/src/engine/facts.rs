@@ -100,7 +100,7 @@ pub struct ImageFacts {
     pub volumes: Vec<types::volume::Mount>,
 }
 
-/// How much of an image is in this node's memory, and which nodes the rest is fetched from.
+/// Share of an image that is in this node's memory, and the nodes that the rest is fetched from.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Residency {
     /// Size of the image's non-zero memory in bytes.

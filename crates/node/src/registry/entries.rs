@@ -1,4 +1,4 @@
-//! What the registry records about each machine and image.
+//! Entries of the registry: machines and images.
 
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
@@ -120,7 +120,7 @@ pub struct Image {
     pub created: SystemTime,
     /// Durations of the build stages, if the image was built on this node as a template.
     pub built: Arc<[StageTime]>,
-    /// What its children inherit, if it is a branch. The children of a saved image begin lineages of their own.
+    /// History for its children, if it is a branch. The children of a saved image begin lineages of their own.
     pub inheritance: Option<Arc<Inheritance>>,
 }
 
