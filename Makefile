@@ -15,6 +15,10 @@ INSPECT := inspect-ai==0.3.298 inspect-sandboxes==0.6.1 daytona==0.242.0 modal==
 # The pinned SDKs that the gateway is tested with; `make soak` also runs the newest.
 SDKS_PYTHON := e2b==2.45.1 e2b-code-interpreter==2.9.1 mcp==2.4.1 pytest==9.2.0
 SDKS_NODE := e2b@2.52.0 @e2b/code-interpreter@2.8.0
+# openapi-typescript needs TypeScript 5.
+WEB_TOOLS := typescript@5.9.3 @types/node@20.19.43 openapi-typescript@7.13.0 playwright-core@1.66.1 \
+	eslint@10.17.0 @eslint/js@10.0.1 typescript-eslint@8.77.0 globals@17.15.1
+NODE_MODULES = $${XDG_CACHE_HOME:-$$HOME/.cache}/farfork/node/node_modules
 PYTHON_TOOLS = $${XDG_CACHE_HOME:-$$HOME/.cache}/farfork/python/bin
 SEEDS ?= 1
 SOAK_ARGS ?=
@@ -29,7 +33,7 @@ CARGO_HOME ?= $(HOME)/.cargo
 export PATH := $(CARGO_HOME)/bin:$(PATH)
 
 .DEFAULT_GOAL := help
-.PHONY: help demo demo-guest demo-program check test test-deploy docs setup setup-build setup-deploy setup-docs setup-python setup-sdks check-python build guest sandboxes package bench chaos soak terminal-bench verify fix audit fuzz
+.PHONY: help demo demo-guest demo-program check test test-deploy docs setup setup-build setup-deploy setup-docs setup-python setup-web setup-sdks check-python check-web build guest sandboxes package bench chaos soak terminal-bench verify fix audit fuzz
 
 help: ## print this list
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /\1\t/' | expand -t 14
@@ -52,13 +56,13 @@ demo-program:
 	@mkdir -p "$${CARGO_TARGET_DIR:-target}/release" && cd "$${CARGO_TARGET_DIR:-target}/release" && \
 		{ [ -e farfork ] || ln -sfn ../quick/farfork farfork; }
 
-check: setup check-python ## run before each commit (minutes): format, lints, import rules, fast tests, and one test each of a fork, the jail, a remote fork and a job on three nodes
+check: setup check-python check-web ## run before each commit (minutes): format, lints, import rules, fast tests, and one test each of a fork, the jail, a remote fork and a job on three nodes
 	cargo fmt --all --check
 	@$(PROGRESS) clippy cargo clippy --workspace --all-targets --all-features -- --deny warnings
 	cargo xtask verify
 	@cargo xtask test --quick
 
-test: setup setup-deploy setup-sdks guest sandboxes check-python verify ## install what the tests need, then run every check and all but the longest tests (what CI runs)
+test: setup setup-deploy setup-sdks guest sandboxes check-python check-web verify ## install what the tests need, then run every check and all but the longest tests (what CI runs)
 	@./deploy/guest/build.sh test-debian >/dev/null
 	@cargo xtask test
 
@@ -81,13 +85,23 @@ setup-deploy: ## install deployment test dependencies into the cache: Ansible an
 setup-python: ## install ruff, mypy, and the SDKs that tests are written against, into the cache
 	@PYTHON_TOOLS="ruff==$(RUFF_VERSION) mypy==$(MYPY_VERSION) $(SDKS_PYTHON)" ./deploy/setup.sh python
 
-setup-sdks: setup-python ## install E2B's SDKs for JavaScript, Node.js, and Harbor
-	@SDKS_NODE="$(SDKS_NODE)" HARBOR_VERSION=$(HARBOR_VERSION) ./deploy/setup.sh sdks
+setup-web: ## install Node.js, and into the cache TypeScript, ESLint, Playwright and E2B's SDKs for JavaScript
+	@NODE_TOOLS="$(SDKS_NODE) $(WEB_TOOLS)" ./deploy/setup.sh web
+
+setup-sdks: setup-python setup-web ## install what the tests of clients and the dashboard need: SDKs, Chromium and Harbor
+	@HARBOR_VERSION=$(HARBOR_VERSION) ./deploy/setup.sh sdks
 
 check-python: setup-python ## check format, lints and types of the Python code
 	"$(PYTHON_TOOLS)/ruff" format --check --quiet
 	"$(PYTHON_TOOLS)/ruff" check --quiet
 	"$(PYTHON_TOOLS)/mypy"
+
+check-web: setup-web ## check lints and types of the TypeScript client, the dashboard and their tests
+	@# The client's types are generated anew, so it is always checked against the current docs/openapi.json.
+	"$(NODE_MODULES)/.bin/openapi-typescript" docs/openapi.json --default-non-nullable=false --output typescript/src/api.ts
+	"$(NODE_MODULES)/.bin/tsc" --project typescript --typeRoots "$(NODE_MODULES)/@types" --noEmit
+	"$(NODE_MODULES)/.bin/tsc" --project crates/server/dashboard --noEmit
+	NODE_PATH="$(NODE_MODULES)" "$(NODE_MODULES)/.bin/eslint" --max-warnings 0
 
 setup-docs: setup-build ## install mdBook, which builds the manual, into the cache
 	@MDBOOK_VERSION=$(MDBOOK_VERSION) ./deploy/setup.sh docs

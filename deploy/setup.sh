@@ -1,6 +1,6 @@
 #!/bin/sh
 # Installs missing dependencies of the build and the tests. Leaves installed ones unchanged.
-# usage: deploy/setup.sh build [test] [python] [sdks] [inspect] [newest-sdks] [package] [deploy] [docs]
+# usage: deploy/setup.sh build [test] [python] [web] [sdks] [inspect] [newest-sdks] [package] [deploy] [docs]
 set -eu
 progress=$(dirname "$0")/progress.sh
 
@@ -196,11 +196,14 @@ for what in "$@"; do
         # shellcheck disable=SC2086
         need_python python "checks and tests in Python" $PYTHON_TOOLS 'flit_core>=3.11,<4'
         ;;
-    sdks)
+    web)
         need_package npm npm
-        need_package openssl openssl
         # shellcheck disable=SC2086
-        need_node node $SDKS_NODE
+        need_node node $NODE_TOOLS
+        ;;
+    sdks)
+        need_package openssl openssl
+        need_package chromium chromium
         need_harness harbor "harbor[e2b]==$HARBOR_VERSION"
         ;;
     inspect)
@@ -237,7 +240,7 @@ for what in "$@"; do
         fi
         ;;
     *)
-        echo "usage: deploy/setup.sh build [test] [python] [sdks] [inspect] [newest-sdks] [package] [deploy] [docs]" >&2
+        echo "usage: deploy/setup.sh build [test] [python] [web] [sdks] [inspect] [newest-sdks] [package] [deploy] [docs]" >&2
         exit 2
         ;;
     esac
