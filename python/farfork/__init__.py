@@ -1,17 +1,25 @@
 """Python client for farfork: fork() for microVMs."""
 
-from ._client import Client
+from ._async import AsyncClient, AsyncJob, AsyncMachine, AsyncMachines
+from ._blocking import Client, Job, Machine, Machines
 from ._errors import CommandError, ConflictError, Error, GuestError
+from ._events import ClusterEvent
 from ._history import Change, Checkpoint, Claim, Diff, Effect, Event, Log
-from ._jobs import Job, TaskResult
-from ._machines import Machine, Machines, Result, Terms
+from ._jobs import TaskResult
+from ._machines import Result, Terms
+from ._tenants import Quota, Secret, TenantQuota, Usage
 from ._volumes import Volume
 
 __all__ = [
+    "AsyncClient",
+    "AsyncJob",
+    "AsyncMachine",
+    "AsyncMachines",
     "Change",
     "Checkpoint",
     "Claim",
     "Client",
+    "ClusterEvent",
     "CommandError",
     "ConflictError",
     "Diff",
@@ -23,8 +31,12 @@ __all__ = [
     "Log",
     "Machine",
     "Machines",
+    "Quota",
     "Result",
+    "Secret",
     "TaskResult",
+    "TenantQuota",
     "Terms",
+    "Usage",
     "Volume",
 ]

@@ -6,9 +6,10 @@ import json
 import os
 import socket
 import ssl
-from collections.abc import Iterator
-from typing import IO, Any
-from urllib.parse import quote, urlsplit
+from abc import ABC, abstractmethod
+from collections.abc import AsyncIterable, Generator, Iterator, Mapping
+from typing import IO, Any, Self
+from urllib.parse import quote, urlencode, urlsplit
 
 from ._errors import Error
 
@@ -19,8 +20,32 @@ def segment(text: str) -> str:
     return quote(text, safe="")
 
 
-class Node:
-    def __init__(self, where: str, token: str | None, ca: str | None) -> None:
+def query(**parameters: object) -> str:
+    """Returns a query string with the parameters that are not None."""
+    text = urlencode(without_none(parameters), quote_via=quote)
+    return text and f"?{text}"
+
+
+def without_none(fields: Mapping[str, object]) -> dict[str, object]:
+    return {name: value for name, value in fields.items() if value is not None}
+
+
+def error_of(body: Mapping[str, Any]) -> Error:
+    return Error(body["code"], body["message"], body["remedy"])
+
+
+def refusal(status: int, content: bytes) -> Error:
+    try:
+        return error_of(json.loads(content)["error"])
+    except (ValueError, KeyError, TypeError):
+        return Error("NO_ANSWER", f"HTTP {status} response is not from a farfork node", "check the address")
+
+
+class Endpoint(ABC):
+    """The address of a node and the credentials for it. Subclasses do the I/O."""
+
+    def __init__(self, where: str | os.PathLike[str] | None, token: str | None, ca: str | None) -> None:
+        where = os.fspath(where or os.environ.get("FARFORK_SOCKET") or _default_socket())
         if "://" in where and not where.startswith("https://"):
             raise ValueError("invalid node address: expected the path of a Unix socket or https://HOST:PORT")
         self._where = where
@@ -30,9 +55,52 @@ class Node:
             raise ValueError("the token contains invalid characters")
         self._credentials = f"Authorization: Bearer {token}\r\n" if token else ""
 
-    def request(self, method: str, path: str, **body: object) -> Any:
+    @abstractmethod
+    async def call(self, method: str, path: str, **body: object) -> Any:
         """Sends a request with a JSON body, omitting fields that are None, and returns the parsed response."""
-        with self.open(method, path, {name: value for name, value in body.items() if value is not None}) as (response, _):
+
+    @abstractmethod
+    def follow(self, path: str, body: object = None) -> contextlib.AbstractAsyncContextManager[AsyncIterable[bytes]]:
+        """Opens the lines of a response: to a POST request if there is a body, or else to a GET request."""
+
+    def _request(
+        self,
+        method: str,
+        path: str,
+        body: object,
+        upgrade: str | None = None,
+        file_size: int | None = None,
+        expect: bool = False,
+    ) -> bytes:
+        """Encodes a request. The content of a file must be sent after it: with `expect`, after the status 100."""
+        has_json = method in ("POST", "PUT") and not upgrade and file_size is None
+        content = json.dumps(body).encode() if has_json else b""
+        connection = f"upgrade\r\nUpgrade: {upgrade}" if upgrade else "close"
+        head = f"{method} {path} HTTP/1.1\r\nHost: farfork\r\nConnection: {connection}\r\n"
+        head += "Expect: 100-continue\r\n" if expect else ""
+        return f"{head}Content-Length: {file_size or len(content)}\r\n{self._credentials}\r\n".encode() + content
+
+    def _unreachable(self, error: Exception) -> Error:
+        remedy = "start a node, or pass the address of another"
+        return Error("UNREACHABLE", f"cannot connect to a node at {self._where}: {str(error) or 'timed out'}", remedy)
+
+    def _no_response(self, error: Exception) -> Error:
+        code = "DEADLINE_EXCEEDED" if isinstance(error, TimeoutError) else "NO_ANSWER"
+        remedy = "check whether the request took effect before retrying"
+        return Error(code, f"no response from {self._where}: {str(error) or 'timed out'}", remedy)
+
+
+class Node(Endpoint):
+    """An endpoint with blocking I/O. Its coroutines never suspend."""
+
+    async def call(self, method: str, path: str, **body: object) -> Any:
+        return self.request(method, path, **body)
+
+    def follow(self, path: str, body: object = None) -> contextlib.AbstractAsyncContextManager[AsyncIterable[bytes]]:
+        return _Lines(self.lines(path, body))
+
+    def request(self, method: str, path: str, **body: object) -> Any:
+        with self.open(method, path, without_none(body)) as (response, _):
             return json.loads(response.read())
 
     def upload(self, path: str, file: IO[bytes]) -> Any:
@@ -40,37 +108,42 @@ class Node:
         with self.open("PUT", path, file=file) as (response, _):
             return json.loads(response.read())
 
-    def lines(self, path: str, body: object = None) -> Iterator[Any]:
-        with self.open("GET" if body is None else "POST", path, body) as (response, _):
+    def lines(self, path: str, body: object = None, *, timeout: float | None = None) -> Generator[bytes, None, None]:
+        """Yields the lines of a response. `timeout` limits each wait for more of them."""
+        with self.open("GET" if body is None else "POST", path, body, timeout=timeout) as (response, _):
             # `readline` would mistake a truncated response for a complete one.
             rest = b""
             while piece := response.read1(1 << 20):
                 *lines, rest = (rest + piece).split(b"\n")
-                yield from map(json.loads, filter(None, lines))
+                yield from lines
 
     @contextlib.contextmanager
     def open(
-        self, method: str, path: str, body: object = None, upgrade: str | None = None, file: IO[bytes] | None = None
+        self,
+        method: str,
+        path: str,
+        body: object = None,
+        upgrade: str | None = None,
+        file: IO[bytes] | None = None,
+        timeout: float | None = None,
     ) -> Iterator[tuple[http.client.HTTPResponse, socket.socket]]:
-        content = json.dumps(body).encode() if method == "POST" and not upgrade else b""
-        length = os.fstat(file.fileno()).st_size if file else len(content)
-        connection = f"upgrade\r\nUpgrade: {upgrade}" if upgrade else "close"
-        head = f"{method} {path} HTTP/1.1\r\nHost: farfork\r\nConnection: {connection}\r\nContent-Length: {length}\r\n"
+        file_size = os.fstat(file.fileno()).st_size if file else None
+        request = self._request(method, path, body, upgrade, file_size)
         with self._connect() as stream, http.client.HTTPResponse(stream) as response:
             try:
-                stream.sendall(f"{head}{self._credentials}\r\n".encode() + content)
-                if file and length:
+                if timeout is not None:
+                    stream.settimeout(timeout)
+                stream.sendall(request)
+                if file and file_size:
                     # A node that refuses the request may close the connection early, after its response.
                     with contextlib.suppress(ConnectionError):
                         stream.sendfile(file)
                 response.begin()
                 if response.status >= 300:
-                    raise _refusal(response)
+                    raise refusal(response.status, response.read())
                 yield response, stream
             except (OSError, http.client.HTTPException) as error:
-                code = "DEADLINE_EXCEEDED" if isinstance(error, TimeoutError) else "NO_ANSWER"
-                remedy = "check whether the request took effect before retrying"
-                raise Error(code, f"no response from {self._where}: {error}", remedy) from error
+                raise self._no_response(error) from error
 
     def _connect(self) -> socket.socket:
         try:
@@ -87,13 +160,29 @@ class Node:
                 unless_connected.pop_all()
                 return stream
         except OSError as error:
-            remedy = "start a node, or pass the address of another"
-            raise Error("UNREACHABLE", f"cannot connect to a node at {self._where}: {error}", remedy) from error
+            raise self._unreachable(error) from error
 
 
-def _refusal(response: http.client.HTTPResponse) -> Error:
-    try:
-        error = json.loads(response.read())["error"]
-        return Error(error["code"], error["message"], error["remedy"])
-    except (ValueError, KeyError, TypeError):
-        return Error("NO_ANSWER", f"HTTP {response.status} response is not from a farfork node", "check the address")
+class _Lines:
+    """Adapts blocking lines to `async with` and `async for`. An async generator would register with a running event loop."""
+
+    def __init__(self, lines: Generator[bytes, None, None]) -> None:
+        self._lines = lines
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self._lines.close()
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> bytes:
+        if (line := next(self._lines, None)) is None:
+            raise StopAsyncIteration
+        return line
+
+
+def _default_socket() -> str:
+    return os.path.join((os.geteuid() and os.environ.get("XDG_RUNTIME_DIR")) or "/run", "farfork", "farfork.sock")

@@ -1,11 +1,9 @@
 """Jobs, which run one machine per task across all nodes."""
 
 import base64
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
-
-from ._http import Node
 
 
 @dataclass(frozen=True)
@@ -26,26 +24,11 @@ class TaskResult:
     """Details: the cause of a failure, processes killed for lack of memory, and outputs that could not be stored."""
 
 
-class Job:
-    """A submitted job. It keeps running after this program exits."""
-
-    def __init__(self, via: Node, id: str) -> None:
-        self._api, self.id = via, id
-
-    def __iter__(self) -> Iterator[TaskResult]:
-        """Yields results in the order in which their tasks finish."""
-        for row in self._api.lines(f"/v1/jobs/{self.id}/results?follow=true"):
-            ended = row["task"], row.get("input"), row["is_success"], row.get("status"), row.get("reason")
-            is_whole = not row.get("cut_bytes") and not row.get("is_output_lost")
-            output = _text(row, "stdout"), _text(row, "stderr"), row.get("value")
-            yield TaskResult(*ended, *output, is_whole, row.get("detail"))
-
-    def results(self) -> list[TaskResult]:
-        """Waits for all results, and returns them in the order of the inputs."""
-        return sorted(self, key=lambda result: result.task)
-
-    def cancel(self) -> None:
-        self._api.request("POST", f"/v1/jobs/{self.id}/cancel")
+def result_of(row: Mapping[str, Any]) -> TaskResult:
+    ended = row["task"], row.get("input"), row["is_success"], row.get("status"), row.get("reason")
+    is_whole = not row.get("cut_bytes") and not row.get("is_output_lost")
+    output = _text(row, "stdout"), _text(row, "stderr"), row.get("value")
+    return TaskResult(*ended, *output, is_whole, row.get("detail"))
 
 
 def _text(row: Mapping[str, Any], name: str) -> str:

@@ -1,26 +1,24 @@
-"""Machines and groups of machines."""
+"""Operations on machines that the blocking client and the asyncio client share."""
 
 from __future__ import annotations
 
 import ast
-import codecs
 import contextlib
 import errno
 import itertools
 import json
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Literal, Self, TextIO, TypedDict, TypeVar, Unpack
+from typing import Any, Generic, Literal, Self, TypedDict, TypeVar
 
-from ._agent import From, connect
 from ._errors import CommandError, ConflictError, Error, GuestError
 from ._history import Checkpoint, Claim, Diff, Effect, Event, Log, as_list, parse, parse_all, parse_diff
-from ._http import Node
+from ._http import Endpoint
 from ._volumes import mounts_of
 
-T = TypeVar("T")
+N = TypeVar("N", bound=Endpoint)
 VARIABLES = "/run/farfork-variables"
 # Seconds to wait for a machine's response beyond the program's own timeout.
 GRACE_S = 30
@@ -31,7 +29,8 @@ class Terms(TypedDict, total=False):
     """Options for new machines, matching the flags of `farfork fork`.
 
     `lifetime` is in seconds, `limit` in bytes, `cpu_limit` in CPUs, and the rates in bytes per second. Each of `volumes` is
-    `NAME:/PATH`, `NAME:/PATH:ro` or `NAME:/PATH:cow`.
+    `NAME:/PATH`, `NAME:/PATH:ro` or `NAME:/PATH:cow`. `wait` is the time in seconds to wait for room, if a quota is reached or
+    the cluster is full.
     """
 
     on: str
@@ -47,6 +46,7 @@ class Terms(TypedDict, total=False):
     deny: list[str]
     publish: list[str]
     volumes: list[str]
+    wait: float
 
 
 def milliseconds(seconds: float | None) -> int | None:
@@ -76,7 +76,8 @@ def fields_of(given: Terms) -> dict[str, object]:
         terms["volumes"] = mounts_of(given["volumes"])
     if has_lists and not given.get("network"):
         raise ValueError("allow and deny need network=True")
-    return {"on": given.get("on"), "limit_bytes": given.get("limit"), "network": given.get("network"), "terms": terms}
+    placement = {"on": given.get("on"), "limit_bytes": given.get("limit"), "wait_ms": milliseconds(given.get("wait") or None)}
+    return {**placement, "network": given.get("network"), "terms": terms}
 
 
 @dataclass(frozen=True)
@@ -96,10 +97,10 @@ class Leftovers:
     children: set[str] = field(default_factory=set)
 
 
-class Machine:
-    """A microVM. When used as a context manager, it is killed on exit."""
+class BaseMachine(ABC, Generic[N]):
+    """The state and operations of a machine. `Machine` and `AsyncMachine` publish the coroutines, without the underscore."""
 
-    def __init__(self, via: Node, about: Mapping[str, Any], parent: Machine | None = None) -> None:
+    def __init__(self, via: N, about: Mapping[str, Any], parent: Self | None = None) -> None:
         self._api, self._parent, self._leftovers = via, parent, Leftovers()
         self.id: str = about["id"]
         self.node: str | None = about.get("node")
@@ -108,167 +109,102 @@ class Machine:
         """The values from `vary` that `branch` assigned to this machine."""
 
     def __repr__(self) -> str:
-        return f"<Machine {self.id[-8:]}{''.join(f' {name}={value!r}' for name, value in self.varied.items())}>"
+        return f"<{type(self).__name__} {self.id[-8:]}{''.join(f' {name}={value!r}' for name, value in self.varied.items())}>"
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, Machine) and other.id == self.id
+        return isinstance(other, BaseMachine) and other.id == self.id
 
     def __hash__(self) -> int:
         return hash(self.id)
 
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.kill()
-
-    def info(self) -> dict[str, Any]:
+    async def _info(self) -> dict[str, Any]:
         """Returns the API's description of the machine: state, labels, published ports and more."""
-        return dict(self._api.request("GET", f"/v1/machines/{self.id}")["machine"])
+        return dict((await self._api.call("GET", f"/v1/machines/{self.id}"))["machine"])
 
-    def run(
-        self,
-        command: str | Sequence[str],
-        *,
-        env: Mapping[str, str] | None = None,
-        cwd: str | None = None,
-        user: str = "",
-        timeout: float | None = None,
-        check: bool = True,
-    ) -> Result:
-        """Runs a shell command (a string) or a program with arguments (a sequence). Kills it after `timeout` seconds."""
-        output = {int(From.STDOUT): bytearray(), int(From.STDERR): bytearray()}
-        with connect(self._api, self.id, None if timeout is None else timeout + GRACE_S) as agent:
-            agent.spawn(arguments_of(command), env or {}, cwd, user, timeout)
-            while (message := agent.receive(From.STDOUT, From.STDERR, From.EXITED, From.OVERDUE)).kind in output:
-                output[message.kind] += message.content()
-        if message.kind == From.OVERDUE:
-            raise Error("DEADLINE_EXCEEDED", f"the program was killed after {timeout} s")
-        status = (-1 if message.number() else 1) * message.signed()
-        result = Result(status, *(text.decode(errors="replace") for text in output.values()))
-        if check and status:
-            raise CommandError(f"the program exited with status {status}: {(result.stderr or result.stdout)[-2000:].strip()}")
-        return result
-
-    def start(
-        self, command: str | Sequence[str], *, env: Mapping[str, str] | None = None, cwd: str | None = None, user: str = ""
-    ) -> int:
-        """Starts a program in the background and returns its PID. The program also keeps running in branches."""
-        with connect(self._api, self.id) as agent:
-            return agent.spawn(arguments_of(command), env or {}, cwd, user, None)
-
-    def eval(
-        self, code: str, *, timeout: float | None = None, stdout: TextIO | None = None, stderr: TextIO | None = None
-    ) -> Any:
-        """Evaluates code in the template's warm interpreter. Returns its value if that is a literal, or else its `repr`.
-
-        Its output, and that of its subprocesses, is written to `stdout` and `stderr` if they are given. A timeout or Ctrl-C
-        interrupts the code.
-        """
-        decoders = [codecs.getincrementaldecoder("utf-8")("replace") for _ in range(2)]
-
-        def output(is_stderr: bool, data: bytes) -> None:
-            if data and (file := stderr if is_stderr else stdout):
-                file.write(decoders[is_stderr].decode(data))
-
-        with connect(self._api, self.id, timeout) as agent:
-            response = agent.evaluate(code, output)
-        if not response.get("ok"):
-            raise CommandError(response.get("traceback") or response.get("error", ""))
-        try:
-            return ast.literal_eval(response.get("value") or "None")
-        except (ValueError, TypeError, SyntaxError, MemoryError, RecursionError):
-            return response["value"]
-
-    def read(self, path: str, *, user: str = "") -> bytes:
-        with connect(self._api, self.id) as agent:
-            return agent.read(str(path), user)
-
-    def write(self, path: str, data: bytes | str, *, user: str = "") -> None:
-        """Writes a file, creating its parent directories if needed."""
-        with connect(self._api, self.id) as agent:
-            agent.write(str(path), data.encode() if isinstance(data, str) else bytes(data), user)
-
-    def branch(self, count: int = 1, *, vary: Mapping[str, Iterable[Any]] | None = None, **terms: Unpack[Terms]) -> Machines:
-        """Forks the running machine: `count` children for each combination of the values in `vary`.
-
-        A child's values are in `child.varied`. Programs started in the child also get them as environment variables: strings
-        unchanged, other values as JSON.
-        """
-        vary = vary or {}
+    async def _branch(self, count: int, vary: Mapping[str, Iterable[Any]], terms: Terms) -> list[Self]:
         if any(isinstance(values, str | bytes) for values in vary.values()):
             raise TypeError("vary must map each name to a list of values")
         chosen = [dict(zip(vary, values, strict=True)) for values in itertools.product(*vary.values()) for _ in range(count)]
         texts = [variables_of(one) for one in chosen]
-        inherited = self._variables() if vary else b""
-        response = self._api.request("POST", f"/v1/machines/{self.id}/branch", count=len(chosen), **fields_of(terms))
-        children = Machines(Machine(self._api, child, self) for child in response["children"])
-        with contextlib.ExitStack() as unless_done:
-            unless_done.enter_context(children)
-            self._release_images(response, children)
+        inherited = await self._variables() if vary else b""
+        response = await self._api.call("POST", f"/v1/machines/{self.id}/branch", count=len(chosen), **fields_of(terms))
+        children = [type(self)(self._api, child, self) for child in response["children"]]
+        try:
+            await self._release_images(response, children)
             raise_first_failure(response)
             for child, varied in zip(children, chosen, strict=True):
                 child.varied = varied
             if vary:
-                text_of = dict(zip(children, texts, strict=True))
-                children.map(lambda child: child.write(VARIABLES, inherited + text_of[child], user="0"))
-            unless_done.pop_all()
+                await self._write_variables({child: inherited + text for child, text in zip(children, texts, strict=True)})
+        except BaseException:
+            await kill_all(children)
+            raise
         return children
 
-    def _variables(self) -> bytes:
+    async def _variables(self) -> bytes:
         try:
-            return self.read(VARIABLES)
+            return await self._read_variables()
         except GuestError as error:
             if error.errno != errno.ENOENT:
                 raise
             return b""
 
-    def _release_images(self, response: Mapping[str, Any], children: Machines) -> None:
+    @abstractmethod
+    async def _read_variables(self) -> bytes:
+        """Reads the file `VARIABLES`."""
+
+    @abstractmethod
+    async def _write_variables(self, contents: Mapping[Self, bytes]) -> None:
+        """Writes the file `VARIABLES` of each child, concurrently."""
+
+    async def _release_images(self, response: Mapping[str, Any], children: Sequence[Self]) -> None:
         def path(image: str, node: str | None) -> str:
             return f"/v1/images/{image}" + (f"?on={node}" if node else "")
 
         if not response["on"]:
             # The image's memory is freed when its last child exits.
-            self._api.request("DELETE", path(response["image"]["id"], children[0].node))
+            await self._api.call("DELETE", path(response["image"]["id"], children[0].node))
             return
         paths = [path(response["image"]["digest"], node) for node in (children[0].node, self.node)]
         leftovers = Leftovers(paths, {child.id for child in children})
         for child in children:
             child._leftovers = leftovers
 
-    def lineage(self) -> list[Machine]:
+    async def _lineage(self) -> list[Self]:
         """Returns the machine's ancestors through branches, oldest first, followed by the machine itself."""
         line = [self]
-        while parent := line[-1]._parent or line[-1]._known_parent():
+        while parent := line[-1]._parent or await line[-1]._known_parent():
             line.append(parent)
         return line[::-1]
 
-    def _known_parent(self) -> Machine | None:
+    async def _known_parent(self) -> Self | None:
         try:
-            parent = self.info()["parent"]
+            parent = (await self._info())["parent"]
         except Error as error:
             if error.code not in (*GONE, "NOT_READY"):
                 raise
             return None
-        return Machine(self._api, {"id": parent}) if parent else None
+        return type(self)(self._api, {"id": parent}) if parent else None
 
-    def set_lifetime(self, seconds: float | None) -> None:
+    async def _set_lifetime(self, seconds: float | None) -> None:
         """Sets the machine's remaining lifetime in seconds. None means unlimited."""
-        self._api.request("POST", f"/v1/machines/{self.id}/lifetime", lifetime_ms=milliseconds(seconds))
+        await self._api.call("POST", f"/v1/machines/{self.id}/lifetime", lifetime_ms=milliseconds(seconds))
 
-    def pause(self) -> None:
-        self._api.request("POST", f"/v1/machines/{self.id}/pause")
+    async def _pause(self) -> None:
+        await self._api.call("POST", f"/v1/machines/{self.id}/pause")
 
-    def resume(self, *, on: str | None = None, lifetime: float | None = None) -> None:
-        self.node = self._api.request("POST", f"/v1/paused/{self.id}/resume", on=on, lifetime_ms=milliseconds(lifetime))["node"]
+    async def _resume(self, *, on: str | None = None, lifetime: float | None = None) -> None:
+        self.node = (await self._api.call("POST", f"/v1/paused/{self.id}/resume", on=on, lifetime_ms=milliseconds(lifetime)))[
+            "node"
+        ]
 
-    def snapshot(self, name: str) -> None:
+    async def _snapshot(self, name: str) -> None:
         """Saves the machine's current state as a template."""
-        self._api.request("POST", f"/v1/machines/{self.id}/snapshot", name=name)
+        await self._api.call("POST", f"/v1/machines/{self.id}/snapshot", name=name)
 
-    def diff(
+    async def _diff(
         self,
-        old: Machine | Checkpoint | str | None = None,
+        old: BaseMachine[Any] | Checkpoint | str | None = None,
         *,
         paths: str | Iterable[str] = (),
         exclude: str | Iterable[str] = (),
@@ -276,13 +212,13 @@ class Machine:
     ) -> Diff:
         """Returns the files that differ from `old`, by default the state that this machine was forked or branched from."""
         scope = {"paths": as_list(paths), "exclude": as_list(exclude)}
-        return parse_diff(self._api.request("POST", "/v1/diffs", new=self.id, old=id_of(old), patch=patch, **scope))
+        return parse_diff(await self._api.call("POST", "/v1/diffs", new=self.id, old=id_of(old), patch=patch, **scope))
 
-    def merge(
+    async def _merge(
         self,
-        source: Machine | Checkpoint | str,
+        source: BaseMachine[Any] | Checkpoint | str,
         *,
-        base: Machine | Checkpoint | str | None = None,
+        base: BaseMachine[Any] | Checkpoint | str | None = None,
         paths: str | Iterable[str] = (),
         exclude: str | Iterable[str] = (),
         prefer: Literal["ours", "theirs"] | None = None,
@@ -290,94 +226,87 @@ class Machine:
     ) -> Diff:
         """Applies the file changes of `source` to this machine, and returns them. Raises `ConflictError` instead of a part."""
         fields = {"paths": as_list(paths), "exclude": as_list(exclude), "prefer": prefer, "dry_run": dry_run}
-        response = self._api.request("POST", "/v1/merges", source=id_of(source), into=self.id, base=id_of(base), **fields)
+        response = await self._api.call("POST", "/v1/merges", source=id_of(source), into=self.id, base=id_of(base), **fields)
         if response["conflicts"]:
             raise ConflictError({conflict["path"]: conflict["reason"] for conflict in response["conflicts"]})
         return parse_diff(response)
 
-    def adopt(self, child: Machine) -> None:
+    async def _adopt(self, child: BaseMachine[Any]) -> None:
         """Replaces this machine with `child`, which continues under this machine's ID. The child's own ID ceases to exist."""
-        self._api.request("POST", f"/v1/machines/{self.id}/adopt", child=child.id)
+        await self._api.call("POST", f"/v1/machines/{self.id}/adopt", child=child.id)
 
-    def checkpoint(self, message: str | None = None) -> Checkpoint:
+    async def _checkpoint(self, message: str | None = None) -> Checkpoint:
         """Saves the machine's memory, processes and files."""
-        return parse(Checkpoint, self._api.request("POST", f"/v1/machines/{self.id}/checkpoint", message=message))
+        return parse(Checkpoint, await self._api.call("POST", f"/v1/machines/{self.id}/checkpoint", message=message))
 
-    def rollback(self, checkpoint: Checkpoint | str | None = None) -> list[Effect]:
+    async def _rollback(self, checkpoint: Checkpoint | str | None = None) -> list[Effect]:
         """Returns to a checkpoint, by default the last one. Returns the effects since then, which cannot be taken back."""
-        response = self._api.request("POST", f"/v1/machines/{self.id}/rollback", checkpoint=id_of(checkpoint))
+        response = await self._api.call("POST", f"/v1/machines/{self.id}/rollback", checkpoint=id_of(checkpoint))
         return parse_all(Effect, response["effects"])
 
-    def log(self) -> Log:
+    async def _log(self) -> Log:
         """Returns the history of the machine and its ancestors."""
-        log = self._api.request("GET", f"/v1/histories/{self.id}")
+        log = await self._api.call("GET", f"/v1/histories/{self.id}")
         events, checkpoints = parse_all(Event, log["events"]), parse_all(Checkpoint, log["checkpoints"])
         return Log(events, checkpoints, parse_all(Effect, log["effects"]), parse_all(Claim, log["claims"]))
 
-    def claim(self, key: str) -> Claim:
+    async def _claim(self, key: str) -> Claim:
         """Claims an effect. The result is true for exactly one call among all branches of the machine's lineage."""
-        response = self._api.request("POST", f"/v1/machines/{self.id}/claims", key=key)
+        response = await self._api.call("POST", f"/v1/machines/{self.id}/claims", key=key)
         return parse(Claim, response["claim"] | {"is_won": response["is_won"]})
 
-    def record(self, key: str, result: str) -> None:
+    async def _record(self, key: str, result: str) -> None:
         """Records the result of an effect that this machine has won, for the other branches."""
-        self._api.request("POST", f"/v1/machines/{self.id}/claims", key=key, result=result)
+        await self._api.call("POST", f"/v1/machines/{self.id}/claims", key=key, result=result)
 
-    def move(self, to: str | None = None) -> None:
+    async def _move(self, to: str | None = None) -> None:
         """Moves the running machine to another node, by default any with room."""
-        self.node = self._api.request("POST", f"/v1/machines/{self.id}/move", to=to)["node"]
+        self.node = (await self._api.call("POST", f"/v1/machines/{self.id}/move", to=to))["node"]
 
-    def kill(self) -> None:
+    async def _kill(self) -> None:
         """Kills the machine. Does nothing if it has already exited."""
-        Machines([self]).kill()
+        await kill_all([self])
 
 
-class Machines(tuple[Machine, ...]):
-    """A group of machines in one cluster. When used as a context manager, all of them are killed on exit."""
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.kill()
-
-    def map(self, work: Callable[[Machine], T], *, at_once: int = 32) -> list[T]:
-        """Calls `work` for each machine, in up to `at_once` threads, and returns the results in order."""
-        with ThreadPoolExecutor(at_once) as threads:
-            return list(threads.map(work, self))
-
-    def keep(self, *kept: Machine) -> Machines:
-        """Kills all machines except `kept`, and returns those."""
-        Machines(set(self) - set(kept)).kill()
-        return Machines(kept)
-
-    def keep_best(self, score: Callable[[Machine], float]) -> Machine:
-        """Kills all machines except the one with the highest score, and returns that machine."""
-        scores = self.map(score)
-        return self.keep(self[scores.index(max(scores))])[0]
-
-    def kill(self) -> None:
-        """Kills all machines that have not already exited."""
-        if not self:
-            return
-        via = self[0]._api
-        try:
-            failures = via.request("POST", "/v1/machines/kill", ids=[machine.id for machine in self])["failures"]
-            raise_first_failure({"failures": [failure for failure in failures if failure["code"] not in GONE]})
-        except Error as error:
-            if error.code not in GONE:
-                raise
-        for machine in self:
-            left = machine._leftovers
-            left.children.discard(machine.id)
-            while left.paths and not left.children:
-                # The image may have been lost with its node.
-                with contextlib.suppress(Error):
-                    via.request("DELETE", left.paths.pop(0))
+async def kill_all(machines: Sequence[BaseMachine[Any]]) -> None:
+    """Kills all machines that have not already exited."""
+    if not machines:
+        return
+    via: Endpoint = machines[0]._api
+    try:
+        failures = (await via.call("POST", "/v1/machines/kill", ids=[machine.id for machine in machines]))["failures"]
+        raise_first_failure({"failures": [failure for failure in failures if failure["code"] not in GONE]})
+    except Error as error:
+        if error.code not in GONE:
+            raise
+    for machine in machines:
+        left = machine._leftovers
+        left.children.discard(machine.id)
+        while left.paths and not left.children:
+            # The image may have been lost with its node.
+            with contextlib.suppress(Error):
+                await via.call("DELETE", left.paths.pop(0))
 
 
-def id_of(side: Machine | Checkpoint | str | None) -> str | None:
-    return side.id if isinstance(side, Machine | Checkpoint) else side
+def checked(result: Result) -> Result:
+    if result.status:
+        output = (result.stderr or result.stdout)[-2000:].strip()
+        raise CommandError(f"the program exited with status {result.status}: {output}")
+    return result
+
+
+def value_of(evaluation: Mapping[str, Any]) -> Any:
+    """Returns the value of an evaluation if it is a literal, or else its `repr`."""
+    if not evaluation.get("ok"):
+        raise CommandError(evaluation.get("traceback") or evaluation.get("error", ""))
+    try:
+        return ast.literal_eval(evaluation.get("value") or "None")
+    except (ValueError, TypeError, SyntaxError, MemoryError, RecursionError):
+        return evaluation["value"]
+
+
+def id_of(side: BaseMachine[Any] | Checkpoint | str | None) -> str | None:
+    return side.id if isinstance(side, BaseMachine | Checkpoint) else side
 
 
 def raise_first_failure(response: Mapping[str, Any]) -> None:

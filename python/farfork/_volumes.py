@@ -1,14 +1,15 @@
 """Volumes: file systems in the cluster's store that machines mount."""
 
+import contextlib
 import os
 import tarfile
 import tempfile
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
-from ._http import Node, segment
+from ._http import segment
 
 SIZE_STEP = 2 << 20
 
@@ -38,16 +39,21 @@ def mounts_of(volumes: Sequence[str]) -> list[dict[str, str]]:
     return [dict(zip(("name", "path", "mode"), one, strict=False)) for one in parts]
 
 
-def create(api: Node, name: str, source: str | os.PathLike[str] | None, size: int | None) -> Volume:
-    path = f"/v1/volumes/{segment(name)}" + ("" if size is None else f"?size_bytes={size + -size % SIZE_STEP}")
+def volume_path(name: str, size: int | None) -> str:
+    return f"/v1/volumes/{segment(name)}" + ("" if size is None else f"?size_bytes={size + -size % SIZE_STEP}")
+
+
+def open_archive(source: str | os.PathLike[str] | None) -> IO[bytes]:
+    """Opens a tar archive, or a temporary one of a directory. Without a source, returns an empty file."""
     if source is not None and not Path(source).is_dir():
         if not Path(source).stat().st_size:
             raise ValueError(f"{source} must be a directory or a tar archive, not an empty file or a pipe")
-        with Path(source).open("rb") as given:
-            return volume_of(api.upload(path, given))
-    with tempfile.TemporaryFile() as file:
+        return Path(source).open("rb")
+    with contextlib.ExitStack() as unless_done:
+        file = unless_done.enter_context(tempfile.TemporaryFile())
         if source is not None:
             with tarfile.open(fileobj=file, mode="w") as archive:
                 archive.add(Path(source).resolve(), ".")
             file.seek(0)
-        return volume_of(api.upload(path, file))
+        unless_done.pop_all()
+        return file

@@ -1,0 +1,148 @@
+"""HTTP requests on asyncio's streams. Each request has its own connection, which cancellation closes."""
+
+import asyncio
+import contextlib
+import http.client
+import io
+import json
+import os
+from collections import deque
+from collections.abc import AsyncIterator
+from typing import IO, Any, Self
+from urllib.parse import urlsplit
+
+from ._http import CONNECT_TIMEOUT_S, Endpoint, refusal, without_none
+
+PIECE_SIZE = 256 << 10
+
+
+class Response:
+    """An HTTP/1.1 response. Iterating over it yields the lines of its body."""
+
+    def __init__(self, reader: asyncio.StreamReader, timeout: float | None, idle_timeout: float | None) -> None:
+        self._reader, self._idle_timeout = reader, idle_timeout
+        self._deadline = None if timeout is None else asyncio.get_running_loop().time() + timeout
+        self._is_chunked = False
+        # Bytes left in the chunk or the body. None if the body ends with the connection.
+        self._left: int | None = None
+        self._lines: deque[bytes] = deque()
+        self._rest = b""
+
+    async def begin(self) -> int:
+        """Reads the head, and returns the status."""
+        async with self._timeout():
+            status, _, fields = (await self._reader.readuntil(b"\r\n\r\n")).partition(b"\r\n")
+        headers = http.client.parse_headers(io.BytesIO(fields))
+        self._is_chunked = headers.get("Transfer-Encoding", "").lower() == "chunked"
+        if self._is_chunked or "Content-Length" in headers:
+            self._left = 0 if self._is_chunked else _number(headers["Content-Length"], 10)
+        return _number(status.partition(b" ")[2][:3], 10)
+
+    async def read_some(self) -> bytes:
+        """Returns the next piece of the body, which is empty at its end."""
+        async with self._timeout():
+            if self._left is None:
+                return await self._reader.read(PIECE_SIZE)
+            if self._is_chunked and not self._left:
+                # The previous chunk's data is followed by a line break.
+                line = (await self._reader.readuntil()).strip() or await self._reader.readuntil()
+                self._left = _number(line.partition(b";")[0], 16)
+                self._is_chunked = self._left > 0
+            piece = await self._reader.read(min(self._left, PIECE_SIZE))
+        if self._left and not piece:
+            raise http.client.HTTPException("the connection was closed before the end of the response")
+        self._left -= len(piece)
+        return piece
+
+    async def read(self) -> bytes:
+        content = bytearray()
+        while piece := await self.read_some():
+            content += piece
+        return bytes(content)
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> bytes:
+        while not self._lines:
+            if not (piece := await self.read_some()):
+                raise StopAsyncIteration
+            *lines, self._rest = (self._rest + piece).split(b"\n")
+            self._lines.extend(lines)
+        return self._lines.popleft()
+
+    def _timeout(self) -> asyncio.Timeout:
+        return asyncio.timeout(self._idle_timeout) if self._deadline is None else asyncio.timeout_at(self._deadline)
+
+
+class AsyncNode(Endpoint):
+    """An endpoint with asyncio's I/O."""
+
+    async def call(self, method: str, path: str, **body: object) -> Any:
+        async with self.open(method, path, without_none(body)) as response:
+            return json.loads(await response.read())
+
+    def follow(self, path: str, body: object = None) -> contextlib.AbstractAsyncContextManager[Response]:
+        return self.open("GET" if body is None else "POST", path, body)
+
+    async def upload(self, path: str, file: IO[bytes]) -> Any:
+        """Sends a file as the body of a PUT request, and returns the parsed response."""
+        async with self.open("PUT", path, file=file) as response:
+            return json.loads(await response.read())
+
+    @contextlib.asynccontextmanager
+    async def open(
+        self,
+        method: str,
+        path: str,
+        body: object = None,
+        *,
+        file: IO[bytes] | None = None,
+        timeout: float | None = None,
+        idle_timeout: float | None = None,
+    ) -> AsyncIterator[Response]:
+        """Sends a request. `timeout` limits the whole response, or else `idle_timeout` each wait for a part of it."""
+        size = file.seek(0, os.SEEK_END) if file else None
+        # A node that refuses a request closes the connection, and a failed write would discard its response.
+        request = self._request(method, path, body, file_size=size, expect=bool(size))
+        reader, writer = await self._connect()
+        try:
+            writer.write(request)
+            response = Response(reader, timeout, idle_timeout)
+            if (status := await response.begin()) == http.client.CONTINUE and file:
+                await _send(file, writer)
+                status = await response.begin()
+            if status >= 300:
+                raise refusal(status, await response.read())
+            yield response
+        except (OSError, EOFError, asyncio.LimitOverrunError, http.client.HTTPException) as error:
+            raise self._no_response(error) from error
+        finally:
+            writer.transport.abort()
+
+    async def _connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        try:
+            async with asyncio.timeout(CONNECT_TIMEOUT_S):
+                if not self._tls:
+                    return await asyncio.open_unix_connection(self._where)
+                url = urlsplit(self._where)
+                return await asyncio.open_connection(url.hostname, url.port or 443, ssl=self._tls)
+        except OSError as error:
+            raise self._unreachable(error) from error
+
+
+async def _send(file: IO[bytes], writer: asyncio.StreamWriter) -> None:
+    file.seek(0)
+    with contextlib.suppress(ConnectionError):
+        while piece := file.read(PIECE_SIZE):
+            writer.write(piece)
+            await writer.drain()
+            # `drain` does not suspend while the node keeps up.
+            await asyncio.sleep(0)
+
+
+def _number(text: str | bytes, base: int) -> int:
+    with contextlib.suppress(ValueError):
+        if (number := int(text, base)) >= 0:
+            return number
+    raise http.client.HTTPException("invalid HTTP response")

@@ -1,0 +1,237 @@
+"""The blocking client. It speaks the agent's protocol, so it also works with nodes that lack the routes for programs."""
+
+from __future__ import annotations
+
+import codecs
+import json
+import os
+import time
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, Self, TextIO, TypeVar, Unpack
+
+from ._agent import From, connect
+from ._client import BaseClient
+from ._errors import Error
+from ._events import IDLE_TIMEOUT_S, ClusterEvent, EventCursor
+from ._http import Node, segment
+from ._jobs import TaskResult, result_of
+from ._machines import GRACE_S, VARIABLES, BaseMachine, Result, Terms, arguments_of, checked, kill_all, value_of
+from ._methods import blocking, complete
+from ._volumes import Volume, open_archive, volume_of, volume_path
+
+T = TypeVar("T")
+
+
+class Machine(BaseMachine[Node]):
+    """A microVM. When used as a context manager, it is killed on exit."""
+
+    info = blocking(BaseMachine[Node]._info)
+    set_lifetime = blocking(BaseMachine[Node]._set_lifetime)
+    pause = blocking(BaseMachine[Node]._pause)
+    resume = blocking(BaseMachine[Node]._resume)
+    snapshot = blocking(BaseMachine[Node]._snapshot)
+    diff = blocking(BaseMachine[Node]._diff)
+    merge = blocking(BaseMachine[Node]._merge)
+    adopt = blocking(BaseMachine[Node]._adopt)
+    checkpoint = blocking(BaseMachine[Node]._checkpoint)
+    rollback = blocking(BaseMachine[Node]._rollback)
+    log = blocking(BaseMachine[Node]._log)
+    claim = blocking(BaseMachine[Node]._claim)
+    record = blocking(BaseMachine[Node]._record)
+    move = blocking(BaseMachine[Node]._move)
+    kill = blocking(BaseMachine[Node]._kill)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.kill()
+
+    def run(
+        self,
+        command: str | Sequence[str],
+        *,
+        env: Mapping[str, str] | None = None,
+        cwd: str | None = None,
+        user: str = "",
+        timeout: float | None = None,
+        check: bool = True,
+    ) -> Result:
+        """Runs a shell command (a string) or a program with arguments (a sequence). Kills it after `timeout` seconds."""
+        output = {int(From.STDOUT): bytearray(), int(From.STDERR): bytearray()}
+        with connect(self._api, self.id, None if timeout is None else timeout + GRACE_S) as agent:
+            agent.spawn(arguments_of(command), env or {}, cwd, user, timeout)
+            while (message := agent.receive(From.STDOUT, From.STDERR, From.EXITED, From.OVERDUE)).kind in output:
+                output[message.kind] += message.content()
+        if message.kind == From.OVERDUE:
+            raise Error("DEADLINE_EXCEEDED", f"the program was killed after {timeout} s")
+        status = (-1 if message.number() else 1) * message.signed()
+        result = Result(status, *(text.decode(errors="replace") for text in output.values()))
+        return checked(result) if check else result
+
+    def start(
+        self, command: str | Sequence[str], *, env: Mapping[str, str] | None = None, cwd: str | None = None, user: str = ""
+    ) -> int:
+        """Starts a program in the background and returns its PID. The program also keeps running in branches."""
+        with connect(self._api, self.id) as agent:
+            return agent.spawn(arguments_of(command), env or {}, cwd, user, None)
+
+    def eval(
+        self, code: str, *, timeout: float | None = None, stdout: TextIO | None = None, stderr: TextIO | None = None
+    ) -> Any:
+        """Evaluates code in the template's warm interpreter. Returns its value if that is a literal, or else its `repr`.
+
+        Its output, and that of its subprocesses, is written to `stdout` and `stderr` if they are given. A timeout or Ctrl-C
+        interrupts the code.
+        """
+        decoders = [codecs.getincrementaldecoder("utf-8")("replace") for _ in range(2)]
+
+        def output(is_stderr: bool, data: bytes) -> None:
+            if data and (file := stderr if is_stderr else stdout):
+                file.write(decoders[is_stderr].decode(data))
+
+        with connect(self._api, self.id, timeout) as agent:
+            response = agent.evaluate(code, output)
+        return value_of(response)
+
+    def read(self, path: str, *, user: str = "") -> bytes:
+        with connect(self._api, self.id) as agent:
+            return agent.read(str(path), user)
+
+    def write(self, path: str, data: bytes | str, *, user: str = "") -> None:
+        """Writes a file, creating its parent directories if needed."""
+        with connect(self._api, self.id) as agent:
+            agent.write(str(path), data.encode() if isinstance(data, str) else bytes(data), user)
+
+    def branch(self, count: int = 1, *, vary: Mapping[str, Iterable[Any]] | None = None, **terms: Unpack[Terms]) -> Machines:
+        """Forks the running machine: `count` children for each combination of the values in `vary`.
+
+        A child's values are in `child.varied`. Programs started in the child also get them as environment variables: strings
+        unchanged, other values as JSON.
+        """
+        return Machines(complete(self._branch(count, vary or {}, terms)))
+
+    def lineage(self) -> list[Machine]:
+        """Returns the machine's ancestors through branches, oldest first, followed by the machine itself."""
+        return [*complete(self._lineage())]
+
+    async def _read_variables(self) -> bytes:
+        return self.read(VARIABLES)
+
+    async def _write_variables(self, contents: Mapping[Machine, bytes]) -> None:
+        Machines(contents).map(lambda child: child.write(VARIABLES, contents[child], user="0"))
+
+
+class Machines(tuple[Machine, ...]):
+    """A group of machines in one cluster. When used as a context manager, all of them are killed on exit."""
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.kill()
+
+    def map(self, work: Callable[[Machine], T], *, at_once: int = 32) -> list[T]:
+        """Calls `work` for each machine, in up to `at_once` threads, and returns the results in order."""
+        with ThreadPoolExecutor(at_once) as threads:
+            return list(threads.map(work, self))
+
+    def keep(self, *kept: Machine) -> Machines:
+        """Kills all machines except `kept`, and returns those."""
+        Machines(set(self) - set(kept)).kill()
+        return Machines(kept)
+
+    def keep_best(self, score: Callable[[Machine], float]) -> Machine:
+        """Kills all machines except the one with the highest score, and returns that machine."""
+        scores = self.map(score)
+        return self.keep(self[scores.index(max(scores))])[0]
+
+    def kill(self) -> None:
+        """Kills all machines that have not already exited."""
+        complete(kill_all(self))
+
+
+class Job:
+    """A submitted job. It keeps running after this program exits."""
+
+    def __init__(self, via: Node, id: str) -> None:
+        self._api, self.id = via, id
+
+    def __iter__(self) -> Iterator[TaskResult]:
+        """Yields results in the order in which their tasks finish."""
+        for line in filter(None, self._api.lines(f"/v1/jobs/{self.id}/results?follow=true")):
+            yield result_of(json.loads(line))
+
+    def results(self) -> list[TaskResult]:
+        """Waits for all results, and returns them in the order of the inputs."""
+        return sorted(self, key=lambda result: result.task)
+
+    def cancel(self) -> None:
+        self._api.request("POST", f"/v1/jobs/{self.id}/cancel")
+
+
+_Base = BaseClient[Node, Machine, Machines, Job]
+
+
+class Client(_Base):
+    """A client for a node and, through it, the node's cluster. Thread-safe.
+
+    `where` is the path of a node's Unix socket (default: FARFORK_SOCKET, or else the default socket of `farfork node`), or
+    `https://HOST:PORT`. HTTPS requires a user's `token`, and a `ca` file unless the system trusts the node's certificate.
+    """
+
+    def __init__(self, where: str | os.PathLike[str] | None = None, *, token: str | None = None, ca: str | None = None) -> None:
+        self._api, self._caller_level = Node(where, token, ca), 4
+
+    fork = blocking(_Base._fork)
+    machines = blocking(_Base._machines)
+    paused = blocking(_Base._paused)
+    machine = blocking(_Base._machine)
+    prepare = blocking(_Base._prepare)
+    derive_template = blocking(_Base._derive_template)
+    remove_checkpoint = blocking(_Base._remove_checkpoint)
+    remove_template = blocking(_Base._remove_template)
+    volumes = blocking(_Base._volumes)
+    remove_volume = blocking(_Base._remove_volume)
+    submit = blocking(_Base._submit)
+    event_position = blocking(_Base._event_position)
+    quotas = blocking(_Base._quotas)
+    set_quota = blocking(_Base._set_quota)
+    usage = blocking(_Base._usage)
+    set_secret = blocking(_Base._set_secret)
+    secrets = blocking(_Base._secrets)
+    remove_secret = blocking(_Base._remove_secret)
+
+    def create_volume(self, name: str, source: str | os.PathLike[str] | None = None, *, size: int | None = None) -> Volume:
+        """Creates a volume of `size` bytes, empty or with a copy of `source`, which is a directory or a tar archive."""
+        with open_archive(source) as archive:
+            return volume_of(self._api.upload(volume_path(name, size), archive))
+
+    def events(
+        self, after: str | None = None, *, types: str | Iterable[str] = (), follow: bool = True
+    ) -> Generator[ClusterEvent, None, None]:
+        """Yields the cluster's events after the ID `after`, or all retained ones if it is `0`.
+
+        By default it begins when the iteration does. `types` are prefixes, such as `machine`. If the connection breaks, it
+        reconnects and resumes. Events of the type `events.missed` report gaps. Without `follow`, it ends at the present.
+        """
+        cursor = EventCursor(after, types, follow=follow)
+        while True:
+            try:
+                yield from filter(None, map(cursor.feed, self._api.lines(cursor.path(), timeout=IDLE_TIMEOUT_S)))
+            except Error as error:
+                if not cursor.can_resume(error):
+                    raise
+            if not follow:
+                return
+            time.sleep(cursor.next_delay())
+
+    def job(self, id: str) -> Job:
+        return Job(self._api, segment(id))
+
+    def _new_machine(self, about: Mapping[str, Any]) -> Machine:
+        return Machine(self._api, about)
+
+    def _new_group(self, about: Iterable[Mapping[str, Any]]) -> Machines:
+        return Machines(map(self._new_machine, about))
