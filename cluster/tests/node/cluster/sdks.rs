@@ -1,4 +1,4 @@
-//! Starts two nodes and runs the suites in `cluster/tests/sdk`: E2B's official SDKs, farfork's Python client and `farfork mcp`.
+//! Starts two nodes and runs the suites in `cluster/tests/sdk`: E2B's official SDKs, farfork's own clients and `farfork mcp`.
 //! The templates are on one node and the SDKs connect to the other. Needs root, `make setup-sdks` and `make sandboxes`.
 
 use std::path::{Path, PathBuf};
@@ -170,7 +170,8 @@ fn real_python_wheel_runs_its_examples_and_mcp_works() {
     let (pip, source) = (cached("python").join("bin/pip"), concat!(env!("CARGO_MANIFEST_DIR"), "/../python"));
     succeeds(stage.command(&pip).args(["wheel", "--no-index", "--no-build-isolation", source]));
     succeeds(stage.command(&pip).args(["install", "--no-index", "--find-links", ".", "--target", "installed", "farfork"]));
-    succeeds(&mut stage.pytest("python", &["client"]));
+    let mut suites = stage.pytest("python", &["client", "async_client", "typescript"]);
+    succeeds(suites.env("NODE_MODULES", cached("node").join("node_modules")));
     stage.assert_clean(1);
 }
 

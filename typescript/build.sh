@@ -1,0 +1,31 @@
+#!/bin/sh
+# Builds the npm package with the tools that `make setup-web` installs. Writes nothing into the checkout. The output is reproducible.
+# usage: typescript/build.sh OUT    writes OUT/farfork-VERSION.tgz
+#        typescript/build.sh types  only generates src/api.ts from docs/openapi.json, for checks and editors
+set -eu
+here=$(cd "$(dirname "$0")" && pwd)
+modules=${NODE_MODULES:-${XDG_CACHE_HOME:-$HOME/.cache}/farfork/node/node_modules}
+[ $# -eq 1 ] || {
+    sed -n 's/^# usage: /usage: /p' "$0" >&2
+    exit 2
+}
+
+generate() { # generate DIRECTORY
+    "$modules/.bin/openapi-typescript" "$here/../docs/openapi.json" --default-non-nullable=false --output "$1/src/api.ts" >/dev/null
+}
+
+if [ "$1" = types ]; then
+    generate "$here"
+    exit
+fi
+mkdir -p "$1"
+out=$(realpath "$1")
+work=$(mktemp --directory)
+trap 'rm -rf "$work"' EXIT
+umask 022
+cp -r "$here/src" "$here/package.json" "$here/tsconfig.json" "$here/README.md" "$here/../LICENSE" "$work"
+generate "$work"
+cd "$work"
+"$modules/.bin/tsc" --typeRoots "$modules/@types"
+chmod -R u=rwX,go=rX .
+npm pack --offline --cache "$work/.npm" --loglevel error --pack-destination "$out"
