@@ -9,6 +9,7 @@ ANSIBLE_LINT_VERSION := 26.11.0
 MDBOOK_VERSION := 0.5.4
 RUFF_VERSION := 0.17.8
 MYPY_VERSION := 2.5.0
+ACTIONLINT_VERSION := 1.7.12
 HARBOR_VERSION := 0.26.0
 # inspect-sandboxes 0.6.1 imports all its providers, and fails with newer SDKs of two of them.
 INSPECT := inspect-ai==0.3.298 inspect-sandboxes==0.6.1 daytona==0.242.0 modal==1.5.5
@@ -21,6 +22,8 @@ WEB_TOOLS := typescript@5.9.3 @types/node@20.19.43 openapi-typescript@7.13.0 pla
 NODE_MODULES = $${XDG_CACHE_HOME:-$$HOME/.cache}/farfork/node/node_modules
 PYTHON_TOOLS = $${XDG_CACHE_HOME:-$$HOME/.cache}/farfork/python/bin
 SEEDS ?= 1
+# The tag that `make release` builds, which must match the version.
+TAG ?=
 SOAK_ARGS ?=
 # The directory `tasks` of a Terminal-Bench 1 checkout, and the host names of the package mirrors that its tasks may reach.
 TERMINAL_BENCH ?=
@@ -33,7 +36,7 @@ CARGO_HOME ?= $(HOME)/.cargo
 export PATH := $(CARGO_HOME)/bin:$(PATH)
 
 .DEFAULT_GOAL := help
-.PHONY: help demo demo-guest demo-program check test test-deploy docs setup setup-build setup-deploy setup-docs setup-python setup-web setup-sdks check-python check-web build guest sandboxes package bench chaos soak terminal-bench verify fix audit fuzz
+.PHONY: help demo demo-guest demo-program check test test-deploy docs setup setup-build setup-deploy setup-docs setup-python setup-web setup-sdks check-python check-web check-workflows build guest sandboxes package release test-release bench chaos soak terminal-bench verify fix audit fuzz
 
 help: ## print this list
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /\1\t/' | expand -t 14
@@ -62,7 +65,7 @@ check: setup check-python check-web ## run before each commit (minutes): format,
 	cargo xtask verify
 	@cargo xtask test --quick
 
-test: setup setup-deploy setup-sdks guest sandboxes check-python check-web verify ## install what the tests need, then run every check and all but the longest tests (what CI runs)
+test: setup setup-deploy setup-sdks guest sandboxes check-python check-web check-workflows verify ## install what the tests need, then run every check and all but the longest tests (what CI runs)
 	@./deploy/guest/build.sh test-debian >/dev/null
 	@cargo xtask test
 
@@ -98,10 +101,16 @@ check-python: setup-python ## check format, lints and types of the Python code
 
 check-web: setup-web ## check lints and types of the TypeScript client, the dashboard and their tests
 	@# The client's types are generated anew, so it is always checked against the current docs/openapi.json.
-	"$(NODE_MODULES)/.bin/openapi-typescript" docs/openapi.json --default-non-nullable=false --output typescript/src/api.ts
+	./typescript/build.sh types
 	"$(NODE_MODULES)/.bin/tsc" --project typescript --typeRoots "$(NODE_MODULES)/@types" --noEmit
 	"$(NODE_MODULES)/.bin/tsc" --project crates/server/dashboard --noEmit
 	NODE_PATH="$(NODE_MODULES)" "$(NODE_MODULES)/.bin/eslint" --max-warnings 0
+
+check-workflows: ## check GitHub's workflows with actionlint, from the PATH or conda-forge; without it, reports a skip, or fails if CI=true
+	@ACTIONLINT_VERSION=$(ACTIONLINT_VERSION) ./deploy/setup.sh workflows
+	@PATH="$${XDG_CACHE_HOME:-$$HOME/.cache}/farfork/actionlint/bin:$$PATH" && \
+		if command -v actionlint >/dev/null; then echo actionlint && actionlint; \
+		else echo "SKIPPED: workflows: install actionlint, or micromamba to get it with" >&2 && [ "$${CI:-}" != true ]; fi
 
 setup-docs: setup-build ## install mdBook, which builds the manual, into the cache
 	@MDBOOK_VERSION=$(MDBOOK_VERSION) ./deploy/setup.sh docs
@@ -115,7 +124,7 @@ guest: setup-build ## build the kernel, agent and root file systems for Linux gu
 sandboxes: setup-build ## build the root file systems for E2B's SDKs, `sandbox` and `code-interpreter`, into the cache (docs/guide/e2b.md)
 	@./deploy/guest/build.sh sandboxes
 
-package: setup-build ## package farfork, its guests, farfork-chaos and farfork-bench into target/package as reproducible .deb, .rpm and tar archives
+package: setup-build sandboxes ## package farfork, its guests, the sandbox images, farfork-chaos and farfork-bench into target/package as reproducible .deb, .rpm and tar archives
 	@./deploy/setup.sh package
 	FARFORK_VERSION=$$(./deploy/package/build.sh version) $(PROGRESS) "compiling farfork" cargo build --release --package farfork --package farfork-chaos
 	@# Separately, so that the features of its dependencies do not get into farfork.
@@ -123,6 +132,13 @@ package: setup-build ## package farfork, its guests, farfork-chaos and farfork-b
 	@rm -rf target/package
 	@release="$${CARGO_TARGET_DIR:-target}/release" && \
 		./deploy/package/build.sh "$$release/farfork" "$$(./deploy/guest/build.sh)" target/package "$$release/farfork-chaos" "$$release/bench"
+
+release: setup-python setup-web ## build the packages, the wheel and the npm package of this version into target/release-files, with checksums (TAG=v0.1.0)
+	version=$$(./deploy/package/release.sh version "$$TAG") && VERSION=$$version $(MAKE) --no-print-directory package
+	./deploy/package/release.sh collect target/package target/release-files
+
+test-release: setup-deploy ## install the packages of `make release` on a bare Debian 13 in namespaces, and run 300 tasks and a sandbox there; needs root
+	./deploy/package/test.sh target/release-files
 
 # `bench remote` needs a route that makes children touch memory. Installed builds must not have it, hence a separate target
 # directory.

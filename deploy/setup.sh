@@ -1,6 +1,6 @@
 #!/bin/sh
 # Installs missing dependencies of the build and the tests. Leaves installed ones unchanged.
-# usage: deploy/setup.sh build [test] [python] [web] [sdks] [inspect] [newest-sdks] [package] [deploy] [docs]
+# usage: deploy/setup.sh build [test] [python] [web] [sdks] [inspect] [newest-sdks] [package] [deploy] [workflows] [docs]
 set -eu
 progress=$(dirname "$0")/progress.sh
 
@@ -198,6 +198,10 @@ for what in "$@"; do
         ;;
     web)
         need_package npm npm
+        if ! printf 'v20.19\n%s\n' "$(node --version)" | sort --check=quiet --version-sort; then
+            echo "error: Node.js $(node --version) is too old: install 20.19 or newer (Debian 13 has it, Debian 12 does not)" >&2
+            exit 1
+        fi
         # shellcheck disable=SC2086
         need_node node $NODE_TOOLS
         ;;
@@ -232,6 +236,13 @@ for what in "$@"; do
             need_host trixie
         fi
         ;;
+    workflows)
+        # Debian has no actionlint. If it cannot be installed, `make check-workflows` reports that.
+        made=$cache/actionlint
+        if ! "$made/bin/actionlint" --version 2>/dev/null | grep -qF -- "$ACTIONLINT_VERSION"; then
+            conda_install "$made" "actionlint=$ACTIONLINT_VERSION" || true
+        fi
+        ;;
     docs)
         made=$cache/mdbook
         if [ "$("$made/bin/mdbook" --version 2>/dev/null)" != "mdbook v$MDBOOK_VERSION" ]; then
@@ -240,7 +251,7 @@ for what in "$@"; do
         fi
         ;;
     *)
-        echo "usage: deploy/setup.sh build [test] [python] [web] [sdks] [inspect] [newest-sdks] [package] [deploy] [docs]" >&2
+        echo "usage: deploy/setup.sh build [test] [python] [web] [sdks] [inspect] [newest-sdks] [package] [deploy] [workflows] [docs]" >&2
         exit 2
         ;;
     esac

@@ -2,7 +2,7 @@
 # Packages farfork and its Linux guest files as .deb, .rpm and tar archives. The output is reproducible.
 # usage: deploy/package/build.sh PROGRAM GUESTS OUT [CHAOS [BENCH]]
 #   PROGRAM  an optimised farfork binary
-#   GUESTS   the directory that deploy/guest/build.sh prints
+#   GUESTS   the directory that deploy/guest/build.sh prints; if it has the sandbox images, their packages go to OUT/sandboxes
 #   OUT      the output directory
 #   CHAOS    a farfork-chaos binary; its packages go to OUT/chaos, because the playbooks install all of OUT and hosts do not need it
 #   BENCH    the binary `bench`, which is installed as farfork-bench; its packages go to OUT/bench
@@ -153,8 +153,27 @@ else
 fi
 ls "$out" | grep -F -- "$version"
 
-[ -n "$chaos" ] || exit 0
 root=$out
+if [ -e "$guests/sandbox.tar" ]; then
+    tree=$work/farfork-sandboxes
+    for image in sandbox code-interpreter; do
+        file 644 "$guests/$image.tar" "/usr/lib/farfork/guest/$image.tar"
+    done
+    file 644 "$here/sandboxes.copyright" /usr/share/doc/farfork-sandboxes/copyright
+    out=$root/sandboxes
+    mkdir -p "$out"
+    about="root file systems of farfork's sandboxes for E2B's SDKs"
+    pack_tar farfork-sandboxes
+    if command -v dpkg-deb >/dev/null; then
+        pack_deb farfork-sandboxes "$about" 'Depends: farfork-guests'
+    fi
+    if command -v rpmbuild >/dev/null; then
+        pack_rpm farfork-sandboxes "$about" 'GPL-3.0-or-later AND others' 'Requires: farfork-guests' 'AutoReqProv: no'
+    fi
+    ls "$out" | grep -F -- "$version" | sed 's|^|sandboxes/|'
+fi
+
+[ -n "$chaos" ] || exit 0
 out=$root/chaos
 mkdir -p "$out"
 about='injects faults into a farfork cluster and checks that no data is lost'

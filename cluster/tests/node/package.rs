@@ -29,7 +29,9 @@ fn packages_are_reproducible_and_complete() {
     let directory = tempfile::tempdir().unwrap();
     let guests = directory.path().join("guests");
     fs::create_dir(&guests).unwrap();
-    for part in ["vmlinux", "initrd", "base.ext4", "python-tests.ext4"] {
+    for part in
+        ["vmlinux", "initrd", "base.ext4", "python-tests.ext4", "sandbox.tar", "code-interpreter.tar", "test-debian.tar"]
+    {
         fs::write(guests.join(part), part).unwrap();
     }
     let build = |out: &str| {
@@ -111,6 +113,26 @@ fn packages_are_reproducible_and_complete() {
 
     let of_guests = run(Command::new("dpkg-deb").arg("--contents").arg(named(format!("farfork-guests_{version}_amd64.deb"))));
     assert!(of_guests.contains("/usr/lib/farfork/guest/initrd") && !of_guests.contains("tests"), "{of_guests}");
+    assert!(!of_guests.contains(".tar"), "{of_guests}");
+    check_sandboxes(&first, &second, &version);
+}
+
+/// Checks the packages of the sandbox images in two builds.
+fn check_sandboxes(first: &Path, second: &Path, version: &str) {
+    let made = files(&first.join("sandboxes"));
+    assert!(made.len() == 3 && made == files(&second.join("sandboxes")), "{:?}", made.keys());
+    let (deb, root) = (first.join(format!("sandboxes/farfork-sandboxes_{version}_amd64.deb")), tempfile::tempdir().unwrap());
+    run(Command::new("dpkg-deb").arg("--extract").arg(deb).arg(root.path()));
+    let images = ["sandbox.tar", "code-interpreter.tar"].map(|name| (name.to_owned(), name.as_bytes().to_vec()));
+    assert_eq!(files(&root.path().join("usr/lib/farfork/guest")), BTreeMap::from(images));
+}
+
+#[test]
+fn release_needs_the_tag_of_the_version_that_all_packages_have() {
+    let version = env!("CARGO_PKG_VERSION");
+    assert_eq!(run(Command::new(deploy("release.sh")).args(["version", &format!("v{version}")])).trim(), version);
+    let other = Command::new(deploy("release.sh")).args(["version", "v0.0.0"]).output().unwrap();
+    assert!(!other.status.success() && String::from_utf8_lossy(&other.stderr).contains("does not match"), "{other:?}");
 }
 
 /// Checks that each subcommand has a man page, and that shell completions are installed and work.

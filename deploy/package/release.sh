@@ -1,0 +1,55 @@
+#!/bin/sh
+# The steps of `make release` before and after `make package`.
+# usage: deploy/package/release.sh version [TAG]         prints the version, which the clients and the tag must match
+#        deploy/package/release.sh collect PACKAGES OUT  replaces OUT with the packages, the wheel, the npm package and SHA256SUMS
+set -eu
+root=$(cd "$(dirname "$0")/../.." && pwd)
+export LC_ALL=C
+
+fail() {
+    echo "error: $*" >&2
+    exit 1
+}
+
+version_in() { # version_in FILE
+    sed -n 's/^ *"\{0,1\}version"\{0,1\} *[=:] "\(.*\)",\{0,1\}$/\1/p' "$root/$1"
+}
+
+version=$(version_in Cargo.toml)
+for file in python/pyproject.toml typescript/package.json; do
+    [ "$(version_in "$file")" = "$version" ] || fail "the version in $file does not match $version in Cargo.toml"
+done
+
+case ${1:-}:$# in
+version:[12])
+    [ "${2:-v$version}" = "v$version" ] || fail "the tag $2 does not match version $version in Cargo.toml: use v$version"
+    echo "$version"
+    ;;
+collect:3)
+    packages=$2 out=$3
+    SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git -C "$root" log -1 --format=%ct)}
+    export SOURCE_DATE_EPOCH
+    [ ! -e "$out" ] || [ -e "$out/SHA256SUMS" ] || fail "$out exists and holds no release: remove it"
+    mkdir -p "$(dirname "$out")"
+    work=$(mktemp --directory "$out.XXXXXX")
+    trap 'rm -rf "$work"' EXIT
+    # Named one by one, so that a missing package fails the release.
+    for package in farfork farfork-guests sandboxes/farfork-sandboxes chaos/farfork-chaos bench/farfork-bench; do
+        for suffix in "_${version}_amd64.deb" "-$version.x86_64.rpm" "-$version-x86_64.tar.zst"; do
+            cp "$packages/$package$suffix" "$work"
+        done
+    done
+    "${XDG_CACHE_HOME:-$HOME/.cache}/farfork/python/bin/pip" wheel --quiet --disable-pip-version-check --no-index --no-build-isolation \
+        --wheel-dir "$work" "$root/python"
+    "$root/typescript/build.sh" "$work" >/dev/null
+    (cd "$work" && sha256sum -- farfork* >SHA256SUMS)
+    chmod -R u=rwX,go=rX "$work"
+    rm -rf "$out"
+    mv "$work" "$out"
+    cat "$out/SHA256SUMS"
+    ;;
+*)
+    sed -n 's/^# usage: /usage: /p; s/^#        /       /p' "$0" >&2
+    exit 2
+    ;;
+esac
