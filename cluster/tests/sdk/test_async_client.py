@@ -9,6 +9,7 @@ import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from pathlib import Path
 
+import conftest
 import farfork
 import pytest
 
@@ -19,6 +20,12 @@ pytestmark = pytest.mark.anyio
 @pytest.fixture
 def anyio_backend() -> str:
     return "asyncio"
+
+
+@pytest.fixture(autouse=True)
+def no_machines() -> None:
+    """The machines of an earlier test's job may outlive its results."""
+    conftest.eventually(lambda: not blocking.machines())
 
 
 @pytest.fixture
