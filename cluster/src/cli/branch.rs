@@ -38,14 +38,24 @@ pub struct Arguments {
     /// Also show the time until each child's first VM exit, split into the stages of the fork
     #[arg(long)]
     timings: bool,
+    /// Wait this long for room, if a quota is reached or the cluster is full; at most 1h
+    #[arg(long, value_name = "TIME", value_parser = size::long_duration)]
+    wait: Option<std::time::Duration>,
     #[command(flatten)]
     terms: TermsArguments,
 }
 
 pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitCode, CliError> {
-    let Arguments { machine, count, limit, network, on, timings, terms } = arguments;
+    let Arguments { machine, count, limit, network, on, timings, wait, terms } = arguments;
     let progress = Progress::start(format!("branching {machine}"));
-    let request = BranchRequest { count, limit_bytes: limit, network, on, terms: terms.into_terms() };
+    let request = BranchRequest {
+        count,
+        limit_bytes: limit,
+        network,
+        on,
+        terms: terms.into_terms(),
+        wait_ms: wait.map(super::lifetime::milliseconds),
+    };
     let answer = context.client.branch(&machine, &request).await?;
     drop(progress);
     finish(&answer, timings, context).await

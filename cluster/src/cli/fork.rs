@@ -91,6 +91,9 @@ pub struct Arguments {
     /// Also show the time until each child's first VM exit, split into the stages of the fork
     #[arg(long)]
     timings: bool,
+    /// Wait this long for room, if a quota is reached or the cluster is full; at most 1h
+    #[arg(long, value_name = "TIME", value_parser = size::long_duration)]
+    wait: Option<std::time::Duration>,
     #[command(flatten)]
     terms: TermsArguments,
 }
@@ -136,6 +139,7 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
         verify,
         network,
         timings,
+        wait,
         terms,
     } = arguments;
     let tenant = tenant.map(String::from);
@@ -161,6 +165,8 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
     let progress = Progress::start(format!("forking {count}"));
     let request = ForkRequest {
         purpose: None,
+        is_replacement: false,
+        wait_ms: wait.map(super::lifetime::milliseconds),
         from,
         count,
         memory_bytes: memory,

@@ -3,7 +3,8 @@
 use std::process::ExitCode;
 
 use api::wire::{
-    AdoptRequest, CheckpointRequest, Claim, ClaimRequest, Effect, Event, EventKind, HistoryAnswer, MoveRequest, Moved, RollbackRequest,
+    AdoptRequest, CheckpointRequest, Claim, ClaimRequest, Effect, Event, EventKind, HistoryAnswer, MoveRequest, Moved,
+    RollbackRequest,
 };
 use clap::Args;
 use types::ExitCode as Code;

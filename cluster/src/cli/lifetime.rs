@@ -49,7 +49,7 @@ impl TermsArguments {
         if deny.is_empty() && !allow.is_empty() {
             deny.push(Egress::ALL.to_owned());
         }
-        let egress = (!deny.is_empty()).then_some(Egress { allow, deny });
+        let egress = (!deny.is_empty()).then_some(Egress { allow, deny, ..Egress::default() });
         Terms {
             labels: label.into_iter().collect(),
             lifetime_ms: lifetime.map(milliseconds),

@@ -14,11 +14,13 @@ pub mod context;
 pub mod contexts;
 pub mod cp;
 pub mod cpu;
+pub mod dashboard;
 pub mod destination;
 pub mod diff;
 pub mod doctor;
 pub mod error;
 pub mod eval;
+pub mod events;
 pub mod exec;
 pub mod fork;
 pub mod forward;
@@ -44,9 +46,11 @@ pub mod pause;
 pub mod programs;
 pub mod progress;
 mod push;
+pub mod quota;
 pub mod rates;
 mod repair;
 pub mod run;
+pub mod secret;
 pub mod show;
 pub mod size;
 pub mod store;
@@ -137,6 +141,8 @@ enum Command {
     Ls(ls::Arguments),
     Tree(tree::Arguments),
     Top(top::Arguments),
+    Dashboard(dashboard::Arguments),
+    Events(events::Arguments),
     Bench(bench::Arguments),
     Show(show::Arguments),
     Watch(watch::Arguments),
@@ -165,6 +171,9 @@ enum Command {
     Trust(trust::Arguments),
     User(user::Arguments),
     Whoami(user::WhoArguments),
+    Quota(quota::Arguments),
+    Usage(quota::UsageArguments),
+    Secret(secret::Arguments),
     Audit(audit::Arguments),
     Context(context::Arguments),
     Doctor(doctor::Arguments),
@@ -267,6 +276,11 @@ fn dispatch(command: Command, global: &Global) -> Outcome {
         Command::Store(arguments) => session()?.run(async |context| store::run(arguments, context).await),
         Command::Trust(arguments) => session()?.run(async |context| trust::run(arguments, context).await),
         Command::User(arguments) => session()?.run(async |context| user::run(arguments, context).await),
+        Command::Dashboard(arguments) => session()?.run(async |context| dashboard::run(arguments, context).await),
+        Command::Events(arguments) => session()?.run(async |context| events::run(arguments, context).await),
+        Command::Quota(arguments) => session()?.run(async |context| quota::run(arguments, context).await),
+        Command::Usage(arguments) => session()?.run(async |context| quota::usage(arguments, context).await),
+        Command::Secret(arguments) => session()?.run(async |context| secret::run(arguments, context).await),
         Command::Whoami(_) => session()?.run(async |context| user::whoami(context).await),
         Command::Explain(arguments) => session()?.run(async |context| nodes::explain(&arguments, context).await),
     }

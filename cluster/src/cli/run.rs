@@ -357,6 +357,7 @@ mod tests {
             json_inputs: false,
             network: true,
             egress: Some(Egress {
+                headers: Default::default(),
                 allow: vec!["pypi.org".to_owned(), "192.0.2.1".to_owned()],
                 deny: vec![Egress::ALL.to_owned()],
             }),

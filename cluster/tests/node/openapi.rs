@@ -40,12 +40,16 @@ fn a_node_describes_every_route_that_it_has() {
     let node = Node::start("");
     let described = node.http("GET", "/v1/openapi.json", b"").json();
     let paths = described["paths"].as_object().unwrap();
-    assert_eq!(paths.len(), 63, "{:?}", paths.keys());
+    assert_eq!(paths.len(), 75, "{:?}", paths.keys());
     for (path, methods) in paths {
         for method in methods.as_object().unwrap().keys() {
             let answer = node.http(
                 &method.to_uppercase(),
-                &path.replace("{id}", "0000").replace("{verb}", "cordon").replace("{task}", "0"),
+                &path
+                    .replace("/v1/events", "/v1/events?follow=false")
+                    .replace("{id}", "0000")
+                    .replace("{verb}", "cordon")
+                    .replace("{task}", "0"),
                 b"",
             );
             assert!(!answer.body.contains("UNKNOWN_ROUTE") && answer.status != 405, "{method} {path}: {answer:?}");

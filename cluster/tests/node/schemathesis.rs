@@ -22,17 +22,19 @@ const CHECKS: &str = "not_a_server_error,status_code_conformance,content_type_co
 /// Excluded operations: the operation ID and the reason.
 type Without = [(&'static str, &'static str)];
 
-const AGENT: (&str, &str) = ("machines_connect", "the connection is upgraded to another protocol");
 /// Operations that no run may include.
-const OUTBOUND: &Without =
-    &[("templates_push", "the node would connect to generated registry addresses"), ("templates_pull", "the same")];
+const NEVER: &Without = &[
+    ("machines_connect", "the connection is upgraded to another protocol"),
+    ("templates_push", "the node would connect to generated registry addresses"),
+    ("templates_pull", "the same"),
+];
 
 #[test]
 fn responses_match_the_description() {
     let without = [
-        AGENT,
         ("templates_export", "the fake engine has no guests and responds with 503"),
         ("templates_import", "the same"),
+        ("templates_build", "the same"),
         ("templates_content", "the same"),
     ];
     run(&Node::start(""), &without);
@@ -56,7 +58,7 @@ fn real_cluster_responses_match_the_description() {
     assert_eq!(said.code, Some(0), "{said:?}");
     let node = Node::start_by(command(), directory, &["--listen", &address]);
     crate::support::eventually("the node is leader", || node.cli(&["node", "ls"]).code == Some(0));
-    let without = [AGENT, ("machines_fork", "it would start tens of thousands of machines"), ("machines_branch", "the same")];
+    let without = [("machines_fork", "it would start tens of thousands of machines"), ("machines_branch", "the same")];
     run(&node, &without);
 }
 
@@ -68,13 +70,15 @@ fn run(node: &Node, without: &Without) {
     let described = node.http("GET", "/v1/openapi.json", b"").body;
     let place = tempfile::tempdir().unwrap();
     let mut command = Command::new(program);
+    // A stream of events has no end unless the request asks for one.
+    std::fs::write(place.path().join("schemathesis.toml"), "[parameters]\n\"query.follow\" = false\n").unwrap();
     command.arg("run").arg(format!("http://{}/v1/openapi.json", forward(&node.socket)));
     command.args(["--checks", CHECKS, "--phases", "examples,coverage,fuzzing,stateful"]);
     command.args(["--max-examples", &harness::count(EXAMPLES_QUICK, EXAMPLES_FULL).to_string()]);
     command.args(["--seed", &harness::seed().to_string(), "--generation-database", "none", "--continue-on-failure"]);
     // Disable Schemathesis's health checks and use a long timeout, so that load from other tests does not fail this test.
     command.args(["--suppress-health-check", "all", "--request-timeout", "60", "--no-color", "--warnings", "off"]);
-    for (name, why) in OUTBOUND.iter().chain(without) {
+    for (name, why) in NEVER.iter().chain(without) {
         assert!(described.contains(&format!("\"operationId\": \"{name}\"")), "no operation is named {name}");
         println!("without {name}: {why}");
         command.args(["--exclude-operation-id", name]);

@@ -105,10 +105,10 @@ def test_unsupported_features_are_rejected_with_a_message(box: Sandbox) -> None:
     more: list[dict[str, object]] = [
         {"cpuCount": 2},
         {"network": {"exposeLocalhostPorts": False}},
-        {"network": {"rules": {"a.test": []}}},
+        {"network": {"dnsServers": ["192.0.2.1"]}},
     ]
     asked: list[tuple[str, object]] = [("/sandboxes", {"templateID": "base", **one}) for one in more]
-    for path, body in [*asked, ("/secrets", {}), (f"/sandboxes/{box.sandbox_id}/pause", {"memory": False})]:
+    for path, body in [*asked, ("/api-keys", {}), (f"/sandboxes/{box.sandbox_id}/pause", {"memory": False})]:
         status, said = api("POST", path, body)
         assert (status, said["code"]) == (400, 400) and said["message"].startswith("farfork does not support"), said
     assert [row["sandboxID"] for row in api("GET", "/v2/sandboxes")[1]] == [box.sandbox_id]

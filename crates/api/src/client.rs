@@ -7,6 +7,7 @@ mod push;
 mod raw;
 mod routes;
 mod store;
+mod tenants;
 mod upload;
 mod volumes;
 
@@ -201,6 +202,23 @@ impl Client {
     async fn post<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<Answer<T>, ClientError> {
         let body = serde_json::to_vec(body).expect("requests serialize to JSON");
         self.call(Method::POST, path, body.into()).await
+    }
+
+    async fn put<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<Answer<T>, ClientError> {
+        self.call(Method::PUT, path, serde_json::to_vec(body).expect("requests serialize to JSON").into()).await
+    }
+
+    /// Sends another client's request with this client's credentials. The response may be an upgrade.
+    ///
+    /// # Errors
+    /// Fails if no node responds.
+    pub async fn relay(&self, mut request: Request<Incoming>) -> Result<Response<Incoming>, ClientError> {
+        let (mut sender, connection) = self.connect().await?;
+        tokio::spawn(connection.with_upgrades());
+        let own = self.request(Method::GET, "/").body(()).map_err(|_| ClientError::Request)?;
+        request.headers_mut().remove(header::AUTHORIZATION);
+        request.headers_mut().extend(own.into_parts().0.headers);
+        Ok(sender.send_request(request).await?)
     }
 
     /// Finds the machine or image whose ID ends with `id`.

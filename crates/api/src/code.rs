@@ -211,11 +211,15 @@ pub enum ErrorCode {
     ///
     /// Restart the nodes that stored it (`farfork explain JOB TASK` names them), or run the task again.
     OutputLost,
-    /// The `program` of a template build cannot be started: the executable, its user or its directory is missing, or it is not
-    /// executable.
+    /// The program of a template build or of `exec` cannot be started: the executable, its user or its directory is missing, or it
+    /// is not executable.
     ///
-    /// Fix the image, or name another command with `--warm` or `--main`.
+    /// Fix the image, or name another command; for a build, with `--warm` or `--main`.
     ProgramNotStarted,
+    /// The request would exceed a quota of the tenant, which the message names.
+    ///
+    /// `farfork quota ls` shows limits and their use. Free something, wait for room with `--wait`, or ask a cluster admin.
+    QuotaExceeded,
     /// The state of the cluster does not allow this, or another node refused it.
     ///
     /// The message has the reason.
@@ -260,6 +264,10 @@ pub enum ErrorCode {
     ///
     /// `farfork log ID` lists a machine's checkpoints.
     UnknownCheckpoint,
+    /// The machine has no file or directory at this path.
+    ///
+    /// Check the path; a relative one starts in the user's home.
+    UnknownFile,
     /// The node has no image with this ID, digest or name.
     ///
     /// `farfork image ls` lists images; a saved one is loaded by `farfork image load`.
@@ -280,6 +288,10 @@ pub enum ErrorCode {
     ///
     /// The API reference lists the routes.
     UnknownRoute,
+    /// There is no secret with this name.
+    ///
+    /// `farfork secret ls` lists secrets; `farfork secret set` stores one.
+    UnknownSecret,
     /// There is no template with this name.
     ///
     /// `farfork template ls` lists templates; `farfork template build` creates one.

@@ -27,11 +27,13 @@ pub fn status(code: ErrorCode) -> StatusCode {
         Code::Unauthorized => StatusCode::UNAUTHORIZED,
         Code::Forbidden | Code::NotAVoter | Code::NotTrusted => StatusCode::FORBIDDEN,
         Code::UnknownCheckpoint
+        | Code::UnknownFile
         | Code::UnknownImage
         | Code::UnknownJob
         | Code::UnknownMachine
         | Code::UnknownNode
         | Code::UnknownRoute
+        | Code::UnknownSecret
         | Code::UnknownTemplate
         | Code::UnknownVolume => StatusCode::NOT_FOUND,
         Code::MethodNotAllowed => StatusCode::METHOD_NOT_ALLOWED,
@@ -63,7 +65,7 @@ pub fn status(code: ErrorCode) -> StatusCode {
         | Code::NotVerifiable
         | Code::ProgramNotStarted
         | Code::WrongProof => StatusCode::UNPROCESSABLE_ENTITY,
-        Code::Busy => StatusCode::TOO_MANY_REQUESTS,
+        Code::Busy | Code::QuotaExceeded => StatusCode::TOO_MANY_REQUESTS,
         Code::Internal | Code::Store => StatusCode::INTERNAL_SERVER_ERROR,
         Code::Registry | Code::SourceLost | Code::Unreachable => StatusCode::BAD_GATEWAY,
         Code::AuditFailed

@@ -15,6 +15,7 @@
 //! | [`apply`] | applies an entry to the state; the only way to change it |
 //! | [`validate`] | the invariants of the state |
 //! | [`place`] | placement of tasks and images, with reasons |
+//! | [`quota`] | the rules of quotas |
 //! | [`leader`] | the leader's duties: failure detection, image replication, scheduling |
 //! | [`copies`] | which nodes keep a template on disk |
 //! | [`reconcile`] | the actions that a node must take to match the state |
@@ -30,6 +31,7 @@ pub mod copies;
 pub mod leader;
 pub mod lease;
 pub mod place;
+pub mod quota;
 pub mod reconcile;
 pub mod state;
 pub mod timing;

@@ -81,6 +81,7 @@ impl ClusterError {
             Self::Refused(Refusal::UnknownVolume(_)) => ErrorCode::UnknownVolume,
             Self::Refused(Refusal::VolumeExists(_)) => ErrorCode::NameTaken,
             Self::Refused(Refusal::VolumeLocked { .. }) => ErrorCode::VolumeInUse,
+            Self::Refused(Refusal::UnknownSecret(_)) => ErrorCode::UnknownSecret,
             Self::Refused(_) => ErrorCode::Refused,
             Self::VolumeUnavailable { .. } => ErrorCode::SourceLost,
             Self::UnknownNode(_) => ErrorCode::UnknownNode,

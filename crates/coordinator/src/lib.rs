@@ -10,7 +10,7 @@
 //!                   outputs                             output and files of tasks, on disk
 //! ```
 //!
-//! [`volumes`] opens volumes for forks and tasks, and maintains their copies.
+//! [`volumes`] opens volumes for forks and tasks, and maintains their copies. [`quotas`] admits forks, tasks and builds.
 //!
 //! Large operations return a `BoxFuture`. The body of an `async fn` is compiled again in every crate that awaits it, with that
 //! crate's optimisation level; a boxed one is compiled once, here.
@@ -23,6 +23,7 @@ pub mod jobs;
 pub mod member;
 pub mod operations;
 pub mod outputs;
+pub mod quotas;
 pub mod raft;
 pub mod reconciler;
 pub mod volumes;

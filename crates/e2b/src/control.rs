@@ -15,7 +15,8 @@ use tower_http::catch_panic::CatchPanicLayer;
 use crate::access::check_level;
 use crate::sandbox::{Sandbox, id_of};
 use crate::{
-    Gateway, Refusal, builds, catalog, create, forward, header_text, sandboxes, segment_after, templates, volume_files, volumes,
+    Gateway, Origin, Refusal, builds, catalog, create, forward, header_text, sandboxes, secrets, segment_after, templates,
+    volume_files, volumes,
 };
 
 pub(crate) fn router(gateway: &Arc<Gateway>) -> Router {
@@ -63,6 +64,8 @@ pub(crate) fn router(gateway: &Arc<Gateway>) -> Router {
         .route("/templates/tags", post(catalog::assign_tags).delete(catalog::remove_tags))
         .route("/volumes", get(volumes::list).post(volumes::create))
         .route("/volumes/{id}", get(volumes::show).delete(volumes::remove))
+        .route("/secrets", get(secrets::list).post(secrets::create))
+        .route("/secrets/{id}", get(secrets::show).post(secrets::update).delete(secrets::remove))
         .merge(of_sandbox)
         .merge(of_build)
         .fallback(unsupported)
@@ -86,6 +89,9 @@ async fn identify(State(gateway): State<Arc<Gateway>>, mut request: Request, nex
     };
     if request.method() != Method::GET && caller.rights.is_some() {
         gateway.audit.check()?;
+    }
+    if request.extensions().get::<Origin>().is_some_and(|origin| origin.hops == 0) {
+        gateway.operations.admit_request(&caller)?;
     }
     request.extensions_mut().insert(caller);
     Ok(next.run(request).await)

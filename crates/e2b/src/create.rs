@@ -4,8 +4,10 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use api::Caller;
-use api::wire::{AtEnd, BranchRequest, Child, Egress, ForkRequest, ForkSource, KillRequest, Terms, VolumeMode, VolumeMount};
+use api::wire::{
+    AtEnd, BranchRequest, Child, Egress, ForkRequest, ForkSource, HeaderRules, KillRequest, Terms, VolumeMode, VolumeMount,
+};
+use api::{Caller, ErrorCode};
 use axum::extract::{Request, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, StatusCode};
@@ -76,10 +78,23 @@ pub(crate) struct Network {
     allow_public_traffic: Option<bool>,
     mask_request_host: Option<String>,
     egress_proxy: Value,
-    rules: Value,
+    rules: Option<BTreeMap<String, Vec<Rule>>>,
     https_ports: Value,
     dns_servers: Value,
     expose_localhost_ports: Option<bool>,
+}
+
+/// A change to the requests that a sandbox sends to a host.
+#[derive(Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Rule {
+    transform: Option<Transform>,
+}
+
+#[derive(Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Transform {
+    headers: Option<BTreeMap<String, types::Secret>>,
 }
 
 #[derive(Default, Deserialize)]
@@ -111,7 +126,6 @@ impl Network {
 
     fn egress(self) -> Result<Egress, Refusal> {
         check_unused(&self.egress_proxy, "egress proxies")?;
-        check_unused(&self.rules, "rules that change a sandbox's requests")?;
         check_unused(&self.https_ports, "ports that speak HTTPS in the sandbox")?;
         check_unused(&self.dns_servers, "DNS servers for a single sandbox")?;
         if self.expose_localhost_ports == Some(false) {
@@ -119,7 +133,11 @@ impl Network {
         }
         let mut deny = self.deny_out.unwrap_or_default();
         deny.extend((self.has_internet == Some(false)).then(|| Egress::ALL.to_owned()));
-        Ok(Egress { allow: self.allow_out.unwrap_or_default(), deny })
+        let headers_of = |rules: Vec<Rule>| rules.into_iter().filter_map(|rule| rule.transform?.headers).flatten().collect();
+        let mut headers: HeaderRules =
+            self.rules.into_iter().flatten().map(|(host, rules)| (host, headers_of(rules))).collect();
+        headers.retain(|_, headers| !headers.is_empty());
+        Ok(Egress { allow: self.allow_out.unwrap_or_default(), deny, headers })
     }
 }
 
@@ -249,9 +267,11 @@ pub(crate) async fn fork(
     check_running(&parent)?;
     let (lifetime_ms, record) = (Some(lifetime_ms(timeout.unwrap_or(DEFAULT_LIFETIME_S).max(1))), parent.record);
     let terms = Terms { lifetime_ms, publish: Vec::new(), volumes: Vec::new(), ..record.terms };
-    let request = BranchRequest { on: None, count, limit_bytes: record.limit_bytes, network: record.is_connected, terms };
+    let request =
+        BranchRequest { on: None, count, limit_bytes: record.limit_bytes, network: record.is_connected, terms, wait_ms: None };
     let forking = async {
-        let forked = gateway.operations.branch(&caller, record.id.to_string(), request).await.map_err(Refusal::of_start)?;
+        let forked =
+            gateway.operations.branch(&caller, record.id.to_string(), request, &|| false).await.map_err(Refusal::of_start)?;
         // Release the branch's image now, since no SDK would ever remove it. Its memory is freed when the last child exits.
         let image = forked.image.id;
         if let Err(error) = gateway.operations.release_image(image).await {
@@ -265,7 +285,7 @@ pub(crate) async fn fork(
             });
         }
         for failure in &forked.failures {
-            let refusal = if is_out_of_capacity(&failure.code) {
+            let refusal = if is_out_of_capacity(&failure.code) || failure.code == ErrorCode::QuotaExceeded.as_str() {
                 Refusal::full(&failure.message)
             } else {
                 Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, &failure.message)

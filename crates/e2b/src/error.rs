@@ -74,7 +74,7 @@ impl Refusal {
 
     /// Translates the error of a sandbox that could not be started or resumed.
     pub(crate) fn of_start(error: OperationError) -> Self {
-        let has_room_code = is_out_of_capacity(error.code());
+        let has_room_code = is_out_of_capacity(error.code()) || error.api_code() == ErrorCode::QuotaExceeded;
         // The loss of a template or of a paused sandbox has the same error code as a full cluster. Tell them apart, since
         // waiting helps only with a full cluster.
         let is_lost = matches!(&error, OperationError::Cluster(cause) if !matches!(cause, ClusterError::NoPlace { .. }));

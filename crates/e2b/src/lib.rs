@@ -3,7 +3,7 @@
 //! the same ID.
 //!
 //! ```text
-//!  request ──▶ names a sandbox? ──no──▶ control: API key ─▶ sandboxes, create, templates, catalog, builds, volumes ─▶ operations
+//!  request ──▶ names a sandbox? ──no──▶ control: API key ─▶ sandboxes, create, templates, catalog, builds, ... ─▶ operations
 //!                 │ by host name, header or signature
 //!                 ▼
 //!              traffic: its token ─▶ port 49983: processes, filesystem, files ─▶ the guest's agent
@@ -32,6 +32,7 @@ mod recipe;
 mod resources;
 mod sandbox;
 mod sandboxes;
+mod secrets;
 mod templates;
 mod traffic;
 mod volume_files;

@@ -92,7 +92,7 @@ impl Sandbox {
     pub(crate) fn described(&self) -> Value {
         let Record { terms, .. } = &self.record;
         let metadata: BTreeMap<_, _> = terms.labels.iter().filter(|(name, _)| *name != SETTINGS).collect();
-        let Egress { allow, deny } = terms.egress.clone().unwrap_or_default();
+        let Egress { allow, deny, .. } = terms.egress.clone().unwrap_or_default();
         json!({
             "sandboxID": self.id(),
             "templateID": self.settings.template,
@@ -120,6 +120,10 @@ impl Sandbox {
         let mut all = self.described();
         all["domain"] = origin.domain().into();
         all["envdAccessToken"] = self.access_token().into();
+        let headers = self.record.terms.egress.iter().flat_map(|egress| &egress.headers);
+        for (host, headers) in headers {
+            all["network"]["rules"][host] = json!([{ "transform": { "headers": headers } }]);
+        }
         all["trafficAccessToken"] = self.traffic_token().into();
         all
     }

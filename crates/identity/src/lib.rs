@@ -7,6 +7,7 @@
 //! | [`trust`] | which certificates are accepted, and which tenants their nodes may read |
 //! | [`verify`] | adapters from these checks to rustls verifiers |
 //! | [`https`] | TLS for the HTTP API |
+//! | [`interception`] | TLS for the hosts that guests send secrets to |
 //! | [`pem`] | parsing of user-supplied PEM files |
 //! | [`signature`] | messages signed with a node's key |
 //! | [`clock`] | the wall clock, for certificate validity |
@@ -16,6 +17,7 @@ pub mod authority;
 pub mod certificate;
 pub mod clock;
 pub mod https;
+pub mod interception;
 pub mod pem;
 pub mod signature;
 pub mod trust;

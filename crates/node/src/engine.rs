@@ -236,6 +236,12 @@ pub trait Images: Send + Sync + 'static {
     /// [`EngineError`] of kind [`ErrorKind::UnknownImage`]. A removed image can still be queried while it has children.
     fn residency(&self, image: ImageId) -> Result<Residency, EngineError>;
 
+    /// Splits an image's non-zero extents into at most `groups` equal parts, and returns the percentage of each that has arrived.
+    /// Returns `None` unless the image is still being read from other nodes.
+    fn arrived(&self, _image: ImageId, _groups: usize) -> Option<Vec<u32>> {
+        None
+    }
+
     /// Frees up to `bytes` of memory by closing stored images that no machine uses. With `is_urgent`, also closes images that
     /// were used a moment ago, and evicts extents that running machines can read again.
     fn release_memory(&self, _bytes: u64, _is_urgent: bool) {}

@@ -15,11 +15,12 @@
 pub mod address;
 pub mod audit;
 pub mod calls;
-mod clock;
+pub mod clock;
 pub mod cpu;
 pub mod data;
 pub mod engine;
 pub mod error;
+pub mod events;
 #[cfg(feature = "testing")]
 pub mod fake;
 #[cfg(feature = "testing")]

@@ -8,6 +8,7 @@
 //! *Starting* records an exit that the engine reports before the machine's fork has returned. *Ending* means that one caller
 //! has claimed the machine, so it is killed or reaped only once.
 
+mod accounts;
 mod entries;
 mod rename;
 mod stays;
@@ -16,14 +17,17 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Instant;
 
+use api::wire::ClusterEvent;
 use parking_lot::{Mutex, MutexGuard};
 use types::{Digest, FullName, ImageId, MachineId, Reason, Tenant};
 use uuid::Uuid;
 
 use super::engine::{Ended, ImageFacts};
 use super::error::NodeError;
+use super::events::EventLog;
 use super::guest::identity::Readiness;
 use super::short_id::ShortId;
+pub use accounts::{Metered, Totals, visible_labels};
 pub use entries::{Image, Machine, MachineState, Origin};
 
 /// Maximum number of ended machines that are remembered.
@@ -33,6 +37,7 @@ pub const ENDED_MAX: usize = 10_000;
 #[derive(Debug, Default)]
 pub struct Registry {
     inner: Mutex<Inner>,
+    events: EventLog,
 }
 
 #[derive(Debug, Default)]
@@ -53,6 +58,7 @@ struct Inner {
     next_end: Option<Instant>,
     /// Machines whose lifetime has expired and that are to be paused.
     to_pause: Vec<MachineId>,
+    accounts: accounts::Accounts,
 }
 
 /// Numbers of machines and images.
@@ -90,6 +96,7 @@ impl Registry {
             inner.vcpus += u64::from(machine.class.vcpu_count());
         }
         inner.expect_end(machine.ends);
+        inner.accounts.open(&machine);
         inner.machines.insert(id, machine);
         inner.running += 1;
         inner.starting.remove(&id).flatten()
@@ -141,9 +148,13 @@ impl Registry {
 
     /// Records that a claimed machine has ended.
     pub fn ended(&self, id: MachineId, ended: Ended, console: Arc<[u8]>) {
-        let mut inner = self.lock();
+        let inner = &mut *self.lock();
         let Some(machine) = inner.machines.get_mut(&id) else { return };
         debug_assert!(matches!(machine.state, MachineState::Ending), "{id} was not claimed");
+        if inner.accounts.close(machine) {
+            let (reason, message) = (Some(ended.reason.code().to_owned()), Some(format!("{:.500}", ended.detail)));
+            self.events.record(ClusterEvent { reason, message, ..accounts::event("machine.ended", machine) });
+        }
         machine.state = MachineState::Ended { ended, at: identity::clock::wall(), console };
         machine.published = Arc::default();
         let (claim_bytes, vcpus, is_task) = (machine.claim_bytes, machine.class.vcpu_count(), machine.is_task);
@@ -169,11 +180,12 @@ impl Registry {
         }
     }
 
-    /// Records the job task that a machine runs.
+    /// Records the job task that a machine runs, and reports its start.
     pub fn runs_task(&self, id: MachineId, job: Uuid, task: u32) {
         if let Some(machine) = self.lock().machines.get_mut(&id) {
             machine.task = Some((job, task));
         }
+        self.announce(id, "machine.started");
     }
 
     /// Records the number of memory pages that a machine's guest has verified against its image.

@@ -38,6 +38,8 @@ pub struct MachineSettings {
     pub(crate) was: Option<Arc<Record>>,
     /// Set by the cluster for a branch from another node, or an inspection.
     pub purpose: Option<ForkPurpose>,
+    /// Whether the child replaces a machine, in a rollback or a move.
+    pub is_replacement: bool,
 }
 
 /// The metadata that a machine keeps across a pause. The cluster stores it as JSON, so new fields need defaults.
@@ -98,6 +100,7 @@ impl MachineSettings {
             id: None,
             was: None,
             purpose: None,
+            is_replacement: false,
         })
     }
 
@@ -143,7 +146,13 @@ impl MachineSettings {
     /// # Errors
     /// As [`MachineSettings::new`].
     pub fn for_move(record: Record, lifetime: Option<Duration>) -> Result<Self, NodeError> {
-        Ok(Self { lifetime, ..Self::for_resume(record)? })
+        Ok(Self { lifetime, is_replacement: true, ..Self::for_resume(record)? })
+    }
+
+    /// Returns whether the machines add to what their tenant holds for longer than a moment.
+    #[must_use]
+    pub fn needs_quota(&self) -> bool {
+        !self.is_replacement && !self.is_inspection()
     }
 
     pub(crate) fn is_inspection(&self) -> bool {

@@ -9,6 +9,7 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use control::state::{Level, Rights};
 
+use super::app::App;
 use super::error::ApiError;
 
 /// Rights that a route requires.
@@ -83,4 +84,10 @@ pub(crate) async fn admit(Shared(rights): Shared<&'static RouteRights>, request:
         Ok(()) => next.run(request).await,
         Err(error) => ApiError::from(error).into_response(),
     }
+}
+
+/// Middleware that counts a request against its tenant's rate.
+pub(crate) async fn limit_rate(Shared(app): Shared<App>, request: Request, next: Next) -> Result<Response, ApiError> {
+    app.operations().admit_request(request.extensions().get().expect("the connection adds the caller to each request"))?;
+    Ok(next.run(request).await)
 }

@@ -1,13 +1,16 @@
 //! State that all handlers share, and the limits of the server.
 
+use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use ::node::{NodeError, Service, metrics};
+use api::Caller;
 use coordinator::operations::{NodeSettings, Operations};
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use types::NodeId;
+use types::{NodeId, Tenant};
 use uuid::Uuid;
 
 use super::audit_log::Auditor;
@@ -29,8 +32,15 @@ struct Shared {
     https: OnceLock<HttpsEndpoint>,
     /// Limits the number of long-lived streams: connections to guests' agents, and event streams of jobs.
     streams: Arc<Semaphore>,
+    /// The share of those streams that each tenant may hold on the routes for programs, files and events.
+    tenant_streams: Mutex<HashMap<Tenant, Arc<Semaphore>>>,
     /// Limits the number of requests with large bodies that are handled at once.
     large_bodies: Arc<Semaphore>,
+}
+
+/// A long-lived stream, counted for the node and for a tenant.
+pub(crate) struct StreamSlot {
+    _permits: (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>),
 }
 
 /// The node's HTTPS endpoint, whose address is given to newly added users.
@@ -91,6 +101,7 @@ impl App {
             gateway,
             https: OnceLock::new(),
             streams: Arc::new(Semaphore::new(limits.connections_max)),
+            tenant_streams: Mutex::default(),
             large_bodies: Arc::new(Semaphore::new(LARGE_BODIES_MAX)),
         };
         Self { shared: Arc::new(shared) }
@@ -123,6 +134,16 @@ impl App {
     /// Waits for a slot for a large request body.
     pub(crate) async fn large_body_slot(&self) -> OwnedSemaphorePermit {
         Arc::clone(&self.shared.large_bodies).acquire_owned().await.expect("the semaphore is never closed")
+    }
+
+    /// Like [`Self::stream_slot`], but one tenant gets at most three quarters of the slots.
+    pub(crate) fn stream_slot_for(&self, caller: &Caller) -> Result<StreamSlot, NodeError> {
+        let queued = (self.shared.limits.connections_max * 3).div_ceil(4);
+        let of_tenant = caller.tenant().map(|tenant| {
+            let mut all = self.shared.tenant_streams.lock();
+            Arc::clone(all.entry(tenant.clone()).or_insert_with(|| Arc::new(Semaphore::new(queued)))).try_acquire_owned()
+        });
+        Ok(StreamSlot { _permits: (self.stream_slot()?, of_tenant.transpose().map_err(|_| NodeError::Busy { queued })?) })
     }
 
     /// Takes a slot for a long-lived stream, or fails with [`NodeError::Busy`].

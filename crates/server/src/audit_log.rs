@@ -11,6 +11,7 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
 use super::error::ApiError;
@@ -26,6 +27,21 @@ pub(crate) struct AuditSubject(Arc<OnceLock<String>>);
 impl AuditSubject {
     pub(crate) fn set(&self, subject: impl FnOnce() -> String) {
         self.0.get_or_init(subject);
+    }
+}
+
+/// Tells a handler that its client has disconnected. A request that changes something otherwise runs to its end.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ClientGone(CancellationToken);
+
+impl ClientGone {
+    pub(crate) fn is_set(&self) -> bool {
+        self.0.is_cancelled()
+    }
+
+    /// Runs `work` until the client disconnects.
+    pub(crate) async fn cancels<T>(&self, work: impl Future<Output = Result<T, ApiError>>) -> Result<T, ApiError> {
+        self.0.run_until_cancelled(work).await.unwrap_or_else(|| Err(ApiError::bad_request("the client has disconnected")))
     }
 }
 
@@ -86,13 +102,17 @@ impl e2b::AuditLog for Auditor {
 pub(crate) async fn record(Shared(auditor): Shared<Arc<Auditor>>, mut request: Request, next: Next) -> Response {
     let about = AuditSubject::default();
     request.extensions_mut().insert(about.clone());
+    let gone = ClientGone::default();
+    let _on_drop = gone.0.clone().drop_guard();
+    request.extensions_mut().insert(gone);
     let Some(log) = auditor.log().cloned() else { return next.run(request).await };
     let caller: Caller = request.extensions().get::<Caller>().expect("the connection adds the caller to each request").clone();
     let (method, path) = (request.method().clone(), request.uri().path().to_owned());
     // Requests between nodes about running tasks need no audit entry: no user sent them, and the job's submission is already
     // recorded.
     let is_between_nodes = path.starts_with("/v1/between/") && matches!(caller.who, Who::Node(_));
-    let is_change = method != Method::GET && !is_between_nodes;
+    let is_terminal = path.starts_with("/v1/machines/") && path.ends_with("/terminal");
+    let is_change = (method != Method::GET || is_terminal) && !is_between_nodes;
     if is_change && let Err(error) = log.check() {
         return ApiError::from(error).into_response();
     }

@@ -2,6 +2,7 @@
 //! for a user.
 
 use ::node::NodeError;
+use ::node::events::{Page, Range};
 use ::node::stay::Record;
 use api::wire::{JobHere, LogQuery};
 use axum::Json;
@@ -15,6 +16,7 @@ use coordinator::jobs::results::Asked;
 use coordinator::member::forward::Forwarded;
 use coordinator::operations::history::HistoryOrder;
 use coordinator::operations::whereabouts::Order;
+use coordinator::quotas::{Report, Survey};
 use types::Digest;
 use uuid::Uuid;
 
@@ -93,7 +95,7 @@ pub(crate) async fn handle_order(
     Ok(Json(app.operations().handle_order(from.node, order).await?))
 }
 
-/// Publishes what this node's writer of a volume has flushed.
+/// Performs a step of a diff, merge or move.
 pub(crate) async fn handle_history_order(
     Shared(app): Shared<App>,
     JsonBody(order): JsonBody<HistoryOrder>,
@@ -101,6 +103,17 @@ pub(crate) async fn handle_history_order(
     Ok(Json(app.operations().handle_history_order(order).await?))
 }
 
+/// Reports a tenant's resources on this node.
+pub(crate) async fn survey(Shared(app): Shared<App>, JsonBody(survey): JsonBody<Survey>) -> Result<Json<Report>, ApiError> {
+    Ok(Json(app.operations().report_quota_use(&survey).await?))
+}
+
+/// Returns this node's events in a range of times.
+pub(crate) async fn events(Shared(app): Shared<App>, JsonBody(range): JsonBody<Range>) -> Json<Page> {
+    Json(app.operations().local_events(&range))
+}
+
+/// Publishes what this node's writer of a volume has flushed.
 pub(crate) async fn publish_volume(Shared(app): Shared<App>, JsonBody(name): JsonBody<String>) -> Result<Json<()>, ApiError> {
     Ok(Json(app.operations().publish_volume(&name).await?))
 }

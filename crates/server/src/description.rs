@@ -1,6 +1,6 @@
 //! Parts of the OpenAPI document that do not come from a single handler.
 
-use api::wire::ErrorAnswer;
+use api::wire::{ClusterEvent, ErrorAnswer};
 use utoipa::OpenApi;
 use utoipa::openapi::security::{HttpAuthScheme, HttpBuilder, SecurityRequirement, SecurityScheme};
 use utoipa::openapi::{self, Content, Ref, ResponseBuilder};
@@ -16,7 +16,7 @@ const ERROR_RESPONSES: [(&str, &str); 2] =
         description = "fork() for fleets of microVMs: the API of a node, over its Unix socket, or HTTPS for cluster users.",
         license(name = "Apache-2.0", identifier = "Apache-2.0")
     ),
-    components(schemas(ErrorAnswer))
+    components(schemas(ErrorAnswer, ClusterEvent))
 )]
 struct Description;
 

@@ -3,27 +3,35 @@
 use api::Caller;
 use axum::body::Body;
 use axum::extract::{Request, State as Shared};
-use axum::http::{Method, StatusCode};
+use axum::http::Method;
 use axum::middleware::Next;
 use axum::response::Response;
-use coordinator::member::forward::Forwarded;
+use coordinator::member::forward::{Forwarded, Lane};
 use http_body_util::BodyExt;
 use hyper::upgrade::OnUpgrade;
-use hyper_util::rt::TokioIo;
 use types::NodeId;
 
 use super::app::App;
+use super::audit_log::ClientGone;
 use super::error::ApiError;
-use super::upgrade::relay;
+use super::upgrade::relay_upgrade;
 
 /// Middleware that forwards a request about another node's machine to that node.
-pub(crate) async fn to_machines_node(Shared(app): Shared<App>, request: Request, next: Next) -> Result<Response, ApiError> {
+pub(crate) async fn to_machines_node(Shared(app): Shared<App>, mut request: Request, next: Next) -> Result<Response, ApiError> {
     let machine = request.uri().path().strip_prefix("/v1/machines/").and_then(|rest| rest.split('/').next());
     let machine = machine.filter(|id| *id != "kill" && request.extensions().get::<Forwarded>().is_none());
     let Some(machine) = machine.map(str::to_owned) else { return Ok(next.run(request).await) };
     let caller = request.extensions().get::<Caller>().expect("the connection adds the caller to each request").clone();
     let is_kill = request.method() == Method::DELETE;
     match app.operations().node_of_machine(&caller, &machine, is_kill).await? {
+        // These requests may last long, and end with their client.
+        Some(node)
+            if ["/exec", "/eval", "/files", "/terminal", "/branch"].iter().any(|end| request.uri().path().ends_with(end)) =>
+        {
+            let gone = request.extensions().get::<ClientGone>().cloned().unwrap_or_default();
+            request.extensions_mut().insert(Lane::next());
+            gone.cancels(forward(&app, node, &caller, request)).await
+        }
         Some(node) => forward(&app, node, &caller, request).await,
         None => Ok(next.run(request).await),
     }
@@ -34,14 +42,6 @@ pub(crate) async fn forward(app: &App, node: NodeId, caller: &Caller, mut reques
     let upgrade = request.extensions_mut().remove::<OnUpgrade>();
     let request = request.map(|body| body.map_err(Into::into).boxed_unsync());
     let mut response = app.operations().forward_as(node, caller, request).await?;
-    if response.status() == StatusCode::SWITCHING_PROTOCOLS
-        && let Some(client) = upgrade
-    {
-        let upstream = hyper::upgrade::on(&mut response);
-        tokio::spawn(async move {
-            let (Ok(client), Ok(upstream)) = tokio::join!(client, upstream) else { return };
-            relay(client, TokioIo::new(upstream)).await;
-        });
-    }
+    relay_upgrade(upgrade, &mut response);
     Ok(response.map(Body::new))
 }

@@ -14,12 +14,15 @@
 //! | [`server`] | connections: authentication, limits, timeouts, shutdown |
 //! | `gateway` | the listener for E2B's SDKs, whose requests the `e2b` crate handles |
 //! | `guest_claims` | the listener for claims from inside guests |
+//! | `secret_proxy` | the proxy that adds secrets to the requests of guests |
+//! | `dashboard`, [`dashboard_proxy`], `browser` | the dashboard's files; the listener of `farfork dashboard`; checks of origins |
 //! | `peers` | requests that arrive on streams from other nodes |
 //! | `routes`, `description` | the table of routes and their rights; the OpenAPI document |
 //! | `admit`, `audit_log`, `forward` | middleware: authorization, the audit log, forwarding to other nodes |
 //! | `app` | state that handlers share |
 //! | `machines`, `kill`, `pause`, `history`, [`images`], `templates`, `archive`, `push`, `volumes`, `jobs`, `job_tasks` | handlers for machines, images, volumes and jobs |
-//! | `cluster`, `facts`, `node`, `store`, `trust`, `users`, `audit` | handlers for administration |
+//! | `programs`, `files`, `terminal`, `events` | handlers for what runs in machines, and for events |
+//! | `tenants`, `cluster`, `facts`, `node`, `store`, `trust`, `users`, `audit` | handlers for administration |
 //! | `between` | handlers for requests between nodes |
 //! | [`extract`], [`error`] | reading requests within limits; errors as HTTP responses |
 //! | `upgrade`, `write_deadline` | upgraded connections; the write timeout |
@@ -31,13 +34,18 @@ mod archive;
 mod audit;
 mod audit_log;
 mod between;
+mod browser;
 mod builds;
 mod cluster;
 pub mod daemon;
+mod dashboard;
+pub mod dashboard_proxy;
 mod description;
 pub mod error;
+mod events;
 pub mod extract;
 mod facts;
+mod files;
 mod forward;
 mod gateway;
 mod guest_claims;
@@ -50,12 +58,16 @@ mod machines;
 mod node;
 mod pause;
 mod peers;
+mod programs;
 mod push;
 mod routes;
+mod secret_proxy;
 pub mod server;
 pub mod socket;
 mod store;
 mod templates;
+mod tenants;
+mod terminal;
 mod trust;
 mod upgrade;
 mod users;

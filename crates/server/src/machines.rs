@@ -14,7 +14,7 @@ use coordinator::operations::fork::TIMEOUT_HEADER;
 use types::NodeId;
 
 use super::app::App;
-use super::audit_log::AuditSubject;
+use super::audit_log::{AuditSubject, ClientGone};
 use super::error::ApiError;
 use super::extract::{JsonBody, PathText, QueryOf};
 
@@ -24,7 +24,7 @@ pub(crate) struct Peer(pub(crate) NodeId);
 
 /// Forks machines from a guest, a template, an image or a running machine, here or on another node
 ///
-/// If the client disconnects, the fork continues, and its machines appear in the list.
+/// If the client disconnects, the fork continues, and its machines appear in the list. It stops waiting for room, though.
 #[utoipa::path(
     post,
     path = "/v1/forks",
@@ -36,6 +36,7 @@ pub(crate) async fn fork(
     Shared(app): Shared<App>,
     Extension(caller): Extension<Caller>,
     Extension(about): Extension<AuditSubject>,
+    Extension(gone): Extension<ClientGone>,
     forwarded: Option<Extension<Forwarded>>,
     headers: HeaderMap,
     JsonBody(request): JsonBody<ForkRequest>,
@@ -43,7 +44,7 @@ pub(crate) async fn fork(
     about.set(|| format!("{} of {:?}", request.count, request.from));
     Ok(Json(match forwarded {
         Some(_) => app.operations().fork_for_member(&caller, peer_timeout(&headers), request).await?,
-        None => app.operations().fork(&caller, request).await?,
+        None => app.operations().fork_until(&caller, request, &|| gone.is_set()).await?,
     }))
 }
 
@@ -76,10 +77,11 @@ fn peer_timeout(headers: &HeaderMap) -> Option<Duration> {
 pub(crate) async fn branch(
     Shared(app): Shared<App>,
     Extension(caller): Extension<Caller>,
+    Extension(gone): Extension<ClientGone>,
     PathText(id): PathText,
     JsonBody(request): JsonBody<BranchRequest>,
 ) -> Result<Json<ForkAnswer>, ApiError> {
-    Ok(Json(app.operations().branch(&caller, id, request).await?))
+    Ok(Json(app.operations().branch(&caller, id, request, &|| gone.is_set()).await?))
 }
 
 /// Lists machines, oldest first

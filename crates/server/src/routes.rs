@@ -27,8 +27,9 @@ use super::admit::{self, Need, RouteRights};
 use super::app::App;
 use super::error::ApiError;
 use super::{
-    archive, audit, audit_log, between, builds, cluster, description, facts, forward, history, images, job_tasks, jobs, kill,
-    machines, node, pause, push, store, templates, trust, users, volumes,
+    archive, audit, audit_log, between, builds, cluster, dashboard, description, events, facts, files, forward, history,
+    images, job_tasks, jobs, kill, machines, node, pause, programs, push, store, templates, tenants, terminal, trust, users,
+    volumes,
 };
 
 const READ: Need = Need::Level(Level::Read);
@@ -61,6 +62,14 @@ fn declare_routes() -> Routes {
     routes.public(SUBMIT, routes!(history::claim));
     routes.public(SUBMIT, routes!(history::move_machine));
     routes.public(SUBMIT, routes!(templates::connect));
+    routes.public(SUBMIT, routes!(programs::exec));
+    routes.public(SUBMIT, routes!(programs::eval));
+    routes.public(SUBMIT, routes!(files::read_file));
+    routes.public(SUBMIT, routes!(files::write_file));
+    routes.public(SUBMIT, routes!(files::remove_file));
+    routes.public(SUBMIT, routes!(files::list_directory));
+    routes.public(SUBMIT, routes!(terminal::terminal));
+    routes.public(READ, routes!(events::follow));
     routes.public(READ, routes!(templates::list));
     routes.public(ADMIN, routes!(templates::build));
     routes.public(ADMIN, routes!(templates::derive));
@@ -82,6 +91,7 @@ fn declare_routes() -> Routes {
     routes.public(SUBMIT, routes!(images::remove));
     routes.public(ADMIN, routes!(images::save));
     routes.public(SUBMIT, routes!(images::digest));
+    routes.public(READ, routes!(store::extents));
     routes.public(READ, routes!(volumes::list));
     routes.public(SUBMIT, routes!(volumes::create));
     routes.public(READ, routes!(volumes::show));
@@ -113,6 +123,12 @@ fn declare_routes() -> Routes {
     routes.public(Need::Cluster, routes!(users::add));
     routes.public(Need::Cluster, routes!(users::remove));
     routes.public(READ, routes!(users::whoami));
+    routes.public(READ, routes!(tenants::list_quotas));
+    routes.public(Need::Cluster, routes!(tenants::set_quota));
+    routes.public(READ, routes!(tenants::usage));
+    routes.public(READ, routes!(tenants::list_secrets));
+    routes.public(ADMIN, routes!(tenants::set_secret));
+    routes.public(ADMIN, routes!(tenants::remove_secret));
     routes.public(Need::Host, routes!(audit::list));
     routes.public(READ, routes!(node::show));
     routes.public(READ, routes!(openapi));
@@ -121,6 +137,8 @@ fn declare_routes() -> Routes {
     routes.internal(Need::Node, Method::POST, ORDERS, post(between::handle_order));
     routes.internal(Need::Node, Method::POST, HISTORY_ORDERS, post(between::handle_history_order));
     routes.internal(Need::Node, Method::POST, coordinator::volumes::PUBLISH_PATH, post(between::publish_volume));
+    routes.internal(Need::Node, Method::POST, coordinator::quotas::SURVEY_PATH, post(between::survey));
+    routes.internal(Need::Node, Method::POST, coordinator::operations::events::EVENTS_PATH, post(between::events));
     // This route accepts any HTTP method. Every method requires the rights declared here for POST.
     routes.internal(Need::Node, Method::POST, e2b::FORWARDED_PATH, any(between::gateway));
     routes.internal(Need::Node, Method::PUT, "/v1/between/outputs", put(between::keep_outputs));
@@ -189,7 +207,10 @@ pub(crate) fn router(app: App) -> Router {
     let routes: &'static Routes = &ROUTES;
     let router = with_fallbacks(routes.router.clone().into())
         .layer(middleware::from_fn_with_state(app.clone(), forward::to_machines_node))
-        .layer(middleware::from_fn_with_state(&routes.rights, admit::admit));
+        .layer(middleware::from_fn_with_state(app.clone(), admit::limit_rate))
+        .layer(middleware::from_fn_with_state(&routes.rights, admit::admit))
+        // The dashboard's files are public: the page asks for a token.
+        .merge(dashboard::files());
     with_common_layers(router, app)
 }
 

@@ -19,6 +19,7 @@ use api::Caller;
 use axum::Router;
 use axum::http::{HeaderMap, header};
 use axum::response::IntoResponse;
+use coordinator::operations::users::digest_of;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -31,6 +32,7 @@ use tower::ServiceExt;
 use types::Digest;
 
 use super::app::{App, Limits};
+use super::browser;
 use super::error::ApiError;
 use super::routes::router;
 use super::socket::Socket;
@@ -190,14 +192,17 @@ enum Credentials {
 }
 
 impl Credentials {
-    async fn of(&self, app: &App, headers: &HeaderMap) -> Result<Caller, ApiError> {
-        match self {
-            Self::Known(caller) => Ok(caller.clone()),
-            Self::User { key } => match bearer(headers).map(coordinator::operations::users::digest_of).or(*key) {
-                Some(credential) => Ok(app.operations().authenticate(credential).await?),
-                None => Ok(Caller::stranger()),
-            },
-        }
+    async fn of(&self, app: &App, headers: &mut HeaderMap) -> Result<Caller, ApiError> {
+        let token = browser::take_token(headers).or_else(|| bearer(headers).map(str::to_owned));
+        let caller = match (self, &token) {
+            (Self::Known(caller), _) => return Ok(caller.clone()),
+            (Self::User { .. }, Some(token)) => app.operations().authenticate(digest_of(token)).await?,
+            // A browser presents its certificate for any page.
+            (Self::User { key: Some(_) }, None) if browser::is_from_other_origin(headers) => Caller::stranger(),
+            (Self::User { key: Some(key) }, None) => app.operations().authenticate(*key).await?,
+            (Self::User { key: None }, None) => Caller::stranger(),
+        };
+        Ok(caller)
     }
 }
 
@@ -295,7 +300,7 @@ async fn connection(
     let handler = service_fn(move |mut request: hyper::Request<Incoming>| {
         let (credentials, app, router) = (credentials.clone(), app.clone(), router.clone());
         async move {
-            match credentials.of(&app, request.headers()).await {
+            match credentials.of(&app, request.headers_mut()).await {
                 Ok(caller) => request.extensions_mut().insert(caller),
                 Err(error) => return Ok(error.into_response()),
             };

@@ -1,7 +1,7 @@
 //! Handlers for a node's image store. A request that names another node is forwarded to it, without a timeout.
 
 use api::Caller;
-use api::wire::{CollectAnswer, ScrubAnswer, StoreAnswer, StoreQuery};
+use api::wire::{CollectAnswer, ExtentsAnswer, ScrubAnswer, StoreAnswer, StoreQuery};
 use axum::Json;
 use axum::extract::{Extension, Request, State as Shared};
 use axum::response::{IntoResponse, Response};
@@ -11,7 +11,7 @@ use types::NodeId;
 use super::app::App;
 use super::audit_log::AuditSubject;
 use super::error::ApiError;
-use super::extract::QueryOf;
+use super::extract::{PathText, QueryOf};
 use super::forward::forward;
 
 /// Shows how a node's store is used
@@ -79,6 +79,27 @@ pub(crate) async fn scrub(
     match other_node(&app, &query, &request)? {
         Some(node) => forward(&app, node, &caller, request).await,
         None => Ok(Json(app.operations().scrub_store(&caller).await?).into_response()),
+    }
+}
+
+/// Shows which parts of an image have arrived on a node
+#[utoipa::path(
+    get,
+    path = "/v1/images/{id}/extents",
+    tag = "images",
+    params(("id" = String, Path, description = "ID of the image, or its last 4 or more hex digits; or its digest"), StoreQuery),
+    responses((status = 200, description = "The map of its extents", body = ExtentsAnswer))
+)]
+pub(crate) async fn extents(
+    Shared(app): Shared<App>,
+    Extension(caller): Extension<Caller>,
+    PathText(id): PathText,
+    QueryOf(query): QueryOf<StoreQuery>,
+    request: Request,
+) -> Result<Response, ApiError> {
+    match other_node(&app, &query, &request)? {
+        Some(node) => forward(&app, node, &caller, request).await,
+        None => Ok(Json(app.operations().image_extents(&caller, id).await?).into_response()),
     }
 }
 

@@ -1,6 +1,8 @@
 //! Relaying of connections after an HTTP upgrade.
 
-use hyper::upgrade::Upgraded;
+use hyper::body::Incoming;
+use hyper::upgrade::{OnUpgrade, Upgraded};
+use hyper::{Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
@@ -13,6 +15,16 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
 /// The type of a client connection that is passed to hyper, and that hyper hands back after an upgrade.
 pub(crate) type Served = TokioIo<WriteDeadline<Box<dyn Stream>>>;
+
+/// If an upstream response grants the client's upgrade, relays bytes between the two from then on.
+pub(crate) fn relay_upgrade(client: Option<OnUpgrade>, response: &mut Response<Incoming>) {
+    let Some(client) = client.filter(|_| response.status() == StatusCode::SWITCHING_PROTOCOLS) else { return };
+    let upstream = hyper::upgrade::on(response);
+    tokio::spawn(async move {
+        let (Ok(client), Ok(upstream)) = tokio::join!(client, upstream) else { return };
+        relay(client, TokioIo::new(upstream)).await;
+    });
+}
 
 /// Copies bytes in both directions until both sides have closed or one fails. The client's write timeout no longer applies.
 pub(crate) async fn relay(client: Upgraded, mut guest: impl AsyncRead + AsyncWrite + Unpin) {

@@ -98,8 +98,12 @@ impl TenantStore {
                 owner.iter().for_each(|position| images[*position].exclusive_bytes += len);
             }
         }
-        let stored_bytes: u64 = self.blobs.index.lock().packs.values().map(|pack| pack.len).sum();
+        let stored_bytes = self.stored_bytes();
         Ok(Usage { tenant: self.tenant.clone(), stored_bytes, garbage_bytes: stored_bytes.saturating_sub(live_bytes), images })
+    }
+
+    pub(crate) fn stored_bytes(&self) -> u64 {
+        self.blobs.index.lock().packs.values().map(|pack| pack.len).sum()
     }
 
     /// Reads every record, which removes the corrupt ones from the index.

@@ -174,6 +174,12 @@ impl Store {
         self.common.used_bytes.load(Ordering::Relaxed)
     }
 
+    /// Returns the size of a tenant's packs in bytes, including garbage that is not collected yet.
+    #[must_use]
+    pub fn stored_bytes(&self, tenant: &Tenant) -> u64 {
+        self.parts(Some(tenant)).iter().map(|part| part.stored_bytes()).sum()
+    }
+
     /// Returns the number of bytes that the store may still grow by, given its limits and the free disk space.
     ///
     /// # Errors

@@ -29,6 +29,8 @@ pub(super) fn fork_request(from: &ForkSource, count: u64, on: Option<&Host>) -> 
     let on = on.map(|host| host.id.to_string());
     ForkRequest {
         purpose: None,
+        wait_ms: None,
+        is_replacement: false,
         from: from.clone(),
         count,
         memory_bytes: None,

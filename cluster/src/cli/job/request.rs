@@ -73,5 +73,5 @@ fn egress(allow: Vec<String>, mut deny: Vec<String>) -> Option<Egress> {
     if deny.is_empty() && !allow.is_empty() {
         deny.push(Egress::ALL.to_owned());
     }
-    (!deny.is_empty()).then_some(Egress { allow, deny })
+    (!deny.is_empty()).then_some(Egress { allow, deny, ..Egress::default() })
 }

@@ -175,8 +175,14 @@ impl Tools<'_> {
                 read => read?,
             },
         };
-        let request =
-            BranchRequest { on: None, count, limit_bytes: None, network: self.arguments.network, terms: self.terms() };
+        let request = BranchRequest {
+            on: None,
+            count,
+            limit_bytes: None,
+            network: self.arguments.network,
+            terms: self.terms(),
+            wait_ms: None,
+        };
         let client = &self.context.client;
         let forked = client.branch(machine, &request).await?.value;
         let finishing = async {

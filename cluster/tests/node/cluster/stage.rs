@@ -25,6 +25,8 @@ pub(crate) struct Cluster {
     programs: Vec<std::path::PathBuf>,
     /// Extra arguments for every node.
     pub(crate) node_args: Vec<String>,
+    /// Environment variables of every node.
+    pub(crate) node_env: Vec<(&'static str, std::path::PathBuf)>,
 }
 
 /// A small tmpfs, unmounted on drop.
@@ -120,6 +122,7 @@ impl Cluster {
             clocks: vec![0; hosts],
             programs: vec![PROGRAM.into(); hosts],
             node_args: Vec::new(),
+            node_env: Vec::new(),
         }
     }
 
@@ -149,7 +152,7 @@ impl Cluster {
     fn command(&self, host: usize) -> Command {
         let mut command = self.network.host(host).command(self.programs[host].to_str().unwrap());
         command.env("FARFORK_CA_PASSPHRASE_FILE", self.passphrase.path().join("passphrase")).stdin(Stdio::null());
-        command.env("FARFORK_TEST_CLOCK_SECONDS", self.clocks[host].to_string());
+        command.env("FARFORK_TEST_CLOCK_SECONDS", self.clocks[host].to_string()).envs(self.node_env.clone());
         command
     }
 

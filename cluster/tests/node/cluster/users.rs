@@ -10,34 +10,34 @@ use tempfile::TempDir;
 use super::stage::Cluster;
 use crate::support::{PROGRAM, Said};
 
-const HTTPS: [&str; 2] = ["--https", "0.0.0.0:0"];
+pub(super) const HTTPS: [&str; 2] = ["--https", "0.0.0.0:0"];
 
 /// A user on a host, with a separate configuration file.
-struct User<'a> {
+pub(super) struct User<'a> {
     cluster: &'a Cluster,
     host: usize,
     home: TempDir,
 }
 
 impl<'a> User<'a> {
-    fn on(cluster: &'a Cluster, host: usize) -> Self {
+    pub(super) fn on(cluster: &'a Cluster, host: usize) -> Self {
         Self { cluster, host, home: tempfile::tempdir().unwrap() }
     }
 
-    fn cli(&self, arguments: &[&str]) -> Said {
+    pub(super) fn cli(&self, arguments: &[&str]) -> Said {
         let mut command = self.cluster.program(self.host, PROGRAM);
         command.env_remove("FARFORK_SOCKET").env("FARFORK_CONFIG", self.home.path().join("config.toml")).args(arguments);
         Said::of(command.stdin(std::process::Stdio::null()).output().unwrap())
     }
 
-    fn json(&self, arguments: &[&str]) -> Value {
+    pub(super) fn json(&self, arguments: &[&str]) -> Value {
         let said = self.cli(&[arguments, &["--output", "json"]].concat());
         assert_eq!(said.code, Some(0), "{arguments:?}: {said:?}");
         serde_json::from_str(&said.out).unwrap()
     }
 
     /// Runs a command that must fail and returns its error code.
-    fn refused(&self, arguments: &[&str]) -> String {
+    pub(super) fn refused(&self, arguments: &[&str]) -> String {
         let said = self.cli(&[arguments, &["--output", "json"]].concat());
         assert!(matches!(said.code, Some(3 | 4)), "{arguments:?}: {said:?}");
         said.error_code()
@@ -50,7 +50,7 @@ impl<'a> User<'a> {
     }
 
     /// Adds a context from the output of `user add`.
-    fn context(&self, name: &str, of: &Value, port: u16) -> Said {
+    pub(super) fn context(&self, name: &str, of: &Value, port: u16) -> Said {
         let token = self.file("token", of["token"].as_str().unwrap());
         let url = format!("https://{}:{port}", self.cluster.host_address(self.host));
         let authority = of["authority"].as_str().unwrap();
@@ -60,7 +60,7 @@ impl<'a> User<'a> {
 }
 
 /// Reads a node's HTTPS port from its log.
-fn port(cluster: &Cluster, host: usize) -> u16 {
+pub(super) fn port(cluster: &Cluster, host: usize) -> u16 {
     let log = cluster.node(host).log();
     let line = log.lines().find(|line| line.contains("listening for users")).unwrap_or_else(|| panic!("{log}"));
     line.rsplit(':').next().unwrap().trim().parse().unwrap()

@@ -217,10 +217,10 @@ Each route below names the level that it needs. `read` may list and show, `submi
 - **Errors** have a code, a message and a remedy; [errors](errors.md) lists the codes.
 - **Batches.** A request for several machines gets status 200 if at least one was forked or killed; `failures` has an error for each of the others. If none was, the response is the
   first error, and nothing is left behind.
-- **A client that disconnects** does not cancel a request that has started: it runs to completion, and its machines are listed. Requests that are still queued are dropped.
+- **A client that disconnects** does not cancel a request that has started: it runs to completion, and its machines are listed. Requests that are still queued are dropped. There are three exceptions: `exec` kills its program, `eval` interrupts its code, and a fork stops waiting for room.
 - **Retries.** 429 and 503 carry `Retry-After`. After 504 it is not known whether the request was carried out. A job has a `key`, under which it is accepted once however often it is sent.
 - **Lists** are not paginated, except the audit log, which takes `after` and `limit`.
-- **Streams.** A job's results are JSON objects, one per line; its events are [server-sent events](https://html.spec.whatwg.org/multipage/server-sent-events.html).
+- **Streams.** A job's results and the streamed output of programs are JSON objects, one per line; events are [server-sent events](https://html.spec.whatwg.org/multipage/server-sent-events.html).
 - **Content types** of requests are ignored.
 
 Children that were forked `on` a node outside the cluster are listed by that node alone; the response has its ID and address in `on`. Only admins of all tenants may name such a

@@ -28,7 +28,7 @@ pub(super) const SETUP: [&str; 3] = [
 pub(super) const ASK: &str =
     "ask() { curl --silent --show-error --unix-socket /run/farfork/farfork.sock \"http://node$1\" \"${@:2}\" | jq; }";
 
-pub(super) const SECTIONS: [(&str, &[Example]); 11] = [
+pub(super) const SECTIONS: [(&str, &[Example]); 13] = [
     (
         "Machines",
         &[
@@ -55,6 +55,35 @@ pub(super) const SECTIONS: [(&str, &[Example]); 11] = [
             ),
             runs("machines_kill_one", &["ask /v1/machines/$machine -X DELETE"]),
             runs("machines_kill", &["ask /v1/machines/kill -d '{\"all\":true}'"]),
+        ],
+    ),
+    (
+        "Programs and files",
+        &[
+            runs(
+                "programs_exec",
+                &[
+                    "machine=$(ask /v1/forks -d '{\"from\":{\"template\":\"base\"}}' | jq -r '.children[0].id')",
+                    "ask /v1/machines/$machine/exec -d '{\"command\":[\"echo\",\"hello\"]}'",
+                ],
+            ),
+            shown("programs_eval", &["ask /v1/machines/$machine/eval -d '{\"code\":\"6 * 7\"}'"]),
+            runs("programs_write_file", &["echo 42 | ask \"/v1/machines/$machine/files?path=/srv/answer\" --upload-file -"]),
+            runs("programs_read_file", &["ask \"/v1/machines/$machine/files?path=/srv/answer\""]),
+            runs(
+                "programs_list_directory",
+                &["ask \"/v1/machines/$machine/directory?path=/srv\" | jq '.entries | map(.path)'"],
+            ),
+            runs(
+                "programs_remove_file",
+                &["ask \"/v1/machines/$machine/files?path=/srv/answer\" -X DELETE", "ask /v1/machines/$machine -X DELETE"],
+            ),
+            shown(
+                "programs_terminal",
+                &[
+                    "websocat --binary --header \"Authorization: Bearer $token\" wss://node-1:7443/v1/machines/$machine/terminal",
+                ],
+            ),
         ],
     ),
     (
@@ -97,6 +126,7 @@ pub(super) const SECTIONS: [(&str, &[Example]); 11] = [
         &[
             runs("images_list", &["ask /v1/images"]),
             runs("images_show", &["image=$(ask /v1/images | jq -r '.images[0].id')", "ask /v1/images/$image"]),
+            runs("images_extents", &["ask /v1/images/$image/extents | jq keys"]),
             runs("images_digest", &["ask /v1/images/$image/digest -X POST"]),
             runs("images_save", &["ask /v1/images/$image/save -d '{\"name\":\"warm\"}'"]),
             runs("images_load", &["ask /v1/images/load -d '{\"name\":\"warm\"}'"]),
@@ -190,6 +220,12 @@ pub(super) const SECTIONS: [(&str, &[Example]); 11] = [
         "Cluster",
         &[
             runs("cluster_show", &["ask /v1/cluster"]),
+            runs(
+                "events_follow",
+                &[
+                    "curl --silent --unix-socket /run/farfork/farfork.sock 'http://node/v1/events?after=0&follow=false&type=job' | grep ^event",
+                ],
+            ),
             runs("cluster_node", &["ask /v1/nodes/node-1"]),
             runs("cluster_explain", &["ask '/v1/explain/base?count=3'"]),
             runs("cluster_token", &["ask /v1/cluster/tokens -d '{\"name\":\"node-2\"}' | jq .expires_in_s"]),
@@ -207,6 +243,20 @@ pub(super) const SECTIONS: [(&str, &[Example]); 11] = [
             ),
             runs("users_list", &["ask /v1/users"]),
             runs("users_remove", &["ask /v1/users/ann -X DELETE"]),
+        ],
+    ),
+    (
+        "Quotas, usage and secrets",
+        &[
+            runs("tenants_set_quota", &["ask /v1/quotas/team-7 -X PUT -d '{\"machines\":200}'"]),
+            runs("tenants_list_quotas", &["ask /v1/quotas | jq '.tenants[] | select(.tenant == \"team-7\")'"]),
+            runs("tenants_usage", &["ask '/v1/usage?tenant=default' | jq '.rows[0] | keys'"]),
+            runs(
+                "tenants_set_secret",
+                &["ask /v1/secrets/llm -X PUT -d '{\"value\":\"example-key\",\"hosts\":[\"api.example.com\"]}'"],
+            ),
+            runs("tenants_list_secrets", &["ask /v1/secrets | jq '.secrets | map(.name)'"]),
+            runs("tenants_remove_secret", &["ask /v1/secrets/llm -X DELETE | jq .name"]),
         ],
     ),
     (

@@ -43,10 +43,17 @@ pub struct ForkRequest {
     /// Labels, lifetime, egress rules and published ports of the children.
     #[serde(default, skip_serializing_if = "Terms::is_empty")]
     pub terms: Terms,
+    /// Time to wait for room, in milliseconds, if a quota is reached or the cluster is full; at most an hour. 0 by default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(maximum = 3_600_000)]
+    pub wait_ms: Option<u64>,
     /// Only between the nodes of a cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(ignore)]
     pub purpose: Option<ForkPurpose>,
+    /// Whether the child replaces a machine of the same node, and so needs no quota of its own. Never sent.
+    #[serde(skip)]
+    pub is_replacement: bool,
 }
 
 impl ForkRequest {
@@ -54,7 +61,22 @@ impl ForkRequest {
     #[must_use]
     pub fn of(from: ForkSource) -> Self {
         let (memory_bytes, vcpus, limit_bytes, tenant, on, terms, purpose) = Default::default();
-        Self { from, count: 1, memory_bytes, vcpus, limit_bytes, verify: false, network: false, tenant, on, terms, purpose }
+        let (verify, network, wait_ms, is_replacement) = Default::default();
+        Self {
+            from,
+            count: 1,
+            memory_bytes,
+            vcpus,
+            limit_bytes,
+            verify,
+            network,
+            tenant,
+            on,
+            terms,
+            wait_ms,
+            purpose,
+            is_replacement,
+        }
     }
 }
 
@@ -103,6 +125,10 @@ pub struct BranchRequest {
     /// Labels, lifetime, egress rules and published ports of the children.
     #[serde(default, skip_serializing_if = "Terms::is_empty")]
     pub terms: Terms,
+    /// Time to wait for room, in milliseconds, if a quota is reached or the cluster is full; at most an hour. 0 by default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(maximum = 3_600_000)]
+    pub wait_ms: Option<u64>,
 }
 
 /// Result of a fork or branch: the children that started, and those that failed.

@@ -7,14 +7,17 @@ mod build;
 mod cluster;
 mod cpu;
 mod diff;
+mod events;
 mod fork;
 mod history;
 mod jobs;
 mod machine;
+mod programs;
 mod push;
 mod remote;
 mod store;
 mod template;
+mod tenants;
 mod terms;
 mod users;
 mod volume;
@@ -28,6 +31,7 @@ pub use cluster::{
 };
 pub use cpu::{Cpu, cpu_kind};
 pub use diff::{DiffAnswer, DiffRequest, FileChange, FileSummary, MergeAnswer, MergeConflict, MergeRequest, MergeSide};
+pub use events::{ClusterEvent, EventsQuery, MISSED};
 pub use fork::{BranchRequest, Child, ForkAnswer, ForkRequest, ForkSource, Freeze, Guest, Stages};
 pub use history::{
     AdoptRequest, Checkpoint, CheckpointRequest, Claim, ClaimAnswer, ClaimRequest, Effect, Event, EventKind, ForkPurpose,
@@ -38,10 +42,14 @@ pub use jobs::{
     TaskCounts, TaskFrom, TaskLog, TaskOf, TaskResult, TaskRun, Work,
 };
 pub use machine::{EndedBecause, LifetimeRequest, Listed, Machine, MachineAnswer, MachinesAnswer, MachinesQuery, State};
+pub use programs::{
+    DirectoryAnswer, Encoding, EvalAnswer, EvalRequest, ExecAnswer, ExecRequest, FileEntry, FileQuery, OutputEvent,
+    TerminalControl, TerminalQuery,
+};
 pub use push::{PullRequest, Pulling, PushAnswer, PushRequest, RegistryCredentials, TemplateContent};
 pub use remote::{
-    Certificate, Failed, NetworkAnswer, OtherNode, RemoteSource, Residency, Source, SourceState, TrustAnswer, TrustRequest,
-    TrustedNode, format_settled,
+    Certificate, ExtentsAnswer, Failed, NetworkAnswer, OtherNode, RemoteSource, Residency, Source, SourceState, TrustAnswer,
+    TrustRequest, TrustedNode, format_settled,
 };
 use serde::{Deserialize, Serialize};
 pub use store::{CollectAnswer, DamagedImage, ImageUsage, ScrubAnswer, StoreAnswer, StoreQuery, StoreTotals, TenantUsage};
@@ -49,7 +57,12 @@ pub use template::{
     BuildRequest, BuildingNow, DeriveRequest, GuestImage, GuestProgram, ModelChoice, Ready, Stage, StageTook, StepTook,
     Template, TemplatesAnswer,
 };
-pub use terms::{AtEnd, Egress, PausedAnswer, PausedMachine, PublishedPort, RateLimits, ResumeRequest, Resumed, Terms};
+pub use tenants::{
+    Quota, QuotaUse, QuotasAnswer, SecretInfo, SecretRequest, SecretsAnswer, TenantQuota, UsageAnswer, UsageQuery, UsageRow,
+};
+pub use terms::{
+    AtEnd, Egress, HeaderRules, PausedAnswer, PausedMachine, PublishedPort, RateLimits, ResumeRequest, Resumed, Terms,
+};
 use types::{ImageId, MachineId};
 pub use users::{UserAnswer, UserRequest, UserRow, UsersAnswer, WhoAnswer};
 use utoipa::{IntoParams, ToSchema};

@@ -183,3 +183,13 @@ pub fn format_settled(percent: Option<u8>) -> String {
 fn default_tenant() -> Vec<String> {
     vec![types::Tenant::default_tenant().into()]
 }
+
+/// Map of the parts of an image that a node has.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct ExtentsAnswer {
+    /// The image's non-zero extents, first RAM and then disk, in at most 256 equal groups. Each number is the percentage of its
+    /// group that has arrived.
+    pub groups: Vec<u32>,
+    /// Progress of the transfer.
+    pub residency: Option<Residency>,
+}

@@ -89,7 +89,15 @@ pub struct Egress {
     pub allow: Vec<String>,
     /// Addresses and ranges, `0.0.0.0/0` for all; at most 256.
     pub deny: Vec<String>,
+    /// Headers that the node sets in requests, by host name and header name; at most 16 KiB. `${secrets.NAME}` in a value is
+    /// replaced with a stored secret. Needs a cluster, and is not available in jobs.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    #[schema(value_type = BTreeMap<String, BTreeMap<String, String>>)]
+    pub headers: HeaderRules,
 }
+
+/// Values of headers, by host pattern and header name.
+pub type HeaderRules = BTreeMap<String, BTreeMap<String, types::Secret>>;
 
 impl Egress {
     /// The range of all addresses.

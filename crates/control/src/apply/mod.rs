@@ -7,6 +7,7 @@ mod jobs;
 mod nodes;
 mod paused;
 mod tasks;
+mod tenants;
 mod users;
 mod volumes;
 
@@ -100,6 +101,7 @@ fn execute(state: &mut State, command: &Command, flaws: Flaws) -> CommandResult 
         }
         Command::Volume { tenant, node, step } => volumes::step(state, tenant, *node, step),
         Command::History { node, step } => history::step(state, *node, step),
+        Command::Tenants(step) => tenants::step(&mut state.tenants, step),
         Command::Pause { machine, image, node, step } => paused::step(state, *machine, image, *node, step),
         Command::Replace { old, new, proven } => {
             nodes::replace(state, *old, (*new, *proven)).inspect(|_| volumes::hand_over(state, *old, Some(*new)))

@@ -13,7 +13,8 @@ pub use refusal::Refusal;
 
 use crate::clock::Tick;
 use crate::state::{
-    HistoryStep, ImageFacts, ImageKey, JobId, JobSpec, NodeFacts, Outcome, PauseStep, Resources, Rights, Role, VolumeStep,
+    HistoryStep, ImageFacts, ImageKey, JobId, JobSpec, NodeFacts, Outcome, PauseStep, Resources, Rights, Role, TenantStep,
+    VolumeStep,
 };
 
 /// One entry of the log.
@@ -275,6 +276,8 @@ pub enum Command {
         /// The change.
         step: HistoryStep,
     },
+    /// A change to quotas or secrets. Requires log format 5.
+    Tenants(TenantStep),
 }
 
 /// Tasks of one job that have finished on a node.
@@ -354,6 +357,7 @@ impl Command {
             | Self::Open { .. }
             | Self::Submit { .. }
             | Self::Cancel { .. }
+            | Self::Tenants(_)
             | Self::Forget { .. } => true,
         }
     }

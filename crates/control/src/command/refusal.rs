@@ -101,6 +101,10 @@ pub enum Refusal {
     OtherResult,
     #[error("the move has been decided otherwise")]
     HandoverDecided,
+    #[error("secret {0} not found")]
+    UnknownSecret(String),
+    #[error("the tenant has reached its limit of {0} secrets")]
+    TooManySecrets(usize),
 }
 
 impl Refusal {
@@ -111,6 +115,8 @@ impl Refusal {
             Self::UnknownNode(_) => "`farfork node ls` lists nodes",
             Self::UnknownImage(_) => "`farfork image ls` lists images; build or load it on a node first",
             Self::UnknownTemplate(_) => "`farfork template ls` lists templates",
+            Self::UnknownSecret(_) => "`farfork secret ls` lists secrets",
+            Self::TooManySecrets(_) => "remove unused ones with `farfork secret rm`",
             Self::UnknownJob(_) => "jobs are removed one day after they finish",
             Self::Revoked(_) => "join the node again with an empty data directory and a new token",
             Self::OldStart { .. } => "no action needed: the node's newer incarnation has taken over",

@@ -15,6 +15,7 @@ use std::time::Duration;
 use types::{NodeId, Tenant};
 
 use crate::command::Command;
+use crate::quota::TaskRoom;
 pub use crate::state::node::{CPU, EXTRA_CPUS, IN_SOFTWARE, PORTABLE_CPU, VCPU_MILLIS};
 use crate::state::{Holder, Image, ImageKey, Job, JobId, Life, Resources, Spread, State, Task};
 use tree::Tree;
@@ -247,13 +248,19 @@ pub fn place_all(state: &State) -> (Vec<Command>, Vec<JobId>) {
     running.sort_by_cached_key(|(id, job)| (by_tenant[&job.spec.image.tenant], job.tasks.counts().placed, job.submitted, **id));
     let mut pass = Pass { state, usage: state.usage(), unplaceable: BTreeSet::new() };
     let (mut commands, mut left, mut seen) = (Vec::new(), Vec::new(), BTreeSet::new());
+    let mut quotas = TaskRoom::of(state);
     for (id, job) in running {
         if job.tasks.counts().waiting == 0 || job.may_place() == 0 || pass.is_unplaceable(job, None) {
             continue;
         }
-        match pass.place(*id, job) {
+        let most = quotas.tasks(job, || pass.free()).min(job.may_place().into());
+        if most == 0 {
+            continue;
+        }
+        match pass.place(*id, job, most) {
             Some(_) if commands.len() == JOBS_PER_PASS_MAX => break,
             Some((command, taken)) => {
+                quotas.add(job, taken.iter().map(|(_, more)| more.machines).sum());
                 taken.into_iter().for_each(|(node, more)| *pass.usage.entry(node).or_default() += more);
                 commands.push(command);
             }
@@ -281,8 +288,19 @@ impl<'a> Pass<'a> {
         self.unplaceable.contains(&(requirements(job), not_on))
     }
 
-    /// Places a job's waiting tasks. Returns the command and the resources it takes on each node, or `None` if nothing fits.
-    fn place(&mut self, id: JobId, job: &'a Job) -> Option<(Command, Vec<(NodeId, Resources)>)> {
+    /// Returns the free resources of all nodes that accept work.
+    fn free(&self) -> Resources {
+        let mut free = Resources::default();
+        self.state
+            .nodes
+            .iter()
+            .filter(|(_, node)| node.is_open())
+            .for_each(|(id, _)| free += self.state.free(*id, &self.usage));
+        free
+    }
+
+    /// Places up to `most` of a job's waiting tasks. Returns the command and the resources it takes on each node, or `None` if nothing fits.
+    fn place(&mut self, id: JobId, job: &'a Job, most: u64) -> Option<(Command, Vec<(NodeId, Resources)>)> {
         let mut groups: BTreeMap<Option<NodeId>, Vec<Range<u32>>> = BTreeMap::new();
         for (range, task) in job.tasks.iter() {
             if let Task::Waiting { not_on, .. } = task {
@@ -293,7 +311,7 @@ impl<'a> Pass<'a> {
         // changes the room left for the next group.
         groups.into_iter().find_map(|(not_on, waiting)| {
             let count: u64 = waiting.iter().map(|range| u64::from(range.end - range.start)).sum();
-            let count = count.min(u64::from(job.may_place()));
+            let count = count.min(most);
             let plan = match not_on {
                 None => self.plan(job, count, None)?,
                 // Prefer nodes other than the one where the tasks failed: a node where tasks fail quickly always has room, and

@@ -6,6 +6,7 @@
 //! | 2 | paused machines | those, the byte 2, and the paused machines |
 //! | 3 | volumes | those, the byte 3, the paused machines, and the volumes |
 //! | 4 | checkpoints, claims, handovers | those, the byte 4, the paused machines, the volumes, and the histories |
+//! | 5 | quotas, secrets | those, the byte 5, the parts of format 4, and the tenants |
 //!
 //! A state is written in the oldest format that can hold it. It must come last in any encoding that contains one.
 
@@ -13,7 +14,7 @@ use serde::de::{Error, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use types::NodeId;
 
-use super::{Histories, Node, State, Volumes};
+use super::{Histories, Node, State, Tenants, Volumes};
 
 /// Name of the node label that gives the newest format that the node can read. A node without the label reads only format 1.
 pub const LOG_FORMAT: &str = "farfork-log-format";
@@ -21,8 +22,10 @@ pub const LOG_FORMAT: &str = "farfork-log-format";
 pub const WITH_PAUSED: u8 = 2;
 /// The first format with volumes.
 pub const WITH_VOLUMES: u8 = 3;
-/// The first format with checkpoints, claims and handovers, and the newest one.
+/// The first format with checkpoints, claims and handovers.
 pub const WITH_HISTORIES: u8 = 4;
+/// The first format with quotas and secrets, and the newest one.
+pub const WITH_TENANTS: u8 = 5;
 
 impl State {
     /// Returns a node that cannot read log entries of this format, if there is one.
@@ -49,7 +52,9 @@ struct Owned(#[serde(deserialize_with = "State::deserialize")] State);
 
 impl Serialize for State {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        if self.histories != Histories::default() {
+        if self.tenants != Tenants::default() {
+            (Borrowed(self), WITH_TENANTS, &self.paused, &self.volumes, &self.histories, &self.tenants).serialize(to)
+        } else if self.histories != Histories::default() {
             (Borrowed(self), WITH_HISTORIES, &self.paused, &self.volumes, &self.histories).serialize(to)
         } else if self.volumes != Volumes::default() {
             (Borrowed(self), WITH_VOLUMES, &self.paused, &self.volumes).serialize(to)
@@ -63,7 +68,7 @@ impl Serialize for State {
 
 impl<'de> Deserialize<'de> for State {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        from.deserialize_tuple(5, Parts)
+        from.deserialize_tuple(6, Parts)
     }
 }
 
@@ -80,7 +85,7 @@ impl<'de> Visitor<'de> for Parts {
         let Owned(mut state) = parts.next_element()?.ok_or_else(|| Error::invalid_length(0, &self))?;
         // Reading a byte can fail only at the end of the input.
         let Ok(Some(format)) = parts.next_element::<u8>() else { return Ok(state) };
-        if !(WITH_PAUSED..=WITH_HISTORIES).contains(&format) {
+        if !(WITH_PAUSED..=WITH_TENANTS).contains(&format) {
             return Err(Error::custom(format!("unsupported state format {format}")));
         }
         state.paused = parts.next_element()?.ok_or_else(|| Error::invalid_length(2, &self))?;
@@ -89,6 +94,9 @@ impl<'de> Visitor<'de> for Parts {
         }
         if format >= WITH_HISTORIES {
             state.histories = parts.next_element()?.ok_or_else(|| Error::invalid_length(4, &self))?;
+        }
+        if format >= WITH_TENANTS {
+            state.tenants = parts.next_element()?.ok_or_else(|| Error::invalid_length(5, &self))?;
         }
         Ok(state)
     }

@@ -8,6 +8,7 @@ pub mod node;
 pub mod paused;
 pub mod sketch;
 pub mod tasks;
+pub mod tenant;
 pub mod user;
 pub mod volume;
 
@@ -25,6 +26,7 @@ pub use node::{CapacityLease, Life, Node, NodeFacts, Replaced, Resources, Role, 
 pub use paused::{PauseStep, Paused, PausedMachines};
 pub use sketch::Sketch;
 pub use tasks::{Counts, Outcome, Output, Task, Tasks};
+pub use tenant::{Quota, Secrets, StoredSecret, TenantStep, Tenants};
 pub use user::{Level, Rights, User};
 pub use volume::{Version, Volume, VolumeStep, Volumes, Writer};
 
@@ -66,6 +68,9 @@ pub struct State {
     /// Checkpoints, claims of effects, and handovers.
     #[serde(skip)]
     pub histories: Histories,
+    /// Quotas and secrets.
+    #[serde(skip)]
+    pub tenants: Tenants,
 }
 
 /// The cached response to a request with an idempotency key.

@@ -8,6 +8,7 @@ mod places;
 mod replace;
 mod rules;
 mod tasks;
+mod tenants;
 mod users;
 mod volumes;
 

@@ -42,6 +42,7 @@ use node::Host;
 
 use crate::member::Membership;
 use crate::outputs::{Store, StoreError, blocking};
+use crate::quotas::Quotas;
 use crate::volumes::Volumes;
 use payloads::Payloads;
 use results::Results;
@@ -74,11 +75,18 @@ impl Jobs {
         directory: &Path,
         host: &Arc<Host>,
         member: &Arc<Membership>,
-        volumes: &Arc<Volumes>,
+        (volumes, quotas): (&Arc<Volumes>, &Arc<Quotas>),
     ) -> Result<Self, StoreError> {
         let store = Arc::new(Store::open(directory)?);
         let payloads = Payloads::new(Arc::clone(&store), Arc::clone(member));
-        let tasks = Tasks::new(Arc::clone(host), Arc::clone(member), Arc::clone(&store), payloads.clone(), Arc::clone(volumes));
+        let tasks = Tasks::new(
+            Arc::clone(host),
+            Arc::clone(member),
+            Arc::clone(&store),
+            payloads.clone(),
+            Arc::clone(volumes),
+            Arc::clone(quotas),
+        );
         let results = Results::new(Arc::clone(&store), Arc::clone(member), Arc::clone(&tasks));
         tokio::spawn(clear(Arc::clone(&store), Arc::clone(member)));
         Ok(Self { tasks, store, payloads, results })

@@ -263,7 +263,7 @@ impl Payload {
     /// Returns the [`Terms`] of the machines that run the job's tasks, which carry the job's egress rules, rate limits and volumes.
     #[must_use]
     pub fn terms(&self) -> Terms {
-        let egress = self.options.egress.clone().map(|Rules { allow, deny }| Egress { allow, deny });
+        let egress = self.options.egress.clone().map(|Rules { allow, deny }| Egress { allow, deny, ..Egress::default() });
         Terms { egress, rate_limits: self.rate_limits, volumes: self.volumes.clone(), ..Terms::default() }
     }
 

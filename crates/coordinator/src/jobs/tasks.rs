@@ -8,6 +8,7 @@ use std::time::{Instant, UNIX_EPOCH};
 
 use control::State;
 use control::command::Kept;
+use control::quota::Amounts;
 use control::reconcile::Run;
 use control::state::{ImageKey, JobId, JobSpec, Outcome, Task};
 use parking_lot::{Mutex, MutexGuard};
@@ -21,6 +22,7 @@ use super::perform::Log;
 use super::stopped;
 use crate::member::Membership;
 use crate::outputs::{Attempt, Printed, Record, Store, blocking};
+use crate::quotas::{Permit, Quotas};
 use crate::volumes::{VolumeError, Volumes};
 use api::wire::{JobHere, LogQuery, TaskFrom};
 use node::registry::{MachineState, Origin};
@@ -40,6 +42,7 @@ pub struct Tasks {
     store: Arc<Store>,
     payloads: Payloads,
     volumes: Arc<Volumes>,
+    quotas: Arc<Quotas>,
     keeper: Keeper,
     forks: Semaphore,
     inner: Mutex<Inner>,
@@ -90,6 +93,7 @@ impl Tasks {
         store: Arc<Store>,
         payloads: Payloads,
         volumes: Arc<Volumes>,
+        quotas: Arc<Quotas>,
     ) -> Arc<Self> {
         let (forks, inner, news) = (Semaphore::new(BATCHES), Mutex::default(), Notify::new());
         Arc::new_cyclic(|tasks: &Weak<Self>| {
@@ -100,7 +104,7 @@ impl Tasks {
                 }
             };
             let keeper = Keeper::start(Arc::clone(&store), Arc::clone(&member), Box::new(on_stored));
-            Self { host, member, store, payloads, volumes, keeper, forks, inner, news }
+            Self { host, member, store, payloads, volumes, quotas, keeper, forks, inner, news }
         })
     }
 
@@ -145,8 +149,10 @@ impl Tasks {
         }
         for (job, orders) in by_job {
             let spec = Arc::new(state.jobs[&job].spec.clone());
-            for batch in orders.chunks(BATCH) {
-                tokio::spawn(Arc::clone(self).run(Arc::clone(&spec), batch.to_vec()));
+            // Under a quota, each task waits for room by itself.
+            let is_limited = state.quota_of(&spec.image.tenant).limits_machines();
+            for batch in orders.chunks(if is_limited { 1 } else { BATCH }) {
+                tokio::spawn(Arc::clone(self).run(Arc::clone(&spec), batch.to_vec(), is_limited));
             }
         }
     }
@@ -210,12 +216,14 @@ impl Tasks {
         self.lock().here.retain(|job, _| state.jobs.contains_key(job));
     }
 
-    async fn run(self: Arc<Self>, spec: Arc<JobSpec>, orders: Vec<Order>) {
+    async fn run(self: Arc<Self>, spec: Arc<JobSpec>, orders: Vec<Order>, is_limited: bool) {
         // Fetch the payload and the volumes before taking a fork permit, so that a slow fetch does not block other batches.
         let prepared = match self.payloads.of(&spec).await {
             Ok(payload) => self.settings_of(&payload).await.map(|settings| (payload, settings)),
             Err(error) => Err(error.to_string()),
         };
+        let admitted = if is_limited { self.admit(&spec, &orders[0]).await } else { Ok(Permit::default()) };
+        let prepared = prepared.and_then(|prepared| admitted.as_ref().map(|_| prepared).map_err(String::clone));
         let permit = self.forks.acquire().await.expect("the semaphore is never closed");
         let (wanted, over): (Vec<Order>, Vec<Order>) = orders.into_iter().partition(|order| !*order.is_over.borrow());
         over.iter().for_each(|order| self.drop_run(&order.of));
@@ -230,7 +238,7 @@ impl Tasks {
         };
         let batch = Arc::new(Batch { key: spec.image.clone(), payload, began: Instant::now(), began_ms });
         let forked = self.fork(&batch, wanted.len(), settings).await;
-        drop(permit);
+        drop((permit, admitted));
         let (report, from) = match forked {
             Ok(forked) => forked,
             Err(error) => {
@@ -265,6 +273,19 @@ impl Tasks {
         // The fork reported neither success nor failure for the remaining tasks, because their children exited and were removed
         // first.
         self.fail(orders.collect(), Reason::ForkFailed, "the task's child exited before the task could start", began_ms).await;
+    }
+
+    /// Waits until the tenant's quota has room for a task, or the task is withdrawn.
+    async fn admit(&self, spec: &JobSpec, order: &Order) -> Result<Permit, String> {
+        let (key, tenant, mut is_over) = (spec.image.clone(), &spec.image.tenant, order.is_over.clone());
+        let sizing = self.host.work(move |service: &Service| Ok(service.images().image_of_key(&key)?.image.facts.class));
+        let class = sizing.await.map_err(|error| error.to_string())?;
+        let each =
+            Amounts { reserved: spec.each, memory_bytes: class.memory().bytes(), vcpus: class.vcpu_count().into(), builds: 0 };
+        tokio::select! {
+            permit = self.quotas.admit_task(tenant, each) => permit.map_err(|why| format!("quota of tenant {tenant} exceeded: {why}")),
+            _ = is_over.wait_for(|is_over| *is_over) => Ok(Permit::default()),
+        }
     }
 
     /// Returns the settings of a batch's machines, with their volumes opened.

@@ -3,6 +3,7 @@
 use api::wire::{ErrorBody, Failure};
 use api::{Denied, ErrorCode};
 use node::NodeError;
+use node::guest::client::GuestError;
 use node::peers::PeerError;
 use thiserror::Error;
 use types::Reason;
@@ -14,7 +15,8 @@ use crate::outputs::StoreError;
 use crate::volumes::VolumeError;
 
 /// Error codes that are passed on to the client unchanged when another node returns them.
-const FORWARDED_CODES: [ErrorCode; 21] = [
+const FORWARDED_CODES: [ErrorCode; 22] = [
+    ErrorCode::QuotaExceeded,
     ErrorCode::Exhausted,
     ErrorCode::NoPlace,
     ErrorCode::NoQuorum,
@@ -62,12 +64,19 @@ pub enum OperationError {
     /// The request is invalid.
     #[error("{0}")]
     Invalid(String),
+    /// An error with a code, a message and a remedy of its own.
+    #[error("{1}")]
+    Other(ErrorCode, String, &'static str),
     /// Another node returned this error.
     #[error("{}: {}", _0.id, _0.message)]
     Elsewhere(Box<Failure>),
 }
 
 impl OperationError {
+    pub(super) fn new(code: ErrorCode, message: impl Into<String>, remedy: &'static str) -> Self {
+        Self::Other(code, message.into(), remedy)
+    }
+
     /// Returns the error code that programs match on.
     #[must_use]
     pub fn code(&self) -> &str {
@@ -89,6 +98,7 @@ impl OperationError {
             Self::Transfer(error) => error.code,
             Self::History(error) => error.code(),
             Self::Invalid(_) => ErrorCode::BadRequest,
+            Self::Other(code, ..) => *code,
             Self::Elsewhere(failure) => {
                 ErrorCode::of(&failure.code).filter(|code| FORWARDED_CODES.contains(code)).unwrap_or(ErrorCode::Refused)
             }
@@ -106,6 +116,7 @@ impl OperationError {
             Self::Transfer(error) => error.remedy.clone(),
             Self::History(error) => error.remedy().to_owned(),
             Self::Invalid(_) => "see GET /v1/openapi.json for the parameters of each route".to_owned(),
+            Self::Other(.., remedy) => (*remedy).to_owned(),
             Self::Elsewhere(failure) => failure.remedy.clone(),
         }
     }
@@ -117,9 +128,13 @@ impl OperationError {
             Self::Node(error) => error.reason(),
             Self::Elsewhere(failure) => reason_of(failure.reason.as_deref()?),
             Self::Peer(PeerError::Refused { said, .. }) => reason_of(said.reason.as_deref()?),
-            Self::Denied(_) | Self::Cluster(_) | Self::Peer(_) | Self::Transfer(_) | Self::History(_) | Self::Invalid(_) => {
-                None
-            }
+            Self::Denied(_)
+            | Self::Cluster(_)
+            | Self::Peer(_)
+            | Self::Transfer(_)
+            | Self::History(_)
+            | Self::Invalid(_)
+            | Self::Other(..) => None,
         }
     }
 
@@ -159,5 +174,16 @@ impl From<VolumeError> for OperationError {
 impl From<StoreError> for OperationError {
     fn from(error: StoreError) -> Self {
         ClusterError::Outputs(error).into()
+    }
+}
+
+impl From<GuestError> for OperationError {
+    fn from(error: GuestError) -> Self {
+        let code = match error {
+            GuestError::Gone => ErrorCode::Ended,
+            GuestError::TooLong | GuestError::Refused(_) => ErrorCode::BadRequest,
+            _ => ErrorCode::Guest,
+        };
+        Self::new(code, format!("{:.1000}", error.to_string()), error.remedy())
     }
 }

@@ -364,6 +364,9 @@ fn check_numbers(request: &JobRequest) -> Result<(), OperationError> {
 }
 
 fn payload(request: &JobRequest) -> Result<Payload, OperationError> {
+    if request.egress.as_ref().is_some_and(|egress| !egress.headers.is_empty()) {
+        return Err(OperationError::Invalid("a job cannot set headers: store them with `farfork secret set`".to_owned()));
+    }
     let files = request.files.as_deref().map(|text| BASE64_STANDARD.decode(text)).transpose();
     let payload = Payload {
         work: match &request.work {

@@ -4,7 +4,7 @@ use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 use api::Caller;
-use api::wire::{Egress, Image, ImagesAnswer, KillAnswer, KillRequest, MachineAnswer, Stored};
+use api::wire::{Egress, ExtentsAnswer, Image, ImagesAnswer, KillAnswer, KillRequest, MachineAnswer, Stored};
 use node::Service;
 use node::registry::MachineState;
 use node::stay::lifetime;
@@ -69,6 +69,8 @@ impl Operations {
     /// # Errors
     /// [`OperationError`] if the rules are invalid, or the machine does not run on this node.
     pub async fn set_egress(&self, id: MachineId, egress: Egress) -> Result<(), OperationError> {
+        let machine = self.host().service().machines().known(id);
+        self.prepare_headers(&machine.map(|machine| machine.tenant).unwrap_or_default(), Some(&egress)).await?;
         Ok(self.host().run_mutating(move |service| service.machines().set_egress(id, egress)).await?)
     }
 
@@ -141,6 +143,19 @@ impl Operations {
         Ok(view::image(&self.host().run_read_only(move |service| service.images().image(&id)).await?))
     }
 
+    /// Returns the map of an image's extents that this node has.
+    ///
+    /// # Errors
+    /// [`OperationError`] if the caller has no such image on this node.
+    pub async fn image_extents(&self, caller: &Caller, given: String) -> Result<ExtentsAnswer, OperationError> {
+        let id = self.image_of(caller, given).await?;
+        let map = move |service: &Service| {
+            let image = service.images().image(&id)?;
+            Ok(ExtentsAnswer { groups: service.arrived(&image), residency: image.residency.as_ref().map(view::residency) })
+        };
+        Ok(self.host().run_read_only(map).await?)
+    }
+
     /// Describes an image in memory with its digest, hashing the image first if necessary.
     ///
     /// # Errors
@@ -168,6 +183,7 @@ impl Operations {
         let looked_up = id.clone();
         let tenant =
             self.host().run_read_only(move |service| Ok(service.images().image(&looked_up)?.image.facts.tenant)).await?;
+        self.check_storage_quota(&tenant).await?;
         let full_name = FullName { tenant, name: name.clone() };
         let saved = self.make_template(&full_name, move |service| service.images().save(&id, &name)).await?;
         Ok(view::image(&saved))

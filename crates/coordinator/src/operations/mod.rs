@@ -15,6 +15,9 @@
 //! | [`history`], `checkpoint_names` | diffs, merges, checkpoints, rollbacks, claims and moves |
 //! | `relay` | forwarding whole requests to other members |
 //! | [`guest`] | requests to a guest's agent |
+//! | [`programs`] | programs, code and files for the plain HTTP routes |
+//! | [`events`], `changes`, `tracked_build` | the stream of events; those of nodes, templates and jobs; those of builds |
+//! | `quotas`, `usage`, [`secrets`] | limits, resource-seconds and secrets of tenants |
 //! | [`images`] | removing images on any node |
 //! | [`templates`] | building, importing, listing and removing templates |
 //! | [`template_files`] | which nodes have a template's file, and whether it is corrupt |
@@ -39,10 +42,12 @@
 mod bucket;
 pub mod builds;
 pub mod catalog;
+mod changes;
 mod checkpoint_names;
 mod cleanup;
 mod copies;
 pub mod error;
+pub mod events;
 mod exchange;
 pub mod follow;
 pub mod fork;
@@ -57,8 +62,11 @@ pub mod node_choice;
 pub mod nodes;
 pub mod pause;
 mod paused;
+pub mod programs;
 pub mod push;
+mod quotas;
 mod relay;
+pub mod secrets;
 pub mod snapshots;
 pub mod startup;
 mod status;
@@ -67,7 +75,9 @@ pub mod tags;
 pub mod tasks;
 pub mod template_files;
 pub mod templates;
+mod tracked_build;
 mod trust;
+mod usage;
 pub mod users;
 pub mod volumes;
 pub mod whereabouts;
@@ -81,6 +91,7 @@ use types::NodeId;
 use crate::error::ClusterError;
 use crate::jobs::Jobs;
 use crate::member::Membership;
+use crate::quotas::Quotas;
 use crate::volumes::Volumes;
 pub use error::OperationError;
 pub use history_error::HistoryError;
@@ -110,6 +121,8 @@ struct Shared {
     started: Instant,
     /// Set once the node has started as a member of a cluster.
     cluster: OnceLock<(Arc<Membership>, Jobs, Arc<Volumes>)>,
+    quotas: OnceLock<Arc<Quotas>>,
+    usage: usage::UsageFiles,
     pauses: paused::Pauses,
     places: whereabouts::Places,
     store_calls: store::StoreCalls,
@@ -130,6 +143,8 @@ impl Operations {
             settings,
             started: Instant::now(),
             cluster: OnceLock::new(),
+            quotas: OnceLock::new(),
+            usage: Default::default(),
             pauses: Default::default(),
             places: Default::default(),
             store_calls: Default::default(),
@@ -155,6 +170,7 @@ impl Operations {
     /// Kills all machines and stops the engine. Blocks until that is done.
     pub fn stop_engine(&self) {
         self.host().service().stop();
+        self.flush_usage();
     }
 
     pub(crate) fn host(&self) -> &Arc<Host> {
@@ -169,6 +185,11 @@ impl Operations {
     /// Returns this node's part in the cluster's volumes, or [`ClusterError::Alone`] outside a cluster.
     pub(crate) fn volumes(&self) -> Result<&Arc<Volumes>, ClusterError> {
         self.shared.cluster.get().map(|(.., volumes)| volumes).ok_or(ClusterError::Alone)
+    }
+
+    /// Returns this node's part in the cluster's quotas, or [`ClusterError::Alone`] outside a cluster.
+    fn quotas(&self) -> Result<&Arc<Quotas>, ClusterError> {
+        self.shared.quotas.get().ok_or(ClusterError::Alone)
     }
 
     /// Returns this node's tasks, payloads and results, or [`ClusterError::Alone`] outside a cluster.

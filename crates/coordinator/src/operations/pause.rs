@@ -11,7 +11,7 @@
 use std::time::Duration;
 
 use api::Caller;
-use api::wire::{PausedMachine, ResumeRequest};
+use api::wire::{ClusterEvent, PausedMachine, ResumeRequest};
 use control::command::Refusal;
 use control::state::{ImageKey, Life, PauseStep, Paused};
 use node::service::pause::file_of;
@@ -131,6 +131,10 @@ impl Operations {
         self.kill_in_bucket(id, &paused.image).await?;
         self.commit_step(id, &paused.image, PauseStep::Remove).await?;
         self.release_copies(id, &paused);
+        if let Ok(record) = record_of(&paused) {
+            self.event_log()
+                .record(ClusterEvent { reason: Some(Reason::Killed.code().to_owned()), ..event("machine.ended", &record) });
+        }
         Ok(Some(id))
     }
 
@@ -167,6 +171,7 @@ impl Operations {
         if machine.is_task {
             return Err(OperationError::Invalid(format!("machine {id} runs a task of a job, and cannot be paused")));
         }
+        self.check_storage_quota(&machine.tenant).await?;
         let (mut record, ends) = (machine.record(), machine.ends);
         self.keep_branch_state(id).await;
         self.until_settled(machine.image).await?;
@@ -206,6 +211,7 @@ impl Operations {
             .into());
         }
         self.release(id, &image).await;
+        self.event_log().record(event("machine.paused", &record));
         tracing::info!(machine = %id, copies = copies.len(), "paused");
         Ok(view(record, copies))
     }
@@ -286,4 +292,9 @@ impl Operations {
 fn view(record: Record, copies: Vec<NodeId>) -> PausedMachine {
     let Record { id, tenant, terms, created_unix_ms, .. } = record;
     PausedMachine { id, tenant: tenant.to_string(), labels: terms.labels, created_unix_ms, copies }
+}
+
+fn event(kind: &str, record: &Record) -> ClusterEvent {
+    let labels = node::registry::visible_labels(&record.terms);
+    ClusterEvent { machine: Some(record.id), parent: record.parent, labels, ..ClusterEvent::new(kind, Some(&record.tenant)) }
 }

@@ -121,6 +121,7 @@ impl Operations {
     /// fails, the template exists and its download is retried.
     pub async fn pull_template(&self, name: &FullName, request: PullRequest) -> Result<TemplateContent, OperationError> {
         let from = Reference::from_url(&request.from).map_err(ArtifactError::from)?;
+        self.check_storage_quota(&name.tenant).await?;
         let (store, pulls) = self.store_and_pulls()?;
         let (beginner, tenant, source) = (Arc::clone(&pulls), name.tenant.clone(), credentials(request.credentials));
         let pulled = blocking(move || beginner.begin(&tenant, &from, source)).await?;

@@ -20,6 +20,7 @@ impl Operations {
             .known(id)
             .map(|machine| (machine.tenant, machine.image))
             .ok_or_else(|| NodeError::UnknownMachine { id: given.to_owned() })?;
+        self.check_storage_quota(&tenant).await?;
         self.until_settled(image).await?;
         let (own, name) = (self.clone(), FullName { tenant, name });
         run_to_completion(async move {

@@ -16,6 +16,7 @@ use crate::member::files::{Member, MemberFilesError};
 use crate::member::forward::Serve;
 use crate::member::{LateServices, Membership, Settings};
 use crate::outputs::StoreError;
+use crate::quotas::Quotas;
 use crate::reconciler::Reconciler;
 use crate::volumes::Volumes;
 
@@ -72,7 +73,8 @@ impl Operations {
             let holders = Arc::clone(&membership);
             host.service().images().set_holders(move |tenant, image| holders.copy_addresses(tenant, image));
             let volumes = Volumes::start(host, &membership);
-            let jobs = Jobs::begin(data.path(), host, &membership, &volumes)?;
+            let quotas = self.shared.quotas.get_or_init(|| Quotas::new(host, &membership));
+            let jobs = Jobs::begin(data.path(), host, &membership, (&volumes, quotas))?;
             let tasks = Arc::clone(&jobs.tasks);
             self.shared.cluster.get_or_init(|| (Arc::clone(&membership), jobs, volumes));
             tokio::spawn(self.clone().pause_expired());
@@ -81,6 +83,7 @@ impl Operations {
             tokio::spawn(self.clone().sweep_checkpoints());
             tokio::spawn(self.clone().drain_machines());
             tokio::spawn(self.clone().remove_outputs());
+            tokio::spawn(self.clone().record_changes());
             tokio::spawn(self.clone().free_unused_images());
             Membership::serve(&services, api);
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 use std::time::{Duration, Instant};
 
-use api::wire::{Template, TemplatesAnswer};
+use api::wire::{ClusterEvent, Template, TemplatesAnswer};
 use api::{Caller, segment};
 use control::command::{Command, Refusal};
 use control::state::{ImageKey, Life};
@@ -50,7 +50,10 @@ impl Operations {
     /// [`OperationError`] if the name is taken, the guest fails to boot or warm up, or the template cannot be published.
     pub async fn build_template(&self, name: &FullName, order: BuildOrder) -> Result<Template, OperationError> {
         let named = name.clone();
-        self.make_template(name, move |service| service.images().build_template(&named, &order)).await?;
+        let build = self.track_build(&name.tenant, name.to_string()).await?;
+        let made = self.make_template(name, move |service| service.images().build_template(&named, &order)).await;
+        build.finish(made.as_ref().err().map(OperationError::body));
+        made?;
         self.show_template(name, true).await
     }
 
@@ -147,6 +150,7 @@ impl Operations {
     /// [`ClusterError::NameTaken`] if the name is in use, [`ClusterError::NameTakenByLostTemplate`] if it belongs to a different, lost
     /// template; other errors if the archive is invalid or the name cannot be published.
     pub async fn import_template(&self, name: &FullName, mut archive: Box<dyn Read + Send>) -> Result<(), OperationError> {
+        self.check_storage_quota(&name.tenant).await?;
         let imported = name.clone();
         let import = move |service: &Service| service.images().import_template(&imported, &mut archive);
         let named = name.clone();
@@ -201,7 +205,7 @@ impl Operations {
         match self.host().run_mutating(move |service| service.images().remove_template(&removing)).await {
             // This node had no file of the template, but the cluster knew the name, so the removal has succeeded.
             Err(NodeError::UnknownTemplate { .. }) if was_the_clusters => Ok(()),
-            removed => Ok(removed?),
+            removed => Ok(removed.map(|()| self.record_alone("template.removed", name))?),
         }
     }
 
@@ -227,6 +231,14 @@ impl Operations {
         Ok(())
     }
 
+    /// Records an event of a template, on a node without a cluster. In a cluster the leader does that.
+    fn record_alone(&self, kind: &str, name: &FullName) {
+        if self.member().is_err() && !is_cache_name(&name.name) {
+            self.event_log()
+                .record(ClusterEvent { name: Some(name.to_string()), ..ClusterEvent::new(kind, Some(&name.tenant)) });
+        }
+    }
+
     async fn is_named(&self, name: &FullName) -> Result<bool, OperationError> {
         let Ok(member) = self.member() else { return Ok(false) };
         Ok(Membership::template(&*member.read().await?, name).is_some())
@@ -245,6 +257,7 @@ impl Operations {
     /// Publishes a template of this node to the cluster; does nothing outside a cluster. Retries for a while if there is no
     /// quorum.
     async fn publish(&self, name: &FullName) -> Result<(), OperationError> {
+        self.record_alone("template.created", name);
         let Ok(member) = self.member() else { return Ok(()) };
         let named = name.clone();
         let describing = self.host().run_mutating(move |service| {

@@ -39,6 +39,7 @@ impl Operations {
                 return Err(OperationError::Invalid(message.to_owned()).into());
             }
             self.check_creatable(&name).await?;
+            self.check_storage_quota(&name.tenant).await?;
             let file = self.volume_file_system(caller, name.tenant.clone(), size_bytes, archive).await?;
             let tenant = name.tenant.clone();
             let (digest, size, data_bytes) =

@@ -16,7 +16,7 @@ pub use evaluate::Evaluated;
 #[derive(Debug, Error)]
 #[expect(missing_docs, reason = "the error messages describe the variants and fields")]
 pub enum GuestError {
-    #[error("the guest closed the connection; the machine may have exited")]
+    #[error("the guest closed the connection; the machine may have exited, moved or been paused")]
     Gone,
     #[error("the guest agent uses an unsupported protocol version ({0})")]
     OtherVersion(u16),
@@ -80,7 +80,11 @@ pub struct Guest<S> {
 }
 
 /// The receiving half of an agent connection.
-pub struct AgentReceiver<S>(ReadHalf<S>);
+pub struct AgentReceiver<S> {
+    stream: ReadHalf<S>,
+    /// Whether the response to the handshake is still to be read.
+    expects_hello: bool,
+}
 
 /// The sending half of an agent connection.
 pub struct AgentSender<S>(WriteHalf<S>);
@@ -93,7 +97,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Guest<S> {
     pub async fn dial(mut self, port: u16) -> Result<S, GuestError> {
         self.sender.send(&ToAgent::Dial { port }).await?;
         match self.receiver.receive().await? {
-            FromAgent::Done => Ok(self.receiver.0.unsplit(self.sender.0)),
+            FromAgent::Done => Ok(self.receiver.stream.unsplit(self.sender.0)),
             _ => Err(GuestError::Unexpected),
         }
     }
@@ -105,14 +109,20 @@ impl<S: AsyncRead + AsyncWrite> Guest<S> {
     /// # Errors
     /// [`GuestError`] if the connection closes or the agent uses another protocol version.
     pub async fn handshake(stream: S) -> Result<Self, GuestError> {
-        let (receiver, sender) = tokio::io::split(stream);
-        let mut guest = Self { receiver: AgentReceiver(receiver), sender: AgentSender(sender) };
+        let mut guest = Self::pipelined(stream).await?;
+        guest.receiver.receive_hello().await?;
+        Ok(guest)
+    }
+
+    /// Like [`Self::handshake`], but saves a round trip: the agent's response is checked before its first other message.
+    ///
+    /// # Errors
+    /// [`GuestError::Gone`] if the connection closes.
+    pub async fn pipelined(stream: S) -> Result<Self, GuestError> {
+        let (stream, sender) = tokio::io::split(stream);
+        let mut guest = Self { receiver: AgentReceiver { stream, expects_hello: true }, sender: AgentSender(sender) };
         guest.sender.send(&ToAgent::Hello { version: VERSION }).await?;
-        match guest.receiver.receive().await? {
-            FromAgent::Hello { version: VERSION, .. } => Ok(guest),
-            FromAgent::Hello { version, .. } => Err(GuestError::OtherVersion(version)),
-            _ => Err(GuestError::Unexpected),
-        }
+        Ok(guest)
     }
 
     /// Queries the agent's protocol revision, which determines the requests that it supports.
@@ -210,12 +220,28 @@ impl<S: AsyncRead> AgentReceiver<S> {
     /// # Errors
     /// [`GuestError`] if the connection closes, the frame is invalid, or the agent reports a failure.
     pub async fn receive(&mut self) -> Result<FromAgent, GuestError> {
+        if self.expects_hello {
+            self.receive_hello().await?;
+        }
+        self.receive_frame().await
+    }
+
+    async fn receive_hello(&mut self) -> Result<(), GuestError> {
+        self.expects_hello = false;
+        match self.receive_frame().await? {
+            FromAgent::Hello { version: VERSION, .. } => Ok(()),
+            FromAgent::Hello { version, .. } => Err(GuestError::OtherVersion(version)),
+            _ => Err(GuestError::Unexpected),
+        }
+    }
+
+    async fn receive_frame(&mut self) -> Result<FromAgent, GuestError> {
         let mut header = [0; 4];
-        self.0.read_exact(&mut header).await.map_err(|_| GuestError::Gone)?;
+        self.stream.read_exact(&mut header).await.map_err(|_| GuestError::Gone)?;
         let len = body_len(header).map_err(|_| GuestError::Unexpected)?;
         debug_assert!(len <= FRAME_MAX);
         let mut body = vec![0; len];
-        self.0.read_exact(&mut body).await.map_err(|_| GuestError::Gone)?;
+        self.stream.read_exact(&mut body).await.map_err(|_| GuestError::Gone)?;
         match decode(&body).map_err(|_| GuestError::Unexpected)? {
             FromAgent::Failed(failed) => Err(GuestError::Failed(failed)),
             message => Ok(message),

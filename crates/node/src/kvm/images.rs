@@ -157,6 +157,18 @@ impl Images for KvmEngine {
         self.residency_of(image)
     }
 
+    fn arrived(&self, image: ImageId, groups: usize) -> Option<Vec<u32>> {
+        let open = self.lock().images.get(&image)?.open.clone()?;
+        let host_image = open.host_image().filter(|of| of.stored().is_none() && !of.is_settled())?;
+        let of_region =
+            |region| host_image.data_extents(region).flatten().map(move |extent| (region, types::ExtentIndex(extent)));
+        let extents = (0..host_image.head().regions.len()).flat_map(of_region);
+        let present: Vec<bool> = extents.map(|(region, extent)| host_image.has(region, extent)).collect();
+        let percent =
+            |group: &[bool]| u32::try_from(group.iter().filter(|has| **has).count() * 100 / group.len()).unwrap_or(100);
+        Some(present.chunks(present.len().div_ceil(groups).max(1)).map(percent).collect())
+    }
+
     fn release_memory(&self, bytes: u64, is_urgent: bool) {
         self.spares.clear();
         let freed = self.cache.release(bytes, if is_urgent { Duration::ZERO } else { SHORT_IDLE });

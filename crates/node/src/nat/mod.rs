@@ -10,11 +10,13 @@
 //! | `firewall` | finds other firewalls that drop guests' traffic |
 //! | `names` | the DNS forwarder |
 //! | `resolved` | the names that guests have resolved |
+//! | `interception` | leads requests that get secrets to the node's proxy |
 //! | `nft` | runs `nft` |
 
 pub mod firewall;
 mod forwarding;
 mod guard;
+mod interception;
 pub(crate) mod names;
 mod nft;
 mod resolved;
@@ -27,14 +29,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::Path;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use guard::Guard;
+pub use interception::{Interception, Secrets};
 pub use ipnet::Ipv4Net;
 use parking_lot::Mutex;
 use resolved::Resolved;
-pub use rules::{Rules, RulesError};
+pub use rules::{Rules, RulesError, check_header, host_pattern, matches_host};
 use table::Table;
 use thiserror::Error;
 
@@ -96,6 +99,10 @@ pub struct Nat {
     resolved: Resolved,
     /// The listener for guests' HTTP requests to their node, until it is taken.
     http: Mutex<Option<TcpListener>>,
+    /// The listener for intercepted connections, until it is taken.
+    proxy: Mutex<Option<TcpListener>>,
+    secrets: OnceLock<Box<dyn Secrets>>,
+    intercepted: Mutex<BTreeMap<Ipv4Addr, Arc<Interception>>>,
 }
 
 #[derive(Clone)]
@@ -116,7 +123,8 @@ impl Nat {
         let (server, ports) = names::Server::bind().map_err(failed("listening for guests' DNS queries"))?;
         let listen = || TcpListener::bind((Ipv4Addr::UNSPECIFIED, 0)).and_then(|http| Ok((http.local_addr()?.port(), http)));
         let (http_port, http) = listen().map_err(failed("listening for guests' claims"))?;
-        let table = Table { guests, settings, ports, http_port, stamp: random_stamp()? };
+        let (proxy_port, proxy) = listen().map_err(failed("listening for guests' requests that get secrets"))?;
+        let table = Table { guests, settings, ports, http_port, proxy_port, stamp: random_stamp()? };
         let guards = format!("{}_guard_", table.name());
         if nft::tables()?.iter().any(|name| name.starts_with(&guards)) {
             return Err(NatError::RangeInUse(guests));
@@ -135,6 +143,9 @@ impl Nat {
             listed: Mutex::default(),
             resolved: Resolved::default(),
             http: Mutex::new(Some(http)),
+            proxy: Mutex::new(Some(proxy)),
+            secrets: OnceLock::new(),
+            intercepted: Mutex::default(),
         });
         server.serve(&nat);
         firewall::warn(guests);
@@ -149,7 +160,8 @@ impl Nat {
     }
 
     /// Returns the last name that a guest has resolved to an address.
-    pub(crate) fn name_of(&self, guest: Ipv4Addr, address: Ipv4Addr) -> Option<String> {
+    #[must_use]
+    pub fn name_of(&self, guest: Ipv4Addr, address: Ipv4Addr) -> Option<String> {
         self.resolved.name_of(guest, address)
     }
 
@@ -161,6 +173,10 @@ impl Nat {
 
     /// Applies these rules to the guest at this address, including its open connections.
     pub(crate) fn set(&self, guest: Ipv4Addr, rules: &Rules) -> Result<(), NatError> {
+        match &rules.interception {
+            Some(interception) => self.intercepted.lock().insert(guest, Arc::clone(interception)),
+            None => self.intercepted.lock().remove(&guest),
+        };
         if rules.denied.is_empty() && rules.allowed.is_empty() && !self.listed.lock().contains_key(&guest) {
             return Ok(());
         }
@@ -225,6 +241,11 @@ impl Nat {
         let mut listed = self.listed.lock().clone();
         let is_gone = |guest: &Ipv4Addr| !Path::new(INTERFACES).join(tap_of(*guest)).exists();
         self.resolved.guests().into_iter().filter(is_gone).for_each(|guest| self.resolved.remove(guest));
+        let intercepted: Vec<Ipv4Addr> = self.intercepted.lock().keys().copied().collect();
+        for guest in intercepted.into_iter().filter(is_gone) {
+            // Check again under the lock, since a new guest may just have got the address.
+            self.intercepted.lock().extract_if(guest..=guest, |guest, _| is_gone(guest)).for_each(drop);
+        }
         let removals: String =
             listed.extract_if(.., |guest, _| is_gone(guest)).map(|(guest, _)| self.table.without(guest)).collect();
         if !self.table.is_loaded() {

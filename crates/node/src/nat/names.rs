@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, netdevice};
-use simple_dns::Packet;
+use rustix::rand::{GetRandomFlags, getrandom};
 use simple_dns::rdata::RData;
+use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, TYPE};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::time::timeout;
@@ -31,6 +32,9 @@ const PORT: u16 = 53;
 const HEADER_BYTES: usize = 12;
 const LABEL_BYTES_MAX: usize = 63;
 const NAME_BYTES_MAX: usize = 255;
+const A: u16 = 1;
+const AAAA: u16 = 28;
+const HTTPS: u16 = 65;
 const IXFR: u16 = 251;
 const AXFR: u16 = 252;
 const SERVFAIL: u8 = 2;
@@ -124,6 +128,12 @@ impl QuerySlot {
         if rules.as_ref().is_some_and(|rules| !rules.may_look_up(&name)) {
             return Some(error_response(&query, REFUSED));
         }
+        if let Some(address) = self.nat.proxied_address(self.guest, &name)
+            && let Some(response) = proxied_response(&query, address)
+        {
+            self.nat.resolved.add(self.guest, &name, &[address]);
+            return Some(response);
+        }
         let response = resolve(&servers(&self.nat.table.settings.name_servers), &query, is_tcp).await;
         let found = addresses(&response);
         self.nat.resolved.add(self.guest, &name, &found);
@@ -194,6 +204,36 @@ fn error_response(query: &[u8], code: u8) -> Vec<u8> {
     response[2] |= 0x80;
     response[3] = 0x80 | code;
     response
+}
+
+/// Returns the response that leads a guest to the proxy, or `None` if the query is not for an address.
+fn proxied_response(query: &[u8], address: Ipv4Addr) -> Option<Vec<u8>> {
+    const TTL_S: u8 = 10;
+    let mut response = error_response(query, 0);
+    match u16::from_be_bytes(*query[query.len() - 4..].first_chunk()?) {
+        A => {
+            // One answer: a pointer to the question's name, the type, the class, the TTL, and four bytes of data.
+            response[7] = 1;
+            response.extend([0xc0, 12, 0, 1, 0, 1, 0, 0, 0, TTL_S, 0, 4].into_iter().chain(address.octets()));
+        }
+        AAAA | HTTPS => {}
+        _ => return None,
+    }
+    Some(response)
+}
+
+/// Returns the IPv4 addresses of a name, according to the guests' name servers.
+pub(super) async fn look_up(configured: &[SocketAddr], name: &str) -> Vec<Ipv4Addr> {
+    let mut id = [0; 2];
+    let (Ok(name), Ok(_)) = (Name::new(name), getrandom(&mut id, GetRandomFlags::empty())) else { return Vec::new() };
+    let mut packet = Packet::new_query(u16::from_ne_bytes(id));
+    packet.set_flags(PacketFlag::RECURSION_DESIRED);
+    packet.questions.push(Question::new(name, TYPE::A.into(), CLASS::IN.into(), false));
+    let Ok(query) = packet.build_bytes_vec() else { return Vec::new() };
+    let servers = servers(configured);
+    let response = resolve(&servers, &query, false).await;
+    let is_truncated = response[2] & 2 != 0;
+    addresses(&if is_truncated { resolve(&servers, &query, true).await } else { response })
 }
 
 /// Tries the servers in order, as glibc does, until one has a result. Otherwise returns the last error response.

@@ -1,14 +1,20 @@
 //! Per-guest allow and deny lists for outbound traffic.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
 
-use api::wire::Egress;
+use api::wire::{Egress, HeaderRules};
 use ipnet::{IpNet, Ipv4Net};
 use thiserror::Error;
+
+use super::Interception;
 
 /// Maximum number of entries in a list.
 const ENTRIES_MAX: usize = 256;
 const ENTRY_BYTES_MAX: usize = 255;
+const HEADERS_BYTES_MAX: usize = 16 << 10;
+/// Headers that route or frame a request.
+const RESERVED_HEADERS: [&str; 7] = ["host", "connection", "content-length", "transfer-encoding", "upgrade", "te", "trailer"];
 
 /// A parsed [`Egress`]. The default allows the whole internet.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -17,6 +23,9 @@ pub struct Rules {
     pub(super) denied: Vec<Ipv4Net>,
     /// Allowed DNS names, in lower case and without a trailing dot.
     names: Vec<String>,
+    /// The guest's own headers, until they move to `interception`.
+    pub(super) headers: HeaderRules,
+    pub(super) interception: Option<Arc<Interception>>,
 }
 
 /// An invalid allow or deny list.
@@ -31,6 +40,12 @@ pub enum RulesError {
     TooMany(usize),
     #[error("an entry in the allow or deny list is longer than {ENTRY_BYTES_MAX} bytes")]
     TooLong,
+    #[error("invalid host {0:?}: write a name such as api.example.com or *.example.com, without a scheme, port or path")]
+    Host(String),
+    #[error("cannot set the header {0:?}: its name is invalid or reserved, or its value has a control character")]
+    Header(String),
+    #[error("the headers are larger than {HEADERS_BYTES_MAX} bytes")]
+    LargeHeaders,
 }
 
 impl Rules {
@@ -60,13 +75,36 @@ impl Rules {
                 rules.denied.push(range);
             }
         }
+        let mut bytes = 0;
+        for (host, headers) in &egress.headers {
+            bytes += host.len();
+            let normalized = rules.headers.entry(host_pattern(host)?).or_default();
+            for (header, value) in headers {
+                check_header(header, value.expose())?;
+                bytes += header.len() + value.expose().len();
+                normalized.insert(header.to_ascii_lowercase(), value.clone());
+            }
+        }
+        if bytes > HEADERS_BYTES_MAX {
+            return Err(RulesError::LargeHeaders);
+        }
         Ok(Self { allowed: Ipv4Net::aggregate(&rules.allowed), denied: Ipv4Net::aggregate(&rules.denied), ..rules })
     }
 
     /// Whether the allow list matches this DNS name, so that the guest may reach the addresses that it resolves to.
     pub(super) fn allows_name(&self, name: &str) -> bool {
         let name = name.to_ascii_lowercase();
-        self.names.iter().any(|allowed| allowed.strip_prefix('*').map_or(name == *allowed, |end| name.ends_with(end)))
+        self.names.iter().any(|allowed| matches_host(allowed, &name))
+    }
+
+    /// Whether the guest may connect to an address of this name.
+    pub(super) fn allows(&self, name: &str, address: Ipv4Addr) -> bool {
+        let is_in = |ranges: &[Ipv4Net]| ranges.iter().any(|range| range.contains(&address));
+        self.allows_name(name) || is_in(&self.allowed) || !is_in(&self.denied)
+    }
+
+    pub(crate) fn interception(&self) -> Option<&Interception> {
+        self.interception.as_deref()
     }
 
     /// Whether the guest may resolve this name. DNS queries can leak data, so a guest whose deny list covers all addresses may
@@ -74,6 +112,35 @@ impl Rules {
     pub(super) fn may_look_up(&self, name: &str) -> bool {
         let has_all = |ranges: &[Ipv4Net]| ranges.iter().any(|range| range.prefix_len() == 0);
         !has_all(&self.denied) || has_all(&self.allowed) || self.allows_name(name)
+    }
+}
+
+/// Returns whether a host name in lower case matches a result of [`host_pattern`].
+#[must_use]
+pub fn matches_host(pattern: &str, name: &str) -> bool {
+    pattern.strip_prefix('*').map_or(name == pattern, |end| name.ends_with(end))
+}
+
+/// Normalizes a host name, which may begin with `*.`.
+///
+/// # Errors
+/// [`RulesError::Host`] if it is anything else.
+pub fn host_pattern(text: &str) -> Result<String, RulesError> {
+    name(text).filter(|name| name.len() <= ENTRY_BYTES_MAX).ok_or_else(|| RulesError::Host(format!("{text:.64}")))
+}
+
+/// Checks that a node may set this header in a guest's request.
+///
+/// # Errors
+/// [`RulesError::Header`] if it may not.
+pub fn check_header(name: &str, value: &str) -> Result<(), RulesError> {
+    let is_token = (1..=ENTRY_BYTES_MAX).contains(&name.len())
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+    let is_reserved = RESERVED_HEADERS.iter().any(|reserved| name.eq_ignore_ascii_case(reserved));
+    if is_token && !is_reserved && !value.contains(char::is_control) {
+        Ok(())
+    } else {
+        Err(RulesError::Header(format!("{name:.64}")))
     }
 }
 
@@ -98,7 +165,7 @@ mod tests {
 
     fn of(allow: &[&str], deny: &[&str]) -> Result<Rules, RulesError> {
         let list = |list: &[&str]| list.iter().map(|text| (*text).to_owned()).collect();
-        Rules::of(&Egress { allow: list(allow), deny: list(deny) })
+        Rules::of(&Egress { allow: list(allow), deny: list(deny), ..Egress::default() })
     }
 
     #[test]

@@ -10,8 +10,21 @@ use super::names::Ports;
 use super::{Listed, NatSettings, nft, tap_of};
 
 /// Ranges blocked by default: private networks, multicast, and cloud metadata services (168.63.129.16 is Azure's).
-const CLOSED: &str = "0.0.0.0/8, 10.0.0.0/8, 100.64.0.0/10, 127.0.0.0/8, 168.63.129.16, 169.254.0.0/16, 172.16.0.0/12, \
-                      192.0.0.0/24, 192.168.0.0/16, 198.18.0.0/15, 224.0.0.0/3";
+pub(super) const CLOSED: [Ipv4Net; 11] = [
+    range([0, 0, 0, 0], 8),
+    range([10, 0, 0, 0], 8),
+    range([100, 64, 0, 0], 10),
+    range([127, 0, 0, 0], 8),
+    range([168, 63, 129, 16], 32),
+    range([169, 254, 0, 0], 16),
+    range([172, 16, 0, 0], 12),
+    range([192, 0, 0, 0], 24),
+    range([192, 168, 0, 0], 16),
+    range([198, 18, 0, 0], 15),
+    range([224, 0, 0, 0], 3),
+];
+/// The addresses that stand for hosts whose requests get secrets.
+pub(super) const PROXIED: Ipv4Net = range([169, 254, 64, 0], 18);
 /// nftables rule that clamps the TCP maximum segment size to the route's MTU. Guests have an MTU of 1500, and path MTU
 /// discovery often fails.
 const CLAMP_MSS: &str = "tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu";
@@ -22,6 +35,8 @@ pub(super) struct Table {
     pub(super) ports: Ports,
     /// The local port that serves guests' claims.
     pub(super) http_port: u16,
+    /// The local port of the proxy that adds secrets.
+    pub(super) proxy_port: u16,
     /// The value with which this table marks the packets it has filtered, for the guard to check. It is random, so that the
     /// guard does not accept a table saved in an earlier run.
     pub(super) stamp: u32,
@@ -50,7 +65,7 @@ impl Table {
     /// these hooks too if `br_netfilter` is loaded.
     pub(super) fn whole(&self) -> String {
         let (removal, name, guests, Ports { udp, tcp }) = (self.removal(), self.name(), self.guests, self.ports);
-        let http = self.http_port;
+        let (http, proxy, private) = (self.http_port, self.proxy_port, rule(&CLOSED, "goto refuse"));
         let closed = rule(&self.settings.closed, "goto refuse");
         let opened = rule(&self.settings.opened, "goto listed");
         let opened_servers = rule(&self.settings.opened, "accept");
@@ -73,7 +88,7 @@ impl Table {
         {CLAMP_MSS}
         {closed}
         {opened}
-        ip daddr {{ {CLOSED} }} goto refuse
+        {private}
         goto listed
     }}
     chain inwards {{
@@ -84,7 +99,7 @@ impl Table {
     chain to_host {{
         ct direction reply accept
         udp dport {udp} accept
-        tcp dport {{ {tcp}, {http} }} accept
+        tcp dport {{ {tcp}, {http}, {proxy} }} accept
         icmp type echo-request accept
         goto refuse
     }}
@@ -107,7 +122,7 @@ impl Table {
         iifname "ff*" ip saddr {guests} meta priority set {class} goto to_host
         iifname "ff*" ip saddr 0.0.0.0/8 drop
         udp dport {udp} ct direction original drop
-        tcp dport {{ {tcp}, {http} }} ct direction original drop
+        tcp dport {{ {tcp}, {http}, {proxy} }} ct direction original drop
     }}
     chain forward {{
         type filter hook forward priority {before_guard}; policy accept;
@@ -126,6 +141,7 @@ impl Table {
         type nat hook prerouting priority dstnat;
         iifname "ff*" ip saddr {guests} meta l4proto {{ udp, tcp }} th dport 53 goto dns
         iifname "ff*" ip saddr {guests} ip daddr {NAME_SERVER} tcp dport 80 redirect to :{http}
+        iifname "ff*" ip saddr {guests} ip daddr {PROXIED} ip protocol tcp redirect to :{proxy}
     }}
     chain translate {{
         type nat hook postrouting priority srcnat;
@@ -176,4 +192,8 @@ delete chain ip {name} {tap}_dns
 fn rule(ranges: &[Ipv4Net], verdict: &str) -> String {
     let ranges: Vec<String> = Ipv4Net::aggregate(&ranges.to_vec()).iter().map(ToString::to_string).collect();
     if ranges.is_empty() { String::new() } else { format!("ip daddr {{ {} }} {verdict}", ranges.join(", ")) }
+}
+
+const fn range(address: [u8; 4], prefix: u8) -> Ipv4Net {
+    Ipv4Net::new_assert(Ipv4Addr::from_octets(address), prefix)
 }

@@ -129,7 +129,7 @@ impl Lab {
 
     fn set(&self, nat: &Nat, allow: &[&str], deny: &[&str]) {
         let list = |list: &[&str]| list.iter().map(|text| (*text).to_owned()).collect::<Vec<_>>();
-        let rules = Rules::of(&Egress { allow: list(allow), deny: list(deny) }).unwrap();
+        let rules = Rules::of(&Egress { allow: list(allow), deny: list(deny), ..Default::default() }).unwrap();
         self.host.run(|| nat.set(GUEST.parse().unwrap(), &rules)).unwrap();
     }
 

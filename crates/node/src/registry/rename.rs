@@ -23,7 +23,9 @@ impl Registry {
         change(&mut machine)?;
         machine.forked.id = to;
         inner.expect_end(machine.ends);
-        inner.machines.remove(&from);
+        if let Some(old) = inner.machines.remove(&from) {
+            inner.accounts.rename(&old, &machine, &self.events);
+        }
         inner.machines.insert(to, machine);
         Ok(())
     }

@@ -9,7 +9,7 @@ use types::MachineId;
 use uuid::Uuid;
 use vm::class::Devices;
 
-use super::fork::{ForkOrder, ForkedChild};
+use super::fork::{ForkFrom, ForkOrder, ForkedChild};
 use super::machines::Machines;
 use super::{OnDrop, Outcome, batch_outcome, in_parallel};
 use crate::engine::{Ended, EngineError, ErrorKind, ForkOptions, ForkStages, Forked, SpareRequest};
@@ -41,6 +41,7 @@ impl Machines {
         let has_interface = matches!(image.facts.class.devices(), Devices::Linux { network: true, .. });
         let is_connected = order.network || order.stay.rules.is_some() && has_interface && self.engine.nat().is_some();
         let rules = is_connected.then(|| order.stay.rules.clone().unwrap_or_default());
+        let rules = rules.map(|rules| self.with_interception(rules, &image.facts.tenant));
         // A job keeps the processors busy, so spare children would only add work.
         let is_plain =
             order.stay.terms.rate_limits.is_empty() && order.stay.terms.volumes.is_empty() && !order.stay.is_inspection();
@@ -79,6 +80,9 @@ impl Machines {
         } else {
             running = self.start_children(image, &ids, (order, options), claim_bytes, &mut failures);
         }
+        if let Some(rules) = rules.as_ref().filter(|rules| rules.interception().is_some()) {
+            in_parallel(&running, |id| self.install_authority(*id, rules));
+        }
         if !order.stay.ports.is_empty() {
             running.retain(|id| {
                 self.publish(*id, &order.stay.ports, is_resume).map_err(|error| failures.push((*id, error))).is_ok()
@@ -89,6 +93,15 @@ impl Machines {
         }
         tracing::info!(image = %image.facts.id, children = running.len(), failures = failures.len(), "fork");
         let (running, failures) = batch_outcome(running, failures)?;
+        // A task's machine is announced once its job is known.
+        if !order.is_task && !order.stay.is_inspection() {
+            let kind = match order.from {
+                ForkFrom::Remote { .. } if is_resume => "machine.moved",
+                _ if is_resume => "machine.resumed",
+                _ => "machine.started",
+            };
+            running.iter().for_each(|id| self.registry.announce(*id, kind));
+        }
         let machines: Vec<Machine> = running.iter().filter_map(|id| self.registry.machine(&id.to_string()).ok()).collect();
         if let Some((request, readiness)) = spares.zip(machines.first().and_then(|machine| machine.readiness.as_ref()))
             && readiness.allows_spares(is_connected)

@@ -82,6 +82,14 @@ impl Service {
         matches!(learned, Some(Ok(())))
     }
 
+    /// Returns the percentage that has arrived of each of at most 256 equal parts of an image.
+    #[must_use]
+    pub fn arrived(&self, view: &ImageView) -> Vec<u32> {
+        const GROUPS: usize = 256;
+        let percent = view.residency.as_ref().map_or(100, |residency| residency.settled_percent());
+        self.engine.arrived(view.image.facts.id, GROUPS).unwrap_or_else(|| vec![percent.into(); GROUPS])
+    }
+
     /// Returns whether this node gives machines internet access.
     #[must_use]
     pub fn has_nat(&self) -> bool {

@@ -192,9 +192,12 @@ impl Machines {
     pub fn set_egress(&self, id: MachineId, egress: Egress) -> Result<(), NodeError> {
         let (given, rules) = (id.to_string(), Rules::of(&egress)?);
         self.registry.running_machine(&given)?;
-        let link = self.registry.machine(&given)?.readiness.and_then(|readiness| readiness.link);
+        let machine = self.registry.machine(&given)?;
+        let (link, rules) =
+            (machine.readiness.and_then(|readiness| readiness.link), self.with_interception(rules, &machine.tenant));
         let (nat, link) = self.engine.nat().zip(link).ok_or(NodeError::NoNat)?;
         nat.set(link.guest, &rules).map_err(EngineError::from)?;
+        self.install_authority(id, &rules);
         self.registry.change(&given, |machine| Arc::make_mut(&mut machine.terms).egress = Some(egress)).map(drop)
     }
 

@@ -11,6 +11,8 @@
 //! | [`memory`] | the limit on the memory of machines and images |
 //! | [`pause`] | saving machines to disk: pause and snapshot |
 //! | [`volumes`] | mounting volumes, and flushing them before a kill |
+//! | `tenants` | resources, usage and events of tenants |
+//! | `interception` | making guests trust the CA of their secrets |
 //! | [`cluster`] | queries from the cluster layer |
 
 pub mod children;
@@ -20,12 +22,14 @@ pub mod fork;
 mod history;
 pub mod idle;
 mod images;
+mod interception;
 pub mod machines;
 pub mod memory;
 pub mod pause;
 mod paused_file;
 pub mod remote;
 pub mod template;
+mod tenants;
 #[cfg(all(test, feature = "testing"))]
 mod tests;
 pub mod volumes;

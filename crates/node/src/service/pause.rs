@@ -70,6 +70,7 @@ impl Service {
         let mut was_killed_here = false;
         loop {
             if let Ok(id) = self.machines.registry.claim(&id.to_string()) {
+                self.machines.registry.leave_silently(id);
                 was_killed_here = self.machines.end_claimed(id, "it was paused").is_ok();
             }
             if let MachineState::Ended { ended, .. } = self.machines.known(id)?.state {

@@ -87,6 +87,8 @@ pub fn run(settings: &Settings) -> Result<(), StartError> {
             app.set_https(HttpsEndpoint { address, has_custom_certificate: wanted.certificate.is_some() });
         }
         crate::guest_claims::start(app.operations()).map_err(StartError::Runtime)?;
+        crate::secret_proxy::start(app.operations()).map_err(StartError::Runtime)?;
+        app.operations().start_metering(data.path().join("usage"));
         if let Some(gateway) = gateway {
             tokio::spawn(gateway.serve(app.gateway()));
         }

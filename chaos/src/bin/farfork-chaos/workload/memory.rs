@@ -109,6 +109,8 @@ pub(super) async fn fork_from(
         on: Some(cluster.hosts[on].name.clone()),
         terms: Terms { volumes, ..Terms::default() },
         purpose: None,
+        wait_ms: None,
+        is_replacement: false,
     };
     let Ok(answer) = timeout(FORK_TIMEOUT, send_fork(&cluster.hosts[asked].client, request)).await else {
         return Err(Failure::Violation(format!("a fork timed out after {} s", FORK_TIMEOUT.as_secs())));

@@ -2,7 +2,6 @@
 
 use std::collections::HashMap;
 use std::fs::File;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::{Instant, SystemTime};
 
@@ -102,7 +101,7 @@ impl Build<'_> {
             self.report_step(step, true);
             return Ok(Claim::Hit(layer));
         }
-        self.has_missed.store(true, Ordering::Relaxed);
+        self.track().await?;
         self.report_step(step, false);
         let turn = self.turn().await?;
         // An entry whose nodes are down, or that was never published, would keep the name taken.

@@ -59,13 +59,21 @@ impl Operations {
                 terms: Terms { labels: BTreeMap::from([("farfork.build".to_owned(), name.to_string())]), ..Terms::default() },
                 ..ForkRequest::of(ForkSource::Template(derivation.base.to_string()))
             };
-            let child = self.fork(caller, request).await?.children.pop();
+            let build = self.track_build(&name.tenant, name.to_string()).await?;
+            let child = match self.fork(caller, request).await {
+                Ok(mut forked) => forked.children.pop(),
+                Err(error) => {
+                    build.finish(Some(error.body()));
+                    return Err(error);
+                }
+            };
             let machine = child.expect("a fork that succeeds has started a child").id;
 
             let saved = self.seal_and_save(caller, machine, derivation).await;
             if let Err(error) = self.kill(caller, true, KillRequest { ids: vec![machine.to_string()], all: false }).await {
                 tracing::debug!(%machine, %error, "cannot kill the build machine; it has probably exited");
             }
+            build.finish(saved.as_ref().err().map(OperationError::body));
             saved?;
             self.show_template(&name, true).await
         })

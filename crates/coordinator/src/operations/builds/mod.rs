@@ -37,15 +37,16 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::path::PathBuf;
 use std::sync::OnceLock;
-use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use api::Caller;
 use api::wire::{BuildEvent, ModelChoice, RegistryCredentials};
 use node::NodeError;
+use tokio::sync::OnceCell;
 use types::Tenant;
 
 use super::Operations;
+use super::tracked_build::TrackedBuild;
 pub use cache::is_cache_name;
 pub use derive::Derivation;
 pub use error::BuildError;
@@ -84,6 +85,8 @@ pub(super) struct Builder {
 /// Choices that apply to all steps of a build.
 #[derive(Default)]
 struct Options {
+    /// Name of the template, or else of its base.
+    subject: String,
     credentials: BTreeMap<String, RegistryCredentials>,
     memory_bytes: Option<u64>,
     vcpus: Option<u8>,
@@ -103,8 +106,8 @@ struct Build<'a> {
     tenant: Tenant,
     options: Options,
     log: Log<'a>,
-    /// Whether anything was missing from the cache.
-    has_missed: AtomicBool,
+    /// Set once something was missing from the cache.
+    tracked: OnceCell<TrackedBuild>,
     started: Instant,
 }
 
@@ -145,7 +148,7 @@ impl Operations {
             member.read().await?;
         }
         let (settings, started) = (self.build_settings()?, Instant::now());
-        Ok(Build { operations: self, settings, caller, tenant, options, log, has_missed: false.into(), started })
+        Ok(Build { operations: self, settings, caller, tenant, options, log, tracked: OnceCell::new(), started })
     }
 }
 
@@ -169,6 +172,20 @@ impl Build<'_> {
             }
         }
         attempt().await
+    }
+
+    /// Counts the build as running, when it first has work to do.
+    async fn track(&self) -> Result<(), BuildError> {
+        self.tracked.get_or_try_init(|| self.operations.track_build(&self.tenant, self.options.subject.clone())).await?;
+        Ok(())
+    }
+
+    /// Reports the outcome, if the build has done work.
+    fn end<T>(self, outcome: Result<T, BuildError>) -> Result<T, BuildError> {
+        if let Some(tracked) = self.tracked.into_inner() {
+            tracked.finish(outcome.as_ref().err().map(BuildError::body));
+        }
+        outcome
     }
 
     fn report_step(&self, text: &str, is_cached: bool) {

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use api::Caller;
 use api::wire::{BuildSource, BuildStart, Built, ClusterBuildRequest, DockerfileSource};
@@ -114,6 +113,7 @@ impl Operations {
         // Whoever forks an image directly gets what a container of it would have.
         start.allow_secrets |= name.is_none();
         let options = Options {
+            subject: String::new(),
             credentials,
             memory_bytes,
             vcpus,
@@ -150,8 +150,9 @@ impl Operations {
         log: Log<'a>,
     ) -> BoxFuture<'a, Result<Built, BuildError>> {
         Box::pin(with_timeout(async move {
+            let subject = prepared.subject();
             let PreparedBuild { tenant, name, source, options, start } = prepared;
-            let build = self.begin_build(caller, tenant, options, log).await?;
+            let build = self.begin_build(caller, tenant, Options { subject, ..options }, log).await?;
             let replaces = name.as_ref().map(|name| self.replaceable(name)).transpose()?.flatten();
             let context = Arc::new(blocking(move || Ok(Context::open(context)?)).await?);
             let attempt = || async {
@@ -161,11 +162,13 @@ impl Operations {
                 }
                 Ok((layer, config))
             };
-            let (layer, config) = build.with_restarts(attempt).await?;
+            let outcome = build.with_restarts(attempt).await;
+            let is_cached = !build.tracked.initialized();
+            let (layer, config) = build.end(outcome)?;
             Ok(Built {
                 template: name.unwrap_or(layer.name).to_string(),
                 digest: layer.digest.to_string(),
-                is_cached: !build.has_missed.load(Ordering::Relaxed),
+                is_cached,
                 workdir: config.directory(),
                 user: config.user(),
             })

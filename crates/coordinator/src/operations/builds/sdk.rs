@@ -5,6 +5,7 @@ use api::Caller;
 use api::wire::{BuildEvent, BuildStart};
 use futures_util::future::BoxFuture;
 use node::Class;
+use types::FullName;
 
 use super::boot::size_text;
 use super::cache::{Claim, Layer};
@@ -39,29 +40,17 @@ impl Operations {
             };
             let vcpus_max = if self.host().service().cpu().is_software() { Class::SOFT_VCPUS_MAX } else { Class::VCPUS_MAX };
             let vcpus = recipe.vcpus.map(|asked| u8::try_from(asked).unwrap_or(u8::MAX).clamp(1, vcpus_max));
-            let build = self.begin_build(caller, recipe.tenant.clone(), Options { vcpus, ..options(recipe)? }, &log).await?;
+            let name = recipe.tags.first().unwrap_or(&recipe.id).clone();
+            let subject = FullName { tenant: recipe.tenant.clone(), name }.to_string();
+            let build =
+                self.begin_build(caller, recipe.tenant.clone(), Options { subject, vcpus, ..options(recipe)? }, &log).await?;
             if let Some(asked) = recipe.vcpus.filter(|asked| *asked > u64::from(vcpus_max)) {
                 build.warn(format!("the build requests {asked} CPUs, but the template gets {vcpus_max}"));
             }
-            let attempt = || async {
-                let base = build.recipe_base(recipe).await?;
-                let (layer, done, settings) = build.cached_steps(recipe, &base, frontend).await?;
-                let settings = build.settings_after(&base, &layer, &recipe.steps[..done], settings, frontend).await?;
-                Ok((build.fork(&layer, Network::IfOffered).await?, done, settings))
-            };
-            let (machine, done, settings) = build.with_restarts(attempt).await?;
-            let mut runner = Runner::new(&machine, settings, frontend);
-            for (index, step) in recipe.steps.iter().enumerate().skip(done) {
-                frontend.step_started(Some(index), false);
-                runner.run(step).await?;
-            }
-            frontend.step_started(None, false);
-            runner.check_free_disk(recipe).await?;
-            runner.finish(recipe).await?;
-            let found = self.find(machine.id, Some(self.node_id())).await?.ok_or(BuildError::MachineExited)?;
-            let saved = self.snapshot_with_tags(caller, &found.record, &recipe.id, &recipe.tags).await;
-            machine.end().await;
-            Ok(saved?)
+            // The final snapshot is never cached.
+            build.track().await?;
+            let outcome = build.run_recipe(recipe, frontend).await;
+            build.end(outcome)
         }))
     }
 }
@@ -81,6 +70,29 @@ fn options(recipe: &Recipe) -> Result<Options, BuildError> {
 }
 
 impl Build<'_> {
+    async fn run_recipe(&self, recipe: &Recipe, frontend: &dyn Frontend) -> Result<(), BuildError> {
+        let operations = self.operations;
+        let attempt = || async {
+            let base = self.recipe_base(recipe).await?;
+            let (layer, done, settings) = self.cached_steps(recipe, &base, frontend).await?;
+            let settings = self.settings_after(&base, &layer, &recipe.steps[..done], settings, frontend).await?;
+            Ok((self.fork(&layer, Network::IfOffered).await?, done, settings))
+        };
+        let (machine, done, settings) = self.with_restarts(attempt).await?;
+        let mut runner = Runner::new(&machine, settings, frontend);
+        for (index, step) in recipe.steps.iter().enumerate().skip(done) {
+            frontend.step_started(Some(index), false);
+            runner.run(step).await?;
+        }
+        frontend.step_started(None, false);
+        runner.check_free_disk(recipe).await?;
+        runner.finish(recipe).await?;
+        let found = operations.find(machine.id, Some(operations.node_id())).await?.ok_or(BuildError::MachineExited)?;
+        let saved = operations.snapshot_with_tags(self.caller, &found.record, &recipe.id, &recipe.tags).await;
+        machine.end().await;
+        Ok(saved?)
+    }
+
     /// Returns the template in which the first step runs.
     async fn recipe_base(&self, recipe: &Recipe) -> Result<Layer, BuildError> {
         let image = match &recipe.base {

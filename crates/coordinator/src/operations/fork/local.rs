@@ -77,22 +77,28 @@ impl Operations {
         let member = self.member()?;
         let (from, tenant) = (ForkSource::Image(image.digest.to_string()), Some(image.tenant.to_string()));
         let Ok(order) = order(ForkRequest { from, tenant, ..request.clone() }) else { return Ok(None) };
-        match self.try_lease(member, &Arc::new(order)).await {
+        let order = Arc::new(order);
+        let starting = async {
+            let _permit = self.admit_fork(&order).await?;
+            Ok(self.try_lease(member, &order).await?)
+        };
+        match starting.await {
             Ok(answer) => Ok(answer.map(|answer| with_node(answer, member.node()))),
             // No child was started: the image has just been dropped, or its digest matched another tenant's image. Any other
             // error may have occurred after the child ran, so the fork must not be retried.
-            Err(
+            Err(OperationError::Node(
                 NodeError::UnknownImage { .. }
                 | NodeError::OtherTenant { .. }
                 | NodeError::Engine(EngineError { kind: ErrorKind::UnknownImage, .. }),
-            ) => Ok(None),
-            Err(error) => Err(error.into()),
+            )) => Ok(None),
+            Err(error) => Err(error),
         }
     }
 
     /// Starts children if this node has room. In a cluster, requests more capacity from the leader if the lease is too small.
     pub(in crate::operations) async fn reserve_and_start(&self, order: ForkOrder) -> Result<ForkAnswer, OperationError> {
         let (host, order) = (self.host(), Arc::new(order));
+        let _permit = self.admit_fork(&order).await?;
         let _room = match self.member() {
             Ok(member) => match self.try_lease(member, &order).await? {
                 Some(answer) => return Ok(answer),
@@ -144,7 +150,7 @@ pub(in crate::operations) fn check_amounts(count: u64, limit_bytes: Option<u64>)
 pub(in crate::operations) fn order(request: ForkRequest) -> Result<ForkOrder, NodeError> {
     let ForkRequest { from, count, memory_bytes, vcpus, limit_bytes, verify, network, tenant, .. } = request;
     let mut stay = MachineSettings::new(request.terms)?;
-    stay.purpose = request.purpose;
+    (stay.purpose, stay.is_replacement) = (request.purpose, request.is_replacement);
     let class_is_given = memory_bytes.is_some() || vcpus.is_some();
     let from = match from {
         ForkSource::Guest(guest) => {

@@ -5,6 +5,7 @@
 //! | this one | entry points, with their permission and limit checks |
 //! | `route` | decides where a fork runs; no I/O, no clock |
 //! | `execute` | carries a route out, and routes again if it started nothing |
+//! | `wait` | repeats a fork until there is room |
 //! | `local` | starts children on this node |
 //! | `remote` | sends `POST /v1/forks` to another node |
 //!
@@ -14,6 +15,7 @@ mod execute;
 mod local;
 mod remote;
 mod route;
+mod wait;
 
 use std::time::Duration;
 
@@ -28,13 +30,27 @@ use super::{OperationError, Operations};
 pub(super) use local::{check_amounts, order};
 pub use remote::TIMEOUT_HEADER;
 pub(super) use route::check_open;
+pub use wait::Gone;
 
 impl Operations {
     /// Forks children of a guest, an image or a running machine.
     ///
     /// # Errors
     /// Fails if no child was started. If only some were, the others are listed in the response's `failures`.
-    pub async fn fork(&self, caller: &Caller, mut request: ForkRequest) -> Result<ForkAnswer, OperationError> {
+    pub async fn fork(&self, caller: &Caller, request: ForkRequest) -> Result<ForkAnswer, OperationError> {
+        self.fork_until(caller, request, &|| false).await
+    }
+
+    /// Like [`Self::fork`], but stops waiting for room once `gone` says that the client has disconnected.
+    ///
+    /// # Errors
+    /// As [`Self::fork`].
+    pub async fn fork_until(
+        &self,
+        caller: &Caller,
+        mut request: ForkRequest,
+        gone: Gone<'_>,
+    ) -> Result<ForkAnswer, OperationError> {
         check_no_purpose(&request)?;
         authorize(caller, &mut request)?;
         check_terms(caller, &request.terms, request.count)?;
@@ -45,7 +61,13 @@ impl Operations {
             self.check_undamaged(template).await?;
             request.purpose = self.inheritance_of(template).await?;
         }
-        let forked = self.execute(caller, &request).await;
+        let tenant = match (&template, &request.tenant) {
+            (Some(template), _) => template.tenant.clone(),
+            (None, Some(tenant)) => tenant.parse().map_err(NodeError::from)?,
+            (None, None) => order(request.clone()).map(|order| self.host().service().tenant_of(&order)).unwrap_or_default(),
+        };
+        self.prepare_headers(&tenant, request.terms.egress.as_ref()).await?;
+        let forked = self.execute_when_there_is_room(caller, &tenant, request, gone).await;
         if let Some(template) = template.filter(|_| forked.is_err()) {
             // Check the template again: a node that has just started may have found its file corrupt during the fork, which
             // explains the failure better.
@@ -58,10 +80,17 @@ impl Operations {
     ///
     /// # Errors
     /// Fails if no child was started.
-    pub async fn branch(&self, caller: &Caller, id: String, request: BranchRequest) -> Result<ForkAnswer, OperationError> {
-        let BranchRequest { count, limit_bytes, network, on, terms } = request;
-        let request = ForkRequest { count, limit_bytes, network, on, terms, ..ForkRequest::of(ForkSource::Machine(id)) };
-        let answer = self.fork(caller, request).await?;
+    pub async fn branch(
+        &self,
+        caller: &Caller,
+        id: String,
+        request: BranchRequest,
+        gone: Gone<'_>,
+    ) -> Result<ForkAnswer, OperationError> {
+        let BranchRequest { count, limit_bytes, network, on, terms, wait_ms } = request;
+        let request =
+            ForkRequest { count, limit_bytes, network, on, terms, wait_ms, ..ForkRequest::of(ForkSource::Machine(id)) };
+        let answer = self.fork_until(caller, request, gone).await?;
         Ok(match self.member() {
             Ok(member) if answer.on.is_none() => local::with_node(answer, member.node()),
             _ => answer,
@@ -108,8 +137,10 @@ impl Operations {
         }
         check_no_purpose(&request)?;
         let uses_node = !request.terms.publish.is_empty() || !request.terms.volumes.is_empty();
+        let uses_node = uses_node || request.terms.egress.as_ref().is_some_and(|egress| !egress.headers.is_empty());
         if request.on.is_some() || uses_node || !matches!(request.from, ForkSource::Remote(_)) {
-            let message = "a node outside the cluster may only fork a remote image, without `on`, published ports or volumes";
+            let message =
+                "a node outside the cluster may only fork a remote image, without `on`, published ports, volumes or headers";
             return Err(OperationError::Invalid(message.to_owned()));
         }
         let answer = self.start_or_kill(timeout, ForkRequest { tenant: Some(tenant.to_string()), ..request }).await?;

@@ -75,6 +75,7 @@ impl Operations {
         run_to_completion(async move {
             let _guard = own.lock_machine(id).await;
             let machine = own.known_here(id)?;
+            own.check_storage_quota(&machine.tenant).await?;
             own.until_settled(machine.image).await?;
             let event = Event { message, ..history::event(EventKind::Checkpoint, id, None) };
             let (tenant, name) = (machine.tenant.clone(), template_of(&machine.tenant, event.id));

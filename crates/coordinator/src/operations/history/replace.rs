@@ -73,6 +73,7 @@ impl Operations {
             network: machine.readiness.as_ref().is_some_and(|readiness| readiness.link.is_some()),
             tenant: Some(machine.tenant.to_string()),
             on: Some(self.node_id().to_string()),
+            is_replacement: matches!(machine.state, MachineState::Running),
             terms: Terms { egress: machine.terms.egress.clone(), rate_limits: machine.terms.rate_limits, ..Terms::default() },
             ..ForkRequest::of(ForkSource::Template(saved.view.template.clone()))
         };

@@ -132,6 +132,14 @@ impl<S: AsyncRead> AgentReceiver<S> {
                 _ => return Err(GuestError::Unexpected),
             }
         };
+        self.main_reply(bytes).await
+    }
+
+    /// Receives the response that a [`FromAgent::Reply`] has announced.
+    ///
+    /// # Errors
+    /// [`GuestError`] if the response is invalid, or the connection closes.
+    pub async fn main_reply(&mut self, bytes: u32) -> Result<Vec<u8>, GuestError> {
         let len = usize::try_from(bytes).ok().filter(|len| *len <= MAIN_MESSAGE_MAX).ok_or(GuestError::Unexpected)?;
         let mut response = Vec::new();
         while response.len() < len {

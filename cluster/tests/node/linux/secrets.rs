@@ -1,0 +1,150 @@
+//! Secrets that nodes add to the requests of guests, with stock curl and Python. A third namespace stands in for the internet.
+
+use std::io::{BufRead, BufReader};
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use super::disks::only_child;
+use super::{Shared, exec, provide, sh};
+use crate::cluster::stage::Cluster;
+
+const SANDBOX: Shared = Shared { name: "sandbox", arguments: &["--rootfs", "sandbox", "--memory", "256MiB"] };
+const VALUE: &str = "sk-7f3a9c1e5b2d4086";
+const CERTIFICATES: &str = "
+new='openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes'
+$new -subj /CN=authority -addext keyUsage=keyCertSign -keyout ca.key -out ca.pem
+$new -subj /CN=server -CA ca.pem -CAkey ca.key -keyout key.pem -out certificate.pem \
+    -addext 'subjectAltName=DNS:*.example.test' -addext basicConstraints=CA:FALSE";
+/// Responds with the host and the length of the Authorization header, and logs the header.
+const SERVER: &str = r#"
+import http.server, ssl, threading
+class Handler(http.server.BaseHTTPRequestHandler):
+    protocol_version = 'HTTP/1.1'
+    def do_GET(self):
+        key = ','.join(self.headers.get_all('Authorization', []))
+        print(self.headers['Host'], key, file=open('seen', 'a'))
+        body = f"{self.headers['Host']} {len(key)} {len(self.rfile.read(int(self.headers['Content-Length'] or 0)))}".encode()
+        self.send_response(200); self.send_header('Content-Length', len(body)); self.end_headers(); self.wfile.write(body)
+    do_POST = do_TRACE = do_GET
+for port in 80, 443, 8080:
+    server = http.server.ThreadingHTTPServer(('', port), Handler)
+    if port == 443:
+        tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER); tls.load_cert_chain('certificate.pem', 'key.pem')
+        server.socket = tls.wrap_socket(server.socket, server_side=True)
+    threading.Thread(target=server.serve_forever, daemon=True).start()
+print(flush=True); input()
+"#;
+const E2B: &str = r#"
+from e2b import Sandbox, Secret
+assert Secret.create('key', 'first', {'a': 'b'}).version == 1 and Secret.update('key', 'second').metadata == {'a': 'b'}
+def rules(value): return {'e2b.example.test': [{'transform': {'headers': {'Authorization': value}}}]}
+def get(box): return box.commands.run('curl -s https://e2b.example.test/', timeout=0).stdout
+with Sandbox.create('sandbox', network={'rules': rules('Bearer ' + Secret.fill('key'))}, timeout=3600) as box:
+    assert get(box) == 'e2b.example.test 13 0', get(box)
+    assert list(box.get_info().network['rules']) == ['e2b.example.test']
+    assert Secret.destroy('key') and not Secret.exists('key') and 'secret key not found' in get(box)
+    box.update_network({'rules': rules(Secret.fill('api'))})
+    assert 'not for this host' in get(box)
+    box.update_network({'rules': rules('literal')})
+    assert get(box) == 'e2b.example.test 7 0', get(box)
+assert [secret.name for secret in Secret.list().next_items()] == ['api']
+"#;
+
+#[test]
+fn real_secrets_reach_their_hosts_and_never_a_guest() {
+    let (mut cluster, files) = (Cluster::unstarted("keys", 3), tempfile::tempdir().unwrap());
+    if !cluster.is_isolated() {
+        return println!("SKIPPED: NAT takes network namespaces");
+    }
+    assert!(Command::new("sh").args(["-ec", CERTIFICATES]).current_dir(&files).output().unwrap().status.success());
+    let std::net::IpAddr::V4(address) = cluster.host_address(2) else { panic!("the hosts have IPv4 addresses") };
+    let flags = format!(
+        "--guest-network=10.90.0.0/24 --guest-nat --guest-dns=127.0.0.1:5353 --guest-open={address}/32 --e2b=127.0.0.1:3000"
+    );
+    cluster.node_args = flags.split(' ').map(str::to_owned).chain([super::cpu(), "--suspect-after=15s".to_owned()]).collect();
+    cluster.node_env.push(("SSL_CERT_FILE", files.path().join("ca.pem")));
+    let cluster = cluster.joined(1);
+    // On the third node, the names lead to the node's own host.
+    for host in 0..3 {
+        super::nat::name_server(cluster.run_on(host, || std::net::UdpSocket::bind("127.0.0.1:5353").unwrap()), address);
+    }
+    let mut server = cluster.program(2, "python3");
+    let mut server =
+        server.args(["-c", SERVER]).current_dir(&files).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    BufReader::new(server.stdout.as_mut().unwrap()).read_line(&mut String::new()).unwrap();
+    let node = cluster.node(0);
+    provide(node, SANDBOX);
+
+    let file = files.path().join("value");
+    let set = |name: &str, value: &str, more: &[&str]| {
+        std::fs::write(&file, value).unwrap();
+        node.cli(&[&["secret", "set", name, "--from-file", file.to_str().unwrap()], more].concat())
+    };
+    let hosts = ["--host", "API.example.test.,wrong-certificate.test"];
+    assert!(
+        set("api", "a\nb", &hosts).err.contains("several lines")
+            && set("api", "a", &["--host", "https://a.test"]).code == Some(2)
+    );
+    assert_eq!(set("api", &format!("\u{feff}{VALUE}\r\n"), &hosts).code, Some(0));
+    assert_eq!(set("other/api", "theirs", &["--host", "free.example.test"]).code, Some(0));
+    let fork = |more: &[&str]| only_child(&node.json(&[&["fork", SANDBOX.name, "--network"], more].concat()));
+    let id = fork(&["--on", "node-0"]);
+    let curl = |machine: &str, arguments: &str| exec(node, machine, &format!("curl -sS {arguments} 2>&1")).out;
+    let with_key = format!("api.example.test {} 0", "Bearer ".len() + VALUE.len());
+    assert_eq!(curl(&id, "-H 'Authorization: dummy' https://api.example.test/ https://api.example.test/"), with_key.repeat(2));
+    assert_eq!(node.json(&["log", &id])["effects"][0]["name"], "api.example.test");
+    let python = "import urllib.request as u; print(u.urlopen('https://api.example.test/', b'x' * 100000).read().decode())";
+    assert_eq!(sh(node, &id, &format!("python3 -c \"{python}\"")), format!("{} 100000", with_key.strip_suffix(" 0").unwrap()));
+    for (arguments, expected) in [
+        ("http://api.example.test/", "api.example.test 0 0"),
+        ("http://api.example.test:8080/", "api.example.test:8080 0 0"),
+        // Other hosts are not intercepted, so the guest sees the server's own CA.
+        ("https://free.example.test/", "unable to get local issuer"),
+        ("-k https://free.example.test/", "free.example.test 0 0"),
+        ("-H 'Host: free.example.test' https://api.example.test/", "differs from the name"),
+        ("--request-target https://free.example.test/ https://api.example.test/", &with_key),
+        ("--connect-to ::api.example.test: https://free.example.test/", "free.example.test 0 0"),
+        ("-X TRACE https://api.example.test/", "TRACE is not allowed"),
+        ("https://wrong-certificate.test/", "certificate"),
+    ] {
+        let output = curl(&id, arguments);
+        assert!(output.contains(expected), "{arguments}: {output}");
+    }
+
+    // The proxy opens no way past the rules of the machine or the node.
+    let proxied = sh(node, &id, "getent hosts api.example.test | cut -d ' ' -f 1");
+    let direct = format!("--connect-to ::{proxied}: https://api.example.test/");
+    for more in [
+        &["--on", "node-0", "--allow", "free.example.test"][..],
+        &["--on", "node-0", "--deny", &address.to_string()],
+        &["--on", "node-2"],
+    ] {
+        assert!(curl(&fork(more), &direct).contains("do not allow this host"), "{more:?}");
+    }
+    let branch = only_child(&node.json(&["branch", &id, "--network", "--on", "node-1"]));
+    assert_eq!(curl(&branch, &direct), with_key);
+    let task = node.cli(&["run", SANDBOX.name, "-n", "1", "--network", "--", "printenv", "SSL_CERT_FILE"]);
+    assert!(task.out.contains("ca-certificates.crt"), "{task:?}");
+
+    assert_eq!(set("api", "new", &[hosts[0], hosts[1], "--allow-http", "--prefix", ""]).code, Some(0));
+    assert_eq!(curl(&branch, "https://api.example.test/ http://api.example.test/"), "api.example.test 3 0".repeat(2));
+    node.json(&["node", "cordon", "node-2"]);
+    let key = node.cli(&["user", "add", "sdk", "--e2b", "--level", "admin"]).out;
+    let cache = std::env::var_os("XDG_CACHE_HOME")
+        .map_or_else(|| Path::new(&std::env::var_os("HOME").unwrap()).join(".cache"), Into::into);
+    let mut sdk = cluster.program(1, cache.join("farfork/python/bin/python").to_str().unwrap());
+    sdk.env_clear()
+        .env("E2B_API_KEY", key.trim())
+        .envs(["E2B_API_URL", "E2B_SANDBOX_URL"].map(|name| (name, "http://127.0.0.1:3000")));
+    assert!(sdk.args(["-c", E2B]).status().unwrap().success());
+    node.json(&["secret", "rm", "api"]);
+    assert_eq!(curl(&branch, &direct), "api.example.test 0 0");
+
+    let seen = std::fs::read_to_string(files.path().join("seen")).unwrap();
+    assert!(seen.contains(VALUE) && seen.contains("Bearer second") && !seen.contains("theirs"), "{seen}");
+    assert!(seen.lines().all(|line| !line.contains(VALUE) || line.starts_with("api.example.test ")), "{seen}");
+    let written = (0..3).map(|host| cluster.node(host).log() + &cluster.node(host).cli(&["audit", "ls", "-n", "1000"]).out);
+    assert!(written.chain([node.cli(&["events", "--no-follow"]).out]).all(|text| !text.contains(VALUE)));
+    drop(server.stdin.take());
+    server.wait().unwrap();
+}

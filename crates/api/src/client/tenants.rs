@@ -1,0 +1,49 @@
+//! Requests about events, quotas, usage and secrets.
+//!
+//! Each fails if the node is unreachable or refuses it. Quotas and secrets need a cluster.
+#![expect(clippy::missing_errors_doc, reason = "the module's documentation lists them")]
+
+use super::path::path;
+use super::{Answer, BodyStream, Client, ClientError};
+use crate::wire::{EventsQuery, Quota, QuotasAnswer, SecretInfo, SecretRequest, SecretsAnswer, UsageAnswer, UsageQuery};
+
+impl Client {
+    /// Opens the server-sent events of the cluster.
+    pub async fn events(&self, EventsQuery { after, follow, kinds }: EventsQuery) -> Result<BodyStream, ClientError> {
+        self.open(&path(&["events"]).optional("after", after).optional("follow", follow).optional("type", kinds)).await
+    }
+
+    /// Lists quotas and their use.
+    pub async fn quotas(&self) -> Result<Answer<QuotasAnswer>, ClientError> {
+        self.get(&path(&["quotas"])).await
+    }
+
+    /// Replaces the quota of a tenant, or with `*` the default quota.
+    pub async fn set_quota(&self, tenant: &str, quota: &Quota) -> Result<Answer<Quota>, ClientError> {
+        self.put(&path(&["quotas", tenant]), quota).await
+    }
+
+    /// Returns resource-seconds by tenant and label.
+    pub async fn usage(
+        &self,
+        UsageQuery { since, until, label, tenant }: UsageQuery,
+    ) -> Result<Answer<UsageAnswer>, ClientError> {
+        let days = path(&["usage"]).optional("since", since).optional("until", until);
+        self.get(&days.optional("label", label).optional("tenant", tenant)).await
+    }
+
+    /// Lists secrets, without their values.
+    pub async fn secrets(&self) -> Result<Answer<SecretsAnswer>, ClientError> {
+        self.get(&path(&["secrets"])).await
+    }
+
+    /// Stores or replaces a secret.
+    pub async fn set_secret(&self, name: &str, request: &SecretRequest) -> Result<Answer<SecretInfo>, ClientError> {
+        self.put(&path(&["secrets", name]), request).await
+    }
+
+    /// Removes a secret.
+    pub async fn remove_secret(&self, name: &str) -> Result<Answer<SecretInfo>, ClientError> {
+        self.delete(&path(&["secrets", name])).await
+    }
+}

@@ -1,0 +1,196 @@
+//! The stream of a cluster's events, merged from the logs of all nodes (decision 63).
+//!
+//! A reader asks every node for the events up to the present, and emits them in the order of their times. Nothing is queued for it.
+
+use std::collections::HashMap;
+use std::fmt;
+use std::time::Duration;
+
+use api::Caller;
+use api::wire::{ClusterEvent, EventsQuery, MISSED};
+use control::state::Life;
+use hyper::Method;
+use node::events::{EventLog, Page, Range};
+use types::NodeId;
+
+use super::{OperationError, Operations};
+use crate::member::placing::name_of;
+
+/// API path at which nodes accept a [`Range`].
+pub const EVENTS_PATH: &str = "/v1/between/events";
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const PAGE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A position in the stream: a time in microseconds, and the end of a node's ID.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Position(u64, u32);
+
+/// A reader of events.
+pub struct EventReader {
+    operations: Operations,
+    tenant: Option<String>,
+    kinds: Vec<String>,
+    position: Position,
+    /// The time at which a reader that does not follow ends.
+    end_us: Option<u64>,
+    /// Whether the reader has asked for whatever is retained, so that older events are not missed.
+    is_from_start: bool,
+    is_behind: bool,
+    nodes: HashMap<NodeId, Seen>,
+}
+
+/// The state of a node that the reader has been told about.
+#[derive(Clone, Copy, Default)]
+struct Seen {
+    is_unreachable: bool,
+    started_us: u64,
+    evicted_us: u64,
+}
+
+impl Position {
+    fn parse(text: &str) -> Option<Self> {
+        let is_valid = text == "0" || text.len() == 24 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+        let number = u128::from_str_radix(text, 16).ok().filter(|_| is_valid)?;
+        Some(Self((number >> 32).try_into().ok()?, (number & u128::from(u32::MAX)).try_into().ok()?))
+    }
+
+    fn of(time_us: u64, node: NodeId) -> Self {
+        Self(time_us, node.as_uuid().as_bytes().last_chunk().copied().map_or(0, u32::from_be_bytes))
+    }
+}
+
+impl fmt::Display for Position {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}{:08x}", self.0, self.1)
+    }
+}
+
+impl Operations {
+    /// Opens the caller's events. The reader gets every event that happens after this returns.
+    ///
+    /// # Errors
+    /// Fails if `after` is not the ID of an event.
+    pub async fn read_events(&self, caller: &Caller, query: EventsQuery) -> Result<EventReader, OperationError> {
+        let invalid = || OperationError::Invalid("`after` must be the ID of an event (24 hex digits), or 0".to_owned());
+        let after = query.after.as_deref().map(|text| Position::parse(text).ok_or_else(invalid)).transpose()?;
+        let tenant = caller.tenant().map(ToString::to_string);
+        // The first round finds the fastest clock, and the second advances the others to it.
+        let mut now_us = 0;
+        for _ in 0..2 {
+            now_us = self.event_log().advance(0);
+            self.pages(&Range { after_us: now_us, until_us: now_us, tenant: tenant.clone() }).await;
+        }
+        Ok(EventReader {
+            operations: self.clone(),
+            tenant,
+            kinds: query.kinds.iter().flat_map(|kinds| kinds.split(',')).map(|kind| kind.trim().to_owned()).collect(),
+            position: after.unwrap_or(Position(now_us, u32::MAX)),
+            end_us: (query.follow == Some(false)).then_some(now_us),
+            is_from_start: after == Some(Position(0, 0)),
+            is_behind: true,
+            nodes: HashMap::new(),
+        })
+    }
+
+    /// Returns this node's events in a range.
+    #[must_use]
+    pub fn local_events(&self, range: &Range) -> Page {
+        self.event_log().read(range)
+    }
+
+    pub(super) fn event_log(&self) -> &EventLog {
+        self.host().service().machines().events()
+    }
+
+    /// Returns the page of each node that is not lost; `None` if it does not respond.
+    async fn pages(&self, range: &Range) -> Vec<(NodeId, Option<Page>)> {
+        let mut pages = vec![(self.node_id(), Some(self.local_events(range)))];
+        let Ok(member) = self.member() else { return pages };
+        let ask = |node: NodeId| async move {
+            let is_up = member.consensus.stale().nodes.get(&node).is_some_and(|of| of.life == Life::Up);
+            let request = member.request_json::<Page>(node, None, Method::POST, EVENTS_PATH, Some(range));
+            let page = if is_up { tokio::time::timeout(member.timing.stretch(PAGE_TIMEOUT), request).await.ok() } else { None };
+            (node, page.and_then(|page| page.ok()?.ok()).inspect(|page| _ = self.event_log().advance(page.clock_us)))
+        };
+        pages.extend(futures_util::future::join_all(member.others().into_iter().map(ask)).await);
+        pages
+    }
+}
+
+impl EventReader {
+    /// Returns the position up to which events have been returned.
+    #[must_use]
+    pub fn position(&self) -> Position {
+        self.position
+    }
+
+    /// Waits for the next events. Returns `None` once a reader that does not follow has reached its end.
+    pub async fn next(&mut self) -> Option<Vec<ClusterEvent>> {
+        loop {
+            if !self.is_behind {
+                if self.end_us.is_some() {
+                    return None;
+                }
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+            let events = self.round().await;
+            if !events.is_empty() {
+                return Some(events);
+            }
+        }
+    }
+
+    async fn round(&mut self) -> Vec<ClusterEvent> {
+        let until_us = self.end_us.unwrap_or_else(|| self.operations.event_log().advance(0));
+        // Other nodes may have events with the same time as the last one.
+        let range = Range { after_us: self.position.0.saturating_sub(1), until_us, tenant: self.tenant.clone() };
+        let pages = self.operations.pages(&range).await;
+        let mut events: Vec<_> = pages.iter().filter_map(|(node, page)| self.gap(*node, page.as_ref())).collect();
+        let end_us = pages.iter().filter_map(|(_, page)| Some(page.as_ref()?.until_us)).fold(until_us, u64::min);
+        let mut found = Vec::new();
+        for (node, page) in pages {
+            for (time_us, event) in page.into_iter().flat_map(|page| page.events) {
+                let position = Position::of(time_us, node);
+                let is_wanted = self.kinds.is_empty() || self.kinds.iter().any(|kind| event.kind.starts_with(kind));
+                if is_wanted && position > self.position && time_us <= end_us {
+                    found.push((position, ClusterEvent { id: position.to_string(), node: event.node.or(Some(node)), ..event }));
+                }
+            }
+        }
+        found.sort_by_key(|(position, _)| *position);
+        events.extend(found.into_iter().map(|(_, event)| event));
+        self.position = self.position.max(Position(end_us, u32::MAX));
+        (self.is_behind, self.is_from_start) = (end_us < until_us, false);
+        events
+    }
+
+    /// Returns a notice if the reader lacks events of a node, and has not been told so.
+    fn gap(&mut self, node: NodeId, page: Option<&Page>) -> Option<ClusterEvent> {
+        let seen = self.nodes.entry(node).or_default();
+        let (old, state) = (*seen, self.operations.member().ok().map(|member| member.consensus.stale()));
+        *seen = page.map_or(Seen { is_unreachable: true, ..old }, |page| Seen {
+            is_unreachable: false,
+            started_us: page.started_us,
+            evicted_us: page.evicted_us,
+        });
+        let is_new = |time_us: u64, known_us: u64| !self.is_from_start && time_us != known_us && time_us > self.position.0;
+        let has_restarted = old.started_us != 0 && old.started_us != seen.started_us || is_new(seen.started_us, old.started_us);
+        let (reason, why) = match page {
+            None if old.is_unreachable => return None,
+            None => ("UNREACHABLE", "does not respond; its events are missing until it does"),
+            Some(_) if is_new(seen.evicted_us, old.evicted_us) => ("EVICTED", "has dropped old events that were not read"),
+            Some(_) if has_restarted => ("RESTARTED", "has started since; any earlier events that were not read are lost"),
+            Some(_) if old.is_unreachable => ("RECONNECTED", "responds again; to get its events, resume from an earlier ID"),
+            Some(_) => return None,
+        };
+        let name = state.map_or_else(|| "the node".to_owned(), |state| name_of(&state, node));
+        Some(ClusterEvent {
+            id: self.position.to_string(),
+            unix_ms: node::clock::unix_ms(identity::clock::wall()),
+            node: Some(node),
+            reason: Some(reason.to_owned()),
+            message: Some(format!("{name} {why}")),
+            ..ClusterEvent::new(MISSED, None)
+        })
+    }
+}

@@ -1,0 +1,166 @@
+//! The recent events of this node, in memory (decision 63).
+//!
+//! Each event gets a time from a hybrid logical clock. A reader that has asked for the events until some time moves the clock past
+//! that time, so no event can be added to a range that has been read, whatever the clocks of the nodes say.
+
+use std::collections::{HashMap, VecDeque};
+use std::time::UNIX_EPOCH;
+
+use api::wire::ClusterEvent;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+/// Approximate memory for each tenant's events. A busy tenant evicts only its own.
+const TENANT_BYTES_MAX: usize = 16 << 20;
+/// Approximate size of a page.
+const PAGE_BYTES_MAX: usize = 1 << 20;
+
+/// The events that have happened on this node.
+#[derive(Debug)]
+pub struct EventLog {
+    started_us: u64,
+    inner: Mutex<Inner>,
+}
+
+#[derive(Debug, Default)]
+struct Inner {
+    clock_us: u64,
+    /// Events of nodes have no tenant.
+    by_tenant: HashMap<Option<String>, Ring>,
+}
+
+#[derive(Debug, Default)]
+struct Ring {
+    events: VecDeque<(u64, ClusterEvent)>,
+    bytes: usize,
+    /// Time of the last event that was evicted.
+    evicted_us: u64,
+}
+
+/// A request for the events in a range of times, in microseconds.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Range {
+    /// The range begins after this time.
+    pub after_us: u64,
+    /// The range ends with this time.
+    pub until_us: u64,
+    /// Only events of this tenant and of nodes.
+    pub tenant: Option<String>,
+}
+
+/// The first events of a range.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Page {
+    /// The events with their times, oldest first.
+    pub events: Vec<(u64, ClusterEvent)>,
+    /// The time until which the page is complete.
+    pub until_us: u64,
+    /// Time of the last event that was evicted.
+    pub evicted_us: u64,
+    /// Time at which the node has started. It knows no earlier events.
+    pub started_us: u64,
+    /// The node's clock.
+    pub clock_us: u64,
+}
+
+impl Default for EventLog {
+    fn default() -> Self {
+        Self { started_us: wall_us(), inner: Mutex::default() }
+    }
+}
+
+impl EventLog {
+    /// Adds an event.
+    pub fn record(&self, event: ClusterEvent) {
+        let mut inner = self.inner.lock();
+        let now = wall_us();
+        let time = now.max(inner.clock_us + 1);
+        inner.clock_us = time;
+        let ring = inner.by_tenant.entry(event.tenant.clone()).or_default();
+        ring.bytes += size_of_event(&event);
+        ring.events.push_back((time, ClusterEvent { unix_ms: now / 1000, ..event }));
+        while ring.bytes > TENANT_BYTES_MAX
+            && let Some((time, evicted)) = ring.events.pop_front()
+        {
+            (ring.bytes, ring.evicted_us) = (ring.bytes - size_of_event(&evicted), time);
+        }
+    }
+
+    /// Advances the clock to at least `seen_us`, and returns it. All later events get later times.
+    pub fn advance(&self, seen_us: u64) -> u64 {
+        let mut inner = self.inner.lock();
+        inner.clock_us = inner.clock_us.max(seen_us).max(wall_us());
+        inner.clock_us
+    }
+
+    /// Returns the first events of a range, to which no more can be added.
+    pub fn read(&self, range: &Range) -> Page {
+        let clock_us = self.advance(range.until_us);
+        let mut page =
+            Page { events: Vec::new(), until_us: range.until_us, evicted_us: 0, started_us: self.started_us, clock_us };
+        let inner = self.inner.lock();
+        let is_visible = |tenant: &Option<String>| tenant.is_none() || range.tenant.is_none() || *tenant == range.tenant;
+        for (_, ring) in inner.by_tenant.iter().filter(|(tenant, _)| is_visible(tenant)) {
+            page.evicted_us = page.evicted_us.max(ring.evicted_us);
+            let (first, mut bytes) = (ring.events.partition_point(|(time, _)| *time <= range.after_us), 0);
+            for (time, event) in ring.events.range(first..) {
+                if bytes > PAGE_BYTES_MAX {
+                    page.until_us = page.until_us.min(time - 1);
+                }
+                if *time > page.until_us {
+                    break;
+                }
+                bytes += size_of_event(event);
+                page.events.push((*time, event.clone()));
+            }
+        }
+        page.events.retain(|(time, _)| *time <= page.until_us);
+        page.events.sort_by_key(|(time, _)| *time);
+        page
+    }
+}
+
+fn size_of_event(event: &ClusterEvent) -> usize {
+    let labels: usize = event.labels.iter().map(|label| size_of::<(String, String)>() + label.0.len() + label.1.len()).sum();
+    size_of::<ClusterEvent>() + labels + event.message.as_ref().map_or(0, String::len)
+}
+
+fn wall_us() -> u64 {
+    identity::clock::wall().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_micros().try_into().unwrap_or(u64::MAX))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn record(log: &EventLog, tenant: &str, message: String) {
+        log.record(ClusterEvent { tenant: Some(tenant.to_owned()), message: Some(message), ..ClusterEvent::default() });
+    }
+
+    #[test]
+    fn a_range_that_was_read_gets_no_more_events() {
+        let log = EventLog::default();
+        let range = Range { after_us: 0, until_us: wall_us() + 3_600_000_000, tenant: None };
+        assert!(log.read(&range).events.is_empty());
+        record(&log, "a", String::new());
+        assert!(log.read(&range).events.is_empty());
+        assert_eq!(log.read(&Range { until_us: log.advance(0), ..range }).events.len(), 1);
+    }
+
+    #[test]
+    fn a_busy_tenant_evicts_only_its_own_events_and_pages_have_no_gaps() {
+        let log = EventLog::default();
+        record(&log, "quiet", String::new());
+        (0..2000).for_each(|number| record(&log, "busy", format!("{number:10000}")));
+        let range = |after_us, tenant: &str| Range { after_us, until_us: log.advance(0), tenant: Some(tenant.to_owned()) };
+        let quiet = log.read(&range(0, "quiet"));
+        assert_eq!((quiet.events.len(), quiet.evicted_us), (1, 0));
+        let (mut page, mut numbers) = (log.read(&range(0, "busy")), Vec::new());
+        assert!(page.evicted_us > 0 && page.events.len() < 200);
+        while !page.events.is_empty() {
+            numbers.extend(page.events.iter().map(|(_, event)| event.message.as_ref().unwrap().trim().parse::<u32>().unwrap()));
+            page = log.read(&range(page.until_us, "busy"));
+        }
+        assert!(numbers[0] > 0 && numbers.iter().copied().eq(numbers[0]..2000));
+    }
+}

@@ -1,0 +1,71 @@
+//! Queries about the resources, usage and events of tenants on this node.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+
+use control::quota::Amounts;
+use control::state::Resources;
+use types::Tenant;
+
+use super::{ForkFrom, ForkOrder, Machines, Service};
+use crate::error::NodeError;
+use crate::events::EventLog;
+use crate::registry::Metered;
+
+impl Machines {
+    /// Returns the events of this node.
+    #[must_use]
+    pub fn events(&self) -> &EventLog {
+        self.registry.events()
+    }
+
+    /// Returns the resources of a tenant's machines, and the capacity that everything else on this node uses.
+    #[must_use]
+    pub fn held_by(&self, tenant: &Tenant) -> (Amounts, Resources) {
+        let ((mut own, all), millis) = (self.registry.held_by(tenant), self.vcpu_millis.load(Ordering::Relaxed));
+        let mut others = all.less(own).reserved;
+        (own.reserved.cpu_millis, others.cpu_millis) = (own.vcpus * millis, others.cpu_millis * millis);
+        others.memory_bytes = others.memory_bytes.saturating_add(self.accounts().uncounted_bytes());
+        (own, others)
+    }
+
+    /// Returns the usage of all tenants since the last call.
+    #[must_use]
+    pub fn take_usage(&self) -> BTreeMap<Tenant, Metered> {
+        self.registry.take_usage()
+    }
+}
+
+impl Service {
+    /// Returns the tenant that will own the children of a fork.
+    #[must_use]
+    pub fn tenant_of(&self, order: &ForkOrder) -> Tenant {
+        let of_source = || match &order.from {
+            ForkFrom::Template(name) => Some(name.tenant.clone()),
+            ForkFrom::Image(given) => self.images.registry.image(given).ok().map(|image| image.facts.tenant),
+            ForkFrom::Machine(given) => self.machines.registry.machine(given).ok().map(|machine| machine.tenant),
+            ForkFrom::Guest(..) | ForkFrom::Remote { .. } => None,
+        };
+        order.tenant.clone().or_else(of_source).unwrap_or_default()
+    }
+
+    /// Returns the resources that each child of a fork counts for. Opens its image if necessary.
+    ///
+    /// # Errors
+    /// [`NodeError`] if the source is not found or cannot be opened.
+    pub fn amounts_of(&self, order: &ForkOrder) -> Result<Amounts, NodeError> {
+        let class = match &order.from {
+            ForkFrom::Guest(_, class) => *class,
+            ForkFrom::Machine(given) => self.machines.registry.machine(given)?.class,
+            _ => self.origin_of(order)?.0.facts.class,
+        };
+        let (memory_bytes, vcpus) = (class.memory().bytes(), class.vcpu_count().into());
+        Ok(Amounts { reserved: self.claim_of(order), memory_bytes, vcpus, builds: 0 })
+    }
+
+    /// Returns the bytes that a tenant has in this node's store, and the bytes that are free there.
+    #[must_use]
+    pub fn stored_by(&self, tenant: &Tenant) -> (u64, u64) {
+        self.images.store().map_or((0, 0), |store| (store.stored_bytes(tenant), store.free_bytes().unwrap_or(0)))
+    }
+}

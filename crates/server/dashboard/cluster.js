@@ -1,0 +1,320 @@
+// The page's copy of the cluster: lists of nodes and machines, which the event stream keeps current.
+
+import { ApiError, json, lines, poll } from "./api.js";
+import { h } from "./dom.js";
+import { message, short } from "./format.js";
+
+const ENDED_MAX = 30_000;
+const ACTIVITY_MAX = 12;
+const NODE_COLOURS = 8;
+const CHECKPOINT_NAME = /farfork-checkpoint\.[0-9a-f]{24}([0-9a-f]{8})$/;
+
+/**
+ * @typedef {object} Machine
+ * @property {string} id
+ * @property {"running" | "paused" | "ended"} state
+ * @property {string} tenant
+ * @property {Wire.Labels} labels
+ * @property {number} createdMs
+ * @property {string} [node]
+ * @property {string} [parent]
+ * @property {string} [image] Digest or ID. Events lack it, so it is missing until the list is read again.
+ * @property {string} [job]
+ * @property {number} [readyUs]
+ */
+
+/**
+ * @typedef {object} Host
+ * @property {string} id
+ * @property {Wire.Member} [member] Only for admins of all tenants.
+ * @property {Wire.NodeFacts} [facts]
+ * @property {Wire.NodeFacts} [previous] The report before `facts`, for rates.
+ * @property {string} [error] Cause of the failure of the last request.
+ */
+
+/** Dispatches `change` whenever its data has changed. */
+export class Cluster extends EventTarget {
+  /** @type {Map<string, Machine>} */
+  machines = new Map();
+  /** Nodes, sorted by name. @type {Host[]} */
+  nodes = [];
+  /** The newest events first. A run of similar events of machines is one entry. @type {(Wire.Event & {count: number})[]} */
+  activity = [];
+  /** Current failures, by source. @type {Map<unknown, string>} */
+  problems = new Map();
+  /** @type {string | null} */
+  leader = null;
+  isLoaded = false;
+  isLive = false;
+  isStandalone = false;
+
+  #position = "";
+  #isStale = true;
+  #nextLoadMs = 0;
+  #nodesLoadedMs = -Infinity;
+  /** @type {Promise<number> | null} */
+  #loadingNodes = null;
+  /** @type {"no" | "wanted" | "loaded"} */
+  #ended = "no";
+  /** Events that have arrived while the list is being read, which it may not include. @type {Wire.Event[] | null} */
+  #overlap = null;
+  /** @type {Set<string>} */
+  #nodeIds = new Set();
+
+  /** @param {Wire.Who} who @param {AbortSignal} signal Ends the session. */
+  constructor(who, signal) {
+    super();
+    this.who = who;
+    this.signal = signal;
+    this.#nodeIds.add(who.node);
+    this.poll(signal, () => this.#follow());
+    this.poll(signal, async () => {
+      if (this.#position && this.#isStale && performance.now() >= this.#nextLoadMs) await this.#loadMachines();
+      const hasNewNode = this.#nodeIds.size > this.nodes.length;
+      if (hasNewNode || performance.now() - this.#nodesLoadedMs > 30_000) await this.loadNodes();
+      return 100;
+    });
+  }
+
+  /** Polls, and lists a failure among the problems while it lasts. @param {AbortSignal} signal @param {() => Promise<number>} work */
+  poll(signal, work) {
+    poll(signal, work, (error) => this.#report(work, error));
+  }
+
+  /** Calls `draw` now and after each change. @param {AbortSignal} signal @param {() => void} draw */
+  watch(signal, draw) {
+    this.addEventListener("change", draw, { signal });
+    draw();
+  }
+
+  /** Also loads the machines that had ended before the page was opened. */
+  wantEnded() {
+    if (this.#ended === "no") [this.#ended, this.#isStale, this.#nextLoadMs] = ["wanted", true, 0];
+  }
+
+  /** @param {string} id */
+  nodeName(id) {
+    const node = this.nodes.find((node) => node.id === id);
+    return node ? nameOf(node) : short(id);
+  }
+
+  /** Returns the class that sets `--node` to a node's colour. @param {string | undefined} id */
+  nodeColour(id) {
+    const index = this.nodes.findIndex((node) => node.id === id);
+    return index < 0 ? "" : `colour-${index % NODE_COLOURS}`;
+  }
+
+  /** @param {string} id */
+  nodeTag(id) {
+    return h("span", `node ${this.nodeColour(id)}`, this.nodeName(id));
+  }
+
+  /** Returns the names of the images that have one, by digest or ID. */
+  imageNames() {
+    const images = this.nodes.flatMap((node) => node.facts?.images ?? []);
+    return new Map(images.flatMap(({ image, name, tenant }) => (name ? [[image, this.#qualify(tenant, name)]] : [])));
+  }
+
+  /** Requests a report from each node. Returns an interval that keeps the request rate independent of the number of nodes. */
+  loadNodes() {
+    return (this.#loadingNodes ??= this.#loadNodes().finally(() => (this.#loadingNodes = null)));
+  }
+
+  async #loadNodes() {
+    /** @type {Wire.Cluster | null} */
+    let cluster = null;
+    // Others would be refused, and refusals are audited. A stale read needs no quorum.
+    if (this.who.level === "admin" && this.who.tenant === null) cluster = await this.ofCluster("cluster?stale=true");
+    if (cluster) this.#nodeIds = new Set(cluster.nodes.map((member) => member.id));
+    const reports = [...this.#nodeIds].map(async (id) => {
+      /** @type {Host} */
+      const node = { ...this.nodes.find((node) => node.id === id), id, member: cluster?.nodes.find((of) => of.id === id) };
+      if (node.member?.life === "lost") return { ...node, error: "The node does not respond." };
+      try {
+        /** @type {Wire.NodeFacts} */
+        const facts = await json(`nodes/${id}`, this.signal);
+        return { ...node, facts, previous: node.facts, error: undefined };
+      } catch (error) {
+        if (!(error instanceof ApiError) || error.status === 0) throw error;
+        if (error.code === "UNKNOWN_NODE") this.#nodeIds.delete(id);
+        return error.status === 429 && node.facts ? node : { ...node, error: message(error) };
+      }
+    });
+    const nodes = (await Promise.all(reports)).filter((node) => this.#nodeIds.has(node.id));
+    this.nodes = nodes.sort((a, b) => nameOf(a).localeCompare(nameOf(b), "en", { numeric: true }));
+    this.leader = cluster?.leader ?? null;
+    this.#nodesLoadedMs = performance.now();
+    this.#changed();
+    return Math.max(2000, 700 * nodes.length);
+  }
+
+  /** Reads events until the connection fails or the tab is hidden. */
+  async #follow() {
+    const hidden = new AbortController();
+    const signal = AbortSignal.any([this.signal, hidden.signal]);
+    document.addEventListener("visibilitychange", () => hidden.abort(), { signal });
+    try {
+      if (!this.#position) {
+        this.activity = [];
+        for await (const batch of lines("events?after=0&follow=false&type=node,job,template,build", signal)) {
+          batch.filter((line) => line.startsWith("data:")).forEach((line) => this.#receive(JSON.parse(line.slice(5))));
+        }
+      }
+      let [id, data] = ["", ""];
+      for await (const batch of lines(this.#position ? `events?after=${this.#position}` : "events", signal)) {
+        for (const line of batch) {
+          if (line.startsWith("id:")) id = line.slice(3).trim();
+          else if (line.startsWith("data:")) data = line.slice(5);
+          else if (line === "" && id) {
+            if (data) this.#receive(JSON.parse(data));
+            [this.#position, data] = [id, ""];
+          }
+        }
+        this.isLive = true;
+        this.#changed();
+      }
+    } catch (error) {
+      // The header shows a lost connection. An error response needs an explanation.
+      if (error instanceof ApiError && error.status !== 0) throw error;
+    } finally {
+      hidden.abort();
+      this.isLive = false;
+      this.#changed();
+    }
+    return 1000;
+  }
+
+  /** @param {Wire.Event} event */
+  #receive(event) {
+    if (event.type === "events.missed" || event.type === "node.up") this.#isStale = true;
+    if (event.type.startsWith("node.")) this.#nodesLoadedMs = -Infinity;
+    if (event.node && event.type.startsWith("node.")) this.#nodeIds.add(event.node);
+    if (event.type === "node.lost" || event.type === "node.removed") {
+      for (const machine of this.machines.values()) if (machine.node === event.node) machine.state = "ended";
+    }
+    this.#apply(event);
+    this.#overlap?.push(event);
+    const [last] = this.activity;
+    if (event.machine && last?.type === event.type && last.reason === event.reason && event.unix_ms - last.unix_ms < 5000) {
+      [last.count, last.unix_ms] = [last.count + 1, event.unix_ms];
+    } else {
+      this.activity = [{ ...event, count: 1 }, ...this.activity.slice(0, ACTIVITY_MAX - 1)];
+    }
+  }
+
+  /** @param {Wire.Event} event */
+  #apply({ type, machine: id, tenant = "", labels = {}, unix_ms: createdMs, node, parent, job, ready_us: readyUs }) {
+    const state = STATE_AFTER.get(type);
+    if (!id || !state) return;
+    const known = this.machines.get(id);
+    if (!known?.image && state === "running") this.#isStale = true;
+    const fork = type === "machine.started" && { readyUs };
+    this.#add({ id, tenant, labels, createdMs, parent, job, ...known, ...fork, state, node });
+  }
+
+  async #loadMachines() {
+    const withEnded = this.#ended === "wanted";
+    [this.#isStale, this.#overlap] = [false, []];
+    try {
+      /** @type {Wire.Machines} */
+      const { machines, unheard = [] } = await json(`machines?state=${withEnded ? "all" : "running"}`, this.signal);
+      /** @type {Wire.Paused | null} */
+      const paused = await this.ofCluster("paused");
+      this.#replace(machines, paused?.machines ?? [], unheard);
+      this.#overlap.forEach((event) => this.#apply(event));
+      if (withEnded) this.#ended = "loaded";
+      this.#isStale ||= unheard.length > 0 || this.#ended === "wanted";
+      const names = unheard.map((id) => this.nodeName(id)).join(", ");
+      this.#report("unheard", names && `No response from ${names}; its machines may be missing or out of date`);
+      // A long list is expensive for the nodes, so it is read less often.
+      this.#nextLoadMs = performance.now() + (names ? 5000 : 1000) + 2 * machines.length;
+      this.isLoaded = true;
+      this.#changed();
+    } catch (error) {
+      this.#isStale = true;
+      throw error;
+    } finally {
+      this.#overlap = null;
+    }
+  }
+
+  /** @param {Wire.Machine[]} listed @param {Wire.Paused["machines"]} paused @param {string[]} unheard */
+  #replace(listed, paused, unheard) {
+    for (const machine of this.machines.values()) if (!unheard.includes(machine.node ?? "")) machine.state = "ended";
+    // A machine that has moved is also listed as ended by its previous node, so the running entry must come last.
+    const add = (/** @type {Wire.Machine} */ machine) => {
+      const known = this.machines.get(machine.id);
+      // A move, resume or rollback gives a machine a new image and new times. The first ones describe its fork.
+      const fork = known?.image
+        ? known
+        : {
+            image: machine.image_digest ?? machine.image,
+            parent: known?.parent ?? machine.parent ?? undefined,
+            createdMs: machine.created_unix_ms,
+            readyUs: machine.ready?.after_us ?? machine.first_us,
+          };
+      const { id, state, tenant, labels = {}, task, node = this.who.node } = machine;
+      this.#add({ ...fork, id, state, tenant, labels, node, job: task?.job });
+    };
+    listed.filter((machine) => machine.state === "ended").forEach(add);
+    for (const { id, tenant, labels, created_unix_ms: createdMs } of paused) {
+      this.#add({ ...this.machines.get(id), id, tenant, labels, createdMs, state: "paused", node: undefined });
+    }
+    listed.filter((machine) => machine.state === "running").forEach(add);
+    const ended = [...this.machines.values()].filter((machine) => machine.state === "ended");
+    ended.slice(0, -ENDED_MAX).forEach((machine) => this.machines.delete(machine.id));
+    // The tree needs the ancestors of running machines.
+    for (const { parent } of this.machines.values()) if (parent && !this.machines.has(parent)) this.wantEnded();
+  }
+
+  /** @param {Machine} machine */
+  #add(machine) {
+    if (machine.parent === machine.id) machine.parent = undefined;
+    if (machine.node && machine.state === "running") this.#nodeIds.add(machine.node);
+    // The gateway keeps its settings in this label.
+    delete machine.labels["farfork.e2b"];
+    this.machines.set(machine.id, machine);
+  }
+
+  /** Requests a route that only a cluster has. @template T @param {string} path @returns {Promise<T | null>} */
+  async ofCluster(path) {
+    try {
+      return this.isStandalone ? null : await json(path, this.signal);
+    } catch (error) {
+      if (!(error instanceof ApiError) || error.code !== "NO_CLUSTER") throw error;
+      this.isStandalone = true;
+      return null;
+    }
+  }
+
+  /** @param {string} tenant @param {string} name */
+  #qualify(tenant, name) {
+    const own = `${this.who.tenant ?? "default"}/`;
+    const full = (name.includes("/") ? name : `${tenant}/${name}`).replace(CHECKPOINT_NAME, "checkpoint $1");
+    return full.startsWith(own) ? full.slice(own.length) : full;
+  }
+
+  /** @param {unknown} source @param {unknown} error */
+  #report(source, error) {
+    if (error) this.problems.set(source, message(error));
+    else if (!this.problems.delete(source)) return;
+    this.#changed();
+  }
+
+  #changed() {
+    this.dispatchEvent(new Event("change"));
+  }
+}
+
+/** @type {Map<string, Machine["state"]>} */
+const STATE_AFTER = new Map([
+  ["machine.started", "running"],
+  ["machine.resumed", "running"],
+  ["machine.moved", "running"],
+  ["machine.replaced", "running"],
+  ["machine.paused", "paused"],
+  ["machine.ended", "ended"],
+]);
+
+/** @param {Host} node */
+const nameOf = (node) => node.member?.name ?? node.facts?.name ?? short(node.id);

@@ -1,0 +1,148 @@
+// The view of images, with a map of the selected one's extents on each node.
+
+import { ApiError, json } from "./api.js";
+import { h, oncePerFrame, render } from "./dom.js";
+import { bytes, count, micros, number, short } from "./format.js";
+import { badge, card, empty, facts, heading } from "./widgets.js";
+
+/** @typedef {import("./cluster.js").Cluster} Cluster */
+/** @typedef {{id: string, name: string, running: number, copies: Map<string, Wire.Image>}} Image */
+
+const LISTED_MAX = 200;
+
+/** @type {import("./main.js").View} */
+export function imagesView(root, cluster, signal) {
+  const [list, maps] = [h("nav", { class: "card choices", "aria-label": "Images" }), h("div", "stack")];
+  root.append(
+    heading("Images", "Machines start before their image has arrived. Each square is a group of 64 KiB extents."),
+    h("div", "master", list, maps),
+  );
+  cluster.poll(signal, () => cluster.loadNodes());
+
+  return (selected, signal) => {
+    /** Maps of the selected image, by node. @type {Map<string, Wire.Extents>} */
+    const extents = new Map();
+    let isRevealed = false;
+    const current = () => {
+      const images = imagesOf(cluster);
+      selected ||= images[0]?.id ?? "";
+      return { images, image: images.find((image) => image.id === selected) };
+    };
+    const draw = oncePerFrame(() => {
+      if (signal.aborted) return;
+      const { images, image } = current();
+      list.hidden = !images.length;
+      render(
+        list,
+        images.slice(0, LISTED_MAX).map((of) => choice(of, of === image)),
+        images.length > LISTED_MAX && empty(`and ${number(images.length - LISTED_MAX)} more`),
+      );
+      if (!isRevealed) list.querySelector("[aria-current]")?.scrollIntoView({ block: "nearest" });
+      isRevealed ||= !!image;
+      const absent = selected
+        ? empty("No node has this image in memory.")
+        : empty("No images are in memory.", "farfork fork TEMPLATE");
+      render(
+        maps,
+        image
+          ? cluster.nodes.map(({ id }) => nodeMap(cluster, id, image.copies.get(id), extents.get(id)))
+          : h("div", "card", absent),
+      );
+    });
+    cluster.watch(signal, draw);
+    cluster.poll(signal, async () => {
+      const copies = current().image?.copies ?? new Map();
+      const isCurrent = (/** @type {string} */ node) =>
+        copies.get(node).settled_percent === 100 && extents.get(node)?.groups.every((percent) => percent === 100);
+      const wanted = [...copies.keys()].filter((node) => !isCurrent(node));
+      await Promise.all(
+        wanted.map(async (node) => {
+          try {
+            extents.set(node, await json(`images/${selected}/extents${cluster.isStandalone ? "" : `?on=${node}`}`, signal));
+          } catch (error) {
+            // The node has dropped the image since its last report.
+            if (!(error instanceof ApiError) || error.status !== 404) throw error;
+            extents.delete(node);
+          }
+        }),
+      );
+      if (wanted.length) draw();
+      return Math.max(200, 600 * wanted.length);
+    });
+  };
+}
+
+/** Returns the images in the nodes' memory, those with the most machines first. @param {Cluster} cluster */
+function imagesOf(cluster) {
+  const names = cluster.imageNames();
+  for (const { image, parent } of cluster.machines.values()) {
+    if (image && parent && !names.has(image)) names.set(image, `branch of ${short(parent)}`);
+  }
+  /** @type {Map<string, Image>} */
+  const images = new Map();
+  for (const node of cluster.nodes.filter((node) => !node.error)) {
+    for (const copy of node.facts?.images ?? []) {
+      const image = images.get(copy.image) ?? {
+        id: copy.image,
+        name: names.get(copy.image) ?? "",
+        running: 0,
+        copies: new Map(),
+      };
+      image.running += copy.running;
+      image.copies.set(node.id, copy);
+      images.set(image.id, image);
+    }
+  }
+  return [...images.values()].sort((a, b) => b.running - a.running || a.id.localeCompare(b.id));
+}
+
+/** @param {Image} image @param {boolean} isSelected */
+function choice({ id, name, running, copies }, isSelected) {
+  const isPartial = [...copies.values()].some((copy) => (copy.settled_percent ?? 100) < 100);
+  return h(
+    "a",
+    { href: `#/images/${id}`, "aria-current": isSelected && "true" },
+    h("strong", name ? "" : "mono", name || short(id)),
+    isPartial && badge("partial", "info"),
+    h("span", "muted", `${count(running, "machine")} · ${count(copies.size, "node")}`),
+  );
+}
+
+/** @param {Cluster} cluster @param {string} node @param {Wire.Image} [copy] @param {Wire.Extents} [extents] */
+function nodeMap(cluster, node, copy, extents) {
+  if (!copy) return card([cluster.nodeTag(node), badge("not in memory")]);
+  const { groups = [], residency } = extents ?? {};
+  const percent = residency?.settled_percent ?? copy.settled_percent ?? 100;
+  const state = residency?.failed
+    ? badge(residency.failed.reason, "bad")
+    : percent === 100
+      ? badge("complete", "good")
+      : badge(`${percent}% arrived`, "info");
+  const sources = residency?.sources.map(
+    ({ node, address, state }) => (node ? cluster.nodeName(node) : address) + (state === "good" ? "" : ` (${state})`),
+  );
+  return card(
+    [cluster.nodeTag(node), state],
+    h(
+      "div",
+      {
+        class: `extents ${cluster.nodeColour(node)}`,
+        role: "img",
+        "aria-label": `${percent}% of the extents are on ${cluster.nodeName(node)}`,
+      },
+      groups.map((share) => h("i", { "--share": `${share}%` })),
+    ),
+    residency?.failed && h("p", "notice bad", residency.failed.detail),
+    facts(
+      {
+        Machines: number(copy.running),
+        Resident: residency && `${bytes(residency.resident_bytes)} of ${bytes(residency.data_bytes)}`,
+        Source: sources && (sources.join(", ") || "this node"),
+        Received: !!residency?.wire_bytes && bytes(residency.wire_bytes),
+        "Page faults": residency && number(residency.faults),
+        "Complete after": !!residency?.settled_after_us && micros(residency.settled_after_us),
+      },
+      "figures",
+    ),
+  );
+}

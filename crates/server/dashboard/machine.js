@@ -1,0 +1,103 @@
+// The panel of one machine, with its tabs.
+
+import { ApiError, json } from "./api.js";
+import { diffTab } from "./diff.js";
+import { button, h, render } from "./dom.js";
+import { ago, bytes, duration, micros, plain, short } from "./format.js";
+import { historyTab } from "./history.js";
+import { terminalTab } from "./terminal.js";
+import { badge, empty, facts, failure, labelChips, link, output } from "./widgets.js";
+
+/**
+ * Fills `root` when the tab is first shown. It may return a function that is called each time the tab is shown.
+ * @typedef {(root: HTMLElement, cluster: import("./cluster.js").Cluster, id: string, signal: AbortSignal) => (() => void) | void} Tab
+ */
+
+/** @type {(...arguments_: Parameters<Tab>) => void} */
+export function machinePanel(root, cluster, id, signal) {
+  const mayRun = cluster.who.level !== "read";
+  const kinds = Object.entries({
+    Details: detailsTab,
+    ...(mayRun && { Terminal: terminalTab, Diff: diffTab }),
+    History: historyTab,
+  });
+  const panels = kinds.map(([name]) => h("div", { role: "tabpanel", "aria-label": name, class: name.toLowerCase() }));
+  const tabs = kinds.map(([name], index) => button(name, () => show(index), { role: "tab" }));
+  /** @type {Map<number, ReturnType<Tab>>} */
+  const started = new Map();
+  const show = (/** @type {number} */ shown) => {
+    tabs.forEach((tab, index) => {
+      [tab.ariaSelected, tab.tabIndex, panels[index].hidden] = [
+        String(index === shown),
+        index === shown ? 0 : -1,
+        index !== shown,
+      ];
+    });
+    if (!started.has(shown)) started.set(shown, kinds[shown][1](panels[shown], cluster, id, signal));
+    started.get(shown)?.();
+  };
+  const tablist = h("div", { role: "tablist" }, tabs);
+  // Arrow keys only move the focus, because showing a tab can start a shell or a diff.
+  tablist.onkeydown = ({ key, target }) => {
+    const step = key === "ArrowRight" ? 1 : key === "ArrowLeft" ? -1 : 0;
+    if (step) tabs.at((tabs.findIndex((tab) => tab === target) + step) % tabs.length)?.focus();
+  };
+  const title = h("h2", { tabindex: -1 });
+  root.append(h("div", "title", title, h("a", { href: "#/machines", class: "button" }, "Close")), tablist, ...panels);
+  cluster.watch(signal, () => {
+    const { state, node } = cluster.machines.get(id) ?? {};
+    render(
+      title,
+      h("span", "mono", short(id)),
+      state && badge(state, state === "running" ? "good" : ""),
+      node && cluster.nodeTag(node),
+    );
+  });
+  show(0);
+}
+
+/** @type {Tab} */
+function detailsTab(root, cluster, id, signal) {
+  cluster.poll(signal, async () => {
+    if (root.hidden) return 200;
+    if (cluster.machines.get(id)?.state === "paused") {
+      render(root, empty("The machine is paused, and uses no memory.", `farfork resume ${short(id)}`));
+      return 500;
+    }
+    try {
+      render(root, details(cluster, await json(`machines/${id}`, signal)));
+    } catch (error) {
+      if (!(error instanceof ApiError) || ![400, 404].includes(error.status)) throw error;
+      render(root, failure(error));
+    }
+    return 3000;
+  });
+}
+
+/** @param {import("./cluster.js").Cluster} cluster @param {Wire.MachineDetails} details */
+function details(cluster, { machine, usage, residency, console }) {
+  const { ended, ready, task, parent, labels } = machine;
+  const image = machine.image_digest ?? machine.image;
+  return [
+    facts({
+      ID: h("span", "mono", machine.id),
+      Ended: ended && `${ended.reason}: ${ended.detail}`,
+      Tenant: machine.tenant,
+      Labels: labels && labelChips(labels),
+      Parent: parent && link("machines", parent),
+      Image: [
+        link("images", image, cluster.imageNames().get(image)),
+        residency && `, ${residency.settled_percent}% on this node`,
+      ],
+      Task: task && [`${task.task} of job `, link("jobs", task.job)],
+      Forked: ago(machine.created_unix_ms),
+      "Ready in": micros(ready?.after_us ?? machine.first_us),
+      "Lifetime left": !ended && machine.ends_unix_ms !== undefined && duration(machine.ends_unix_ms - Date.now()),
+      "Host name": ready?.hostname,
+      Address: ready?.address,
+      Memory: usage && `${bytes(usage.private_bytes)} private, ${bytes(usage.pss_bytes)} with its share of shared pages`,
+      "CPU time": usage && micros(usage.cpu_us),
+    }),
+    console.tail && output("Serial console", plain(console.tail)),
+  ];
+}

@@ -1,0 +1,158 @@
+// The view of nodes and their load, quotas and recent events.
+
+import { h, oncePerFrame, render } from "./dom.js";
+import { ago, bytes, count, duration, number } from "./format.js";
+import { badge, card, empty, facts, heading, link, meter } from "./widgets.js";
+
+/** @typedef {import("./cluster.js").Cluster} Cluster */
+
+/** @type {import("./main.js").View} */
+export function nodesView(root, cluster, signal) {
+  /** @type {Wire.Quota[]} */
+  let quotas = [];
+  const body = h("div", "stack");
+  const draw = oncePerFrame(() =>
+    render(
+      body,
+      totals(cluster),
+      h(
+        "div",
+        "grid",
+        cluster.nodes.map((node) => nodeCard(cluster, node)),
+      ),
+      h(
+        "div",
+        "grid halves",
+        card("Recent events", activity(cluster)),
+        card(
+          "Quotas",
+          quotas.length
+            ? quotas.map(quota)
+            : empty(cluster.isStandalone ? "Quotas need a cluster." : "No tenant holds resources."),
+        ),
+      ),
+    ),
+  );
+  root.append(
+    heading(
+      "Nodes",
+      cluster.who.tenant !== null && "The nodes that your tenant is known to use. Their load includes other tenants.",
+    ),
+    body,
+  );
+  cluster.watch(signal, draw);
+  cluster.poll(signal, () => cluster.loadNodes());
+  cluster.poll(signal, async () => {
+    quotas = /** @type {{tenants: Wire.Quota[]} | null} */ (await cluster.ofCluster("quotas"))?.tenants ?? [];
+    draw();
+    return 10_000;
+  });
+}
+
+/** @param {Cluster} cluster */
+function totals({ machines, nodes, isLoaded }) {
+  const states = { running: 0, paused: 0, ended: 0 };
+  for (const machine of machines.values()) states[machine.state]++;
+  const up = nodes.filter((node) => !node.error && (node.member?.life ?? "up") === "up");
+  return facts(
+    {
+      "Nodes up": nodes.length ? `${up.length} of ${nodes.length}` : "–",
+      "Running machines": isLoaded ? number(states.running) : "–",
+      "Paused machines": isLoaded ? number(states.paused) : "–",
+      "Forks per second": up.reduce((sum, node) => sum + rate(node, "forks"), 0).toFixed(1),
+    },
+    "totals",
+  );
+}
+
+/** @param {import("./cluster.js").Host} node @param {"forks" | "wire_bytes" | "served_bytes"} counter */
+function rate({ facts, previous }, counter) {
+  if (!facts || !previous || facts.uptime_ms <= previous.uptime_ms) return 0;
+  return (1000 * Math.max(0, facts[counter] - previous[counter])) / (facts.uptime_ms - previous.uptime_ms);
+}
+
+/** @param {Cluster} cluster @param {import("./cluster.js").Host} node */
+function nodeCard(cluster, node) {
+  const { id, member, facts: report, error } = node;
+  const life = member && member.life !== "up" ? member.life : error ? "no response" : "up";
+  const title = [
+    cluster.nodeTag(id),
+    id === cluster.leader && badge("leader", "info"),
+    member?.is_draining ? badge("draining", "warn") : member?.is_cordoned && badge("cordoned", "warn"),
+    badge(life, life === "up" ? "good" : life === "lost" ? "bad" : "warn"),
+  ];
+  if (error || !report) return card(title, empty(error ?? ""));
+  const { memory } = report;
+  const transfer = (/** @type {"wire_bytes" | "served_bytes"} */ counter) =>
+    rate(node, counter) ? `${bytes(rate(node, counter))}/s` : bytes(report[counter]);
+  return card(
+    title,
+    h(
+      "p",
+      "muted",
+      [member?.address, member?.role, `v${report.version}`, `up ${duration(report.uptime_ms)}`].filter(Boolean).join(" · "),
+    ),
+    meter("Machines", report.running, member?.capacity.machines ?? null, number),
+    meter(
+      "Machine memory",
+      memory.used_bytes ?? 0,
+      memory.limit_bytes ?? member?.capacity.memory_bytes ?? memory.total_bytes,
+      bytes,
+    ),
+    member &&
+      meter("Reserved CPUs", (member.in_use ?? member.taken).cpu_millis / 1000, member.capacity.cpu_millis / 1000, number),
+    memory.available_bytes !== null &&
+      meter("Host memory", memory.total_bytes - memory.available_bytes, memory.total_bytes, bytes),
+    facts(
+      {
+        Forks: number(report.forks),
+        Images: number(report.images.length),
+        Received: transfer("wire_bytes"),
+        Sent: transfer("served_bytes"),
+      },
+      "figures",
+    ),
+  );
+}
+
+/** @param {Wire.Quota} quota */
+function quota({ tenant, used, limits }) {
+  return h(
+    "div",
+    "quota",
+    h("h3", "", tenant),
+    meter("Machines", used.machines, limits.machines, number),
+    meter("RAM", used.memory_bytes, limits.memory_bytes, bytes),
+    meter("vCPUs", used.vcpus, limits.vcpus, number),
+    meter("Stored", used.stored_bytes, limits.stored_bytes, bytes),
+    meter("Builds", used.builds, limits.builds, number),
+  );
+}
+
+/** @param {Cluster} cluster */
+function activity(cluster) {
+  if (!cluster.activity.length) return empty("No events yet.");
+  return h(
+    "ul",
+    "events",
+    cluster.activity.map((event) => {
+      const { machine, job, name, reason, message } = event;
+      const subject =
+        event.count > 1
+          ? count(event.count, "machine")
+          : machine
+            ? link("machines", machine)
+            : job
+              ? link("jobs", job, name)
+              : name;
+      const note = machine ? reason : (message ?? reason);
+      return h(
+        "li",
+        "",
+        h("code", "", event.type),
+        h("span", "", subject, " ", h("span", "muted", note)),
+        h("time", "muted", ago(event.unix_ms)),
+      );
+    }),
+  );
+}

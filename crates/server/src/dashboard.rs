@@ -1,0 +1,65 @@
+//! The dashboard's files, which are compiled into the program from `dashboard/`.
+
+use axum::Router;
+use axum::response::{IntoResponse, Redirect};
+use axum::routing::get;
+
+/// The page may load and connect to nothing but its own origin, may not be framed, and cannot turn text into markup.
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
+                      base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
+
+macro_rules! embed {
+    ($($name:literal),* $(,)?) => { &[$(($name, include_str!(concat!("../dashboard/", $name)))),*] };
+}
+
+const FILES: &[(&str, &str)] = embed![
+    "api.js",
+    "cluster.js",
+    "diff.js",
+    "dom.js",
+    "format.js",
+    "history.js",
+    "icon.svg",
+    "images.js",
+    "index.html",
+    "jobs.js",
+    "keys.js",
+    "latency.js",
+    "lineage.js",
+    "machine.js",
+    "machines.js",
+    "main.js",
+    "nodes.js",
+    "rendition.js",
+    "screen.js",
+    "style.css",
+    "terminal.js",
+    "tree.js",
+    "widgets.js",
+];
+
+/// Returns the routes of the files, which need no authentication.
+pub(crate) fn files<S: Clone + Send + Sync + 'static>() -> Router<S> {
+    let to_page = get(async || Redirect::temporary("/dashboard/"));
+    let mut router = Router::new().route("/", to_page.clone()).route("/dashboard", to_page);
+    for (name, content) in FILES {
+        let kind = match name.rsplit('.').next() {
+            Some("html") => "text/html; charset=utf-8",
+            Some("css") => "text/css; charset=utf-8",
+            Some("svg") => "image/svg+xml",
+            _ => "text/javascript; charset=utf-8",
+        };
+        let headers = [
+            ("content-type", kind),
+            ("content-security-policy", POLICY),
+            ("cross-origin-opener-policy", "same-origin"),
+            ("cross-origin-resource-policy", "same-origin"),
+            ("referrer-policy", "same-origin"),
+            ("x-content-type-options", "nosniff"),
+            ("cache-control", "no-cache"),
+        ];
+        let path = format!("/dashboard/{}", name.trim_start_matches("index.html"));
+        router = router.route(&path, get(async move || (headers, *content).into_response()));
+    }
+    router
+}

@@ -1,0 +1,183 @@
+//! Handlers that run programs and code in a machine.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use api::Caller;
+use api::wire::{Encoding, ErrorAnswer, EvalAnswer, EvalRequest, ExecAnswer, ExecRequest, OutputEvent};
+use axum::body::Body;
+use axum::extract::State as Shared;
+use axum::http::header;
+use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use coordinator::operations::programs::{Output, Outputs};
+
+use super::app::{App, StreamSlot};
+use super::audit_log::ClientGone;
+use super::error::ApiError;
+use super::extract::{JsonBody, PathText};
+
+/// Maximum size of each output in a response that is not streamed.
+const COLLECTED_BYTES_MAX: usize = 8 << 20;
+/// Interval of the empty lines that keep a quiet stream alive.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
+
+/// Runs a program in a machine
+///
+/// A program that exits with any status is a success of the request. If the client disconnects, the program is killed, unless it
+/// runs in the background. A stream may contain empty lines.
+#[utoipa::path(
+    post,
+    path = "/v1/machines/{id}/exec",
+    tag = "programs",
+    params(("id" = String, Path, description = "ID of the machine, or its last 4 or more hex digits")),
+    request_body = ExecRequest,
+    responses(
+        (
+            status = 200,
+            description = "The result; with `stream`, one OutputEvent per line",
+            content((ExecAnswer = "application/json"), (OutputEvent = "application/x-ndjson"))
+        ),
+        (status = "4XX", description = "Refused; 422 PROGRAM_NOT_STARTED if the program is not found", body = ErrorAnswer)
+    )
+)]
+pub(crate) async fn exec(
+    Shared(app): Shared<App>,
+    Extension(caller): Extension<Caller>,
+    Extension(gone): Extension<ClientGone>,
+    PathText(id): PathText,
+    JsonBody(mut request): JsonBody<ExecRequest>,
+) -> Result<Response, ApiError> {
+    let (encoding, stream, input) = (request.encoding, request.stream, request.stdin.take().unwrap_or_default());
+    let input = match encoding {
+        Encoding::Text => input.into_bytes(),
+        Encoding::Base64 => STANDARD.decode(input).map_err(|_| ApiError::bad_request("`stdin` is not base64"))?,
+    };
+    let slot = app.stream_slot_for(&caller)?;
+    let outputs = app.operations().exec(&caller, &id, request, input).await?;
+    if stream { Ok(streamed(outputs, encoding, slot)) } else { gone.cancels(collected(outputs, encoding)).await }
+}
+
+/// Evaluates code in a machine's main process
+///
+/// An exception is a success of the request. If the client disconnects, the code is interrupted. A stream may contain empty lines.
+#[utoipa::path(
+    post,
+    path = "/v1/machines/{id}/eval",
+    tag = "programs",
+    params(("id" = String, Path, description = "ID of the machine, or its last 4 or more hex digits")),
+    request_body = EvalRequest,
+    responses((
+        status = 200,
+        description = "The result; with `stream`, one OutputEvent per line",
+        content((EvalAnswer = "application/json"), (OutputEvent = "application/x-ndjson"))
+    ))
+)]
+pub(crate) async fn eval(
+    Shared(app): Shared<App>,
+    Extension(caller): Extension<Caller>,
+    Extension(gone): Extension<ClientGone>,
+    PathText(id): PathText,
+    JsonBody(request): JsonBody<EvalRequest>,
+) -> Result<Response, ApiError> {
+    let (stream, slot) = (request.stream, app.stream_slot_for(&caller)?);
+    let outputs = app.operations().eval(&caller, &id, request).await?;
+    if stream { Ok(streamed(outputs, Encoding::Text, slot)) } else { gone.cancels(collected(outputs, Encoding::Text)).await }
+}
+
+async fn collected(mut outputs: Outputs, encoding: Encoding) -> Result<Response, ApiError> {
+    let (mut collected, mut truncated) = ([Vec::new(), Vec::new()], false);
+    let texts = |collected: [Vec<u8>; 2]| collected.map(|bytes| encode(&bytes, encoding));
+    loop {
+        match outputs.recv().await.ok_or_else(ApiError::internal)?? {
+            Output::Bytes(stream, bytes) => {
+                let kept = bytes.len().min(COLLECTED_BYTES_MAX - collected[stream].len());
+                collected[stream].extend(&bytes[..kept]);
+                truncated |= kept < bytes.len();
+            }
+            Output::Exit(exit) => {
+                let [stdout, stderr] = texts(collected);
+                return Ok(Json(ExecAnswer { stdout, stderr, truncated, ..exit }).into_response());
+            }
+            Output::Result(result) => {
+                let [stdout, stderr] = texts(collected);
+                return Ok(Json(EvalAnswer { stdout, stderr, truncated, ..result }).into_response());
+            }
+        }
+    }
+}
+
+fn streamed(outputs: Outputs, encoding: Encoding, slot: StreamSlot) -> Response {
+    let state = (outputs, Lines { encoding, incomplete: Default::default() }, slot);
+    let lines = futures_util::stream::unfold(state, |(mut outputs, mut lines, slot)| async move {
+        let text = match tokio::time::timeout(HEARTBEAT_INTERVAL, outputs.recv()).await {
+            Err(_) => "\n".to_owned(),
+            Ok(output) => match output? {
+                Ok(Output::Bytes(stream, bytes)) => lines.output(stream, &bytes, false),
+                Ok(Output::Exit(exit)) => lines.last(&OutputEvent::Exit(exit)),
+                Ok(Output::Result(result)) => lines.last(&OutputEvent::Result(result)),
+                Err(error) => lines.last(&OutputEvent::Error(error.body())),
+            },
+        };
+        Some((Ok::<String, Infallible>(text), (outputs, lines, slot)))
+    });
+    ([(header::CONTENT_TYPE, "application/x-ndjson")], Body::from_stream(lines)).into_response()
+}
+
+/// Formats the lines of a stream.
+struct Lines {
+    encoding: Encoding,
+    /// For each output, the beginning of a character whose end has not arrived.
+    incomplete: [Vec<u8>; 2],
+}
+
+impl Lines {
+    fn output(&mut self, stream: usize, bytes: &[u8], is_last: bool) -> String {
+        let mut bytes = [&std::mem::take(&mut self.incomplete[stream]), bytes].concat();
+        if self.encoding == Encoding::Text && !is_last {
+            let invalid = bytes.utf8_chunks().last().map_or(&[][..], |chunk| chunk.invalid());
+            if str::from_utf8(invalid).is_err_and(|error| error.error_len().is_none()) {
+                self.incomplete[stream] = bytes.split_off(bytes.len() - invalid.len());
+            }
+        }
+        match (encode(&bytes, self.encoding), stream) {
+            (text, _) if text.is_empty() => text,
+            (text, 0) => line(&OutputEvent::Stdout(text)),
+            (text, _) => line(&OutputEvent::Stderr(text)),
+        }
+    }
+
+    fn last(&mut self, event: &OutputEvent) -> String {
+        self.output(0, &[], true) + &self.output(1, &[], true) + &line(event)
+    }
+}
+
+fn line(event: &OutputEvent) -> String {
+    serde_json::to_string(event).expect("events are plain data") + "\n"
+}
+
+fn encode(bytes: &[u8], encoding: Encoding) -> String {
+    match encoding {
+        Encoding::Text => String::from_utf8_lossy(bytes).into_owned(),
+        Encoding::Base64 => STANDARD.encode(bytes),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn streamed_text_equals_the_whole_text_however_it_is_split() {
+        let bytes = ["aü€😀".as_bytes(), b"\xff\xe2\x82z\xf0\x9f"].concat();
+        for size in 1..=bytes.len() {
+            let mut lines = Lines { encoding: Encoding::Text, incomplete: Default::default() };
+            let text: String = bytes.chunks(size).map(|piece| lines.output(0, piece, false)).collect();
+            let text = text + &lines.last(&OutputEvent::Stdout(String::new()));
+            let part = |line| serde_json::from_str::<serde_json::Value>(line).unwrap()["stdout"].as_str().unwrap().to_owned();
+            assert_eq!(text.lines().map(part).collect::<String>(), String::from_utf8_lossy(&bytes), "{size}");
+        }
+    }
+}
