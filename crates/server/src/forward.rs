@@ -1,12 +1,15 @@
 //! Forwarding of requests that another node of the cluster has to handle.
 
+use std::time::Duration;
+
 use api::Caller;
-use axum::body::Body;
+use axum::body::{Body, BodyDataStream};
 use axum::extract::{Request, State as Shared};
 use axum::http::Method;
 use axum::middleware::Next;
 use axum::response::Response;
 use coordinator::member::forward::{Forwarded, Lane};
+use futures_util::{StreamExt, stream};
 use http_body_util::BodyExt;
 use hyper::upgrade::OnUpgrade;
 use types::NodeId;
@@ -16,8 +19,27 @@ use super::audit_log::ClientGone;
 use super::error::ApiError;
 use super::upgrade::relay_upgrade;
 
+/// Time for which the rest of a refused upload is read.
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// An upload whose unread rest is discarded. Closing the connection instead would keep its sender from reading the refusal.
+struct Upload(BodyDataStream);
+
+impl Drop for Upload {
+    fn drop(&mut self) {
+        let mut rest = std::mem::replace(&mut self.0, Body::empty().into_data_stream());
+        tokio::spawn(tokio::time::timeout(DISCARD_TIMEOUT, async move { while let Some(Ok(_)) = rest.next().await {} }));
+    }
+}
+
 /// Middleware that forwards a request about another node's machine to that node.
 pub(crate) async fn to_machines_node(Shared(app): Shared<App>, mut request: Request, next: Next) -> Result<Response, ApiError> {
+    if request.method() == Method::PUT && request.uri().path().starts_with("/v1/machines/") {
+        request = request.map(|body| {
+            let mut upload = Upload(body.into_data_stream());
+            Body::from_stream(stream::poll_fn(move |context| upload.0.poll_next_unpin(context)))
+        });
+    }
     let machine = request.uri().path().strip_prefix("/v1/machines/").and_then(|rest| rest.split('/').next());
     let machine = machine.filter(|id| *id != "kill" && request.extensions().get::<Forwarded>().is_none());
     let Some(machine) = machine.map(str::to_owned) else { return Ok(next.run(request).await) };

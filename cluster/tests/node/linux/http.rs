@@ -64,6 +64,9 @@ fn real_programs_files_and_terminals_work_over_plain_http() {
     assert!(text.split_once("\r\n\r\n").is_some_and(|(head, body)| head.contains("nosniff") && body == content));
     let listed = node.http("GET", &format!("/v1/machines/{id}/directory?path=/new"), b"").json();
     assert_eq!((&listed["entries"][0]["path"], &listed["entries"][0]["kind"]), (&json!("/new/a &ü"), &json!("file")));
+    for _ in 0..5 {
+        node.http("PUT", &format!("/v1/machines/{id}/files?unknown=1"), content.as_bytes()).refused(400, "BAD_REQUEST");
+    }
     assert_eq!(node.http("DELETE", &file, b"").status, 200);
     node.http("GET", &file, b"").refused(404, "UNKNOWN_FILE");
     node.http("GET", &format!("/v1/machines/{id}/files?path=/new"), b"").refused(422, "GUEST");

@@ -12,7 +12,6 @@ use types::{MachineId, Tenant};
 
 use super::{Inner, Machine, MachineState, Registry};
 use crate::events::EventLog;
-use crate::view::us;
 
 /// Label under which the usage of a job's tasks is recorded.
 const JOB_LABEL: &str = "farfork.job";
@@ -126,7 +125,7 @@ impl Registry {
         if let Some(machine) = machines.get(&id).filter(|machine| !matches!(machine.state, MachineState::Ended { .. })) {
             accounts.announced.insert(id);
             let ready = machine.readiness.as_ref().map_or(machine.forked.first, |readiness| readiness.after);
-            self.events.record(ClusterEvent { ready_us: Some(us(ready)), ..event(kind, machine) });
+            self.events.record(ClusterEvent { ready_us: ready.as_micros().try_into().ok(), ..event(kind, machine) });
         }
     }
 
