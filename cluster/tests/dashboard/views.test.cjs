@@ -1,0 +1,264 @@
+// Every view, against three nodes that run Linux guests of the template `base`.
+
+const assert = require("node:assert/strict");
+const { execFileSync } = require("node:child_process");
+const { once } = require("node:events");
+const { createServer } = require("node:http");
+const { after, before, test } = require("node:test");
+const { checkLooks, children, cli, cliJson, rowOf, see, signIn, start } = require("./support.cjs");
+
+const MARKUP = "<img src=x onerror=alert(1)>";
+
+let stage, parent, branch, admin;
+
+const sh = (machine, script) => cli("exec", machine, "--", "sh", "-c", script);
+const addUser = (name, ...flags) => cli("user", "add", name, ...flags);
+const assertNoMarkup = async (page) => assert.equal(await page.locator("main img").count(), 0);
+
+before(async () => {
+  stage = await start();
+  admin = await addUser("root", "--level=admin", "--all-tenants");
+  [parent] = await children("fork", "base", "--on=node-0", `--label=note=${MARKUP}`);
+  await sh(parent, "seq 5 >/root/numbers");
+  [branch] = await children("branch", parent, "--on=node-1");
+});
+after(() => stage.stop());
+
+test("nodes show their load and follow changes", async (t) => {
+  const page = await stage.open(t, "nodes");
+  await see(page, ".totals", /3 of 3.*Running machines2/);
+  await see(page, ".card", /^node-1.*Machines1 of/);
+  await see(page, ".quota", /^defaultMachines2/);
+  await cli("node", "cordon", "node-2");
+  await see(page, "h2", /node-2.*cordoned/);
+  await see(page, ".events li", /node.cordoned.*node-2/);
+  await checkLooks(page, "nodes");
+  await cli("node", "uncordon", "node-2");
+});
+
+test("the tree follows forks across nodes, and works by keyboard", async (t) => {
+  const page = await stage.open(t, "machines");
+  await see(page, "[aria-level='1']", /^base2 machines/);
+  await rowOf(page, parent).getByText(`note=${MARKUP}`).waitFor();
+  const [middle] = await children("branch", branch, "--on=node-2");
+  const [leaf] = await children("branch", middle);
+  await rowOf(page, leaf).getByText("node-2").waitFor();
+  const levels = await Promise.all([parent, branch, middle, leaf].map((id) => rowOf(page, id).getAttribute("aria-level")));
+  assert.deepEqual(levels, ["2", "3", "4", "5"]);
+  await cli("kill", middle);
+  await rowOf(page, middle).getByText("ended").waitFor();
+  await page.reload();
+  await rowOf(page, middle).getByText("ended").waitFor();
+  await checkLooks(page, "machines");
+
+  for (const key of ["Tab", "Tab", "Tab", "End", "ArrowLeft", "ArrowLeft"]) await page.keyboard.press(key);
+  await rowOf(page, leaf).waitFor({ state: "detached" });
+  for (const key of ["ArrowRight", "Home", "ArrowDown", "Enter"]) await page.keyboard.press(key);
+  await see(page, ".details", parent);
+  await checkLooks(page, "details");
+  await assertNoMarkup(page);
+
+  await cli("move", leaf, "--to=node-1");
+  await rowOf(page, leaf).getByText("node-1").waitFor();
+  assert.equal(await rowOf(page, leaf).getAttribute("aria-level"), "5");
+  await cli("kill", leaf);
+  await rowOf(page, middle).waitFor({ state: "detached" });
+  await page.getByLabel("Filter").fill("NODE-0 note=");
+  await rowOf(page, branch).waitFor({ state: "detached" });
+  await rowOf(page, parent).waitFor();
+});
+
+test("the terminal runs a shell and full-screen programs", async (t) => {
+  const page = await stage.open(t, `machines/${branch}`, admin);
+  const enter = (line) => page.keyboard.type(`${line}\n`);
+  const line = (text) => see(page, ".lines > div", text);
+  await page.getByRole("tab", { name: "Terminal" }).click();
+  await line("#");
+  await enter(`printf '\\033[31m%s\\033[m\\n' '${MARKUP}'`);
+  const red = page.locator(".lines").getByText(MARKUP, { exact: true });
+  assert.equal(await red.evaluate((span) => getComputedStyle(span).color), "rgb(242, 119, 122)");
+  await assertNoMarkup(page);
+
+  await enter("vi /root/numbers");
+  await line(/^~/);
+  await page.keyboard.press("ArrowDown");
+  await page.keyboard.type("ddithree is ");
+  await line(/^three is 3/);
+  await page.keyboard.press("Escape");
+  await line(/^- \/root\/numbers \[Modified/);
+  await enter(":wq");
+  await red.waitFor();
+  assert.equal(await sh(branch, "cat /root/numbers"), "1\nthree is 3\n4\n5");
+
+  await enter("seq 200 | less");
+  await line(/^1$/);
+  await page.keyboard.type("G");
+  await line(/^200$/);
+  await page.keyboard.type("q");
+  await enter("top");
+  await line(/PID +PPID/);
+  await checkLooks(page, "terminal");
+  await page.keyboard.press("Control+c");
+
+  await page.setViewportSize({ width: 700, height: 500 });
+  await page.waitForFunction(() => document.querySelector(".lines").children.length < 20);
+  await page.getByLabel("Terminal input").evaluate((input) => {
+    const clipboardData = new DataTransfer();
+    clipboardData.setData("text/plain", "echo größe $(stty size)\n");
+    input.dispatchEvent(new ClipboardEvent("paste", { clipboardData }));
+  });
+  await line(new RegExp(`^größe ${await page.locator(".lines > div").count()} \\d+`));
+
+  await page.keyboard.press("Shift+Tab");
+  await see(page, "[role=tab]:focus", "Terminal");
+  await page.keyboard.press("Enter");
+  await enter("exit 3");
+  await see(page, "[role=status]", "exited with status 3");
+});
+
+test("a machine's diff and history are shown", async (t) => {
+  await sh(branch, `echo '${MARKUP}' >>/root/numbers; touch '/root/${MARKUP}'`);
+  await cli("checkpoint", branch, "--message", MARKUP);
+  const page = await stage.open(t, `machines/${branch}`);
+  await page.getByRole("tab", { name: "Diff" }).click();
+  await see(page, ".patch .good", `+${MARKUP}`);
+  await see(page, ".summary", `added/root/${MARKUP}`);
+  await checkLooks(page, "diff");
+  for (const key of ["ArrowRight", "Enter"]) await page.keyboard.press(key);
+  await see(page, ".timeline", new RegExp(`Checkpoint.*<img.*Branched from ${parent.slice(-8)}.*Forked from base`));
+  await checkLooks(page, "history");
+  await assertNoMarkup(page);
+});
+
+test("extents appear as they arrive over a slow link", async (t) => {
+  const [source] = await children("fork", "base", "--on=node-0");
+  await sh(source, "head -c 12000000 /dev/urandom >/dev/shm/data");
+  const page = await stage.open(t, "images");
+  const limit = (rate) => execFileSync("tc", `qdisc replace dev eth0 root tbf rate ${rate} burst 64k latency 50ms`.split(" "));
+  limit("8mbit");
+  t.after(() => execFileSync("tc", "qdisc del dev eth0 root".split(" ")));
+  const [child] = await children("branch", source, "--on=node-2");
+  // The child runs. The rest of its image must not arrive before the page has shown it.
+  limit("1mbit");
+  const { machine } = await cliJson("show", child);
+  await page.locator(`a[href="#/images/${machine.image_digest}"]`).click();
+  await see(page, "h2", /node-2\d+% arrived/);
+  const squares = (share) => page.locator(".card", { hasText: /^node-2/ }).locator(`.extents i[style="--share: ${share}%;"]`);
+  await Promise.all([0, 100].map((share) => squares(share).first().waitFor()));
+  await checkLooks(page, "images");
+  limit("1gbit");
+  await see(page, "h2", "node-2complete");
+  assert.equal(await squares(0).count(), 0);
+  await cli("kill", source, child);
+});
+
+test("a job lists its failed tasks with their output", async (t) => {
+  const page = await stage.open(t, "jobs");
+  await see(page, ".empty", "There are no jobs");
+  const script = `[ $((FARFORK_TASK % 8)) = 0 ] && exit; printf 'out \\377'; echo "${MARKUP} in $FARFORK_TASK" >&2; exit 7`;
+  await assert.rejects(cli("run", "base", "--count=32", "--quiet", `--name=${MARKUP}`, "--", "sh", "-c", script));
+  await see(page, "h2", "EXIT × 28");
+  await see(page, "details[open]", /^Task 1exit 7.*out \ufffd.*<img.* in 1/s);
+  await page.waitForFunction(() => document.querySelectorAll("details").length === 25);
+  await checkLooks(page, "jobs");
+  await page.getByRole("button", { name: "Next tasks" }).click();
+  await page.getByText("Task 31").click();
+  await see(page, "details[open] pre", `${MARKUP} in 31`);
+  assert.deepEqual(await page.locator("summary strong").allTextContents(), ["Task 29", "Task 30", "Task 31"]);
+  await assertNoMarkup(page);
+});
+
+test("histograms count each fork", async (t) => {
+  const page = await stage.open(t, "latency");
+  const forks = (await cliJson("ls", "--all")).machines.filter((machine) => machine.task).length + 2;
+  await see(page, ".card", new RegExp(`^Forks of templates and imagesCount${forks}p50`));
+  await children("fork", "base", "--count=2");
+  await see(page, ".card", new RegExp(`^Forks of templates and imagesCount${forks + 2}p50`));
+  const buckets = (await page.locator(".histogram").first().getAttribute("aria-label")).match(/\d+(?= fork)/g);
+  assert.equal(
+    buckets.reduce((sum, bucket) => sum + Number(bucket), 0),
+    forks + 2,
+  );
+  await checkLooks(page, "latency");
+});
+
+test("a hidden tab sends no requests, and catches up", async (t) => {
+  const page = await stage.open(t, "nodes");
+  const setHidden = (value) =>
+    page.evaluate((value) => {
+      Object.defineProperty(document, "hidden", { value, configurable: true });
+      document.dispatchEvent(new Event("visibilitychange"));
+    }, value);
+  await see(page, ".totals", "Paused machines0");
+  await setHidden(true);
+  const [machine] = await children("fork", "base");
+  await cli("pause", machine);
+  const sent = page.requested.length;
+  // Longer than the interval at which this view polls.
+  await page.waitForTimeout(2500);
+  assert.deepEqual(page.requested.slice(sent), []);
+  await setHidden(false);
+  await see(page, ".events li", `machine.paused${machine.slice(-8)}`);
+  await see(page, ".totals", "Paused machines1");
+});
+
+test("a token gives only its own rights, and its removal signs out", async (t) => {
+  const reader = await addUser("reader", "--level=read");
+  const page = await stage.open(t, `machines/${branch}`, "ffuser_wrong");
+  await see(page, "[role=alert]", "not valid");
+  await checkLooks(page, "sign-in");
+  await signIn(page, reader);
+  await see(page, ".details", branch);
+  assert.deepEqual(await page.getByRole("tab").allTextContents(), ["Details", "History"]);
+  await page.getByRole("link", { name: "Nodes" }).click();
+  await see(page, ".card", /^node-0up.*Machines\d/);
+  await checkLooks(page, "tenant");
+  assert.deepEqual(
+    page.requested.filter((url) => url.includes("/v1/cluster") || url.includes(reader)),
+    [],
+  );
+  await cli("user", "rm", "reader");
+  await see(page, "[role=alert]", "revoked");
+  assert.deepEqual(await page.evaluate(() => [sessionStorage.length, localStorage.length, document.cookie]), [0, 0, ""]);
+
+  await signIn(page, await addUser("other", "--level=submit", "--tenant=other"));
+  await page.getByRole("link", { name: "Machines" }).click();
+  await see(page, ".empty", "No machines are running");
+  await page.getByRole("button", { name: "Sign out" }).click();
+  await page.reload();
+  await page.getByLabel("Token").waitFor();
+});
+
+test("a page of another origin can neither use nor frame the dashboard", async (t) => {
+  const server = createServer((_, response) => response.setHeader("content-type", "text/html").end("<body>")).listen(
+    0,
+    "127.0.0.1",
+  );
+  await once(server, "listening");
+  const page = await stage.browser.newPage();
+  t.after(() => page.close().then(() => server.close()));
+  await page.goto(`http://127.0.0.1:${server.address().port}/`);
+  const api = new URL(`/v1/machines/${parent}`, stage.proxyUrl).href;
+  const [response] = await Promise.all([
+    page.waitForResponse(`${api}/exec`),
+    page.evaluate(
+      (api) => fetch(`${api}/exec`, { method: "POST", mode: "no-cors", body: '{"command":["true"]}' }).then(() => {}),
+      api,
+    ),
+  ]);
+  assert.equal(response.status(), 403);
+  const outcome = await page.evaluate(
+    (api) =>
+      new Promise((resolve) => {
+        const socket = new WebSocket(`${api.replace("http", "ws")}/terminal`, "farfork.terminal");
+        socket.onopen = socket.onerror = (event) => resolve(event.type);
+      }),
+    api,
+  );
+  assert.equal(outcome, "error");
+  await page.evaluate(
+    (src) => new Promise((onload) => document.body.append(Object.assign(document.createElement("iframe"), { src, onload }))),
+    stage.proxyUrl,
+  );
+  assert.match(page.frames()[1].url(), /^chrome-error:/);
+});
