@@ -102,6 +102,8 @@ struct Ledger {
 /// Token bucket of a tenant's requests. It is charged with the requests of all nodes.
 struct Bucket {
     tokens: f64,
+    /// Tokens that did not fit since the last survey. They pay for the requests of other nodes in that time.
+    overflow: f64,
     filled: Instant,
     surveyed: Option<Instant>,
     /// The request counts of other nodes at the last survey.
@@ -228,15 +230,18 @@ impl Quotas {
         let Some(limit) = self.of(tenant).requests_per_second else { return Ok(()) };
         let (account, rate, now) = (self.account(tenant), limit as f64, Instant::now());
         let mut ledger = account.ledger.lock();
-        let bucket =
-            ledger.bucket.get_or_insert_with(|| Bucket { tokens: rate, filled: now, surveyed: None, seen: HashMap::new() });
-        bucket.tokens = (bucket.tokens + (now - bucket.filled).as_secs_f64() * rate).min(rate);
-        bucket.filled = now;
+        let bucket = ledger.bucket.get_or_insert_with(|| Bucket {
+            tokens: rate,
+            overflow: 0.0,
+            filled: now,
+            surveyed: None,
+            seen: HashMap::new(),
+        });
+        let tokens = bucket.tokens + (now - bucket.filled).as_secs_f64() * rate;
+        (bucket.tokens, bucket.filled) = (tokens.min(rate), now);
+        bucket.overflow += tokens - bucket.tokens;
         if bucket.surveyed.is_none_or(|at| now - at >= RATE_INTERVAL) {
-            // After a pause, the others' counts include requests that have long been paid for.
-            if bucket.surveyed.replace(now).is_some_and(|at| now - at > RATE_INTERVAL * 4) {
-                bucket.seen.clear();
-            }
+            bucket.surveyed = Some(now);
             tokio::spawn(Arc::clone(self).charge_other_nodes(tenant.clone()));
         }
         if bucket.tokens < 1.0 {
@@ -251,9 +256,10 @@ impl Quotas {
         let reports = self.survey(&tenant, Purpose::Read).await;
         let account = self.account(&tenant);
         let Some(bucket) = &mut account.ledger.lock().bucket else { return };
-        for (node, Report { requests, .. }) in reports {
-            bucket.tokens -= requests.saturating_sub(bucket.seen.insert(node, requests).unwrap_or(requests)) as f64;
-        }
+        let new =
+            |(node, Report { requests, .. })| requests.saturating_sub(bucket.seen.insert(node, requests).unwrap_or(requests));
+        let count: u64 = reports.into_iter().map(new).sum();
+        bucket.tokens -= (count as f64 - std::mem::take(&mut bucket.overflow)).max(0.0);
     }
 
     /// Returns the sum of what a tenant holds and stores on all nodes.

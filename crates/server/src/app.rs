@@ -136,19 +136,17 @@ impl App {
         Arc::clone(&self.shared.large_bodies).acquire_owned().await.expect("the semaphore is never closed")
     }
 
-    /// Like [`Self::stream_slot`], but one tenant gets at most three quarters of the slots.
-    pub(crate) fn stream_slot_for(&self, caller: &Caller) -> Result<StreamSlot, NodeError> {
+    /// Takes a slot for a long-lived stream, or fails with [`NodeError::Busy`]. One tenant gets at most three quarters of them.
+    pub(crate) fn stream_slot(&self, caller: &Caller) -> Result<StreamSlot, NodeError> {
         let queued = (self.shared.limits.connections_max * 3).div_ceil(4);
         let of_tenant = caller.tenant().map(|tenant| {
             let mut all = self.shared.tenant_streams.lock();
             Arc::clone(all.entry(tenant.clone()).or_insert_with(|| Arc::new(Semaphore::new(queued)))).try_acquire_owned()
         });
-        Ok(StreamSlot { _permits: (self.stream_slot()?, of_tenant.transpose().map_err(|_| NodeError::Busy { queued })?) })
-    }
-
-    /// Takes a slot for a long-lived stream, or fails with [`NodeError::Busy`].
-    pub(crate) fn stream_slot(&self) -> Result<OwnedSemaphorePermit, NodeError> {
+        let of_tenant = of_tenant.transpose().map_err(|_| NodeError::Busy { queued })?;
         let permit = Arc::clone(&self.shared.streams).try_acquire_owned();
-        permit.map_err(|_| NodeError::Busy { queued: self.shared.limits.connections_max })
+        Ok(StreamSlot {
+            _permits: (permit.map_err(|_| NodeError::Busy { queued: self.shared.limits.connections_max })?, of_tenant),
+        })
     }
 }

@@ -15,10 +15,10 @@ use coordinator::member::forward::{Forwarded, Lane};
 use coordinator::operations::builds::{BuildError, PreparedBuild};
 use futures_util::{StreamExt, stream};
 use tokio::io::AsyncWriteExt;
-use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::sync::mpsc;
 use tracing::Instrument;
 
-use super::app::App;
+use super::app::{App, StreamSlot};
 use super::audit_log::AuditSubject;
 use super::error::ApiError;
 use super::forward::forward;
@@ -58,7 +58,7 @@ pub(crate) async fn build_in_cluster(
     let mut upload = Upload { body: request.into_body().into_data_stream(), timeout: app.limits().read_timeout, received: 0 };
     let (request, head, length) = upload.request().await?;
     let prepared = app.operations().prepare_build(&caller, request).map_err(ApiError::from);
-    let (prepared, slot) = match prepared.and_then(|prepared| Ok((prepared, app.stream_slot()?))) {
+    let (prepared, slot) = match prepared.and_then(|prepared| Ok((prepared, app.stream_slot(&caller)?))) {
         Ok(admitted) => admitted,
         Err(error) => {
             // A client that is still sending would miss the response.
@@ -89,7 +89,7 @@ pub(crate) async fn build_in_cluster(
 }
 
 /// Starts a build, and returns the response with its events. Dropping the response's body cancels the build.
-fn start(app: App, caller: Caller, prepared: PreparedBuild, context: std::fs::File, slot: OwnedSemaphorePermit) -> Response {
+fn start(app: App, caller: Caller, prepared: PreparedBuild, context: std::fs::File, slot: StreamSlot) -> Response {
     let (sender, receiver) = mpsc::unbounded_channel::<Bytes>();
     let run = async move {
         let line = |event: &BuildEvent| Bytes::from(serde_json::to_string(event).expect("events are plain data") + "\n");

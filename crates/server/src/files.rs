@@ -37,7 +37,7 @@ pub(crate) async fn read_file(
     PathText(id): PathText,
     QueryOf(file): QueryOf<FileQuery>,
 ) -> Result<Response, ApiError> {
-    let slot = app.stream_slot_for(&caller)?;
+    let slot = app.stream_slot(&caller)?;
     let agent = app.operations().open_file(&caller, &id, file).await?;
     let content = stream::try_unfold((agent, slot), |(mut agent, slot)| async move {
         match agent.receiver.receive().await.map_err(io::Error::other)? {
@@ -76,7 +76,7 @@ pub(crate) async fn write_file(
     request: Request,
 ) -> Result<Json<FileEntry>, ApiError> {
     about.set(|| format!("{:.200}", file.path));
-    let (_slot, timeout) = (app.stream_slot_for(&caller)?, app.limits().read_timeout * 6);
+    let (_slot, timeout) = (app.stream_slot(&caller)?, app.limits().read_timeout * 6);
     let pieces = stream::try_unfold(request.into_body().into_data_stream(), move |mut body| async move {
         let piece = tokio::time::timeout(timeout, body.next()).await?.transpose().map_err(io::Error::other)?;
         Ok::<_, io::Error>(piece.map(|piece| (piece, body)))
@@ -101,7 +101,7 @@ pub(crate) async fn remove_file(
     QueryOf(file): QueryOf<FileQuery>,
 ) -> Result<Json<RemovedAnswer>, ApiError> {
     about.set(|| format!("{:.200}", file.path));
-    let (_slot, removed) = (app.stream_slot_for(&caller)?, file.path.clone());
+    let (_slot, removed) = (app.stream_slot(&caller)?, file.path.clone());
     app.operations().remove_file(&caller, &id, file).await?;
     Ok(Json(RemovedAnswer { removed }))
 }
@@ -120,6 +120,6 @@ pub(crate) async fn list_directory(
     PathText(id): PathText,
     QueryOf(file): QueryOf<FileQuery>,
 ) -> Result<Json<DirectoryAnswer>, ApiError> {
-    let _slot = app.stream_slot_for(&caller)?;
+    let _slot = app.stream_slot(&caller)?;
     Ok(Json(app.operations().list_directory(&caller, &id, file).await?))
 }

@@ -34,7 +34,7 @@ pub(crate) async fn results(
     PathText(given): PathText,
     QueryOf(query): QueryOf<ResultsQuery>,
 ) -> Result<Response, ApiError> {
-    let permit = app.stream_slot()?;
+    let permit = app.stream_slot(&caller)?;
     let results = app.operations().results(&caller, &given, query).await?;
     let lines = stream::unfold(Some((results, permit)), |state| async move {
         let (mut results, permit) = state?;

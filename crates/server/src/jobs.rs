@@ -161,7 +161,7 @@ pub(crate) async fn events(
     Extension(caller): Extension<Caller>,
     PathText(given): PathText,
 ) -> Result<Sse<impl Stream<Item = Result<Event, Infallible>>>, ApiError> {
-    let permit = app.stream_slot()?;
+    let permit = app.stream_slot(&caller)?;
     let progress = app.operations().progress(&caller, &given).await?;
     let events = stream::unfold((progress, permit), |(mut progress, permit)| async move {
         let job = progress.next().await?;

@@ -55,7 +55,7 @@ pub(crate) async fn exec(
         Encoding::Text => input.into_bytes(),
         Encoding::Base64 => STANDARD.decode(input).map_err(|_| ApiError::bad_request("`stdin` is not base64"))?,
     };
-    let slot = app.stream_slot_for(&caller)?;
+    let slot = app.stream_slot(&caller)?;
     let outputs = app.operations().exec(&caller, &id, request, input).await?;
     if stream { Ok(streamed(outputs, encoding, slot)) } else { gone.cancels(collected(outputs, encoding)).await }
 }
@@ -82,7 +82,7 @@ pub(crate) async fn eval(
     PathText(id): PathText,
     JsonBody(request): JsonBody<EvalRequest>,
 ) -> Result<Response, ApiError> {
-    let (stream, slot) = (request.stream, app.stream_slot_for(&caller)?);
+    let (stream, slot) = (request.stream, app.stream_slot(&caller)?);
     let outputs = app.operations().eval(&caller, &id, request).await?;
     if stream { Ok(streamed(outputs, Encoding::Text, slot)) } else { gone.cancels(collected(outputs, Encoding::Text)).await }
 }

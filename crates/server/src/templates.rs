@@ -198,7 +198,7 @@ pub(crate) async fn connect(
         return Err(ApiError::bad_request(format!("the request must be an HTTP upgrade to {AGENT_PROTOCOL}")));
     };
     let id = app.operations().machine_of(&caller, id).await?;
-    let permit = app.stream_slot()?;
+    let permit = app.stream_slot(&caller)?;
     let guest = app.operations().connect_to_agent(id).await?;
     let failed = |error: std::io::Error| {
         tracing::error!(%error, "cannot set up the stream to a guest");

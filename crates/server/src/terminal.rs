@@ -47,7 +47,7 @@ pub(crate) async fn terminal(
     upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
 ) -> Result<Response, ApiError> {
     let upgrade = upgrade.map_err(|_| ApiError::bad_request("the request must be an upgrade to a WebSocket"))?;
-    let slot = app.stream_slot_for(&caller)?;
+    let slot = app.stream_slot(&caller)?;
     let (_, mut agent) = app.operations().agent_of(&caller, &id).await?;
     let TerminalQuery { rows, columns, user, command } = query;
     let program = Exec {

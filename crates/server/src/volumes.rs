@@ -49,7 +49,7 @@ pub(crate) async fn create(
     QueryOf(query): QueryOf<CreateVolumeQuery>,
     request: Request,
 ) -> Result<Json<Volume>, ApiError> {
-    let _slot = app.stream_slot()?;
+    let _slot = app.stream_slot(&caller)?;
     let (sender, mut receiver) = mpsc::channel(CHUNKS_BUFFERED);
     // The body is not requested before it is read, so a client that waits for `100 Continue` learns of a taken name at once.
     let mut unread = Some((request.into_body(), sender, app.limits().read_timeout));

@@ -203,6 +203,14 @@ fn events_and_usage_cover_the_cluster_and_only_the_own_tenant() {
             assert!(status == 200 && !body.contains(r#""a""#) && !body.contains("<x>"), "{path}: {body}");
         }
 
+        let url = format!("https://{}:{}/v1/events", cluster.host_address(0), port(&cluster, 0));
+        let mut curl = cluster.program(0, "curl");
+        let mut curl =
+            curl.args(["-sNk", "--noproxy", "*", "--oauth2-bearer", &bens_token, &url]).stdout(Stdio::piped()).spawn().unwrap();
+        assert!(BufReader::new(curl.stdout.as_mut().unwrap()).lines().next().unwrap().unwrap().starts_with("id: "));
+        cluster.node(0).json(&["user", "rm", "b"]);
+        assert!(crate::support::wait(&mut curl).success(), "the stream of a removed user ends");
+
         ann.json(&["kill", "--all"]);
         ann.json(&["template", "rm", "warm"]);
         eventually("the removal is reported", || kinds(&events(&ann, "0")).contains(&"template.removed"));

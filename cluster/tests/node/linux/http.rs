@@ -149,4 +149,12 @@ fn real_stored_bytes_and_builds_have_quotas_and_events() {
     let kinds: Vec<&str> = events.lines().map(|line| line.split_whitespace().nth(1).unwrap()).collect();
     let expected = "machine.replaced machine.paused build.started build.finished machine.resumed build.started build.failed";
     assert!(kinds.join(" ").ends_with(expected), "{events}");
+
+    // Another size is booted, which is one build and one more machine.
+    let larger = ["fork", BASE.name, "--memory", "96MiB"];
+    refusal(&larger, "`machines`");
+    node.json(&["quota", "set", "default", "--machines", "3", "--memory", "200MiB"]);
+    refusal(&["fork", BASE.name, "--memory", "1GiB"], "`memory_bytes`");
+    node.json(&["quota", "set", "default", "--memory", "1GiB"]);
+    node.json(&larger);
 }

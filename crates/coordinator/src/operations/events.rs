@@ -6,8 +6,8 @@ use std::collections::HashMap;
 use std::fmt;
 use std::time::Duration;
 
-use api::Caller;
 use api::wire::{ClusterEvent, EventsQuery, MISSED};
+use api::{Caller, Who};
 use control::state::Life;
 use hyper::Method;
 use node::events::{EventLog, Page, Range};
@@ -28,6 +28,7 @@ pub struct Position(u64, u32);
 /// A reader of events.
 pub struct EventReader {
     operations: Operations,
+    who: Who,
     tenant: Option<String>,
     kinds: Vec<String>,
     position: Position,
@@ -82,6 +83,7 @@ impl Operations {
         }
         Ok(EventReader {
             operations: self.clone(),
+            who: caller.who.clone(),
             tenant,
             kinds: query.kinds.iter().flat_map(|kinds| kinds.split(',')).map(|kind| kind.trim().to_owned()).collect(),
             position: after.unwrap_or(Position(now_us, u32::MAX)),
@@ -102,7 +104,7 @@ impl Operations {
         self.host().service().machines().events()
     }
 
-    /// Returns the page of each node that is not lost; `None` if it does not respond.
+    /// Returns the page of each node; `None` if it does not respond.
     async fn pages(&self, range: &Range) -> Vec<(NodeId, Option<Page>)> {
         let mut pages = vec![(self.node_id(), Some(self.local_events(range)))];
         let Ok(member) = self.member() else { return pages };
@@ -112,7 +114,9 @@ impl Operations {
             let page = if is_up { tokio::time::timeout(member.timing.stretch(PAGE_TIMEOUT), request).await.ok() } else { None };
             (node, page.and_then(|page| page.ok()?.ok()).inspect(|page| _ = self.event_log().advance(page.clock_us)))
         };
-        pages.extend(futures_util::future::join_all(member.others().into_iter().map(ask)).await);
+        let others: Vec<NodeId> =
+            member.consensus.stale().nodes.keys().copied().filter(|node| *node != self.node_id()).collect();
+        pages.extend(futures_util::future::join_all(others.into_iter().map(ask)).await);
         pages
     }
 }
@@ -124,7 +128,7 @@ impl EventReader {
         self.position
     }
 
-    /// Waits for the next events. Returns `None` once a reader that does not follow has reached its end.
+    /// Waits for the next events. Returns `None` at the end of a reader that does not follow, or once its user is gone.
     pub async fn next(&mut self) -> Option<Vec<ClusterEvent>> {
         loop {
             if !self.is_behind {
@@ -134,6 +138,10 @@ impl EventReader {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
             let events = self.round().await;
+            if let (Who::User(name), Ok(member)) = (&self.who, self.operations.member()) {
+                let state = member.consensus.stale();
+                state.users.get(name).filter(|user| user.until.is_none_or(|until| until > state.time))?;
+            }
             if !events.is_empty() {
                 return Some(events);
             }

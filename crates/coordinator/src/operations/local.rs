@@ -71,6 +71,8 @@ impl Operations {
     pub async fn set_egress(&self, id: MachineId, egress: Egress) -> Result<(), OperationError> {
         let machine = self.host().service().machines().known(id);
         self.prepare_headers(&machine.map(|machine| machine.tenant).unwrap_or_default(), Some(&egress)).await?;
+        // The guest can delay this, so it may occupy only one place in the node's queue.
+        let _guard = self.lock_machine(id).await;
         Ok(self.host().run_mutating(move |service| service.machines().set_egress(id, egress)).await?)
     }
 

@@ -9,8 +9,9 @@ use control::State;
 use control::command::Command;
 use control::quota::{Amounts, Exceeded};
 use control::state::format::WITH_TENANTS;
-use control::state::{Quota, TenantStep};
+use control::state::{Quota, Resources, TenantStep};
 use futures_util::StreamExt;
+use node::guest::template::BuildOrder;
 use node::service::ForkOrder;
 use types::Tenant;
 
@@ -102,6 +103,16 @@ impl Operations {
         let sized = Arc::clone(order);
         let each = self.host().run_mutating(move |service| service.amounts_of(&sized)).await?;
         quotas.admit(&tenant, quota, each, order.count).await.map_err(|exceeded| refusal(&tenant, &exceeded))
+    }
+
+    /// Admits the machine that a build boots.
+    pub(super) async fn admit_boot(&self, tenant: &Tenant, order: &BuildOrder) -> Result<Permit, OperationError> {
+        let Some(quotas) = self.quotas().ok().filter(|quotas| quotas.of(tenant).limits_machines()) else {
+            return Ok(Permit::default());
+        };
+        let reserved = Resources { machines: 1, ..Resources::default() };
+        let each = Amounts { reserved, memory_bytes: order.memory.bytes(), vcpus: order.vcpus.into(), builds: 0 };
+        quotas.admit(tenant, quotas.of(tenant), each, 1).await.map_err(|exceeded| refusal(tenant, &exceeded))
     }
 
     /// Refuses a fork of more machines than the quota has left, before it is split among nodes.

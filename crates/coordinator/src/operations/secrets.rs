@@ -196,17 +196,21 @@ pub(crate) fn headers_for(
             ));
         }
     }
-    let value_of = |name: &str| match secrets.get(name) {
+    let value_of = |name: &str, header: &str| match secrets.get(name) {
         None => Err(format!("secret {name:.128} not found")),
         Some(secret) if !secret.hosts.is_empty() && secret.hosts.iter().all(|pattern| rank(pattern).is_none()) => {
             Err(format!("secret {name} is not for this host"))
+        }
+        // Hosts echo other headers, such as `Origin`.
+        Some(secret) if !secret.hosts.is_empty() && !secret.header.eq_ignore_ascii_case(header) => {
+            Err(format!("secret {name} is only for the header {}", secret.header))
         }
         Some(secret) if !is_tls && !secret.allow_http => Err(format!("secret {name} is sent only over HTTPS")),
         Some(secret) => Ok(secret.value.expose()),
     };
     for (rank, headers) in own.iter().filter_map(|(pattern, headers)| Some((rank(pattern)?, headers))) {
         for (header, template) in headers {
-            found.push(((true, rank), header.clone(), fill(template.expose(), value_of)?));
+            found.push(((true, rank), header.clone(), fill(template.expose(), |name| value_of(name, header))?));
         }
     }
     found.sort_by_key(|(rank, ..)| *rank);
@@ -273,7 +277,8 @@ mod tests {
             };
             ((*name).to_owned(), secret)
         };
-        let own = [("*.own.test".to_owned(), [("key".to_owned(), own.to_owned().into())].into())].into();
+        let (name, value) = own.split_once(": ").unwrap_or(("key", own));
+        let own = [("*.own.test".to_owned(), [(name.to_owned(), value.to_owned().into())].into())].into();
         let headers = headers_for(&secrets.iter().map(stored).collect(), &own, host, is_tls)?;
         Ok(headers.get("key").map(|value| value.expose().replace("${secrets.", "<").replace("}!", ">")))
     }
@@ -286,6 +291,9 @@ mod tests {
         for (host, is_tls) in [("a.b.test", false), ("b.test", true), ("ab.test", true), ("a.b.test.evil", true)] {
             assert_eq!(header(&secrets, "", host, is_tls), Ok(None), "{host}");
         }
+        let bound: [(&str, &[&str]); 1] = [("a", &["x.own.test"])];
+        assert_eq!(header(&bound, "key: 1${secrets.a}", "x.own.test", true), Ok(Some("1<a>".to_owned())));
+        header(&bound, "origin: ${secrets.a}", "x.own.test", true).unwrap_err();
         let filled = header(&secrets, "${x} ${e2b.secrets.free}:${secrets.free}", "x.own.test", true);
         assert_eq!(filled, Ok(Some("${x} <free>:<free>".to_owned())));
         for (own, is_tls) in

@@ -49,11 +49,16 @@ impl Operations {
     /// # Errors
     /// [`OperationError`] if the name is taken, the guest fails to boot or warm up, or the template cannot be published.
     pub async fn build_template(&self, name: &FullName, order: BuildOrder) -> Result<Template, OperationError> {
-        let named = name.clone();
         let build = self.track_build(&name.tenant, name.to_string()).await?;
-        let made = self.make_template(name, move |service| service.images().build_template(&named, &order)).await;
+        let made = self.boot_template(name, order).await;
         build.finish(made.as_ref().err().map(OperationError::body));
-        made?;
+        made
+    }
+
+    /// Like [`Self::build_template`], as part of a build that is already counted.
+    pub(super) async fn boot_template(&self, name: &FullName, order: BuildOrder) -> Result<Template, OperationError> {
+        let (named, _permit) = (name.clone(), self.admit_boot(&name.tenant, &order).await?);
+        self.make_template(name, move |service| service.images().build_template(&named, &order)).await?;
         self.show_template(name, true).await
     }
 

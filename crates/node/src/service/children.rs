@@ -80,8 +80,8 @@ impl Machines {
         } else {
             running = self.start_children(image, &ids, (order, options), claim_bytes, &mut failures);
         }
-        if let Some(rules) = rules.as_ref().filter(|rules| rules.interception().is_some()) {
-            in_parallel(&running, |id| self.install_authority(*id, rules));
+        if let Some(rules) = &rules {
+            self.install_authority(&running, rules);
         }
         if !order.stay.ports.is_empty() {
             running.retain(|id| {

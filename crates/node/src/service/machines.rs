@@ -197,7 +197,7 @@ impl Machines {
             (machine.readiness.and_then(|readiness| readiness.link), self.with_interception(rules, &machine.tenant));
         let (nat, link) = self.engine.nat().zip(link).ok_or(NodeError::NoNat)?;
         nat.set(link.guest, &rules).map_err(EngineError::from)?;
-        self.install_authority(id, &rules);
+        self.install_authority(&[id], &rules);
         self.registry.change(&given, |machine| Arc::make_mut(&mut machine.terms).egress = Some(egress)).map(drop)
     }
 

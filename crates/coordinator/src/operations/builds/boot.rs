@@ -149,17 +149,17 @@ impl Build<'_> {
         };
         let operations = self.operations.clone();
         let booting = uncancelled(async move {
-            let (mut built, mut warning) = (operations.build_template(&slot.name, order.clone()).await, None);
+            let (mut built, mut warning) = (operations.boot_template(&slot.name, order.clone()).await, None);
             if boot.is_health_optional && built.as_ref().is_err_and(|error| error.api_code() == ErrorCode::Guest) {
                 order.warm.health_check = None;
-                let failed = std::mem::replace(&mut built, operations.build_template(&slot.name, order.clone()).await);
+                let failed = std::mem::replace(&mut built, operations.boot_template(&slot.name, order.clone()).await);
                 warning = failed.err().map(|error| format!("the image's health check did not pass: {error}"));
             }
             // A failure of the image's own command is not fatal: the template is still useful for other commands.
             let has_check = order.warm.ready.is_some() || order.warm.health_check.is_some();
             if !has_check && built.as_ref().is_err_and(|error| error.api_code() == ErrorCode::ProgramNotStarted) {
                 order.warm.program = None;
-                let failed = std::mem::replace(&mut built, operations.build_template(&slot.name, order).await).err();
+                let failed = std::mem::replace(&mut built, operations.boot_template(&slot.name, order).await).err();
                 warning = failed.map(|error| {
                     format!("the template runs nothing, because its image's command could not be started: {error}")
                 });

@@ -143,6 +143,13 @@ impl Operations {
                 "a node outside the cluster may only fork a remote image, without `on`, published ports, volumes or headers";
             return Err(OperationError::Invalid(message.to_owned()));
         }
+        let has_secrets = self.member().is_ok_and(|member| {
+            member.consensus.stale().tenants.secrets.get(&tenant).is_some_and(|secrets| !secrets.named.is_empty())
+        });
+        if has_secrets && (request.network || request.terms.egress.is_some()) {
+            let message = "a node outside the cluster may not fork machines with a network for a tenant that has secrets";
+            return Err(OperationError::Invalid(message.to_owned()));
+        }
         let answer = self.start_or_kill(timeout, ForkRequest { tenant: Some(tenant.to_string()), ..request }).await?;
         Ok(ForkAnswer { on: Some(OtherNode { node: network.trust.own().node, address: String::new() }), ..answer })
     }
