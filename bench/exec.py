@@ -17,7 +17,7 @@ from http.client import HTTPConnection
 from farfork import Client, Machine
 
 TEMPLATE, *NODES = sys.argv[1:]
-SAMPLES = 300
+SAMPLES = 200
 COMMAND = ["echo", "42"]
 
 

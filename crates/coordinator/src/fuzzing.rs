@@ -1,5 +1,5 @@
-//! Fuzz targets, like [`node::fuzzing`], for Raft messages and join requests. The targets for jobs are in
-//! [`crate::jobs::fuzzing`].
+//! Fuzz targets, like [`node::fuzzing`], for Raft messages, join requests and references to secrets. The targets for jobs
+//! are in [`crate::jobs::fuzzing`].
 
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -14,7 +14,8 @@ use crate::member::token::JoinToken;
 use crate::raft::wire;
 
 /// All targets of this module.
-pub const TARGETS: [Target; 3] = [("join", join_request), ("join_token", token), ("raft_message", raft_message)];
+pub const TARGETS: [Target; 4] =
+    [("join", join_request), ("join_token", token), ("raft_message", raft_message), ("secret_header", secret_header)];
 
 /// Decodes a join request, which unauthenticated clients can send to a voter.
 pub fn join_request(bytes: &[u8]) {
@@ -29,6 +30,14 @@ pub fn token(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
     if let Ok(token) = text.parse::<JoinToken>() {
         assert_eq!(token.to_string().parse(), Ok(token));
+    }
+}
+
+/// Fills in the references to secrets in a header's value. A secret appears only where it is named.
+pub fn secret_header(bytes: &[u8]) {
+    let template = String::from_utf8_lossy(bytes).replace('\0', "");
+    if let Ok(filled) = crate::operations::secrets::fill(&template, |name| Ok(if name == "a" { "\0" } else { "" })) {
+        assert!(filled.matches('\0').count() <= template.matches("secrets.a}").count() && filled.len() <= template.len());
     }
 }
 
@@ -71,6 +80,7 @@ pub fn seeds() -> Vec<(&'static str, &'static str, Vec<u8>)> {
     let join_requests = join::requests().map(|(name, request)| ("join", name, request));
     let seeds = vec![
         ("join_token", "token", sample_token().to_string().into_bytes()),
+        ("secret_header", "references", b"Bearer ${secrets.a}:${e2b.secrets.b}".to_vec()),
         ("raft_message", "alive", wire::encode(&wire::Request::Alive { incarnation: 7 })),
         ("raft_message", "propose", wire::encode(&sample_proposal())),
         ("raft_message", "answered", wire::encode(&wire::Response::Answered(control::Answer::Granted(types::Epoch(7))))),

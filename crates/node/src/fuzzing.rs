@@ -21,8 +21,12 @@ pub fn about(bytes: &[u8]) {
 /// Fuzzes the DNS query and response parsers. The query that is sent upstream must contain the same name that was checked
 /// against the guest's rules.
 pub fn dns(bytes: &[u8]) {
-    use crate::nat::names::{addresses, question};
+    use crate::nat::names::{addresses, proxied_response, question};
     if let Some((name, plain)) = question(bytes) {
+        let proxy = std::net::Ipv4Addr::LOCALHOST;
+        assert!(
+            proxied_response(&plain, proxy).is_none_or(|response| addresses(&response).iter().all(|found| *found == proxy))
+        );
         assert_eq!(question(&plain), Some((name, plain)));
     }
     assert!(addresses(bytes).len() * 4 <= bytes.len());

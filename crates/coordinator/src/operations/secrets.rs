@@ -218,7 +218,7 @@ pub(crate) fn headers_for(
 }
 
 /// Replaces the references to secrets in a header's value.
-fn fill<'a>(mut template: &str, value_of: impl Fn(&str) -> Result<&'a str, String>) -> Result<String, String> {
+pub(crate) fn fill<'a>(mut template: &str, value_of: impl Fn(&str) -> Result<&'a str, String>) -> Result<String, String> {
     let mut filled = String::new();
     while let Some((before, after)) =
         REFERENCES.iter().filter_map(|start| template.split_once(start)).min_by_key(|(before, _)| before.len())

@@ -207,7 +207,7 @@ fn error_response(query: &[u8], code: u8) -> Vec<u8> {
 }
 
 /// Returns the response that leads a guest to the proxy, or `None` if the query is not for an address.
-fn proxied_response(query: &[u8], address: Ipv4Addr) -> Option<Vec<u8>> {
+pub(crate) fn proxied_response(query: &[u8], address: Ipv4Addr) -> Option<Vec<u8>> {
     const TTL_S: u8 = 10;
     let mut response = error_response(query, 0);
     match u16::from_be_bytes(*query[query.len() - 4..].first_chunk()?) {
