@@ -2,8 +2,8 @@
 
 use std::process::ExitCode;
 
-use api::wire::{Quota, TenantQuota, UsageQuery, UsageRow};
-use clap::{Args, Subcommand};
+use api::wire::{Quota, QuotasAnswer, TenantQuota, UsageQuery, UsageRow};
+use clap::{Args, Subcommand, ValueEnum};
 use types::ExitCode as Code;
 
 use super::error::CliError;
@@ -35,12 +35,26 @@ enum Command {
         #[command(flatten)]
         limits: Limits,
     },
-    /// Remove all limits of a tenant, so that the default quota applies
-    #[command(after_help = "Example:\n  farfork quota rm team-7")]
+    /// Remove limits of a tenant, so that the default quota applies
+    #[command(after_help = "Example:\n  farfork quota rm team-7 stored")]
     Rm {
         /// Name of the tenant, or '*' for the default quota
         tenant: String,
+        /// Limits to remove [default: all]
+        #[arg(value_name = "LIMIT")]
+        names: Vec<LimitName>,
     },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum LimitName {
+    Machines,
+    Memory,
+    Vcpus,
+    Stored,
+    Builds,
+    Requests,
+    Share,
 }
 
 #[derive(Debug, Args)]
@@ -99,11 +113,29 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
             context.output.answer(&answer.raw, || table(head, &[], answer.value.tenants.iter().map(row).collect()))?;
             return Ok(Code::Ok.into());
         }
-        Command::Rm { tenant } => (tenant, Quota::default(), "removed"),
+        Command::Rm { tenant, names } => {
+            let old = own_quota(&tenant, &context.client.quotas().await?.value);
+            if old == Quota::default() {
+                let (message, remedy) =
+                    (format!("no quota is set for {tenant}"), "`farfork quota ls` lists tenants".to_owned());
+                return Err(CliError::Usage { message, remedy });
+            }
+            let keeps = |name| !names.is_empty() && !names.contains(&name);
+            let quota = Quota {
+                machines: old.machines.filter(|_| keeps(LimitName::Machines)),
+                memory_bytes: old.memory_bytes.filter(|_| keeps(LimitName::Memory)),
+                vcpus: old.vcpus.filter(|_| keeps(LimitName::Vcpus)),
+                stored_bytes: old.stored_bytes.filter(|_| keeps(LimitName::Stored)),
+                builds: old.builds.filter(|_| keeps(LimitName::Builds)),
+                requests_per_second: old.requests_per_second.filter(|_| keeps(LimitName::Requests)),
+                share_percent: old.share_percent.filter(|_| keeps(LimitName::Share)),
+            };
+            (tenant, quota, if names.is_empty() { "removed" } else { "changed" })
+        }
         Command::Set { tenant, limits } => {
             let all = context.client.quotas().await?.value;
-            let own = all.tenants.iter().find(|of| of.tenant == tenant).map(|of| of.own);
-            let old = if tenant == "*" { all.default } else { own.unwrap_or_default() };
+            warn_if_unknown(&tenant, &all);
+            let old = own_quota(&tenant, &all);
             let quota = Quota {
                 machines: limits.machines.or(old.machines),
                 memory_bytes: limits.memory.or(old.memory_bytes),
@@ -120,6 +152,23 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
     let which = if tenant == "*" { "the default quota".to_owned() } else { format!("the quota of {tenant}") };
     context.output.answer(&answer.raw, || format!("{done} {which}\n"))?;
     Ok(Code::Ok.into())
+}
+
+fn own_quota(tenant: &str, all: &QuotasAnswer) -> Quota {
+    if tenant == "*" {
+        all.default
+    } else {
+        all.tenants.iter().find(|of| of.tenant == tenant).map(|of| of.own).unwrap_or_default()
+    }
+}
+
+/// Tenants are not created explicitly, so a mistyped name is not an error.
+pub(super) fn warn_if_unknown(tenant: &str, all: &QuotasAnswer) {
+    if tenant != "*" && !all.tenants.iter().any(|of| of.tenant == tenant) {
+        eprintln!(
+            "warning: no user or template that you can see belongs to tenant {tenant:?}; `farfork quota ls` lists tenants"
+        );
+    }
 }
 
 fn row(TenantQuota { tenant, limits, used, .. }: &TenantQuota) -> [String; 8] {
@@ -151,6 +200,9 @@ pub(crate) async fn usage(
     };
     let head = ["TENANT", "LABEL", "STARTS", "MACHINE-SECONDS", "VCPU-SECONDS", "GIB-SECONDS"];
     context.output.answer(&answer.raw, || table(head, &[2, 3, 4, 5], answer.value.rows.iter().map(row).collect()))?;
+    if answer.value.rows.is_empty() {
+        eprintln!("no machine has run for that tenant on those days");
+    }
     for node in &answer.value.unheard {
         eprintln!("warning: node {} did not respond, so its usage is missing", short(node.as_uuid()));
     }

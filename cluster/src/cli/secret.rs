@@ -66,7 +66,15 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
     match arguments.command {
         Command::Set { name, hosts, header, prefix, allow_http, from_file } => {
             let file = from_file.unwrap_or_else(|| "-".into());
-            let value = read_value(&file).map_err(|source| CliError::Input { file, source })?.into();
+            let bytes = read_input(&file).map_err(|source| CliError::Input { file, source })?;
+            let invalid = |why| CliError::Usage {
+                message: format!("invalid secret: {why}"),
+                remedy: "give it as one line of UTF-8 text".to_owned(),
+            };
+            let value = parse_value(bytes).map_err(invalid)?.into();
+            if let Some((tenant, _)) = name.split_once('/') {
+                super::quota::warn_if_unknown(tenant, &context.client.quotas().await?.value);
+            }
             let request = SecretRequest { value, hosts, header, prefix, allow_http, metadata: Default::default() };
             let answer = context.client.set_secret(&name, &request).await?;
             context.output.answer(&answer.raw, || list(std::slice::from_ref(&answer.value)))?;
@@ -83,8 +91,8 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
     Ok(ExitCode::SUCCESS)
 }
 
-/// Reads one line, without the white space and the byte order mark that editors add.
-fn read_value(file: &Path) -> io::Result<String> {
+/// Reads a file, or one line from a terminal without showing it.
+fn read_input(file: &Path) -> io::Result<Vec<u8>> {
     let (stdin, mut bytes) = (io::stdin(), Vec::new());
     if file != Path::new("-") {
         std::fs::File::open(file)?.take(INPUT_BYTES_MAX).read_to_end(&mut bytes)?;
@@ -106,11 +114,16 @@ fn read_value(file: &Path) -> io::Result<String> {
     } else {
         stdin.take(INPUT_BYTES_MAX).read_to_end(&mut bytes)?;
     }
+    Ok(bytes)
+}
+
+/// Returns the line without the white space and the byte order mark that editors add.
+fn parse_value(bytes: Vec<u8>) -> Result<String, &'static str> {
     let text = String::from_utf8(bytes).ok().filter(|text| !text.contains('\0'));
-    let text = text.ok_or_else(|| io::Error::other("it is not UTF-8 text; it may have been saved as UTF-16"))?;
+    let text = text.ok_or("it is not UTF-8 text; it may have been saved as UTF-16")?;
     match text.trim_start_matches('\u{feff}').trim() {
-        "" => Err(io::Error::other("it is empty")),
-        value if value.contains(['\n', '\r']) => Err(io::Error::other("it has several lines, and a header can have only one")),
+        "" => Err("it is empty"),
+        value if value.contains(['\n', '\r']) => Err("it has several lines, and a header can have only one"),
         value => Ok(value.to_owned()),
     }
 }

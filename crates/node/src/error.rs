@@ -15,6 +15,7 @@ use super::engine::{EngineError, ErrorKind};
 use super::peers::HOLDERS_MAX;
 use super::short_id::ShortIdError;
 use super::trust::TrustError;
+use crate::nat::RulesError;
 
 /// An error of [`Service`](super::Service). The [code](NodeError::code) is for programs, `Display` for people.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -39,7 +40,7 @@ pub enum NodeError {
     #[error("cannot mount volume {given}: {why}")]
     Mount { given: String, why: &'static str, remedy: &'static str },
     #[error(transparent)]
-    Egress(#[from] crate::nat::RulesError),
+    Egress(#[from] RulesError),
     #[error("this node does not manage the machine's outbound traffic")]
     NoNat,
     #[error("cannot publish {given}: {why}")]
@@ -178,6 +179,7 @@ impl NodeError {
             Self::Mount { remedy, .. } => remedy,
             Self::RateLimit(_) => "omit the limit, or choose one in that range",
             Self::Lifetime => "omit the lifetime, or stop the machine with `farfork kill`",
+            Self::Egress(RulesError::Host(_) | RulesError::Header(_) | RulesError::LargeHeaders) => "see docs/guide/secrets.md",
             Self::Egress(_) => {
                 "use addresses or ranges such as 192.0.2.0/24; allow rules also accept example.com or *.example.com"
             }

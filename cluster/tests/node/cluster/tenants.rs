@@ -120,6 +120,32 @@ fn a_fork_under_its_quota_needs_no_write_to_the_log() {
 }
 
 #[test]
+fn mistakes_are_named() {
+    let cluster = Cluster::unstarted_with_fakes("mistakes", 1).joined(1);
+    let (node, file) = (cluster.node(0), tempfile::NamedTempFile::new().unwrap());
+    std::fs::write(&file, "Bearer key").unwrap();
+    for (arguments, code, text) in [
+        ("quota rm team7", 2, "no quota is set"),
+        ("quota set team7 --machines 2 --vcpus 3", 0, "belongs to tenant \"team7\""),
+        ("quota rm team7 machines", 0, ""),
+        ("events --no-follow --type job,machines", 2, "begins with \"machines\""),
+        ("usage --until 26-12-28", 2, "invalid date"),
+        ("usage --since 2026-12-20 --until 2026-12-01", 2, "is after"),
+        ("usage --label team=b", 2, "has a value"),
+        ("secret set a --host a.test --from-file FILE", 2, "sent twice"),
+        ("secret set a --host a.test --from-file /dev/null", 2, "it is empty"),
+        ("secret set a --host a.test --header key --from-file FILE", 0, ""),
+        ("secret set b --host A.test --header Key --from-file FILE", 2, "secret a already sets"),
+        ("secret set team8/a --host a.test --header key --from-file FILE", 0, "belongs to tenant \"team8\""),
+    ] {
+        let said = node.cli(&arguments.replace("FILE", file.path().to_str().unwrap()).split(' ').collect::<Vec<_>>());
+        assert!(said.code == Some(code) && said.err.contains(text), "{arguments}: {said:?}");
+    }
+    let own = node.json(&["quota", "ls"])["tenants"][1]["own"].take();
+    assert_eq!((&own["machines"], &own["vcpus"]), (&Value::Null, &json!(3)));
+}
+
+#[test]
 fn by_default_no_tenant_shuts_out_another() {
     let cluster = shared("shares", &["--machine-memory", "128MiB"]);
     let ((ann, _), (ben, _)) = (tenant(&cluster, "a", 0), tenant(&cluster, "b", 1));

@@ -37,6 +37,9 @@ fn real_programs_files_and_terminals_work_over_plain_http() {
     let large = run(json!({ "command": ["head", "-c", "8400000", "/dev/zero"], "encoding": "base64" })).json();
     assert!(large["truncated"] == true && large["status"] == 0);
     run(json!({ "command": ["missing"] })).refused(422, "PROGRAM_NOT_STARTED");
+    assert!(run(json!({ "command": ["true"], "user": "nope" })).body.contains("no such user"));
+    assert!(node.http("PUT", &format!("/v1/machines/{id}/files?path=/a&user=nope"), b"a").body.contains("no such user"));
+    node.http("PUT", &format!("/v1/machines/{id}/files?path=/srv/new/"), b"a").refused(400, "BAD_REQUEST");
     run(json!({ "command": [] })).refused(400, "BAD_REQUEST");
     let streamed = lines(&run(json!({ "command": ["sh", "-c", "echo a; exit 1"], "stream": true })));
     assert!(streamed[0] == json!({ "stdout": "a\n" }) && streamed[1]["exit"]["status"] == 1, "{streamed:?}");

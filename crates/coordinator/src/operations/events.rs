@@ -7,7 +7,7 @@ use std::fmt;
 use std::time::Duration;
 
 use api::wire::{ClusterEvent, EventsQuery, MISSED};
-use api::{Caller, Who};
+use api::{Caller, ErrorCode, Who};
 use control::state::Life;
 use hyper::Method;
 use node::events::{EventLog, Page, Range};
@@ -18,6 +18,9 @@ use crate::member::placing::name_of;
 
 /// API path at which nodes accept a [`Range`].
 pub const EVENTS_PATH: &str = "/v1/between/events";
+const TYPES: &str = "machine.started machine.ended machine.paused machine.resumed machine.moved machine.replaced build.started \
+    build.finished build.failed template.created template.removed job.submitted job.finished node.up node.suspect node.lost \
+    node.cordoned node.draining node.removed events.missed";
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const PAGE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -70,10 +73,16 @@ impl Operations {
     /// Opens the caller's events. The reader gets every event that happens after this returns.
     ///
     /// # Errors
-    /// Fails if `after` is not the ID of an event.
+    /// Fails if `after` is not the ID of an event, or a type is unknown.
     pub async fn read_events(&self, caller: &Caller, query: EventsQuery) -> Result<EventReader, OperationError> {
         let invalid = || OperationError::Invalid("`after` must be the ID of an event (24 hex digits), or 0".to_owned());
         let after = query.after.as_deref().map(|text| Position::parse(text).ok_or_else(invalid)).transpose()?;
+        let kinds: Vec<String> =
+            query.kinds.iter().flat_map(|kinds| kinds.split(',')).map(|kind| kind.trim().to_owned()).collect();
+        if let Some(unknown) = kinds.iter().find(|kind| !TYPES.split(' ').any(|known| known.starts_with(*kind))) {
+            let message = format!("no type of event begins with {:?}", format!("{unknown:.40}"));
+            return Err(OperationError::new(ErrorCode::BadRequest, message, "docs/guide/events.md lists the types"));
+        }
         let tenant = caller.tenant().map(ToString::to_string);
         // The first round finds the fastest clock, and the second advances the others to it.
         let mut now_us = 0;
@@ -85,7 +94,7 @@ impl Operations {
             operations: self.clone(),
             who: caller.who.clone(),
             tenant,
-            kinds: query.kinds.iter().flat_map(|kinds| kinds.split(',')).map(|kind| kind.trim().to_owned()).collect(),
+            kinds,
             position: after.unwrap_or(Position(now_us, u32::MAX)),
             end_us: (query.follow == Some(false)).then_some(now_us),
             is_from_start: after == Some(Position(0, 0)),

@@ -148,11 +148,15 @@ impl Operations {
         file: FileQuery,
         content: impl AsyncRead + Unpin,
     ) -> Result<FileEntry, OperationError> {
+        if file.path.ends_with('/') {
+            return Err(OperationError::new(ErrorCode::BadRequest, "`path` ends with a slash", "add the name of the file"));
+        }
         let request = file_order(file, FileOperation::Write { attributes: Vec::new() })?;
         let (id, mut agent) = self.agent_of(caller, given).await?;
         self.in_time(id, guest::check_revision(&mut agent, OLD_AGENT), file_code).await?;
         match guest::write_file(&mut agent, &request, content).await {
             Ok(entry) => Ok(file_view(entry)),
+            Err(AgentError::Guest(GuestError::Failed(failed))) => Err(refusal(file_code(&failed), &failed)),
             Err(AgentError::Guest(error)) => Err(error.into()),
             Err(other) => Err(OperationError::Invalid(other.to_string())),
         }
@@ -213,11 +217,7 @@ impl Operations {
     ) -> Result<T, OperationError> {
         let late = |_| OperationError::new(ErrorCode::Guest, "the guest did not respond in time", "see `farfork logs ID`");
         match tokio::time::timeout(RESPONSE_TIMEOUT, request).await.map_err(late)? {
-            Err(GuestError::Failed(failed)) => Err(OperationError::new(
-                code(&failed),
-                format!("{:.1000}", failed.message),
-                "check the path, the user and the directory",
-            )),
+            Err(GuestError::Failed(failed)) => Err(refusal(code(&failed), &failed)),
             // An agent closes the connection if it does not know a request.
             Err(GuestError::Gone) => {
                 let mut agent = Agent::pipelined(self.agent(self.node_id(), id).await?).await?;
@@ -306,6 +306,13 @@ fn file_order(FileQuery { path, user }: FileQuery, operation: FileOperation) -> 
         return Err(OperationError::Invalid(format!("`path` must have 1 to {PATH_BYTES_MAX} bytes")));
     }
     Ok(ToAgent::File(FileOrder { user, path, operation }))
+}
+
+fn refusal(code: ErrorCode, failed: &Failed) -> OperationError {
+    if failed.errno == NO_USER {
+        return OperationError::new(code, "the guest has no such user or group", "name one of its /etc/passwd, or give a UID");
+    }
+    OperationError::new(code, format!("{:.1000}", failed.message), "check the path, the user and the directory")
 }
 
 fn file_code(failed: &Failed) -> ErrorCode {

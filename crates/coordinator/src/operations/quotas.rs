@@ -146,7 +146,7 @@ fn refusal(tenant: &Tenant, exceeded: &Exceeded) -> OperationError {
         }
         Exceeded::Limit { name: "builds", .. } => "retry when another build has finished; see `farfork quota ls`",
         Exceeded::Limit { .. } | Exceeded::Share { .. } => {
-            "kill machines, or wait for room with --wait; see `farfork quota ls`"
+            "see `farfork quota ls`, and kill machines or request fewer; a fork can wait for room with --wait"
         }
     };
     OperationError::new(ErrorCode::QuotaExceeded, format!("quota of tenant {tenant} exceeded: {exceeded}"), remedy)

@@ -58,7 +58,24 @@ impl Operations {
             )));
         }
         check_header(&header, &format!("{prefix}{}", value.expose())).map_err(NodeError::from)?;
-        let hosts = hosts.iter().map(|host| host_pattern(host)).collect::<Result<_, _>>().map_err(NodeError::from)?;
+        let hosts: Vec<String> =
+            hosts.iter().map(|host| host_pattern(host)).collect::<Result<_, _>>().map_err(NodeError::from)?;
+        if !hosts.is_empty() && !prefix.is_empty() && value.expose().starts_with(&prefix) {
+            let message = "the value begins with its prefix, which would be sent twice";
+            return Err(OperationError::new(
+                ErrorCode::BadRequest,
+                message,
+                "remove it from the value, or set an empty prefix",
+            ));
+        }
+        let state = self.member()?.read().await?;
+        let mut others = state.tenants.secrets.get(&tenant).into_iter().flat_map(|secrets| &secrets.named);
+        if let Some((other, _)) = others.find(|(other, of)| {
+            **other != name && of.header.eq_ignore_ascii_case(&header) && of.hosts.iter().any(|host| hosts.contains(host))
+        }) {
+            let message = format!("secret {other} already sets {header} for one of these hosts");
+            return Err(OperationError::new(ErrorCode::BadRequest, message, "replace or remove that secret"));
+        }
         self.ensure_authority(&tenant).await?;
         let now = unix_ms(identity::clock::wall());
         let (id, version, created_unix_ms, updated_unix_ms) = (Uuid::now_v7(), 1, now, now);

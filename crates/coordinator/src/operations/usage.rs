@@ -66,6 +66,13 @@ impl Operations {
         let tenant = caller.tenant_for(query.tenant.as_deref())?;
         let day = |text: &Option<String>, default| text.as_deref().map_or(Ok(default), parse_day);
         let days = day(&query.since, Date::MIN)?..=day(&query.until, Date::MAX)?;
+        if days.is_empty() {
+            return Err(OperationError::new(ErrorCode::BadRequest, "`since` is after `until`", "swap them"));
+        }
+        if query.label.as_ref().is_some_and(|label| label.contains('=')) {
+            let remedy = "give only its name, to get a row for each of its values";
+            return Err(OperationError::new(ErrorCode::BadRequest, "the label has a value", remedy));
+        }
         let (own, label) = (self.clone(), query.label.clone());
         let reading = tokio::task::spawn_blocking(move || {
             let (mut rows, unwritten) = (Rows::new(), own.flush_usage());
@@ -201,7 +208,9 @@ fn day_of(time: SystemTime) -> Date {
 fn parse_day(text: &str) -> Result<Date, OperationError> {
     let parse = || {
         let [year, month, day] = text.split('-').collect::<Vec<_>>()[..] else { return None };
-        Date::from_calendar_date(year.parse().ok()?, Month::try_from(month.parse::<u8>().ok()?).ok()?, day.parse().ok()?).ok()
+        let year = year.parse().ok().filter(|_| year.len() == 4)?;
+        Date::from_calendar_date(year, Month::try_from(month.parse::<u8>().ok()?).ok()?, day.parse().ok()?).ok()
     };
-    parse().ok_or_else(|| OperationError::Invalid(format!("invalid date {:?}: write YYYY-MM-DD", format!("{text:.20}"))))
+    let message = || format!("invalid date {:?}", format!("{text:.20}"));
+    parse().ok_or_else(|| OperationError::new(ErrorCode::BadRequest, message(), "write a day of the calendar as YYYY-MM-DD"))
 }
