@@ -40,8 +40,7 @@ const FILES: &[(&str, &str)] = embed![
 
 /// Returns the routes of the files, which need no authentication.
 pub(crate) fn files<S: Clone + Send + Sync + 'static>() -> Router<S> {
-    let to_page = get(async || Redirect::temporary("/dashboard/"));
-    let mut router = Router::new().route("/", to_page.clone()).route("/dashboard", to_page);
+    let mut router = Router::new().route("/dashboard", get(async || Redirect::temporary("/dashboard/")));
     for (name, content) in FILES {
         let kind = match name.rsplit('.').next() {
             Some("html") => "text/html; charset=utf-8",

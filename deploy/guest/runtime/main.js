@@ -83,14 +83,30 @@ function forked({ seed, machine }) {
   return lastFork.response;
 }
 
+/** Writes to a descriptor that may be non-blocking. @param {number} fd @param {Buffer} bytes */
+function writeAll(fd, bytes) {
+  for (let at = 0; at < bytes.length; ) {
+    try {
+      at += fs.writeSync(fd, bytes, at);
+    } catch (error) {
+      if (/** @type {{code: string}} */ (error).code !== 'EAGAIN') throw error;
+      Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 1);
+    }
+  }
+}
+
 /** @param {Evaluation} request @returns {Promise<Response>} */
 async function evaluate({ code, variables = {}, stream = false }) {
   const collected = { stdout: '', stderr: '' };
   const names = /** @type {const} */ (['stdout', 'stderr']);
   const writes = names.map((name) => process[name].write);
-  for (const name of stream ? [] : names) {
+  // An interrupt can stop the code anywhere. Inside a stream's own write, that would block the stream for good.
+  for (const name of names) {
     process[name].write = (/** @type {string | Uint8Array} */ chunk, /** @type {unknown[]} */ ...rest) => {
-      collected[name] += Buffer.from(chunk).toString();
+      const encoding = /** @type {BufferEncoding | undefined} */ (typeof rest[0] === 'string' ? rest[0] : undefined);
+      const bytes = typeof chunk === 'string' ? Buffer.from(chunk, encoding) : Buffer.from(chunk);
+      if (stream) writeAll(name === 'stdout' ? 1 : 2, bytes);
+      else collected[name] += bytes.toString();
       rest.forEach((callback) => typeof callback === 'function' && process.nextTick(callback));
       return true;
     };

@@ -182,7 +182,11 @@ fn real_node_js_forks_get_distinct_random_numbers() {
         said.code == Some(1) && said.out == "a\n" && said.err.starts_with("b\n") && said.err.contains("Error: c"),
         "{said:?}"
     );
-    for endless in ["console.log('started'); for (;;);", "new Promise(() => setTimeout(console.log, 0, 'started'))"] {
+    for endless in [
+        "console.log('started'); for (;;);",
+        "console.log('started'); for (;;) process.stdout.write('');",
+        "new Promise(() => setTimeout(console.log, 0, 'started'))",
+    ] {
         let said = interrupt(start_eval(&node, &machines[0], endless));
         assert!(said.code == Some(1) && said.err.contains("interrupted"), "{said:?}");
     }

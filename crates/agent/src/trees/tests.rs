@@ -133,10 +133,12 @@ fn change(files: &mut Files, rng: &mut Rng) {
     }
     files.retain(|other, _| !is_within(other, &path) && !is_within(&path, other));
     let text: Vec<u8> = (0..rng.usize(..30)).flat_map(|_| line(rng)).collect();
+    // `git merge-tree` would take a new file that equals a removed one for a rename.
+    let unique = rng.u64(..).to_string().into_bytes();
     let file = match rng.u8(..8) {
-        0 => (LINK, rng.choice(NAMES).unwrap().to_vec()),
-        1 => (FILE, [b"\0\n", &text[..]].concat()),
-        2 => (FILE, [&text[..], b"no newline"].concat()),
+        0 => (LINK, [rng.choice(NAMES).unwrap(), &unique].concat()),
+        1 => (FILE, [b"\0", &unique[..], b"\n", &text[..]].concat()),
+        2 => (FILE, [text, unique].concat()),
         _ => (FILE, text),
     };
     files.insert(path, file);
@@ -339,8 +341,11 @@ fn corrupt_responses_cause_no_panic_and_no_partial_merge() {
         if rng.bool() {
             sides.journal(base.keys().chain(theirs.keys()).map(|path| (path.clone(), true)));
         }
-        let trees: [&mut dyn Tree; 3] = [&mut sides.tree(0), &mut sides.tree(1), &mut Corrupt(sides.tree(2), rng)];
-        let merged = merge(trees, &Filter::new(&Scope::default()).unwrap(), None, false, &mut |_| Ok(()));
+        // The target removes its staged files when it is dropped.
+        let merged = {
+            let trees: [&mut dyn Tree; 3] = [&mut sides.tree(0), &mut sides.tree(1), &mut Corrupt(sides.tree(2), rng)];
+            merge(trees, &Filter::new(&Scope::default()).unwrap(), None, false, &mut |_| Ok(()))
+        };
         if !merged.is_ok_and(|conflicts| conflicts.is_empty()) {
             failures += 1;
             assert_eq!(sides.ours(), base, "seed {seed}");
