@@ -99,17 +99,33 @@ pub(crate) fn run(quick: bool) -> Result<bool> {
     let asked: BTreeSet<String> = fs::read_to_string(&log)?.lines().map(str::to_owned).collect();
     let unlisted: Vec<_> = asked.difference(&needing).collect();
     unlisted.iter().for_each(|test| eprintln!("error: {test} needs KVM: add it to {LIST}"));
-    // A test that failed, was not run or lacked root may not have reached its `needs_kvm` call.
-    let is_complete = has_passed && !quick && is_available() && fs::metadata("/proc/self")?.uid() == 0;
-    let stale: Vec<_> = needing.difference(&asked).filter(|_| is_complete).collect();
+    let stale = stale(&needing, &asked, &outcomes);
     stale.iter().for_each(|test| eprintln!("error: {test} does not need KVM: remove it from {LIST}"));
     let are_skips_allowed = report::close(&root, outcomes, env::var("CI").is_ok_and(|value| value == "true"))?;
     Ok(has_passed && are_skips_allowed && unlisted.is_empty() && stale.is_empty())
 }
 
+/// Returns the listed tests that passed without calling `needs_kvm`. A test that failed, skipped or belongs to another profile
+/// may not have reached that call.
+fn stale<'a>(listed: &'a BTreeSet<String>, asked: &'a BTreeSet<String>, outcomes: &[Outcome]) -> Vec<&'a String> {
+    listed.difference(asked).filter(|test| outcomes.iter().any(|outcome| outcome.is_pass_of(test))).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_test_that_ran_to_its_end_can_be_stale() {
+        let junit = r#"<testsuite>
+            <testcase classname="a" name="asks" time="1"/>
+            <testcase classname="a" name="stale" time="1"/>
+            <testcase classname="a" name="fails" time="1"><failure/></testcase>
+            <testcase classname="a" name="skips" time="1"><system-out>SKIPPED: needs root</system-out></testcase>
+        </testsuite>"#;
+        let listed = ["a asks", "a stale", "a fails", "a skips", "a only_in_the_soak"].map(str::to_owned).into();
+        assert_eq!(stale(&listed, &["a asks".to_owned()].into(), &report::parse(junit).unwrap()), ["a stale"]);
+    }
 
     #[test]
     fn a_line_covers_a_test_a_module_or_a_binary() {

@@ -26,6 +26,11 @@ impl Outcome {
     pub(crate) fn not_run(name: &str, reason: &str) -> Self {
         Self { name: name.to_owned(), seconds: 0.0, has_failed: false, skips: vec![reason.to_owned()] }
     }
+
+    /// Whether this is the named test, and it passed without a skip.
+    pub(crate) fn is_pass_of(&self, name: &str) -> bool {
+        self.name == name && !self.has_failed && self.skips.is_empty()
+    }
 }
 
 /// Parses nextest's report.
