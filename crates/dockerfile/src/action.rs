@@ -112,6 +112,18 @@ pub struct CopyFiles {
     pub mode: Option<u32>,
     /// Whether tar archives from the context are unpacked, as `ADD` does.
     pub unpacks: bool,
+    /// Narrows the sources. It is not part of the cache key, which has the hash of the selected files.
+    #[serde(skip)]
+    pub filter: Filter,
+}
+
+/// The flags of `COPY` that change which files of the context a source selects.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Filter {
+    /// `--parents`: files keep their path, from the source's `/./` on if it has one.
+    pub keeps_parents: bool,
+    /// `--exclude`: patterns as in `.dockerignore`, relative to the source.
+    pub excluded: Vec<String>,
 }
 
 /// A source of [`CopyFiles`].

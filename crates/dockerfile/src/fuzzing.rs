@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::Write;
 
-use crate::{Config, Context, Dockerfile, Ignore, Plan, State};
+use crate::{Config, Context, Dockerfile, Filter, Ignore, Plan, State};
 
 /// The name of a fuzz target, and its function.
 pub type Target = (&'static str, fn(&[u8]));
@@ -35,7 +35,9 @@ pub fn context(bytes: &[u8]) {
     let mut file = tempfile::tempfile().expect("a temporary file");
     file.write_all(bytes).expect("room for the input");
     let Ok(context) = Context::open(file) else { return };
-    for selection in [".", "*", "*/*", "link/a"].into_iter().filter_map(|source| context.select(source).ok()) {
+    let filter = Filter { keeps_parents: true, excluded: vec!["**/b".to_owned()] };
+    let select = |source| [context.select(source), filter.select(&context, source)];
+    for selection in [".", "*", "*/*", "link/./a"].into_iter().flat_map(select).flatten() {
         context.digest(&selection).expect("indexed files lie within the archive");
     }
 }

@@ -22,9 +22,13 @@ impl Ignore {
     /// # Errors
     /// If a pattern is invalid.
     pub fn parse(text: &str) -> Result<Self, Error> {
-        let mut rules = Vec::new();
         let text = text.trim_start_matches('\u{FEFF}').replace("\r\n", "\n");
-        for (line, number) in text.split(['\n', '\r']).zip(1..).filter(|(line, _)| !line.starts_with('#')) {
+        Self::from_rules(text.split(['\n', '\r']).map(|line| if line.starts_with('#') { "" } else { line }))
+    }
+
+    pub(crate) fn from_rules<'a>(lines: impl IntoIterator<Item = &'a str>) -> Result<Self, Error> {
+        let mut rules = Vec::new();
+        for (line, number) in lines.into_iter().zip(1..) {
             let (written, excludes) = line.trim().strip_prefix('!').map_or((line, true), |rest| (rest, false));
             let parts = components(written.trim());
             if rules.len() == RULES_MAX {

@@ -12,6 +12,7 @@ mod action;
 mod config;
 mod context;
 mod expand;
+mod filter;
 #[cfg(feature = "testing")]
 pub mod fuzzing;
 mod ignore;
@@ -25,7 +26,7 @@ mod syntax;
 #[cfg(test)]
 mod tests;
 
-pub use action::{Action, CopyFiles, Mount, MountKind, Origin, Run, SCRIPT_PATH, Source};
+pub use action::{Action, CopyFiles, Filter, Mount, MountKind, Origin, Run, SCRIPT_PATH, Source};
 pub use config::{Config, HealthCheck};
 pub use context::{CONTEXT_BYTES_MAX, CONTEXT_FILES_MAX, Context, ContextError, Item, ItemKind, Selected};
 pub use ignore::Ignore;

@@ -9,6 +9,7 @@ use glob::Pattern;
 use tar::{Builder, EntryType, Header};
 
 use crate::context::{CONTEXT_BYTES_MAX, CONTEXT_FILES_MAX, ContextError};
+use crate::filter::matching;
 use crate::ignore::Ignore;
 use crate::paths::{components, segment_pattern};
 
@@ -17,12 +18,11 @@ use crate::paths::{components, segment_pattern};
 ///
 /// # Errors
 /// If a file cannot be read, or the context exceeds a limit.
-pub fn pack(directory: &Path, sources: &[&str], ignore: &Ignore) -> Result<File, ContextError> {
-    let compile = |source: &&str| components(source).into_iter().map(segment_pattern).collect::<Result<Vec<_>, _>>();
-    let patterns = sources.iter().map(compile).collect::<Result<Vec<_>, _>>().map_err(ContextError::Invalid)?;
+pub fn pack(directory: &Path, sources: &[impl AsRef<str>], ignore: &Ignore) -> Result<File, ContextError> {
+    let patterns = sources.iter().map(|source| Wanted::new(source.as_ref())).collect::<Result<Vec<_>, _>>()?;
     let files = match list(directory, &patterns, ignore)? {
         Some(files) => files,
-        None => list(directory, &[Vec::new()], ignore)?.unwrap_or_default(),
+        None => list(directory, &[Wanted::default()], ignore)?.unwrap_or_default(),
     };
     let temporary = |source| ContextError::Io { path: std::env::temp_dir(), source };
     let mut builder = Builder::new(BufWriter::new(tempfile::tempfile().map_err(temporary)?));
@@ -35,9 +35,32 @@ pub fn pack(directory: &Path, sources: &[&str], ignore: &Ignore) -> Result<File,
     Ok(file)
 }
 
+/// A compiled source.
+#[derive(Default)]
+struct Wanted {
+    /// The components before any `**`.
+    parts: Vec<Pattern>,
+    /// The whole pattern, if it has `**`.
+    recursive: Option<Ignore>,
+}
+
+impl Wanted {
+    fn new(source: &str) -> Result<Self, ContextError> {
+        let parts = components(source).into_iter().take_while(|part| !part.starts_with("**")).map(segment_pattern);
+        let recursive = source.contains("**").then(|| matching(source)).transpose()?;
+        Ok(Self { parts: parts.collect::<Result<_, _>>().map_err(ContextError::Invalid)?, recursive })
+    }
+
+    /// Whether a path is selected, or may lead to one that is.
+    fn matches(&self, path: &str, is_file: bool) -> bool {
+        self.parts.iter().zip(path.split('/')).all(|(part, name)| part.matches(name))
+            && self.recursive.as_ref().is_none_or(|whole| !is_file || whole.excludes(path))
+    }
+}
+
 /// Lists the selected files. Returns `None` if a source is or leads through a symbolic link, whose target may be anywhere in the
 /// context.
-fn list(root: &Path, patterns: &[Vec<Pattern>], ignore: &Ignore) -> Result<Option<Vec<(PathBuf, Metadata)>>, ContextError> {
+fn list(root: &Path, patterns: &[Wanted], ignore: &Ignore) -> Result<Option<Vec<(PathBuf, Metadata)>>, ContextError> {
     let (mut files, mut bytes, mut directories) = (Vec::new(), 0, vec![PathBuf::new()]);
     while let Some(directory) = directories.pop() {
         let unreadable = |source| ContextError::Io { path: root.join(&directory), source };
@@ -45,8 +68,12 @@ fn list(root: &Path, patterns: &[Vec<Pattern>], ignore: &Ignore) -> Result<Optio
             let entry = entry.map_err(unreadable)?;
             let name = directory.join(entry.file_name());
             let text = name.to_string_lossy();
-            let matches = |parts: &&Vec<Pattern>| parts.iter().zip(text.split('/')).all(|(part, name)| part.matches(name));
-            let Some(longest) = patterns.iter().filter(matches).map(Vec::len).max() else { continue };
+            let is_file = entry.file_type().is_ok_and(|kind| kind.is_file());
+            let Some(longest) =
+                patterns.iter().filter(|wanted| wanted.matches(&text, is_file)).map(|wanted| wanted.parts.len()).max()
+            else {
+                continue;
+            };
             let (metadata, is_excluded) = (entry.metadata().map_err(unreadable)?, ignore.excludes(&text));
             if metadata.is_dir() && (!is_excluded || ignore.may_include_below(&text)) {
                 directories.push(name.clone());

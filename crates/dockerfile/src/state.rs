@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::action::{Action, CopyFiles, Run, SCRIPT_PATH, Source};
+use crate::action::{Action, CopyFiles, Filter, Run, SCRIPT_PATH, Source};
 use crate::config::{Config, Empty, HealthCheck};
 use crate::expand::{Expander, raw_words};
 use crate::paths::absolute;
@@ -186,7 +186,9 @@ impl State {
         let owner = flag("chown")?.filter(|owner| !owner.is_empty());
         let owner = owner.map(|owner| if owner.parse::<u32>().is_ok() { format!("{owner}:{owner}") } else { owner });
         let from = plan.origin(stage, instruction.flag("from"))?;
-        Ok(CopyFiles { from, sources, destination, owner, mode: mode.transpose()?, unpacks: *is_add })
+        let excluded: Vec<String> = instruction.flags_named("exclude").map(str::to_owned).collect();
+        let filter = Filter { keeps_parents: instruction.keeps_parents(), excluded: words(&excluded, expander)? };
+        Ok(CopyFiles { from, sources, destination, owner, mode: mode.transpose()?, unpacks: *is_add, filter })
     }
 }
 

@@ -147,8 +147,12 @@ impl Instruction {
         let parsed = parser::parse_iter(&source).and_then(|mut all| all.nth(1).transpose());
         let parsed = parsed.map_err(|error| format!("{keyword:.40}: {error:#}"))?.ok_or("expected an instruction")?;
         let (kind, flags, known): (Kind, &[parser::Flag<'_>], &[&str]) = match &parsed {
-            Parsed::Add(add) => (copy(true, &add.src, &add.dest), &add.options, &["checksum", "chmod", "chown", "link"]),
-            Parsed::Copy(of) => (copy(false, &of.src, &of.dest), &of.options, &["chmod", "chown", "from", "link"]),
+            Parsed::Add(add) => {
+                (copy(true, &add.src, &add.dest), &add.options, &["checksum", "chmod", "chown", "exclude", "link"])
+            }
+            Parsed::Copy(of) => {
+                (copy(false, &of.src, &of.dest), &of.options, &["chmod", "chown", "exclude", "from", "link", "parents"])
+            }
             Parsed::From(from) => {
                 let kind = Kind::From { image: restored(&from.image), name: from.as_.as_ref().map(|(_, name)| restored(name)) };
                 (kind, &from.options, &["platform"])
@@ -168,6 +172,12 @@ impl Instruction {
         for (name, value) in &flags {
             match name.as_str() {
                 _ if !known.contains(&name.as_str()) => return Err(format!("{keyword} --{name} is not supported")),
+                "exclude" | "parents" if flags.iter().any(|(other, _)| other == "from") => {
+                    return Err(format!("COPY --{name} is not supported together with --from; use RUN --mount=from=..."));
+                }
+                "parents" if !["", "true", "false"].contains(&value.to_ascii_lowercase().as_str()) => {
+                    return Err(format!("--parents={value} is neither true nor false"));
+                }
                 "mount" => mount::check(value)?,
                 "network" if !["default", "none"].contains(&value.as_str()) => {
                     return Err(format!("RUN --network={value} is not supported; use default or none"));
@@ -176,6 +186,10 @@ impl Instruction {
             }
         }
         Ok(Self { line: number, text, kind, flags, heredocs })
+    }
+
+    pub(crate) fn keeps_parents(&self) -> bool {
+        self.flag("parents").is_some_and(|value| !value.eq_ignore_ascii_case("false"))
     }
 
     /// Returns the last value of a flag.

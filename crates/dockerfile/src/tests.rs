@@ -89,12 +89,12 @@ fn entry_point_clears_only_an_inherited_command() {
 
 #[test]
 fn only_the_stages_of_the_target_are_built() {
-    let text = "ARG V=1\nFROM a:$V AS First\nCOPY one two* /\nFROM b AS unused\nCOPY three /\nFROM first AS last\n\
+    let text = "ARG V=1\nFROM a:$V AS First\nCOPY one two** /\nFROM b AS unused\nCOPY three /\nFROM first AS last\n\
                 COPY --from=c x y\nRUN --mount=source=four,target=/m --mount=from=0,target=/n x\nFROM scratch\nCOPY $X /";
     let last = plan(text, &[("V", "2"), ("TYPO", ""), ("http_proxy", "")], Some("LAST")).unwrap();
     assert_eq!(last.stages, [(0, Base::Image("a:2".into())), (2, Base::Stage(0))].into());
     assert_eq!(Vec::from_iter(&last.images), ["a:2", "c"]);
-    assert_eq!((last.context_sources(), last.unused_arguments()), (vec!["one", "two*", "four"], vec!["TYPO"]));
+    assert_eq!((last.context_sources().join(" ").as_str(), last.unused_arguments()), ("one two* four", vec!["TYPO"]));
     assert_eq!(plan(text, &[], None).unwrap().context_sources(), ["."]);
 }
 
@@ -109,7 +109,8 @@ fn errors_name_their_line() {
         ("RUN --security=insecure x", 3, "--security is not supported"),
         ("RUN --network=host x", 3, "--network=host"),
         ("RUN <<EOF\nx", 3, "does not end"),
-        ("COPY --parents a b", 3, "--parents is not supported"),
+        ("COPY --parents --from=c a b", 3, "--parents is not supported together with --from"),
+        ("COPY --parents=yes a b", 3, "neither true nor false"),
         ("COPY --chmod=u+x a b", 3, "octal"),
         ("COPY --from=1 a b", 3, "does not come before"),
         ("COPY a", 3, "two arguments"),
@@ -129,7 +130,7 @@ fn errors_name_their_line() {
     }
 }
 
-fn packed(directory: &Path, sources: &[&str], ignore: &str) -> Context {
+fn packed(directory: &Path, sources: &[impl AsRef<str>], ignore: &str) -> Context {
     Context::open(pack(directory, sources, &Ignore::parse(ignore).unwrap()).unwrap()).unwrap()
 }
 
@@ -154,8 +155,42 @@ fn only_needed_files_that_are_not_ignored_are_packed() {
     assert_eq!(files(&packed(directory.path(), &["."], ignore)), ["a.txt", "docs/keep/b.md", "src/a.log", "src/main"]);
     assert_eq!(files(&packed(directory.path(), &["*.txt", "./src/m*"], "")), ["a.txt", "src/main"]);
     assert_eq!(files(&packed(directory.path(), &["."], "*\n!src\n**.log\n**/deep")), ["src/main"]);
+    assert_eq!(files(&packed(directory.path(), &["**/*.md"], "")), ["docs/a.md", "docs/keep/b.md"]);
     let missing = packed(directory.path(), &["."], ignore).select("a.log").unwrap_err();
     assert!(missing.to_string().contains(".dockerignore"), "{missing}");
+}
+
+#[test]
+fn parents_and_exclusions_narrow_a_copy() {
+    let directory = tree(&["!a", "a.md", "p.json", "src/one/p.json", "src/one/x.md", "src/two/deep/p.json"]);
+    for (arguments, expected) in [
+        ("--parents src/*/p.json", "src src/one src/one/p.json"),
+        ("--parents ./src/./**/p.json", "one one/p.json two two/deep two/deep/p.json"),
+        ("--parents --exclude=src/two **/p.json", "p.json src src/one src/one/p.json"),
+        ("--parents /src/two/", "src src/two src/two/deep src/two/deep/p.json"),
+        ("--parents src/one/./", "p.json x.md"),
+        ("--parents !a", "!a"),
+        ("--parents none/*", ""),
+        ("--parents src/none", "src/none is not in the build context, or .dockerignore excludes it"),
+        ("--parents=false src/one/p.json", "p.json"),
+        ("--exclude=*.md *.*", "p.json"),
+        ("--exclude=*.md --exclude=\"t*\" src", "one one/p.json one/x.md"),
+        ("--exclude=* --exclude=!**/*.md src", "one one/x.md"),
+    ] {
+        let text = format!("FROM a\nCOPY {arguments} /to");
+        let context = packed(directory.path(), &plan(&text, &[], None).unwrap().context_sources(), "");
+        let [Action::Copy(copy)] = &evaluate(&text).unwrap().1[..] else { panic!("{text}") };
+        let [Source::Path(source)] = &copy.sources[..] else { panic!("{copy:?}") };
+        let paths = |top: Selected| match top.item.kind {
+            ItemKind::Directory => top.children.into_iter().map(|(path, _)| path).collect(),
+            _ => vec![top.name],
+        };
+        let copied = match copy.filter.select(&context, source) {
+            Ok(all) => all.into_iter().flat_map(paths).map(|path| path.display().to_string()).collect::<Vec<_>>().join(" "),
+            Err(error) => error.to_string(),
+        };
+        assert_eq!(copied, expected, "{arguments}");
+    }
 }
 
 #[test]

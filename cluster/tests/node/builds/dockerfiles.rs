@@ -122,12 +122,18 @@ fn real_forced_builds_keep_their_own_steps_and_a_warm_up_can_be_cancelled() {
     let (images, node, context) = (Images::start(false), linux::node(&[]), tempfile::tempdir().unwrap());
     let base = images.push("1", "one", json!({ "Volumes": { "/of-base": {} } }));
     shell(context.path(), "echo text | gzip >text.gz; echo BZh >plain.bz2; head -c 12 text.gz >short.gz", &[]);
+    shell(context.path(), "mkdir -p one/two other; touch one/two/p.json one/two/code other/p.json", &[]);
     let text = format!(
-        "FROM {base} AS a\nRUN echo x >/x\nFROM {base}\nRUN echo x >/x\nCOPY --from=a /x /y\nADD *.gz *.bz2 /in/\nVOLUME /data"
+        "FROM {base} AS a\nRUN echo x >/x\nFROM {base}\nRUN echo x >/x\nCOPY --from=a /x /y\nADD *.gz *.bz2 /in/\nVOLUME /data
+        COPY --parents --exclude=other **/p.json /repo"
     );
     steps_run(&build(&node, "app", context.path(), &text, &["--no-cache"]));
-    let seen = in_fork(&node, &["app"], "cat /y /in/plain.bz2; zcat /in/text.gz; wc -c </in/short.gz; ls -d /data /of-base");
-    assert_eq!(seen, "x\nBZh\ntext\n12\n/data\n/of-base");
+    let seen = in_fork(
+        &node,
+        &["app"],
+        "cat /y /in/plain.bz2; zcat /in/text.gz; wc -c </in/short.gz; ls -d /data /of-base; find /repo -type f",
+    );
+    assert_eq!(seen, "x\nBZh\ntext\n12\n/data\n/of-base\n/repo/one/two/p.json");
 
     assert!(node.cli(&["fork", "app", "--memory", "8MiB"]).err.contains("give the machine more memory"));
     let said = node.cli(&["run", "-n", "2", "--template", "docker://127.0.0.1:1/a:{index}", "--", "true"]);

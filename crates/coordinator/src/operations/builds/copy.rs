@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
 use agent::build::{DIRECTORY_PREFIX, FILE_PREFIX, Unpack};
-use dockerfile::{Action, Context, CopyFiles, Item, ItemKind, MountKind, Origin, Selected, Source};
+use dockerfile::{Action, Context, CopyFiles, Filter, Item, ItemKind, MountKind, Origin, Selected, Source};
 use rootfs::helper::{Job, TAR_BLOCK, is_tar};
 use tar::{Builder, EntryType, Header};
 
@@ -91,7 +91,7 @@ impl Build<'_> {
             Action::Copy(copy) => {
                 for source in &copy.sources {
                     all.push(match source.clone() {
-                        Source::Path(path) => self.find_path(inputs, &copy.from, path).await?,
+                        Source::Path(path) => self.find_path(inputs, &copy.from, path, copy.filter.clone()).await?,
                         Source::Url { url, checksum } => self.find_url(url, checksum).await?,
                         Source::Text { name, content } => {
                             Files { hash: String::new(), location: Location::Text { name, content } }
@@ -102,7 +102,7 @@ impl Build<'_> {
             Action::Run(run) => {
                 for mount in &run.mounts {
                     if let MountKind::Bind { from, source } = &mount.kind {
-                        all.push(self.find_path(inputs, from, source.clone()).await?);
+                        all.push(self.find_path(inputs, from, source.clone(), Filter::default()).await?);
                     }
                 }
             }
@@ -111,14 +111,14 @@ impl Build<'_> {
         Ok(all)
     }
 
-    async fn find_path(&self, inputs: &Inputs<'_>, from: &Origin, path: String) -> Result<Files, BuildError> {
+    async fn find_path(&self, inputs: &Inputs<'_>, from: &Origin, path: String, filter: Filter) -> Result<Files, BuildError> {
         let layer = match from {
             Origin::Stage(index) => inputs.stages[index].0.clone(),
             Origin::Image(image) => self.image(Some(image)).await?.0,
             Origin::Context => {
                 let context = Arc::clone(&inputs.context);
                 let finding = blocking(move || {
-                    let selection = context.select(&path)?;
+                    let selection = filter.select(&context, &path)?;
                     Ok(Files { hash: context.digest(&selection)?, location: Location::Context(context, selection) })
                 });
                 return finding.await;
