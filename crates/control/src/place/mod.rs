@@ -81,6 +81,15 @@ pub fn plan(state: &State, wanted: &Wanted<'_>) -> Plan {
     plan_with_usage(state, &state.usage(), wanted)
 }
 
+/// Like [`plan`], for the children of a fork. Unlike tasks, they may use the unused part of a node's capacity lease. That part is
+/// the last resort, because the node may have started machines that it has not reported yet.
+#[must_use]
+pub fn plan_fork(state: &State, wanted: &Wanted<'_>) -> Plan {
+    let outside_leases = plan(state, wanted);
+    let with_leases = (outside_leases.left > 0).then(|| plan_with_usage(state, &state.in_use(), wanted));
+    with_leases.filter(|plan| plan.left == 0).unwrap_or(outside_leases)
+}
+
 /// Like [`plan`], with precomputed resource usage.
 fn plan_with_usage(state: &State, usage: &BTreeMap<NodeId, Resources>, wanted: &Wanted<'_>) -> Plan {
     let Some(image) = state.images.get(wanted.image) else { return Plan { left: wanted.count, ..Plan::default() } };

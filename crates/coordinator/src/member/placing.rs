@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use control::State;
-use control::place::{Plan, Wanted, needs_of_child, plan};
+use control::place::{Plan, Wanted, needs_of_child, plan_fork};
 use control::state::{ImageKey, Spread};
 use types::{Digest, FullName, Guard, NodeId};
 
@@ -23,7 +23,7 @@ impl Membership {
         let mut each = needs_of_child(state, image);
         each.memory_bytes = limit_bytes.unwrap_or(each.memory_bytes);
         let labels = BTreeMap::new();
-        plan(state, &Wanted { image, count, each, spread: Spread::Spread, labels: &labels, not_on: None })
+        plan_fork(state, &Wanted { image, count, each, spread: Spread::Spread, labels: &labels, not_on: None })
     }
 }
 

@@ -210,3 +210,16 @@ fn local_routes_release_the_state() {
         assert_eq!(Arc::strong_count(&state), 1);
     }
 }
+
+#[test]
+fn unused_lease_is_room_for_a_fork() {
+    let machines = |machines| Resources { machines, ..Resources::default() };
+    let lease =
+        control::state::CapacityLease { epoch: Epoch(1), resources: machines(3), base: machines(0), until: Tick::default() };
+    let state = with(cluster(&[1, 2, 3]), 1, |node| (node.lease, node.local) = (Some(lease), machines(1)));
+    let fits = |count| match follow(&admin(), Some(&state), Stage::New, &template("python", count)).unwrap().0 {
+        Route::Placed(placement) => placement.unplaced.is_none(),
+        other => panic!("{}", describe(&other)),
+    };
+    assert_eq!([3 * ROOM - 1, 3 * ROOM].map(fits), [true, false]);
+}
