@@ -83,6 +83,19 @@ fn real_32_bit_code_ends_its_process_and_not_the_machine() {
 }
 
 #[test]
+fn real_process_whose_first_thread_has_exited_is_frozen_too() {
+    let node = node_with(BASE);
+    let [machine, sibling] = &fork(&node, BASE, 2)[..] else { unreachable!() };
+    install_oracle(&node, machine);
+    let start = "setsid /root/oracle leaderless </dev/null >/dev/null 2>&1 & while grep -q 'State:.[^Z]' /proc/$!/status; do :; done; echo $!";
+    let groups = format!("cat /proc/{}/task/*/cgroup", sh(&node, machine, start));
+    assert_eq!(sh(&node, machine, &groups), "0::/\n0::/");
+    // A merge stops processes as the gate does: by moving them out of the root group.
+    node.json(&["merge", sibling, "--into", machine]);
+    assert!(sh(&node, machine, &groups).contains("0::/farfork-programs"));
+}
+
+#[test]
 fn real_cpu_and_disk_limits_slow_forks_and_branches() {
     // Only lower bounds on the time are checked: a slow host cannot break them.
     let node = node_with(BASE);

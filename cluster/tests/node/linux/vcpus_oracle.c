@@ -121,6 +121,17 @@ static int jump_to_32_bit_code(void) {
     return 0;
 }
 
+static void *wait_forever(void *unused) {
+    while (pause() < 0) {}
+    return unused;
+}
+
+static void exit_first_thread(void) {
+    pthread_t thread;
+    pthread_create(&thread, NULL, wait_forever, NULL);
+    pthread_exit(NULL);
+}
+
 int main(int count, char **arguments) {
     int file = open("/dev/shm/oracle", O_RDWR | O_CREAT, 0666);
     if (count != 2 || file < 0 || ftruncate(file, PAGE) != 0) return 2;
@@ -128,6 +139,7 @@ int main(int count, char **arguments) {
     cpus = sysconf(_SC_NPROCESSORS_ONLN);
     if (strcmp(arguments[1], "check") == 0) return check();
     if (strcmp(arguments[1], "32") == 0) return jump_to_32_bit_code();
+    if (strcmp(arguments[1], "leaderless") == 0) exit_first_thread();
     code = map(NULL);
     publish();
     pthread_barrier_init(&barrier, NULL, cpus);

@@ -34,6 +34,8 @@ pub(super) fn prepare() -> io::Result<()> {
     if std::process::id() != 1 {
         return Err(io::Error::other("the agent must run as PID 1; use it as the kernel's init"));
     }
+    // From here on, only the kernel's own tasks are in no process group.
+    rustix::process::setpgid(None, None)?;
     // The agent is still single-threaded during this setup.
     fs::create_dir_all("/dev")?;
     mount_new("devtmpfs", "/dev", "")?;

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags};
 use rustix::rand::GetRandomFlags;
 
-use super::freezer::processes;
+use super::freezer::{processes, read_of_process};
 use super::streams::wait_for;
 use crate::sys;
 use crate::trees::{IDENTITY_FILES, Journal, is_ignored};
@@ -139,7 +139,7 @@ fn path_of(root: &File, handle: &[u8]) -> io::Result<Vec<u8>> {
 
 /// Returns the files that processes have mapped for writing. They cause no event until they are unmapped.
 pub(super) fn mapped_files() -> Vec<Vec<u8>> {
-    let maps = processes().filter_map(|(pid, _)| fs::read(format!("/proc/{pid}/maps")).ok());
+    let maps = processes().map(|(pid, _)| read_of_process(pid, "maps"));
     let files: BTreeSet<Vec<u8>> = maps.flat_map(|maps| shared_in(&maps)).collect();
     files.into_iter().collect()
 }

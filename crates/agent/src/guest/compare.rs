@@ -66,10 +66,18 @@ fn report(stream: &Shared<'_>, message: &FromAgent) -> io::Result<()> {
 fn diff(guest: &Guest, stream: &Shared<'_>, scope: &Scope, with_patches: bool) -> io::Result<()> {
     let (mut old, mut new) = (root(guest, false), Remote(Channel::new(stream, Some(SOURCE))));
     let found = trees::differences(&mut old, &mut new, &Filter::new(scope)?)?;
+    // Each write is a packet to the host, so small messages are sent together.
+    let mut pending = Vec::new();
     trees::patches(&mut old, &mut new, &found, with_patches, |change, hunks| {
-        hunks.chunks(PIECE).try_for_each(|piece| report(stream, &FromAgent::Data(piece.to_vec())))?;
-        report(stream, &FromAgent::Change(change))
-    })
+        for message in hunks.chunks(PIECE).map(|piece| FromAgent::Data(piece.to_vec())).chain([FromAgent::Change(change)]) {
+            send(&mut pending, &message).map_err(io::Error::other)?;
+            if pending.len() >= PIECE {
+                stream.borrow_mut().write_all(&std::mem::take(&mut pending))?;
+            }
+        }
+        Ok(())
+    })?;
+    stream.borrow_mut().write_all(&pending)
 }
 
 fn merge(guest: &Guest, stream: &Shared<'_>, scope: &Scope, winner: Option<Side>, is_dry_run: bool) -> io::Result<()> {

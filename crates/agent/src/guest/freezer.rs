@@ -1,6 +1,7 @@
 //! Stops all processes except the agent with the cgroup freezer. Unlike SIGSTOP, it waits for processes on other CPUs, is invisible
 //! to their parents, and leaves a process that its user has stopped as it is.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -10,6 +11,8 @@ use std::time::{Duration, Instant};
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process_group};
 
+use crate::sys;
+
 const ROOT: &str = "/sys/fs/cgroup";
 /// Groups for the main process, which runs its fork hooks while the others stay frozen, and for processes of the root group,
 /// which cannot be frozen.
@@ -17,7 +20,6 @@ const MAIN: &str = "farfork-main";
 const PROGRAMS: &str = "farfork-programs";
 /// A process that has not stopped after this time is blocked in the kernel. It stops before it runs any more of its own code.
 const FREEZE_TIMEOUT: Duration = Duration::from_secs(5);
-const PF_KTHREAD: u32 = 0x0020_0000;
 
 /// The stopped processes.
 pub(super) enum Freezer {
@@ -45,7 +47,8 @@ impl Freezer {
             Self::Cgroups { main: open(&root.join(MAIN))?, others: groups.iter().map(open).collect::<Result<_, _>>()? };
         // A process stops as soon as it is moved, so eventually no new ones appear.
         let moved = freezer.set_all(true).and_then(|()| {
-            while move_processes(main)? {}
+            let mut moved = BTreeSet::new();
+            while move_processes(main, &mut moved)? {}
             Ok(())
         });
         if let Err(error) = moved {
@@ -94,8 +97,8 @@ fn set(freeze_file: &File, is_frozen: bool) -> io::Result<()> {
 }
 
 /// Moves the main process's group to [`MAIN`], and the other processes of the root group to [`PROGRAMS`]. Returns whether it has
-/// moved any.
-fn move_processes(main: Option<Pid>) -> io::Result<bool> {
+/// added any to `moved`. A process whose first thread has exited keeps reporting its old group.
+fn move_processes(main: Option<Pid>, moved: &mut BTreeSet<i32>) -> io::Result<bool> {
     let mut has_moved = false;
     for (pid, group) in processes() {
         // The process may have exited.
@@ -106,7 +109,7 @@ fn move_processes(main: Option<Pid>) -> io::Result<bool> {
             _ => None,
         };
         match target.map(|target| fs::write(format!("{ROOT}/{target}/cgroup.procs"), pid.to_string())) {
-            Some(Ok(())) => has_moved = true,
+            Some(Ok(())) => has_moved |= moved.insert(pid),
             Some(Err(error)) if Errno::from_io_error(&error) != Some(Errno::SRCH) => return Err(error),
             _ => {}
         }
@@ -118,17 +121,28 @@ fn move_processes(main: Option<Pid>) -> io::Result<bool> {
 pub(super) fn processes() -> impl Iterator<Item = (i32, i32)> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok()).filter(|pid| *pid != 1);
-    pids.filter_map(|pid| Some((pid, group_in(&fs::read(format!("/proc/{pid}/stat")).ok()?)?)))
+    // Most are kernel threads, which this system call tells apart far more cheaply than their `stat` file.
+    pids.filter(|pid| sys::has_process_group(*pid))
+        .filter_map(|pid| Some((pid, group_in(&fs::read(format!("/proc/{pid}/stat")).ok()?)?)))
 }
 
-/// Returns the process group in `/proc/PID/stat`, or `None` for a kernel thread or a process that is exiting.
+/// Reads a file of `/proc/PID` that describes the process's memory. Once the first thread has exited, only the others have it.
+pub(super) fn read_of_process(pid: i32, name: &str) -> Vec<u8> {
+    let read = |directory: PathBuf| fs::read(directory.join(name)).ok().filter(|content| !content.is_empty());
+    let of_threads = || fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten().find_map(|thread| read(thread.path()));
+    read(format!("/proc/{pid}").into()).or_else(of_threads).unwrap_or_default()
+}
+
+/// Returns the process group in `/proc/PID/stat`, or `None` for a process that is exiting.
 fn group_in(stat: &[u8]) -> Option<i32> {
     const PF_EXITING: u32 = 4;
     // The name may contain any bytes, including parentheses.
     let after_name = std::str::from_utf8(stat.rsplit(|byte| *byte == b')').next()?).ok()?;
     let fields: Vec<&str> = after_name.split_whitespace().collect();
     let flags: u32 = fields.get(6)?.parse().ok()?;
-    fields[2].parse().ok().filter(|_| flags & (PF_KTHREAD | PF_EXITING) == 0)
+    // The flags are those of the first thread, which may exit while the others keep running.
+    let threads: u32 = fields.get(17)?.parse().ok()?;
+    fields[2].parse().ok().filter(|_| flags & PF_EXITING == 0 || threads > 1)
 }
 
 /// Sends a signal to every process except the agent, as `kill(-1)` does.
@@ -148,9 +162,9 @@ mod tests {
     use super::group_in;
 
     #[test]
-    fn kernel_threads_and_zombies_have_no_group() {
-        assert_eq!(group_in(b"70 (a) \xFF b) S 1 68 68 0 -1 4194560 11"), Some(68));
-        assert_eq!(group_in(b"2 (kthreadd) S 0 0 0 0 -1 2129984 0"), None);
-        assert_eq!(group_in(b"71 (sh) Z 70 68 68 0 -1 4227084 9"), None);
+    fn zombie_has_no_group_unless_threads_remain() {
+        assert_eq!(group_in(b"70 (a) \xFF b) S 1 68 68 0 -1 4194560 11 0 0 0 0 0 0 0 20 0 1"), Some(68));
+        assert_eq!(group_in(b"72 (server) Z 70 68 68 0 -1 4227084 9 0 0 0 0 0 0 0 20 0 2"), Some(68));
+        assert_eq!(group_in(b"71 (sh) Z 70 68 68 0 -1 4227084 9 0 0 0 0 0 0 0 20 0 1"), None);
     }
 }

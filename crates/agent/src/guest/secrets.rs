@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::io::Read;
 
+use super::freezer::read_of_process;
 use super::variables;
 use crate::protocol::TEXT_MAX;
 
@@ -61,7 +62,7 @@ pub(super) fn find(processes: impl Iterator<Item = i32>) -> Vec<String> {
     variables::of_image().iter().for_each(|(name, value)| check("the image", name, value));
     variables::of_machine().iter().for_each(|(name, value)| check("the machine", name, value));
     for pid in processes {
-        let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
+        let environment = read_of_process(pid, "environ");
         for (name, value) in String::from_utf8_lossy(&environment).split('\0').filter_map(|variable| variable.split_once('=')) {
             check(&format!("process {pid}"), name, value);
         }

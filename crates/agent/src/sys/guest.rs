@@ -150,3 +150,9 @@ unsafe extern "C" {
 #[used]
 static CHANGES_DIRECTORY: unsafe extern "C" fn(*mut libc::posix_spawn_file_actions_t, *const libc::c_char) -> libc::c_int =
     posix_spawn_file_actions_addchdir_np;
+
+/// Returns whether a process exists and is in a process group. Kernel threads are in none, which rustix cannot report.
+pub(crate) fn has_process_group(pid: i32) -> bool {
+    // SAFETY: `getpgid` takes no pointer.
+    unsafe { libc::getpgid(pid) > 0 }
+}

@@ -26,7 +26,9 @@ pub(crate) type Differences = BTreeMap<TreePath, Difference>;
 
 /// Compares two trees. If their journals reach back to their common ancestor, only the paths in them are read.
 pub(crate) fn differences(old: &mut dyn Tree, new: &mut dyn Tree, filter: &Filter) -> io::Result<Differences> {
-    let (changed, is_complete) = candidates(old, new)?;
+    let Candidates { changed, is_complete, is_same_boot } = candidates(old, new)?;
+    // Reproducible images have equal inode numbers and times, whatever their files contain.
+    let is_suspect = |path: &TreePath| !is_same_boot || changed.contains_key(path);
     let everything = || filter.roots.iter().map(|root| (root.clone(), true));
     // A file may have been changed through another name, outside the scope.
     let outside: Vec<TreePath> = changed.keys().filter(|path| !filter.covers(path)).cloned().collect();
@@ -34,16 +36,24 @@ pub(crate) fn differences(old: &mut dyn Tree, new: &mut dyn Tree, filter: &Filte
     if is_complete && !is_linked(stat(old, &outside)?) && !is_linked(stat(new, &outside)?) {
         let has_changed = |root: &TreePath| changed.iter().any(|(path, is_tree)| *is_tree && is_within(root, path));
         let paths = changed.clone().into_iter().chain(everything().filter(|(root, _)| has_changed(root)));
-        let found = compare(old, new, filter, paths.collect(), &changed)?;
+        let found = compare(old, new, filter, paths.collect(), &is_suspect)?;
         if has_all_links(&found) {
             return Ok(found);
         }
     }
-    compare(old, new, filter, everything().collect(), &changed)
+    compare(old, new, filter, everything().collect(), &is_suspect)
 }
 
-/// Returns the paths in both journals since their last common batch, and whether nothing else can differ.
-fn candidates(old: &mut dyn Tree, new: &mut dyn Tree) -> io::Result<(BTreeMap<TreePath, bool>, bool)> {
+/// The paths that may differ, according to both journals.
+struct Candidates {
+    /// The paths since the last common batch.
+    changed: BTreeMap<TreePath, bool>,
+    /// Whether nothing else can differ.
+    is_complete: bool,
+    is_same_boot: bool,
+}
+
+fn candidates(old: &mut dyn Tree, new: &mut dyn Tree) -> io::Result<Candidates> {
     let matched = |tree: &mut dyn Tree, batches| match tree.call(Request::Match(batches))? {
         Response::Matched(newest, sample) => Ok((newest, sample)),
         _ => Err(unexpected()),
@@ -59,17 +69,17 @@ fn candidates(old: &mut dyn Tree, new: &mut dyn Tree) -> io::Result<(BTreeMap<Tr
             *all.entry(path).or_default() |= is_tree;
         }
     }
-    Ok((all, is_complete))
+    Ok(Candidates { changed: all, is_complete, is_same_boot: common.is_some() })
 }
 
 /// Compares these paths, and everything below those that are marked. Files with the same inode and times count as equal, unless
-/// they are in `suspects`.
+/// they are suspect.
 fn compare(
     old: &mut dyn Tree,
     new: &mut dyn Tree,
     filter: &Filter,
     mut pending: Vec<(TreePath, bool)>,
-    suspects: &BTreeMap<TreePath, bool>,
+    is_suspect: &dyn Fn(&TreePath) -> bool,
 ) -> io::Result<Differences> {
     let (mut found, mut directories) = (Differences::new(), Vec::<(TreePath, [bool; 2])>::new());
     // A directory that is marked itself is not entered a second time from its parent.
@@ -98,7 +108,7 @@ fn compare(
             let has_same_content = match (&old, &new) {
                 (None, None) => continue,
                 (Some(old), Some(new)) if old.resembles(new) => {
-                    let is_untouched = (old.inode, old.times) == (new.inode, new.times) && !suspects.contains_key(&path);
+                    let is_untouched = (old.inode, old.times) == (new.inode, new.times) && !is_suspect(&path);
                     if old.is_file() && old.size > 0 && !is_untouched {
                         unread.push(path.clone());
                     } else if old.has_metadata_of(new) {

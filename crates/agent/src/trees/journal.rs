@@ -19,6 +19,8 @@ pub(crate) struct Journal {
     /// The IDs of the batches from `first` on. All changes after batch `first` are known.
     ids: VecDeque<u64>,
     first: u64,
+    /// The ID of batch 0, which is never forgotten: it identifies the boot.
+    boot: Option<u64>,
 }
 
 impl Journal {
@@ -26,6 +28,7 @@ impl Journal {
     pub(crate) fn record(&mut self, id: u64, paths: impl IntoIterator<Item = (TreePath, bool)>, is_complete: bool) {
         let number = self.first + self.ids.len() as u64;
         self.ids.push_back(id);
+        self.boot.get_or_insert(id);
         self.paths.extend(paths.into_iter().map(|path| (path, number)));
         if !is_complete {
             self.forget_until(number);
@@ -50,12 +53,15 @@ impl Journal {
         let count = self.ids.len();
         let ages = (0..16).chain((4..usize::BITS).map(|power| 1 << power)).take_while(|age| *age < count);
         let indexes = ages.map(|age| count - 1 - age).chain((count > 0).then_some(0));
-        indexes.map(|index| (self.first + index as u64, self.ids[index])).collect()
+        indexes.map(|index| (self.first + index as u64, self.ids[index])).chain(self.boot.map(|id| (0, id))).collect()
     }
 
     /// Returns the number of the newest of another journal's batches that this one has too.
     pub(super) fn newest_of(&self, batches: &[Batch]) -> Option<u64> {
-        let id_of = |number: u64| self.ids.get(usize::try_from(number.checked_sub(self.first)?).ok()?);
+        let id_of = |number: u64| match number {
+            0 => self.boot.as_ref(),
+            _ => self.ids.get(usize::try_from(number.checked_sub(self.first)?).ok()?),
+        };
         batches.iter().filter(|(number, id)| id_of(*number) == Some(id)).map(|(number, _)| *number).max()
     }
 
@@ -98,7 +104,7 @@ mod tests {
         (1..=BATCHES_MAX as u64).for_each(|id| add(&mut long, id, "/log"));
         for journal in [missed, wide, long] {
             assert!(journal.paths.len() <= PATHS_MAX && journal.ids.len() <= BATCHES_MAX);
-            assert_eq!(journal.newest_of(&base.sample()), None);
+            assert_eq!(journal.newest_of(&base.sample()), Some(0));
             assert!(!journal.changed_after(Some(0)).is_complete);
             assert!(journal.changed_after(journal.newest_of(&journal.sample())).is_complete);
         }

@@ -247,6 +247,8 @@ impl Merger<'_> {
         let (mut steps, mut copied, mut merged) = (Vec::new(), Vec::new(), Vec::new());
         // The staged file for each inode of the source, so that its hard links stay links.
         let mut staged: HashMap<(u64, u32, (u32, u32)), u32> = HashMap::new();
+        // The same for the inodes of the target whose lines were merged.
+        let mut staged_text = HashMap::new();
         for (number, (path, Entry { ours, leaf, directory })) in (0..).zip(self.entries) {
             let (new, content) = match leaf {
                 Some((node, Content::Of(Side::Theirs))) if node.is_file() => {
@@ -255,8 +257,9 @@ impl Merger<'_> {
                     (Some(node), Some(first))
                 }
                 Some((node, Content::Merged(data))) => {
-                    merged.push((number, data));
-                    (Some(node), Some(number))
+                    let first = *staged_text.entry((node.inode, node.mode, node.owner, blake3::hash(&data))).or_insert(number);
+                    merged.extend((first == number).then_some((number, data)));
+                    (Some(node), Some(first))
                 }
                 Some((node, _)) => (Some(node), None),
                 None => (directory, None),

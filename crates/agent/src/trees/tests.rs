@@ -239,6 +239,35 @@ fn a_complete_journal_spares_the_scan_unless_a_file_has_other_names() {
 }
 
 #[test]
+fn hard_links_stay_links_when_their_lines_are_merged() {
+    let sides = Sides::new(["1\n2\n3\n", "a\n2\n3\n", "1\n2\nc\n"].map(|text| files(&[("/a", text)])).each_ref());
+    sides.roots.iter().for_each(|root| fs::hard_link(root.join("a"), root.join("b")).unwrap());
+    assert!(sides.merge(None).is_empty());
+    assert_eq!(sides.ours(), files(&[("/a", "a\n2\nc\n"), ("/b", "a\n2\nc\n")]));
+    assert_eq!(fs::metadata(sides.roots[1].join("a")).unwrap().nlink(), 2);
+}
+
+/// A tree with fixed inode numbers and times, as in a reproducible image.
+struct Reproducible<'a>(Local<'a>);
+
+impl Tree for Reproducible<'_> {
+    fn call(&mut self, request: Request) -> std::io::Result<Response> {
+        let mut response = self.0.call(request)?;
+        if let Response::Nodes(nodes) = &mut response {
+            nodes.iter_mut().flatten().for_each(|node| (node.inode, node.times) = Default::default());
+        }
+        Ok(response)
+    }
+}
+
+#[test]
+fn files_of_different_boots_are_compared_by_content() {
+    let sides = Sides::new(["1.0", "1.0", "1.1"].map(|text| files(&[("/same", "1"), ("/version", text)])).each_ref());
+    let [mut old, mut new] = [0, 2].map(|side| Reproducible(sides.tree(side)));
+    assert!(differences(&mut old, &mut new, &Filter::new(&Scope::default()).unwrap()).unwrap().into_keys().eq([b"/version"]));
+}
+
+#[test]
 fn excluded_files_survive_the_removal_of_their_directory() {
     let base = files(&[("/d/gone", "1"), ("/d/kept.o", "1"), ("/etc/hostname", "base")]);
     let sides = Sides::new([&base, &base, &files(&[("/etc/hostname", "child"), ("/tmp/scratch", "1")])]);
