@@ -116,7 +116,7 @@ export class Api {
     });
     request.on("timeout", () => fail(this.#failure(isConnected, new Error("timed out"), "DEADLINE_EXCEEDED")));
     const responded = new Promise<http.IncomingMessage>((resolve, reject) => request.on("response", resolve).on("error", reject));
-    const source = isHeldBack ? Readable.from(payload instanceof Uint8Array ? [payload] : payload).on("error", fail) : undefined;
+    const source = isHeldBack ? streamOf(payload).on("error", fail) : undefined;
     if (source) request.once("continue", () => source.pipe(request));
     else request.end(payload);
     try {
@@ -138,6 +138,11 @@ export class Api {
       ? new FarforkError(code, `no response from ${why}`, "check whether the request took effect before retrying", { cause })
       : new FarforkError("UNREACHABLE", `cannot connect to a node at ${why}`, "start a node, or pass the address of another", { cause });
   }
+}
+
+/** A stream is not wrapped, or nothing would handle its errors until the first read. */
+function streamOf(content: Uint8Array | AsyncIterable<unknown> | Iterable<unknown>): Readable {
+  return content instanceof Readable ? content : Readable.from(content instanceof Uint8Array ? [content] : content);
 }
 
 function target(route: string, path: AnyRequest["path"] = {}, query: AnyRequest["query"] = {}): string {

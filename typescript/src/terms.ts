@@ -40,9 +40,10 @@ export function argumentsOf(command: Command): string[] {
 
 export function resourceFields({ network, allow, deny, volumes, cpuLimit, diskRate, networkRate }: Resources) {
   if ((allow || deny) && !network) throw new TypeError("allow and deny need network: true");
+  const deniesTheRest = !deny || (!deny.length && !!allow?.length);
   const cpuMillis = cpuLimit === undefined ? undefined : Math.round(cpuLimit * 1000);
   return {
-    egress: (allow || deny) && { allow: allow ?? [], deny: deny ?? ["0.0.0.0/0"] },
+    egress: (allow || deny) && { allow: allow ?? [], deny: deniesTheRest ? ["0.0.0.0/0"] : deny },
     volumes: volumes?.map(mountOf),
     rate_limits: { cpu_millis: cpuMillis, disk_bytes_per_second: diskRate, network_bytes_per_second: networkRate },
   } satisfies Schemas["Terms"];

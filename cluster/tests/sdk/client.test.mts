@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { randomBytes } from "node:crypto";
 import { once } from "node:events";
-import { mkdirSync, readFileSync, symlinkSync, writeFileSync } from "node:fs";
+import { createReadStream, mkdirSync, readFileSync, symlinkSync, writeFileSync } from "node:fs";
 import net from "node:net";
 import { test } from "node:test";
 import { setTimeout } from "node:timers/promises";
@@ -49,6 +49,7 @@ test("programs, files and errors", async () => {
     await one.write("/tmp/a b/c&d+", data);
     assert.deepEqual(await one.read("/tmp/a b/c&d+"), data);
     assert.equal(String(await one.read(`/proc/${await one.start(["sleep", "600"])}/comm`)), "sleep\n");
+    await assert.rejects(one.write("/tmp/none", createReadStream("missing")), { code: "ENOENT" });
     let printed = "";
     assert.equal(await one.eval("print('€') or [6 * 7]", { onStdout: (text) => (printed += text) }), "[42]");
     assert.equal(printed, "€\n");
