@@ -8,6 +8,7 @@ import errno
 import itertools
 import json
 import math
+import warnings
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -227,6 +228,8 @@ class BaseMachine(ABC, Generic[N]):
         """Applies the file changes of `source` to this machine, and returns them. Raises `ConflictError` instead of a part."""
         fields = {"paths": as_list(paths), "exclude": as_list(exclude), "prefer": prefer, "dry_run": dry_run}
         response = await self._api.call("POST", "/v1/merges", source=id_of(source), into=self.id, base=id_of(base), **fields)
+        if warning := response.get("warning"):
+            warnings.warn(warning, stacklevel=2)
         if response["conflicts"]:
             raise ConflictError({conflict["path"]: conflict["reason"] for conflict in response["conflicts"]})
         return parse_diff(response)

@@ -121,6 +121,7 @@ pub(crate) async fn merge(arguments: MergeArguments, context: &Context) -> Resul
     let answer = context.client.merge(&MergeRequest { source, into, base, paths, exclude, prefer, dry_run }).await?;
     drop(progress);
     let (merged, into) = (&answer.value, short(answer.value.into.as_uuid()));
+    merged.warning.iter().for_each(|warning| eprintln!("warning: {}", one_line(warning)));
     context.output.answer(&answer.raw, || {
         let conflicts = merged.conflicts.iter().map(|conflict| {
             let why = match conflict.reason.as_str() {

@@ -42,13 +42,18 @@ pub fn of_branch(machine: MachineId, Inheritance { parent, state, history }: &In
     with_event(history, Event { state: Some(*state), ..event(EventKind::Branch, machine, Some(parent.to_string())) })
 }
 
-/// Appends an event. A full history drops its oldest event that marks no state, or else the oldest but the machine's origin.
+/// Appends an event. A full history drops its oldest event that marks no state, or else its oldest checkpoint, or else the oldest
+/// event but the machine's origin.
 #[must_use]
 pub fn with_event(history: &History, event: Event) -> History {
     let mut events = history.events.clone();
     if events.len() >= EVENTS_MAX {
         let is_origin_first = events.iter().rposition(|event| is_origin(event)) == Some(0);
-        events.remove(events.iter().position(|event| !marks_state(event)).unwrap_or(is_origin_first.into()));
+        // The newest checkpoint is the default of a rollback.
+        let mut checkpoints = (0..events.len()).filter(|at| events[*at].kind == EventKind::Checkpoint);
+        let older_checkpoint = checkpoints.next().filter(|_| checkpoints.next().is_some());
+        events
+            .remove(events.iter().position(|event| !marks_state(event)).or(older_checkpoint).unwrap_or(is_origin_first.into()));
     }
     events.push(Arc::new(event));
     History { events, root: history.root, effects: Arc::clone(&history.effects) }
@@ -88,13 +93,9 @@ pub fn common_ancestor(one: &History, other: &History) -> Option<Ancestor> {
     if next.iter().flatten().any(|event| event.state == Some(last)) || next.into_iter().all(is_at_checkpoint) {
         return Some(Ancestor::State(last));
     }
-    // The IDs of states begin with their time.
-    next.into_iter()
-        .flatten()
-        .filter(|event| event.kind == EventKind::Branch)
-        .filter_map(|event| event.state)
-        .min()
-        .map(Ancestor::State)
+    // Checkpoints are skipped, since the other history may have dropped them. The IDs of states begin with their time.
+    let departures = [&one[in_one + 1..], &other[in_other + 1..]].map(|rest| rest.iter().find_map(|event| event.state));
+    departures.into_iter().flatten().min().map(Ancestor::State)
 }
 
 /// Returns the effects that are not inherited from before the machine's fork or branch.
@@ -185,7 +186,8 @@ mod tests {
         let rolled_back =
             with_event(&saved, Event { state: Some(checkpoint), ..event(EventKind::Rollback, parent.root, None) });
         let busy = (0..500).fold(parent.clone(), |history, _| then(&history, EventKind::Merge));
-        let long = (0..500).fold(parent.clone(), |history, _| then(&history, EventKind::Checkpoint));
+        let aged = |history: &History| (0..500).fold(history.clone(), |history, _| then(&history, EventKind::Checkpoint));
+        let long = aged(&parent);
         let cases = [
             (&first, &parent, at_first),
             (&first, &saved, at_first),
@@ -195,6 +197,10 @@ mod tests {
             (&second, &rolled_back, Some(Ancestor::State(checkpoint))),
             (&first, &busy, at_first),
             (&first, &long, at_first),
+            (&aged(&first), &parent, at_first),
+            (&second, &aged(&saved), at_second),
+            (&second, &branch(&aged(&saved)).0, at_second),
+            (&second, &aged(&rolled_back), Some(Ancestor::State(checkpoint))),
             (&first, &of_fork(id(), Some(image)), Some(Ancestor::Image(image))),
             (&first, &of_fork(id(), Some(Digest::of(b"other"))), None),
             (&of_fork(id(), None), &of_fork(id(), None), None),

@@ -101,10 +101,11 @@ fn real_merges_are_complete_or_change_nothing() {
     assert_eq!(node.json(&["merge", &winner, "--into", &parent])["is_applied"], true);
     let merged = state(&parent);
     assert_eq!(merged, state(&winner).replace("\n1\n", "\nparent\n"));
-    assert_eq!(changes(&node.json(&["merge", &winner, "--into", &parent])), [""; 0]);
+    let again = node.cli(&["merge", &winner, "--into", &parent]);
+    assert!(again.out.starts_with("nothing to merge") && again.err.contains("was merged before"), "{again:?}");
 
     let said = node.cli(&["merge", &rival, "--into", &parent]);
-    assert!(said.code == Some(6) && said.out.starts_with("conflict  /src/text "), "{said:?}");
+    assert!(said.code == Some(6) && said.out.starts_with("conflict  /src/text ") && said.err.is_empty(), "{said:?}");
     assert_eq!(state(&parent), merged);
 
     sh(&node, &parent, "head -c 20000000 /dev/urandom >/filler; cat /dev/zero >/full; truncate -s -1000000 /full || true");

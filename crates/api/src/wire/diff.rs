@@ -115,6 +115,9 @@ pub struct MergeAnswer {
     pub conflicts: Vec<MergeConflict>,
     /// Effects that only the source has had. They have happened, whether or not its files are merged.
     pub effects: Vec<Effect>,
+    /// Why the result may be incomplete: the source was merged before, and the request names no `base`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
 }
 
 /// Path that cannot be merged.

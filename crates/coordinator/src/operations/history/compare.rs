@@ -19,6 +19,8 @@ use crate::operations::{OperationError, Operations};
 /// Limits on the paths and on the patterns of a request: their number, and the size of each in bytes.
 const SCOPE_ENTRIES_MAX: usize = 64;
 const SCOPE_ENTRY_BYTES_MAX: usize = 480;
+const REPEATED_MERGE: &str = "the source was merged before, and the ancestor is still the same: changes that either side has \
+    undone since are not noticed. Take a checkpoint of the source at each merge, and name it as the base of the next";
 
 fn scope(paths: Vec<String>, excluded: Vec<String>) -> Result<Scope, OperationError> {
     let fits = |all: &[String]| all.len() <= SCOPE_ENTRIES_MAX && all.iter().all(|text| text.len() <= SCOPE_ENTRY_BYTES_MAX);
@@ -87,6 +89,9 @@ impl Operations {
             Files::Machine((id, _)) => id.to_string(),
             _ => source.given.clone(),
         };
+        let mut past = target.history.iter().flat_map(|history| &history.events);
+        let is_repeated = past.any(|event| event.kind == EventKind::Merge && event.source.as_ref() == Some(&source_id));
+        let warning = (is_repeated && request.base.is_none()).then(|| REPEATED_MERGE.to_owned());
         let base = match &request.base {
             Some(base) => self.find_side(caller, base).await?,
             None => {
@@ -116,7 +121,7 @@ impl Operations {
                 };
                 added.map_or_else(|error| tracing::warn!(machine = %into, %error, "cannot record a merge"), drop);
             }
-            Ok(MergeAnswer { into, is_applied, changes, conflicts, effects })
+            Ok(MergeAnswer { into, is_applied, changes, conflicts, effects, warning })
         })
         .await
     }
@@ -169,7 +174,7 @@ impl Operations {
     }
 
     async fn connect(&self, (id, node): Place) -> Result<Agent, OperationError> {
-        Ok(Agent::handshake(self.agent(node, id).await?).await.map_err(HistoryError::from)?)
+        Ok(Agent::pipelined(self.agent(node, id).await?).await.map_err(HistoryError::from)?)
     }
 
     /// Connects to a machine's agent, which then serves its files until the connection is dropped.
