@@ -6,10 +6,15 @@ import subprocess
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
 import pytest
 from conftest import GATEWAYS, eventually, http
 from e2b import BuildException, NotFoundException, Sandbox, SandboxException, SandboxQuery, SandboxState, Template
+
+
+def farfork(*words: str) -> Any:
+    return json.loads(subprocess.check_output([os.environ["FARFORK"], *words, "--output", "json"]))
 
 
 def listed(query: SandboxQuery) -> list[str]:
@@ -58,9 +63,32 @@ def test_programs_continue_in_forks(box: Sandbox) -> None:
 def test_clients_follow_a_move(box: Sandbox) -> None:
     pid = counter(box)
     for node in "node-0", "node-1", "node-0":
-        subprocess.run([os.environ["FARFORK"], "move", box.sandbox_id, "--to", node], check=True)
+        farfork("move", box.sandbox_id, "--to", node)
         assert box.commands.run("echo here").stdout == "here\n"
     assert adds(box, pid, 2) == 42
+
+
+def test_a_drain_moves_sandboxes(box: Sandbox) -> None:
+    pid, drained = counter(box), farfork("move", box.sandbox_id, "--to", "node-1")["node"]
+    farfork("node", "drain", "node-1")
+    try:
+        eventually(lambda: all(machine["node"] != drained for machine in farfork("ls")["machines"]))
+    finally:
+        farfork("node", "undrain", "node-1")
+    assert adds(box, pid, 2) == 42
+
+
+def test_builds_wait_for_their_quota() -> None:
+    def build(name: str) -> bool:
+        Template.build(Template().from_base_image().run_cmd(f"sleep 1; echo {name}"), name)
+        return Sandbox.delete_snapshot(name)
+
+    farfork("quota", "set", "default", "--builds", "1")
+    try:
+        with ThreadPoolExecutor() as threads:
+            assert all(threads.map(build, ["first", "second"]))
+    finally:
+        farfork("quota", "rm", "default")
 
 
 def test_programs_and_files_survive_pauses(box: Sandbox) -> None:

@@ -19,6 +19,7 @@ use axum::http::{Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use coordinator::operations::guest::{Agent, file_request};
 use futures_util::TryStreamExt;
+use node::registry::VOLUME_HELPER_LABEL;
 use rustix::fs::FileType;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -34,7 +35,6 @@ use crate::{Gateway, Refusal, templates};
 
 /// The template of helpers, and the label that marks them.
 const HELPER_TEMPLATE: &str = "base";
-const HELPER_LABEL: &str = "farfork.volume-helper";
 const HELPER_MOUNT: &str = "/mnt/volume";
 /// Lifetime of a helper, which matches the SDKs' timeout for a file.
 const HELPER_LIFETIME_MS: u64 = 3_600_000;
@@ -121,7 +121,7 @@ async fn mount(
     let (node, id, root) = loop {
         if let Some(writer) = operations.find_volume(volume.id).await?.and_then(|(_, volume)| volume.writer)
             && let Some(found) = operations.find(writer.machine, Some(writer.node)).await?
-            && !found.record.terms.labels.contains_key(HELPER_LABEL)
+            && !found.record.terms.labels.contains_key(VOLUME_HELPER_LABEL)
             && let Some(mount) = found.record.terms.volumes.iter().find(|mount| mount.name == name && mount.is_persistent())
         {
             break (
@@ -137,7 +137,7 @@ async fn mount(
             ))
         })?;
         let terms = Terms {
-            labels: [(HELPER_LABEL.to_owned(), name.clone())].into(),
+            labels: [(VOLUME_HELPER_LABEL.to_owned(), name.clone())].into(),
             lifetime_ms: Some(HELPER_LIFETIME_MS),
             volumes: vec![VolumeMount { name: name.clone(), path: HELPER_MOUNT.to_owned(), mode }],
             ..Terms::default()

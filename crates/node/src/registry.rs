@@ -28,7 +28,7 @@ use super::events::EventLog;
 use super::guest::identity::Readiness;
 use super::short_id::ShortId;
 pub use accounts::{Metered, Totals, visible_labels};
-pub use entries::{Image, Machine, MachineState, Origin};
+pub use entries::{BUILD_LABEL, Image, Machine, MachineState, Origin, VOLUME_HELPER_LABEL};
 
 /// Maximum number of ended machines that are remembered.
 pub const ENDED_MAX: usize = 10_000;

@@ -81,9 +81,22 @@ pub(in crate::cli) async fn submit(
     }
 }
 
+/// Repeats a request while its tenant's request rate refuses it.
+pub(super) async fn within_rate<T>(request: impl AsyncFn() -> Result<T, ClientError>) -> Result<T, ClientError> {
+    let mut backoff = Backoff::new(Timeouts::default().follow);
+    loop {
+        match request().await {
+            Err(ClientError::Refused { body, .. }) if body.is_one_of(&[ErrorCode::QuotaExceeded]) && backoff.pause().await => {}
+            response => return response,
+        }
+    }
+}
+
 /// Returns whether an error is transient, so that a retry may succeed.
 fn is_transient(error: &ClientError) -> bool {
-    const CODES: [ErrorCode; 6] = [
+    const CODES: [ErrorCode; 7] = [
+        // Only the request rate applies to the routes of jobs.
+        ErrorCode::QuotaExceeded,
         ErrorCode::NoQuorum,
         ErrorCode::OutcomeUnknown,
         ErrorCode::NoAnswer,

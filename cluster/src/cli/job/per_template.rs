@@ -12,6 +12,8 @@ use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::rc::Rc;
+use std::time::Duration;
 
 use api::ErrorCode;
 use api::client::{Client, ClientError};
@@ -26,7 +28,7 @@ use types::{Digest, ExitCode as Code, Tenant};
 use super::attach::{Outputs, Sink};
 use super::error::JobError;
 use super::fetch::Fetcher;
-use super::follow::{Follower, Timeouts, submit};
+use super::follow::{Follower, Timeouts, submit, within_rate};
 use super::limits;
 use crate::cli::builds::{self, Sizes, Verbosity};
 use crate::cli::error::CliError;
@@ -36,6 +38,9 @@ use crate::cli::output::{one_line, print};
 const BUILDS_MAX: usize = 4;
 /// Number of groups that are being prepared or are running at once.
 const GROUPS_MAX: usize = 64;
+/// Bounds of the delay before a build that lacked room is repeated.
+const ROOM_DELAY_MIN: Duration = Duration::from_secs(1);
+const ROOM_DELAY_MAX: Duration = Duration::from_secs(8);
 /// The `reason` of a task whose job could not be started, usually because its image could not be built.
 const NOT_STARTED: &str = "BUILD_FAILED";
 
@@ -117,6 +122,10 @@ struct Shared {
     sink: RefCell<Sink>,
     files: Option<PathBuf>,
     builds: Semaphore,
+    /// Each group holds a clone from its first request to its last result.
+    started: Rc<()>,
+    /// Each group whose build was refused for lack of room holds a clone. They retry one at a time.
+    refused: Rc<tokio::sync::Mutex<()>>,
     /// Permits for tasks, if `--max-parallel` limits them.
     parallel: Semaphore,
     succeeded: Cell<usize>,
@@ -129,14 +138,27 @@ impl Run<'_> {
     pub(in crate::cli) async fn run(mut self, to: Outputs) -> Result<ExitCode, CliError> {
         let groups = groups(&self.request)?;
         let (count, tasks) = (groups.len(), groups.iter().map(|group| group.tasks.len()).sum::<usize>());
+        if self.is_detached && self.request.max_parallel.is_some() && count > 1 {
+            let message = "--max-parallel cannot limit the jobs of several templates together after --detach".to_owned();
+            return Err(CliError::Usage { message, remedy: "omit one of the two flags".to_owned() });
+        }
+        if let Some(key) = self.request.key.as_ref().filter(|_| !self.is_quiet) {
+            eprintln!("if this command is interrupted, repeat it with --key {key}");
+        }
         let inputs = std::mem::replace(&mut self.request.inputs, Inputs::Count(0));
         let shared = Shared {
             inputs: if let Inputs::List(list) = inputs { list } else { Vec::new() },
             request: Digest::of(json!(self.request).to_string().as_bytes()),
-            tenant: self.client.whoami().await?.value.tenant.unwrap_or_else(|| Tenant::default().to_string()),
+            tenant: within_rate(async || self.client.whoami().await)
+                .await?
+                .value
+                .tenant
+                .unwrap_or_else(|| Tenant::default().to_string()),
             sink: RefCell::new(Sink::open(to.results)?),
             files: to.files,
             builds: Semaphore::new(BUILDS_MAX),
+            started: Rc::default(),
+            refused: Rc::default(),
             parallel: Semaphore::new(self.request.max_parallel.unwrap_or(0) as usize),
             succeeded: Cell::new(0),
             is_partial: Cell::new(false),
@@ -153,7 +175,7 @@ impl Run<'_> {
     async fn run_group(&self, group: &Group, shared: &Shared) -> Result<(), CliError> {
         let count = u32::try_from(group.tasks.len()).expect("a run has at most a million tasks");
         let inputs: Option<Vec<String>> = group.tasks.iter().map(|task| shared.inputs.get(*task as usize).cloned()).collect();
-        let turn = shared.builds.acquire().await;
+        let (turn, _started) = (shared.builds.acquire().await, Rc::clone(&shared.started));
         let key = json!([
             shared.request.to_string(),
             self.sizes.memory_bytes,
@@ -177,12 +199,13 @@ impl Run<'_> {
         let submitted = async {
             limits::template(&request.template).map_err(|why| JobError::Field { field: "template", why })?;
             // The template of an earlier attempt may have been pruned, and would be built again under another name.
-            let earlier = match self.client.job(&id_of(&shared.tenant, request.key.as_deref()).0.to_string()).await {
+            let id = id_of(&shared.tenant, request.key.as_deref()).0.to_string();
+            let earlier = match within_rate(async || self.client.job(&id).await).await {
                 Err(error) if ends_run(&error) => return Err(error.into()),
                 found => found.ok(),
             };
             if earlier.is_none() {
-                prepare(self.client, &mut request, self.sizes, Verbosity::Quiet).await?;
+                self.prepare_when_there_is_room(&mut request, shared).await?;
             }
             drop(turn);
             let share = request.max_parallel.filter(|_| !self.is_detached).map_or(0, |most| most.min(count));
@@ -205,6 +228,32 @@ impl Run<'_> {
             eprintln!("{}", one_line(&format!("job {job}: {} of {}", super::display::tasks_in_words(count), group.template)));
         }
         self.follow(job, group, count, shared).await
+    }
+
+    /// Builds a group's template. If a quota or a full cluster refuses that, waits for the run's other groups to make room.
+    async fn prepare_when_there_is_room(&self, request: &mut JobRequest, shared: &Shared) -> Result<(), CliError> {
+        let lacks_room = |outcome: &Result<(), CliError>| {
+            let codes = [ErrorCode::QuotaExceeded, ErrorCode::NoPlace, ErrorCode::Exhausted];
+            matches!(outcome, Err(CliError::Client(ClientError::Refused { body, .. })) if body.is_one_of(&codes))
+        };
+        let outcome = prepare(self.client, request, self.sizes, Verbosity::Quiet).await;
+        if !lacks_room(&outcome) {
+            return outcome;
+        }
+        let refused = Rc::clone(&shared.refused);
+        let (_turn, mut delay) = (refused.lock().await, ROOM_DELAY_MIN);
+        loop {
+            let is_alone = || Rc::strong_count(&shared.started) == Rc::strong_count(&refused);
+            // The last machines of another group may outlive it for a moment.
+            let was_alone = is_alone();
+            tokio::time::sleep(delay).await;
+            let is_last_attempt = was_alone && is_alone();
+            let outcome = prepare(self.client, request, self.sizes, Verbosity::Quiet).await;
+            if is_last_attempt || !lacks_room(&outcome) {
+                return outcome;
+            }
+            delay = (delay * 2).min(ROOM_DELAY_MAX);
+        }
     }
 
     async fn follow(&self, job: uuid::Uuid, group: &Group, count: u32, shared: &Shared) -> Result<(), CliError> {

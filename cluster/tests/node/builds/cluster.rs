@@ -64,6 +64,8 @@ fn mcp(node: &Node, tool: &str, arguments: Value) -> String {
 #[test]
 fn real_each_task_has_its_own_image_and_a_missing_one_fails_only_its_tasks() {
     let (images, cluster) = cluster(2, &[]);
+    // The images wait for each other.
+    cluster.node(0).json(&["quota", "set", "default", "--builds", "1"]);
     run_per_image(cluster.node(0), &images, &["a", "missing", "b", "a"].map(str::to_owned));
     // The other node finds the images in the cluster's cache.
     images.registry.take_requests();
@@ -79,6 +81,13 @@ fn real_each_task_has_its_own_image_and_a_missing_one_fails_only_its_tasks() {
     cluster.node(1).json(&["kill", "--all"]);
     let said = cluster.node(1).cli(&["fork", "python:3.13"]);
     assert!(said.code == Some(2) && said.err.contains("is written docker://python:3.13"), "{said:?}");
+    // A build that can never fit fails its tasks.
+    cluster.node(0).json(&["quota", "set", "default", "--builds", "0"]);
+    let run = ["run", "-n", "2", "--template", &format!("{image}{{index}}"), "--max-parallel", "1"];
+    let said = cluster.node(0).cli(&[&run[..], &["--", "true"]].concat());
+    assert!(said.out.matches("`builds`").count() == 2 && said.err.contains("repeat it with --key"), "{said:?}");
+    assert_eq!(cluster.node(0).cli(&[&run[..], &["--detach", "--", "true"]].concat()).code, Some(2));
+    cluster.node(0).json(&["quota", "rm", "default"]);
     // A repeated run finds its jobs, and does not pull their pruned images again.
     cluster.node(0).json(&["template", "prune"]);
     run_per_image(cluster.node(0), &images, &["a", "missing", "b", "a"].map(str::to_owned));
@@ -165,6 +174,25 @@ fn real_build_continues_on_another_node_when_its_node_dies() {
     log.read_to_string(&mut rest).unwrap();
     assert!(child.wait().unwrap().success() && rest.contains("retrying"), "{rest}");
     assert_eq!(in_fork(cluster.node(asked), &["app"], "cat /result"), "done");
+}
+
+#[test]
+fn real_build_continues_on_another_node_when_its_node_is_drained() {
+    let ((images, cluster), context) = (cluster(2, &[]), tempfile::tempdir().unwrap());
+    let (node, base) = (cluster.node(0), images.push("1", "one", json!({})));
+    let text = format!("FROM {base}\nRUN echo started; until test -e /go; do sleep 0.1; done\nRUN echo done >/result");
+    let mut child = build_command(node, "app", context.path(), &text, &[]).stderr(Stdio::piped()).spawn().unwrap();
+    let mut log = BufReader::new(child.stderr.take().unwrap()).lines().map(Result::unwrap);
+    assert!(log.any(|line| line == "started"));
+    let step = node.json(&["ls"])["machines"][0].take();
+    let [machine, builder] = ["id", "node"].map(|field| step[field].as_str().unwrap());
+    node.json(&["node", "drain", builder]);
+    // The upgrade playbook tries to pause whatever is left.
+    assert!(node.cli(&["pause", machine]).err.contains("belongs to a build"));
+    node.cli(&["exec", machine, "--", "touch", "/go"]);
+    let rest: Vec<String> = log.inspect(|line| assert_ne!(line, "started")).collect();
+    assert!(child.wait().unwrap().success() && rest.iter().any(|line| line.contains("retrying")), "{rest:?}");
+    assert_eq!(in_fork(node, &["app"], "cat /result"), "done");
 }
 
 #[test]

@@ -64,6 +64,18 @@ fn node_admits_only_as_many_vcpus_as_its_overcommit_ratio_allows() {
 }
 
 #[test]
+fn real_branch_from_another_node_counts_all_its_vcpus() {
+    let mut cluster = Cluster::unstarted("vcpus-remote", 2);
+    cluster.node_args.push("--vcpu-overcommit=2".to_owned());
+    let cluster = cluster.joined(1);
+    let (node, cpus) = (cluster.node(0), cluster.row(0, 1)["capacity"]["cpu_millis"].as_u64().unwrap() / 1000);
+    let parent = crate::support::ids(&node.json(&[&FORK[..], &["--vcpus", "2"]].concat())["children"]).remove(0);
+    let branch = |count: u64| node.cli(&["branch", &parent, "--on", "node-1", "-n", &count.to_string(), "--output", "json"]);
+    assert_eq!(branch(cpus + 1).error_code(), "NO_PLACE");
+    assert_eq!(branch(cpus).code, Some(0));
+}
+
+#[test]
 fn drained_node_releases_its_lease_and_isolated_node_keeps_forking() {
     let mut cluster = small(Cluster::with_fakes("lease", 2, 2));
     assert_eq!(cluster.node(0).cli(&FORK).code, Some(0));

@@ -130,6 +130,17 @@ fn real_moved_machine_runs_in_one_place_and_outlives_its_drained_node() {
     cluster.wait_for_nodes(3, 3);
     assert_eq!((host_of(&cluster, &id), published()), (0, ports));
 
+    // A destination that cannot publish the ports never runs the machine.
+    if cluster.is_isolated() {
+        let pinned = only_child(&node.json(&["fork", BASE.name, "--on", "node-0", "--publish", "8080:80"]));
+        let _taken = cluster.run_on(1, || TcpListener::bind("127.0.0.1:8080").unwrap());
+        let starts = || node.json(&["usage"])["rows"][0]["starts"].as_u64().unwrap();
+        let before = starts();
+        assert!(node.cli(&["move", &pinned, "--to", "node-1"]).err.contains("8080"));
+        assert_eq!((starts(), sh(node, &pinned, "echo runs").as_str()), (before, "runs"));
+        node.json(&["kill", &pinned]);
+    }
+
     for host in [1, 2, 0, 1] {
         cluster.node(2).json(&["move", &id, "--to", &format!("node-{host}")]);
         assert_counts(node, &id);

@@ -4,10 +4,11 @@ use serde_json::Value;
 
 use super::disks::only_child;
 use super::{Shared, fork, in_time, node, provide, sh};
+use crate::cluster::stage::Cluster;
 use crate::support::Node;
 
 const MIB: u64 = 1 << 20;
-const ROOMY: Shared = Shared { name: "roomy", arguments: &["--rootfs", "base", "--memory", "256MiB"] };
+pub(super) const ROOMY: Shared = Shared { name: "roomy", arguments: &["--rootfs", "base", "--memory", "256MiB"] };
 const SUM: &str = "md5sum </dev/shm/data";
 
 fn usage(node: &Node, machine: &str) -> Value {
@@ -63,6 +64,21 @@ fn real_connections_and_memory_survive_a_page_out() {
         assert!(usage["paged_out_bytes"].as_u64() > Some(24 * MIB), "{usage}");
     }
     assert_eq!(sh(&node, &machine, SUM), sum);
+}
+
+#[test]
+fn real_node_refuses_a_move_that_exceeds_its_memory() {
+    let mut cluster = Cluster::for_linux("arrival", 2, 1);
+    cluster.crash(1);
+    cluster.start_with(1, &["--machine-memory", "96MiB"]);
+    cluster.wait_for_nodes(2, 1);
+    let node = cluster.node(0);
+    provide(node, ROOMY);
+    let [small, large] = [(); 2].map(|()| only_child(&node.json(&["fork", ROOMY.name, "--on", "node-0"])));
+    sh(node, &large, "yes | head -c 65536 >/tmp/y; cat $(yes /tmp/y | head -n 1600) >/dev/shm/data");
+    assert_eq!(node.cli(&["move", &large, "--to", "node-1", "--output", "json"]).error_code(), "EXHAUSTED");
+    node.json(&["move", &small, "--to", "node-1"]);
+    assert_eq!([&small, &large].map(|machine| sh(node, machine, "ls /dev/shm")), ["", "data"]);
 }
 
 /// Machines write `mib_each` in turn on a node that has `limit_mib` for them, and are then asked for their checksums.

@@ -121,6 +121,8 @@ fn real_persistent_volume_has_one_writer_and_survives_a_crash() {
     {
         refused(node, arguments, "VOLUME_IN_USE");
     }
+    refused(node, &["rollback", &first], "it writes to a volume");
+    refused(node, &["move", &first, "--to", "node-1"], "it writes to a volume");
     assert_eq!(listed(node)["writer"]["machine"], first);
     node.json(&["kill", &first]);
     let job = node.cli(&["run", BASE.name, "-n", "1", "--volume", "home:/h", "--", "sh", "-c", "echo two >>/h/log"]);
@@ -161,6 +163,22 @@ fn real_persistent_volume_has_one_writer_and_survives_a_crash() {
     node.json(&["kill", "--all"]);
     node.json(&["volume", "rm", "home"]);
     in_time("all versions are deleted", || !has_volume_files(&cluster, 0) && !has_volume_files(&cluster, 1));
+}
+
+#[test]
+fn real_throttled_writer_keeps_its_id_and_all_its_writes() {
+    let cluster = Cluster::for_linux("throttled", 1, 1);
+    let node = cluster.node(0);
+    provide(node, super::memory::ROOMY);
+    node.json(&["volume", "create", "home"]);
+    let parent = only_child(&node.json(&["fork", super::memory::ROOMY.name]));
+    let writer = only_child(&node.json(&["branch", &parent, "--volume", "home:/h", "--disk-rate", "128KiB"]));
+    refused(node, &["adopt", &writer, "--as", &parent], "it writes to a volume");
+    // At that rate the data takes twice the timeout of a flush. The guest is already waiting for some of it.
+    sh(node, &writer, "dd if=/dev/zero of=/h/file bs=1M count=8; echo end >>/h/file; sync >/dev/null 2>&1 & sleep 0.5");
+    node.json(&["kill", &writer]);
+    let reader = only_child(&node.json(&["branch", &parent, "--volume", "home:/h:ro"]));
+    assert_eq!(sh(node, &reader, "tail -c 4 /h/file"), "end");
 }
 
 #[test]

@@ -56,7 +56,7 @@ impl Operations {
         Ok(self.fork(caller, request).await?)
     }
 
-    /// Returns another node to run a build on: a node with NAT, if this node has none.
+    /// Returns another node to run a build on: a node with NAT if this node has none, or any if this one is cordoned.
     ///
     /// # Errors
     /// [`OperationError`] if the node is not in a cluster.
@@ -64,6 +64,9 @@ impl Operations {
         let state = self.member()?.consensus.stale();
         let open = state.nodes.iter().filter(|(_, node)| node.is_open() && has_nat(node));
         let nodes: Vec<NodeId> = open.map(|(id, _)| *id).collect();
+        if nodes.is_empty() && !state.nodes.get(&self.node_id()).is_some_and(Node::is_open) {
+            return Ok(self.node_for_base("", false));
+        }
         Ok(if nodes.contains(&self.node_id()) { None } else { nodes.first().copied() })
     }
 

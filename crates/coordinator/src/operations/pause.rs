@@ -171,6 +171,11 @@ impl Operations {
         if machine.is_task {
             return Err(OperationError::Invalid(format!("machine {id} runs a task of a job, and cannot be paused")));
         }
+        if machine.is_temporary() {
+            return Err(OperationError::Invalid(format!(
+                "machine {id} belongs to a build, a diff or a merge, and cannot be paused"
+            )));
+        }
         self.check_storage_quota(&machine.tenant).await?;
         let (mut record, ends) = (machine.record(), machine.ends);
         self.keep_branch_state(id).await;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use api::wire::{self, QuotaUse, QuotasAnswer, TenantQuota};
 use api::{Caller, ErrorCode, Who};
@@ -22,6 +23,7 @@ use crate::quotas::{Permit, Purpose, Report, Survey};
 
 /// Number of tenants whose use is surveyed at once.
 const SURVEYS_MAX: usize = 16;
+const QUEUED_BUILD_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Operations {
     /// Lists the quotas of the caller's tenants, and their use.
@@ -126,15 +128,19 @@ impl Operations {
         quotas.check_storage(tenant).await.map_err(|exceeded| refusal(tenant, &exceeded))
     }
 
-    pub(super) async fn admit_build(&self, tenant: &Tenant) -> Result<Permit, OperationError> {
+    /// Admits a build. With `is_queued`, waits for others to finish instead of refusing it.
+    pub(super) async fn admit_build(&self, tenant: &Tenant, is_queued: bool) -> Result<Permit, OperationError> {
         let Ok(quotas) = self.quotas() else { return Ok(Permit::default()) };
         self.check_storage_quota(tenant).await?;
         let build = Amounts { builds: 1, ..Amounts::default() };
-        let quota = quotas.of(tenant);
-        if quota.builds.is_none() {
-            return Ok(quotas.count(tenant, build));
+        loop {
+            let quota = quotas.of(tenant);
+            let Some(limit) = quota.builds else { return Ok(quotas.count(tenant, build)) };
+            match quotas.admit(tenant, quota, build, 1).await {
+                Err(_) if is_queued && limit > 0 => tokio::time::sleep(QUEUED_BUILD_INTERVAL).await,
+                admitted => return admitted.map_err(|exceeded| refusal(tenant, &exceeded)),
+            }
         }
-        quotas.admit(tenant, quota, build, 1).await.map_err(|exceeded| refusal(tenant, &exceeded))
     }
 }
 

@@ -49,7 +49,7 @@ impl Operations {
     /// # Errors
     /// [`OperationError`] if the name is taken, the guest fails to boot or warm up, or the template cannot be published.
     pub async fn build_template(&self, name: &FullName, order: BuildOrder) -> Result<Template, OperationError> {
-        let build = self.track_build(&name.tenant, name.to_string()).await?;
+        let build = self.track_build(&name.tenant, name.to_string(), false).await?;
         let made = self.boot_template(name, order).await;
         build.finish(made.as_ref().err().map(OperationError::body));
         made

@@ -16,8 +16,13 @@ pub(super) struct TrackedBuild {
 }
 
 impl Operations {
-    pub(super) async fn track_build(&self, tenant: &Tenant, name: String) -> Result<TrackedBuild, OperationError> {
-        let permit = self.admit_build(tenant).await?;
+    pub(super) async fn track_build(
+        &self,
+        tenant: &Tenant,
+        name: String,
+        is_queued: bool,
+    ) -> Result<TrackedBuild, OperationError> {
+        let permit = self.admit_build(tenant, is_queued).await?;
         let first =
             ClusterEvent { build: Some(Uuid::now_v7()), name: Some(name), ..ClusterEvent::new("build.started", Some(tenant)) };
         let last = ClusterEvent { kind: "build.failed".to_owned(), reason: Some("CANCELLED".to_owned()), ..first.clone() };

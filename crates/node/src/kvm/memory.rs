@@ -12,8 +12,7 @@ use super::{KvmEngine, Machine, Running};
 impl KvmEngine {
     pub(super) fn measure_machines(&self) -> HashMap<MachineId, (u64, Duration)> {
         // Skip machines that cannot be measured: they have just exited.
-        let measure =
-            |Running { jailed, .. }: &Running| Some((jailed.id(), (jailed.private_bytes().ok()?, jailed.cpu_time().ok()?)));
+        let measure = |Running { jailed, .. }: &Running| Some((jailed.id(), jailed.measure().ok()?));
         self.all_running().iter().filter_map(measure).collect()
     }
 

@@ -146,3 +146,16 @@ impl Image {
         Self { facts, origin, name, created: identity::clock::wall(), built: Arc::from([]), inheritance: None }
     }
 }
+
+/// Label of the machines that run the steps of builds.
+pub const BUILD_LABEL: &str = "farfork.build";
+/// Label of the machines through which the gateway reaches the files of a volume.
+pub const VOLUME_HELPER_LABEL: &str = "farfork.volume-helper";
+
+impl Machine {
+    /// Whether the node has started the machine for a request, which needs it here and ends it.
+    #[must_use]
+    pub fn is_temporary(&self) -> bool {
+        self.is_inspection || [BUILD_LABEL, VOLUME_HELPER_LABEL].into_iter().any(|label| self.terms.labels.contains_key(label))
+    }
+}

@@ -59,6 +59,8 @@ impl Machines {
             Some(id) => vec![id],
             None => (running.len() as u64..order.count).map(|_| MachineId::from_uuid(Uuid::now_v7())).collect(),
         };
+        // A machine whose resume or move fails continues from its earlier state, so it must not run before it has its ports.
+        let mut opened = order.stay.id.filter(|_| is_resume).map(|id| self.open_ports(id, &order.stay.ports)).transpose()?;
         self.registry.starting(&ids);
         let _starting = OnDrop(|| self.registry.finish_starting(&ids));
         let fork = Fork { since: began, children: u32::try_from(ids.len()).unwrap_or(u32::MAX) };
@@ -85,7 +87,7 @@ impl Machines {
         }
         if !order.stay.ports.is_empty() {
             running.retain(|id| {
-                self.publish(*id, &order.stay.ports, is_resume).map_err(|error| failures.push((*id, error))).is_ok()
+                self.publish(*id, &order.stay.ports, opened.take()).map_err(|error| failures.push((*id, error))).is_ok()
             });
         }
         if order.verify {
@@ -271,22 +273,21 @@ impl Machines {
         ready
     }
 
-    /// Publishes a child's ports, and kills the child if that fails.
-    fn publish(&self, id: MachineId, ports: &[Ports], is_resume: bool) -> Result<(), NodeError> {
+    /// Publishes a child's ports, which may be open already, and kills the child if that fails.
+    fn publish(&self, id: MachineId, ports: &[Ports], opened: Option<Arc<[Published]>>) -> Result<(), NodeError> {
         let revision = || {
             let revision =
                 BlockingClient::handshake(self.engine.connect(id)?, HANDSHAKE_TIMEOUT).and_then(|mut client| client.revision());
             revision.map_err(|error| guest_error("publishing ports", &error, &[]))
         };
         let open = || {
-            // Skip the revision check on resume: the agent was checked when the machine was first forked.
-            if !is_resume && revision()? < REVISION_SPAWN {
+            if revision()? < REVISION_SPAWN {
                 let why = "the template was built by an older farfork version and must be rebuilt".to_owned();
                 return Err(NodeError::Publish { given: "the machine's ports".to_owned(), why });
             }
             self.open_ports(id, ports)
         };
-        match open() {
+        match opened.map_or_else(open, Ok) {
             Ok(published) => self.registry.change(&id.to_string(), |machine| machine.published = published).map(drop),
             Err(error) => {
                 self.end_claimed(self.registry.claim(&id.to_string())?, "its ports could not be published").and(Err(error))

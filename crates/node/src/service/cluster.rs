@@ -28,6 +28,12 @@ impl Service {
         (images, self.machines.registry.running_by_image())
     }
 
+    /// Whether a fork's image has to be opened before [`Self::claim_of`], which otherwise assumes one vCPU.
+    #[must_use]
+    pub fn needs_image_for_claim(&self, order: &ForkOrder) -> bool {
+        !order.from.makes_an_image() && self.machines.vcpu_millis.load(Ordering::Relaxed) > 1
+    }
+
     /// Returns the resources that each child of a fork needs. For a built-in guest, whose image the fork has yet to create, this
     /// includes the child's share of that image.
     #[must_use]

@@ -120,7 +120,6 @@ impl Service {
     pub fn take_over(&self, old: &Machine, successor: MachineId, history: History) -> Result<(), NodeError> {
         let (id, machines, began) = (old.forked.id, &self.machines, Instant::now());
         machines.registry.running_machine(&successor.to_string())?;
-        machines.flush_volumes(id)?;
         let was_running = matches!(old.state, MachineState::Running);
         if self.leave(id) == Some(Reason::Killed) && was_running {
             return Err(NodeError::Ended { id: id.to_string(), reason: Reason::Killed, detail: "killed meanwhile".to_owned() });

@@ -6,27 +6,23 @@
 //! hosts give a node no cgroups, and the kernel would choose its own victims, including idle workers and machines being paused.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, HashMap};
-use std::sync::Arc;
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use agent::protocol::ToAgent;
-use control::state::ImageKey;
 use parking_lot::MutexGuard;
-use types::{FullName, ImageId, MachineId, Reason};
+use types::{ImageId, MachineId, Reason};
 use vm::class::Devices;
 
-use super::fork::{ForkFrom, ForkOrder};
 use super::machines::Machines;
-use super::{ImageView, Service, paused_file};
-use crate::engine::{Ended, EngineError, ErrorKind, RESERVE_BYTES};
+use super::paused_file;
+use crate::engine::{Ended, EngineError, RESERVE_BYTES};
 use crate::error::NodeError;
 use crate::guest::blocking::BlockingClient;
 use crate::registry::Image;
 
 const DROP_CACHES_TIMEOUT: Duration = Duration::from_secs(10);
-/// Minimum memory that a new machine needs.
-const MACHINE_BYTES_MIN: u64 = 1 << 20;
 /// Assumed growth rate of memory use. The next measurement is due when usage would reach the limit at this rate.
 const GROWTH_BYTES_PER_MS: u64 = 4 << 20;
 /// Lower and upper bounds of the time between two memory measurements.
@@ -34,11 +30,10 @@ const INTERVAL_MIN: Duration = Duration::from_millis(25);
 const INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// The measurement interval is at least this multiple of the time that the last measurement took.
 const IDLE_FACTOR: u32 = 10;
-/// Maximum time for which machines are paged out between two measurements, and for which a request waits for that.
+/// Maximum time for which machines are paged out between two measurements.
 const PAGE_OUT_ROUND: Duration = Duration::from_millis(250);
 /// A step that frees fewer bytes than this has reached the end of a machine's private memory.
 const PAGE_OUT_PART_MIN: u64 = 1 << 20;
-const PAGE_OUT_WAIT: Duration = Duration::from_secs(30);
 
 /// The node's memory limit, and the most recent measurement of its memory use.
 #[derive(Default)]
@@ -47,13 +42,15 @@ pub(super) struct Accounts {
     machines: HashMap<MachineId, Measured>,
     /// This field and the next two are sums over `machines`: the memory of all machines, the memory of job tasks, and the
     /// memory that the other machines use beyond their claims (reservations).
-    machine_bytes: u64,
+    pub(super) machine_bytes: u64,
     task_bytes: u64,
     unclaimed_bytes: u64,
-    image_bytes: u64,
+    pub(super) image_bytes: u64,
     /// Bytes that the cluster state has reserved on this node for tasks and images.
     placed_bytes: u64,
     was_over_limit: bool,
+    /// Bytes that are reserved for each machine that is moving here.
+    pub(super) arrivals: Vec<Weak<u64>>,
 }
 
 #[derive(Clone, Copy)]
@@ -190,7 +187,7 @@ impl Machines {
     }
 
     /// Frees the memory of stored images, if memory is tight or would be with `more_bytes`.
-    fn release_images(&self, more_bytes: u64) {
+    pub(super) fn release_images(&self, more_bytes: u64) {
         let MemoryUse { used_bytes, limit_bytes: Some(limit_bytes) } = self.memory_use() else { return };
         let wanted = MemoryUse { used_bytes: used_bytes.saturating_add(more_bytes), limit_bytes: Some(limit_bytes) };
         if !wanted.is_tight() {
@@ -207,7 +204,7 @@ impl Machines {
 
     /// Pages out idle machines for at most `timeout`: until `more_bytes` fit within the limit or, if that is 0, until memory is no
     /// longer tight. Returns whether that has freed anything.
-    fn page_out(&self, more_bytes: u64, timeout: Duration) -> bool {
+    pub(super) fn page_out(&self, more_bytes: u64, timeout: Duration) -> bool {
         let (deadline, mut has_freed) = (Instant::now() + timeout, false);
         while Instant::now() < deadline {
             let usage = self.memory_use();
@@ -282,7 +279,7 @@ impl Machines {
         }
     }
 
-    fn measure(&self) {
+    pub(super) fn measure(&self) {
         let used = self.engine.measure();
         self.activity.lock().record(&used, Instant::now());
         let image_bytes = self.bytes_of_images(|_| true);
@@ -297,7 +294,7 @@ impl Machines {
     }
 
     /// Returns the resident bytes of the images that `is_counted` selects, together with the images of running machines.
-    fn bytes_of_images(&self, is_counted: impl Fn(&Image) -> bool) -> u64 {
+    pub(super) fn bytes_of_images(&self, is_counted: impl Fn(&Image) -> bool) -> u64 {
         let images = self.registry.images();
         let ids: Vec<ImageId> = images.iter().filter(|image| is_counted(image)).map(|image| image.facts.id).collect();
         self.engine.resident_bytes(&ids)
@@ -329,141 +326,13 @@ impl Machines {
         }
     }
 
-    /// Checks that this much more memory fits within the limit.
-    fn check_room(&self, what: &str, needed_bytes: u64) -> Result<(), NodeError> {
-        let Some(limit_bytes) = self.memory_use().limit_bytes else { return Ok(()) };
-        let fits = || self.memory_use().used_bytes.saturating_add(needed_bytes) <= limit_bytes;
-        if !fits() {
-            // Images may have been removed since the last measurement.
-            self.measure();
-            self.release_images(needed_bytes);
-            if needed_bytes <= limit_bytes {
-                self.page_out(needed_bytes, PAGE_OUT_WAIT);
-            }
-        }
-        if fits() { Ok(()) } else { Err(no_room(what, needed_bytes, self.memory_use().used_bytes, limit_bytes)) }
-    }
-
     /// Returns the most memory in bytes that the image of a machine's branch needs: its last measured private memory, what is
     /// paged out, and what it has mapped from the disk cache.
-    fn measured_bytes(&self, id: MachineId) -> u64 {
+    #[must_use]
+    pub fn measured_bytes(&self, id: MachineId) -> u64 {
         let private_bytes = self.accounts().machines.get(&id).map_or(0, |machine| machine.bytes);
         let written_bytes = private_bytes + self.engine.paged_out_bytes(id);
         let ram_bytes = self.known(id).map_or(0, |machine| machine.class.memory().bytes());
         written_bytes + self.engine.mapped_bytes(id).min(ram_bytes.saturating_sub(written_bytes))
     }
-}
-
-impl Service {
-    /// Checks that a fork fits: the image that is created or loaded for it, plus the minimum memory of `children` machines.
-    pub(super) fn admit_fork(&self, order: &ForkOrder, children: u64) -> Result<(), NodeError> {
-        // Always admit job tasks. The cluster's leader has already checked them against this node's reported memory, and a
-        // rejection would use up one of a task's attempts.
-        if order.is_task || self.machines.memory_use().limit_bytes.is_none() {
-            return Ok(());
-        }
-        let image_bytes = match &order.from {
-            ForkFrom::Guest(_, class) => class.memory().bytes() / 4,
-            ForkFrom::Machine(given) => self.machines.measured_bytes(self.machines.registry.running_machine(given)?),
-            ForkFrom::Template(name) if self.images.named_image(name).is_none() => self.file_bytes(name)?,
-            ForkFrom::Template(_) | ForkFrom::Image(_) | ForkFrom::Remote { .. } => 0,
-        };
-        self.machines.check_room("the fork", image_bytes.saturating_add(children.saturating_mul(MACHINE_BYTES_MIN)))
-    }
-
-    /// Checks that a snapshot of a machine fits within the memory limit.
-    ///
-    /// # Errors
-    /// [`NodeError::Engine`] of kind [`ErrorKind::Exhausted`] if it does not fit.
-    pub fn admit_snapshot(&self, id: MachineId) -> Result<(), NodeError> {
-        self.machines.check_room("the snapshot", self.machines.measured_bytes(id))
-    }
-
-    /// Checks that a saved image fits within the memory limit.
-    ///
-    /// # Errors
-    /// [`NodeError::Engine`] of kind [`ErrorKind::Exhausted`], or if the store cannot be read.
-    pub fn admit_load(&self, name: &FullName) -> Result<(), NodeError> {
-        self.machines.check_room("the image", self.file_bytes(name)?)
-    }
-
-    /// Loads a saved image, and reads its RAM at once if that fits within the memory limit.
-    ///
-    /// # Errors
-    /// [`NodeError`] if the image is missing, corrupt or incompatible. Nothing is loaded.
-    pub fn load_resident(&self, name: &FullName) -> Result<ImageView, NodeError> {
-        self.admit_load(name)?;
-        let image = self.images.load(name)?.image;
-        let usage = self.machines.memory_use();
-        let room_bytes = usage.limit_bytes.map_or(u64::MAX, |limit| limit.saturating_sub(usage.used_bytes));
-        self.engine.make_resident(image.facts.id, room_bytes).inspect_err(|_| self.discard_image(&image))?;
-        self.machines.measure();
-        Ok(self.images.view(image))
-    }
-
-    /// Creates a template by calling `make`, and removes it again if it exceeds the memory limit: its size is not known in
-    /// advance. `held` has the size in bytes of each image that the cluster state lists for this node, and is `None` outside a
-    /// cluster.
-    ///
-    /// # Errors
-    /// The error from `make`, or [`NodeError::Engine`] of kind [`ErrorKind::Exhausted`] if the template does not fit.
-    pub fn admit_template<T>(
-        &self,
-        name: &FullName,
-        held: Option<BTreeMap<ImageKey, u64>>,
-        make: impl FnOnce(&Self) -> Result<T, NodeError>,
-    ) -> Result<T, NodeError> {
-        let before: Vec<ImageId> = self.images.registry.images().iter().map(|image| image.facts.id).collect();
-        let made = make(self)?;
-        let Some(limit_bytes) = self.machines.memory_use().limit_bytes else { return Ok(made) };
-        if self.images.store().is_some() {
-            // The template's memory is only a cache of the store.
-            self.machines.measure();
-            self.machines.release_images(0);
-            return Ok(made);
-        }
-        let image = self.images.template_held(name)?;
-        // The cluster's placement adds up the full size of each image, even if images share memory. Check this sum too: if it
-        // exceeded the limit, no machine could be placed on this node.
-        let counted_bytes = held.map_or(0, |mut held| {
-            held.insert(image.key.clone(), image.data_bytes);
-            held.values().sum::<u64>()
-        });
-        self.machines.measure();
-        let total_bytes = {
-            let accounts = self.machines.accounts();
-            accounts.machine_bytes + accounts.image_bytes.max(counted_bytes)
-        };
-        if total_bytes <= limit_bytes {
-            return Ok(made);
-        }
-        if before.contains(&image.id) {
-            self.images.delete(name)?;
-        } else {
-            self.images.remove_template(name)?;
-        }
-        self.machines.measure();
-        Err(no_room(&format!("template {name}"), image.data_bytes, total_bytes.saturating_sub(image.data_bytes), limit_bytes))
-    }
-
-    /// Returns the memory in bytes that loading a saved image takes: none if the engine reads it from its store on demand.
-    fn file_bytes(&self, name: &FullName) -> Result<u64, NodeError> {
-        if self.images.store().is_some() {
-            return Ok(0);
-        }
-        Ok(self.engine.stored()?.into_iter().find(|(stored, _)| stored == name).map_or(0, |(_, bytes)| bytes))
-    }
-}
-
-fn no_room(what: &str, needed_bytes: u64, used_bytes: u64, limit_bytes: u64) -> NodeError {
-    NodeError::Engine(EngineError {
-        kind: ErrorKind::Exhausted,
-        message: format!(
-            "{what} needs {} MiB of memory, and the node's machines and images use {} of {} MiB (--machine-memory)",
-            needed_bytes.div_ceil(1 << 20),
-            used_bytes.div_ceil(1 << 20),
-            limit_bytes >> 20
-        ),
-        remedy: "kill machines, remove templates or images, or start the node with a larger --machine-memory".to_owned(),
-    })
 }

@@ -25,6 +25,8 @@ use crate::volumes::{Volume, Volumes};
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(240);
 /// Time that a guest gets for writing its cached changes before it is killed.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
+/// Disk rate during that flush, which no disk reaches.
+const FLUSH_BYTES_PER_SECOND: u64 = 1 << 40;
 
 impl Service {
     /// Returns the volumes in this node's store. `None` for a fake engine.
@@ -90,8 +92,12 @@ impl Machines {
     /// # Errors
     /// If the guest fails or takes too long. The volumes then keep what it has flushed before.
     pub fn flush_volumes(&self, id: MachineId) -> Result<(), EngineError> {
-        if !self.known(id).is_some_and(|machine| machine.writes_to_volume()) {
-            return Ok(());
+        let writer = self.known(id).filter(Machine::writes_to_volume);
+        let Some(mut limits) = writer.map(|machine| machine.terms.rate_limits) else { return Ok(()) };
+        if limits.disk_bytes_per_second.is_some() {
+            // The machine's own rate must not make the flush time out. If the worker is gone, the flush reports that.
+            (limits.cpu_millis, limits.disk_bytes_per_second) = (None, Some(FLUSH_BYTES_PER_SECOND));
+            self.engine.limit_rates(id, limits).unwrap_or_default();
         }
         let stream = self.engine.connect(id).map_err(|_| AgentError::Gone);
         let client = stream.and_then(|stream| BlockingClient::handshake(stream, FLUSH_TIMEOUT));

@@ -197,6 +197,11 @@ impl Attachment {
         self.cache.lock().upgrade()
     }
 
+    /// Whether a request of the machine is being served.
+    pub(crate) fn is_busy(&self) -> bool {
+        self.drives.is_locked()
+    }
+
     /// Returns the total of all reads that were mapped from the disk cache.
     pub(crate) fn mapped_bytes(&self) -> u64 {
         self.mapped_bytes.load(Ordering::Relaxed)

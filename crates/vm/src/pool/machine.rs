@@ -38,6 +38,8 @@ pub struct Jailed {
     pub(super) worker: Arc<Worker>,
     pub(super) backing: Mutex<Backing>,
     pub(super) page_file: OnceLock<std::fs::File>,
+    /// The last result of [`Jailed::measure`].
+    pub(super) measured: Mutex<Option<(u64, Duration)>>,
     limit_bytes: u64,
 }
 
@@ -90,6 +92,7 @@ pub(super) fn boot(
         worker,
         backing: Mutex::new(Backing::Own(memory)),
         page_file: OnceLock::new(),
+        measured: Mutex::default(),
         limit_bytes,
     };
     let descriptors: Vec<BorrowedFd<'_>> = copies.iter().map(AsFd::as_fd).collect();
@@ -102,7 +105,15 @@ impl Jailed {
     /// Creates the handle of a child whose worker has not received the fork request yet.
     pub(super) fn child(id: MachineId, inner: &Arc<Inner>, worker: Arc<Worker>, image: &Arc<Image>, limit_bytes: u64) -> Self {
         let backing = Backing::Image { image: Arc::clone(image), branched_bytes: 0, was_first_parent: false };
-        Self { id, inner: Arc::clone(inner), worker, backing: Mutex::new(backing), page_file: OnceLock::new(), limit_bytes }
+        Self {
+            id,
+            inner: Arc::clone(inner),
+            worker,
+            backing: Mutex::new(backing),
+            page_file: OnceLock::new(),
+            measured: Mutex::default(),
+            limit_bytes,
+        }
     }
 
     /// The machine's ID.

@@ -69,6 +69,19 @@ impl Jailed {
         Ok(["RssAnon:", "VmSwap:", "VmPTE:"].into_iter().filter_map(kib).sum::<u64>() << 10)
     }
 
+    /// Returns [`Self::private_bytes`] and [`Self::cpu_time`]. A worker that has not run since the last call cannot have grown, so
+    /// an idle machine costs one system call.
+    ///
+    /// # Errors
+    /// If the machine has ended.
+    pub fn measure(&self) -> std::io::Result<(u64, Duration)> {
+        let (mut last, cpu) = (self.measured.lock(), self.cpu_time()?);
+        match last.filter(|(_, then)| *then == cpu && self.ended().is_none()) {
+            Some(unchanged) => Ok(unchanged),
+            None => Ok(*last.insert((self.private_bytes()?, cpu))),
+        }
+    }
+
     /// Returns the CPU time that the worker has used. Cheap enough to poll.
     ///
     /// # Errors
@@ -88,7 +101,7 @@ impl Jailed {
         self.worker.wait(|mail| mail.flows.take())
     }
 
-    /// Applies rate limits to a machine that has none yet.
+    /// Applies rate limits. Those of the disk and the network may be replaced later; a CPU limit is set once.
     ///
     /// # Errors
     /// If a CPU limit is given and the node has no cgroups for it, or if the machine stops.
@@ -112,6 +125,10 @@ impl Jailed {
     /// # Errors
     /// If the disk is full or fails, or the machine stops.
     pub fn page_out(&self, is_urgent: bool) -> Result<u64, PoolError> {
+        // A machine that waits for its disk looks idle, but cannot respond.
+        if self.worker.disk.get().is_some_and(|disk| disk.is_busy()) {
+            return Ok(0);
+        }
         // The copier of a branch reads the page file.
         let Some(_no_freeze) = self.backing.try_lock().filter(|backing| matches!(**backing, Backing::Image { .. })) else {
             return Ok(0);

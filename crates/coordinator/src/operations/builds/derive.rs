@@ -10,6 +10,7 @@ use api::wire::{ForkRequest, ForkSource, KillRequest, Template, Terms};
 use futures_util::future::BoxFuture;
 use node::engine::{EngineError, ErrorKind};
 use node::guest::template::{Parent, WarmUp, close_gate, warm_up};
+use node::registry::BUILD_LABEL;
 use node::registry::MachineState;
 use node::service::Machines;
 use node::{NodeError, Service};
@@ -56,10 +57,10 @@ impl Operations {
             let request = ForkRequest {
                 on: self.member().is_ok().then(|| self.node_id().to_string()),
                 network: derivation.network,
-                terms: Terms { labels: BTreeMap::from([("farfork.build".to_owned(), name.to_string())]), ..Terms::default() },
+                terms: Terms { labels: BTreeMap::from([(BUILD_LABEL.to_owned(), name.to_string())]), ..Terms::default() },
                 ..ForkRequest::of(ForkSource::Template(derivation.base.to_string()))
             };
-            let build = self.track_build(&name.tenant, name.to_string()).await?;
+            let build = self.track_build(&name.tenant, name.to_string(), false).await?;
             let child = match self.fork(caller, request).await {
                 Ok(mut forked) => forked.children.pop(),
                 Err(error) => {

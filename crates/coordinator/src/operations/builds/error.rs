@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use api::ErrorCode;
 use api::wire::ErrorBody;
+use control::command::Refusal;
 use dockerfile::ContextError;
 use node::NodeError;
 use node::guest::boot_files::BootFilesError;
@@ -115,6 +116,10 @@ impl BuildError {
     #[must_use]
     pub fn code_and_remedy(&self) -> (ErrorCode, String) {
         let (code, remedy) = match self {
+            // Clients repeat the build for this code, and an open node then takes it.
+            Self::Fork(OperationError::Cluster(ClusterError::Refused(Refusal::Closed(_)))) => {
+                (ErrorCode::Stopping, "build again once a node is neither cordoned nor draining: finished steps are cached")
+            }
             Self::Fork(error) | Self::Operation(error) => return (error.api_code(), error.remedy()),
             Self::At { cause, .. } | Self::Command { cause, .. } => return cause.code_and_remedy(),
             Self::Download(body) => (ErrorCode::of(&body.code).unwrap_or(ErrorCode::BuildFailed), body.remedy.as_str()),

@@ -13,6 +13,7 @@ use api::wire::{Egress, ForkRequest, ForkSource, Terms};
 use dockerfile::Config;
 use node::guest::client::GuestError;
 use node::guest::start::{self, Start};
+use node::registry::BUILD_LABEL;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncWrite, AsyncWriteExt};
@@ -78,7 +79,7 @@ impl Build<'_> {
     pub(super) async fn fork(&self, layer: &Layer, network: Network) -> Result<Machine, BuildError> {
         let (operations, caller, layer) = (self.operations.clone(), self.caller.clone(), layer.clone());
         let terms = Terms {
-            labels: BTreeMap::from([("farfork.build".to_owned(), layer.name.to_string())]),
+            labels: BTreeMap::from([(BUILD_LABEL.to_owned(), layer.name.to_string())]),
             lifetime_ms: Some(BUILD_TIMEOUT.as_secs() * 1000),
             egress: (network == Network::IfOffered).then(Egress::default),
             ..Terms::default()

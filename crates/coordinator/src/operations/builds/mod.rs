@@ -96,6 +96,8 @@ struct Options {
     no_cache: bool,
     /// Whether the result is used even if the image's health check does not pass, as a container would be.
     is_health_optional: bool,
+    /// Whether the build waits for the quota of builds, because its request has already been accepted.
+    is_queued: bool,
 }
 
 /// A running build.
@@ -176,7 +178,9 @@ impl Build<'_> {
 
     /// Counts the build as running, when it first has work to do.
     async fn track(&self) -> Result<(), BuildError> {
-        self.tracked.get_or_try_init(|| self.operations.track_build(&self.tenant, self.options.subject.clone())).await?;
+        self.tracked
+            .get_or_try_init(|| self.operations.track_build(&self.tenant, self.options.subject.clone(), self.options.is_queued))
+            .await?;
         Ok(())
     }
 

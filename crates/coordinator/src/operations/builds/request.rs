@@ -122,6 +122,7 @@ impl Operations {
             pull,
             no_cache,
             is_health_optional: name.is_none(),
+            is_queued: false,
         };
         Ok(PreparedBuild { tenant, name, source, options, start })
     }

@@ -42,8 +42,14 @@ impl Operations {
             let vcpus = recipe.vcpus.map(|asked| u8::try_from(asked).unwrap_or(u8::MAX).clamp(1, vcpus_max));
             let name = recipe.tags.first().unwrap_or(&recipe.id).clone();
             let subject = FullName { tenant: recipe.tenant.clone(), name }.to_string();
-            let build =
-                self.begin_build(caller, recipe.tenant.clone(), Options { subject, vcpus, ..options(recipe)? }, &log).await?;
+            let build = self
+                .begin_build(
+                    caller,
+                    recipe.tenant.clone(),
+                    Options { subject, vcpus, is_queued: true, ..options(recipe)? },
+                    &log,
+                )
+                .await?;
             if let Some(asked) = recipe.vcpus.filter(|asked| *asked > u64::from(vcpus_max)) {
                 build.warn(format!("the build requests {asked} CPUs, but the template gets {vcpus_max}"));
             }

@@ -99,6 +99,10 @@ impl Operations {
     pub(in crate::operations) async fn reserve_and_start(&self, order: ForkOrder) -> Result<ForkAnswer, OperationError> {
         let (host, order) = (self.host(), Arc::new(order));
         let _permit = self.admit_fork(&order).await?;
+        if host.service().needs_image_for_claim(&order) {
+            let order = Arc::clone(&order);
+            host.run_mutating(move |service| service.amounts_of(&order)).await?;
+        }
         let _room = match self.member() {
             Ok(member) => match self.try_lease(member, &order).await? {
                 Some(answer) => return Ok(answer),

@@ -74,7 +74,8 @@ impl Operations {
     /// Returns a few nodes with room for a machine, those that have its template first.
     fn destinations(&self, state: &State, machine: &Machine) -> Vec<NodeId> {
         let usage = state.in_use();
-        let is_full = |node: &NodeId| state.free(*node, &usage).memory_bytes < machine.claim_bytes;
+        let bytes = machine.claim_bytes.max(self.host().service().machines().measured_bytes(machine.forked.id));
+        let is_full = |node: &NodeId| state.free(*node, &usage).memory_bytes < bytes;
         let mut excluded: Vec<NodeId> = state.nodes.keys().copied().filter(is_full).collect();
         excluded.push(self.node_id());
         let digest = machine.history.events.first().and_then(|event| event.source.as_ref()?.parse().ok());
@@ -168,7 +169,8 @@ impl Operations {
                 holders: offer.holders.iter().map(ToString::to_string).collect(),
             };
             let lifetime = ends.map(|ends| ends.saturating_duration_since(Instant::now()));
-            Ok((offer, Arrival { handover, record, source, lifetime }))
+            let ram_bytes = offer.view.image.facts.ram_bytes;
+            Ok((offer, Arrival { handover, record, source, lifetime, ram_bytes }))
         });
         Ok(freezing.await?)
     }
@@ -189,7 +191,9 @@ impl Operations {
     }
 
     /// Takes a machine from another node, and runs it.
-    pub(super) async fn receive(&self, Arrival { handover, record, source, lifetime }: Arrival) -> Result<(), OperationError> {
+    pub(super) async fn receive(&self, arrival: Arrival) -> Result<(), OperationError> {
+        let Arrival { handover, record, source, lifetime, ram_bytes } = arrival;
+        let arriving = self.host().run_mutating(move |service| service.admit_arrival(ram_bytes)).await?;
         let id = record.id;
         let guard = self.lock_machine(id).await;
         let mut order = order(ForkRequest {
@@ -218,6 +222,7 @@ impl Operations {
             while own.run_unlimited(is_arriving).await? {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
+            drop(arriving);
             Ok::<_, OperationError>(own.commit_history_definitely(HistoryStep::Advance(handover, Settled)).await?)
         });
         Ok(())
@@ -234,11 +239,7 @@ impl Operations {
             if !is_draining() {
                 continue;
             }
-            // The cluster's own machines, such as those of builds, end by themselves and are expected to stay.
-            let is_wanted = |machine: &Machine| {
-                check_movable(machine).is_ok() && !machine.terms.labels.keys().any(|label| label.starts_with("farfork."))
-            };
-            let movable = self.host().service().machines().all().into_iter().filter(is_wanted);
+            let movable = self.host().service().machines().all().into_iter().filter(|machine| check_movable(machine).is_ok());
             let ids: Vec<MachineId> = movable.map(|machine| machine.forked.id).filter(|id| !failed.contains_key(id)).collect();
             let own = &self;
             let moves = futures_util::stream::iter(ids).take_while(|_| std::future::ready(is_draining()));

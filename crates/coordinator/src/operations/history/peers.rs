@@ -51,6 +51,9 @@ pub struct Arrival {
     pub(super) record: Record,
     pub(super) source: RemoteSource,
     pub(super) lifetime: Option<Duration>,
+    /// Bytes of its RAM that hold data.
+    #[serde(default)]
+    pub(super) ram_bytes: u64,
 }
 
 /// Returns a request for a child whose files are to be read. It ends by itself if its node is not told to kill it.

@@ -16,8 +16,8 @@ use crate::operations::{OperationError, Operations};
 
 /// Checks that a machine is neither the task of a job nor temporary.
 pub(super) fn check_own(machine: &Machine, action: &'static str) -> Result<(), HistoryError> {
-    let unfit = HistoryError::Unfit { action, id: machine.forked.id, why: "it belongs to a job, a diff or a merge" };
-    if machine.is_task || machine.is_inspection { Err(unfit) } else { Ok(()) }
+    let unfit = HistoryError::Unfit { action, id: machine.forked.id, why: "it belongs to a job, a build, a diff or a merge" };
+    if machine.is_task || machine.is_temporary() { Err(unfit) } else { Ok(()) }
 }
 
 impl Operations {
@@ -120,6 +120,15 @@ impl Operations {
     async fn adopt_here(&self, id: MachineId, child: MachineId) -> Result<(), OperationError> {
         let (parent, successor) = (self.known_here(id)?, self.known_here(child)?);
         check_own(&successor, "adopt")?;
+        // A volume's lock names its writer by ID.
+        if let Some(writer) = [&parent, &successor]
+            .into_iter()
+            .find(|machine| machine.writes_to_volume() && matches!(machine.state, MachineState::Running))
+        {
+            return Err(
+                HistoryError::Unfit { action: "adopt or replace", id: writer.forked.id, why: "it writes to a volume" }.into()
+            );
+        }
         self.keep_branch_state(id).await;
         let replacing = self.host().run_mutating(move |service| {
             // The successor's worker still counts its own traffic.
