@@ -6,13 +6,16 @@ use std::process::ExitCode;
 
 use api::wire::{SecretInfo, SecretRequest};
 use clap::{Args, Subcommand};
-use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
+use rustix::termios::{LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcsetattr};
 
 use super::error::CliError;
 use super::output::table;
 use super::{Context, size};
 
 const INPUT_BYTES_MAX: u64 = 64 << 10;
+/// Linux silently truncates a line of a terminal to this size.
+const TERMINAL_LINE_BYTES: usize = 4096;
+const SEVERAL_LINES: &str = "it has several lines, and a header can have only one";
 
 /// Store keys that nodes add to the requests of guests
 ///
@@ -101,20 +104,38 @@ fn read_input(file: &Path) -> io::Result<Vec<u8>> {
         let mut hidden = old.clone();
         // Ctrl-C ends the line, so that the echo is always restored.
         hidden.local_modes -= LocalModes::ECHO | LocalModes::ISIG;
-        hidden.special_codes[rustix::termios::SpecialCodeIndex::VEOL] = 3;
+        hidden.special_codes[SpecialCodeIndex::VEOL] = 3;
         tcsetattr(&stdin, OptionalActions::Flush, &hidden)?;
         eprint!("value (not shown): ");
         let line = stdin.lock().fill_buf().map(<[u8]>::to_vec);
-        tcsetattr(&stdin, OptionalActions::Now, &old)?;
+        let has_more = discard_paste(&stdin, hidden);
+        tcsetattr(&stdin, OptionalActions::Flush, &old)?;
         eprintln!();
         bytes = line?;
         if bytes.ends_with(&[3]) {
             return Err(io::ErrorKind::Interrupted.into());
         }
+        if has_more? {
+            return Err(io::Error::other(SEVERAL_LINES));
+        }
+        if bytes.len() >= TERMINAL_LINE_BYTES {
+            return Err(io::Error::other("it is too long for a terminal's line; use --from-file"));
+        }
     } else {
         stdin.take(INPUT_BYTES_MAX).read_to_end(&mut bytes)?;
     }
     Ok(bytes)
+}
+
+/// Reads what was pasted after the first line, which the shell would otherwise show and run. Returns whether there was any text.
+fn discard_paste(terminal: &io::Stdin, mut settings: Termios) -> io::Result<bool> {
+    // A read now returns nothing after a tenth of a second.
+    settings.local_modes -= LocalModes::ICANON;
+    (settings.special_codes[SpecialCodeIndex::VMIN], settings.special_codes[SpecialCodeIndex::VTIME]) = (0, 1);
+    tcsetattr(terminal, OptionalActions::Now, &settings)?;
+    let mut rest = Vec::new();
+    std::fs::File::from(rustix::io::dup(terminal)?).take(INPUT_BYTES_MAX).read_to_end(&mut rest)?;
+    Ok(!rest.trim_ascii().is_empty())
 }
 
 /// Returns the line without the white space and the byte order mark that editors add.
@@ -123,7 +144,7 @@ fn parse_value(bytes: Vec<u8>) -> Result<String, &'static str> {
     let text = text.ok_or("it is not UTF-8 text; it may have been saved as UTF-16")?;
     match text.trim_start_matches('\u{feff}').trim() {
         "" => Err("it is empty"),
-        value if value.contains(['\n', '\r']) => Err("it has several lines, and a header can have only one"),
+        value if value.contains(['\n', '\r']) => Err(SEVERAL_LINES),
         value => Ok(value.to_owned()),
     }
 }

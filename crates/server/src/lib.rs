@@ -60,6 +60,7 @@ mod pause;
 mod peers;
 mod programs;
 mod push;
+mod revocable;
 mod routes;
 mod secret_proxy;
 pub mod server;

@@ -34,6 +34,7 @@ use types::Digest;
 use super::app::{App, Limits};
 use super::browser;
 use super::error::ApiError;
+use super::revocable::{CredentialInUse, Revocable};
 use super::routes::router;
 use super::socket::Socket;
 use super::upgrade::{Served, Stream};
@@ -175,7 +176,9 @@ impl ApiListener {
                 };
                 let shown = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
                 let key = shown.and_then(|certificate| identity::https::key_digest(certificate).ok());
-                Some((Box::new(stream), Credentials::User { key }))
+                let in_use = CredentialInUse::default();
+                let stream = Revocable::new(stream, app.operations().clone(), Arc::clone(&in_use));
+                Some((Box::new(stream), Credentials::User { key, in_use }))
             }
             _ => unreachable!("a listener accepts only its own kind of connection"),
         }
@@ -188,20 +191,22 @@ enum Credentials {
     /// The caller is the same for the whole connection.
     Known(Caller),
     /// The caller is looked up for each request: by its bearer token, or else by the key of the client's certificate.
-    User { key: Option<Digest> },
+    User { key: Option<Digest>, in_use: CredentialInUse },
 }
 
 impl Credentials {
     async fn of(&self, app: &App, headers: &mut HeaderMap) -> Result<Caller, ApiError> {
         let token = browser::take_token(headers).or_else(|| bearer(headers).map(str::to_owned));
-        let caller = match (self, &token) {
-            (Self::Known(caller), _) => return Ok(caller.clone()),
-            (Self::User { .. }, Some(token)) => app.operations().authenticate(digest_of(token)).await?,
-            // A browser presents its certificate for any page.
-            (Self::User { key: Some(_) }, None) if browser::is_from_other_origin(headers) => Caller::stranger(),
-            (Self::User { key: Some(key) }, None) => app.operations().authenticate(*key).await?,
-            (Self::User { key: None }, None) => Caller::stranger(),
+        let (key, in_use) = match self {
+            Self::Known(caller) => return Ok(caller.clone()),
+            Self::User { key, in_use } => (key, in_use),
         };
+        *in_use.lock() = None;
+        // A browser presents its certificate for any page.
+        let key = key.filter(|_| !browser::is_from_other_origin(headers));
+        let Some(credential) = token.as_deref().map(digest_of).or(key) else { return Ok(Caller::stranger()) };
+        let caller = app.operations().authenticate(credential).await?;
+        *in_use.lock() = caller.rights.is_some().then_some(credential);
         Ok(caller)
     }
 }

@@ -8,7 +8,16 @@ use serde_json::{Value, json};
 
 use super::stage::Cluster;
 use super::users::{HTTPS, User, port};
-use crate::support::{eventually, ids};
+use crate::linux;
+use crate::support::{PROGRAM, eventually, ids};
+
+/// Arguments with which curl opens a WebSocket.
+const WEBSOCKET: [&str; 4] = [
+    "-HConnection: upgrade",
+    "-HUpgrade: websocket",
+    "-HSec-WebSocket-Version: 13",
+    "-HSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==",
+];
 
 fn shared(name: &str, more: &[&str]) -> Cluster {
     let mut cluster = Cluster::unstarted_with_fakes(name, 3);
@@ -46,6 +55,7 @@ fn https(cluster: &Cluster, host: usize, token: &str, method: &str, path: &str, 
     let url = format!("https://{}:{}{path}", cluster.host_address(host), port(cluster, host));
     let mut curl = cluster.program(host, "curl");
     curl.args(["-sk", "--noproxy", "*", "-m", "60", "-w", "%{http_code}", "-X", method, "--oauth2-bearer", token, &url]);
+    curl.args(WEBSOCKET.iter().filter(|_| path.contains("/terminal")));
     let mut text =
         String::from_utf8(curl.args((!body.is_empty()).then_some(["-d", body]).iter().flatten()).output().unwrap().stdout)
             .unwrap();
@@ -146,6 +156,28 @@ fn mistakes_are_named() {
 }
 
 #[test]
+fn pasted_secret_is_stored_whole_or_refused_and_never_reaches_the_shell() {
+    const PASTE: &str = "
+import os, subprocess, sys
+user, terminal = os.openpty()
+command = [sys.argv[1], 'secret', 'set', 'key', '--host', 'a.test']
+child = subprocess.Popen(command, stdin=terminal, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE)
+assert child.stderr.read(5) == b'value'
+os.write(user, sys.argv[2].encode())
+error = child.communicate()[1]
+os.write(user, b'next command\\n')
+assert os.read(terminal, 100) == b'next command\\n'
+print(error if child.returncode else 'stored')";
+    let cluster = Cluster::unstarted_with_fakes("paste", 1).joined(1);
+    for (pasted, outcome) in [("one\n\n", "stored"), ("one\ntwo", "several lines"), (&("x".repeat(5000) + "\n"), "too long")] {
+        let mut python = cluster.program(0, "python3");
+        let output =
+            python.args(["-c", PASTE, PROGRAM, pasted]).env("FARFORK_SOCKET", &cluster.node(0).socket).output().unwrap();
+        assert!(String::from_utf8_lossy(&output.stdout).contains(outcome), "{outcome}: {output:?}");
+    }
+}
+
+#[test]
 fn by_default_no_tenant_shuts_out_another() {
     let cluster = shared("shares", &["--machine-memory", "128MiB"]);
     let ((ann, _), (ben, _)) = (tenant(&cluster, "a", 0), tenant(&cluster, "b", 1));
@@ -170,7 +202,7 @@ fn by_default_no_tenant_shuts_out_another() {
 fn the_request_rate_counts_the_requests_at_all_nodes() {
     const RATE: f64 = 5.0;
     let cluster = shared("rates", &[]);
-    let ((_, ann), (_, ben)) = (tenant(&cluster, "a", 0), tenant(&cluster, "b", 1));
+    let ((user, ann), (_, ben)) = (tenant(&cluster, "a", 0), tenant(&cluster, "b", 1));
     cluster.node(0).json(&["quota", "set", "a", "--requests", "5"]);
     let (began, mut admitted, mut sent) = (Instant::now(), 0.0, 0);
     while began.elapsed().as_secs() < 8 || sent < 30 {
@@ -185,6 +217,10 @@ fn the_request_rate_counts_the_requests_at_all_nodes() {
     }
     let seconds = began.elapsed().as_secs_f64();
     assert!(admitted >= RATE && admitted <= RATE * (seconds + 3.0 * 2.0), "{admitted} requests in {seconds} s");
+    // A run sends more requests than that, and repeats those that are refused.
+    cluster.node(0).json(&["quota", "set", "a", "--requests", "1"]);
+    let said = user.cli(&["run", "--template", "{input}", "--input", "warm", "--", "true"]);
+    assert_eq!(said.code, Some(0), "{said:?}");
     assert!((0..20).all(|_| https(&cluster, 0, &ben, "GET", "/v1/whoami", "").0 == 200));
 }
 
@@ -214,6 +250,7 @@ fn events_and_usage_cover_the_cluster_and_only_the_own_tenant() {
             ("PUT", format!("/v1/machines/{machine}/files?path=/a"), "a"),
             ("DELETE", format!("/v1/machines/{machine}/files?path=/a"), ""),
             ("GET", format!("/v1/machines/{machine}/directory?path=/"), ""),
+            ("GET", format!("/v1/machines/{machine}/terminal"), ""),
             ("GET", format!("/v1/images/{}/extents?on=node-0", forked[0]["image"]["id"].as_str().unwrap()), ""),
             ("DELETE", "/v1/secrets/key".to_owned(), ""),
         ] {
@@ -235,7 +272,7 @@ fn events_and_usage_cover_the_cluster_and_only_the_own_tenant() {
             curl.args(["-sNk", "--noproxy", "*", "--oauth2-bearer", &bens_token, &url]).stdout(Stdio::piped()).spawn().unwrap();
         assert!(BufReader::new(curl.stdout.as_mut().unwrap()).lines().next().unwrap().unwrap().starts_with("id: "));
         cluster.node(0).json(&["user", "rm", "b"]);
-        assert!(crate::support::wait(&mut curl).success(), "the stream of a removed user ends");
+        eventually("the stream of a removed user ends", || curl.try_wait().unwrap().is_some());
 
         ann.json(&["kill", "--all"]);
         ann.json(&["template", "rm", "warm"]);
@@ -282,4 +319,37 @@ fn events_and_usage_cover_the_cluster_and_only_the_own_tenant() {
     assert!(followed.any(|event| event["labels"]["late"] == "2"));
     follower.kill().unwrap();
     follower.wait().unwrap();
+}
+
+#[test]
+fn real_open_connections_end_with_their_user() {
+    let mut cluster = Cluster::unstarted("revoked", 2);
+    cluster.node_args = vec![HTTPS.join("="), linux::cpu(), "--suspect-after=15s".to_owned()];
+    let cluster = cluster.joined(1);
+    let node = cluster.node(0);
+    linux::provide(node, linux::BASE);
+    let machine = ids(&node.json(&["fork", linux::BASE.name, "--on", "node-0"])["children"]).remove(0);
+    let add = |name: &str, host: usize| {
+        let (user, added) = (User::on(&cluster, host), node.json(&["user", "add", name, "--level", "admin"]));
+        user.context("c", &added, port(&cluster, host));
+        let exec = user.command(&["exec", &machine, "--", "sleep", "1000"]).stdin(Stdio::null()).spawn().unwrap();
+        let request = |route: &str, more: &[&str]| {
+            let url = format!("https://{}:{}/v1/machines/{machine}/{route}", cluster.host_address(host), port(&cluster, host));
+            let mut curl = cluster.program(host, "curl");
+            curl.args(["-sk", "--noproxy", "*", "--oauth2-bearer", added["token"].as_str().unwrap(), &url]);
+            curl.args(more).stdout(Stdio::null()).spawn().unwrap()
+        };
+        let terminal = request("terminal?command=exec+sleep+1000", &WEBSOCKET);
+        (user, [exec, terminal, request("exec", &["-d", r#"{"command":["sleep","1000"]}"#])])
+    };
+    let programs = || linux::sh(node, &machine, "pidof sleep | wc -w");
+    // Ben's requests are forwarded to the machine's node.
+    let users = [("ann", add("ann", 0), "4"), ("ben", add("ben", 1), "2")];
+    linux::in_time("all programs run", || programs() == "6");
+    for (name, (_user, mut clients), left) in users {
+        assert!(clients.iter_mut().all(|client| client.try_wait().unwrap().is_none()), "{name}");
+        node.json(&["user", "rm", name]);
+        eventually("the connections are closed", || clients.iter_mut().all(|client| client.try_wait().unwrap().is_some()));
+        eventually("only the program of `farfork exec` is left", || programs() == left);
+    }
 }

@@ -24,10 +24,14 @@ impl<'a> User<'a> {
         Self { cluster, host, home: tempfile::tempdir().unwrap() }
     }
 
-    pub(super) fn cli(&self, arguments: &[&str]) -> Said {
+    pub(super) fn command(&self, arguments: &[&str]) -> std::process::Command {
         let mut command = self.cluster.program(self.host, PROGRAM);
         command.env_remove("FARFORK_SOCKET").env("FARFORK_CONFIG", self.home.path().join("config.toml")).args(arguments);
-        Said::of(command.stdin(std::process::Stdio::null()).output().unwrap())
+        command
+    }
+
+    pub(super) fn cli(&self, arguments: &[&str]) -> Said {
+        Said::of(self.command(arguments).stdin(std::process::Stdio::null()).output().unwrap())
     }
 
     pub(super) fn json(&self, arguments: &[&str]) -> Value {

@@ -7,7 +7,7 @@ use std::fmt;
 use std::time::Duration;
 
 use api::wire::{ClusterEvent, EventsQuery, MISSED};
-use api::{Caller, ErrorCode, Who};
+use api::{Caller, ErrorCode};
 use control::state::Life;
 use hyper::Method;
 use node::events::{EventLog, Page, Range};
@@ -31,7 +31,6 @@ pub struct Position(u64, u32);
 /// A reader of events.
 pub struct EventReader {
     operations: Operations,
-    who: Who,
     tenant: Option<String>,
     kinds: Vec<String>,
     position: Position,
@@ -92,7 +91,6 @@ impl Operations {
         }
         Ok(EventReader {
             operations: self.clone(),
-            who: caller.who.clone(),
             tenant,
             kinds,
             position: after.unwrap_or(Position(now_us, u32::MAX)),
@@ -137,7 +135,7 @@ impl EventReader {
         self.position
     }
 
-    /// Waits for the next events. Returns `None` at the end of a reader that does not follow, or once its user is gone.
+    /// Waits for the next events. Returns `None` at the end of a reader that does not follow.
     pub async fn next(&mut self) -> Option<Vec<ClusterEvent>> {
         loop {
             if !self.is_behind {
@@ -147,10 +145,6 @@ impl EventReader {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
             let events = self.round().await;
-            if let (Who::User(name), Ok(member)) = (&self.who, self.operations.member()) {
-                let state = member.consensus.stale();
-                state.users.get(name).filter(|user| user.until.is_none_or(|until| until > state.time))?;
-            }
             if !events.is_empty() {
                 return Some(events);
             }

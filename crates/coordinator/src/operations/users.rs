@@ -57,16 +57,18 @@ impl Operations {
     /// [`OperationError`] if too many unknown credentials are presented at once, or there is no quorum.
     pub async fn authenticate(&self, credential: Digest) -> Result<Caller, OperationError> {
         let Ok(member) = self.member() else { return Ok(Caller::stranger()) };
-        let find = |state: &State| {
-            let known = state.users.iter().find(|(_, user)| user.credential == credential);
-            known.map(|(name, user)| Caller::of_user(name, &user.rights))
-        };
-        if let Some(known) = find(&member.consensus.stale()) {
+        if let Some(known) = self.user_with(credential) {
             return Ok(known);
         }
         let turn = tokio::time::timeout(LOOKUP_QUEUE_TIMEOUT, self.shared.credential_lookup.lock());
         let _one_at_a_time = turn.await.map_err(|_| NodeError::Busy { queued: 1 })?;
-        Ok(find(&*member.read().await?).unwrap_or_else(Caller::stranger))
+        Ok(find_user(&*member.read().await?, credential).unwrap_or_else(Caller::stranger))
+    }
+
+    /// Returns the user with this credential in the local replica.
+    #[must_use]
+    pub fn user_with(&self, credential: Digest) -> Option<Caller> {
+        find_user(&self.member().ok()?.consensus.stale(), credential)
     }
 
     /// Lists the users of the cluster, without their credentials.
@@ -124,6 +126,11 @@ impl Operations {
         self.member()?.propose(None, Command::RemoveUser { name: name.clone() }).await?;
         Ok(())
     }
+}
+
+fn find_user(state: &State, credential: Digest) -> Option<Caller> {
+    let (name, user) = state.users.iter().find(|(_, user)| user.credential == credential)?;
+    Some(Caller::of_user(name, &user.rights))
 }
 
 fn generate_token() -> Result<String, ClusterError> {

@@ -1,0 +1,67 @@
+//! Ends the connections of a user who is removed or expires. Each request is authenticated, but a terminal, a program or a
+//! stream of events is a single request that may last for days.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use coordinator::operations::Operations;
+use parking_lot::Mutex;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::{Interval, MissedTickBehavior};
+use types::Digest;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The credential that authenticated a connection's latest request.
+pub(crate) type CredentialInUse = Arc<Mutex<Option<Digest>>>;
+
+/// A stream that fails once its credential belongs to no user. It stays in place after an HTTP upgrade.
+pub(crate) struct Revocable<S> {
+    stream: S,
+    operations: Operations,
+    credential: CredentialInUse,
+    checks: Interval,
+    is_revoked: bool,
+}
+
+impl<S: Unpin> Revocable<S> {
+    pub(crate) fn new(stream: S, operations: Operations, credential: CredentialInUse) -> Self {
+        let mut checks = tokio::time::interval(CHECK_INTERVAL);
+        checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        Self { stream, operations, credential, checks, is_revoked: false }
+    }
+
+    /// Returns the stream unless it is revoked, and wakes the task for the next check.
+    fn checked(&mut self, context: &mut Context<'_>) -> io::Result<Pin<&mut S>> {
+        while !self.is_revoked && self.checks.poll_tick(context).is_ready() {
+            self.is_revoked = self.credential.lock().is_some_and(|credential| self.operations.user_with(credential).is_none());
+        }
+        if self.is_revoked {
+            return Err(io::Error::new(io::ErrorKind::PermissionDenied, "the user was removed or has expired"));
+        }
+        Ok(Pin::new(&mut self.stream))
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for Revocable<S> {
+    fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        self.checked(context)?.poll_read(context, buffer)
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for Revocable<S> {
+    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.checked(context)?.poll_write(context, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.checked(context)?.poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}
