@@ -14,7 +14,8 @@ from e2b import BuildException, NotFoundException, Sandbox, SandboxException, Sa
 
 
 def farfork(*words: str) -> Any:
-    return json.loads(subprocess.check_output([os.environ["FARFORK"], *words, "--output", "json"]))
+    command = [os.environ["FARFORK"], "--socket", os.environ["VOTER_SOCKET"], *words, "--output", "json"]
+    return json.loads(subprocess.check_output(command))
 
 
 def listed(query: SandboxQuery) -> list[str]:
@@ -72,7 +73,7 @@ def test_a_drain_moves_sandboxes(box: Sandbox) -> None:
     pid, drained = counter(box), farfork("move", box.sandbox_id, "--to", "node-1")["node"]
     farfork("node", "drain", "node-1")
     try:
-        eventually(lambda: all(machine["node"] != drained for machine in farfork("ls")["machines"]))
+        eventually(lambda: {machine["node"] == drained for machine in farfork("ls")["machines"]} == {False})
     finally:
         farfork("node", "undrain", "node-1")
     assert adds(box, pid, 2) == 42

@@ -69,7 +69,7 @@ impl Stage {
         command.env("E2B_VOLUME_API_URL", &gateways[0]);
         command.envs([("E2B_DOMAIN", "farfork.test:3000"), ("FARFORK", PROGRAM), ("PYTHONDONTWRITEBYTECODE", "1")]);
         command.envs([("SSL_CERT_FILE", at("ca.pem")), ("PYTHONPATH", at("installed"))]);
-        command.env("FARFORK_SOCKET", &self.cluster.node(1).socket);
+        command.env("FARFORK_SOCKET", &self.cluster.node(1).socket).env("VOTER_SOCKET", &self.cluster.node(0).socket);
         command
     }
 
