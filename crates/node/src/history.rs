@@ -87,6 +87,9 @@ pub fn common_ancestor(one: &History, other: &History) -> Option<Ancestor> {
         let image = |events: &[&Arc<Event>]| ancestor_of(events.first().filter(|event| event.kind == EventKind::Fork)?);
         return image(&one).filter(|found| Some(*found) == image(&other));
     };
+    if in_one == 0 && may_lack_rollbacks(&one) || in_other == 0 && may_lack_rollbacks(&other) {
+        return None;
+    }
     let (last, next) = (one[in_one].id, [one.get(in_one + 1), other.get(in_other + 1)]);
     let is_at_checkpoint =
         |event: Option<&&Arc<Event>>| event.map_or(one[in_one].kind == EventKind::Checkpoint, |of| of.state == Some(last));
@@ -96,6 +99,22 @@ pub fn common_ancestor(one: &History, other: &History) -> Option<Ancestor> {
     // Checkpoints are skipped, since the other history may have dropped them. The IDs of states begin with their time.
     let departures = [&one[in_one + 1..], &other[in_other + 1..]].map(|rest| rest.iter().find_map(|event| event.state));
     departures.into_iter().flatten().min().map(Ancestor::State)
+}
+
+/// Whether rollbacks may have been dropped after a history's first event. That happens only when little else is left in it.
+fn may_lack_rollbacks(events: &[&Arc<Event>]) -> bool {
+    events.iter().filter(|event| event.kind == EventKind::Rollback).count() >= EVENTS_MAX - 8
+}
+
+/// Like [`common_ancestor`], for the history of a checkpoint, which ends with its own event. If `other` descends from the
+/// checkpoint, that is the checkpoint itself.
+#[must_use]
+pub fn ancestor_with_checkpoint(saved: &History, other: &History) -> Option<Ancestor> {
+    let (own, ancestor) = (saved.events.last()?.id, common_ancestor(saved, other));
+    // A full history may have dropped the checkpoint. It then departs from their line only after it.
+    let is_later = |state: Uuid| state > own && saved.events.iter().all(|event| event.state != Some(state));
+    let was_dropped = other.events.len() >= EVENTS_MAX && matches!(ancestor, Some(Ancestor::State(state)) if is_later(state));
+    if was_dropped || other.events.iter().any(|event| event.id == own) { Some(Ancestor::State(own)) } else { ancestor }
 }
 
 /// Returns the effects that are not inherited from before the machine's fork or branch.
@@ -188,7 +207,13 @@ mod tests {
         let busy = (0..500).fold(parent.clone(), |history, _| then(&history, EventKind::Merge));
         let aged = |history: &History| (0..500).fold(history.clone(), |history, _| then(&history, EventKind::Checkpoint));
         let long = aged(&parent);
+        let retried = (0..500).fold(rolled_back.clone(), |history, _| {
+            let saved = then(&history, EventKind::Checkpoint);
+            let state = saved.events.last().map(|checkpoint| checkpoint.id);
+            with_event(&saved, Event { state, ..event(EventKind::Rollback, parent.root, None) })
+        });
         let cases = [
+            (&second, &retried, None),
             (&first, &parent, at_first),
             (&first, &saved, at_first),
             (&first, &second, at_first),
@@ -208,6 +233,9 @@ mod tests {
         for (number, (one, other, expected)) in cases.into_iter().enumerate() {
             assert_eq!((common_ancestor(one, other), common_ancestor(other, one)), (expected, expected), "case {number}");
         }
+        let at_checkpoint = Some(Ancestor::State(checkpoint));
+        let with_checkpoint = [&second, &aged(&second), &aged(&first)].map(|other| ancestor_with_checkpoint(&saved, other));
+        assert_eq!(with_checkpoint, [at_checkpoint, at_checkpoint, at_first]);
         assert_eq!((long.events.len(), origin(&long), origin(&second)), (EVENTS_MAX, Some(Ancestor::Image(image)), at_second));
     }
 

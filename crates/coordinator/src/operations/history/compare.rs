@@ -6,7 +6,7 @@ use agent::protocol::{FromAgent, REVISION_COMPARE, ToAgent};
 use api::Caller;
 use api::wire::{DiffAnswer, DiffRequest, Effect, EventKind, MergeAnswer, MergeRequest, MergeSide};
 use node::guest::client::GuestError;
-use node::history::{self, Ancestor};
+use node::history;
 
 use super::peers::{COMPARE_TIMEOUT, HistoryOrder};
 use super::report::Report;
@@ -96,11 +96,9 @@ impl Operations {
             Some(base) => self.find_side(caller, base).await?,
             None => {
                 let histories = source.history.as_ref().zip(target.history.as_ref());
-                let ancestor = histories.and_then(|(theirs, ours)| {
-                    // A checkpoint ends with its own event. If the target descends from it, it has nothing to add.
-                    let own = theirs.events.last().filter(|_| matches!(source.files, Files::Template(_)));
-                    let own = own.filter(|own| ours.events.iter().any(|event| event.id == own.id));
-                    own.map(|own| Ancestor::State(own.id)).or_else(|| history::common_ancestor(theirs, ours))
+                let ancestor = histories.and_then(|(theirs, ours)| match source.files {
+                    Files::Template(_) => history::ancestor_with_checkpoint(theirs, ours),
+                    _ => history::common_ancestor(theirs, ours),
                 });
                 source.at(ancestor.ok_or_else(|| HistoryError::Unrelated(source.given.clone(), target.given.clone()))?)
             }
