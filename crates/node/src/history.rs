@@ -101,7 +101,8 @@ pub fn common_ancestor(one: &History, other: &History) -> Option<Ancestor> {
     departures.into_iter().flatten().min().map(Ancestor::State)
 }
 
-/// Whether rollbacks may have been dropped after a history's first event. That happens only when little else is left in it.
+/// Whether rollbacks may have been dropped after a history's first event. They are dropped last, so the history is then almost
+/// all rollbacks. The margin of 8 covers its origin and its newest other events.
 fn may_lack_rollbacks(events: &[&Arc<Event>]) -> bool {
     events.iter().filter(|event| event.kind == EventKind::Rollback).count() >= EVENTS_MAX - 8
 }
@@ -111,7 +112,7 @@ fn may_lack_rollbacks(events: &[&Arc<Event>]) -> bool {
 #[must_use]
 pub fn ancestor_with_checkpoint(saved: &History, other: &History) -> Option<Ancestor> {
     let (own, ancestor) = (saved.events.last()?.id, common_ancestor(saved, other));
-    // A full history may have dropped the checkpoint. It then departs from their line only after it.
+    // A full history may have dropped the checkpoint. The ancestor that was found is then newer than the checkpoint.
     let is_later = |state: Uuid| state > own && saved.events.iter().all(|event| event.state != Some(state));
     let was_dropped = other.events.len() >= EVENTS_MAX && matches!(ancestor, Some(Ancestor::State(state)) if is_later(state));
     if was_dropped || other.events.iter().any(|event| event.id == own) { Some(Ancestor::State(own)) } else { ancestor }

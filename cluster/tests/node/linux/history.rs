@@ -139,6 +139,8 @@ fn real_moved_machine_runs_in_one_place_and_outlives_its_drained_node() {
         assert!(node.cli(&["move", &pinned, "--to", "node-1"]).err.contains("8080"));
         assert_eq!((starts(), sh(node, &pinned, "echo runs").as_str()), (before, "runs"));
         node.json(&["kill", &pinned]);
+    } else {
+        println!("SKIPPED: a port that is in use on one host only, which needs network namespaces");
     }
 
     for host in [1, 2, 0, 1] {

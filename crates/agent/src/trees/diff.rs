@@ -73,7 +73,7 @@ fn candidates(old: &mut dyn Tree, new: &mut dyn Tree) -> io::Result<Candidates> 
 }
 
 /// Compares these paths, and everything below those that are marked. Files with the same inode and times count as equal, unless
-/// they are suspect.
+/// `is_suspect` returns true for their path.
 fn compare(
     old: &mut dyn Tree,
     new: &mut dyn Tree,

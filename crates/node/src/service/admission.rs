@@ -36,7 +36,7 @@ impl Service {
     }
 
     /// Makes room for a machine that moves here, beside the others that do. Its memory becomes an image, which cannot be paged out.
-    /// The bytes stay reserved until the result is dropped.
+    /// The bytes count against other moves, but not against forks, until the result is dropped.
     ///
     /// # Errors
     /// [`NodeError::Engine`] of kind [`ErrorKind::Exhausted`] if it does not fit.

@@ -15,8 +15,8 @@
 //! | `interception` | making guests trust the CA of their secrets |
 //! | [`cluster`] | queries from the cluster layer |
 
-pub mod admission;
-mod children;
+mod admission;
+pub mod children;
 pub mod cluster;
 pub mod damage;
 pub mod fork;

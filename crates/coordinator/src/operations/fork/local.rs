@@ -100,6 +100,7 @@ impl Operations {
         let (host, order) = (self.host(), Arc::new(order));
         let _permit = self.admit_fork(&order).await?;
         if host.service().needs_image_for_claim(&order) {
+            // This opens the image, so that the reservation below counts its vCPUs.
             let order = Arc::clone(&order);
             host.run_mutating(move |service| service.amounts_of(&order)).await?;
         }
