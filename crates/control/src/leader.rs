@@ -18,6 +18,8 @@ use crate::timing::Timing;
 pub const TIME_ENTRY_INTERVAL: Duration = Duration::from_secs(5);
 /// How long an image that no template or job refers to is kept, in case such a template or job is about to be added.
 pub const UNNEEDED_TIMEOUT: Duration = Duration::from_secs(60);
+/// The same for the only copy on a draining node. A new template takes two commands, and nothing needs its image in between.
+pub const UNNEEDED_TIMEOUT_DRAINING: Duration = Duration::from_secs(5);
 
 /// Time of the last heartbeat that the leader received from each node.
 #[derive(Clone, Debug)]
@@ -114,10 +116,10 @@ fn images(
     // Release the image's copies if nothing has needed the image for `UNNEEDED_TIMEOUT`, and release copies on draining nodes.
     let stays = |id: &NodeId| !is_draining(id) && image.holders[id].is_kept();
     let settled_elsewhere = state.settled_and_up(image).filter(|id| !is_draining(id)).count();
-    let is_forgotten = image.unneeded.is_some_and(|since| now - since >= UNNEEDED_TIMEOUT);
+    let is_unneeded_for = |timeout| image.unneeded.is_some_and(|since| now - since >= timeout);
     for (id, holder) in image.holders.iter().filter(|(_, holder)| holder.is_kept()) {
-        let should_release =
-            is_forgotten || is_draining(id) && (!holder.is_settled() || need.is_none() || settled_elsewhere > 0);
+        let is_spare = !holder.is_settled() || settled_elsewhere > 0 || is_unneeded_for(UNNEEDED_TIMEOUT_DRAINING);
+        let should_release = is_unneeded_for(UNNEEDED_TIMEOUT) || is_draining(id) && is_spare;
         // Call `has_tasks` last, because it scans all tasks.
         if should_release && image.readers_of(*id).next().is_none() && !has_tasks(state, key, *id) {
             commands.push(Command::LetGo { key: key.clone(), node: *id });

@@ -6,7 +6,7 @@ use std::time::Duration;
 use control::Timing;
 use control::command::Command;
 use control::command::Kept;
-use control::leader::{Heard, UNNEEDED_TIMEOUT, tend};
+use control::leader::{Heard, UNNEEDED_TIMEOUT, UNNEEDED_TIMEOUT_DRAINING, tend};
 use control::place::{CPU, DEGREE, IN_SOFTWARE, Plan, Tier, Verdict, ZONE, plan, wanted};
 use control::reconcile::{Action, Observed, Run, Seen, reconcile};
 use control::state::{JobSpec, Outcome, Spread, Task};
@@ -202,6 +202,17 @@ fn leader_moves_images_off_draining_nodes_and_releases_unneeded_ones() {
     cluster.run(Command::RemoveTemplate { tenant, name }).unwrap();
     assert!(tend_at(&cluster, UNNEEDED_TIMEOUT - Duration::from_millis(1)).iter().all(|command| *command == Command::Note));
     assert_eq!(tend_at(&cluster, UNNEEDED_TIMEOUT), [Command::LetGo { key: key(1), node: node(2) }]);
+}
+
+#[test]
+fn draining_node_keeps_an_image_that_is_about_to_get_its_name() {
+    let mut cluster = Cluster::new(2, 10);
+    let (tenant, name) = cluster.state.templates.keys().next().unwrap().clone();
+    cluster.run(Command::RemoveTemplate { tenant, name }).unwrap();
+    cluster.run(Command::Drain { node: node(1), is_draining: true }).unwrap();
+    let tend_at = |after: Duration| tend(&cluster.state, &Heard::since(cluster.now() + after), cluster.now() + after);
+    assert_eq!(tend_at(Duration::from_secs(1)), []);
+    assert_eq!(tend_at(UNNEEDED_TIMEOUT_DRAINING), [Command::LetGo { key: key(1), node: node(1) }]);
 }
 
 #[test]
