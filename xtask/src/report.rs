@@ -1,4 +1,5 @@
-//! Prints the summary of a test run from nextest's JUnit report: the slowest tests, every skip, and the totals.
+//! Prints the summary of a test run from nextest's JUnit report: the slowest tests, every skip, the causes of failures,
+//! and the totals.
 //!
 //! A test that cannot run on a host, in whole or in part, prints a line `SKIPPED: reason`. nextest counts it as passed.
 
@@ -10,6 +11,7 @@ use anyhow::{Context, Result};
 /// File with the skip reasons that CI allows.
 const ALLOWED_SKIPS: &str = ".config/allowed-skips";
 const SLOWEST_SHOWN: usize = 10;
+const EXCERPT_LINES_MAX: usize = 12;
 
 /// The result of one test.
 #[derive(Debug, PartialEq)]
@@ -19,12 +21,14 @@ pub(crate) struct Outcome {
     has_failed: bool,
     /// Reasons for the test's skips.
     skips: Vec<String>,
+    /// The lines of the output that explain a failure.
+    excerpt: Vec<String>,
 }
 
 impl Outcome {
     /// Returns the outcome of a test that was excluded from the run.
     pub(crate) fn not_run(name: &str, reason: &str) -> Self {
-        Self { name: name.to_owned(), seconds: 0.0, has_failed: false, skips: vec![reason.to_owned()] }
+        Self { name: name.to_owned(), seconds: 0.0, has_failed: false, skips: vec![reason.to_owned()], excerpt: Vec::new() }
     }
 
     /// Whether this is the named test, and it passed without a skip.
@@ -47,10 +51,21 @@ pub(crate) fn parse(junit: &str) -> Result<Vec<Outcome>> {
                 name: format!("{} {}", attribute("classname")?, attribute("name")?),
                 seconds: attribute("time")?.parse()?,
                 has_failed: children(["failure", "error"]).next().is_some(),
+                excerpt: output.clone().flat_map(excerpt).take(EXCERPT_LINES_MAX).collect(),
                 skips: output.flat_map(str::lines).filter_map(skip_reason).collect(),
             })
         })
         .collect()
+}
+
+/// Returns the seeds, the panics, and the failures that pytest and Schemathesis report.
+fn excerpt(output: &str) -> impl Iterator<Item = String> {
+    let is_panic = |line: &str| line.contains(" panicked at ");
+    let is_marked = |line: &str| line.contains("FARFORK_SEED=") || line.starts_with("E   ") || line.starts_with("___");
+    let pairs = output.lines().zip([""].into_iter().chain(output.lines()));
+    pairs
+        .filter(move |(line, previous)| is_marked(line) || is_panic(line) || is_panic(previous))
+        .map(|(line, _)| format!("{line:.300}"))
 }
 
 /// The reason, if this line of a test's output reports a skip.
@@ -69,6 +84,10 @@ pub(crate) fn close(root: &Path, mut outcomes: Vec<Outcome>, is_strict: bool) ->
     outcomes.sort_by(|a, b| a.name.cmp(&b.name));
     for test in &outcomes {
         test.skips.iter().for_each(|reason| println!("SKIPPED {}: {reason}", test.name));
+    }
+    for test in outcomes.iter().filter(|test| test.has_failed) {
+        println!("FAILED {}", test.name);
+        test.excerpt.iter().for_each(|line| println!("    {line}"));
     }
     let allowed = fs::read_to_string(root.join(ALLOWED_SKIPS)).context(ALLOWED_SKIPS)?;
     let refused = if is_strict { unlisted(&outcomes, &allowed) } else { Vec::new() };
@@ -97,14 +116,20 @@ mod tests {
         <testcase name="one" classname="a" time="0.5"><system-out>running 1 test
 test one ... SKIPPED: needs root &amp; loop devices
 main: 7 us (skipped: there is none)</system-out><system-err>skipped: no KVM</system-err></testcase>
-        <testcase name="two" classname="a" time="12.25"><failure type="test failure"/></testcase>
+        <testcase name="two" classname="a" time="12.25"><failure type="test failure"/><system-out>FARFORK_SEED=7
+running
+E   assert 1 == 2</system-out><system-err>thread 'two' panicked at a.rs:1:
+too few
+the node's log</system-err></testcase>
     </testsuite></testsuites>"#;
 
     #[test]
     fn skips_and_failures_are_read_from_the_report() {
         let skips = vec!["needs root & loop devices".to_owned(), "no KVM".to_owned()];
-        let one = Outcome { name: "a one".to_owned(), seconds: 0.5, has_failed: false, skips };
-        let two = Outcome { name: "a two".to_owned(), seconds: 12.25, has_failed: true, skips: Vec::new() };
+        let one = Outcome { name: "a one".to_owned(), seconds: 0.5, has_failed: false, skips, excerpt: Vec::new() };
+        let excerpt =
+            ["FARFORK_SEED=7", "E   assert 1 == 2", "thread 'two' panicked at a.rs:1:", "too few"].map(str::to_owned).into();
+        let two = Outcome { name: "a two".to_owned(), seconds: 12.25, has_failed: true, skips: Vec::new(), excerpt };
         assert_eq!(parse(REPORT).unwrap(), [one, two]);
     }
 
