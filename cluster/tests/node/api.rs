@@ -185,3 +185,11 @@ fn network_request_is_rejected_without_a_guest_network() {
     node.http("POST", &branch, br#"{"network":true}"#).refused(409, "NO_GUEST_NETWORK");
     assert_eq!(node.machines(), [machine], "nothing is left behind");
 }
+
+/// The fake agent responds with `Done`, after which no content follows.
+#[test]
+fn reading_a_file_fails_if_the_guest_does_not_open_it() {
+    let node = Node::start("");
+    let id = &ids(&node.http("POST", "/v1/forks", br#"{"from":{"guest":"probe"}}"#).json()["children"])[0];
+    node.http("GET", &format!("/v1/machines/{id}/files?path=/a"), b"").refused(422, "GUEST");
+}

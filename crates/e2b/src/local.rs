@@ -172,8 +172,10 @@ pub(crate) async fn write(guest: &mut Agent, order: &ToAgent, content: impl Asyn
 pub(crate) async fn variables(guest: &mut Agent) -> Result<BTreeMap<String, String>, Refusal> {
     match round_trip(guest, &file_request("0", VARIABLES, FileOperation::Read)).await {
         Err(refusal) if refusal.status == StatusCode::NOT_FOUND => return Ok(BTreeMap::new()),
-        response => response?,
-    };
+        Err(refusal) => return Err(refusal),
+        Ok(FromAgent::File(_)) => {}
+        Ok(_) => return Err(protocol_error()),
+    }
     let mut bytes = Vec::new();
     loop {
         match guest.receiver.receive().await? {

@@ -252,7 +252,9 @@ pub(crate) async fn remove(mut mounted: Mounted) -> Result<StatusCode, Refusal> 
 }
 
 pub(crate) async fn read(mut mounted: Mounted) -> Result<Response, Refusal> {
-    mounted.request(&mounted.path.clone(), FileOperation::Read).await?;
+    let FromAgent::File(_) = mounted.request(&mounted.path.clone(), FileOperation::Read).await? else {
+        return Err(protocol_error());
+    };
     let content = futures_util::stream::try_unfold(mounted, |mut mounted| async move {
         Ok::<_, io::Error>(match mounted.guest.receiver.receive().await.map_err(io::Error::other)? {
             FromAgent::Data(piece) => Some((piece, mounted)),

@@ -133,8 +133,10 @@ impl Operations {
     /// Fails if the caller has no such running machine on this node, or the file cannot be opened.
     pub async fn open_file(&self, caller: &Caller, given: &str, file: FileQuery) -> Result<Agent, OperationError> {
         let (request, (id, mut agent)) = (file_order(file, FileOperation::Read)?, self.agent_of(caller, given).await?);
-        self.in_time(id, round_trip(&mut agent, &request), file_code).await?;
-        Ok(agent)
+        match self.in_time(id, round_trip(&mut agent, &request), file_code).await? {
+            FromAgent::File(_) => Ok(agent),
+            _ => Err(GuestError::Unexpected.into()),
+        }
     }
 
     /// Writes a file, and creates its directories.
