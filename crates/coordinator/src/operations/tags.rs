@@ -10,7 +10,7 @@ use control::command::Command;
 use node::NodeError;
 use node::stay::Record;
 use types::{Digest, FullName, Name, Tenant};
-use uuid::Uuid;
+use uuid::{NoContext, Timestamp, Uuid};
 
 use super::{OperationError, Operations};
 use crate::error::ClusterError;
@@ -38,7 +38,9 @@ pub struct Snapshot {
 /// machine that the image comes from.
 #[must_use]
 pub fn generate_name(kind: &str, source: &Uuid) -> Name {
-    let name = format!("{kind}.{}.{:.22}", source.simple(), Uuid::now_v7().simple().to_string());
+    // Only random bits may follow the time. IDs of `Uuid::now_v7` from one millisecond differ only in digits that are cut off.
+    let id = Uuid::new_v7(Timestamp::now(NoContext));
+    let name = format!("{kind}.{}.{:.22}", source.simple(), id.simple().to_string());
     Name::parse(&name).expect("a kind and hex digits are a valid name")
 }
 
@@ -233,5 +235,18 @@ impl Operations {
             self.remove_template(caller, &FullName { tenant: tag.tenant.clone(), name: last.clone() }, false).await?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn builds_of_one_millisecond_get_different_ids() {
+        let ids: BTreeSet<_> = (0..20).map(|_| generated_id(&generate_name(BUILD, &Uuid::nil())).unwrap()).collect();
+        assert_eq!(ids.len(), 20);
     }
 }
