@@ -18,7 +18,7 @@ use crate::timing::Timing;
 pub const TIME_ENTRY_INTERVAL: Duration = Duration::from_secs(5);
 /// How long an image that no template or job refers to is kept, in case such a template or job is about to be added.
 pub const UNNEEDED_TIMEOUT: Duration = Duration::from_secs(60);
-/// The same for the only copy on a draining node. A new template takes two commands, and nothing needs its image in between.
+/// How long a draining node keeps the only copy of an unneeded image. This covers the time from `AddImage` to `PutTemplate`.
 pub const UNNEEDED_TIMEOUT_DRAINING: Duration = Duration::from_secs(5);
 
 /// Time of the last heartbeat that the leader received from each node.

@@ -38,7 +38,7 @@ pub struct Snapshot {
 /// machine that the image comes from.
 #[must_use]
 pub fn generate_name(kind: &str, source: &Uuid) -> Name {
-    // Only random bits may follow the time. IDs of `Uuid::now_v7` from one millisecond differ only in digits that are cut off.
+    // Not `Uuid::now_v7`: within a millisecond it counts up in the digits that the name cuts off, so names would collide.
     let id = Uuid::new_v7(Timestamp::now(NoContext));
     let name = format!("{kind}.{}.{:.22}", source.simple(), id.simple().to_string());
     Name::parse(&name).expect("a kind and hex digits are a valid name")
