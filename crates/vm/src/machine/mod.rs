@@ -182,7 +182,14 @@ impl Machine {
         self.running
     }
 
-    /// Why the machine ended, if it has.
+    /// Waits until every vCPU has paused, without asking any to. `false` if one did not within `timeout`.
+    #[cfg(feature = "testing")]
+    #[must_use]
+    pub fn wait_for_pause(&self, timeout: Duration) -> bool {
+        self.frame.monitor.wait_for_pause(timeout)
+    }
+
+    /// Why the machine ended, if it has. Its other vCPUs may run for a moment longer.
     #[must_use]
     pub fn ended(&self) -> Option<Ended> {
         self.frame.monitor.ended()

@@ -138,6 +138,11 @@ impl Monitor {
             }
         }
         self.give_order(Order::Hold);
+        self.wait_for_pause(timeout)
+    }
+
+    /// Waits until every vCPU has paused. `false` if one did not within `timeout`.
+    pub(crate) fn wait_for_pause(&self, timeout: Duration) -> bool {
         let mut state = self.lock();
         let any_unpaused =
             |state: &mut State| !state.vcpus.iter().all(|vcpu| matches!(vcpu.phase, Phase::Paused | Phase::Gone));

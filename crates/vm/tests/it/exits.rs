@@ -95,6 +95,7 @@ fn fatal_exit_of_one_vcpu_stops_the_others() {
     let spinning: Vec<_> = (1..3).map(|vcpu| Probe::on(&parent, vcpu).post(Command::Spin { rounds: None }).unwrap()).collect();
     let ProbeError::Ended(ended) = break_it(&parent, Fault::Triple) else { panic!("the machine did not stop") };
     assert_eq!(ended.reason, Reason::GuestTripleFault);
+    assert!(parent.wait_for_pause(Duration::from_secs(60)), "a vCPU is still running");
     for (vcpu, pending) in (1..3).zip(spinning) {
         assert!(matches!(Probe::on(&parent, vcpu).stop(pending), Err(ProbeError::Ended(_))));
     }
