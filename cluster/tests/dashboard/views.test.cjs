@@ -168,6 +168,18 @@ test("a job lists its failed tasks with their output", async (t) => {
   await assertNoMarkup(page);
 });
 
+test("a full page of failed tasks gets a next page when more tasks fail", async (t) => {
+  const [{ id }] = (await cliJson("job", "ls")).jobs;
+  const [page, earlier] = [await stage.open(t, "nodes"), await cliJson("job", "show", id)];
+  [earlier.job.is_ended, earlier.job.counts.failed] = [false, 25];
+  await page.route(`**/v1/jobs/${id}`, (route) => route.fulfill({ json: earlier }));
+  await page.getByRole("link", { name: "Jobs" }).click();
+  await page.waitForFunction(() => document.querySelectorAll("details").length === 25);
+  earlier.job.counts.failed = 28;
+  await page.getByRole("button", { name: "Next tasks" }).click();
+  await page.getByText("Task 31").waitFor();
+});
+
 test("histograms count each fork", async (t) => {
   const page = await stage.open(t, "latency");
   const forks = (await cliJson("ls", "--all")).machines.filter((machine) => machine.task).length + 2;
@@ -193,6 +205,8 @@ test("a hidden tab sends no requests, and catches up", async (t) => {
   await setHidden(true);
   const [machine] = await children("fork", "base");
   await cli("pause", machine);
+  // A poll that had begun may still send its remaining requests.
+  await page.waitForTimeout(2000);
   const sent = page.requested.length;
   // Longer than the interval at which this view polls.
   await page.waitForTimeout(2500);

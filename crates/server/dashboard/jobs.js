@@ -67,8 +67,9 @@ export function jobsView(root, cluster, signal) {
         draw();
       }
       const [failed, start] = [details?.job.counts.failed ?? 0, from];
-      // A full page stays as it is, so that new failures do not move what is being read.
-      if (failed && (!page || (page.tasks.length < PAGE_TASKS && searched !== `${start}/${failed}`))) {
+      // While the job runs, a full page with a successor stays as it is, so that new failures do not move what is being read.
+      const isKept = page?.tasks.length === PAGE_TASKS && page.next !== null && !details?.job.is_ended;
+      if (failed && (!page || (!isKept && searched !== `${start}/${failed}`))) {
         const found = await findFailed(selected, start, failed, signal);
         if (start === from) [page, searched] = [found, `${start}/${failed}`];
         draw();
