@@ -1,4 +1,4 @@
-//! The life of one cluster, from installation until its templates are restored into another cluster.
+//! The life of a cluster: installation, upgrades, and the restore of its templates into another cluster.
 
 use serde_json::Value;
 
@@ -67,6 +67,23 @@ fn cluster_is_installed_upgraded_under_load_resized_and_restored() {
         assert_eq!(other.said("command -v farfork; ls -d /var/lib/farfork /etc/farfork").out, "");
 
         lab.assert_no_secret_logged();
+    });
+}
+
+#[test]
+fn upgrade_pauses_and_resumes_a_machine_that_cannot_move() {
+    lab::inside("deploy::story::upgrade_pauses_and_resumes_a_machine_that_cannot_move", |lab| {
+        lab.start(&[("node-1", "bookworm")]);
+        let (hosts, node) = ([("node-1", true)], lab.host("node-1"));
+        play(lab, &inventory(lab, &packages(lab, 1), &hosts), "site", &[]).assert_ok();
+        node.sh("farfork template build base --rootfs base --memory 64MiB");
+        let sandbox = node.json("fork base")["children"][0]["id"].as_str().unwrap().to_owned();
+        node.sh(&format!("farfork exec {sandbox} -- sh -c 'echo kept >/dev/shm/note'"));
+        let process = || node.sh("systemctl show --property MainPID --value farfork");
+        let before = process();
+        play(lab, &inventory(lab, &packages(lab, 2), &hosts), "upgrade", &["-e", "farfork_drain_seconds=60"]).assert_ok();
+        assert_ne!(process(), before, "the node was not restarted");
+        assert_eq!(node.sh(&format!("farfork exec {sandbox} -- cat /dev/shm/note")), "kept\n");
     });
 }
 
