@@ -85,7 +85,8 @@ fn boot(cache: &Path, directory: &Path, memory_mib: u32, minutes: u32) -> Result
     let mut host = Command::new("timeout")
         .args([&format!("{minutes}m"), "qemu-system-x86_64", "-m", &memory_mib.to_string()])
         // One thread, one CPU and instruction-counted time: with several CPUs, guest memory was corrupted (QEMU 7.2 and 10.0).
-        // AVX is off because QEMU emulates it incorrectly for nested guests.
+        // AVX is off because QEMU emulates it incorrectly for nested guests. Protection keys must stay on: QEMU 7.2 does not
+        // intercept XSETBV, and without them a guest's kernel would not notice that and disable XSAVE.
         .args(["-accel", "tcg,thread=single", "-icount", "shift=0,sleep=off", "-smp", "1"])
         .args(["-cpu", "max,+svm,-avx,-avx2,-f16c,-fma,-vaes"])
         .args(["-nodefaults", "-no-user-config", "-no-reboot", "-display", "none", "-serial", "stdio"])
