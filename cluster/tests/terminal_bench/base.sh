@@ -26,7 +26,7 @@ END
     # The security archive is no mirror. Packages from there would not match those that tasks install later.
     mmdebstrap --quiet --variant=minbase --skip=cleanup/apt/lists --aptopt='Acquire::Languages "none"' \
         --dpkgopt=force-unsafe-io --dpkgopt='path-exclude=/usr/share/doc/*' --dpkgopt='path-exclude=/usr/share/locale/*' \
-        --include=ca-certificates,curl,git,jq,procps,sudo,tmux,tzdata,netbase,python3,python3-pip,python3-venv \
+        --include=ca-certificates,curl,git,jq,procps,sudo,tmux,tzdata,netbase,python3,python3-dev,python3-pip,python3-venv \
         --setup-hook="sed -i /security/d \"\$1/etc/apt/sources.list\"" \
         --customize-hook="sync-in $cache/authorities /usr/local/share/ca-certificates" \
         --customize-hook="copy-in $cache/venv/bin/uv $cache/venv/bin/uvx /usr/local/bin" \
