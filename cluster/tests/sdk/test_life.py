@@ -137,7 +137,7 @@ def test_templates_are_built_from_steps(tmp_path: Path) -> None:
         .copy("b.txt", "/opt/new/renamed", mode=0o600)
         .set_envs({"WHERE": 'in "$PWD"'})
         .run_cmd("cat lib/a texts/* /opt/new/renamed >all; echo $WHERE >>all; echo seen in the log")
-        .set_start_cmd("touch started; exec sleep infinity", "test -e started")
+        .set_start_cmd("touch /dev/shm/started; exec sleep infinity", "test -e /dev/shm/started")
     )
     log: list[str] = []
     built = Template.build(steps, "app:v1", on_build_logs=lambda entry: log.append(entry.message))

@@ -25,7 +25,7 @@ fn real_only_changed_steps_are_repeated_and_the_template_is_ready() {
              FROM {base}\nARG WORD=default\nENV GREETING=\"hello $WORD\"\nWORKDIR /app\nCOPY --chown=nobody --chmod=700 src src/\n\
              ADD archive /unpacked\nCOPY --from=tools /out/* /opt/\n\
              RUN --mount=type=cache,target=/cache echo {last} >>/cache/all && cp /cache/all /run/all\nUSER nobody\n\
-             HEALTHCHECK CMD test -e /tmp/ready\nCMD sleep 1; pwd >/tmp/ready; exec sleep 1000\n"
+             HEALTHCHECK CMD test -e /dev/shm/up\nCMD sleep 1; pwd >/dev/shm/up; exec sleep 1000\n"
         )
     };
     let built = |last: &str| build(&node, "app", context.path(), &dockerfile(last), &["--build-arg", "WORD=you"]);
@@ -33,7 +33,7 @@ fn real_only_changed_steps_are_repeated_and_the_template_is_ready() {
     assert_eq!(steps_run(&first), ["FROM", "RUN", "WORKDIR", "COPY", "ADD", "COPY", "RUN", "start"]);
     assert!(first.err.contains("\nseen in the log\n") && first.out.contains("20 GiB"), "{first:?}");
     let command =
-        "echo $OF_BASE $GREETING; stat -c '%U %a' src/deep/b /tmp/ready; ls src; cat /tmp/ready /unpacked/deep/b /opt/tool
+        "echo $OF_BASE $GREETING; stat -c '%U %a' src/deep/b /dev/shm/up; ls src; cat /dev/shm/up /unpacked/deep/b /opt/tool
         cat /run/all; pidof sleep | wc -w; ls -d /cache /.farfork* 2>/dev/null; true";
     let expected = "kept hello you\nnobody 700\nnobody 644\na\ndeep\n/app\nb\ntool\nfirst\n1";
     assert_eq!(in_fork(&node, &["app"], &format!("cd /app; {command}")), expected);

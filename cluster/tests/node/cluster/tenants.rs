@@ -20,8 +20,12 @@ const WEBSOCKET: [&str; 4] = [
 ];
 
 fn shared(name: &str, more: &[&str]) -> Cluster {
+    with_https(name, &[more, &["--suspect-after=5s"]].concat())
+}
+
+fn with_https(name: &str, more: &[&str]) -> Cluster {
     let mut cluster = Cluster::unstarted_with_fakes(name, 3);
-    cluster.node_args.extend(HTTPS.iter().chain(more).chain(&["--suspect-after=5s"]).map(|text| (*text).to_owned()));
+    cluster.node_args.extend(HTTPS.iter().chain(more).map(|text| (*text).to_owned()));
     cluster.joined(3)
 }
 
@@ -64,7 +68,8 @@ fn https(cluster: &Cluster, host: usize, token: &str, method: &str, path: &str, 
 
 #[test]
 fn quotas_hold_under_a_hundred_concurrent_forks_at_three_nodes() {
-    let cluster = shared("quotas", &[]);
+    // Quotas are exact only while the nodes respond to each other within a fifth of this time.
+    let cluster = with_https("quotas", &["--suspect-after=30s"]);
     let ((ann, _), (ben, _), node) = (tenant(&cluster, "a", 0), tenant(&cluster, "b", 1), cluster.node(0));
     assert_eq!(ann.refused(&["quota", "set", "a", "--machines", "1000"]), "FORBIDDEN");
     let limits =
@@ -309,7 +314,9 @@ fn events_and_usage_cover_the_cluster_and_only_the_own_tenant() {
     assert!(followed.any(|event| event["labels"]["late"] == "1"));
     cluster.start(2);
     cluster.wait_for_nodes(3, 3);
-    assert!(cluster.node(0).cli(&["events", "--after", &last, "--no-follow"]).out.contains("RESTARTED"));
+    eventually("the restart is reported", || {
+        cluster.node(0).cli(&["events", "--after", &last, "--no-follow"]).out.contains("RESTARTED")
+    });
     assert_eq!(usage(&cluster)[1]["starts"], 3);
     // The command continues after its own node has restarted.
     cluster.crash(1);

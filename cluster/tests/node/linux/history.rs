@@ -96,6 +96,8 @@ fn real_history_follows_a_machine_through_rollbacks_nodes_and_restarts() {
 
     (0..3).for_each(|host| cluster.crash(host));
     (0..3).for_each(|host| cluster.start(host));
+    // Until a node has registered again, the list shows its state from before the crash.
+    in_time("the nodes register", || (0..3).all(|host| cluster.node(host).log().contains("registered incarnation")));
     cluster.wait_for_nodes(3, 3);
     let node = cluster.node(2);
     assert_eq!(kinds(node, &id), "fork checkpoint checkpoint");

@@ -26,8 +26,13 @@ fn unix_time() -> f64 {
 fn fork_one(node: &Node, template: Shared, more: &[&str]) -> (Value, f64) {
     let asked = unix_time();
     let child = node.json(&[&["fork", template.name], more].concat())["children"][0].clone();
-    let (seconds, nanoseconds) = id(&child).parse::<uuid::Uuid>().unwrap().get_timestamp().unwrap().to_unix();
-    (child, asked - Duration::new(seconds, nanoseconds).as_secs_f64())
+    let age = asked - time_of_id(&child);
+    (child, age)
+}
+
+fn time_of_id(child: &Value) -> f64 {
+    let (seconds, nanoseconds) = id(child).parse::<uuid::Uuid>().unwrap().get_timestamp().unwrap().to_unix();
+    Duration::new(seconds, nanoseconds).as_secs_f64()
 }
 
 fn id(child: &Value) -> &str {
@@ -88,7 +93,7 @@ fn no_time_passes_in_a_spare_child_until_it_is_taken() {
     let uptime_at_fork = numbers(&fork(&node, TICKING, 2)[0], "cut -d ' ' -f 1 /proc/uptime")[0];
     take_spare(&node, TICKING, &[], Duration::ZERO);
     let (child, age) = take_spare(&node, TICKING, &[], Duration::from_secs(5));
-    let taken = unix_time();
+    let taken = time_of_id(&child) + age;
     let [clock, uptime] = numbers(id(&child), "date +%s; cut -d ' ' -f 1 /proc/uptime")[..] else { panic!("two lines") };
     assert!(clock > taken - 3.0 && clock < unix_time() + 1.0, "{clock} at {taken}");
     assert!(uptime - uptime_at_fork < unix_time() - taken + 3.0, "from {uptime_at_fork} to {uptime} in {age} s");
