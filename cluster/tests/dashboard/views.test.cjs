@@ -152,6 +152,20 @@ test("extents appear as they arrive over a slow link", async (t) => {
   await cli("kill", source, child);
 });
 
+test("the temporary machine of a diff disappears, although it has no events", async (t) => {
+  const page = await stage.open(t, "machines");
+  const listed = (await cliJson("ls")).machines.find((machine) => machine.id === parent);
+  const reader = { ...listed, id: `${parent.slice(0, -8)}00000000`, labels: { "farfork.diff": "" } };
+  const machines = [listed, reader];
+  await page.route(/\/v1\/machines\?/, (route) => route.fulfill({ json: { machines } }));
+  await page.reload();
+  await rowOf(page, reader.id).waitFor();
+  // Longer than the delay of a second listing after the page has loaded.
+  await page.waitForTimeout(2000);
+  machines.pop();
+  await rowOf(page, reader.id).waitFor({ state: "detached" });
+});
+
 test("a job lists its failed tasks with their output", async (t) => {
   const page = await stage.open(t, "jobs");
   await see(page, ".empty", "There are no jobs");

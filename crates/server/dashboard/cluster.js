@@ -3,6 +3,7 @@
 import { ApiError, json, lines, poll } from "./api.js";
 import { h } from "./dom.js";
 import { message, short } from "./format.js";
+import { isDiffReader } from "./lineage.js";
 
 const ENDED_MAX = 30_000;
 const ACTIVITY_MAX = 12;
@@ -269,6 +270,8 @@ export class Cluster extends EventTarget {
 
   /** @param {Machine} machine */
   #add(machine) {
+    // No event reports the end of such a machine, so the list has to be read again.
+    if (machine.state === "running" && isDiffReader(machine)) this.#isStale = true;
     if (machine.parent === machine.id) machine.parent = undefined;
     if (machine.node && machine.state === "running") this.#nodeIds.add(machine.node);
     // The gateway keeps its settings in this label.
