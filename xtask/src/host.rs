@@ -21,6 +21,9 @@ const TESTS: [&str; 4] = [
     "farfork::node linux::stories::real_branches",
 ];
 
+/// A test that needs KVM, but whose guests QEMU often deadlocks (docs/design/overview.md).
+const BROKEN_BY_QEMU: &str = "farfork::node linux::vcpus::real_four_vcpus_stay_correct_on_kvm";
+
 /// Prefix of the console line that carries the command's exit code.
 const EXIT_MARKER: &str = "xtask host: exit ";
 
@@ -124,7 +127,9 @@ fn tests(root: &Path) -> Result<String> {
     let debugfs = "mount -t debugfs none /sys/kernel/debug\n";
     let mut text = format!("export FARFORK_TEST_CPU=kvm\n{debugfs}failed=0\n");
     let all = soak::list(root, "test")?;
-    let needing = kvm::needing(root, &all)?;
+    let mut needing = kvm::needing(root, &all)?;
+    ensure!(needing.remove(BROKEN_BY_QEMU), "{BROKEN_BY_QEMU} is not among the tests that need KVM");
+    println!("SKIPPED {BROKEN_BY_QEMU}: QEMU can deliver an interrupt to a nested guest twice");
     let is_wanted = |name: &str| needing.contains(name) || TESTS.iter().any(|begin| name.starts_with(begin));
     for test in all.iter().filter(|test| is_wanted(&test.name())) {
         let run = quote_all(&[test.binary.display().to_string(), "--exact".to_owned(), test.case.clone()]);

@@ -47,9 +47,7 @@ fn branch_under_load(cluster: &Cluster, template: Shared, branches: usize) {
     node.json(&["resume", &parent]);
     check(node, &parent);
     let complaints = sh(node, &parent, "dmesg | grep -i -E 'stall|unstable|BUG:|WARNING:' || true");
-    // QEMU 7.2, which emulates the host of `cargo xtask host`, does not intercept XSETBV. Guests warn of that when they boot.
-    let is_qemu = std::fs::read_to_string("/proc/cpuinfo").unwrap().contains("QEMU TCG");
-    assert!(complaints.lines().all(|line| is_qemu && line.contains("PID: 0 at arch/x86/kernel/fpu/xstate.c")), "{complaints}");
+    assert_eq!(complaints, "");
 }
 
 #[test]
