@@ -1,5 +1,6 @@
 //! Listing, admitting, draining and removing nodes, and explaining placement.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use api::wire::{self, ClusterAnswer, ErrorAnswer, ExplainAnswer, Explained, MachineAnswer, NodeFactsAnswer, NodeRow, Room};
@@ -49,11 +50,17 @@ impl Operations {
     /// [`OperationError`] if the node is not in a cluster, or a quorum is needed and there is none.
     pub async fn cluster_status(&self, is_stale: bool) -> Result<ClusterAnswer, OperationError> {
         let member = self.member()?;
-        if !is_stale {
+        let running = if is_stale { BTreeMap::new() } else { self.running_on_draining_nodes(&*member.read().await?).await };
+        if !running.is_empty() {
+            // A machine that has just left must show as a move.
             member.read().await?;
         }
         let (state, applied) = member.consensus.stale_and_index();
         let (usage, in_use, voters) = (state.usage(), state.in_use(), member.consensus.voters());
+        let room_of = |all: &BTreeMap<NodeId, Resources>, id: &NodeId| {
+            let recorded = room(all.get(id).copied().unwrap_or_default());
+            Room { machines: recorded.machines.max(running.get(id).copied().unwrap_or(0)), ..recorded }
+        };
         let row = |(id, node): (&NodeId, &Node)| NodeRow {
             id: *id,
             name: node.facts.name.to_string(),
@@ -65,8 +72,8 @@ impl Operations {
             is_draining: node.is_draining,
             moves: state.moves_from(*id) as u64,
             capacity: room(node.facts.capacity),
-            taken: room(usage.get(id).copied().unwrap_or_default()),
-            in_use: Some(room(in_use.get(id).copied().unwrap_or_default())),
+            taken: room_of(&usage, id),
+            in_use: Some(room_of(&in_use, id)),
             images: state.images.values().filter(|image| image.holders.contains_key(id)).count() as u64,
             cpu: Some((&node.facts.profile).into()),
             version: node.facts.labels.get(VERSION).cloned(),
@@ -79,6 +86,18 @@ impl Operations {
             time_ms: state.time.0,
             is_stale,
         })
+    }
+
+    /// Asks the draining nodes how many machines they run, and omits those that do not respond. The state learns of branches and
+    /// moved machines with a delay, during which a node would look drained.
+    async fn running_on_draining_nodes(&self, state: &State) -> BTreeMap<NodeId, u64> {
+        let (caller, mut requests) = (&Caller::of_node(self.node_id(), None), Vec::new());
+        for (&id, node) in &state.nodes {
+            if node.is_draining && node.life == Life::Up {
+                requests.push(async move { Some((id, self.node_facts(caller, &id.to_string(), false).await.ok()?.running)) });
+            }
+        }
+        futures_util::future::join_all(requests).await.into_iter().flatten().collect()
     }
 
     /// Creates a single-use token that lets a node join. `by` is the node that forwarded the request, if any.
