@@ -1,8 +1,10 @@
 #!/bin/sh
-# Prints the path of a Debian 13 with Python that stands in for the base images of Terminal-Bench. It is made once, which needs
+# Usage: base.sh SUITE
+# Prints the path of a Debian archive with Python that stands in for the base images of Terminal-Bench. It is made once, which needs
 # mmdebstrap. It trusts this host's CA certificates, and has uv, which the tasks' tests would download from outside the mirrors.
 set -eu
-cache=${XDG_CACHE_HOME:-$HOME/.cache}/farfork/terminal-bench
+suite=$1
+cache=${XDG_CACHE_HOME:-$HOME/.cache}/farfork/terminal-bench/$suite
 made=$cache/$(sha256sum <"$0" | cut -c1-16).tar
 if [ ! -e "$made" ]; then
     rm -rf "$cache"
@@ -14,10 +16,12 @@ if [ ! -e "$made" ]; then
 set -eu
 update-ca-certificates
 rm /usr/lib/python3*/EXTERNALLY-MANAGED
-ln -s /usr/bin/python3 /usr/bin/pip /usr/local/bin/
+# As in Python's container images, pip can replace itself. It cannot remove Debian's copies of these packages.
+pip install --quiet --no-cache-dir --ignore-installed --root-user-action ignore pip packaging setuptools wheel
+ln -s /usr/bin/python3 /usr/local/bin/
 ln -s /usr/bin/python3 /usr/local/bin/python
 mkdir -p /app /root/.local/bin
-mv /usr/local/bin/uv /usr/local/bin/uvx /root/.local/bin
+ln -s /usr/local/bin/uv /usr/local/bin/uvx /root/.local/bin
 echo 'PATH=$HOME/.local/bin:$PATH' >/root/.local/bin/env
 # As in Debian's container images, installing a package starts no service.
 printf '#!/bin/sh\nexit 101\n' >/usr/sbin/policy-rc.d.new
@@ -31,7 +35,7 @@ END
         --customize-hook="sync-in $cache/authorities /usr/local/share/ca-certificates" \
         --customize-hook="copy-in $cache/venv/bin/uv $cache/venv/bin/uvx /usr/local/bin" \
         --customize-hook="env -i PATH=/usr/sbin:/usr/bin chroot \"\$1\" sh <'$cache/hook'" \
-        trixie "$cache/root" >&2
+        "$suite" "$cache/root" >&2
     mv "$cache/root/usr/sbin/policy-rc.d.new" "$cache/root/usr/sbin/policy-rc.d"
     tar --create --file "$cache/new.tar" --numeric-owner --one-file-system --exclude './dev/*' --directory "$cache/root" .
     rm -rf --one-file-system "$cache/root" "$cache/venv"

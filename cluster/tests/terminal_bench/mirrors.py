@@ -15,14 +15,13 @@ from pathlib import Path
 
 RANGE = "198.51.100.0/24"
 NAME_SERVER = ("127.0.0.1", 5353)
-REGISTRY = ("127.0.0.1", 5000)
 CONNECT_TIMEOUT_SECONDS = 60
 CLONE_NEWNET = 0x40000000
 
 
 @contextlib.contextmanager
-def network(mirrors: list[str], registry: Path) -> Iterator[list[str]]:
-    """Creates the network, and yields the words that run a command on its host. `registry` is a Unix socket."""
+def network(mirrors: list[str], registries: dict[int, Path]) -> Iterator[list[str]]:
+    """Creates the network, and yields the words that run a command on its host. `registries` maps its ports to Unix sockets."""
     host, world = (f"farfork-tb-{os.getpid()}-{part}" for part in ("host", "world"))
     addresses = {name: f"198.51.100.{number}" for number, name in enumerate(mirrors, 10)}
     with contextlib.ExitStack() as cleanup:
@@ -37,7 +36,8 @@ def network(mirrors: list[str], registry: Path) -> Iterator[list[str]]:
             ip(f"-netns {world} address add {address}/24 dev downlink")
             for port in (80, 443):
                 start(relay, bind_in(world, socket.SOCK_STREAM, (address, port)), (name, port))
-        start(relay, bind_in(host, socket.SOCK_STREAM, REGISTRY), registry)
+        for port, registry in registries.items():
+            start(relay, bind_in(host, socket.SOCK_STREAM, ("127.0.0.1", port)), registry)
         start(answer_queries, bind_in(host, socket.SOCK_DGRAM, NAME_SERVER), addresses)
         yield ["nsenter", f"--net=/run/netns/{host}"]
 

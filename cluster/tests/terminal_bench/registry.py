@@ -3,12 +3,14 @@
 import contextlib
 import hashlib
 import http.client
+import io
 import json
 import socket
 import subprocess
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from typing import IO
 
 REPOSITORY = "bench/base"
 START_TIMEOUT_SECONDS = 60
@@ -16,9 +18,9 @@ OCI = "application/vnd.oci.image"
 
 
 @contextlib.contextmanager
-def serve(directory: Path, layer: Path, config: dict[str, object]) -> Iterator[Path]:
-    """Serves an uncompressed layer as `REPOSITORY:latest`, and yields the registry's Unix socket."""
-    path, settings = directory / "registry.sock", directory / "registry.yml"
+def serve(path: Path, directory: Path, layer: Path, config: dict[str, object]) -> Iterator[None]:
+    """Serves an uncompressed layer as `REPOSITORY:latest` on the Unix socket `path`, and stores it in `directory`."""
+    settings = directory / "registry.yml"
     storage = {"filesystem": {"rootdirectory": str(directory / "registry")}}
     settings.write_text(json.dumps({"version": 0.1, "storage": storage, "http": {"net": "unix", "addr": str(path)}}))
     with subprocess.Popen(
@@ -30,28 +32,31 @@ def serve(directory: Path, layer: Path, config: dict[str, object]) -> Iterator[P
                 if server.poll() is not None or time.monotonic() > deadline:
                     raise RuntimeError("docker-registry did not start")
                 time.sleep(0.1)
-            files = upload(path, "layer.v1.tar", layer.read_bytes())
+            with layer.open("rb") as content:
+                files = upload(path, "layer.v1.tar", content)
             rootfs = {"type": "layers", "diff_ids": [files["digest"]]}
             image = {"architecture": "amd64", "os": "linux", "config": config, "rootfs": rootfs}
-            described = upload(path, "config.v1+json", json.dumps(image).encode())
+            described = upload(path, "config.v1+json", io.BytesIO(json.dumps(image).encode()))
             kind = f"{OCI}.manifest.v1+json"
             manifest = {"schemaVersion": 2, "mediaType": kind, "config": described, "layers": [files]}
             request(path, "PUT", f"/v2/{REPOSITORY}/manifests/latest", json.dumps(manifest).encode(), kind)
-            yield path
+            yield
         finally:
             server.kill()
+            path.unlink(missing_ok=True)
 
 
-def upload(path: Path, kind: str, content: bytes) -> dict[str, object]:
-    digest = f"sha256:{hashlib.sha256(content).hexdigest()}"
+def upload(path: Path, kind: str, content: io.BufferedReader | io.BytesIO) -> dict[str, object]:
+    digest, size = f"sha256:{hashlib.file_digest(content, 'sha256').hexdigest()}", content.seek(0, io.SEEK_END)
+    content.seek(0)
     location = request(path, "POST", f"/v2/{REPOSITORY}/blobs/uploads/", b"")
     request(path, "PUT", f"{location}&digest={digest}", content)
-    return {"mediaType": f"{OCI}.{kind}", "digest": digest, "size": len(content)}
+    return {"mediaType": f"{OCI}.{kind}", "digest": digest, "size": size}
 
 
-def request(path: Path, method: str, url: str, body: bytes, kind: str = "application/octet-stream") -> str:
+def request(path: Path, method: str, url: str, body: bytes | IO[bytes], kind: str = "application/octet-stream") -> str:
     """Sends a request, and returns the response's `Location`."""
-    with contextlib.closing(http.client.HTTPConnection("registry")) as connection:
+    with contextlib.closing(http.client.HTTPConnection("registry", blocksize=1 << 20)) as connection:
         connection.sock = socket.socket(socket.AF_UNIX)
         connection.sock.connect(str(path))
         connection.request(method, url, body, {"Content-Type": kind})
