@@ -14,7 +14,7 @@ ENVIRONMENT = ["PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bi
 CONFIG: dict[str, object] = {"Cmd": ["bash"], "Env": ENVIRONMENT}
 # Debian 12 and 13. The compilers and libraries of Debian 12 are closer to those of most tasks' images.
 SUITES = ("bookworm", "trixie")
-# Only Debian's packages and wheels are installed on the host, so none of a task's own code runs there.
+# The host installs Debian's packages and wheels. It builds no source distribution, and runs none of a task's scripts.
 COMMANDS = {
     "apt": ["apt-get", "install", "--yes"],
     "pip": ["pip", "install", "--no-cache-dir", "--only-binary", ":all:"],
