@@ -63,7 +63,7 @@ def with_packages(suites: tuple[str, ...], text: str, directory: Path, log: IO[s
     # uv refuses a wheel that has a `__pycache__` among its scripts, which are in `NAME.data`.
     run(root, ["python3", "-m", "compileall", "-qq", "-x", r"/tests/|\.data/", "/root/.cache/uv"], log)
     if "apt" not in failures[root] and not NEEDS_INDEX.search(text):
-        # Each `apt-get update` would take the software CPU half a minute.
+        # Without an index, the task's own apt commands are fast on the software CPU.
         run(root, ["sh", "-c", ": >/etc/apt/sources.list && rm -r /var/lib/apt/lists/*"], log)
     layer = directory / "layer.tar"
     subprocess.run(["tar", "--create", "--numeric-owner", "--file", layer, "--directory", root, "."], check=True)

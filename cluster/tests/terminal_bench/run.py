@@ -46,7 +46,7 @@ class Result:
 
 @dataclass
 class Slot:
-    """What one of the tasks that run at once has for itself."""
+    """The ports and registry socket of one concurrent task."""
 
     number: int
     registry_socket: Path
@@ -82,10 +82,13 @@ def main() -> int:
         new.rename(converted)
     names = sorted(task.parent.name for task in options.tasks.glob("*/task.yaml"))
     results = {name: load(options.results, name) or obstacle(converted / name, options.mirror) for name in names}
-    if unknown := set(options.only or ()) - set(names):
-        parser.error(f"{options.tasks} has no task {', '.join(sorted(unknown))}")
+    for name in options.only or ():
+        if name not in names:
+            parser.error(f"{options.tasks} has no task {name}")
+        if reason := obstacle(converted / name, options.mirror):
+            parser.error(f"{name} cannot run: {reason.outcome} {reason.detail}")
     todo = options.only or sorted((name for name in names if not results[name]), key=lambda name: cost(converted / name))
-    # Made now, since tasks that run at once would each make them.
+    # Build the base images first, so that concurrent tasks do not race to build them.
     for suite in images.SUITES:
         images.base(suite)
     deadline, slots = time.monotonic() + options.stop_after, queue.SimpleQueue[Slot]()
