@@ -16,6 +16,7 @@
 //! crate's optimisation level; a boxed one is compiled once, here.
 #![forbid(unsafe_code)]
 
+mod cache_names;
 pub mod error;
 #[cfg(feature = "testing")]
 pub mod fuzzing;

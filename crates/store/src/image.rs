@@ -1,6 +1,7 @@
 //! An image in the store. Its hash pages and extents are read when they are needed.
 
 use std::collections::{HashMap, HashSet};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
@@ -336,6 +337,20 @@ impl StoredImage {
         self.add_name(name, None)
     }
 
+    /// Like [`Self::save_as`], but atomically takes the name from any image that has it.
+    ///
+    /// # Errors
+    /// If an extent is missing, or the store cannot be written. The name then has either image.
+    ///
+    /// # Panics
+    /// If the name belongs to another tenant.
+    pub fn save_replacing(&self, name: &FullName) -> Result<(), StoreError> {
+        self.hold.part.names.replace(self.durable_entry(name, None)?)?;
+        self.hold.part.may_have_garbage.store(true, Ordering::Relaxed);
+        self.hold.keep_only_image();
+        Ok(())
+    }
+
     /// Gives a name to an image whose extents are still to be fetched. `origin` becomes [`Entry::origin`].
     ///
     /// # Errors
@@ -356,13 +371,17 @@ impl StoredImage {
     }
 
     fn add_name(&self, name: &FullName, origin: Option<String>) -> Result<(), StoreError> {
+        self.hold.part.names.add(self.durable_entry(name, origin)?)?;
+        self.hold.keep_only_image();
+        Ok(())
+    }
+
+    /// Syncs the image, and returns the entry that would give it a name.
+    fn durable_entry(&self, name: &FullName, origin: Option<String>) -> Result<Entry, StoreError> {
         assert_eq!(name.tenant, *self.tenant(), "an image is named within its own tenant");
         self.make_durable(origin.is_none())?;
         let extents: u64 = self.pages.iter().flatten().filter_map(|slot| Some(u64::from(slot.get()?.data_count()))).sum();
-        let entry = Entry { name: name.clone(), digest: Some(self.digest), data_bytes: extents * EXTENT_SIZE, origin };
-        self.hold.part.names.add(entry)?;
-        self.hold.keep_only_image();
-        Ok(())
+        Ok(Entry { name: name.clone(), digest: Some(self.digest), data_bytes: extents * EXTENT_SIZE, origin })
     }
 
     /// Syncs the manifest and the extents that are present. With `is_complete`, fails if an extent is missing.

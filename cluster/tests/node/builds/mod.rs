@@ -6,6 +6,7 @@ mod dockerfiles;
 mod guide;
 mod images;
 mod recipes;
+mod replacing;
 
 use std::fs;
 use std::path::Path;

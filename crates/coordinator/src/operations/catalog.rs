@@ -14,10 +14,10 @@ use hyper::Method;
 use types::{Digest, FullName, Name, NodeId, Tenant};
 use uuid::Uuid;
 
-use super::builds::is_cache_name;
 use super::checkpoint_names::is_checkpoint_name;
 use super::tags::{DEFAULT_TAG, SNAPSHOT, build_id, generated_id, is_generated, names, source_of, tag_of};
 use super::{OperationError, Operations};
+use crate::cache_names::is_cache_name;
 use crate::member::Membership;
 
 /// Timeout for another node to list its images.

@@ -9,8 +9,8 @@ use control::state::{JobId, Life};
 use types::{Digest, FullName, NodeId};
 
 use super::Operations;
-use super::builds::is_cache_name;
 use super::checkpoint_names::is_checkpoint_name;
+use crate::cache_names::is_cache_name;
 
 const INTERVAL: Duration = Duration::from_millis(100);
 

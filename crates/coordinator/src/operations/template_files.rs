@@ -13,9 +13,9 @@ use node::{NodeError, view};
 use serde::de::DeserializeOwned;
 use types::{FullName, NodeId};
 
-use super::builds::is_cache_name;
 use super::checkpoint_names::is_checkpoint_name;
 use super::{OperationError, Operations};
+use crate::cache_names::is_cache_name;
 use crate::member::Membership;
 use crate::member::placing::name_of;
 

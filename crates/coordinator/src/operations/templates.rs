@@ -11,14 +11,15 @@ use control::state::{ImageKey, Life};
 use hyper::Method;
 use node::engine::{Archive, EngineError, ErrorKind};
 use node::guest::template::BuildOrder;
+use node::service::HeldImage;
 use node::service::damage::damaged_template;
 use node::{NodeError, Service};
 use types::{Digest, FullName, NodeId};
 use uuid::Uuid;
 
-use super::builds::is_cache_name;
 use super::checkpoint_names::is_checkpoint_name;
 use super::{OperationError, Operations};
+use crate::cache_names::is_cache_name;
 use crate::error::ClusterError;
 use crate::member::Membership;
 use crate::member::placing::name_of;
@@ -147,6 +148,37 @@ impl Operations {
         Ok(made)
     }
 
+    /// Points an existing name at the image of the template `source`, which must be in this node's store. The name never ceases
+    /// to exist, even if this node fails.
+    pub(super) async fn replace_template(
+        &self,
+        caller: &Caller,
+        name: &FullName,
+        source: &FullName,
+        digest: Digest,
+    ) -> Result<(), OperationError> {
+        let (named, wanted) = (source.clone(), name.tenant.clone());
+        // The open image stays in the store, even if `source` is removed meanwhile.
+        let opening = self.host().run_mutating(move |service| {
+            let image = service.images().store().map(|store| store.find_image(&wanted, digest)).transpose()?.flatten();
+            let image = image.ok_or_else(|| NodeError::UnknownTemplate { name: named.to_string() })?;
+            image.fetch_missing(None, &mut |_, _| true)?;
+            Ok((service.images().template_held(&named)?, image))
+        });
+        let (held, image) = opening.await?;
+        if held.key.digest != digest {
+            return Err(NodeError::UnknownTemplate { name: source.to_string() }.into());
+        }
+        // The cluster comes first, since a node removes a stored name that differs from the cluster's.
+        self.publish_image(name, |_| Ok(held)).await?;
+        let named = name.clone();
+        let replaced = self.host().run_mutating(move |service| service.images().replace_template(&named, &image)).await;
+        if let Ok(member) = self.member() {
+            remove_from_others(member, caller, name).await;
+        }
+        Ok(replaced?)
+    }
+
     /// Imports a template from an archive. The import may replace a corrupt template. It may also reuse an existing template
     /// name, if the archive contains the same image and no running node has a complete copy: this restores a lost template from
     /// a backup.
@@ -193,14 +225,15 @@ impl Operations {
     }
 
     /// Removes a template; in a cluster, its name and its files on all nodes. With `is_forwarded`, another node has already
-    /// removed the name, and this node removes only its file.
+    /// removed or replaced the name, and this node removes only its file.
     ///
     /// # Errors
     /// [`NodeError::UnknownTemplate`] if no node has it; other errors if there is no quorum or the file cannot be removed.
     pub async fn remove_template(&self, caller: &Caller, name: &FullName, is_forwarded: bool) -> Result<(), OperationError> {
-        // If a new template has taken the name in the meantime, it must not be removed.
-        if is_forwarded && self.is_named(name).await? {
-            return Ok(());
+        // If a new template has the name, only the file of an earlier one is removed.
+        if is_forwarded && let (Some(current), _) = self.template_status(name).await? {
+            let named = name.clone();
+            return Ok(self.host().run_mutating(move |service| service.images().remove_outdated(&named, current)).await?);
         }
         if !is_forwarded {
             self.remove_from_bucket(name).await?;
@@ -262,11 +295,20 @@ impl Operations {
     /// Publishes a template of this node to the cluster; does nothing outside a cluster. Retries for a while if there is no
     /// quorum.
     async fn publish(&self, name: &FullName) -> Result<(), OperationError> {
+        let named = name.clone();
+        self.publish_image(name, move |service| service.images().template_held(&named)).await
+    }
+
+    /// Like [`Self::publish`], for the image that `find` returns.
+    async fn publish_image(
+        &self,
+        name: &FullName,
+        find: impl FnOnce(&Service) -> Result<HeldImage, NodeError> + Send + 'static,
+    ) -> Result<(), OperationError> {
         self.record_alone("template.created", name);
         let Ok(member) = self.member() else { return Ok(()) };
-        let named = name.clone();
         let describing = self.host().run_mutating(move |service| {
-            let image = service.images().template_held(&named)?;
+            let image = find(service)?;
             Ok((facts_of(service, &image), image))
         });
         let (facts, image) = describing.await?;
@@ -298,19 +340,22 @@ impl Operations {
         let command = Command::RemoveTemplate { tenant: name.tenant.clone(), name: name.name.clone() };
         match member.propose(None, command).await {
             Ok(_) => {
-                // Tell the other nodes to delete their files of the template. A node that does not respond keeps its file,
-                // which is then unreferenced.
-                let path = format!("/v1/templates/{}", segment(&name.to_string()));
-                let asked =
-                    member.others().into_iter().map(|node| member.request_raw(node, Some(caller), Method::DELETE, &path, None));
-                let asked = tokio::time::timeout(REMOVE_TIMEOUT, futures_util::future::join_all(asked)).await;
-                tracing::info!(%name, all_answered = asked.is_ok(), "removed a template from the cluster");
+                let all_answered = remove_from_others(member, caller, name).await;
+                tracing::info!(%name, all_answered, "removed a template from the cluster");
                 Ok(true)
             }
             Err(ClusterError::Refused(Refusal::UnknownTemplate(_))) => Ok(false),
             Err(error) => Err(error.into()),
         }
     }
+}
+
+/// Tells the other nodes to delete their files of a template that was removed or replaced. Returns whether all have answered. A
+/// node that does not respond keeps its file, which is then unreferenced.
+async fn remove_from_others(member: &Membership, caller: &Caller, name: &FullName) -> bool {
+    let path = format!("/v1/templates/{}", segment(&name.to_string()));
+    let asked = member.others().into_iter().map(|node| member.request_raw(node, Some(caller), Method::DELETE, &path, None));
+    tokio::time::timeout(REMOVE_TIMEOUT, futures_util::future::join_all(asked)).await.is_ok()
 }
 
 /// Extends this node's list with the nodes that have each template, and with templates that only other nodes know. `others` has

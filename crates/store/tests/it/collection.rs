@@ -29,6 +29,24 @@ fn removing_an_image_frees_only_its_own_blobs() {
 }
 
 #[test]
+fn replacing_a_name_frees_its_image_and_keeps_one_that_had_lost_its_own() {
+    let root = directory();
+    let store = open(&root);
+    let (old, new) = (Sample::new([1, 2, 3]), Sample::new([3, 4]));
+    old.save(&store, "app");
+    new.save(&store, "entry");
+    let image = store.open_image(&name("entry")).unwrap();
+    store.remove(&name("entry")).unwrap();
+    store.collect(None, Effort::Full).unwrap();
+    image.save_replacing(&name("app")).unwrap();
+    drop(image);
+    store.collect(None, Effort::Full).unwrap();
+    assert_eq!(store.used_bytes(), packed_bytes([&new]));
+    drop(store);
+    new.check(&open(&root), "app");
+}
+
+#[test]
 fn routine_collection_does_not_rewrite_a_pack_for_a_little_garbage() {
     let root = directory();
     let store = open(&root);

@@ -16,13 +16,11 @@ use types::{Digest, FullName, Name};
 
 use super::error::BuildError;
 use super::{BUILD_TIMEOUT, Build, uncancelled};
+use crate::cache_names::{cache_name, is_cache_name};
 use crate::error::ClusterError;
 use crate::member::Membership;
 use crate::operations::{OperationError, Operations, tags};
 
-const PREFIX: &str = "cache.";
-/// Number of hex digits in an entry's name.
-const DIGITS: usize = 40;
 /// Number of steps that a node runs at once, if it has fewer CPUs.
 const STEPS_MIN: usize = 4;
 /// Name of the tenant's directory in which a file's modification time is the last use of the entry of that name.
@@ -74,14 +72,6 @@ impl Locks {
     }
 }
 
-/// Returns whether a template is an entry of the build cache. Listings leave those out.
-#[must_use]
-pub fn is_cache_name(name: &Name) -> bool {
-    name.as_str()
-        .strip_prefix(PREFIX)
-        .is_some_and(|hash| hash.len() == DIGITS && hash.bytes().all(|byte| byte.is_ascii_hexdigit()))
-}
-
 impl Build<'_> {
     /// Finds the entry that `key` describes, or reserves its name. `is_forced` removes an entry that is older than this
     /// build; a newer one is as fresh, and its maker is about to fork it. `step` is logged.
@@ -131,8 +121,7 @@ impl Build<'_> {
     }
 
     pub(super) fn name_of(&self, key: &impl Serialize) -> FullName {
-        let hash = Digest::of(&serde_json::to_vec(key).expect("keys are plain data")).to_string();
-        let name = Name::parse(&format!("{PREFIX}{hash:.DIGITS$}")).expect("hex digits are a valid name");
+        let name = cache_name(Digest::of(&serde_json::to_vec(key).expect("keys are plain data")));
         FullName { tenant: self.tenant.clone(), name }
     }
 
@@ -161,12 +150,8 @@ impl Build<'_> {
                 let holders = holders(&operations.member()?.consensus.stale(), &key);
                 operations.fetch_copy(layer.name.clone(), key.clone(), &holders).await?;
             }
-            // The old template must stay if the new one is no longer there.
-            if operations.stored_digest(&layer.name) != Some(layer.digest) {
-                return Err(BuildError::Replaced(layer.name));
-            }
             if old.is_some() {
-                operations.remove_if_present(&caller, &name).await?;
+                return Ok(operations.replace_template(&caller, &name, &layer.name, layer.digest).await?);
             }
             let named = name.clone();
             let naming = operations.make_template(&name, move |service| {

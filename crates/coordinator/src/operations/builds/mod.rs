@@ -47,7 +47,6 @@ use types::Tenant;
 
 use super::Operations;
 use super::tracked_build::TrackedBuild;
-pub use cache::is_cache_name;
 pub use derive::Derivation;
 pub use error::BuildError;
 pub use recipe::{Frontend, Recipe, RecipeBase, Step};

@@ -8,10 +8,11 @@ use std::time::Duration;
 use api::Caller;
 use types::{FullName, Name, Tenant};
 
-use super::cache::{USED, is_cache_name};
+use super::cache::USED;
 use super::helper::LAYERS;
 use super::run::MOUNTS;
 use super::{BUILD_TIMEOUT, BuildError, blocking};
+use crate::cache_names::is_cache_name;
 use crate::operations::{OperationError, Operations};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
