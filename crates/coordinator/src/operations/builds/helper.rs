@@ -8,11 +8,13 @@ use std::time::Duration;
 use api::Caller;
 use api::wire::BuildEvent;
 use control::state::Rights;
+use node::NodeError;
 use rootfs::helper::{Event, Job, Request, SUBCOMMAND};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::process::Command;
 use types::{Digest, Tenant};
 
+use super::early_import::EarlyImport;
 use super::error::BuildError;
 use super::{Build, Options};
 use crate::operations::Operations;
@@ -53,24 +55,39 @@ impl Operations {
         archive: &mut (dyn AsyncRead + Send + Unpin),
     ) -> Result<File, BuildError> {
         let build = self.begin_build(caller, tenant, Options::default(), &|_| {}).await?;
-        build.run_helper_on(Job::Volume { size_bytes }, archive).await
+        build.run_helper_on(Job::Volume { size_bytes }, archive, self.build_file()?).await
     }
 }
 
 impl Build<'_> {
     /// Runs a job, and returns the file with its result. Dropping the future kills the helper.
     pub(super) async fn run_helper(&self, job: Job, input: Option<File>) -> Result<File, BuildError> {
+        let output = self.operations.build_file()?;
         match input {
-            Some(file) => self.run_helper_on(job, &mut tokio::fs::File::from_std(file)).await,
-            None => self.run_helper_on(job, &mut tokio::io::empty()).await,
+            Some(file) => self.run_helper_on(job, &mut tokio::fs::File::from_std(file), output).await,
+            None => self.run_helper_on(job, &mut tokio::io::empty(), output).await,
         }
     }
 
-    async fn run_helper_on(&self, job: Job, input: &mut (dyn AsyncRead + Send + Unpin)) -> Result<File, BuildError> {
+    /// Runs a job whose result is a disk of `disk_bytes`. The import should be kept until the disk has been booted.
+    pub(super) async fn write_disk(&self, job: Job, disk_bytes: u64) -> Result<(File, EarlyImport), BuildError> {
+        let store = self.operations.host().service().images().store().ok_or(BuildError::Unavailable)?;
+        let (output, hold) = (self.operations.build_file()?, store.hold(&self.tenant).map_err(NodeError::from)?);
+        let import = EarlyImport::start(&output, disk_bytes, hold)?;
+        let disk = self.run_helper_on(job, &mut tokio::io::empty(), output).await?;
+        import.stop();
+        Ok((disk, import))
+    }
+
+    async fn run_helper_on(
+        &self,
+        job: Job,
+        input: &mut (dyn AsyncRead + Send + Unpin),
+        mut output: File,
+    ) -> Result<File, BuildError> {
         let [a, b, c, ..] = *Digest::of(self.tenant.to_string().as_bytes()).as_bytes();
         let allows_private = self.settings.allows_private || self.caller.rights == Some(Rights::ALL);
         let request = Request { job, allows_private, uid: FIRST_UID + u32::from_be_bytes([0, a, b, c]) };
-        let mut output = self.operations.build_file()?;
         let is_inherited = |name: &str| VARIABLES.iter().any(|known| name.eq_ignore_ascii_case(known));
         let mut command = Command::new("/proc/self/exe");
         command.arg0("farfork").arg(SUBCOMMAND).current_dir(self.directory(LAYERS)?).kill_on_drop(true);

@@ -40,15 +40,15 @@ impl Build<'_> {
         {
             let known = self.facts(&cached).await?.image.as_ref().map(|image| image.digest.clone());
             let _turn = self.turn().await?;
-            let file = self.run_helper(job(known), None).await?;
-            newer = (file.metadata()?.len() > 0).then_some(file);
+            let (file, import) = self.write_disk(job(known), disk_bytes).await?;
+            newer = (file.metadata()?.len() > 0).then_some((file, import));
         }
         let layer = match self.claim(&format!("FROM {shown}"), &key, newer.is_some()).await? {
             Claim::Hit(layer) => layer,
             Claim::Miss(slot) => {
-                let file = match newer {
-                    Some(file) => file,
-                    None => self.run_helper(job(None), None).await?,
+                let (file, _import) = match newer {
+                    Some(written) => written,
+                    None => self.write_disk(job(None), disk_bytes).await?,
                 };
                 self.boot(slot, Disk::File(file), Boot::for_steps(BUILD_MEMORY_BYTES, 1)).await?
             }

@@ -11,7 +11,7 @@
 //! | `request` | checks and runs a request of the API |
 //! | `stages`, `copy`, `run` | the steps of a Dockerfile |
 //! | `recipe`, `sdk`, `runner` | the steps of a [`Frontend`], such as E2B's SDKs |
-//! | `images`, `helper` | the first entry of a build, made from a registry image by a jailed process |
+//! | `images`, `helper`, `early_import` | the first entry of a build, made from a registry image by a jailed process |
 //! | `boot` | entries that are made by booting a disk: the final template, and other sizes |
 //! | `cache`, `prune` | finding, locking, naming and removing entries |
 //! | `machine` | the forks in which steps run |
@@ -21,6 +21,7 @@ mod boot;
 mod cache;
 mod copy;
 mod derive;
+mod early_import;
 mod error;
 mod helper;
 mod images;
