@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use super::{build, steps_run};
 use crate::cluster::stage::Cluster;
 use crate::linux;
 use crate::stored::Stored;
@@ -41,7 +42,12 @@ fn replace_while_forking(nodes: &[&Node]) {
 
 #[test]
 fn real_forks_succeed_while_a_node_replaces_their_template() {
-    replace_while_forking(&[&linux::node(&[])]);
+    let node = linux::node(&[]);
+    replace_while_forking(&[&node]);
+    node.json(&["kill", "--all"]);
+    node.json(&["template", "prune"]);
+    let images = node.json(&["image", "ls"])["images"].take();
+    assert!(images.as_array().unwrap().iter().all(|image| image["memory_bytes"] == 160 << 20), "{images}");
 }
 
 #[test]
@@ -50,4 +56,19 @@ fn real_forks_succeed_while_a_cluster_replaces_their_template() {
     cluster.node_args = vec![linux::cpu(), "--suspect-after=10s".to_owned()];
     let cluster = cluster.joined(2);
     replace_while_forking(&[cluster.node(0), cluster.node(1)]);
+}
+
+#[test]
+fn real_repeated_build_stores_a_name_that_was_only_published() {
+    let (mut cluster, context) = (Cluster::unstarted("replacing", 1), tempfile::tempdir().unwrap());
+    cluster.node_args = vec![linux::cpu(), "--template-copies=1".to_owned()];
+    let mut cluster = cluster.joined(1);
+    steps_run(&build(cluster.node(0), "app", context.path(), "FROM scratch", &[]));
+    let name_file = cluster.node(0).path().join("data/store/default/names/app.json");
+    cluster.crash(0);
+    std::fs::remove_file(&name_file).unwrap();
+    cluster.start(0);
+    cluster.wait_for_nodes(1, 1);
+    assert_eq!(steps_run(&build(cluster.node(0), "app", context.path(), "FROM scratch", &[])), [""; 0]);
+    assert!(name_file.exists());
 }

@@ -21,6 +21,7 @@
 //! | `quotas`, `usage`, [`secrets`] | limits, resource-seconds and secrets of tenants |
 //! | [`images`] | removing images on any node |
 //! | [`templates`] | building, importing, listing and removing templates |
+//! | `replacement` | moving a template's name to another image |
 //! | [`template_files`] | which nodes have a template's file, and whether it is corrupt |
 //! | [`snapshots`] | templates made from running machines |
 //! | [`builds`] | templates made from images, Dockerfiles and other templates; the build cache |
@@ -67,6 +68,7 @@ pub mod programs;
 pub mod push;
 mod quotas;
 mod relay;
+mod replacement;
 pub mod secrets;
 mod shutdown;
 pub mod snapshots;

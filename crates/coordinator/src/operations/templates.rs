@@ -148,37 +148,6 @@ impl Operations {
         Ok(made)
     }
 
-    /// Points an existing name at the image of the template `source`, which must be in this node's store. The name never ceases
-    /// to exist, even if this node fails.
-    pub(super) async fn replace_template(
-        &self,
-        caller: &Caller,
-        name: &FullName,
-        source: &FullName,
-        digest: Digest,
-    ) -> Result<(), OperationError> {
-        let (named, wanted) = (source.clone(), name.tenant.clone());
-        // The open image stays in the store, even if `source` is removed meanwhile.
-        let opening = self.host().run_mutating(move |service| {
-            let image = service.images().store().map(|store| store.find_image(&wanted, digest)).transpose()?.flatten();
-            let image = image.ok_or_else(|| NodeError::UnknownTemplate { name: named.to_string() })?;
-            image.fetch_missing(None, &mut |_, _| true)?;
-            Ok((service.images().template_held(&named)?, image))
-        });
-        let (held, image) = opening.await?;
-        if held.key.digest != digest {
-            return Err(NodeError::UnknownTemplate { name: source.to_string() }.into());
-        }
-        // The cluster comes first, since a node removes a stored name that differs from the cluster's.
-        self.publish_image(name, |_| Ok(held)).await?;
-        let named = name.clone();
-        let replaced = self.host().run_mutating(move |service| service.images().replace_template(&named, &image)).await;
-        if let Ok(member) = self.member() {
-            remove_from_others(member, caller, name).await;
-        }
-        Ok(replaced?)
-    }
-
     /// Imports a template from an archive. The import may replace a corrupt template. It may also reuse an existing template
     /// name, if the archive contains the same image and no running node has a complete copy: this restores a lost template from
     /// a backup.
@@ -231,9 +200,8 @@ impl Operations {
     /// [`NodeError::UnknownTemplate`] if no node has it; other errors if there is no quorum or the file cannot be removed.
     pub async fn remove_template(&self, caller: &Caller, name: &FullName, is_forwarded: bool) -> Result<(), OperationError> {
         // If a new template has the name, only the file of an earlier one is removed.
-        if is_forwarded && let (Some(current), _) = self.template_status(name).await? {
-            let named = name.clone();
-            return Ok(self.host().run_mutating(move |service| service.images().remove_outdated(&named, current)).await?);
+        if is_forwarded && self.is_named(name).await? {
+            return self.remove_if_outdated(name).await;
         }
         if !is_forwarded {
             self.remove_from_bucket(name).await?;
@@ -300,7 +268,7 @@ impl Operations {
     }
 
     /// Like [`Self::publish`], for the image that `find` returns.
-    async fn publish_image(
+    pub(super) async fn publish_image(
         &self,
         name: &FullName,
         find: impl FnOnce(&Service) -> Result<HeldImage, NodeError> + Send + 'static,
@@ -352,7 +320,7 @@ impl Operations {
 
 /// Tells the other nodes to delete their files of a template that was removed or replaced. Returns whether all have answered. A
 /// node that does not respond keeps its file, which is then unreferenced.
-async fn remove_from_others(member: &Membership, caller: &Caller, name: &FullName) -> bool {
+pub(super) async fn remove_from_others(member: &Membership, caller: &Caller, name: &FullName) -> bool {
     let path = format!("/v1/templates/{}", segment(&name.to_string()));
     let asked = member.others().into_iter().map(|node| member.request_raw(node, Some(caller), Method::DELETE, &path, None));
     tokio::time::timeout(REMOVE_TIMEOUT, futures_util::future::join_all(asked)).await.is_ok()

@@ -143,19 +143,23 @@ impl Reconciler {
     async fn set_aside(&self, name: &FullName, digest: Digest) -> bool {
         // The replica may predate the removal of an earlier template of this name, and the stored image may be its successor.
         let Ok(state) = self.member.read().await else { return true };
-        let listed = state.templates.get(&(name.tenant.clone(), name.name.clone())).copied();
-        let Some(listed) = listed.filter(|listed| *listed != digest) else { return true };
+        if state.templates.get(&(name.tenant.clone(), name.name.clone())).is_none_or(|listed| *listed == digest) {
+            return true;
+        }
         let is_cached =
             state.templates.iter().any(|((tenant, other), of)| *of == digest && *tenant == name.tenant && is_cache_name(other));
         drop(state);
         let named = name.clone();
         if is_cached {
-            let removed = self.host.run_mutating(move |service| service.images().remove_outdated(&named, listed)).await;
+            let removed = self.host.run_mutating(move |service| service.images().remove_outdated(&named, digest)).await;
             return removed.inspect_err(|error| tracing::warn!(%name, ?error, "cannot remove an outdated template")).is_ok();
         }
         let renamed = self.host.run_mutating(move |service| service.images().set_aside(&named, digest)).await;
         match &renamed {
-            Ok(aside) => tracing::warn!(%name, %aside, "renamed a template: the cluster has a different template of that name"),
+            Ok(None) => {}
+            Ok(Some(aside)) => {
+                tracing::warn!(%name, %aside, "renamed a template: the cluster has a different template of that name")
+            }
             Err(error) => {
                 tracing::warn!(%name, ?error, "cannot rename a template whose name the cluster uses for a different one")
             }

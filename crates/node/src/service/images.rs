@@ -16,9 +16,6 @@ use crate::fitness::Fitness;
 use crate::guest::template::Stage;
 use crate::registry::{Image, Origin, Registry};
 
-/// When a saved image loses its name to another image, it is renamed to `NAME.old-DIGEST`. This is the middle part.
-const ASIDE: &str = ".old-";
-
 /// Images in memory and in the store. Templates are in [`template`](super::template).
 pub struct Images {
     pub(super) engine: Arc<dyn Engine>,
@@ -27,6 +24,8 @@ pub struct Images {
     pub(super) builds: Mutex<BTreeMap<FullName, Building>>,
     /// Held while a template is looked up and, if necessary, loaded.
     pub(super) loading: Mutex<()>,
+    /// Held while a saved image's name is moved to another image, or checked and then removed.
+    pub(super) naming: Mutex<()>,
     /// Saved images that failed to load because they are corrupt, with the error messages.
     pub(super) damaged: Mutex<BTreeMap<FullName, String>>,
     /// Unnamed images that are not in use, each with the time at which it was first found unused.
@@ -91,6 +90,7 @@ impl Images {
             registry,
             builds: Mutex::default(),
             loading: Mutex::default(),
+            naming: Mutex::default(),
             damaged: Mutex::default(),
             unused: Mutex::default(),
         }
@@ -129,7 +129,7 @@ impl Images {
         given.parse().ok().and_then(|digest| self.best_copy(&found.facts.tenant, digest)).unwrap_or(found)
     }
 
-    fn best_copy(&self, tenant: &Tenant, digest: Digest) -> Option<Image> {
+    pub(super) fn best_copy(&self, tenant: &Tenant, digest: Digest) -> Option<Image> {
         let is_copy = |image: &Image| image.facts.tenant == *tenant && image.facts.digest == Some(digest);
         let fitness =
             |copy: &Image| self.residency(copy.facts.id).map(|here| Fitness::of(here.is_settled, here.failed.is_some()));
@@ -389,21 +389,6 @@ impl Images {
     /// Sets the function that names the other nodes from which an image's lost blobs are repaired. It must not block.
     pub fn set_holders(&self, holders: impl Fn(&Tenant, Digest) -> Vec<SocketAddr> + Send + Sync + 'static) {
         self.engine.set_holders(Box::new(holders));
-    }
-
-    /// Renames a saved image whose name has been assigned to another image. Returns the new name.
-    ///
-    /// # Errors
-    /// [`NodeError`] if the rename fails. The image keeps its name.
-    pub fn set_aside(&self, name: &FullName, digest: Digest) -> Result<FullName, NodeError> {
-        let text = name.name.as_str();
-        let kept = &text[..text.len().min(Name::BYTES_MAX - ASIDE.len() - 8)];
-        let aside = Name::parse(&format!("{kept}{ASIDE}{}", &digest.to_string()[..8]))?;
-        let aside = FullName { tenant: name.tenant.clone(), name: aside };
-        self.engine.rename(name, &aside)?;
-        self.damaged().remove(name);
-        self.registry.remove_name(name);
-        Ok(aside)
     }
 
     /// Opens an image that other nodes hold.

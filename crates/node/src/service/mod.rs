@@ -4,6 +4,7 @@
 //! | file | operations |
 //! |---|---|
 //! | [`images`], [`template`] | images in memory and in the store; names that point at them |
+//! | `replacement` | names in the store that pass to another image |
 //! | [`damage`] | saved images whose files are corrupt |
 //! | [`machines`], [`children`] | existing machines; forking children of an image |
 //! | [`fork`], [`remote`] | fork, here and for other nodes |
@@ -30,6 +31,7 @@ mod parallel;
 pub mod pause;
 mod paused_file;
 pub mod remote;
+mod replacement;
 pub mod template;
 mod tenants;
 #[cfg(all(test, feature = "testing"))]

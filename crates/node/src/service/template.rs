@@ -5,9 +5,7 @@ use std::io::Read;
 use std::sync::Arc;
 use std::time::Instant;
 
-use control::state::ImageKey;
-use store::StoredImage;
-use types::{Digest, FullName};
+use types::FullName;
 
 use super::images::{Building, ImageView, Images, log_progress};
 use crate::engine::{Archive, EngineError, ErrorKind};
@@ -128,32 +126,6 @@ impl Images {
             Err(NodeError::Engine(EngineError { kind: ErrorKind::UnknownImage, .. })) => Err(unknown(name)),
             removed => removed,
         }
-    }
-
-    /// Points a template's name at another image of the store. A concurrent fork gets one of the two images.
-    ///
-    /// # Errors
-    /// [`NodeError`] if the image is incomplete, or the store cannot be written. The name then has either image.
-    pub fn replace_template(&self, name: &FullName, image: &StoredImage) -> Result<(), NodeError> {
-        let _no_lookups = self.loading.lock();
-        let saved = image.save_replacing(name);
-        self.damaged().remove(name);
-        self.registry.remove_name(name);
-        saved?;
-        if let Ok(view) = self.image_of_key(&ImageKey { tenant: name.tenant.clone(), digest: image.digest() }) {
-            self.registry.saved_image(view.image.facts, name.clone());
-        }
-        Ok(())
-    }
-
-    /// Removes a name from the store, unless it points at the image `current`. The outdated image stays in memory until it is
-    /// unused, since forks may already have been routed to it.
-    ///
-    /// # Errors
-    /// [`NodeError`] if the store cannot be written.
-    pub fn remove_outdated(&self, name: &FullName, current: Digest) -> Result<(), NodeError> {
-        let _no_lookups = self.loading.lock();
-        if self.engine.stored_digest(name).is_ok_and(|stored| stored != current) { self.delete(name) } else { Ok(()) }
     }
 
     /// Opens a template's file for reading.

@@ -142,7 +142,8 @@ impl Build<'_> {
             if old != replaces {
                 operations.replaceable(&name)?;
             }
-            if old == Some(layer.digest) {
+            // An interrupted build may have published the name without storing it.
+            if old == Some(layer.digest) && operations.stored_digest(&name) == old {
                 return Ok(());
             }
             let key = ImageKey { tenant: name.tenant.clone(), digest: layer.digest };
@@ -150,8 +151,11 @@ impl Build<'_> {
                 let holders = holders(&operations.member()?.consensus.stale(), &key);
                 operations.fetch_copy(layer.name.clone(), key.clone(), &holders).await?;
             }
+            if operations.stored_digest(&layer.name) != Some(layer.digest) {
+                return Err(BuildError::Replaced(layer.name));
+            }
             if old.is_some() {
-                return Ok(operations.replace_template(&caller, &name, &layer.name, layer.digest).await?);
+                return Ok(operations.replace_template(&caller, &name, layer.name, layer.digest).await?);
             }
             let named = name.clone();
             let naming = operations.make_template(&name, move |service| {
@@ -225,7 +229,7 @@ impl Operations {
         self.digest_of_name(name).or_else(|| self.stored_digest(name))
     }
 
-    fn stored_digest(&self, name: &FullName) -> Option<Digest> {
+    pub(in crate::operations) fn stored_digest(&self, name: &FullName) -> Option<Digest> {
         self.host().service().images().store()?.entry(name)?.digest
     }
 
