@@ -46,7 +46,7 @@ def suites_for(image: str) -> tuple[str, ...]:
 def with_packages(suites: tuple[str, ...], text: str, directory: Path, log: IO[str]) -> tuple[str, Path]:
     """Returns the suite and the archive of a base image in which the packages that the scripts in `text` name are installed.
 
-    It has the first of `suites` in which the fewest of those commands fail. Whatever is still missing is left to the guest.
+    The suite with the fewest failed installations is chosen, or the earlier one in a tie. The guest installs what is missing.
     """
     failures: dict[Path, list[str]] = {}
     for suite in suites:

@@ -27,7 +27,7 @@ impl Operations {
             Ok((held, image))
         });
         let (held, image) = opening.await?;
-        // The cluster comes first, since a node removes a stored name that differs from the cluster's.
+        // Publish before storing: the reconciler removes a stored name that points at another image than the cluster's.
         self.publish_image(name, |_| Ok(held)).await?;
         let named = name.clone();
         let replaced = self.host().run_mutating(move |service| service.images().replace_template(&named, &image)).await;

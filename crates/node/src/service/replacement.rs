@@ -60,8 +60,8 @@ impl Images {
         Ok(Some(aside))
     }
 
-    /// Takes a name from the images in memory. They stay, since forks may already have chosen them. Each gets another of its names
-    /// in the store, with which it is removed later.
+    /// Removes a name from the images in memory, but keeps the images, since forks may already have chosen them. An image that has
+    /// another name in the store gets that one, so that removing it later also frees the image.
     fn release_name(&self, name: &FullName) {
         self.damaged().remove(name);
         for image in self.registry.images_where(|image| image.name.as_ref() == Some(name)) {

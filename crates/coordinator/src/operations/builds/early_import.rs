@@ -32,11 +32,11 @@ struct Shared {
 impl EarlyImport {
     /// Starts a thread that follows the first `len` bytes of a sparse file.
     pub(super) fn start(disk: &File, len: u64, hold: Hold) -> io::Result<Self> {
-        // A duplicate would share its offset with the writer.
+        // Open the file again: a duplicated descriptor would share its offset with the helper, and the scans move it.
         let disk = File::open(format!("/proc/self/fd/{}", disk.as_raw_fd()))?;
         let shared = Arc::new(Shared { hold, is_stopped: AtomicBool::new(false) });
         let import = Self(Arc::clone(&shared));
-        // If the cause of an error lasts, the boot reports it.
+        // An error only ends this thread. The import of the whole disk reports it if it occurs again.
         let follow = move || shared.follow(&disk, len).unwrap_or_else(|error| tracing::debug!(%error, "early import failed"));
         std::thread::Builder::new().name("early-import".to_owned()).spawn(follow)?;
         Ok(import)
