@@ -6,7 +6,6 @@ use std::env;
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
@@ -74,7 +73,7 @@ pub(crate) fn needing(root: &Path, tests: &[Test]) -> Result<BTreeSet<String>> {
 pub(crate) fn run(quick: bool) -> Result<bool> {
     let root = crate::root();
     let needing = needing(&root, &list(&root, "test")?)?;
-    let mut command = Command::new("cargo");
+    let mut command = crate::cargo::command("cargo");
     let profile = if quick { "check" } else { "test" };
     command.current_dir(&root).args(["nextest", "run", "--workspace", "--all-features", "--profile", profile]);
     let mut outcomes = Vec::new();

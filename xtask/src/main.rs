@@ -2,6 +2,7 @@
 //! full iteration counts. `host` runs a command on an emulated host with KVM and systemd. `docs` builds the manual.
 #![forbid(unsafe_code)]
 
+mod cargo;
 mod dependencies;
 mod docs;
 mod host;

@@ -120,7 +120,7 @@ impl Test {
 
 /// Builds the tests and lists them. Later changes to the sources do not affect the run.
 pub(crate) fn list(root: &Path, profile: &str) -> Result<Vec<Test>> {
-    let mut command = Command::new(root.join("deploy/progress.sh"));
+    let mut command = crate::cargo::command(root.join("deploy/progress.sh"));
     command.current_dir(root).stderr(Stdio::inherit());
     command.args(["compiling tests", "cargo", "nextest", "list", "--workspace", "--all-features"]);
     command.args(["--cargo-profile", profile, "--message-format", "json"]);

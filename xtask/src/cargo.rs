@@ -1,0 +1,33 @@
+//! Commands that run cargo from within `cargo xtask`.
+
+use std::env;
+use std::ffi::OsStr;
+use std::process::Command;
+
+/// Returns a command without the variables in which cargo describes this package.
+///
+/// The build script of `ring` declares them as its inputs. With them, `ring` and all crates that depend on it would be rebuilt
+/// whenever cargo had last been run from a shell or from make.
+pub(crate) fn command(program: impl AsRef<OsStr>) -> Command {
+    let mut command = Command::new(program);
+    for (name, _) in env::vars_os() {
+        if name.to_str().is_some_and(|name| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_")) {
+            command.env_remove(name);
+        }
+    }
+    command
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn package_variables_are_not_inherited() {
+        let inherits = |mut command: Command, name: &str| command.arg(name).output().unwrap().status.success();
+        assert!(inherits(Command::new("printenv"), "CARGO_MANIFEST_DIR") && inherits(command("printenv"), "PATH"));
+        for name in ["CARGO_MANIFEST_DIR", "CARGO_PKG_NAME", "CARGO_PKG_VERSION_MINOR"] {
+            assert!(!inherits(command("printenv"), name), "{name}");
+        }
+    }
+}
