@@ -1,4 +1,4 @@
-// The parts of the page that need no cluster: the terminal emulator, its keys, and the layout of the tree.
+// The parts of the page that need no cluster: the terminal emulator, its keys, the updates of elements, and the tree.
 
 const assert = require("node:assert/strict");
 const { after, before, test } = require("node:test");
@@ -72,4 +72,58 @@ test("a deep lineage with a cycle has each machine once", async () => {
     return [rows.length, rows[0].matches, rows.at(-1).depth];
   });
   assert.deepEqual(shape, [20_001, 20_000, 20_000]);
+});
+
+for (const layout of ["links", "rows"]) {
+  test(`a link keeps its target and the focus while a list of ${layout} changes`, async () => {
+    const orders = ["abcd", "cabd", "dbac", "xcy", "c", "abxcdy", "ydcxba"];
+    const states = await page.evaluate(
+      async ({ orders, layout }) => {
+        const { h, render } = await import("./dom.js");
+        const list = document.body.appendChild(h("nav"));
+        const link = (name) => h("a", { href: `#/${name}` }, name);
+        const item = layout === "links" ? link : (name) => h("p", { "data-key": name }, link(name));
+        const draw = (order) => render(list, "(", [...order].map(item), ")");
+        draw(orders[0]);
+        list.querySelector("[href='#/c']").focus();
+        return orders.map((order) => (draw(order), [list.textContent, document.activeElement.hash]));
+      },
+      { orders, layout },
+    );
+    assert.deepEqual(
+      states,
+      orders.map((order) => [`(${order})`, "#/c"]),
+    );
+  });
+}
+
+/** Shows a tree of 1,000 machines, presses End, filters it to the first machine, and presses `keys`. */
+function shrinkTree(keys) {
+  return page.evaluate(async (keys) => {
+    const [{ buildTree }, { Tree }] = [await import("./lineage.js"), await import("./tree.js")];
+    const machines = new Map(Array.from({ length: 1000 }, (_, at) => [`m${at}`, { id: `m${at}`, labels: {}, createdMs: at }]));
+    const tree = new Tree(
+      (row) => ({ colour: "", cells: row.key }),
+      () => {},
+    );
+    document.body.appendChild(tree.element).style.cssText = "flex: none; height: 320px";
+    const press = (key) => tree.element.dispatchEvent(new KeyboardEvent("keydown", { key }));
+    tree.update(buildTree(machines, () => true));
+    press("End");
+    const wasScrolled = tree.element.scrollTop > 30_000;
+    tree.update(buildTree(machines, (machine) => machine.id === "m0"));
+    keys.forEach(press);
+    const rows = tree.element.querySelectorAll("[role=treeitem]").length;
+    tree.element.remove();
+    return { wasScrolled, rows };
+  }, keys);
+}
+
+test("a tree that shrinks while scrolled down shows its rows at once", async () => {
+  assert.deepEqual(await shrinkTree([]), { wasScrolled: true, rows: 2 });
+});
+
+test("a key does not collapse another row when the active row is gone", async () => {
+  assert.deepEqual(await shrinkTree(["Enter"]), { wasScrolled: true, rows: 2 });
+  assert.deepEqual(await shrinkTree(["Enter", "Enter"]), { wasScrolled: true, rows: 1 });
 });

@@ -141,7 +141,8 @@ test("extents appear as they arrive over a slow link", async (t) => {
   // The child runs. The rest of its image must not arrive before the page has shown it.
   limit("1mbit");
   const { machine } = await cliJson("show", child);
-  await page.locator(`a[href="#/images/${machine.image_digest}"]`).click();
+  // The link moves up the list once its image has a running machine, so a click could miss it.
+  await page.locator(`a[href="#/images/${machine.image_digest}"]`).press("Enter");
   await see(page, "h2", /node-2\d+% arrived/);
   const squares = (share) => page.locator(".card", { hasText: /^node-2/ }).locator(`.extents i[style="--share: ${share}%;"]`);
   await Promise.all([0, 100].map((share) => squares(share).first().waitFor()));
@@ -172,6 +173,8 @@ test("a job lists its failed tasks with their output", async (t) => {
   const script = `[ $((FARFORK_TASK % 8)) = 0 ] && exit; printf 'out \\377'; echo "${MARKUP} in $FARFORK_TASK" >&2; exit 7`;
   await assert.rejects(cli("run", "base", "--count=32", "--quiet", `--name=${MARKUP}`, "--", "sh", "-c", script));
   await see(page, "h2", "EXIT × 28");
+  // A page of tasks that was filled while the job ran is kept for a while, and may lack some.
+  await page.reload();
   await see(page, "details[open]", /^Task 1exit 7.*out \ufffd.*<img.* in 1/s);
   await page.waitForFunction(() => document.querySelectorAll("details").length === 25);
   await checkLooks(page, "jobs");

@@ -29,21 +29,29 @@ export function button(label, action, attributes = {}) {
 
 /**
  * Sets an element's children. Existing nodes are updated in place, which preserves focus, selection and open `details`.
+ * An element is reused only for the same `data-key` and `href`, so a row or a link never turns into another one.
  * @param {Element} parent
  * @param {...Child} children
  */
 export function render(parent, ...children) {
-  const nodes = toNodes(children);
-  const current = [...parent.childNodes];
-  current.slice(nodes.length).forEach((old) => old.remove());
-  nodes.forEach((node, index) => {
-    const old = current[index];
-    if (!old) parent.append(node);
-    else if (old.nodeName !== node.nodeName) old.replaceWith(node);
-    else if (old instanceof HTMLElement && node instanceof HTMLElement) update(old, node);
-    else if (old.nodeValue !== node.nodeValue) old.nodeValue = node.nodeValue;
+  const unused = Map.groupBy([...parent.childNodes].reverse(), keyOf);
+  const nodes = toNodes(children).map((node) => {
+    const old = unused.get(keyOf(node))?.pop();
+    if (old instanceof HTMLElement && node instanceof HTMLElement) update(old, node);
+    else if (old && old.nodeValue !== node.nodeValue) old.nodeValue = node.nodeValue;
+    return old ?? node;
   });
+  for (const old of [...unused.values()].flat()) old.remove();
+  let next = parent.firstChild;
+  for (const node of nodes) {
+    // Moving a node removes its focus, so the focused node stays in place and the others move.
+    if (node === next || (node.parentNode === parent && node.contains(document.activeElement))) next = node.nextSibling;
+    else parent.insertBefore(node, next);
+  }
 }
+
+/** @param {Node} node */
+const keyOf = (node) => (node instanceof HTMLElement ? `${node.tagName} ${node.dataset.key} ${node.getAttribute("href")}` : "");
 
 /** @param {HTMLElement} old @param {HTMLElement} wanted */
 function update(old, wanted) {

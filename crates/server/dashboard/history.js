@@ -21,7 +21,7 @@ export function historyTab(root, _cluster, id, signal) {
             .map((event) =>
               h(
                 "li",
-                "",
+                { "data-key": event.unix_ms },
                 h("span", "", describe(event)),
                 h("span", "muted", link("machines", event.machine), ` · ${ago(event.unix_ms)}`),
               ),

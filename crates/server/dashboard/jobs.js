@@ -173,7 +173,7 @@ function failedTask(task, index) {
   const [stdout, stderr] = [tail(task.stdout, task.stdout_base64), tail(task.stderr, task.stderr_base64)];
   return h(
     "details",
-    { class: "item", open: index === 0 },
+    { "data-key": task.task, class: "item", open: index === 0 },
     h(
       "summary",
       "summary",

@@ -148,7 +148,7 @@ function activity(cluster) {
       const note = machine ? reason : (message ?? reason);
       return h(
         "li",
-        "",
+        { "data-key": `${event.type} ${machine ?? job ?? name}` },
         h("code", "", event.type),
         h("span", "", subject, " ", h("span", "muted", note)),
         h("time", "muted", ago(event.unix_ms)),

@@ -51,7 +51,9 @@ export class Tree {
   }
 
   draw() {
-    const first = Math.max(0, Math.floor(this.element.scrollTop / ROW_PIXELS) - OVERSCAN_ROWS);
+    // After the tree has shrunk, the old padding still holds the scroll position below the last row.
+    const top = Math.min(this.element.scrollTop, this.#rows.length * ROW_PIXELS - this.element.clientHeight);
+    const first = Math.max(0, Math.floor(top / ROW_PIXELS) - OVERSCAN_ROWS);
     const rows = this.#rows.slice(first, first + Math.ceil(this.element.clientHeight / ROW_PIXELS) + 2 * OVERSCAN_ROWS);
     const indentsMax = Math.max(1, Math.floor((this.element.clientWidth - CELLS_PIXELS) / INDENT_PIXELS));
     this.#content.style.paddingTop = `${first * ROW_PIXELS}px`;
@@ -73,6 +75,7 @@ export class Tree {
     }
     const attributes = {
       id: row.key,
+      "data-key": row.key,
       role: "treeitem",
       class: `${colour} ${row.machine?.state ?? "group"} ${row.key === this.#active ? "active" : ""}`,
       "aria-level": row.depth + 1,
@@ -113,7 +116,9 @@ export class Tree {
     };
     if (!actions[event.key]) return;
     event.preventDefault();
-    actions[event.key]();
+    // If the active row is gone, a key must not open or collapse another row.
+    if (this.#active && index < 0 && event.key !== "End") move(-Infinity);
+    else actions[event.key]();
   }
 
   /** @param {Row} row */

@@ -32,7 +32,7 @@ export function facts(terms, kind = "facts") {
   return h(
     "dl",
     kind,
-    given.map(([term, value]) => h("div", "", h("dt", "", term), h("dd", "", value))),
+    given.map(([term, value]) => h("div", { "data-key": term }, h("dt", "", term), h("dd", "", value))),
   );
 }
 
