@@ -17,13 +17,24 @@ fn chaos(arguments: &[&str]) -> Command {
 }
 
 #[test]
-fn new_cluster_survives_power_and_link_loss_and_is_removed() {
+fn new_cluster_survives_power_loss_and_is_removed() {
+    run_on_new_cluster("power-all");
+}
+
+#[test]
+fn new_cluster_survives_a_partition_and_a_wiped_node() {
+    run_on_new_cluster("apart");
+    run_on_new_cluster("wipe");
+}
+
+/// Runs one round of a fault on a new cluster, which must survive it and be removed.
+fn run_on_new_cluster(fault: &str) {
     if !geteuid().is_root() {
         return println!("SKIPPED: only root has disks and networks to break");
     }
     let place = tempfile::tempdir().unwrap();
     let (directory, report) = (place.path().to_str().unwrap(), place.path().join("report"));
-    let only = ["--only", "power-all,wipe,apart", "--seed", "6", "--rounds", "3"];
+    let only = ["--only", fault, "--seed", "6", "--rounds", "1"];
     let more = ["--new", "3", "--directory", directory, "--report", report.to_str().unwrap()];
     let mut command = chaos(&[&more[..], &only].concat());
     let running = std::thread::spawn(move || command.output().unwrap());
@@ -37,7 +48,7 @@ fn new_cluster_survives_power_and_link_loss_and_is_removed() {
     println!("{}", said.out);
     assert_eq!(said.code, Some(0), "{said:?}");
     let written: Value = serde_json::from_slice(&std::fs::read(report.join("report.json")).unwrap()).unwrap();
-    assert_eq!(written["runs"][0]["rounds"].as_array().unwrap().len(), 3);
+    assert_eq!(written["runs"][0]["rounds"].as_array().unwrap().len(), 1);
     let left: Vec<_> = std::fs::read_dir(place.path()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
     assert_eq!(left, ["report"]);
 }
