@@ -4,7 +4,7 @@ use std::env;
 use std::ffi::OsStr;
 use std::process::Command;
 
-/// Returns a command without the variables in which cargo describes this package.
+/// Returns a command without the `CARGO_PKG_*` and `CARGO_MANIFEST_*` variables that cargo sets for xtask.
 ///
 /// The build script of `ring` declares them as its inputs. With them, `ring` and all crates that depend on it would be rebuilt
 /// whenever cargo had last been run from a shell or from make.

@@ -13,6 +13,8 @@ use crate::report::{self, Outcome};
 use crate::soak::{Test, list};
 
 const LIST: &str = ".config/needs-kvm";
+/// The `threads-required` of nextest's `test` profile. Tests that mostly wait require fewer, so more of them run at once.
+const SLOTS_PER_CPU: usize = 2;
 /// Device number of /dev/kvm on every Linux system: 10, 232.
 const KVM: u64 = 10 << 8 | 232;
 
@@ -76,6 +78,9 @@ pub(crate) fn run(quick: bool) -> Result<bool> {
     let mut command = crate::cargo::command("cargo");
     let profile = if quick { "check" } else { "test" };
     command.current_dir(&root).args(["nextest", "run", "--workspace", "--all-features", "--profile", profile]);
+    if !quick && env::var_os("NEXTEST_TEST_THREADS").is_none() {
+        command.arg(format!("--test-threads={}", SLOTS_PER_CPU * std::thread::available_parallelism()?.get()));
+    }
     let mut outcomes = Vec::new();
     if !is_available() {
         let reason = "there is no /dev/kvm, or not for this user: load kvm_intel or kvm_amd, and join the group kvm";

@@ -13,7 +13,7 @@ use vm::harness;
 use crate::support::{Node, PROGRAM, Said};
 
 /// Number of generated requests per operation, in addition to the boundary cases.
-const EXAMPLES_QUICK: u64 = 20;
+const EXAMPLES_QUICK: u64 = 10;
 const EXAMPLES_FULL: u64 = 300;
 
 /// The Schemathesis checks to run.

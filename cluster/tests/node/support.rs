@@ -280,7 +280,8 @@ pub(crate) fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
     let began = Instant::now();
     while !holds() {
         assert!(began.elapsed() < DEADLINE, "timed out after {DEADLINE:?} waiting until {what}");
-        std::thread::sleep(Duration::from_millis(10));
+        // Most conditions run the CLI, which takes CPU time from the nodes, so a long wait polls less often.
+        std::thread::sleep((began.elapsed() / 20).clamp(Duration::from_millis(10), Duration::from_millis(100)));
     }
 }
 

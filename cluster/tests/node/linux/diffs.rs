@@ -125,7 +125,7 @@ fn real_merges_are_complete_or_change_nothing() {
     assert!(said.code == Some(6) && said.out.starts_with("conflict  /src/text ") && said.err.is_empty(), "{said:?}");
     assert_eq!(state(&parent), merged);
 
-    sh(&node, &parent, "head -c 20000000 /dev/urandom >/filler; cat /dev/zero >/full; truncate -s -1000000 /full || true");
+    sh(&node, &parent, "cat /dev/zero >/full; truncate -s -1000000 /full || true");
     sh(&node, &large, "echo first >/src/a; head -c 5000000 /dev/urandom >/src/z");
     let said = node.cli(&["merge", &large, "--into", &parent]);
     assert!(said.code == Some(4) && said.err.contains("No space left"), "{said:?}");

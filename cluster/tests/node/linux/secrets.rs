@@ -89,9 +89,14 @@ fn real_secrets_reach_their_hosts_and_never_a_guest() {
     assert_eq!(set("other/api", "theirs", &["--host", "free.example.test"]).code, Some(0));
     let fork = |more: &[&str]| only_child(&node.json(&[&["fork", SANDBOX.name, "--network"], more].concat()));
     let id = fork(&["--on", "node-0"]);
-    let curl = |machine: &str, arguments: &str| exec(node, machine, &format!("curl -sS {arguments} 2>&1")).out;
+    let stock_curl = |machine: &str, arguments: &str| exec(node, machine, &format!("curl -sS {arguments} 2>&1")).out;
+    // Loading the whole CA bundle takes seconds on the software CPU.
+    let curl = |machine: &str, arguments: &str| stock_curl(machine, &format!("--cacert $FARFORK_CA_FILE {arguments}"));
     let with_key = format!("api.example.test {} 0", "Bearer ".len() + VALUE.len());
-    assert_eq!(curl(&id, "-H 'Authorization: dummy' https://api.example.test/ https://api.example.test/"), with_key.repeat(2));
+    assert_eq!(
+        stock_curl(&id, "-H 'Authorization: dummy' https://api.example.test/ https://api.example.test/"),
+        with_key.repeat(2)
+    );
     assert_eq!(node.json(&["log", &id])["effects"][0]["name"], "api.example.test");
     let python = "import urllib.request as u; print(u.urlopen('https://api.example.test/', b'x' * 100000).read().decode())";
     assert_eq!(sh(node, &id, &format!("python3 -c \"{python}\"")), format!("{} 100000", with_key.strip_suffix(" 0").unwrap()));
@@ -122,7 +127,7 @@ fn real_secrets_reach_their_hosts_and_never_a_guest() {
         assert!(curl(&fork(more), &direct).contains("do not allow this host"), "{more:?}");
     }
     let branch = only_child(&node.json(&["branch", &id, "--network", "--on", "node-1"]));
-    assert_eq!(curl(&branch, &direct), with_key);
+    assert_eq!(stock_curl(&branch, &direct), with_key);
     let task = node.cli(&["run", SANDBOX.name, "-n", "1", "--network", "--", "printenv", "SSL_CERT_FILE"]);
     assert!(task.out.contains("ca-certificates.crt"), "{task:?}");
 
