@@ -13,7 +13,7 @@ use crate::report::{self, Outcome};
 use crate::soak::{Test, list};
 
 const LIST: &str = ".config/needs-kvm";
-/// The `threads-required` of nextest's `test` profile. Tests that mostly wait require fewer, so more of them run at once.
+/// nextest's test threads per CPU. Must equal `threads-required` of the `test` profile in `.config/nextest.toml`.
 const SLOTS_PER_CPU: usize = 2;
 /// Device number of /dev/kvm on every Linux system: 10, 232.
 const KVM: u64 = 10 << 8 | 232;
