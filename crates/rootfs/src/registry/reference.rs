@@ -46,6 +46,8 @@ pub enum ReferenceError {
     /// The message omits the reference, which may contain a password.
     #[error("invalid @ in the image reference: it may only separate the name from a digest")]
     At,
+    #[error("64 hex digits are the ID of an image, which cannot be pulled; give its name")]
+    ImageId,
     #[error("invalid registry {registry:?}: expected HOST or HOST:PORT")]
     Registry { registry: String },
     #[error("{registry} is a registry; the image name is missing")]
@@ -126,10 +128,12 @@ impl Reference {
         if named.contains("://") {
             return Err(ReferenceError::Scheme);
         }
+        if Digest::parse(&format!("sha256:{text}")).is_some() {
+            return Err(ReferenceError::ImageId);
+        }
         let (registry, path) = match named.split_once('/') {
             Some((first, rest)) if is_registry(first) => (first, rest),
-            // Treat `localhost:5000` as a registry, although it could also be an image with a tag.
-            None if named.split(':').next().is_some_and(|first| first == "localhost" || first.contains('.')) => (named, ""),
+            // Only a slash makes a registry: `localhost:5000` is an image of Docker Hub with the tag 5000.
             _ => (HUB, named),
         };
         let registry = parse_registry(registry)?;
@@ -273,6 +277,10 @@ mod tests {
             ("index.docker.io/org/app", "registry-1.docker.io", "docker.io", "org/app", "latest"),
             ("org/app:V1", "registry-1.docker.io", "docker.io", "org/app", "V1"),
             ("ghcr.io/org/a__b/c--d.e:1", "ghcr.io", "ghcr.io", "org/a__b/c--d.e", "1"),
+            ("sweb.base.py.x86_64:latest", "registry-1.docker.io", "docker.io", "library/sweb.base.py.x86_64", "latest"),
+            ("org/sweb.eval.a__b-1", "registry-1.docker.io", "docker.io", "org/sweb.eval.a__b-1", "latest"),
+            ("ghcr.io", "registry-1.docker.io", "docker.io", "library/ghcr.io", "latest"),
+            ("localhost:5000", "registry-1.docker.io", "docker.io", "library/localhost", "5000"),
             ("localhost/app", "localhost", "localhost", "app", "latest"),
             ("Registry.example:443/app", "registry.example:443", "registry.example:443", "app", "latest"),
             ("[::1]:5000/app", "[::1]:5000", "[::1]:5000", "app", "latest"),
@@ -297,8 +305,8 @@ mod tests {
             ("a b", "space", "docker://python:3.12-slim"),
             ("https://ghcr.io/a", "another URL scheme", "docker://python"),
             ("Python:3", "\"Python\": it must be lowercase", "write python"),
-            ("ghcr.io", "ghcr.io is a registry", "docker://ghcr.io/NAME:TAG"),
-            ("localhost:5000", "localhost:5000 is a registry", "docker://localhost:5000/NAME:TAG"),
+            ("localhost:5000/", "localhost:5000 is a registry", "docker://localhost:5000/NAME:TAG"),
+            (DIGEST.trim_start_matches("sha256:"), "ID of an image", "docker://"),
             ("ghcr.io/", "image name is missing", "docker://ghcr.io/NAME:TAG"),
             ("localhost:port/a", "expected HOST or HOST:PORT", "docker://"),
             ("localhost:0/a", "expected HOST or HOST:PORT", "docker://"),
