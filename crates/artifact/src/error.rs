@@ -1,4 +1,4 @@
-//! Errors of push and pull. They never quote what a registry sent.
+//! Errors of push and pull. They quote a registry only for the reason of a rejected upload.
 
 use rootfs::{ReferenceError, RegistryError};
 use store::StoreError;

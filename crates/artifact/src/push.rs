@@ -92,7 +92,7 @@ pub fn push(image: &StoredImage, to: &Reference, options: PushOptions) -> Result
     if signatures.iter().any(|signature| signature.signer_of(image.digest()).is_none()) {
         return Err(ArtifactError::WrongSignature { image: image.digest() });
     }
-    let repository = Repository::new(to.clone(), credentials)?;
+    let repository = Repository::for_push(to.clone(), credentials)?;
     let mut uploaded_bytes = upload(&repository, CONFIG.to_vec())?.1;
 
     let mut blobs = image.blobs()?;

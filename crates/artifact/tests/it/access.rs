@@ -68,9 +68,10 @@ fn private_registry_needs_credentials_again_after_a_restart() {
 }
 
 #[test]
-fn token_is_renewed_with_the_scope_that_an_upload_needs() {
+fn push_asks_for_the_scope_of_an_upload_from_the_start() {
     let stage = Stage::new(false);
-    let challenge = format!("WWW-Authenticate: Bearer realm=\"http://{}/token\"\r\n", stage.registry.address());
+    let realm = format!("http://{}/token", stage.registry.address());
+    let challenge = format!("WWW-Authenticate: Bearer realm=\"{realm}\",scope=\"repository:team/templates:pull\"\r\n");
     stage.registry.set_rule(move |request| {
         let respond =
             |status, headers: &str, body: &str| Action::Respond { status, headers: headers.to_owned(), body: body.to_owned() };
@@ -86,7 +87,7 @@ fn token_is_renewed_with_the_scope_that_an_upload_needs() {
     });
     let options = PushOptions { credentials: password(PASSWORD), ..options() };
     artifact::push(&stage.source.image(&seeds(8)), &stage.tag("one"), options).unwrap();
-    assert_eq!(stage.registry.take_requests().iter().filter(|request| request.is("GET", "/token")).count(), 2);
+    assert_eq!(stage.registry.take_requests().iter().filter(|request| request.is("GET", "/token")).count(), 1);
     assert_content(&Host::new(&[]).pull(&stage.tag("one"), password(PASSWORD)).unwrap(), &seeds(8));
 }
 
@@ -105,4 +106,22 @@ fn credentials_do_not_follow_a_redirect_to_another_host() {
     assert!(matches!(error, ArtifactError::Registry(RegistryError::Anonymous { .. })), "{error}");
     let requests = other.take_requests();
     assert!(!requests.is_empty() && requests.iter().all(|request| request.header("authorization").is_none()), "{requests:?}");
+}
+
+#[test]
+fn rejected_upload_shows_the_registrys_reason_but_no_password() {
+    let stage = Stage::new(true);
+    let image = stage.source.image(&seeds(8));
+    for (status, message, ending) in [
+        (400, "too many references", "the manifest with HTTP status 400: DENIED: too many references"),
+        (403, "quota\\nexceeded", "the manifest with HTTP status 403: DENIED: quota\\nexceeded"),
+        (400, PASSWORD, "the manifest with HTTP status 400"),
+    ] {
+        let body = format!(r#"{{"errors":[{{"code":"DENIED","message":"{message}"}}]}}"#);
+        let rejection = Action::Respond { status, headers: String::new(), body };
+        stage.registry.set_rule(move |request| if request.is("PUT", "/manifests/") { rejection.clone() } else { Action::Pass });
+        let options = PushOptions { credentials: password(PASSWORD), ..options() };
+        let error = artifact::push(&image, &stage.tag("one"), options).unwrap_err().to_string();
+        assert!(error.ends_with(ending), "{error}");
+    }
 }

@@ -76,6 +76,17 @@ impl Account {
         self.found.is_none().then(|| self.target.login())
     }
 
+    /// Whether `text` contains this account's password or token.
+    pub(super) fn is_quoted_in(&self, text: &str) -> bool {
+        let header = self.authorization.lock().clone();
+        let sent = header.as_ref().and_then(|header| header.to_str().ok()?.rsplit(' ').next());
+        let own = self.found.as_ref().map(|found| match &found.credentials {
+            Credentials::Password { password, .. } => password.expose(),
+            Credentials::Identity(token) => token.expose(),
+        });
+        sent.into_iter().chain(own).any(|secret| text.contains(secret))
+    }
+
     /// Returns the error for a 401 or 403 response that logging in cannot resolve.
     pub(super) fn denied(&self, image: &Reference) -> RegistryError {
         let (host, image, login) = (self.target.registry().to_owned(), image.to_string(), self.target.login());
@@ -87,8 +98,8 @@ impl Account {
         }
     }
 
-    /// Chooses the response to the challenges in the headers of a 401. `is_write` tells whether the request changes the
-    /// repository.
+    /// Chooses the response to the challenges in the headers of a 401. `is_write` tells whether the token must allow changes
+    /// to the repository.
     pub(super) fn login(&self, headers: &HeaderMap, image: &Reference, is_write: bool) -> Result<Login, RegistryError> {
         let texts = headers.get_all(header::WWW_AUTHENTICATE).iter().filter_map(|text| text.to_str().ok());
         let challenges: Vec<ChallengeRef<'_>> =
@@ -120,8 +131,10 @@ impl Account {
         };
         let no_realm = || self.malformed("the Bearer challenge has no valid realm");
         let realm: Uri = parameter("realm").and_then(|realm| realm.parse().ok()).ok_or_else(no_realm)?;
-        let actions = if is_write { "pull,push" } else { "pull" };
-        let scope = parameter("scope").unwrap_or_else(|| format!("repository:{}:{actions}", self.target.repository()));
+        let mut scope = parameter("scope").unwrap_or_else(|| format!("repository:{}:pull", self.target.repository()));
+        if is_write && scope.ends_with(":pull") {
+            scope.push_str(",push");
+        }
         let mut fields = vec![("scope", scope)];
         fields.extend(parameter("service").map(|service| ("service", service)));
         if let Some(Found { credentials: Credentials::Identity(token), .. }) = &self.found {

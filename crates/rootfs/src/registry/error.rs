@@ -1,4 +1,4 @@
-//! Registry errors. They never quote a registry's response or a credentials file, which may contain secrets.
+//! Registry errors. They never quote a credentials file, and quote a response only for the reason of a rejected upload.
 
 use std::io;
 use std::path::PathBuf;
@@ -45,8 +45,8 @@ pub enum RegistryError {
     Denied { host: String, image: String, file: PathBuf, login: String },
     #[error("{host} denied access to {image} with the given credentials")]
     DeniedGiven { host: String, image: String, login: String },
-    #[error("{host} rejected the upload of {part} with HTTP status {status}")]
-    Rejected { host: String, part: &'static str, status: u16 },
+    #[error("{host} rejected the upload of {part} with HTTP status {status}{}", reason.as_ref().map_or_else(String::new, |reason| format!(": {reason}")))]
+    Rejected { host: String, part: &'static str, status: u16, reason: Option<String> },
     #[error("rate limit reached on {host} (HTTP 429, too many requests){}", after.map_or_else(String::new, |after| format!("; retry in {} s", after.as_secs())))]
     RateLimited { host: String, after: Option<Duration>, login: Option<String> },
     #[error("{host} responded with HTTP status {status}")]
@@ -111,7 +111,7 @@ impl RegistryError {
             Self::Denied { login, .. } | Self::DeniedGiven { login, .. } => {
                 return format!("check the image name, or log in as another user with `{login}`");
             }
-            Self::Rejected { .. } => "check that the repository is writable, is within its quota, and accepts OCI artifacts",
+            Self::Rejected { .. } => "check that your login may write to the repository, and that it is within its quota and accepts OCI artifacts",
             Self::RateLimited { login: Some(login), .. } => return format!("wait, or log in with `{login}` for a higher limit"),
             Self::RateLimited { .. } => "wait, and try again",
             Self::Status { .. } if self.is_transient() => "try again later, or tell the registry's administrator",

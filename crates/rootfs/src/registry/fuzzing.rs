@@ -4,12 +4,14 @@ use std::path::Path;
 
 use super::credentials::{Credentials, Location, lookup};
 use super::reference::Reference;
+use super::rejection::parse_reason;
 
-/// Parses a credentials file and checks that errors do not quote its content.
+/// Parses a credentials file and checks that errors do not quote its content. Also parses the input as a registry's error.
 ///
 /// # Panics
 /// If an error is 300 bytes or longer, or does not start with the file name.
 pub fn credentials(bytes: &[u8]) {
+    std::hint::black_box(parse_reason(bytes));
     for image in ["registry.example:5000/team/app", "python"] {
         let image = Reference::parse(image).expect("a valid reference");
         match lookup(bytes, Path::new("auth.json"), &image) {

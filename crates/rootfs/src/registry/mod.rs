@@ -20,6 +20,7 @@ mod network;
 mod pool;
 mod pull;
 mod reference;
+mod rejection;
 mod repository;
 mod session;
 mod trust;

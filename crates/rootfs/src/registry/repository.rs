@@ -61,9 +61,23 @@ impl Repository {
     /// # Errors
     /// If a CA certificate for the registry is invalid.
     pub fn new(reference: Reference, credentials: CredentialSource) -> Result<Self, RegistryError> {
+        Self::open(reference, credentials, false)
+    }
+
+    /// Like [`Repository::new`], but asks for permission to upload from the first request on.
+    ///
+    /// # Errors
+    /// If a CA certificate for the registry is invalid.
+    pub fn for_push(reference: Reference, credentials: CredentialSource) -> Result<Self, RegistryError> {
+        Self::open(reference, credentials, true)
+    }
+
+    fn open(reference: Reference, credentials: CredentialSource, is_pushing: bool) -> Result<Self, RegistryError> {
         let certificates = paths::registry_certificates(reference.registry());
         let network = Network::new(reference.registry(), &certificates, Matcher::from_env(), Timeouts::default())?;
-        Ok(Self { session: Arc::new(Session::new(reference, network, credentials).with_pool()) })
+        let mut session = Session::new(reference, network, credentials).with_pool();
+        session.is_pushing = is_pushing;
+        Ok(Self { session: Arc::new(session) })
     }
 
     /// Returns the reference that the repository was opened with.
@@ -127,7 +141,7 @@ impl Repository {
     /// If the digest is invalid, or the upload fails.
     pub fn put_blob(&self, digest: &str, content: Vec<u8>) -> Result<(), RegistryError> {
         let (digest, content) = (self.checked(digest)?, Bytes::from(content));
-        self.retry(|session| upload(session, digest.clone(), content.clone())).map_err(|error| rejection(error, "a blob"))
+        self.retry(|session| upload(session, digest.clone(), content.clone()))
     }
 
     /// Uploads a manifest under the tag of the repository's reference.
@@ -136,8 +150,7 @@ impl Repository {
     /// If the upload fails.
     pub fn put_manifest(&self, media_type: &'static str, content: Vec<u8>) -> Result<(), RegistryError> {
         let content = Bytes::from(content);
-        let put = self.retry(|session| upload_manifest(session, media_type, content.clone()));
-        put.map_err(|error| rejection(error, "the manifest"))
+        self.retry(|session| upload_manifest(session, media_type, content.clone()))
     }
 
     /// Validates a digest, which becomes part of a URL.
@@ -249,13 +262,4 @@ async fn upload_manifest(session: Arc<Session>, media_type: &'static str, conten
     put.headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(media_type));
     put.body = content;
     session.request(put).await.map(drop)
-}
-
-/// Describes a client error in the response to an upload as the rejection of `part`.
-fn rejection(error: RegistryError, part: &'static str) -> RegistryError {
-    match error {
-        RegistryError::Status { host, status: status @ 400..500 } => RegistryError::Rejected { host, part, status },
-        RegistryError::Unknown { host, .. } => RegistryError::Rejected { host, part, status: 404 },
-        other => other,
-    }
 }

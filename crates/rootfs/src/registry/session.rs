@@ -13,12 +13,14 @@ use hyper::{Method, Request, Response, StatusCode, Uri};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
+use super::super::message::escaped;
 use super::account::{Account, Login};
 use super::credentials::CredentialSource;
 use super::error::RegistryError;
 use super::network::{Network, Origin, Sender};
 use super::pool::Pool;
 use super::reference::Reference;
+use super::rejection::read_reason;
 
 const REDIRECTS_MAX: usize = 5;
 const TOKEN_RESPONSE_MAX: usize = 1 << 20;
@@ -40,6 +42,8 @@ pub(super) struct Session {
     /// The hosts that have asked for authentication.
     accounts: Mutex<Vec<(Origin, Arc<Account>)>>,
     has_responded: AtomicBool,
+    /// Whether even reads ask for a token that allows uploads. Some registries create a repository only for such a token.
+    pub(super) is_pushing: bool,
 }
 
 /// A response body with a byte counter, used to detect a download that has become too slow.
@@ -76,7 +80,7 @@ impl Outgoing {
 impl Session {
     pub(super) fn new(image: Reference, network: Network, credentials: CredentialSource) -> Self {
         let (origin, accounts, has_responded) = Default::default();
-        Self { image, network, credentials, pool: None, origin, accounts, has_responded }
+        Self { image, network, credentials, pool: None, origin, accounts, has_responded, is_pushing: false }
     }
 
     /// Makes the session reuse its connections, which pays for many small requests.
@@ -141,11 +145,14 @@ impl Session {
         // A token can expire during a transfer, so each request may log in once per host.
         let mut logged_in: Vec<Origin> = Vec::new();
         loop {
-            let (last, response) = self.follow(request.clone(), |to| self.authorization(to)).await?;
+            let (last, mut response) = self.follow(request.clone(), |to| self.authorization(to)).await?;
             let is_final = logged_in.contains(&last.origin) || logged_in.len() > REDIRECTS_MAX;
             if response.status() != StatusCode::UNAUTHORIZED || is_final {
                 let is_stored = !last.method.is_safe() && response.status().is_success();
                 let account = self.account(&last.origin);
+                if !last.method.is_safe() {
+                    self.check_rejection(&last, &mut response, account.as_deref()).await?;
+                }
                 let response =
                     if is_stored { response } else { self.check_status(response, &last.origin, account.as_deref())? };
                 return Ok((last, response));
@@ -265,6 +272,32 @@ impl Session {
         timeout(limit, what).await.map_err(|_| RegistryError::Timeout { host: host.to_owned(), timeout: limit })
     }
 
+    /// Converts a client error in the response to an upload into an error with the registry's reason.
+    async fn check_rejection(
+        &self,
+        request: &Outgoing,
+        response: &mut Response<Incoming>,
+        account: Option<&Account>,
+    ) -> Result<(), RegistryError> {
+        let status = response.status().as_u16();
+        if !(400..500).contains(&status) || matches!(status, 401 | 408 | 429) {
+            return Ok(());
+        }
+        let reason = timeout(self.network.timeouts.read, read_reason(response.body_mut())).await.unwrap_or_default();
+        let reason = reason.filter(|reason| !account.is_some_and(|account| account.is_quoted_in(reason)));
+        // Registries also respond with 403 to a full quota. Without a reason it is taken for a lack of permission.
+        if status == 403 && reason.is_none() {
+            return Ok(());
+        }
+        let part = if request.url.path().contains("/manifests/") { "the manifest" } else { "a blob" };
+        Err(RegistryError::Rejected {
+            host: self.name_of(&request.origin),
+            part,
+            status,
+            reason: reason.as_deref().map(escaped),
+        })
+    }
+
     /// Converts an unsuccessful response from `from` into an error. `account` is the account used for the request.
     fn check_status(
         &self,
@@ -330,7 +363,8 @@ impl Session {
 
     /// Responds to the authentication challenges in the response to `from`. Returns the `Authorization` header.
     async fn log_in(&self, account: &Account, challenges: &HeaderMap, from: &Outgoing) -> Result<HeaderValue, RegistryError> {
-        let (url, authorization, form) = match account.login(challenges, &self.image, !from.method.is_safe())? {
+        let is_write = !from.method.is_safe() || (self.is_pushing && self.is_registry(&from.origin));
+        let (url, authorization, form) = match account.login(challenges, &self.image, is_write)? {
             Login::Basic(authorization) => return Ok(authorization),
             Login::Token { url, authorization, form } => (url, authorization, form),
         };
