@@ -71,3 +71,15 @@ fn incomplete_image_can_be_pushed_to_another_repository() {
     artifact::push(&image, &other, options()).unwrap();
     assert_content(&Host::new(&[]).pull(&other, ANONYMOUS).unwrap(), &seeds);
 }
+
+#[test]
+fn push_reads_few_manifests() {
+    let stage = Stage::new(false);
+    let manifests_read = |seed: u64| {
+        stage.push(&stage.source.image(&[seed, 100, 101]), &format!("tag-{seed}")).unwrap();
+        stage.registry.take_requests().iter().filter(|request| request.is("GET", "/manifests/")).count()
+    };
+    assert_eq!((0..8).map(manifests_read).max(), Some(5));
+    // The tag already has this image.
+    assert_eq!(manifests_read(0), 1);
+}
