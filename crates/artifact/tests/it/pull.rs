@@ -177,3 +177,23 @@ fn repeated_pull_from_another_registry_is_remembered() {
     second.reopen();
     eventually("the image is complete", || restarted.is_complete());
 }
+
+#[test]
+fn redirect_is_reused_until_it_expires() {
+    let (stage, host) = (Stage::new(false), Host::new(&[]));
+    stage.publish(&seeds(100));
+    let image = stage.pull_on_demand(&host);
+    for (link, extents) in [("?first", [10, 30, 50]), ("?second", [20, 40, 60])] {
+        stage.registry.set_rule(move |request| match request.url() {
+            url if url.ends_with(link) => Action::Pass,
+            url if url.contains('?') => Action::status(403),
+            url => Action::Respond { status: 307, headers: format!("Location: {url}{link}\r\n"), body: String::new() },
+        });
+        stage.registry.take_requests();
+        for number in extents {
+            assert_eq!(image.read_extent(0, ExtentIndex(number)).unwrap(), Some(extent(number.into())));
+        }
+        let requests = stage.registry.take_requests();
+        assert_eq!(requests.iter().filter(|request| !request.url().contains('?')).count(), 1, "{requests:?}");
+    }
+}

@@ -1,5 +1,6 @@
 //! Blocking access to the manifests and blobs of one repository, from any number of threads. Transient failures are retried.
 
+use std::collections::HashMap;
 use std::io;
 use std::ops::Range;
 use std::sync::{Arc, LazyLock, mpsc};
@@ -8,6 +9,7 @@ use hyper::body::{Bytes, Incoming};
 use hyper::header::{self, HeaderValue};
 use hyper::{Method, StatusCode};
 use hyper_util::client::proxy::matcher::Matcher;
+use parking_lot::Mutex;
 use serde::Deserialize;
 use tokio::runtime::{Builder, Runtime};
 
@@ -19,7 +21,7 @@ use super::error::RegistryError;
 use super::network::{Network, Timeouts};
 use super::pull::{ATTEMPTS_MAX, MANIFEST_MAX, RETRY_AFTER_MAX, range_start};
 use super::reference::Reference;
-use super::session::{MeteredBody, Session};
+use super::session::{MeteredBody, Outgoing, Session};
 
 /// Drives the connections of all repositories, so that a caller needs no runtime and may be inside another.
 static RUNTIME: LazyLock<io::Result<Runtime>> =
@@ -28,7 +30,11 @@ static RUNTIME: LazyLock<io::Result<Runtime>> =
 /// A repository in a registry. Mirrors are not used.
 pub struct Repository {
     session: Arc<Session>,
+    redirects: Arc<Redirects>,
 }
+
+/// For each blob whose last read was redirected, the request that it led to.
+type Redirects = Mutex<HashMap<String, Outgoing>>;
 
 #[derive(Deserialize)]
 struct TagList {
@@ -77,7 +83,7 @@ impl Repository {
         let network = Network::new(reference.registry(), &certificates, Matcher::from_env(), Timeouts::default())?;
         let mut session = Session::new(reference, network, credentials).with_pool();
         session.is_pushing = is_pushing;
-        Ok(Self { session: Arc::new(session) })
+        Ok(Self { session: Arc::new(session), redirects: Arc::default() })
     }
 
     /// Returns the reference that the repository was opened with.
@@ -129,7 +135,8 @@ impl Repository {
         if range.is_empty() {
             return Ok(Vec::new());
         }
-        self.retry(|session| read_range(session, digest.clone(), range.clone())).map_err(|error| match error {
+        let read = self.retry(|session| read_range(session, Arc::clone(&self.redirects), digest.clone(), range.clone()));
+        read.map_err(|error| match error {
             RegistryError::Unknown { host, image } => RegistryError::Missing { host, image, part: digest },
             other => other,
         })
@@ -218,18 +225,47 @@ async fn head(session: Arc<Session>, digest: String) -> Result<(), RegistryError
     session.request(request).await.map(drop)
 }
 
-async fn read_range(session: Arc<Session>, digest: String, range: Range<u64>) -> Result<Vec<u8>, RegistryError> {
-    let mut request = session.prepare(Method::GET, "blobs", &digest).await?;
+/// Reads from where the registry has redirected an earlier read of the blob, which spares the registry's request budget.
+async fn read_range(
+    session: Arc<Session>,
+    redirects: Arc<Redirects>,
+    digest: String,
+    range: Range<u64>,
+) -> Result<Vec<u8>, RegistryError> {
+    let known = redirects.lock().get(&digest).cloned();
+    if let Some(request) = known {
+        match request_range(&session, request, range.clone()).await {
+            Ok((_, content)) => return Ok(content),
+            Err(error @ RegistryError::RateLimited { .. }) => return Err(error),
+            // The link has probably expired.
+            Err(_) => drop(redirects.lock().remove(&digest)),
+        }
+    }
+    let request = session.prepare(Method::GET, "blobs", &digest).await?;
+    let url = request.url.clone();
+    let (last, content) = request_range(&session, request, range).await?;
+    if last.url != url {
+        redirects.lock().insert(digest, last);
+    }
+    Ok(content)
+}
+
+/// Returns the last request after any redirects, and the content of the range.
+async fn request_range(
+    session: &Session,
+    mut request: Outgoing,
+    range: Range<u64>,
+) -> Result<(Outgoing, Vec<u8>), RegistryError> {
     let wanted = HeaderValue::try_from(format!("bytes={}-{}", range.start, range.end - 1)).expect("the range is ASCII");
     request.headers.insert(header::RANGE, wanted);
-    let (_, response) = session.request(request).await?;
+    let (last, response) = session.request(request).await?;
     let begin = match response.status() {
         StatusCode::PARTIAL_CONTENT if range_start(response.headers()) == Some(range.start) => range.start,
         StatusCode::PARTIAL_CONTENT => return Err(session.invalid_response("Content-Range does not match the requested range")),
         // Range requests are optional for registries.
         _ => 0,
     };
-    cut(&session, response.into_body(), begin, range).await
+    Ok((last, cut(session, response.into_body(), begin, range).await?))
 }
 
 /// Reads `range` from a body that starts at offset `at` of its blob.
