@@ -27,7 +27,7 @@ fn answer(said: &Said) -> Value {
 fn start(directory: TempDir, key: &str, login: &Path) -> Node {
     let mut command = Command::new(PROGRAM);
     command.env("REGISTRY_AUTH_FILE", login);
-    Node::start_by(command, directory, &[&linux::cpu(), "--template-key", key])
+    Node::start_by(command, directory, &[&linux::cpu(), "--template-key", key, "--page-deadline", "8s"])
 }
 
 fn pulling(node: &Node) -> Value {
@@ -78,10 +78,12 @@ fn real_signed_template_is_forked_from_a_registry_before_it_has_arrived() {
         assert!(audited.contains(&url) && !(audited + &node.log()).contains(PASSWORD));
     }
 
-    // After a restart the node uses its own user's credentials. The fork begins with none of the guest's memory.
+    // After a restart the node uses its own user's credentials. The fork begins with none of the guest's memory, and
+    // outlasts a rate limit that is longer than the page deadline.
     let directory = target.crash();
     registry.take_requests();
-    registry.set_rule(|_| Action::Pass);
+    let mut limit = Some(Action::Respond { status: 429, headers: "Retry-After: 15\r\n".to_owned(), body: String::new() });
+    registry.set_rule(move |request| limit.take_if(|_| request.is("GET", "/blobs/")).unwrap_or(Action::Pass));
     let target = start(directory, &public, &login);
     let child = &linux::fork(&target, BASE, 1)[0];
     assert_eq!(sh(&target, child, "echo here"), "here");

@@ -71,6 +71,8 @@ struct Transfer {
     pinned: Reference,
     /// After a restart, the artifact is opened with `credentials` when it is first needed.
     remote: Mutex<Option<Arc<Remote>>>,
+    /// The repository of `remote`, or of the last attempt to open it. Unlike `remote`, it is not locked during requests.
+    repository: Mutex<Option<Arc<Repository>>>,
     credentials: CredentialSource,
     /// Held while the image is named or filled.
     busy: Mutex<()>,
@@ -119,7 +121,7 @@ impl Pulls {
     /// # Errors
     /// If the artifact is not accepted, in which case nothing was stored; or if it is corrupt, or the registry or store fails.
     pub fn begin(&self, tenant: &Tenant, from: &Reference, credentials: CredentialSource) -> Result<Pulled, ArtifactError> {
-        let repository = Repository::new(from.clone(), credentials)?;
+        let repository = Arc::new(Repository::new(from.clone(), credentials)?);
         let (manifest, pinned) = remote::read_manifest(&repository, from)?;
         self.check_signatures(from, &manifest)?;
         let remote = Arc::new(Remote::open(repository, manifest)?);
@@ -198,6 +200,15 @@ impl Pulls {
 
     fn transfer(&self, tenant: &Tenant, image: Digest) -> Option<Arc<Transfer>> {
         self.state.lock().transfers.iter().find(|transfer| transfer.is_of(tenant, image)).cloned()
+    }
+
+    /// Returns the transfers that may have blobs of an image. An image without one of its own may be a branch of another's.
+    fn sources(&self, tenant: &Tenant, image: Digest) -> Vec<Arc<Transfer>> {
+        if let Some(own) = self.transfer(tenant, image) {
+            return vec![own];
+        }
+        let all = self.state.lock().transfers.clone();
+        all.into_iter().filter(|transfer| transfer.tenant == *tenant && !transfer.has_failed_to_open()).collect()
     }
 
     /// Adds a transfer, which replaces an earlier one of the same image.
@@ -329,14 +340,7 @@ impl Origin for Pulls {
         if IS_FILLING.get() {
             return Ok(());
         }
-        // An image without a transfer of its own may be a branch of one that is being pulled.
-        let transfers = match self.transfer(tenant, image) {
-            Some(own) => vec![own],
-            None => {
-                let all = self.state.lock().transfers.clone();
-                all.into_iter().filter(|transfer| transfer.tenant == *tenant && !transfer.has_failed_to_open()).collect()
-            }
-        };
+        let transfers = self.sources(tenant, image);
         let (mut wanted, mut failures) = (wanted.iter().map(|wanted| wanted.digest).collect::<Vec<_>>(), Vec::new());
         for transfer in &transfers {
             if wanted.is_empty() || failures.len() == FAILURES_MAX {
@@ -345,6 +349,10 @@ impl Origin for Pulls {
             failures.extend(self.serve(transfer, &mut wanted, deliver).err().map(|error| error.to_string()));
         }
         if wanted.is_empty() || failures.is_empty() { Ok(()) } else { Err(failures.join("; ")) }
+    }
+
+    fn is_throttled(&self, tenant: &Tenant, image: Digest) -> bool {
+        self.sources(tenant, image).iter().any(|transfer| transfer.is_throttled())
     }
 }
 
@@ -356,18 +364,33 @@ impl Transfer {
         remote: Option<Arc<Remote>>,
         credentials: CredentialSource,
     ) -> Self {
+        let repository = Mutex::new(remote.as_ref().map(|remote| Arc::clone(&remote.repository)));
         let (remote, schedule) = (Mutex::new(remote), Mutex::new(Schedule::after(QUIET_PERIOD)));
-        Self { tenant, image, pinned, remote, credentials, busy: Mutex::new(()), waiters: AtomicUsize::new(0), schedule }
+        Self {
+            tenant,
+            image,
+            pinned,
+            remote,
+            repository,
+            credentials,
+            busy: Mutex::new(()),
+            waiters: AtomicUsize::new(0),
+            schedule,
+        }
     }
 
     fn is_of(&self, tenant: &Tenant, image: Digest) -> bool {
         self.tenant == *tenant && self.image == image
     }
 
+    fn is_throttled(&self) -> bool {
+        self.repository.lock().as_ref().is_some_and(|repository| repository.is_throttled())
+    }
+
     /// Whether the artifact could not be opened since a restart. Reads of other images must not wait for further attempts.
     fn has_failed_to_open(&self) -> bool {
         let has_failed = self.schedule.lock().error.is_some();
-        has_failed && self.remote.try_lock().is_none_or(|remote| remote.is_none())
+        has_failed && !self.is_throttled() && self.remote.try_lock().is_none_or(|remote| remote.is_none())
     }
 
     fn remote(&self) -> Result<Arc<Remote>, ArtifactError> {
@@ -375,7 +398,13 @@ impl Transfer {
         if let Some(remote) = &*remote {
             return Ok(Arc::clone(remote));
         }
-        let repository = Repository::new(self.pinned.clone(), self.credentials.clone())?;
+        // A new repository reads the credentials again, but would forget the backoff.
+        let last = self.repository.lock().clone();
+        let repository = match last {
+            Some(repository) if repository.is_throttled() => repository,
+            _ => Arc::new(Repository::new(self.pinned.clone(), self.credentials.clone())?),
+        };
+        *self.repository.lock() = Some(Arc::clone(&repository));
         let (manifest, _) = remote::read_manifest(&repository, &self.pinned)?;
         Ok(Arc::clone(remote.insert(Arc::new(Remote::open(repository, manifest)?))))
     }

@@ -1,5 +1,7 @@
 //! Reads an artifact from its registry.
 
+use std::sync::Arc;
+
 use rootfs::{RegistryError, RegistryReference as Reference, Repository};
 use store::{Origin, Wanted, record};
 use types::{Digest, Tenant};
@@ -21,7 +23,7 @@ const READ_AHEAD_RECORDS_MAX: usize = 16;
 
 /// An artifact whose manifest and index have been read.
 pub(crate) struct Remote {
-    pub(crate) repository: Repository,
+    pub(crate) repository: Arc<Repository>,
     pub(crate) manifest: Manifest,
     pub(crate) index: Index,
 }
@@ -64,7 +66,7 @@ fn corrupt(repository: &Repository, what: &'static str) -> ArtifactError {
 }
 
 impl Remote {
-    pub(crate) fn open(repository: Repository, manifest: Manifest) -> Result<Self, ArtifactError> {
+    pub(crate) fn open(repository: Arc<Repository>, manifest: Manifest) -> Result<Self, ArtifactError> {
         Ok(Self { index: read_index(&repository, &manifest)?, repository, manifest })
     }
 

@@ -177,6 +177,11 @@ impl Hold {
         Ok(found)
     }
 
+    pub(crate) fn is_throttled(&self, image: Digest) -> bool {
+        let origins = self.part.common.origins.read().clone();
+        origins.iter().any(|origin| origin.is_throttled(self.tenant(), image))
+    }
+
     /// Requests blobs from `first`, then from the store's origins, and calls `each` once with every wanted blob.
     pub(crate) fn fetch(
         &self,

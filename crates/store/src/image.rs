@@ -119,6 +119,12 @@ impl StoredImage {
         &self.hold
     }
 
+    /// Whether an origin of the image is waiting out a rate limit. Guests then wait for absent blobs without a deadline.
+    #[must_use]
+    pub fn is_throttled(&self) -> bool {
+        self.hold.is_throttled(self.digest)
+    }
+
     /// Describes the damage, if a read has found that a blob of the image is lost.
     #[must_use]
     pub fn damage(&self) -> Option<String> {

@@ -37,6 +37,12 @@ pub trait Origin: Send + Sync {
         false
     }
 
+    /// Whether this origin has been told to delay its requests for `image`, so that a failed fetch will succeed later. Must not
+    /// block.
+    fn is_throttled(&self, _tenant: &Tenant, _image: Digest) -> bool {
+        false
+    }
+
     /// Whether this origin is asked after all others, because it takes a request to learn that it lacks a blob.
     fn is_last_resort(&self) -> bool {
         false

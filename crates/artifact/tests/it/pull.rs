@@ -197,3 +197,24 @@ fn redirect_is_reused_until_it_expires() {
         assert_eq!(requests.iter().filter(|request| !request.url().contains('?')).count(), 1, "{requests:?}");
     }
 }
+
+#[test]
+fn long_retry_after_stops_all_requests_and_marks_the_image_as_throttled() {
+    let (stage, host) = (Stage::new(false), Host::new(&[]));
+    stage.publish(&seeds(8));
+    let image = stage.pull_on_demand(&host);
+    stage.close();
+    assert!(image.read_extent(0, ExtentIndex(0)).is_err() && !image.is_throttled());
+
+    stage.registry.set_rule(|_| Action::Respond {
+        status: 429,
+        headers: "Retry-After: 900\r\n".to_owned(),
+        body: String::new(),
+    });
+    stage.registry.take_requests();
+    for number in 0..8 {
+        let error = image.read_extent(0, ExtentIndex(number)).unwrap_err();
+        assert!(error.to_string().contains("rate limit") && image.is_throttled(), "{error}");
+    }
+    assert_eq!(stage.registry.take_requests().len(), 1);
+}

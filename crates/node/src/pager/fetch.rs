@@ -300,6 +300,14 @@ impl Fetch {
     }
 
     fn give_up(&self, id: ExtentId, waiters: &[Waiter], waited: Duration) {
+        // An extent that the image does not have is given up without waiting.
+        if !waited.is_zero() && self.is_throttled() {
+            let mut state = self.state.borrow_mut();
+            for waiter in waiters {
+                state.transfer.demand(self.shared.now(), id, *waiter);
+            }
+            return;
+        }
         if !Guard::MissingPages.stands() && self.host_image.publish_zeros(usize::from(id.region), id.extent).is_ok() {
             return self.wake(id, waiters);
         }

@@ -40,8 +40,14 @@ impl Fetch {
         }
     }
 
+    /// Whether the image's registry has asked for a delay. That time does not count towards the page deadline.
+    pub(super) fn is_throttled(&self) -> bool {
+        self.host_image.stored().is_some_and(|stored| stored.is_throttled())
+    }
+
     async fn load_on_demand(self: Rc<Self>, id: ExtentId) {
-        let deadline = self.shared.now() + self.shared.settings.deadline.saturating_sub(2 * RETRY_DELAY);
+        let timeout = self.shared.settings.deadline.saturating_sub(2 * RETRY_DELAY);
+        let mut deadline = self.shared.now() + timeout;
         let ended = loop {
             // Evict first, so that this extent is still resident when its child wakes.
             self.enforce_budget();
@@ -59,6 +65,9 @@ impl Fetch {
                 }
                 _ => (Reason::PageSourceLost, false),
             };
+            if reason == Reason::PageSourceLost && self.is_throttled() {
+                deadline = self.shared.now() + timeout + RETRY_DELAY;
+            }
             if !may_pass || self.shared.now() >= deadline {
                 break Some(vm::Ended { reason, detail: format!("cannot read the memory of image {}: {error}", self.key.1) });
             }

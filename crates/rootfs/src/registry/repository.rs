@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::io;
 use std::ops::Range;
 use std::sync::{Arc, LazyLock, mpsc};
+use std::time::{Duration, Instant};
 
 use hyper::body::{Bytes, Incoming};
 use hyper::header::{self, HeaderValue};
@@ -23,6 +24,13 @@ use super::pull::{ATTEMPTS_MAX, MANIFEST_MAX, RETRY_AFTER_MAX, range_start};
 use super::reference::Reference;
 use super::session::{MeteredBody, Outgoing, Session};
 
+/// After a 429 the registry is asked again after this time at the latest.
+const BACKOFF_MAX: Duration = Duration::from_secs(3600);
+/// Longest `Retry-After` that a push waits for.
+const PUSH_WAIT_MAX: Duration = Duration::from_secs(120);
+/// A repository still counts as throttled for this long after its backoff, so that the retries can finish.
+const THROTTLE_GRACE: Duration = Duration::from_secs(30);
+
 /// Drives the connections of all repositories, so that a caller needs no runtime and may be inside another.
 static RUNTIME: LazyLock<io::Result<Runtime>> =
     LazyLock::new(|| Builder::new_multi_thread().worker_threads(2).thread_name("registry").enable_all().build());
@@ -31,6 +39,8 @@ static RUNTIME: LazyLock<io::Result<Runtime>> =
 pub struct Repository {
     session: Arc<Session>,
     redirects: Arc<Redirects>,
+    /// End of the backoff after the last 429. No thread sends a request before it.
+    retry_at: Mutex<Option<Instant>>,
 }
 
 /// For each blob whose last read was redirected, the request that it led to.
@@ -83,13 +93,19 @@ impl Repository {
         let network = Network::new(reference.registry(), &certificates, Matcher::from_env(), Timeouts::default())?;
         let mut session = Session::new(reference, network, credentials).with_pool();
         session.is_pushing = is_pushing;
-        Ok(Self { session: Arc::new(session), redirects: Arc::default() })
+        Ok(Self { session: Arc::new(session), redirects: Arc::default(), retry_at: Mutex::new(None) })
     }
 
     /// Returns the reference that the repository was opened with.
     #[must_use]
     pub fn reference(&self) -> &Reference {
         &self.session.image
+    }
+
+    /// Whether the registry's rate limit has recently refused a request, so that a failed read will succeed later.
+    #[must_use]
+    pub fn is_throttled(&self) -> bool {
+        self.retry_at.lock().is_some_and(|at| Instant::now() < at + THROTTLE_GRACE)
     }
 
     /// Downloads the manifest with the tag or digest of `version`. A digest is verified.
@@ -174,19 +190,38 @@ impl Repository {
         loop {
             attempts += 1;
             let is_last = attempts >= ATTEMPTS_MAX;
-            delay = match self.block_on(attempt(Arc::clone(&self.session))) {
-                Err(RegistryError::RateLimited { after: Some(after), .. }) if after <= RETRY_AFTER_MAX && !is_last => {
-                    after.max(delay)
-                }
+            self.wait_for_backoff()?;
+            let outcome = self.block_on(attempt(Arc::clone(&self.session)));
+            if let Err(RegistryError::RateLimited { after, .. }) = &outcome {
+                let mut retry_at = self.retry_at.lock();
+                *retry_at = (*retry_at).max(Some(Instant::now() + after.unwrap_or(delay).min(BACKOFF_MAX)));
+            }
+            match outcome {
+                Err(RegistryError::RateLimited { after: Some(after), .. }) if after <= self.wait_max() && !is_last => {}
                 Err(RegistryError::Interrupted { host, received, cause, .. }) if is_last => {
                     return Err(RegistryError::Interrupted { host, attempts, received, cause });
                 }
-                Err(error) if error.is_transient() && self.session.has_responded() && !is_last => delay,
+                Err(error) if error.is_transient() && self.session.has_responded() && !is_last => {}
                 outcome => return outcome,
-            };
+            }
             std::thread::sleep(delay);
             delay *= 2;
         }
+    }
+
+    /// Sleeps through a short backoff. During a long one it fails without a request, so that no thread is tied up.
+    fn wait_for_backoff(&self) -> Result<(), RegistryError> {
+        let retry_at = *self.retry_at.lock();
+        let left = retry_at.map_or(Duration::ZERO, |at| at.saturating_duration_since(Instant::now()));
+        if left > self.wait_max() {
+            return Err(RegistryError::RateLimited { host: self.session.host().to_owned(), after: Some(left), login: None });
+        }
+        std::thread::sleep(left);
+        Ok(())
+    }
+
+    fn wait_max(&self) -> Duration {
+        if self.session.is_pushing { PUSH_WAIT_MAX } else { RETRY_AFTER_MAX }
     }
 
     fn block_on<T: Send + 'static>(

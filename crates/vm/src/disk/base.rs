@@ -34,6 +34,11 @@ pub trait Base: fmt::Debug + Send + Sync {
         0
     }
 
+    /// Whether the source of absent extents is waiting out a rate limit.
+    fn is_throttled(&self) -> bool {
+        false
+    }
+
     /// Announces that these extents are about to be read in order.
     fn will_read(&self, _extents: Range<u32>) {}
 
@@ -58,6 +63,10 @@ impl Base for StoredImage {
 
     fn data_bytes(&self) -> u64 {
         self.head().data_bytes() - self.head().ram_data_bytes()
+    }
+
+    fn is_throttled(&self) -> bool {
+        Self::is_throttled(self)
     }
 }
 
@@ -89,6 +98,10 @@ impl Base for Extended {
 
     fn data_bytes(&self) -> u64 {
         self.inner.data_bytes()
+    }
+
+    fn is_throttled(&self) -> bool {
+        self.inner.is_throttled()
     }
 
     fn wait_for(&self, extents: Range<u32>, deadline: Instant) -> Result<(), DiskError> {

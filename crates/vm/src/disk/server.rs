@@ -223,6 +223,12 @@ impl Attachment {
         marks.last.take().filter(|_| marks.count == count)
     }
 
+    fn has_worker_exited(&self) -> bool {
+        let mut byte = [0_u8];
+        let peeked = rustix::net::recv(&self.socket, &mut byte[..], RecvFlags::PEEK | RecvFlags::DONTWAIT);
+        matches!(peeked, Ok((0, _)) | Err(Errno::CONNRESET))
+    }
+
     /// Handles one message. An error is the reason to kill the machine.
     fn handle(&self, message: &[u8], response: &mut Vec<u8>, timeout: Duration) -> Result<(), Ended> {
         let mut drives = self.drives.lock();
@@ -237,13 +243,20 @@ impl Attachment {
         }
         let lost =
             |error: DiskError| Ended { reason: Reason::PageSourceLost, detail: format!("cannot read the disk: {error}") };
-        let deadline = Instant::now() + timeout;
+        let mut deadline = Instant::now() + timeout;
         loop {
             match drives.execute(request, data, response) {
                 Ok(()) | Err(DiskError::Outside | DiskError::ReadOnly) => break,
                 Err(DiskError::Absent) if Instant::now() < deadline => {
                     let (base, needed) = drives.needed_extents(request);
                     needed.into_iter().try_for_each(|extents| base.wait_for(extents, deadline)).map_err(lost)?;
+                }
+                Err(DiskError::Unavailable(_)) if drives.needed_extents(request).0.is_throttled() => {
+                    if self.has_worker_exited() {
+                        return Ok(());
+                    }
+                    std::thread::sleep(RETRY_DELAY);
+                    deadline = Instant::now() + timeout;
                 }
                 Err(DiskError::Unavailable(_)) if Instant::now() < deadline => std::thread::sleep(RETRY_DELAY),
                 // An I/O error would look like the fault of the guest's program, and a job would not retry its task.
