@@ -2,6 +2,8 @@
 
 use serde::Serialize;
 
+use crate::mode::Mode;
+
 /// Path in the guest at which [`Run::script`] is expected.
 pub const SCRIPT_PATH: &str = "/dev/pipes/script";
 
@@ -72,6 +74,9 @@ pub enum MountKind {
     Cache {
         /// Name under which it is kept.
         id: String,
+        /// Origin and path of the files that a new cache starts with.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        seed: Option<(Origin, String)>,
     },
     /// A secret that comes with the build request.
     Secret {
@@ -95,6 +100,8 @@ pub enum Origin {
     Stage(usize),
     /// An image in a registry.
     Image(String),
+    /// An empty file system.
+    Scratch,
 }
 
 /// A `COPY` or `ADD` instruction.
@@ -109,9 +116,12 @@ pub struct CopyFiles {
     /// Owner of the files, as `USER[:GROUP]`. By default root owns files of the context, and others keep their owner.
     pub owner: Option<String>,
     /// Permissions of the files; by default they keep theirs.
-    pub mode: Option<u32>,
+    pub mode: Option<Mode>,
     /// Whether tar archives from the context are unpacked, as `ADD` does.
     pub unpacks: bool,
+    /// Whether downloaded tar archives are unpacked too, as `ADD --unpack` does.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub unpacks_downloads: bool,
     /// Narrows the sources. It is not part of the cache key, which has the hash of the selected files.
     #[serde(skip)]
     pub filter: Filter,

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::Write;
 
-use crate::{Config, Context, Dockerfile, Filter, Ignore, Plan, State};
+use crate::{Config, Context, Dockerfile, Filter, Ignore, Mode, Plan, State};
 
 /// The name of a fuzz target, and its function.
 pub type Target = (&'static str, fn(&[u8]));
@@ -27,13 +27,16 @@ pub fn dockerfile(bytes: &[u8]) {
     }
 }
 
-/// Indexes the input as a build context, and hashes some selections.
+/// Indexes the input as a build context, and hashes some selections. Before that, changes its modes as `COPY --chmod` does.
 ///
 /// # Panics
 /// If a temporary file cannot be written, or an indexed file cannot be read.
 pub fn context(bytes: &[u8]) {
     let mut file = tempfile::tempfile().expect("a temporary file");
     file.write_all(bytes).expect("room for the input");
+    if let Ok(Mode::Symbolic(mode)) = Mode::parse("g=u") {
+        std::hint::black_box(mode.apply_to_archive(&file).is_ok());
+    }
     let Ok(context) = Context::open(file) else { return };
     let filter = Filter { keeps_parents: true, excluded: vec!["**/b".to_owned()] };
     let select = |source| [context.select(source), filter.select(&context, source)];

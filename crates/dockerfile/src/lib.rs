@@ -13,10 +13,12 @@ mod config;
 mod context;
 mod expand;
 mod filter;
+mod flags;
 #[cfg(feature = "testing")]
 pub mod fuzzing;
 mod ignore;
 mod lines;
+mod mode;
 mod mount;
 mod pack;
 mod paths;
@@ -31,6 +33,7 @@ pub use action::{Action, CopyFiles, Filter, Mount, MountKind, Origin, Run, SCRIP
 pub use config::{Config, HealthCheck};
 pub use context::{CONTEXT_BYTES_MAX, CONTEXT_FILES_MAX, Context, ContextError, Item, ItemKind, Selected};
 pub use ignore::Ignore;
+pub use mode::{Mode, SymbolicMode};
 pub use pack::pack;
 pub use paths::guest_pattern;
 pub use plan::{Base, Plan};

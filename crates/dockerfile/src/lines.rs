@@ -81,6 +81,7 @@ pub(crate) fn split(text: &str, escape: char) -> Result<Vec<Line>, Error> {
 /// Finds the here-documents that an instruction starts. Their bodies are still empty.
 fn heredocs_of(instruction: &str) -> Vec<Heredoc> {
     let mut words = raw_words(instruction, '\\').into_iter().peekable();
+    words.next_if(|keyword| keyword.eq_ignore_ascii_case("ONBUILD"));
     if !words.next().is_some_and(|keyword| ["RUN", "COPY", "ADD"].iter().any(|known| keyword.eq_ignore_ascii_case(known))) {
         return Vec::new();
     }

@@ -7,14 +7,16 @@ use crate::expand::{Expander, raw_words};
 use crate::syntax::{Dockerfile, Instruction, Kind};
 use crate::{Error, mount};
 
-/// The arguments that are defined in every build.
-const PREDEFINED: [(&str, &str); 8] = [
+/// The arguments that are defined in every build, besides `TARGETSTAGE`.
+const PREDEFINED: [(&str, &str); 10] = [
     ("BUILDARCH", "amd64"),
     ("BUILDOS", "linux"),
+    ("BUILDOSVERSION", ""),
     ("BUILDPLATFORM", "linux/amd64"),
     ("BUILDVARIANT", ""),
     ("TARGETARCH", "amd64"),
     ("TARGETOS", "linux"),
+    ("TARGETOSVERSION", ""),
     ("TARGETPLATFORM", "linux/amd64"),
     ("TARGETVARIANT", ""),
 ];
@@ -50,9 +52,17 @@ impl Plan {
     /// Plans the build of the stage `target`, by default the last.
     ///
     /// # Errors
-    /// If the target does not exist, or a needed stage has an invalid base or refers to a later stage.
+    /// If the target does not exist, or a needed stage has an invalid base, refers to a later stage, or uses something that is
+    /// not supported.
     pub fn new(file: Dockerfile, arguments: BTreeMap<String, String>, target: Option<&str>) -> Result<Self, Error> {
-        let mut globals: BTreeMap<String, String> = PREDEFINED.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+        let count = file.stages.len();
+        let unknown = |name: &str| Error { line: 1, message: format!("there is no stage named {name} to build as the target") };
+        let last = target.map_or(Ok(count - 1), |name| file.stage_named(name, count).ok_or_else(|| unknown(name)))?;
+        let target_name = target.or(file.stages[last].name.as_deref()).unwrap_or("default");
+        let mut globals: BTreeMap<String, String> = BTreeMap::new();
+        for (name, value) in PREDEFINED.into_iter().chain([("TARGETSTAGE", target_name)]) {
+            globals.insert(name.to_owned(), arguments.get(name).map_or(value, String::as_str).to_owned());
+        }
         for instruction in &file.globals {
             let Kind::Arg(text) = &instruction.kind else { continue };
             for word in raw_words(text, file.escape) {
@@ -62,8 +72,6 @@ impl Plan {
                 check_size(globals.values()).map_err(Error::at(instruction.line))?;
             }
         }
-        let unknown = |name: &str| Error { line: 1, message: format!("there is no stage named {name} to build as the target") };
-        let last = target.map_or(Ok(file.stages.len() - 1), |name| file.stage_named(name).ok_or_else(|| unknown(name)))?;
         let mut plan = Self { file, stages: BTreeMap::new(), images: BTreeSet::new(), arguments, globals };
         let mut needed = BTreeSet::from([last]);
         while let Some(index) = needed.pop_last() {
@@ -75,6 +83,7 @@ impl Plan {
                 Base::Stage(earlier) => vec![Origin::Stage(*earlier)],
             };
             for instruction in &stage.instructions {
+                instruction.check_supported().map_err(Error::at(instruction.line))?;
                 for from in instruction.origins() {
                     origins.push(plan.origin(index, from).map_err(Error::at(instruction.line))?);
                 }
@@ -83,7 +92,7 @@ impl Plan {
                 match origin {
                     Origin::Stage(earlier) => drop(needed.insert(earlier)),
                     Origin::Image(image) => drop(plan.images.insert(image)),
-                    Origin::Context => {}
+                    Origin::Context | Origin::Scratch => {}
                 }
             }
             plan.stages.insert(index, base);
@@ -119,7 +128,7 @@ impl Plan {
             return Err(format!("the platform {platform} is not supported; guests are linux/amd64"));
         }
         let image = self.expand(&stage.image)?;
-        Ok(match self.file.stage_named(&image).filter(|earlier| *earlier < index) {
+        Ok(match self.file.stage_named(&image, index) {
             Some(earlier) => Base::Stage(earlier),
             None if image == "scratch" => Base::Scratch,
             None if image.is_empty() => return Err(format!("the image {} is empty; declare it with ARG", stage.image)),
@@ -129,12 +138,13 @@ impl Plan {
 
     /// Resolves the value of a `from` flag or option in the stage with this index.
     pub(crate) fn origin(&self, index: usize, from: Option<&str>) -> Result<Origin, String> {
-        let Some(from) = from else { return Ok(Origin::Context) };
+        let Some(from) = from.filter(|from| !from.is_empty()) else { return Ok(Origin::Context) };
         let name = self.expand(from)?;
-        match self.file.stage_named(&name).or_else(|| name.parse().ok()) {
+        match self.file.stage_named(&name, self.file.stages.len()).or_else(|| name.parse().ok()) {
             Some(earlier) if earlier < index => Ok(Origin::Stage(earlier)),
             Some(_) => Err(format!("stage {name} does not come before this one")),
             None if name.is_empty() => Err(format!("from={from} is empty; only arguments from before the first FROM apply")),
+            None if name == "scratch" => Ok(Origin::Scratch),
             None => Ok(Origin::Image(name)),
         }
     }

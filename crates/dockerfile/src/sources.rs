@@ -41,11 +41,12 @@ impl Plan {
 
 fn written_sources(instruction: &Instruction) -> Vec<&str> {
     if let Kind::Copy { sources, .. } = &instruction.kind {
-        let is_of_context = |source: &&str| instruction.flag("from").is_none() && !source.starts_with("<<") && !is_url(source);
+        let is_of_context =
+            |source: &&str| instruction.flag("from").is_none_or(str::is_empty) && !source.starts_with("<<") && !is_url(source);
         return sources.iter().map(String::as_str).filter(is_of_context).collect();
     }
     let binds = instruction.flags_named("mount").filter(|text| mount::type_of(text) == "bind");
-    let binds = binds.filter(|text| mount::option(text, &["from"]).is_none());
+    let binds = binds.filter(|text| mount::option(text, &["from"]).is_none_or(str::is_empty));
     binds.map(|text| mount::option(text, &["source", "src"]).unwrap_or(".")).collect()
 }
 

@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use crate::action::{Action, CopyFiles, Filter, Run, SCRIPT_PATH, Source};
 use crate::config::{Config, Empty, HealthCheck};
 use crate::expand::{Expander, raw_words};
+use crate::flags::check_not_git;
+use crate::mode::Mode;
 use crate::paths::absolute;
 use crate::plan::{Plan, check_size, declaration, is_proxy, is_url};
 use crate::syntax::{Command, Instruction, Kind};
@@ -103,7 +105,7 @@ impl State {
             Kind::Shell(shell) => config.shell.clone_from(shell),
             Kind::StopSignal(signal) => config.stop_signal = expander.word(signal)?,
             Kind::User(user) => config.user = expander.word(user)?,
-            Kind::Maintainer | Kind::From { .. } | Kind::Run(_) | Kind::Copy { .. } | Kind::Workdir(_) => {}
+            Kind::Maintainer | Kind::OnBuild | Kind::From { .. } | Kind::Run(_) | Kind::Copy { .. } | Kind::Workdir(_) => {}
         }
         let Config { env, labels, exposed_ports, volumes, .. } = &self.config;
         check_size(env.iter().chain(labels.keys()).chain(labels.values()).chain(exposed_ports.keys()).chain(volumes.keys()))
@@ -165,10 +167,7 @@ impl State {
                     let content = if heredoc.expands { expander.body(&heredoc.body())? } else { heredoc.body() };
                     Source::Text { name: heredoc.name.clone(), content }
                 }
-                None => match expander.word(word)? {
-                    url if url.starts_with("git@") || url.starts_with("git://") || is_url(&url) && is_repository(&url) => {
-                        return Err("Git repositories are not supported as sources; use RUN git clone".to_owned());
-                    }
+                None => match expander.word(word).and_then(|source| check_not_git(&source).map(|()| source))? {
                     url if is_url(&url) && *is_add => Source::Url { url, checksum: checksum.clone() },
                     url if is_url(&url) => return Err("COPY cannot download a URL; use ADD".to_owned()),
                     _ if checksum.is_some() => return Err("--checksum applies only to URLs".to_owned()),
@@ -184,17 +183,16 @@ impl State {
         if is_directory && !destination.ends_with('/') {
             destination.push('/');
         }
-        let mode = flag("chmod")?.map(|text| {
-            let mode = u32::from_str_radix(&text, 8).ok().filter(|mode| *mode <= 0o7777);
-            mode.ok_or_else(|| format!("--chmod={text} is not supported; give an octal mode such as 755"))
-        });
+        let mode = flag("chmod")?.filter(|text| !text.is_empty()).map(|text| Mode::parse(&text)).transpose()?;
         // A number without a group is also the group's ID.
         let owner = flag("chown")?.filter(|owner| !owner.is_empty());
         let owner = owner.map(|owner| if owner.parse::<u32>().is_ok() { format!("{owner}:{owner}") } else { owner });
         let from = plan.origin(stage, instruction.flag("from"))?;
         let excluded: Vec<String> = instruction.flags_named("exclude").map(str::to_owned).collect();
         let filter = Filter { keeps_parents: instruction.keeps_parents(), excluded: words(&excluded, expander)? };
-        Ok(CopyFiles { from, sources, destination, owner, mode: mode.transpose()?, unpacks: *is_add, filter })
+        let unpacks = instruction.switch("unpack").unwrap_or(*is_add);
+        let unpacks_downloads = instruction.switch("unpack").unwrap_or(false);
+        Ok(CopyFiles { from, sources, destination, owner, mode, unpacks, unpacks_downloads, filter })
     }
 }
 
@@ -202,10 +200,6 @@ fn text_of(source: &Source) -> &String {
     match source {
         Source::Path(text) | Source::Url { url: text, .. } | Source::Text { content: text, .. } => text,
     }
-}
-
-fn is_repository(url: &str) -> bool {
-    url.split('#').next().is_some_and(|url| url.ends_with(".git"))
 }
 
 fn arguments_of(command: &Command, config: &Config) -> Vec<String> {

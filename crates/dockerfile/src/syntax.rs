@@ -1,10 +1,10 @@
-//! Parses a Dockerfile into stages and instructions, and refuses what is not supported. Variables are not expanded yet.
+//! Parses a Dockerfile into stages and instructions. Variables are not expanded yet.
 
 use parse_dockerfile as parser;
 use parse_dockerfile::Instruction as Parsed;
 
+use crate::Error;
 use crate::lines::{self, Heredoc, Line};
-use crate::{Error, mount};
 
 /// Maximum size of a Dockerfile, in bytes.
 pub const TEXT_BYTES_MAX: usize = 512 << 10;
@@ -59,6 +59,7 @@ pub(crate) enum Kind {
     HealthCheck(Option<Command>),
     Label(String),
     Maintainer,
+    OnBuild,
     Run(Command),
     Shell(Vec<String>),
     StopSignal(String),
@@ -77,7 +78,7 @@ impl Dockerfile {
     /// Parses a Dockerfile with any kind of line ending.
     ///
     /// # Errors
-    /// If the text is invalid, too large, or uses something that is not supported.
+    /// If the text is invalid or too large, or is written for another frontend.
     pub fn parse(text: &str) -> Result<Self, Error> {
         if text.len() > TEXT_BYTES_MAX {
             return Err(Error { line: 1, message: format!("the Dockerfile is larger than {} KiB", TEXT_BYTES_MAX >> 10) });
@@ -104,9 +105,7 @@ impl Dockerfile {
     fn push(&mut self, instruction: Instruction) -> Result<(), String> {
         if let Kind::From { image, name } = &instruction.kind {
             let name = name.as_ref().map(|name| name.to_lowercase());
-            if let Some(name) = name.as_ref().filter(|name| self.stage_named(name).is_some()) {
-                return Err(format!("there is already a stage named {name}"));
-            }
+            instruction.check_supported()?;
             let platform = instruction.flag("platform").map(str::to_owned);
             self.stages.push(Stage { line: instruction.line, name, image: image.clone(), platform, instructions: Vec::new() });
             return Ok(());
@@ -119,9 +118,10 @@ impl Dockerfile {
         Ok(())
     }
 
-    pub(crate) fn stage_named(&self, name: &str) -> Option<usize> {
+    /// Finds a stage among the first `count`. As in BuildKit, the last of several with one name counts.
+    pub(crate) fn stage_named(&self, name: &str, count: usize) -> Option<usize> {
         let name = name.to_lowercase();
-        self.stages.iter().position(|stage| stage.name.as_ref() == Some(&name))
+        self.stages[..count].iter().rposition(|stage| stage.name.as_ref() == Some(&name))
     }
 }
 
@@ -141,55 +141,43 @@ impl Instruction {
         let Line { number, text, heredocs } = line;
         let (keyword, rest) = text.split_once([' ', '\t']).unwrap_or((&text, ""));
         let keyword = keyword.to_ascii_uppercase();
+        if keyword == "ONBUILD" {
+            return Ok(Self { line: number, text, kind: Kind::OnBuild, flags: Vec::new(), heredocs });
+        }
         // The parser refuses `ENTRYPOINT []`, which Docker accepts. CMD has the same syntax.
         let given = if keyword == "ENTRYPOINT" { "CMD" } else { &keyword };
         let source = format!("FROM scratch\n{given} {}", rest.replace("<<", HIDDEN));
         let parsed = parser::parse_iter(&source).and_then(|mut all| all.nth(1).transpose());
         let parsed = parsed.map_err(|error| format!("{keyword:.40}: {error:#}"))?.ok_or("expected an instruction")?;
-        let (kind, flags, known): (Kind, &[parser::Flag<'_>], &[&str]) = match &parsed {
-            Parsed::Add(add) => {
-                (copy(true, &add.src, &add.dest), &add.options, &["checksum", "chmod", "chown", "exclude", "link"])
-            }
-            Parsed::Copy(of) => {
-                (copy(false, &of.src, &of.dest), &of.options, &["chmod", "chown", "exclude", "from", "link", "parents"])
-            }
+        let (kind, flags): (Kind, &[parser::Flag<'_>]) = match &parsed {
+            Parsed::Add(add) => (copy(true, &add.src, &add.dest), &add.options),
+            Parsed::Copy(of) => (copy(false, &of.src, &of.dest), &of.options),
             Parsed::From(from) => {
                 let kind = Kind::From { image: restored(&from.image), name: from.as_.as_ref().map(|(_, name)| restored(name)) };
-                (kind, &from.options, &["platform"])
+                (kind, &from.options)
             }
             Parsed::Healthcheck(check) => {
                 let test = match &check.arguments {
                     parser::HealthcheckArguments::Cmd { arguments, .. } => Some(command(arguments)),
                     _ => None,
                 };
-                (Kind::HealthCheck(test), &check.options, &["interval", "retries", "start-interval", "start-period", "timeout"])
+                (Kind::HealthCheck(test), &check.options)
             }
-            Parsed::Run(run) => (Kind::Run(command(&run.arguments)), &run.options, &["mount", "network"]),
-            other => (without_flags(other, &keyword)?, &[], &[]),
+            Parsed::Run(run) => (Kind::Run(command(&run.arguments)), &run.options),
+            other => (without_flags(other, &keyword)?, &[]),
         };
         let flags: Vec<(String, String)> =
             flags.iter().map(|flag| (restored(&flag.name), flag.value.as_ref().map(restored).unwrap_or_default())).collect();
-        for (name, value) in &flags {
-            match name.as_str() {
-                _ if !known.contains(&name.as_str()) => return Err(format!("{keyword} --{name} is not supported")),
-                "exclude" | "parents" if flags.iter().any(|(other, _)| other == "from") => {
-                    return Err(format!("COPY --{name} is not supported together with --from; use RUN --mount=from=..."));
-                }
-                "parents" if !["", "true", "false"].contains(&value.to_ascii_lowercase().as_str()) => {
-                    return Err(format!("--parents={value} is neither true nor false"));
-                }
-                "mount" => mount::check(value)?,
-                "network" if !["default", "none"].contains(&value.as_str()) => {
-                    return Err(format!("RUN --network={value} is not supported; use default or none"));
-                }
-                _ => {}
-            }
-        }
         Ok(Self { line: number, text, kind, flags, heredocs })
     }
 
     pub(crate) fn keeps_parents(&self) -> bool {
-        self.flag("parents").is_some_and(|value| !value.eq_ignore_ascii_case("false"))
+        self.switch("parents").unwrap_or(false)
+    }
+
+    /// Returns the value of a boolean flag, if it is given.
+    pub(crate) fn switch(&self, name: &str) -> Option<bool> {
+        self.flag(name).map(|value| !value.eq_ignore_ascii_case("false"))
     }
 
     /// Returns the last value of a flag.

@@ -125,6 +125,68 @@ fn only_the_stages_of_the_target_are_built() {
 }
 
 #[test]
+fn unsupported_forms_fail_the_plan_only_in_needed_stages() {
+    for instruction in [
+        "RUN --mount=type=ssh x",
+        "RUN --device=gpu x",
+        "RUN --network=host x",
+        "ONBUILD RUN <<EOF\nx\nEOF",
+        "COPY --chmod=u+q a b",
+        "ADD --keep-git-dir https://example.com/a.git?ref=v1 /a",
+        "ADD ssh://example.com/a /a",
+        "ADD me@example.com:a /a",
+    ] {
+        let text = format!("FROM a AS other\n{instruction}\nFROM a");
+        assert_eq!(plan(&text, &[], None).unwrap().stages.len(), 1, "{instruction}");
+        assert_eq!(plan(&text, &[], Some("other")).unwrap_err().line, 2, "{instruction}");
+    }
+}
+
+#[test]
+fn the_last_stage_of_a_name_counts() {
+    let text = "FROM a AS x\nFROM x AS x\nFROM b AS y\nCOPY --from=x a b";
+    let stages = [(0, Base::Image("a".into())), (1, Base::Stage(0)), (2, Base::Image("b".into()))];
+    assert_eq!(plan(text, &[], None).unwrap().stages, BTreeMap::from(stages));
+    assert_eq!(plan(text, &[], Some("x")).unwrap().stages.len(), 2);
+}
+
+#[test]
+fn predefined_arguments_name_the_target_and_can_be_overridden() {
+    let image =
+        |text: &str, target: Option<&str>| plan(text, &[("TARGETOS", "given")], target).unwrap().images.pop_first().unwrap();
+    let text = "FROM a:$TARGETSTAGE AS one\nFROM one AS two";
+    assert_eq!([image(text, None), image(text, Some("one"))], ["a:two", "a:one"]);
+    assert_eq!(image("FROM $TARGETOS:$TARGETSTAGE", None), "given:default");
+}
+
+#[test]
+fn mount_options_mean_what_they_do_in_buildkit() {
+    let cache = |seed: Option<(Origin, String)>| MountKind::Cache { id: "/m".into(), seed };
+    let secret = MountKind::Secret { id: "team/key".into(), variable: None, is_required: false };
+    for (options, kind, target, is_read_only) in [
+        ("type=cache,from=b,source=/s,target=/m", cache(Some((Origin::Image("b".into()), "/s".into()))), "/m", false),
+        ("type=cache,from=b,uid=1,target=/m", cache(None), "/m", false),
+        ("Type=Cache,from=scratch,Target=/m,rw=0", cache(None), "/m", true),
+        ("type=secret,source=team/key,required=False,ro", secret, "/run/secrets/key", true),
+        ("from=scratch,target=/m,ro=false", MountKind::Bind { from: Origin::Scratch, source: String::new() }, "/m", false),
+        ("type=tmpfs,target=/m,rw", MountKind::Memory, "/m", false),
+    ] {
+        let mount = run(&format!("RUN --security=sandbox --mount={options} x")).mounts.remove(0);
+        assert_eq!((mount.kind, mount.target.as_deref(), mount.is_read_only), (kind, Some(target), is_read_only), "{options}");
+    }
+}
+
+#[test]
+fn unpack_flag_applies_to_files_and_downloads() {
+    for (flag, expected) in [("--chmod=$UNSET", (true, false)), ("--unpack", (true, true)), ("--unpack=false", (false, false))]
+    {
+        let (_, actions) = evaluate(&format!("FROM a\nADD {flag} a /")).unwrap();
+        let [Action::Copy(copy)] = &actions[..] else { panic!("{actions:?}") };
+        assert_eq!((copy.unpacks, copy.unpacks_downloads), expected, "{flag}");
+    }
+}
+
+#[test]
 fn errors_name_their_line() {
     let doubling = format!("ENV A=x{}", "\nENV A=$A$A".repeat(30));
     for (instructions, line, part) in [
@@ -132,15 +194,16 @@ fn errors_name_their_line() {
         ("ONBUILD RUN x", 3, "ONBUILD is not supported"),
         ("RUN a \\\n b\nRUN --mount=type=ssh x", 5, "type=ssh is not supported"),
         ("RUN --mount=type=cache x", 3, "no target"),
-        ("RUN --security=insecure x", 3, "--security is not supported"),
+        ("RUN --security=insecure x", 3, "--security=insecure is not supported"),
         ("RUN --network=host x", 3, "--network=host"),
         ("RUN <<EOF\nx", 3, "does not end"),
         ("COPY --parents --from=c a b", 3, "--parents is not supported together with --from"),
         ("COPY --parents=yes a b", 3, "neither true nor false"),
-        ("COPY --chmod=u+x a b", 3, "octal"),
+        ("ARG M=u+q\nCOPY --chmod=$M a b", 4, "--chmod=u+q is invalid"),
         ("COPY --from=1 a b", 3, "does not come before"),
         ("COPY a", 3, "two arguments"),
         ("ADD https://example.com/a.git#main /a", 3, "Git"),
+        ("ARG U=https://example.com/a.git?ref=v1\nADD $U /a", 4, "Git"),
         ("ENV A", 3, "no value"),
         ("ENV A=\"b", 3, "closing"),
         ("ENV A=\"${B:?give B}\"", 3, "give B"),

@@ -86,6 +86,9 @@ fn real_secrets_and_failed_or_cancelled_steps_leave_nothing_behind() {
         ("\nCOPY missing /".to_owned(), 3, "missing is not in the build context"),
         ("RUN --mount=type=secret,id=other,required true".to_owned(), 2, "the secret other is required"),
         ("ONBUILD RUN true".to_owned(), 2, "ONBUILD is not supported"),
+        // These are refused before the step that would fail first.
+        ("RUN false\nCOPY --chmod=${UNSET:-u+q} token /".to_owned(), 3, "--chmod=u+q is invalid"),
+        (format!("RUN false\nADD --unpack http://{server}/a.tar.bz2 /"), 3, "bzip2 archives are not supported"),
         (format!("COPY --from={server}/team/none / /"), 2, "not found"),
         (format!("ADD --checksum={} http://{server}/moved /", sha256(b"other")), 2, "does not have the checksum"),
     ] {
@@ -174,13 +177,21 @@ fn real_directories_and_wildcards_behave_as_in_buildkit() {
     let (images, node, context) = (Images::start(false), linux::node(&[]), tempfile::tempdir().unwrap());
     let base = images.push("1", "one", json!({}));
     shell(context.path(), "mkdir -m 700 libs; echo plain >libs/a-plain.jar; echo whole >libs/a.jar", &[]);
+    shell(context.path(), "chmod 600 libs/a.jar; tar -cf libs.tar libs", &[]);
+    let body = fs::read_to_string(context.path().join("libs.tar")).unwrap();
+    let download = Action::Respond { status: 200, headers: String::new(), body };
+    images.registry.set_rule(move |request| if request.url() == "/libs.tar" { download.clone() } else { Action::Pass });
+    let server = images.registry.address();
     let text = format!(
-        "FROM {base}\nARG JAR=libs/*.jar\nCOPY $JAR /app.jar\nCOPY libs /copy\nWORKDIR /work\nRUN rmdir /work
+        "FROM {base}\nARG JAR=libs/*.jar\nCOPY --chmod=go+r,u+x $JAR /app.jar\nCOPY libs /copy\nWORKDIR /work
+        ADD --unpack http://{server}/libs.tar /got
+        RUN --mount=type=cache,from={base},source=/etc,target=/c cp /c/passwd /seeded; rmdir /work
         RUN --mount=source=libs,target=/m stat -c %a /m >/mode; rmdir /work\nHEALTHCHECK CMD test -s /where\nCMD pwd >/where"
     );
     let said = build(&node, "app", context.path(), &text, &["--deadline", "60"]);
     assert!(said.code == Some(0) && said.err.contains("2 files match"), "{said:?}");
     assert_eq!(in_fork(&node, &["app"], "cat /app.jar /where /mode; stat -c %a /copy"), "whole\n/work\n700\n755");
+    assert_eq!(in_fork(&node, &["app"], "stat -c %a /app.jar; cat /got/libs/a.jar; grep -c ^nobody: /seeded"), "744\nwhole\n1");
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
 use agent::build::{DIRECTORY_PREFIX, FILE_PREFIX, Unpack};
-use dockerfile::{Action, Context, CopyFiles, Filter, Item, ItemKind, MountKind, Origin, Selected, Source};
+use dockerfile::{Action, Context, CopyFiles, Filter, Item, ItemKind, Mode, MountKind, Origin, Selected, Source};
 use rootfs::helper::{Job, TAR_BLOCK, is_tar};
 use tar::{Builder, EntryType, Header};
 
@@ -26,10 +26,10 @@ const BZIP2_ARCHIVES: [&str; 3] = [".tar.bz2", ".tbz2", ".tbz"];
 pub(super) struct Files {
     /// Hash of the content, for the step's cache key.
     pub(super) hash: String,
-    location: Location,
+    pub(super) location: Location,
 }
 
-enum Location {
+pub(super) enum Location {
     Context(Arc<Context>, Vec<Selected>),
     /// Files of another entry that match a pattern.
     Layer(Layer, String),
@@ -84,7 +84,7 @@ impl Archive {
 }
 
 impl Build<'_> {
-    /// Finds and hashes the sources of a copy, or of the bind mounts of a command, in their order.
+    /// Finds and hashes the sources of a copy, or of the bind mounts and cache seeds of a command, in their order.
     pub(super) async fn sources(&self, inputs: &Inputs<'_>, action: &Action) -> Result<Vec<Files>, BuildError> {
         let mut all = Vec::new();
         match action {
@@ -101,7 +101,8 @@ impl Build<'_> {
             }
             Action::Run(run) => {
                 for mount in &run.mounts {
-                    if let MountKind::Bind { from, source } = &mount.kind {
+                    if let MountKind::Bind { from, source } | MountKind::Cache { seed: Some((from, source)), .. } = &mount.kind
+                    {
                         all.push(self.find_path(inputs, from, source.clone(), Filter::default()).await?);
                     }
                 }
@@ -115,6 +116,7 @@ impl Build<'_> {
         let layer = match from {
             Origin::Stage(index) => inputs.stages[index].0.clone(),
             Origin::Image(image) => self.image(Some(image)).await?.0,
+            Origin::Scratch => self.image(None).await?.0,
             Origin::Context => {
                 let context = Arc::clone(&inputs.context);
                 let finding = blocking(move || {
@@ -141,37 +143,62 @@ impl Build<'_> {
     }
 
     pub(super) async fn copy(&self, machine: &Machine, copy: &CopyFiles, sources: Vec<Files>) -> Result<(), BuildError> {
-        let order =
-            Unpack { destination: copy.destination.clone(), owner: copy.owner.clone(), mode: copy.mode, is_plain: false };
+        // As in BuildKit, `--chmod` does not apply to the content of an archive.
+        let plain = Unpack { destination: copy.destination.clone(), owner: copy.owner.clone(), mode: None, is_plain: true };
         for files in sources {
-            let Location::Context(context, selection) = files.location else {
-                machine.unpack(order.clone(), self.archive(files).await?).await?;
-                continue;
+            let (context, selection) = match files.location {
+                Location::Context(context, selection) => (context, selection),
+                Location::Url { url, checksum, file } if copy.unpacks_downloads => {
+                    let file = self.download(url.clone(), checksum.clone(), file).await?;
+                    if let Some(archive) = self.as_tar(file.try_clone()?).await? {
+                        machine.unpack(plain.clone(), archive).await?;
+                    } else {
+                        self.send(machine, copy, Location::Url { url, checksum, file: Some(file) }).await?;
+                    }
+                    continue;
+                }
+                other => {
+                    self.send(machine, copy, other).await?;
+                    continue;
+                }
             };
             let mut others = Vec::new();
             for selected in selection {
-                match if copy.unpacks { self.as_tar(&context, &selected).await? } else { None } {
-                    Some(archive) => machine.unpack(Unpack { is_plain: true, ..order.clone() }, archive).await?,
+                match if copy.unpacks { self.item_as_tar(&context, &selected.item).await? } else { None } {
+                    Some(archive) => machine.unpack(plain.clone(), archive).await?,
                     None => others.push(selected),
                 }
             }
             let file_count = others.iter().filter(|selected| selected.item.kind != ItemKind::Directory).count();
-            if file_count > 1 && !order.destination.ends_with('/') {
-                let destination = &order.destination;
+            if file_count > 1 && !copy.destination.ends_with('/') {
+                let destination = &copy.destination;
                 self.warn(format!(
                     "{file_count} files match, so the last replaces the others unless {destination} is a directory"
                 ));
             }
-            let others = Files { hash: files.hash, location: Location::Context(context, others) };
-            machine.unpack(order.clone(), self.archive(others).await?).await?;
+            self.send(machine, copy, Location::Context(context, others)).await?;
         }
         Ok(())
     }
 
+    /// Copies a source into the guest as it is, with the owner and mode of `copy`.
+    async fn send(&self, machine: &Machine, copy: &CopyFiles, location: Location) -> Result<(), BuildError> {
+        let archive = self.archive(location).await?;
+        let (archive, mode) = match copy.mode.clone() {
+            None => (archive, None),
+            Some(Mode::Octal(mode)) => (archive, Some(mode)),
+            Some(Mode::Symbolic(mode)) => {
+                (blocking(move || Ok(mode.apply_to_archive(&archive).map(|()| archive)?)).await?, None)
+            }
+        };
+        let order = Unpack { destination: copy.destination.clone(), owner: copy.owner.clone(), mode, is_plain: false };
+        machine.unpack(order, archive).await
+    }
+
     /// Packs a source for the agent.
-    pub(super) async fn archive(&self, files: Files) -> Result<File, BuildError> {
+    pub(super) async fn archive(&self, location: Location) -> Result<File, BuildError> {
         let to = self.operations.build_file()?;
-        match files.location {
+        match location {
             Location::Context(context, selection) => blocking(move || Ok(pack(&context, &selection, Archive::new(to))?)).await,
             Location::Text { name, content } => {
                 Ok(Archive::new(to).of_file(&name, 0o644, content.len() as u64, content.as_bytes())?)
@@ -184,42 +211,90 @@ impl Build<'_> {
                 if fits { Ok(to) } else { Err(BuildError::Invalid { message, remedy: "leave out sparse files".to_owned() }) }
             }
             Location::Url { url, checksum, file } => {
-                let path = url.split(['?', '#']).next().and_then(|url| url.splitn(4, '/').nth(3)).unwrap_or_default();
-                let name = Path::new(path).file_name().map_or_else(|| "download".to_owned(), |name| name.display().to_string());
-                let mut file = match file {
-                    Some(file) => file,
-                    None => self.run_helper(Job::Download { url, checksum }, None).await?,
-                };
+                let name = file_name_of(&url);
+                let mut file = self.download(url, checksum, file).await?;
                 file.rewind()?;
                 blocking(move || Ok(Archive::new(to).of_file(&name, 0o600, file.metadata()?.len(), file)?)).await
             }
         }
     }
 
-    /// Returns a file of the context as an uncompressed tar archive, or `None` if it is not an archive. As in Docker, the content
-    /// decides and not the name.
-    async fn as_tar(&self, context: &Arc<Context>, selected: &Selected) -> Result<Option<File>, BuildError> {
-        let mut head = Vec::new();
-        context.content(&selected.item).take(TAR_BLOCK as u64).read_to_end(&mut head)?;
-        let name = Path::new(&selected.name).display().to_string();
-        if head.starts_with(b"BZh") && BZIP2_ARCHIVES.iter().any(|ending| name.ends_with(ending)) {
-            let remedy = "COPY the archive, and unpack it with RUN".to_owned();
-            return Err(BuildError::Invalid { message: format!("{name:.200}: bzip2 archives are not supported"), remedy });
+    /// Downloads a URL, unless its `file` has been downloaded for the cache key.
+    async fn download(&self, url: String, checksum: Option<String>, file: Option<File>) -> Result<File, BuildError> {
+        match file {
+            Some(file) => Ok(file),
+            None => self.run_helper(Job::Download { url, checksum }, None).await,
         }
-        let is_compressed = !is_tar(&head) && COMPRESSED.iter().any(|magic| head.starts_with(magic));
-        if !is_compressed && !is_tar(&head) {
+    }
+
+    /// Like [`Self::as_tar`], for a file of the context.
+    async fn item_as_tar(&self, context: &Arc<Context>, item: &Item) -> Result<Option<File>, BuildError> {
+        let head = head_of(context.content(item))?;
+        if !is_tar(&head) && !is_compressed(&head) {
             return Ok(None);
         }
-        let (context, item, mut file) = (Arc::clone(context), selected.item.clone(), self.operations.build_file()?);
-        file = blocking(move || {
-            Ok(io::copy(&mut context.content(&item), &mut file).and_then(|_| file.rewind()).map(|()| file)?)
-        })
-        .await?;
-        if is_compressed {
-            file = self.run_helper(Job::Decompress, Some(file)).await?;
-        }
-        Ok((file.metadata()?.len() > 0).then_some(file))
+        let (context, item, mut file) = (Arc::clone(context), item.clone(), self.operations.build_file()?);
+        let file = blocking(move || Ok(io::copy(&mut context.content(&item), &mut file).map(|_| file)?)).await?;
+        self.as_tar(file).await
     }
+
+    /// Returns a file as an uncompressed tar archive, or `None` if it is not an archive. As in Docker, the content decides and
+    /// not the name.
+    async fn as_tar(&self, mut file: File) -> Result<Option<File>, BuildError> {
+        file.rewind()?;
+        let head = head_of(&file)?;
+        file.rewind()?;
+        if is_tar(&head) {
+            return Ok(Some(file));
+        }
+        if !is_compressed(&head) {
+            return Ok(None);
+        }
+        let archive = self.run_helper(Job::Decompress, Some(file)).await?;
+        Ok((archive.metadata()?.len() > 0).then_some(archive))
+    }
+}
+
+/// Refuses an `ADD` that would have to unpack a bzip2 archive.
+pub(super) fn check_archives(context: &Context, copy: &CopyFiles) -> Result<(), BuildError> {
+    let has_ending = |name: &str| BZIP2_ARCHIVES.iter().any(|ending| name.ends_with(ending));
+    let refusal = |name: &str| BuildError::Invalid {
+        message: format!("{name:.200}: bzip2 archives are not supported"),
+        remedy: "add the archive with --unpack=false, and unpack it with RUN".to_owned(),
+    };
+    for source in &copy.sources {
+        match source {
+            Source::Url { url, .. } if copy.unpacks_downloads && has_ending(&file_name_of(url)) => {
+                return Err(refusal(&file_name_of(url)));
+            }
+            Source::Path(path) if copy.unpacks => {
+                for selected in copy.filter.select(context, path)? {
+                    let name = selected.name.display().to_string();
+                    if has_ending(&name) && head_of(context.content(&selected.item))?.starts_with(b"BZh") {
+                        return Err(refusal(&name));
+                    }
+                }
+            }
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+fn file_name_of(url: &str) -> String {
+    let path = url.split(['?', '#']).next().and_then(|url| url.splitn(4, '/').nth(3)).unwrap_or_default();
+    Path::new(path).file_name().map_or_else(|| "download".to_owned(), |name| name.display().to_string())
+}
+
+/// Reads enough of a file to tell its format.
+fn head_of(content: impl Read) -> io::Result<Vec<u8>> {
+    let mut head = Vec::new();
+    content.take(TAR_BLOCK as u64).read_to_end(&mut head)?;
+    Ok(head)
+}
+
+fn is_compressed(head: &[u8]) -> bool {
+    COMPRESSED.iter().any(|magic| head.starts_with(magic))
 }
 
 fn pack(context: &Context, selection: &[Selected], mut archive: Archive) -> io::Result<File> {

@@ -24,17 +24,17 @@ pub(super) const MOUNTS: &str = "mounts";
 const MOUNT_BYTES_MAX: u64 = 2 << 30;
 
 impl Build<'_> {
-    /// Runs a step, ends the programs that it leaves, and removes its mounts. `binds` has the source of each bind mount. Returns
-    /// whether the machine has received a secret.
+    /// Runs a step, ends the programs that it leaves, and removes its mounts. `sources` has the files of each bind mount and
+    /// cache seed. Returns whether the machine has received a secret.
     pub(super) async fn run(
         &self,
         machine: &Machine,
         run: &Run,
-        binds: Vec<Files>,
+        sources: Vec<Files>,
         secrets: &BTreeMap<String, Vec<u8>>,
     ) -> Result<bool, BuildError> {
         let mut environment = [&run.proxies[..], &run.environment].concat();
-        let (mut binds, mut caches, mut has_secrets) = (binds.into_iter(), Vec::new(), false);
+        let (mut sources, mut caches, mut has_secrets) = (sources.into_iter(), Vec::new(), false);
         // An earlier step may have deleted it.
         if let Some(directory) = &run.directory {
             machine.create_directory(directory, None).await?;
@@ -44,13 +44,16 @@ impl Build<'_> {
             let source = match &mount.kind {
                 MountKind::Memory => None,
                 MountKind::Bind { .. } => {
-                    let archive = self.archive(binds.next().expect("each bind mount has a source")).await?;
+                    let archive = self.archive(sources.next().expect("each bind mount has a source").location).await?;
                     machine.unpack(Unpack { destination: on_disk.clone(), ..Unpack::default() }, archive).await?;
                     Some(on_disk)
                 }
-                MountKind::Cache { id } => {
-                    let saved = self.directory(MOUNTS)?.join(Digest::of(id.as_bytes()).to_string());
-                    self.restore_cache(machine, mount, &saved, &on_disk).await?;
+                MountKind::Cache { id, seed } => {
+                    // As in BuildKit, another seed starts another cache.
+                    let seed = seed.as_ref().map(|(_, path)| (path, sources.next().expect("each seed has a source")));
+                    let key = seed.as_ref().map_or_else(|| id.clone(), |(path, files)| format!("{id}\0{path}\0{}", files.hash));
+                    let saved = self.directory(MOUNTS)?.join(Digest::of(key.as_bytes()).to_string());
+                    self.restore_cache(machine, mount, seed.map(|(_, files)| files), &saved, &on_disk).await?;
                     caches.extend((!mount.is_read_only).then(|| (id, saved, on_disk.clone())));
                     Some(on_disk)
                 }
@@ -118,20 +121,29 @@ impl Build<'_> {
         machine.unpack(Unpack { destination: path.to_owned(), owner: owner_of(mount), ..Unpack::default() }, archive).await
     }
 
-    async fn restore_cache(&self, machine: &Machine, mount: &Mount, saved: &Path, directory: &str) -> Result<(), BuildError> {
-        let mut empty = Archive::new(self.operations.build_file()?);
-        empty.add(
-            Path::new(DIRECTORY_PREFIX),
-            &Item { kind: ItemKind::Directory, mode: mount.mode, modified: 0 },
-            io::empty(),
-        )?;
+    async fn restore_cache(
+        &self,
+        machine: &Machine,
+        mount: &Mount,
+        seed: Option<Files>,
+        saved: &Path,
+        directory: &str,
+    ) -> Result<(), BuildError> {
         let order = Unpack { destination: directory.to_owned(), ..Unpack::default() };
-        machine.unpack(Unpack { owner: owner_of(mount), ..order.clone() }, empty.finish()?).await?;
-        match File::open(saved) {
-            Ok(archive) => machine.unpack(order, archive).await,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            Err(error) => Err(error.into()),
+        // A seed brings the directory's owner and mode.
+        if seed.is_none() {
+            let mut empty = Archive::new(self.operations.build_file()?);
+            let item = Item { kind: ItemKind::Directory, mode: mount.mode, modified: 0 };
+            empty.add(Path::new(DIRECTORY_PREFIX), &item, io::empty())?;
+            machine.unpack(Unpack { owner: owner_of(mount), ..order.clone() }, empty.finish()?).await?;
         }
+        let archive = match (File::open(saved), seed) {
+            (Ok(archive), _) => archive,
+            (Err(error), _) if error.kind() != io::ErrorKind::NotFound => return Err(error.into()),
+            (Err(_), Some(seed)) => self.archive(seed.location).await?,
+            (Err(_), None) => return Ok(()),
+        };
+        machine.unpack(order, archive).await
     }
 
     /// Replaces the archive of a cache mount. Of concurrent steps, the last to finish wins.

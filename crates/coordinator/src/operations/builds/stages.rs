@@ -5,11 +5,12 @@ use std::sync::Arc;
 
 use dockerfile::{Action, Base, Config, Context, Instruction, Plan, State};
 
-use super::Build;
 use super::boot::{BUILD_MEMORY_BYTES, Boot, Disk, size_text};
 use super::cache::{Claim, Layer};
+use super::copy::check_archives;
 use super::error::BuildError;
 use super::machine::Network;
+use super::{Build, blocking};
 
 /// A step that has written more memory than this, in bytes, is saved by a boot from its disk. Most of that memory is the page
 /// cache, so a snapshot would store the step's files twice.
@@ -34,9 +35,13 @@ impl Build<'_> {
         for name in inputs.plan.unused_arguments() {
             self.warn(format!("no ARG instruction declares the build argument {name:.80}"));
         }
+        let images = self.check(&inputs).await?;
         for (index, base) in inputs.plan.stages.clone() {
             let stage = &inputs.plan.file.stages[index];
-            let started = self.start_stage(&inputs, &base).await;
+            let started = match base {
+                Base::Stage(earlier) => Ok(inputs.stages[&earlier].clone()),
+                Base::Scratch | Base::Image(_) => self.start_stage(images[&index].clone()).await,
+            };
             let (mut layer, mut state) = started.map_err(|error| error.at(inputs.path, stage.line))?;
             for instruction in &stage.instructions {
                 let evaluated = state.evaluate(inputs.plan, index, instruction);
@@ -54,16 +59,44 @@ impl Build<'_> {
         Ok((layer, state.config))
     }
 
-    async fn start_stage(&self, inputs: &Inputs<'_>, base: &Base) -> Result<(Layer, State), BuildError> {
-        let (mut layer, config) = match base {
-            Base::Stage(earlier) => return Ok(inputs.stages[earlier].clone()),
-            Base::Scratch => self.image(None).await?,
-            Base::Image(image) => self.image(Some(image)).await?,
-        };
+    /// Pulls the base images and evaluates all instructions, so that nothing is refused after a step has run. Returns the image
+    /// of each stage that starts from one.
+    async fn check(&self, inputs: &Inputs<'_>) -> Result<BTreeMap<usize, (Layer, Config)>, BuildError> {
+        let mut images = BTreeMap::new();
+        let mut states: BTreeMap<usize, State> = BTreeMap::new();
+        for (index, base) in inputs.plan.stages.clone() {
+            let stage = &inputs.plan.file.stages[index];
+            let mut state = if let Base::Stage(earlier) = base {
+                states[&earlier].clone()
+            } else {
+                let (layer, config) = self.base_image(&base).await.map_err(|error| error.at(inputs.path, stage.line))?;
+                images.insert(index, (layer, config.clone()));
+                State::new(config)
+            };
+            for instruction in &stage.instructions {
+                let evaluated = state.evaluate(inputs.plan, index, instruction);
+                if let Some(Action::Copy(copy)) = evaluated.map_err(|error| BuildError::of_dockerfile(inputs.path, error))? {
+                    let context = Arc::clone(&inputs.context);
+                    let checked = blocking(move || check_archives(&context, &copy)).await;
+                    checked.map_err(|error| error.at(inputs.path, instruction.line))?;
+                }
+            }
+            states.insert(index, state);
+        }
+        Ok(images)
+    }
+
+    async fn base_image(&self, base: &Base) -> Result<(Layer, Config), BuildError> {
+        let (layer, config) = self.image(if let Base::Image(image) = base { Some(image.as_str()) } else { None }).await?;
         if !config.on_build.is_empty() {
             let message = "the image has ONBUILD instructions, which are not supported".to_owned();
             return Err(BuildError::Invalid { message, remedy: "use a variant of the image without them".to_owned() });
         }
+        Ok((layer, config))
+    }
+
+    async fn start_stage(&self, image: (Layer, Config)) -> Result<(Layer, State), BuildError> {
+        let (mut layer, config) = image;
         let (bytes, vcpus) = (self.options.memory_bytes.unwrap_or(0).max(BUILD_MEMORY_BYTES), self.options.vcpus.unwrap_or(1));
         if (bytes, vcpus) != (BUILD_MEMORY_BYTES, 1) {
             let step = format!("build with {}", size_text(bytes, vcpus));
