@@ -154,13 +154,13 @@ def test_templates_are_built_from_steps(tmp_path: Path) -> None:
         assert [box.commands.run("pwd", user=user).stdout for user in ("root", "user")] == ["/srv/app\n"] * 2
         assert box.commands.run("stat -c %U /usr/bin/tool /etc /srv/new").stdout.split() == ["builder", "root", "builder"]
     log.clear()
-    Template.build(steps, "app:v1", on_build_logs=lambda entry: log.append(entry.message))
+    second = Template.build(steps, "app:v1", on_build_logs=lambda entry: log.append(entry.message))
     assert "seen in the log" not in log and sum(line.endswith("(cached)") for line in log) == 9
     with Sandbox.create("app:v1") as box:
         assert box.commands.run("echo $USER; pwd; pgrep -c sleep").stdout == "builder\n/srv/app\n1\n"
     with pytest.raises(BuildException, match="exit status 3"):
         Template.build(Template().from_template("app:v1").run_cmd("exit 3"), "app:v1")
-    Template.build(Template().from_template("app:v1").run_cmd("echo new >all"), "app:v1")
+    third = Template.build(Template().from_template("app:v1").run_cmd("echo new >all"), "app:v1")
     with Sandbox.create("app:v1") as box:
         assert box.commands.run("cat all").stdout == "new\n"
     Template.build(Template().from_template("app:v1"), "app:v1", cpu_count=4, memory_mb=1536)
@@ -169,4 +169,9 @@ def test_templates_are_built_from_steps(tmp_path: Path) -> None:
         assert box.commands.run("echo $USER; cat all; pgrep -c sleep").stdout == "builder\nnew\n1\n"
     with pytest.raises(BuildException, match="cannot connect to 127.0.0.1:1"):
         Template.build(Template().from_image("127.0.0.1:1/none"), "other")
+    pinned = f"app:{built.build_id}"
+    with Sandbox.create(pinned) as box:
+        assert box.commands.run("cat all").stdout.startswith("app/lib/a")
     assert Sandbox.delete_snapshot("app:v1")
+    assert Sandbox.delete_snapshot(pinned) and not Sandbox.delete_snapshot(pinned)
+    assert Sandbox.delete_snapshot(f"app:{second.build_id}") and Sandbox.delete_snapshot(third.build_id)

@@ -105,7 +105,7 @@ pub(crate) async fn assign_tags(
     let id = id.ok_or_else(|| Refusal::unsupported(format!("tags on {target}, which was not made by an SDK")))?;
     let template = find(&gateway, &caller, &target).await?.name.to_string();
     for name in templates::tagged(&gateway, &caller, &template, &tags).await? {
-        gateway.operations.set_tag(&caller, &name, digest).await?;
+        gateway.operations.set_tag(&name, digest).await?;
     }
     Ok((StatusCode::CREATED, Json(json!({ "tags": tags, "buildID": id }))))
 }

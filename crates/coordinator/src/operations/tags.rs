@@ -2,7 +2,8 @@
 //!
 //! The result of a build or a snapshot is a template with a *generated name*, `build.NODE.TIME` or `snapshot.MACHINE.TIME`. Names
 //! that users choose are *tags*: further names of the same image, which can be moved to a newer one. The tag `v2` of the template
-//! `app` is the name `app.v2`, and its default tag is `app` itself.
+//! `app` is the name `app.v2`, and its default tag is `app` itself. A build whose tags have all moved keeps its
+//! generated name, so that it can still be used and removed by its ID.
 
 use api::Caller;
 use control::State;
@@ -95,8 +96,8 @@ impl Operations {
         Ok(if fixed.is_some() { fixed } else { Membership::template(&*member.read().await?, name) })
     }
 
-    /// Finds the build with this ID, and returns its name and its image's digest. If `template` is given, only builds of that
-    /// template are considered.
+    /// Finds the build with this ID, and returns its name and its image's digest. If `template` is given, a build that has only
+    /// tags of other templates is not found.
     ///
     /// # Errors
     /// [`OperationError`] if the node is not in a cluster, or there is no quorum.
@@ -111,8 +112,10 @@ impl Operations {
         let Some(((_, name), digest)) = own.find(|((_, name), digest)| build_id(Some(name), **digest) == id) else {
             return Ok(None);
         };
-        let belongs =
-            template.is_none_or(|template| names(&state, tenant, *digest).any(|name| tag_of(template, name).is_some()));
+        // Only tags record the template of a build.
+        let is_untagged = names(&state, tenant, *digest).all(is_generated);
+        let belongs = is_untagged
+            || template.is_none_or(|template| names(&state, tenant, *digest).any(|name| tag_of(template, name).is_some()));
         Ok(belongs.then(|| (FullName { tenant: tenant.clone(), name: name.clone() }, *digest)))
     }
 
@@ -157,23 +160,22 @@ impl Operations {
         let digest = Membership::template(&*member.read().await?, &full(id));
         let digest = digest.ok_or_else(|| NodeError::UnknownTemplate { name: id.to_string() })?;
         for tag in tags {
-            self.set_tag(caller, &full(tag), digest).await?;
+            self.set_tag(&full(tag), digest).await?;
         }
         Ok(())
     }
 
-    /// Points a tag at an image. If the tag was the last tag of another build, that build is removed.
+    /// Points a tag at an image. The build that it pointed at stays, since clients may have pinned its ID.
     ///
     /// # Errors
     /// [`OperationError`] if the cluster refuses the change, or there is no quorum.
-    pub async fn set_tag(&self, caller: &Caller, name: &FullName, digest: Digest) -> Result<(), OperationError> {
+    pub async fn set_tag(&self, name: &FullName, digest: Digest) -> Result<(), OperationError> {
         let member = self.member()?;
-        let before = member.read().await?;
-        if Membership::template(&before, name) == Some(digest) {
+        if Membership::template(&*member.read().await?, name) == Some(digest) {
             return Ok(());
         }
         member.propose(None, Command::PutTemplate { tenant: name.tenant.clone(), name: name.name.clone(), digest }).await?;
-        self.remove_untagged_build(caller, &before, name).await
+        Ok(())
     }
 
     /// Removes a tag, if it exists. If it was the last tag of a build, the build is removed too.
