@@ -57,7 +57,7 @@ pub(crate) async fn read_file(
 
 /// Writes a file of a machine, and creates its directories
 ///
-/// The body has no size limit. If it breaks off, the file keeps what has arrived.
+/// The body has no size limit. If it breaks off, or the disk is full, nothing changes. An existing file keeps its owner and mode.
 #[utoipa::path(
     put,
     path = "/v1/machines/{id}/files",

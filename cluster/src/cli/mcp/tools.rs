@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use agent::protocol::{FromAgent, ToAgent};
-use agent::sandbox::{DEFAULT_USER, FileOperation, FileOrder, VARIABLES};
+use agent::sandbox::{DEFAULT_USER, FileOperation, VARIABLES};
 use api::client::Answer;
 use api::wire::{
     AdoptRequest, BranchRequest, CheckpointRequest, ClaimRequest, DiffRequest, EventKind, ForkAnswer, ForkRequest, ForkSource,
     KillRequest, MachinesQuery, MergeRequest, MoveRequest, RemoveImageQuery, ResumeRequest, RollbackRequest, Terms,
 };
+use coordinator::operations::guest::{file_request, keeping_owner};
 use futures_util::StreamExt;
 use serde_json::{Value, json};
 use types::MachineId;
@@ -247,7 +248,9 @@ impl Tools<'_> {
 
     async fn write(&self, machine: &str, user: &str, path: &str, bytes: &[u8]) -> Result<Value, CliError> {
         let mut guest = connect(machine, self.context).await?;
-        guest.sender.send(&file_request(user, path, FileOperation::Write { attributes: Vec::new() })).await?;
+        let request =
+            keeping_owner(&mut guest, file_request(user, path, FileOperation::Write { attributes: Vec::new() })).await?;
+        guest.sender.send(&request).await?;
         guest.sender.send_data(bytes).await?;
         guest.sender.send(&ToAgent::DataEnd).await?;
         let FromAgent::File(entry) = guest.receiver.receive().await? else { return Err(GuestError::Unexpected.into()) };
@@ -274,10 +277,6 @@ fn with_first_changes(mut answer: Value) -> Value {
         }
     }
     answer
-}
-
-fn file_request(user: &str, path: &str, operation: FileOperation) -> ToAgent {
-    ToAgent::File(FileOrder { user: Some(user.to_owned()), path: path.to_owned(), operation })
 }
 
 /// Converts a value of `vary` to the value of an environment variable.

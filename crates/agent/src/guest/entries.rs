@@ -1,8 +1,10 @@
 //! File operations on single files and directories, performed as root.
 
+mod write;
+
 use std::fs::{self, File};
 use std::io::{self, Read};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown, lchown, symlink};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, lchown, symlink};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::XattrFlags;
@@ -16,6 +18,7 @@ use super::response::{failed, respond};
 use super::watch;
 use crate::protocol::{FrameError, FromAgent, PIECE, send};
 use crate::sandbox::{ATTRIBUTES, Entry, FileOperation, FileOrder, Stat};
+use write::{replace_file, write_file};
 
 pub(super) fn serve(stream: &mut VsockStream, order: FileOrder) -> Result<(), FrameError> {
     let FileOrder { user, path, operation } = order;
@@ -200,62 +203,9 @@ fn write(
     reply(stream, written.and_then(|entry| drained.map(|_| entry)))
 }
 
-/// Writes a file. A directory watcher sees its creation, the change of owner and the write, in that order.
-fn write_file(content: &mut impl Read, home: &Home, path: &Path, attributes: &[(String, String)]) -> io::Result<Entry> {
-    if path.is_dir() {
-        return Err(Errno::ISDIR.into());
-    }
-    home.make_directory(path.parent().unwrap_or(Path::new("/")))?;
-    let mut file = File::options().write(true).create(true).truncate(true).mode(0o644).open(path)?;
-    home.own(&file)?;
-    io::copy(content, &mut file)?;
-    for (name, _) in attributes_of(path) {
-        rustix::fs::fremovexattr(&file, format!("{ATTRIBUTES}{name}"))?;
-    }
-    for (name, value) in attributes {
-        rustix::fs::fsetxattr(&file, format!("{ATTRIBUTES}{name}"), value.as_bytes(), XattrFlags::empty())?;
-    }
-    describe(path)
-}
-
-/// Writes a file without a name, so that an interruption leaves nothing, and then renames it. An old file's owner and mode stay.
-fn replace_file(content: &mut impl Read, home: &Home, path: &Path) -> io::Result<Entry> {
-    let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
-    let directory = path.parent().filter(|_| !path.is_dir()).ok_or(Errno::ISDIR)?;
-    home.make_directory(directory)?;
-    let mut file = File::options().write(true).custom_flags(libc::O_TMPFILE).mode(0o644).open(directory)?;
-    home.own(&file)?;
-    io::copy(content, &mut file)?;
-    if let Ok(old) = path.metadata() {
-        fchown(&file, Some(old.uid()), Some(old.gid()))?;
-        file.set_permissions(old.permissions())?;
-    }
-    let temporary = directory.join(format!(".farfork-{}", file.metadata()?.ino()));
-    rustix::fs::linkat(&file, "", rustix::fs::CWD, &temporary, rustix::fs::AtFlags::EMPTY_PATH)?;
-    fs::rename(&temporary, &path).inspect_err(|_| fs::remove_file(&temporary).unwrap_or_default())?;
-    describe(&path)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn an_interrupted_replacement_changes_nothing() {
-        if !rustix::process::geteuid().is_root() {
-            eprintln!("SKIPPED: changing a file's owner to root requires root");
-            return;
-        }
-        let (directory, home) = (tempfile::tempdir().unwrap(), of_user(None).unwrap());
-        let path = directory.path().join("file");
-        replace_file(&mut &b"old"[..], &home, &path).unwrap();
-        fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
-        // Reading a directory fails.
-        replace_file(&mut b"half".chain(File::open("/").unwrap()), &home, &path).unwrap_err();
-        assert_eq!((fs::read_to_string(&path).unwrap().as_str(), directory.path().read_dir().unwrap().count()), ("old", 1));
-        let entry = replace_file(&mut &b"newer"[..], &home, &path).unwrap();
-        assert_eq!((entry.size, entry.mode), (5, 0o100_600));
-    }
 
     #[test]
     fn files_are_written_described_moved_and_removed() {

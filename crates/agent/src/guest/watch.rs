@@ -132,6 +132,9 @@ impl Watch {
         let mut changes = Vec::new();
         for (path, events) in happened {
             let Some((_, how)) = EVENTS.iter().find(|(event, _)| events.contains(*event)) else { continue };
+            if matches!(how, Change::Written | Change::Described) && is_unnamed(&path) {
+                continue;
+            }
             changes.push(self.changed(&path, *how));
             if self.is_recursive && *how == Change::Created && events.contains(ReadFlags::ISDIR) {
                 // Ignore a failure to watch the new directory: it may already have been removed.
@@ -140,6 +143,12 @@ impl Watch {
         }
         Ok(changes)
     }
+}
+
+/// Returns whether an event is about a file without a name (`O_TMPFILE`), which Linux reports as `#INODE`.
+fn is_unnamed(path: &Path) -> bool {
+    let inode = path.file_name().and_then(|name| name.to_str()?.strip_prefix('#')?.parse::<u64>().ok());
+    inode.is_some() && path.symlink_metadata().is_err()
 }
 
 #[cfg(test)]

@@ -4,11 +4,12 @@
 use std::io;
 
 use agent::protocol::{Exec, Exit, FromAgent, PIECE, REVISION_SPAWN, ToAgent};
-use agent::sandbox::{Entry, FileOperation, FileOrder};
+use agent::sandbox::{Entry, FileOperation, FileOrder, REVISION_STAGED_WRITES, WRITE_BUFFER_BYTES};
 use node::guest::client::{self, GuestError};
 use node::peers::Stream;
+use rustix::fs::FileType;
 use thiserror::Error;
-use tokio::io::{AsyncRead, AsyncReadExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 
 /// Maximum size of the output that [`output_of`] keeps.
 const OUTPUT_BYTES_MAX: usize = 1 << 20;
@@ -90,10 +91,63 @@ pub async fn round_trip(agent: &mut Agent, request: &ToAgent) -> Result<FromAgen
 ///
 /// # Errors
 /// [`AgentError`] if the content cannot be read, or the guest cannot write the file.
-pub async fn write_file(agent: &mut Agent, request: &ToAgent, content: impl AsyncRead + Unpin) -> Result<Entry, AgentError> {
-    match send_content(agent, request, content).await? {
+pub async fn write_file(
+    agent: &mut Agent,
+    request: &ToAgent,
+    mut content: impl AsyncRead + Unpin,
+) -> Result<Entry, AgentError> {
+    // An older agent truncates the file when the request arrives, so a source that fails early must not reach it.
+    let mut start = Vec::new();
+    (&mut content).take(WRITE_BUFFER_BYTES).read_to_end(&mut start).await.map_err(AgentError::Content)?;
+    let request = keeping_owner(agent, request.clone()).await?;
+    match send_content(agent, &request, AsyncReadExt::chain(io::Cursor::new(start), content)).await? {
         FromAgent::File(entry) => Ok(entry),
         _ => Err(GuestError::Unexpected.into()),
+    }
+}
+
+/// Adapts a request to write a file to an older agent, which gives even an existing file to the request's user: the request
+/// then names the file's owner. Returns any other request unchanged.
+///
+/// # Errors
+/// [`GuestError`] if the connection fails.
+pub async fn keeping_owner<S: AsyncRead + AsyncWrite>(
+    agent: &mut client::Guest<S>,
+    request: ToAgent,
+) -> Result<ToAgent, GuestError> {
+    let mut order = match request {
+        ToAgent::File(order) if matches!(order.operation, FileOperation::Write { .. }) => order,
+        other => return Ok(other),
+    };
+    if (REVISION_SPAWN..REVISION_STAGED_WRITES).contains(&agent.revision().await?)
+        && let Some(entry) = describe(agent, order.user.clone(), order.path.clone()).await?
+    {
+        let path = entry.path.clone();
+        // The entry of a symbolic link has the owner of the link.
+        let file = match entry.target.clone() {
+            Some(target) => describe(agent, None, target).await?,
+            None => Some(entry),
+        };
+        if let Some(file) = file.filter(|file| FileType::from_raw_mode(file.mode) != FileType::Symlink) {
+            order.user = Some(format!("{}:{}", file.owner, file.group));
+            order.path = path;
+        }
+    }
+    Ok(ToAgent::File(order))
+}
+
+/// Returns a file's metadata, or `None` if the guest cannot describe it.
+async fn describe<S: AsyncRead + AsyncWrite>(
+    agent: &mut client::Guest<S>,
+    user: Option<String>,
+    path: String,
+) -> Result<Option<Entry>, GuestError> {
+    agent.sender.send(&ToAgent::File(FileOrder { user, path, operation: FileOperation::Describe })).await?;
+    match agent.receiver.receive().await {
+        Ok(FromAgent::File(entry)) => Ok(Some(entry)),
+        Ok(_) => Err(GuestError::Unexpected),
+        Err(GuestError::Failed(_)) => Ok(None),
+        Err(error) => Err(error),
     }
 }
 
@@ -130,5 +184,55 @@ pub async fn output_of(agent: &mut Agent, program: Exec) -> Result<String, Agent
             FromAgent::Exited(exit) => return Err(AgentError::program(exit, &output)),
             _ => return Err(GuestError::Unexpected.into()),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::net::UnixStream;
+
+    use agent::protocol::{Phase, VERSION, receive, send};
+
+    use super::*;
+
+    /// Writes a file through an agent of revision 8, in which it belongs to 7:8. Returns the write requests that arrived.
+    async fn requests_of(content: impl AsyncRead + Unpin) -> Vec<FileOrder> {
+        let (ours, mut theirs) = UnixStream::pair().unwrap();
+        let guest = std::thread::spawn(move || {
+            let entry =
+                Entry { path: "/root/a".into(), mode: 0o100_600, owner: "7".into(), group: "8".into(), ..Entry::default() };
+            let mut version = VERSION;
+            let mut writes = Vec::new();
+            while let Ok(request) = receive::<ToAgent>(&mut theirs) {
+                let response = match request {
+                    ToAgent::Hello { .. } => {
+                        FromAgent::Hello { version: std::mem::replace(&mut version, 8), phase: Phase::Running }
+                    }
+                    ToAgent::File(order) if order.operation != FileOperation::Describe => {
+                        writes.push(order);
+                        continue;
+                    }
+                    ToAgent::Data(_) => continue,
+                    _ => FromAgent::File(entry.clone()),
+                };
+                send(&mut theirs, &response).unwrap();
+            }
+            writes
+        });
+        ours.set_nonblocking(true).unwrap();
+        let stream: Box<dyn Stream> = Box::new(tokio::net::UnixStream::from_std(ours).unwrap());
+        let mut agent = Agent::handshake(stream).await.unwrap();
+        drop(write_file(&mut agent, &file_request("0", "a", FileOperation::Write { attributes: Vec::new() }), content).await);
+        drop(agent);
+        guest.join().unwrap()
+    }
+
+    #[tokio::test]
+    async fn an_older_agent_keeps_the_owner_and_never_sees_a_source_that_fails_early() {
+        let writes = requests_of(&b"new"[..]).await;
+        assert_eq!((writes[0].user.as_deref(), writes[0].path.as_str()), (Some("7:8"), "/root/a"));
+        // Reading a directory fails.
+        let failing = AsyncReadExt::chain(&b"half"[..], tokio::fs::File::open("/").await.unwrap());
+        assert!(requests_of(failing).await.is_empty());
     }
 }
