@@ -8,7 +8,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Component, Path, PathBuf};
 use std::process::ExitCode;
 
-use agent::archive::pack;
+use agent::archive::{pack, unpack_entry};
 use agent::protocol::{FromAgent, PIECE, REVISION_LONG, ToAgent};
 use clap::Args;
 use tokio::sync::mpsc;
@@ -33,8 +33,10 @@ const CLOSED_MAX: usize = 1 << 20;
 /// Copy files and directories to or from a machine
 ///
 /// The source is copied into the destination directory under its own name. Modes and times are preserved; the copying user
-/// becomes the owner. A symbolic link given as the source is followed; links inside a directory are copied as links. A guest
+/// owns new files. A symbolic link given as the source is followed; links inside a directory are copied as links. A guest
 /// can never cause writes outside the destination directory.
+///
+/// A file is replaced only once its copy is complete. It keeps its owner and mode, and becomes executable if the source is.
 ///
 /// A single file can also be copied out of a machine into a pipe or a device, such as /dev/stdout.
 ///
@@ -128,9 +130,15 @@ async fn put(from: &Path, id: &str, path: String, context: &Context) -> Result<V
     guest.sender.send(&ToAgent::DataEnd).await?;
     let answer = guest.receiver.receive().await;
     let skipped = packed.map_err(input)?;
-    match answer? {
-        FromAgent::Done => Ok(skipped),
-        _ => Err(GuestError::Unexpected.into()),
+    match answer {
+        Ok(FromAgent::Done) => Ok(skipped),
+        Ok(_) => Err(GuestError::Unexpected.into()),
+        // Agents of earlier releases send only this text, without the cause.
+        Err(GuestError::Failed(mut failed)) if failed.errno == 0 && failed.message.starts_with("failed to unpack") => {
+            failed.message.push_str("; the template's agent is too old to say why, so check whether the disk is full");
+            Err(GuestError::Failed(failed).into())
+        }
+        Err(error) => Err(error.into()),
     }
 }
 
@@ -233,7 +241,7 @@ fn unpack_open(from: impl Read, requested: &OsStr, into: &Path, closed: &mut Vec
             )));
         }
         let is_plain = kind.is_file() || is_sparse || kind.is_dir() || kind.is_symlink() || kind.is_hard_link();
-        if is_plain && !entry.unpack_in(into)? {
+        if is_plain && !unpack_entry(&mut entry, into)? {
             return Err(io::Error::other("the guest sent a path outside the destination directory"));
         }
         if kind.is_dir() {

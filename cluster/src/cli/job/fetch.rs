@@ -6,6 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use agent::archive::unpack_entry;
 use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, JoinSet};
 use uuid::Uuid;
@@ -117,7 +118,7 @@ fn unpack(archive: &[u8], into: &PathBuf) -> io::Result<()> {
         // Unpack directory entries last, because files cannot be created in a directory once its read-only mode is applied.
         if kind.is_dir() {
             directories.push(entry);
-        } else if is_plain && !entry.unpack_in(into)? {
+        } else if is_plain && !unpack_entry(&mut entry, into)? {
             return Err(outside());
         }
     }

@@ -157,6 +157,11 @@ async fn real_files_are_written_read_and_watched_without_a_program() {
         assert_eq!(writer.receiver.receive().await.is_ok(), len < 2 << 20);
         assert_eq!(sh(&node, machine, "stat -c '%s %u:%g' /small/a"), expected);
     }
+    let source = node.path().join("a");
+    std::fs::write(&source, vec![7; 3 << 20]).unwrap();
+    let copied = node.cli(&["cp", source.to_str().unwrap(), &format!("{machine}:/small")]);
+    assert!(copied.code == Some(4) && copied.err.contains("/small/a: the disk is full"), "{copied:?}");
+    assert_eq!(sh(&node, machine, "echo $(ls -A /small) $(stat -c %s /small/a)"), "a 1572864");
     for (user, path, operation, errno) in [
         ("sam", "none", FileOperation::Describe, 2),
         ("sam", "notes/x", FileOperation::MakeDirectory, 20),

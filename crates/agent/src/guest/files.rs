@@ -6,7 +6,7 @@ use std::path::Path;
 use vsock::VsockStream;
 
 use super::response::{failed, respond};
-use crate::archive::pack;
+use crate::archive::{pack, unpack_entry};
 use crate::protocol::{FrameError, FromAgent, PIECE, ToAgent, receive, send};
 
 /// Unpacks the archive that follows into a directory.
@@ -28,7 +28,17 @@ fn unpack(from: &mut impl Read, directory: &Path) -> io::Result<()> {
     let mut archive = tar::Archive::new(from);
     archive.set_preserve_permissions(true);
     archive.set_preserve_mtime(true);
-    archive.unpack(directory)
+    // Directories come last, so that a failed copy leaves the modes of existing ones unchanged.
+    let mut directories = Vec::new();
+    for entry in archive.entries()? {
+        let mut entry = entry?;
+        if entry.header().entry_type().is_dir() {
+            directories.push(entry);
+        } else {
+            unpack_entry(&mut entry, directory)?;
+        }
+    }
+    directories.iter_mut().rev().try_for_each(|entry| unpack_entry(entry, directory).map(drop))
 }
 
 /// Sends a file or directory as an archive, under its own name. Holes in sparse files are sent as zeros unless `is_sparse`,
