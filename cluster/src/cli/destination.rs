@@ -1,10 +1,13 @@
 //! Output paths, which may name a regular file or a stream such as a pipe, a device or `/dev/stdout`.
 
-use std::fs::File;
+use std::fs::{File, Permissions};
 use std::io::{self, Write};
-use std::os::fd::AsFd;
-use std::os::unix::fs::FileExt;
+use std::os::fd::{AsFd, AsRawFd};
+use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+
+use rustix::fs::{AtFlags, CWD, Mode, OFlags};
+use tempfile::TempPath;
 
 use super::error::CliError;
 
@@ -54,14 +57,21 @@ fn open_descriptor(path: &Path) -> io::Result<File> {
     }
 }
 
-/// Writer of an archive, to a stream or to a new file. A new file is written sparsely, and is removed unless `finish` succeeds.
+/// Writer of an archive, to a stream or to a new file. A new file is written sparsely, and gets its name in `finish`.
 pub struct ArchiveWriter {
     /// The path as the user gave it.
     given: PathBuf,
     file: File,
-    /// Path of the newly created file, which is removed on drop. `None` for a stream, or once the archive is finished.
-    created: Option<PathBuf>,
+    /// `None` for a stream.
+    pending: Option<Pending>,
     length: u64,
+}
+
+/// The names of a file that is not complete yet.
+struct Pending {
+    target: PathBuf,
+    /// The file's name until then, on a file system without `O_TMPFILE`. Elsewhere it has none, so even SIGKILL leaves nothing.
+    temporary: Option<TempPath>,
 }
 
 impl ArchiveWriter {
@@ -70,18 +80,12 @@ impl ArchiveWriter {
     /// # Errors
     /// [`CliError::Usage`] if the file exists; [`CliError::Write`] if it cannot be created.
     pub fn create(path: &Path) -> Result<Self, CliError> {
-        let failed = |source: io::Error| match source.kind() {
-            io::ErrorKind::AlreadyExists => CliError::Usage {
-                message: format!("{} already exists", path.display()),
-                remedy: "choose another file name, or remove the existing file".to_owned(),
-            },
-            _ => CliError::Write { file: path.to_owned(), source },
-        };
-        let (file, created) = match Destination::of(path).map_err(failed)? {
-            Destination::Stream(stream) => (stream, None),
-            Destination::Path(new) => (File::create_new(&new).map_err(failed)?, Some(new)),
-        };
-        Ok(Self { given: path.to_owned(), file, created, length: 0 })
+        let opened = Destination::of(path).and_then(|destination| match destination {
+            Destination::Stream(stream) => Ok((stream, None)),
+            Destination::Path(target) => Pending::create(target).map(|(file, pending)| (file, Some(pending))),
+        });
+        let (file, pending) = opened.map_err(|source| write_error(path, source))?;
+        Ok(Self { given: path.to_owned(), file, pending, length: 0 })
     }
 
     /// Appends bytes.
@@ -89,43 +93,78 @@ impl ArchiveWriter {
     /// # Errors
     /// [`CliError::Write`] if the write fails.
     pub fn append(&mut self, bytes: &[u8]) -> Result<(), CliError> {
-        let written = match self.created {
+        let written = match self.pending {
             None => self.file.write_all(bytes),
             Some(_) if bytes.iter().all(|byte| *byte == 0) => Ok(()),
             Some(_) => self.file.write_all_at(bytes, self.length),
         };
         self.length += bytes.len() as u64;
-        written.map_err(|source| CliError::Write { file: self.given.clone(), source })
+        written.map_err(|source| write_error(&self.given, source))
     }
 
-    /// Completes the archive: a file is on disk when this returns.
+    /// Completes the archive: a file is on disk, under its name, when this returns.
     ///
     /// # Errors
-    /// [`CliError::Write`] if the file cannot be extended or synced.
-    pub fn finish(mut self) -> Result<(), CliError> {
-        if self.created.is_some() {
-            let synced = self.file.set_len(self.length).and_then(|()| self.file.sync_all());
-            synced.map_err(|source| CliError::Write { file: self.given.clone(), source })?;
+    /// [`CliError::Usage`] if the name has been taken meanwhile; [`CliError::Write`] if the file cannot be synced or named.
+    pub fn finish(self) -> Result<(), CliError> {
+        let Self { given, file, pending, length } = self;
+        let Some(pending) = pending else { return Ok(()) };
+        let synced = file.set_len(length).and_then(|()| file.sync_all());
+        synced.and_then(|()| pending.publish(&file)).map_err(|source| write_error(&given, source))
+    }
+}
+
+impl Pending {
+    fn create(target: PathBuf) -> io::Result<(File, Self)> {
+        match target.symlink_metadata() {
+            Ok(_) => return Err(io::ErrorKind::AlreadyExists.into()),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            Err(_) => {}
         }
-        self.created = None;
+        let directory = directory_of(&target);
+        let unnamed = rustix::fs::open(directory, OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC, Mode::from(0o666));
+        // Naming such a file needs /proc.
+        if let Some(file) = unnamed.ok().map(File::from).filter(|file| descriptor_path(file).exists()) {
+            return Ok((file, Self { target, temporary: None }));
+        }
+        let named =
+            tempfile::Builder::new().prefix(".farfork-").permissions(Permissions::from_mode(0o666)).tempfile_in(directory)?;
+        let (file, temporary) = named.into_parts();
+        Ok((file, Self { target, temporary: Some(temporary) }))
+    }
+
+    fn publish(self, file: &File) -> io::Result<()> {
+        match self.temporary {
+            Some(temporary) => temporary.persist_noclobber(&self.target).map_err(|failure| failure.error)?,
+            None => rustix::fs::linkat(CWD, descriptor_path(file), CWD, &self.target, AtFlags::SYMLINK_FOLLOW)?,
+        }
+        // A directory that this user may write but not read cannot be synced.
+        File::open(directory_of(&self.target)).and_then(|directory| directory.sync_all()).unwrap_or_default();
         Ok(())
     }
 }
 
-impl Drop for ArchiveWriter {
-    fn drop(&mut self) {
-        if let Some(path) = &self.created
-            && let Err(error) = std::fs::remove_file(path)
-        {
-            eprintln!("warning: {} is incomplete, and cannot be removed: {error}", path.display());
-        }
+fn directory_of(path: &Path) -> &Path {
+    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
+fn descriptor_path(file: &File) -> PathBuf {
+    PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd()))
+}
+
+fn write_error(path: &Path, source: io::Error) -> CliError {
+    match source.kind() {
+        io::ErrorKind::AlreadyExists => CliError::Usage {
+            message: format!("{} already exists", path.display()),
+            remedy: "choose another file name, or remove the existing file".to_owned(),
+        },
+        _ => CliError::Write { file: path.to_owned(), source },
     }
 }
 
 #[cfg(test)]
 mod tests {
     use std::io::Read;
-    use std::os::fd::AsRawFd;
 
     use super::*;
 
@@ -155,9 +194,14 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let (link, target) = (directory.path().join("latest"), directory.path().join("monday"));
         std::os::unix::fs::symlink("monday", &link).unwrap();
-        drop(ArchiveWriter::create(&link).unwrap());
-        assert!(!target.exists());
+        let mut interrupted = ArchiveWriter::create(&link).unwrap();
+        interrupted.append(b"half").unwrap();
+        assert!(!target.exists(), "a signal would leave the file");
+        drop(interrupted);
+        assert_eq!(directory.path().read_dir().unwrap().count(), 1);
+        let slower = ArchiveWriter::create(&link).unwrap();
         write(&link).unwrap();
+        assert!(matches!(slower.finish(), Err(CliError::Usage { .. })));
         assert!(matches!(write(&link), Err(CliError::Usage { .. })));
         assert!(link.is_symlink());
         assert_eq!(std::fs::read(target).unwrap(), b"a\0\0b\0");
