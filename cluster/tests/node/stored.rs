@@ -91,13 +91,53 @@ impl Archive {
         self.head.regions.iter().position(|region| region.is_disk()).unwrap()
     }
 
-    /// Returns the content of a region. The file ends with all regions at their full size.
+    /// Returns the content of a region.
     pub(crate) fn region(&self, number: usize) -> Vec<u8> {
-        let sizes: Vec<u64> = self.head.regions.iter().map(|of| u64::from(of.map.extent_count()) * EXTENT_SIZE).collect();
-        let offset = self.file.metadata().unwrap().len() - sizes[number..].iter().sum::<u64>();
-        let mut bytes = vec![0; usize::try_from(sizes[number]).unwrap()];
-        self.file.read_exact_at(&mut bytes, offset).unwrap();
+        let offsets = self.extent_offsets().swap_remove(number);
+        let mut bytes = vec![0; offsets.len() * EXTENT_LEN];
+        for (extent, offset) in bytes.chunks_mut(EXTENT_LEN).zip(offsets) {
+            if let Some(offset) = offset {
+                self.file.read_exact_at(extent, offset).unwrap();
+            }
+        }
         bytes
+    }
+
+    /// Returns a checksum of the image's digest and content, which is the same in both versions of the file.
+    pub(crate) fn checksum(&self) -> blake3::Hash {
+        let mut hasher = blake3::Hasher::new();
+        hasher.update(self.digest.as_bytes());
+        for region in 0..self.head.regions.len() {
+            hasher.update(&self.region(region));
+        }
+        hasher.finalize()
+    }
+
+    /// Returns the offset of each extent of each region. Version 2 omits extents of zeros, and hash pages with only those.
+    fn extent_offsets(&self) -> Vec<Vec<Option<u64>>> {
+        let mut version = [0];
+        self.file.read_exact_at(&mut version, 8).unwrap();
+        let is_full = version == [1];
+        let mut offset = 4096 + self.head.size_max() as u64;
+        let mut regions = Vec::new();
+        for region in &self.head.regions {
+            let mut is_present = Vec::new();
+            for (page, digest) in region.hash_pages.iter().enumerate() {
+                let mut bytes = Digest::ZERO_CONTENT.as_bytes().repeat(region.page_len(page) as usize);
+                if is_full || Digest::of(&bytes) != *digest {
+                    self.file.read_exact_at(&mut bytes, offset).unwrap();
+                    offset += (bytes.len() as u64).next_multiple_of(4096);
+                }
+                is_present.extend(bytes.chunks(32).map(|digest| is_full || digest != Digest::ZERO_CONTENT.as_bytes()));
+            }
+            regions.push(is_present);
+        }
+        let mut place = |is_present: bool| {
+            let start = offset;
+            offset += u64::from(is_present) * EXTENT_SIZE;
+            is_present.then_some(start)
+        };
+        regions.into_iter().map(|region| region.into_iter().map(&mut place).collect()).collect()
     }
 
     /// Returns the digest of a region's last extent that is not all zeros, and that a fork does not prefetch.

@@ -1,9 +1,8 @@
 //! The data directories of earlier releases move into the store, and their templates and paused machines work on this build.
 
-use std::fs::{self, File};
-use std::io::Read;
+use std::fs;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use chaos::network::Network;
@@ -58,7 +57,7 @@ impl Release {
         let mut digests: Vec<_> = files().map(|file| (name_of(&file), Archive::open(&file).digest)).collect();
         digests.sort_by(|one, other| one.0.cmp(&other.0));
         let templates = files().filter(|file| !name_of(file).starts_with("paused."));
-        let templates: Vec<_> = templates.map(|file| (name_of(&file), checksum(File::open(&file).unwrap()))).collect();
+        let templates: Vec<_> = templates.map(|file| (name_of(&file), Archive::open(&file).checksum())).collect();
         assert!(!templates.is_empty());
 
         // The limit stops the migration in the middle of a file.
@@ -82,17 +81,13 @@ impl Release {
     }
 }
 
-fn checksum(bytes: impl Read) -> blake3::Hash {
-    blake3::Hasher::new().update_reader(bytes).unwrap().finalize()
-}
-
 /// Returns the checksum of a template's export.
 fn exported(node: &Node, name: &str) -> blake3::Hash {
     in_time("the node lists the template", || node.cli(&["template", "show", name]).code == Some(0));
-    let mut export = node.command(&["template", "export", name, "-"]).stdout(Stdio::piped()).spawn().unwrap();
-    let sum = checksum(export.stdout.take().unwrap());
-    assert!(export.wait().unwrap().success(), "exporting {name} failed");
-    sum
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let export = node.command(&["template", "export", name, "-"]).stdout(file.reopen().unwrap()).status().unwrap();
+    assert!(export.success(), "exporting {name} failed");
+    Archive::open(file.path()).checksum()
 }
 
 #[test]

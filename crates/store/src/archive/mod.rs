@@ -4,10 +4,12 @@
 //! offset 0      preamble, 4 KiB: magic, version, length of the head, digest of the head; zeros
 //! offset 4 KiB  the manifest's head, padded to 64 KiB (256 KiB for version 3, and 320 KiB for version 4)
 //! then          the hash pages of each region, each padded to 4 KiB
-//! then          each region at full size, with every extent at its own offset
+//! then          the extents of each region
 //! ```
 //!
-//! All offsets follow from the head, so an archive can be read and written as a stream.
+//! Version 2 of the archive omits the extents that are all zeros, and the hash pages that list only such extents. Version 1,
+//! which is still read, has all of them. Each part's position follows from the parts before it, so an archive can be read and
+//! written as a stream.
 
 mod read;
 mod write;
@@ -15,15 +17,17 @@ mod write;
 use std::io;
 
 use thiserror::Error;
-use types::manifest::{HEAD_SIZE_MAX, HashPageError, HeadError, ManifestError};
-use types::{Digest, ExtentIndex, Head, PAGE_SIZE};
+use types::manifest::{HEAD_SIZE_MAX, HashPageError, HeadError, ManifestError, RegionHead};
+use types::{Digest, EXTENT_SIZE, ExtentIndex, HashPage, Head, Manifest, PAGE_SIZE};
 
 use crate::StoreError;
 pub use read::Import;
 pub use write::Export;
 
 const PREAMBLE_LEN: usize = 4096;
-const VERSION: u16 = 1;
+const VERSION: u16 = 2;
+/// The version that has every hash page and extent, at the offsets of [`Layout`].
+const VERSION_FULL: u16 = 1;
 const MAGIC: [u8; 8] = *b"ffimage\x1a";
 
 /// Failure to read an archive.
@@ -32,7 +36,7 @@ const MAGIC: [u8; 8] = *b"ffimage\x1a";
 pub enum ArchiveError {
     #[error("not a farfork image")]
     NotAnImage,
-    #[error("unsupported image version {version}; this farfork reads version {VERSION}")]
+    #[error("unsupported image version {version}; this farfork reads versions up to {VERSION}")]
     UnknownVersion { version: u16 },
     #[error("the image's preamble is corrupt")]
     DamagedPreamble,
@@ -79,23 +83,48 @@ fn encode_preamble(frame: &[u8]) -> Vec<u8> {
     page
 }
 
-/// Returns the length and the digest of the head.
-fn decode_preamble(page: &[u8; PREAMBLE_LEN]) -> Result<(usize, Digest), ArchiveError> {
+/// Returns the archive's version, and the length and the digest of the head.
+fn decode_preamble(page: &[u8; PREAMBLE_LEN]) -> Result<(u16, usize, Digest), ArchiveError> {
     if page[..8] != MAGIC {
         return Err(ArchiveError::NotAnImage);
     }
     let version = u16::from_le_bytes([page[8], page[9]]);
-    if version != VERSION {
+    if !(VERSION_FULL..=VERSION).contains(&version) {
         return Err(ArchiveError::UnknownVersion { version });
     }
     let head_len = u32::from_le_bytes([page[12], page[13], page[14], page[15]]) as usize;
     if head_len == 0 || head_len > HEAD_SIZE_MAX || !crate::is_zero(&page[10..12]) || !crate::is_zero(&page[48..]) {
         return Err(ArchiveError::DamagedPreamble);
     }
-    Ok((head_len, Digest::from_bytes(std::array::from_fn(|index| page[16 + index]))))
+    Ok((version, head_len, Digest::from_bytes(std::array::from_fn(|index| page[16 + index]))))
 }
 
-/// The offsets of all parts in the archive of an image.
+/// Returns whether a hash page lists only extents of zeros.
+fn is_zero_page(region: &RegionHead, page: usize) -> bool {
+    region.hash_pages[page] == HashPage::zeros(region.page_len(page)).digest()
+}
+
+/// Returns the bytes that a hash page takes in an archive.
+fn padded_page_bytes(region: &RegionHead, page: usize) -> u64 {
+    (u64::from(region.page_len(page)) * 32).next_multiple_of(PAGE_SIZE)
+}
+
+/// Returns the offset of the first extent in an archive of version 2.
+fn extents_offset(head: &Head) -> u64 {
+    let pages = head.regions.iter().flat_map(|region| {
+        let present = (0..region.hash_pages.len()).filter(move |page| !is_zero_page(region, *page));
+        present.map(move |page| padded_page_bytes(region, page))
+    });
+    (PREAMBLE_LEN + head.size_max()) as u64 + pages.sum::<u64>()
+}
+
+/// Returns the length of an archive of version 2.
+fn archive_bytes(manifest: &Manifest) -> u64 {
+    let pages = (0..manifest.head().regions.len()).flat_map(|region| manifest.pages(region));
+    extents_offset(manifest.head()) + pages.map(|page| u64::from(page.data_count()) * EXTENT_SIZE).sum::<u64>()
+}
+
+/// The offsets of all parts in an archive of version 1.
 #[derive(Clone, Debug)]
 pub struct Layout {
     /// For each region, the offset of each hash page.

@@ -3,9 +3,12 @@
 use std::io::{self, Read};
 use std::sync::Arc;
 
-use types::{Digest, EXTENT_LEN, HashPage, Head, Manifest};
+use types::{Digest, EXTENT_LEN, EXTENT_SIZE, HashPage, Head, Manifest};
 
-use super::{ArchiveError, Layout, PREAMBLE_LEN, decode_preamble};
+use super::{
+    ArchiveError, Layout, PREAMBLE_LEN, VERSION_FULL, archive_bytes, decode_preamble, extents_offset, is_zero_page,
+    padded_page_bytes,
+};
 use crate::{Hold, StoredImage};
 
 /// An archive whose head has been read and verified.
@@ -14,7 +17,8 @@ pub struct Import<R> {
     stream: Stream<R>,
     digest: Digest,
     head: Head,
-    layout: Layout,
+    /// `None` if the archive omits the zeros.
+    layout: Option<Layout>,
 }
 
 #[derive(Debug)]
@@ -38,13 +42,13 @@ impl<R: Read> Import<R> {
             ArchiveError::Truncated { .. } => ArchiveError::NotAnImage,
             other => other,
         })?;
-        let (head_len, digest) = decode_preamble(&page)?;
+        let (version, head_len, digest) = decode_preamble(&page)?;
         let mut frame = vec![0; head_len];
         stream.expected_bytes = (PREAMBLE_LEN + head_len) as u64;
         stream.read_at(PREAMBLE_LEN as u64, &mut frame)?;
         let head = Head::decode(&frame, digest)?;
-        let layout = Layout::of(&head);
-        stream.expected_bytes = layout.len;
+        let layout = (version == VERSION_FULL).then(|| Layout::of(&head));
+        stream.expected_bytes = layout.as_ref().map_or_else(|| extents_offset(&head), |layout| layout.len);
         Ok(Self { stream, digest, head, layout })
     }
 
@@ -74,9 +78,14 @@ impl<R: Read> Import<R> {
         let manifest = self.read_manifest()?;
         let image = StoredImage::create(hold, &manifest)?;
         let mut bytes = vec![0; EXTENT_LEN];
-        for (region, start) in self.layout.regions.iter().enumerate() {
+        let len = self.layout.as_ref().map_or_else(|| archive_bytes(&manifest), |layout| layout.len);
+        self.stream.expected_bytes = len;
+        let mut next_offset = extents_offset(&self.head);
+        for region in 0..self.head.regions.len() {
             for (extent, expected) in manifest.data(region) {
-                self.stream.read_at(start + extent.byte_offset(), &mut bytes)?;
+                let offset = self.layout.as_ref().map_or(next_offset, |layout| layout.regions[region] + extent.byte_offset());
+                self.stream.read_at(offset, &mut bytes)?;
+                next_offset += EXTENT_SIZE;
                 let actual = Digest::of(&bytes);
                 if actual != expected {
                     return Err(ArchiveError::Extent { region, extent, expected, actual });
@@ -86,9 +95,9 @@ impl<R: Read> Import<R> {
                 image.hold().put(expected, &bytes)?;
             }
         }
-        self.stream.read_at(self.layout.len, &mut [])?;
-        match self.stream.read_at(self.layout.len, &mut [0]) {
-            Ok(()) => Err(ArchiveError::TooLong { expected_bytes: self.layout.len }),
+        self.stream.read_at(len, &mut [])?;
+        match self.stream.read_at(len, &mut [0]) {
+            Ok(()) => Err(ArchiveError::TooLong { expected_bytes: len }),
             Err(ArchiveError::Truncated { .. }) => Ok(image),
             Err(error) => Err(error),
         }
@@ -96,12 +105,18 @@ impl<R: Read> Import<R> {
 
     fn read_manifest(&mut self) -> Result<Manifest, ArchiveError> {
         let mut all = Vec::new();
-        for (number, (region, offsets)) in self.head.regions.iter().zip(&self.layout.hash_pages).enumerate() {
+        let mut offset = (PREAMBLE_LEN + self.head.size_max()) as u64;
+        for (number, region) in self.head.regions.iter().enumerate() {
             let mut pages = Vec::new();
-            for (page, (offset, expected)) in offsets.iter().zip(&region.hash_pages).enumerate() {
+            for (page, expected) in region.hash_pages.iter().enumerate() {
                 let count = region.page_len(page);
+                if self.layout.is_none() && is_zero_page(region, page) {
+                    pages.push(HashPage::zeros(count));
+                    continue;
+                }
                 let mut bytes = vec![0; count as usize * 32];
-                self.stream.read_at(*offset, &mut bytes)?;
+                self.stream.read_at(offset, &mut bytes)?;
+                offset += padded_page_bytes(region, page);
                 let decoded = HashPage::decode(&bytes, count, *expected);
                 let decoded = decoded.map_err(|source| ArchiveError::HashPage { region: number, page, source })?;
                 pages.push(if decoded.data_count() == 0 { HashPage::zeros(count) } else { decoded });

@@ -1,4 +1,4 @@
-//! Exporting and importing archives, whose format is that of the image files of earlier releases.
+//! Exporting and importing archives. Version 1 is the format of earlier releases' exports and image files.
 
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -39,6 +39,18 @@ fn export(store: &Arc<Store>, of_name: &str) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
+/// Returns the archive of version 2: the parts of version 1 that are not zeros, without the gaps between them.
+fn compact(sample: &Sample) -> Vec<u8> {
+    let mut archive = Vec::new();
+    for (index, (_, part)) in sample.archive_parts().1.into_iter().enumerate() {
+        archive.extend(part);
+        let head_end = HEAD_AT + sample.manifest.head().size_max();
+        archive.resize(if index == 1 { head_end } else { archive.len().next_multiple_of(4096) }, 0);
+    }
+    archive[8] = 2;
+    archive
+}
+
 /// Returns an archive with another head and a matching digest, as an attacker could create it.
 fn with_head(archive: &[u8], frame: &[u8]) -> Vec<u8> {
     let mut bytes = archive.to_vec();
@@ -73,29 +85,30 @@ impl Read for Broken {
 }
 
 #[test]
-fn archive_in_the_released_format_is_imported_and_exported_unchanged() {
+fn archive_in_the_released_format_is_imported_and_exported_without_zeros() {
     let root = directory();
     let store = open(&root);
     let (sample, archive) = (sample(), sample().archive());
     import(&store, Trickle(&archive, fastrand::Rng::with_seed(seed()))).unwrap().save_as(&name("a")).unwrap();
     sample.check(&store, "a");
-    assert!(export(&store, "a").unwrap() == archive);
-    import(&store, &archive[..]).unwrap().save_as(&name("b")).unwrap();
+    let exported = export(&store, "a").unwrap();
+    assert!(exported == compact(&sample) && exported.len() < archive.len());
+    import(&store, Trickle(&exported, fastrand::Rng::with_seed(seed()))).unwrap().save_as(&name("b")).unwrap();
+    sample.check(&store, "b");
     assert_eq!(store.used_bytes(), packed_bytes([&sample]));
 }
 
 /// The golden file is the start of an image file that a release wrote: everything before its first extent.
 #[test]
-fn golden_manifest_keeps_its_digest_and_is_exported_unchanged() {
+fn golden_manifest_keeps_its_digest_in_an_export() {
     let golden = include_bytes!("../golden/image-start-v1.bin");
     let import = Import::begin(&golden[..]).unwrap();
     assert_eq!(Layout::of(import.head()).len, 33_640_448);
     let root = directory();
     let image = StoredImage::create(open(&root).hold(&tenant()).unwrap(), &import.into_manifest().unwrap()).unwrap();
     assert_eq!(image.digest().to_string(), "bc0be8a85fe134b5aabf957856a9895451c9990e86a121f9ff10cefdf509dd18");
-    let mut exported = vec![0; golden.len()];
-    Export::new(image).unwrap().read_exact(&mut exported).unwrap();
-    assert!(exported == golden);
+    let exported = Import::begin(Export::new(image).unwrap()).unwrap().into_manifest().unwrap();
+    assert!(exported == Import::begin(&golden[..]).unwrap().into_manifest().unwrap());
 }
 
 #[test]
@@ -105,22 +118,22 @@ fn region_with_several_hash_pages_makes_the_round_trip() {
     let sample = Sample::with_disk([1], 2049, &[(1023, 2), (2048, 3)]);
     sample.save(&here, "a");
     let export = Export::new(here.open_image(&name("a")).unwrap()).unwrap();
-    assert_eq!(export.size_bytes(), sample.archive_parts().0);
+    assert_eq!(export.size_bytes(), compact(&sample).len() as u64);
     sample.read(&import(&there, export).unwrap()).unwrap();
 }
 
 #[test]
-fn manifest_of_a_256_gib_disk_is_exported_and_read_without_its_extents() {
+fn export_of_a_256_gib_disk_is_as_large_as_its_data() {
     let root = directory();
     let store = open(&root);
     let extents = u32::try_from(DiskSize::MAX / EXTENT_SIZE).unwrap();
     let sample = Sample::with_disk([1], extents, &[(0, 2), (extents - 1, 3)]);
     sample.save(&store, "a");
     assert!(store.used_bytes() < 64 << 10, "{} bytes", store.used_bytes());
-    let export = Export::new(store.open_image(&name("a")).unwrap()).unwrap();
-    assert_eq!(export.size_bytes(), sample.archive_parts().0);
-    let manifest_bytes = export.size_bytes() - DiskSize::MAX - EXTENT_SIZE;
-    let import = Import::begin(export.take(manifest_bytes)).unwrap();
+    let exported = export(&store, "a").unwrap();
+    assert!(exported.len() < 1 << 20, "{} bytes", exported.len());
+    assert_eq!(import(&store, &exported[..]).unwrap().digest(), sample.digest);
+    let import = Import::begin(&exported[..]).unwrap();
     assert_eq!((import.digest(), import.head().version()), (sample.digest, 3));
     assert!(import.into_manifest().unwrap() == sample.manifest);
 }
@@ -134,14 +147,18 @@ fn export_fetches_lost_extents_or_fails() {
     let error = export(&store, "a").map(drop).unwrap_err();
     assert!(error.to_string().contains("extent 1 of region 1"), "{error}");
     store.add_origin(FakeOrigin::of(&sample()));
-    assert!(export(&store, "a").unwrap() == sample().archive());
+    assert!(export(&store, "a").unwrap() == compact(&sample()));
 }
 
 #[test]
 fn truncated_archive_is_rejected_and_leaves_only_garbage() {
+    check_truncations(&sample().archive());
+    check_truncations(&compact(&sample()));
+}
+
+fn check_truncations(archive: &[u8]) {
     let root = directory();
     let store = open(&root);
-    let archive = sample().archive();
     let mut dice = fastrand::Rng::with_seed(seed());
     let random = (0..count(200, 20_000)).map(|_| dice.usize(..archive.len()));
     let borders = (1..=archive.len() / 4096).flat_map(|page| [page * 4096 - 4096, page * 4096 - 1]);
@@ -160,7 +177,7 @@ fn truncated_archive_is_rejected_and_leaves_only_garbage() {
     for len in [0, 5000, archive.len() - 1, archive.len()] {
         assert!(matches!(rejection(&store, archive[..len].chain(Broken)), ArchiveError::Read { .. }), "{len}");
     }
-    assert!(matches!(rejection(&store, archive[..].chain(io::repeat(0))), ArchiveError::TooLong { .. }));
+    assert!(matches!(rejection(&store, archive.chain(io::repeat(0))), ArchiveError::TooLong { .. }));
     store.collect(None, Effort::Routine).unwrap();
     assert_eq!(store.used_bytes(), 0);
 }
