@@ -47,9 +47,9 @@ pub(super) enum Tool {
         /// Seconds after which the code is interrupted. Many clients cancel a call after 60 s: use 50 to get the output so far.
         timeout: Option<u32>,
     },
-    /// Returns the first 64 KiB of a text file.
+    /// Returns the first 64 KiB of a text file. A relative path starts in the directory in which `run` starts.
     ReadFile { machine: String, path: String },
-    /// Writes a text file, creating its directory if necessary.
+    /// Writes a text file, creating its directory if necessary. A relative path starts in the directory in which `run` starts.
     WriteFile { machine: String, path: String, text: String },
     /// Keeps this child of a branch, and kills the other children of the same branch.
     Keep { machine: String },

@@ -10,7 +10,7 @@ use api::wire::{
     AdoptRequest, BranchRequest, CheckpointRequest, ClaimRequest, DiffRequest, EventKind, ForkAnswer, ForkRequest, ForkSource,
     KillRequest, MachinesQuery, MergeRequest, MoveRequest, RemoveImageQuery, ResumeRequest, RollbackRequest, Terms,
 };
-use coordinator::operations::guest::{file_request, keeping_owner};
+use coordinator::operations::guest::{file_request, in_working_directory, is_relative, keeping_owner};
 use futures_util::StreamExt;
 use serde_json::{Value, json};
 use types::MachineId;
@@ -72,11 +72,13 @@ impl Tools<'_> {
                 programs::eval(context, call, &machine, &code, time(timeout, lifetime)).await
             }
             Tool::ReadFile { machine, path } => {
-                let read = call.cancellation.run_until_cancelled(self.read(&machine, &path, TEXT_BYTES_MAX)).await;
+                let reading = async { self.read(&machine, &self.resolve(&machine, &path).await?, TEXT_BYTES_MAX).await };
+                let read = call.cancellation.run_until_cancelled(reading).await;
                 Ok(text(&read.transpose()?.unwrap_or_default()).into())
             }
             Tool::WriteFile { machine, path, text } => {
-                let writing = self.write(&machine, DEFAULT_USER, &path, text.as_bytes());
+                let writing =
+                    async { self.write(&machine, DEFAULT_USER, &self.resolve(&machine, &path).await?, text.as_bytes()).await };
                 call.cancellation.run_until_cancelled(writing).await.unwrap_or(Ok(Value::Null))
             }
             Tool::Keep { machine } => self.keep(&machine).await,
@@ -230,6 +232,18 @@ impl Tools<'_> {
             }
         }
         if ids.is_empty() { Ok(json!({ "killed": [] })) } else { self.kill(ids).await }
+    }
+
+    /// Resolves a relative path against the directory in which `run` starts its commands.
+    async fn resolve(&self, machine: &str, path: &str) -> Result<String, CliError> {
+        if !is_relative(path) {
+            return Ok(path.to_owned());
+        }
+        match in_working_directory(connect(machine, self.context).await?, Some(DEFAULT_USER.to_owned()), path).await {
+            // No command can run in this machine, as in an image without a shell. The path then starts in the user's home.
+            Err(GuestError::Failed(_)) => Ok(path.to_owned()),
+            resolved => Ok(resolved?),
+        }
     }
 
     /// Reads a file, stopping after the chunk that exceeds `most` bytes.

@@ -134,6 +134,8 @@ pub struct FileQuery {
     pub path: String,
     /// User who owns new files, as for `exec`; root by default.
     pub user: Option<String>,
+    /// Whether a relative path starts in the default working directory of `exec` instead. The guest needs `/bin/sh` for this.
+    pub from_cwd: Option<bool>,
 }
 
 /// File or directory in a machine.

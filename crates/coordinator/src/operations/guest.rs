@@ -3,8 +3,8 @@
 
 use std::io;
 
-use agent::protocol::{Exec, Exit, FromAgent, PIECE, REVISION_SPAWN, ToAgent};
-use agent::sandbox::{Entry, FileOperation, FileOrder, REVISION_STAGED_WRITES, WRITE_BUFFER_BYTES};
+use agent::protocol::{Exec, Exit, Failed, FromAgent, PIECE, REVISION_SPAWN, ToAgent};
+use agent::sandbox::{Entry, FileOperation, FileOrder, REVISION_STAGED_WRITES, Spawn, WRITE_BUFFER_BYTES};
 use node::guest::client::{self, GuestError};
 use node::peers::Stream;
 use rustix::fs::FileType;
@@ -134,6 +134,41 @@ pub async fn keeping_owner<S: AsyncRead + AsyncWrite>(
         }
     }
     Ok(ToAgent::File(order))
+}
+
+/// Returns whether a path in a guest starts neither at the root nor, with `~`, in the user's home.
+#[must_use]
+pub fn is_relative(path: &str) -> bool {
+    !matches!(path.split('/').next(), Some("" | "~"))
+}
+
+/// Resolves a relative path against the directory in which `user`'s programs start. The guest's shell reports that directory,
+/// so this works with every agent that can spawn a program.
+///
+/// # Errors
+/// [`GuestError::Failed`] if the shell cannot run there; other errors if the connection fails.
+pub async fn in_working_directory<S: AsyncRead + AsyncWrite>(
+    mut agent: client::Guest<S>,
+    user: Option<String>,
+    path: &str,
+) -> Result<String, GuestError> {
+    agent.spawn(Spawn { program: Exec { user, ..shell("pwd", &[]) }, ..Spawn::default() }).await?;
+    let mut output = Vec::new();
+    let exit = loop {
+        match agent.receiver.receive().await? {
+            FromAgent::Stdout(bytes) if output.len() < PIECE => output.extend(bytes),
+            FromAgent::Started { .. } | FromAgent::Stderr(_) => {}
+            FromAgent::Exited(exit) => break exit,
+            _ => return Err(GuestError::Unexpected),
+        }
+    };
+    match str::from_utf8(&output).ok().and_then(|line| line.strip_suffix('\n')) {
+        Some(directory) if directory.starts_with('/') => Ok(format!("{directory}/{path}")),
+        _ => {
+            let message = format!("`pwd` did not print the working directory ({})", describe_exit(exit));
+            Err(GuestError::Failed(Failed { message, errno: 0 }))
+        }
+    }
 }
 
 /// Returns a file's metadata, or `None` if the guest cannot describe it.

@@ -132,7 +132,8 @@ impl Operations {
     /// # Errors
     /// Fails if the caller has no such running machine on this node, or the file cannot be opened.
     pub async fn open_file(&self, caller: &Caller, given: &str, file: FileQuery) -> Result<Agent, OperationError> {
-        let (request, (id, mut agent)) = (file_order(file, FileOperation::Read)?, self.agent_of(caller, given).await?);
+        let request = self.file_order(caller, given, file, FileOperation::Read).await?;
+        let (id, mut agent) = self.agent_of(caller, given).await?;
         match self.in_time(id, round_trip(&mut agent, &request), file_code).await? {
             FromAgent::File(_) => Ok(agent),
             _ => Err(GuestError::Unexpected.into()),
@@ -153,7 +154,7 @@ impl Operations {
         if file.path.ends_with('/') {
             return Err(OperationError::new(ErrorCode::BadRequest, "`path` ends with a slash", "add the name of the file"));
         }
-        let request = file_order(file, FileOperation::Write { attributes: Vec::new() })?;
+        let request = self.file_order(caller, given, file, FileOperation::Write { attributes: Vec::new() }).await?;
         let (id, mut agent) = self.agent_of(caller, given).await?;
         self.in_time(id, guest::check_revision(&mut agent, OLD_AGENT), file_code).await?;
         match guest::write_file(&mut agent, &request, content).await {
@@ -169,7 +170,8 @@ impl Operations {
     /// # Errors
     /// Fails if the caller has no such running machine on this node, or the guest cannot remove it.
     pub async fn remove_file(&self, caller: &Caller, given: &str, file: FileQuery) -> Result<(), OperationError> {
-        let (request, (id, mut agent)) = (file_order(file, FileOperation::Remove)?, self.agent_of(caller, given).await?);
+        let request = self.file_order(caller, given, file, FileOperation::Remove).await?;
+        let (id, mut agent) = self.agent_of(caller, given).await?;
         self.in_time(id, round_trip(&mut agent, &request), file_code).await.map(drop)
     }
 
@@ -183,7 +185,7 @@ impl Operations {
         given: &str,
         file: FileQuery,
     ) -> Result<DirectoryAnswer, OperationError> {
-        let request = file_order(file, FileOperation::List { depth: 1 })?;
+        let request = self.file_order(caller, given, file, FileOperation::List { depth: 1 }).await?;
         let (id, mut agent) = self.agent_of(caller, given).await?;
         let listing = async {
             let (mut entries, mut bytes) = (Vec::new(), 0);
@@ -208,6 +210,25 @@ impl Operations {
     pub async fn agent_of(&self, caller: &Caller, given: &str) -> Result<(MachineId, Agent), OperationError> {
         let id = self.host().service().machines().id_of(given, caller.tenant())?;
         Ok((id, Agent::pipelined(self.agent(self.node_id(), id).await?).await?))
+    }
+
+    /// Builds the agent request for an operation on a file.
+    async fn file_order(
+        &self,
+        caller: &Caller,
+        given: &str,
+        file: FileQuery,
+        operation: FileOperation,
+    ) -> Result<ToAgent, OperationError> {
+        let FileQuery { mut path, user, from_cwd } = file;
+        if !(1..=PATH_BYTES_MAX).contains(&path.len()) {
+            return Err(OperationError::Invalid(format!("`path` must have 1 to {PATH_BYTES_MAX} bytes")));
+        }
+        if from_cwd == Some(true) && guest::is_relative(&path) {
+            let (id, agent) = self.agent_of(caller, given).await?;
+            path = self.in_time(id, guest::in_working_directory(agent, user.clone(), &path), file_code).await?;
+        }
+        Ok(ToAgent::File(FileOrder { user, path, operation }))
     }
 
     /// Waits for a guest's response. `code` classifies a failure that the guest reports.
@@ -303,16 +324,12 @@ async fn relay_evaluation(
     }
 }
 
-fn file_order(FileQuery { path, user }: FileQuery, operation: FileOperation) -> Result<ToAgent, OperationError> {
-    if !(1..=PATH_BYTES_MAX).contains(&path.len()) {
-        return Err(OperationError::Invalid(format!("`path` must have 1 to {PATH_BYTES_MAX} bytes")));
-    }
-    Ok(ToAgent::File(FileOrder { user, path, operation }))
-}
-
 fn refusal(code: ErrorCode, failed: &Failed) -> OperationError {
     if failed.errno == NO_USER {
         return OperationError::new(code, "the guest has no such user or group", "name one of its /etc/passwd, or give a UID");
+    }
+    if failed.errno == Errno::NOSPC.raw_os_error() {
+        return OperationError::new(code, "the guest's disk is full", "remove files in the machine, or use a larger disk");
     }
     OperationError::new(code, format!("{:.1000}", failed.message), "check the path, the user and the directory")
 }
