@@ -133,10 +133,11 @@ def test_mcp() -> None:
         assert (await call("rollback", machine=parent))["checkpoint"] == saved
         client.remove_checkpoint(saved["id"])
         await call("move", machine=parent)
-        adopted, moved, kept = (child["id"] for child in (await call("branch", machine=parent, count=3))["machines"])
+        adopted, moved, paused, kept = (child["id"] for child in (await call("branch", machine=parent, count=4))["machines"])
+        await call("pause", machine=paused)
         await call("adopt", machine=adopted, parent=parent)
         await call("move", machine=moved)
-        assert (await call("keep", machine=kept))["killed"] == [moved]
+        assert sorted((await call("keep", machine=kept))["killed"]) == sorted([moved, paused])
         await call("kill", machines=[kept])
         assert [event["kind"] for event in (await call("log", machine=parent))["events"][-3:]] == ["move", "branch", "adopt"]
         await call("pause", machine=ids[1])

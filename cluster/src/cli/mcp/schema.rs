@@ -51,7 +51,7 @@ pub(super) enum Tool {
     ReadFile { machine: String, path: String },
     /// Writes a text file, creating its directory if necessary. A relative path starts in the directory in which `run` starts.
     WriteFile { machine: String, path: String, text: String },
-    /// Keeps this child of a branch, and kills the other children of the same branch.
+    /// Keeps this child of a branch, and kills the other children of the same branch, running or paused.
     Keep { machine: String },
     /// Kills running or paused machines.
     Kill { machines: Vec<String> },

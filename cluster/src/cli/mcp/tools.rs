@@ -231,6 +231,13 @@ impl Tools<'_> {
                 ids.push(other.id.to_string());
             }
         }
+        // A node without a cluster has no paused machines, and refuses to list them.
+        let paused = client.list_paused().await.map(|answer| answer.value.machines).unwrap_or_default();
+        for other in paused.iter().filter(|other| Some(other.id) != kept.parent && other.id != kept.id) {
+            if branch.is_some() && branch_of(other.id).await == branch {
+                ids.push(other.id.to_string());
+            }
+        }
         if ids.is_empty() { Ok(json!({ "killed": [] })) } else { self.kill(ids).await }
     }
 
