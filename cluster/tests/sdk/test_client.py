@@ -197,6 +197,19 @@ def test_mcp_batches_versions_progress_and_cancellation() -> None:
     eventually(lambda: not client.machines())
 
 
+def test_mcp_kills_the_command_of_a_client_that_has_gone() -> None:
+    command = [os.environ["FARFORK"], "--socket", os.environ["FARFORK_SOCKET"], "mcp"]
+    with client.fork("py") as (machine,), subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as server:
+        assert server.stdin and server.stdout
+        arguments = {"machines": [machine.id], "command": "echo $$ >/tmp/pid; exec sleep 900", "timeout": 900}
+        request = {"jsonrpc": "2.0", "id": 1, "method": "tools/call", "params": {"name": "run", "arguments": arguments}}
+        server.stdin.write(json.dumps(request).encode() + b"\n")
+        server.stdin.close()
+        eventually(lambda: not machine.run("test -s /tmp/pid", check=False).status)
+        server.stdout.close()
+        eventually(lambda: machine.run("kill -0 $(cat /tmp/pid)", check=False).status)
+
+
 def test_derived_template_keeps_the_main_process() -> None:
     with pytest.raises(farfork.Error, match="exited with status 3"):
         client.derive_template("derived", "py", "exit 3")

@@ -15,6 +15,7 @@ use clap::Args;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::signal::unix::{SignalKind, signal};
@@ -26,6 +27,8 @@ use super::{Context, size};
 use call::Call;
 use tools::Tools;
 
+/// Interval between checks whether the client has gone, once its input has ended.
+const OUTPUT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The stateless MCP revision. It has no `initialize` handshake; each request names its protocol version.
 const STATELESS_VERSION: &str = "2026-07-28";
 const META_VERSION: &str = "io.modelcontextprotocol/protocolVersion";
@@ -74,6 +77,7 @@ pub(crate) async fn run(arguments: &Arguments, context: &Context) -> Result<Exit
     let mut cancellations = HashMap::<String, CancellationToken>::new();
     let listen = |kind| signal(kind).map_err(CliError::Runtime);
     let (mut interrupts, mut terminations) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
+    let mut hangups = listen(SignalKind::hangup())?;
     let outcome = loop {
         if is_over && open.is_empty() {
             break Ok(ExitCode::SUCCESS);
@@ -100,6 +104,9 @@ pub(crate) async fn run(arguments: &Arguments, context: &Context) -> Result<Exit
             },
             _ = interrupts.recv() => break Ok(ExitCode::from(super::INTERRUPTED)),
             _ = terminations.recv() => break Ok(ExitCode::SUCCESS),
+            _ = hangups.recv() => break Ok(ExitCode::SUCCESS),
+            // The end of the input alone does not mean that the client has gone: it may be waiting for the responses.
+            () = output_closed(), if is_over => break Ok(ExitCode::SUCCESS),
         }
     };
     // Cancel the calls in progress: the client is gone and would never learn about their machines and jobs.
@@ -108,6 +115,19 @@ pub(crate) async fn run(arguments: &Arguments, context: &Context) -> Result<Exit
         eprintln!("warning: not all calls were stopped; see `farfork ls` and `farfork job ls`");
     }
     outcome
+}
+
+/// Returns once nothing can read the standard output any more.
+async fn output_closed() {
+    let is_closed = || {
+        let stdout = std::io::stdout();
+        // Errors and hangups are reported even if no event is requested.
+        let mut descriptors = [PollFd::new(&stdout, PollFlags::empty())];
+        poll(&mut descriptors, Some(&Timespec { tv_sec: 0, tv_nsec: 0 })).is_ok_and(|ready| ready > 0)
+    };
+    while !is_closed() {
+        tokio::time::sleep(OUTPUT_POLL_INTERVAL).await;
+    }
 }
 
 /// Acts on notifications, and returns the messages that need a response.
