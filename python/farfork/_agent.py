@@ -4,6 +4,7 @@ import contextlib
 import json
 import signal
 import socket
+import stat
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from enum import IntEnum
@@ -17,6 +18,7 @@ CHUNK_SIZE = 32 << 10
 RECEIVED_MAX = 1 << 30
 REVISION = 3
 REVISION_STREAMING = 4
+REVISION_STAGED_WRITES = 9
 
 
 class To(IntEnum):
@@ -27,7 +29,7 @@ class From(IntEnum):
     HELLO, DONE, FAILED, STDOUT, STDERR, EXITED, DATA, REPLY, STARTED, OVERDUE, FILE = 0, 3, 4, 5, 6, 7, 8, 9, 10, 12, 13
 
 
-READ, WRITE = 5, 6
+DESCRIBE, READ, WRITE = 0, 5, 6
 
 
 def encode(value: object) -> bytes:
@@ -73,6 +75,9 @@ class Message:
         content, self._rest = self._rest[:length], self._rest[length:]
         return content
 
+    def text(self) -> str:
+        return self.content().decode(errors="replace")
+
 
 class Agent:
     def __init__(self, stream: socket.socket, timeout: float | None) -> None:
@@ -98,7 +103,7 @@ class Agent:
             raise GuestError("the machine sent an oversized message, or more than 1 GiB in total")
         message = Message(self._read(length))
         if message.kind == From.FAILED:
-            raise GuestError(message.content().decode(errors="replace"), message.signed())
+            raise GuestError(message.text(), message.signed())
         if message.kind not in expected:
             raise GuestError("unexpected message from the machine's agent")
         return message
@@ -121,9 +126,10 @@ class Agent:
             return self.receive(From.HELLO).number()
         return 1
 
-    def check_revision(self) -> None:
-        if self.revision() < REVISION:
+    def check_revision(self) -> int:
+        if (revision := self.revision()) < REVISION:
             raise GuestError("the machine's template was built by an older farfork: rebuild it")
+        return revision
 
     def spawn(self, arguments: Sequence[str], env: Mapping[str, str], cwd: str | None, user: str, timeout: float | None) -> int:
         self.check_revision()
@@ -142,11 +148,27 @@ class Agent:
         return bytes(data)
 
     def write(self, path: str, data: bytes, user: str) -> None:
-        self.check_revision()
+        if self.check_revision() < REVISION_STAGED_WRITES:
+            # An older agent gives even an existing file to the request's user, so the request names the file's owner.
+            with contextlib.suppress(GuestError):
+                path, user = self._path_and_owner(path, user)
         self.send(To.FILE, option(user), path, WRITE, [])
         self.send_data(data)
         self.send(To.DATA_END)
         self.receive(From.FILE)
+
+    def _path_and_owner(self, path: str, user: str, follow: bool = True) -> tuple[str, str]:
+        """Returns the absolute path of an existing file, and its owner as `USER:GROUP`."""
+        self.send(To.FILE, option(user), path, DESCRIBE)
+        entry = self.receive(From.FILE)
+        absolute, mode, _ = entry.text(), entry.number(), entry.number()
+        owner = f"{entry.text()}:{entry.text()}"
+        _, _, is_link = entry.signed(), entry.number(), entry.number()
+        if stat.S_ISLNK(mode):
+            raise GuestError("the symbolic link has no target")
+        if is_link and follow:
+            _, owner = self._path_and_owner(entry.text(), user, follow=False)
+        return absolute, owner
 
     def evaluate(self, code: str, output: Callable[[bool, bytes], None]) -> dict[str, Any]:
         """Passes output to `output(is_stderr, data)`. A timeout or Ctrl-C interrupts the code."""

@@ -84,19 +84,21 @@ class AsyncMachine(BaseMachine[AsyncNode]):
         """
         return value_of(await self._stream("eval", {"code": code}, timeout, stdout, stderr))
 
-    async def read(self, path: str, *, user: str = "") -> bytes:
+    async def read(self, path: str, *, user: str = "", from_cwd: bool = False) -> bytes:
+        """Reads a file. A relative path starts in the user's home, or with `from_cwd` in the directory where `run` starts."""
         data = bytearray()
         with _guest_errors():
-            async with self._api.open("GET", self._file(path, user)) as response:
+            async with self._api.open("GET", self._file(path, user, from_cwd)) as response:
                 while piece := await response.read_some():
                     data += piece
                     _check_size(len(data))
         return bytes(data)
 
-    async def write(self, path: str, data: bytes | str, *, user: str = "") -> None:
-        """Writes a file, creating its parent directories if needed."""
+    async def write(self, path: str, data: bytes | str, *, user: str = "", from_cwd: bool = False) -> None:
+        """Writes a file, creating its parent directories if needed. An existing file keeps its owner and mode."""
         with _guest_errors():
-            await self._api.upload(self._file(path, user), io.BytesIO(data.encode() if isinstance(data, str) else data))
+            content = io.BytesIO(data.encode() if isinstance(data, str) else data)
+            await self._api.upload(self._file(path, user, from_cwd), content)
 
     async def branch(
         self, count: int = 1, *, vary: Mapping[str, Iterable[Any]] | None = None, **terms: Unpack[Terms]
@@ -118,8 +120,9 @@ class AsyncMachine(BaseMachine[AsyncNode]):
     async def _write_variables(self, contents: Mapping[AsyncMachine, bytes]) -> None:
         await AsyncMachines(contents).map(lambda child: child.write(VARIABLES, contents[child], user="0"))
 
-    def _file(self, path: str, user: str) -> str:
-        return f"/v1/machines/{self.id}/files" + query(path=path, user=user)
+    def _file(self, path: str, user: str, from_cwd: bool) -> str:
+        # Older nodes reject the parameter.
+        return f"/v1/machines/{self.id}/files" + query(path=path, user=user, from_cwd="true" if from_cwd else None)
 
     async def _stream(
         self, route: str, request: Mapping[str, object], timeout: float | None, stdout: TextIO | None, stderr: TextIO | None

@@ -95,14 +95,17 @@ class Machine(BaseMachine[Node]):
             response = agent.evaluate(code, output)
         return value_of(response)
 
-    def read(self, path: str, *, user: str = "") -> bytes:
+    def read(self, path: str, *, user: str = "", from_cwd: bool = False) -> bytes:
+        """Reads a file. A relative path starts in the user's home, or with `from_cwd` in the directory where `run` starts."""
+        path = self._resolve(str(path), user, from_cwd)
         with connect(self._api, self.id) as agent:
-            return agent.read(str(path), user)
+            return agent.read(path, user)
 
-    def write(self, path: str, data: bytes | str, *, user: str = "") -> None:
-        """Writes a file, creating its parent directories if needed."""
+    def write(self, path: str, data: bytes | str, *, user: str = "", from_cwd: bool = False) -> None:
+        """Writes a file, creating its parent directories if needed. An existing file keeps its owner and mode."""
+        path = self._resolve(str(path), user, from_cwd)
         with connect(self._api, self.id) as agent:
-            agent.write(str(path), data.encode() if isinstance(data, str) else bytes(data), user)
+            agent.write(path, data.encode() if isinstance(data, str) else bytes(data), user)
 
     def branch(self, count: int = 1, *, vary: Mapping[str, Iterable[Any]] | None = None, **terms: Unpack[Terms]) -> Machines:
         """Forks the running machine: `count` children for each combination of the values in `vary`.
@@ -115,6 +118,11 @@ class Machine(BaseMachine[Node]):
     def lineage(self) -> list[Machine]:
         """Returns the machine's ancestors through branches, oldest first, followed by the machine itself."""
         return [*complete(self._lineage())]
+
+    def _resolve(self, path: str, user: str, from_cwd: bool) -> str:
+        if not from_cwd or path.split("/")[0] in ("", "~"):
+            return path
+        return self.run("pwd", user=user).stdout.removesuffix("\n") + "/" + path
 
     async def _read_variables(self) -> bytes:
         return self.read(VARIABLES)

@@ -9,5 +9,5 @@ export type { Cancellable, Connection, Schemas } from "./http.js";
 export { Job } from "./job.js";
 export type { JobOptions, TaskResult } from "./job.js";
 export { Machine, Machines } from "./machine.js";
-export type { BranchOptions, DiffOptions, MergeOptions, ProgramOptions, Result, RunOptions, StreamOptions } from "./machine.js";
+export type { BranchOptions, DiffOptions, FileOptions, MergeOptions, ProgramOptions, Result, RunOptions, StreamOptions } from "./machine.js";
 export type { Command, Resources, Terms } from "./terms.js";

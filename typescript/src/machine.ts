@@ -24,6 +24,13 @@ export interface RunOptions extends ProgramOptions, StreamOptions {
   check?: boolean;
 }
 
+export interface FileOptions extends Cancellable {
+  /** The user who owns new files, and in whose home a relative path starts. The default is that of `run`. */
+  user?: string;
+  /** Whether a relative path starts in the directory in which `run` starts instead. */
+  fromCwd?: boolean;
+}
+
 export interface Result {
   /** The exit status, or the negated signal number if a signal killed the program. */
   status: number;
@@ -131,10 +138,11 @@ export class Machine implements AsyncDisposable {
   }
 
   /** Reads a file of up to 1 GiB. A missing one has the code `UNKNOWN_FILE`. */
-  async read(path: string, { user = "", signal }: { user?: string } & Cancellable = {}): Promise<Buffer> {
+  async read(path: string, options: FileOptions = {}): Promise<Buffer> {
+    const request = { path: this.#path, query: fileQuery(path, options), signal: options.signal };
     const pieces = [];
     let size = 0;
-    for await (const piece of this.#api.bytes("get", "/v1/machines/{id}/files", { path: this.#path, query: { path, user }, signal })) {
+    for await (const piece of this.#api.bytes("get", "/v1/machines/{id}/files", request)) {
       size += piece.length;
       if (size > FILE_BYTES_MAX) throw new FarforkError("GUEST", "the file exceeds 1 GiB");
       pieces.push(piece);
@@ -142,14 +150,10 @@ export class Machine implements AsyncDisposable {
     return Buffer.concat(pieces);
   }
 
-  /** Writes a file, creating its parent directories if needed. */
-  async write(
-    path: string,
-    data: string | Uint8Array | AsyncIterable<Uint8Array>,
-    { user = "", signal }: { user?: string } & Cancellable = {},
-  ): Promise<void> {
+  /** Writes a file, creating its parent directories if needed. A failure changes nothing, and an existing file keeps its owner and mode. */
+  async write(path: string, data: string | Uint8Array | AsyncIterable<Uint8Array>, options: FileOptions = {}): Promise<void> {
     const content = typeof data === "string" ? Buffer.from(data) : data;
-    await this.#api.call("put", "/v1/machines/{id}/files", { path: this.#path, query: { path, user }, content, signal });
+    await this.#api.call("put", "/v1/machines/{id}/files", { path: this.#path, query: fileQuery(path, options), content, signal: options.signal });
   }
 
   /**
@@ -390,6 +394,11 @@ export function throwFirst([failure]: readonly Schemas["Failure"][]): void {
 
 export function idOf(side: Side): string {
   return typeof side === "string" ? side : side.id;
+}
+
+/** Omits `from_cwd` unless it is set, because older nodes reject it. */
+function fileQuery(path: string, { user = "", fromCwd }: FileOptions) {
+  return { path, user, from_cwd: fromCwd || undefined };
 }
 
 function programFields(command: Command, { env, cwd, user = "", stdin }: ProgramOptions): Schemas["ExecRequest"] {

@@ -50,6 +50,13 @@ test("programs, files and errors", async () => {
     assert.deepEqual(await one.read("/tmp/a b/c&d+"), data);
     assert.equal(String(await one.read(`/proc/${await one.start(["sleep", "600"])}/comm`)), "sleep\n");
     await assert.rejects(one.write("/tmp/none", createReadStream("missing")), { code: "ENOENT" });
+    async function* failing() {
+      yield Buffer.alloc(2 << 20);
+      throw new Error("no more");
+    }
+    await one.write("kept", "old", { fromCwd: true });
+    await assert.rejects(one.write("kept", failing(), { fromCwd: true }), /no more/);
+    assert.equal((await one.run("cat kept")).stdout, "old");
     let printed = "";
     assert.equal(await one.eval("print('€') or [6 * 7]", { onStdout: (text) => (printed += text) }), "[42]");
     assert.equal(printed, "€\n");

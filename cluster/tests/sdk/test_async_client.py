@@ -87,6 +87,8 @@ async def test_programs_files_and_errors() -> None:
         assert (await one.run("kill -9 $$", check=False)).status == -9
         await one.write("/tmp/a b/c&d+", data := os.urandom(600_000))
         assert await one.read("/tmp/a b/c&d+") == data == blocking.machine(one.id).read("/tmp/a b/c&d+")
+        await one.write("relative", "here", from_cwd=True)
+        assert (await one.run("cat relative")).stdout == "here" and await one.read("relative", from_cwd=True) == b"here"
         assert await one.read(f"/proc/{await one.start(['sleep', '600'])}/comm") == b"sleep\n"
         assert await one.eval("print('€') or {'a': [1]}", stdout=(printed := io.StringIO())) == {"a": [1]}
         assert printed.getvalue() == "€\n"

@@ -29,6 +29,9 @@ def test_programs_files_and_errors() -> None:
         assert one.run("kill -9 $$", check=False).status == -9
         one.write("/tmp/a/b", data := os.urandom(200_000))
         assert one.read("/tmp/a/b") == data
+        one.run("echo old >owned; chown 7:8 owned; chmod 640 owned")
+        one.write("owned", "new", from_cwd=True)
+        assert one.read("owned", from_cwd=True) == b"new" and one.run("stat -c %u:%g:%a owned").stdout == "7:8:640\n"
         with pytest.raises(farfork.GuestError) as missing:
             machines[1].read("/tmp/a/b")
         assert missing.value.errno == errno.ENOENT
