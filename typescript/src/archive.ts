@@ -2,32 +2,34 @@
 
 import { createReadStream, type Stats } from "node:fs";
 import { lstat, readdir, readlink, realpath, stat } from "node:fs/promises";
-import { join } from "node:path";
 
 const BLOCK_BYTES = 512;
 
 /** Returns the content of a tar archive, or an archive of a directory. */
 export async function openArchive(source: string): Promise<AsyncIterable<Uint8Array>> {
   const about = await stat(source);
-  if (about.isDirectory()) return archive(await realpath(source));
+  if (about.isDirectory()) return archive(await realpath(source, "buffer"));
   if (!about.size) throw new TypeError(`${source} must be a directory or a tar archive, not an empty file or a pipe`);
   return createReadStream(source);
 }
 
-async function* archive(root: string): AsyncGenerator<Uint8Array> {
-  yield* entries(root, ".");
+async function* archive(root: Buffer): AsyncGenerator<Uint8Array> {
+  yield* entries(root, Buffer.from("."));
   yield Buffer.alloc(2 * BLOCK_BYTES);
 }
 
-/** Archives directories, files and symbolic links. Hard links become copies, and special files are left out. */
-async function* entries(root: string, name: string): AsyncGenerator<Uint8Array> {
+/**
+ * Archives directories, files and symbolic links. Hard links become copies, and special files are left out. Names are bytes,
+ * because they need not be UTF-8.
+ */
+async function* entries(root: Buffer, name: Buffer): AsyncGenerator<Uint8Array> {
   const path = join(root, name);
   const about = await lstat(path);
   if (about.isDirectory()) {
     yield entry("5", name, about);
-    for (const child of (await readdir(path)).sort()) yield* entries(root, join(name, child));
+    for (const child of (await readdir(path, "buffer")).sort(Buffer.compare)) yield* entries(root, join(name, child));
   } else if (about.isSymbolicLink()) {
-    yield entry("2", name, about, await readlink(path));
+    yield entry("2", name, about, await readlink(path, "buffer"));
   } else if (about.isFile()) {
     yield entry("0", name, about);
     let size = 0;
@@ -40,18 +42,23 @@ async function* entries(root: string, name: string): AsyncGenerator<Uint8Array> 
   }
 }
 
+function join(directory: Buffer, name: Buffer): Buffer {
+  return Buffer.concat([directory, Buffer.from("/"), name]);
+}
+
 /** Returns an entry's headers. The values that may not fit the fixed fields are in an extended header. */
-function entry(type: string, path: string, about: Stats, linkpath?: string): Buffer {
+function entry(type: string, path: Buffer, about: Stats, linkpath?: Buffer): Buffer {
   const size = about.isFile() ? about.size : 0;
   const fields = Object.entries({ path, size, uid: about.uid, gid: about.gid, ...(linkpath && { linkpath }) });
-  const records = Buffer.from(fields.map(([name, value]) => record(` ${name}=${value}\n`)).join(""));
+  const records = Buffer.concat(fields.map(([name, value]) => record(name, value)));
   return Buffer.concat([header("x", records.length, about), records, padding(records.length), header(type, size, about)]);
 }
 
-/** Prefixes a record with its length, which includes the prefix. */
-function record(text: string): string {
-  const length = Buffer.byteLength(text);
-  return `${length + String(length + String(length).length).length}${text}`;
+/** Returns a record of an extended header. It begins with its length, which includes that prefix. */
+function record(name: string, value: Buffer | number): Buffer {
+  const text = Buffer.concat([Buffer.from(` ${name}=`), Buffer.isBuffer(value) ? value : Buffer.from(String(value)), Buffer.from("\n")]);
+  const { length } = text;
+  return Buffer.concat([Buffer.from(String(length + String(length + String(length).length).length)), text]);
 }
 
 function header(type: string, size: number, { mode, uid, gid, mtimeMs }: Stats): Buffer {

@@ -140,7 +140,9 @@ test("volumes, jobs and builds", async () => {
   mkdirSync(`volume/${directory}/${directory}`, { recursive: true });
   writeFileSync(`volume/${directory}/${directory}/input`, "21");
   writeFileSync(`volume/${directory}/large`, Buffer.alloc(8 << 20));
-  symlinkSync(`${directory}/${directory}/input`, "volume/link");
+  // The second link's name, and so the first one's target, is not UTF-8.
+  symlinkSync(Buffer.from("caf\xe9", "latin1"), "volume/link");
+  symlinkSync(`${directory}/${directory}/input`, Buffer.from("volume/caf\xe9", "latin1"));
   assert.equal((await client.createVolume("typed", { source: "volume", sizeBytes: (31 << 20) + 1 })).size_bytes, 32 << 20);
   await assert.rejects(client.createVolume("typed", { source: "volume" }), /already exists/);
   const job = await client.submit("py", [1, "a"], { eval: "INPUT * int(open('/n/link').read())", volumes: ["typed:/n:ro"] });
