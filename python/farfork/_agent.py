@@ -22,7 +22,7 @@ REVISION_STAGED_WRITES = 9
 
 
 class To(IntEnum):
-    HELLO, SIGNAL, ASK, DATA, DATA_END, LONG, SPAWN, FILE, ASK_STREAMING = 0, 8, 10, 11, 12, 17, 21, 26, 27
+    HELLO, SIGNAL, ASK, DATA, DATA_END, LONG, SPAWN, TELL, FILE, ASK_STREAMING = 0, 8, 10, 11, 12, 17, 21, 24, 26, 27
 
 
 class From(IntEnum):
@@ -30,6 +30,7 @@ class From(IntEnum):
 
 
 DESCRIBE, READ, WRITE = 0, 5, 6
+BY_PID, SEND_SIGNAL = 0, 3
 
 
 def encode(value: object) -> bytes:
@@ -138,6 +139,12 @@ class Agent:
         self.send(To.SPAWN, program, option(None), option(None if timeout is None else int(timeout * 1000)))
         return self.receive(From.STARTED).signed()
 
+    def kill(self, pid: int) -> None:
+        """Kills a spawned program with its process group."""
+        # postcard's zigzag encoding doubles positive signed numbers.
+        self.send(To.TELL, BY_PID, 2 * abs(pid), SEND_SIGNAL, 2 * signal.SIGKILL)
+        self.receive(From.DONE)
+
     def read(self, path: str, user: str) -> bytes:
         self.check_revision()
         self.send(To.FILE, option(user), path, READ)
@@ -171,7 +178,7 @@ class Agent:
         return absolute, owner
 
     def evaluate(self, code: str, output: Callable[[bool, bytes], None]) -> dict[str, Any]:
-        """Passes output to `output(is_stderr, data)`. A timeout or Ctrl-C interrupts the code."""
+        """Passes output to `output(is_stderr, data)`. A timeout, Ctrl-C or another exception interrupts the code."""
         stream = self.revision() >= REVISION_STREAMING
         request = json.dumps({"op": "eval", "code": code} | ({"stream": True} if stream else {})).encode()
         if len(request) > 1 << 20:
@@ -181,7 +188,7 @@ class Agent:
         try:
             while (message := self.receive(From.STDOUT, From.STDERR, From.REPLY)).kind != From.REPLY:
                 output(message.kind == From.STDERR, message.content())
-        except (TimeoutError, KeyboardInterrupt):
+        except BaseException:
             if stream:
                 with contextlib.suppress(OSError):
                     # postcard's zigzag encoding doubles positive signed numbers.

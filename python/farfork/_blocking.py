@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import codecs
+import contextlib
 import json
 import os
 import time
@@ -12,7 +13,7 @@ from typing import Any, Self, TextIO, TypeVar, Unpack
 
 from ._agent import From, connect
 from ._client import BaseClient
-from ._errors import Error
+from ._errors import Error, GuestError
 from ._events import IDLE_TIMEOUT_S, ClusterEvent, EventCursor
 from ._http import Node, segment
 from ._jobs import TaskResult, result_of
@@ -58,12 +59,20 @@ class Machine(BaseMachine[Node]):
         timeout: float | None = None,
         check: bool = True,
     ) -> Result:
-        """Runs a shell command (a string) or a program with arguments (a sequence). Kills it after `timeout` seconds."""
+        """Runs a shell command (a string) or a program with arguments (a sequence). A timeout or Ctrl-C kills it."""
         output = {int(From.STDOUT): bytearray(), int(From.STDERR): bytearray()}
         with connect(self._api, self.id, None if timeout is None else timeout + GRACE_S) as agent:
-            agent.spawn(arguments_of(command), env or {}, cwd, user, timeout)
-            while (message := agent.receive(From.STDOUT, From.STDERR, From.EXITED, From.OVERDUE)).kind in output:
-                output[message.kind] += message.content()
+            pid = agent.spawn(arguments_of(command), env or {}, cwd, user, timeout)
+            try:
+                while (message := agent.receive(From.STDOUT, From.STDERR, From.EXITED, From.OVERDUE)).kind in output:
+                    output[message.kind] += message.content()
+            except (GuestError, OSError):
+                # The connection also ends when the machine is paused or moved, which the program survives.
+                raise
+            except BaseException:
+                with contextlib.suppress(Error), connect(self._api, self.id, GRACE_S) as other:
+                    other.kill(pid)
+                raise
         if message.kind == From.OVERDUE:
             raise Error("DEADLINE_EXCEEDED", f"the program was killed after {timeout} s")
         status = (-1 if message.number() else 1) * message.signed()

@@ -4,6 +4,7 @@ import asyncio
 import errno
 import json
 import os
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -48,6 +49,16 @@ def test_programs_files_and_errors() -> None:
     with pytest.raises(farfork.Error) as refused:
         client.fork("nothing")
     assert refused.value.code == "UNKNOWN_TEMPLATE"
+
+
+def test_an_interrupt_kills_the_program() -> None:
+    with client.fork("py") as (machine,):
+        script = f"import farfork; farfork.Client().machine('{machine.id}').run('echo $$ >/tmp/pid; exec sleep 900')"
+        restore = "import signal; signal.signal(signal.SIGINT, signal.default_int_handler); "
+        with subprocess.Popen([sys.executable, "-c", restore + script], stderr=subprocess.DEVNULL) as caller:
+            eventually(lambda: not machine.run("test -s /tmp/pid", check=False).status)
+            caller.send_signal(signal.SIGINT)
+        eventually(lambda: machine.run("kill -0 $(cat /tmp/pid)", check=False).status)
 
 
 def test_over_https() -> None:
