@@ -27,8 +27,9 @@ pub(crate) const CHUNKS_BUFFERED: usize = 4;
 
 /// Exports a template as one archive
 ///
-/// The archive omits the template's zeros, and is not compressed. In a cluster it is read from any node that stores the template. If
-/// data turns out to be lost during the export, the connection is closed before `Content-Length` bytes have been sent.
+/// The archive omits the template's zeros, and is not compressed. In a cluster it is read from any node that stores the
+/// template. If data turns out to be lost during the export, the connection is closed before `Content-Length` bytes
+/// have been sent.
 #[utoipa::path(
     get,
     path = "/v1/templates/{name}/archive",

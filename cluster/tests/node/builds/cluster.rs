@@ -77,7 +77,15 @@ fn real_each_task_has_its_own_image_and_a_missing_one_fails_only_its_tasks() {
         mcp(cluster.node(1), "job", json!({ "template": image, "command": "cat /version", "inputs": [""] }))
             .contains(r#""stdout":"b""#)
     );
-    assert!(mcp(cluster.node(1), "fork", json!({ "template": image })).contains(r#""machines":[{"id""#));
+    let forked = mcp(cluster.node(1), "fork", json!({ "template": image }));
+    let forked: Value = serde_json::from_str(&forked).unwrap();
+    let machine = forked["machines"][0]["id"].as_str().unwrap();
+    // Relative paths start in the image's working directory: always in MCP, and over HTTP on request.
+    let written = mcp(cluster.node(1), "write_file", json!({ "machine": machine, "path": "note", "text": "relative" }));
+    assert!(written.contains(r#""/work/note""#), "{written}");
+    assert_eq!(mcp(cluster.node(1), "read_file", json!({ "machine": machine, "path": "note" })), r#""relative""#);
+    let read = |more: &str| cluster.node(1).http("GET", &format!("/v1/machines/{machine}/files?path=note{more}"), b"").status;
+    assert_eq!((read(""), read("&from_cwd=true")), (404, 200));
     cluster.node(1).json(&["kill", "--all"]);
     let said = cluster.node(1).cli(&["fork", "python:3.13"]);
     assert!(said.code == Some(2) && said.err.contains("is written docker://python:3.13"), "{said:?}");
