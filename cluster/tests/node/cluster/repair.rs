@@ -8,7 +8,7 @@ use serde_json::Value;
 use vm::harness::seed;
 
 use super::stage::Cluster;
-use crate::support::{Said, eventually};
+use crate::support::{Said, eventually, ids};
 
 const REPAIR: [&str; 5] = ["cluster", "repair", "--from-peers", "--output", "json"];
 
@@ -107,6 +107,26 @@ fn repaired_node_gets_a_new_id_and_keeps_its_name_and_templates() {
     // Every repaired node is a voter again, so any two nodes are a quorum.
     cluster.crash(1);
     eventually("the other nodes accept writes", || cluster.node(0).cli(&["node", "cordon", "node-1"]).code == Some(0));
+}
+
+#[test]
+fn repaired_node_keeps_the_only_copy_of_a_paused_machine() {
+    let mut cluster = Cluster::new("repaused", 2, 1);
+    // A cordoned node gets no copies.
+    cluster.node(0).json(&["node", "cordon", "node-0"]);
+    cluster.template(1, "probe");
+    let machine = ids(&cluster.node(1).json(&["fork", "probe", "--on", "node-1"])["children"]).remove(0);
+    assert_eq!(cluster.node(1).json(&["pause", &machine])["copies"].as_array().unwrap().len(), 1);
+    cluster.crash(1);
+    fs::remove_file(cluster.directory(1).join("data/raft.redb")).unwrap();
+    let became = repaired(&cluster.offline(1, &REPAIR));
+    cluster.start(1);
+    cluster.wait_for_nodes(2, 1);
+    assert_eq!(cluster.node(0).json(&["ls", "--paused"])["machines"][0]["copies"][0], became["node"]);
+    eventually("the machine is resumed", || cluster.node(0).cli(&["resume", &machine]).code == Some(0));
+    eventually("the file is deleted, with a line in the log", || {
+        cluster.node(1).log().contains("deleted the file of a machine")
+    });
 }
 
 #[test]

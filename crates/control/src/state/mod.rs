@@ -171,6 +171,14 @@ impl State {
         image.settled().filter(|id| self.nodes.get(id).is_some_and(|node| node.life == Life::Up))
     }
 
+    /// Returns the ID under which a node continues. A repair gives a node a new ID but keeps its data, and the records of paused
+    /// machines and task outputs keep the old one.
+    #[must_use]
+    pub fn current_id(&self, node: NodeId) -> NodeId {
+        let ids = std::iter::successors(Some(node), |id| Some(self.replaced.get(id)?.by));
+        ids.take(self.replaced.len() + 1).last().unwrap_or(node)
+    }
+
     pub(crate) fn next_epoch(&mut self) -> Epoch {
         self.epoch.0 += 1;
         self.epoch

@@ -16,7 +16,7 @@ pub type PausedMachines = BTreeMap<MachineId, Arc<Paused>>;
 pub struct Paused {
     /// The image with the machine's memory. Each pause produces an image with a different digest.
     pub image: ImageKey,
-    /// The nodes that have the image on disk.
+    /// The nodes that have the image on disk, by the IDs that they had at the time. See [`State::copies_of`].
     pub copies: Vec<NodeId>,
     /// The machine's state other than its memory image, encoded for the node that resumes the machine.
     pub record: Secret,
@@ -49,6 +49,18 @@ pub enum PauseStep {
 }
 
 impl State {
+    /// Returns the current IDs of the nodes that have a paused machine's image on disk.
+    #[must_use]
+    pub fn copies_of(&self, paused: &Paused) -> Vec<NodeId> {
+        let mut nodes = Vec::new();
+        for node in paused.copies.iter().map(|node| self.current_id(*node)) {
+            if !nodes.contains(&node) {
+                nodes.push(node);
+            }
+        }
+        nodes
+    }
+
     /// Returns the node that is pausing or resuming a machine. A claim lapses when its node restarts or is declared lost.
     #[must_use]
     pub fn taker(&self, paused: &Paused) -> Option<NodeId> {

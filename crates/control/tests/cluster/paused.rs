@@ -3,7 +3,7 @@
 use control::State;
 use control::command::{Answer, Command, Refusal};
 use control::state::PauseStep::{self, Copied, GiveBack, Remove, Take};
-use types::MachineId;
+use types::{Digest, MachineId};
 use uuid::Uuid;
 
 use super::{Cluster, key, node};
@@ -49,6 +49,17 @@ fn the_node_with_the_last_copy_is_not_removed() {
     assert_eq!(cluster.run(Command::Remove { node: node(2) }), Err(Refusal::HasPaused { node: node(2), machine: machine() }));
     step(&mut cluster, 2, Copied(node(3))).unwrap();
     cluster.run(Command::Remove { node: node(2) }).unwrap();
+}
+
+#[test]
+fn copy_follows_its_node_through_repairs() {
+    let mut cluster = paused_on_node_2();
+    for (old, new) in [(2, 12), (12, 22)] {
+        cluster.run(Command::Replace { old: node(old), new: node(new), proven: Digest::of(b"key") }).unwrap();
+        cluster.register(new, 1, 10, &[]).unwrap();
+        assert_eq!(cluster.state.copies_of(&cluster.state.paused[&machine()]), [node(new)]);
+    }
+    assert_eq!(cluster.state.current_id(node(3)), node(3));
 }
 
 #[test]

@@ -98,6 +98,10 @@ async fn clear(store: Arc<Store>, member: Arc<Membership>) {
     loop {
         tokio::time::sleep(CLEAR_INTERVAL).await;
         let state = member.consensus.stale();
+        // The replica of a node that was repaired has no jobs until it has caught up.
+        if !member.is_registered(&state) {
+            continue;
+        }
         let jobs: BTreeSet<_> = state.jobs.keys().copied().collect();
         let payloads: BTreeSet<_> = state
             .jobs

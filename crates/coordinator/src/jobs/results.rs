@@ -94,7 +94,8 @@ impl Results {
             let mut by_node: BTreeMap<NodeId, Vec<Attempt>> = BTreeMap::new();
             for (task, output) in &left {
                 let of = Attempt { job, task: *task, epoch: output.epoch, node: output.node };
-                let mut at: Vec<NodeId> = [Some(output.node), output.copy].into_iter().flatten().collect();
+                let mut at: Vec<NodeId> =
+                    [Some(output.node), output.copy].into_iter().flatten().map(|node| state.current_id(node)).collect();
                 at.sort_by_key(|node| state.nodes.get(node).is_none_or(|node| node.life != Life::Up) || self.is_silent(*node));
                 if let Some(at) = at.get(turn) {
                     by_node.entry(*at).or_default().push(of);

@@ -30,5 +30,5 @@ impl Membership {
 /// Returns a node's name for display, or its ID if the node is unknown.
 #[must_use]
 pub fn name_of(state: &State, id: NodeId) -> String {
-    state.nodes.get(&id).map_or_else(|| id.to_string(), |node| node.facts.name.to_string())
+    state.nodes.get(&state.current_id(id)).map_or_else(|| id.to_string(), |node| node.facts.name.to_string())
 }

@@ -29,6 +29,10 @@ impl Operations {
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             let state = member.consensus.stale();
+            // The replica of a node that was repaired has no jobs until it has caught up.
+            if !member.is_registered(&state) {
+                continue;
+            }
             let payloads: BTreeSet<Digest> = state.jobs.values().filter_map(payload_of).collect();
             last_payloads.difference(&payloads).for_each(|digest| jobs.store.release_payload(*digest, Instant::now()));
             last_payloads = payloads;

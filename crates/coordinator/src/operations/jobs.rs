@@ -251,7 +251,7 @@ impl Operations {
                 Task::Done { outcome, output } => {
                     let is_success = outcome == Outcome::Exited(0);
                     if let Some(output) = output {
-                        let on_node = nodes.entry(output.node).or_default();
+                        let on_node = nodes.entry(state.current_id(output.node)).or_default();
                         *(if is_success { &mut on_node.succeeded } else { &mut on_node.failed }) += count;
                     }
                     match outcome {

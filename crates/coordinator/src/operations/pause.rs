@@ -64,7 +64,7 @@ impl Operations {
     pub async fn paused(&self, caller: &Caller) -> Result<Vec<PausedMachine>, OperationError> {
         let state = self.member()?.read().await?;
         let own = state.paused.values().filter(|paused| caller.sees(&paused.image.tenant));
-        own.map(|paused| Ok(view(record_of(paused)?, paused.copies.clone()))).collect()
+        own.map(|paused| Ok(view(record_of(paused)?, state.copies_of(paused)))).collect()
     }
 
     /// Finds a caller's paused machine by its ID or short ID. Without a quorum, uses the local replica.
@@ -98,12 +98,13 @@ impl Operations {
             let state = member.read().await?;
             let Some(paused) = state.paused.get(&id) else { continue };
             let is_up = |node: &NodeId| state.nodes.get(node).is_some_and(|node| node.life == Life::Up);
-            let mut holders: Vec<NodeId> = paused.copies.iter().copied().filter(is_up).collect();
+            let copies = state.copies_of(paused);
+            let mut holders: Vec<NodeId> = copies.iter().copied().filter(is_up).collect();
             holders.sort_by_key(|node| (tried.contains(node), *node != member.node()));
             let (first, others) = holders.split_first().ok_or(ClusterError::NoCopy(id))?;
             let nodes = match &request.on {
                 Some(on) => vec![Membership::find(&state, on)?],
-                None => [holders.clone(), copy_candidates(&state, id, &paused.copies, None)].concat(),
+                None => [holders.clone(), copy_candidates(&state, id, &copies, None)].concat(),
             };
             let Some(node) = nodes.into_iter().find(|node| !tried.contains(node)) else {
                 return Err(failure.expect("a node was tried"));
@@ -111,7 +112,7 @@ impl Operations {
             tried.push(node);
             let resuming = async {
                 check_open(&state, node)?;
-                if !paused.copies.contains(&node) {
+                if !copies.contains(&node) {
                     let mut spread = self.order_while_up(*first, Order::Spread(id, node)).await;
                     for holder in others {
                         if spread.is_err() {

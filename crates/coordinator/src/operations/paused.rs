@@ -41,7 +41,7 @@ pub(super) struct Pauses {
     locks: Mutex<HashMap<MachineId, Weak<tokio::sync::Mutex<()>>>>,
     pub(super) slots: Semaphore,
     /// This node's files of paused machines, each with a deadline. After its deadline, a file is deleted unless the cluster's
-    /// state lists it.
+    /// state lists its machine.
     files: Mutex<BTreeMap<FullName, Instant>>,
 }
 
@@ -129,7 +129,7 @@ impl Operations {
     }
 
     /// Keeps a paused machine's file for the duration `at_least`, and after that for as long as the cluster's state lists the
-    /// file.
+    /// machine.
     pub(super) fn retain_file(&self, id: MachineId, image: &ImageKey, at_least: Duration) {
         self.files().insert(file_of(id, image), Instant::now() + at_least);
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use super::{check, counts, ended, fakes, job, results, show, submit_ok, with};
+use super::{check, counts, ended, fakes, fakes_of, job, results, show, submit_ok, with};
 use crate::cluster::stage::Cluster;
 use crate::support::eventually;
 
@@ -205,4 +205,26 @@ fn results_are_available_an_hour_after_the_submitter_died() {
     assert_eq!(attached.code, Some(0), "{attached:?}");
     let task_results: Vec<Value> = attached.out.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     check(&task_results, 60, |task, result| result["stdout"] == format!("{task}\n"));
+}
+
+#[test]
+fn outputs_outlive_the_repair_of_both_nodes_that_have_them() {
+    let mut cluster = fakes_of("jobs-rep", 3, 1);
+    // Tasks run on node-1, and a draining node is the last choice for a copy.
+    cluster.node(0).json(&["node", "drain", "node-0"]);
+    cluster.node(0).json(&["node", "cordon", "node-2"]);
+    let id = submit_ok(cluster.node(0), &job(4, &["echo", "{index}"]));
+    assert_eq!(counts(&ended(cluster.node(0), &id)), [0, 0, 4, 0]);
+    for host in [1, 2] {
+        cluster.crash(host);
+        std::fs::remove_file(cluster.directory(host).join("data/raft.redb")).unwrap();
+        let said = cluster.offline(host, &["cluster", "repair", "--from-peers"]);
+        assert_eq!(said.code, Some(0), "{said:?}");
+        cluster.start(host);
+    }
+    cluster.wait_for_nodes(3, 1);
+    eventually("the outputs are found", || results(cluster.node(0), &id).iter().all(|result| result["stdout"].is_string()));
+    check(&results(cluster.node(0), &id), 4, |task, result| {
+        result["stdout"] == format!("{task}\n") && result["run"]["node"] == "node-1"
+    });
 }

@@ -44,8 +44,9 @@ impl Results {
         self.ask_for_stopped(&own, (id, epoch), tasks, with_files, &mut found).await;
         missing.retain(|node| !up.contains(node) || self.is_silent(*node));
         // Records of nodes that are down or did not respond may have been copied to any other node, so ask every node that is
-        // up.
-        let copies: Vec<(NodeId, NodeId)> = missing.iter().flat_map(|ran| up.iter().map(move |at| (*at, *ran))).collect();
+        // up. The records of a repaired node have its old ID.
+        let absent = missing.iter().chain(state.replaced.keys());
+        let copies: Vec<(NodeId, NodeId)> = absent.flat_map(|ran| up.iter().map(move |at| (*at, *ran))).collect();
         self.ask_for_stopped(&copies, (id, epoch), tasks, with_files, &mut found).await;
         found.is_complete = missing.is_empty();
         found

@@ -209,7 +209,7 @@ async fn carry_out(transfers: Transfers, tasks: Vec<Task>) {
 /// Returns the nodes that are up and have an item's image, the one that has had it longest first.
 fn holders(state: &State, item: &Item, digest: Digest) -> Vec<NodeId> {
     let mut nodes: Vec<NodeId> = match &item.subject {
-        Subject::Paused(id) => state.paused.get(id).map(|paused| paused.copies.clone()).unwrap_or_default(),
+        Subject::Paused(id) => state.paused.get(id).map(|paused| state.copies_of(paused)).unwrap_or_default(),
         Subject::Template(_) => {
             let Some(image) = state.images.get(&ImageKey { tenant: item.tenant.clone(), digest }) else { return Vec::new() };
             let mut nodes: Vec<NodeId> = image.settled().collect();

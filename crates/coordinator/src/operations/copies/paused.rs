@@ -85,7 +85,7 @@ impl Operations {
         Ok(committed?)
     }
 
-    /// Tells a node that it may delete its copy as soon as the cluster's state does not list the copy. Without this message the
+    /// Tells a node that it may delete its copy as soon as the cluster's state does not list the machine. Without this message the
     /// node keeps the file for several minutes.
     pub(in crate::operations) fn send_decided(&self, id: MachineId, image: &ImageKey, node: NodeId) {
         let (own, image) = (self.clone(), image.clone());
@@ -115,8 +115,8 @@ impl Operations {
         saved
     }
 
-    /// Maintains paused machines until the runtime shuts down: deletes unneeded files, replaces lost copies, and releases this
-    /// node's claim on machines that it meant to resume but does not run.
+    /// Maintains paused machines until the runtime shuts down: deletes unneeded files, records unlisted copies, replaces lost
+    /// ones, and releases this node's claim on machines that it meant to resume but does not run.
     pub(in crate::operations) async fn maintain_copies(self) {
         match self.host().work(node::Service::paused_files).await {
             // Keep the files found at startup for a while: another node may be about to record one of them in the cluster's
@@ -136,10 +136,14 @@ impl Operations {
             for (id, paused) in &state.paused {
                 let tended = match state.taker(paused) {
                     Some(node) if node == member.node() => self.release_if_left(*id).await,
-                    None if node_to_copy_from(&state, paused) == Some(member.node()) && !failed.contains_key(id) => {
+                    _ if failed.contains_key(id) || !member.is_registered(&state) => Ok(()),
+                    None if !paused.copies.contains(&member.node()) && self.has_file(*id, &paused.image) => {
+                        self.record_copy(*id, &paused.image).await
+                    }
+                    None if node_to_copy_from(&state, paused) == Some(member.node()) => {
                         // Read the state again: nodes may have come back while other machines were being copied.
                         let now = member.consensus.stale();
-                        let to = copy_candidates(&now, *id, &paused.copies, None);
+                        let to = copy_candidates(&now, *id, &now.copies_of(paused), None);
                         if to.is_empty() || node_to_copy_from(&now, paused).is_none() {
                             Ok(())
                         } else {
@@ -156,6 +160,22 @@ impl Operations {
         }
     }
 
+    fn has_file(&self, id: MachineId, image: &ImageKey) -> bool {
+        let entry = self.host().service().images().store().and_then(|store| store.entry(&file_of(id, image)));
+        entry.is_some_and(|entry| entry.digest == Some(image.digest))
+    }
+
+    /// Adds this node to a machine's copies. It may have the file without being listed because it was repaired, because it has
+    /// rejoined after its removal, or because the sender of the copy has failed.
+    async fn record_copy(&self, id: MachineId, image: &ImageKey) -> Result<(), OperationError> {
+        // A copy that has just arrived is recorded by its sender, too. The step can be repeated.
+        match self.commit_step(id, image, PauseStep::Copied(self.node_id())).await {
+            // The machine is being resumed, or has been.
+            Ok(()) | Err(ClusterError::Refused(_)) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+
     async fn release_if_left(&self, id: MachineId) -> Result<(), OperationError> {
         let (member, _guard) = (self.member()?, self.lock_machine(id).await);
         let state = member.read().await?;
@@ -167,36 +187,40 @@ impl Operations {
 
     async fn delete_files(&self, stale: &State) -> Result<(), OperationError> {
         let (member, now) = (self.member()?, Instant::now());
-        let needed = |state: &State| -> BTreeSet<FullName> {
-            let own = state.paused.iter().filter(|(_, paused)| paused.copies.contains(&member.node()));
-            own.map(|(id, paused)| file_of(*id, &paused.image)).collect()
-        };
-        let known = needed(stale);
-        self.files().extend(known.iter().map(|file| (file.clone(), now)));
+        let own = stale.paused.iter().filter(|(_, paused)| stale.copies_of(paused).contains(&member.node()));
+        self.files().extend(own.map(|(id, paused)| (file_of(*id, &paused.image), now)));
+        let known = needed_files(stale);
         let is_spare = |(file, from): &(&FullName, &Instant)| **from <= now && !known.contains(*file);
         let spare: Vec<FullName> = self.files().iter().filter(is_spare).map(|(file, _)| file.clone()).collect();
         if spare.is_empty() {
             return Ok(());
         }
         // Decide which files to delete by a linearizable read, since a stale state may not list a file that is needed.
-        let needed = needed(&*member.read().await?);
+        let needed = needed_files(&*member.read().await?);
         for file in spare.into_iter().filter(|file| !needed.contains(file)) {
             let name = file.clone();
             match self.host().run_mutating(move |service| service.images().delete(&name)).await {
-                Ok(()) | Err(NodeError::Engine(EngineError { kind: ErrorKind::UnknownImage, .. })) => {
-                    self.files().remove(&file)
-                }
+                Ok(()) => tracing::info!(%file, "deleted the file of a machine that the cluster does not list as paused"),
+                Err(NodeError::Engine(EngineError { kind: ErrorKind::UnknownImage, .. })) => {}
                 Err(error) => return Err(error.into()),
-            };
+            }
+            self.files().remove(&file);
         }
         Ok(())
     }
 }
 
+/// Returns the files of all paused machines. A node keeps these even if it is not listed among the copies: its file may be the
+/// last one.
+fn needed_files(state: &State) -> BTreeSet<FullName> {
+    state.paused.iter().map(|(id, paused)| file_of(*id, &paused.image)).collect()
+}
+
 /// Returns the node that has to make another copy of a paused machine, if fewer than [`COPIES`] copies are on nodes that are
 /// neither lost nor draining.
 fn node_to_copy_from(state: &State, paused: &Paused) -> Option<NodeId> {
-    let holders = || paused.copies.iter().filter_map(|id| Some((*id, state.nodes.get(id)?)));
+    let copies = state.copies_of(paused);
+    let holders = || copies.iter().filter_map(|id| Some((*id, state.nodes.get(id)?)));
     let staying = holders().filter(|(_, node)| node.life != Life::Lost && !node.is_draining).count();
     holders().find(|(_, node)| staying < COPIES && node.life == Life::Up).map(|(id, _)| id)
 }
