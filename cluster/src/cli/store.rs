@@ -118,6 +118,10 @@ fn usage(answer: &StoreAnswer) -> String {
         let state = bucket.error.as_ref().map_or(stored, |error| format!("{}; {}", error.message, error.remedy));
         lines.push(("bucket", one_line(&format!("{}: {state}", bucket.url))));
         lines.extend(bucket.pending_templates.iter().chain(&bucket.pending_machines).map(|name| ("pending", one_line(name))));
+        lines.extend(bucket.left_out.iter().map(|item| ("left out", one_line(&format!("{}: {}", item.name, item.reason)))));
+        if let Some(number) = bucket.left_out_checkpoints {
+            lines.push(("left out", format!("{}: only this cluster has their records", count(number, "checkpoint"))));
+        }
     }
     let mut text: String = lines.into_iter().map(|(name, value)| format!("{name:<9} {value}\n")).collect();
     if answer.tenants.len() > 1 {

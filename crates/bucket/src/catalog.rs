@@ -32,6 +32,8 @@ pub(crate) struct Pack {
     added: Instant,
     /// Whether the latest listing showed the pack with its index and the right length.
     is_present: bool,
+    /// Whether the latest read was refused because the pack is archived. Listings do not show every kind of archive.
+    is_archived: bool,
 }
 
 #[derive(Debug, Default)]
@@ -45,9 +47,15 @@ pub(crate) struct Catalog {
     further: HashMap<Key, Vec<Location>>,
     /// Records whose latest read returned invalid data, with the digests of their blobs.
     pub(crate) suspects: HashMap<Location, Digest>,
+    /// Number of times that a pack or a record has stopped counting as kept.
+    pub(crate) losses: u64,
 }
 
 impl Pack {
+    pub(crate) fn is_archived(&self) -> bool {
+        self.is_archived
+    }
+
     /// Returns the number of records.
     pub(crate) fn records(&self) -> u32 {
         u32::try_from(self.offsets.len() - 1).expect("an index has at most 65,536 rows")
@@ -64,7 +72,9 @@ impl Catalog {
     pub(crate) fn add(&mut self, id: Digest, rows: &[(Digest, u32)]) -> Result<(), BucketError> {
         if let Some(number) = self.numbers.get(&id).copied() {
             let pack = &mut self.packs[number as usize];
-            (pack.added, pack.is_present) = (Instant::now(), true);
+            pack.added = Instant::now();
+            pack.is_present = true;
+            pack.is_archived = false;
             self.suspects.retain(|location, _| location.pack != number);
             return Ok(());
         }
@@ -83,7 +93,7 @@ impl Catalog {
         }
         self.numbers.insert(id, pack);
         self.records += rows.len();
-        self.packs.push(Pack { id, offsets, added: Instant::now(), is_present: true });
+        self.packs.push(Pack { id, offsets, added: Instant::now(), is_present: true, is_archived: false });
         Ok(())
     }
 
@@ -103,8 +113,23 @@ impl Catalog {
         for pack in &mut self.packs {
             let len = listed.get(&pack.id);
             if len.is_some() || pack.added < began {
-                pack.is_present = len == Some(&pack.bytes(0..pack.records()).end);
+                let is_present = len == Some(&pack.bytes(0..pack.records()).end);
+                self.losses += u64::from(pack.is_present && !is_present);
+                pack.is_present = is_present;
             }
+        }
+    }
+
+    /// Records whether a read has found a pack archived.
+    pub(crate) fn set_archived(&mut self, number: u32, is_archived: bool) {
+        let was_archived = std::mem::replace(&mut self.packs[number as usize].is_archived, is_archived);
+        self.losses += u64::from(is_archived && !was_archived);
+    }
+
+    /// Records that reads have returned invalid data.
+    pub(crate) fn suspect(&mut self, records: HashMap<Location, Digest>) {
+        for (location, digest) in records {
+            self.losses += u64::from(self.suspects.insert(location, digest).is_none());
         }
     }
 
@@ -132,7 +157,8 @@ impl Catalog {
     }
 
     fn is_sound(&self, location: Location) -> bool {
-        self.pack(location.pack).is_present && !self.suspects.contains_key(&location)
+        let pack = self.pack(location.pack);
+        pack.is_present && !pack.is_archived && !self.suspects.contains_key(&location)
     }
 }
 
@@ -143,6 +169,19 @@ fn key(digest: Digest) -> Key {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn archived_pack_keeps_nothing_until_it_is_written_again() {
+        let (id, blob) = (Digest::of(b"pack"), Digest::of(b"blob"));
+        let mut catalog = Catalog::default();
+        catalog.add(id, &[(blob, 100)]).unwrap();
+        catalog.set_archived(0, true);
+        catalog.set_listed(&HashMap::from([(id, 100)]), Instant::now());
+        assert!(!catalog.keeps(blob) && catalog.losses == 1);
+        assert!(catalog.locate(blob, 0).is_some(), "a read finds out when the pack has been restored");
+        catalog.add(id, &[(blob, 100)]).unwrap();
+        assert!(catalog.keeps(blob));
+    }
 
     #[test]
     fn uploads_stop_while_readers_still_accept_packs() {

@@ -19,6 +19,8 @@ pub enum BucketError {
     Refused { cause: String },
     #[error("object {key} is missing in the bucket")]
     Missing { key: String },
+    #[error("object {key} is in an archive storage class, and cannot be read")]
+    Archived { key: String },
     #[error("the bucket returned invalid data for {key}: {why}")]
     Corrupt { key: String, why: String },
     #[error("the bucket has more than {limit} {what}")]
@@ -40,6 +42,9 @@ impl BucketError {
             Self::Unavailable { .. } => "check that the S3 server is running and reachable from the node, then retry",
             Self::Refused { .. } => "check that the bucket exists, and the region and credentials in the AWS_* variables",
             Self::Missing { .. } => "restore the object, and make sure that no lifecycle rule deletes objects under the prefix",
+            Self::Archived { .. } => {
+                "restore the object, and make sure that no lifecycle rule archives objects under the prefix"
+            }
             Self::Corrupt { .. } => "retry; if the error persists, restore the object from a backup of the bucket",
             Self::TooLarge { .. } => "spread the images over several tenants or clusters",
             Self::Superseded => "retire this cluster, or stop the other one and delete the objects under PREFIX/clusters/",
@@ -49,6 +54,6 @@ impl BucketError {
 
     /// Whether only one object is affected, and the server works otherwise.
     pub(crate) fn is_of_one_object(&self) -> bool {
-        matches!(self, Self::Missing { .. } | Self::Corrupt { .. })
+        matches!(self, Self::Missing { .. } | Self::Archived { .. } | Self::Corrupt { .. })
     }
 }

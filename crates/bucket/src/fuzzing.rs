@@ -8,7 +8,7 @@ use crate::catalog::Catalog;
 use crate::entry::{ClusterId, Entry, Item, Subject};
 use crate::{BucketUrl, http, index};
 
-/// Parses bytes as an index, as the content and the key of an entry, as an S3 error and as a URL.
+/// Parses bytes as an index, as the content and the key of an entry, as an S3 error, as a listing and as a URL.
 ///
 /// # Panics
 /// If something that was accepted does not survive a round trip, or exceeds a limit.
@@ -29,6 +29,7 @@ pub fn objects(bytes: &[u8]) {
         assert!(entry().decode(content).err().is_none_or(|why| why.len() < 100));
     }
     assert!(http::error_code(bytes).is_none_or(|code| code.len() <= 64));
+    assert_eq!(http::zero_archived_sizes(bytes).len(), bytes.len());
     let Ok(text) = str::from_utf8(bytes) else { return };
     if let Some(entry) = Entry::parse(text) {
         assert_eq!(entry.key(), text);

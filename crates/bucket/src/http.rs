@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use bytes::Bytes;
 use http_body_util::{BodyExt, Limited};
 use hyper::StatusCode;
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
@@ -22,6 +23,8 @@ use thiserror::Error;
 const BODY_LEN_MAX: usize = 8 << 20;
 /// S3 closes connections that have been idle for about 20 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
+/// The storage classes whose objects must be restored before they can be read, as they appear in a listing.
+const ARCHIVE_CLASSES: [&str; 2] = ["<StorageClass>GLACIER<", "<StorageClass>DEEP_ARCHIVE<"];
 
 /// A pool of HTTP connections.
 #[derive(Clone, Debug)]
@@ -67,13 +70,32 @@ impl HttpConnector for Transport {
 #[async_trait]
 impl HttpService for Transport {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let is_listing = request.uri().query().is_some_and(|query| query.contains("list-type="));
         let (parts, body) = self.0.request(request).await.map_err(|error| broken(&error))?.into_parts();
         let body = Limited::new(body, BODY_LEN_MAX).collect().await.map_err(|error| broken(&*error))?.to_bytes();
         if !parts.status.is_success() {
             return Err(HttpError::new(HttpErrorKind::Unknown, Rejection { status: parts.status, code: error_code(&body) }));
         }
+        let body = if is_listing { Bytes::from(zero_archived_sizes(&body)) } else { body };
         Ok(HttpResponse::from_parts(parts, body.into()))
     }
+}
+
+/// Sets the sizes of the archived objects in a listing to 0, without changing its length. Such objects cannot be read, and
+/// `object_store` does not report storage classes.
+pub(crate) fn zero_archived_sizes(listing: &[u8]) -> Vec<u8> {
+    let Ok(text) = str::from_utf8(listing) else { return listing.to_vec() };
+    let mut changed = Vec::with_capacity(listing.len());
+    for object in text.split_inclusive("</Contents>") {
+        let start = changed.len();
+        changed.extend_from_slice(object.as_bytes());
+        let is_archived = ARCHIVE_CLASSES.iter().any(|class| object.contains(class));
+        if let Some(at) = object.find("<Size>").filter(|_| is_archived) {
+            let size = changed[start + at + "<Size>".len()..].iter_mut();
+            size.take_while(|byte| byte.is_ascii_digit()).for_each(|digit| *digit = b'0');
+        }
+    }
+    changed
 }
 
 /// Returns an error and its sources, outermost first.
@@ -91,4 +113,20 @@ pub(crate) fn error_code(body: &[u8]) -> Option<String> {
     let (_, rest) = str::from_utf8(body).ok()?.split_once("<Code>")?;
     let (code, _) = rest.split_once("</Code>")?;
     (code.len() <= 64 && code.bytes().all(|byte| byte.is_ascii_alphanumeric())).then(|| code.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_archived_objects_are_listed_as_empty() {
+        let listing = |sizes: [&str; 4]| {
+            let objects = ["STANDARD", "GLACIER", "GLACIER_IR", "DEEP_ARCHIVE"].iter().zip(sizes).map(|(class, size)| {
+                format!("<Contents><Key>7.pack</Key><Size>{size}</Size><StorageClass>{class}</StorageClass></Contents>")
+            });
+            format!("<ListBucketResult>{}</ListBucketResult>", objects.collect::<Vec<_>>().concat()).into_bytes()
+        };
+        assert_eq!(zero_archived_sizes(&listing(["123"; 4])), listing(["123", "000", "123", "000"]));
+    }
 }

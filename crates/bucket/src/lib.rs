@@ -23,6 +23,7 @@ mod error;
 pub mod fuzzing;
 mod http;
 mod index;
+mod inspect;
 mod names;
 mod objects;
 mod plan;

@@ -97,7 +97,7 @@ impl Objects {
         })
     }
 
-    /// Lists the keys and sizes of all objects below a directory.
+    /// Lists the keys and sizes of all objects below a directory. The size of an archived object is 0.
     pub(crate) fn list(&self, directory: &str, timeout: Duration) -> Pending<Vec<(String, u64)>> {
         let prefix = Arc::clone(&self.prefix);
         self.start(directory, timeout, move |s3, path, mut deadline| {
@@ -175,8 +175,26 @@ fn classify(error: &object_store::Error, path: &Path) -> BucketError {
     let (key, cause) = (path.to_string(), rejection.to_string());
     match (rejection.status.as_u16(), rejection.code.as_deref()) {
         (404, Some("NoSuchKey")) => BucketError::Missing { key },
+        (403, Some("InvalidObjectState")) => BucketError::Archived { key },
         (416, _) => BucketError::Corrupt { key, why: "the object is truncated".to_owned() },
         (408 | 409 | 429 | 500.., _) | (_, Some("RequestTimeout")) => BucketError::Unavailable { cause },
         _ => BucketError::Refused { cause },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use hyper::StatusCode;
+
+    use super::*;
+
+    #[test]
+    fn archived_object_is_not_a_refusal_of_the_whole_bucket() {
+        let forbidden = |code: &str| {
+            let rejection = Rejection { status: StatusCode::FORBIDDEN, code: Some(code.to_owned()) };
+            classify(&object_store::Error::Generic { store: "S3", source: Box::new(rejection) }, &Path::from("a.pack"))
+        };
+        assert!(forbidden("InvalidObjectState").is_of_one_object());
+        assert!(!forbidden("AccessDenied").is_of_one_object());
     }
 }

@@ -67,7 +67,7 @@ impl Bucket {
                 return Ok(());
             }
             left = pending.values().copied().collect();
-            part.catalog.write().suspects.extend(pending);
+            part.catalog.write().suspect(pending);
         }
         failure.map_or(Ok(()), Err)
     }
@@ -90,7 +90,14 @@ impl Bucket {
             (self.objects.get_range(&key, range, self.timeout), key, positions)
         };
         for (run, (request, key, positions)) in runs.iter().zip(runs.iter().map(request).collect::<Vec<_>>()) {
-            let bytes = match request.wait() {
+            let response = request.wait();
+            let was_archived = part.catalog.read().pack(run.pack).is_archived();
+            match &response {
+                Err(BucketError::Archived { .. }) => part.catalog.write().set_archived(run.pack, true),
+                Ok(_) if was_archived => part.catalog.write().set_archived(run.pack, false),
+                _ => {}
+            }
+            let bytes = match response {
                 Err(error) if error.is_of_one_object() => {
                     failure = Some(error);
                     continue;

@@ -65,8 +65,11 @@ impl Bucket {
         let objects = self.objects.list(&index::directory(tenant), self.timeout).wait()?;
         let packs: HashMap<Digest, u64> =
             objects.iter().filter_map(|(key, len)| Some((index::id_in(key, ".pack")?, *len))).collect();
-        let indexed = objects.iter().filter_map(|(key, _)| index::id_in(key, ".index"));
-        let listed: HashMap<Digest, u64> = indexed.filter_map(|id| Some((id, *packs.get(&id)?))).collect();
+        let indexed = objects.iter().filter_map(|(key, len)| Some((index::id_in(key, ".index")?, *len)));
+        // A pack whose index is archived is of no use to other nodes, so it counts as archived itself.
+        let listed: HashMap<Digest, u64> = indexed
+            .filter_map(|(id, index_len)| packs.get(&id).map(|len| (id, if index_len == 0 { 0 } else { *len })))
+            .collect();
         let new: Vec<Digest> = listed.keys().copied().filter(|id| !part.catalog.read().has_pack(*id)).collect();
         let mut outcome = Ok(());
         for batch in new.chunks(CONCURRENT_INDEXES) {
@@ -86,8 +89,11 @@ impl Bucket {
         outcome.inspect(|()| *refreshed = Some(began))
     }
 
-    /// Like [`Bucket::refresh`], but only logs a corrupt index. Its pack then counts as absent.
-    pub(crate) fn refresh_leniently(&self, tenant: &Tenant) -> Result<(), BucketError> {
+    /// Like [`Bucket::refresh`], but only logs an index that cannot be read. Its pack then counts as absent.
+    ///
+    /// # Errors
+    /// If the bucket is unavailable.
+    pub fn refresh_leniently(&self, tenant: &Tenant) -> Result<(), BucketError> {
         match self.refresh(tenant) {
             Err(error) if error.is_of_one_object() => {
                 tracing::warn!(%error, remedy = error.remedy(), "ignoring a pack in the bucket");

@@ -222,10 +222,18 @@ fn failing_bucket_gives_typed_errors_and_lost_data_is_sent_again() {
     bed.server.tamper(index, flip_last).unwrap();
     let error = bed.node("fourth", None, TIMEOUT).adopt("base", original.digest()).unwrap_err();
     assert!(error.to_string().contains("the index does not match its digest"), "{error}");
+    let is_whole =
+        |node: &Node| node.bucket.inspect(&node.store.hold(&Tenant::default()).unwrap(), original.digest()).unwrap().is_some();
+    let losses = writer.bucket.losses();
+    assert!(is_whole(&writer));
     bed.server.tamper(pack, |_| None).unwrap();
     writer.bucket.refresh(&Tenant::default()).unwrap();
+    assert!(!is_whole(&writer) && writer.bucket.losses() > losses);
     assert!(!keeps(&writer, 0) && keeps(&writer, 39));
     assert_eq!(writer.bucket.upload(&original).unwrap().blobs, 41);
+    let empty = bed.node("empty", None, TIMEOUT);
+    empty.bucket.refresh_leniently(&Tenant::default()).unwrap();
+    assert!(is_whole(&writer) && is_whole(&empty), "a node without the image reads the manifest from the bucket");
     read_all(&bed.node("fifth", None, TIMEOUT).adopt("base", original.digest()).unwrap(), 0..40);
 }
 

@@ -78,6 +78,14 @@ fn real_new_cluster_finds_what_was_not_removed_or_resumed() {
     }
     wait_until_stored(node, 2, 3);
 
+    // Packs that vanish are uploaded again. The new cluster below depends on that.
+    let packs = || server.list("library/packs").unwrap().into_iter().map(|(key, _)| key).collect::<Vec<String>>();
+    for key in packs().iter().filter(|key| key.ends_with(".index")) {
+        server.tamper(key, |_| None).unwrap();
+    }
+    wait_until_stored(node, 2, 3);
+    assert!(packs().iter().any(|key| key.ends_with(".index")));
+
     // Removals need the bucket. Without it they fail, and change nothing.
     proxies[0].set(Some(Fault::Down));
     let removals: [&[&str]; 3] = [&["template", "rm", "removed"], &["resume", &resumed], &["kill", &killed]];
@@ -122,6 +130,38 @@ fn real_new_cluster_finds_what_was_not_removed_or_resumed() {
     old.wait_for_nodes(1, 1);
     in_time("the old cluster refuses", || old.node(0).cli(&["resume", &kept]).err.contains("another cluster has taken over"));
     assert!(old.node(0).machines().is_empty());
+}
+
+#[test]
+fn real_checkpoints_and_images_with_volumes_are_reported_as_left_out_and_not_adopted() {
+    let Some((server, _directory)) = server() else { return };
+    let [mut old, mut new] = ["leftold", "leftnew"].map(|name| Cluster::unstarted(name, 1));
+    let _proxies = [&mut old, &mut new].map(|cluster| {
+        cluster.node_args.push(linux::cpu());
+        connect(cluster, 0, &server)
+    });
+    old.init(0);
+    old.wait_for_nodes(1, 1);
+    let node = old.node(0);
+    linux::provide(node, linux::BASE);
+    node.json(&["volume", "create", "data", "--size", "16MiB"]);
+    let machine = ids(&node.json(&["fork", "base", "--volume", "data:/data:ro"])["children"]).remove(0);
+    node.json(&["checkpoint", &machine]);
+    node.json(&["pause", &machine]);
+    in_time("the machine is left out", || status(node)["left_out"][0]["name"] == machine.as_str());
+    in_time("the template is stored", || status(node)["templates"] == 1);
+    let bucket = status(node);
+    assert!(bucket["paused_machines"] == 0 && bucket["left_out_checkpoints"].is_u64(), "{bucket}");
+    assert!(node.cli(&["store"]).out.contains("it has mounted volume data"));
+    let has_checkpoint = || server.list("library/names").unwrap().iter().any(|(key, _)| key.contains("checkpoint"));
+    in_time("the checkpoint is kept for this cluster", has_checkpoint);
+    old.crash(0);
+
+    new.init(0);
+    let node = new.node(0);
+    in_time("the machine is passed over", || node.log().contains("not adopted from the bucket"));
+    wait_until_stored(node, 1, 0);
+    assert!(paused(node).is_empty() && has_checkpoint());
 }
 
 #[test]

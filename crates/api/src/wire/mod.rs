@@ -23,7 +23,7 @@ mod users;
 mod volume;
 
 pub use audit::{Asked, AuditAnswer, AuditQuery, Line};
-pub use bucket::BucketAnswer;
+pub use bucket::{BucketAnswer, LeftOutOfBucket};
 pub use build::{BuildEvent, BuildSource, BuildStart, Built, ClusterBuildRequest, DockerfileSource, PruneAnswer};
 pub use cluster::{
     ClusterAnswer, ExplainAnswer, ExplainQuery, Explained, HostImageCounts, ImageHere, NodeFactsAnswer, NodeRow, Role, Room,

@@ -53,6 +53,7 @@ pub use memory::MemoryUse;
 use parallel::in_parallel;
 pub use remote::Offer;
 pub use template::TemplateView;
+pub use vm::image::volumes_of;
 
 /// Maximum number of children or IDs in one call.
 pub const COUNT_MAX: u64 = 10_000;

@@ -6,62 +6,77 @@
 //! | module | contents |
 //! |---|---|
 //! | `upkeep` | the loop that compares the bucket with the cluster, and decides which node acts |
+//! | `contents` | which images a new cluster could run from the bucket |
 //! | `transfer` | uploading, adopting and restoring one template or paused machine |
 
+mod contents;
 mod transfer;
 mod upkeep;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
 
 use ::bucket::{Bucket, BucketError, ClusterId, Item, Known, Subject};
+use ::store::Store;
 use api::Caller;
-use api::wire::BucketAnswer;
+use api::wire::{BucketAnswer, LeftOutOfBucket};
 use control::State;
 use control::state::ImageKey;
 use node::NodeError;
 use node::engine::{EngineError, ErrorKind};
-use types::{FullName, MachineId};
+use types::{Digest, FullName, MachineId, Tenant};
 
+use super::checkpoint_names::is_checkpoint_name;
 use super::{OperationError, Operations};
 use crate::member::Membership;
+use contents::{Contents, Verdict};
 
-/// The node's bucket, if it has one.
-pub(super) type Slot = OnceLock<Arc<Bucket>>;
+/// Time that a report may spend on reading manifests. The remaining images count as pending, and the next report continues.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The node's bucket, if it has one, and the verdicts on its images.
+#[derive(Default)]
+pub(super) struct Slot {
+    bucket: OnceLock<Arc<Bucket>>,
+    contents: Arc<Contents>,
+}
+
+impl Slot {
+    fn get(&self) -> Option<&Arc<Bucket>> {
+        self.bucket.get()
+    }
+}
 
 impl Operations {
     /// Makes a bucket the durable tier of this node's store. Must be called within a Tokio runtime, and before
     /// [`Operations::start_member`]. Does nothing if the engine has no store.
     pub fn use_bucket(&self, bucket: Arc<Bucket>) {
         let Some(store) = self.host().service().images().store() else { return };
-        if self.shared.bucket.set(Arc::clone(&bucket)).is_ok() {
+        if self.shared.bucket.bucket.set(Arc::clone(&bucket)).is_ok() {
             store.add_origin(Arc::clone(&bucket) as _);
             tokio::spawn(upkeep::run(self.clone(), bucket, store));
         }
     }
 
-    /// Reports which of the caller's templates and paused machines have reached the bucket. `None` without a bucket.
+    /// Reports which of the caller's templates and paused machines a new cluster could run from the bucket. `None` without a
+    /// bucket.
     pub(super) async fn bucket_status(&self, caller: &Caller) -> Option<BucketAnswer> {
         let (bucket, member) = (self.shared.bucket.get()?, self.member().ok()?);
-        let cluster = cluster_of(member);
-        let listed = call(bucket, move |bucket| bucket.claim(cluster).and_then(|()| bucket.entries())).await;
-        let mut answer = BucketAnswer { url: bucket.url().to_string(), ..BucketAnswer::default() };
-        let stored = match listed {
-            Ok(entries) => ::bucket::stored(&entries),
-            Err(error) => return Some(BucketAnswer { error: Some(error.body()), ..answer }),
-        };
+        let store = self.host().service().images().store()?;
         let state = member.read().await.unwrap_or_else(|_| member.consensus.stale());
-        for (item, Known { image, .. }) in known(&state).into_iter().filter(|(item, _)| caller.sees(&item.tenant)) {
-            match (stored.contains(&(item.clone(), image)), item.subject) {
-                (true, Subject::Template(_)) => answer.templates += 1,
-                (true, Subject::Paused(_)) => answer.paused_machines += 1,
-                (false, Subject::Template(name)) => {
-                    answer.pending_templates.push(FullName { tenant: item.tenant, name }.to_string());
-                }
-                (false, Subject::Paused(id)) => answer.pending_machines.push(id.to_string()),
-            }
-        }
-        Some(answer)
+        let visible = known(&state).into_iter().filter(|(item, _)| caller.sees(&item.tenant));
+        let items: Vec<(Item, Digest)> = visible.map(|(item, known)| (item, known.image)).collect();
+        drop(state);
+        let cluster = cluster_of(member);
+        let contents = Arc::clone(&self.shared.bucket.contents);
+        let reporting = call(bucket, move |bucket| {
+            bucket.claim(cluster)?;
+            report(bucket, &store, &contents, items)
+        });
+        let answer =
+            reporting.await.unwrap_or_else(|error| BucketAnswer { error: Some(error.body()), ..BucketAnswer::default() });
+        Some(BucketAnswer { url: bucket.url().to_string(), ..answer })
     }
 
     /// Deletes a cluster template's entries from the bucket. Called before the cluster removes the name; if that then fails,
@@ -93,6 +108,56 @@ impl Operations {
         })
         .await
     }
+}
+
+/// Compares items and their images with the bucket. Blocks.
+fn report(
+    bucket: &Bucket,
+    store: &Arc<Store>,
+    contents: &Contents,
+    items: Vec<(Item, Digest)>,
+) -> Result<BucketAnswer, BucketError> {
+    let stored = ::bucket::stored(&bucket.entries()?);
+    let tenants: BTreeSet<&Tenant> = items.iter().map(|(item, _)| &item.tenant).collect();
+    for tenant in tenants {
+        bucket.refresh_leniently(tenant)?;
+    }
+    let began = Instant::now();
+    let mut answer = BucketAnswer::default();
+    for (item, digest) in items {
+        if is_checkpoint(&item) {
+            *answer.left_out_checkpoints.get_or_insert(0) += 1;
+            continue;
+        }
+        let image = ImageKey { tenant: item.tenant.clone(), digest };
+        let verdict = if !stored.contains(&(item.clone(), digest)) {
+            Verdict::Incomplete
+        } else if began.elapsed() < CHECK_TIMEOUT {
+            contents.check(bucket, store, &image)?
+        } else {
+            contents.cached(bucket, &image).unwrap_or(Verdict::Incomplete)
+        };
+        let (name, count, pending) = match item.subject {
+            Subject::Template(name) => {
+                (FullName { tenant: item.tenant, name }.to_string(), &mut answer.templates, &mut answer.pending_templates)
+            }
+            Subject::Paused(id) => (id.to_string(), &mut answer.paused_machines, &mut answer.pending_machines),
+        };
+        match verdict {
+            Verdict::Whole => *count += 1,
+            Verdict::Incomplete => pending.push(name),
+            Verdict::NeedsVolume(volume) => {
+                let reason = format!("it has mounted volume {volume}, and the bucket has no volumes");
+                answer.left_out.push(LeftOutOfBucket { name, reason });
+            }
+        }
+    }
+    Ok(answer)
+}
+
+/// Returns whether an item is the image of a checkpoint. The bucket keeps it for this cluster only, which has its record.
+fn is_checkpoint(item: &Item) -> bool {
+    matches!(&item.subject, Subject::Template(name) if is_checkpoint_name(name))
 }
 
 fn cluster_of(member: &Membership) -> ClusterId {

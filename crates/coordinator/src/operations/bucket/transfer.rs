@@ -1,6 +1,7 @@
 //! Moves one template or paused machine between the cluster and the bucket. Each step checks the cluster's state again, since it
 //! may have waited for long, and may be taken by several nodes at once.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,9 +11,11 @@ use control::State;
 use control::command::{Answer, Command, Key};
 use control::state::{ImageKey, PauseStep, Paused};
 use node::service::pause::file_of;
+use parking_lot::Mutex;
 use types::{Digest, FullName, MachineId, Secret};
 use uuid::Uuid;
 
+use super::contents::mounted_volume;
 use super::{call, cluster_of};
 use crate::error::ClusterError;
 use crate::member::Membership;
@@ -28,6 +31,8 @@ pub(super) struct Transfers {
     pub(super) member: Arc<Membership>,
     pub(super) bucket: Arc<Bucket>,
     pub(super) store: Arc<Store>,
+    /// The IDs of an earlier cluster's entries that this cluster cannot run. They stay in the bucket.
+    pub(super) unfit: Arc<Mutex<BTreeSet<Uuid>>>,
 }
 
 /// Returns the idempotency key under which an entry is to be adopted, or `None` if the cluster has adopted it. All nodes derive
@@ -93,6 +98,16 @@ impl Transfers {
         });
         let Some(record) = reading.await? else { return Ok(()) };
         let image = ImageKey { tenant: entry.item.tenant.clone(), digest: entry.image };
+        let store = Arc::clone(&self.store);
+        let wanted = image.clone();
+        let downloading = call(&self.bucket, move |bucket| bucket.download(store.hold(&wanted.tenant)?, wanted.digest));
+        // While the image is open, its manifest stays in the store for the steps below.
+        let opened = downloading.await?;
+        if let Some(volume) = mounted_volume(opened.head()) {
+            self.unfit.lock().insert(entry.id);
+            tracing::warn!(item = %entry.item, %volume, "not adopted from the bucket: it has mounted a volume of the earlier cluster");
+            return Ok(());
+        }
         match entry.item.subject.clone() {
             Subject::Template(name) if is_tag => {
                 let command = Command::PutTemplate { tenant: image.tenant, name, digest: image.digest };

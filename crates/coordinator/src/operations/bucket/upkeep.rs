@@ -14,8 +14,9 @@ use control::state::{ImageKey, Life};
 use tokio::task::JoinHandle;
 use types::{Digest, NodeId, Tenant};
 
+use super::contents::Verdict;
 use super::transfer::{Transfers, adoption_key};
-use super::{call, cluster_of, known};
+use super::{call, cluster_of, is_checkpoint, known};
 use crate::operations::tags::is_generated;
 use crate::operations::{OperationError, Operations};
 
@@ -58,7 +59,7 @@ pub(super) async fn run(operations: Operations, bucket: Arc<Bucket>, store: Arc<
             break Arc::clone(member);
         }
     };
-    let transfers = Transfers { operations, member: Arc::clone(&member), bucket, store };
+    let transfers = Transfers { operations, member: Arc::clone(&member), bucket, store, unfit: Arc::default() };
     let mut upkeep = Upkeep { transfers, due: BTreeMap::new(), uploading: None, catalogued: (BTreeSet::new(), Instant::now()) };
     let (mut seen, mut next, mut failure) = (None, Instant::now(), None);
     loop {
@@ -66,7 +67,7 @@ pub(super) async fn run(operations: Operations, bucket: Arc<Bucket>, store: Arc<
         let items = known(&state);
         let lost: Vec<Item> =
             items.iter().filter(|(item, of)| is_lost(&state, item, of)).map(|(item, _)| item.clone()).collect();
-        let (is_registered, now_seen) = (member.is_registered(&state), Some((items, lost)));
+        let (is_registered, now_seen) = (member.is_registered(&state), Some((items, lost, upkeep.transfers.bucket.losses())));
         drop(state);
         let has_uploaded = upkeep.uploading.take_if(|uploads| uploads.is_finished()).is_some();
         let has_changed = failure.is_none() && (has_uploaded || seen != now_seen);
@@ -98,8 +99,10 @@ impl Upkeep {
         self.refresh_catalogs(&stored).await;
         // The state must be newer than the listing.
         let state = member.read().await?;
-        let steps =
-            ::bucket::plan(&entries, cluster, &known(&state), |entry| adoption_key(&state, entry).is_none(), SystemTime::now());
+        let items = known(&state);
+        let mut steps =
+            ::bucket::plan(&entries, cluster, &items, |entry| adoption_key(&state, entry).is_none(), SystemTime::now());
+        steps.extend(self.repeated_uploads(&items, &stored).await?);
         let (tasks, now) = (self.tasks(&state, steps, &stored), Instant::now());
         drop(state);
         let due_at = |(task, delay): (Task, Duration)| {
@@ -143,17 +146,44 @@ impl Upkeep {
         }
     }
 
+    /// Returns an upload for each image in this node's store that has an entry, although the bucket has lost a part of it.
+    async fn repeated_uploads(
+        &self,
+        items: &BTreeMap<Item, Known>,
+        stored: &BTreeSet<(Item, Digest)>,
+    ) -> Result<Vec<Step>, OperationError> {
+        let store = Arc::clone(&self.transfers.store);
+        let contents = Arc::clone(&self.transfers.operations.shared.bucket.contents);
+        let images: BTreeSet<ImageKey> = items.iter().map(|(item, of)| key_of(item, of.image)).collect();
+        contents.retain(|image| images.contains(image));
+        let local = local_images(&store);
+        let is_checked = |(item, digest): &&(Item, Digest)| {
+            items.get(item).is_some_and(|of| of.image == *digest && !of.is_taken) && local.contains(&key_of(item, *digest))
+        };
+        let checked: Vec<(Item, Digest)> = stored.iter().filter(is_checked).cloned().collect();
+        call(&self.transfers.bucket, move |bucket| {
+            let mut uploads = Vec::new();
+            for (item, digest) in checked {
+                match contents.check(bucket, &store, &key_of(&item, digest)) {
+                    Ok(Verdict::Incomplete) => uploads.push(Step::Upload(item, digest)),
+                    Ok(Verdict::Whole | Verdict::NeedsVolume(_)) => {}
+                    Err(error) => tracing::warn!(%item, %error, "cannot compare an image with the bucket; will retry"),
+                }
+            }
+            Ok(uploads)
+        })
+        .await
+    }
+
     /// Returns the tasks that this node can carry out, each with the time that it waits for other nodes.
     fn tasks(&self, state: &State, steps: Vec<Step>, stored: &BTreeSet<(Item, Digest)>) -> Vec<(Task, Duration)> {
-        let Transfers { member, store, .. } = &self.transfers;
-        let key_of = |item: &Item, digest: Digest| ImageKey { tenant: item.tenant.clone(), digest };
+        let Transfers { member, store, unfit, .. } = &self.transfers;
         let has_generated_name = |item: &Item| matches!(&item.subject, Subject::Template(name) if is_generated(name));
         let builds = stored.iter().filter(|(item, _)| has_generated_name(item));
         let builds: BTreeSet<ImageKey> = builds.map(|(item, digest)| key_of(item, *digest)).collect();
         let is_tag = |item: &Item, digest: Digest| !has_generated_name(item) && builds.contains(&key_of(item, digest));
-        let local: BTreeSet<(Tenant, Digest)> =
-            store.entries().into_iter().filter_map(|entry| Some((entry.name.tenant, entry.digest?))).collect();
-        let is_local = |item: &Item, digest: Digest| local.contains(&(item.tenant.clone(), digest));
+        let local = local_images(store);
+        let is_local = |item: &Item, digest: Digest| local.contains(&key_of(item, digest));
         let delay_of = |item: &Item| Some(RANK_DELAY * rank(&by_hash(state, item), member.node())?);
 
         let mut tasks = Vec::new();
@@ -165,6 +195,7 @@ impl Upkeep {
                     let delay = rank.filter(|_| is_local(&item, digest)).map(|rank| UPLOAD_RANK_DELAY * rank);
                     (delay, Task::Step(Step::Upload(item, digest)))
                 }
+                Step::Adopt(entry) if is_checkpoint(&entry.item) || unfit.lock().contains(&entry.id) => continue,
                 Step::Adopt(entry) if is_tag(&entry.item, entry.image) => {
                     let is_held = !holders(state, &entry.item, entry.image).is_empty();
                     (delay_of(&entry.item).filter(|_| is_held), Task::AdoptTag(entry))
@@ -204,6 +235,18 @@ async fn carry_out(transfers: Transfers, tasks: Vec<Task>) {
             tracing::warn!(%item, %error, remedy = error.remedy(), "cannot synchronize with the bucket; will retry");
         }
     }
+}
+
+fn key_of(item: &Item, digest: Digest) -> ImageKey {
+    ImageKey { tenant: item.tenant.clone(), digest }
+}
+
+fn local_images(store: &Store) -> BTreeSet<ImageKey> {
+    store
+        .entries()
+        .into_iter()
+        .filter_map(|entry| Some(ImageKey { tenant: entry.name.tenant, digest: entry.digest? }))
+        .collect()
 }
 
 /// Returns the nodes that are up and have an item's image, the one that has had it longest first.
