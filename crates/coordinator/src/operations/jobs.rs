@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use api::Caller;
 use api::wire::{Inputs, JobAnswer, JobHere, JobOnNode, JobRequest, JobRow, JobSpread, TaskCounts, Work as RequestedWork};
@@ -10,7 +10,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use control::command::{Command, Refusal};
 use control::place::{plan, wanted};
-use control::state::{self, About, ImageKey, Job, JobId, JobSpec, Outcome, Resources, Spread, State, Task, Work};
+use control::state::{self, About, Holder, ImageKey, Job, JobId, JobSpec, Outcome, Resources, Spread, State, Task, Work};
 use hyper::Method;
 use node::{MachineSettings, NodeError, ShortId};
 use types::{Digest, FullName, Guard, NodeId};
@@ -35,6 +35,9 @@ const KEY_BYTES_MAX: usize = 128;
 const NAME_BYTES_MAX: usize = 64;
 /// Timeout for a node to report its counters for a job.
 const COUNTERS_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time for which a new job waits for a node to announce its image, as nodes do shortly after a restart.
+const HOLDER_TIMEOUT: Duration = Duration::from_secs(15);
+const HOLDER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A request for a job, with its caller and the job's ID.
 pub struct Submission {
@@ -161,8 +164,14 @@ impl Operations {
         if !Guard::Majority.stands() {
             return self.accept_alone(&state, id, spec).await;
         }
-        member.propose(None, Command::Submit { job: id, spec }).await?;
-        self.committed_job(id).await
+        match propose_when_held(member, id, &spec).await {
+            Err(ClusterError::Refused(Refusal::UnknownImage(_))) => {
+                self.check_undamaged(&submission.template).await?;
+                Err(ClusterError::ImageLost.into())
+            }
+            Err(error) => Err(error.into()),
+            Ok(()) => self.committed_job(id).await,
+        }
     }
 
     /// Planted bug for tests: acknowledges the job before it is committed, and proposes it in the background.
@@ -302,6 +311,28 @@ impl Operations {
         };
         let (wire_bytes, image_bytes) = residency.map_or((0, 0), |residency| (residency.wire_bytes, residency.data_bytes));
         Ok(Some(JobHere { wire_bytes, image_bytes, ..here }))
+    }
+}
+
+/// Proposes a job once this node has registered and some node holds the image, or else after [`HOLDER_TIMEOUT`]. A node that
+/// restarts is listed as up before it has announced its templates, and its registration fails the tasks placed on it earlier.
+async fn propose_when_held(member: &Membership, id: JobId, spec: &JobSpec) -> Result<(), ClusterError> {
+    let deadline = Instant::now() + HOLDER_TIMEOUT;
+    let is_ready = || {
+        let state = member.consensus.stale();
+        let is_held = state.images.get(&spec.image).is_some_and(|image| image.holders.values().any(Holder::is_kept));
+        is_held && member.is_registered(&state)
+    };
+    loop {
+        let is_late = Instant::now() >= deadline;
+        if is_late || is_ready() {
+            match member.propose(None, Command::Submit { job: id, spec: spec.clone() }).await {
+                // The holder has restarted in the meantime.
+                Err(ClusterError::Refused(Refusal::UnknownImage(_))) if !is_late => {}
+                outcome => return outcome.map(drop),
+            }
+        }
+        tokio::time::sleep(HOLDER_POLL_INTERVAL).await;
     }
 }
 

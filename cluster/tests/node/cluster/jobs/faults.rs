@@ -228,3 +228,17 @@ fn outputs_outlive_the_repair_of_both_nodes_that_have_them() {
         result["stdout"] == format!("{task}\n") && result["run"]["node"] == "node-1"
     });
 }
+
+#[test]
+fn job_is_accepted_right_after_the_only_holder_of_its_template_has_restarted() {
+    let mut cluster = Cluster::new("jobs-new", 1, 1);
+    cluster.template(0, "warm");
+    for _ in 0..3 {
+        cluster.crash(0);
+        cluster.start(0);
+        cluster.wait_for_nodes(1, 1);
+        // The probe guest runs no programs, so the tasks' results say nothing.
+        let id = submit_ok(cluster.node(0), &job(1, &["true"]));
+        cluster.node(0).http("POST", &format!("/v1/jobs/{id}/cancel"), b"");
+    }
+}
