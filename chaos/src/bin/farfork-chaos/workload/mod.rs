@@ -171,12 +171,14 @@ impl Workload {
         let template = self.any_template(rng);
         outcome.note_all([self.read_checksums(cluster).await], true);
         let again = self.memory(cluster, &template, parent, (parent + 1) % count).await;
-        outcome.note_all([again, self.check_survivors(cluster).await, self.forget_old(cluster).await], true);
+        outcome.note_all([again, self.check_survivors(cluster).await], true);
         outcome.note_all([self.use_volume(cluster, &template, parent, (parent + 1) % count).await], true);
         outcome.note_all([self.settle_volume(cluster).await], true);
         let recovery = Recovery::pending(cluster);
         recovery.mark_done();
         outcome.note_all([self.claim_and_move(cluster, &template, [parent, (parent + 1) % count], &recovery).await], true);
+        // This may remove `template`, so it comes after the last use.
+        outcome.note_all([self.forget_old(cluster).await], true);
         outcome.note_all([self.stored(cluster).await.map(drop), templates::uploaded(cluster).await], true);
     }
 
