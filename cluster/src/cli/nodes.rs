@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 
 use super::error::CliError;
 use super::names::full_name;
-use super::output::{printable, short, table, time};
+use super::output::{one_line, printable, short, table, time};
 use super::{Context, size};
 use api::client::NodeChange;
 use api::wire::Role;
@@ -126,6 +126,7 @@ async fn show(node: Option<String>, context: &Context) -> Result<ExitCode, CliEr
         }
         line("machines", format!("{running} running, {forks} forked"));
         line("images", images.len().to_string());
+        answer.value.drain_waits_for.iter().for_each(|cause| line("draining", one_line(cause)));
         printable(&text)
     })?;
     Ok(types::ExitCode::Ok.into())
@@ -134,7 +135,9 @@ async fn show(node: Option<String>, context: &Context) -> Result<ExitCode, CliEr
 fn to_text(answer: &ClusterAnswer) -> String {
     let rows = answer.nodes.iter().map(|node| {
         let state = match (node.is_draining, node.is_cordoned) {
-            (true, _) if node.images + node.moves + node.taken.machines == 0 => format!("{}, drained", node.life),
+            (true, _) if node.images + node.moves + node.taken.machines == 0 && node.drain_waits_for.is_empty() => {
+                format!("{}, drained", node.life)
+            }
             (true, _) => format!("{}, draining", node.life),
             (_, true) => format!("{}, cordoned", node.life),
             _ => node.life.clone(),
@@ -165,6 +168,11 @@ fn to_text(answer: &ClusterAnswer) -> String {
         &[7, 8],
         rows.collect(),
     );
+    for node in &answer.nodes {
+        for cause in &node.drain_waits_for {
+            text.push_str(&format!("{}: {}\n", node.name, one_line(cause)));
+        }
+    }
     if answer.leader.is_none() {
         text.push_str("no leader is known: the cluster cannot be changed until a majority of voters can reach each other\n");
     }

@@ -259,3 +259,28 @@ fn restarted_node_accepts_templates_at_once() {
         cluster.template(0, &format!("template-{round}"));
     }
 }
+
+#[test]
+fn drain_that_cannot_finish_names_its_causes() {
+    let cluster = Cluster::with_fakes("stuck", 2, 1);
+    let node = cluster.node(0);
+    node.json(&["node", "cordon", "node-0"]);
+    cluster.template(1, "warm");
+    let forked = cluster.node(1).json(&["fork", "warm", "--on", "node-1"]);
+    let machine = forked["children"][0]["id"].as_str().unwrap();
+    node.json(&["node", "drain", "node-1"]);
+    let causes = [
+        format!("machine {machine} cannot move: no other node is open"),
+        "template warm cannot be copied: no other node is open".to_owned(),
+    ];
+    for command in [&["node", "ls"][..], &["node", "show", "node-1"]] {
+        eventually("the causes are shown", || {
+            let said = node.cli(command);
+            causes.iter().all(|cause| said.out.contains(cause.as_str()))
+        });
+    }
+    node.json(&["node", "undrain", "node-1"]);
+    eventually("no cause is left", || {
+        cluster.row(0, 1)["is_draining"] == false && cluster.row(0, 1)["drain_waits_for"].is_null()
+    });
+}

@@ -75,6 +75,9 @@ pub struct NodeRow {
     /// Version of farfork that the node runs. Missing for nodes with a version from before this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
+    /// Reasons why a draining node is not drained yet, such as machines that cannot move and data that no other node has.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub drain_waits_for: Vec<String>,
 }
 
 /// Status that a node reports about itself: its current machines and images, and counters since it started.
@@ -106,6 +109,9 @@ pub struct NodeFactsAnswer {
     /// CPU that guests see on the node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cpu: Option<Cpu>,
+    /// Reasons why the node is not drained yet, if it is draining. Covers only the tenants that the caller may access.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub drain_waits_for: Vec<String>,
 }
 
 /// Number of images that a node has opened from other nodes, by state.

@@ -35,6 +35,7 @@
 //! | [`tasks`] | state, output and files of one task |
 //! | `exchange` | jobs, outputs, payloads and CPUID tables, as members exchange them |
 //! | [`nodes`] | listing, admitting, draining and removing nodes; explaining placement |
+//! | `drain` | why a draining node is not drained yet |
 //! | `status` | status and metrics of this node |
 //! | `trust` | trusted nodes outside the cluster |
 //! | [`users`] | users of the cluster, and their authentication |
@@ -48,6 +49,7 @@ mod changes;
 mod checkpoint_names;
 mod cleanup;
 mod copies;
+mod drain;
 pub mod error;
 pub mod events;
 mod exchange;
@@ -128,6 +130,7 @@ struct Shared {
     quotas: OnceLock<Arc<Quotas>>,
     usage: usage::UsageFiles,
     pauses: paused::Pauses,
+    failed_moves: drain::FailedMoves,
     places: whereabouts::Places,
     store_calls: store::StoreCalls,
     transfers: push::Transfers,
@@ -150,6 +153,7 @@ impl Operations {
             quotas: OnceLock::new(),
             usage: Default::default(),
             pauses: Default::default(),
+            failed_moves: Default::default(),
             places: Default::default(),
             store_calls: Default::default(),
             transfers: Default::default(),

@@ -15,6 +15,7 @@ use node::{NodeError, ShortId};
 use types::{Name, NodeId};
 use uuid::Uuid;
 
+use super::drain::waits_for_in_state;
 use super::fork::check_amounts;
 use super::{OperationError, Operations};
 use crate::error::ClusterError;
@@ -50,8 +51,9 @@ impl Operations {
     /// [`OperationError`] if the node is not in a cluster, or a quorum is needed and there is none.
     pub async fn cluster_status(&self, is_stale: bool) -> Result<ClusterAnswer, OperationError> {
         let member = self.member()?;
-        let running = if is_stale { BTreeMap::new() } else { self.running_on_draining_nodes(&*member.read().await?).await };
-        if !running.is_empty() {
+        let caller = Caller::of_node(self.node_id(), None);
+        let draining = if is_stale { BTreeMap::new() } else { self.ask_draining_nodes(&*member.read().await?, &caller).await };
+        if !draining.is_empty() {
             // A machine that has just left must show as a move.
             member.read().await?;
         }
@@ -59,7 +61,7 @@ impl Operations {
         let (usage, in_use, voters) = (state.usage(), state.in_use(), member.consensus.voters());
         let room_of = |all: &BTreeMap<NodeId, Resources>, id: &NodeId| {
             let recorded = room(all.get(id).copied().unwrap_or_default());
-            Room { machines: recorded.machines.max(running.get(id).copied().unwrap_or(0)), ..recorded }
+            Room { machines: recorded.machines.max(draining.get(id).map_or(0, |facts| facts.running)), ..recorded }
         };
         let row = |(id, node): (&NodeId, &Node)| NodeRow {
             id: *id,
@@ -77,6 +79,11 @@ impl Operations {
             images: state.images.values().filter(|image| image.holders.contains_key(id)).count() as u64,
             cpu: Some((&node.facts.profile).into()),
             version: node.facts.labels.get(VERSION).cloned(),
+            drain_waits_for: match draining.get(id) {
+                Some(facts) if !facts.drain_waits_for.is_empty() => facts.drain_waits_for.clone(),
+                // The node does not respond, is too old to report causes, or has not learned of its drain yet.
+                _ => waits_for_in_state(&state, *id, &caller),
+            },
         };
         Ok(ClusterAnswer {
             node: member.node(),
@@ -88,13 +95,13 @@ impl Operations {
         })
     }
 
-    /// Asks the draining nodes how many machines they run, and omits those that do not respond. The state learns of branches and
+    /// Asks the draining nodes for their status, and omits those that do not respond. The state learns of branches and
     /// moved machines with a delay, during which a node would look drained.
-    async fn running_on_draining_nodes(&self, state: &State) -> BTreeMap<NodeId, u64> {
-        let (caller, mut requests) = (&Caller::of_node(self.node_id(), None), Vec::new());
+    async fn ask_draining_nodes(&self, state: &State, caller: &Caller) -> BTreeMap<NodeId, NodeFactsAnswer> {
+        let mut requests = Vec::new();
         for (&id, node) in &state.nodes {
             if node.is_draining && node.life == Life::Up {
-                requests.push(async move { Some((id, self.node_facts(caller, &id.to_string(), false).await.ok()?.running)) });
+                requests.push(async move { Some((id, self.node_facts(caller, &id.to_string(), false).await.ok()?)) });
             }
         }
         futures_util::future::join_all(requests).await.into_iter().flatten().collect()

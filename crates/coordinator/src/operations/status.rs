@@ -70,6 +70,7 @@ impl Operations {
 
     /// Returns the status of this node's machines and images, limited to the images that the caller may see.
     pub(super) async fn local_facts(&self, caller: &Caller) -> Result<NodeFactsAnswer, OperationError> {
+        let drain_waits_for = self.drain_waits_for(caller);
         let caller = caller.clone();
         let reading = self.host().run_read_only(move |service: &Service| {
             let (mut images, running) = service.images_and_running();
@@ -95,6 +96,7 @@ impl Operations {
             memory: memory(self.host().service()),
             images: images.iter().map(|view| image(view, &running)).collect(),
             cpu: Some((&cpu).into()),
+            drain_waits_for,
         })
     }
 

@@ -240,6 +240,7 @@ impl Operations {
             tokio::time::sleep(DRAIN_INTERVAL).await;
             failed.retain(|_, at| at.elapsed() < DRAIN_RETRY_DELAY && is_draining());
             if !is_draining() {
+                self.shared.failed_moves.lock().clear();
                 continue;
             }
             let movable = self.host().service().machines().all().into_iter().filter(|machine| check_movable(machine).is_ok());
@@ -253,6 +254,7 @@ impl Operations {
                 .await;
             for (id, error) in results.into_iter().filter_map(|(id, result)| Some((id, result.err()?))) {
                 tracing::warn!(machine = %id, %error, remedy = error.remedy(), "cannot move a machine off a draining node; will retry");
+                self.shared.failed_moves.lock().insert(id, format!("{error}; {}", error.remedy()));
                 failed.insert(id, Instant::now());
             }
         }
