@@ -23,6 +23,19 @@ fn cluster_listing_names_the_nodes_of_each_template() {
 }
 
 #[test]
+fn template_on_two_other_nodes_is_listed_once() {
+    let mut cluster = Cluster::unstarted("once", 3);
+    cluster.node_args.push("--template-copies=2".to_owned());
+    let cluster = cluster.joined(1);
+    // A cordoned node gets no copies.
+    cluster.node(0).json(&["node", "cordon", "node-0"]);
+    cluster.template(1, "warm");
+    let list = |host: usize| cluster.node(host).http("GET", "/v1/templates", b"").json();
+    eventually("a second node has the template", || list(2)["templates"][0]["name"] == "warm");
+    assert_eq!(list(0)["elsewhere"].as_array().unwrap().len(), 1);
+}
+
+#[test]
 fn lone_node_ignores_the_cluster_parameter() {
     let node = Node::start("");
     let forked = node.json(&["fork", "--guest", "probe", "--memory", "16MiB"]);

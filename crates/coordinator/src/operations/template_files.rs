@@ -74,7 +74,9 @@ impl Operations {
                 answer.elsewhere.push(Template { name, image, file_bytes: None, node: None, damage: None, building, built });
             }
         }
-        answer.elsewhere.sort_by(|one, other| one.name.cmp(&other.name));
+        // Several nodes may have a template. List it once, with an intact file if there is one.
+        answer.elsewhere.sort_by(|one, other| (&one.name, one.damage.is_some()).cmp(&(&other.name, other.damage.is_some())));
+        answer.elsewhere.dedup_by(|later, first| later.name == first.name);
         Ok(answer)
     }
 
