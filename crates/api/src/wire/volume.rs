@@ -58,7 +58,7 @@ pub struct Volume {
     pub data_bytes: u64,
     /// Time of creation, in milliseconds since 1970.
     pub created_unix_ms: u64,
-    /// Names of the nodes that store a copy.
+    /// Names of the nodes that store a copy of the current content, except those that are lost.
     pub copies: Vec<String>,
     /// The machine that writes to it, if any.
     pub writer: Option<VolumeWriter>,

@@ -91,7 +91,7 @@ pub enum Refusal {
     VolumeLocked { name: Name, machine: MachineId, node: NodeId },
     #[error("the volume has changed in the meantime")]
     VolumeChanged,
-    #[error("node {node} has the only copy of data of volume {}", name.as_ref().map_or("versions that machines still use", Name::as_str))]
+    #[error("node {node} has the only copy of {}", volume_or_version(name.as_ref()))]
     HasVolume { node: NodeId, name: Option<Name> },
     #[error("the lineage or its tenant has reached its limit of {0} claims")]
     TooManyClaims(usize),
@@ -154,7 +154,7 @@ impl Refusal {
             Self::TooManyVolumes(_) => "remove volumes that are no longer needed (farfork volume rm)",
             Self::VolumeLocked { .. } => "kill that machine first; others can mount the volume with :ro or :cow meanwhile",
             Self::HasVolume { .. } => {
-                "drain it and wait until `farfork volume ls` shows other copies; revoke it if it is permanently gone"
+                "drain it and wait until `farfork node ls` shows it as drained; revoke it if it is permanently gone"
             }
             Self::TooManyPaused(_) => "kill paused machines that are no longer needed (farfork ls --paused)",
             Self::HasPaused { .. } => "drain it and wait until another node has a copy, or kill the machine",
@@ -164,5 +164,12 @@ impl Refusal {
                 "the cluster's state was lost with this node's log; create a new cluster (templates remain in the nodes' stores)"
             }
         }
+    }
+}
+
+fn volume_or_version(name: Option<&Name>) -> String {
+    match name {
+        Some(name) => format!("volume {name}"),
+        None => "an earlier version of a volume, which a machine or snapshot has mounted".to_owned(),
     }
 }

@@ -6,13 +6,13 @@ use std::time::Duration;
 use api::wire::{self, ClusterAnswer, ErrorAnswer, ExplainAnswer, Explained, MachineAnswer, NodeFactsAnswer, NodeRow, Room};
 use api::{Caller, segment};
 use control::Answer;
-use control::command::Command;
+use control::command::{Command, Refusal};
 use control::place::Verdict;
 use control::state::node::VERSION;
 use control::state::{ImageKey, Life, Node, Resources, Role, State};
 use hyper::Method;
 use node::{NodeError, ShortId};
-use types::{Name, NodeId};
+use types::{FullName, Name, NodeId};
 use uuid::Uuid;
 
 use super::drain::waits_for_in_state;
@@ -145,7 +145,17 @@ impl Operations {
             Change::Revoke => Command::Revoke { node },
             Change::Remove => Command::Remove { node },
         };
-        Ok(propose_change(member, command).await?)
+        let Err(error) = propose_change(member, command).await else { return Ok(()) };
+        // The cluster has one refusal for a volume's writer and for its only copy.
+        let is_for_volume = matches!(error, ClusterError::Refused(Refusal::HasVolume { .. }));
+        let error = OperationError::from(error);
+        match describe_writer(&member.consensus.stale(), node).filter(|_| is_for_volume) {
+            Some(message) => {
+                let remedy = "kill that machine, or start the node if it is down; revoke the node if it is permanently gone";
+                Err(OperationError::new(error.api_code(), message, remedy))
+            }
+            None => Err(error),
+        }
     }
 
     /// Returns the machines, images and other status of a node. The node is given by its name, its ID or a suffix of its ID.
@@ -284,6 +294,16 @@ async fn propose_change(member: &Membership, command: Command) -> Result<(), Clu
     }
 }
 
+/// Describes a machine on `node` that writes to a volume, if there is one.
+fn describe_writer(state: &State, node: NodeId) -> Option<String> {
+    state.volumes.named.iter().find_map(|((tenant, name), volume)| {
+        let machine = volume.writer.filter(|writer| writer.node == node)?.machine;
+        let volume = FullName { tenant: tenant.clone(), name: name.clone() };
+        let node = name_of(state, node);
+        Some(format!("machine {machine} on node {node} writes to volume {volume}, and other copies may lack its changes"))
+    })
+}
+
 fn room(of: Resources) -> Room {
     let Resources { memory_bytes, cpu_millis, machines } = of;
     Room { memory_bytes, cpu_millis, machines }
@@ -294,5 +314,31 @@ fn life(life: Life) -> &'static str {
         Life::Up => "up",
         Life::Suspect => "suspect",
         Life::Lost => "lost",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use control::state::{Volume, Writer};
+    use types::{Digest, DiskSize, MachineId, Tenant};
+
+    use super::*;
+
+    #[test]
+    fn only_the_node_of_a_writer_is_described_as_writing() {
+        let [writing, other] = [1, 2].map(|number| NodeId::from_uuid(Uuid::from_u128(number)));
+        let volume = Volume {
+            id: Uuid::nil(),
+            size: DiskSize::from_bytes(1 << 30).unwrap(),
+            digest: Digest::of(b"version"),
+            fallback: None,
+            pending: None,
+            writer: Some(Writer { node: writing, machine: MachineId::from_uuid(Uuid::from_u128(3)) }),
+            token: "token".to_owned().into(),
+        };
+        let mut state = State::default();
+        state.volumes.named.insert((Tenant::default(), Name::parse("data").unwrap()), volume);
+        assert!(describe_writer(&state, writing).unwrap().contains("writes to volume data"));
+        assert_eq!(describe_writer(&state, other), None);
     }
 }

@@ -4,7 +4,7 @@ use api::wire::{CreateVolumeQuery, Volume, VolumeMount, VolumeWriter, VolumesAns
 use api::{Caller, Denied};
 use control::State;
 use control::command::Refusal;
-use control::state::{self, VolumeStep, format};
+use control::state::{self, Life, VolumeStep, format};
 use futures_util::future::BoxFuture;
 use node::NodeError;
 use node::stay::generate_secret;
@@ -155,6 +155,8 @@ fn volume_name(caller: &Caller, given: &str) -> Result<FullName, OperationError>
 
 fn view(state: &State, name: &FullName, volume: &state::Volume) -> Volume {
     let version = state.volumes.version(&name.tenant, volume.digest);
+    let copies = version.into_iter().flat_map(|version| &version.copies);
+    let available = copies.filter(|id| state.nodes.get(*id).is_some_and(|node| node.life != Life::Lost));
     Volume {
         name: name.to_string(),
         id: volume.id,
@@ -162,7 +164,7 @@ fn view(state: &State, name: &FullName, volume: &state::Volume) -> Volume {
         data_bytes: version.map_or(0, |version| version.data_bytes),
         // The first 48 bits of a version 7 UUID are its Unix time in milliseconds.
         created_unix_ms: volume.id.as_u64_pair().0 >> 16,
-        copies: version.into_iter().flat_map(|version| &version.copies).map(|node| name_of(state, *node)).collect(),
+        copies: available.map(|node| name_of(state, *node)).collect(),
         writer: volume.writer.map(|writer| VolumeWriter { machine: writer.machine, node: writer.node }),
     }
 }
