@@ -326,6 +326,14 @@ fn events_and_usage_cover_the_cluster_and_only_the_own_tenant() {
     assert!(followed.any(|event| event["labels"]["late"] == "2"));
     follower.kill().unwrap();
     follower.wait().unwrap();
+
+    // A revoked node takes its usage with it.
+    cluster.node(0).json(&["node", "revoke", "node-2"]);
+    eventually("the report is marked as partial", || {
+        let said = cluster.node(0).cli(&["usage"]);
+        said.code == Some(5) && said.err.contains("has left the cluster")
+    });
+    eventually("later days are complete", || cluster.node(0).cli(&["usage", "--since", "2999-01-01"]).code == Some(0));
 }
 
 #[test]

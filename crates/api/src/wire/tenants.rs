@@ -105,7 +105,7 @@ pub struct UsageRow {
 pub struct UsageAnswer {
     /// Rows, sorted by tenant and value.
     pub rows: Vec<UsageRow>,
-    /// IDs of nodes that did not respond. Their usage is missing.
+    /// IDs of nodes that did not respond, or that were removed or revoked on or after the first day. Their usage is missing.
     #[schema(value_type = Vec<String>)]
     pub unheard: Vec<NodeId>,
 }

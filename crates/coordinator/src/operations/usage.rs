@@ -9,13 +9,14 @@ use std::time::{Duration, SystemTime};
 
 use api::wire::{UsageAnswer, UsageQuery, UsageRow};
 use api::{Caller, ErrorCode, segment};
+use control::State;
 use hyper::Method;
 use node::NodeError;
 use node::registry::{Metered, Totals};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use time::{Date, Month, OffsetDateTime};
-use types::Tenant;
+use types::{NodeId, Tenant};
 
 use super::{OperationError, Operations};
 
@@ -25,6 +26,8 @@ const RETENTION: Duration = Duration::from_hours(400 * 24);
 /// Maximum number of label values for each tenant, day and node. Machines with further ones count as unlabelled.
 const VALUES_MAX: usize = 10_000;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+/// Name of the file with the [`Departures`].
+const DEPARTURES: &str = "departures.json";
 
 /// The usage files of a node.
 #[derive(Default)]
@@ -44,6 +47,14 @@ struct Day {
     tenants: Tenants,
 }
 
+/// The nodes that have left the cluster, and have taken their usage with them.
+#[derive(Serialize, Deserialize)]
+struct Departures {
+    format: u32,
+    /// Each node with the day on which this node first saw that it had left.
+    nodes: Vec<(NodeId, String)>,
+}
+
 impl Operations {
     /// Starts writing usage to this directory. Must be called within a Tokio runtime.
     pub fn start_metering(&self, directory: PathBuf) {
@@ -53,7 +64,12 @@ impl Operations {
             loop {
                 tokio::time::sleep(FLUSH_INTERVAL).await;
                 let own = own.clone();
-                tokio::task::spawn_blocking(move || drop(own.flush_usage())).await.unwrap_or_default();
+                let writing = tokio::task::spawn_blocking(move || {
+                    own.flush_usage();
+                    own.record_departures()
+                        .unwrap_or_else(|error| tracing::warn!(%error, "cannot record the nodes that have left"));
+                });
+                writing.await.unwrap_or_default();
             }
         });
     }
@@ -73,6 +89,7 @@ impl Operations {
             let remedy = "give only its name, to get a row for each of its values";
             return Err(OperationError::new(ErrorCode::BadRequest, "the label has a value", remedy));
         }
+        let first_day = (*days.start()).max(day_of(identity::clock::wall() - RETENTION));
         let (own, label) = (self.clone(), query.label.clone());
         let reading = tokio::task::spawn_blocking(move || {
             let (mut rows, unwritten) = (Rows::new(), own.flush_usage());
@@ -86,11 +103,12 @@ impl Operations {
             if days.contains(&day_of(identity::clock::wall())) {
                 add(unwritten);
             }
-            Ok::<Rows, io::Error>(rows)
+            Ok::<_, io::Error>((rows, own.read_departures()))
         });
         let failed =
             |error| OperationError::new(ErrorCode::Store, format!("cannot read the usage: {error}"), "check that file");
-        let (mut rows, mut unheard) = (reading.await.map_err(|_| NodeError::Panicked)?.map_err(failed)?, Vec::new());
+        let (mut rows, recorded) = reading.await.map_err(|_| NodeError::Panicked)?.map_err(failed)?;
+        let mut unheard = Vec::new();
         if let Some(member) = self.member().ok().filter(|_| !is_forwarded) {
             let parameters = [("since", query.since), ("until", query.until), ("label", query.label), ("tenant", query.tenant)];
             let parameters = parameters.into_iter().filter_map(|(name, value)| Some(format!("{name}={}", segment(&value?))));
@@ -101,6 +119,8 @@ impl Operations {
             };
             let (state, others) = (member.consensus.stale(), member.others());
             unheard.extend(state.nodes.keys().filter(|node| **node != member.node() && !others.contains(node)));
+            let departed = departures(&state, &recorded, day_of(identity::clock::wall()));
+            unheard.extend(departed.into_iter().filter(|(_, day)| *day >= first_day).map(|(node, _)| node));
             for (node, response) in futures_util::future::join_all(others.into_iter().map(ask)).await {
                 let Ok(Ok(Ok(response))) = response else {
                     unheard.push(node);
@@ -149,6 +169,28 @@ impl Operations {
         unwritten.clone()
     }
 
+    /// Returns the recorded days on which nodes have left. If they cannot be read, all nodes count as having left today.
+    fn read_departures(&self) -> BTreeMap<NodeId, Date> {
+        let bytes = self.shared.usage.directory.get().and_then(|directory| fs::read(directory.join(DEPARTURES)).ok());
+        let file = bytes.and_then(|bytes| serde_json::from_slice::<Departures>(&bytes).ok());
+        let nodes = file.filter(|file| file.format == FORMAT).map(|file| file.nodes).unwrap_or_default();
+        nodes.into_iter().filter_map(|(node, day)| Some((node, parse_day(&day).ok()?))).collect()
+    }
+
+    fn record_departures(&self) -> io::Result<()> {
+        let (Some(directory), Ok(member)) = (self.shared.usage.directory.get(), self.member()) else { return Ok(()) };
+        let state = member.consensus.stale();
+        let recorded = self.read_departures();
+        let current = departures(&state, &recorded, day_of(identity::clock::wall()));
+        if current == recorded || !member.is_registered(&state) {
+            return Ok(());
+        }
+        let nodes = current.into_iter().map(|(node, day)| (node, day.to_string())).collect();
+        fs::create_dir_all(directory)?;
+        fs::write(directory.join("new-departures"), serde_json::to_vec(&Departures { format: FORMAT, nodes })?)?;
+        fs::rename(directory.join("new-departures"), directory.join(DEPARTURES))
+    }
+
     fn usage_files(&self) -> io::Result<Vec<(Date, PathBuf)>> {
         let Some(directory) = self.shared.usage.directory.get().filter(|directory| directory.exists()) else {
             return Ok(Vec::new());
@@ -159,6 +201,14 @@ impl Operations {
             .filter_map(|path| Some((parse_day(path.file_name()?.to_str()?.strip_suffix(".json")?).ok()?, path)))
             .collect())
     }
+}
+
+/// Returns the nodes that were removed or revoked, each with its recorded day or else `today`. A repaired node still has its files.
+fn departures(state: &State, recorded: &BTreeMap<NodeId, Date>, today: Date) -> BTreeMap<NodeId, Date> {
+    let gone = state.revoked.iter().chain(state.removed.keys()).map(|node| state.current_id(*node));
+    gone.filter(|node| !state.nodes.contains_key(node))
+        .map(|node| (node, recorded.get(&node).copied().unwrap_or(today)))
+        .collect()
 }
 
 fn read_day(path: &Path) -> io::Result<Tenants> {
