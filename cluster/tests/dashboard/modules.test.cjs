@@ -74,6 +74,20 @@ test("a deep lineage with a cycle has each machine once", async () => {
   assert.deepEqual(shape, [20_001, 20_000, 20_000]);
 });
 
+test("identical images of two tenants keep their own names and counts", async () => {
+  const images = await page.evaluate(async () => {
+    const [{ Cluster }, { imagesOf }] = [await import("./cluster.js"), await import("./images.js")];
+    const cluster = new Cluster({ who: "root", level: "admin", tenant: null, node: "n" }, AbortSignal.abort());
+    const copy = (tenant, name, running) => ({ image: "ab".repeat(32), tenant, name, running });
+    cluster.nodes = [{ id: "n", facts: { images: [copy("red", "app", 3), copy("red", null, 1), copy("blue", "secret", 0)] } }];
+    return imagesOf(cluster).map(({ name, running, copies }) => [name, running, copies.get("n").running]);
+  });
+  assert.deepEqual(images, [
+    ["red/app", 4, 4],
+    ["blue/secret", 0, 0],
+  ]);
+});
+
 for (const layout of ["links", "rows"]) {
   test(`a link keeps its target and the focus while a list of ${layout} changes`, async () => {
     const orders = ["abcd", "cabd", "dbac", "xcy", "c", "abxcdy", "ydcxba"];

@@ -68,6 +68,16 @@ test("the tree follows forks across nodes, and works by keyboard", async (t) => 
   await rowOf(page, parent).waitFor();
 });
 
+test("a machine stays under its template after a move, and while it is paused", async (t) => {
+  const [moved, paused] = await children("fork", "base", "--on=node-0", "-n", "2");
+  await cli("move", moved, "--to=node-1");
+  await cli("pause", paused);
+  const page = await stage.open(t, "machines");
+  await rowOf(page, paused).waitFor();
+  await see(page, "[aria-level='1']", /^base4 machines/);
+  for (const id of [moved, paused]) await cli("kill", id);
+});
+
 test("the terminal runs a shell and full-screen programs", async (t) => {
   const page = await stage.open(t, `machines/${branch}`, admin);
   const enter = (line) => page.keyboard.type(`${line}\n`);

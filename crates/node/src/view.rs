@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use agent::protocol::Outcome;
 use api::wire::{
-    BuildingNow, Child, Console, EndedBecause, Failed, Failure, ForkAnswer, Freeze, Image, Machine, MachineAnswer, Ready,
-    Residency, Source, StageTook, Stages, State, StepTook, TaskOf, Template, Usage,
+    BuildingNow, Child, Console, EndedBecause, EventKind, Failed, Failure, ForkAnswer, Freeze, History, Image, Machine,
+    MachineAnswer, Ready, Residency, Source, StageTook, Stages, State, StepTook, TaskOf, Template, Usage,
 };
 use types::{Digest, ImageId};
 
@@ -61,6 +61,7 @@ pub fn machine(
         id: machine.forked.id,
         image: machine.image,
         image_digest: digest.map(|digest| digest.to_string()),
+        origin_digest: origin_digest(&machine.history),
         tenant: machine.tenant.to_string(),
         parent: machine.parent,
         state: if ended.is_some() { State::Ended } else { State::Running },
@@ -82,6 +83,12 @@ pub fn machine(
         task: machine.task.map(|(job, task)| TaskOf { job, task }),
         node: None,
     }
+}
+
+/// Returns the digest of the image with which a history begins, if it was recorded.
+#[must_use]
+pub fn origin_digest(history: &History) -> Option<String> {
+    history.events.first().filter(|event| event.kind == EventKind::Fork)?.source.clone()
 }
 
 /// Builds the response for one machine, with its resource usage and console output.

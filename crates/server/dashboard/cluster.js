@@ -19,7 +19,8 @@ const CHECKPOINT_NAME = /farfork-checkpoint\.[0-9a-f]{24}([0-9a-f]{8})$/;
  * @property {number} createdMs
  * @property {string} [node]
  * @property {string} [parent]
- * @property {string} [image] Digest or ID. Events lack it, so it is missing until the list is read again.
+ * @property {string} [image] Key of its image. Events lack it, so it is missing until the list is read again.
+ * @property {string} [origin] Key of the image with which its history begins.
  * @property {string} [job]
  * @property {number} [readyUs]
  */
@@ -110,10 +111,20 @@ export class Cluster extends EventTarget {
     return h("span", `node ${this.nodeColour(id)}`, this.nodeName(id));
   }
 
-  /** Returns the names of the images that have one, by digest or ID. */
+  /**
+   * Returns the key of an image: its digest or ID, and its tenant unless that is the user's. Tenants can share a digest.
+   * @param {string} tenant @param {string} image
+   */
+  imageKey(tenant, image) {
+    return tenant === (this.who.tenant ?? "default") ? image : `${image}@${tenant}`;
+  }
+
+  /** Returns the names of the images that have one, by key. */
   imageNames() {
     const images = this.nodes.flatMap((node) => node.facts?.images ?? []);
-    return new Map(images.flatMap(({ image, name, tenant }) => (name ? [[image, this.#qualify(tenant, name)]] : [])));
+    return new Map(
+      images.flatMap(({ image, name, tenant }) => (name ? [[this.imageKey(tenant, image), this.#qualify(tenant, name)]] : [])),
+    );
   }
 
   /** Requests a report from each node. Returns an interval that keeps the request rate independent of the number of nodes. */
@@ -249,17 +260,19 @@ export class Cluster extends EventTarget {
       const fork = known?.image
         ? known
         : {
-            image: machine.image_digest ?? machine.image,
+            image: this.imageKey(machine.tenant, machine.image_digest ?? machine.image),
             parent: known?.parent ?? machine.parent ?? undefined,
             createdMs: machine.created_unix_ms,
             readyUs: machine.ready?.after_us ?? machine.first_us,
           };
       const { id, state, tenant, labels = {}, task, node = this.who.node } = machine;
-      this.#add({ ...fork, id, state, tenant, labels, node, job: task?.job });
+      const origin = machine.origin_digest && this.imageKey(tenant, machine.origin_digest);
+      this.#add({ ...fork, id, state, tenant, labels, node, origin, job: task?.job });
     };
     listed.filter((machine) => machine.state === "ended").forEach(add);
-    for (const { id, tenant, labels, created_unix_ms: createdMs } of paused) {
-      this.#add({ ...this.machines.get(id), id, tenant, labels, createdMs, state: "paused", node: undefined });
+    for (const { id, tenant, labels, created_unix_ms: createdMs, origin_digest: digest } of paused) {
+      const origin = digest && this.imageKey(tenant, digest);
+      this.#add({ ...this.machines.get(id), id, tenant, labels, createdMs, origin, state: "paused", node: undefined });
     }
     listed.filter((machine) => machine.state === "running").forEach(add);
     const ended = [...this.machines.values()].filter((machine) => machine.state === "ended");

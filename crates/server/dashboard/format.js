@@ -35,6 +35,9 @@ export const ago = (unixMs) => `${duration(Date.now() - unixMs)} ago`.replaceAll
 /** Shortens an ID to its end and a digest to its start, as the command line does. @param {string} id */
 export const short = (id) => (id.length === 64 ? id.slice(0, 8) : id.slice(-8));
 
+/** Shortens the key of an image, and keeps its tenant. @param {string} key */
+export const shortImage = (key) => key.replace(/^[^@]+/, (id) => short(id));
+
 /** @param {unknown} error */
 export function message(error) {
   const text = error instanceof Error ? error.message : String(error);

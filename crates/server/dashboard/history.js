@@ -6,7 +6,11 @@ import { ago, bytes, short } from "./format.js";
 import { failure, link, table } from "./widgets.js";
 
 /** @type {import("./machine.js").Tab} */
-export function historyTab(root, _cluster, id, signal) {
+export function historyTab(root, cluster, id, signal) {
+  const imageKey = (/** @type {string} */ image) => {
+    const tenant = cluster.machines.get(id)?.tenant;
+    return tenant && image ? cluster.imageKey(tenant, image) : image;
+  };
   return async () => {
     try {
       /** @type {Wire.History} */
@@ -22,7 +26,7 @@ export function historyTab(root, _cluster, id, signal) {
               h(
                 "li",
                 { "data-key": event.unix_ms },
-                h("span", "", describe(event)),
+                h("span", "", describe(event, imageKey)),
                 h("span", "muted", link("machines", event.machine), ` · ${ago(event.unix_ms)}`),
               ),
             ),
@@ -55,11 +59,11 @@ export function effectsTable(effects) {
   return rows.length > 0 && table(["Connection", "Sent", "Received"], rows);
 }
 
-/** @param {Wire.HistoryEvent} event */
-function describe({ id, kind, source = "", message }) {
+/** @param {Wire.HistoryEvent} event @param {(image: string) => string} imageKey */
+function describe({ id, kind, source = "", message }, imageKey) {
   switch (kind) {
     case "fork":
-      return ["Forked from ", link("images", source, message)];
+      return ["Forked from ", link("images", imageKey(source), message)];
     case "branch":
       return ["Branched from ", link("machines", source)];
     case "checkpoint":

@@ -2,7 +2,7 @@
 
 import { ApiError, json } from "./api.js";
 import { h, oncePerFrame, render } from "./dom.js";
-import { bytes, count, micros, number, short } from "./format.js";
+import { bytes, count, micros, number, short, shortImage } from "./format.js";
 import { badge, card, empty, facts, heading } from "./widgets.js";
 
 /** @typedef {import("./cluster.js").Cluster} Cluster */
@@ -58,7 +58,8 @@ export function imagesView(root, cluster, signal) {
       await Promise.all(
         wanted.map(async (node) => {
           try {
-            extents.set(node, await json(`images/${selected}/extents${cluster.isStandalone ? "" : `?on=${node}`}`, signal));
+            const { id, image } = copies.get(node);
+            extents.set(node, await json(`images/${id ?? image}/extents${cluster.isStandalone ? "" : `?on=${node}`}`, signal));
           } catch (error) {
             // The node has dropped the image since its last report.
             if (!(error instanceof ApiError) || error.status !== 404) throw error;
@@ -73,7 +74,7 @@ export function imagesView(root, cluster, signal) {
 }
 
 /** Returns the images in the nodes' memory, those with the most machines first. @param {Cluster} cluster */
-function imagesOf(cluster) {
+export function imagesOf(cluster) {
   const names = cluster.imageNames();
   for (const { image, parent } of cluster.machines.values()) {
     if (image && parent && !names.has(image)) names.set(image, `branch of ${short(parent)}`);
@@ -82,14 +83,12 @@ function imagesOf(cluster) {
   const images = new Map();
   for (const node of cluster.nodes.filter((node) => !node.error)) {
     for (const copy of node.facts?.images ?? []) {
-      const image = images.get(copy.image) ?? {
-        id: copy.image,
-        name: names.get(copy.image) ?? "",
-        running: 0,
-        copies: new Map(),
-      };
+      const key = cluster.imageKey(copy.tenant, copy.image);
+      const image = images.get(key) ?? { id: key, name: names.get(key) ?? "", running: 0, copies: new Map() };
       image.running += copy.running;
-      image.copies.set(node.id, copy);
+      // A node can have an image twice.
+      const first = image.copies.get(node.id);
+      image.copies.set(node.id, first ? { ...first, running: first.running + copy.running } : copy);
       images.set(image.id, image);
     }
   }
@@ -102,7 +101,7 @@ function choice({ id, name, running, copies }, isSelected) {
   return h(
     "a",
     { href: `#/images/${id}`, "aria-current": isSelected && "true" },
-    h("strong", name ? "" : "mono", name || short(id)),
+    h("strong", name ? "" : "mono", name || shortImage(id)),
     isPartial && badge("partial", "info"),
     h("span", "muted", `${count(running, "machine")} · ${count(copies.size, "node")}`),
   );

@@ -4,7 +4,7 @@
 
 /**
  * @typedef {object} Row
- * @property {string} key A machine's ID; or for a group `image:DIGEST`, `job:ID`, `diff:`, `new:` or `other:`.
+ * @property {string} key A machine's ID; or for a group `image:KEY`, `job:ID`, `diff:`, `new:` or `other:`.
  * @property {Machine} [machine]
  * @property {Row} [parent]
  * @property {Row[]} children
@@ -71,7 +71,8 @@ export const isDiffReader = (machine) => "farfork.diff" in machine.labels;
 
 /** @param {Machine} machine */
 function groupOf(machine) {
-  const { job, image, parent, state } = machine;
+  const { job, parent, state } = machine;
+  const image = machine.origin ?? machine.image;
   if (isDiffReader(machine)) return "diff:";
   if (job) return `job:${job}`;
   if (parent) return "other:";

@@ -77,7 +77,7 @@ function detailsTab(root, cluster, id, signal) {
 /** @param {import("./cluster.js").Cluster} cluster @param {Wire.MachineDetails} details */
 function details(cluster, { machine, usage, residency, console }) {
   const { ended, ready, task, parent, labels } = machine;
-  const image = machine.image_digest ?? machine.image;
+  const image = cluster.imageKey(machine.tenant, machine.image_digest ?? machine.image);
   return [
     facts({
       ID: h("span", "mono", machine.id),

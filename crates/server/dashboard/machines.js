@@ -1,7 +1,7 @@
 // The view of the tree of forks, beside the selected machine.
 
 import { h, oncePerFrame, render } from "./dom.js";
-import { count, duration, micros, short } from "./format.js";
+import { count, duration, micros, short, shortImage } from "./format.js";
 import { buildTree } from "./lineage.js";
 import { machinePanel } from "./machine.js";
 import { Tree } from "./tree.js";
@@ -15,7 +15,7 @@ export function machinesView(root, cluster, signal) {
   /** @param {string} key */
   const groupName = (key) => {
     const [kind, id] = key.split(":");
-    if (kind === "image") return imageNames.get(id) ?? `image ${short(id)}`;
+    if (kind === "image") return imageNames.get(id) ?? `image ${shortImage(id)}`;
     return kind === "job"
       ? `job ${short(id)}`
       : ({ diff: "Readers for diffs", new: "Just started" }[kind] ?? "Origin not listed");
@@ -36,13 +36,13 @@ export function machinesView(root, cluster, signal) {
   });
 
   /** @param {import("./cluster.js").Machine} machine */
-  const searchText = ({ id, node, tenant, state, image = "", labels }) =>
+  const searchText = ({ id, node, tenant, state, image = "", origin = image, labels }) =>
     [
       id,
       node && cluster.nodeName(node),
       tenant,
       state,
-      imageNames.get(image),
+      imageNames.get(origin),
       ...Object.entries(labels).map((label) => label.join("=")),
     ]
       .join(" ")

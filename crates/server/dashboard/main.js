@@ -18,7 +18,7 @@ import { failure } from "./widgets.js";
 /** @type {Record<string, View>} */
 const VIEWS = { nodes: nodesView, machines: machinesView, images: imagesView, jobs: jobsView, latency: latencyView };
 /** Any site can link to a route, so a route only selects what is shown, and an ID cannot change the path of a request. */
-const ROUTE = /^#\/(nodes|machines|images|jobs|latency)(?:\/([0-9a-f-]+))?$/;
+const ROUTE = /^#\/(nodes|machines|images|jobs|latency)(?:\/([0-9a-f-]+(?:@[\w.-]+)?))?$/;
 
 const [main, nav, session, problems] = ["main", "nav", "#session", "#problems"].map(
   (selector) => /** @type {HTMLElement} */ (document.querySelector(selector)),

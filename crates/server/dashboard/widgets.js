@@ -21,7 +21,8 @@ export const empty = (text, command) => h("div", "empty", h("p", "", text), comm
 export const failure = (error) => h("p", { class: "notice bad", role: "alert" }, message(error));
 
 /** @param {"machines" | "images" | "jobs"} view @param {string} id @param {string | null} [text] */
-export const link = (view, id, text) => h("a", { href: `#/${view}/${id}`, class: !text && "mono" }, text || short(id));
+export const link = (view, id, text) =>
+  h("a", { href: `#/${view}/${id}`, class: !text && "mono" }, text || short(id.split("@")[0]));
 
 /** @param {Wire.Labels} labels */
 export const labelChips = (labels) => Object.entries(labels).map(([name, value]) => h("span", "chip", `${name}=${value}`));

@@ -21,7 +21,14 @@ declare namespace Wire {
     in_use?: Room;
   };
   type Cluster = { leader: string | null; nodes: Member[] };
-  type Image = { image: string; tenant: string; name: string | null; settled_percent: number | null; running: number };
+  type Image = {
+    image: string;
+    id?: string;
+    tenant: string;
+    name: string | null;
+    settled_percent: number | null;
+    running: number;
+  };
   type NodeFacts = {
     name: string | null;
     version: string;
@@ -52,6 +59,7 @@ declare namespace Wire {
     id: string;
     image: string;
     image_digest: string | null;
+    origin_digest?: string;
     tenant: string;
     parent: string | null;
     state: "running" | "ended";
@@ -65,7 +73,7 @@ declare namespace Wire {
     node?: string;
   };
   type Machines = { machines: Machine[]; unheard?: string[] };
-  type Paused = { machines: { id: string; tenant: string; labels: Labels; created_unix_ms: number }[] };
+  type Paused = { machines: { id: string; tenant: string; labels: Labels; created_unix_ms: number; origin_digest?: string }[] };
   type MachineDetails = {
     machine: Machine;
     usage: { pss_bytes: number; private_bytes: number; cpu_us: number } | null;

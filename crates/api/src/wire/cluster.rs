@@ -130,6 +130,9 @@ pub struct HostImageCounts {
 pub struct ImageHere {
     /// Digest of the image, or its ID on the node if it has not been hashed.
     pub image: String,
+    /// ID of the image on the node. Identical images of two tenants have the same digest, but different IDs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub id: Option<String>,
     /// Tenant that owns the image.
     pub tenant: String,
     /// Name of the image on the node, if it has one.

@@ -20,6 +20,10 @@ pub struct Machine {
     /// Digest of that image, which is the same on every node. `null` if it has not been hashed, or is no longer in memory.
     #[serde(default)]
     pub image_digest: Option<String>,
+    /// Digest of the image with which the machine's history begins, if that is known. Unlike `image_digest`, it stays the same
+    /// after a move, a resume or a rollback.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origin_digest: Option<String>,
     /// Tenant that owns the machine.
     pub tenant: String,
     /// ID of the machine that the image was frozen from, if it was created by freezing a running machine.

@@ -128,6 +128,9 @@ pub struct PausedMachine {
     /// IDs of the nodes that store a copy.
     #[schema(value_type = Vec<String>)]
     pub copies: Vec<NodeId>,
+    /// Digest of the image with which the machine's history begins, if that is known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origin_digest: Option<String>,
 }
 
 /// List of paused machines.

@@ -313,8 +313,9 @@ impl Operations {
 }
 
 fn view(record: Record, copies: Vec<NodeId>) -> PausedMachine {
+    let origin_digest = record.history.as_ref().and_then(node::view::origin_digest);
     let Record { id, tenant, terms, created_unix_ms, .. } = record;
-    PausedMachine { id, tenant: tenant.to_string(), labels: terms.labels, created_unix_ms, copies }
+    PausedMachine { id, tenant: tenant.to_string(), labels: terms.labels, created_unix_ms, copies, origin_digest }
 }
 
 fn event(kind: &str, record: &Record) -> ClusterEvent {

@@ -109,6 +109,7 @@ fn image(view: &ImageView, running: &HashMap<ImageId, u64>) -> ImageHere {
     let facts = &view.image.facts;
     ImageHere {
         image: facts.digest.map_or_else(|| facts.id.to_string(), |digest| digest.to_string()),
+        id: Some(facts.id.to_string()),
         tenant: facts.tenant.to_string(),
         name: view.image.name.as_ref().map(ToString::to_string),
         settled_percent: view.residency.as_ref().map(Residency::settled_percent),
