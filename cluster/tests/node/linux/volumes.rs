@@ -148,8 +148,20 @@ fn real_persistent_volume_has_one_writer_and_survives_a_crash() {
     );
     assert_eq!(sh(node, &reader, "echo 3 >/proc/sys/vm/drop_caches; tail -n 1 /h/log"), "three");
 
-    sh(node, &third, "echo five >/h/log");
-    node.json(&["lifetime", &third, "1ms"]);
+    // Every way to shut a guest down frees the volume, but a program that quotes the kernel ends nothing.
+    let mut last = third;
+    sh(node, &last, "echo 'reboot: System halted' >/dev/console; sleep 0.2");
+    for command in ["poweroff -n", "poweroff -f", "halt"] {
+        sh(node, &last, &format!("echo {command} >/h/end"));
+        exec(node, &last, command);
+        in_time("the lock ends with the guest", || listed(node)["writer"].is_null());
+        assert_eq!(node.json(&["show", &last])["machine"]["ended"]["reason"], "GUEST_SHUTDOWN");
+        last = mount(node, "home:/h", 0);
+        assert_eq!(sh(node, &last, "cat /h/end"), command);
+    }
+
+    sh(node, &last, "echo five >/h/log");
+    node.json(&["lifetime", &last, "1ms"]);
     in_time("the lock ends with the lifetime", || listed(node)["writer"].is_null());
 
     // A node that shuts down hands its volumes on.

@@ -29,6 +29,7 @@ mod memory;
 mod metadata;
 mod oom;
 mod paths;
+mod power;
 mod programs;
 mod reaper;
 mod response;
@@ -135,6 +136,10 @@ pub fn main() -> ExitCode {
         mounts: Mutex::default(),
         volumes: volumes::Volumes::default(),
     };
+    let guest = Arc::new(guest);
+    if let Err(error) = power::listen(Arc::clone(&guest)) {
+        log(&format!("cannot handle signals, so only `poweroff -f` ends the machine: {error}"));
+    }
     let sessions = Threads::new(move |stream| session::serve(&guest, stream));
     log("ready");
     loop {

@@ -2,9 +2,10 @@
 
 use std::ffi::CString;
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, FromRawFd, IntoRawFd, OwnedFd};
 use std::os::unix::process::CommandExt;
 use std::process::Command;
+use std::sync::atomic::{AtomicI32, Ordering};
 
 use super::check;
 
@@ -155,4 +156,25 @@ static CHANGES_DIRECTORY: unsafe extern "C" fn(*mut libc::posix_spawn_file_actio
 pub(crate) fn has_process_group(pid: i32) -> bool {
     // SAFETY: `getpgid` takes no pointer.
     unsafe { libc::getpgid(pid) > 0 }
+}
+
+/// The pipe to which [`on_signal`] writes.
+static SIGNAL_PIPE: AtomicI32 = AtomicI32::new(-1);
+
+extern "C" fn on_signal(_: libc::c_int) {
+    // SAFETY: `write` is async-signal-safe, and reads one byte of a constant. `notify_on_signals` never closes the pipe.
+    unsafe { libc::write(SIGNAL_PIPE.load(Ordering::Relaxed), b"!".as_ptr().cast(), 1) };
+}
+
+/// Writes a byte to `pipe` whenever one of these signals arrives. Programs would inherit a signal mask, but not a handler.
+pub(crate) fn notify_on_signals(signals: &[libc::c_int], pipe: OwnedFd) -> io::Result<()> {
+    SIGNAL_PIPE.store(pipe.into_raw_fd(), Ordering::Relaxed);
+    let handler = on_signal as *const () as libc::sighandler_t;
+    for signal in signals {
+        // SAFETY: `on_signal` has the signature of a handler, and is async-signal-safe.
+        if unsafe { libc::signal(*signal, handler) } == libc::SIG_ERR {
+            return Err(io::Error::last_os_error());
+        }
+    }
+    Ok(())
 }

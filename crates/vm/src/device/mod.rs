@@ -68,6 +68,8 @@ pub enum Outcome {
     News,
     /// The guest reset its CPU, which stops the machine.
     Reset,
+    /// The guest's kernel has halted or powered off, which stops the machine.
+    Halt,
 }
 
 /// A saved state that is invalid for its device.

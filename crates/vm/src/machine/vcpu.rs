@@ -124,6 +124,9 @@ impl VcpuThread {
                 Ok(Outcome::GuestFault) => self.monitor.note_fault(self.index),
                 Ok(Outcome::News) => self.monitor.note_news(),
                 Ok(Outcome::Reset) => return StopReason::Ended(self.reset()),
+                Ok(Outcome::Halt) => {
+                    return StopReason::Ended(self.ended(Reason::GuestShutdown, "the guest kernel halted".to_owned()));
+                }
                 Err((reason, detail)) => return StopReason::Ended(self.ended(reason, detail)),
             }
         }

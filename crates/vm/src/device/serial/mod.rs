@@ -2,6 +2,8 @@
 //!
 //! The 16550A comes from `vm_superio`. Output never takes more than [`Console::CAPACITY_BYTES`]: the oldest bytes are dropped
 //! and counted.
+//!
+//! A kernel without ACPI has no way to power a machine off, and only halts. So the port reports the kernel's last message.
 
 mod persist;
 
@@ -22,6 +24,12 @@ pub use persist::SerialState;
 const FIRST_PORT: u16 = 0x3F8;
 /// The interrupt line of the first serial port.
 pub(crate) const INTERRUPT: u32 = 4;
+/// Offsets of the data register and the interrupt enable register.
+const DATA: u8 = 0;
+const INTERRUPT_ENABLE: u8 = 1;
+/// The last messages of Linux when it halts or powers off, from kernel/reboot.c.
+const HALT_MESSAGES: [&str; 3] =
+    ["reboot: System halted\r\n", "reboot: Power off not available: System halted instead\r\n", "reboot: Power down\r\n"];
 
 /// Ring buffer that keeps the last [`Console::CAPACITY_BYTES`] bytes of a guest's console output.
 #[derive(Clone, Debug, Default)]
@@ -42,6 +50,10 @@ impl Console {
     pub fn contents(&self) -> (Vec<u8>, u64) {
         let ring = self.0.lock();
         (ring.bytes.iter().copied().collect(), ring.dropped)
+    }
+
+    fn ends_with(&self, text: &str) -> bool {
+        self.0.lock().bytes.iter().rev().take(text.len()).copied().eq(text.bytes().rev())
     }
 }
 
@@ -103,6 +115,12 @@ impl Serial {
         }
         Ok(())
     }
+
+    /// Whether the kernel has just printed that it halts. Linux masks the port's interrupts for its own messages, and never
+    /// for the output of programs, which may quote such a message.
+    fn has_halted(&mut self) -> bool {
+        self.uart.read(INTERRUPT_ENABLE) == 0 && HALT_MESSAGES.iter().any(|message| self.console.ends_with(message))
+    }
 }
 
 impl Device for Serial {
@@ -126,6 +144,9 @@ impl Device for Serial {
             // Ignore the error, which only means that the input buffer is full in loopback mode. A real UART also drops the
             // byte then, and the guest polls the line status register.
             self.uart.write(offset, *value).unwrap_or_default();
+            if offset == DATA && *value == b'\n' && self.has_halted() {
+                return Outcome::Halt;
+            }
         }
         Outcome::Continue
     }
@@ -164,6 +185,18 @@ mod tests {
         let (kept, dropped) = serial.console.contents();
         assert_eq!(dropped, 10);
         assert_eq!(kept, printed[10..]);
+    }
+
+    #[test]
+    fn only_the_kernels_own_message_halts() {
+        let halts = |interrupts: u8, text: &str| {
+            let mut serial = port();
+            serial.write(1, &[interrupts]);
+            text.bytes().any(|byte| serial.write(0, &[byte]) == Outcome::Halt)
+        };
+        assert!(halts(0, "[    1.250000] reboot: System halted\r\n"));
+        assert!(!halts(0x07, "[    1.250000] reboot: System halted\r\n"), "a program has printed it");
+        assert!(!halts(0, "halted\r\n[    1.250000] reboot: Restarting system\r\n"));
     }
 
     #[test]
