@@ -19,7 +19,7 @@ const OPEN_FILES: Rlimit = Rlimit { current: Some(65_536), maximum: Some(1_048_5
 const UNLIMITED: Rlimit = Rlimit { current: None, maximum: None };
 const SYSCTLS: [(&str, &str); 4] = [
     // Write files back only on `sync`, or when many pages are dirty. The disk does not outlive the machine's memory, and periodic
-    // writeback would wake every idle child.
+    // writeback would wake every idle child. Mounting a persistent volume turns it on again.
     ("vm/dirty_writeback_centisecs", "0"),
     // Raise the system-wide limit on open files. In a guest with little RAM, the default is below the per-process limit.
     ("fs/file-max", "2097152"),

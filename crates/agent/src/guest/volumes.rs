@@ -12,6 +12,8 @@ use super::container::context;
 use crate::sys;
 
 const DEVICE: &str = "/dev/vdb";
+/// The interval of periodic writeback, which is off until a machine writes to a volume, and Linux's default for it.
+const WRITEBACK_INTERVAL: (&str, &str) = ("/proc/sys/vm/dirty_writeback_centisecs", "500");
 
 /// The machine's persistent volumes: the mount point of each, and its device number.
 #[derive(Default)]
@@ -33,6 +35,7 @@ impl Volumes {
             .map_err(|error| context(&format!("mounting {path}"), error.into()))?;
         if *mode == Mode::Persistent {
             self.0.lock().push((path.clone(), fs::metadata(path)?.dev()));
+            fs::write(WRITEBACK_INTERVAL.0, WRITEBACK_INTERVAL.1).map_err(|error| context("enabling writeback", error))?;
         }
         Ok(())
     }
