@@ -33,7 +33,7 @@ pub const GROW_ROOT: &str = "FARFORK_GROW_ROOT";
 /// The protocol version of this build.
 pub const VERSION: u16 = 1;
 /// The protocol revision that this build supports. Each revision adds messages without changing [`VERSION`].
-pub const REVISION: u16 = 8;
+pub const REVISION: u16 = 9;
 /// First revision with long messages, the container image's default user and directory, and sparse file transfer.
 pub const REVISION_LONG: u16 = 2;
 /// First revision with spawned programs and single-file operations.
@@ -46,6 +46,8 @@ pub const REVISION_BUILD: u16 = 5;
 pub const REVISION_VOLUMES: u16 = 7;
 /// First revision that compares and merges files.
 pub const REVISION_COMPARE: u16 = 8;
+/// First revision that restarts a template's commands on their volumes, and writes back to volumes periodically.
+pub const REVISION_COMMANDS: u16 = 9;
 /// Maximum size of a frame's body, in bytes.
 pub const FRAME_MAX: usize = 64 << 10;
 /// Maximum bytes of stream data (output or file content) in one frame.
@@ -60,6 +62,8 @@ pub const STEPS_MAX: usize = 64;
 pub const TEXT_MAX: usize = 512;
 /// Maximum number of OOM kills that are reported.
 pub const OOM_KILLS_MAX: usize = 16;
+/// Maximum number of [`FromAgent::Warning`] messages in a response.
+pub const WARNINGS_MAX: usize = 8;
 
 /// A message from the host to the agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -190,6 +194,17 @@ pub enum ToAgent {
         /// At most [`PIECE`] bytes.
         data: Vec<u8>,
     },
+    /// Records the paths that the container image declares as volumes. Response: [`FromAgent::Done`].
+    ImageVolumes(Vec<String>),
+    /// Starts a command of the template, detached, and remembers it for [`ToAgent::PrepareMounts`]. Response:
+    /// [`FromAgent::Started`].
+    StartCommand(Exec),
+    /// Announces the mounts of a fork. If one of them is at a volume of the image, or covers a path that the template's commands
+    /// use, the commands are stopped. Response: [`FromAgent::Done`].
+    PrepareMounts(Vec<types::volume::Mount>),
+    /// Starts the commands that [`ToAgent::PrepareMounts`] has stopped. Responses: [`FromAgent::Warning`] for each process that
+    /// still uses a covered directory, [`FromAgent::Started`] for each command, then [`FromAgent::Done`].
+    FinishMounts,
 }
 
 /// A message from the agent to the host.
@@ -261,6 +276,8 @@ pub enum FromAgent {
         /// The reason.
         why: Conflict,
     },
+    /// A problem that does not fail the request.
+    Warning(String),
 }
 
 /// State of the agent: whether the guest's processes are running, or are stopped for a fork.

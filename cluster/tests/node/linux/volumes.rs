@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use super::disks::only_child;
 use super::{BASE, exec, in_time, provide, sh};
+use crate::builds::Images;
 use crate::cluster::stage::Cluster;
 use crate::stored::Stored;
 use crate::support::Node;
@@ -175,6 +176,61 @@ fn real_persistent_volume_has_one_writer_and_survives_a_crash() {
     node.json(&["kill", "--all"]);
     node.json(&["volume", "rm", "home"]);
     in_time("all versions are deleted", || !has_volume_files(&cluster, 0) && !has_volume_files(&cluster, 1));
+}
+
+/// A server like a database: it refuses a directory that others can read, keeps its log open, and runs in a session of its own.
+const SERVER: &str = r#"FROM {base}
+RUN mkdir -m 700 /data && echo image >/data/log && chown -R nobody /data
+VOLUME /data
+USER nobody
+HEALTHCHECK CMD test -e /dev/shm/ready
+CMD setsid sh -ec 'test "$(stat -c %a%U /data)" = 700nobody; exec 3>>/data/log; echo start >&3; \
+    trap "rm /dev/shm/ready; echo stop >>/data/log; exit" TERM; touch /dev/shm/ready; while :; do sleep 1 & wait; done' & wait
+"#;
+
+#[test]
+fn real_command_of_an_image_works_on_its_volume() {
+    let images = Images::start(false);
+    let mut cluster = Cluster::for_linux("command", 1, 1);
+    if cluster.is_isolated() {
+        cluster.run_in(0, || images.registry.listen_here());
+    }
+    let context = tempfile::tempdir().unwrap();
+    fs::write(context.path().join("Dockerfile"), SERVER.replace("{base}", &images.push("base", "1", json!({})))).unwrap();
+    let node = cluster.node(0);
+    let mut build = node.command(&["template", "build", "server", "-f", "Dockerfile", ".", "--memory", "128MiB"]);
+    let built = build.current_dir(context.path()).output().unwrap();
+    assert!(built.status.success(), "{built:?}");
+    node.json(&["volume", "create", "data"]);
+    let fork = |node: &Node, volume: &str| only_child(&node.json(&["fork", "server", "--volume", volume]));
+    let state = "cat /data/log /proc/sys/vm/dirty_writeback_centisecs";
+
+    // A volume elsewhere leaves the command warm. Other programs are not restarted, so they must not write beneath a volume.
+    let warm = fork(node, "data:/elsewhere:cow");
+    assert_eq!(sh(node, &warm, state), "image\nstart\n0");
+    sh(node, &warm, "mkdir /work; cd /work; sleep 1000 >out 2>&1 &");
+    refused(node, &["branch", &warm, "--volume", "data:/work"], "writes to /work/out");
+    let branch = only_child(&node.json(&["branch", &warm, "--volume", "data:/work:cow"]));
+    assert!(node.cli(&["logs", &branch]).out.contains("still uses /work"));
+    node.json(&["kill", "--all"]);
+    in_time("the refused branch has released the volume", || listed(node)["writer"].is_null());
+
+    // The empty volume gets the directory as the stopped command has left it.
+    let first = fork(node, "data:/data");
+    assert_eq!(sh(node, &first, &format!("{state}; sync")), "image\nstart\nstop\nstart\n500");
+    cluster.crash(0);
+    cluster.start(0);
+    cluster.wait_for_nodes(1, 1);
+    let node = cluster.node(0);
+    let second = fork(node, "data:/data");
+    assert_eq!(sh(node, &second, "cat /data/log"), "image\nstart\nstop\nstart\nstart");
+
+    exec(node, &second, "poweroff -n");
+    in_time("the lock ends with the guest", || listed(node)["writer"].is_null());
+    let third = fork(node, "data:/data");
+    assert_eq!(sh(node, &third, "tail -n 3 /data/log"), "start\nstop\nstart");
+    exec(node, &third, "halt -f");
+    in_time("the lock ends with the kernel", || listed(node)["writer"].is_null());
 }
 
 #[test]

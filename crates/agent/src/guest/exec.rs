@@ -32,11 +32,13 @@ pub(super) fn run(guest: &Guest, stream: &mut VsockStream, program: &Exec) -> Re
             attached.leave_running();
             ended.and_then(|()| send(stream, &FromAgent::Exited(exit)))
         }
-        Err(error) => {
-            let name = program.arguments.first().map_or("the program", String::as_str);
-            send(stream, &failed(&format!("starting {name}"), &error))
-        }
+        Err(error) => send(stream, &failed(&format!("starting {}", name_of(program)), &error)),
     }
+}
+
+/// Returns the name of a program, for messages.
+pub(super) fn name_of(program: &Exec) -> &str {
+    program.arguments.first().map_or("the program", String::as_str)
 }
 
 /// Runs a program with the container image's user and working directory as defaults.
@@ -60,7 +62,7 @@ pub(super) fn start_main(guest: &Guest, program: &Exec) -> io::Result<()> {
         return Err(exists());
     }
     let user = program.user.as_deref().map(user).transpose()?;
-    let main = MainProcess::start(&guest.reaper, &guest.oom, command(guest, program, user.as_ref())?, console()?)?;
+    let main = MainProcess::start(&guest.reaper, &guest.oom, command(guest, program, user.as_ref(), None)?, console()?)?;
     guest.main.set(main).map_err(|_| exists())
 }
 
@@ -119,16 +121,23 @@ pub(super) fn start_attached(guest: &Guest, program: &Exec) -> io::Result<Progra
     }
 }
 
-fn start(guest: &Guest, program: &Exec) -> io::Result<Running> {
+/// Starts a program whose output goes to the console, and returns its PID. `cgroup` is the `cgroup.procs` of its group.
+pub(super) fn start_detached(guest: &Guest, program: &Exec, cgroup: Option<File>) -> io::Result<i32> {
     let user = program.user.as_deref().map(user).transpose()?;
-    let mut command = command(guest, program, user.as_ref())?;
+    let mut command = command(guest, program, user.as_ref(), cgroup)?;
+    let console = console()?;
+    command.stdin(Stdio::null()).stdout(console.try_clone()?).stderr(console).process_group(0);
+    let (child, _end) = guest.reaper.spawn(&mut command)?;
+    guest.reaper.forget(pid_of(&child));
+    Ok(pid_of(&child))
+}
+
+fn start(guest: &Guest, program: &Exec) -> io::Result<Running> {
     if program.is_detached {
-        let console = console()?;
-        command.stdin(Stdio::null()).stdout(console.try_clone()?).stderr(console).process_group(0);
-        let (child, _end) = guest.reaper.spawn(&mut command)?;
-        guest.reaper.forget(pid_of(&child));
-        return Ok(Running::Detached(pid_of(&child)));
+        return start_detached(guest, program, None).map(Running::Detached);
     }
+    let user = program.user.as_deref().map(user).transpose()?;
+    let mut command = command(guest, program, user.as_ref(), None)?;
     // Give the pipes or terminal to the program's user. Otherwise the program could not reopen them through /dev/stdout.
     let owner = user.map(|user| Uid::from_raw(user.uid));
     if let Some((rows, columns)) = program.terminal {
@@ -167,8 +176,8 @@ fn start(guest: &Guest, program: &Exec) -> io::Result<Running> {
     Ok(Running::Attached(Program { pid: pid_of(&child), end, input, outputs: outputs.map(Some), terminal: None }))
 }
 
-/// Builds the command with its environment, working directory and user.
-fn command(guest: &Guest, program: &Exec, user: Option<&User>) -> io::Result<Command> {
+/// Builds the command with its environment, working directory, user and cgroup.
+fn command(guest: &Guest, program: &Exec, user: Option<&User>, cgroup: Option<File>) -> io::Result<Command> {
     let (name, arguments) = program.arguments.split_first().ok_or_else(|| io::Error::other("no program specified"))?;
     // If the program runs as the container image's default user, the image's variables (such as `HOME`) override those derived
     // from /etc/passwd.
@@ -189,12 +198,14 @@ fn command(guest: &Guest, program: &Exec, user: Option<&User>) -> io::Result<Com
         }
         // Whether the user may execute a file can only be checked after switching to that user, so leave the lookup to
         // `execvp`.
-        Some(user) => {
-            let mut command = Command::new(name);
-            sys::as_user(&mut command, user.uid, user.gid, user.groups.clone());
-            command
-        }
+        Some(_) => Command::new(name),
     };
+    if let Some(cgroup) = cgroup {
+        sys::in_cgroup(&mut command, cgroup);
+    }
+    if let Some(user) = user {
+        sys::as_user(&mut command, user.uid, user.gid, user.groups.clone());
+    }
     command.args(arguments).env_clear().envs(environment).current_dir(directory);
     Ok(command)
 }

@@ -12,8 +12,10 @@ mod attached;
 mod boot;
 mod build;
 mod changes;
+mod commands;
 mod compare;
 mod container;
+mod copy;
 mod dial;
 mod entries;
 mod etc;
@@ -79,6 +81,7 @@ struct Guest {
     of_image: Mutex<Option<ImageDefaults>>,
     mounts: Mutex<build::Mounts>,
     volumes: volumes::Volumes,
+    commands: commands::Commands,
     changes: Arc<changes::Changes>,
 }
 
@@ -135,6 +138,7 @@ pub fn main() -> ExitCode {
         of_image: Mutex::default(),
         mounts: Mutex::default(),
         volumes: volumes::Volumes::default(),
+        commands: commands::Commands::default(),
     };
     let guest = Arc::new(guest);
     if let Err(error) = power::listen(Arc::clone(&guest)) {

@@ -5,7 +5,7 @@ use std::io;
 use vsock::VsockStream;
 
 use super::response::{failed, refused, respond};
-use super::{Guest, build, compare, dial, entries, etc, exec, files, gate, identity, log, programs};
+use super::{Guest, build, commands, compare, dial, entries, etc, exec, files, gate, identity, log, programs};
 use crate::protocol::{
     FrameError, FromAgent, LONG_MAX, Phase, REVISION, ToAgent, VERSION, decode, receive, receive_pieces, send,
 };
@@ -64,6 +64,8 @@ fn serve_one(guest: &Guest, stream: &mut VsockStream, request: ToAgent) -> Resul
         ToAgent::Exec(_)
             | ToAgent::ExecAsImage(_)
             | ToAgent::StartMain(_)
+            | ToAgent::StartCommand(_)
+            | ToAgent::FinishMounts
             | ToAgent::Ask { .. }
             | ToAgent::AskStreaming { .. }
             | ToAgent::Put { .. }
@@ -118,7 +120,16 @@ fn serve_one(guest: &Guest, stream: &mut VsockStream, request: ToAgent) -> Resul
         ToAgent::Compare(request) => compare::serve(guest, stream, request),
         ToAgent::Address(address) => respond(stream, identity::set_address(&address)),
         ToAgent::DropCaches => respond(stream, guest.page_cache.drop_if_grown()),
-        ToAgent::MountVolume { slot, mount } => respond(stream, guest.volumes.mount(slot, &mount)),
+        ToAgent::ImageVolumes(paths) => {
+            guest.commands.set_image_volumes(paths);
+            send(stream, &FromAgent::Done)
+        }
+        ToAgent::StartCommand(program) => commands::start(guest, stream, program),
+        ToAgent::PrepareMounts(mounts) => respond(stream, guest.commands.prepare_mounts(&mounts)),
+        ToAgent::MountVolume { slot, mount } => {
+            respond(stream, guest.volumes.mount(slot, &mount, guest.commands.is_taken_over(&mount.path)))
+        }
+        ToAgent::FinishMounts => commands::finish_mounts(guest, stream),
         ToAgent::FreezeVolumes => respond(stream, guest.volumes.freeze()),
         ToAgent::Shutdown => respond(stream, gate::shut_down(guest)),
         other => send(stream, &refused(&format!("unexpected message: {}", name_of(&other)))),

@@ -37,7 +37,7 @@ fn only_long_messages_are_split() {
 #[test]
 fn encodings_are_stable() {
     let exec = Exec { arguments: vec!["a".into()], has_input: true, ..Exec::default() };
-    let to: [(ToAgent, &[u8]); 15] = [
+    let to: [(ToAgent, &[u8]); 17] = [
         (ToAgent::Hello { version: 1 }, &[0, 1]),
         (ToAgent::Exec(exec.clone()), &[4, 1, 1, b'a', 0, 0, 0, 0, 1, 0]),
         (ToAgent::StdinEnd, &[6]),
@@ -53,6 +53,8 @@ fn encodings_are_stable() {
         (ToAgent::OomKills, &[28]),
         (ToAgent::Status { pid: 1 }, &[29, 2]),
         (ToAgent::Build(BuildRequest::Unmount), &[30, 3]),
+        (ToAgent::FreezeVolumes, &[33]),
+        (ToAgent::FinishMounts, &[39]),
     ];
     for (message, bytes) in to {
         assert_eq!(&encode(&message).unwrap()[4..], bytes, "{message:?}");

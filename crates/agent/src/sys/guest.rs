@@ -133,6 +133,13 @@ pub(crate) fn as_user(command: &mut Command, uid: u32, gid: u32, groups: Vec<u32
     unsafe { command.pre_exec(change) };
 }
 
+/// Makes the program join the cgroup of this `cgroup.procs`, before it can start other processes.
+pub(crate) fn in_cgroup(command: &mut Command, procs: std::fs::File) {
+    let join = move || rustix::io::write(&procs, b"0").map(drop).map_err(io::Error::from);
+    // SAFETY: the closure only makes a system call; it neither allocates nor takes a lock.
+    unsafe { command.pre_exec(join) };
+}
+
 /// Forces the program to be started with fork and `execvp` instead of `posix_spawn`.
 pub(crate) fn by_execvp(command: &mut Command) {
     // SAFETY: the closure does nothing.

@@ -5,8 +5,11 @@ use std::io::{ErrorKind, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
-use agent::protocol::{Failed, FrameError, FromAgent, Phase, ToAgent, VERSION, receive, send};
+use agent::protocol::{Exec, Exit, Failed, FrameError, FromAgent, Phase, ToAgent, VERSION, receive, send};
 use thiserror::Error;
+
+/// Maximum size of a file that [`BlockingClient::read_file`] returns, in bytes.
+const FILE_BYTES_MAX: usize = 4 << 20;
 
 /// An error from a blocking request to a guest's agent.
 #[derive(Debug, Error)]
@@ -168,6 +171,42 @@ impl BlockingClient {
         self.exchange(&ToAgent::DataEnd).map(drop)
     }
 
+    /// Reads a small file as root. Returns no bytes if the guest cannot read it.
+    ///
+    /// # Errors
+    /// [`AgentError`] if the connection fails or times out, or the file is larger than 4 MiB.
+    pub fn read_file(&mut self, path: &str) -> Result<Vec<u8>, AgentError> {
+        let operation = agent::sandbox::FileOperation::Read;
+        self.send_all(&[ToAgent::File(agent::sandbox::FileOrder { user: None, path: path.to_owned(), operation })])?;
+        let mut content = Vec::new();
+        loop {
+            match self.next_message() {
+                Ok(FromAgent::File(_)) => {}
+                Ok(FromAgent::Data(piece)) if content.len() + piece.len() <= FILE_BYTES_MAX => content.extend(piece),
+                Ok(FromAgent::Done) => return Ok(content),
+                Ok(other) => return Err(unexpected(&other)),
+                Err(AgentError::Failed(_)) => return Ok(Vec::new()),
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Runs a script in the guest's `/bin/sh` as root, and discards its output.
+    ///
+    /// # Errors
+    /// As for [`BlockingClient::exchange`]; [`AgentError::Failed`] if the image has no shell.
+    pub fn run_script(&mut self, script: &str, arguments: &[&str]) -> Result<Exit, AgentError> {
+        let arguments = [&["/bin/sh", "-c", script, "sh"][..], arguments].concat().into_iter().map(str::to_owned).collect();
+        self.send_all(&[ToAgent::Exec(Exec { arguments, ..Exec::default() })])?;
+        loop {
+            match self.next_message()? {
+                FromAgent::Stdout(_) | FromAgent::Stderr(_) => {}
+                FromAgent::Exited(exit) => return Ok(exit),
+                other => return Err(unexpected(&other)),
+            }
+        }
+    }
+
     fn map_timeout(&self, error: AgentError) -> AgentError {
         match error {
             AgentError::Io(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
@@ -225,6 +264,7 @@ pub fn unexpected(message: &FromAgent) -> AgentError {
         FromAgent::Changed(_) => "file change",
         FromAgent::Relay { .. } | FromAgent::Change(_) | FromAgent::Conflict { .. } => "part of a diff",
         FromAgent::OomKills(_) => "list of OOM kills",
+        FromAgent::Warning(_) => "warning",
     };
     AgentError::Unexpected { what: what.to_owned() }
 }

@@ -10,9 +10,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-use agent::build::START_FILE;
+use agent::build::{IMAGE_FILE, START_FILE};
 use agent::protocol::{
-    Exec, Exit, FromAgent, GateRules, ImageDefaults, REVISION_BUILD, REVISION_LONG, REVISION_STREAMING, ToAgent,
+    Exec, Exit, FromAgent, GateRules, ImageDefaults, REVISION_BUILD, REVISION_COMMANDS, REVISION_LONG, REVISION_STREAMING,
+    ToAgent,
 };
 pub use api::wire::Stage;
 use types::{MachineId, MemorySize};
@@ -78,6 +79,13 @@ pub struct WarmUp {
     pub health_check: Option<Exec>,
     /// The main process, which serves requests in children.
     pub main: Option<String>,
+}
+
+impl WarmUp {
+    /// Returns the program that checks whether the guest is ready.
+    pub(crate) fn readiness_check(&self) -> Option<Exec> {
+        self.ready.as_ref().map(|ready| shell(ready, false)).or_else(|| self.health_check.clone())
+    }
 }
 
 /// Duration of a build stage.
@@ -183,13 +191,18 @@ pub fn record_start(parent: &dyn Parent, start: &start::Start, deadline: Duratio
 /// # Errors
 /// [`EngineError`] if a command fails or the guest is not ready in time.
 pub fn warm_up(parent: &dyn Parent, warm: &WarmUp, deadline: Duration) -> Result<(), EngineError> {
-    let WarmUp { of_image, command, program, ready, health_check, main } = warm;
+    let WarmUp { of_image, command, program, ready, main, .. } = warm;
     if let Some(of_image) = of_image {
         // Older agents cannot store the container image's default user and working directory, so ignore their refusal. A later
         // request that needs these defaults reports an error.
         with_agent(parent, "describing the image", deadline, |client| match client.revision()? {
             ..REVISION_LONG => Ok(()),
-            REVISION_LONG.. => client.request_done(&ToAgent::Image(of_image.clone())),
+            REVISION_LONG..REVISION_COMMANDS => client.request_done(&ToAgent::Image(of_image.clone())),
+            REVISION_COMMANDS.. => {
+                client.request_done(&ToAgent::Image(of_image.clone()))?;
+                let volumes = image_volumes(client)?;
+                client.request_done(&ToAgent::ImageVolumes(volumes))
+            }
         })?;
     }
     let mut servers = Vec::new();
@@ -212,12 +225,22 @@ pub fn warm_up(parent: &dyn Parent, warm: &WarmUp, deadline: Duration) -> Result
             client.request_done(&ToAgent::StartMain(program.clone()))
         })?;
     }
-    let check = ready.as_ref().map(|ready| shell(ready, false)).or_else(|| health_check.clone());
-    check.map_or(Ok(()), |check| wait_until_ready(parent, &check, &servers, deadline))
+    warm.readiness_check().map_or(Ok(()), |check| wait_until_ready(parent, &check, &servers, deadline))
+}
+
+/// Returns the paths that a guest's container image declares as volumes.
+pub(crate) fn image_volumes(client: &mut BlockingClient) -> Result<Vec<String>, AgentError> {
+    let record: serde_json::Value = serde_json::from_slice(&client.read_file(IMAGE_FILE)?).unwrap_or_default();
+    Ok(record["config"]["Volumes"].as_object().map(|volumes| volumes.keys().cloned().collect()).unwrap_or_default())
 }
 
 /// Repeats the readiness check until it succeeds, the deadline passes, or a program that was left running fails.
-fn wait_until_ready(parent: &dyn Parent, check: &Exec, servers: &[i32], deadline: Duration) -> Result<(), EngineError> {
+pub(crate) fn wait_until_ready(
+    parent: &dyn Parent,
+    check: &Exec,
+    servers: &[i32],
+    deadline: Duration,
+) -> Result<(), EngineError> {
     const STEP: &str = "waiting for readiness";
     let (started, mut failure) = (Instant::now(), None);
     while let Err(mut error) = run(parent, STEP, check, deadline) {
@@ -286,11 +309,13 @@ fn shell(command: &str, is_detached: bool) -> Exec {
     Exec { arguments, is_detached, ..Exec::default() }
 }
 
-/// Runs a program and fails unless it succeeds. Returns its PID if it is detached.
+/// Runs a program and fails unless it succeeds. A detached one becomes a command of the template, and its PID is returned.
 fn run(parent: &dyn Parent, step: &str, program: &Exec, deadline: Duration) -> Result<Option<i32>, EngineError> {
     let (mut output, mut detached) = (Vec::new(), None);
     let exit = with_agent(parent, step, deadline, |client| {
-        let mut message = client.exchange(&ToAgent::Exec(program.clone()))?;
+        let is_command = program.is_detached && client.revision()? >= REVISION_COMMANDS;
+        let request = if is_command { ToAgent::StartCommand(program.clone()) } else { ToAgent::Exec(program.clone()) };
+        let mut message = client.exchange(&request)?;
         loop {
             match message {
                 FromAgent::Stdout(bytes) | FromAgent::Stderr(bytes) => {

@@ -1,5 +1,6 @@
 //! Forks the children of an image and sets them up: identity, published ports and verification.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
@@ -85,6 +86,7 @@ impl Machines {
         if let Some(rules) = &rules {
             self.install_authority(&running, rules);
         }
+        self.start_on_volumes(&mut running, &order.stay, &mut failures);
         if !order.stay.ports.is_empty() {
             running.retain(|id| {
                 self.publish(*id, &order.stay.ports, opened.take()).map_err(|error| failures.push((*id, error))).is_ok()
@@ -274,6 +276,32 @@ impl Machines {
             }
         }
         ready
+    }
+
+    /// Restarts the template's commands on the children's volumes. Children in which that fails are killed, and removed from
+    /// `running`. Returns the warnings of the others.
+    fn start_on_volumes(
+        &self,
+        running: &mut Vec<MachineId>,
+        settings: &MachineSettings,
+        failures: &mut Vec<(MachineId, NodeError)>,
+    ) -> HashMap<MachineId, Vec<String>> {
+        let mut warned = HashMap::new();
+        if settings.volumes.is_empty() || settings.is_inspection() {
+            return warned;
+        }
+        let ids = std::mem::take(running);
+        for (id, result) in ids.iter().zip(in_parallel(&ids, |id| self.finish_mounts(*id, &settings.volumes))) {
+            match result {
+                Ok(warnings) => {
+                    warnings.iter().for_each(|warning| tracing::warn!(machine = %id, "{warning}"));
+                    warned.insert(*id, warnings);
+                    running.push(*id);
+                }
+                Err(error) => failures.push((*id, self.end_failed(*id, error))),
+            }
+        }
+        warned
     }
 
     /// Publishes a child's ports, which may be open already, and kills the child if that fails.

@@ -2,27 +2,37 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs::File;
+use std::os::unix::net::UnixStream;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent::protocol::{Failed, REVISION_VOLUMES, ToAgent};
+use agent::build::START_FILE;
+use agent::protocol::{Exit, Failed, FromAgent, REVISION_COMMANDS, REVISION_VOLUMES, TEXT_MAX, ToAgent, WARNINGS_MAX};
 use control::state::ImageKey;
 use store::StoredImage;
+use types::volume::Mode;
 use types::{Digest, DiskSize, FullName, MachineId, Tenant};
 
 use super::Service;
 use super::machines::Machines;
 use crate::engine::{EngineError, ErrorKind};
 use crate::error::NodeError;
-use crate::guest::blocking::{AgentError, BlockingClient};
-use crate::guest::guest_error;
+use crate::guest::blocking::{AgentError, BlockingClient, unexpected};
 use crate::guest::identity::greet;
-use crate::registry::Machine;
+use crate::guest::template::{Parent, image_volumes, wait_until_ready};
+use crate::guest::{guest_error, start};
+use crate::registry::{Machine, MachineState};
 use crate::stay::REBUILD;
 use crate::volumes::{Volume, Volumes};
 
 /// Timeout for mounting a machine's volumes, which may include replaying their journals.
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(240);
+/// Time that a restarted command gets to pass its template's readiness check.
+const READY_TIMEOUT: Duration = Duration::from_secs(120);
+/// Maximum number of restarted commands that a guest may report.
+const COMMANDS_MAX: usize = 256;
+const OLD_AGENT_SCRIPT: &str = include_str!("old_agent_volumes.sh");
 /// Time that a guest gets for writing its cached changes before it is killed.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
 /// Disk rate during that flush, which no disk reaches.
@@ -72,11 +82,15 @@ impl Machines {
         let connect = || {
             let mut client =
                 greet(self.engine.connect(id).map_err(|_| AgentError::Gone)?, &|| self.engine.connect(id).ok(), MOUNT_TIMEOUT)?;
-            if client.revision()? < REVISION_VOLUMES {
+            let revision = client.revision()?;
+            if revision < REVISION_VOLUMES {
                 return Err(AgentError::Failed(Failed {
                     message: format!("the guest's agent is too old: {REBUILD}"),
                     errno: 0,
                 }));
+            }
+            if revision >= REVISION_COMMANDS {
+                client.request_done(&ToAgent::PrepareMounts(volumes.iter().map(|volume| volume.mount.clone()).collect()))?;
             }
             Ok(client)
         };
@@ -87,6 +101,41 @@ impl Machines {
             mounted.map_err(|error| failed(&format!("mounting volume {}", volume.mount.name), error))?;
         }
         Ok(())
+    }
+
+    /// Restarts the commands that were stopped for a new machine's mounts, and waits until they are ready. Returns warnings
+    /// about programs whose writes do not reach a volume.
+    pub(super) fn finish_mounts(&self, id: MachineId, volumes: &[Volume]) -> Result<Vec<String>, EngineError> {
+        let child = Child { machines: self, id };
+        let failed = |error: AgentError| guest_error("starting programs on the volumes", &error, &child.console());
+        let mut client = BlockingClient::handshake(child.connect()?, MOUNT_TIMEOUT).map_err(failed)?;
+        if client.revision().map_err(failed)? < REVISION_COMMANDS {
+            return finish_with_old_agent(&mut client, volumes).map_err(failed);
+        }
+        let mut warnings: Vec<String> = Vec::new();
+        let mut pids = Vec::new();
+        client.send_all(&[ToAgent::FinishMounts]).map_err(failed)?;
+        loop {
+            match client.next_message().map_err(failed)? {
+                FromAgent::Warning(text) if warnings.len() < WARNINGS_MAX => {
+                    warnings.push(text.chars().filter(|one| !one.is_control()).take(TEXT_MAX).collect());
+                }
+                FromAgent::Started { pid } if pids.len() < COMMANDS_MAX => pids.push(pid),
+                FromAgent::Done => break,
+                other => return Err(failed(unexpected(&other))),
+            }
+        }
+        if !pids.is_empty()
+            && let Some(record) = start::decode(&client.read_file(START_FILE).map_err(failed)?)
+            && let Some(check) = record.warm.readiness_check()
+        {
+            wait_until_ready(&child, &check, &pids, READY_TIMEOUT).map_err(|error| EngineError {
+                message: format!("the template's command did not start on its volume: {}", error.message),
+                remedy: "mount the volume at another path, and check its files and their owner".to_owned(),
+                ..error
+            })?;
+        }
+        Ok(warnings)
     }
 
     /// Has a machine that is about to be killed write everything to its persistent volumes. Later writes to them block.
@@ -121,6 +170,56 @@ impl Machines {
             threads.into_iter().filter_map(|(id, thread)| Some((id, thread.join().ok()?.err()?))).collect()
         })
     }
+}
+
+/// A new machine whose commands are restarting.
+struct Child<'a> {
+    machines: &'a Machines,
+    id: MachineId,
+}
+
+impl Parent for Child<'_> {
+    fn connect(&self) -> Result<UnixStream, EngineError> {
+        self.machines.engine.connect(self.id)
+    }
+
+    fn check(&self, step: &str) -> Result<(), EngineError> {
+        match self.machines.known(self.id).map(|machine| machine.state) {
+            Some(MachineState::Running) => Ok(()),
+            _ => Err(guest_error(step, &AgentError::Gone, &self.console())),
+        }
+    }
+
+    fn console(&self) -> Vec<u8> {
+        self.machines.engine.console(self.id).unwrap_or_default().0
+    }
+}
+
+/// Turns on periodic writeback for an agent that neither does that nor restarts commands. Returns warnings.
+fn finish_with_old_agent(client: &mut BlockingClient, volumes: &[Volume]) -> Result<Vec<String>, AgentError> {
+    let persistent = volumes.iter().filter(|volume| volume.mount.mode == Mode::Persistent);
+    let paths: Vec<&str> = persistent.map(|volume| volume.mount.path.as_str()).collect();
+    if paths.is_empty() {
+        return Ok(Vec::new());
+    }
+    let mut warnings = Vec::new();
+    let is_covered = match client.run_script(OLD_AGENT_SCRIPT, &paths) {
+        Ok(Exit::Status(0)) => false,
+        Ok(Exit::Status(3)) => true,
+        Ok(_) | Err(AgentError::Failed(_)) => {
+            warnings.push(format!("this guest writes to its volumes only on `sync`, and at its end: {REBUILD}"));
+            false
+        }
+        Err(error) => return Err(error),
+    };
+    let has_command = start::decode(&client.read_file(START_FILE)?).is_some_and(|record| record.warm.program.is_some());
+    let is_mounted = |declared: &String| {
+        paths.iter().any(|path| Path::new(path).starts_with(declared) || Path::new(declared).starts_with(path))
+    };
+    if is_covered || has_command && image_volumes(client)?.iter().any(is_mounted) {
+        warnings.push(format!("a program has started before its volume was mounted, and may write beneath it: {REBUILD}"));
+    }
+    Ok(warnings)
 }
 
 /// Checks that an image can leave its cluster, which it cannot if it refers to volumes.
