@@ -48,6 +48,8 @@ pub const REVISION_VOLUMES: u16 = 7;
 pub const REVISION_COMPARE: u16 = 8;
 /// First revision that restarts a template's commands on their volumes, and writes back to volumes periodically.
 pub const REVISION_COMMANDS: u16 = 9;
+/// First revision that installs the CA for secrets.
+pub const REVISION_TRUST: u16 = 9;
 /// Maximum size of a frame's body, in bytes.
 pub const FRAME_MAX: usize = 64 << 10;
 /// Maximum bytes of stream data (output or file content) in one frame.
@@ -205,6 +207,13 @@ pub enum ToAgent {
     /// Starts the commands that [`ToAgent::PrepareMounts`] has stopped. Responses: [`FromAgent::Warning`] for each process that
     /// still uses a covered directory, [`FromAgent::Started`] for each command, then [`FromAgent::Done`].
     FinishMounts,
+    /// Makes programs trust a CA, in memory only. Response: [`FromAgent::Done`], possibly after [`FromAgent::NeedsRoots`].
+    TrustAuthority {
+        /// The machine that trusts the CA. [`ToAgent::Gate`] and an identity with another ID remove the CA.
+        machine: MachineId,
+        /// The CA's certificate, in PEM.
+        certificate: String,
+    },
 }
 
 /// A message from the agent to the host.
@@ -278,6 +287,8 @@ pub enum FromAgent {
     },
     /// A problem that does not fail the request.
     Warning(String),
+    /// The guest has no bundle of root certificates. The host sends one as [`ToAgent::Data`], up to [`ToAgent::DataEnd`].
+    NeedsRoots,
 }
 
 /// State of the agent: whether the guest's processes are running, or are stopped for a fork.

@@ -35,6 +35,8 @@ if TYPE_CHECKING:
 MESSAGE_MAX = 1 << 20
 # The agent writes the new machine ID here and sends SIGURG if a branch is taken during a request.
 FORK_FILE = "/dev/.farfork-forked"
+# The variables that name the CA for secrets, if the machine has one.
+CA_VARIABLES = "/dev/.farfork-ca/variables"
 # A real module, so that pickle and multiprocessing can find the definitions of evaluated code.
 namespace = vars(sys.modules.setdefault("__farfork__", type(sys)("__farfork__")))
 _hooks: list[Hook] = []
@@ -81,6 +83,14 @@ def _reseed_openssl(seed: bytes) -> None:
 def _reseed_torch(seed: bytes) -> None:
     if "torch" in sys.modules:
         sys.modules["torch"].default_generator.manual_seed(int.from_bytes(seed[:8], "little"))
+
+
+@on_fork
+def _trust_authority(seed: bytes) -> None:
+    with contextlib.suppress(FileNotFoundError), open(CA_VARIABLES, "rb") as file:
+        for entry in file.read().split(b"\0")[:-1]:
+            name, _, value = entry.partition(b"=")
+            os.environb.setdefault(name, value)
 
 
 def _run_hooks(seed: bytes) -> Message:

@@ -27,7 +27,8 @@ from IPython.core.displaypub import DisplayPublisher
 from IPython.core.interactiveshell import InteractiveShell
 from traitlets.config import Config
 
-VARIABLES = Path("/run/farfork-variables")
+# The variables that name the CA for secrets, and those of the machine.
+VARIABLES = (Path("/dev/.farfork-ca/variables"), Path("/run/farfork-variables"))
 FORMATS = {
     "text/plain": "text",
     "text/html": "html",
@@ -191,8 +192,9 @@ class Reseeder:
 
 
 def load_variables() -> None:
-    with contextlib.suppress(FileNotFoundError):
-        os.environ.update(one.partition("=")[::2] for one in VARIABLES.read_text().split("\0") if "=" in one)
+    for file in VARIABLES:
+        with contextlib.suppress(FileNotFoundError):
+            os.environ.update(one.partition("=")[::2] for one in file.read_text().split("\0") if "=" in one)
 
 
 def run(shell: Shell, code: str, variables: dict[str, str]) -> None:

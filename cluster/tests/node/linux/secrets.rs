@@ -5,8 +5,9 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use super::disks::only_child;
-use super::{Shared, exec, provide, sh};
+use super::{BASE, Shared, exec, provide, sh};
 use crate::cluster::stage::Cluster;
+use crate::support::Node;
 
 const SANDBOX: Shared = Shared { name: "sandbox", arguments: &["--rootfs", "sandbox", "--memory", "256MiB"] };
 const VALUE: &str = "sk-7f3a9c1e5b2d4086";
@@ -49,6 +50,37 @@ with Sandbox.create('sandbox', network={'rules': rules('Bearer ' + Secret.fill('
     assert get(box) == 'e2b.example.test 7 0', get(box)
 assert [secret.name for secret in Secret.list().next_items()] == ['api']
 "#;
+
+/// Defines `has FILE`, which waits until a file has the CA.
+const HAS: &str = r#"set -e; has() { for _ in $(seq 600); do grep -qF -e "$(sed -n 2p $FARFORK_CA_FILE)" "$1" && return; sleep 0.1; done; false; }"#;
+
+/// `machine` is a fork of [`SANDBOX`] that trusts the CA.
+fn authority_is_trusted_but_never_stored(node: &Node, machine: &str) {
+    let bundle = "/etc/ssl/certs/ca-certificates.crt";
+    let line = sh(node, machine, "sed -n 2p $FARFORK_CA_FILE");
+    assert!(!node.cli(&["diff", machine]).out.contains("certificates"));
+    // As `update-ca-certificates` replaces it.
+    let replace = format!("echo company >{bundle}.new; mv -f {bundle}.new {bundle}");
+    let child = only_child(&node.json(&["branch", machine, "--network"]));
+    sh(node, &child, &format!("{HAS}; {replace}; has {bundle}"));
+    assert!(node.cli(&["diff", &child]).out.contains(bundle));
+    sh(node, &child, &format!("{HAS}; has {bundle}"));
+    let offline = only_child(&node.json(&["branch", &child]));
+    assert_eq!(sh(node, &offline, &format!("cat {bundle}; echo $SSL_CERT_FILE$NODE_EXTRA_CA_CERTS")), "company");
+
+    // An image without a bundle, which then gets one, and has a variable of its own.
+    provide(node, BASE);
+    let bare = only_child(&node.json(&["fork", BASE.name, "--network", "--on", "node-0"]));
+    let own = "echo own >/own.pem; echo NODE_EXTRA_CA_CERTS=/own.pem >/etc/farfork/environment";
+    let install = format!("mkdir -p /etc/ssl/certs; {replace}; has {bundle}");
+    sh(node, &bare, &format!("{HAS}; has $SSL_CERT_FILE; has $REQUESTS_CA_BUNDLE; {own}; {install}"));
+    let first_lines = format!("{HAS}; for file in $SSL_CERT_FILE $NODE_EXTRA_CA_CERTS; do has $file; head -n 1 $file; done");
+    assert_eq!(sh(node, &bare, &first_lines), "company\nown");
+    let search =
+        format!("sync; grep -cF -e '{line}' /own.pem; mkdir /tmp/disk; mount --bind / /tmp/disk; cat /tmp/disk{bundle}");
+    assert_eq!(sh(node, &bare, &search), "0\ncompany");
+    node.json(&["kill", &child, &offline, &bare]);
+}
 
 #[test]
 fn real_secrets_reach_their_hosts_and_never_a_guest() {
@@ -130,6 +162,8 @@ fn real_secrets_reach_their_hosts_and_never_a_guest() {
     assert_eq!(stock_curl(&branch, &direct), with_key);
     let task = node.cli(&["run", SANDBOX.name, "-n", "1", "--network", "--", "printenv", "SSL_CERT_FILE"]);
     assert!(task.out.contains("ca-certificates.crt"), "{task:?}");
+
+    authority_is_trusted_but_never_stored(node, &id);
 
     assert_eq!(set("api", "new", &[hosts[0], hosts[1], "--allow-http", "--prefix", ""]).code, Some(0));
     assert_eq!(curl(&branch, "https://api.example.test/ http://api.example.test/"), "api.example.test 3 0".repeat(2));

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use rustix::mount::{MountFlags, mount, mount_move, mount_remount};
 
 use super::container::{self, context, mount_new};
-use super::log;
+use super::{log, trust};
 use crate::protocol::GROW_ROOT;
 use crate::sys;
 
@@ -63,6 +63,9 @@ pub(super) fn prepare() -> io::Result<()> {
         if let Err(error) = install(&path, &content) {
             log(&format!("cannot write {}: {error}", path.display()));
         }
+    }
+    if let Err(error) = trust::remove_stored(Path::new("/")) {
+        log(&format!("cannot remove the stored CA for secrets: {error}"));
     }
     container::prepare()
 }

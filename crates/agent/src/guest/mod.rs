@@ -39,6 +39,7 @@ mod secrets;
 mod session;
 mod streams;
 mod threads;
+mod trust;
 mod users;
 mod variables;
 mod volumes;
@@ -82,6 +83,7 @@ struct Guest {
     mounts: Mutex<build::Mounts>,
     volumes: volumes::Volumes,
     commands: commands::Commands,
+    trust: trust::Trust,
     changes: Arc<changes::Changes>,
 }
 
@@ -139,6 +141,7 @@ pub fn main() -> ExitCode {
         mounts: Mutex::default(),
         volumes: volumes::Volumes::default(),
         commands: commands::Commands::default(),
+        trust: trust::Trust::default(),
     };
     let guest = Arc::new(guest);
     if let Err(error) = power::listen(Arc::clone(&guest)) {

@@ -82,9 +82,12 @@ fn serve_one(guest: &Guest, stream: &mut VsockStream, request: ToAgent) -> Resul
     }
     match request {
         ToAgent::Hello { .. } => send(stream, &FromAgent::Hello { version: REVISION, phase: guest.phase() }),
-        ToAgent::Identity(new) => send(stream, &FromAgent::Ready(identity::apply(guest, &new))),
+        ToAgent::Identity(new) => {
+            guest.trust.remove_unless_for(new.id);
+            send(stream, &FromAgent::Ready(identity::apply(guest, &new)))
+        }
         ToAgent::Go => respond(stream, gate::open(guest)),
-        ToAgent::Gate(rules) => match gate::close(guest, rules) {
+        ToAgent::Gate(rules) => match guest.trust.remove().and_then(|()| gate::close(guest, rules)) {
             Ok(found) => send(stream, &FromAgent::Gated { found }),
             Err(error) => send(stream, &failed("closing the gate", &error)),
         },
@@ -117,7 +120,8 @@ fn serve_one(guest: &Guest, stream: &mut VsockStream, request: ToAgent) -> Resul
         ToAgent::Dial { port } => dial::dial(stream, port),
         ToAgent::File(order) => entries::serve(stream, FileOrder { user: guest.resolve_user(order.user), ..order }),
         ToAgent::Build(request) => build::serve(guest, stream, request),
-        ToAgent::Compare(request) => compare::serve(guest, stream, request),
+        ToAgent::Compare(request) => guest.trust.suspended(|| compare::serve(guest, stream, request)),
+        ToAgent::TrustAuthority { machine, certificate } => guest.trust.serve(stream, machine, &certificate),
         ToAgent::Address(address) => respond(stream, identity::set_address(&address)),
         ToAgent::DropCaches => respond(stream, guest.page_cache.drop_if_grown()),
         ToAgent::ImageVolumes(paths) => {

@@ -79,6 +79,14 @@ pub(crate) fn freeze(root: &impl AsFd) -> io::Result<()> {
     frozen.or_else(|error| if error.raw_os_error() == Some(libc::EBUSY) { Ok(()) } else { Err(error) })
 }
 
+/// Returns whether any process has this file, which is open for reading, open for writing. Close the file at once: it may hold
+/// a lease, for which writers wait.
+pub(crate) fn has_writer(file: &impl AsFd) -> bool {
+    // SAFETY: this `fcntl` takes only integers.
+    let leased = check(unsafe { libc::fcntl(file.as_fd().as_raw_fd(), libc::F_SETLEASE, libc::F_RDLCK) });
+    leased.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
+}
+
 /// Creates a non-blocking fanotify group whose events carry a directory's handle and a name.
 pub(crate) fn fanotify_group() -> io::Result<OwnedFd> {
     // SAFETY: the call takes only integers.

@@ -7,8 +7,8 @@ pub(crate) mod interface;
 
 #[cfg(feature = "guest")]
 pub(crate) use guest::{
-    add_partition, as_user, by_execvp, fanotify_group, fanotify_mark, freeze, has_process_group, in_cgroup, notify_on_signals,
-    open_by_handle, reseed, resize_ext4, with_terminal,
+    add_partition, as_user, by_execvp, fanotify_group, fanotify_mark, freeze, has_process_group, has_writer, in_cgroup,
+    notify_on_signals, open_by_handle, reseed, resize_ext4, with_terminal,
 };
 
 use std::io;

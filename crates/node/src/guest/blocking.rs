@@ -265,6 +265,7 @@ pub fn unexpected(message: &FromAgent) -> AgentError {
         FromAgent::Relay { .. } | FromAgent::Change(_) | FromAgent::Conflict { .. } => "part of a diff",
         FromAgent::OomKills(_) => "list of OOM kills",
         FromAgent::Warning(_) => "warning",
+        FromAgent::NeedsRoots => "request for certificates",
     };
     AgentError::Unexpected { what: what.to_owned() }
 }

@@ -245,6 +245,9 @@ impl Machines {
         let result = in_parallel(&ids, |id| {
             self.mount_volumes(*id, &settings.volumes)?;
             let link = network.map(|rules| self.engine.plug(*id, rules)).transpose()?;
+            if let Some(rules) = network {
+                self.install_authority_early(*id, rules);
+            }
             let stream = self.engine.connect(*id)?;
             let reconnect = || self.engine.connect(*id).ok();
             if settings.is_inspection() {

@@ -1,19 +1,27 @@
 //! Makes guests trust the CA with which the node adds secrets to their requests.
 
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
-use agent::protocol::{Exec, Exit, FromAgent, ToAgent};
+use agent::protocol::{Exit, Failed, FromAgent, PIECE, REVISION_TRUST, ToAgent};
 use types::{Digest, MachineId, Tenant};
 
 use super::{Machines, in_parallel};
-use crate::guest::blocking::{AgentError, BlockingClient};
-use crate::guest::guest_error;
+use crate::guest::blocking::{AgentError, BlockingClient, unexpected};
+use crate::guest::identity::greet;
 use crate::nat::Rules;
 
 /// Timeout for all guests of a fork together, since a guest can hold up its own installation.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(20);
 const INSTALL_TIMEOUT_PER_GUEST: Duration = Duration::from_millis(500);
+/// The script for agents that cannot install a CA, and the file in which it expects [`ROOTS`].
 const SCRIPT: &str = include_str!("trust.sh");
+const SCRIPT_ROOTS: &str = "/dev/.farfork-ca/roots.crt";
+/// The host's bundle, for images without one. Clients that brought their own would otherwise trust only the CA.
+static ROOTS: LazyLock<Vec<u8>> = LazyLock::new(|| {
+    let bundles = ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/ca-bundle.pem"];
+    bundles.into_iter().find_map(|path| std::fs::read(path).ok()).unwrap_or_default()
+});
 
 impl Machines {
     /// Adds the interception of a tenant's requests to a guest's rules, if the tenant has secrets or the rules have headers.
@@ -24,31 +32,61 @@ impl Machines {
         }
     }
 
-    /// Adds the CA of these rules, if they have one, to the trust stores of guests. After a failure, such as in an image
-    /// without a shell, that guest's TLS clients reject the hosts that have secrets.
+    /// Installs the CA of these rules before a child gets its identity, so that its programs never run without it. Older agents
+    /// and failures are left to [`Self::install_authority`].
+    pub(super) fn install_authority_early(&self, id: MachineId, rules: &Rules) {
+        let Some(certificate) = rules.interception().map(|of| of.certificate.as_str()) else { return };
+        let install = |mut client: BlockingClient| match client.revision()? {
+            ..REVISION_TRUST => Ok(()),
+            REVISION_TRUST.. => install_by_agent(&mut client, id, certificate),
+        };
+        if let Err(error) = self.greet_agent(id, INSTALL_TIMEOUT).and_then(install) {
+            tracing::debug!(machine = %id, %error, "cannot install the CA before the identity");
+        }
+    }
+
+    /// Makes guests trust the CA of these rules, if they have one. After a failure, that guest's TLS clients reject the hosts
+    /// that have secrets.
     pub(super) fn install_authority(&self, ids: &[MachineId], rules: &Rules) {
         let Some(certificate) = rules.interception().map(|of| of.certificate.as_str()) else { return };
-        let name = format!("farfork-{:.12}", Digest::of(certificate.as_bytes()).to_string());
         let until = Instant::now() + INSTALL_TIMEOUT + INSTALL_TIMEOUT_PER_GUEST.mul_f64(ids.len() as f64);
-        let run = |stream| {
-            let arguments =
-                ["/bin/sh", "-c", SCRIPT, "sh", &name, certificate, agent::sandbox::VARIABLES].map(str::to_owned).into();
-            let mut client = BlockingClient::handshake(stream, until.saturating_duration_since(Instant::now()))?;
-            let mut message = client.exchange(&ToAgent::Exec(Exec { arguments, ..Exec::default() }))?;
-            while matches!(message, FromAgent::Stdout(_) | FromAgent::Stderr(_)) {
-                message = client.next_message()?;
-            }
-            Ok::<_, AgentError>(message == FromAgent::Exited(Exit::Status(0)))
-        };
         in_parallel(ids, |id| {
-            match self
-                .engine
-                .connect(*id)
-                .and_then(|stream| run(stream).map_err(|error| guest_error("adding a CA", &error, &[])))
-            {
-                Ok(true) => {}
-                outcome => tracing::warn!(machine = %id, ?outcome, "the guest does not trust the CA of its tenant's secrets"),
+            let install = |mut client: BlockingClient| match client.revision()? {
+                ..REVISION_TRUST => install_by_script(&mut client, certificate),
+                REVISION_TRUST.. => install_by_agent(&mut client, *id, certificate),
+            };
+            if let Err(error) = self.greet_agent(*id, until.saturating_duration_since(Instant::now())).and_then(install) {
+                tracing::warn!(machine = %id, %error, "the guest does not trust the CA of its tenant's secrets");
             }
         });
+    }
+
+    fn greet_agent(&self, id: MachineId, timeout: Duration) -> Result<BlockingClient, AgentError> {
+        greet(self.engine.connect(id).map_err(|_| AgentError::Gone)?, &|| self.engine.connect(id).ok(), timeout)
+    }
+}
+
+fn install_by_agent(client: &mut BlockingClient, machine: MachineId, certificate: &str) -> Result<(), AgentError> {
+    match client.exchange(&ToAgent::TrustAuthority { machine, certificate: certificate.to_owned() })? {
+        FromAgent::Done => Ok(()),
+        FromAgent::NeedsRoots => {
+            client.send_all(&ROOTS.chunks(PIECE).map(|piece| ToAgent::Data(piece.to_vec())).collect::<Vec<_>>())?;
+            client.request_done(&ToAgent::DataEnd)
+        }
+        other => Err(unexpected(&other)),
+    }
+}
+
+fn install_by_script(client: &mut BlockingClient, certificate: &str) -> Result<(), AgentError> {
+    let name = format!("farfork-{:.12}", Digest::of(certificate.as_bytes()).to_string());
+    let arguments = [name.as_str(), certificate, agent::sandbox::VARIABLES];
+    let mut exit = client.run_script(SCRIPT, &arguments)?;
+    if exit == Exit::Status(3) {
+        client.write_file(SCRIPT_ROOTS, &ROOTS)?;
+        exit = client.run_script(SCRIPT, &arguments)?;
+    }
+    match exit {
+        Exit::Status(0) => Ok(()),
+        _ => Err(AgentError::Failed(Failed { message: format!("the script that adds the CA failed: {exit:?}"), errno: 0 })),
     }
 }
