@@ -201,6 +201,8 @@ pub(super) async fn finish(answer: &Answer<ForkAnswer>, timings: bool, context: 
     if timings {
         stages(&report.children);
     }
+    let warnings: std::collections::BTreeSet<&String> = report.children.iter().flat_map(|child| &child.warnings).collect();
+    warnings.into_iter().for_each(|warning| eprintln!("warning: {}", printable(warning)));
     Ok(finish_partial(report.children.is_empty(), &report.failures))
 }
 

@@ -204,7 +204,7 @@ pub fn residency(of: &engine::Residency) -> Residency {
 }
 
 fn child(child: &ForkedChild) -> Child {
-    let ForkedChild { forked, verified_pages, ready, link, published } = child;
+    let ForkedChild { forked, verified_pages, ready, link, published, warnings } = child;
     Child {
         id: forked.id,
         first_us: us(forked.first),
@@ -214,6 +214,7 @@ fn child(child: &ForkedChild) -> Child {
         ready_us: ready.map(us),
         address: link.map(|link| link.guest.to_string()),
         published: published.clone(),
+        warnings: warnings.clone(),
         node: None,
     }
 }

@@ -210,8 +210,8 @@ fn real_command_of_an_image_works_on_its_volume() {
     assert_eq!(sh(node, &warm, state), "image\nstart\n0");
     sh(node, &warm, "mkdir /work; cd /work; sleep 1000 >out 2>&1 &");
     refused(node, &["branch", &warm, "--volume", "data:/work"], "writes to /work/out");
-    let branch = only_child(&node.json(&["branch", &warm, "--volume", "data:/work:cow"]));
-    assert!(node.cli(&["logs", &branch]).out.contains("still uses /work"));
+    let branched = node.cli(&["branch", &warm, "--volume", "data:/work:cow"]);
+    assert!(branched.code == Some(0) && branched.err.contains("still uses /work"), "{branched:?}");
     node.json(&["kill", "--all"]);
     in_time("the refused branch has released the volume", || listed(node)["writer"].is_null());
 

@@ -175,6 +175,9 @@ pub struct Child {
     /// Ports of the child that its node has published.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub published: Vec<PublishedPort>,
+    /// Problems that did not fail the fork, such as a program that still uses the directory beneath a volume.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
     /// ID of the node that the child runs on, if the cluster placed it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>, format = "uuid")]

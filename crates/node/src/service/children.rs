@@ -86,7 +86,7 @@ impl Machines {
         if let Some(rules) = &rules {
             self.install_authority(&running, rules);
         }
-        self.start_on_volumes(&mut running, &order.stay, &mut failures);
+        let mut warnings = self.start_on_volumes(&mut running, &order.stay, &mut failures);
         if !order.stay.ports.is_empty() {
             running.retain(|id| {
                 self.publish(*id, &order.stay.ports, opened.take()).map_err(|error| failures.push((*id, error))).is_ok()
@@ -115,6 +115,7 @@ impl Machines {
             self.engine.keep_spares(&request);
         }
         let children = machines.into_iter().map(|machine| ForkedChild {
+            warnings: warnings.remove(&machine.forked.id).unwrap_or_default(),
             forked: machine.forked,
             verified_pages: machine.verified_pages,
             ready: machine.readiness.as_ref().map(|readiness| readiness.after),

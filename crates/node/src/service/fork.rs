@@ -78,6 +78,8 @@ pub struct ForkedChild {
     pub link: Option<Link>,
     /// The child's published ports.
     pub published: Vec<api::wire::PublishedPort>,
+    /// Problems that did not fail the fork.
+    pub warnings: Vec<String>,
 }
 
 /// The result of a fork.
