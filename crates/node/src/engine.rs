@@ -156,6 +156,11 @@ pub trait Machines: Send + Sync + 'static {
         Ok(())
     }
 
+    /// Returns whether [`Self::limit_rates`] can limit CPU time, which needs control groups.
+    fn can_limit_cpu(&self) -> bool {
+        false
+    }
+
     /// Returns a machine's outbound traffic since its fork.
     ///
     /// # Errors

@@ -327,6 +327,9 @@ impl Images for FakeEngine {
         if let Some(known) = state.images.values().find(is_it) {
             return Ok(known.clone());
         }
+        if self.options.store_full {
+            return Err(error(ErrorKind::StoreFull, "the store is full"));
+        }
         // A holder is reachable if it accepts TCP connections.
         let connect = |holder: &SocketAddr| TcpStream::connect_timeout(holder, Duration::from_secs(5));
         let reached = order.holders.iter().map(|holder| (*holder, connect(holder)));

@@ -12,7 +12,7 @@ use crate::cpu::given::Asked;
 use crate::cpu::{Backend, Given, GuestCpu, Maker};
 pub use crate::facts::{EMULATES_RING_0, HostError, available_memory};
 use crate::facts::{HostFacts, classify};
-use crate::sys::uffd::Device;
+use crate::sys::uffd::Factory;
 
 /// Open devices and detected capabilities of this host.
 #[derive(Debug)]
@@ -21,8 +21,8 @@ pub struct Host {
     maker: Option<Maker>,
     /// `/proc/self/pagemap`, for the dirty pages of this process's machines.
     pub(crate) pagemap: File,
-    /// `/dev/userfaultfd`, if it exists and this process may use it.
-    faults: Option<Device>,
+    /// Creates userfaultfds that suit the backend, if this process may.
+    faults: Option<Factory>,
     pub(crate) facts: HostFacts,
     given: Given,
 }
@@ -43,12 +43,19 @@ impl Host {
     pub fn open_for(backend: Backend) -> Result<Self, HostError> {
         let (maker, facts, given) = Maker::open(backend)?;
         let pagemap = File::open("/proc/self/pagemap").map_err(|error| classify("/proc/self/pagemap", error))?;
-        Ok(Self { backend: maker.backend(), maker: Some(maker), pagemap, faults: Device::open().ok(), facts, given })
+        // KVM accesses guest memory in kernel mode. A container's seccomp filter may refuse the system call.
+        let faults = match backend {
+            Backend::Kvm => Factory::device(),
+            Backend::Soft => Factory::user_mode().or_else(|_| Factory::device()),
+        };
+        Ok(Self { backend: maker.backend(), maker: Some(maker), pagemap, faults: faults.ok(), facts, given })
     }
 
     /// Creates a worker's `Host` from the devices and capabilities that the node passed, and the pagemap that the zygote
-    /// opened.
-    pub(crate) fn inherited(maker: Maker, pagemap: File, faults: Option<Device>, facts: HostFacts) -> Self {
+    /// opened. `userfaultfd` is the device of that name.
+    pub(crate) fn inherited(maker: Maker, pagemap: File, userfaultfd: Option<File>, facts: HostFacts) -> Self {
+        let user_mode = (maker.backend() == Backend::Soft).then_some(Factory::UserMode);
+        let faults = userfaultfd.map(Factory::Device).or(user_mode);
         Self { backend: maker.backend(), maker: Some(maker), pagemap, faults, facts, given: Given::default() }
     }
 
@@ -68,8 +75,8 @@ impl Host {
         self.maker = None;
     }
 
-    /// The userfaultfd device, which reports accesses to memory that has not arrived yet.
-    pub(crate) fn faults(&self) -> Option<&Device> {
+    /// Returns the factory for userfaultfds, which report accesses to memory that has not arrived yet.
+    pub(crate) fn faults(&self) -> Option<&Factory> {
         self.faults.as_ref()
     }
 
@@ -79,7 +86,7 @@ impl Host {
         self.faults.is_some()
     }
 
-    /// Closes `/dev/userfaultfd`, so that this process can create no further userfaultfd.
+    /// Closes `/dev/userfaultfd`. The seccomp filters of the threads that outlive the builder forbid the system call.
     pub(crate) fn close_faults(&mut self) {
         self.faults = None;
     }

@@ -89,24 +89,24 @@ fn kernel(host: &HostView) -> Item {
     }
 }
 
-/// Checks that `/dev/userfaultfd` can be opened, which remote forks and reading stored images on demand need. The `userfaultfd` system call is no substitute,
-/// because workers are jailed and KVM accesses their memory from kernel mode.
+/// Checks that images can be read on demand. KVM needs `/dev/userfaultfd` for that; the software CPU needs it only where the
+/// `userfaultfd` system call is refused.
 fn userfaultfd(host: &HostView) -> Item {
-    let needed = "/dev/userfaultfd opens, to read images on demand";
+    let needed = "userfaultfd, to read images on demand";
+    if host.trial.as_ref().is_some_and(|trial| trial.has_userfaultfd) {
+        return ok("userfaultfd", "available", needed);
+    }
+    let warn = |found: &str, remedy| {
+        item("userfaultfd", Status::Warn, format!("{found}: images are loaded whole before a fork"), needed, remedy)
+    };
     match host.device("/dev/userfaultfd") {
-        Device::Opens => ok("userfaultfd", "opens", needed),
-        Device::Forbidden => item(
-            "userfaultfd",
-            Status::Warn,
-            "permission denied: no remote forks, and stored images are loaded whole",
-            needed,
+        Device::Opens => ok("userfaultfd", "available", needed),
+        Device::Forbidden => warn(
+            "permission denied",
             "run as root, or grant one of this user's groups access with a udev rule: KERNEL==\"userfaultfd\", GROUP=\"kvm\", MODE=\"0660\"",
         ),
-        Device::Missing => item(
-            "userfaultfd",
-            Status::Warn,
-            "missing: no remote forks, and stored images are loaded whole",
-            needed,
+        Device::Missing => warn(
+            "missing",
             "use Linux 6.1 or newer with CONFIG_USERFAULTFD, and mount devtmpfs on /dev (a container has to be given the device)",
         ),
     }

@@ -33,7 +33,7 @@ fn good() -> (TempDir, HostView) {
         write(tree.path(), path, text);
     }
     let root = tree.path().to_owned();
-    let trial = Some(Trial { machine: Ok(std::time::Duration::from_millis(90)), groups: Ok(()) });
+    let trial = Some(Trial { machine: Ok(std::time::Duration::from_millis(90)), groups: Ok(()), has_userfaultfd: false });
     let cpu = Ok((Backend::Kvm, None));
     (
         tree,
@@ -154,10 +154,10 @@ fn rlimits_are_checked() {
 }
 
 #[test]
-fn userfaultfd_needs_its_device() {
+fn userfaultfd_needs_its_device_or_the_software_cpu() {
     let (tree, mut host) = good();
     std::fs::remove_file(tree.path().join("dev/userfaultfd")).unwrap();
-    // `/dev/userfaultfd` is needed even by root and by users who may make the `userfaultfd` system call.
+    // KVM needs `/dev/userfaultfd` even for root and for users who may make the `userfaultfd` system call.
     write(tree.path(), "proc/sys/vm/unprivileged_userfaultfd", "1");
     host.uid = 0;
     let missing = found(&host, "userfaultfd");
@@ -167,6 +167,8 @@ fn userfaultfd_needs_its_device() {
     let forbidden = found(&host, "userfaultfd");
     assert_eq!(forbidden.status, Status::Warn, "there, but does not open");
     assert!(forbidden.remedy.unwrap().contains("udev"));
+    host.trial.as_mut().unwrap().has_userfaultfd = true;
+    assert_eq!(found(&host, "userfaultfd").status, Status::Ok, "the software CPU uses the system call");
 }
 
 #[test]

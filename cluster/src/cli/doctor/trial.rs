@@ -17,6 +17,8 @@ pub(super) struct Trial {
     /// Time to start the machine, including its worker pool.
     pub(super) machine: Result<Duration, Problem>,
     pub(super) groups: Result<(), Problem>,
+    /// Whether this user can create the userfaultfds that the CPU back end needs.
+    pub(super) has_userfaultfd: bool,
 }
 
 /// A failure and its remedy.
@@ -47,7 +49,7 @@ impl Trial {
         let mut settings = Settings::new("/proc/self/exe", [OsString::from("zygote")]);
         settings.groups = groups.is_ok().then_some(name);
         (settings.shells_min, settings.shells_max, settings.builders) = (0, 0, 1);
-        Self { machine: start(host, settings), groups }
+        Self { has_userfaultfd: host.can_watch_memory(), machine: start(host, settings), groups }
     }
 }
 

@@ -43,22 +43,12 @@ impl Links {
     /// # Errors
     /// [`EngineError`] of kind [`ErrorKind::Host`] if guests could spoof addresses or taps cannot be created.
     pub(super) fn open(network: GuestNetwork, nat: Option<&NatSettings>) -> Result<Self, EngineError> {
-        let is_loose = |interface: &str| fs::read_to_string(setting(interface, FILTER)).is_ok_and(|set| set.trim() == LOOSE);
-        let refused = |setting: &str| EngineError {
-            kind: ErrorKind::Host,
-            message: format!("guests could spoof the addresses of other machines: {setting} is {LOOSE}"),
-            remedy: format!("set {setting}=1, also in /etc/sysctl.d (docs/guide/networks.md)"),
-        };
-        if is_loose("all") {
-            return Err(refused("net.ipv4.conf.all.rp_filter"));
-        }
         let links = Self { network, next: AtomicU32::new(0), nat: None };
         // Create a tap right away, so that configuration problems are reported at startup.
         let (tap, link) = links.make().map_err(|error| step_error("creating a tap device", &error))?;
-        // On many systems udev reconfigures each new interface shortly after it appears.
-        std::thread::sleep(UDEV_DELAY);
-        if is_loose(&name_of(link)) {
-            return Err(refused("net.ipv4.conf.ff*.rp_filter"));
+        // The NAT table drops spoofed packets itself.
+        if nat.is_none() {
+            check_path_filter(link)?;
         }
         drop(tap);
         let nat = nat.map(|settings| Nat::start(network.range(), settings.clone())).transpose()?;
@@ -96,6 +86,22 @@ impl Links {
         interface::set_up(&socket, &name)?;
         Ok(tap)
     }
+}
+
+/// Checks that the kernel's strict reverse path filter stays in effect on a new tap.
+fn check_path_filter(link: Link) -> Result<(), EngineError> {
+    let is_loose = |interface: &str| fs::read_to_string(setting(interface, FILTER)).is_ok_and(|set| set.trim() == LOOSE);
+    let refused = |setting: &str| EngineError {
+        kind: ErrorKind::Host,
+        message: format!("guests could spoof the addresses of other machines: {setting} is {LOOSE}"),
+        remedy: format!("set {setting}=1, also in /etc/sysctl.d, or use --guest-nat (docs/guide/networks.md)"),
+    };
+    if is_loose("all") {
+        return Err(refused("net.ipv4.conf.all.rp_filter"));
+    }
+    // On many systems udev reconfigures each new interface shortly after it appears.
+    std::thread::sleep(UDEV_DELAY);
+    if is_loose(&name_of(link)) { Err(refused("net.ipv4.conf.ff*.rp_filter")) } else { Ok(()) }
 }
 
 fn name_of(link: Link) -> String {

@@ -5,6 +5,7 @@ mod errors;
 mod exits;
 mod groups;
 mod images;
+mod limitations;
 mod links;
 mod maintenance;
 mod memory;
@@ -89,12 +90,7 @@ pub fn open(
     let mut settings = Settings::new("/proc/self/exe", [OsString::from("zygote")]);
     settings.groups = groups::open(data);
     settings.shares_code = preparation.shares_code;
-    if !vm::jail::has_landlock() {
-        tracing::warn!(
-            remedy = "add landlock to the kernel's lsm= parameter",
-            "Landlock is unavailable: workers run without it"
-        );
-    }
+    limitations::log(&host);
     // Machines leave more space than the store does, so that a machine can still be paused after others have filled the disk.
     let (directory, limit_bytes) = (data.path().to_owned(), storage.machine_disk_bytes);
     let disks = vm::disk::Settings { directory, reserve_bytes: 2 * reserve_bytes, limit_bytes };
@@ -159,6 +155,8 @@ struct State {
     spares: Arc<Spares>,
     /// `KnownImage::pattern_pages` of the probe images that were copied from other nodes, since the store does not keep it.
     patterns: HashMap<(Tenant, types::Digest), u64>,
+    /// A lock for each image that a node without userfaultfd is fetching.
+    fetches: HashMap<(Tenant, types::Digest), Arc<Mutex<()>>>,
 }
 
 enum Machine {
@@ -418,6 +416,10 @@ impl Machines for KvmEngine {
             [limits.disk_bytes_per_second, limits.network_bytes_per_second].map(|rate| NonZeroU64::new(rate?));
         let limits = vm::pool::RateLimits { cpu_millis: limits.cpu_millis, disk, network };
         self.running(machine)?.jailed.limit_rates(limits).map_err(pool_error)
+    }
+
+    fn can_limit_cpu(&self) -> bool {
+        self.pool.has_groups()
     }
 
     fn flows(&self, machine: MachineId) -> Result<Vec<vm::Flow>, EngineError> {

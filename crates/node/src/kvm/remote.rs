@@ -114,6 +114,9 @@ pub(super) fn start(
 
 impl KvmEngine {
     pub(super) fn open_remote(&self, order: &OpenOrder) -> Result<ImageFacts, EngineError> {
+        if !self.pool.host().can_watch_memory() {
+            return self.fetch_whole(order);
+        }
         let known = self.lock().best_copy(&order.tenant, order.image, Fitness::Whole);
         if let Some(known) = known {
             return known.facts();
@@ -125,6 +128,33 @@ impl KvmEngine {
         }
         let opened = self.pager.handle().open(order.clone())?;
         self.keep(KnownImage::new(opened.image, order.tenant.clone(), opened.about.pattern_pages))
+    }
+
+    /// Copies an image into the store before any child runs. Without userfaultfd, children cannot wait for absent pages.
+    fn fetch_whole(&self, order: &OpenOrder) -> Result<ImageFacts, EngineError> {
+        let turn = {
+            let fetches = &mut self.lock().fetches;
+            fetches.retain(|_, turn| Arc::strong_count(turn) > 1);
+            Arc::clone(fetches.entry((order.tenant.clone(), order.image)).or_default())
+        };
+        let _one_fetch_of_this_image = turn.lock();
+        let known = self.lock().best_copy(&order.tenant, order.image, Fitness::Whole);
+        if let Some(known) = known {
+            return known.facts();
+        }
+        let stored = self.fetch_into_store(order)?;
+        self.keep_stored(&stored, &order.image)
+    }
+
+    /// Reads the parts of an image that the store lacks from the image's holders.
+    pub(super) fn fetch_into_store(&self, order: &OpenOrder) -> Result<Arc<StoredImage>, EngineError> {
+        let holders = self.peers.at(order.holders.clone());
+        let stored = StoredImage::fetch(self.store.hold(&order.tenant)?, order.image, Some(&holders))?;
+        stored.fetch_missing(Some(&holders), &mut |_, _| true)?;
+        if let Some(pages) = holders.about().and_then(|about| about.pattern_pages) {
+            self.lock().patterns.insert((order.tenant.clone(), order.image), pages);
+        }
+        Ok(stored)
     }
 
     pub(super) fn residency_of(&self, image: ImageId) -> Result<Residency, EngineError> {

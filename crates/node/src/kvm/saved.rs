@@ -161,13 +161,7 @@ impl Store for KvmEngine {
 
     fn copy(&self, order: &OpenOrder, name: &FullName) -> Result<(), EngineError> {
         self.check_free(name)?;
-        let holders = self.peers.at(order.holders.clone());
-        let stored = StoredImage::fetch(self.store.hold(&order.tenant)?, order.image, Some(&holders))?;
-        stored.fetch_missing(Some(&holders), &mut |_, _| true)?;
-        if let Some(pages) = holders.about().and_then(|about| about.pattern_pages) {
-            self.lock().patterns.insert((order.tenant.clone(), order.image), pages);
-        }
-        Ok(stored.save_as(name)?)
+        Ok(self.fetch_into_store(order)?.save_as(name)?)
     }
 
     fn verify_stored(&self, name: &FullName) -> Result<(), EngineError> {

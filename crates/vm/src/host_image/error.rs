@@ -8,13 +8,13 @@ use types::{Digest, ExtentIndex};
 
 use crate::ended::Ended;
 use crate::image::LoadError;
-use crate::sys::uffd::Device;
+use crate::sys::uffd::Factory;
 
 /// Why a host image could not be opened.
 #[derive(Debug, Error)]
 #[expect(missing_docs, reason = "each error message describes its fields")]
 pub enum OpenError {
-    #[error("userfaultfd is unavailable on this host: {} is missing or permission is denied", Device::PATH)]
+    #[error("userfaultfd is unavailable on this host: {} is missing or permission is denied", Factory::DEVICE)]
     NoDevice,
     #[error("the image cannot run on this host: {0}")]
     Unfit(#[from] LoadError),

@@ -86,7 +86,7 @@ impl HostImage {
         ancestor: Option<&Image>,
         source: Arc<dyn PageSource>,
     ) -> Result<Opened, OpenError> {
-        let device = host.faults().ok_or(OpenError::NoDevice)?;
+        let factory = host.faults().ok_or(OpenError::NoDevice)?;
         let checked = check_head(host, &head)?;
         let fits = |ancestor: &&Image| ancestor.unsettled().is_none() && ancestor.class().memory() == checked.class.memory();
         let ancestor = ancestor.filter(fits);
@@ -94,7 +94,7 @@ impl HostImage {
         let (mut regions, mut aliases, mut ram) = (Vec::new(), Vec::new(), Vec::new());
         for (number, region) in head.regions.iter().enumerate().filter(|(_, region)| !region.is_disk()) {
             let file = memfd::create("farfork-host-image", region.size_bytes()).map_err(step("memfd_create"))?;
-            aliases.push(Alias::of(&file, region.size_bytes(), device).map_err(step("mapping the host image"))?);
+            aliases.push(Alias::of(&file, region.size_bytes(), factory).map_err(step("mapping the host image"))?);
             let presence = Arc::new(Presence::none(region.map.extent_count()));
             let layer = Arc::new(Layer::arriving(file, Arc::clone(&presence), Arc::clone(&pages[number])));
             let base = ancestor.map(|ancestor| &ancestor.regions()[number]);

@@ -23,6 +23,7 @@ use crate::sys::guest_memory::DISK_CACHE_FD;
 use crate::sys::kick::kick_signal;
 use crate::sys::pagemap::PAGEMAP_SCAN;
 use crate::sys::slot::ARENA;
+use crate::sys::uffd::Factory;
 
 /// An allowed system call.
 #[derive(Clone, Copy, Debug)]
@@ -235,6 +236,12 @@ pub const ZYGOTE: &[Allowed] = &[
     allowed!(epoll_wait, SYS_epoll_wait, Any, "waits for the node's requests and for workers to exit"),
     allowed!(epoll_pwait, SYS_epoll_pwait, Any, "same as epoll_wait"),
     allowed!(ioctl, SYS_ioctl, Any, "builds a shell"),
+    allowed!(
+        userfaultfd,
+        SYS_userfaultfd,
+        OneOf(0, &[("O_CLOEXEC|O_NONBLOCK|UFFD_USER_MODE_ONLY", Factory::USER_MODE_FLAGS)]),
+        "creates the userfaultfd of a child on the software CPU, before its guest runs"
+    ),
     allowed!(mmap, SYS_mmap, Any, "builds a shell and maps an image"),
     allowed!(mprotect, SYS_mprotect, Any, "sets up the stacks of a worker's threads"),
     allowed!(

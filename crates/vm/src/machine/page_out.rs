@@ -7,7 +7,7 @@ use std::io;
 use std::ops::Range;
 use std::os::fd::BorrowedFd;
 
-use types::{EXTENT_PAGES, PAGE_SIZE, RegionKind};
+use types::{EXTENT_PAGES, GuestAddress, PAGE_SIZE, RegionKind};
 
 use super::freeze::{FreezeError, Pause, step};
 use super::{Backing, Machine};
@@ -82,6 +82,13 @@ impl Machine {
     fn move_to_file(&mut self, region: usize, pages: Range<u64>, file: BorrowedFd<'_>, offset: u64) -> Result<(), FreezeError> {
         let bytes = pages.start * PAGE_SIZE..pages.end * PAGE_SIZE;
         let (at, len) = (offset + bytes.start, usize::try_from(bytes.end - bytes.start).expect("64-bit host"));
+        // A userfaultfd of the software CPU does not report the kernel's accesses, so absent pages are fetched first.
+        if let RegionKind::Ram(start) = self.memory.slots()[region].0 {
+            for page in pages.clone() {
+                let touched = self.memory.load_u64(GuestAddress(start.0 + page * PAGE_SIZE));
+                touched.map_err(|error| step("reading guest memory")(io::Error::other(error)))?;
+            }
+        }
         let job = CopyJob { from: self.memory.slot_address(region, bytes.start), len, to: file, at };
         copier::copy_in_place(&self.memory, &[job]).map_err(step("writing the page file"))?;
         // Record the range first: if mapping fails halfway, a branch must still copy it.

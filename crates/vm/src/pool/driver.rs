@@ -11,6 +11,7 @@ use rustix::event::epoll;
 use super::worker::Worker;
 use super::{Inner, Zygote};
 use crate::cpu::Maker;
+use crate::sys::uffd::Factory;
 use crate::worker::channel::{Channel, ReceiveError, Received};
 use crate::worker::protocol::{Failure, FromWorker, FromZygote, ToZygote};
 
@@ -91,7 +92,7 @@ fn start_zygote(inner: &Inner) -> io::Result<Option<(Child, Arc<Channel>)>> {
     };
     // A failed send can be ignored: if the zygote has already exited, the first receive reports that.
     let mut devices = Vec::from_iter(inner.host.maker().descriptor());
-    devices.extend(inner.host.faults().map(AsFd::as_fd));
+    devices.extend(inner.host.faults().and_then(Factory::descriptor));
     ours.send(&hello, &devices).unwrap_or_default();
     Ok(Some((child, ours)))
 }

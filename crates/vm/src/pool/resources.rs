@@ -43,6 +43,14 @@ pub struct Memory {
     pub cpu: Duration,
 }
 
+impl super::Pool {
+    /// Returns whether workers run in control groups.
+    #[must_use]
+    pub fn has_groups(&self) -> bool {
+        self.inner.groups.is_some()
+    }
+}
+
 impl Jailed {
     /// Returns the memory and CPU time that the machine's worker process uses, as reported by the kernel.
     ///

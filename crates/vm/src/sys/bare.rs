@@ -16,7 +16,7 @@ use types::{GuestAddress, HostAddress};
 
 use super::kvm::{from_errno, set_memory_slot, set_xsave};
 use super::slot::{Content, Piece, Slot};
-use super::uffd::{Alias, Device, Stop, Watch};
+use super::uffd::{Alias, Factory, Stop, Watch};
 use crate::memfd;
 
 const PML4: usize = 0x2000;
@@ -131,7 +131,7 @@ pub(crate) fn copied(host: &KvmHost<'_>, count: u32) -> io::Result<Duration> {
     let mut shell = BareShell::build(host, bytes)?;
     let saved = Saved::of(host, &shell)?;
     shell.map(&memfd, bytes)?;
-    let watch = Device::open()?.watch()?;
+    let watch = Factory::device()?.watch()?;
     watch.register(&shell.slot, &touched)?;
     saved.restore(&shell)?;
     expect_port(&mut shell.vcpu)?;
@@ -150,7 +150,7 @@ pub(crate) fn fault(host: &KvmHost<'_>, count: u32) -> io::Result<BareFault> {
     let touched = first..first + u64::from(count) * each;
     let bytes = (touched.end + u64::from(count) * each).next_multiple_of(2 << 20);
     let memfd = std::fs::File::from(guest(bytes, &touching(count, EXTENT, Touch::Read)?)?);
-    let device = Device::open()?;
+    let device = Factory::device()?;
     let alias = Alias::of(&memfd, bytes, &device)?;
     let memfd = OwnedFd::from(memfd);
     let mut shell = BareShell::build(host, bytes)?;

@@ -49,26 +49,47 @@ struct PoisonArg {
     updated: i64,
 }
 
-/// `/dev/userfaultfd`. A userfaultfd created through it also reports kernel-mode accesses, such as KVM's.
+/// A way to create userfaultfds.
 #[derive(Debug)]
-pub(crate) struct Device(File);
+pub(crate) enum Factory {
+    /// `/dev/userfaultfd`, which by default only root may open. Its userfaultfds also report accesses by the kernel, such as
+    /// KVM's.
+    Device(File),
+    /// The system call with `UFFD_USER_MODE_ONLY`, which needs no privileges. A system call that accesses an absent page fails
+    /// with `EFAULT`.
+    UserMode,
+}
 
-impl Device {
-    pub(crate) const PATH: &'static str = "/dev/userfaultfd";
+impl Factory {
+    pub(crate) const DEVICE: &'static str = "/dev/userfaultfd";
+    /// Flags of the system call: `O_CLOEXEC | O_NONBLOCK | UFFD_USER_MODE_ONLY`.
+    pub(crate) const USER_MODE_FLAGS: u64 = (libc::O_CLOEXEC | libc::O_NONBLOCK) as u64 | 1;
 
-    pub(crate) fn open() -> io::Result<Self> {
-        File::options().read(true).write(true).open(Self::PATH).map(Self)
+    pub(crate) fn device() -> io::Result<Self> {
+        File::options().read(true).write(true).open(Self::DEVICE).map(Self::Device)
     }
 
-    pub(crate) fn over(descriptor: OwnedFd) -> Self {
-        Self(File::from(descriptor))
+    /// Returns [`Self::UserMode`], unless the kernel or a seccomp filter refuses the system call.
+    pub(crate) fn user_mode() -> io::Result<Self> {
+        Self::UserMode.watch().map(|_| Self::UserMode)
+    }
+
+    /// Returns the device's descriptor, which a jailed process cannot open itself.
+    pub(crate) fn descriptor(&self) -> Option<BorrowedFd<'_>> {
+        match self {
+            Self::Device(device) => Some(device.as_fd()),
+            Self::UserMode => None,
+        }
     }
 
     /// Creates a userfaultfd for this process's memory.
     pub(crate) fn watch(&self) -> io::Result<Watch> {
-        let flags = libc::O_CLOEXEC | libc::O_NONBLOCK;
-        // SAFETY: the ioctl takes flags and no address.
-        let fd = unsafe { libc::ioctl(self.0.as_raw_fd(), IOC_NEW, flags) };
+        let fd = match self {
+            // SAFETY: the ioctl takes flags and no address.
+            Self::Device(device) => unsafe { libc::ioctl(device.as_raw_fd(), IOC_NEW, libc::O_CLOEXEC | libc::O_NONBLOCK) },
+            // SAFETY: the system call takes flags and no address.
+            Self::UserMode => unsafe { libc::syscall(libc::SYS_userfaultfd, Self::USER_MODE_FLAGS) }.try_into().unwrap_or(-1),
+        };
         if fd < 0 {
             return Err(io::Error::last_os_error());
         }
@@ -78,12 +99,6 @@ impl Device {
         // SAFETY: the kernel reads and writes `arg`, which lives here.
         let answered = unsafe { libc::ioctl(watch.0.as_raw_fd(), API, &raw mut arg) };
         if answered < 0 { Err(io::Error::last_os_error()) } else { Ok(watch) }
-    }
-}
-
-impl AsFd for Device {
-    fn as_fd(&self) -> BorrowedFd<'_> {
-        self.0.as_fd()
     }
 }
 
@@ -197,8 +212,8 @@ pub(crate) enum Stop {
 impl Alias {
     /// Maps a whole memfd and registers the mapping, so that even an accidental access by this process cannot create a zero
     /// page.
-    pub(crate) fn of(memfd: &File, len: u64, device: &Device) -> io::Result<Self> {
-        let watch = device.watch()?;
+    pub(crate) fn of(memfd: &File, len: u64, factory: &Factory) -> io::Result<Self> {
+        let watch = factory.watch()?;
         let len = usize_of(len);
         let prot = ProtFlags::READ | ProtFlags::WRITE;
         let flags = MapFlags::SHARED | MapFlags::NORESERVE;
@@ -298,12 +313,12 @@ mod tests {
     /// and a copy reports a page that is already present.
     #[test]
     fn placed_page_is_shared_and_existing_page_is_reported() {
-        let device = Device::open().unwrap();
+        let factory = Factory::user_mode().unwrap();
         let file = memfd::create("test", LEN).unwrap();
-        let alias = Alias::of(&file, LEN, &device).unwrap();
+        let alias = Alias::of(&file, LEN, &factory).unwrap();
         let mut slot = Slot::reserve(LEN).unwrap();
         slot.map([Piece { bytes: 0..LEN, content: Content::Private(file.as_fd()) }]).unwrap();
-        let watch = device.watch().unwrap();
+        let watch = factory.watch().unwrap();
         watch.register(&slot, &(0..LEN)).unwrap();
         let at = slot.start().0 + 3 * 4096;
         let reader = std::thread::spawn(move || {
@@ -336,11 +351,11 @@ mod tests {
     /// [`Watch::refuse`] must prevent the zero page that the next test demonstrates.
     #[test]
     fn access_to_a_poisoned_page_allocates_nothing() {
-        let device = Device::open().unwrap();
+        let factory = Factory::device().unwrap();
         let file = memfd::create("test", LEN).unwrap();
         let mut slot = Slot::reserve(LEN).unwrap();
         slot.map([Piece { bytes: 0..LEN, content: Content::Private(file.as_fd()) }]).unwrap();
-        let watch = device.watch().unwrap();
+        let watch = factory.watch().unwrap();
         watch.register(&slot, &(0..LEN)).unwrap();
         // Like a read from the disk cache, this splits the first extent.
         slot.map_file_over(0x3000..0x5000, memfd::create("cache", LEN).unwrap().as_fd(), 0).unwrap();
@@ -367,12 +382,12 @@ mod tests {
 
     #[test]
     fn closing_the_last_descriptor_creates_a_zero_page() {
-        let device = Device::open().unwrap();
+        let factory = Factory::user_mode().unwrap();
         let file = memfd::create("test", LEN).unwrap();
-        let alias = Alias::of(&file, LEN, &device).unwrap();
+        let alias = Alias::of(&file, LEN, &factory).unwrap();
         let mut slot = Slot::reserve(LEN).unwrap();
         slot.map([Piece { bytes: 0..LEN, content: Content::Private(file.as_fd()) }]).unwrap();
-        let watch = device.watch().unwrap();
+        let watch = factory.watch().unwrap();
         watch.register(&slot, &(0..LEN)).unwrap();
         let at = slot.start().0;
         // SAFETY: `slot` keeps the address mapped until this thread has been joined.

@@ -3,6 +3,7 @@
 
 use std::collections::HashMap;
 use std::convert::Infallible;
+use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::process::ExitCode;
@@ -22,7 +23,6 @@ use crate::jail::syscalls::{Filters, confine_thread};
 use crate::jail::{Jail, SEE_DOCTOR};
 use crate::sys::copier;
 use crate::sys::process;
-use crate::sys::uffd::Device;
 
 /// Main function of a zygote, which is a new process of the node's own binary. Standard input is its channel to the node.
 #[must_use]
@@ -44,7 +44,7 @@ fn live() -> Result<(), Failed> {
     // Read the clock once now, so that workers do not each pay for the one-time setup that the first read performs.
     super::monotonic_ns();
     let channel = Channel::over(std::io::stdin().as_fd().try_clone_to_owned().map_err(|error| ("taking its socket", error))?);
-    let null = std::fs::File::open("/dev/null").map_err(|error| ("opening /dev/null", error))?;
+    let null = File::open("/dev/null").map_err(|error| ("opening /dev/null", error))?;
     rustix::stdio::dup2_stdin(&null).map_err(failed("closing standard input"))?;
     let mut buffer = Vec::new();
     let greeting = channel.receive::<ToZygote>(&mut buffer).map_err(|error| ("receiving", io::Error::other(error)))?;
@@ -212,7 +212,7 @@ impl<'a> Zygote<'a> {
             .and_then(|proc| apply::confine_worker(&self.jail, proc, uid))
             .and_then(|pagemap| {
                 let maker = self.maker.try_clone().map_err(|error| ("duplicating a descriptor", error))?;
-                let faults = self.faults.as_ref().map(inherit).transpose()?.map(Device::over);
+                let faults = self.faults.as_ref().map(inherit).transpose()?.map(File::from);
                 let mut kept = vec![channel.as_fd(), pagemap.as_fd()];
                 kept.extend(maker.descriptor());
                 kept.extend(faults.as_ref().map(AsFd::as_fd));
