@@ -16,7 +16,8 @@ use types::{NodeId, Tenant};
 
 use crate::command::Command;
 use crate::quota::TaskRoom;
-pub use crate::state::node::{CPU, EXTRA_CPUS, IN_SOFTWARE, PORTABLE_CPU, VCPU_MILLIS};
+use crate::state::node::open_failed_label;
+pub use crate::state::node::{CPU, EXTRA_CPUS, FETCHES_FIRST, IN_SOFTWARE, PORTABLE_CPU, VCPU_MILLIS};
 use crate::state::{Holder, Image, ImageKey, Job, JobId, Life, Resources, Spread, State, Task};
 use tree::Tree;
 pub use verdict::{Tier, Verdict};
@@ -145,6 +146,8 @@ struct Near<'a> {
     is_anywhere: bool,
     zones: BTreeSet<&'a str>,
     related: BTreeSet<NodeId>,
+    /// Name of the label of nodes that have just failed to open the image.
+    open_failed: String,
 }
 
 impl<'a> Near<'a> {
@@ -155,7 +158,8 @@ impl<'a> Near<'a> {
             sketches.is_some_and(|(one, other)| one.is_related_to(other)) && other.tenant == key.tenant
         };
         let related = state.images.iter().filter(is_related).flat_map(|(_, other)| other.settled()).collect();
-        Self { is_anywhere: image.settled().next().is_some(), zones: image.settled().filter_map(zone_of).collect(), related }
+        let zones = image.settled().filter_map(zone_of).collect();
+        Self { is_anywhere: image.settled().next().is_some(), zones, related, open_failed: open_failed_label(key.digest) }
     }
 }
 
@@ -174,6 +178,9 @@ fn evaluate_node(
     let lacks = |(label, value): &(&String, &String)| node.facts.labels.get(*label) != Some(*value);
     if let Some((label, value)) = wanted.labels.iter().find(lacks) {
         return Err(Verdict::Label(format!("{label}={value}")));
+    }
+    if let Some(cause) = node.facts.labels.get(&near.open_failed) {
+        return Err(Verdict::OpenFailed(cause.clone()));
     }
     let zone = node.facts.labels.get(ZONE);
     let (tier, before) = match image.holders.get(&id) {
@@ -194,6 +201,8 @@ fn evaluate_node(
             let lacking_bytes = image.facts.size_bytes() / if is_related { RELATED_SHARE } else { 1 };
             let tier = if !node.has_disk_space(lacking_bytes) {
                 Tier::ShortOfDisk
+            } else if node.facts.labels.contains_key(FETCHES_FIRST) {
+                Tier::FetchesFirst
             } else if is_related {
                 Tier::Related
             } else if zone.is_some_and(|zone| near.zones.contains(zone.as_str())) {

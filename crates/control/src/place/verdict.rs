@@ -45,6 +45,8 @@ pub enum Verdict {
     LetsGo,
     /// The node has no complete copy of the image, and no chain of sources that leads to a complete copy.
     NoSource,
+    /// The node has just failed to open the image, for this cause.
+    OpenFailed(String),
     /// The task's last attempt failed on this node.
     FailedLast,
 }
@@ -64,6 +66,8 @@ pub enum Tier {
     Near,
     /// No node in this node's zone has the image.
     Far,
+    /// The node does not have the image, and must fetch all of it before a child can start.
+    FetchesFirst,
     /// The node does not have the image, and may lack the disk space for it.
     ShortOfDisk,
 }
@@ -97,6 +101,7 @@ impl fmt::Display for Verdict {
             ),
             Self::LetsGo => write!(f, "is releasing the image"),
             Self::NoSource => write!(f, "cannot get the image: no node has a complete copy"),
+            Self::OpenFailed(cause) => write!(f, "could not open the image, and is retried after a delay: {cause}"),
             Self::FailedLast => write!(f, "ran the last failed attempt, and is retried after a delay"),
         }
     }
@@ -109,6 +114,7 @@ impl fmt::Display for Tier {
             Self::MostOfIt => "the image is being fetched, and its working set is resident",
             Self::Open => "the image is being fetched",
             Self::Related => "it has a similar image",
+            Self::FetchesFirst => "it has no userfaultfd, and must fetch the whole image first",
             Self::ShortOfDisk => "it lacks the image, and is short of disk space",
             Self::Near => "the image is in its zone",
             Self::Far => "the image is in another zone",

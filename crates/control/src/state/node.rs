@@ -25,6 +25,10 @@ pub const VERSION: &str = "farfork-version";
 pub const TEMPLATE_COPIES: &str = "farfork-template-copies";
 /// Label with the approximate number of bytes by which a node's store may still grow.
 pub const STORE_FREE: &str = "farfork-store-free";
+/// Label of a node without userfaultfd, which fetches a whole image before it forks the image.
+pub const FETCHES_FIRST: &str = "farfork-fetches-first";
+/// Prefix of the labels for images that a node has just failed to open. The value is the cause.
+const OPEN_FAILED: &str = "farfork-open-failed.";
 
 /// Label with the CPU time that each vCPU counts for, in thousandths of a CPU; 1 without it.
 pub const VCPU_MILLIS: &str = "farfork-vcpu-millis";
@@ -83,6 +87,12 @@ impl NodeFacts {
             if is_further { Ok(()) } else { Err(foreign) }
         })
     }
+}
+
+/// Returns the name of the label that says why a node has just failed to open an image.
+#[must_use]
+pub fn open_failed_label(image: Digest) -> String {
+    format!("{OPEN_FAILED}{:.16}", image.to_string())
 }
 
 /// Builds the value of [`EXTRA_CPUS`] for a node that supports these CPUs.

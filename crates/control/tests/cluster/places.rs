@@ -7,8 +7,9 @@ use control::Timing;
 use control::command::Command;
 use control::command::Kept;
 use control::leader::{Heard, UNNEEDED_TIMEOUT, UNNEEDED_TIMEOUT_DRAINING, tend};
-use control::place::{CPU, DEGREE, IN_SOFTWARE, Plan, Tier, Verdict, ZONE, plan, wanted};
+use control::place::{CPU, DEGREE, FETCHES_FIRST, IN_SOFTWARE, Plan, Tier, Verdict, ZONE, plan, wanted};
 use control::reconcile::{Action, Observed, Run, Seen, reconcile};
+use control::state::node::open_failed_label;
 use control::state::{JobSpec, Outcome, Spread, Task};
 use types::NodeId;
 
@@ -103,6 +104,21 @@ fn every_rejected_node_has_a_verdict() {
     assert_eq!(&plain.verdicts[&node(5)], &Verdict::LetsGo);
     assert!(matches!(&plain.verdicts[&node(7)], Verdict::ForeignCpu(foreign) if foreign.host.model == 2));
     assert!(plain.verdicts.values().all(|verdict| !verdict.to_string().is_empty()));
+}
+
+#[test]
+fn nodes_that_fetch_first_come_last_and_those_that_failed_get_nothing() {
+    let mut cluster = Cluster::new(1, 10);
+    let image = spec(1).image.digest;
+    for (number, label) in [(2, FETCHES_FIRST.to_owned()), (3, open_failed_label(image)), (4, "plain".to_owned())] {
+        let mut facts = node_facts(number, 10);
+        facts.labels.insert(label, "the disk is full".to_owned());
+        cluster.run(Command::Register { node: node(number), incarnation: 1, facts, images: vec![] }).unwrap();
+    }
+    assert_eq!(on(&planned(&mut cluster, spec(20))), [(node(1), 10), (node(4), 10)]);
+    let all = planned(&mut cluster, spec(40));
+    assert_eq!((all.left, &all.verdicts[&node(2)]), (10, &Verdict::Takes { count: 10, because: Tier::FetchesFirst }));
+    assert!(all.verdicts[&node(3)].to_string().ends_with(": the disk is full"), "{all:?}");
 }
 
 #[test]

@@ -1,9 +1,11 @@
-//! Labels by which nodes advertise the job features that they support. A job that needs a feature requires its label, so
+//! Labels by which nodes advertise the features that they support. A job or fork that needs a feature requires its label, so
 //! placement keeps it off nodes that lack the feature, including older ones.
 
 use std::collections::BTreeMap;
 
+use api::wire::ForkRequest;
 use control::State;
+use control::place::FETCHES_FIRST;
 use control::state::Life;
 use node::engine::{EngineError, ErrorKind};
 use node::{Engine, NodeError};
@@ -22,8 +24,10 @@ pub const BUILDS: &str = "farfork-builds";
 const NETWORK: &str = "farfork-job-network";
 /// Label of a node that itself routes and filters the traffic of its guest network.
 pub const NAT: &str = "farfork-job-nat";
+/// Label of a node that can limit the CPU time of machines.
+const CPU_LIMITS: &str = "farfork-cpu-limits";
 
-/// Returns the labels that advertise the job features that a node with this engine supports.
+/// Returns the labels that advertise the features that a node with this engine supports.
 #[must_use]
 pub fn of_node(engine: &dyn Engine) -> BTreeMap<String, String> {
     let features = [
@@ -33,6 +37,8 @@ pub fn of_node(engine: &dyn Engine) -> BTreeMap<String, String> {
         (BUILDS, engine.image_store().is_some()),
         (NETWORK, engine.check_guest_network().is_ok()),
         (NAT, engine.nat().is_some()),
+        (CPU_LIMITS, engine.can_limit_cpu()),
+        (FETCHES_FIRST, engine.host().is_some_and(|host| !host.can_watch_memory())),
     ];
     features.into_iter().filter(|(_, is_there)| *is_there).map(|(name, _)| label(name)).collect()
 }
@@ -55,6 +61,16 @@ pub fn of_job(
     required(&nodes, payload, asked).map_err(NodeError::Engine)
 }
 
+/// Returns the labels that a node needs to run a fork's children. A feature that no node advertises is not required: an older
+/// node may have it, and any other says what it lacks.
+#[must_use]
+pub fn of_fork(state: &State, request: &ForkRequest) -> BTreeMap<String, String> {
+    let network = if request.terms.egress.is_some() { NAT } else { NETWORK };
+    let features = [(network, request.network), (CPU_LIMITS, request.terms.rate_limits.cpu_millis.is_some())];
+    let is_offered = |name: &str| state.nodes.values().any(|node| node.is_open() && node.facts.labels.contains_key(name));
+    features.into_iter().filter(|(name, is_needed)| *is_needed && is_offered(name)).map(|(name, _)| label(name)).collect()
+}
+
 fn required(
     nodes: &[&BTreeMap<String, String>],
     payload: &Payload,
@@ -70,11 +86,14 @@ fn required(
     if !payload.rate_limits.is_empty() {
         labels.extend([label(FORMAT_4)]);
     }
+    let suits = |node: &BTreeMap<String, String>| asked.iter().all(|(name, value)| node.get(name) == Some(value));
+    let is_offered = |feature: &str| nodes.iter().any(|node| node.contains_key(feature) && suits(node));
+    if payload.rate_limits.cpu_millis.is_some() && is_offered(CPU_LIMITS) {
+        labels.extend([label(CPU_LIMITS)]);
+    }
     if !payload.options.network {
         return Ok(labels);
     }
-    let suits = |node: &BTreeMap<String, String>| asked.iter().all(|(name, value)| node.get(name) == Some(value));
-    let is_offered = |feature: &str| nodes.iter().any(|node| node.contains_key(feature) && suits(node));
     let has_rules = payload.options.egress.is_some();
     // If any suitable node has NAT (internet access), require NAT, so that a task's result does not depend on which node runs
     // it.
@@ -116,5 +135,9 @@ mod tests {
         assert_eq!(required(&[&old], &network, &any).unwrap_err().message, "no node can give tasks a network");
         assert!(required(&[&routed], &filtered, &any).is_err());
         assert!(required(&[&nat], &filtered, &node(&["gpu"])).is_err());
+        let mut limited = job(Options::default());
+        limited.rate_limits.cpu_millis = Some(500);
+        assert_eq!(required(&[&nat, &node(&[CPU_LIMITS])], &limited, &any).unwrap(), node(&[FORMAT_4, CPU_LIMITS]));
+        assert_eq!(required(&[&nat], &limited, &any).unwrap(), node(&[FORMAT_4]), "an older node may have control groups");
     }
 }

@@ -2,9 +2,10 @@
 
 mod child;
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Weak};
-use std::time::{Instant, UNIX_EPOCH};
+use std::time::Instant;
 
 use control::State;
 use control::command::Kept;
@@ -137,17 +138,7 @@ impl Tasks {
 
     /// Starts the tasks in `orders`, each given as its job, its index and the epoch of its placement.
     pub fn start(self: &Arc<Self>, orders: &[(JobId, u32, Epoch)], state: &State) {
-        let mut by_job: BTreeMap<JobId, Vec<Order>> = BTreeMap::new();
-        for (job, task, epoch) in orders {
-            let Some(Task::Placed { attempt, .. }) = state.jobs.get(job).and_then(|job| job.tasks.get(*task)) else { continue };
-            let (over, is_over) = watch::channel(false);
-            let log = Arc::<Log>::default();
-            let run = LocalRun { epoch: *epoch, ended: None, is_over: over, is_done: false, log: Arc::clone(&log) };
-            self.lock().runs.insert((*job, *task), run);
-            let of = Attempt { job: *job, task: *task, epoch: *epoch, node: self.member.node() };
-            by_job.entry(*job).or_default().push(Order { of, attempt, log, is_over });
-        }
-        for (job, orders) in by_job {
+        for (job, orders) in self.accept(orders, state) {
             let spec = Arc::new(state.jobs[&job].spec.clone());
             // Under a quota, each task waits for room by itself.
             let is_limited = state.quota_of(&spec.image.tenant).limits_machines();
@@ -155,6 +146,29 @@ impl Tasks {
                 tokio::spawn(Arc::clone(self).run(Arc::clone(&spec), batch.to_vec(), is_limited));
             }
         }
+    }
+
+    /// Fails those of the tasks in `orders` that have not started here.
+    pub fn fail_unstarted(self: &Arc<Self>, orders: &[(JobId, u32, Epoch)], state: &State, reason: Reason, detail: String) {
+        let orders: Vec<Order> = self.accept(orders, state).into_values().flatten().collect();
+        let tasks = Arc::clone(self);
+        tokio::spawn(async move { tasks.fail(orders, reason, &detail, now_ms()).await });
+    }
+
+    /// Creates the local entries of the tasks that have none yet, and returns those tasks by job.
+    fn accept(&self, orders: &[(JobId, u32, Epoch)], state: &State) -> BTreeMap<JobId, Vec<Order>> {
+        let mut by_job: BTreeMap<JobId, Vec<Order>> = BTreeMap::new();
+        let mut inner = self.lock();
+        for (job, task, epoch) in orders {
+            let Some(Task::Placed { attempt, .. }) = state.jobs.get(job).and_then(|job| job.tasks.get(*task)) else { continue };
+            let Entry::Vacant(entry) = inner.runs.entry((*job, *task)) else { continue };
+            let (over, is_over) = watch::channel(false);
+            let log = Arc::<Log>::default();
+            entry.insert(LocalRun { epoch: *epoch, ended: None, is_over: over, is_done: false, log: Arc::clone(&log) });
+            let of = Attempt { job: *job, task: *task, epoch: *epoch, node: self.member.node() };
+            by_job.entry(*job).or_default().push(Order { of, attempt, log, is_over });
+        }
+        by_job
     }
 
     /// Kills a task. Its outcome is not reported, but if its job was stopped, its output so far is stored.
@@ -230,8 +244,7 @@ impl Tasks {
         if wanted.is_empty() {
             return;
         }
-        let began_ms = identity::clock::wall().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis());
-        let began_ms = u64::try_from(began_ms).unwrap_or(u64::MAX);
+        let began_ms = now_ms();
         let (payload, settings) = match prepared {
             Ok(prepared) => prepared,
             Err(detail) => return self.fail(wanted, Reason::ForkFailed, &detail, began_ms).await,
@@ -379,4 +392,8 @@ impl Tasks {
     fn update_counters(&self, job: JobId, change: impl FnOnce(&mut JobHere)) {
         change(self.lock().here.entry(job).or_default());
     }
+}
+
+fn now_ms() -> u64 {
+    node::view::unix_ms(identity::clock::wall())
 }

@@ -20,10 +20,21 @@ impl Membership {
     /// Plans where `count` machines of an image would run, with a verdict for each node.
     #[must_use]
     pub fn place(state: &State, image: &ImageKey, count: u64, limit_bytes: Option<u64>) -> Plan {
+        Self::place_with_labels(state, image, count, limit_bytes, &BTreeMap::new())
+    }
+
+    /// Like [`Self::place`], among the nodes that have these labels.
+    #[must_use]
+    pub fn place_with_labels(
+        state: &State,
+        image: &ImageKey,
+        count: u64,
+        limit_bytes: Option<u64>,
+        labels: &BTreeMap<String, String>,
+    ) -> Plan {
         let mut each = needs_of_child(state, image);
         each.memory_bytes = limit_bytes.unwrap_or(each.memory_bytes);
-        let labels = BTreeMap::new();
-        plan_fork(state, &Wanted { image, count, each, spread: Spread::Spread, labels: &labels, not_on: None })
+        plan_fork(state, &Wanted { image, count, each, spread: Spread::Spread, labels, not_on: None })
     }
 }
 

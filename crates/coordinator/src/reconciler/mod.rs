@@ -16,12 +16,14 @@ use parking_lot::{Mutex, MutexGuard};
 use types::{CpuProfile, Epoch, Guard, NodeId};
 
 mod cpus;
+mod failed_opens;
 mod stored;
 
 use crate::jobs::tasks::Tasks;
 use crate::member::files::MemberRecord;
 use crate::member::{Membership, join};
 use crate::raft::{DiskError, Registration};
+use failed_opens::FailedOpens;
 use node::quic::CERTIFICATE;
 use node::service::HeldImage;
 use node::{DataDirectory, Host, metrics};
@@ -60,7 +62,7 @@ struct Inner {
     ordered: BTreeMap<ImageKey, Vec<NodeId>>,
     /// Images that are being opened.
     opening: BTreeSet<ImageKey>,
-    failed: BTreeSet<(ImageKey, Epoch)>,
+    failed: FailedOpens,
     is_out: bool,
     has_logged_stop: bool,
     last_report: Option<Instant>,
@@ -221,6 +223,7 @@ impl Reconciler {
         if let Some(bytes) = self.reported_free_bytes().await {
             facts.labels.insert(STORE_FREE.to_owned(), bytes.to_string());
         }
+        facts.labels.extend(self.lock().failed.labels());
         facts
     }
 
@@ -294,7 +297,11 @@ impl Reconciler {
         };
         self.member.maintain_lease(&state, local).await;
         local.cpu_millis = self.member.capacity.phase().reported_millis(local.cpu_millis, self.capacity.cpu_millis);
-        let observed = self.observed(&state, &held, local);
+        let (unstartable, failed) = self.lock().failed.advance(&state, self.member.node());
+        for of_image in unstartable {
+            self.tasks.fail_unstarted(&of_image.tasks, &state, of_image.reason, of_image.cause);
+        }
+        let observed = Observed { failed, ..self.observed(&state, &held, local) };
         let (mut orders, mut others) = (Vec::new(), Vec::new());
         for action in reconcile(&state, self.member.node(), &observed) {
             match action {
@@ -325,11 +332,6 @@ impl Reconciler {
         let mut inner = self.lock();
         let is_ours =
             |key: &ImageKey| state.images.get(key).is_some_and(|image| image.holders.contains_key(&self.member.node()));
-        let is_in_force = |(key, epoch): &(ImageKey, Epoch)| {
-            let holder = state.images.get(key).and_then(|image| image.holders.get(&self.member.node()));
-            holder.is_some_and(|holder| holder.epoch == *epoch)
-        };
-        inner.failed.retain(is_in_force);
         // An image that is still being opened is assigned to this node, but is not in `held` yet.
         inner.ordered.retain(|key, _| is_ours(key) || held.iter().any(|image| image.key == *key));
         // Hide newly created local images from the reconciliation until the cluster's state lists them, so that they are not
@@ -344,7 +346,7 @@ impl Reconciler {
         Observed {
             incarnation: inner.incarnation,
             images: images.collect(),
-            failed: inner.failed.clone(),
+            failed: BTreeSet::new(),
             tasks: self.tasks.observed(),
             local,
         }
@@ -384,9 +386,11 @@ impl Reconciler {
 
     /// Opens an image in a separate Tokio task, so that a slow open does not block the reconciliation loop.
     fn open(self: &Arc<Self>, key: ImageKey, epoch: Epoch, sources: Vec<NodeId>, state: &State) {
-        if !self.lock().opening.insert(key.clone()) {
+        let mut inner = self.lock();
+        if inner.failed.contains(&key, epoch) || !inner.opening.insert(key.clone()) {
             return;
         }
+        drop(inner);
         let address_of = |source: &NodeId| Some(state.nodes.get(source)?.facts.address);
         let holders: Vec<SocketAddr> = sources.iter().filter_map(address_of).collect();
         tracing::info!(image = %key, ?holders, "opening an image, as ordered by the cluster");
@@ -397,15 +401,18 @@ impl Reconciler {
                 .host
                 .run_mutating(move |service| service.images().open_image(&wanted.tenant, wanted.digest, holders))
                 .await;
-            let mut inner = reconciler.lock();
-            inner.opening.remove(&key);
-            match opened {
-                Ok(_) => drop(inner.ordered.insert(key, sources)),
-                Err(error) => {
-                    tracing::warn!(image = %key, ?error, "cannot open an image");
-                    inner.failed.insert((key, epoch));
-                }
+            {
+                let mut inner = reconciler.lock();
+                inner.opening.remove(&key);
+                let Err(error) = opened else {
+                    inner.failed.remove(&key);
+                    inner.ordered.insert(key, sources);
+                    return;
+                };
+                tracing::warn!(image = %key, %error, remedy = error.remedy(), "cannot open an image");
+                inner.failed.insert(key, epoch, &error);
             }
+            reconciler.register(0).await;
         });
     }
 }

@@ -5,6 +5,7 @@ mod many;
 mod real;
 mod refused;
 mod results;
+mod unfit;
 
 use std::collections::BTreeSet;
 

@@ -16,7 +16,7 @@ use types::NodeId;
 
 use super::local::{order, with_node};
 use super::remote::{Elevated, send_to_member};
-use super::route::{Facts, Placement, Route, Stage, part, route};
+use super::route::{Facts, Placement, Route, Stage, part, place_elsewhere, route};
 use crate::error::ClusterError;
 use crate::operations::{OperationError, Operations};
 use crate::raft::ConsensusError;
@@ -30,6 +30,8 @@ const NOT_STARTED: [ErrorCode; 4] = [ErrorCode::NoPlace, ErrorCode::UnknownImage
 
 /// One node's response to its part of a fork.
 type PartResult = Result<ForkAnswer, ErrorBody>;
+/// A node, its number of children, and its response.
+type Part = (NodeId, u64, PartResult);
 
 /// Start times of the first and the latest attempt to place a fork in the cluster.
 #[derive(Clone, Copy)]
@@ -109,7 +111,7 @@ impl Operations {
                 Err(error) if error.is_one_of(&NOT_STARTED) => Continue(Stage::Placement(image)),
                 result => Break(merge(vec![(node, 1, result)], None, attempts.latest)?),
             },
-            Route::Placed(placement) => Break(self.start_placed(caller, *placement, attempts.latest).await?),
+            Route::Placed(placement) => Break(self.start_placed(caller, request, *placement, attempts.latest).await?),
             Route::Member { image, node, state } => {
                 match self.open_and_start(caller, &state, node, &image, request.clone()).await {
                     Err(error) if attempts.has_time_left() && is_not_loaded(&error, &state, &image) => {
@@ -163,9 +165,37 @@ impl Operations {
         Ok(Stage::Shortcut(image))
     }
 
-    /// Tells the nodes that lack the image to open it, then starts each node's share of the children concurrently.
-    async fn start_placed(&self, caller: &Caller, placement: Placement, began: Instant) -> Result<ForkAnswer, OperationError> {
-        let Placement { image, opens, parts, unplaced } = placement;
+    /// Starts each node's share of the children. Shares that have certainly not started go to the other nodes.
+    async fn start_placed(
+        &self,
+        caller: &Caller,
+        request: &ForkRequest,
+        mut placement: Placement,
+        began: Instant,
+    ) -> Result<ForkAnswer, OperationError> {
+        let (image, unplaced) = (placement.image.clone(), placement.unplaced.take());
+        let mut results = self.start_parts(caller, placement).await?;
+        let mut failed_nodes = Vec::new();
+        loop {
+            let is_unstarted = |(_, _, result): &Part| result.as_ref().is_err_and(|error| error.is_one_of(&NOT_STARTED));
+            let count = results.iter().filter(|part| is_unstarted(part)).map(|(_, count, _)| count).sum();
+            if count == 0 {
+                break;
+            }
+            failed_nodes.extend(results.iter().filter(|(_, _, result)| result.is_err()).map(|(node, _, _)| *node));
+            let rest = ForkRequest { count, ..request.clone() };
+            let Some(again) = place_elsewhere(&self.member()?.consensus.stale(), &image, &rest, &failed_nodes) else { break };
+            // Some children may be running, so an error must not replace the response.
+            let Ok(more) = self.start_parts(caller, again).await else { break };
+            results.retain(|part| !is_unstarted(part));
+            results.extend(more);
+        }
+        merge(results, unplaced, began)
+    }
+
+    /// Tells the nodes that lack the image to open it, then starts all shares concurrently.
+    async fn start_parts(&self, caller: &Caller, placement: Placement) -> Result<Vec<Part>, OperationError> {
+        let Placement { image, opens, parts, .. } = placement;
         let member = self.member()?;
         for (node, sources) in opens {
             member.propose(None, Command::Open { key: image.clone(), node, sources }).await?;
@@ -175,7 +205,7 @@ impl Operations {
             let count = part.count;
             starts.push(async move { (node, count, self.start_part(caller, node, part).await) });
         }
-        merge(futures_util::future::join_all(starts).await, unplaced, began)
+        Ok(futures_util::future::join_all(starts).await)
     }
 
     /// Starts one node's share of a fork's children. `node` may be this node or another member.
@@ -275,12 +305,8 @@ impl Operations {
     }
 }
 
-/// Combines the responses of all nodes, each given with its number of children. Fails if no node started a child.
-fn merge(
-    parts: Vec<(NodeId, u64, PartResult)>,
-    unplaced: Option<Failure>,
-    began: Instant,
-) -> Result<ForkAnswer, OperationError> {
+/// Combines the responses of all nodes. Fails if no node started a child.
+fn merge(parts: Vec<Part>, unplaced: Option<Failure>, began: Instant) -> Result<ForkAnswer, OperationError> {
     let (mut whole, mut failures): (Option<ForkAnswer>, Vec<Failure>) = (None, Vec::new());
     for (node, count, result) in parts {
         match result.map(|answer| with_node(answer, node)) {

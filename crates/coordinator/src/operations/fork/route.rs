@@ -35,6 +35,7 @@ use node::{NodeAddress, NodeError};
 use types::{NodeId, Tenant};
 
 use crate::error::ClusterError;
+use crate::jobs::labels;
 use crate::member::Membership;
 use crate::member::placing::name_of;
 use crate::operations::OperationError;
@@ -135,7 +136,9 @@ pub(super) fn route(facts: Facts<'_>, request: &ForkRequest) -> Result<Route, Op
             }
         }
         Stage::New | Stage::Lookup => match image_of(&state, request, caller) {
-            Some(image) if request.count == 1 && request.terms.volumes.is_empty() && is_ready_on(&state, &image, own) => {
+            Some(image)
+                if request.count == 1 && request.terms.volumes.is_empty() && is_ready_on(&state, &image, request, own) =>
+            {
                 Route::Leased(image)
             }
             Some(image) => Route::Next(Stage::Shortcut(image)),
@@ -196,10 +199,12 @@ fn image_of(state: &State, request: &ForkRequest, caller: &Caller) -> Option<Ima
     state.images.contains_key(&key).then_some(key)
 }
 
-/// Whether a node accepts new machines and has the whole image.
-fn is_ready_on(state: &State, image: &ImageKey, node: NodeId) -> bool {
+/// Whether a node accepts new machines, has the features that the request needs, and has the whole image.
+fn is_ready_on(state: &State, image: &ImageKey, request: &ForkRequest, node: NodeId) -> bool {
+    let needed = labels::of_fork(state, request);
+    let is_able = |node: &Node| node.is_open() && needed.keys().all(|label| node.facts.labels.contains_key(label));
     let holder = state.images.get(image).and_then(|image| image.holders.get(&node));
-    state.nodes.get(&node).is_some_and(Node::is_open) && holder.is_some_and(|holder| holder.is_settled() && holder.is_kept())
+    state.nodes.get(&node).is_some_and(is_able) && holder.is_some_and(|holder| holder.is_settled() && holder.is_kept())
 }
 
 /// Returns the node that placement chooses for a single child, if that node has the whole image.
@@ -209,14 +214,25 @@ fn chosen_holder(state: &State, image: &ImageKey, request: &ForkRequest) -> Opti
     }
     // A machine that writes to a volume needs a complete copy on its node.
     if let Some(version) = super::remote::written_versions(state, request).max_by_key(|version| version.data_bytes) {
-        return version.copies.iter().copied().find(|node| is_ready_on(state, image, *node));
+        return version.copies.iter().copied().find(|node| is_ready_on(state, image, request, *node));
     }
-    let [(node, _)] = Membership::place(state, image, 1, request.limit_bytes).on[..] else { return None };
-    is_ready_on(state, image, node).then_some(node)
+    let [(node, _)] = plan(state, image, request).on[..] else { return None };
+    is_ready_on(state, image, request, node).then_some(node)
+}
+
+fn plan(state: &State, image: &ImageKey, request: &ForkRequest) -> Plan {
+    Membership::place_with_labels(state, image, request.count, request.limit_bytes, &labels::of_fork(state, request))
+}
+
+/// Splits children again, among the nodes other than `failed`, which have started none. `None` unless all of them fit.
+pub(super) fn place_elsewhere(state: &State, image: &ImageKey, request: &ForkRequest, failed: &[NodeId]) -> Option<Placement> {
+    let mut state = state.clone();
+    state.nodes.iter_mut().filter(|(id, _)| failed.contains(id)).for_each(|(_, node)| node.is_cordoned = true);
+    place(&state, image, request).ok().filter(|placement| placement.unplaced.is_none())
 }
 
 fn place(state: &State, image: &ImageKey, request: &ForkRequest) -> Result<Placement, ClusterError> {
-    let plan = Membership::place(state, image, request.count, request.limit_bytes);
+    let plan = plan(state, image, request);
     if plan.on.is_empty() {
         return Err(no_place(state, &plan, request.count));
     }

@@ -223,3 +223,23 @@ fn unused_lease_is_room_for_a_fork() {
     };
     assert_eq!([3 * ROOM - 1, 3 * ROOM].map(fits), [true, false]);
 }
+
+#[test]
+fn children_with_a_network_go_to_a_node_that_has_one() {
+    let state = with(cluster(&[1, 2, 3]), 3, |node| drop(node.facts.labels.insert(labels::NAT.to_owned(), "yes".to_owned())));
+    let mut request = ForkRequest { network: true, ..template("python", 1) };
+    request.terms.egress = Some(api::wire::Egress::default());
+    let routed = |state: &State| describe(&follow(&admin(), Some(state), Stage::New, &request).unwrap().0);
+    assert_eq!(routed(&state), "holder 3");
+    assert_eq!(routed(&cluster(&[1, 2, 3])), "leased", "without any, the node says what it lacks");
+}
+
+#[test]
+fn children_of_a_failed_node_go_to_the_others() {
+    let nodes = |count, failed: &[NodeId]| {
+        let placement = place_elsewhere(&cluster(&[1, 2, 3]), &key(), &template("python", count), failed)?;
+        Some(placement.parts.iter().map(|(node, _)| *node).collect::<Vec<_>>())
+    };
+    assert_eq!(nodes(2, &[id(2)]), Some(vec![id(1), id(3)]));
+    assert_eq!(nodes(ROOM + 1, &[id(1), id(2)]), None);
+}
