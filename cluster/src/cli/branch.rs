@@ -14,6 +14,9 @@ use ::node::service::COUNT_MAX;
 use api::wire::BranchRequest;
 
 /// Fork a running machine from its current state; the machine keeps running
+///
+/// Children inherit the machine's limits and its allow and deny lists; a flag changes only what it names. They have a network
+/// only with --network.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -26,7 +29,7 @@ pub struct Arguments {
     /// Number of children
     #[arg(short = 'n', long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=COUNT_MAX))]
     count: u64,
-    /// Maximum private memory of each child; writes to its disk do not count [default: all of its RAM]
+    /// Maximum private memory of each child; writes to its disk do not count [default: the machine's limit]
     #[arg(long, value_name = "SIZE", value_parser = size::parse)]
     limit: Option<u64>,
     /// Connect each child to the node's guest network

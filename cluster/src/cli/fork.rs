@@ -84,13 +84,13 @@ pub struct Arguments {
     /// Virtual CPUs: up to 32 on KVM, and 8 on the software CPU or for a built-in guest [default: the template's; otherwise 1]
     #[arg(long, value_name = "N", conflicts_with = "from", value_parser = clap::value_parser!(u64).range(1..=32))]
     vcpus: Option<u64>,
-    /// Maximum private memory of each child; writes to its disk do not count [default: all of its RAM]
+    /// Maximum private memory of each child; writes to its disk do not count [default: all of its RAM, or a branched machine's limit]
     #[arg(long, value_name = "SIZE", value_parser = size::parse)]
     limit: Option<u64>,
     /// Make each child verify its memory against the image and check that its identity is unique; probe guest only
     #[arg(long)]
     verify: bool,
-    /// Connect each child to the node's guest network; its template has to be built with --network
+    /// Connect each child to the node's guest network
     #[arg(long, conflicts_with = "guest")]
     network: bool,
     /// Also show the time until each child's first VM exit, split into the stages of the fork

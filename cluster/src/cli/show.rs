@@ -74,6 +74,8 @@ fn machine(answer: &MachineAnswer) -> String {
     lines.add_some("verified", machine.verified_pages.map(|pages| format!("{pages} pages")));
     lines.add_some("limit", machine.limit_bytes.map(size::bytes));
     lines.add_some("rates", super::rates::describe(machine.rate_limits));
+    lines.add_some("allow", (!machine.allow.is_empty()).then(|| machine.allow.join(", ")));
+    lines.add_some("deny", (!machine.deny.is_empty()).then(|| machine.deny.join(", ")));
     machine.volumes.iter().for_each(|mount| lines.add("volume", mount.to_string()));
     if let Some(usage) = &answer.usage {
         lines.add("share", size::bytes(usage.pss_bytes));

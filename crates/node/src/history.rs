@@ -38,7 +38,7 @@ pub fn of_fork(machine: MachineId, image: Option<Digest>) -> History {
 
 /// Returns the history of a child of a branch.
 #[must_use]
-pub fn of_branch(machine: MachineId, Inheritance { parent, state, history }: &Inheritance) -> History {
+pub fn of_branch(machine: MachineId, Inheritance { parent, state, history, .. }: &Inheritance) -> History {
     with_event(history, Event { state: Some(*state), ..event(EventKind::Branch, machine, Some(parent.to_string())) })
 }
 
@@ -188,7 +188,10 @@ mod tests {
 
     fn branch(history: &History) -> (History, Option<Ancestor>) {
         let state = Uuid::now_v7();
-        (of_branch(id(), &Inheritance { parent: id(), state, history: history.clone() }), Some(Ancestor::State(state)))
+        (
+            of_branch(id(), &Inheritance { parent: id(), state, history: history.clone(), egress: None }),
+            Some(Ancestor::State(state)),
+        )
     }
 
     fn then(history: &History, kind: EventKind) -> History {

@@ -4,7 +4,7 @@ use std::path::{Component, Path};
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::wire::{ForkPurpose, History, RateLimits, Terms, VolumeMount};
+use api::wire::{Egress, ForkPurpose, History, RateLimits, Terms, VolumeMount};
 use serde::{Deserialize, Serialize};
 use types::volume::{MOUNTS_MAX, PATH_BYTES_MAX};
 use types::{FullName, MachineId, Secret, Tenant};
@@ -69,6 +69,9 @@ pub struct Record {
     pub vcpus: u8,
     /// Whether the machine is connected to the guest network.
     pub is_connected: bool,
+    /// The allow and deny lists that a machine without a network has inherited.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub offline_egress: Option<Egress>,
     /// The machine's history. Lookups and listings leave it out, and older versions did not record it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub history: Option<History>,

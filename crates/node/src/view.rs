@@ -57,6 +57,7 @@ pub fn machine(
         MachineState::Running | MachineState::Ending => None,
     };
     let runs = ended.is_none();
+    let lists = machine.egress_lists().unwrap_or_default();
     Machine {
         id: machine.forked.id,
         image: machine.image,
@@ -75,6 +76,8 @@ pub fn machine(
         ready: machine.readiness.as_deref().map(ready),
         limit_bytes: machine.limit_bytes,
         rate_limits: machine.terms.rate_limits,
+        allow: lists.allow,
+        deny: lists.deny,
         volumes: machine.volumes.to_vec(),
         labels: machine.terms.labels.clone(),
         at_end: machine.terms.at_end,

@@ -4,6 +4,7 @@
 //! Each template is built by the first test that needs it, and is cached until one of its inputs changes.
 
 mod bad_guests;
+mod combinations;
 mod containers;
 mod diffs;
 mod disk_cache;

@@ -112,8 +112,8 @@ pub struct BranchRequest {
     #[serde(default = "super::one")]
     #[schema(default = 1, minimum = 1, maximum = 10_000)]
     pub count: u64,
-    /// Maximum private memory of each child, such as pages that it writes, in bytes; all of its RAM by default. Writes to
-    /// its disk do not count.
+    /// Maximum private memory of each child, such as pages that it writes, in bytes; the parent's limit by default. Writes
+    /// to its disk do not count.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limit_bytes: Option<u64>,
     /// Whether each child is connected to the node's guest network; `false` by default.

@@ -99,6 +99,9 @@ pub struct Inheritance {
     pub state: Uuid,
     /// The parent's history at that time.
     pub history: History,
+    /// The parent's allow and deny lists, which a child without a network keeps for its own branches.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub egress: Option<super::Egress>,
 }
 
 /// The part of a fork request that only the nodes of a cluster may set.

@@ -48,6 +48,12 @@ pub struct Machine {
     /// Limits on the machine's CPU time, disk and network, if it has any.
     #[serde(default, skip_serializing_if = "super::RateLimits::is_empty")]
     pub rate_limits: super::RateLimits,
+    /// Destinations that the machine may reach even if `deny` covers them. Its branches inherit the list.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub allow: Vec<String>,
+    /// Destinations that the machine may not reach. Its branches inherit the list.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub deny: Vec<String>,
     /// Volumes that the machine has mounted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<super::VolumeMount>,

@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 use types::{MachineId, NodeId};
 use utoipa::ToSchema;
 
-/// Labels, lifetime, rate limits, volumes and network rules of machines. They survive a pause; branches get those of their own request.
+/// Labels, lifetime, rate limits, volumes and network rules of machines. They survive a pause. A branch inherits the rate
+/// limits and the allow and deny lists that its request does not name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Terms {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
-use api::wire::{History, Inheritance, Terms};
+use api::wire::{Egress, History, Inheritance, Terms};
 use types::{FullName, ImageId, MachineId, Secret, Tenant};
 use uuid::Uuid;
 
@@ -37,6 +37,8 @@ pub struct Machine {
     pub class: vm::Class,
     /// The machine's labels, lifetime and network settings.
     pub terms: Arc<Terms>,
+    /// The allow and deny lists that a machine without a network has inherited. They apply to its connected branches.
+    pub offline_egress: Option<Egress>,
     /// The volumes that the machine has mounted or inherited.
     pub volumes: Arc<[api::wire::VolumeMount]>,
     /// The secret from which the machine's access tokens are derived.
@@ -81,9 +83,24 @@ impl Machine {
             memory_bytes: self.class.memory().bytes(),
             disk_bytes: self.class.disk().map(|disk| disk.bytes()),
             vcpus: self.class.vcpu_count(),
-            is_connected: self.readiness.as_ref().is_some_and(|readiness| readiness.link.is_some()),
+            is_connected: self.is_connected(),
+            offline_egress: self.offline_egress.clone(),
             history: None,
         }
+    }
+
+    /// Returns whether the machine has, or had, an address in the guest network.
+    #[must_use]
+    pub fn is_connected(&self) -> bool {
+        self.readiness.as_ref().is_some_and(|readiness| readiness.link.is_some())
+    }
+
+    /// Returns the allow and deny lists that the machine's branches inherit, if it has any.
+    #[must_use]
+    pub fn egress_lists(&self) -> Option<Egress> {
+        let Egress { allow, deny, .. } = self.terms.egress.as_ref().or(self.offline_egress.as_ref())?;
+        let lists = Egress { allow: allow.clone(), deny: deny.clone(), ..Egress::default() };
+        (lists != Egress::default()).then_some(lists)
     }
 
     pub(crate) fn ends_unix_ms(&self) -> Option<u64> {

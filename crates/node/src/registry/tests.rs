@@ -19,6 +19,7 @@ fn machine(id: MachineId) -> Machine {
         parent: None,
         created: identity::clock::wall(),
         limit_bytes: None,
+        offline_egress: None,
         claim_bytes: 1 << 20,
         is_task: false,
         class: vm::Class::new(types::MemorySize::from_bytes(2 << 20).unwrap(), 1).unwrap(),

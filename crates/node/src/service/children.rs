@@ -201,6 +201,8 @@ impl Machines {
             (None, None) => history::of_fork(id, image.facts.digest),
         };
         let frozen = if let Origin::Machine(parent) = image.origin { Some(parent) } else { None };
+        let is_offline = !order.network && order.stay.terms.egress.is_none();
+        let inherited_egress = inheritance.filter(|_| is_offline).and_then(|of| of.egress.clone());
         let early_end = self.registry.started(Machine {
             forked,
             image: image.facts.id,
@@ -212,6 +214,7 @@ impl Machines {
             is_task: order.is_task,
             class: image.facts.class,
             terms: Arc::clone(&order.stay.terms),
+            offline_egress: was.map_or(inherited_egress, |was| was.offline_egress.clone()),
             volumes: image.facts.volumes.iter().chain(order.stay.volumes.iter().map(|of| &of.mount)).map(Into::into).collect(),
             secret: was.map_or_else(generate_secret, |was| was.secret.clone()),
             published: Arc::default(),

@@ -81,7 +81,9 @@ impl Machines {
 
     /// Returns what the children inherit of a machine that has just been frozen as `image`.
     pub(super) fn inheritance(&self, parent: MachineId, image: ImageId) -> Option<Arc<Inheritance>> {
-        Some(Arc::new(Inheritance { parent, state: *image.as_uuid(), history: self.history_of(&self.known(parent)?) }))
+        let machine = self.known(parent)?;
+        let (history, egress) = (self.history_of(&machine), machine.egress_lists());
+        Some(Arc::new(Inheritance { parent, state: *image.as_uuid(), history, egress }))
     }
 
     /// Replaces a machine's published ports, unless it has these already.
@@ -117,16 +119,26 @@ impl Service {
         result.map(Some)
     }
 
-    /// Lets a machine take over the ID of another, like [`Self::take_over`]. Its traffic so far stays under its own ID.
+    /// Lets a machine take over the ID of another, like [`Self::take_over`]. Its traffic so far stays under its own ID. If `copy`
+    /// is given, that branch of the stopped `successor` continues in its place.
     ///
     /// # Errors
     /// Those of [`Self::take_over`].
-    pub fn adopt(&self, old: &Machine, successor: &Machine, event: Event) -> Result<(), NodeError> {
-        let (id, traffic) = (old.forked.id, self.machines.traffic_of(successor));
+    pub fn adopt(&self, old: &Machine, successor: &Machine, copy: Option<MachineId>, event: Event) -> Result<(), NodeError> {
+        let (id, child, traffic) = (old.forked.id, successor.forked.id, self.machines.traffic_of(successor));
         let own = sum(&successor.history.effects, &difference(&traffic, &successor.recorded_traffic));
         let effects = union(&own, &self.machines.history_of(old).effects);
-        let recorded = traffic.into_iter().map(|effect| Effect { machine: id, ..effect }).collect();
-        self.replace(old, successor.forked.id, History { effects, ..with_event(&successor.history, event) }, recorded)
+        let history = History { effects, ..with_event(&successor.history, event) };
+        let Some(copy) = copy else {
+            let recorded = traffic.into_iter().map(|effect| Effect { machine: id, ..effect }).collect();
+            return self.replace(old, child, history, recorded);
+        };
+        self.take_over(old, copy, history).inspect_err(|_| _ = self.leave(copy))?;
+        if let Ok(child) = self.machines.registry.claim(&child.to_string()) {
+            self.machines.end_claimed(child, &format!("it continues as {id}"))?;
+        }
+        self.machines.registry.forget_ended(child);
+        Ok(())
     }
 
     /// Kills a machine if it runs, and gives `successor` its ID, labels, lifetime, ports and access tokens. `old` is its entry from
@@ -152,8 +164,10 @@ impl Service {
             self.engine.rename_machine(successor, id)?;
             let terms = Arc::make_mut(&mut machine.terms);
             (terms.labels, terms.publish) = (old.terms.labels.clone(), old.terms.publish.clone());
+            terms.egress.clone_from(&old.terms.egress);
             (terms.lifetime_ms, terms.at_end) = (old.terms.lifetime_ms, old.terms.at_end);
             (machine.secret, machine.published, machine.parent) = (old.secret.clone(), Arc::clone(&old.published), old.parent);
+            machine.offline_egress.clone_from(&old.offline_egress);
             (machine.created, machine.ends, machine.is_due) = (old.created, ends, false);
             machine.state_at_branch.take_if(|state| origin(&history) != Some(Ancestor::State(*state)));
             (machine.history, machine.recorded_traffic) = (Arc::new(history), recorded);

@@ -3,6 +3,7 @@
 //! | file | contents |
 //! |---|---|
 //! | this one | entry points, with their permission and limit checks |
+//! | `inherit` | adds a parent's restrictions to the request for a branch |
 //! | `route` | decides where a fork runs; no I/O, no clock |
 //! | `execute` | carries a route out, and routes again if it started nothing |
 //! | `wait` | repeats a fork until there is room |
@@ -12,6 +13,7 @@
 //! A request that arrives from another node has been routed by that node, so it goes straight to `local`.
 
 mod execute;
+mod inherit;
 mod local;
 mod remote;
 mod route;
@@ -58,6 +60,13 @@ impl Operations {
         authorize(caller, &mut request)?;
         check_terms(caller, &request.terms, request.count)?;
         check_limits(&request)?;
+        if let ForkSource::Machine(given) = &request.from {
+            let id = self.host().service().machines().id_of(given, caller.tenant())?;
+            let unknown = || NodeError::UnknownMachine { id: id.to_string() };
+            inherit::inherit(&mut request, &self.host().service().machines().known(id).ok_or_else(unknown)?);
+            // The combined lists may be too long.
+            check_terms(caller, &request.terms, request.count)?;
+        }
         let template = if let ForkSource::Template(name) = &request.from { caller.name(name).ok() } else { None };
         if let Some(template) = &template {
             check_tenant(template, request.tenant.as_deref())?;

@@ -116,7 +116,8 @@ impl Operations {
     pub(in crate::operations) async fn inheritance_of(&self, template: &FullName) -> Result<Option<ForkPurpose>, ClusterError> {
         let (Some(id), Ok(member)) = (id_in(&template.name), self.member()) else { return Ok(None) };
         let saved = member.read().await?.histories.checkpoints.get(&id).and_then(|checkpoint| decode(id, checkpoint));
-        let inherited = |saved: Saved| Inheritance { parent: saved.view.machine, state: id, history: saved.history };
+        let inherited =
+            |saved: Saved| Inheritance { parent: saved.view.machine, state: id, history: saved.history, egress: None };
         Ok(saved.filter(|saved| saved.tenant == template.tenant).map(|saved| ForkPurpose::Branch(inherited(saved).into())))
     }
 

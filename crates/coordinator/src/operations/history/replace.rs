@@ -10,6 +10,7 @@ use types::MachineId;
 use super::checkpoints::{Saved, find_checkpoint};
 use super::claims::claims_of;
 use super::peers::{HistoryOrder, history_in};
+use crate::operations::fork::order;
 use crate::operations::history_error::HistoryError;
 use crate::operations::whereabouts::run_to_completion;
 use crate::operations::{OperationError, Operations};
@@ -68,15 +69,7 @@ impl Operations {
     /// Replaces a stopped machine with a child of a checkpoint. Returns the machine's effects since the checkpoint.
     async fn restore(&self, machine: Machine, saved: &Saved) -> Result<Vec<api::wire::Effect>, OperationError> {
         let (id, checkpoint) = (machine.forked.id, saved.view.id);
-        let request = ForkRequest {
-            limit_bytes: machine.limit_bytes,
-            network: machine.readiness.as_ref().is_some_and(|readiness| readiness.link.is_some()),
-            tenant: Some(machine.tenant.to_string()),
-            on: Some(self.node_id().to_string()),
-            is_replacement: matches!(machine.state, MachineState::Running),
-            terms: Terms { egress: machine.terms.egress.clone(), rate_limits: machine.terms.rate_limits, ..Terms::default() },
-            ..ForkRequest::of(ForkSource::Template(saved.view.template.clone()))
-        };
+        let request = self.replacement_of(&machine, ForkSource::Template(saved.view.template.clone()));
         let successor = self.fork(&self.own_caller(), request).await?.children.first().ok_or(NodeError::Panicked)?.id;
         let event = Event { state: Some(checkpoint), ..history::event(EventKind::Rollback, id, Some(checkpoint.to_string())) };
         let past = history::with_event(&saved.history, event);
@@ -87,6 +80,21 @@ impl Operations {
             service.take_over(&machine, successor, history).map(|()| effects).inspect_err(|_| _ = service.leave(successor))
         });
         Ok(replacing.await??)
+    }
+
+    /// Returns the request for a child of `from` that has the network, rules and limits of the machine that it will replace.
+    fn replacement_of(&self, machine: &Machine, from: ForkSource) -> ForkRequest {
+        // Rules in a request would connect a machine that has no network.
+        let egress = machine.terms.egress.clone().filter(|_| machine.is_connected());
+        ForkRequest {
+            limit_bytes: machine.limit_bytes,
+            network: machine.is_connected(),
+            tenant: Some(machine.tenant.to_string()),
+            on: Some(self.node_id().to_string()),
+            is_replacement: matches!(machine.state, MachineState::Running),
+            terms: Terms { egress, rate_limits: machine.terms.rate_limits, ..Terms::default() },
+            ..ForkRequest::of(from)
+        }
     }
 
     /// Lets `child` take over the ID of a machine of this node, which is killed. A child on another node moves here first.
@@ -131,6 +139,28 @@ impl Operations {
         }
         self.keep_branch_state(id).await;
         let event = history::event(EventKind::Adopt, id, Some(child.to_string()));
-        Ok(self.host().run_mutating(move |service| service.adopt(&parent, &successor, event)).await?)
+        if restrictions(&parent) == restrictions(&successor) {
+            return Ok(self.host().run_mutating(move |service| service.adopt(&parent, &successor, None, event)).await?);
+        }
+        // A branch of the child gets the parent's restrictions. Lowering the child's own memory limit could kill it.
+        self.keep_branch_state(child).await;
+        let ends = self.host().run_mutating(move |service| service.stop_vcpus(child)).await?;
+        let adopting = async {
+            let request = self.replacement_of(&parent, ForkSource::Machine(child.to_string()));
+            let forked = self.reserve_and_start(order(ForkRequest { is_replacement: true, ..request })?).await?;
+            let copy = forked.children.first().ok_or(NodeError::Panicked)?.id;
+            Ok(self.run_unlimited(move |service| service.adopt(&parent, &successor, Some(copy), event)).await??)
+        };
+        let adopted = adopting.await;
+        if adopted.is_err() {
+            self.run_unlimited(move |service| service.resume_vcpus(child, ends)).await?;
+        }
+        adopted
     }
+}
+
+/// Returns the settings of a machine that are fixed at its fork: its network, rules and limits.
+fn restrictions(machine: &Machine) -> impl PartialEq + '_ {
+    let egress = machine.is_connected().then_some(&machine.terms.egress);
+    (egress, machine.limit_bytes, machine.terms.rate_limits)
 }
