@@ -38,7 +38,7 @@ END
 if [ -n "$cpu" ] && [ ! -e "$here/nodes/up.json" ]; then
     export FARFORK_CPU="$cpu"
 fi
-say nodes "starting three, each in its own network namespace if run as root"
+say nodes "starting three"
 $farfork up --nodes 3 --data "$here/nodes" >"$here/up"
 sed -n '/./{/now try/q;s/^/          /p}' "$here/up"
 # Use eval, because the path may be quoted.

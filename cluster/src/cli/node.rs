@@ -129,6 +129,9 @@ pub struct Arguments {
     /// Leave the session of `farfork up`, and start once it has recorded this process
     #[arg(long, hide = true)]
     detached: bool,
+    /// Reach other nodes through this network namespace, which `farfork up` has created
+    #[arg(long, hide = true, value_name = "PATH")]
+    peer_namespace: Option<PathBuf>,
     /// Log format
     #[arg(long, value_enum, default_value_t = Log::Text)]
     log: Log,
@@ -303,6 +306,7 @@ impl Arguments {
                 Log::Json => LogFormat::Json,
             },
             is_detached: self.detached,
+            peer_namespace: self.peer_namespace.clone(),
             #[cfg(feature = "testing")]
             fake_engine: self.fake_engine.clone(),
         })

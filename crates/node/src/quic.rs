@@ -16,6 +16,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use identity::{Identity, Peer, Root, Trust};
 use pages::client::{Client, LinkError, ServiceLink, why_lost};
+pub use pages::endpoint::use_namespace;
 use pages::endpoint::{Limits, Tuning};
 use pages::server::{Admits, Handler, RecvStream, RequestHandler, SendStream, Server, Service, Setup, Streams};
 use parking_lot::Mutex;

@@ -5,14 +5,17 @@
 //! a small one, a single extent waits for several acknowledgements. BBR was five times slower than CUBIC on such a network. The
 //! MTU keeps its default: a larger MTU without a larger initial window stalled for the 25 ms of a delayed ACK.
 
+use std::fs::File;
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
-use std::sync::Arc;
+use std::os::fd::AsFd;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use quinn::congestion::CubicConfig;
 use quinn::crypto::rustls::{NoInitialCipherSuite, QuicClientConfig, QuicServerConfig};
 use quinn::{EndpointConfig, IdleTimeout, TransportConfig, VarInt};
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use rustls::client::Resumption;
 use rustls::client::danger::ServerCertVerifier;
 use thiserror::Error;
@@ -116,6 +119,27 @@ impl Default for Limits {
     }
 }
 
+/// The network namespace of all endpoints, if it is not the process's own.
+static NAMESPACE: OnceLock<File> = OnceLock::new();
+
+/// Creates all further endpoints of this process in a network namespace. Only the first call has an effect.
+pub fn use_namespace(namespace: File) {
+    NAMESPACE.get_or_init(|| namespace);
+}
+
+fn bind(address: SocketAddr) -> io::Result<UdpSocket> {
+    let Some(namespace) = NAMESPACE.get() else { return UdpSocket::bind(address) };
+    // A socket stays in the namespace of the thread that has created it.
+    let bind_there = || {
+        move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?;
+        UdpSocket::bind(address)
+    };
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().spawn_scoped(scope, bind_there)?;
+        thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
+}
+
 /// Creates a client's socket and endpoint. Must be called inside a tokio runtime.
 pub(crate) fn client(tuning: &Tuning, is_v6: bool) -> Result<quinn::Endpoint, StartError> {
     let any: SocketAddr = if is_v6 { "[::]:0" } else { "0.0.0.0:0" }.parse().expect("valid address");
@@ -129,7 +153,7 @@ pub(crate) fn endpoint(
     server: Option<quinn::ServerConfig>,
 ) -> Result<quinn::Endpoint, StartError> {
     let failed = |step| move |source| StartError::Socket { step, address: listen, source };
-    let socket = UdpSocket::bind(listen).map_err(failed("binding"))?;
+    let socket = bind(listen).map_err(failed("binding"))?;
     let bytes = tuning.socket_buffer_bytes as usize;
     rustix::net::sockopt::set_socket_recv_buffer_size(&socket, bytes)
         .map_err(|errno| failed("sizing the buffers of")(errno.into()))?;

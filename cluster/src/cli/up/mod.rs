@@ -10,6 +10,8 @@
 //! ```
 
 mod error;
+mod flags;
+mod guests;
 mod network;
 mod nodes;
 mod process;
@@ -45,9 +47,11 @@ const COUNT: u8 = 3;
 
 /// Start a multi-node cluster on this host, to try farfork
 ///
-/// Each node is a process with its own data, and keeps running after the command exits. When run as root, each node gets its
-/// own network namespace, so it can be partitioned with `ip -netns`; otherwise all nodes use the loopback interface. After
-/// `farfork down`, the nodes restart with their data.
+/// Each node is a process with its own data, and keeps running after the command exits. After `farfork down`, the nodes restart
+/// with their data.
+///
+/// When run as root, guests can have a network with internet access, as with `farfork node --guest-nat`. The nodes then reach
+/// one another through network namespaces, which can be partitioned with `ip -netns`; otherwise they use the loopback interface.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -69,8 +73,11 @@ pub struct Arguments {
     /// Use the loopback interface instead of network namespaces, even as root
     #[arg(long)]
     no_namespaces: bool,
-    /// Extra `farfork node` flags for the first node. They imply --no-namespaces, so that its ports are reachable from this
-    /// host [default: as before]
+    /// Give guests no network, and leave the host's firewall and forwarding as they are [default: as before]
+    #[arg(long, env = "FARFORK_NO_GUEST_NETWORK", value_parser = clap::builder::FalseyValueParser::new())]
+    no_guest_network: bool,
+    /// Extra `farfork node` flags for every node. Only the first gets those of --https and --e2b, and a --guest-network is
+    /// divided among the nodes. For a new cluster they imply --no-namespaces [default: as before]
     #[arg(last = true, value_name = "NODE_FLAGS")]
     flags: Vec<String>,
 }
@@ -102,6 +109,9 @@ struct Up {
     /// CPU that the machines run on; only set if nodes were started.
     #[serde(skip_serializing_if = "Option::is_none")]
     cpu: Option<Cpu>,
+    /// Reason why guests cannot have a network; only set if nodes were started.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    no_guest_network: Option<String>,
 }
 
 #[derive(Serialize)]
@@ -141,7 +151,8 @@ pub(super) fn up(arguments: &Arguments, output: Output) -> Result<ExitCode, CliE
     } else if let Some(code) = bring_up(&mut nodes)? {
         return Ok(code);
     }
-    let answer = Up { cpu: nodes.cpu.take(), ..Up::new(&directory, &nodes.state, was_up) };
+    let answer =
+        Up { cpu: nodes.cpu.take(), no_guest_network: nodes.why_offline.take(), ..Up::new(&directory, &nodes.state, was_up) };
     let raw = serde_json::to_vec(&answer).expect("the value serializes to JSON");
     output.answer(&raw, || answer.to_text(arguments.data.as_ref().map(|_| directory.path())))?;
     Ok(types::ExitCode::Ok.into())
@@ -197,6 +208,7 @@ impl Arguments {
         let is_isolated = !self.no_namespaces && self.flags.is_empty() && rustix::process::geteuid().is_root();
         let mut state = State::new(usize::from(self.nodes.unwrap_or(COUNT)), is_isolated)?;
         state.cpu = self.cpu;
+        state.is_offline = self.no_guest_network;
         state.flags.clone_from(&self.flags);
         Ok(state)
     }
@@ -214,14 +226,20 @@ impl Arguments {
             let count = state.nodes.len();
             return different(if count == 1 { "1 node".to_owned() } else { format!("{count} nodes") });
         }
-        if (self.no_namespaces || !self.flags.is_empty()) && state.is_isolated {
+        if self.no_namespaces && state.is_isolated {
             return different("its nodes in network namespaces".to_owned());
         }
         if !self.flags.is_empty() && self.flags != state.flags {
             if state.running()? > 0 {
-                return different("a first node that runs with other flags".to_owned());
+                return different("nodes that run with other flags".to_owned());
             }
             state.flags.clone_from(&self.flags);
+        }
+        if self.no_guest_network && !state.is_offline {
+            if state.guest_network.is_some() && state.running()? > 0 {
+                return different("nodes that run with a guest network".to_owned());
+            }
+            state.is_offline = true;
         }
         if self.cpu.is_some_and(|cpu| state.cpu != Some(cpu)) {
             if state.running()? > 0 {
@@ -248,7 +266,7 @@ impl Up {
                 pid: node.process.as_ref().map(|process| process.pid),
             }
         });
-        Self { directory: text(directory.path()), was_up, nodes: nodes.collect(), cpu: None }
+        Self { directory: text(directory.path()), was_up, nodes: nodes.collect(), cpu: None, no_guest_network: None }
     }
 
     /// Formats the nodes and suggested next commands. `directory` is set if it is not the default.
@@ -257,6 +275,9 @@ impl Up {
         let mut text = table(["NODE", "SOCKET", "ADDRESS", "ROLE"], &[], self.nodes.iter().map(row).collect());
         if self.cpu.as_ref().is_some_and(|cpu| cpu.kind == IN_SOFTWARE) {
             text.push_str(&format!("\nmachines run on the software CPU: {SLOWER}; `farfork doctor` shows how to enable KVM\n"));
+        }
+        if let Some(why) = &self.no_guest_network {
+            text.push_str(&format!("\nguests cannot have a network: {why}\n"));
         }
         let socket = self.nodes.first().map(|node| shell_quote(&node.socket)).unwrap_or_default();
         let data = directory.map(|path| format!(" --data {}", shell_quote(&path.display().to_string()))).unwrap_or_default();
@@ -307,7 +328,14 @@ mod tests {
     fn existing_cluster_keeps_its_nodes() {
         let path = tempfile::tempdir().unwrap();
         let directory = Directory::make(path.path()).unwrap();
-        let arguments = |nodes, no_namespaces| Arguments { flags: Vec::new(), nodes, data: None, cpu: None, no_namespaces };
+        let arguments = |nodes, no_namespaces| Arguments {
+            flags: Vec::new(),
+            nodes,
+            data: None,
+            cpu: None,
+            no_namespaces,
+            no_guest_network: false,
+        };
         // If an earlier `up` failed before creating the cluster, the new flags may differ from the recorded ones.
         let other = arguments(Some(3), true).reconcile_with(State::new(5, true).unwrap(), &directory).unwrap();
         assert_eq!((other.nodes.len(), other.is_isolated), (3, false));

@@ -7,6 +7,9 @@
 //!      └──── port1 ─────────── port2 ─────────────── port3 ──── bridge, in ...-switch
 //! ```
 //!
+//! Only the sockets between nodes are in these namespaces. The nodes themselves run in the host's, with their published ports
+//! and guests' interfaces.
+//!
 //! The bridge is not connected to the host's interfaces, so every local cluster can use the same addresses (RFC 2544).
 
 use std::fs::File;
@@ -84,7 +87,7 @@ pub(super) fn free_on_loopback(count: usize) -> io::Result<Vec<SocketAddr>> {
     sockets?.iter().map(UdpSocket::local_addr).collect()
 }
 
-/// Runs `work` on a new thread, inside `namespace` if given. Sockets and processes that it creates stay in that namespace.
+/// Runs `work` on a new thread, inside `namespace` if given. Sockets that it creates stay in that namespace.
 pub(super) fn in_namespace<T: Send>(namespace: Option<&str>, work: impl FnOnce() -> T + Send) -> Result<T, UpError> {
     let there = || {
         if let Some(name) = namespace {
@@ -96,7 +99,8 @@ pub(super) fn in_namespace<T: Send>(namespace: Option<&str>, work: impl FnOnce()
     thread::scope(|scope| scope.spawn(there).join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-fn path(name: &str) -> PathBuf {
+/// Returns the file of a named namespace.
+pub(super) fn path(name: &str) -> PathBuf {
     Path::new(DIRECTORY).join(name)
 }
 

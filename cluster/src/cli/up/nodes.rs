@@ -14,10 +14,11 @@ use std::time::{Duration, Instant};
 use rustix::process::Pid;
 
 use super::error::UpError;
-use super::network::{Namespaces, in_namespace};
+use super::network::{self, Namespaces, in_namespace};
 use super::process::Process;
 use super::state::{Directory, Node, NodePaths, State};
 use super::stop::Stopped;
+use super::{flags, guests};
 use crate::cli::cluster;
 use crate::cli::error::CliError;
 use crate::cli::progress::Progress;
@@ -33,6 +34,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Number of bytes read from the end of a log to find its last line.
 const LOG_TAIL_BYTES: u64 = 16 << 10;
+/// The variable for `farfork node --guest-network`. Its range is divided among the nodes.
+const GUEST_NETWORK_VARIABLE: &str = "FARFORK_GUEST_NETWORK";
 
 /// A local cluster that is being started.
 pub(super) struct Nodes<'a> {
@@ -42,6 +45,8 @@ pub(super) struct Nodes<'a> {
     started: BTreeMap<usize, Started>,
     /// CPU that guests see on the first node. `None` until all nodes are up.
     pub(super) cpu: Option<Cpu>,
+    /// The reason why guests cannot have a network, unless the user has asked for that.
+    pub(super) why_offline: Option<String>,
 }
 
 struct Started {
@@ -52,13 +57,16 @@ struct Started {
 
 impl<'a> Nodes<'a> {
     pub(super) fn new(directory: &'a Directory, state: State) -> Self {
-        Self { directory, state, started: BTreeMap::new(), cpu: None }
+        Self { directory, state, started: BTreeMap::new(), cpu: None, why_offline: None }
     }
 
     /// Starts all nodes, and waits until the cluster reports them as up.
     pub(super) async fn bring_up(&mut self) -> Result<(), CliError> {
         let count = self.state.nodes.len();
         let progress = Progress::start(format!("{count} nodes: network"));
+        if self.state.running()? == 0 {
+            self.choose_guest_network();
+        }
         self.directory.write(&self.state)?;
         if self.state.is_isolated && self.state.running()? == 0 {
             self.make_network()?;
@@ -107,6 +115,17 @@ impl<'a> Nodes<'a> {
         Client::new(Target::Socket(self.node_paths(index).socket))
     }
 
+    fn choose_guest_network(&mut self) {
+        let last = self.state.guest_network.take().and_then(|range| range.parse().ok());
+        if self.state.is_offline || flags::has_guest_network(&self.state.flags) {
+            return;
+        }
+        let chosen = std::env::var(GUEST_NETWORK_VARIABLE)
+            .or_else(|_| guests::choose(self.directory.path(), last).map(|range| range.to_string()));
+        self.why_offline = chosen.as_ref().err().cloned();
+        self.state.guest_network = chosen.ok();
+    }
+
     fn make_network(&mut self) -> Result<(), UpError> {
         if let Some(left) = self.state.namespaces.take() {
             left.remove(self.state.nodes.iter().map(|node| &node.name))?;
@@ -132,22 +151,14 @@ impl<'a> Nodes<'a> {
         let log_bytes = log.metadata().map_err(failed)?.len();
         let mut command = Command::new(std::env::current_exe().map_err(failed)?);
         command.args(["node", "--detached", "--label", "zone=local", "--listen", &node.address.to_string()]);
-        if let Some(cpu) = self.state.cpu {
-            command.args(["--cpu", &cpu.to_string()]);
-        }
-        if index == 0 {
-            command.args(&self.state.flags);
-        }
-        // Divide the host's memory among the nodes. Otherwise each node would assume that it has all of the memory.
-        let memory_bytes = server::daemon::capacity(None).memory_bytes / self.state.nodes.len() as u64;
-        if !command.get_args().any(|flag| flag.as_encoded_bytes().starts_with(b"--machine-memory")) {
-            command.args(["--machine-memory", &format!("{}KiB", memory_bytes >> 10)]);
+        command.args(flags::of_node(&self.state, index, server::daemon::capacity(None).memory_bytes));
+        if let Some(namespace) = self.state.namespace(node) {
+            command.arg("--peer-namespace").arg(network::path(&namespace));
         }
         command.arg("--data").arg(&node_paths.data).arg("--socket").arg(&node_paths.socket);
         command.arg("--ca-passphrase-file").arg(self.directory.passphrase());
         command.stdin(Stdio::piped()).stdout(log.try_clone().map_err(failed)?).stderr(log);
-        let namespace = self.state.namespace(node);
-        let mut child = in_namespace(namespace.as_deref(), || command.spawn())?.map_err(failed)?;
+        let mut child = command.env_remove(GUEST_NETWORK_VARIABLE).spawn().map_err(failed)?;
         let go = child.stdin.take().expect("stdin is piped");
         let process = Process::of(Pid::from_child(&child)).map_err(failed)?;
         self.state.nodes[index].process = Some(process);

@@ -25,8 +25,8 @@ use super::network::{self, Namespaces};
 use super::process::Process;
 use ::node::{CpuChoice, DataDirectory, DataError, files, kvm};
 
-/// Format version of `up.json`. A file with a newer version is left untouched.
-const FORMAT: u32 = 1;
+/// Format version of `up.json`. A file with a newer version is left untouched. Version 2 adds the guest network.
+const FORMAT: u32 = 2;
 const LOCK: &str = "lock";
 const STATE: &str = "up.json";
 /// Names of the files that `up` itself may have left in a directory that has no `up.json` yet.
@@ -64,9 +64,15 @@ pub(super) struct State {
     /// Value of `--cpu`, if given.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) cpu: Option<CpuChoice>,
-    /// Extra flags of the first node.
+    /// Extra flags of the nodes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) flags: Vec<String>,
+    /// The range that `up` has chosen for guests, unless they have no network or `flags` names one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) guest_network: Option<String>,
+    /// Whether `--no-guest-network` was given.
+    #[serde(default)]
+    pub(super) is_offline: bool,
     /// Name prefix of the cluster's network namespaces. Recorded before they are created, so they may not exist.
     pub(super) namespaces: Option<Namespaces>,
     pub(super) nodes: Vec<Node>,
@@ -95,7 +101,16 @@ impl State {
             votes: index < voters,
             process: None,
         });
-        Ok(Self { format: FORMAT, is_isolated, cpu: None, flags: Vec::new(), namespaces: None, nodes: nodes.collect() })
+        Ok(Self {
+            format: FORMAT,
+            is_isolated,
+            cpu: None,
+            flags: Vec::new(),
+            guest_network: None,
+            is_offline: false,
+            namespaces: None,
+            nodes: nodes.collect(),
+        })
     }
 
     /// The namespace of a node, if it has one.
@@ -180,7 +195,8 @@ impl Directory {
         if let Some(found) = format.filter(|found| *found > u64::from(FORMAT)) {
             return Err(UpError::Newer { file, found, known: FORMAT });
         }
-        serde_json::from_slice(&bytes).map(Some).map_err(|source| UpError::Damaged { file, source })
+        let state: State = serde_json::from_slice(&bytes).map_err(|source| UpError::Damaged { file, source })?;
+        Ok(Some(State { format: FORMAT, ..state }))
     }
 
     /// Writes the state atomically, readable only by its owner.
@@ -277,10 +293,21 @@ mod tests {
     fn corrupt_or_newer_state_is_reported() {
         let path = tempfile::tempdir().unwrap();
         let directory = Directory::make(path.path()).unwrap();
-        fs::write(path.path().join(STATE), "{\"format\":2,\"more\":1}").unwrap();
-        assert!(matches!(directory.read(), Err(UpError::Newer { found: 2, .. })));
+        fs::write(path.path().join(STATE), "{\"format\":3,\"more\":1}").unwrap();
+        assert!(matches!(directory.read(), Err(UpError::Newer { found: 3, .. })));
         fs::write(path.path().join(STATE), "{\"format\":1,\"more\":1}").unwrap();
         assert!(matches!(directory.read(), Err(UpError::Damaged { .. })));
+    }
+
+    #[test]
+    fn state_of_version_1_is_read() {
+        let path = tempfile::tempdir().unwrap();
+        let directory = Directory::make(path.path()).unwrap();
+        let node = r#"{"name":"node-1","address":"127.0.0.1:40000","votes":true,"process":null}"#;
+        let old = format!(r#"{{"format":1,"is_isolated":false,"flags":["--guest-nat"],"namespaces":null,"nodes":[{node}]}}"#);
+        fs::write(path.path().join(STATE), old).unwrap();
+        let state = directory.read().unwrap().unwrap();
+        assert_eq!((state.format, state.flags, state.nodes.len()), (FORMAT, vec!["--guest-nat".to_owned()], 1));
     }
 
     #[test]

@@ -26,7 +26,8 @@ impl Local {
     fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(PROGRAM);
         command.args(arguments).args(["--output", "json", "--data"]).arg(self.path()).stdin(Stdio::null());
-        command.env(CPU, vm::harness::backend().to_string());
+        // These clusters run in the host's network namespace, whose firewall the tests leave alone.
+        command.env(CPU, vm::harness::backend().to_string()).env("FARFORK_NO_GUEST_NETWORK", "1");
         command
     }
 
@@ -187,12 +188,12 @@ fn startup_failure_names_the_node_and_its_log_and_stops_the_others() {
 }
 
 #[test]
-fn flags_for_the_first_node_can_set_its_memory() {
+fn flags_reach_every_node() {
     let local = Local::new();
-    let mut up = local.command(&["up", "--nodes", "1", "--no-namespaces"]);
-    let said = Said::of(up.args(["--", "--machine-memory", "256MiB"]).output().unwrap());
+    let mut up = local.command(&["up", "--nodes", "2", "--no-namespaces"]);
+    let said = Said::of(up.args(["--", "--machine-memory", "256MiB", "--https", "127.0.0.1:0"]).output().unwrap());
     assert_eq!(said.code, Some(0), "{said:?}");
     let mut list = Command::new(PROGRAM);
     list.args(["node", "ls", "--socket"]).arg(local.path().join("node-1/farfork.sock"));
-    eventually("the node reports the limit", || Said::of(list.output().unwrap()).out.contains("of 256 MiB"));
+    eventually("both nodes report the limit", || Said::of(list.output().unwrap()).out.matches("of 256 MiB").count() == 2);
 }

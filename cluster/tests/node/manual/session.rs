@@ -13,6 +13,8 @@ use crate::support::{CPU, PROGRAM, is_root, remove_groups};
 
 /// Time allowed for nodes to shut down.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
+/// The user of an unprivileged session.
+const NOBODY: &str = "65534";
 
 /// A running session. Dropping it stops every process that its commands started.
 pub(super) struct Session {
@@ -33,6 +35,15 @@ impl Session {
     }
 
     pub(super) fn start(timeout: Duration) -> Self {
+        Self::start_with(timeout, &[])
+    }
+
+    /// Starts a session whose commands run without privileges.
+    pub(super) fn start_unprivileged(timeout: Duration) -> Self {
+        Self::start_with(timeout, &[NOBODY, PROGRAM])
+    }
+
+    fn start_with(timeout: Duration, arguments: &[&str]) -> Self {
         // Do not use /tmp: the session mounts an empty one.
         let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
         let bin = directory.path().join("bin");
@@ -40,7 +51,7 @@ impl Session {
         std::os::unix::fs::symlink(PROGRAM, bin.join("farfork")).unwrap();
         let mut command = Command::new("unshare");
         command.args(["--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc", "bash", "--noprofile", "--norc"]);
-        command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/node/manual/stage.sh")).arg(directory.path());
+        command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/node/manual/stage.sh")).arg(directory.path()).args(arguments);
         command.env_clear().env("PATH", format!("{}:/usr/sbin:/usr/bin:/sbin:/bin", bin.display()));
         command.env("HOME", directory.path().join("root")).env("LC_ALL", "C.UTF-8").env("TERM", "dumb");
         command.env(CPU, "soft").env("FARFORK_GUESTS", linux::guests());
@@ -55,6 +66,13 @@ impl Session {
     pub(super) fn must(&mut self, command: &str) -> Result<(), String> {
         let (code, printed) = self.run(command)?;
         if code == "0" { Ok(()) } else { Err(format!("the command exited with {code} and printed:\n{printed}")) }
+    }
+
+    /// Runs a command that must succeed, and returns its output without trailing whitespace.
+    pub(super) fn output(&mut self, command: &str) -> String {
+        let (code, printed) = self.run(command).unwrap_or_else(|why| panic!("{command}: {why}"));
+        assert_eq!(code, "0", "{command}:\n{printed}");
+        printed.trim_end().to_owned()
     }
 
     /// Runs a command and returns its exit code and output. If it starts a node in the background, waits until the node is

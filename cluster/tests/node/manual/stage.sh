@@ -1,8 +1,22 @@
 # A fresh host for the commands of one page: an isolated network, processes that exit with this script, and empty directories
 # for farfork's state. Reads names of command files from stdin, runs each file, and prints its exit code.
-# usage: stage.sh DIRECTORY
+# usage: stage.sh DIRECTORY [UID PROGRAM]      With UID, the commands run as that user.
 set -eu
 cd "$1"
+mount -t tmpfs tmpfs /run
+if [ $# -eq 3 ]; then
+    # The user may be unable to reach the checkout and the cache.
+    mkdir /run/session guests root
+    mount --bind . /run/session
+    cd /run/session
+    rm bin/farfork
+    touch bin/farfork
+    mount --bind "$3" bin/farfork
+    (cd "$FARFORK_GUESTS" && cp --dereference --sparse=always vmlinux initrd base.ext4 python.ext4 /run/session/guests)
+    chown -R "$2:$2" guests root
+    chown "$2:$2" .
+    export PATH=/run/session/bin:$PATH HOME=/run/session/root FARFORK_GUESTS=/run/session/guests
+fi
 mkdir -p root run lib etc
 # Keep all of the host's /etc except farfork's configuration.
 mkdir host-etc
@@ -11,16 +25,23 @@ ln -s "$PWD"/host-etc/* etc
 rm -f etc/farfork
 mount --bind etc /etc
 mount --bind lib /var/lib
-mount -t tmpfs tmpfs /run
-case $PWD in /tmp/*) ;; *) mount -t tmpfs tmpfs /tmp ;; esac
+case $1 in /tmp/*) ;; *) mount -t tmpfs tmpfs /tmp ;; esac
 ip link set lo up
-commands=$PWD
+export commands=$PWD
 cd root
 set +eu
-while IFS= read -r number; do
-    eval "$(cat "$commands/$number")" </dev/null >"$commands/$number.out" 2>&1
-    echo $?
-done
+serve() {
+    while IFS= read -r number; do
+        eval "$(cat "$commands/$number")" </dev/null >"$commands/$number.out" 2>&1
+        echo $?
+    done
+}
+if [ $# -eq 3 ]; then
+    export -f serve
+    setpriv --reuid "$2" --regid "$2" --clear-groups bash --noprofile --norc -c serve
+else
+    serve
+fi
 
 # Stop only the nodes: they kill their own machines.
 nodes() {

@@ -117,6 +117,15 @@ pub(crate) fn tap_of(guest: Ipv4Addr) -> String {
     format!("ff{:08x}", u32::from(guest))
 }
 
+/// Returns the first address of each guest network that has a table on this host.
+///
+/// # Errors
+/// Fails if this process cannot run `nft`, or may not manage the firewall.
+pub fn networks_in_use() -> Result<Vec<Ipv4Addr>, NatError> {
+    let address = |table: &String| u32::from_str_radix(table.strip_prefix("farfork_")?, 16).ok();
+    Ok(nft::tables()?.iter().filter_map(address).map(Ipv4Addr::from).collect())
+}
+
 impl Nat {
     /// Creates the tables and switches forwarding on. Must be called within a Tokio runtime.
     pub(crate) fn start(guests: Ipv4Net, settings: NatSettings) -> Result<Arc<Self>, NatError> {

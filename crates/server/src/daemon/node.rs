@@ -36,6 +36,9 @@ pub fn run(settings: &Settings) -> Result<(), StartError> {
     #[cfg(any(feature = "testing", feature = "bench"))]
     disable_guards();
 
+    if let Some(path) = &settings.peer_namespace {
+        ::node::quic::use_namespace(std::fs::File::open(path).map_err(StartError::Runtime)?);
+    }
     let data = DataDirectory::open(&settings.data)?;
     let socket = Socket::bind(&settings.socket)?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(StartError::Runtime)?;

@@ -57,6 +57,8 @@ pub struct Settings {
     pub log_format: LogFormat,
     /// Whether to run detached: the node starts a new session, and waits for its parent to send a byte on standard input.
     pub is_detached: bool,
+    /// Network namespace for the traffic between nodes. All other sockets, and guests' interfaces, stay in the process's own.
+    pub peer_namespace: Option<PathBuf>,
     /// Options of a fake engine, which replaces the real one in tests.
     #[cfg(feature = "testing")]
     pub fake_engine: Option<::node::fake::FakeOptions>,

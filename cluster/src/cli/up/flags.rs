@@ -1,0 +1,97 @@
+//! The `farfork node` flags of each node of a local cluster.
+
+use ::node::nat::Ipv4Net;
+use clap::Args;
+
+use super::guests;
+use super::state::State;
+
+const GUEST_NETWORK: &str = "--guest-network";
+
+/// Returns the flags of node `index`: the user's, and defaults for those that the user has not given. `memory_bytes` is the
+/// memory for the machines of all nodes.
+pub(super) fn of_node(state: &State, index: usize, memory_bytes: u64) -> Vec<String> {
+    let (given, count) = (split(&state.flags), state.nodes.len());
+    let mut flags = Vec::new();
+    for (name, value) in given.iter().filter(|(name, _)| index == 0 || !binds_address(name)) {
+        // The node reports a range that is invalid.
+        let divided = value.and_then(|text| text.parse::<Ipv4Net>().ok()).and_then(|range| guests::part(range, index, count));
+        flags.push(match (value, divided) {
+            (_, Some(part)) if *name == GUEST_NETWORK => format!("{name}={part}"),
+            (Some(value), _) => format!("{name}={value}"),
+            (None, _) => (*name).to_owned(),
+        });
+    }
+    let network = state.guest_network.as_ref().and_then(|range| guests::part(range.parse().ok()?, index, count));
+    let defaults = [
+        state.cpu.map(|cpu| format!("--cpu={cpu}")),
+        // Otherwise each node would assume that it has all of the host's memory.
+        Some(format!("--machine-memory={}KiB", (memory_bytes / count as u64) >> 10)),
+        network.map(|part| format!("{GUEST_NETWORK}={part}")),
+        network.map(|_| "--guest-nat".to_owned()),
+    ];
+    let is_given = |flag: &String| given.iter().any(|(name, _)| flag.split('=').next() == Some(name));
+    flags.extend(defaults.into_iter().flatten().filter(|flag| !is_given(flag)));
+    flags
+}
+
+/// Returns whether the user's flags name a guest network.
+pub(super) fn has_guest_network(flags: &[String]) -> bool {
+    split(flags).iter().any(|(name, _)| *name == GUEST_NETWORK)
+}
+
+/// Returns whether a flag belongs to a listening socket, which only one node of a host can have.
+fn binds_address(name: &str) -> bool {
+    ["--https", "--e2b", "--advertise"].iter().any(|prefix| name.starts_with(prefix))
+}
+
+/// Pairs each flag with its value.
+fn split(words: &[String]) -> Vec<(&str, Option<&str>)> {
+    let node = crate::cli::node::Arguments::augment_args(clap::Command::new("node"));
+    let takes_value = |word: &str| {
+        let flag = node.get_arguments().find(|flag| flag.get_long().is_some_and(|long| word.strip_prefix("--") == Some(long)));
+        flag.is_some_and(|flag| flag.get_action().takes_values())
+    };
+    let mut words = words.iter().map(String::as_str).peekable();
+    let mut flags = Vec::new();
+    while let Some(word) = words.next() {
+        flags.push(match word.split_once('=') {
+            Some((name, value)) => (name, Some(value)),
+            None => (word, words.next_if(|next| takes_value(word) && !next.starts_with("--"))),
+        });
+    }
+    flags
+}
+
+#[cfg(test)]
+mod tests {
+    use ::node::CpuChoice;
+
+    use super::*;
+
+    fn flags(given: &str, default_network: Option<&str>, index: usize) -> String {
+        let mut state = State::new(2, true).unwrap();
+        state.flags = given.split_whitespace().map(str::to_owned).collect();
+        state.cpu = Some(CpuChoice::Soft);
+        state.guest_network = default_network.map(str::to_owned);
+        of_node(&state, index, 2 << 20).join(" ")
+    }
+
+    #[test]
+    fn flags_reach_every_node_except_those_that_bind_an_address() {
+        let given = "--e2b 127.0.0.1:3000 --e2b-plain --label a=b --no-shared-code --https=127.0.0.1:1 --machine-memory 1GiB";
+        let shared = "--label=a=b --no-shared-code";
+        let first = format!("--e2b=127.0.0.1:3000 --e2b-plain {shared} --https=127.0.0.1:1 --machine-memory=1GiB --cpu=soft");
+        assert_eq!(flags(given, None, 0), first);
+        assert_eq!(flags(given, None, 1), format!("{shared} --machine-memory=1GiB --cpu=soft"));
+    }
+
+    #[test]
+    fn guest_network_is_divided_and_no_flag_is_repeated() {
+        let memory = "--machine-memory=1024KiB";
+        let own = flags("--cpu soft --guest-network 10.90.0.0/16", None, 1);
+        assert_eq!(own, format!("--cpu=soft --guest-network=10.90.128.0/17 {memory}"));
+        let default = flags("--guest-nat", Some("10.128.0.0/16"), 0);
+        assert_eq!(default, format!("--guest-nat --cpu=soft {memory} --guest-network=10.128.0.0/17"));
+    }
+}
