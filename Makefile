@@ -36,7 +36,7 @@ CARGO_HOME ?= $(HOME)/.cargo
 export PATH := $(CARGO_HOME)/bin:$(PATH)
 
 .DEFAULT_GOAL := help
-.PHONY: help demo demo-guest demo-program check test test-deploy docs setup setup-build setup-deploy setup-docs setup-python setup-web setup-sdks check-python check-web check-workflows build guest sandboxes package release test-release bench chaos soak terminal-bench verify fix audit fuzz
+.PHONY: help demo demo-guest demo-program check test test-inputs test-programs test-deploy docs setup setup-build setup-deploy setup-docs setup-python setup-web setup-sdks check-python check-web check-workflows build guest sandboxes package release test-release bench chaos soak terminal-bench verify fix audit fuzz
 
 help: ## print this list
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /\1\t/' | expand -t 14
@@ -65,9 +65,19 @@ check: setup check-python check-web ## run before each commit (minutes): format,
 	cargo xtask verify
 	@cargo xtask test --quick
 
-test: setup setup-deploy setup-sdks guest sandboxes check-python check-web check-workflows verify ## install what the tests need, then run every check and all but the longest tests (what CI runs)
-	@./deploy/guest/build.sh test-debian >/dev/null
+test: setup-build ## install what the tests need, then run every check and all but the longest tests (what CI runs)
+	@# Run in parallel: installing mostly waits for downloads.
+	@$(MAKE) --no-print-directory --jobs=2 test-inputs test-programs
 	@cargo xtask test
+
+# The two halves of the preparation for `test`. MAKEFLAGS is unset so that their make and cargo are not limited to two jobs.
+test-inputs:
+	@env -u MAKEFLAGS $(MAKE) --no-print-directory setup setup-deploy setup-sdks check-python check-web check-workflows guest sandboxes
+	@./deploy/guest/build.sh test-debian >/dev/null
+
+test-programs:
+	@env -u MAKEFLAGS $(MAKE) --no-print-directory verify
+	@env -u MAKEFLAGS $(PROGRESS) "compiling tests" cargo test --workspace --all-features --no-run
 
 test-deploy: setup setup-deploy guest ## run only the package and playbook tests, on systemd hosts in namespaces
 	cargo nextest run --workspace --all-features -E 'package(farfork) and test(/^(deploy|package)::/)'
