@@ -10,12 +10,14 @@
 //! | [`guards`] | safety mechanisms that test builds can disable |
 //! | [`manifest`] | the portable description of an image: a head and hash pages |
 //! | [`volume`] | modes and limits of volumes |
+//! | [`ancestry`] | the graph of branches and merges; the base of a merge |
 //! | [`reason`] | reason codes for stopped machines and failed operations; CLI exit codes |
 //! | [`text`] | decoding of text files; escaping of unprintable characters |
 //! | `document` | TOML parsing with errors that name the line and the field |
 //! | [`secret`] | redaction of secrets |
 #![forbid(unsafe_code)]
 
+pub mod ancestry;
 #[cfg(feature = "document")]
 pub mod document;
 pub mod extents;
