@@ -1,9 +1,12 @@
-//! Message payloads of protocol revision 8: comparing and merging the files of machines (docs/design/history.md).
+//! Message payloads of protocol revisions 8 and 9: comparing and merging the files of machines (docs/design/history.md).
 //!
 //! One guest, a disposable fork of the old side or the merge base, does the work. It reads the other sides through
 //! [`FromAgent::Relay`](crate::protocol::FromAgent::Relay) messages, which the node passes on without decoding them.
 
 use serde::{Deserialize, Serialize};
+pub use types::ancestry::Scope;
+
+use crate::sandbox::FileOrder;
 
 /// Number of the side that has the changes: the new side of a diff, or the source of a merge.
 pub const SOURCE: u8 = 0;
@@ -11,8 +14,12 @@ pub const SOURCE: u8 = 0;
 pub const TARGET: u8 = 1;
 /// Maximum number of paths that differ.
 pub const CHANGES_MAX: usize = 200_000;
+/// First revision that compares `cow` volumes, with the requests from [`CompareRequest::Volumes`] on.
+pub const REVISION_COMPARE_VOLUMES: u16 = 9;
+/// Directories that are never compared.
+pub const SCRATCH_DIRECTORIES: [&str; 6] = ["/dev", "/proc", "/run", "/sys", "/tmp", "/var/tmp"];
 
-/// A request about the files of the root file system.
+/// A request about the files of the root file system and of `cow` volumes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CompareRequest {
     /// Stops all processes for good, in a machine that exists only to be read. Response: `Done`.
@@ -41,15 +48,14 @@ pub enum CompareRequest {
         /// Whether to leave the target unchanged.
         is_dry_run: bool,
     },
-}
-
-/// The paths that a diff or merge covers.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Scope {
-    /// Absolute paths of files and directories; everything if empty.
-    pub paths: Vec<String>,
-    /// Glob patterns to leave out. One without `/` matches a name in any directory.
-    pub excluded: Vec<String>,
+    /// Lists the `cow` volumes that are still where they were mounted. Response: `Data` with a postcard sequence of
+    /// [`Mount`](types::volume::Mount).
+    Volumes,
+    /// Makes the volumes at these mount points part of the tree, for the `Serve`, `Diff` or `Merge` that follows. All sides must
+    /// get the same list. No response.
+    Include(Vec<String>),
+    /// Like [`ToAgent::File`](crate::protocol::ToAgent::File), but also in a machine that has no identity.
+    File(FileOrder),
 }
 
 /// A side of a merge.

@@ -1,4 +1,4 @@
-//! Keeps the journal of the root file system up to date, with fanotify.
+//! Keeps the journal of the root file system up to date, with fanotify, and knows the `cow` volumes, which have none.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs::{self, File};
@@ -12,6 +12,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags};
 use rustix::rand::GetRandomFlags;
+use types::volume::{Mode, Mount};
 
 use super::freezer::{processes, read_of_process};
 use super::streams::wait_for;
@@ -32,6 +33,8 @@ pub(super) struct Changes {
     pub(super) journal: Mutex<Journal>,
     /// The fanotify group and the root directory.
     source: Option<(File, File)>,
+    /// The `cow` volumes, each with its device number.
+    volumes: Mutex<Vec<(Mount, u64)>>,
 }
 
 impl Changes {
@@ -40,7 +43,7 @@ impl Changes {
         let (group, root) = (File::from(sys::fanotify_group()?), File::open("/")?);
         let events = WRITES | ENTRY_CHANGES | libc::FAN_ATTRIB | libc::FAN_ONDIR;
         sys::fanotify_mark(&group, libc::FAN_MARK_FILESYSTEM, events, "/")?;
-        let changes = Arc::new(Self { journal: Mutex::default(), source: Some((group, root)) });
+        let changes = Arc::new(Self { journal: Mutex::default(), source: Some((group, root)), volumes: Mutex::default() });
         changes.journal.lock().record(batch_id(), [], true);
         let own = Arc::clone(&changes);
         std::thread::Builder::new().spawn(move || {
@@ -51,6 +54,24 @@ impl Changes {
             }
         })?;
         Ok(changes)
+    }
+
+    /// Records a volume that has just been mounted.
+    pub(super) fn add_volume(&self, mount: &Mount) -> io::Result<()> {
+        if mount.mode == Mode::CopyOnWrite {
+            self.volumes.lock().push((mount.clone(), fs::metadata(&mount.path)?.dev()));
+        }
+        Ok(())
+    }
+
+    /// Returns the `cow` volumes that no program has moved, covered or unmounted, with symbolic links in their paths resolved.
+    pub(super) fn volumes(&self) -> Vec<Mount> {
+        let locate = |(mount, device): &(Mount, u64)| {
+            let path = fs::canonicalize(&mount.path).ok()?.into_os_string().into_string().ok()?;
+            let is_there = fs::metadata(&path).ok()?.dev() == *device && !is_ignored(path.as_bytes());
+            is_there.then(|| Mount { path, ..mount.clone() })
+        };
+        self.volumes.lock().iter().filter_map(locate).collect()
     }
 
     /// Prepares for forks, so that a child has nothing to collect until its programs write.

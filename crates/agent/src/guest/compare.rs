@@ -9,9 +9,9 @@ use rustix::event::{PollFd, PollFlags};
 use vsock::VsockStream;
 
 use super::changes::mapped_files;
-use super::response::respond;
+use super::response::{refused, respond};
 use super::streams::wait_for;
-use super::{Guest, gate, log};
+use super::{Guest, entries, gate, log};
 use crate::compare::{CompareRequest, SOURCE, Scope, Side, TARGET};
 use crate::protocol::{FrameError, FromAgent, PIECE, ToAgent, receive, send};
 use crate::trees::{self, Filter, Local, Remote};
@@ -19,28 +19,54 @@ use crate::trees::{self, Filter, Local, Remote};
 const TURN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(super) fn serve(guest: &Guest, stream: &mut VsockStream, request: CompareRequest) -> Result<(), FrameError> {
+    let CompareRequest::Include(volumes) = request else { return serve_with(guest, &[], stream, request) };
+    match receive(stream)? {
+        ToAgent::Compare(next) => serve_with(guest, &volumes, stream, next),
+        _ => send(stream, &refused("expected a request that compares files")),
+    }
+}
+
+fn serve_with(guest: &Guest, volumes: &[String], stream: &mut VsockStream, request: CompareRequest) -> Result<(), FrameError> {
     let result = match request {
         CompareRequest::Stop => gate::stop_processes(guest).map(drop),
-        CompareRequest::Serve { stops_processes, is_writable } => match serve_tree(guest, stream, stops_processes, is_writable)
-        {
-            Ok(()) => return Err(FrameError::Gone),
-            failed => failed,
+        CompareRequest::Serve { stops_processes, is_writable } => {
+            match serve_tree(guest, volumes, stream, stops_processes, is_writable) {
+                Ok(()) => return Err(FrameError::Gone),
+                failed => failed,
+            }
+        }
+        CompareRequest::Diff { scope, with_patches } => {
+            diff(root(guest, volumes, false), &RefCell::new(stream), &scope, with_patches)
+        }
+        CompareRequest::Merge { scope, winner, is_dry_run } => {
+            merge(root(guest, volumes, false), &RefCell::new(stream), &scope, winner, is_dry_run)
+        }
+        CompareRequest::Volumes => match postcard::to_stdvec(&guest.changes.volumes()) {
+            Ok(list) => return send(stream, &FromAgent::Data(list)),
+            Err(error) => Err(io::Error::other(error)),
         },
-        CompareRequest::Diff { scope, with_patches } => diff(guest, &RefCell::new(stream), &scope, with_patches),
-        CompareRequest::Merge { scope, winner, is_dry_run } => merge(guest, &RefCell::new(stream), &scope, winner, is_dry_run),
+        CompareRequest::Include(_) => Err(io::Error::other("the volumes were named twice")),
+        CompareRequest::File(order) => return entries::serve(stream, order),
     };
     respond(stream, result)
 }
 
-fn root(guest: &Guest, is_writable: bool) -> Local<'_> {
+fn root<'a>(guest: &'a Guest, volumes: &[String], is_writable: bool) -> Local<'a> {
     // In this order, a file that is unmapped in between has its event.
     let mapped = mapped_files();
     guest.changes.collect();
-    Local::new(Path::new("/"), &guest.changes.journal, mapped, is_writable)
+    let volumes = volumes.iter().map(|path| path.as_bytes().to_vec()).collect();
+    Local::new(Path::new("/"), &guest.changes.journal, mapped, is_writable).with_volumes(volumes)
 }
 
 /// Serves this guest's files until the connection closes, which it does in a branch too.
-fn serve_tree(guest: &Guest, stream: &mut VsockStream, stops_processes: bool, is_writable: bool) -> io::Result<()> {
+fn serve_tree(
+    guest: &Guest,
+    volumes: &[String],
+    stream: &mut VsockStream,
+    stops_processes: bool,
+    is_writable: bool,
+) -> io::Result<()> {
     // Merges take turns. The host sends nothing before the response, so a readable stream is closed.
     while stops_processes && !gate::stop_processes(guest)? {
         let mut closed = [PollFd::new(&*stream, PollFlags::IN)];
@@ -49,7 +75,7 @@ fn serve_tree(guest: &Guest, stream: &mut VsockStream, stops_processes: bool, is
         }
     }
     if send(stream, &FromAgent::Done).is_ok() {
-        trees::serve(&mut root(guest, is_writable), &mut Channel::new(&RefCell::new(stream), None));
+        trees::serve(&mut root(guest, volumes, is_writable), &mut Channel::new(&RefCell::new(stream), None));
     }
     if stops_processes {
         gate::thaw(guest).unwrap_or_else(|error| log(&format!("cannot resume the processes after a merge: {error}")));
@@ -63,8 +89,8 @@ fn report(stream: &Shared<'_>, message: &FromAgent) -> io::Result<()> {
     send(*stream.borrow_mut(), message).map_err(io::Error::other)
 }
 
-fn diff(guest: &Guest, stream: &Shared<'_>, scope: &Scope, with_patches: bool) -> io::Result<()> {
-    let (mut old, mut new) = (root(guest, false), Remote(Channel::new(stream, Some(SOURCE))));
+fn diff(mut old: Local<'_>, stream: &Shared<'_>, scope: &Scope, with_patches: bool) -> io::Result<()> {
+    let mut new = Remote(Channel::new(stream, Some(SOURCE)));
     let found = trees::differences(&mut old, &mut new, &Filter::new(scope)?)?;
     // Each write is a packet to the host, so small messages are sent together.
     let mut pending = Vec::new();
@@ -80,9 +106,9 @@ fn diff(guest: &Guest, stream: &Shared<'_>, scope: &Scope, with_patches: bool) -
     stream.borrow_mut().write_all(&pending)
 }
 
-fn merge(guest: &Guest, stream: &Shared<'_>, scope: &Scope, winner: Option<Side>, is_dry_run: bool) -> io::Result<()> {
+fn merge(mut base: Local<'_>, stream: &Shared<'_>, scope: &Scope, winner: Option<Side>, is_dry_run: bool) -> io::Result<()> {
     let [mut ours, mut theirs] = [TARGET, SOURCE].map(|side| Remote(Channel::new(stream, Some(side))));
-    let (mut base, mut announce) = (root(guest, false), |change| report(stream, &FromAgent::Change(change)));
+    let mut announce = |change| report(stream, &FromAgent::Change(change));
     let conflicts = trees::merge([&mut base, &mut ours, &mut theirs], &Filter::new(scope)?, winner, is_dry_run, &mut announce)?;
     conflicts.into_iter().try_for_each(|(path, why)| report(stream, &FromAgent::Conflict { path, why }))
 }

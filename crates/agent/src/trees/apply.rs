@@ -1,9 +1,9 @@
 //! Changes a directory completely or not at all.
 //!
-//! New files are prepared in a staging directory, where a full disk does no harm. The commit then moves the old files there and
-//! the new ones into place, and undoes its steps if one fails.
+//! New files are prepared in a staging directory of their file system, where a full disk does no harm. The commit then moves the
+//! old files there and the new ones into place, and undoes its steps if one fails.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::ffi::OsStr;
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io;
@@ -15,13 +15,17 @@ use std::time::SystemTime;
 use rustix::fs::{CWD, FileType, Mode, RenameFlags, XattrFlags};
 
 use super::filter::STAGING;
-use super::tree::{Node, Step, at, is_valid};
+use super::tree::{Node, Step, TreePath, at, is_valid, volume_of};
 
 /// The changes of one merge.
 pub(super) struct Transaction {
     root: PathBuf,
-    /// The staging directory, once it exists.
-    staging: Option<PathBuf>,
+    /// Mount points of the volumes that are part of the tree.
+    volumes: Vec<TreePath>,
+    /// The staging directories that exist.
+    stagings: BTreeSet<PathBuf>,
+    /// The volume of each staged file that belongs to one.
+    placed: HashMap<u32, usize>,
     /// Sorted by path.
     pub(super) steps: Vec<Step>,
 }
@@ -33,25 +37,35 @@ enum Undo<'a> {
 }
 
 impl Transaction {
-    pub(super) fn new(root: &Path) -> Self {
-        Self { root: root.to_owned(), staging: None, steps: Vec::new() }
+    pub(super) fn new(root: &Path, volumes: Vec<TreePath>) -> Self {
+        Self { root: root.to_owned(), volumes, stagings: BTreeSet::new(), placed: HashMap::new(), steps: Vec::new() }
     }
 
-    fn staging(&mut self) -> io::Result<PathBuf> {
-        let directory = self.root.join(&STAGING[1..]);
-        if self.staging.is_none() {
+    fn location(&self, path: &[u8]) -> PathBuf {
+        self.root.join(OsStr::from_bytes(path.get(1..).unwrap_or_default()))
+    }
+
+    /// Returns the staging directory of a volume, or of the root file system.
+    fn staging(&self, volume: Option<usize>) -> PathBuf {
+        self.location(volume.map_or(&[][..], |index| &self.volumes[index][..])).join(&STAGING[1..])
+    }
+
+    fn create_staging(&mut self, volume: Option<usize>) -> io::Result<PathBuf> {
+        let directory = self.staging(volume);
+        if !self.stagings.contains(&directory) {
             // A branch that was made during a merge may have inherited the directory.
             fs::remove_dir_all(&directory).unwrap_or_default();
-            DirBuilder::new().mode(0o700).create(&directory).map_err(|error| at(STAGING.as_bytes(), error))?;
-            self.staging = Some(directory.clone());
+            DirBuilder::new().mode(0o700).create(&directory).map_err(|error| at(directory.as_os_str().as_bytes(), error))?;
+            self.stagings.insert(directory.clone());
         }
         Ok(directory)
     }
 
     /// Writes parts of staged files. Parts that are all zeros become holes.
     pub(super) fn write(&mut self, parts: &[(u32, u64, Vec<u8>)]) -> io::Result<()> {
-        let staging = self.staging()?;
         for (number, offset, data) in parts {
+            let volume = self.placed.get(number).copied();
+            let staging = self.create_staging(volume)?;
             let file = File::options().write(true).create(true).truncate(false).open(staging.join(number.to_string()))?;
             if data.iter().any(|byte| *byte != 0) {
                 file.write_all_at(data, *offset)?;
@@ -62,6 +76,7 @@ impl Transaction {
 
     /// Adds steps. Refuses a merge that may exhaust the memory, since the agent would then die halfway.
     pub(super) fn plan(&mut self, steps: Vec<Step>) -> io::Result<()> {
+        self.placed.extend(steps.iter().filter_map(|step| step.content.zip(volume_of(&self.volumes, &step.path))));
         self.steps.extend(steps);
         let meminfo = fs::read_to_string("/proc/meminfo")?;
         let kib = meminfo.lines().find_map(|line| line.strip_prefix("MemAvailable:")?.split_whitespace().next()?.parse().ok());
@@ -77,7 +92,7 @@ impl Transaction {
 
     /// Carries out the steps. `current` has what is at their paths now.
     pub(super) fn commit(&mut self, current: &[Option<Node>]) -> io::Result<()> {
-        let (staging, steps) = (self.staging()?, std::mem::take(&mut self.steps));
+        let steps = std::mem::take(&mut self.steps);
         for (step, current) in steps.iter().zip(current) {
             let is_as_seen = match (&step.old, current) {
                 // Other files may come and go in a directory that stays.
@@ -91,19 +106,21 @@ impl Transaction {
         // All files get the same time, so that build tools see them as newer than the target's, and none as newer than another.
         let (now, mut prepared) = (SystemTime::now(), HashSet::new());
         for (index, step) in steps.iter().enumerate().filter(|(_, step)| is_replaced(step)) {
+            let volume = volume_of(&self.volumes, &step.path);
+            let staging = self.create_staging(volume)?;
             let Some(new) = &step.new else { continue };
             let content = step.content.map(|number| (staging.join(number.to_string()), prepared.insert(number)));
             prepare(&staging.join(format!("new-{index}")), new, content, now).map_err(|error| at(&step.path, error))?;
         }
         let mut undo = Vec::new();
-        let Err(error) = self.swap(&staging, &steps, &mut undo) else { return Ok(()) };
+        let Err(error) = self.swap(&steps, &mut undo) else { return Ok(()) };
         for action in undo.into_iter().rev() {
             let undone = match action {
                 Undo::Rename(from, to) => fs::rename(from, to),
                 Undo::Metadata { location, from, to } => set_metadata(&location, from, to),
             };
             if let Err(second) = undone {
-                self.staging = None;
+                self.stagings.clear();
                 return Err(io::Error::other(format!("{error}; undoing the merge failed too ({second}): see {STAGING}")));
             }
         }
@@ -111,13 +128,16 @@ impl Transaction {
     }
 
     /// Moves the old files out, innermost first, and then the new ones in.
-    fn swap<'a>(&self, staging: &Path, steps: &'a [Step], undo: &mut Vec<Undo<'a>>) -> io::Result<()> {
-        let location = |step: &Step| self.root.join(OsStr::from_bytes(step.path.get(1..).unwrap_or_default()));
+    fn swap<'a>(&self, steps: &'a [Step], undo: &mut Vec<Undo<'a>>) -> io::Result<()> {
+        let location = |step: &Step| self.location(&step.path);
+        let staging = |step: &Step| self.staging(volume_of(&self.volumes, &step.path));
         let rename = |from: PathBuf, to: PathBuf| {
             rustix::fs::renameat_with(CWD, &from, CWD, &to, RenameFlags::NOREPLACE).map(|()| Undo::Rename(to, from))
         };
         for (index, step) in steps.iter().enumerate().rev().filter(|(_, step)| step.old.is_some() && is_replaced(step)) {
-            undo.push(rename(location(step), staging.join(format!("old-{index}"))).map_err(|error| at(&step.path, error))?);
+            undo.push(
+                rename(location(step), staging(step).join(format!("old-{index}"))).map_err(|error| at(&step.path, error))?,
+            );
         }
         for (index, step) in steps.iter().enumerate() {
             match (&step.old, &step.new) {
@@ -132,7 +152,8 @@ impl Transaction {
                 }
                 (_, Some(_)) => {
                     undo.push(
-                        rename(staging.join(format!("new-{index}")), location(step)).map_err(|error| at(&step.path, error))?,
+                        rename(staging(step).join(format!("new-{index}")), location(step))
+                            .map_err(|error| at(&step.path, error))?,
                     );
                 }
                 (_, None) => {}
@@ -144,7 +165,7 @@ impl Transaction {
 
 impl Drop for Transaction {
     fn drop(&mut self) {
-        if let Some(staging) = &self.staging {
+        for staging in &self.stagings {
             // The next merge tries again.
             fs::remove_dir_all(staging).unwrap_or_default();
         }

@@ -5,18 +5,17 @@ use std::io;
 use glob::{MatchOptions, Pattern};
 
 use super::tree::{TreePath, ancestors, is_valid, is_within};
-use crate::compare::Scope;
+use crate::compare::{SCRATCH_DIRECTORIES, Scope};
 
 /// The files that the agent writes in each child.
 pub(crate) const IDENTITY_FILES: [&str; 5] =
     ["/etc/hostname", "/etc/hosts", "/etc/machine-id", "/var/lib/systemd/random-seed", "/var/lib/urandom/random-seed"];
-/// The directory in which a merge prepares its changes.
+/// The directory in which a merge prepares its changes, within the root and within each volume.
 pub(super) const STAGING: &str = "/.farfork-merge";
-const SCRATCH_DIRECTORIES: [&str; 7] = ["/dev", "/proc", "/run", "/sys", "/tmp", "/var/tmp", STAGING];
 
 /// Whether a path is never compared.
 pub(crate) fn is_ignored(path: &[u8]) -> bool {
-    IDENTITY_FILES.iter().chain(&SCRATCH_DIRECTORIES).any(|ignored| is_within(path, ignored.as_bytes()))
+    IDENTITY_FILES.iter().chain(&SCRATCH_DIRECTORIES).chain(&[STAGING]).any(|ignored| is_within(path, ignored.as_bytes()))
 }
 
 /// A parsed [`Scope`].

@@ -1,4 +1,5 @@
-//! A directory of this guest as a tree. Other file systems that are mounted within it are not part of it.
+//! A directory of this guest as a tree. Other file systems that are mounted within it are not part of it, except for the
+//! volumes that it is given.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsStr;
@@ -14,8 +15,11 @@ use rustix::io::Errno;
 use types::Digest;
 
 use super::apply::Transaction;
+use super::filter::STAGING;
 use super::journal::Journal;
-use super::tree::{CONTENT_BYTES_MAX, Changed, Node, Range, Request, Response, Tree, TreePath, ancestors, at, is_valid};
+use super::tree::{
+    CONTENT_BYTES_MAX, Changed, Node, Range, Request, Response, Tree, TreePath, ancestors, at, is_valid, volume_of,
+};
 
 /// Linux's limit on the value of an extended attribute, and on the list of their names.
 const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
@@ -26,13 +30,27 @@ pub(crate) struct Local<'a> {
     journal: &'a Mutex<Journal>,
     /// Files that may change without an entry in the journal.
     mapped: Vec<TreePath>,
+    /// Mount points of the volumes that are part of the tree.
+    volumes: Vec<TreePath>,
     /// `None` if the tree is read-only.
     transaction: Option<Transaction>,
 }
 
 impl<'a> Local<'a> {
     pub(crate) fn new(root: &'a Path, journal: &'a Mutex<Journal>, mapped: Vec<TreePath>, is_writable: bool) -> Self {
-        Self { root, journal, mapped, transaction: is_writable.then(|| Transaction::new(root)) }
+        Self {
+            root,
+            journal,
+            mapped,
+            volumes: Vec::new(),
+            transaction: is_writable.then(|| Transaction::new(root, Vec::new())),
+        }
+    }
+
+    /// Makes the volumes at these mount points part of the tree.
+    pub(crate) fn with_volumes(self, volumes: Vec<TreePath>) -> Self {
+        let transaction = self.transaction.map(|_| Transaction::new(self.root, volumes.clone()));
+        Self { volumes, transaction, ..self }
     }
 
     fn transaction(&mut self) -> io::Result<&mut Transaction> {
@@ -42,7 +60,18 @@ impl<'a> Local<'a> {
     fn changed_after(&self, batch: Option<u64>) -> Changed {
         let mut changed = self.journal.lock().changed_after(batch);
         changed.paths.extend(self.mapped.iter().map(|path| (path.clone(), false)));
+        // The journal covers only the root file system.
+        changed.paths.extend(self.volumes.iter().map(|path| (path.clone(), true)));
         changed
+    }
+
+    /// Describes a path whose ancestors are directories. Inode numbers are unique within the tree.
+    fn stat(&self, path: &[u8]) -> io::Result<Option<Node>> {
+        let volume = volume_of(&self.volumes, path);
+        let node = stat(self.root, path, path.is_empty() || volume.is_some_and(|index| self.volumes[index] == path))?;
+        // The inode numbers of ext4 have 32 bits.
+        let tag = volume.map_or(0, |index| (index as u64 + 1) << 56);
+        Ok(node.map(|node| Node { inode: node.inode ^ tag, ..node }))
     }
 
     fn stat_all(&self, paths: &[TreePath]) -> io::Result<Vec<Option<Node>>> {
@@ -51,7 +80,7 @@ impl<'a> Local<'a> {
         'paths: for path in paths {
             for ancestor in ancestors(path) {
                 if !known.contains_key(ancestor) {
-                    known.insert(ancestor, stat(self.root, ancestor)?);
+                    known.insert(ancestor, self.stat(ancestor)?);
                 }
                 let node = known[ancestor].as_ref();
                 if !node.is_some_and(Node::is_directory) {
@@ -59,14 +88,18 @@ impl<'a> Local<'a> {
                     continue 'paths;
                 }
             }
-            nodes.push(stat(self.root, path)?);
+            nodes.push(self.stat(path)?);
         }
         Ok(nodes)
     }
 
     fn list(&self, path: &[u8]) -> io::Result<Vec<Vec<u8>>> {
         let Some(entries) = unless_gone(fs::read_dir(resolve(self.root, path)?))? else { return Ok(Vec::new()) };
-        entries.map(|entry| Ok(entry?.file_name().into_vec())).collect()
+        let mut names = entries.map(|entry| Ok(entry?.file_name().into_vec())).collect::<io::Result<Vec<_>>>()?;
+        if self.volumes.iter().any(|volume| volume == path) {
+            names.retain(|name| name[..] != STAGING.as_bytes()[1..]);
+        }
+        Ok(names)
     }
 
     /// Opens a file, without blocking if it has been replaced with a pipe.
@@ -138,7 +171,8 @@ fn unless_gone<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 }
 
 /// Describes a path whose ancestors are directories. A socket counts as absent, since it means nothing without its process.
-fn stat(root: &Path, path: &[u8]) -> io::Result<Option<Node>> {
+/// With `is_entered`, the path may be a mount point.
+fn stat(root: &Path, path: &[u8], is_entered: bool) -> io::Result<Option<Node>> {
     let describe = || {
         let location = resolve(root, path)?;
         // The flags keep a stopped FUSE server from blocking the call.
@@ -148,7 +182,7 @@ fn stat(root: &Path, path: &[u8]) -> io::Result<Option<Node>> {
             Err(Errno::ACCESS | Errno::NOTCONN) => return Ok(Some(Node::default())),
             found => found?,
         };
-        if !path.is_empty() && found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT) {
+        if !is_entered && found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT) {
             return Ok(Some(Node::default()));
         }
         let (size, target) = match FileType::from_raw_mode(found.stx_mode.into()) {

@@ -279,6 +279,9 @@ impl Merger<'_> {
         if is_dry_run || steps.is_empty() {
             return Ok(());
         }
+        for part in steps.chunks(PATHS_MAX) {
+            self.ours.call(Request::Plan(part.to_vec()))?;
+        }
         let files: Vec<_> = copied.iter().map(|(path, size, _)| (path, *size)).collect();
         read_files(self.theirs, &files, |parts| {
             let expected = |index: usize, offset: u64| CONTENT_BYTES_MAX.min(copied[index].1 - offset);
@@ -290,9 +293,6 @@ impl Merger<'_> {
         })?;
         for (number, data) in merged {
             self.ours.call(Request::Write(vec![(number, 0, data)]))?;
-        }
-        for part in steps.chunks(PATHS_MAX) {
-            self.ours.call(Request::Plan(part.to_vec()))?;
         }
         self.ours.call(Request::Commit).map(drop)
     }

@@ -1,5 +1,7 @@
 //! Merges of directories, against Git and against failures.
 
+mod sequences;
+
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::{self, Permissions};
@@ -144,35 +146,51 @@ fn change(files: &mut Files, rng: &mut Rng) {
     files.insert(path, file);
 }
 
+/// Runs Git, and returns its output, or `None` for a conflict.
+fn git(repository: &Path, arguments: &[&str], input: Option<&Path>) -> Option<Vec<u8>> {
+    let mut command = Command::new("git");
+    command.env_clear().env("GIT_CONFIG_NOSYSTEM", "1").current_dir(repository);
+    command.args(["-c", "merge.renames=false", "-c", "core.fsync=none"]).args(arguments);
+    command.stdin(input.map_or(std::process::Stdio::null(), |input| fs::File::open(input).unwrap().into()));
+    let output = command.output().expect("git is installed");
+    assert!(output.status.success() || arguments[0] == "merge-tree" && output.status.code() == Some(1), "{output:?}");
+    output.status.success().then_some(output.stdout)
+}
+
+/// Adds the files of a commit to a script for `git fast-import`.
+fn add_files(script: &mut Vec<u8>, files: &Files) {
+    script.extend(b"deleteall\n");
+    for (path, (mode, content)) in files {
+        let quoted: String = path[1..].iter().map(|byte| format!("\\{byte:03o}")).collect();
+        script.extend(format!("M {mode:o} inline \"{quoted}\"\ndata {}\n", content.len()).bytes());
+        script.extend(content.iter().chain(b"\n"));
+    }
+}
+
+fn import(repository: &Path, script: &[u8]) {
+    if !repository.join("HEAD").exists() {
+        git(repository, &["init", "--bare", "--quiet"], None);
+    }
+    fs::write(repository.join("script"), script).unwrap();
+    git(repository, &["fast-import", "--force", "--quiet"], Some(&repository.join("script")));
+}
+
 /// Returns Git's merge, or `None` for a conflict.
 fn git_merge(repository: &Path, all: [&Files; 3]) -> Option<Files> {
-    let git = |arguments: &[&str], input: Option<&Path>| {
-        let mut command = Command::new("git");
-        command.env_clear().env("GIT_CONFIG_NOSYSTEM", "1").current_dir(repository);
-        command.args(["-c", "merge.renames=false", "-c", "core.fsync=none"]).args(arguments);
-        command.stdin(input.map_or(std::process::Stdio::null(), |input| fs::File::open(input).unwrap().into()));
-        let output = command.output().expect("git is installed");
-        assert!(output.status.success() || arguments[0] == "merge-tree" && output.status.code() == Some(1), "{output:?}");
-        output.status.success().then_some(output.stdout)
-    };
-    if !repository.join("HEAD").exists() {
-        git(&["init", "--bare", "--quiet"], None);
-    }
     let mut script = Vec::new();
     for (name, files) in ["base", "ours", "theirs"].into_iter().zip(all) {
         let parent = if name == "base" { "" } else { "from refs/heads/base\n" };
         let header = format!("reset refs/heads/{name}\ncommit refs/heads/{name}\ncommitter a <a> 0 +0000\ndata 0\n{parent}");
-        script.extend(format!("{header}deleteall\n").bytes());
-        for (path, (mode, content)) in files {
-            let quoted: String = path[1..].iter().map(|byte| format!("\\{byte:03o}")).collect();
-            script.extend(format!("M {mode:o} inline \"{quoted}\"\ndata {}\n", content.len()).bytes());
-            script.extend(content.iter().chain(b"\n"));
-        }
+        script.extend(header.bytes());
+        add_files(&mut script, files);
     }
-    fs::write(repository.join("script"), script).unwrap();
-    git(&["fast-import", "--force", "--quiet"], Some(&repository.join("script")));
-    let tree = String::from_utf8(git(&["merge-tree", "--write-tree", "ours", "theirs"], None)?).unwrap();
-    let archive = git(&["archive", tree.trim()], None).unwrap();
+    import(repository, &script);
+    merge_branches(repository, "ours", "theirs")
+}
+
+fn merge_branches(repository: &Path, ours: &str, theirs: &str) -> Option<Files> {
+    let tree = String::from_utf8(git(repository, &["merge-tree", "--write-tree", ours, theirs], None)?).unwrap();
+    let archive = git(repository, &["archive", tree.trim()], None).unwrap();
     let mut merged = Files::new();
     for mut entry in tar::Archive::new(&archive[..]).entries().unwrap().map(Result::unwrap) {
         let (path, kind) = ([b"/", &*entry.path_bytes()].concat(), entry.header().entry_type());
@@ -349,6 +367,22 @@ fn a_write_through_a_link_outside_the_scope_is_found() {
     sides.journal([(b"/cache".to_vec(), false)]);
     let filter = Filter::new(&Scope { paths: vec!["/repo".to_owned()], excluded: Vec::new() }).unwrap();
     assert!(differences(&mut sides.tree(0), &mut sides.tree(2), &filter).unwrap().into_keys().eq([b"/repo/f"]));
+}
+
+#[test]
+fn volumes_are_scanned_and_stage_their_own_files() {
+    let base = files(&[("/v/gone", "1"), ("/v/text", "1")]);
+    let theirs = files(&[("/v/new/file", "1"), ("/v/text", "22")]);
+    let sides = Sides::new([&base, &base, &theirs]);
+    sides.journal([]);
+    write(&sides.roots[2].join("v/.farfork-merge"), &files(&[("/0", "staged by another merge")]));
+    let tree = |side: usize| sides.tree(side).with_volumes(vec![b"/v".to_vec()]);
+    let check = || assert!(sides.roots[1].join("v/.farfork-merge").exists() && !sides.roots[1].join(".farfork-merge").exists());
+    {
+        let trees: [&mut dyn Tree; 3] = [&mut tree(0), &mut Interrupted(tree(1), &check), &mut tree(2)];
+        assert!(merge(trees, &Filter::new(&Scope::default()).unwrap(), None, false, &mut |_| Ok(())).unwrap().is_empty());
+    }
+    assert_eq!(sides.ours(), theirs);
 }
 
 /// A tree whose encoded responses have random bytes changed, as a hostile guest might send them.

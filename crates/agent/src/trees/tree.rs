@@ -95,7 +95,8 @@ pub(crate) enum Request {
     List(Vec<TreePath>),
     Digest(Vec<TreePath>),
     Read(Vec<Range>),
-    /// Writes parts of staged files: the file's number, an offset and the data.
+    /// Writes parts of staged files: the file's number, an offset and the data. A file is staged on the root file system
+    /// unless an earlier `Plan` has placed it in a volume.
     Write(Vec<(u32, u64, Vec<u8>)>),
     /// Adds steps for the next commit.
     Plan(Vec<Step>),
@@ -224,6 +225,11 @@ pub(super) fn ancestors(path: &[u8]) -> impl DoubleEndedIterator<Item = &[u8]> {
 /// Whether `path` is `directory` or below it.
 pub(super) fn is_within(path: &[u8], directory: &[u8]) -> bool {
     path.strip_prefix(directory).is_some_and(|rest| rest.is_empty() || rest[0] == b'/')
+}
+
+/// Returns the index of the innermost of these mount points that a path is within.
+pub(super) fn volume_of(volumes: &[TreePath], path: &[u8]) -> Option<usize> {
+    (0..volumes.len()).filter(|index| is_within(path, &volumes[*index])).max_by_key(|index| volumes[*index].len())
 }
 
 /// Returns the range of the paths below a directory.
