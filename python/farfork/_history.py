@@ -37,6 +37,8 @@ class Effect:
 class Diff:
     changes: list[Change]
     effects: list[Effect]
+    left_out: dict[str, str] = dataclasses.field(default_factory=dict)
+    """Paths and patterns that were not compared, with the reasons: `volume`, `mount`, `excluded`, `symlink` or `missing`."""
 
     @property
     def patch(self) -> str:
@@ -96,7 +98,7 @@ def parse_all(kind: type[T], items: Iterable[Mapping[str, Any]]) -> list[T]:
 
 
 def parse_diff(response: Mapping[str, Any]) -> Diff:
-    return Diff(parse_all(Change, response["changes"]), parse_all(Effect, response["effects"]))
+    return Diff(parse_all(Change, response["changes"]), parse_all(Effect, response["effects"]), response.get("left_out", {}))
 
 
 def as_list(texts: str | Iterable[str]) -> list[str]:

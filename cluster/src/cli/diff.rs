@@ -1,5 +1,6 @@
 //! `farfork diff` and `merge`.
 
+use std::collections::BTreeMap;
 use std::io::IsTerminal;
 use std::process::ExitCode;
 
@@ -18,7 +19,8 @@ use super::progress::Progress;
 /// Show the files that were added, changed or removed
 ///
 /// Each side is the ID of a running machine or a checkpoint, or the name of a template. With one side, shows what it has changed
-/// since it was forked or branched. Scratch directories, identity files and volumes are left out.
+/// since it was forked or branched. Scratch directories and identity files are left out. So are mounts other than `cow`
+/// volumes, which stderr names.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -51,8 +53,9 @@ struct Scope {
 
 /// Merge the files of one machine into another, completely or not at all
 ///
-/// Applies what CHILD has changed since the common ancestor. Text that both have changed is merged by lines. A conflict changes
-/// nothing, and exits with status 6. Memory and processes are never merged; see `farfork adopt`.
+/// Applies what CHILD has changed since the common ancestor, which each merge moves forward. Text that both have changed is
+/// merged by lines. A conflict changes nothing, and exits with status 6. Memory and processes are never merged; see
+/// `farfork adopt`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -87,6 +90,7 @@ pub(crate) async fn diff(arguments: DiffArguments, context: &Context) -> Result<
     let progress = Progress::start(format!("comparing {new}"));
     let answer = context.client.diff(&DiffRequest { new, old, paths, exclude, patch }).await?;
     drop(progress);
+    print_left_out(&answer.value.left_out, context);
     let (changes, effects) = (&answer.value.changes, effects_table(&answer.value.effects));
     if !patch || context.output == Output::Json {
         context.output.answer(&answer.raw, || changes.iter().map(line).chain([effects]).collect())?;
@@ -121,6 +125,7 @@ pub(crate) async fn merge(arguments: MergeArguments, context: &Context) -> Resul
     let answer = context.client.merge(&MergeRequest { source, into, base, paths, exclude, prefer, dry_run }).await?;
     drop(progress);
     let (merged, into) = (&answer.value, short(answer.value.into.as_uuid()));
+    print_left_out(&merged.left_out, context);
     merged.warning.iter().for_each(|warning| eprintln!("warning: {}", one_line(warning)));
     context.output.answer(&answer.raw, || {
         let conflicts = merged.conflicts.iter().map(|conflict| {
@@ -144,6 +149,23 @@ pub(crate) async fn merge(arguments: MergeArguments, context: &Context) -> Resul
         merged.changes.iter().map(line).chain(conflicts).chain([outcome + "\n", effects_table(&merged.effects)]).collect()
     })?;
     Ok(if merged.conflicts.is_empty() { Code::Ok } else { Code::Conflict }.into())
+}
+
+/// Names what was not compared, unless the JSON output has it.
+fn print_left_out(left_out: &BTreeMap<String, String>, context: &Context) {
+    if context.output == Output::Json {
+        return;
+    }
+    for (path, reason) in left_out {
+        let why = match reason.as_str() {
+            "volume" => "a volume that is not compared",
+            "mount" => "another file system is mounted there",
+            "symlink" => "the target of this symbolic link",
+            "missing" => "no such path",
+            other => other,
+        };
+        eprintln!("left out  {}  ({})", one_line(path), one_line(why));
+    }
 }
 
 fn line(change: &FileChange) -> String {

@@ -5,6 +5,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use api::wire::{Effect, Event, EventKind, History, Inheritance};
+use types::ancestry::{Ancestry, Link, Point, Scope};
 use types::{Digest, MachineId};
 use uuid::Uuid;
 
@@ -33,7 +34,7 @@ pub fn event(kind: EventKind, machine: MachineId, source: Option<String>) -> Eve
 #[must_use]
 pub fn of_fork(machine: MachineId, image: Option<Digest>) -> History {
     let fork = event(EventKind::Fork, machine, image.map(|digest| digest.to_string()));
-    History { root: machine, events: vec![Arc::new(fork)], effects: Arc::default() }
+    History { root: machine, events: vec![Arc::new(fork)], effects: Arc::default(), merges: Arc::default() }
 }
 
 /// Returns the history of a child of a branch.
@@ -56,7 +57,7 @@ pub fn with_event(history: &History, event: Event) -> History {
             .remove(events.iter().position(|event| !marks_state(event)).or(older_checkpoint).unwrap_or(is_origin_first.into()));
     }
     events.push(Arc::new(event));
-    History { events, root: history.root, effects: Arc::clone(&history.effects) }
+    History { events, root: history.root, effects: Arc::clone(&history.effects), merges: Arc::clone(&history.merges) }
 }
 
 fn is_origin(event: &Event) -> bool {
@@ -77,7 +78,7 @@ pub fn origin(history: &History) -> Option<Ancestor> {
     ancestor_of(history.events.iter().rfind(|event| is_origin(event))?)
 }
 
-/// Returns the last state that two histories share.
+/// Returns the last state that two histories share, without regard to merges.
 #[must_use]
 pub fn common_ancestor(one: &History, other: &History) -> Option<Ancestor> {
     let [one, other] = [one, other].map(|of| of.events.iter().filter(|event| marks_state(event)).collect::<Vec<_>>());
@@ -116,6 +117,97 @@ pub fn ancestor_with_checkpoint(saved: &History, other: &History) -> Option<Ance
     let is_later = |state: Uuid| state > own && saved.events.iter().all(|event| event.state != Some(state));
     let was_dropped = other.events.len() >= EVENTS_MAX && matches!(ancestor, Some(Ancestor::State(state)) if is_later(state));
     if was_dropped || other.events.iter().any(|event| event.id == own) { Some(Ancestor::State(own)) } else { ancestor }
+}
+
+/// Returns the present state of a machine. `None` if its history has dropped the event that began its line.
+#[must_use]
+pub fn head(history: &History) -> Option<Point> {
+    Some(Point { state: Uuid::max(), line: history.events.iter().rfind(|event| begins_line(event))?.id })
+}
+
+/// Returns the state of a checkpoint, whose history ends with its own event.
+#[must_use]
+pub fn checkpoint_point(saved: &History) -> Option<Point> {
+    Some(Point { state: saved.events.last()?.id, ..head(saved)? })
+}
+
+fn begins_line(event: &Event) -> bool {
+    is_origin(event) || event.kind == EventKind::Rollback
+}
+
+/// Returns the point that stands for the image of a fork. Each image has a line of its own, with one state.
+fn image_point(fork: &Event) -> Option<Point> {
+    let digest = fork.source.as_ref().filter(|_| fork.kind == EventKind::Fork)?;
+    Some(Point { state: Uuid::nil(), line: Uuid::from_bytes(*blake3::hash(digest.as_bytes()).as_bytes().first_chunk()?) })
+}
+
+/// Returns all links that have led to a machine's state: its forks, branches and rollbacks, and its merges.
+#[must_use]
+pub fn ancestry(history: &History) -> Ancestry {
+    let mut own = Ancestry::default();
+    let mut previous = None;
+    for event in history.events.iter().filter(|event| begins_line(event)) {
+        let from = image_point(event).or(event.state.zip(previous).map(|(state, line)| Point { state, line }));
+        own.links.extend(from.map(|from| Link::start(event.id, from)));
+        previous = Some(event.id);
+    }
+    let events: Vec<&Arc<Event>> = history.events.iter().collect();
+    if may_lack_rollbacks(&events) {
+        own.forgotten_until = events.iter().find(|event| event.kind == EventKind::Rollback).and_then(|event| event.state);
+    }
+    own.union(&history.merges)
+}
+
+/// Returns where the files of a point are. `None` for an image that began none of these histories.
+#[must_use]
+pub fn ancestor_at(point: Point, histories: [&History; 2]) -> Option<Ancestor> {
+    if !point.state.is_nil() {
+        return Some(Ancestor::State(point.state));
+    }
+    ancestor_of(histories.iter().flat_map(|history| &history.events).find(|event| image_point(event) == Some(point))?)
+}
+
+/// A merge that has been applied, as its target records it.
+#[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
+pub struct Merged {
+    /// The target's line.
+    pub line: Uuid,
+    /// The state of the source.
+    pub from: Point,
+    /// The ancestry of that state.
+    pub ancestry: Ancestry,
+    /// The paths that were merged.
+    pub scope: Scope,
+    /// Whether the user chose the base.
+    pub has_given_base: bool,
+}
+
+/// Records a merge whose event has this ID.
+#[must_use]
+pub fn with_merge(history: &History, event: Uuid, merged: Merged) -> History {
+    let Merged { line, from, ancestry, scope, has_given_base } = merged;
+    let link = Link { to: Point { state: event, line }, from, scope, has_given_base };
+    History { merges: Arc::new(history.merges.with_merge(&ancestry, link)), ..history.clone() }
+}
+
+/// Whether a merge after the state `since` may have given two machines a newer common ancestor than their links show. Older
+/// nodes record only the event of a merge.
+#[must_use]
+pub fn has_unlinked_merge(one: &History, other: &History, since: Uuid) -> bool {
+    let sources = |own: &History, other: &History| -> Vec<String> {
+        let is_unlinked = |event: &&Arc<Event>| {
+            event.kind == EventKind::Merge
+                && event.id > since
+                && own.merges.links.iter().all(|link| link.to.state != event.id)
+                && other.events.iter().all(|shared| shared.id != event.id)
+        };
+        own.events.iter().filter(is_unlinked).filter_map(|event| event.source.clone()).collect()
+    };
+    let is_in = |history: &History, source: &String| {
+        let is_merged = |event: &Event| event.kind == EventKind::Merge && event.source.as_ref() == Some(source);
+        history.events.iter().any(|event| event.machine.to_string() == *source || is_merged(event))
+    };
+    sources(one, other).iter().any(|source| is_in(other, source)) || sources(other, one).iter().any(|source| is_in(one, source))
 }
 
 /// Returns the effects that are not inherited from before the machine's fork or branch.
@@ -241,6 +333,61 @@ mod tests {
         let with_checkpoint = [&second, &aged(&second), &aged(&first)].map(|other| ancestor_with_checkpoint(&saved, other));
         assert_eq!(with_checkpoint, [at_checkpoint, at_checkpoint, at_first]);
         assert_eq!((long.events.len(), origin(&long), origin(&second)), (EVENTS_MAX, Some(Ancestor::Image(image)), at_second));
+    }
+
+    /// Returns the target's history after a merge, and the state of the source.
+    fn merge(source: &History, target: &History) -> (History, Option<Ancestor>) {
+        let from = checkpoint_point(&then(source, EventKind::Checkpoint)).unwrap();
+        let line = head(target).unwrap().line;
+        let merged = Merged { line, from, ancestry: ancestry(source), scope: Scope::default(), has_given_base: false };
+        let event = event(EventKind::Merge, target.root, Some(source.events.last().unwrap().machine.to_string()));
+        (with_event(&with_merge(target, event.id, merged), event), Some(Ancestor::State(from.state)))
+    }
+
+    fn base(one: &History, other: &History) -> Option<Ancestor> {
+        let layers = ancestry(one).union(&ancestry(other)).base(head(one)?, head(other)?, &Scope::default()).ok()?;
+        let [types::ancestry::Step::Open(point)] = layers[0].steps[..] else { panic!("{layers:?}") };
+        ancestor_at(point, [one, other])
+    }
+
+    #[test]
+    fn merges_move_the_ancestor_until_they_are_rolled_back() {
+        let image = Digest::of(b"template");
+        let parent = of_fork(id(), Some(image));
+        let (child, at_branch) = branch(&parent);
+        let before = then(&child, EventKind::Checkpoint);
+        let (early_sibling, at_early_sibling) = branch(&parent);
+        let (synced, at_merge) = merge(&parent, &before);
+        let after = then(&synced, EventKind::Checkpoint);
+        let rolled_back = |saved: &History| {
+            let state = saved.events.last().map(|checkpoint| checkpoint.id);
+            with_event(saved, Event { state, ..event(EventKind::Rollback, parent.root, None) })
+        };
+        let moved: History = serde_json::from_str(&serde_json::to_string(&then(&synced, EventKind::Move)).unwrap()).unwrap();
+        let stranger = of_fork(id(), Some(image));
+        let cases = [
+            (&child, &parent, at_branch),
+            (&synced, &parent, at_merge),
+            (&moved, &parent, at_merge),
+            (&then(&synced, EventKind::Adopt), &parent, at_merge),
+            (&branch(&synced).0, &branch(&parent).0, at_merge),
+            (&synced, &early_sibling, at_early_sibling),
+            (&rolled_back(&before), &parent, at_branch),
+            (&rolled_back(&after), &parent, at_merge),
+            (&merge(&synced, &stranger).0, &parent, at_merge),
+            (&synced, &stranger, Some(Ancestor::Image(image))),
+            (&synced, &of_fork(id(), Some(Digest::of(b"other"))), None),
+        ];
+        for (number, (one, other, expected)) in cases.into_iter().enumerate() {
+            assert_eq!((base(one, other), base(other, one)), (expected, expected), "case {number}");
+        }
+
+        let on_older_node = History { merges: Arc::default(), ..synced.clone() };
+        assert!(!has_unlinked_merge(&synced, &parent, Uuid::nil()));
+        assert!(has_unlinked_merge(&on_older_node, &parent, Uuid::nil()));
+        assert!(has_unlinked_merge(&parent, &on_older_node, Uuid::nil()));
+        assert!(!has_unlinked_merge(&on_older_node, &parent, Uuid::now_v7()));
+        assert!(!has_unlinked_merge(&on_older_node, &stranger, Uuid::nil()));
     }
 
     #[test]

@@ -3,10 +3,11 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::disks::only_child;
-use super::{BASE, PYTHON, eval, exec, in_time, node_with, sh};
+use super::{BASE, PYTHON, eval, exec, in_time, node_with, provide, sh};
+use crate::cluster::stage::Cluster;
 use crate::support::Node;
 
 /// Returns each change as `CHANGE PATH`.
@@ -62,12 +63,19 @@ fn real_diffs_show_what_a_branch_has_changed() {
     sh(&node, &sibling, "echo true >/src/program && chmod 755 /src/program");
     let said = node.cli(&["diff", &sibling, "--patch", "--path", "/src/program"]);
     assert_eq!(said.err, "added    /src/program  (mode 755, which is not in the patch)\n");
-    assert_eq!(node.cli(&["merge", &sibling, "--into", &parent, "--path", "/scr"]).out, "nothing to merge in /scr\n");
+    let said = node.cli(&["merge", &sibling, "--into", &parent, "--path", "/scr"]);
+    assert_eq!((said.out.as_str(), said.err.as_str()), ("nothing to merge in /scr\n", "left out  /scr  (no such path)\n"));
     node.json(&["snapshot", &sibling, "saved"]);
     assert_eq!(changes(&node.json(&["diff", BASE.name, "saved", "--path", "/src/two"])), ["added /src/two"]);
 
+    sh(&node, &child, "mkdir /scratch && mount -t tmpfs none /scratch && ln -s src /alias");
+    let left_out = node.json(&["diff", &child, "--exclude", "*.o"])["left_out"].take();
+    assert_eq!(left_out, json!({ "*.o": "excluded", "/scratch": "mount" }));
+    assert_eq!(node.json(&["diff", &child, "--path", "/alias"])["left_out"], json!({ "/alias": "symlink" }));
     for (arguments, code) in [
         (&["diff", "nothing"][..], "UNKNOWN_MACHINE"),
+        (&["diff", &child, "--path", "/alias/text"], "REFUSED"),
+        (&["merge", &child, "--into", &parent, "--path", "/scratch/a"], "REFUSED"),
         (&["diff", BASE.name], "BAD_REQUEST"),
         (&["diff", &child, "--path", "src"], "BAD_REQUEST"),
         (&["diff", &child, "--exclude", "[a"], "GUEST"),
@@ -119,7 +127,7 @@ fn real_merges_are_complete_or_change_nothing() {
     let merged = state(&parent);
     assert_eq!(merged, state(&winner).replace("\n1\n", "\nparent\n"));
     let again = node.cli(&["merge", &winner, "--into", &parent]);
-    assert!(again.out.starts_with("nothing to merge") && again.err.contains("was merged before"), "{again:?}");
+    assert!(again.out.starts_with("nothing to merge") && again.err.is_empty(), "{again:?}");
 
     let said = node.cli(&["merge", &rival, "--into", &parent]);
     assert!(said.code == Some(6) && said.out.starts_with("conflict  /src/text ") && said.err.is_empty(), "{said:?}");
@@ -142,6 +150,71 @@ fn real_merges_are_complete_or_change_nothing() {
     for machine in [&parent, &rival] {
         sh(&node, machine, "rm /tmp/tick; until test -e /tmp/tick; do sleep 0.1; done");
     }
+}
+
+/// Merges, and returns the changes. There must be no conflict or warning.
+fn merge(node: &Node, source: &str, target: &str, flags: &[&str]) -> Vec<String> {
+    let answer = node.json(&[&["merge", source, "--into", target][..], flags].concat());
+    assert!(answer["is_applied"] == true && answer["warning"].is_null(), "{answer}");
+    changes(&answer)
+}
+
+#[test]
+fn real_merges_do_not_bring_back_what_was_undone() {
+    let node = node_with(BASE);
+    let parent = only_child(&node.json(&["fork", BASE.name]));
+    sh(&node, &parent, "mkdir /src /doc && cd /src && seq 9 >text && echo old >old");
+    let [worker, other] = [(); 2].map(|()| branch(&node, &parent));
+    sh(&node, &parent, "cd /src; echo new >new; rm old; sed -i s/1/one/ text");
+    assert_eq!(merge(&node, &parent, &worker, &[]), ["added /src/new", "removed /src/old", "changed /src/text"]);
+    sh(&node, &parent, "cd /src; rm new; echo old >old; seq 9 >text");
+    sh(&node, &worker, "touch /src/work");
+    assert_eq!(merge(&node, &worker, &parent, &[]), ["added /src/work"]);
+
+    // A narrow merge moves the ancestor of its paths only.
+    sh(&node, &worker, "touch /src/draft /doc/page");
+    assert_eq!(merge(&node, &worker, &parent, &["--path", "/src"]), ["added /src/draft"]);
+    sh(&node, &parent, "rm /src/draft");
+    assert_eq!(merge(&node, &worker, &parent, &[]), ["added /doc/page"]);
+
+    // Both sides get a third machine's change, which gives them two best ancestors.
+    sh(&node, &other, "touch /doc/other");
+    for target in [&parent, &worker] {
+        assert_eq!(merge(&node, &other, target, &[]), ["added /doc/other"]);
+    }
+    sh(&node, &parent, "rm /doc/other /doc/page");
+    assert_eq!(merge(&node, &worker, &parent, &[]), [""; 0]);
+    assert_eq!(node.machines().len(), 3, "no temporary machine is left");
+}
+
+#[test]
+fn real_cow_volumes_are_merged_and_other_volumes_are_named() {
+    let cluster = Cluster::for_linux("cow-merges", 2, 1);
+    let node = cluster.node(0);
+    provide(node, BASE);
+    node.json(&["volume", "create", "repo", "--size", "64MiB"]);
+    let fork = ["fork", BASE.name, "--on", "node-0", "--volume", "repo:/repo:cow", "--volume", "repo:/data:ro"];
+    let parent = only_child(&node.json(&fork));
+    sh(node, &parent, "cd /repo; seq 9 >text; touch old");
+    let since_fork = node.json(&["diff", &parent]);
+    assert_eq!(changes(&since_fork), ["added /repo/old", "added /repo/text"]);
+    assert_eq!(since_fork["left_out"], json!({ "/data": "volume" }));
+
+    let child = only_child(&node.json(&["branch", &parent, "--on", "node-1"]));
+    sh(node, &parent, "sed -i s/1/one/ /repo/text");
+    sh(node, &child, "cd /repo; sed -i s/9/nine/ text; rm old; mkdir d; echo new >d/new; touch /outside");
+    let expected = ["added /outside", "added /repo/d", "added /repo/d/new", "removed /repo/old", "changed /repo/text"];
+    assert_eq!(merge(node, &child, &parent, &[]), expected);
+    assert_eq!(sh(node, &parent, "sed -n '1p;$p' /repo/text; cat /repo/d/new"), "one\nnine\nnew");
+    let refused = node.cli(&["merge", &child, "--into", &parent, "--path", "/data"]);
+    assert!(refused.code != Some(0) && refused.err.contains("in the volume at /data"), "{refused:?}");
+
+    // The new ancestor outlasts a pause and a move.
+    sh(node, &parent, "rm -r /repo/d");
+    node.json(&["pause", &parent]);
+    node.json(&["resume", &parent]);
+    node.json(&["move", &child, "--to", "node-0"]);
+    assert_eq!(merge(node, &parent, &child, &["--path", "/repo/d"]), ["removed /repo/d", "removed /repo/d/new"]);
 }
 
 #[test]

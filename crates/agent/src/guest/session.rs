@@ -131,7 +131,8 @@ fn serve_one(guest: &Guest, stream: &mut VsockStream, request: ToAgent) -> Resul
         ToAgent::StartCommand(program) => commands::start(guest, stream, program),
         ToAgent::PrepareMounts(mounts) => respond(stream, guest.commands.prepare_mounts(&mounts)),
         ToAgent::MountVolume { slot, mount } => {
-            respond(stream, guest.volumes.mount(slot, &mount, guest.commands.is_taken_over(&mount.path)))
+            let mounted = guest.volumes.mount(slot, &mount, guest.commands.is_taken_over(&mount.path));
+            respond(stream, mounted.and_then(|()| guest.changes.add_volume(&mount)))
         }
         ToAgent::FinishMounts => commands::finish_mounts(guest, stream),
         ToAgent::FreezeVolumes => respond(stream, guest.volumes.freeze()),

@@ -1,5 +1,7 @@
 //! Diffs and merges of files.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use types::MachineId;
 use utoipa::ToSchema;
@@ -33,6 +35,11 @@ pub struct DiffAnswer {
     pub changes: Vec<FileChange>,
     /// Effects that only the new side has had.
     pub effects: Vec<Effect>,
+    /// Paths and patterns that were not compared, with the reason for each: `volume`, `mount` (another file system), `excluded`,
+    /// `symlink` (a given path whose target was not followed) or `missing` (a given path that no side has). Scratch directories
+    /// and identity files are never compared, and not listed.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub left_out: BTreeMap<String, String>,
 }
 
 /// Path that was added, changed or removed.
@@ -115,7 +122,12 @@ pub struct MergeAnswer {
     pub conflicts: Vec<MergeConflict>,
     /// Effects that only the source has had. They have happened, whether or not its files are merged.
     pub effects: Vec<Effect>,
-    /// Why the result may be incomplete: the source was merged before, and the request names no `base`.
+    /// Paths and patterns that were not compared, with the reason for each: `volume`, `mount` (another file system), `excluded`,
+    /// `symlink` (a given path whose target was not followed) or `missing` (a given path that no side has). Scratch directories
+    /// and identity files are never compared, and not listed.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub left_out: BTreeMap<String, String>,
+    /// Why the result may be wrong, or that of a later merge: the right common ancestor was not available, or cannot be kept.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
 }

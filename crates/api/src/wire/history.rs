@@ -4,6 +4,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use types::ancestry::Ancestry;
 use types::{MachineId, NodeId};
 use utoipa::ToSchema;
 use uuid::Uuid;
@@ -88,6 +89,9 @@ pub struct History {
     /// The effects of the machine and its ancestors.
     #[serde(default, skip_serializing_if = "<[Effect]>::is_empty")]
     pub effects: Arc<[Effect]>,
+    /// The merges into the machine and its ancestors, and the ancestry of their sources. Older nodes drop it.
+    #[serde(default, skip_serializing_if = "Ancestry::is_empty")]
+    pub merges: Arc<Ancestry>,
 }
 
 /// History that the children of a branch inherit.

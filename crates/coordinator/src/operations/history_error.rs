@@ -19,6 +19,10 @@ pub enum HistoryError {
     Unrelated(String, String),
     #[error("the state that {0} was forked or branched from no longer exists")]
     AncestorGone(String),
+    #[error("cannot compare {path}: it is in the {kind} at {mount}, which diffs and merges leave out")]
+    PathInMount { path: String, mount: String, kind: &'static str },
+    #[error("cannot compare {path}: {link} is a symbolic link, which diffs and merges do not follow")]
+    PathBehindLink { path: String, link: String },
     #[error("cannot {action} machine {id}: {why}")]
     Unfit { action: &'static str, id: MachineId, why: &'static str },
     #[error("{message}")]
@@ -41,7 +45,7 @@ impl HistoryError {
             Self::UnknownCheckpoint(_) | Self::NoCheckpoint(_) => ErrorCode::UnknownCheckpoint,
             Self::UnknownSide(_) => ErrorCode::UnknownMachine,
             Self::Unrelated(..) | Self::AncestorGone(_) => ErrorCode::NoAncestor,
-            Self::Unfit { .. } => ErrorCode::Refused,
+            Self::Unfit { .. } | Self::PathInMount { .. } | Self::PathBehindLink { .. } => ErrorCode::Refused,
             Self::Guest { .. } | Self::Disconnected => ErrorCode::Guest,
             Self::LostInMove { .. } | Self::MergeInterrupted => ErrorCode::OutcomeUnknown,
             Self::NoDestination(_) => ErrorCode::NoPlace,
@@ -59,6 +63,11 @@ impl HistoryError {
                 "name a checkpoint or template to start from: farfork diff OLD NEW, or farfork merge --base OLD"
             }
             Self::Unfit { .. } => "`farfork show ID` describes the machine",
+            Self::PathInMount { .. } => {
+                "copy the files with `farfork cp`; a volume is compared if all sides have mounted the same content there as \
+                 `cow`, and the template was built by this version"
+            }
+            Self::PathBehindLink { .. } => "give the path that the link leads to, as `realpath` prints it in the machine",
             Self::Guest { remedy, .. } => remedy,
             Self::Disconnected => "retry; for very many files, narrow it with --path or --exclude",
             Self::MergeInterrupted => "repeat the merge, which changes nothing that it has changed already",

@@ -45,6 +45,9 @@ impl GuestError {
                 "pass large values on standard input (-i) or in a file (`farfork cp`): Linux allows 128 KiB per argument or \
                  variable, and 2 MiB in total"
             }
+            Self::Failed(Failed { errno: ENOSPC, .. }) => {
+                "the guest's disk is full: remove files in the machine, or use a larger disk"
+            }
             Self::Failed(_) => "fix the reported problem and retry",
             Self::Refused(_) => "see `farfork help` for usage",
         }
@@ -67,6 +70,8 @@ impl GuestError {
 const PROCESS_NAME_MAX: usize = 16;
 /// Linux errno for "argument list too long".
 const E2BIG: i32 = 7;
+/// Linux errno for "no space left on device".
+const ENOSPC: i32 = 28;
 
 /// Exit status of `exec` and `eval` when farfork itself fails, rather than the guest's program.
 pub const FARFORK_FAILURE_STATUS: u8 = 125;

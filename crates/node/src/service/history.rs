@@ -14,7 +14,7 @@ use super::machines::Machines;
 use crate::engine::{EngineError, ErrorKind};
 use crate::error::NodeError;
 use crate::guest::identity::{self, Fork};
-use crate::history::{Ancestor, difference, origin, sum, union, with_event};
+use crate::history::{Ancestor, Merged, difference, origin, sum, union, with_event, with_merge};
 use crate::published::{Ports, Published};
 use crate::registry::{Machine, MachineState, Origin};
 use crate::stay::{MachineSettings, Record, lifetime};
@@ -69,6 +69,19 @@ impl Machines {
             machine.history = Arc::new(History { effects, ..with_event(&machine.history, event) });
         });
         changed.map(drop)
+    }
+
+    /// Like [`Self::add_event`], for a merge that moves the common ancestor.
+    ///
+    /// # Errors
+    /// [`NodeError`] if the machine is not running.
+    pub fn add_merge(&self, event: Event, effects: &[Effect], merged: Merged) -> Result<(), NodeError> {
+        // The ID is compared with those of the machine's branches and checkpoints, so it comes from this node's clock.
+        let event = Event { id: Uuid::now_v7(), ..event };
+        self.registry.change(&event.machine.to_string(), |machine| {
+            machine.history = Arc::new(with_merge(&machine.history, event.id, merged));
+        })?;
+        self.add_event(event, effects)
     }
 
     /// Returns the running machine that has this address in the guest network.

@@ -212,6 +212,11 @@ impl Operations {
     pub(super) fn template_of_ancestor(&self, state: &State, tenant: &Tenant, ancestor: Ancestor) -> Option<FullName> {
         match ancestor {
             Ancestor::Image(digest) => self.template_with(state, tenant, digest),
+            // Outside a cluster, only merges save states.
+            Ancestor::State(id) if self.member().is_err() => {
+                let name = template_of(tenant, id);
+                self.host().service().images().store()?.entry(&name).map(|_| name)
+            }
             Ancestor::State(id) => {
                 state.histories.checkpoints.get(&id).filter(|of| of.tenant == *tenant).map(|_| template_of(tenant, id))
             }

@@ -1,17 +1,19 @@
-//! Diffs and merges. A temporary machine with the files of the old side does the work, and this node passes bytes between its
-//! agent and those of the other sides.
+//! Diffs and merges.
 
 use agent::compare::{self, CompareRequest, Scope};
-use agent::protocol::{FromAgent, REVISION_COMPARE, ToAgent};
 use api::Caller;
 use api::wire::{DiffAnswer, DiffRequest, Effect, EventKind, MergeAnswer, MergeRequest, MergeSide};
-use node::guest::client::GuestError;
-use node::history;
+use node::history::{self, Merged};
+use types::ancestry::Point;
+use uuid::Uuid;
 
-use super::peers::{COMPARE_TIMEOUT, HistoryOrder};
+use super::bases::Pair;
+use super::merge_states::pair_of;
+use super::peers::COMPARE_TIMEOUT;
 use super::report::Report;
 use super::sides::{Files, Place, Side};
-use crate::operations::guest::{Agent, round_trip};
+use super::workspace::{Reader, Workspace};
+use crate::operations::guest::Agent;
 use crate::operations::history_error::HistoryError;
 use crate::operations::whereabouts::run_to_completion;
 use crate::operations::{OperationError, Operations};
@@ -19,8 +21,25 @@ use crate::operations::{OperationError, Operations};
 /// Limits on the paths and on the patterns of a request: their number, and the size of each in bytes.
 const SCOPE_ENTRIES_MAX: usize = 64;
 const SCOPE_ENTRY_BYTES_MAX: usize = 480;
-const REPEATED_MERGE: &str = "the source was merged before, and the ancestor is still the same: changes that either side has \
-    undone since are not noticed. Take a checkpoint of the source at each merge, and name it as the base of the next";
+
+/// A merge whose sides have been found.
+struct Merge {
+    source: Side,
+    target: Side,
+    place: Place,
+    base: Option<Side>,
+    scope: Scope,
+    winner: Option<compare::Side>,
+    is_dry_run: bool,
+}
+
+/// The machines of a merge that has run. The source and the target stay stopped while their connections in `sides` are open.
+struct Finished {
+    base: Reader,
+    sides: Vec<Agent>,
+    /// The ID of the source's state, if the source is a running machine.
+    state: Option<Uuid>,
+}
 
 fn scope(paths: Vec<String>, excluded: Vec<String>) -> Result<Scope, OperationError> {
     let fits = |all: &[String]| all.len() <= SCOPE_ENTRIES_MAX && all.iter().all(|text| text.len() <= SCOPE_ENTRY_BYTES_MAX);
@@ -44,13 +63,18 @@ fn check_tenants(one: &Side, other: &Side) -> Result<(), OperationError> {
     if one.tenant == other.tenant { Ok(()) } else { Err(different()) }
 }
 
+fn timed_out() -> OperationError {
+    let message = format!("comparing the files has taken more than {} minutes", COMPARE_TIMEOUT.as_secs() / 60);
+    HistoryError::Guest { message, remedy: "narrow it with --path or --exclude" }.into()
+}
+
 impl Operations {
     /// Compares the files of two sides.
     ///
     /// # Errors
     /// Fails if a side is not found or is no Linux guest, or if the result is too large.
     pub async fn diff(&self, caller: &Caller, request: DiffRequest) -> Result<DiffAnswer, OperationError> {
-        let work = CompareRequest::Diff { scope: scope(request.paths, request.exclude)?, with_patches: request.patch };
+        let scope = scope(request.paths, request.exclude)?;
         let new = self.find_side(caller, &request.new).await?;
         let (old, effects) = match (&request.old, &new.history) {
             (Some(old), _) => {
@@ -67,7 +91,15 @@ impl Operations {
             }
         };
         check_tenants(&old, &new)?;
-        Ok(DiffAnswer { changes: self.compare(old, new, None, work).await?.changes, effects })
+        let mut workspace = Workspace::new(self.clone());
+        let with_patches = request.patch;
+        run_to_completion(async move {
+            let comparing = Box::pin(compare_sides(&mut workspace, &old, &new, scope, with_patches));
+            let result = tokio::time::timeout(COMPARE_TIMEOUT, comparing).await.unwrap_or_else(|_| Err(timed_out()));
+            workspace.finish().await;
+            result.map(|answer| DiffAnswer { effects, ..answer })
+        })
+        .await
     }
 
     /// Merges the files of a side into a running machine.
@@ -77,143 +109,148 @@ impl Operations {
     pub async fn merge(&self, caller: &Caller, request: MergeRequest) -> Result<MergeAnswer, OperationError> {
         let winner =
             request.prefer.map(|side| if side == MergeSide::Ours { compare::Side::Ours } else { compare::Side::Theirs });
-        let work = CompareRequest::Merge { scope: scope(request.paths, request.exclude)?, winner, is_dry_run: request.dry_run };
+        let scope = scope(request.paths, request.exclude)?;
         let (source, found) =
             tokio::try_join!(self.find_side(caller, &request.source), self.find_with_history(caller, &request.into))?;
-        let place @ (into, node) = (found.0.id, found.1);
+        let place = (found.0.id, found.1);
         let target = Side::of_machine(&request.into, found);
-        let source_id = match &source.files {
-            Files::Machine((id, _)) if *id == into => {
-                return Err(HistoryError::Unfit { action: "merge", id: into, why: "it is both sides" }.into());
-            }
-            Files::Machine((id, _)) => id.to_string(),
-            _ => source.given.clone(),
-        };
-        let mut past = target.history.iter().flat_map(|history| &history.events);
-        let is_repeated = past.any(|event| event.kind == EventKind::Merge && event.source.as_ref() == Some(&source_id));
-        let warning = (is_repeated && request.base.is_none()).then(|| REPEATED_MERGE.to_owned());
+        if matches!(source.files, Files::Machine((id, _)) if id == place.0) {
+            return Err(HistoryError::Unfit { action: "merge", id: place.0, why: "it is both sides" }.into());
+        }
         let base = match &request.base {
-            Some(base) => self.find_side(caller, base).await?,
-            None => {
-                let histories = source.history.as_ref().zip(target.history.as_ref());
-                let ancestor = histories.and_then(|(theirs, ours)| match source.files {
-                    Files::Template(_) => history::ancestor_with_checkpoint(theirs, ours),
-                    _ => history::common_ancestor(theirs, ours),
-                });
-                source.at(ancestor.ok_or_else(|| HistoryError::Unrelated(source.given.clone(), target.given.clone()))?)
-            }
+            Some(base) => Some(self.find_side(caller, base).await?),
+            None => None,
         };
-        check_tenants(&source, &target).and_then(|()| check_tenants(&base, &target))?;
-        let (effects, inherited) =
-            (history::difference(effects_of(&source), effects_of(&target)), effects_of(&source).to_vec());
+        check_tenants(&source, &target).and_then(|()| check_tenants(base.as_ref().unwrap_or(&source), &target))?;
+        let mut merge = Merge { source, target, place, base, scope, winner, is_dry_run: request.dry_run };
         let own = self.clone();
         run_to_completion(async move {
-            let Report { changes, conflicts, .. } = own.compare(base, source, Some(place), work).await?;
-            let is_applied = conflicts.is_empty() && !request.dry_run;
-            if is_applied {
-                let order = HistoryOrder::AddEvent(history::event(EventKind::Merge, into, Some(source_id)), inherited);
-                let added = if node == own.node_id() {
-                    own.handle_history_order(order).await
-                } else {
-                    own.send_history_order(node, &order).await
-                };
-                added.map_or_else(|error| tracing::warn!(machine = %into, %error, "cannot record a merge"), drop);
-            }
-            Ok(MergeAnswer { into, is_applied, changes, conflicts, effects, warning })
-        })
-        .await
-    }
-
-    /// Has a temporary machine with the files of `old` carry out `work`.
-    async fn compare(
-        &self,
-        old: Side,
-        new: Side,
-        target: Option<Place>,
-        work: CompareRequest,
-    ) -> Result<Report, OperationError> {
-        let own = self.clone();
-        run_to_completion(async move {
-            let mut temporary = Vec::new();
-            let comparing = async {
-                let is_writing = matches!(work, CompareRequest::Merge { is_dry_run: false, .. });
-                let (source, is_running) = match &new.files {
-                    Files::Machine(place) => (*place, true),
-                    _ => (own.inspect(&new).await.inspect(|place| temporary.push(*place))?, false),
-                };
-                let serving = async {
-                    let from_source = own.serve_files(source, is_running && is_writing, false);
-                    let Some(target) = target else { return Ok(vec![from_source.await?]) };
-                    let from_target = own.serve_files(target, is_writing, is_writing);
-                    // Machines are stopped in the order of their IDs, so that two merges cannot wait for each other.
-                    if source < target {
-                        return Ok(vec![from_source.await?, from_target.await?]);
-                    }
-                    let of_target = from_target.await?;
-                    Ok::<_, OperationError>(vec![from_source.await?, of_target])
-                };
-                let (worker, sides) =
-                    tokio::join!(async { own.inspect(&old).await.inspect(|place| temporary.push(*place)) }, serving);
-                let (sides, worker) = (sides?, own.connect(worker?).await?);
-                match relay(worker, sides, work).await {
-                    Err(HistoryError::Disconnected) if is_writing => Err(HistoryError::MergeInterrupted.into()),
-                    result => Ok(result?),
-                }
-            };
-            let timed_out = HistoryError::Guest {
-                message: format!("comparing the files has taken more than {} minutes", COMPARE_TIMEOUT.as_secs() / 60),
-                remedy: "narrow it with --path or --exclude",
-            };
-            let result = tokio::time::timeout(COMPARE_TIMEOUT, comparing).await.unwrap_or(Err(timed_out.into()));
-            own.discard(temporary).await;
+            let mut workspace = Workspace::new(own.clone());
+            let result = Box::pin(own.merge_and_record(&mut workspace, &mut merge)).await;
+            workspace.finish().await;
             result
         })
         .await
     }
 
-    async fn connect(&self, (id, node): Place) -> Result<Agent, OperationError> {
-        Ok(Agent::pipelined(self.agent(node, id).await?).await.map_err(HistoryError::from)?)
+    async fn merge_and_record(&self, workspace: &mut Workspace, merge: &mut Merge) -> Result<MergeAnswer, OperationError> {
+        let merging = tokio::time::timeout(COMPARE_TIMEOUT, self.merge_files(workspace, merge));
+        let (mut answer, finished) = merging.await.map_err(|_| timed_out())??;
+        if answer.is_applied {
+            let recording = tokio::time::timeout(COMPARE_TIMEOUT, self.move_ancestor(workspace, merge, finished));
+            if let Err(error) = recording.await.unwrap_or_else(|_| Err(timed_out())) {
+                tracing::warn!(machine = %answer.into, %error, "cannot keep the common ancestor after a merge");
+                let warning = format!("the files are merged, but the next merge cannot start from this one: {error}");
+                answer.warning = Some(answer.warning.take().map(|first| first + ". Also, ").unwrap_or_default() + &warning);
+            }
+        }
+        Ok(answer)
     }
 
-    /// Connects to a machine's agent, which then serves its files until the connection is dropped.
-    async fn serve_files(&self, place: Place, stops_processes: bool, is_writable: bool) -> Result<Agent, OperationError> {
-        let mut agent = self.connect(place).await?;
-        let starting = async {
-            if agent.revision().await? < REVISION_COMPARE {
-                return Err(GuestError::Older("cannot compare files"));
-            }
-            round_trip(&mut agent, &ToAgent::Compare(CompareRequest::Serve { stops_processes, is_writable })).await
+    async fn merge_files(
+        &self,
+        workspace: &mut Workspace,
+        merge: &mut Merge,
+    ) -> Result<(MergeAnswer, Finished), OperationError> {
+        let source = workspace.read(&merge.source).await?;
+        let target = workspace.read(&merge.target).await?;
+        workspace.share_volumes(&source, Some(&target));
+        let is_writing = !merge.is_dry_run;
+        let stops_source = is_writing && matches!(merge.source.files, Files::Machine(_));
+        // Machines are stopped in the order of their IDs, so that two merges cannot wait for each other.
+        let mut sides = if source.place < target.place {
+            let of_source = workspace.serve(&source, stops_source, false).await?;
+            vec![of_source, workspace.serve(&target, is_writing, is_writing).await?]
+        } else {
+            let of_target = workspace.serve(&target, is_writing, is_writing).await?;
+            vec![workspace.serve(&source, stops_source, false).await?, of_target]
         };
-        starting.await.map_err(HistoryError::from)?;
-        Ok(agent)
+        // Other merges may have changed the histories while this one waited for its turn.
+        let mut state = None;
+        if is_writing {
+            merge.target.history = Some(self.mark(merge.place).await?.0);
+        }
+        if stops_source {
+            let (history, now) = self.mark(source.place).await?;
+            merge.source.history = Some(history);
+            state = Some(now);
+        }
+        let mut warnings = Vec::new();
+        let base = match &merge.base {
+            Some(base) => workspace.open(base).await?,
+            None => {
+                let pair = Pair::new(&merge.source, &merge.target)?;
+                let scope = workspace.readable(&merge.scope);
+                pair.open_base(workspace, &scope, &mut warnings).await?
+            }
+        };
+        let left_out = workspace.left_out(&merge.scope, &base, &source, Some(&target)).await?;
+        let work = CompareRequest::Merge { scope: merge.scope.clone(), winner: merge.winner, is_dry_run: merge.is_dry_run };
+        let Report { changes, conflicts, .. } = match workspace.run(&base, &mut sides, work).await {
+            Err(OperationError::History(HistoryError::Disconnected)) if is_writing => {
+                return Err(HistoryError::MergeInterrupted.into());
+            }
+            result => result?,
+        };
+        let answer = MergeAnswer {
+            into: merge.place.0,
+            is_applied: is_writing && conflicts.is_empty(),
+            changes,
+            conflicts,
+            effects: history::difference(effects_of(&merge.source), effects_of(&merge.target)),
+            left_out,
+            warning: (!warnings.is_empty()).then(|| warnings.join(". Also, ")),
+        };
+        Ok((answer, Finished { base, sides, state }))
+    }
+
+    /// Records an applied merge in its target, and keeps the source's files as the base of later merges.
+    async fn move_ancestor(&self, workspace: &Workspace, merge: &Merge, finished: Finished) -> Result<(), OperationError> {
+        let Finished { base, mut sides, state } = finished;
+        let scope = workspace.readable(&merge.scope);
+        let merged = merge.record(state, scope);
+        let pair = merged.as_ref().map(|merged| pair_of(merged.line, merged.from.line));
+        let source = match &merge.source.files {
+            Files::Machine((id, _)) => id.to_string(),
+            _ => merge.source.given.clone(),
+        };
+        let event = history::event(EventKind::Merge, merge.place.0, Some(source));
+        self.record_merge(merge.place.1, event, effects_of(&merge.source).to_vec(), merged).await?;
+        // The target continues.
+        sides.truncate(1);
+        // A checkpoint is saved already.
+        let Some((state, pair)) = state.zip(pair) else { return Ok(()) };
+        workspace.copy_into(&mut sides, &base, &merge.scope).await?;
+        self.save_merge_state(base.place, state, pair).await
     }
 }
 
-/// Sends `work` to the worker, and passes bytes between it and the sides until it is done.
-async fn relay(mut worker: Agent, sides: Vec<Agent>, work: CompareRequest) -> Result<Report, HistoryError> {
-    worker.sender.send(&ToAgent::Compare(work)).await?;
-    let (mut senders, receivers): (Vec<_>, Vec<_>) = sides.into_iter().map(|side| (side.sender, side.receiver)).unzip();
-    let to_worker = &tokio::sync::Mutex::new(worker.sender);
-    let responses = (0..).zip(receivers).map(|(side, mut receiver)| async move {
-        while let FromAgent::Data(data) = receiver.receive().await? {
-            to_worker.lock().await.send(&ToAgent::Relay { side, data }).await?;
-        }
-        Err::<(), _>(GuestError::Unexpected)
-    });
-    let requests = async {
-        let mut report = Report::default();
-        loop {
-            match worker.receiver.receive().await? {
-                FromAgent::Relay { side, data } => {
-                    senders.get_mut(usize::from(side)).ok_or(GuestError::Unexpected)?.send(&ToAgent::Data(data)).await?;
-                }
-                FromAgent::Done => return Ok(report),
-                other => report.add(other)?,
-            }
-        }
-    };
-    tokio::select! {
-        report = requests => report,
-        failed = futures_util::future::try_join_all(responses) => Err(failed.err().unwrap_or(GuestError::Unexpected).into()),
+impl Merge {
+    /// Returns what the target records of this merge. `None` if the source is a template, which has no history.
+    fn record(&self, state: Option<Uuid>, scope: Scope) -> Option<Merged> {
+        let theirs = self.source.history.as_ref()?;
+        let from = match state {
+            Some(state) => Point { state, ..history::head(theirs)? },
+            None => history::checkpoint_point(theirs)?,
+        };
+        let line = history::head(self.target.history.as_ref()?)?.line;
+        Some(Merged { line, from, ancestry: history::ancestry(theirs), scope, has_given_base: self.base.is_some() })
     }
+}
+
+/// Returns the differences between two sides, without their effects.
+async fn compare_sides(
+    workspace: &mut Workspace,
+    old: &Side,
+    new: &Side,
+    scope: Scope,
+    with_patches: bool,
+) -> Result<DiffAnswer, OperationError> {
+    let new = workspace.read(new).await?;
+    workspace.share_volumes(&new, None);
+    let old = workspace.open(old).await?;
+    let left_out = workspace.left_out(&scope, &old, &new, None).await?;
+    let mut sides = [workspace.serve(&new, false, false).await?];
+    let report = workspace.run(&old, &mut sides, CompareRequest::Diff { scope, with_patches }).await?;
+    Ok(DiffAnswer { changes: report.changes, effects: Vec::new(), left_out })
 }

@@ -25,6 +25,13 @@ impl Operations {
                 HistoryOrder::AddEvent(event, effects) => {
                     Ok(own.host().service().machines().add_event(event, &effects).map(|()| None)?)
                 }
+                HistoryOrder::Mark(id) => own.mark_here(id).await.map(Some),
+                HistoryOrder::AddMerge(event, effects, merged) => {
+                    Ok(own.host().service().machines().add_merge(event, &effects, *merged).map(|()| None)?)
+                }
+                HistoryOrder::SaveMergeState(id, state, pair) => {
+                    own.save_merge_state_here(id, state, pair).await.map(|()| None)
+                }
                 HistoryOrder::Move(id, to) => own.move_from_here(id, to).await.map(|_| None),
                 HistoryOrder::Receive(arrival) => own.receive(*arrival).await.map(|()| None),
             }

@@ -42,6 +42,12 @@ pub enum HistoryOrder {
     Move(MachineId, NodeId),
     /// Take a machine that the sender has stopped, and run it.
     Receive(Box<Arrival>),
+    /// Describe a machine, with an event for its present state at the end of the history. The machine does not keep the event.
+    Mark(MachineId),
+    /// Like `AddEvent`, for a merge that moves the common ancestor.
+    AddMerge(api::wire::Event, Vec<api::wire::Effect>, Box<node::history::Merged>),
+    /// Save a machine for inspection as this state of a merge, which counts towards the limit of this pair of machines.
+    SaveMergeState(MachineId, Uuid, MachineId),
 }
 
 /// A machine that moves to the receiving node.

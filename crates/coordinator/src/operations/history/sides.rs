@@ -1,7 +1,7 @@
 //! Finds the sides of a diff or merge, and starts machines in which their files can be read.
 
 use api::Caller;
-use api::wire::{ForkAnswer, ForkSource, History, KillRequest};
+use api::wire::{ForkAnswer, ForkSource, History, KillRequest, VolumeMount};
 use control::State;
 use node::history::Ancestor;
 use node::stay::Record;
@@ -92,8 +92,9 @@ impl Operations {
         self.member().map(|member| member.consensus.stale()).unwrap_or_default()
     }
 
-    /// Starts a machine with the files of a side. It has no network, and its processes are stopped.
-    pub(super) async fn inspect(&self, side: &Side) -> Result<Place, OperationError> {
+    /// Starts a machine with the files of a side. It has no network, and its processes are stopped. If it starts from a template or
+    /// an image, it mounts `volumes`.
+    pub(super) async fn inspect(&self, side: &Side, volumes: &[VolumeMount]) -> Result<Place, OperationError> {
         let template = match &side.files {
             Files::Machine((id, node)) if *node == self.node_id() => {
                 return Ok((self.inspect_machine_here(*id).await?.id, *node));
@@ -111,20 +112,20 @@ impl Operations {
                 }
                 match self.template_of_ancestor(&self.stale_state(), &side.tenant, *ancestor) {
                     Some(name) => name,
-                    None => return self.inspect_unnamed(side, *ancestor).await,
+                    None => return self.inspect_unnamed(side, *ancestor, volumes).await,
                 }
             }
         };
-        self.inspect_source(ForkSource::Template(template.to_string()), &side.tenant).await
+        self.inspect_source(ForkSource::Template(template.to_string()), &side.tenant, volumes).await
     }
 
     /// Like [`Self::inspect`], for an earlier state that this node knows no template of.
-    async fn inspect_unnamed(&self, side: &Side, ancestor: Ancestor) -> Result<Place, OperationError> {
+    async fn inspect_unnamed(&self, side: &Side, ancestor: Ancestor, volumes: &[VolumeMount]) -> Result<Place, OperationError> {
         let gone = || OperationError::from(HistoryError::AncestorGone(side.given.clone()));
         let state = match ancestor {
             Ancestor::State(state) => state,
             Ancestor::Image(digest) => {
-                return match self.inspect_source(ForkSource::Image(digest.to_string()), &side.tenant).await {
+                return match self.inspect_source(ForkSource::Image(digest.to_string()), &side.tenant, volumes).await {
                     Err(error) if error.api_code() == api::ErrorCode::UnknownImage => Err(gone()),
                     started => started,
                 };
@@ -139,13 +140,20 @@ impl Operations {
         }
         // The state may have been saved just now, by a move.
         match self.template_of_ancestor(&*member.read().await?, &side.tenant, ancestor) {
-            Some(name) => self.inspect_source(ForkSource::Template(name.to_string()), &side.tenant).await,
+            Some(name) => self.inspect_source(ForkSource::Template(name.to_string()), &side.tenant, volumes).await,
             None => Err(failure.unwrap_or_else(gone)),
         }
     }
 
-    async fn inspect_source(&self, from: ForkSource, tenant: &Tenant) -> Result<Place, OperationError> {
-        let forked = self.execute(&self.own_caller(), &inspection(from, tenant)).await?;
+    async fn inspect_source(
+        &self,
+        from: ForkSource,
+        tenant: &Tenant,
+        volumes: &[VolumeMount],
+    ) -> Result<Place, OperationError> {
+        let mut request = inspection(from, tenant);
+        request.terms.volumes = volumes.to_vec();
+        let forked = self.execute(&self.own_caller(), &request).await?;
         let child = forked.children.first().ok_or(NodeError::Panicked)?;
         Ok((child.id, child.node.unwrap_or(self.node_id())))
     }
