@@ -14,7 +14,7 @@ use types::guards::{FLAWS, Flaw, Guard};
 
 use crate::faults::{self, Class};
 use crate::leaks::LeakCheck;
-use crate::own::{Own, keep_mounts_private};
+use crate::own::{Own, enter_own_namespaces};
 use crate::round;
 use crate::run::{SUSPECT_AFTER, Stop};
 use crate::workload::{Failure, Workload};
@@ -66,7 +66,7 @@ struct Found {
 }
 
 pub(crate) async fn run(arguments: &Arguments) -> Result<ExitCode> {
-    keep_mounts_private()?;
+    enter_own_namespaces()?;
     let mut stop = Stop::listen()?;
     let seed = arguments.seed.unwrap_or_else(|| fastrand::u64(..1 << 32));
     println!("seed {seed}");

@@ -35,14 +35,14 @@ const CRASHES: [Reason; 6] = [
     Reason::ImagePoisoned,
 ];
 
-/// For the node with PID `$1` and data directory `$2`, prints the number of file descriptors, network interfaces, cgroups and
+/// For the node with PID `$1` and data directory `$2`, prints the number of file descriptors, guests' interfaces, cgroups and
 /// half-written files, the anonymous memory in KiB, and then all descendant processes as PID:START.
 const COUNT: &str = r#"
 group=$(sed -n 's/^[0-9]*:memory://p' "/proc/$1/cgroup")
 if [ -n "$group" ]; then group=/sys/fs/cgroup/memory$group; else group=/sys/fs/cgroup$(sed -n 's/^0:://p' "/proc/$1/cgroup"); fi
 case $group in *farfork*) groups=$(find "${group%/*}" -type d | wc -l) ;; *) groups=0 ;; esac
 ls "/proc/$1/fd" | wc -l
-ip -o link | wc -l
+grep -c '^ *ff' "/proc/$1/net/dev" || true
 echo "$groups"
 find "$2" -type f \( -name '*.new' -o -name '*.part' -o -name '*.tmp' -o -name '.*' \) | wc -l
 awk '/^RssAnon:/ { print $2 }' "/proc/$1/status"

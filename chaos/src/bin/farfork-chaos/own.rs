@@ -38,18 +38,20 @@ rm -rf "$data.before"
 sync -f "$data"
 "#;
 
-/// Environment variable that is set once this program runs in its own mount namespace.
-const HAS_OWN_MOUNTS: &str = "FARFORK_CHAOS_HAS_OWN_MOUNTS";
+/// Environment variable that is set once this program runs in its own namespaces.
+const HAS_OWN_NAMESPACES: &str = "FARFORK_CHAOS_HAS_OWN_NAMESPACES";
 
-/// Re-executes this program in its own mount namespace, if permitted. Otherwise any container that starts on the host would
-/// keep a copy of the disks' mounts, and a disk could not recover from a power loss.
-pub(crate) fn keep_mounts_private() -> Result<()> {
+/// Re-executes this program in its own mount and network namespaces, if permitted. Otherwise the guests' interfaces would be
+/// the host's, and any container that starts on the host would keep a copy of the disks' mounts, so that a disk could not
+/// recover from a power loss.
+pub(crate) fn enter_own_namespaces() -> Result<()> {
     let unshare = || {
         let mut command = Command::new("unshare");
-        command.args(["--mount", "--propagation", "slave", "--"]).env(HAS_OWN_MOUNTS, "1");
+        command.args(["--mount", "--net", "--propagation", "slave", "--"]).env(HAS_OWN_NAMESPACES, "1");
+        command.args(["sh", "-c", r#"ip link set lo up && exec "$@""#, "sh"]);
         command
     };
-    if std::env::var_os(HAS_OWN_MOUNTS).is_some() || !unshare().arg("true").output().is_ok_and(|ran| ran.status.success()) {
+    if std::env::var_os(HAS_OWN_NAMESPACES).is_some() || !unshare().arg("true").output().is_ok_and(|ran| ran.status.success()) {
         return Ok(());
     }
     Err(unshare().arg(std::env::current_exe()?).args(std::env::args_os().skip(1)).exec()).context("failed to run unshare")
@@ -76,8 +78,10 @@ impl Own {
         directory: &Path,
         count: u8,
         disk: &str,
-        environment: BTreeMap<String, String>,
+        mut environment: BTreeMap<String, String>,
     ) -> Result<(Self, Cluster)> {
+        // The guests need no route to the outside.
+        environment.insert("FARFORK_NO_GUEST_NETWORK".to_owned(), "1".to_owned());
         let directory = tempfile::Builder::new().prefix("farfork-chaos-").tempdir_in(directory);
         let directory = directory.context("failed to create the cluster's directory; choose another with --directory")?;
         let mut own = Self { directory, program: first.to_owned(), disks: Vec::new() };

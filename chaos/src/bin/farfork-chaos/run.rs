@@ -14,7 +14,7 @@ use crate::cluster::Cluster;
 use crate::faults::{self, Class};
 use crate::inventory::{self, Tunnels};
 use crate::leaks::{self, LeakCheck};
-use crate::own::{Own, keep_mounts_private};
+use crate::own::{Own, enter_own_namespaces};
 use crate::report::{Run, Summary};
 use crate::round;
 use crate::s3::Bucket;
@@ -123,7 +123,7 @@ impl Stop {
 
 pub(crate) async fn run(arguments: &Arguments) -> Result<ExitCode> {
     if arguments.which.new.is_some() {
-        keep_mounts_private()?;
+        enter_own_namespaces()?;
     }
     let mut stop = Stop::listen()?;
     let seed = arguments.seed.unwrap_or_else(|| fastrand::u64(..1 << 32));
@@ -195,7 +195,8 @@ async fn find(arguments: &Arguments) -> Result<(Guard, Cluster)> {
     let first = arguments.from.as_ref().unwrap_or(&arguments.farfork);
     let (own, mut cluster) =
         Own::make(first, &arguments.farfork, &arguments.directory, count, &arguments.disk, environment).await?;
-    for host in &cluster.hosts {
+    // An earlier release runs each node entirely in a namespace.
+    for host in cluster.hosts.iter().filter(|_| arguments.from.is_some()) {
         if let (Some(bucket), Shell::Here { namespace: Some(namespace) }) = (&bucket, &host.shell) {
             bucket.follow(namespace);
         }

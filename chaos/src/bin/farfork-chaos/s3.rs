@@ -1,5 +1,4 @@
-//! The bucket of a temporary cluster: an S3 server on loopback, behind a proxy that injects faults. The proxy listens at the same
-//! loopback address in every node's network namespace.
+//! The bucket of a temporary cluster: an S3 server on loopback, behind a proxy that injects faults.
 
 use std::collections::BTreeMap;
 use std::fs::File;
