@@ -117,11 +117,11 @@ impl<'a> Nodes<'a> {
 
     fn choose_guest_network(&mut self) {
         let last = self.state.guest_network.take().and_then(|range| range.parse().ok());
-        if self.state.is_offline || flags::has_guest_network(&self.state.flags) {
+        let is_given = flags::has_guest_network(&self.state.flags) || std::env::var_os(GUEST_NETWORK_VARIABLE).is_some();
+        if self.state.is_offline || is_given {
             return;
         }
-        let chosen = std::env::var(GUEST_NETWORK_VARIABLE)
-            .or_else(|_| guests::choose(self.directory.path(), last).map(|range| range.to_string()));
+        let chosen = guests::choose(self.directory.path(), last).map(|range| range.to_string());
         self.why_offline = chosen.as_ref().err().cloned();
         self.state.guest_network = chosen.ok();
     }
@@ -158,7 +158,11 @@ impl<'a> Nodes<'a> {
         command.arg("--data").arg(&node_paths.data).arg("--socket").arg(&node_paths.socket);
         command.arg("--ca-passphrase-file").arg(self.directory.passphrase());
         command.stdin(Stdio::piped()).stdout(log.try_clone().map_err(failed)?).stderr(log);
-        let mut child = command.env_remove(GUEST_NETWORK_VARIABLE).spawn().map_err(failed)?;
+        let given = std::env::var(GUEST_NETWORK_VARIABLE).ok().and_then(|range| range.parse().ok());
+        if let Some(part) = given.and_then(|range| guests::part(range, index, self.state.nodes.len())) {
+            command.env(GUEST_NETWORK_VARIABLE, part.to_string());
+        }
+        let mut child = command.spawn().map_err(failed)?;
         let go = child.stdin.take().expect("stdin is piped");
         let process = Process::of(Pid::from_child(&child)).map_err(failed)?;
         self.state.nodes[index].process = Some(process);

@@ -211,6 +211,8 @@ fn without_record(outcome: Outcome, stop: Option<stopped::Stop>, is_complete: bo
         (Some(stop), _) => Some(format!("{}; an unreachable node may have output and files of this task", stop.cause())),
         (None, Outcome::Failed(Reason::NodeLost)) => Some("its node was lost, with the task's output and files".to_owned()),
         (None, Outcome::Failed(Reason::OutputLost)) => Some("its output and files could not be stored".to_owned()),
+        (None, Outcome::Failed(Reason::PageSourceLost)) => Some("no node could supply its template's memory".to_owned()),
+        (None, Outcome::Failed(_)) if !is_complete => Some("an unreachable node may have the cause, and its output".to_owned()),
         (None, _) => None,
     }
 }
