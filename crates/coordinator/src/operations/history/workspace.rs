@@ -223,7 +223,7 @@ impl Workspace {
     fn mounts_left_out(&self, scope: &Scope, target: Option<&Reader>) -> Result<BTreeMap<String, String>, HistoryError> {
         for path in &scope.paths {
             if let Some((mount, kind)) = self.unread.iter().find(|(mount, _)| Path::new(path).starts_with(mount)) {
-                return Err(HistoryError::PathInMount { path: path.clone(), mount: mount.clone(), kind: *kind });
+                return Err(HistoryError::PathInMount { path: path.clone(), mount: mount.clone(), kind });
             }
         }
         // The source's changes below a mount of the target are conflicts.
