@@ -59,7 +59,7 @@ pub(crate) struct Net {
     to_host: VecDeque<Vec<u8>>,
     receive_throttle: Throttle,
     transmit_throttle: Throttle,
-    /// Whether frames were left in the transmit queue because of the rate limit.
+    /// Whether frames were left in the transmit queue, because of the rate limit or because too many wait for the tap.
     has_deferred: bool,
     pub(crate) flows: Flows,
 }
@@ -185,13 +185,13 @@ impl Net {
     fn transmit(&mut self, queue: &mut Queue, ram: &Ram) -> Result<bool, BadQueue> {
         self.has_deferred = false;
         each_chain(queue, ram, |chain| {
-            if !self.transmit_throttle.is_open() {
+            if !self.transmit_throttle.is_open() || self.to_host.len() >= WAITING_MAX {
                 self.has_deferred = true;
                 return Ok(None);
             }
             let mut sent = reader(ram, &chain)?;
             let len = sent.available_bytes();
-            if (FRAME_MIN..=FRAME_MAX).contains(&len) && self.to_host.len() < WAITING_MAX {
+            if (FRAME_MIN..=FRAME_MAX).contains(&len) {
                 // Skip the virtio header, which carries nothing of use because the device offers no transmit offloads.
                 sent.read_exact(&mut [0; HEADER])?;
                 let mut frame = vec![0; len - HEADER];
@@ -287,7 +287,7 @@ mod tests {
 
     use super::super::testing::{Descriptor, Driver, RINGS, USED};
     use super::coalesce::testing::segment;
-    use super::{HEADER, Net, OFFLOADS, RECEIVE};
+    use super::{HEADER, Net, OFFLOADS, RECEIVE, TRANSMIT, WAITING_MAX};
 
     /// Offers buffers of 2000 bytes that lie one after the other from 0x10000. Returns the used ring's index.
     fn offer(driver: &mut Driver<Net>, buffers: std::ops::Range<u16>) -> u16 {
@@ -338,6 +338,17 @@ mod tests {
             driver.ram.write_obj(flags, GuestAddress(RINGS + 0x400)).unwrap();
             assert_eq!((offer(&mut driver, 0..1), driver.read(0x60)), (1, interrupts));
         }
+    }
+
+    #[test]
+    fn frame_stays_in_the_ring_while_the_queue_to_the_host_is_full() {
+        let mut driver = with_three_segments(0);
+        driver.describe(TRANSMIT.into(), 0, Descriptor { address: 0x10000, len: 100, flags: 0, next: 0 });
+        (0..=WAITING_MAX).for_each(|_| driver.offer(TRANSMIT, 0));
+        assert_eq!(driver.transport.device.deferred(), Some(std::time::Duration::ZERO));
+        driver.transport.device.serve_tap();
+        driver.transport.kick(TRANSMIT, &driver.ram);
+        assert_eq!((driver.transport.device.to_host.len(), driver.transport.device.deferred()), (1, None));
     }
 
     #[test]
