@@ -2,10 +2,11 @@
 
 use std::fs::{File, Permissions};
 use std::io;
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use tempfile::NamedTempFile;
+use tempfile::{NamedTempFile, TempPath};
 
 /// The files of the guest directory that [`BootFiles::find`] may use.
 pub const NAMES: [&str; 4] = ["initrd", "vmlinux", "debian-vmlinuz", "debian-modules"];
@@ -19,8 +20,8 @@ pub struct BootFiles {
     pub initrd: PathBuf,
     /// RAM in bytes with which a small guest boots on this kernel.
     pub default_memory: u64,
-    /// Keeps alive the temporary initial RAM disk that was concatenated for this build.
-    _joined: Option<NamedTempFile>,
+    /// The temporary initial RAM disk that was concatenated for this build, and its name if it still has one.
+    joined: Option<(File, Option<TempPath>)>,
 }
 
 /// An error from finding the boot files.
@@ -45,7 +46,7 @@ impl BootFiles {
         });
         let initrd = initrd.map_or(own_initrd, Ok)?;
         let missing = match kernel.map_or(own_kernel, Ok) {
-            Ok(kernel) => return Ok(Self { kernel, initrd, default_memory: 128 << 20, _joined: None }),
+            Ok(kernel) => return Ok(Self { kernel, initrd, default_memory: 128 << 20, joined: None }),
             Err(missing) => missing,
         };
         let (Ok(kernel), Ok(modules)) = (debian_kernel, debian_modules) else { return Err(missing) };
@@ -57,6 +58,33 @@ impl BootFiles {
         }
         // The node may run as another user, and the file contains no secrets.
         joined.as_file().set_permissions(Permissions::from_mode(0o644)).map_err(temporary)?;
-        Ok(Self { kernel, initrd: joined.path().to_owned(), default_memory: 192 << 20, _joined: Some(joined) })
+        let (file, path) = joined.into_parts();
+        Ok(Self { kernel, initrd: path.to_path_buf(), default_memory: 192 << 20, joined: Some((file, Some(path))) })
+    }
+
+    /// Unlinks the temporary file, so that none is left when this process ends. Only this process can then use the paths.
+    #[must_use]
+    pub fn unlinked(mut self) -> Self {
+        if let Some((file, path)) = &mut self.joined {
+            *path = None;
+            self.initrd = format!("/proc/self/fd/{}", file.as_raw_fd()).into();
+        }
+        self
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unlinked_initrd_is_readable_and_leaves_no_file() {
+        let guests = tempfile::tempdir().unwrap();
+        for name in ["initrd", "debian-vmlinuz", "debian-modules"] {
+            std::fs::write(guests.path().join(name), name).unwrap();
+        }
+        let files = BootFiles::find(guests.path(), None, None).unwrap();
+        let (named, files) = (files.initrd.clone(), files.unlinked());
+        assert_eq!((named.exists(), std::fs::read(&files.initrd).unwrap()), (false, b"debian-modulesinitrd".to_vec()));
     }
 }

@@ -116,7 +116,7 @@ impl Build<'_> {
             return Ok(Arc::clone(files));
         }
         let finding = blocking(move || {
-            let files = BootFiles::find(&directory, None, None)?;
+            let files = BootFiles::find(&directory, None, None)?.unlinked();
             let digest = Digest::of(&[fs::read(&files.kernel)?, fs::read(&files.initrd)?].concat());
             Ok(Arc::new((files, digest)))
         });
