@@ -146,7 +146,7 @@ pub struct Arguments {
     /// Maximum number of tasks that run at a time [default: as many as capacity allows]
     #[arg(long, value_name = "N", value_parser = |text: &str| limits::whole(text, limits::max_parallel))]
     max_parallel: Option<u32>,
-    /// Connect each machine to its node's guest network; the template has to be built with --network
+    /// Connect each machine to its node's guest network
     #[arg(long)]
     network: bool,
     /// Allow machines to reach this address, range or host name, even if it is denied. Without --deny, everything else is
