@@ -48,7 +48,10 @@ const PROPERTIES: [(&str, Property); 11] = [
         assert_eq!(is_enforced, it.shown["allow"] == json!(["api.test", ALLOWED]), "{}", it.shown);
         is_enforced
     }),
-    ("secret", |it| it.get("api.test").contains(SECRET)),
+    ("secret", |it| {
+        let has_authority = exec(it.stage.node(), &it.connected, "grep CERTIFICATE $FARFORK_CA_FILE /dev/null").code == Some(0);
+        has_authority && it.get("api.test").contains(SECRET)
+    }),
     ("vCPUs", |it| it.prints("nproc", "2")),
     ("memory and rate limits", |it| {
         let rates = json!({ "cpu_millis": 2000, "disk_bytes_per_second": 1 << 30, "network_bytes_per_second": 1 << 30 });

@@ -194,6 +194,12 @@ impl Service {
             tracing::warn!(machine = %id, %error, "cannot publish ports again");
         }
         if machines.known(id).is_some_and(|machine| machine.class.devices() != Devices::None) {
+            // The new identity would remove a CA that was installed for the successor's own ID.
+            if link.is_some()
+                && let Ok(rules) = old.terms.egress.as_ref().map(crate::nat::Rules::of).transpose()
+            {
+                machines.install_authority_early(id, &machines.with_interception(rules.unwrap_or_default(), &old.tenant));
+            }
             let fork = Fork { since: began, children: 1 };
             let assign = |stream| {
                 let assigned = identity::assign(stream, &|| self.engine.connect(id).ok(), id, link, fork);

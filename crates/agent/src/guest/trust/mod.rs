@@ -39,7 +39,7 @@ pub(super) use stored::remove_stored;
 /// A tmpfs with all files that have the CA.
 const DIRECTORY: &str = "/dev/.farfork-ca";
 const CERTIFICATE: &str = "/dev/.farfork-ca/authority.crt";
-/// The node's bundle, and the copy that stands in for a missing system bundle.
+/// The node's bundle, and the copy of the system's bundle, or of the node's if there is none.
 const ROOTS: &str = "/dev/.farfork-ca/roots.crt";
 const FALLBACK: &str = "/dev/.farfork-ca/ca-certificates.crt";
 /// The variables as NUL-terminated entries, for interpreters that were started before the fork.
@@ -237,17 +237,16 @@ impl State {
         if self.addition.is_empty() {
             return Vec::new();
         }
-        let extended = self.extended.as_ref().map(|(path, _)| path.clone());
         let mut added = vec![("FARFORK_CA_FILE".to_owned(), CERTIFICATE.to_owned())];
         for name in BUNDLE_VARIABLES.into_iter().chain([NODE_VARIABLE]).chain(OVERRIDING_VARIABLES) {
             let own = environment.iter().rfind(|(other, _)| other == name).map(|(_, value)| Path::new(value));
             let value = match own.filter(|own| !own.as_os_str().is_empty()) {
                 Some(own) if !own.is_absolute() || own.starts_with(DIRECTORY) || !own.is_file() => continue,
-                Some(own) if own.canonicalize().ok() == extended => continue,
                 Some(own) => self.copy_of(own),
                 None if name == NODE_VARIABLE => CERTIFICATE.to_owned(),
                 None if !BUNDLE_VARIABLES.contains(&name) => continue,
-                None => extended.as_ref().map_or_else(|| self.fallback(), |path| path.display().to_string()),
+                // Not the system's bundle itself, which lacks the CA during a diff or merge.
+                None => self.fallback(),
             };
             added.push((name.to_owned(), value));
         }
