@@ -24,8 +24,9 @@ pub const BUILDS: &str = "farfork-builds";
 const NETWORK: &str = "farfork-job-network";
 /// Label of a node that itself routes and filters the traffic of its guest network.
 pub const NAT: &str = "farfork-job-nat";
-/// Label of a node that can limit the CPU time of machines.
+/// Label that says whether a node can limit the CPU time of machines. Older nodes do not say.
 const CPU_LIMITS: &str = "farfork-cpu-limits";
+const YES: &str = "yes";
 
 /// Returns the labels that advertise the features that a node with this engine supports.
 #[must_use]
@@ -37,10 +38,10 @@ pub fn of_node(engine: &dyn Engine) -> BTreeMap<String, String> {
         (BUILDS, engine.image_store().is_some()),
         (NETWORK, engine.check_guest_network().is_ok()),
         (NAT, engine.nat().is_some()),
-        (CPU_LIMITS, engine.can_limit_cpu()),
         (FETCHES_FIRST, engine.host().is_some_and(|host| !host.can_watch_memory())),
     ];
-    features.into_iter().filter(|(_, is_there)| *is_there).map(|(name, _)| label(name)).collect()
+    let cpu_limits = (CPU_LIMITS.to_owned(), if engine.can_limit_cpu() { YES } else { "no" }.to_owned());
+    features.into_iter().filter(|(_, is_there)| *is_there).map(|(name, _)| label(name)).chain([cpu_limits]).collect()
 }
 
 /// Returns the labels that a node needs to run a job's tasks: those that the user requires, and those of the job's features.
@@ -66,9 +67,18 @@ pub fn of_job(
 #[must_use]
 pub fn of_fork(state: &State, request: &ForkRequest) -> BTreeMap<String, String> {
     let network = if request.terms.egress.is_some() { NAT } else { NETWORK };
-    let features = [(network, request.network), (CPU_LIMITS, request.terms.rate_limits.cpu_millis.is_some())];
-    let is_offered = |name: &str| state.nodes.values().any(|node| node.is_open() && node.facts.labels.contains_key(name));
-    features.into_iter().filter(|(name, is_needed)| *is_needed && is_offered(name)).map(|(name, _)| label(name)).collect()
+    let nodes: Vec<_> = state.nodes.values().filter(|node| node.is_open()).map(|node| &node.facts.labels).collect();
+    let features = [
+        (network, request.network && nodes.iter().any(|node| node.contains_key(network))),
+        (CPU_LIMITS, request.terms.rate_limits.cpu_millis.is_some() && may_require_cpu_limits(&nodes)),
+    ];
+    features.into_iter().filter(|(_, is_required)| *is_required).map(|(name, _)| label(name)).collect()
+}
+
+/// Whether some of these nodes can limit CPU time, and none is so old that it might without saying so.
+fn may_require_cpu_limits(nodes: &[&BTreeMap<String, String>]) -> bool {
+    let said: Option<Vec<&String>> = nodes.iter().map(|node| node.get(CPU_LIMITS)).collect();
+    said.is_some_and(|values| values.iter().any(|value| *value == YES))
 }
 
 fn required(
@@ -87,8 +97,9 @@ fn required(
         labels.extend([label(FORMAT_4)]);
     }
     let suits = |node: &BTreeMap<String, String>| asked.iter().all(|(name, value)| node.get(name) == Some(value));
-    let is_offered = |feature: &str| nodes.iter().any(|node| node.contains_key(feature) && suits(node));
-    if payload.rate_limits.cpu_millis.is_some() && is_offered(CPU_LIMITS) {
+    let nodes: Vec<_> = nodes.iter().copied().filter(|node| suits(node)).collect();
+    let is_offered = |feature: &str| nodes.iter().any(|node| node.contains_key(feature));
+    if payload.rate_limits.cpu_millis.is_some() && may_require_cpu_limits(&nodes) {
         labels.extend([label(CPU_LIMITS)]);
     }
     if !payload.options.network {
@@ -112,7 +123,7 @@ fn required(
 }
 
 fn label(name: &str) -> (String, String) {
-    (name.to_owned(), "yes".to_owned())
+    (name.to_owned(), YES.to_owned())
 }
 
 #[cfg(test)]
@@ -137,7 +148,9 @@ mod tests {
         assert!(required(&[&nat], &filtered, &node(&["gpu"])).is_err());
         let mut limited = job(Options::default());
         limited.rate_limits.cpu_millis = Some(500);
-        assert_eq!(required(&[&nat, &node(&[CPU_LIMITS])], &limited, &any).unwrap(), node(&[FORMAT_4, CPU_LIMITS]));
-        assert_eq!(required(&[&nat], &limited, &any).unwrap(), node(&[FORMAT_4]), "an older node may have control groups");
+        let (able, unable) = (node(&[CPU_LIMITS]), BTreeMap::from([(CPU_LIMITS.to_owned(), "no".to_owned())]));
+        assert_eq!(required(&[&unable, &able], &limited, &any).unwrap(), node(&[FORMAT_4, CPU_LIMITS]));
+        assert_eq!(required(&[&unable], &limited, &any).unwrap(), node(&[FORMAT_4]), "the node says what it lacks");
+        assert_eq!(required(&[&nat, &able], &limited, &any).unwrap(), node(&[FORMAT_4]), "an older node may have cgroups");
     }
 }
