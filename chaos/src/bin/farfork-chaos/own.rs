@@ -78,10 +78,8 @@ impl Own {
         directory: &Path,
         count: u8,
         disk: &str,
-        mut environment: BTreeMap<String, String>,
+        environment: BTreeMap<String, String>,
     ) -> Result<(Self, Cluster)> {
-        // The guests need no route to the outside.
-        environment.insert("FARFORK_NO_GUEST_NETWORK".to_owned(), "1".to_owned());
         let directory = tempfile::Builder::new().prefix("farfork-chaos-").tempdir_in(directory);
         let directory = directory.context("failed to create the cluster's directory; choose another with --directory")?;
         let mut own = Self { directory, program: first.to_owned(), disks: Vec::new() };

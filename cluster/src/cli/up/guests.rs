@@ -15,7 +15,9 @@ pub(super) fn choose(directory: &Path, last: Option<Ipv4Net>) -> Result<Ipv4Net,
     if !rustix::process::geteuid().is_root() {
         return Err("that needs root".to_owned());
     }
-    File::options().read(true).write(true).open("/dev/net/tun").map_err(|error| format!("/dev/net/tun: {error}"))?;
+    for path in ["/dev/net/tun", "/proc/sys/net/ipv4/ip_forward"] {
+        File::options().read(true).write(true).open(path).map_err(|error| format!("{path}: {error}"))?;
+    }
     let tables = networks_in_use().map_err(|error| match error {
         NatError::NoProgram(_) => "nftables is not installed".to_owned(),
         other => other.to_string(),
@@ -28,7 +30,7 @@ pub(super) fn choose(directory: &Path, last: Option<Ipv4Net>) -> Result<Ipv4Net,
     let used: Vec<Ipv4Net> = routed.chain(tables.into_iter().map(Ipv4Net::from)).collect();
     // Clusters in different directories start their search at different ranges.
     let start = blake3::hash(directory.as_os_str().as_encoded_bytes()).as_bytes()[0];
-    unused(start.into(), &used).ok_or_else(|| "no range is free: name one with -- --guest-network RANGE".to_owned())
+    unused(start.into(), &used).ok_or_else(|| "no range is free: name one with -- --guest-network RANGE --guest-nat".to_owned())
 }
 
 /// Returns a range that contains none of `used`. A wider route, such as the default route, does not count.

@@ -73,7 +73,8 @@ pub struct Arguments {
     /// Use the loopback interface instead of network namespaces, even as root
     #[arg(long)]
     no_namespaces: bool,
-    /// Give guests no network, and leave the host's firewall and forwarding as they are [default: as before]
+    /// Give guests no network, and leave the host's firewall and forwarding as they are. To undo it, name a network:
+    /// `-- --guest-network RANGE --guest-nat` [default: as before]
     #[arg(long, env = "FARFORK_NO_GUEST_NETWORK", value_parser = clap::builder::FalseyValueParser::new())]
     no_guest_network: bool,
     /// Extra `farfork node` flags for every node. Only the first gets those of --https and --e2b, and a --guest-network is

@@ -159,7 +159,9 @@ impl<'a> Nodes<'a> {
         command.arg("--ca-passphrase-file").arg(self.directory.passphrase());
         command.stdin(Stdio::piped()).stdout(log.try_clone().map_err(failed)?).stderr(log);
         let given = std::env::var(GUEST_NETWORK_VARIABLE).ok().and_then(|range| range.parse().ok());
-        if let Some(part) = given.and_then(|range| guests::part(range, index, self.state.nodes.len())) {
+        if self.state.is_offline {
+            command.env_remove(GUEST_NETWORK_VARIABLE);
+        } else if let Some(part) = given.and_then(|range| guests::part(range, index, self.state.nodes.len())) {
             command.env(GUEST_NETWORK_VARIABLE, part.to_string());
         }
         let mut child = command.spawn().map_err(failed)?;
