@@ -47,7 +47,9 @@ pub(super) async fn send_to_member(
     node: NodeId,
     request: &ForkRequest,
 ) -> Result<Result<ForkAnswer, ErrorBody>, ClusterError> {
-    let timeout = remote_fork_timeout(request.count) + copy_timeout(&member.consensus.stale(), node, request);
+    // A template's commands may have to stop, and to become ready again on the volumes.
+    let restart = Duration::from_secs(if request.terms.volumes.is_empty() { 0 } else { 180 });
+    let timeout = remote_fork_timeout(request.count) + restart + copy_timeout(&member.consensus.stale(), node, request);
     let no_answer = |detail: String| ClusterError::NoAnswer { node, detail };
     let sending = member.ask(node, http_request(request, timeout, Some(&caller.0)));
     let timed_out = |_| Err(no_answer(format!("timed out after {timeout:?}")));

@@ -148,6 +148,9 @@ impl Operations {
         let adopting = async {
             let request = self.replacement_of(&parent, ForkSource::Machine(child.to_string()));
             let forked = self.reserve_and_start(order(ForkRequest { is_replacement: true, ..request })?).await?;
+            if let Err(error) = self.release_image(forked.image.id).await {
+                tracing::debug!(%error, "cannot release the image of an adoption");
+            }
             let copy = forked.children.first().ok_or(NodeError::Panicked)?.id;
             Ok(self.run_unlimited(move |service| service.adopt(&parent, &successor, Some(copy), event)).await??)
         };
