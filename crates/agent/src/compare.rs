@@ -6,8 +6,6 @@
 use serde::{Deserialize, Serialize};
 pub use types::ancestry::Scope;
 
-use crate::sandbox::FileOrder;
-
 /// Number of the side that has the changes: the new side of a diff, or the source of a merge.
 pub const SOURCE: u8 = 0;
 /// Number of the side that a merge writes to.
@@ -54,8 +52,6 @@ pub enum CompareRequest {
     /// Makes the volumes at these mount points part of the tree, for the `Serve`, `Diff` or `Merge` that follows. All sides must
     /// get the same list. No response.
     Include(Vec<String>),
-    /// Like [`ToAgent::File`](crate::protocol::ToAgent::File), but also in a machine that has no identity.
-    File(FileOrder),
 }
 
 /// A side of a merge.

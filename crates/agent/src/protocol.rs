@@ -214,6 +214,8 @@ pub enum ToAgent {
         /// The CA's certificate, in PEM.
         certificate: String,
     },
+    /// Like [`ToAgent::File`], but also in a machine that has no identity, which a diff or merge only reads.
+    InspectFile(FileOrder),
 }
 
 /// A message from the agent to the host.

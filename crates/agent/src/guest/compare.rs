@@ -11,7 +11,7 @@ use vsock::VsockStream;
 use super::changes::mapped_files;
 use super::response::{refused, respond};
 use super::streams::wait_for;
-use super::{Guest, entries, gate, log};
+use super::{Guest, gate, log};
 use crate::compare::{CompareRequest, SOURCE, Scope, Side, TARGET};
 use crate::protocol::{FrameError, FromAgent, PIECE, ToAgent, receive, send};
 use crate::trees::{self, Filter, Local, Remote};
@@ -46,7 +46,6 @@ fn serve_with(guest: &Guest, volumes: &[String], stream: &mut VsockStream, reque
             Err(error) => Err(io::Error::other(error)),
         },
         CompareRequest::Include(_) => Err(io::Error::other("the volumes were named twice")),
-        CompareRequest::File(order) => return entries::serve(stream, order),
     };
     respond(stream, result)
 }

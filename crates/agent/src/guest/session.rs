@@ -119,6 +119,7 @@ fn serve_one(guest: &Guest, stream: &mut VsockStream, request: ToAgent) -> Resul
         ToAgent::Tell { which, what } => programs::tell(guest, stream, &which, what),
         ToAgent::Dial { port } => dial::dial(stream, port),
         ToAgent::File(order) => entries::serve(stream, FileOrder { user: guest.resolve_user(order.user), ..order }),
+        ToAgent::InspectFile(order) => entries::serve(stream, order),
         ToAgent::Build(request) => build::serve(guest, stream, request),
         ToAgent::Compare(request) => guest.trust.suspended(|| compare::serve(guest, stream, request)),
         ToAgent::TrustAuthority { machine, certificate } => guest.trust.serve(stream, machine, &certificate),

@@ -93,7 +93,7 @@ impl Survey {
 
     fn file_request(&self, path: &str, operation: FileOperation) -> ToAgent {
         let order = FileOrder { user: None, path: path.to_owned(), operation };
-        if self.knows_volumes { ToAgent::Compare(CompareRequest::File(order)) } else { ToAgent::File(order) }
+        if self.knows_volumes { ToAgent::InspectFile(order) } else { ToAgent::File(order) }
     }
 
     /// An older agent refuses file requests in a template that has not run since it was built. The mounts of such a side show
