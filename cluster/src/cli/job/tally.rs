@@ -40,7 +40,14 @@ impl Tally {
             let node = self.nodes.entry(said.node).or_default();
             node.name.clone_from(&said.name);
             (node.placed, node.succeeded, node.failed) = (said.placed, said.succeeded, said.failed);
-            match said.here {
+            // A node that is busy, or has dropped the image, reports no bytes.
+            let with_bytes = |here: JobHere| match here.image_bytes {
+                0 if here.forked >= node.last.forked => {
+                    JobHere { wire_bytes: node.last.wire_bytes, image_bytes: node.last.image_bytes, ..here }
+                }
+                _ => here,
+            };
+            match said.here.map(with_bytes) {
                 // A node's counters never decrease while it runs, so lower values mean that the node was restarted.
                 Some(here) if here.forked < node.last.forked || here.wire_bytes < node.last.wire_bytes => {
                     node.before = sum(&node.before, &node.last);
@@ -143,6 +150,16 @@ mod tests {
         assert_eq!(tally.whole_copies(), (1, 100));
         tally.take(&answer(&[(2, None)]), Duration::from_secs(2));
         assert_eq!(tally.all().forked, 9, "a node that is not listed keeps its counters too");
+    }
+
+    #[test]
+    fn response_without_bytes_is_not_a_restart() {
+        let mut tally = Tally::default();
+        let busy = here(6, 6, 0).map(|here| JobHere { image_bytes: 0, ..here });
+        for (second, said) in [(0, here(5, 5, 40)), (1, busy), (2, here(7, 7, 50))] {
+            tally.take(&answer(&[(2, said)]), Duration::from_secs(second));
+        }
+        assert_eq!((tally.all().forked, tally.all().wire_bytes), (7, 50));
     }
 
     #[test]
