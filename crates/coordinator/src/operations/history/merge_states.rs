@@ -107,10 +107,10 @@ impl Operations {
         self.until_settled(machine.image).await?;
         let name = template_of(&machine.tenant, state);
         let named = name.clone();
-        self.make_template(&name, move |service| {
-            service.admit_snapshot(id).and_then(|()| service.snapshot(id, &named)).map(drop)
-        })
-        .await?;
+        let saving =
+            self.make_template(&name, move |service| service.admit_snapshot(id).and_then(|()| service.snapshot(id, &named)));
+        // Most states are never read again, so they are kept only in the store.
+        self.release_image(saving.await?.image.facts.id).await?;
         if is_member {
             // Without a history, the entry is not listed as a checkpoint.
             let history = String::new().into();
