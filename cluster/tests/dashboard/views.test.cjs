@@ -209,7 +209,7 @@ test("a full page of failed tasks gets a next page when more tasks fail", async 
 
 test("histograms count each fork", async (t) => {
   const page = await stage.open(t, "latency");
-  const forks = (await cliJson("ls", "--all")).machines.filter((machine) => machine.task).length + 2;
+  const forks = (await cliJson("ls", "--all")).machines.filter((machine) => machine.task).length + 3;
   await see(page, ".card", new RegExp(`^Forks of templates and imagesCount${forks}p50`));
   await children("fork", "base", "--count=2");
   await see(page, ".card", new RegExp(`^Forks of templates and imagesCount${forks + 2}p50`));
