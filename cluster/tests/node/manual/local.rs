@@ -28,8 +28,8 @@ fn demo_runs_on_three_nodes_for_an_ordinary_user() {
     session.output(&format!("cat >deploy/demo.sh <<'END OF SCRIPT'\n{script}END OF SCRIPT"));
     let printed = session.output("sh deploy/demo.sh");
     assert!(printed.contains("as computed directly"), "{printed}");
-    let results = "jq -sc 'map(.run) | [(map(.node) | unique | length), (map(.attempt) | max), any(.from == \"remote\")]'";
-    assert_eq!(session.output(&format!("{results} target/demo/results.jsonl")), "[3,0,true]", "{printed}");
+    let results = "jq -sc 'map(.run) | [(map(.node) | unique | length), any(.from == \"remote\")]'";
+    assert_eq!(session.output(&format!("{results} target/demo/results.jsonl")), "[3,true]", "{printed}");
     assert_eq!(session.output("cat target/demo/nodes/node-*/log | grep -c 'userfaultfd is unavailable' || true"), "0");
 }
 

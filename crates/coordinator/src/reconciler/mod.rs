@@ -345,7 +345,7 @@ impl Reconciler {
         });
         Observed {
             incarnation: inner.incarnation,
-            images: images.collect(),
+            images: most_complete(images),
             failed: BTreeSet::new(),
             tasks: self.tasks.observed(),
             local,
@@ -414,5 +414,28 @@ impl Reconciler {
             }
             reconciler.register(0).await;
         });
+    }
+}
+
+/// Keeps the most complete copy of each image. A node has two if a template reaches its store while it fetches the image.
+fn most_complete(copies: impl Iterator<Item = (ImageKey, Seen)>) -> BTreeMap<ImageKey, Seen> {
+    let mut copies: Vec<(ImageKey, Seen)> = copies.collect();
+    copies.sort_by_key(|(_, seen)| seen.percent);
+    let mut best = BTreeMap::new();
+    best.extend(copies);
+    best
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn partial_copy_does_not_hide_a_complete_one() {
+        let key = ImageKey { tenant: types::Tenant::default(), digest: types::Digest::of(b"image") };
+        for percents in [[100, 30], [30, 100]] {
+            let copies = percents.into_iter().map(|percent| (key.clone(), Seen { percent, sources: Vec::new() }));
+            assert_eq!(most_complete(copies)[&key].percent, 100);
+        }
     }
 }
