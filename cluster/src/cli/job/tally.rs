@@ -40,20 +40,17 @@ impl Tally {
             let node = self.nodes.entry(said.node).or_default();
             node.name.clone_from(&said.name);
             (node.placed, node.succeeded, node.failed) = (said.placed, said.succeeded, said.failed);
-            // A node that is busy, or has dropped the image, reports no bytes.
-            let with_bytes = |here: JobHere| match here.image_bytes {
-                0 if here.forked >= node.last.forked => {
-                    JobHere { wire_bytes: node.last.wire_bytes, image_bytes: node.last.image_bytes, ..here }
-                }
-                _ => here,
-            };
-            match said.here.map(with_bytes) {
-                // A node's counters never decrease while it runs, so lower values mean that the node was restarted.
-                Some(here) if here.forked < node.last.forked || here.wire_bytes < node.last.wire_bytes => {
+            match said.here {
+                // A node's count of forks never decreases while it runs, so a lower one means that the node was restarted.
+                Some(here) if here.forked < node.last.forked => {
                     node.before = sum(&node.before, &node.last);
                     node.last = here;
                 }
-                Some(here) => node.last = here,
+                // A node reports no bytes while it is busy, and once it has dropped the image or has it in its store.
+                Some(here) => {
+                    let image_bytes = here.image_bytes.max(node.last.image_bytes);
+                    node.last = JobHere { wire_bytes: here.wire_bytes.max(node.last.wire_bytes), image_bytes, ..here };
+                }
                 // The node did not respond: keep its last counters.
                 None => {}
             }
