@@ -120,14 +120,14 @@ fn real_branches_continue_from_their_parent() {
 
 #[test]
 fn real_remote_children_run_and_branch_while_memory_and_disk_arrive() {
-    let (a, a_address) = listening(tempfile::tempdir().unwrap(), &[], "");
-    let (b, _) = listening(tempfile::tempdir().unwrap(), &[], "");
+    let (a, a_address) = listening(tempfile::tempdir().unwrap(), &[&super::cpu()], "");
+    let (b, _) = listening(tempfile::tempdir().unwrap(), &[&super::cpu()], "");
     trust_each_other(&[&a, &b]);
     provide(&a, PYTHON);
     let image = a.json(&["image", "load", PYTHON.name])["id"].as_str().unwrap().to_owned();
     let digest = a.json(&["image", "digest", &image])["digest"].as_str().unwrap().to_owned();
-    // Limit the relay to 4 MiB/s, so that transferring an image of about 100 MB takes about half a minute.
-    let slow = Impairment { rate: Some(Rate::new(4 << 20)), ..Impairment::default() };
+    // Limit the relay to 1 MiB/s, so that transferring the compressed image takes about half a minute.
+    let slow = Impairment { rate: Some(Rate::new(1 << 20)), ..Impairment::default() };
     let config = Config { seed: seed(), to_client: slow, ..Config::to(a_address.parse().unwrap()) };
     let relay = Relay::start(config).unwrap();
     let forked = b.json(&["fork", &digest, "--from", &relay.address().to_string()]);
