@@ -196,6 +196,9 @@ pub(super) fn down(arguments: &DownArguments, output: Output) -> Result<ExitCode
             directory.purge(&state)?;
             answer.is_purged = true;
         }
+        if let Some(range) = state.guest_network.as_ref().and_then(|range| range.parse().ok()) {
+            ::node::nat::remove_abandoned(range).map_err(|error| UpError::io(&path, std::io::Error::other(error)))?;
+        }
         drop(progress);
     }
     let raw = serde_json::to_vec(&answer).expect("the value serializes to JSON");

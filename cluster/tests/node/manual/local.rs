@@ -81,8 +81,8 @@ fn root_reaches_published_ports_and_guests_have_a_network_on_every_node() {
         return;
     }
     let mut session = Session::start(COMMAND_TIMEOUT);
-    // This is the default of many systems.
-    session.output("echo 2 >/proc/sys/net/ipv4/conf/all/rp_filter");
+    // These are the defaults of many systems.
+    session.output("echo 2 >/proc/sys/net/ipv4/conf/all/rp_filter; echo 0 >/proc/sys/net/ipv4/ip_forward");
     session.output("farfork up --nodes 2 && export FARFORK_SOCKET=/var/lib/farfork-local/node-1/farfork.sock");
     super::provide(
         &mut session,
@@ -97,6 +97,7 @@ fn root_reaches_published_ports_and_guests_have_a_network_on_every_node() {
     // The nodes still reach each other only through their namespaces.
     session.output("ip -netns $(ip netns | grep -o '^farfork-.*-node-2') link set eth0 down");
     session.output("until ! farfork node ls >/dev/null 2>&1; do sleep 0.2; done");
+    session.output("kill -9 $(jq '.nodes[1].process.pid' /var/lib/farfork-local/up.json)");
     session.output("farfork down --purge");
     assert_eq!(session.output("ip netns; nft list tables; cat /proc/sys/net/ipv4/ip_forward"), "0");
 }

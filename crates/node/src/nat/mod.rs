@@ -126,6 +126,22 @@ pub fn networks_in_use() -> Result<Vec<Ipv4Addr>, NatError> {
     Ok(nft::tables()?.iter().filter_map(address).map(Ipv4Addr::from).collect())
 }
 
+/// Removes the tables that killed nodes have left for parts of `range`, and restores forwarding if they were the last.
+///
+/// # Errors
+/// Fails if this process cannot run `nft`, or may not manage the firewall.
+pub fn remove_abandoned(range: Ipv4Net) -> Result<(), NatError> {
+    let tables = nft::tables()?;
+    for network in networks_in_use()?.into_iter().filter(|network| range.contains(network)) {
+        let name = format!("farfork_{:08x}", u32::from(network));
+        // A guard table exists only as long as its node.
+        if !tables.iter().any(|table| table.starts_with(&format!("{name}_guard_"))) {
+            nft::apply(&format!("delete table ip {name}\n")).and_then(|()| forwarding::restore())?;
+        }
+    }
+    Ok(())
+}
+
 impl Nat {
     /// Creates the tables and switches forwarding on. Must be called within a Tokio runtime.
     pub(crate) fn start(guests: Ipv4Net, settings: NatSettings) -> Result<Arc<Self>, NatError> {
