@@ -1,4 +1,4 @@
-//! Which images a new cluster could run from the bucket. An entry does not prove that: packs may have been deleted or archived
+//! Finds the images that a new cluster could run from the bucket. An entry is not enough: packs may have been deleted or archived
 //! since it was written, and the bucket has no volumes.
 
 use std::collections::BTreeMap;
