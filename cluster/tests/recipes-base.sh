@@ -1,27 +1,30 @@
 #!/bin/sh
-# Prints the path of a minimal Debian whose only package source is a directory with what the recipes install. With it as their
-# base, the recipes build unchanged without a network. It is made once, which needs mmdebstrap and takes a few minutes.
-# usage: recipes-base.sh 12|13
+# Prints the path of a minimal Debian on which a recipe builds unchanged without a network. It is made once, which needs
+# mmdebstrap and takes a minute or two.
+# Installing takes up to half an hour on the software CPU, so the base has the recipe's packages already. The exception is
+# numpy: it is in a directory that is the base's only package source, so that one recipe does install packages.
+# usage: recipes-base.sh RECIPE
 set -eu
-case $1 in
-    12) suite=bookworm ;;
-    13) suite=trixie ;;
+dockerfile=$(dirname "$0")/../../recipes/$1/Dockerfile
+case $(sed -n 's/^ARG BASE=//p' "$dockerfile") in
+    debian:12-slim) suite=bookworm ;;
+    debian:13-slim) suite=trixie ;;
 esac
-root=$(cd "$(dirname "$0")/../.." && pwd)
-# Each recipe lists its packages on the line after `apt-get install`.
-packages=$(cd "$root" && grep -l "^ARG BASE=debian:$1" recipes/*/Dockerfile | xargs sed -n '/apt-get install/{n;s/\\$//;p}' | xargs)
-cache=${XDG_CACHE_HOME:-$HOME/.cache}/farfork/recipes/$suite
+# A recipe lists its packages on the line after `apt-get install`.
+packages=$(sed -n '/apt-get install/{n;s/\\$//;p}' "$dockerfile" | xargs)
+cache=${XDG_CACHE_HOME:-$HOME/.cache}/farfork/recipes/$1
 made=$cache/$( (echo "$packages" && cat "$0") | sha256sum | cut -c1-16).tar
 if [ ! -e "$made" ]; then
     rm -rf "$cache"
     mkdir -p "$cache"
     cat >"$cache/hook" <<END
 set -eu
+apt-get -qq install -y --no-install-recommends $(echo "$packages" | sed 's/python3-numpy//')
 apt-get -qq clean
 apt-get -qq install -y --download-only --no-install-recommends $packages
 mkdir /srv/debs
 cd /srv/debs
-for file in /var/cache/apt/archives/*.deb; do
+for file in \$(find /var/cache/apt/archives -name '*.deb'); do
     name=\$(basename "\$file" | tr % _)
     mv "\$file" "\$name"
     dpkg-deb --field "\$name"
@@ -30,7 +33,7 @@ done >Packages
 echo 'deb [trusted=yes] file:/srv/debs ./' >/etc/apt/sources.list
 END
     mmdebstrap --quiet --variant=minbase --dpkgopt='path-exclude=/usr/share/doc/*' --dpkgopt='path-exclude=/usr/share/locale/*' \
-        --customize-hook="env -i PATH=/usr/sbin:/usr/bin chroot \"\$1\" sh <'$cache/hook'" \
+        --customize-hook="env -i PATH=/usr/sbin:/usr/bin DEBIAN_FRONTEND=noninteractive chroot \"\$1\" sh -c \"\$(cat '$cache/hook')\"" \
         "$suite" "$cache/new.tar" >&2
     # As in Debian's container images, installing a package starts no service.
     printf '#!/bin/sh\nexit 101\n' >"$cache/policy-rc.d"

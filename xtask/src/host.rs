@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
 
-use crate::{kvm, soak};
+use crate::{kvm, nextest};
 
 /// Name prefixes of the tests that depend on the host's kernel and cgroups. By default these run, along with the tests that
 /// need KVM.
@@ -126,7 +126,7 @@ fn tests(root: &Path) -> Result<String> {
     // KVM's exit counters are in debugfs.
     let debugfs = "mount -t debugfs none /sys/kernel/debug\n";
     let mut text = format!("export FARFORK_TEST_CPU=kvm\n{debugfs}failed=0\n");
-    let all = soak::list(root, "test")?;
+    let all = nextest::list(root)?;
     let mut needing = kvm::needing(root, &all)?;
     ensure!(needing.remove(BROKEN_BY_QEMU), "{BROKEN_BY_QEMU} is not among the tests that need KVM");
     println!("SKIPPED {BROKEN_BY_QEMU}: QEMU can deliver an interrupt to a nested guest twice");

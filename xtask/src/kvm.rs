@@ -9,12 +9,10 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 
+use crate::nextest::{self, Test};
 use crate::report::{self, Outcome};
-use crate::soak::{Test, list};
 
 const LIST: &str = ".config/needs-kvm";
-/// nextest's test threads per CPU. Must equal `threads-required` of the `test` profile in `.config/nextest.toml`.
-const SLOTS_PER_CPU: usize = 2;
 /// Device number of /dev/kvm on every Linux system: 10, 232.
 const KVM: u64 = 10 << 8 | 232;
 
@@ -74,13 +72,9 @@ pub(crate) fn needing(root: &Path, tests: &[Test]) -> Result<BTreeSet<String>> {
 /// `quick` selects the tests of `make check`.
 pub(crate) fn run(quick: bool) -> Result<bool> {
     let root = crate::root();
-    let needing = needing(&root, &list(&root, "test")?)?;
-    let mut command = crate::cargo::command("cargo");
+    let needing = needing(&root, &nextest::list(&root)?)?;
     let profile = if quick { "check" } else { "test" };
-    command.current_dir(&root).args(["nextest", "run", "--workspace", "--all-features", "--profile", profile]);
-    if !quick && env::var_os("NEXTEST_TEST_THREADS").is_none() {
-        command.arg(format!("--test-threads={}", SLOTS_PER_CPU * std::thread::available_parallelism()?.get()));
-    }
+    let mut command = nextest::run(&root, profile)?;
     let mut outcomes = Vec::new();
     if !is_available() {
         let reason = "there is no /dev/kvm, or not for this user: load kvm_intel or kvm_amd, and join the group kvm";
@@ -93,8 +87,7 @@ pub(crate) fn run(quick: bool) -> Result<bool> {
     let log = root.join("target/asked-for-kvm");
     fs::create_dir_all(root.join("target"))?;
     fs::write(&log, "")?;
-    // nextest writes the report here, regardless of cargo's target directory.
-    let junit = root.join("target/nextest").join(profile).join("junit.xml");
+    let junit = nextest::report(&root, profile);
     if junit.exists() {
         fs::remove_file(&junit)?;
     }

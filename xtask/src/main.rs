@@ -9,6 +9,7 @@ mod host;
 mod kvm;
 mod modules;
 mod names;
+mod nextest;
 mod report;
 mod soak;
 mod tidy;

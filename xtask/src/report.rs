@@ -14,21 +14,23 @@ const SLOWEST_SHOWN: usize = 10;
 const EXCERPT_LINES_MAX: usize = 12;
 
 /// The result of one test.
-#[derive(Debug, PartialEq)]
+#[derive(Debug, Default, PartialEq)]
 pub(crate) struct Outcome {
-    name: String,
-    seconds: f64,
-    has_failed: bool,
+    pub(crate) name: String,
+    pub(crate) seconds: f64,
+    pub(crate) has_failed: bool,
     /// Reasons for the test's skips.
-    skips: Vec<String>,
+    pub(crate) skips: Vec<String>,
+    /// The test's `held: ` lines: the properties that it checked, with counts.
+    pub(crate) held: Vec<String>,
     /// The lines of the output that explain a failure.
-    excerpt: Vec<String>,
+    pub(crate) excerpt: Vec<String>,
 }
 
 impl Outcome {
     /// Returns the outcome of a test that was excluded from the run.
     pub(crate) fn not_run(name: &str, reason: &str) -> Self {
-        Self { name: name.to_owned(), seconds: 0.0, has_failed: false, skips: vec![reason.to_owned()], excerpt: Vec::new() }
+        Self { name: name.to_owned(), skips: vec![reason.to_owned()], ..Self::default() }
     }
 
     /// Whether this is the named test, and it passed without a skip.
@@ -52,7 +54,8 @@ pub(crate) fn parse(junit: &str) -> Result<Vec<Outcome>> {
                 seconds: attribute("time")?.parse()?,
                 has_failed: children(["failure", "error"]).next().is_some(),
                 excerpt: output.clone().flat_map(excerpt).take(EXCERPT_LINES_MAX).collect(),
-                skips: output.flat_map(str::lines).filter_map(skip_reason).collect(),
+                skips: output.clone().flat_map(str::lines).filter_map(|line| marked(line, "skipped")).collect(),
+                held: output.flat_map(str::lines).filter_map(|line| marked(line, "held")).collect(),
             })
         })
         .collect()
@@ -68,12 +71,12 @@ fn excerpt(output: &str) -> impl Iterator<Item = String> {
         .map(|(line, _)| format!("{line:.300}"))
 }
 
-/// The reason, if this line of a test's output reports a skip.
-pub(crate) fn skip_reason(line: &str) -> Option<String> {
+/// Returns the rest of a line of a test's output that begins with `marker` and a colon.
+fn marked(line: &str, marker: &str) -> Option<String> {
     // libtest prints `test NAME ... ` without a newline before the test's own output.
     let own = line.strip_prefix("test ").and_then(|rest| rest.split_once(" ... ")).map_or(line, |(_, rest)| rest);
-    let (word, reason) = own.split_once(": ")?;
-    word.eq_ignore_ascii_case("skipped").then(|| reason.to_owned())
+    let (word, rest) = own.split_once(": ")?;
+    word.eq_ignore_ascii_case(marker).then(|| rest.to_owned())
 }
 
 /// Prints the summary. Returns `false` if `is_strict` and a skip is not allowed.
@@ -126,10 +129,10 @@ the node's log</system-err></testcase>
     #[test]
     fn skips_and_failures_are_read_from_the_report() {
         let skips = vec!["needs root & loop devices".to_owned(), "no KVM".to_owned()];
-        let one = Outcome { name: "a one".to_owned(), seconds: 0.5, has_failed: false, skips, excerpt: Vec::new() };
+        let one = Outcome { name: "a one".to_owned(), seconds: 0.5, skips, ..Outcome::default() };
         let excerpt =
             ["FARFORK_SEED=7", "E   assert 1 == 2", "thread 'two' panicked at a.rs:1:", "too few"].map(str::to_owned).into();
-        let two = Outcome { name: "a two".to_owned(), seconds: 12.25, has_failed: true, skips: Vec::new(), excerpt };
+        let two = Outcome { name: "a two".to_owned(), seconds: 12.25, has_failed: true, excerpt, ..Outcome::default() };
         assert_eq!(parse(REPORT).unwrap(), [one, two]);
     }
 

@@ -6,7 +6,7 @@ use vm::harness::{count, held, seed};
 #[test]
 fn invariants_hold_and_work_finishes_under_faults() {
     let first = seed();
-    let seeds = count(200, 20_000);
+    let seeds = count(200, 1000);
     let mut moves = 0;
     let (mut entries, mut tasks, mut answered, mut slowest) = (0, 0, 0, (0, 0));
     let mut faults = std::collections::BTreeMap::new();

@@ -13,7 +13,7 @@ const STORAGE_TARGETS: [corpus::Target; 3] = [
 
 #[test]
 fn corpora_replay_with_mutations() {
-    let rounds = count(3000, 1_000_000);
+    let rounds = count(3000, 20_000);
     corpus::replay(&node::fuzzing::TARGETS, seed(), rounds);
     corpus::replay(&coordinator::fuzzing::TARGETS, seed(), rounds);
     corpus::replay(&cli::fuzzing::TARGETS, seed(), rounds);

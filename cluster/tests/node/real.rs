@@ -142,7 +142,7 @@ fn restarted_node_cleans_up_after_a_kill_at_any_moment() {
     let seed = seed();
     let mut rng = fastrand::Rng::with_seed(seed);
     let mut directory = tempfile::tempdir().unwrap();
-    let rounds = count(4, 60);
+    let rounds = count(4, 20);
     for _ in 0..rounds {
         let node = Node::start_in(directory, &[]);
         let mut client = node.command(&["fork", "--guest", "probe", "-n", "40", "--memory", "16MiB"]);

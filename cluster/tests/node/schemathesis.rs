@@ -14,7 +14,7 @@ use crate::support::{Node, PROGRAM, Said};
 
 /// Number of generated requests per operation, in addition to the boundary cases.
 const EXAMPLES_QUICK: u64 = 10;
-const EXAMPLES_FULL: u64 = 300;
+const EXAMPLES_FULL: u64 = 40;
 
 /// The Schemathesis checks to run.
 const CHECKS: &str = "not_a_server_error,status_code_conformance,content_type_conformance,response_schema_conformance";

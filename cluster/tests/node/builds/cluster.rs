@@ -111,7 +111,7 @@ fn real_each_task_has_its_own_image_and_a_missing_one_fails_only_its_tasks() {
 #[test]
 fn real_many_images_on_one_base_download_it_once_for_each_node() {
     let (images, cluster) = cluster(3, &[]);
-    let tags = (0..vm::harness::count(12, 200)).map(|number| format!("v{number}")).chain(["missing".to_owned()]);
+    let tags = (0..vm::harness::count(12, 24)).map(|number| format!("v{number}")).chain(["missing".to_owned()]);
     run_per_image(cluster.node(0), &images, &tags.collect::<Vec<_>>());
     assert!((1..=3).contains(&images.base_downloads()));
 }

@@ -17,8 +17,7 @@ fn with_forks(name: &str, check: impl FnOnce(&Node, &str, &str)) {
         return println!("SKIPPED: the recipes, whose base needs root");
     }
     let text = std::fs::read_to_string(format!("{ROOT}/recipes/{name}/Dockerfile")).unwrap();
-    let release = &text.split_once("ARG BASE=debian:").unwrap().1[..2];
-    let made = Command::new("flock").args([ROOT, &format!("{ROOT}/cluster/tests/recipes-base.sh"), release]).output().unwrap();
+    let made = Command::new("flock").args([ROOT, &format!("{ROOT}/cluster/tests/recipes-base.sh"), name]).output().unwrap();
     assert!(made.status.success(), "{made:?}");
     let (images, node) = (Images::start(false), linux::node(&[]));
     let debian = std::fs::read(String::from_utf8(made.stdout).unwrap().trim()).unwrap();

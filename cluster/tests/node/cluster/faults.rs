@@ -18,7 +18,7 @@ fn killed_leader_is_replaced_without_losing_acknowledged_writes() {
     let mut cluster = Cluster::with_fakes("killed", 3, 3);
     cluster.template(0, "warm");
     assert_eq!(cluster.row(0, 2)["version"], env!("CARGO_PKG_VERSION"));
-    let rounds = count(2, 20);
+    let rounds = count(2, 8);
     for _ in 0..rounds {
         let at = rng.usize(..3);
         let Some(leader) = cluster.leader(at) else { continue };

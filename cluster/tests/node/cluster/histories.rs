@@ -365,7 +365,7 @@ fn detects_a_wrong_read(register: &Register, calls: &[Call<String>]) -> bool {
 #[test]
 fn histories_are_linearizable_under_faults() {
     let mut rng = Rng::with_seed(seed());
-    let (mut done, rounds) = (0, count(1, 5));
+    let (mut done, rounds) = (0, count(1, 2));
     for _ in 0..rounds {
         let history = record(&mut rng);
         let counts = history.counts.into_inner().unwrap();

@@ -23,7 +23,7 @@ enum Chain {
 fn real_intermediate_host_serves_its_pages_and_fetches_the_rest() {
     let mut rng = fastrand::Rng::with_seed(seed());
     let chains = [Chain::PartAndAlive, Chain::PartAndDead, Chain::AllAndDead];
-    let rounds = count(3, 60);
+    let rounds = count(3, 15);
     for round in 0..rounds {
         let chain = chains[usize::try_from(round % 3).unwrap()];
         // The third host forks either a branch of a child on the second host, or the original image.

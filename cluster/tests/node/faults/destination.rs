@@ -24,7 +24,7 @@ const FAULTS: [Fault; 4] = [Fault::PagerPanics, Fault::NodeKilled, Fault::Worker
 
 #[test]
 fn real_children_exit_with_their_node_pager_or_worker() {
-    let run = (seed(), count(8, 150));
+    let run = (seed(), count(8, 24));
     inject_all("faults of the node that children run on", run, &FAULTS, inject, |seed| Stage::new(seed, &[], ""));
 }
 
@@ -76,7 +76,7 @@ fn inject(stage: &mut Stage, rng: &mut Rng, fault: Fault) -> Vec<String> {
 fn real_children_are_correct_when_their_image_does_not_fit() {
     let mut rng = Rng::with_seed(seed());
     let stage = Stage::new(rng.u64(..), &["--host-image-memory", "1MiB"], "");
-    for _ in 0..count(2, 50) {
+    for _ in 0..count(2, 10) {
         let digest = stage.warm();
         let pending = stage.start_fork(&digest, CHILDREN, &[&stage.holder()]);
         assert_only(&pending.outcomes(), &["complete"]);

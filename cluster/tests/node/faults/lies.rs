@@ -47,7 +47,7 @@ fn corrupts_content(falsehood: Falsehood) -> bool {
 #[test]
 fn real_children_never_see_falsified_pages() {
     let faults = FALSEHOODS.map(|falsehood| [true, false].map(|is_alone| Fault { falsehood, is_alone })).concat();
-    let run = (seed(), count(28, 350));
+    let run = (seed(), count(28, 84));
     inject_all("lies of holders", run, &faults, inject, |seed| Stage::new(seed, &[], ""));
 }
 

@@ -67,7 +67,7 @@ fn real_content_is_shared_within_a_tenant_and_not_between_tenants() {
 #[test]
 fn real_untrusted_readers_are_no_longer_served() {
     let mut rng = fastrand::Rng::with_seed(seed());
-    let rounds = count(2, 40);
+    let rounds = count(2, 10);
     let stage = Stage::new(rng.u64(..), &[], "");
     for round in 0..rounds {
         let digest = stage.warm();

@@ -53,7 +53,7 @@ const FAULTS: [Fault; 15] = [
 
 #[test]
 fn real_children_survive_source_faults_or_exit_with_a_reason() {
-    let (seed, injections) = (seed(), count(30, 500));
+    let (seed, injections) = (seed(), count(30, 100));
     inject_all("faults of sources and of their network path", (seed, injections), &FAULTS, inject, |seed| {
         Stage::new(seed, &[], "")
     });

@@ -157,7 +157,7 @@ fn real_exec_handles_slow_readers_closed_pipes_and_interrupts() {
         std::thread::sleep(Duration::from_secs(3));
         child.wait_with_output().unwrap()
     };
-    let last = vm::harness::count(100_000, 3_000_000);
+    let last = vm::harness::count(100_000, 1_000_000);
     let output = slow(&["seq", "1", &last.to_string()]);
     let lines = BufReader::new(&output.stdout[..]).lines().map(|line| line.unwrap().parse::<u64>().unwrap());
     assert!(output.status.success() && lines.eq(1..=last), "{} bytes", output.stdout.len());

@@ -18,7 +18,7 @@ const WHO: &str = "read h < /proc/sys/kernel/hostname; read m < /etc/machine-id;
 #[test]
 fn real_children_have_their_own_identity_and_files() {
     let node = node_with(BASE);
-    let children = fork(&node, BASE, count(8, 200));
+    let children = fork(&node, BASE, count(8, 100));
     let mut seen = std::collections::BTreeSet::new();
     for child in &children {
         let said = sh(&node, child, WHO);

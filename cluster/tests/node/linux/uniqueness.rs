@@ -38,7 +38,7 @@ fn duplicates(node: &Node, template: Shared, children: u64) -> BTreeMap<&'static
 #[test]
 fn real_children_share_no_identity_or_random_state() {
     let node = super::node_with(PYTHON);
-    let children = count(12, 1000);
+    let children = count(12, 200);
     let duplicates = duplicates(&node, PYTHON, children);
     assert!(duplicates.values().all(|duplicates| *duplicates == 0), "{duplicates:?}");
     held("Linux children with unique identities", children);

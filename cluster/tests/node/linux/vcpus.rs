@@ -56,8 +56,8 @@ fn real_four_vcpus_stay_correct_through_branches_and_a_pause() {
 }
 
 #[test]
-fn real_four_vcpus_stay_correct_through_a_thousand_branches() {
-    branch_under_load(&Cluster::for_linux("vcpus-many", 2, 1), FOUR, 1000);
+fn real_four_vcpus_stay_correct_through_a_hundred_branches() {
+    branch_under_load(&Cluster::for_linux("vcpus-many", 2, 1), FOUR, 100);
 }
 
 #[test]

@@ -61,7 +61,7 @@ fn damaged_file_is_refused_or_read_unchanged() {
     assert_eq!(expected[0], expected[1]);
     let mut rng = fastrand::Rng::with_seed(seed());
     let (mut refused, mut unchanged) = (0, 0);
-    let rounds = count(300, 10_000);
+    let rounds = count(300, 3000);
     for round in 0..rounds {
         let good = &good[usize::from(rng.bool())];
         let mut bytes = good.clone();

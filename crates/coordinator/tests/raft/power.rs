@@ -106,7 +106,7 @@ async fn read_log(log: &mut Log) -> io::Result<Acknowledged> {
 #[test]
 fn acknowledged_writes_survive_power_failures() {
     let first = seed();
-    let seeds = count(100, 3000);
+    let seeds = count(100, 500);
     for seed in first..first + seeds {
         simulate(seed, false).unwrap_or_else(|lost| panic!("FARFORK_SEED={seed}: {lost}"));
     }

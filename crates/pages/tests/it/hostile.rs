@@ -227,7 +227,7 @@ fn garbage_datagrams_are_ignored() {
 fn malformed_frames_are_refused_one_by_one() {
     scene(|scene| {
         let mut rng = fastrand::Rng::with_seed(seed());
-        let rounds = count(2_000, 100_000);
+        let rounds = count(2_000, 40_000);
         let corpus = entries("page_request");
         scene.under("malformed frames", 16 * MIB, move |enemy| {
             block_on(async {

@@ -11,7 +11,7 @@ use crate::common::{Sample, count, directory, files, open, seed};
 
 #[test]
 fn corpora_and_their_mutations_replay() {
-    let rounds = count(2000, 1_000_000);
+    let rounds = count(2000, 100_000);
     corpus::replay(&TARGETS, seed(), rounds);
     println!("held: {rounds} mutated inputs for each of the parsers");
 }

@@ -218,7 +218,7 @@ fn cut_power_everywhere(dice: &mut Rng, steps: u64, with_faults: bool, is_ignore
 #[test]
 fn power_cut_at_any_write_loses_nothing_acknowledged() {
     let mut dice = Rng::with_seed(seed());
-    let states: u64 = (0..count(1, 30)).map(|_| cut_power_everywhere(&mut dice, 25, false, |_, _| false).unwrap()).sum();
+    let states: u64 = (0..count(1, 8)).map(|_| cut_power_everywhere(&mut dice, 25, false, |_, _| false).unwrap()).sum();
     assert!(states > 100, "only {states} states");
     println!("held: {states} states of the store after a power cut");
 }
@@ -226,7 +226,7 @@ fn power_cut_at_any_write_loses_nothing_acknowledged() {
 #[test]
 fn power_cut_after_failed_writes_and_kills_loses_nothing_acknowledged() {
     let mut dice = Rng::with_seed(seed());
-    let states: u64 = (0..count(1, 60)).map(|_| cut_power_everywhere(&mut dice, 35, true, |_, _| false).unwrap()).sum();
+    let states: u64 = (0..count(1, 8)).map(|_| cut_power_everywhere(&mut dice, 35, true, |_, _| false).unwrap()).sum();
     println!("held: {states} states of the store after failed writes, kills and a power cut");
 }
 

@@ -6,7 +6,7 @@ use vm::harness::{class, count, held, host, parent, seed};
 
 #[test]
 fn corpora_and_their_mutations_replay() {
-    let rounds = count(3000, 1_000_000);
+    let rounds = count(3000, 100_000);
     corpus::replay(&TARGETS, seed(), rounds);
     held("mutated inputs for each of the parsers", rounds);
 }

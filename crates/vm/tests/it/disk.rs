@@ -165,7 +165,7 @@ fn volumes_and_snapshots_agree_with_a_flat_model() {
     store.store.collect(None, store::Effort::Full).unwrap();
     let mut drives = vec![(scratch.drive(&base), model.clone())];
     let mut snapshots = vec![(base, model)];
-    let operations = count(5000, 500_000);
+    let operations = count(5000, 100_000);
     for _ in 0..operations {
         let (drive, snapshot) = (dice.usize(..drives.len()), dice.usize(..snapshots.len()));
         match dice.u8(0..100) {

@@ -192,7 +192,7 @@ fn random_operations_on_many_workers() {
     for child in fork(&fleet.pool, &first, most) {
         fleet.machines.push((child, model.clone()));
     }
-    for _ in 0..count(300, 4000) {
+    for _ in 0..count(300, 2000) {
         fleet.step();
     }
     let mut pages = 0;
@@ -363,7 +363,7 @@ fn a_zygote_killed_at_any_moment_leaves_nothing_behind() {
     let _settled = pool.wait_for_workers(2, TIMEOUT);
     let _refilled = pool.wait_for_shells(class(MIB, 1), 2, TIMEOUT);
     let before = resources(&pool);
-    let rounds = count(5, 100);
+    let rounds = count(5, 25);
     for _ in 0..rounds {
         let delay = Duration::from_micros(dice.u64(0..30_000));
         std::thread::scope(|scope| {

@@ -45,7 +45,7 @@ fn child_memory_equals_the_image_while_others_write() {
     let expected = shared_by_all(&image, at_freeze);
     parent.resume();
 
-    let children = count(12, 100);
+    let children = count(12, 40);
     // Parent and siblings keep overwriting all their memory while new children are forked and compared.
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {

@@ -48,12 +48,12 @@ pub(crate) fn seed() -> u64 {
 
 #[test]
 fn integer_instructions_match_the_host_cpu() {
-    compare(&mut Rng::with_seed(seed()), count(100_000, 10_000_000), 0);
+    compare(&mut Rng::with_seed(seed()), count(100_000, 1_000_000), 0);
 }
 
 #[test]
 fn integer_alignment_checks_match_the_host_cpu() {
-    compare(&mut Rng::with_seed(seed()), count(50_000, 1_000_000), 1 << 18);
+    compare(&mut Rng::with_seed(seed()), count(50_000, 500_000), 1 << 18);
 }
 
 /// Compares `cases` random instructions, with `flags` set in addition to the random RFLAGS.

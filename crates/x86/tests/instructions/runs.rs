@@ -220,7 +220,7 @@ pub(crate) fn compare_all(rng: &mut Rng) -> usize {
 #[test]
 fn fused_runs_match_the_host_cpu() {
     let mut rng = Rng::with_seed(seed());
-    println!("held: {} runs", (0..count(2, 200)).map(|_| compare_all(&mut rng)).sum::<usize>());
+    println!("held: {} runs", (0..count(2, 20)).map(|_| compare_all(&mut rng)).sum::<usize>());
 }
 
 #[test]

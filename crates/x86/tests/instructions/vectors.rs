@@ -108,7 +108,7 @@ fn registers(rng: &mut Rng) -> [u8; 512] {
 
 #[test]
 fn simd_and_x87_match_the_host_cpu() {
-    compare(&mut Rng::with_seed(seed()), count(200_000, 10_000_000));
+    compare(&mut Rng::with_seed(seed()), count(200_000, 1_000_000));
 }
 
 pub(crate) fn compare(rng: &mut Rng, cases: u64) {

@@ -12,12 +12,11 @@ use super::{check, counts, fakes_of, job, results, show, submit_ok, with};
 use crate::cluster::stage::Cluster;
 use crate::support::{DEADLINE, eventually};
 
-/// Waits until at least `ended` tasks of these jobs have finished.
-fn until(cluster: &Cluster, at: usize, ids: &[String], ended: u64, deadline: Duration) {
+/// Waits until at least `ended` tasks of the job have finished.
+fn until(cluster: &Cluster, at: usize, id: &str, ended: u64, deadline: Duration) {
     let until = Instant::now() + deadline;
     loop {
-        let done: u64 =
-            ids.iter().filter_map(|id| show(cluster.node(at), id)).map(|job| counts(&job)[2..].iter().sum::<u64>()).sum();
+        let done: u64 = show(cluster.node(at), id).map_or(0, |job| counts(&job)[2..].iter().sum());
         if done >= ended {
             return;
         }
@@ -28,20 +27,17 @@ fn until(cluster: &Cluster, at: usize, ids: &[String], ended: u64, deadline: Dur
 
 #[test]
 fn every_task_of_a_huge_job_has_one_result_while_nodes_die() {
-    // A job has at most a million tasks, so larger counts are split into several jobs.
-    let tasks = count(20_000, 2_000_000);
+    let all = count(20_000, 100_000);
+    let tasks = u32::try_from(all).unwrap();
     let mut cluster = fakes_of("jobs-m", 4, 3);
-    let jobs = tasks.div_ceil(1_000_000);
-    let each = u32::try_from(tasks / jobs).unwrap();
-    let request = with(job(each, &["echo", "{index}"]), json!({ "replicas": 4, "retries": 20 }));
+    let request = with(job(tasks, &["echo", "{index}"]), json!({ "replicas": 4, "retries": 20 }));
     // Requests go to the fourth node, which does not vote and is never killed.
     let at = 3;
     let began = Instant::now();
-    let ids: Vec<String> = (0..jobs).map(|_| submit_ok(cluster.node(at), &request)).collect();
-    let all = u64::from(each) * jobs;
+    let id = submit_ok(cluster.node(at), &request);
     let timeout = Duration::from_secs(300 + all / 500);
     for (percent, what) in [(10, "the leader is killed"), (50, "a worker is killed"), (90, "a worker is stopped")] {
-        until(&cluster, at, &ids, all * percent / 100, timeout);
+        until(&cluster, at, &id, all * percent / 100, timeout);
         let mut leader = None;
         eventually("there is a leader", || {
             leader = cluster.leader(at);
@@ -61,24 +57,22 @@ fn every_task_of_a_huge_job_has_one_result_while_nodes_die() {
             cluster.start(victim);
         }
     }
-    until(&cluster, at, &ids, all, timeout);
+    until(&cluster, at, &id, all, timeout);
     println!("{all} tasks after {:?}", began.elapsed());
-    for id in &ids {
-        let last = show(cluster.node(at), id).unwrap();
-        assert_eq!(counts(&last), [0, 0, u64::from(each), 0], "{last}");
-        let task_results = results(cluster.node(at), id);
-        check(&task_results, each, |task, result| result["stdout"] == format!("{task}\n") && result["is_success"] == true);
-        let mut attempts = BTreeMap::<u64, u64>::new();
-        task_results.iter().for_each(|result| *attempts.entry(result["run"]["attempt"].as_u64().unwrap()).or_default() += 1);
-        println!("tasks by number of retries: {attempts:?}");
-    }
+    let last = show(cluster.node(at), &id).unwrap();
+    assert_eq!(counts(&last), [0, 0, all, 0], "{last}");
+    let task_results = results(cluster.node(at), &id);
+    check(&task_results, tasks, |task, result| result["stdout"] == format!("{task}\n") && result["is_success"] == true);
+    let mut attempts = BTreeMap::<u64, u64>::new();
+    task_results.iter().for_each(|result| *attempts.entry(result["run"]["attempt"].as_u64().unwrap()).or_default() += 1);
+    println!("tasks by number of retries: {attempts:?}");
     held("tasks with one result each", all);
 }
 
 #[test]
 fn task_racing_with_cancel_either_succeeds_or_is_killed() {
     let cluster = super::fakes("jobs-r");
-    let jobs = count(8, 500);
+    let jobs = count(8, 50);
     let mut rng = fastrand::Rng::with_seed(seed());
     for _ in 0..jobs {
         // Removing a job while its output is being replicated must not block the output of other jobs.

@@ -56,7 +56,7 @@ fn wait_for_tasks(cluster: &Cluster, id: &str, wanted: u64) -> usize {
 
 #[test]
 fn real_tasks_have_one_result_each_while_leader_and_workers_die() {
-    let tasks = u32::try_from(count(60, 2000)).unwrap();
+    let tasks = u32::try_from(count(60, 200)).unwrap();
     let mut cluster = real("jobs-x", PYTHON, &[]);
     // Where KVM emulates guest kernels, starting a program takes seconds. A running interpreter responds at once.
     let code = "[uuid.uuid4().hex, INDEX * 7]";

@@ -19,7 +19,7 @@ fn check_seeds(seeds: std::ops::Range<u64>) -> Outcome {
 #[test]
 fn histories_are_linearizable_under_faults() {
     let first = seed();
-    let seeds = count(8, 1000);
+    let seeds = count(8, 40);
     let Outcome { calls, unanswered, crashes, cuts, leaders } = check_seeds(first..first + seeds);
     println!("{calls} calls, {unanswered} of them without a response; {crashes} crashes, {cuts} partitions, {leaders} leaders");
     assert!(

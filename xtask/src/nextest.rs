@@ -1,0 +1,73 @@
+//! Lists and runs tests with nextest, whose profiles are in `.config/nextest.toml`.
+
+use std::env;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use anyhow::{Context, Result, ensure};
+
+/// Test threads per CPU. Must equal `threads-required` of the `test` profile.
+const SLOTS_PER_CPU: usize = 2;
+
+/// A test and its binary.
+pub(crate) struct Test {
+    /// nextest's ID of the binary.
+    pub(crate) suite: String,
+    pub(crate) case: String,
+    pub(crate) binary: PathBuf,
+    pub(crate) directory: PathBuf,
+}
+
+impl Test {
+    pub(crate) fn name(&self) -> String {
+        format!("{} {}", self.suite, self.case)
+    }
+
+    /// Returns the filter expression for nextest's `-E` that selects this test.
+    pub(crate) fn filter(&self) -> String {
+        format!("binary_id(={}) and test(={})", self.suite, self.case)
+    }
+
+    #[cfg(test)]
+    pub(crate) fn of(suite: &str, case: &str) -> Self {
+        Self { suite: suite.to_owned(), case: case.to_owned(), binary: PathBuf::new(), directory: PathBuf::new() }
+    }
+}
+
+/// Builds the tests and lists them.
+pub(crate) fn list(root: &Path) -> Result<Vec<Test>> {
+    let mut command = crate::cargo::command(root.join("deploy/progress.sh"));
+    command.current_dir(root).stderr(Stdio::inherit());
+    command.args(["compiling tests", "cargo", "nextest", "list", "--workspace", "--all-features"]);
+    command.args(["--message-format", "json"]);
+    let output = command.output().context("cargo nextest list")?;
+    ensure!(output.status.success(), "the tests do not compile");
+    let json: serde_json::Value = serde_json::from_slice(&output.stdout).context("cannot parse nextest's test list")?;
+    let suites = json["rust-suites"].as_object().context("rust-suites")?;
+    let mut tests = Vec::new();
+    for (suite, content) in suites {
+        let path = |field: &str| content[field].as_str().map(PathBuf::from).with_context(|| format!("{field} of {suite}"));
+        let (binary, directory) = (path("binary-path")?, path("cwd")?);
+        for case in content["testcases"].as_object().context("testcases")?.keys() {
+            let (binary, directory) = (binary.clone(), directory.clone());
+            tests.push(Test { suite: suite.clone(), case: case.clone(), binary, directory });
+        }
+    }
+    ensure!(!tests.is_empty(), "there are no tests");
+    Ok(tests)
+}
+
+/// Returns the command that runs the tests of a profile.
+pub(crate) fn run(root: &Path, profile: &str) -> Result<Command> {
+    let mut command = crate::cargo::command("cargo");
+    command.current_dir(root).args(["nextest", "run", "--workspace", "--all-features", "--profile", profile]);
+    if profile != "check" && env::var_os("NEXTEST_TEST_THREADS").is_none() {
+        command.arg(format!("--test-threads={}", SLOTS_PER_CPU * std::thread::available_parallelism()?.get()));
+    }
+    Ok(command)
+}
+
+/// Returns the path of a profile's JUnit report, which does not depend on cargo's target directory.
+pub(crate) fn report(root: &Path, profile: &str) -> PathBuf {
+    root.join("target/nextest").join(profile).join("junit.xml")
+}
