@@ -137,6 +137,7 @@ fn real_merges_are_complete_or_change_nothing() {
     sh(&node, &large, "echo first >/src/a; head -c 5000000 /dev/urandom >/src/z");
     let said = node.cli(&["merge", &large, "--into", &parent]);
     assert!(said.code == Some(4) && said.err.contains("No space left"), "{said:?}");
+    assert!(said.err.contains(&format!("machine {parent}: its file system at / is full")), "{said:?}");
     in_time("the staged files are gone", || exec(&node, &parent, "rm -f /full; test -e /.farfork-merge").code == Some(1));
     assert_eq!(state(&parent), merged);
 

@@ -27,6 +27,8 @@ pub enum HistoryError {
     Unfit { action: &'static str, id: MachineId, why: &'static str },
     #[error("{message}")]
     Guest { message: String, remedy: &'static str },
+    #[error("cannot merge into machine {id}: its file system at {mounts} is full, so nothing was changed; {detail}")]
+    DiskFull { id: MachineId, mounts: String, detail: String },
     #[error("the connection to a guest was closed: a machine has ended or moved, or has run out of memory")]
     Disconnected,
     #[error("the merge was interrupted; it has been applied completely or not at all")]
@@ -46,7 +48,7 @@ impl HistoryError {
             Self::UnknownSide(_) => ErrorCode::UnknownMachine,
             Self::Unrelated(..) | Self::AncestorGone(_) => ErrorCode::NoAncestor,
             Self::Unfit { .. } | Self::PathInMount { .. } | Self::PathBehindLink { .. } => ErrorCode::Refused,
-            Self::Guest { .. } | Self::Disconnected => ErrorCode::Guest,
+            Self::Guest { .. } | Self::DiskFull { .. } | Self::Disconnected => ErrorCode::Guest,
             Self::LostInMove { .. } | Self::MergeInterrupted => ErrorCode::OutcomeUnknown,
             Self::NoDestination(_) => ErrorCode::NoPlace,
         }
@@ -69,6 +71,7 @@ impl HistoryError {
             }
             Self::PathBehindLink { .. } => "give the path that the link leads to, as `realpath` prints it in the machine",
             Self::Guest { remedy, .. } => remedy,
+            Self::DiskFull { .. } => "remove files there, or narrow the merge with --path or --exclude",
             Self::Disconnected => "retry; for very many files, narrow it with --path or --exclude",
             Self::MergeInterrupted => "repeat the merge, which changes nothing that it has changed already",
             Self::LostInMove { .. } => {

@@ -21,6 +21,8 @@ use crate::operations::{OperationError, Operations};
 /// Limits on the paths and on the patterns of a request: their number, and the size of each in bytes.
 const SCOPE_ENTRIES_MAX: usize = 64;
 const SCOPE_ENTRY_BYTES_MAX: usize = 480;
+/// Suffix of an agent's message for `ENOSPC`. A target's errors reach the merging agent as text, without their errno.
+const ENOSPC_SUFFIX: &str = "(os error 28)";
 
 /// A merge whose sides have been found.
 struct Merge {
@@ -186,12 +188,20 @@ impl Operations {
         };
         let left_out = workspace.left_out(&merge.scope, &base, &source, Some(&target)).await?;
         let work = CompareRequest::Merge { scope: merge.scope.clone(), winner: merge.winner, is_dry_run: merge.is_dry_run };
-        let Report { changes, conflicts, .. } = match workspace.run(&base, &mut sides, work).await {
+        let mut report = Report::default();
+        let result = workspace.run_into(&mut report, &base, &mut sides, work).await;
+        match result {
+            Err(OperationError::History(HistoryError::Guest { message, .. })) if message.ends_with(ENOSPC_SUFFIX) => {
+                // The agent does not always say which file it was writing.
+                let mounts = report.changed_mounts(&workspace.volume_paths()).join(" or ");
+                return Err(HistoryError::DiskFull { id: merge.place.0, mounts, detail: message }.into());
+            }
             Err(OperationError::History(HistoryError::Disconnected)) if is_writing => {
                 return Err(HistoryError::MergeInterrupted.into());
             }
             result => result?,
-        };
+        }
+        let Report { changes, conflicts, .. } = report;
         let answer = MergeAnswer {
             into: merge.place.0,
             is_applied: is_writing && conflicts.is_empty(),

@@ -1,6 +1,8 @@
 //! Collects the result of a diff or merge from a guest, which is not trusted.
 
+use std::collections::BTreeSet;
 use std::fmt::Write;
+use std::path::Path;
 
 use agent::compare::{CHANGES_MAX, Change, Conflict, Summary};
 use agent::protocol::FromAgent;
@@ -54,6 +56,16 @@ impl Report {
             });
         }
         Ok(())
+    }
+
+    /// Returns the mount points of the changed file systems: those of `volumes`, and `/` for all other paths.
+    pub(super) fn changed_mounts<'a>(&self, volumes: &[&'a str]) -> Vec<&'a str> {
+        let mut mounts = BTreeSet::new();
+        for change in &self.changes {
+            let containing = volumes.iter().copied().filter(|volume| Path::new(&change.path).starts_with(volume));
+            mounts.insert(containing.max_by_key(|volume| volume.len()).unwrap_or("/"));
+        }
+        mounts.into_iter().collect()
     }
 }
 
@@ -113,6 +125,15 @@ mod tests {
         report.add(FromAgent::Change(Change { path: b"/a b\n+++ \xff".to_vec(), old: None, new })).unwrap();
         assert_eq!(report.changes[0].path, "/a b\n+++ \\xff");
         assert_eq!(report.changes[0].patch.as_deref(), Some("--- /dev/null\n+++ \"b/a b\\012+++ \\377\"\n@@ -0,0 +1 @@\n+a\n"));
+    }
+
+    #[test]
+    fn changes_belong_to_their_innermost_volume() {
+        let mut report = Report::default();
+        for (path, expected) in [("/data/inner/a", &["/data/inner"][..]), ("/database", &["/", "/data/inner"][..])] {
+            report.add(FromAgent::Change(Change { path: path.as_bytes().to_vec(), old: None, new: None })).unwrap();
+            assert_eq!(report.changed_mounts(&["/data", "/data/inner"]), expected);
+        }
     }
 
     #[test]

@@ -134,8 +134,21 @@ impl Workspace {
         &self,
         worker: &Reader,
         sides: &mut [Agent],
-        mut work: CompareRequest,
+        work: CompareRequest,
     ) -> Result<Report, OperationError> {
+        let mut report = Report::default();
+        self.run_into(&mut report, worker, sides, work).await?;
+        Ok(report)
+    }
+
+    /// Like [`Self::run`], but the changes that were announced before a failure remain in `report`.
+    pub(super) async fn run_into(
+        &self,
+        report: &mut Report,
+        worker: &Reader,
+        sides: &mut [Agent],
+        mut work: CompareRequest,
+    ) -> Result<(), OperationError> {
         if let CompareRequest::Diff { scope, .. } | CompareRequest::Merge { scope, .. } = &mut work {
             // Only some sides have these volumes, so all their files would seem to be new.
             for volume in &self.volumes {
@@ -145,7 +158,12 @@ impl Workspace {
             }
         }
         let agent = self.connect_with_volumes(worker).await?;
-        Ok(relay(agent, sides, work).await?)
+        Ok(relay(agent, sides, work, report).await?)
+    }
+
+    /// Returns the mount points of the volumes that are compared.
+    pub(super) fn volume_paths(&self) -> Vec<&str> {
+        self.volumes.iter().map(|volume| volume.path.as_str()).collect()
     }
 
     /// Merges into a temporary machine. With that machine as the base too, its files become those of the source. `sides` has
@@ -247,7 +265,7 @@ fn pattern_of(path: &str) -> String {
 }
 
 /// Sends `work` to the worker, and passes bytes between it and the sides until it is done.
-async fn relay(mut worker: Agent, sides: &mut [Agent], work: CompareRequest) -> Result<Report, HistoryError> {
+async fn relay(mut worker: Agent, sides: &mut [Agent], work: CompareRequest, report: &mut Report) -> Result<(), HistoryError> {
     worker.sender.send(&ToAgent::Compare(work)).await?;
     let to_worker = &tokio::sync::Mutex::new(worker.sender);
     let mut senders = Vec::new();
@@ -263,19 +281,18 @@ async fn relay(mut worker: Agent, sides: &mut [Agent], work: CompareRequest) -> 
         });
     }
     let requests = async {
-        let mut report = Report::default();
         loop {
             match worker.receiver.receive().await? {
                 FromAgent::Relay { side, data } => {
                     senders.get_mut(usize::from(side)).ok_or(GuestError::Unexpected)?.send(&ToAgent::Data(data)).await?;
                 }
-                FromAgent::Done => return Ok(report),
+                FromAgent::Done => return Ok(()),
                 other => report.add(other)?,
             }
         }
     };
     tokio::select! {
-        report = requests => report,
+        result = requests => result,
         failed = futures_util::future::try_join_all(responses) => Err(failed.err().unwrap_or(GuestError::Unexpected).into()),
     }
 }
