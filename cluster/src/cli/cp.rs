@@ -10,7 +10,10 @@ use std::process::ExitCode;
 
 use agent::archive::{pack, unpack_entry};
 use agent::protocol::{FromAgent, PIECE, REVISION_LONG, ToAgent};
+use agent::sandbox::{FileOperation, FileOrder};
 use clap::Args;
+use rustix::fs::FileType;
+use rustix::io::Errno;
 use tokio::sync::mpsc;
 
 use super::destination::Destination;
@@ -114,7 +117,7 @@ async fn put(from: &Path, id: &str, path: String, context: &Context) -> Result<V
     }
     let (source, name) = source_of(from).map_err(input)?;
     let mut guest = guest::connect(id, context).await?;
-    guest.sender.send(&ToAgent::Put { path }).await?;
+    guest.sender.send(&ToAgent::Put { path: path.clone() }).await?;
     let (sender, mut pieces) = mpsc::channel(CHUNKS_BUFFERED);
     let packing = tokio::task::spawn_blocking(move || {
         let mut builder = tar::Builder::new(ChunkWriter { sender, buffer: Vec::with_capacity(PIECE) });
@@ -133,12 +136,32 @@ async fn put(from: &Path, id: &str, path: String, context: &Context) -> Result<V
     match answer {
         Ok(FromAgent::Done) => Ok(skipped),
         Ok(_) => Err(GuestError::Unexpected.into()),
+        // The agent sends this text for every destination that is not a directory.
+        Err(GuestError::Failed(mut failed)) if failed.message == format!("directory {path} not found in the guest") => {
+            if is_blocked_by_file(&mut guest, &path).await {
+                failed.message = format!("{path} is not a directory; cp copies into an existing directory, and cannot rename");
+            }
+            Err(GuestError::Failed(failed).into())
+        }
         // Agents of earlier releases send only this text, without the cause.
         Err(GuestError::Failed(mut failed)) if failed.errno == 0 && failed.message.starts_with("failed to unpack") => {
             failed.message.push_str("; the template's agent is too old to say why, so check whether the disk is full");
             Err(GuestError::Failed(failed).into())
         }
         Err(error) => Err(error.into()),
+    }
+}
+
+/// Whether a path in the machine, or one of its ancestors, exists and is not a directory. `false` if the agent cannot tell.
+async fn is_blocked_by_file(guest: &mut guest::Guest, path: &str) -> bool {
+    let order = FileOrder { user: None, path: path.to_owned(), operation: FileOperation::Describe };
+    if guest.sender.send(&ToAgent::File(order)).await.is_err() {
+        return false;
+    }
+    match guest.receiver.receive().await {
+        Ok(FromAgent::File(entry)) => FileType::from_raw_mode(entry.mode) != FileType::Directory,
+        Err(GuestError::Failed(failed)) => failed.errno == Errno::NOTDIR.raw_os_error(),
+        _ => false,
     }
 }
 

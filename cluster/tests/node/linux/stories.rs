@@ -67,7 +67,14 @@ fn real_children_have_their_own_identity_and_files() {
     assert_eq!(copied.code, Some(0), "{copied:?}");
     assert_eq!(std::fs::read(back.path().join("tree/below/file")).unwrap(), vec![7; 300_000]);
     assert_eq!(std::fs::read_link(back.path().join("tree/link")).unwrap().to_str(), Some("below/file"));
-    assert_eq!(node.cli(&["cp", tree.to_str().unwrap(), &format!("{one}:/nowhere")]).code, Some(4));
+    for (to, cause) in [
+        ("/nowhere", "directory /nowhere not found"),
+        ("/root/tree/below/file", "file is not a directory"),
+        ("/root/tree/below/file/", "file/ is not a directory"),
+    ] {
+        let copied = node.cli(&["cp", tree.to_str().unwrap(), &format!("{one}:{to}")]);
+        assert!(copied.code == Some(4) && copied.err.contains(cause), "{copied:?}");
+    }
 
     let shown = node.json(&["show", one]);
     let ready = &shown["machine"]["ready"];
