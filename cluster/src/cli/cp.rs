@@ -118,6 +118,8 @@ async fn put(from: &Path, id: &str, path: String, context: &Context) -> Result<V
     let (source, name) = source_of(from).map_err(input)?;
     let mut guest = guest::connect(id, context).await?;
     guest.sender.send(&ToAgent::Put { path: path.clone() }).await?;
+    let is_directory = source.is_dir();
+    let midway = |error: CliError| failed_midway(error, is_directory);
     let (sender, mut pieces) = mpsc::channel(CHUNKS_BUFFERED);
     let packing = tokio::task::spawn_blocking(move || {
         let mut builder = tar::Builder::new(ChunkWriter { sender, buffer: Vec::with_capacity(PIECE) });
@@ -127,15 +129,15 @@ async fn put(from: &Path, id: &str, path: String, context: &Context) -> Result<V
         Ok(skipped)
     });
     while let Some(piece) = pieces.recv().await {
-        guest.sender.send(&ToAgent::Data(piece)).await?;
+        guest.sender.send(&ToAgent::Data(piece)).await.map_err(|error| midway(error.into()))?;
     }
     let packed = packing.await.map_err(io::Error::other).and_then(|packed| packed);
-    guest.sender.send(&ToAgent::DataEnd).await?;
+    guest.sender.send(&ToAgent::DataEnd).await.map_err(|error| midway(error.into()))?;
     let answer = guest.receiver.receive().await;
-    let skipped = packed.map_err(input)?;
+    let skipped = packed.map_err(input).map_err(midway)?;
     match answer {
         Ok(FromAgent::Done) => Ok(skipped),
-        Ok(_) => Err(GuestError::Unexpected.into()),
+        Ok(_) => Err(midway(GuestError::Unexpected.into())),
         // The agent sends this text for every destination that is not a directory.
         Err(GuestError::Failed(mut failed)) if failed.message == format!("directory {path} not found in the guest") => {
             if is_blocked_by_file(&mut guest, &path).await {
@@ -146,10 +148,15 @@ async fn put(from: &Path, id: &str, path: String, context: &Context) -> Result<V
         // Agents of earlier releases send only this text, without the cause.
         Err(GuestError::Failed(mut failed)) if failed.errno == 0 && failed.message.starts_with("failed to unpack") => {
             failed.message.push_str("; the template's agent is too old to say why, so check whether the disk is full");
-            Err(GuestError::Failed(failed).into())
+            Err(midway(GuestError::Failed(failed).into()))
         }
-        Err(error) => Err(error.into()),
+        Err(error) => Err(midway(error.into())),
     }
+}
+
+/// Returns the error for a copy that has started. Files are replaced one by one, so a directory may be partly copied.
+fn failed_midway(error: CliError, is_directory: bool) -> CliError {
+    if is_directory { CliError::PartialCopy(Box::new(error)) } else { error }
 }
 
 /// Whether a path in the machine, or one of its ancestors, exists and is not a directory. `false` if the agent cannot tell.
@@ -184,6 +191,7 @@ async fn get(id: &str, path: String, to: PathBuf, context: &Context) -> Result<(
     let mut guest = guest::connect(id, context).await?;
     // Unpack only the file or directory with the requested name, whatever else the guest sends.
     let requested = Path::new(&path).file_name().map_or_else(|| "root".into(), ToOwned::to_owned);
+    let copy = to.join(&requested);
     // An older agent does not support sparse files, and sends their holes as zeros.
     let knows_holes = guest.revision().await? >= REVISION_LONG;
     guest.sender.send(&if knows_holes { ToAgent::GetSparse { path } } else { ToAgent::Get { path } }).await?;
@@ -208,8 +216,8 @@ async fn get(id: &str, path: String, to: PathBuf, context: &Context) -> Result<(
     };
     drop(sender);
     let unpacked = unpacking.await.map_err(io::Error::other).and_then(|unpacked| unpacked);
-    received?;
-    unpacked.map_err(output)
+    let result = received.map_err(CliError::from).and(unpacked.map_err(output));
+    result.map_err(|error| failed_midway(error, copy.is_dir()))
 }
 
 /// Reads a tar archive of a single file from a guest, and writes that file's content to `to`.

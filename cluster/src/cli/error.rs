@@ -72,6 +72,9 @@ pub enum CliError {
         /// Underlying error.
         source: io::Error,
     },
+    /// The copy of a directory failed after it had started. Has the codes and the remedy of its cause.
+    #[error("{0}; any files that were already copied completely remain in the destination")]
+    PartialCopy(Box<CliError>),
     /// The root file system could not be built.
     #[error(transparent)]
     Rootfs(#[from] RootfsError),
@@ -135,6 +138,7 @@ impl CliError {
             Self::Client(error) => error.exit_code(),
             Self::Command(error) => error.exit_code(),
             Self::Rootfs(error) => error.exit_code(),
+            Self::PartialCopy(error) => error.code(),
             Self::Path(_) => Code::Usage,
             Self::Admission(member::join::JoinError::Refused { .. } | member::join::JoinError::Clocks { .. }) => Code::Refused,
             Self::Admission(_) => Code::Unreachable,
@@ -156,6 +160,7 @@ impl CliError {
         let reason = if let Self::Command(error) = self { error.reason() } else { None };
         let (code, remedy) = match self {
             Self::Client(error) => return error.body(),
+            Self::PartialCopy(error) => return ErrorBody { message: self.to_string(), ..error.body() },
             Self::Path(error) => ("NO_PATH", error.remedy().to_owned()),
             Self::Data(error) => ("DATA_DIRECTORY", error.remedy().to_owned()),
             Self::Join(error) => ("NETWORK", error.remedy()),

@@ -162,6 +162,11 @@ async fn real_files_are_written_read_and_watched_without_a_program() {
     let copied = node.cli(&["cp", source.to_str().unwrap(), &format!("{machine}:/small")]);
     assert!(copied.code == Some(4) && copied.err.contains("/small/a: the disk is full"), "{copied:?}");
     assert_eq!(sh(&node, machine, "echo $(ls -A /small) $(stat -c %s /small/a)"), "a 1572864");
+    assert!(!copied.err.contains("remain in the destination"), "{copied:?}");
+    let tree = tempfile::tempdir().unwrap();
+    std::fs::copy(&source, tree.path().join("a")).unwrap();
+    let copied = node.cli(&["cp", tree.path().to_str().unwrap(), &format!("{machine}:/small")]);
+    assert!(copied.code == Some(4) && copied.err.contains("remain in the destination"), "{copied:?}");
     for (user, path, operation, errno) in [
         ("sam", "none", FileOperation::Describe, 2),
         ("sam", "notes/x", FileOperation::MakeDirectory, 20),
