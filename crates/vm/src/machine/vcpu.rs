@@ -187,7 +187,8 @@ impl VcpuThread {
         let panic = String::from_utf8_lossy(&printed).lines().rev().find(|line| line.contains(PANIC)).map(str::to_owned);
         match panic {
             Some(line) => self.ended(Reason::GuestPanic, line),
-            None => self.ended(Reason::GuestShutdown, "the guest kernel reset the machine".to_owned()),
+            // The agent powers off with a reset, which looks the same as a reboot here.
+            None => self.ended(Reason::GuestShutdown, "the guest powered off, halted or rebooted".to_owned()),
         }
     }
 
