@@ -100,6 +100,12 @@ fn real_history_follows_a_machine_through_rollbacks_nodes_and_restarts() {
     assert!(first.cli(&["adopt", &stranger, "--as", &id]).err.contains("same lineage"));
     first.json(&["claim", &id, "once"]);
     assert_eq!(first.cli(&["rollback", &stranger, "--output", "json"]).error_code(), "UNKNOWN_CHECKPOINT");
+    let heir = branch(first, &stranger);
+    let left = checkpoint(first, &stranger, "before the adoption");
+    first.json(&["adopt", &heir, "--as", &stranger]);
+    let said = first.cli(&["rollback", &stranger]);
+    assert!(said.err.contains(&format!("checkpoint {left} was left behind")), "{said:?}");
+    first.json(&["rollback", &stranger, &left]);
     first.json(&["checkpoint", "--remove", &one]);
     let is_stored =
         |host: usize| Stored::of(cluster.node(host).path()).names().iter().any(|name| name.ends_with(&one.replace('-', "")));

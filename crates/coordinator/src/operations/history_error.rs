@@ -4,6 +4,7 @@ use api::ErrorCode;
 use node::guest::client::GuestError;
 use thiserror::Error;
 use types::MachineId;
+use uuid::Uuid;
 
 /// Reason why a diff, merge, checkpoint, rollback, adoption or move failed.
 #[derive(Clone, Debug, Error)]
@@ -13,6 +14,8 @@ pub enum HistoryError {
     UnknownCheckpoint(String),
     #[error("machine {0} has no checkpoint")]
     NoCheckpoint(MachineId),
+    #[error("machine {id} does not descend from any checkpoint; its checkpoint {checkpoint} was left behind")]
+    CheckpointLeftBehind { id: MachineId, checkpoint: Uuid },
     #[error("no template, machine or checkpoint {0:?} found")]
     UnknownSide(String),
     #[error("{0} and {1} have no known common ancestor")]
@@ -44,7 +47,9 @@ impl HistoryError {
     #[must_use]
     pub fn code(&self) -> ErrorCode {
         match self {
-            Self::UnknownCheckpoint(_) | Self::NoCheckpoint(_) => ErrorCode::UnknownCheckpoint,
+            Self::UnknownCheckpoint(_) | Self::NoCheckpoint(_) | Self::CheckpointLeftBehind { .. } => {
+                ErrorCode::UnknownCheckpoint
+            }
             Self::UnknownSide(_) => ErrorCode::UnknownMachine,
             Self::Unrelated(..) | Self::AncestorGone(_) => ErrorCode::NoAncestor,
             Self::Unfit { .. } | Self::PathInMount { .. } | Self::PathBehindLink { .. } => ErrorCode::Refused,
@@ -60,6 +65,7 @@ impl HistoryError {
         match self {
             Self::UnknownCheckpoint(_) => "`farfork log ID` lists a machine's checkpoints, which are kept for 7 days",
             Self::NoCheckpoint(_) => "save one with `farfork checkpoint ID`",
+            Self::CheckpointLeftBehind { .. } => "name the checkpoint to return to it: farfork rollback ID CHECKPOINT",
             Self::UnknownSide(_) => "`farfork ls`, `farfork template ls` and `farfork log ID` list them",
             Self::Unrelated(..) | Self::AncestorGone(_) => {
                 "name a checkpoint or template to start from: farfork diff OLD NEW, or farfork merge --base OLD"

@@ -2,6 +2,7 @@
 
 use api::Caller;
 use api::wire::{Event, EventKind, ForkRequest, ForkSource, History, MachineAnswer, RolledBack, Terms};
+use control::State;
 use node::NodeError;
 use node::history;
 use node::registry::{Machine, MachineState};
@@ -41,7 +42,8 @@ impl Operations {
                 return Err(HistoryError::Unfit { action: "roll back", id, why: "it writes to a volume" }.into());
             }
             let last = machine.history.events.iter().rfind(|event| event.kind == EventKind::Checkpoint);
-            let wanted = checkpoint.or(last.map(|event| event.id.to_string())).ok_or(HistoryError::NoCheckpoint(id))?;
+            let wanted =
+                checkpoint.or(last.map(|event| event.id.to_string())).ok_or_else(|| no_default_checkpoint(&state, id))?;
             let saved = find_checkpoint(&state, &caller, &wanted)?;
             if saved.history.root != machine.history.root {
                 return Err(
@@ -159,6 +161,15 @@ impl Operations {
             self.run_unlimited(move |service| service.resume_vcpus(child, ends)).await?;
         }
         adopted
+    }
+}
+
+/// Returns the error for a machine whose history has no checkpoint. An adoption replaces the history, so the machine's ID may
+/// still have some.
+fn no_default_checkpoint(state: &State, id: MachineId) -> HistoryError {
+    match state.histories.checkpoints.iter().rfind(|(_, checkpoint)| checkpoint.machine == Some(id)) {
+        Some((checkpoint, _)) => HistoryError::CheckpointLeftBehind { id, checkpoint: *checkpoint },
+        None => HistoryError::NoCheckpoint(id),
     }
 }
 
