@@ -3,7 +3,7 @@
 use api::ErrorCode;
 use control::command::Refusal;
 use thiserror::Error;
-use types::{FullName, MachineId, NodeId};
+use types::{FullName, MachineId, Name, NodeId};
 
 use crate::outputs::StoreError;
 use crate::raft::ConsensusError;
@@ -68,6 +68,8 @@ pub enum ClusterError {
     OlderNode(String, &'static str),
     #[error("the latest data of volume {name} is on node {node}, which does not supply it: {detail}")]
     VolumeUnavailable { name: FullName, node: String, detail: String },
+    #[error("volume {name} is in use: machine {machine} on node {node} writes to it")]
+    VolumeInUse { name: Name, machine: MachineId, node: String },
 }
 
 impl ClusterError {
@@ -82,7 +84,7 @@ impl ClusterError {
             Self::Consensus(ConsensusError::Stopped { .. }) => ErrorCode::LogFailed,
             Self::Refused(Refusal::UnknownVolume(_)) => ErrorCode::UnknownVolume,
             Self::Refused(Refusal::VolumeExists(_)) => ErrorCode::NameTaken,
-            Self::Refused(Refusal::VolumeLocked { .. }) => ErrorCode::VolumeInUse,
+            Self::Refused(Refusal::VolumeLocked { .. }) | Self::VolumeInUse { .. } => ErrorCode::VolumeInUse,
             Self::Refused(Refusal::UnknownSecret(_)) => ErrorCode::UnknownSecret,
             Self::Refused(_) => ErrorCode::Refused,
             Self::VolumeUnavailable { .. } => ErrorCode::SourceLost,
@@ -150,6 +152,7 @@ impl ClusterError {
             Self::VolumeUnavailable { .. } => {
                 "start that node; if it is permanently gone, revoke it, and the volume returns to its last copy on another node"
             }
+            Self::VolumeInUse { .. } => "kill that machine first; others can mount the volume with :ro or :cow meanwhile",
             Self::LastVote(_) => "add another voter first: a cluster without voters can never commit a change",
             Self::LocalImage { .. } => {
                 "add the image to the cluster with `farfork image save` or `template build`, and fork it by that name"

@@ -122,6 +122,11 @@ fn real_persistent_volume_has_one_writer_and_survives_a_crash() {
     {
         refused(node, arguments, "VOLUME_IN_USE");
     }
+    let in_use = format!("volume home is in use: machine {first} on node node-0 writes to it");
+    refused(node, &["volume", "rm", "home"], &in_use);
+    refused(node, &["fork", BASE.name, "--volume", "home:/h", "--on", "node-1"], &format!("node node-1: {in_use}"));
+    let said = node.cli(&["fork", BASE.name, "--volume", "home:/h"]);
+    assert!(said.err.contains(&in_use) && !said.err.contains(" 1 on node "), "{said:?}");
     refused(node, &["rollback", &first], "it writes to a volume");
     refused(node, &["move", &first, "--to", "node-1"], "it writes to a volume");
     assert_eq!(listed(node)["writer"]["machine"], first);

@@ -101,7 +101,7 @@ impl Volumes {
         let (name, (volume, version)) = (name.clone(), publish::find(&*self.member.read().await?, name)?);
         let (key, node) = (ImageKey { tenant: name.tenant.clone(), digest: volume.digest }, self.member.node());
         if let Some(state::Writer { node, machine }) = volume.writer.filter(|_| wanted.is_persistent()) {
-            return Err(ClusterError::from(Refusal::VolumeLocked { name: name.name, machine, node }).into());
+            return Err(self.with_node_name(Refusal::VolumeLocked { name: name.name, machine, node }.into()).into());
         }
         if !wanted.is_persistent() && !version.users.contains(&node) {
             self.propose(&name.tenant, VolumeStep::Uses(key.digest, true)).await?;
@@ -161,8 +161,19 @@ impl Volumes {
         // The cluster keeps an idempotency key for a day. The frequent steps can be repeated, and need none.
         let is_repeatable = matches!(step, VolumeStep::Commit { .. } | VolumeStep::Copied(_) | VolumeStep::Uses(..));
         let command = Command::Volume { tenant: tenant.clone(), node: self.member.node(), step };
-        self.member.propose_with((!is_repeatable).then(Uuid::now_v7), command).await?;
+        let proposed = self.member.propose_with((!is_repeatable).then(Uuid::now_v7), command).await;
+        proposed.map_err(|error| self.with_node_name(error))?;
         self.listed.lock().extend(file);
         Ok(())
+    }
+
+    /// Replaces the ID of a writer's node with its name. Other errors are unchanged.
+    fn with_node_name(&self, error: ClusterError) -> ClusterError {
+        match error {
+            ClusterError::Refused(Refusal::VolumeLocked { name, machine, node }) => {
+                ClusterError::VolumeInUse { name, machine, node: name_of(&self.member.consensus.stale(), node) }
+            }
+            other => other,
+        }
     }
 }

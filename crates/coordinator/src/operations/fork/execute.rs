@@ -18,6 +18,7 @@ use super::local::{order, with_node};
 use super::remote::{Elevated, send_to_member};
 use super::route::{Facts, Placement, Route, Stage, part, place_elsewhere, route};
 use crate::error::ClusterError;
+use crate::member::placing::name_of;
 use crate::operations::{OperationError, Operations};
 use crate::raft::ConsensusError;
 
@@ -109,7 +110,7 @@ impl Operations {
             },
             Route::Holder { image, node, part } => match self.start_part(caller, node, *part).await {
                 Err(error) if error.is_one_of(&NOT_STARTED) => Continue(Stage::Placement(image)),
-                result => Break(merge(vec![(node, 1, result)], None, attempts.latest)?),
+                result => Break(merge(&self.member()?.consensus.stale(), vec![(node, 1, result)], None, attempts.latest)?),
             },
             Route::Placed(placement) => Break(self.start_placed(caller, request, *placement, attempts.latest).await?),
             Route::Member { image, node, state } => {
@@ -190,7 +191,7 @@ impl Operations {
             results.retain(|part| !is_unstarted(part));
             results.extend(more);
         }
-        merge(results, unplaced, began)
+        merge(&self.member()?.consensus.stale(), results, unplaced, began)
     }
 
     /// Tells the nodes that lack the image to open it, then starts all shares concurrently.
@@ -253,7 +254,8 @@ impl Operations {
         let member = self.member()?;
         let elevated = Elevated::for_checked_request(caller);
         let result = send_to_member(member, &elevated, node, request).await?;
-        let answer = result.map_err(|error| OperationError::Elsewhere(Box::new(error.of(format!("node {node}")))))?;
+        let answer =
+            result.map_err(|error| OperationError::Elsewhere(Box::new(error.of(format!("node {}", name_of(state, node))))))?;
         let on = Some(OtherNode { node, address: state.nodes[&node].facts.address.to_string() });
         Ok(ForkAnswer { on, ..with_node(answer, node) })
     }
@@ -306,8 +308,9 @@ impl Operations {
 }
 
 /// Combines the responses of all nodes. Fails if no node started a child.
-fn merge(parts: Vec<Part>, unplaced: Option<Failure>, began: Instant) -> Result<ForkAnswer, OperationError> {
+fn merge(state: &State, parts: Vec<Part>, unplaced: Option<Failure>, began: Instant) -> Result<ForkAnswer, OperationError> {
     let (mut whole, mut failures): (Option<ForkAnswer>, Vec<Failure>) = (None, Vec::new());
+    let is_split = parts.len() > 1 || unplaced.is_some();
     for (node, count, result) in parts {
         match result.map(|answer| with_node(answer, node)) {
             Ok(mut answer) => {
@@ -320,7 +323,10 @@ fn merge(parts: Vec<Part>, unplaced: Option<Failure>, began: Instant) -> Result<
                     None => whole = Some(answer),
                 }
             }
-            Err(error) => failures.push(error.of(format!("{count} on node {node}"))),
+            Err(error) => {
+                let name = name_of(state, node);
+                failures.push(error.of(if is_split { format!("{count} on node {name}") } else { format!("node {name}") }));
+            }
         }
     }
     failures.extend(unplaced);
