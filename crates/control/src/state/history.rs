@@ -13,6 +13,11 @@ use crate::clock::Tick;
 /// Maximum number of claims of a lineage, and of a tenant.
 const LINEAGE_CLAIMS_MAX: usize = 1000;
 const CLAIMS_MAX: usize = 20_000;
+/// Maximum number of checkpoints of a tenant, including the states of branches and merges.
+pub(crate) const CHECKPOINTS_MAX: usize = 4096;
+/// Number of a tenant's checkpoints beyond which the states of merges are dropped. The margin to [`CHECKPOINTS_MAX`] absorbs
+/// concurrent additions, and those of older nodes.
+const CHECKPOINTS_WITH_MERGES_MAX: usize = CHECKPOINTS_MAX - 256;
 
 /// Checkpoints, claims and handovers of the cluster. The maps are shared because the state is cloned often.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -119,7 +124,31 @@ pub enum HistoryStep {
     Advance(Uuid, HandoverStage),
 }
 
+impl Checkpoint {
+    /// The state of a merge has the ID of a pair of machines, and no history.
+    fn is_merge_state(&self) -> bool {
+        self.machine.is_some() && self.history.expose().is_empty()
+    }
+}
+
 impl Histories {
+    /// Returns the oldest states of merges, which a node must remove before it adds a checkpoint of any kind.
+    /// [`HistoryStep::AddCheckpoint`] drops by age alone, and older nodes must apply it in the same way.
+    #[must_use]
+    pub fn merge_states_to_drop(&self, tenant: &Tenant) -> Vec<Uuid> {
+        let own = || self.checkpoints.iter().filter(|(_, checkpoint)| checkpoint.tenant == *tenant);
+        let excess = (own().count() + 1).saturating_sub(CHECKPOINTS_WITH_MERGES_MAX);
+        own().filter(|(_, checkpoint)| checkpoint.is_merge_state()).map(|(id, _)| *id).take(excess).collect()
+    }
+
+    /// Returns whether a tenant's other checkpoints leave room for the state of a merge.
+    #[must_use]
+    pub fn has_room_for_merge_state(&self, tenant: &Tenant) -> bool {
+        let others =
+            self.checkpoints.values().filter(|checkpoint| checkpoint.tenant == *tenant && !checkpoint.is_merge_state());
+        others.count() < CHECKPOINTS_WITH_MERGES_MAX
+    }
+
     /// Returns the limit that one more claim would exceed: that of its lineage, or that of its tenant.
     #[must_use]
     pub fn claim_limit_reached(&self, key: &ClaimKey) -> Option<usize> {

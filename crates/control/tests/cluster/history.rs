@@ -1,11 +1,12 @@
 //! Checkpoints, claims and handovers.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use control::State;
 use control::command::{Answer, Command, Refusal};
 use control::state::HandoverStage::{Cancelled, Settled, Started, Taken};
-use control::state::{ClaimKey, HandoverStage, Histories, HistoryStep};
+use control::state::{Checkpoint, ClaimKey, HandoverStage, Histories, HistoryStep};
 use types::{MachineId, Tenant};
 use uuid::Uuid;
 
@@ -114,6 +115,34 @@ fn checkpoints_are_bounded_for_each_machine_and_tenant_and_in_time() {
     assert!(cluster.state.histories.checkpoints.keys().map(Uuid::as_u128).eq([0].into_iter().chain(104..4200)));
     cluster.wait(DAY * 6);
     assert_eq!(cluster.state.histories.checkpoints.len(), 4096);
+}
+
+#[test]
+fn merge_states_are_dropped_before_other_checkpoints() {
+    let tenant = Tenant::default();
+    // The oldest entries are checkpoints and states at branches; the rest are states of merges.
+    let histories = |others: u128, total: u128| {
+        let entry = |id: u128| {
+            let is_branch = id == 0;
+            let history = if is_branch || id >= others { "" } else { "its history" };
+            let checkpoint = Checkpoint {
+                tenant: tenant.clone(),
+                machine: (!is_branch).then_some(machine(id)),
+                history: history.to_owned().into(),
+                at: control::Tick::default(),
+            };
+            (Uuid::from_u128(id), Arc::new(checkpoint))
+        };
+        Histories { checkpoints: Arc::new((0..total).map(entry).collect()), ..Histories::default() }
+    };
+    assert!(histories(10, 3839).merge_states_to_drop(&tenant).is_empty());
+    let full = histories(10, 3841);
+    assert_eq!(full.merge_states_to_drop(&tenant), [10, 11].map(Uuid::from_u128));
+    assert!(full.has_room_for_merge_state(&tenant));
+    assert!(full.merge_states_to_drop(&"other".parse().unwrap()).is_empty());
+    let crowded = histories(3840, 3841);
+    assert_eq!(crowded.merge_states_to_drop(&tenant), [Uuid::from_u128(3840)]);
+    assert!(!crowded.has_room_for_merge_state(&tenant));
 }
 
 #[test]

@@ -9,7 +9,7 @@ use control::State;
 use control::state::{self, HistoryStep};
 use node::history::{self, Ancestor};
 use node::{NodeError, ShortId};
-use types::{FullName, MachineId, Tenant};
+use types::{FullName, MachineId, Secret, Tenant};
 use uuid::Uuid;
 
 use super::claims::claims_of;
@@ -88,7 +88,7 @@ impl Operations {
             });
             let history = history::with_event(&saving.await?, event.clone());
             let history = serde_json::to_string(&history).expect("a history serializes to JSON").into();
-            own.commit_history(HistoryStep::AddCheckpoint { id: event.id, tenant, machine: Some(id), history }).await?;
+            own.add_checkpoint(event.id, tenant, Some(id), history).await?;
             own.host().service().machines().add_event(event.clone(), &[])?;
             Ok(Checkpoint {
                 id: event.id,
@@ -99,6 +99,21 @@ impl Operations {
             })
         })
         .await
+    }
+
+    /// Records a checkpoint, or the state of a branch or merge. Near the tenant's limit, first removes old states of merges.
+    pub(super) async fn add_checkpoint(
+        &self,
+        id: Uuid,
+        tenant: Tenant,
+        machine: Option<MachineId>,
+        history: Secret,
+    ) -> Result<(), ClusterError> {
+        let dropped = self.member()?.read().await?.histories.merge_states_to_drop(&tenant);
+        for state in dropped {
+            self.commit_history(HistoryStep::RemoveCheckpoint(state)).await?;
+        }
+        self.commit_history(HistoryStep::AddCheckpoint { id, tenant, machine, history }).await
     }
 
     /// Removes a checkpoint.
@@ -151,8 +166,7 @@ impl Operations {
                     Err(error) => return Err(error),
                 }
             }
-            let step = HistoryStep::AddCheckpoint { id: state, tenant, machine: None, history: String::new().into() };
-            Ok(self.commit_history(step).await?)
+            Ok(self.add_checkpoint(state, tenant, None, String::new().into()).await?)
         };
         if let Err(error) = saving.await {
             tracing::warn!(machine = %id, %error, "cannot save the state at a machine's branch; merges will need --base");

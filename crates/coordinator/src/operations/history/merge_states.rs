@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use api::ErrorCode;
 use api::wire::{Effect, Event, EventKind, History};
-use control::state::HistoryStep;
 use node::NodeError;
 use node::history::{self, Merged};
 use node::registry::MachineState;
@@ -100,8 +100,10 @@ impl Operations {
     ) -> Result<(), OperationError> {
         let machine = self.known_here(id)?;
         let is_member = self.member().is_ok();
-        if is_member {
-            self.state_with_histories().await?;
+        if is_member && !self.state_with_histories().await?.histories.has_room_for_merge_state(&machine.tenant) {
+            let message = format!("tenant {} is close to its limit on checkpoints", machine.tenant);
+            let remedy = "remove checkpoints that are no longer needed (farfork checkpoint --remove)";
+            return Err(OperationError::new(ErrorCode::QuotaExceeded, message, remedy));
         }
         self.check_storage_quota(&machine.tenant).await?;
         self.until_settled(machine.image).await?;
@@ -113,9 +115,7 @@ impl Operations {
         self.release_image(saving.await?.image.facts.id).await?;
         if is_member {
             // Without a history, the entry is not listed as a checkpoint.
-            let history = String::new().into();
-            let step = HistoryStep::AddCheckpoint { id: state, tenant: machine.tenant.clone(), machine: Some(pair), history };
-            self.commit_history(step).await?;
+            self.add_checkpoint(state, machine.tenant.clone(), Some(pair), String::new().into()).await?;
         } else {
             tokio::spawn(self.clone().sweep_merge_states(state));
         }
