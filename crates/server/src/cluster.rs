@@ -118,8 +118,9 @@ pub(crate) async fn change(
         "revoke" => Change::Revoke,
         _ => return Err(ApiError::unknown_route()),
     };
-    app.operations().change_node(&given, change, forwarded.map(|Extension(from)| from)).await?;
-    show(Shared(app), QueryOf(StaleQuery { stale: true })).await
+    let warnings = app.operations().change_node(&given, change, forwarded.map(|Extension(from)| from)).await?;
+    let Json(cluster) = show(Shared(app), QueryOf(StaleQuery { stale: true })).await?;
+    Ok(Json(ClusterAnswer { warnings, ..cluster }))
 }
 
 /// Removes a lost or empty node from the cluster
@@ -142,8 +143,9 @@ pub(crate) async fn remove(
     forwarded: Option<Extension<Forwarded>>,
     PathText(given): PathText,
 ) -> Result<Json<ClusterAnswer>, ApiError> {
-    app.operations().change_node(&given, Change::Remove, forwarded.map(|Extension(from)| from)).await?;
-    show(Shared(app), QueryOf(StaleQuery { stale: true })).await
+    let warnings = app.operations().change_node(&given, Change::Remove, forwarded.map(|Extension(from)| from)).await?;
+    let Json(cluster) = show(Shared(app), QueryOf(StaleQuery { stale: true })).await?;
+    Ok(Json(ClusterAnswer { warnings, ..cluster }))
 }
 
 /// Explains where machines of a template, of an image, or of a machine's image would run now

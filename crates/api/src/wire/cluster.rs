@@ -23,6 +23,9 @@ pub struct ClusterAnswer {
     pub time_ms: u64,
     /// Whether this is only the responding node's local view, which may be out of date.
     pub is_stale: bool,
+    /// After a node was removed or revoked: warnings that name the jobs whose outputs no available node has.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 /// Role of a node in its cluster: a `voter` takes part in decisions, a `learner` only follows them.

@@ -1,4 +1,4 @@
-//! Explains why a draining node is not drained yet.
+//! Explains why a draining node is not drained yet, and what is lost when a node is removed.
 
 use std::collections::BTreeMap;
 
@@ -54,6 +54,13 @@ pub(super) fn waits_for_in_state(state: &State, node: NodeId, caller: &Caller) -
     if is_draining { shorten(only_copies(state, node, caller)) } else { Vec::new() }
 }
 
+/// Returns a warning for each job that loses outputs when `node` leaves the cluster.
+pub(super) fn lost_outputs(state: &State, node: NodeId) -> Vec<String> {
+    let is_available = |id: &NodeId| state.nodes.get(id).is_some_and(|node| node.life != Life::Lost);
+    let jobs = state.jobs_with_last_output_on(node, is_available);
+    shorten(jobs.iter().map(|job| format!("job {job} had outputs on that node that no available node has")).collect())
+}
+
 /// Describes the data that `node` has, and no node that stays in the cluster.
 fn only_copies(state: &State, node: NodeId, caller: &Caller) -> Vec<String> {
     let stays = |id: &NodeId| state.nodes.get(id).is_some_and(|node| node.life != Life::Lost && !node.is_draining);
@@ -85,7 +92,15 @@ fn only_copies(state: &State, node: NodeId, caller: &Caller) -> Vec<String> {
     let has_destination = state.nodes.values().any(control::state::Node::is_open);
     let why =
         if has_destination { "has not been copied to another node yet" } else { "cannot be copied: no other node is open" };
-    data.into_iter().map(|what| format!("{what} {why}")).collect()
+    let mut causes: Vec<String> = data.into_iter().map(|what| format!("{what} {why}")).collect();
+    for job in state.jobs_with_last_output_on(node, stays) {
+        if caller.sees(&state.jobs[&job].spec.image.tenant) {
+            causes.push(format!(
+                "job {job} has outputs that no remaining node has, and outputs are not copied; save them, then run `farfork job rm`"
+            ));
+        }
+    }
+    causes
 }
 
 fn shorten(mut causes: Vec<String>) -> Vec<String> {

@@ -15,7 +15,7 @@ use node::{NodeError, ShortId};
 use types::{FullName, Name, NodeId};
 use uuid::Uuid;
 
-use super::drain::waits_for_in_state;
+use super::drain::{lost_outputs, waits_for_in_state};
 use super::fork::check_amounts;
 use super::{OperationError, Operations};
 use crate::error::ClusterError;
@@ -92,6 +92,7 @@ impl Operations {
             applied,
             time_ms: state.time.0,
             is_stale,
+            warnings: Vec::new(),
         })
     }
 
@@ -120,12 +121,12 @@ impl Operations {
     }
 
     /// Changes a node's status in the cluster. The node is given by its name, its ID or a suffix of its ID. `by` is the node
-    /// that forwarded the request, if any.
+    /// that forwarded the request, if any. Returns warnings about data that has left the cluster with the node.
     ///
     /// # Errors
     /// [`OperationError`] if the node is not found, or the cluster refuses. Nothing has changed, unless the error says that the
     /// outcome is unknown.
-    pub async fn change_node(&self, given: &str, change: Change, by: Option<Forwarded>) -> Result<(), OperationError> {
+    pub async fn change_node(&self, given: &str, change: Change, by: Option<Forwarded>) -> Result<Vec<String>, OperationError> {
         Forwarded::check_voter(by)?;
         let member = self.member()?;
         let node = match Membership::find(&*member.read().await?, given) {
@@ -145,7 +146,10 @@ impl Operations {
             Change::Revoke => Command::Revoke { node },
             Change::Remove => Command::Remove { node },
         };
-        let Err(error) = propose_change(member, command).await else { return Ok(()) };
+        let Err(error) = propose_change(member, command).await else {
+            let has_left = matches!(change, Change::Revoke | Change::Remove);
+            return Ok(if has_left { lost_outputs(&member.consensus.stale(), node) } else { Vec::new() });
+        };
         // The cluster has one refusal for a volume's writer and for its only copy.
         let is_for_volume = matches!(error, ClusterError::Refused(Refusal::HasVolume { .. }));
         let error = OperationError::from(error);

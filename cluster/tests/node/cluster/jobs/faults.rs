@@ -109,6 +109,28 @@ fn all_tasks_succeed_while_nodes_drain_and_restart() {
 }
 
 #[test]
+fn drain_and_removal_name_the_jobs_whose_last_outputs_a_node_has() {
+    let cluster = fakes_of("jobs-last", 3, 1);
+    let node = cluster.node(0);
+    // A draining node gets neither tasks nor copies, so each output is on both of the others.
+    node.json(&["node", "drain", "node-0"]);
+    let id = submit_ok(node, &job(2, &["sleep", "1"]));
+    ended(node, &id);
+    node.json(&["node", "undrain", "node-0"]);
+    let revoked = node.cli(&["node", "revoke", "node-2"]);
+    assert!(revoked.code == Some(0) && !revoked.err.contains(&id), "{revoked:?}");
+    let draining = node.cli(&["node", "drain", "node-1"]);
+    assert!(draining.out.contains(&format!("node-1: job {id} has outputs")), "{draining:?}");
+    let mut warnings = String::new();
+    eventually("the empty node is removed", || {
+        let removed = node.cli(&["node", "rm", "node-1"]);
+        warnings = removed.err;
+        removed.code == Some(0)
+    });
+    assert!(warnings.contains(&format!("warning: job {id} had outputs")), "{warnings}");
+}
+
+#[test]
 fn output_that_cannot_be_replicated_fails_with_output_lost() {
     // Two hosts get disks that are smaller than the free space a node keeps in reserve, so they cannot store task output.
     let mut cluster = Cluster::unstarted_with_fakes("jobs-i", 3);
