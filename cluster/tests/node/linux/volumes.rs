@@ -147,6 +147,7 @@ fn real_persistent_volume_has_one_writer_and_survives_a_crash() {
     cluster.start(1);
     cluster.wait_for_nodes(2, 1);
     let node = cluster.node(0);
+    assert_eq!(listed(node)["writer"], Value::Null, "the writer has died with its node");
     let third = mount(node, "home:/h", 0);
     assert_eq!(
         sh(node, &third, "cat /h/log /h/four; dmesg | grep -c 'EXT4-fs error' || true"),
@@ -229,6 +230,7 @@ fn real_command_of_an_image_works_on_its_volume() {
     cluster.start(0);
     cluster.wait_for_nodes(1, 1);
     let node = cluster.node(0);
+    assert_eq!(listed(node)["writer"], Value::Null, "the writer has died with its node");
     let second = fork(node, "data:/data");
     assert_eq!(sh(node, &second, "cat /data/log"), "image\nstart\nstop\nstart\nstart");
 

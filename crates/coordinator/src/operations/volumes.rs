@@ -1,5 +1,7 @@
 //! Creating, listing and removing volumes.
 
+use std::sync::Arc;
+
 use api::wire::{CreateVolumeQuery, Volume, VolumeMount, VolumeWriter, VolumesAnswer};
 use api::{Caller, Denied};
 use control::State;
@@ -73,7 +75,7 @@ impl Operations {
     /// # Errors
     /// Fails outside a cluster, or without a quorum.
     pub async fn list_volumes(&self, caller: &Caller) -> Result<VolumesAnswer, OperationError> {
-        let state = self.member()?.read().await?;
+        let state = self.state_without_stale_locks(caller, None).await?;
         let own = state.volumes.named.iter().filter(|((tenant, _), _)| caller.sees(tenant));
         let each =
             own.map(|((tenant, name), volume)| view(&state, &FullName { tenant: tenant.clone(), name: name.clone() }, volume));
@@ -85,9 +87,31 @@ impl Operations {
     /// # Errors
     /// Fails if the volume is not found, or without a quorum.
     pub async fn show_volume(&self, caller: &Caller, given: &str) -> Result<Volume, OperationError> {
-        let (name, state) = (volume_name(caller, given)?, self.member()?.read().await?);
+        let name = volume_name(caller, given)?;
+        let state = self.state_without_stale_locks(caller, Some(&name)).await?;
         let volume = state.volumes.get(&name).ok_or_else(|| ClusterError::from(Refusal::UnknownVolume(name.name.clone())))?;
         Ok(view(&state, &name, volume))
+    }
+
+    /// Reads the state after ending the locks of dead writers: of the volume `only`, or else of all the caller's volumes.
+    async fn state_without_stale_locks(&self, caller: &Caller, only: Option<&FullName>) -> Result<Arc<State>, OperationError> {
+        let state = self.member()?.read().await?;
+        let Ok(volumes) = self.volumes() else { return Ok(state) };
+        let mut checks = Vec::new();
+        for ((tenant, name), volume) in &state.volumes.named {
+            let Some(writer) = volume.writer else { continue };
+            let name = FullName { tenant: tenant.clone(), name: name.clone() };
+            let is_up = state.nodes.get(&writer.node).is_some_and(|node| node.life == Life::Up);
+            if is_up && caller.sees(tenant) && only.is_none_or(|only| *only == name) {
+                checks.push(volumes.end_stale_lock(caller, name, writer));
+            }
+        }
+        if checks.is_empty() {
+            return Ok(state);
+        }
+        drop(state);
+        futures_util::future::join_all(checks).await;
+        Ok(self.member()?.read().await?)
     }
 
     /// Removes a volume. Machines and snapshots that have mounted it keep their version.

@@ -5,12 +5,13 @@ use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use api::wire::ErrorAnswer;
+use api::Caller;
+use api::wire::{ErrorAnswer, MachineAnswer};
 use control::State;
 use control::command::Refusal;
 use control::state::volume::COPIES;
-use control::state::{ImageKey, Version, Volume, VolumeStep};
-use hyper::Method;
+use control::state::{ImageKey, Version, Volume, VolumeStep, Writer};
+use hyper::{Method, StatusCode};
 use node::registry::MachineState;
 use node::volumes::{version_file, writer_file};
 use types::{FullName, NodeId};
@@ -31,6 +32,8 @@ const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 const COPY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time for which a listing waits for the lock of a dead writer to end.
+const STALE_LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Volumes {
     /// Returns a volume and its current version, after its writer's node has published what it has.
@@ -45,6 +48,33 @@ impl Volumes {
             })?,
         }
         Ok(find(&*self.member.read().await?, name)?)
+    }
+
+    /// Ends a volume's lock if its writer no longer runs, without waiting for the periodic check of the writer's node. The lock
+    /// stays if that node does not respond. The changes of a running writer are not published.
+    pub(crate) async fn end_stale_lock(&self, caller: &Caller, name: FullName, writer: Writer) {
+        let ending = async {
+            if self.has_ended(caller, writer).await
+                && let Err(error) = self.latest(&name).await
+            {
+                tracing::debug!(volume = %name, %error, "cannot end the lock of a dead writer");
+            }
+        };
+        tokio::time::timeout(STALE_LOCK_TIMEOUT, ending).await.unwrap_or_default();
+    }
+
+    /// Returns whether the writer's node reports the machine as ended or, as after a restart, does not know it.
+    async fn has_ended(&self, caller: &Caller, writer: Writer) -> bool {
+        if writer.node == self.member.node() {
+            let known = self.host.service().machines().known(writer.machine);
+            return known.is_none_or(|machine| matches!(machine.state, MachineState::Ended { .. }));
+        }
+        let path = format!("/v1/machines/{}", writer.machine);
+        match self.member.request_json::<MachineAnswer>(writer.node, Some(caller), Method::GET, &path, None::<&()>).await {
+            Ok(Ok(response)) => response.machine.ended.is_some(),
+            Ok(Err((status, _))) => status == StatusCode::NOT_FOUND,
+            Err(_) => false,
+        }
     }
 
     async fn ask_to_publish(&self, node: NodeId, name: &FullName) -> Result<(), String> {
