@@ -53,15 +53,13 @@ fn nodes_without_userfaultfd_fetch_an_image_before_they_fork_it() {
     if !is_possible() {
         return;
     }
-    // Like the default filter of Docker, this refuses the system call. The user may not open the device.
+    // Like the default filter of Docker, this refuses the system call. The session hides the device.
     const USERFAULTFD: i64 = 323;
     let refuse = SeccompAction::Errno(rustix::io::Errno::PERM.raw_os_error().unsigned_abs());
     let filter = SeccompFilter::new(BTreeMap::from([(USERFAULTFD, vec![])]), SeccompAction::Allow, refuse, TargetArch::x86_64);
     seccompiler::apply_filter(&BpfProgram::try_from(filter.unwrap()).unwrap()).unwrap();
     let mut session = Session::start_unprivileged(COMMAND_TIMEOUT);
-    if session.must("test -w /dev/userfaultfd").is_ok() {
-        return println!("SKIPPED: every user of this host may open /dev/userfaultfd");
-    }
+    session.output("test ! -c /dev/userfaultfd && test ! -w /dev/userfaultfd");
     session.output(&format!("farfork up --nodes 2 -- --template-copies 1 && {SOCKET} && farfork template build base"));
     assert!(session.output("farfork doctor || true").contains("loaded whole"));
     session.output("child() { farfork \"$@\" --output json | jq -er '.children[0].id'; }");

@@ -15,6 +15,11 @@ if [ $# -eq 3 ]; then
     (cd "$FARFORK_GUESTS" && cp --dereference --sparse=always vmlinux initrd base.ext4 python.ext4 /run/session/guests)
     chown -R "$2:$2" guests root
     chown "$2:$2" .
+    # By default only root may open this device, but some hosts allow every user.
+    if [ -e /dev/userfaultfd ]; then
+        install -m 600 /dev/null /run/userfaultfd
+        mount --bind /run/userfaultfd /dev/userfaultfd
+    fi
     export PATH=/run/session/bin:$PATH HOME=/run/session/root FARFORK_GUESTS=/run/session/guests
 fi
 mkdir -p root run lib etc
