@@ -1,6 +1,7 @@
-//! Fuzz targets, like [`node::fuzzing`], for Raft messages, join requests and references to secrets. The targets for jobs
-//! are in [`crate::jobs::fuzzing`].
+//! Fuzz targets, like [`node::fuzzing`], for Raft messages, join requests, references to secrets and guests' mount tables. The
+//! targets for jobs are in [`crate::jobs::fuzzing`].
 
+use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 
 use control::command::{Command, Key};
@@ -11,11 +12,17 @@ use uuid::Uuid;
 
 use crate::member::join;
 use crate::member::token::JoinToken;
+use crate::operations::history::survey::mounts_in;
 use crate::raft::wire;
 
 /// All targets of this module.
-pub const TARGETS: [Target; 4] =
-    [("join", join_request), ("join_token", token), ("raft_message", raft_message), ("secret_header", secret_header)];
+pub const TARGETS: [Target; 5] = [
+    ("join", join_request),
+    ("join_token", token),
+    ("raft_message", raft_message),
+    ("secret_header", secret_header),
+    ("guest_mounts", guest_mounts),
+];
 
 /// Decodes a join request, which unauthenticated clients can send to a voter.
 pub fn join_request(bytes: &[u8]) {
@@ -39,6 +46,12 @@ pub fn secret_header(bytes: &[u8]) {
     if let Ok(filled) = crate::operations::secrets::fill(&template, |name| Ok(if name == "a" { "\0" } else { "" })) {
         assert!(filled.matches('\0').count() <= template.matches("secrets.a}").count() && filled.len() <= template.len());
     }
+}
+
+/// Parses a guest's `/proc/mounts`. Each line is parsed on its own, so a malformed one cannot hide another mount.
+pub fn guest_mounts(bytes: &[u8]) {
+    let by_line: BTreeMap<_, _> = bytes.split(|byte| *byte == b'\n').flat_map(mounts_in).collect();
+    assert_eq!(mounts_in(bytes), by_line);
 }
 
 /// Decodes a message from another member.
@@ -81,6 +94,8 @@ pub fn seeds() -> Vec<(&'static str, &'static str, Vec<u8>)> {
     let seeds = vec![
         ("join_token", "token", sample_token().to_string().into_bytes()),
         ("secret_header", "references", b"Bearer ${secrets.a}:${e2b.secrets.b}".to_vec()),
+        ("guest_mounts", "volume", b"/dev/vda / ext4 rw 0 0\nproc /proc proc rw 0 0\n/dev/vdb1 /data ext4 rw 0 0\n".to_vec()),
+        ("guest_mounts", "escapes", b"none /a\\040b\\011\\012\\134 tmpfs rw 0 0\nnone /\xff devtmpfs\nbroken".to_vec()),
         ("raft_message", "alive", wire::encode(&wire::Request::Alive { incarnation: 7 })),
         ("raft_message", "propose", wire::encode(&sample_proposal())),
         ("raft_message", "answered", wire::encode(&wire::Response::Answered(control::Answer::Granted(types::Epoch(7))))),

@@ -27,7 +27,7 @@ mod peers;
 mod replace;
 mod report;
 mod sides;
-mod survey;
+pub(crate) mod survey;
 mod workspace;
 
 pub use peers::{HISTORY_ORDERS, HistoryOrder};

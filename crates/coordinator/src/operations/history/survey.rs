@@ -63,7 +63,7 @@ impl Survey {
                 Err(error) => return Err(error),
             }
         }
-        survey.mounts = mounts_in(&String::from_utf8_lossy(&table));
+        survey.mounts = mounts_in(&table);
         Ok(survey)
     }
 
@@ -115,9 +115,9 @@ fn prefixes(path: &str) -> Vec<String> {
 }
 
 /// Returns the mount points in `/proc/mounts`, except those that every guest has.
-fn mounts_in(table: &str) -> BTreeMap<String, &'static str> {
+pub(crate) fn mounts_in(table: &[u8]) -> BTreeMap<String, &'static str> {
     let mut mounts = BTreeMap::new();
-    for line in table.split('\n') {
+    for line in String::from_utf8_lossy(table).split('\n') {
         let mut fields = line.split(' ');
         let (Some(device), Some(escaped), Some(kind)) = (fields.next(), fields.next(), fields.next()) else { continue };
         let path = escaped.replace("\\040", " ").replace("\\011", "\t").replace("\\012", "\n").replace("\\134", "\\");
@@ -142,7 +142,7 @@ mod tests {
                      devtmpfs /etc/hosts devtmpfs rw 0 0\n/dev/vdb1 /tmp/data ext4 rw 0 0\nnone /tmpfs\\040a\\134040 tmpfs rw 0 0\n\
                      /dev/vda /bound ext4 rw 0 0\nbroken\n";
         let expected = [("/bound", "mount"), ("/tmp/data", "volume"), ("/tmpfs a\\040", "mount")];
-        assert_eq!(mounts_in(table), BTreeMap::from(expected.map(|(path, kind)| (path.to_owned(), kind))));
+        assert_eq!(mounts_in(table.as_bytes()), BTreeMap::from(expected.map(|(path, kind)| (path.to_owned(), kind))));
         assert_eq!(prefixes("//a/./b/"), ["/a", "/a/b"]);
     }
 }
