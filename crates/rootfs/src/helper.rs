@@ -112,17 +112,18 @@ fn run() -> Result<(), RootfsError> {
         timeouts: Timeouts::default(),
         allows_private,
         layers: Some(LayerCache::new(".")),
+        has_fallback: false,
     };
     match job {
         Job::Pull { image, credentials, disk_bytes, known } => {
             let image = registry::Reference::from_url(&image)?;
             let sources = MirrorFiles::of_host().sources(&image)?;
             jail::enter(uid)?;
-            try_sources(sources, |source| {
+            try_sources(sources, |source, has_fallback| {
                 let is_requested = source == image;
                 let credentials = CredentialSource::Given(credentials.clone().filter(|_| is_requested).map(Into::into));
                 let allows_private = allows_private || source.registry() != image.registry();
-                let config = PullConfig { credentials, allows_private, ..config(source.registry()) };
+                let config = PullConfig { credentials, allows_private, has_fallback, ..config(source.registry()) };
                 let pull = Pull::begin(source, config, Box::new(|text| report(&Event::Progress(text))))?;
                 let digest = pull.digest().to_owned();
                 if known.as_ref() == Some(&digest) {

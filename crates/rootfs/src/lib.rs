@@ -95,6 +95,7 @@ pub fn pull(image: Reference, disk_bytes: Option<u64>, on_progress: impl Fn(Stri
         timeouts: Timeouts::default(),
         allows_private: true,
         layers: None,
+        has_fallback: false,
     };
     of_sources(MirrorFiles::of_host().sources(&image)?, config, disk_bytes, on_progress)
 }
@@ -116,23 +117,28 @@ fn of_sources(
     on_progress: impl Fn(String) + 'static,
 ) -> Result<Rootfs, RootfsError> {
     let on_progress = Rc::new(on_progress);
-    try_sources(sources, |source| {
-        let (config, on_progress) = (config(&source), Rc::clone(&on_progress));
+    try_sources(sources, |source, has_fallback| {
+        let config = PullConfig { has_fallback, ..config(&source) };
+        let on_progress = Rc::clone(&on_progress);
         of_registry(source, config, disk_bytes, Box::new(move |text: String| (*on_progress)(text)))
     })
 }
 
-/// Tries the image's sources (mirrors, then the registry) in order, until one serves the whole image.
-fn try_sources<T>(sources: Sources, attempt: impl Fn(registry::Reference) -> Result<T, RootfsError>) -> Result<T, RootfsError> {
+/// Tries the image's sources (mirrors, then the registry) in order, until one serves the whole image. `attempt` is told
+/// whether another source follows.
+fn try_sources<T>(
+    sources: Sources,
+    attempt: impl Fn(registry::Reference, bool) -> Result<T, RootfsError>,
+) -> Result<T, RootfsError> {
     for mirror in sources.first {
-        match attempt(mirror) {
+        match attempt(mirror, true) {
             Err(error) if error.is_source_specific() => {
                 message::warn(&format!("a mirror failed: {error}; trying the next source"))
             }
             result => return result,
         }
     }
-    attempt(sources.last)
+    attempt(sources.last, false)
 }
 
 fn of_registry(

@@ -7,7 +7,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use hyper::StatusCode;
@@ -34,8 +34,10 @@ const CONCURRENT_DOWNLOADS: usize = 3;
 /// Maximum number of attempts per download. The count resets after every `PROGRESS_BYTES` received.
 pub(super) const ATTEMPTS_MAX: u32 = 5;
 const PROGRESS_BYTES: u64 = 1 << 20;
-/// Longest `Retry-After` delay that is honoured. A longer delay fails the pull.
+/// Longest `Retry-After` delay that counts as an ordinary retry.
 pub(super) const RETRY_AFTER_MAX: Duration = Duration::from_secs(10);
+/// Total time that a pull spends in longer delays. A delay that would exceed it fails the pull.
+const BACKOFF_TOTAL_MAX: Duration = Duration::from_secs(300);
 /// The entry point of an OCI layout.
 const INDEX: &str = "index.json";
 
@@ -49,6 +51,8 @@ pub(crate) struct PullConfig {
     /// Whether the registry and the hosts that it refers to may have private addresses.
     pub(crate) allows_private: bool,
     pub(crate) layers: Option<LayerCache>,
+    /// Whether another source is tried if this one fails. If so, a long rate limit fails the pull at once.
+    pub(crate) has_fallback: bool,
 }
 
 /// A manifest or blob to download, with the digest and size from its descriptor.
@@ -68,6 +72,7 @@ pub(crate) struct Pull {
     runtime: Runtime,
     parts: RefCell<Parts>,
     progress: Progress,
+    backoff: Backoff,
     layers: Option<LayerCache>,
     /// Digest of the top-level manifest.
     digest: String,
@@ -85,6 +90,13 @@ struct Progress {
     on_progress: Box<dyn Fn(String)>,
     received: Cell<u64>,
     of: Cell<u64>,
+}
+
+/// A pull's budget for long `Retry-After` delays.
+struct Backoff {
+    left: Cell<Duration>,
+    /// End of the latest delay.
+    until: Cell<Instant>,
 }
 
 /// A download and its expected size.
@@ -111,6 +123,7 @@ impl Pull {
             runtime,
             parts: RefCell::new(Parts { file, end: 0, ranges: BTreeMap::new() }),
             progress: Progress { on_progress, received: Cell::new(0), of: Cell::new(0) },
+            backoff: Backoff::new(if config.has_fallback { Duration::ZERO } else { BACKOFF_TOTAL_MAX }),
             layers: config.layers,
             digest: String::new(),
         };
@@ -210,10 +223,14 @@ impl Pull {
             }
             attempts += 1;
             let is_transient = error.is_transient() && self.session.has_responded();
-            retry_delay = match error {
+            let delay = match error {
                 RegistryError::RateLimited { after: Some(after), .. }
-                    if after <= RETRY_AFTER_MAX && attempts < ATTEMPTS_MAX =>
+                    if attempts < ATTEMPTS_MAX && self.backoff.admit(after, Instant::now()) =>
                 {
+                    if after > RETRY_AFTER_MAX {
+                        let host = self.session.host();
+                        warn(&format!("rate limit reached on {host}; waiting {} s for {}", after.as_secs(), wanted.part));
+                    }
                     after.max(retry_delay)
                 }
                 RegistryError::Interrupted { host, cause, .. } if attempts >= ATTEMPTS_MAX => {
@@ -222,8 +239,9 @@ impl Pull {
                 _ if is_transient && attempts < ATTEMPTS_MAX => retry_delay,
                 error => return Err(error),
             };
-            tokio::time::sleep(retry_delay).await;
-            retry_delay *= 2;
+            tokio::time::sleep(delay).await;
+            // A long delay is not doubled, since that would bypass the budget.
+            retry_delay = delay.min(RETRY_AFTER_MAX) * 2;
         }
     }
 
@@ -311,7 +329,41 @@ impl Progress {
     }
 }
 
+impl Backoff {
+    fn new(budget: Duration) -> Self {
+        Self { left: Cell::new(budget), until: Cell::new(Instant::now()) }
+    }
+
+    /// Returns whether a delay may be waited for, and charges a long one. Overlapping delays count once.
+    fn admit(&self, delay: Duration, now: Instant) -> bool {
+        if delay <= RETRY_AFTER_MAX {
+            return true;
+        }
+        let added = delay.saturating_sub(self.until.get().saturating_duration_since(now));
+        let Some(left) = self.left.get().checked_sub(added) else { return false };
+        self.left.set(left);
+        self.until.set(self.until.get().max(now + delay));
+        true
+    }
+}
+
 /// Parses the start offset from `Content-Range: bytes START-END/TOTAL`.
 pub(super) fn range_start(headers: &HeaderMap) -> Option<u64> {
     headers.get(header::CONTENT_RANGE)?.to_str().ok()?.strip_prefix("bytes ")?.split_once('-')?.0.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_delays_share_one_budget() {
+        let backoff = Backoff::new(BACKOFF_TOTAL_MAX);
+        let start = Instant::now();
+        let admit = |delay_s, at_s| backoff.admit(Duration::from_secs(delay_s), start + Duration::from_secs(at_s));
+        assert!(!admit(301, 0) && !admit(u64::MAX, 0));
+        assert!((0..CONCURRENT_DOWNLOADS).all(|_| admit(200, 0)));
+        assert!(!admit(101, 200) && admit(100, 200));
+        assert!(!admit(11, 300) && admit(10, 300));
+    }
 }

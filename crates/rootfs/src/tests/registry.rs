@@ -12,8 +12,8 @@ use serde_json::json;
 use types::ExitCode;
 
 use super::super::error::RootfsError;
-use super::super::registry::{PullConfig, Reference, Timeouts};
-use super::super::{Rootfs, of_registry};
+use super::super::registry::{PullConfig, Reference, Sources, Timeouts};
+use super::super::{Rootfs, of_registry, of_sources};
 use super::{Oci, Tar, check, read, warnings};
 
 /// Basic authorization header for `user:hunter2`.
@@ -42,6 +42,7 @@ pub(super) fn config(work: &Path) -> PullConfig {
         timeouts,
         allows_private: true,
         layers: None,
+        has_fallback: false,
     }
 }
 
@@ -272,7 +273,7 @@ fn bad_responses_give_distinct_errors() {
         (Box::new(|_| Reply::status(404, &[])), "check the image name and tag", ExitCode::Refused),
         (Box::new(|_| Reply::status(403, &[])), "docker login", ExitCode::Refused),
         (Box::new(|_| Reply::status(401, &[])), "without a Basic or Bearer challenge", ExitCode::Refused),
-        (Box::new(|_| Reply::status(429, &[("retry-after", "90")])), "retry in 90 s; wait, or log in", ExitCode::Refused),
+        (Box::new(|_| Reply::status(429, &[("retry-after", "900")])), "retry in 900 s; wait, or log in", ExitCode::Refused),
         (Box::new(|_| Reply::status(500, &[])), "HTTP status 500", ExitCode::Refused),
         (Box::new(|_| Reply::status(302, &[("location", "/again")])), "too many redirects", ExitCode::Refused),
         (Box::new(|_| Reply::status(302, &[])), "without a valid Location", ExitCode::Refused),
@@ -410,4 +411,16 @@ fn rate_limits_and_timeouts_are_retried_a_few_times() {
         let (message, _) = refused(work.path(), &registry);
         assert!(message.contains(expected) && registry.asked().len() == 5, "{message}");
     }
+}
+
+#[test]
+fn rate_limited_mirror_is_not_waited_for() {
+    let work = tempfile::tempdir().unwrap();
+    let layout = image(work.path());
+    let mirror = Registry::start(&layout, |_| Reply::status(429, &[("retry-after", "11")]));
+    let registry = Registry::start(&layout, |_| Reply::Served);
+    let image_at = |source: &Registry| reference(&format!("{}/team/app:1", source.address()));
+    let sources = Sources { first: vec![image_at(&mirror)], last: image_at(&registry) };
+    of_sources(sources, |_| config(work.path()), None, |_| ()).unwrap_or_else(|error| panic!("{error}"));
+    assert_eq!(mirror.asked().len(), 1);
 }
