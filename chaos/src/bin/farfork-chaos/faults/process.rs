@@ -309,13 +309,17 @@ async fn revoke(cluster: &Cluster, victim: usize) -> Result<String> {
     Ok(String::new())
 }
 
-/// Removes a node from the cluster.
+/// Removes a node from the cluster. A lost node is refused if it writes to a volume or has its only copy, and is then revoked.
 async fn remove(cluster: &Cluster, victim: usize) -> Result<()> {
-    let path = format!("/v1/nodes/{}", cluster.hosts[victim].name);
-    let remove_or_revoke = async |client: &api::client::RawClient| match client.delete::<ClusterAnswer>(&path).await {
-        // The node had locked a volume, or had its only copy.
-        Err(error) if error.body().message.contains("of data of volume") => client.post(&format!("{path}/revoke"), &()).await,
-        removed => removed,
+    let name = &cluster.hosts[victim].name;
+    let path = format!("/v1/nodes/{name}");
+    let remove_or_revoke = async |client: &api::client::RawClient| {
+        let nodes = client.get::<ClusterAnswer>("/v1/cluster").await?.value.nodes;
+        let is_lost = nodes.iter().any(|node| node.name == *name && node.life == "lost");
+        match client.delete::<ClusterAnswer>(&path).await {
+            Err(error) if is_lost && error.body().code == "REFUSED" => client.post(&format!("{path}/revoke"), &()).await,
+            removed => removed,
+        }
     };
     via_other_node(cluster, victim, remove_or_revoke).await
 }
