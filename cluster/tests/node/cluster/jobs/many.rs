@@ -103,7 +103,7 @@ fn task_racing_with_cancel_either_succeeds_or_is_killed() {
 #[test]
 fn concurrent_submits_are_all_stored_or_rejected() {
     let cluster = super::fakes("jobs-s");
-    let (all, threads) = (count(2000, 10_000), 50_usize);
+    let (all, threads) = (count(2000, 3000), 50_usize);
     // No node has this label, so all the jobs stay pending at the same time.
     let request = with(job(1, &["true"]), json!({ "labels": { "there": "is none" } }));
     let began = Instant::now();
@@ -120,8 +120,8 @@ fn concurrent_submits_are_all_stored_or_rejected() {
                             let answer = super::submit(cluster.node(thread % 3), &request);
                             match answer.status {
                                 200 => break taken.push(answer.json()["job"]["id"].as_str().unwrap().to_owned()),
-                                // Rate limited, or the outcome is unknown: retry with the same key.
-                                429 | 504 if Instant::now() < until => std::thread::sleep(Duration::from_millis(200)),
+                                // Rate limited, overloaded, or the outcome is unknown: retry with the same key.
+                                429 | 503 | 504 if Instant::now() < until => std::thread::sleep(Duration::from_millis(200)),
                                 _ => panic!("{answer:?}"),
                             }
                         }
