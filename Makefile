@@ -184,7 +184,7 @@ chaos: setup-build guest ## start a test cluster, inject rounds of faults, and c
 	@target="$${CARGO_TARGET_DIR:-target}/quick" && \
 		"$$target/farfork-chaos" run --new 3 --farfork "$$target/farfork" --report target/chaos $(CHAOS_ARGS)
 
-soak: setup setup-deploy setup-sdks guest sandboxes ## run all tests, including the long ones, with full iteration counts for each seed; resumable; writes target/soak/soak.json (SEEDS=1 SOAK_ARGS="--only TEXT")
+soak: setup setup-deploy setup-sdks guest sandboxes ## run all tests, including the long ones, with full iteration counts, for about two hours for each seed; resumable; writes target/soak/soak.json (SEEDS=1 SOAK_ARGS="--only TEXT")
 	@INSPECT='$(INSPECT)' ./deploy/setup.sh inspect newest-sdks
 	./deploy/guest/build.sh python-tests test-debian
 	released=$$(./cluster/tests/released.sh) && FARFORK_TEST_RELEASED=$$released cargo xtask soak --seeds $(SEEDS) $(SOAK_ARGS)
