@@ -33,7 +33,8 @@ BENCH_ARGS ?=
 CHAOS_ARGS ?=
 PROGRESS := ./deploy/progress.sh
 CARGO_HOME ?= $(HOME)/.cargo
-export PATH := $(CARGO_HOME)/bin:$(PATH)
+# mke2fs needs no root, but is in sbin, which Debian leaves out of other users' PATH.
+export PATH := $(CARGO_HOME)/bin:$(PATH):/usr/sbin:/sbin
 
 .DEFAULT_GOAL := help
 .PHONY: help demo demo-guest demo-program check test test-inputs test-programs test-deploy docs setup setup-build setup-deploy setup-docs setup-python setup-web setup-sdks check-python check-web check-workflows build guest sandboxes package release test-release bench chaos soak terminal-bench verify fix audit fuzz

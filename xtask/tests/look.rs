@@ -167,3 +167,11 @@ fn cpu_backend_is_reported() {
     }
     assert_eq!(Path::new("/dev/kvm").exists(), had_kvm);
 }
+
+#[test]
+fn make_finds_mke2fs_with_the_path_of_an_ordinary_user() {
+    let mut make = Command::new("make");
+    make.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/..")).env_remove("MAKEFLAGS").env("PATH", "/usr/bin:/bin");
+    let output = make.args(["--eval", "probe: ; @command -v mke2fs", "probe"]).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+}
