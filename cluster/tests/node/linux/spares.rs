@@ -45,7 +45,7 @@ pub(super) fn take_spare(node: &Node, template: Shared, more: &[&str], wait: Dur
     let mut preparation = Duration::from_millis(200);
     in_time("a fork gets a spare child", || {
         // Preparing one takes seconds where KVM emulates the guest's kernel.
-        preparation = (preparation * 2).min(Duration::from_secs(10));
+        preparation = (preparation * 2).min(Duration::from_secs(30));
         std::thread::sleep(wait + preparation);
         let (child, age) = fork_one(node, template, more);
         if age > wait.as_secs_f64() {
