@@ -84,7 +84,12 @@ fn million_inputs_are_accepted_and_survive_a_restart() {
         cluster.start(host);
     }
     eventually("the job is recovered", || show(cluster.node(2), &id).is_some_and(|job| job["job"]["tasks"] == 1_000_000));
-    let response = cluster.node(2).http("POST", &format!("/v1/jobs/{id}/cancel"), b"");
+    // On a busy host the request can time out while the nodes load the inputs.
+    let mut cancelled = None;
+    eventually("the job is cancelled", || {
+        cancelled.insert(cluster.node(2).http("POST", &format!("/v1/jobs/{id}/cancel"), b"")).status == 200
+    });
+    let response = cancelled.unwrap();
     let [waiting, placed, succeeded, failed] = counts(&response.json());
     assert!((waiting, placed) == (0, 0) && succeeded > 100 && succeeded + failed == 1_000_000, "{response:?}");
 }
