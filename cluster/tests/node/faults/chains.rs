@@ -114,11 +114,15 @@ fn real_image_without_a_holder_is_completed_from_the_store() {
 
 #[test]
 fn real_evicted_pages_are_reloaded_from_the_store() {
-    let (node, fetched) = with_a_copy_and_no_holder(&["--no-stream", "--host-image-memory", "1MiB"]);
-    for _ in 0..2 {
-        assert_only(&fork_outcomes(&node, &["fork", "--from", &fetched, "-n", "3", "--verify"], CHILDREN), &["complete"]);
-    }
-    assert!(!is_settled(&node, &fetched), "the image exceeds the memory limit");
+    // Eviction pauses for a second if all pages are in use, and the image can settle meanwhile. Such a run proves nothing.
+    let has_evicted = (0..3).any(|_| {
+        let (node, fetched) = with_a_copy_and_no_holder(&["--no-stream", "--host-image-memory", "1MiB"]);
+        for _ in 0..2 {
+            assert_only(&fork_outcomes(&node, &["fork", "--from", &fetched, "-n", "3", "--verify"], CHILDREN), &["complete"]);
+        }
+        !is_settled(&node, &fetched)
+    });
+    assert!(has_evicted, "the image exceeds the memory limit");
 }
 
 /// Starts a node that fetches an image, loses its holder, and loads the same image from its store. Returns the node and the ID
