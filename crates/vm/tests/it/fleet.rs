@@ -339,8 +339,8 @@ fn killed_shells_do_not_fail_forks() {
     for _ in 0..rounds {
         assert!(pool.wait_for_shells(class(MIB, 1), 4, TIMEOUT));
         for pid in pool.shell_pids() {
-            if dice.bool() {
-                kill_process(Pid::from_raw(pid).unwrap(), Signal::KILL).unwrap();
+            // The pool may still list a shell that an earlier round has killed.
+            if dice.bool() && kill_process(Pid::from_raw(pid).unwrap(), Signal::KILL).is_ok() {
                 killed += 1;
             }
         }
