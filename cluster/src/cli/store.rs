@@ -10,9 +10,9 @@ use super::output::{one_line, short, table};
 use super::progress::Progress;
 use super::{Context, size};
 use api::ErrorCode;
-use api::wire::{CollectAnswer, ImageUsage, ScrubAnswer, StoreAnswer, StoreQuery, TenantUsage};
+use api::wire::{CollectAnswer, CollectQuery, ImageUsage, ScrubAnswer, StoreAnswer, StoreQuery, StoredObject, TenantUsage};
 
-/// Show how a node's store is used, free its garbage, or verify it
+/// Show how a node's store is used, list stored objects, free garbage, or verify the store
 ///
 /// The store keeps templates, snapshots, paused machines and volumes on the node's disk. Data that several of them contain is
 /// stored once. SIZE is an image's size before sharing and compression; EXCLUSIVE is the disk space that removing it would free.
@@ -23,6 +23,7 @@ use api::wire::{CollectAnswer, ImageUsage, ScrubAnswer, StoreAnswer, StoreQuery,
 Examples:
   farfork store
   farfork store --on node-2 --output json
+  farfork store ls
   farfork store gc
   farfork store scrub")]
 pub struct Arguments {
@@ -35,11 +36,23 @@ pub struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    /// List everything that the cluster stores, what keeps it alive, and its copies
+    ///
+    /// Remove a template, build, snapshot, cache entry or checkpoint with `farfork template rm NAME`, a paused machine with `farfork
+    /// kill`, a volume with `farfork volume rm`, and outputs with `farfork job rm`. With --on, lists only what that node has.
+    #[command(after_help = "Example:\n  farfork store ls")]
+    Ls,
     /// Free all data that no image needs
     ///
-    /// A node frees most garbage by itself, shortly after a removal. This also rewrites the packs that contain only a little.
+    /// A node frees most garbage by itself, shortly after a removal. This also deletes surplus copies at once, and rewrites the packs
+    /// that contain only a little garbage.
     #[command(after_help = "Example:\n  farfork store gc --on node-2")]
-    Gc,
+    Gc {
+        /// Also delete the paused machines, volumes, checkpoints and job outputs that the cluster does not know. They may belong to
+        /// another cluster, and `farfork store` shows them
+        #[arg(long)]
+        unknown: bool,
+    },
     /// Verify all stored data, and repair it from other nodes, the bucket or a registry
     ///
     /// Reads the whole store while machines keep running. Exits with 4 if an image remains damaged.
@@ -74,7 +87,21 @@ pub(crate) async fn run(Arguments { command, on }: Arguments, context: &Context)
             let answer = with_spinner("reading manifests", client.store_usage(&query)).await?;
             context.output.answer(&answer.raw, || usage(&answer.value))?;
         }
-        Some(Command::Gc) => {
+        Some(Command::Ls) => {
+            let mut answer = client.list_objects().await?;
+            if query.on.is_some() {
+                let node = client.store_usage(&query).await?.value.node.unwrap_or_default();
+                answer.value.objects.retain(|object| object.nodes.contains(&node));
+                answer.raw = serde_json::to_vec(&answer.value).expect("objects serialize to JSON").into();
+            }
+            let rows = || answer.value.objects.iter().map(object_row).collect();
+            context
+                .output
+                .answer(&answer.raw, || table(["KIND", "NAME", "SIZE", "COPIES", "NODES", "KEPT BY"], &[2, 3], rows()))?;
+        }
+        Some(Command::Gc { unknown }) => {
+            // Older nodes refuse the parameter.
+            let query = CollectQuery { on: query.on, unknown: unknown.then_some(true) };
             let answer = with_spinner("collecting garbage", client.collect_garbage(&query)).await?;
             let CollectAnswer { freed_bytes, moved_bytes } = answer.value;
             let text = || format!("freed {}, rewrote {}\n", size::bytes(freed_bytes), size::bytes(moved_bytes));
@@ -123,6 +150,12 @@ fn usage(answer: &StoreAnswer) -> String {
             lines.push(("left out", format!("{}: only this cluster has their records", count(number, "checkpoint"))));
         }
     }
+    let unknown = images().filter(|image| image.is_unknown).count() + answer.unknown_jobs.len();
+    if unknown > 0 {
+        let files = count(unknown as u64, "file");
+        lines.push(("unknown", format!("{files} that this cluster does not know; `farfork store gc --unknown` deletes them")));
+        lines.extend(answer.unknown_jobs.iter().map(|job| ("unknown", one_line(&format!("the outputs of job {job}")))));
+    }
     let mut text: String = lines.into_iter().map(|(name, value)| format!("{name:<9} {value}\n")).collect();
     if answer.tenants.len() > 1 {
         let row = |TenantUsage { tenant, stored_bytes, garbage_bytes, images }: &TenantUsage| {
@@ -142,6 +175,7 @@ fn image_row(image: &ImageUsage) -> [String; 5] {
     let (name, kind) = match image.paused_machine.as_deref().map(Uuid::try_parse) {
         Some(Ok(machine)) => (short(&machine), "paused"),
         _ => match image.volume.as_deref() {
+            Some(_) if image.is_unknown => (image.name.clone(), "volume"),
             Some("") => ("(earlier version)".to_owned(), "volume"),
             Some(volume) => (volume.to_owned(), "volume"),
             None => (image.name.clone(), "template"),
@@ -149,10 +183,26 @@ fn image_row(image: &ImageUsage) -> [String; 5] {
     };
     let state = match &image.damage {
         Some(damage) => format!("damaged: {damage}"),
+        None if image.is_unknown => "unknown".to_owned(),
         None if image.is_incomplete => "incomplete".to_owned(),
         None => "ok".to_owned(),
     };
     [name, kind.to_owned(), size::bytes(image.data_bytes), size::bytes(image.exclusive_bytes), state]
+}
+
+fn object_row(object: &StoredObject) -> [String; 6] {
+    let references = object.references.iter().map(|reference| match reference.kind.as_str() {
+        "name" | "machine" | "job" | "merge_base" => reference.kind.replace('_', " "),
+        kind => format!("{} {}", kind.replace('_', " "), reference.name),
+    });
+    [
+        object.kind.clone(),
+        object.name.clone(),
+        object.size_bytes.map_or_else(|| "-".to_owned(), size::bytes),
+        format!("{}/{}", object.nodes.len(), object.wanted_copies),
+        object.nodes.join(","),
+        references.collect::<Vec<_>>().join(", "),
+    ]
 }
 
 fn scrubbed(answer: &ScrubAnswer) -> String {

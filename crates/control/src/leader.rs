@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use types::NodeId;
 
+use crate::catalog::Catalog;
 use crate::clock::Tick;
 use crate::command::Command;
-use crate::copies::Copies;
 use crate::place::{SAME_NODE_BACKOFF, Verdict, home, is_cut_off, place_all, plan, rescue, wanted};
 use crate::state::{Image, ImageKey, Job, Life, Resources, State, Task};
 use crate::timing::Timing;
@@ -57,14 +57,15 @@ impl Heard {
 pub fn tend(state: &State, heard: &Heard, now: Tick) -> Vec<Command> {
     let mut commands = nodes(state, heard, now);
     let needed = state.needed();
-    let (copies, mut replicas) = (Copies::of(state), BTreeMap::<&ImageKey, usize>::new());
+    let catalog = Catalog::of(state);
+    let mut replicas = BTreeMap::<&ImageKey, usize>::new();
     for job in state.jobs.values().filter(|job| job.ended.is_none()) {
         let most = replicas.entry(&job.spec.image).or_default();
         *most = usize::from(job.spec.replicas).max(*most);
     }
     for (key, image) in &state.images {
         let need = needed.contains(key).then(|| replicas.get(key).copied().unwrap_or(0));
-        images((state, &copies), key, image, need, now, &mut commands);
+        images((state, &catalog), key, image, need, now, &mut commands);
     }
     let (placed, left) = place_all(state);
     commands.extend(placed);
@@ -100,7 +101,7 @@ fn nodes(state: &State, heard: &Heard, now: Tick) -> Vec<Command> {
 /// Appends the commands for one image. `need` is the number of replicas that its jobs require, or `None` if neither a template
 /// nor a job needs the image.
 fn images(
-    (state, copies): (&State, &Copies<'_>),
+    (state, catalog): (&State, &Catalog<'_>),
     key: &ImageKey,
     image: &Image,
     need: Option<usize>,
@@ -128,7 +129,9 @@ fn images(
     // Replicate the image if only draining nodes have it, or if its jobs require more replicas.
     let viable_copies = image.holders.keys().filter(|id| stays(id) && image.reaches_full_copy(**id)).count();
     // Stored templates move from disk to disk without an order. Opening them would read them all into memory at once.
-    let is_being_copied = || image.facts.is_stored() && !copies.copiers(key).is_empty() && copies.is_template(key);
+    let is_being_copied = || {
+        image.facts.is_stored() && catalog.object_with(key).is_some_and(|object| !catalog.placement(&object).copiers.is_empty())
+    };
     let must_move = viable_copies == 0 && image.settled().any(|id| is_draining(&id)) && !is_being_copied();
     if need.is_some_and(|replicas| must_move || viable_copies < replicas)
         && let Some((node, sources)) = home(state, key)

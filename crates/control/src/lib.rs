@@ -17,7 +17,7 @@
 //! | [`place`] | placement of tasks and images, with reasons |
 //! | [`quota`] | the rules of quotas |
 //! | [`leader`] | the leader's duties: failure detection, image replication, scheduling |
-//! | [`copies`] | which nodes keep a template on disk |
+//! | [`catalog`] | the stored objects: which nodes keep them, and what each node must copy or delete |
 //! | [`reconcile`] | the actions that a node must take to match the state |
 //! | [`timing`] | failure detection timeouts |
 //! | [`clock`] | the cluster's time |
@@ -25,9 +25,9 @@
 #![forbid(unsafe_code)]
 
 pub mod apply;
+pub mod catalog;
 pub mod clock;
 pub mod command;
-pub mod copies;
 pub mod leader;
 pub mod lease;
 pub mod place;

@@ -6,7 +6,7 @@ use thiserror::Error;
 use types::{FullName, MachineId, Name, NodeId};
 
 use crate::outputs::StoreError;
-use crate::raft::ConsensusError;
+use consensus::ConsensusError;
 
 /// Reason why a cluster operation failed or was refused.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]

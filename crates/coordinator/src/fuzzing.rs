@@ -13,7 +13,7 @@ use uuid::Uuid;
 use crate::member::join;
 use crate::member::token::JoinToken;
 use crate::operations::history::survey::mounts_in;
-use crate::raft::wire;
+use consensus::wire;
 
 /// All targets of this module.
 pub const TARGETS: [Target; 5] = [

@@ -13,7 +13,7 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use coordinator::operations::builds::{BUILD_TIMEOUT, Frontend, Recipe};
-use coordinator::operations::tags::{BUILD, DEFAULT_TAG, generate_name, generated_id, source_of};
+use coordinator::operations::tags::{DEFAULT_TAG, Kind, generate_name, generated_id, source_of};
 use coordinator::operations::users::Level;
 use futures_util::StreamExt;
 use node::stay::generate_secret;
@@ -131,7 +131,7 @@ pub(crate) async fn begin(
     }
     let tenant = name_of(&caller, name)?.tenant;
     let names: Vec<Name> = tagged(&gateway, &caller, name, &tags).await?.into_iter().map(|full| full.name).collect();
-    let id = generate_name(BUILD, gateway.operations.node_id().as_uuid());
+    let id = generate_name(Kind::Build, gateway.operations.node_id().as_uuid());
     let response = json!({ "templateID": id, "buildID": generated_id(&id), "public": false, "aliases": [name], "names": [name], "tags": tags });
     let mut builds = gateway.builds.lock();
     if !make_room(&mut builds, &tenant, Instant::now()) {
@@ -165,7 +165,7 @@ pub(crate) async fn route_to_node(
 ) -> Result<Response, Refusal> {
     let id = segment_after(request.uri(), "templates").to_owned();
     let unknown = || Refusal::not_found(format!("build {id:.64}"));
-    let node = NodeId::from_uuid(source_of(BUILD, &id).ok_or_else(unknown)?);
+    let node = NodeId::from_uuid(source_of(Kind::Build, &id).ok_or_else(unknown)?);
     if !gateway.is_own(node) {
         return forward(&gateway, node, request).await;
     }

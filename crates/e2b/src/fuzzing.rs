@@ -21,7 +21,7 @@ pub fn gateway(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     assert!(traffic::named(&text, &HeaderMap::new()).is_ok());
     assert!(sandbox::unix_ms_of(&text).is_none_or(|ms| sandbox::date(ms).ends_with('Z')));
-    assert!(tags::source_of(tags::BUILD, &text).is_none() || text.starts_with("build."));
+    assert!(tags::source_of(tags::Kind::Build, &text).is_none() || text.starts_with("build."));
 }
 
 /// Seeds for the corpus: a name and a valid input each.

@@ -7,7 +7,7 @@ use axum::extract::{Path, State};
 use axum::http::{StatusCode, Uri};
 use axum::response::Response;
 use axum::{Extension, Json};
-use coordinator::operations::tags::{self, SNAPSHOT, Snapshot};
+use coordinator::operations::tags::{self, Snapshot};
 use coordinator::operations::users::Level;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -92,7 +92,7 @@ pub(crate) async fn snapshot(
         return Err(Refusal::unsupported(WITHOUT_MEMORY));
     }
     let given = Vec::from_iter(new.name.map(|name| name_of(&caller, &name)).transpose()?.map(|name| name.name));
-    let id = tags::generate_name(SNAPSHOT, sandbox.record.id.as_uuid());
+    let id = tags::generate_name(tags::Kind::Snapshot, sandbox.record.id.as_uuid());
     gateway.operations.snapshot_with_tags(&caller, &sandbox.record, &id, &given).await?;
     Ok((StatusCode::CREATED, Json(row(&sandbox.record.tenant, &id, given.iter()))))
 }

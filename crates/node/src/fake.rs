@@ -1,6 +1,8 @@
 //! An engine without VMs, for tests. It tracks machines and images in memory, enforces limits, and can be configured to be
 //! slow, to fail, or to let machines exit on their own. Remote images become resident as time passes.
 
+mod saved;
+
 use std::collections::{BTreeMap, HashMap};
 use std::net::{SocketAddr, TcpStream};
 use std::os::unix::net::UnixStream;
@@ -16,7 +18,7 @@ use vm::Class;
 
 use super::engine::{
     Ended, Engine, EngineError, ErrorKind, ForkOptions, ForkStages, Forked, FreezeFacts, Guest, ImageFacts, Images, Machines,
-    OpenOrder, PoolFacts, Proof, Residency, SourceFacts, SourceState, Store, Usage,
+    OpenOrder, PoolFacts, Proof, Residency, SourceFacts, SourceState, Usage,
 };
 use super::fake_guest::{self, Crash};
 
@@ -70,6 +72,7 @@ struct State {
     images: HashMap<ImageId, ImageFacts>,
     opened: HashMap<ImageId, Opened>,
     store: BTreeMap<FullName, ImageFacts>,
+    stamps: BTreeMap<FullName, String>,
     exit_sender: Sender<(MachineId, Ended)>,
     stopped: bool,
 }
@@ -119,6 +122,7 @@ impl FakeEngine {
             images: HashMap::new(),
             opened: HashMap::new(),
             store: BTreeMap::new(),
+            stamps: BTreeMap::new(),
             exit_sender,
             stopped: false,
         };
@@ -400,57 +404,6 @@ impl Images for FakeEngine {
 
     fn forget(&self, image: ImageId) -> Result<(), EngineError> {
         self.lock().images.remove(&image).map(|_| ()).ok_or_else(|| unknown_image(&image))
-    }
-}
-
-impl Store for FakeEngine {
-    fn save(&self, image: ImageId, name: &FullName, progress: &mut dyn FnMut(u64, u64)) -> Result<ImageFacts, EngineError> {
-        let mut state = self.lock();
-        if self.options.store_full {
-            return Err(error(ErrorKind::StoreFull, "the store is full"));
-        }
-        if state.store.contains_key(name) {
-            return Err(error(ErrorKind::NameTaken, &format!("{name} already exists")));
-        }
-        let facts = state.images.get_mut(&image).ok_or_else(|| unknown_image(&image))?;
-        facts.digest.get_or_insert_with(|| Digest::of(image.as_uuid().as_bytes()));
-        let facts = facts.clone();
-        progress(facts.stored_bytes, facts.stored_bytes);
-        state.store.insert(name.clone(), facts.clone());
-        Ok(facts)
-    }
-
-    fn load(&self, name: &FullName) -> Result<ImageFacts, EngineError> {
-        let mut state = self.lock();
-        let saved = state.store.get(name).cloned().ok_or_else(|| unknown_image(name))?;
-        let facts = ImageFacts { id: ImageId::from_uuid(Uuid::now_v7()), ..saved };
-        state.images.insert(facts.id, facts.clone());
-        Ok(facts)
-    }
-
-    fn stored(&self) -> Result<Vec<(FullName, u64)>, EngineError> {
-        Ok(self.lock().store.iter().map(|(name, facts)| (name.clone(), facts.stored_bytes)).collect())
-    }
-
-    fn stored_digest(&self, name: &FullName) -> Result<Digest, EngineError> {
-        let state = self.lock();
-        state.store.get(name).and_then(|facts| facts.digest).ok_or_else(|| unknown_image(name))
-    }
-
-    fn rename(&self, from: &FullName, to: &FullName) -> Result<(), EngineError> {
-        let mut state = self.lock();
-        let facts = state.store.remove(from).ok_or_else(|| unknown_image(from))?;
-        state.store.insert(to.clone(), facts);
-        Ok(())
-    }
-
-    fn copy(&self, order: &OpenOrder, name: &FullName) -> Result<(), EngineError> {
-        let image = self.open(order)?.id;
-        self.save(image, name, &mut |_, _| {}).and(self.forget(image))
-    }
-
-    fn delete(&self, name: &FullName) -> Result<(), EngineError> {
-        self.lock().store.remove(name).map(|_| ()).ok_or_else(|| unknown_image(name))
     }
 }
 

@@ -75,6 +75,9 @@ pub struct Record {
     /// The machine's history. Lookups and listings leave it out, and older versions did not record it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub history: Option<History>,
+    /// Size of the data in the image of a paused machine, in bytes. Older versions did not record it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub saved_bytes: Option<u64>,
 }
 
 impl MachineSettings {

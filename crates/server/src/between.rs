@@ -17,6 +17,7 @@ use coordinator::member::forward::Forwarded;
 use coordinator::operations::history::HistoryOrder;
 use coordinator::operations::whereabouts::Order;
 use coordinator::quotas::{Report, Survey};
+use coordinator::storage::ConfirmRequest;
 use types::Digest;
 use uuid::Uuid;
 
@@ -116,6 +117,14 @@ pub(crate) async fn events(Shared(app): Shared<App>, JsonBody(range): JsonBody<R
 /// Publishes what this node's writer of a volume has flushed.
 pub(crate) async fn publish_volume(Shared(app): Shared<App>, JsonBody(name): JsonBody<String>) -> Result<Json<()>, ApiError> {
     Ok(Json(app.operations().publish_volume(&name).await?))
+}
+
+/// Tells a node that is about to trim its copy of an image whether this one has another.
+pub(crate) async fn confirm_copy(
+    Shared(app): Shared<App>,
+    JsonBody(request): JsonBody<ConfirmRequest>,
+) -> Result<Json<bool>, ApiError> {
+    Ok(Json(app.operations().confirm_copy(request).await?))
 }
 
 /// Handles a request of an E2B SDK that another node's gateway has forwarded.

@@ -97,6 +97,7 @@ fn declare_routes() -> Routes {
     routes.public(READ, routes!(volumes::show));
     routes.public(SUBMIT, routes!(volumes::remove));
     routes.public(READ, routes!(store::usage));
+    routes.public(READ, routes!(store::objects));
     routes.public(ADMIN, routes!(store::collect));
     routes.public(ADMIN, routes!(store::scrub));
     routes.public(Need::Host, routes!(trust::list));
@@ -137,6 +138,7 @@ fn declare_routes() -> Routes {
     routes.internal(Need::Node, Method::POST, ORDERS, post(between::handle_order));
     routes.internal(Need::Node, Method::POST, HISTORY_ORDERS, post(between::handle_history_order));
     routes.internal(Need::Node, Method::POST, coordinator::volumes::PUBLISH_PATH, post(between::publish_volume));
+    routes.internal(Need::Node, Method::POST, coordinator::storage::CONFIRM_PATH, post(between::confirm_copy));
     routes.internal(Need::Node, Method::POST, coordinator::quotas::SURVEY_PATH, post(between::survey));
     routes.internal(Need::Node, Method::POST, coordinator::operations::events::EVENTS_PATH, post(between::events));
     // This route accepts any HTTP method. Every method requires the rights declared here for POST.
@@ -306,6 +308,7 @@ mod tests {
             (&get, "/v1/templates/{name}/archive", [false, false, true, true]),
             (&post, "/v1/templates/{name}/derive", [false, false, true, true]),
             (&get, "/v1/store", [true; 4]),
+            (&get, "/v1/store/objects", [true; 4]),
             (&post, "/v1/store/gc", [false, false, true, true]),
             (&post, "/v1/store/scrub", [false, false, true, true]),
             (&get, "/v1/cluster", [false, false, false, true]),

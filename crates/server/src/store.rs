@@ -1,7 +1,7 @@
 //! Handlers for a node's image store. A request that names another node is forwarded to it, without a timeout.
 
 use api::Caller;
-use api::wire::{CollectAnswer, ExtentsAnswer, ScrubAnswer, StoreAnswer, StoreQuery};
+use api::wire::{CollectAnswer, CollectQuery, ExtentsAnswer, ObjectsAnswer, ScrubAnswer, StoreAnswer, StoreQuery};
 use axum::Json;
 use axum::extract::{Extension, Request, State as Shared};
 use axum::response::{IntoResponse, Response};
@@ -36,26 +36,44 @@ pub(crate) async fn usage(
     }
 }
 
+/// Lists everything that the cluster stores
+///
+/// Templates, builds, snapshots, entries of the build cache, checkpoints, paused machines, versions of volumes and outputs of
+/// finished jobs, each with what keeps it alive and the nodes that have it.
+#[utoipa::path(
+    get,
+    path = "/v1/store/objects",
+    tag = "store",
+    responses((status = 200, description = "The stored objects of the caller's tenants", body = ObjectsAnswer))
+)]
+pub(crate) async fn objects(
+    Shared(app): Shared<App>,
+    Extension(caller): Extension<Caller>,
+) -> Result<Json<ObjectsAnswer>, ApiError> {
+    Ok(Json(app.operations().list_objects(&caller).await?))
+}
+
 /// Collects garbage: frees all data in a node's store that no image needs
 ///
 /// Machines keep running, and images can be forked and saved meanwhile. The response is sent when the collection is complete. A
-/// caller that is limited to one tenant collects only that tenant's garbage.
+/// caller that is limited to one tenant collects only that tenant's garbage. In a cluster, the node first deletes its files of
+/// removed objects, and its surplus copies.
 #[utoipa::path(
     post,
     path = "/v1/store/gc",
     tag = "store",
-    params(StoreQuery),
+    params(CollectQuery),
     responses((status = 200, description = "The garbage was collected", body = CollectAnswer))
 )]
 pub(crate) async fn collect(
     Shared(app): Shared<App>,
     Extension(caller): Extension<Caller>,
-    QueryOf(query): QueryOf<StoreQuery>,
+    QueryOf(CollectQuery { on, unknown }): QueryOf<CollectQuery>,
     request: Request,
 ) -> Result<Response, ApiError> {
-    match other_node(&app, &query, &request)? {
+    match other_node(&app, &StoreQuery { on }, &request)? {
         Some(node) => forward(&app, node, &caller, request).await,
-        None => Ok(Json(app.operations().collect_garbage(&caller).await?).into_response()),
+        None => Ok(Json(app.operations().collect_garbage(&caller, unknown.unwrap_or(false)).await?).into_response()),
     }
 }
 

@@ -387,7 +387,7 @@ impl StoredImage {
         assert_eq!(name.tenant, *self.tenant(), "an image is named within its own tenant");
         self.make_durable(origin.is_none())?;
         let extents: u64 = self.pages.iter().flatten().filter_map(|slot| Some(u64::from(slot.get()?.data_count()))).sum();
-        Ok(Entry { name: name.clone(), digest: Some(self.digest), data_bytes: extents * EXTENT_SIZE, origin })
+        Ok(Entry { name: name.clone(), digest: Some(self.digest), data_bytes: extents * EXTENT_SIZE, origin, stamp: None })
     }
 
     /// Syncs the manifest and the extents that are present. With `is_complete`, fails if an extent is missing.

@@ -1,8 +1,10 @@
 //! The names of one tenant's images. Each name is a small JSON file that points at an image's head.
 
 use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 use types::{Digest, FullName, Name, Tenant};
 
@@ -25,6 +27,27 @@ pub struct Entry {
     pub data_bytes: u64,
     /// Where the rest of an incomplete image comes from. The text is defined by the [`Origin`](crate::Origin) that serves it.
     pub origin: Option<String>,
+    /// A text that the store's user has attached to the name: see [`Store::stamp_new_names`](crate::Store::stamp_new_names).
+    pub stamp: Option<String>,
+}
+
+/// Returns the stamp for a name that is being written.
+type Stamper = dyn Fn(&FullName) -> Option<String> + Send + Sync;
+
+/// The source of the stamps of new names, once there is one.
+#[derive(Clone, Default)]
+pub(crate) struct Stamps(pub(crate) Arc<RwLock<Option<Box<Stamper>>>>);
+
+impl Stamps {
+    fn apply(&self, entry: Entry) -> Entry {
+        Entry { stamp: self.0.read().as_ref().and_then(|stamper| stamper(&entry.name)), ..entry }
+    }
+}
+
+impl fmt::Debug for Stamps {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Stamps").finish_non_exhaustive()
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -34,6 +57,9 @@ struct NameFile {
     data_bytes: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     origin: Option<String>,
+    /// Releases that do not know this field ignore it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    stamp: Option<String>,
 }
 
 /// The only field that every format has.
@@ -49,10 +75,11 @@ pub(crate) struct Names {
     entries: Mutex<BTreeMap<Name, Entry>>,
     /// Serializes changes, so that readers need not wait for the disk.
     changing: Mutex<()>,
+    stamps: Stamps,
 }
 
 impl Names {
-    pub(crate) fn open(directory: Directory, tenant: &Tenant) -> Result<Self, StoreError> {
+    pub(crate) fn open(directory: Directory, tenant: &Tenant, stamps: Stamps) -> Result<Self, StoreError> {
         let mut entries = BTreeMap::new();
         for file in directory.list()? {
             if file.ends_with(TEMPORARY) {
@@ -66,16 +93,16 @@ impl Names {
             }
             let full = FullName { tenant: tenant.clone(), name: name.clone() };
             let entry = match serde_json::from_slice::<NameFile>(&bytes) {
-                Ok(NameFile { digest, data_bytes, origin, .. }) => {
-                    Entry { name: full, digest: digest.parse().ok(), data_bytes, origin }
+                Ok(NameFile { digest, data_bytes, origin, stamp, .. }) => {
+                    Entry { name: full, digest: digest.parse().ok(), data_bytes, origin, stamp }
                 }
-                Err(_) => Entry { name: full, digest: None, data_bytes: 0, origin: None },
+                Err(_) => Entry { name: full, digest: None, data_bytes: 0, origin: None, stamp: None },
             };
             entries.insert(name, entry);
         }
         // A killed process may have left changes in the page cache only. The collector is about to rely on them.
         directory.sync()?;
-        Ok(Self { directory, entries: Mutex::new(entries), changing: Mutex::new(()) })
+        Ok(Self { directory, entries: Mutex::new(entries), changing: Mutex::new(()), stamps })
     }
 
     pub(crate) fn all(&self) -> Vec<Entry> {
@@ -97,6 +124,7 @@ impl Names {
         if self.get(&entry.name.name).is_some() {
             return Err(StoreError::NameTaken(entry.name));
         }
+        let entry = self.stamps.apply(entry);
         self.write(&entry)?;
         self.entries.lock().insert(entry.name.name.clone(), entry.clone());
         self.directory.sync().inspect_err(|_| self.delete(&entry.name).unwrap_or_default())
@@ -105,6 +133,7 @@ impl Names {
     /// Adds a name durably, or points it at another image. After an error, the name has either image.
     pub(crate) fn replace(&self, entry: Entry) -> Result<(), StoreError> {
         let _one_at_a_time = self.changing.lock();
+        let entry = self.stamps.apply(entry);
         self.write(&entry)?;
         self.entries.lock().insert(entry.name.name.clone(), entry);
         self.directory.sync()
@@ -115,7 +144,7 @@ impl Names {
         let _one_at_a_time = self.changing.lock();
         let entry = self.get(&from.name).ok_or_else(|| StoreError::UnknownName(from.clone()))?;
         let corrupt = || StoreError::Damaged { what: format!("the file of the name {from} is corrupt") };
-        let entry = Entry { name: name_of(entry.digest.ok_or_else(corrupt)?), ..entry };
+        let entry = self.stamps.apply(Entry { name: name_of(entry.digest.ok_or_else(corrupt)?), ..entry });
         self.write(&entry)?;
         self.entries.lock().insert(entry.name.name.clone(), entry.clone());
         self.directory.sync().map(|()| entry)
@@ -133,6 +162,17 @@ impl Names {
             self.entries.lock().insert(entry.name.name.clone(), entry);
         }
         Ok(())
+    }
+
+    /// Changes the stamp of a name, if that still points at `digest`.
+    pub(crate) fn set_stamp(&self, name: &Name, digest: Digest, stamp: String) -> Result<(), StoreError> {
+        let _one_at_a_time = self.changing.lock();
+        let should_change = |entry: &Entry| entry.digest == Some(digest) && entry.stamp.as_ref() != Some(&stamp);
+        let Some(entry) = self.get(name).filter(should_change) else { return Ok(()) };
+        let entry = Entry { stamp: Some(stamp), ..entry };
+        self.write(&entry)?;
+        self.entries.lock().insert(name.clone(), entry);
+        self.directory.sync()
     }
 
     pub(crate) fn rename(&self, from: &FullName, to: &FullName) -> Result<(), StoreError> {
@@ -169,7 +209,8 @@ impl Names {
 
     fn write(&self, entry: &Entry) -> Result<(), StoreError> {
         let digest = entry.digest.map(|digest| digest.to_string()).unwrap_or_default();
-        let file = NameFile { format: FORMAT, digest, data_bytes: entry.data_bytes, origin: entry.origin.clone() };
+        let Entry { data_bytes, origin, stamp, .. } = entry.clone();
+        let file = NameFile { format: FORMAT, digest, data_bytes, origin, stamp };
         let bytes = serde_json::to_vec(&file).expect("strings and numbers serialize");
         if bytes.len() > FILE_LEN_MAX {
             let path = self.directory.path().join(file_of(&entry.name));

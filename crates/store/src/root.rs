@@ -15,7 +15,7 @@ use crate::directory::Directory;
 use crate::hold::Hold;
 use crate::image::StoredImage;
 use crate::inspect::{Scrubbed, Usage};
-use crate::names::Entry;
+use crate::names::{Entry, Stamps};
 use crate::origin::Origin;
 pub use crate::tenant::Limits;
 use crate::tenant::{Common, TenantStore};
@@ -36,7 +36,13 @@ impl Store {
     /// If the directory cannot be read or written, or was written by a newer version.
     pub fn open(parent: &Path, limits: Limits) -> Result<Arc<Self>, StoreError> {
         let directory = Directory::open(parent)?.subdirectory("store")?;
-        let common = Arc::new(Common { directory, limits, used_bytes: Arc::default(), origins: RwLock::default() });
+        let common = Arc::new(Common {
+            directory,
+            limits,
+            used_bytes: Arc::default(),
+            origins: RwLock::default(),
+            stamps: Stamps::default(),
+        });
         let mut tenants = BTreeMap::new();
         for name in common.directory.list()? {
             if let Some(tenant) = name.parse::<Tenant>().ok().filter(|_| common.directory.path().join(&name).is_dir()) {
@@ -64,6 +70,20 @@ impl Store {
         let mut origins = self.common.origins.write();
         origins.push(origin);
         origins.sort_by_key(|origin| origin.is_last_resort());
+    }
+
+    /// Sets the function that returns the stamp of each name that is written from now on. A stamp is in the same file as the
+    /// name, so a crash never separates them. The function must not call the store.
+    pub fn stamp_new_names(&self, stamper: impl Fn(&FullName) -> Option<String> + Send + Sync + 'static) {
+        *self.common.stamps.0.write() = Some(Box::new(stamper));
+    }
+
+    /// Durably changes the stamp of a name. Does nothing unless the name points at `digest`.
+    ///
+    /// # Errors
+    /// If the store cannot be written.
+    pub fn set_stamp(&self, name: &FullName, digest: Digest, stamp: String) -> Result<(), StoreError> {
+        self.part(&name.tenant).map_or(Ok(()), |part| part.names.set_stamp(&name.name, digest, stamp))
     }
 
     /// Returns a new hold on a tenant's blobs.

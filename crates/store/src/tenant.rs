@@ -10,7 +10,7 @@ use types::{Digest, Tenant};
 use crate::StoreError;
 use crate::blobs::Blobs;
 use crate::directory::Directory;
-use crate::names::Names;
+use crate::names::{Names, Stamps};
 use crate::origin::Origin;
 
 /// Limits on the disk space that a store takes.
@@ -29,6 +29,7 @@ pub(crate) struct Common {
     /// Size of all packs in bytes.
     pub(crate) used_bytes: Arc<AtomicU64>,
     pub(crate) origins: RwLock<Vec<Arc<dyn Origin>>>,
+    pub(crate) stamps: Stamps,
 }
 
 /// The blobs and names of one tenant.
@@ -76,7 +77,7 @@ impl Common {
 impl TenantStore {
     pub(crate) fn open(common: &Arc<Common>, tenant: Tenant) -> Result<Arc<Self>, StoreError> {
         let directory = common.directory.subdirectory(tenant.as_str())?;
-        let names = Names::open(directory.subdirectory("names")?, &tenant)?;
+        let names = Names::open(directory.subdirectory("names")?, &tenant, common.stamps.clone())?;
         let blobs = Arc::new(Blobs::open(directory.subdirectory("packs")?, Arc::clone(&common.used_bytes))?);
         Ok(Arc::new(Self {
             tenant,

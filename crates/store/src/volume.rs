@@ -76,7 +76,7 @@ impl<'a> Revision<'a> {
             let path = hold.part.common.directory.path().to_owned();
             return Err(StoreError::io("syncing", path, std::io::Error::other("a concurrent sync failed")));
         }
-        hold.part.names.replace(Entry { name: name.clone(), digest: Some(digest), data_bytes, origin: None })?;
+        hold.part.names.replace(Entry { name: name.clone(), digest: Some(digest), data_bytes, origin: None, stamp: None })?;
         hold.keep_only_image();
         Ok(Arc::new(StoredImage::new(hold, digest, head)))
     }

@@ -45,6 +45,9 @@ fn template_survives_the_loss_of_its_node_and_is_copied_again() {
     eventually("the restarted node announces its copy, although others hold the template", || {
         holders(&cluster, 1) == [0, 1, 2]
     });
+    cluster.node(1).json(&["store", "gc", "--on", "node-0"]);
+    assert_eq!([0, 1, 2].map(|host| stored(&cluster, host).names().len()), [0, 1, 1], "the surplus copy is trimmed");
+    cluster.node(0).json(&["fork", "warm", "--verify", "--on", "node-0"]);
     cluster.node(1).json(&["template", "rm", "warm"]);
     eventually("every copy is removed", || (0..3).all(|host| stored(&cluster, host).names().is_empty()));
 }
@@ -111,4 +114,61 @@ fn cached_copy_is_dropped_when_the_store_is_short_of_space() {
     cluster.node(0).json(&["kill", &child]);
     eventually("the unused copy is dropped", || holders(&cluster, 0) == [0]);
     assert_eq!(stored(&cluster, 1).names(), ["own"]);
+}
+
+#[test]
+fn lost_copy_of_a_paused_machine_is_replaced_and_what_a_node_has_missed_is_deleted() {
+    let mut cluster = with_two_copies("missed", 3, 1);
+    cluster.node(0).json(&["node", "cordon", "node-0"]);
+    cluster.template(1, "warm");
+    let fork = |cluster: &Cluster| ids(&cluster.node(1).json(&["fork", "warm", "--on", "node-1"])["children"]).remove(0);
+    let [kept, killed] = [fork(&cluster), fork(&cluster)];
+    for machine in [&kept, &killed] {
+        assert_eq!(cluster.node(1).json(&["pause", machine])["copies"].as_array().unwrap().len(), 2);
+    }
+    cluster.node(0).json(&["node", "uncordon", "node-0"]);
+    cluster.crash(1);
+    let copies = |cluster: &Cluster| -> Vec<Value> {
+        let objects = cluster.node(0).json(&["store", "ls"])["objects"].as_array().unwrap().clone();
+        objects.iter().filter(|object| object["kind"] == "paused").map(|object| object["nodes"].clone()).collect()
+    };
+    eventually("the lost copies are replaced", || copies(&cluster) == vec![json!(["node-2", "node-0"]); 2]);
+    cluster.node(0).json(&["kill", &killed]);
+    cluster.node(0).json(&["template", "rm", "warm"]);
+
+    cluster.start(1);
+    eventually("the node deletes what was removed", || stored(&cluster, 1).names().len() == 1);
+    eventually("the node is back", || copies(&cluster) == [json!(["node-1", "node-2", "node-0"])]);
+    cluster.node(0).json(&["store", "gc"]);
+    assert_eq!((copies(&cluster), stored(&cluster, 0).names()), (vec![json!(["node-1", "node-2"])], vec![]));
+    cluster.node(0).json(&["resume", &kept]);
+    eventually("every file is deleted", || (0..3).all(|host| stored(&cluster, host).names().is_empty()));
+}
+
+#[test]
+fn new_cluster_leaves_the_files_of_an_earlier_one_in_place() {
+    let mut old = Cluster::new("earlier", 1, 1);
+    old.template(0, "warm");
+    let machine = ids(&old.node(0).json(&["fork", "warm"])["children"]).remove(0);
+    let checkpoint = old.node(0).json(&["checkpoint", &machine])["template"].as_str().unwrap().to_owned();
+    let taken = old.node(0).cli(&["snapshot", &machine, &format!("farfork-checkpoint.{}", "0".repeat(32)), "--output=json"]);
+    assert_eq!(taken.error_code(), "NAME_TAKEN", "a template with such a name would be hidden");
+    old.node(0).json(&["pause", &machine]);
+    old.crash(0);
+
+    let mut new = Cluster::new("later", 1, 1);
+    new.crash(0);
+    let store = |cluster: &Cluster| cluster.directory(0).join("data/store");
+    std::fs::remove_dir_all(store(&new)).unwrap();
+    std::fs::rename(store(&old), store(&new)).unwrap();
+    new.start(0);
+    let node = new.node(0);
+    eventually("the node reports both files", || node.log().matches("the cluster does not know a file").count() == 2);
+    node.json(&["store", "gc"]);
+    assert_eq!(stored(&new, 0).names().len(), 3);
+    assert!(stored(&new, 0).names().contains(&checkpoint));
+    let shown = node.cli(&["store"]).out;
+    assert!(shown.contains("2 files that this cluster does not know"), "{shown}");
+    node.json(&["store", "gc", "--unknown"]);
+    assert_eq!(stored(&new, 0).names(), ["warm"], "a template is of use in any cluster");
 }

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use coordinator::raft::{Disk, StateMachine};
+use consensus::{Disk, StateMachine};
 use serde_json::Value;
 use vm::harness::seed;
 
@@ -125,7 +125,7 @@ fn repaired_node_keeps_the_only_copy_of_a_paused_machine() {
     assert_eq!(cluster.node(0).json(&["ls", "--paused"])["machines"][0]["copies"][0], became["node"]);
     eventually("the machine is resumed", || cluster.node(0).cli(&["resume", &machine]).code == Some(0));
     eventually("the file is deleted, with a line in the log", || {
-        cluster.node(1).log().contains("deleted the file of a machine")
+        cluster.node(1).log().lines().any(|line| line.contains("deleted a file") && line.contains("paused."))
     });
 }
 

@@ -2,7 +2,7 @@
 
 use super::path::path;
 use super::{Answer, Client, ClientError};
-use crate::wire::{CollectAnswer, ScrubAnswer, StoreAnswer, StoreQuery};
+use crate::wire::{CollectAnswer, CollectQuery, ObjectsAnswer, ScrubAnswer, StoreAnswer, StoreQuery};
 
 impl Client {
     /// Reports how the store is used.
@@ -13,12 +13,21 @@ impl Client {
         self.get(&path(&["store"]).optional("on", query.on.as_ref())).await
     }
 
+    /// Lists everything that the cluster stores.
+    ///
+    /// # Errors
+    /// Fails outside a cluster, or without a quorum.
+    pub async fn list_objects(&self) -> Result<Answer<ObjectsAnswer>, ClientError> {
+        self.get(&path(&["store", "objects"])).await
+    }
+
     /// Frees all data in the store that no image needs.
     ///
     /// # Errors
     /// Fails if the node is not found, its store cannot be written, or a manifest is corrupt.
-    pub async fn collect_garbage(&self, query: &StoreQuery) -> Result<Answer<CollectAnswer>, ClientError> {
-        self.post(&path(&["store", "gc"]).optional("on", query.on.as_ref()), &()).await
+    pub async fn collect_garbage(&self, query: &CollectQuery) -> Result<Answer<CollectAnswer>, ClientError> {
+        self.post(&path(&["store", "gc"]).optional("on", query.on.as_ref()).optional("unknown", query.unknown.as_ref()), &())
+            .await
     }
 
     /// Verifies all data in the store, and repairs it from other copies. Remaining damage is listed in the response.

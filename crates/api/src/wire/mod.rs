@@ -52,7 +52,10 @@ pub use remote::{
     TrustRequest, TrustedNode, format_settled,
 };
 use serde::{Deserialize, Serialize};
-pub use store::{CollectAnswer, DamagedImage, ImageUsage, ScrubAnswer, StoreAnswer, StoreQuery, StoreTotals, TenantUsage};
+pub use store::{
+    CollectAnswer, CollectQuery, DamagedImage, ImageUsage, ObjectReference, ObjectsAnswer, ScrubAnswer, StoreAnswer,
+    StoreQuery, StoreTotals, StoredObject, TenantUsage,
+};
 pub use template::{
     BuildRequest, BuildingNow, DeriveRequest, GuestImage, GuestProgram, ModelChoice, Ready, Stage, StageTook, StepTook,
     Template, TemplatesAnswer,

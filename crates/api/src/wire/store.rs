@@ -1,4 +1,4 @@
-//! API types for a node's image store: its use of space, garbage collection and scrubs.
+//! API types for a node's image store: its use of space, garbage collection and scrubs; and for the cluster's stored objects.
 
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
@@ -15,6 +15,19 @@ pub struct StoreQuery {
     pub on: Option<String>,
 }
 
+/// Parameters of a garbage collection.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct CollectQuery {
+    /// Node of the cluster whose store is meant: its name, its ID, or the last 4 or more hex digits of its ID. By default it is
+    /// the responding node.
+    pub on: Option<String>,
+    /// Whether to delete the paused machines, volumes, checkpoints and job outputs on the node that its cluster does not know.
+    /// They may belong to another cluster.
+    pub unknown: Option<bool>,
+}
+
 /// Use of a node's store.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct StoreAnswer {
@@ -29,6 +42,10 @@ pub struct StoreAnswer {
     pub bucket: Option<BucketAnswer>,
     /// Use by each tenant that the caller may access, sorted by name.
     pub tenants: Vec<TenantUsage>,
+    /// IDs of the jobs that have outputs on the node, but that its cluster does not know. Missing if there are none, or if the
+    /// caller is limited to one tenant.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unknown_jobs: Vec<String>,
 }
 
 /// Figures of a whole store, over all tenants.
@@ -76,6 +93,10 @@ pub struct ImageUsage {
     pub exclusive_bytes: u64,
     /// Whether part of the image has yet to be fetched from a registry or a bucket.
     pub is_incomplete: bool,
+    /// Whether this is a paused machine, volume or checkpoint that the node's cluster does not know. It is left in place, since it
+    /// may belong to another cluster. Missing if not.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_unknown: bool,
     /// Description of the damage, if a read or a scrub has found any that could not be repaired.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub damage: Option<String>,
@@ -110,4 +131,43 @@ pub struct DamagedImage {
     pub name: String,
     /// Why the image could not be repaired.
     pub cause: String,
+}
+
+/// Everything that a cluster stores for the caller's tenants.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct ObjectsAnswer {
+    /// The objects, sorted by tenant and kind.
+    pub objects: Vec<StoredObject>,
+}
+
+/// Something that a cluster stores. It exists for as long as it has a reference.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct StoredObject {
+    /// `template`, `build`, `snapshot`, `cache`, `checkpoint`, `paused`, `volume` (one version of one) or `outputs` (of a finished
+    /// job, from one node).
+    pub kind: String,
+    /// The tenant that owns it.
+    pub tenant: String,
+    /// The ID of a paused machine, `JOB@NODE` for outputs, and otherwise the name in the nodes' stores. Templates, builds,
+    /// snapshots, cache entries and checkpoints can be forked and removed under this name.
+    pub name: String,
+    /// Size of its data in bytes, before sharing and compression; `null` for outputs, and for machines that an earlier version has
+    /// paused.
+    pub size_bytes: Option<u64>,
+    /// What keeps it alive.
+    pub references: Vec<ObjectReference>,
+    /// Names of the nodes that have all of it and are not lost. For a template, this includes the nodes that only cache it.
+    pub nodes: Vec<String>,
+    /// Number of copies that the cluster keeps if it has enough nodes.
+    pub wanted_copies: u64,
+}
+
+/// Something that keeps a stored object alive.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct ObjectReference {
+    /// `name`, `tag`, `checkpoint_of` (a machine), `merge_base`, `machine`, `volume`, `fallback_of` (a volume), `mounted_on` (a
+    /// node) or `job`.
+    pub kind: String,
+    /// The name or ID of what refers to the object.
+    pub name: String,
 }

@@ -1,6 +1,7 @@
 //! Applies log entries to the state. This is deterministic: the same entries in the same order give the same state on every
 //! node. A refused command changes only the time, the epoch and the response cached for its idempotency key.
 
+mod catalog;
 mod history;
 mod images;
 mod jobs;
@@ -101,6 +102,7 @@ fn execute(state: &mut State, command: &Command, flaws: Flaws) -> CommandResult 
         }
         Command::Volume { tenant, node, step } => volumes::step(state, tenant, *node, step),
         Command::History { node, step } => history::step(state, *node, step),
+        Command::Catalog { node, step } => catalog::step(state, *node, step),
         Command::Tenants(step) => tenants::step(&mut state.tenants, step),
         Command::Pause { machine, image, node, step } => paused::step(state, *machine, image, *node, step),
         Command::Replace { old, new, proven } => {
@@ -180,6 +182,7 @@ fn update_derived(state: &mut State) {
             job.ended = Some(now);
         }
     }
+    state.output_copies.retain(|group, _| state.jobs.contains_key(&group.job));
     let needed = state.needed();
     state.images.retain(|key, image| {
         let is_needed = needed.contains(key);

@@ -6,8 +6,8 @@ use types::{Digest, Name, NodeId, Tenant};
 use uuid::Uuid;
 
 use super::CommandResult;
+use crate::catalog::COPIES;
 use crate::command::{Answer, Refusal};
-use crate::state::volume::COPIES;
 use crate::state::{ImageKey, State, Version, Volume, VolumeStep, Volumes, Writer};
 
 /// Maximum number of volumes, whose records every node keeps in memory.

@@ -13,8 +13,8 @@ pub use refusal::Refusal;
 
 use crate::clock::Tick;
 use crate::state::{
-    HistoryStep, ImageFacts, ImageKey, JobId, JobSpec, NodeFacts, Outcome, PauseStep, Resources, Rights, Role, TenantStep,
-    VolumeStep,
+    HistoryStep, ImageFacts, ImageKey, JobId, JobSpec, NodeFacts, Outcome, OutputGroup, PauseStep, Resources, Rights, Role,
+    TenantStep, VolumeStep,
 };
 
 /// One entry of the log.
@@ -278,6 +278,26 @@ pub enum Command {
     },
     /// A change to quotas or secrets. Requires log format 5.
     Tenants(TenantStep),
+    /// A change to the copies or the lifetime of a stored object. Requires log format 6.
+    Catalog {
+        /// The node that makes the change.
+        node: NodeId,
+        /// The change.
+        step: CatalogStep,
+    },
+}
+
+/// A change that a node makes to the [catalog](crate::catalog). Every step can be repeated.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CatalogStep {
+    /// The node is about to delete its surplus copy of a paused machine.
+    DropPaused(MachineId, ImageKey),
+    /// The node is about to delete its surplus copy of a version of a volume.
+    DropVersion(ImageKey),
+    /// The node has stored a copy of these outputs.
+    CopiedOutputs(OutputGroup),
+    /// Removes the image of this checkpoint, unless the checkpoint has a record.
+    ExpireCheckpoint(Tenant, Uuid),
 }
 
 /// Tasks of one job that have finished on a node.
@@ -342,6 +362,7 @@ impl Command {
             | Self::Pause { node, .. }
             | Self::Volume { node, .. }
             | Self::History { node, .. }
+            | Self::Catalog { node, .. }
             | Self::Report { node, .. } => *node == from,
             Self::Cordon { .. }
             | Self::Drain { .. }

@@ -7,6 +7,7 @@
 //! | 3 | volumes | those, the byte 3, the paused machines, and the volumes |
 //! | 4 | checkpoints, claims, handovers | those, the byte 4, the paused machines, the volumes, and the histories |
 //! | 5 | quotas, secrets | those, the byte 5, the parts of format 4, and the tenants |
+//! | 6 | trimming, later copies of outputs | those, the byte 6, the parts of format 5, and those copies |
 //!
 //! A state is written in the oldest format that can hold it. It must come last in any encoding that contains one.
 
@@ -24,8 +25,10 @@ pub const WITH_PAUSED: u8 = 2;
 pub const WITH_VOLUMES: u8 = 3;
 /// The first format with checkpoints, claims and handovers.
 pub const WITH_HISTORIES: u8 = 4;
-/// The first format with quotas and secrets, and the newest one.
+/// The first format with quotas and secrets.
 pub const WITH_TENANTS: u8 = 5;
+/// The first format with the steps of the catalog, and the newest one.
+pub const WITH_CATALOG: u8 = 6;
 
 impl State {
     /// Returns a node that cannot read log entries of this format, if there is one.
@@ -52,7 +55,10 @@ struct Owned(#[serde(deserialize_with = "State::deserialize")] State);
 
 impl Serialize for State {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        if self.tenants != Tenants::default() {
+        if !self.output_copies.is_empty() {
+            let Self { paused, volumes, histories, tenants, output_copies, .. } = self;
+            (Borrowed(self), WITH_CATALOG, paused, volumes, histories, tenants, output_copies).serialize(to)
+        } else if self.tenants != Tenants::default() {
             (Borrowed(self), WITH_TENANTS, &self.paused, &self.volumes, &self.histories, &self.tenants).serialize(to)
         } else if self.histories != Histories::default() {
             (Borrowed(self), WITH_HISTORIES, &self.paused, &self.volumes, &self.histories).serialize(to)
@@ -68,7 +74,7 @@ impl Serialize for State {
 
 impl<'de> Deserialize<'de> for State {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        from.deserialize_tuple(6, Parts)
+        from.deserialize_tuple(7, Parts)
     }
 }
 
@@ -85,7 +91,7 @@ impl<'de> Visitor<'de> for Parts {
         let Owned(mut state) = parts.next_element()?.ok_or_else(|| Error::invalid_length(0, &self))?;
         // Reading a byte can fail only at the end of the input.
         let Ok(Some(format)) = parts.next_element::<u8>() else { return Ok(state) };
-        if !(WITH_PAUSED..=WITH_TENANTS).contains(&format) {
+        if !(WITH_PAUSED..=WITH_CATALOG).contains(&format) {
             return Err(Error::custom(format!("unsupported state format {format}")));
         }
         state.paused = parts.next_element()?.ok_or_else(|| Error::invalid_length(2, &self))?;
@@ -97,6 +103,9 @@ impl<'de> Visitor<'de> for Parts {
         }
         if format >= WITH_TENANTS {
             state.tenants = parts.next_element()?.ok_or_else(|| Error::invalid_length(5, &self))?;
+        }
+        if format >= WITH_CATALOG {
+            state.output_copies = parts.next_element()?.ok_or_else(|| Error::invalid_length(6, &self))?;
         }
         Ok(state)
     }

@@ -126,7 +126,7 @@ pub enum HistoryStep {
 
 impl Checkpoint {
     /// The state of a merge has the ID of a pair of machines, and no history.
-    fn is_merge_state(&self) -> bool {
+    pub(crate) fn is_merge_state(&self) -> bool {
         self.machine.is_some() && self.history.expose().is_empty()
     }
 }

@@ -21,7 +21,7 @@ use crate::clock::Tick;
 use crate::command::{Answer, Key};
 pub use history::{Checkpoint, Claim, ClaimKey, Handover, HandoverStage, Histories, HistoryStep};
 pub use image::{Hold, Holder, Image, ImageFacts, ImageKey};
-pub use job::{About, Job, JobId, JobSpec, Spread, Work};
+pub use job::{About, Job, JobId, JobSpec, OutputGroup, Spread, Work};
 pub use node::{CapacityLease, Life, Node, NodeFacts, Replaced, Resources, Role, Token};
 pub use paused::{PauseStep, Paused, PausedMachines};
 pub use sketch::Sketch;
@@ -71,6 +71,9 @@ pub struct State {
     /// Quotas and secrets.
     #[serde(skip)]
     pub tenants: Tenants,
+    /// The nodes that have copied outputs after their job had finished.
+    #[serde(skip)]
+    pub output_copies: BTreeMap<OutputGroup, BTreeSet<NodeId>>,
 }
 
 /// The cached response to a request with an idempotency key.
@@ -177,6 +180,17 @@ impl State {
     pub fn current_id(&self, node: NodeId) -> NodeId {
         let ids = std::iter::successors(Some(node), |id| Some(self.replaced.get(id)?.by));
         ids.take(self.replaced.len() + 1).last().unwrap_or(node)
+    }
+
+    /// Returns the current IDs of these nodes, without repetitions.
+    fn current_ids(&self, nodes: impl IntoIterator<Item = NodeId>) -> Vec<NodeId> {
+        let mut ids = Vec::new();
+        for id in nodes.into_iter().map(|node| self.current_id(node)) {
+            if !ids.contains(&id) {
+                ids.push(id);
+            }
+        }
+        ids
     }
 
     pub(crate) fn next_epoch(&mut self) -> Epoch {

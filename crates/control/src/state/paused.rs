@@ -52,13 +52,7 @@ impl State {
     /// Returns the current IDs of the nodes that have a paused machine's image on disk.
     #[must_use]
     pub fn copies_of(&self, paused: &Paused) -> Vec<NodeId> {
-        let mut nodes = Vec::new();
-        for node in paused.copies.iter().map(|node| self.current_id(*node)) {
-            if !nodes.contains(&node) {
-                nodes.push(node);
-            }
-        }
-        nodes
+        self.current_ids(paused.copies.iter().copied())
     }
 
     /// Returns the node that is pausing or resuming a machine. A claim lapses when its node restarts or is declared lost.

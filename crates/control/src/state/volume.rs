@@ -10,12 +10,7 @@ use serde::{Deserialize, Serialize};
 use types::{Digest, DiskSize, FullName, MachineId, Name, NodeId, Secret, Tenant};
 use uuid::Uuid;
 
-use super::{ImageKey, Life, State};
-
-/// Number of nodes that store each version.
-pub const COPIES: usize = 2;
-/// Free space in bytes that a node should have for a copy, however little the volume has grown.
-const DIFFERENCE_BYTES_MIN: u64 = 64 << 20;
+use super::ImageKey;
 
 /// The volumes of all tenants.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -99,34 +94,5 @@ impl Volumes {
     #[must_use]
     pub fn version(&self, tenant: &Tenant, digest: Digest) -> Option<&Version> {
         self.versions.get(&ImageKey { tenant: tenant.clone(), digest })
-    }
-}
-
-impl State {
-    /// Returns the versions that node `id` must copy, because fewer than [`COPIES`] nodes that are neither lost nor draining have
-    /// them. Every node computes the same choice.
-    #[must_use]
-    pub fn versions_to_copy(&self, id: NodeId) -> Vec<ImageKey> {
-        let versions = &self.volumes.versions;
-        let stays = |id: &&NodeId| self.nodes.get(id).is_some_and(|node| node.life != Life::Lost && !node.is_draining);
-        let is_up = |id: &NodeId| self.nodes.get(id).is_some_and(|node| node.life == Life::Up);
-        let is_own = |(_, version): &(&ImageKey, &Version)| {
-            let lacking = COPIES.saturating_sub(version.copies.iter().filter(stays).count());
-            if lacking == 0 || !version.copies.iter().any(is_up) {
-                return false;
-            }
-            let mut nodes: Vec<_> =
-                self.nodes.iter().filter(|(id, node)| node.is_open() && !version.copies.contains(id)).collect();
-            nodes.sort_by_cached_key(|(id, node)| {
-                // A node that has another version of the volume needs only the difference.
-                let others = versions.values().filter(|other| other.volume == version.volume && other.copies.contains(id));
-                let present_bytes = others.map(|other| other.data_bytes).max();
-                let needed_bytes = version.data_bytes.saturating_sub(present_bytes.unwrap_or(0)).max(DIFFERENCE_BYTES_MIN);
-                let rank = Digest::of(format!("{}{id}", version.volume).as_bytes());
-                (!node.has_disk_space(needed_bytes), present_bytes.is_none(), rank)
-            });
-            nodes.iter().take(lacking).any(|(chosen, _)| **chosen == id)
-        };
-        versions.iter().filter(is_own).map(|(key, _)| key.clone()).collect()
     }
 }

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use control::catalog::Catalog;
 use control::command::{Answer, Command};
-use control::copies::{Copies, Duty};
 use control::leader::{Heard, tend};
 use control::place::{Tier, Verdict, Wanted, ZONE, plan};
 use control::state::node::{STORE_FREE, TEMPLATE_COPIES};
@@ -26,7 +26,7 @@ fn stored(extents: Range<u32>) -> ImageFacts {
 
 impl Cluster {
     /// Creates nodes with stores. Node 1 holds the stored image 1, which has a template.
-    fn with_stores(nodes: u128, copies: u8) -> Self {
+    pub(crate) fn with_stores(nodes: u128, copies: u8) -> Self {
         let mut cluster = Self::default();
         for number in 1..=nodes {
             cluster.register(number, 1, 10, &[]).unwrap();
@@ -36,10 +36,11 @@ impl Cluster {
         cluster
     }
 
-    fn label(&mut self, number: u128, name: &str, value: &str) {
+    pub(crate) fn label(&mut self, number: u128, name: &str, value: &str) {
         let mut facts = self.state.nodes[&node(number)].facts.clone();
         facts.labels.insert(name.to_owned(), value.to_owned());
-        self.run(Command::Register { node: node(number), incarnation: 1, facts, images: Vec::new() }).unwrap();
+        let incarnation = self.state.nodes[&node(number)].incarnation;
+        self.run(Command::Register { node: node(number), incarnation, facts, images: Vec::new() }).unwrap();
     }
 
     fn publish(&mut self, key: ImageKey, facts: ImageFacts, on: u128) {
@@ -54,13 +55,26 @@ impl Cluster {
         self.run(Command::AddImage { key: key(1), facts, node: on, incarnation: 1 }).unwrap();
     }
 
+    pub(crate) fn copiers_of(&self, key: &ImageKey) -> Vec<NodeId> {
+        let catalog = Catalog::of(&self.state);
+        catalog.placement(&catalog.object_with(key).unwrap()).copiers
+    }
+
     fn copiers(&self) -> Vec<NodeId> {
-        Copies::of(&self.state).copiers(&key(1))
+        self.copiers_of(&key(1))
+    }
+
+    fn sources(&self) -> Vec<NodeId> {
+        let catalog = Catalog::of(&self.state);
+        catalog.sources(&catalog.object_with(&key(1)).unwrap())
     }
 
     /// Returns the numbers of the nodes that must save their copy of image 1.
     fn keepers(&self) -> Vec<u128> {
-        (1..=9).filter(|number| Copies::of(&self.state).duty(&key(1), node(*number)) == Some(Duty::Save)).collect()
+        let catalog = Catalog::of(&self.state);
+        let object = catalog.object_with(&key(1)).unwrap();
+        let keepers = catalog.placement(&object).keepers;
+        (1..=9).filter(|number| catalog.must_save(&object, &keepers, node(*number))).collect()
     }
 
     fn orders(&self) -> Vec<Command> {
@@ -136,7 +150,7 @@ fn sketches_tell_related_images_from_others() {
 fn template_is_copied_until_enough_nodes_hold_it() {
     let mut cluster = Cluster::with_stores(4, 2);
     let [second] = cluster.copiers()[..] else { panic!("{:?}", cluster.copiers()) };
-    assert_eq!(Copies::of(&cluster.state).duty(&key(1), second), Some(Duty::Fetch(vec![node(1)])));
+    assert_eq!(cluster.sources(), [node(1)]);
     assert_eq!(cluster.orders(), [], "the image is not opened");
     cluster.announce(second);
     assert_eq!(cluster.copiers(), []);
@@ -144,8 +158,7 @@ fn template_is_copied_until_enough_nodes_hold_it() {
     cluster.run(Command::Suspect { node: node(1), incarnation: 1 }).unwrap();
     assert_eq!(cluster.copiers(), [], "a suspected node may come back");
     cluster.lose(1);
-    let [third] = cluster.copiers()[..] else { panic!("{:?}", cluster.copiers()) };
-    assert_eq!(Copies::of(&cluster.state).duty(&key(1), third), Some(Duty::Fetch(vec![second])));
+    assert_eq!((cluster.copiers().len(), cluster.sources()), (1, vec![second]));
 
     cluster.label(2, TEMPLATE_COPIES, "3");
     assert_eq!(cluster.copiers().len(), 2, "the largest setting applies");
@@ -175,9 +188,8 @@ fn related_templates_are_copied_to_the_same_node() {
         cluster.publish(key(number), stored(0..100), 1);
         cluster.publish(key(number + 100), stored(u32::from(number) * 100..u32::from(number) * 101), 1);
     }
-    let copies = Copies::of(&cluster.state);
-    assert!((2..12).all(|number| copies.copiers(&key(number)) == cluster.copiers()));
-    assert!((102..112).any(|number| copies.copiers(&key(number)) != cluster.copiers()));
+    assert!((2..12).all(|number| cluster.copiers_of(&key(number)) == cluster.copiers()));
+    assert!((102..112).any(|number| cluster.copiers_of(&key(number)) != cluster.copiers()));
 }
 
 #[test]
@@ -185,7 +197,7 @@ fn only_templates_that_lack_a_copy_may_be_read_for_copying() {
     let mut cluster = Cluster::with_stores(3, 2);
     cluster.register(4, 1, 10, &[]).unwrap();
     cluster.add_image(2, 1).unwrap();
-    let may = |cluster: &Cluster, image, reader| Copies::of(&cluster.state).may_copy(&key(image), node(reader));
+    let may = |cluster: &Cluster, image, reader| Catalog::of(&cluster.state).may_copy(&key(image), node(reader));
     assert!(may(&cluster, 1, 3));
     assert!(!may(&cluster, 1, 4) && !may(&cluster, 1, 9), "a node without a store, and a stranger");
     assert!(!may(&cluster, 2, 3), "not a template");
@@ -201,7 +213,7 @@ fn oldest_holders_keep_the_template_and_later_copies_are_spare() {
         cluster.announce(node(number));
     }
     let spare = |cluster: &Cluster| -> Vec<u128> {
-        (1..=5).filter(|number| Copies::of(&cluster.state).is_spare(&key(1), node(*number))).collect()
+        (1..=5).filter(|number| Catalog::of(&cluster.state).is_spare(&key(1), node(*number))).collect()
     };
     assert_eq!((cluster.keepers(), spare(&cluster)), (vec![1, 4], vec![2, 3]));
     cluster.open(5, &[3]).unwrap();

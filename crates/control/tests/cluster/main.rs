@@ -1,5 +1,6 @@
 //! Tests of the cluster state machine.
 
+mod catalog;
 mod copies;
 mod history;
 mod jobs;

@@ -61,6 +61,10 @@ fn with_volume() -> Cluster {
     cluster
 }
 
+fn versions_to_copy(cluster: &Cluster, number: u128) -> usize {
+    cluster.state.volumes.versions.keys().filter(|key| cluster.copiers_of(key).contains(&node(number))).count()
+}
+
 #[test]
 fn lock_is_exclusive_and_outlasts_its_node_being_lost() {
     let mut cluster = with_volume();
@@ -91,8 +95,7 @@ fn versions_stay_while_they_are_used_or_are_the_last_with_two_copies() {
     for next in [lock(7, 1), commit(7, 2)] {
         step(&mut cluster, 2, next).unwrap();
     }
-    let copiers =
-        |cluster: &Cluster| Vec::from_iter((1..=4).filter(|id| !cluster.state.versions_to_copy(node(*id)).is_empty()));
+    let copiers = |cluster: &Cluster| Vec::from_iter((1..=4).filter(|id| versions_to_copy(cluster, *id) > 0));
     assert_eq!(copiers(&cluster), [3], "it has the previous version");
     step(&mut cluster, 3, Copied(version(2))).unwrap();
     assert_eq!(copiers(&cluster), [0; 0]);
@@ -132,7 +135,7 @@ fn fallback_follows_a_writer_that_is_faster_than_the_copies() {
     step(&mut cluster, 3, Copied(version(2))).unwrap();
     step(&mut cluster, 2, commit(7, 5)).unwrap();
     assert_eq!(versions(&cluster), [2, 4, 5]);
-    assert_eq!(cluster.state.versions_to_copy(node(3)).len(), 2, "one node gets all versions");
+    assert_eq!(versions_to_copy(&cluster, 3), 2, "one node gets all versions");
     cluster.run(Command::SetRole { node: node(1), role: Role::Voter }).unwrap();
     cluster.run(Command::Revoke { node: node(2) }).unwrap();
     assert_eq!((volume(&cluster).digest, versions(&cluster)), (version(2), vec![2]));
@@ -145,7 +148,7 @@ fn a_full_node_gets_no_copy_even_if_it_has_the_previous_version() {
     for next in [lock(7, 1), commit(7, 2)] {
         step(&mut cluster, 2, next).unwrap();
     }
-    let [first, full, last] = [1, 3, 4].map(|id| cluster.state.versions_to_copy(node(id)).len());
+    let [first, full, last] = [1, 3, 4].map(|id| versions_to_copy(&cluster, id));
     assert_eq!((full, first + last), (0, 1));
 }
 

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use control::command::Kept;
+use control::place::ZONE;
 use control::state::{Life, Outcome};
 use hyper::Method;
 use serde::{Deserialize, Serialize};
@@ -180,13 +181,16 @@ impl Writer {
         }
     }
 
-    /// Returns the nodes that may store a copy, reachable ones first. The order depends on this node's ID, to spread the load.
-    /// The list is empty in a single-node cluster.
+    /// Returns the nodes that may store a copy, reachable ones and other zones first. The order depends on this node's ID, to
+    /// spread the load. The list is empty in a single-node cluster.
     fn others(&self) -> Vec<NodeId> {
         let state = self.member.consensus.stale();
         let own = self.member.node();
         let mut others: Vec<_> = state.nodes.iter().filter(|(id, node)| **id != own && node.life != Life::Lost).collect();
-        others.sort_by_key(|(id, node)| (node.life != Life::Up, node.is_draining, **id < own, **id));
+        let zone = state.nodes.get(&own).and_then(|node| node.facts.labels.get(ZONE));
+        others.sort_by_key(|(id, node)| {
+            (node.life != Life::Up, node.is_draining, node.facts.labels.get(ZONE) == zone, **id < own, **id)
+        });
         others.into_iter().map(|(id, _)| *id).collect()
     }
 

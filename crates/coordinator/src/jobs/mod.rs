@@ -33,23 +33,25 @@ pub mod stopped;
 pub mod tasks;
 
 use std::collections::BTreeSet;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use control::state::Work;
 use node::Host;
+use types::Digest;
 
+use crate::background::supervise;
 use crate::member::Membership;
-use crate::outputs::{Store, StoreError, blocking};
+use crate::outputs::{Store, blocking};
 use crate::quotas::Quotas;
 use crate::volumes::Volumes;
 use payloads::Payloads;
 use results::Results;
 use tasks::Tasks;
 
-/// Interval at which the store is scanned for outputs and payloads of removed jobs, in order to delete them.
-const CLEAR_INTERVAL: Duration = Duration::from_mins(1);
+/// Interval at which the jobs are checked for removed payloads, and at which the store is scanned for unused ones.
+const PAYLOAD_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const PAYLOAD_SCAN_INTERVAL: Duration = Duration::from_mins(1);
 /// Timeout for a request to another node.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -67,17 +69,14 @@ pub struct Jobs {
 }
 
 impl Jobs {
-    /// Opens the store in this directory, and starts the background tasks. Must be called within a Tokio runtime.
-    ///
-    /// # Errors
-    /// Fails if the store cannot be opened or created.
+    /// Starts the background tasks. Must be called within a Tokio runtime.
+    #[must_use]
     pub fn begin(
-        directory: &Path,
+        store: Arc<Store>,
         host: &Arc<Host>,
         member: &Arc<Membership>,
         (volumes, quotas): (&Arc<Volumes>, &Arc<Quotas>),
-    ) -> Result<Self, StoreError> {
-        let store = Arc::new(Store::open(directory)?);
+    ) -> Self {
         let payloads = Payloads::new(Arc::clone(&store), Arc::clone(member));
         let tasks = Tasks::new(
             Arc::clone(host),
@@ -88,34 +87,36 @@ impl Jobs {
             Arc::clone(quotas),
         );
         let results = Results::new(Arc::clone(&store), Arc::clone(member), Arc::clone(&tasks));
-        tokio::spawn(clear(Arc::clone(&store), Arc::clone(member)));
-        Ok(Self { tasks, store, payloads, results })
+        supervise("payloads", &(Arc::clone(&store), Arc::clone(member)), |(store, member)| clear_payloads(store, member));
+        Self { tasks, store, payloads, results }
     }
 }
 
-/// Deletes outputs and payloads of removed jobs, until the runtime shuts down.
-async fn clear(store: Arc<Store>, member: Arc<Membership>) {
+/// Deletes the payloads of removed jobs, until the runtime shuts down.
+async fn clear_payloads(store: Arc<Store>, member: Arc<Membership>) {
+    let mut before = BTreeSet::<Digest>::new();
+    let mut scanned = Instant::now();
     loop {
-        tokio::time::sleep(CLEAR_INTERVAL).await;
+        tokio::time::sleep(PAYLOAD_CHECK_INTERVAL).await;
         let state = member.consensus.stale();
         // The replica of a node that was repaired has no jobs until it has caught up.
         if !member.is_registered(&state) {
             continue;
         }
-        let jobs: BTreeSet<_> = state.jobs.keys().copied().collect();
-        let payloads: BTreeSet<_> = state
-            .jobs
-            .values()
-            .filter_map(|job| match job.spec.work {
-                Work::Kept(digest) => Some(digest),
-                Work::Here(_) => None,
-            })
-            .collect();
+        let stored =
+            state.jobs.values().filter_map(|job| if let Work::Kept(digest) = job.spec.work { Some(digest) } else { None });
+        let listed: BTreeSet<Digest> = stored.collect();
+        drop(state);
+        before.difference(&listed).for_each(|digest| store.release_payload(*digest, Instant::now()));
+        before.clone_from(&listed);
+        if scanned.elapsed() < PAYLOAD_SCAN_INTERVAL {
+            continue;
+        }
+        scanned = Instant::now();
         let store = Arc::clone(&store);
-        match blocking(move || store.clear(&jobs, &payloads, Instant::now())).await {
-            Ok(0) => {}
-            Ok(gone) => tracing::info!(gone, "deleted outputs and payloads of removed jobs"),
-            Err(error) => tracing::warn!(%error, remedy = error.remedy(), "cannot delete outputs and payloads of removed jobs"),
+        match blocking(move || store.clear_payloads(&listed, Instant::now())).await {
+            Ok(removed) => removed.iter().for_each(|digest| tracing::info!(%digest, "deleted a payload that no job refers to")),
+            Err(error) => tracing::warn!(%error, remedy = error.remedy(), "cannot delete the payloads of removed jobs"),
         }
     }
 }

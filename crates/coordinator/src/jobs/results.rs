@@ -1,40 +1,33 @@
 //! Finds task outputs on whichever node stores them.
 
+mod reader;
 mod stopped_tasks;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use control::State;
-use control::state::{Job, JobId, Life, Outcome, Output, Task};
-use hyper::Method;
+use control::state::{Job, JobId, Life, Outcome, Output, OutputGroup, Task};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use types::{Epoch, NodeId, Reason};
 
-use super::payload::{OUTPUT_BYTES_MAX, Payload};
+use super::payload::Payload;
+use super::stopped;
 use super::tasks::Tasks;
-use super::{REQUEST_TIMEOUT, stopped};
 use crate::member::Membership;
 use crate::member::placing::name_of;
 use crate::outputs::{Attempt, Record, Store, Told};
 use api::wire::{TaskResult, TaskRun};
 
-use crate::outputs::blocking;
+pub(crate) use reader::OutputReader;
 
 /// API path at which a node serves outputs to other nodes.
 pub const OUTPUTS: &str = "/v1/between/outputs/read";
 /// Maximum size of the outputs in one response, unless a single output is larger.
 pub const ANSWER_BYTES: usize = 8 << 20;
-/// How long a node that did not respond is left out of further requests for outputs.
-const UNRESPONSIVE_BACKOFF: Duration = Duration::from_secs(10);
-/// Timeout for a request for outputs. Allows an extra second per MiB of [`ANSWER_BYTES`], since links can be slow.
-const OUTPUTS_TIMEOUT: Duration = REQUEST_TIMEOUT.saturating_add(Duration::from_secs(ANSWER_BYTES as u64 >> 20));
-/// Timeout for a request for an output with its files, which may exceed [`ANSWER_BYTES`].
-const FILES_TIMEOUT: Duration = REQUEST_TIMEOUT.saturating_add(Duration::from_secs((2 * OUTPUT_BYTES_MAX) >> 20));
 
 /// A request for outputs.
 #[derive(Serialize, Deserialize)]
@@ -48,10 +41,8 @@ pub struct Asked {
 /// Reads task outputs from this node or from other nodes.
 #[derive(Clone)]
 pub struct Results {
-    store: Arc<Store>,
+    reader: OutputReader,
     member: Arc<Membership>,
-    /// Nodes that did not respond, and when. They are skipped for [`UNRESPONSIVE_BACKOFF`].
-    silent: Arc<Mutex<BTreeMap<NodeId, Instant>>>,
     tasks: Arc<Tasks>,
     /// The most recent cancelled or timed-out job for which this node waited until all nodes had stored its outputs. Later
     /// reads of that job's results skip the wait.
@@ -70,7 +61,7 @@ impl Results {
     /// Creates a reader for the outputs on this node and others.
     #[must_use]
     pub fn new(store: Arc<Store>, member: Arc<Membership>, tasks: Arc<Tasks>) -> Self {
-        Self { store, member, silent: Arc::default(), tasks, awaited: Arc::default() }
+        Self { reader: OutputReader::new(store, Arc::clone(&member)), member, tasks, awaited: Arc::default() }
     }
 
     /// Returns the record of a task, with its files. `None` if no node that responds has it.
@@ -88,21 +79,24 @@ impl Results {
     async fn find(&self, state: &State, job: JobId, wanted: &[(u32, Output)], with_files: bool) -> Found {
         let mut found = Found::default();
         let mut left: Vec<(u32, Output)> = wanted.to_vec();
-        // An output is on up to two nodes. Ask a reachable node first; if both are reachable, start with the node that ran the
-        // task.
-        for turn in 0..2 {
+        // Ask the reachable holders of an output first, starting with the node that ran the task.
+        for turn in 0.. {
             let mut by_node: BTreeMap<NodeId, Vec<Attempt>> = BTreeMap::new();
             for (task, output) in &left {
                 let of = Attempt { job, task: *task, epoch: output.epoch, node: output.node };
-                let mut at: Vec<NodeId> =
-                    [Some(output.node), output.copy].into_iter().flatten().map(|node| state.current_id(node)).collect();
-                at.sort_by_key(|node| state.nodes.get(node).is_none_or(|node| node.life != Life::Up) || self.is_silent(*node));
+                let mut at = state.output_holders(&OutputGroup::of(job, *output));
+                at.sort_by_key(|node| {
+                    state.nodes.get(node).is_none_or(|node| node.life != Life::Up) || self.reader.is_silent(*node)
+                });
                 if let Some(at) = at.get(turn) {
                     by_node.entry(*at).or_default().push(of);
                 }
             }
+            if by_node.is_empty() {
+                break;
+            }
             let requests = by_node.into_iter().map(|(node, tries)| async move {
-                let response = self.at(node, &tries, with_files).await;
+                let response = self.reader.at(node, &tries, with_files).await;
                 (tries, response)
             });
             for (tries, response) in futures_util::future::join_all(requests).await {
@@ -111,42 +105,8 @@ impl Results {
                 found.records.extend(ours.map(|(of, record)| (of.task, record)));
             }
             left.retain(|(task, _)| !found.records.contains_key(task) && !found.left.contains(task));
-            if left.is_empty() {
-                break;
-            }
         }
         found
-    }
-
-    /// Reads the records of these attempts from a node, in order. Empty if the node does not respond.
-    async fn at(&self, node: NodeId, tries: &[Attempt], with_files: bool) -> Told {
-        let nothing = || Told { records: Vec::new(), is_cut: false };
-        if node == self.member.node() {
-            let (store, asked) = (Arc::clone(&self.store), tries.to_vec());
-            let read = blocking(move || store.get(&asked, with_files, ANSWER_BYTES)).await;
-            return read.inspect_err(|error| tracing::error!(%error, "cannot read task outputs")).unwrap_or_else(|_| nothing());
-        }
-        if self.is_silent(node) {
-            return nothing();
-        }
-        let asked = postcard::to_stdvec(&Asked { tries: tries.to_vec(), with_files }).expect("serialization cannot fail");
-        let request = self.member.request_raw(node, None, Method::POST, OUTPUTS, Some(asked.into()));
-        match tokio::time::timeout(if with_files { FILES_TIMEOUT } else { OUTPUTS_TIMEOUT }, request).await {
-            Ok(Ok((status, bytes))) if status.is_success() => match postcard::from_bytes(&bytes) {
-                Ok(response) => return response,
-                Err(error) => tracing::warn!(%node, %error, "cannot decode task outputs from another node"),
-            },
-            Ok(Ok((status, _))) => tracing::warn!(%node, %status, "another node refused a request for task outputs"),
-            Ok(Err(error)) => tracing::debug!(%node, %error, "cannot request task outputs from another node"),
-            Err(_) => tracing::warn!(%node, "a request for task outputs timed out"),
-        }
-        self.silent.lock().insert(node, Instant::now());
-        nothing()
-    }
-
-    fn is_silent(&self, node: NodeId) -> bool {
-        let silent = self.silent.lock();
-        silent.get(&node).is_some_and(|since| since.elapsed() < UNRESPONSIVE_BACKOFF)
     }
 
     /// Returns the results of these tasks in API form, and the tasks that are left for the next call. Skips tasks that have not

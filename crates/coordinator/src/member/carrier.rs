@@ -16,9 +16,9 @@ use pages::{Client, LinkError};
 use parking_lot::Mutex;
 use types::NodeId;
 
-use crate::raft::consensus::Peer;
-use crate::raft::wire::MESSAGE_BYTES_MAX;
-use crate::raft::{Consensus, Lane, Member, Transport, TransportError};
+use consensus::consensus::Peer;
+use consensus::wire::MESSAGE_BYTES_MAX;
+use consensus::{Consensus, Lane, Member, Transport, TransportError};
 
 /// ALPN protocol ID of the connections that carry Raft messages between members.
 pub const ALPN_RAFT: &[u8] = b"farfork-raft/1";

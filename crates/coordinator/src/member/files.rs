@@ -5,7 +5,7 @@
 //! ca.pem          the cluster's CA certificate
 //! ca.sealed       the encrypted CA key; only on voters
 //! node.pem        this node's certificate, followed by the CA certificate
-//! raft.redb       the Raft log, see crate::raft::disk
+//! raft.redb       the Raft log, see consensus::disk
 //! repair.json     the progress of an interrupted repair, see crate::member::repair
 //! ```
 
@@ -19,7 +19,7 @@ use types::Name;
 
 use super::repair;
 use super::seal::{Passphrase, SealError, Sealed};
-use crate::raft::{Disk, DiskError};
+use consensus::{Disk, DiskError};
 use node::DataDirectory;
 use node::quic::{CERTIFICATE, PEM_SIZE_MAX};
 

@@ -29,7 +29,7 @@ use types::NodeId;
 
 use super::Membership;
 use crate::error::ClusterError;
-use crate::raft::ConsensusError;
+use consensus::ConsensusError;
 
 /// ALPN protocol ID of the connections that carry API requests between nodes.
 pub const ALPN_API: &[u8] = b"farfork-api/1";

@@ -35,8 +35,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use control::catalog::Catalog;
 use control::command::{Answer, Command, Key};
-use control::copies::Copies;
 use control::state::{ImageFacts, ImageKey, Life, NodeFacts, Resources, Role};
 use control::{State, Timing};
 use identity::{Authority, Identity, Trust};
@@ -48,9 +48,9 @@ use types::{Digest, FullName, Name, NodeId, Tenant};
 use uuid::Uuid;
 
 use crate::error::ClusterError;
-use crate::raft::wire::MESSAGE_BYTES_MAX;
-use crate::raft::{Consensus, ConsensusError, Disk};
 use claims::Claims;
+use consensus::wire::MESSAGE_BYTES_MAX;
+use consensus::{Consensus, ConsensusError, Disk};
 use files::{Member, MemberFilesError};
 use node::DataDirectory;
 use node::peers::HOLDERS_MAX;
@@ -208,32 +208,21 @@ impl Membership {
         services.api.set(api);
     }
 
-    /// Returns whether `node` may read an image from this node. It may if the cluster lists `node` as a holder of the image or as
-    /// having a copy of the paused machine, if the image is a template that needs another copy, or if [`Self::lend`] has given
-    /// it permission.
+    /// Returns whether `node` may read an image from this node. It may if the cluster lists it as a holder, if the catalog lets it
+    /// copy the image, or if [`Self::lend`] has given it permission.
     #[must_use]
     pub fn may_read(&self, node: NodeId, tenant: &Tenant, image: Digest) -> bool {
         let (state, key) = (self.consensus.stale(), ImageKey { tenant: tenant.clone(), digest: image });
         state.images.get(&key).is_some_and(|image| image.holders.contains_key(&node))
             || self.lent.lock().contains_key(&(node, key.clone()))
-            || state.paused.values().any(|paused| paused.image == key && paused.copies.contains(&node))
-            || state.volumes.versions.contains_key(&key) && state.nodes.contains_key(&node)
-            || Copies::of(&state).may_copy(&key, node)
+            || Catalog::of(&state).may_copy(&key, node)
     }
 
     /// Returns the addresses of the other nodes that are up and may have a whole image, from which its lost blobs are repaired.
     pub(crate) fn copy_addresses(&self, tenant: &Tenant, image: Digest) -> Vec<SocketAddr> {
-        let (state, key) = (self.consensus.stale(), ImageKey { tenant: tenant.clone(), digest: image });
-        let image = state.images.get(&key);
-        let mut nodes: Vec<NodeId> = image.into_iter().flat_map(|image| image.settled()).collect();
-        nodes.extend(state.paused.values().filter(|paused| paused.image == key).flat_map(|paused| &paused.copies));
-        nodes.extend(state.volumes.versions.get(&key).into_iter().flat_map(|version| &version.copies));
-        if image.is_some_and(|image| !image.facts.is_stored()) {
-            // Further copies of an image that reserves memory are not announced.
-            nodes.extend(Copies::of(&state).copiers(&key));
-        }
-        let others = nodes.iter().filter(|id| **id != self.node).filter_map(|id| state.nodes.get(id));
-        others.filter(|node| node.life == Life::Up).map(|node| node.facts.address).take(HOLDERS_MAX).collect()
+        let state = self.consensus.stale();
+        let nodes = Catalog::of(&state).repair_sources(&ImageKey { tenant: tenant.clone(), digest: image });
+        nodes.iter().filter(|id| **id != self.node).map(|id| state.nodes[id].facts.address).take(HOLDERS_MAX).collect()
     }
 
     /// Returns whether `state` lists this node's current incarnation. An earlier state may be far out of date.

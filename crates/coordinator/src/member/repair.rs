@@ -25,7 +25,7 @@ use uuid::Uuid;
 
 use super::files::{AUTHORITY, LOG, Member, MemberFilesError, MemberRecord, SEALED, read, write};
 use super::join::{self, Admitted, JoinError};
-use crate::raft::{Disk, DiskError, StateMachine};
+use consensus::{Disk, DiskError, StateMachine};
 use node::DataDirectory;
 use node::quic::{CERTIFICATE, KEY};
 

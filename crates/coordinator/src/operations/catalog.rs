@@ -9,15 +9,14 @@ use std::time::Duration;
 use api::Caller;
 use api::wire::{Image, ImagesAnswer};
 use control::State;
+use control::catalog::Kind;
 use control::state::ImageKey;
 use hyper::Method;
 use types::{Digest, FullName, Name, NodeId, Tenant};
 use uuid::Uuid;
 
-use super::checkpoint_names::is_checkpoint_name;
-use super::tags::{DEFAULT_TAG, SNAPSHOT, build_id, generated_id, is_generated, names, source_of, tag_of};
+use super::tags::{DEFAULT_TAG, build_id, generated_id, is_generated, names, tag_of};
 use super::{OperationError, Operations};
-use crate::cache_names::is_cache_name;
 use crate::member::Membership;
 
 /// Timeout for another node to list its images.
@@ -123,12 +122,7 @@ impl TaggedTemplate {
         let mut all = BTreeMap::<FullName, Self>::new();
         for ((tenant, name), digest) in &state.templates {
             let id = generated.get(&(tenant, *digest)).copied();
-            if !caller.sees(tenant)
-                || is_generated(name)
-                || is_cache_name(name)
-                || is_checkpoint_name(name)
-                || id.is_some_and(|id| source_of(SNAPSHOT, id.as_str()).is_some())
-            {
+            if !caller.sees(tenant) || Kind::of(name) != Kind::Template || id.is_some_and(|id| Kind::of(id) == Kind::Snapshot) {
                 continue;
             }
             // Only templates made by a build have tags. In other template names, such as `python3.12`, a dot is part of the
@@ -189,11 +183,11 @@ fn untagged(name: &Name) -> Name {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::operations::tags::{BUILD, generate_name};
+    use crate::operations::tags::generate_name;
 
     #[test]
     fn names_are_grouped_into_templates_with_builds_and_tags() {
-        let (build, snapshot) = (generate_name(BUILD, &Uuid::nil()), generate_name(SNAPSHOT, &Uuid::nil()));
+        let (build, snapshot) = (generate_name(Kind::Build, &Uuid::nil()), generate_name(Kind::Snapshot, &Uuid::nil()));
         let mut state = State::default();
         let images =
             [("app", 1), ("app.v1.0", 1), (build.as_str(), 1), ("python3.12", 2), ("saved", 3), (snapshot.as_str(), 3)];

@@ -5,12 +5,11 @@ use std::time::Duration;
 
 use api::wire::ClusterEvent;
 use control::State;
+use control::catalog::Kind;
 use control::state::{JobId, Life};
 use types::{Digest, FullName, NodeId};
 
 use super::Operations;
-use super::checkpoint_names::is_checkpoint_name;
-use crate::cache_names::is_cache_name;
 
 const INTERVAL: Duration = Duration::from_millis(100);
 
@@ -62,7 +61,7 @@ impl Summary {
             };
             (*id, (node.facts.name.to_string(), node.incarnation, condition))
         });
-        let named = state.templates.iter().filter(|((_, name), _)| !is_cache_name(name) && !is_checkpoint_name(name));
+        let named = state.templates.iter().filter(|((_, name), _)| Kind::of(name).is_template());
         Self {
             nodes: nodes.collect(),
             templates: named

@@ -4,10 +4,12 @@ use std::collections::BTreeMap;
 
 use api::Caller;
 use control::State;
-use control::state::{ImageKey, Life};
+use control::catalog::{Catalog, Kind, Object};
+use control::state::format::WITH_CATALOG;
+use control::state::{Life, Node};
 use node::registry::MachineState;
 use parking_lot::Mutex;
-use types::{FullName, MachineId, NodeId};
+use types::{MachineId, NodeId};
 
 use super::Operations;
 
@@ -64,40 +66,24 @@ pub(super) fn lost_outputs(state: &State, node: NodeId) -> Vec<String> {
 /// Describes the data that `node` has, and no node that stays in the cluster.
 fn only_copies(state: &State, node: NodeId, caller: &Caller) -> Vec<String> {
     let stays = |id: &NodeId| state.nodes.get(id).is_some_and(|node| node.life != Life::Lost && !node.is_draining);
-    let is_last = |copies: Vec<NodeId>| copies.contains(&node) && !copies.iter().any(stays);
-    let mut data = Vec::new();
-    for (id, paused) in &state.paused {
-        if caller.sees(&paused.image.tenant) && is_last(state.copies_of(paused)) {
-            data.push(format!("paused machine {id}"));
-        }
-    }
-    for (key, version) in &state.volumes.versions {
-        if caller.sees(&key.tenant) && is_last(version.copies.iter().copied().collect()) {
-            let volume = state.volumes.named.iter().find(|(_, volume)| volume.id == version.volume);
-            data.push(match volume {
-                Some(((tenant, name), _)) => {
-                    format!("a version of volume {}", FullName { tenant: tenant.clone(), name: name.clone() })
-                }
-                None => "a removed volume that is still mounted".to_owned(),
-            });
-        }
-    }
-    for ((tenant, name), digest) in &state.templates {
-        let image = state.images.get(&ImageKey { tenant: tenant.clone(), digest: *digest });
-        if caller.sees(tenant) && image.is_some_and(|image| is_last(image.settled().collect())) {
-            data.push(format!("template {}", FullName { tenant: tenant.clone(), name: name.clone() }));
-        }
-    }
-    data.dedup();
-    let has_destination = state.nodes.values().any(control::state::Node::is_open);
+    let catalog = Catalog::of(state);
+    let has_destination = state.nodes.values().any(Node::is_open);
     let why =
         if has_destination { "has not been copied to another node yet" } else { "cannot be copied: no other node is open" };
-    let mut causes: Vec<String> = data.into_iter().map(|what| format!("{what} {why}")).collect();
-    for job in state.jobs_with_last_output_on(node, stays) {
-        if caller.sees(&state.jobs[&job].spec.image.tenant) {
-            causes.push(format!(
-                "job {job} has outputs that no remaining node has, and outputs are not copied; save them, then run `farfork job rm`"
-            ));
+    let is_last = |object: &Object| object.holders.contains(&node) && !object.holders.iter().any(stays);
+    let images = catalog.objects().into_iter().filter(|object| object.kind != Kind::Outputs && caller.sees(&object.tenant));
+    let mut causes: Vec<String> = images.filter(is_last).map(|object| format!("{object} {why}")).collect();
+    causes.dedup();
+    for id in state.jobs_with_last_output_on(node, stays) {
+        let job = &state.jobs[&id];
+        let why = match job.ended {
+            None => "they are copied when the job has finished",
+            Some(_) if state.node_older_than(WITH_CATALOG).is_some() => "they are copied when all nodes have been upgraded",
+            Some(_) if has_destination => "they have not been copied yet",
+            Some(_) => "no other node is open",
+        };
+        if caller.sees(&job.spec.image.tenant) {
+            causes.push(format!("job {id} has outputs that no remaining node has: {why}"));
         }
     }
     causes

@@ -24,7 +24,7 @@ use crate::jobs::payload::{self, Payload};
 use crate::member::Membership;
 use crate::member::placing::name_of;
 use crate::outputs::blocking;
-use crate::raft::ConsensusError;
+use consensus::ConsensusError;
 
 /// Default CPU share of a task, in thousandths of a CPU.
 const TASK_CPU_MILLIS: u64 = 10;

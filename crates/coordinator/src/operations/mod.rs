@@ -10,10 +10,10 @@
 //! | [`node_choice`] | choosing a node for machines that need NAT, for builds and for idempotent requests |
 //! | [`machines`] | finding, listing and killing machines on any node |
 //! | `local` | machines and images of this node |
-//! | [`pause`], `copies` | pausing and resuming machines; copying templates and paused machines to other nodes' stores |
+//! | [`pause`], `copies` | pausing and resuming machines; sending their images to other nodes |
 //! | `paused` | state and log entries that `pause`, `copies` and `whereabouts` share |
 //! | [`whereabouts`] | locating a machine, running or paused |
-//! | [`history`], `checkpoint_names` | diffs, merges, checkpoints, rollbacks, claims and moves |
+//! | [`history`] | diffs, merges, checkpoints, rollbacks, claims and moves |
 //! | `relay` | forwarding whole requests to other members |
 //! | [`guest`] | requests to a guest's agent |
 //! | [`programs`] | programs, code and files for the plain HTTP routes |
@@ -27,7 +27,7 @@
 //! | [`builds`] | templates made from images, Dockerfiles and other templates; the build cache |
 //! | [`push`] | pushing templates to registries, and pulling them |
 //! | [`volumes`] | creating, listing and removing volumes |
-//! | `store` | use of the image store, garbage collection and scrubs |
+//! | `store`, `objects` | use of the image store, garbage collection and scrubs; the list of stored objects |
 //! | `bucket` | the bucket as the durable tier: uploads, removals, adoption by a new cluster |
 //! | [`tags`], [`catalog`] | movable names of builds and snapshots; templates grouped by them |
 //! | [`jobs`] | submitting, showing, cancelling and removing jobs |
@@ -39,14 +39,13 @@
 //! | `status` | status and metrics of this node |
 //! | `trust` | trusted nodes outside the cluster |
 //! | [`users`] | users of the cluster, and their authentication |
-//! | `cleanup` | freeing outputs of removed jobs, and unused images |
+//! | `cleanup` | freeing unused images |
 //! | [`error`], `history_error` | the error types of operations |
 
 mod bucket;
 pub mod builds;
 pub mod catalog;
 mod changes;
-mod checkpoint_names;
 mod cleanup;
 mod copies;
 mod drain;
@@ -64,6 +63,7 @@ mod local;
 pub mod machines;
 pub mod node_choice;
 pub mod nodes;
+mod objects;
 pub mod pause;
 mod paused;
 pub mod programs;
@@ -91,6 +91,7 @@ pub mod whereabouts;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use ::catalog::{Executor, Hold, Scope};
 use node::{Host, Service};
 use types::NodeId;
 
@@ -128,6 +129,7 @@ struct Shared {
     /// Set once the node has started as a member of a cluster.
     cluster: OnceLock<(Arc<Membership>, Jobs, Arc<Volumes>)>,
     quotas: OnceLock<Arc<Quotas>>,
+    executor: OnceLock<Arc<Executor>>,
     usage: usage::UsageFiles,
     pauses: paused::Pauses,
     failed_moves: drain::FailedMoves,
@@ -151,6 +153,7 @@ impl Operations {
             started: Instant::now(),
             cluster: OnceLock::new(),
             quotas: OnceLock::new(),
+            executor: OnceLock::new(),
             usage: Default::default(),
             pauses: Default::default(),
             failed_moves: Default::default(),
@@ -193,6 +196,16 @@ impl Operations {
     /// Returns this node's part in the cluster's volumes, or [`ClusterError::Alone`] outside a cluster.
     pub(crate) fn volumes(&self) -> Result<&Arc<Volumes>, ClusterError> {
         self.shared.cluster.get().map(|(.., volumes)| volumes).ok_or(ClusterError::Alone)
+    }
+
+    /// Returns the executor that copies and deletes this node's files, or [`ClusterError::Alone`] outside a cluster.
+    fn executor(&self) -> Result<&Arc<Executor>, ClusterError> {
+        self.shared.executor.get().ok_or(ClusterError::Alone)
+    }
+
+    /// Holds files until they are recorded in the log. Outside a cluster nothing deletes them.
+    async fn hold(&self, scope: Scope) -> Option<Hold> {
+        Some(self.executor().ok()?.hold(scope).await)
     }
 
     /// Returns this node's part in the cluster's quotas, or [`ClusterError::Alone`] outside a cluster.

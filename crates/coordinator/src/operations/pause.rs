@@ -12,15 +12,16 @@ use std::time::Duration;
 
 use api::Caller;
 use api::wire::{ClusterEvent, PausedMachine, ResumeRequest};
+use catalog::Scope;
+use control::catalog::{Catalog, names};
 use control::command::Refusal;
 use control::state::{ImageKey, Life, PauseStep, Paused};
-use node::service::pause::file_of;
 use node::service::{ForkFrom, ForkOrder};
 use node::stay::{Record, lifetime};
 use node::{MachineSettings, NodeError, ShortId};
 use types::{MachineId, NodeId, Reason};
 
-use super::copies::copy_candidates;
+use super::copies::CANDIDATES_MAX;
 use super::fork::check_open;
 use super::paused::{POLL_INTERVAL, TRANSFER_TIMEOUT, entry, record_of, update_preserved};
 use super::whereabouts::{Found, Order, run_to_completion};
@@ -104,7 +105,10 @@ impl Operations {
             let (first, others) = holders.split_first().ok_or(ClusterError::NoCopy(id))?;
             let nodes = match &request.on {
                 Some(on) => vec![Membership::find(&state, on)?],
-                None => [holders.clone(), copy_candidates(&state, id, &copies, None)].concat(),
+                None => {
+                    let others = Catalog::of(&state).nodes_for_machine(id, &copies, None);
+                    holders.iter().copied().chain(others.into_iter().take(CANDIDATES_MAX)).collect()
+                }
             };
             let Some(node) = nodes.into_iter().find(|node| !tried.contains(node)) else {
                 return Err(failure.expect("a node was tried"));
@@ -196,36 +200,38 @@ impl Operations {
         let base = self.host().service().images().digests().get(&machine.image).copied();
         let base = base.map(|digest| ImageKey { tenant: machine.tenant.clone(), digest });
         drop(machine);
+        let hold = self.executor()?.hold(Scope::Paused(id)).await;
         let saving = self.host().run_mutating(move |service| {
             let (image, machines) = (service.stop_and_save(id)?, service.machines());
             Ok((image, machines.known(id).map(|machine| machines.history_of(&machine))))
         });
         let image;
         (image, record.history) = saving.await?;
-        self.retain_file(id, &image, TRANSFER_TIMEOUT * 4);
+        let store = self.host().service().images().store();
+        record.saved_bytes = store.and_then(|store| store.entry(&names::paused(id, &image))).map(|entry| entry.data_bytes);
         if purpose == PauseFor::Shutdown {
             // This comes first, since the process may exit at any step.
             let digest = image.digest;
             update_preserved(member, move |preserved| _ = preserved.insert(id, digest)).await;
         }
         let mut copies = vec![member.node()];
-        match self.copy(id, &image, copy_candidates(&state, id, &copies, base.as_ref())).await {
+        let candidates = Catalog::of(&state).nodes_for_second_copy(id, member.node(), base.as_ref());
+        match self.copy(id, &image, candidates).await {
             Ok(second) => copies.extend(second),
             Err(error) => tracing::warn!(machine = %id, %error, "cannot copy a paused machine to a second node; will retry"),
         }
         let text = serde_json::to_string(&record).expect("a machine record serializes to JSON");
         let added =
             self.commit_step_definitely(id, &image, PauseStep::Add { copies: copies.clone(), record: text.into() }).await;
+        drop(hold);
         copies[1..].iter().for_each(|node| self.send_decided(id, &image, *node));
         self.unload(&image).await;
         if let Err(error) = added {
             self.run_unlimited(move |service| service.resume_vcpus(id, ends)).await?;
-            self.retain_file(id, &image, Duration::ZERO);
             return Err(error.into());
         }
         if self.run_unlimited(move |service| service.leave(id)).await? == Some(Reason::Killed) {
             self.commit_step_definitely(id, &image, PauseStep::Remove).await?;
-            self.retain_file(id, &image, Duration::ZERO);
             return Err(NodeError::Ended {
                 id: id.to_string(),
                 reason: Reason::Killed,
@@ -251,7 +257,7 @@ impl Operations {
         let stay = MachineSettings::for_resume(was)?;
         self.commit_step(id, &paused.image, PauseStep::Take).await?;
         let forking = async {
-            let (file, image) = (file_of(id, &paused.image), paused.image.clone());
+            let (file, image) = (names::paused(id, &paused.image), paused.image.clone());
             self.host()
                 .run_mutating(move |service| service.admit_load(&file).and_then(|()| service.verify_paused(id, &image)))
                 .await?;
@@ -277,10 +283,9 @@ impl Operations {
         Ok(self.host().service().machines().known(id).ok_or(NodeError::UnknownMachine { id: id.to_string() })?.record())
     }
 
-    /// Lets the nodes delete their copies of a machine that is no longer paused. A node that has just started would otherwise
-    /// keep its copy for several minutes.
+    /// Lets the nodes delete their copies of a machine that is no longer paused. A node that has missed the message after its
+    /// copy, or one of an older release that has just started, would otherwise keep it for several minutes.
     fn release_copies(&self, id: MachineId, paused: &Paused) {
-        self.retain_file(id, &paused.image, Duration::ZERO);
         paused
             .copies
             .iter()

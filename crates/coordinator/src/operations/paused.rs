@@ -1,31 +1,31 @@
-//! Helpers for all operations on paused machines: per-machine locks, tracking of this node's files, and committing pause steps
-//! to the Raft log.
+//! Helpers for all operations on paused machines: per-machine locks, and committing pause steps to the Raft log.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use control::State;
+use control::catalog::names;
 use control::command::{Command, Refusal};
 use control::state::{ImageKey, Life, PauseStep, Paused};
-use node::service::pause::file_of;
 use node::stay::Record;
 use node::{NodeError, Service};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::{OwnedMutexGuard, Semaphore};
-use types::{Digest, FullName, MachineId, NodeId};
+use types::{Digest, MachineId, NodeId};
 use uuid::Uuid;
 
 use super::{OperationError, Operations};
 use crate::error::ClusterError;
 use crate::member::Membership;
-use crate::raft::ConsensusError;
+use consensus::ConsensusError;
 
 /// Timeout for saving a machine to a disk, or loading it.
 pub(super) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long to keep retrying to commit a pause or resume step to the Raft log.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(15);
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const RELEASE_INTERVAL: Duration = Duration::from_secs(1);
 const SETTLED_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Number of machines that a node pauses concurrently. Other machines that are due to be paused keep running until their turn.
 const PAUSE_CONCURRENCY: usize = 4;
@@ -40,20 +40,17 @@ pub(super) type Preserved = BTreeMap<MachineId, Digest>;
 pub(super) struct Pauses {
     locks: Mutex<HashMap<MachineId, Weak<tokio::sync::Mutex<()>>>>,
     pub(super) slots: Semaphore,
-    /// This node's files of paused machines, each with a deadline. After its deadline, a file is deleted unless the cluster's
-    /// state lists its machine.
-    files: Mutex<BTreeMap<FullName, Instant>>,
 }
 
 impl Default for Pauses {
     fn default() -> Self {
-        Self { locks: Mutex::default(), slots: Semaphore::new(PAUSE_CONCURRENCY), files: Mutex::default() }
+        Self { locks: Mutex::default(), slots: Semaphore::new(PAUSE_CONCURRENCY) }
     }
 }
 
 impl Operations {
     /// Releases this node's claim on a paused machine that it meant to resume but does not run. If that fails,
-    /// `maintain_copies` retries.
+    /// [`Self::release_abandoned`] retries.
     pub(super) async fn release(&self, id: MachineId, image: &ImageKey) {
         if let Err(error) = self.commit_step(id, image, PauseStep::GiveBack).await {
             tracing::warn!(
@@ -62,7 +59,25 @@ impl Operations {
                 "cannot release a paused machine, which cannot be resumed until then; will retry"
             );
         }
-        self.retain_file(id, image, Duration::ZERO);
+    }
+
+    /// Releases the claims that a failed pause or resume has left on this node, until the runtime shuts down.
+    pub(super) async fn release_abandoned(self) {
+        let Ok(member) = self.member() else { return };
+        let own = |state: &State| -> Vec<(MachineId, ImageKey)> {
+            let taken = state.paused.iter().filter(|(_, paused)| state.taker(paused) == Some(member.node()));
+            taken.map(|(id, paused)| (*id, paused.image.clone())).collect()
+        };
+        loop {
+            tokio::time::sleep(RELEASE_INTERVAL).await;
+            let taken = own(&member.consensus.stale());
+            for claim in taken {
+                let _guard = self.lock_machine(claim.0).await;
+                if member.read().await.is_ok_and(|state| own(&state).contains(&claim)) {
+                    self.release(claim.0, &claim.1).await;
+                }
+            }
+        }
     }
 
     /// Runs `work` on the engine, bypassing the limit on queued calls. Fails only if the node is stopping.
@@ -87,7 +102,7 @@ impl Operations {
     }
 
     pub(super) async fn load(&self, id: MachineId, image: &ImageKey) -> Result<types::ImageId, NodeError> {
-        let file = file_of(id, image);
+        let file = names::paused(id, image);
         self.host().run_mutating(move |service| Ok(service.images().load(&file)?.image.facts.id)).await
     }
 
@@ -126,16 +141,6 @@ impl Operations {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-    }
-
-    /// Keeps a paused machine's file for the duration `at_least`, and after that for as long as the cluster's state lists the
-    /// machine.
-    pub(super) fn retain_file(&self, id: MachineId, image: &ImageKey, at_least: Duration) {
-        self.files().insert(file_of(id, image), Instant::now() + at_least);
-    }
-
-    pub(super) fn files(&self) -> MutexGuard<'_, BTreeMap<FullName, Instant>> {
-        self.shared.pauses.files.lock()
     }
 
     pub(super) async fn until_down(&self, node: NodeId) -> ClusterError {

@@ -1,6 +1,8 @@
 //! Moves a template's name to another image. The name never ceases to exist, even if this node fails.
 
 use api::Caller;
+use catalog::{Deletion, Scope};
+use control::catalog::Kind;
 use node::NodeError;
 use types::{Digest, FullName};
 
@@ -27,7 +29,8 @@ impl Operations {
             Ok((held, image))
         });
         let (held, image) = opening.await?;
-        // Publish before storing: the reconciler removes a stored name that points at another image than the cluster's.
+        let _hold = self.hold(Scope::Copy(name.clone())).await;
+        // Publish before storing, so that a crash in between leaves this node with the image that is outdated.
         self.publish_image(name, |_| Ok(held)).await?;
         let named = name.clone();
         let replaced = self.host().run_mutating(move |service| service.images().replace_template(&named, &image)).await;
@@ -46,7 +49,9 @@ impl Operations {
         if Membership::template(&*self.member()?.read().await?, name) == Some(stored) {
             return Ok(());
         }
-        let name = name.clone();
-        Ok(self.host().run_mutating(move |service| service.images().remove_outdated(&name, stored)).await?)
+        let named = name.clone();
+        self.host().run_mutating(move |service| service.images().remove_outdated(&named, stored)).await?;
+        tracing::info!(file = %name, kind = %Kind::of(&name.name), reason = %Deletion::Replaced, "deleted a file");
+        Ok(())
     }
 }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use catalog::Executor;
 use control::state::Resources;
 use futures_util::future::BoxFuture;
 use identity::{Identity, Trust};
@@ -10,14 +11,16 @@ use node::offer::ImageServer;
 use pages::Client;
 use thiserror::Error;
 
-use super::Operations;
+use super::{OperationError, Operations};
+use crate::background::supervise;
 use crate::jobs::Jobs;
 use crate::member::files::{Member, MemberFilesError};
 use crate::member::forward::Serve;
 use crate::member::{LateServices, Membership, Settings};
-use crate::outputs::StoreError;
+use crate::outputs::{Store, StoreError};
 use crate::quotas::Quotas;
 use crate::reconciler::Reconciler;
+use crate::storage::{self, SendPaused};
 use crate::volumes::Volumes;
 
 /// Everything that a node needs to take part in its cluster.
@@ -65,6 +68,7 @@ impl Operations {
         Box::pin(async move {
             let MemberParts { member, services, identity, trust, client, offers, settings } = parts;
             let membership = Membership::start(data, member, settings, (identity, trust, client), &services).await?;
+            let state_at_start = membership.consensus.stale();
             let name = membership.name().clone();
             let grants = Arc::clone(&membership);
             offers.set_grants(move |node, tenant, image| grants.may_read(node, tenant, image));
@@ -72,28 +76,41 @@ impl Operations {
             let host = self.host();
             let holders = Arc::clone(&membership);
             host.service().images().set_holders(move |tenant, image| holders.copy_addresses(tenant, image));
-            let volumes = Volumes::start(host, &membership);
+            let stamp = Executor::outputs_stamp(membership.authority_digest(), membership.node());
+            let outputs = Arc::new(Store::open(data.path(), stamp)?);
+            let sender = self.clone();
+            let send_paused: SendPaused = Box::new(move |id, nodes| {
+                let sender = sender.clone();
+                let failed = |error: OperationError| catalog::Error { message: error.to_string(), remedy: error.remedy() };
+                Box::pin(async move { sender.replicate(id, nodes).await.map_err(failed) })
+            });
+            let executor = self.shared.executor.get_or_init(|| storage::executor(host, &membership, &outputs, send_paused));
+            if let Err(error) = executor.adopt_listed(&state_at_start).await {
+                tracing::warn!(%error, remedy = %error.remedy, "cannot mark this node's files as the cluster's; will retry");
+            }
+            drop(state_at_start);
+            let volumes = Volumes::start(host, &membership, executor);
             let quotas = self.shared.quotas.get_or_init(|| Quotas::new(host, &membership));
-            let jobs = Jobs::begin(data.path(), host, &membership, (&volumes, quotas))?;
+            let jobs = Jobs::begin(outputs, host, &membership, (&volumes, quotas));
             let tasks = Arc::clone(&jobs.tasks);
             self.shared.cluster.get_or_init(|| (Arc::clone(&membership), jobs, volumes));
-            tokio::spawn(self.clone().pause_expired());
-            tokio::spawn(self.clone().maintain_copies());
-            tokio::spawn(self.clone().maintain_templates());
-            tokio::spawn(self.clone().sweep_checkpoints());
-            tokio::spawn(self.clone().drain_machines());
-            tokio::spawn(self.clone().resume_preserved());
-            tokio::spawn(self.clone().remove_outputs());
-            tokio::spawn(self.clone().record_changes());
-            tokio::spawn(self.clone().free_unused_images());
+            supervise("expired machines", self, Self::pause_expired);
+            supervise("claims on paused machines", self, Self::release_abandoned);
+            supervise("drain", self, Self::drain_machines);
+            supervise("machines paused at shutdown", self, Self::resume_preserved);
+            supervise("events", self, Self::record_changes);
+            supervise("unused images", self, Self::free_unused_images);
             Membership::serve(&services, api);
-
             let profile = host.service().cpu();
             let reconciler =
                 Reconciler::begin(membership, Arc::clone(host), profile, capacity, tasks).map_err(MemberFilesError::from)?;
-            tokio::spawn(Arc::clone(&reconciler).renew(Arc::clone(data)));
-            tokio::spawn(Arc::clone(&reconciler).persist_voters(Arc::clone(data)));
-            tokio::spawn(reconciler.run());
+            reconciler.start(data);
+            supervise("catalog", &(Arc::clone(host), Arc::clone(executor)), |(host, executor)| async move {
+                if let Err(error) = host.work(|service| service.images().find_unreadable()).await {
+                    tracing::warn!(%error, "cannot list the stored templates");
+                }
+                executor.run().await;
+            });
             Ok(name)
         })
     }

@@ -17,10 +17,9 @@ use super::{OperationError, Operations};
 use crate::error::ClusterError;
 use crate::member::Membership;
 
-/// Prefix of every generated snapshot name.
-pub const SNAPSHOT: &str = "snapshot";
-/// Prefix of every generated build name.
-pub const BUILD: &str = "build";
+pub use control::catalog::Kind;
+pub use control::catalog::names::{generated_id, source_of};
+
 /// The tag that is implied when a template is named without a tag.
 pub const DEFAULT_TAG: &str = "default";
 
@@ -35,31 +34,15 @@ pub struct Snapshot {
     pub names: Vec<Name>,
 }
 
-/// Generates a unique name `KIND.SOURCE.TIME`. `kind` is [`BUILD`] or [`SNAPSHOT`], and `source` is the ID of the node or
-/// machine that the image comes from.
+/// Generates a unique name for a build or a snapshot. `source` is the ID of the node or machine that the image comes from.
 #[must_use]
-pub fn generate_name(kind: &str, source: &Uuid) -> Name {
+pub fn generate_name(kind: Kind, source: &Uuid) -> Name {
     // Not `Uuid::now_v7`: within a millisecond it counts up in the digits that the name cuts off, so names would collide.
-    let id = Uuid::new_v7(Timestamp::now(NoContext));
-    let name = format!("{kind}.{}.{:.22}", source.simple(), id.simple().to_string());
-    Name::parse(&name).expect("a kind and hex digits are a valid name")
-}
-
-/// Returns the node ID or machine ID inside a name from [`generate_name`], or `None` if the name is not of this `kind`.
-#[must_use]
-pub fn source_of(kind: &str, name: &str) -> Option<Uuid> {
-    Uuid::try_parse(name.strip_prefix(kind)?.strip_prefix('.')?.split_once('.')?.0).ok()
-}
-
-/// Returns the build ID for a generated name: the name's last, time-based part, padded with zeros to form a UUID.
-#[must_use]
-pub fn generated_id(name: &Name) -> Option<Uuid> {
-    let (_, time) = name.as_str().rsplit_once('.').filter(|_| is_generated(name))?;
-    Uuid::try_parse(&format!("{time:0<32}")).ok()
+    control::catalog::names::generated(kind, source, Uuid::new_v7(Timestamp::now(NoContext)))
 }
 
 pub(super) fn is_generated(name: &Name) -> bool {
-    [SNAPSHOT, BUILD].iter().any(|kind| source_of(kind, name.as_str()).is_some())
+    Kind::of(name).is_generated()
 }
 
 /// Returns the build ID of an image: from its generated name if it has one, otherwise from its digest.
@@ -137,7 +120,11 @@ impl Operations {
         let state = self.member()?.read().await?;
         let is_fixed =
             Membership::template(&state, name).is_some_and(|old| !names(&state, &name.tenant, old).any(is_generated));
-        if is_fixed || is_generated(&name.name) { Err(ClusterError::NameTaken(name.clone()).into()) } else { Ok(()) }
+        if is_fixed || Kind::of(&name.name) != Kind::Template {
+            Err(ClusterError::NameTaken(name.clone()).into())
+        } else {
+            Ok(())
+        }
     }
 
     /// Saves a machine of this node as a template with the generated name `id`, and points the tags at it.
@@ -216,7 +203,7 @@ impl Operations {
         let state = self.member()?.read().await?;
         let tagged = tag.map(|tag| Membership::template(&state, tag));
         let snapshots = state.templates.iter().filter_map(|((tenant, id), digest)| {
-            let machine = source_of(SNAPSHOT, id.as_str())?;
+            let machine = source_of(Kind::Snapshot, id.as_str())?;
             let is_wanted = caller.sees(tenant) && tagged.is_none_or(|tagged| tagged == Some(*digest));
             is_wanted.then(|| Snapshot {
                 id: FullName { tenant: tenant.clone(), name: id.clone() },
@@ -232,7 +219,7 @@ impl Operations {
         let Some(old) = Membership::template(before, tag) else { return Ok(()) };
         let left: Vec<Name> = names(before, &tag.tenant, old).filter(|other| **other != tag.name).cloned().collect();
         if let [last] = &left[..]
-            && source_of(BUILD, last.as_str()).is_some()
+            && Kind::of(last) == Kind::Build
         {
             self.remove_template(caller, &FullName { tenant: tag.tenant.clone(), name: last.clone() }, false).await?;
         }
@@ -248,7 +235,7 @@ mod tests {
 
     #[test]
     fn builds_of_one_millisecond_get_different_ids() {
-        let ids: BTreeSet<_> = (0..20).map(|_| generated_id(&generate_name(BUILD, &Uuid::nil())).unwrap()).collect();
+        let ids: BTreeSet<_> = (0..20).map(|_| generated_id(&generate_name(Kind::Build, &Uuid::nil())).unwrap()).collect();
         assert_eq!(ids.len(), 20);
     }
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use api::wire::{Template, TemplatesAnswer};
 use api::{Caller, segment};
+use control::catalog::Kind;
 use control::state::ImageKey;
 use hyper::Method;
 use node::service::TemplateView;
@@ -13,9 +14,7 @@ use node::{NodeError, view};
 use serde::de::DeserializeOwned;
 use types::{FullName, NodeId};
 
-use super::checkpoint_names::is_checkpoint_name;
 use super::{OperationError, Operations};
-use crate::cache_names::is_cache_name;
 use crate::member::Membership;
 use crate::member::placing::name_of;
 
@@ -39,9 +38,7 @@ impl Operations {
     /// [`OperationError`] if this node's store cannot be read.
     pub async fn list_templates(&self, caller: &Caller, is_forwarded: bool) -> Result<TemplatesAnswer, OperationError> {
         let mut here = self.host().run_read_only(|service| service.images().templates()).await?;
-        here.retain(|view| {
-            caller.sees(&view.name.tenant) && !is_cache_name(&view.name.name) && !is_checkpoint_name(&view.name.name)
-        });
+        here.retain(|view| caller.sees(&view.name.tenant) && Kind::of(&view.name.name).is_template());
         let templates = here.iter().map(|view| self.describe_template(view)).collect();
         let mut answer = TemplatesAnswer { templates, ..TemplatesAnswer::default() };
         let Some(member) = self.member().ok().filter(|_| !is_forwarded) else { return Ok(answer) };
@@ -51,12 +48,7 @@ impl Operations {
             .templates
             .keys()
             .map(|(tenant, name)| FullName { tenant: tenant.clone(), name: name.clone() })
-            .filter(|name| {
-                caller.sees(&name.tenant)
-                    && !is_cache_name(&name.name)
-                    && !is_checkpoint_name(&name.name)
-                    && !local.contains(name)
-            })
+            .filter(|name| caller.sees(&name.tenant) && Kind::of(&name.name).is_template() && !local.contains(name))
             .map(|name| name.to_string())
             .collect();
         if missing.is_empty() {

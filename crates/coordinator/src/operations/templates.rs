@@ -5,9 +5,11 @@ use std::io::Read;
 use std::time::{Duration, Instant};
 
 use api::wire::{ClusterEvent, Template, TemplatesAnswer};
-use api::{Caller, segment};
+use api::{Caller, ErrorCode, segment};
+use catalog::{Hold, Scope};
+use control::catalog::{Kind, NamedImage, names};
 use control::command::{Command, Refusal};
-use control::state::{ImageKey, Life};
+use control::state::{HistoryStep, ImageKey, Life};
 use hyper::Method;
 use node::engine::{Archive, EngineError, ErrorKind};
 use node::guest::template::BuildOrder;
@@ -17,14 +19,12 @@ use node::{NodeError, Service};
 use types::{Digest, FullName, NodeId};
 use uuid::Uuid;
 
-use super::checkpoint_names::is_checkpoint_name;
 use super::{OperationError, Operations};
-use crate::cache_names::is_cache_name;
 use crate::error::ClusterError;
 use crate::member::Membership;
 use crate::member::placing::name_of;
-use crate::raft::ConsensusError;
 use crate::reconciler::facts_of;
+use consensus::ConsensusError;
 
 /// Time for which publishing a new template to the cluster is retried.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(30);
@@ -100,10 +100,8 @@ impl Operations {
         let others = responses.into_iter().map(|(node, templates)| (name_of(&state, node), templates)).collect();
         // A node may hold a template in memory without having its file.
         let mut in_memory = Vec::new();
-        for ((tenant, name), digest) in state
-            .templates
-            .iter()
-            .filter(|((tenant, name), _)| caller.sees(tenant) && !is_cache_name(name) && !is_checkpoint_name(name))
+        for ((tenant, name), digest) in
+            state.templates.iter().filter(|((tenant, name), _)| caller.sees(tenant) && Kind::of(name).is_template())
         {
             let Some(image) = state.images.get(&ImageKey { tenant: tenant.clone(), digest: *digest }) else { continue };
             let name = FullName { tenant: tenant.clone(), name: name.clone() }.to_string();
@@ -139,12 +137,29 @@ impl Operations {
         name: &FullName,
         make: impl FnOnce(&Service) -> Result<T, NodeError> + Send + 'static,
     ) -> Result<T, OperationError> {
+        check_not_reserved(name)?;
+        self.make_image(name, make).await
+    }
+
+    /// Like [`Self::make_template`], also for the image of a checkpoint.
+    pub(super) async fn make_image<T: Send + 'static>(
+        &self,
+        name: &FullName,
+        make: impl FnOnce(&Service) -> Result<T, NodeError> + Send + 'static,
+    ) -> Result<T, OperationError> {
         if self.is_named(name).await? {
             return Err(ClusterError::NameTaken(name.clone()).into());
         }
+        let hold = self.hold(Scope::New(name.clone())).await;
         let (named, held) = (name.clone(), self.held_images());
         let made = self.host().run_mutating(move |service| service.admit_template(&named, held, make)).await?;
-        self.publish(name).await?;
+        // Another node may have taken the name meanwhile. Without a quorum, publishing tries for longer than this read.
+        if let Ok((Some(other), _)) = self.template_status(name).await
+            && self.host().service().images().stored_digest(name) != Some(other)
+        {
+            return Err(ClusterError::NameTaken(name.clone()).into());
+        }
+        self.publish(name, hold).await?;
         Ok(made)
     }
 
@@ -156,6 +171,7 @@ impl Operations {
     /// [`ClusterError::NameTaken`] if the name is in use, [`ClusterError::NameTakenByLostTemplate`] if it belongs to a different, lost
     /// template; other errors if the archive is invalid or the name cannot be published.
     pub async fn import_template(&self, name: &FullName, mut archive: Box<dyn Read + Send>) -> Result<(), OperationError> {
+        check_not_reserved(name)?;
         self.check_storage_quota(&name.tenant).await?;
         let imported = name.clone();
         let import = move |service: &Service| service.images().import_template(&imported, &mut archive);
@@ -171,6 +187,7 @@ impl Operations {
             self.member().is_ok_and(|member| member.consensus.stale().nodes.values().all(|node| node.life == Life::Up));
         let is_damaged = digest.is_some() && are_all_up && self.check_undamaged(name).await.is_err();
         let (named, held, expected) = (name.clone(), self.held_images(), digest.filter(|_| !is_damaged));
+        let hold = self.hold(Scope::New(name.clone())).await;
         let importing = self.host().run_mutating(move |service| {
             let images = service.images();
             let import_expected = || -> Result<bool, NodeError> {
@@ -187,7 +204,7 @@ impl Operations {
             if is_damaged_here { images.replace_damaged(&named, import_expected) } else { import_expected() }
         });
         match (importing.await?, is_lost) {
-            (true, _) => self.publish(name).await,
+            (true, _) => self.publish(name, hold).await,
             (false, true) => Err(ClusterError::NameTakenByLostTemplate(name.clone()).into()),
             (false, false) => Err(ClusterError::NameTaken(name.clone()).into()),
         }
@@ -211,7 +228,12 @@ impl Operations {
         match self.host().run_mutating(move |service| service.images().remove_template(&removing)).await {
             // This node had no file of the template, but the cluster knew the name, so the removal has succeeded.
             Err(NodeError::UnknownTemplate { .. }) if was_the_clusters => Ok(()),
-            removed => Ok(removed.map(|()| self.record_alone("template.removed", name))?),
+            Err(error) => Err(error.into()),
+            Ok(()) => {
+                tracing::info!(file = %name, kind = %Kind::of(&name.name), reason = "its removal was requested", "deleted a file");
+                self.record_alone("template.removed", name);
+                Ok(())
+            }
         }
     }
 
@@ -239,7 +261,7 @@ impl Operations {
 
     /// Records an event of a template, on a node without a cluster. In a cluster the leader does that.
     fn record_alone(&self, kind: &str, name: &FullName) {
-        if self.member().is_err() && !is_cache_name(&name.name) {
+        if self.member().is_err() && Kind::of(&name.name) != Kind::Cache {
             self.event_log()
                 .record(ClusterEvent { name: Some(name.to_string()), ..ClusterEvent::new(kind, Some(&name.tenant)) });
         }
@@ -262,9 +284,24 @@ impl Operations {
 
     /// Publishes a template of this node to the cluster; does nothing outside a cluster. Retries for a while if there is no
     /// quorum.
-    async fn publish(&self, name: &FullName) -> Result<(), OperationError> {
+    async fn publish(&self, name: &FullName, hold: Option<Hold>) -> Result<(), OperationError> {
         let named = name.clone();
-        self.publish_image(name, move |service| service.images().template_held(&named)).await
+        let published = self.publish_image(name, move |service| service.images().template_held(&named)).await;
+        let Some(hold) = hold else { return published };
+        if published.is_ok() {
+            self.adopt_stored(name).await;
+        }
+        hold.finish(published)
+    }
+
+    /// Marks a template that the cluster has just accepted as the cluster's, so that it is deleted even if this node misses its
+    /// removal.
+    pub(super) async fn adopt_stored(&self, name: &FullName) {
+        if let (Ok(executor), Some(digest)) = (self.executor(), self.host().service().images().stored_digest(name))
+            && let Err(error) = executor.adopt(NamedImage { name: name.clone(), digest }).await
+        {
+            tracing::debug!(%name, %error, "cannot mark a template as the cluster's; will retry");
+        }
     }
 
     /// Like [`Self::publish`], for the image that `find` returns.
@@ -305,6 +342,14 @@ impl Operations {
     /// Removes a template's name from the cluster; does nothing outside a cluster. Returns whether the cluster had the name.
     async fn unpublish(&self, name: &FullName, caller: &Caller) -> Result<bool, OperationError> {
         let Ok(member) = self.member() else { return Ok(false) };
+        // A checkpoint must not stay listed without its image.
+        if let Some(id) = names::checkpoint_id(&name.name)
+            && member.read().await?.histories.checkpoints.get(&id).is_some_and(|checkpoint| checkpoint.tenant == name.tenant)
+        {
+            member
+                .propose_with(None, Command::History { node: member.node(), step: HistoryStep::RemoveCheckpoint(id) })
+                .await?;
+        }
         let command = Command::RemoveTemplate { tenant: name.tenant.clone(), name: name.name.clone() };
         match member.propose(None, command).await {
             Ok(_) => {
@@ -318,8 +363,18 @@ impl Operations {
     }
 }
 
+/// Refuses the names of checkpoints, paused machines and volumes. A template with one would be hidden, and then deleted.
+fn check_not_reserved(name: &FullName) -> Result<(), OperationError> {
+    if Kind::of(&name.name).needs_record() {
+        let message =
+            format!("{name} has the form of the names that farfork gives to checkpoints, paused machines and volumes");
+        return Err(OperationError::new(ErrorCode::NameTaken, message, "choose another name"));
+    }
+    Ok(())
+}
+
 /// Tells the other nodes to delete their files of a template that was removed or replaced. Returns whether all have answered. A
-/// node that does not respond keeps its file, which is then unreferenced.
+/// node that does not respond deletes its file when it learns of the removal from the log.
 pub(super) async fn remove_from_others(member: &Membership, caller: &Caller, name: &FullName) -> bool {
     let path = format!("/v1/templates/{}", segment(&name.to_string()));
     let asked = member.others().into_iter().map(|node| member.request_raw(node, Some(caller), Method::DELETE, &path, None));

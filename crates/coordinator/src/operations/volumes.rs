@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use api::wire::{CreateVolumeQuery, Volume, VolumeMount, VolumeWriter, VolumesAnswer};
 use api::{Caller, Denied};
+use catalog::Scope;
 use control::State;
 use control::command::Refusal;
 use control::state::{self, Life, VolumeStep, format};
@@ -44,6 +45,7 @@ impl Operations {
             self.check_storage_quota(&name.tenant).await?;
             let file = self.volume_file_system(caller, name.tenant.clone(), size_bytes, archive).await?;
             let tenant = name.tenant.clone();
+            let hold = self.executor().map_err(OperationError::from)?.hold(Scope::Volumes(tenant.clone())).await;
             let (digest, size, data_bytes) =
                 self.host().run_mutating(move |service| service.import_volume(&tenant, &file)).await?;
             let step = VolumeStep::Create {
@@ -55,7 +57,7 @@ impl Operations {
                 token: generate_secret(),
             };
             let creating = async {
-                self.volumes()?.propose(&name.tenant, step).await?;
+                hold.finish(self.volumes()?.propose(&name.tenant, step).await)?;
                 self.show_volume(caller, given).await
             };
             Ok(creating.await?)

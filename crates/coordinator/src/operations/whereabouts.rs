@@ -7,6 +7,8 @@ use std::time::{Duration, Instant};
 
 use api::client::AGENT_PROTOCOL;
 use api::wire::ErrorAnswer;
+use catalog::Scope;
+use control::catalog::names;
 use control::command::Refusal;
 use control::state::ImageKey;
 use futures_util::StreamExt;
@@ -247,7 +249,7 @@ impl Operations {
                 run_to_completion(async move { own.replicate(id, vec![to]).await.map(|()| Vec::new()) }).await
             }
             Order::Decided(id, image) => {
-                self.retain_file(id, &image, Duration::ZERO);
+                self.executor()?.end_hold(&Scope::Copy(names::paused(id, &image)));
                 Ok(Vec::new())
             }
             Order::Keep(id, image) => {

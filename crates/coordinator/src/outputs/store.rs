@@ -10,26 +10,27 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use control::state::JobId;
-use parking_lot::{Mutex, MutexGuard, RwLock};
-use redb::{Database, ReadableDatabase, ReadableTable, ReadableTableMetadata, TableDefinition};
+use parking_lot::{Mutex, RwLock};
+use redb::{Database, ReadableDatabase, ReadableTable, ReadableTableMetadata, TableDefinition, WriteTransaction};
 use thiserror::Error;
 use types::{Digest, Epoch, NodeId};
 use uuid::Uuid;
 
-use super::record::{Attempt, Record, STOPPED_EPOCHS, Told};
-use crate::raft::disk::{DiskError, catch_panic, decoded, encoded, from_redb, is_corruption};
+use super::record::{Attempt, Record, Told};
+use consensus::disk::{DiskError, catch_panic, decoded, encoded, from_redb, is_corruption};
 
 /// Outputs by job, task, epoch and node.
 const OUTPUTS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("outputs");
 /// Payloads by digest.
 const PAYLOADS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("payloads");
+/// The stamp of each job's outputs and of each payload, by job ID or digest. Earlier releases did not write them.
+const STAMPS: TableDefinition<'_, &[u8], &str> = TableDefinition::new("stamps");
 const FILE: &str = "jobs.redb";
 /// Size of redb's cache.
 const CACHE_BYTES: usize = 16 << 20;
 /// Disk space that is left free for other uses. A node that cannot write its Raft log drops out of its cluster.
 const RESERVE_BYTES: u64 = 64 << 20;
-/// How long outputs and payloads are kept if their job is not in this node's replica of the cluster state. A job that was just
-/// submitted may not have been replicated yet.
+/// How long a payload is kept that no job refers to: it is stored before its job is submitted.
 const UNKNOWN_RETENTION: Duration = Duration::from_mins(10);
 /// How long the payload of a removed job is kept: a job with the same payload may be about to be submitted.
 const RELEASED_RETENTION: Duration = Duration::from_secs(45);
@@ -67,9 +68,12 @@ pub struct Store {
     database: RwLock<Database>,
     /// Bytes that were removed since the file was last compacted.
     removed_bytes: AtomicU64,
-    /// IDs of stored jobs and digests of stored payloads that are not in the cluster's state, each with the time of its
-    /// deletion.
-    unknown: Mutex<BTreeMap<Vec<u8>, Instant>>,
+    /// The stamp that new outputs and payloads get. Only what has it belongs to this node's cluster.
+    stamp: String,
+    /// The jobs that have outputs here, with their stamps.
+    jobs: Mutex<BTreeMap<JobId, Option<String>>>,
+    /// Stored payloads that are not in the cluster's state, each with the time of its deletion.
+    unused: Mutex<BTreeMap<Digest, Instant>>,
 }
 
 impl Store {
@@ -77,7 +81,7 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::Io`] if the file cannot be opened or created.
-    pub fn open(directory: &Path) -> Result<Self, StoreError> {
+    pub fn open(directory: &Path, stamp: String) -> Result<Self, StoreError> {
         let file = directory.join(FILE);
         let io = |cause: String| StoreError::Io { path: directory.to_owned(), cause };
         let database = match opened(&file) {
@@ -94,7 +98,14 @@ impl Store {
             opened => opened,
         };
         let database = RwLock::new(database.map_err(|error| io(error.to_string()))?);
-        Ok(Self { directory: directory.to_owned(), database, removed_bytes: AtomicU64::new(0), unknown: Mutex::default() })
+        let (directory, removed_bytes) = (directory.to_owned(), AtomicU64::new(0));
+        let store = Self { directory, database, removed_bytes, stamp, jobs: Mutex::default(), unused: Mutex::default() };
+        // Outputs in a damaged part of the file are as good as lost, and must not keep the node from starting.
+        match store.with(stored_jobs) {
+            Ok(jobs) => *store.jobs.lock() = jobs,
+            Err(error) => tracing::error!(%error, remedy = error.remedy(), "cannot list the stored outputs"),
+        }
+        Ok(store)
     }
 
     fn with<T>(&self, work: impl FnOnce(&Database) -> Result<T, DiskError>) -> Result<T, StoreError> {
@@ -133,6 +144,9 @@ impl Store {
                         outputs.insert(&key[..], &encoded(&checksum_label(&key), record)[..]).map_err(from_redb)?;
                     }
                 }
+            }
+            for job in records.iter().map(|(of, _)| of.job).collect::<BTreeSet<JobId>>() {
+                self.stamp_job(&writing, job)?;
             }
             writing.commit().map_err(from_redb)
         })
@@ -182,9 +196,10 @@ impl Store {
         self.check_free_space(payload.len())?;
         self.with(|database| {
             let writing = database.begin_write().map_err(from_redb)?;
-            // Cancel any pending deletion of this payload. Write transactions are serialized, so a concurrent `clear` has
+            // Cancel any pending deletion of this payload. Write transactions are serialized, so a concurrent removal has
             // either deleted the payload before this write, or will see the cancellation.
-            self.unknown().remove(&digest.as_bytes()[..]);
+            self.unused.lock().remove(&digest);
+            self.put_stamp(&writing, digest.as_bytes())?;
             writing.open_table(PAYLOADS).map_err(from_redb)?.insert(&digest.as_bytes()[..], payload).map_err(from_redb)?;
             writing.commit().map_err(from_redb)
         })?;
@@ -215,79 +230,84 @@ impl Store {
         })
     }
 
-    /// Removes the outputs of jobs that were removed from the cluster, and returns the number of such jobs. `jobs` and `epoch`
-    /// come from the same cluster state. Outputs with a later epoch are kept, because their job may be too new to appear in
-    /// `jobs`.
-    ///
-    /// # Errors
-    /// Fails if the database cannot be read or written.
-    pub fn remove_outputs(&self, jobs: &BTreeSet<JobId>, epoch: Epoch) -> Result<usize, StoreError> {
-        let mut count = 0;
-        for job in self.jobs_not_in(jobs)? {
-            count += usize::from(self.remove_job(job, epoch)? > 0);
-        }
-        self.compact()?;
-        Ok(count)
+    /// Returns the jobs that have outputs here, with their stamps.
+    #[must_use]
+    pub fn jobs(&self) -> BTreeMap<JobId, Option<String>> {
+        self.jobs.lock().clone()
     }
 
-    /// Records that the last job with this payload was removed, so that [`Store::clear`] removes the payload soon.
+    /// Stamps the outputs of a job.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be written.
+    pub fn adopt_job(&self, job: JobId) -> Result<(), StoreError> {
+        self.with(|database| {
+            let writing = database.begin_write().map_err(from_redb)?;
+            if self.jobs.lock().contains_key(&job) {
+                self.stamp_job(&writing, job)?;
+            }
+            writing.commit().map_err(from_redb)
+        })
+    }
+
+    /// Removes a job's outputs. Works in batches, so that other writers are not blocked for the whole removal.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be written.
+    pub fn remove_job(&self, job: JobId) -> Result<(), StoreError> {
+        while self.remove_batch(job)? == REMOVE_BATCH {}
+        self.compact()
+    }
+
+    /// Records that the last job with this payload was removed, so that [`Store::clear_payloads`] removes the payload soon.
     pub fn release_payload(&self, digest: Digest, now: Instant) {
-        self.unknown().insert(digest.as_bytes().to_vec(), now + RELEASED_RETENTION);
+        self.unused.lock().insert(digest, now + RELEASED_RETENTION);
     }
 
-    /// Removes the outputs and payloads that have been missing from `jobs` and `payloads` for longer than their retention time.
-    /// Returns the number of jobs and payloads removed.
+    /// Stamps the payloads in `listed`, and removes the stamped ones that have been missing from it for longer than their retention
+    /// time. Returns those.
     ///
     /// # Errors
     /// Fails if the database cannot be read or written.
-    pub fn clear(&self, jobs: &BTreeSet<JobId>, payloads: &BTreeSet<Digest>, now: Instant) -> Result<usize, StoreError> {
-        let mut orphans: Vec<Vec<u8>> = self.jobs_not_in(jobs)?.iter().map(|job| job.0.as_bytes().to_vec()).collect();
+    pub fn clear_payloads(&self, listed: &BTreeSet<Digest>, now: Instant) -> Result<Vec<Digest>, StoreError> {
+        let (mut unstamped, mut unlisted) = (Vec::new(), BTreeSet::new());
         self.with(|database| {
             let reading = database.begin_read().map_err(from_redb)?;
+            let stamps = reading.open_table(STAMPS).map_err(from_redb)?;
             for item in reading.open_table(PAYLOADS).map_err(from_redb)?.iter().map_err(from_redb)? {
-                let (digest, _) = item.map_err(from_redb)?;
-                let is_known =
-                    digest.value().try_into().is_ok_and(|bytes: [u8; 32]| payloads.contains(&Digest::from_bytes(bytes)));
-                if !is_known {
-                    orphans.push(digest.value().to_vec());
+                let Ok(digest) = item.map_err(from_redb)?.0.value().try_into().map(Digest::from_bytes) else { continue };
+                let is_owned =
+                    stamps.get(&digest.as_bytes()[..]).map_err(from_redb)?.is_some_and(|of| of.value() == self.stamp);
+                match (listed.contains(&digest), is_owned) {
+                    (true, false) => unstamped.push(digest),
+                    (false, true) => _ = unlisted.insert(digest),
+                    _ => {}
                 }
             }
-            Ok(())
+            if unstamped.is_empty() {
+                return Ok(());
+            }
+            let writing = database.begin_write().map_err(from_redb)?;
+            unstamped.iter().try_for_each(|digest| self.put_stamp(&writing, digest.as_bytes()))?;
+            writing.commit().map_err(from_redb)
         })?;
-        let gone: Vec<Vec<u8>> = {
-            let mut unknown = self.unknown();
-            unknown.retain(|key, _| orphans.contains(key));
-            for key in orphans {
-                unknown.entry(key).or_insert(now + UNKNOWN_RETENTION);
-            }
-            unknown.iter().filter(|(_, due)| now >= **due).map(|(key, _)| key.clone()).collect()
+        let due: Vec<Digest> = {
+            let mut unused = self.unused.lock();
+            unused.retain(|digest, _| unlisted.contains(digest));
+            unlisted.into_iter().filter(|digest| *unused.entry(*digest).or_insert(now + UNKNOWN_RETENTION) <= now).collect()
         };
-        for key in &gone {
-            match <[u8; 16]>::try_from(&key[..]) {
-                Ok(job) => self.remove_job(JobId(Uuid::from_bytes(job)), Epoch(u64::MAX)).map(drop)?,
-                Err(_) => self.remove_payload(key)?,
-            }
-        }
-        self.compact()?;
-        Ok(gone.len())
+        due.iter().try_for_each(|digest| self.remove_payload(*digest))?;
+        self.compact().map(|()| due)
     }
 
-    /// Returns the jobs that have outputs here and are not in `jobs`.
-    fn jobs_not_in(&self, jobs: &BTreeSet<JobId>) -> Result<Vec<JobId>, StoreError> {
-        self.with(|database| {
-            let reading = database.begin_read().map_err(from_redb)?;
-            let outputs = reading.open_table(OUTPUTS).map_err(from_redb)?;
-            let mut others = Vec::new();
-            let mut from = vec![0u8; 16];
-            // Seek from one job to the next, so that the cost is one lookup per job rather than one per output.
-            while let Some(item) = outputs.range(&from[..]..).map_err(from_redb)?.next() {
-                let job: [u8; 16] = item.map_err(from_redb)?.0.value()[..16].try_into().expect("the slice has 16 bytes");
-                others.extend(Some(JobId(Uuid::from_bytes(job))).filter(|job| !jobs.contains(job)));
-                let Some(next) = u128::from_be_bytes(job).checked_add(1) else { break };
-                from = next.to_be_bytes().to_vec();
-            }
-            Ok(others)
-        })
+    fn stamp_job(&self, writing: &WriteTransaction, job: JobId) -> Result<(), DiskError> {
+        // Write transactions are serialized, so this comes in the same order as the changes of the file.
+        self.jobs.lock().insert(job, Some(self.stamp.clone()));
+        self.put_stamp(writing, job.0.as_bytes())
+    }
+
+    fn put_stamp(&self, writing: &WriteTransaction, key: &[u8]) -> Result<(), DiskError> {
+        writing.open_table(STAMPS).map_err(from_redb)?.insert(key, self.stamp.as_str()).map(drop).map_err(from_redb)
     }
 
     /// Returns free pages to the file system, if enough was removed. By itself redb only shrinks a file whose end is free.
@@ -306,51 +326,39 @@ impl Store {
         compacted.map(drop).map_err(|error| self.io_error(&error))
     }
 
-    fn unknown(&self) -> MutexGuard<'_, BTreeMap<Vec<u8>, Instant>> {
-        self.unknown.lock()
-    }
-
     /// Removes a payload, unless `put_payload` has stored it again since it was scheduled for deletion.
-    fn remove_payload(&self, digest: &[u8]) -> Result<(), StoreError> {
+    fn remove_payload(&self, digest: Digest) -> Result<(), StoreError> {
         self.with(|database| {
             let writing = database.begin_write().map_err(from_redb)?;
-            if self.unknown().remove(digest).is_some() {
+            if self.unused.lock().remove(&digest).is_some() {
+                let key = &digest.as_bytes()[..];
                 let mut payloads = writing.open_table(PAYLOADS).map_err(from_redb)?;
-                let bytes = payloads.remove(digest).map_err(from_redb)?.map_or(0, |payload| payload.value().len());
+                let bytes = payloads.remove(key).map_err(from_redb)?.map_or(0, |payload| payload.value().len());
                 self.removed_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+                writing.open_table(STAMPS).map_err(from_redb)?.remove(key).map_err(from_redb)?;
             }
             writing.commit().map_err(from_redb)
         })
     }
 
-    /// Removes a job's outputs up to `epoch`, and returns how many were removed. Works in batches, so that other writers are
-    /// not blocked for the whole removal.
-    fn remove_job(&self, job: JobId, epoch: Epoch) -> Result<usize, StoreError> {
-        let mut all = 0;
-        loop {
-            let removed = self.remove_batch(job, epoch)?;
-            all += removed;
-            if removed < REMOVE_BATCH {
-                return Ok(all);
-            }
-        }
-    }
-
-    fn remove_batch(&self, job: JobId, epoch: Epoch) -> Result<usize, StoreError> {
+    /// Removes up to `REMOVE_BATCH` of a job's outputs, and returns how many.
+    fn remove_batch(&self, job: JobId) -> Result<usize, StoreError> {
         self.with(|database| {
             let writing = database.begin_write().map_err(from_redb)?;
             let mut removed = 0;
             {
                 let mut outputs = writing.open_table(OUTPUTS).map_err(from_redb)?;
                 let (first, last) = key_range(job);
-                let is_due = |of: u64| of <= epoch.0 || of >= STOPPED_EPOCHS;
-                let some =
-                    outputs.extract_from_if(&first[..]..=&last[..], |key, _| is_due(epoch_of(key))).map_err(from_redb)?;
-                for item in some.take(REMOVE_BATCH) {
+                for item in outputs.extract_from_if(&first[..]..=&last[..], |_, _| true).map_err(from_redb)?.take(REMOVE_BATCH)
+                {
                     let (_, output) = item.map_err(from_redb)?;
                     self.removed_bytes.fetch_add(output.value().len() as u64, Ordering::Relaxed);
                     removed += 1;
                 }
+            }
+            if removed < REMOVE_BATCH {
+                writing.open_table(STAMPS).map_err(from_redb)?.remove(&job.0.as_bytes()[..]).map_err(from_redb)?;
+                self.jobs.lock().remove(&job);
             }
             writing.commit().map_err(from_redb)?;
             Ok(removed)
@@ -383,9 +391,28 @@ fn opened(file: &Path) -> Result<Database, DiskError> {
         let writing = database.begin_write().map_err(from_redb)?;
         writing.open_table(OUTPUTS).map_err(from_redb)?;
         writing.open_table(PAYLOADS).map_err(from_redb)?;
+        writing.open_table(STAMPS).map_err(from_redb)?;
         writing.commit().map_err(from_redb)?;
         Ok(database)
     })?
+}
+
+/// Returns the jobs that have outputs in a database, with their stamps.
+fn stored_jobs(database: &Database) -> Result<BTreeMap<JobId, Option<String>>, DiskError> {
+    let reading = database.begin_read().map_err(from_redb)?;
+    let outputs = reading.open_table(OUTPUTS).map_err(from_redb)?;
+    let stamps = reading.open_table(STAMPS).map_err(from_redb)?;
+    let mut jobs = BTreeMap::new();
+    let mut from = [0u8; 16];
+    // Seek from one job to the next, so that the cost is one lookup per job rather than one per output.
+    while let Some(item) = outputs.range(&from[..]..).map_err(from_redb)?.next() {
+        let job: [u8; 16] = item.map_err(from_redb)?.0.value()[..16].try_into().expect("the slice has 16 bytes");
+        let stamp = stamps.get(&job[..]).map_err(from_redb)?.map(|stamp| stamp.value().to_owned());
+        jobs.insert(JobId(Uuid::from_bytes(job)), stamp);
+        let Some(next) = u128::from_be_bytes(job).checked_add(1) else { break };
+        from = next.to_be_bytes();
+    }
+    Ok(jobs)
 }
 
 fn key_of(of: &Attempt) -> [u8; 44] {
@@ -395,10 +422,6 @@ fn key_of(of: &Attempt) -> [u8; 44] {
     key[20..28].copy_from_slice(&of.epoch.0.to_be_bytes());
     key[28..].copy_from_slice(of.node.as_uuid().as_bytes());
     key
-}
-
-fn epoch_of(key: &[u8]) -> u64 {
-    u64::from_be_bytes(key[20..28].try_into().expect("the slice has 8 bytes"))
 }
 
 fn key_range(job: JobId) -> ([u8; 44], [u8; 44]) {

@@ -19,10 +19,11 @@ mod cpus;
 mod failed_opens;
 mod stored;
 
+use crate::background::supervise;
 use crate::jobs::tasks::Tasks;
 use crate::member::files::MemberRecord;
 use crate::member::{Membership, join};
-use crate::raft::{DiskError, Registration};
+use consensus::{DiskError, Registration};
 use failed_opens::FailedOpens;
 use node::quic::CERTIFICATE;
 use node::service::HeldImage;
@@ -104,17 +105,22 @@ impl Reconciler {
         self.inner.lock()
     }
 
-    /// Runs the reconciliation loop and its background tasks, until the runtime shuts down.
-    pub async fn run(self: Arc<Self>) {
-        let heartbeats = Arc::clone(&self);
-        tokio::spawn(async move {
+    /// Starts the reconciliation loop and its background tasks. Must be called within a Tokio runtime.
+    pub fn start(self: &Arc<Self>, data: &Arc<DataDirectory>) {
+        supervise("heartbeats", self, |own| async move {
             loop {
-                heartbeats.send_heartbeat().await;
+                own.send_heartbeat().await;
                 tokio::time::sleep(RECONCILE_INTERVAL).await;
             }
         });
-        tokio::spawn(Arc::clone(&self).announce_stored());
-        tokio::spawn(Arc::clone(&self).learn_cpus());
+        let with_data = (Arc::clone(self), Arc::clone(data));
+        supervise("certificate renewal", &with_data, |(own, data)| own.renew(data));
+        supervise("voters' addresses", &with_data, |(own, data)| own.persist_voters(data));
+        supervise("CPU profiles", self, Self::learn_cpus);
+        supervise("reconciler", self, Self::run);
+    }
+
+    async fn run(self: Arc<Self>) {
         loop {
             self.reconcile_once().await;
             let images = u32::try_from(self.member.consensus.stale().images.len()).unwrap_or(u32::MAX);
@@ -139,7 +145,7 @@ impl Reconciler {
     }
 
     /// Renews this node's certificate before it expires, until the runtime shuts down.
-    pub async fn renew(self: Arc<Self>, data: Arc<DataDirectory>) {
+    async fn renew(self: Arc<Self>, data: Arc<DataDirectory>) {
         let mut until = self.member.identity.certificate().peer().not_after;
         loop {
             metrics::certificate_until(until);
@@ -160,7 +166,7 @@ impl Reconciler {
     }
 
     /// Persists the voters' addresses whenever they change, until the runtime shuts down.
-    pub async fn persist_voters(self: Arc<Self>, data: Arc<DataDirectory>) {
+    async fn persist_voters(self: Arc<Self>, data: Arc<DataDirectory>) {
         let (own, mut persisted) = (self.member.address.to_string(), Vec::new());
         loop {
             let mut voters = self.member.voter_addresses();

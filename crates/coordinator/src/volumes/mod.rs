@@ -4,18 +4,20 @@
 //! |---|---|
 //! | this one | opens volumes for new machines |
 //! | `publish` | tells the cluster what this node's writers have flushed, and ends their locks |
-//! | `upkeep` | reports the versions in use, makes copies, and deletes obsolete ones |
+//! | `in_use` | tells the cluster which versions this node uses |
 
+mod in_use;
 mod publish;
-mod upkeep;
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 
 use api::wire::{VolumeMode, VolumeMount};
+use catalog::{Executor, Scope};
+use control::catalog::names;
 use control::command::{Command, Refusal};
 use control::state::{self, ImageKey, VolumeStep};
-use node::volumes::{Content, Volume, Writer, version_file, writer_file};
+use node::volumes::{Content, Volume, Writer};
 use node::{Host, MachineSettings, NodeError};
 use parking_lot::Mutex;
 use thiserror::Error;
@@ -23,6 +25,7 @@ use types::volume::Mount;
 use types::{FullName, MachineId, Tenant};
 use uuid::Uuid;
 
+use crate::background::supervise;
 use crate::error::ClusterError;
 use crate::member::Membership;
 use crate::member::placing::name_of;
@@ -50,15 +53,14 @@ pub struct Volumes {
     writers: Mutex<HashMap<FullName, Weak<Writer>>>,
     /// Shared while a version is opened, and exclusive while the node reports that it no longer uses one.
     opening: tokio::sync::RwLock<()>,
-    /// Held from naming a version until the cluster knows it, and while files are deleted.
+    /// Held from naming a version until the cluster knows it.
     publishing: tokio::sync::Mutex<()>,
-    /// Files that the cluster has just listed. They may be deleted as soon as it no longer does.
-    listed: Mutex<Vec<FullName>>,
+    catalog: Arc<Executor>,
 }
 
 impl Volumes {
     /// Starts the background tasks. Must be called within a Tokio runtime.
-    pub(crate) fn start(host: &Arc<Host>, member: &Arc<Membership>) -> Arc<Self> {
+    pub(crate) fn start(host: &Arc<Host>, member: &Arc<Membership>, catalog: &Arc<Executor>) -> Arc<Self> {
         let (host, member) = (Arc::clone(host), Arc::clone(member));
         let volumes = Arc::new(Self {
             host,
@@ -66,12 +68,11 @@ impl Volumes {
             writers: Mutex::default(),
             opening: Default::default(),
             publishing: Default::default(),
-            listed: Mutex::default(),
+            catalog: Arc::clone(catalog),
         });
         if volumes.host.service().volumes().is_some() {
-            tokio::spawn(Arc::clone(&volumes).publish_writes());
-            tokio::spawn(Arc::clone(&volumes).report_use());
-            tokio::spawn(Arc::clone(&volumes).maintain_copies());
+            supervise("volume writers", &volumes, Self::publish_writes);
+            supervise("volumes in use", &volumes, Self::report_use);
         }
         volumes
     }
@@ -106,6 +107,7 @@ impl Volumes {
         if !wanted.is_persistent() && !version.users.contains(&node) {
             self.propose(&name.tenant, VolumeStep::Uses(key.digest, true)).await?;
         }
+        let _hold = self.catalog.hold(Scope::Copy(names::volume_version(&key))).await;
         let content = self.open_content(&key, wanted.is_persistent()).await.map_err(|error| match error {
             error if version.copies.contains(&node) || error.code() == api::ErrorCode::StoreFull => VolumeError::from(error),
             error => {
@@ -129,7 +131,7 @@ impl Volumes {
         if !version.copies.contains(&node) {
             self.propose(&name.tenant, VolumeStep::Copied(key.digest)).await?;
         }
-        let file = writer_file(&name.tenant, volume.id, machine);
+        let file = names::volume_writer(&name.tenant, volume.id, machine);
         let (writer, base) = Writer::new(file.clone(), &content);
         self.writers.lock().insert(file, Arc::downgrade(&writer));
         self.propose(&name.tenant, VolumeStep::Lock { name: name.name, machine, digest: key.digest }).await?;
@@ -152,19 +154,11 @@ impl Volumes {
     }
 
     pub(crate) async fn propose(&self, tenant: &Tenant, step: VolumeStep) -> Result<(), ClusterError> {
-        let file = match &step {
-            VolumeStep::Create { digest, .. } | VolumeStep::Commit { digest, .. } | VolumeStep::Copied(digest) => {
-                Some(version_file(&ImageKey { tenant: tenant.clone(), digest: *digest }))
-            }
-            _ => None,
-        };
         // The cluster keeps an idempotency key for a day. The frequent steps can be repeated, and need none.
         let is_repeatable = matches!(step, VolumeStep::Commit { .. } | VolumeStep::Copied(_) | VolumeStep::Uses(..));
         let command = Command::Volume { tenant: tenant.clone(), node: self.member.node(), step };
         let proposed = self.member.propose_with((!is_repeatable).then(Uuid::now_v7), command).await;
-        proposed.map_err(|error| self.with_node_name(error))?;
-        self.listed.lock().extend(file);
-        Ok(())
+        proposed.map(drop).map_err(|error| self.with_node_name(error))
     }
 
     /// Replaces the ID of a writer's node with its name. Other errors are unchanged.

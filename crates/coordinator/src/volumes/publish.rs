@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 
 use api::Caller;
 use api::wire::{ErrorAnswer, MachineAnswer};
+use catalog::Scope;
 use control::State;
+use control::catalog::{COPIES, NamedImage, names};
 use control::command::Refusal;
-use control::state::volume::COPIES;
 use control::state::{ImageKey, Version, Volume, VolumeStep, Writer};
 use hyper::{Method, StatusCode};
 use node::registry::MachineState;
-use node::volumes::{version_file, writer_file};
 use types::{FullName, NodeId};
 
 use super::{VolumeError, Volumes};
@@ -91,7 +91,7 @@ impl Volumes {
         let own = |state: &State| {
             let volume = state.volumes.get(name)?;
             let writer = volume.writer.filter(|writer| writer.node == self.member.node())?;
-            Some((writer.machine, writer_file(&name.tenant, volume.id, writer.machine), volume.digest))
+            Some((writer.machine, names::volume_writer(&name.tenant, volume.id, writer.machine), volume.digest))
         };
         let Some((machine, file, _)) = own(&*self.member.read().await?) else { return Ok(()) };
         let has_ended =
@@ -104,6 +104,7 @@ impl Volumes {
         let Some((machine, file, published)) = own(&*self.member.read().await?) else { return Ok(()) };
         // This is checked first, so that no flush can follow the last version.
         let (is_last, own_file) = (!self.is_writing(&file), file.clone());
+        let hold = self.catalog.hold(Scope::Volumes(name.tenant.clone())).await;
         let flushed = self.on_store(move |volumes| match volumes.store().entry(&file) {
             Some(entry) if entry.digest.is_none() => {
                 tracing::error!(%file, "a file of the store is corrupt: a volume loses the changes that were not published");
@@ -111,16 +112,23 @@ impl Volumes {
             }
             Some(entry) if entry.digest != Some(published) => volumes
                 .store()
-                .duplicate(&file, &|digest| version_file(&ImageKey { tenant: file.tenant.clone(), digest }))
+                .duplicate(&file, &|digest| names::volume_version(&ImageKey { tenant: file.tenant.clone(), digest }))
                 .map(Some),
             _ => Ok(None),
         });
         if let Some((digest, data_bytes)) = flushed.await?.and_then(|entry| Some((entry.digest?, entry.data_bytes))) {
-            self.propose(&name.tenant, VolumeStep::Commit { name: name.name.clone(), machine, digest, data_bytes }).await?;
+            let step = VolumeStep::Commit { name: name.name.clone(), machine, digest, data_bytes };
+            hold.finish(self.propose(&name.tenant, step).await)?;
         }
         if is_last {
+            // A file from before a repair is deleted after the lock has ended only if it is adopted first.
+            let digest = self.host.service().images().store().and_then(|store| store.entry(&own_file)?.digest);
+            if let Some(digest) = digest
+                && let Err(error) = self.catalog.adopt(NamedImage { name: own_file, digest }).await
+            {
+                tracing::debug!(volume = %name, %error, "cannot adopt the file of a volume's writer");
+            }
             self.propose(&name.tenant, VolumeStep::Unlock { name: name.name.clone(), machine }).await?;
-            self.listed.lock().push(own_file);
         }
         Ok(())
     }
@@ -161,7 +169,7 @@ impl Volumes {
         }
     }
 
-    pub(super) fn is_writing(&self, file: &FullName) -> bool {
+    fn is_writing(&self, file: &FullName) -> bool {
         self.writers.lock().get(file).is_some_and(|writer| writer.strong_count() > 0)
     }
 
@@ -187,10 +195,13 @@ impl Volumes {
     }
 
     /// Returns the volumes that this node has locked, by their writers' files.
-    pub(super) fn locked(&self, state: &State) -> HashMap<FullName, FullName> {
+    fn locked(&self, state: &State) -> HashMap<FullName, FullName> {
         let each = state.volumes.named.iter().filter_map(|((tenant, name), volume)| {
             let writer = volume.writer.filter(|writer| writer.node == self.member.node())?;
-            Some((writer_file(tenant, volume.id, writer.machine), FullName { tenant: tenant.clone(), name: name.clone() }))
+            Some((
+                names::volume_writer(tenant, volume.id, writer.machine),
+                FullName { tenant: tenant.clone(), name: name.clone() },
+            ))
         });
         each.collect()
     }

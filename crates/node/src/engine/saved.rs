@@ -128,6 +128,18 @@ pub trait Store: Send + Sync + 'static {
     /// [`EngineError`] of kind [`ErrorKind::Store`].
     fn stored(&self) -> Result<Vec<(FullName, u64)>, EngineError>;
 
+    /// Lists all names that the store can read, also those of volumes.
+    ///
+    /// # Errors
+    /// [`EngineError`] of kind [`ErrorKind::Store`].
+    fn entries(&self) -> Result<Vec<store::Entry>, EngineError>;
+
+    /// Changes the stamp of a name, if that points at `digest`.
+    ///
+    /// # Errors
+    /// [`EngineError`] if the store cannot be written.
+    fn set_stamp(&self, name: &FullName, digest: Digest, stamp: String) -> Result<(), EngineError>;
+
     /// Returns the digest of a saved image.
     ///
     /// # Errors

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use control::catalog::Kind;
 use control::state::ImageKey;
 use store::StoredImage;
 use types::manifest::WorkingSetRun;
@@ -18,7 +19,6 @@ use super::{EPOCH, KvmEngine, remote};
 use crate::engine::{EngineError, ErrorKind, Guest, ImageFacts, Images, OpenOrder, Residency};
 use crate::guest::template::{BuildOrder, Stage, StageTime};
 use crate::pager::Usage;
-use crate::service::pause::is_paused_machine;
 
 /// Number of children from which a stored image is made fully resident. An image with one child reads only what that needs.
 pub(super) const HOT_CHILDREN: u64 = 2;
@@ -92,7 +92,8 @@ impl KvmEngine {
         let host = self.pool.host();
         let opened = if host.can_watch_memory() {
             let ancestor = self.lock().resident_ancestor(stored.tenant(), stored.head());
-            let is_resumed = self.store.names_of(stored.tenant(), stored.digest()).iter().any(|of| is_paused_machine(&of.name));
+            let is_resumed =
+                self.store.names_of(stored.tenant(), stored.digest()).iter().any(|of| Kind::of(&of.name.name) == Kind::Paused);
             let usage = Usage { working_set: self.working_set(stored), is_resumed, has_ancestor: ancestor.is_some() };
             self.pager.handle().open_stored(host, stored, ancestor.as_deref(), usage, self.node)
         } else {

@@ -8,6 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
+use control::catalog::Kind;
 use control::state::ImageKey;
 use store::archive::{Export, Import};
 use store::migrate::Refused;
@@ -22,7 +23,6 @@ use super::table::KnownImage;
 use crate::engine::{Archive, EngineError, ErrorKind, Holders, ImageFacts, OpenOrder, Store};
 use crate::fitness::Fitness;
 use crate::service::damage::damaged_template;
-use crate::service::pause::is_paused_machine;
 use crate::service::volumes::check_self_contained;
 use crate::volumes::{Volumes, is_volume_file};
 
@@ -69,7 +69,7 @@ impl KvmEngine {
     pub(super) fn damaged(&self, stored: &StoredImage, error: impl Into<EngineError>) -> EngineError {
         let error = error.into();
         let mut names = self.store.names_of(stored.tenant(), stored.digest()).into_iter().map(|entry| entry.name);
-        match names.find(|name| !is_paused_machine(name)) {
+        match names.find(|name| Kind::of(&name.name) != Kind::Paused) {
             Some(name) if error.kind == ErrorKind::Damaged => damaged_template(&name, &error.message),
             _ => error,
         }
@@ -216,6 +216,15 @@ impl Store for KvmEngine {
         let images = self.store.entries().into_iter().filter(|entry| !is_volume_file(&entry.name));
         all.extend(images.map(|entry| (entry.name, entry.data_bytes)));
         Ok(all.into_iter().collect())
+    }
+
+    fn entries(&self) -> Result<Vec<store::Entry>, EngineError> {
+        self.migration.adopt()?;
+        Ok(self.store.entries())
+    }
+
+    fn set_stamp(&self, name: &FullName, digest: Digest, stamp: String) -> Result<(), EngineError> {
+        Ok(self.store.set_stamp(name, digest, stamp)?)
     }
 
     fn stored_digest(&self, name: &FullName) -> Result<Digest, EngineError> {

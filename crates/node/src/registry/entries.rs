@@ -86,6 +86,7 @@ impl Machine {
             is_connected: self.is_connected(),
             offline_egress: self.offline_egress.clone(),
             history: None,
+            saved_bytes: None,
         }
     }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use control::catalog::Kind;
 use parking_lot::MutexGuard;
 use types::{FullName, Name};
 use uuid::Uuid;
@@ -59,7 +60,7 @@ impl Images {
             Err(error) if error.kind == ErrorKind::Damaged => {
                 self.damaged().insert(name.clone(), error.message.clone());
                 // Reword the error as "template is damaged", unless the file belongs to a paused machine.
-                Err(if super::paused_file::is_paused_machine(name) { error } else { damaged_template(name, &error.message) })
+                Err(if Kind::of(&name.name) == Kind::Paused { error } else { damaged_template(name, &error.message) })
             }
             loaded => {
                 self.damaged().remove(name);

@@ -5,11 +5,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use control::catalog::Kind;
 use control::state::ImageKey;
 use parking_lot::Mutex;
 use types::{CpuProfile, Digest, FullName, ImageId, Name, Tenant};
 
-use super::paused_file;
 use crate::engine::{Engine, ImageFacts, OpenOrder, Residency};
 use crate::error::NodeError;
 use crate::fitness::Fitness;
@@ -107,7 +107,7 @@ impl Images {
 
     /// Lists the saved images, excluding the files of paused machines.
     pub(super) fn saved(&self) -> Result<Vec<(FullName, u64)>, NodeError> {
-        Ok(self.engine.stored()?.into_iter().filter(|(name, _)| !paused_file::is_paused_machine(name)).collect())
+        Ok(self.engine.stored()?.into_iter().filter(|(name, _)| Kind::of(&name.name) != Kind::Paused).collect())
     }
 
     /// Resolves the ID, ID suffix or digest of an image in memory, optionally within one tenant.
@@ -354,14 +354,39 @@ impl Images {
         Ok((held.key == *key).then_some(held))
     }
 
-    /// Lists the saved images with the digests recorded in their files.
+    /// Lists all names in the store, also those of paused machines and volumes.
     ///
     /// # Errors
     /// [`NodeError`] if the store cannot be read.
-    pub fn stored_digests(&self) -> Result<BTreeMap<FullName, Digest>, NodeError> {
-        let names = self.saved()?.into_iter().map(|(name, _)| name);
-        // Skip files that are corrupt or were deleted since the listing, so that the cluster does not rely on them.
-        Ok(names.filter_map(|name| self.engine.stored_digest(&name).ok().map(|digest| (name, digest))).collect())
+    pub fn entries(&self) -> Result<Vec<store::Entry>, NodeError> {
+        Ok(self.engine.entries()?)
+    }
+
+    /// Changes the stamp of a name in the store, if that points at `digest`.
+    ///
+    /// # Errors
+    /// [`NodeError`] if the store cannot be written.
+    pub fn set_stamp(&self, name: &FullName, digest: Digest, stamp: String) -> Result<(), NodeError> {
+        Ok(self.engine.set_stamp(name, digest, stamp)?)
+    }
+
+    /// Returns the digest of a saved image, unless it is missing or corrupt.
+    #[must_use]
+    pub fn stored_digest(&self, name: &FullName) -> Option<Digest> {
+        self.engine.stored_digest(name).ok()
+    }
+
+    /// Tries to load each saved image whose digest cannot be read. That records its damage, which `template ls` then shows.
+    ///
+    /// # Errors
+    /// [`NodeError`] if the store cannot be read.
+    pub fn find_unreadable(&self) -> Result<(), NodeError> {
+        for (name, _) in self.saved()?.iter().filter(|(name, _)| self.stored_digest(name).is_none()) {
+            if let Err(error) = self.template_held(name) {
+                tracing::warn!(%name, %error, remedy = error.remedy(), "cannot read a stored template");
+            }
+        }
+        Ok(())
     }
 
     /// Saves an image under a template's name. Writes only what the store lacks.

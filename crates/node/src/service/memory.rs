@@ -11,12 +11,12 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use agent::protocol::ToAgent;
+use control::catalog::Kind;
 use parking_lot::MutexGuard;
 use types::{ImageId, MachineId, Reason};
 use vm::class::Devices;
 
 use super::machines::Machines;
-use super::paused_file;
 use crate::engine::{Ended, EngineError, RESERVE_BYTES};
 use crate::error::NodeError;
 use crate::guest::blocking::BlockingClient;
@@ -318,7 +318,7 @@ impl Machines {
     /// images must not cause machines to be killed.
     fn lasting_bytes(&self) -> u64 {
         let image_bytes =
-            self.bytes_of_images(|image| image.name.as_ref().is_some_and(|name| !paused_file::is_paused_machine(name)));
+            self.bytes_of_images(|image| image.name.as_ref().is_some_and(|name| Kind::of(&name.name) != Kind::Paused));
         image_bytes + self.accounts().machine_bytes
     }
 

@@ -29,7 +29,6 @@ pub mod machines;
 pub mod memory;
 mod parallel;
 pub mod pause;
-mod paused_file;
 pub mod remote;
 mod replacement;
 pub mod template;

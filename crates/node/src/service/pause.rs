@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
+use control::catalog::names;
 use control::state::ImageKey;
 use types::{FullName, MachineId, Reason};
 
-pub use super::paused_file::{file_of, is_paused_machine};
 use super::{ImageView, Service};
 use crate::error::NodeError;
 use crate::metrics;
@@ -28,7 +28,7 @@ impl Service {
     /// [`NodeError`] if the machine cannot be stopped, frozen or saved. The machine keeps running.
     pub fn stop_and_save(&self, id: MachineId) -> Result<ImageKey, NodeError> {
         let ends = self.stop_vcpus(id)?;
-        let saved = self.freeze_and_save(id, |key| file_of(id, key));
+        let saved = self.freeze_and_save(id, |key| names::paused(id, key));
         saved.map(|(_, key)| key).inspect_err(|_| self.resume_vcpus(id, ends))
     }
 
@@ -88,7 +88,7 @@ impl Service {
     /// # Errors
     /// [`NodeError`] if the data is corrupt and no other copy delivers it.
     pub fn verify_paused(&self, id: MachineId, key: &ImageKey) -> Result<(), NodeError> {
-        Ok(self.engine.verify_changes(&file_of(id, key))?)
+        Ok(self.engine.verify_changes(&names::paused(id, key))?)
     }
 
     /// Removes a paused machine's image from memory, if present.
@@ -102,13 +102,5 @@ impl Service {
     #[must_use]
     pub fn due_to_pause(&self) -> Vec<MachineId> {
         self.machines.registry.take_to_pause()
-    }
-
-    /// Lists the files of paused machines in the store.
-    ///
-    /// # Errors
-    /// [`NodeError`] if the store cannot be read.
-    pub fn paused_files(&self) -> Result<Vec<FullName>, NodeError> {
-        Ok(self.engine.stored()?.into_iter().map(|(name, _)| name).filter(is_paused_machine).collect())
     }
 }

@@ -1,10 +1,5 @@
 //! Volumes in this node's store. The cluster gives them their names; a node knows only versions, by digest.
 //!
-//! | name in the store | content |
-//! |---|---|
-//! | `volume.DIGEST` | a complete copy of a version |
-//! | `volume.VOLUME_ID.MACHINE_ID` | what a machine that writes to the volume has flushed last |
-//!
 //! A version that is read on demand has no name, and its extents are cached until the next garbage collection after its use, or until
 //! the store is short of space.
 
@@ -15,18 +10,16 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use control::catalog::{Kind, names};
 use control::state::ImageKey;
 use parking_lot::Mutex;
-use store::{Entry, Store, StoreError, StoredImage};
-use types::{Digest, DiskSize, FullName, HashPage, Head, Manifest, Name, Tenant};
+use store::{Store, StoreError, StoredImage};
+use types::{Digest, DiskSize, FullName, HashPage, Head, Manifest, Tenant};
 
 pub use content::Content;
 pub use vm::disk::Volume;
-pub use writer::{Writer, writer_file};
+pub use writer::Writer;
 
-const PREFIX: &str = "volume.";
-/// Number of characters after the prefix.
-const SUFFIX_LEN: usize = 56;
 /// Time for which an unused version stays open, and counts as used. A node that gets a branch must report its use within this time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -46,22 +39,9 @@ struct Open {
     used: Instant,
 }
 
-/// Returns the name of a version's copy in the store.
-#[must_use]
-pub fn version_file(key: &ImageKey) -> FullName {
-    file(&key.tenant, &key.digest.to_string())
-}
-
 /// Whether a name in the store belongs to a volume.
-#[must_use]
-pub fn is_volume_file(name: &FullName) -> bool {
-    let is_suffix = |rest: &str| rest.len() == SUFFIX_LEN && rest.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'.');
-    name.name.as_str().strip_prefix(PREFIX).is_some_and(is_suffix)
-}
-
-fn file(tenant: &Tenant, suffix: &str) -> FullName {
-    let name = Name::parse(&format!("{PREFIX}{}", &suffix[..SUFFIX_LEN])).expect("hex digits are valid");
-    FullName { tenant: tenant.clone(), name }
+pub(crate) fn is_volume_file(name: &FullName) -> bool {
+    Kind::of(&name.name) == Kind::Volume
 }
 
 impl Volumes {
@@ -75,19 +55,13 @@ impl Volumes {
         &self.store
     }
 
-    /// Lists this node's files of volumes.
-    #[must_use]
-    pub fn files(&self) -> Vec<Entry> {
-        self.store.entries().into_iter().filter(|entry| is_volume_file(&entry.name)).collect()
-    }
-
     /// Saves a new version whose extents are in the store.
     pub(crate) fn save(&self, tenant: &Tenant, size: DiskSize, pages: Vec<Arc<HashPage>>) -> Result<(Digest, u64), StoreError> {
         let data_bytes = pages.iter().map(|page| u64::from(page.data_count())).sum::<u64>() * types::EXTENT_SIZE;
         let head = Head::of_volume(size, pages.iter().map(|page| page.digest()).collect());
         let manifest = Manifest::new(head, vec![pages]).expect("the head is made from these pages");
         let stored = StoredImage::create(self.store.hold(tenant)?, &manifest)?;
-        stored.save_as(&version_file(&ImageKey { tenant: tenant.clone(), digest: stored.digest() }))?;
+        stored.save_as(&names::volume_version(&ImageKey { tenant: tenant.clone(), digest: stored.digest() }))?;
         Ok((stored.digest(), data_bytes))
     }
 
@@ -120,7 +94,7 @@ impl Volumes {
     /// # Errors
     /// If no other node supplies the version, or the store cannot be written.
     pub fn copy(&self, key: &ImageKey) -> Result<(), StoreError> {
-        let name = version_file(key);
+        let name = names::volume_version(key);
         match self.store.entry(&name) {
             Some(entry) if entry.digest.is_none() => self.store.remove(&name)?,
             Some(_) if self.store.damage(&key.tenant, key.digest).is_none() => return Ok(()),

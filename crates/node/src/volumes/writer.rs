@@ -4,18 +4,10 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use store::{Revision, StoredImage};
-use types::{FullName, MachineId, Tenant};
-use uuid::Uuid;
+use types::FullName;
 use vm::disk::{Base, Disk, DiskError, Store};
 
-use super::{Content, SUFFIX_LEN};
-
-/// Returns the name in the store of what a machine has flushed to a volume.
-#[must_use]
-pub fn writer_file(tenant: &Tenant, volume: Uuid, machine: MachineId) -> FullName {
-    let machine = machine.as_uuid().simple().to_string();
-    super::file(tenant, &format!("{}.{machine}", &volume.simple().to_string()[33 + 32 - SUFFIX_LEN..]))
-}
+use super::Content;
 
 /// A machine's access to a volume of which this node has a complete copy. Once it is closed or dropped, its file no longer changes.
 #[derive(Debug)]

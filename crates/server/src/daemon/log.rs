@@ -16,7 +16,7 @@ const DEFAULT_FILTER: &str = "info,openraft=error,openraft::raft::raft_inner=off
 
 /// Log targets that were renamed, as (old name, new name). The first matching entry applies. The new name is then looked up
 /// again, in case it was renamed too.
-const RENAMED: [(&str, &str); 20] = [
+const RENAMED: [(&str, &str); 23] = [
     ("farfork::member::agent", "coordinator::reconciler"),
     ("farfork::member", "coordinator::member"),
     ("farfork::jobs", "coordinator::jobs"),
@@ -35,13 +35,17 @@ const RENAMED: [(&str, &str); 20] = [
     ("cluster::operations::elsewhere", "coordinator::operations::fork"),
     ("cluster::jobs::results::payloads", "coordinator::jobs::payloads"),
     ("cluster", "coordinator"),
+    ("coordinator::raft", "consensus"),
+    ("coordinator::operations::copies", "catalog"),
+    ("coordinator::volumes::upkeep", "catalog"),
     ("node::pager::ask", "node::pager::request"),
     ("node::pager::room", "node::pager::evict"),
 ];
 
 /// Log targets of earlier releases that have since been split, as (old name, new names). These take precedence over
 /// [`RENAMED`].
-const SPLIT: [(&str, &[&str]); 6] = [
+const SPLIT: [(&str, &[&str]); 7] = [
+    ("coordinator", &["coordinator", "consensus", "catalog"]),
     ("farfork", &["farfork", "node", "coordinator", "server", "e2b"]),
     ("farfork::cli", &["server::daemon"]),
     (
@@ -162,7 +166,7 @@ mod tests {
         "server::gateway",
         "e2b::error",
         "coordinator::operations::catalog",
-        "coordinator::raft::disk",
+        "consensus::disk",
         "coordinator::reconciler",
         "node::pager",
         "vm::pool",
@@ -187,7 +191,7 @@ mod tests {
         assert_eq!(selected("farfork=debug,node=warn"), TARGETS[..8]);
         assert_eq!(selected("farfork=warn,node=debug"), ["node::pager"]);
         assert_eq!(selected("cluster=debug"), TARGETS[5..8]);
-        assert_eq!(selected("info,cluster::raft=trace"), ["coordinator::raft::disk"]);
+        assert_eq!(selected("info,cluster::raft=trace"), ["consensus::disk"]);
         assert_eq!(selected("farfork::node::pager=trace, farfork::api=info"), ["node::pager"]);
         assert_eq!(selected("farfork::api=debug"), TARGETS[1..6]);
         assert_eq!(selected("farfork::member::agent=trace,farfork::raft=debug"), TARGETS[6..8]);
@@ -196,7 +200,7 @@ mod tests {
     #[test]
     fn current_targets_and_span_filters_are_kept() {
         assert_eq!(translate_filter("vm=debug,server=trace,openraft=info"), "vm=debug,server=trace,openraft=info");
-        assert_eq!(translate_filter("cluster[request{route,caller}]=debug"), "coordinator[request{route,caller}]=debug");
+        assert_eq!(translate_filter("farfork::node[request{route,caller}]=debug"), "node[request{route,caller}]=debug");
     }
 
     #[test]

@@ -19,7 +19,7 @@ fn saved_image_survives_a_restart() {
     let sample = Sample::with_disk([1, 0, LARGE], 3000, &[(5, 2), (2999, 1)]);
     sample.save(&open(&root), "a");
     let store = open(&root);
-    let entry = Entry { name: name("a"), digest: Some(sample.digest), data_bytes: 4 * EXTENT_SIZE, origin: None };
+    let entry = Entry { name: name("a"), digest: Some(sample.digest), data_bytes: 4 * EXTENT_SIZE, origin: None, stamp: None };
     assert_eq!(store.entries(), [entry]);
     sample.check(&store, "a");
     let image = store.open_image(&name("a")).unwrap();

@@ -116,7 +116,6 @@ fn drain_and_removal_name_the_jobs_whose_last_outputs_a_node_has() {
     node.json(&["node", "drain", "node-0"]);
     let id = submit_ok(node, &job(2, &["sleep", "1"]));
     ended(node, &id);
-    node.json(&["node", "undrain", "node-0"]);
     let revoked = node.cli(&["node", "revoke", "node-2"]);
     assert!(revoked.code == Some(0) && !revoked.err.contains(&id), "{revoked:?}");
     let draining = node.cli(&["node", "drain", "node-1"]);
@@ -128,6 +127,26 @@ fn drain_and_removal_name_the_jobs_whose_last_outputs_a_node_has() {
         removed.code == Some(0)
     });
     assert!(warnings.contains(&format!("warning: job {id} had outputs")), "{warnings}");
+}
+
+#[test]
+fn outputs_are_copied_again_and_outlive_both_of_their_first_nodes() {
+    let cluster = fakes_of("jobs-copied", 3, 1);
+    let node = cluster.node(0);
+    node.json(&["node", "drain", "node-0"]);
+    let id = submit_ok(node, &job(6, &["sleep", "1"]));
+    ended(node, &id);
+    node.json(&["node", "undrain", "node-0"]);
+    node.json(&["node", "revoke", "node-2"]);
+    eventually("the remaining nodes have all outputs", || {
+        let objects = node.json(&["store", "ls"])["objects"].as_array().unwrap().clone();
+        let copies: Vec<_> =
+            objects.iter().filter(|of| of["kind"] == "outputs").map(|of| of["nodes"].as_array().unwrap().len()).collect();
+        !copies.is_empty() && copies.iter().all(|count| *count == 2)
+    });
+    let revoked = node.cli(&["node", "revoke", "node-1"]);
+    assert!(revoked.code == Some(0) && !revoked.err.contains(&id), "{revoked:?}");
+    check(&results(node, &id), 6, |_, result| result["run"].is_object() && result["is_output_lost"] != true);
 }
 
 #[test]

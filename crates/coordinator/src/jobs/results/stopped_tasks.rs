@@ -42,7 +42,7 @@ impl Results {
         let mut missing: BTreeSet<NodeId> = state.nodes.keys().copied().collect();
         let own: Vec<(NodeId, NodeId)> = up.iter().map(|node| (*node, *node)).collect();
         self.ask_for_stopped(&own, (id, epoch), tasks, with_files, &mut found).await;
-        missing.retain(|node| !up.contains(node) || self.is_silent(*node));
+        missing.retain(|node| !up.contains(node) || self.reader.is_silent(*node));
         // Records of nodes that are down or did not respond may have been copied to any other node, so ask every node that is
         // up. The records of a repaired node have its old ID.
         let absent = missing.iter().chain(state.replaced.keys());
@@ -65,7 +65,7 @@ impl Results {
         for &(at, node) in pairs {
             let tries: Vec<Attempt> = tasks.iter().map(|task| Attempt { job, task: *task, epoch, node }).collect();
             requests.push(async move {
-                let response: Told = self.at(at, &tries, with_files).await;
+                let response: Told = self.reader.at(at, &tries, with_files).await;
                 (tries, response)
             });
         }

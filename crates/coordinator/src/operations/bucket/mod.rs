@@ -22,13 +22,14 @@ use ::store::Store;
 use api::Caller;
 use api::wire::{BucketAnswer, LeftOutOfBucket};
 use control::State;
+use control::catalog::Kind;
 use control::state::ImageKey;
 use node::NodeError;
 use node::engine::{EngineError, ErrorKind};
 use types::{Digest, FullName, MachineId, Tenant};
 
-use super::checkpoint_names::is_checkpoint_name;
 use super::{OperationError, Operations};
+use crate::background::supervise;
 use crate::member::Membership;
 use contents::{Contents, Verdict};
 
@@ -55,7 +56,7 @@ impl Operations {
         let Some(store) = self.host().service().images().store() else { return };
         if self.shared.bucket.bucket.set(Arc::clone(&bucket)).is_ok() {
             store.add_origin(Arc::clone(&bucket) as _);
-            tokio::spawn(upkeep::run(self.clone(), bucket, store));
+            supervise("bucket", &(self.clone(), bucket, store), |(own, bucket, store)| upkeep::run(own, bucket, store));
         }
     }
 
@@ -157,7 +158,7 @@ fn report(
 
 /// Returns whether an item is the image of a checkpoint. The bucket keeps it for this cluster only, which has its record.
 fn is_checkpoint(item: &Item) -> bool {
-    matches!(&item.subject, Subject::Template(name) if is_checkpoint_name(name))
+    matches!(&item.subject, Subject::Template(name) if Kind::of(name) == Kind::Checkpoint)
 }
 
 fn cluster_of(member: &Membership) -> ClusterId {

@@ -3,14 +3,14 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use ::bucket::{Bucket, BucketError, Entry, Item, Subject};
 use ::store::Store;
+use catalog::{Hold, Scope};
 use control::State;
+use control::catalog::names;
 use control::command::{Answer, Command, Key};
 use control::state::{ImageKey, PauseStep, Paused};
-use node::service::pause::file_of;
 use parking_lot::Mutex;
 use types::{Digest, FullName, MachineId, Secret};
 use uuid::Uuid;
@@ -20,7 +20,7 @@ use super::{call, cluster_of};
 use crate::error::ClusterError;
 use crate::member::Membership;
 use crate::member::placing::name_of;
-use crate::operations::paused::{TRANSFER_TIMEOUT, record_of};
+use crate::operations::paused::record_of;
 use crate::operations::{OperationError, Operations};
 use crate::reconciler::facts_of;
 
@@ -131,32 +131,19 @@ impl Transfers {
             return Ok(());
         }
         let image = ImageKey { tenant: item.tenant.clone(), digest };
-        match &item.subject {
-            // The reconciler announces the templates in the store.
-            Subject::Template(name) => {
-                let name = FullName { tenant: item.tenant.clone(), name: name.clone() };
-                if self.download(&name, digest).await? {
-                    self.remove_unless_listed(&name, digest).await?;
-                }
-            }
-            Subject::Paused(id) => {
-                let _guard = self.operations.lock_machine(*id).await;
-                self.download_paused(*id, &image).await?;
-                self.operations.commit_step(*id, &image, PauseStep::Copied(self.member.node())).await?;
-                self.operations.retain_file(*id, &image, Duration::ZERO);
-            }
-        }
+        let name = match &item.subject {
+            Subject::Template(name) => FullName { tenant: item.tenant.clone(), name: name.clone() },
+            Subject::Paused(id) => names::paused(*id, &image),
+        };
+        // The catalog records the copy, or deletes it if the item has been removed meanwhile.
+        drop(self.download(&name, digest).await?);
         tracing::info!(%item, "restored from the bucket");
         Ok(())
     }
 
     async fn adopt_template(&self, name: FullName, image: ImageKey, once: Uuid) -> Result<(), OperationError> {
-        let is_new = self.download(&name, image.digest).await?;
-        let published = self.publish(&name, &image, once).await;
-        if is_new {
-            self.remove_unless_listed(&name, image.digest).await?;
-        }
-        published
+        let hold = self.download(&name, image.digest).await?;
+        hold.finish(self.publish(&name, &image, once).await)
     }
 
     async fn publish(&self, name: &FullName, image: &ImageKey, once: Uuid) -> Result<(), OperationError> {
@@ -187,45 +174,24 @@ impl Transfers {
             return Err(invalid());
         }
         let _guard = self.operations.lock_machine(id).await;
-        self.download_paused(id, &image).await?;
+        let hold = self.download(&names::paused(id, &image), image.digest).await?;
         let step = PauseStep::Add { copies: paused.copies, record: paused.record };
-        self.member.propose(Some(once), Command::Pause { machine: id, image: image.clone(), node, step }).await?;
+        hold.finish(self.member.propose(Some(once), Command::Pause { machine: id, image: image.clone(), node, step }).await)?;
         self.operations.release(id, &image).await;
         Ok(())
     }
 
-    async fn download_paused(&self, id: MachineId, image: &ImageKey) -> Result<(), OperationError> {
-        // The copy is deleted after this time, unless the cluster lists it by then.
-        self.operations.retain_file(id, image, TRANSFER_TIMEOUT * 2);
-        self.download(&file_of(id, image), image.digest).await.map(drop)
-    }
-
-    /// Stores an image's manifest under a name. Returns whether the name is new.
-    async fn download(&self, name: &FullName, digest: Digest) -> Result<bool, OperationError> {
+    /// Stores an image's manifest under a name. When the hold ends, the name is deleted unless the cluster lists it.
+    async fn download(&self, name: &FullName, digest: Digest) -> Result<Hold, OperationError> {
+        let hold = self.operations.executor()?.hold(Scope::Copy(name.clone())).await;
         let (store, name) = (Arc::clone(&self.store), name.clone());
         call(&self.bucket, move |bucket| {
-            if store.entry(&name).is_some_and(|entry| entry.digest == Some(digest)) {
-                return Ok(false);
+            if store.entry(&name).is_none_or(|entry| entry.digest != Some(digest)) {
+                bucket.download(store.hold(&name.tenant)?, digest)?.save_as(&name)?;
             }
-            bucket.download(store.hold(&name.tenant)?, digest)?.save_as(&name)?;
-            Ok(true)
+            Ok(hold)
         })
         .await
-    }
-
-    /// Removes a downloaded template from this node if the cluster does not have it. A removal may have passed this node before
-    /// the download was complete.
-    async fn remove_unless_listed(&self, name: &FullName, digest: Digest) -> Result<(), OperationError> {
-        // Without a quorum the copy is removed too: the next attempt would not know that it came from the bucket.
-        if self.member.read().await.is_ok_and(|state| Membership::template(&state, name) == Some(digest)) {
-            return Ok(());
-        }
-        let (store, name) = (Arc::clone(&self.store), name.clone());
-        let removing = self.operations.host().work(move |service| match store.entry(&name) {
-            Some(entry) if entry.digest == Some(digest) => service.images().remove_template(&name),
-            _ => Ok(()),
-        });
-        Ok(removing.await?)
     }
 }
 

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant, SystemTime};
 use ::bucket::{Bucket, Entry, Item, Known, Step, Subject};
 use ::store::Store;
 use control::State;
+use control::catalog::Kind;
 use control::state::{ImageKey, Life};
 use tokio::task::JoinHandle;
 use types::{Digest, NodeId, Tenant};
@@ -17,7 +18,6 @@ use types::{Digest, NodeId, Tenant};
 use super::contents::Verdict;
 use super::transfer::{Transfers, adoption_key};
 use super::{call, cluster_of, is_checkpoint, known};
-use crate::operations::tags::is_generated;
 use crate::operations::{OperationError, Operations};
 
 /// Interval at which the local replica of the state is checked for changes.
@@ -178,7 +178,8 @@ impl Upkeep {
     /// Returns the tasks that this node can carry out, each with the time that it waits for other nodes.
     fn tasks(&self, state: &State, steps: Vec<Step>, stored: &BTreeSet<(Item, Digest)>) -> Vec<(Task, Duration)> {
         let Transfers { member, store, unfit, .. } = &self.transfers;
-        let has_generated_name = |item: &Item| matches!(&item.subject, Subject::Template(name) if is_generated(name));
+        let has_generated_name =
+            |item: &Item| matches!(&item.subject, Subject::Template(name) if Kind::of(name).is_generated());
         let builds = stored.iter().filter(|(item, _)| has_generated_name(item));
         let builds: BTreeSet<ImageKey> = builds.map(|(item, digest)| key_of(item, *digest)).collect();
         let is_tag = |item: &Item, digest: Digest| !has_generated_name(item) && builds.contains(&key_of(item, digest));
@@ -208,8 +209,8 @@ impl Upkeep {
             tasks.extend(delay.map(|delay| (task, delay)));
         }
         for (item, of) in known(state).into_iter().filter(|(item, of)| is_lost(state, item, of)) {
-            // A template that is already here is announced by the reconciler.
-            let is_here = matches!(item.subject, Subject::Template(_)) && is_local(&item, of.image);
+            // The catalog records a copy that is already here.
+            let is_here = is_local(&item, of.image);
             if stored.contains(&(item.clone(), of.image)) && !is_tag(&item, of.image) && !is_here {
                 // Give a node that is restarting the time to announce its copy.
                 tasks.extend(delay_of(&item).map(|delay| (Task::Restore(item, of.image), delay + RANK_DELAY)));

@@ -7,6 +7,8 @@ use std::time::{Instant, SystemTime};
 
 use api::wire::BuildEvent;
 use api::{Caller, ErrorCode};
+use catalog::Scope;
+use control::catalog::{Kind, NamedImage, names};
 use control::state::ImageKey;
 use node::NodeError;
 use parking_lot::Mutex;
@@ -16,10 +18,10 @@ use types::{Digest, FullName, Name};
 
 use super::error::BuildError;
 use super::{BUILD_TIMEOUT, Build, uncancelled};
-use crate::cache_names::{cache_name, is_cache_name};
 use crate::error::ClusterError;
 use crate::member::Membership;
 use crate::operations::{OperationError, Operations, tags};
+use crate::storage::fetch_image;
 
 /// Number of steps that a node runs at once, if it has fewer CPUs.
 const STEPS_MIN: usize = 4;
@@ -121,7 +123,7 @@ impl Build<'_> {
     }
 
     pub(super) fn name_of(&self, key: &impl Serialize) -> FullName {
-        let name = cache_name(Digest::of(&serde_json::to_vec(key).expect("keys are plain data")));
+        let name = names::cache(Digest::of(&serde_json::to_vec(key).expect("keys are plain data")));
         FullName { tenant: self.tenant.clone(), name }
     }
 
@@ -148,8 +150,10 @@ impl Build<'_> {
             }
             let key = ImageKey { tenant: name.tenant.clone(), digest: layer.digest };
             if operations.stored_digest(&layer.name) != Some(layer.digest) {
-                let holders = holders(&operations.member()?.consensus.stale(), &key);
-                operations.fetch_copy(layer.name.clone(), key.clone(), &holders).await?;
+                let state = operations.member()?.consensus.stale();
+                let _hold = operations.hold(Scope::Copy(layer.name.clone())).await;
+                let image = NamedImage { name: layer.name.clone(), digest: layer.digest };
+                fetch_image(operations.host(), &state, image, &holders(&state, &key)).await?;
             }
             if operations.stored_digest(&layer.name) != Some(layer.digest) {
                 return Err(BuildError::Replaced(layer.name));
@@ -176,7 +180,9 @@ impl Operations {
     /// Checks that a name is unused, or names the result of an earlier build. Returns that result.
     pub(super) fn replaceable(&self, name: &FullName) -> Result<Option<Digest>, BuildError> {
         let digest = self.known_digest(name);
-        if is_cache_name(&name.name) || digest.is_some_and(|digest| !self.names_of(name, digest).iter().any(is_cache_name)) {
+        if Kind::of(&name.name) == Kind::Cache
+            || digest.is_some_and(|digest| !self.names_of(name, digest).iter().any(|name| Kind::of(name) == Kind::Cache))
+        {
             return Err(ClusterError::NameTaken(name.clone()).into());
         }
         Ok(digest)
@@ -203,9 +209,9 @@ impl Operations {
         }
         if let Ok(member) = self.member() {
             let published = Membership::template(&*member.read().await?, &slot.name);
-            if self.stored_digest(&slot.name).is_some_and(|own| Some(own) != published) {
+            if let Some(own) = self.stored_digest(&slot.name).filter(|own| Some(*own) != published) {
                 let name = slot.name.clone();
-                self.host().run_mutating(move |service| service.images().remove_template(&name)).await?;
+                self.host().run_mutating(move |service| service.images().remove_outdated(&name, own)).await?;
             }
         }
         let mut made = self.builder().locks.made.lock();
@@ -246,7 +252,8 @@ impl Operations {
 
     /// Returns whether a template's image also has a name that a user gave it.
     pub(super) fn has_user_name(&self, name: &FullName) -> bool {
-        self.known_digest(name).is_some_and(|digest| !self.names_of(name, digest).iter().all(is_cache_name))
+        self.known_digest(name)
+            .is_some_and(|digest| !self.names_of(name, digest).iter().all(|name| Kind::of(name) == Kind::Cache))
     }
 
     /// Removes a template. Returns whether it existed.

@@ -117,7 +117,7 @@ impl Operations {
     /// Lets this node run builds, and starts the task that prunes their cache. Must be called within a Tokio runtime.
     pub fn start_builds(&self, settings: BuildSettings) {
         if self.host().service().images().store().is_some() && self.builder().settings.set(settings).is_ok() {
-            tokio::spawn(self.clone().prune_unused_builds());
+            crate::background::supervise("build cache", self, Self::prune_unused_builds);
         }
     }
 

@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use api::Caller;
+use control::catalog::Kind;
 use types::{FullName, Name, Tenant};
 
 use super::cache::USED;
 use super::helper::LAYERS;
 use super::run::MOUNTS;
 use super::{BUILD_TIMEOUT, BuildError, blocking};
-use crate::cache_names::is_cache_name;
 use crate::operations::{OperationError, Operations};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -33,7 +33,7 @@ impl Operations {
             names.extend(state.templates.keys().map(|(tenant, name)| FullName { tenant: tenant.clone(), name: name.clone() }));
         }
         let mut removed = 0;
-        for name in names.iter().filter(|name| caller.sees(&name.tenant) && is_cache_name(&name.name)) {
+        for name in names.iter().filter(|name| caller.sees(&name.tenant) && Kind::of(&name.name) == Kind::Cache) {
             removed += u64::from(self.prune_entry(caller, name).await?);
         }
         self.prune_unused(caller, Duration::ZERO).await;
@@ -63,7 +63,7 @@ impl Operations {
                     fs::remove_file(file).unwrap_or_default();
                 }
                 for (name, marker) in older_than(&directory.join(USED), age) {
-                    let name = Name::parse(&name).ok().filter(is_cache_name);
+                    let name = Name::parse(&name).ok().filter(|name| Kind::of(name) == Kind::Cache);
                     unused.extend(name.map(|name| (FullName { tenant: tenant.clone(), name }, marker)));
                 }
             }

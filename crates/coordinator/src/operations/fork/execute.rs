@@ -20,7 +20,7 @@ use super::route::{Facts, Placement, Route, Stage, part, place_elsewhere, route}
 use crate::error::ClusterError;
 use crate::member::placing::name_of;
 use crate::operations::{OperationError, Operations};
-use crate::raft::ConsensusError;
+use consensus::ConsensusError;
 
 /// How long a fork waits for an image that no node has in memory. Nodes load their templates after they start.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,11 +1,10 @@
 //! Checkpoints. The image of each is a hidden template, which is stored and replicated like any other.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
-
 use api::Caller;
 use api::wire::{Checkpoint, Event, EventKind, ForkPurpose, History, HistoryAnswer, Inheritance};
 use control::State;
+use control::catalog::names;
+use control::command::Refusal;
 use control::state::{self, HistoryStep};
 use node::history::{self, Ancestor};
 use node::{NodeError, ShortId};
@@ -15,16 +14,13 @@ use uuid::Uuid;
 use super::claims::claims_of;
 use super::peers::history_in;
 use crate::error::ClusterError;
-use crate::operations::checkpoint_names::{id_in, is_checkpoint_name, template_of};
+use crate::member::Membership;
 use crate::operations::history_error::HistoryError;
 use crate::operations::paused::{entry, record_of};
 use crate::operations::whereabouts::run_to_completion;
 use crate::operations::{OperationError, Operations};
 
 const MESSAGE_BYTES_MAX: usize = 500;
-const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
-/// Time for which an image is kept that the cluster has never listed as a checkpoint, since it may be about to.
-const ORPHAN_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A checkpoint of a machine, decoded.
 pub(super) struct Saved {
@@ -38,7 +34,7 @@ pub(super) struct Saved {
 fn decode(id: Uuid, checkpoint: &state::Checkpoint) -> Option<Saved> {
     let (machine, tenant) = (checkpoint.machine?, checkpoint.tenant.clone());
     let history: History = serde_json::from_str(checkpoint.history.expose()).ok()?;
-    let (event, template) = (history.events.last()?, template_of(&tenant, id).to_string());
+    let (event, template) = (history.events.last()?, names::checkpoint(&tenant, id).to_string());
     let view = Checkpoint { id, machine, unix_ms: event.unix_ms, message: event.message.clone(), template };
     Some(Saved { tenant, view, history })
 }
@@ -80,9 +76,9 @@ impl Operations {
             // After a crash, the checkpoint can be rolled back to and merged, but the state at the branch is gone.
             own.keep_branch_state(id).await;
             let event = Event { message, ..history::event(EventKind::Checkpoint, id, None) };
-            let (tenant, name) = (machine.tenant.clone(), template_of(&machine.tenant, event.id));
+            let (tenant, name) = (machine.tenant.clone(), names::checkpoint(&machine.tenant, event.id));
             let named = name.clone();
-            let saving = own.make_template(&name, move |service| {
+            let saving = own.make_image(&name, move |service| {
                 let history = service.machines().history_of(&machine);
                 service.admit_snapshot(id).and_then(|()| service.snapshot(id, &named)).map(|_| history)
             });
@@ -113,7 +109,14 @@ impl Operations {
         for state in dropped {
             self.commit_history(HistoryStep::RemoveCheckpoint(state)).await?;
         }
-        self.commit_history(HistoryStep::AddCheckpoint { id, tenant, machine, history }).await
+        let name = names::checkpoint(&tenant, id);
+        self.commit_history(HistoryStep::AddCheckpoint { id, tenant, machine, history }).await?;
+        // An image that has had no record for long expires.
+        if Membership::template(&*self.member()?.read().await?, &name).is_none() {
+            self.commit_history(HistoryStep::RemoveCheckpoint(id)).await?;
+            return Err(Refusal::UnknownTemplate(name.name).into());
+        }
+        Ok(())
     }
 
     /// Removes a checkpoint.
@@ -123,13 +126,13 @@ impl Operations {
     pub async fn remove_checkpoint(&self, caller: &Caller, given: &str) -> Result<Checkpoint, OperationError> {
         let saved = find_checkpoint(&*self.member()?.read().await?, caller, given)?;
         self.commit_history(HistoryStep::RemoveCheckpoint(saved.view.id)).await?;
-        self.remove_if_present(&self.own_caller(), &template_of(&saved.tenant, saved.view.id)).await?;
+        self.remove_if_present(&self.own_caller(), &names::checkpoint(&saved.tenant, saved.view.id)).await?;
         Ok(saved.view)
     }
 
     /// Returns what the children of a template inherit if it holds a checkpoint: they stay in its lineage.
     pub(in crate::operations) async fn inheritance_of(&self, template: &FullName) -> Result<Option<ForkPurpose>, ClusterError> {
-        let (Some(id), Ok(member)) = (id_in(&template.name), self.member()) else { return Ok(None) };
+        let (Some(id), Ok(member)) = (names::checkpoint_id(&template.name), self.member()) else { return Ok(None) };
         let saved = member.read().await?.histories.checkpoints.get(&id).and_then(|checkpoint| decode(id, checkpoint));
         let inherited =
             |saved: Saved| Inheritance { parent: saved.view.machine, state: id, history: saved.history, egress: None };
@@ -150,7 +153,7 @@ impl Operations {
         let saving = async {
             // Siblings share the state, so they take turns.
             let _guard = self.lock_machine(MachineId::from_uuid(state)).await;
-            let (tenant, name) = (machine.tenant.clone(), template_of(&machine.tenant, state));
+            let (tenant, name) = (machine.tenant.clone(), names::checkpoint(&machine.tenant, state));
             let known = self.state_with_histories().await?.histories.checkpoints.get(&state).map(|known| known.machine);
             if known.flatten().is_some() {
                 return Ok(());
@@ -158,7 +161,7 @@ impl Operations {
             if known.is_none() {
                 self.until_settled(machine.image).await?;
                 let named = name.clone();
-                let making = self.make_template(&name, move |service| {
+                let making = self.make_image(&name, move |service| {
                     service.with_state(&named.tenant, state, |image| service.images().save(&image.to_string(), &named.name))
                 });
                 match making.await {
@@ -228,40 +231,11 @@ impl Operations {
             Ancestor::Image(digest) => self.template_with(state, tenant, digest),
             // Outside a cluster, only merges save states.
             Ancestor::State(id) if self.member().is_err() => {
-                let name = template_of(tenant, id);
+                let name = names::checkpoint(tenant, id);
                 self.host().service().images().store()?.entry(&name).map(|_| name)
             }
             Ancestor::State(id) => {
-                state.histories.checkpoints.get(&id).filter(|of| of.tenant == *tenant).map(|_| template_of(tenant, id))
-            }
-        }
-    }
-
-    /// Removes the images of checkpoints that have expired or were dropped, until the runtime shuts down.
-    pub(in crate::operations) async fn sweep_checkpoints(self) {
-        let Ok(member) = self.member() else { return };
-        // The time from which each image may be removed if the cluster does not list its checkpoint.
-        let mut deadlines: BTreeMap<FullName, Instant> = BTreeMap::new();
-        loop {
-            tokio::time::sleep(SWEEP_INTERVAL).await;
-            let (state, now) = (member.consensus.stale(), Instant::now());
-            let stored = self.host().service().images().store().into_iter().flat_map(|store| store.entries());
-            let named = state.templates.keys().map(|(tenant, name)| FullName { tenant: tenant.clone(), name: name.clone() });
-            let names: BTreeSet<FullName> =
-                stored.map(|of| of.name).chain(named).filter(|of| is_checkpoint_name(&of.name)).collect();
-            let is_listed = |state: &State, name: &FullName| {
-                id_in(&name.name).is_some_and(|id| state.histories.checkpoints.contains_key(&id))
-            };
-            let deadline = |name: &FullName| {
-                if is_listed(&state, name) { now } else { *deadlines.get(name).unwrap_or(&(now + ORPHAN_TIMEOUT)) }
-            };
-            deadlines = names.into_iter().map(|name| (name.clone(), deadline(&name))).collect();
-            for (name, _) in deadlines.iter().filter(|(name, deadline)| **deadline <= now && !is_listed(&state, name)) {
-                if member.read().await.is_ok_and(|state| !is_listed(&state, name))
-                    && let Err(error) = self.remove_if_present(&self.own_caller(), name).await
-                {
-                    tracing::debug!(%name, %error, "cannot remove the image of a checkpoint; will retry");
-                }
+                state.histories.checkpoints.get(&id).filter(|of| of.tenant == *tenant).map(|_| names::checkpoint(tenant, id))
             }
         }
     }

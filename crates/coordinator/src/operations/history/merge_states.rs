@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use api::ErrorCode;
 use api::wire::{Effect, Event, EventKind, History};
+use control::catalog::names;
 use node::NodeError;
 use node::history::{self, Merged};
 use node::registry::MachineState;
@@ -14,7 +15,6 @@ use uuid::Uuid;
 
 use super::peers::{HistoryOrder, history_in};
 use super::sides::Place;
-use crate::operations::checkpoint_names::{id_in, template_of};
 use crate::operations::{OperationError, Operations};
 
 /// Number of states that a node outside a cluster keeps for each pair of machines, as a cluster does.
@@ -107,10 +107,10 @@ impl Operations {
         }
         self.check_storage_quota(&machine.tenant).await?;
         self.until_settled(machine.image).await?;
-        let name = template_of(&machine.tenant, state);
+        let name = names::checkpoint(&machine.tenant, state);
         let named = name.clone();
         let saving =
-            self.make_template(&name, move |service| service.admit_snapshot(id).and_then(|()| service.snapshot(id, &named)));
+            self.make_image(&name, move |service| service.admit_snapshot(id).and_then(|()| service.snapshot(id, &named)));
         // Most states are never read again, so they are kept only in the store.
         self.release_image(saving.await?.image.facts.id).await?;
         if is_member {
@@ -144,7 +144,7 @@ impl Operations {
 
     fn stored_states(&self) -> Vec<(Uuid, FullName)> {
         let entries = self.host().service().images().store().into_iter().flat_map(|store| store.entries());
-        entries.filter_map(|entry| Some((id_in(&entry.name.name)?, entry.name))).collect()
+        entries.filter_map(|entry| Some((names::checkpoint_id(&entry.name.name)?, entry.name))).collect()
     }
 
     fn needed_states(&self) -> BTreeSet<Uuid> {

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use api::Caller;
 use api::wire::{EventKind, ForkRequest, ForkSource, Moved, RemoteSource};
 use control::State;
+use control::catalog::Catalog;
 use control::state::HandoverStage::{Cancelled, Settled, Started, Taken};
 use control::state::{HistoryStep, ImageKey};
 use futures_util::StreamExt;
@@ -28,7 +29,7 @@ use super::peers::{Arrival, HistoryOrder, history_in};
 use super::replace::check_own;
 use crate::member::Membership;
 use crate::member::placing::name_of;
-use crate::operations::copies::copy_candidates;
+use crate::operations::copies::CANDIDATES_MAX;
 use crate::operations::fork::{check_open, order};
 use crate::operations::history_error::HistoryError;
 use crate::operations::paused::POLL_INTERVAL;
@@ -83,7 +84,8 @@ impl Operations {
         excluded.push(self.node_id());
         let digest = machine.history.events.first().and_then(|event| event.source.as_ref()?.parse().ok());
         let template = digest.map(|digest| ImageKey { tenant: machine.tenant.clone(), digest });
-        copy_candidates(state, machine.forked.id, &excluded, template.as_ref())
+        let nodes = Catalog::of(state).nodes_for_machine(machine.forked.id, &excluded, template.as_ref());
+        nodes.into_iter().take(CANDIDATES_MAX).collect()
     }
 
     pub(super) async fn move_from_here(&self, id: MachineId, to: NodeId) -> Result<Moved, OperationError> {

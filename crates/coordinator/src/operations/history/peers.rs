@@ -19,7 +19,7 @@ use crate::error::ClusterError;
 use crate::member::placing::name_of;
 use crate::operations::paused::{POLL_INTERVAL, TRANSFER_TIMEOUT};
 use crate::operations::{OperationError, Operations};
-use crate::raft::ConsensusError;
+use consensus::ConsensusError;
 
 /// API path at which nodes accept a [`HistoryOrder`].
 pub const HISTORY_ORDERS: &str = "/v1/between/history";

@@ -3,6 +3,7 @@
 use api::Caller;
 use api::wire::{ForkAnswer, ForkSource, History, KillRequest, VolumeMount};
 use control::State;
+use control::catalog::names;
 use node::history::Ancestor;
 use node::stay::Record;
 use node::view::fork_answer;
@@ -14,7 +15,6 @@ use super::checkpoints::find_checkpoint;
 use super::peers::{HistoryOrder, history_in, inspection};
 use crate::error::ClusterError;
 use crate::member::Membership;
-use crate::operations::checkpoint_names::template_of;
 use crate::operations::fork::order;
 use crate::operations::history_error::HistoryError;
 use crate::operations::{OperationError, Operations};
@@ -83,7 +83,7 @@ impl Operations {
             (Some(name), _) => Ok(template(name)),
             (None, None | Some(Err(OperationError::History(_)))) => Err(unknown),
             (None, Some(saved)) => {
-                saved.map(|of| Side { history: Some(of.history), ..template(template_of(&of.tenant, of.view.id)) })
+                saved.map(|of| Side { history: Some(of.history), ..template(names::checkpoint(&of.tenant, of.view.id)) })
             }
         }
     }

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use coordinator::raft::{Disk, DiskError, Log, Member, StateMachine, Types};
+use consensus::{Disk, DiskError, Log, Member, StateMachine, Types};
 use openraft::storage::{IOFlushed, RaftLogStorage, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::type_config::alias::{EntryOf, VoteOf};
 use vm::harness::{count, held, seed};

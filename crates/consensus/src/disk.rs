@@ -393,7 +393,10 @@ thread_local! {
 }
 
 /// Converts panics to errors, since redb panics on some damaged files.
-pub(crate) fn catch_panic<T>(work: impl FnOnce() -> T) -> Result<T, DiskError> {
+///
+/// # Errors
+/// [`DiskError::Damaged`] if `work` panics.
+pub fn catch_panic<T>(work: impl FnOnce() -> T) -> Result<T, DiskError> {
     static INSTALL_HOOK: Once = Once::new();
     // Suppress the panic message: the error has a remedy, and redb's backtrace would only alarm the user.
     INSTALL_HOOK.call_once(|| {
@@ -415,7 +418,8 @@ fn panic_message(panic: &(dyn Any + Send)) -> String {
     format!("redb failed an internal check: {}", text.unwrap_or("no message"))
 }
 
-pub(crate) fn from_redb(error: impl Into<redb::Error>) -> DiskError {
+/// Converts an error of redb, and tells a failing disk from a damaged file.
+pub fn from_redb(error: impl Into<redb::Error>) -> DiskError {
     match error.into() {
         redb::Error::Io(error) if !is_corruption(&error) => DiskError::Io(error.to_string()),
         redb::Error::PreviousIo => DiskError::Io("an earlier write failed".to_owned()),
@@ -424,7 +428,8 @@ pub(crate) fn from_redb(error: impl Into<redb::Error>) -> DiskError {
 }
 
 /// Whether an I/O error means a truncated or corrupt file rather than a failing disk.
-pub(crate) fn is_corruption(error: &io::Error) -> bool {
+#[must_use]
+pub fn is_corruption(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData)
 }
 
@@ -432,12 +437,20 @@ fn entry_label(index: u64) -> String {
     format!("entry {index}")
 }
 
-pub(crate) fn encoded(label: &str, value: &impl Serialize) -> Vec<u8> {
+/// Encodes a record with a checksum that also covers `label`.
+///
+/// # Panics
+/// If postcard cannot encode the value.
+pub fn encoded(label: &str, value: &impl Serialize) -> Vec<u8> {
     let body = postcard::to_stdvec(value).expect("postcard can encode stored records");
     [&checksum(label, &body)[..], &body].concat()
 }
 
-pub(crate) fn decoded<T: DeserializeOwned>(label: &str, bytes: &[u8]) -> Result<T, DiskError> {
+/// Decodes what [`encoded`] has returned for the same label.
+///
+/// # Errors
+/// [`DiskError::Damaged`] if the checksum or the encoding is wrong.
+pub fn decoded<T: DeserializeOwned>(label: &str, bytes: &[u8]) -> Result<T, DiskError> {
     let body = checked(label, bytes)?;
     match postcard::take_from_bytes(body) {
         Ok((value, [])) => Ok(value),

@@ -8,10 +8,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use chaos::linearizable::{Call, Operation, check};
+use consensus::{Consensus, ConsensusError};
 use control::State;
 use control::command::{Answer, Command, Key};
 use control::state::{ImageFacts, ImageKey, JobId, JobSpec, Life, Node, Resources};
-use coordinator::raft::{Consensus, ConsensusError};
 use types::{CpuProfile, Digest, Name, NodeId, Tenant};
 use uuid::Uuid;
 

@@ -1,4 +1,4 @@
-//! Raft consensus, built on openraft. No other module imports openraft.
+//! Raft consensus, built on openraft. No other crate imports openraft.
 //!
 //! Every node keeps a replica of the cluster's state, [`control::State`]. A change is a command that the leader appends to the
 //! replicated log. Once a majority of the voters has persisted the entry, it is committed, and every node applies it to its
@@ -23,6 +23,8 @@
 //! | [`machine`] | the state machine that entries are applied to, and its snapshots |
 //! | [`wire`], [`network`] | messages between members, and the transport trait |
 
+#![forbid(unsafe_code)]
+
 mod backend;
 pub mod consensus;
 pub mod disk;
@@ -39,7 +41,7 @@ use serde::{Deserialize, Serialize};
 use types::NodeId;
 use uuid::Uuid;
 
-pub use consensus::{Consensus, ConsensusError, Peer};
+pub use self::consensus::{Consensus, ConsensusError, Peer};
 pub use disk::{Disk, DiskError, Executor};
 pub use log::Log;
 pub use machine::StateMachine;

@@ -7,9 +7,9 @@ mod members;
 mod power;
 mod restart;
 
+use consensus::{Disk, Log, Member, StateMachine, Types};
 use control::Tick;
 use control::command::{Command, Entry};
-use coordinator::raft::{Disk, Log, Member, StateMachine, Types};
 use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::testing::log::{StoreBuilder, Suite};
@@ -79,9 +79,9 @@ fn writes_and_removals_survive_a_restart() {
         let indices: Vec<u64> = log.try_get_log_entries(..).await.unwrap().iter().map(|entry| entry.log_id.index).collect();
         assert_eq!(indices, (6..=15).collect::<Vec<_>>());
     });
-    assert!(matches!(Disk::create(&path), Err(coordinator::raft::DiskError::Open { .. })), "the file already exists");
+    assert!(matches!(Disk::create(&path), Err(consensus::DiskError::Open { .. })), "the file already exists");
     let in_use = Disk::open(&path).err().unwrap();
-    assert!(matches!(in_use, coordinator::raft::DiskError::InUse { .. }) && !in_use.remedy().is_empty(), "{in_use}");
+    assert!(matches!(in_use, consensus::DiskError::InUse { .. }) && !in_use.remedy().is_empty(), "{in_use}");
 }
 
 /// The entries read for a follower fit into one message.

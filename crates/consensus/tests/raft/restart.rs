@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use consensus::{Consensus, Disk, Executor, Lane, Member, Transport, TransportError};
 use control::Timing;
-use coordinator::raft::{Consensus, Disk, Executor, Lane, Member, Transport, TransportError};
 use futures_util::future::BoxFuture;
 
 use crate::fickle::VolatileDisk;

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use coordinator::raft::{Disk, Log, Member, Types};
+use consensus::{Disk, Log, Member, Types};
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
 use openraft::type_config::alias::VoteOf;
 use vm::harness::{count, held, seed};

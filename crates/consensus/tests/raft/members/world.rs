@@ -6,10 +6,10 @@ use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use consensus::{Consensus, Disk, Executor, Lane, Member, Peer, Transport, TransportError};
 use control::Timing;
 use control::command::Command;
 use control::state::{Life, NodeFacts, Resources};
-use coordinator::raft::{Consensus, Disk, Executor, Lane, Member, Peer, Transport, TransportError};
 use futures_util::future::BoxFuture;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use turmoil::net::{TcpListener, TcpStream};

@@ -1,0 +1,138 @@
+//! Holds. A file is written before the log lists it, so in between it looks like one that was removed. A hold keeps it.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use control::catalog::{File, Kind, names};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+use types::{FullName, MachineId, Tenant};
+
+/// Time for which a proposal that has timed out may still be on its way to the leader.
+const IN_FLIGHT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The files that a hold covers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Scope {
+    /// A new image. If it is a user's template and the log does not accept it, it stays on this node.
+    New(FullName),
+    /// A copy of an image from another node or the bucket.
+    Copy(FullName),
+    /// The images of this machine when it is paused, whose names depend on their content.
+    Paused(MachineId),
+    /// A tenant's volumes, whose names depend on their content.
+    Volumes(Tenant),
+}
+
+/// Keeps files from being deleted, until it is dropped.
+#[must_use = "the files are held only until this is dropped"]
+pub struct Hold {
+    holds: Arc<Holds>,
+    id: u64,
+}
+
+#[derive(Default)]
+pub(crate) struct Holds {
+    table: Mutex<Table>,
+    /// Locked from the last check of a file until its deletion, and while a hold begins.
+    pub(crate) deleting: tokio::sync::Mutex<()>,
+    /// Notified when a hold ends.
+    pub(crate) ended: Notify,
+}
+
+#[derive(Default)]
+struct Table {
+    next_id: u64,
+    /// Each hold's scope, and its end if that is a time.
+    active: BTreeMap<u64, (Scope, Option<Instant>)>,
+    watches: Vec<Weak<Mutex<Vec<Scope>>>>,
+}
+
+/// The holds that have been active at any time since its creation. A state that is read later lists every other file that has
+/// been recorded.
+pub(crate) struct Watch(Arc<Mutex<Vec<Scope>>>);
+
+impl Scope {
+    fn covers(&self, name: &FullName) -> bool {
+        match self {
+            Self::New(own) | Self::Copy(own) => own == name,
+            Self::Paused(machine) => names::paused_machine(&name.name) == Some(*machine),
+            Self::Volumes(tenant) => *tenant == name.tenant && Kind::of(&name.name) == Kind::Volume,
+        }
+    }
+}
+
+impl Hold {
+    /// Lets the hold last for this long from now, or until [`Executor::end_hold`](crate::Executor::end_hold).
+    pub fn keep_for(self, duration: Duration) {
+        if let Some((_, until)) = self.holds.table.lock().active.get_mut(&self.id) {
+            *until = Some(Instant::now() + duration);
+        }
+    }
+
+    /// Ends the hold after the proposal that records its files, and returns that proposal's result. If it has failed, it may
+    /// still be committed, so the hold lasts a little longer.
+    ///
+    /// # Errors
+    /// The error in `proposed`.
+    pub fn finish<T, E>(self, proposed: Result<T, E>) -> Result<T, E> {
+        if proposed.is_err() {
+            self.keep_for(IN_FLIGHT_TIMEOUT);
+        }
+        proposed
+    }
+}
+
+impl Drop for Hold {
+    fn drop(&mut self) {
+        let mut table = self.holds.table.lock();
+        if table.active.get(&self.id).is_some_and(|(_, until)| until.is_none()) {
+            table.active.remove(&self.id);
+            self.holds.ended.notify_one();
+        }
+    }
+}
+
+impl Holds {
+    pub(crate) async fn begin(self: &Arc<Self>, scope: Scope) -> Hold {
+        let _no_deletion = self.deleting.lock().await;
+        let mut table = self.table.lock();
+        table.watches.iter().filter_map(Weak::upgrade).for_each(|watch| watch.lock().push(scope.clone()));
+        table.next_id += 1;
+        let id = table.next_id;
+        table.active.insert(id, (scope, None));
+        Hold { holds: Arc::clone(self), id }
+    }
+
+    /// Ends the holds of this scope that only wait for their time.
+    pub(crate) fn end(&self, scope: &Scope) {
+        self.table.lock().active.retain(|_, (other, until)| other != scope || until.is_none());
+        self.ended.notify_one();
+    }
+
+    /// Returns whether a name that is written now belongs to the cluster, whether or not the log accepts it.
+    pub(crate) fn is_for_cluster(&self, name: &FullName) -> bool {
+        let kind = Kind::of(&name.name);
+        let claims = |scope: &Scope| scope.covers(name) && (kind != Kind::Template || matches!(scope, Scope::Copy(_)));
+        // A volume's writer flushes without a hold: the log lists its file for as long as it has the lock.
+        kind == Kind::Volume || self.table.lock().active.values().any(|(scope, _)| claims(scope))
+    }
+
+    pub(crate) fn watch(&self) -> Watch {
+        let now = Instant::now();
+        let mut table = self.table.lock();
+        table.active.retain(|_, (_, until)| until.is_none_or(|until| until > now));
+        let scopes = Arc::new(Mutex::new(table.active.values().map(|(scope, _)| scope.clone()).collect()));
+        table.watches.retain(|watch| watch.strong_count() > 0);
+        table.watches.push(Arc::downgrade(&scopes));
+        Watch(scopes)
+    }
+}
+
+impl Watch {
+    pub(crate) fn covers(&self, file: &File) -> bool {
+        matches!(file, File::Image(name) if self.0.lock().iter().any(|scope| scope.covers(name)))
+    }
+}
