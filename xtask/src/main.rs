@@ -7,6 +7,7 @@ mod dependencies;
 mod docs;
 mod host;
 mod kvm;
+mod methods;
 mod modules;
 mod names;
 mod nextest;
@@ -83,6 +84,7 @@ fn verify() -> Result<bool> {
     complaints.extend(docs::complaints(&root())?);
     complaints.extend(dependencies::complaints(&root())?);
     complaints.extend(modules::complaints(&root())?);
+    complaints.extend(methods::complaints(&root())?);
     complaints.extend(names::complaints(&root(), &tidy::tracked_files(&root())?)?);
     for complaint in &complaints {
         eprintln!("{complaint}");

@@ -45,6 +45,8 @@ pub struct Executor {
     holds: Arc<Holds>,
     /// The copies that this node is about to trim, and therefore does not confirm.
     trimming: Mutex<BTreeSet<FullName>>,
+    /// The jobs of whose outputs a copy has begun, but not succeeded.
+    unfinished: Mutex<BTreeSet<File>>,
 }
 
 /// What [`Executor::sweep`] does beside deleting removed files and trimming.
@@ -78,7 +80,17 @@ impl Executor {
         peers: Arc<dyn Peers>,
     ) -> Arc<Self> {
         let log_id = Self::outputs_stamp(cluster, node);
-        Arc::new(Self { node, log_id, timing, log, storage, peers, holds: Arc::default(), trimming: Mutex::default() })
+        Arc::new(Self {
+            node,
+            log_id,
+            timing,
+            log,
+            storage,
+            peers,
+            holds: Arc::default(),
+            trimming: Mutex::default(),
+            unfinished: Mutex::default(),
+        })
     }
 
     /// Returns the stamp for the outputs that a node stores.
@@ -220,6 +232,7 @@ impl Executor {
 
     async fn inventory(&self, watch: &Watch) -> Result<Inventory, Error> {
         let describe = |LocalFile { file, digest, stamp, is_damaged, is_incomplete }| {
+            let is_incomplete = is_incomplete || self.unfinished.lock().contains(&file);
             let is_owned = stamp == Some(self.stamp(&file));
             let stored = StoredFile { digest, is_owned, is_held: watch.covers(&file), is_damaged, is_incomplete };
             (file, stored)
@@ -257,9 +270,12 @@ impl Executor {
             Action::Fetch(content) => self.copy(content, Some(nodes)).await?,
             Action::Save(image) => self.copy(Content::Template(image), None).await?,
             Action::FetchOutputs(groups) => {
+                let jobs: Vec<File> = groups.iter().map(|group| File::Outputs(group.job)).collect();
+                self.unfinished.lock().extend(jobs.iter().cloned());
                 for group in groups {
                     self.copy(Content::Outputs(group), None).await?;
                 }
+                self.unfinished.lock().retain(|job| !jobs.contains(job));
             }
             Action::Send(machine) => self.peers.send_paused(machine, nodes).await?,
             Action::Repair(image) => {
@@ -387,6 +403,7 @@ impl Executor {
         let _no_new_holds = if matches!(file, File::Image(_)) { Some(self.holds.deleting.lock().await) } else { None };
         if !watch.covers(&file) {
             self.storage.delete(file.clone(), digest, reason).await?;
+            self.unfinished.lock().remove(&file);
             tracing::info!(%file, kind = %file.kind(), %reason, "deleted a file");
         }
         Ok(())

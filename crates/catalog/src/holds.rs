@@ -31,6 +31,8 @@ pub enum Scope {
 pub struct Hold {
     holds: Arc<Holds>,
     id: u64,
+    /// Time for which the hold outlasts this value.
+    remaining: Duration,
 }
 
 #[derive(Default)]
@@ -66,31 +68,29 @@ impl Scope {
 
 impl Hold {
     /// Lets the hold last for this long from now, or until [`Executor::end_hold`](crate::Executor::end_hold).
-    pub fn keep_for(self, duration: Duration) {
-        if let Some((_, until)) = self.holds.table.lock().active.get_mut(&self.id) {
-            *until = Some(Instant::now() + duration);
-        }
+    pub fn keep_for(mut self, duration: Duration) {
+        self.remaining = duration;
     }
 
-    /// Ends the hold after the proposal that records its files, and returns that proposal's result. If it has failed, it may
-    /// still be committed, so the hold lasts a little longer.
+    /// Awaits the proposal that records the held files, and ends the hold. If the proposal fails or is cancelled, it may still be
+    /// committed, so the hold lasts a little longer.
     ///
     /// # Errors
-    /// The error in `proposed`.
-    pub fn finish<T, E>(self, proposed: Result<T, E>) -> Result<T, E> {
-        if proposed.is_err() {
-            self.keep_for(IN_FLIGHT_TIMEOUT);
-        }
-        proposed
+    /// The proposal's error.
+    pub async fn record<T, E>(mut self, proposal: impl Future<Output = Result<T, E>>) -> Result<T, E> {
+        self.remaining = IN_FLIGHT_TIMEOUT;
+        proposal.await.inspect(|_| self.remaining = Duration::ZERO)
     }
 }
 
 impl Drop for Hold {
     fn drop(&mut self) {
         let mut table = self.holds.table.lock();
-        if table.active.get(&self.id).is_some_and(|(_, until)| until.is_none()) {
+        if self.remaining.is_zero() {
             table.active.remove(&self.id);
             self.holds.ended.notify_one();
+        } else {
+            table.active.entry(self.id).and_modify(|(_, until)| *until = Some(Instant::now() + self.remaining));
         }
     }
 }
@@ -103,7 +103,7 @@ impl Holds {
         table.next_id += 1;
         let id = table.next_id;
         table.active.insert(id, (scope, None));
-        Hold { holds: Arc::clone(self), id }
+        Hold { holds: Arc::clone(self), id, remaining: Duration::ZERO }
     }
 
     /// Ends the holds of this scope that only wait for their time.
@@ -134,5 +134,25 @@ impl Holds {
 impl Watch {
     pub(crate) fn covers(&self, file: &File) -> bool {
         matches!(file, File::Image(name) if self.0.lock().iter().any(|scope| scope.covers(name)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn hold_outlasts_a_proposal_that_was_cancelled_but_not_one_that_succeeded() {
+        let holds = Arc::<Holds>::default();
+        let name = FullName::parse("app").unwrap();
+        let is_held = || holds.watch().covers(&File::Image(name.clone()));
+        let before = holds.watch();
+        holds.begin(Scope::New(name.clone())).await.record(async { Ok::<(), ()>(()) }).await.unwrap();
+        assert!(!is_held() && before.covers(&File::Image(name.clone())), "a watch remembers a hold that has ended");
+
+        let unanswered = holds.begin(Scope::New(name.clone())).await.record(std::future::pending::<Result<(), ()>>());
+        assert!(tokio::time::timeout(Duration::from_secs(3), unanswered).await.is_err() && is_held());
+        tokio::time::sleep(IN_FLIGHT_TIMEOUT).await;
+        assert!(!is_held());
     }
 }

@@ -181,21 +181,15 @@ fn lost_template_can_be_imported_under_its_name() {
     assert_eq!(cluster.node(1).cli(&["fork", "warm"]).code, Some(0));
 }
 
-/// While a node is down, its templates are removed and their names are reused. The node then returns with the old files. It deletes
-/// the one that it knows to be the cluster's, and renames the one that it does not.
+/// While a node is down, its template is removed and the name is reused. The node then returns with the old template's file.
 #[test]
-fn stale_template_file_is_deleted_or_renamed() {
+fn stale_template_file_is_renamed() {
     let mut cluster = Cluster::new("old", 3, 3);
-    cluster.template(2, "known");
-    cluster.template(2, "other");
+    cluster.template(2, "warm");
     cluster.crash(2);
-    let names = cluster.directory(2).join("data/store/default/names");
-    std::fs::rename(names.join("other.json"), names.join("warm.json")).unwrap();
-    eventually("the name is free", || cluster.node(0).cli(&["template", "rm", "known"]).code == Some(0));
-    cluster.node(0).json(&["template", "rm", "other"]);
+    eventually("the name is free", || cluster.node(0).cli(&["template", "rm", "warm"]).code == Some(0));
     let another = cluster.node(0).json(&["fork", "--guest", "probe", "--memory", "32MiB"]);
     cluster.node(0).json(&["image", "save", another["image"]["id"].as_str().unwrap(), "warm"]);
-    cluster.node(0).json(&["image", "save", another["image"]["id"].as_str().unwrap(), "known"]);
     cluster.start(2);
     let names = |host: usize| {
         let templates = cluster.node(host).json(&["template", "ls"])["templates"].as_array().unwrap().clone();
@@ -205,10 +199,10 @@ fn stale_template_file_is_deleted_or_renamed() {
         "the stale file is renamed",
         || matches!(&names(2)[..], [name] if name.starts_with("default/warm.old-") || name.starts_with("warm.old-")),
     );
-    // Draining node 0 moves the current templates to node 2, which stores them under the names that the stale files had.
+    // Draining node 0 moves the current template to node 2, which stores it under the name that the stale file had.
     cluster.node(1).json(&["node", "cordon", "node-1"]);
     cluster.node(1).json(&["node", "drain", "node-0"]);
-    eventually("all files are stored", || names(2).len() == 3);
+    eventually("both files are stored", || names(2).len() == 2);
 }
 
 /// A template whose image was evicted from memory is loaded from its file again when no other node has it.

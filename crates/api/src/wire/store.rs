@@ -24,7 +24,7 @@ pub struct CollectQuery {
     /// the responding node.
     pub on: Option<String>,
     /// Whether to delete the paused machines, volumes, checkpoints and job outputs on the node that its cluster does not know.
-    /// They may belong to another cluster.
+    /// They may belong to another cluster, so a caller that is limited to one tenant is refused.
     pub unknown: Option<bool>,
 }
 

@@ -27,10 +27,10 @@ fn key_of(image: &StoredImage) -> ImageKey {
     ImageKey { tenant: Tenant::default(), digest: image.digest() }
 }
 
-fn finish(hold: Option<Hold>, proposed: Outcome) -> Outcome {
+async fn record(hold: Option<Hold>, proposal: impl Future<Output = Outcome>) -> Outcome {
     match hold {
-        Some(hold) => hold.finish(proposed),
-        None => proposed,
+        Some(hold) => hold.record(proposal).await,
+        None => proposal.await,
     }
 }
 
@@ -80,7 +80,7 @@ impl Process {
             self.commit(Command::PutTemplate { tenant: name.tenant.clone(), name: name.name.clone(), digest }).await?;
             self.executor().adopt(named.clone()).await.map_err(|error| error.to_string())
         };
-        finish(hold, publishing.await).map(|()| named)
+        record(hold, publishing).await.map(|()| named)
     }
 
     async fn make_template(&self, id: Uuid) -> Outcome {
@@ -137,7 +137,7 @@ impl Process {
         let (hold, image) = self.save(Scope::Volumes(Tenant::default()), names::volume_version).await?;
         let (name, digest) = (Name::parse(&format!("v{}", id.simple())).unwrap(), image.digest());
         let (size, token) = (DiskSize::from_bytes(16 << 20).unwrap(), "a token".to_owned().into());
-        finish(hold, self.commit_volume(VolumeStep::Create { name, id, size, digest, data_bytes: 1, token }).await)?;
+        record(hold, self.commit_volume(VolumeStep::Create { name, id, size, digest, data_bytes: 1, token })).await?;
         self.world.acknowledge("volume", self.host, File::Image(names::volume_version(&key_of(&image))), Some(digest));
         Ok(())
     }
@@ -168,7 +168,7 @@ impl Process {
             // A removal may have been requested before the lock.
             let is_wanted = self.world.acknowledged.lock().remove(&File::Image(old.name.clone())).is_some();
             let step = VolumeStep::Commit { name: name.clone(), machine, digest: image.digest(), data_bytes: 1 };
-            finish(hold, self.commit_volume(step).await)?;
+            record(hold, self.commit_volume(step)).await?;
             if is_wanted {
                 let file = File::Image(names::volume_version(&key_of(&image)));
                 self.world.acknowledge("commit", self.host, file, Some(image.digest()));

@@ -3,6 +3,8 @@
 //!
 //! Holders of a template other than its keepers only cache the image: it has no name in their stores.
 
+use std::collections::BTreeSet;
+
 use types::{Digest, Guard, MachineId, NodeId};
 
 use super::{COPIES, Catalog, Content, NamedImage, Object};
@@ -51,20 +53,27 @@ impl Catalog<'_> {
     pub fn placement(&self, object: &Object) -> Placement {
         let wanted = self.wanted_copies(object);
         let staying = self.staying(object);
-        let fixed: Vec<NodeId> = staying.iter().copied().take(if self.is_mixed { wanted } else { 0 }).collect();
+        let mut fixed: Vec<NodeId> = staying.iter().copied().take(if self.is_mixed { wanted } else { 0 }).collect();
         let keepers = self.spread(fixed.clone(), &staying, wanted);
         let is_full = keepers.len() == wanted;
         let is_covered = |zone: Option<&String>| keepers.iter().any(|keeper| self.zone(*keeper) == zone);
-        if is_full && (wanted == 1 || self.zones.iter().all(|zone| is_covered(*zone))) || self.sources(object).is_empty() {
+        let is_spread = || {
+            let zones: BTreeSet<_> = keepers.iter().map(|keeper| self.zone(*keeper)).collect();
+            self.is_mixed || zones.len() == wanted || self.zones.iter().all(|zone| zones.contains(zone))
+        };
+        if is_full && is_spread() || self.sources(object).is_empty() {
             return Placement { keepers, ..Placement::default() };
         }
         let Candidates { suitable, last_resort } = self.candidates(object, staying.is_empty());
+        // Older releases consider zones only for templates, and both must choose the same node.
+        if self.is_mixed && !matches!(object.content, Content::Template(_)) {
+            fixed.extend(suitable.iter().take(wanted - fixed.len()));
+        }
         let chosen = self.spread(fixed, &[&staying[..], &suitable[..]].concat(), wanted);
         let chosen = self.spread(chosen, &last_resort, wanted);
         let copiers: Vec<NodeId> = chosen.into_iter().filter(|node| !staying.contains(node)).collect();
         let others = suitable.iter().chain(last_resort.iter().filter(|_| !is_full));
-        let helps =
-            |node: &NodeId| !copiers.is_empty() && !copiers.contains(node) && !(is_full && is_covered(self.zone(*node)));
+        let helps = |node: &NodeId| !(copiers.is_empty() || copiers.contains(node) || is_full && is_covered(self.zone(*node)));
         let standbys = others.copied().filter(helps).take(STANDBYS_MAX).collect();
         Placement { keepers, copiers, standbys }
     }
@@ -94,16 +103,20 @@ impl Catalog<'_> {
         nodes
     }
 
-    /// Returns whether node `id` may read an image in order to make or repair a copy. This covers more nodes than the copiers,
-    /// whose choice can change during a transfer. Any member may mount a volume.
+    /// Returns whether node `id` may read an image in order to make or repair a copy.
     #[must_use]
     pub fn may_copy(&self, key: &ImageKey, id: NodeId) -> bool {
         let Some((node, object)) = self.node(id).zip(self.object_with(key)) else { return false };
-        let needs_copy = || {
-            let Placement { keepers, copiers, .. } = self.placement(&object);
-            keepers.len() < self.wanted_copies(&object) || !copiers.is_empty()
-        };
-        matches!(object.content, Content::Volume(_)) || object.holders.contains(&id) || node.has_store() && needs_copy()
+        // Any member may mount a volume.
+        if matches!(object.content, Content::Volume(_)) || object.holders.contains(&id) {
+            return true;
+        }
+        let Placement { keepers, copiers, standbys } = self.placement(&object);
+        match object.content {
+            // The choice of copiers can change during a long transfer, and older releases choose their own.
+            Content::Template(_) => node.has_store() && (keepers.len() < self.template_copies || !copiers.is_empty()),
+            _ => copiers.contains(&id) || standbys.contains(&id),
+        }
     }
 
     /// Returns whether node `id`, which holds a template, must give it a name in its store.
@@ -178,12 +191,15 @@ impl Catalog<'_> {
                 let versions = &self.state.volumes.versions;
                 let version = &versions[&image.key()];
                 self.rank(|id, node| {
+                    if object.holders.contains(&id) {
+                        return None;
+                    }
                     // A node that has another version of the volume needs only the difference.
                     let others = versions.values().filter(|other| other.volume == version.volume && other.copies.contains(&id));
                     let present_bytes = others.map(|other| other.data_bytes).max();
                     let needed_bytes = version.data_bytes.saturating_sub(present_bytes.unwrap_or(0)).max(FREE_BYTES_MIN);
                     let order = (present_bytes.is_none(), hash(&format!("{}{id}", version.volume)));
-                    (!object.holders.contains(&id)).then_some((node.has_disk_space(needed_bytes), order))
+                    Some((node.has_disk_space(needed_bytes), order))
                 })
             }
             // Older releases cannot record a further copy.

@@ -45,7 +45,7 @@ pub struct StoredFile {
     pub is_held: bool,
     /// Whether a read or a scrub has found that a part is lost.
     pub is_damaged: bool,
-    /// Whether the image is still being pulled.
+    /// Whether the image is still being pulled, or a copy of outputs has failed partway.
     pub is_incomplete: bool,
 }
 
@@ -96,7 +96,7 @@ pub enum Disposal {
     Removed,
     /// Delete it: its name has passed to another image.
     Replaced,
-    /// Rename it: the cluster has another template of this name, and has never known this one.
+    /// Rename it: the cluster has another template of this name.
     SetAside,
     /// Leave it, unless a user asks for its deletion: it belongs to another cluster, or to a log that this node has lost.
     Unknown,
@@ -111,7 +111,9 @@ pub fn plan(state: &State, earlier: &Histories, id: NodeId, inventory: &Inventor
     for object in catalog.objects() {
         match &object.content {
             Content::Outputs(group) if object.holders.contains(&id) => {
-                if !inventory.contains_key(&object.content.file()) && !planner.sources(&object).is_empty() {
+                if inventory.get(&object.content.file()).is_none_or(|stored| stored.is_incomplete)
+                    && !planner.sources(&object).is_empty()
+                {
                     lost_outputs.entry(object.content.file()).or_default().push(*group);
                 }
             }
@@ -244,10 +246,10 @@ impl Planner<'_> {
         match &object.content {
             Content::Template(_) if !is_recorded => self.announce(object, image),
             content if !is_recorded => self.now(Action::Record(content.clone())),
-            Content::Paused(_, machine) if catalog.is_mixed => {
-                if !copiers.is_empty() && catalog.sources(object).first() == Some(&id) {
-                    self.add(Action::Send(*machine), [copiers, standbys].concat(), Duration::ZERO);
-                }
+            Content::Paused(_, machine)
+                if catalog.is_mixed && !copiers.is_empty() && catalog.sources(object).first() == Some(&id) =>
+            {
+                self.add(Action::Send(*machine), [copiers, standbys].concat(), Duration::ZERO);
             }
             _ if catalog.is_mixed || is_incomplete || !self.is_recorded_when_copied(object) => {}
             content if is_surplus() => self.add(Action::Trim(content.clone()), keepers, SURPLUS_DELAY),
@@ -345,7 +347,9 @@ impl<'a> ListedFiles<'a> {
                 let is_cached = self.state.templates.iter().any(|((tenant, other), digest)| {
                     Some(*digest) == stored.digest && *tenant == name.tenant && Kind::of(other) == Kind::Cache
                 });
-                Some(if stored.is_owned || is_cached { Disposal::Replaced } else { Disposal::SetAside })
+                // Two nodes may have published a user's name at once, so its loss does not mean that anybody has removed the image.
+                let is_obsolete = is_cached || stored.is_owned && file.kind() != Kind::Template;
+                Some(if is_obsolete { Disposal::Replaced } else { Disposal::SetAside })
             }
             _ if stored.is_owned => Some(Disposal::Removed),
             _ if !file.kind().needs_record() => None,

@@ -95,7 +95,7 @@ fn only_owned_files_are_deleted() {
         inventory.values_mut().for_each(change);
         disposals(&cluster.state, &inventory).into_iter().map(|(_, disposal)| disposal).collect()
     };
-    assert_eq!(of(|_| {}), [Disposal::Replaced, Disposal::Removed, Disposal::Removed]);
+    assert_eq!(of(|_| {}), [Disposal::SetAside, Disposal::Removed, Disposal::Removed]);
     assert_eq!(of(|file| file.is_owned = false), [Disposal::SetAside, Disposal::Unknown], "a local template is neither");
     assert_eq!(of(|file| file.is_held = true), []);
     assert_eq!(

@@ -95,7 +95,7 @@ impl Jobs {
 /// Deletes the payloads of removed jobs, until the runtime shuts down.
 async fn clear_payloads(store: Arc<Store>, member: Arc<Membership>) {
     let mut before = BTreeSet::<Digest>::new();
-    let mut scanned = Instant::now();
+    let mut scanned: Option<Instant> = None;
     loop {
         tokio::time::sleep(PAYLOAD_CHECK_INTERVAL).await;
         let state = member.consensus.stale();
@@ -109,10 +109,10 @@ async fn clear_payloads(store: Arc<Store>, member: Arc<Membership>) {
         drop(state);
         before.difference(&listed).for_each(|digest| store.release_payload(*digest, Instant::now()));
         before.clone_from(&listed);
-        if scanned.elapsed() < PAYLOAD_SCAN_INTERVAL {
+        if scanned.is_some_and(|at| at.elapsed() < PAYLOAD_SCAN_INTERVAL) {
             continue;
         }
-        scanned = Instant::now();
+        scanned = Some(Instant::now());
         let store = Arc::clone(&store);
         match blocking(move || store.clear_payloads(&listed, Instant::now())).await {
             Ok(removed) => removed.iter().for_each(|digest| tracing::info!(%digest, "deleted a payload that no job refers to")),

@@ -127,7 +127,7 @@ impl Inner {
 
 impl CapacityLease {
     /// Returns the node's incarnation.
-    pub(super) fn incarnation(&self) -> u64 {
+    pub(crate) fn incarnation(&self) -> u64 {
         self.lock().incarnation
     }
 

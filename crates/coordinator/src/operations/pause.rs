@@ -255,6 +255,8 @@ impl Operations {
         was.terms.lifetime_ms = lifetime_ms.or(was.terms.lifetime_ms);
         let (limit_bytes, network, tenant) = (was.limit_bytes, was.is_connected, Some(was.tenant.clone()));
         let stay = MachineSettings::for_resume(was)?;
+        // Just after a repair, the file is not yet marked, and would outlast the resume.
+        self.adopt_stored(&names::paused(id, &paused.image)).await;
         self.commit_step(id, &paused.image, PauseStep::Take).await?;
         let forking = async {
             let (file, image) = (names::paused(id, &paused.image), paused.image.clone());

@@ -85,10 +85,12 @@ impl Operations {
                 Box::pin(async move { sender.replicate(id, nodes).await.map_err(failed) })
             });
             let executor = self.shared.executor.get_or_init(|| storage::executor(host, &membership, &outputs, send_paused));
-            if let Err(error) = executor.adopt_listed(&state_at_start).await {
-                tracing::warn!(%error, remedy = %error.remedy, "cannot mark this node's files as the cluster's; will retry");
-            }
-            drop(state_at_start);
+            let adopter = Arc::clone(executor);
+            tokio::spawn(async move {
+                if let Err(error) = adopter.adopt_listed(&state_at_start).await {
+                    tracing::warn!(%error, remedy = %error.remedy, "cannot mark this node's files as the cluster's; will retry");
+                }
+            });
             let volumes = Volumes::start(host, &membership, executor);
             let quotas = self.shared.quotas.get_or_init(|| Quotas::new(host, &membership));
             let jobs = Jobs::begin(outputs, host, &membership, (&volumes, quotas));

@@ -67,6 +67,9 @@ impl Operations {
     /// # Errors
     /// [`OperationError`] if the store cannot be written, or a corrupt manifest hides which data is needed.
     pub async fn collect_garbage(&self, caller: &Caller, unknown: bool) -> Result<CollectAnswer, OperationError> {
+        if unknown && caller.tenant().is_some() {
+            return Err(caller.denied("a user of one tenant may not delete files that may belong to another cluster").into());
+        }
         let is_wanted =
             |file: &File| if let File::Image(name) = file { caller.sees(&name.tenant) } else { caller.tenant().is_none() };
         if unknown {

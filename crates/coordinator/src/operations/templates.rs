@@ -286,21 +286,24 @@ impl Operations {
     /// quorum.
     async fn publish(&self, name: &FullName, hold: Option<Hold>) -> Result<(), OperationError> {
         let named = name.clone();
-        let published = self.publish_image(name, move |service| service.images().template_held(&named)).await;
-        let Some(hold) = hold else { return published };
-        if published.is_ok() {
+        let publishing = async {
+            self.publish_image(name, move |service| service.images().template_held(&named)).await?;
             self.adopt_stored(name).await;
+            Ok(())
+        };
+        match hold {
+            Some(hold) => hold.record(publishing).await,
+            None => publishing.await,
         }
-        hold.finish(published)
     }
 
-    /// Marks a template that the cluster has just accepted as the cluster's, so that it is deleted even if this node misses its
+    /// Marks an image that the log lists as the cluster's, so that it is deleted even if this node misses its
     /// removal.
     pub(super) async fn adopt_stored(&self, name: &FullName) {
         if let (Ok(executor), Some(digest)) = (self.executor(), self.host().service().images().stored_digest(name))
             && let Err(error) = executor.adopt(NamedImage { name: name.clone(), digest }).await
         {
-            tracing::debug!(%name, %error, "cannot mark a template as the cluster's; will retry");
+            tracing::debug!(%name, %error, "cannot mark an image as the cluster's; will retry");
         }
     }
 

@@ -57,7 +57,7 @@ impl Operations {
                 token: generate_secret(),
             };
             let creating = async {
-                hold.finish(self.volumes()?.propose(&name.tenant, step).await)?;
+                hold.record(self.volumes()?.propose(&name.tenant, step)).await?;
                 self.show_volume(caller, given).await
             };
             Ok(creating.await?)

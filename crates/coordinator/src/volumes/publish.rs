@@ -105,12 +105,14 @@ impl Volumes {
         // This is checked first, so that no flush can follow the last version.
         let (is_last, own_file) = (!self.is_writing(&file), file.clone());
         let hold = self.catalog.hold(Scope::Volumes(name.tenant.clone())).await;
+        // The writer's file is about to go, and must not be the only name of the current version.
+        let version = names::volume_version(&ImageKey { tenant: name.tenant.clone(), digest: published });
         let flushed = self.on_store(move |volumes| match volumes.store().entry(&file) {
             Some(entry) if entry.digest.is_none() => {
                 tracing::error!(%file, "a file of the store is corrupt: a volume loses the changes that were not published");
                 Ok(None)
             }
-            Some(entry) if entry.digest != Some(published) => volumes
+            Some(entry) if entry.digest != Some(published) || volumes.store().entry(&version).is_none() => volumes
                 .store()
                 .duplicate(&file, &|digest| names::volume_version(&ImageKey { tenant: file.tenant.clone(), digest }))
                 .map(Some),
@@ -118,7 +120,7 @@ impl Volumes {
         });
         if let Some((digest, data_bytes)) = flushed.await?.and_then(|entry| Some((entry.digest?, entry.data_bytes))) {
             let step = VolumeStep::Commit { name: name.name.clone(), machine, digest, data_bytes };
-            hold.finish(self.propose(&name.tenant, step).await)?;
+            hold.record(self.propose(&name.tenant, step)).await?;
         }
         if is_last {
             // A file from before a repair is deleted after the lock has ended only if it is adopted first.

@@ -135,15 +135,18 @@ impl Transfers {
             Subject::Template(name) => FullName { tenant: item.tenant.clone(), name: name.clone() },
             Subject::Paused(id) => names::paused(*id, &image),
         };
-        // The catalog records the copy, or deletes it if the item has been removed meanwhile.
-        drop(self.download(&name, digest).await?);
+        // The catalog announces a template, and deletes the copy of an item that has been removed meanwhile.
+        let _hold = self.download(&name, digest).await?;
+        if let Subject::Paused(id) = &item.subject {
+            self.operations.commit_step(*id, &image, PauseStep::Copied(self.member.node())).await?;
+        }
         tracing::info!(%item, "restored from the bucket");
         Ok(())
     }
 
     async fn adopt_template(&self, name: FullName, image: ImageKey, once: Uuid) -> Result<(), OperationError> {
         let hold = self.download(&name, image.digest).await?;
-        hold.finish(self.publish(&name, &image, once).await)
+        hold.record(self.publish(&name, &image, once)).await
     }
 
     async fn publish(&self, name: &FullName, image: &ImageKey, once: Uuid) -> Result<(), OperationError> {
@@ -176,7 +179,7 @@ impl Transfers {
         let _guard = self.operations.lock_machine(id).await;
         let hold = self.download(&names::paused(id, &image), image.digest).await?;
         let step = PauseStep::Add { copies: paused.copies, record: paused.record };
-        hold.finish(self.member.propose(Some(once), Command::Pause { machine: id, image: image.clone(), node, step }).await)?;
+        hold.record(self.member.propose(Some(once), Command::Pause { machine: id, image: image.clone(), node, step })).await?;
         self.operations.release(id, &image).await;
         Ok(())
     }
