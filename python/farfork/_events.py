@@ -32,6 +32,7 @@ class ClusterEvent:
     name: str | None
     reason: str | None
     message: str | None
+    lifecycle: str | None
 
 
 class EventCursor:

@@ -9,12 +9,13 @@ use super::node_names::NodeNames;
 use super::output::{Output, short, table};
 use super::progress::first_cell;
 use super::{Context, size};
-use api::wire::{Listed, MachinesAnswer, MachinesQuery, State, format_settled};
+use api::wire::{Lifecycle, Listed, MachinesAnswer, MachinesQuery, format_settled};
 
 /// List machines, oldest first
 ///
-/// NODE is `local` on a node that is not in a cluster. SETTLED shows whether the machine's image is fully resident on its node,
-/// or what percentage is. FIRST is the time from the start of the fork until the first VM exit, or `unseen` if none was
+/// NODE is `local` on a node that is not in a cluster. STATE is `running`, `pausing`, `paused`, `resuming`, `moving`, `replacing`
+/// (in a rollback or an adoption), or the reason of an exit. SETTLED shows whether the machine's image is fully resident on its
+/// node, or what percentage is. FIRST is the time from the start of the fork until the first VM exit, or `unseen` if none was
 /// observed.
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -54,10 +55,9 @@ pub(crate) async fn run(arguments: &Arguments, context: &Context) -> Result<Exit
 fn to_text(answer: &MachinesAnswer, nodes: &NodeNames) -> String {
     let now = identity::clock::wall();
     let rows = answer.machines.iter().map(|machine| {
-        let state = match (&machine.ended, machine.state) {
-            (Some(ended), _) => ended.reason.clone(),
-            (None, State::Running) => "running".to_owned(),
-            (None, State::Ended) => "ended".to_owned(),
+        let state = match (&machine.ended, machine.lifecycle_or_state()) {
+            (Some(ended), Lifecycle::Ended) => ended.reason.clone(),
+            (_, lifecycle) => lifecycle.to_string(),
         };
         [
             short(machine.id.as_uuid()),

@@ -4,7 +4,7 @@ use std::io::IsTerminal;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use api::wire::{NameRequest, ResumeRequest, Resumed, Template};
+use api::wire::{Lifecycle, NameRequest, ResumeRequest, Resumed, Template};
 use clap::Args;
 use types::Name;
 
@@ -95,8 +95,9 @@ pub(super) async fn list(context: &Context) -> Result<ExitCode, CliError> {
         let copies: Vec<String> = machine.copies.iter().map(|node| short(node.as_uuid())).collect();
         let labels: Vec<String> = machine.labels.iter().map(|(name, value)| format!("{name}={value}")).collect();
         let age = size::age(machine.created_unix_ms, identity::clock::wall());
-        [short(machine.id.as_uuid()), age, copies.join(" "), labels.join(" ")]
+        let state = machine.lifecycle.unwrap_or(Lifecycle::Paused).to_string();
+        [short(machine.id.as_uuid()), state, age, copies.join(" "), labels.join(" ")]
     });
-    context.output.answer(&answer.raw, || table(["MACHINE", "AGE", "ON NODES", "LABELS"], &[1], rows.collect()))?;
+    context.output.answer(&answer.raw, || table(["MACHINE", "STATE", "AGE", "ON NODES", "LABELS"], &[2], rows.collect()))?;
     Ok(ExitCode::SUCCESS)
 }

@@ -12,7 +12,7 @@ use super::progress::stage_cell;
 use super::{Context, size};
 use api::client::Found;
 use api::wire::SourceState;
-use api::wire::{Image, MachineAnswer, Residency, Source};
+use api::wire::{Image, Lifecycle, MachineAnswer, Residency, Source};
 
 /// Show a machine with its resource usage and console output, or an image
 #[derive(Debug, Args)]
@@ -41,9 +41,9 @@ fn machine(answer: &MachineAnswer) -> String {
     lines.add("machine", machine.id);
     lines.add("image", machine.image);
     lines.add_some("parent", machine.parent);
-    match &machine.ended {
-        Some(ended) => lines.add("ended", format!("{}: {}", ended.reason, ended.detail)),
-        None => lines.add("state", "running"),
+    match (&machine.ended, machine.lifecycle_or_state()) {
+        (Some(ended), Lifecycle::Ended) => lines.add("ended", format!("{}: {}", ended.reason, ended.detail)),
+        (_, lifecycle) => lines.add("state", lifecycle),
     }
     lines.add_some("processor", answer.cpu.as_ref());
     lines.add("age", size::age(machine.created_unix_ms, identity::clock::wall()));

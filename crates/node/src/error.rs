@@ -15,6 +15,7 @@ use super::engine::{EngineError, ErrorKind};
 use super::peers::HOLDERS_MAX;
 use super::short_id::ShortIdError;
 use super::trust::TrustError;
+use crate::lifecycle::InvalidTransition;
 use crate::nat::RulesError;
 
 /// An error of [`Service`](super::Service). The [code](NodeError::code) is for programs, `Display` for people.
@@ -71,6 +72,8 @@ pub enum NodeError {
     Ambiguous { given: String, candidates: Vec<String> },
     #[error("machine {id} has ended: {reason} ({detail})")]
     Ended { id: String, reason: Reason, detail: String },
+    #[error(transparent)]
+    Transition(#[from] InvalidTransition),
     #[error("machines of image {id} do not support memory verification")]
     NotVerifiable { id: String },
     #[error("machines of image {id} have no network interface")]
@@ -142,7 +145,7 @@ impl NodeError {
             Self::UnknownMachine { .. } => ErrorCode::UnknownMachine,
             Self::UnknownImage { .. } => ErrorCode::UnknownImage,
             Self::UnknownTemplate { .. } => ErrorCode::UnknownTemplate,
-            Self::NotReady { .. } => ErrorCode::NotReady,
+            Self::NotReady { .. } | Self::Transition(_) => ErrorCode::NotReady,
             Self::Ambiguous { .. } => ErrorCode::AmbiguousId,
             Self::Ended { .. } => ErrorCode::Ended,
             Self::NotVerifiable { .. } => ErrorCode::NotVerifiable,
@@ -197,7 +200,7 @@ impl NodeError {
                 "`farfork image ls` lists images, `farfork image load` loads a saved one, and `farfork branch` creates one"
             }
             Self::UnknownTemplate { .. } => "`farfork template ls` lists templates, and `farfork template build` builds one",
-            Self::NotReady { .. } => "wait a moment and retry; `farfork show` prints the machine's state",
+            Self::NotReady { .. } | Self::Transition(_) => "wait a moment and retry; `farfork show` prints the machine's state",
             Self::Ambiguous { .. } => "use more digits from the end of the ID",
             Self::Ended { .. } => "fork a new machine",
             Self::NotVerifiable { .. } => "fork without verification, or from the probe guest",

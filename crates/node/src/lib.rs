@@ -35,6 +35,7 @@ pub mod guest;
 pub mod history;
 pub mod host;
 pub mod kvm;
+pub mod lifecycle;
 pub mod metrics;
 pub mod nat;
 pub mod network;

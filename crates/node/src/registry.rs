@@ -1,17 +1,19 @@
 //! The registry of this node's images, running machines and recently ended machines.
 //!
 //! ```text
-//!  starting ──▶ running ──▶ ending ──▶ ended(reason)      the newest 10,000 ended ones are remembered
-//!     └──────────────────▶ forgotten (the fork failed)
+//!  starting ──▶ live ──▶ claimed ──▶ exited      the newest 10,000 exited ones are remembered
+//!     └────────▶ forgotten (the fork failed)
 //! ```
 //!
-//! *Starting* records an exit that the engine reports before the machine's fork has returned. *Ending* means that one caller
-//! has claimed the machine, so it is killed or reaped only once.
+//! These are the states of a machine's worker; operations on a live machine follow its [lifecycle](crate::lifecycle). *Starting*
+//! records an exit that the engine reports before the machine's fork has returned. Only one caller can claim a machine, so it is
+//! killed or reaped only once.
 
 mod accounts;
 mod entries;
 mod rename;
 mod stays;
+mod steps;
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
@@ -26,9 +28,10 @@ use super::engine::{Ended, ImageFacts};
 use super::error::NodeError;
 use super::events::EventLog;
 use super::guest::identity::Readiness;
+use super::lifecycle::{Step, transition};
 use super::short_id::ShortId;
 pub use accounts::{Metered, Totals, visible_labels};
-pub use entries::{BUILD_LABEL, Image, Machine, MachineState, Origin, VOLUME_HELPER_LABEL};
+pub use entries::{BUILD_LABEL, Exit, Image, Machine, Origin, VOLUME_HELPER_LABEL};
 
 /// Maximum number of ended machines that are remembered.
 pub const ENDED_MAX: usize = 10_000;
@@ -115,7 +118,7 @@ impl Registry {
         inner.claim(id).is_some()
     }
 
-    /// Marks a running machine as ending, which gives the caller the exclusive right and the duty to kill or reap it.
+    /// Claims a running machine, which gives the caller the exclusive right and the duty to kill or reap it.
     ///
     /// # Errors
     /// [`NodeError`] if the ID is unknown or ambiguous, or the machine has ended or is already claimed.
@@ -138,9 +141,9 @@ impl Registry {
     pub fn release_claim(&self, id: MachineId) {
         let mut inner = self.lock();
         if let Some(machine) = inner.machines.get_mut(&id)
-            && matches!(machine.state, MachineState::Ending)
+            && machine.is_claimed
         {
-            machine.state = MachineState::Running;
+            machine.is_claimed = false;
             let ends = machine.ends;
             inner.expect_end(ends);
         }
@@ -150,12 +153,15 @@ impl Registry {
     pub fn ended(&self, id: MachineId, ended: Ended, console: Arc<[u8]>) {
         let inner = &mut *self.lock();
         let Some(machine) = inner.machines.get_mut(&id) else { return };
-        debug_assert!(matches!(machine.state, MachineState::Ending), "{id} was not claimed");
+        debug_assert!(machine.is_claimed, "{id} was not claimed");
+        let Ok(lifecycle) = transition(machine.lifecycle, Step::End) else { return };
         if inner.accounts.close(machine) {
             let (reason, message) = (Some(ended.reason.code().to_owned()), Some(format!("{:.500}", ended.detail)));
-            self.events.record(ClusterEvent { reason, message, ..accounts::event("machine.ended", machine) });
+            self.events.record(ClusterEvent { reason, message, ..accounts::event("machine.ended", lifecycle, machine) });
         }
-        machine.state = MachineState::Ended { ended, at: identity::clock::wall(), console };
+        machine.lifecycle = lifecycle;
+        machine.is_claimed = false;
+        machine.exit = Some(Exit { ended, at: identity::clock::wall(), console });
         machine.published = Arc::default();
         let (claim_bytes, vcpus, is_task) = (machine.claim_bytes, machine.class.vcpu_count(), machine.is_task);
         inner.running -= 1;
@@ -220,10 +226,7 @@ impl Registry {
     pub fn running_machine(&self, given: &str) -> Result<MachineId, NodeError> {
         let inner = self.lock();
         let id = inner.machine_id(given)?;
-        match inner.machines[&id].state {
-            MachineState::Running => Ok(id),
-            MachineState::Ending | MachineState::Ended { .. } => Err(inner.ended_error(id)),
-        }
+        if inner.machines[&id].is_live() { Ok(id) } else { Err(inner.ended_error(id)) }
     }
 
     /// Returns all machines, oldest first.
@@ -235,11 +238,7 @@ impl Registry {
     /// Returns a running machine that `is_wanted` accepts.
     #[must_use]
     pub(crate) fn running_where(&self, is_wanted: impl Fn(&Machine) -> bool) -> Option<Machine> {
-        self.lock()
-            .machines
-            .values()
-            .find(|machine| matches!(machine.state, MachineState::Running) && is_wanted(machine))
-            .cloned()
+        self.lock().machines.values().find(|machine| machine.is_live() && is_wanted(machine)).cloned()
     }
 
     /// Registers an image, unless it is already registered. Returns the registered one.
@@ -322,7 +321,7 @@ impl Registry {
     #[must_use]
     pub fn claims(&self) -> Vec<(MachineId, u64, bool)> {
         let inner = self.lock();
-        let running = inner.machines.values().filter(|machine| matches!(machine.state, MachineState::Running));
+        let running = inner.machines.values().filter(|machine| machine.is_live());
         running.map(|machine| (machine.forked.id, machine.claim_bytes, machine.is_task)).collect()
     }
 
@@ -330,7 +329,7 @@ impl Registry {
     #[must_use]
     pub fn running_by_image(&self) -> HashMap<ImageId, u64> {
         let mut counts = HashMap::new();
-        for machine in self.lock().machines.values().filter(|machine| matches!(machine.state, MachineState::Running)) {
+        for machine in self.lock().machines.values().filter(|machine| machine.is_live()) {
             *counts.entry(machine.image).or_default() += 1;
         }
         counts
@@ -378,17 +377,15 @@ impl Inner {
 
     fn claim(&mut self, id: MachineId) -> Option<MachineId> {
         let machine = self.machines.get_mut(&id)?;
-        let runs = matches!(machine.state, MachineState::Running);
-        if runs {
-            machine.state = MachineState::Ending;
-        }
-        runs.then_some(id)
+        let is_live = machine.is_live();
+        machine.is_claimed |= is_live;
+        is_live.then_some(id)
     }
 
     fn ended_error(&self, id: MachineId) -> NodeError {
-        let (reason, detail) = match self.machines.get(&id).map(|machine| &machine.state) {
-            Some(MachineState::Ended { ended, .. }) => (ended.reason, ended.detail.clone()),
-            _ => (Reason::Killed, "it is being stopped right now".to_owned()),
+        let (reason, detail) = match self.machines.get(&id).and_then(|machine| machine.exit.as_ref()) {
+            Some(Exit { ended, .. }) => (ended.reason, ended.detail.clone()),
+            None => (Reason::Killed, "it is being stopped right now".to_owned()),
         };
         NodeError::Ended { id: id.to_string(), reason, detail }
     }

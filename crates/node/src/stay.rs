@@ -4,13 +4,14 @@ use std::path::{Component, Path};
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::wire::{Egress, ForkPurpose, History, RateLimits, Terms, VolumeMount};
+use api::wire::{Egress, ForkPurpose, History, Lifecycle, RateLimits, Terms, VolumeMount};
 use serde::{Deserialize, Serialize};
 use types::volume::{MOUNTS_MAX, PATH_BYTES_MAX};
 use types::{FullName, MachineId, Secret, Tenant};
 use vm::disk::Volume;
 
 use super::error::NodeError;
+use super::lifecycle::{Step, transition};
 use super::nat::Rules;
 use super::published::Ports;
 
@@ -159,6 +160,16 @@ impl MachineSettings {
     #[must_use]
     pub fn needs_quota(&self) -> bool {
         !self.is_replacement && !self.is_inspection()
+    }
+
+    /// Returns the state in which the machines are registered. A resume or a move has begun before their fork.
+    pub(crate) fn lifecycle(&self) -> Lifecycle {
+        let (before, step) = match self.was {
+            None => return Lifecycle::Running,
+            Some(_) if self.is_replacement => (Lifecycle::Running, Step::Move),
+            Some(_) => (Lifecycle::Paused, Step::Resume),
+        };
+        transition(before, step).expect("both steps are possible")
     }
 
     pub(crate) fn is_inspection(&self) -> bool {

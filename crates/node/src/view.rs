@@ -13,7 +13,7 @@ pub use crate::clock::unix_ms;
 use crate::engine::{self, ForkStages, FreezeFacts};
 use crate::error::NodeError;
 use crate::guest::identity::Readiness;
-use crate::registry::{self, MachineState, Origin};
+use crate::registry::{self, Exit, Origin};
 use crate::service::{ForkReport, ForkedChild, ImageView, MachineView, Service, TemplateView};
 
 /// Builds the response to a fork.
@@ -50,12 +50,11 @@ pub fn machine(
     digest: Option<Digest>,
     settled_percent: impl FnOnce(ImageId) -> Option<u8>,
 ) -> Machine {
-    let ended = match &machine.state {
-        MachineState::Ended { ended, at, .. } => {
-            Some(EndedBecause { reason: ended.reason.code().to_owned(), detail: ended.detail.clone(), unix_ms: unix_ms(*at) })
-        }
-        MachineState::Running | MachineState::Ending => None,
-    };
+    let ended = machine.exit.as_ref().map(|Exit { ended, at, .. }| EndedBecause {
+        reason: ended.reason.code().to_owned(),
+        detail: ended.detail.clone(),
+        unix_ms: unix_ms(*at),
+    });
     let runs = ended.is_none();
     let lists = machine.egress_lists().unwrap_or_default();
     Machine {
@@ -66,6 +65,7 @@ pub fn machine(
         tenant: machine.tenant.to_string(),
         parent: machine.parent,
         state: if ended.is_some() { State::Ended } else { State::Running },
+        lifecycle: Some(machine.lifecycle),
         settled_percent: if ended.is_some() { None } else { settled_percent(machine.image) },
         ended,
         created_unix_ms: unix_ms(machine.created),

@@ -7,6 +7,8 @@ use types::{MachineId, NodeId};
 use utoipa::{IntoParams, ToSchema};
 use uuid::Uuid;
 
+use super::machine::{Lifecycle, known_lifecycle};
+
 /// Type of the event that reports a gap in the stream.
 pub const MISSED: &str = "events.missed";
 
@@ -35,6 +37,9 @@ pub struct ClusterEvent {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>, format = "uuid")]
     pub machine: Option<MachineId>,
+    /// State of the machine after the event. Nodes of earlier versions omit it.
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "known_lifecycle")]
+    pub lifecycle: Option<Lifecycle>,
     /// ID of the machine that it was branched from.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>, format = "uuid")]

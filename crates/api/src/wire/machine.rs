@@ -1,8 +1,10 @@
 //! Machines, and queries for them.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
+use strum::{EnumString, IntoStaticStr};
 use types::{ImageId, MachineId, NodeId};
 use utoipa::{IntoParams, ToSchema};
 
@@ -31,6 +33,9 @@ pub struct Machine {
     pub parent: Option<MachineId>,
     /// Whether the machine is running or has exited.
     pub state: State,
+    /// State of the machine, including an operation in progress. Nodes of earlier versions omit it.
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "known_lifecycle")]
+    pub lifecycle: Option<Lifecycle>,
     /// Reason and time of the machine's exit, if it has exited.
     pub ended: Option<EndedBecause>,
     /// Time at which the machine was forked, in milliseconds since 1970.
@@ -83,6 +88,17 @@ pub struct Machine {
     pub node: Option<NodeId>,
 }
 
+impl Machine {
+    /// Returns `lifecycle`, or its equivalent of `state` if the node has not sent a known one.
+    #[must_use]
+    pub fn lifecycle_or_state(&self) -> Lifecycle {
+        self.lifecycle.unwrap_or(match self.state {
+            State::Running => Lifecycle::Running,
+            State::Ended => Lifecycle::Ended,
+        })
+    }
+}
+
 /// State of a machine: `running`, as far as its node knows, or `ended`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
@@ -91,6 +107,47 @@ pub enum State {
     Running,
     /// The machine has exited.
     Ended,
+}
+
+/// State in a machine's lifecycle: `running`, `pausing`, `paused`, `resuming`, `moving`, `replacing` (in a rollback or an
+/// adoption) or `ended`. Later versions may add states.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema, EnumString, IntoStaticStr)]
+#[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
+pub enum Lifecycle {
+    /// The machine runs, and no operation is in progress.
+    Running,
+    /// The machine is being stopped and saved.
+    Pausing,
+    /// The machine is saved on disk.
+    Paused,
+    /// A node is starting the machine from its saved state.
+    Resuming,
+    /// The machine is being handed over to another node.
+    Moving,
+    /// The machine is part of a rollback or an adoption.
+    Replacing,
+    /// The machine has exited.
+    Ended,
+}
+
+impl Lifecycle {
+    /// Returns the state's name in the API.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        self.into()
+    }
+}
+
+impl fmt::Display for Lifecycle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}
+
+/// Reads a state of a later version as absent.
+pub(super) fn known_lifecycle<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Lifecycle>, D::Error> {
+    Ok(Option::<String>::deserialize(from)?.and_then(|name| name.parse().ok()))
 }
 
 /// Reason and time of a machine's exit.
@@ -188,4 +245,19 @@ pub struct MachineAnswer {
     /// CPU that the machine's guest sees.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cpu: Option<Cpu>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::ClusterEvent;
+
+    #[test]
+    fn missing_or_unknown_lifecycle_is_read_as_absent() {
+        let read = |text: &str| serde_json::from_str::<ClusterEvent>(text).unwrap().lifecycle;
+        assert_eq!(read(r#"{"lifecycle": "pausing"}"#), Some(Lifecycle::Pausing));
+        for text in ["{}", r#"{"lifecycle": null}"#, r#"{"lifecycle": "hibernating"}"#] {
+            assert_eq!(read(text), None, "{text}");
+        }
+    }
 }

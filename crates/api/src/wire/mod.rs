@@ -41,7 +41,9 @@ pub use jobs::{
     Inputs, JobAnswer, JobHere, JobOnNode, JobRequest, JobRow, JobSpread, JobsAnswer, LogQuery, ResultsQuery, TaskAnswer,
     TaskCounts, TaskFrom, TaskLog, TaskOf, TaskResult, TaskRun, Work,
 };
-pub use machine::{EndedBecause, LifetimeRequest, Listed, Machine, MachineAnswer, MachinesAnswer, MachinesQuery, State};
+pub use machine::{
+    EndedBecause, Lifecycle, LifetimeRequest, Listed, Machine, MachineAnswer, MachinesAnswer, MachinesQuery, State,
+};
 pub use programs::{
     DirectoryAnswer, Encoding, EvalAnswer, EvalRequest, ExecAnswer, ExecRequest, FileEntry, FileQuery, OutputEvent,
     TerminalControl, TerminalQuery,

@@ -6,6 +6,8 @@ use serde::{Deserialize, Serialize};
 use types::{MachineId, NodeId};
 use utoipa::ToSchema;
 
+use super::machine::{Lifecycle, known_lifecycle};
+
 /// Labels, lifetime, rate limits, volumes and network rules of machines. They survive a pause. A branch inherits the rate
 /// limits and the allow and deny lists that its request does not name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -122,6 +124,9 @@ pub struct PausedMachine {
     pub id: MachineId,
     /// Tenant that owns the machine.
     pub tenant: String,
+    /// `paused`, or `resuming` while a node starts the machine. Nodes of earlier versions omit it.
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "known_lifecycle")]
+    pub lifecycle: Option<Lifecycle>,
     /// Labels that the machine was forked with.
     pub labels: BTreeMap<String, String>,
     /// Time at which the machine was forked, in milliseconds since 1970.

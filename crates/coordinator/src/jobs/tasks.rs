@@ -26,7 +26,7 @@ use crate::outputs::{Attempt, Printed, Record, Store, blocking};
 use crate::quotas::{Permit, Quotas};
 use crate::volumes::{VolumeError, Volumes};
 use api::wire::{JobHere, LogQuery, TaskFrom};
-use node::registry::{MachineState, Origin};
+use node::registry::{Exit, Origin};
 use node::service::{ForkFrom, ForkOrder, ForkReport};
 use node::{Host, MachineSettings, NodeError, Service, metrics};
 
@@ -275,10 +275,10 @@ impl Tasks {
         }
         for ((id, error), order) in report.failures.into_iter().zip(&mut orders) {
             // If the child disconnected before it got its identity, its exit reason may be more specific than the fork's error.
-            let state =
-                self.host.work(move |service: &Service| Ok(service.machines().machine(&id.to_string())?.machine.state)).await;
-            let reason = match state {
-                Ok(MachineState::Ended { ended, .. }) if ended.reason != Reason::Killed => ended.reason,
+            let exit =
+                self.host.work(move |service: &Service| Ok(service.machines().machine(&id.to_string())?.machine.exit)).await;
+            let reason = match exit {
+                Ok(Some(Exit { ended, .. })) if ended.reason != Reason::Killed => ended.reason,
                 _ => error.reason().unwrap_or(Reason::ForkFailed),
             };
             self.fail(vec![order], reason, &error.to_string(), began_ms).await;

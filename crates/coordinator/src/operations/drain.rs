@@ -7,7 +7,6 @@ use control::State;
 use control::catalog::{Catalog, Kind, Object};
 use control::state::format::WITH_CATALOG;
 use control::state::{Life, Node};
-use node::registry::MachineState;
 use parking_lot::Mutex;
 use types::{MachineId, NodeId};
 
@@ -30,7 +29,7 @@ impl Operations {
         let mut causes = Vec::new();
         let mut temporary = 0_usize;
         for machine in self.host().service().machines().all() {
-            if !matches!(machine.state, MachineState::Running) || !caller.sees(&machine.tenant) {
+            if !machine.is_live() || !caller.sees(&machine.tenant) {
                 continue;
             }
             let id = machine.forked.id;

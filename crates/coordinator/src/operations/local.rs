@@ -6,7 +6,6 @@ use std::time::Duration;
 use api::Caller;
 use api::wire::{Egress, ExtentsAnswer, Image, ImagesAnswer, KillAnswer, KillRequest, MachineAnswer, Stored};
 use node::Service;
-use node::registry::MachineState;
 use node::stay::lifetime;
 use node::view::{self, machine_answer};
 use types::{FullName, ImageId, MachineId, Name};
@@ -88,7 +87,7 @@ impl Operations {
     /// Returns whether a machine runs on this node.
     #[must_use]
     pub fn is_running_locally(&self, id: MachineId) -> bool {
-        self.host().service().machines().known(id).is_some_and(|machine| matches!(machine.state, MachineState::Running))
+        self.host().service().machines().known(id).is_some_and(|machine| machine.is_live())
     }
 
     /// Opens a stream to the agent of a Linux guest. `id` is a result of [`Operations::machine_of`].

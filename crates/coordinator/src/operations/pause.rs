@@ -8,14 +8,17 @@
 //! While a node has taken a machine, no other node may run it. While it is unknown whether `Add` or `Remove` was committed, the
 //! machine stays stopped.
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use api::Caller;
-use api::wire::{ClusterEvent, PausedMachine, ResumeRequest};
+use api::wire::{ClusterEvent, Lifecycle, PausedMachine, ResumeRequest};
 use catalog::Scope;
 use control::catalog::{Catalog, names};
 use control::command::Refusal;
 use control::state::{ImageKey, Life, PauseStep, Paused};
+use node::lifecycle::Step;
 use node::service::{ForkFrom, ForkOrder};
 use node::stay::{Record, lifetime};
 use node::{MachineSettings, NodeError, ShortId};
@@ -33,6 +36,8 @@ use crate::member::placing::name_of;
 /// Time for which a resumed machine may run before the cluster confirms the resume. This is shorter than the time that any cluster
 /// takes to declare a node lost.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for a node to list the machines that it is resuming.
+const LIST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Purpose of a pause.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -64,8 +69,24 @@ impl Operations {
     /// Fails outside a cluster, or without a quorum.
     pub async fn paused(&self, caller: &Caller) -> Result<Vec<PausedMachine>, OperationError> {
         let state = self.member()?.read().await?;
-        let own = state.paused.values().filter(|paused| caller.sees(&paused.image.tenant));
-        own.map(|paused| Ok(view(record_of(paused)?, state.copies_of(paused)))).collect()
+        let own: Vec<Arc<Paused>> = state.paused.values().filter(|paused| caller.sees(&paused.image.tenant)).cloned().collect();
+        // A node also takes a machine for the last moment of its pause, and the log does not say which of the two it is.
+        let takers: BTreeSet<NodeId> = own.iter().filter_map(|paused| state.taker(paused)).collect();
+        let ask = |node| async move { (node, self.order(node, Order::ListResuming, LIST_TIMEOUT).await) };
+        let answers = futures_util::future::join_all(takers.into_iter().map(ask)).await;
+        let mut machines = Vec::new();
+        for paused in &own {
+            let record = record_of(paused)?;
+            let is_resuming = match answers.iter().find(|(node, _)| state.taker(paused) == Some(*node)) {
+                None => false,
+                Some((_, Ok(resuming))) => resuming.iter().any(|other| other.id == record.id),
+                // A resume takes much longer than the end of a pause.
+                Some((_, Err(_))) => true,
+            };
+            let lifecycle = if is_resuming { Lifecycle::Resuming } else { Lifecycle::Paused };
+            machines.push(view(record, lifecycle, state.copies_of(paused)));
+        }
+        Ok(machines)
     }
 
     /// Finds a caller's paused machine by its ID or short ID. Without a quorum, uses the local replica.
@@ -146,8 +167,10 @@ impl Operations {
         self.commit_step(id, &paused.image, PauseStep::Remove).await?;
         self.release_copies(id, &paused);
         if let Ok(record) = record_of(&paused) {
-            self.event_log()
-                .record(ClusterEvent { reason: Some(Reason::Killed.code().to_owned()), ..event("machine.ended", &record) });
+            self.event_log().record(ClusterEvent {
+                reason: Some(Reason::Killed.code().to_owned()),
+                ..event("machine.ended", Lifecycle::Ended, &record)
+            });
         }
         Ok(Some(id))
     }
@@ -194,7 +217,8 @@ impl Operations {
         if purpose == PauseFor::User {
             self.check_storage_quota(&machine.tenant).await?;
         }
-        let (mut record, ends) = (machine.record(), machine.ends);
+        let mut transition = self.host().service().begin(id, Step::Pause)?;
+        let mut record = machine.record();
         self.keep_branch_state(id).await;
         self.until_settled(machine.image).await?;
         let base = self.host().service().images().digests().get(&machine.image).copied();
@@ -206,7 +230,10 @@ impl Operations {
             Ok((image, machines.known(id).map(|machine| machines.history_of(&machine))))
         });
         let image;
-        (image, record.history) = saving.await?;
+        (image, record.history) = match saving.await {
+            Ok(saved) => saved,
+            Err(error) => return self.cancel_with(transition, error.into()).await,
+        };
         let store = self.host().service().images().store();
         record.saved_bytes = store.and_then(|store| store.entry(&names::paused(id, &image))).map(|entry| entry.data_bytes);
         if purpose == PauseFor::Shutdown {
@@ -221,15 +248,16 @@ impl Operations {
             Err(error) => tracing::warn!(machine = %id, %error, "cannot copy a paused machine to a second node; will retry"),
         }
         let text = serde_json::to_string(&record).expect("a machine record serializes to JSON");
+        transition.fence();
         let added =
             self.commit_step_definitely(id, &image, PauseStep::Add { copies: copies.clone(), record: text.into() }).await;
         drop(hold);
         copies[1..].iter().for_each(|node| self.send_decided(id, &image, *node));
         self.unload(&image).await;
         if let Err(error) = added {
-            self.run_unlimited(move |service| service.resume_vcpus(id, ends)).await?;
-            return Err(error.into());
+            return self.cancel_with(transition, error.into()).await;
         }
+        transition.finish();
         if self.run_unlimited(move |service| service.leave(id)).await? == Some(Reason::Killed) {
             self.commit_step_definitely(id, &image, PauseStep::Remove).await?;
             return Err(NodeError::Ended {
@@ -240,9 +268,9 @@ impl Operations {
             .into());
         }
         self.release(id, &image).await;
-        self.event_log().record(event("machine.paused", &record));
+        self.event_log().record(event("machine.paused", Lifecycle::Paused, &record));
         tracing::info!(machine = %id, copies = copies.len(), "paused");
-        Ok(view(record, copies))
+        Ok(view(record, Lifecycle::Paused, copies))
     }
 
     pub(super) async fn resume_here(&self, id: MachineId, lifetime_ms: Option<u64>) -> Result<Record, OperationError> {
@@ -254,7 +282,9 @@ impl Operations {
         let mut was = record_of(&paused)?;
         was.terms.lifetime_ms = lifetime_ms.or(was.terms.lifetime_ms);
         let (limit_bytes, network, tenant) = (was.limit_bytes, was.is_connected, Some(was.tenant.clone()));
+        let _listed = self.shared.pauses.list_as_resuming(Record { history: None, ..was.clone() });
         let stay = MachineSettings::for_resume(was)?;
+        let transition = self.host().service().begin_arrival(id);
         self.commit_step(id, &paused.image, PauseStep::Take).await?;
         let forking = async {
             let (file, image) = (names::paused(id, &paused.image), paused.image.clone());
@@ -274,10 +304,12 @@ impl Operations {
         }
         .await
         {
+            transition.cancel();
             self.run_unlimited(move |service| service.leave(id)).await?;
             self.release(id, &paused.image).await;
             return Err(error);
         }
+        self.run_unlimited(move |_| transition.finish()).await?;
         self.release_copies(id, &paused);
         tracing::info!(machine = %id, "resumed");
         Ok(self.host().service().machines().known(id).ok_or(NodeError::UnknownMachine { id: id.to_string() })?.record())
@@ -294,8 +326,8 @@ impl Operations {
     }
 
     /// Tells the cluster that a resumed machine runs on this node. If that takes long, this node may be declared lost and
-    /// another node may resume the same machine. So after [`CONFIRM_TIMEOUT`], the machine is stopped until the response
-    /// arrives.
+    /// another node may resume the same machine. So after [`CONFIRM_TIMEOUT`], the machine is stopped until its resume
+    /// finishes.
     async fn confirm(&self, id: MachineId, image: &ImageKey) -> Result<(), OperationError> {
         let mut removing = std::pin::pin!(self.commit_step_definitely(id, image, PauseStep::Remove));
         if let Ok(removed) = tokio::time::timeout(CONFIRM_TIMEOUT, &mut removing).await {
@@ -303,8 +335,7 @@ impl Operations {
         }
         let stopped = self.run_unlimited(move |service| service.stop_vcpus(id)).await?;
         removing.await?;
-        let ends = stopped?;
-        Ok(self.run_unlimited(move |service| service.resume_vcpus(id, ends)).await?)
+        Ok(stopped?)
     }
 
     /// Like [`Operations::order`], for requests that take long because they transfer a machine. Gives up as soon as the cluster
@@ -317,13 +348,27 @@ impl Operations {
     }
 }
 
-fn view(record: Record, copies: Vec<NodeId>) -> PausedMachine {
+fn view(record: Record, lifecycle: Lifecycle, copies: Vec<NodeId>) -> PausedMachine {
     let origin_digest = record.history.as_ref().and_then(node::view::origin_digest);
     let Record { id, tenant, terms, created_unix_ms, .. } = record;
-    PausedMachine { id, tenant: tenant.to_string(), labels: terms.labels, created_unix_ms, copies, origin_digest }
+    PausedMachine {
+        id,
+        tenant: tenant.to_string(),
+        lifecycle: Some(lifecycle),
+        labels: terms.labels,
+        created_unix_ms,
+        copies,
+        origin_digest,
+    }
 }
 
-fn event(kind: &str, record: &Record) -> ClusterEvent {
+fn event(kind: &str, lifecycle: Lifecycle, record: &Record) -> ClusterEvent {
     let labels = node::registry::visible_labels(&record.terms);
-    ClusterEvent { machine: Some(record.id), parent: record.parent, labels, ..ClusterEvent::new(kind, Some(&record.tenant)) }
+    ClusterEvent {
+        machine: Some(record.id),
+        lifecycle: Some(lifecycle),
+        parent: record.parent,
+        labels,
+        ..ClusterEvent::new(kind, Some(&record.tenant))
+    }
 }

@@ -8,6 +8,7 @@ use control::State;
 use control::catalog::names;
 use control::command::{Command, Refusal};
 use control::state::{ImageKey, Life, PauseStep, Paused};
+use node::service::Transition;
 use node::stay::Record;
 use node::{NodeError, Service};
 use parking_lot::Mutex;
@@ -39,16 +40,39 @@ pub(super) type Preserved = BTreeMap<MachineId, Digest>;
 /// This node's bookkeeping for paused machines.
 pub(super) struct Pauses {
     locks: Mutex<HashMap<MachineId, Weak<tokio::sync::Mutex<()>>>>,
+    resuming: Mutex<Vec<Weak<Record>>>,
     pub(super) slots: Semaphore,
 }
 
 impl Default for Pauses {
     fn default() -> Self {
-        Self { locks: Mutex::default(), slots: Semaphore::new(PAUSE_CONCURRENCY) }
+        Self { locks: Mutex::default(), resuming: Mutex::default(), slots: Semaphore::new(PAUSE_CONCURRENCY) }
+    }
+}
+
+impl Pauses {
+    /// Lists a machine as being resumed by this node, until the result is dropped.
+    pub(super) fn list_as_resuming(&self, record: Record) -> Arc<Record> {
+        let record = Arc::new(record);
+        let mut resuming = self.resuming.lock();
+        resuming.retain(|other| other.strong_count() > 0);
+        resuming.push(Arc::downgrade(&record));
+        record
+    }
+
+    /// Returns the machines that this node is resuming. The registry has them only once they are loaded.
+    pub(super) fn resuming(&self) -> Vec<Record> {
+        self.resuming.lock().iter().filter_map(Weak::upgrade).map(Arc::unwrap_or_clone).collect()
     }
 }
 
 impl Operations {
+    /// Cancels an operation that may have stopped its machine, and returns its error.
+    pub(super) async fn cancel_with<T>(&self, transition: Transition, error: OperationError) -> Result<T, OperationError> {
+        self.run_unlimited(move |_| transition.cancel()).await?;
+        Err(error)
+    }
+
     /// Releases this node's claim on a paused machine that it meant to resume but does not run. If that fails,
     /// [`Self::release_abandoned`] retries.
     pub(super) async fn release(&self, id: MachineId, image: &ImageKey) {
@@ -151,7 +175,7 @@ impl Operations {
         ClusterError::NoAnswer { node, detail: "it has stopped sending heartbeats".to_owned() }
     }
 
-    /// Locks a machine against other pauses, resumes and copies on this node.
+    /// Locks a machine against other operations on this node. A [`Transition`] must end before its lock is released.
     pub(super) async fn lock_machine(&self, id: MachineId) -> OwnedMutexGuard<()> {
         let lock = {
             let mut locks = self.shared.pauses.locks.lock();

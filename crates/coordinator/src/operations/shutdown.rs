@@ -12,7 +12,7 @@ use api::wire::ResumeRequest;
 use control::State;
 use control::state::Life;
 use futures_util::{StreamExt, stream};
-use node::registry::{Machine, MachineState};
+use node::registry::Machine;
 use types::{Digest, MachineId};
 
 use super::pause::PauseFor;
@@ -143,7 +143,7 @@ impl Operations {
 
 /// Tasks and temporary machines are left out: the cluster runs tasks again, and clients repeat builds.
 fn is_preserved(machine: &Machine) -> bool {
-    matches!(machine.state, MachineState::Running) && !machine.is_task && !machine.is_temporary()
+    machine.is_live() && !machine.is_task && !machine.is_temporary()
 }
 
 async fn wait_for_quorum(member: &Membership) -> Result<(), ClusterError> {

@@ -17,7 +17,7 @@ use hyper::{Method, Request, StatusCode, header};
 use hyper_util::rt::TokioIo;
 use node::NodeError;
 use node::peers::Stream;
-use node::registry::{Machine, MachineState};
+use node::registry::Machine;
 use node::stay::Record;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -107,6 +107,8 @@ pub enum Order {
     Keep(MachineId, ImageKey),
     /// The receiving node may delete its saved image of this machine as soon as the cluster's state does not list that copy.
     Decided(MachineId, ImageKey),
+    /// List the machines that the receiver is resuming.
+    ListResuming,
 }
 
 impl Operations {
@@ -242,6 +244,7 @@ impl Operations {
                 Ok(machines.known(id).iter().filter(|machine| runs(machine)).map(Machine::record).collect())
             }
             Order::List(tenant) => Ok(self.find_here(tenant.as_ref())?.into_iter().map(|found| found.record).collect()),
+            Order::ListResuming => Ok(self.shared.pauses.resuming()),
             Order::Resume(id, lifetime_ms) => {
                 run_to_completion(async move { Ok(vec![own.resume_here(id, lifetime_ms).await?]) }).await
             }
@@ -294,7 +297,7 @@ pub(super) async fn run_to_completion<T: Send + 'static>(
 }
 
 fn runs(machine: &Machine) -> bool {
-    matches!(machine.state, MachineState::Running) && !machine.is_task && !machine.is_inspection
+    machine.is_live() && !machine.is_task && !machine.is_inspection
 }
 
 #[cfg(test)]

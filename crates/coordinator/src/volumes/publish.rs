@@ -13,7 +13,6 @@ use control::catalog::{COPIES, NamedImage, names};
 use control::command::Refusal;
 use control::state::{ImageKey, Version, Volume, VolumeStep, Writer};
 use hyper::{Method, StatusCode};
-use node::registry::MachineState;
 use types::{FullName, NodeId};
 
 use super::{VolumeError, Volumes};
@@ -67,7 +66,7 @@ impl Volumes {
     async fn has_ended(&self, caller: &Caller, writer: Writer) -> bool {
         if writer.node == self.member.node() {
             let known = self.host.service().machines().known(writer.machine);
-            return known.is_none_or(|machine| matches!(machine.state, MachineState::Ended { .. }));
+            return known.is_none_or(|machine| machine.exit.is_some());
         }
         let path = format!("/v1/machines/{}", writer.machine);
         match self.member.request_json::<MachineAnswer>(writer.node, Some(caller), Method::GET, &path, None::<&()>).await {
@@ -94,8 +93,7 @@ impl Volumes {
             Some((writer.machine, names::volume_writer(&name.tenant, volume.id, writer.machine), volume.digest))
         };
         let Some((machine, file, _)) = own(&*self.member.read().await?) else { return Ok(()) };
-        let has_ended =
-            || self.host.service().machines().known(machine).is_some_and(|of| matches!(of.state, MachineState::Ended { .. }));
+        let has_ended = || self.host.service().machines().known(machine).is_some_and(|of| of.exit.is_some());
         let deadline = Instant::now() + CLOSE_TIMEOUT;
         while self.is_writing(&file) && has_ended() && Instant::now() < deadline {
             tokio::time::sleep(CLOSE_POLL_INTERVAL).await;
@@ -142,7 +140,7 @@ impl Volumes {
         let this = Arc::clone(self);
         let closing = tokio::task::spawn_blocking(move || {
             let machines = this.host.service().machines();
-            let running = machines.all().into_iter().filter(|of| !matches!(of.state, MachineState::Ended { .. }));
+            let running = machines.all().into_iter().filter(|of| of.exit.is_none());
             machines.flush_volumes_of(&running.map(|of| of.forked.id).collect::<Vec<_>>());
             let writers: Vec<_> = this.writers.lock().values().filter_map(Weak::upgrade).collect();
             writers.iter().for_each(|writer| writer.close());

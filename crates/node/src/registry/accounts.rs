@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::AddAssign;
 use std::time::Instant;
 
-use api::wire::{ClusterEvent, Terms};
+use api::wire::{ClusterEvent, Lifecycle, Terms};
 use control::quota::Amounts;
 use control::state::Resources;
 use serde::{Deserialize, Serialize};
 use types::{MachineId, Tenant};
 
-use super::{Inner, Machine, MachineState, Registry};
+use super::{Inner, Machine, Registry};
 use crate::events::EventLog;
 
 /// Label under which the usage of a job's tasks is recorded.
@@ -82,12 +82,18 @@ impl Accounts {
     pub(super) fn rename(&mut self, old: &Machine, new: &Machine, events: &EventLog) {
         let (from, to) = (old.forked.id, new.forked.id);
         if self.close(old) {
-            events.record(ClusterEvent { message: Some(format!("it continues as {to}")), ..event("machine.ended", old) });
+            events.record(ClusterEvent {
+                message: Some(format!("it continues as {to}")),
+                ..event("machine.ended", Lifecycle::Ended, old)
+            });
         }
         self.open(new);
         self.metered_until.insert(to, (Instant::now(), true));
         self.announced.insert(to);
-        events.record(ClusterEvent { message: Some(format!("it has the state of {from}")), ..event("machine.replaced", new) });
+        events.record(ClusterEvent {
+            message: Some(format!("it has the state of {from}")),
+            ..event("machine.replaced", Lifecycle::Running, new)
+        });
     }
 
     fn meter(&mut self, machine: &Machine) {
@@ -122,10 +128,13 @@ impl Registry {
     /// Reports that a machine is ready, unless it has already ended.
     pub(crate) fn announce(&self, id: MachineId, kind: &str) {
         let Inner { machines, accounts, .. } = &mut *self.lock();
-        if let Some(machine) = machines.get(&id).filter(|machine| !matches!(machine.state, MachineState::Ended { .. })) {
+        if let Some(machine) = machines.get(&id).filter(|machine| machine.exit.is_none()) {
             accounts.announced.insert(id);
             let ready = machine.readiness.as_ref().map_or(machine.forked.first, |readiness| readiness.after);
-            self.events.record(ClusterEvent { ready_us: ready.as_micros().try_into().ok(), ..event(kind, machine) });
+            self.events.record(ClusterEvent {
+                ready_us: ready.as_micros().try_into().ok(),
+                ..event(kind, Lifecycle::Running, machine)
+            });
         }
     }
 
@@ -158,11 +167,18 @@ pub fn visible_labels(terms: &Terms) -> BTreeMap<String, String> {
     labels
 }
 
-/// Returns an event about a machine.
-pub(super) fn event(kind: &str, machine: &Machine) -> ClusterEvent {
+/// Returns an event that leaves a machine in the state `lifecycle`.
+pub(super) fn event(kind: &str, lifecycle: Lifecycle, machine: &Machine) -> ClusterEvent {
     let labels = visible_labels(&machine.terms);
     let (parent, job) = (machine.parent, machine.task.map(|(job, _)| job));
-    ClusterEvent { machine: Some(machine.forked.id), parent, job, labels, ..ClusterEvent::new(kind, Some(&machine.tenant)) }
+    ClusterEvent {
+        machine: Some(machine.forked.id),
+        lifecycle: Some(lifecycle),
+        parent,
+        job,
+        labels,
+        ..ClusterEvent::new(kind, Some(&machine.tenant))
+    }
 }
 
 fn amounts_of(machine: &Machine) -> Amounts {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
-use api::wire::{Egress, History, Inheritance, Terms};
+use api::wire::{Egress, History, Inheritance, Lifecycle, Terms};
 use types::{FullName, ImageId, MachineId, Secret, Tenant};
 use uuid::Uuid;
 
@@ -63,11 +63,23 @@ pub struct Machine {
     pub state_at_branch: Option<Uuid>,
     /// Whether the machine exists only so that its files can be read.
     pub is_inspection: bool,
-    /// The lifecycle state.
-    pub state: MachineState,
+    /// The state in the machine's [lifecycle](crate::lifecycle).
+    pub lifecycle: Lifecycle,
+    /// Whether the operation in progress has stopped the vCPUs.
+    pub is_stopped: bool,
+    /// Whether a caller is killing or reaping the machine.
+    pub is_claimed: bool,
+    /// The machine's exit, once it has exited or was killed.
+    pub exit: Option<Exit>,
 }
 
 impl Machine {
+    /// Returns whether the machine has a worker that is not being killed. An operation may be in progress.
+    #[must_use]
+    pub fn is_live(&self) -> bool {
+        self.exit.is_none() && !self.is_claimed
+    }
+
     /// Returns the metadata that a machine keeps across a pause.
     #[must_use]
     pub fn record(&self) -> Record {
@@ -109,22 +121,15 @@ impl Machine {
     }
 }
 
-/// The state of a machine.
+/// The exit of a machine.
 #[derive(Clone, Debug)]
-pub enum MachineState {
-    /// The machine is running, as far as the node knows.
-    Running,
-    /// The machine is being killed or reaped.
-    Ending,
-    /// The machine has exited or was killed.
-    Ended {
-        /// The reason, with details.
-        ended: Ended,
-        /// Time of the exit.
-        at: SystemTime,
-        /// The tail of the console output.
-        console: Arc<[u8]>,
-    },
+pub struct Exit {
+    /// The reason, with details.
+    pub ended: Ended,
+    /// Time of the exit.
+    pub at: SystemTime,
+    /// The tail of the console output.
+    pub console: Arc<[u8]>,
 }
 
 /// An image in this node's memory.

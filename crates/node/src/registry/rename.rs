@@ -2,7 +2,7 @@
 
 use types::MachineId;
 
-use super::{Machine, MachineState, Registry};
+use super::{Machine, Registry};
 use crate::error::NodeError;
 
 impl Registry {
@@ -18,7 +18,7 @@ impl Registry {
         change: impl FnOnce(&mut Machine) -> Result<(), NodeError>,
     ) -> Result<(), NodeError> {
         let mut inner = self.lock();
-        let running = inner.machines.get(&from).filter(|machine| matches!(machine.state, MachineState::Running));
+        let running = inner.machines.get(&from).filter(|machine| machine.is_live());
         let mut machine = running.cloned().ok_or_else(|| inner.ended_error(from))?;
         change(&mut machine)?;
         machine.forked.id = to;

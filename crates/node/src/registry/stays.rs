@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use api::wire::AtEnd;
+use api::wire::{AtEnd, Lifecycle};
 use types::MachineId;
 
-use super::{Machine, MachineState, Registry};
+use super::{Machine, Registry};
 use crate::error::NodeError;
 
 impl Registry {
@@ -17,7 +17,7 @@ impl Registry {
     pub fn change(&self, given: &str, change: impl FnOnce(&mut Machine)) -> Result<MachineId, NodeError> {
         let mut inner = self.lock();
         let id = inner.machine_id(given)?;
-        let running = inner.machines.get_mut(&id).filter(|machine| matches!(machine.state, MachineState::Running));
+        let running = inner.machines.get_mut(&id).filter(|machine| machine.is_live());
         let Some(machine) = running else { return Err(inner.ended_error(id)) };
         change(machine);
         let ends = machine.ends;
@@ -38,7 +38,8 @@ impl Registry {
     }
 
     /// Claims the expired machines that are to be killed, like [`Registry::claim`]. Expired machines that are to be paused are
-    /// queued for [`Registry::take_to_pause`], and queued again every `PAUSE_RETRY_INTERVAL` while they still run.
+    /// queued for [`Registry::take_to_pause`], and queued again every `PAUSE_RETRY_INTERVAL` while they still run. A machine
+    /// with an operation in progress expires after that.
     #[must_use]
     pub fn claim_overdue(&self, now: Instant) -> Vec<MachineId> {
         const PAUSE_RETRY_INTERVAL: Duration = Duration::from_secs(60);
@@ -47,11 +48,14 @@ impl Registry {
         if inner.next_end.take_if(|next| *next <= now).is_none() {
             return claimed;
         }
-        for (id, machine) in inner.machines.iter_mut().filter(|(_, machine)| matches!(machine.state, MachineState::Running)) {
+        for (id, machine) in &mut inner.machines {
+            if machine.is_claimed || machine.lifecycle != Lifecycle::Running {
+                continue;
+            }
             match machine.terms.at_end {
                 _ if machine.ends.is_none_or(|ends| ends > now) => {}
                 AtEnd::Kill => {
-                    machine.state = MachineState::Ending;
+                    machine.is_claimed = true;
                     claimed.push(*id);
                     continue;
                 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use api::wire::Terms;
+use api::wire::{Lifecycle, Terms};
 
 use super::*;
 use crate::engine::Forked;
@@ -36,7 +36,10 @@ fn machine(id: MachineId) -> Machine {
         recorded_traffic: Arc::default(),
         state_at_branch: None,
         is_inspection: false,
-        state: MachineState::Running,
+        lifecycle: Lifecycle::Running,
+        is_stopped: false,
+        is_claimed: false,
+        exit: None,
     }
 }
 
@@ -127,4 +130,31 @@ fn new_lifetime_cancels_a_pending_pause() {
     assert!(registry.machine(&given).unwrap().is_due);
     registry.set_lifetime(&given, Some(Duration::from_secs(9))).unwrap();
     assert!(!registry.machine(&given).unwrap().is_due);
+}
+
+#[test]
+fn lifetime_expires_only_after_the_operation_in_progress() {
+    let registry = Registry::default();
+    let now = Instant::now();
+    assert_eq!(registry.started(Machine { ends: Some(now), is_stopped: true, ..machine(id(1)) }), None);
+    registry.change(&id(1).to_string(), |machine| machine.lifecycle = Lifecycle::Moving).unwrap();
+    assert_eq!(registry.claim_overdue(now), []);
+    assert_eq!(registry.advance(id(1), Step::Cancel), Ok(true), "the vCPUs are restarted");
+    assert_eq!(registry.claim_overdue(now), [id(1)]);
+}
+
+#[test]
+fn no_step_of_an_operation_brings_back_an_exited_machine() {
+    let registry = Registry::default();
+    let lifecycle = || registry.machine(&id(1).to_string()).unwrap().lifecycle;
+    assert_eq!(registry.started(machine(id(1))), None);
+    assert_eq!(registry.advance(id(1), Step::Pause), Ok(false));
+    assert!(matches!(registry.advance(id(1), Step::Move), Err(NodeError::Transition(_))));
+    assert!(registry.report_exit(id(1), &guest_exit()));
+    registry.ended(id(1), guest_exit(), Arc::from([]));
+    for step in [Step::Cancel, Step::Finish, Step::Pause] {
+        assert!(matches!(registry.advance(id(1), step), Err(NodeError::Ended { reason: Reason::GuestShutdown, .. })));
+    }
+    assert_eq!((registry.advance(id(1), Step::Replace), lifecycle()), (Ok(false), Lifecycle::Replacing));
+    assert_eq!((registry.advance(id(1), Step::Cancel), lifecycle()), (Ok(false), Lifecycle::Ended));
 }

@@ -22,7 +22,7 @@ use crate::history;
 use crate::metrics;
 use crate::nat::Rules;
 use crate::published::{Ports, Published};
-use crate::registry::{Image, Machine, MachineState, Origin};
+use crate::registry::{Image, Machine, Origin};
 use crate::stay::{MachineSettings, generate_secret};
 
 /// Timeout for another handshake with an agent that is already known to be running.
@@ -227,7 +227,10 @@ impl Machines {
             recorded_traffic: Arc::default(),
             state_at_branch: inheritance.map(|of| of.state),
             is_inspection: order.stay.is_inspection(),
-            state: MachineState::Running,
+            lifecycle: order.stay.lifecycle(),
+            is_stopped: false,
+            is_claimed: false,
+            exit: None,
         });
         if let Some(ended) = early_end
             && self.registry.report_exit(id, &ended)

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use agent::sandbox::NAME_SERVER;
-use api::wire::{Effect, Event, History, Inheritance};
+use api::wire::{Effect, Event, History, Inheritance, Lifecycle};
 use types::{ImageId, MachineId, Reason, Tenant};
 use uuid::Uuid;
 use vm::class::Devices;
@@ -15,8 +15,9 @@ use crate::engine::{EngineError, ErrorKind};
 use crate::error::NodeError;
 use crate::guest::identity::{self, Fork};
 use crate::history::{Ancestor, Merged, difference, origin, sum, union, with_event, with_merge};
+use crate::lifecycle::{Step, transition};
 use crate::published::{Ports, Published};
-use crate::registry::{Machine, MachineState, Origin};
+use crate::registry::{Machine, Origin};
 use crate::stay::{MachineSettings, Record, lifetime};
 
 impl Machines {
@@ -155,7 +156,7 @@ impl Service {
     }
 
     /// Kills a machine if it runs, and gives `successor` its ID, labels, lifetime, ports and access tokens. `old` is its entry from
-    /// the start of the operation.
+    /// the start of the operation. The machine is *replacing* until the caller finishes its [`Transition`](super::Transition).
     ///
     /// # Errors
     /// [`NodeError`] if `successor` is not running, or the machine has been killed since.
@@ -166,7 +167,7 @@ impl Service {
     fn replace(&self, old: &Machine, successor: MachineId, history: History, recorded: Arc<[Effect]>) -> Result<(), NodeError> {
         let (id, machines, began) = (old.forked.id, &self.machines, Instant::now());
         machines.registry.running_machine(&successor.to_string())?;
-        let was_running = matches!(old.state, MachineState::Running);
+        let was_running = old.is_live();
         if self.leave(id) == Some(Reason::Killed) && was_running {
             return Err(NodeError::Ended { id: id.to_string(), reason: Reason::Killed, detail: "killed meanwhile".to_owned() });
         }
@@ -174,6 +175,9 @@ impl Service {
         let ends = if was_running { old.ends } else { lifetime(old.terms.lifetime_ms)?.map(|lifetime| began + lifetime) };
         let mut link = None;
         machines.registry.rename(successor, id, |machine| {
+            if machine.lifecycle != Lifecycle::Replacing {
+                machine.lifecycle = transition(machine.lifecycle, Step::Replace)?;
+            }
             self.engine.rename_machine(successor, id)?;
             let terms = Arc::make_mut(&mut machine.terms);
             (terms.labels, terms.publish) = (old.terms.labels.clone(), old.terms.publish.clone());

@@ -22,7 +22,7 @@ use crate::engine::{Ended, Engine, EngineError, ErrorKind, Residency, Usage};
 use crate::error::NodeError;
 use crate::metrics;
 use crate::nat::Rules;
-use crate::registry::{Machine, MachineState, Registry};
+use crate::registry::{Machine, Registry};
 
 /// Bytes of console output kept for each ended machine. For 10,000 ended machines this adds up to 40 MiB.
 const ENDED_CONSOLE_BYTES: usize = 4096;
@@ -154,8 +154,8 @@ impl Machines {
     pub fn machine(&self, given: &str) -> Result<MachineView, NodeError> {
         let machine = self.registry.machine(given)?;
         let id = machine.forked.id;
-        if let MachineState::Ended { console, .. } = &machine.state {
-            let console = console.to_vec();
+        if let Some(exit) = &machine.exit {
+            let console = exit.console.to_vec();
             return Ok(MachineView { machine, usage: None, console, console_dropped_bytes: 0, residency: None });
         }
         // The machine may exit between these calls, so return whatever is available.

@@ -11,6 +11,7 @@
 //! | `history` | histories, and one machine taking over the ID of another |
 //! | [`memory`] | the limit on the memory of machines and images |
 //! | [`pause`] | saving machines to disk: pause and snapshot |
+//! | `transition` | the guard of a pause, resume, move, rollback or adoption in progress |
 //! | [`volumes`] | mounting volumes, and flushing them before a kill |
 //! | `tenants` | resources, usage and events of tenants |
 //! | `interception` | making guests trust the CA of their secrets |
@@ -35,6 +36,7 @@ pub mod template;
 mod tenants;
 #[cfg(all(test, feature = "testing"))]
 mod tests;
+mod transition;
 pub mod volumes;
 
 use std::sync::Arc;
@@ -52,6 +54,7 @@ pub use memory::MemoryUse;
 use parallel::in_parallel;
 pub use remote::Offer;
 pub use template::TemplateView;
+pub use transition::Transition;
 pub use vm::image::volumes_of;
 
 /// Maximum number of children or IDs in one call.

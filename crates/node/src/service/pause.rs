@@ -1,6 +1,6 @@
 //! Saves machines to disk, either as a snapshot or in order to pause them.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use control::catalog::names;
 use control::state::ImageKey;
@@ -9,7 +9,7 @@ use types::{FullName, MachineId, Reason};
 use super::{ImageView, Service};
 use crate::error::NodeError;
 use crate::metrics;
-use crate::registry::{Image, MachineState, Origin};
+use crate::registry::{Image, Origin};
 
 impl Service {
     /// Saves a snapshot of a running machine under a name. The machine keeps running.
@@ -21,15 +21,14 @@ impl Service {
         self.images.image(&image.facts.id.to_string())
     }
 
-    /// Stops a machine's vCPUs and saves the machine. The vCPUs stay stopped until [`Service::resume_vcpus`] or
-    /// [`Service::leave`], so the saved image is its latest state. The image stays in memory until [`Service::unload`].
+    /// Stops the vCPUs of a machine that is *pausing*, and saves the machine. The vCPUs stay stopped, so the saved image is its
+    /// latest state. The image stays in memory until [`Service::unload`].
     ///
     /// # Errors
-    /// [`NodeError`] if the machine cannot be stopped, frozen or saved. The machine keeps running.
+    /// [`NodeError`] if the machine cannot be stopped, frozen or saved.
     pub fn stop_and_save(&self, id: MachineId) -> Result<ImageKey, NodeError> {
-        let ends = self.stop_vcpus(id)?;
-        let saved = self.freeze_and_save(id, |key| names::paused(id, key));
-        saved.map(|(_, key)| key).inspect_err(|_| self.resume_vcpus(id, ends))
+        self.stop_vcpus(id)?;
+        self.freeze_and_save(id, |key| names::paused(id, key)).map(|(_, key)| key)
     }
 
     fn freeze_and_save(&self, id: MachineId, name: impl Fn(&ImageKey) -> FullName) -> Result<(Image, ImageKey), NodeError> {
@@ -44,26 +43,6 @@ impl Service {
         Ok((image, key))
     }
 
-    /// Restarts the vCPUs of a machine whose pause was aborted, and restores its expiry time.
-    pub fn resume_vcpus(&self, id: MachineId, ends: Option<Instant>) {
-        let noted = self.machines.registry.change(&id.to_string(), |machine| machine.ends = ends);
-        if let Err(error) = noted.and_then(|id| Ok(self.engine.set_running(id, true)?)) {
-            tracing::debug!(machine = %id, %error, "cannot restart the machine; it has probably exited");
-        }
-    }
-
-    /// Stops a machine's vCPUs and clears its expiry time. Returns the old expiry time, so that an aborted pause can restore
-    /// it.
-    ///
-    /// # Errors
-    /// [`NodeError`] if the machine is not running or cannot be stopped. Its state is unchanged.
-    pub fn stop_vcpus(&self, id: MachineId) -> Result<Option<Instant>, NodeError> {
-        let mut ends = None;
-        self.machines.registry.change(&id.to_string(), |machine| ends = machine.ends.take())?;
-        self.engine.set_running(id, false).inspect_err(|_| self.resume_vcpus(id, ends))?;
-        Ok(ends)
-    }
-
     /// Kills and unregisters a machine whose pause is complete. Returns the exit reason if something other than this call ended
     /// the machine.
     pub fn leave(&self, id: MachineId) -> Option<Reason> {
@@ -73,9 +52,9 @@ impl Service {
                 self.machines.registry.leave_silently(id);
                 was_killed_here = self.machines.end_claimed(id, "it was paused").is_ok();
             }
-            if let MachineState::Ended { ended, .. } = self.machines.known(id)?.state {
+            if let Some(exit) = self.machines.known(id)?.exit {
                 self.machines.registry.forget_ended(id);
-                return (!was_killed_here).then_some(ended.reason);
+                return (!was_killed_here).then_some(exit.ended.reason);
             }
             // Another thread is already ending the machine. Wait for that thread to finish.
             std::thread::sleep(Duration::from_millis(5));

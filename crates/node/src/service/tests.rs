@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use api::wire::Lifecycle;
 use control::state::ImageKey;
 use types::{Digest, FullName, MachineId, MemorySize, Name, Reason};
 use vm::Class;
@@ -11,7 +12,8 @@ use super::{ForkFrom, ForkOrder, ForkReport, Service};
 use crate::engine::Guest;
 use crate::error::NodeError;
 use crate::fake::FakeEngine;
-use crate::registry::MachineState;
+use crate::lifecycle::Step;
+use crate::registry::Exit;
 use crate::stay::MachineSettings;
 
 fn service(options: &str) -> Arc<Service> {
@@ -78,11 +80,11 @@ fn machines_that_grow_past_the_memory_limit_are_killed_with_a_reason() {
     assert_eq!((service.counts().running, machines.memory_use().used_bytes), (6, 244 << 20));
     assert!(machines.taken().memory_bytes >= 244 << 20, "measured usage is reported to the cluster");
     for machine in machines.all() {
-        if let MachineState::Ended { ended, .. } = machine.state {
+        if let Some(Exit { ended, .. }) = machine.exit {
             assert!(ended.reason == Reason::Oom && ended.detail.contains("--machine-memory (256 MiB)"), "{ended:?}");
         }
     }
-    let survivor = machines.all().into_iter().find(|machine| matches!(machine.state, MachineState::Running)).unwrap().forked.id;
+    let survivor = machines.all().into_iter().find(|machine| machine.is_live()).unwrap().forked.id;
     let refusals = [
         fork(&service, probe(), 9).map(drop),
         fork(&service, ForkFrom::Machine(survivor.to_string()), 1).map(drop),
@@ -105,7 +107,7 @@ fn paging_out_one_machine_does_not_lift_the_limit_for_the_others() {
     service.machines().limit_memory(256 << 20);
     (0..3).for_each(|_| _ = service.machines().check_memory());
     assert!(service.counts().running <= 7, "six machines fit, and one is being paged out");
-    assert!(matches!(service.machines().known(idle).unwrap().state, MachineState::Running));
+    assert!(service.machines().known(idle).unwrap().is_live());
 }
 
 #[test]
@@ -137,4 +139,31 @@ fn no_machine_is_killed_for_images_that_wait_to_be_freed() {
         machines.check_memory();
     }
     assert_eq!((service.counts().running, machines.memory_use().used_bytes), (1, 17 << 20));
+}
+
+#[test]
+fn dropped_transition_restarts_its_machine_unless_it_is_fenced() {
+    let service = service("machine_mib=1");
+    let id = first_child(&fork(&service, probe(), 1).unwrap());
+    let state = || service.machines().known(id).map(|machine| (machine.lifecycle, machine.is_stopped)).unwrap();
+    let stopped = |step| {
+        let transition = service.begin(id, step).unwrap();
+        // The fake engine has no vCPUs, but even a failed attempt to stop them is undone.
+        service.stop_vcpus(id).unwrap_err();
+        transition
+    };
+    for (step, lifecycle) in
+        [(Step::Pause, Lifecycle::Pausing), (Step::Move, Lifecycle::Moving), (Step::Replace, Lifecycle::Replacing)]
+    {
+        let transition = stopped(step);
+        assert_eq!(state(), (lifecycle, true));
+        drop(transition);
+        assert_eq!(state(), (Lifecycle::Running, false));
+    }
+    let mut transition = stopped(Step::Move);
+    transition.fence();
+    transition.cancel();
+    assert_eq!(state(), (Lifecycle::Running, false));
+    stopped(Step::Pause).fence();
+    assert_eq!(state(), (Lifecycle::Pausing, true), "another node may run the machine");
 }

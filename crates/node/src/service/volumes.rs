@@ -22,7 +22,7 @@ use crate::guest::blocking::{AgentError, BlockingClient, unexpected};
 use crate::guest::identity::greet;
 use crate::guest::template::{Parent, image_volumes, wait_until_ready};
 use crate::guest::{guest_error, start};
-use crate::registry::{Machine, MachineState};
+use crate::registry::Machine;
 use crate::stay::REBUILD;
 use crate::volumes::{Volume, Volumes};
 
@@ -184,8 +184,8 @@ impl Parent for Child<'_> {
     }
 
     fn check(&self, step: &str) -> Result<(), EngineError> {
-        match self.machines.known(self.id).map(|machine| machine.state) {
-            Some(MachineState::Running) => Ok(()),
+        match self.machines.known(self.id) {
+            Some(machine) if machine.is_live() => Ok(()),
             _ => Err(guest_error(step, &AgentError::Gone, &self.console())),
         }
     }

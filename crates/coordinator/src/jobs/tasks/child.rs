@@ -14,7 +14,7 @@ use crate::jobs::stopped;
 use crate::outputs::{Attempt, Record};
 use api::wire::TaskFrom;
 use node::guest::client::{FARFORK_FAILURE_STATUS, GuestError};
-use node::registry::MachineState;
+use node::registry::Exit;
 use node::service::ForkedChild;
 use node::{NodeError, Service};
 
@@ -183,10 +183,10 @@ impl Tasks {
     async fn failure_reason(&self, id: MachineId, error: &GuestError) -> (Reason, String) {
         let until = Instant::now() + EXIT_TIMEOUT;
         loop {
-            let state =
-                self.host.work(move |service: &Service| Ok(service.machines().machine(&id.to_string())?.machine.state)).await;
-            match state {
-                Ok(MachineState::Ended { ended, .. }) => return (ended.reason, ended.detail),
+            let exit =
+                self.host.work(move |service: &Service| Ok(service.machines().machine(&id.to_string())?.machine.exit)).await;
+            match exit {
+                Ok(Some(Exit { ended, .. })) => return (ended.reason, ended.detail),
                 // Wait for the machine to exit only if the agent disconnected. After a protocol violation, the machine is not
                 // expected to exit.
                 Ok(_) if matches!(error, GuestError::Gone | GuestError::Refused(_)) && Instant::now() < until => {

@@ -11,7 +11,7 @@ use futures_util::future::BoxFuture;
 use node::engine::{EngineError, ErrorKind};
 use node::guest::template::{Parent, WarmUp, close_gate, warm_up};
 use node::registry::BUILD_LABEL;
-use node::registry::MachineState;
+use node::registry::{Exit, Machine};
 use node::service::Machines;
 use node::{NodeError, Service};
 use tokio::sync::Semaphore;
@@ -107,9 +107,9 @@ impl Parent for BuildMachine<'_> {
     }
 
     fn check(&self, step: &str) -> Result<(), EngineError> {
-        let cause = match self.machines.known(self.id).map(|machine| machine.state) {
-            Some(MachineState::Running) => return Ok(()),
-            Some(MachineState::Ended { ended, .. }) => format!(" ({}: {})", ended.reason, ended.detail),
+        let cause = match self.machines.known(self.id) {
+            Some(machine) if machine.is_live() => return Ok(()),
+            Some(Machine { exit: Some(Exit { ended, .. }), .. }) => format!(" ({}: {})", ended.reason, ended.detail),
             _ => String::new(),
         };
         Err(EngineError {

@@ -8,7 +8,6 @@ use api::wire::{Effect, Event, EventKind, History};
 use control::catalog::names;
 use node::NodeError;
 use node::history::{self, Merged};
-use node::registry::MachineState;
 use node::stay::Record;
 use types::{FullName, MachineId};
 use uuid::Uuid;
@@ -150,7 +149,7 @@ impl Operations {
     fn needed_states(&self) -> BTreeSet<Uuid> {
         let mut of_pairs: BTreeMap<MachineId, BTreeSet<Uuid>> = BTreeMap::new();
         let machines = self.host().service().machines().all();
-        for machine in machines.iter().filter(|machine| matches!(machine.state, MachineState::Running)) {
+        for machine in machines.iter().filter(|machine| machine.is_live()) {
             for link in &machine.history.merges.links {
                 of_pairs.entry(pair_of(link.from.line, link.to.line)).or_default().insert(link.from.state);
             }

@@ -17,8 +17,9 @@ use control::catalog::Catalog;
 use control::state::HandoverStage::{Cancelled, Settled, Started, Taken};
 use control::state::{HistoryStep, ImageKey};
 use futures_util::StreamExt;
+use node::lifecycle::Step;
 use node::published::{Ports, Published};
-use node::registry::{Machine, MachineState};
+use node::registry::Machine;
 use node::service::Offer;
 use node::view::us;
 use node::{MachineSettings, NodeError, Service, history};
@@ -96,6 +97,7 @@ impl Operations {
             return Ok(Moved { id, node: to, pause_us: 0 });
         }
         check_open(&state, to)?;
+        let mut transition = self.host().service().begin(id, Step::Move)?;
         self.until_settled(machine.image).await?;
         self.keep_branch_state(id).await;
         // The machine's entry keeps its ports open.
@@ -103,10 +105,12 @@ impl Operations {
         drop(machine);
         let handover = Uuid::now_v7();
         self.commit_history(HistoryStep::Offer { id: handover, machine: id, to }).await?;
-        let (began, mut ends, mut offer) = (Instant::now(), None, None);
+        transition.fence();
+        let began = Instant::now();
+        let mut offer = None;
         let sending = async {
-            let until = *ends.insert(self.host().run_mutating(move |service| service.stop_vcpus(id)).await?);
-            let (frozen, arrival) = self.freeze_for_move(id, handover, until).await?;
+            self.host().run_mutating(move |service| service.stop_vcpus(id)).await?;
+            let (frozen, arrival) = self.freeze_for_move(id, handover).await?;
             self.member()?.lend(to, ImageKey { tenant: arrival.record.tenant.clone(), digest: frozen.digest });
             offer = Some(frozen);
             self.send_history_order(to, &HistoryOrder::Receive(Box::new(arrival))).await
@@ -119,7 +123,7 @@ impl Operations {
                     offer.iter().for_each(|offer| service.withdraw(offer));
                     let published = service.machines().set_published(id, &ports);
                     published.unwrap_or_else(|error| tracing::warn!(machine = %id, %error, "cannot publish ports again"));
-                    ends.into_iter().for_each(|ends| service.resume_vcpus(id, ends));
+                    transition.cancel();
                 })
                 .await?;
                 let own = self.clone();
@@ -157,12 +161,7 @@ impl Operations {
     }
 
     /// Freezes a stopped machine, and closes its ports, which the other node may open on the same host.
-    async fn freeze_for_move(
-        &self,
-        id: MachineId,
-        handover: Uuid,
-        ends: Option<Instant>,
-    ) -> Result<(Offer, Arrival), OperationError> {
+    async fn freeze_for_move(&self, id: MachineId, handover: Uuid) -> Result<(Offer, Arrival), OperationError> {
         let (order, from) = (order(ForkRequest::of(ForkSource::Machine(id.to_string())))?, self.member()?.name().to_string());
         let freezing = self.host().run_mutating(move |service| {
             service.machines().set_published(id, &[])?;
@@ -173,6 +172,7 @@ impl Operations {
                 image: offer.digest.to_string(),
                 holders: offer.holders.iter().map(ToString::to_string).collect(),
             };
+            let ends = service.machines().known(id).and_then(|machine| machine.ends);
             let lifetime = ends.map(|ends| ends.saturating_duration_since(Instant::now()));
             let ram_bytes = offer.view.image.facts.ram_bytes;
             Ok((offer, Arrival { handover, record, source, lifetime, ram_bytes }))
@@ -209,6 +209,7 @@ impl Operations {
         })?;
         order.stay = MachineSettings::for_move(record, lifetime)?;
         self.commit_history_definitely(HistoryStep::Advance(handover, Taken)).await?;
+        let transition = self.host().service().begin_arrival(id);
         let image = match self.reserve_and_start(order).await {
             Ok(forked) => forked.image.id,
             Err(error) => {
@@ -217,6 +218,7 @@ impl Operations {
                 return Err(error);
             }
         };
+        transition.finish();
         drop(guard);
         let own = self.clone();
         tokio::spawn(async move {
@@ -266,7 +268,7 @@ impl Operations {
 fn check_movable(machine: &Machine) -> Result<(), HistoryError> {
     let unfit = |why| Err(HistoryError::Unfit { action: "move", id: machine.forked.id, why });
     check_own(machine, "move")?;
-    if !matches!(machine.state, MachineState::Running) {
+    if !machine.is_live() {
         unfit("it has ended")
     } else if machine.is_starting() {
         unfit("it is still starting")

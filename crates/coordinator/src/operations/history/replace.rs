@@ -5,7 +5,8 @@ use api::wire::{Event, EventKind, ForkRequest, ForkSource, History, MachineAnswe
 use control::State;
 use node::NodeError;
 use node::history;
-use node::registry::{Machine, MachineState};
+use node::lifecycle::Step;
+use node::registry::Machine;
 use types::MachineId;
 
 use super::checkpoints::{Saved, find_checkpoint};
@@ -50,17 +51,13 @@ impl Operations {
                     HistoryError::Unfit { action: "roll back", id, why: "the checkpoint belongs to another lineage" }.into()
                 );
             }
+            let transition = own.host().service().begin(id, Step::Replace)?;
             own.keep_branch_state(id).await;
-            let is_running = matches!(machine.state, MachineState::Running);
-            // The two states never run at the same time.
-            let ends = if is_running { own.host().run_mutating(move |service| service.stop_vcpus(id)).await? } else { None };
             let effects = match own.restore(machine.clone(), &saved).await {
                 Ok(effects) => effects,
-                Err(error) => {
-                    own.run_unlimited(move |service| service.resume_vcpus(id, ends)).await?;
-                    return Err(error);
-                }
+                Err(error) => return own.cancel_with(transition, error).await,
             };
+            transition.finish();
             let claims =
                 claims_of(&state, &machine.tenant, machine.history.root).filter(|claim| claim.unix_ms >= saved.view.unix_ms);
             Ok(RolledBack { id, effects, claims: claims.collect(), checkpoint: saved.view })
@@ -68,9 +65,13 @@ impl Operations {
         .await
     }
 
-    /// Replaces a stopped machine with a child of a checkpoint. Returns the machine's effects since the checkpoint.
+    /// Replaces a machine with a child of a checkpoint. Returns the machine's effects since the checkpoint.
     async fn restore(&self, machine: Machine, saved: &Saved) -> Result<Vec<api::wire::Effect>, OperationError> {
         let (id, checkpoint) = (machine.forked.id, saved.view.id);
+        if machine.is_live() {
+            // The two states never run at the same time.
+            self.host().run_mutating(move |service| service.stop_vcpus(id)).await?;
+        }
         let request = self.replacement_of(&machine, ForkSource::Template(saved.view.template.clone()));
         let successor = self.fork(&self.own_caller(), request).await?.children.first().ok_or(NodeError::Panicked)?.id;
         let event = Event { state: Some(checkpoint), ..history::event(EventKind::Rollback, id, Some(checkpoint.to_string())) };
@@ -93,7 +94,7 @@ impl Operations {
             network: machine.is_connected(),
             tenant: Some(machine.tenant.to_string()),
             on: Some(self.node_id().to_string()),
-            is_replacement: matches!(machine.state, MachineState::Running),
+            is_replacement: machine.is_live(),
             terms: Terms { egress, rate_limits: machine.terms.rate_limits, ..Terms::default() },
             ..ForkRequest::of(from)
         }
@@ -131,14 +132,25 @@ impl Operations {
         let (parent, successor) = (self.known_here(id)?, self.known_here(child)?);
         check_own(&successor, "adopt")?;
         // A volume's lock names its writer by ID.
-        if let Some(writer) = [&parent, &successor]
-            .into_iter()
-            .find(|machine| machine.writes_to_volume() && matches!(machine.state, MachineState::Running))
+        if let Some(writer) = [&parent, &successor].into_iter().find(|machine| machine.writes_to_volume() && machine.is_live())
         {
             return Err(
                 HistoryError::Unfit { action: "adopt or replace", id: writer.forked.id, why: "it writes to a volume" }.into()
             );
         }
+        let transition = self.host().service().begin(id, Step::Replace)?;
+        // The child's ID is gone after a success, so its transition needs no finish.
+        let of_child = self.host().service().begin(child, Step::Replace)?;
+        match self.replace_with_child(parent, successor).await {
+            Ok(()) => transition.finish(),
+            Err(error) => return self.cancel_with(of_child, error).await,
+        }
+        Ok(())
+    }
+
+    async fn replace_with_child(&self, parent: Machine, successor: Machine) -> Result<(), OperationError> {
+        let id = parent.forked.id;
+        let child = successor.forked.id;
         self.keep_branch_state(id).await;
         let event = history::event(EventKind::Adopt, id, Some(child.to_string()));
         if restrictions(&parent) == restrictions(&successor) {
@@ -146,21 +158,14 @@ impl Operations {
         }
         // A branch of the child gets the parent's restrictions. Lowering the child's own memory limit could kill it.
         self.keep_branch_state(child).await;
-        let ends = self.host().run_mutating(move |service| service.stop_vcpus(child)).await?;
-        let adopting = async {
-            let request = self.replacement_of(&parent, ForkSource::Machine(child.to_string()));
-            let forked = self.reserve_and_start(order(ForkRequest { is_replacement: true, ..request })?).await?;
-            if let Err(error) = self.release_image(forked.image.id).await {
-                tracing::debug!(%error, "cannot release the image of an adoption");
-            }
-            let copy = forked.children.first().ok_or(NodeError::Panicked)?.id;
-            Ok(self.run_unlimited(move |service| service.adopt(&parent, &successor, Some(copy), event)).await??)
-        };
-        let adopted = adopting.await;
-        if adopted.is_err() {
-            self.run_unlimited(move |service| service.resume_vcpus(child, ends)).await?;
+        self.host().run_mutating(move |service| service.stop_vcpus(child)).await?;
+        let request = self.replacement_of(&parent, ForkSource::Machine(child.to_string()));
+        let forked = self.reserve_and_start(order(ForkRequest { is_replacement: true, ..request })?).await?;
+        if let Err(error) = self.release_image(forked.image.id).await {
+            tracing::debug!(%error, "cannot release the image of an adoption");
         }
-        adopted
+        let copy = forked.children.first().ok_or(NodeError::Panicked)?.id;
+        Ok(self.run_unlimited(move |service| service.adopt(&parent, &successor, Some(copy), event)).await??)
     }
 }
 
