@@ -4,7 +4,8 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use types::{Digest, Tenant};
+use control::catalog::names;
+use types::{Digest, FullName, Tenant};
 
 use super::builds::{self, Sizes, Verbosity};
 use super::error::CliError;
@@ -15,7 +16,7 @@ use super::output::{printable, short, table_of, time};
 use super::progress::{Progress, first_cell, stage_cell, stages};
 use super::{Context, size};
 use ::node::service::COUNT_MAX;
-use ::node::{AddressError, NodeAddress};
+use ::node::{AddressError, NodeAddress, ShortId};
 use api::ErrorCode;
 use api::client::{Answer, ClientError, Found};
 use api::wire::Guest;
@@ -54,7 +55,7 @@ Examples:
   farfork fork $(farfork --socket /run/b.sock image digest 77f0) -n 8 --from 192.0.2.7:7117   # here, from a remote image")]
 #[command(group(clap::ArgGroup::new("source").required(true).multiple(true).args(["guest", "image", "from"])))]
 pub struct Arguments {
-    /// Source: a template name, docker://IMAGE, a machine or image ID (or its last 4 or more digits), or an image digest
+    /// Source: a template name, docker://IMAGE, a machine, image or checkpoint ID (or its last 4 or more digits), or an image digest
     #[arg(value_name = "NAME|ID|DIGEST", value_parser = source_text, conflicts_with = "guest")]
     image: Option<String>,
     /// Fork a guest that is built into farfork: it is started, warmed up and frozen first
@@ -270,11 +271,14 @@ async fn source(id: &str, context: &Context) -> Result<ForkSource, CliError> {
         matches!(error, ClientError::UnknownId { .. }) || error.body().is_one_of(&[ErrorCode::Unreachable])
     };
     let found = match context.client.find(id).await {
-        // No responding node has this ID. Try it as a template name, which may also consist of hex digits.
+        // No responding node has this ID. Try it as a template name, which may also consist of hex digits, and then as a
+        // checkpoint.
         Err(error) if is_not_found(&error) && full_name(id).is_ok() => {
             return match context.client.template(id).await {
                 Ok(_) => Ok(ForkSource::Template(id.to_owned())),
-                Err(ClientError::Refused { status: hyper::StatusCode::NOT_FOUND, .. }) => Err(error.into()),
+                Err(ClientError::Refused { status: hyper::StatusCode::NOT_FOUND, .. }) => {
+                    checkpoint_template(id, context).await?.map(ForkSource::Template).ok_or_else(|| error.into())
+                }
                 Err(other) => Err(other.into()),
             };
         }
@@ -284,6 +288,22 @@ async fn source(id: &str, context: &Context) -> Result<ForkSource, CliError> {
         Found::Machine(answer) => ForkSource::Machine(answer.value.machine.id.to_string()),
         Found::Image(answer) => ForkSource::Image(answer.value.id.to_string()),
     })
+}
+
+/// Returns the template of the checkpoint that has this ID or ID suffix.
+async fn checkpoint_template(given: &str, context: &Context) -> Result<Option<String>, CliError> {
+    let Ok(short) = ShortId::parse(given) else { return Ok(None) };
+    // Older nodes and those outside a cluster have no list of objects.
+    let Ok(answer) = context.client.list_objects().await else { return Ok(None) };
+    let is_meant = |name: &String| {
+        FullName::parse(name).ok().and_then(|full| names::checkpoint_id(&full.name)).is_some_and(|id| short.matches(&id))
+    };
+    let mut templates: Vec<String> = answer.value.objects.into_iter().map(|object| object.name).filter(is_meant).collect();
+    if templates.len() > 1 {
+        let message = format!("{given} is ambiguous: it matches {} checkpoints", templates.len());
+        return Err(CliError::Usage { message, remedy: "give more digits from the end of the ID".to_owned() });
+    }
+    Ok(templates.pop())
 }
 
 /// Formats one row per child. The VERIFIED column appears only if verification was requested.
