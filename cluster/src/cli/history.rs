@@ -50,13 +50,16 @@ pub struct LogArguments {
 /// Return a machine to a checkpoint, under the same ID
 ///
 /// Later changes are discarded, unless a later checkpoint has them. Traffic to other hosts cannot be taken back, and is listed.
+///
+/// A machine that was lost with its node runs again on any node with room, with the labels, lifetime, limits and network rules of
+/// its newest checkpoint. Every node of the cluster must respond for that, so remove a node that has stopped for good.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  farfork rollback a3d9e37c\n  farfork rollback a3d9e37c 5e1f09ab")]
 pub struct RollbackArguments {
-    /// ID of a running or ended machine, or its last 4 or more digits
+    /// ID of a running, ended or lost machine, or its last 4 or more digits
     #[arg(value_name = "ID", value_parser = id)]
     id: String,
-    /// ID of a checkpoint of its lineage [default: the last one in its history]
+    /// ID of a checkpoint of its lineage [default: the last one in its history; for a lost machine, its newest]
     #[arg(value_parser = id)]
     checkpoint: Option<String>,
 }

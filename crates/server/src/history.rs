@@ -105,7 +105,10 @@ pub(crate) async fn checkpoint(
     Ok(Json(app.operations().checkpoint(&caller, &id, request.message).await?))
 }
 
-/// Returns a running or ended machine to a checkpoint, under the same ID
+/// Returns a running, ended or lost machine to a checkpoint, under the same ID
+///
+/// A machine that no node has any more runs again on any node with room, with the terms of its newest checkpoint. Every node of
+/// the cluster must respond for that.
 #[utoipa::path(
     post,
     path = "/v1/machines/{id}/rollback",

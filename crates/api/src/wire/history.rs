@@ -162,7 +162,8 @@ pub struct CheckpointRequest {
 #[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct RollbackRequest {
-    /// ID of a checkpoint of the machine's lineage, or its last 4 or more hex digits; by default the last one in its history.
+    /// ID of a checkpoint of the machine's lineage, or its last 4 or more hex digits; by default the last one in its history,
+    /// or the newest one of a machine that no node has any more.
     pub checkpoint: Option<String>,
 }
 

@@ -39,7 +39,7 @@ pub struct Checkpoint {
     pub tenant: Tenant,
     /// The machine that was saved; `None` for the state at a branch, which is kept as a base for diffs and merges.
     pub machine: Option<MachineId>,
-    /// The machine's history up to the checkpoint, encoded for nodes.
+    /// The machine's history up to the checkpoint and its terms, encoded for nodes.
     pub history: Secret,
     /// Time at which it was recorded.
     pub at: Tick,
@@ -118,7 +118,7 @@ pub enum HistoryStep {
     Claim { key: ClaimKey, request: Uuid, machine: MachineId },
     /// Records the result of the claim that `request` has won, unless it has one.
     Resolve { key: ClaimKey, request: Uuid, result: Secret },
-    /// Offers one of the node's machines to another node.
+    /// Offers one of the node's machines to another node, or a machine that it is about to restore to itself.
     Offer { id: Uuid, machine: MachineId, to: NodeId },
     /// Moves a handover to a stage.
     Advance(Uuid, HandoverStage),
@@ -177,6 +177,19 @@ impl State {
             HandoverStage::Taken if self.has_destination(handover) => None,
             HandoverStage::Taken | HandoverStage::Started | HandoverStage::Settled => Some(false),
         }
+    }
+
+    /// Returns the IDs of the offers that nodes have made to themselves in order to restore a machine from a checkpoint, in
+    /// ascending order. An offer lapses when its node restarts or is declared lost.
+    #[must_use]
+    pub fn restores_of(&self, machine: MachineId) -> Vec<Uuid> {
+        let is_restore = |of: &Handover| of.machine == machine && of.from == of.to && of.stage == HandoverStage::Offered;
+        self.histories
+            .handovers
+            .iter()
+            .filter(|(_, of)| is_restore(of) && self.has_destination(of))
+            .map(|(id, _)| *id)
+            .collect()
     }
 
     /// Returns the number of machines that have left a node, and still read their memory from it.

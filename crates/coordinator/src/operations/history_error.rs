@@ -40,6 +40,14 @@ pub enum HistoryError {
     LostInMove { id: MachineId, node: String },
     #[error("no other node is open and has room for machine {0}")]
     NoDestination(MachineId),
+    #[error("machine {id} is gone, and its checkpoint {checkpoint} does not have its labels, limits and network rules")]
+    NoTerms { id: MachineId, checkpoint: Uuid },
+    #[error("machine {id} may still run on node {node}, which does not respond")]
+    MayStillRun { id: MachineId, node: String },
+    #[error("machine {id} has appeared on node {node} meanwhile")]
+    NotGone { id: MachineId, node: String },
+    #[error("another request is rolling back or moving machine {0}")]
+    Contended(MachineId),
 }
 
 impl HistoryError {
@@ -56,6 +64,8 @@ impl HistoryError {
             Self::Guest { .. } | Self::DiskFull { .. } | Self::Disconnected => ErrorCode::Guest,
             Self::LostInMove { .. } | Self::MergeInterrupted => ErrorCode::OutcomeUnknown,
             Self::NoDestination(_) => ErrorCode::NoPlace,
+            Self::NoTerms { .. } | Self::NotGone { .. } | Self::Contended(_) => ErrorCode::Refused,
+            Self::MayStillRun { .. } => ErrorCode::Unreachable,
         }
     }
 
@@ -81,9 +91,14 @@ impl HistoryError {
             Self::Disconnected => "retry; for very many files, narrow it with --path or --exclude",
             Self::MergeInterrupted => "repeat the merge, which changes nothing that it has changed already",
             Self::LostInMove { .. } => {
-                "if that node comes back without a restart, so does the machine; or else fork a checkpoint"
+                "if that node comes back without a restart, so does the machine; or else roll it back to a checkpoint"
             }
             Self::NoDestination(_) => "`farfork node ls` shows their states and memory; or pause the machine",
+            Self::NoTerms { .. } => "fork the checkpoint instead, with the settings that it needs: farfork fork CHECKPOINT",
+            Self::MayStillRun { .. } => {
+                "start that node, or remove it (farfork node rm) if it has stopped for good; or fork the checkpoint instead"
+            }
+            Self::NotGone { .. } | Self::Contended(_) => "`farfork show ID` prints the machine's state; retry if necessary",
         }
     }
 }

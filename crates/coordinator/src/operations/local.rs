@@ -66,13 +66,15 @@ impl Operations {
     /// Replaces the rules for a running machine's outgoing traffic.
     ///
     /// # Errors
-    /// [`OperationError`] if the rules are invalid, or the machine does not run on this node.
+    /// [`OperationError`] if the rules are invalid, or the machine does not run on this node. If the machine has checkpoints, also
+    /// without a quorum; the rules then apply, but a rollback after the machine's loss would not have them.
     pub async fn set_egress(&self, id: MachineId, egress: Egress) -> Result<(), OperationError> {
         let machine = self.host().service().machines().known(id);
         self.prepare_headers(&machine.map(|machine| machine.tenant).unwrap_or_default(), Some(&egress)).await?;
         // The guest can delay this, so it may occupy only one place in the node's queue.
         let _guard = self.lock_machine(id).await;
-        Ok(self.host().run_mutating(move |service| service.machines().set_egress(id, egress)).await?)
+        self.host().run_mutating(move |service| service.machines().set_egress(id, egress)).await?;
+        self.update_saved_egress(id).await
     }
 
     /// Returns the CPU time that a machine has used; zero if it no longer runs.

@@ -26,6 +26,7 @@ use types::{MachineId, NodeId, Reason};
 
 use super::copies::CANDIDATES_MAX;
 use super::fork::check_open;
+use super::history_error::HistoryError;
 use super::paused::{POLL_INTERVAL, TRANSFER_TIMEOUT, entry, record_of, update_preserved};
 use super::whereabouts::{Found, Order, run_to_completion};
 use super::{OperationError, Operations};
@@ -278,7 +279,13 @@ impl Operations {
         if let Some(machine) = self.host().service().machines().known(id) {
             return Ok(machine.record());
         }
-        let paused = entry(&*self.member()?.read().await?, id)?;
+        let state = self.member()?.read().await?;
+        // A node that is checking whether the machine is gone must find it paused.
+        if !state.restores_of(id).is_empty() {
+            return Err(HistoryError::Contended(id).into());
+        }
+        let paused = entry(&state, id)?;
+        drop(state);
         let mut was = record_of(&paused)?;
         was.terms.lifetime_ms = lifetime_ms.or(was.terms.lifetime_ms);
         let (limit_bytes, network, tenant) = (was.limit_bytes, was.is_connected, Some(was.tenant.clone()));

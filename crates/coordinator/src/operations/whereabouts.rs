@@ -109,6 +109,8 @@ pub enum Order {
     Decided(MachineId, ImageKey),
     /// List the machines that the receiver is resuming.
     ListResuming,
+    /// Describe this machine if the receiver has it, even as an ended one, or gets it by an operation in progress.
+    Locate(MachineId),
 }
 
 impl Operations {
@@ -244,6 +246,13 @@ impl Operations {
                 Ok(machines.known(id).iter().filter(|machine| runs(machine)).map(Machine::record).collect())
             }
             Order::List(tenant) => Ok(self.find_here(tenant.as_ref())?.into_iter().map(|found| found.record).collect()),
+            Order::Locate(id) => {
+                if let Some(machine) = machines.known(id) {
+                    return Ok(vec![machine.record()]);
+                }
+                let _guard = self.lock_machine(id).await;
+                Ok(machines.known(id).iter().map(Machine::record).collect())
+            }
             Order::ListResuming => Ok(self.shared.pauses.resuming()),
             Order::Resume(id, lifetime_ms) => {
                 run_to_completion(async move { Ok(vec![own.resume_here(id, lifetime_ms).await?]) }).await

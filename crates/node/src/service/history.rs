@@ -1,7 +1,7 @@
 //! Reads and extends the histories of this node's machines, and lets one machine take over the ID of another.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use agent::sandbox::NAME_SERVER;
 use api::wire::{Effect, Event, History, Inheritance, Lifecycle};
@@ -164,15 +164,40 @@ impl Service {
         self.replace(old, successor, history, Arc::default())
     }
 
+    /// Like [`Self::take_over`], for a machine that no node has.
+    ///
+    /// # Errors
+    /// [`NodeError`] if `successor` is not running.
+    pub fn restore(&self, old: &Record, successor: MachineId, history: History) -> Result<(), NodeError> {
+        self.rename(old, None, successor, history, Arc::default())
+    }
+
     fn replace(&self, old: &Machine, successor: MachineId, history: History, recorded: Arc<[Effect]>) -> Result<(), NodeError> {
-        let (id, machines, began) = (old.forked.id, &self.machines, Instant::now());
-        machines.registry.running_machine(&successor.to_string())?;
-        let was_running = old.is_live();
-        if self.leave(id) == Some(Reason::Killed) && was_running {
+        let id = old.forked.id;
+        self.machines.registry.running_machine(&successor.to_string())?;
+        if self.leave(id) == Some(Reason::Killed) && old.is_live() {
             return Err(NodeError::Ended { id: id.to_string(), reason: Reason::Killed, detail: "killed meanwhile".to_owned() });
         }
-        // A machine that had ended gets its whole lifetime again.
-        let ends = if was_running { old.ends } else { lifetime(old.terms.lifetime_ms)?.map(|lifetime| began + lifetime) };
+        self.rename(&old.record(), old.is_live().then_some(old), successor, history, recorded)
+    }
+
+    /// Gives `successor` an unused ID and its terms. `live` is the entry that had them, if it was running until now.
+    fn rename(
+        &self,
+        old: &Record,
+        live: Option<&Machine>,
+        successor: MachineId,
+        history: History,
+        recorded: Arc<[Effect]>,
+    ) -> Result<(), NodeError> {
+        let id = old.id;
+        let machines = &self.machines;
+        let began = Instant::now();
+        let ends = match live {
+            Some(live) => live.ends,
+            // A machine that had ended gets its whole lifetime again.
+            None => lifetime(old.terms.lifetime_ms)?.map(|lifetime| began + lifetime),
+        };
         let mut link = None;
         machines.registry.rename(successor, id, |machine| {
             if machine.lifecycle != Lifecycle::Replacing {
@@ -183,17 +208,19 @@ impl Service {
             (terms.labels, terms.publish) = (old.terms.labels.clone(), old.terms.publish.clone());
             terms.egress.clone_from(&old.terms.egress);
             (terms.lifetime_ms, terms.at_end) = (old.terms.lifetime_ms, old.terms.at_end);
-            (machine.secret, machine.published, machine.parent) = (old.secret.clone(), Arc::clone(&old.published), old.parent);
+            (machine.secret, machine.parent) = (old.secret.clone(), old.parent);
+            machine.published = live.map(|live| Arc::clone(&live.published)).unwrap_or_default();
             machine.offline_egress.clone_from(&old.offline_egress);
-            (machine.created, machine.ends, machine.is_due) = (old.created, ends, false);
+            machine.created = UNIX_EPOCH + Duration::from_millis(old.created_unix_ms);
+            (machine.ends, machine.is_due) = (ends, false);
             machine.state_at_branch.take_if(|state| origin(&history) != Some(Ancestor::State(*state)));
             (machine.history, machine.recorded_traffic) = (Arc::new(history), recorded);
             link = machine.readiness.as_ref().and_then(|readiness| readiness.link);
             Ok(())
         })?;
         machines.accounts().remove(successor);
-        if !was_running
-            && let Err(error) = MachineSettings::new((*old.terms).clone()).and_then(|of| machines.set_published(id, &of.ports))
+        if live.is_none()
+            && let Err(error) = MachineSettings::new(old.terms.clone()).and_then(|of| machines.set_published(id, &of.ports))
         {
             tracing::warn!(machine = %id, %error, "cannot publish ports again");
         }

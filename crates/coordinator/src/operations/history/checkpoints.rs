@@ -7,7 +7,9 @@ use control::catalog::names;
 use control::command::Refusal;
 use control::state::{self, HistoryStep};
 use node::history::{self, Ancestor};
+use node::stay::Record;
 use node::{NodeError, ShortId};
+use serde::{Deserialize, Serialize};
 use types::{FullName, MachineId, Secret, Tenant};
 use uuid::Uuid;
 
@@ -28,6 +30,37 @@ pub(super) struct Saved {
     pub(super) view: Checkpoint,
     /// Its last event is the checkpoint.
     pub(super) history: History,
+}
+
+/// The JSON of a checkpoint in the log. Older versions read it as a [`History`], and ignore the record.
+#[derive(Serialize)]
+struct Encoded<'a> {
+    #[serde(flatten)]
+    history: &'a History,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    record: Option<&'a Record>,
+}
+
+/// The part of [`Encoded`] that only a restore needs. It has the machine's secret, so it must not reach users.
+#[derive(Deserialize)]
+struct WithRecord {
+    record: Record,
+}
+
+fn encode(history: &History, record: Option<&Record>) -> Secret {
+    serde_json::to_string(&Encoded { history, record }).expect("a history and a record serialize to JSON").into()
+}
+
+/// Returns the record of a checkpoint's machine. Older versions saved none, and tasks and temporary machines have none.
+pub(super) fn record_in(state: &State, id: Uuid) -> Option<Record> {
+    let text = state.histories.checkpoints.get(&id)?.history.expose();
+    serde_json::from_str::<WithRecord>(text).ok().map(|decoded| decoded.record)
+}
+
+/// Returns the checkpoints that were made of a machine, oldest first.
+pub(super) fn checkpoints_of(state: &State, machine: MachineId) -> impl DoubleEndedIterator<Item = Saved> + '_ {
+    let own = state.histories.checkpoints.iter().filter(move |(_, checkpoint)| checkpoint.machine == Some(machine));
+    own.filter_map(|(id, checkpoint)| decode(*id, checkpoint))
 }
 
 /// Decodes a checkpoint. Returns `None` for the state at a branch.
@@ -78,13 +111,13 @@ impl Operations {
             let event = Event { message, ..history::event(EventKind::Checkpoint, id, None) };
             let (tenant, name) = (machine.tenant.clone(), names::checkpoint(&machine.tenant, event.id));
             let named = name.clone();
+            let record = (!machine.is_task && !machine.is_temporary()).then(|| machine.record());
             let saving = own.make_image(&name, move |service| {
                 let history = service.machines().history_of(&machine);
                 service.admit_snapshot(id).and_then(|()| service.snapshot(id, &named)).map(|_| history)
             });
             let history = history::with_event(&saving.await?, event.clone());
-            let history = serde_json::to_string(&history).expect("a history serializes to JSON").into();
-            own.add_checkpoint(event.id, tenant, Some(id), history).await?;
+            own.add_checkpoint(event.id, tenant, Some(id), encode(&history, record.as_ref())).await?;
             own.host().service().machines().add_event(event.clone(), &[])?;
             Ok(Checkpoint {
                 id: event.id,
@@ -115,6 +148,24 @@ impl Operations {
         if Membership::template(&*self.member()?.read().await?, &name).is_none() {
             self.commit_history(HistoryStep::RemoveCheckpoint(id)).await?;
             return Err(Refusal::UnknownTemplate(name.name).into());
+        }
+        Ok(())
+    }
+
+    /// Writes a machine's egress rules into its checkpoints, so that a restore does not bring back earlier ones. The caller holds
+    /// the machine's lock.
+    pub(in crate::operations) async fn update_saved_egress(&self, id: MachineId) -> Result<(), OperationError> {
+        let Ok(member) = self.member() else { return Ok(()) };
+        if checkpoints_of(&member.consensus.stale(), id).next().is_none() {
+            return Ok(());
+        }
+        let record = self.known_here(id)?.record();
+        let state = member.read().await?;
+        let is_outdated =
+            |saved: &Saved| record_in(&state, saved.view.id).is_some_and(|old| old.terms.egress != record.terms.egress);
+        let outdated: Vec<Saved> = checkpoints_of(&state, id).filter(is_outdated).collect();
+        for Saved { tenant, view, history } in outdated {
+            self.add_checkpoint(view.id, tenant, Some(id), encode(&history, Some(&record))).await?;
         }
         Ok(())
     }
@@ -237,6 +288,30 @@ impl Operations {
             Ancestor::State(id) => {
                 state.histories.checkpoints.get(&id).filter(|of| of.tenant == *tenant).map(|_| names::checkpoint(tenant, id))
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn checkpoint_with_a_record_still_decodes_as_a_history() {
+        let id = MachineId::from_uuid(Uuid::from_u128(1));
+        let record = json!({
+            "id": id, "tenant": "default", "terms": {"labels": {"a": "b"}}, "secret": "token", "created_unix_ms": 1,
+            "memory_bytes": 1, "vcpus": 1, "is_connected": false,
+        });
+        let record: Record = serde_json::from_value(record).unwrap();
+        let history = history::of_fork(id, None);
+        for record in [None, Some(&record)] {
+            let text = encode(&history, record);
+            assert_eq!(serde_json::from_str::<History>(text.expose()).unwrap(), history);
+            let decoded = serde_json::from_str::<WithRecord>(text.expose()).ok().map(|decoded| decoded.record);
+            assert_eq!(decoded.map(|of| of.secret.expose().to_owned()), record.map(|_| "token".to_owned()));
         }
     }
 }

@@ -13,6 +13,7 @@
 //! | `merge_states` | records merges, and keeps their states as later bases |
 //! | `report` | the result of a diff or merge, as the API shows it |
 //! | `replace` | rollbacks and adoptions |
+//! | `restore` | rollbacks of machines that no node has any more |
 //! | `moves` | moves to another node, and the draining of this one |
 //! | `orders` | serves the requests of other nodes |
 
@@ -26,6 +27,7 @@ mod orders;
 mod peers;
 mod replace;
 mod report;
+mod restore;
 mod sides;
 pub(crate) mod survey;
 mod workspace;

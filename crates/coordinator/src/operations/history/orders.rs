@@ -33,6 +33,7 @@ impl Operations {
                     own.save_merge_state_here(id, state, pair).await.map(|()| None)
                 }
                 HistoryOrder::Move(id, to) => own.move_from_here(id, to).await.map(|_| None),
+                HistoryOrder::Restore(id, checkpoint) => own.restore_here(id, checkpoint).await.map(|()| None),
                 HistoryOrder::Receive(arrival) => own.receive(*arrival).await.map(|()| None),
             }
         })

@@ -48,6 +48,8 @@ pub enum HistoryOrder {
     AddMerge(api::wire::Event, Vec<api::wire::Effect>, Box<node::history::Merged>),
     /// Save a machine for inspection as this state of a merge, which counts towards the limit of this pair of machines.
     SaveMergeState(MachineId, Uuid, MachineId),
+    /// Run a machine that is gone on the receiver, from this checkpoint.
+    Restore(MachineId, Uuid),
 }
 
 /// A machine that moves to the receiving node.

@@ -1,12 +1,13 @@
 //! Rollbacks and adoptions. In both, a running machine takes over the ID of another, which is killed only then.
 
 use api::Caller;
-use api::wire::{Event, EventKind, ForkRequest, ForkSource, History, MachineAnswer, RolledBack, Terms};
+use api::wire::{Effect, Event, EventKind, ForkRequest, ForkSource, History, MachineAnswer, RolledBack, Terms};
 use control::State;
 use node::NodeError;
 use node::history;
 use node::lifecycle::Step;
 use node::registry::Machine;
+use node::stay::Record;
 use types::MachineId;
 
 use super::checkpoints::{Saved, find_checkpoint};
@@ -23,8 +24,42 @@ pub(super) fn check_own(machine: &Machine, action: &'static str) -> Result<(), H
     if machine.is_task || machine.is_temporary() { Err(unfit) } else { Ok(()) }
 }
 
+/// Checks that a checkpoint is of the lineage of the machine that has this history.
+pub(super) fn check_lineage(id: MachineId, history: &History, saved: &Saved) -> Result<(), HistoryError> {
+    let unfit = HistoryError::Unfit { action: "roll back", id, why: "the checkpoint belongs to another lineage" };
+    if saved.history.root == history.root { Ok(()) } else { Err(unfit) }
+}
+
+/// Returns the history of a machine that has returned to a checkpoint, after causing these effects.
+pub(super) fn history_after(id: MachineId, saved: &Saved, effects: &[Effect]) -> History {
+    let checkpoint = saved.view.id;
+    let event = Event { state: Some(checkpoint), ..history::event(EventKind::Rollback, id, Some(checkpoint.to_string())) };
+    History { effects: history::union(effects, &saved.history.effects), ..history::with_event(&saved.history, event) }
+}
+
+/// Builds the response to a rollback. `effects` are those since the checkpoint.
+pub(super) fn rolled_back(state: &State, id: MachineId, saved: Saved, effects: Vec<Effect>) -> RolledBack {
+    let claims =
+        claims_of(state, &saved.tenant, saved.history.root).filter(|claim| claim.unix_ms >= saved.view.unix_ms).collect();
+    RolledBack { id, effects, claims, checkpoint: saved.view }
+}
+
+/// Returns the request for a child of `from` that has the network, rules and limits of the machine that it will replace.
+pub(super) fn replacement_of(machine: &Record, from: ForkSource) -> ForkRequest {
+    // Rules in a request would connect a machine that has no network.
+    let egress = machine.terms.egress.clone().filter(|_| machine.is_connected);
+    ForkRequest {
+        limit_bytes: machine.limit_bytes,
+        network: machine.is_connected,
+        tenant: Some(machine.tenant.to_string()),
+        terms: Terms { egress, rate_limits: machine.terms.rate_limits, ..Terms::default() },
+        ..ForkRequest::of(from)
+    }
+}
+
 impl Operations {
-    /// Returns a running or ended machine of this node to a checkpoint, by default the last one in its history.
+    /// Returns a running or ended machine of this node to a checkpoint, by default the last one in its history. A machine that no
+    /// node has is restored, by default from its newest checkpoint.
     ///
     /// # Errors
     /// Fails if the checkpoint is not found, or this node has no room for it. The machine then keeps running.
@@ -34,7 +69,12 @@ impl Operations {
         given: &str,
         checkpoint: Option<String>,
     ) -> Result<RolledBack, OperationError> {
-        let (id, own, caller) = (self.host().service().machines().id_of(given, caller.tenant())?, self.clone(), caller.clone());
+        let id = match self.host().service().machines().id_of(given, caller.tenant()) {
+            Err(NodeError::UnknownMachine { .. }) => return self.restore_anywhere(caller, given, checkpoint).await,
+            found => found?,
+        };
+        let own = self.clone();
+        let caller = caller.clone();
         run_to_completion(async move {
             let _guard = own.lock_machine(id).await;
             let (machine, state) = (own.known_here(id)?, own.member()?.read().await?);
@@ -46,36 +86,28 @@ impl Operations {
             let wanted =
                 checkpoint.or(last.map(|event| event.id.to_string())).ok_or_else(|| no_default_checkpoint(&state, id))?;
             let saved = find_checkpoint(&state, &caller, &wanted)?;
-            if saved.history.root != machine.history.root {
-                return Err(
-                    HistoryError::Unfit { action: "roll back", id, why: "the checkpoint belongs to another lineage" }.into()
-                );
-            }
+            check_lineage(id, &machine.history, &saved)?;
             let transition = own.host().service().begin(id, Step::Replace)?;
             own.keep_branch_state(id).await;
-            let effects = match own.restore(machine.clone(), &saved).await {
+            let effects = match own.replace_with_checkpoint(machine, &saved).await {
                 Ok(effects) => effects,
                 Err(error) => return own.cancel_with(transition, error).await,
             };
             transition.finish();
-            let claims =
-                claims_of(&state, &machine.tenant, machine.history.root).filter(|claim| claim.unix_ms >= saved.view.unix_ms);
-            Ok(RolledBack { id, effects, claims: claims.collect(), checkpoint: saved.view })
+            Ok(rolled_back(&state, id, saved, effects))
         })
         .await
     }
 
     /// Replaces a machine with a child of a checkpoint. Returns the machine's effects since the checkpoint.
-    async fn restore(&self, machine: Machine, saved: &Saved) -> Result<Vec<api::wire::Effect>, OperationError> {
-        let (id, checkpoint) = (machine.forked.id, saved.view.id);
+    async fn replace_with_checkpoint(&self, machine: Machine, saved: &Saved) -> Result<Vec<Effect>, OperationError> {
+        let id = machine.forked.id;
         if machine.is_live() {
             // The two states never run at the same time.
             self.host().run_mutating(move |service| service.stop_vcpus(id)).await?;
         }
-        let request = self.replacement_of(&machine, ForkSource::Template(saved.view.template.clone()));
-        let successor = self.fork(&self.own_caller(), request).await?.children.first().ok_or(NodeError::Panicked)?.id;
-        let event = Event { state: Some(checkpoint), ..history::event(EventKind::Rollback, id, Some(checkpoint.to_string())) };
-        let past = history::with_event(&saved.history, event);
+        let successor = self.fork_checkpoint(&machine.record(), saved, machine.is_live()).await?;
+        let past = history_after(id, saved, &[]);
         let replacing = self.run_unlimited(move |service| {
             let current = service.machines().history_of(&machine).effects;
             let effects = history::difference(&current, &past.effects);
@@ -85,19 +117,16 @@ impl Operations {
         Ok(replacing.await??)
     }
 
-    /// Returns the request for a child of `from` that has the network, rules and limits of the machine that it will replace.
-    fn replacement_of(&self, machine: &Machine, from: ForkSource) -> ForkRequest {
-        // Rules in a request would connect a machine that has no network.
-        let egress = machine.terms.egress.clone().filter(|_| machine.is_connected());
-        ForkRequest {
-            limit_bytes: machine.limit_bytes,
-            network: machine.is_connected(),
-            tenant: Some(machine.tenant.to_string()),
-            on: Some(self.node_id().to_string()),
-            is_replacement: machine.is_live(),
-            terms: Terms { egress, rate_limits: machine.terms.rate_limits, ..Terms::default() },
-            ..ForkRequest::of(from)
-        }
+    /// Forks a checkpoint on this node, as the successor of a machine. That of a live machine needs no quota of its own.
+    pub(super) async fn fork_checkpoint(
+        &self,
+        machine: &Record,
+        saved: &Saved,
+        is_live: bool,
+    ) -> Result<MachineId, OperationError> {
+        let request = replacement_of(machine, ForkSource::Template(saved.view.template.clone()));
+        let request = ForkRequest { on: Some(self.node_id().to_string()), is_replacement: is_live, ..request };
+        Ok(self.fork(&self.own_caller(), request).await?.children.first().ok_or(NodeError::Panicked)?.id)
     }
 
     /// Lets `child` take over the ID of a machine of this node, which is killed. A child on another node moves here first.
@@ -159,7 +188,7 @@ impl Operations {
         // A branch of the child gets the parent's restrictions. Lowering the child's own memory limit could kill it.
         self.keep_branch_state(child).await;
         self.host().run_mutating(move |service| service.stop_vcpus(child)).await?;
-        let request = self.replacement_of(&parent, ForkSource::Machine(child.to_string()));
+        let request = replacement_of(&parent.record(), ForkSource::Machine(child.to_string()));
         let forked = self.reserve_and_start(order(ForkRequest { is_replacement: true, ..request })?).await?;
         if let Err(error) = self.release_image(forked.image.id).await {
             tracing::debug!(%error, "cannot release the image of an adoption");
