@@ -14,6 +14,7 @@ mod faults;
 mod forks;
 mod histories;
 mod jobs;
+mod lifecycle;
 mod local;
 mod paused;
 mod repair;
