@@ -96,8 +96,8 @@ pub(super) async fn list(context: &Context) -> Result<ExitCode, CliError> {
         let labels: Vec<String> = machine.labels.iter().map(|(name, value)| format!("{name}={value}")).collect();
         let age = size::age(machine.created_unix_ms, identity::clock::wall());
         let state = machine.lifecycle.unwrap_or(Lifecycle::Paused).to_string();
-        [short(machine.id.as_uuid()), state, age, copies.join(" "), labels.join(" ")]
+        [short(machine.id.as_uuid()), age, state, copies.join(" "), labels.join(" ")]
     });
-    context.output.answer(&answer.raw, || table(["MACHINE", "STATE", "AGE", "ON NODES", "LABELS"], &[2], rows.collect()))?;
+    context.output.answer(&answer.raw, || table(["MACHINE", "AGE", "STATE", "ON NODES", "LABELS"], &[1], rows.collect()))?;
     Ok(ExitCode::SUCCESS)
 }

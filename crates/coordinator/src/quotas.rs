@@ -26,6 +26,7 @@ use types::{NodeId, Tenant};
 use uuid::Uuid;
 
 use crate::member::Membership;
+use crate::outputs;
 
 /// API path at which nodes accept a [`Survey`].
 pub const SURVEY_PATH: &str = "/v1/between/quotas";
@@ -43,6 +44,7 @@ const RATE_INTERVAL: Duration = Duration::from_millis(500);
 pub struct Quotas {
     host: Arc<Host>,
     member: Arc<Membership>,
+    outputs: Arc<outputs::Store>,
     accounts: Mutex<HashMap<Tenant, Arc<Account>>>,
 }
 
@@ -133,8 +135,13 @@ impl Permit {
 }
 
 impl Quotas {
-    pub(crate) fn new(host: &Arc<Host>, member: &Arc<Membership>) -> Arc<Self> {
-        Arc::new(Self { host: Arc::clone(host), member: Arc::clone(member), accounts: Mutex::default() })
+    pub(crate) fn new(host: &Arc<Host>, member: &Arc<Membership>, outputs: &Arc<outputs::Store>) -> Arc<Self> {
+        Arc::new(Self {
+            host: Arc::clone(host),
+            member: Arc::clone(member),
+            outputs: Arc::clone(outputs),
+            accounts: Mutex::default(),
+        })
     }
 
     /// Returns a tenant's limits, according to the local replica.
@@ -281,7 +288,11 @@ impl Quotas {
         {
             tracing::debug!(%error, "cannot catch up with the log");
         }
-        let (account, (stored_bytes, free_bytes)) = (self.account(tenant), self.host.service().stored_by(tenant));
+        let (image_bytes, free_bytes) = self.host.service().stored_by(tenant);
+        let state = self.member.consensus.stale();
+        let stored_bytes =
+            image_bytes + self.outputs.bytes_of(|job| state.jobs.get(job).is_some_and(|of| of.spec.image.tenant == *tenant));
+        let account = self.account(tenant);
         let mut ledger = account.ledger.lock();
         ledger.allowance.take_if(|_| *purpose == Purpose::Revoke);
         Report { stored_bytes, free_bytes, ..self.report_of(tenant, &ledger) }

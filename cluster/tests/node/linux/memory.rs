@@ -112,12 +112,15 @@ fn overcommit(limit_mib: u64, count: u64, mib_each: u64) {
     };
     let machines: Vec<(String, String)> = (0..count).map(start).collect();
     let (first, first_sum) = &machines[0];
-    in_time("the first machine is paged out", || usage(&node, first)["paged_out_bytes"].as_u64() > Some(mib_each / 2 * MIB));
-    let child = only_child(&node.json(&["branch", first]));
-    assert_eq!(&sh(&node, &child, SUM), first_sum, "a branch of a machine that is paged out");
+    let is_paged_out = || usage(&node, first)["private_bytes"].as_u64() < Some(mib_each / 2 * MIB);
+    in_time("the first machine is paged out", is_paged_out);
     for (machine, sum) in &machines {
         assert_eq!(&sh(&node, machine, SUM), sum);
     }
+    // The image of a branch cannot be paged out, so it takes the place of the active machine.
+    in_time("the first machine is paged out again", is_paged_out);
+    let child = only_child(&node.json(&["branch", first]));
+    assert_eq!(&sh(&node, &child, SUM), first_sum, "a branch of a machine that is paged out");
     assert_eq!(node.machines().len(), machines.len() + 1);
 }
 

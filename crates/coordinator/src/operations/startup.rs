@@ -92,7 +92,7 @@ impl Operations {
                 }
             });
             let volumes = Volumes::start(host, &membership, executor);
-            let quotas = self.shared.quotas.get_or_init(|| Quotas::new(host, &membership));
+            let quotas = self.shared.quotas.get_or_init(|| Quotas::new(host, &membership, &outputs));
             let jobs = Jobs::begin(outputs, host, &membership, (&volumes, quotas));
             let tasks = Arc::clone(&jobs.tasks);
             self.shared.cluster.get_or_init(|| (Arc::clone(&membership), jobs, volumes));

@@ -25,6 +25,8 @@ const OUTPUTS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("outputs
 const PAYLOADS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("payloads");
 /// The stamp of each job's outputs and of each payload, by job ID or digest. Earlier releases did not write them.
 const STAMPS: TableDefinition<'_, &[u8], &str> = TableDefinition::new("stamps");
+/// Size of each job's records in bytes. Earlier releases did not write it.
+const SIZES: TableDefinition<'_, &[u8], u64> = TableDefinition::new("sizes");
 const FILE: &str = "jobs.redb";
 /// Size of redb's cache.
 const CACHE_BYTES: usize = 16 << 20;
@@ -70,10 +72,16 @@ pub struct Store {
     removed_bytes: AtomicU64,
     /// The stamp that new outputs and payloads get. Only what has it belongs to this node's cluster.
     stamp: String,
-    /// The jobs that have outputs here, with their stamps.
-    jobs: Mutex<BTreeMap<JobId, Option<String>>>,
+    /// The jobs that have outputs here.
+    jobs: Mutex<BTreeMap<JobId, StoredJob>>,
     /// Stored payloads that are not in the cluster's state, each with the time of its deletion.
     unused: Mutex<BTreeMap<Digest, Instant>>,
+}
+
+/// A job's rows in [`STAMPS`] and [`SIZES`].
+struct StoredJob {
+    stamp: Option<String>,
+    bytes: u64,
 }
 
 impl Store {
@@ -136,18 +144,19 @@ impl Store {
         self.check_free_space(records.iter().map(|(_, record)| record.bytes()).sum())?;
         self.with(|database| {
             let writing = database.begin_write().map_err(from_redb)?;
+            let mut added = BTreeMap::<JobId, u64>::new();
             {
                 let mut outputs = writing.open_table(OUTPUTS).map_err(from_redb)?;
                 for (of, record) in records {
                     let key = key_of(of);
                     if outputs.get(&key[..]).map_err(from_redb)?.is_none() {
-                        outputs.insert(&key[..], &encoded(&checksum_label(&key), record)[..]).map_err(from_redb)?;
+                        let bytes = encoded(&checksum_label(&key), record);
+                        outputs.insert(&key[..], &bytes[..]).map_err(from_redb)?;
+                        *added.entry(of.job).or_default() += bytes.len() as u64;
                     }
                 }
             }
-            for job in records.iter().map(|(of, _)| of.job).collect::<BTreeSet<JobId>>() {
-                self.stamp_job(&writing, job)?;
-            }
+            added.into_iter().try_for_each(|(job, bytes)| self.record_job(&writing, job, bytes))?;
             writing.commit().map_err(from_redb)
         })
     }
@@ -233,7 +242,12 @@ impl Store {
     /// Returns the jobs that have outputs here, with their stamps.
     #[must_use]
     pub fn jobs(&self) -> BTreeMap<JobId, Option<String>> {
-        self.jobs.lock().clone()
+        self.jobs.lock().iter().map(|(job, stored)| (*job, stored.stamp.clone())).collect()
+    }
+
+    /// Returns the size in bytes of the outputs of the jobs for which `is_wanted` is true. Does not block.
+    pub fn bytes_of(&self, is_wanted: impl Fn(&JobId) -> bool) -> u64 {
+        self.jobs.lock().iter().filter(|(job, _)| is_wanted(job)).map(|(_, stored)| stored.bytes).sum()
     }
 
     /// Stamps the outputs of a job.
@@ -244,7 +258,7 @@ impl Store {
         self.with(|database| {
             let writing = database.begin_write().map_err(from_redb)?;
             if self.jobs.lock().contains_key(&job) {
-                self.stamp_job(&writing, job)?;
+                self.record_job(&writing, job, 0)?;
             }
             writing.commit().map_err(from_redb)
         })
@@ -300,9 +314,12 @@ impl Store {
         self.compact().map(|()| due)
     }
 
-    fn stamp_job(&self, writing: &WriteTransaction, job: JobId) -> Result<(), DiskError> {
-        // Write transactions are serialized, so this comes in the same order as the changes of the file.
-        self.jobs.lock().insert(job, Some(self.stamp.clone()));
+    /// Stamps a job's outputs, and adds to their size.
+    fn record_job(&self, writing: &WriteTransaction, job: JobId, added_bytes: u64) -> Result<(), DiskError> {
+        // Write transactions are serialized, so the map changes in the same order as the file.
+        let bytes = self.jobs.lock().get(&job).map_or(0, |stored| stored.bytes) + added_bytes;
+        self.jobs.lock().insert(job, StoredJob { stamp: Some(self.stamp.clone()), bytes });
+        writing.open_table(SIZES).map_err(from_redb)?.insert(&job.0.as_bytes()[..], bytes).map_err(from_redb)?;
         self.put_stamp(writing, job.0.as_bytes())
     }
 
@@ -358,6 +375,7 @@ impl Store {
             }
             if removed < REMOVE_BATCH {
                 writing.open_table(STAMPS).map_err(from_redb)?.remove(&job.0.as_bytes()[..]).map_err(from_redb)?;
+                writing.open_table(SIZES).map_err(from_redb)?.remove(&job.0.as_bytes()[..]).map_err(from_redb)?;
                 self.jobs.lock().remove(&job);
             }
             writing.commit().map_err(from_redb)?;
@@ -392,23 +410,26 @@ fn opened(file: &Path) -> Result<Database, DiskError> {
         writing.open_table(OUTPUTS).map_err(from_redb)?;
         writing.open_table(PAYLOADS).map_err(from_redb)?;
         writing.open_table(STAMPS).map_err(from_redb)?;
+        writing.open_table(SIZES).map_err(from_redb)?;
         writing.commit().map_err(from_redb)?;
         Ok(database)
     })?
 }
 
-/// Returns the jobs that have outputs in a database, with their stamps.
-fn stored_jobs(database: &Database) -> Result<BTreeMap<JobId, Option<String>>, DiskError> {
+/// Returns the jobs that have outputs in a database.
+fn stored_jobs(database: &Database) -> Result<BTreeMap<JobId, StoredJob>, DiskError> {
     let reading = database.begin_read().map_err(from_redb)?;
     let outputs = reading.open_table(OUTPUTS).map_err(from_redb)?;
     let stamps = reading.open_table(STAMPS).map_err(from_redb)?;
+    let sizes = reading.open_table(SIZES).map_err(from_redb)?;
     let mut jobs = BTreeMap::new();
     let mut from = [0u8; 16];
     // Seek from one job to the next, so that the cost is one lookup per job rather than one per output.
     while let Some(item) = outputs.range(&from[..]..).map_err(from_redb)?.next() {
         let job: [u8; 16] = item.map_err(from_redb)?.0.value()[..16].try_into().expect("the slice has 16 bytes");
         let stamp = stamps.get(&job[..]).map_err(from_redb)?.map(|stamp| stamp.value().to_owned());
-        jobs.insert(JobId(Uuid::from_bytes(job)), stamp);
+        let bytes = sizes.get(&job[..]).map_err(from_redb)?.map_or(0, |bytes| bytes.value());
+        jobs.insert(JobId(Uuid::from_bytes(job)), StoredJob { stamp, bytes });
         let Some(next) = u128::from_be_bytes(job).checked_add(1) else { break };
         from = next.to_be_bytes();
     }

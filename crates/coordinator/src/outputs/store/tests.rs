@@ -104,8 +104,12 @@ fn removing_outputs_shrinks_the_file() {
     // These records are written last, so that the end of the file stays in use.
     store.put(&[(of(2, 0, 6), record(&"y".repeat(200_000))), (of(3, 0, 8), record("new"))]).unwrap();
     let before = on_disk();
+    store.put(&large).unwrap();
+    let bytes = || store.bytes_of(|job| job.0.as_u128() != 2);
+    assert!((6_400_000..6_410_000).contains(&bytes()), "each record counts once: {}", bytes());
     let job = |number| JobId(Uuid::from_u128(number));
     store.remove_job(job(1)).unwrap();
+    assert!((1..100).contains(&bytes()), "{}", bytes());
     assert_eq!([1, 2, 3].map(|number| store.count(job(number)).unwrap()), [0, 1, 1]);
     assert!(on_disk() < before / 2, "{} of {before} bytes", on_disk());
 }
