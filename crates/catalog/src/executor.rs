@@ -268,7 +268,11 @@ impl Executor {
     async fn carry_out(&self, Step { action, nodes, .. }: Step) -> Result<bool, Error> {
         match action {
             Action::Fetch(content) => self.copy(content, Some(nodes)).await?,
-            Action::Save(image) => self.copy(Content::Template(image), None).await?,
+            Action::Save(image) => match self.copy(Content::Template(image.clone()), None).await {
+                // Nothing else repairs a cached image.
+                Err(_) if !nodes.is_empty() => self.copy(Content::Template(image), Some(nodes)).await?,
+                saved => saved?,
+            },
             Action::FetchOutputs(groups) => {
                 let jobs: Vec<File> = groups.iter().map(|group| File::Outputs(group.job)).collect();
                 self.unfinished.lock().extend(jobs.iter().cloned());

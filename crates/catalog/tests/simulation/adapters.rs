@@ -59,11 +59,14 @@ impl Origin for FromPeers {
             let is_holder = state.images.get(&key).is_some_and(|image| image.holders.contains_key(&own.node));
             if is_holder || Catalog::of(&state).may_copy(&key, own.node) {
                 let hold = source.store.hold(tenant).map_err(|error| error.to_string())?;
-                wanted.iter().filter_map(|wanted| hold.get(wanted.digest).ok().flatten()).for_each(|blob| deliver(&blob));
-                return Ok(());
+                let blobs: Option<Vec<Vec<u8>>> = wanted.iter().map(|wanted| hold.get(wanted.digest).ok().flatten()).collect();
+                if let Some(blobs) = blobs {
+                    blobs.iter().for_each(|blob| deliver(blob));
+                    return Ok(());
+                }
             }
         }
-        Err("no source can be reached".to_owned())
+        Err("no source that can be reached has the image".to_owned())
     }
 }
 
@@ -134,7 +137,10 @@ impl Adapter {
         Box::pin(async move {
             let process = process.ok_or_else(|| failed("the node has stopped"))?;
             process.world.pause(ms_max).await;
-            if process.is_alive() { work(&process) } else { Err(failed("the node has stopped")) }
+            if !process.is_alive() {
+                return Err(failed("the node has stopped"));
+            }
+            work(&process).inspect_err(|error| process.world.event("failure", process.host, error))
         })
     }
 }
@@ -225,6 +231,9 @@ impl Storage for Adapter {
     fn save(&self, image: NamedImage) -> Reply<'_, ()> {
         self.after(200, move |process| {
             let cached = process.cached.lock().get(&image.key()).cloned().ok_or_else(|| failed("the image is not cached"))?;
+            if image.digest.to_string().ends_with(|digit: char| digit < '8') {
+                return Err(failed("the cached image is corrupt"));
+            }
             if !process.has(&image) {
                 cached.save_as(&image.name).map_err(failed)?;
                 process.world.event("save", process.host, &image.name);

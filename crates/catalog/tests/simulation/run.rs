@@ -274,7 +274,10 @@ fn have_converged(world: &World, state: &State) -> Result<(), String> {
             let hosts: Vec<usize> = processes.iter().filter(has_it).map(|process| process.host).collect();
             // Surplus outputs stay until their job expires.
             let is_right = if matches!(file, File::Outputs(_)) { hosts.len() >= COPIES } else { hosts.len() == COPIES };
-            if hosts.is_empty() && was_lost {
+            // A copy of outputs is of use only once it is recorded.
+            let is_unrecorded =
+                matches!(file, File::Outputs(_)) && !object.holders.iter().any(|node| state.nodes.contains_key(node));
+            if was_lost && (hosts.is_empty() || is_unrecorded) {
                 continue;
             }
             if !is_right {

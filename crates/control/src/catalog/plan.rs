@@ -58,7 +58,7 @@ pub enum Action {
     FetchOutputs(Vec<OutputGroup>),
     /// Send a paused machine to the first of the step's nodes that takes it. Older releases do not fetch one by themselves.
     Send(MachineId),
-    /// Give a template that the node has cached its name in the store.
+    /// Give a template that the node has cached its name in the store. If that fails, copy it from the step's nodes.
     Save(NamedImage),
     /// Fetch the lost parts of an image.
     Repair(NamedImage),
@@ -201,7 +201,7 @@ impl Planner<'_> {
     fn missing(&mut self, object: &Object, image: &NamedImage, placement: &Placement) {
         let delay = match object.content {
             Content::Template(_) if self.catalog.must_save(object, &placement.keepers, self.id) => {
-                return self.add(Action::Save(image.clone()), Vec::new(), self.delay);
+                return self.add(Action::Save(image.clone()), self.sources(object), self.delay);
             }
             Content::Template(_) => self.copy_delay(object, placement).map(|delay| delay + self.delay),
             _ if object.holders.contains(&self.id) => Some(Duration::ZERO),
