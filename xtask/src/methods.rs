@@ -11,7 +11,7 @@ use syn::visit::{self, Visit};
 const CRATES: &[&str] = &["consensus", "catalog", "coordinator"];
 const METHODS_MAX: usize = 60;
 /// The types that have more methods, with their limits. These may only shrink.
-const TOO_LARGE: &[(&str, usize)] = &[("Operations", 999)];
+const TOO_LARGE: &[(&str, usize)] = &[("Operations", 360)];
 
 pub(crate) fn complaints(root: &Path) -> Result<Vec<String>> {
     let mut complaints = Vec::new();

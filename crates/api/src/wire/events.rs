@@ -7,7 +7,7 @@ use types::{MachineId, NodeId};
 use utoipa::{IntoParams, ToSchema};
 use uuid::Uuid;
 
-use super::machine::{Lifecycle, known_lifecycle};
+use super::lifecycle::{Lifecycle, known_lifecycle};
 
 /// Type of the event that reports a gap in the stream.
 pub const MISSED: &str = "events.missed";

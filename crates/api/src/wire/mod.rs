@@ -11,6 +11,7 @@ mod events;
 mod fork;
 mod history;
 mod jobs;
+mod lifecycle;
 mod machine;
 mod programs;
 mod push;
@@ -41,9 +42,8 @@ pub use jobs::{
     Inputs, JobAnswer, JobHere, JobOnNode, JobRequest, JobRow, JobSpread, JobsAnswer, LogQuery, ResultsQuery, TaskAnswer,
     TaskCounts, TaskFrom, TaskLog, TaskOf, TaskResult, TaskRun, Work,
 };
-pub use machine::{
-    EndedBecause, Lifecycle, LifetimeRequest, Listed, Machine, MachineAnswer, MachinesAnswer, MachinesQuery, State,
-};
+pub use lifecycle::Lifecycle;
+pub use machine::{EndedBecause, LifetimeRequest, Listed, Machine, MachineAnswer, MachinesAnswer, MachinesQuery, State};
 pub use programs::{
     DirectoryAnswer, Encoding, EvalAnswer, EvalRequest, ExecAnswer, ExecRequest, FileEntry, FileQuery, OutputEvent,
     TerminalControl, TerminalQuery,

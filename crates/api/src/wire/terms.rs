@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use types::{MachineId, NodeId};
 use utoipa::ToSchema;
 
-use super::machine::{Lifecycle, known_lifecycle};
+use super::lifecycle::{Lifecycle, known_lifecycle};
 
 /// Labels, lifetime, rate limits, volumes and network rules of machines. They survive a pause. A branch inherits the rate
 /// limits and the allow and deny lists that its request does not name.
