@@ -47,7 +47,7 @@ fn template_survives_the_loss_of_its_node_and_is_copied_again() {
     });
     cluster.node(1).json(&["store", "gc", "--on", "node-0"]);
     assert_eq!([0, 1, 2].map(|host| stored(&cluster, host).names().len()), [0, 1, 1], "the surplus copy is trimmed");
-    cluster.node(0).json(&["fork", "warm", "--verify", "--on", "node-0"]);
+    cluster.node(0).json(&["fork", "warm", "--on", "node-0"]);
     cluster.node(1).json(&["template", "rm", "warm"]);
     eventually("every copy is removed", || (0..3).all(|host| stored(&cluster, host).names().is_empty()));
 }

@@ -116,6 +116,8 @@ fn drain_and_removal_name_the_jobs_whose_last_outputs_a_node_has() {
     node.json(&["node", "drain", "node-0"]);
     let id = submit_ok(node, &job(2, &["sleep", "1"]));
     ended(node, &id);
+    // No node is open to take the outputs, or the template.
+    node.json(&["template", "rm", "warm"]);
     let revoked = node.cli(&["node", "revoke", "node-2"]);
     assert!(revoked.code == Some(0) && !revoked.err.contains(&id), "{revoked:?}");
     let draining = node.cli(&["node", "drain", "node-1"]);
