@@ -61,6 +61,9 @@ use token::JoinToken;
 
 /// Timeout after which a request fails for lack of a quorum.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time for which a request waits for a new node to register.
+const FIRST_REGISTRATION_TIMEOUT: Duration = Duration::from_secs(5);
+const REGISTRATION_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Timeout for receiving a message from another member, which may be a whole snapshot.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of read permissions that [`Membership::lend`] remembers. The oldest permission is evicted first.
@@ -277,9 +280,20 @@ impl Membership {
 
     /// Like [`Self::propose`], but `None` means that the command has no idempotency key.
     pub(crate) async fn propose_with(&self, key: Option<Uuid>, command: Command) -> Result<Answer, ClusterError> {
+        if matches!(command, Command::AddImage { .. } | Command::Volume { .. }) {
+            self.wait_for_first_registration().await;
+        }
         match self.consensus.propose(key.map(Key), command, self.timing.stretch(REQUEST_TIMEOUT)).await? {
             Answer::Refused(refusal) => Err(refusal.into()),
             answer => Ok(answer),
+        }
+    }
+
+    /// A new node serves requests a moment before it has registered, and the cluster refuses the files of an unknown node.
+    async fn wait_for_first_registration(&self) {
+        let until = Instant::now() + self.timing.stretch(FIRST_REGISTRATION_TIMEOUT);
+        while !self.consensus.stale().nodes.contains_key(&self.node) && Instant::now() < until {
+            tokio::time::sleep(REGISTRATION_POLL_INTERVAL).await;
         }
     }
 
