@@ -180,7 +180,7 @@ fn real_template_and_paused_machine_outlive_their_only_node() {
     cluster.crash(1);
     let node = cluster.node(0);
     node.json(&["node", "uncordon", "node-0"]);
-    in_time("both are restored", || node.log().matches("restored from the bucket").count() >= 2);
-    node.json(&["resume", &machine]);
+    // Only the bucket can supply them.
+    in_time("the machine can be resumed", || node.cli(&["resume", &machine]).code == Some(0));
     in_time("the template can be forked", || node.cli(&["fork", "probe", "--on", "node-0"]).code == Some(0));
 }
