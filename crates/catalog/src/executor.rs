@@ -49,10 +49,10 @@ pub struct Executor {
     unfinished: Mutex<BTreeSet<File>>,
 }
 
-/// What [`Executor::sweep`] does beside deleting removed files and trimming.
+/// Mode of [`Executor::sweep`], which always deletes removed files and trims surplus copies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sweep {
-    /// Nothing.
+    /// It leaves the files that the cluster does not know.
     Known,
     /// It also deletes the files that the cluster does not know.
     Unknown,

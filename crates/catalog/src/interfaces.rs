@@ -1,4 +1,4 @@
-//! What the executor needs from its node.
+//! The executor's interfaces to the log, the store and other nodes.
 
 use std::fmt;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ pub type Reply<'a, T> = BoxFuture<'a, Result<T, Error>>;
 pub struct Error {
     /// The cause.
     pub message: String,
-    /// What an operator can do about it.
+    /// Suggested remedy for the operator.
     pub remedy: String,
 }
 

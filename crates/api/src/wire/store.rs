@@ -154,7 +154,7 @@ pub struct StoredObject {
     /// Size of its data in bytes, before sharing and compression; `null` for outputs, and for machines that an earlier version has
     /// paused.
     pub size_bytes: Option<u64>,
-    /// What keeps it alive.
+    /// References to the object. It is deleted when the last one is gone.
     pub references: Vec<ObjectReference>,
     /// Names of the nodes that have all of it and are not lost. For a template, this includes the nodes that only cache it.
     pub nodes: Vec<String>,

@@ -44,7 +44,7 @@ pub struct Object {
     pub content: Content,
     /// Size of the data in bytes, before sharing and compression, if the state has it.
     pub bytes: Option<u64>,
-    /// What keeps the object alive. Empty only for the image of a checkpoint that is being made or has been dropped.
+    /// References to the object. Empty only for the image of a checkpoint that is being made or has been dropped.
     pub references: Vec<Reference>,
     /// The nodes that the state lists with all of the data, by their current IDs, in the order in which they are preferred.
     pub holders: Vec<NodeId>,

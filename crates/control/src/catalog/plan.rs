@@ -89,7 +89,7 @@ pub struct Step {
     pub delay: Duration,
 }
 
-/// What happens to a file that the catalog does not list, and why.
+/// Treatment of a file that the catalog does not list, with its reason.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Disposal {
     /// Delete it: its object was removed or has expired, or was never recorded.

@@ -32,7 +32,7 @@ const FILE: &str = "jobs.redb";
 const CACHE_BYTES: usize = 16 << 20;
 /// Disk space that is left free for other uses. A node that cannot write its Raft log drops out of its cluster.
 const RESERVE_BYTES: u64 = 64 << 20;
-/// How long a payload is kept that no job refers to: it is stored before its job is submitted.
+/// Retention of a payload that no job refers to. A payload is stored before its job is submitted.
 const UNKNOWN_RETENTION: Duration = Duration::from_mins(10);
 /// How long the payload of a removed job is kept: a job with the same payload may be about to be submitted.
 const RELEASED_RETENTION: Duration = Duration::from_secs(45);

@@ -16,7 +16,7 @@ use crate::jobs::payload::OUTPUT_BYTES_MAX;
 use crate::member::Membership;
 use crate::outputs::{Attempt, Store, Told, blocking};
 
-/// How long a node that did not respond is left out of further requests for outputs.
+/// Backoff before a node that did not respond is asked for outputs again.
 const UNRESPONSIVE_BACKOFF: Duration = Duration::from_secs(10);
 /// Timeout for a request for outputs. Allows an extra second per MiB of [`ANSWER_BYTES`], since links can be slow.
 const OUTPUTS_TIMEOUT: Duration = REQUEST_TIMEOUT.saturating_add(Duration::from_secs(ANSWER_BYTES as u64 >> 20));
