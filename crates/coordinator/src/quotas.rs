@@ -11,6 +11,7 @@
 //!
 //! A node publishes what it wants before it reads the others, so of two concurrent requests at least one sees the other.
 
+use crate::member::peers::{Call, Message};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,7 +19,6 @@ use std::time::{Duration, Instant};
 use control::quota::{Amounts, Exceeded};
 use control::state::format::WITH_TENANTS;
 use control::state::{Life, Quota, Resources};
-use hyper::Method;
 use node::Host;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -28,8 +28,6 @@ use uuid::Uuid;
 use crate::member::Membership;
 use crate::outputs;
 
-/// API path at which nodes accept a [`Survey`].
-pub const SURVEY_PATH: &str = "/v1/between/quotas";
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time for which a request waits to see whether pending ones start.
 const CONTENTION_TIMEOUT: Duration = Duration::from_secs(3);
@@ -53,6 +51,11 @@ pub struct Quotas {
 pub struct Survey {
     tenant: Tenant,
     purpose: Purpose,
+}
+
+impl Message for Survey {
+    const PATH: &'static str = "/v1/between/quotas";
+    type Response = Report;
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -300,13 +303,12 @@ impl Quotas {
 
     /// Returns the reports of the other nodes. One that does not respond counts with what it last held, until it is lost.
     pub(crate) async fn survey(&self, tenant: &Tenant, purpose: Purpose) -> Vec<(NodeId, Report)> {
-        let (state, survey) = (self.member.consensus.stale(), Survey { tenant: tenant.clone(), purpose });
-        let (state, survey, timeout) = (&*state, &survey, self.member.timing.stretch(SURVEY_TIMEOUT));
+        let state = &self.member.consensus.stale();
+        let call = &Call::of(&Survey { tenant: tenant.clone(), purpose });
+        let timeout = self.member.timing.stretch(SURVEY_TIMEOUT);
         let ask = |node: NodeId| async move {
             let is_able = state.nodes.get(&node).is_some_and(|of| of.life == Life::Up && of.reads(WITH_TENANTS));
-            let request = self.member.request_json::<Report>(node, None, Method::POST, SURVEY_PATH, Some(survey));
-            let report = if is_able { tokio::time::timeout(timeout, request).await.ok() } else { None };
-            (node, report.and_then(|report| report.ok()?.ok()))
+            (node, if is_able { self.member.call(node, call, timeout).await.ok() } else { None })
         };
         let responses = futures_util::future::join_all(self.member.others().into_iter().map(ask)).await;
         let account = self.account(tenant);

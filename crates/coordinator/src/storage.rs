@@ -1,5 +1,6 @@
 //! Connects the catalog's executor to this node's log, store and outputs, and to the other nodes.
 
+use crate::member::peers::{Call, CallError, Message};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,7 +9,6 @@ use catalog::{Deletion, Error, Executor, LocalFile, Log, Peers, Reply, Storage};
 use control::catalog::{File, Kind, NamedImage};
 use control::state::{ImageKey, OutputGroup};
 use control::{Answer, Command, State};
-use hyper::Method;
 use node::engine::{EngineError, ErrorKind};
 use node::peers::HOLDERS_MAX;
 use node::{Host, NodeError, Service};
@@ -20,8 +20,6 @@ use crate::jobs::results::OutputReader;
 use crate::member::Membership;
 use crate::outputs::{self, blocking};
 
-/// API path at which a node confirms its copy of an image. The body is a [`ConfirmRequest`].
-pub const CONFIRM_PATH: &str = "/v1/between/copies";
 /// Timeout for another node to read its whole copy.
 const CONFIRM_TIMEOUT: Duration = Duration::from_mins(10);
 
@@ -32,6 +30,11 @@ pub struct ConfirmRequest {
     pub image: ImageKey,
     /// Its name in the store.
     pub name: types::Name,
+}
+
+impl Message for ConfirmRequest {
+    const PATH: &'static str = "/v1/between/copies";
+    type Response = bool;
 }
 
 /// Sends this node's copy of a paused machine to one of these nodes.
@@ -237,10 +240,10 @@ impl Peers for ThisNode {
     fn confirm_copy(&self, node: NodeId, image: NamedImage) -> Reply<'_, bool> {
         Box::pin(async move {
             let request = ConfirmRequest { image: image.key(), name: image.name.name };
-            let asking = self.member.request_json::<bool>(node, None, Method::POST, CONFIRM_PATH, Some(&request));
-            let timed_out =
-                |_| of_cluster(ClusterError::NoAnswer { node, detail: format!("timed out after {CONFIRM_TIMEOUT:?}") });
-            Ok(tokio::time::timeout(CONFIRM_TIMEOUT, asking).await.map_err(timed_out)?.map_err(of_cluster)? == Ok(true))
+            match self.member.call(node, &Call::of(&request), CONFIRM_TIMEOUT).await {
+                Err(CallError::Cluster(error)) => Err(of_cluster(error)),
+                confirmed => Ok(confirmed.unwrap_or(false)),
+            }
         })
     }
 

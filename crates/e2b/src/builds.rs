@@ -16,7 +16,7 @@ use coordinator::operations::builds::{BUILD_TIMEOUT, Frontend, Recipe};
 use coordinator::operations::tags::{DEFAULT_TAG, Kind, generate_name, generated_id, source_of};
 use coordinator::operations::users::Level;
 use futures_util::StreamExt;
-use node::stay::generate_secret;
+use node::settings::generate_secret;
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};

@@ -7,7 +7,7 @@ use api::wire::Egress;
 use axum::http::StatusCode;
 use coordinator::operations::node_choice::wants_internet;
 use coordinator::operations::whereabouts::Found;
-use node::stay::Record;
+use node::settings::Record;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use time::OffsetDateTime;

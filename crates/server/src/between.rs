@@ -3,21 +3,22 @@
 
 use ::node::NodeError;
 use ::node::events::{Page, Range};
-use ::node::stay::Record;
+use ::node::settings::Record;
 use api::wire::{JobHere, LogQuery};
 use axum::Json;
 use axum::extract::{Extension, Path, Request, State as Shared};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use control::state::JobId;
+use coordinator::jobs::calls::OutputsRequest;
 use coordinator::jobs::keeper::{Copies, MESSAGE_BYTES_MAX};
 use coordinator::jobs::payload::PAYLOAD_BYTES_MAX;
-use coordinator::jobs::results::Asked;
 use coordinator::member::forward::Forwarded;
-use coordinator::operations::history::HistoryOrder;
-use coordinator::operations::whereabouts::Order;
+use coordinator::member::peers::MachineRequest;
+use coordinator::operations::history::HistoryRequest;
 use coordinator::quotas::{Report, Survey};
 use coordinator::storage::ConfirmRequest;
+use coordinator::volumes::PublishRequest;
 use types::Digest;
 use uuid::Uuid;
 
@@ -41,7 +42,7 @@ pub(crate) async fn keep_outputs(
 /// Returns the stored outputs of task attempts.
 pub(crate) async fn read_outputs(Shared(app): Shared<App>, request: Request) -> Result<Vec<u8>, ApiError> {
     let bytes = read_large_body(request, app.limits().body_bytes_max).await?;
-    let asked: Asked = postcard::from_bytes(&bytes).map_err(|error| ApiError::bad_request(error.to_string()))?;
+    let asked: OutputsRequest = postcard::from_bytes(&bytes).map_err(|error| ApiError::bad_request(error.to_string()))?;
     let told = app.operations().stored_outputs(asked).await?;
     Ok(postcard::to_stdvec(&told).expect("serializing plain data cannot fail"))
 }
@@ -91,7 +92,7 @@ pub(crate) async fn task_output(
 pub(crate) async fn handle_order(
     Shared(app): Shared<App>,
     Extension(from): Extension<Forwarded>,
-    JsonBody(order): JsonBody<Order>,
+    JsonBody(order): JsonBody<MachineRequest>,
 ) -> Result<Json<Vec<Record>>, ApiError> {
     Ok(Json(app.operations().handle_order(from.node, order).await?))
 }
@@ -99,7 +100,7 @@ pub(crate) async fn handle_order(
 /// Performs a step of a diff, merge or move.
 pub(crate) async fn handle_history_order(
     Shared(app): Shared<App>,
-    JsonBody(order): JsonBody<HistoryOrder>,
+    JsonBody(order): JsonBody<HistoryRequest>,
 ) -> Result<Json<Option<Record>>, ApiError> {
     Ok(Json(app.operations().handle_history_order(order).await?))
 }
@@ -115,7 +116,10 @@ pub(crate) async fn events(Shared(app): Shared<App>, JsonBody(range): JsonBody<R
 }
 
 /// Publishes what this node's writer of a volume has flushed.
-pub(crate) async fn publish_volume(Shared(app): Shared<App>, JsonBody(name): JsonBody<String>) -> Result<Json<()>, ApiError> {
+pub(crate) async fn publish_volume(
+    Shared(app): Shared<App>,
+    JsonBody(PublishRequest(name)): JsonBody<PublishRequest>,
+) -> Result<Json<()>, ApiError> {
     Ok(Json(app.operations().publish_volume(&name).await?))
 }
 

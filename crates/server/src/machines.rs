@@ -10,7 +10,7 @@ use axum::extract::State as Shared;
 use axum::http::HeaderMap;
 use axum::{Extension, Json};
 use coordinator::member::forward::Forwarded;
-use coordinator::operations::fork::TIMEOUT_HEADER;
+use coordinator::member::peers::TIMEOUT_HEADER;
 use types::NodeId;
 
 use super::app::App;

@@ -7,6 +7,7 @@ use std::any::Any;
 use std::sync::{Arc, LazyLock};
 use std::time::Instant;
 
+use ::node::events::Range;
 use ::node::metrics;
 use api::Caller;
 use axum::extract::{MatchedPath, Request};
@@ -16,8 +17,11 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, any, get, post, put};
 use axum::{Extension, Router};
 use control::state::Level;
-use coordinator::operations::history::HISTORY_ORDERS;
-use coordinator::operations::whereabouts::ORDERS;
+use coordinator::member::peers::{MachineRequest, Message};
+use coordinator::operations::history::HistoryRequest;
+use coordinator::quotas::Survey;
+use coordinator::storage::ConfirmRequest;
+use coordinator::volumes::PublishRequest;
 use tower_http::catch_panic::CatchPanicLayer;
 use tracing::Instrument;
 use utoipa_axum::router::{OpenApiRouter, UtoipaMethodRouter};
@@ -135,12 +139,12 @@ fn declare_routes() -> Routes {
     routes.public(READ, routes!(openapi));
     routes.public(Need::Cluster, routes!(node::metrics));
 
-    routes.internal(Need::Node, Method::POST, ORDERS, post(between::handle_order));
-    routes.internal(Need::Node, Method::POST, HISTORY_ORDERS, post(between::handle_history_order));
-    routes.internal(Need::Node, Method::POST, coordinator::volumes::PUBLISH_PATH, post(between::publish_volume));
-    routes.internal(Need::Node, Method::POST, coordinator::storage::CONFIRM_PATH, post(between::confirm_copy));
-    routes.internal(Need::Node, Method::POST, coordinator::quotas::SURVEY_PATH, post(between::survey));
-    routes.internal(Need::Node, Method::POST, coordinator::operations::events::EVENTS_PATH, post(between::events));
+    routes.internal(Need::Node, Method::POST, MachineRequest::PATH, post(between::handle_order));
+    routes.internal(Need::Node, Method::POST, HistoryRequest::PATH, post(between::handle_history_order));
+    routes.internal(Need::Node, Method::POST, PublishRequest::PATH, post(between::publish_volume));
+    routes.internal(Need::Node, Method::POST, ConfirmRequest::PATH, post(between::confirm_copy));
+    routes.internal(Need::Node, Method::POST, Survey::PATH, post(between::survey));
+    routes.internal(Need::Node, Method::POST, Range::PATH, post(between::events));
     // This route accepts any HTTP method. Every method requires the rights declared here for POST.
     routes.internal(Need::Node, Method::POST, e2b::FORWARDED_PATH, any(between::gateway));
     routes.internal(Need::Node, Method::PUT, "/v1/between/outputs", put(between::keep_outputs));

@@ -1,6 +1,7 @@
 //! Stores task outputs durably, on this node and on a second node. Only then is a task reported as ended. If its output cannot
 //! be stored, the task runs again or fails with `OUTPUT_LOST`.
 
+use crate::jobs::calls;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -8,7 +9,6 @@ use bytes::Bytes;
 use control::command::Kept;
 use control::place::ZONE;
 use control::state::{Life, Outcome};
-use hyper::Method;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use types::{Guard, NodeId, Reason};
@@ -35,8 +35,6 @@ const REPLICATION_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum size of a message with outputs.
 pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
-/// API path at which nodes accept copies of other nodes' outputs.
-pub const PATH: &str = "/v1/between/outputs";
 
 /// A task that has run, or has failed to start.
 pub struct Finished {
@@ -195,17 +193,10 @@ impl Writer {
     }
 
     async fn send_copy(&self, other: NodeId, message: &Bytes) -> Result<(), String> {
-        let request = self.member.request_raw(other, None, Method::PUT, PATH, Some(message.clone()));
         let timeout =
             COPY_TIMEOUT + COPY_TIMEOUT_PER_MIB * u32::try_from(message.len() >> 20).expect("the size in MiB fits in u32");
-        match tokio::time::timeout(timeout, request).await {
-            Ok(Ok((status, _))) if status.is_success() => Ok(()),
-            Ok(Ok((status, bytes))) => {
-                Err(format!("node {other} responded with {status}: {}", String::from_utf8_lossy(&bytes)))
-            }
-            Ok(Err(error)) => Err(error.to_string()),
-            Err(_) => Err(format!("the request to node {other} timed out after {timeout:?}")),
-        }
+        let sent = self.member.call(other, &calls::store_outputs(message.clone()), timeout).await;
+        sent.map_err(|error| if error.status().is_some() { format!("node {other}: {error}") } else { error.to_string() })
     }
 }
 

@@ -19,6 +19,7 @@
 //! | [`payloads`] | replicates, fetches and caches payloads |
 //! | [`stopped`] | the rules for tasks that were stopped with their job |
 
+pub mod calls;
 pub mod collect;
 #[cfg(feature = "testing")]
 pub mod fuzzing;

@@ -1,5 +1,6 @@
 //! Replicates the payloads of new jobs, and fetches and caches payloads from other nodes.
 
+use crate::jobs::calls;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -9,7 +10,6 @@ use control::state::{JobSpec, Work};
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
-use hyper::Method;
 use parking_lot::{Mutex, MutexGuard};
 use thiserror::Error;
 use types::{Digest, NodeId};
@@ -20,8 +20,6 @@ use crate::jobs::payload::{Payload, PayloadError};
 use crate::member::Membership;
 use crate::outputs::{Store, StoreError, blocking};
 
-/// API path at which nodes read and write payloads. The payload's digest is appended.
-pub const PAYLOADS: &str = "/v1/between/payloads/";
 /// Timeout for fetching a payload in the second round, which retries the nodes that timed out in the first. It is long because
 /// the payload may be large, and the link slow.
 const SLOW_FETCH_TIMEOUT: Duration = Duration::from_secs(60);
@@ -149,22 +147,18 @@ impl Payloads {
             }
         }
         let mut requests: FuturesUnordered<_> = late.into_iter().map(|node| self.fetch_from(node, digest)).collect();
-        let first = async {
-            while let Some(payload) = requests.next().await {
-                if payload.is_some() {
-                    return payload;
-                }
+        while let Some(payload) = requests.next().await {
+            if payload.is_some() {
+                return payload;
             }
-            None
-        };
-        tokio::time::timeout(SLOW_FETCH_TIMEOUT, first).await.ok().flatten()
+        }
+        None
     }
 
     /// Gets a payload from a node, checks its digest, and stores it here.
     async fn fetch_from(&self, node: NodeId, digest: Digest) -> Option<Bytes> {
-        let path = format!("{PAYLOADS}{digest}");
-        let request = self.member.request_raw(node, None, Method::GET, &path, None);
-        let (_, bytes) = request.await.ok().filter(|(status, bytes)| status.is_success() && Digest::of(bytes) == digest)?;
+        let response = self.member.call(node, &calls::read_payload(digest), SLOW_FETCH_TIMEOUT).await;
+        let bytes = response.ok().filter(|bytes| Digest::of(bytes) == digest)?;
         let (store, kept) = (Arc::clone(&self.store), bytes.clone());
         // Failing to store the payload is harmless: it is fetched again when it is next needed.
         let kept = blocking(move || store.put_payload(&kept)).await;
@@ -186,13 +180,11 @@ impl Payloads {
             // Send the payload only to voters. Learners fetch the payload when they run one of the job's tasks.
             let requests = voters.iter().filter(|node| **node != own).map(|node| {
                 let (member, payload, node) = (Arc::clone(&self.member), payload.clone(), *node);
-                let path = format!("{PAYLOADS}{digest}");
                 // Send in a background task, so that the remaining transfers continue after a majority of voters has the
                 // payload.
-                tokio::spawn(async move {
-                    let request = member.request_raw(node, None, Method::PUT, &path, Some(payload)).await;
-                    request.is_ok_and(|(status, _)| status.is_success())
-                })
+                tokio::spawn(
+                    async move { member.call(node, &calls::store_payload(digest, payload), Duration::MAX).await.is_ok() },
+                )
             });
             let mut requests: FuturesUnordered<_> = requests.collect();
             let until = tokio::time::Instant::now() + REPLICATION_TIMEOUT;

@@ -11,7 +11,6 @@ use base64::prelude::BASE64_STANDARD;
 use control::State;
 use control::state::{Job, JobId, Life, Outcome, Output, OutputGroup, Task};
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 use types::{Epoch, NodeId, Reason};
 
 use super::payload::Payload;
@@ -19,24 +18,13 @@ use super::stopped;
 use super::tasks::Tasks;
 use crate::member::Membership;
 use crate::member::placing::name_of;
-use crate::outputs::{Attempt, Record, Store, Told};
+use crate::outputs::{Attempt, OutputsResponse, Record, Store};
 use api::wire::{TaskResult, TaskRun};
 
 pub(crate) use reader::OutputReader;
 
-/// API path at which a node serves outputs to other nodes.
-pub const OUTPUTS: &str = "/v1/between/outputs/read";
 /// Maximum size of the outputs in one response, unless a single output is larger.
 pub const ANSWER_BYTES: usize = 8 << 20;
-
-/// A request for outputs.
-#[derive(Serialize, Deserialize)]
-pub struct Asked {
-    /// The attempts whose outputs are requested.
-    pub tries: Vec<Attempt>,
-    /// Whether to include their files.
-    pub with_files: bool,
-}
 
 /// Reads task outputs from this node or from other nodes.
 #[derive(Clone)]
@@ -158,7 +146,7 @@ impl Results {
 
 /// Returns the tasks whose records did not fit into a node's response. `tries` lists the requested attempts, in order. If the
 /// response is truncated, the node may still have the attempts that follow its last record.
-fn omitted_tasks<'a>(tries: &'a [Attempt], response: &Told) -> impl Iterator<Item = u32> + use<'a> {
+fn omitted_tasks<'a>(tries: &'a [Attempt], response: &OutputsResponse) -> impl Iterator<Item = u32> + use<'a> {
     let last = response.records.last().filter(|_| response.is_cut).map(|(of, _)| *of);
     let from = last.and_then(|last| tries.iter().position(|of| *of == last)).map_or(tries.len(), |last| last + 1);
     tries[from..].iter().map(|of| of.task)
@@ -241,7 +229,7 @@ mod tests {
         let tries = [7, 8, 9, 1, 2].map(of);
         let response = |tasks: &[u32], is_cut| {
             let record = || Record::ended(Outcome::Exited(0), None, 0, 0);
-            Told { records: tasks.iter().map(|task| (of(*task), record())).collect(), is_cut }
+            OutputsResponse { records: tasks.iter().map(|task| (of(*task), record())).collect(), is_cut }
         };
         let left = |response| omitted_tasks(&tries, &response).collect::<Vec<_>>();
         assert_eq!(left(response(&[7, 8], true)), [9, 1, 2]);

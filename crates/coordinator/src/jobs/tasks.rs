@@ -69,7 +69,7 @@ struct LocalRun {
 
 /// One task attempt that the cluster has assigned to this node, with its output buffer and its cancellation signal.
 #[derive(Clone)]
-struct Order {
+struct Assignment {
     of: Attempt,
     attempt: u32,
     log: Arc<Log>,
@@ -150,14 +150,14 @@ impl Tasks {
 
     /// Fails those of the tasks in `orders` that have not started here.
     pub fn fail_unstarted(self: &Arc<Self>, orders: &[(JobId, u32, Epoch)], state: &State, reason: Reason, detail: String) {
-        let orders: Vec<Order> = self.accept(orders, state).into_values().flatten().collect();
+        let orders: Vec<Assignment> = self.accept(orders, state).into_values().flatten().collect();
         let tasks = Arc::clone(self);
         tokio::spawn(async move { tasks.fail(orders, reason, &detail, now_ms()).await });
     }
 
     /// Creates the local entries of the tasks that have none yet, and returns those tasks by job.
-    fn accept(&self, orders: &[(JobId, u32, Epoch)], state: &State) -> BTreeMap<JobId, Vec<Order>> {
-        let mut by_job: BTreeMap<JobId, Vec<Order>> = BTreeMap::new();
+    fn accept(&self, orders: &[(JobId, u32, Epoch)], state: &State) -> BTreeMap<JobId, Vec<Assignment>> {
+        let mut by_job: BTreeMap<JobId, Vec<Assignment>> = BTreeMap::new();
         let mut inner = self.lock();
         for (job, task, epoch) in orders {
             let Some(Task::Placed { attempt, .. }) = state.jobs.get(job).and_then(|job| job.tasks.get(*task)) else { continue };
@@ -166,7 +166,7 @@ impl Tasks {
             let log = Arc::<Log>::default();
             entry.insert(LocalRun { epoch: *epoch, ended: None, is_over: over, is_done: false, log: Arc::clone(&log) });
             let of = Attempt { job: *job, task: *task, epoch: *epoch, node: self.member.node() };
-            by_job.entry(*job).or_default().push(Order { of, attempt, log, is_over });
+            by_job.entry(*job).or_default().push(Assignment { of, attempt, log, is_over });
         }
         by_job
     }
@@ -230,7 +230,7 @@ impl Tasks {
         self.lock().here.retain(|job, _| state.jobs.contains_key(job));
     }
 
-    async fn run(self: Arc<Self>, spec: Arc<JobSpec>, orders: Vec<Order>, is_limited: bool) {
+    async fn run(self: Arc<Self>, spec: Arc<JobSpec>, orders: Vec<Assignment>, is_limited: bool) {
         // Fetch the payload and the volumes before taking a fork permit, so that a slow fetch does not block other batches.
         let prepared = match self.payloads.of(&spec).await {
             Ok(payload) => self.settings_of(&payload).await.map(|settings| (payload, settings)),
@@ -239,7 +239,7 @@ impl Tasks {
         let admitted = if is_limited { self.admit(&spec, &orders[0]).await } else { Ok(Permit::default()) };
         let prepared = prepared.and_then(|prepared| admitted.as_ref().map(|_| prepared).map_err(String::clone));
         let permit = self.forks.acquire().await.expect("the semaphore is never closed");
-        let (wanted, over): (Vec<Order>, Vec<Order>) = orders.into_iter().partition(|order| !*order.is_over.borrow());
+        let (wanted, over): (Vec<Assignment>, Vec<Assignment>) = orders.into_iter().partition(|order| !*order.is_over.borrow());
         over.iter().for_each(|order| self.drop_run(&order.of));
         if wanted.is_empty() {
             return;
@@ -289,7 +289,7 @@ impl Tasks {
     }
 
     /// Waits until the tenant's quota has room for a task, or the task is withdrawn.
-    async fn admit(&self, spec: &JobSpec, order: &Order) -> Result<Permit, String> {
+    async fn admit(&self, spec: &JobSpec, order: &Assignment) -> Result<Permit, String> {
         let (key, tenant, mut is_over) = (spec.image.clone(), &spec.image.tenant, order.is_over.clone());
         let sizing = self.host.work(move |service: &Service| Ok(service.images().image_of_key(&key)?.image.facts.class));
         let class = sizing.await.map_err(|error| error.to_string())?;
@@ -311,7 +311,7 @@ impl Tasks {
         Ok(settings)
     }
 
-    async fn fork(&self, batch: &Batch, count: usize, stay: MachineSettings) -> Result<(ForkReport, TaskFrom), NodeError> {
+    async fn fork(&self, batch: &Batch, count: usize, settings: MachineSettings) -> Result<(ForkReport, TaskFrom), NodeError> {
         let (key, limit_bytes, network) = (batch.key.clone(), batch.payload.limit_bytes, batch.payload.options.network);
         let forked = self.host.work(move |service: &Service| {
             let image = service.images().image_of_key(&key)?;
@@ -329,7 +329,7 @@ impl Tasks {
                 network,
                 tenant: Some(key.tenant),
                 is_task: true,
-                stay,
+                settings,
             })?;
             Ok((report, from))
         });
@@ -337,7 +337,7 @@ impl Tasks {
         Ok((report, from))
     }
 
-    async fn fail(&self, orders: Vec<Order>, reason: Reason, detail: &str, began_ms: u64) {
+    async fn fail(&self, orders: Vec<Assignment>, reason: Reason, detail: &str, began_ms: u64) {
         for order in orders {
             tracing::debug!(job = %order.of.job, task = order.of.task, %reason, detail, "cannot run a task");
             if *order.is_over.borrow() {

@@ -15,15 +15,13 @@ use futures_util::future::BoxFuture;
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
-use hyper::{Method, Request, Response, StatusCode, header};
+use hyper::{Request, Response, StatusCode, header};
 use hyper_util::rt::TokioIo;
 use identity::{Peer, Role};
 use node::peers::Stream;
 use pages::client::ServiceLink;
 use pages::server::{RecvStream, SendStream, Streams};
 use parking_lot::Mutex;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 use tokio::runtime::Handle;
 use types::NodeId;
 
@@ -145,55 +143,6 @@ impl Membership {
             let sent = send_on(tokio::io::join(receive, send), request).await;
             sent.map_err(|error| ClusterError::NoAnswer { node, detail: error.to_string() })
         })
-    }
-
-    /// Sends a request on behalf of a caller, or of this node if there is none, and reads the whole response.
-    ///
-    /// # Errors
-    /// Fails if the node is unknown or unreachable, or does not respond.
-    pub async fn request_raw(
-        &self,
-        node: NodeId,
-        caller: Option<&Caller>,
-        method: Method,
-        path: &str,
-        body: Option<Bytes>,
-    ) -> Result<(StatusCode, Bytes), ClusterError> {
-        let mut request = Request::builder().method(method).uri(path);
-        if let Some(caller) = caller {
-            request = request.header(CALLER, caller.header());
-        }
-        self.ask(node, request.body(whole(body.unwrap_or_default())).expect("the path is percent-encoded")).await
-    }
-
-    /// Sends a request to a node, and reads the whole response.
-    ///
-    /// # Errors
-    /// Fails if the node is unknown or unreachable, or does not respond.
-    pub async fn ask(&self, node: NodeId, request: Request<Body>) -> Result<(StatusCode, Bytes), ClusterError> {
-        let read = read_whole(self.send(node, request).await?).await;
-        read.map_err(|error| ClusterError::NoAnswer { node, detail: error.to_string() })
-    }
-
-    /// Like [`Self::request_raw`], but with JSON. The inner `Err` has the status and body of an error response.
-    ///
-    /// # Errors
-    /// Fails if there is no response, or if it cannot be parsed.
-    pub async fn request_json<T: DeserializeOwned>(
-        &self,
-        node: NodeId,
-        caller: Option<&Caller>,
-        method: Method,
-        path: &str,
-        body: Option<&impl Serialize>,
-    ) -> Result<Result<T, (StatusCode, Bytes)>, ClusterError> {
-        let body = body.map(|body| serde_json::to_vec(body).expect("requests serialize to JSON").into());
-        let (status, bytes) = self.request_raw(node, caller, method, path, body).await?;
-        if !status.is_success() {
-            return Ok(Err((status, bytes)));
-        }
-        let value = serde_json::from_slice(&bytes);
-        value.map(Ok).map_err(|error| ClusterError::NoAnswer { node, detail: format!("invalid response: {error}") })
     }
 
     /// Returns the other nodes, except those that are lost.

@@ -1,11 +1,12 @@
 //! Finds the node of a machine by asking all other nodes.
 
+use crate::member::peers;
 use std::time::Duration;
 
-use api::{Caller, segment};
+use api::Caller;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use hyper::{Method, StatusCode};
+use hyper::StatusCode;
 use tokio::time::{Instant, timeout_at};
 use types::NodeId;
 
@@ -25,20 +26,21 @@ impl Membership {
     /// [`ClusterError::AmbiguousMachine`] if several nodes have a match, and [`ClusterError::MachineUnreachable`] if none has
     /// and a node has not responded.
     pub async fn locate(&self, machine: &str, caller: &Caller) -> Result<Option<NodeId>, ClusterError> {
-        let (path, mut silent) = (&format!("/v1/machines/{}", segment(machine)), self.others());
-        let lookup = |node| async move { (node, self.request_raw(node, Some(caller), Method::GET, path, None).await) };
+        let call = &peers::machine(machine).by(caller).ignoring_response();
+        let mut silent = self.others();
+        let lookup = |node| async move { (node, self.call(node, call, Duration::MAX).await) };
         let mut lookups: FuturesUnordered<_> = silent.iter().copied().map(lookup).collect();
         let (mut found, mut deadline) = (Vec::new(), Instant::now() + self.timing.stretch(TIMEOUT));
         while let Ok(Some((node, response))) = timeout_at(deadline, lookups.next()).await {
-            match response.map(|(status, _)| status) {
-                Ok(status) if status.is_success() || status == StatusCode::CONFLICT => {
+            match response.map_or_else(|error| error.status(), |()| Some(StatusCode::OK)) {
+                Some(StatusCode::OK | StatusCode::CONFLICT) => {
                     found.push(node);
                     deadline = deadline.min(Instant::now() + self.timing.stretch(AMBIGUITY_TIMEOUT));
                 }
-                Ok(status) if status.is_client_error() && status != StatusCode::TOO_MANY_REQUESTS => {
+                Some(status) if status.is_client_error() && status != StatusCode::TOO_MANY_REQUESTS => {
                     silent.retain(|other| *other != node);
                 }
-                Ok(_) | Err(_) => {}
+                _ => {}
             }
         }
         let given = || format!("{machine:.64}");

@@ -25,6 +25,7 @@ pub mod files;
 pub mod forward;
 pub mod join;
 mod locate;
+pub mod peers;
 pub mod placing;
 pub mod repair;
 pub mod seal;

@@ -3,15 +3,15 @@
 //! The names `app` and `app.v2` form one template, `app`, with the tags `default` and `v2`. Each image that they point at is one of
 //! its builds.
 
+use crate::member::peers;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use api::Caller;
-use api::wire::{Image, ImagesAnswer};
+use api::wire::Image;
 use control::State;
 use control::catalog::Kind;
 use control::state::ImageKey;
-use hyper::Method;
 use types::{Digest, FullName, Name, NodeId, Tenant};
 use uuid::Uuid;
 
@@ -95,15 +95,11 @@ impl Operations {
         if node == self.node_id() {
             return Ok(self.list_images(caller).await?.images);
         }
-        let request = self.member()?.request_json::<ImagesAnswer>(node, Some(caller), Method::GET, "/v1/images", None::<&()>);
-        let cause = match tokio::time::timeout(DESCRIBE_TIMEOUT, request).await {
-            Ok(Ok(Ok(response))) => return Ok(response.images),
-            Ok(Ok(Err((status, _)))) => status.to_string(),
-            Ok(Err(error)) => error.to_string(),
-            Err(timeout) => timeout.to_string(),
-        };
-        tracing::warn!(%node, %cause, "cannot list another node's images; its templates are listed without sizes");
-        Ok(Vec::new())
+        let response = self.member()?.call(node, &peers::images().by(caller), DESCRIBE_TIMEOUT).await;
+        Ok(response.map(|response| response.images).unwrap_or_else(|error| {
+            tracing::warn!(%node, %error, "cannot list another node's images; its templates are listed without sizes");
+            Vec::new()
+        }))
     }
 }
 

@@ -1,6 +1,7 @@
 //! Sends the image of a paused machine to another node, for requests that must wait for the copy: a pause, and a resume on a
 //! node without one. Copies that are lost later are replaced by the catalog.
 
+use crate::member::peers::{Call, MachineRequest, TRANSFER_TIMEOUT};
 use std::time::Duration;
 
 use catalog::Scope;
@@ -8,8 +9,7 @@ use control::catalog::{NamedImage, names};
 use control::state::{ImageKey, PauseStep};
 use types::{MachineId, NodeId};
 
-use super::paused::{TRANSFER_TIMEOUT, entry};
-use super::whereabouts::Order;
+use super::paused::entry;
 use super::{OperationError, Operations};
 use crate::error::ClusterError;
 use crate::storage::fetch_image;
@@ -31,15 +31,12 @@ impl Operations {
         let mut outcome = Ok(None);
         for node in to.into_iter().take(CANDIDATES_MAX) {
             self.member()?.lend(node, image.clone());
-            outcome = tokio::select! {
-                kept = self.order_other(node, Order::Keep(id, image.clone()), TRANSFER_TIMEOUT) => kept.map(|_| Some(node)),
-                silent = self.until_down(node) => Err(silent.into()),
-            };
+            outcome = self.member()?.call_while_up(node, &MachineRequest::Keep(id, image.clone())).await.map(|_| Some(node));
             if outcome.is_ok() {
                 break;
             }
         }
-        outcome
+        Ok(outcome?)
     }
 
     /// Copies the file of a paused machine from this node to one of the nodes in `to`.
@@ -60,11 +57,12 @@ impl Operations {
     /// Tells a node that it may delete its copy as soon as the cluster's state does not list the machine. Without this message the
     /// node keeps the file for several minutes.
     pub(super) fn send_decided(&self, id: MachineId, image: &ImageKey, node: NodeId) {
-        let (own, image) = (self.clone(), image.clone());
+        let Ok(member) = self.member().cloned() else { return };
+        let call = Call::of(&MachineRequest::Decided(id, image.clone()));
         tokio::spawn(async move {
             // Retry on failure: if the request is lost, the other node keeps an obsolete file for minutes.
             for _ in 0..DECIDED_ATTEMPTS {
-                if own.order_other(node, Order::Decided(id, image.clone()), DECIDED_TIMEOUT).await.is_ok() {
+                if member.call(node, &call, DECIDED_TIMEOUT).await.is_ok() {
                     return;
                 }
                 tokio::time::sleep(DECIDED_RETRY_DELAY).await;

@@ -1,5 +1,6 @@
 //! Error type of operations.
 
+use crate::member::peers::CallError;
 use api::wire::{ErrorBody, Failure};
 use api::{Denied, ErrorCode};
 use node::NodeError;
@@ -160,6 +161,15 @@ pub fn is_out_of_capacity(code: &str) -> bool {
 
 fn reason_of(code: &str) -> Option<Reason> {
     Reason::ALL.into_iter().find(|reason| reason.code() == code)
+}
+
+impl From<CallError> for OperationError {
+    fn from(error: CallError) -> Self {
+        match error {
+            CallError::Cluster(error) => error.into(),
+            CallError::Remote { node, error, .. } => Self::Elsewhere(Box::new(error.of(format!("node {node}")))),
+        }
+    }
 }
 
 impl From<VolumeError> for OperationError {

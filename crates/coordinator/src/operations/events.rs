@@ -2,6 +2,7 @@
 //!
 //! A reader asks every node for the events up to the present, and emits them in the order of their times. Nothing is queued for it.
 
+use crate::member::peers::Call;
 use std::collections::HashMap;
 use std::fmt;
 use std::time::Duration;
@@ -9,15 +10,12 @@ use std::time::Duration;
 use api::wire::{ClusterEvent, EventsQuery, MISSED};
 use api::{Caller, ErrorCode};
 use control::state::Life;
-use hyper::Method;
 use node::events::{EventLog, Page, Range};
 use types::NodeId;
 
 use super::{OperationError, Operations};
 use crate::member::placing::name_of;
 
-/// API path at which nodes accept a [`Range`].
-pub const EVENTS_PATH: &str = "/v1/between/events";
 const TYPES: &str = "machine.started machine.ended machine.paused machine.resumed machine.moved machine.replaced build.started \
     build.finished build.failed template.created template.removed job.submitted job.finished node.up node.suspect node.lost \
     node.cordoned node.draining node.removed events.missed";
@@ -117,9 +115,9 @@ impl Operations {
         let Ok(member) = self.member() else { return pages };
         let ask = |node: NodeId| async move {
             let is_up = member.consensus.stale().nodes.get(&node).is_some_and(|of| of.life == Life::Up);
-            let request = member.request_json::<Page>(node, None, Method::POST, EVENTS_PATH, Some(range));
-            let page = if is_up { tokio::time::timeout(member.timing.stretch(PAGE_TIMEOUT), request).await.ok() } else { None };
-            (node, page.and_then(|page| page.ok()?.ok()).inspect(|page| _ = self.event_log().advance(page.clock_us)))
+            let timeout = member.timing.stretch(PAGE_TIMEOUT);
+            let page = if is_up { member.call(node, &Call::of(range), timeout).await.ok() } else { None };
+            (node, page.inspect(|page| _ = self.event_log().advance(page.clock_us)))
         };
         let others: Vec<NodeId> =
             member.consensus.stale().nodes.keys().copied().filter(|node| *node != self.node_id()).collect();

@@ -1,5 +1,6 @@
 //! Reads and writes of the data that members exchange: jobs, their outputs and payloads, and CPUID tables.
 
+use crate::jobs::calls::OutputsRequest;
 use std::sync::Arc;
 
 use api::Caller;
@@ -10,8 +11,8 @@ use types::Digest;
 use types::profile::CpuidEntry;
 
 use super::{OperationError, Operations};
-use crate::jobs::results::{ANSWER_BYTES, Asked};
-use crate::outputs::{Printed, Told, blocking};
+use crate::jobs::results::ANSWER_BYTES;
+use crate::outputs::{OutputsResponse, Printed, blocking};
 
 impl Operations {
     /// Describes a job, including each node's task counters for the job.
@@ -28,7 +29,7 @@ impl Operations {
     ///
     /// # Errors
     /// [`OperationError`] if the node is not in a cluster, or the store cannot be read.
-    pub async fn stored_outputs(&self, request: Asked) -> Result<Told, OperationError> {
+    pub async fn stored_outputs(&self, request: OutputsRequest) -> Result<OutputsResponse, OperationError> {
         let store = Arc::clone(&self.jobs()?.store);
         Ok(blocking(move || store.get(&request.tries, request.with_files, ANSWER_BYTES)).await?)
     }

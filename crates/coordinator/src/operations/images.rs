@@ -1,16 +1,14 @@
 //! Removes images, on whichever node they are.
 
+use crate::member::peers;
 use std::time::Duration;
 
-use api::wire::{ErrorAnswer, RemovedAnswer};
-use api::{Caller, Denied, segment};
+use api::{Caller, Denied};
 use control::state::{ImageKey, Level};
-use hyper::Method;
 use node::registry::{Image, Origin};
-use types::{FullName, NodeId};
+use types::FullName;
 
 use super::{OperationError, Operations};
-use crate::error::ClusterError;
 use crate::member::Membership;
 
 /// Timeout for another node to remove an image.
@@ -33,7 +31,7 @@ impl Operations {
             let member = self.member()?;
             let node = Membership::find(&member.consensus.stale(), on)?;
             if node != member.node() {
-                return remove_on(member, caller, node, &given).await;
+                return Ok(member.call(node, &peers::remove_image(&given).by(caller), REMOVE_TIMEOUT).await?.removed);
             }
         }
         let id = self.image_of(caller, given).await?;
@@ -71,15 +69,4 @@ impl Operations {
 
 fn is_admin(caller: &Caller) -> bool {
     caller.rights.as_ref().is_some_and(|rights| rights.level >= Level::Admin)
-}
-
-async fn remove_on(member: &Membership, caller: &Caller, node: NodeId, given: &str) -> Result<String, OperationError> {
-    let path = format!("/v1/images/{}", segment(given));
-    let request = member.request_json::<RemovedAnswer>(node, Some(caller), Method::DELETE, &path, None::<&()>);
-    let timed_out = || ClusterError::NoAnswer { node, detail: format!("timed out after {} s", REMOVE_TIMEOUT.as_secs()) };
-    let answer = tokio::time::timeout(REMOVE_TIMEOUT, request).await.map_err(|_| timed_out())??;
-    answer.map(|answer| answer.removed).map_err(|(status, bytes)| match serde_json::from_slice::<ErrorAnswer>(&bytes) {
-        Ok(response) => OperationError::Elsewhere(Box::new(response.error.of(format!("node {node}")))),
-        Err(_) => ClusterError::NodeUnreachable { node, detail: format!("unexpected HTTP status {status}") }.into(),
-    })
 }

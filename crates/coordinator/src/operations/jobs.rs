@@ -1,5 +1,6 @@
 //! Operations on whole jobs: submit, list, describe, cancel and remove.
 
+use crate::member::peers;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,7 +12,6 @@ use base64::prelude::BASE64_STANDARD;
 use control::command::{Command, Refusal};
 use control::place::{plan, wanted};
 use control::state::{self, About, Holder, ImageKey, Job, JobId, JobSpec, Outcome, Resources, Spread, State, Task, Work};
-use hyper::Method;
 use node::{MachineSettings, NodeError, ShortId};
 use types::{Digest, FullName, Guard, NodeId};
 use uuid::Uuid;
@@ -285,9 +285,7 @@ impl Operations {
         if node == member.node() {
             return self.local_job_counters(id).await.ok().flatten();
         }
-        let path = format!("/v1/between/jobs/{}", id.0);
-        let asked = member.request_json::<Option<JobHere>>(node, None, Method::GET, &path, None::<&()>);
-        tokio::time::timeout(COUNTERS_TIMEOUT, asked).await.ok()?.ok()?.ok()?
+        member.call(node, &peers::job_counters(id), COUNTERS_TIMEOUT).await.ok()?
     }
 
     /// Returns this node's counters for a job.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use api::Caller;
 use api::wire::{Egress, ExtentsAnswer, Image, ImagesAnswer, KillAnswer, KillRequest, MachineAnswer, Stored};
 use node::Service;
-use node::stay::lifetime;
+use node::settings::lifetime;
 use node::view::{self, machine_answer};
 use types::{FullName, ImageId, MachineId, Name};
 

@@ -1,12 +1,13 @@
 //! Finds, lists and kills machines, on whichever node they are.
 
+use crate::member::peers::{self, CallError};
+use api::wire::Failure;
 use std::collections::HashMap;
 use std::time::Duration;
 
 use api::Caller;
-use api::wire::{ErrorAnswer, KillAnswer, KillRequest, Listed, Machine, MachinesAnswer, State};
+use api::wire::{KillAnswer, KillRequest, Listed, Machine, MachinesAnswer, State};
 use futures_util::StreamExt;
-use hyper::Method;
 use node::registry;
 use node::service::{Service, check_count};
 use node::view::{failure, machine};
@@ -14,7 +15,6 @@ use types::{ImageId, NodeId};
 
 use super::relay::Location;
 use super::{OperationError, Operations};
-use crate::error::ClusterError;
 use crate::member::Membership;
 
 /// Timeout for other nodes to list their machines.
@@ -77,23 +77,10 @@ impl Operations {
         };
         let mut machines: Vec<Machine> = of(member.node(), here).collect();
         let mut unheard = Vec::new();
-        let state = match state {
-            Listed::All => "all",
-            Listed::Running => "running",
-            Listed::Ended => "ended",
-        };
-        let path = format!("/v1/machines?state={state}");
-        let asked = member.others().into_iter().map(|node| {
-            let path = path.clone();
-            async move {
-                let asking = member.request_json::<MachinesAnswer>(node, Some(caller), Method::GET, &path, None::<&()>);
-                (node, tokio::time::timeout(LIST_TIMEOUT, asking).await)
-            }
-        });
-        for (node, answer) in futures_util::future::join_all(asked).await {
-            match answer {
-                Ok(Ok(Ok(answer))) => machines.extend(of(node, answer.machines)),
-                _ => unheard.push(node),
+        for (node, response) in member.call_others(&peers::machines(state).by(caller), LIST_TIMEOUT).await {
+            match response {
+                Ok(response) => machines.extend(of(node, response.machines)),
+                Err(_) => unheard.push(node),
             }
         }
         machines.sort_by_key(|machine| machine.id);
@@ -117,30 +104,14 @@ impl Operations {
         caller: &Caller,
         request: KillRequest,
     ) -> Result<KillAnswer, OperationError> {
-        let others = member.others();
-        let ask = |node, request: KillRequest| async move {
-            let asking =
-                member.request_json::<KillAnswer>(node, Some(caller), Method::POST, "/v1/machines/kill", Some(&request));
-            let timed_out = || ClusterError::NoAnswer { node, detail: format!("timed out after {KILL_TIMEOUT:?}") };
-            tokio::time::timeout(KILL_TIMEOUT, asking).await.unwrap_or_else(|_| Err(timed_out()))
-        };
         if request.all {
-            let mut answer = self.kill_here(caller, request.clone()).await?;
-            let asked = others.into_iter().map(async |node| (node, ask(node, request.clone()).await));
-            for (node, there) in futures_util::future::join_all(asked).await {
-                match there {
-                    Ok(Ok(there)) => {
-                        answer.killed.extend(there.killed);
-                        answer.failures.extend(there.failures);
-                    }
-                    // The other node returned an error, so its machines may still be running. Report that as a failure.
-                    Ok(Err((status, bytes))) => {
-                        let unparsable = ClusterError::NoAnswer { node, detail: format!("unexpected HTTP status {status}") };
-                        let reported = serde_json::from_slice::<ErrorAnswer>(&bytes).map(|answer| answer.error);
-                        let error = reported.unwrap_or_else(|_| OperationError::from(unparsable).body());
-                        answer.failures.push(error.of(format!("machines of node {node}")));
-                    }
-                    Err(error) => answer.failures.push(OperationError::from(error).of(format!("machines of node {node}"))),
+            let call = peers::kill(&request).by(caller);
+            let mut answer = self.kill_here(caller, request).await?;
+            for (node, response) in member.call_others(&call, KILL_TIMEOUT).await {
+                match response {
+                    Ok(there) => extend(&mut answer, there),
+                    // The node's machines may still be running.
+                    Err(error) => answer.failures.push(failure_of(error, format!("machines of node {node}"))),
                 }
             }
             return Ok(answer);
@@ -152,47 +123,36 @@ impl Operations {
             self.host().run_read_only(move |service| Ok(ids.into_iter().partition(|id| is_remote(service, id)))).await?;
         let located = futures_util::stream::iter(away).map(async |id| {
             self.wait_for_move(&id).await;
-            let node = self.locate_or_paused(member, caller, &id).await;
-            let asked = match &node {
-                Ok(Location::Node(node)) => Some(ask(*node, KillRequest { ids: vec![id.clone()], all: false }).await),
-                _ => None,
+            let killing = async {
+                match self.locate_or_paused(member, caller, &id).await.map_err(|error| error.of(id.clone()))? {
+                    Location::Node(node) => {
+                        let call = peers::kill(&KillRequest { ids: vec![id.clone()], all: false }).by(caller);
+                        member.call(node, &call, KILL_TIMEOUT).await.map(Some).map_err(|error| failure_of(error, id.clone()))
+                    }
+                    Location::Paused(_) => {
+                        let killed = self.kill_paused(caller, &id).await.map_err(|error| error.of(id.clone()))?;
+                        Ok(killed.map(|id| KillAnswer { killed: vec![id], failures: Vec::new() }))
+                    }
+                    Location::Nowhere => Ok(None),
+                }
             };
-            (id, node, asked)
+            let outcome: Result<Option<KillAnswer>, Failure> = killing.await;
+            (id, outcome)
         });
-        let located: Vec<_> = located.buffer_unordered(LOCATE_CONCURRENCY).collect().await;
+        let outcomes: Vec<_> = located.buffer_unordered(LOCATE_CONCURRENCY).collect().await;
         let mut answer = KillAnswer { killed: Vec::new(), failures: Vec::new() };
         // Machines that no node has are passed to this node, which reports them as not found.
         let mut rest = here;
-        for (id, node, asked) in located {
-            match (node, asked) {
-                (Err(error), _) => answer.failures.push(error.of(id)),
-                (_, Some(Err(error))) => answer.failures.push(OperationError::from(error).of(id)),
-                (_, Some(Ok(Ok(there)))) => {
-                    answer.killed.extend(there.killed);
-                    answer.failures.extend(there.failures);
-                }
-                (_, Some(Ok(Err((status, bytes))))) => {
-                    let reported = serde_json::from_slice::<ErrorAnswer>(&bytes).map(|answer| answer.error);
-                    let unparsable = || {
-                        let detail = format!("unexpected HTTP status {status} from the machine's node");
-                        OperationError::from(ClusterError::NoAnswer { node: member.node(), detail }).body()
-                    };
-                    answer.failures.push(reported.unwrap_or_else(|_| unparsable()).of(id));
-                }
-                (Ok(Location::Nowhere), None) => rest.push(id),
-                (Ok(_), None) => match self.kill_paused(caller, &id).await {
-                    Ok(Some(killed)) => answer.killed.push(killed),
-                    Ok(None) => rest.push(id),
-                    Err(error) => answer.failures.push(error.of(id)),
-                },
+        for (id, outcome) in outcomes {
+            match outcome {
+                Ok(Some(there)) => extend(&mut answer, there),
+                Ok(None) => rest.push(id),
+                Err(failure) => answer.failures.push(failure),
             }
         }
         if !rest.is_empty() {
             match self.kill_here(caller, KillRequest { ids: rest, all: false }).await {
-                Ok(there) => {
-                    answer.killed.extend(there.killed);
-                    answer.failures.extend(there.failures);
-                }
+                Ok(here) => extend(&mut answer, here),
                 Err(error) if answer.killed.is_empty() && answer.failures.is_empty() => return Err(error),
                 Err(error) => answer.failures.push(error.of("the others".to_owned())),
             }
@@ -211,5 +171,17 @@ impl Operations {
             .await?;
         let failures = failures.into_iter().map(|(id, error)| failure(id, &error)).collect();
         Ok(KillAnswer { killed, failures })
+    }
+}
+
+fn extend(answer: &mut KillAnswer, more: KillAnswer) {
+    answer.killed.extend(more.killed);
+    answer.failures.extend(more.failures);
+}
+
+fn failure_of(error: CallError, id: String) -> Failure {
+    match error {
+        CallError::Remote { error, .. } => error.of(id),
+        CallError::Cluster(error) => OperationError::from(error).of(id),
     }
 }

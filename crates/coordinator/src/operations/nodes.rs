@@ -1,16 +1,16 @@
 //! Listing, admitting, draining and removing nodes, and explaining placement.
 
+use crate::member::peers;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use api::wire::{self, ClusterAnswer, ErrorAnswer, ExplainAnswer, Explained, MachineAnswer, NodeFactsAnswer, NodeRow, Room};
-use api::{Caller, segment};
+use api::Caller;
+use api::wire::{self, ClusterAnswer, ExplainAnswer, Explained, NodeFactsAnswer, NodeRow, Room};
 use control::Answer;
 use control::command::{Command, Refusal};
 use control::place::Verdict;
 use control::state::node::VERSION;
 use control::state::{ImageKey, Life, Node, Resources, Role, State};
-use hyper::Method;
 use node::{NodeError, ShortId};
 use types::{FullName, Name, NodeId};
 use uuid::Uuid;
@@ -190,14 +190,7 @@ impl Operations {
         if is_forwarded {
             return Err(ClusterError::UnknownNode(given.to_owned()).into());
         }
-        let path = format!("/v1/nodes/{}", segment(&node.to_string()));
-        let asking = member.request_json::<NodeFactsAnswer>(node, Some(caller), Method::GET, &path, None::<&()>);
-        let late = || ClusterError::NoAnswer { node, detail: format!("timed out after {} ms", FACTS_TIMEOUT.as_millis()) };
-        let response = tokio::time::timeout(FACTS_TIMEOUT, asking).await.map_err(|_| late())??;
-        response.map_err(|(status, bytes)| match serde_json::from_slice::<ErrorAnswer>(&bytes) {
-            Ok(said) => OperationError::Elsewhere(Box::new(said.error.of(format!("node {node}")))),
-            Err(_) => ClusterError::NodeUnreachable { node, detail: format!("it responded with status {status}") }.into(),
-        })
+        Ok(member.call(node, &peers::node_facts(node).by(caller), FACTS_TIMEOUT).await?)
     }
 
     /// Explains where `count` machines would run now. `given` names a template, an image, or a machine, which stands for its
@@ -269,9 +262,9 @@ impl Operations {
             Ok((tenant, digest)) => (tenant, digest, member.node()),
             Err(NodeError::UnknownMachine { .. }) => {
                 let node = member.locate(given, caller).await?.ok_or_else(unknown)?;
-                let path = format!("/v1/machines/{}", segment(given));
-                let asked = member.request_json::<MachineAnswer>(node, Some(caller), Method::GET, &path, None::<&()>).await?;
-                let machine = asked.map_err(|_| unknown())?.machine;
+                let found = member.call(node, &peers::machine(given).by(caller), FACTS_TIMEOUT).await;
+                let machine =
+                    found.map_err(|error| error.status().map_or(error.into(), |_| OperationError::from(unknown())))?.machine;
                 let tenant = machine.tenant.parse().map_err(NodeError::from)?;
                 (tenant, machine.image_digest.and_then(|digest| digest.parse().ok()), node)
             }

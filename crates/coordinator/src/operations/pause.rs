@@ -8,6 +8,7 @@
 //! While a node has taken a machine, no other node may run it. While it is unknown whether `Add` or `Remove` was committed, the
 //! machine stays stopped.
 
+use crate::member::peers::{MachineRequest, TRANSFER_TIMEOUT};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,15 +21,15 @@ use control::command::Refusal;
 use control::state::{ImageKey, Life, PauseStep, Paused};
 use node::lifecycle::Step;
 use node::service::{ForkFrom, ForkOrder};
-use node::stay::{Record, lifetime};
+use node::settings::{Record, lifetime};
 use node::{MachineSettings, NodeError, ShortId};
 use types::{MachineId, NodeId, Reason};
 
 use super::copies::CANDIDATES_MAX;
 use super::fork::check_open;
 use super::history_error::HistoryError;
-use super::paused::{POLL_INTERVAL, TRANSFER_TIMEOUT, entry, record_of, update_preserved};
-use super::whereabouts::{Found, Order, run_to_completion};
+use super::paused::{POLL_INTERVAL, entry, record_of, update_preserved};
+use super::whereabouts::{Found, run_to_completion};
 use super::{OperationError, Operations};
 use crate::error::ClusterError;
 use crate::member::Membership;
@@ -73,7 +74,7 @@ impl Operations {
         let own: Vec<Arc<Paused>> = state.paused.values().filter(|paused| caller.sees(&paused.image.tenant)).cloned().collect();
         // A node also takes a machine for the last moment of its pause, and the log does not say which of the two it is.
         let takers: BTreeSet<NodeId> = own.iter().filter_map(|paused| state.taker(paused)).collect();
-        let ask = |node| async move { (node, self.order(node, Order::ListResuming, LIST_TIMEOUT).await) };
+        let ask = |node| async move { (node, self.order(node, MachineRequest::ListResuming, LIST_TIMEOUT).await) };
         let answers = futures_util::future::join_all(takers.into_iter().map(ask)).await;
         let mut machines = Vec::new();
         for paused in &own {
@@ -139,15 +140,15 @@ impl Operations {
             let resuming = async {
                 check_open(&state, node)?;
                 if !copies.contains(&node) {
-                    let mut spread = self.order_while_up(*first, Order::Spread(id, node)).await;
+                    let mut spread = self.order_while_up(*first, MachineRequest::Spread(id, node)).await;
                     for holder in others {
                         if spread.is_err() {
-                            spread = self.order_while_up(*holder, Order::Spread(id, node)).await;
+                            spread = self.order_while_up(*holder, MachineRequest::Spread(id, node)).await;
                         }
                     }
                     spread?;
                 }
-                self.order_while_up(node, Order::Resume(id, request.lifetime_ms)).await
+                self.order_while_up(node, MachineRequest::Resume(id, request.lifetime_ms)).await
             };
             match resuming.await.map(|mut records| records.pop()) {
                 Ok(Some(record)) => return Ok(Found { record, node: Some(node) }),
@@ -290,7 +291,7 @@ impl Operations {
         was.terms.lifetime_ms = lifetime_ms.or(was.terms.lifetime_ms);
         let (limit_bytes, network, tenant) = (was.limit_bytes, was.is_connected, Some(was.tenant.clone()));
         let _listed = self.shared.pauses.list_as_resuming(Record { history: None, ..was.clone() });
-        let stay = MachineSettings::for_resume(was)?;
+        let settings = MachineSettings::for_resume(was)?;
         // Just after a repair, the file is not yet marked, and would outlast the resume.
         self.adopt_stored(&names::paused(id, &paused.image)).await;
         let transition = self.host().service().begin_arrival(id);
@@ -301,7 +302,7 @@ impl Operations {
                 .run_mutating(move |service| service.admit_load(&file).and_then(|()| service.verify_paused(id, &image)))
                 .await?;
             let from = ForkFrom::Image(self.load(id, &paused.image).await?.to_string());
-            let order = ForkOrder { from, count: 1, limit_bytes, verify: false, network, tenant, is_task: false, stay };
+            let order = ForkOrder { from, count: 1, limit_bytes, verify: false, network, tenant, is_task: false, settings };
             self.resume_in_bucket(id, &paused.image).await?;
             self.reserve_and_start(order).await
         };
@@ -349,10 +350,10 @@ impl Operations {
 
     /// Like [`Operations::order`], for requests that take long because they transfer a machine. Gives up as soon as the cluster
     /// no longer considers `node` up.
-    async fn order_while_up(&self, node: NodeId, order: Order) -> Result<Vec<Record>, OperationError> {
+    async fn order_while_up(&self, node: NodeId, order: MachineRequest) -> Result<Vec<Record>, OperationError> {
         tokio::select! {
             answer = self.order(node, order, TRANSFER_TIMEOUT) => answer,
-            silent = self.until_down(node) => Err(silent.into()),
+            silent = self.member()?.until_down(node) => Err(silent.into()),
         }
     }
 }

@@ -1,5 +1,6 @@
 //! Helpers for all operations on paused machines: per-machine locks, and committing pause steps to the Raft log.
 
+use crate::member::peers::TRANSFER_TIMEOUT;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -7,13 +8,13 @@ use std::time::{Duration, Instant};
 use control::State;
 use control::catalog::names;
 use control::command::{Command, Refusal};
-use control::state::{ImageKey, Life, PauseStep, Paused};
+use control::state::{ImageKey, PauseStep, Paused};
 use node::service::Transition;
-use node::stay::Record;
+use node::settings::Record;
 use node::{NodeError, Service};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedMutexGuard, Semaphore};
-use types::{Digest, MachineId, NodeId};
+use types::{Digest, MachineId};
 use uuid::Uuid;
 
 use super::{OperationError, Operations};
@@ -21,8 +22,6 @@ use crate::error::ClusterError;
 use crate::member::Membership;
 use consensus::ConsensusError;
 
-/// Timeout for saving a machine to a disk, or loading it.
-pub(super) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long to keep retrying to commit a pause or resume step to the Raft log.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(15);
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -165,14 +164,6 @@ impl Operations {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-    }
-
-    pub(super) async fn until_down(&self, node: NodeId) -> ClusterError {
-        let is_up = |member: &Arc<Membership>| member.consensus.stale().nodes.get(&node).is_some_and(|of| of.life == Life::Up);
-        while self.member().is_ok_and(is_up) {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-        ClusterError::NoAnswer { node, detail: "it has stopped sending heartbeats".to_owned() }
     }
 
     /// Locks a machine against other operations on this node. A [`Transition`] must end before its lock is released.

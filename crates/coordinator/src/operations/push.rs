@@ -1,16 +1,16 @@
 //! Pushing templates to container registries, and pulling them. Transfers take no slot of the node's queues, since they wait
 //! for the network.
 
+use crate::member::peers::{self, Call};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use ::store::{Store, StoreError};
-use api::wire::{ErrorAnswer, PullRequest, Pulling, PushAnswer, PushRequest, RegistryCredentials, TemplateContent};
-use api::{Caller, ErrorCode, segment};
+use api::wire::{PullRequest, Pulling, PushAnswer, PushRequest, RegistryCredentials, TemplateContent};
+use api::{Caller, ErrorCode};
 use artifact::{ArtifactError, CredentialSource, Credentials, PublicKey, Pulls, PushOptions, Reference, Reuse, Signature};
-use hyper::Method;
 use node::engine::{EngineError, ErrorKind};
 use node::{NodeError, Service};
-use serde::de::DeserializeOwned;
 use thiserror::Error;
 use tokio::sync::Semaphore;
 use types::{EXTENT_SIZE, FullName};
@@ -96,7 +96,7 @@ impl Operations {
         };
         let (store, _) = self.store_and_pulls()?;
         if store.entry(name).is_none() {
-            return self.ask_template_holder(caller, name, Some(&request), is_forwarded).await;
+            return self.call_holder(name, peers::push_template(name, &request).by(caller), is_forwarded).await;
         }
         if let Ok(image) = store.open_image(name) {
             node::service::volumes::check_self_contained(&image, name).map_err(node::NodeError::from)?;
@@ -165,7 +165,7 @@ impl Operations {
         is_forwarded: bool,
     ) -> Result<TemplateContent, OperationError> {
         if self.shared.transfers.pulls.get().is_none_or(|(store, _)| store.entry(name).is_none()) {
-            return self.ask_template_holder(caller, name, None, is_forwarded).await;
+            return self.call_holder(name, peers::template_content(name).by(caller), is_forwarded).await;
         }
         self.local_content(name).await
     }
@@ -189,23 +189,11 @@ impl Operations {
         Ok(reading.await?)
     }
 
-    /// Sends `push`, or else a request for the template's content, to another node that has the template.
-    async fn ask_template_holder<T: DeserializeOwned>(
-        &self,
-        caller: &Caller,
-        name: &FullName,
-        push: Option<&PushRequest>,
-        is_forwarded: bool,
-    ) -> Result<T, OperationError> {
+    /// Sends a call to another node that has the template.
+    async fn call_holder<T>(&self, name: &FullName, call: Call<T>, is_forwarded: bool) -> Result<T, OperationError> {
         let found = if is_forwarded { None } else { self.find_remote_template(name).await };
         let (node, _) = found.ok_or_else(|| NodeError::UnknownTemplate { name: name.to_string() })?;
-        let (method, route) = if push.is_some() { (Method::POST, "push") } else { (Method::GET, "content") };
-        let path = format!("/v1/templates/{}/{route}", segment(&name.to_string()));
-        let answer = self.member()?.request_json::<T>(node, Some(caller), method, &path, push).await?;
-        answer.map_err(|(status, bytes)| match serde_json::from_slice::<ErrorAnswer>(&bytes) {
-            Ok(response) => OperationError::Elsewhere(Box::new(response.error.of(format!("node {node}")))),
-            Err(_) => ClusterError::NodeUnreachable { node, detail: format!("unexpected HTTP status {status}") }.into(),
-        })
+        Ok(self.member()?.call(node, &call, Duration::MAX).await?)
     }
 
     fn store_and_pulls(&self) -> Result<(Arc<Store>, Arc<Pulls>), NodeError> {

@@ -96,7 +96,7 @@ impl Operations {
 
     /// Admits the children of a fork on this node.
     pub(super) async fn admit_fork(&self, order: &Arc<ForkOrder>) -> Result<Permit, OperationError> {
-        let Some(quotas) = self.quotas().ok().filter(|_| order.stay.needs_quota()) else { return Ok(Permit::default()) };
+        let Some(quotas) = self.quotas().ok().filter(|_| order.settings.needs_quota()) else { return Ok(Permit::default()) };
         let tenant = self.host().service().tenant_of(order);
         let quota = quotas.of(&tenant);
         if !quota.limits_machines() && quota.share_percent.is_none() {

@@ -9,7 +9,7 @@ use api::Caller;
 use control::State;
 use control::command::Command;
 use node::NodeError;
-use node::stay::Record;
+use node::settings::Record;
 use types::{Digest, FullName, Name, Tenant};
 use uuid::{NoContext, Timestamp, Uuid};
 

@@ -1,11 +1,11 @@
 //! One task of a job: its state, its output, its files.
 
+use crate::jobs::calls;
 use std::time::Duration;
 
 use api::Caller;
 use api::wire::{LogQuery, TaskAnswer};
 use control::state::{Job, JobId, Outcome, Output, State, Task};
-use hyper::Method;
 use types::NodeId;
 
 use super::jobs::{find, why_waiting};
@@ -119,13 +119,7 @@ impl Operations {
         if node == member.node() {
             return Ok(self.jobs()?.tasks.printed(id, task, from).unwrap_or_default());
         }
-        let path = format!("/v1/between/jobs/{}/tasks/{task}?stdout={}&stderr={}", id.0, from.stdout, from.stderr);
-        let timed_out = || ClusterError::NoAnswer { node, detail: format!("timed out after {LOG_TIMEOUT:?}") };
-        let response = tokio::time::timeout(LOG_TIMEOUT, member.request_raw(node, None, Method::GET, &path, None)).await;
-        let (status, bytes) = response.map_err(|_| timed_out())??;
-        let invalid = || ClusterError::NoAnswer { node, detail: format!("invalid response with HTTP status {status}") };
-        let printed = if status.is_success() { postcard::from_bytes(&bytes).ok() } else { None };
-        Ok(printed.ok_or_else(invalid)?)
+        Ok(member.call(node, &calls::running_task_output(id, task, from), LOG_TIMEOUT).await?)
     }
 }
 

@@ -1,17 +1,16 @@
 //! The files of the cluster's templates: which nodes have one, and whether it is damaged.
 
+use crate::member::peers::{self, Call};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use api::Caller;
 use api::wire::{Template, TemplatesAnswer};
-use api::{Caller, segment};
 use control::catalog::Kind;
 use control::state::ImageKey;
-use hyper::Method;
 use node::service::TemplateView;
 use node::service::damage::damaged_template;
 use node::{NodeError, view};
-use serde::de::DeserializeOwned;
 use types::{FullName, NodeId};
 
 use super::{OperationError, Operations};
@@ -54,7 +53,7 @@ impl Operations {
         if missing.is_empty() {
             return Ok(answer);
         }
-        for (node, there) in get_from_others::<TemplatesAnswer>(member, "/v1/templates", SURVEY_TIMEOUT).await {
+        for (node, there) in get_from_others(member, &peers::templates(), SURVEY_TIMEOUT).await {
             for template in there.templates.into_iter().filter(|template| missing.contains(&template.name)) {
                 answer.elsewhere.push(Template { node: Some(name_of(&state, node)), ..template });
             }
@@ -77,7 +76,7 @@ impl Operations {
         let member = self.member().ok()?;
         let state = member.read().await.unwrap_or_else(|_| member.consensus.stale());
         Membership::template(&state, name)?;
-        let found = get_from_others::<Template>(member, &path_of(name), FIND_TIMEOUT).await;
+        let found = get_from_others(member, &peers::template(name), FIND_TIMEOUT).await;
         let (node, template) = found.into_iter().min_by_key(|(_, template)| template.damage.is_some())?;
         Some((node, Template { node: Some(name_of(&state, node)), ..template }))
     }
@@ -97,7 +96,7 @@ impl Operations {
         }
         let named = name.clone();
         let here = self.host().run_read_only(move |service| service.images().template(&named)).await.ok();
-        let mut files = get_from_others::<Template>(member, &path_of(name), SURVEY_TIMEOUT).await;
+        let mut files = get_from_others(member, &peers::template(name), SURVEY_TIMEOUT).await;
         files.extend(here.map(|view| (member.node(), self.describe_template(&view))));
         let damages: Option<Vec<_>> = files.into_iter().map(|(node, file)| Some((node, file.damage?))).collect();
         match damages.unwrap_or_default().pop() {
@@ -107,16 +106,8 @@ impl Operations {
     }
 }
 
-fn path_of(name: &FullName) -> String {
-    format!("/v1/templates/{}", segment(&name.to_string()))
-}
-
-/// Sends a GET request to all other nodes, and returns the successful responses that come in time.
-async fn get_from_others<T: DeserializeOwned>(member: &Membership, path: &str, timeout: Duration) -> Vec<(NodeId, T)> {
-    let asked = member.others().into_iter().map(|node| async move {
-        let asking = member.request_json::<T>(node, None, Method::GET, path, None::<&()>);
-        let answer = tokio::time::timeout(member.timing.stretch(timeout), asking).await;
-        answer.ok().and_then(Result::ok).and_then(Result::ok).map(|value| (node, value))
-    });
-    futures_util::future::join_all(asked).await.into_iter().flatten().collect()
+/// Calls all other nodes, and returns the successful responses that come in time.
+async fn get_from_others<T>(member: &Membership, call: &Call<T>, timeout: Duration) -> Vec<(NodeId, T)> {
+    let responses = member.call_others(call, member.timing.stretch(timeout)).await;
+    responses.into_iter().filter_map(|(node, response)| Some((node, response.ok()?))).collect()
 }

@@ -1,16 +1,16 @@
 //! Building, importing, exporting, listing and removing templates. In a cluster their names are replicated to all nodes.
 
+use crate::member::peers::{self, CallError};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 use std::time::{Duration, Instant};
 
 use api::wire::{ClusterEvent, Template, TemplatesAnswer};
-use api::{Caller, ErrorCode, segment};
+use api::{Caller, ErrorCode};
 use catalog::{Hold, Scope};
 use control::catalog::{Kind, NamedImage, names};
 use control::command::{Command, Refusal};
 use control::state::{HistoryStep, ImageKey, Life};
-use hyper::Method;
 use node::engine::{Archive, EngineError, ErrorKind};
 use node::guest::template::BuildOrder;
 use node::service::HeldImage;
@@ -88,16 +88,11 @@ impl Operations {
         let Some(member) = self.member().ok().filter(|_| !is_forwarded) else {
             return self.list_templates(caller, is_forwarded).await;
         };
-        let requests = member.others().into_iter().map(|node| async move {
-            let request = member.request_json::<TemplatesAnswer>(node, Some(caller), Method::GET, "/v1/templates", None::<&()>);
-            match tokio::time::timeout(LIST_TIMEOUT, request).await {
-                Ok(Ok(Ok(response))) => (node, Some(response.templates)),
-                _ => (node, None),
-            }
-        });
-        let (list, responses) = tokio::join!(self.list_templates(caller, false), futures_util::future::join_all(requests));
+        let call = peers::templates().by(caller);
+        let (list, responses) = tokio::join!(self.list_templates(caller, false), member.call_others(&call, LIST_TIMEOUT));
         let state = member.consensus.stale();
-        let others = responses.into_iter().map(|(node, templates)| (name_of(&state, node), templates)).collect();
+        let others =
+            responses.into_iter().map(|(node, list)| (name_of(&state, node), list.ok().map(|list| list.templates))).collect();
         // A node may hold a template in memory without having its file.
         let mut in_memory = Vec::new();
         for ((tenant, name), digest) in
@@ -379,9 +374,8 @@ fn check_not_reserved(name: &FullName) -> Result<(), OperationError> {
 /// Tells the other nodes to delete their files of a template that was removed or replaced. Returns whether all have answered. A
 /// node that does not respond deletes its file when it learns of the removal from the log.
 pub(super) async fn remove_from_others(member: &Membership, caller: &Caller, name: &FullName) -> bool {
-    let path = format!("/v1/templates/{}", segment(&name.to_string()));
-    let asked = member.others().into_iter().map(|node| member.request_raw(node, Some(caller), Method::DELETE, &path, None));
-    tokio::time::timeout(REMOVE_TIMEOUT, futures_util::future::join_all(asked)).await.is_ok()
+    let responses = member.call_others(&peers::remove_template(name).by(caller), REMOVE_TIMEOUT).await;
+    responses.iter().all(|(_, response)| !matches!(response, Err(CallError::Cluster(_))))
 }
 
 /// Extends this node's list with the nodes that have each template, and with templates that only other nodes know. `others` has

@@ -1,5 +1,6 @@
 //! Resource-seconds of tenants. Each node keeps those of its own machines, in one file for each day.
 
+use crate::member::peers;
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, Write};
@@ -8,9 +9,8 @@ use std::sync::OnceLock;
 use std::time::{Duration, SystemTime};
 
 use api::wire::{UsageAnswer, UsageQuery, UsageRow};
-use api::{Caller, ErrorCode, segment};
+use api::{Caller, ErrorCode};
 use control::State;
-use hyper::Method;
 use node::NodeError;
 use node::registry::{Metered, Totals};
 use parking_lot::Mutex;
@@ -110,19 +110,12 @@ impl Operations {
         let (mut rows, recorded) = reading.await.map_err(|_| NodeError::Panicked)?.map_err(failed)?;
         let mut unheard = Vec::new();
         if let Some(member) = self.member().ok().filter(|_| !is_forwarded) {
-            let parameters = [("since", query.since), ("until", query.until), ("label", query.label), ("tenant", query.tenant)];
-            let parameters = parameters.into_iter().filter_map(|(name, value)| Some(format!("{name}={}", segment(&value?))));
-            let path = &format!("/v1/usage?{}", parameters.collect::<Vec<_>>().join("&"));
-            let ask = |node| async move {
-                let request = member.request_json::<UsageAnswer>(node, Some(caller), Method::GET, path, None::<&()>);
-                (node, tokio::time::timeout(REQUEST_TIMEOUT, request).await)
-            };
             let (state, others) = (member.consensus.stale(), member.others());
             unheard.extend(state.nodes.keys().filter(|node| **node != member.node() && !others.contains(node)));
             let departed = departures(&state, &recorded, day_of(identity::clock::wall()));
             unheard.extend(departed.into_iter().filter(|(_, day)| *day >= first_day).map(|(node, _)| node));
-            for (node, response) in futures_util::future::join_all(others.into_iter().map(ask)).await {
-                let Ok(Ok(Ok(response))) = response else {
+            for (node, response) in member.call_others(&peers::usage(query).by(caller), REQUEST_TIMEOUT).await {
+                let Ok(response) = response else {
                     unheard.push(node);
                     continue;
                 };

@@ -10,7 +10,7 @@ use control::command::Refusal;
 use control::state::{self, Life, VolumeStep, format};
 use futures_util::future::BoxFuture;
 use node::NodeError;
-use node::stay::generate_secret;
+use node::settings::generate_secret;
 use tokio::io::AsyncRead;
 use types::{DiskSize, FullName, Tenant};
 use uuid::Uuid;

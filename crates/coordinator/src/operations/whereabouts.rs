@@ -1,36 +1,32 @@
 //! Locates machines, running or paused, and handles requests between nodes about single machines.
 
+use crate::member::peers::{Call, MachineRequest, TRANSFER_TIMEOUT};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use api::client::AGENT_PROTOCOL;
-use api::wire::ErrorAnswer;
 use catalog::Scope;
 use control::catalog::names;
 use control::command::Refusal;
-use control::state::ImageKey;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use hyper::{Method, Request, StatusCode, header};
+use hyper::{Request, StatusCode, header};
 use hyper_util::rt::TokioIo;
 use node::NodeError;
 use node::peers::Stream;
 use node::registry::Machine;
-use node::stay::Record;
+use node::settings::Record;
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 use types::{MachineId, NodeId, Tenant};
 
-use super::paused::{TRANSFER_TIMEOUT, record_of};
+use super::paused::record_of;
 use super::{OperationError, Operations};
 use crate::error::ClusterError;
 use crate::member::forward::{Lane, whole};
 
-/// API path at which nodes accept an [`Order`].
-pub const ORDERS: &str = "/v1/between/machines";
 /// Timeout for a node to describe or list its machines.
 const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Polling interval for a machine that is being paused or resumed.
@@ -90,27 +86,6 @@ pub struct Found {
     pub record: Record,
     /// The node on which it runs; `None` if it is paused.
     pub node: Option<NodeId>,
-}
-
-/// A request from one node to another. The response is a list of [`Record`]s.
-#[derive(Debug, Serialize, Deserialize)]
-pub enum Order {
-    /// Describe this machine, if it runs on the receiver.
-    Describe(MachineId),
-    /// List the receiver's running machines, except tasks of jobs: of one tenant, or of all.
-    List(Option<Tenant>),
-    /// Resume a paused machine from the image that the receiving node has saved. The number is its lifetime in milliseconds.
-    Resume(MachineId, Option<u64>),
-    /// Copy a paused machine to the given node.
-    Spread(MachineId, NodeId),
-    /// Fetch this image of a paused machine from the sending node, and save it to disk.
-    Keep(MachineId, ImageKey),
-    /// The receiving node may delete its saved image of this machine as soon as the cluster's state does not list that copy.
-    Decided(MachineId, ImageKey),
-    /// List the machines that the receiver is resuming.
-    ListResuming,
-    /// Describe this machine if the receiver has it, even as an ended one, or gets it by an operation in progress.
-    Locate(MachineId),
 }
 
 impl Operations {
@@ -178,7 +153,7 @@ impl Operations {
             all.retain(|_, lookups| !lookups.permits.is_closed());
             Arc::clone(all.entry(node).or_insert_with(Lookups::new))
         };
-        lookups.run(node, self.order_other(node, Order::Describe(id), DESCRIBE_TIMEOUT)).await
+        lookups.run(node, self.order_other(node, MachineRequest::Describe(id), DESCRIBE_TIMEOUT)).await
     }
 
     /// Lists running and paused machines, except tasks of jobs: of one tenant, or of all.
@@ -188,7 +163,7 @@ impl Operations {
     pub async fn find_all(&self, tenant: Option<&Tenant>) -> Result<Vec<Found>, OperationError> {
         let member = self.member()?;
         let nodes = member.others().into_iter().chain([member.node()]);
-        let ask = |node| async move { (node, self.order(node, Order::List(tenant.cloned()), DESCRIBE_TIMEOUT).await) };
+        let ask = |node| async move { (node, self.order(node, MachineRequest::List(tenant.cloned()), DESCRIBE_TIMEOUT).await) };
         let (answers, state) = tokio::join!(futures_util::future::join_all(nodes.map(ask)), member.read());
         let mut all = HashMap::new();
         for (id, paused) in state?.paused.iter().filter(|(_, of)| tenant.is_none_or(|tenant| of.image.tenant == *tenant)) {
@@ -238,40 +213,47 @@ impl Operations {
     ///
     /// # Errors
     /// Fails if the machine cannot be resumed, copied or saved as ordered.
-    pub async fn handle_order(&self, from: NodeId, order: Order) -> Result<Vec<Record>, OperationError> {
+    pub async fn handle_order(&self, from: NodeId, order: MachineRequest) -> Result<Vec<Record>, OperationError> {
         let (machines, own) = (self.host().service().machines(), self.clone());
         match order {
-            Order::Describe(id) => {
+            MachineRequest::Describe(id) => {
                 self.wait_for_move(&id.to_string()).await;
                 Ok(machines.known(id).iter().filter(|machine| runs(machine)).map(Machine::record).collect())
             }
-            Order::List(tenant) => Ok(self.find_here(tenant.as_ref())?.into_iter().map(|found| found.record).collect()),
-            Order::Locate(id) => {
+            MachineRequest::List(tenant) => {
+                Ok(self.find_here(tenant.as_ref())?.into_iter().map(|found| found.record).collect())
+            }
+            MachineRequest::Locate(id) => {
                 if let Some(machine) = machines.known(id) {
                     return Ok(vec![machine.record()]);
                 }
                 let _guard = self.lock_machine(id).await;
                 Ok(machines.known(id).iter().map(Machine::record).collect())
             }
-            Order::ListResuming => Ok(self.shared.pauses.resuming()),
-            Order::Resume(id, lifetime_ms) => {
+            MachineRequest::ListResuming => Ok(self.shared.pauses.resuming()),
+            MachineRequest::Resume(id, lifetime_ms) => {
                 run_to_completion(async move { Ok(vec![own.resume_here(id, lifetime_ms).await?]) }).await
             }
-            Order::Spread(id, to) => {
+            MachineRequest::Spread(id, to) => {
                 run_to_completion(async move { own.replicate(id, vec![to]).await.map(|()| Vec::new()) }).await
             }
-            Order::Decided(id, image) => {
+            MachineRequest::Decided(id, image) => {
                 self.executor()?.end_hold(&Scope::Copy(names::paused(id, &image)));
                 Ok(Vec::new())
             }
-            Order::Keep(id, image) => {
+            MachineRequest::Keep(id, image) => {
                 run_to_completion(async move { own.save_copy(id, image, from).await.map(|()| Vec::new()) }).await
             }
         }
     }
 
     /// Sends an order to a node, which may be this one.
-    pub(super) async fn order(&self, node: NodeId, order: Order, timeout: Duration) -> Result<Vec<Record>, OperationError> {
+    pub(super) async fn order(
+        &self,
+        node: NodeId,
+        order: MachineRequest,
+        timeout: Duration,
+    ) -> Result<Vec<Record>, OperationError> {
         if node == self.member()?.node() {
             self.handle_order(node, order).await
         } else {
@@ -282,19 +264,18 @@ impl Operations {
     pub(super) async fn order_other(
         &self,
         node: NodeId,
-        order: Order,
+        order: MachineRequest,
         timeout: Duration,
     ) -> Result<Vec<Record>, OperationError> {
-        let no_answer = |detail| ClusterError::NoAnswer { node, detail };
-        let request = self.member()?.request_json(node, None, Method::POST, ORDERS, Some(&order));
-        let answer =
-            tokio::time::timeout(timeout, request).await.map_err(|_| no_answer(format!("timed out after {timeout:?}")))??;
-        answer.or_else(|(status, bytes)| match serde_json::from_slice::<ErrorAnswer>(&bytes) {
-            // A 404 means that the node runs an older farfork version without this route. Treat the node as having no machines.
-            Ok(_) if status == StatusCode::NOT_FOUND && matches!(order, Order::Describe(_) | Order::List(_)) => Ok(Vec::new()),
-            Ok(response) => Err(OperationError::Elsewhere(Box::new(response.error.of(format!("node {node}"))))),
-            Err(_) => Err(no_answer(format!("unexpected HTTP status {status}")).into()),
-        })
+        match self.member()?.call(node, &Call::of(&order), timeout).await {
+            // A node that is too old for this route counts as having no machines.
+            Err(error)
+                if error.is_unknown_route() && matches!(order, MachineRequest::Describe(_) | MachineRequest::List(_)) =>
+            {
+                Ok(Vec::new())
+            }
+            response => Ok(response?),
+        }
     }
 }
 

@@ -8,7 +8,7 @@
 pub mod record;
 pub mod store;
 
-pub use record::{Attempt, Printed, Record, Told};
+pub use record::{Attempt, OutputsResponse, Printed, Record};
 pub use store::{Store, StoreError};
 
 /// Runs blocking disk I/O on Tokio's blocking thread pool.

@@ -58,7 +58,7 @@ pub struct Record {
 
 /// Response to a request for task records. Contains the requested records that exist, in the order of the request.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Told {
+pub struct OutputsResponse {
     /// The records.
     pub records: Vec<(Attempt, Record)>,
     /// Whether the response was truncated. If so, requested attempts after the last returned record may still have records.

@@ -16,7 +16,7 @@ use thiserror::Error;
 use types::{Digest, Epoch, NodeId};
 use uuid::Uuid;
 
-use super::record::{Attempt, Record, Told};
+use super::record::{Attempt, OutputsResponse, Record};
 use consensus::disk::{DiskError, catch_panic, decoded, encoded, from_redb, is_corruption};
 
 /// Outputs by job, task, epoch and node.
@@ -166,11 +166,11 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the database cannot be read.
-    pub fn get(&self, tries: &[Attempt], with_files: bool, bytes_max: usize) -> Result<Told, StoreError> {
+    pub fn get(&self, tries: &[Attempt], with_files: bool, bytes_max: usize) -> Result<OutputsResponse, StoreError> {
         self.with(|database| {
             let reading = database.begin_read().map_err(from_redb)?;
             let outputs = reading.open_table(OUTPUTS).map_err(from_redb)?;
-            let (mut response, mut sum) = (Told { records: Vec::new(), is_cut: false }, 0);
+            let (mut response, mut sum) = (OutputsResponse { records: Vec::new(), is_cut: false }, 0);
             for of in tries {
                 let key = key_of(of);
                 let Some(bytes) = outputs.get(&key[..]).map_err(from_redb)? else { continue };

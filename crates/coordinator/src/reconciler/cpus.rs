@@ -2,14 +2,14 @@
 //! its guest has seen. Each node fetches that list from a holder, checks that its host has all of the features, and advertises
 //! the result in a label that placement uses.
 
+use crate::member::peers;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use control::State;
 use control::state::NodeFacts;
-use hyper::Method;
-use types::profile::{CpuidEntry, Difference};
+use types::profile::Difference;
 use types::{CpuProfile, Digest, NodeId};
 
 use super::Reconciler;
@@ -56,10 +56,8 @@ impl Reconciler {
 
     /// Fetches a profile's CPUID values from a holder, and checks them against this host. Returns `false` if that fails.
     async fn check_cpu(&self, cpu: CpuProfile, holders: &[NodeId]) -> bool {
-        let path = format!("/v1/between/cpus/{}", cpu.cpuid);
         for holder in holders {
-            let request = self.member.request_json::<Vec<CpuidEntry>>(*holder, None, Method::GET, &path, None::<&()>);
-            if let Ok(Ok(Ok(cpuid))) = tokio::time::timeout(REQUEST_TIMEOUT, request).await {
+            if let Ok(cpuid) = self.member.call(*holder, &peers::cpuid_table(cpu.cpuid), REQUEST_TIMEOUT).await {
                 let wanted = cpu.clone();
                 return self.host.run_read_only(move |service| Ok(service.learn_cpu(&wanted, &cpuid))).await.is_ok();
             }

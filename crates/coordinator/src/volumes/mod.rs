@@ -29,7 +29,7 @@ use crate::background::supervise;
 use crate::error::ClusterError;
 use crate::member::Membership;
 use crate::member::placing::name_of;
-pub use publish::PUBLISH_PATH;
+pub use publish::PublishRequest;
 
 /// Number of attempts to open a volume that changes meanwhile.
 const OPEN_ATTEMPTS: u32 = 20;

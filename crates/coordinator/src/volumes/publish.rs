@@ -1,26 +1,25 @@
 //! Publishes what this node's writers have flushed. A flush changes only the local store; the cluster learns of it when another
 //! machine mounts the volume, at intervals, and when the writer has ended.
 
+use crate::member::peers::{self, Call, Message};
+use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use api::Caller;
-use api::wire::{ErrorAnswer, MachineAnswer};
 use catalog::Scope;
 use control::State;
 use control::catalog::{COPIES, NamedImage, names};
 use control::command::Refusal;
 use control::state::{ImageKey, Version, Volume, VolumeStep, Writer};
-use hyper::{Method, StatusCode};
-use types::{FullName, NodeId};
+use hyper::StatusCode;
+use types::FullName;
 
 use super::{VolumeError, Volumes};
 use crate::error::ClusterError;
 use crate::member::placing::name_of;
 
-/// API path at which a node is asked to publish a volume. The body is the volume's name.
-pub const PUBLISH_PATH: &str = "/v1/between/volumes";
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval at which the writes of a running machine are published, and so copied to a second node.
 const PUBLISH_INTERVAL: Duration = Duration::from_secs(30);
@@ -34,6 +33,15 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for which a listing waits for the lock of a dead writer to end.
 const STALE_LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// Asks the node of a volume's writer to publish the volume with this name.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct PublishRequest(pub String);
+
+impl Message for PublishRequest {
+    const PATH: &'static str = "/v1/between/volumes";
+    type Response = ();
+}
+
 impl Volumes {
     /// Returns a volume and its current version, after its writer's node has published what it has.
     pub(crate) async fn latest(&self, name: &FullName) -> Result<(Volume, Version), VolumeError> {
@@ -41,10 +49,13 @@ impl Volumes {
         match found.0.writer {
             None => return Ok(found),
             Some(writer) if writer.node == self.member.node() => self.publish(name).await?,
-            Some(writer) => self.ask_to_publish(writer.node, name).await.map_err(|detail| {
-                let node = name_of(&self.member.consensus.stale(), writer.node);
-                ClusterError::VolumeUnavailable { name: name.clone(), node, detail }
-            })?,
+            Some(Writer { node, .. }) => {
+                let call = Call::of(&PublishRequest(name.to_string()));
+                self.member.call(node, &call, REQUEST_TIMEOUT).await.map_err(|error| {
+                    let node = name_of(&self.member.consensus.stale(), node);
+                    ClusterError::VolumeUnavailable { name: name.clone(), node, detail: error.to_string() }
+                })?;
+            }
         }
         Ok(find(&*self.member.read().await?, name)?)
     }
@@ -68,21 +79,10 @@ impl Volumes {
             let known = self.host.service().machines().known(writer.machine);
             return known.is_none_or(|machine| machine.exit.is_some());
         }
-        let path = format!("/v1/machines/{}", writer.machine);
-        match self.member.request_json::<MachineAnswer>(writer.node, Some(caller), Method::GET, &path, None::<&()>).await {
-            Ok(Ok(response)) => response.machine.ended.is_some(),
-            Ok(Err((status, _))) => status == StatusCode::NOT_FOUND,
-            Err(_) => false,
+        match self.member.call(writer.node, &peers::machine(&writer.machine.to_string()).by(caller), STALE_LOCK_TIMEOUT).await {
+            Ok(response) => response.machine.ended.is_some(),
+            Err(error) => error.status() == Some(StatusCode::NOT_FOUND),
         }
-    }
-
-    async fn ask_to_publish(&self, node: NodeId, name: &FullName) -> Result<(), String> {
-        let body = name.to_string();
-        let request = self.member.request_json::<()>(node, None, Method::POST, PUBLISH_PATH, Some(&body));
-        let response = tokio::time::timeout(REQUEST_TIMEOUT, request).await.map_err(|error| error.to_string())?;
-        response.map_err(|error| error.to_string())?.map_err(|(status, bytes)| {
-            serde_json::from_slice::<ErrorAnswer>(&bytes).map_or_else(|_| status.to_string(), |response| response.error.message)
-        })
     }
 
     /// Publishes what the volume's writer has flushed, if it is on this node, and ends its lock if it has ended.

@@ -12,7 +12,7 @@ use crate::engine::{Ended, Forked, Guest, ImageFacts};
 use crate::guest::identity::Readiness;
 use crate::guest::template::StageTime;
 use crate::published::Published;
-use crate::stay::Record;
+use crate::settings::Record;
 
 /// A running or ended machine on this node.
 #[derive(Clone, Debug)]

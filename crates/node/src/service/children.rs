@@ -23,7 +23,7 @@ use crate::metrics;
 use crate::nat::Rules;
 use crate::published::{Ports, Published};
 use crate::registry::{Image, Machine, Origin};
-use crate::stay::{MachineSettings, generate_secret};
+use crate::settings::{MachineSettings, generate_secret};
 
 /// Timeout for another handshake with an agent that is already known to be running.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -37,15 +37,16 @@ impl Machines {
     /// Forks children of an image, reserving `claim_bytes` of private memory for each. Returns the running and the failed
     /// children, or an error if all failed.
     pub(super) fn fork(&self, image: &Image, order: &ForkOrder, claim_bytes: u64) -> Result<Children, NodeError> {
-        let (began, is_resume) = (Instant::now(), order.stay.was.is_some());
+        let (began, is_resume) = (Instant::now(), order.settings.was.is_some());
         let has_agent = image.facts.class.devices() != Devices::None;
         let has_interface = matches!(image.facts.class.devices(), Devices::Linux { network: true, .. });
-        let is_connected = order.network || order.stay.rules.is_some() && has_interface && self.engine.nat().is_some();
-        let rules = is_connected.then(|| order.stay.rules.clone().unwrap_or_default());
+        let is_connected = order.network || order.settings.rules.is_some() && has_interface && self.engine.nat().is_some();
+        let rules = is_connected.then(|| order.settings.rules.clone().unwrap_or_default());
         let rules = rules.map(|rules| self.with_interception(rules, &image.facts.tenant));
         // A job keeps the processors busy, so spare children would only add work.
-        let is_plain =
-            order.stay.terms.rate_limits.is_empty() && order.stay.terms.volumes.is_empty() && !order.stay.is_inspection();
+        let is_plain = order.settings.terms.rate_limits.is_empty()
+            && order.settings.terms.volumes.is_empty()
+            && !order.settings.is_inspection();
         let spares = (has_agent && !is_resume && !order.is_task && is_plain).then_some(SpareRequest {
             image: image.facts.id,
             count: order.count,
@@ -56,12 +57,13 @@ impl Machines {
             Some(request) => self.start_spares(image, request, (order, rules.as_ref()), claim_bytes, began),
             None => Vec::new(),
         };
-        let ids: Vec<MachineId> = match order.stay.id {
+        let ids: Vec<MachineId> = match order.settings.id {
             Some(id) => vec![id],
             None => (running.len() as u64..order.count).map(|_| MachineId::from_uuid(Uuid::now_v7())).collect(),
         };
         // A machine whose resume or move fails continues from its earlier state, so it must not run before it has its ports.
-        let mut opened = order.stay.id.filter(|_| is_resume).map(|id| self.open_ports(id, &order.stay.ports)).transpose()?;
+        let mut opened =
+            order.settings.id.filter(|_| is_resume).map(|id| self.open_ports(id, &order.settings.ports)).transpose()?;
         self.registry.starting(&ids);
         let _starting = OnDrop(|| self.registry.finish_starting(&ids));
         let fork = Fork { since: began, children: u32::try_from(ids.len()).unwrap_or(u32::MAX) };
@@ -73,7 +75,7 @@ impl Machines {
             options.reserved = ids.len().saturating_sub(size);
             for wave in ids.chunks(size) {
                 let started = self.start_children(image, wave, (order, options), claim_bytes, &mut failures);
-                running.extend(self.assign_identities(started, fork, rules.as_ref(), &order.stay, &mut failures));
+                running.extend(self.assign_identities(started, fork, rules.as_ref(), &order.settings, &mut failures));
                 if running.is_empty() {
                     // The whole fork fails with the first wave's error.
                     break;
@@ -86,10 +88,10 @@ impl Machines {
         if let Some(rules) = &rules {
             self.install_authority(&running, rules);
         }
-        let mut warnings = self.start_on_volumes(&mut running, &order.stay, &mut failures);
-        if !order.stay.ports.is_empty() {
+        let mut warnings = self.start_on_volumes(&mut running, &order.settings, &mut failures);
+        if !order.settings.ports.is_empty() {
             running.retain(|id| {
-                self.publish(*id, &order.stay.ports, opened.take()).map_err(|error| failures.push((*id, error))).is_ok()
+                self.publish(*id, &order.settings.ports, opened.take()).map_err(|error| failures.push((*id, error))).is_ok()
             });
         }
         if order.verify {
@@ -98,7 +100,7 @@ impl Machines {
         tracing::info!(image = %image.facts.id, children = running.len(), failures = failures.len(), "fork");
         let (running, failures) = batch_outcome(running, failures)?;
         // A task's machine is announced once its job is known.
-        if !order.is_task && !order.stay.is_inspection() {
+        if !order.is_task && !order.settings.is_inspection() {
             let kind = match order.from {
                 ForkFrom::Remote { .. } if is_resume => "machine.moved",
                 _ if is_resume => "machine.resumed",
@@ -170,7 +172,7 @@ impl Machines {
         assert_eq!(outcomes.len(), ids.len(), "the engine returns one result per ID");
         let mut running = Vec::with_capacity(ids.len());
         for (id, outcome) in ids.iter().zip(outcomes) {
-            let limits = Some(order.stay.terms.rate_limits).filter(|limits| !limits.is_empty());
+            let limits = Some(order.settings.terms.rate_limits).filter(|limits| !limits.is_empty());
             let limit = |forked| {
                 let limited = limits.map_or(Ok(()), |limits| self.engine.limit_rates(*id, limits));
                 limited.inspect_err(|_| self.engine.kill(*id).unwrap_or_default()).map(|()| forked)
@@ -189,9 +191,9 @@ impl Machines {
 
     fn register_child(&self, forked: Forked, image: &Image, order: &ForkOrder, claim_bytes: u64) {
         metrics::forked(&forked);
-        let (id, was) = (forked.id, order.stay.was.as_deref());
-        let inheritance = match &order.stay.purpose {
-            _ if was.is_some() || order.stay.is_inspection() => None,
+        let (id, was) = (forked.id, order.settings.was.as_deref());
+        let inheritance = match &order.settings.purpose {
+            _ if was.is_some() || order.settings.is_inspection() => None,
             Some(ForkPurpose::Branch(inheritance)) => Some(inheritance),
             _ => image.inheritance.as_ref(),
         };
@@ -201,7 +203,7 @@ impl Machines {
             (None, None) => history::of_fork(id, image.facts.digest),
         };
         let frozen = if let Origin::Machine(parent) = image.origin { Some(parent) } else { None };
-        let is_offline = !order.network && order.stay.terms.egress.is_none();
+        let is_offline = !order.network && order.settings.terms.egress.is_none();
         let inherited_egress = inheritance.filter(|_| is_offline).and_then(|of| of.egress.clone());
         let early_end = self.registry.started(Machine {
             forked,
@@ -213,12 +215,18 @@ impl Machines {
             claim_bytes,
             is_task: order.is_task,
             class: image.facts.class,
-            terms: Arc::clone(&order.stay.terms),
+            terms: Arc::clone(&order.settings.terms),
             offline_egress: was.map_or(inherited_egress, |was| was.offline_egress.clone()),
-            volumes: image.facts.volumes.iter().chain(order.stay.volumes.iter().map(|of| &of.mount)).map(Into::into).collect(),
+            volumes: image
+                .facts
+                .volumes
+                .iter()
+                .chain(order.settings.volumes.iter().map(|of| &of.mount))
+                .map(Into::into)
+                .collect(),
             secret: was.map_or_else(generate_secret, |was| was.secret.clone()),
             published: Arc::default(),
-            ends: order.stay.lifetime.map(|lifetime| Instant::now() + lifetime),
+            ends: order.settings.lifetime.map(|lifetime| Instant::now() + lifetime),
             is_due: false,
             task: None,
             verified_pages: None,
@@ -226,8 +234,8 @@ impl Machines {
             history: Arc::new(history),
             recorded_traffic: Arc::default(),
             state_at_branch: inheritance.map(|of| of.state),
-            is_inspection: order.stay.is_inspection(),
-            lifecycle: order.stay.lifecycle(),
+            is_inspection: order.settings.is_inspection(),
+            lifecycle: order.settings.lifecycle(),
             is_stopped: false,
             is_claimed: false,
             exit: None,

@@ -15,7 +15,7 @@ use crate::guest::network::Link;
 use crate::metrics;
 use crate::peers::HOLDERS_MAX;
 use crate::registry::{Image, Origin};
-use crate::stay::{MachineSettings, REBUILD, mount_error};
+use crate::settings::{MachineSettings, REBUILD, mount_error};
 
 /// Base timeout for a fork on another node. That node first has to fetch the image's head (its metadata) and start worker
 /// processes.
@@ -42,7 +42,7 @@ pub struct ForkOrder {
     /// Whether the children run job tasks.
     pub is_task: bool,
     /// The children's labels, lifetime and network settings.
-    pub stay: MachineSettings,
+    pub settings: MachineSettings,
 }
 
 /// The guest, image or machine to fork from. IDs are unresolved strings, as the client sent them.
@@ -123,7 +123,7 @@ impl Service {
         if order.network {
             // Check that the guest network is available before freezing or forking anything.
             self.engine.check_guest_network()?;
-            if order.stay.rules.is_some() && self.engine.nat().is_none() {
+            if order.settings.rules.is_some() && self.engine.nat().is_none() {
                 return Err(NodeError::NoNat);
             }
         }
@@ -131,10 +131,10 @@ impl Service {
         let (image, freeze) = self.origin_of(order)?;
         self.images.mark_used(image.facts.id);
         let image_after = began.elapsed();
-        let checked = check_image(&image, order).and_then(|()| check_mounts(&image.facts, &order.stay));
+        let checked = check_image(&image, order).and_then(|()| check_mounts(&image.facts, &order.settings));
         match checked.and_then(|()| self.machines.fork(&image, order, self.claim_for(&image, order))) {
             Ok((children, failures)) => {
-                if order.stay.is_inspection() && order.from.makes_an_image() {
+                if order.settings.is_inspection() && order.from.makes_an_image() {
                     self.discard_image(&image);
                 }
                 Ok(ForkReport { image, freeze, children, failures, began, image_after })

@@ -18,7 +18,7 @@ use crate::history::{Ancestor, Merged, difference, origin, sum, union, with_even
 use crate::lifecycle::{Step, transition};
 use crate::published::{Ports, Published};
 use crate::registry::{Machine, Origin};
-use crate::stay::{MachineSettings, Record, lifetime};
+use crate::settings::{MachineSettings, Record, lifetime};
 
 impl Machines {
     /// Returns a machine's history, with the traffic that its worker has counted so far.

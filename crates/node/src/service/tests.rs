@@ -14,7 +14,7 @@ use crate::error::NodeError;
 use crate::fake::FakeEngine;
 use crate::lifecycle::Step;
 use crate::registry::Exit;
-use crate::stay::MachineSettings;
+use crate::settings::MachineSettings;
 
 fn service(options: &str) -> Arc<Service> {
     Service::start(Arc::new(FakeEngine::new(options.parse().unwrap())), None)
@@ -26,7 +26,7 @@ fn probe() -> ForkFrom {
 }
 
 fn fork(service: &Service, from: ForkFrom, count: u64) -> Result<ForkReport, NodeError> {
-    let stay = MachineSettings::default();
+    let settings = MachineSettings::default();
     service.fork(&ForkOrder {
         from,
         count,
@@ -35,7 +35,7 @@ fn fork(service: &Service, from: ForkFrom, count: u64) -> Result<ForkReport, Nod
         network: false,
         tenant: None,
         is_task: false,
-        stay,
+        settings,
     })
 }
 

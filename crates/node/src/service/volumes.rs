@@ -23,7 +23,7 @@ use crate::guest::identity::greet;
 use crate::guest::template::{Parent, image_volumes, wait_until_ready};
 use crate::guest::{guest_error, start};
 use crate::registry::Machine;
-use crate::stay::REBUILD;
+use crate::settings::REBUILD;
 use crate::volumes::{Volume, Volumes};
 
 /// Timeout for mounting a machine's volumes, which may include replaying their journals.

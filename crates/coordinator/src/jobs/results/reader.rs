@@ -1,20 +1,21 @@
 //! Reads stored outputs from one node, and copies them to this one.
 
+use crate::jobs::calls::{self, OutputsRequest};
+use crate::member::peers::CallError;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use control::state::{OutputGroup, Task};
-use hyper::Method;
 use parking_lot::Mutex;
 use types::NodeId;
 
-use super::{ANSWER_BYTES, Asked, OUTPUTS};
+use super::ANSWER_BYTES;
 use crate::error::ClusterError;
 use crate::jobs::REQUEST_TIMEOUT;
 use crate::jobs::payload::OUTPUT_BYTES_MAX;
 use crate::member::Membership;
-use crate::outputs::{Attempt, Store, Told, blocking};
+use crate::outputs::{Attempt, OutputsResponse, Store, blocking};
 
 /// Backoff before a node that did not respond is asked for outputs again.
 const UNRESPONSIVE_BACKOFF: Duration = Duration::from_secs(10);
@@ -40,8 +41,8 @@ impl OutputReader {
     }
 
     /// Reads the records of these attempts from a node, in order. Empty if the node does not respond.
-    pub(super) async fn at(&self, node: NodeId, tries: &[Attempt], with_files: bool) -> Told {
-        let nothing = || Told { records: Vec::new(), is_cut: false };
+    pub(super) async fn at(&self, node: NodeId, tries: &[Attempt], with_files: bool) -> OutputsResponse {
+        let nothing = || OutputsResponse { records: Vec::new(), is_cut: false };
         if node == self.member.node() {
             let (store, asked) = (Arc::clone(&self.store), tries.to_vec());
             let read = blocking(move || store.get(&asked, with_files, ANSWER_BYTES)).await;
@@ -50,16 +51,13 @@ impl OutputReader {
         if self.is_silent(node) {
             return nothing();
         }
-        let asked = postcard::to_stdvec(&Asked { tries: tries.to_vec(), with_files }).expect("serialization cannot fail");
-        let request = self.member.request_raw(node, None, Method::POST, OUTPUTS, Some(asked.into()));
-        match tokio::time::timeout(if with_files { FILES_TIMEOUT } else { OUTPUTS_TIMEOUT }, request).await {
-            Ok(Ok((status, bytes))) if status.is_success() => match postcard::from_bytes(&bytes) {
-                Ok(response) => return response,
-                Err(error) => tracing::warn!(%node, %error, "cannot decode task outputs from another node"),
-            },
-            Ok(Ok((status, _))) => tracing::warn!(%node, %status, "another node refused a request for task outputs"),
-            Ok(Err(error)) => tracing::debug!(%node, %error, "cannot request task outputs from another node"),
-            Err(_) => tracing::warn!(%node, "a request for task outputs timed out"),
+        let call = calls::read_outputs(&OutputsRequest { tries: tries.to_vec(), with_files });
+        match self.member.call(node, &call, if with_files { FILES_TIMEOUT } else { OUTPUTS_TIMEOUT }).await {
+            Ok(response) => return response,
+            Err(CallError::Cluster(error @ ClusterError::NodeUnreachable { .. })) => {
+                tracing::debug!(%error, "cannot request task outputs from another node");
+            }
+            Err(error) => tracing::warn!(%node, %error, "cannot read task outputs from another node"),
         }
         self.silent.lock().insert(node, Instant::now());
         nothing()

@@ -1,20 +1,19 @@
 //! Finds the outputs of tasks that were killed because their job was cancelled or exceeded its deadline, by querying every
 //! node. See [`crate::jobs::stopped`].
 
+use crate::member::peers;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use control::State;
 use control::state::{JobId, Life};
 use futures_util::future::join_all;
-use hyper::Method;
 use types::{Epoch, NodeId};
 
 use super::{Results, omitted_tasks};
 use crate::jobs::REQUEST_TIMEOUT;
 use crate::jobs::stopped::{COLLECT_TIMEOUT, epoch_of};
-use crate::outputs::{Attempt, Record, Told};
-use api::wire::JobHere;
+use crate::outputs::{Attempt, OutputsResponse, Record};
 
 /// How long a request for results waits for nodes to store the outputs of stopped tasks. Clients give up after 30 s without a
 /// response, so the wait must be shorter.
@@ -65,7 +64,7 @@ impl Results {
         for &(at, node) in pairs {
             let tries: Vec<Attempt> = tasks.iter().map(|task| Attempt { job, task: *task, epoch, node }).collect();
             requests.push(async move {
-                let response: Told = self.reader.at(at, &tries, with_files).await;
+                let response: OutputsResponse = self.reader.at(at, &tries, with_files).await;
                 (tries, response)
             });
         }
@@ -99,11 +98,8 @@ impl Results {
         let here = if node == self.member.node() {
             self.tasks.here(job)
         } else {
-            let path = format!("/v1/between/jobs/{}", job.0);
-            let request = self.member.request_json::<Option<JobHere>>(node, None, Method::GET, &path, None::<&()>);
             // Do not wait for a node that does not respond. The later request for its records detects the failure.
-            let Ok(Ok(Ok(here))) = tokio::time::timeout(REQUEST_TIMEOUT, request).await else { return false };
-            here
+            self.member.call(node, &peers::job_counters(job), REQUEST_TIMEOUT).await.ok().flatten()
         };
         here.is_some_and(|here| here.unrecorded > 0)
     }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use control::state::Outcome;
 use types::{MachineId, Reason};
 
-use super::{Batch, Order, Tasks};
+use super::{Assignment, Batch, Tasks};
 use crate::jobs::collect::Collection;
 use crate::jobs::keeper::Finished;
 use crate::jobs::payload::TaskContext;
@@ -40,7 +40,7 @@ enum End {
 }
 
 impl Tasks {
-    pub(super) async fn task(&self, batch: &Batch, child: &ForkedChild, from: TaskFrom, order: Order) {
+    pub(super) async fn task(&self, batch: &Batch, child: &ForkedChild, from: TaskFrom, order: Assignment) {
         let id = child.forked.id;
         self.update_counters(order.of.job, |here| {
             here.running += 1;
@@ -100,7 +100,7 @@ impl Tasks {
         &self,
         batch: &Batch,
         id: MachineId,
-        order: &Order,
+        order: &Assignment,
         session: &mut Session,
     ) -> Option<(Attempt, Outcome, Option<String>)> {
         let mut is_over = order.is_over.clone();
@@ -147,7 +147,7 @@ impl Tasks {
     }
 
     /// Runs the command or code in the child, and collects its files.
-    async fn work(&self, batch: &Batch, id: MachineId, order: &Order, session: &mut Session) -> Result<(), GuestError> {
+    async fn work(&self, batch: &Batch, id: MachineId, order: &Assignment, session: &mut Session) -> Result<(), GuestError> {
         let job = order.of.job.to_string();
         let context = TaskContext { job: &job, task: order.of.task, attempt: order.attempt };
         let guest = session.guest.insert(self.connect(id).await?);
@@ -161,7 +161,7 @@ impl Tasks {
         &self,
         batch: &Batch,
         id: MachineId,
-        order: &Order,
+        order: &Assignment,
         session: &mut Session,
     ) -> Result<(), GuestError> {
         if session.done.is_none()

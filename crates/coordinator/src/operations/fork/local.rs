@@ -35,9 +35,9 @@ impl Operations {
     pub(super) async fn start_here(&self, request: ForkRequest) -> Result<ForkAnswer, OperationError> {
         check_amounts(request.count, request.limit_bytes)?;
         let mut order = order(request)?;
-        if !order.stay.wanted_volumes().is_empty() {
-            order.stay.check_writers(order.count)?;
-            Box::pin(self.volumes()?.open(&mut order.stay)).await?;
+        if !order.settings.wanted_volumes().is_empty() {
+            order.settings.check_writers(order.count)?;
+            Box::pin(self.volumes()?.open(&mut order.settings)).await?;
         }
         self.reserve_and_start(order).await
     }
@@ -113,7 +113,7 @@ impl Operations {
                     Some(member.reserve_or_request(order.count, each, || host.service().machines().taken()).await?)
                 }
             },
-            Err(alone) if order.stay.is_paused_at_end() => return Err(alone.into()),
+            Err(alone) if order.settings.is_paused_at_end() => return Err(alone.into()),
             Err(_) => None,
         };
         Ok(host.run_mutating(move |service| Ok(fork_answer(service, service.fork(&order)?))).await?)
@@ -154,8 +154,8 @@ pub(in crate::operations) fn check_amounts(count: u64, limit_bytes: Option<u64>)
 /// Parses an API fork request into the [`ForkOrder`] that this node's service executes.
 pub(in crate::operations) fn order(request: ForkRequest) -> Result<ForkOrder, NodeError> {
     let ForkRequest { from, count, memory_bytes, vcpus, limit_bytes, verify, network, tenant, .. } = request;
-    let mut stay = MachineSettings::new(request.terms)?;
-    (stay.purpose, stay.is_replacement) = (request.purpose, request.is_replacement);
+    let mut settings = MachineSettings::new(request.terms)?;
+    (settings.purpose, settings.is_replacement) = (request.purpose, request.is_replacement);
     let class_is_given = memory_bytes.is_some() || vcpus.is_some();
     let from = match from {
         ForkSource::Guest(guest) => {
@@ -174,5 +174,5 @@ pub(in crate::operations) fn order(request: ForkRequest) -> Result<ForkOrder, No
         }
     };
     let tenant = tenant.map(|tenant| tenant.parse::<Tenant>()).transpose()?;
-    Ok(ForkOrder { from, count, limit_bytes, verify, network, tenant, is_task: false, stay })
+    Ok(ForkOrder { from, count, limit_bytes, verify, network, tenant, is_task: false, settings })
 }

@@ -33,7 +33,6 @@ use super::{OperationError, Operations};
 use crate::error::ClusterError;
 
 pub(super) use local::{check_amounts, order};
-pub use remote::TIMEOUT_HEADER;
 pub(super) use route::check_open;
 pub use wait::Gone;
 

@@ -3,16 +3,14 @@
 //! Members of the cluster receive it on their API, on behalf of the caller. For a trusted node outside the cluster
 //! (`farfork trust`), it is the only request that the node accepts.
 
+use crate::member::peers::{self, CallError};
 use std::error::Error;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use api::Caller;
-use api::caller::CALLER;
-use api::wire::{ErrorAnswer, ErrorBody, ForkAnswer, ForkRequest};
-use hyper::header::HeaderName;
-use hyper::{Request, StatusCode, header};
+use api::wire::{ErrorBody, ForkAnswer, ForkRequest};
 use node::peers::PeerError;
 use node::service::remote_fork_timeout;
 use node::{NodeAddress, NodeError};
@@ -20,11 +18,8 @@ use types::NodeId;
 
 use crate::error::ClusterError;
 use crate::member::Membership;
-use crate::member::forward::{Body, read_whole, send_on, whole};
+use crate::member::forward::{read_whole, send_on};
 use crate::operations::{OperationError, Operations};
-
-/// Header with the requesting node's timeout, in milliseconds. Children that start after it has passed are killed.
-pub const TIMEOUT_HEADER: HeaderName = HeaderName::from_static("farfork-within-ms");
 
 /// A caller whose rights are raised to those of an admin of all tenants, for one request to another member.
 ///
@@ -50,11 +45,11 @@ pub(super) async fn send_to_member(
     // A template's commands may have to stop, and to become ready again on the volumes.
     let restart = Duration::from_secs(if request.terms.volumes.is_empty() { 0 } else { 180 });
     let timeout = remote_fork_timeout(request.count) + restart + copy_timeout(&member.consensus.stale(), node, request);
-    let no_answer = |detail: String| ClusterError::NoAnswer { node, detail };
-    let sending = member.ask(node, http_request(request, timeout, Some(&caller.0)));
-    let timed_out = |_| Err(no_answer(format!("timed out after {timeout:?}")));
-    let (status, bytes) = tokio::time::timeout(timeout, sending).await.unwrap_or_else(timed_out)?;
-    parse_response(status, &bytes, request.count).map_err(no_answer)
+    match member.call(node, &peers::fork(request, timeout).by(&caller.0), timeout).await {
+        Ok(answer) => check_count(answer, request.count).map(Ok).map_err(|detail| ClusterError::NoAnswer { node, detail }),
+        Err(CallError::Remote { error, .. }) => Ok(Err(*error)),
+        Err(CallError::Cluster(error)) => Err(error),
+    }
 }
 
 /// Returns the time that a node gets for copying the volumes that a child will write to.
@@ -79,14 +74,14 @@ impl Operations {
     /// Sends a fork to a trusted node outside the cluster, at the first of its addresses that is reachable.
     pub(super) async fn send_to_peer(&self, address: NodeAddress, request: &ForkRequest) -> Result<ForkAnswer, OperationError> {
         let addresses = self.resolve_address(address).await?;
-        let peers = Arc::clone(&self.host().service().network()?.peers);
+        let network = Arc::clone(&self.host().service().network()?.peers);
         let mut unreachable = None;
         for address in addresses {
             let no_answer = |detail: String| PeerError::NoAnswer { address, detail };
             let disconnected = |error: Box<dyn Error + Send + Sync>| {
-                peers.refusal(address, &*error).unwrap_or_else(|| no_answer(error.to_string()))
+                network.refusal(address, &*error).unwrap_or_else(|| no_answer(error.to_string()))
             };
-            let stream = match peers.connect(address).await {
+            let stream = match network.connect(address).await {
                 Err(error @ PeerError::Unreachable { .. }) => {
                     unreachable = Some(error);
                     continue;
@@ -94,13 +89,12 @@ impl Operations {
                 connected => connected?,
             };
             let timeout = remote_fork_timeout(request.count);
-            let response = tokio::time::timeout(timeout, async {
-                read_whole(send_on(stream, http_request(request, timeout, None)).await?).await
-            });
+            let call = peers::fork(request, timeout);
+            let response = tokio::time::timeout(timeout, async { read_whole(send_on(stream, call.request()).await?).await });
             let response = response.await.map_err(|_| no_answer(format!("timed out after {timeout:?}")))?;
             let (status, bytes) = response.map_err(disconnected)?;
-            let mut answer = match parse_response(status, &bytes, request.count).map_err(no_answer)? {
-                Ok(answer) => answer,
+            let mut answer = match call.parse(status, bytes).map_err(no_answer)? {
+                Ok(answer) => check_count(answer, request.count).map_err(no_answer)?,
                 Err(said) => return Err(PeerError::Refused { address, said: Box::new(said) }.into()),
             };
             if let Some(on) = &mut answer.on {
@@ -120,24 +114,8 @@ impl Operations {
     }
 }
 
-fn http_request(fork: &ForkRequest, timeout: Duration, caller: Option<&Caller>) -> Request<Body> {
-    let body = serde_json::to_vec(fork).expect("a fork request serializes to JSON");
-    let request = Request::post("/v1/forks").header(header::HOST, "farfork");
-    let request = request.header(TIMEOUT_HEADER, timeout.as_millis().to_string());
-    let request = match caller {
-        Some(caller) => request.header(CALLER, caller.header()),
-        None => request,
-    };
-    request.body(whole(body.into())).expect("the path and headers are valid")
-}
-
-/// Parses another node's response to a fork, and checks that it accounts for `count` children.
-fn parse_response(status: StatusCode, bytes: &[u8], count: u64) -> Result<Result<ForkAnswer, ErrorBody>, String> {
-    if !status.is_success() {
-        let response = serde_json::from_slice::<ErrorAnswer>(bytes).map_err(|_| format!("unexpected HTTP status {status}"))?;
-        return Ok(Err(response.error));
-    }
-    let answer: ForkAnswer = serde_json::from_slice(bytes).map_err(|error| format!("invalid response: {error}"))?;
+/// Checks that another node's response accounts for `count` children.
+fn check_count(answer: ForkAnswer, count: u64) -> Result<ForkAnswer, String> {
     let listed = (answer.children.len() + answer.failures.len()) as u64;
-    if listed == count { Ok(Ok(answer)) } else { Err(format!("the response lists {listed} children instead of {count}")) }
+    if listed == count { Ok(answer) } else { Err(format!("the response lists {listed} children instead of {count}")) }
 }

@@ -7,7 +7,7 @@ use control::catalog::names;
 use control::command::Refusal;
 use control::state::{self, HistoryStep};
 use node::history::{self, Ancestor};
-use node::stay::Record;
+use node::settings::Record;
 use node::{NodeError, ShortId};
 use serde::{Deserialize, Serialize};
 use types::{FullName, MachineId, Secret, Tenant};

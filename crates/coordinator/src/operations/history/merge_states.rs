@@ -8,11 +8,11 @@ use api::wire::{Effect, Event, EventKind, History};
 use control::catalog::names;
 use node::NodeError;
 use node::history::{self, Merged};
-use node::stay::Record;
+use node::settings::Record;
 use types::{FullName, MachineId};
 use uuid::Uuid;
 
-use super::peers::{HistoryOrder, history_in};
+use super::peers::{HistoryRequest, history_in};
 use super::sides::Place;
 use crate::operations::{OperationError, Operations};
 
@@ -32,7 +32,7 @@ impl Operations {
         let marked = if node == self.node_id() {
             Some(self.mark_here(id).await?)
         } else {
-            self.send_history_order(node, &HistoryOrder::Mark(id)).await.ok().flatten()
+            self.send_history_order(node, &HistoryRequest::Mark(id)).await.ok().flatten()
         };
         if let Some(record) = marked {
             let mut history = history_in(&record);
@@ -40,7 +40,7 @@ impl Operations {
             return Ok((history, state));
         }
         // An older node does not know that order.
-        let record = self.send_history_order(node, &HistoryOrder::Describe(id.to_string(), None)).await?;
+        let record = self.send_history_order(node, &HistoryRequest::Describe(id.to_string(), None)).await?;
         Ok((history_in(&record.ok_or_else(|| NodeError::UnknownMachine { id: id.to_string() })?), Uuid::now_v7()))
     }
 
@@ -64,21 +64,22 @@ impl Operations {
     ) -> Result<(), OperationError> {
         let mut result = Ok(());
         if let Some(merged) = merged {
-            result = self.add_to_history(node, HistoryOrder::AddMerge(event.clone(), effects.clone(), Box::new(merged))).await;
+            result =
+                self.add_to_history(node, HistoryRequest::AddMerge(event.clone(), effects.clone(), Box::new(merged))).await;
             if result.is_ok() {
                 return result;
             }
         }
-        self.add_to_history(node, HistoryOrder::AddEvent(event, effects)).await.and(result)
+        self.add_to_history(node, HistoryRequest::AddEvent(event, effects)).await.and(result)
     }
 
-    async fn add_to_history(&self, node: types::NodeId, order: HistoryOrder) -> Result<(), OperationError> {
+    async fn add_to_history(&self, node: types::NodeId, order: HistoryRequest) -> Result<(), OperationError> {
         let machines = self.host().service().machines();
         match order {
-            HistoryOrder::AddMerge(event, effects, merged) if node == self.node_id() => {
+            HistoryRequest::AddMerge(event, effects, merged) if node == self.node_id() => {
                 Ok(machines.add_merge(event, &effects, *merged)?)
             }
-            HistoryOrder::AddEvent(event, effects) if node == self.node_id() => Ok(machines.add_event(event, &effects)?),
+            HistoryRequest::AddEvent(event, effects) if node == self.node_id() => Ok(machines.add_event(event, &effects)?),
             order => self.send_history_order(node, &order).await.map(drop),
         }
     }
@@ -88,7 +89,7 @@ impl Operations {
         if node == self.node_id() {
             return self.save_merge_state_here(id, state, pair).await;
         }
-        self.send_history_order(node, &HistoryOrder::SaveMergeState(id, state, pair)).await.map(drop)
+        self.send_history_order(node, &HistoryRequest::SaveMergeState(id, state, pair)).await.map(drop)
     }
 
     pub(super) async fn save_merge_state_here(

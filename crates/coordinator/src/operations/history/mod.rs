@@ -32,4 +32,4 @@ mod sides;
 pub(crate) mod survey;
 mod workspace;
 
-pub use peers::{HISTORY_ORDERS, HistoryOrder};
+pub use peers::HistoryRequest;

@@ -7,6 +7,8 @@
 //!
 //! The source runs the machine again only if the log says `Cancelled`, and the destination only if it says `Taken`.
 
+use crate::member::peers::{self, CallError, TRANSFER_TIMEOUT};
+use api::wire::KillRequest;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -26,7 +28,7 @@ use node::{MachineSettings, NodeError, Service, history};
 use types::{Guard, MachineId, NodeId, Reason};
 use uuid::Uuid;
 
-use super::peers::{Arrival, HistoryOrder, history_in};
+use super::peers::{Arrival, HistoryRequest, history_in};
 use super::replace::check_own;
 use crate::member::Membership;
 use crate::member::placing::name_of;
@@ -113,7 +115,7 @@ impl Operations {
             let (frozen, arrival) = self.freeze_for_move(id, handover).await?;
             self.member()?.lend(to, ImageKey { tenant: arrival.record.tenant.clone(), digest: frozen.digest });
             offer = Some(frozen);
-            self.send_history_order(to, &HistoryOrder::Receive(Box::new(arrival))).await
+            self.send_history_order(to, &HistoryRequest::Receive(Box::new(arrival))).await
         };
         let (sent, pause_us) = (sending.await, us(began.elapsed()));
         let mut is_lost = false;
@@ -133,8 +135,10 @@ impl Operations {
             is_lost = self.member()?.consensus.stale().histories.handovers.get(&handover).is_none_or(|of| of.stage == Taken);
         }
         if self.run_unlimited(move |service| service.leave(id)).await? == Some(Reason::Killed) {
-            let path = format!("/v1/machines/{id}");
-            self.member()?.request_raw(to, None, hyper::Method::DELETE, &path, None).await?;
+            let kill = peers::kill(&KillRequest { ids: vec![id.to_string()], all: false });
+            if let Err(CallError::Cluster(error)) = self.member()?.call(to, &kill, TRANSFER_TIMEOUT).await {
+                return Err(error.into());
+            }
             let detail = "killed while being moved".to_owned();
             return Err(NodeError::Ended { id: id.to_string(), reason: Reason::Killed, detail }.into());
         }
@@ -207,7 +211,7 @@ impl Operations {
             tenant: Some(record.tenant.to_string()),
             ..ForkRequest::of(ForkSource::Remote(source))
         })?;
-        order.stay = MachineSettings::for_move(record, lifetime)?;
+        order.settings = MachineSettings::for_move(record, lifetime)?;
         self.commit_history_definitely(HistoryStep::Advance(handover, Taken)).await?;
         let transition = self.host().service().begin_arrival(id);
         let image = match self.reserve_and_start(order).await {

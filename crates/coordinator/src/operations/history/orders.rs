@@ -1,8 +1,8 @@
 //! Serves the requests of other nodes about the history of machines.
 
-use node::stay::Record;
+use node::settings::Record;
 
-use super::peers::HistoryOrder;
+use super::peers::HistoryRequest;
 use crate::operations::whereabouts::run_to_completion;
 use crate::operations::{OperationError, Operations};
 
@@ -11,30 +11,30 @@ impl Operations {
     ///
     /// # Errors
     /// Fails if the order names a machine that is not here, or cannot be carried out.
-    pub async fn handle_history_order(&self, order: HistoryOrder) -> Result<Option<Record>, OperationError> {
+    pub async fn handle_history_order(&self, order: HistoryRequest) -> Result<Option<Record>, OperationError> {
         let own = self.clone();
         run_to_completion(async move {
             match order {
-                HistoryOrder::Describe(given, tenant) => {
+                HistoryRequest::Describe(given, tenant) => {
                     let reading =
                         own.host().run_read_only(move |service| service.machines().full_record(&given, tenant.as_ref()));
                     Ok(Some(reading.await?))
                 }
-                HistoryOrder::Inspect(tenant, state) => own.inspect_state_here(tenant, state).await,
-                HistoryOrder::InspectMachine(id) => own.inspect_machine_here(id).await.map(Some),
-                HistoryOrder::AddEvent(event, effects) => {
+                HistoryRequest::Inspect(tenant, state) => own.inspect_state_here(tenant, state).await,
+                HistoryRequest::InspectMachine(id) => own.inspect_machine_here(id).await.map(Some),
+                HistoryRequest::AddEvent(event, effects) => {
                     Ok(own.host().service().machines().add_event(event, &effects).map(|()| None)?)
                 }
-                HistoryOrder::Mark(id) => own.mark_here(id).await.map(Some),
-                HistoryOrder::AddMerge(event, effects, merged) => {
+                HistoryRequest::Mark(id) => own.mark_here(id).await.map(Some),
+                HistoryRequest::AddMerge(event, effects, merged) => {
                     Ok(own.host().service().machines().add_merge(event, &effects, *merged).map(|()| None)?)
                 }
-                HistoryOrder::SaveMergeState(id, state, pair) => {
+                HistoryRequest::SaveMergeState(id, state, pair) => {
                     own.save_merge_state_here(id, state, pair).await.map(|()| None)
                 }
-                HistoryOrder::Move(id, to) => own.move_from_here(id, to).await.map(|_| None),
-                HistoryOrder::Restore(id, checkpoint) => own.restore_here(id, checkpoint).await.map(|()| None),
-                HistoryOrder::Receive(arrival) => own.receive(*arrival).await.map(|()| None),
+                HistoryRequest::Move(id, to) => own.move_from_here(id, to).await.map(|_| None),
+                HistoryRequest::Restore(id, checkpoint) => own.restore_here(id, checkpoint).await.map(|()| None),
+                HistoryRequest::Receive(arrival) => own.receive(*arrival).await.map(|()| None),
             }
         })
         .await

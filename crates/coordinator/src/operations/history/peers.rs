@@ -1,35 +1,33 @@
 //! Requests to other nodes about the history of machines, and its steps in the Raft log.
 
+use crate::member::peers::Message;
 use std::sync::Arc;
 use std::time::Duration;
 
 use api::Caller;
-use api::wire::{ErrorAnswer, ForkRequest, RemoteSource};
+use api::wire::{ForkRequest, RemoteSource};
 use control::State;
 use control::command::Command;
 use control::state::HistoryStep;
 use control::state::format::WITH_HISTORIES;
-use hyper::Method;
-use node::stay::Record;
+use node::settings::Record;
 use serde::{Deserialize, Serialize};
 use types::{MachineId, NodeId, Tenant};
 use uuid::Uuid;
 
 use crate::error::ClusterError;
 use crate::member::placing::name_of;
-use crate::operations::paused::{POLL_INTERVAL, TRANSFER_TIMEOUT};
+use crate::operations::paused::POLL_INTERVAL;
 use crate::operations::{OperationError, Operations};
 use consensus::ConsensusError;
 
-/// API path at which nodes accept a [`HistoryOrder`].
-pub const HISTORY_ORDERS: &str = "/v1/between/history";
 const FEATURE: &str = "the history of machines";
 /// Number of attempts to commit a step that a client waits for.
 const COMMIT_ATTEMPTS: u32 = 3;
 
 /// A request from one node to another. The response is an optional [`Record`].
 #[derive(Debug, Serialize, Deserialize)]
-pub enum HistoryOrder {
+pub enum HistoryRequest {
     /// Describe the machine with this ID or ID suffix, with its history.
     Describe(String, Option<Tenant>),
     /// Fork a machine for inspection from the state at a branch, if the receiver has that.
@@ -50,6 +48,11 @@ pub enum HistoryOrder {
     SaveMergeState(MachineId, Uuid, MachineId),
     /// Run a machine that is gone on the receiver, from this checkpoint.
     Restore(MachineId, Uuid),
+}
+
+impl Message for HistoryRequest {
+    const PATH: &'static str = "/v1/between/history";
+    type Response = Option<Record>;
 }
 
 /// A machine that moves to the receiving node.
@@ -119,22 +122,15 @@ impl Operations {
     pub(super) async fn send_history_order(
         &self,
         node: NodeId,
-        order: &HistoryOrder,
+        order: &HistoryRequest,
     ) -> Result<Option<Record>, OperationError> {
-        let (member, no_answer) = (self.member()?, |detail| ClusterError::NoAnswer { node, detail });
-        let request = member.request_json(node, None, Method::POST, HISTORY_ORDERS, Some(order));
-        let response = tokio::select! {
-            response = tokio::time::timeout(TRANSFER_TIMEOUT, request) => response,
-            silent = self.until_down(node) => return Err(silent.into()),
-        };
-        let response = response.map_err(|_| no_answer(format!("timed out after {TRANSFER_TIMEOUT:?}")))??;
-        response.map_err(|(status, bytes)| match serde_json::from_slice::<ErrorAnswer>(&bytes) {
-            Ok(ErrorAnswer { error }) if error.code == api::ErrorCode::UnknownRoute.as_str() => {
-                ClusterError::OlderNode(name_of(&member.consensus.stale(), node), FEATURE).into()
+        let member = self.member()?;
+        match member.call_while_up(node, order).await {
+            Err(error) if error.is_unknown_route() => {
+                Err(ClusterError::OlderNode(name_of(&member.consensus.stale(), node), FEATURE).into())
             }
-            Ok(ErrorAnswer { error }) => OperationError::Elsewhere(Box::new(error.of(format!("node {node}")))),
-            Err(_) => no_answer(format!("unexpected HTTP status {status}")).into(),
-        })
+            response => Ok(response?),
+        }
     }
 
     /// Finds a caller's running or ended machine on any node. Returns its record, with its history, and the node.
@@ -144,7 +140,7 @@ impl Operations {
             let reading = self.host().run_read_only(move |service| service.machines().full_record(&given, tenant.as_ref()));
             return Ok((reading.await?, self.node_id()));
         };
-        let record = self.send_history_order(node, &HistoryOrder::Describe(given.clone(), tenant)).await?;
+        let record = self.send_history_order(node, &HistoryRequest::Describe(given.clone(), tenant)).await?;
         Ok((record.ok_or(node::NodeError::UnknownMachine { id: given })?, node))
     }
 }

@@ -7,12 +7,12 @@ use node::NodeError;
 use node::history;
 use node::lifecycle::Step;
 use node::registry::Machine;
-use node::stay::Record;
+use node::settings::Record;
 use types::MachineId;
 
 use super::checkpoints::{Saved, find_checkpoint};
 use super::claims::claims_of;
-use super::peers::{HistoryOrder, history_in};
+use super::peers::{HistoryRequest, history_in};
 use crate::operations::fork::order;
 use crate::operations::history_error::HistoryError;
 use crate::operations::whereabouts::run_to_completion;
@@ -148,7 +148,7 @@ impl Operations {
         }
         run_to_completion(async move {
             if node != own.node_id() {
-                own.send_history_order(node, &HistoryOrder::Move(child, own.node_id())).await?;
+                own.send_history_order(node, &HistoryRequest::Move(child, own.node_id())).await?;
             }
             let _guards = (own.lock_machine(id.min(child)).await, own.lock_machine(id.max(child)).await);
             own.adopt_here(id, child).await

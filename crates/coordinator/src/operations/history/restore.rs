@@ -11,6 +11,7 @@
 //! The nodes do not respond at one instant, and a machine could pass from a node that has yet to respond to one that has. A move
 //! would leave a handover in the log. A pause would leave its record, because no resume begins during the offer.
 
+use crate::member::peers::{MachineRequest, TRANSFER_TIMEOUT};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
@@ -21,21 +22,21 @@ use control::catalog::names;
 use control::state::HandoverStage::{Cancelled, Settled};
 use control::state::format::WITH_CATALOG;
 use control::state::{Handover, HistoryStep, ImageKey};
-use node::stay::Record;
+use node::settings::Record;
 use node::{NodeError, ShortId, history};
 use types::{MachineId, NodeId};
 use uuid::Uuid;
 
 use super::checkpoints::{Saved, checkpoints_of, find_checkpoint, record_in};
-use super::peers::HistoryOrder;
+use super::peers::HistoryRequest;
 use super::replace::{check_lineage, history_after, replacement_of, rolled_back};
 use crate::error::ClusterError;
 use crate::jobs::labels;
 use crate::member::Membership;
 use crate::member::placing::name_of;
 use crate::operations::history_error::HistoryError;
-use crate::operations::paused::{POLL_INTERVAL, TRANSFER_TIMEOUT};
-use crate::operations::whereabouts::{Order, run_to_completion};
+use crate::operations::paused::POLL_INTERVAL;
+use crate::operations::whereabouts::run_to_completion;
 use crate::operations::{OperationError, Operations};
 
 /// Timeout for another node to report whether it has a machine.
@@ -94,7 +95,7 @@ impl Operations {
             let own = self.clone();
             run_to_completion(async move { own.restore_here(id, target).await }).await?;
         } else {
-            self.send_history_order(node, &HistoryOrder::Restore(id, target)).await?;
+            self.send_history_order(node, &HistoryRequest::Restore(id, target)).await?;
         }
         let effects = history::difference(&restore.newest.history.effects, &restore.target.history.effects);
         Ok(rolled_back(&state, id, restore.target, effects))
@@ -160,7 +161,7 @@ impl Operations {
             return Err(not_gone(member.node()).into());
         }
         let others: Vec<NodeId> = before.nodes.keys().copied().filter(|node| *node != member.node()).collect();
-        let ask = |node| async move { (node, self.order_other(node, Order::Locate(id), LOCATE_TIMEOUT).await) };
+        let ask = |node| async move { (node, self.order_other(node, MachineRequest::Locate(id), LOCATE_TIMEOUT).await) };
         let mut silent = None;
         for (node, answer) in futures_util::future::join_all(others.into_iter().map(ask)).await {
             match answer {

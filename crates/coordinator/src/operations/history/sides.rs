@@ -5,14 +5,14 @@ use api::wire::{ForkAnswer, ForkSource, History, KillRequest, VolumeMount};
 use control::State;
 use control::catalog::names;
 use node::history::Ancestor;
-use node::stay::Record;
+use node::settings::Record;
 use node::view::fork_answer;
 use node::{NodeError, ShortId};
 use types::{FullName, MachineId, NodeId, Tenant};
 use uuid::Uuid;
 
 use super::checkpoints::find_checkpoint;
-use super::peers::{HistoryOrder, history_in, inspection};
+use super::peers::{HistoryRequest, history_in, inspection};
 use crate::error::ClusterError;
 use crate::member::Membership;
 use crate::operations::fork::order;
@@ -100,7 +100,7 @@ impl Operations {
                 return Ok((self.inspect_machine_here(*id).await?.id, *node));
             }
             Files::Machine((id, node)) => {
-                let record = self.send_history_order(*node, &HistoryOrder::InspectMachine(*id)).await?;
+                let record = self.send_history_order(*node, &HistoryRequest::InspectMachine(*id)).await?;
                 return Ok((record.ok_or_else(|| NodeError::UnknownMachine { id: id.to_string() })?.id, *node));
             }
             Files::Template(name) => name.clone(),
@@ -133,7 +133,7 @@ impl Operations {
         };
         let (member, mut failure) = (self.member().map_err(|_| gone())?, None);
         for node in member.others() {
-            match self.send_history_order(node, &HistoryOrder::Inspect(side.tenant.clone(), state)).await {
+            match self.send_history_order(node, &HistoryRequest::Inspect(side.tenant.clone(), state)).await {
                 Ok(Some(record)) => return Ok((record.id, node)),
                 other => failure = other.err().or(failure),
             }

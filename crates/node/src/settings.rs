@@ -144,8 +144,8 @@ impl MachineSettings {
     /// # Errors
     /// As [`MachineSettings::new`].
     pub fn for_resume(record: Record) -> Result<Self, NodeError> {
-        let stay = Self::new(record.terms.clone())?;
-        Ok(Self { id: Some(record.id), was: Some(Arc::new(record)), ..stay })
+        let settings = Self::new(record.terms.clone())?;
+        Ok(Self { id: Some(record.id), was: Some(Arc::new(record)), ..settings })
     }
 
     /// Returns the settings for continuing a machine from another node, which has this much of its lifetime left.
