@@ -1,4 +1,4 @@
-//! Fuzz target that passes each input to `coordinator::jobs::fuzzing::payload`, which documents what is tested.
+//! Fuzz target that passes each input to `jobs::fuzzing::payload`, which documents what is tested.
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| coordinator::jobs::fuzzing::payload(bytes));
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| jobs::fuzzing::payload(bytes));

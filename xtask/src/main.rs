@@ -7,11 +7,11 @@ mod dependencies;
 mod docs;
 mod host;
 mod kvm;
-mod methods;
 mod modules;
 mod names;
 mod nextest;
 mod report;
+mod services;
 mod soak;
 mod tidy;
 
@@ -84,7 +84,7 @@ fn verify() -> Result<bool> {
     complaints.extend(docs::complaints(&root())?);
     complaints.extend(dependencies::complaints(&root())?);
     complaints.extend(modules::complaints(&root())?);
-    complaints.extend(methods::complaints(&root())?);
+    complaints.extend(services::complaints(&root())?);
     complaints.extend(names::complaints(&root(), &tidy::tracked_files(&root())?)?);
     for complaint in &complaints {
         eprintln!("{complaint}");

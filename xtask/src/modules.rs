@@ -17,7 +17,7 @@ const EXEMPT: &[&str] = &["harness", "fuzzing", "fakes", "testing", "fake", "fak
 /// A module's path as a list of names from the crate root. The root itself has the empty path.
 type ModulePath = Vec<String>;
 /// For each module, the siblings that it imports.
-type Graph = BTreeMap<ModulePath, BTreeSet<ModulePath>>;
+pub(crate) type Graph = BTreeMap<ModulePath, BTreeSet<ModulePath>>;
 
 pub(crate) fn complaints(root: &Path) -> Result<Vec<String>> {
     let mut complaints = Vec::new();
@@ -186,7 +186,7 @@ fn is_for_tests(attributes: &[syn::Attribute]) -> bool {
 }
 
 /// The strongly connected components with two or more modules.
-fn cycles(graph: &Graph) -> BTreeSet<BTreeSet<ModulePath>> {
+pub(crate) fn cycles(graph: &Graph) -> BTreeSet<BTreeSet<ModulePath>> {
     let reach: BTreeMap<_, _> = graph.keys().map(|module| (module, reachable(graph, module))).collect();
     let component = |(module, reached): (&&ModulePath, &BTreeSet<&ModulePath>)| -> BTreeSet<ModulePath> {
         let leads_back = |other: &&ModulePath| reach.get(other).is_some_and(|back| back.contains(module));

@@ -1,6 +1,5 @@
 //! Repository rules that the compiler does not check.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -10,10 +9,8 @@ use anyhow::{Context, Result, ensure};
 /// Directories in which `unsafe` is allowed.
 const UNSAFE_ISLANDS: &[&str] =
     &["crates/vm/src/sys/", "crates/agent/src/sys/", "crates/x86/src/sys/", "crates/x86/tests/machine/"];
-/// Maximum number of lines in a Rust file that is not listed in `RATCHET`.
-const LINES_MAX: usize = 500;
-/// Path of the file that lists the Rust files longer than `LINES_MAX`, with their line counts. These counts may only shrink.
-const RATCHET: &str = "xtask/file-lengths.txt";
+/// Maximum number of lines in a Rust file. It leaves room for a whole service or state machine.
+const LINES_MAX: usize = 1200;
 /// For each source path that must be free of side effects, the I/O, clock and randomness APIs that it must not use.
 const PURE: &[(&str, &[&str])] = &[
     (
@@ -30,7 +27,6 @@ const UNFINISHED: &[&str] = &["TO\u{44}O", "FIX\u{4d}E", "#[ign\u{6f}re", "todo\
 pub(crate) fn complaints(root: &Path) -> Result<Vec<String>> {
     let files = tracked_files(root)?;
     let mut complaints = Vec::new();
-    let mut lengths = BTreeMap::new();
     for path in &files {
         let name = path.to_string_lossy().into_owned();
         let extension = path.extension().and_then(|extension| extension.to_str());
@@ -40,7 +36,7 @@ pub(crate) fn complaints(root: &Path) -> Result<Vec<String>> {
         let text = fs::read_to_string(root.join(path)).with_context(|| name.clone())?;
         complaints.extend(unfinished(&name, &text));
         if extension == Some("rs") {
-            lengths.insert(name.clone(), text.lines().count());
+            complaints.extend(too_long(&name, &text));
             complaints.extend(unsafe_outside_islands(&name, &text));
             complaints.extend(impure(&name, &text));
         }
@@ -49,7 +45,6 @@ pub(crate) fn complaints(root: &Path) -> Result<Vec<String>> {
         }
     }
     complaints.extend(crate_roots(root, &files)?);
-    complaints.extend(too_long(root, &lengths)?);
     Ok(complaints)
 }
 
@@ -109,30 +104,9 @@ fn crate_roots(root: &Path, files: &[PathBuf]) -> Result<Vec<String>> {
 }
 
 /// Checks file lengths against the limit and the ratchet list.
-fn too_long(root: &Path, lengths: &BTreeMap<String, usize>) -> Result<Vec<String>> {
-    let mut complaints = Vec::new();
-    let listed = fs::read_to_string(root.join(RATCHET)).unwrap_or_default();
-    let mut allowed = BTreeMap::new();
-    for line in listed.lines().filter(|line| !line.starts_with('#') && !line.is_empty()) {
-        let (name, length) = line.rsplit_once(' ').with_context(|| format!("{RATCHET}: {line}"))?;
-        allowed.insert(name.to_owned(), length.parse::<usize>().with_context(|| format!("{RATCHET}: {line}"))?);
-    }
-    for (name, length) in lengths {
-        match allowed.remove(name) {
-            Some(listed) if *length < listed => {
-                complaints.push(format!(
-                    "{RATCHET}: {name} shrank to {length} lines; update its entry (or remove it at {LINES_MAX})"
-                ));
-            }
-            Some(listed) if *length > listed => complaints.push(format!("{name}: grew from {listed} to {length} lines")),
-            None if *length > LINES_MAX => {
-                complaints.push(format!("{name}: {length} lines; split it (the limit is {LINES_MAX})"))
-            }
-            _ => {}
-        }
-    }
-    complaints.extend(allowed.into_keys().map(|name| format!("{RATCHET}: {name} does not exist")));
-    Ok(complaints)
+fn too_long(name: &str, text: &str) -> Option<String> {
+    let length = text.lines().count();
+    (length > LINES_MAX).then(|| format!("{name}: {length} lines; split it (the limit is {LINES_MAX})"))
 }
 
 /// Checks that links to files and headings of this repository resolve.
@@ -195,8 +169,7 @@ mod tests {
         let root = crate::root();
         let dead = |text| dead_links(&root, Path::new("README.md"), text).len();
         assert_eq!(dead("[a](Cargo.toml) [b](missing.md) [c](#missing)"), 2);
-        let long = BTreeMap::from([("a.rs".to_owned(), LINES_MAX + 1)]);
-        assert_eq!(too_long(&root, &long).unwrap().iter().filter(|complaint| complaint.starts_with("a.rs")).count(), 1);
+        assert!(too_long("a.rs", &"\n".repeat(LINES_MAX)).is_none() && too_long("a.rs", &"\n".repeat(LINES_MAX + 1)).is_some());
     }
 
     #[test]

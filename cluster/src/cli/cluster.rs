@@ -16,10 +16,10 @@ use ::node::quic::Credentials;
 use ::node::{DataDirectory, NodeAddress, NodeError};
 use api::wire::Role;
 use api::wire::TokenRequest;
-use coordinator::member::files::{Member, MemberFilesError};
-use coordinator::member::join;
-use coordinator::member::seal::Passphrase;
-use coordinator::member::token::{JoinToken, TokenError};
+use membership::files::{Member, MemberFilesError};
+use membership::join;
+use membership::seal::Passphrase;
+use membership::token::{JoinToken, TokenError};
 
 /// Combine several hosts into a cluster, which runs machines and jobs wherever there is capacity
 ///

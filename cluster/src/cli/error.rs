@@ -14,8 +14,7 @@ use ::node::quic::JoinError;
 use ::node::{DataError, NodeError, TrustError};
 use api::client::ClientError;
 use api::wire::ErrorBody;
-use coordinator::member;
-use coordinator::member::files::MemberFilesError;
+use membership::files::MemberFilesError;
 use rootfs::RootfsError;
 
 /// Reason why a subcommand failed.
@@ -38,7 +37,7 @@ pub enum CliError {
     Place(#[from] MemberFilesError),
     /// The node could not join the cluster.
     #[error(transparent)]
-    Admission(#[from] member::join::JoinError),
+    Admission(#[from] membership::join::JoinError),
     /// A node address or trust setting is invalid.
     #[error(transparent)]
     Node(#[from] NodeError),
@@ -140,7 +139,9 @@ impl CliError {
             Self::Rootfs(error) => error.exit_code(),
             Self::PartialCopy(error) => error.code(),
             Self::Path(_) => Code::Usage,
-            Self::Admission(member::join::JoinError::Refused { .. } | member::join::JoinError::Clocks { .. }) => Code::Refused,
+            Self::Admission(membership::join::JoinError::Refused { .. } | membership::join::JoinError::Clocks { .. }) => {
+                Code::Refused
+            }
             Self::Admission(_) => Code::Unreachable,
             Self::Closed => Code::Ok,
             Self::Input { .. } | Self::Write { .. } | Self::Usage { .. } | Self::Context(_) => Code::Usage,

@@ -12,7 +12,7 @@ use super::error::CliError;
 use super::output::Output;
 use super::paths;
 use ::node::{DataDirectory, NodeAddress, NodeError};
-use coordinator::member::repair::{Repair, RepairError, Repaired};
+use membership::repair::{Repair, RepairError, Repaired};
 
 /// Repair a node that does not start because its Raft log is corrupt or missing
 ///

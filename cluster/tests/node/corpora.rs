@@ -1,7 +1,6 @@
 //! Replays the corpora of the fuzz targets, with mutations.
 
 use chaos::corpus;
-use coordinator::jobs;
 use farfork::cli;
 use vm::harness::{count, held, seed};
 

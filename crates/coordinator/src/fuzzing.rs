@@ -1,19 +1,18 @@
 //! Fuzz targets, like [`node::fuzzing`], for Raft messages, join requests, references to secrets and guests' mount tables. The
-//! targets for jobs are in [`crate::jobs::fuzzing`].
+//! targets for jobs are in [`jobs::fuzzing`].
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 
+use consensus::wire;
 use control::command::{Command, Key};
 use control::state::ImageKey;
+use machines::merges::survey::mounts_in;
+use membership::join;
+use membership::token::JoinToken;
 use node::fuzzing::Target;
 use types::{Digest, Name, NodeId, Tenant};
 use uuid::Uuid;
-
-use crate::member::join;
-use crate::member::token::JoinToken;
-use crate::operations::history::survey::mounts_in;
-use consensus::wire;
 
 /// All targets of this module.
 pub const TARGETS: [Target; 5] = [
@@ -43,7 +42,7 @@ pub fn token(bytes: &[u8]) {
 /// Fills in the references to secrets in a header's value. A secret appears only where it is named.
 pub fn secret_header(bytes: &[u8]) {
     let template = String::from_utf8_lossy(bytes).replace('\0', "");
-    if let Ok(filled) = crate::operations::secrets::fill(&template, |name| Ok(if name == "a" { "\0" } else { "" })) {
+    if let Ok(filled) = tenants::secrets::fill(&template, |name| Ok(if name == "a" { "\0" } else { "" })) {
         assert!(filled.matches('\0').count() <= template.matches("secrets.a}").count() && filled.len() <= template.len());
     }
 }

@@ -2,7 +2,7 @@
 
 use api::Caller;
 use axum::http::StatusCode;
-use coordinator::operations::users::Level;
+use tenants::users::Level;
 
 use crate::Refusal;
 

@@ -12,14 +12,14 @@ use axum::http::{StatusCode, Uri, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
-use coordinator::operations::builds::{BUILD_TIMEOUT, Frontend, Recipe};
-use coordinator::operations::tags::{DEFAULT_TAG, Kind, generate_name, generated_id, source_of};
-use coordinator::operations::users::Level;
+use builds::{BUILD_TIMEOUT, Frontend, Recipe};
 use futures_util::StreamExt;
 use node::settings::generate_secret;
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use storage::tags::{DEFAULT_TAG, Kind, generate_name, generated_id, source_of};
+use tenants::users::Level;
 use tokio::io::AsyncWriteExt;
 use types::{Name, NodeId, Secret, Tenant};
 
@@ -118,7 +118,7 @@ pub(crate) async fn begin(
 ) -> Result<Response, Refusal> {
     check_level(&caller, Level::Admin)?;
     if origin.hops == 0
-        && let Some(node) = gateway.operations.node_for_builds()?
+        && let Some(node) = gateway.services.builds.node_for_builds()?
     {
         return forward(&gateway, node, request).await;
     }
@@ -131,7 +131,7 @@ pub(crate) async fn begin(
     }
     let tenant = name_of(&caller, name)?.tenant;
     let names: Vec<Name> = tagged(&gateway, &caller, name, &tags).await?.into_iter().map(|full| full.name).collect();
-    let id = generate_name(Kind::Build, gateway.operations.node_id().as_uuid());
+    let id = generate_name(Kind::Build, gateway.services.node_id().as_uuid());
     let response = json!({ "templateID": id, "buildID": generated_id(&id), "public": false, "aliases": [name], "names": [name], "tags": tags });
     let mut builds = gateway.builds.lock();
     if !make_room(&mut builds, &tenant, Instant::now()) {
@@ -317,7 +317,7 @@ async fn run(gateway: &Gateway, caller: &Caller, build: &Build, request: &SdkRec
         free_disk_mib: build.resources.free_disk_mb,
     };
     let frontend = SdkFrontend { build, steps: &request.steps };
-    Ok(gateway.operations.run_build(caller, &recipe, &frontend).await?)
+    Ok(gateway.services.builds.run_build(caller, &recipe, &frontend).await?)
 }
 
 /// Writes the progress of the build operation to the build's log.

@@ -7,10 +7,10 @@ use axum::extract::{Path, State};
 use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
-use coordinator::operations::catalog::{TaggedBuild, TaggedTemplate};
-use coordinator::operations::users::Level;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use storage::tags::{TaggedBuild, TaggedTemplate};
+use tenants::users::Level;
 use types::FullName;
 
 use crate::access::check_level;
@@ -25,8 +25,8 @@ pub(crate) async fn list(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Response, Refusal> {
-    let mut all = gateway.operations.tagged_templates(&caller).await?;
-    gateway.operations.describe_builds(&caller, &mut all).await?;
+    let mut all = gateway.services.tags.tagged_templates(&caller).await?;
+    gateway.services.tags.describe_builds(&caller, &mut all).await?;
     if !uri.path().starts_with("/v2/") {
         return Ok(Json(all.iter().map(template_row).collect::<Vec<_>>()).into_response());
     }
@@ -40,7 +40,7 @@ pub(crate) async fn show(
     Path(given): Path<String>,
 ) -> Result<Json<Value>, Refusal> {
     let mut template = find(&gateway, &caller, &given).await?;
-    gateway.operations.describe_builds(&caller, std::slice::from_mut(&mut template)).await?;
+    gateway.services.tags.describe_builds(&caller, std::slice::from_mut(&mut template)).await?;
     let mut row = template_row(&template);
     row["builds"] = template.builds.iter().map(build_row).collect();
     if let Some(build) = template.default_build() {
@@ -62,7 +62,7 @@ pub(crate) async fn builds(
     }
     let Filter { statuses, tags } = query(&uri)?;
     let mut template = find(&gateway, &caller, &given).await?;
-    gateway.operations.describe_builds(&caller, std::slice::from_mut(&mut template)).await?;
+    gateway.services.tags.describe_builds(&caller, std::slice::from_mut(&mut template)).await?;
     let admits = |list: &Option<String>, value: &str| {
         list.as_ref().is_none_or(|list| list.is_empty() || list.split(',').any(|one| one == value))
     };
@@ -78,7 +78,7 @@ pub(crate) async fn tags(
 ) -> Result<Json<Value>, Refusal> {
     let mut template = find(&gateway, &caller, &given).await?;
     if template.builds.iter().any(|build| build.created_ms.is_none()) {
-        gateway.operations.describe_builds(&caller, std::slice::from_mut(&mut template)).await?;
+        gateway.services.tags.describe_builds(&caller, std::slice::from_mut(&mut template)).await?;
     }
     let mut rows = Vec::new();
     for build in &template.builds {
@@ -101,11 +101,11 @@ pub(crate) async fn assign_tags(
 ) -> Result<(StatusCode, Json<Value>), Refusal> {
     check_level(&caller, Level::Admin)?;
     let (FullName { tenant, .. }, digest) = templates::resolve(&gateway, &caller, &target).await?;
-    let id = gateway.operations.build_id_of(&tenant, digest).await?;
+    let id = gateway.services.tags.build_id_of(&tenant, digest).await?;
     let id = id.ok_or_else(|| Refusal::unsupported(format!("tags on {target}, which was not made by an SDK")))?;
     let template = find(&gateway, &caller, &target).await?.name.to_string();
     for name in templates::tagged(&gateway, &caller, &template, &tags).await? {
-        gateway.operations.set_tag(&name, digest).await?;
+        gateway.services.tags.set_tag(&name, digest).await?;
     }
     Ok((StatusCode::CREATED, Json(json!({ "tags": tags, "buildID": id }))))
 }
@@ -118,7 +118,7 @@ pub(crate) async fn remove_tags(
     check_level(&caller, Level::Admin)?;
     let template = find(&gateway, &caller, &target).await?.name.to_string();
     for name in templates::tagged(&gateway, &caller, &template, &tags).await? {
-        gateway.operations.remove_tag(&caller, &name).await?;
+        gateway.services.tags.remove_tag(&caller, &name).await?;
     }
     Ok(StatusCode::NO_CONTENT)
 }
@@ -126,7 +126,7 @@ pub(crate) async fn remove_tags(
 /// Finds the template that a name or ID belongs to, ignoring any tag.
 async fn find(gateway: &Gateway, caller: &Caller, given: &str) -> Result<TaggedTemplate, Refusal> {
     let name = name_of(caller, given.split_once(':').map_or(given, |(name, _)| name))?;
-    let found = gateway.operations.tagged_template(name).await?;
+    let found = gateway.services.tags.tagged_template(name).await?;
     found.ok_or_else(|| Refusal::not_found(format!("template '{given}'")))
 }
 

@@ -9,7 +9,7 @@ use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::Response;
 use axum::routing::{get, post, put};
 use axum::{Extension, Router};
-use coordinator::operations::users::{Level, digest_of_key};
+use tenants::users::{Level, digest_of_key};
 use tower_http::catch_panic::CatchPanicLayer;
 
 use crate::access::check_level;
@@ -84,14 +84,14 @@ pub(crate) fn router(gateway: &Arc<Gateway>) -> Router {
 
 async fn identify(State(gateway): State<Arc<Gateway>>, mut request: Request, next: Next) -> Result<Response, Refusal> {
     let caller = match digest_of_key(header_text(request.headers(), "x-api-key")) {
-        Some(credential) => gateway.operations.authenticate(credential).await?,
+        Some(credential) => gateway.services.users.authenticate(credential).await?,
         None => Caller::stranger(),
     };
     if request.method() != Method::GET && caller.rights.is_some() {
         gateway.audit.check()?;
     }
     if request.extensions().get::<Origin>().is_some_and(|origin| origin.hops == 0) {
-        gateway.operations.admit_request(&caller)?;
+        gateway.services.quotas.admit_request(&caller)?;
     }
     request.extensions_mut().insert(caller);
     Ok(next.run(request).await)
@@ -116,7 +116,7 @@ async fn route_to_node(
 ) -> Result<Response, Refusal> {
     let given = segment_after(request.uri(), "sandboxes").to_owned();
     let unknown = || Refusal::not_found(format!("sandbox {given:.64}"));
-    let found = gateway.operations.find(id_of(&given).ok_or_else(unknown)?, None).await?;
+    let found = gateway.services.locator.find(id_of(&given).ok_or_else(unknown)?, None).await?;
     let found = found.filter(|found| caller.sees(&found.record.tenant)).ok_or_else(unknown)?;
     if let Some(node) = found.node.filter(|node| !gateway.is_own(*node)) {
         return forward(&gateway, node, request).await;

@@ -13,8 +13,8 @@ use axum::http::request::Parts;
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
-use coordinator::operations::error::is_out_of_capacity;
-use coordinator::operations::guest::Agent;
+use machines::guest::Agent;
+use membership::operation_error::is_out_of_capacity;
 use node::service::check_count;
 use parking_lot::Mutex;
 use serde::Deserialize;
@@ -195,7 +195,7 @@ pub(crate) async fn create(
     // A retry may arrive at a different node. To find the cached response, every node forwards requests with the same
     // idempotency key to the same node.
     if let Some(key) = key.filter(|_| origin.hops == 0)
-        && let Some(node) = gateway.operations.node_for_idempotency_key(key)?
+        && let Some(node) = gateway.services.nodes.node_for_idempotency_key(key)?
     {
         return forward(&gateway, node, Request::from_parts(head, bytes.into())).await;
     }
@@ -206,7 +206,7 @@ async fn create_sandbox(gateway: &Gateway, caller: &Caller, origin: &Origin, new
     let terms = new.terms()?;
     let (name, digest) = templates::resolve(gateway, caller, &new.template).await?;
     let request = ForkRequest { terms, ..ForkRequest::of(ForkSource::Template(name.to_string())) };
-    let forked = gateway.operations.fork_preferring_nat(caller, name.tenant, digest, request).await?;
+    let forked = gateway.services.forks.fork_preferring_nat(caller, name.tenant, digest, request).await?;
     let child = forked.children.first().ok_or_else(exited_early)?;
     let finishing = async {
         let sandbox = found(gateway, child).await?;
@@ -218,7 +218,8 @@ async fn create_sandbox(gateway: &Gateway, caller: &Caller, origin: &Origin, new
         }
         if let Some(variables) = new.env_vars.filter(|variables| !variables.is_empty()) {
             let mut guest =
-                Agent::handshake(gateway.operations.agent(sandbox.node.ok_or_else(exited_early)?, child.id).await?).await?;
+                Agent::handshake(gateway.services.locator.agent(sandbox.node.ok_or_else(exited_early)?, child.id).await?)
+                    .await?;
             check_revision(&mut guest).await?;
             add_variables(&mut guest, variables).await?;
         }
@@ -234,13 +235,15 @@ async fn create_sandbox(gateway: &Gateway, caller: &Caller, origin: &Origin, new
 /// Kills a machine whose ID will never be returned to a client. If the kill fails, the machine still exits at the end of its
 /// lifetime.
 pub(crate) async fn discard(gateway: &Gateway, caller: &Caller, id: MachineId) {
-    if let Err(error) = gateway.operations.kill(caller, false, KillRequest { ids: vec![id.to_string()], all: false }).await {
+    if let Err(error) =
+        gateway.services.machines.kill(caller, false, KillRequest { ids: vec![id.to_string()], all: false }).await
+    {
         tracing::debug!(machine = %id, %error, "cannot kill an unused sandbox");
     }
 }
 
 async fn found(gateway: &Gateway, child: &Child) -> Result<Sandbox, Refusal> {
-    Ok(gateway.operations.find(child.id, child.node).await?.ok_or_else(exited_early)?.into())
+    Ok(gateway.services.locator.find(child.id, child.node).await?.ok_or_else(exited_early)?.into())
 }
 
 fn exited_early() -> Refusal {
@@ -270,11 +273,15 @@ pub(crate) async fn fork(
     let request =
         BranchRequest { on: None, count, limit_bytes: record.limit_bytes, network: record.is_connected, terms, wait_ms: None };
     let forking = async {
-        let forked =
-            gateway.operations.branch(&caller, record.id.to_string(), request, &|| false).await.map_err(Refusal::of_start)?;
+        let forked = gateway
+            .services
+            .forks
+            .branch(&caller, record.id.to_string(), request, &|| false)
+            .await
+            .map_err(Refusal::of_start)?;
         // Release the branch's image now, since no SDK would ever remove it. Its memory is freed when the last child exits.
         let image = forked.image.id;
-        if let Err(error) = gateway.operations.release_image(image).await {
+        if let Err(error) = gateway.services.images.release_image(image).await {
             tracing::debug!(%image, %error, "cannot release the image of a fork");
         }
         let mut outcomes = Vec::new();

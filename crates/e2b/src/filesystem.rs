@@ -8,7 +8,7 @@ use agent::sandbox::{Change, Changed, Entry, FileOperation};
 use axum::Json;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use coordinator::operations::guest::file_request;
+use machines::guest::file_request;
 use rustix::fs::FileType;
 use serde::Deserialize;
 use serde_json::{Value, json};

@@ -1,7 +1,7 @@
 //! Fuzz target for the gateway's own parsers of untrusted input.
 
 use axum::http::HeaderMap;
-use coordinator::operations::tags;
+use storage::tags;
 
 use crate::create::New;
 use crate::error::parse_json;

@@ -46,7 +46,7 @@ use axum::extract::Request;
 use axum::http::{Extensions, HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use coordinator::operations::Operations;
+use coordinator::Services;
 use futures_util::future::BoxFuture;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
@@ -85,7 +85,7 @@ pub trait AuditLog: Send + Sync {
 
 /// State of the gateway. Every node has one, even if it does not listen for SDKs, since other nodes forward requests to it.
 pub struct Gateway {
-    operations: Operations,
+    services: Arc<Services>,
     audit: Arc<dyn AuditLog>,
     control: OnceLock<Router>,
     created: create::IdempotencyCache,
@@ -97,9 +97,9 @@ pub struct Gateway {
 impl Gateway {
     /// Creates the gateway of a node.
     #[must_use]
-    pub fn new(operations: Operations, audit: Arc<dyn AuditLog>) -> Arc<Self> {
+    pub fn new(services: Arc<Services>, audit: Arc<dyn AuditLog>) -> Arc<Self> {
         Arc::new(Self {
-            operations,
+            services,
             audit,
             control: OnceLock::new(),
             created: Default::default(),
@@ -134,7 +134,7 @@ impl Gateway {
     }
 
     fn is_own(&self, node: NodeId) -> bool {
-        node == self.operations.node_id()
+        node == self.services.node_id()
     }
 }
 
@@ -210,7 +210,7 @@ async fn forward(gateway: &Gateway, node: NodeId, mut request: Request) -> Resul
     request.headers_mut().insert(ORIGIN, origin);
     *request.uri_mut() = Uri::from_static(FORWARDED_PATH);
     let request = request.map(|body| body.map_err(Into::into).boxed_unsync());
-    Ok(relay_response(upgrade, gateway.operations.forward_verbatim(node, request).await?))
+    Ok(relay_response(upgrade, gateway.services.nodes.forward_verbatim(node, request).await?))
 }
 
 /// Relays an upstream response. If it grants the client's upgrade, bytes are copied in both directions from then on.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use agent::protocol::{Exec, FromAgent, ToAgent};
 use agent::sandbox::{Entry, FileOperation, VARIABLES};
 use axum::http::StatusCode;
-use coordinator::operations::guest::{self, Agent, file_request};
+use machines::guest::{self, Agent, file_request};
 use node::guest::client::GuestError;
 use parking_lot::Mutex;
 use tokio::io::AsyncRead;
@@ -103,7 +103,8 @@ impl LocalSandbox {
 
     async fn connection(&self, of: &Arc<Semaphore>) -> Result<Connection, Refusal> {
         let share = share(of).await?;
-        let stream = self.gateway.operations.agent(self.sandbox.node.ok_or_else(Refusal::gone)?, self.sandbox.record.id).await;
+        let stream =
+            self.gateway.services.locator.agent(self.sandbox.node.ok_or_else(Refusal::gone)?, self.sandbox.record.id).await;
         let gone = |refusal: Refusal| if refusal.status == StatusCode::NOT_FOUND { Refusal::gone() } else { refusal };
         let mut guest = Agent::handshake(stream.map_err(|error| gone(error.into()))?).await?;
         self.state.checked.get_or_try_init(|| check_revision(&mut guest)).await?;
@@ -143,7 +144,7 @@ pub(crate) async fn with_timeout<T>(work: impl Future<Output = Result<T, Refusal
 }
 
 async fn remove_state_on_exit(gateway: Arc<Gateway>, id: MachineId) {
-    while gateway.operations.is_running_locally(id) {
+    while gateway.services.machines.is_running_locally(id) {
         tokio::time::sleep(LIVENESS_INTERVAL).await;
     }
     gateway.sandbox_states.lock().remove(&id);

@@ -10,7 +10,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use coordinator::operations::guest::describe_exit;
+use machines::guest::describe_exit;
 use serde::Deserialize;
 use serde_json::{Value, json};
 

@@ -5,7 +5,7 @@ use std::fs::File;
 
 use api::Caller;
 use api::wire::RegistryCredentials;
-use coordinator::operations::builds::{BuildError, RecipeBase, Step};
+use builds::{BuildError, RecipeBase, Step};
 use serde::Deserialize;
 use types::{Secret, Tenant};
 

@@ -5,8 +5,8 @@ use std::time::UNIX_EPOCH;
 
 use api::wire::Egress;
 use axum::http::StatusCode;
-use coordinator::operations::node_choice::wants_internet;
-use coordinator::operations::whereabouts::Found;
+use machines::fork::wants_internet;
+use machines::locator::Found;
 use node::settings::Record;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};

@@ -8,11 +8,11 @@ use axum::extract::State;
 use axum::http::{StatusCode, Uri};
 use axum::response::Response;
 use axum::{Extension, Json};
-use coordinator::operations::guest::shell;
-use coordinator::operations::users::Level;
+use machines::guest::shell;
 use percent_encoding::percent_decode_str;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use tenants::users::Level;
 
 use crate::access::check_level;
 use crate::create::{Network, Size};
@@ -47,7 +47,7 @@ pub(crate) async fn list(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Response, Refusal> {
-    let found = gateway.operations.find_all(caller.tenant()).await?;
+    let found = gateway.services.locator.find_all(caller.tenant()).await?;
     let mut all: Vec<Sandbox> =
         found.into_iter().filter(|found| found.record.disk_bytes.is_some()).map(Sandbox::from).collect();
     let mut states = if uri.path().starts_with("/v2/") { Vec::new() } else { vec!["running".to_owned()] };
@@ -86,8 +86,8 @@ pub(crate) async fn kill(
     Extension(caller): Extension<Caller>,
     Extension(sandbox): Extension<Sandbox>,
 ) -> Result<StatusCode, Refusal> {
-    if sandbox.node.is_some() || gateway.operations.kill_paused(&caller, &sandbox.id()).await?.is_none() {
-        gateway.operations.kill(&caller, false, KillRequest { ids: vec![sandbox.id()], all: false }).await?;
+    if sandbox.node.is_some() || gateway.services.pauses.kill_paused(&caller, &sandbox.id()).await?.is_none() {
+        gateway.services.machines.kill(&caller, false, KillRequest { ids: vec![sandbox.id()], all: false }).await?;
     }
     Ok(StatusCode::NO_CONTENT)
 }
@@ -107,11 +107,12 @@ pub(crate) async fn connect(
     let lifetime_ms = lifetime_ms(life.timeout.unwrap_or(DEFAULT_LIFETIME_S).max(1));
     if sandbox.node.is_none() {
         let request = ResumeRequest { on: None, lifetime_ms: Some(lifetime_ms) };
-        let resumed = Sandbox::from(gateway.operations.resume(sandbox.record.id, &request).await.map_err(Refusal::of_start)?);
+        let resumed =
+            Sandbox::from(gateway.services.pauses.resume(sandbox.record.id, &request).await.map_err(Refusal::of_start)?);
         return Ok((StatusCode::CREATED, Json(resumed.with_tokens(&origin))));
     }
     if sandbox.record.ends_unix_ms.is_some_and(|ends| ends < now_ms() + lifetime_ms) {
-        gateway.operations.renew_lifetime(sandbox.record.id, lifetime_ms)?;
+        gateway.services.machines.renew_lifetime(sandbox.record.id, lifetime_ms)?;
     }
     Ok((StatusCode::OK, Json(sandbox.with_tokens(&origin))))
 }
@@ -142,8 +143,8 @@ pub(crate) async fn pause(
         let local = LocalSandbox::of(&gateway, sandbox.clone());
         drop(with_timeout(local.short_lived()).await?);
     }
-    let Err(error) = gateway.operations.pause(&caller, &sandbox.id()).await else { return Ok(StatusCode::NO_CONTENT) };
-    if let Some(found) = gateway.operations.find(sandbox.record.id, None).await? {
+    let Err(error) = gateway.services.pauses.pause(&caller, &sandbox.id()).await else { return Ok(StatusCode::NO_CONTENT) };
+    if let Some(found) = gateway.services.locator.find(sandbox.record.id, None).await? {
         check_running(&found.into())?;
         // Respond with 500, because SDKs interpret a 409 as "the sandbox is already paused".
         return Err(Refusal { status: StatusCode::INTERNAL_SERVER_ERROR, ..error.into() });
@@ -158,7 +159,7 @@ pub(crate) async fn set_timeout(
 ) -> Result<StatusCode, Refusal> {
     check_running(&sandbox)?;
     let timeout = life.timeout.ok_or_else(|| Refusal::bad("the request body has no timeout field"))?;
-    gateway.operations.renew_lifetime(sandbox.record.id, lifetime_ms(timeout))?;
+    gateway.services.machines.renew_lifetime(sandbox.record.id, lifetime_ms(timeout))?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -169,7 +170,7 @@ pub(crate) async fn set_network(
 ) -> Result<StatusCode, Refusal> {
     check_running(&sandbox)?;
     let egress = network.update()?;
-    gateway.operations.set_egress(sandbox.record.id, egress).await?;
+    gateway.services.machines.set_egress(sandbox.record.id, egress).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -210,7 +211,7 @@ pub(crate) async fn metrics(
         return Ok(Json(json!([])));
     }
     let local = LocalSandbox::of(&gateway, sandbox);
-    let cpu = gateway.operations.cpu_time(local.sandbox.record.id).await?;
+    let cpu = gateway.services.machines.cpu_time(local.sandbox.record.id).await?;
     let asking = local.output(shell("cat /proc/meminfo; stat -f -c 'Block: %S\nBlocks: %b\nFree: %f' /", &[]));
     let said = with_timeout(asking).await?;
     let number = |name: &str| -> u64 {

@@ -9,9 +9,9 @@ use axum::extract::{Path, State};
 use axum::http::{StatusCode, Uri};
 use axum::response::Response;
 use axum::{Extension, Json};
-use coordinator::operations::users::Level;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use tenants::users::Level;
 use types::Secret;
 
 use crate::access::check_level;
@@ -42,7 +42,7 @@ pub(crate) async fn create(
     }
     let metadata = metadata.unwrap_or_default();
     let request = SecretRequest { value, hosts: Vec::new(), header: None, prefix: None, allow_http: false, metadata };
-    Ok((StatusCode::CREATED, Json(describe(&gateway.operations.set_secret(&caller, &name, request).await?))))
+    Ok((StatusCode::CREATED, Json(describe(&gateway.services.secrets.set_secret(&caller, &name, request).await?))))
 }
 
 pub(crate) async fn update(
@@ -61,7 +61,7 @@ pub(crate) async fn update(
         allow_http,
         metadata: metadata.unwrap_or(old),
     };
-    Ok(Json(describe(&gateway.operations.set_secret(&caller, &name, request).await?)))
+    Ok(Json(describe(&gateway.services.secrets.set_secret(&caller, &name, request).await?)))
 }
 
 pub(crate) async fn list(
@@ -86,13 +86,14 @@ pub(crate) async fn remove(
     Path(given): Path<String>,
 ) -> Result<StatusCode, Refusal> {
     check_level(&caller, Level::Admin)?;
-    gateway.operations.remove_secret(&caller, &find(&gateway, &caller, &given).await?.name).await?;
+    gateway.services.secrets.remove_secret(&caller, &find(&gateway, &caller, &given).await?.name).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// Returns the secrets of the caller's tenant; for an admin of all tenants, those of the default one.
 async fn own(gateway: &Gateway, caller: &Caller) -> Result<Vec<SecretInfo>, Refusal> {
-    let (tenant, mut secrets) = (caller.tenant().cloned().unwrap_or_default(), gateway.operations.list_secrets(caller).await?);
+    let (tenant, mut secrets) =
+        (caller.tenant().cloned().unwrap_or_default(), gateway.services.secrets.list_secrets(caller).await?);
     secrets.retain(|secret| secret.tenant == tenant.as_str());
     Ok(secrets)
 }

@@ -7,10 +7,10 @@ use axum::extract::{Path, State};
 use axum::http::{StatusCode, Uri};
 use axum::response::Response;
 use axum::{Extension, Json};
-use coordinator::operations::tags::{self, Snapshot};
-use coordinator::operations::users::Level;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use storage::tags::{self, Snapshot};
+use tenants::users::Level;
 use types::{Digest, FullName, Name, Tenant};
 use uuid::Uuid;
 
@@ -37,7 +37,9 @@ pub(crate) async fn resolve(gateway: &Gateway, caller: &Caller, given: &str) -> 
     let (template, tag) = given.rsplit_once(':').unwrap_or((given, given));
     if let Ok(id) = Uuid::try_parse(tag) {
         let name = name_of(caller, template)?;
-        if let Some(found) = gateway.operations.find_build(&name.tenant, given.contains(':').then_some(&name.name), id).await? {
+        if let Some(found) =
+            gateway.services.tags.find_build(&name.tenant, given.contains(':').then_some(&name.name), id).await?
+        {
             return Ok(found);
         }
         // No build has this ID. The UUID may still be a tag, unless the resulting name would be too long.
@@ -46,7 +48,7 @@ pub(crate) async fn resolve(gateway: &Gateway, caller: &Caller, given: &str) -> 
         }
     }
     let name = name_of(caller, given)?;
-    let digest = gateway.operations.resolve_tag(&name).await?;
+    let digest = gateway.services.tags.resolve_tag(&name).await?;
     let how = match name.name.as_str() {
         preset @ ("sandbox" | "code-interpreter") => format!("; on a node: farfork template build {name} --rootfs {preset}"),
         _ => String::new(),
@@ -68,7 +70,7 @@ pub(crate) async fn tagged(
     let mut names = Vec::new();
     for tag in tags {
         let name = name_of(caller, &format!("{template}:{tag}"))?;
-        gateway.operations.check_tag(&name).await?;
+        gateway.services.tags.check_tag(&name).await?;
         names.push(name);
     }
     Ok(names)
@@ -93,7 +95,7 @@ pub(crate) async fn snapshot(
     }
     let given = Vec::from_iter(new.name.map(|name| name_of(&caller, &name)).transpose()?.map(|name| name.name));
     let id = tags::generate_name(tags::Kind::Snapshot, sandbox.record.id.as_uuid());
-    gateway.operations.snapshot_with_tags(&caller, &sandbox.record, &id, &given).await?;
+    gateway.services.tags.snapshot_with_tags(&caller, &sandbox.record, &id, &given).await?;
     Ok((StatusCode::CREATED, Json(row(&sandbox.record.tenant, &id, given.iter()))))
 }
 
@@ -116,7 +118,7 @@ pub(crate) async fn snapshots(
     let wanted: Wanted = query(&uri)?;
     // An invalid name matches no snapshot.
     let mut snapshots = match wanted.name.map(|name| name_of(&caller, &name)).transpose() {
-        Ok(tag) => gateway.operations.list_snapshots(&caller, tag.as_ref()).await?,
+        Ok(tag) => gateway.services.tags.list_snapshots(&caller, tag.as_ref()).await?,
         Err(_) => Vec::new(),
     };
     snapshots.retain(|snapshot| wanted.sandbox.as_ref().is_none_or(|sandbox| Uuid::try_parse(sandbox) == Ok(snapshot.machine)));
@@ -144,7 +146,7 @@ pub(crate) async fn remove(
 ) -> Result<StatusCode, Refusal> {
     check_level(&caller, Level::Admin)?;
     let (FullName { tenant, .. }, digest) = resolve(&gateway, &caller, &given).await?;
-    if !gateway.operations.remove_build(&caller, &tenant, digest).await? {
+    if !gateway.services.tags.remove_build(&caller, &tenant, digest).await? {
         return Err(Refusal::bad(format!("{given} was not made by an SDK: `farfork template rm` removes it")));
     }
     Ok(StatusCode::NO_CONTENT)

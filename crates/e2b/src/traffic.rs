@@ -7,9 +7,9 @@ use axum::Json;
 use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, Version, header};
 use axum::response::{IntoResponse, Response};
-use coordinator::operations::whereabouts::Found;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
+use machines::locator::Found;
 use serde::{Deserialize, Serialize};
 use tokio_util::io::InspectReader;
 use types::MachineId;
@@ -76,9 +76,9 @@ pub(crate) async fn target(
     asked.check_time()?;
     let among = |all: Vec<Found>| all.into_iter().map(Sandbox::from).find(|sandbox| asked.is_signed_by(sandbox, method));
     let _turn = gateway.searches.0.acquire().await;
-    let signer = match among(gateway.operations.find_here(None)?) {
+    let signer = match among(gateway.services.locator.find_here(None)?) {
         Some(signer) => signer,
-        None => among(gateway.operations.find_all(None).await?).ok_or_else(files::bad_signature)?,
+        None => among(gateway.services.locator.find_all(None).await?).ok_or_else(files::bad_signature)?,
     };
     Ok(Some(Target { id: signer.record.id, port: ENVD }))
 }
@@ -104,15 +104,20 @@ pub(crate) async fn handle(gateway: &Arc<Gateway>, target: Target, request: Requ
 }
 
 async fn reach(gateway: &Arc<Gateway>, Target { id, port }: Target, request: Request) -> Result<Response, Refusal> {
-    let mut sandbox = Sandbox::from(gateway.operations.find(id, None).await?.ok_or_else(Refusal::gone)?);
+    let mut sandbox = Sandbox::from(gateway.services.locator.find(id, None).await?.ok_or_else(Refusal::gone)?);
     if port == ENVD && request.uri().path() == "/health" {
         return sandbox.node.map(|_| StatusCode::NO_CONTENT.into_response()).ok_or_else(Refusal::gone);
     }
     check_token(&sandbox, port, &request)?;
     if sandbox.node.is_none() && sandbox.settings.resumes {
         let lifetime_ms = sandbox.record.terms.lifetime_ms.max(Some(lifetime_ms(DEFAULT_LIFETIME_S)));
-        sandbox =
-            gateway.operations.resume(id, &ResumeRequest { on: None, lifetime_ms }).await.map_err(Refusal::of_start)?.into();
+        sandbox = gateway
+            .services
+            .pauses
+            .resume(id, &ResumeRequest { on: None, lifetime_ms })
+            .await
+            .map_err(Refusal::of_start)?
+            .into();
     }
     let node = sandbox.node.ok_or_else(Refusal::gone)?;
     if !gateway.is_own(node) {

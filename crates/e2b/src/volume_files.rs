@@ -17,8 +17,8 @@ use axum::extract::{FromRequestParts, Request};
 use axum::http::request::Parts;
 use axum::http::{Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use coordinator::operations::guest::{Agent, file_request};
 use futures_util::TryStreamExt;
+use machines::guest::{Agent, file_request};
 use node::registry::VOLUME_HELPER_LABEL;
 use rustix::fs::FileType;
 use serde::Deserialize;
@@ -116,11 +116,11 @@ async fn mount(
     volume: Authorized,
     mode: VolumeMode,
 ) -> Result<(Agent, String, Helper), Refusal> {
-    let (operations, name, deadline) = (&gateway.operations, volume.name.to_string(), Instant::now() + BUSY_TIMEOUT);
+    let (services, name, deadline) = (&gateway.services, volume.name.to_string(), Instant::now() + BUSY_TIMEOUT);
     let mut helper = Helper(Arc::clone(&gateway), caller.clone(), None);
     let (node, id, root) = loop {
-        if let Some(writer) = operations.find_volume(volume.id).await?.and_then(|(_, volume)| volume.writer)
-            && let Some(found) = operations.find(writer.machine, Some(writer.node)).await?
+        if let Some(writer) = services.volumes.find_volume(volume.id).await?.and_then(|(_, volume)| volume.writer)
+            && let Some(found) = services.locator.find(writer.machine, Some(writer.node)).await?
             && !found.record.terms.labels.contains_key(VOLUME_HELPER_LABEL)
             && let Some(mount) = found.record.terms.volumes.iter().find(|mount| mount.name == name && mount.is_persistent())
         {
@@ -142,7 +142,8 @@ async fn mount(
             volumes: vec![VolumeMount { name: name.clone(), path: HELPER_MOUNT.to_owned(), mode }],
             ..Terms::default()
         };
-        match operations
+        match services
+            .forks
             .fork(&caller, ForkRequest { terms, ..ForkRequest::of(ForkSource::Template(template.to_string())) })
             .await
         {
@@ -152,11 +153,11 @@ async fn mount(
             forked => {
                 let child = forked.map_err(Refusal::of_start)?.children.pop().ok_or_else(protocol_error)?;
                 helper.2 = Some(child.id);
-                break (child.node.unwrap_or_else(|| operations.node_id()), child.id, HELPER_MOUNT.to_owned());
+                break (child.node.unwrap_or_else(|| services.node_id()), child.id, HELPER_MOUNT.to_owned());
             }
         }
     };
-    Ok((Agent::handshake(operations.agent(node, id).await?).await?, root, helper))
+    Ok((Agent::handshake(services.locator.agent(node, id).await?).await?, root, helper))
 }
 
 impl Mounted {

@@ -9,9 +9,9 @@ use axum::http::{Method, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::Response;
 use axum::{Extension, Json};
-use coordinator::operations::users::{Level, Rights};
 use serde::Deserialize;
 use serde_json::{Value, json};
+use tenants::users::{Level, Rights};
 use types::{FullName, Name, Secret};
 use uuid::Uuid;
 
@@ -46,7 +46,7 @@ pub(crate) async fn create(
     JsonBody(New { name }): JsonBody<New>,
 ) -> Result<(StatusCode, Json<Value>), Refusal> {
     let created =
-        gateway.operations.create_volume(&caller, &name, CreateVolumeQuery::default(), &mut tokio::io::empty()).await?;
+        gateway.services.builds.create_volume(&caller, &name, CreateVolumeQuery::default(), &mut tokio::io::empty()).await?;
     Ok((StatusCode::CREATED, show(State(gateway), Extension(caller), Path(created.id.to_string())).await?))
 }
 
@@ -54,7 +54,7 @@ pub(crate) async fn list(
     State(gateway): State<Arc<Gateway>>,
     Extension(caller): Extension<Caller>,
 ) -> Result<Json<Value>, Refusal> {
-    let volumes = gateway.operations.list_volumes(&caller).await?.volumes;
+    let volumes = gateway.services.volumes.list_volumes(&caller).await?.volumes;
     Ok(Json(volumes.iter().map(|volume| json!({ "volumeID": volume.id, "name": shown(&caller, &volume.name) })).collect()))
 }
 
@@ -75,7 +75,7 @@ pub(crate) async fn remove(
     Path(given): Path<String>,
 ) -> Result<StatusCode, Refusal> {
     let (volume, _) = find(&gateway, &given, |name| caller.sees(&name.tenant)).await?;
-    gateway.operations.remove_volume(&caller, &volume.name.to_string()).await?;
+    gateway.services.volumes.remove_volume(&caller, &volume.name.to_string()).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -102,7 +102,8 @@ pub(crate) async fn authenticate(
 async fn find(gateway: &Gateway, given: &str, is_visible: impl Fn(&FullName) -> bool) -> Result<(Authorized, Secret), Refusal> {
     let unknown = || Refusal::not_found(format!("volume {given:.64}"));
     let id = Uuid::try_parse(given).map_err(|_| unknown())?;
-    let (name, volume) = gateway.operations.find_volume(id).await?.filter(|(name, _)| is_visible(name)).ok_or_else(unknown)?;
+    let (name, volume) =
+        gateway.services.volumes.find_volume(id).await?.filter(|(name, _)| is_visible(name)).ok_or_else(unknown)?;
     Ok((Authorized { id, name }, volume.token))
 }
 

@@ -88,6 +88,6 @@ pub(crate) async fn admit(Shared(rights): Shared<&'static RouteRights>, request:
 
 /// Middleware that counts a request against its tenant's rate.
 pub(crate) async fn limit_rate(Shared(app): Shared<App>, request: Request, next: Next) -> Result<Response, ApiError> {
-    app.operations().admit_request(request.extensions().get().expect("the connection adds the caller to each request"))?;
+    app.services().quotas.admit_request(request.extensions().get().expect("the connection adds the caller to each request"))?;
     Ok(next.run(request).await)
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use ::node::{NodeError, Service, metrics};
 use api::Caller;
-use coordinator::operations::{NodeSettings, Operations};
+use coordinator::{NodeSettings, Services};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use types::{NodeId, Tenant};
@@ -25,7 +25,7 @@ pub struct App {
 }
 
 struct Shared {
-    operations: Operations,
+    services: Arc<Services>,
     limits: Limits,
     auditor: Arc<Auditor>,
     gateway: Arc<e2b::Gateway>,
@@ -85,17 +85,17 @@ impl Default for Limits {
 }
 
 impl App {
-    /// Creates the API of the node with this service and ID. Handlers reach the service only through [`Operations`].
+    /// Creates the API of the node with this service and ID. Handlers reach the service only through [`Services`].
     #[must_use]
     pub fn new(service: Arc<Service>, node: Uuid, limits: Limits) -> Self {
         metrics::install();
         let Limits { calls_max, queued_max, .. } = limits;
         let settings = NodeSettings { node: NodeId::from_uuid(node), version: crate::VERSION, calls_max, queued_max };
-        let operations = Operations::new(service, settings);
+        let services = Services::new(service, settings);
         let auditor = Arc::new(Auditor::default());
-        let gateway = e2b::Gateway::new(operations.clone(), Arc::<Auditor>::clone(&auditor));
+        let gateway = e2b::Gateway::new(services.clone(), Arc::<Auditor>::clone(&auditor));
         let shared = Shared {
-            operations,
+            services,
             limits,
             auditor,
             gateway,
@@ -107,8 +107,10 @@ impl App {
         Self { shared: Arc::new(shared) }
     }
 
-    pub(crate) fn operations(&self) -> &Operations {
-        &self.shared.operations
+    /// Returns the services behind the routes.
+    #[must_use]
+    pub fn services(&self) -> &Arc<Services> {
+        &self.shared.services
     }
 
     pub(crate) fn limits(&self) -> &Limits {

@@ -11,9 +11,9 @@ use axum::body::{Body, Bytes};
 use axum::extract::{Extension, Request, State as Shared};
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
-use coordinator::member::forward::Forwarded;
-use coordinator::operations::templates::Export;
 use http_body_util::BodyExt;
+use membership::forward::Forwarded;
+use storage::templates::Export;
 use tokio::sync::mpsc;
 
 use super::app::App;
@@ -45,7 +45,7 @@ pub(crate) async fn export(
     request: Request,
 ) -> Result<Response, ApiError> {
     let name = caller.name(&name)?;
-    let Archive { size_bytes, reader } = match app.operations().export_template(&name, forwarded.is_some()).await? {
+    let Archive { size_bytes, reader } = match app.services().templates.export_template(&name, forwarded.is_some()).await? {
         Export::Local(archive) => archive,
         Export::Remote(node) => return forward(&app, node, &caller, request).await,
     };
@@ -108,11 +108,11 @@ pub(crate) async fn import(
     let (sender, receiver) = mpsc::channel(CHUNKS_BUFFERED);
     let feeding = tokio::spawn(feed(request.into_body(), sender, app.limits().read_timeout));
     let archive = Box::new(ChunkReader { receiver, piece: Bytes::new() });
-    let imported = app.operations().import_template(&name, archive).await;
+    let imported = app.services().templates.import_template(&name, archive).await;
     // The whole body is read even if the archive is refused, since a client that is still sending would miss the response.
     feeding.await.unwrap_or_default();
     imported?;
-    Ok(Json(app.operations().show_template(&name, true).await?))
+    Ok(Json(app.services().templates.show_template(&name, true).await?))
 }
 
 /// Sends the body's chunks to the importer, and fails if none arrives within `timeout`. Once the importer has stopped reading,

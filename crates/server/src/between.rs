@@ -10,15 +10,15 @@ use axum::extract::{Extension, Path, Request, State as Shared};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use control::state::JobId;
-use coordinator::jobs::calls::OutputsRequest;
-use coordinator::jobs::keeper::{Copies, MESSAGE_BYTES_MAX};
-use coordinator::jobs::payload::PAYLOAD_BYTES_MAX;
-use coordinator::member::forward::Forwarded;
-use coordinator::member::peers::MachineRequest;
-use coordinator::operations::history::HistoryRequest;
-use coordinator::quotas::{Report, Survey};
-use coordinator::storage::ConfirmRequest;
-use coordinator::volumes::PublishRequest;
+use jobs::calls::OutputsRequest;
+use jobs::keeper::{Copies, MESSAGE_BYTES_MAX};
+use jobs::payload::PAYLOAD_BYTES_MAX;
+use machines::history::HistoryRequest;
+use membership::forward::Forwarded;
+use membership::peers::MachineRequest;
+use storage::files::ConfirmRequest;
+use storage::volumes::PublishRequest;
+use tenants::accounts::{Report, Survey};
 use types::Digest;
 use uuid::Uuid;
 
@@ -35,7 +35,7 @@ pub(crate) async fn keep_outputs(
     let bytes = read_large_body(request, MESSAGE_BYTES_MAX).await?;
     let copies =
         Copies::decode(&bytes, from.node).map_err(|what| ApiError::bad_request(format!("invalid task outputs: {what}")))?;
-    app.operations().store_copies(copies).await?;
+    app.services().jobs.store_copies(copies).await?;
     Ok(StatusCode::OK)
 }
 
@@ -43,7 +43,7 @@ pub(crate) async fn keep_outputs(
 pub(crate) async fn read_outputs(Shared(app): Shared<App>, request: Request) -> Result<Vec<u8>, ApiError> {
     let bytes = read_large_body(request, app.limits().body_bytes_max).await?;
     let asked: OutputsRequest = postcard::from_bytes(&bytes).map_err(|error| ApiError::bad_request(error.to_string()))?;
-    let told = app.operations().stored_outputs(asked).await?;
+    let told = app.services().jobs.stored_outputs(asked).await?;
     Ok(postcard::to_stdvec(&told).expect("serializing plain data cannot fail"))
 }
 
@@ -55,27 +55,27 @@ pub(crate) async fn keep_payload(
 ) -> Result<StatusCode, ApiError> {
     let digest: Digest = digest.parse().map_err(NodeError::from)?;
     let bytes = read_large_body(request, PAYLOAD_BYTES_MAX).await?;
-    app.operations().store_payload(digest, bytes).await?;
+    app.services().jobs.store_payload(digest, bytes).await?;
     Ok(StatusCode::OK)
 }
 
 /// Returns a job's payload.
 pub(crate) async fn read_payload(Shared(app): Shared<App>, PathText(digest): PathText) -> Result<Response, ApiError> {
     let digest: Digest = digest.parse().map_err(NodeError::from)?;
-    let payload = app.operations().stored_payload(digest).await?;
+    let payload = app.services().jobs.stored_payload(digest).await?;
     Ok(payload.map_or_else(|| StatusCode::NOT_FOUND.into_response(), IntoResponse::into_response))
 }
 
 /// Returns the CPUID table of images with these CPU features, if this node has or had such an image.
 pub(crate) async fn cpuid_table(Shared(app): Shared<App>, PathText(features): PathText) -> Result<Response, ApiError> {
     let features: Digest = features.parse().map_err(NodeError::from)?;
-    let told = app.operations().cpuid_table(features).await?;
+    let told = app.services().nodes.cpuid_table(features).await?;
     Ok(told.map_or_else(|| StatusCode::NOT_FOUND.into_response(), |told| Json(told).into_response()))
 }
 
 /// Returns this node's progress on a job.
 pub(crate) async fn job_progress(Shared(app): Shared<App>, Path(job): Path<Uuid>) -> Result<Json<Option<JobHere>>, ApiError> {
-    Ok(Json(app.operations().local_job_counters(JobId(job)).await?))
+    Ok(Json(app.services().jobs.local_job_counters(JobId(job)).await?))
 }
 
 /// Returns the output so far of a task that runs on this node.
@@ -84,7 +84,7 @@ pub(crate) async fn task_output(
     Path((job, task)): Path<(Uuid, u32)>,
     QueryOf(from): QueryOf<LogQuery>,
 ) -> Result<Vec<u8>, ApiError> {
-    let printed = app.operations().running_task_output(JobId(job), task, from)?;
+    let printed = app.services().jobs.running_task_output(JobId(job), task, from)?;
     Ok(postcard::to_stdvec(&printed).expect("serializing plain data cannot fail"))
 }
 
@@ -94,7 +94,7 @@ pub(crate) async fn handle_order(
     Extension(from): Extension<Forwarded>,
     JsonBody(order): JsonBody<MachineRequest>,
 ) -> Result<Json<Vec<Record>>, ApiError> {
-    Ok(Json(app.operations().handle_order(from.node, order).await?))
+    Ok(Json(app.services().pauses.handle_request(from.node, order).await?))
 }
 
 /// Performs a step of a diff, merge or move.
@@ -102,17 +102,17 @@ pub(crate) async fn handle_history_order(
     Shared(app): Shared<App>,
     JsonBody(order): JsonBody<HistoryRequest>,
 ) -> Result<Json<Option<Record>>, ApiError> {
-    Ok(Json(app.operations().handle_history_order(order).await?))
+    Ok(Json(app.services().history_requests.handle_history_request(order).await?))
 }
 
 /// Reports a tenant's resources on this node.
 pub(crate) async fn survey(Shared(app): Shared<App>, JsonBody(survey): JsonBody<Survey>) -> Result<Json<Report>, ApiError> {
-    Ok(Json(app.operations().report_quota_use(&survey).await?))
+    Ok(Json(app.services().quotas.report_quota_use(&survey).await?))
 }
 
 /// Returns this node's events in a range of times.
 pub(crate) async fn events(Shared(app): Shared<App>, JsonBody(range): JsonBody<Range>) -> Json<Page> {
-    Json(app.operations().local_events(&range))
+    Json(app.services().events.local_events(&range))
 }
 
 /// Publishes what this node's writer of a volume has flushed.
@@ -120,7 +120,7 @@ pub(crate) async fn publish_volume(
     Shared(app): Shared<App>,
     JsonBody(PublishRequest(name)): JsonBody<PublishRequest>,
 ) -> Result<Json<()>, ApiError> {
-    Ok(Json(app.operations().publish_volume(&name).await?))
+    Ok(Json(app.services().volumes.publish_volume(&name).await?))
 }
 
 /// Tells a node that is about to trim its copy of an image whether this one has another.
@@ -128,7 +128,7 @@ pub(crate) async fn confirm_copy(
     Shared(app): Shared<App>,
     JsonBody(request): JsonBody<ConfirmRequest>,
 ) -> Result<Json<bool>, ApiError> {
-    Ok(Json(app.operations().confirm_copy(request).await?))
+    Ok(Json(app.services().store.confirm_copy(request).await?))
 }
 
 /// Handles a request of an E2B SDK that another node's gateway has forwarded.

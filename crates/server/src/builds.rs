@@ -11,9 +11,9 @@ use axum::body::{Body, BodyDataStream, Bytes};
 use axum::extract::{Extension, Request, State as Shared};
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
-use coordinator::member::forward::{Forwarded, Lane};
-use coordinator::operations::builds::{BuildError, PreparedBuild};
+use builds::{BuildError, PreparedBuild};
 use futures_util::{StreamExt, stream};
+use membership::forward::{Forwarded, Lane};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
 use tracing::Instrument;
@@ -57,7 +57,7 @@ pub(crate) async fn build_in_cluster(
 ) -> Result<Response, ApiError> {
     let mut upload = Upload { body: request.into_body().into_data_stream(), timeout: app.limits().read_timeout, received: 0 };
     let (request, head, length) = upload.request().await?;
-    let prepared = app.operations().prepare_build(&caller, request).map_err(ApiError::from);
+    let prepared = app.services().builds.prepare_build(&caller, request).map_err(ApiError::from);
     let (prepared, slot) = match prepared.and_then(|prepared| Ok((prepared, app.stream_slot(&caller)?))) {
         Ok(admitted) => admitted,
         Err(error) => {
@@ -67,13 +67,13 @@ pub(crate) async fn build_in_cluster(
         }
     };
     about.set(|| prepared.subject());
-    if let Some(node) = app.operations().node_for_build(&prepared).filter(|_| forwarded.is_none()) {
+    if let Some(node) = app.services().builds.node_for_build(&prepared).filter(|_| forwarded.is_none()) {
         let body = Body::from_stream(stream::iter([Ok(head)]).chain(upload.body));
         let request = Request::post("/v1/builds").extension(Lane::next()).body(body).expect("the request is valid");
         return forward(&app, node, &caller, request).await;
     }
 
-    let mut file = tokio::fs::File::from_std(app.operations().build_file()?);
+    let mut file = tokio::fs::File::from_std(app.services().builds.build_file()?);
     let (mut piece, mut is_before_context) = (Some(head.slice(length..)), true);
     while let Some(bytes) = piece {
         let bytes = if is_before_context { bytes.trim_ascii_start() } else { &bytes };
@@ -105,7 +105,7 @@ fn start(app: App, caller: Caller, prepared: PreparedBuild, context: std::fs::Fi
             }
         };
         tokio::select! {
-            outcome = app.operations().build(&caller, prepared, context, &log) => {
+            outcome = app.services().builds.build(&caller, prepared, context, &log) => {
                 let last = outcome.map_or_else(|error| BuildEvent::Error(error.body()), BuildEvent::Done);
                 sender.send(line(&last)).unwrap_or_default();
             }
@@ -174,5 +174,5 @@ pub(crate) async fn prune(
     Shared(app): Shared<App>,
     Extension(caller): Extension<Caller>,
 ) -> Result<Json<PruneAnswer>, ApiError> {
-    Ok(Json(PruneAnswer { removed: app.operations().prune_builds(&caller).await? }))
+    Ok(Json(PruneAnswer { removed: app.services().builds.prune_builds(&caller).await? }))
 }

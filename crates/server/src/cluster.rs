@@ -7,8 +7,8 @@ use axum::extract::{Path, State as Shared};
 use axum::{Extension, Json};
 use control::apply::TOKEN_TERM;
 use control::state;
-use coordinator::member::forward::Forwarded;
-use coordinator::operations::nodes::Change;
+use coordinator::nodes::Change;
+use membership::forward::Forwarded;
 use serde::Deserialize;
 use types::Name;
 use utoipa::IntoParams;
@@ -44,7 +44,7 @@ pub(crate) async fn show(
     Shared(app): Shared<App>,
     QueryOf(query): QueryOf<StaleQuery>,
 ) -> Result<Json<ClusterAnswer>, ApiError> {
-    Ok(Json(app.operations().cluster_status(query.stale).await?))
+    Ok(Json(app.services().nodes.cluster_status(query.stale).await?))
 }
 
 /// Creates a token that lets one new node join the cluster
@@ -70,7 +70,7 @@ pub(crate) async fn token(
         Role::Voter => state::Role::Voter,
         Role::Learner => state::Role::Learner,
     };
-    let token = app.operations().token(&name, role, forwarded.map(|Extension(from)| from)).await?.to_string();
+    let token = app.services().nodes.token(&name, role, forwarded.map(|Extension(from)| from)).await?.to_string();
     Ok(Json(TokenAnswer { token: token.into(), expires_in_s: TOKEN_TERM.as_secs() }))
 }
 
@@ -118,7 +118,7 @@ pub(crate) async fn change(
         "revoke" => Change::Revoke,
         _ => return Err(ApiError::unknown_route()),
     };
-    let warnings = app.operations().change_node(&given, change, forwarded.map(|Extension(from)| from)).await?;
+    let warnings = app.services().nodes.change_node(&given, change, forwarded.map(|Extension(from)| from)).await?;
     let Json(cluster) = show(Shared(app), QueryOf(StaleQuery { stale: true })).await?;
     Ok(Json(ClusterAnswer { warnings, ..cluster }))
 }
@@ -143,7 +143,7 @@ pub(crate) async fn remove(
     forwarded: Option<Extension<Forwarded>>,
     PathText(given): PathText,
 ) -> Result<Json<ClusterAnswer>, ApiError> {
-    let warnings = app.operations().change_node(&given, Change::Remove, forwarded.map(|Extension(from)| from)).await?;
+    let warnings = app.services().nodes.change_node(&given, Change::Remove, forwarded.map(|Extension(from)| from)).await?;
     let Json(cluster) = show(Shared(app), QueryOf(StaleQuery { stale: true })).await?;
     Ok(Json(ClusterAnswer { warnings, ..cluster }))
 }
@@ -172,5 +172,5 @@ pub(crate) async fn explain(
     PathText(given): PathText,
     QueryOf(query): QueryOf<ExplainQuery>,
 ) -> Result<Json<ExplainAnswer>, ApiError> {
-    Ok(Json(app.operations().explain(&caller, &given, query.count, query.limit_bytes).await?))
+    Ok(Json(app.services().nodes.explain(&caller, &given, query.count, query.limit_bytes).await?))
 }

@@ -9,8 +9,8 @@ use api::{Denied, ErrorCode};
 use axum::Json;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use coordinator::operations::OperationError;
-use coordinator::operations::builds::BuildError;
+use builds::BuildError;
+use membership::OperationError;
 use types::Reason;
 use types::secret::without_values;
 

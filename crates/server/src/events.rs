@@ -35,7 +35,7 @@ pub(crate) async fn follow(
     // A browser repeats the URL when it reconnects, so the header is the newer of the two.
     query.after = headers.get("last-event-id").and_then(|id| id.to_str().ok()).map(str::to_owned).or(query.after);
     let slot = app.stream_slot(&caller)?;
-    let reader = app.operations().read_events(&caller, query).await?;
+    let reader = app.services().events.read_events(&caller, query).await?;
     let first = Event::default().id(reader.position().to_string());
     let rounds = stream::unfold((reader, slot), |(mut reader, slot)| async move {
         Some((stream::iter(reader.next().await?), (reader, slot)))

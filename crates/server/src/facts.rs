@@ -4,7 +4,7 @@ use api::Caller;
 use api::wire::{ErrorAnswer, NodeFactsAnswer};
 use axum::extract::State as Shared;
 use axum::{Extension, Json};
-use coordinator::member::forward::Forwarded;
+use membership::forward::Forwarded;
 
 use super::app::App;
 use super::error::ApiError;
@@ -42,5 +42,5 @@ pub(crate) async fn node(
     forwarded: Option<Extension<Forwarded>>,
     PathText(given): PathText,
 ) -> Result<Json<NodeFactsAnswer>, ApiError> {
-    Ok(Json(app.operations().node_facts(&caller, &given, forwarded.is_some()).await?))
+    Ok(Json(app.services().nodes.node_facts(&caller, &given, forwarded.is_some()).await?))
 }

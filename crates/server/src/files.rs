@@ -38,7 +38,7 @@ pub(crate) async fn read_file(
     QueryOf(file): QueryOf<FileQuery>,
 ) -> Result<Response, ApiError> {
     let slot = app.stream_slot(&caller)?;
-    let agent = app.operations().open_file(&caller, &id, file).await?;
+    let agent = app.services().programs.open_file(&caller, &id, file).await?;
     let content = stream::try_unfold((agent, slot), |(mut agent, slot)| async move {
         match agent.receiver.receive().await.map_err(io::Error::other)? {
             FromAgent::Data(piece) => Ok(Some((piece, (agent, slot)))),
@@ -82,7 +82,7 @@ pub(crate) async fn write_file(
         Ok::<_, io::Error>(piece.map(|piece| (piece, body)))
     });
     let content = std::pin::pin!(StreamReader::new(pieces));
-    gone.cancels(async { Ok(Json(app.operations().write_file(&caller, &id, file, content).await?)) }).await
+    gone.cancels(async { Ok(Json(app.services().programs.write_file(&caller, &id, file, content).await?)) }).await
 }
 
 /// Removes a file of a machine, or a directory with its contents
@@ -102,7 +102,7 @@ pub(crate) async fn remove_file(
 ) -> Result<Json<RemovedAnswer>, ApiError> {
     about.set(|| format!("{:.200}", file.path));
     let (_slot, removed) = (app.stream_slot(&caller)?, file.path.clone());
-    app.operations().remove_file(&caller, &id, file).await?;
+    app.services().programs.remove_file(&caller, &id, file).await?;
     Ok(Json(RemovedAnswer { removed }))
 }
 
@@ -121,5 +121,5 @@ pub(crate) async fn list_directory(
     QueryOf(file): QueryOf<FileQuery>,
 ) -> Result<Json<DirectoryAnswer>, ApiError> {
     let _slot = app.stream_slot(&caller)?;
-    Ok(Json(app.operations().list_directory(&caller, &id, file).await?))
+    Ok(Json(app.services().programs.list_directory(&caller, &id, file).await?))
 }

@@ -8,10 +8,10 @@ use axum::extract::{Request, State as Shared};
 use axum::http::Method;
 use axum::middleware::Next;
 use axum::response::Response;
-use coordinator::member::forward::{Forwarded, Lane};
 use futures_util::{StreamExt, stream};
 use http_body_util::BodyExt;
 use hyper::upgrade::OnUpgrade;
+use membership::forward::{Forwarded, Lane};
 use types::NodeId;
 
 use super::app::App;
@@ -45,7 +45,7 @@ pub(crate) async fn to_machines_node(Shared(app): Shared<App>, mut request: Requ
     let Some(machine) = machine.map(str::to_owned) else { return Ok(next.run(request).await) };
     let caller = request.extensions().get::<Caller>().expect("the connection adds the caller to each request").clone();
     let is_kill = request.method() == Method::DELETE;
-    match app.operations().node_of_machine(&caller, &machine, is_kill).await? {
+    match app.services().locator.node_of_machine(&caller, &machine, is_kill).await? {
         // These requests may last long, and end with their client.
         Some(node)
             if ["/exec", "/eval", "/files", "/terminal", "/branch"].iter().any(|end| request.uri().path().ends_with(end)) =>
@@ -63,7 +63,7 @@ pub(crate) async fn to_machines_node(Shared(app): Shared<App>, mut request: Requ
 pub(crate) async fn forward(app: &App, node: NodeId, caller: &Caller, mut request: Request) -> Result<Response, ApiError> {
     let upgrade = request.extensions_mut().remove::<OnUpgrade>();
     let request = request.map(|body| body.map_err(Into::into).boxed_unsync());
-    let mut response = app.operations().forward_as(node, caller, request).await?;
+    let mut response = app.services().nodes.forward_as(node, caller, request).await?;
     relay_upgrade(upgrade, &mut response);
     Ok(response.map(Body::new))
 }

@@ -19,10 +19,11 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use axum::{Extension, Json, Router};
-use coordinator::operations::{OperationError, Operations};
+use coordinator::Services;
 use hyper::server::conn::http1;
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
+use membership::OperationError;
 use tokio::net::TcpListener;
 
 use super::error::ApiError;
@@ -52,11 +53,11 @@ impl IntoResponse for Failed {
 }
 
 /// Starts serving, if the node manages NAT. Must be called within a Tokio runtime.
-pub(crate) fn start(operations: &Operations) -> io::Result<()> {
-    let Some(listener) = operations.take_claims_listener() else { return Ok(()) };
+pub(crate) fn start(services: &Arc<Services>) -> io::Result<()> {
+    let Some(listener) = services.claims.take_claims_listener() else { return Ok(()) };
     listener.set_nonblocking(true)?;
     let routes = Router::new().route("/claims/{*key}", post(claim).get(show)).route("/results/{*key}", post(record));
-    let routes = routes.layer(DefaultBodyLimit::max(BUFFER_BYTES_MAX)).with_state(operations.clone());
+    let routes = routes.layer(DefaultBodyLimit::max(BUFFER_BYTES_MAX)).with_state(services.clone());
     tokio::spawn(serve(TcpListener::from_std(listener)?, routes));
     Ok(())
 }
@@ -93,28 +94,28 @@ async fn serve(listener: TcpListener, routes: Router) {
 }
 
 async fn claim(
-    Shared(operations): Shared<Operations>,
+    Shared(services): Shared<Arc<Services>>,
     Extension(guest): Extension<Ipv4Addr>,
     Path(key): Path<String>,
 ) -> Result<Response, Failed> {
-    let answer = operations.claim_from(guest, ClaimRequest { key, result: None }).await?;
+    let answer = services.claims.claim_from(guest, ClaimRequest { key, result: None }).await?;
     Ok((if answer.is_won { StatusCode::CREATED } else { StatusCode::CONFLICT }, Json(answer.claim)).into_response())
 }
 
 async fn record(
-    Shared(operations): Shared<Operations>,
+    Shared(services): Shared<Arc<Services>>,
     Extension(guest): Extension<Ipv4Addr>,
     Path(key): Path<String>,
     result: String,
 ) -> Result<Response, Failed> {
-    Ok(Json(operations.claim_from(guest, ClaimRequest { key, result: Some(result) }).await?.claim).into_response())
+    Ok(Json(services.claims.claim_from(guest, ClaimRequest { key, result: Some(result) }).await?.claim).into_response())
 }
 
 async fn show(
-    Shared(operations): Shared<Operations>,
+    Shared(services): Shared<Arc<Services>>,
     Extension(guest): Extension<Ipv4Addr>,
     Path(key): Path<String>,
 ) -> Result<Response, Failed> {
-    let claim = operations.claim_seen_from(guest, key).await?;
+    let claim = services.claims.claim_seen_from(guest, key).await?;
     Ok(claim.map_or_else(|| StatusCode::NOT_FOUND.into_response(), |claim| Json(claim).into_response()))
 }

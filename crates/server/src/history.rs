@@ -28,7 +28,7 @@ pub(crate) async fn diff(
     JsonBody(request): JsonBody<DiffRequest>,
 ) -> Result<Json<DiffAnswer>, ApiError> {
     about.set(|| format!("{:.100}", request.new));
-    Ok(Json(app.operations().diff(&caller, request).await?))
+    Ok(Json(app.services().merges.diff(&caller, request).await?))
 }
 
 /// Merges files into a running machine, completely or not at all
@@ -48,7 +48,7 @@ pub(crate) async fn merge(
     JsonBody(request): JsonBody<MergeRequest>,
 ) -> Result<Json<MergeAnswer>, ApiError> {
     about.set(|| format!("{:.100} into {:.100}", request.source, request.into));
-    Ok(Json(app.operations().merge(&caller, request).await?))
+    Ok(Json(app.services().merges.merge(&caller, request).await?))
 }
 
 /// Shows the history of a running, ended or paused machine
@@ -66,7 +66,7 @@ pub(crate) async fn show(
     Extension(caller): Extension<Caller>,
     PathText(id): PathText,
 ) -> Result<Json<HistoryAnswer>, ApiError> {
-    Ok(Json(app.operations().history(&caller, &id).await?))
+    Ok(Json(app.services().checkpoints.history(&caller, &id).await?))
 }
 
 /// Removes a checkpoint
@@ -82,7 +82,7 @@ pub(crate) async fn remove_checkpoint(
     Extension(caller): Extension<Caller>,
     PathText(id): PathText,
 ) -> Result<Json<Checkpoint>, ApiError> {
-    Ok(Json(app.operations().remove_checkpoint(&caller, &id).await?))
+    Ok(Json(app.services().checkpoints.remove_checkpoint(&caller, &id).await?))
 }
 
 /// Saves a checkpoint of a machine, which keeps running
@@ -102,7 +102,7 @@ pub(crate) async fn checkpoint(
     PathText(id): PathText,
     JsonBody(request): JsonBody<CheckpointRequest>,
 ) -> Result<Json<Checkpoint>, ApiError> {
-    Ok(Json(app.operations().checkpoint(&caller, &id, request.message).await?))
+    Ok(Json(app.services().checkpoints.checkpoint(&caller, &id, request.message).await?))
 }
 
 /// Returns a running, ended or lost machine to a checkpoint, under the same ID
@@ -123,7 +123,7 @@ pub(crate) async fn roll_back(
     PathText(id): PathText,
     JsonBody(request): JsonBody<RollbackRequest>,
 ) -> Result<Json<RolledBack>, ApiError> {
-    Ok(Json(app.operations().roll_back(&caller, &id, request.checkpoint).await?))
+    Ok(Json(app.services().rollbacks.roll_back(&caller, &id, request.checkpoint).await?))
 }
 
 /// Kills a machine, and lets another take over its ID, labels, lifetime and ports
@@ -141,7 +141,7 @@ pub(crate) async fn adopt(
     PathText(id): PathText,
     JsonBody(request): JsonBody<AdoptRequest>,
 ) -> Result<Json<MachineAnswer>, ApiError> {
-    Ok(Json(app.operations().adopt(&caller, &id, &request.child).await?))
+    Ok(Json(app.services().rollbacks.adopt(&caller, &id, &request.child).await?))
 }
 
 /// Moves a running machine to another node, under the same ID
@@ -161,7 +161,7 @@ pub(crate) async fn move_machine(
     PathText(id): PathText,
     JsonBody(request): JsonBody<MoveRequest>,
 ) -> Result<Json<Moved>, ApiError> {
-    Ok(Json(app.operations().move_machine(&caller, &id, request.to.as_deref()).await?))
+    Ok(Json(app.services().moves.move_machine(&caller, &id, request.to.as_deref()).await?))
 }
 
 /// Claims an effect for a machine, or records its result
@@ -181,5 +181,5 @@ pub(crate) async fn claim(
     PathText(id): PathText,
     JsonBody(request): JsonBody<ClaimRequest>,
 ) -> Result<Json<ClaimAnswer>, ApiError> {
-    Ok(Json(app.operations().claim(&caller, &id, request).await?))
+    Ok(Json(app.services().claims.claim(&caller, &id, request).await?))
 }

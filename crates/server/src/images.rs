@@ -6,7 +6,7 @@ use api::Caller;
 use api::wire::{ErrorAnswer, Image, ImagesAnswer, NameRequest, RemoveImageQuery, RemovedAnswer};
 use axum::extract::State as Shared;
 use axum::{Extension, Json};
-use coordinator::member::forward::Forwarded;
+use membership::forward::Forwarded;
 use types::Name;
 
 use super::app::App;
@@ -31,7 +31,7 @@ pub(crate) async fn list(
     Shared(app): Shared<App>,
     Extension(caller): Extension<Caller>,
 ) -> Result<Json<ImagesAnswer>, ApiError> {
-    Ok(Json(app.operations().list_images(&caller).await?))
+    Ok(Json(app.services().images.list_images(&caller).await?))
 }
 
 /// Shows an image
@@ -47,7 +47,7 @@ pub(crate) async fn show(
     Extension(caller): Extension<Caller>,
     PathText(id): PathText,
 ) -> Result<Json<Image>, ApiError> {
-    Ok(Json(app.operations().show_image(&caller, id).await?))
+    Ok(Json(app.services().images.show_image(&caller, id).await?))
 }
 
 /// Saves an image under a name; only data that this node's store lacks is written
@@ -73,7 +73,7 @@ pub(crate) async fn save(
     about.set(|| request.name.clone());
     // Parse the name without a tenant prefix, because an image is always saved in its own tenant.
     let name = Name::parse(&request.name).map_err(NodeError::from)?;
-    Ok(Json(app.operations().save_image(&caller, id, name).await?))
+    Ok(Json(app.services().images.save_image(&caller, id, name).await?))
 }
 
 /// Shows an image with its digest, which is the same on every node; hashes the image if necessary
@@ -89,7 +89,7 @@ pub(crate) async fn digest(
     Extension(caller): Extension<Caller>,
     PathText(id): PathText,
 ) -> Result<Json<Image>, ApiError> {
-    Ok(Json(app.operations().hash_image(&caller, id).await?))
+    Ok(Json(app.services().images.hash_image(&caller, id).await?))
 }
 
 /// Loads a saved image, which gives it an ID
@@ -117,7 +117,7 @@ pub(crate) async fn load(
 ) -> Result<Json<Image>, ApiError> {
     about.set(|| request.name.clone());
     let name = caller.name(&request.name)?;
-    Ok(Json(app.operations().load_image(name).await?))
+    Ok(Json(app.services().images.load_image(name).await?))
 }
 
 /// Removes an image from memory, or deletes a saved image
@@ -149,10 +149,10 @@ pub(crate) async fn remove(
             ));
         }
         Some(name) => {
-            let name = app.operations().delete_saved_image(&caller, name).await?;
+            let name = app.services().images.delete_saved_image(&caller, name).await?;
             format!("{NAME_PREFIX}{name}")
         }
-        None => app.operations().remove_image(&caller, id, query.on.as_deref(), forwarded.is_some()).await?,
+        None => app.services().images.remove_image(&caller, id, query.on.as_deref(), forwarded.is_some()).await?,
     };
     Ok(Json(RemovedAnswer { removed }))
 }

@@ -35,7 +35,7 @@ pub(crate) async fn results(
     QueryOf(query): QueryOf<ResultsQuery>,
 ) -> Result<Response, ApiError> {
     let permit = app.stream_slot(&caller)?;
-    let results = app.operations().results(&caller, &given, query).await?;
+    let results = app.services().jobs.results(&caller, &given, query).await?;
     let lines = stream::unfold(Some((results, permit)), |state| async move {
         let (mut results, permit) = state?;
         match results.next().await {
@@ -77,7 +77,7 @@ pub(crate) async fn task(
     PathTexts(path): PathTexts,
 ) -> Result<Json<TaskAnswer>, ApiError> {
     let (job, task) = job_and_task(&path)?;
-    Ok(Json(app.operations().task(&caller, job, task).await?))
+    Ok(Json(app.services().jobs.task(&caller, job, task).await?))
 }
 
 /// Returns what a task has printed so far
@@ -102,7 +102,7 @@ pub(crate) async fn log(
     QueryOf(query): QueryOf<LogQuery>,
 ) -> Result<Json<TaskLog>, ApiError> {
     let (job, task) = job_and_task(&path)?;
-    let (printed, is_all) = app.operations().task_log(&caller, job, task, query).await?;
+    let (printed, is_all) = app.services().jobs.task_log(&caller, job, task, query).await?;
     Ok(Json(TaskLog {
         stdout: BASE64_STANDARD.encode(&printed.stdout),
         stderr: BASE64_STANDARD.encode(&printed.stderr),
@@ -142,7 +142,7 @@ pub(crate) async fn files(
     PathTexts(path): PathTexts,
 ) -> Result<Response, ApiError> {
     let (job, task) = job_and_task(&path)?;
-    let files = app.operations().task_files(&caller, job, task).await?;
+    let files = app.services().jobs.task_files(&caller, job, task).await?;
     Ok(([(header::CONTENT_TYPE, "application/x-tar")], files).into_response())
 }
 

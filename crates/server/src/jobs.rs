@@ -7,8 +7,8 @@ use api::wire::{ErrorAnswer, JobAnswer, JobRequest, JobsAnswer, RemovedAnswer};
 use axum::extract::State as Shared;
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::{Extension, Json};
-use coordinator::operations::jobs::Submission;
 use futures_util::stream::{self, Stream};
+use jobs::service::Submission;
 
 use super::app::App;
 use super::audit_log::AuditSubject;
@@ -46,7 +46,7 @@ pub(crate) async fn submit(
 ) -> Result<Json<JobAnswer>, ApiError> {
     let submission = Submission::of(&caller, request)?;
     about.set(|| submission.in_short());
-    let answer = app.operations().submit(submission).await?;
+    let answer = app.services().jobs.submit(submission).await?;
     drop(turn);
     Ok(Json(answer))
 }
@@ -63,7 +63,7 @@ pub(crate) async fn submit(
     )
 )]
 pub(crate) async fn list(Shared(app): Shared<App>, Extension(caller): Extension<Caller>) -> Result<Json<JobsAnswer>, ApiError> {
-    Ok(Json(JobsAnswer { jobs: app.operations().list_jobs(&caller).await? }))
+    Ok(Json(JobsAnswer { jobs: app.services().jobs.list_jobs(&caller).await? }))
 }
 
 /// Shows a job: the progress of its tasks, and what each node has done for it
@@ -82,7 +82,7 @@ pub(crate) async fn show(
     Extension(caller): Extension<Caller>,
     PathText(given): PathText,
 ) -> Result<Json<JobAnswer>, ApiError> {
-    Ok(Json(app.operations().show_job(&caller, &given).await?))
+    Ok(Json(app.services().jobs.show_job(&caller, &given).await?))
 }
 
 /// Cancels a job, and kills its unfinished tasks
@@ -109,7 +109,7 @@ pub(crate) async fn cancel(
     Extension(caller): Extension<Caller>,
     PathText(given): PathText,
 ) -> Result<Json<JobAnswer>, ApiError> {
-    Ok(Json(app.operations().cancel(&caller, &given).await?))
+    Ok(Json(app.services().jobs.cancel(&caller, &given).await?))
 }
 
 /// Removes a finished job, with its outputs
@@ -133,7 +133,7 @@ pub(crate) async fn remove(
     Extension(caller): Extension<Caller>,
     PathText(given): PathText,
 ) -> Result<Json<RemovedAnswer>, ApiError> {
-    let id = app.operations().forget_job(&caller, &given).await?;
+    let id = app.services().jobs.forget_job(&caller, &given).await?;
     Ok(Json(RemovedAnswer { removed: id.to_string() }))
 }
 
@@ -162,7 +162,7 @@ pub(crate) async fn events(
     PathText(given): PathText,
 ) -> Result<Sse<impl Stream<Item = Result<Event, Infallible>>>, ApiError> {
     let permit = app.stream_slot(&caller)?;
-    let progress = app.operations().progress(&caller, &given).await?;
+    let progress = app.services().jobs.progress(&caller, &given).await?;
     let events = stream::unfold((progress, permit), |(mut progress, permit)| async move {
         let job = progress.next().await?;
         let name = if job.job.is_ended { "end" } else { "progress" };

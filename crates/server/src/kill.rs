@@ -4,7 +4,7 @@ use api::Caller;
 use api::wire::{ErrorAnswer, KillAnswer, KillRequest};
 use axum::extract::State as Shared;
 use axum::{Extension, Json};
-use coordinator::member::forward::Forwarded;
+use membership::forward::Forwarded;
 
 use super::app::App;
 use super::audit_log::AuditSubject;
@@ -29,7 +29,7 @@ pub(crate) async fn kill_one(
 ) -> Result<Json<KillAnswer>, ApiError> {
     // Only local and paused machines reach this handler: middleware forwards requests about another node's machine to that
     // node.
-    Ok(Json(app.operations().kill_local_or_paused(&caller, id).await?))
+    Ok(Json(app.services().machines.kill_local_or_paused(&caller, id).await?))
 }
 
 /// Kills several machines, or all of them
@@ -48,5 +48,5 @@ pub(crate) async fn kill(
     JsonBody(request): JsonBody<KillRequest>,
 ) -> Result<Json<KillAnswer>, ApiError> {
     about.set(|| if request.all { "all".to_owned() } else { request.ids.join(" ") });
-    Ok(Json(app.operations().kill(&caller, forwarded.is_some(), request).await?))
+    Ok(Json(app.services().machines.kill(&caller, forwarded.is_some(), request).await?))
 }

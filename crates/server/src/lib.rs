@@ -77,6 +77,7 @@ mod write_deadline;
 
 pub use api::status::status;
 pub use app::{App, Limits};
+pub use peers::ForMembers;
 pub use routes::{openapi_json, who_may};
 pub use server::{Access, serve};
 pub use socket::{Socket, SocketError};

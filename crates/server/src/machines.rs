@@ -9,8 +9,8 @@ use api::wire::{
 use axum::extract::State as Shared;
 use axum::http::HeaderMap;
 use axum::{Extension, Json};
-use coordinator::member::forward::Forwarded;
-use coordinator::member::peers::TIMEOUT_HEADER;
+use membership::forward::Forwarded;
+use membership::peers::TIMEOUT_HEADER;
 use types::NodeId;
 
 use super::app::App;
@@ -43,8 +43,8 @@ pub(crate) async fn fork(
 ) -> Result<Json<ForkAnswer>, ApiError> {
     about.set(|| format!("{} of {:?}", request.count, request.from));
     Ok(Json(match forwarded {
-        Some(_) => app.operations().fork_for_member(&caller, peer_timeout(&headers), request).await?,
-        None => app.operations().fork_until(&caller, request, &|| gone.is_set()).await?,
+        Some(_) => app.services().forks.fork_for_member(&caller, peer_timeout(&headers), request).await?,
+        None => app.services().forks.fork_until(&caller, request, &|| gone.is_set()).await?,
     }))
 }
 
@@ -57,7 +57,7 @@ pub(super) async fn fork_for_peer(
     JsonBody(request): JsonBody<ForkRequest>,
 ) -> Result<Json<ForkAnswer>, ApiError> {
     about.set(|| format!("{} of {:?}", request.count, request.from));
-    Ok(Json(app.operations().fork_for_peer(peer, peer_timeout(&headers), request).await?))
+    Ok(Json(app.services().forks.fork_for_peer(peer, peer_timeout(&headers), request).await?))
 }
 
 /// Returns how long the requesting node will wait for the response, if the request has a header that says so.
@@ -81,7 +81,7 @@ pub(crate) async fn branch(
     PathText(id): PathText,
     JsonBody(request): JsonBody<BranchRequest>,
 ) -> Result<Json<ForkAnswer>, ApiError> {
-    Ok(Json(app.operations().branch(&caller, id, request, &|| gone.is_set()).await?))
+    Ok(Json(app.services().forks.branch(&caller, id, request, &|| gone.is_set()).await?))
 }
 
 /// Lists machines, oldest first
@@ -98,7 +98,7 @@ pub(crate) async fn list(
     forwarded: Option<Extension<Forwarded>>,
     QueryOf(query): QueryOf<MachinesQuery>,
 ) -> Result<Json<MachinesAnswer>, ApiError> {
-    let mut answer = app.operations().machines(&caller, forwarded.is_some(), query.state).await?;
+    let mut answer = app.services().machines.machines(&caller, forwarded.is_some(), query.state).await?;
     answer.machines.retain(|machine| query.wants(machine));
     Ok(Json(answer))
 }
@@ -116,7 +116,7 @@ pub(crate) async fn show(
     Extension(caller): Extension<Caller>,
     PathText(id): PathText,
 ) -> Result<Json<MachineAnswer>, ApiError> {
-    Ok(Json(app.operations().show_machine(&caller, id).await?))
+    Ok(Json(app.services().machines.show_machine(&caller, id).await?))
 }
 
 /// Sets the remaining lifetime of a running machine
@@ -137,7 +137,7 @@ pub(crate) async fn set_lifetime(
     PathText(id): PathText,
     JsonBody(request): JsonBody<LifetimeRequest>,
 ) -> Result<Json<MachineAnswer>, ApiError> {
-    Ok(Json(app.operations().set_lifetime(&caller, id, request.lifetime_ms).await?))
+    Ok(Json(app.services().machines.set_lifetime(&caller, id, request.lifetime_ms).await?))
 }
 
 /// Pages a running machine's memory out to the disk
@@ -155,7 +155,7 @@ pub(crate) async fn page_out(
     Extension(caller): Extension<Caller>,
     PathText(id): PathText,
 ) -> Result<Json<MachineAnswer>, ApiError> {
-    Ok(Json(app.operations().page_out(&caller, id).await?))
+    Ok(Json(app.services().machines.page_out(&caller, id).await?))
 }
 
 /// Runs commands in a probe guest. Exists only in builds for benchmarks, so it is not in the OpenAPI document.
@@ -165,7 +165,7 @@ pub(crate) async fn probe(
     PathText(id): PathText,
     JsonBody(commands): JsonBody<Vec<vm::probe::Command>>,
 ) -> Result<Json<Vec<Probed>>, ApiError> {
-    let probed = app.operations().probe(id, commands).await?;
+    let probed = app.services().machines.probe(id, commands).await?;
     Ok(Json(probed.iter().map(|probed| Probed { reply: probed.reply, took_us: probed.took.as_secs_f64() * 1e6 }).collect()))
 }
 

@@ -18,7 +18,7 @@ use super::error::ApiError;
     responses((status = 200, description = "State of the node", body = NodeAnswer))
 )]
 pub(crate) async fn show(Shared(app): Shared<App>, Extension(caller): Extension<Caller>) -> Result<Json<NodeAnswer>, ApiError> {
-    Ok(Json(app.operations().node_status(&caller).await?))
+    Ok(Json(app.services().nodes.node_status(&caller).await?))
 }
 
 /// Returns the metrics of this node in Prometheus text format
@@ -29,6 +29,6 @@ pub(crate) async fn show(Shared(app): Shared<App>, Extension(caller): Extension<
     responses((status = 200, description = "Metrics of the node", content_type = "text/plain"))
 )]
 pub(crate) async fn metrics(Shared(app): Shared<App>) -> Result<impl IntoResponse, ApiError> {
-    let text = app.operations().metrics().await?;
+    let text = app.services().nodes.metrics().await?;
     Ok(([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text))
 }

@@ -27,7 +27,7 @@ pub(crate) async fn pause(
     Extension(caller): Extension<Caller>,
     PathText(id): PathText,
 ) -> Result<Json<PausedMachine>, ApiError> {
-    Ok(Json(app.operations().pause(&caller, &id).await?))
+    Ok(Json(app.services().pauses.pause(&caller, &id).await?))
 }
 
 /// Lists paused machines, oldest first
@@ -41,7 +41,7 @@ pub(crate) async fn list_paused(
     Shared(app): Shared<App>,
     Extension(caller): Extension<Caller>,
 ) -> Result<Json<PausedAnswer>, ApiError> {
-    Ok(Json(PausedAnswer { machines: app.operations().paused(&caller).await? }))
+    Ok(Json(PausedAnswer { machines: app.services().pauses.paused(&caller).await? }))
 }
 
 /// Resumes a paused machine, with the same ID
@@ -59,9 +59,9 @@ pub(crate) async fn resume(
     PathText(given): PathText,
     JsonBody(request): JsonBody<ResumeRequest>,
 ) -> Result<Json<Resumed>, ApiError> {
-    let id = app.operations().find_paused(&caller, &given).await?;
+    let id = app.services().locator.find_paused(&caller, &given).await?;
     let id = id.ok_or_else(|| NodeError::UnknownMachine { id: format!("{given} that is paused") })?;
-    let node = app.operations().resume(id, &request).await?.node.ok_or_else(ApiError::internal)?;
+    let node = app.services().pauses.resume(id, &request).await?.node.ok_or_else(ApiError::internal)?;
     Ok(Json(Resumed { id, node }))
 }
 
@@ -83,6 +83,6 @@ pub(crate) async fn snapshot(
 ) -> Result<Json<Template>, ApiError> {
     let name = Name::parse(&request.name).map_err(NodeError::from)?;
     about.set(|| request.name);
-    let view = app.operations().snapshot(&caller, &id, name).await?;
-    Ok(Json(app.operations().describe_template(&view)))
+    let view = app.services().templates.snapshot(&caller, &id, name).await?;
+    Ok(Json(app.services().templates.describe_template(&view)))
 }

@@ -7,12 +7,12 @@ use ::node::peers::{self, Stream};
 use api::Caller;
 use api::caller::CALLER;
 use axum::Router;
-use coordinator::member::forward::{self, Forwarded};
 use futures_util::future::BoxFuture;
 use hyper::Request;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
+use membership::forward::{self, Forwarded};
 use tower::ServiceExt;
 use types::NodeId;
 
@@ -21,13 +21,15 @@ use super::machines::Peer;
 use super::routes::{peer_router, router};
 
 /// Serves members of the cluster.
-pub(crate) struct ForMembers(Router);
+pub struct ForMembers(Router);
 
 /// Serves trusted nodes outside the cluster.
 pub(crate) struct ForPeers(Router);
 
 impl ForMembers {
-    pub(crate) fn new(app: &App) -> Arc<Self> {
+    /// Creates the handler with the routes of a node.
+    #[must_use]
+    pub fn new(app: &App) -> Arc<Self> {
         Arc::new(Self(router(app.clone())))
     }
 }

@@ -12,7 +12,7 @@ use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use coordinator::operations::programs::{Output, Outputs};
+use machines::programs::{Output, Outputs};
 
 use super::app::{App, StreamSlot};
 use super::audit_log::ClientGone;
@@ -56,7 +56,7 @@ pub(crate) async fn exec(
         Encoding::Base64 => STANDARD.decode(input).map_err(|_| ApiError::bad_request("`stdin` is not base64"))?,
     };
     let slot = app.stream_slot(&caller)?;
-    let outputs = app.operations().exec(&caller, &id, request, input).await?;
+    let outputs = app.services().programs.exec(&caller, &id, request, input).await?;
     if stream { Ok(streamed(outputs, encoding, slot)) } else { gone.cancels(collected(outputs, encoding)).await }
 }
 
@@ -83,7 +83,7 @@ pub(crate) async fn eval(
     JsonBody(request): JsonBody<EvalRequest>,
 ) -> Result<Response, ApiError> {
     let (stream, slot) = (request.stream, app.stream_slot(&caller)?);
-    let outputs = app.operations().eval(&caller, &id, request).await?;
+    let outputs = app.services().programs.eval(&caller, &id, request).await?;
     if stream { Ok(streamed(outputs, Encoding::Text, slot)) } else { gone.cancels(collected(outputs, Encoding::Text)).await }
 }
 

@@ -6,7 +6,7 @@ use api::wire::{ErrorAnswer, PullRequest, PushAnswer, PushRequest, TemplateConte
 use artifact::Reference;
 use axum::Json;
 use axum::extract::{Extension, State as Shared};
-use coordinator::member::forward::Forwarded;
+use membership::forward::Forwarded;
 
 use super::app::App;
 use super::audit_log::AuditSubject;
@@ -37,7 +37,7 @@ pub(crate) async fn push(
 ) -> Result<Json<PushAnswer>, ApiError> {
     audit(&about, &request.to);
     let name = caller.name(&name)?;
-    Ok(Json(app.operations().push_template(&caller, &name, request, forwarded.is_some()).await?))
+    Ok(Json(app.services().registries.push_template(&caller, &name, request, forwarded.is_some()).await?))
 }
 
 /// Pulls a template from a container registry
@@ -65,7 +65,7 @@ pub(crate) async fn pull(
 ) -> Result<Json<TemplateContent>, ApiError> {
     audit(&about, &request.from);
     let name = caller.name(&name)?;
-    Ok(Json(app.operations().pull_template(&name, request).await?))
+    Ok(Json(app.services().registries.pull_template(&name, request).await?))
 }
 
 /// Shows the digest of a template, and the state of its pull
@@ -83,7 +83,7 @@ pub(crate) async fn content(
     PathText(name): PathText,
 ) -> Result<Json<TemplateContent>, ApiError> {
     let name = caller.name(&name)?;
-    Ok(Json(app.operations().template_content(&caller, &name, forwarded.is_some()).await?))
+    Ok(Json(app.services().registries.template_content(&caller, &name, forwarded.is_some()).await?))
 }
 
 /// Names a registry reference in the audit entry. Invalid text is left out, since it may contain a password.

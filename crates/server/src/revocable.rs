@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use coordinator::operations::Operations;
+use coordinator::Services;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Interval, MissedTickBehavior};
@@ -21,23 +21,24 @@ pub(crate) type CredentialInUse = Arc<Mutex<Option<Digest>>>;
 /// A stream that fails once its credential belongs to no user. It stays in place after an HTTP upgrade.
 pub(crate) struct Revocable<S> {
     stream: S,
-    operations: Operations,
+    services: Arc<Services>,
     credential: CredentialInUse,
     checks: Interval,
     is_revoked: bool,
 }
 
 impl<S: Unpin> Revocable<S> {
-    pub(crate) fn new(stream: S, operations: Operations, credential: CredentialInUse) -> Self {
+    pub(crate) fn new(stream: S, services: Arc<Services>, credential: CredentialInUse) -> Self {
         let mut checks = tokio::time::interval(CHECK_INTERVAL);
         checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        Self { stream, operations, credential, checks, is_revoked: false }
+        Self { stream, services, credential, checks, is_revoked: false }
     }
 
     /// Returns the stream unless it is revoked, and wakes the task for the next check.
     fn checked(&mut self, context: &mut Context<'_>) -> io::Result<Pin<&mut S>> {
         while !self.is_revoked && self.checks.poll_tick(context).is_ready() {
-            self.is_revoked = self.credential.lock().is_some_and(|credential| self.operations.user_with(credential).is_none());
+            self.is_revoked =
+                self.credential.lock().is_some_and(|credential| self.services.users.user_with(credential).is_none());
         }
         if self.is_revoked {
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, "the user was removed or has expired"));

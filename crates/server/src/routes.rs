@@ -7,8 +7,10 @@ use std::any::Any;
 use std::sync::{Arc, LazyLock};
 use std::time::Instant;
 
+use ::machines::history::HistoryRequest;
 use ::node::events::Range;
 use ::node::metrics;
+use ::tenants::accounts::Survey;
 use api::Caller;
 use axum::extract::{MatchedPath, Request};
 use axum::http::{Method, header};
@@ -17,11 +19,9 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, any, get, post, put};
 use axum::{Extension, Router};
 use control::state::Level;
-use coordinator::member::peers::{MachineRequest, Message};
-use coordinator::operations::history::HistoryRequest;
-use coordinator::quotas::Survey;
-use coordinator::storage::ConfirmRequest;
-use coordinator::volumes::PublishRequest;
+use membership::peers::{MachineRequest, Message};
+use storage::files::ConfirmRequest;
+use storage::volumes::PublishRequest;
 use tower_http::catch_panic::CatchPanicLayer;
 use tracing::Instrument;
 use utoipa_axum::router::{OpenApiRouter, UtoipaMethodRouter};
@@ -77,7 +77,7 @@ fn declare_routes() -> Routes {
     routes.public(READ, routes!(templates::list));
     routes.public(ADMIN, routes!(templates::build));
     routes.public(ADMIN, routes!(templates::derive));
-    // Anything but preparing a fork requires more rights, which `Operations::prepare_build` checks.
+    // Anything but preparing a fork requires more rights, which `Builds::prepare_build` checks.
     routes.public(SUBMIT, routes!(builds::build_in_cluster));
     routes.public(ADMIN, routes!(builds::prune));
     routes.public(ADMIN, routes!(archive::export));
@@ -91,7 +91,7 @@ fn declare_routes() -> Routes {
     routes.public(READ, routes!(images::list));
     routes.public(ADMIN, routes!(images::load));
     routes.public(READ, routes!(images::show));
-    // Removing a saved image or a cluster image requires more rights, which `Operations::remove_image` checks.
+    // Removing a saved image or a cluster image requires more rights, which `Images::remove_image` checks.
     routes.public(SUBMIT, routes!(images::remove));
     routes.public(ADMIN, routes!(images::save));
     routes.public(SUBMIT, routes!(images::digest));
@@ -169,13 +169,13 @@ impl Routes {
     fn public(&mut self, need: Need, route: UtoipaMethodRouter<App>) {
         let (_, paths, _) = &route;
         for (path, item) in &paths.paths {
-            let operations = [
+            let services = [
                 (Method::GET, &item.get),
                 (Method::PUT, &item.put),
                 (Method::POST, &item.post),
                 (Method::DELETE, &item.delete),
             ];
-            for (method, _) in operations.into_iter().filter(|(_, operation)| operation.is_some()) {
+            for (method, _) in services.into_iter().filter(|(_, operation)| operation.is_some()) {
                 self.rights.declare(method, path, need);
             }
         }
@@ -343,8 +343,8 @@ mod tests {
     #[test]
     fn routes_between_nodes_refuse_users_with_any_method() {
         for route in [
-            ORDERS,
-            HISTORY_ORDERS,
+            MachineRequest::PATH,
+            HistoryRequest::PATH,
             e2b::FORWARDED_PATH,
             "/v1/between/outputs",
             "/v1/between/payloads/{digest}",

@@ -19,14 +19,14 @@ use axum::body::Body;
 use axum::http::uri::Authority;
 use axum::http::{HeaderName, HeaderValue, Method, Request, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
-use coordinator::operations::Operations;
-use coordinator::operations::secrets::ProxiedGuest;
+use coordinator::Services;
 use hyper::body::Incoming;
 use hyper::client::conn::http1::SendRequest;
 use hyper::service::service_fn;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use rustix::net::sockopt;
+use tenants::secrets::ProxiedGuest;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
@@ -66,14 +66,14 @@ struct Session {
 }
 
 /// Starts serving, if the node is in a cluster and manages NAT. Must be called within a Tokio runtime.
-pub(crate) fn start(operations: &Operations) -> io::Result<()> {
-    let Some(listener) = operations.take_proxy_listener() else { return Ok(()) };
+pub(crate) fn start(services: &Arc<Services>) -> io::Result<()> {
+    let Some(listener) = services.secrets.take_proxy_listener() else { return Ok(()) };
     listener.set_nonblocking(true)?;
-    tokio::spawn(serve(TcpListener::from_std(listener)?, operations.clone()));
+    tokio::spawn(serve(TcpListener::from_std(listener)?, services.clone()));
     Ok(())
 }
 
-async fn serve(listener: TcpListener, operations: Operations) {
+async fn serve(listener: TcpListener, services: Arc<Services>) {
     // Each connection holds a reference to its guest's entry.
     let mut open: HashMap<Ipv4Addr, Weak<()>> = HashMap::new();
     loop {
@@ -85,7 +85,8 @@ async fn serve(listener: TcpListener, operations: Operations) {
         let IpAddr::V4(address) = from.ip() else { continue };
         open.retain(|_, entry| entry.strong_count() > 0);
         let entry = open.get(&address).and_then(Weak::upgrade).unwrap_or_default();
-        let Some(guest) = operations.proxied_guest(address).filter(|_| Arc::strong_count(&entry) <= CONNECTIONS_MAX) else {
+        let Some(guest) = services.secrets.proxied_guest(address).filter(|_| Arc::strong_count(&entry) <= CONNECTIONS_MAX)
+        else {
             continue;
         };
         open.insert(address, Arc::downgrade(&entry));

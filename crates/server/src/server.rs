@@ -19,12 +19,12 @@ use api::Caller;
 use axum::Router;
 use axum::http::{HeaderMap, header};
 use axum::response::IntoResponse;
-use coordinator::operations::users::digest_of;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use parking_lot::Mutex;
+use tenants::users::digest_of;
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::sync::{Semaphore, watch};
 use tokio_rustls::{TlsAcceptor, rustls};
@@ -177,7 +177,7 @@ impl ApiListener {
                 let shown = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
                 let key = shown.and_then(|certificate| identity::https::key_digest(certificate).ok());
                 let in_use = CredentialInUse::default();
-                let stream = Revocable::new(stream, app.operations().clone(), Arc::clone(&in_use));
+                let stream = Revocable::new(stream, app.services().clone(), Arc::clone(&in_use));
                 Some((Box::new(stream), Credentials::User { key, in_use }))
             }
             _ => unreachable!("a listener accepts only its own kind of connection"),
@@ -205,7 +205,7 @@ impl Credentials {
         // A browser presents its certificate for any page.
         let key = key.filter(|_| !browser::is_from_other_origin(headers));
         let Some(credential) = token.as_deref().map(digest_of).or(key) else { return Ok(Caller::stranger()) };
-        let caller = app.operations().authenticate(credential).await?;
+        let caller = app.services().users.authenticate(credential).await?;
         *in_use.lock() = caller.rights.is_some().then_some(credential);
         Ok(caller)
     }
@@ -254,11 +254,11 @@ pub async fn serve(
             tracing::warn!("closing connections whose requests did not finish in time");
         }
     }
-    if !app.operations().drain_calls(deadline.saturating_duration_since(Instant::now()).max(Duration::from_millis(100))).await {
+    if !app.services().drain_calls(deadline.saturating_duration_since(Instant::now()).max(Duration::from_millis(100))).await {
         tracing::warn!("calls to the engine did not finish in time");
     }
-    app.operations().release_volumes().await;
-    let stopped = tokio::task::spawn_blocking(move || app.operations().stop_engine()).await;
+    app.services().volumes.release_volumes().await;
+    let stopped = tokio::task::spawn_blocking(move || app.services().stop_engine()).await;
     upkeep.abort();
     stopped.map_err(io::Error::other)
 }

@@ -5,7 +5,7 @@ use api::wire::{CollectAnswer, CollectQuery, ExtentsAnswer, ObjectsAnswer, Scrub
 use axum::Json;
 use axum::extract::{Extension, Request, State as Shared};
 use axum::response::{IntoResponse, Response};
-use coordinator::member::forward::Forwarded;
+use membership::forward::Forwarded;
 use types::NodeId;
 
 use super::app::App;
@@ -32,7 +32,7 @@ pub(crate) async fn usage(
 ) -> Result<Response, ApiError> {
     match other_node(&app, &query, &request)? {
         Some(node) => forward(&app, node, &caller, request).await,
-        None => Ok(Json(app.operations().store_usage(&caller).await?).into_response()),
+        None => Ok(Json(app.services().store.store_usage(&caller).await?).into_response()),
     }
 }
 
@@ -50,7 +50,7 @@ pub(crate) async fn objects(
     Shared(app): Shared<App>,
     Extension(caller): Extension<Caller>,
 ) -> Result<Json<ObjectsAnswer>, ApiError> {
-    Ok(Json(app.operations().list_objects(&caller).await?))
+    Ok(Json(app.services().store.list_objects(&caller).await?))
 }
 
 /// Collects garbage: frees all data in a node's store that no image needs
@@ -73,7 +73,7 @@ pub(crate) async fn collect(
 ) -> Result<Response, ApiError> {
     match other_node(&app, &StoreQuery { on }, &request)? {
         Some(node) => forward(&app, node, &caller, request).await,
-        None => Ok(Json(app.operations().collect_garbage(&caller, unknown.unwrap_or(false)).await?).into_response()),
+        None => Ok(Json(app.services().store.collect_garbage(&caller, unknown.unwrap_or(false)).await?).into_response()),
     }
 }
 
@@ -96,7 +96,7 @@ pub(crate) async fn scrub(
 ) -> Result<Response, ApiError> {
     match other_node(&app, &query, &request)? {
         Some(node) => forward(&app, node, &caller, request).await,
-        None => Ok(Json(app.operations().scrub_store(&caller).await?).into_response()),
+        None => Ok(Json(app.services().store.scrub_store(&caller).await?).into_response()),
     }
 }
 
@@ -117,14 +117,14 @@ pub(crate) async fn extents(
 ) -> Result<Response, ApiError> {
     match other_node(&app, &query, &request)? {
         Some(node) => forward(&app, node, &caller, request).await,
-        None => Ok(Json(app.operations().image_extents(&caller, id).await?).into_response()),
+        None => Ok(Json(app.services().images.image_extents(&caller, id).await?).into_response()),
     }
 }
 
 /// Returns the node to forward a request to, and names it in the audit log. A request is forwarded at most once.
 fn other_node(app: &App, query: &StoreQuery, request: &Request) -> Result<Option<NodeId>, ApiError> {
     let Some(on) = query.on.as_ref().filter(|_| request.extensions().get::<Forwarded>().is_none()) else { return Ok(None) };
-    let node = app.operations().other_node(on)?;
+    let node = app.services().nodes.other_node(on)?;
     if let Some((node, about)) = node.zip(request.extensions().get::<AuditSubject>()) {
         about.set(|| format!("node {node}"));
     }

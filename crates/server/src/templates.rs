@@ -12,9 +12,9 @@ use axum::Json;
 use axum::extract::{Extension, Request, State as Shared};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use coordinator::member::forward::Forwarded;
-use coordinator::operations::builds::Derivation;
+use builds::Derivation;
 use hyper::upgrade::OnUpgrade;
+use membership::forward::Forwarded;
 use serde::Deserialize;
 use tokio::net::UnixStream;
 use types::{DiskSize, FullName, MemorySize};
@@ -53,7 +53,7 @@ pub(crate) async fn build(
     caller.check_owner()?;
     let tenant = caller.tenant_for(request.tenant.as_deref())?.unwrap_or_default();
     let name = FullName::parse_of(&request.name, &tenant).map_err(NodeError::from)?;
-    Ok(Json(app.operations().build_template(&name, order(request)?).await?))
+    Ok(Json(app.services().builds.build_template(&name, order(request)?).await?))
 }
 
 /// Derives a template from another: forks it, runs commands in the child, then seals and saves the child
@@ -94,7 +94,7 @@ pub(crate) async fn derive(
         rules: GateRules { allow_connections, allow_secrets },
         deadline: deadline_ms.map_or(STAGE_TIMEOUT, Duration::from_millis),
     };
-    Ok(Json(app.operations().derive_template(&caller, derivation).await?))
+    Ok(Json(app.services().builds.derive_template(&caller, derivation).await?))
 }
 
 /// Parameters of a request for the list of templates.
@@ -124,9 +124,9 @@ pub(crate) async fn list(
     QueryOf(query): QueryOf<TemplatesQuery>,
 ) -> Result<Json<TemplatesAnswer>, ApiError> {
     Ok(Json(if query.cluster {
-        app.operations().list_cluster_templates(&caller, forwarded.is_some()).await?
+        app.services().templates.list_cluster_templates(&caller, forwarded.is_some()).await?
     } else {
-        app.operations().list_templates(&caller, forwarded.is_some()).await?
+        app.services().templates.list_templates(&caller, forwarded.is_some()).await?
     }))
 }
 
@@ -145,7 +145,7 @@ pub(crate) async fn show(
     PathText(name): PathText,
 ) -> Result<Json<Template>, ApiError> {
     let name = caller.name(&name)?;
-    Ok(Json(app.operations().show_template(&name, forwarded.is_some()).await?))
+    Ok(Json(app.services().templates.show_template(&name, forwarded.is_some()).await?))
 }
 
 /// Removes a template
@@ -165,7 +165,7 @@ pub(crate) async fn remove(
     PathText(name): PathText,
 ) -> Result<Json<RemovedAnswer>, ApiError> {
     let name = caller.name(&name)?;
-    app.operations().remove_template(&caller, &name, forwarded.is_some()).await?;
+    app.services().templates.remove_template(&caller, &name, forwarded.is_some()).await?;
     Ok(Json(RemovedAnswer { removed: name.to_string() }))
 }
 
@@ -197,9 +197,9 @@ pub(crate) async fn connect(
     let Some(upgrade) = upgrade else {
         return Err(ApiError::bad_request(format!("the request must be an HTTP upgrade to {AGENT_PROTOCOL}")));
     };
-    let id = app.operations().machine_of(&caller, id).await?;
+    let id = app.services().locator.machine_of(&caller, id).await?;
     let permit = app.stream_slot(&caller)?;
-    let guest = app.operations().connect_to_agent(id).await?;
+    let guest = app.services().machines.connect_to_agent(id).await?;
     let failed = |error: std::io::Error| {
         tracing::error!(%error, "cannot set up the stream to a guest");
         ApiError::internal()

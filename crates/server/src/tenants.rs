@@ -5,7 +5,7 @@ use api::Caller;
 use api::wire::{Quota, QuotasAnswer, SecretInfo, SecretRequest, SecretsAnswer, UsageAnswer, UsageQuery};
 use axum::extract::State as Shared;
 use axum::{Extension, Json};
-use coordinator::member::forward::Forwarded;
+use membership::forward::Forwarded;
 
 use super::app::App;
 use super::error::ApiError;
@@ -22,7 +22,7 @@ pub(crate) async fn list_quotas(
     Shared(app): Shared<App>,
     Extension(caller): Extension<Caller>,
 ) -> Result<Json<QuotasAnswer>, ApiError> {
-    Ok(Json(app.operations().list_quotas(&caller).await?))
+    Ok(Json(app.services().quotas.list_quotas(&caller).await?))
 }
 
 /// Replaces the quota of a tenant
@@ -42,7 +42,7 @@ pub(crate) async fn set_quota(
     JsonBody(quota): JsonBody<Quota>,
 ) -> Result<Json<Quota>, ApiError> {
     let tenant = (tenant != "*").then(|| tenant.parse()).transpose().map_err(NodeError::Tenant)?;
-    app.operations().set_quota(tenant, quota).await?;
+    app.services().quotas.set_quota(tenant, quota).await?;
     Ok(Json(quota))
 }
 
@@ -60,7 +60,7 @@ pub(crate) async fn usage(
     forwarded: Option<Extension<Forwarded>>,
     QueryOf(query): QueryOf<UsageQuery>,
 ) -> Result<Json<UsageAnswer>, ApiError> {
-    Ok(Json(app.operations().usage(&caller, forwarded.is_some(), query).await?))
+    Ok(Json(app.services().metering.usage(&caller, forwarded.is_some(), query).await?))
 }
 
 /// Lists secrets, without their values
@@ -74,7 +74,7 @@ pub(crate) async fn list_secrets(
     Shared(app): Shared<App>,
     Extension(caller): Extension<Caller>,
 ) -> Result<Json<SecretsAnswer>, ApiError> {
-    Ok(Json(SecretsAnswer { secrets: app.operations().list_secrets(&caller).await? }))
+    Ok(Json(SecretsAnswer { secrets: app.services().secrets.list_secrets(&caller).await? }))
 }
 
 /// Stores or replaces a secret
@@ -94,7 +94,7 @@ pub(crate) async fn set_secret(
     PathText(name): PathText,
     JsonBody(request): JsonBody<SecretRequest>,
 ) -> Result<Json<SecretInfo>, ApiError> {
-    Ok(Json(app.operations().set_secret(&caller, &name, request).await?))
+    Ok(Json(app.services().secrets.set_secret(&caller, &name, request).await?))
 }
 
 /// Removes a secret
@@ -110,5 +110,5 @@ pub(crate) async fn remove_secret(
     Extension(caller): Extension<Caller>,
     PathText(name): PathText,
 ) -> Result<Json<SecretInfo>, ApiError> {
-    Ok(Json(app.operations().remove_secret(&caller, &name).await?))
+    Ok(Json(app.services().secrets.remove_secret(&caller, &name).await?))
 }

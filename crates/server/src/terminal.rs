@@ -11,10 +11,10 @@ use axum::extract::State as Shared;
 use axum::extract::ws::rejection::WebSocketUpgradeRejection;
 use axum::extract::ws::{Message, WebSocket, WebSocketUpgrade};
 use axum::response::Response;
-use coordinator::operations::OperationError;
-use coordinator::operations::guest::Agent;
-use coordinator::operations::programs::exit_answer;
 use futures_util::{SinkExt, StreamExt};
+use machines::guest::Agent;
+use machines::programs::exit_answer;
+use membership::OperationError;
 
 use super::app::App;
 use super::error::ApiError;
@@ -48,7 +48,7 @@ pub(crate) async fn terminal(
 ) -> Result<Response, ApiError> {
     let upgrade = upgrade.map_err(|_| ApiError::bad_request("the request must be an upgrade to a WebSocket"))?;
     let slot = app.stream_slot(&caller)?;
-    let (_, mut agent) = app.operations().agent_of(&caller, &id).await?;
+    let (_, mut agent) = app.services().programs.agent_of(&caller, &id).await?;
     let TerminalQuery { rows, columns, user, command } = query;
     let program = Exec {
         arguments: vec!["/bin/sh".to_owned(), "-c".to_owned(), command.unwrap_or_else(|| LOGIN_SHELL.to_owned())],

@@ -19,7 +19,7 @@ use super::extract::{JsonBody, PathText};
     responses((status = 200, description = "List of trusted nodes", body = TrustAnswer))
 )]
 pub(crate) async fn list(Shared(app): Shared<App>) -> Result<Json<TrustAnswer>, ApiError> {
-    Ok(Json(TrustAnswer { nodes: app.operations().trusted_nodes().await? }))
+    Ok(Json(TrustAnswer { nodes: app.services().nodes.trusted_nodes().await? }))
 }
 
 /// Shows this node's own certificate, to be given to other nodes
@@ -30,7 +30,7 @@ pub(crate) async fn list(Shared(app): Shared<App>) -> Result<Json<TrustAnswer>, 
     responses((status = 200, description = "Certificate of this node", body = Certificate))
 )]
 pub(crate) async fn own(Shared(app): Shared<App>) -> Result<Json<Certificate>, ApiError> {
-    Ok(Json(app.operations().own_certificate().await?))
+    Ok(Json(app.services().nodes.own_certificate().await?))
 }
 
 /// Trusts another node, identified by its certificate
@@ -63,7 +63,7 @@ pub(crate) async fn add(
         format!("node {node} for {}", tenants.join(", "))
     });
     let tenants = tenants.iter().map(|tenant| tenant.parse::<Tenant>().map_err(NodeError::from)).collect::<Result<_, _>>()?;
-    Ok(Json(app.operations().trust_node(certificate, tenants).await?))
+    Ok(Json(app.services().nodes.trust_node(certificate, tenants).await?))
 }
 
 /// Stops trusting a node, and closes its connections
@@ -78,5 +78,5 @@ pub(crate) async fn add(
     )
 )]
 pub(crate) async fn remove(Shared(app): Shared<App>, PathText(id): PathText) -> Result<Json<TrustedNode>, ApiError> {
-    Ok(Json(app.operations().distrust_node(id).await?))
+    Ok(Json(app.services().nodes.distrust_node(id).await?))
 }

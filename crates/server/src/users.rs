@@ -6,7 +6,7 @@ use api::wire::{ErrorAnswer, RemovedAnswer, UserAnswer, UserRequest, UsersAnswer
 use axum::extract::State as Shared;
 use axum::{Extension, Json};
 use control::state::{Level, Rights};
-use coordinator::member::forward::Forwarded;
+use membership::forward::Forwarded;
 use types::{Name, Secret};
 
 use super::app::App;
@@ -26,7 +26,7 @@ use super::extract::{JsonBody, PathText};
     )
 )]
 pub(crate) async fn list(Shared(app): Shared<App>) -> Result<Json<UsersAnswer>, ApiError> {
-    Ok(Json(UsersAnswer { users: app.operations().list_users().await? }))
+    Ok(Json(UsersAnswer { users: app.services().users.list_users().await? }))
 }
 
 /// Adds a user, who may then use the API over HTTPS with a new token, or with a certificate of their own
@@ -65,7 +65,7 @@ pub(crate) async fn add(
     });
     let lasts_ms = request.lasts_s.map(|seconds| seconds.saturating_mul(1000));
     let (certificate, by) = (request.certificate.as_deref(), forwarded.map(|Extension(from)| from));
-    let user = app.operations().add_user(&name, rights, lasts_ms, certificate, by).await?;
+    let user = app.services().users.add_user(&name, rights, lasts_ms, certificate, by).await?;
     Ok(Json(UserAnswer {
         name: name.to_string(),
         token: user.token.map(Secret::from),
@@ -98,7 +98,7 @@ pub(crate) async fn remove(
     PathText(name): PathText,
 ) -> Result<Json<RemovedAnswer>, ApiError> {
     let name = Name::parse(&name).map_err(NodeError::from)?;
-    app.operations().remove_user(&name, forwarded.map(|Extension(from)| from)).await?;
+    app.services().users.remove_user(&name, forwarded.map(|Extension(from)| from)).await?;
     Ok(Json(RemovedAnswer { removed: name.to_string() }))
 }
 
@@ -118,6 +118,6 @@ pub(crate) async fn whoami(Shared(app): Shared<App>, Extension(caller): Extensio
         who: caller.who.to_string(),
         level: rights.level,
         tenant: rights.tenant.map(|tenant| tenant.to_string()),
-        node: *app.operations().node_id().as_uuid(),
+        node: *app.services().node_id().as_uuid(),
     })
 }

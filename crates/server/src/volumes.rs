@@ -23,7 +23,7 @@ pub(crate) async fn list(
     Shared(app): Shared<App>,
     Extension(caller): Extension<Caller>,
 ) -> Result<Json<VolumesAnswer>, ApiError> {
-    Ok(Json(app.operations().list_volumes(&caller).await?))
+    Ok(Json(app.services().volumes.list_volumes(&caller).await?))
 }
 
 /// Creates a volume
@@ -60,7 +60,7 @@ pub(crate) async fn create(
         }
         receiver.poll_recv(context)
     });
-    let created = app.operations().create_volume(&caller, &name, query, &mut StreamReader::new(pieces)).await;
+    let created = app.services().builds.create_volume(&caller, &name, query, &mut StreamReader::new(pieces)).await;
     drop(receiver);
     // A client that is still sending would miss the response.
     if let Some(feeding) = feeding {
@@ -82,7 +82,7 @@ pub(crate) async fn show(
     Extension(caller): Extension<Caller>,
     PathText(name): PathText,
 ) -> Result<Json<Volume>, ApiError> {
-    Ok(Json(app.operations().show_volume(&caller, &name).await?))
+    Ok(Json(app.services().volumes.show_volume(&caller, &name).await?))
 }
 
 /// Removes a volume
@@ -100,5 +100,5 @@ pub(crate) async fn remove(
     Extension(caller): Extension<Caller>,
     PathText(name): PathText,
 ) -> Result<Json<Volume>, ApiError> {
-    Ok(Json(app.operations().remove_volume(&caller, &name).await?))
+    Ok(Json(app.services().volumes.remove_volume(&caller, &name).await?))
 }

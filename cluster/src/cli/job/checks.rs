@@ -1,7 +1,7 @@
 //! Checks a job's placeholders against its inputs before it is submitted, so that errors can name the file and the line.
 
-use coordinator::jobs::payload::{INPUT_GLOBAL, TASK_VARIABLES};
-use coordinator::jobs::placeholders::{Piece, Usage, pieces};
+use jobs::payload::{INPUT_GLOBAL, TASK_VARIABLES};
+use jobs::placeholders::{Piece, Usage, pieces};
 
 use super::error::JobError;
 use super::inputs::Origin;

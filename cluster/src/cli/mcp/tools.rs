@@ -10,8 +10,8 @@ use api::wire::{
     AdoptRequest, BranchRequest, CheckpointRequest, ClaimRequest, DiffRequest, EventKind, ForkAnswer, ForkRequest, ForkSource,
     KillRequest, MachinesQuery, MergeRequest, MoveRequest, RemoveImageQuery, ResumeRequest, RollbackRequest, Terms,
 };
-use coordinator::operations::guest::{file_request, in_working_directory, is_relative, keeping_owner};
 use futures_util::StreamExt;
+use machines::guest::{file_request, in_working_directory, is_relative, keeping_owner};
 use serde_json::{Value, json};
 use types::MachineId;
 

@@ -34,7 +34,6 @@ use super::{INTERRUPTED, paths};
 use ::node::CpuChoice;
 use ::node::cpu::SLOWER;
 use api::wire::Cpu;
-use coordinator::member;
 pub use error::UpError;
 use nodes::Nodes;
 use state::{Directory, State};
@@ -221,7 +220,7 @@ impl Arguments {
     fn reconcile_with(&self, mut state: State, directory: &Directory) -> Result<State, UpError> {
         let different = |has: String| Err(UpError::Different { directory: directory.path().to_owned(), has });
         // If an earlier `up` failed before creating the cluster, start over.
-        let is_begun = state.nodes.iter().any(|node| member::files::is_member(&directory.node_paths(node).data));
+        let is_begun = state.nodes.iter().any(|node| membership::files::is_member(&directory.node_paths(node).data));
         if !is_begun && state.running()? == 0 {
             state.stop(directory, |_| true)?;
             return self.begin().map_err(|error| UpError::io(directory.path(), error));

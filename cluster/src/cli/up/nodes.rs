@@ -25,7 +25,7 @@ use crate::cli::progress::Progress;
 use api::client::{Client, ClientError, Target};
 use api::wire::Role;
 use api::wire::{Cpu, NodeRow, TokenRequest};
-use coordinator::member::files::is_member;
+use membership::files::is_member;
 
 /// Timeout for each startup step. It is long because many nodes may share few CPUs.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);

@@ -49,7 +49,7 @@ fn join_token_admits_one_named_node_once() {
 
 /// Returns a token with the addresses of `ours` and the CA of `theirs`.
 fn with_address_of(ours: &str, theirs: &str) -> String {
-    use coordinator::member::token::JoinToken;
+    use membership::token::JoinToken;
     let (ours, theirs): (JoinToken, JoinToken) = (ours.parse().unwrap(), theirs.parse().unwrap());
     JoinToken { addresses: ours.addresses, ..theirs }.to_string()
 }

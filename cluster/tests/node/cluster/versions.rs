@@ -4,11 +4,11 @@ use std::fs;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coordinator::member::carrier::ALPN_RAFT;
-use coordinator::member::forward::ALPN_API;
-use coordinator::member::join::Reply;
-use coordinator::member::token::JoinToken;
 use identity::{Identity, Role, Root, Trust};
+use membership::carrier::ALPN_RAFT;
+use membership::forward::ALPN_API;
+use membership::join::Reply;
+use membership::token::JoinToken;
 use pages::client::NoResponse;
 use pages::endpoint::Tuning;
 use pages::{Client, LinkError, join};

@@ -149,8 +149,7 @@ async fn real_files_are_written_read_and_watched_without_a_program() {
     // A write that does not fit leaves the old file, and one that fits only once replaces it.
     sh(&node, machine, "mkdir /small && mount -t tmpfs -o size=2m none /small && echo old >/small/a && chown 7:8 /small/a");
     for (len, expected) in [(3 << 20, "4 7:8"), (3 << 19, "1572864 7:8")] {
-        let request =
-            coordinator::operations::guest::file_request("sam", "/small/a", FileOperation::Write { attributes: Vec::new() });
+        let request = machines::guest::file_request("sam", "/small/a", FileOperation::Write { attributes: Vec::new() });
         writer.sender.send(&request).await.unwrap();
         writer.sender.send_data(&vec![7; len]).await.unwrap();
         writer.sender.send(&ToAgent::DataEnd).await.unwrap();

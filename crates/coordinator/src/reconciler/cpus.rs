@@ -2,13 +2,14 @@
 //! its guest has seen. Each node fetches that list from a holder, checks that its host has all of the features, and advertises
 //! the result in a label that placement uses.
 
-use crate::member::peers;
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use control::State;
 use control::state::NodeFacts;
+use membership::peers;
+use tokio::time::Instant;
 use types::profile::Difference;
 use types::{CpuProfile, Digest, NodeId};
 

@@ -8,13 +8,14 @@
 //! And reporting the image as gone fails its remaining tasks without a cause.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use control::State;
 use control::state::node::open_failed_label;
 use control::state::{ImageKey, JobId, Task};
 use node::NodeError;
 use node::engine::ErrorKind;
+use tokio::time::Instant;
 use types::{Epoch, NodeId, Reason};
 
 /// Time for which placement avoids this node for an image, if the node itself caused the failure.

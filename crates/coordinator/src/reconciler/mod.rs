@@ -1,34 +1,34 @@
 //! Brings this node in line with the cluster's state. The loop observes the local images and tasks, gets a list of actions from
 //! [`control::reconcile`], and carries them out. It makes no decisions of its own.
 
+mod cpus;
+mod failed_opens;
+mod stored;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
+use consensus::{DiskError, Registration};
 use control::State;
 use control::command::{Answer, Command};
 use control::place::EXTRA_CPUS;
 use control::reconcile::{Action, Observed, Seen, reconcile};
 use control::state::node::{STORE_FREE, TEMPLATE_COPIES, extra_cpus_label};
 use control::state::{ImageKey, Life, NodeFacts, Resources};
-use parking_lot::{Mutex, MutexGuard};
-use types::{CpuProfile, Epoch, Guard, NodeId};
-
-mod cpus;
-mod failed_opens;
-mod stored;
-
-use crate::background::supervise;
-use crate::jobs::tasks::Tasks;
-use crate::member::files::MemberRecord;
-use crate::member::{Membership, join};
-use consensus::{DiskError, Registration};
-use failed_opens::FailedOpens;
+use jobs::tasks::Tasks;
+use membership::background::supervise;
+use membership::files::MemberRecord;
+use membership::{Membership, join};
 use node::quic::CERTIFICATE;
 use node::service::HeldImage;
 use node::{DataDirectory, Host, metrics};
-pub use stored::facts_of;
+use parking_lot::{Mutex, MutexGuard};
+use tokio::time::Instant;
+use types::{CpuProfile, Epoch, Guard, NodeId};
+
+use failed_opens::FailedOpens;
 
 /// Interval between reconciliations while nothing changes, and between heartbeats.
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
@@ -217,7 +217,7 @@ impl Reconciler {
     }
 
     /// Returns the facts about this node that are reported to the cluster.
-    pub(super) async fn facts(&self) -> NodeFacts {
+    pub(crate) async fn facts(&self) -> NodeFacts {
         let mut facts = self.member.facts(self.profile.clone(), self.capacity);
         let further = self.host.run_read_only(|service| Ok(service.further_cpus())).await.unwrap_or_default();
         if !further.is_empty() {
@@ -233,7 +233,7 @@ impl Reconciler {
         facts
     }
 
-    pub(super) async fn register(&self, above: u64) {
+    pub(crate) async fn register(&self, above: u64) {
         if self.lock().incarnation <= above
             && let Err(error) = self.set_incarnation(above + 1)
         {

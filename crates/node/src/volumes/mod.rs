@@ -45,7 +45,9 @@ pub(crate) fn is_volume_file(name: &FullName) -> bool {
 }
 
 impl Volumes {
-    pub(crate) fn new(store: Arc<Store>) -> Arc<Self> {
+    /// Creates the table for a store.
+    #[must_use]
+    pub fn new(store: Arc<Store>) -> Arc<Self> {
         Arc::new(Self { store, open: Mutex::default(), referenced: Mutex::default() })
     }
 
@@ -56,7 +58,7 @@ impl Volumes {
     }
 
     /// Saves a new version whose extents are in the store.
-    pub(crate) fn save(&self, tenant: &Tenant, size: DiskSize, pages: Vec<Arc<HashPage>>) -> Result<(Digest, u64), StoreError> {
+    pub fn save(&self, tenant: &Tenant, size: DiskSize, pages: Vec<Arc<HashPage>>) -> Result<(Digest, u64), StoreError> {
         let data_bytes = pages.iter().map(|page| u64::from(page.data_count())).sum::<u64>() * types::EXTENT_SIZE;
         let head = Head::of_volume(size, pages.iter().map(|page| page.digest()).collect());
         let manifest = Manifest::new(head, vec![pages]).expect("the head is made from these pages");
@@ -113,7 +115,7 @@ impl Volumes {
     ///
     /// # Errors
     /// If the head of a stored image cannot be read now, so that the result might be incomplete.
-    pub(crate) fn used(&self, of_open_images: Vec<ImageKey>) -> Result<BTreeSet<ImageKey>, StoreError> {
+    pub fn used(&self, of_open_images: Vec<ImageKey>) -> Result<BTreeSet<ImageKey>, StoreError> {
         for key in of_open_images.into_iter().chain(self.of_stored_images()?) {
             self.touch(&key);
         }

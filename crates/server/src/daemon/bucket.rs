@@ -19,6 +19,6 @@ pub(super) fn attach(url: Option<&BucketUrl>, app: &App, is_member: bool) -> Res
     } else {
         tracing::warn!(remedy = "create a cluster: farfork cluster init", "--store-bucket uploads nothing outside a cluster");
     }
-    app.operations().use_bucket(bucket);
+    app.services().bucket.use_bucket(bucket);
     Ok(())
 }

@@ -8,11 +8,11 @@ use ::node::audit::AuditError;
 use ::node::engine::{EngineError, ErrorKind};
 use ::node::quic::JoinError;
 use ::node::{DataError, NodeError, TrustError};
-use coordinator::member::files::MemberFilesError;
-use coordinator::operations::startup::StartupError;
-use coordinator::outputs::StoreError;
+use coordinator::startup::StartupError;
 use identity::https::TlsError;
 use identity::pem::PemError;
+use jobs::outputs::StoreError;
+use membership::files::MemberFilesError;
 use thiserror::Error;
 use types::ExitCode;
 

@@ -16,7 +16,7 @@ const DEFAULT_FILTER: &str = "info,openraft=error,openraft::raft::raft_inner=off
 
 /// Log targets that were renamed, as (old name, new name). The first matching entry applies. The new name is then looked up
 /// again, in case it was renamed too.
-const RENAMED: [(&str, &str); 23] = [
+const RENAMED: &[(&str, &str)] = &[
     ("farfork::member::agent", "coordinator::reconciler"),
     ("farfork::member", "coordinator::member"),
     ("farfork::jobs", "coordinator::jobs"),
@@ -38,14 +38,44 @@ const RENAMED: [(&str, &str); 23] = [
     ("coordinator::raft", "consensus"),
     ("coordinator::operations::copies", "catalog"),
     ("coordinator::volumes::upkeep", "catalog"),
+    ("coordinator::operations::paused", "storage::paused"),
+    ("coordinator::operations::bucket", "storage::bucket"),
+    ("coordinator::operations::builds", "builds"),
+    ("coordinator::operations::catalog", "storage::tags"),
+    ("coordinator::operations::cleanup", "storage::images"),
+    ("coordinator::operations::fork", "machines::fork"),
+    ("coordinator::operations::history::moves", "machines::moves"),
+    ("coordinator::operations::history::checkpoints", "machines::checkpoints"),
+    ("coordinator::operations::jobs", "jobs::service"),
+    ("coordinator::operations::follow", "jobs::follow"),
+    ("coordinator::operations::nodes", "coordinator::nodes"),
+    ("coordinator::operations::pause", "machines::pause"),
+    ("coordinator::operations::programs", "machines::programs"),
+    ("coordinator::operations::push", "storage::registries"),
+    ("coordinator::operations::shutdown", "machines::shutdown"),
+    ("coordinator::operations::templates", "storage::templates"),
+    ("coordinator::operations::usage", "tenants::usage"),
+    ("coordinator::member", "membership"),
+    ("coordinator::jobs", "jobs"),
+    ("coordinator::outputs", "jobs::outputs"),
+    ("coordinator::quotas", "tenants::accounts"),
+    ("coordinator::volumes", "storage::volumes"),
     ("node::pager::ask", "node::pager::request"),
     ("node::pager::room", "node::pager::evict"),
 ];
 
 /// Log targets of earlier releases that have since been split, as (old name, new names). These take precedence over
 /// [`RENAMED`].
-const SPLIT: [(&str, &[&str]); 7] = [
-    ("coordinator", &["coordinator", "consensus", "catalog"]),
+const SPLIT: &[(&str, &[&str])] = &[
+    ("coordinator", &["coordinator", "consensus", "catalog", "membership", "tenants", "storage", "machines", "builds", "jobs"]),
+    (
+        "coordinator::operations",
+        &["coordinator::nodes", "tenants", "storage", "machines", "builds", "jobs::service", "jobs::follow"],
+    ),
+    (
+        "coordinator::operations::history",
+        &["machines::checkpoints", "machines::merges", "machines::moves", "machines::rollbacks"],
+    ),
     ("farfork", &["farfork", "node", "coordinator", "server", "e2b"]),
     ("farfork::cli", &["server::daemon"]),
     (
@@ -165,7 +195,7 @@ mod tests {
         "server::audit_log",
         "server::gateway",
         "e2b::error",
-        "coordinator::operations::catalog",
+        "storage::tags",
         "consensus::disk",
         "coordinator::reconciler",
         "node::pager",
@@ -191,6 +221,7 @@ mod tests {
         assert_eq!(selected("farfork=debug,node=warn"), TARGETS[..8]);
         assert_eq!(selected("farfork=warn,node=debug"), ["node::pager"]);
         assert_eq!(selected("cluster=debug"), TARGETS[5..8]);
+        assert_eq!(selected("coordinator::operations=debug"), ["storage::tags"]);
         assert_eq!(selected("info,cluster::raft=trace"), ["consensus::disk"]);
         assert_eq!(selected("farfork::node::pager=trace, farfork::api=info"), ["node::pager"]);
         assert_eq!(selected("farfork::api=debug"), TARGETS[1..6]);

@@ -12,9 +12,9 @@ use api::wire::cpu_kind;
 use control::place;
 use control::state::node::{VERSION, portable_label};
 use control::state::{Resources, format};
-use coordinator::member::files::Member;
-use coordinator::member::{self, LateServices};
-use coordinator::operations::startup::MemberParts;
+use coordinator::startup::MemberParts;
+use membership::LateServices;
+use membership::files::Member;
 
 use super::error::StartError;
 use super::settings::Settings;
@@ -80,7 +80,7 @@ fn open_with(
     let Credentials { identity, trust } = credentials;
     let cluster = match member {
         Some(member) => {
-            let settings = member::Settings {
+            let settings = membership::Settings {
                 address: network.advertised()?.first().copied().expect("a node that listens advertises an address"),
                 passphrase_file: settings.passphrase_file.clone().ok_or(StartError::NoPassphrasePath)?,
                 labels: labels(settings, &*engine),
@@ -112,7 +112,7 @@ fn labels(settings: &Settings, engine: &dyn Engine) -> BTreeMap<String, String> 
     if settings.vcpu_millis > 1 {
         labels.insert(place::VCPU_MILLIS.to_owned(), settings.vcpu_millis.to_string());
     }
-    labels.extend(coordinator::jobs::labels::of_node(engine));
+    labels.extend(membership::labels::of_node(engine));
     labels.entry(place::CPU.to_owned()).or_insert_with(|| cpu_kind(&engine.cpu()).to_owned());
     if let Some(portable) = engine.host().and_then(vm::Host::portable_cpu) {
         labels.entry(place::PORTABLE_CPU.to_owned()).or_insert_with(|| portable_label(portable));

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use ::node::audit::Audit;
 use ::node::{DataDirectory, Service};
-use coordinator::operations::builds::BuildSettings;
+use builds::BuildSettings;
 use rustix::fs::Mode;
 use rustix::process::{Resource, Rlimit};
 use sd_notify::NotifyState;
@@ -62,7 +62,7 @@ pub fn run(settings: &Settings) -> Result<(), StartError> {
     service.machines().set_vcpu_millis(settings.vcpu_millis);
     service.machines().drop_caches_after(settings.drop_caches_after);
     let app = App::new(service, data.node(), Limits::default());
-    app.operations().start_transfers(settings.template_keys.clone());
+    app.services().registries.start_transfers(settings.template_keys.clone());
     app.auditor().attach(Audit::open(data.path())?);
     if settings.https.is_some() && cluster.is_none() {
         return Err(StartError::HttpsWithoutCluster);
@@ -71,7 +71,7 @@ pub fn run(settings: &Settings) -> Result<(), StartError> {
 
     let served = runtime.block_on(async {
         bucket::attach(settings.store_bucket.as_ref(), &app, cluster.is_some())?;
-        app.operations().start_builds(BuildSettings {
+        app.services().builds.start_builds(BuildSettings {
             directory: data.path().join("builds"),
             guests: settings.guests.clone(),
             allows_private: settings.build_private_addresses,
@@ -84,7 +84,7 @@ pub fn run(settings: &Settings) -> Result<(), StartError> {
         let mut https = None;
         if let Some(parts) = cluster {
             https = settings.https.as_ref().map(|wanted| https::listen(wanted, &parts.identity)).transpose()?;
-            let name = app.operations().start_member(&data, parts, capacity, ForMembers::new(&app)).await?;
+            let name = app.services().start_member(&data, parts, capacity, ForMembers::new(&app)).await?;
             tracing::info!(%name, "started as a member of a cluster");
         }
         if let (Some(listener), Some(wanted)) = (&https, &settings.https) {
@@ -92,9 +92,9 @@ pub fn run(settings: &Settings) -> Result<(), StartError> {
             tracing::info!(%address, "listening for users over HTTPS");
             app.set_https(HttpsEndpoint { address, has_custom_certificate: wanted.certificate.is_some() });
         }
-        crate::guest_claims::start(app.operations()).map_err(StartError::Runtime)?;
-        crate::secret_proxy::start(app.operations()).map_err(StartError::Runtime)?;
-        app.operations().start_metering(data.path().join("usage"));
+        crate::guest_claims::start(app.services()).map_err(StartError::Runtime)?;
+        crate::secret_proxy::start(app.services()).map_err(StartError::Runtime)?;
+        app.services().metering.start_metering(data.path().join("usage"));
         if let Some(gateway) = gateway {
             tokio::spawn(gateway.serve(app.gateway()));
         }
@@ -103,12 +103,12 @@ pub fn run(settings: &Settings) -> Result<(), StartError> {
         }
         tracing::info!(socket = %socket.path().display(), data = %data.path().display(), node = %data.node(), "ready");
         notify_service_manager(NotifyState::Ready);
-        let operations = app.operations().clone();
+        let services = app.services().clone();
         // The API is served meanwhile, since other nodes and clients follow the machines through it.
         let stopping = async {
             stop.first().await;
             if settings.preserves_machines {
-                operations.preserve_machines().await;
+                services.shutdown.preserve_machines().await;
             }
         };
         let served = serve(socket, https, app, access, stopping).await;

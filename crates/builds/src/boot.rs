@@ -1,0 +1,304 @@
+//! Entries that are made by booting a disk. A boot drops the memory of earlier steps, and may change the machine's size.
+
+use std::fs::{self, File};
+use std::os::fd::AsRawFd;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use agent::build::{BUILD_MODE, ENVIRONMENT_FILE, IMAGE_FILE, MULTILINE_FILE};
+use agent::protocol::{Exec, GateRules, ImageDefaults};
+use api::ErrorCode;
+use api::wire::{BuildEvent, BuildStart, ModelChoice, Template};
+use dockerfile::Config;
+use membership::OperationError;
+use node::NodeError;
+use node::guest::boot_files::{self, BootFiles};
+use node::guest::start::Start;
+use node::guest::template::{BuildOrder, Root, WarmUp};
+use parking_lot::Mutex;
+use serde::Serialize;
+use types::{Digest, DiskSize, FullName, MemorySize};
+
+use crate::cache::{Claim, Layer, Slot};
+use crate::machine::{ImageRecord, Machine, Network, WARM_SCRIPT};
+use crate::{Build, BuildError, Builds, blocking, uncancelled};
+
+/// RAM of the machines that run a Dockerfile's steps, unless the template gets more.
+pub(crate) const BUILD_MEMORY_BYTES: u64 = 2 << 30;
+/// Default RAM of a template.
+const MEMORY_BYTES: u64 = 1 << 30;
+const STAGE_TIMEOUT: Duration = Duration::from_secs(600);
+/// Time for which an optional health check is repeated.
+const OPTIONAL_HEALTH_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const ALLOW_ALL: GateRules = GateRules { allow_connections: true, allow_secrets: true };
+
+/// The boot files with their hash, and the file metadata for which both are valid.
+pub(crate) type KnownBoot = Mutex<Option<(String, Arc<(BootFiles, Digest)>)>>;
+
+/// The disk that is booted.
+pub(crate) enum Disk {
+    /// An ext4 file system.
+    File(File),
+    /// The disk of a machine that has [shut down](Machine::shut_down).
+    Of(Machine),
+}
+
+/// Settings for booting and sealing a disk. They are part of the entry's key.
+#[derive(Serialize)]
+pub(crate) struct Boot {
+    memory_bytes: u64,
+    #[serde(skip_serializing_if = "is_one")]
+    vcpus: u8,
+    disk_bytes: Option<u64>,
+    is_for_steps: bool,
+    warm: WarmUp,
+    network: bool,
+    rules: GateRules,
+    is_health_optional: bool,
+    #[serde(skip)]
+    deadline: Duration,
+}
+
+/// A single vCPU is left out of keys, so that they match the entries of earlier versions.
+fn is_one(vcpus: &u8) -> bool {
+    *vcpus == 1
+}
+
+/// Describes a machine's size in a build's log.
+pub(crate) fn size_text(memory_bytes: u64, vcpus: u8) -> String {
+    let mib = memory_bytes >> 20;
+    if vcpus == 1 { format!("{mib} MiB") } else { format!("{mib} MiB and {vcpus} vCPUs") }
+}
+
+impl Boot {
+    /// Boots a machine for build steps, in which nothing runs.
+    pub(crate) fn for_steps(memory_bytes: u64, vcpus: u8) -> Self {
+        let warm = WarmUp { of_image: Some(ImageDefaults::default()), ..WarmUp::default() };
+        Self {
+            memory_bytes,
+            vcpus,
+            disk_bytes: None,
+            is_for_steps: true,
+            warm,
+            network: false,
+            rules: ALLOW_ALL,
+            is_health_optional: false,
+            deadline: STAGE_TIMEOUT,
+        }
+    }
+}
+
+/// Cancels a boot when its build is dropped.
+struct CancelOnDrop(Arc<AtomicBool>);
+
+impl Drop for CancelOnDrop {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+impl Build<'_> {
+    /// Returns what identifies the kernel, the agent and the CPU that this build boots with.
+    pub(crate) async fn platform(&self) -> Result<String, BuildError> {
+        let files = self.boot_files().await?.1;
+        Ok(match self.options.cpu_model {
+            ModelChoice::Portable => format!("{files} portable"),
+            ModelChoice::Host => format!("{files} {:?}", self.builds.local.service().cpu()),
+        })
+    }
+
+    async fn boot_files(&self) -> Result<Arc<(BootFiles, Digest)>, BuildError> {
+        let (directory, known) = (self.settings.guests.clone(), &self.builds.boot);
+        let stamp = |name: &str| fs::metadata(directory.join(name)).ok().map(|file| (file.len(), file.modified().ok()));
+        let stamp = format!("{:?} {:?}", directory.canonicalize().ok(), boot_files::NAMES.map(stamp));
+        if let Some((_, files)) = known.lock().as_ref().filter(|(of, _)| *of == stamp) {
+            return Ok(Arc::clone(files));
+        }
+        let finding = blocking(move || {
+            let files = BootFiles::find(&directory, None, None)?.unlinked();
+            let digest = Digest::of(&[fs::read(&files.kernel)?, fs::read(&files.initrd)?].concat());
+            Ok(Arc::new((files, digest)))
+        });
+        let files = finding.await?;
+        *known.lock() = Some((stamp, Arc::clone(&files)));
+        Ok(files)
+    }
+
+    /// Boots a disk, and saves the sealed machine as an entry.
+    pub(crate) async fn boot(&self, slot: Slot, disk: Disk, boot: Boot) -> Result<Layer, BuildError> {
+        (self.log)(BuildEvent::Progress("booting".to_owned()));
+        let (files, cancel) = (self.boot_files().await?, CancelOnDrop(Arc::default()));
+        let mut order = BuildOrder {
+            kernel: files.0.kernel.clone(),
+            initrd: files.0.initrd.clone(),
+            root: match &disk {
+                Disk::File(file) => Root::File(format!("/proc/self/fd/{}", file.as_raw_fd()).into()),
+                Disk::Of(machine) => Root::Machine(machine.id),
+            },
+            memory: MemorySize::from_bytes(boot.memory_bytes).map_err(NodeError::from)?,
+            vcpus: boot.vcpus,
+            cpu_model: self.options.cpu_model,
+            disk: boot.disk_bytes.map(DiskSize::from_bytes).transpose().map_err(NodeError::Disk)?,
+            network: boot.network,
+            kernel_arguments: if boot.is_for_steps { format!("{BUILD_MODE}=1") } else { String::new() },
+            warm: boot.warm,
+            rules: boot.rules,
+            deadline: boot.deadline,
+            is_cancelled: Arc::clone(&cancel.0),
+        };
+        let builds = self.builds.clone();
+        let booting = uncancelled(async move {
+            let (mut built, mut warning) = (builds.boot_template(&slot.name, order.clone()).await, None);
+            if boot.is_health_optional && built.as_ref().is_err_and(|error| error.api_code() == ErrorCode::Guest) {
+                order.warm.health_check = None;
+                let failed = std::mem::replace(&mut built, builds.boot_template(&slot.name, order.clone()).await);
+                warning = failed.err().map(|error| format!("the image's health check did not pass: {error}"));
+            }
+            // A failure of the image's own command is not fatal: the template is still useful for other commands.
+            let has_check = order.warm.ready.is_some() || order.warm.health_check.is_some();
+            if !has_check && built.as_ref().is_err_and(|error| error.api_code() == ErrorCode::ProgramNotStarted) {
+                order.warm.program = None;
+                let failed = std::mem::replace(&mut built, builds.boot_template(&slot.name, order).await).err();
+                warning = failed.map(|error| {
+                    format!("the template runs nothing, because its image's command could not be started: {error}")
+                });
+            }
+            match disk {
+                Disk::Of(machine) => machine.end().await,
+                // Freeing a large file takes time, for which the build need not wait.
+                Disk::File(file) => drop(tokio::task::spawn_blocking(move || drop(file))),
+            }
+            drop(files);
+            Ok((builds.saved_layer(&slot, built.map(drop)).await?, warning))
+        });
+        let (layer, warning) = booting.await?;
+        warning.into_iter().for_each(|text| self.warn(text));
+        Ok(layer)
+    }
+
+    /// Returns the entry that is made by writing an image's `settings` to the disk of a layer, and booting that disk.
+    pub(crate) async fn reboot(
+        &self,
+        step: &str,
+        layer: &Layer,
+        boot: Boot,
+        settings: Option<&Config>,
+    ) -> Result<Layer, BuildError> {
+        let key = ("boot", layer.digest.to_string(), &boot, settings, self.boot_files().await?.1.to_string());
+        let is_forced = self.options.no_cache && boot.warm.command.is_some();
+        let slot = match self.claim(step, &key, is_forced).await? {
+            Claim::Hit(layer) => return Ok(layer),
+            Claim::Miss(slot) => slot,
+        };
+        let machine = self.fork(layer, Network::None).await?;
+        for (path, content) in settings.into_iter().flat_map(settings_files) {
+            machine.write_file(path, content.as_bytes()).await?;
+        }
+        for path in settings.iter().flat_map(|settings| settings.volumes.keys().cloned().chain(settings.directory())) {
+            machine.create_directory(&path, None).await?;
+        }
+        machine.shut_down().await?;
+        self.boot(slot, Disk::Of(machine), boot).await
+    }
+
+    /// Makes the template that users fork from the last entry of a build. `is_changed` says that `config` is not the base
+    /// image's.
+    pub(crate) async fn finish(
+        &self,
+        layer: &Layer,
+        config: &Config,
+        is_changed: bool,
+        start: &BuildStart,
+    ) -> Result<Layer, BuildError> {
+        let (directory, user) = (config.directory(), config.user());
+        let as_image = |arguments| Exec { arguments, directory: directory.clone(), user: user.clone(), ..Exec::default() };
+        let has_command = !start.no_command && start.warm.is_none() && start.main.is_none();
+        let program = Some(config.command()).filter(|command| has_command && !command.is_empty()).map(as_image);
+        let warm = WarmUp {
+            of_image: Some(ImageDefaults { directory: directory.clone(), user: user.clone() }),
+            command: start.warm.clone(),
+            health_check: config.health_command().filter(|_| program.is_some()).map(as_image),
+            program,
+            ready: start.ready.clone(),
+            main: start.main.clone(),
+        };
+        let (memory_bytes, vcpus) = (self.options.memory_bytes.unwrap_or(MEMORY_BYTES), self.options.vcpus.unwrap_or(1));
+        let is_health_optional = self.options.is_health_optional && warm.health_check.is_some() && warm.ready.is_none();
+        let timeout = if is_health_optional { OPTIONAL_HEALTH_TIMEOUT } else { STAGE_TIMEOUT };
+        let boot = Boot {
+            is_for_steps: false,
+            is_health_optional,
+            warm,
+            network: start.network,
+            rules: GateRules { allow_connections: start.allow_connections, allow_secrets: start.allow_secrets },
+            deadline: start.deadline_ms.map_or(timeout, Duration::from_millis),
+            ..Boot::for_steps(memory_bytes, vcpus)
+        };
+        self.reboot(&format!("start with {}", size_text(memory_bytes, vcpus)), layer, boot, is_changed.then_some(config)).await
+    }
+
+    /// Returns a template with the build's sizes: the template itself if it has them, or else its disk, booted again.
+    pub(crate) async fn resize(
+        &self,
+        template: Layer,
+        memory_bytes: Option<u64>,
+        vcpus: Option<u8>,
+    ) -> Result<Layer, BuildError> {
+        let facts = self.facts(&template).await?;
+        let (memory_bytes, vcpus) = (memory_bytes.unwrap_or(facts.memory_bytes), vcpus.unwrap_or(facts.vcpus));
+        let disk_bytes = self.options.disk_bytes.filter(|bytes| *bytes != facts.disk_bytes);
+        if (memory_bytes, vcpus) == (facts.memory_bytes, facts.vcpus) && disk_bytes.is_none() {
+            return Ok(template);
+        }
+        if disk_bytes.is_some_and(|bytes| bytes < facts.disk_bytes) {
+            let message = format!("the disk of {} has {} MiB, and cannot shrink", template.name, facts.disk_bytes >> 20);
+            return Err(BuildError::Invalid { message, remedy: "omit the disk size: unused space costs nothing".to_owned() });
+        }
+        let Start { mut warm, network } = facts.start.clone().unwrap_or_else(|| {
+            self.warn(format!("{} has no record of its programs, so nothing runs in it; build it again", template.name));
+            Start::default()
+        });
+        let server = warm.command.clone().unwrap_or_default();
+        if facts.has_warm_script && !server.starts_with(WARM_SCRIPT) {
+            warm.command = Some(format!("{WARM_SCRIPT} || exit\n{server}"));
+        }
+        let boot = Boot { disk_bytes, is_for_steps: false, warm, network, ..Boot::for_steps(memory_bytes, vcpus) };
+        self.reboot(&format!("start {} with {}", template.name, size_text(memory_bytes, vcpus)), &template, boot, None).await
+    }
+}
+
+/// Returns the paths and contents of the files from which the agent and later builds read an image's settings.
+fn settings_files(config: &Config) -> Vec<(&'static str, String)> {
+    let variables = |is_multiline: bool, end: &str| {
+        config
+            .env
+            .iter()
+            .filter(|variable| variable.contains('\n') == is_multiline)
+            .flat_map(|variable| [variable, end])
+            .collect()
+    };
+    let record = ImageRecord { format: rootfs::helper::IMAGE_FORMAT, digest: String::new(), config: config.clone() };
+    let record = serde_json::to_string(&record).expect("serializing plain data cannot fail");
+    vec![(ENVIRONMENT_FILE, variables(false, "\n")), (MULTILINE_FILE, variables(true, "\0")), (IMAGE_FILE, record)]
+}
+
+impl Builds {
+    /// Builds a template by booting a kernel and a root file system on this node.
+    ///
+    /// # Errors
+    /// [`OperationError`] if the name is taken, the guest fails to boot or warm up, or the template cannot be published.
+    pub async fn build_template(self: &Arc<Self>, name: &FullName, order: BuildOrder) -> Result<Template, OperationError> {
+        let build = self.track_build(&name.tenant, name.to_string(), false).await?;
+        let made = self.boot_template(name, order).await;
+        build.finish(made.as_ref().err().map(OperationError::body));
+        made
+    }
+
+    /// Like [`Self::build_template`], as part of a build that is already counted.
+    async fn boot_template(&self, name: &FullName, order: BuildOrder) -> Result<Template, OperationError> {
+        let (named, _permit) = (name.clone(), self.quotas.admit_boot(&name.tenant, &order).await?);
+        self.templates.make_template(name, move |service| service.images().build_template(&named, &order)).await?;
+        self.templates.show_template(name, true).await
+    }
+}

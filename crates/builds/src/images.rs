@@ -1,0 +1,59 @@
+//! The first entry of a build: a registry image, or an empty disk, booted for build steps.
+
+use dockerfile::Config;
+use rootfs::RegistryReference;
+use rootfs::helper::Job;
+
+use crate::boot::{BUILD_MEMORY_BYTES, Boot, Disk};
+use crate::cache::{Claim, Layer};
+use crate::{Build, BuildError};
+
+/// Default disk size, in bytes. Unused space costs nothing.
+pub(crate) const DISK_BYTES: u64 = 20 << 30;
+
+/// Parses an image's name, with or without `docker://`.
+pub(crate) fn reference(image: &str) -> Result<RegistryReference, BuildError> {
+    let url = format!("docker://{}", image.strip_prefix("docker://").unwrap_or(image));
+    RegistryReference::from_url(&url)
+        .map_err(|error| BuildError::Invalid { message: error.to_string(), remedy: error.remedy() })
+}
+
+impl Build<'_> {
+    /// Returns the entry of an image with the image's settings, and pulls the image if necessary. `None` is `FROM scratch`.
+    pub(crate) async fn image(&self, image: Option<&str>) -> Result<(Layer, Config), BuildError> {
+        let reference = image.map(reference).transpose()?;
+        let shown = reference.as_ref().map_or_else(|| "scratch".to_owned(), ToString::to_string);
+        let disk_bytes = self.options.disk_bytes.unwrap_or(DISK_BYTES);
+        let job = |known: Option<String>| match &reference {
+            None => Job::Empty { disk_bytes },
+            Some(reference) => {
+                let credentials = self.options.credentials.get(reference.registry()).cloned();
+                Job::Pull { image: shown.clone(), credentials, disk_bytes, known }
+            }
+        };
+        let key = ("image", &shown, disk_bytes, self.platform().await?);
+        let mut newer = None;
+        if self.options.pull
+            && reference.is_some()
+            && let Some(cached) = self.builds.find_layer(&self.name_of(&key))
+        {
+            let known = self.facts(&cached).await?.image.as_ref().map(|image| image.digest.clone());
+            let _turn = self.turn().await?;
+            let (file, import) = self.write_disk(job(known), disk_bytes).await?;
+            newer = (file.metadata()?.len() > 0).then_some((file, import));
+        }
+        let layer = match self.claim(&format!("FROM {shown}"), &key, newer.is_some()).await? {
+            Claim::Hit(layer) => layer,
+            Claim::Miss(slot) => {
+                let (file, _import) = match newer {
+                    Some(written) => written,
+                    None => self.write_disk(job(None), disk_bytes).await?,
+                };
+                self.boot(slot, Disk::File(file), Boot::for_steps(BUILD_MEMORY_BYTES, 1)).await?
+            }
+        };
+        let config = self.facts(&layer).await?.image.as_ref().map(|image| image.config.clone());
+        let remedy = "use an image whose settings follow the OCI image specification".to_owned();
+        Ok((layer, config.ok_or(BuildError::Invalid { message: format!("{shown} has invalid settings"), remedy })?))
+    }
+}

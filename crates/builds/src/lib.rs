@@ -1,0 +1,268 @@
+//! Builds templates from images, Dockerfiles and other templates (docs/design/builds.md).
+//!
+//! ```text
+//!  image ──▶ helper ──▶ boot ──▶ entry ──▶ fork, step, snapshot ──▶ entry ··▶ boot from the disk, warm up ──▶ entry ──▶ name
+//! ```
+//!
+//! Every intermediate result is an entry of the build cache: a hidden template whose name is a hash of how it was made.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `request` | checks and runs a request of the API |
+//! | `stages`, `copy`, `run` | the steps of a Dockerfile |
+//! | `recipe`, `sdk`, `runner` | the steps of a [`Frontend`], such as E2B's SDKs |
+//! | `images`, `helper`, `early_import` | the first entry of a build, made from a registry image by a jailed process |
+//! | `boot` | entries that are made by booting a disk: the final template, and other sizes |
+//! | `cache`, `prune` | finding, locking, naming and removing entries |
+//! | `machine` | the forks in which steps run |
+//! | `derive` | `template build --from`, which uses no cache |
+#![forbid(unsafe_code)]
+
+mod boot;
+mod cache;
+mod copy;
+mod derive;
+mod early_import;
+mod error;
+mod helper;
+mod images;
+mod machine;
+mod placement;
+mod prune;
+mod recipe;
+mod request;
+mod run;
+mod runner;
+mod sdk;
+mod stages;
+mod tracked;
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::path::PathBuf;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use api::Caller;
+use api::wire::{BuildEvent, ModelChoice, RegistryCredentials};
+use machines::fork::Forks;
+use machines::inventory::Machines;
+use machines::locator::Locator;
+use membership::LocalNode;
+use membership::background::supervise;
+use node::NodeError;
+use storage::files::StoredFiles;
+use storage::tags::Tags;
+use storage::templates::Templates;
+use storage::volumes::Volumes;
+use tenants::quotas::Quotas;
+use tokio::sync::OnceCell;
+use types::Tenant;
+
+use crate::tracked::TrackedBuild;
+pub use derive::Derivation;
+pub use error::BuildError;
+pub use recipe::{Frontend, Recipe, RecipeBase, Step};
+pub use request::PreparedBuild;
+
+/// Maximum duration of a build. It is also the lifetime of the machines that run its steps.
+pub const BUILD_TIMEOUT: Duration = Duration::from_secs(3600);
+
+/// Maximum number of times that a build starts again because a forced build or a prune has removed one of its entries.
+const RESTARTS_MAX: usize = 3;
+
+/// Receives the events of a build. It must not block.
+pub type Log<'a> = &'a (dyn Fn(BuildEvent) + Send + Sync);
+
+/// A node's settings for builds.
+#[derive(Clone, Debug)]
+pub struct BuildSettings {
+    /// Directory for downloaded layers, cache mounts and temporary files.
+    pub directory: PathBuf,
+    /// Directory with the guest kernel and the agent.
+    pub guests: PathBuf,
+    /// Whether builds of all users may download from private and loopback addresses.
+    pub allows_private: bool,
+}
+
+/// Choices that apply to all steps of a build.
+#[derive(Default)]
+pub(crate) struct Options {
+    /// Name of the template, or else of its base.
+    subject: String,
+    credentials: BTreeMap<String, RegistryCredentials>,
+    memory_bytes: Option<u64>,
+    vcpus: Option<u8>,
+    disk_bytes: Option<u64>,
+    cpu_model: ModelChoice,
+    pull: bool,
+    no_cache: bool,
+    /// Whether the result is used even if the image's health check does not pass, as a container would be.
+    is_health_optional: bool,
+    /// Whether the build waits for the quota of builds, because its request has already been accepted.
+    is_queued: bool,
+}
+
+/// A running build.
+pub(crate) struct Build<'a> {
+    builds: &'a Arc<Builds>,
+    settings: &'a BuildSettings,
+    caller: &'a Caller,
+    tenant: Tenant,
+    options: Options,
+    log: Log<'a>,
+    /// Set once something was missing from the cache.
+    tracked: OnceCell<TrackedBuild>,
+    started: Instant,
+}
+
+/// Builds templates.
+pub struct Builds {
+    local: Arc<LocalNode>,
+    quotas: Arc<Quotas>,
+    files: Arc<StoredFiles>,
+    templates: Arc<Templates>,
+    tags: Arc<Tags>,
+    volumes: Arc<Volumes>,
+    locator: Arc<Locator>,
+    forks: Arc<Forks>,
+    machines: Arc<Machines>,
+    settings: OnceLock<BuildSettings>,
+    locks: cache::Locks,
+    facts: machine::KnownFacts,
+    boot: boot::KnownBoot,
+}
+
+impl Builds {
+    /// Creates the service.
+    #[must_use]
+    #[expect(clippy::too_many_arguments, reason = "one for each service that this one calls")]
+    pub fn new(
+        local: &Arc<LocalNode>,
+        quotas: &Arc<Quotas>,
+        files: &Arc<StoredFiles>,
+        templates: &Arc<Templates>,
+        tags: &Arc<Tags>,
+        volumes: &Arc<Volumes>,
+        locator: &Arc<Locator>,
+        forks: &Arc<Forks>,
+        machines: &Arc<Machines>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            local: local.clone(),
+            quotas: quotas.clone(),
+            files: files.clone(),
+            templates: templates.clone(),
+            tags: tags.clone(),
+            volumes: volumes.clone(),
+            locator: locator.clone(),
+            forks: forks.clone(),
+            machines: machines.clone(),
+            settings: OnceLock::new(),
+            locks: Default::default(),
+            facts: Default::default(),
+            boot: Default::default(),
+        })
+    }
+
+    /// Lets this node run builds, and starts the task that prunes their cache. Must be called within a Tokio runtime.
+    pub fn start_builds(self: &Arc<Self>, settings: BuildSettings) {
+        if self.local.service().images().store().is_some() && self.settings.set(settings).is_ok() {
+            supervise("build cache", self, Self::prune_unused_builds);
+        }
+    }
+
+    /// Creates an unnamed file for a build's context.
+    ///
+    /// # Errors
+    /// [`BuildError`] if this node cannot run builds, or its data directory cannot be written.
+    pub fn build_file(&self) -> Result<File, BuildError> {
+        let directory = &self.build_settings()?.directory;
+        Ok(fs::create_dir_all(directory).and_then(|()| tempfile::tempfile_in(directory))?)
+    }
+
+    pub(crate) fn build_settings(&self) -> Result<&BuildSettings, BuildError> {
+        self.settings.get().ok_or(BuildError::Unavailable)
+    }
+
+    pub(crate) async fn begin_build<'a>(
+        self: &'a Arc<Self>,
+        caller: &'a Caller,
+        tenant: Tenant,
+        options: Options,
+        log: Log<'a>,
+    ) -> Result<Build<'a>, BuildError> {
+        // Lookups use the local replica, which after this read has all earlier changes.
+        if let Ok(member) = self.local.member() {
+            member.read().await?;
+        }
+        let (settings, started) = (self.build_settings()?, Instant::now());
+        Ok(Build { builds: self, settings, caller, tenant, options, log, tracked: OnceCell::new(), started })
+    }
+}
+
+impl Build<'_> {
+    /// Returns a directory that only builds of this tenant use, and creates it if necessary.
+    fn directory(&self, name: &str) -> Result<PathBuf, BuildError> {
+        let path = self.settings.directory.join(self.tenant.to_string()).join(name);
+        fs::create_dir_all(&path)?;
+        Ok(path)
+    }
+
+    /// Runs `attempt`, and again if it has lost an entry. The steps before that entry are then in the cache.
+    async fn with_restarts<T, F: Future<Output = Result<T, BuildError>>>(
+        &self,
+        attempt: impl Fn() -> F,
+    ) -> Result<T, BuildError> {
+        for _ in 0..RESTARTS_MAX {
+            match attempt().await {
+                Err(error) if error.is_replaced() => self.warn(format!("{error}; starting again")),
+                outcome => return outcome,
+            }
+        }
+        attempt().await
+    }
+
+    /// Counts the build as running, when it first has work to do.
+    async fn track(&self) -> Result<(), BuildError> {
+        self.tracked
+            .get_or_try_init(|| self.builds.track_build(&self.tenant, self.options.subject.clone(), self.options.is_queued))
+            .await?;
+        Ok(())
+    }
+
+    /// Reports the outcome, if the build has done work.
+    fn end<T>(self, outcome: Result<T, BuildError>) -> Result<T, BuildError> {
+        if let Some(tracked) = self.tracked.into_inner() {
+            tracked.finish(outcome.as_ref().err().map(BuildError::body));
+        }
+        outcome
+    }
+
+    fn report_step(&self, text: &str, is_cached: bool) {
+        if !text.is_empty() {
+            (self.log)(BuildEvent::Step(format!("{text:.200}{}", if is_cached { " (cached)" } else { "" })));
+        }
+    }
+
+    fn warn(&self, text: String) {
+        (self.log)(BuildEvent::Warning(text));
+    }
+}
+
+pub(crate) async fn with_timeout<T>(build: impl Future<Output = Result<T, BuildError>>) -> Result<T, BuildError> {
+    tokio::time::timeout(BUILD_TIMEOUT, build).await.unwrap_or(Err(BuildError::Timeout))
+}
+
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, BuildError> + Send + 'static,
+) -> Result<T, BuildError> {
+    tokio::task::spawn_blocking(work).await.map_err(|_| NodeError::Panicked)?
+}
+
+/// Runs `work` in a task of its own, so that it completes even if the build is cancelled.
+pub(crate) async fn uncancelled<T: Send + 'static>(
+    work: impl Future<Output = Result<T, BuildError>> + Send + 'static,
+) -> Result<T, BuildError> {
+    tokio::spawn(work).await.map_err(|_| NodeError::Panicked)?
+}

@@ -1,0 +1,38 @@
+//! Chooses the node for a build.
+
+use control::state::Node;
+use membership::OperationError;
+use membership::capacity::Phase;
+use membership::labels::{self, has_nat};
+use types::{Digest, NodeId};
+
+use crate::Builds;
+
+impl Builds {
+    /// Returns another node to run a build on: a node with NAT if this node has none, or any if this one is cordoned.
+    ///
+    /// # Errors
+    /// [`OperationError`] if the node is not in a cluster.
+    pub fn node_for_builds(&self) -> Result<Option<NodeId>, OperationError> {
+        let state = self.local.member()?.consensus.stale();
+        let open = state.nodes.iter().filter(|(_, node)| takes_builds(node) && has_nat(node));
+        let nodes: Vec<NodeId> = open.map(|(id, _)| *id).collect();
+        if nodes.is_empty() && !state.nodes.get(&self.local.id()).is_some_and(takes_builds) {
+            return Ok(self.node_for_base("", false));
+        }
+        Ok(if nodes.contains(&self.local.id()) { None } else { nodes.first().copied() })
+    }
+
+    /// Returns the other node that runs builds on this base, or `None` if this node runs them. All nodes choose the same one.
+    pub(crate) fn node_for_base(&self, base: &str, prefers_nat: bool) -> Option<NodeId> {
+        let state = self.local.member().ok()?.consensus.stale();
+        let able = state.nodes.iter().filter(|(_, node)| takes_builds(node) && node.facts.labels.contains_key(labels::BUILDS));
+        let chosen =
+            able.min_by_key(|(id, node)| (prefers_nat && !has_nat(node), Digest::of(format!("{base}{id}").as_bytes())));
+        chosen.map(|(id, _)| *id).filter(|id| *id != self.local.id())
+    }
+}
+
+fn takes_builds(node: &Node) -> bool {
+    node.is_open() && Phase::of(node) == Phase::Open
+}

@@ -1,0 +1,228 @@
+//! Connects the catalog's executor to this node's log, store and outputs, and to the other nodes.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use catalog::{Deletion, Error, Executor, LocalFile, Log, Peers, Reply, Storage};
+use control::catalog::{File, Kind, NamedImage};
+use control::state::OutputGroup;
+use control::{Answer, Command, State};
+use jobs::outputs::{self, blocking};
+use jobs::results::OutputReader;
+use membership::peers::{Call, CallError};
+use membership::{ClusterError, Membership, OperationError};
+use node::{Host, NodeError, Service};
+use storage::files::{ConfirmRequest, fetch_image};
+use storage::paused::PausedImages;
+use types::{Digest, FullName, MachineId, NodeId};
+
+/// Timeout for another node to read its whole copy.
+const CONFIRM_TIMEOUT: Duration = Duration::from_mins(10);
+
+/// This node, as the executor sees it.
+struct ThisNode {
+    host: Arc<Host>,
+    member: Arc<Membership>,
+    outputs: Arc<outputs::Store>,
+    reader: OutputReader,
+    paused: Arc<PausedImages>,
+}
+
+/// The executor's view of its node.
+#[expect(missing_docs, reason = "each trait describes its part")]
+pub struct Interfaces {
+    pub log: Arc<dyn Log>,
+    pub storage: Arc<dyn Storage>,
+    pub peers: Arc<dyn Peers>,
+}
+
+/// Creates the executor, and has the store ask it for the stamps of new names.
+pub(crate) fn executor(
+    host: &Arc<Host>,
+    member: &Arc<Membership>,
+    outputs: &Arc<outputs::Store>,
+    paused: Arc<PausedImages>,
+    wrap: impl FnOnce(Interfaces) -> Interfaces,
+) -> Arc<Executor> {
+    let node = Arc::new(ThisNode {
+        host: Arc::clone(host),
+        member: Arc::clone(member),
+        outputs: Arc::clone(outputs),
+        reader: OutputReader::new(Arc::clone(outputs), Arc::clone(member)),
+        paused,
+    });
+    let Interfaces { log, storage, peers } = wrap(Interfaces { log: node.clone(), storage: node.clone(), peers: node });
+    let executor = Executor::new(member.authority_digest(), member.node(), member.timing, log, storage, peers);
+    if let Some(store) = host.service().images().store() {
+        let executor = Arc::downgrade(&executor);
+        store.stamp_new_names(move |name| executor.upgrade()?.stamp_for(name));
+    }
+    executor
+}
+
+fn failed(error: impl Into<OperationError>) -> Error {
+    let error = error.into();
+    Error { message: error.to_string(), remedy: error.remedy() }
+}
+
+impl ThisNode {
+    fn work<T: Send + 'static>(&self, work: impl FnOnce(&Service) -> Result<T, NodeError> + Send + 'static) -> Reply<'_, T> {
+        Box::pin(async move { self.host.work(work).await.map_err(failed) })
+    }
+
+    fn on_outputs(
+        &self,
+        work: impl FnOnce(&outputs::Store) -> Result<(), outputs::StoreError> + Send + 'static,
+    ) -> Reply<'static, ()> {
+        let outputs = Arc::clone(&self.outputs);
+        Box::pin(async move { blocking(move || work(&outputs)).await.map_err(failed) })
+    }
+}
+
+impl Log for ThisNode {
+    fn stale(&self) -> Arc<State> {
+        self.member.consensus.stale()
+    }
+
+    fn incarnation(&self) -> u64 {
+        self.member.capacity.incarnation()
+    }
+
+    fn read(&self) -> Reply<'_, Arc<State>> {
+        Box::pin(async move { self.member.read().await.map_err(failed) })
+    }
+
+    fn propose(&self, command: Command) -> Reply<'_, Answer> {
+        Box::pin(async move {
+            match self.member.propose_with(None, command).await {
+                Err(ClusterError::Refused(refusal)) => Ok(Answer::Refused(refusal)),
+                answer => answer.map_err(failed),
+            }
+        })
+    }
+}
+
+impl Storage for ThisNode {
+    fn files(&self) -> Reply<'_, Vec<LocalFile>> {
+        let outputs = Arc::clone(&self.outputs);
+        self.work(move |service| {
+            let store = service.images().store();
+            let image = |store::Entry { name, digest, origin, stamp, .. }| LocalFile {
+                is_damaged: store
+                    .as_ref()
+                    .zip(digest)
+                    .is_some_and(|(store, digest)| store.damage(&name.tenant, digest).is_some()),
+                is_incomplete: origin.is_some(),
+                file: File::Image(name),
+                digest,
+                stamp,
+            };
+            let job = |(job, stamp)| LocalFile {
+                file: File::Outputs(job),
+                digest: None,
+                stamp,
+                is_damaged: false,
+                is_incomplete: false,
+            };
+            Ok(service.images().entries()?.into_iter().map(image).chain(outputs.jobs().into_iter().map(job)).collect())
+        })
+    }
+
+    fn fetch(&self, image: NamedImage, sources: Vec<NodeId>) -> Reply<'_, ()> {
+        if let Some(volumes) = self.host.service().volumes().filter(|_| Kind::of(&image.name.name) == Kind::Volume) {
+            return self.work(move |_| Ok(volumes.copy(&image.key())?));
+        }
+        Box::pin(async move {
+            let name = image.name.clone();
+            // The name may belong to an image that is too corrupt to have a digest.
+            self.work(
+                move |service| {
+                    if service.images().is_damaged(&name) { service.images().remove_template(&name) } else { Ok(()) }
+                },
+            )
+            .await?;
+            fetch_image(&self.host, &self.stale(), image, &sources).await.map_err(failed)
+        })
+    }
+
+    fn fetch_outputs(&self, group: OutputGroup) -> Reply<'_, ()> {
+        Box::pin(async move { self.reader.copy_group(group).await.map_err(failed) })
+    }
+
+    fn save(&self, image: NamedImage) -> Reply<'_, ()> {
+        self.work(move |service| match service.images().stored_digest(&image.name) {
+            Some(digest) if digest == image.digest => Ok(()),
+            _ => service.images().store_image(&image.name, &image.key()),
+        })
+    }
+
+    fn verify(&self, image: NamedImage) -> Reply<'_, ()> {
+        self.work(move |service| {
+            let unknown = || NodeError::UnknownTemplate { name: image.name.to_string() };
+            let store = service.images().store().ok_or_else(unknown)?;
+            // An image that is still being pulled depends on its registry.
+            let is_whole = store.entry(&image.name).is_some_and(|of| of.digest == Some(image.digest) && of.origin.is_none());
+            if is_whole { Ok(store.open_image(&image.name)?.verify()?) } else { Err(unknown()) }
+        })
+    }
+
+    fn announce(&self, image: NamedImage) -> Reply<'_, ()> {
+        Box::pin(async move {
+            let key = image.key();
+            let held = self.work(move |service| service.images().template_held(&image.name)).await?;
+            // The name may just have passed to another image, or have been removed.
+            let facts = self.stale().images.get(&key).filter(|_| held.key == key).map(|image| image.facts.clone());
+            let Some(facts) = facts else { return Ok(()) };
+            self.member.claim(key, facts, self.incarnation()).await.map_err(failed)
+        })
+    }
+
+    fn stamp(&self, file: File, digest: Option<Digest>, stamp: String) -> Reply<'_, ()> {
+        match file {
+            File::Image(name) => {
+                self.work(move |service| digest.map_or(Ok(()), |of| service.images().set_stamp(&name, of, stamp)))
+            }
+            File::Outputs(job) => self.on_outputs(move |outputs| outputs.adopt_job(job)),
+        }
+    }
+
+    fn set_aside(&self, image: NamedImage) -> Reply<'_, Option<FullName>> {
+        self.work(move |service| service.images().set_aside(&image.name, image.digest))
+    }
+
+    fn delete(&self, file: File, digest: Option<Digest>, reason: Deletion) -> Reply<'_, ()> {
+        let name = match file {
+            File::Outputs(job) => return self.on_outputs(move |outputs| outputs.remove_job(job)),
+            File::Image(name) => name,
+        };
+        self.work(move |service| {
+            let images = service.images();
+            let is_template = !matches!(Kind::of(&name.name), Kind::Volume | Kind::Paused);
+            match (digest, images.store()) {
+                (Some(digest), _) if is_template && matches!(reason, Deletion::Replaced | Deletion::Surplus) => {
+                    images.remove_outdated(&name, digest)
+                }
+                (_, Some(store)) if store.entry(&name).is_none_or(|entry| entry.digest != digest) => Ok(()),
+                (_, Some(store)) if Kind::of(&name.name) == Kind::Volume => Ok(store.remove(&name)?),
+                _ if is_template => images.remove_template(&name),
+                _ => images.delete(&name),
+            }
+        })
+    }
+}
+
+impl Peers for ThisNode {
+    fn confirm_copy(&self, node: NodeId, image: NamedImage) -> Reply<'_, bool> {
+        Box::pin(async move {
+            let request = ConfirmRequest { image: image.key(), name: image.name.name };
+            match self.member.call(node, &Call::of(&request), CONFIRM_TIMEOUT).await {
+                Err(CallError::Cluster(error)) => Err(failed(error)),
+                confirmed => Ok(confirmed.unwrap_or(false)),
+            }
+        })
+    }
+
+    fn send_paused(&self, machine: MachineId, nodes: Vec<NodeId>) -> Reply<'_, ()> {
+        Box::pin(async move { self.paused.replicate(machine, nodes).await.map_err(failed) })
+    }
+}

@@ -1,0 +1,164 @@
+//! Collects results from a task's machine after the task has run: the output files that the job asked for, and the names of
+//! processes that were killed for lack of memory.
+
+use std::io::{self, Read};
+use std::path::{Component, Path, PathBuf};
+use std::time::Duration;
+
+use agent::protocol::{FromAgent, ToAgent};
+use node::guest::client::GuestError;
+
+use crate::payload::Payload;
+use crate::perform::{Guest, Log};
+
+/// File collection is abandoned once the guest has sent, for a single path, this many times the job's output limit.
+const FLOOD_FACTOR: u64 = 4;
+/// Timeout for getting the list of OOM kills. Applies only to tasks that have no files to collect.
+const OOM_KILLS_TIMEOUT: Duration = Duration::from_secs(10);
+/// A tar archive ends with two empty blocks.
+const ARCHIVE_END: [u8; 1024] = [0; 1024];
+
+/// Progress in collecting a task's output files. Collection can continue on a second connection to the agent if the first is
+/// abandoned.
+#[derive(Debug, Default)]
+pub struct Collection {
+    /// Number of output paths already handled: either collected, or reported in a note as not collected.
+    paths_done: usize,
+}
+
+impl Collection {
+    /// Adds the names of OOM-killed processes and the task's output files to `log`. A missing or oversized path is reported in
+    /// a note, and does not fail the task.
+    ///
+    /// # Errors
+    /// Fails if the child disconnects or violates the protocol before all files are collected.
+    pub async fn run(&mut self, guest: &mut Guest, payload: &Payload, log: &Log) -> Result<(), GuestError> {
+        let has_files = !payload.outputs.is_empty();
+        let timeout = if has_files { Duration::MAX } else { OOM_KILLS_TIMEOUT };
+        match tokio::time::timeout(timeout, guest.oom_kills()).await.unwrap_or(Err(GuestError::Gone)) {
+            Ok(names) if names.is_empty() => {}
+            Ok(names) => log.note(format!("out of memory: the guest's kernel killed {}", names.join(", "))),
+            Err(error) if has_files && !matches!(error, GuestError::Failed(_)) => return Err(error),
+            // The task has finished, and its result is valid without the list of OOM kills.
+            Err(error) => tracing::warn!(%error, "cannot get the list of OOM kills from a task's guest"),
+        }
+        let limit = payload.output_limit;
+        while let Some(path) = payload.outputs.get(self.paths_done) {
+            match get(guest, path, limit).await? {
+                Packed::Whole(archive) => keep(log, path, &archive, limit),
+                Packed::Failed(message) => log.note(format!("{path} is not kept: {message}")),
+                Packed::TooLarge(bytes) => too_large(log, path, bytes),
+                Packed::Flood(bytes) => {
+                    // The guest is still sending the rest of the archive, so this connection cannot be used for other paths.
+                    log.lock().output.count_cut(bytes);
+                    self.give_up(payload, log, &format!("{path} has more than {bytes} bytes, which exceeds the limit"));
+                    break;
+                }
+            }
+            self.paths_done += 1;
+        }
+        Ok(())
+    }
+
+    /// Adds a note that names the paths that were not collected, if there are any.
+    pub fn give_up(&mut self, payload: &Payload, log: &Log, why: &str) {
+        match payload.outputs.get(self.paths_done..).unwrap_or_default() {
+            [] => {}
+            [path] => log.note(format!("{path} is not kept: {why}")),
+            paths => log.note(format!("{} are not kept: {why}", paths.join(", "))),
+        }
+        self.paths_done = payload.outputs.len();
+    }
+}
+
+/// Result of asking the guest's agent for a tar archive of one path.
+enum Packed {
+    Whole(Vec<u8>),
+    /// The agent's error message.
+    Failed(String),
+    /// The archive had this many bytes, which exceeds the limit.
+    TooLarge(u64),
+    /// The transfer was abandoned after this many bytes.
+    Flood(u64),
+}
+
+async fn get(guest: &mut Guest, path: &str, limit: u64) -> Result<Packed, GuestError> {
+    guest.sender.send(&ToAgent::Get { path: path.to_owned() }).await?;
+    let (mut archive, mut bytes) = (Vec::new(), 0);
+    loop {
+        match guest.receiver.receive().await {
+            Ok(FromAgent::Data(piece)) => {
+                bytes += piece.len() as u64;
+                if bytes <= limit {
+                    archive.extend(piece);
+                } else if bytes > limit.saturating_mul(FLOOD_FACTOR) {
+                    return Ok(Packed::Flood(bytes));
+                }
+            }
+            Ok(FromAgent::Done) if bytes > limit => return Ok(Packed::TooLarge(bytes)),
+            Ok(FromAgent::Done) => return Ok(Packed::Whole(archive)),
+            Ok(_) => return Err(GuestError::Unexpected),
+            Err(GuestError::Failed(failed)) => return Ok(Packed::Failed(failed.message.chars().take(256).collect())),
+            Err(error) => return Err(error),
+        }
+    }
+}
+
+/// Appends the archive of one path to the task's collected files, either entirely or not at all. The collected files always
+/// form a valid tar archive.
+fn keep(log: &Log, path: &str, archive: &[u8], limit: u64) {
+    let so_far = log.lock().files.len().saturating_sub(ARCHIVE_END.len());
+    let room = limit.saturating_sub(so_far as u64);
+    if archive.len() as u64 > room {
+        return too_large(log, path, archive.len() as u64);
+    }
+    let mut entries = tar::Builder::new(Vec::new());
+    match add_all(&mut entries, archive, path, room) {
+        Ok(()) => {
+            let mut produced = log.lock();
+            produced.files.truncate(so_far);
+            produced.files.extend_from_slice(entries.get_ref());
+            produced.files.extend_from_slice(&ARCHIVE_END);
+        }
+        Err(error) => log.note(format!("{path} is not kept: {error}")),
+    }
+}
+
+fn too_large(log: &Log, path: &str, bytes: u64) {
+    log.lock().output.count_cut(bytes);
+    log.note(format!("{path} is not kept: its {bytes} bytes exceed the limit"));
+}
+
+/// Copies the files, directories and links of a guest's archive into `kept`, under their original directory. Fails if the total
+/// size of `kept`, including earlier entries and file names, would exceed `limit`.
+pub(crate) fn add_all(kept: &mut tar::Builder<Vec<u8>>, archive: &[u8], path: &str, limit: u64) -> io::Result<()> {
+    let plain = |path: &Path| path.components().filter(|part| matches!(part, Component::Normal(_))).collect::<PathBuf>();
+    let parent = plain(Path::new(path).parent().unwrap_or(Path::new("")));
+    for entry in tar::Archive::new(archive).entries()? {
+        let mut entry = entry?;
+        let (mut header, at) = (entry.header().clone(), parent.join(plain(&entry.path()?)));
+        let kind = header.entry_type();
+        if !(kind.is_file() || kind.is_dir() || kind.is_symlink() || kind.is_hard_link()) {
+            return Err(io::Error::other(format!("{} is not a regular file, directory or link", at.display())));
+        }
+        // Clear the setuid, setgid and sticky bits, so that unpacking the archive grants no privileges.
+        header.set_mode(header.mode().unwrap_or(0o644) & 0o777);
+        if let Some(link) = entry.link_name()? {
+            let link = link.into_owned();
+            kept.append_link(&mut header, at, link)?;
+        } else {
+            let mut contents = Vec::new();
+            let room = limit.saturating_sub(kept.get_ref().len() as u64);
+            (&mut entry).take(room + 1).read_to_end(&mut contents)?;
+            if contents.len() as u64 > room {
+                return Err(io::Error::other("it is larger than the limit"));
+            }
+            header.set_size(contents.len() as u64);
+            kept.append_data(&mut header, at, &contents[..])?;
+        }
+        if kept.get_ref().len() as u64 > limit {
+            return Err(io::Error::other("its archive is larger than the limit"));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,342 @@
+//! Checkpoints. The image of each is a hidden template, which is stored and replicated like any other.
+
+use std::sync::Arc;
+
+use api::Caller;
+use api::wire::{Checkpoint, Event, EventKind, ForkPurpose, History, HistoryAnswer, Inheritance};
+use control::State;
+use control::catalog::names;
+use control::command::Refusal;
+use control::state::{self, HistoryStep};
+use membership::background::run_to_completion;
+use membership::{ClusterError, LocalNode, Membership, OperationError};
+use node::history::{self, Ancestor};
+use node::settings::Record;
+use node::{NodeError, ShortId};
+use serde::{Deserialize, Serialize};
+use storage::paused::{entry, record_of};
+use storage::templates::Templates;
+use tenants::quotas::Quotas;
+use types::{FullName, MachineId, Secret, Tenant};
+use uuid::Uuid;
+
+use crate::claims::claims_of;
+use crate::error::HistoryError;
+use crate::history::{Histories, history_in};
+
+const MESSAGE_BYTES_MAX: usize = 500;
+
+/// A checkpoint of a machine, decoded.
+pub(crate) struct Saved {
+    pub(crate) tenant: Tenant,
+    pub(crate) view: Checkpoint,
+    /// Its last event is the checkpoint.
+    pub(crate) history: History,
+}
+
+/// The JSON of a checkpoint in the log. Older versions read it as a [`History`], and ignore the record.
+#[derive(Serialize)]
+struct Encoded<'a> {
+    #[serde(flatten)]
+    history: &'a History,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    record: Option<&'a Record>,
+}
+
+/// The part of [`Encoded`] that only a restore needs. It has the machine's secret, so it must not reach users.
+#[derive(Deserialize)]
+struct WithRecord {
+    record: Record,
+}
+
+fn encode(history: &History, record: Option<&Record>) -> Secret {
+    serde_json::to_string(&Encoded { history, record }).expect("a history and a record serialize to JSON").into()
+}
+
+/// Returns the record of a checkpoint's machine. Older versions saved none, and tasks and temporary machines have none.
+pub(crate) fn record_in(state: &State, id: Uuid) -> Option<Record> {
+    let text = state.histories.checkpoints.get(&id)?.history.expose();
+    serde_json::from_str::<WithRecord>(text).ok().map(|decoded| decoded.record)
+}
+
+/// Returns the checkpoints that were made of a machine, oldest first.
+pub(crate) fn checkpoints_of(state: &State, machine: MachineId) -> impl DoubleEndedIterator<Item = Saved> + '_ {
+    let own = state.histories.checkpoints.iter().filter(move |(_, checkpoint)| checkpoint.machine == Some(machine));
+    own.filter_map(|(id, checkpoint)| decode(*id, checkpoint))
+}
+
+/// Decodes a checkpoint. Returns `None` for the state at a branch.
+fn decode(id: Uuid, checkpoint: &state::Checkpoint) -> Option<Saved> {
+    let (machine, tenant) = (checkpoint.machine?, checkpoint.tenant.clone());
+    let history: History = serde_json::from_str(checkpoint.history.expose()).ok()?;
+    let (event, template) = (history.events.last()?, names::checkpoint(&tenant, id).to_string());
+    let view = Checkpoint { id, machine, unix_ms: event.unix_ms, message: event.message.clone(), template };
+    Some(Saved { tenant, view, history })
+}
+
+/// Finds a caller's checkpoint by its ID or ID suffix.
+pub(crate) fn find_checkpoint(state: &State, caller: &Caller, given: &str) -> Result<Saved, OperationError> {
+    let short = ShortId::parse(given).map_err(NodeError::from)?;
+    let all =
+        state.histories.checkpoints.iter().filter(|(id, checkpoint)| short.matches(id) && caller.sees(&checkpoint.tenant));
+    let mut found: Vec<Saved> = all.filter_map(|(id, checkpoint)| decode(*id, checkpoint)).take(8).collect();
+    if found.len() > 1 {
+        let candidates = found.iter().map(|saved| saved.view.id.to_string()).collect();
+        return Err(NodeError::Ambiguous { given: given.to_owned(), candidates }.into());
+    }
+    Ok(found.pop().ok_or_else(|| HistoryError::UnknownCheckpoint(given.to_owned()))?)
+}
+
+/// Saves, lists and removes checkpoints.
+pub struct Checkpoints {
+    local: Arc<LocalNode>,
+    quotas: Arc<Quotas>,
+    templates: Arc<Templates>,
+    histories: Arc<Histories>,
+}
+
+impl Checkpoints {
+    /// Creates the service.
+    #[must_use]
+    pub fn new(
+        local: &Arc<LocalNode>,
+        quotas: &Arc<Quotas>,
+        templates: &Arc<Templates>,
+        histories: &Arc<Histories>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            local: local.clone(),
+            quotas: quotas.clone(),
+            templates: templates.clone(),
+            histories: histories.clone(),
+        })
+    }
+
+    /// Saves a checkpoint of a machine of this node, which keeps running.
+    ///
+    /// # Errors
+    /// Fails if the machine is not running or cannot be saved, outside a cluster, or without a quorum.
+    pub async fn checkpoint(
+        self: &Arc<Self>,
+        caller: &Caller,
+        given: &str,
+        message: Option<String>,
+    ) -> Result<Checkpoint, OperationError> {
+        if message.as_ref().is_some_and(|message| message.len() > MESSAGE_BYTES_MAX) {
+            return Err(OperationError::Invalid(format!("the message is longer than {MESSAGE_BYTES_MAX} bytes")));
+        }
+        let id = self.local.service().machines().id_of(given, caller.tenant())?;
+        let this = Arc::clone(self);
+        self.histories.state_with_histories().await?;
+        run_to_completion(async move {
+            let _guard = this.local.lock_machine(id).await;
+            let machine = this.local.machine(id)?;
+            this.quotas.check_storage_quota(&machine.tenant).await?;
+            this.local.until_settled(machine.image).await?;
+            // After a crash, the checkpoint can be rolled back to and merged, but the state at the branch is gone.
+            this.keep_branch_state(id).await;
+            let event = Event { message, ..history::event(EventKind::Checkpoint, id, None) };
+            let (tenant, name) = (machine.tenant.clone(), names::checkpoint(&machine.tenant, event.id));
+            let named = name.clone();
+            let record = (!machine.is_task && !machine.is_temporary()).then(|| machine.record());
+            let saving = this.templates.make_image(&name, move |service| {
+                let history = service.machines().history_of(&machine);
+                service.admit_snapshot(id).and_then(|()| service.snapshot(id, &named)).map(|_| history)
+            });
+            let history = history::with_event(&saving.await?, event.clone());
+            this.add_checkpoint(event.id, tenant, Some(id), encode(&history, record.as_ref())).await?;
+            this.local.service().machines().add_event(event.clone(), &[])?;
+            Ok(Checkpoint {
+                id: event.id,
+                machine: id,
+                unix_ms: event.unix_ms,
+                message: event.message,
+                template: name.to_string(),
+            })
+        })
+        .await
+    }
+
+    /// Records a checkpoint, or the state of a branch or merge. Near the tenant's limit, first removes old states of merges.
+    pub(crate) async fn add_checkpoint(
+        &self,
+        id: Uuid,
+        tenant: Tenant,
+        machine: Option<MachineId>,
+        history: Secret,
+    ) -> Result<(), ClusterError> {
+        let dropped = self.local.member()?.read().await?.histories.merge_states_to_drop(&tenant);
+        for state in dropped {
+            self.histories.commit_history(HistoryStep::RemoveCheckpoint(state)).await?;
+        }
+        let name = names::checkpoint(&tenant, id);
+        self.histories.commit_history(HistoryStep::AddCheckpoint { id, tenant, machine, history }).await?;
+        // An image that has had no record for long expires.
+        if Membership::template(&*self.local.member()?.read().await?, &name).is_none() {
+            self.histories.commit_history(HistoryStep::RemoveCheckpoint(id)).await?;
+            return Err(Refusal::UnknownTemplate(name.name).into());
+        }
+        Ok(())
+    }
+
+    /// Writes a machine's egress rules into its checkpoints, so that a restore does not bring back earlier ones. The caller holds
+    /// the machine's lock.
+    pub(crate) async fn update_saved_egress(&self, id: MachineId) -> Result<(), OperationError> {
+        let Ok(member) = self.local.member() else { return Ok(()) };
+        if checkpoints_of(&member.consensus.stale(), id).next().is_none() {
+            return Ok(());
+        }
+        let record = self.local.machine(id)?.record();
+        let state = member.read().await?;
+        let is_outdated =
+            |saved: &Saved| record_in(&state, saved.view.id).is_some_and(|old| old.terms.egress != record.terms.egress);
+        let outdated: Vec<Saved> = checkpoints_of(&state, id).filter(is_outdated).collect();
+        for Saved { tenant, view, history } in outdated {
+            self.add_checkpoint(view.id, tenant, Some(id), encode(&history, Some(&record))).await?;
+        }
+        Ok(())
+    }
+
+    /// Removes a checkpoint.
+    ///
+    /// # Errors
+    /// Fails if the checkpoint is not found, or without a quorum.
+    pub async fn remove_checkpoint(&self, caller: &Caller, given: &str) -> Result<Checkpoint, OperationError> {
+        let saved = find_checkpoint(&*self.local.member()?.read().await?, caller, given)?;
+        self.histories.commit_history(HistoryStep::RemoveCheckpoint(saved.view.id)).await?;
+        self.templates.remove_if_present(&self.local.caller(), &names::checkpoint(&saved.tenant, saved.view.id)).await?;
+        Ok(saved.view)
+    }
+
+    /// Returns what the children of a template inherit if it holds a checkpoint: they stay in its lineage.
+    pub(crate) async fn inheritance_of(&self, template: &FullName) -> Result<Option<ForkPurpose>, ClusterError> {
+        let (Some(id), Ok(member)) = (names::checkpoint_id(&template.name), self.local.member()) else { return Ok(None) };
+        let saved = member.read().await?.histories.checkpoints.get(&id).and_then(|checkpoint| decode(id, checkpoint));
+        let inherited =
+            |saved: Saved| Inheritance { parent: saved.view.machine, state: id, history: saved.history, egress: None };
+        Ok(saved.filter(|saved| saved.tenant == template.tenant).map(|saved| ForkPurpose::Branch(inherited(saved).into())))
+    }
+
+    /// Saves the state that a machine was branched from, before the machine stops running from it. If that fails, only later
+    /// diffs and merges suffer.
+    pub(crate) async fn keep_branch_state(&self, id: MachineId) {
+        let Ok(machine) = self.local.machine(id) else { return };
+        let Some(state) = machine.state_at_branch.filter(|_| self.local.member().is_ok() && machine.class.disk().is_some())
+        else {
+            return;
+        };
+        let saving = async {
+            // Siblings share the state, so they take turns.
+            let _guard = self.local.lock_machine(MachineId::from_uuid(state)).await;
+            let (tenant, name) = (machine.tenant.clone(), names::checkpoint(&machine.tenant, state));
+            let known =
+                self.histories.state_with_histories().await?.histories.checkpoints.get(&state).map(|known| known.machine);
+            if known.flatten().is_some() {
+                return Ok(());
+            }
+            if known.is_none() {
+                self.local.until_settled(machine.image).await?;
+                let named = name.clone();
+                let making = self.templates.make_image(&name, move |service| {
+                    service.with_state(&named.tenant, state, |image| service.images().save(&image.to_string(), &named.name))
+                });
+                match making.await {
+                    Ok(_) | Err(OperationError::Cluster(ClusterError::NameTaken(_))) => {}
+                    Err(error) => return Err(error),
+                }
+            }
+            Ok(self.add_checkpoint(state, tenant, None, String::new().into()).await?)
+        };
+        if let Err(error) = saving.await {
+            tracing::warn!(machine = %id, %error, "cannot save the state at a machine's branch; merges will need --base");
+        }
+    }
+
+    /// Returns the history of a running, ended or paused machine. That of a machine that is gone ends at its last checkpoint.
+    ///
+    /// # Errors
+    /// Fails if the machine is not found, or without a quorum.
+    pub async fn history(&self, caller: &Caller, given: &str) -> Result<HistoryAnswer, OperationError> {
+        let found = self.histories.find_with_history(caller, given).await;
+        let state = match self.local.member() {
+            Ok(member) => member.read().await?,
+            Err(_) => Default::default(),
+        };
+        let (id, tenant, history) = match found {
+            Ok((record, _)) => (record.id, record.tenant.clone(), history_in(&record)),
+            Err(OperationError::Cluster(ClusterError::Paused(id))) => {
+                let record = record_of(&*entry(&state, id)?)?;
+                (id, record.tenant.clone(), history_in(&record))
+            }
+            Err(unknown @ OperationError::Node(NodeError::UnknownMachine { .. })) => {
+                let short = ShortId::parse(given).map_err(NodeError::from)?;
+                let is_of = |of: &state::Checkpoint| {
+                    caller.sees(&of.tenant) && of.machine.is_some_and(|id| short.matches(id.as_uuid()))
+                };
+                let last = state.histories.checkpoints.iter().rfind(|(_, checkpoint)| is_of(checkpoint));
+                let saved = last.and_then(|(id, checkpoint)| decode(*id, checkpoint)).ok_or(unknown)?;
+                (saved.view.machine, saved.tenant, saved.history)
+            }
+            Err(error) => return Err(error),
+        };
+        let is_listed = |(key, checkpoint): &(&Uuid, &std::sync::Arc<state::Checkpoint>)| {
+            checkpoint.machine == Some(id) || history.events.iter().any(|event| event.id == **key)
+        };
+        let checkpoints =
+            state.histories.checkpoints.iter().filter(is_listed).filter_map(|(id, of)| Some(decode(*id, of)?.view));
+        let mut events: Vec<Event> = history.events.iter().map(|event| Event::clone(event)).collect();
+        for event in events.iter_mut().filter(|event| event.kind == EventKind::Fork) {
+            let digest = event.source.as_ref().and_then(|digest| digest.parse().ok());
+            event.message = digest.and_then(|digest| self.template_with(&state, &tenant, digest)).map(|name| name.to_string());
+        }
+        let claims = claims_of(&state, &tenant, history.root).collect();
+        Ok(HistoryAnswer { id, events, checkpoints: checkpoints.collect(), effects: history.effects.to_vec(), claims })
+    }
+
+    /// Returns the shortest name of an image.
+    fn template_with(&self, state: &State, tenant: &Tenant, digest: types::Digest) -> Option<FullName> {
+        let named = state.templates.iter().filter(|((owner, _), of)| owner == tenant && **of == digest);
+        let named = named.map(|((_, name), _)| FullName { tenant: tenant.clone(), name: name.clone() });
+        let stored = self.local.service().images().store().into_iter().flat_map(|store| store.names_of(tenant, digest));
+        named.chain(stored.map(|entry| entry.name)).min_by_key(|name| name.name.as_str().len())
+    }
+
+    /// Returns the template that holds an earlier state, if there is one.
+    pub(crate) fn template_of_ancestor(&self, state: &State, tenant: &Tenant, ancestor: Ancestor) -> Option<FullName> {
+        match ancestor {
+            Ancestor::Image(digest) => self.template_with(state, tenant, digest),
+            // Outside a cluster, only merges save states.
+            Ancestor::State(id) if self.local.member().is_err() => {
+                let name = names::checkpoint(tenant, id);
+                self.local.service().images().store()?.entry(&name).map(|_| name)
+            }
+            Ancestor::State(id) => {
+                state.histories.checkpoints.get(&id).filter(|of| of.tenant == *tenant).map(|_| names::checkpoint(tenant, id))
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn checkpoint_with_a_record_still_decodes_as_a_history() {
+        let id = MachineId::from_uuid(Uuid::from_u128(1));
+        let record = json!({
+            "id": id, "tenant": "default", "terms": {"labels": {"a": "b"}}, "secret": "token", "created_unix_ms": 1,
+            "memory_bytes": 1, "vcpus": 1, "is_connected": false,
+        });
+        let record: Record = serde_json::from_value(record).unwrap();
+        let history = history::of_fork(id, None);
+        for record in [None, Some(&record)] {
+            let text = encode(&history, record);
+            assert_eq!(serde_json::from_str::<History>(text.expose()).unwrap(), history);
+            let decoded = serde_json::from_str::<WithRecord>(text.expose()).ok().map(|decoded| decoded.record);
+            assert_eq!(decoded.map(|of| of.secret.expose().to_owned()), record.map(|_| "token".to_owned()));
+        }
+    }
+}

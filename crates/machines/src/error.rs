@@ -1,0 +1,109 @@
+//! Errors of operations on the history of machines.
+
+use api::ErrorCode;
+use membership::ServiceError;
+use node::guest::client::GuestError;
+use thiserror::Error;
+use types::MachineId;
+use uuid::Uuid;
+
+/// Reason why a diff, merge, checkpoint, rollback, adoption or move failed.
+#[derive(Clone, Debug, Error)]
+pub(crate) enum HistoryError {
+    #[error("checkpoint {0} not found")]
+    UnknownCheckpoint(String),
+    #[error("machine {0} has no checkpoint")]
+    NoCheckpoint(MachineId),
+    #[error("machine {id} does not descend from any checkpoint; its checkpoint {checkpoint} was left behind")]
+    CheckpointLeftBehind { id: MachineId, checkpoint: Uuid },
+    #[error("no template, machine or checkpoint {0:?} found")]
+    UnknownSide(String),
+    #[error("{0} and {1} have no known common ancestor")]
+    Unrelated(String, String),
+    #[error("the state that {0} was forked or branched from no longer exists")]
+    AncestorGone(String),
+    #[error("cannot compare {path}: it is in the {kind} at {mount}, which diffs and merges leave out")]
+    PathInMount { path: String, mount: String, kind: &'static str },
+    #[error("cannot compare {path}: {link} is a symbolic link, which diffs and merges do not follow")]
+    PathBehindLink { path: String, link: String },
+    #[error("cannot {action} machine {id}: {why}")]
+    Unfit { action: &'static str, id: MachineId, why: &'static str },
+    #[error("{message}")]
+    Guest { message: String, remedy: &'static str },
+    #[error("cannot merge into machine {id}: its file system at {mounts} is full, so nothing was changed; {detail}")]
+    DiskFull { id: MachineId, mounts: String, detail: String },
+    #[error("the connection to a guest was closed: a machine has ended or moved, or has run out of memory")]
+    Disconnected,
+    #[error("the merge was interrupted; it has been applied completely or not at all")]
+    MergeInterrupted,
+    #[error("machine {id} was handed over to node {node}, which has failed since")]
+    LostInMove { id: MachineId, node: String },
+    #[error("no other node is open and has room for machine {0}")]
+    NoDestination(MachineId),
+    #[error("machine {id} is gone, and its checkpoint {checkpoint} does not have its labels, limits and network rules")]
+    NoTerms { id: MachineId, checkpoint: Uuid },
+    #[error("machine {id} may still run on node {node}, which does not respond")]
+    MayStillRun { id: MachineId, node: String },
+    #[error("machine {id} has appeared on node {node} meanwhile")]
+    NotGone { id: MachineId, node: String },
+    #[error("another request is rolling back or moving machine {0}")]
+    Contended(MachineId),
+}
+
+impl ServiceError for HistoryError {
+    fn code(&self) -> ErrorCode {
+        match self {
+            Self::UnknownCheckpoint(_) | Self::NoCheckpoint(_) | Self::CheckpointLeftBehind { .. } => {
+                ErrorCode::UnknownCheckpoint
+            }
+            Self::UnknownSide(_) => ErrorCode::UnknownMachine,
+            Self::Unrelated(..) | Self::AncestorGone(_) => ErrorCode::NoAncestor,
+            Self::Unfit { .. } | Self::PathInMount { .. } | Self::PathBehindLink { .. } => ErrorCode::Refused,
+            Self::Guest { .. } | Self::DiskFull { .. } | Self::Disconnected => ErrorCode::Guest,
+            Self::LostInMove { .. } | Self::MergeInterrupted => ErrorCode::OutcomeUnknown,
+            Self::NoDestination(_) => ErrorCode::NoPlace,
+            Self::NoTerms { .. } | Self::NotGone { .. } | Self::Contended(_) => ErrorCode::Refused,
+            Self::MayStillRun { .. } => ErrorCode::Unreachable,
+        }
+    }
+
+    fn remedy(&self) -> &str {
+        match self {
+            Self::UnknownCheckpoint(_) => "`farfork log ID` lists a machine's checkpoints, which are kept for 7 days",
+            Self::NoCheckpoint(_) => "save one with `farfork checkpoint ID`",
+            Self::CheckpointLeftBehind { .. } => "name the checkpoint to return to it: farfork rollback ID CHECKPOINT",
+            Self::UnknownSide(_) => "`farfork ls`, `farfork template ls` and `farfork log ID` list them",
+            Self::Unrelated(..) | Self::AncestorGone(_) => {
+                "name a checkpoint or template to start from: farfork diff OLD NEW, or farfork merge --base OLD"
+            }
+            Self::Unfit { .. } => "`farfork show ID` describes the machine",
+            Self::PathInMount { .. } => {
+                "copy the files with `farfork cp`; a volume is compared if all sides have mounted the same content there as \
+                 `cow`, and the template was built by this version"
+            }
+            Self::PathBehindLink { .. } => "give the path that the link leads to, as `realpath` prints it in the machine",
+            Self::Guest { remedy, .. } => remedy,
+            Self::DiskFull { .. } => "remove files there, or narrow the merge with --path or --exclude",
+            Self::Disconnected => "retry; for very many files, narrow it with --path or --exclude",
+            Self::MergeInterrupted => "repeat the merge, which changes nothing that it has changed already",
+            Self::LostInMove { .. } => {
+                "if that node comes back without a restart, so does the machine; or else roll it back to a checkpoint"
+            }
+            Self::NoDestination(_) => "`farfork node ls` shows their states and memory; or pause the machine",
+            Self::NoTerms { .. } => "fork the checkpoint instead, with the settings that it needs: farfork fork CHECKPOINT",
+            Self::MayStillRun { .. } => {
+                "start that node, or remove it (farfork node rm) if it has stopped for good; or fork the checkpoint instead"
+            }
+            Self::NotGone { .. } | Self::Contended(_) => "`farfork show ID` prints the machine's state; retry if necessary",
+        }
+    }
+}
+
+impl From<GuestError> for HistoryError {
+    fn from(error: GuestError) -> Self {
+        match error {
+            GuestError::Gone => Self::Disconnected,
+            error => Self::Guest { message: format!("{:.1024}", error.to_string()), remedy: error.remedy() },
+        }
+    }
+}

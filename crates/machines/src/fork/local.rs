@@ -1,0 +1,179 @@
+//! Starts children on this node, within the capacity that the cluster grants it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::Caller;
+use api::wire::{ForkAnswer, ForkRequest, ForkSource, RemoteSource};
+use control::state::ImageKey;
+use futures_util::future::BoxFuture;
+use membership::{Membership, OperationError};
+use node::engine::{EngineError, ErrorKind};
+use node::service::{ForkFrom, ForkOrder, check_count};
+use node::view::fork_answer;
+use node::{Class, MachineSettings, NodeAddress, NodeError};
+use tokio::time::Instant;
+use types::{Digest, FullName, MemorySize, NodeId, Tenant};
+
+use super::Forks;
+
+const DEFAULT_MEMORY_BYTES: u64 = 64 << 20;
+const DEFAULT_VCPUS: u64 = 1;
+
+impl Forks {
+    /// Looks up the request's machine, image or template among those that the caller may use.
+    pub(crate) async fn resolve_source(&self, caller: &Caller, request: ForkRequest) -> Result<ForkRequest, OperationError> {
+        let from = match request.from {
+            ForkSource::Image(id) => ForkSource::Image(self.images.image_of(caller, id).await?),
+            ForkSource::Machine(id) => ForkSource::Machine(self.locator.machine_of(caller, id).await?),
+            ForkSource::Template(name) => ForkSource::Template(caller.name(&name)?.to_string()),
+            other => other,
+        };
+        Ok(ForkRequest { from, ..request })
+    }
+
+    /// Starts all children of a request on this node.
+    pub(crate) async fn start_here(&self, request: ForkRequest) -> Result<ForkAnswer, OperationError> {
+        check_amounts(request.count, request.limit_bytes)?;
+        let mut order = order(request)?;
+        if !order.settings.wanted_volumes().is_empty() {
+            order.settings.check_writers(order.count)?;
+            Box::pin(self.volumes.local_volumes()?.open(&mut order.settings)).await?;
+        }
+        self.reserve_and_start(order).await
+    }
+
+    /// Starts children on behalf of another node. If that node's `timeout` has passed once they have started, kills the
+    /// children, since the requester will never learn of them. Runs in its own Tokio task, because the request handler is
+    /// cancelled when the requester disconnects.
+    pub(crate) fn start_or_kill(
+        self: &Arc<Self>,
+        timeout: Option<Duration>,
+        request: ForkRequest,
+    ) -> BoxFuture<'_, Result<ForkAnswer, OperationError>> {
+        Box::pin(async move {
+            let (forks, began) = (Arc::clone(self), Instant::now());
+            let starting = tokio::spawn(async move {
+                let answer = forks.start_here(request).await?;
+                let Some(deadline) = timeout.filter(|timeout| began.elapsed() >= *timeout) else { return Ok(answer) };
+                let ids: Vec<String> = answer.children.iter().map(|child| child.id.to_string()).collect();
+                let children = ids.len();
+                // A child that has already exited does not keep the others from being killed.
+                let killed = forks.local.host().run_mutating(move |service| service.machines().kill(&ids, false, None)).await;
+                tracing::warn!(children, is_ended = killed.is_ok(), "killing children: the requesting node has timed out");
+                Err(NodeError::Late { deadline }.into())
+            });
+            starting.await.map_err(|_| NodeError::Panicked)?
+        })
+    }
+
+    /// The fast path: starts one child of a fully resident image under the capacity lease, without contacting another node.
+    /// Returns `None` if nothing was started and the cluster has to place the child. An invalid request also returns `None`,
+    /// and is rejected later, by placement.
+    pub(crate) async fn start_leased(
+        &self,
+        image: &ImageKey,
+        request: &ForkRequest,
+    ) -> Result<Option<ForkAnswer>, OperationError> {
+        let member = self.local.member()?;
+        let (from, tenant) = (ForkSource::Image(image.digest.to_string()), Some(image.tenant.to_string()));
+        let Ok(order) = order(ForkRequest { from, tenant, ..request.clone() }) else { return Ok(None) };
+        let order = Arc::new(order);
+        let starting = async {
+            let _permit = self.quotas.admit_fork(&order).await?;
+            Ok(self.try_lease(member, &order).await?)
+        };
+        match starting.await {
+            Ok(answer) => Ok(answer.map(|answer| with_node(answer, member.node()))),
+            // No child was started: the image has just been dropped, or its digest matched another tenant's image. Any other
+            // error may have occurred after the child ran, so the fork must not be retried.
+            Err(OperationError::Node(
+                NodeError::UnknownImage { .. }
+                | NodeError::OtherTenant { .. }
+                | NodeError::Engine(EngineError { kind: ErrorKind::UnknownImage, .. }),
+            )) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Starts children if this node has room. In a cluster, requests more capacity from the leader if the lease is too small.
+    pub(crate) async fn reserve_and_start(&self, order: ForkOrder) -> Result<ForkAnswer, OperationError> {
+        let (host, order) = (self.local.host(), Arc::new(order));
+        let _permit = self.quotas.admit_fork(&order).await?;
+        if host.service().needs_image_for_claim(&order) {
+            // This opens the image, so that the reservation below counts its vCPUs.
+            let order = Arc::clone(&order);
+            host.run_mutating(move |service| service.amounts_of(&order)).await?;
+        }
+        let _room = match self.local.member() {
+            Ok(member) => match self.try_lease(member, &order).await? {
+                Some(answer) => return Ok(answer),
+                None => {
+                    let shared = Arc::clone(&order);
+                    let each = host.run_read_only(move |service| Ok(service.claim_of(&shared))).await?;
+                    Some(member.reserve_or_request(order.count, each, || host.service().machines().taken()).await?)
+                }
+            },
+            Err(alone) if order.settings.is_paused_at_end() => return Err(alone.into()),
+            Err(_) => None,
+        };
+        Ok(host.run_mutating(move |service| Ok(fork_answer(service, service.fork(&order)?))).await?)
+    }
+
+    /// Starts children if the capacity lease has room. Checks the lease and forks in a single engine call, since each hand-off
+    /// to the engine's thread adds latency.
+    async fn try_lease(&self, member: &Arc<Membership>, order: &Arc<ForkOrder>) -> Result<Option<ForkAnswer>, NodeError> {
+        // If the lease is clearly full, give up at once, so that a fork that has to run elsewhere does not wait in this node's
+        // engine queue.
+        if !member.may_have_room(order.count, || self.local.service().machines().taken()) {
+            return Ok(None);
+        }
+        let (member, order) = (Arc::clone(member), Arc::clone(order));
+        let forked = self.local.host().run_mutating(move |service| {
+            let room = service.claim_of(&order).times(order.count);
+            let Some(_room) = member.reserve_in_lease(room, || service.machines().taken()) else {
+                return Ok(None);
+            };
+            Ok(Some(fork_answer(service, service.fork(&order)?)))
+        });
+        forked.await
+    }
+}
+
+/// Records in a response which node its children run on.
+pub(crate) fn with_node(mut answer: ForkAnswer, node: NodeId) -> ForkAnswer {
+    answer.children.iter_mut().for_each(|child| child.node = Some(node));
+    answer
+}
+
+/// Validates a number of children and their memory limit.
+pub fn check_amounts(count: u64, limit_bytes: Option<u64>) -> Result<(), NodeError> {
+    check_count(count)?;
+    if limit_bytes == Some(0) { Err(NodeError::Limit) } else { Ok(()) }
+}
+
+/// Parses an API fork request into the [`ForkOrder`] that this node's service executes.
+pub(crate) fn order(request: ForkRequest) -> Result<ForkOrder, NodeError> {
+    let ForkRequest { from, count, memory_bytes, vcpus, limit_bytes, verify, network, tenant, .. } = request;
+    let mut settings = MachineSettings::new(request.terms)?;
+    (settings.purpose, settings.is_replacement) = (request.purpose, request.is_replacement);
+    let class_is_given = memory_bytes.is_some() || vcpus.is_some();
+    let from = match from {
+        ForkSource::Guest(guest) => {
+            let memory = MemorySize::from_bytes(memory_bytes.unwrap_or(DEFAULT_MEMORY_BYTES))?;
+            let asked = vcpus.unwrap_or(DEFAULT_VCPUS);
+            let class = u8::try_from(asked).ok().and_then(|vcpus| Class::new(memory, vcpus).ok());
+            ForkFrom::Guest(guest, class.ok_or(NodeError::Vcpus { asked })?)
+        }
+        _ if class_is_given => return Err(NodeError::ClassIsGiven),
+        ForkSource::Image(id) => ForkFrom::Image(id),
+        ForkSource::Template(name) => ForkFrom::Template(FullName::parse(&name)?),
+        ForkSource::Machine(id) => ForkFrom::Machine(id),
+        ForkSource::Remote(RemoteSource { image, holders }) => {
+            let holders = holders.iter().map(|holder| holder.parse::<NodeAddress>()).collect::<Result<_, _>>()?;
+            ForkFrom::Remote { image: image.parse::<Digest>()?, holders }
+        }
+    };
+    let tenant = tenant.map(|tenant| tenant.parse::<Tenant>()).transpose()?;
+    Ok(ForkOrder { from, count, limit_bytes, verify, network, tenant, is_task: false, settings })
+}

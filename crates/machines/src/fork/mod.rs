@@ -1,0 +1,268 @@
+//! Fork and branch: starts children on this node, on a node that the user names, or wherever the cluster has room.
+//!
+//! | file | contents |
+//! |---|---|
+//! | this one | entry points, with their permission and limit checks |
+//! | `inherit` | adds a parent's restrictions to the request for a branch |
+//! | `route` | decides where a fork runs; no I/O, no clock |
+//! | `execute` | carries a route out, and routes again if it started nothing |
+//! | `nat` | prefers nodes with NAT for machines that need the internet |
+//! | `wait` | repeats a fork until there is room |
+//! | `local` | starts children on this node |
+//! | `remote` | sends `POST /v1/forks` to another node |
+//!
+//! A request that arrives from another node has been routed by that node, so it goes straight to `local`.
+
+mod execute;
+mod inherit;
+mod local;
+mod nat;
+mod remote;
+mod route;
+mod wait;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::Caller;
+use api::wire::{BranchRequest, ForkAnswer, ForkRequest, ForkSource, OtherNode, Terms};
+use control::command::Refusal;
+use membership::operation_error::is_out_of_capacity;
+use membership::{ClusterError, LocalNode, OperationError};
+use node::peers::HOLDERS_MAX;
+use node::{MachineSettings, NodeError};
+use storage::images::Images;
+use storage::templates::Templates;
+use storage::volumes::{Volumes, qualify};
+use tenants::quotas::Quotas;
+use tenants::secrets::SecretStore;
+use types::{FullName, NodeId, Tenant};
+
+use crate::checkpoints::Checkpoints;
+use crate::locator::Locator;
+pub use local::check_amounts;
+pub(crate) use local::order;
+pub use nat::{NatForkError, wants_internet};
+pub(crate) use route::check_open;
+pub use wait::Gone;
+
+/// Forks and branches machines.
+pub struct Forks {
+    local: Arc<LocalNode>,
+    quotas: Arc<Quotas>,
+    secrets: Arc<SecretStore>,
+    templates: Arc<Templates>,
+    images: Arc<Images>,
+    volumes: Arc<Volumes>,
+    locator: Arc<Locator>,
+    checkpoints: Arc<Checkpoints>,
+}
+
+impl Forks {
+    /// Creates the service.
+    #[must_use]
+    #[expect(clippy::too_many_arguments, reason = "one for each service that this one calls")]
+    pub fn new(
+        local: &Arc<LocalNode>,
+        quotas: &Arc<Quotas>,
+        secrets: &Arc<SecretStore>,
+        templates: &Arc<Templates>,
+        images: &Arc<Images>,
+        volumes: &Arc<Volumes>,
+        locator: &Arc<Locator>,
+        checkpoints: &Arc<Checkpoints>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            local: local.clone(),
+            quotas: quotas.clone(),
+            secrets: secrets.clone(),
+            templates: templates.clone(),
+            images: images.clone(),
+            volumes: volumes.clone(),
+            locator: locator.clone(),
+            checkpoints: checkpoints.clone(),
+        })
+    }
+
+    /// Forks children of a guest, an image or a running machine.
+    ///
+    /// # Errors
+    /// Fails if no child was started. If only some were, the others are listed in the response's `failures`.
+    pub async fn fork(&self, caller: &Caller, request: ForkRequest) -> Result<ForkAnswer, OperationError> {
+        self.fork_until(caller, request, &|| false).await
+    }
+
+    /// Like [`Self::fork`], but stops waiting for room once `gone` says that the client has disconnected.
+    ///
+    /// # Errors
+    /// As [`Self::fork`].
+    pub async fn fork_until(
+        &self,
+        caller: &Caller,
+        mut request: ForkRequest,
+        gone: Gone<'_>,
+    ) -> Result<ForkAnswer, OperationError> {
+        check_no_purpose(&request)?;
+        authorize(caller, &mut request)?;
+        check_terms(caller, &request.terms, request.count)?;
+        check_limits(&request)?;
+        if let ForkSource::Machine(given) = &request.from {
+            let id = self.local.service().machines().id_of(given, caller.tenant())?;
+            let unknown = || NodeError::UnknownMachine { id: id.to_string() };
+            inherit::inherit(&mut request, &self.local.service().machines().known(id).ok_or_else(unknown)?);
+            // The combined lists may be too long.
+            check_terms(caller, &request.terms, request.count)?;
+        }
+        let template = if let ForkSource::Template(name) = &request.from { caller.name(name).ok() } else { None };
+        if let Some(template) = &template {
+            check_tenant(template, request.tenant.as_deref())?;
+            self.templates.check_undamaged(template).await?;
+            request.purpose = self.checkpoints.inheritance_of(template).await?;
+        }
+        let tenant = match (&template, &request.tenant) {
+            (Some(template), _) => template.tenant.clone(),
+            (None, Some(tenant)) => tenant.parse().map_err(NodeError::from)?,
+            (None, None) => order(request.clone()).map(|order| self.local.service().tenant_of(&order)).unwrap_or_default(),
+        };
+        self.secrets.prepare_headers(&tenant, request.terms.egress.as_ref()).await?;
+        let forked = self.execute_when_there_is_room(caller, &tenant, request, gone).await;
+        if let Some(template) = template.filter(|_| forked.is_err()) {
+            // Check the template again: a node that has just started may have found its file corrupt during the fork, which
+            // explains the failure better.
+            self.templates.check_undamaged(&template).await?;
+        }
+        let is_stopping = || self.local.member().is_ok_and(|member| member.capacity.is_closed());
+        match forked {
+            // Placement sees a node that is stopping as full.
+            Err(error) if is_stopping() && is_out_of_capacity(error.code()) => Err(NodeError::Stopping.into()),
+            Err(OperationError::Cluster(ClusterError::Refused(Refusal::Closed(_)))) if is_stopping() => {
+                Err(NodeError::Stopping.into())
+            }
+            forked => forked,
+        }
+    }
+
+    /// Freezes a running machine on this node, lets it continue, and forks children from that instant.
+    ///
+    /// # Errors
+    /// Fails if no child was started.
+    pub async fn branch(
+        &self,
+        caller: &Caller,
+        id: String,
+        request: BranchRequest,
+        gone: Gone<'_>,
+    ) -> Result<ForkAnswer, OperationError> {
+        let BranchRequest { count, limit_bytes, network, on, terms, wait_ms } = request;
+        let request =
+            ForkRequest { count, limit_bytes, network, on, terms, wait_ms, ..ForkRequest::of(ForkSource::Machine(id)) };
+        let answer = self.fork_until(caller, request, gone).await?;
+        Ok(match self.local.member() {
+            Ok(member) if answer.on.is_none() => local::with_node(answer, member.node()),
+            _ => answer,
+        })
+    }
+
+    /// Starts children that another member of the cluster has placed on this node. `timeout` is how long that member waits.
+    ///
+    /// # Errors
+    /// Fails if this node accepts no new machines, or if no child was started in time.
+    pub async fn fork_for_member(
+        self: &Arc<Self>,
+        caller: &Caller,
+        timeout: Option<Duration>,
+        mut request: ForkRequest,
+    ) -> Result<ForkAnswer, OperationError> {
+        authorize(caller, &mut request)?;
+        if let Ok(member) = self.local.member()
+            && check_open(&member.consensus.stale(), member.node()).is_err()
+        {
+            // The sender and the local replica disagree on whether this node accepts new machines. Either may be stale, so
+            // decide with a linearizable read.
+            check_open(&*member.read().await?, member.node())?;
+        }
+        self.start_or_kill(timeout, self.resolve_source(caller, request).await?).await
+    }
+
+    /// Starts children for a trusted node outside the cluster. `timeout` is how long that node waits.
+    ///
+    /// # Errors
+    /// Fails if the peer is not trusted with the image's tenant, if the request does not name the image's holders, or if no
+    /// child was started in time.
+    pub async fn fork_for_peer(
+        self: &Arc<Self>,
+        peer: NodeId,
+        timeout: Option<Duration>,
+        request: ForkRequest,
+    ) -> Result<ForkAnswer, OperationError> {
+        let tenant = request.tenant.as_deref().map(str::parse::<Tenant>).transpose().map_err(NodeError::from)?;
+        let tenant = tenant.unwrap_or_default();
+        let network = self.local.service().network()?;
+        if !network.trust.allows(peer, &tenant) {
+            return Err(NodeError::NotTrusted { node: peer, tenant }.into());
+        }
+        check_no_purpose(&request)?;
+        let uses_node = !request.terms.publish.is_empty() || !request.terms.volumes.is_empty();
+        let uses_node = uses_node || request.terms.egress.as_ref().is_some_and(|egress| !egress.headers.is_empty());
+        if request.on.is_some() || uses_node || !matches!(request.from, ForkSource::Remote(_)) {
+            let message =
+                "a node outside the cluster may only fork a remote image, without `on`, published ports, volumes or headers";
+            return Err(OperationError::Invalid(message.to_owned()));
+        }
+        let has_secrets = self.local.member().is_ok_and(|member| {
+            member.consensus.stale().tenants.secrets.get(&tenant).is_some_and(|secrets| !secrets.named.is_empty())
+        });
+        if has_secrets && (request.network || request.terms.egress.is_some()) {
+            let message = "a node outside the cluster may not fork machines with a network for a tenant that has secrets";
+            return Err(OperationError::Invalid(message.to_owned()));
+        }
+        let answer = self.start_or_kill(timeout, ForkRequest { tenant: Some(tenant.to_string()), ..request }).await?;
+        Ok(ForkAnswer { on: Some(OtherNode { node: network.trust.own().node, address: String::new() }), ..answer })
+    }
+}
+
+/// Refuses the field that only members of the cluster may set.
+fn check_no_purpose(request: &ForkRequest) -> Result<(), OperationError> {
+    request.purpose.as_ref().map_or(Ok(()), |_| Err(OperationError::Invalid("unknown field `purpose`".to_owned())))
+}
+
+/// Restricts the request to the caller's tenant, and checks that the caller may name the holders of a remote image.
+fn authorize(caller: &Caller, request: &mut ForkRequest) -> Result<(), OperationError> {
+    request.tenant = caller.tenant_for(request.tenant.as_deref())?.map(String::from);
+    qualify(caller, &mut request.terms.volumes)?;
+    if matches!(request.from, ForkSource::Remote(_)) {
+        caller.check_may_name_nodes()?;
+    }
+    Ok(())
+}
+
+/// Validates the children's labels, lifetime and network rules (`terms`) before any machine is placed or frozen.
+fn check_terms(caller: &Caller, terms: &Terms, count: u64) -> Result<(), OperationError> {
+    if !terms.publish.is_empty() && caller.tenant().is_some() {
+        return Err(caller.denied("only admins of all tenants may publish host ports; use `farfork forward` instead").into());
+    }
+    Ok(MachineSettings::new(terms.clone())?.check_writers(count)?)
+}
+
+/// Checks the limits of a request before it is split among nodes, each of which sees only its own part.
+fn check_limits(request: &ForkRequest) -> Result<(), NodeError> {
+    check_amounts(request.count, request.limit_bytes)?;
+    match &request.from {
+        ForkSource::Guest(_) => Ok(()),
+        _ if request.memory_bytes.is_some() || request.vcpus.is_some() => Err(NodeError::ClassIsGiven),
+        ForkSource::Remote(remote) if !(1..=HOLDERS_MAX).contains(&remote.holders.len()) => {
+            Err(NodeError::Holders { count: remote.holders.len() })
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Checks that a template belongs to the tenant that the request names, if any.
+fn check_tenant(template: &FullName, asked: Option<&str>) -> Result<(), NodeError> {
+    match asked.map(str::parse::<Tenant>).transpose()? {
+        Some(asked) if asked != template.tenant => {
+            Err(NodeError::OtherTenant { id: template.to_string(), owner: template.tenant.clone(), asked })
+        }
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,282 @@
+//! Decides where a fork runs, without I/O or a clock. The `execute` module supplies the inputs, and calls [`route`] again at
+//! each stage of the fork.
+//!
+//! ```text
+//!  New ─┬─ `on` is an address ──▶ Resolved ─┬─ not a member's ──────────────────────────▶ Peer
+//!       │                                   ▼
+//!       ├─ `on` is a name or ID ────────▶ Named* ─▶ Member, Offer or Here
+//!       │
+//!       ├─ unknown template ──▶ Lookup* ─▶ as below
+//!       ├─ no cluster, or not one of its images ────────────────────────────────────────▶ Here
+//!       ├─ one child, and this node has the whole image ────────────────────────────────▶ Leased
+//!       ▼                                                                                   │ no room
+//!  Shortcut ◀───────────────────────────────────────────────────────────────────────────────┘
+//!       ├─ one child, and the chosen node has the whole image ──────────────────────────▶ Holder
+//!       ▼                                                                                   │ not started
+//!  Placement* ◀─────────────────────────────────────────────────────────────────────────────┘
+//!       └───────────────────────────────────────────────────────────────────────────────▶ Placed
+//! ```
+//!
+//! Stages marked `*` need a linearizable read. The others use the local replica, so `Leased` and `Holder` do not involve the
+//! leader.
+
+#[cfg(test)]
+mod tests;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use api::Caller;
+use api::wire::{Failure, ForkRequest, ForkSource, RemoteSource};
+use control::command::Refusal;
+use control::place::{Plan, Verdict};
+use control::state::{Holder, ImageKey, Life, Node, State};
+use membership::placing::name_of;
+use membership::{ClusterError, Membership, OperationError, labels};
+use node::{NodeAddress, NodeError};
+use types::{NodeId, Tenant};
+
+/// Inputs of a routing decision, besides the request.
+pub(crate) struct Facts<'a> {
+    pub(crate) caller: &'a Caller,
+    /// This node's ID and the cluster's state; `None` on a standalone node.
+    pub(crate) cluster: Option<(NodeId, Arc<State>)>,
+    pub(crate) stage: &'a Stage,
+}
+
+/// Stage that the routing of a fork has reached. A stage carries the node or image already looked up, so that a name is
+/// resolved only once.
+#[derive(Clone, Debug)]
+pub(crate) enum Stage {
+    New,
+    /// The address in the request's `on` field has been resolved to these socket addresses.
+    Resolved(NodeAddress, Vec<SocketAddr>),
+    /// The request's `on` field names this member. `is_retry` is set while the image's holders are still loading the image.
+    Named {
+        node: NodeId,
+        is_retry: bool,
+    },
+    /// The local replica does not know the template, which may just have been built on another node.
+    Lookup,
+    /// The fork cannot use this node's capacity lease. Try sending it directly to a node that has the whole image.
+    Shortcut(ImageKey),
+    /// Split the children among nodes: no single holder was chosen, or the chosen holder started nothing.
+    Placement(ImageKey),
+    /// The cluster's state cannot be read for lack of a quorum, so only images on this node can be forked.
+    NoQuorum,
+}
+
+impl Stage {
+    /// Whether this stage needs a linearizable read instead of the local replica.
+    pub(crate) fn is_linearizable(&self) -> bool {
+        matches!(self, Self::Named { .. } | Self::Lookup | Self::Placement(_))
+    }
+}
+
+/// The next action for a fork, which the `execute` module performs.
+///
+/// The local routes do not keep the state alive: while a reference to it exists, applying a log entry has to copy it.
+pub(crate) enum Route {
+    /// Call [`route`] again with this stage.
+    Next(Stage),
+    /// Resolve this address, then call [`route`] again with the result.
+    Resolve(NodeAddress),
+    /// Start the children on this node.
+    Here,
+    /// Start one child on this node if its capacity lease has room.
+    Leased(ImageKey),
+    /// Send `part` to a node that has the whole image. That node decides by its own lease whether it has room.
+    Holder { image: ImageKey, node: NodeId, part: Box<ForkRequest> },
+    /// Split the children among nodes.
+    Placed(Box<Placement>),
+    /// Fork one of the cluster's images on the named member, which may be this node.
+    Member { image: ImageKey, node: NodeId, state: Arc<State> },
+    /// Let the named member read an image from this node, and fork the image on that member.
+    Offer { node: NodeId, state: Arc<State> },
+    /// Let a trusted node outside the cluster read an image from this node, and fork the image on that node.
+    Peer(NodeAddress),
+}
+
+/// A fork that is split among nodes.
+pub(crate) struct Placement {
+    pub(crate) image: ImageKey,
+    /// Nodes that must open the image first, each with the nodes to read it from.
+    pub(crate) opens: Vec<(NodeId, Vec<NodeId>)>,
+    /// The request for each node. Never empty.
+    pub(crate) parts: Vec<(NodeId, ForkRequest)>,
+    /// The failure to report for children that no node has room for.
+    pub(crate) unplaced: Option<Failure>,
+}
+
+/// Returns the next action for a request whose limits have been checked, or the reason to refuse it.
+pub(crate) fn route(facts: Facts<'_>, request: &ForkRequest) -> Result<Route, OperationError> {
+    let Facts { caller, cluster, stage } = facts;
+    if let (Stage::New, Some(on)) = (stage, &request.on) {
+        return destination(caller, cluster.as_ref().map(|(_, state)| &**state), on, request);
+    }
+    let Some((own, state)) = cluster else { return Ok(Route::Here) };
+    Ok(match stage {
+        Stage::Resolved(address, resolved) => match state.nodes.iter().find(|(_, node)| resolved.contains(&node.facts.address))
+        {
+            Some((node, _)) => Route::Next(Stage::Named { node: *node, is_retry: false }),
+            None => Route::Peer(address.clone()),
+        },
+        &Stage::Named { node, is_retry } => {
+            if !is_retry {
+                check_open(&state, node)?;
+            }
+            match image_of(&state, request, caller) {
+                Some(image) => Route::Member { image, node, state },
+                None if node == own => Route::Here,
+                None => Route::Offer { node, state },
+            }
+        }
+        Stage::New | Stage::Lookup => match image_of(&state, request, caller) {
+            Some(image)
+                if request.count == 1 && request.terms.volumes.is_empty() && is_ready_on(&state, &image, request, own) =>
+            {
+                Route::Leased(image)
+            }
+            Some(image) => Route::Next(Stage::Shortcut(image)),
+            None if matches!((stage, &request.from), (Stage::New, ForkSource::Template(_))) => Route::Next(Stage::Lookup),
+            None => Route::Here,
+        },
+        Stage::Shortcut(image) => match chosen_holder(&state, image, request) {
+            Some(node) => {
+                let part = Box::new(part(&state, None, image, node, request.clone()));
+                Route::Holder { image: image.clone(), node, part }
+            }
+            None => Route::Next(Stage::Placement(image.clone())),
+        },
+        Stage::Placement(image) => Route::Placed(Box::new(place(&state, image, request)?)),
+        Stage::NoQuorum => Route::Here,
+    })
+}
+
+/// Interprets the request's `on` field, which is either the name or ID of a member, or a network address.
+fn destination(caller: &Caller, state: Option<&State>, on: &str, request: &ForkRequest) -> Result<Route, OperationError> {
+    if matches!(request.from, ForkSource::Remote(_)) {
+        return Err(NodeError::RemoteElsewhere.into());
+    }
+    match (on.parse::<NodeAddress>(), state) {
+        (Ok(address), _) => {
+            // An address makes this node connect to an arbitrary host, so the caller needs a permission for it.
+            caller.check_may_name_nodes()?;
+            Ok(if state.is_some() { Route::Resolve(address) } else { Route::Peer(address) })
+        }
+        (Err(_), Some(state)) => Ok(Route::Next(Stage::Named { node: Membership::find(state, on)?, is_retry: false })),
+        (Err(error), None) => Err(NodeError::from(error).into()),
+    }
+}
+
+/// Checks that a node is a member and accepts new machines.
+pub(crate) fn check_open(state: &State, node: NodeId) -> Result<(), ClusterError> {
+    let known = state.nodes.get(&node).ok_or_else(|| ClusterError::UnknownNode(node.to_string()))?;
+    if known.life == Life::Lost {
+        return Err(ClusterError::NodeUnreachable { node, detail: "it has stopped sending heartbeats".to_owned() });
+    }
+    if known.is_open() { Ok(()) } else { Err(Refusal::Closed(node).into()) }
+}
+
+/// Returns the image to fork, if the cluster knows it.
+fn image_of(state: &State, request: &ForkRequest, caller: &Caller) -> Option<ImageKey> {
+    let key = match &request.from {
+        ForkSource::Template(name) => {
+            let name = caller.name(name).ok()?;
+            let digest = Membership::template(state, &name)?;
+            ImageKey { tenant: name.tenant, digest }
+        }
+        ForkSource::Image(given) => {
+            let tenant = request.tenant.as_deref().map(str::parse::<Tenant>).transpose().ok()?;
+            ImageKey { tenant: tenant.unwrap_or_default(), digest: given.parse().ok()? }
+        }
+        ForkSource::Guest(_) | ForkSource::Machine(_) | ForkSource::Remote(_) => return None,
+    };
+    state.images.contains_key(&key).then_some(key)
+}
+
+/// Whether a node accepts new machines, has the features that the request needs, and has the whole image.
+fn is_ready_on(state: &State, image: &ImageKey, request: &ForkRequest, node: NodeId) -> bool {
+    let needed = labels::of_fork(state, request);
+    let is_able = |node: &Node| node.is_open() && needed.keys().all(|label| node.facts.labels.contains_key(label));
+    let holder = state.images.get(image).and_then(|image| image.holders.get(&node));
+    state.nodes.get(&node).is_some_and(is_able) && holder.is_some_and(|holder| holder.is_settled() && holder.is_kept())
+}
+
+/// Returns the node that placement chooses for a single child, if that node has the whole image.
+fn chosen_holder(state: &State, image: &ImageKey, request: &ForkRequest) -> Option<NodeId> {
+    if request.count != 1 {
+        return None;
+    }
+    // A machine that writes to a volume needs a complete copy on its node.
+    if let Some(version) = super::remote::written_versions(state, request).max_by_key(|version| version.data_bytes) {
+        return version.copies.iter().copied().find(|node| is_ready_on(state, image, request, *node));
+    }
+    let [(node, _)] = plan(state, image, request).on[..] else { return None };
+    is_ready_on(state, image, request, node).then_some(node)
+}
+
+fn plan(state: &State, image: &ImageKey, request: &ForkRequest) -> Plan {
+    Membership::place_with_labels(state, image, request.count, request.limit_bytes, &labels::of_fork(state, request))
+}
+
+/// Splits children again, among the nodes other than `failed`, which have started none. `None` unless all of them fit.
+pub(crate) fn place_elsewhere(state: &State, image: &ImageKey, request: &ForkRequest, failed: &[NodeId]) -> Option<Placement> {
+    let mut state = state.clone();
+    state.nodes.iter_mut().filter(|(id, _)| failed.contains(id)).for_each(|(_, node)| node.is_cordoned = true);
+    place(&state, image, request).ok().filter(|placement| placement.unplaced.is_none())
+}
+
+fn place(state: &State, image: &ImageKey, request: &ForkRequest) -> Result<Placement, ClusterError> {
+    let plan = plan(state, image, request);
+    if plan.on.is_empty() {
+        return Err(no_place(state, &plan, request.count));
+    }
+    let parts = plan.on.iter().map(|&(node, count)| {
+        let sources = plan.opens.iter().find(|(id, _)| *id == node).map(|(_, sources)| sources.as_slice());
+        (node, part(state, sources, image, node, ForkRequest { count, ..request.clone() }))
+    });
+    let parts = parts.collect();
+    let unplaced = (plan.left > 0)
+        .then(|| OperationError::from(no_place(state, &plan, request.count)).of(format!("{} nowhere", plan.left)));
+    Ok(Placement { image: image.clone(), opens: plan.opens, parts, unplaced })
+}
+
+/// Builds the request for one node's part of a fork. `sources` is given if the node is only now told to open the image, and
+/// lists the nodes to read it from.
+pub(crate) fn part(
+    state: &State,
+    sources: Option<&[NodeId]>,
+    image: &ImageKey,
+    node: NodeId,
+    request: ForkRequest,
+) -> ForkRequest {
+    let holder = state.images.get(image).and_then(|image| image.holders.get(&node));
+    let digest = image.digest.to_string();
+    let from = if holder.is_some_and(Holder::is_settled) {
+        ForkSource::Image(digest)
+    } else {
+        let sources = sources.or_else(|| holder.map(|holder| holder.sources.as_slice())).unwrap_or_default();
+        let addresses = sources.iter().filter_map(|source| Some(state.nodes.get(source)?.facts.address.to_string()));
+        ForkSource::Remote(RemoteSource { image: digest, holders: addresses.collect() })
+    };
+    ForkRequest { from, tenant: Some(image.tenant.to_string()), on: None, ..request }
+}
+
+/// Explains why a plan leaves children unplaced.
+fn no_place(state: &State, plan: &Plan, count: u64) -> ClusterError {
+    let is_lost = |verdict: &Verdict| matches!(verdict, Verdict::NoSource | Verdict::Closed { .. });
+    if plan.verdicts.values().any(|verdict| matches!(verdict, Verdict::NoSource)) && plan.verdicts.values().all(is_lost) {
+        return ClusterError::ImageLost;
+    }
+    let mut verdicts: Vec<_> = plan.verdicts.iter().collect();
+    // List the nodes that take no child first. The other nodes have already taken as many children as fit.
+    verdicts.sort_by_key(|(_, verdict)| matches!(verdict, Verdict::Takes { .. }));
+    let reason = |(id, verdict): (&NodeId, &Verdict)| match verdict {
+        Verdict::Takes { count, .. } => format!("{} has room for {count}", name_of(state, *id)),
+        other => format!("{} {other}", name_of(state, *id)),
+    };
+    let why: Vec<String> = verdicts.into_iter().take(3).map(reason).collect();
+    let why = if why.is_empty() { "no node can get the image".to_owned() } else { why.join("; ") };
+    ClusterError::NoPlace { count, left: plan.left, why }
+}

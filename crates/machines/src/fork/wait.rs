@@ -1,0 +1,76 @@
+//! Repeats a fork while a quota is reached or the cluster is full, if its request has `wait_ms`.
+
+use std::time::Duration;
+
+use api::wire::{ForkAnswer, ForkRequest, ForkSource};
+use api::{Caller, ErrorCode};
+use membership::operation_error::is_out_of_capacity;
+use membership::{ClusterError, OperationError};
+use node::view::us;
+use tokio::time::Instant;
+use types::Tenant;
+
+use super::Forks;
+
+const WAIT_MAX: Duration = Duration::from_secs(3600);
+const FIRST_DELAY: Duration = Duration::from_millis(50);
+const DELAY_MAX: Duration = Duration::from_secs(1);
+
+/// Returns whether the client has disconnected.
+pub type Gone<'a> = &'a (dyn Fn() -> bool + Send + Sync);
+
+impl Forks {
+    pub(crate) async fn execute_when_there_is_room(
+        &self,
+        caller: &Caller,
+        tenant: &Tenant,
+        mut request: ForkRequest,
+        gone: Gone<'_>,
+    ) -> Result<ForkAnswer, OperationError> {
+        // Other nodes do not wait, and older ones do not know the field.
+        let (wait, began) = (Duration::from_millis(request.wait_ms.take().unwrap_or(0)), Instant::now());
+        if wait > WAIT_MAX {
+            return Err(OperationError::Invalid("a fork waits for at most an hour".to_owned()));
+        }
+        // The children of a branch all come from one instant.
+        let is_repeatable = !matches!(request.from, ForkSource::Machine(_) | ForkSource::Guest(_));
+        let (mut whole, mut delay) = (None::<ForkAnswer>, FIRST_DELAY);
+        loop {
+            let attempt = async {
+                self.quotas.check_machine_quota(tenant, request.count).await?;
+                self.execute(caller, &request).await
+            };
+            let (outcome, lacks_room) = match attempt.await {
+                Ok(mut answer) => {
+                    request.count = request.count.saturating_sub(answer.children.len() as u64);
+                    let lacks_room =
+                        !answer.failures.is_empty() && answer.failures.iter().all(|failure| is_lack_of_room(&failure.code));
+                    if let Some(earlier) = whole.take() {
+                        answer.children.splice(..0, earlier.children);
+                        answer.wall_us = us(began.elapsed());
+                    }
+                    (Ok(answer), lacks_room && is_repeatable && request.count > 0)
+                }
+                Err(error) => {
+                    let lacks_room =
+                        is_lack_of_room(error.code()) && !matches!(error, OperationError::Cluster(ClusterError::ImageLost));
+                    let failures = vec![error.of(format!("{} more", request.count))];
+                    (whole.take().map(|earlier| ForkAnswer { failures, ..earlier }).ok_or(error), lacks_room)
+                }
+            };
+            let left = wait.saturating_sub(began.elapsed());
+            if !lacks_room || left.is_zero() {
+                return outcome;
+            }
+            tokio::time::sleep(delay.min(left)).await;
+            if gone() {
+                return outcome;
+            }
+            (whole, delay) = (outcome.ok(), (delay * 2).min(DELAY_MAX));
+        }
+    }
+}
+
+fn is_lack_of_room(code: &str) -> bool {
+    is_out_of_capacity(code) || code == ErrorCode::QuotaExceeded.as_str()
+}

@@ -1,0 +1,159 @@
+//! Requests to other nodes about the history of machines, and its steps in the Raft log.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::Caller;
+use api::wire::{ForkRequest, RemoteSource};
+use consensus::ConsensusError;
+use control::State;
+use control::command::Command;
+use control::state::HistoryStep;
+use control::state::format::WITH_HISTORIES;
+use membership::peers::Message;
+use membership::placing::name_of;
+use membership::{ClusterError, LocalNode, OperationError};
+use node::settings::Record;
+use serde::{Deserialize, Serialize};
+use types::{MachineId, NodeId, Tenant};
+use uuid::Uuid;
+
+use crate::POLL_INTERVAL;
+use crate::locator::Locator;
+
+const FEATURE: &str = "the history of machines";
+/// Number of attempts to commit a step that a client waits for.
+const COMMIT_ATTEMPTS: u32 = 3;
+
+/// A request from one node to another. The response is an optional [`Record`].
+#[derive(Debug, Serialize, Deserialize)]
+pub enum HistoryRequest {
+    /// Describe the machine with this ID or ID suffix, with its history.
+    Describe(String, Option<Tenant>),
+    /// Fork a machine for inspection from the state at a branch, if the receiver has that.
+    Inspect(Tenant, Uuid),
+    /// Fork a machine for inspection from a machine of the receiver.
+    InspectMachine(MachineId),
+    /// Add an event to a machine's history, and the effects of another machine.
+    AddEvent(api::wire::Event, Vec<api::wire::Effect>),
+    /// Move a machine of the receiver to this node.
+    Move(MachineId, NodeId),
+    /// Take a machine that the sender has stopped, and run it.
+    Receive(Box<Arrival>),
+    /// Describe a machine, with an event for its present state at the end of the history. The machine does not keep the event.
+    Mark(MachineId),
+    /// Like `AddEvent`, for a merge that moves the common ancestor.
+    AddMerge(api::wire::Event, Vec<api::wire::Effect>, Box<node::history::Merged>),
+    /// Save a machine for inspection as this state of a merge, which counts towards the limit of this pair of machines.
+    SaveMergeState(MachineId, Uuid, MachineId),
+    /// Run a machine that is gone on the receiver, from this checkpoint.
+    Restore(MachineId, Uuid),
+}
+
+impl Message for HistoryRequest {
+    const PATH: &'static str = "/v1/between/history";
+    type Response = Option<Record>;
+}
+
+/// A machine that moves to the receiving node.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Arrival {
+    pub(crate) handover: Uuid,
+    pub(crate) record: Record,
+    pub(crate) source: RemoteSource,
+    pub(crate) lifetime: Option<Duration>,
+    /// Bytes of its RAM that hold data.
+    #[serde(default)]
+    pub(crate) ram_bytes: u64,
+}
+
+/// Returns a request for a child whose files are to be read. It ends by itself if its node is not told to kill it.
+pub(crate) fn inspection(from: api::wire::ForkSource, tenant: &Tenant) -> ForkRequest {
+    let mut request = ForkRequest::of(from);
+    (request.tenant, request.purpose) = (Some(tenant.to_string()), Some(api::wire::ForkPurpose::Inspection));
+    request.terms.labels.insert("farfork.diff".to_owned(), String::new());
+    request.terms.lifetime_ms = u64::try_from((COMPARE_TIMEOUT + Duration::from_secs(60)).as_millis()).ok();
+    request
+}
+
+/// Timeout for a diff or merge.
+pub(crate) const COMPARE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+
+/// Access to machines' histories, on other nodes and in the Raft log.
+pub struct Histories {
+    local: Arc<LocalNode>,
+    locator: Arc<Locator>,
+}
+
+impl Histories {
+    /// Creates the service.
+    #[must_use]
+    pub fn new(local: &Arc<LocalNode>, locator: &Arc<Locator>) -> Arc<Self> {
+        Arc::new(Self { local: local.clone(), locator: locator.clone() })
+    }
+
+    /// Returns the cluster's state, if all nodes can read steps of histories.
+    pub(crate) async fn state_with_histories(&self) -> Result<Arc<State>, ClusterError> {
+        let state = self.local.member()?.read().await?;
+        match state.node_older_than(WITH_HISTORIES) {
+            Some(node) => Err(ClusterError::OlderNode(name_of(&state, node), FEATURE)),
+            None => Ok(state),
+        }
+    }
+
+    /// Commits a step. Retries a few times if there is no response, after which the step may still have been committed.
+    pub(crate) async fn commit_history(&self, step: HistoryStep) -> Result<(), ClusterError> {
+        let (member, mut attempts) = (self.local.member()?, 1);
+        loop {
+            match member.propose_with(None, Command::History { node: member.node(), step: step.clone() }).await {
+                Err(ClusterError::Consensus(ConsensusError::Unknown { .. })) if attempts < COMMIT_ATTEMPTS => attempts += 1,
+                Err(ClusterError::Consensus(error)) if attempts > 1 => {
+                    return Err(ClusterError::NoAnswer { node: member.node(), detail: error.to_string() });
+                }
+                result => return result.map(drop),
+            }
+        }
+    }
+
+    /// Retries a step until the cluster has applied or refused it.
+    pub(crate) async fn commit_history_definitely(&self, step: HistoryStep) -> Result<(), ClusterError> {
+        loop {
+            match self.commit_history(step.clone()).await {
+                Err(ClusterError::Consensus(_) | ClusterError::NoAnswer { .. }) => tokio::time::sleep(POLL_INTERVAL).await,
+                result => return result,
+            }
+        }
+    }
+
+    /// Sends a request to another node. Gives up as soon as the cluster no longer considers that node up.
+    pub(crate) async fn send_history_request(
+        &self,
+        node: NodeId,
+        request: &HistoryRequest,
+    ) -> Result<Option<Record>, OperationError> {
+        let member = self.local.member()?;
+        match member.call_while_up(node, request).await {
+            Err(error) if error.is_unknown_route() => {
+                Err(ClusterError::OlderNode(name_of(&member.consensus.stale(), node), FEATURE).into())
+            }
+            response => Ok(response?),
+        }
+    }
+
+    /// Finds a caller's running or ended machine on any node. Returns its record, with its history, and the node.
+    pub(crate) async fn find_with_history(&self, caller: &Caller, given: &str) -> Result<(Record, NodeId), OperationError> {
+        let (given, tenant) = (given.to_owned(), caller.tenant().cloned());
+        let Some(node) = self.locator.node_of_machine(caller, &given, false).await? else {
+            let reading =
+                self.local.host().run_read_only(move |service| service.machines().full_record(&given, tenant.as_ref()));
+            return Ok((reading.await?, self.local.id()));
+        };
+        let record = self.send_history_request(node, &HistoryRequest::Describe(given.clone(), tenant)).await?;
+        Ok((record.ok_or(node::NodeError::UnknownMachine { id: given })?, node))
+    }
+}
+
+/// Returns the history in a record. Older versions paused machines without one.
+pub(crate) fn history_in(record: &Record) -> api::wire::History {
+    record.history.clone().unwrap_or_else(|| node::history::of_fork(record.id, None))
+}

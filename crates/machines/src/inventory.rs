@@ -1,0 +1,315 @@
+//! Lists, describes and kills machines, and changes their lifetimes and network rules.
+
+use std::collections::HashMap;
+use std::os::unix::net::UnixStream;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::Caller;
+use api::wire::{Egress, Failure, KillAnswer, KillRequest, Listed, Machine, MachineAnswer, MachinesAnswer, State};
+use futures_util::StreamExt;
+use membership::peers::{self, CallError};
+use membership::{LocalNode, Membership, OperationError};
+use node::registry;
+use node::service::{Service, check_count};
+use node::settings::lifetime;
+use node::view::{failure, machine, machine_answer};
+use tenants::secrets::SecretStore;
+use types::{ImageId, MachineId, NodeId};
+
+use crate::checkpoints::Checkpoints;
+use crate::locator::{Location, Locator};
+use crate::pause::Pauses;
+
+/// Timeout for other nodes to list their machines.
+const LIST_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum number of concurrent lookups of which other node has a machine.
+const LOCATE_CONCURRENCY: usize = 16;
+/// Timeout for other nodes to kill machines.
+const KILL_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Operations on existing machines.
+pub struct Machines {
+    local: Arc<LocalNode>,
+    secrets: Arc<SecretStore>,
+    locator: Arc<Locator>,
+    checkpoints: Arc<Checkpoints>,
+    pauses: Arc<Pauses>,
+}
+
+impl Machines {
+    /// Creates the service.
+    #[must_use]
+    pub fn new(
+        local: &Arc<LocalNode>,
+        secrets: &Arc<SecretStore>,
+        locator: &Arc<Locator>,
+        checkpoints: &Arc<Checkpoints>,
+        pauses: &Arc<Pauses>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            local: local.clone(),
+            secrets: secrets.clone(),
+            locator: locator.clone(),
+            checkpoints: checkpoints.clone(),
+            pauses: pauses.clone(),
+        })
+    }
+
+    /// Lists the machines of all nodes, oldest first. For a forwarded request, lists only this node's.
+    ///
+    /// # Errors
+    /// Fails only if this node cannot list its machines. Other nodes that do not respond are named in the response.
+    pub async fn machines(&self, caller: &Caller, is_forwarded: bool, state: Listed) -> Result<MachinesAnswer, OperationError> {
+        let wanted = move |machine: &Machine| match state {
+            Listed::All => true,
+            Listed::Running => machine.state == State::Running,
+            Listed::Ended => machine.state == State::Ended,
+        };
+        let owner = caller.clone();
+        let list = move |service: &Service| {
+            // Look up each image's resident percentage only once, since thousands of machines may share one image.
+            let mut percents: HashMap<ImageId, Option<u8>> = HashMap::new();
+            let mut percent =
+                |image| *percents.entry(image).or_insert_with(|| Some(service.images().residency(image)?.settled_percent()));
+            let listed = service.machines().all();
+            let visible = listed.iter().filter(|facts| owner.sees(&facts.tenant));
+            let digests = service.images().digests();
+            let digest = |facts: &registry::Machine| digests.get(&facts.image).copied();
+            let listed = visible.map(|facts| machine(facts, digest(facts), &mut percent)).filter(wanted);
+            Ok(listed.collect())
+        };
+        let here: Vec<Machine> = self.local.host().run_read_only(list).await?;
+        let Some(member) = self.local.member().ok().filter(|_| !is_forwarded) else {
+            return Ok(MachinesAnswer { machines: here, unheard: Vec::new() });
+        };
+        let of = |node: NodeId, machines: Vec<Machine>| {
+            machines.into_iter().map(move |machine| Machine { node: Some(node), ..machine })
+        };
+        let mut machines: Vec<Machine> = of(member.node(), here).collect();
+        let mut unheard = Vec::new();
+        for (node, response) in member.call_others(&peers::machines(state).by(caller), LIST_TIMEOUT).await {
+            match response {
+                Ok(response) => machines.extend(of(node, response.machines)),
+                Err(_) => unheard.push(node),
+            }
+        }
+        machines.sort_by_key(|machine| machine.id);
+        Ok(MachinesAnswer { machines, unheard })
+    }
+
+    /// Kills machines, on whichever nodes they are. For a forwarded request, kills only those on this node.
+    ///
+    /// # Errors
+    /// Fails if no machine could be killed.
+    pub async fn kill(&self, caller: &Caller, is_forwarded: bool, request: KillRequest) -> Result<KillAnswer, OperationError> {
+        match self.local.member().ok().filter(|_| !is_forwarded) {
+            Some(member) => self.kill_everywhere(member, caller, request).await,
+            None => self.kill_here(caller, request).await,
+        }
+    }
+
+    async fn kill_everywhere(
+        &self,
+        member: &Membership,
+        caller: &Caller,
+        request: KillRequest,
+    ) -> Result<KillAnswer, OperationError> {
+        if request.all {
+            let call = peers::kill(&request).by(caller);
+            let mut answer = self.kill_here(caller, request).await?;
+            for (node, response) in member.call_others(&call, KILL_TIMEOUT).await {
+                match response {
+                    Ok(there) => extend(&mut answer, there),
+                    // The node's machines may still be running.
+                    Err(error) => answer.failures.push(failure_of(error, format!("machines of node {node}"))),
+                }
+            }
+            return Ok(answer);
+        }
+        check_count(request.ids.len() as u64)?;
+        let (ids, tenant) = (request.ids.clone(), caller.tenant().cloned());
+        let is_remote = move |service: &Service, id: &String| service.machines().id_of(id, tenant.as_ref()).is_err();
+        let (away, here): (Vec<String>, Vec<String>) =
+            self.local.host().run_read_only(move |service| Ok(ids.into_iter().partition(|id| is_remote(service, id)))).await?;
+        let located = futures_util::stream::iter(away).map(async |id| {
+            self.locator.wait_for_move(&id).await;
+            let killing = async {
+                match self.locator.locate_or_paused(member, caller, &id).await.map_err(|error| error.of(id.clone()))? {
+                    Location::Node(node) => {
+                        let call = peers::kill(&KillRequest { ids: vec![id.clone()], all: false }).by(caller);
+                        member.call(node, &call, KILL_TIMEOUT).await.map(Some).map_err(|error| failure_of(error, id.clone()))
+                    }
+                    Location::Paused(_) => {
+                        let killed = self.pauses.kill_paused(caller, &id).await.map_err(|error| error.of(id.clone()))?;
+                        Ok(killed.map(|id| KillAnswer { killed: vec![id], failures: Vec::new() }))
+                    }
+                    Location::Nowhere => Ok(None),
+                }
+            };
+            let outcome: Result<Option<KillAnswer>, Failure> = killing.await;
+            (id, outcome)
+        });
+        let outcomes: Vec<_> = located.buffer_unordered(LOCATE_CONCURRENCY).collect().await;
+        let mut answer = KillAnswer { killed: Vec::new(), failures: Vec::new() };
+        // Machines that no node has are passed to this node, which reports them as not found.
+        let mut rest = here;
+        for (id, outcome) in outcomes {
+            match outcome {
+                Ok(Some(there)) => extend(&mut answer, there),
+                Ok(None) => rest.push(id),
+                Err(failure) => answer.failures.push(failure),
+            }
+        }
+        if !rest.is_empty() {
+            match self.kill_here(caller, KillRequest { ids: rest, all: false }).await {
+                Ok(here) => extend(&mut answer, here),
+                Err(error) if answer.killed.is_empty() && answer.failures.is_empty() => return Err(error),
+                Err(error) => answer.failures.push(error.of("the others".to_owned())),
+            }
+        }
+        match answer.failures.first() {
+            Some(first) if answer.killed.is_empty() => Err(OperationError::Elsewhere(Box::new(first.clone()))),
+            _ => Ok(answer),
+        }
+    }
+
+    async fn kill_here(&self, caller: &Caller, request: KillRequest) -> Result<KillAnswer, OperationError> {
+        let tenant = caller.tenant().cloned();
+        let (killed, failures) = self
+            .local
+            .host()
+            .run_mutating(move |service| service.machines().kill(&request.ids, request.all, tenant.as_ref()))
+            .await?;
+        let failures = failures.into_iter().map(|(id, error)| failure(id, &error)).collect();
+        Ok(KillAnswer { killed, failures })
+    }
+
+    /// Describes a machine, with its resource usage and console output.
+    ///
+    /// # Errors
+    /// [`OperationError`] if the caller has no such machine on this node.
+    pub async fn show_machine(&self, caller: &Caller, given: String) -> Result<MachineAnswer, OperationError> {
+        let id = self.locator.machine_of(caller, given).await?;
+        Ok(self
+            .local
+            .host()
+            .run_read_only(move |service| Ok(machine_answer(service, service.machines().machine(&id)?)))
+            .await?)
+    }
+
+    /// Moves a running machine's private memory to the disk, and describes the machine.
+    ///
+    /// # Errors
+    /// [`OperationError`] if the caller has no such running machine on this node, or the disk is full or fails.
+    pub async fn page_out(&self, caller: &Caller, given: String) -> Result<MachineAnswer, OperationError> {
+        let id = self.locator.machine_of(caller, given).await?;
+        let page_out = move |service: &Service| {
+            service.machines().page_out_now(&id)?;
+            Ok(machine_answer(service, service.machines().machine(&id)?))
+        };
+        Ok(self.local.host().run_mutating(page_out).await?)
+    }
+
+    /// Sets the remaining lifetime of a running machine (`None`: unlimited), and describes the machine.
+    ///
+    /// # Errors
+    /// [`OperationError`] if the lifetime is out of range, or the caller has no such running machine on this node.
+    pub async fn set_lifetime(
+        &self,
+        caller: &Caller,
+        given: String,
+        lifetime_ms: Option<u64>,
+    ) -> Result<MachineAnswer, OperationError> {
+        let lifetime = lifetime(lifetime_ms)?;
+        let id = self.locator.machine_of(caller, given).await?;
+        let set = move |service: &Service| {
+            let id = service.machines().set_lifetime(&id, lifetime)?;
+            Ok(machine_answer(service, service.machines().machine(&id.to_string())?))
+        };
+        Ok(self.local.host().run_mutating(set).await?)
+    }
+
+    /// Sets the remaining lifetime of a running machine at once, without waiting in the node's call queue.
+    ///
+    /// # Errors
+    /// [`OperationError`] if the lifetime is out of range, or the machine does not run on this node.
+    pub fn renew_lifetime(&self, id: MachineId, lifetime_ms: u64) -> Result<(), OperationError> {
+        self.local.service().machines().set_lifetime(&id.to_string(), lifetime(Some(lifetime_ms))?)?;
+        Ok(())
+    }
+
+    /// Replaces the rules for a running machine's outgoing traffic.
+    ///
+    /// # Errors
+    /// [`OperationError`] if the rules are invalid, or the machine does not run on this node. If the machine has checkpoints, also
+    /// without a quorum; the rules then apply, but a rollback after the machine's loss would not have them.
+    pub async fn set_egress(&self, id: MachineId, egress: Egress) -> Result<(), OperationError> {
+        let machine = self.local.service().machines().known(id);
+        self.secrets.prepare_headers(&machine.map(|machine| machine.tenant).unwrap_or_default(), Some(&egress)).await?;
+        // The guest can delay this, so it may occupy only one place in the node's queue.
+        let _guard = self.local.lock_machine(id).await;
+        self.local.host().run_mutating(move |service| service.machines().set_egress(id, egress)).await?;
+        self.checkpoints.update_saved_egress(id).await
+    }
+
+    /// Returns the CPU time that a machine has used; zero if it no longer runs.
+    ///
+    /// # Errors
+    /// [`OperationError`] if this node has no such machine.
+    pub async fn cpu_time(&self, id: MachineId) -> Result<Duration, OperationError> {
+        let machine = self.local.host().run_read_only(move |service| service.machines().machine(&id.to_string())).await?;
+        Ok(machine.usage.unwrap_or_default().cpu)
+    }
+
+    /// Returns whether a machine runs on this node.
+    #[must_use]
+    pub fn is_running_locally(&self, id: MachineId) -> bool {
+        self.local.service().machines().known(id).is_some_and(|machine| machine.is_live())
+    }
+
+    /// Opens a stream to the agent of a Linux guest. `id` is a result of [`Self::machine_of`].
+    ///
+    /// # Errors
+    /// [`OperationError`] if the machine does not run on this node, or is not ready yet.
+    pub async fn connect_to_agent(&self, id: String) -> Result<UnixStream, OperationError> {
+        Ok(self.local.host().run_mutating(move |service| service.machines().connect(&id)).await?)
+    }
+
+    /// Kills a machine that runs on this node or is paused.
+    ///
+    /// # Errors
+    /// [`OperationError`] if the caller has no such machine, or it has already ended.
+    pub async fn kill_local_or_paused(&self, caller: &Caller, given: String) -> Result<KillAnswer, OperationError> {
+        let is_local = self.local.service().machines().id_of(&given, caller.tenant()).is_ok();
+        if !is_local && let Some(killed) = self.pauses.kill_paused(caller, &given).await? {
+            return Ok(KillAnswer { killed: vec![killed], failures: Vec::new() });
+        }
+        self.kill(caller, true, KillRequest { ids: vec![given], all: false }).await
+    }
+
+    /// Runs commands in a probe guest, for benchmarks.
+    ///
+    /// # Errors
+    /// [`OperationError`] if this node runs no such probe guest, or a command fails.
+    #[cfg(feature = "bench")]
+    pub async fn probe(
+        &self,
+        id: String,
+        commands: Vec<vm::probe::Command>,
+    ) -> Result<Vec<node::engine::Probed>, OperationError> {
+        Ok(self.local.host().run_mutating(move |service| service.machines().probe(&id, &commands)).await?)
+    }
+}
+
+fn extend(answer: &mut KillAnswer, more: KillAnswer) {
+    answer.killed.extend(more.killed);
+    answer.failures.extend(more.failures);
+}
+
+fn failure_of(error: CallError, id: String) -> Failure {
+    match error {
+        CallError::Remote { error, .. } => error.of(id),
+        CallError::Cluster(error) => OperationError::from(error).of(id),
+    }
+}

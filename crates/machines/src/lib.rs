@@ -1,0 +1,24 @@
+//! Operations on machines, on whichever node they are: forks, pauses, moves, checkpoints, merges and programs. It knows neither
+//! builds nor jobs.
+#![forbid(unsafe_code)]
+
+pub mod checkpoints;
+pub mod claims;
+mod error;
+pub mod fork;
+pub mod guest;
+pub mod history;
+pub mod inventory;
+pub mod locator;
+pub mod merges;
+pub mod moves;
+pub mod pause;
+pub mod programs;
+pub mod requests;
+pub mod rollbacks;
+pub mod shutdown;
+
+use std::time::Duration;
+
+/// Interval at which the cluster's state is checked during a wait.
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);

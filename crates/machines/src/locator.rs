@@ -1,0 +1,391 @@
+//! Finds the node of a machine, running or paused, and connects to its agent.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use api::Caller;
+use api::client::AGENT_PROTOCOL;
+use control::command::Refusal;
+use control::state::{Handover, HandoverStage};
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use hyper::{Request, StatusCode, header};
+use hyper_util::rt::TokioIo;
+use membership::forward::{Lane, whole};
+use membership::peers::{Call, MachineRequest, TRANSFER_TIMEOUT};
+use membership::{ClusterError, LocalNode, Membership, OperationError};
+use node::peers::Stream;
+use node::registry::Machine;
+use node::settings::Record;
+use node::{NodeError, ShortId};
+use parking_lot::Mutex;
+use storage::paused::record_of;
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+use types::{MachineId, NodeId, Tenant};
+
+/// Timeout for a node to describe or list its machines.
+const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Polling interval for a machine that is being paused or resumed.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Maximum number of cached machine locations.
+const LOCATIONS_MAX: usize = 100_000;
+
+/// Maximum number of lookups in progress on each other node, and of connections being opened to agents on this node. In a burst
+/// of clients the others wait their turn, instead of timing out or overflowing the node's queue.
+const CONCURRENT_REQUESTS_MAX: usize = 32;
+
+/// The lookups on one other node.
+struct Lookups {
+    permits: Semaphore,
+    responses: AtomicU64,
+}
+
+impl Lookups {
+    fn new() -> Arc<Self> {
+        Arc::new(Self { permits: Semaphore::new(CONCURRENT_REQUESTS_MAX), responses: AtomicU64::new(0) })
+    }
+
+    /// Runs a lookup when its turn comes. If the node responds neither to it nor to another meanwhile, the waiting lookups
+    /// fail too, instead of timing out one after another.
+    async fn run<T>(&self, node: NodeId, lookup: impl Future<Output = Result<T, OperationError>>) -> Result<T, OperationError> {
+        let skipped = |_| ClusterError::NoAnswer { node, detail: "an earlier request got no response".to_owned() };
+        let _permit = self.permits.acquire().await.map_err(skipped)?;
+        let responses_before = self.responses.load(Ordering::Relaxed);
+        let result = lookup.await;
+        if matches!(result, Ok(_) | Err(OperationError::Elsewhere(_))) {
+            self.responses.fetch_add(1, Ordering::Relaxed);
+        } else if self.responses.load(Ordering::Relaxed) == responses_before {
+            self.permits.close();
+        }
+        result
+    }
+}
+
+/// A machine that was found, and the node that runs it.
+#[derive(Clone, Debug)]
+pub struct Found {
+    /// The machine.
+    pub record: Record,
+    /// The node on which it runs; `None` if it is paused.
+    pub node: Option<NodeId>,
+}
+
+/// Time after which a handover no longer concerns the search for its machine, and the longest that a request waits for one.
+const MOVE_TIMEOUT: Duration = Duration::from_secs(60);
+const MOVE_WAIT_TIMEOUT: Duration = Duration::from_secs(4);
+const MOVE_POLL_INTERVAL: Duration = Duration::from_millis(2);
+const SEARCH_RETRIES: u32 = 3;
+
+/// Location of a machine that is not on this node.
+#[derive(Clone, Copy)]
+pub(crate) enum Location {
+    Node(NodeId),
+    Paused(MachineId),
+    Nowhere,
+}
+
+/// Finds machines.
+pub struct Locator {
+    local: Arc<LocalNode>,
+    /// The node on which each remote machine was last seen.
+    last_seen: Mutex<HashMap<MachineId, NodeId>>,
+    lookups: Mutex<HashMap<NodeId, Arc<Lookups>>>,
+    connects: Semaphore,
+}
+
+impl Locator {
+    /// Creates the service.
+    #[must_use]
+    pub fn new(local: &Arc<LocalNode>) -> Arc<Self> {
+        Arc::new(Self {
+            local: local.clone(),
+            last_seen: Mutex::default(),
+            lookups: Mutex::default(),
+            connects: Semaphore::new(CONCURRENT_REQUESTS_MAX),
+        })
+    }
+
+    /// Finds a machine of any tenant, waiting for a pause or resume in progress. `hint` is the node to try first.
+    ///
+    /// # Errors
+    /// Fails if the machine may be on a node that does not respond, or without a quorum.
+    pub async fn find(&self, id: MachineId, hint: Option<NodeId>) -> Result<Option<Found>, OperationError> {
+        let (member, began) = (self.local.member()?, Instant::now());
+        let (mut is_paused, mut was_missed) = (false, false);
+        loop {
+            let taken = |node| ClusterError::from(Refusal::Taken { machine: id, node });
+            let lock =
+                tokio::time::timeout(TRANSFER_TIMEOUT, self.local.lock_machine(id)).await.map_err(|_| taken(member.node()))?;
+            if let Some(machine) = self.local.service().machines().known(id) {
+                return Ok(runs(&machine).then(|| Found { record: machine.record(), node: Some(member.node()) }));
+            }
+            drop(lock);
+            // If the machine is paused, do not search other nodes, so that unresponsive nodes do not block access to it.
+            let is_searched = !is_paused && !member.consensus.stale().paused.contains_key(&id);
+            let elsewhere = if is_searched { self.find_elsewhere(id, hint).await } else { Ok(None) };
+            if let Ok(Some(found)) = elsewhere {
+                return Ok(Some(found));
+            }
+            let state = member.read().await?;
+            is_paused = state.paused.contains_key(&id);
+            match state.paused.get(&id).map(|paused| (paused, state.taker(paused))) {
+                Some((paused, None)) => return Ok(Some(Found { record: record_of(paused)?, node: None })),
+                Some((_, Some(node))) if began.elapsed() > TRANSFER_TIMEOUT => {
+                    return Err(taken(node).into());
+                }
+                Some(_) => tokio::time::sleep(POLL_INTERVAL).await,
+                None if is_searched && (was_missed || elsewhere.is_err()) => return elsewhere,
+                // Search once more: the machine may have been resumed after the other nodes were searched and before the state
+                // was read.
+                None => was_missed = is_searched,
+            }
+        }
+    }
+
+    async fn find_elsewhere(&self, id: MachineId, hint: Option<NodeId>) -> Result<Option<Found>, OperationError> {
+        let places = || self.last_seen.lock();
+        let last = hint.or_else(|| places().get(&id).copied());
+        let (likely, others): (Vec<_>, Vec<_>) =
+            self.local.member()?.others().into_iter().partition(|node| Some(*node) == last);
+        let mut last_error = None;
+        for nodes in [likely, others] {
+            let ask = |node| async move { (node, self.describe_on(node, id).await) };
+            let mut answers: FuturesUnordered<_> = nodes.into_iter().map(ask).collect();
+            while let Some((node, answer)) = answers.next().await {
+                let Some(record) = answer.map_err(|error| last_error = Some(error)).unwrap_or_default().pop() else { continue };
+                let mut places = places();
+                if places.len() >= LOCATIONS_MAX {
+                    places.clear();
+                }
+                places.insert(id, node);
+                return Ok(Some(Found { record, node: Some(node) }));
+            }
+        }
+        last_error.map_or(Ok(None), Err)
+    }
+
+    /// Asks another node for a machine.
+    async fn describe_on(&self, node: NodeId, id: MachineId) -> Result<Vec<Record>, OperationError> {
+        let lookups = {
+            let mut all = self.lookups.lock();
+            all.retain(|_, lookups| !lookups.permits.is_closed());
+            Arc::clone(all.entry(node).or_insert_with(Lookups::new))
+        };
+        lookups.run(node, self.request_other(node, MachineRequest::Describe(id), DESCRIBE_TIMEOUT)).await
+    }
+
+    /// Lists running and paused machines, except tasks of jobs: of one tenant, or of all.
+    ///
+    /// # Errors
+    /// Fails without a quorum, or if a node that is not lost does not respond.
+    pub async fn find_all(&self, tenant: Option<&Tenant>) -> Result<Vec<Found>, OperationError> {
+        let member = self.local.member()?;
+        let nodes = member.others().into_iter();
+        let ask = |node| async move {
+            (node, self.request_other(node, MachineRequest::List(tenant.cloned()), DESCRIBE_TIMEOUT).await)
+        };
+        let (answers, state) = tokio::join!(futures_util::future::join_all(nodes.map(ask)), member.read());
+        let mut all = HashMap::new();
+        for (id, paused) in state?.paused.iter().filter(|(_, of)| tenant.is_none_or(|tenant| of.image.tenant == *tenant)) {
+            all.insert(*id, Found { record: record_of(paused)?, node: None });
+        }
+        for (node, records) in answers {
+            all.extend(records?.into_iter().map(|record| (record.id, Found { record, node: Some(node) })));
+        }
+        all.extend(self.find_here(tenant)?.into_iter().map(|found| (found.record.id, found)));
+        Ok(all.into_values().collect())
+    }
+
+    /// Like [`Self::find_all`], but lists only the machines that run on this node.
+    ///
+    /// # Errors
+    /// Fails if this node is not in a cluster.
+    pub fn find_here(&self, tenant: Option<&Tenant>) -> Result<Vec<Found>, OperationError> {
+        let (node, all) = (Some(self.local.member()?.node()), self.local.service().machines().all());
+        let wanted = all.iter().filter(|machine| runs(machine) && tenant.is_none_or(|own| machine.tenant == *own));
+        Ok(wanted.map(|machine| Found { record: machine.record(), node }).collect())
+    }
+
+    /// Opens a stream to the agent of a machine on the given node.
+    ///
+    /// # Errors
+    /// Fails if the node does not respond, or if the machine is not running there.
+    pub async fn agent(&self, node: NodeId, id: MachineId) -> Result<Box<dyn Stream>, OperationError> {
+        let disconnected = |detail: String| ClusterError::NoAnswer { node, detail };
+        if node == self.local.id() {
+            let _turn = self.connects.acquire().await;
+            let stream = self.local.host().run_read_only(move |service| service.machines().connect(&id.to_string())).await?;
+            let stream = stream.set_nonblocking(true).and_then(|()| tokio::net::UnixStream::from_std(stream));
+            return Ok(Box::new(stream.map_err(|error| disconnected(error.to_string()))?));
+        }
+        let request = Request::post(format!("/v1/machines/{id}/agent")).extension(Lane::next());
+        let request = request.header(header::CONNECTION, "upgrade").header(header::UPGRADE, AGENT_PROTOCOL);
+        let answer = self
+            .local
+            .member()?
+            .send(node, request.body(whole(Default::default())).expect("a machine ID is valid in a path"))
+            .await?;
+        if answer.status() != StatusCode::SWITCHING_PROTOCOLS {
+            return Err(NodeError::NotReady { id: id.to_string() }.into());
+        }
+        Ok(Box::new(TokioIo::new(hyper::upgrade::on(answer).await.map_err(|error| disconnected(error.to_string()))?)))
+    }
+
+    pub(crate) async fn request_other(
+        &self,
+        node: NodeId,
+        request: MachineRequest,
+        timeout: Duration,
+    ) -> Result<Vec<Record>, OperationError> {
+        match self.local.member()?.call(node, &Call::of(&request), timeout).await {
+            // A node that is too old for this route counts as having no machines.
+            Err(error)
+                if error.is_unknown_route() && matches!(request, MachineRequest::Describe(_) | MachineRequest::List(_)) =>
+            {
+                Ok(Vec::new())
+            }
+            response => Ok(response?),
+        }
+    }
+
+    /// Returns the other node that has the machine with this ID or ID suffix, or `None` if this node handles the request. This
+    /// node handles its own machines, unknown machines, and requests to kill a paused machine (`is_kill`).
+    ///
+    /// # Errors
+    /// [`ClusterError::Paused`] for any other request about a paused machine; other errors if the search fails.
+    pub async fn node_of_machine(&self, caller: &Caller, given: &str, is_kill: bool) -> Result<Option<NodeId>, OperationError> {
+        self.wait_for_move(given).await;
+        let mut found = self.search_machine(caller, given, is_kill).await;
+        // A search that overlaps a move may find the machine on both nodes, or on neither.
+        for _ in 0..SEARCH_RETRIES {
+            let is_here = || self.local.service().machines().id_of(given, caller.tenant()).is_ok();
+            let is_unclear = matches!(found, Err(OperationError::Cluster(ClusterError::AmbiguousMachine { .. })))
+                || matches!(found, Ok(None) | Err(OperationError::Cluster(ClusterError::MachineUnreachable { .. })))
+                    && self.last_handover(given).is_some()
+                    && !is_here();
+            if !is_unclear || !self.wait_for_move(given).await {
+                break;
+            }
+            tokio::time::sleep(MOVE_POLL_INTERVAL * 10).await;
+            found = self.search_machine(caller, given, is_kill).await;
+        }
+        found
+    }
+
+    /// Returns the last handover of a machine, if that began a moment ago.
+    fn last_handover(&self, given: &str) -> Option<Handover> {
+        let state = self.local.member().ok()?.consensus.stale();
+        let mut recent =
+            state.histories.handovers.values().filter(|handover| state.time - handover.at < MOVE_TIMEOUT).peekable();
+        let short = recent.peek().and_then(|_| ShortId::parse(given).ok())?;
+        recent.filter(|handover| short.matches(handover.machine.as_uuid())).max_by_key(|handover| handover.at).copied()
+    }
+
+    /// Waits a while for a machine that is being moved. Returns whether it has been part of a move recently.
+    pub(crate) async fn wait_for_move(&self, given: &str) -> bool {
+        let Some(handover) = self.last_handover(given) else { return false };
+        let waiting = async {
+            if handover.from == self.local.id() {
+                // The source holds the lock until the machine runs again or is gone.
+                drop(self.local.lock_machine(handover.machine).await);
+            }
+            while self.last_handover(given).is_some_and(|of| matches!(of.stage, HandoverStage::Offered | HandoverStage::Taken))
+            {
+                tokio::time::sleep(MOVE_POLL_INTERVAL).await;
+            }
+        };
+        tokio::time::timeout(MOVE_WAIT_TIMEOUT, waiting).await.is_ok()
+    }
+
+    async fn search_machine(&self, caller: &Caller, given: &str, is_kill: bool) -> Result<Option<NodeId>, OperationError> {
+        let Ok(member) = self.local.member() else { return Ok(None) };
+        let (looked_up, tenant) = (given.to_owned(), caller.tenant().cloned());
+        let is_local = self.local.host().run_read_only(move |service| {
+            Ok(!matches!(service.machines().id_of(&looked_up, tenant.as_ref()), Err(NodeError::UnknownMachine { .. })))
+        });
+        // If the lookup itself fails, the local handler reports the failure.
+        if is_local.await.unwrap_or(true) {
+            return Ok(None);
+        }
+        match self.locate_or_paused(member, caller, given).await? {
+            Location::Node(node) => Ok(Some(node)),
+            Location::Paused(id) if !is_kill => Err(ClusterError::Paused(id).into()),
+            Location::Paused(_) | Location::Nowhere => Ok(None),
+        }
+    }
+
+    /// Looks for a machine on the other nodes, and then among the paused machines, which a silent node does not hide.
+    pub(crate) async fn locate_or_paused(
+        &self,
+        member: &Membership,
+        caller: &Caller,
+        given: &str,
+    ) -> Result<Location, OperationError> {
+        let otherwise = match member.locate(given, caller).await {
+            Ok(Some(node)) => return Ok(Location::Node(node)),
+            Ok(None) => Ok(Location::Nowhere),
+            Err(silent @ ClusterError::MachineUnreachable { .. }) => Err(silent.into()),
+            Err(error) => return Err(error.into()),
+        };
+        self.find_paused(caller, given).await?.map_or(otherwise, |id| Ok(Location::Paused(id)))
+    }
+
+    /// Resolves a machine ID among the machines of the caller's tenant on this node. For an admin of all tenants, returns
+    /// `given` unchanged.
+    ///
+    /// # Errors
+    /// Fails if the ID matches none of the tenant's machines, or several.
+    pub async fn machine_of(&self, caller: &Caller, given: String) -> Result<String, OperationError> {
+        let Some(tenant) = caller.tenant().cloned() else { return Ok(given) };
+        Ok(self
+            .local
+            .host()
+            .run_read_only(move |service| Ok(service.machines().id_of(&given, Some(&tenant))?.to_string()))
+            .await?)
+    }
+
+    /// Finds a caller's paused machine by its ID or short ID. Without a quorum, uses the local replica.
+    ///
+    /// # Errors
+    /// Fails if several machines match.
+    pub async fn find_paused(&self, caller: &Caller, given: &str) -> Result<Option<MachineId>, OperationError> {
+        let (Ok(member), Ok(short)) = (self.local.member(), ShortId::parse(given)) else { return Ok(None) };
+        let state = member.read().await.unwrap_or_else(|_| member.consensus.stale());
+        let found = state.paused.iter().filter(|(id, paused)| short.matches(id.as_uuid()) && caller.sees(&paused.image.tenant));
+        let ids: Vec<MachineId> = found.map(|(id, _)| *id).take(8).collect();
+        if ids.len() > 1 {
+            let candidates = ids.iter().map(ToString::to_string).collect();
+            return Err(NodeError::Ambiguous { given: given.to_owned(), candidates }.into());
+        }
+        Ok(ids.first().copied())
+    }
+}
+
+pub(crate) fn runs(machine: &Machine) -> bool {
+    machine.is_live() && !machine.is_task && !machine.is_inspection
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn waiting_lookups_fail_only_if_the_node_responds_to_none() {
+        let node = NodeId::from_uuid(uuid::Uuid::from_u128(1));
+        for (failing, expected) in [(1, 99), (CONCURRENT_REQUESTS_MAX, 0)] {
+            let lookups = Lookups::new();
+            let lookup = |number| async move {
+                // Responses arrive before timeouts.
+                for _ in 0..if number < failing { 2 } else { 1 } {
+                    tokio::task::yield_now().await;
+                }
+                if number < failing { Err(ClusterError::NoAnswer { node, detail: String::new() }.into()) } else { Ok(()) }
+            };
+            let results = futures_util::future::join_all((0..100).map(|number| lookups.run(node, lookup(number)))).await;
+            assert_eq!(results.iter().flatten().count(), expected);
+        }
+    }
+}

@@ -1,0 +1,148 @@
+//! Asks a guest what a diff or merge cannot look into: mounts and symbolic links. Its responses are not trusted.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use agent::compare::{CompareRequest, REVISION_COMPARE_VOLUMES, SCRATCH_DIRECTORIES};
+use agent::protocol::{FromAgent, REVISION_COMPARE, ToAgent};
+use agent::sandbox::{FileOperation, FileOrder};
+use node::guest::client::GuestError;
+use types::volume::{MOUNTS_MAX, Mount};
+
+use crate::guest::{Agent, round_trip};
+
+/// Maximum size of a guest's table of mounts.
+const TABLE_BYTES_MAX: usize = 4 << 20;
+/// Prefix of the devices of volumes.
+const VOLUME_DEVICE: &str = "/dev/vdb";
+const ENOENT: i32 = 2;
+const ENOTDIR: i32 = 20;
+
+/// The file systems of a guest.
+pub(crate) struct Survey {
+    /// Whether the agent can compare volumes.
+    pub(crate) knows_volumes: bool,
+    /// The `cow` volumes that the agent can compare.
+    pub(crate) volumes: Vec<Mount>,
+    /// The mount points of all volumes and other file systems, each with `volume` or `mount`.
+    pub(crate) mounts: BTreeMap<String, &'static str>,
+}
+
+/// The result of following a path.
+pub(crate) enum Lookup {
+    Found,
+    Missing,
+    /// The path, or this ancestor of it, is a symbolic link.
+    Symlink(String),
+}
+
+impl Survey {
+    pub(crate) async fn of(agent: &mut Agent) -> Result<Self, GuestError> {
+        let revision = agent.revision().await?;
+        if revision < REVISION_COMPARE {
+            return Err(GuestError::Older("cannot compare files"));
+        }
+        let mut survey =
+            Self { knows_volumes: revision >= REVISION_COMPARE_VOLUMES, volumes: Vec::new(), mounts: BTreeMap::new() };
+        if survey.knows_volumes {
+            let FromAgent::Data(list) = round_trip(agent, &ToAgent::Compare(CompareRequest::Volumes)).await? else {
+                return Err(GuestError::Unexpected);
+            };
+            survey.volumes = postcard::from_bytes(&list).map_err(|_| GuestError::Unexpected)?;
+            survey.volumes.truncate(MOUNTS_MAX);
+        }
+        let mut table: Vec<u8> = Vec::new();
+        agent.sender.send(&survey.file_request("/proc/self/mounts", FileOperation::Read)).await?;
+        loop {
+            match agent.receiver.receive().await {
+                Ok(FromAgent::File(_)) if table.is_empty() => {}
+                Ok(FromAgent::Data(data)) if table.len() < TABLE_BYTES_MAX => table.extend(data),
+                Ok(FromAgent::Done) => break,
+                Ok(_) => return Err(GuestError::Unexpected),
+                Err(error) if survey.is_refusal(&error) => break,
+                Err(error) => return Err(error),
+            }
+        }
+        survey.mounts = mounts_in(&table);
+        Ok(survey)
+    }
+
+    /// Whether the guest has a volume at the same place, mounted from the same content.
+    pub(crate) fn has_volume(&self, volume: &Mount) -> bool {
+        self.volumes.iter().any(|own| own.path == volume.path && own.digest == volume.digest)
+    }
+
+    /// Follows an absolute path from the root, up to the first symbolic link.
+    pub(crate) async fn look_up(&self, agent: &mut Agent, path: &str) -> Result<Lookup, GuestError> {
+        for prefix in prefixes(path) {
+            match round_trip(agent, &self.file_request(&prefix, FileOperation::Stat { depth: 0 })).await {
+                Ok(FromAgent::Stat(found)) => {
+                    agent.receiver.receive().await?;
+                    if found.target.is_some() {
+                        return Ok(Lookup::Symlink(prefix));
+                    }
+                }
+                Ok(_) => return Err(GuestError::Unexpected),
+                Err(GuestError::Failed(failed)) if matches!(failed.errno, ENOENT | ENOTDIR) => return Ok(Lookup::Missing),
+                Err(error) if self.is_refusal(&error) => break,
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(Lookup::Found)
+    }
+
+    fn file_request(&self, path: &str, operation: FileOperation) -> ToAgent {
+        let order = FileOrder { user: None, path: path.to_owned(), operation };
+        if self.knows_volumes { ToAgent::InspectFile(order) } else { ToAgent::File(order) }
+    }
+
+    /// An older agent refuses file requests in a template that has not run since it was built. The mounts of such a side show
+    /// in the machines that descend from it.
+    fn is_refusal(&self, error: &GuestError) -> bool {
+        !self.knows_volumes && matches!(error, GuestError::Failed(failed) if failed.errno == 0)
+    }
+}
+
+/// Returns the ancestors of a path without the root, and then the path.
+fn prefixes(path: &str) -> Vec<String> {
+    let mut prefix = String::new();
+    let mut all = Vec::new();
+    for name in path.split('/').filter(|name| !matches!(*name, "" | ".")) {
+        prefix = format!("{prefix}/{name}");
+        all.push(prefix.clone());
+    }
+    all
+}
+
+/// Returns the mount points in `/proc/mounts`, except those that every guest has.
+pub fn mounts_in(table: &[u8]) -> BTreeMap<String, &'static str> {
+    let mut mounts = BTreeMap::new();
+    for line in String::from_utf8_lossy(table).split('\n') {
+        let mut fields = line.split(' ');
+        let (Some(device), Some(escaped), Some(kind)) = (fields.next(), fields.next(), fields.next()) else { continue };
+        let path = escaped.replace("\\040", " ").replace("\\011", "\t").replace("\\012", "\n").replace("\\134", "\\");
+        let is_scratch = SCRATCH_DIRECTORIES.iter().any(|directory| Path::new(&path).starts_with(directory));
+        if device.starts_with(VOLUME_DEVICE) {
+            mounts.insert(path, "volume");
+        } else if path != "/" && !is_scratch && kind != "devtmpfs" {
+            // On a read-only root, the agent mounts the identity files from devtmpfs.
+            mounts.insert(path, "mount");
+        }
+    }
+    mounts
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn volumes_and_the_mounts_of_programs_are_listed() {
+        let table = "/dev/vda / ext4 rw 0 0\nproc /proc proc rw 0 0\ntmpfs /tmp tmpfs rw 0 0\n\
+                     devtmpfs /etc/hosts devtmpfs rw 0 0\n/dev/vdb1 /tmp/data ext4 rw 0 0\nnone /tmpfs\\040a\\134040 tmpfs rw 0 0\n\
+                     /dev/vda /bound ext4 rw 0 0\nbroken\n";
+        let expected = [("/bound", "mount"), ("/tmp/data", "volume"), ("/tmpfs a\\040", "mount")];
+        assert_eq!(mounts_in(table.as_bytes()), BTreeMap::from(expected.map(|(path, kind)| (path.to_owned(), kind))));
+        assert_eq!(prefixes("//a/./b/"), ["/a", "/a/b"]);
+    }
+}

@@ -1,0 +1,328 @@
+//! Moves running machines to other nodes, with post-copy.
+//!
+//! ```text
+//!  source       log: Offered ─▶ stop ─▶ freeze ─▶ send ─────────────────────────────────▶ kill
+//!  destination                                    log: Taken ─▶ fork ─▶ log: Started ─▶ fetch the rest ─▶ log: Settled
+//! ```
+//!
+//! The source runs the machine again only if the log says `Cancelled`, and the destination only if it says `Taken`.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::Caller;
+use api::wire::{EventKind, ForkRequest, ForkSource, KillRequest, Moved, RemoteSource};
+use control::State;
+use control::catalog::Catalog;
+use control::state::HandoverStage::{Cancelled, Settled, Started, Taken};
+use control::state::{HistoryStep, ImageKey};
+use futures_util::StreamExt;
+use membership::background::run_to_completion;
+use membership::peers::{self, CallError, TRANSFER_TIMEOUT};
+use membership::placing::name_of;
+use membership::{LocalNode, Membership, OperationError};
+use node::lifecycle::Step;
+use node::published::{Ports, Published};
+use node::registry::Machine;
+use node::service::Offer;
+use node::view::us;
+use node::{MachineSettings, NodeError, Service, history};
+use parking_lot::Mutex;
+use storage::paused::CANDIDATES_MAX;
+use tokio::time::Instant;
+use types::{Guard, MachineId, NodeId, Reason};
+use uuid::Uuid;
+
+use crate::POLL_INTERVAL;
+use crate::checkpoints::Checkpoints;
+use crate::error::HistoryError;
+use crate::fork::{Forks, check_open, order};
+use crate::history::{Arrival, Histories, HistoryRequest, history_in};
+use crate::rollbacks::check_own;
+
+const DRAIN_INTERVAL: Duration = Duration::from_millis(500);
+/// Number of machines that a draining node moves at once.
+const DRAIN_CONCURRENCY: usize = 4;
+/// Delay before a draining node tries a machine again. Each attempt may stop it briefly.
+const DRAIN_RETRY_DELAY: Duration = Duration::from_secs(15);
+
+/// Moves machines between nodes.
+pub struct Moves {
+    local: Arc<LocalNode>,
+    histories: Arc<Histories>,
+    checkpoints: Arc<Checkpoints>,
+    forks: Arc<Forks>,
+    failed_moves: Mutex<BTreeMap<MachineId, String>>,
+}
+
+impl Moves {
+    /// Creates the service.
+    #[must_use]
+    pub fn new(
+        local: &Arc<LocalNode>,
+        histories: &Arc<Histories>,
+        checkpoints: &Arc<Checkpoints>,
+        forks: &Arc<Forks>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            local: local.clone(),
+            histories: histories.clone(),
+            checkpoints: checkpoints.clone(),
+            forks: forks.clone(),
+            failed_moves: Mutex::default(),
+        })
+    }
+
+    /// Moves a machine of this node to another one, by default any with room.
+    ///
+    /// # Errors
+    /// Fails if the machine cannot move. It then keeps running here, unless the error is [`HistoryError::LostInMove`].
+    pub async fn move_machine(
+        self: &Arc<Self>,
+        caller: &Caller,
+        given: &str,
+        to: Option<&str>,
+    ) -> Result<Moved, OperationError> {
+        let id = self.local.service().machines().id_of(given, caller.tenant())?;
+        let this = Arc::clone(self);
+        let state = self.histories.state_with_histories().await?;
+        let to = to.map(|to| Membership::find(&state, to)).transpose()?;
+        run_to_completion(async move {
+            match to {
+                Some(to) => this.move_from_here(id, to).await,
+                None => this.move_anywhere(id).await,
+            }
+        })
+        .await
+    }
+
+    pub(crate) async fn move_anywhere(self: &Arc<Self>, id: MachineId) -> Result<Moved, OperationError> {
+        let mut result = Err(HistoryError::NoDestination(id).into());
+        let destinations = self.destinations(&*self.histories.state_with_histories().await?, &self.local.machine(id)?);
+        for node in destinations {
+            result = self.move_from_here(id, node).await;
+            if result.is_ok() || self.local.machine(id).is_err() {
+                break;
+            }
+        }
+        result
+    }
+
+    /// Returns a few nodes with room for a machine, those that have its template first.
+    fn destinations(&self, state: &State, machine: &Machine) -> Vec<NodeId> {
+        let usage = state.in_use();
+        let bytes = machine.claim_bytes.max(self.local.service().machines().measured_bytes(machine.forked.id));
+        let is_full = |node: &NodeId| {
+            let free = state.free(*node, &usage);
+            free.memory_bytes < bytes || free.cpu_millis == 0
+        };
+        let mut excluded: Vec<NodeId> = state.nodes.keys().copied().filter(is_full).collect();
+        excluded.push(self.local.id());
+        let digest = machine.history.events.first().and_then(|event| event.source.as_ref()?.parse().ok());
+        let template = digest.map(|digest| ImageKey { tenant: machine.tenant.clone(), digest });
+        let nodes = Catalog::of(state).nodes_for_machine(machine.forked.id, &excluded, template.as_ref());
+        nodes.into_iter().take(CANDIDATES_MAX).collect()
+    }
+
+    pub(crate) async fn move_from_here(self: &Arc<Self>, id: MachineId, to: NodeId) -> Result<Moved, OperationError> {
+        let (_guard, state) = (self.local.lock_machine(id).await, self.histories.state_with_histories().await?);
+        let machine = self.local.machine(id)?;
+        check_movable(&machine)?;
+        if to == self.local.id() {
+            return Ok(Moved { id, node: to, pause_us: 0 });
+        }
+        check_open(&state, to)?;
+        let mut transition = self.local.service().begin(id, Step::Move)?;
+        self.local.until_settled(machine.image).await?;
+        self.checkpoints.keep_branch_state(id).await;
+        // The machine's entry keeps its ports open.
+        let ports: Vec<Ports> = machine.published.iter().map(Published::ports).collect();
+        drop(machine);
+        let handover = Uuid::now_v7();
+        self.histories.commit_history(HistoryStep::Offer { id: handover, machine: id, to }).await?;
+        transition.fence();
+        let began = Instant::now();
+        let mut offer = None;
+        let sending = async {
+            self.local.host().run_mutating(move |service| service.stop_vcpus(id)).await?;
+            let (frozen, arrival) = self.freeze_for_move(id, handover).await?;
+            self.local.member()?.lend(to, ImageKey { tenant: arrival.record.tenant.clone(), digest: frozen.digest });
+            offer = Some(frozen);
+            self.histories.send_history_request(to, &HistoryRequest::Receive(Box::new(arrival))).await
+        };
+        let (sent, pause_us) = (sending.await, us(began.elapsed()));
+        let mut is_lost = false;
+        if let Err(error) = sent {
+            if self.cancel_handover(handover).await? {
+                self.local
+                    .run_unlimited(move |service| {
+                        offer.iter().for_each(|offer| service.withdraw(offer));
+                        let published = service.machines().set_published(id, &ports);
+                        published.unwrap_or_else(|error| tracing::warn!(machine = %id, %error, "cannot publish ports again"));
+                        transition.cancel();
+                    })
+                    .await?;
+                let this = Arc::clone(self);
+                tokio::spawn(async move { this.histories.commit_history(HistoryStep::Advance(handover, Settled)).await });
+                return Err(error);
+            }
+            is_lost =
+                self.local.member()?.consensus.stale().histories.handovers.get(&handover).is_none_or(|of| of.stage == Taken);
+        }
+        if self.local.run_unlimited(move |service| service.leave(id)).await? == Some(Reason::Killed) {
+            let kill = peers::kill(&KillRequest { ids: vec![id.to_string()], all: false });
+            if let Err(CallError::Cluster(error)) = self.local.member()?.call(to, &kill, TRANSFER_TIMEOUT).await {
+                return Err(error.into());
+            }
+            let detail = "killed while being moved".to_owned();
+            return Err(NodeError::Ended { id: id.to_string(), reason: Reason::Killed, detail }.into());
+        }
+        if is_lost {
+            return Err(HistoryError::LostInMove { id, node: name_of(&state, to) }.into());
+        }
+        tokio::spawn(Arc::clone(self).free_when_settled(handover, offer));
+        tracing::info!(machine = %id, node = %to, pause_us, "moved");
+        Ok(Moved { id, node: to, pause_us })
+    }
+
+    /// Frees the memory of a machine that has left, once it has all arrived. If its new node fails, the image is freed as unused.
+    async fn free_when_settled(self: Arc<Self>, handover: Uuid, offer: Option<Offer>) -> Result<(), OperationError> {
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let state = self.local.member()?.consensus.stale();
+            match state.histories.handovers.get(&handover) {
+                Some(of) if of.stage == Settled => break,
+                Some(of) if state.has_destination(of) => {}
+                _ => return Ok(()),
+            }
+        }
+        Ok(self.local.run_unlimited(move |service| offer.iter().for_each(|offer| service.withdraw(offer))).await?)
+    }
+
+    /// Freezes a stopped machine, and closes its ports, which the other node may open on the same host.
+    async fn freeze_for_move(&self, id: MachineId, handover: Uuid) -> Result<(Offer, Arrival), OperationError> {
+        let (order, from) =
+            (order(ForkRequest::of(ForkSource::Machine(id.to_string())))?, self.local.member()?.name().to_string());
+        let freezing = self.local.host().run_mutating(move |service| {
+            service.machines().set_published(id, &[])?;
+            let mut record = service.machines().full_record(&id.to_string(), None)?;
+            record.history = Some(history::with_event(&history_in(&record), history::event(EventKind::Move, id, Some(from))));
+            let offer = service.offer(&order)?;
+            let source = RemoteSource {
+                image: offer.digest.to_string(),
+                holders: offer.holders.iter().map(ToString::to_string).collect(),
+            };
+            let ends = service.machines().known(id).and_then(|machine| machine.ends);
+            let lifetime = ends.map(|ends| ends.saturating_duration_since(std::time::Instant::now()));
+            let ram_bytes = offer.view.image.facts.ram_bytes;
+            Ok((offer, Arrival { handover, record, source, lifetime, ram_bytes }))
+        });
+        Ok(freezing.await?)
+    }
+
+    /// Tries to cancel a handover, and waits for the decision. Returns whether this node may run the machine again.
+    async fn cancel_handover(&self, handover: Uuid) -> Result<bool, OperationError> {
+        loop {
+            if self.histories.commit_history_definitely(HistoryStep::Advance(handover, Cancelled)).await.is_ok()
+                || !Guard::Fences.stands()
+            {
+                return Ok(true);
+            }
+            if let Some(may_resume) = self.local.member()?.read().await.ok().and_then(|state| state.may_source_resume(handover))
+            {
+                return Ok(may_resume);
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Takes a machine from another node, and runs it.
+    pub(crate) async fn receive(self: &Arc<Self>, arrival: Arrival) -> Result<(), OperationError> {
+        let Arrival { handover, record, source, lifetime, ram_bytes } = arrival;
+        let arriving = self.local.host().run_mutating(move |service| service.admit_arrival(ram_bytes)).await?;
+        let id = record.id;
+        let guard = self.local.lock_machine(id).await;
+        let mut order = order(ForkRequest {
+            limit_bytes: record.limit_bytes,
+            network: record.is_connected,
+            tenant: Some(record.tenant.to_string()),
+            ..ForkRequest::of(ForkSource::Remote(source))
+        })?;
+        order.settings = MachineSettings::for_move(record, lifetime)?;
+        self.histories.commit_history_definitely(HistoryStep::Advance(handover, Taken)).await?;
+        let transition = self.local.service().begin_arrival(id);
+        let image = match self.forks.reserve_and_start(order).await {
+            Ok(forked) => forked.image.id,
+            Err(error) => {
+                self.local.run_unlimited(move |service| service.leave(id)).await?;
+                self.histories.commit_history_definitely(HistoryStep::Advance(handover, Cancelled)).await?;
+                return Err(error);
+            }
+        };
+        transition.finish();
+        drop(guard);
+        let this = Arc::clone(self);
+        tokio::spawn(async move {
+            this.histories.commit_history_definitely(HistoryStep::Advance(handover, Started)).await?;
+            let is_arriving = move |service: &Service| {
+                service.images().residency(image).is_some_and(|of| !of.is_settled && of.failed.is_none())
+            };
+            while this.local.run_unlimited(is_arriving).await? {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+            drop(arriving);
+            Ok::<_, OperationError>(this.histories.commit_history_definitely(HistoryStep::Advance(handover, Settled)).await?)
+        });
+        Ok(())
+    }
+
+    /// Returns the error of the last attempt to move a machine off this node, while it is draining.
+    #[must_use]
+    pub fn drain_failure(&self, id: MachineId) -> Option<String> {
+        self.failed_moves.lock().get(&id).cloned()
+    }
+
+    /// Moves this node's machines away whenever it is draining, until the runtime shuts down.
+    pub async fn drain_machines(self: Arc<Self>) {
+        let Ok(member) = self.local.member() else { return };
+        let mut failed: BTreeMap<MachineId, Instant> = BTreeMap::new();
+        let is_draining = || member.consensus.stale().nodes.get(&member.node()).is_some_and(|node| node.is_draining);
+        loop {
+            tokio::time::sleep(DRAIN_INTERVAL).await;
+            failed.retain(|_, at| at.elapsed() < DRAIN_RETRY_DELAY && is_draining());
+            if !is_draining() {
+                self.failed_moves.lock().clear();
+                continue;
+            }
+            let movable = self.local.service().machines().all().into_iter().filter(|machine| check_movable(machine).is_ok());
+            let ids: Vec<MachineId> = movable.map(|machine| machine.forked.id).filter(|id| !failed.contains_key(id)).collect();
+            let this = &self;
+            let moves = futures_util::stream::iter(ids).take_while(|_| std::future::ready(is_draining()));
+            let results: Vec<_> = moves
+                .map(|id| async move { (id, this.move_anywhere(id).await) })
+                .buffer_unordered(DRAIN_CONCURRENCY)
+                .collect()
+                .await;
+            for (id, error) in results.into_iter().filter_map(|(id, result)| Some((id, result.err()?))) {
+                tracing::warn!(machine = %id, %error, remedy = error.remedy(), "cannot move a machine off a draining node; will retry");
+                self.failed_moves.lock().insert(id, format!("{error}; {}", error.remedy()));
+                failed.insert(id, Instant::now());
+            }
+        }
+    }
+}
+
+fn check_movable(machine: &Machine) -> Result<(), HistoryError> {
+    let unfit = |why| Err(HistoryError::Unfit { action: "move", id: machine.forked.id, why });
+    check_own(machine, "move")?;
+    if !machine.is_live() {
+        unfit("it has ended")
+    } else if machine.is_starting() {
+        unfit("it is still starting")
+    } else if machine.writes_to_volume() {
+        unfit("it writes to a volume")
+    } else {
+        Ok(())
+    }
+}

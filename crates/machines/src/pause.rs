@@ -1,0 +1,522 @@
+//! Pausing and resuming machines (decision 44).
+//!
+//! ```text
+//!  pause    stop ─▶ save ─▶ a second node saves ─▶ log: Add (taken) ─▶ kill ─▶ log: GiveBack
+//!  resume   log: Take ─▶ verify ─▶ load ─▶ fork under its ID ─▶ log: Remove ─▶ each node deletes its file
+//! ```
+//!
+//! While a node has taken a machine, no other node may run it. While it is unknown whether `Add` or `Remove` was committed, the
+//! machine stays stopped.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use api::Caller;
+use api::wire::{ClusterEvent, Lifecycle, PausedMachine, ResumeRequest};
+use catalog::Scope;
+use control::catalog::{Catalog, NamedImage, names};
+use control::command::Refusal;
+use control::state::{ImageKey, Life, PauseStep, Paused};
+use membership::background::run_to_completion;
+use membership::peers::{MachineRequest, TRANSFER_TIMEOUT};
+use membership::placing::name_of;
+use membership::{ClusterError, LocalNode, Membership, OperationError};
+use node::lifecycle::Step;
+use node::registry::Machine;
+use node::service::{ForkFrom, ForkOrder};
+use node::settings::{Record, lifetime};
+use node::{MachineSettings, NodeError};
+use parking_lot::Mutex;
+use storage::bucket::BucketTier;
+use storage::files::{StoredFiles, fetch_image};
+use storage::paused::{CANDIDATES_MAX, PausedImages, entry, record_of};
+use tenants::quotas::Quotas;
+use tokio::sync::Semaphore;
+use types::{Digest, MachineId, NodeId, Reason};
+
+use crate::POLL_INTERVAL;
+use crate::checkpoints::Checkpoints;
+use crate::error::HistoryError;
+use crate::fork::{Forks, check_open};
+use crate::locator::{Found, Locator, runs};
+
+/// Time for which a resumed machine may run before the cluster confirms the resume. This is shorter than the time that any cluster
+/// takes to declare a node lost.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for a node to list the machines that it is resuming.
+const LIST_TIMEOUT: Duration = Duration::from_secs(1);
+/// Number of machines that a node pauses concurrently. Other machines that are due to be paused keep running until their turn.
+const PAUSE_CONCURRENCY: usize = 4;
+
+/// Name of the on-disk record with the [`Preserved`] machines.
+pub(crate) const PRESERVED: &str = "paused-at-shutdown";
+
+/// Machines that a shutdown has paused, with the digests of their images. After another pause, a machine has another digest.
+pub(crate) type Preserved = BTreeMap<MachineId, Digest>;
+
+/// Purpose of a pause.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum PauseFor {
+    /// A request, or the end of a lifetime.
+    User,
+    /// The node stops, and resumes the machine when it starts again. The tenant's quota of storage does not apply.
+    Shutdown,
+}
+
+/// Pauses and resumes machines.
+pub struct Pauses {
+    local: Arc<LocalNode>,
+    quotas: Arc<Quotas>,
+    files: Arc<StoredFiles>,
+    paused: Arc<PausedImages>,
+    bucket: Arc<BucketTier>,
+    locator: Arc<Locator>,
+    checkpoints: Arc<Checkpoints>,
+    forks: Arc<Forks>,
+    slots: Semaphore,
+    /// The machines that this node is resuming. The registry has them only once they are loaded.
+    resuming: Mutex<Vec<Weak<Record>>>,
+}
+
+impl Pauses {
+    /// Creates the service.
+    #[must_use]
+    #[expect(clippy::too_many_arguments, reason = "one for each service that this one calls")]
+    pub fn new(
+        local: &Arc<LocalNode>,
+        quotas: &Arc<Quotas>,
+        files: &Arc<StoredFiles>,
+        paused: &Arc<PausedImages>,
+        bucket: &Arc<BucketTier>,
+        locator: &Arc<Locator>,
+        checkpoints: &Arc<Checkpoints>,
+        forks: &Arc<Forks>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            local: local.clone(),
+            quotas: quotas.clone(),
+            files: files.clone(),
+            paused: paused.clone(),
+            bucket: bucket.clone(),
+            locator: locator.clone(),
+            checkpoints: checkpoints.clone(),
+            forks: forks.clone(),
+            slots: Semaphore::new(PAUSE_CONCURRENCY),
+            resuming: Mutex::default(),
+        })
+    }
+
+    /// Pauses a machine of this node.
+    ///
+    /// # Errors
+    /// Fails if the machine is not found or cannot be saved, or without a quorum. The machine then keeps running.
+    pub async fn pause(self: &Arc<Self>, caller: &Caller, given: &str) -> Result<PausedMachine, OperationError> {
+        let id = self.local.service().machines().id_of(given, caller.tenant())?;
+        let this = Arc::clone(self);
+        let timed_out = ClusterError::from(Refusal::Taken { machine: id, node: self.local.member()?.node() });
+        let pausing = run_to_completion(async move {
+            let (_slot, _guard) = (this.slots.acquire().await, this.local.lock_machine(id).await);
+            this.pause_here(id, PauseFor::User).await
+        });
+        tokio::time::timeout(TRANSFER_TIMEOUT, pausing).await.map_err(|_| timed_out)?
+    }
+
+    /// Lists the caller's paused machines, oldest first.
+    ///
+    /// # Errors
+    /// Fails outside a cluster, or without a quorum.
+    pub async fn paused(self: &Arc<Self>, caller: &Caller) -> Result<Vec<PausedMachine>, OperationError> {
+        let state = self.local.member()?.read().await?;
+        let own: Vec<Arc<Paused>> = state.paused.values().filter(|paused| caller.sees(&paused.image.tenant)).cloned().collect();
+        // A node also takes a machine for the last moment of its pause, and the log does not say which of the two it is.
+        let takers: BTreeSet<NodeId> = own.iter().filter_map(|paused| state.taker(paused)).collect();
+        let ask = |node| async move { (node, self.request_any(node, MachineRequest::ListResuming, LIST_TIMEOUT).await) };
+        let answers = futures_util::future::join_all(takers.into_iter().map(ask)).await;
+        let mut machines = Vec::new();
+        for paused in &own {
+            let record = record_of(paused)?;
+            let is_resuming = match answers.iter().find(|(node, _)| state.taker(paused) == Some(*node)) {
+                None => false,
+                Some((_, Ok(resuming))) => resuming.iter().any(|other| other.id == record.id),
+                // A resume takes much longer than the end of a pause.
+                Some((_, Err(_))) => true,
+            };
+            let lifecycle = if is_resuming { Lifecycle::Resuming } else { Lifecycle::Paused };
+            machines.push(view(record, lifecycle, state.copies_of(paused)));
+        }
+        Ok(machines)
+    }
+
+    /// Resumes a paused machine. Does nothing if it is already running, so concurrent callers all get the same machine.
+    ///
+    /// # Errors
+    /// Fails if the machine is not found, or if no node can resume it. It then stays paused.
+    pub async fn resume(self: &Arc<Self>, id: MachineId, request: &ResumeRequest) -> Result<Found, OperationError> {
+        lifetime(request.lifetime_ms)?;
+        let (member, mut tried, mut failure) = (self.local.member()?, Vec::new(), None);
+        loop {
+            let found = self.locator.find(id, None).await?.ok_or_else(|| NodeError::UnknownMachine { id: id.to_string() })?;
+            if found.node.is_some() {
+                return Ok(found);
+            }
+            let state = member.read().await?;
+            let Some(paused) = state.paused.get(&id) else { continue };
+            let is_up = |node: &NodeId| state.nodes.get(node).is_some_and(|node| node.life == Life::Up);
+            let copies = state.copies_of(paused);
+            let mut holders: Vec<NodeId> = copies.iter().copied().filter(is_up).collect();
+            holders.sort_by_key(|node| (tried.contains(node), *node != member.node()));
+            let (first, others) = holders.split_first().ok_or(ClusterError::NoCopy(id))?;
+            let nodes = match &request.on {
+                Some(on) => vec![Membership::find(&state, on)?],
+                None => {
+                    let others = Catalog::of(&state).nodes_for_machine(id, &copies, None);
+                    holders.iter().copied().chain(others.into_iter().take(CANDIDATES_MAX)).collect()
+                }
+            };
+            let Some(node) = nodes.into_iter().find(|node| !tried.contains(node)) else {
+                return Err(failure.expect("a node was tried"));
+            };
+            tried.push(node);
+            let resuming = async {
+                check_open(&state, node)?;
+                if !copies.contains(&node) {
+                    let mut spread = self.request_while_up(*first, MachineRequest::Spread(id, node)).await;
+                    for holder in others {
+                        if spread.is_err() {
+                            spread = self.request_while_up(*holder, MachineRequest::Spread(id, node)).await;
+                        }
+                    }
+                    spread?;
+                }
+                self.request_while_up(node, MachineRequest::Resume(id, request.lifetime_ms)).await
+            };
+            match resuming.await.map(|mut records| records.pop()) {
+                Ok(Some(record)) => return Ok(Found { record, node: Some(node) }),
+                other => failure = failure.or(other.err()).or(Some(NodeError::Panicked.into())),
+            }
+        }
+    }
+
+    /// Kills a caller's paused machine. Returns `None` if there is no such machine.
+    ///
+    /// # Errors
+    /// Fails if several machines match, or if the removal is refused or not committed.
+    pub async fn kill_paused(&self, caller: &Caller, given: &str) -> Result<Option<MachineId>, OperationError> {
+        let Some(id) = self.locator.find_paused(caller, given).await? else { return Ok(None) };
+        let _guard = self.local.lock_machine(id).await;
+        let paused = entry(&*self.local.member()?.read().await?, id)?;
+        self.bucket.kill_in_bucket(id, &paused.image).await?;
+        self.paused.commit_step(id, &paused.image, PauseStep::Remove).await?;
+        self.release_copies(id, &paused);
+        if let Ok(record) = record_of(&paused) {
+            self.local.event_log().record(ClusterEvent {
+                reason: Some(Reason::Killed.code().to_owned()),
+                ..event("machine.ended", Lifecycle::Ended, &record)
+            });
+        }
+        Ok(Some(id))
+    }
+
+    /// Pauses machines whose lifetime has expired, until the runtime shuts down.
+    pub async fn pause_expired(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            for id in self.local.service().due_to_pause() {
+                let this = Arc::clone(&self);
+                tokio::spawn(async move {
+                    let (_slot, _guard) = (this.slots.acquire().await, this.local.lock_machine(id).await);
+                    // The machine's lifetime may have been extended during the wait.
+                    let is_due = this.local.service().machines().known(id).is_some_and(|machine| machine.is_due);
+                    if is_due && let Err(error) = this.pause_here(id, PauseFor::User).await {
+                        tracing::warn!(
+                            machine = %id,
+                            %error,
+                            remedy = error.remedy(),
+                            "cannot pause a machine whose lifetime has expired"
+                        );
+                    }
+                });
+            }
+        }
+    }
+
+    /// Pauses a machine whose lock the caller holds.
+    pub(crate) async fn pause_here(&self, id: MachineId, purpose: PauseFor) -> Result<PausedMachine, OperationError> {
+        let member = self.local.member()?;
+        let state = member.read().await?;
+        if let Some(node) = state.node_older_than(control::state::format::WITH_PAUSED) {
+            return Err(ClusterError::OlderNode(name_of(&state, node), "paused machines").into());
+        }
+        let machine = self.local.service().machines().known(id).ok_or(ClusterError::Paused(id))?;
+        if machine.is_task {
+            return Err(OperationError::Invalid(format!("machine {id} runs a task of a job, and cannot be paused")));
+        }
+        if machine.is_temporary() {
+            return Err(OperationError::Invalid(format!(
+                "machine {id} belongs to a build, a diff or a merge, and cannot be paused"
+            )));
+        }
+        if purpose == PauseFor::User {
+            self.quotas.check_storage_quota(&machine.tenant).await?;
+        }
+        let mut transition = self.local.service().begin(id, Step::Pause)?;
+        let mut record = machine.record();
+        self.checkpoints.keep_branch_state(id).await;
+        self.local.until_settled(machine.image).await?;
+        let base = self.local.service().images().digests().get(&machine.image).copied();
+        let base = base.map(|digest| ImageKey { tenant: machine.tenant.clone(), digest });
+        drop(machine);
+        let hold = self.files.executor()?.hold(Scope::Paused(id)).await;
+        let saving = self.local.host().run_mutating(move |service| {
+            let (image, machines) = (service.stop_and_save(id)?, service.machines());
+            Ok((image, machines.known(id).map(|machine| machines.history_of(&machine))))
+        });
+        let image;
+        (image, record.history) = match saving.await {
+            Ok(saved) => saved,
+            Err(error) => return self.local.cancel_with(transition, error.into()).await,
+        };
+        let store = self.local.service().images().store();
+        record.saved_bytes = store.and_then(|store| store.entry(&names::paused(id, &image))).map(|entry| entry.data_bytes);
+        if purpose == PauseFor::Shutdown {
+            // This comes first, since the process may exit at any step.
+            let digest = image.digest;
+            update_preserved(member, move |preserved| _ = preserved.insert(id, digest)).await;
+        }
+        let mut copies = vec![member.node()];
+        let candidates = Catalog::of(&state).nodes_for_second_copy(id, member.node(), base.as_ref());
+        match self.paused.copy(id, &image, candidates).await {
+            Ok(second) => copies.extend(second),
+            Err(error) => tracing::warn!(machine = %id, %error, "cannot copy a paused machine to a second node; will retry"),
+        }
+        let text = serde_json::to_string(&record).expect("a machine record serializes to JSON");
+        transition.fence();
+        let added = self
+            .paused
+            .commit_step_definitely(id, &image, PauseStep::Add { copies: copies.clone(), record: text.into() })
+            .await;
+        drop(hold);
+        copies[1..].iter().for_each(|node| self.paused.send_decided(id, &image, *node));
+        self.paused.unload(&image).await;
+        if let Err(error) = added {
+            return self.local.cancel_with(transition, error.into()).await;
+        }
+        transition.finish();
+        if self.local.run_unlimited(move |service| service.leave(id)).await? == Some(Reason::Killed) {
+            self.paused.commit_step_definitely(id, &image, PauseStep::Remove).await?;
+            return Err(NodeError::Ended {
+                id: id.to_string(),
+                reason: Reason::Killed,
+                detail: "killed while being paused".to_owned(),
+            }
+            .into());
+        }
+        self.paused.release(id, &image).await;
+        self.local.event_log().record(event("machine.paused", Lifecycle::Paused, &record));
+        tracing::info!(machine = %id, copies = copies.len(), "paused");
+        Ok(view(record, Lifecycle::Paused, copies))
+    }
+
+    async fn resume_here(&self, id: MachineId, lifetime_ms: Option<u64>) -> Result<Record, OperationError> {
+        let _guard = self.local.lock_machine(id).await;
+        if let Some(machine) = self.local.service().machines().known(id) {
+            return Ok(machine.record());
+        }
+        let state = self.local.member()?.read().await?;
+        // A node that is checking whether the machine is gone must find it paused.
+        if !state.restores_of(id).is_empty() {
+            return Err(HistoryError::Contended(id).into());
+        }
+        let paused = entry(&state, id)?;
+        drop(state);
+        let mut was = record_of(&paused)?;
+        was.terms.lifetime_ms = lifetime_ms.or(was.terms.lifetime_ms);
+        let (limit_bytes, network, tenant) = (was.limit_bytes, was.is_connected, Some(was.tenant.clone()));
+        let _listed = self.list_as_resuming(Record { history: None, ..was.clone() });
+        let settings = MachineSettings::for_resume(was)?;
+        // Just after a repair, the file is not yet marked, and would outlast the resume.
+        self.files.adopt_stored(&names::paused(id, &paused.image)).await;
+        let transition = self.local.service().begin_arrival(id);
+        self.paused.commit_step(id, &paused.image, PauseStep::Take).await?;
+        let forking = async {
+            let (file, image) = (names::paused(id, &paused.image), paused.image.clone());
+            self.local
+                .host()
+                .run_mutating(move |service| service.admit_load(&file).and_then(|()| service.verify_paused(id, &image)))
+                .await?;
+            let from = ForkFrom::Image(self.paused.load(id, &paused.image).await?.to_string());
+            let order = ForkOrder { from, count: 1, limit_bytes, verify: false, network, tenant, is_task: false, settings };
+            self.bucket.resume_in_bucket(id, &paused.image).await?;
+            self.forks.reserve_and_start(order).await
+        };
+        let forked = forking.await;
+        self.paused.unload(&paused.image).await;
+        if let Err(error) = async {
+            forked?;
+            self.confirm(id, &paused.image).await
+        }
+        .await
+        {
+            transition.cancel();
+            self.local.run_unlimited(move |service| service.leave(id)).await?;
+            self.paused.release(id, &paused.image).await;
+            return Err(error);
+        }
+        self.local.run_unlimited(move |_| transition.finish()).await?;
+        self.release_copies(id, &paused);
+        tracing::info!(machine = %id, "resumed");
+        Ok(self.local.service().machines().known(id).ok_or(NodeError::UnknownMachine { id: id.to_string() })?.record())
+    }
+
+    /// Lets the nodes delete their copies of a machine that is no longer paused. A node that has missed the message after its
+    /// copy, or one of an older release that has just started, would otherwise keep it for several minutes.
+    fn release_copies(&self, id: MachineId, paused: &Paused) {
+        paused
+            .copies
+            .iter()
+            .filter(|node| **node != self.local.id())
+            .for_each(|node| self.paused.send_decided(id, &paused.image, *node));
+    }
+
+    /// Tells the cluster that a resumed machine runs on this node. If that takes long, this node may be declared lost and
+    /// another node may resume the same machine. So after [`CONFIRM_TIMEOUT`], the machine is stopped until its resume
+    /// finishes.
+    async fn confirm(&self, id: MachineId, image: &ImageKey) -> Result<(), OperationError> {
+        let mut removing = std::pin::pin!(self.paused.commit_step_definitely(id, image, PauseStep::Remove));
+        if let Ok(removed) = tokio::time::timeout(CONFIRM_TIMEOUT, &mut removing).await {
+            return Ok(removed?);
+        }
+        let stopped = self.local.run_unlimited(move |service| service.stop_vcpus(id)).await?;
+        removing.await?;
+        Ok(stopped?)
+    }
+
+    /// Lists a machine as being resumed by this node, until the result is dropped.
+    fn list_as_resuming(&self, record: Record) -> Arc<Record> {
+        let record = Arc::new(record);
+        let mut resuming = self.resuming.lock();
+        resuming.retain(|other| other.strong_count() > 0);
+        resuming.push(Arc::downgrade(&record));
+        record
+    }
+
+    /// Like [`Self::request_any`], for requests that take long because they transfer a machine. Gives up as soon as the cluster
+    /// no longer considers `node` up.
+    async fn request_while_up(self: &Arc<Self>, node: NodeId, request: MachineRequest) -> Result<Vec<Record>, OperationError> {
+        tokio::select! {
+            answer = self.request_any(node, request, TRANSFER_TIMEOUT) => answer,
+            silent = self.local.member()?.until_down(node) => Err(silent.into()),
+        }
+    }
+
+    /// Handles a request from node `from`.
+    ///
+    /// # Errors
+    /// Fails if the machine cannot be resumed, copied or saved as requested.
+    pub async fn handle_request(
+        self: &Arc<Self>,
+        from: NodeId,
+        request: MachineRequest,
+    ) -> Result<Vec<Record>, OperationError> {
+        let machines = self.local.service().machines();
+        let this = Arc::clone(self);
+        match request {
+            MachineRequest::Describe(id) => {
+                self.locator.wait_for_move(&id.to_string()).await;
+                Ok(machines.known(id).iter().filter(|machine| runs(machine)).map(Machine::record).collect())
+            }
+            MachineRequest::List(tenant) => {
+                Ok(self.locator.find_here(tenant.as_ref())?.into_iter().map(|found| found.record).collect())
+            }
+            MachineRequest::Locate(id) => {
+                if let Some(machine) = machines.known(id) {
+                    return Ok(vec![machine.record()]);
+                }
+                let _guard = self.local.lock_machine(id).await;
+                Ok(machines.known(id).iter().map(Machine::record).collect())
+            }
+            MachineRequest::ListResuming => {
+                Ok(self.resuming.lock().iter().filter_map(Weak::upgrade).map(Arc::unwrap_or_clone).collect())
+            }
+            MachineRequest::Resume(id, lifetime_ms) => {
+                run_to_completion(async move { Ok(vec![this.resume_here(id, lifetime_ms).await?]) }).await
+            }
+            MachineRequest::Spread(id, to) => {
+                run_to_completion(async move { this.paused.replicate(id, vec![to]).await.map(|()| Vec::new()) }).await
+            }
+            MachineRequest::Decided(id, image) => {
+                self.files.executor()?.end_hold(&Scope::Copy(names::paused(id, &image)));
+                Ok(Vec::new())
+            }
+            MachineRequest::Keep(id, image) => {
+                run_to_completion(async move { this.save_copy(id, image, from).await.map(|()| Vec::new()) }).await
+            }
+        }
+    }
+
+    /// Sends a request to a node, which may be this one.
+    async fn request_any(
+        self: &Arc<Self>,
+        node: NodeId,
+        request: MachineRequest,
+        timeout: Duration,
+    ) -> Result<Vec<Record>, OperationError> {
+        if node == self.local.member()?.node() {
+            self.handle_request(node, request).await
+        } else {
+            self.locator.request_other(node, request, timeout).await
+        }
+    }
+
+    /// Copies a paused machine's image from another node into this node's store.
+    async fn save_copy(&self, id: MachineId, image: ImageKey, from: NodeId) -> Result<(), OperationError> {
+        let _guard = self.local.lock_machine(id).await;
+        let image = NamedImage { name: names::paused(id, &image), digest: image.digest };
+        let hold = self.files.executor()?.hold(Scope::Copy(image.name.clone())).await;
+        let state = self.local.member()?.consensus.stale();
+        fetch_image(self.local.host(), &state, image, &[from]).await?;
+        // Keep the copy until the sender has had time to record it.
+        hold.keep_for(TRANSFER_TIMEOUT * 2);
+        Ok(())
+    }
+}
+
+fn view(record: Record, lifecycle: Lifecycle, copies: Vec<NodeId>) -> PausedMachine {
+    let origin_digest = record.history.as_ref().and_then(node::view::origin_digest);
+    let Record { id, tenant, terms, created_unix_ms, .. } = record;
+    PausedMachine {
+        id,
+        tenant: tenant.to_string(),
+        lifecycle: Some(lifecycle),
+        labels: terms.labels,
+        created_unix_ms,
+        copies,
+        origin_digest,
+    }
+}
+
+fn event(kind: &str, lifecycle: Lifecycle, record: &Record) -> ClusterEvent {
+    let labels = node::registry::visible_labels(&record.terms);
+    ClusterEvent {
+        machine: Some(record.id),
+        lifecycle: Some(lifecycle),
+        parent: record.parent,
+        labels,
+        ..ClusterEvent::new(kind, Some(&record.tenant))
+    }
+}
+
+/// Changes the record in one transaction. After a failure, machines stay paused until a user resumes them.
+pub(crate) async fn update_preserved(member: &Membership, change: impl FnOnce(&mut Preserved) + Send + 'static) {
+    let writing = member.disk.run(move |disk| {
+        disk.write(|writing| {
+            let mut preserved = writing.record(PRESERVED)?.unwrap_or_default();
+            change(&mut preserved);
+            writing.put_record(PRESERVED, &preserved)
+        })
+    });
+    if let Err(error) = writing.await {
+        tracing::warn!(%error, "cannot record the machines that are paused for a shutdown");
+    }
+}

@@ -1,0 +1,369 @@
+//! Runs programs and code in this node's machines, and accesses their files, for the plain HTTP routes.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent::protocol::{Exec, Exit, Failed, FromAgent, PIECE, ToAgent};
+use agent::sandbox::{Entry, FileOperation, FileOrder, NO_USER, ProgramAction, ProgramSelector, Spawn};
+use api::wire::{DirectoryAnswer, EvalAnswer, EvalRequest, ExecAnswer, ExecRequest, FileEntry, FileQuery};
+use api::{Caller, ErrorCode};
+use membership::{LocalNode, OperationError};
+use node::guest::client::{Evaluated, GuestError};
+use rustix::fs::FileType;
+use rustix::io::Errno;
+use rustix::process::Signal;
+use tokio::io::AsyncRead;
+use tokio::sync::mpsc;
+use types::MachineId;
+
+use crate::guest::{self, Agent, AgentError, round_trip};
+use crate::locator::Locator;
+
+/// Timeout for a guest to start a program, or to respond to a short request.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
+/// Time that code gets to finish after it has been interrupted.
+const INTERRUPT_TIMEOUT: Duration = Duration::from_secs(10);
+const INPUT_RETRY_DELAY: Duration = Duration::from_millis(20);
+const LIST_BYTES_MAX: usize = 16 << 20;
+const PATH_BYTES_MAX: usize = 4096;
+
+/// The output of a program or an evaluation, and then its result. Dropping the receiver kills or interrupts it.
+pub type Outputs = mpsc::Receiver<Result<Output, OperationError>>;
+type Sender = mpsc::Sender<Result<Output, OperationError>>;
+
+/// An item of [`Outputs`].
+#[derive(Debug)]
+pub enum Output {
+    /// Bytes of standard output (0) or standard error (1).
+    Bytes(usize, Vec<u8>),
+    /// The program has exited, or has started in the background.
+    Exit(ExecAnswer),
+    /// The evaluation has finished.
+    Result(EvalAnswer),
+}
+
+/// Describes how a program has exited.
+#[must_use]
+pub fn exit_answer(exit: Exit) -> ExecAnswer {
+    match exit {
+        Exit::Status(status) => ExecAnswer { status: Some(status), ..ExecAnswer::default() },
+        Exit::Signal(signal) => {
+            ExecAnswer { status: Some(signal.saturating_add(128)), signal: Some(signal), ..ExecAnswer::default() }
+        }
+    }
+}
+
+/// Runs programs and accesses files in guests.
+pub struct Programs {
+    local: Arc<LocalNode>,
+    locator: Arc<Locator>,
+}
+
+impl Programs {
+    /// Creates the service.
+    #[must_use]
+    pub fn new(local: &Arc<LocalNode>, locator: &Arc<Locator>) -> Arc<Self> {
+        Arc::new(Self { local: local.clone(), locator: locator.clone() })
+    }
+
+    /// Starts a program. `input` replaces the request's `stdin`.
+    ///
+    /// # Errors
+    /// Fails if the caller has no such running machine on this node, or the program cannot be started.
+    pub async fn exec(
+        self: &Arc<Self>,
+        caller: &Caller,
+        given: &str,
+        request: ExecRequest,
+        input: Vec<u8>,
+    ) -> Result<Outputs, OperationError> {
+        let ExecRequest { command, env, cwd, user, timeout_ms, background, .. } = request;
+        if command.is_empty() || timeout_ms == Some(0) || env.keys().any(|name| name.is_empty() || name.contains('=')) {
+            let message = "`command` needs a program, `timeout_ms` must be positive, and a variable's name cannot contain `=`";
+            return Err(OperationError::Invalid(message.to_owned()));
+        }
+        let (id, mut agent) = self.agent_of(caller, given).await?;
+        let (environment, has_input) = (env.into_iter().collect(), !input.is_empty());
+        let program = Exec { arguments: command, environment, directory: cwd, user, has_input, ..Exec::default() };
+        let starting = async {
+            agent.spawn(Spawn { program, tag: None, deadline_ms: timeout_ms }).await?;
+            let FromAgent::Started { pid } = agent.receiver.receive().await? else { return Err(GuestError::Unexpected) };
+            Ok(pid)
+        };
+        let pid = self.in_time(id, starting, |_| ErrorCode::ProgramNotStarted).await?;
+        let (sender, outputs) = mpsc::channel(1);
+        let this = Arc::clone(self);
+        if has_input {
+            tokio::spawn(Arc::clone(self).feed(id, pid, input));
+        }
+        tokio::spawn(async move {
+            let last = tokio::select! {
+                () = std::future::ready(()), if background => Ok(ExecAnswer::default()),
+                exit = relay_program(&mut agent, &sender), if !background => exit.map_err(OperationError::from),
+                () = sender.closed(), if !background => {
+                    let killed = this.tell(id, pid, [ProgramAction::Signal(Signal::KILL.as_raw())]).await;
+                    return tracing::debug!(machine = %id, pid, ?killed, "killing a program whose client has disconnected");
+                }
+            };
+            sender.send(last.map(|exit| Output::Exit(ExecAnswer { pid: Some(pid), ..exit }))).await.unwrap_or_default();
+        });
+        Ok(outputs)
+    }
+
+    /// Starts evaluating code in a machine's main process.
+    ///
+    /// # Errors
+    /// Fails if the caller has no such running machine on this node, or the code is too long.
+    pub async fn eval(&self, caller: &Caller, given: &str, request: EvalRequest) -> Result<Outputs, OperationError> {
+        if request.timeout_ms == Some(0) {
+            return Err(OperationError::Invalid("`timeout_ms` must be positive".to_owned()));
+        }
+        let (id, mut agent) = self.agent_of(caller, given).await?;
+        let is_interruptible = self.in_time(id, agent.start_evaluation(&request.code, &[]), |_| ErrorCode::Guest).await?;
+        let (sender, outputs) = mpsc::channel(1);
+        tokio::spawn(async move {
+            let mut timed_out = false;
+            let interrupting = async {
+                let timeout = request.timeout_ms.map_or(Duration::MAX, Duration::from_millis);
+                timed_out = tokio::time::timeout(timeout, sender.closed()).await.is_err();
+                if is_interruptible {
+                    agent.sender.send(&ToAgent::Signal(Signal::INT.as_raw())).await?;
+                    tokio::time::sleep(INTERRUPT_TIMEOUT).await;
+                }
+                Ok(EvalAnswer { error: "the code was not interrupted, and still runs".to_owned(), ..EvalAnswer::default() })
+            };
+            let last = tokio::select! {
+                result = relay_evaluation(&mut agent.receiver, &sender) => result,
+                result = interrupting => result,
+            };
+            let last = last.map(|result| Output::Result(EvalAnswer { timed_out, ..result }));
+            sender.send(last.map_err(OperationError::from)).await.unwrap_or_default();
+        });
+        Ok(outputs)
+    }
+
+    /// Opens a file. Returns the connection on which its content follows as `Data`, up to `Done`.
+    ///
+    /// # Errors
+    /// Fails if the caller has no such running machine on this node, or the file cannot be opened.
+    pub async fn open_file(&self, caller: &Caller, given: &str, file: FileQuery) -> Result<Agent, OperationError> {
+        let request = self.file_order(caller, given, file, FileOperation::Read).await?;
+        let (id, mut agent) = self.agent_of(caller, given).await?;
+        match self.in_time(id, round_trip(&mut agent, &request), file_code).await? {
+            FromAgent::File(_) => Ok(agent),
+            _ => Err(GuestError::Unexpected.into()),
+        }
+    }
+
+    /// Writes a file, and creates its directories.
+    ///
+    /// # Errors
+    /// Fails if the caller has no such running machine on this node, the content breaks off, or the guest cannot write it.
+    pub async fn write_file(
+        &self,
+        caller: &Caller,
+        given: &str,
+        file: FileQuery,
+        content: impl AsyncRead + Unpin,
+    ) -> Result<FileEntry, OperationError> {
+        if file.path.ends_with('/') {
+            return Err(OperationError::new(ErrorCode::BadRequest, "`path` ends with a slash", "add the name of the file"));
+        }
+        let request = self.file_order(caller, given, file, FileOperation::Write { attributes: Vec::new() }).await?;
+        let (id, mut agent) = self.agent_of(caller, given).await?;
+        self.in_time(id, guest::check_revision(&mut agent, OLD_AGENT), file_code).await?;
+        match guest::write_file(&mut agent, &request, content).await {
+            Ok(entry) => Ok(file_view(entry)),
+            Err(AgentError::Guest(GuestError::Failed(failed))) => Err(refusal(file_code(&failed), &failed)),
+            Err(AgentError::Guest(error)) => Err(error.into()),
+            Err(other) => Err(OperationError::Invalid(other.to_string())),
+        }
+    }
+
+    /// Removes a file, or a directory with its contents. A missing path is no error.
+    ///
+    /// # Errors
+    /// Fails if the caller has no such running machine on this node, or the guest cannot remove it.
+    pub async fn remove_file(&self, caller: &Caller, given: &str, file: FileQuery) -> Result<(), OperationError> {
+        let request = self.file_order(caller, given, file, FileOperation::Remove).await?;
+        let (id, mut agent) = self.agent_of(caller, given).await?;
+        self.in_time(id, round_trip(&mut agent, &request), file_code).await.map(drop)
+    }
+
+    /// Lists a directory.
+    ///
+    /// # Errors
+    /// Fails if the caller has no such running machine on this node, or the directory cannot be read.
+    pub async fn list_directory(
+        &self,
+        caller: &Caller,
+        given: &str,
+        file: FileQuery,
+    ) -> Result<DirectoryAnswer, OperationError> {
+        let request = self.file_order(caller, given, file, FileOperation::List { depth: 1 }).await?;
+        let (id, mut agent) = self.agent_of(caller, given).await?;
+        let listing = async {
+            let (mut entries, mut bytes) = (Vec::new(), 0);
+            let mut message = round_trip(&mut agent, &request).await?;
+            while bytes < LIST_BYTES_MAX
+                && let FromAgent::File(entry) = message
+            {
+                bytes += size_of::<FileEntry>() + entry.path.len() + entry.owner.len() + entry.group.len();
+                bytes += entry.target.as_ref().map_or(0, String::len);
+                entries.push(file_view(entry));
+                message = agent.receiver.receive().await?;
+            }
+            Ok(DirectoryAnswer { entries, truncated: bytes >= LIST_BYTES_MAX })
+        };
+        self.in_time(id, listing, file_code).await
+    }
+
+    /// Connects to the agent of one of the caller's machines on this node.
+    ///
+    /// # Errors
+    /// Fails if there is no such running machine.
+    pub async fn agent_of(&self, caller: &Caller, given: &str) -> Result<(MachineId, Agent), OperationError> {
+        let id = self.local.service().machines().id_of(given, caller.tenant())?;
+        Ok((id, Agent::pipelined(self.locator.agent(self.local.id(), id).await?).await?))
+    }
+
+    /// Builds the agent request for an operation on a file.
+    async fn file_order(
+        &self,
+        caller: &Caller,
+        given: &str,
+        file: FileQuery,
+        operation: FileOperation,
+    ) -> Result<ToAgent, OperationError> {
+        let FileQuery { mut path, user, from_cwd } = file;
+        if !(1..=PATH_BYTES_MAX).contains(&path.len()) {
+            return Err(OperationError::Invalid(format!("`path` must have 1 to {PATH_BYTES_MAX} bytes")));
+        }
+        if from_cwd == Some(true) && guest::is_relative(&path) {
+            let (id, agent) = self.agent_of(caller, given).await?;
+            path = self.in_time(id, guest::in_working_directory(agent, user.clone(), &path), file_code).await?;
+        }
+        Ok(ToAgent::File(FileOrder { user, path, operation }))
+    }
+
+    /// Waits for a guest's response. `code` classifies a failure that the guest reports.
+    async fn in_time<T>(
+        &self,
+        id: MachineId,
+        request: impl Future<Output = Result<T, GuestError>>,
+        code: fn(&Failed) -> ErrorCode,
+    ) -> Result<T, OperationError> {
+        let late = |_| OperationError::new(ErrorCode::Guest, "the guest did not respond in time", "see `farfork logs ID`");
+        match tokio::time::timeout(RESPONSE_TIMEOUT, request).await.map_err(late)? {
+            Err(GuestError::Failed(failed)) => Err(refusal(code(&failed), &failed)),
+            // An agent closes the connection if it does not know a request.
+            Err(GuestError::Gone) => {
+                let mut agent = Agent::pipelined(self.locator.agent(self.local.id(), id).await?).await?;
+                tokio::time::timeout(RESPONSE_TIMEOUT, guest::check_revision(&mut agent, OLD_AGENT)).await.map_err(late)??;
+                Err(GuestError::Gone.into())
+            }
+            other => Ok(other?),
+        }
+    }
+
+    async fn feed(self: Arc<Self>, id: MachineId, pid: i32, input: Vec<u8>) {
+        let pieces: Vec<ProgramAction> = input.chunks(PIECE).map(|piece| ProgramAction::Input(piece.to_vec())).collect();
+        // A program may exit without reading its input.
+        if let Err(error) = self.tell(id, pid, pieces.into_iter().chain([ProgramAction::InputEnd])).await {
+            tracing::debug!(machine = %id, pid, %error, "cannot send a program all of its input");
+        }
+    }
+
+    async fn tell(
+        &self,
+        id: MachineId,
+        pid: i32,
+        actions: impl IntoIterator<Item = ProgramAction>,
+    ) -> Result<(), OperationError> {
+        let mut agent = Agent::pipelined(self.locator.agent(self.local.id(), id).await?).await?;
+        let telling = async {
+            for what in actions {
+                let request = ToAgent::Tell { which: ProgramSelector::Pid(pid), what };
+                loop {
+                    match round_trip(&mut agent, &request).await {
+                        Err(GuestError::Failed(failed)) if failed.errno == Errno::AGAIN.raw_os_error() => {}
+                        result => break result.map(drop)?,
+                    }
+                    tokio::time::sleep(INPUT_RETRY_DELAY).await;
+                }
+            }
+            Ok(())
+        };
+        self.in_time(id, telling, |_| ErrorCode::Guest).await
+    }
+}
+
+const OLD_AGENT: &str = "cannot run programs or access files over plain HTTP";
+
+async fn relay_program(agent: &mut Agent, sender: &Sender) -> Result<ExecAnswer, GuestError> {
+    loop {
+        let output = match agent.receiver.receive().await? {
+            FromAgent::Stdout(bytes) => Output::Bytes(0, bytes),
+            FromAgent::Stderr(bytes) => Output::Bytes(1, bytes),
+            FromAgent::Exited(exit) => return Ok(exit_answer(exit)),
+            FromAgent::Overdue => {
+                return Ok(ExecAnswer { timed_out: true, ..exit_answer(Exit::Signal(Signal::KILL.as_raw())) });
+            }
+            _ => return Err(GuestError::Unexpected),
+        };
+        sender.send(Ok(output)).await.unwrap_or_default();
+    }
+}
+
+async fn relay_evaluation(
+    receiver: &mut node::guest::client::AgentReceiver<impl AsyncRead>,
+    sender: &Sender,
+) -> Result<EvalAnswer, GuestError> {
+    loop {
+        let output = match receiver.receive().await? {
+            FromAgent::Stdout(bytes) => Output::Bytes(0, bytes),
+            FromAgent::Stderr(bytes) => Output::Bytes(1, bytes),
+            FromAgent::Reply { bytes } => {
+                let mut collected = Vec::new();
+                let collect = |is_stderr: bool, bytes: &[u8]| collected.push(Output::Bytes(is_stderr.into(), bytes.to_vec()));
+                let Evaluated { ok, value, error, traceback, .. } =
+                    Evaluated::parse(&receiver.main_reply(bytes).await?, collect)?;
+                for output in collected {
+                    sender.send(Ok(output)).await.unwrap_or_default();
+                }
+                return Ok(EvalAnswer { ok, value, error, traceback, ..EvalAnswer::default() });
+            }
+            _ => return Err(GuestError::Unexpected),
+        };
+        sender.send(Ok(output)).await.unwrap_or_default();
+    }
+}
+
+fn refusal(code: ErrorCode, failed: &Failed) -> OperationError {
+    if failed.errno == NO_USER {
+        return OperationError::new(code, "the guest has no such user or group", "name one of its /etc/passwd, or give a UID");
+    }
+    if failed.errno == Errno::NOSPC.raw_os_error() {
+        return OperationError::new(code, "the guest's disk is full", "remove files in the machine, or use a larger disk");
+    }
+    OperationError::new(code, format!("{:.1000}", failed.message), "check the path, the user and the directory")
+}
+
+fn file_code(failed: &Failed) -> ErrorCode {
+    match failed.errno {
+        NO_USER => ErrorCode::BadRequest,
+        errno if errno == Errno::NOENT.raw_os_error() => ErrorCode::UnknownFile,
+        _ => ErrorCode::Guest,
+    }
+}
+
+fn file_view(Entry { path, mode, size, owner, group, modified_s, modified_ns, target, .. }: Entry) -> FileEntry {
+    let kind = match FileType::from_raw_mode(mode) {
+        _ if target.is_some() => "symlink",
+        FileType::RegularFile => "file",
+        FileType::Directory => "directory",
+        _ => "other",
+    };
+    let modified_unix_ms = modified_s.saturating_mul(1000).saturating_add((modified_ns / 1_000_000).into());
+    FileEntry { path, kind: kind.to_owned(), mode: mode & 0o7777, size, owner, group, modified_unix_ms, target }
+}

@@ -1,0 +1,75 @@
+//! Serves the requests of other nodes about the history of machines.
+
+use std::sync::Arc;
+
+use membership::background::run_to_completion;
+use membership::{LocalNode, OperationError};
+use node::settings::Record;
+
+use crate::history::HistoryRequest;
+use crate::merges::Merges;
+use crate::merges::inspector::Inspector;
+use crate::moves::Moves;
+use crate::rollbacks::Rollbacks;
+
+/// Dispatches the [`HistoryRequest`]s of other nodes.
+pub struct HistoryRequests {
+    local: Arc<LocalNode>,
+    moves: Arc<Moves>,
+    rollbacks: Arc<Rollbacks>,
+    inspector: Arc<Inspector>,
+    merges: Arc<Merges>,
+}
+
+impl HistoryRequests {
+    /// Creates the service.
+    #[must_use]
+    pub fn new(
+        local: &Arc<LocalNode>,
+        moves: &Arc<Moves>,
+        rollbacks: &Arc<Rollbacks>,
+        inspector: &Arc<Inspector>,
+        merges: &Arc<Merges>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            local: local.clone(),
+            moves: moves.clone(),
+            rollbacks: rollbacks.clone(),
+            inspector: inspector.clone(),
+            merges: merges.clone(),
+        })
+    }
+
+    /// Carries out a request from another node.
+    ///
+    /// # Errors
+    /// Fails if the request names a machine that is not here, or cannot be carried out.
+    pub async fn handle_history_request(self: &Arc<Self>, request: HistoryRequest) -> Result<Option<Record>, OperationError> {
+        let this = Arc::clone(self);
+        run_to_completion(async move {
+            match request {
+                HistoryRequest::Describe(given, tenant) => {
+                    let reading =
+                        this.local.host().run_read_only(move |service| service.machines().full_record(&given, tenant.as_ref()));
+                    Ok(Some(reading.await?))
+                }
+                HistoryRequest::Inspect(tenant, state) => this.inspector.inspect_state_here(tenant, state).await,
+                HistoryRequest::InspectMachine(id) => this.inspector.inspect_machine_here(id).await.map(Some),
+                HistoryRequest::AddEvent(event, effects) => {
+                    Ok(this.local.service().machines().add_event(event, &effects).map(|()| None)?)
+                }
+                HistoryRequest::Mark(id) => this.merges.mark_here(id).await.map(Some),
+                HistoryRequest::AddMerge(event, effects, merged) => {
+                    Ok(this.local.service().machines().add_merge(event, &effects, *merged).map(|()| None)?)
+                }
+                HistoryRequest::SaveMergeState(id, state, pair) => {
+                    this.merges.save_merge_state_here(id, state, pair).await.map(|()| None)
+                }
+                HistoryRequest::Move(id, to) => this.moves.move_from_here(id, to).await.map(|_| None),
+                HistoryRequest::Restore(id, checkpoint) => this.rollbacks.restore_here(id, checkpoint).await.map(|()| None),
+                HistoryRequest::Receive(arrival) => this.moves.receive(*arrival).await.map(|()| None),
+            }
+        })
+        .await
+    }
+}

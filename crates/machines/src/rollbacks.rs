@@ -1,0 +1,448 @@
+//! Rollbacks and adoptions. In both, a running machine takes over the ID of another, which is killed only then.
+//!
+//! A restore is the rollback of a machine that no node has any more:
+//!
+//! ```text
+//!  log: Offered to itself ─▶ lock ─▶ ask every node ─▶ read the log again ─▶ fork ─▶ rename ─▶ log: Cancelled, Settled
+//! ```
+//!
+//! The log does not list running machines, so only the nodes can tell that one is gone. All members must respond, including lost
+//! ones, whose machines keep running behind a partition. A node responds under the machine's lock, which the restoring node holds
+//! from before its questions until the machine runs. So of two restores at least one finds the other.
+//!
+//! The nodes do not respond at one instant, and a machine could pass from a node that has yet to respond to one that has. A move
+//! would leave a handover in the log. A pause would leave its record, because no resume begins during the offer.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::Caller;
+use api::wire::{Effect, Event, EventKind, ForkRequest, ForkSource, History, MachineAnswer, RolledBack, Terms};
+use control::State;
+use control::catalog::names;
+use control::state::HandoverStage::{Cancelled, Settled};
+use control::state::format::WITH_CATALOG;
+use control::state::{Handover, HistoryStep, ImageKey};
+use membership::background::run_to_completion;
+use membership::peers::{MachineRequest, TRANSFER_TIMEOUT};
+use membership::placing::name_of;
+use membership::{ClusterError, LocalNode, Membership, OperationError, labels};
+use node::lifecycle::Step;
+use node::registry::Machine;
+use node::settings::Record;
+use node::{NodeError, ShortId, history};
+use storage::images::Images;
+use tokio::time::Instant;
+use types::{MachineId, NodeId};
+use uuid::Uuid;
+
+use crate::POLL_INTERVAL;
+use crate::checkpoints::{Checkpoints, Saved, checkpoints_of, find_checkpoint, record_in};
+use crate::claims::claims_of;
+use crate::error::HistoryError;
+use crate::fork::{Forks, order};
+use crate::history::{Histories, HistoryRequest, history_in};
+use crate::inventory::Machines;
+use crate::locator::Locator;
+
+/// Checks that a machine is neither the task of a job nor temporary.
+pub(crate) fn check_own(machine: &Machine, action: &'static str) -> Result<(), HistoryError> {
+    let unfit = HistoryError::Unfit { action, id: machine.forked.id, why: "it belongs to a job, a build, a diff or a merge" };
+    if machine.is_task || machine.is_temporary() { Err(unfit) } else { Ok(()) }
+}
+
+/// Checks that a checkpoint is of the lineage of the machine that has this history.
+pub(crate) fn check_lineage(id: MachineId, history: &History, saved: &Saved) -> Result<(), HistoryError> {
+    let unfit = HistoryError::Unfit { action: "roll back", id, why: "the checkpoint belongs to another lineage" };
+    if saved.history.root == history.root { Ok(()) } else { Err(unfit) }
+}
+
+/// Returns the history of a machine that has returned to a checkpoint, after causing these effects.
+pub(crate) fn history_after(id: MachineId, saved: &Saved, effects: &[Effect]) -> History {
+    let checkpoint = saved.view.id;
+    let event = Event { state: Some(checkpoint), ..history::event(EventKind::Rollback, id, Some(checkpoint.to_string())) };
+    History { effects: history::union(effects, &saved.history.effects), ..history::with_event(&saved.history, event) }
+}
+
+/// Builds the response to a rollback. `effects` are those since the checkpoint.
+pub(crate) fn rolled_back(state: &State, id: MachineId, saved: Saved, effects: Vec<Effect>) -> RolledBack {
+    let claims =
+        claims_of(state, &saved.tenant, saved.history.root).filter(|claim| claim.unix_ms >= saved.view.unix_ms).collect();
+    RolledBack { id, effects, claims, checkpoint: saved.view }
+}
+
+/// Returns the request for a child of `from` that has the network, rules and limits of the machine that it will replace.
+pub(crate) fn replacement_of(machine: &Record, from: ForkSource) -> ForkRequest {
+    // Rules in a request would connect a machine that has no network.
+    let egress = machine.terms.egress.clone().filter(|_| machine.is_connected);
+    ForkRequest {
+        limit_bytes: machine.limit_bytes,
+        network: machine.is_connected,
+        tenant: Some(machine.tenant.to_string()),
+        terms: Terms { egress, rate_limits: machine.terms.rate_limits, ..Terms::default() },
+        ..ForkRequest::of(from)
+    }
+}
+
+/// Timeout for another node to report whether it has a machine.
+const LOCATE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time that a request waits for its offer to be withdrawn. After that, the withdrawal continues in the background.
+const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The inputs of a restore.
+struct Restore {
+    /// The machine's terms at its newest checkpoint.
+    record: Record,
+    /// That checkpoint, which has the last known effects.
+    newest: Saved,
+    /// The checkpoint to return to.
+    target: Saved,
+}
+
+impl Restore {
+    /// Decodes the checkpoints of a machine. The default of `checkpoint` is the newest.
+    fn of(state: &State, caller: &Caller, id: MachineId, checkpoint: Option<&str>) -> Result<Self, OperationError> {
+        let newest = checkpoints_of(state, id).next_back().ok_or(HistoryError::NoCheckpoint(id))?;
+        let target = find_checkpoint(state, caller, checkpoint.unwrap_or(&newest.view.id.to_string()))?;
+        check_lineage(id, &newest.history, &target)?;
+        let record = record_in(state, newest.view.id).ok_or(HistoryError::NoTerms { id, checkpoint: newest.view.id })?;
+        Ok(Self { record, newest, target })
+    }
+
+    /// Returns the node on which a fork of the checkpoint would be placed.
+    fn place(&self, state: &State) -> Option<NodeId> {
+        let name = names::checkpoint(&self.target.tenant, self.target.view.id);
+        let image = ImageKey { digest: Membership::template(state, &name)?, tenant: self.target.tenant.clone() };
+        let request = replacement_of(&self.record, ForkSource::Template(name.to_string()));
+        let plan = Membership::place_with_labels(state, &image, 1, request.limit_bytes, &labels::of_fork(state, &request));
+        plan.on.first().map(|(node, _)| *node)
+    }
+}
+
+/// Rolls machines back, and lets children replace their parents.
+pub struct Rollbacks {
+    local: Arc<LocalNode>,
+    images: Arc<Images>,
+    locator: Arc<Locator>,
+    histories: Arc<Histories>,
+    checkpoints: Arc<Checkpoints>,
+    forks: Arc<Forks>,
+    machines: Arc<Machines>,
+}
+
+impl Rollbacks {
+    /// Creates the service.
+    #[must_use]
+    pub fn new(
+        local: &Arc<LocalNode>,
+        images: &Arc<Images>,
+        locator: &Arc<Locator>,
+        histories: &Arc<Histories>,
+        checkpoints: &Arc<Checkpoints>,
+        forks: &Arc<Forks>,
+        machines: &Arc<Machines>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            local: local.clone(),
+            images: images.clone(),
+            locator: locator.clone(),
+            histories: histories.clone(),
+            checkpoints: checkpoints.clone(),
+            forks: forks.clone(),
+            machines: machines.clone(),
+        })
+    }
+
+    /// Returns a running or ended machine of this node to a checkpoint, by default the last one in its history. A machine that no
+    /// node has is restored, by default from its newest checkpoint.
+    ///
+    /// # Errors
+    /// Fails if the checkpoint is not found, or this node has no room for it. The machine then keeps running.
+    pub async fn roll_back(
+        self: &Arc<Self>,
+        caller: &Caller,
+        given: &str,
+        checkpoint: Option<String>,
+    ) -> Result<RolledBack, OperationError> {
+        let id = match self.local.service().machines().id_of(given, caller.tenant()) {
+            Err(NodeError::UnknownMachine { .. }) => return self.restore_anywhere(caller, given, checkpoint).await,
+            found => found?,
+        };
+        let this = Arc::clone(self);
+        let caller = caller.clone();
+        run_to_completion(async move {
+            let _guard = this.local.lock_machine(id).await;
+            let (machine, state) = (this.local.machine(id)?, this.local.member()?.read().await?);
+            check_own(&machine, "roll back")?;
+            if machine.writes_to_volume() {
+                return Err(HistoryError::Unfit { action: "roll back", id, why: "it writes to a volume" }.into());
+            }
+            let last = machine.history.events.iter().rfind(|event| event.kind == EventKind::Checkpoint);
+            let wanted =
+                checkpoint.or(last.map(|event| event.id.to_string())).ok_or_else(|| no_default_checkpoint(&state, id))?;
+            let saved = find_checkpoint(&state, &caller, &wanted)?;
+            check_lineage(id, &machine.history, &saved)?;
+            let transition = this.local.service().begin(id, Step::Replace)?;
+            this.checkpoints.keep_branch_state(id).await;
+            let effects = match this.replace_with_checkpoint(machine, &saved).await {
+                Ok(effects) => effects,
+                Err(error) => return this.local.cancel_with(transition, error).await,
+            };
+            transition.finish();
+            Ok(rolled_back(&state, id, saved, effects))
+        })
+        .await
+    }
+
+    /// Replaces a machine with a child of a checkpoint. Returns the machine's effects since the checkpoint.
+    async fn replace_with_checkpoint(&self, machine: Machine, saved: &Saved) -> Result<Vec<Effect>, OperationError> {
+        let id = machine.forked.id;
+        if machine.is_live() {
+            // The two states never run at the same time.
+            self.local.host().run_mutating(move |service| service.stop_vcpus(id)).await?;
+        }
+        let successor = self.fork_checkpoint(&machine.record(), saved, machine.is_live()).await?;
+        let past = history_after(id, saved, &[]);
+        let replacing = self.local.run_unlimited(move |service| {
+            let current = service.machines().history_of(&machine).effects;
+            let effects = history::difference(&current, &past.effects);
+            let history = History { effects: history::union(&current, &past.effects), ..past };
+            service.take_over(&machine, successor, history).map(|()| effects).inspect_err(|_| _ = service.leave(successor))
+        });
+        Ok(replacing.await??)
+    }
+
+    /// Forks a checkpoint on this node, as the successor of a machine. That of a live machine needs no quota of its own.
+    async fn fork_checkpoint(&self, machine: &Record, saved: &Saved, is_live: bool) -> Result<MachineId, OperationError> {
+        let request = replacement_of(machine, ForkSource::Template(saved.view.template.clone()));
+        let request = ForkRequest { on: Some(self.local.id().to_string()), is_replacement: is_live, ..request };
+        Ok(self.forks.fork(&self.local.caller(), request).await?.children.first().ok_or(NodeError::Panicked)?.id)
+    }
+
+    /// Lets `child` take over the ID of a machine of this node, which is killed. A child on another node moves here first.
+    ///
+    /// # Errors
+    /// Fails if either machine is not found, or the child is not running or cannot move. Both are then unchanged.
+    pub async fn adopt(self: &Arc<Self>, caller: &Caller, given: &str, child: &str) -> Result<MachineAnswer, OperationError> {
+        let id = self.local.service().machines().id_of(given, caller.tenant())?;
+        let this = Arc::clone(self);
+        let ((record, node), parent) = (self.histories.find_with_history(caller, child).await?, self.local.machine(id)?);
+        let child = record.id;
+        check_own(&parent, "replace")?;
+        if child == id || history_in(&record).root != parent.history.root {
+            return Err(HistoryError::Unfit {
+                action: "adopt",
+                id: child,
+                why: "it must be another machine of the same lineage",
+            }
+            .into());
+        }
+        run_to_completion(async move {
+            if node != this.local.id() {
+                this.histories.send_history_request(node, &HistoryRequest::Move(child, this.local.id())).await?;
+            }
+            let _guards = (this.local.lock_machine(id.min(child)).await, this.local.lock_machine(id.max(child)).await);
+            this.adopt_here(id, child).await
+        })
+        .await?;
+        self.machines.show_machine(caller, id.to_string()).await
+    }
+
+    async fn adopt_here(&self, id: MachineId, child: MachineId) -> Result<(), OperationError> {
+        let (parent, successor) = (self.local.machine(id)?, self.local.machine(child)?);
+        check_own(&successor, "adopt")?;
+        // A volume's lock names its writer by ID.
+        if let Some(writer) = [&parent, &successor].into_iter().find(|machine| machine.writes_to_volume() && machine.is_live())
+        {
+            return Err(
+                HistoryError::Unfit { action: "adopt or replace", id: writer.forked.id, why: "it writes to a volume" }.into()
+            );
+        }
+        let transition = self.local.service().begin(id, Step::Replace)?;
+        // The child's ID is gone after a success, so its transition needs no finish.
+        let of_child = self.local.service().begin(child, Step::Replace)?;
+        match self.replace_with_child(parent, successor).await {
+            Ok(()) => transition.finish(),
+            Err(error) => return self.local.cancel_with(of_child, error).await,
+        }
+        Ok(())
+    }
+
+    async fn replace_with_child(&self, parent: Machine, successor: Machine) -> Result<(), OperationError> {
+        let id = parent.forked.id;
+        let child = successor.forked.id;
+        self.checkpoints.keep_branch_state(id).await;
+        let event = history::event(EventKind::Adopt, id, Some(child.to_string()));
+        if restrictions(&parent) == restrictions(&successor) {
+            return Ok(self.local.host().run_mutating(move |service| service.adopt(&parent, &successor, None, event)).await?);
+        }
+        // A branch of the child gets the parent's restrictions. Lowering the child's own memory limit could kill it.
+        self.checkpoints.keep_branch_state(child).await;
+        self.local.host().run_mutating(move |service| service.stop_vcpus(child)).await?;
+        let request = replacement_of(&parent.record(), ForkSource::Machine(child.to_string()));
+        let forked = self.forks.reserve_and_start(order(ForkRequest { is_replacement: true, ..request })?).await?;
+        if let Err(error) = self.images.release_image(forked.image.id).await {
+            tracing::debug!(%error, "cannot release the image of an adoption");
+        }
+        let copy = forked.children.first().ok_or(NodeError::Panicked)?.id;
+        Ok(self.local.run_unlimited(move |service| service.adopt(&parent, &successor, Some(copy), event)).await??)
+    }
+
+    /// Rolls back a machine that was not found, on any node with room.
+    async fn restore_anywhere(
+        self: &Arc<Self>,
+        caller: &Caller,
+        given: &str,
+        checkpoint: Option<String>,
+    ) -> Result<RolledBack, OperationError> {
+        let unknown = || NodeError::UnknownMachine { id: given.to_owned() };
+        let member = self.local.member().map_err(|_| unknown())?;
+        let state = member.read().await.unwrap_or_else(|_| member.consensus.stale());
+        let id = find_by_checkpoints(&state, caller, given)?.ok_or_else(unknown)?;
+        let restore = Restore::of(&state, caller, id, checkpoint.as_deref())?;
+        // Without a place, the fork on this node reports the cause.
+        let node = restore.place(&state).unwrap_or(member.node());
+        check_upgraded(&state)?;
+        let target = restore.target.view.id;
+        if node == member.node() {
+            let this = Arc::clone(self);
+            run_to_completion(async move { this.restore_here(id, target).await }).await?;
+        } else {
+            self.histories.send_history_request(node, &HistoryRequest::Restore(id, target)).await?;
+        }
+        let effects = history::difference(&restore.newest.history.effects, &restore.target.history.effects);
+        Ok(rolled_back(&state, id, restore.target, effects))
+    }
+
+    /// Runs a machine that is gone on this node, from a checkpoint.
+    pub(crate) async fn restore_here(self: &Arc<Self>, id: MachineId, checkpoint: Uuid) -> Result<(), OperationError> {
+        let offer = Uuid::now_v7();
+        let restored = Box::pin(self.offer_and_restore(id, checkpoint, offer)).await;
+        let this = Arc::clone(self);
+        let withdrawing = tokio::spawn(async move {
+            this.histories.commit_history_definitely(HistoryStep::Advance(offer, Cancelled)).await?;
+            this.histories.commit_history_definitely(HistoryStep::Advance(offer, Settled)).await
+        });
+        // The steps are refused if the offer was never committed.
+        if tokio::time::timeout(WITHDRAW_TIMEOUT, withdrawing).await.is_err() {
+            tracing::warn!(machine = %id, "cannot record the end of a rollback; will retry");
+        }
+        restored
+    }
+
+    async fn offer_and_restore(&self, id: MachineId, checkpoint: Uuid, offer: Uuid) -> Result<(), OperationError> {
+        self.histories.commit_history(HistoryStep::Offer { id: offer, machine: id, to: self.local.id() }).await?;
+        self.wait_for_later_offers(id, offer).await?;
+        let _guard = self.local.lock_machine(id).await;
+        self.check_gone(id, offer).await?;
+        let state = self.local.member()?.read().await?;
+        let Restore { record, newest, target } = Restore::of(&state, &self.local.caller(), id, Some(&checkpoint.to_string()))?;
+        let successor = self.fork_checkpoint(&record, &target, false).await?;
+        let history = history_after(id, &target, &newest.history.effects);
+        let transition = self.local.service().begin_arrival(id);
+        let restoring = self.local.run_unlimited(move |service| {
+            service.restore(&record, successor, history).inspect_err(|_| _ = service.leave(successor))
+        });
+        restoring.await??;
+        transition.finish();
+        tracing::info!(machine = %id, %checkpoint, "restored");
+        Ok(())
+    }
+
+    /// Waits until `offer` is the only one for a machine. Of several, all but the one with the lowest ID give up.
+    async fn wait_for_later_offers(&self, id: MachineId, offer: Uuid) -> Result<(), OperationError> {
+        let began = Instant::now();
+        loop {
+            let offers = self.local.member()?.read().await?.restores_of(id);
+            if offers == [offer] {
+                return Ok(());
+            }
+            if offers.first() != Some(&offer) || began.elapsed() > TRANSFER_TIMEOUT {
+                return Err(HistoryError::Contended(id).into());
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Checks that no member has a machine, and that it is not paused. The caller holds the machine's lock.
+    async fn check_gone(&self, id: MachineId, offer: Uuid) -> Result<(), OperationError> {
+        let member = self.local.member()?;
+        let before = member.read().await?;
+        check_upgraded(&before)?;
+        let not_gone = |node: NodeId| HistoryError::NotGone { id, node: name_of(&before, node) };
+        if self.local.machine(id).is_ok() {
+            return Err(not_gone(member.node()).into());
+        }
+        let others: Vec<NodeId> = before.nodes.keys().copied().filter(|node| *node != member.node()).collect();
+        let ask =
+            |node| async move { (node, self.locator.request_other(node, MachineRequest::Locate(id), LOCATE_TIMEOUT).await) };
+        let mut silent = None;
+        for (node, answer) in futures_util::future::join_all(others.into_iter().map(ask)).await {
+            match answer {
+                Ok(records) if records.is_empty() => {}
+                Ok(_) => return Err(not_gone(node).into()),
+                Err(_) => silent = Some(node),
+            }
+        }
+        if let Some(node) = silent {
+            return Err(HistoryError::MayStillRun { id, node: name_of(&before, node) }.into());
+        }
+        let after = member.read().await?;
+        if before.paused.contains_key(&id) || after.paused.contains_key(&id) {
+            return Err(ClusterError::Paused(id).into());
+        }
+        if moves_of(&before, id) != moves_of(&after, id) || !after.restores_of(id).contains(&offer) {
+            return Err(HistoryError::Contended(id).into());
+        }
+        Ok(())
+    }
+}
+
+/// Returns the error for a machine whose history has no checkpoint. An adoption replaces the history, so the machine's ID may
+/// still have some.
+fn no_default_checkpoint(state: &State, id: MachineId) -> HistoryError {
+    match state.histories.checkpoints.iter().rfind(|(_, checkpoint)| checkpoint.machine == Some(id)) {
+        Some((checkpoint, _)) => HistoryError::CheckpointLeftBehind { id, checkpoint: *checkpoint },
+        None => HistoryError::NoCheckpoint(id),
+    }
+}
+
+/// Returns the settings of a machine that are fixed at its fork: its network, rules and limits.
+fn restrictions(machine: &Machine) -> impl PartialEq + '_ {
+    let egress = machine.is_connected().then_some(&machine.terms.egress);
+    (egress, machine.limit_bytes, machine.terms.rate_limits)
+}
+
+/// Resolves an ID or ID suffix among the caller's machines that have a checkpoint.
+fn find_by_checkpoints(state: &State, caller: &Caller, given: &str) -> Result<Option<MachineId>, NodeError> {
+    let short = ShortId::parse(given)?;
+    let visible = state.histories.checkpoints.values().filter(|checkpoint| caller.sees(&checkpoint.tenant));
+    let mut ids: BTreeSet<MachineId> =
+        visible.filter_map(|checkpoint| checkpoint.machine).filter(|id| short.matches(id.as_uuid())).collect();
+    // The state of a merge has the ID of a pair of machines.
+    ids.retain(|id| checkpoints_of(state, *id).next().is_some());
+    if ids.len() > 1 {
+        let candidates = ids.iter().take(8).map(ToString::to_string).collect();
+        return Err(NodeError::Ambiguous { given: given.to_owned(), candidates });
+    }
+    Ok(ids.pop_first())
+}
+
+/// Older nodes neither report a machine under its lock, nor hold back its resume.
+fn check_upgraded(state: &State) -> Result<(), ClusterError> {
+    match state.node_older_than(WITH_CATALOG) {
+        Some(node) => Err(ClusterError::OlderNode(name_of(state, node), "rollbacks of lost machines")),
+        None => Ok(()),
+    }
+}
+
+fn moves_of(state: &State, id: MachineId) -> Vec<Handover> {
+    state
+        .histories
+        .handovers
+        .values()
+        .filter(|handover| handover.machine == id && handover.from != handover.to)
+        .copied()
+        .collect()
+}

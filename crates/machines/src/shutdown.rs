@@ -1,0 +1,189 @@
+//! Preserves the machines of a node that is being stopped, and resumes the paused ones when it starts again (decision 65).
+//!
+//! ```text
+//!  stop    refuse new machines ─▶ move each machine, or else record and pause it ─▶ wait until the moved memory has left
+//!          ─▶ keep voting while other nodes do the same
+//!  start   resume the recorded machines that are still in that pause
+//! ```
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::wire::ResumeRequest;
+use control::State;
+use control::state::Life;
+use futures_util::{StreamExt, stream};
+use membership::capacity::Phase;
+use membership::{ClusterError, LocalNode, Membership, OperationError};
+use node::registry::Machine;
+use tokio::time::Instant;
+use types::{Digest, MachineId};
+
+use crate::POLL_INTERVAL;
+use crate::moves::Moves;
+use crate::pause::{PRESERVED, PauseFor, Pauses, Preserved, update_preserved};
+
+/// Number of machines that are moved, paused or resumed at once.
+const CONCURRENCY: usize = 4;
+/// Timeout for preserving all machines. It is below `TimeoutStopSec` of the systemd unit.
+const PRESERVE_TIMEOUT: Duration = Duration::from_secs(300);
+/// Number of attempts to preserve a machine, and the time that each waits for a quorum.
+const PRESERVE_ATTEMPTS: u32 = 3;
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(20);
+/// Time in which the reports of other nodes arrive, if they were stopped together with this one.
+const REPORT_DELAY: Duration = Duration::from_secs(3);
+/// Bounds of the delay before a resume is tried again.
+const RESUME_DELAY_MIN: Duration = Duration::from_secs(1);
+const RESUME_DELAY_MAX: Duration = Duration::from_secs(30);
+
+/// Preserves machines across a restart of the node.
+pub struct Shutdown {
+    local: Arc<LocalNode>,
+    pauses: Arc<Pauses>,
+    moves: Arc<Moves>,
+}
+
+impl Shutdown {
+    /// Creates the service.
+    #[must_use]
+    pub fn new(local: &Arc<LocalNode>, pauses: &Arc<Pauses>, moves: &Arc<Moves>) -> Arc<Self> {
+        Arc::new(Self { local: local.clone(), pauses: pauses.clone(), moves: moves.clone() })
+    }
+
+    /// Refuses new machines from now on, and moves or pauses the running ones. Machines for which both fail are logged and keep
+    /// running. Does nothing outside a cluster.
+    pub async fn preserve_machines(&self) {
+        let Ok(member) = self.local.member() else { return };
+        let began = Instant::now();
+        member.capacity.set_phase(Phase::Preserving);
+        match tokio::time::timeout(PRESERVE_TIMEOUT, self.move_or_pause_all(member)).await {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => tracing::warn!(%error, "cannot move or pause machines"),
+            Err(_) => tracing::warn!(timeout = ?PRESERVE_TIMEOUT, "timed out while moving and pausing machines"),
+        }
+        for id in self.machines_to_preserve() {
+            tracing::warn!(machine = %id, "killing a machine that was neither moved nor paused");
+        }
+        let moves = member.consensus.stale().moves_from(member.node());
+        if moves > 0 {
+            tracing::warn!(moves, "some moved machines may still need memory from this node");
+        }
+        member.capacity.set_phase(Phase::Closed);
+        wait_for_other_nodes(member, began).await;
+    }
+
+    fn machines_to_preserve(&self) -> Vec<MachineId> {
+        self.local.service().machines().all().into_iter().filter(is_preserved).map(|machine| machine.forked.id).collect()
+    }
+
+    async fn move_or_pause_all(&self, member: &Membership) -> Result<(), ClusterError> {
+        while member.capacity.has_forks_in_progress() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        for _ in 0..PRESERVE_ATTEMPTS {
+            let ids = self.machines_to_preserve();
+            if ids.is_empty() {
+                break;
+            }
+            wait_for_quorum(member).await?;
+            let preserving = stream::iter(ids).for_each_concurrent(CONCURRENCY, |id| async move {
+                if let Err(error) = self.move_or_pause(id).await {
+                    tracing::warn!(machine = %id, %error, remedy = error.remedy(), "cannot move or pause a machine");
+                }
+            });
+            preserving.await;
+        }
+        // The replica may lag behind the last steps of a handover.
+        if member.consensus.stale().histories.handovers.values().any(|handover| handover.from == member.node())
+            && let Err(error) = member.read().await
+        {
+            tracing::debug!(%error, "cannot update the state of moves");
+        }
+        while member.consensus.stale().moves_from(member.node()) > 0 {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    async fn move_or_pause(&self, id: MachineId) -> Result<(), OperationError> {
+        let Err(why) = self.moves.move_anywhere(id).await else { return Ok(()) };
+        let _guard = self.local.lock_machine(id).await;
+        // A drain or a user may have moved, paused or killed it meanwhile.
+        if !self.local.service().machines().known(id).as_ref().is_some_and(is_preserved) {
+            return Ok(());
+        }
+        tracing::info!(machine = %id, %why, "pausing a machine that cannot move");
+        self.pauses.pause_here(id, PauseFor::Shutdown).await.map(drop)
+    }
+
+    /// Resumes the machines that the last shutdown has paused. Retries until each has been resumed or killed, since the node may
+    /// be cordoned or short of memory at first.
+    pub async fn resume_preserved(self: Arc<Self>) {
+        let Ok(member) = self.local.member() else { return };
+        let this = &self;
+        let mut delay = RESUME_DELAY_MIN;
+        loop {
+            let preserved = match member.disk.run(|disk| disk.record::<Preserved>(PRESERVED)).await {
+                Ok(preserved) => preserved.unwrap_or_default(),
+                Err(error) => return tracing::warn!(%error, "cannot list the machines that the last shutdown has paused"),
+            };
+            while !preserved.is_empty() && !member.read().await.is_ok_and(|state| member.is_registered(&state)) {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+            // The record may already list the machines of the next shutdown.
+            if preserved.is_empty() || member.capacity.is_closed() {
+                return;
+            }
+            let resuming = stream::iter(preserved).for_each_concurrent(CONCURRENCY, |(id, digest)| async move {
+                match this.resume_if_unchanged(member, id, digest).await {
+                    Ok(()) => update_preserved(member, move |all| all.retain(|other, of| (*other, *of) != (id, digest))).await,
+                    Err(error) => {
+                        tracing::warn!(machine = %id, %error, remedy = error.remedy(), "cannot resume a machine; will retry")
+                    }
+                }
+            });
+            resuming.await;
+            tokio::time::sleep(delay).await;
+            delay = (delay * 2).min(RESUME_DELAY_MAX);
+        }
+    }
+
+    async fn resume_if_unchanged(&self, member: &Membership, id: MachineId, digest: Digest) -> Result<(), OperationError> {
+        if member.read().await?.paused.get(&id).is_some_and(|paused| paused.image.digest == digest) {
+            self.pauses.resume(id, &ResumeRequest::default()).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Tasks and temporary machines are left out: the cluster runs tasks again, and clients repeat builds.
+fn is_preserved(machine: &Machine) -> bool {
+    machine.is_live() && !machine.is_task && !machine.is_temporary()
+}
+
+async fn wait_for_quorum(member: &Membership) -> Result<(), ClusterError> {
+    let began = Instant::now();
+    loop {
+        match member.read().await {
+            Err(_) if began.elapsed() < QUORUM_TIMEOUT => tokio::time::sleep(POLL_INTERVAL).await,
+            read => return read.map(drop),
+        }
+    }
+}
+
+/// Keeps a voter running while other nodes preserve their machines, so that a whole cluster can be stopped at once.
+async fn wait_for_other_nodes(member: &Membership, began: Instant) {
+    if member.others().is_empty() || !member.consensus.voters().contains(&member.node()) {
+        return;
+    }
+    tokio::time::sleep(REPORT_DELAY.saturating_sub(began.elapsed())).await;
+    let is_needed = |state: &State| {
+        state
+            .nodes
+            .iter()
+            .any(|(id, node)| *id != member.node() && node.life == Life::Up && Phase::of(node) == Phase::Preserving)
+    };
+    while began.elapsed() < PRESERVE_TIMEOUT && member.read().await.is_ok_and(|state| is_needed(&state)) {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}

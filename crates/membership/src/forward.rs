@@ -1,0 +1,175 @@
+//! HTTP requests to other members: the same API as on a node's socket, over QUIC streams.
+
+use std::convert::Infallible;
+use std::error::Error;
+use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use api::caller::{CALLER, Caller};
+use bytes::Bytes;
+use consensus::ConsensusError;
+use control::state::{Life, Node};
+use futures_util::future::BoxFuture;
+use http_body_util::combinators::UnsyncBoxBody;
+use http_body_util::{BodyExt, Full};
+use hyper::body::Incoming;
+use hyper::{Request, Response, StatusCode, header};
+use hyper_util::rt::TokioIo;
+use identity::{Peer, Role};
+use node::peers::Stream;
+use pages::server::{RecvStream, SendStream, Streams};
+use tokio::runtime::Handle;
+use types::NodeId;
+
+use crate::{ClusterError, Membership};
+
+/// ALPN protocol ID of the connections that carry API requests between nodes.
+pub const ALPN_API: &[u8] = b"farfork-api/1";
+/// Maximum size of a response that is read into memory.
+const RESPONSE_BYTES_MAX: usize = 64 << 20;
+
+/// Marks a request that another node has forwarded. It is handled here, and never forwarded again.
+#[derive(Clone, Copy, Debug)]
+pub struct Forwarded {
+    /// The node that forwarded the request.
+    pub node: NodeId,
+    /// Whether that node is a voter.
+    pub is_voter: bool,
+}
+
+impl Forwarded {
+    /// Refuses a request that a non-voter has forwarded. Used for requests that add or remove members or users.
+    pub fn check_voter(by: Option<Self>) -> Result<(), ClusterError> {
+        match by {
+            Some(Self { is_voter: false, node }) => Err(ConsensusError::Forbidden {
+                what: format!("the request was forwarded by node {node}, which is not a voter"),
+            }
+            .into()),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// The body of a request to another node.
+pub type Body = UnsyncBoxBody<Bytes, Box<dyn Error + Send + Sync>>;
+
+/// Serves requests from other nodes. Implemented by the HTTP server.
+pub trait Serve: Send + Sync + 'static {
+    /// Serves the requests on this stream until it is closed.
+    fn serve(&self, from: Forwarded, stream: Box<dyn Stream>) -> BoxFuture<'static, ()>;
+}
+
+/// HTTP request extension that sends a long-lived request over one of several extra connections. A connection carries at most
+/// 2,048 requests at a time, and long-lived requests must not block the cluster's own requests.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Lane(u8);
+
+impl Lane {
+    /// Returns one of eight lanes, in round-robin order.
+    #[must_use]
+    pub fn next() -> Self {
+        static COUNT: AtomicU8 = AtomicU8::new(0);
+        Self(1 + COUNT.fetch_add(1, Ordering::Relaxed) % 8)
+    }
+}
+
+/// Opens streams to the APIs of other members.
+pub trait Connector: Send + Sync + 'static {
+    /// Opens a stream to a node, whose record in the cluster's state is `known`. The error says why that has failed.
+    fn connect(&self, node: NodeId, known: &Node, lane: Lane) -> BoxFuture<'static, Result<Box<dyn Stream>, String>>;
+}
+
+/// Serves API requests from other nodes. It is registered before the API handler exists, and gets the handler from
+/// [`Self::set`].
+#[derive(Default)]
+pub struct LateApi {
+    api: OnceLock<(Handle, Arc<dyn Serve>)>,
+}
+
+impl LateApi {
+    /// Sets the handler for API requests. Must be called within the Tokio runtime that will serve the requests.
+    pub fn set(&self, api: Arc<dyn Serve>) {
+        self.api.get_or_init(|| (Handle::current(), api));
+    }
+}
+
+impl Streams for LateApi {
+    fn take(&self, peer: Peer, send: SendStream, receive: RecvStream) -> BoxFuture<'static, ()> {
+        let api = self.api.get().cloned();
+        Box::pin(async move {
+            let Some((runtime, api)) = api else { return };
+            let from = Forwarded { node: peer.node, is_voter: peer.role == Role::Voter };
+            // Serve API requests on the API's runtime, so that they do not delay the thread that serves memory pages to other
+            // nodes.
+            let serving = runtime.spawn(async move { api.serve(from, Box::new(tokio::io::join(receive, send))).await });
+            serving.await.unwrap_or_else(|error| tracing::error!(%error, "the task serving another node's request failed"));
+        })
+    }
+}
+
+impl Membership {
+    /// Forwards a caller's request to a node.
+    ///
+    /// # Errors
+    /// Fails if the node is unknown or unreachable, or does not respond.
+    pub async fn pass_on(
+        &self,
+        node: NodeId,
+        caller: &Caller,
+        mut request: Request<Body>,
+    ) -> Result<Response<Incoming>, ClusterError> {
+        request.headers_mut().insert(CALLER, caller.header());
+        // Do not forward the caller's credentials: only this node may see them.
+        request.headers_mut().remove(header::AUTHORIZATION);
+        self.send(node, request).await
+    }
+
+    /// Sends a request to another node without attaching a caller's identity to it.
+    ///
+    /// # Errors
+    /// Fails if the node is unknown or unreachable, or does not respond.
+    pub fn send(&self, node: NodeId, mut request: Request<Body>) -> BoxFuture<'_, Result<Response<Incoming>, ClusterError>> {
+        Box::pin(async move {
+            request.headers_mut().insert(header::HOST, header::HeaderValue::from_static("farfork"));
+            let lane = request.extensions().get().copied().unwrap_or_default();
+            let connecting = self.consensus.stale().nodes.get(&node).map(|known| self.connector.connect(node, known, lane));
+            let stream = connecting.ok_or_else(|| ClusterError::UnknownNode(node.to_string()))?.await;
+            let sent = send_on(stream.map_err(|detail| ClusterError::NodeUnreachable { node, detail })?, request).await;
+            sent.map_err(|error| ClusterError::NoAnswer { node, detail: error.to_string() })
+        })
+    }
+
+    /// Returns the other nodes, except those that are lost.
+    #[must_use]
+    pub fn others(&self) -> Vec<NodeId> {
+        let state = self.consensus.stale();
+        let others = state.nodes.iter().filter(|(id, node)| **id != self.node && node.life != Life::Lost);
+        others.map(|(id, _)| *id).collect()
+    }
+}
+
+/// Sends a request on a stream to another node.
+///
+/// # Errors
+/// Fails if the stream is closed early, or if the response is not HTTP.
+pub async fn send_on(stream: impl Stream + 'static, request: Request<Body>) -> Result<Response<Incoming>, hyper::Error> {
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
+    tokio::spawn(connection.with_upgrades());
+    sender.send_request(request).await
+}
+
+/// Reads a whole response into memory.
+///
+/// # Errors
+/// Fails if the stream is closed early, or if the body is too long.
+pub async fn read_whole(response: Response<Incoming>) -> Result<(StatusCode, Bytes), Box<dyn Error + Send + Sync>> {
+    let status = response.status();
+    let body = http_body_util::Limited::new(response.into_body(), RESPONSE_BYTES_MAX);
+    Ok((status, body.collect().await?.to_bytes()))
+}
+
+/// Returns a body that consists of these bytes.
+#[must_use]
+pub fn whole(bytes: Bytes) -> Body {
+    Full::new(bytes).map_err(|never: Infallible| match never {}).boxed_unsync()
+}

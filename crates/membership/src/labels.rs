@@ -1,0 +1,73 @@
+//! Labels by which nodes advertise the features that they support. A job or fork that needs a feature requires its label, so
+//! placement keeps it off nodes that lack the feature, including older ones.
+
+use std::collections::BTreeMap;
+
+use api::wire::ForkRequest;
+use control::State;
+use control::place::FETCHES_FIRST;
+use control::state::Node;
+use node::Engine;
+
+/// Label of a node that supports payload format 2, inputs in variables and files, and escaped placeholders.
+pub const FORMAT_2: &str = "farfork-job-format-2";
+/// Label of a node that supports payload format 3.
+pub const FORMAT_3: &str = "farfork-job-format-3";
+/// Label of a node that supports payload format 4.
+pub const FORMAT_4: &str = "farfork-job-format-4";
+/// Label of a node that builds templates from images and Dockerfiles.
+pub const BUILDS: &str = "farfork-builds";
+/// Label of a node that can connect tasks to a guest network.
+pub const NETWORK: &str = "farfork-job-network";
+/// Label of a node that itself routes and filters the traffic of its guest network.
+pub const NAT: &str = "farfork-job-nat";
+/// Label that says whether a node can limit the CPU time of machines. Older nodes do not say.
+pub const CPU_LIMITS: &str = "farfork-cpu-limits";
+const YES: &str = "yes";
+
+/// Returns the labels that advertise the features that a node with this engine supports.
+#[must_use]
+pub fn of_node(engine: &dyn Engine) -> BTreeMap<String, String> {
+    let features = [
+        (FORMAT_2, true),
+        (FORMAT_3, true),
+        (FORMAT_4, true),
+        (BUILDS, engine.image_store().is_some()),
+        (NETWORK, engine.check_guest_network().is_ok()),
+        (NAT, engine.nat().is_some()),
+        (FETCHES_FIRST, engine.host().is_some_and(|host| !host.can_watch_memory())),
+    ];
+    let cpu_limits = (CPU_LIMITS.to_owned(), if engine.can_limit_cpu() { YES } else { "no" }.to_owned());
+    features.into_iter().filter(|(_, is_there)| *is_there).map(|(name, _)| label(name)).chain([cpu_limits]).collect()
+}
+
+/// Returns the labels that a node needs to run a fork's children. A feature that no node advertises is not required: an older
+/// node may have it, and any other says what it lacks.
+#[must_use]
+pub fn of_fork(state: &State, request: &ForkRequest) -> BTreeMap<String, String> {
+    let network = if request.terms.egress.is_some() { NAT } else { NETWORK };
+    let nodes: Vec<_> = state.nodes.values().filter(|node| node.is_open()).map(|node| &node.facts.labels).collect();
+    let features = [
+        (network, request.network && nodes.iter().any(|node| node.contains_key(network))),
+        (CPU_LIMITS, request.terms.rate_limits.cpu_millis.is_some() && may_require_cpu_limits(&nodes)),
+    ];
+    features.into_iter().filter(|(_, is_required)| *is_required).map(|(name, _)| label(name)).collect()
+}
+
+/// Whether some of these nodes can limit CPU time, and none is so old that it might without saying so.
+pub fn may_require_cpu_limits(nodes: &[&BTreeMap<String, String>]) -> bool {
+    let said: Option<Vec<&String>> = nodes.iter().map(|node| node.get(CPU_LIMITS)).collect();
+    said.is_some_and(|values| values.iter().any(|value| *value == YES))
+}
+
+/// Returns a feature as a label.
+#[must_use]
+pub fn label(name: &str) -> (String, String) {
+    (name.to_owned(), YES.to_owned())
+}
+
+/// Returns whether a node routes and filters the traffic of its guests.
+#[must_use]
+pub fn has_nat(node: &Node) -> bool {
+    node.facts.labels.contains_key(NAT)
+}

@@ -1,0 +1,414 @@
+//! Cluster membership of this node, and the parts that all services share. It knows no operation on machines or images.
+//!
+//! A node joins by presenting a one-time token to a voter, which issues it a certificate from the cluster's certificate
+//! authority (CA). With that certificate the node connects to the other members over QUIC, replicates the Raft log and forwards
+//! API requests. [`Membership`] is the running member: the services use it to read and change the cluster's state,
+//! and to send requests to other nodes.
+//!
+//! | file | contents |
+//! |---|---|
+//! | [`files`] | the member's files in the data directory |
+//! | [`token`], [`join`] | join tokens, joining, and certificate renewal |
+//! | [`repair`] | rejoining under a new ID after the Raft log was lost |
+//! | [`seal`] | encryption of the CA key at rest |
+//! | [`carrier`] | the QUIC transport for Raft and API requests |
+//! | [`claims`] | images that this node is announcing to the cluster |
+//! | [`capacity`] | the capacity lease, which lets this node start machines without the leader |
+//! | [`peers`], [`forward`] | typed calls to other nodes; forwarding of whole HTTP requests |
+//! | [`labels`] | the features that nodes advertise |
+//! | `locate` | the search for a machine on the other nodes |
+//! | [`placing`] | placement queries on the cluster's state |
+//! | `local`, [`operation_error`], [`background`] | [`LocalNode`], [`OperationError`] and background tasks, for all services |
+#![forbid(unsafe_code)]
+
+pub mod background;
+pub mod capacity;
+pub mod carrier;
+pub mod claims;
+mod error;
+pub mod files;
+pub mod forward;
+pub mod join;
+pub mod labels;
+mod local;
+mod locate;
+pub mod operation_error;
+pub mod peers;
+pub mod placing;
+pub mod repair;
+pub mod seal;
+pub mod token;
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use consensus::wire::MESSAGE_BYTES_MAX;
+use consensus::{Consensus, ConsensusError, Disk};
+use control::catalog::Catalog;
+use control::command::{Answer, Command, Key};
+use control::state::{ImageFacts, ImageKey, Life, NodeFacts, Resources, Role};
+use control::{State, Timing};
+use identity::{Authority, Identity, Trust};
+use node::DataDirectory;
+use node::peers::HOLDERS_MAX;
+use node::quic::DeferredHandler;
+use node::short_id::ShortId;
+use pages::server::{Admits, Handler, Service as Served};
+use pages::{Client, join as join_protocol};
+use parking_lot::Mutex;
+use ring::rand::{SecureRandom, SystemRandom};
+use tokio::time::Instant;
+use types::{Digest, FullName, Name, NodeId, Tenant};
+use uuid::Uuid;
+
+use crate::claims::Claims;
+use crate::files::{Member, MemberFilesError};
+use crate::seal::{Passphrase, Sealed};
+use crate::token::JoinToken;
+pub use error::ClusterError;
+pub use local::LocalNode;
+pub use operation_error::{OperationError, ServiceError};
+
+/// Timeout after which a request fails for lack of a quorum.
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time for which a request waits for a new node to register.
+const FIRST_REGISTRATION_TIMEOUT: Duration = Duration::from_secs(5);
+const REGISTRATION_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Timeout for receiving a message from another member, which may be a whole snapshot.
+const MESSAGE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum number of read permissions that [`Membership::lend`] remembers. The oldest permission is evicted first.
+const LENT_MAX: usize = 4096;
+
+/// This node as a member of the cluster.
+pub struct Membership {
+    /// This node's Raft member, with its replica of the cluster's state.
+    pub consensus: Consensus,
+    node: NodeId,
+    name: Name,
+    /// Address at which other nodes reach this node.
+    pub address: SocketAddr,
+    /// Certificates that this node accepts.
+    pub trust: Trust,
+    /// This node's certificate and key.
+    pub identity: Arc<Identity>,
+    authority: Option<Authority>,
+    sealed: Option<Sealed>,
+    /// The cluster's CA certificate.
+    pub root: identity::Root,
+    /// The Raft log's database, which also has this node's own records.
+    pub disk: Disk,
+    labels: BTreeMap<String, String>,
+    connector: Box<dyn forward::Connector>,
+    /// Resources that this node may use without the leader.
+    pub capacity: capacity::CapacityLease,
+    /// Images that this node is announcing.
+    pub claims: Claims,
+    /// Timeouts of failure detection.
+    pub timing: Timing,
+    /// This node's setting for the number of nodes that keep each template on disk.
+    pub template_copies: u8,
+    /// Images that another node may read from this node because a user forks them on that node, each with the time at which the
+    /// permission was given.
+    lent: Mutex<BTreeMap<(NodeId, ImageKey), Instant>>,
+}
+
+/// Membership settings from the node's command line.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// Address at which other nodes reach this node.
+    pub address: SocketAddr,
+    /// Labels that placement can require.
+    pub labels: BTreeMap<String, String>,
+    /// File with the passphrase of the CA key.
+    pub passphrase_file: std::path::PathBuf,
+    /// Failure detection timeouts.
+    pub timing: Timing,
+    /// Number of nodes that keep each template on disk. The largest value among the cluster's nodes applies.
+    pub template_copies: u8,
+}
+
+/// A member's network services. They can be registered with the QUIC server at startup, and get their request handlers later.
+#[derive(Default)]
+pub struct LateServices {
+    raft: Arc<DeferredHandler>,
+    join: Arc<DeferredHandler>,
+    api: Arc<forward::LateApi>,
+}
+
+impl LateServices {
+    /// Returns the services for the node's server. Voters also serve join requests from nodes that are not members yet.
+    #[must_use]
+    pub fn services(&self, is_voter: bool) -> Vec<Served> {
+        let ask = |answers: &Arc<DeferredHandler>, request_bytes_max| Handler::Ask {
+            answers: Arc::clone(answers) as _,
+            request_bytes_max,
+            request_timeout: MESSAGE_TIMEOUT,
+        };
+        let raft = Served { alpn: carrier::ALPN_RAFT, handler: ask(&self.raft, MESSAGE_BYTES_MAX), admits: Admits::Members };
+        let api =
+            Served { alpn: forward::ALPN_API, handler: Handler::Stream(Arc::clone(&self.api) as _), admits: Admits::Members };
+        let join = Served {
+            alpn: join_protocol::ALPN_JOIN,
+            handler: ask(&self.join, join_protocol::MESSAGE_BYTES_MAX),
+            admits: Admits::Strangers,
+        };
+        [raft, api].into_iter().chain(is_voter.then_some(join)).collect()
+    }
+}
+
+/// The parts of a member. A simulation gives it a network and a disk of its own.
+#[expect(missing_docs, reason = "see the fields of `Membership`")]
+pub struct Parts {
+    pub node: NodeId,
+    pub name: Name,
+    pub consensus: Consensus,
+    pub disk: Disk,
+    pub connector: Box<dyn forward::Connector>,
+    pub identity: Arc<Identity>,
+    pub trust: Trust,
+    pub root: identity::Root,
+}
+
+impl Membership {
+    /// Creates a member that cannot admit other nodes.
+    #[must_use]
+    pub fn new(parts: Parts, Settings { address, labels, timing, template_copies, .. }: Settings) -> Self {
+        let Parts { node, name, consensus, disk, connector, identity, trust, root } = parts;
+        Self {
+            consensus,
+            node,
+            name,
+            address,
+            trust,
+            identity,
+            authority: None,
+            sealed: None,
+            root,
+            disk,
+            labels,
+            connector,
+            capacity: capacity::CapacityLease::default(),
+            claims: Claims::default(),
+            timing,
+            template_copies,
+            lent: Mutex::default(),
+        }
+    }
+
+    /// Starts this member from its files. Must be called within a Tokio runtime.
+    ///
+    /// # Errors
+    /// Fails if the Raft log cannot be opened or loaded. Nothing is changed.
+    pub async fn start(
+        data: &DataDirectory,
+        member: Member,
+        settings: Settings,
+        (identity, trust, client): (Arc<Identity>, Trust, Client),
+        services: &LateServices,
+    ) -> Result<Arc<Self>, MemberFilesError> {
+        let authority = member.sealed.as_ref().and_then(|_| {
+            let opened = Passphrase::read(&settings.passphrase_file).map_err(MemberFilesError::from);
+            let opened = opened.and_then(|passphrase| member.authority(data, &passphrase));
+            opened
+                .inspect_err(|error| {
+                    tracing::warn!(
+                        %error,
+                        remedy = error.remedy(),
+                        "cannot open the CA key: this voter cannot admit new nodes"
+                    );
+                })
+                .ok()
+        });
+        let Member { place, root, sealed } = member;
+        let disk = Member::log(data)?;
+        let node = NodeId::from_uuid(data.node());
+        let quic = Arc::new(carrier::Quic::new(client.clone(), Arc::clone(&identity)));
+        let stopped = |error: ConsensusError| MemberFilesError::Damaged {
+            directory: data.path().to_owned(),
+            file: "raft.redb",
+            detail: error.to_string(),
+        };
+        let consensus = Consensus::start(node, disk.clone(), quic, settings.timing).await.map_err(stopped)?;
+        if let Some(address) = &place.begins {
+            consensus.begin(address).await.map_err(stopped)?;
+        }
+        consensus.seed(place.seeds.clone());
+        let connector = Box::new(carrier::QuicConnector::new(client, Arc::clone(&identity)));
+        let parts = Parts { node, name: place.name, consensus: consensus.clone(), disk, connector, identity, trust, root };
+        let membership = Arc::new(Self { authority, sealed, ..Self::new(parts, settings) });
+        services.raft.set(Arc::new(carrier::RaftHandler(consensus)));
+        services.join.set(Arc::new(join::JoinHandler(Arc::clone(&membership))));
+        Ok(membership)
+    }
+
+    /// Sets the handler for requests that other nodes forward. Must be called within a Tokio runtime.
+    pub fn serve(services: &LateServices, api: Arc<dyn forward::Serve>) {
+        services.api.set(api);
+    }
+
+    /// Returns whether `node` may read an image from this node. It may if the cluster lists it as a holder, if the catalog lets it
+    /// copy the image, or if [`Self::lend`] has given it permission.
+    #[must_use]
+    pub fn may_read(&self, node: NodeId, tenant: &Tenant, image: Digest) -> bool {
+        let (state, key) = (self.consensus.stale(), ImageKey { tenant: tenant.clone(), digest: image });
+        state.images.get(&key).is_some_and(|image| image.holders.contains_key(&node))
+            || self.lent.lock().contains_key(&(node, key.clone()))
+            || Catalog::of(&state).may_copy(&key, node)
+    }
+
+    /// Returns the addresses of the other nodes that are up and may have a whole image, from which its lost blobs are repaired.
+    pub fn copy_addresses(&self, tenant: &Tenant, image: Digest) -> Vec<SocketAddr> {
+        let state = self.consensus.stale();
+        let nodes = Catalog::of(&state).repair_sources(&ImageKey { tenant: tenant.clone(), digest: image });
+        nodes.iter().filter(|id| **id != self.node).map(|id| state.nodes[id].facts.address).take(HOLDERS_MAX).collect()
+    }
+
+    /// Returns whether `state` lists this node's current incarnation. An earlier state may be far out of date.
+    pub fn is_registered(&self, state: &State) -> bool {
+        let incarnation = self.capacity.incarnation();
+        state.nodes.get(&self.node).is_some_and(|node| node.incarnation == incarnation && node.life != Life::Lost)
+    }
+
+    /// Lets another node read an image that is not in the cluster's state, so that a user can fork the image on that node.
+    pub fn lend(&self, node: NodeId, key: ImageKey) {
+        let mut lent = self.lent.lock();
+        lent.insert((node, key), Instant::now());
+        while lent.len() > LENT_MAX {
+            let oldest = lent.iter().min_by_key(|(_, since)| **since).map(|(of, _)| of.clone()).expect("the map is not empty");
+            lent.remove(&oldest);
+        }
+    }
+
+    /// Returns this node's ID.
+    #[must_use]
+    pub fn node(&self) -> NodeId {
+        self.node
+    }
+
+    /// Returns this node's name.
+    #[must_use]
+    pub fn name(&self) -> &Name {
+        &self.name
+    }
+
+    /// Returns the fingerprint of the cluster's CA certificate.
+    #[must_use]
+    pub fn authority_digest(&self) -> Digest {
+        self.root.fingerprint().0
+    }
+
+    /// Performs a linearizable read of the cluster's state.
+    ///
+    /// # Errors
+    /// Fails if no quorum is reached in time.
+    pub async fn read(&self) -> Result<Arc<State>, ClusterError> {
+        Ok(self.consensus.read(self.timing.stretch(REQUEST_TIMEOUT)).await?)
+    }
+
+    /// Commits a command, and returns its result. `key` is the idempotency key; a new one is generated if it is `None`.
+    ///
+    /// # Errors
+    /// Fails if the command is refused, or is not known to be committed in time.
+    pub async fn propose(&self, key: Option<Uuid>, command: Command) -> Result<Answer, ClusterError> {
+        self.propose_with(Some(key.unwrap_or_else(Uuid::now_v7)), command).await
+    }
+
+    /// Like [`Self::propose`], but `None` means that the command has no idempotency key.
+    pub async fn propose_with(&self, key: Option<Uuid>, command: Command) -> Result<Answer, ClusterError> {
+        if matches!(command, Command::AddImage { .. } | Command::Volume { .. }) {
+            self.wait_for_first_registration().await;
+        }
+        match self.consensus.propose(key.map(Key), command, self.timing.stretch(REQUEST_TIMEOUT)).await? {
+            Answer::Refused(refusal) => Err(refusal.into()),
+            answer => Ok(answer),
+        }
+    }
+
+    /// A new node serves requests a moment before it has registered, and the cluster refuses the files of an unknown node.
+    async fn wait_for_first_registration(&self) {
+        let until = Instant::now() + self.timing.stretch(FIRST_REGISTRATION_TIMEOUT);
+        while !self.consensus.stale().nodes.contains_key(&self.node) && Instant::now() < until {
+            tokio::time::sleep(REGISTRATION_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Creates a token with which one node can join under this name.
+    ///
+    /// # Errors
+    /// Fails if this node cannot sign certificates, or if the token is refused or not committed.
+    pub async fn token(&self, name: &Name, role: Role) -> Result<JoinToken, ClusterError> {
+        if self.authority.is_none() {
+            return Err(ClusterError::Sealed);
+        }
+        let mut secret = [0; 32];
+        SystemRandom::new().fill(&mut secret).map_err(|_| ClusterError::NoRandomness)?;
+        let token = JoinToken::digest(&secret);
+        self.propose(None, Command::AddToken { token, name: name.clone(), role }).await?;
+        let mut addresses: Vec<SocketAddr> = vec![self.address];
+        let voters = self.voter_addresses();
+        let others = voters.iter().filter_map(|text| text.parse::<SocketAddr>().ok());
+        addresses.extend(others.filter(|address| *address != self.address));
+        addresses.truncate(token::ADDRESSES_MAX);
+        Ok(JoinToken { addresses, authority: self.root.fingerprint().0, name: name.clone(), secret })
+    }
+
+    /// Returns the addresses of the voters.
+    pub fn voter_addresses(&self) -> Vec<String> {
+        let state = self.consensus.stale();
+        let addresses =
+            self.consensus.voters().into_iter().filter_map(|voter| Some(state.nodes.get(&voter)?.facts.address.to_string()));
+        addresses.collect()
+    }
+
+    /// Finds a node by its name, its ID, or the last digits of its ID.
+    ///
+    /// # Errors
+    /// Fails if no node matches, or several do.
+    pub fn find(state: &State, given: &str) -> Result<NodeId, ClusterError> {
+        let by_name = state.nodes.iter().find(|(_, node)| node.facts.name.as_str() == given).map(|(id, _)| *id);
+        if let Some(id) = by_name {
+            return Ok(id);
+        }
+        let unknown = || ClusterError::UnknownNode(given.to_owned());
+        let short = ShortId::parse(given).map_err(|_| unknown())?;
+        let named: Vec<NodeId> = state.nodes.keys().filter(|node| short.matches(node.as_uuid())).copied().collect();
+        match named.as_slice() {
+            [node] => Ok(*node),
+            [] => Err(unknown()),
+            several => Err(ClusterError::AmbiguousNode { given: given.to_owned(), count: several.len() }),
+        }
+    }
+
+    /// Announces an image to the cluster, and points a template name at it. Can be retried safely with the same idempotency key
+    /// `once`.
+    ///
+    /// # Errors
+    /// Fails if either command is refused, or is not known to be committed in time.
+    pub async fn publish(&self, name: &FullName, digest: Digest, facts: ImageFacts, once: Uuid) -> Result<(), ClusterError> {
+        let FullName { tenant, name } = name;
+        // Use this node's current incarnation even if it is not registered with the cluster yet. Registering the incarnation
+        // will discard whatever earlier incarnations have reported.
+        let incarnation = self.capacity.incarnation();
+        self.claim(ImageKey { tenant: tenant.clone(), digest }, facts, incarnation).await?;
+        self.propose(Some(once), Command::PutTemplate { tenant: tenant.clone(), name: name.clone(), digest }).await?;
+        Ok(())
+    }
+
+    /// Tells the cluster that this node has the whole image.
+    pub async fn claim(&self, key: ImageKey, facts: ImageFacts, incarnation: u64) -> Result<(), ClusterError> {
+        self.claims.add(key.clone(), self.consensus.stale().epoch);
+        let result = self.propose(None, Command::AddImage { key: key.clone(), facts, node: self.node, incarnation }).await;
+        if matches!(result, Err(ClusterError::Refused(_))) {
+            self.claims.remove(&key);
+        }
+        result.map(drop)
+    }
+
+    /// Describes this node for its registration.
+    pub fn facts(&self, profile: types::CpuProfile, capacity: Resources) -> NodeFacts {
+        let (name, address, labels) = (self.name.clone(), self.address, self.labels.clone());
+        NodeFacts { name, address, profile, labels, capacity }
+    }
+}

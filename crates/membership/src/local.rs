@@ -1,0 +1,134 @@
+//! This node, as all services see it.
+
+use std::collections::HashMap;
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use api::Caller;
+use control::State;
+use node::events::EventLog;
+use node::registry::Machine;
+use node::service::Transition;
+use node::{Host, NodeError, Service};
+use parking_lot::Mutex;
+use tokio::sync::OwnedMutexGuard;
+use tokio::time::Instant;
+use types::{ImageId, MachineId, NodeId};
+
+use crate::peers::TRANSFER_TIMEOUT;
+use crate::{ClusterError, Membership, OperationError};
+
+const SETTLED_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// This node: its host, and its membership once it has started in a cluster.
+pub struct LocalNode {
+    id: NodeId,
+    version: &'static str,
+    host: Arc<Host>,
+    member: OnceLock<Arc<Membership>>,
+    locks: Mutex<HashMap<MachineId, Weak<tokio::sync::Mutex<()>>>>,
+}
+
+impl LocalNode {
+    /// Creates a node that is in no cluster yet.
+    #[must_use]
+    pub fn new(id: NodeId, version: &'static str, host: Arc<Host>) -> Self {
+        Self { id, version, host, member: OnceLock::new(), locks: Mutex::default() }
+    }
+
+    /// Returns the ID of this node.
+    #[must_use]
+    pub fn id(&self) -> NodeId {
+        self.id
+    }
+
+    /// Returns the version of the program.
+    #[must_use]
+    pub fn version(&self) -> &'static str {
+        self.version
+    }
+
+    /// Returns the call queues of the node's engine.
+    #[must_use]
+    pub fn host(&self) -> &Arc<Host> {
+        &self.host
+    }
+
+    /// Returns the node's service, for calls that neither block nor fail.
+    #[must_use]
+    pub fn service(&self) -> &Service {
+        self.host.service()
+    }
+
+    /// Makes the node a member of a cluster, for all services.
+    pub fn set_member(&self, member: Arc<Membership>) {
+        self.member.get_or_init(|| member);
+    }
+
+    /// Returns this node's membership, or [`ClusterError::Alone`] outside a cluster.
+    pub fn member(&self) -> Result<&Arc<Membership>, ClusterError> {
+        self.member.get().ok_or(ClusterError::Alone)
+    }
+
+    /// Returns the local replica of the cluster's state, which is empty outside a cluster.
+    #[must_use]
+    pub fn stale_state(&self) -> Arc<State> {
+        self.member().map(|member| member.consensus.stale()).unwrap_or_default()
+    }
+
+    /// Returns the caller for requests that this node makes on its own authority.
+    #[must_use]
+    pub fn caller(&self) -> Caller {
+        Caller::of_node(self.id, None)
+    }
+
+    /// Returns the log of this node's events.
+    #[must_use]
+    pub fn event_log(&self) -> &EventLog {
+        self.service().machines().events()
+    }
+
+    /// Returns a running or ended machine of this node.
+    pub fn machine(&self, id: MachineId) -> Result<Machine, NodeError> {
+        self.service().machines().known(id).ok_or_else(|| NodeError::UnknownMachine { id: id.to_string() })
+    }
+
+    /// Locks a machine against other operations on this node. A [`Transition`] must end before its lock is released.
+    pub async fn lock_machine(&self, id: MachineId) -> OwnedMutexGuard<()> {
+        let lock = {
+            let mut locks = self.locks.lock();
+            locks.retain(|_, lock| lock.strong_count() > 0);
+            let lock = locks.get(&id).and_then(Weak::upgrade).unwrap_or_default();
+            locks.insert(id, Arc::downgrade(&lock));
+            lock
+        };
+        lock.lock_owned().await
+    }
+
+    /// Runs `work` on the engine, bypassing the limit on queued calls. Fails only if the node is stopping.
+    pub async fn run_unlimited<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Service) -> T + Send + 'static,
+    ) -> Result<T, NodeError> {
+        self.host.work(move |service| Ok(work(service))).await
+    }
+
+    /// Cancels an operation that may have stopped its machine, and returns its error.
+    pub async fn cancel_with<T>(&self, transition: Transition, error: OperationError) -> Result<T, OperationError> {
+        self.run_unlimited(move |_| transition.cancel()).await?;
+        Err(error)
+    }
+
+    /// Waits until the whole image has arrived on this node (is settled), which is required for saving it. If the transfer
+    /// fails, the later attempt to save the image reports the cause.
+    pub async fn until_settled(&self, image: ImageId) -> Result<(), NodeError> {
+        let began = Instant::now();
+        loop {
+            let here = self.host.run_read_only(move |service| Ok(service.images().residency(image))).await?;
+            if here.is_none_or(|here| here.is_settled || here.failed.is_some()) || began.elapsed() > TRANSFER_TIMEOUT {
+                return Ok(());
+            }
+            tokio::time::sleep(SETTLED_POLL_INTERVAL).await;
+        }
+    }
+}

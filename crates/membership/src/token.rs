@@ -1,0 +1,143 @@
+//! Join tokens: short strings that an administrator gives to a new node. A token is shown once, and can be used once.
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::str::FromStr;
+
+use identity::certificate::Fingerprint;
+use serde::{Deserialize, Serialize};
+use thiserror::Error;
+use types::{Digest, Name};
+
+const PREFIX: &str = "ffjoin1-";
+/// Maximum length of a token, in characters.
+const TEXT_MAX: usize = 2048;
+/// Maximum number of voter addresses in a token.
+pub const ADDRESSES_MAX: usize = 8;
+
+/// A join token.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JoinToken {
+    /// The addresses of voters.
+    pub addresses: Vec<SocketAddr>,
+    /// Fingerprint of the cluster's CA certificate.
+    pub authority: Digest,
+    /// The name that the node will have.
+    pub name: Name,
+    /// Random secret that the joining node presents to a voter to prove that it was given the token.
+    pub secret: [u8; 32],
+}
+
+/// Reason why a string is not a join token.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[error("invalid join token: {0}")]
+pub struct TokenError(&'static str);
+
+impl TokenError {
+    /// Returns a one-line suggestion for fixing the error.
+    #[must_use]
+    pub fn remedy(&self) -> &'static str {
+        "use the whole line that `farfork cluster token` printed on a voter"
+    }
+}
+
+impl JoinToken {
+    /// Returns the digest under which the cluster stores the secret.
+    #[must_use]
+    pub fn digest(secret: &[u8; 32]) -> Digest {
+        Digest::of(&[b"farfork join token".as_slice(), secret].concat())
+    }
+
+    /// Returns the fingerprint of the CA certificate.
+    #[must_use]
+    pub fn fingerprint(&self) -> Fingerprint {
+        Fingerprint(self.authority)
+    }
+}
+
+impl fmt::Display for JoinToken {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut bytes = postcard::to_stdvec(self).expect("serialization cannot fail");
+        // Append a checksum, so that a mistyped token can be told apart from an expired token.
+        let sum = blake3::hash(&bytes);
+        bytes.extend(&sum.as_bytes()[..4]);
+        write!(f, "{PREFIX}{}", hex(&bytes))
+    }
+}
+
+/// Omits the token's secret, so that it cannot end up in logs.
+impl fmt::Debug for JoinToken {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("JoinToken").field("addresses", &self.addresses).field("name", &self.name).finish_non_exhaustive()
+    }
+}
+
+impl FromStr for JoinToken {
+    type Err = TokenError;
+
+    fn from_str(text: &str) -> Result<Self, TokenError> {
+        let text = text.trim().strip_prefix(PREFIX).ok_or(TokenError("it does not begin with ffjoin1-"))?;
+        if text.len() > TEXT_MAX {
+            return Err(TokenError("it is too long"));
+        }
+        let bytes = unhex(text).ok_or(TokenError("it has a non-hexadecimal character, or a character is missing"))?;
+        let (body, sum) = bytes.split_last_chunk::<4>().ok_or(TokenError("it is too short"))?;
+        if blake3::hash(body).as_bytes()[..4] != sum[..] {
+            return Err(TokenError("checksum mismatch: part of it was changed or lost"));
+        }
+        match postcard::take_from_bytes::<Self>(body) {
+            Ok((token, [])) if (1..=ADDRESSES_MAX).contains(&token.addresses.len()) => Ok(token),
+            _ => Err(TokenError("it was created by another version of farfork")),
+        }
+    }
+}
+
+/// Encodes bytes as lowercase hexadecimal.
+pub(crate) fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+fn unhex(text: &str) -> Option<Vec<u8>> {
+    let digit = |character: char| character.to_digit(16).and_then(|digit| u8::try_from(digit).ok());
+    let digits: Vec<u8> = text.chars().map(digit).collect::<Option<_>>()?;
+    let (pairs, rest) = digits.as_chunks::<2>();
+    rest.is_empty().then(|| pairs.iter().map(|[high, low]| high << 4 | low).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn token_round_trips_and_altered_tokens_are_rejected() {
+        let token = JoinToken {
+            addresses: vec!["192.0.2.7:7117".parse().unwrap(), "[2001:db8::1]:7117".parse().unwrap()],
+            authority: Digest::of(b"authority"),
+            name: Name::parse("node-2").unwrap(),
+            secret: [7; 32],
+        };
+        let text = token.to_string();
+        assert_eq!(format!(" {text}\n").parse(), Ok(token.clone()));
+        assert!(!format!("{token:?}").contains("7, 7"), "secrets are not printed");
+        for bad in [
+            &text[1..],
+            &text[..text.len() - 1],
+            &text[..text.len() - 2],
+            &text.replacen('7', "8", 1),
+            "ffjoin1-",
+            "",
+            "ffjoin1-zz",
+        ] {
+            assert!(bad.parse::<JoinToken>().is_err(), "{bad}");
+        }
+        assert!(format!("{PREFIX}{}", "00".repeat(5000)).parse::<JoinToken>().is_err());
+        let mut rng = fastrand::Rng::with_seed(7);
+        for _ in 0..2000 {
+            let mut bytes = text.clone().into_bytes();
+            let at = rng.usize(8..bytes.len());
+            bytes[at] = *rng.choice(b"0123456789abcdefg").unwrap();
+            let changed = String::from_utf8(bytes).unwrap();
+            assert!(changed == text || changed.parse::<JoinToken>().is_err(), "{changed}");
+        }
+    }
+}

@@ -1,0 +1,206 @@
+//! The bucket as the durable tier of a cluster (decision 51).
+//!
+//! Additions reach the bucket in the background. Removals reach it first, and fail while it is unavailable, so that a later
+//! cluster never finds a template that was removed or a machine that was resumed.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `upkeep` | the loop that compares the bucket with the cluster, and decides which node acts |
+//! | `contents` | which images a new cluster could run from the bucket |
+//! | `transfer` | uploading, adopting and restoring one template or paused machine |
+
+mod contents;
+mod transfer;
+mod upkeep;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use api::Caller;
+use api::wire::{BucketAnswer, LeftOutOfBucket};
+use bucket::{Bucket, BucketError, ClusterId, Item, Known, Subject};
+use control::State;
+use control::catalog::Kind;
+use control::state::ImageKey;
+use membership::background::supervise;
+use membership::{LocalNode, Membership, OperationError};
+use node::NodeError;
+use node::engine::{EngineError, ErrorKind};
+use store::Store;
+use tokio::time::Instant;
+use types::{Digest, FullName, MachineId, Tenant};
+
+use crate::files::StoredFiles;
+use crate::paused::PausedImages;
+use contents::{Contents, Verdict};
+
+/// Time that a report may spend on reading manifests. The remaining images count as pending, and the next report continues.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The node's bucket, if it has one.
+pub struct BucketTier {
+    local: Arc<LocalNode>,
+    files: Arc<StoredFiles>,
+    paused: Arc<PausedImages>,
+    bucket: OnceLock<Arc<Bucket>>,
+    contents: Arc<Contents>,
+}
+
+impl BucketTier {
+    /// Creates the service.
+    #[must_use]
+    pub fn new(local: &Arc<LocalNode>, files: &Arc<StoredFiles>, paused: &Arc<PausedImages>) -> Arc<Self> {
+        Arc::new(Self {
+            local: local.clone(),
+            files: files.clone(),
+            paused: paused.clone(),
+            bucket: OnceLock::new(),
+            contents: Arc::default(),
+        })
+    }
+
+    /// Makes a bucket the durable tier of this node's store. Must be called within a Tokio runtime, and before
+    /// the node starts as a member. Does nothing if the engine has no store.
+    pub fn use_bucket(self: &Arc<Self>, bucket: Arc<Bucket>) {
+        let Some(store) = self.local.service().images().store() else { return };
+        if self.bucket.set(Arc::clone(&bucket)).is_ok() {
+            store.add_origin(Arc::clone(&bucket) as _);
+            supervise("bucket", &(Arc::clone(self), bucket, store), |(tier, bucket, store)| upkeep::run(tier, bucket, store));
+        }
+    }
+
+    /// Reports which of the caller's templates and paused machines a new cluster could run from the bucket. `None` without a
+    /// bucket.
+    pub(crate) async fn bucket_status(&self, caller: &Caller) -> Option<BucketAnswer> {
+        let (bucket, member) = (self.bucket.get()?, self.local.member().ok()?);
+        let store = self.local.service().images().store()?;
+        let state = member.read().await.unwrap_or_else(|_| member.consensus.stale());
+        let visible = known(&state).into_iter().filter(|(item, _)| caller.sees(&item.tenant));
+        let items: Vec<(Item, Digest)> = visible.map(|(item, known)| (item, known.image)).collect();
+        drop(state);
+        let cluster = cluster_of(member);
+        let contents = Arc::clone(&self.contents);
+        let reporting = call(bucket, move |bucket| {
+            bucket.claim(cluster)?;
+            report(bucket, &store, &contents, items)
+        });
+        let answer =
+            reporting.await.unwrap_or_else(|error| BucketAnswer { error: Some(error.body()), ..BucketAnswer::default() });
+        Some(BucketAnswer { url: bucket.url().to_string(), ..answer })
+    }
+
+    /// Deletes a cluster template's entries from the bucket. Called before the cluster removes the name; if that then fails,
+    /// the entry is written again.
+    pub(crate) async fn remove_from_bucket(&self, name: &FullName) -> Result<(), OperationError> {
+        let (Some(bucket), Ok(member)) = (self.bucket.get(), self.local.member()) else { return Ok(()) };
+        if Membership::template(&*member.read().await?, name).is_none() {
+            return Ok(());
+        }
+        let item = Item { tenant: name.tenant.clone(), subject: Subject::Template(name.name.clone()) };
+        let cluster = cluster_of(member);
+        call(bucket, move |bucket| bucket.remove(&item, cluster)).await
+    }
+
+    /// Records in the bucket that a paused machine is about to run. The caller must have taken the machine.
+    pub async fn resume_in_bucket(&self, id: MachineId, image: &ImageKey) -> Result<(), OperationError> {
+        let (Some(bucket), Ok(member)) = (self.bucket.get(), self.local.member()) else { return Ok(()) };
+        let (image, cluster) = (image.clone(), cluster_of(member));
+        call(bucket, move |bucket| bucket.retire(&image.tenant, id, image.digest, cluster)).await
+    }
+
+    /// Records in the bucket that a paused machine is about to be killed, unless another cluster owns the bucket.
+    pub async fn kill_in_bucket(&self, id: MachineId, image: &ImageKey) -> Result<(), OperationError> {
+        let (Some(bucket), Ok(member)) = (self.bucket.get(), self.local.member()) else { return Ok(()) };
+        let (image, cluster) = (image.clone(), cluster_of(member));
+        call(bucket, move |bucket| match bucket.retire(&image.tenant, id, image.digest, cluster) {
+            Err(BucketError::Superseded) => Ok(()),
+            retired => retired,
+        })
+        .await
+    }
+}
+
+/// Compares items and their images with the bucket. Blocks.
+fn report(
+    bucket: &Bucket,
+    store: &Arc<Store>,
+    contents: &Contents,
+    items: Vec<(Item, Digest)>,
+) -> Result<BucketAnswer, BucketError> {
+    let stored = ::bucket::stored(&bucket.entries()?);
+    let tenants: BTreeSet<&Tenant> = items.iter().map(|(item, _)| &item.tenant).collect();
+    for tenant in tenants {
+        bucket.refresh_leniently(tenant)?;
+    }
+    let began = Instant::now();
+    let mut answer = BucketAnswer::default();
+    for (item, digest) in items {
+        if is_checkpoint(&item) {
+            *answer.left_out_checkpoints.get_or_insert(0) += 1;
+            continue;
+        }
+        let image = ImageKey { tenant: item.tenant.clone(), digest };
+        let verdict = if !stored.contains(&(item.clone(), digest)) {
+            Verdict::Incomplete
+        } else if began.elapsed() < CHECK_TIMEOUT {
+            contents.check(bucket, store, &image)?
+        } else {
+            contents.cached(bucket, &image).unwrap_or(Verdict::Incomplete)
+        };
+        let (name, count, pending) = match item.subject {
+            Subject::Template(name) => {
+                (FullName { tenant: item.tenant, name }.to_string(), &mut answer.templates, &mut answer.pending_templates)
+            }
+            Subject::Paused(id) => (id.to_string(), &mut answer.paused_machines, &mut answer.pending_machines),
+        };
+        match verdict {
+            Verdict::Whole => *count += 1,
+            Verdict::Incomplete => pending.push(name),
+            Verdict::NeedsVolume(volume) => {
+                let reason = format!("it has mounted volume {volume}, and the bucket has no volumes");
+                answer.left_out.push(LeftOutOfBucket { name, reason });
+            }
+        }
+    }
+    Ok(answer)
+}
+
+/// Returns whether an item is the image of a checkpoint. The bucket keeps it for this cluster only, which has its record.
+pub(crate) fn is_checkpoint(item: &Item) -> bool {
+    matches!(&item.subject, Subject::Template(name) if Kind::of(name) == Kind::Checkpoint)
+}
+
+pub(crate) fn cluster_of(member: &Membership) -> ClusterId {
+    ClusterId::of(member.authority_digest())
+}
+
+/// Returns the cluster's templates and paused machines.
+pub(crate) fn known(state: &State) -> BTreeMap<Item, Known> {
+    let templates = state.templates.iter().map(|((tenant, name), digest)| {
+        (Item { tenant: tenant.clone(), subject: Subject::Template(name.clone()) }, Known { image: *digest, is_taken: false })
+    });
+    let paused = state.paused.iter().map(|(id, paused)| {
+        let item = Item { tenant: paused.image.tenant.clone(), subject: Subject::Paused(*id) };
+        (item, Known { image: paused.image.digest, is_taken: state.taker(paused).is_some() })
+    });
+    templates.chain(paused).collect()
+}
+
+/// Runs blocking calls to the bucket. They take no slot of the node's queues, so a slow bucket delays no other request.
+pub(crate) async fn call<T: Send + 'static>(
+    bucket: &Arc<Bucket>,
+    work: impl FnOnce(&Bucket) -> Result<T, BucketError> + Send + 'static,
+) -> Result<T, OperationError> {
+    let bucket = Arc::clone(bucket);
+    let outcome = tokio::task::spawn_blocking(move || work(&bucket)).await.map_err(|_| NodeError::Panicked)?;
+    outcome.map_err(|error| {
+        let kind = match error {
+            BucketError::Store(error) => return NodeError::from(error).into(),
+            BucketError::Unavailable { .. } => ErrorKind::Unreachable,
+            BucketError::Superseded => ErrorKind::Refused,
+            _ => ErrorKind::Store,
+        };
+        NodeError::Engine(EngineError { kind, message: error.to_string(), remedy: error.remedy().to_owned() }).into()
+    })
+}

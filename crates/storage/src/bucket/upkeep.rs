@@ -1,0 +1,282 @@
+//! The loop that keeps the bucket and the cluster in line. It runs on every node that has the bucket.
+//!
+//! Each task ranks the nodes, and a node waits in proportion to its rank before it acts. So one node normally does the work, and
+//! the next one takes over if that node fails or has no bucket.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use bucket::{Bucket, Entry, Item, Known, Step, Subject};
+use control::State;
+use control::catalog::Kind;
+use control::state::{ImageKey, Life};
+use membership::OperationError;
+use store::Store;
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
+use types::{Digest, NodeId, Tenant};
+
+use super::contents::Verdict;
+use super::transfer::{Transfers, adoption_key};
+use super::{BucketTier, call, cluster_of, is_checkpoint, known};
+
+/// Interval at which the local replica of the state is checked for changes.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval at which the bucket is listed while nothing changes.
+const IDLE_INTERVAL: Duration = Duration::from_secs(30);
+/// Interval at which the catalogs are refreshed although no entry has appeared, to notice packs that have vanished.
+const REFRESH_INTERVAL: Duration = Duration::from_mins(10);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+/// Waiting time for each node of a higher rank. It is longer for uploads, which take long and are costly to repeat.
+const RANK_DELAY: Duration = Duration::from_secs(5);
+const UPLOAD_RANK_DELAY: Duration = Duration::from_secs(30);
+
+/// Work for this node.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Task {
+    Step(Step),
+    /// Adopt a further name of a build or snapshot.
+    AdoptTag(Entry),
+    /// Download an item of which no running node has a copy.
+    Restore(Item, Digest),
+}
+
+struct Upkeep {
+    transfers: Transfers,
+    /// The time from which each task may be attempted.
+    due: BTreeMap<Task, Instant>,
+    /// The running uploads, which do not hold up the other tasks.
+    uploading: Option<JoinHandle<()>>,
+    /// The items of the listing that the catalogs reflect, and the time at which all catalogs were last refreshed.
+    catalogued: (BTreeSet<(Item, Digest)>, Instant),
+}
+
+/// Runs the loop until the runtime shuts down.
+pub(super) async fn run(tier: Arc<BucketTier>, bucket: Arc<Bucket>, store: Arc<Store>) {
+    let member = loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        if let Ok(member) = tier.local.member() {
+            break Arc::clone(member);
+        }
+    };
+    let transfers = Transfers { tier, member: Arc::clone(&member), bucket, store, unfit: Arc::default() };
+    let mut upkeep = Upkeep { transfers, due: BTreeMap::new(), uploading: None, catalogued: (BTreeSet::new(), Instant::now()) };
+    let (mut seen, mut next, mut failure) = (None, Instant::now(), None);
+    loop {
+        let state = member.consensus.stale();
+        let items = known(&state);
+        let lost: Vec<Item> =
+            items.iter().filter(|(item, of)| is_lost(&state, item, of)).map(|(item, _)| item.clone()).collect();
+        let (is_registered, now_seen) = (member.is_registered(&state), Some((items, lost, upkeep.transfers.bucket.losses())));
+        drop(state);
+        let has_uploaded = upkeep.uploading.take_if(|uploads| uploads.is_finished()).is_some();
+        let has_changed = failure.is_none() && (has_uploaded || seen != now_seen);
+        if is_registered && (has_changed || next <= Instant::now()) {
+            seen = now_seen;
+            let (delay, error) = match upkeep.pass().await {
+                Ok(delay) => (delay, None),
+                Err(error) => (RETRY_DELAY, Some(error)),
+            };
+            let cause = error.as_ref().map(ToString::to_string);
+            match error {
+                _ if cause == failure => {}
+                Some(error) => tracing::warn!(%error, remedy = error.remedy(), "cannot use the bucket; will retry"),
+                None => tracing::info!("the bucket is usable again"),
+            }
+            (next, failure) = (Instant::now() + delay, cause);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+impl Upkeep {
+    /// Compares the bucket with the cluster, and carries out the tasks that are due. Returns the time until the next pass.
+    async fn pass(&mut self) -> Result<Duration, OperationError> {
+        let Transfers { member, bucket, store, .. } = self.transfers.clone();
+        let cluster = cluster_of(&member);
+        let entries = call(&bucket, move |bucket| bucket.claim(cluster).and_then(|()| bucket.entries())).await?;
+        let stored = ::bucket::stored(&entries);
+        self.refresh_catalogs(&stored).await;
+        // The state must be newer than the listing.
+        let state = member.read().await?;
+        let items = known(&state);
+        let mut steps =
+            ::bucket::plan(&entries, cluster, &items, |entry| adoption_key(&state, entry).is_none(), SystemTime::now());
+        steps.extend(self.repeated_uploads(&items, &stored).await?);
+        let (tasks, now) = (self.tasks(&state, steps, &stored), Instant::now());
+        drop(state);
+        let due_at = |(task, delay): (Task, Duration)| {
+            let at = self.due.get(&task).copied().unwrap_or(now + delay);
+            (task, at)
+        };
+        self.due = tasks.into_iter().map(due_at).collect();
+        let (mut uploads, mut others) = (Vec::new(), Vec::new());
+        for (task, at) in self.due.iter_mut().filter(|(_, at)| **at <= now) {
+            let is_upload = matches!(task, Task::Step(Step::Upload(..)));
+            if !is_upload || self.uploading.is_none() {
+                if is_upload { &mut uploads } else { &mut others }.push(task.clone());
+                *at = now + RETRY_DELAY;
+            }
+        }
+        if !uploads.is_empty() {
+            self.uploading = Some(tokio::spawn(carry_out(self.transfers.clone(), uploads)));
+        }
+        carry_out(self.transfers.clone(), others).await;
+        let repaired = call(&bucket, move |bucket| bucket.repair(&store)).await?;
+        if repaired.blobs > 0 {
+            tracing::warn!(blobs = repaired.blobs, "replaced corrupt data in the bucket with this node's copy");
+        }
+        let next = self.due.values().filter(|at| **at > now).min();
+        Ok(next.map_or(IDLE_INTERVAL, |at| at.saturating_duration_since(Instant::now()).min(IDLE_INTERVAL)))
+    }
+
+    /// Learns about the packs that other nodes have uploaded, so that this node may evict their extents, or need not copy them.
+    async fn refresh_catalogs(&mut self, stored: &BTreeSet<(Item, Digest)>) {
+        if self.catalogued.1.elapsed() > REFRESH_INTERVAL {
+            self.catalogued = (BTreeSet::new(), Instant::now());
+        }
+        let tenants: BTreeSet<Tenant> = stored.difference(&self.catalogued.0).map(|(item, _)| item.tenant.clone()).collect();
+        self.catalogued.0.clone_from(stored);
+        for tenant in tenants {
+            let of = tenant.clone();
+            if let Err(error) = call(&self.transfers.bucket, move |bucket| bucket.refresh(&of)).await {
+                tracing::warn!(%tenant, %error, remedy = error.remedy(), "cannot read the bucket's indexes; will retry");
+                self.catalogued.0.retain(|(item, _)| item.tenant != tenant);
+            }
+        }
+    }
+
+    /// Returns an upload for each image in this node's store that has an entry, although the bucket has lost a part of it.
+    async fn repeated_uploads(
+        &self,
+        items: &BTreeMap<Item, Known>,
+        stored: &BTreeSet<(Item, Digest)>,
+    ) -> Result<Vec<Step>, OperationError> {
+        let store = Arc::clone(&self.transfers.store);
+        let contents = Arc::clone(&self.transfers.tier.contents);
+        let images: BTreeSet<ImageKey> = items.iter().map(|(item, of)| key_of(item, of.image)).collect();
+        contents.retain(|image| images.contains(image));
+        let local = local_images(&store);
+        let is_checked = |(item, digest): &&(Item, Digest)| {
+            items.get(item).is_some_and(|of| of.image == *digest && !of.is_taken) && local.contains(&key_of(item, *digest))
+        };
+        let checked: Vec<(Item, Digest)> = stored.iter().filter(is_checked).cloned().collect();
+        call(&self.transfers.bucket, move |bucket| {
+            let mut uploads = Vec::new();
+            for (item, digest) in checked {
+                match contents.check(bucket, &store, &key_of(&item, digest)) {
+                    Ok(Verdict::Incomplete) => uploads.push(Step::Upload(item, digest)),
+                    Ok(Verdict::Whole | Verdict::NeedsVolume(_)) => {}
+                    Err(error) => tracing::warn!(%item, %error, "cannot compare an image with the bucket; will retry"),
+                }
+            }
+            Ok(uploads)
+        })
+        .await
+    }
+
+    /// Returns the tasks that this node can carry out, each with the time that it waits for other nodes.
+    fn tasks(&self, state: &State, steps: Vec<Step>, stored: &BTreeSet<(Item, Digest)>) -> Vec<(Task, Duration)> {
+        let Transfers { member, store, unfit, .. } = &self.transfers;
+        let has_generated_name =
+            |item: &Item| matches!(&item.subject, Subject::Template(name) if Kind::of(name).is_generated());
+        let builds = stored.iter().filter(|(item, _)| has_generated_name(item));
+        let builds: BTreeSet<ImageKey> = builds.map(|(item, digest)| key_of(item, *digest)).collect();
+        let is_tag = |item: &Item, digest: Digest| !has_generated_name(item) && builds.contains(&key_of(item, digest));
+        let local = local_images(store);
+        let is_local = |item: &Item, digest: Digest| local.contains(&key_of(item, digest));
+        let delay_of = |item: &Item| Some(RANK_DELAY * rank(&by_hash(state, item), member.node())?);
+
+        let mut tasks = Vec::new();
+        for step in steps {
+            let (delay, task) = match step {
+                Step::Upload(item, digest) => {
+                    let holders = holders(state, &item, digest);
+                    let rank = rank(&holders, member.node()).or_else(|| u32::try_from(holders.len()).ok());
+                    let delay = rank.filter(|_| is_local(&item, digest)).map(|rank| UPLOAD_RANK_DELAY * rank);
+                    (delay, Task::Step(Step::Upload(item, digest)))
+                }
+                Step::Adopt(entry) if is_checkpoint(&entry.item) || unfit.lock().contains(&entry.id) => continue,
+                Step::Adopt(entry) if is_tag(&entry.item, entry.image) => {
+                    let is_held = !holders(state, &entry.item, entry.image).is_empty();
+                    (delay_of(&entry.item).filter(|_| is_held), Task::AdoptTag(entry))
+                }
+                Step::Adopt(entry) => (delay_of(&entry.item), Task::Step(Step::Adopt(entry))),
+                Step::Delete(entries) => {
+                    (entries.first().and_then(|entry| delay_of(&entry.item)), Task::Step(Step::Delete(entries)))
+                }
+            };
+            tasks.extend(delay.map(|delay| (task, delay)));
+        }
+        for (item, of) in known(state).into_iter().filter(|(item, of)| is_lost(state, item, of)) {
+            // The catalog records a copy that is already here.
+            let is_here = is_local(&item, of.image);
+            if stored.contains(&(item.clone(), of.image)) && !is_tag(&item, of.image) && !is_here {
+                // Give a node that is restarting the time to announce its copy.
+                tasks.extend(delay_of(&item).map(|delay| (Task::Restore(item, of.image), delay + RANK_DELAY)));
+            }
+        }
+        tasks
+    }
+}
+
+async fn carry_out(transfers: Transfers, tasks: Vec<Task>) {
+    for task in tasks {
+        let (item, outcome) = match task {
+            Task::Step(Step::Upload(item, digest)) => (item.clone(), transfers.upload(item, digest).await),
+            Task::Step(Step::Adopt(entry)) => (entry.item.clone(), transfers.adopt(entry, false).await),
+            Task::AdoptTag(entry) => (entry.item.clone(), transfers.adopt(entry, true).await),
+            Task::Restore(item, digest) => (item.clone(), transfers.restore(item, digest).await),
+            Task::Step(Step::Delete(entries)) => {
+                let Some(item) = entries.first().map(|entry| entry.item.clone()) else { continue };
+                (item, call(&transfers.bucket, move |bucket| bucket.delete_entries(&entries)).await)
+            }
+        };
+        if let Err(error) = outcome {
+            tracing::warn!(%item, %error, remedy = error.remedy(), "cannot synchronize with the bucket; will retry");
+        }
+    }
+}
+
+fn key_of(item: &Item, digest: Digest) -> ImageKey {
+    ImageKey { tenant: item.tenant.clone(), digest }
+}
+
+fn local_images(store: &Store) -> BTreeSet<ImageKey> {
+    store
+        .entries()
+        .into_iter()
+        .filter_map(|entry| Some(ImageKey { tenant: entry.name.tenant, digest: entry.digest? }))
+        .collect()
+}
+
+/// Returns the nodes that are up and have an item's image, the one that has had it longest first.
+fn holders(state: &State, item: &Item, digest: Digest) -> Vec<NodeId> {
+    let mut nodes: Vec<NodeId> = match &item.subject {
+        Subject::Paused(id) => state.paused.get(id).map(|paused| state.copies_of(paused)).unwrap_or_default(),
+        Subject::Template(_) => {
+            let Some(image) = state.images.get(&ImageKey { tenant: item.tenant.clone(), digest }) else { return Vec::new() };
+            let mut nodes: Vec<NodeId> = image.settled().collect();
+            nodes.sort_by_key(|node| image.holders[node].epoch);
+            nodes
+        }
+    };
+    nodes.retain(|node| state.nodes.get(node).is_some_and(|node| node.life == Life::Up));
+    nodes
+}
+
+fn is_lost(state: &State, item: &Item, known: &Known) -> bool {
+    !known.is_taken && holders(state, item, known.image).is_empty()
+}
+
+/// Returns the open nodes in an order that differs for each item.
+fn by_hash(state: &State, item: &Item) -> Vec<NodeId> {
+    let mut nodes: Vec<NodeId> = state.nodes.iter().filter(|(_, node)| node.is_open()).map(|(id, _)| *id).collect();
+    nodes.sort_by_cached_key(|node| Digest::of(format!("{item}{node}").as_bytes()));
+    nodes
+}
+
+fn rank(nodes: &[NodeId], node: NodeId) -> Option<u32> {
+    nodes.iter().position(|other| *other == node)?.try_into().ok()
+}

@@ -1,0 +1,13 @@
+//! Stored objects, as users see them: templates, tags, images, volumes, the images of paused machines, registries and the
+//! bucket. It starts no machines. The [`catalog`] copies and deletes the files.
+#![forbid(unsafe_code)]
+
+pub mod bucket;
+pub mod files;
+pub mod images;
+pub mod paused;
+pub mod registries;
+pub mod store;
+pub mod tags;
+pub mod templates;
+pub mod volumes;

@@ -1,0 +1,610 @@
+//! Saving, importing, exporting, listing, replacing and removing templates. In a cluster their names are replicated to all nodes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::Read;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::wire::{ClusterEvent, Template, TemplatesAnswer};
+use api::{Caller, ErrorCode};
+use catalog::{Deletion, Hold, Scope};
+use consensus::ConsensusError;
+use control::catalog::{Kind, names};
+use control::command::{Command, Refusal};
+use control::state::{HistoryStep, ImageKey, Life};
+use membership::background::run_to_completion;
+use membership::peers::{self, Call, CallError};
+use membership::placing::name_of;
+use membership::{ClusterError, LocalNode, Membership, OperationError};
+use node::engine::{Archive, EngineError, ErrorKind};
+use node::service::damage::damaged_template;
+use node::service::{HeldImage, TemplateView};
+use node::{NodeError, Service, view};
+use tenants::quotas::Quotas;
+use tokio::time::Instant;
+use types::{Digest, FullName, Name, NodeId};
+use uuid::Uuid;
+
+use crate::bucket::BucketTier;
+use crate::files::{StoredFiles, facts_of};
+
+/// Time for which publishing a new template to the cluster is retried.
+const PUBLISH_TIMEOUT: Duration = Duration::from_secs(30);
+/// Delay between attempts to publish a new template to the cluster.
+const PUBLISH_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Timeout for other nodes to delete their files of a removed template.
+const REMOVE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Timeout for other nodes to list their templates.
+const LIST_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Location of a template's archive.
+pub enum Export {
+    /// This node has the template.
+    Local(Archive),
+    /// Only another node has the template.
+    Remote(NodeId),
+}
+
+/// Timeouts for other nodes' responses. `SURVEY_TIMEOUT` applies to listing and forking, which can proceed without a response.
+/// The timeout below it applies to finding the node that has a template's file.
+const SURVEY_TIMEOUT: Duration = Duration::from_millis(500);
+const FIND_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Operations on templates.
+pub struct Templates {
+    local: Arc<LocalNode>,
+    quotas: Arc<Quotas>,
+    files: Arc<StoredFiles>,
+    bucket: Arc<BucketTier>,
+}
+
+impl Templates {
+    /// Creates the service.
+    #[must_use]
+    pub fn new(local: &Arc<LocalNode>, quotas: &Arc<Quotas>, files: &Arc<StoredFiles>, bucket: &Arc<BucketTier>) -> Arc<Self> {
+        Arc::new(Self { local: local.clone(), quotas: quotas.clone(), files: files.clone(), bucket: bucket.clone() })
+    }
+
+    /// Describes a template. If this node lacks the template and `is_local_only` is false, asks a node that has the template's
+    /// file.
+    ///
+    /// # Errors
+    /// [`NodeError::UnknownTemplate`] if it is not found; other errors if the store cannot be read.
+    pub async fn show_template(&self, name: &FullName, is_local_only: bool) -> Result<Template, OperationError> {
+        let named = name.clone();
+        match self.local.host().run_read_only(move |service| service.images().template(&named)).await {
+            Err(unknown @ NodeError::UnknownTemplate { .. }) if !is_local_only => {
+                let (_, template) = self.find_remote_template(name).await.ok_or(unknown)?;
+                Ok(template)
+            }
+            view => Ok(self.describe_template(&view?)),
+        }
+    }
+
+    /// Lists the caller's templates on all nodes, with the nodes that have each. Outside a cluster, and for a forwarded request,
+    /// this is the same as [`Self::list_templates`].
+    ///
+    /// # Errors
+    /// [`OperationError`] if this node's store cannot be read. The response names other nodes that did not respond.
+    pub async fn list_cluster_templates(&self, caller: &Caller, is_forwarded: bool) -> Result<TemplatesAnswer, OperationError> {
+        let Some(member) = self.local.member().ok().filter(|_| !is_forwarded) else {
+            return self.list_templates(caller, is_forwarded).await;
+        };
+        let call = peers::templates().by(caller);
+        let (list, responses) = tokio::join!(self.list_templates(caller, false), member.call_others(&call, LIST_TIMEOUT));
+        let state = member.consensus.stale();
+        let others =
+            responses.into_iter().map(|(node, list)| (name_of(&state, node), list.ok().map(|list| list.templates))).collect();
+        // A node may hold a template in memory without having its file.
+        let mut in_memory = Vec::new();
+        for ((tenant, name), digest) in
+            state.templates.iter().filter(|((tenant, name), _)| caller.sees(tenant) && Kind::of(name).is_template())
+        {
+            let Some(image) = state.images.get(&ImageKey { tenant: tenant.clone(), digest: *digest }) else { continue };
+            let name = FullName { tenant: tenant.clone(), name: name.clone() }.to_string();
+            in_memory.extend(state.settled_and_up(image).map(|node| (name.clone(), name_of(&state, node))));
+        }
+        Ok(with_nodes(list?, member.name().as_str(), others, in_memory))
+    }
+
+    /// Opens the archive of a template, or, unless `is_local_only`, finds another node that has it.
+    ///
+    /// # Errors
+    /// [`OperationError`] if the template is not found, or its file is corrupt.
+    pub async fn export_template(&self, name: &FullName, is_local_only: bool) -> Result<Export, OperationError> {
+        let named = name.clone();
+        let opening = self.local.host().run_read_only(move |service| match service.images().damage(&named) {
+            // Refuse to export a damaged file: the user would rely on a backup that cannot be imported.
+            Some(damage) => Err(damaged_template(&named, &damage).into()),
+            None => service.images().export_template(&named),
+        });
+        match opening.await {
+            Err(unknown @ NodeError::UnknownTemplate { .. }) if !is_local_only => {
+                let (node, _) = self.find_remote_template(name).await.ok_or(unknown)?;
+                Ok(Export::Remote(node))
+            }
+            archive => Ok(Export::Local(archive?)),
+        }
+    }
+
+    /// Creates a template by calling `make`. In a cluster the name must be unused, and the new template is then published to
+    /// the other nodes. If publishing fails, the template stays on this node.
+    pub async fn make_template<T: Send + 'static>(
+        &self,
+        name: &FullName,
+        make: impl FnOnce(&Service) -> Result<T, NodeError> + Send + 'static,
+    ) -> Result<T, OperationError> {
+        check_not_reserved(name)?;
+        self.make_image(name, make).await
+    }
+
+    /// Like [`Self::make_template`], also for the image of a checkpoint.
+    pub async fn make_image<T: Send + 'static>(
+        &self,
+        name: &FullName,
+        make: impl FnOnce(&Service) -> Result<T, NodeError> + Send + 'static,
+    ) -> Result<T, OperationError> {
+        if self.is_named(name).await? {
+            return Err(ClusterError::NameTaken(name.clone()).into());
+        }
+        let hold = self.files.hold(Scope::New(name.clone())).await;
+        let (named, held) = (name.clone(), self.held_images());
+        let made = self.local.host().run_mutating(move |service| service.admit_template(&named, held, make)).await?;
+        // Another node may have taken the name meanwhile. Without a quorum, publishing tries for longer than this read.
+        if let Ok((Some(other), _)) = self.template_status(name).await
+            && self.local.service().images().stored_digest(name) != Some(other)
+        {
+            return Err(ClusterError::NameTaken(name.clone()).into());
+        }
+        self.publish(name, hold).await?;
+        Ok(made)
+    }
+
+    /// Imports a template from an archive. The import may replace a corrupt template. It may also reuse an existing template
+    /// name, if the archive contains the same image and no running node has a complete copy: this restores a lost template from
+    /// a backup.
+    ///
+    /// # Errors
+    /// [`ClusterError::NameTaken`] if the name is in use, [`ClusterError::NameTakenByLostTemplate`] if it belongs to a different, lost
+    /// template; other errors if the archive is invalid or the name cannot be published.
+    pub async fn import_template(&self, name: &FullName, mut archive: Box<dyn Read + Send>) -> Result<(), OperationError> {
+        check_not_reserved(name)?;
+        self.quotas.check_storage_quota(&name.tenant).await?;
+        let imported = name.clone();
+        let import = move |service: &Service| service.images().import_template(&imported, &mut archive);
+        let named = name.clone();
+        let is_damaged_here = self.local.host().run_mutating(move |service| Ok(service.images().is_damaged(&named))).await?;
+        let (digest, is_lost) = self.template_status(name).await?;
+        if digest.is_some() && !is_lost && !is_damaged_here {
+            return Err(ClusterError::NameTaken(name.clone()).into());
+        }
+        // If all files of a template are corrupt, another template may take its name. This requires all nodes to be up, since a
+        // node that is down may have an intact file.
+        let are_all_up =
+            self.local.member().is_ok_and(|member| member.consensus.stale().nodes.values().all(|node| node.life == Life::Up));
+        let is_damaged = digest.is_some() && are_all_up && self.check_undamaged(name).await.is_err();
+        let (named, held, expected) = (name.clone(), self.held_images(), digest.filter(|_| !is_damaged));
+        let hold = self.files.hold(Scope::New(name.clone())).await;
+        let importing = self.local.host().run_mutating(move |service| {
+            let images = service.images();
+            let import_expected = || -> Result<bool, NodeError> {
+                service.admit_template(&named, held, import)?;
+                let is_expected = match expected {
+                    Some(digest) => images.template_held(&named)?.key.digest == digest,
+                    None => true,
+                };
+                if !is_expected {
+                    images.remove_template(&named)?;
+                }
+                Ok(is_expected)
+            };
+            if is_damaged_here { images.replace_damaged(&named, import_expected) } else { import_expected() }
+        });
+        match (importing.await?, is_lost) {
+            (true, _) => self.publish(name, hold).await,
+            (false, true) => Err(ClusterError::NameTakenByLostTemplate(name.clone()).into()),
+            (false, false) => Err(ClusterError::NameTaken(name.clone()).into()),
+        }
+    }
+
+    /// Removes a template; in a cluster, its name and its files on all nodes. With `is_forwarded`, another node has already
+    /// removed or replaced the name, and this node removes only its file.
+    ///
+    /// # Errors
+    /// [`NodeError::UnknownTemplate`] if no node has it; other errors if there is no quorum or the file cannot be removed.
+    pub async fn remove_template(&self, caller: &Caller, name: &FullName, is_forwarded: bool) -> Result<(), OperationError> {
+        // If a new template has the name, only the file of an earlier one is removed.
+        if is_forwarded && self.is_named(name).await? {
+            return self.remove_if_outdated(name).await;
+        }
+        if !is_forwarded {
+            self.bucket.remove_from_bucket(name).await?;
+        }
+        let was_the_clusters = !is_forwarded && self.unpublish(name, caller).await?;
+        let removing = name.clone();
+        match self.local.host().run_mutating(move |service| service.images().remove_template(&removing)).await {
+            // This node had no file of the template, but the cluster knew the name, so the removal has succeeded.
+            Err(NodeError::UnknownTemplate { .. }) if was_the_clusters => Ok(()),
+            Err(error) => Err(error.into()),
+            Ok(()) => {
+                tracing::info!(file = %name, kind = %Kind::of(&name.name), reason = "its removal was requested", "deleted a file");
+                self.record_alone("template.removed", name);
+                Ok(())
+            }
+        }
+    }
+
+    /// Returns the images for which the cluster's state lists this node as a holder, with their sizes in bytes; `None` outside
+    /// a cluster, and on a node with a store, whose images reserve no memory.
+    fn held_images(&self) -> Option<BTreeMap<ImageKey, u64>> {
+        let member = self.local.member().ok().filter(|_| self.local.service().images().store().is_none())?;
+        let state = member.consensus.stale();
+        let held = state.images.iter().filter(|(_, image)| image.holders.contains_key(&member.node()));
+        Some(held.map(|(key, image)| (key.clone(), image.facts.data_bytes)).collect())
+    }
+
+    /// Checks that neither the cluster nor this node has a template of this name.
+    pub async fn check_unused(&self, name: &FullName) -> Result<(), OperationError> {
+        let named = name.clone();
+        if self.is_named(name).await? {
+            return Err(ClusterError::NameTaken(name.clone()).into());
+        }
+        if self.local.host().run_read_only(move |service| Ok(service.images().template(&named).is_ok())).await? {
+            let (message, remedy) = (format!("template {name} already exists"), ClusterError::NameTaken(name.clone()).remedy());
+            return Err(NodeError::Engine(EngineError { kind: ErrorKind::NameTaken, message, remedy }).into());
+        }
+        Ok(())
+    }
+
+    /// Records an event of a template, on a node without a cluster. In a cluster the leader does that.
+    fn record_alone(&self, kind: &str, name: &FullName) {
+        if self.local.member().is_err() && Kind::of(&name.name) != Kind::Cache {
+            self.local
+                .event_log()
+                .record(ClusterEvent { name: Some(name.to_string()), ..ClusterEvent::new(kind, Some(&name.tenant)) });
+        }
+    }
+
+    async fn is_named(&self, name: &FullName) -> Result<bool, OperationError> {
+        let Ok(member) = self.local.member() else { return Ok(false) };
+        Ok(Membership::template(&*member.read().await?, name).is_some())
+    }
+
+    /// Returns the digest of the cluster's template of this name, if any, and whether the template is lost, meaning that no
+    /// running node has a complete copy.
+    async fn template_status(&self, name: &FullName) -> Result<(Option<Digest>, bool), OperationError> {
+        let Ok(member) = self.local.member() else { return Ok((None, false)) };
+        let state = member.read().await?;
+        let Some(digest) = Membership::template(&state, name) else { return Ok((None, false)) };
+        let image = state.images.get(&ImageKey { tenant: name.tenant.clone(), digest });
+        Ok((Some(digest), image.is_none_or(|image| state.settled_and_up(image).next().is_none())))
+    }
+
+    /// Publishes a template of this node to the cluster; does nothing outside a cluster. Retries for a while if there is no
+    /// quorum.
+    async fn publish(&self, name: &FullName, hold: Option<Hold>) -> Result<(), OperationError> {
+        let named = name.clone();
+        let publishing = async {
+            self.publish_image(name, move |service| service.images().template_held(&named)).await?;
+            self.files.adopt_stored(name).await;
+            Ok(())
+        };
+        match hold {
+            Some(hold) => hold.record(publishing).await,
+            None => publishing.await,
+        }
+    }
+
+    /// Like [`Self::publish`], for the image that `find` returns.
+    async fn publish_image(
+        &self,
+        name: &FullName,
+        find: impl FnOnce(&Service) -> Result<HeldImage, NodeError> + Send + 'static,
+    ) -> Result<(), OperationError> {
+        self.record_alone("template.created", name);
+        let Ok(member) = self.local.member() else { return Ok(()) };
+        let describing = self.local.host().run_mutating(move |service| {
+            let image = find(service)?;
+            Ok((facts_of(service, &image), image))
+        });
+        let (facts, image) = describing.await?;
+        // Prefer the image metadata that the cluster has already recorded: an image that was loaded from a file may have a
+        // different size in memory.
+        let facts = member.consensus.stale().images.get(&image.key).map_or(facts, |known| known.facts.clone());
+        let (deadline, once) = (Instant::now() + PUBLISH_TIMEOUT, Uuid::now_v7());
+        let mut unknown = None;
+        loop {
+            match member.publish(name, image.key.digest, facts.clone(), once).await {
+                Err(error) if is_transient(&error) && Instant::now() < deadline => {
+                    tracing::warn!(%name, %error, "cannot publish the template to the cluster yet; retrying");
+                    if let ClusterError::Consensus(error @ ConsensusError::Unknown { .. }) = error {
+                        unknown.get_or_insert(error);
+                    }
+                    tokio::time::sleep(PUBLISH_RETRY_DELAY).await;
+                }
+                Ok(()) => return Ok(()),
+                // An earlier attempt with an unknown outcome may have succeeded. If there was such an attempt, report its error
+                // instead of the latest error.
+                Err(error) => return Err(unknown.map_or(error, ClusterError::from).into()),
+            }
+        }
+    }
+
+    /// Removes a template's name from the cluster; does nothing outside a cluster. Returns whether the cluster had the name.
+    async fn unpublish(&self, name: &FullName, caller: &Caller) -> Result<bool, OperationError> {
+        let Ok(member) = self.local.member() else { return Ok(false) };
+        // A checkpoint must not stay listed without its image.
+        if let Some(id) = names::checkpoint_id(&name.name)
+            && member.read().await?.histories.checkpoints.get(&id).is_some_and(|checkpoint| checkpoint.tenant == name.tenant)
+        {
+            member
+                .propose_with(None, Command::History { node: member.node(), step: HistoryStep::RemoveCheckpoint(id) })
+                .await?;
+        }
+        let command = Command::RemoveTemplate { tenant: name.tenant.clone(), name: name.name.clone() };
+        match member.propose(None, command).await {
+            Ok(_) => {
+                let all_answered = remove_from_others(member, caller, name).await;
+                tracing::info!(%name, all_answered, "removed a template from the cluster");
+                Ok(true)
+            }
+            Err(ClusterError::Refused(Refusal::UnknownTemplate(_))) => Ok(false),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Converts a template on this node to its API representation.
+    #[must_use]
+    pub fn describe_template(&self, template: &TemplateView) -> Template {
+        let node = self.local.member().ok().map(|member| member.name().to_string());
+        Template { node, damage: self.local.service().images().damage(&template.name), ..view::template(template) }
+    }
+
+    /// Lists the caller's templates on this node. Unless the request was forwarded, adds the cluster's templates on other
+    /// nodes.
+    ///
+    /// # Errors
+    /// [`OperationError`] if this node's store cannot be read.
+    pub async fn list_templates(&self, caller: &Caller, is_forwarded: bool) -> Result<TemplatesAnswer, OperationError> {
+        let mut here = self.local.host().run_read_only(|service| service.images().templates()).await?;
+        here.retain(|view| caller.sees(&view.name.tenant) && Kind::of(&view.name.name).is_template());
+        let templates = here.iter().map(|view| self.describe_template(view)).collect();
+        let mut answer = TemplatesAnswer { templates, ..TemplatesAnswer::default() };
+        let Some(member) = self.local.member().ok().filter(|_| !is_forwarded) else { return Ok(answer) };
+        let state = member.consensus.stale();
+        let local: BTreeSet<&FullName> = here.iter().map(|view| &view.name).collect();
+        let missing: BTreeSet<String> = state
+            .templates
+            .keys()
+            .map(|(tenant, name)| FullName { tenant: tenant.clone(), name: name.clone() })
+            .filter(|name| caller.sees(&name.tenant) && Kind::of(&name.name).is_template() && !local.contains(name))
+            .map(|name| name.to_string())
+            .collect();
+        if missing.is_empty() {
+            return Ok(answer);
+        }
+        for (node, there) in get_from_others(member, &peers::templates(), SURVEY_TIMEOUT).await {
+            for template in there.templates.into_iter().filter(|template| missing.contains(&template.name)) {
+                answer.elsewhere.push(Template { node: Some(name_of(&state, node)), ..template });
+            }
+        }
+        let found: BTreeSet<String> = answer.elsewhere.iter().map(|template| template.name.clone()).collect();
+        for name in missing {
+            if !found.contains(&name) {
+                let (image, building, built) = (None, None, Vec::new());
+                answer.elsewhere.push(Template { name, image, file_bytes: None, node: None, damage: None, building, built });
+            }
+        }
+        // Several nodes may have a template. List it once, with an intact file if there is one.
+        answer.elsewhere.sort_by(|one, other| (&one.name, one.damage.is_some()).cmp(&(&other.name, other.damage.is_some())));
+        answer.elsewhere.dedup_by(|later, first| later.name == first.name);
+        Ok(answer)
+    }
+
+    /// Finds another node that has a cluster template's file, preferring an intact file. Returns that node's description of it.
+    pub(crate) async fn find_remote_template(&self, name: &FullName) -> Option<(NodeId, Template)> {
+        let member = self.local.member().ok()?;
+        let state = member.read().await.unwrap_or_else(|_| member.consensus.stale());
+        Membership::template(&state, name)?;
+        let found = get_from_others(member, &peers::template(name), FIND_TIMEOUT).await;
+        let (node, template) = found.into_iter().min_by_key(|(_, template)| template.damage.is_some())?;
+        Some((node, Template { node: Some(name_of(&state, node)), ..template }))
+    }
+
+    /// Checks that a cluster template is not known to be damaged. It is damaged if no node has it in memory, and all of its
+    /// files on reachable nodes are damaged.
+    ///
+    /// # Errors
+    /// [`NodeError::Engine`] with the damage, and the node that has the file.
+    pub async fn check_undamaged(&self, name: &FullName) -> Result<(), NodeError> {
+        let Ok(member) = self.local.member() else { return Ok(()) };
+        let state = member.consensus.stale();
+        let Some(digest) = Membership::template(&state, name) else { return Ok(()) };
+        let image = state.images.get(&ImageKey { tenant: name.tenant.clone(), digest });
+        if image.is_some_and(|image| state.settled_and_up(image).next().is_some()) {
+            return Ok(());
+        }
+        let named = name.clone();
+        let here = self.local.host().run_read_only(move |service| service.images().template(&named)).await.ok();
+        let mut files = get_from_others(member, &peers::template(name), SURVEY_TIMEOUT).await;
+        files.extend(here.map(|view| (member.node(), self.describe_template(&view))));
+        let damages: Option<Vec<_>> = files.into_iter().map(|(node, file)| Some((node, file.damage?))).collect();
+        match damages.unwrap_or_default().pop() {
+            Some((node, damage)) => Err(damaged_template(name, &format!("on {}, {damage}", name_of(&state, node))).into()),
+            None => Ok(()),
+        }
+    }
+
+    /// Points an existing name at the image `digest`, which has the name `source` in this node's store.
+    pub async fn replace_template(
+        &self,
+        caller: &Caller,
+        name: &FullName,
+        source: FullName,
+        digest: Digest,
+    ) -> Result<(), OperationError> {
+        // The open image stays in the store, even if `source` is removed meanwhile.
+        let opening = self.local.host().run_mutating(move |service| {
+            let held = service.images().template_held(&source)?;
+            let image = service.images().store().map(|store| store.find_image(&source.tenant, digest)).transpose()?.flatten();
+            let image = image.filter(|_| held.key.digest == digest);
+            let image = image.ok_or_else(|| NodeError::UnknownTemplate { name: source.to_string() })?;
+            image.fetch_missing(None, &mut |_, _| true)?;
+            Ok((held, image))
+        });
+        let (held, image) = opening.await?;
+        let _hold = self.files.hold(Scope::Copy(name.clone())).await;
+        // Publish before storing, so that a crash in between leaves this node with the image that is outdated.
+        self.publish_image(name, |_| Ok(held)).await?;
+        let named = name.clone();
+        let replaced = self.local.host().run_mutating(move |service| service.images().replace_template(&named, &image)).await;
+        if let Ok(member) = self.local.member() {
+            remove_from_others(member, caller, name).await;
+            // The name may have been removed or moved again before this node stored it.
+            self.remove_if_outdated(name).await?;
+        }
+        Ok(replaced?)
+    }
+
+    /// Removes a name from this node's store, unless it points at the same image in the cluster.
+    async fn remove_if_outdated(&self, name: &FullName) -> Result<(), OperationError> {
+        // Look at the store first: a name that is stored after the read may be newer than the state.
+        let Some(stored) = self.files.stored_digest(name) else { return Ok(()) };
+        if Membership::template(&*self.local.member()?.read().await?, name) == Some(stored) {
+            return Ok(());
+        }
+        let named = name.clone();
+        self.local.host().run_mutating(move |service| service.images().remove_outdated(&named, stored)).await?;
+        tracing::info!(file = %name, kind = %Kind::of(&name.name), reason = %Deletion::Replaced, "deleted a file");
+        Ok(())
+    }
+
+    /// Creates a template from a machine on this node, which keeps running. The template belongs to the machine's tenant.
+    ///
+    /// # Errors
+    /// Fails if the machine is not found, and otherwise like `Self::make_template`.
+    pub async fn snapshot(self: &Arc<Self>, caller: &Caller, given: &str, name: Name) -> Result<TemplateView, OperationError> {
+        let machines = self.local.service().machines();
+        let id = machines.id_of(given, caller.tenant())?;
+        let (tenant, image) = machines
+            .known(id)
+            .map(|machine| (machine.tenant, machine.image))
+            .ok_or_else(|| NodeError::UnknownMachine { id: given.to_owned() })?;
+        self.quotas.check_storage_quota(&tenant).await?;
+        self.local.until_settled(image).await?;
+        let this = Arc::clone(self);
+        let name = FullName { tenant, name };
+        run_to_completion(async move {
+            let named = name.clone();
+            this.make_template(&name, move |service| {
+                service.admit_snapshot(id)?;
+                service.snapshot(id, &named).and_then(|_| service.images().template(&named))
+            })
+            .await
+        })
+        .await
+    }
+
+    /// Removes a template. Returns whether it existed.
+    pub async fn remove_if_present(&self, caller: &Caller, name: &FullName) -> Result<bool, OperationError> {
+        match self.remove_template(caller, name, false).await {
+            Err(OperationError::Node(NodeError::UnknownTemplate { .. })) => Ok(false),
+            removed => removed.map(|()| true),
+        }
+    }
+}
+
+/// Refuses the names of checkpoints, paused machines and volumes. A template with one would be hidden, and then deleted.
+fn check_not_reserved(name: &FullName) -> Result<(), OperationError> {
+    if Kind::of(&name.name).needs_record() {
+        let message =
+            format!("{name} has the form of the names that farfork gives to checkpoints, paused machines and volumes");
+        return Err(OperationError::new(ErrorCode::NameTaken, message, "choose another name"));
+    }
+    Ok(())
+}
+
+/// Tells the other nodes to delete their files of a template that was removed or replaced. Returns whether all have answered. A
+/// node that does not respond deletes its file when it learns of the removal from the log.
+pub(crate) async fn remove_from_others(member: &Membership, caller: &Caller, name: &FullName) -> bool {
+    let responses = member.call_others(&peers::remove_template(name).by(caller), REMOVE_TIMEOUT).await;
+    responses.iter().all(|(_, response)| !matches!(response, Err(CallError::Cluster(_))))
+}
+
+/// Extends this node's list with the nodes that have each template, and with templates that only other nodes know. `others` has
+/// each other node's name and templates (`None` if it did not respond). `in_memory` pairs templates with nodes that hold them
+/// in memory.
+fn with_nodes(
+    mut list: TemplatesAnswer,
+    own_name: &str,
+    others: Vec<(String, Option<Vec<Template>>)>,
+    mut in_memory: Vec<(String, String)>,
+) -> TemplatesAnswer {
+    in_memory.extend(list.templates.iter().map(|template| (template.name.clone(), own_name.to_owned())));
+    let mut places = BTreeSet::from_iter(in_memory);
+    let mut names: BTreeSet<String> = list.templates.iter().chain(&list.elsewhere).map(|listed| listed.name.clone()).collect();
+    for (node, templates) in others {
+        let Some(templates) = templates else {
+            list.unheard.push(node);
+            continue;
+        };
+        for template in templates {
+            places.insert((template.name.clone(), node.clone()));
+            if names.insert(template.name.clone()) {
+                list.elsewhere.push(Template { node: Some(node.clone()), ..template });
+            }
+        }
+    }
+    for (template, node) in places {
+        list.nodes.entry(template).or_default().push(node);
+    }
+    list.elsewhere.sort_by(|one, other| one.name.cmp(&other.name));
+    list.unheard.sort();
+    list
+}
+
+/// Returns whether a retry may succeed: there was no quorum, or the cluster has not yet learned of this node's restart.
+fn is_transient(error: &ClusterError) -> bool {
+    matches!(
+        error,
+        ClusterError::Consensus(ConsensusError::NoQuorum { .. } | ConsensusError::Unknown { .. })
+            | ClusterError::Refused(Refusal::OldStart { .. })
+    )
+}
+
+/// Calls all other nodes, and returns the successful responses that come in time.
+async fn get_from_others<T>(member: &Membership, call: &Call<T>, timeout: Duration) -> Vec<(NodeId, T)> {
+    let responses = member.call_others(call, member.timing.stretch(timeout)).await;
+    responses.into_iter().filter_map(|(node, response)| Some((node, response.ok()?))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn template(name: &str) -> Template {
+        let name = name.to_owned();
+        Template { name, image: None, file_bytes: Some(1), node: None, damage: None, building: None, built: Vec::new() }
+    }
+
+    #[test]
+    fn cluster_list_names_the_nodes_of_each_template() {
+        let own = TemplatesAnswer { templates: vec![template("base")], ..TemplatesAnswer::default() };
+        let others = vec![("node-1".to_owned(), Some(vec![template("base"), template("web")])), ("node-4".to_owned(), None)];
+        let in_memory = [("web", "node-3"), ("base", "node-2")].map(|(name, node)| (name.to_owned(), node.to_owned()));
+        let list = with_nodes(own, "node-2", others, in_memory.into());
+        assert_eq!(list.nodes["base"], ["node-1", "node-2"]);
+        assert_eq!(list.nodes["web"], ["node-1", "node-3"]);
+        assert_eq!(list.unheard, ["node-4"]);
+        let [web] = &list.elsewhere[..] else { panic!("{list:?}") };
+        assert_eq!((web.name.as_str(), web.node.as_deref()), ("web", Some("node-1")));
+    }
+
+    #[test]
+    fn refusal_right_after_a_restart_is_transient() {
+        let node = NodeId::from_uuid(Uuid::nil());
+        assert!(is_transient(&ClusterError::Refused(Refusal::OldStart { node, given: 1, current: 2 })));
+        assert!(!is_transient(&ClusterError::Refused(Refusal::Revoked(node))));
+    }
+}

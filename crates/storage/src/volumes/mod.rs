@@ -1,0 +1,217 @@
+//! Creating, listing and removing volumes (docs/design/volumes.md).
+
+mod in_use;
+mod local;
+mod publish;
+
+use std::fs::File;
+use std::sync::{Arc, OnceLock};
+
+use api::wire::{Volume, VolumeMount, VolumeWriter, VolumesAnswer};
+use api::{Caller, Denied};
+use catalog::{Executor, Scope};
+use control::State;
+use control::command::Refusal;
+use control::state::{self, Life, VolumeStep, format};
+use membership::placing::name_of;
+use membership::{ClusterError, LocalNode, Membership, OperationError};
+use node::NodeError;
+use node::settings::generate_secret;
+use tenants::quotas::Quotas;
+use types::{DiskSize, FullName, Tenant};
+use uuid::Uuid;
+
+use crate::files::StoredFiles;
+pub use local::LocalVolumes;
+pub use publish::PublishRequest;
+
+/// The smallest size that has room for the journal and some files, in bytes.
+const SIZE_BYTES_MIN: u64 = 16 << 20;
+
+/// Operations on volumes.
+pub struct Volumes {
+    local: Arc<LocalNode>,
+    quotas: Arc<Quotas>,
+    files: Arc<StoredFiles>,
+    in_cluster: OnceLock<Arc<LocalVolumes>>,
+}
+
+impl Volumes {
+    /// Creates the service.
+    #[must_use]
+    pub fn new(local: &Arc<LocalNode>, quotas: &Arc<Quotas>, files: &Arc<StoredFiles>) -> Arc<Self> {
+        Arc::new(Self { local: local.clone(), quotas: quotas.clone(), files: files.clone(), in_cluster: OnceLock::new() })
+    }
+
+    /// Checks that a volume can be created, and returns its full name.
+    ///
+    /// # Errors
+    /// Fails if the name is taken, the size is invalid, the quota is exceeded, or a node is too old for volumes.
+    pub async fn check_creatable(
+        &self,
+        caller: &Caller,
+        given: &str,
+        size_bytes: Option<u64>,
+    ) -> Result<FullName, OperationError> {
+        let name = volume_name(caller, given)?;
+        if size_bytes.is_some_and(|bytes| bytes < SIZE_BYTES_MIN || DiskSize::from_bytes(bytes).is_err()) {
+            let message = "the size of a volume must be a multiple of 2 MiB, from 16 MiB to 256 GiB";
+            return Err(OperationError::Invalid(message.to_owned()));
+        }
+        let state = self.local.member()?.read().await?;
+        if let Some(node) = state.node_older_than(format::WITH_VOLUMES) {
+            return Err(ClusterError::OlderNode(name_of(&state, node), "volumes").into());
+        }
+        if state.volumes.get(&name).is_some() {
+            return Err(ClusterError::from(Refusal::VolumeExists(name.name)).into());
+        }
+        self.quotas.check_storage_quota(&name.tenant).await?;
+        Ok(name)
+    }
+
+    /// Creates a volume from an ext4 file system.
+    ///
+    /// # Errors
+    /// Fails if the name is taken, the store cannot be written, or without a quorum.
+    pub async fn import_volume(&self, name: FullName, file_system: File) -> Result<(), OperationError> {
+        let tenant = name.tenant.clone();
+        let hold = self.files.executor()?.hold(Scope::Volumes(tenant.clone())).await;
+        let (digest, size, data_bytes) =
+            self.local.host().run_mutating(move |service| service.import_volume(&tenant, &file_system)).await?;
+        let step =
+            VolumeStep::Create { name: name.name, id: Uuid::now_v7(), size, digest, data_bytes, token: generate_secret() };
+        Ok(hold.record(self.local_volumes()?.propose(&name.tenant, step)).await?)
+    }
+
+    /// Lists the caller's volumes.
+    ///
+    /// # Errors
+    /// Fails outside a cluster, or without a quorum.
+    pub async fn list_volumes(&self, caller: &Caller) -> Result<VolumesAnswer, OperationError> {
+        let state = self.state_without_stale_locks(caller, None).await?;
+        let own = state.volumes.named.iter().filter(|((tenant, _), _)| caller.sees(tenant));
+        let each =
+            own.map(|((tenant, name), volume)| view(&state, &FullName { tenant: tenant.clone(), name: name.clone() }, volume));
+        Ok(VolumesAnswer { volumes: each.collect() })
+    }
+
+    /// Describes a volume.
+    ///
+    /// # Errors
+    /// Fails if the volume is not found, or without a quorum.
+    pub async fn show_volume(&self, caller: &Caller, given: &str) -> Result<Volume, OperationError> {
+        let name = volume_name(caller, given)?;
+        let state = self.state_without_stale_locks(caller, Some(&name)).await?;
+        let volume = state.volumes.get(&name).ok_or_else(|| ClusterError::from(Refusal::UnknownVolume(name.name.clone())))?;
+        Ok(view(&state, &name, volume))
+    }
+
+    /// Reads the state after ending the locks of dead writers: of the volume `only`, or else of all the caller's volumes.
+    async fn state_without_stale_locks(&self, caller: &Caller, only: Option<&FullName>) -> Result<Arc<State>, OperationError> {
+        let state = self.local.member()?.read().await?;
+        let Ok(volumes) = self.local_volumes() else { return Ok(state) };
+        let mut checks = Vec::new();
+        for ((tenant, name), volume) in &state.volumes.named {
+            let Some(writer) = volume.writer else { continue };
+            let name = FullName { tenant: tenant.clone(), name: name.clone() };
+            let is_up = state.nodes.get(&writer.node).is_some_and(|node| node.life == Life::Up);
+            if is_up && caller.sees(tenant) && only.is_none_or(|only| *only == name) {
+                checks.push(volumes.end_stale_lock(caller, name, writer));
+            }
+        }
+        if checks.is_empty() {
+            return Ok(state);
+        }
+        drop(state);
+        futures_util::future::join_all(checks).await;
+        Ok(self.local.member()?.read().await?)
+    }
+
+    /// Removes a volume. Machines and snapshots that have mounted it keep their version.
+    ///
+    /// # Errors
+    /// Fails if the volume is not found, or a machine writes to it.
+    pub async fn remove_volume(&self, caller: &Caller, given: &str) -> Result<Volume, OperationError> {
+        let (name, volumes) = (volume_name(caller, given)?, self.local_volumes()?);
+        // This ends the lock of a writer that has just been killed.
+        let (volume, _) = volumes.latest(&name).await?;
+        let shown = view(&self.local.member()?.consensus.stale(), &name, &volume);
+        volumes.propose(&name.tenant, VolumeStep::Remove { name: name.name, id: volume.id }).await?;
+        Ok(shown)
+    }
+
+    /// Publishes what this node's writer of a volume has flushed, at another node's request.
+    ///
+    /// # Errors
+    /// Fails if the store cannot be written, or without a quorum.
+    pub async fn publish_volume(&self, name: &str) -> Result<(), OperationError> {
+        self.local_volumes()?.publish(&FullName::parse(name).map_err(NodeError::from)?).await
+    }
+
+    /// Flushes and unlocks the volumes that this node's machines write to. Call this before the engine stops.
+    pub async fn release_volumes(&self) {
+        if let Ok(volumes) = self.local_volumes() {
+            volumes.release().await;
+        }
+    }
+
+    /// Finds a volume of any tenant by its ID.
+    ///
+    /// # Errors
+    /// Fails outside a cluster, or without a quorum.
+    pub async fn find_volume(&self, id: Uuid) -> Result<Option<(FullName, state::Volume)>, OperationError> {
+        let state = self.local.member()?.read().await?;
+        let found = state.volumes.named.iter().find(|(_, volume)| volume.id == id);
+        Ok(found.map(|((tenant, name), volume)| (FullName { tenant: tenant.clone(), name: name.clone() }, volume.clone())))
+    }
+
+    /// Starts this node's part in the cluster's volumes. Must be called within a Tokio runtime.
+    pub fn start_volumes(&self, member: &Arc<Membership>, executor: &Arc<Executor>) -> &Arc<LocalVolumes> {
+        self.in_cluster.get_or_init(|| LocalVolumes::start(self.local.host(), member, executor))
+    }
+
+    /// Returns this node's part in the cluster's volumes, or [`ClusterError::Alone`] outside a cluster.
+    pub fn local_volumes(&self) -> Result<&Arc<LocalVolumes>, ClusterError> {
+        self.in_cluster.get().ok_or(ClusterError::Alone)
+    }
+}
+
+/// Replaces the names of a new job's volumes with their full names, and checks that the job's tenant has them.
+pub fn resolve_for_job(state: &State, tenant: &Tenant, mounts: &mut [VolumeMount]) -> Result<(), OperationError> {
+    for mount in mounts {
+        let name = FullName::parse_of(&mount.name, tenant).map_err(NodeError::from)?;
+        if name.tenant != *tenant || state.volumes.get(&name).is_none() {
+            return Err(ClusterError::from(Refusal::UnknownVolume(name.name)).into());
+        }
+        mount.name = name.to_string();
+    }
+    Ok(())
+}
+
+/// Replaces the names of volumes with their full names, and checks that the caller may use them.
+pub fn qualify(caller: &Caller, mounts: &mut [VolumeMount]) -> Result<(), OperationError> {
+    mounts.iter_mut().try_for_each(|mount| volume_name(caller, &mount.name).map(|name| mount.name = name.to_string()))
+}
+
+fn volume_name(caller: &Caller, given: &str) -> Result<FullName, OperationError> {
+    caller.name(given).map_err(|error| match (error, FullName::parse(given)) {
+        (Denied::UnknownTemplate { .. }, Ok(name)) => ClusterError::from(Refusal::UnknownVolume(name.name)).into(),
+        (error, _) => error.into(),
+    })
+}
+
+fn view(state: &State, name: &FullName, volume: &state::Volume) -> Volume {
+    let version = state.volumes.version(&name.tenant, volume.digest);
+    let copies = version.into_iter().flat_map(|version| &version.copies);
+    let available = copies.filter(|id| state.nodes.get(*id).is_some_and(|node| node.life != Life::Lost));
+    Volume {
+        name: name.to_string(),
+        id: volume.id,
+        size_bytes: volume.size.bytes(),
+        data_bytes: version.map_or(0, |version| version.data_bytes),
+        // The first 48 bits of a version 7 UUID are its Unix time in milliseconds.
+        created_unix_ms: volume.id.as_u64_pair().0 >> 16,
+        copies: available.map(|node| name_of(state, *node)).collect(),
+        writer: volume.writer.map(|writer| VolumeWriter { machine: writer.machine, node: writer.node }),
+    }
+}

@@ -1,0 +1,214 @@
+//! Publishes what this node's writers have flushed. A flush changes only the local store; the cluster learns of it when another
+//! machine mounts the volume, at intervals, and when the writer has ended.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use api::Caller;
+use catalog::Scope;
+use control::State;
+use control::catalog::{COPIES, NamedImage, names};
+use control::command::Refusal;
+use control::state::{ImageKey, Version, Volume, VolumeStep, Writer};
+use hyper::StatusCode;
+use membership::peers::{self, Call, Message};
+use membership::placing::name_of;
+use membership::{ClusterError, OperationError};
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+use types::FullName;
+
+use super::local::LocalVolumes;
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval at which the writes of a running machine are published, and so copied to a second node.
+const PUBLISH_INTERVAL: Duration = Duration::from_secs(30);
+/// Time for which a writer may outlive its machine, until the node has closed the machine's disks.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
+const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// Time for which a node that shuts down publishes its volumes and waits for their copies.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
+const COPY_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time for which a listing waits for the lock of a dead writer to end.
+const STALE_LOCK_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Asks the node of a volume's writer to publish the volume with this name.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct PublishRequest(pub String);
+
+impl Message for PublishRequest {
+    const PATH: &'static str = "/v1/between/volumes";
+    type Response = ();
+}
+
+impl LocalVolumes {
+    /// Returns a volume and its current version, after its writer's node has published what it has.
+    pub(crate) async fn latest(&self, name: &FullName) -> Result<(Volume, Version), OperationError> {
+        let found = find(&*self.member.read().await?, name)?;
+        match found.0.writer {
+            None => return Ok(found),
+            Some(writer) if writer.node == self.member.node() => self.publish(name).await?,
+            Some(Writer { node, .. }) => {
+                let call = Call::of(&PublishRequest(name.to_string()));
+                self.member.call(node, &call, REQUEST_TIMEOUT).await.map_err(|error| {
+                    let node = name_of(&self.member.consensus.stale(), node);
+                    ClusterError::VolumeUnavailable { name: name.clone(), node, detail: error.to_string() }
+                })?;
+            }
+        }
+        Ok(find(&*self.member.read().await?, name)?)
+    }
+
+    /// Ends a volume's lock if its writer no longer runs, without waiting for the periodic check of the writer's node. The lock
+    /// stays if that node does not respond. The changes of a running writer are not published.
+    pub(crate) async fn end_stale_lock(&self, caller: &Caller, name: FullName, writer: Writer) {
+        let ending = async {
+            if self.has_ended(caller, writer).await
+                && let Err(error) = self.latest(&name).await
+            {
+                tracing::debug!(volume = %name, %error, "cannot end the lock of a dead writer");
+            }
+        };
+        tokio::time::timeout(STALE_LOCK_TIMEOUT, ending).await.unwrap_or_default();
+    }
+
+    /// Returns whether the writer's node reports the machine as ended or, as after a restart, does not know it.
+    async fn has_ended(&self, caller: &Caller, writer: Writer) -> bool {
+        if writer.node == self.member.node() {
+            let known = self.host.service().machines().known(writer.machine);
+            return known.is_none_or(|machine| machine.exit.is_some());
+        }
+        match self.member.call(writer.node, &peers::machine(&writer.machine.to_string()).by(caller), STALE_LOCK_TIMEOUT).await {
+            Ok(response) => response.machine.ended.is_some(),
+            Err(error) => error.status() == Some(StatusCode::NOT_FOUND),
+        }
+    }
+
+    /// Publishes what the volume's writer has flushed, if it is on this node, and ends its lock if it has ended.
+    pub(crate) async fn publish(&self, name: &FullName) -> Result<(), OperationError> {
+        let own = |state: &State| {
+            let volume = state.volumes.get(name)?;
+            let writer = volume.writer.filter(|writer| writer.node == self.member.node())?;
+            Some((writer.machine, names::volume_writer(&name.tenant, volume.id, writer.machine), volume.digest))
+        };
+        let Some((machine, file, _)) = own(&*self.member.read().await?) else { return Ok(()) };
+        let has_ended = || self.host.service().machines().known(machine).is_some_and(|of| of.exit.is_some());
+        let deadline = Instant::now() + CLOSE_TIMEOUT;
+        while self.is_writing(&file) && has_ended() && Instant::now() < deadline {
+            tokio::time::sleep(CLOSE_POLL_INTERVAL).await;
+        }
+        let _publishing = self.publishing.lock().await;
+        let Some((machine, file, published)) = own(&*self.member.read().await?) else { return Ok(()) };
+        // This is checked first, so that no flush can follow the last version.
+        let (is_last, own_file) = (!self.is_writing(&file), file.clone());
+        let hold = self.catalog.hold(Scope::Volumes(name.tenant.clone())).await;
+        // The writer's file is about to go, and must not be the only name of the current version.
+        let version = names::volume_version(&ImageKey { tenant: name.tenant.clone(), digest: published });
+        let flushed = self.on_store(move |volumes| match volumes.store().entry(&file) {
+            Some(entry) if entry.digest.is_none() => {
+                tracing::error!(%file, "a file of the store is corrupt: a volume loses the changes that were not published");
+                Ok(None)
+            }
+            Some(entry) if entry.digest != Some(published) || volumes.store().entry(&version).is_none() => volumes
+                .store()
+                .duplicate(&file, &|digest| names::volume_version(&ImageKey { tenant: file.tenant.clone(), digest }))
+                .map(Some),
+            _ => Ok(None),
+        });
+        if let Some((digest, data_bytes)) = flushed.await?.and_then(|entry| Some((entry.digest?, entry.data_bytes))) {
+            let step = VolumeStep::Commit { name: name.name.clone(), machine, digest, data_bytes };
+            hold.record(self.propose(&name.tenant, step)).await?;
+        }
+        if is_last {
+            // A file from before a repair is deleted after the lock has ended only if it is adopted first.
+            let digest = self.host.service().images().store().and_then(|store| store.entry(&own_file)?.digest);
+            if let Some(digest) = digest
+                && let Err(error) = self.catalog.adopt(NamedImage { name: own_file, digest }).await
+            {
+                tracing::debug!(volume = %name, %error, "cannot adopt the file of a volume's writer");
+            }
+            self.propose(&name.tenant, VolumeStep::Unlock { name: name.name.clone(), machine }).await?;
+        }
+        Ok(())
+    }
+
+    /// Flushes and unlocks this node's volumes before it shuts down, and gives another node some time to copy them.
+    pub(crate) async fn release(self: &Arc<Self>) {
+        let locked = self.locked(&self.member.consensus.stale());
+        if locked.is_empty() {
+            return;
+        }
+        let this = Arc::clone(self);
+        let closing = tokio::task::spawn_blocking(move || {
+            let machines = this.host.service().machines();
+            let running = machines.all().into_iter().filter(|of| of.exit.is_none());
+            machines.flush_volumes_of(&running.map(|of| of.forked.id).collect::<Vec<_>>());
+            let writers: Vec<_> = this.writers.lock().values().filter_map(Weak::upgrade).collect();
+            writers.iter().for_each(|writer| writer.close());
+            this.writers.lock().clear();
+        });
+        closing.await.unwrap_or_default();
+        let awaits_copy = |name: &FullName| {
+            let state = self.member.consensus.stale();
+            let has_peer = state.nodes.iter().any(|(id, node)| *id != self.member.node() && node.is_open());
+            find(&state, name)
+                .is_ok_and(|(volume, version)| volume.writer.is_some() || has_peer && version.copies.len() < COPIES)
+        };
+        let releasing = async {
+            for name in locked.values() {
+                self.publish(name).await?;
+            }
+            while locked.values().any(awaits_copy) {
+                tokio::time::sleep(COPY_POLL_INTERVAL).await;
+            }
+            Ok::<_, OperationError>(())
+        };
+        if !matches!(tokio::time::timeout(RELEASE_TIMEOUT, releasing).await, Ok(Ok(()))) {
+            tracing::warn!("the latest changes of some volumes are only on this node, which must start again to pass them on");
+        }
+    }
+
+    fn is_writing(&self, file: &FullName) -> bool {
+        self.writers.lock().get(file).is_some_and(|writer| writer.strong_count() > 0)
+    }
+
+    /// Publishes the volumes that this node has locked, until the runtime shuts down.
+    pub(super) async fn publish_writes(self: Arc<Self>) {
+        let mut published: HashMap<FullName, Instant> = HashMap::new();
+        loop {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            self.writers.lock().retain(|_, writer| writer.strong_count() > 0);
+            let locked = self.locked(&self.member.consensus.stale());
+            published.retain(|file, _| locked.contains_key(file));
+            for (file, name) in locked {
+                let last = published.entry(file.clone()).or_insert_with(Instant::now);
+                if self.is_writing(&file) && last.elapsed() < PUBLISH_INTERVAL {
+                    continue;
+                }
+                *last = Instant::now();
+                if let Err(error) = self.publish(&name).await {
+                    tracing::warn!(volume = %name, %error, "cannot publish a volume's changes; will retry");
+                }
+            }
+        }
+    }
+
+    /// Returns the volumes that this node has locked, by their writers' files.
+    fn locked(&self, state: &State) -> HashMap<FullName, FullName> {
+        let each = state.volumes.named.iter().filter_map(|((tenant, name), volume)| {
+            let writer = volume.writer.filter(|writer| writer.node == self.member.node())?;
+            Some((
+                names::volume_writer(tenant, volume.id, writer.machine),
+                FullName { tenant: tenant.clone(), name: name.clone() },
+            ))
+        });
+        each.collect()
+    }
+}
+
+pub(super) fn find(state: &State, name: &FullName) -> Result<(Volume, Version), ClusterError> {
+    let volume = state.volumes.get(name).ok_or_else(|| Refusal::UnknownVolume(name.name.clone()))?;
+    Ok((volume.clone(), state.volumes.version(&name.tenant, volume.digest).cloned().unwrap_or_default()))
+}

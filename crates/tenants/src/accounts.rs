@@ -1,0 +1,371 @@
+//! Enforces quotas without the Raft log (decision 62).
+//!
+//! ```text
+//!  within the allowance? ──yes──▶ proceeds, with no message
+//!        │ no
+//!        ▼
+//!  count the request as pending ──▶ survey the other nodes ──▶ fits: proceeds, with a new allowance
+//!        ▲                                                     exceeds what is running: refused
+//!        └───────── withdraw, wait; revoke allowances ◀─────── exceeds only what is pending or allowed
+//! ```
+//!
+//! A node publishes what it wants before it reads the others, so of two concurrent requests at least one sees the other.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use control::quota::{Amounts, Exceeded};
+use control::state::format::WITH_TENANTS;
+use control::state::{Life, Quota, Resources};
+use membership::Membership;
+use membership::peers::{Call, Message};
+use node::Host;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+use types::{NodeId, Tenant};
+use uuid::Uuid;
+
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time for which a request waits to see whether pending ones start.
+const CONTENTION_TIMEOUT: Duration = Duration::from_secs(3);
+const BACKOFF_MS_MAX: u8 = 40;
+const ALLOWANCE_TERM: Duration = Duration::from_secs(10);
+/// Maximum number of further machines that an allowance covers.
+const SPARE_MAX: u64 = 32;
+/// Interval at which a node learns the request counts of the others.
+const RATE_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Returns the size of a tenant's job outputs on this node.
+pub type OutputBytes = Box<dyn Fn(&Tenant) -> u64 + Send + Sync>;
+
+/// This node's part in the quotas of all tenants.
+pub struct Accounts {
+    host: Arc<Host>,
+    member: Arc<Membership>,
+    output_bytes: OutputBytes,
+    accounts: Mutex<HashMap<Tenant, Arc<Account>>>,
+}
+
+/// A request for a node's [`Report`].
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Survey {
+    tenant: Tenant,
+    purpose: Purpose,
+}
+
+impl Message for Survey {
+    const PATH: &'static str = "/v1/between/quotas";
+    type Response = Report;
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Purpose {
+    Read,
+    /// The node gives up its allowance.
+    Revoke,
+    /// The node catches up with the log first, so that a new quota or secret applies there.
+    Sync,
+}
+
+/// A tenant's resources on one node.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub struct Report {
+    /// Running machines and builds.
+    pub(crate) held: Amounts,
+    /// The most that the node may hold without another survey.
+    possible: Amounts,
+    /// Capacity that is used by anything else.
+    others: Resources,
+    pub(crate) stored_bytes: u64,
+    free_bytes: u64,
+    /// Number of requests that the node has admitted since it started.
+    requests: u64,
+}
+
+#[derive(Default)]
+struct Account {
+    ledger: Mutex<Ledger>,
+    /// Held during a survey for a new allowance.
+    survey_turn: tokio::sync::Mutex<()>,
+    /// Held by the first of the tasks that wait for room.
+    task_turn: tokio::sync::Mutex<()>,
+}
+
+#[derive(Default)]
+struct Ledger {
+    /// Machines that are being admitted or started.
+    pending: Amounts,
+    builds: Amounts,
+    /// The total that this node may hold, the quota that it was checked against, and its expiry.
+    allowance: Option<(Amounts, Quota, Instant)>,
+    /// The last report of each other node, which stands in while the node does not respond.
+    reports: HashMap<NodeId, Report>,
+    requests: u64,
+    bucket: Option<Bucket>,
+}
+
+/// Token bucket of a tenant's requests. It is charged with the requests of all nodes.
+struct Bucket {
+    tokens: f64,
+    /// Tokens that did not fit since the last survey. They pay for the requests of other nodes in that time.
+    overflow: f64,
+    filled: Instant,
+    surveyed: Option<Instant>,
+    /// The request counts of other nodes at the last survey.
+    seen: HashMap<NodeId, u64>,
+}
+
+/// Resources that have been admitted. Drop it once the machines count as running, or the build has ended.
+#[derive(Default)]
+pub struct Permit(Option<(Arc<Account>, Amounts)>);
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        if let Some((account, amounts)) = &self.0 {
+            let mut ledger = account.ledger.lock();
+            let part = if amounts.builds > 0 { &mut ledger.builds } else { &mut ledger.pending };
+            *part = part.less(*amounts);
+        }
+    }
+}
+
+impl Permit {
+    fn take(account: &Arc<Account>, ledger: &mut Ledger, amounts: Amounts) -> Self {
+        let part = if amounts.builds > 0 { &mut ledger.builds } else { &mut ledger.pending };
+        *part = *part + amounts;
+        Self(Some((Arc::clone(account), amounts)))
+    }
+}
+
+impl Accounts {
+    pub(crate) fn new(host: &Arc<Host>, member: &Arc<Membership>, output_bytes: OutputBytes) -> Arc<Self> {
+        Arc::new(Self { host: Arc::clone(host), member: Arc::clone(member), output_bytes, accounts: Mutex::default() })
+    }
+
+    /// Returns a tenant's limits, according to the local replica.
+    pub fn of(&self, tenant: &Tenant) -> Quota {
+        self.member.consensus.stale().quota_of(tenant)
+    }
+
+    /// Admits `count` machines of the same size, or a build.
+    pub(crate) async fn admit(&self, tenant: &Tenant, quota: Quota, each: Amounts, count: u64) -> Result<Permit, Exceeded> {
+        let (account, wanted, began) = (self.account(tenant), each.times(count), Instant::now());
+        if let Some(permit) = self.within_allowance(tenant, &account, quota, wanted) {
+            return Ok(permit);
+        }
+        let _turn = account.survey_turn.lock().await;
+        let mut spare = each.times(self.spare_count(quota, each));
+        let mut purpose = if spare == Amounts::default() { Purpose::Revoke } else { Purpose::Read };
+        loop {
+            if let Some(permit) = self.within_allowance(tenant, &account, quota, wanted) {
+                return Ok(permit);
+            }
+            let pending = Pending::publish(&account, wanted + spare);
+            let others = self.survey(tenant, purpose).await;
+            let refusal = {
+                let mut ledger = account.ledger.lock();
+                let own = self.report_of(tenant, &ledger);
+                let sum = |part: fn(&Report) -> Amounts| others.iter().fold(part(&own), |sum, (_, of)| sum + part(of));
+                let (held, possible) = (sum(|of| of.held), sum(|of| of.possible));
+                let left = others.iter().fold(self.capacity().less(own.others), |left, (_, of)| left.less(of.others));
+                quota.check(held, wanted, left)?;
+                let Err(refusal) = quota.check(possible.less(wanted), wanted, left) else {
+                    // The check of a build says nothing about machines.
+                    ledger.allowance = (wanted.builds == 0).then(|| (own.possible, quota, Instant::now() + ALLOWANCE_TERM));
+                    return Ok(Permit::take(&account, &mut ledger, wanted));
+                };
+                refusal
+            };
+            drop(pending);
+            if purpose == Purpose::Revoke {
+                if began.elapsed() > CONTENTION_TIMEOUT {
+                    return Err(refusal);
+                }
+                let random = Uuid::now_v7().as_bytes()[15];
+                tokio::time::sleep(Duration::from_millis((random % BACKOFF_MS_MAX).into())).await;
+            }
+            (spare, purpose) = (Amounts::default(), Purpose::Revoke);
+        }
+    }
+
+    /// Counts a build that no quota limits.
+    pub(crate) fn count(&self, tenant: &Tenant, amounts: Amounts) -> Permit {
+        let account = self.account(tenant);
+        Permit::take(&account, &mut account.ledger.lock(), amounts)
+    }
+
+    /// Like [`Self::admit`] for the machine of a task, which waits for room unless it can never fit. The leader has applied the
+    /// tenant's share.
+    pub async fn admit_task(&self, tenant: &Tenant, each: Amounts) -> Result<Permit, Exceeded> {
+        const POLL_INTERVAL: Duration = Duration::from_millis(100);
+        let account = self.account(tenant);
+        let _turn = account.task_turn.lock().await;
+        loop {
+            let quota = Quota { share_percent: None, ..self.of(tenant) };
+            quota.check(Amounts::default(), each, Resources::default())?;
+            match self.admit(tenant, quota, each, 1).await {
+                Ok(permit) => return Ok(permit),
+                Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
+            }
+        }
+    }
+
+    /// Checks that a tenant may have this many more machines, without reserving them.
+    pub(crate) async fn check_count(&self, tenant: &Tenant, machines: u64) -> Result<(), Exceeded> {
+        let quota = Quota { machines: self.of(tenant).machines, ..Quota::default() };
+        if quota.machines.is_none() {
+            return Ok(());
+        }
+        let wanted = Amounts { reserved: Resources { machines, ..Resources::default() }, ..Amounts::default() };
+        quota.check(self.total(tenant).await.held, wanted, Resources::default())
+    }
+
+    /// Checks that a tenant may store more data.
+    pub(crate) async fn check_storage(&self, tenant: &Tenant) -> Result<(), Exceeded> {
+        let quota = self.of(tenant);
+        if quota.stored_bytes.is_none() && quota.share_percent.is_none() {
+            return Ok(());
+        }
+        let total = self.total(tenant).await;
+        quota.check_storage(self.host.service().stored_by(tenant), (total.stored_bytes, total.free_bytes))
+    }
+
+    /// Counts a request against a tenant's rate.
+    pub(crate) fn admit_request(self: &Arc<Self>, tenant: &Tenant) -> Result<(), Exceeded> {
+        let Some(limit) = self.of(tenant).requests_per_second else { return Ok(()) };
+        let (account, rate, now) = (self.account(tenant), limit as f64, Instant::now());
+        let mut ledger = account.ledger.lock();
+        let bucket = ledger.bucket.get_or_insert_with(|| Bucket {
+            tokens: rate,
+            overflow: 0.0,
+            filled: now,
+            surveyed: None,
+            seen: HashMap::new(),
+        });
+        let tokens = bucket.tokens + (now - bucket.filled).as_secs_f64() * rate;
+        (bucket.tokens, bucket.filled) = (tokens.min(rate), now);
+        bucket.overflow += tokens - bucket.tokens;
+        if bucket.surveyed.is_none_or(|at| now - at >= RATE_INTERVAL) {
+            bucket.surveyed = Some(now);
+            tokio::spawn(Arc::clone(self).charge_other_nodes(tenant.clone()));
+        }
+        if bucket.tokens < 1.0 {
+            return Err(Exceeded::Rate(limit));
+        }
+        bucket.tokens -= 1.0;
+        ledger.requests += 1;
+        Ok(())
+    }
+
+    async fn charge_other_nodes(self: Arc<Self>, tenant: Tenant) {
+        let reports = self.survey(&tenant, Purpose::Read).await;
+        let account = self.account(&tenant);
+        let Some(bucket) = &mut account.ledger.lock().bucket else { return };
+        let new =
+            |(node, Report { requests, .. })| requests.saturating_sub(bucket.seen.insert(node, requests).unwrap_or(requests));
+        let count: u64 = reports.into_iter().map(new).sum();
+        bucket.tokens -= (count as f64 - std::mem::take(&mut bucket.overflow)).max(0.0);
+    }
+
+    /// Returns the sum of what a tenant holds and stores on all nodes.
+    pub(crate) async fn total(&self, tenant: &Tenant) -> Report {
+        let others = self.survey(tenant, Purpose::Read).await;
+        let own = self.report(&Survey { tenant: tenant.clone(), purpose: Purpose::Read }).await;
+        others.iter().fold(own, |sum, (_, of)| Report {
+            held: sum.held + of.held,
+            stored_bytes: sum.stored_bytes.saturating_add(of.stored_bytes),
+            free_bytes: sum.free_bytes.saturating_add(of.free_bytes),
+            ..sum
+        })
+    }
+
+    /// Responds to another node's survey.
+    pub(crate) async fn report(&self, Survey { tenant, purpose }: &Survey) -> Report {
+        if *purpose == Purpose::Sync
+            && let Err(error) = self.member.read().await
+        {
+            tracing::debug!(%error, "cannot catch up with the log");
+        }
+        let (image_bytes, free_bytes) = self.host.service().stored_by(tenant);
+        let stored_bytes = image_bytes + (self.output_bytes)(tenant);
+        let account = self.account(tenant);
+        let mut ledger = account.ledger.lock();
+        ledger.allowance.take_if(|_| *purpose == Purpose::Revoke);
+        Report { stored_bytes, free_bytes, ..self.report_of(tenant, &ledger) }
+    }
+
+    /// Returns the reports of the other nodes. One that does not respond counts with what it last held, until it is lost.
+    pub(crate) async fn survey(&self, tenant: &Tenant, purpose: Purpose) -> Vec<(NodeId, Report)> {
+        let state = &self.member.consensus.stale();
+        let call = &Call::of(&Survey { tenant: tenant.clone(), purpose });
+        let timeout = self.member.timing.stretch(SURVEY_TIMEOUT);
+        let ask = |node: NodeId| async move {
+            let is_able = state.nodes.get(&node).is_some_and(|of| of.life == Life::Up && of.reads(WITH_TENANTS));
+            (node, if is_able { self.member.call(node, call, timeout).await.ok() } else { None })
+        };
+        let responses = futures_util::future::join_all(self.member.others().into_iter().map(ask)).await;
+        let account = self.account(tenant);
+        let reports = &mut account.ledger.lock().reports;
+        let last = |node: &NodeId| reports.get(node).map(|last| Report { possible: last.held, ..*last });
+        let all: Vec<_> =
+            responses.into_iter().filter_map(|(node, report)| Some((node, report.or_else(|| last(&node))?))).collect();
+        *reports = all.iter().copied().collect();
+        all
+    }
+
+    fn report_of(&self, tenant: &Tenant, ledger: &Ledger) -> Report {
+        let (machines, others) = self.host.service().machines().held_by(tenant);
+        let held = machines + ledger.builds;
+        let allowed = ledger.allowance.filter(|(.., until)| *until > Instant::now()).map(|(amounts, ..)| amounts);
+        let possible = (held + ledger.pending).max(allowed.unwrap_or_default());
+        Report { held, possible, others, requests: ledger.requests, ..Report::default() }
+    }
+
+    fn within_allowance(&self, tenant: &Tenant, account: &Arc<Account>, quota: Quota, wanted: Amounts) -> Option<Permit> {
+        let mut ledger = account.ledger.lock();
+        let (allowed, ..) = ledger.allowance.filter(|(_, of, until)| *of == quota && *until > Instant::now())?;
+        let all = self.report_of(tenant, &ledger).held + ledger.pending + wanted;
+        (wanted.builds == 0 && all.max(allowed) == allowed).then(|| Permit::take(account, &mut ledger, wanted))
+    }
+
+    /// Returns the number of further machines to ask for: a small part of what the quota has for each node.
+    fn spare_count(&self, quota: Quota, each: Amounts) -> u64 {
+        let limits = [(quota.machines, 1), (quota.memory_bytes, each.memory_bytes), (quota.vcpus, each.vcpus)];
+        let by_limits = limits.into_iter().filter_map(|(limit, one)| limit?.checked_div(one));
+        let most = by_limits.fold(self.capacity().holds(each.reserved), u64::min);
+        if each.builds > 0 { 0 } else { (most / 4 / (self.member.others().len() as u64 + 1)).min(SPARE_MAX) }
+    }
+
+    /// Returns the capacity of the cluster, less the memory that is reserved for images.
+    fn capacity(&self) -> Resources {
+        let (state, mut capacity) = (self.member.consensus.stale(), Resources::default());
+        state.nodes.values().filter(|node| node.life != Life::Lost).for_each(|node| capacity += node.facts.capacity);
+        let images = state.images.values().map(|image| image.facts.data_bytes.saturating_mul(image.holders.len() as u64));
+        capacity.less(Resources { memory_bytes: images.fold(0, u64::saturating_add), ..Resources::default() })
+    }
+
+    fn account(&self, tenant: &Tenant) -> Arc<Account> {
+        Arc::clone(self.accounts.lock().entry(tenant.clone()).or_default())
+    }
+}
+
+/// A request that other nodes see as pending while it is being decided.
+struct Pending<'a>(&'a Account, Amounts);
+
+impl<'a> Pending<'a> {
+    /// Also gives up the allowance, which the decision replaces.
+    fn publish(account: &'a Account, amounts: Amounts) -> Self {
+        let mut ledger = account.ledger.lock();
+        (ledger.pending, ledger.allowance) = (ledger.pending + amounts, None);
+        Self(account, amounts)
+    }
+}
+
+impl Drop for Pending<'_> {
+    fn drop(&mut self) {
+        let mut ledger = self.0.ledger.lock();
+        ledger.pending = ledger.pending.less(self.1);
+    }
+}

@@ -1,0 +1,186 @@
+//! Listing and setting quotas, and the checks that other operations make.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use api::wire::{self, QuotaUse, QuotasAnswer, TenantQuota};
+use api::{Caller, ErrorCode, Who};
+use control::State;
+use control::command::Command;
+use control::quota::{Amounts, Exceeded};
+use control::state::format::WITH_TENANTS;
+use control::state::{Quota, Resources, TenantStep};
+use futures_util::StreamExt;
+use membership::placing::name_of;
+use membership::{ClusterError, LocalNode, Membership, OperationError};
+use node::guest::template::BuildOrder;
+use node::service::ForkOrder;
+use types::Tenant;
+
+use crate::accounts::{Accounts, OutputBytes, Permit, Purpose, Report, Survey};
+
+/// Number of tenants whose use is surveyed at once.
+const SURVEYS_MAX: usize = 16;
+const QUEUED_BUILD_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Sets quotas, and admits requests, forks, builds and stored data.
+pub struct Quotas {
+    local: Arc<LocalNode>,
+    accounts: OnceLock<Arc<Accounts>>,
+}
+
+impl Quotas {
+    /// Creates the service.
+    #[must_use]
+    pub fn new(local: &Arc<LocalNode>) -> Arc<Self> {
+        Arc::new(Self { local: local.clone(), accounts: OnceLock::new() })
+    }
+
+    /// Lists the quotas of the caller's tenants, and their use.
+    ///
+    /// # Errors
+    /// Fails outside a cluster, or without a quorum.
+    pub async fn list_quotas(&self, caller: &Caller) -> Result<QuotasAnswer, OperationError> {
+        let (state, quotas) = (self.local.member()?.read().await?, self.accounts()?);
+        let of_users = state.users.values().filter_map(|user| user.rights.tenant.as_ref());
+        let named =
+            state.templates.keys().map(|(tenant, _)| tenant).chain(of_users).chain(state.tenants.quotas.keys().flatten());
+        let own = caller.tenant().cloned().unwrap_or_default();
+        let tenants: BTreeSet<Tenant> = named.chain([&own]).filter(|tenant| caller.sees(tenant)).cloned().collect();
+        let stored = |key: Option<Tenant>| view(state.tenants.quotas.get(&key).copied().unwrap_or_default());
+        let describe = |tenant: Tenant| {
+            let (own, limits) = (stored(Some(tenant.clone())), view(state.quota_of(&tenant)));
+            async move {
+                let Report { held, stored_bytes, .. } = quotas.total(&tenant).await;
+                let Amounts { reserved, memory_bytes, vcpus, builds } = held;
+                let used = QuotaUse { machines: reserved.machines, memory_bytes, vcpus, stored_bytes, builds };
+                TenantQuota { tenant: tenant.to_string(), own, limits, used }
+            }
+        };
+        let tenants = futures_util::stream::iter(tenants).map(describe).buffered(SURVEYS_MAX).collect().await;
+        Ok(QuotasAnswer { default: stored(None), tenants })
+    }
+
+    /// Replaces the quota of a tenant, or the default quota. Whatever already exceeds it keeps running.
+    ///
+    /// # Errors
+    /// Fails if a limit is out of range, a node is too old, or there is no quorum.
+    pub async fn set_quota(&self, tenant: Option<Tenant>, quota: wire::Quota) -> Result<(), OperationError> {
+        let wire::Quota { machines, memory_bytes, vcpus, stored_bytes, builds, requests_per_second, share_percent } = quota;
+        if requests_per_second == Some(0) || share_percent.is_some_and(|percent| !(1..=100).contains(&percent)) {
+            return Err(OperationError::Invalid(
+                "requests_per_second must be at least 1, and share_percent 1 to 100".to_owned(),
+            ));
+        }
+        let quota = Quota { machines, memory_bytes, vcpus, stored_bytes, builds, requests_per_second, share_percent };
+        self.commit_for_tenant(&tenant.clone().unwrap_or_default(), TenantStep::SetQuota(tenant, quota)).await.map(drop)
+    }
+
+    /// Counts a request against its tenant's rate, unless another node has forwarded it.
+    ///
+    /// # Errors
+    /// Fails if the rate is exceeded.
+    pub fn admit_request(&self, caller: &Caller) -> Result<(), OperationError> {
+        let (Who::User(_), Some(tenant), Ok(quotas)) = (&caller.who, caller.tenant(), self.accounts()) else { return Ok(()) };
+        quotas.admit_request(tenant).map_err(|exceeded| refusal(tenant, &exceeded))
+    }
+
+    /// Responds to another node's survey.
+    ///
+    /// # Errors
+    /// Fails outside a cluster.
+    pub async fn report_quota_use(&self, survey: &Survey) -> Result<Report, OperationError> {
+        Ok(self.accounts()?.report(survey).await)
+    }
+
+    /// Commits a change, and waits until the nodes that respond have applied it. Returns the new state.
+    pub(crate) async fn commit_for_tenant(&self, tenant: &Tenant, step: TenantStep) -> Result<Arc<State>, OperationError> {
+        let (member, state) = (self.local.member()?, self.local.member()?.read().await?);
+        if let Some(node) = state.node_older_than(WITH_TENANTS) {
+            return Err(ClusterError::OlderNode(name_of(&state, node), "quotas and secrets").into());
+        }
+        member.propose(None, Command::Tenants(step)).await?;
+        self.accounts()?.survey(tenant, Purpose::Sync).await;
+        Ok(member.read().await?)
+    }
+
+    /// Admits the children of a fork on this node.
+    pub async fn admit_fork(&self, order: &Arc<ForkOrder>) -> Result<Permit, OperationError> {
+        let Some(quotas) = self.accounts().ok().filter(|_| order.settings.needs_quota()) else { return Ok(Permit::default()) };
+        let tenant = self.local.service().tenant_of(order);
+        let quota = quotas.of(&tenant);
+        if !quota.limits_machines() && quota.share_percent.is_none() {
+            return Ok(Permit::default());
+        }
+        let sized = Arc::clone(order);
+        let each = self.local.host().run_mutating(move |service| service.amounts_of(&sized)).await?;
+        quotas.admit(&tenant, quota, each, order.count).await.map_err(|exceeded| refusal(&tenant, &exceeded))
+    }
+
+    /// Admits the machine that a build boots.
+    pub async fn admit_boot(&self, tenant: &Tenant, order: &BuildOrder) -> Result<Permit, OperationError> {
+        let Some(quotas) = self.accounts().ok().filter(|quotas| quotas.of(tenant).limits_machines()) else {
+            return Ok(Permit::default());
+        };
+        let reserved = Resources { machines: 1, ..Resources::default() };
+        let each = Amounts { reserved, memory_bytes: order.memory.bytes(), vcpus: order.vcpus.into(), builds: 0 };
+        quotas.admit(tenant, quotas.of(tenant), each, 1).await.map_err(|exceeded| refusal(tenant, &exceeded))
+    }
+
+    /// Refuses a fork of more machines than the quota has left, before it is split among nodes.
+    pub async fn check_machine_quota(&self, tenant: &Tenant, count: u64) -> Result<(), OperationError> {
+        let Some(quotas) = self.accounts().ok().filter(|_| count > 1) else { return Ok(()) };
+        quotas.check_count(tenant, count).await.map_err(|exceeded| refusal(tenant, &exceeded))
+    }
+
+    /// Checks that a tenant may store more data.
+    pub async fn check_storage_quota(&self, tenant: &Tenant) -> Result<(), OperationError> {
+        let Ok(quotas) = self.accounts() else { return Ok(()) };
+        quotas.check_storage(tenant).await.map_err(|exceeded| refusal(tenant, &exceeded))
+    }
+
+    /// Admits a build. With `is_queued`, waits for others to finish instead of refusing it.
+    pub async fn admit_build(&self, tenant: &Tenant, is_queued: bool) -> Result<Permit, OperationError> {
+        let Ok(quotas) = self.accounts() else { return Ok(Permit::default()) };
+        self.check_storage_quota(tenant).await?;
+        let build = Amounts { builds: 1, ..Amounts::default() };
+        loop {
+            let quota = quotas.of(tenant);
+            let Some(limit) = quota.builds else { return Ok(quotas.count(tenant, build)) };
+            match quotas.admit(tenant, quota, build, 1).await {
+                Err(_) if is_queued && limit > 0 => tokio::time::sleep(QUEUED_BUILD_INTERVAL).await,
+                admitted => return admitted.map_err(|exceeded| refusal(tenant, &exceeded)),
+            }
+        }
+    }
+
+    /// Starts enforcing the cluster's quotas.
+    pub fn start_accounts(&self, member: &Arc<Membership>, output_bytes: OutputBytes) -> &Arc<Accounts> {
+        self.accounts.get_or_init(|| Accounts::new(self.local.host(), member, output_bytes))
+    }
+
+    /// Returns this node's part in the cluster's quotas, or [`ClusterError::Alone`] outside a cluster.
+    fn accounts(&self) -> Result<&Arc<Accounts>, ClusterError> {
+        self.accounts.get().ok_or(ClusterError::Alone)
+    }
+}
+
+fn refusal(tenant: &Tenant, exceeded: &Exceeded) -> OperationError {
+    let remedy = match exceeded {
+        Exceeded::Rate(_) => "send fewer requests, or retry in a second",
+        Exceeded::Stored { .. } | Exceeded::Share { of: "disk space", .. } => {
+            "remove templates, checkpoints, volumes or paused machines, and run `farfork store gc`; see `farfork quota ls`"
+        }
+        Exceeded::Limit { name: "builds", .. } => "retry when another build has finished; see `farfork quota ls`",
+        Exceeded::Limit { .. } | Exceeded::Share { .. } => {
+            "see `farfork quota ls`, and kill machines or request fewer; a fork can wait for room with --wait"
+        }
+    };
+    OperationError::new(ErrorCode::QuotaExceeded, format!("quota of tenant {tenant} exceeded: {exceeded}"), remedy)
+}
+
+fn view(quota: Quota) -> wire::Quota {
+    let Quota { machines, memory_bytes, vcpus, stored_bytes, builds, requests_per_second, share_percent } = quota;
+    wire::Quota { machines, memory_bytes, vcpus, stored_bytes, builds, requests_per_second, share_percent }
+}
