@@ -14,7 +14,6 @@ mod agent;
 mod clients;
 mod consensus;
 mod faults;
-mod moves;
 mod oracle;
 
 use std::collections::BTreeMap;
@@ -30,7 +29,6 @@ use agent::Agent;
 use clients::Clients;
 use consensus::Consensus;
 use faults::Faults;
-use moves::Moves;
 use oracle::Oracle;
 
 /// Length of a time step, in milliseconds.
@@ -64,13 +62,11 @@ pub enum Flaw {
     LeaseUnchecked,
     /// Time comes from the leader's wall clock, and one node's clock is hours off.
     WallClock,
-    /// The source of a move runs its machine again after a timeout, whatever the log says.
-    HandoverIgnored,
 }
 
 impl Flaw {
     /// All flaws.
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 8] = [
         Self::FenceIgnored,
         Self::KeyForgotten,
         Self::HoldDroppedEarly,
@@ -79,7 +75,6 @@ impl Flaw {
         Self::StaleRead,
         Self::LeaseUnchecked,
         Self::WallClock,
-        Self::HandoverIgnored,
     ];
 
     fn of_apply(flaw: Option<Self>) -> Flaws {
@@ -104,8 +99,6 @@ pub struct Summary {
     pub faults: BTreeMap<&'static str, u64>,
     /// Number of finished tasks.
     pub tasks: u64,
-    /// Number of times that a machine has moved to another node.
-    pub moves: u64,
     /// Number of client requests that got a response.
     pub answered: u64,
     /// Time from the last fault until all work had finished, in virtual milliseconds.
@@ -175,7 +168,6 @@ pub fn run(seed: u64, flaw: Option<Flaw>) -> Result<Summary, Violation> {
     let mut clients = Clients::default();
     let mut faults = Faults::default();
     let mut oracle = Oracle::default();
-    let mut moves = Moves::default();
     let fail = |what: String, consensus: &Consensus| Violation { what, log: consensus.last_entries(40) };
     let mut step = |world: &mut World, consensus: &mut Consensus, clients: &mut Clients, has_faults: bool| {
         world.now = Tick(world.now.0 + STEP_MS);
@@ -184,7 +176,6 @@ pub fn run(seed: u64, flaw: Option<Flaw>) -> Result<Summary, Violation> {
             agent::step(world, node, consensus).map_err(|what| fail(what, consensus))?;
         }
         clients.step(world, consensus, has_faults).map_err(|what| fail(what, consensus))?;
-        moves.step(world, consensus, has_faults).map_err(|what| fail(what, consensus))?;
         oracle.check(consensus).map_err(|what| fail(what, consensus))
     };
     while world.now.0 < FAULTS_MS {
@@ -207,7 +198,6 @@ pub fn run(seed: u64, flaw: Option<Flaw>) -> Result<Summary, Violation> {
         entries: consensus.len(),
         faults: faults.counts,
         tasks: oracle.ended_tasks(),
-        moves: moves.completed,
         answered: clients.answered(),
         quiet_ms: world.now.0 - FAULTS_MS,
     })

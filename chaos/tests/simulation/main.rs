@@ -7,19 +7,17 @@ use vm::harness::{count, held, seed};
 fn invariants_hold_and_work_finishes_under_faults() {
     let first = seed();
     let seeds = count(200, 1000);
-    let mut moves = 0;
     let (mut entries, mut tasks, mut answered, mut slowest) = (0, 0, 0, (0, 0));
     let mut faults = std::collections::BTreeMap::new();
     for seed in first..first + seeds {
         let ran = run(seed, None).unwrap_or_else(|violation| panic!("FARFORK_SEED={seed}: {violation}"));
-        moves += ran.moves;
         (entries, tasks, answered) = (entries + ran.entries, tasks + ran.tasks, answered + ran.answered);
         slowest = slowest.max((ran.quiet_ms, seed));
         ran.faults.into_iter().for_each(|(kind, count)| *faults.entry(kind).or_insert(0) += count);
     }
-    println!("{seeds} seeds: {entries} entries, {tasks} tasks finished, {answered} responses, {moves} moves, {faults:?}");
+    println!("{seeds} seeds: {entries} entries, {tasks} tasks finished, {answered} responses, {faults:?}");
     println!("slowest to finish: seed {1}, {0} ms after its last fault", slowest.0, slowest.1);
-    assert!(tasks > seeds && answered > seeds && moves > seeds && faults.len() > 4, "the simulation did too little work");
+    assert!(tasks > seeds && answered > seeds && faults.len() > 4, "the simulation did too little work");
     held("simulated clusters without a violation", seeds);
 }
 

@@ -8,7 +8,7 @@ use control::catalog::{File, Kind, names};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
-use types::{FullName, MachineId, Tenant};
+use types::{FullName, Guard, MachineId, Tenant};
 
 /// Time for which a proposal that has timed out may still be on its way to the leader.
 const IN_FLIGHT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -133,7 +133,7 @@ impl Holds {
 
 impl Watch {
     pub(crate) fn covers(&self, file: &File) -> bool {
-        matches!(file, File::Image(name) if self.0.lock().iter().any(|scope| scope.covers(name)))
+        Guard::Holds.stands() && matches!(file, File::Image(name) if self.0.lock().iter().any(|scope| scope.covers(name)))
     }
 }
 

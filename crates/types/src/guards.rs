@@ -40,6 +40,8 @@ pub enum Guard {
     Randomness = 1 << 14,
     /// A machine's cgroup is removed with the machine.
     CgroupCleanup = 1 << 15,
+    /// A file that has been written is kept until the log lists it.
+    Holds = 1 << 16,
 }
 
 impl Guard {

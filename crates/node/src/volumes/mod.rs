@@ -8,12 +8,13 @@ mod writer;
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use control::catalog::{Kind, names};
 use control::state::ImageKey;
 use parking_lot::Mutex;
 use store::{Store, StoreError, StoredImage};
+use tokio::time::Instant;
 use types::{Digest, DiskSize, FullName, HashPage, Head, Manifest, Tenant};
 
 pub use content::Content;

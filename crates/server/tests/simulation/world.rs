@@ -1,30 +1,28 @@
-//! The hosts of a simulated cluster, their network, and the record of what must be on their disks.
+//! The hosts of a simulated cluster, and the record of what users have been told.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use control::catalog::File;
 use control::state::JobId;
+use identity::{Authority, Root};
 use parking_lot::Mutex;
+use store::Store;
 use store::fault::Operation;
-use store::{Store, StoreError, StoredImage};
-use tokio::time::Instant;
-use types::{Digest, DiskSize, EXTENT_LEN, Epoch, FullName, HashPage, Head, Manifest, NodeId, Tenant};
+use types::{Digest, FullName, MachineId, Name, NodeId};
 use uuid::Uuid;
 
-use crate::adapters::Bug;
 use crate::fickle::VolatileDisk;
+use crate::observer::Bug;
 use crate::process::Process;
+use crate::scheduler::now;
 
 /// The directories whose disks are full. The store's hook applies to the whole test process.
 static FULL: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
-
-/// A job's outputs on one host: their stamp, and each task with the epoch of its attempt.
-pub(crate) type Outputs = (Option<String>, BTreeSet<(u32, Epoch)>);
 
 pub(crate) struct Host {
     pub(crate) zone: Option<&'static str>,
@@ -32,10 +30,13 @@ pub(crate) struct Host {
     pub(crate) directory: PathBuf,
     /// Changes with a repair.
     pub(crate) node: NodeId,
-    pub(crate) incarnation: u64,
     pub(crate) log: VolatileDisk,
-    pub(crate) outputs: BTreeMap<JobId, Outputs>,
+    /// The jobs that had outputs here when the catalog last looked.
+    pub(crate) outputs: BTreeSet<JobId>,
     pub(crate) process: Option<Arc<Process>>,
+    /// Asks the scheduler for a new process, once the last one has let go of `last_store`.
+    pub(crate) is_starting: bool,
+    pub(crate) last_store: Weak<Store>,
     /// Hosts reach each other if they are on the same side.
     pub(crate) side: bool,
     /// The files that it had when it lost its log. If they were removed before it came back, it cannot know that.
@@ -44,34 +45,57 @@ pub(crate) struct Host {
     pub(crate) is_destroyed: bool,
 }
 
+/// A machine whose ID a user was given.
+#[derive(Default)]
+pub(crate) struct KnownMachine {
+    /// The last number that was written to its memory.
+    pub(crate) memory: u64,
+    /// Number of times that it was resumed, moved or replaced.
+    pub(crate) starts: u64,
+    /// Whether its host has crashed under it, or it was handed over to a node that may have failed.
+    pub(crate) may_be_lost: bool,
+    pub(crate) is_killed: bool,
+    /// The file of its pause, once that was acknowledged.
+    pub(crate) paused: Option<File>,
+}
+
 pub(crate) struct World {
     pub(crate) bug: Option<Bug>,
+    pub(crate) root: Root,
     pub(crate) rng: Mutex<fastrand::Rng>,
     pub(crate) hosts: Mutex<Vec<Host>>,
+    pub(crate) machines: Mutex<BTreeMap<MachineId, KnownMachine>>,
+    /// The last number that was flushed to each volume. `None` if a destroyed host may have taken it.
+    pub(crate) volumes: Mutex<BTreeMap<Name, Option<u64>>>,
+    /// The jobs that were accepted, and whose removal nobody has asked for.
+    pub(crate) jobs: Mutex<BTreeSet<JobId>>,
     /// The files of the objects that were acknowledged, and whose removal nobody has asked for.
-    pub(crate) acknowledged: Mutex<BTreeMap<File, Option<Digest>>>,
+    pub(crate) acknowledged: Mutex<BTreeMap<File, Digest>>,
     /// The files that were on a disk when that lost them. The cluster may go on believing in that copy for a while.
     pub(crate) lost_copies: Mutex<BTreeSet<File>>,
     /// The last time at which a running node has lost files. A trim that was confirmed before cannot know.
-    pub(crate) last_loss: Mutex<Option<Instant>>,
+    pub(crate) last_loss: Mutex<Option<Duration>>,
     /// The files that another cluster has left on every disk.
     pub(crate) foreign: Mutex<BTreeSet<File>>,
     /// Templates that were saved but not acknowledged. They may stay on their node.
     pub(crate) unacknowledged: Mutex<BTreeSet<File>>,
+    /// Whether streams between nodes break at random.
+    pub(crate) is_lossy: Mutex<bool>,
     pub(crate) counts: Mutex<BTreeMap<&'static str, u64>>,
     pub(crate) events: Mutex<Vec<String>>,
     pub(crate) violation: Mutex<Option<String>>,
-    began: Instant,
 }
 
 impl World {
     pub(crate) fn new(seed: u64, bug: Option<Bug>, directory: &Path) -> Arc<Self> {
         store::fault::set_hook(Some(Arc::new(|operation, path| {
             let grows = matches!(operation, Operation::Create | Operation::Write { .. });
-            if grows && is_full(path) { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
+            let is_full = || FULL.lock().iter().any(|directory| path.starts_with(directory));
+            if grows && is_full() { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
         })));
         let mut rng = fastrand::Rng::with_seed(seed);
-        let (voters, has_zones) = (if rng.bool() { 3 } else { 1 }, rng.bool());
+        let voters = if rng.bool() { 3 } else { 1 };
+        let has_zones = rng.bool() || bug == Some(Bug::IgnoresZones);
         let host = |number: usize| {
             let directory = directory.join(number.to_string());
             std::fs::create_dir(&directory).unwrap();
@@ -80,10 +104,11 @@ impl World {
                 is_voter: number < voters,
                 directory,
                 node: NodeId::from_uuid(Uuid::from_u128(number as u128 + 1)),
-                incarnation: 0,
                 log: VolatileDisk::default(),
-                outputs: BTreeMap::new(),
+                outputs: BTreeSet::new(),
                 process: None,
+                is_starting: false,
+                last_store: Weak::new(),
                 side: false,
                 before_repair: BTreeSet::new(),
                 is_destroyed: false,
@@ -91,17 +116,21 @@ impl World {
         };
         Arc::new(Self {
             bug,
+            root: Authority::generate().unwrap().root().clone(),
             hosts: Mutex::new((0..rng.usize(4..=5)).map(host).collect()),
             rng: Mutex::new(rng),
+            machines: Mutex::default(),
+            volumes: Mutex::default(),
+            jobs: Mutex::default(),
             acknowledged: Mutex::default(),
             lost_copies: Mutex::default(),
             last_loss: Mutex::default(),
             foreign: Mutex::default(),
             unacknowledged: Mutex::default(),
+            is_lossy: Mutex::default(),
             counts: Mutex::default(),
             events: Mutex::default(),
             violation: Mutex::default(),
-            began: Instant::now(),
         })
     }
 
@@ -109,7 +138,8 @@ impl World {
         self.rng.lock().usize(..bound)
     }
 
-    pub(crate) fn pick<T>(&self, mut all: Vec<T>) -> Option<T> {
+    pub(crate) fn pick<T>(&self, all: impl IntoIterator<Item = T>) -> Option<T> {
+        let mut all: Vec<T> = all.into_iter().collect();
         (!all.is_empty()).then(|| all.swap_remove(self.below(all.len())))
     }
 
@@ -125,7 +155,7 @@ impl World {
 
     pub(crate) fn event(&self, kind: &'static str, host: usize, detail: impl Display) {
         *self.counts.lock().entry(kind).or_default() += 1;
-        self.events.lock().push(format!("{:8.3} s  host {host}: {kind} {detail}", self.began.elapsed().as_secs_f64()));
+        self.events.lock().push(format!("{:8.3} s  host {host}: {kind} {detail}", now().as_secs_f64()));
     }
 
     pub(crate) fn violate(&self, cause: String) {
@@ -136,11 +166,10 @@ impl World {
         self.hosts.lock().iter().filter_map(|host| host.process.clone()).collect()
     }
 
-    /// Returns the process of a node, if a message from `from` arrives there.
-    pub(crate) fn reach(&self, from: &Process, is_wanted: impl Fn(&Process) -> bool) -> Option<Arc<Process>> {
+    /// Returns the process on host `to`, if a message from host `from` arrives there.
+    pub(crate) fn reach(&self, from: usize, to: usize) -> Option<Arc<Process>> {
         let hosts = self.hosts.lock();
-        let near = hosts.iter().filter(|host| host.side == hosts[from.host].side && from.is_alive());
-        near.filter_map(|host| host.process.clone()).find(|process| is_wanted(process))
+        hosts[to].process.clone().filter(|_| hosts[from].side == hosts[to].side && hosts[from].process.is_some())
     }
 
     pub(crate) fn set_full(&self, host: usize, is_full: bool) {
@@ -152,19 +181,37 @@ impl World {
     pub(crate) fn hosts_with(&self, file: &File) -> Vec<usize> {
         let has = |host: &Host| match file {
             File::Image(name) => host.names().join(format!("{}.json", name.name)).exists(),
-            File::Outputs(job) => host.outputs.contains_key(job),
+            File::Outputs(job) => host.outputs.contains(job),
         };
         self.hosts.lock().iter().enumerate().filter(|(_, host)| !host.is_destroyed && has(host)).map(|(at, _)| at).collect()
     }
 
-    /// Records that a user has been told that an object is stored.
-    pub(crate) fn acknowledge(&self, kind: &'static str, host: usize, file: File, digest: Option<Digest>) {
-        self.event(kind, host, &file);
+    /// Records that a user has been told that an image is stored.
+    pub(crate) fn acknowledge(&self, name: FullName, digest: Digest) {
+        let file = File::Image(name);
         self.unacknowledged.lock().remove(&file);
-        if !self.hosts_with(&file).is_empty() {
-            self.acknowledged.lock().insert(file, digest);
-        } else if !self.lost_copies.lock().contains(&file) {
-            self.violate(format!("{file} was acknowledged, but is on no disk"));
+        self.acknowledged.lock().insert(file, digest);
+    }
+
+    /// Checks that everything that was acknowledged is on a disk, unless a disk has lost it.
+    pub(crate) fn check_disks(&self) {
+        let files: Vec<File> = self.acknowledged.lock().keys().cloned().collect();
+        for file in files {
+            if self.hosts_with(&file).is_empty() && !self.lost_copies.lock().contains(&file) {
+                self.violate(format!("{file} was acknowledged, but is on no disk"));
+            }
+        }
+    }
+
+    /// Changes the record of a machine, if a user knows it.
+    pub(crate) fn update(&self, id: MachineId, change: impl FnOnce(&mut KnownMachine)) {
+        self.machines.lock().get_mut(&id).map(change);
+    }
+
+    /// Records that the file of a machine's pause may be deleted from now on.
+    pub(crate) fn end_pause(&self, machine: &mut KnownMachine) {
+        if let Some(file) = machine.paused.take() {
+            self.acknowledged.lock().remove(&file);
         }
     }
 }
@@ -177,23 +224,6 @@ impl Host {
     pub(crate) fn files(&self) -> BTreeSet<File> {
         let names = std::fs::read_dir(self.names()).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
         let images = names.filter_map(|name| Some(File::Image(FullName::parse(name.strip_suffix(".json")?).unwrap())));
-        images.chain(self.outputs.keys().copied().map(File::Outputs)).collect()
+        images.chain(self.outputs.iter().copied().map(File::Outputs)).collect()
     }
-}
-
-pub(crate) fn is_full(path: &Path) -> bool {
-    FULL.lock().iter().any(|directory| path.starts_with(directory))
-}
-
-/// Stores an image without a name, whose content depends on `id`.
-pub(crate) fn new_image(store: &Arc<Store>, id: Uuid) -> Result<Arc<StoredImage>, StoreError> {
-    let size = DiskSize::from_bytes(16 << 20).unwrap();
-    let mut extent = vec![0; EXTENT_LEN];
-    extent[..16].copy_from_slice(id.as_bytes());
-    let mut digests = vec![Digest::ZERO_CONTENT; size.extent_count() as usize];
-    digests[0] = Digest::of(&extent);
-    let hold = store.hold(&Tenant::default())?;
-    hold.put(digests[0], &extent)?;
-    let page = HashPage::new(digests);
-    StoredImage::create(hold, &Manifest::new(Head::of_volume(size, vec![page.digest()]), vec![vec![page]]).unwrap())
 }

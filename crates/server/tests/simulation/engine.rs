@@ -1,0 +1,464 @@
+//! An engine whose guests have one number as their memory. Its images and volumes are in a real store, and reach other hosts
+//! if the source's membership permits it. It checks the invariants of machines and volumes as they start.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::fs::File;
+use std::net::SocketAddr;
+use std::os::unix::net::UnixStream;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use control::state::{HandoverStage, ImageKey};
+use node::engine::{
+    Ended, Engine, EngineError, ErrorKind, ForkOptions, ForkStages, Forked, FreezeFacts, Guest, Holders, ImageFacts, Images,
+    Machines, OpenOrder, PoolFacts, Proof, Residency, Store as NamedImages, Usage,
+};
+use node::guest::template::{BuildOrder, Stage, StageTime};
+use node::volumes::{Volume, Volumes};
+use parking_lot::Mutex;
+use store::{Origin, Store, StoreError, StoredImage, Wanted};
+use types::{
+    CpuProfile, Digest, DiskSize, EXTENT_LEN, ExtentIndex, FullName, HashPage, Head, ImageId, MachineId, Manifest, MemorySize,
+    Name, Tenant,
+};
+use uuid::Uuid;
+use vm::class::{Class, Devices};
+use vm::disk::{Base, Disk, Drive, Settings, Space};
+
+use crate::agent::Agents;
+use crate::network::host_at;
+use crate::world::World;
+
+pub(crate) struct SimulatedEngine {
+    world: Arc<World>,
+    host: usize,
+    pub(crate) store: Arc<Store>,
+    pub(crate) agents: Agents,
+    volumes: Arc<Volumes>,
+    repairs: Arc<Repairs>,
+    images: Mutex<HashMap<ImageId, Arc<StoredImage>>>,
+    guests: Mutex<BTreeMap<MachineId, SimulatedGuest>>,
+    ignores_stamps: AtomicBool,
+    /// Keeps the channel of exits open. Guests never exit by themselves.
+    exits: Mutex<Option<Sender<(MachineId, Ended)>>>,
+}
+
+struct SimulatedGuest {
+    image: ImageId,
+    /// Keeps the image's data, as a mapping would.
+    base: Arc<StoredImage>,
+    memory: u64,
+    is_running: bool,
+    /// The volume that it writes to.
+    volume: Option<Volume>,
+}
+
+/// Supplies blobs from the stores of other hosts.
+struct Sources<'a> {
+    world: &'a World,
+    host: usize,
+    addresses: &'a [SocketAddr],
+}
+
+/// Supplies blobs from the hosts that the cluster names.
+struct Repairs {
+    world: Arc<World>,
+    host: usize,
+    holders: OnceLock<Holders>,
+}
+
+impl Origin for Sources<'_> {
+    fn fetch(&self, tenant: &Tenant, image: Digest, wanted: &[Wanted], deliver: &mut dyn FnMut(&[u8])) -> Result<(), String> {
+        let reader = self.world.hosts.lock()[self.host].node;
+        for source in self.addresses.iter().filter_map(|address| self.world.reach(self.host, host_at(*address))) {
+            if source.member.may_read(reader, tenant, image) {
+                let hold = source.engine.store.hold(tenant).map_err(|error| error.to_string())?;
+                let blobs: Option<Vec<Vec<u8>>> = wanted.iter().map(|wanted| hold.get(wanted.digest).ok().flatten()).collect();
+                if let Some(blobs) = blobs {
+                    blobs.iter().for_each(|blob| deliver(blob));
+                    return Ok(());
+                }
+            }
+        }
+        Err("no source that can be reached has the image".to_owned())
+    }
+}
+
+impl Origin for Repairs {
+    fn fetch(&self, tenant: &Tenant, image: Digest, wanted: &[Wanted], deliver: &mut dyn FnMut(&[u8])) -> Result<(), String> {
+        let addresses = self.holders.get().map(|holders| holders(tenant, image)).unwrap_or_default();
+        Sources { world: &self.world, host: self.host, addresses: &addresses }.fetch(tenant, image, wanted, deliver)
+    }
+}
+
+impl SimulatedEngine {
+    pub(crate) fn new(world: &Arc<World>, host: usize, store: Arc<Store>) -> Arc<Self> {
+        let repairs = Arc::new(Repairs { world: Arc::clone(world), host, holders: OnceLock::new() });
+        store.add_origin(Arc::clone(&repairs) as _);
+        Arc::new(Self {
+            world: Arc::clone(world),
+            host,
+            volumes: Volumes::new(Arc::clone(&store)),
+            store,
+            agents: Agents::default(),
+            repairs,
+            images: Mutex::default(),
+            guests: Mutex::default(),
+            ignores_stamps: AtomicBool::new(false),
+            exits: Mutex::default(),
+        })
+    }
+
+    pub(crate) fn ignore_stamps(&self) {
+        self.ignores_stamps.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn machines(&self) -> Vec<MachineId> {
+        self.guests.lock().keys().copied().collect()
+    }
+
+    pub(crate) fn image_count(&self) -> usize {
+        self.images.lock().len()
+    }
+
+    /// Returns the memory of a machine whose vCPUs run here.
+    pub(crate) fn memory_of(&self, id: MachineId) -> Option<u64> {
+        self.guests.lock().get(&id).filter(|guest| guest.is_running).map(|guest| guest.memory)
+    }
+
+    /// Has a running guest write a new number to its memory, and flush it to its volume.
+    pub(crate) fn write(&self, id: MachineId) -> Option<()> {
+        let mut guests = self.guests.lock();
+        let guest = guests.get_mut(&id).filter(|guest| guest.is_running)?;
+        guest.memory = self.world.rng.lock().u64(1..);
+        self.world.update(id, |machine| machine.memory = guest.memory);
+        if let Some(volume) = &mut guest.volume {
+            let space = Space::new(Settings { directory: "/dev/shm".into(), ..Settings::default() });
+            let mut drive = Drive::new(Disk::new(disk_size(), Arc::clone(&volume.base)), space);
+            drive.write(0, &guest.memory.to_le_bytes().repeat(512)).unwrap();
+            volume.base = volume.store.as_ref()?.commit(drive.disk()).ok()?;
+            self.world.volumes.lock().insert(volume.mount.name.clone(), Some(guest.memory));
+            self.world.event("flush", self.host, format_args!("{} {}", volume.mount.name, guest.memory));
+        }
+        Some(())
+    }
+
+    fn writes_to(&self, name: &Name) -> bool {
+        self.guests.lock().values().any(|guest| guest.volume.as_ref().is_some_and(|volume| volume.mount.name == *name))
+    }
+
+    fn check_one_place(&self, id: MachineId) {
+        let processes = self.world.processes();
+        let hosts: Vec<usize> = processes.iter().filter(|of| of.engine.memory_of(id).is_some()).map(|of| of.host).collect();
+        if hosts.len() > 1 {
+            self.world.violate(format!("machine {id} runs on the hosts {hosts:?}"));
+        }
+    }
+
+    fn add_image(&self, stored: Arc<StoredImage>) -> ImageFacts {
+        let id = ImageId::from_uuid(Uuid::now_v7());
+        let facts = facts(id, &stored);
+        self.images.lock().insert(id, stored);
+        facts
+    }
+
+    fn stored(&self, image: ImageId) -> Result<Arc<StoredImage>, EngineError> {
+        let of_guest = || self.guests.lock().values().find(|guest| guest.image == image).map(|guest| Arc::clone(&guest.base));
+        let known = self.images.lock().get(&image).cloned();
+        known.or_else(of_guest).ok_or_else(|| error(ErrorKind::UnknownImage, image))
+    }
+
+    fn with_guest<T>(&self, id: MachineId, work: impl FnOnce(&mut SimulatedGuest) -> T) -> Result<T, EngineError> {
+        self.guests.lock().get_mut(&id).map(work).ok_or_else(|| error(ErrorKind::UnknownMachine, id))
+    }
+
+    fn download(&self, order: &OpenOrder) -> Result<Arc<StoredImage>, EngineError> {
+        let sources = Sources { world: &self.world, host: self.host, addresses: &order.holders };
+        let fetched = self.store.hold(&order.tenant).and_then(|hold| StoredImage::fetch(hold, order.image, Some(&sources)));
+        let complete = fetched.and_then(|image| image.fetch_missing(Some(&sources), &mut |_, _| true).map(|_| image));
+        complete.map_err(|cause| match EngineError::from(cause) {
+            full @ EngineError { kind: ErrorKind::StoreFull, .. } => full,
+            other => EngineError { kind: ErrorKind::Unreachable, ..other },
+        })
+    }
+
+    fn start(&self, image: ImageId, id: MachineId) -> Result<Forked, EngineError> {
+        let base = self.images.lock().get(&image).cloned().ok_or_else(|| error(ErrorKind::UnknownImage, image))?;
+        let memory = number_in(&*base)?;
+        self.guests.lock().insert(id, SimulatedGuest { image, base, memory, is_running: true, volume: None });
+        self.check_one_place(id);
+        self.world.update(id, |machine| {
+            if machine.memory != memory {
+                self.world.violate(format!("machine {id} continues from {memory}, but has last written {}", machine.memory));
+            }
+            (machine.starts, machine.may_be_lost) = (machine.starts + 1, false);
+            self.world.end_pause(machine);
+        });
+        Ok(Forked { id, first: Duration::ZERO, stages: ForkStages::default(), had_shell: false })
+    }
+}
+
+impl Machines for SimulatedEngine {
+    fn connect(&self, machine: MachineId) -> Result<UnixStream, EngineError> {
+        self.with_guest(machine, |_| ()).map(|()| self.agents.connect())
+    }
+
+    fn set_running(&self, machine: MachineId, is_to_run: bool) -> Result<(), EngineError> {
+        self.with_guest(machine, |guest| guest.is_running = is_to_run)?;
+        self.check_one_place(machine);
+        Ok(())
+    }
+
+    fn fork(&self, image: ImageId, ids: &[MachineId], _options: ForkOptions) -> Vec<Result<Forked, EngineError>> {
+        ids.iter().map(|id| self.start(image, *id)).collect()
+    }
+
+    fn freeze(&self, machine: MachineId) -> Result<(ImageFacts, FreezeFacts), EngineError> {
+        let image = new_image(&self.store, self.with_guest(machine, |guest| guest.memory)?, self.world.uuid())?;
+        Ok((
+            self.add_image(image),
+            FreezeFacts { stall: Duration::ZERO, copy: Duration::ZERO, dirty_pages: 1, copied_extents: 1 },
+        ))
+    }
+
+    fn verify(&self, machine: MachineId) -> Result<Proof, EngineError> {
+        Err(error(ErrorKind::WrongProof, machine))
+    }
+
+    fn kill(&self, machine: MachineId) -> Result<(), EngineError> {
+        self.guests.lock().remove(&machine).ok_or_else(|| error(ErrorKind::UnknownMachine, machine))?;
+        let is_handed_over = self.world.reach(self.host, self.host).is_some_and(|process| {
+            process.state().histories.handovers.values().any(|of| of.machine == machine && of.stage == HandoverStage::Taken)
+        });
+        let is_elsewhere = self.world.processes().iter().any(|process| process.engine.memory_of(machine).is_some());
+        self.world.update(machine, |known| known.may_be_lost |= is_handed_over && !is_elsewhere);
+        Ok(())
+    }
+
+    fn usage(&self, machine: MachineId) -> Result<Usage, EngineError> {
+        self.with_guest(machine, |_| Usage::default())
+    }
+
+    fn measure(&self) -> HashMap<MachineId, (u64, Duration)> {
+        HashMap::new()
+    }
+
+    fn rename_machine(&self, from: MachineId, to: MachineId) -> Result<(), EngineError> {
+        let guest = self.guests.lock().remove(&from).ok_or_else(|| error(ErrorKind::UnknownMachine, from))?;
+        self.world.update(to, |machine| (machine.memory, machine.starts) = (guest.memory, machine.starts + 1));
+        self.guests.lock().insert(to, guest);
+        self.check_one_place(to);
+        Ok(())
+    }
+
+    fn image_of(&self, machine: MachineId) -> Result<ImageFacts, EngineError> {
+        Ok(self.add_image(self.with_guest(machine, |guest| Arc::clone(&guest.base))?))
+    }
+
+    fn attach_volume(&self, machine: MachineId, volume: &Volume) -> Result<usize, EngineError> {
+        let name = &volume.mount.name;
+        if let Some(other) = self.world.processes().iter().find(|process| process.engine.writes_to(name)) {
+            self.world.violate(format!("volume {name} has writers on the hosts {} and {}", other.host, self.host));
+        }
+        let content = number_in(&*volume.base)?;
+        if let Some(flushed) =
+            self.world.volumes.lock().insert(name.clone(), Some(content)).flatten().filter(|of| *of != content)
+        {
+            self.world.violate(format!("volume {name} has {content} on host {}, but {flushed} was flushed to it", self.host));
+        }
+        self.with_guest(machine, |guest| guest.volume = Some(volume.clone())).map(|()| 0)
+    }
+
+    fn console(&self, machine: MachineId) -> Result<(Vec<u8>, u64), EngineError> {
+        self.with_guest(machine, |_| (Vec::new(), 0))
+    }
+
+    fn ended(&self) -> Receiver<(MachineId, Ended)> {
+        let (sender, receiver) = channel();
+        *self.exits.lock() = Some(sender);
+        receiver
+    }
+}
+
+impl Images for SimulatedEngine {
+    fn prepare(&self, _guest: Guest, _class: Class, tenant: &Tenant) -> Result<ImageFacts, EngineError> {
+        Err(error(ErrorKind::Host, tenant))
+    }
+
+    fn build(&self, _: &BuildOrder, _: &Tenant, _: &mut dyn FnMut(Stage)) -> Result<(ImageFacts, Vec<StageTime>), EngineError> {
+        Ok((self.add_image(new_image(&self.store, 0, self.world.uuid())?), Vec::new()))
+    }
+
+    fn open(&self, order: &OpenOrder) -> Result<ImageFacts, EngineError> {
+        let known = self.images.lock().iter().find(|(_, image)| image.digest() == order.image).map(|(id, of)| facts(*id, of));
+        known.map_or_else(|| Ok(self.add_image(self.download(order)?)), Ok)
+    }
+
+    fn digest(&self, image: ImageId) -> Result<Digest, EngineError> {
+        Ok(self.stored(image)?.digest())
+    }
+
+    fn residency(&self, image: ImageId) -> Result<Residency, EngineError> {
+        let bytes = facts(image, &*self.stored(image)?).stored_bytes;
+        Ok(Residency { is_settled: true, data_bytes: bytes, resident_bytes: bytes, ..Residency::default() })
+    }
+
+    fn image(&self, image: ImageId) -> Result<ImageFacts, EngineError> {
+        self.images.lock().get(&image).map(|stored| facts(image, stored)).ok_or_else(|| error(ErrorKind::UnknownImage, image))
+    }
+
+    fn resident_bytes(&self, _images: &[ImageId]) -> u64 {
+        0
+    }
+
+    fn is_in_use(&self, image: ImageId) -> bool {
+        self.guests.lock().values().any(|guest| guest.image == image)
+    }
+
+    fn forget(&self, image: ImageId) -> Result<(), EngineError> {
+        self.images.lock().remove(&image).map(drop).ok_or_else(|| error(ErrorKind::UnknownImage, image))
+    }
+}
+
+impl NamedImages for SimulatedEngine {
+    fn save(&self, image: ImageId, name: &FullName, _progress: &mut dyn FnMut(u64, u64)) -> Result<ImageFacts, EngineError> {
+        let stored = self.stored(image)?;
+        stored.save_as(name)?;
+        Ok(facts(image, &stored))
+    }
+
+    fn load(&self, name: &FullName) -> Result<ImageFacts, EngineError> {
+        Ok(self.add_image(self.store.open_image(name)?))
+    }
+
+    fn copy(&self, order: &OpenOrder, name: &FullName) -> Result<(), EngineError> {
+        Ok(self.download(order)?.save_as(name)?)
+    }
+
+    fn image_store(&self) -> Option<Arc<Store>> {
+        Some(Arc::clone(&self.store))
+    }
+
+    fn volumes(&self) -> Option<Arc<Volumes>> {
+        Some(Arc::clone(&self.volumes))
+    }
+
+    fn import_volume(&self, tenant: &Tenant, _file: &File) -> Result<(Digest, DiskSize, u64), EngineError> {
+        let content = new_image(&self.store, 0, self.world.uuid())?;
+        let (digest, data_bytes) = self.volumes.save(tenant, disk_size(), vec![Base::page(&*content, 0).unwrap()])?;
+        Ok((digest, disk_size(), data_bytes))
+    }
+
+    fn used_volumes(&self) -> Result<BTreeSet<ImageKey>, EngineError> {
+        Ok(self.volumes.used(Vec::new())?)
+    }
+
+    fn set_holders(&self, holders: Holders) {
+        self.repairs.holders.get_or_init(|| holders);
+    }
+
+    fn stored(&self) -> Result<Vec<(FullName, u64)>, EngineError> {
+        let images = self.store.entries().into_iter().filter(|entry| !is_volume(&entry.name));
+        Ok(images.map(|entry| (entry.name, entry.data_bytes)).collect())
+    }
+
+    fn entries(&self) -> Result<Vec<store::Entry>, EngineError> {
+        let mut entries = self.store.entries();
+        if self.ignores_stamps.load(Ordering::Relaxed) {
+            entries.iter_mut().for_each(|entry| entry.stamp = None);
+        }
+        Ok(entries)
+    }
+
+    fn set_stamp(&self, name: &FullName, digest: Digest, stamp: String) -> Result<(), EngineError> {
+        Ok(self.store.set_stamp(name, digest, stamp)?)
+    }
+
+    fn stored_digest(&self, name: &FullName) -> Result<Digest, EngineError> {
+        Ok(self.store.open_image(name)?.digest())
+    }
+
+    fn rename(&self, from: &FullName, to: &FullName) -> Result<(), EngineError> {
+        Ok(self.store.rename(from, to)?)
+    }
+
+    fn delete(&self, name: &FullName) -> Result<(), EngineError> {
+        Ok(self.store.remove(name)?)
+    }
+}
+
+impl Engine for SimulatedEngine {
+    fn cpu(&self) -> CpuProfile {
+        cpu()
+    }
+
+    fn host(&self) -> Option<&vm::Host> {
+        None
+    }
+
+    fn pool(&self) -> Vec<PoolFacts> {
+        Vec::new()
+    }
+
+    fn stop(&self) {
+        self.guests.lock().clear();
+    }
+}
+
+/// Stores an image without a name. `nonce` makes it differ from all others, as the rest of a guest's memory would.
+pub(crate) fn new_image(store: &Arc<Store>, number: u64, nonce: Uuid) -> Result<Arc<StoredImage>, StoreError> {
+    let mut extent = vec![0; EXTENT_LEN];
+    extent[..8].copy_from_slice(&number.to_le_bytes());
+    extent[EXTENT_LEN - 16..].copy_from_slice(nonce.as_bytes());
+    let mut digests = vec![Digest::ZERO_CONTENT; disk_size().extent_count() as usize];
+    digests[0] = Digest::of(&extent);
+    let hold = store.hold(&Tenant::default())?;
+    hold.put(digests[0], &extent)?;
+    let page = HashPage::new(digests);
+    StoredImage::create(hold, &Manifest::new(Head::of_volume(disk_size(), vec![page.digest()]), vec![vec![page]]).unwrap())
+}
+
+fn number_in(image: &dyn Base) -> Result<u64, EngineError> {
+    let extent = image.read(ExtentIndex(0)).map_err(|cause| error(ErrorKind::Store, cause))?;
+    Ok(u64::from_le_bytes(*extent.expect("the first extent has data").first_chunk().unwrap()))
+}
+
+fn is_volume(name: &FullName) -> bool {
+    control::catalog::Kind::of(&name.name) == control::catalog::Kind::Volume
+}
+
+fn disk_size() -> DiskSize {
+    DiskSize::from_bytes(16 << 20).unwrap()
+}
+
+pub(crate) fn memory_size() -> MemorySize {
+    MemorySize::from_bytes(64 << 20).unwrap()
+}
+
+fn cpu() -> CpuProfile {
+    CpuProfile { vendor: "GenuineIntel".into(), family: 6, model: 26, cpuid: Digest::of(b""), tsc_khz: 1_000_000 }
+}
+
+fn facts(id: ImageId, stored: &StoredImage) -> ImageFacts {
+    let devices = Devices::Linux { disk: Some(disk_size()), network: false, balloon: false, volumes: true };
+    let bytes = types::EXTENT_SIZE;
+    ImageFacts {
+        id,
+        digest: Some(stored.digest()),
+        tenant: stored.tenant().clone(),
+        class: Class::with_devices(memory_size(), 1, devices).unwrap(),
+        depth: 0,
+        own_bytes: bytes,
+        stored_bytes: bytes,
+        ram_bytes: bytes,
+        verifiable: false,
+        cpu: cpu(),
+        volumes: Vec::new(),
+    }
+}
+
+fn error(kind: ErrorKind, about: impl std::fmt::Display) -> EngineError {
+    EngineError { message: format!("{kind:?}: {about}"), kind, remedy: String::new() }
+}
