@@ -209,7 +209,8 @@ fn merge_branches(repository: &Path, ours: &str, theirs: &str) -> Option<Files> 
 fn merges_agree_with_git() {
     let first = std::env::var("FARFORK_SEED").map_or_else(|_| fastrand::u64(..1 << 60), |seed| seed.parse().unwrap());
     let (repository, mut conflicts) = (tempfile::tempdir().unwrap(), 0);
-    for seed in first..first + 1000 {
+    let merges = if std::env::var("FARFORK_COUNT").is_ok_and(|count| count == "full") { 1000 } else { 200 };
+    for seed in first..first + merges {
         let (rng, mut base) = (&mut Rng::with_seed(seed), Files::new());
         while base.len() < 4 {
             change(&mut base, rng);
@@ -238,8 +239,8 @@ fn merges_agree_with_git() {
             }
         }
     }
-    println!("{conflicts} of 1000 merges conflict");
-    assert!((100..700).contains(&conflicts), "FARFORK_SEED={first}");
+    println!("{conflicts} of {merges} merges conflict");
+    assert!((merges / 10..merges * 7 / 10).contains(&conflicts), "FARFORK_SEED={first}");
 }
 
 #[test]
