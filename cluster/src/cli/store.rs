@@ -44,8 +44,8 @@ enum Command {
     Ls,
     /// Free all data that no image needs
     ///
-    /// A node frees most garbage by itself, shortly after a removal. This also deletes surplus copies at once, and rewrites the packs
-    /// that contain only a little garbage.
+    /// A node frees most garbage by itself, shortly after a removal. This also deletes surplus copies, cached copies of removed
+    /// templates and unused bases of diffs at once, and rewrites the packs that contain only a little garbage.
     #[command(after_help = "Example:\n  farfork store gc --on node-2")]
     Gc {
         /// Also delete the paused machines, volumes, checkpoints and job outputs that the cluster does not know. They may belong to

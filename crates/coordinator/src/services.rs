@@ -21,6 +21,7 @@ use machines::rollbacks::Rollbacks;
 use machines::shutdown::Shutdown;
 use membership::LocalNode;
 use node::{Host, Service};
+use storage::bases::Bases;
 use storage::bucket::BucketTier;
 use storage::files::StoredFiles;
 use storage::images::Images;
@@ -68,6 +69,7 @@ pub struct Services {
     pub images: Arc<Images>,
     pub tags: Arc<Tags>,
     pub registries: Arc<Registries>,
+    pub bases: Arc<Bases>,
     pub store: Arc<StoreAdmin>,
     pub volumes: Arc<Volumes>,
     pub locator: Arc<Locator>,
@@ -105,7 +107,8 @@ impl Services {
         let images = Images::new(&local, &quotas, &templates);
         let tags = Tags::new(&local, &templates, &images);
         let registries = Registries::new(&local, &quotas, &templates);
-        let store = StoreAdmin::new(&local, &files, &bucket);
+        let bases = Bases::new(&local, &templates);
+        let store = StoreAdmin::new(&local, &files, &bucket, &bases, &images);
         let volumes = Volumes::new(&local, &quotas, &files);
         let locator = Locator::new(&local);
         let programs = Programs::new(&local, &locator);
@@ -138,6 +141,7 @@ impl Services {
             images,
             tags,
             registries,
+            bases,
             store,
             volumes,
             locator,

@@ -287,7 +287,8 @@ impl Checkpoints {
         let mut events: Vec<Event> = history.events.iter().map(|event| Event::clone(event)).collect();
         for event in events.iter_mut().filter(|event| event.kind == EventKind::Fork) {
             let digest = event.source.as_ref().and_then(|digest| digest.parse().ok());
-            event.message = digest.and_then(|digest| self.template_with(&state, &tenant, digest)).map(|name| name.to_string());
+            let name = digest.and_then(|digest| self.template_with(&state, &tenant, digest));
+            event.message = name.filter(|name| names::checkpoint_id(&name.name).is_none()).map(|name| name.to_string());
         }
         let claims = claims_of(&state, &tenant, history.root).collect();
         Ok(HistoryAnswer { id, events, checkpoints: checkpoints.collect(), effects: history.effects.to_vec(), claims })

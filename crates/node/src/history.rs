@@ -1,12 +1,12 @@
 //! Operations on the history that a machine carries: adding events, finding common ancestors, and comparing ledgers of effects.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use api::wire::{Effect, Event, EventKind, History, Inheritance};
 use types::ancestry::{Ancestry, Link, Point, Scope};
-use types::{Digest, MachineId};
+use types::{Digest, MachineId, Tenant};
 use uuid::Uuid;
 
 use crate::clock::unix_ms;
@@ -14,6 +14,8 @@ use crate::clock::unix_ms;
 /// Maximum number of events in a history, and of destinations in a ledger.
 const EVENTS_MAX: usize = 128;
 const EFFECTS_MAX: usize = 256;
+/// Number of the states of merges that are kept for each pair of lines.
+const PAIR_STATES_MAX: usize = 32;
 
 /// An earlier state of a machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -165,6 +167,34 @@ pub fn ancestor_at(point: Point, histories: [&History; 2]) -> Option<Ancestor> {
         return Some(Ancestor::State(point.state));
     }
     ancestor_of(histories.iter().flat_map(|history| &history.events).find(|event| image_point(event) == Some(point))?)
+}
+
+/// Returns the ID under which the image that began a lineage is saved, once it has no template.
+#[must_use]
+pub fn image_state(tenant: &Tenant, image: Digest) -> Uuid {
+    let hash = blake3::hash(format!("{tenant}/{image}").as_bytes());
+    uuid::Builder::from_custom_bytes(std::array::from_fn(|at| hash.as_bytes()[at])).into_uuid()
+}
+
+/// Returns the IDs of the states that diffs and merges of a machine may start from.
+#[must_use]
+pub fn bases(tenant: &Tenant, history: &History) -> BTreeSet<Uuid> {
+    let of_events = history.events.iter().filter(|event| begins_line(event)).filter_map(|event| ancestor_of(event));
+    let of_events = of_events.map(|ancestor| match ancestor {
+        Ancestor::Image(digest) => image_state(tenant, digest),
+        Ancestor::State(state) => state,
+    });
+    let mut of_pairs: BTreeMap<MachineId, BTreeSet<Uuid>> = BTreeMap::new();
+    for link in &history.merges.links {
+        of_pairs.entry(pair_of(link.from.line, link.to.line)).or_default().insert(link.from.state);
+    }
+    of_events.chain(of_pairs.into_values().flat_map(|states| states.into_iter().rev().take(PAIR_STATES_MAX))).collect()
+}
+
+/// Returns the ID under which the states of merges between two lines count towards the limit on a machine's checkpoints.
+#[must_use]
+pub fn pair_of(one: Uuid, other: Uuid) -> MachineId {
+    MachineId::from_uuid(Uuid::from_u128(one.as_u128() ^ other.as_u128()))
 }
 
 /// A merge that has been applied, as its target records it.

@@ -1,6 +1,8 @@
 //! Handlers for requests between nodes of a cluster, mostly about jobs. The sender must be a member that acts for itself, not
 //! for a user.
 
+use std::collections::BTreeSet;
+
 use ::node::NodeError;
 use ::node::events::{Page, Range};
 use ::node::settings::Record;
@@ -17,6 +19,8 @@ use machines::history::HistoryRequest;
 use membership::forward::Forwarded;
 use membership::peers::MachineRequest;
 use storage::files::ConfirmRequest;
+use storage::references::ReferencesRequest;
+use storage::templates::KeepRequest;
 use storage::volumes::PublishRequest;
 use tenants::accounts::{Report, Survey};
 use types::Digest;
@@ -129,6 +133,22 @@ pub(crate) async fn confirm_copy(
     JsonBody(request): JsonBody<ConfirmRequest>,
 ) -> Result<Json<bool>, ApiError> {
     Ok(Json(app.services().store.confirm_copy(request).await?))
+}
+
+/// Returns those of some bases of diffs that this node's machines refer to.
+pub(crate) async fn references(
+    Shared(app): Shared<App>,
+    JsonBody(request): JsonBody<ReferencesRequest>,
+) -> Json<BTreeSet<Uuid>> {
+    Json(app.services().bases.references(&request))
+}
+
+/// Keeps the image of a template that another node is about to remove.
+pub(crate) async fn keep_base(
+    Shared(app): Shared<App>,
+    JsonBody(request): JsonBody<KeepRequest>,
+) -> Result<Json<()>, ApiError> {
+    Ok(Json(app.services().templates.save_as_base(request).await?))
 }
 
 /// Handles a request of an E2B SDK that another node's gateway has forwarded.

@@ -21,6 +21,8 @@ use axum::{Extension, Router};
 use control::state::Level;
 use membership::peers::{MachineRequest, Message};
 use storage::files::ConfirmRequest;
+use storage::references::ReferencesRequest;
+use storage::templates::KeepRequest;
 use storage::volumes::PublishRequest;
 use tower_http::catch_panic::CatchPanicLayer;
 use tracing::Instrument;
@@ -143,6 +145,8 @@ fn declare_routes() -> Routes {
     routes.internal(Need::Node, Method::POST, HistoryRequest::PATH, post(between::handle_history_order));
     routes.internal(Need::Node, Method::POST, PublishRequest::PATH, post(between::publish_volume));
     routes.internal(Need::Node, Method::POST, ConfirmRequest::PATH, post(between::confirm_copy));
+    routes.internal(Need::Node, Method::POST, ReferencesRequest::PATH, post(between::references));
+    routes.internal(Need::Node, Method::POST, KeepRequest::PATH, post(between::keep_base));
     routes.internal(Need::Node, Method::POST, Survey::PATH, post(between::survey));
     routes.internal(Need::Node, Method::POST, Range::PATH, post(between::events));
     // This route accepts any HTTP method. Every method requires the rights declared here for POST.

@@ -120,6 +120,17 @@ impl Images {
         }
     }
 
+    /// Frees this node's cached copies of the caller's removed templates, which the leader would release only after a minute.
+    pub(crate) async fn free_removed(&self, caller: &Caller) -> Result<(), OperationError> {
+        let Ok(member) = self.local.member().cloned() else { return Ok(()) };
+        let (state, caller) = (member.read().await?, caller.clone());
+        let is_removed = move |key: &ImageKey| {
+            let image = state.images.get(key).filter(|_| caller.sees(&key.tenant) && !member.claims.contains(key));
+            image.is_some_and(|image| image.unneeded.is_some() && image.readers_of(member.node()).next().is_none())
+        };
+        Ok(self.local.host().run_mutating(move |service| service.images().free_cached(is_removed)).await?)
+    }
+
     /// Resolves an image ID among the images of the caller's tenant on this node. For an admin of all tenants, returns `given`
     /// unchanged.
     ///

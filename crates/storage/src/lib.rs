@@ -2,10 +2,12 @@
 //! bucket. It starts no machines. The [`catalog`] copies and deletes the files.
 #![forbid(unsafe_code)]
 
+pub mod bases;
 pub mod bucket;
 pub mod files;
 pub mod images;
 pub mod paused;
+pub mod references;
 pub mod registries;
 pub mod store;
 pub mod tags;

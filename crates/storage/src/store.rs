@@ -20,8 +20,10 @@ use store::{Collected, Effort, Scrubbed, Store, StoreError};
 use tokio::sync::Mutex;
 use types::{FullName, Name, Tenant};
 
+use crate::bases::Bases;
 use crate::bucket::BucketTier;
 use crate::files::{ConfirmRequest, StoredFiles};
+use crate::images::Images;
 use crate::paused::record_of;
 
 /// Reports on the store and maintains it. Its locks admit one long call of each kind; the others wait outside the node's queues.
@@ -29,6 +31,8 @@ pub struct StoreAdmin {
     local: Arc<LocalNode>,
     files: Arc<StoredFiles>,
     bucket: Arc<BucketTier>,
+    bases: Arc<Bases>,
+    images: Arc<Images>,
     report: Arc<Mutex<()>>,
     maintenance: Arc<Mutex<()>>,
 }
@@ -36,11 +40,19 @@ pub struct StoreAdmin {
 impl StoreAdmin {
     /// Creates the service.
     #[must_use]
-    pub fn new(local: &Arc<LocalNode>, files: &Arc<StoredFiles>, bucket: &Arc<BucketTier>) -> Arc<Self> {
+    pub fn new(
+        local: &Arc<LocalNode>,
+        files: &Arc<StoredFiles>,
+        bucket: &Arc<BucketTier>,
+        bases: &Arc<Bases>,
+        images: &Arc<Images>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             local: local.clone(),
             files: files.clone(),
             bucket: bucket.clone(),
+            bases: bases.clone(),
+            images: images.clone(),
             report: Arc::default(),
             maintenance: Arc::default(),
         })
@@ -83,13 +95,21 @@ impl StoreAdmin {
         }
         let is_wanted =
             |file: &File| if let File::Image(name) = file { caller.sees(&name.tenant) } else { caller.tenant().is_none() };
-        if unknown {
-            self.files.executor()?.sweep(Sweep::Unknown, &is_wanted).await.map_err(failed)?;
-        } else if let Ok(executor) = self.files.executor()
-            && let Err(error) = executor.sweep(Sweep::Known, &is_wanted).await
-        {
+        let removing = async {
+            self.bases.sweep(caller).await?;
+            self.images.free_removed(caller).await?;
+            match self.files.executor() {
+                Ok(executor) if unknown => executor.sweep(Sweep::Unknown, &is_wanted).await.map_err(failed),
+                Ok(executor) => executor.sweep(Sweep::Known, &is_wanted).await.map_err(failed),
+                Err(error) if unknown => Err(error.into()),
+                Err(_) => Ok(()),
+            }
+        };
+        match removing.await {
+            Err(error) if unknown => return Err(error),
             // A node without a quorum can still free its garbage.
-            tracing::warn!(%error, remedy = %error.remedy, "cannot delete removed and surplus files before a collection");
+            Err(error) => tracing::warn!(%error, remedy = %error.remedy(), "cannot delete removed files before a collection"),
+            Ok(()) => {}
         }
         let Collected { freed_bytes, moved_bytes } =
             self.maintain_store(caller, |store, tenant| store.collect(tenant, Effort::Full)).await?;

@@ -11,15 +11,18 @@ use catalog::{Deletion, Hold, Scope};
 use consensus::ConsensusError;
 use control::catalog::{Kind, names};
 use control::command::{Command, Refusal};
+use control::state::format::WITH_HISTORIES;
 use control::state::{HistoryStep, ImageKey, Life};
 use membership::background::run_to_completion;
-use membership::peers::{self, Call, CallError};
+use membership::peers::{self, Call, CallError, Message};
 use membership::placing::name_of;
 use membership::{ClusterError, LocalNode, Membership, OperationError};
 use node::engine::{Archive, EngineError, ErrorKind};
+use node::history::image_state;
 use node::service::damage::damaged_template;
 use node::service::{HeldImage, TemplateView};
 use node::{NodeError, Service, view};
+use serde::{Deserialize, Serialize};
 use tenants::quotas::Quotas;
 use tokio::time::Instant;
 use types::{Digest, FullName, Name, NodeId};
@@ -27,6 +30,8 @@ use uuid::Uuid;
 
 use crate::bucket::BucketTier;
 use crate::files::{StoredFiles, facts_of};
+use crate::references::search;
+use crate::tags;
 
 /// Time for which publishing a new template to the cluster is retried.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(30);
@@ -37,6 +42,18 @@ const REMOVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Timeout for other nodes to list their templates.
 const LIST_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The stamp of a base of diffs on a node outside a cluster, which has no log to list it.
+pub(crate) const BASE_STAMP: &str = "base of diffs";
+
+/// Asks a node that has this template to keep its image as a base of diffs.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct KeepRequest(ImageKey, Name);
+
+impl Message for KeepRequest {
+    const PATH: &'static str = "/v1/between/bases";
+    type Response = ();
+}
 
 /// Location of a template's archive.
 pub enum Export {
@@ -219,6 +236,10 @@ impl Templates {
             return self.remove_if_outdated(name).await;
         }
         if !is_forwarded {
+            // A full store must not prevent a removal.
+            if let Err(error) = self.keep_if_referenced(name).await {
+                tracing::warn!(%name, %error, "cannot keep a removed template for its machines; their diffs will need a base");
+            }
             self.bucket.remove_from_bucket(name).await?;
         }
         let was_the_clusters = !is_forwarded && self.unpublish(name, caller).await?;
@@ -233,6 +254,73 @@ impl Templates {
                 Ok(())
             }
         }
+    }
+
+    /// Keeps the image of a template that is about to be removed, if it has no other name and machines compare themselves with it.
+    async fn keep_if_referenced(&self, name: &FullName) -> Result<(), OperationError> {
+        let Some(store) = self.local.service().images().store().filter(|_| Kind::of(&name.name) != Kind::Checkpoint) else {
+            return Ok(());
+        };
+        let stored = self.files.stored_digest(name);
+        let (digest, names) = match self.local.member() {
+            Ok(member) => {
+                let state = member.read().await?;
+                let digest = Membership::template(&state, name).filter(|_| state.node_older_than(WITH_HISTORIES).is_none());
+                (digest, digest.map(|digest| tags::names(&state, &name.tenant, digest).count()))
+            }
+            Err(_) => (stored, stored.map(|digest| store.names_of(&name.tenant, digest).len())),
+        };
+        let Some(digest) = digest.filter(|_| names == Some(1)) else { return Ok(()) };
+        let found = search(&self.local, BTreeSet::from([image_state(&name.tenant, digest)])).await?;
+        // A node that is slow or restarting may have such machines. Waiting for any other would keep every template for long.
+        let state = self.local.stale_state();
+        let may_refer = |(node, error): &(NodeId, CallError)| {
+            !error.is_unknown_route() && state.nodes.get(node).is_some_and(|node| node.life != Life::Lost)
+        };
+        if !found.unused.is_empty() && !found.failures.iter().any(may_refer) {
+            return Ok(());
+        }
+        let request = KeepRequest(ImageKey { tenant: name.tenant.clone(), digest }, name.name.clone());
+        if stored == Some(digest) {
+            return self.save_as_base(request).await;
+        }
+        let (node, _) = self.find_remote_template(name).await.ok_or(NodeError::UnknownTemplate { name: name.to_string() })?;
+        Ok(self.local.member()?.call_while_up(node, &request).await?)
+    }
+
+    /// Gives the image of a template on this node the name of a base. Does nothing if it has no disk, and so no diffs.
+    ///
+    /// # Errors
+    /// Fails if this node lacks the template, the store cannot be written, or there is no quorum.
+    pub async fn save_as_base(&self, KeepRequest(key, name): KeepRequest) -> Result<(), OperationError> {
+        let id = image_state(&key.tenant, key.digest);
+        let (template, base) = (FullName { tenant: key.tenant.clone(), name }, names::checkpoint(&key.tenant, id));
+        let loading = self.local.host().run_mutating(move |service| {
+            let held = service.images().template_held(&template)?;
+            Ok(service.images().image(&held.id.to_string())?.image.facts.class.disk().is_some())
+        });
+        if !loading.await? {
+            return Ok(());
+        }
+        let named = base.clone();
+        self.make_image(&base, move |service| service.images().store_image(&named, &key)).await?;
+        let Ok(member) = self.local.member() else { return self.mark_as_base(&base).await };
+        member
+            .propose_with(None, Command::History { node: member.node(), step: HistoryStep::add_base(id, base.tenant) })
+            .await?;
+        Ok(())
+    }
+
+    /// Outside a cluster, marks an image as a base of diffs, which is removed once no machine refers to it.
+    ///
+    /// # Errors
+    /// Fails if the store cannot be written.
+    pub async fn mark_as_base(&self, name: &FullName) -> Result<(), OperationError> {
+        let (name, digest) = (name.clone(), self.files.stored_digest(name));
+        let marking = self.local.host().run_mutating(move |service| {
+            digest.map_or(Ok(()), |digest| service.images().set_stamp(&name, digest, BASE_STAMP.to_owned()))
+        });
+        Ok(marking.await?)
     }
 
     /// Returns the images for which the cluster's state lists this node as a holder, with their sizes in bytes; `None` outside

@@ -117,6 +117,22 @@ fn cached_copy_is_dropped_when_the_store_is_short_of_space() {
 }
 
 #[test]
+fn collection_frees_the_cached_copy_of_a_removed_template_at_once() {
+    let cluster = Cluster::new("cached", 2, 1);
+    cluster.template(0, "warm");
+    let child = ids(&cluster.node(0).json(&["fork", "warm", "--on", "node-1"])["children"]).remove(0);
+    eventually("the node holds the template", || holders(&cluster, 0) == [0, 1]);
+    cluster.node(0).json(&["kill", &child]);
+    let images_after_gc = || {
+        cluster.node(1).json(&["store", "gc"]);
+        cluster.node(1).json(&["image", "ls"])["images"].as_array().unwrap().len()
+    };
+    assert_eq!((images_after_gc(), stored(&cluster, 1).names().len()), (1, 0));
+    cluster.node(0).json(&["template", "rm", "warm"]);
+    assert_eq!((images_after_gc(), stored(&cluster, 1).bytes()), (0, 0));
+}
+
+#[test]
 fn lost_copy_of_a_paused_machine_is_replaced_and_what_a_node_has_missed_is_deleted() {
     let mut cluster = with_two_copies("missed", 3, 1);
     cluster.node(0).json(&["node", "cordon", "node-0"]);

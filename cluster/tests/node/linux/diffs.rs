@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use super::disks::only_child;
 use super::{BASE, PYTHON, eval, exec, in_time, node_with, provide, sh};
 use crate::cluster::stage::Cluster;
+use crate::stored::Stored;
 use crate::support::Node;
 
 /// Returns each change as `CHANGE PATH`.
@@ -186,6 +187,29 @@ fn real_merges_do_not_bring_back_what_was_undone() {
     sh(&node, &parent, "rm /doc/other /doc/page");
     assert_eq!(merge(&node, &worker, &parent, &[]), [""; 0]);
     assert_eq!(node.machines().len(), 3, "no temporary machine is left");
+}
+
+#[test]
+fn real_removed_template_and_merged_states_are_kept_only_for_their_machines() {
+    let node = node_with(BASE);
+    let stored = Stored::of(node.path());
+    let [source, target] = [(); 2].map(|()| only_child(&node.json(&["fork", BASE.name])));
+    sh(&node, &source, "touch /new");
+    node.json(&["template", "rm", BASE.name]);
+    node.json(&["store", "gc"]);
+    assert_eq!(node.json(&["template", "ls"])["templates"], json!([]));
+    assert_eq!(node.json(&["log", &source])["events"][0].get("message"), None);
+    assert_eq!(changes(&node.json(&["diff", &source])), ["added /new"]);
+    assert_eq!(merge(&node, &source, &target, &[]), ["added /new"]);
+
+    let names_after_gc = || (node.json(&["store", "gc"]), stored.names().len()).1;
+    assert_eq!(names_after_gc(), 2);
+    node.json(&["kill", &target]);
+    assert_eq!(names_after_gc(), 1, "only the target refers to the merged state");
+    // The machines die with their node.
+    let node = Node::start_in(node.crash(), &[&super::cpu()]);
+    node.json(&["store", "gc"]);
+    assert_eq!((stored.names().len(), stored.bytes()), (0, 0));
 }
 
 #[test]

@@ -127,6 +127,45 @@ fn real_history_follows_a_machine_through_rollbacks_nodes_and_restarts() {
 }
 
 #[test]
+fn real_bases_of_diffs_live_as_long_as_a_machine_or_checkpoint_refers_to_them() {
+    let mut cluster = Cluster::for_linux("bases", 3, 1);
+    provide(cluster.node(0), BASE);
+    let bases_after_gc = |cluster: &Cluster| {
+        cluster.node(0).json(&["store", "gc"]);
+        let objects = cluster.node(0).json(&["store", "ls"])["objects"].take();
+        objects.as_array().unwrap().iter().filter(|object| object["references"][0]["kind"] == "merge_base").count()
+    };
+    let node = cluster.node(0);
+    let parent = only_child(&node.json(&["fork", BASE.name, "--on", "node-0"]));
+    sh(node, &parent, "touch /of-parent");
+    let child = branch(node, &parent);
+    sh(node, &child, "touch /of-child");
+    for machine in [&parent, &child] {
+        node.json(&["pause", machine]);
+    }
+    // Two of the three nodes have the template's file.
+    let without = (1..3).find(|host| !Stored::of(cluster.node(*host).path()).names().contains(&BASE.name.to_owned())).unwrap();
+    cluster.node(without).json(&["template", "rm", BASE.name]);
+    assert_eq!(bases_after_gc(&cluster), 2, "paused machines refer to the template and to the state at the branch");
+
+    for (machine, change) in [(&parent, "added /of-parent"), (&child, "added /of-child")] {
+        node.json(&["resume", machine, "--on", "node-1"]);
+        assert_eq!(bases_after_gc(&cluster), 2, "a machine runs on another node");
+        assert_eq!(changes(&node.json(&["diff", machine])), [change]);
+    }
+    let saved = checkpoint(node, &parent, "last");
+    node.json(&["kill", "--all"]);
+    assert_eq!(bases_after_gc(&cluster), 1, "the parent's checkpoint refers to the template");
+
+    cluster.crash(2);
+    cluster.node(0).json(&["checkpoint", "--remove", &saved]);
+    assert_eq!(bases_after_gc(&cluster), 1, "a silent node may have machines");
+    cluster.start(2);
+    in_time("the base is removed", || bases_after_gc(&cluster) == 0);
+    in_time("the stores are empty", || (0..3).all(|host| Stored::of(cluster.node(host).path()).names().is_empty()));
+}
+
+#[test]
 fn real_moved_machine_runs_in_one_place_and_outlives_its_drained_node() {
     let mut cluster = Cluster::for_linux("moves", 3, 3);
     let node = cluster.node(0);

@@ -91,6 +91,9 @@ fn real_paused_and_resumed_machines_survive_the_removal_of_their_template() {
     let sums: Vec<String> = machines.iter().map(prepare).collect();
     node.json(&["resume", &machines[0]]);
     node.json(&["template", "rm", BASE.name]);
+    // The machines keep the template as the base of their diffs, which can be removed too.
+    let base = stored.names().into_iter().find(|name| name.starts_with("farfork-checkpoint.")).unwrap();
+    node.json(&["template", "rm", &base]);
     in_time("only the paused machine has a name in the store", || stored.names().len() == 1);
     collect_garbage(node);
     node.json(&["resume", &machines[1]]);

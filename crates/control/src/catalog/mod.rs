@@ -90,7 +90,7 @@ pub enum Reference {
     Tag(Name),
     /// A checkpoint that a user has made of this machine.
     Checkpoint(MachineId),
-    /// The state of a branch or merge, which diffs and merges start from.
+    /// The state of a branch or merge, or a removed template, which diffs and merges start from.
     MergeBase(Uuid),
     /// A paused machine.
     Machine(MachineId),

@@ -37,7 +37,7 @@ pub struct Histories {
 pub struct Checkpoint {
     /// The owner.
     pub tenant: Tenant,
-    /// The machine that was saved; `None` for the state at a branch, which is kept as a base for diffs and merges.
+    /// The machine that was saved; `None` for the state at a branch and for a removed template, which are bases of diffs.
     pub machine: Option<MachineId>,
     /// The machine's history up to the checkpoint and its terms, encoded for nodes.
     pub history: Secret,
@@ -124,10 +124,24 @@ pub enum HistoryStep {
     Advance(Uuid, HandoverStage),
 }
 
+impl HistoryStep {
+    /// Returns the step that records the state at a branch or a removed template, or renews its record.
+    #[must_use]
+    pub fn add_base(id: Uuid, tenant: Tenant) -> Self {
+        Self::AddCheckpoint { id, tenant, machine: None, history: String::new().into() }
+    }
+}
+
 impl Checkpoint {
     /// The state of a merge has the ID of a pair of machines, and no history.
     pub(crate) fn is_merge_state(&self) -> bool {
-        self.machine.is_some() && self.history.expose().is_empty()
+        self.machine.is_some() && self.is_base()
+    }
+
+    /// Returns whether this is only a base of diffs and merges, and not a checkpoint that a user has made.
+    #[must_use]
+    pub fn is_base(&self) -> bool {
+        self.history.expose().is_empty()
     }
 }
 

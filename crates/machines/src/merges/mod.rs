@@ -6,9 +6,7 @@ mod report;
 pub mod survey;
 mod workspace;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use agent::compare::{self, CompareRequest, Scope};
 use api::wire::{DiffAnswer, DiffRequest, Effect, Event, EventKind, History, MergeAnswer, MergeRequest, MergeSide};
@@ -17,13 +15,13 @@ use control::catalog::names;
 use membership::background::run_to_completion;
 use membership::{LocalNode, OperationError};
 use node::NodeError;
-use node::history::{self, Merged};
+use node::history::{self, Merged, pair_of};
 use node::settings::Record;
 use storage::images::Images;
 use storage::templates::Templates;
 use tenants::quotas::Quotas;
+use types::MachineId;
 use types::ancestry::Point;
-use types::{FullName, MachineId};
 use uuid::Uuid;
 
 use crate::checkpoints::Checkpoints;
@@ -85,15 +83,6 @@ fn check_tenants(one: &Side, other: &Side) -> Result<(), OperationError> {
 fn timed_out() -> OperationError {
     let message = format!("comparing the files has taken more than {} minutes", COMPARE_TIMEOUT.as_secs() / 60);
     HistoryError::Guest { message, remedy: "narrow it with --path or --exclude" }.into()
-}
-
-/// Number of states that a node outside a cluster keeps for each pair of machines, as a cluster does.
-const PAIR_STATES_MAX: usize = 32;
-const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
-
-/// Returns the ID under which the states of merges between two lines count towards the limit on a machine's checkpoints.
-pub(crate) fn pair_of(one: Uuid, other: Uuid) -> MachineId {
-    MachineId::from_uuid(Uuid::from_u128(one.as_u128() ^ other.as_u128()))
 }
 
 /// Compares and merges the files of machines.
@@ -279,12 +268,7 @@ impl Merges {
     }
 
     /// Records an applied merge in its target, and keeps the source's files as the base of later merges.
-    async fn move_ancestor(
-        self: &Arc<Self>,
-        workspace: &Workspace,
-        merge: &Merge,
-        finished: Finished,
-    ) -> Result<(), OperationError> {
+    async fn move_ancestor(&self, workspace: &Workspace, merge: &Merge, finished: Finished) -> Result<(), OperationError> {
         let Finished { base, mut sides, state } = finished;
         let scope = workspace.readable(&merge.scope);
         let merged = merge.record(state, scope);
@@ -362,7 +346,7 @@ impl Merges {
     }
 
     /// Saves a temporary machine as a state of a merge's source.
-    async fn save_merge_state(self: &Arc<Self>, (id, node): Place, state: Uuid, pair: MachineId) -> Result<(), OperationError> {
+    async fn save_merge_state(&self, (id, node): Place, state: Uuid, pair: MachineId) -> Result<(), OperationError> {
         if node == self.local.id() {
             return self.save_merge_state_here(id, state, pair).await;
         }
@@ -370,7 +354,7 @@ impl Merges {
     }
 
     pub(crate) async fn save_merge_state_here(
-        self: &Arc<Self>,
+        &self,
         id: MachineId,
         state: Uuid,
         pair: MachineId,
@@ -395,45 +379,9 @@ impl Merges {
             // Without a history, the entry is not listed as a checkpoint.
             self.checkpoints.add_checkpoint(state, machine.tenant.clone(), Some(pair), String::new().into()).await?;
         } else {
-            tokio::spawn(Arc::clone(self).sweep_merge_states(state));
+            self.templates.mark_as_base(&name).await?;
         }
         Ok(())
-    }
-
-    /// Removes the states that no machine needs, on a node outside a cluster. Ends when `newest` is one of them.
-    async fn sweep_merge_states(self: Arc<Self>, newest: Uuid) {
-        loop {
-            tokio::time::sleep(SWEEP_INTERVAL).await;
-            // A merge is recorded before its state is saved, so the store is listed first.
-            let stored = self.stored_states();
-            let needed = self.needed_states();
-            for (state, name) in stored {
-                if !needed.contains(&state)
-                    && let Err(error) = self.templates.remove_if_present(&self.local.caller(), &name).await
-                {
-                    tracing::debug!(%name, %error, "cannot remove the state of a merge");
-                }
-            }
-            if !needed.contains(&newest) {
-                return;
-            }
-        }
-    }
-
-    fn stored_states(&self) -> Vec<(Uuid, FullName)> {
-        let entries = self.local.service().images().store().into_iter().flat_map(|store| store.entries());
-        entries.filter_map(|entry| Some((names::checkpoint_id(&entry.name.name)?, entry.name))).collect()
-    }
-
-    fn needed_states(&self) -> BTreeSet<Uuid> {
-        let mut of_pairs: BTreeMap<MachineId, BTreeSet<Uuid>> = BTreeMap::new();
-        let machines = self.local.service().machines().all();
-        for machine in machines.iter().filter(|machine| machine.is_live()) {
-            for link in &machine.history.merges.links {
-                of_pairs.entry(pair_of(link.from.line, link.to.line)).or_default().insert(link.from.state);
-            }
-        }
-        of_pairs.into_values().flat_map(|states| states.into_iter().rev().take(PAIR_STATES_MAX)).collect()
     }
 }
 

@@ -205,11 +205,7 @@ impl Images {
     /// # Errors
     /// [`NodeError`] for the first image that cannot be removed.
     pub fn free_unused(&self, now: Instant, grace: Duration, is_kept: impl Fn(&ImageKey) -> bool) -> Result<(), NodeError> {
-        let is_unused = |image: &Image| {
-            let key = image.facts.digest.map(|digest| ImageKey { tenant: image.facts.tenant.clone(), digest });
-            image.name.is_none() && !self.engine.is_in_use(image.facts.id) && !key.is_some_and(|key| is_kept(&key))
-        };
-        let ids: Vec<ImageId> = self.registry.images().into_iter().filter(is_unused).map(|image| image.facts.id).collect();
+        let ids = self.unused_where(|_, key| !key.is_some_and(&is_kept));
         let due: Vec<ImageId> = {
             let mut unused = self.unused.lock();
             let since: HashMap<_, _> = ids.into_iter().map(|id| (id, unused.get(&id).copied().unwrap_or(now))).collect();
@@ -221,6 +217,28 @@ impl Images {
             tracing::info!(image = %id, "freed an unused image");
         }
         Ok(())
+    }
+
+    /// Removes the unused copies of other nodes' images that `is_removed` selects.
+    ///
+    /// # Errors
+    /// [`NodeError`] for the first image that cannot be removed.
+    pub fn free_cached(&self, is_removed: impl Fn(&ImageKey) -> bool) -> Result<(), NodeError> {
+        let is_cached = |image: &Image| matches!(image.origin, Origin::Remote | Origin::Store);
+        for id in self.unused_where(|image, key| is_cached(image) && key.is_some_and(&is_removed)) {
+            self.forget_image(id)?;
+            tracing::info!(image = %id, "freed the cached image of a removed template");
+        }
+        Ok(())
+    }
+
+    /// Returns the images without a name and without machines that `is_selected` accepts.
+    fn unused_where(&self, is_selected: impl Fn(&Image, Option<&ImageKey>) -> bool) -> Vec<ImageId> {
+        let is_unused = |image: &Image| {
+            let key = image.facts.digest.map(|digest| ImageKey { tenant: image.facts.tenant.clone(), digest });
+            image.name.is_none() && !self.engine.is_in_use(image.facts.id) && is_selected(image, key.as_ref())
+        };
+        self.registry.images().into_iter().filter(is_unused).map(|image| image.facts.id).collect()
     }
 
     /// Resets an image's idle time after a fork. Otherwise [`Images::free_unused`] would miss children that start and exit

@@ -76,6 +76,7 @@ pub fn run(settings: &Settings) -> Result<(), StartError> {
             guests: settings.guests.clone(),
             allows_private: settings.build_private_addresses,
         });
+        app.services().bases.start();
         let stop = Stop::listen().map_err(StartError::Runtime)?;
         #[cfg(feature = "testing")]
         testing::listen().map_err(StartError::Runtime)?;

@@ -33,6 +33,7 @@ pub(crate) struct Process {
     pub(crate) node: NodeId,
     pub(crate) runtime: Handle,
     pub(crate) engine: Arc<SimulatedEngine>,
+    pub(crate) service: Arc<Service>,
     pub(crate) member: Arc<Membership>,
     pub(crate) services: Arc<Services>,
     pub(crate) api: Arc<ForMembers>,
@@ -71,7 +72,8 @@ impl Process {
             has_one_connection: false,
         };
         let network = Network { listening: Some(address(host)), ..fake_network::open(&unconnected, &data).unwrap().0 };
-        let app = App::new(Service::start(Arc::clone(&engine) as _, Some(network)), *node.as_uuid(), server::Limits::default());
+        let service = Service::start(Arc::clone(&engine) as _, Some(network));
+        let app = App::new(Arc::clone(&service), *node.as_uuid(), server::Limits::default());
 
         let links = Links { world: Arc::clone(world), host, node };
         let disk = Disk::open_on(log).unwrap().on(consensus::Executor::Caller);
@@ -100,11 +102,13 @@ impl Process {
         let services = Arc::clone(app.services());
         let observe = |inner| Observer::wrap(world, host, node, inner);
         services.join(&data, &member, CAPACITY, observe, || {}).unwrap();
+        services.bases.start();
         if world.bug == Some(Bug::NeverStamps) {
             engine.ignore_stamps();
         }
         let api = ForMembers::new(&app);
-        let process = Self { world: Arc::clone(world), host, node, runtime: Handle::current(), engine, member, services, api };
+        let process =
+            Self { world: Arc::clone(world), host, node, runtime: Handle::current(), engine, service, member, services, api };
         let host = &mut world.hosts.lock()[host];
         (host.process, host.is_starting, host.last_store) = (Some(Arc::new(process)), false, Arc::downgrade(&store));
     }

@@ -9,10 +9,13 @@ use control::catalog::{COPIES, Catalog, Content, File, Object, names};
 use control::state::{ImageKey, JobId, Life, Role};
 use control::{Command, State};
 use futures_util::future::join_all;
+use membership::Membership;
+use node::registry::Machine;
 use store::{Limits, Store};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep};
 use types::{Digest, FullName, MachineId, NodeId, Tenant};
+use uuid::Uuid;
 
 use crate::agent::OUTPUT;
 use crate::clients::{Outcome, admin, text};
@@ -47,6 +50,7 @@ pub(crate) async fn run(world: Arc<World>) -> Outcome {
     let end = Instant::now() + FAULTS_FOR;
     let (mut faults, mut requests) = (JoinSet::new(), JoinSet::new());
     let mut busy = BTreeMap::<usize, AbortHandle>::new();
+    let mut bases = BTreeSet::new();
     while Instant::now() < end {
         world.pause(400).await;
         if let Some(process) = world.pick(world.processes()) {
@@ -59,6 +63,7 @@ pub(crate) async fn run(world: Arc<World>) -> Outcome {
             busy.insert(host, faults.spawn(fault(Arc::clone(world), host)));
         }
         world.check_disks();
+        bases.extend(world.processes().iter().flat_map(|process| bases_in(&process.state())));
     }
     // The other planted bugs show at once, so the next seed is a better use of time.
     if world.bug.is_some_and(|bug| !matches!(bug, Bug::NeverStamps | Bug::IgnoresZones)) {
@@ -72,6 +77,7 @@ pub(crate) async fn run(world: Arc<World>) -> Outcome {
     reach(world, "jobs finish", check_jobs).await?;
     reach(world, "copies converge", have_converged).await?;
     reach(world, "all machines run", resume_all).await?;
+    check_bases(world, &bases)?;
     reach(world, "volumes can be mounted", mount_all).await?;
     // A node holds a copy whose sender has failed for ten minutes, or until it restarts. Most runs save that time.
     if world.below(8) > 0 && try_for(world, "everything is removed", RESTART_AFTER, remove_all).await.is_err() {
@@ -351,6 +357,26 @@ async fn resume_all(process: Arc<Process>) -> Outcome {
     expected.into_iter().find(is_lost).map_or(Ok(()), |id| Err(format!("machine {id} is lost")))
 }
 
+/// Returns the bases of diffs that have both a record and an image.
+fn bases_in(state: &State) -> BTreeSet<Uuid> {
+    let bases = state.histories.checkpoints.iter().filter(|(_, checkpoint)| checkpoint.is_base());
+    let has_image = |id: &Uuid| Membership::template(state, &names::checkpoint(&Tenant::default(), *id)).is_some();
+    bases.map(|(id, _)| *id).filter(has_image).collect()
+}
+
+/// Checks that none of the bases that were saved has been removed while a machine refers to it.
+fn check_bases(world: &World, saved: &BTreeSet<Uuid>) -> Outcome {
+    let processes = world.processes();
+    let removed = saved - &bases_in(&processes[0].state());
+    for machine in processes.iter().flat_map(|process| process.service.machines().all()).filter(Machine::is_live) {
+        if let Some(base) = node::history::bases(&machine.tenant, &machine.history).intersection(&removed).next() {
+            return Err(format!("the base {base} was removed, although machine {} refers to it", machine.forked.id));
+        }
+    }
+    *world.counts.lock().entry("base").or_default() += saved.len() as u64;
+    Ok(())
+}
+
 async fn kill_all(process: &Process) -> Outcome {
     let request = KillRequest { ids: Vec::new(), all: true };
     process.services.machines.kill(&admin(), false, request).await.map(drop).map_err(text)
@@ -385,9 +411,13 @@ async fn remove_all(process: Arc<Process>) -> Outcome {
     world.acknowledged.lock().clear();
     world.jobs.lock().clear();
     let state = read(&process).await?;
+    let bases = bases_in(&state);
     for (tenant, name) in state.templates.keys().cloned() {
-        process.remove(FullName { tenant, name }).await?;
+        if !names::checkpoint_id(&name).is_some_and(|id| bases.contains(&id)) {
+            process.remove(FullName { tenant, name }).await?;
+        }
     }
+    process.collect_garbage(false).await?;
     for (_, name) in state.volumes.named.keys() {
         services.volumes.remove_volume(&admin(), name.as_str()).await.map_err(text)?;
     }
