@@ -15,7 +15,7 @@ use membership::OperationError;
 use node::NodeError;
 use node::guest::boot_files::{self, BootFiles};
 use node::guest::start::Start;
-use node::guest::template::{BuildOrder, Root, WarmUp};
+use node::guest::template::{BuildSpec, Root, WarmUp};
 use parking_lot::Mutex;
 use serde::Serialize;
 use types::{Digest, DiskSize, FullName, MemorySize};
@@ -129,7 +129,7 @@ impl Build<'_> {
     pub(crate) async fn boot(&self, slot: Slot, disk: Disk, boot: Boot) -> Result<Layer, BuildError> {
         (self.log)(BuildEvent::Progress("booting".to_owned()));
         let (files, cancel) = (self.boot_files().await?, CancelOnDrop(Arc::default()));
-        let mut order = BuildOrder {
+        let mut spec = BuildSpec {
             kernel: files.0.kernel.clone(),
             initrd: files.0.initrd.clone(),
             root: match &disk {
@@ -149,17 +149,17 @@ impl Build<'_> {
         };
         let builds = self.builds.clone();
         let booting = uncancelled(async move {
-            let (mut built, mut warning) = (builds.boot_template(&slot.name, order.clone()).await, None);
+            let (mut built, mut warning) = (builds.boot_template(&slot.name, spec.clone()).await, None);
             if boot.is_health_optional && built.as_ref().is_err_and(|error| error.api_code() == ErrorCode::Guest) {
-                order.warm.health_check = None;
-                let failed = std::mem::replace(&mut built, builds.boot_template(&slot.name, order.clone()).await);
+                spec.warm.health_check = None;
+                let failed = std::mem::replace(&mut built, builds.boot_template(&slot.name, spec.clone()).await);
                 warning = failed.err().map(|error| format!("the image's health check did not pass: {error}"));
             }
             // A failure of the image's own command is not fatal: the template is still useful for other commands.
-            let has_check = order.warm.ready.is_some() || order.warm.health_check.is_some();
+            let has_check = spec.warm.ready.is_some() || spec.warm.health_check.is_some();
             if !has_check && built.as_ref().is_err_and(|error| error.api_code() == ErrorCode::ProgramNotStarted) {
-                order.warm.program = None;
-                let failed = std::mem::replace(&mut built, builds.boot_template(&slot.name, order).await).err();
+                spec.warm.program = None;
+                let failed = std::mem::replace(&mut built, builds.boot_template(&slot.name, spec).await).err();
                 warning = failed.map(|error| {
                     format!("the template runs nothing, because its image's command could not be started: {error}")
                 });
@@ -288,17 +288,17 @@ impl Builds {
     ///
     /// # Errors
     /// [`OperationError`] if the name is taken, the guest fails to boot or warm up, or the template cannot be published.
-    pub async fn build_template(self: &Arc<Self>, name: &FullName, order: BuildOrder) -> Result<Template, OperationError> {
+    pub async fn build_template(self: &Arc<Self>, name: &FullName, spec: BuildSpec) -> Result<Template, OperationError> {
         let build = self.track_build(&name.tenant, name.to_string(), false).await?;
-        let made = self.boot_template(name, order).await;
+        let made = self.boot_template(name, spec).await;
         build.finish(made.as_ref().err().map(OperationError::body));
         made
     }
 
     /// Like [`Self::build_template`], as part of a build that is already counted.
-    async fn boot_template(&self, name: &FullName, order: BuildOrder) -> Result<Template, OperationError> {
-        let (named, _permit) = (name.clone(), self.quotas.admit_boot(&name.tenant, &order).await?);
-        self.templates.make_template(name, move |service| service.images().build_template(&named, &order)).await?;
+    async fn boot_template(&self, name: &FullName, spec: BuildSpec) -> Result<Template, OperationError> {
+        let (named, _permit) = (name.clone(), self.quotas.admit_boot(&name.tenant, &spec).await?);
+        self.templates.make_template(name, move |service| service.images().build_template(&named, &spec)).await?;
         self.templates.show_template(name, true).await
     }
 }

@@ -190,8 +190,8 @@ impl Build<'_> {
                 (blocking(move || Ok(mode.apply_to_archive(&archive).map(|()| archive)?)).await?, None)
             }
         };
-        let order = Unpack { destination: copy.destination.clone(), owner: copy.owner.clone(), mode, is_plain: false };
-        machine.unpack(order, archive).await
+        let options = Unpack { destination: copy.destination.clone(), owner: copy.owner.clone(), mode, is_plain: false };
+        machine.unpack(options, archive).await
     }
 
     /// Packs a source for the agent.

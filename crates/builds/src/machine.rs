@@ -176,16 +176,16 @@ impl Machine {
         Ok(round_trip(&mut self.connect().await?, &ToAgent::Shutdown).await.map(drop)?)
     }
 
-    pub(crate) async fn unpack(&self, order: Unpack, mut archive: File) -> Result<(), BuildError> {
+    pub(crate) async fn unpack(&self, options: Unpack, mut archive: File) -> Result<(), BuildError> {
         archive.rewind()?;
-        let (request, content) = (ToAgent::Build(BuildRequest::Unpack(order)), tokio::fs::File::from_std(archive));
+        let (request, content) = (ToAgent::Build(BuildRequest::Unpack(options)), tokio::fs::File::from_std(archive));
         Ok(send_content(&mut self.connect().await?, &request, content).await.map(drop)?)
     }
 
     /// Creates a directory and its parents, unless they exist. The new ones belong to `owner`, by default root.
     pub(crate) async fn create_directory(&self, path: &str, owner: Option<String>) -> Result<(), BuildError> {
-        let order = Unpack { destination: format!("/{}/", path.trim_matches('/')), owner, ..Unpack::default() };
-        let request = ToAgent::Build(BuildRequest::Unpack(order));
+        let options = Unpack { destination: format!("/{}/", path.trim_matches('/')), owner, ..Unpack::default() };
+        let request = ToAgent::Build(BuildRequest::Unpack(options));
         Ok(send_content(&mut self.connect().await?, &request, tokio::io::empty()).await.map(drop)?)
     }
 

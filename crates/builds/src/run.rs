@@ -128,13 +128,13 @@ impl Build<'_> {
         saved: &Path,
         directory: &str,
     ) -> Result<(), BuildError> {
-        let order = Unpack { destination: directory.to_owned(), ..Unpack::default() };
+        let options = Unpack { destination: directory.to_owned(), ..Unpack::default() };
         // A seed brings the directory's owner and mode.
         if seed.is_none() {
             let mut empty = Archive::new(self.builds.build_file()?);
             let item = Item { kind: ItemKind::Directory, mode: mount.mode, modified: 0 };
             empty.add(Path::new(DIRECTORY_PREFIX), &item, io::empty())?;
-            machine.unpack(Unpack { owner: owner_of(mount), ..order.clone() }, empty.finish()?).await?;
+            machine.unpack(Unpack { owner: owner_of(mount), ..options.clone() }, empty.finish()?).await?;
         }
         let archive = match (File::open(saved), seed) {
             (Ok(archive), _) => archive,
@@ -142,7 +142,7 @@ impl Build<'_> {
             (Err(_), Some(seed)) => self.archive(seed.location).await?,
             (Err(_), None) => return Ok(()),
         };
-        machine.unpack(order, archive).await
+        machine.unpack(options, archive).await
     }
 
     /// Replaces the archive of a cache mount. Of concurrent steps, the last to finish wins.

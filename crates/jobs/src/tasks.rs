@@ -15,7 +15,7 @@ use control::reconcile::Run;
 use control::state::{ImageKey, JobId, JobSpec, Outcome, Task};
 use membership::Membership;
 use node::registry::{Exit, Origin};
-use node::service::{ForkFrom, ForkOrder, ForkReport};
+use node::service::{ForkFrom, ForkReport, ForkSpec};
 use node::{Host, MachineSettings, NodeError, Service, metrics};
 use parking_lot::{Mutex, MutexGuard};
 use storage::volumes::LocalVolumes;
@@ -136,30 +136,36 @@ impl Tasks {
         Some(printed)
     }
 
-    /// Starts the tasks in `orders`, each given as its job, its index and the epoch of its placement.
-    pub fn start(self: &Arc<Self>, orders: &[(JobId, u32, Epoch)], state: &State) {
-        for (job, orders) in self.accept(orders, state) {
+    /// Starts the tasks in `assignments`, each given as its job, its index and the epoch of its placement.
+    pub fn start(self: &Arc<Self>, assignments: &[(JobId, u32, Epoch)], state: &State) {
+        for (job, assignments) in self.accept(assignments, state) {
             let spec = Arc::new(state.jobs[&job].spec.clone());
             // Under a quota, each task waits for room by itself.
             let is_limited = state.quota_of(&spec.image.tenant).limits_machines();
-            for batch in orders.chunks(if is_limited { 1 } else { BATCH }) {
+            for batch in assignments.chunks(if is_limited { 1 } else { BATCH }) {
                 tokio::spawn(Arc::clone(self).run(Arc::clone(&spec), batch.to_vec(), is_limited));
             }
         }
     }
 
-    /// Fails those of the tasks in `orders` that have not started here.
-    pub fn fail_unstarted(self: &Arc<Self>, orders: &[(JobId, u32, Epoch)], state: &State, reason: Reason, detail: String) {
-        let orders: Vec<Assignment> = self.accept(orders, state).into_values().flatten().collect();
+    /// Fails those of the tasks in `assignments` that have not started here.
+    pub fn fail_unstarted(
+        self: &Arc<Self>,
+        assignments: &[(JobId, u32, Epoch)],
+        state: &State,
+        reason: Reason,
+        detail: String,
+    ) {
+        let assignments: Vec<Assignment> = self.accept(assignments, state).into_values().flatten().collect();
         let tasks = Arc::clone(self);
-        tokio::spawn(async move { tasks.fail(orders, reason, &detail, now_ms()).await });
+        tokio::spawn(async move { tasks.fail(assignments, reason, &detail, now_ms()).await });
     }
 
     /// Creates the local entries of the tasks that have none yet, and returns those tasks by job.
-    fn accept(&self, orders: &[(JobId, u32, Epoch)], state: &State) -> BTreeMap<JobId, Vec<Assignment>> {
+    fn accept(&self, assignments: &[(JobId, u32, Epoch)], state: &State) -> BTreeMap<JobId, Vec<Assignment>> {
         let mut by_job: BTreeMap<JobId, Vec<Assignment>> = BTreeMap::new();
         let mut inner = self.lock();
-        for (job, task, epoch) in orders {
+        for (job, task, epoch) in assignments {
             let Some(Task::Placed { attempt, .. }) = state.jobs.get(job).and_then(|job| job.tasks.get(*task)) else { continue };
             let Entry::Vacant(entry) = inner.runs.entry((*job, *task)) else { continue };
             let (over, is_over) = watch::channel(false);
@@ -230,17 +236,18 @@ impl Tasks {
         self.lock().here.retain(|job, _| state.jobs.contains_key(job));
     }
 
-    async fn run(self: Arc<Self>, spec: Arc<JobSpec>, orders: Vec<Assignment>, is_limited: bool) {
+    async fn run(self: Arc<Self>, spec: Arc<JobSpec>, assignments: Vec<Assignment>, is_limited: bool) {
         // Fetch the payload and the volumes before taking a fork permit, so that a slow fetch does not block other batches.
         let prepared = match self.payloads.of(&spec).await {
             Ok(payload) => self.settings_of(&payload).await.map(|settings| (payload, settings)),
             Err(error) => Err(error.to_string()),
         };
-        let admitted = if is_limited { self.admit(&spec, &orders[0]).await } else { Ok(Permit::default()) };
+        let admitted = if is_limited { self.admit(&spec, &assignments[0]).await } else { Ok(Permit::default()) };
         let prepared = prepared.and_then(|prepared| admitted.as_ref().map(|_| prepared).map_err(String::clone));
         let permit = self.forks.acquire().await.expect("the semaphore is never closed");
-        let (wanted, over): (Vec<Assignment>, Vec<Assignment>) = orders.into_iter().partition(|order| !*order.is_over.borrow());
-        over.iter().for_each(|order| self.drop_run(&order.of));
+        let (wanted, over): (Vec<Assignment>, Vec<Assignment>) =
+            assignments.into_iter().partition(|assignment| !*assignment.is_over.borrow());
+        over.iter().for_each(|assignment| self.drop_run(&assignment.of));
         if wanted.is_empty() {
             return;
         }
@@ -259,12 +266,12 @@ impl Tasks {
                 return self.fail(wanted, reason, &format!("{error}; {}", error.remedy()), began_ms).await;
             }
         };
-        let mut orders = wanted.into_iter();
-        for (child, order) in report.children.iter().zip(&mut orders) {
+        let mut assignments = wanted.into_iter();
+        for (child, assignment) in report.children.iter().zip(&mut assignments) {
             let (tasks, batch, child) = (Arc::clone(&self), Arc::clone(&batch), child.clone());
             tokio::spawn(async move {
-                let (performs, again) = (Arc::clone(&tasks), order.clone());
-                let performed = tokio::spawn(async move { performs.task(&batch, &child, from, order).await });
+                let (performs, again) = (Arc::clone(&tasks), assignment.clone());
+                let performed = tokio::spawn(async move { performs.task(&batch, &child, from, assignment).await });
                 if let Err(error) = performed.await {
                     tracing::error!(%error, "the handler of a task panicked or was cancelled");
                     tasks
@@ -273,7 +280,7 @@ impl Tasks {
                 }
             });
         }
-        for ((id, error), order) in report.failures.into_iter().zip(&mut orders) {
+        for ((id, error), assignment) in report.failures.into_iter().zip(&mut assignments) {
             // If the child disconnected before it got its identity, its exit reason may be more specific than the fork's error.
             let exit =
                 self.host.work(move |service: &Service| Ok(service.machines().machine(&id.to_string())?.machine.exit)).await;
@@ -281,16 +288,17 @@ impl Tasks {
                 Ok(Some(Exit { ended, .. })) if ended.reason != Reason::Killed => ended.reason,
                 _ => error.reason().unwrap_or(Reason::ForkFailed),
             };
-            self.fail(vec![order], reason, &error.to_string(), began_ms).await;
+            self.fail(vec![assignment], reason, &error.to_string(), began_ms).await;
         }
         // The fork reported neither success nor failure for the remaining tasks, because their children exited and were removed
         // first.
-        self.fail(orders.collect(), Reason::ForkFailed, "the task's child exited before the task could start", began_ms).await;
+        self.fail(assignments.collect(), Reason::ForkFailed, "the task's child exited before the task could start", began_ms)
+            .await;
     }
 
     /// Waits until the tenant's quota has room for a task, or the task is withdrawn.
-    async fn admit(&self, spec: &JobSpec, order: &Assignment) -> Result<Permit, String> {
-        let (key, tenant, mut is_over) = (spec.image.clone(), &spec.image.tenant, order.is_over.clone());
+    async fn admit(&self, spec: &JobSpec, assignment: &Assignment) -> Result<Permit, String> {
+        let (key, tenant, mut is_over) = (spec.image.clone(), &spec.image.tenant, assignment.is_over.clone());
         let sizing = self.host.work(move |service: &Service| Ok(service.images().image_of_key(&key)?.image.facts.class));
         let class = sizing.await.map_err(|error| error.to_string())?;
         let each =
@@ -318,7 +326,7 @@ impl Tasks {
                 Origin::Remote => TaskFrom::Remote,
                 _ => TaskFrom::Local,
             };
-            let report = service.fork(&ForkOrder {
+            let report = service.fork(&ForkSpec {
                 from: ForkFrom::Image(image.image.facts.id.to_string()),
                 count: count as u64,
                 limit_bytes,
@@ -334,15 +342,15 @@ impl Tasks {
         Ok((report, from))
     }
 
-    async fn fail(&self, orders: Vec<Assignment>, reason: Reason, detail: &str, began_ms: u64) {
-        for order in orders {
-            tracing::debug!(job = %order.of.job, task = order.of.task, %reason, detail, "cannot run a task");
-            if *order.is_over.borrow() {
-                self.drop_run(&order.of);
+    async fn fail(&self, assignments: Vec<Assignment>, reason: Reason, detail: &str, began_ms: u64) {
+        for assignment in assignments {
+            tracing::debug!(job = %assignment.of.job, task = assignment.of.task, %reason, detail, "cannot run a task");
+            if *assignment.is_over.borrow() {
+                self.drop_run(&assignment.of);
                 continue;
             }
-            let record = Record::ended(reason.into(), Some(detail.to_owned()), order.attempt, began_ms);
-            self.keeper.keep(Finished { of: order.of, record }).await;
+            let record = Record::ended(reason.into(), Some(detail.to_owned()), assignment.attempt, began_ms);
+            self.keeper.keep(Finished { of: assignment.of, record }).await;
         }
     }
 

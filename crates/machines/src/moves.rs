@@ -37,7 +37,7 @@ use uuid::Uuid;
 use crate::POLL_INTERVAL;
 use crate::checkpoints::Checkpoints;
 use crate::error::HistoryError;
-use crate::fork::{Forks, check_open, order};
+use crate::fork::{Forks, check_open, spec_of};
 use crate::history::{Arrival, Histories, HistoryRequest, history_in};
 use crate::rollbacks::check_own;
 
@@ -202,13 +202,13 @@ impl Moves {
 
     /// Freezes a stopped machine, and closes its ports, which the other node may open on the same host.
     async fn freeze_for_move(&self, id: MachineId, handover: Uuid) -> Result<(Offer, Arrival), OperationError> {
-        let (order, from) =
-            (order(ForkRequest::of(ForkSource::Machine(id.to_string())))?, self.local.member()?.name().to_string());
+        let (spec, from) =
+            (spec_of(ForkRequest::of(ForkSource::Machine(id.to_string())))?, self.local.member()?.name().to_string());
         let freezing = self.local.host().run_mutating(move |service| {
             service.machines().set_published(id, &[])?;
             let mut record = service.machines().full_record(&id.to_string(), None)?;
             record.history = Some(history::with_event(&history_in(&record), history::event(EventKind::Move, id, Some(from))));
-            let offer = service.offer(&order)?;
+            let offer = service.offer(&spec)?;
             let source = RemoteSource {
                 image: offer.digest.to_string(),
                 holders: offer.holders.iter().map(ToString::to_string).collect(),
@@ -243,16 +243,16 @@ impl Moves {
         let arriving = self.local.host().run_mutating(move |service| service.admit_arrival(ram_bytes)).await?;
         let id = record.id;
         let guard = self.local.lock_machine(id).await;
-        let mut order = order(ForkRequest {
+        let mut spec = spec_of(ForkRequest {
             limit_bytes: record.limit_bytes,
             network: record.is_connected,
             tenant: Some(record.tenant.to_string()),
             ..ForkRequest::of(ForkSource::Remote(source))
         })?;
-        order.settings = MachineSettings::for_move(record, lifetime)?;
+        spec.settings = MachineSettings::for_move(record, lifetime)?;
         self.histories.commit_history_definitely(HistoryStep::Advance(handover, Taken)).await?;
         let transition = self.local.service().begin_arrival(id);
-        let image = match self.forks.reserve_and_start(order).await {
+        let image = match self.forks.reserve_and_start(spec).await {
             Ok(forked) => forked.image.id,
             Err(error) => {
                 self.local.run_unlimited(move |service| service.leave(id)).await?;

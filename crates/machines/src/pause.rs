@@ -24,7 +24,7 @@ use membership::placing::name_of;
 use membership::{ClusterError, LocalNode, Membership, OperationError};
 use node::lifecycle::Step;
 use node::registry::Machine;
-use node::service::{ForkFrom, ForkOrder};
+use node::service::{ForkFrom, ForkSpec};
 use node::settings::{Record, lifetime};
 use node::{MachineSettings, NodeError};
 use parking_lot::Mutex;
@@ -346,9 +346,9 @@ impl Pauses {
                 .run_mutating(move |service| service.admit_load(&file).and_then(|()| service.verify_paused(id, &image)))
                 .await?;
             let from = ForkFrom::Image(self.paused.load(id, &paused.image).await?.to_string());
-            let order = ForkOrder { from, count: 1, limit_bytes, verify: false, network, tenant, is_task: false, settings };
+            let spec = ForkSpec { from, count: 1, limit_bytes, verify: false, network, tenant, is_task: false, settings };
             self.bucket.resume_in_bucket(id, &paused.image).await?;
-            self.forks.reserve_and_start(order).await
+            self.forks.reserve_and_start(spec).await
         };
         let forked = forking.await;
         self.paused.unload(&paused.image).await;

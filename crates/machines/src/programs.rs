@@ -147,7 +147,7 @@ impl Programs {
     /// # Errors
     /// Fails if the caller has no such running machine on this node, or the file cannot be opened.
     pub async fn open_file(&self, caller: &Caller, given: &str, file: FileQuery) -> Result<Agent, OperationError> {
-        let request = self.file_order(caller, given, file, FileOperation::Read).await?;
+        let request = self.file_request(caller, given, file, FileOperation::Read).await?;
         let (id, mut agent) = self.agent_of(caller, given).await?;
         match self.in_time(id, round_trip(&mut agent, &request), file_code).await? {
             FromAgent::File(_) => Ok(agent),
@@ -169,7 +169,7 @@ impl Programs {
         if file.path.ends_with('/') {
             return Err(OperationError::new(ErrorCode::BadRequest, "`path` ends with a slash", "add the name of the file"));
         }
-        let request = self.file_order(caller, given, file, FileOperation::Write { attributes: Vec::new() }).await?;
+        let request = self.file_request(caller, given, file, FileOperation::Write { attributes: Vec::new() }).await?;
         let (id, mut agent) = self.agent_of(caller, given).await?;
         self.in_time(id, guest::check_revision(&mut agent, OLD_AGENT), file_code).await?;
         match guest::write_file(&mut agent, &request, content).await {
@@ -185,7 +185,7 @@ impl Programs {
     /// # Errors
     /// Fails if the caller has no such running machine on this node, or the guest cannot remove it.
     pub async fn remove_file(&self, caller: &Caller, given: &str, file: FileQuery) -> Result<(), OperationError> {
-        let request = self.file_order(caller, given, file, FileOperation::Remove).await?;
+        let request = self.file_request(caller, given, file, FileOperation::Remove).await?;
         let (id, mut agent) = self.agent_of(caller, given).await?;
         self.in_time(id, round_trip(&mut agent, &request), file_code).await.map(drop)
     }
@@ -200,7 +200,7 @@ impl Programs {
         given: &str,
         file: FileQuery,
     ) -> Result<DirectoryAnswer, OperationError> {
-        let request = self.file_order(caller, given, file, FileOperation::List { depth: 1 }).await?;
+        let request = self.file_request(caller, given, file, FileOperation::List { depth: 1 }).await?;
         let (id, mut agent) = self.agent_of(caller, given).await?;
         let listing = async {
             let (mut entries, mut bytes) = (Vec::new(), 0);
@@ -228,7 +228,7 @@ impl Programs {
     }
 
     /// Builds the agent request for an operation on a file.
-    async fn file_order(
+    async fn file_request(
         &self,
         caller: &Caller,
         given: &str,

@@ -41,7 +41,7 @@ use crate::POLL_INTERVAL;
 use crate::checkpoints::{Checkpoints, Saved, checkpoints_of, find_checkpoint, record_in};
 use crate::claims::claims_of;
 use crate::error::HistoryError;
-use crate::fork::{Forks, order};
+use crate::fork::{Forks, spec_of};
 use crate::history::{Histories, HistoryRequest, history_in};
 use crate::inventory::Machines;
 use crate::locator::Locator;
@@ -281,7 +281,7 @@ impl Rollbacks {
         self.checkpoints.keep_branch_state(child).await;
         self.local.host().run_mutating(move |service| service.stop_vcpus(child)).await?;
         let request = replacement_of(&parent.record(), ForkSource::Machine(child.to_string()));
-        let forked = self.forks.reserve_and_start(order(ForkRequest { is_replacement: true, ..request })?).await?;
+        let forked = self.forks.reserve_and_start(spec_of(ForkRequest { is_replacement: true, ..request })?).await?;
         if let Err(error) = self.images.release_image(forked.image.id).await {
             tracing::debug!(%error, "cannot release the image of an adoption");
         }

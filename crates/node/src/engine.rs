@@ -17,13 +17,13 @@ use vm::Class;
 
 use super::guest::identity::Identified;
 use super::guest::network::Link;
-use super::guest::template::{BuildOrder, Stage, StageTime};
+use super::guest::template::{BuildSpec, Stage, StageTime};
 use super::nat::{Nat, Rules};
 pub use error::{EngineError, ErrorKind};
 #[cfg(feature = "bench")]
 pub use facts::Probed;
 pub use facts::{
-    Ended, ForkOptions, ForkStages, Forked, FreezeFacts, ImageFacts, OpenOrder, PoolFacts, Proof, Residency, SourceFacts,
+    Ended, ForkOptions, ForkStages, Forked, FreezeFacts, ImageFacts, OpenSpec, PoolFacts, Proof, Residency, SourceFacts,
     SpareRequest, Usage,
 };
 pub use saved::{Archive, Holders, Store};
@@ -219,7 +219,7 @@ pub trait Images: Send + Sync + 'static {
     /// [`EngineError`], of kind [`ErrorKind::Guest`] if the guest is at fault; nothing is left behind.
     fn build(
         &self,
-        _order: &BuildOrder,
+        _spec: &BuildSpec,
         _tenant: &Tenant,
         _progress: &mut dyn FnMut(Stage),
     ) -> Result<(ImageFacts, Vec<StageTime>), EngineError> {
@@ -232,7 +232,7 @@ pub trait Images: Send + Sync + 'static {
     /// # Errors
     /// [`EngineError`] of kind [`ErrorKind::Unreachable`], [`ErrorKind::NotTrusted`] or [`ErrorKind::Refused`] if no holder
     /// returned the image's head; nothing is left behind.
-    fn open(&self, order: &OpenOrder) -> Result<ImageFacts, EngineError>;
+    fn open(&self, spec: &OpenSpec) -> Result<ImageFacts, EngineError>;
 
     /// Returns the image's digest, which identifies it on every node. Hashes the extents that have no digest yet.
     ///

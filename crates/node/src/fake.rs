@@ -18,7 +18,7 @@ use vm::Class;
 
 use super::engine::{
     Ended, Engine, EngineError, ErrorKind, ForkOptions, ForkStages, Forked, FreezeFacts, Guest, ImageFacts, Images, Machines,
-    OpenOrder, PoolFacts, Proof, Residency, SourceFacts, SourceState, Usage,
+    OpenSpec, PoolFacts, Proof, Residency, SourceFacts, SourceState, Usage,
 };
 use super::fake_guest::{self, Crash};
 
@@ -325,9 +325,9 @@ impl Images for FakeEngine {
         Ok(facts)
     }
 
-    fn open(&self, order: &OpenOrder) -> Result<ImageFacts, EngineError> {
+    fn open(&self, spec: &OpenSpec) -> Result<ImageFacts, EngineError> {
         let mut state = self.lock();
-        let is_it = |facts: &&ImageFacts| facts.digest == Some(order.image) && facts.tenant == order.tenant;
+        let is_it = |facts: &&ImageFacts| facts.digest == Some(spec.image) && facts.tenant == spec.tenant;
         if let Some(known) = state.images.values().find(is_it) {
             return Ok(known.clone());
         }
@@ -336,7 +336,7 @@ impl Images for FakeEngine {
         }
         // A holder is reachable if it accepts TCP connections.
         let connect = |holder: &SocketAddr| TcpStream::connect_timeout(holder, Duration::from_secs(5));
-        let reached = order.holders.iter().map(|holder| (*holder, connect(holder)));
+        let reached = spec.holders.iter().map(|holder| (*holder, connect(holder)));
         let is_open = |stream: bool| stream || self.options.opens_all;
         let holders: Vec<SocketAddr> =
             reached.filter_map(|(holder, stream)| is_open(stream.is_ok()).then_some(holder)).collect();
@@ -346,8 +346,8 @@ impl Images for FakeEngine {
         let memory = types::MemorySize::from_bytes(4 * OPENED_BYTES).expect("64 MiB");
         let facts = ImageFacts {
             id: ImageId::from_uuid(Uuid::now_v7()),
-            digest: Some(order.image),
-            tenant: order.tenant.clone(),
+            digest: Some(spec.image),
+            tenant: spec.tenant.clone(),
             volumes: Vec::new(),
             class: Class::new(memory, 1).expect("one CPU"),
             depth: 0,

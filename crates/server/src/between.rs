@@ -93,20 +93,20 @@ pub(crate) async fn task_output(
 }
 
 /// Performs an operation on a machine at another node's request.
-pub(crate) async fn handle_order(
+pub(crate) async fn handle_machine_request(
     Shared(app): Shared<App>,
     Extension(from): Extension<Forwarded>,
-    JsonBody(order): JsonBody<MachineRequest>,
+    JsonBody(request): JsonBody<MachineRequest>,
 ) -> Result<Json<Vec<Record>>, ApiError> {
-    Ok(Json(app.services().pauses.handle_request(from.node, order).await?))
+    Ok(Json(app.services().pauses.handle_request(from.node, request).await?))
 }
 
 /// Performs a step of a diff, merge or move.
-pub(crate) async fn handle_history_order(
+pub(crate) async fn handle_history_request(
     Shared(app): Shared<App>,
-    JsonBody(order): JsonBody<HistoryRequest>,
+    JsonBody(request): JsonBody<HistoryRequest>,
 ) -> Result<Json<Option<Record>>, ApiError> {
-    Ok(Json(app.services().history_requests.handle_history_request(order).await?))
+    Ok(Json(app.services().history_requests.handle_history_request(request).await?))
 }
 
 /// Reports a tenant's resources on this node.

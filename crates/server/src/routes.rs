@@ -141,8 +141,8 @@ fn declare_routes() -> Routes {
     routes.public(READ, routes!(openapi));
     routes.public(Need::Cluster, routes!(node::metrics));
 
-    routes.internal(Need::Node, Method::POST, MachineRequest::PATH, post(between::handle_order));
-    routes.internal(Need::Node, Method::POST, HistoryRequest::PATH, post(between::handle_history_order));
+    routes.internal(Need::Node, Method::POST, MachineRequest::PATH, post(between::handle_machine_request));
+    routes.internal(Need::Node, Method::POST, HistoryRequest::PATH, post(between::handle_history_request));
     routes.internal(Need::Node, Method::POST, PublishRequest::PATH, post(between::publish_volume));
     routes.internal(Need::Node, Method::POST, ConfirmRequest::PATH, post(between::confirm_copy));
     routes.internal(Need::Node, Method::POST, ReferencesRequest::PATH, post(between::references));

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use ::node::NodeError;
-use ::node::guest::template::{BuildOrder, Root, WarmUp};
+use ::node::guest::template::{BuildSpec, Root, WarmUp};
 use agent::protocol::{Exec, GateRules, ImageDefaults};
 use api::Caller;
 use api::client::AGENT_PROTOCOL;
@@ -53,7 +53,7 @@ pub(crate) async fn build(
     caller.check_owner()?;
     let tenant = caller.tenant_for(request.tenant.as_deref())?.unwrap_or_default();
     let name = FullName::parse_of(&request.name, &tenant).map_err(NodeError::from)?;
-    Ok(Json(app.services().builds.build_template(&name, order(request)?).await?))
+    Ok(Json(app.services().builds.build_template(&name, spec_of(request)?).await?))
 }
 
 /// Derives a template from another: forks it, runs commands in the child, then seals and saves the child
@@ -222,14 +222,14 @@ fn program(program: GuestProgram) -> Exec {
     Exec { arguments, directory, user, ..Exec::default() }
 }
 
-fn order(request: BuildRequest) -> Result<BuildOrder, NodeError> {
+fn spec_of(request: BuildRequest) -> Result<BuildSpec, NodeError> {
     let BuildRequest { kernel, initrd, rootfs, memory_bytes, vcpus, disk_bytes, kernel_arguments, warm, ready, main, .. } =
         request;
     let of_program =
         |program: &GuestProgram| ImageDefaults { directory: program.directory.clone(), user: program.user.clone() };
     let of_image = request.image.map(|GuestImage { directory, user }| ImageDefaults { directory, user });
     let of_image = of_image.or_else(|| request.program.as_ref().map(of_program));
-    Ok(BuildOrder {
+    Ok(BuildSpec {
         kernel: kernel.into(),
         initrd: initrd.into(),
         root: Root::File(rootfs.into()),

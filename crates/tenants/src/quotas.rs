@@ -14,8 +14,8 @@ use control::state::{Quota, Resources, TenantStep};
 use futures_util::StreamExt;
 use membership::placing::name_of;
 use membership::{ClusterError, LocalNode, Membership, OperationError};
-use node::guest::template::BuildOrder;
-use node::service::ForkOrder;
+use node::guest::template::BuildSpec;
+use node::service::ForkSpec;
 use types::Tenant;
 
 use crate::accounts::{Accounts, OutputBytes, Permit, Purpose, Report, Survey};
@@ -106,25 +106,25 @@ impl Quotas {
     }
 
     /// Admits the children of a fork on this node.
-    pub async fn admit_fork(&self, order: &Arc<ForkOrder>) -> Result<Permit, OperationError> {
-        let Some(quotas) = self.accounts().ok().filter(|_| order.settings.needs_quota()) else { return Ok(Permit::default()) };
-        let tenant = self.local.service().tenant_of(order);
+    pub async fn admit_fork(&self, spec: &Arc<ForkSpec>) -> Result<Permit, OperationError> {
+        let Some(quotas) = self.accounts().ok().filter(|_| spec.settings.needs_quota()) else { return Ok(Permit::default()) };
+        let tenant = self.local.service().tenant_of(spec);
         let quota = quotas.of(&tenant);
         if !quota.limits_machines() && quota.share_percent.is_none() {
             return Ok(Permit::default());
         }
-        let sized = Arc::clone(order);
+        let sized = Arc::clone(spec);
         let each = self.local.host().run_mutating(move |service| service.amounts_of(&sized)).await?;
-        quotas.admit(&tenant, quota, each, order.count).await.map_err(|exceeded| refusal(&tenant, &exceeded))
+        quotas.admit(&tenant, quota, each, spec.count).await.map_err(|exceeded| refusal(&tenant, &exceeded))
     }
 
     /// Admits the machine that a build boots.
-    pub async fn admit_boot(&self, tenant: &Tenant, order: &BuildOrder) -> Result<Permit, OperationError> {
+    pub async fn admit_boot(&self, tenant: &Tenant, spec: &BuildSpec) -> Result<Permit, OperationError> {
         let Some(quotas) = self.accounts().ok().filter(|quotas| quotas.of(tenant).limits_machines()) else {
             return Ok(Permit::default());
         };
         let reserved = Resources { machines: 1, ..Resources::default() };
-        let each = Amounts { reserved, memory_bytes: order.memory.bytes(), vcpus: order.vcpus.into(), builds: 0 };
+        let each = Amounts { reserved, memory_bytes: spec.memory.bytes(), vcpus: spec.vcpus.into(), builds: 0 };
         quotas.admit(tenant, quotas.of(tenant), each, 1).await.map_err(|exceeded| refusal(tenant, &exceeded))
     }
 

@@ -308,14 +308,14 @@ impl Reconciler {
             self.tasks.fail_unstarted(&of_image.tasks, &state, of_image.reason, of_image.cause);
         }
         let observed = Observed { failed, ..self.observed(&state, &held, local) };
-        let (mut orders, mut others) = (Vec::new(), Vec::new());
+        let (mut assignments, mut others) = (Vec::new(), Vec::new());
         for action in reconcile(&state, self.member.node(), &observed) {
             match action {
-                Action::Start { job, task, epoch } => orders.push((job, task, epoch)),
+                Action::Start { job, task, epoch } => assignments.push((job, task, epoch)),
                 other => others.push(other),
             }
         }
-        self.tasks.start(&orders, &state);
+        self.tasks.start(&assignments, &state);
         for action in others {
             self.carry_out(action, &state, &held).await;
         }

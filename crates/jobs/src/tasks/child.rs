@@ -40,9 +40,9 @@ enum End {
 }
 
 impl Tasks {
-    pub(super) async fn task(&self, batch: &Batch, child: &ForkedChild, from: TaskFrom, order: Assignment) {
+    pub(super) async fn task(&self, batch: &Batch, child: &ForkedChild, from: TaskFrom, assignment: Assignment) {
         let id = child.forked.id;
-        self.update_counters(order.of.job, |here| {
+        self.update_counters(assignment.of.job, |here| {
             here.running += 1;
             here.forked += 1;
             match from {
@@ -51,9 +51,9 @@ impl Tasks {
                 TaskFrom::Settled => here.settled += 1,
             }
         });
-        self.host.service().machines().runs_task(id, order.of.job.0, order.of.task);
+        self.host.service().machines().runs_task(id, assignment.of.job.0, assignment.of.task);
         let mut session = Session::default();
-        let mut ended = self.run_to_end(batch, id, &order, &mut session).await;
+        let mut ended = self.run_to_end(batch, id, &assignment, &mut session).await;
         if let Some((_, outcome @ Outcome::Exited(_), cause)) = &mut ended
             && self.host.service().machines().known(id).is_some_and(|machine| machine.writes_to_volume())
             && let Err(error) = self.host.work(move |service: &Service| Ok(service.machines().flush_volumes(id)?)).await
@@ -63,16 +63,16 @@ impl Tasks {
         let ended_after = batch.began.elapsed();
         self.kill(id).await;
         // The job may have been removed in the meantime.
-        if let Some(here) = self.lock().here.get_mut(&order.of.job) {
+        if let Some(here) = self.lock().here.get_mut(&assignment.of.job) {
             here.running = here.running.saturating_sub(1);
         }
-        let Some((of, outcome, cause)) = ended else { return self.drop_run(&order.of) };
+        let Some((of, outcome, cause)) = ended else { return self.drop_run(&assignment.of) };
         // From here on, the task's output is read from the store.
-        if let Some(run) = self.lock().runs.get_mut(&(of.job, of.task)).filter(|run| run.epoch == order.of.epoch) {
+        if let Some(run) = self.lock().runs.get_mut(&(of.job, of.task)).filter(|run| run.epoch == assignment.of.epoch) {
             run.is_done = true;
         }
         let Done { value, detail, .. } = session.done.unwrap_or_default();
-        let Produced { output, files, notes } = std::mem::take(&mut *order.log.lock());
+        let Produced { output, files, notes } = std::mem::take(&mut *assignment.log.lock());
         let has_exited = matches!(outcome, Outcome::Exited(status) if status < i32::from(FARFORK_FAILURE_STATUS));
         let (printed, stderr_end) = output.finish(!has_exited);
         let stderr_end = stderr_end.map(|end| format!("stderr is cut off, and ended with: {end}"));
@@ -89,7 +89,7 @@ impl Tasks {
             value,
             files_bytes: files.len() as u64,
             files,
-            ..Record::ended(outcome, detail, order.attempt, batch.began_ms)
+            ..Record::ended(outcome, detail, assignment.attempt, batch.began_ms)
         };
         self.keeper.keep(Finished { of, record }).await;
     }
@@ -100,13 +100,13 @@ impl Tasks {
         &self,
         batch: &Batch,
         id: MachineId,
-        order: &Assignment,
+        assignment: &Assignment,
         session: &mut Session,
     ) -> Option<(Attempt, Outcome, Option<String>)> {
-        let mut is_over = order.is_over.clone();
+        let mut is_over = assignment.is_over.clone();
         let deadline = batch.payload.task_deadline_ms.map_or(Duration::MAX, Duration::from_millis);
         let end = tokio::select! {
-            ended = tokio::time::timeout(deadline, self.work(batch, id, order, session)) => {
+            ended = tokio::time::timeout(deadline, self.work(batch, id, assignment, session)) => {
                 ended.map_or(End::Deadline, End::Finished)
             }
             // An error means that the sender was dropped because the node is shutting down.
@@ -114,45 +114,51 @@ impl Tasks {
         };
         let exited = session.done.as_ref().map(|done| Outcome::Exited(done.status));
         let (of, outcome, cause) = match (end, exited) {
-            (End::Finished(Ok(())), exited) => return exited.map(|outcome| (order.of, outcome, None)),
+            (End::Finished(Ok(())), exited) => return exited.map(|outcome| (assignment.of, outcome, None)),
             (End::Finished(Err(error)), _) => {
                 let (reason, cause) = self.failure_reason(id, &error).await;
-                session.collection.give_up(&batch.payload, &order.log, "the machine was lost");
-                return Some((order.of, reason.into(), Some(cause)));
+                session.collection.give_up(&batch.payload, &assignment.log, "the machine was lost");
+                return Some((assignment.of, reason.into(), Some(cause)));
             }
             // The command or code finished before the deadline, and only the collection of its files timed out, so its outcome
             // stands.
-            (End::Deadline, Some(outcome)) => (order.of, outcome, None),
+            (End::Deadline, Some(outcome)) => (assignment.of, outcome, None),
             (End::Deadline, None) => {
                 let cause = format!("not done within {} ms", deadline.as_millis());
-                (order.of, Outcome::Failed(Reason::DeadlineExceeded), Some(cause))
+                (assignment.of, Outcome::Failed(Reason::DeadlineExceeded), Some(cause))
             }
             (End::Withdrawn, _) => {
-                let stop = stopped::of(&self.member.consensus.stale(), order.of.job, order.of.task)?;
-                (Attempt { epoch: stop.epoch, ..order.of }, Outcome::Failed(stop.reason), Some(stop.cause().to_owned()))
+                let stop = stopped::of(&self.member.consensus.stale(), assignment.of.job, assignment.of.task)?;
+                (Attempt { epoch: stop.epoch, ..assignment.of }, Outcome::Failed(stop.reason), Some(stop.cause().to_owned()))
             }
         };
         if outcome == Outcome::Failed(Reason::Killed) && batch.payload.outputs.is_empty() {
             return Some((of, outcome, cause));
         }
         let collected =
-            tokio::time::timeout(stopped::COLLECT_TIMEOUT, self.collect_after_stop(batch, id, order, session)).await;
+            tokio::time::timeout(stopped::COLLECT_TIMEOUT, self.collect_after_stop(batch, id, assignment, session)).await;
         let why = match collected {
             Ok(Ok(())) => return Some((of, outcome, cause)),
             Ok(Err(error)) => error.to_string(),
             Err(_) => format!("the machine did not respond within {} s", stopped::COLLECT_TIMEOUT.as_secs()),
         };
-        session.collection.give_up(&batch.payload, &order.log, &why);
+        session.collection.give_up(&batch.payload, &assignment.log, &why);
         Some((of, outcome, cause))
     }
 
     /// Runs the command or code in the child, and collects its files.
-    async fn work(&self, batch: &Batch, id: MachineId, order: &Assignment, session: &mut Session) -> Result<(), GuestError> {
-        let job = order.of.job.to_string();
-        let context = TaskContext { job: &job, task: order.of.task, attempt: order.attempt };
+    async fn work(
+        &self,
+        batch: &Batch,
+        id: MachineId,
+        assignment: &Assignment,
+        session: &mut Session,
+    ) -> Result<(), GuestError> {
+        let job = assignment.of.job.to_string();
+        let context = TaskContext { job: &job, task: assignment.of.task, attempt: assignment.attempt };
         let guest = session.guest.insert(self.connect(id).await?);
-        session.done = Some(perform(guest, &batch.payload, context, &order.log).await?);
-        session.collection.run(guest, &batch.payload, &order.log).await
+        session.done = Some(perform(guest, &batch.payload, context, &assignment.log).await?);
+        session.collection.run(guest, &batch.payload, &assignment.log).await
     }
 
     /// Kills the task's command or code, and collects its files over a new connection to the agent. The old connection was
@@ -161,7 +167,7 @@ impl Tasks {
         &self,
         batch: &Batch,
         id: MachineId,
-        order: &Assignment,
+        assignment: &Assignment,
         session: &mut Session,
     ) -> Result<(), GuestError> {
         if session.done.is_none()
@@ -171,7 +177,7 @@ impl Tasks {
             tracing::debug!(machine = %id, %error, "cannot interrupt a task");
         }
         let mut guest = self.connect(id).await?;
-        session.collection.run(&mut guest, &batch.payload, &order.log).await
+        session.collection.run(&mut guest, &batch.payload, &assignment.log).await
     }
 
     async fn connect(&self, id: MachineId) -> Result<Guest, GuestError> {

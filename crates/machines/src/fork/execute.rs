@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use types::NodeId;
 
 use super::Forks;
-use super::local::{order, with_node};
+use super::local::{spec_of, with_node};
 use super::remote::{Elevated, send_to_member};
 use super::route::{Facts, Placement, Route, Stage, part, place_elsewhere, route};
 
@@ -269,8 +269,8 @@ impl Forks {
     /// Makes the fork's source image readable by other nodes, first freezing the source if it is a running machine. Returns the
     /// fork request to send to the node that will run the children.
     async fn offer_image(&self, caller: &Caller, request: &ForkRequest) -> Result<(Offer, ForkRequest), OperationError> {
-        let order = order(self.resolve_source(caller, request.clone()).await?)?;
-        let offer = self.local.host().run_mutating(move |service| service.offer(&order)).await?;
+        let spec = spec_of(self.resolve_source(caller, request.clone()).await?)?;
+        let offer = self.local.host().run_mutating(move |service| service.offer(&spec)).await?;
         let holders = offer.holders.iter().map(ToString::to_string).collect();
         let request = ForkRequest {
             from: ForkSource::Remote(RemoteSource { image: offer.digest.to_string(), holders }),

@@ -9,7 +9,7 @@ use control::state::ImageKey;
 use futures_util::future::BoxFuture;
 use membership::{Membership, OperationError};
 use node::engine::{EngineError, ErrorKind};
-use node::service::{ForkFrom, ForkOrder, check_count};
+use node::service::{ForkFrom, ForkSpec, check_count};
 use node::view::fork_answer;
 use node::{Class, MachineSettings, NodeAddress, NodeError};
 use tokio::time::Instant;
@@ -35,12 +35,12 @@ impl Forks {
     /// Starts all children of a request on this node.
     pub(crate) async fn start_here(&self, request: ForkRequest) -> Result<ForkAnswer, OperationError> {
         check_amounts(request.count, request.limit_bytes)?;
-        let mut order = order(request)?;
-        if !order.settings.wanted_volumes().is_empty() {
-            order.settings.check_writers(order.count)?;
-            Box::pin(self.volumes.local_volumes()?.open(&mut order.settings)).await?;
+        let mut spec = spec_of(request)?;
+        if !spec.settings.wanted_volumes().is_empty() {
+            spec.settings.check_writers(spec.count)?;
+            Box::pin(self.volumes.local_volumes()?.open(&mut spec.settings)).await?;
         }
-        self.reserve_and_start(order).await
+        self.reserve_and_start(spec).await
     }
 
     /// Starts children on behalf of another node. If that node's `timeout` has passed once they have started, kills the
@@ -77,11 +77,11 @@ impl Forks {
     ) -> Result<Option<ForkAnswer>, OperationError> {
         let member = self.local.member()?;
         let (from, tenant) = (ForkSource::Image(image.digest.to_string()), Some(image.tenant.to_string()));
-        let Ok(order) = order(ForkRequest { from, tenant, ..request.clone() }) else { return Ok(None) };
-        let order = Arc::new(order);
+        let Ok(spec) = spec_of(ForkRequest { from, tenant, ..request.clone() }) else { return Ok(None) };
+        let spec = Arc::new(spec);
         let starting = async {
-            let _permit = self.quotas.admit_fork(&order).await?;
-            Ok(self.try_lease(member, &order).await?)
+            let _permit = self.quotas.admit_fork(&spec).await?;
+            Ok(self.try_lease(member, &spec).await?)
         };
         match starting.await {
             Ok(answer) => Ok(answer.map(|answer| with_node(answer, member.node()))),
@@ -97,44 +97,44 @@ impl Forks {
     }
 
     /// Starts children if this node has room. In a cluster, requests more capacity from the leader if the lease is too small.
-    pub(crate) async fn reserve_and_start(&self, order: ForkOrder) -> Result<ForkAnswer, OperationError> {
-        let (host, order) = (self.local.host(), Arc::new(order));
-        let _permit = self.quotas.admit_fork(&order).await?;
-        if host.service().needs_image_for_claim(&order) {
+    pub(crate) async fn reserve_and_start(&self, spec: ForkSpec) -> Result<ForkAnswer, OperationError> {
+        let (host, spec) = (self.local.host(), Arc::new(spec));
+        let _permit = self.quotas.admit_fork(&spec).await?;
+        if host.service().needs_image_for_claim(&spec) {
             // This opens the image, so that the reservation below counts its vCPUs.
-            let order = Arc::clone(&order);
-            host.run_mutating(move |service| service.amounts_of(&order)).await?;
+            let spec = Arc::clone(&spec);
+            host.run_mutating(move |service| service.amounts_of(&spec)).await?;
         }
         let _room = match self.local.member() {
-            Ok(member) => match self.try_lease(member, &order).await? {
+            Ok(member) => match self.try_lease(member, &spec).await? {
                 Some(answer) => return Ok(answer),
                 None => {
-                    let shared = Arc::clone(&order);
+                    let shared = Arc::clone(&spec);
                     let each = host.run_read_only(move |service| Ok(service.claim_of(&shared))).await?;
-                    Some(member.reserve_or_request(order.count, each, || host.service().machines().taken()).await?)
+                    Some(member.reserve_or_request(spec.count, each, || host.service().machines().taken()).await?)
                 }
             },
-            Err(alone) if order.settings.is_paused_at_end() => return Err(alone.into()),
+            Err(alone) if spec.settings.is_paused_at_end() => return Err(alone.into()),
             Err(_) => None,
         };
-        Ok(host.run_mutating(move |service| Ok(fork_answer(service, service.fork(&order)?))).await?)
+        Ok(host.run_mutating(move |service| Ok(fork_answer(service, service.fork(&spec)?))).await?)
     }
 
     /// Starts children if the capacity lease has room. Checks the lease and forks in a single engine call, since each hand-off
     /// to the engine's thread adds latency.
-    async fn try_lease(&self, member: &Arc<Membership>, order: &Arc<ForkOrder>) -> Result<Option<ForkAnswer>, NodeError> {
+    async fn try_lease(&self, member: &Arc<Membership>, spec: &Arc<ForkSpec>) -> Result<Option<ForkAnswer>, NodeError> {
         // If the lease is clearly full, give up at once, so that a fork that has to run elsewhere does not wait in this node's
         // engine queue.
-        if !member.may_have_room(order.count, || self.local.service().machines().taken()) {
+        if !member.may_have_room(spec.count, || self.local.service().machines().taken()) {
             return Ok(None);
         }
-        let (member, order) = (Arc::clone(member), Arc::clone(order));
+        let (member, spec) = (Arc::clone(member), Arc::clone(spec));
         let forked = self.local.host().run_mutating(move |service| {
-            let room = service.claim_of(&order).times(order.count);
+            let room = service.claim_of(&spec).times(spec.count);
             let Some(_room) = member.reserve_in_lease(room, || service.machines().taken()) else {
                 return Ok(None);
             };
-            Ok(Some(fork_answer(service, service.fork(&order)?)))
+            Ok(Some(fork_answer(service, service.fork(&spec)?)))
         });
         forked.await
     }
@@ -152,8 +152,8 @@ pub fn check_amounts(count: u64, limit_bytes: Option<u64>) -> Result<(), NodeErr
     if limit_bytes == Some(0) { Err(NodeError::Limit) } else { Ok(()) }
 }
 
-/// Parses an API fork request into the [`ForkOrder`] that this node's service executes.
-pub(crate) fn order(request: ForkRequest) -> Result<ForkOrder, NodeError> {
+/// Parses an API fork request into the [`ForkSpec`] that this node's service executes.
+pub(crate) fn spec_of(request: ForkRequest) -> Result<ForkSpec, NodeError> {
     let ForkRequest { from, count, memory_bytes, vcpus, limit_bytes, verify, network, tenant, .. } = request;
     let mut settings = MachineSettings::new(request.terms)?;
     (settings.purpose, settings.is_replacement) = (request.purpose, request.is_replacement);
@@ -175,5 +175,5 @@ pub(crate) fn order(request: ForkRequest) -> Result<ForkOrder, NodeError> {
         }
     };
     let tenant = tenant.map(|tenant| tenant.parse::<Tenant>()).transpose()?;
-    Ok(ForkOrder { from, count, limit_bytes, verify, network, tenant, is_task: false, settings })
+    Ok(ForkSpec { from, count, limit_bytes, verify, network, tenant, is_task: false, settings })
 }

@@ -41,7 +41,7 @@ use types::{FullName, NodeId, Tenant};
 use crate::checkpoints::Checkpoints;
 use crate::locator::Locator;
 pub use local::check_amounts;
-pub(crate) use local::order;
+pub(crate) use local::spec_of;
 pub use nat::{NatForkError, wants_internet};
 pub(crate) use route::check_open;
 pub use wait::Gone;
@@ -122,7 +122,7 @@ impl Forks {
         let tenant = match (&template, &request.tenant) {
             (Some(template), _) => template.tenant.clone(),
             (None, Some(tenant)) => tenant.parse().map_err(NodeError::from)?,
-            (None, None) => order(request.clone()).map(|order| self.local.service().tenant_of(&order)).unwrap_or_default(),
+            (None, None) => spec_of(request.clone()).map(|spec| self.local.service().tenant_of(&spec)).unwrap_or_default(),
         };
         self.secrets.prepare_headers(&tenant, request.terms.egress.as_ref()).await?;
         let forked = self.execute_when_there_is_room(caller, &tenant, request, gone).await;

@@ -16,7 +16,7 @@ use uuid::Uuid;
 
 use crate::checkpoints::{Checkpoints, find_checkpoint};
 use crate::error::HistoryError;
-use crate::fork::{Forks, order};
+use crate::fork::{Forks, spec_of};
 use crate::history::{Histories, HistoryRequest, history_in, inspection};
 use crate::inventory::Machines;
 use crate::locator::Locator;
@@ -191,16 +191,16 @@ impl Inspector {
     pub(crate) async fn inspect_state_here(&self, tenant: Tenant, state: Uuid) -> Result<Option<Record>, OperationError> {
         let forking = self.local.host().run_mutating(move |service| {
             service.with_state(&tenant, state, |image| {
-                Ok(fork_answer(service, service.fork(&order(inspection(ForkSource::Image(image.to_string()), &tenant))?)?))
+                Ok(fork_answer(service, service.fork(&spec_of(inspection(ForkSource::Image(image.to_string()), &tenant))?)?))
             })
         });
         forking.await?.map(|forked| self.record_of_child(&forked)).transpose()
     }
 
     pub(crate) async fn inspect_machine_here(&self, id: MachineId) -> Result<Record, OperationError> {
-        let order = order(inspection(ForkSource::Machine(id.to_string()), &self.local.machine(id)?.tenant))?;
+        let spec = spec_of(inspection(ForkSource::Machine(id.to_string()), &self.local.machine(id)?.tenant))?;
         self.record_of_child(
-            &self.local.host().run_mutating(move |service| Ok(fork_answer(service, service.fork(&order)?))).await?,
+            &self.local.host().run_mutating(move |service| Ok(fork_answer(service, service.fork(&spec)?))).await?,
         )
     }
 

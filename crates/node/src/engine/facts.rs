@@ -10,7 +10,7 @@ use vm::Class;
 
 /// A request to open an image that other nodes hold.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct OpenOrder {
+pub struct OpenSpec {
     /// The image's digest.
     pub image: Digest,
     /// The tenant that owns the image.

@@ -11,7 +11,7 @@ use types::{Digest, DiskSize, FullName, ImageId, Tenant};
 
 #[cfg(doc)]
 use super::ErrorKind;
-use super::{EngineError, ImageFacts, OpenOrder, no_guests};
+use super::{EngineError, ImageFacts, OpenSpec, no_guests};
 use crate::volumes::Volumes;
 
 /// Returns the addresses of the other nodes that have a tenant's image. Must not block.
@@ -75,7 +75,7 @@ pub trait Store: Send + Sync + 'static {
     ///
     /// # Errors
     /// [`EngineError`] if the name is taken, no holder delivers the image, or the store cannot be written.
-    fn copy(&self, order: &OpenOrder, name: &FullName) -> Result<(), EngineError>;
+    fn copy(&self, spec: &OpenSpec, name: &FullName) -> Result<(), EngineError>;
 
     /// Reads all of a saved image, and repairs it from other copies if necessary.
     ///

@@ -4,7 +4,7 @@ use types::{Digest, FullName, ImageId};
 use uuid::Uuid;
 
 use super::{FakeEngine, error, unknown_image};
-use crate::engine::{EngineError, ErrorKind, ImageFacts, Images, OpenOrder, Store};
+use crate::engine::{EngineError, ErrorKind, ImageFacts, Images, OpenSpec, Store};
 
 impl Store for FakeEngine {
     fn save(&self, image: ImageId, name: &FullName, progress: &mut dyn FnMut(u64, u64)) -> Result<ImageFacts, EngineError> {
@@ -68,8 +68,8 @@ impl Store for FakeEngine {
         Ok(())
     }
 
-    fn copy(&self, order: &OpenOrder, name: &FullName) -> Result<(), EngineError> {
-        let image = self.open(order)?.id;
+    fn copy(&self, spec: &OpenSpec, name: &FullName) -> Result<(), EngineError> {
+        let image = self.open(spec)?.id;
         self.save(image, name, &mut |_, _| {}).and(self.forget(image))
     }
 

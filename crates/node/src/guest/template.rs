@@ -26,7 +26,7 @@ use api::wire::ModelChoice;
 
 /// Inputs of a template build.
 #[derive(Clone, Debug)]
-pub struct BuildOrder {
+pub struct BuildSpec {
     /// `vmlinux` or `bzImage`.
     pub kernel: PathBuf,
     /// The initial RAM disk with the agent.

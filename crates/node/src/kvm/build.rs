@@ -25,7 +25,7 @@ use super::{KnownImage, KvmEngine};
 use crate::engine::{EngineError, ErrorKind, ImageFacts};
 use crate::guest::identity::{self, Fork};
 use crate::guest::start::Start;
-use crate::guest::template::{self, BuildOrder, Parent, Root, Stage, StageTime};
+use crate::guest::template::{self, BuildSpec, Parent, Root, Stage, StageTime};
 use crate::guest::{ended_error, guest_error};
 use crate::nat::Rules;
 use api::wire::ModelChoice;
@@ -40,59 +40,59 @@ const EXT4_MAGIC: [u8; 2] = [0x53, 0xEF];
 impl KvmEngine {
     pub(super) fn build_template(
         &self,
-        order: &BuildOrder,
+        spec: &BuildSpec,
         tenant: &Tenant,
         progress: &mut dyn FnMut(Stage),
     ) -> Result<(ImageFacts, Vec<StageTime>), EngineError> {
         let mut times = Vec::new();
         progress(Stage::Load);
         let began = Instant::now();
-        let (class, disk) = self.open_root(order, tenant)?;
-        let memory = linux::memory(class).map_err(|error| linux_error(&order.kernel, &error))?;
-        let (kernel, initrd) = (open("kernel", &order.kernel)?, open("initrd", &order.initrd)?);
+        let (class, disk) = self.open_root(spec, tenant)?;
+        let memory = linux::memory(class).map_err(|error| linux_error(&spec.kernel, &error))?;
+        let (kernel, initrd) = (open("kernel", &spec.kernel)?, open("initrd", &spec.initrd)?);
         let mut command_line = linux::base_command_line(class, self.pool.host().emulates_ring_0());
         if self.pool.host().backend() == vm::Backend::Soft {
             command_line.push_str(&format!(" {}", linux::SOFTWARE_CPU_OPTIONS));
         }
-        if order.disk.is_some() {
+        if spec.disk.is_some() {
             command_line.push_str(&format!(" {GROW_ROOT}=1"));
         }
-        if !order.kernel_arguments.is_empty() {
+        if !spec.kernel_arguments.is_empty() {
             command_line.push(' ');
-            command_line.push_str(&order.kernel_arguments);
+            command_line.push_str(&spec.kernel_arguments);
         }
         let mut seed = [0; 32];
         rustix::rand::getrandom(&mut seed, rustix::rand::GetRandomFlags::empty())
             .map_err(|error| failed("generating a random seed", &error.into()))?;
         let what = Kernel { kernel: &kernel, initrd: Some(&initrd), command_line: &command_line, seed };
-        let start = linux::load(class, &memory, &what).map_err(|error| linux_error(&order.kernel, &error))?;
+        let start = linux::load(class, &memory, &what).map_err(|error| linux_error(&spec.kernel, &error))?;
         times.push(StageTime { stage: Stage::Load, took: began.elapsed() });
 
         // Create the tap device first, so that a node without a guest network fails at once rather than after a half-minute
         // boot.
-        let link = order.network.then(|| self.make_link(&Rules::default())).transpose()?;
+        let link = spec.network.then(|| self.make_link(&Rules::default())).transpose()?;
         progress(Stage::Boot);
         let began = Instant::now();
         let id = MachineId::from_uuid(Uuid::now_v7());
         let parent = self.pool.boot_linux(class, id, memory, Some(disk), start).map_err(pool_error)?;
-        let watched = Cancellable { parent: &parent, is_cancelled: &order.is_cancelled };
-        template::wait_for_agent(&watched, order.deadline)?;
+        let watched = Cancellable { parent: &parent, is_cancelled: &spec.is_cancelled };
+        template::wait_for_agent(&watched, spec.deadline)?;
         if let Some((tap, link)) = &link {
             parent.plug(tap).map_err(pool_error)?;
-            template::set_address(&parent, *link, order.deadline)?;
+            template::set_address(&parent, *link, spec.deadline)?;
         }
         times.push(StageTime { stage: Stage::Boot, took: began.elapsed() });
 
         progress(Stage::Warm);
         let began = Instant::now();
-        template::record_start(&watched, &Start { warm: order.warm.clone(), network: order.network }, order.deadline);
-        template::warm_up(&watched, &order.warm, order.deadline)?;
+        template::record_start(&watched, &Start { warm: spec.warm.clone(), network: spec.network }, spec.deadline);
+        template::warm_up(&watched, &spec.warm, spec.deadline)?;
         template::run_empty_command(&watched);
         times.push(StageTime { stage: Stage::Warm, took: began.elapsed() });
 
         progress(Stage::Gate);
         let began = Instant::now();
-        template::close_gate(&parent, order.rules, order.deadline)?;
+        template::close_gate(&parent, spec.rules, spec.deadline)?;
         times.push(StageTime { stage: Stage::Gate, took: began.elapsed() });
 
         progress(Stage::Freeze);
@@ -134,14 +134,14 @@ impl KvmEngine {
     }
 
     /// Returns the template's class and its disk, if there is memory for such a machine.
-    fn open_root(&self, order: &BuildOrder, tenant: &Tenant) -> Result<(Class, Disk), EngineError> {
+    fn open_root(&self, spec: &BuildSpec, tenant: &Tenant) -> Result<(Class, Disk), EngineError> {
         let prepare = |bytes: u64, like: Option<Class>| {
-            let class = self.class_of(order, bytes, like)?;
+            let class = self.class_of(spec, bytes, like)?;
             self.check_memory(class, 1)?;
             let size = class.disk().expect("a template has a disk");
             Ok::<_, EngineError>((class, size, Importer::new(self.store.hold(tenant)?, size)))
         };
-        match &order.root {
+        match &spec.root {
             Root::File(path) => {
                 let file = open("root file system", path)?;
                 let bytes = file.metadata().map_err(|error| failed("reading the root file system", &error))?.len();
@@ -162,10 +162,10 @@ impl KvmEngine {
     }
 
     /// Returns the class for a root file system of this size. It has the CPU model of `like`, if that is given.
-    fn class_of(&self, order: &BuildOrder, bytes: u64, like: Option<Class>) -> Result<Class, EngineError> {
+    fn class_of(&self, spec: &BuildSpec, bytes: u64, like: Option<Class>) -> Result<Class, EngineError> {
         let unfit = |message: String, remedy: &str| EngineError { kind: ErrorKind::Unfit, message, remedy: remedy.to_owned() };
         let least = bytes.div_ceil(DiskSize::STEP) * DiskSize::STEP;
-        let disk = match order.disk {
+        let disk = match spec.disk {
             Some(disk) if disk.bytes() < bytes => {
                 let message = format!("the root file system ({bytes} bytes) does not fit on a disk of {disk}");
                 return Err(unfit(message, "request a larger disk, or omit the disk size"));
@@ -175,10 +175,10 @@ impl KvmEngine {
                 .map_err(|error| unfit(format!("invalid disk size: {error}"), "use a root file system of 2 MiB to 256 GiB"))?,
         };
         let devices = Devices::Linux { disk: Some(disk), network: true, balloon: true, volumes: true };
-        let class = Class::with_devices(order.memory, order.vcpus, devices)
-            .map_err(|error| unfit(error.to_string(), error.remedy()))?;
+        let class =
+            Class::with_devices(spec.memory, spec.vcpus, devices).map_err(|error| unfit(error.to_string(), error.remedy()))?;
         let host = self.pool.host();
-        let class = match (like, order.cpu_model) {
+        let class = match (like, spec.cpu_model) {
             (Some(like), _) => class.with_cpu(like.cpu()),
             (None, ModelChoice::Host) => class,
             (None, ModelChoice::Portable) => {

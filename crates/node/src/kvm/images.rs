@@ -16,8 +16,8 @@ use vm::probe::{self, Command};
 use super::errors::{load_error, pool_error, save_error, unknown_image, wrong_proof};
 use super::table::KnownImage;
 use super::{EPOCH, KvmEngine, remote};
-use crate::engine::{EngineError, ErrorKind, Guest, ImageFacts, Images, OpenOrder, Residency};
-use crate::guest::template::{BuildOrder, Stage, StageTime};
+use crate::engine::{EngineError, ErrorKind, Guest, ImageFacts, Images, OpenSpec, Residency};
+use crate::guest::template::{BuildSpec, Stage, StageTime};
 use crate::pager::Usage;
 
 /// Number of children from which a stored image is made fully resident. An image with one child reads only what that needs.
@@ -135,15 +135,15 @@ impl Images for KvmEngine {
 
     fn build(
         &self,
-        order: &BuildOrder,
+        spec: &BuildSpec,
         tenant: &Tenant,
         progress: &mut dyn FnMut(Stage),
     ) -> Result<(ImageFacts, Vec<StageTime>), EngineError> {
-        self.build_template(order, tenant, progress)
+        self.build_template(spec, tenant, progress)
     }
 
-    fn open(&self, order: &OpenOrder) -> Result<ImageFacts, EngineError> {
-        self.open_remote(order)
+    fn open(&self, spec: &OpenSpec) -> Result<ImageFacts, EngineError> {
+        self.open_remote(spec)
     }
 
     fn digest(&self, image: ImageId) -> Result<Digest, EngineError> {

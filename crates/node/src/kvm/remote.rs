@@ -15,7 +15,7 @@ use vm::image::{Image, SaveError};
 use super::errors::{convert_exit, unknown_image};
 use super::table::KnownImage;
 use super::{KvmEngine, Machine, State};
-use crate::engine::{Ended, EngineError, ErrorKind, ImageFacts, OpenOrder, Residency};
+use crate::engine::{Ended, EngineError, ErrorKind, ImageFacts, OpenSpec, Residency};
 use crate::fitness::Fitness;
 use crate::network::NetworkSettings;
 use crate::offer::{Catalogue, Content, ImageServer, Offered};
@@ -113,46 +113,46 @@ pub(super) fn start(
 }
 
 impl KvmEngine {
-    pub(super) fn open_remote(&self, order: &OpenOrder) -> Result<ImageFacts, EngineError> {
+    pub(super) fn open_remote(&self, spec: &OpenSpec) -> Result<ImageFacts, EngineError> {
         if !self.pool.host().can_watch_memory() {
-            return self.fetch_whole(order);
+            return self.fetch_whole(spec);
         }
-        let known = self.lock().best_copy(&order.tenant, order.image, Fitness::Whole);
+        let known = self.lock().best_copy(&spec.tenant, spec.image, Fitness::Whole);
         if let Some(known) = known {
             return known.facts();
         }
-        if let Ok(Some(stored)) = self.store.find_image(&order.tenant, order.image)
+        if let Ok(Some(stored)) = self.store.find_image(&spec.tenant, spec.image)
             && stored.damage().is_none()
         {
-            return self.keep_stored(&stored, &order.image);
+            return self.keep_stored(&stored, &spec.image);
         }
-        let opened = self.pager.handle().open(order.clone())?;
-        self.keep(KnownImage::new(opened.image, order.tenant.clone(), opened.about.pattern_pages))
+        let opened = self.pager.handle().open(spec.clone())?;
+        self.keep(KnownImage::new(opened.image, spec.tenant.clone(), opened.about.pattern_pages))
     }
 
     /// Copies an image into the store before any child runs. Without userfaultfd, children cannot wait for absent pages.
-    fn fetch_whole(&self, order: &OpenOrder) -> Result<ImageFacts, EngineError> {
+    fn fetch_whole(&self, spec: &OpenSpec) -> Result<ImageFacts, EngineError> {
         let turn = {
             let fetches = &mut self.lock().fetches;
             fetches.retain(|_, turn| Arc::strong_count(turn) > 1);
-            Arc::clone(fetches.entry((order.tenant.clone(), order.image)).or_default())
+            Arc::clone(fetches.entry((spec.tenant.clone(), spec.image)).or_default())
         };
         let _one_fetch_of_this_image = turn.lock();
-        let known = self.lock().best_copy(&order.tenant, order.image, Fitness::Whole);
+        let known = self.lock().best_copy(&spec.tenant, spec.image, Fitness::Whole);
         if let Some(known) = known {
             return known.facts();
         }
-        let stored = self.fetch_into_store(order)?;
-        self.keep_stored(&stored, &order.image)
+        let stored = self.fetch_into_store(spec)?;
+        self.keep_stored(&stored, &spec.image)
     }
 
     /// Reads the parts of an image that the store lacks from the image's holders.
-    pub(super) fn fetch_into_store(&self, order: &OpenOrder) -> Result<Arc<StoredImage>, EngineError> {
-        let holders = self.peers.at(order.holders.clone());
-        let stored = StoredImage::fetch(self.store.hold(&order.tenant)?, order.image, Some(&holders))?;
+    pub(super) fn fetch_into_store(&self, spec: &OpenSpec) -> Result<Arc<StoredImage>, EngineError> {
+        let holders = self.peers.at(spec.holders.clone());
+        let stored = StoredImage::fetch(self.store.hold(&spec.tenant)?, spec.image, Some(&holders))?;
         stored.fetch_missing(Some(&holders), &mut |_, _| true)?;
         if let Some(pages) = holders.about().and_then(|about| about.pattern_pages) {
-            self.lock().patterns.insert((order.tenant.clone(), order.image), pages);
+            self.lock().patterns.insert((spec.tenant.clone(), spec.image), pages);
         }
         Ok(stored)
     }

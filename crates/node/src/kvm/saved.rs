@@ -20,7 +20,7 @@ use super::KvmEngine;
 use super::errors::{archive_error, load_error, save_error};
 use super::maintenance::LOW_MEMORY_BYTES;
 use super::table::KnownImage;
-use crate::engine::{Archive, EngineError, ErrorKind, Holders, ImageFacts, OpenOrder, Store};
+use crate::engine::{Archive, EngineError, ErrorKind, Holders, ImageFacts, OpenSpec, Store};
 use crate::fitness::Fitness;
 use crate::service::damage::damaged_template;
 use crate::service::volumes::check_self_contained;
@@ -159,9 +159,9 @@ impl Store for KvmEngine {
         Ok(Archive { size_bytes: export.size_bytes(), reader: Box::new(export) })
     }
 
-    fn copy(&self, order: &OpenOrder, name: &FullName) -> Result<(), EngineError> {
+    fn copy(&self, spec: &OpenSpec, name: &FullName) -> Result<(), EngineError> {
         self.check_free(name)?;
-        Ok(self.fetch_into_store(order)?.save_as(name)?)
+        Ok(self.fetch_into_store(spec)?.save_as(name)?)
     }
 
     fn verify_stored(&self, name: &FullName) -> Result<(), EngineError> {

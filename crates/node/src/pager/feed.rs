@@ -6,24 +6,24 @@ use std::sync::Arc;
 use tokio::sync::mpsc::UnboundedSender;
 use vm::{PageSource, Watched};
 
-use super::{Key, Order};
+use super::{Key, Message};
 
 /// The [`PageSource`] of one host image.
 pub(super) struct Feed {
     pub(super) key: Key,
-    pub(super) orders: UnboundedSender<Order>,
+    pub(super) messages: UnboundedSender<Message>,
 }
 
 impl PageSource for Feed {
     fn watch(&self, child: Arc<Watched>) {
-        self.orders.send(Order::Watch(child)).unwrap_or_default();
+        self.messages.send(Message::Watch(child)).unwrap_or_default();
     }
 
     fn forget(&self, child: &Arc<Watched>) {
-        self.orders.send(Order::Forget(Arc::clone(child))).unwrap_or_default();
+        self.messages.send(Message::Forget(Arc::clone(child))).unwrap_or_default();
     }
 
     fn want(&self, region: usize, extents: Range<u32>) {
-        self.orders.send(Order::Want { key: self.key.clone(), region, extents }).unwrap_or_default();
+        self.messages.send(Message::Want { key: self.key.clone(), region, extents }).unwrap_or_default();
     }
 }

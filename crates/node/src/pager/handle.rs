@@ -11,13 +11,13 @@ use vm::image::Image;
 
 use super::feed::Feed;
 use super::lease::open_error;
-use super::{Key, Opened, Order, Progress, Usage};
-use crate::engine::{EngineError, ErrorKind, OpenOrder};
+use super::{Key, Message, Opened, Progress, Usage};
+use crate::engine::{EngineError, ErrorKind, OpenSpec};
 
 /// Sends requests to the pager's thread. Clones are cheap.
 #[derive(Clone)]
 pub(crate) struct Handle {
-    pub(super) orders: UnboundedSender<Order>,
+    pub(super) messages: UnboundedSender<Message>,
 }
 
 impl Handle {
@@ -25,19 +25,19 @@ impl Handle {
     ///
     /// # Errors
     /// [`EngineError`] if no holder returns a usable head, memory is short, or the pager is stopping.
-    pub(crate) fn open(&self, order: OpenOrder) -> Result<Opened, EngineError> {
-        self.request(|reply| Order::Open { order, reply }).unwrap_or_else(|| Err(stopping()))
+    pub(crate) fn open(&self, spec: OpenSpec) -> Result<Opened, EngineError> {
+        self.request(|reply| Message::Open { spec, reply }).unwrap_or_else(|| Err(stopping()))
     }
 
     /// Returns the fetch progress of an open image.
     pub(crate) fn progress(&self, key: Key) -> Option<Progress> {
-        self.request(|reply| Order::Progress { key, reply }).flatten()
+        self.request(|reply| Message::Progress { key, reply }).flatten()
     }
 
     /// Fetches an extent for another node. Completes when it has arrived, or cannot be fetched.
     pub(crate) async fn pull(&self, key: Key, region: u8, extent: ExtentIndex) {
         let (reply, response) = oneshot::channel();
-        if self.orders.send(Order::Pull { key, region, extent, reply }).is_ok() {
+        if self.messages.send(Message::Pull { key, region, extent, reply }).is_ok() {
             // A dropped sender means that the extent could not be fetched.
             response.await.unwrap_or_default();
         }
@@ -57,30 +57,30 @@ impl Handle {
         node: NodeId,
     ) -> Result<Arc<Image>, EngineError> {
         let key = (stored.tenant().clone(), stored.digest());
-        let feed = Arc::new(Feed { key: key.clone(), orders: self.orders.clone() });
+        let feed = Arc::new(Feed { key: key.clone(), messages: self.messages.clone() });
         // This reads the disk, so it must not run on the pager's thread.
         let parts = HostImage::open_stored(host, stored, ancestor, feed).map_err(|error| open_error(error, &key.1, node))?;
-        self.request(|reply| Order::Adopt { key, parts, usage, reply }).ok_or_else(stopping)
+        self.request(|reply| Message::Adopt { key, parts, usage, reply }).ok_or_else(stopping)
     }
 
     /// Starts reading all RAM of an open stored image.
     pub(crate) fn fill(&self, key: Key) {
-        self.orders.send(Order::Fill(key)).unwrap_or_default();
+        self.messages.send(Message::Fill(key)).unwrap_or_default();
     }
 
     /// Closes the images that nothing uses any more, and waits until their memory is freed.
     pub(crate) fn sweep(&self) {
-        self.request(Order::Sweep);
+        self.request(Message::Sweep);
     }
 
     /// Evicts about `bytes` of extents that can be read again, and waits until their memory is freed.
     pub(crate) fn evict(&self, bytes: u64) {
-        self.request(|reply| Order::Evict { bytes, reply });
+        self.request(|reply| Message::Evict { bytes, reply });
     }
 
-    fn request<T>(&self, order: impl FnOnce(oneshot::Sender<T>) -> Order) -> Option<T> {
+    fn request<T>(&self, message: impl FnOnce(oneshot::Sender<T>) -> Message) -> Option<T> {
         let (reply, response) = oneshot::channel();
-        self.orders.send(order(reply)).ok()?;
+        self.messages.send(message(reply)).ok()?;
         response.blocking_recv().ok()
     }
 }

@@ -53,7 +53,7 @@ use types::{Digest, ExtentIndex, Head, NodeId, Reason, Tenant};
 use vm::image::Image;
 use vm::{HostImage, Pool, Watched};
 
-use super::engine::{EngineError, ErrorKind, OpenOrder, RESERVE_BYTES, SourceFacts};
+use super::engine::{EngineError, ErrorKind, OpenSpec, RESERVE_BYTES, SourceFacts};
 use super::offer::About;
 use fetch::Fetch;
 pub(crate) use handle::Handle;
@@ -145,9 +145,9 @@ pub(crate) struct Progress {
 }
 
 /// A request to the pager's thread.
-enum Order {
+enum Message {
     Open {
-        order: OpenOrder,
+        spec: OpenSpec,
         reply: oneshot::Sender<Result<Opened, EngineError>>,
     },
     /// Takes over an image that was opened from the store.
@@ -191,7 +191,7 @@ enum Order {
 
 /// The pager thread. Dropping this stops the thread, and images that are not fully resident fail.
 pub(crate) struct Pager {
-    orders: UnboundedSender<Order>,
+    messages: UnboundedSender<Message>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
@@ -201,7 +201,7 @@ struct Shared {
     client: Client,
     pool: Arc<Pool>,
     library: Arc<dyn Library>,
-    orders: UnboundedSender<Order>,
+    messages: UnboundedSender<Message>,
     /// The images that are being fetched. They are marked as failed if the thread panics.
     open: Arc<Mutex<Vec<Weak<HostImage>>>>,
     began: tokio::time::Instant,
@@ -279,9 +279,9 @@ impl Pager {
         let identity = Identity::from_pem(certificate.0.as_bytes(), certificate.1.as_bytes());
         let identity = identity.map_err(|error| host_error(error.to_string()))?;
         let trust = trust.clone();
-        let (orders, mut received) = unbounded_channel();
+        let (messages, mut received) = unbounded_channel();
         let (started, has_started) = std::sync::mpsc::channel();
-        let own = orders.clone();
+        let own = messages.clone();
         let thread_main = move || {
             let open: Arc<Mutex<Vec<Weak<HostImage>>>> = Arc::default();
             loop {
@@ -298,8 +298,8 @@ impl Pager {
         match has_started.recv_timeout(START_TIMEOUT) {
             Ok(Ok(())) => {
                 #[cfg(feature = "testing")]
-                testing::FIRST.get_or_init(|| orders.clone());
-                Ok(Self { orders, thread: Mutex::new(Some(thread)) })
+                testing::FIRST.get_or_init(|| messages.clone());
+                Ok(Self { messages, thread: Mutex::new(Some(thread)) })
             }
             Ok(Err(error)) => Err(error),
             Err(_) => Err(host_error("the pager thread did not start in time".to_owned())),
@@ -307,12 +307,12 @@ impl Pager {
     }
 
     pub(crate) fn handle(&self) -> Handle {
-        Handle { orders: self.orders.clone() }
+        Handle { messages: self.messages.clone() }
     }
 
     /// Stops the thread and waits for it to exit.
     pub(crate) fn stop(&self) {
-        self.orders.send(Order::Stop).unwrap_or_default();
+        self.messages.send(Message::Stop).unwrap_or_default();
         if let Some(thread) = self.thread.lock().take()
             && thread.join().is_err()
         {
@@ -336,7 +336,7 @@ impl Drop for Detaching {
     }
 }
 
-/// Runs the pager until it receives [`Order::Stop`].
+/// Runs the pager until it receives [`Message::Stop`].
 #[expect(clippy::too_many_arguments, reason = "the thread's whole state, passed once")]
 fn run(
     settings: Settings,
@@ -344,9 +344,9 @@ fn run(
     trust: &Trust,
     pool: &Arc<Pool>,
     library: &Arc<dyn Library>,
-    orders: &UnboundedSender<Order>,
+    messages: &UnboundedSender<Message>,
     open: &Arc<Mutex<Vec<Weak<HostImage>>>>,
-    received: &mut UnboundedReceiver<Order>,
+    received: &mut UnboundedReceiver<Message>,
     started: &std::sync::mpsc::Sender<Result<(), EngineError>>,
 ) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -370,7 +370,7 @@ fn run(
             client,
             pool: Arc::clone(pool),
             library: Arc::clone(library),
-            orders: orders.clone(),
+            messages: messages.clone(),
             open: Arc::clone(open),
             began: tokio::time::Instant::now(),
             links: RefCell::default(),

@@ -16,7 +16,7 @@ use store::{Origin, Place, Wanted};
 use types::{Digest, Tenant};
 
 use super::handle::Handle;
-use super::{Key, Order, Shared};
+use super::{Key, Message, Shared};
 use crate::engine::Holders;
 use crate::metrics::{self, PageBytes};
 use crate::offer::About;
@@ -100,7 +100,7 @@ impl Origin for PeerOrigin {
             let wanted = wanted.iter().filter(|wanted| pending.contains(&wanted.digest)).copied().collect();
             let about = Arc::clone(&self.about);
             let request = Request { about, key: (tenant.clone(), image), holder, wanted, is_repair: !self.must_deliver, reply };
-            self.pager.orders.send(Order::ReadBlobs(request)).map_err(|_| "the node is stopping".to_owned())?;
+            self.pager.messages.send(Message::ReadBlobs(request)).map_err(|_| "the node is stopping".to_owned())?;
             let mut failure = None;
             for response in responses {
                 match response {

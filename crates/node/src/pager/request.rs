@@ -28,7 +28,7 @@ impl Fetch {
             let now = self.shared.now();
             return self.state.borrow_mut().transfer.ended(now, request);
         };
-        let order = ExtentsRequest { lease, image: self.key.1, urgency, extents: wanted, may_compress };
+        let extents_request = ExtentsRequest { lease, image: self.key.1, urgency, extents: wanted, may_compress };
         if urgency == Urgency::Demand {
             let mut state = self.state.borrow_mut();
             for id in &extents {
@@ -52,7 +52,7 @@ impl Fetch {
                     unknown.borrow_mut().push(response);
                 }
             };
-            let ended = link.extents_or_patches(&order, base.as_deref().and_then(Image::digest), timeout, each).await;
+            let ended = link.extents_or_patches(&extents_request, base.as_deref().and_then(Image::digest), timeout, each).await;
             // Process the extents that could not be verified on arrival, because their digests were not known yet.
             for response in unknown.into_inner() {
                 this.learn_digest(response.id.region, response.id.extent).await;

@@ -11,7 +11,7 @@ use types::Reason;
 use vm::Watched;
 
 use super::fetch::Fetch;
-use super::{Key, Order, Shared, evict, peers};
+use super::{Key, Message, Shared, evict, peers};
 use crate::engine::{EngineError, ErrorKind};
 use crate::metrics;
 use crate::offer::About;
@@ -21,7 +21,7 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of open remote images.
 const FETCHES_MAX: usize = 4096;
 
-pub(super) async fn serve(shared: &Rc<Shared>, received: &mut UnboundedReceiver<Order>) {
+pub(super) async fn serve(shared: &Rc<Shared>, received: &mut UnboundedReceiver<Message>) {
     let fetches: Rc<RefCell<HashMap<Key, Rc<Fetch>>>> = Rc::default();
     // One lock per image that is being opened, so that concurrent requests for the same image wait for the first request.
     let opening: Rc<RefCell<HashMap<Key, Rc<tokio::sync::Mutex<()>>>>> = Rc::default();
@@ -32,8 +32,8 @@ pub(super) async fn serve(shared: &Rc<Shared>, received: &mut UnboundedReceiver<
     };
     let mut sweep = tokio::time::interval(SWEEP_INTERVAL);
     loop {
-        let order = tokio::select! {
-            order = received.recv() => order,
+        let message = tokio::select! {
+            message = received.recv() => message,
             _ = sweep.tick() => {
                 fetches.borrow_mut().retain(|_, fetch| fetch.is_needed() || fetch.close());
                 let all: Vec<_> = fetches.borrow().values().cloned().collect();
@@ -43,22 +43,22 @@ pub(super) async fn serve(shared: &Rc<Shared>, received: &mut UnboundedReceiver<
                 continue;
             }
         };
-        let Some(order) = order else { break };
-        match order {
-            Order::Open { order, reply } => {
+        let Some(message) = message else { break };
+        match message {
+            Message::Open { spec, reply } => {
                 let (shared, fetches, opening) = (Rc::clone(shared), Rc::clone(&fetches), Rc::clone(&opening));
                 tokio::task::spawn_local(async move {
-                    let key = (order.tenant.clone(), order.image);
+                    let key = (spec.tenant.clone(), spec.image);
                     let turn_of = Rc::clone(opening.borrow_mut().entry(key.clone()).or_default());
                     let _turn = turn_of.lock().await;
                     let known = fetches.borrow().get(&key).filter(|fetch| fetch.is_good()).cloned();
                     let opened = match known {
                         Some(fetch) => {
-                            fetch.add_holders(&order.holders);
+                            fetch.add_holders(&spec.holders);
                             Ok(fetch)
                         }
                         None if fetches.borrow().len() >= FETCHES_MAX => Err(too_many()),
-                        None => Fetch::open(&shared, key.clone(), &order.holders).await,
+                        None => Fetch::open(&shared, key.clone(), &spec.holders).await,
                     };
                     let opened = opened.map(|fetch| {
                         let before = fetches.borrow_mut().insert(key.clone(), Rc::clone(&fetch));
@@ -77,7 +77,7 @@ pub(super) async fn serve(shared: &Rc<Shared>, received: &mut UnboundedReceiver<
                     drop(reply.send(opened));
                 });
             }
-            Order::Adopt { key, parts, usage, reply } => {
+            Message::Adopt { key, parts, usage, reply } => {
                 let fetch = of(&key).filter(|fetch| fetch.is_good()).unwrap_or_else(|| {
                     let fetch = Fetch::new(shared, key.clone(), parts, About::default());
                     fetches.borrow_mut().insert(key, Rc::clone(&fetch)).inspect(|failed| _ = failed.close());
@@ -89,47 +89,47 @@ pub(super) async fn serve(shared: &Rc<Shared>, received: &mut UnboundedReceiver<
                 });
                 drop(reply.send(Arc::clone(&fetch.image)));
             }
-            Order::Fill(key) => of(&key).iter().for_each(Fetch::fill),
-            Order::Sweep(reply) => {
+            Message::Fill(key) => of(&key).iter().for_each(Fetch::fill),
+            Message::Sweep(reply) => {
                 fetches.borrow_mut().retain(|_, fetch| fetch.is_needed() || fetch.close());
                 // The aborted tasks of a closed image hold its memory until they have been polled once more.
                 tokio::task::yield_now().await;
                 reply.send(()).unwrap_or_default();
             }
-            Order::Evict { bytes, reply } => {
+            Message::Evict { bytes, reply } => {
                 evict::free(shared, bytes);
                 reply.send(()).unwrap_or_default();
             }
-            Order::ReadBlobs(request) => drop(tokio::task::spawn_local(peers::read_blobs(Rc::clone(shared), request))),
-            Order::Watch(child) => match of_child(&child) {
+            Message::ReadBlobs(request) => drop(tokio::task::spawn_local(peers::read_blobs(Rc::clone(shared), request))),
+            Message::Watch(child) => match of_child(&child) {
                 Some(fetch) => fetch.watch(child),
                 // The image was closed while this child was starting, so nothing can serve the child's page faults.
                 None => child.end(vm::Ended { reason: Reason::PageSourceLost, detail: "the image was closed".to_owned() }),
             },
-            Order::Forget(child) => {
+            Message::Forget(child) => {
                 if let Some(fetch) = of_child(&child) {
                     fetch.forget(&child);
                 }
             }
-            Order::Want { key, region, extents } => {
+            Message::Want { key, region, extents } => {
                 if let (Some(fetch), Ok(region)) = (of(&key), u8::try_from(region)) {
                     fetch.want(region, extents);
                 }
             }
-            Order::Pull { key, region, extent, reply } => {
+            Message::Pull { key, region, extent, reply } => {
                 if let Some(fetch) = of(&key) {
                     fetch.pull(region, extent, reply);
                 }
             }
-            Order::Progress { key, reply } => drop(reply.send(of(&key).map(|fetch| fetch.progress()))),
+            Message::Progress { key, reply } => drop(reply.send(of(&key).map(|fetch| fetch.progress()))),
             #[cfg(feature = "testing")]
-            Order::Panic { of_task } => {
+            Message::Panic { of_task } => {
                 assert!(of_task, "a test asked for it");
                 for fetch in fetches.borrow().values() {
                     fetch.tasks.spawn(async { panic!("a test asked for it") });
                 }
             }
-            Order::Stop => break,
+            Message::Stop => break,
         }
     }
     for fetch in fetches.borrow().values() {

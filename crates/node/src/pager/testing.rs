@@ -4,13 +4,13 @@ use std::sync::OnceLock;
 
 use tokio::sync::mpsc::UnboundedSender;
 
-use super::Order;
+use super::Message;
 
-pub(super) static FIRST: OnceLock<UnboundedSender<Order>> = OnceLock::new();
+pub(super) static FIRST: OnceLock<UnboundedSender<Message>> = OnceLock::new();
 
 /// Makes this process's pager thread panic or, if `of_task`, a task of each fetch.
 pub fn panic(of_task: bool) {
     if let Some(pager) = FIRST.get() {
-        pager.send(Order::Panic { of_task }).unwrap_or_default();
+        pager.send(Message::Panic { of_task }).unwrap_or_default();
     }
 }

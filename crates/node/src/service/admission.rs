@@ -7,7 +7,7 @@ use std::time::Duration;
 use control::state::ImageKey;
 use types::{FullName, ImageId, MachineId};
 
-use super::fork::{ForkFrom, ForkOrder};
+use super::fork::{ForkFrom, ForkSpec};
 use super::machines::Machines;
 use super::{ImageView, Service};
 use crate::engine::{EngineError, ErrorKind};
@@ -20,13 +20,13 @@ const PAGE_OUT_WAIT: Duration = Duration::from_secs(30);
 
 impl Service {
     /// Checks that a fork fits: the image that is created or loaded for it, plus the minimum memory of `children` machines.
-    pub(super) fn admit_fork(&self, order: &ForkOrder, children: u64) -> Result<(), NodeError> {
+    pub(super) fn admit_fork(&self, spec: &ForkSpec, children: u64) -> Result<(), NodeError> {
         // Always admit job tasks. The cluster's leader has already checked them against this node's reported memory, and a
         // rejection would use up one of a task's attempts.
-        if order.is_task || self.machines.memory_use().limit_bytes.is_none() {
+        if spec.is_task || self.machines.memory_use().limit_bytes.is_none() {
             return Ok(());
         }
-        let image_bytes = match &order.from {
+        let image_bytes = match &spec.from {
             ForkFrom::Guest(_, class) => class.memory().bytes() / 4,
             ForkFrom::Machine(given) => self.machines.measured_bytes(self.machines.registry.running_machine(given)?),
             ForkFrom::Template(name) if self.images.named_image(name).is_none() => self.file_bytes(name)?,

@@ -10,7 +10,7 @@ use types::MachineId;
 use uuid::Uuid;
 use vm::class::Devices;
 
-use super::fork::{ForkFrom, ForkOrder, ForkedChild};
+use super::fork::{ForkFrom, ForkSpec, ForkedChild};
 use super::machines::Machines;
 use super::{OnDrop, Outcome, batch_outcome, in_parallel};
 use crate::engine::{Ended, EngineError, ErrorKind, ForkOptions, ForkStages, Forked, SpareRequest};
@@ -36,46 +36,46 @@ type Children = Outcome<ForkedChild, MachineId>;
 impl Machines {
     /// Forks children of an image, reserving `claim_bytes` of private memory for each. Returns the running and the failed
     /// children, or an error if all failed.
-    pub(super) fn fork(&self, image: &Image, order: &ForkOrder, claim_bytes: u64) -> Result<Children, NodeError> {
-        let (began, is_resume) = (Instant::now(), order.settings.was.is_some());
+    pub(super) fn fork(&self, image: &Image, spec: &ForkSpec, claim_bytes: u64) -> Result<Children, NodeError> {
+        let (began, is_resume) = (Instant::now(), spec.settings.was.is_some());
         let has_agent = image.facts.class.devices() != Devices::None;
         let has_interface = matches!(image.facts.class.devices(), Devices::Linux { network: true, .. });
-        let is_connected = order.network || order.settings.rules.is_some() && has_interface && self.engine.nat().is_some();
-        let rules = is_connected.then(|| order.settings.rules.clone().unwrap_or_default());
+        let is_connected = spec.network || spec.settings.rules.is_some() && has_interface && self.engine.nat().is_some();
+        let rules = is_connected.then(|| spec.settings.rules.clone().unwrap_or_default());
         let rules = rules.map(|rules| self.with_interception(rules, &image.facts.tenant));
         // A job keeps the processors busy, so spare children would only add work.
-        let is_plain = order.settings.terms.rate_limits.is_empty()
-            && order.settings.terms.volumes.is_empty()
-            && !order.settings.is_inspection();
-        let spares = (has_agent && !is_resume && !order.is_task && is_plain).then_some(SpareRequest {
+        let is_plain = spec.settings.terms.rate_limits.is_empty()
+            && spec.settings.terms.volumes.is_empty()
+            && !spec.settings.is_inspection();
+        let spares = (has_agent && !is_resume && !spec.is_task && is_plain).then_some(SpareRequest {
             image: image.facts.id,
-            count: order.count,
-            limit_bytes: order.limit_bytes,
+            count: spec.count,
+            limit_bytes: spec.limit_bytes,
             is_connected,
         });
         let mut running = match &spares {
-            Some(request) => self.start_spares(image, request, (order, rules.as_ref()), claim_bytes, began),
+            Some(request) => self.start_spares(image, request, (spec, rules.as_ref()), claim_bytes, began),
             None => Vec::new(),
         };
-        let ids: Vec<MachineId> = match order.settings.id {
+        let ids: Vec<MachineId> = match spec.settings.id {
             Some(id) => vec![id],
-            None => (running.len() as u64..order.count).map(|_| MachineId::from_uuid(Uuid::now_v7())).collect(),
+            None => (running.len() as u64..spec.count).map(|_| MachineId::from_uuid(Uuid::now_v7())).collect(),
         };
         // A machine whose resume or move fails continues from its earlier state, so it must not run before it has its ports.
         let mut opened =
-            order.settings.id.filter(|_| is_resume).map(|id| self.open_ports(id, &order.settings.ports)).transpose()?;
+            spec.settings.id.filter(|_| is_resume).map(|id| self.open_ports(id, &spec.settings.ports)).transpose()?;
         self.registry.starting(&ids);
         let _starting = OnDrop(|| self.registry.finish_starting(&ids));
         let fork = Fork { since: began, children: u32::try_from(ids.len()).unwrap_or(u32::MAX) };
         let mut failures = Vec::new();
-        let mut options = ForkOptions { limit_bytes: order.limit_bytes, ..ForkOptions::default() };
+        let mut options = ForkOptions { limit_bytes: spec.limit_bytes, ..ForkOptions::default() };
         if has_agent {
             // A guest that waits for its identity uses the processors too, so a large fork starts its children in waves.
             let size = wave_size(ids.len());
             options.reserved = ids.len().saturating_sub(size);
             for wave in ids.chunks(size) {
-                let started = self.start_children(image, wave, (order, options), claim_bytes, &mut failures);
-                running.extend(self.assign_identities(started, fork, rules.as_ref(), &order.settings, &mut failures));
+                let started = self.start_children(image, wave, (spec, options), claim_bytes, &mut failures);
+                running.extend(self.assign_identities(started, fork, rules.as_ref(), &spec.settings, &mut failures));
                 if running.is_empty() {
                     // The whole fork fails with the first wave's error.
                     break;
@@ -83,25 +83,25 @@ impl Machines {
                 (options.reserved, options.waited) = (0, began.elapsed());
             }
         } else {
-            running = self.start_children(image, &ids, (order, options), claim_bytes, &mut failures);
+            running = self.start_children(image, &ids, (spec, options), claim_bytes, &mut failures);
         }
         if let Some(rules) = &rules {
             self.install_authority(&running, rules);
         }
-        let mut warnings = self.start_on_volumes(&mut running, &order.settings, &mut failures);
-        if !order.settings.ports.is_empty() {
+        let mut warnings = self.start_on_volumes(&mut running, &spec.settings, &mut failures);
+        if !spec.settings.ports.is_empty() {
             running.retain(|id| {
-                self.publish(*id, &order.settings.ports, opened.take()).map_err(|error| failures.push((*id, error))).is_ok()
+                self.publish(*id, &spec.settings.ports, opened.take()).map_err(|error| failures.push((*id, error))).is_ok()
             });
         }
-        if order.verify {
+        if spec.verify {
             running = self.verified(running, &mut failures);
         }
         tracing::info!(image = %image.facts.id, children = running.len(), failures = failures.len(), "fork");
         let (running, failures) = batch_outcome(running, failures)?;
         // A task's machine is announced once its job is known.
-        if !order.is_task && !order.settings.is_inspection() {
-            let kind = match order.from {
+        if !spec.is_task && !spec.settings.is_inspection() {
+            let kind = match spec.from {
                 ForkFrom::Remote { .. } if is_resume => "machine.moved",
                 _ if is_resume => "machine.resumed",
                 _ => "machine.started",
@@ -132,7 +132,7 @@ impl Machines {
         &self,
         image: &Image,
         request: &SpareRequest,
-        (order, network): (&ForkOrder, Option<&Rules>),
+        (spec, network): (&ForkSpec, Option<&Rules>),
         claim_bytes: u64,
         began: Instant,
     ) -> Vec<MachineId> {
@@ -151,7 +151,7 @@ impl Machines {
                 })
                 .ok()?;
             let stages = ForkStages { restore: first, first_exit_seen: true, ..ForkStages::default() };
-            self.register_child(Forked { id, first, stages, had_shell: true }, image, order, claim_bytes);
+            self.register_child(Forked { id, first, stages, had_shell: true }, image, spec, claim_bytes);
             metrics::ready(&readiness);
             self.registry.ready(id, readiness);
             Some(id)
@@ -164,7 +164,7 @@ impl Machines {
         &self,
         image: &Image,
         ids: &[MachineId],
-        (order, options): (&ForkOrder, ForkOptions),
+        (spec, options): (&ForkSpec, ForkOptions),
         claim_bytes: u64,
         failures: &mut Vec<(MachineId, NodeError)>,
     ) -> Vec<MachineId> {
@@ -172,7 +172,7 @@ impl Machines {
         assert_eq!(outcomes.len(), ids.len(), "the engine returns one result per ID");
         let mut running = Vec::with_capacity(ids.len());
         for (id, outcome) in ids.iter().zip(outcomes) {
-            let limits = Some(order.settings.terms.rate_limits).filter(|limits| !limits.is_empty());
+            let limits = Some(spec.settings.terms.rate_limits).filter(|limits| !limits.is_empty());
             let limit = |forked| {
                 let limited = limits.map_or(Ok(()), |limits| self.engine.limit_rates(*id, limits));
                 limited.inspect_err(|_| self.engine.kill(*id).unwrap_or_default()).map(|()| forked)
@@ -180,7 +180,7 @@ impl Machines {
             match outcome.and_then(limit) {
                 Ok(forked) => {
                     assert_eq!(forked.id, *id, "the engine returns results in the order of the IDs");
-                    self.register_child(forked, image, order, claim_bytes);
+                    self.register_child(forked, image, spec, claim_bytes);
                     running.push(*id);
                 }
                 Err(error) => failures.push((*id, NodeError::Engine(error))),
@@ -189,11 +189,11 @@ impl Machines {
         running
     }
 
-    fn register_child(&self, forked: Forked, image: &Image, order: &ForkOrder, claim_bytes: u64) {
+    fn register_child(&self, forked: Forked, image: &Image, spec: &ForkSpec, claim_bytes: u64) {
         metrics::forked(&forked);
-        let (id, was) = (forked.id, order.settings.was.as_deref());
-        let inheritance = match &order.settings.purpose {
-            _ if was.is_some() || order.settings.is_inspection() => None,
+        let (id, was) = (forked.id, spec.settings.was.as_deref());
+        let inheritance = match &spec.settings.purpose {
+            _ if was.is_some() || spec.settings.is_inspection() => None,
             Some(ForkPurpose::Branch(inheritance)) => Some(inheritance),
             _ => image.inheritance.as_ref(),
         };
@@ -203,7 +203,7 @@ impl Machines {
             (None, None) => history::of_fork(id, image.facts.digest),
         };
         let frozen = if let Origin::Machine(parent) = image.origin { Some(parent) } else { None };
-        let is_offline = !order.network && order.settings.terms.egress.is_none();
+        let is_offline = !spec.network && spec.settings.terms.egress.is_none();
         let inherited_egress = inheritance.filter(|_| is_offline).and_then(|of| of.egress.clone());
         let early_end = self.registry.started(Machine {
             forked,
@@ -211,22 +211,22 @@ impl Machines {
             tenant: image.facts.tenant.clone(),
             parent: was.map_or(inheritance.map(|of| of.parent).or(frozen), |was| was.parent),
             created: was.map_or_else(::identity::clock::wall, |was| UNIX_EPOCH + Duration::from_millis(was.created_unix_ms)),
-            limit_bytes: order.limit_bytes,
+            limit_bytes: spec.limit_bytes,
             claim_bytes,
-            is_task: order.is_task,
+            is_task: spec.is_task,
             class: image.facts.class,
-            terms: Arc::clone(&order.settings.terms),
+            terms: Arc::clone(&spec.settings.terms),
             offline_egress: was.map_or(inherited_egress, |was| was.offline_egress.clone()),
             volumes: image
                 .facts
                 .volumes
                 .iter()
-                .chain(order.settings.volumes.iter().map(|of| &of.mount))
+                .chain(spec.settings.volumes.iter().map(|of| &of.mount))
                 .map(Into::into)
                 .collect(),
             secret: was.map_or_else(generate_secret, |was| was.secret.clone()),
             published: Arc::default(),
-            ends: order.settings.lifetime.map(|lifetime| Instant::now() + lifetime),
+            ends: spec.settings.lifetime.map(|lifetime| Instant::now() + lifetime),
             is_due: false,
             task: None,
             verified_pages: None,
@@ -234,8 +234,8 @@ impl Machines {
             history: Arc::new(history),
             recorded_traffic: Arc::default(),
             state_at_branch: inheritance.map(|of| of.state),
-            is_inspection: order.settings.is_inspection(),
-            lifecycle: order.settings.lifecycle(),
+            is_inspection: spec.settings.is_inspection(),
+            lifecycle: spec.settings.lifecycle(),
             is_stopped: false,
             is_claimed: false,
             exit: None,

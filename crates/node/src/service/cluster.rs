@@ -7,7 +7,7 @@ use control::state::Resources;
 use types::profile::CpuidEntry;
 use types::{CpuProfile, Digest, ImageId};
 
-use super::{ForkFrom, ForkOrder, ImageView, Service};
+use super::{ForkFrom, ForkSpec, ImageView, Service};
 use crate::registry::Image;
 
 /// A machine without a memory limit is expected to dirty 1/`DIRTY_SHARE` of its image's size, and at least `DIRTY_BYTES_MIN`.
@@ -30,17 +30,17 @@ impl Service {
 
     /// Whether a fork's image has to be opened before [`Self::claim_of`], which otherwise assumes one vCPU.
     #[must_use]
-    pub fn needs_image_for_claim(&self, order: &ForkOrder) -> bool {
-        !order.from.makes_an_image() && self.machines.vcpu_millis.load(Ordering::Relaxed) > 1
+    pub fn needs_image_for_claim(&self, spec: &ForkSpec) -> bool {
+        !spec.from.makes_an_image() && self.machines.vcpu_millis.load(Ordering::Relaxed) > 1
     }
 
     /// Returns the resources that each child of a fork needs. For a built-in guest, whose image the fork has yet to create, this
     /// includes the child's share of that image.
     #[must_use]
-    pub fn claim_of(&self, order: &ForkOrder) -> Resources {
+    pub fn claim_of(&self, spec: &ForkSpec) -> Resources {
         let size_of = |image: Image| (image.facts.ram_bytes, image.facts.class.vcpu_count());
-        let of_image = |given: &str| self.images.registry.image_for(given, order.tenant.as_ref()).ok().map(size_of);
-        let size = match &order.from {
+        let of_image = |given: &str| self.images.registry.image_for(given, spec.tenant.as_ref()).ok().map(size_of);
+        let size = match &spec.from {
             ForkFrom::Guest(_, class) => Some((class.memory().bytes(), class.vcpu_count())),
             ForkFrom::Image(given) => of_image(given),
             ForkFrom::Machine(given) => self.machines.registry.machine(given).ok().map(|machine| {
@@ -50,10 +50,10 @@ impl Service {
             ForkFrom::Remote { image, .. } => of_image(&image.to_string()),
         };
         let (image_bytes, vcpus) = size.unwrap_or((0, 1));
-        let new_bytes = if matches!(order.from, ForkFrom::Guest(..)) { image_bytes / 4 } else { 0 };
-        let own_bytes = order.limit_bytes.unwrap_or_else(|| expected_dirty(image_bytes));
+        let new_bytes = if matches!(spec.from, ForkFrom::Guest(..)) { image_bytes / 4 } else { 0 };
+        let own_bytes = spec.limit_bytes.unwrap_or_else(|| expected_dirty(image_bytes));
         Resources {
-            memory_bytes: own_bytes.saturating_add(new_bytes.div_ceil(order.count.max(1))),
+            memory_bytes: own_bytes.saturating_add(new_bytes.div_ceil(spec.count.max(1))),
             cpu_millis: u64::from(vcpus) * self.machines.vcpu_millis.load(Ordering::Relaxed),
             machines: 1,
         }
@@ -61,8 +61,8 @@ impl Service {
 
     /// Returns a child's memory claim: the bytes of private memory reserved for it. This is its limit if it has one, or else an
     /// estimate from the image's size.
-    pub(super) fn claim_for(&self, image: &Image, order: &ForkOrder) -> u64 {
-        order.limit_bytes.unwrap_or_else(|| expected_dirty(image.facts.ram_bytes))
+    pub(super) fn claim_for(&self, image: &Image, spec: &ForkSpec) -> u64 {
+        spec.limit_bytes.unwrap_or_else(|| expected_dirty(image.facts.ram_bytes))
     }
 
     /// Returns the known CPU profiles that this node can present to guests, other than the host's profile and the portable

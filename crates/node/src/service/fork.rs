@@ -9,7 +9,7 @@ use vm::class::Devices;
 
 use super::{Service, check_count};
 use crate::address::NodeAddress;
-use crate::engine::{Forked, FreezeFacts, Guest, ImageFacts, OpenOrder};
+use crate::engine::{Forked, FreezeFacts, Guest, ImageFacts, OpenSpec};
 use crate::error::NodeError;
 use crate::guest::network::Link;
 use crate::metrics;
@@ -25,7 +25,7 @@ const REMOTE_FORK_TIMEOUT_PER_CHILD: Duration = Duration::from_secs(1);
 
 /// The parameters of a fork.
 #[derive(Clone, Debug)]
-pub struct ForkOrder {
+pub struct ForkSpec {
     /// The source of the fork.
     pub from: ForkFrom,
     /// Number of children.
@@ -117,30 +117,30 @@ impl Service {
     ///
     /// # Errors
     /// [`NodeError`] if no child was forked. Nothing is left behind, except a remote image that was opened.
-    pub fn fork(&self, order: &ForkOrder) -> Result<ForkReport, NodeError> {
+    pub fn fork(&self, spec: &ForkSpec) -> Result<ForkReport, NodeError> {
         let began = Instant::now();
-        check_numbers(order)?;
-        if order.network {
+        check_numbers(spec)?;
+        if spec.network {
             // Check that the guest network is available before freezing or forking anything.
             self.engine.check_guest_network()?;
-            if order.settings.rules.is_some() && self.engine.nat().is_none() {
+            if spec.settings.rules.is_some() && self.engine.nat().is_none() {
                 return Err(NodeError::NoNat);
             }
         }
-        self.admit_fork(order, order.count)?;
-        let (image, freeze) = self.origin_of(order)?;
+        self.admit_fork(spec, spec.count)?;
+        let (image, freeze) = self.origin_of(spec)?;
         self.images.mark_used(image.facts.id);
         let image_after = began.elapsed();
-        let checked = check_image(&image, order).and_then(|()| check_mounts(&image.facts, &order.settings));
-        match checked.and_then(|()| self.machines.fork(&image, order, self.claim_for(&image, order))) {
+        let checked = check_image(&image, spec).and_then(|()| check_mounts(&image.facts, &spec.settings));
+        match checked.and_then(|()| self.machines.fork(&image, spec, self.claim_for(&image, spec))) {
             Ok((children, failures)) => {
-                if order.settings.is_inspection() && order.from.makes_an_image() {
+                if spec.settings.is_inspection() && spec.from.makes_an_image() {
                     self.discard_image(&image);
                 }
                 Ok(ForkReport { image, freeze, children, failures, began, image_after })
             }
             Err(error) => {
-                if order.from.makes_an_image() {
+                if spec.from.makes_an_image() {
                     self.discard_image(&image);
                 }
                 Err(error)
@@ -155,14 +155,14 @@ impl Service {
             .unwrap_or_else(|error| tracing::warn!(%error, "cannot remove an unneeded image"));
     }
 
-    pub(super) fn origin_of(&self, order: &ForkOrder) -> Result<(Image, Option<FreezeFacts>), NodeError> {
-        let tenant = || order.tenant.clone().unwrap_or_default();
-        match &order.from {
+    pub(super) fn origin_of(&self, spec: &ForkSpec) -> Result<(Image, Option<FreezeFacts>), NodeError> {
+        let tenant = || spec.tenant.clone().unwrap_or_default();
+        match &spec.from {
             ForkFrom::Guest(guest, class) => {
                 let facts = self.engine.prepare(*guest, *class, &tenant())?;
                 Ok((self.images.register_image(facts, Origin::Guest(*guest), None), None))
             }
-            ForkFrom::Image(given) => Ok((self.images.find(given, order.tenant.as_ref())?, None)),
+            ForkFrom::Image(given) => Ok((self.images.find(given, spec.tenant.as_ref())?, None)),
             ForkFrom::Template(name) => Ok((self.images.template_image(name)?, None)),
             ForkFrom::Machine(given) => {
                 let id = self.machines.registry.running_machine(given)?;
@@ -177,7 +177,7 @@ impl Service {
                     return Err(NodeError::Holders { count: holders.len() });
                 }
                 let holders: Vec<_> = holders.iter().map(NodeAddress::resolve).collect::<Result<_, _>>()?;
-                let open = OpenOrder { image: *image, tenant: tenant(), holders: holders.concat() };
+                let open = OpenSpec { image: *image, tenant: tenant(), holders: holders.concat() };
                 Ok((self.images.register_image(self.engine.open(&open)?, Origin::Remote, None), None))
             }
         }
@@ -185,22 +185,22 @@ impl Service {
 }
 
 /// Validates the parameters that do not depend on this node's state.
-pub(super) fn check_numbers(order: &ForkOrder) -> Result<(), NodeError> {
-    check_count(order.count)?;
-    if order.limit_bytes == Some(0) { Err(NodeError::Limit) } else { Ok(()) }
+pub(super) fn check_numbers(spec: &ForkSpec) -> Result<(), NodeError> {
+    check_count(spec.count)?;
+    if spec.limit_bytes == Some(0) { Err(NodeError::Limit) } else { Ok(()) }
 }
 
 /// Checks that the image supports the requested tenant, verification and network.
-pub(super) fn check_image(image: &Image, order: &ForkOrder) -> Result<(), NodeError> {
+pub(super) fn check_image(image: &Image, spec: &ForkSpec) -> Result<(), NodeError> {
     let (facts, id) = (&image.facts, || image.facts.id.to_string());
-    if let Some(asked) = order.tenant.as_ref().filter(|asked| **asked != facts.tenant) {
+    if let Some(asked) = spec.tenant.as_ref().filter(|asked| **asked != facts.tenant) {
         return Err(NodeError::OtherTenant { id: id(), owner: facts.tenant.clone(), asked: asked.clone() });
     }
-    if order.verify && !facts.verifiable {
+    if spec.verify && !facts.verifiable {
         return Err(NodeError::NotVerifiable { id: id() });
     }
     let has_interface = matches!(facts.class.devices(), Devices::Linux { network: true, .. });
-    if order.network && !has_interface { Err(NodeError::NoNetworkCard { id: id() }) } else { Ok(()) }
+    if spec.network && !has_interface { Err(NodeError::NoNetworkCard { id: id() }) } else { Ok(()) }
 }
 
 /// Checks that the children of an image can mount the requested volumes, and that those have been opened.

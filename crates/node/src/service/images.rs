@@ -10,7 +10,7 @@ use control::state::ImageKey;
 use parking_lot::Mutex;
 use types::{CpuProfile, Digest, FullName, ImageId, Name, Tenant};
 
-use crate::engine::{Engine, ImageFacts, OpenOrder, Residency};
+use crate::engine::{Engine, ImageFacts, OpenSpec, Residency};
 use crate::error::NodeError;
 use crate::fitness::Fitness;
 use crate::guest::template::Stage;
@@ -420,7 +420,7 @@ impl Images {
     /// # Errors
     /// [`NodeError`] if the name is taken, no holder delivers the image, or the store cannot be written.
     pub fn copy_image(&self, name: &FullName, key: &ImageKey, holders: Vec<SocketAddr>) -> Result<(), NodeError> {
-        Ok(self.engine.copy(&OpenOrder { image: key.digest, tenant: key.tenant.clone(), holders }, name)?)
+        Ok(self.engine.copy(&OpenSpec { image: key.digest, tenant: key.tenant.clone(), holders }, name)?)
     }
 
     /// Returns the content-addressed store. `None` with a fake engine.
@@ -439,7 +439,7 @@ impl Images {
     /// # Errors
     /// [`NodeError`] if no holder provides the image. Nothing is left behind.
     pub fn open_image(&self, tenant: &Tenant, image: Digest, holders: Vec<SocketAddr>) -> Result<ImageId, NodeError> {
-        let open = OpenOrder { image, tenant: tenant.clone(), holders };
+        let open = OpenSpec { image, tenant: tenant.clone(), holders };
         Ok(self.register_image(self.engine.open(&open)?, Origin::Remote, None).facts.id)
     }
 

@@ -47,7 +47,7 @@ use super::metrics;
 use super::network::Network;
 use super::registry::{Counts, Registry};
 pub use cluster::expected_dirty;
-pub use fork::{ForkFrom, ForkOrder, ForkReport, ForkedChild, remote_fork_timeout};
+pub use fork::{ForkFrom, ForkReport, ForkSpec, ForkedChild, remote_fork_timeout};
 pub use images::{Building, HeldImage, HostImages, ImageView, Images};
 pub use machines::{Killed, MachineView, Machines};
 pub use memory::MemoryUse;

@@ -7,7 +7,7 @@ use types::Digest;
 
 use super::fork::{check_image, check_numbers};
 use super::images::ImageView;
-use super::{ForkFrom, ForkOrder, Service};
+use super::{ForkFrom, ForkSpec, Service};
 use crate::engine::FreezeFacts;
 use crate::error::NodeError;
 use crate::network::Network;
@@ -34,21 +34,21 @@ impl Service {
     ///
     /// # Errors
     /// [`NodeError`] if the image is unavailable or this node is not reachable by others. Nothing is left behind.
-    pub fn offer(&self, order: &ForkOrder) -> Result<Offer, NodeError> {
+    pub fn offer(&self, spec: &ForkSpec) -> Result<Offer, NodeError> {
         let began = Instant::now();
-        check_numbers(order)?;
-        if matches!(order.from, ForkFrom::Remote { .. }) {
+        check_numbers(spec)?;
+        if matches!(spec.from, ForkFrom::Remote { .. }) {
             return Err(NodeError::RemoteElsewhere);
         }
         // The children run elsewhere, so only a newly created image needs free memory on this node.
-        if order.from.makes_an_image() {
-            self.admit_fork(order, 0)?;
+        if spec.from.makes_an_image() {
+            self.admit_fork(spec, 0)?;
         }
-        let (image, freeze) = self.origin_of(order)?;
+        let (image, freeze) = self.origin_of(spec)?;
         self.images.mark_used(image.facts.id);
-        let is_new_image = order.from.makes_an_image();
+        let is_new_image = spec.from.makes_an_image();
         let ready = || {
-            check_image(&image, order)?;
+            check_image(&image, spec)?;
             let advertised = self.network()?.advertised()?;
             let digest = self.images.digest_of(image.facts.id)?;
             let view = self.images.view(image.clone());

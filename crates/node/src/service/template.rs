@@ -10,7 +10,7 @@ use types::FullName;
 use super::images::{Building, ImageView, Images, log_progress};
 use crate::engine::{Archive, EngineError, ErrorKind};
 use crate::error::NodeError;
-use crate::guest::template::{BuildOrder, Stage, StageTime};
+use crate::guest::template::{BuildSpec, Stage, StageTime};
 use crate::registry::{Image, Origin};
 
 /// A template.
@@ -31,7 +31,7 @@ impl Images {
     ///
     /// # Errors
     /// [`NodeError`] if the name is taken, or the build or save fails. Nothing is left behind.
-    pub fn build_template(&self, name: &FullName, order: &BuildOrder) -> Result<ImageView, NodeError> {
+    pub fn build_template(&self, name: &FullName, spec: &BuildSpec) -> Result<ImageView, NodeError> {
         self.check_free(name)?;
         {
             let mut builds = self.builds.lock();
@@ -48,7 +48,7 @@ impl Images {
             let mut builds = self.builds.lock();
             builds.insert(name.clone(), Building { stage, since: Instant::now() });
         };
-        let (facts, mut times) = self.engine.build(order, &name.tenant, &mut |stage| at(stage))?;
+        let (facts, mut times) = self.engine.build(spec, &name.tenant, &mut |stage| at(stage))?;
         at(Stage::Save);
         let began = Instant::now();
         let id = facts.id;

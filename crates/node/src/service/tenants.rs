@@ -7,7 +7,7 @@ use control::quota::Amounts;
 use control::state::Resources;
 use types::Tenant;
 
-use super::{ForkFrom, ForkOrder, Machines, Service};
+use super::{ForkFrom, ForkSpec, Machines, Service};
 use crate::error::NodeError;
 use crate::events::EventLog;
 use crate::registry::Metered;
@@ -39,28 +39,28 @@ impl Machines {
 impl Service {
     /// Returns the tenant that will own the children of a fork.
     #[must_use]
-    pub fn tenant_of(&self, order: &ForkOrder) -> Tenant {
-        let of_source = || match &order.from {
+    pub fn tenant_of(&self, spec: &ForkSpec) -> Tenant {
+        let of_source = || match &spec.from {
             ForkFrom::Template(name) => Some(name.tenant.clone()),
             ForkFrom::Image(given) => self.images.registry.image(given).ok().map(|image| image.facts.tenant),
             ForkFrom::Machine(given) => self.machines.registry.machine(given).ok().map(|machine| machine.tenant),
             ForkFrom::Guest(..) | ForkFrom::Remote { .. } => None,
         };
-        order.tenant.clone().or_else(of_source).unwrap_or_default()
+        spec.tenant.clone().or_else(of_source).unwrap_or_default()
     }
 
     /// Returns the resources that each child of a fork counts for. Opens its image if necessary.
     ///
     /// # Errors
     /// [`NodeError`] if the source is not found or cannot be opened.
-    pub fn amounts_of(&self, order: &ForkOrder) -> Result<Amounts, NodeError> {
-        let class = match &order.from {
+    pub fn amounts_of(&self, spec: &ForkSpec) -> Result<Amounts, NodeError> {
+        let class = match &spec.from {
             ForkFrom::Guest(_, class) => *class,
             ForkFrom::Machine(given) => self.machines.registry.machine(given)?.class,
-            _ => self.origin_of(order)?.0.facts.class,
+            _ => self.origin_of(spec)?.0.facts.class,
         };
         let (memory_bytes, vcpus) = (class.memory().bytes(), class.vcpu_count().into());
-        Ok(Amounts { reserved: self.claim_of(order), memory_bytes, vcpus, builds: 0 })
+        Ok(Amounts { reserved: self.claim_of(spec), memory_bytes, vcpus, builds: 0 })
     }
 
     /// Returns the bytes that a tenant has in this node's store, and the bytes that are free there.

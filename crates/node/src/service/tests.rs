@@ -8,7 +8,7 @@ use control::state::ImageKey;
 use types::{Digest, FullName, MachineId, MemorySize, Name, Reason};
 use vm::Class;
 
-use super::{ForkFrom, ForkOrder, ForkReport, Service};
+use super::{ForkFrom, ForkReport, ForkSpec, Service};
 use crate::engine::Guest;
 use crate::error::NodeError;
 use crate::fake::FakeEngine;
@@ -27,7 +27,7 @@ fn probe() -> ForkFrom {
 
 fn fork(service: &Service, from: ForkFrom, count: u64) -> Result<ForkReport, NodeError> {
     let settings = MachineSettings::default();
-    service.fork(&ForkOrder {
+    service.fork(&ForkSpec {
         from,
         count,
         limit_bytes: None,

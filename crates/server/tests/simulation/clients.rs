@@ -13,7 +13,7 @@ use control::catalog::{File, Kind, names};
 use control::state::JobId;
 use jobs::service::Submission;
 use membership::Membership;
-use node::guest::template::{BuildOrder, Root};
+use node::guest::template::{BuildSpec, Root};
 use types::{FullName, MachineId, Name};
 
 use crate::engine::memory_size;
@@ -118,7 +118,7 @@ impl Process {
     pub(crate) async fn build(&self) -> Outcome {
         let name = self.new_name("t");
         self.world.unacknowledged.lock().insert(File::Image(name.clone()));
-        let order = BuildOrder {
+        let spec = BuildSpec {
             kernel: "kernel".into(),
             initrd: "initrd".into(),
             root: Root::File("root".into()),
@@ -133,7 +133,7 @@ impl Process {
             deadline: Duration::from_secs(1),
             is_cancelled: Arc::default(),
         };
-        self.services.builds.build_template(&name, order).await.map_err(text)?;
+        self.services.builds.build_template(&name, spec).await.map_err(text)?;
         self.acknowledge("build", name).await
     }
 

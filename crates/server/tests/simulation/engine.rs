@@ -13,9 +13,9 @@ use std::time::Duration;
 use control::state::{HandoverStage, ImageKey};
 use node::engine::{
     Ended, Engine, EngineError, ErrorKind, ForkOptions, ForkStages, Forked, FreezeFacts, Guest, Holders, ImageFacts, Images,
-    Machines, OpenOrder, PoolFacts, Proof, Residency, Store as NamedImages, Usage,
+    Machines, OpenSpec, PoolFacts, Proof, Residency, Store as NamedImages, Usage,
 };
-use node::guest::template::{BuildOrder, Stage, StageTime};
+use node::guest::template::{BuildSpec, Stage, StageTime};
 use node::volumes::{Volume, Volumes};
 use parking_lot::Mutex;
 use store::{Origin, Store, StoreError, StoredImage, Wanted};
@@ -174,9 +174,9 @@ impl SimulatedEngine {
         self.guests.lock().get_mut(&id).map(work).ok_or_else(|| error(ErrorKind::UnknownMachine, id))
     }
 
-    fn download(&self, order: &OpenOrder) -> Result<Arc<StoredImage>, EngineError> {
-        let sources = Sources { world: &self.world, host: self.host, addresses: &order.holders };
-        let fetched = self.store.hold(&order.tenant).and_then(|hold| StoredImage::fetch(hold, order.image, Some(&sources)));
+    fn download(&self, spec: &OpenSpec) -> Result<Arc<StoredImage>, EngineError> {
+        let sources = Sources { world: &self.world, host: self.host, addresses: &spec.holders };
+        let fetched = self.store.hold(&spec.tenant).and_then(|hold| StoredImage::fetch(hold, spec.image, Some(&sources)));
         let complete = fetched.and_then(|image| image.fetch_missing(Some(&sources), &mut |_, _| true).map(|_| image));
         complete.map_err(|cause| match EngineError::from(cause) {
             full @ EngineError { kind: ErrorKind::StoreFull, .. } => full,
@@ -287,13 +287,13 @@ impl Images for SimulatedEngine {
         Err(error(ErrorKind::Host, tenant))
     }
 
-    fn build(&self, _: &BuildOrder, _: &Tenant, _: &mut dyn FnMut(Stage)) -> Result<(ImageFacts, Vec<StageTime>), EngineError> {
+    fn build(&self, _: &BuildSpec, _: &Tenant, _: &mut dyn FnMut(Stage)) -> Result<(ImageFacts, Vec<StageTime>), EngineError> {
         Ok((self.add_image(new_image(&self.store, 0, self.world.uuid())?), Vec::new()))
     }
 
-    fn open(&self, order: &OpenOrder) -> Result<ImageFacts, EngineError> {
-        let known = self.images.lock().iter().find(|(_, image)| image.digest() == order.image).map(|(id, of)| facts(*id, of));
-        known.map_or_else(|| Ok(self.add_image(self.download(order)?)), Ok)
+    fn open(&self, spec: &OpenSpec) -> Result<ImageFacts, EngineError> {
+        let known = self.images.lock().iter().find(|(_, image)| image.digest() == spec.image).map(|(id, of)| facts(*id, of));
+        known.map_or_else(|| Ok(self.add_image(self.download(spec)?)), Ok)
     }
 
     fn digest(&self, image: ImageId) -> Result<Digest, EngineError> {
@@ -333,8 +333,8 @@ impl NamedImages for SimulatedEngine {
         Ok(self.add_image(self.store.open_image(name)?))
     }
 
-    fn copy(&self, order: &OpenOrder, name: &FullName) -> Result<(), EngineError> {
-        Ok(self.download(order)?.save_as(name)?)
+    fn copy(&self, spec: &OpenSpec, name: &FullName) -> Result<(), EngineError> {
+        Ok(self.download(spec)?.save_as(name)?)
     }
 
     fn image_store(&self) -> Option<Arc<Store>> {

@@ -3,12 +3,12 @@
 //! ```text
 //! vCPU phase       Starting ──▶ Paused  ◀──────▶ Running ──▶ Gone
 //!                                  ▲                │ ▲
-//!                                  │   order: Hold  ▼ │ ring
+//!                                  │ command: Hold  ▼ │ ring
 //!                                  └───────────── Idle       (the guest waits for work; no CPU time is used)
 //! ```
 //!
-//! The order is what the controller wants all vCPUs to do: Hold, Run or Stop. It is changed under the lock **before** the vCPUs
-//! are kicked, and a vCPU reads it **after** it has cleared its kick, so that no order is missed.
+//! The command is what the controller wants all vCPUs to do: Hold, Run or Stop. It is changed under the lock **before** the vCPUs
+//! are kicked, and a vCPU reads it **after** it has cleared its kick, so that no command is missed.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -23,7 +23,7 @@ const TASK_POLL_DURATION: Duration = Duration::from_micros(200);
 
 /// The command that the controlling thread gives to all vCPU threads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Order {
+pub(crate) enum Command {
     Hold,
     Run,
     Stop,
@@ -49,7 +49,7 @@ struct Vcpu {
 }
 
 struct State {
-    order: Order,
+    command: Command,
     vcpus: Vec<Vcpu>,
     ended: Option<Ended>,
     first_exit: Option<Instant>,
@@ -100,7 +100,7 @@ impl Monitor {
         let vcpus =
             kickers.iter().map(|_| Vcpu { phase: Phase::Starting, idle: false, rings: 0, rings_seen: 0, faults: 0 }).collect();
         let state = State {
-            order: Order::Hold,
+            command: Command::Hold,
             vcpus,
             ended: None,
             first_exit: None,
@@ -121,8 +121,8 @@ impl Monitor {
     /// Lets the vCPUs run. Has no effect on a machine that has stopped.
     pub(crate) fn run(&self) {
         let mut state = self.lock();
-        if state.order == Order::Hold && state.ended.is_none() {
-            state.order = Order::Run;
+        if state.command == Command::Hold && state.ended.is_none() {
+            state.command = Command::Run;
         }
         drop(state);
         self.changed.notify_all();
@@ -137,7 +137,7 @@ impl Monitor {
                 (state.stall, state.stalled_vcpus) = (Duration::ZERO, running);
             }
         }
-        self.give_order(Order::Hold);
+        self.set_command(Command::Hold);
         self.wait_for_pause(timeout)
     }
 
@@ -174,7 +174,7 @@ impl Monitor {
 
     /// Tells every vCPU thread to exit. The caller joins them.
     pub(crate) fn stop(&self) {
-        self.give_order(Order::Stop);
+        self.set_command(Command::Stop);
     }
 
     /// Wakes a vCPU whose guest has reported through the doorbell that it is idle.
@@ -229,7 +229,7 @@ impl Monitor {
     /// Stops the machine. If called repeatedly, the first reason is kept.
     pub(crate) fn end(&self, ended: Ended) {
         self.lock().ended.get_or_insert(ended);
-        self.give_order(Order::Hold);
+        self.set_command(Command::Hold);
         if let Some(observer) = &self.observer {
             observer.news();
         }
@@ -241,10 +241,10 @@ impl Monitor {
         self.changed.wait_while(&mut self.lock(), starting);
     }
 
-    fn give_order(&self, order: Order) {
+    fn set_command(&self, command: Command) {
         let mut state = self.lock();
-        if state.order != Order::Stop {
-            state.order = order;
+        if state.command != Command::Stop {
+            state.command = command;
         }
         let to_kick: Vec<usize> =
             (0..self.kickers.len()).filter(|vcpu| matches!(state.vcpus[*vcpu].phase, Phase::Running)).collect();
@@ -257,7 +257,7 @@ impl Monitor {
 
     // ---- a vCPU thread's side
 
-    /// Waits for the order to run. The caller must have cleared the vCPU's immediate-exit flag.
+    /// Waits for the command to run. The caller must have cleared the vCPU's immediate-exit flag.
     pub(crate) fn wait_to_run(&self, vcpu: usize) -> Next {
         let mut state = self.lock();
         loop {
@@ -267,11 +267,11 @@ impl Monitor {
                 state.polls_until = None;
                 return Next::Do(task);
             }
-            let (phase, next) = match state.order {
-                Order::Stop => (Phase::Gone, Some(Next::Leave)),
-                Order::Hold => (Phase::Paused, None),
-                Order::Run if state.vcpus[vcpu].idle => (Phase::Idle, None),
-                Order::Run => (Phase::Running, Some(Next::Run)),
+            let (phase, next) = match state.command {
+                Command::Stop => (Phase::Gone, Some(Next::Leave)),
+                Command::Hold => (Phase::Paused, None),
+                Command::Run if state.vcpus[vcpu].idle => (Phase::Idle, None),
+                Command::Run => (Phase::Running, Some(Next::Run)),
             };
             if state.vcpus[vcpu].phase != phase {
                 state.vcpus[vcpu].phase = phase;

@@ -75,7 +75,7 @@ impl VcpuThread {
         let mut first = true;
         let mut kicked_at = None;
         loop {
-            // Clear the immediate-exit flag before reading the run/pause order, so that a later order sets it again and is not
+            // Clear the immediate-exit flag before reading the run/pause command, so that a later one sets it again and is not
             // lost.
             kicker.set_immediate_exit(false);
             match self.monitor.wait_to_run(self.index) {

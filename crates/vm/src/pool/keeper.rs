@@ -263,12 +263,12 @@ fn take_shell(inner: &Inner, class: Class, asked: Instant, deadline: Instant) ->
 pub(super) fn build_shells(inner: Arc<Inner>) {
     loop {
         let mut state = inner.lock();
-        let order = loop {
+        let task = loop {
             if state.is_stopping {
                 return;
             }
             match next_class(&inner, &mut state) {
-                Next::Make(order) => break order,
+                Next::Make(task) => break task,
                 Next::TakeDown(worker) => {
                     drop(state);
                     worker.kill();
@@ -289,7 +289,7 @@ pub(super) fn build_shells(inner: Arc<Inner>) {
                 }
             }
         };
-        execute(&inner, state, order);
+        execute(&inner, state, task);
     }
 }
 
@@ -299,13 +299,13 @@ pub(super) fn build_awaited(inner: Arc<Inner>) {
         let is_idle = |state: &mut State| !state.is_stopping && starved(state).is_none();
         let mut state = inner.lock();
         inner.crowded.wait_while(&mut state, is_idle);
-        let Some(order) = starved(&state).filter(|_| !state.is_stopping) else { return };
-        execute(&inner, state, order);
+        let Some(task) = starved(&state).filter(|_| !state.is_stopping) else { return };
+        execute(&inner, state, task);
     }
 }
 
 /// A request to build or prepare one shell.
-struct Order {
+struct Task {
     class: Class,
     /// Whether a fork is waiting for the shell.
     is_awaited: bool,
@@ -315,15 +315,15 @@ struct Order {
     image: Option<Weak<Image>>,
 }
 
-/// Returns an order for a shell that a fork is waiting for and no thread is building yet.
-fn starved(state: &State) -> Option<Order> {
+/// Returns a task for a shell that a fork is waiting for and no thread is building yet.
+fn starved(state: &State) -> Option<Task> {
     let is_starved =
         |shelf: &Shelf| shelf.waiting as usize > shelf.building as usize + shelf.ready.len() + shelf.failures.len();
     let (class, _) = state.shelves.iter().find(|(_, shelf)| is_starved(shelf))?;
-    Some(Order { class: *class, is_awaited: true, shell: None, image: None })
+    Some(Task { class: *class, is_awaited: true, shell: None, image: None })
 }
 
-fn execute(inner: &Arc<Inner>, mut state: MutexGuard<'_, State>, Order { class, is_awaited, shell, image }: Order) {
+fn execute(inner: &Arc<Inner>, mut state: MutexGuard<'_, State>, Task { class, is_awaited, shell, image }: Task) {
     let shelf = state.shelves.entry(class).or_default();
     shelf.building += 1;
     drop(state);
@@ -386,7 +386,7 @@ pub(super) fn remove_groups(inner: &Inner) -> bool {
 }
 
 enum Next {
-    Make(Order),
+    Make(Task),
     TakeDown(Arc<Worker>),
     /// Wait this long before building any shell.
     Later(Duration),
@@ -394,8 +394,8 @@ enum Next {
 }
 
 fn next_class(inner: &Inner, state: &mut State) -> Next {
-    if let Some(order) = starved(state) {
-        return Next::Make(order);
+    if let Some(task) = starved(state) {
+        return Next::Make(task);
     }
     let now = Instant::now();
     // Building competes with forks for CPU time, so postpone it while forks are in progress, but only for a limited time.
@@ -416,7 +416,7 @@ fn next_class(inner: &Inner, state: &mut State) -> Next {
         let for_any =
             shelf.wanted(now, inner.settings.shells_min, inner.settings.shells_max).saturating_sub(shelf.seats.wanted());
         if shelf.idle_count() + shelf.building < wanted && !has_failed(shelf) {
-            return Next::Make(Order {
+            return Next::Make(Task {
                 class: *class,
                 is_awaited: false,
                 shell: None,
@@ -429,7 +429,7 @@ fn next_class(inner: &Inner, state: &mut State) -> Next {
             && let Some(image) = shelf.seats.next(shelf.ready_count() > for_any)
             && let Some(worker) = shelf.ready.pop()
         {
-            return Next::Make(Order { class: *class, is_awaited: false, shell: Some(worker), image: Some(image) });
+            return Next::Make(Task { class: *class, is_awaited: false, shell: Some(worker), image: Some(image) });
         }
         if shelf.idle_count() > wanted
             && shelf.waiting == 0

@@ -72,14 +72,14 @@ pub(super) fn boot_probe(inner: &Arc<Inner>, class: Class, id: MachineId) -> Res
     boot(inner, class, id, memory, None, &ToWorker::BootProbe { id })
 }
 
-/// Boots a first parent (a machine that is not forked) on `memory`, one memfd per region. `order` is the boot request to send.
+/// Boots a first parent (a machine that is not forked) on `memory`, one memfd per region. `request` is the boot request to send.
 pub(super) fn boot(
     inner: &Arc<Inner>,
     class: Class,
     id: MachineId,
     memory: Vec<std::fs::File>,
     disk: Option<Disk>,
-    order: &ToWorker,
+    request: &ToWorker,
 ) -> Result<Jailed, PoolError> {
     let limit_bytes = class.memory().bytes();
     let copies: std::io::Result<Vec<_>> = memory.iter().map(std::fs::File::try_clone).collect();
@@ -96,7 +96,7 @@ pub(super) fn boot(
         limit_bytes,
     };
     let descriptors: Vec<BorrowedFd<'_>> = copies.iter().map(AsFd::as_fd).collect();
-    jailed.worker.send(order, &descriptors)?;
+    jailed.worker.send(request, &descriptors)?;
     jailed.worker.wait(|mail| mail.running)?;
     Ok(jailed)
 }
@@ -192,8 +192,8 @@ impl Jailed {
                 // If the base image may be partially resident, the worker must not fork a copier process, so it copies only the
                 // pages that its guest has written. The node then fills in the rest of those extents from the base.
                 let is_settled = base.unsettled().is_none() && self.worker.may_have_processes();
-                let order = if is_settled { ToWorker::Freeze } else { ToWorker::FreezePages };
-                let frozen = self.worker.send(&order, &descriptors).and_then(|()| self.wait_for_frozen());
+                let request = if is_settled { ToWorker::Freeze } else { ToWorker::FreezePages };
+                let frozen = self.worker.send(&request, &descriptors).and_then(|()| self.wait_for_frozen());
                 let counts: Vec<usize> = base.regions().iter().map(|region| region.layers().len() + 1).collect();
                 let checked = frozen.and_then(|wire| self.check(*wire, &counts));
                 let checked = checked.and_then(|mut checked| {

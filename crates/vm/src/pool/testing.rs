@@ -6,7 +6,7 @@ use super::{Jailed, Pool, PoolError};
 use crate::harness::Crash;
 use crate::harness::attempts::Order;
 use crate::worker::protocol::ToWorker;
-use crate::worker::testing::TestOrder;
+use crate::worker::testing::TestCommand;
 
 impl Pool {
     /// PIDs of the idle shells.
@@ -24,7 +24,7 @@ impl Jailed {
     /// # Errors
     /// If the machine has already stopped.
     pub fn crash(&self, crash: Crash) -> Result<(), PoolError> {
-        self.worker.send(&ToWorker::Test(TestOrder::Crash(crash)), &[])
+        self.worker.send(&ToWorker::Test(TestCommand::Crash(crash)), &[])
     }
 
     /// Makes the worker attempt a jail escape. Returns the errno, or 0 on success.
@@ -33,7 +33,7 @@ impl Jailed {
     /// If the worker exits or times out.
     pub fn attempt(&self, order: Order, descriptors: &[BorrowedFd<'_>]) -> Result<i32, PoolError> {
         self.worker.mail().await_attempted();
-        self.worker.send(&ToWorker::Test(TestOrder::Attempt(order)), descriptors)?;
+        self.worker.send(&ToWorker::Test(TestCommand::Attempt(order)), descriptors)?;
         self.worker.wait(|mail| mail.attempted.take())
     }
 
@@ -46,7 +46,7 @@ impl Jailed {
         let image = self.image().expect("a child");
         let layer = image.regions()[0].layers()[0].read_only().expect("a descriptor to read");
         self.worker.mail().await_attempted();
-        self.worker.send(&ToWorker::Test(TestOrder::ReadHole { at, is_forked }), &[layer.as_fd()])?;
+        self.worker.send(&ToWorker::Test(TestCommand::ReadHole { at, is_forked }), &[layer.as_fd()])?;
         self.worker.wait(|mail| mail.attempted.take())
     }
 

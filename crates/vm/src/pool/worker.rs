@@ -172,8 +172,8 @@ impl Worker {
         mail.ended.clone()
     }
 
-    pub(super) fn send(&self, order: &ToWorker, descriptors: &[BorrowedFd<'_>]) -> Result<(), PoolError> {
-        self.sent(self.channel.send(order, descriptors))
+    pub(super) fn send(&self, request: &ToWorker, descriptors: &[BorrowedFd<'_>]) -> Result<(), PoolError> {
+        self.sent(self.channel.send(request, descriptors))
     }
 
     /// Converts the result of sending a message to the worker. If the worker has exited, the error says why it exited.

@@ -70,7 +70,7 @@ pub(crate) fn live(host: Host, shared: Arc<Shared>) -> ! {
 }
 
 /// The node's request that this worker run a machine forked from an image.
-struct ForkOrder {
+struct ForkSpec {
     id: types::MachineId,
     image: Vec<u8>,
     layers: Vec<OwnedFd>,
@@ -117,7 +117,7 @@ impl Builder {
             }
         }
         if let Some(state) = &fresh {
-            self.rehearse_order(shell.class(), state);
+            self.rehearse_fork(shell.class(), state);
         }
         let took_ns = u64::try_from(started.elapsed().as_nanos()).unwrap_or(u64::MAX);
         if self.shared.channel.send(&FromWorker::Built { took_ns }, &[]).is_err() {
@@ -153,14 +153,14 @@ impl Builder {
                     exit(0);
                 }
                 ToWorker::Fork { id, image } => {
-                    let order = ForkOrder { id, image, layers, received_ns, watched: None };
-                    return self.fork((shell, fresh), order);
+                    let spec = ForkSpec { id, image, layers, received_ns, watched: None };
+                    return self.fork((shell, fresh), spec);
                 }
                 ToWorker::Prepare { image, first } => return self.prepare((shell, fresh), (&image, &first), layers),
                 ToWorker::ForkWatched { id, image, arriving, is_alone, keeps_watch } => {
                     let watched = Some(Watching { arriving, is_alone, keeps_watch });
-                    let order = ForkOrder { id, image, layers, received_ns, watched };
-                    return self.fork((shell, fresh), order);
+                    let spec = ForkSpec { id, image, layers, received_ns, watched };
+                    return self.fork((shell, fresh), spec);
                 }
                 ToWorker::BootProbe { id } => {
                     let boot = move |shell, memory| {
@@ -194,8 +194,8 @@ impl Builder {
         }
     }
 
-    fn fail_on_unexpected(&self, order: &ToWorker) -> ! {
-        let what = format!("handling the unexpected request {order:?} in a shell");
+    fn fail_on_unexpected(&self, request: &ToWorker) -> ! {
+        let what = format!("handling the unexpected request {request:?} in a shell");
         fail_and_exit(&self.shared, &failure(&what, &io::ErrorKind::InvalidInput.into()))
     }
 
@@ -262,7 +262,7 @@ impl Builder {
     }
 
     /// Warms up the builder by decoding a fork request for an image without memory.
-    fn rehearse_order(&self, class: Class, state: &MachineState) {
+    fn rehearse_fork(&self, class: Class, state: &MachineState) {
         // Fault in an extra 4 KiB of stack, since decoding a real request uses slightly more stack than this warm-up.
         std::hint::black_box(&mut [0u8; 4096]);
         let extents =
@@ -271,9 +271,9 @@ impl Builder {
         let regions = class.regions().into_iter().map(|(_, bytes)| (map(bytes), 0)).collect();
         let image = WireImage { class: class.into(), state: state.encode(), identity_page: None, regions };
         let image = postcard::to_stdvec(&image).expect("plain data");
-        let order = protocol::encode(&ToWorker::Fork { id: types::MachineId::from_uuid(uuid::Uuid::nil()), image });
-        let read = protocol::decode(&order).map_err(|error| failure("decoding a request", &io::Error::other(error)));
-        let read = read.and_then(|order| match order {
+        let encoded = protocol::encode(&ToWorker::Fork { id: types::MachineId::from_uuid(uuid::Uuid::nil()), image });
+        let read = protocol::decode(&encoded).map_err(|error| failure("decoding a request", &io::Error::other(error)));
+        let read = read.and_then(|request| match request {
             ToWorker::Fork { image, .. } => receive_image(&self.host, &image, Vec::new()),
             other => self.fail_on_unexpected(&other),
         });
@@ -282,8 +282,8 @@ impl Builder {
         }
     }
 
-    fn fork(mut self, (shell, fresh): (Shell, Option<MachineState>), order: ForkOrder) {
-        let ForkOrder { id, image, layers, received_ns, watched } = order;
+    fn fork(mut self, (shell, fresh): (Shell, Option<MachineState>), spec: ForkSpec) {
+        let ForkSpec { id, image, layers, received_ns, watched } = spec;
         let is_watched = watched.is_some();
         if !is_watched {
             // Wake the vCPU's thread while the image is being mapped, unless mapping may have to wait for another host.

@@ -162,7 +162,7 @@ impl Control {
         let timeout = timeout.into_iter().chain(of_devices.timeout).min().and_then(|timeout| Timespec::try_from(timeout).ok());
         let ready = rustix::io::retry_on_intr(|| rustix::event::poll(&mut fds, timeout.as_ref()));
         let is_readable = |fd: &PollFd<'_>| !fd.revents().is_empty();
-        let (order, rung) = (is_readable(&fds[0]), is_readable(&fds[1]));
+        let (has_request, rung) = (is_readable(&fds[0]), is_readable(&fds[1]));
         let copied = fds[2..devices_from].iter().any(is_readable);
         drop(fds);
         if rung {
@@ -178,7 +178,7 @@ impl Control {
         if self.machine.is_running() {
             self.machine.serve_devices();
         }
-        order
+        has_request
     }
 
     /// Reports events to the node: the first exit, probe replies, and the machine stopping.
@@ -292,8 +292,8 @@ impl Control {
                 self.send(&FromWorker::Console { bytes, dropped });
             }
             #[cfg(feature = "testing")]
-            ToWorker::Test(order) => {
-                if let Some(answer) = super::testing::execute(order, &self.machine, &self.shared, descriptors) {
+            ToWorker::Test(command) => {
+                if let Some(answer) = super::testing::execute(command, &self.machine, &self.shared, descriptors) {
                     self.send(&answer);
                 }
             }

@@ -264,7 +264,7 @@ pub enum ToWorker {
     Flows,
     /// A test-only request.
     #[cfg(feature = "testing")]
-    Test(super::testing::TestOrder),
+    Test(super::testing::TestCommand),
 }
 
 /// Message from a worker to the node.

@@ -12,7 +12,7 @@ use crate::sys::attempts::memory;
 
 /// A test-only request.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub enum TestOrder {
+pub enum TestCommand {
     /// Attempt a jail escape.
     Attempt(attempts::Order),
     /// Map the attached file privately and read a byte.
@@ -28,19 +28,24 @@ pub enum TestOrder {
 }
 
 /// Handles a request. Returns the worker's response, if there is one.
-pub(super) fn execute(order: TestOrder, machine: &Machine, shared: &Shared, descriptors: Vec<OwnedFd>) -> Option<FromWorker> {
-    match order {
-        TestOrder::Attempt(order) => Some(FromWorker::Attempted(attempts::attempt(order, machine, descriptors))),
-        TestOrder::ReadHole { at, is_forked } => {
+pub(super) fn execute(
+    command: TestCommand,
+    machine: &Machine,
+    shared: &Shared,
+    descriptors: Vec<OwnedFd>,
+) -> Option<FromWorker> {
+    match command {
+        TestCommand::Attempt(order) => Some(FromWorker::Attempted(attempts::attempt(order, machine, descriptors))),
+        TestCommand::ReadHole { at, is_forked } => {
             let slot = &machine.memory().slots()[0].1;
             let read = if is_forked { memory::fork_and_read(slot, at) } else { memory::read_hole(&descriptors, at) };
             Some(FromWorker::Attempted(read.err().unwrap_or(0)))
         }
-        TestOrder::Crash(Crash::Lie) => Some(FromWorker::Done),
-        TestOrder::Crash(Crash::Garbage) => {
+        TestCommand::Crash(Crash::Lie) => Some(FromWorker::Done),
+        TestCommand::Crash(Crash::Garbage) => {
             shared.channel.send_bytes(b"not ours", &[]).unwrap_or_default();
             None
         }
-        TestOrder::Crash(crash) => crash.happen(),
+        TestCommand::Crash(crash) => crash.happen(),
     }
 }
