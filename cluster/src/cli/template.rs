@@ -74,6 +74,9 @@ Examples:
     #[command(flatten)]
     Registry(push::Command),
     /// Remove a template; machines that were forked from it keep running
+    ///
+    /// Its data stays in the store, as the base of their diffs, until those machines and their checkpoints are gone. `farfork store ls`
+    /// lists it.
     #[command(after_help = "Example:\n  farfork template rm py")]
     Rm {
         /// Name of the template

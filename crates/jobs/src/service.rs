@@ -18,6 +18,7 @@ use control::place::{plan, wanted};
 use control::state::{
     self, About, Holder, ImageKey, Job, JobId, JobSpec, Outcome, Output, Resources, Spread, State, Task, Work,
 };
+use membership::peers::CallError;
 use membership::placing::name_of;
 use membership::{ClusterError, LocalNode, Membership, OperationError, peers};
 use node::{MachineSettings, NodeError, ShortId};
@@ -438,7 +439,10 @@ impl Jobs {
         if node == member.node() {
             return Ok(self.runner()?.tasks.printed(id, task, from).unwrap_or_default());
         }
-        Ok(member.call(node, &calls::running_task_output(id, task, from), LOG_TIMEOUT).await?)
+        match member.call(node, &calls::running_task_output(id, task, from), LOG_TIMEOUT).await {
+            Err(CallError::Remote { error, .. }) => Err(ClusterError::NoAnswer { node, detail: error.message }.into()),
+            response => Ok(response?),
+        }
     }
 
     /// Describes a job, including each node's task counters for the job.

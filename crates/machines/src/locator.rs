@@ -187,6 +187,8 @@ impl Locator {
         let ask = |node| async move {
             (node, self.request_other(node, MachineRequest::List(tenant.cloned()), DESCRIBE_TIMEOUT).await)
         };
+        // A machine that this node pauses or moves during the requests is still in this list.
+        let here = self.find_here(tenant)?;
         let (answers, state) = tokio::join!(futures_util::future::join_all(nodes.map(ask)), member.read());
         let mut all = HashMap::new();
         for (id, paused) in state?.paused.iter().filter(|(_, of)| tenant.is_none_or(|tenant| of.image.tenant == *tenant)) {
@@ -195,7 +197,7 @@ impl Locator {
         for (node, records) in answers {
             all.extend(records?.into_iter().map(|record| (record.id, Found { record, node: Some(node) })));
         }
-        all.extend(self.find_here(tenant)?.into_iter().map(|found| (found.record.id, found)));
+        all.extend(here.into_iter().map(|found| (found.record.id, found)));
         Ok(all.into_values().collect())
     }
 

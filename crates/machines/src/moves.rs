@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::Caller;
-use api::wire::{EventKind, ForkRequest, ForkSource, KillRequest, Moved, RemoteSource};
+use api::wire::{EventKind, ForkRequest, ForkSource, Moved, RemoteSource};
 use control::State;
 use control::catalog::Catalog;
 use control::state::HandoverStage::{Cancelled, Settled, Started, Taken};
@@ -171,8 +171,8 @@ impl Moves {
                 self.local.member()?.consensus.stale().histories.handovers.get(&handover).is_none_or(|of| of.stage == Taken);
         }
         if self.local.run_unlimited(move |service| service.leave(id)).await? == Some(Reason::Killed) {
-            let kill = peers::kill(&KillRequest { ids: vec![id.to_string()], all: false });
-            if let Err(CallError::Cluster(error)) = self.local.member()?.call(to, &kill, TRANSFER_TIMEOUT).await {
+            if let Err(CallError::Cluster(error)) = self.local.member()?.call(to, &peers::kill_one(id), TRANSFER_TIMEOUT).await
+            {
                 return Err(error.into());
             }
             let detail = "killed while being moved".to_owned();

@@ -6,7 +6,7 @@
 //! ca.sealed       the encrypted CA key; only on voters
 //! node.pem        this node's certificate, followed by the CA certificate
 //! raft.redb       the Raft log, see consensus::disk
-//! repair.json     the progress of an interrupted repair, see crate::member::repair
+//! repair.json     the progress of an interrupted repair, see crate::repair
 //! ```
 
 use std::io;

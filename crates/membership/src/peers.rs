@@ -1,4 +1,4 @@
-//! Typed calls to other members. Every request that a service sends to another node is a [`Call`].
+//! Typed calls to other members. Apart from forwarded requests and streams to agents, every request to another node is a [`Call`].
 //!
 //! Calls use the routes of the HTTP API, which released nodes serve too. Those under `/v1/between/` are only for nodes.
 
@@ -199,6 +199,12 @@ pub fn machines(state: Listed) -> Call<MachinesAnswer> {
 #[must_use]
 pub fn kill(request: &KillRequest) -> Call<KillAnswer> {
     Call::post("/v1/machines/kill".to_owned(), request)
+}
+
+/// Kills a machine of the receiver, even if it has been paused meanwhile.
+#[must_use]
+pub fn kill_one(id: MachineId) -> Call<()> {
+    Call { method: Method::DELETE, ..machine(&id.to_string()) }.ignoring_response()
 }
 
 /// Lists the receiver's images.

@@ -148,7 +148,7 @@ pub(crate) async fn keep_base(
     Shared(app): Shared<App>,
     JsonBody(request): JsonBody<KeepRequest>,
 ) -> Result<Json<()>, ApiError> {
-    Ok(Json(app.services().templates.save_as_base(request).await?))
+    Ok(Json(app.services().templates.save_as_base(&request).await?))
 }
 
 /// Handles a request of an E2B SDK that another node's gateway has forwarded.

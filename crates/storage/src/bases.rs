@@ -60,16 +60,18 @@ impl Bases {
         let mut candidates = self.list().await?;
         candidates.retain(|_, tenant| caller.sees(tenant));
         let found = search(&self.local, candidates.keys().copied().collect()).await?;
+        let (unused, used): (BTreeMap<_, _>, _) = candidates.into_iter().partition(|(id, _)| found.unused.contains(id));
+        self.renew(&used).await?;
         if let Some((node, error)) = found.failures.first() {
             tracing::debug!(%node, %error, "keeping all bases of diffs, because a node has not said which it needs");
-        } else {
-            for id in found.unused {
-                let name = names::checkpoint(&candidates[&id], id);
-                self.templates.remove_if_present(&self.local.caller(), &name).await?;
-                tracing::info!(%name, reason = "no machine refers to it", "removed a base of diffs");
-            }
+            return Ok(());
         }
-        self.renew(&candidates).await
+        for (id, tenant) in unused {
+            let name = names::checkpoint(&tenant, id);
+            self.templates.remove_if_present(&self.local.caller(), &name).await?;
+            tracing::info!(%name, reason = "no machine refers to it", "removed a base of diffs");
+        }
+        Ok(())
     }
 
     /// Returns the bases in the log, and those that this node has saved outside a cluster.

@@ -14,7 +14,7 @@ use control::State;
 use control::catalog::{Catalog, Content, File, Kind, NamedImage, Object, Reference, names};
 use control::state::Life;
 use membership::placing::name_of;
-use membership::{LocalNode, OperationError};
+use membership::{ClusterError, LocalNode, OperationError};
 use node::Service;
 use store::{Collected, Effort, Scrubbed, Store, StoreError};
 use tokio::sync::Mutex;
@@ -96,7 +96,11 @@ impl StoreAdmin {
         let is_wanted =
             |file: &File| if let File::Image(name) = file { caller.sees(&name.tenant) } else { caller.tenant().is_none() };
         let removing = async {
-            self.bases.sweep(caller).await?;
+            match self.bases.sweep(caller).await {
+                Err(error @ OperationError::Cluster(ClusterError::Consensus(_))) => return Err(error),
+                Err(error) => tracing::warn!(%error, remedy = %error.remedy(), "cannot remove an unused base of diffs"),
+                Ok(()) => {}
+            }
             self.images.free_removed(caller).await?;
             match self.files.executor() {
                 Ok(executor) if unknown => executor.sweep(Sweep::Unknown, &is_wanted).await.map_err(failed),

@@ -40,6 +40,9 @@ const PUBLISH_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Timeout for other nodes to delete their files of a removed template.
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// Timeout for another node to keep a template as a base of diffs, which includes publishing its name.
+const KEEP_TIMEOUT: Duration = Duration::from_secs(40);
+
 /// Timeout for other nodes to list their templates.
 const LIST_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -262,15 +265,22 @@ impl Templates {
             return Ok(());
         };
         let stored = self.files.stored_digest(name);
-        let (digest, names) = match self.local.member() {
-            Ok(member) => {
-                let state = member.read().await?;
-                let digest = Membership::template(&state, name).filter(|_| state.node_older_than(WITH_HISTORIES).is_none());
-                (digest, digest.map(|digest| tags::names(&state, &name.tenant, digest).count()))
-            }
-            Err(_) => (stored, stored.map(|digest| store.names_of(&name.tenant, digest).len())),
+        let state = match self.local.member() {
+            Ok(member) => Some(member.read().await?),
+            Err(_) => None,
         };
-        let Some(digest) = digest.filter(|_| names == Some(1)) else { return Ok(()) };
+        let digest = match &state {
+            Some(state) => Membership::template(state, name).filter(|_| state.node_older_than(WITH_HISTORIES).is_none()),
+            None => stored,
+        };
+        let Some(digest) = digest else { return Ok(()) };
+        let names: Vec<Name> = match state {
+            Some(state) => tags::names(&state, &name.tenant, digest).cloned().collect(),
+            None => store.names_of(&name.tenant, digest).into_iter().map(|entry| entry.name.name).collect(),
+        };
+        if names.iter().any(|other| *other != name.name && Kind::of(other) != Kind::Checkpoint) {
+            return Ok(());
+        }
         let found = search(&self.local, BTreeSet::from([image_state(&name.tenant, digest)])).await?;
         // A node that is slow or restarting may have such machines. Waiting for any other would keep every template for long.
         let state = self.local.stale_state();
@@ -281,20 +291,28 @@ impl Templates {
             return Ok(());
         }
         let request = KeepRequest(ImageKey { tenant: name.tenant.clone(), digest }, name.name.clone());
-        if stored == Some(digest) {
-            return self.save_as_base(request).await;
+        let mut kept = self.save_as_base(&request).await;
+        let Ok(member) = self.local.member() else { return kept };
+        let holders = state.images.get(&request.0).map(|image| state.settled_and_up(image).collect::<Vec<_>>());
+        for node in holders.into_iter().flatten().filter(|node| *node != member.node()) {
+            if kept.is_err() {
+                kept = member.call(node, &Call::of(&request), KEEP_TIMEOUT).await.map_err(OperationError::from);
+            }
         }
-        let (node, _) = self.find_remote_template(name).await.ok_or(NodeError::UnknownTemplate { name: name.to_string() })?;
-        Ok(self.local.member()?.call_while_up(node, &request).await?)
+        kept
     }
 
     /// Gives the image of a template on this node the name of a base. Does nothing if it has no disk, and so no diffs.
     ///
     /// # Errors
     /// Fails if this node lacks the template, the store cannot be written, or there is no quorum.
-    pub async fn save_as_base(&self, KeepRequest(key, name): KeepRequest) -> Result<(), OperationError> {
+    pub async fn save_as_base(&self, KeepRequest(key, name): &KeepRequest) -> Result<(), OperationError> {
         let id = image_state(&key.tenant, key.digest);
-        let (template, base) = (FullName { tenant: key.tenant.clone(), name }, names::checkpoint(&key.tenant, id));
+        let base = names::checkpoint(&key.tenant, id);
+        let template = FullName { tenant: key.tenant.clone(), name: name.clone() };
+        let store = self.local.service().images().store();
+        let entry = store.as_ref().and_then(|store| store.entry(&template)).filter(|entry| entry.digest == Some(key.digest));
+        let (store, entry) = store.zip(entry).ok_or_else(|| NodeError::UnknownTemplate { name: template.to_string() })?;
         let loading = self.local.host().run_mutating(move |service| {
             let held = service.images().template_held(&template)?;
             Ok(service.images().image(&held.id.to_string())?.image.facts.class.disk().is_some())
@@ -303,7 +321,16 @@ impl Templates {
             return Ok(());
         }
         let named = base.clone();
-        self.make_image(&base, move |service| service.images().store_image(&named, &key)).await?;
+        // Only a name is written. An image that is still being pulled stays incomplete.
+        let naming = self.make_image(&base, move |_| match (store.entry(&named), entry.origin) {
+            (Some(_), _) => Ok(()),
+            (None, Some(origin)) => Ok(store.open_image(&entry.name)?.save_incomplete_as(&named, &origin)?),
+            (None, None) => Ok(store.open_image(&entry.name)?.save_as(&named)?),
+        });
+        match naming.await {
+            Ok(()) | Err(OperationError::Cluster(ClusterError::NameTaken(_))) => {}
+            Err(error) => return Err(error),
+        }
         let Ok(member) = self.local.member() else { return self.mark_as_base(&base).await };
         member
             .propose_with(None, Command::History { node: member.node(), step: HistoryStep::add_base(id, base.tenant) })
@@ -347,7 +374,7 @@ impl Templates {
 
     /// Records an event of a template, on a node without a cluster. In a cluster the leader does that.
     fn record_alone(&self, kind: &str, name: &FullName) {
-        if self.local.member().is_err() && Kind::of(&name.name) != Kind::Cache {
+        if self.local.member().is_err() && Kind::of(&name.name).is_template() {
             self.local
                 .event_log()
                 .record(ClusterEvent { name: Some(name.to_string()), ..ClusterEvent::new(kind, Some(&name.tenant)) });

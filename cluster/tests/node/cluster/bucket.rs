@@ -119,6 +119,10 @@ fn real_new_cluster_finds_what_was_not_removed_or_resumed() {
 
     // The child still reads its extents from the bucket after its template's removal. No entry is left to adopt.
     node.json(&["template", "rm", "base"]);
+    assert_eq!(node.json(&["diff", &child])["changes"], serde_json::json!([]));
+    let objects = node.json(&["store", "ls"])["objects"].take();
+    let base = objects.as_array().unwrap().iter().find(|object| object["kind"] == "checkpoint").unwrap();
+    node.json(&["template", "rm", base["name"].as_str().unwrap()]);
     assert_eq!(sh(node, &child, "cat /bin/* 2>/dev/null | head -c 1000000 | wc -c"), "1000000");
     in_time("only tombstones are left", || {
         server.list("library/names").unwrap().iter().all(|(key, _)| key.contains("/resumed/"))

@@ -282,7 +282,7 @@ impl Nodes {
             Ok((tenant, digest)) => (tenant, digest, member.node()),
             Err(NodeError::UnknownMachine { .. }) => {
                 let node = member.locate(given, caller).await?.ok_or_else(unknown)?;
-                let found = member.call(node, &peers::machine(given).by(caller), FACTS_TIMEOUT).await;
+                let found = member.call(node, &peers::machine(given).by(caller), member.timing.stretch(FACTS_TIMEOUT)).await;
                 let machine =
                     found.map_err(|error| error.status().map_or(error.into(), |_| OperationError::from(unknown())))?.machine;
                 let tenant = machine.tenant.parse().map_err(NodeError::from)?;

@@ -56,7 +56,7 @@ impl OutputReader {
         let call = calls::read_outputs(&OutputsRequest { tries: tries.to_vec(), with_files });
         match self.member.call(node, &call, if with_files { FILES_TIMEOUT } else { OUTPUTS_TIMEOUT }).await {
             Ok(response) => return response,
-            Err(CallError::Cluster(error @ ClusterError::NodeUnreachable { .. })) => {
+            Err(CallError::Cluster(error @ (ClusterError::NodeUnreachable { .. } | ClusterError::NoAnswer { .. }))) => {
                 tracing::debug!(%error, "cannot request task outputs from another node");
             }
             Err(error) => tracing::warn!(%node, %error, "cannot read task outputs from another node"),

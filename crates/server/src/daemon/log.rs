@@ -44,6 +44,8 @@ const RENAMED: &[(&str, &str)] = &[
     ("coordinator::operations::catalog", "storage::tags"),
     ("coordinator::operations::cleanup", "storage::images"),
     ("coordinator::operations::fork", "machines::fork"),
+    ("coordinator::operations::history::compare", "machines::merges"),
+    ("coordinator::operations::history::sides", "machines::merges"),
     ("coordinator::operations::history::moves", "machines::moves"),
     ("coordinator::operations::history::checkpoints", "machines::checkpoints"),
     ("coordinator::operations::jobs", "jobs::service"),
