@@ -30,8 +30,6 @@ use token::Claims;
 
 /// How long a lease lasts from when it was granted or renewed.
 pub const TERM: Duration = Duration::from_secs(60);
-/// Time after a grant or renewal at which the reader renews the lease.
-pub const RENEW_AFTER: Duration = Duration::from_secs(20);
 /// How long a lease's previous token stays valid after a renewal, so that requests in flight still succeed.
 pub const GRACE: Duration = Duration::from_secs(5);
 /// Maximum size of a token in bytes.

@@ -360,18 +360,6 @@ impl Images {
         self.hashed_image(&self.template_image(name)?.facts.id.to_string())
     }
 
-    /// Returns the saved image with this name if it matches `key`, loading it if necessary.
-    ///
-    /// # Errors
-    /// [`NodeError`] if the store cannot be read.
-    pub fn stored_image(&self, name: &FullName, key: &ImageKey) -> Result<Option<HeldImage>, NodeError> {
-        if !self.engine.stored()?.iter().any(|(stored, _)| stored == name) {
-            return Ok(None);
-        }
-        let held = self.template_held(name)?;
-        Ok((held.key == *key).then_some(held))
-    }
-
     /// Lists all names in the store, also those of paused machines and volumes.
     ///
     /// # Errors
