@@ -87,7 +87,7 @@ pub(crate) async fn run(world: Arc<World>) -> Outcome {
         }
     }
     reach(world, "everything is removed", remove_all).await?;
-    check_foreign_files_are_reported(world).await?;
+    reach(world, "foreign files are reported", are_foreign_files_reported).await?;
     reach(world, "disk and memory are freed", are_freed).await
 }
 
@@ -441,7 +441,8 @@ async fn remove_all(process: Arc<Process>) -> Outcome {
     Ok(())
 }
 
-async fn check_foreign_files_are_reported(world: &World) -> Outcome {
+async fn are_foreign_files_reported(first: Arc<Process>) -> Outcome {
+    let world = &first.world;
     for process in world.processes() {
         let host = process.host;
         let usage =
