@@ -31,7 +31,6 @@ use uuid::Uuid;
 use crate::bucket::BucketTier;
 use crate::files::{StoredFiles, facts_of};
 use crate::references::search;
-use crate::tags;
 
 /// Time for which publishing a new template to the cluster is retried.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(30);
@@ -275,7 +274,10 @@ impl Templates {
         };
         let Some(digest) = digest else { return Ok(()) };
         let names: Vec<Name> = match state {
-            Some(state) => tags::names(&state, &name.tenant, digest).cloned().collect(),
+            Some(state) => {
+                let same = state.templates.iter().filter(|((tenant, _), of)| *tenant == name.tenant && **of == digest);
+                same.map(|((_, name), _)| name.clone()).collect()
+            }
             None => store.names_of(&name.tenant, digest).into_iter().map(|entry| entry.name.name).collect(),
         };
         if names.iter().any(|other| *other != name.name && Kind::of(other) != Kind::Checkpoint) {
