@@ -23,7 +23,7 @@ use crate::templates::Templates;
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long an unused image is kept when the node is short of memory or disk space.
+/// Idle timeout of an unused image while the node is short of memory or disk space.
 const SHORTAGE_GRACE: Duration = Duration::from_secs(3);
 
 /// Operations on images.

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use types::{MachineId, NodeId};
 use uuid::Uuid;
 
-/// How long to keep retrying to commit a pause or resume step to the Raft log.
+/// Timeout for committing a pause or resume step to the Raft log, including retries.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const RELEASE_INTERVAL: Duration = Duration::from_secs(1);

@@ -15,6 +15,7 @@ use uuid::Uuid;
 
 use crate::paused::record_of;
 
+/// Timeout for the response of each node.
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// Number of times that the nodes are asked. A machine that moves between two responses is missed by one round.
 const ROUNDS: usize = 2;
@@ -66,7 +67,7 @@ pub(crate) async fn search(local: &LocalNode, candidates: BTreeSet<Uuid>) -> Res
                 Err(error) => search.failures.push((node, error)),
             }
         }
-        // A machine that was paused or resumed meanwhile is in one of the two states.
+        // A machine that was paused or resumed meanwhile is listed by the read before the requests or by the one after.
         for state in [before, member.read().await?] {
             remove_listed(&state, &mut search.unused);
         }

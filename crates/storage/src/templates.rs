@@ -258,7 +258,7 @@ impl Templates {
         }
     }
 
-    /// Keeps the image of a template that is about to be removed, if it has no other name and machines compare themselves with it.
+    /// Keeps the image of a template that is about to be removed, if it has no other name and is the base of a machine's diff.
     async fn keep_if_referenced(&self, name: &FullName) -> Result<(), OperationError> {
         let Some(store) = self.local.service().images().store().filter(|_| Kind::of(&name.name) != Kind::Checkpoint) else {
             return Ok(());
@@ -284,7 +284,7 @@ impl Templates {
             return Ok(());
         }
         let found = search(&self.local, BTreeSet::from([image_state(&name.tenant, digest)])).await?;
-        // A node that is slow or restarting may have such machines. Waiting for any other would keep every template for long.
+        // A slow or restarting node counts as a reference. Lost and older nodes do not, or every template would be kept.
         let state = self.local.stale_state();
         let may_refer = |(node, error): &(NodeId, CallError)| {
             !error.is_unknown_route() && state.nodes.get(node).is_some_and(|node| node.life != Life::Lost)
