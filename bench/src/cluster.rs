@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use control::command::{Answer, Command, Entry, Kept};
+use control::command::{Command, CommandResponse, Entry, Kept};
 use control::leader::{Heard, tend};
 use control::place::{Plan, Tier, Verdict, Wanted, plan};
 use control::reconcile::{Action, Observed, Run, Seen, reconcile};
@@ -271,7 +271,7 @@ impl Written {
         self.entries += 1;
         self.bytes += u32::try_from(postcard::to_stdvec(&entry)?.len())?;
         match apply(state, &entry) {
-            Answer::Refused(refusal) => anyhow::bail!("the control plane refused the log entry {entry}: {refusal}"),
+            CommandResponse::Refused(refusal) => anyhow::bail!("the control plane refused the log entry {entry}: {refusal}"),
             _ => Ok(()),
         }
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use control::command::{Answer, Command, Key, Refusal};
+use control::command::{Command, CommandResponse, Key, Refusal};
 use control::state::{ImageKey, JobId, JobSpec, Resources, Spread};
 use control::{State, Tick};
 use types::{Name, Tenant};
@@ -22,7 +22,7 @@ const IMAGES: u8 = 3;
 pub(super) struct Clients {
     drawn: u64,
     waiting: BTreeMap<u64, Request>,
-    answered: Vec<(Command, Answer)>,
+    answered: Vec<(Command, CommandResponse)>,
     /// When the next random request is generated.
     next: Option<Tick>,
 }
@@ -58,7 +58,7 @@ impl Clients {
         let now = world.now;
         for (ticket, answer) in consensus.collect(world) {
             if let Some(Request { command, .. }) = self.waiting.remove(&ticket) {
-                if let Answer::Refused(refusal @ (Refusal::JobExists(_) | Refusal::KeyReused(_))) = &answer {
+                if let CommandResponse::Refused(refusal @ (Refusal::JobExists(_) | Refusal::KeyReused(_))) = &answer {
                     return Err(format!("the unique request `{command}` was wrongly refused as a duplicate: {refusal}"));
                 }
                 self.answered.push((command, answer));
@@ -132,12 +132,12 @@ impl Clients {
             .answered
             .iter()
             .filter_map(|(command, answer)| match (command, answer) {
-                (Command::Forget { job }, Answer::Done) => Some(*job),
+                (Command::Forget { job }, CommandResponse::Done) => Some(*job),
                 _ => None,
             })
             .collect();
         for (command, answer) in &self.answered {
-            if let (Command::Submit { job, .. }, Answer::Done) = (command, answer)
+            if let (Command::Submit { job, .. }, CommandResponse::Done) = (command, answer)
                 && !state.jobs.contains_key(job)
                 && !forgotten.contains(job)
             {

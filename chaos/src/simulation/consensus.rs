@@ -6,7 +6,7 @@ use std::rc::Rc;
 use control::apply::{Flaws, apply_with};
 use control::leader::{Heard, tend};
 use control::validate::validate;
-use control::{Answer, Command, Entry, Key, State, Tick};
+use control::{Command, CommandResponse, Entry, Key, State, Tick};
 
 use super::{Flaw, World};
 
@@ -19,7 +19,7 @@ pub(super) struct Consensus {
     flaws: Flaws,
     answers_early: bool,
     entries: Vec<Entry>,
-    answers: Vec<Answer>,
+    answers: Vec<CommandResponse>,
     /// `states[n]` is the state after applying the first `n` log entries.
     states: Vec<Rc<State>>,
     /// Number of entries that each node has applied.
@@ -52,7 +52,7 @@ struct Pending {
 struct Mail {
     to: usize,
     ticket: u64,
-    answer: Answer,
+    answer: CommandResponse,
     arrives: Tick,
 }
 
@@ -83,7 +83,7 @@ impl Consensus {
         Rc::clone(&self.states[entries])
     }
 
-    pub(super) fn entry(&self, index: usize) -> (&Entry, &Answer) {
+    pub(super) fn entry(&self, index: usize) -> (&Entry, &CommandResponse) {
         (&self.entries[index], &self.answers[index])
     }
 
@@ -123,7 +123,7 @@ impl Consensus {
     }
 
     /// Returns the responses that have arrived.
-    pub(super) fn collect(&mut self, world: &World) -> Vec<(u64, Answer)> {
+    pub(super) fn collect(&mut self, world: &World) -> Vec<(u64, CommandResponse)> {
         let (come, left): (Vec<Mail>, Vec<Mail>) =
             std::mem::take(&mut self.mail).into_iter().partition(|mail| mail.arrives <= world.now);
         self.mail = left;
@@ -201,7 +201,7 @@ impl Consensus {
         self.applied[leader] = self.len();
     }
 
-    fn append(&mut self, entry: &Entry) -> Answer {
+    fn append(&mut self, entry: &Entry) -> CommandResponse {
         let mut state = State::clone(self.state());
         let answer = apply_with(&mut state, entry, self.flaws);
         if let Err(invalid) = validate(&state) {
@@ -213,7 +213,7 @@ impl Consensus {
         answer
     }
 
-    fn answer(&mut self, world: &mut World, leader: usize, (to, ticket): (usize, u64), answer: Answer) {
+    fn answer(&mut self, world: &mut World, leader: usize, (to, ticket): (usize, u64), answer: CommandResponse) {
         // A response is lost if the link is cut, and is sometimes lost or delayed at random.
         if ticket != 0 && world.reaches(leader, to) && world.rng.u8(..) > 8 {
             let late = if world.rng.u8(..) < 10 { world.rng.u64(0..10_000) } else { 0 };

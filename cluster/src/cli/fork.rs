@@ -18,7 +18,7 @@ use super::{Context, size};
 use ::node::service::COUNT_MAX;
 use ::node::{AddressError, NodeAddress, ShortId};
 use api::ErrorCode;
-use api::client::{Answer, ClientError, Found};
+use api::client::{ClientError, Found, Parsed};
 use api::wire::Guest;
 use api::wire::{Failure, ForkAnswer, ForkRequest, ForkSource, OtherNode, RemoteSource};
 
@@ -195,7 +195,7 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
 }
 
 /// Prints the result of a fork or branch, and returns the exit code.
-pub(super) async fn finish(answer: &Answer<ForkAnswer>, timings: bool, context: &Context) -> Result<ExitCode, CliError> {
+pub(super) async fn finish(answer: &Parsed<ForkAnswer>, timings: bool, context: &Context) -> Result<ExitCode, CliError> {
     let report = &answer.value;
     let nodes = NodeNames::resolve(context, report.children.iter().map(|child| child.node)).await;
     context.output.answer(&answer.raw, || to_text(report, &nodes, timings))?;

@@ -12,7 +12,7 @@ use super::progress::Progress;
 use super::{Context, size};
 use ::node::ShortId;
 use api::ErrorCode;
-use api::client::{Answer, ClientError};
+use api::client::{ClientError, Parsed};
 use api::wire::{ErrorBody, Image, ImagesAnswer, NameRequest, RemoveImageQuery, Residency};
 use server::images::NAME_PREFIX;
 
@@ -116,7 +116,7 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
 
 async fn change(
     doing: String,
-    request: impl Future<Output = Result<Answer<Image>, ClientError>>,
+    request: impl Future<Output = Result<Parsed<Image>, ClientError>>,
     context: &Context,
 ) -> Result<(), CliError> {
     let progress = Progress::start(doing);

@@ -117,7 +117,7 @@ async fn push(arguments: Push, context: &Context) -> Result<(), CliError> {
     if !keys.is_empty() {
         let digest = context.client.template_content(&name).await?.value.digest.parse::<Digest>();
         let digest = digest
-            .map_err(|error| api::client::ClientError::Answer { status: hyper::StatusCode::OK, why: error.to_string() })?;
+            .map_err(|error| api::client::ClientError::Parsed { status: hyper::StatusCode::OK, why: error.to_string() })?;
         signatures.extend(keys.iter().map(|key| key.sign(digest).to_string()));
     }
     let bases = (standalone || !base.is_empty()).then_some(base);

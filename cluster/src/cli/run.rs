@@ -18,7 +18,7 @@ use super::job::or_interrupted;
 use super::job::per_template::{self, Run};
 use super::job::spec::{InputsFrom, SentFile, Spec};
 use super::{Context, INTERRUPTED};
-use api::client::Answer;
+use api::client::Parsed;
 use api::wire::{JobAnswer, JobRequest, JobSpread, Work};
 
 /// Run many tasks across the cluster, each in its own machine
@@ -187,7 +187,7 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
         return Ok(ExitCode::from(INTERRUPTED));
     }
     let submitting = submit(&context.client, &request, Timeouts::default());
-    let Some(Answer { raw, value: job }) = or_interrupted(submitting).await? else {
+    let Some(Parsed { raw, value: job }) = or_interrupted(submitting).await? else {
         print_resubmit_hint(&request);
         return Ok(ExitCode::from(INTERRUPTED));
     };

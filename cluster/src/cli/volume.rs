@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use api::client::Answer;
+use api::client::Parsed;
 use api::wire::{CreateVolumeQuery, Volume};
 use clap::{Args, Subcommand};
 
@@ -83,7 +83,7 @@ async fn create(
     from: Option<PathBuf>,
     query: CreateVolumeQuery,
     context: &Context,
-) -> Result<Answer<Volume>, CliError> {
+) -> Result<Parsed<Volume>, CliError> {
     let _progress = Progress::start(format!("creating {name}"));
     let file = from.clone().unwrap_or_default();
     let (failure, mut failed) = tokio::sync::oneshot::channel();

@@ -8,7 +8,7 @@ use rustix::process::{Pid, Signal, geteuid, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::support::{PROGRAM, Said, eventually};
+use crate::support::{CliOutput, PROGRAM, eventually};
 
 fn chaos(arguments: &[&str]) -> Command {
     let mut command = Command::new(Path::new(PROGRAM).with_file_name("farfork-chaos"));
@@ -43,7 +43,7 @@ fn run_on_new_cluster(fault: &str) {
         are_disks_seen |= std::fs::read_to_string("/proc/self/mountinfo").unwrap().contains(directory);
         std::thread::sleep(Duration::from_millis(200));
     }
-    let said = Said::of(running.join().unwrap());
+    let said = CliOutput::of(running.join().unwrap());
     assert!(!are_disks_seen, "a container that starts on this host would hold the nodes' disks");
     println!("{}", said.out);
     assert_eq!(said.code, Some(0), "{said:?}");
@@ -68,12 +68,12 @@ impl Up {
         self.0.path().join("up")
     }
 
-    fn farfork(&self, arguments: &[&str]) -> Said {
+    fn farfork(&self, arguments: &[&str]) -> CliOutput {
         let mut command = Command::new(if geteuid().is_root() { "unshare" } else { PROGRAM });
         if geteuid().is_root() {
             command.args(["--net", PROGRAM]);
         }
-        Said::of(command.args(arguments).arg("--data").arg(self.data()).env("FARFORK_CPU", "soft").output().unwrap())
+        CliOutput::of(command.args(arguments).arg("--data").arg(self.data()).env("FARFORK_CPU", "soft").output().unwrap())
     }
 
     fn state(&self) -> Value {
@@ -112,7 +112,7 @@ impl Drop for Up {
 #[test]
 fn existing_cluster_is_restored_when_chaos_is_interrupted() {
     let up = Up::start();
-    let unconfirmed = Said::of(chaos(&["--up", up.data().to_str().unwrap()]).output().unwrap());
+    let unconfirmed = CliOutput::of(chaos(&["--up", up.data().to_str().unwrap()]).output().unwrap());
     assert!(unconfirmed.code == Some(4) && unconfirmed.err.contains("--yes"), "{unconfirmed:?}");
 
     let proc_files = |file: &str| -> Vec<String> {
@@ -154,7 +154,7 @@ fn leaked_tap_fails_its_round_and_the_report_shows_how_to_reproduce() {
     let running = up.begin("pause", &["--rounds", "2", "--report", report.to_str().unwrap()]);
     let node = up.state()["nodes"][1]["process"]["pid"].to_string();
     let made = Command::new("nsenter").args(["--net", "--target", &node, "ip", "tuntap", "add", "ff0", "mode", "tap"]).status();
-    let said = Said::of(running.wait_with_output().unwrap());
+    let said = CliOutput::of(running.wait_with_output().unwrap());
     assert!(made.unwrap().success());
     assert_eq!(said.code, Some(1), "{said:?}: {}", up.log());
 

@@ -7,12 +7,12 @@ use chaos::registry::{Registry, Reply};
 use rustix::process::{Pid, Signal};
 use serde_json::json;
 
-use crate::support::{Node, PROGRAM, Said, eventually, ids, wait};
+use crate::support::{CliOutput, Node, PROGRAM, eventually, ids, wait};
 
-fn without_node(arguments: &[&str]) -> Said {
+fn without_node(arguments: &[&str]) -> CliOutput {
     let mut command = Command::new(PROGRAM);
     command.args(arguments).env("FARFORK_SOCKET", "/nonexistent/farfork.sock");
-    Said::of(command.output().unwrap())
+    CliOutput::of(command.output().unwrap())
 }
 
 #[test]
@@ -40,7 +40,7 @@ fn interrupted_pull_cleans_up_and_local_path_takes_precedence() {
     assert!(interrupted.elapsed() < Duration::from_secs(15), "{:?}", interrupted.elapsed());
     assert_eq!(std::fs::read_dir(&temporary).unwrap().count(), 0);
     std::fs::create_dir_all(work.path().join(format!("docker:/{}/x", registry.address()))).unwrap();
-    let said = Said::of(build().output().unwrap());
+    let said = CliOutput::of(build().output().unwrap());
     assert!(said.err.contains("/nonexistent/farfork.sock"), "the local path is used, and then the node is contacted: {said:?}");
     assert_eq!((registry.asked().len(), std::fs::read_dir(&temporary).unwrap().count()), (1, 0));
 }
@@ -79,7 +79,7 @@ fn fork_branch_save_and_kill() {
 #[test]
 fn tables_show_the_node_and_stages_only_with_timings() {
     let node = Node::start("");
-    let cells = |said: &Said, line: usize| -> Vec<String> {
+    let cells = |said: &CliOutput, line: usize| -> Vec<String> {
         said.out.lines().nth(line).unwrap().split_whitespace().map(str::to_owned).collect()
     };
     let fork = node.cli(&["fork", "--guest", "probe"]);
@@ -252,16 +252,16 @@ fn closed_stdout_is_not_a_failure() {
         let (reader, writer) = std::io::pipe().unwrap();
         drop(reader);
         let child = node.command(arguments).stdout(writer).stderr(Stdio::piped()).spawn().unwrap();
-        let said = Said::of(child.wait_with_output().unwrap());
+        let said = CliOutput::of(child.wait_with_output().unwrap());
         assert_eq!((said.code, said.err.as_str()), (Some(0), ""), "{arguments:?}");
     }
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);
     let child = node.command(&["doctor"]).stdout(writer).stderr(Stdio::piped()).spawn().unwrap();
-    assert_eq!(Said::of(child.wait_with_output().unwrap()).err, "");
+    assert_eq!(CliOutput::of(child.wait_with_output().unwrap()).err, "");
     let full = std::fs::OpenOptions::new().write(true).open("/dev/full").unwrap();
     let child = node.command(&["ls"]).stdout(full).stderr(Stdio::piped()).spawn().unwrap();
-    let said = Said::of(child.wait_with_output().unwrap());
+    let said = CliOutput::of(child.wait_with_output().unwrap());
     assert_eq!(said.code, Some(4), "a failed write is an error: {said:?}");
 }
 
@@ -379,6 +379,6 @@ fn older_agent_supports_its_original_features() {
     let mut command = node.command(&["exec", machine, "--", "flood", "100000000"]);
     let mut flooded = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     drop(flooded.stdout.take());
-    let said = Said::of(flooded.wait_with_output().unwrap());
+    let said = CliOutput::of(flooded.wait_with_output().unwrap());
     assert!(matches!(said.code, Some(0 | 141)) && said.err.is_empty(), "{said:?}");
 }

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use crate::support::{CPU, Node, PROGRAM, Said, ids, is_root};
+use crate::support::{CPU, CliOutput, Node, PROGRAM, ids, is_root};
 
 #[test]
 fn node_reports_its_cpu_backend() {
@@ -39,14 +39,14 @@ fn explicit_kvm_does_not_fall_back() {
     let directory = tempfile::tempdir().unwrap();
     let mut node = without_kvm();
     node.args(["node", "--cpu", "kvm", "--data"]).arg(directory.path().join("data"));
-    let said = Said::of(node.arg("--socket").arg(directory.path().join("socket")).output().unwrap());
+    let said = CliOutput::of(node.arg("--socket").arg(directory.path().join("socket")).output().unwrap());
     assert_eq!(said.code, Some(3), "{said:?}");
     // The error names `/dev/kvm` and suggests a fix, whether the device is unusable or missing.
     assert!(said.err.contains("/dev/kvm") && said.err.contains("try: "), "{said:?}");
     // `FARFORK_CPU` also selects the CPU backend, and `--cpu` overrides that variable.
     let doctor = |more: &[&str]| {
         let said = without_kvm().env(CPU, "kvm").args(["doctor", "--output=json"]).args(more).output();
-        let report: serde_json::Value = serde_json::from_str(&Said::of(said.unwrap()).out).unwrap();
+        let report: serde_json::Value = serde_json::from_str(&CliOutput::of(said.unwrap()).out).unwrap();
         report["items"].as_array().unwrap().iter().find(|item| item["id"] == "kvm").unwrap()["status"].clone()
     };
     assert_eq!([&[][..], &["--cpu=auto"], &["--cpu=soft"]].map(doctor), ["fail", "warn", "ok"]);

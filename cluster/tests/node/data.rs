@@ -2,10 +2,10 @@
 
 use std::process::Command;
 
-use crate::support::{PROGRAM, Said, is_root};
+use crate::support::{CliOutput, PROGRAM, is_root};
 
 /// Runs a node in its own mount namespace, after the shell code `prepare` has set up the data directory `$D`.
-fn node_in(prepare: &str) -> Option<Said> {
+fn node_in(prepare: &str) -> Option<CliOutput> {
     let directory = tempfile::tempdir().unwrap();
     let own = if is_root() { "-m" } else { "-rm" };
     let data = directory.path().join("data");
@@ -20,10 +20,10 @@ fn node_in(prepare: &str) -> Option<Said> {
     let mut command = Command::new("unshare");
     command.args([own, "sh", "-c", &script]);
     command.env("D", &data).env("P", PROGRAM).env("S", directory.path().join("s"));
-    Some(Said::of(command.output().unwrap()))
+    Some(CliOutput::of(command.output().unwrap()))
 }
 
-fn assert_refused(said: &Said, what: &str) {
+fn assert_refused(said: &CliOutput, what: &str) {
     assert_eq!(said.code, Some(4), "{said:?}");
     assert_eq!(said.error_code(), "DATA_DIRECTORY", "{said:?}");
     assert!(said.err.contains(what), "{said:?}");
@@ -56,6 +56,6 @@ fn a_file_and_an_impossible_path_are_refused() {
         let mut command = Command::new(PROGRAM);
         command.args(["node", "--fake-engine", "", "--output", "json", "--data"]).arg(&data);
         command.arg("--socket").arg(directory.path().join("s"));
-        assert_refused(&Said::of(command.output().unwrap()), "cannot access");
+        assert_refused(&CliOutput::of(command.output().unwrap()), "cannot access");
     }
 }

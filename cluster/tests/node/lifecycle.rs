@@ -8,17 +8,17 @@ use std::time::Duration;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::support::{Node, PROGRAM, Said, eventually, http};
+use crate::support::{CliOutput, Node, PROGRAM, eventually, http};
 
-fn second(socket: &Path, data: &Path) -> Said {
+fn second(socket: &Path, data: &Path) -> CliOutput {
     let mut command = Command::new(PROGRAM);
     command.args(["node", "--output", "json", "--fake-engine", ""]);
     command.arg("--socket").arg(socket).arg("--data").arg(data);
-    Said::of(command.output().unwrap())
+    CliOutput::of(command.output().unwrap())
 }
 
 /// Parses a node's startup error. It is the last line of stderr, after the log.
-fn refusal(said: &Said) -> Value {
+fn refusal(said: &CliOutput) -> Value {
     let line = said.err.lines().last().unwrap_or_default();
     serde_json::from_str(line).unwrap_or_else(|error| panic!("{error}: {said:?}"))
 }
@@ -96,7 +96,7 @@ fn second_signal_stops_the_node_at_once() {
     eventually("the node is stopping", || node.log().contains("stopping"));
     node.signal(Signal::TERM);
     assert_eq!(node.wait().code(), Some(143));
-    let said = Said::of({
+    let said = CliOutput::of({
         let status = crate::support::wait(&mut fork);
         assert_eq!(status.code(), Some(3), "the client notices that the node is gone");
         fork.wait_with_output().unwrap()

@@ -4,7 +4,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 
-use crate::support::{Node, Said, is_root};
+use crate::support::{CliOutput, Node, is_root};
 
 const NOBODY: &str = "65534";
 
@@ -40,21 +40,21 @@ fn socket_mode_excludes_other_users() {
     assert!(said.err.contains("run the command as the user that runs the node"), "{said:?}");
 }
 
-fn open_socket_and_run_as_nobody(node: &Node) -> Said {
+fn open_socket_and_run_as_nobody(node: &Node) -> CliOutput {
     open_to_all(node.path(), 0o755);
     open_to_all(node.socket.parent().unwrap(), 0o755);
     open_to_all(&node.socket, 0o666);
     run_as_nobody(node)
 }
 
-fn run_as_nobody(node: &Node) -> Said {
+fn run_as_nobody(node: &Node) -> CliOutput {
     // Copy the program, since other users may not be able to read its original location.
     let program = node.path().join("farfork");
     std::fs::copy(crate::support::PROGRAM, &program).unwrap();
     open_to_all(&program, 0o755);
     let mut command = Command::new("setpriv");
     command.args(["--reuid", NOBODY, "--regid", NOBODY, "--clear-groups"]).arg(program).args(["ls", "--output", "json"]);
-    Said::of(command.env("FARFORK_SOCKET", &node.socket).output().unwrap())
+    CliOutput::of(command.env("FARFORK_SOCKET", &node.socket).output().unwrap())
 }
 
 fn open_to_all(path: &Path, mode: u32) {

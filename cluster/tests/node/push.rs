@@ -10,15 +10,15 @@ use tempfile::TempDir;
 
 use crate::cluster::stage::Cluster;
 use crate::linux::{self, BASE, sh};
-use crate::support::{Node, PROGRAM, Said, eventually};
+use crate::support::{CliOutput, Node, PROGRAM, eventually};
 
 /// Runs a command with the registry credentials in `login`, which need not exist.
-fn run(node: &Node, login: &Path, arguments: &[&str]) -> Said {
+fn run(node: &Node, login: &Path, arguments: &[&str]) -> CliOutput {
     let mut command = node.command(&[arguments, &["--output", "json"]].concat());
-    Said::of(command.env("REGISTRY_AUTH_FILE", login).output().unwrap())
+    CliOutput::of(command.env("REGISTRY_AUTH_FILE", login).output().unwrap())
 }
 
-fn answer(said: &Said) -> Value {
+fn answer(said: &CliOutput) -> Value {
     assert_eq!(said.code, Some(0), "{said:?}");
     serde_json::from_str(&said.out).unwrap()
 }

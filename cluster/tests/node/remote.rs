@@ -5,7 +5,7 @@ use std::process::Stdio;
 
 use serde_json::{Value, json};
 
-use crate::support::{Node, Said, eventually, ids};
+use crate::support::{CliOutput, Node, eventually, ids};
 
 /// Starts two listening nodes that trust each other.
 fn two(fake_a: &str, fake_b: &str) -> (Node, Node) {
@@ -36,7 +36,7 @@ fn nowhere() -> String {
     TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string()
 }
 
-fn refused(said: &Said, exit: i32, code: &str) {
+fn refused(said: &CliOutput, exit: i32, code: &str) {
     assert_eq!((said.code, said.error_code().as_str()), (Some(exit), code), "{said:?}");
 }
 
@@ -130,7 +130,7 @@ fn watch_exits_when_the_image_is_lost_or_on_timeout() {
     let machine = slow.machines()[0].clone();
     let watch = slow.command(&["watch", &machine]).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     slow.json(&["kill", &machine]);
-    let said = Said::of(watch.wait_with_output().unwrap());
+    let said = CliOutput::of(watch.wait_with_output().unwrap());
     assert!(said.code == Some(4) && said.err.contains("has exited or was removed"), "{said:?}");
 }
 

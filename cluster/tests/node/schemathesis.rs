@@ -10,7 +10,7 @@ use std::thread;
 
 use vm::harness;
 
-use crate::support::{Node, PROGRAM, Said};
+use crate::support::{CliOutput, Node, PROGRAM};
 
 /// Number of generated requests per operation, in addition to the boundary cases.
 const EXAMPLES_QUICK: u64 = 10;
@@ -54,7 +54,7 @@ fn real_cluster_responses_match_the_description() {
     let address = format!("127.0.0.1:{port}");
     let mut init = command();
     init.args(["cluster", "init", "--name", "node-1", "--advertise", &address, "--data"]).arg(directory.path().join("data"));
-    let said = Said::of(init.output().unwrap());
+    let said = CliOutput::of(init.output().unwrap());
     assert_eq!(said.code, Some(0), "{said:?}");
     let node = Node::start_by(command(), directory, &["--listen", &address]);
     crate::support::eventually("the node is leader", || node.cli(&["node", "ls"]).code == Some(0));

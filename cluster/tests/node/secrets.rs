@@ -10,7 +10,7 @@ use identity::{Identity, Role};
 use types::NodeId;
 use uuid::Uuid;
 
-use crate::support::{PROGRAM, Said};
+use crate::support::{CliOutput, PROGRAM};
 
 /// Number of consecutive secret bytes that count as a leak, not as a coincidence.
 const LEAK_BYTES: usize = 9;
@@ -97,7 +97,7 @@ impl Workspace {
             command.env("FARFORK_CONFIG", self.0.path().join("config.toml")).env_remove("FARFORK_SOCKET");
             command.env("REGISTRY_AUTH_FILE", self.0.path().join("auth.json"));
             command.env("XDG_RUNTIME_DIR", self.0.path()).env("FARFORK_LOG", "trace").env("RUST_BACKTRACE", "1");
-            let said = Said::of(command.output().unwrap());
+            let said = CliOutput::of(command.output().unwrap());
             for secret in secrets {
                 assert!(
                     !is_in(secret, &said.out) && !is_in(secret, &said.err),

@@ -9,7 +9,7 @@ use types::{Digest, EXTENT_LEN};
 use crate::cluster::stage::Cluster;
 use crate::linux::{self, BASE, sh};
 use crate::stored::{Archive, Stored};
-use crate::support::{Node, PROGRAM, Said, eventually};
+use crate::support::{CliOutput, Node, PROGRAM, eventually};
 
 /// Forks a probe guest, and returns the IDs of its image and of the child.
 fn probe(node: &Node, more: &[&str]) -> (String, String) {
@@ -158,7 +158,7 @@ fn real_tenants_see_only_their_own_part_of_any_nodes_store() {
     let as_user = |arguments: &[&str]| {
         let mut command = cluster.program(0, PROGRAM);
         command.env_remove("FARFORK_SOCKET").env("FARFORK_CONFIG", home.path().join("config.toml"));
-        Said::of(command.args(arguments).args(["--output", "json"]).stdin(Stdio::null()).output().unwrap())
+        CliOutput::of(command.args(arguments).args(["--output", "json"]).stdin(Stdio::null()).output().unwrap())
     };
     let log_in = |level: &str| {
         let added = here.json(&["user", "add", level, "--level", level, "--tenant", "team-7"]);
@@ -168,7 +168,7 @@ fn real_tenants_see_only_their_own_part_of_any_nodes_store() {
         let said = as_user(&["context", "add", level, "--url", &url, "--authority", &authority, "--token-file", token]);
         assert_eq!(said.code, Some(0), "{said:?}");
     };
-    let json_of = |said: Said| serde_json::from_str::<Value>(&said.out).unwrap_or_else(|_| panic!("{said:?}"));
+    let json_of = |said: CliOutput| serde_json::from_str::<Value>(&said.out).unwrap_or_else(|_| panic!("{said:?}"));
 
     log_in("submit");
     let own = json_of(as_user(&["store", "--on", "node-1"]));
@@ -224,7 +224,7 @@ fn invalid_build_and_store_flags_are_refused() {
         let directory = tempfile::tempdir().unwrap();
         let mut command = Command::new(PROGRAM);
         command.args(arguments).env("FARFORK_SOCKET", directory.path().join("socket")).env("FARFORK_DATA", directory.path());
-        let said = Said::of(command.output().unwrap());
+        let said = CliOutput::of(command.output().unwrap());
         assert_eq!(said.code, Some(2), "{arguments:?}: {said:?}");
         said.err
     };

@@ -115,8 +115,8 @@ impl Node {
         command
     }
 
-    pub(crate) fn cli(&self, arguments: &[&str]) -> Said {
-        Said::of(self.command(arguments).output().unwrap())
+    pub(crate) fn cli(&self, arguments: &[&str]) -> CliOutput {
+        CliOutput::of(self.command(arguments).output().unwrap())
     }
 
     /// Runs a command, which must succeed, and returns its JSON output.
@@ -126,7 +126,7 @@ impl Node {
         serde_json::from_str(&said.out).unwrap()
     }
 
-    pub(crate) fn http(&self, method: &str, path: &str, body: &[u8]) -> Answer {
+    pub(crate) fn http(&self, method: &str, path: &str, body: &[u8]) -> HttpResponse {
         http(&self.socket, method, path, body)
     }
 
@@ -160,13 +160,13 @@ impl Drop for Node {
 
 /// Exit code and output of a command.
 #[derive(Debug)]
-pub(crate) struct Said {
+pub(crate) struct CliOutput {
     pub(crate) code: Option<i32>,
     pub(crate) out: String,
     pub(crate) err: String,
 }
 
-impl Said {
+impl CliOutput {
     pub(crate) fn of(output: Output) -> Self {
         let said = Self {
             code: output.status.code(),
@@ -208,13 +208,13 @@ impl InProcess {
 
 /// HTTP response.
 #[derive(Clone, Debug)]
-pub(crate) struct Answer {
+pub(crate) struct HttpResponse {
     pub(crate) status: u16,
     pub(crate) head: String,
     pub(crate) body: String,
 }
 
-impl Answer {
+impl HttpResponse {
     pub(crate) fn json(&self) -> Value {
         serde_json::from_str(&self.body).unwrap_or_else(|error| panic!("{error}: {self:?}"))
     }
@@ -228,7 +228,7 @@ impl Answer {
     }
 }
 
-pub(crate) fn http(socket: &Path, method: &str, path: &str, body: &[u8]) -> Answer {
+pub(crate) fn http(socket: &Path, method: &str, path: &str, body: &[u8]) -> HttpResponse {
     let head = format!("{method} {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\nContent-Length: {}\r\n\r\n", body.len());
     let mut stream = connect(socket);
     // A node may refuse a request before it has read all of it.
@@ -237,7 +237,7 @@ pub(crate) fn http(socket: &Path, method: &str, path: &str, body: &[u8]) -> Answ
 }
 
 /// Sends raw bytes, closes the write side, and reads the whole response.
-pub(crate) fn raw(socket: &Path, bytes: &[u8]) -> Answer {
+pub(crate) fn raw(socket: &Path, bytes: &[u8]) -> HttpResponse {
     let mut stream = connect(socket);
     let _ = stream.write_all(bytes);
     let _ = stream.shutdown(Shutdown::Write);
@@ -250,7 +250,7 @@ pub(crate) fn connect(socket: &Path) -> UnixStream {
     stream
 }
 
-pub(crate) fn read_answer(stream: &mut UnixStream) -> Answer {
+pub(crate) fn read_answer(stream: &mut UnixStream) -> HttpResponse {
     let mut all = Vec::new();
     let mut buffer = [0; 1 << 16];
     // A connection reset after the response is not an error.
@@ -260,7 +260,7 @@ pub(crate) fn read_answer(stream: &mut UnixStream) -> Answer {
     let text = String::from_utf8(all).unwrap();
     let (head, body) = text.split_once("\r\n\r\n").unwrap_or((&text, ""));
     let status = head.split(' ').nth(1).and_then(|status| status.parse().ok()).unwrap_or(0);
-    Answer { status, head: head.to_lowercase(), body: body.to_owned() }
+    HttpResponse { status, head: head.to_lowercase(), body: body.to_owned() }
 }
 
 pub(crate) fn ids(list: &Value) -> Vec<String> {

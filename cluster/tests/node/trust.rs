@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use types::{Digest, NodeId, Tenant};
 use uuid::Uuid;
 
-use crate::support::{Node, Said};
+use crate::support::{CliOutput, Node};
 
 /// Records which certificates are currently accepted.
 struct Recorder {
@@ -206,10 +206,10 @@ fn the_command_line_exchanges_certificates() {
     assert_eq!(endless.code, Some(2), "{endless:?}");
 }
 
-fn add_from_stdin(node: &Node, bytes: &[u8]) -> Said {
+fn add_from_stdin(node: &Node, bytes: &[u8]) -> CliOutput {
     let mut command: Command = node.command(&["trust", "add", "-"]);
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     // The command may stop reading before the end of the input.
     let _ = child.stdin.take().unwrap().write_all(bytes);
-    Said::of(child.wait_with_output().unwrap())
+    CliOutput::of(child.wait_with_output().unwrap())
 }

@@ -104,7 +104,7 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
 /// A successful response, both raw and parsed.
 #[derive(Clone)]
-pub struct Answer<T> {
+pub struct Parsed<T> {
     /// The body as received.
     pub raw: Bytes,
     /// The parsed body.
@@ -112,9 +112,9 @@ pub struct Answer<T> {
 }
 
 /// `Debug` output omits the raw body, which may contain a token.
-impl<T: fmt::Debug> fmt::Debug for Answer<T> {
+impl<T: fmt::Debug> fmt::Debug for Parsed<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Answer").field("value", &self.value).finish_non_exhaustive()
+        f.debug_struct("Parsed").field("value", &self.value).finish_non_exhaustive()
     }
 }
 
@@ -152,9 +152,9 @@ impl BodyStream {
 #[derive(Clone, Debug)]
 pub enum Found {
     /// A machine.
-    Machine(Box<Answer<MachineAnswer>>),
+    Machine(Box<Parsed<MachineAnswer>>),
     /// An image.
-    Image(Box<Answer<Image>>),
+    Image(Box<Parsed<Image>>),
 }
 
 impl Client {
@@ -191,20 +191,20 @@ impl Client {
         }
     }
 
-    async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<Answer<T>, ClientError> {
+    async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<Parsed<T>, ClientError> {
         self.call(Method::GET, path, Bytes::new()).await
     }
 
-    async fn delete<T: DeserializeOwned>(&self, path: &str) -> Result<Answer<T>, ClientError> {
+    async fn delete<T: DeserializeOwned>(&self, path: &str) -> Result<Parsed<T>, ClientError> {
         self.call(Method::DELETE, path, Bytes::new()).await
     }
 
-    async fn post<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<Answer<T>, ClientError> {
+    async fn post<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<Parsed<T>, ClientError> {
         let body = serde_json::to_vec(body).expect("requests serialize to JSON");
         self.call(Method::POST, path, body.into()).await
     }
 
-    async fn put<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<Answer<T>, ClientError> {
+    async fn put<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<Parsed<T>, ClientError> {
         self.call(Method::PUT, path, serde_json::to_vec(body).expect("requests serialize to JSON").into()).await
     }
 
@@ -269,7 +269,7 @@ impl Client {
         &self,
         path: &str,
         pieces: mpsc::Receiver<io::Result<Bytes>>,
-    ) -> Result<Answer<T>, ClientError> {
+    ) -> Result<Parsed<T>, ClientError> {
         let pieces = futures_util::stream::unfold(pieces, |mut pieces| async move {
             let piece = pieces.recv().await?;
             Some((piece, pieces))
@@ -314,7 +314,7 @@ impl Client {
         Ok(hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?)
     }
 
-    async fn call<T: DeserializeOwned>(&self, method: Method, path: &str, body: Bytes) -> Result<Answer<T>, ClientError> {
+    async fn call<T: DeserializeOwned>(&self, method: Method, path: &str, body: Bytes) -> Result<Parsed<T>, ClientError> {
         let mut request = self.request(method, path);
         if !body.is_empty() {
             request = request.header(header::CONTENT_TYPE, "application/json");
@@ -353,14 +353,14 @@ impl Remote {
 }
 
 /// Reads a whole response and returns its value, or the error that it reports.
-async fn parse_response<T: DeserializeOwned>(response: Response<Incoming>) -> Result<Answer<T>, ClientError> {
+async fn parse_response<T: DeserializeOwned>(response: Response<Incoming>) -> Result<Parsed<T>, ClientError> {
     let status = response.status();
     let raw = response.into_body().collect().await?.to_bytes();
     if !status.is_success() {
         return Err(parse_error(status, &raw)?);
     }
     let value = serde_json::from_slice(&raw).map_err(|error| ClientError::invalid_response(status, &error))?;
-    Ok(Answer { raw, value })
+    Ok(Parsed { raw, value })
 }
 
 /// Parses the error in an unsuccessful response.
@@ -384,7 +384,7 @@ pub enum ClientError {
     #[error("the node did not respond within {} s", within.as_secs())]
     Late { within: Duration },
     #[error("invalid response from the node ({status}): {why}")]
-    Answer { status: StatusCode, why: String },
+    Parsed { status: StatusCode, why: String },
     #[error("no machine or image {id}")]
     UnknownId { id: String },
     #[error("ambiguous ID: {id} matches both a machine and an image")]
@@ -396,7 +396,7 @@ pub enum ClientError {
 impl ClientError {
     /// Creates the error for a response that cannot be parsed. Removes values from the parser's message, as they may be tokens.
     fn invalid_response(status: StatusCode, error: &serde_json::Error) -> Self {
-        Self::Answer { status, why: without_values(&error.to_string()) }
+        Self::Parsed { status, why: without_values(&error.to_string()) }
     }
 
     /// Returns the process exit code for this error.
@@ -410,7 +410,7 @@ impl ClientError {
             Self::Refused { body, .. } if body.is_one_of(&[ErrorCode::Unreachable, ErrorCode::NoAnswer]) => {
                 ExitCode::Unreachable
             }
-            Self::Answer { .. } | Self::UnknownId { .. } | Self::AmbiguousId { .. } | Self::Refused { .. } => ExitCode::Refused,
+            Self::Parsed { .. } | Self::UnknownId { .. } | Self::AmbiguousId { .. } | Self::Refused { .. } => ExitCode::Refused,
         }
     }
 
@@ -433,7 +433,7 @@ impl ClientError {
             Self::Late { .. } => {
                 body(ErrorCode::NoAnswer.as_str(), "check that the node is running, and read its log".to_owned())
             }
-            Self::Answer { .. } => body("BAD_ANSWER", "use the same version of farfork as the node".to_owned()),
+            Self::Parsed { .. } => body("BAD_ANSWER", "use the same version of farfork as the node".to_owned()),
             Self::UnknownId { .. } => body("UNKNOWN_ID", "list IDs with `farfork ls --all` and `farfork image ls`".to_owned()),
             Self::AmbiguousId { .. } => {
                 body(ErrorCode::AmbiguousId.as_str(), "give more digits from the end of the ID".to_owned())

@@ -16,7 +16,7 @@ use control::catalog::plan::{self, Action, Disposal, Inventory, Step, StoredFile
 use control::catalog::{Content, File, NamedImage};
 use control::command::CatalogStep;
 use control::state::{Histories, Life, PauseStep, VolumeStep};
-use control::{Answer, Command, State, Timing};
+use control::{Command, CommandResponse, State, Timing};
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -382,7 +382,7 @@ impl Executor {
         let (node, incarnation) = (self.node, self.log.incarnation());
         let empty =
             Command::Report { node, incarnation, progress: Vec::new(), gone: Vec::new(), ended: Vec::new(), local: None };
-        if let Answer::Refused(refusal) = self.log.propose(empty).await? {
+        if let CommandResponse::Refused(refusal) = self.log.propose(empty).await? {
             return Err(Error { message: refusal.to_string(), remedy: refusal.remedy().to_owned() });
         }
         let disposals = plan::disposals(&*self.log.read().await?, &inventory);
@@ -430,7 +430,7 @@ impl Executor {
 
     /// Returns whether the command was accepted. A refusal means that the object has changed since the plan.
     async fn propose(&self, command: Command) -> Result<bool, Error> {
-        Ok(!matches!(self.log.propose(command).await?, Answer::Refused(_)))
+        Ok(!matches!(self.log.propose(command).await?, CommandResponse::Refused(_)))
     }
 }
 

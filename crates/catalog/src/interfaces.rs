@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use control::catalog::{File, NamedImage};
 use control::state::OutputGroup;
-use control::{Answer, Command, State};
+use control::{Command, CommandResponse, State};
 use futures_util::future::BoxFuture;
 use types::{Digest, FullName, MachineId, NodeId};
 
@@ -31,7 +31,7 @@ pub trait Log: Send + Sync + 'static {
     /// Performs a linearizable read.
     fn read(&self) -> Reply<'_, Arc<State>>;
     /// Commits a command that can be repeated. A refusal is an answer.
-    fn propose(&self, command: Command) -> Reply<'_, Answer>;
+    fn propose(&self, command: Command) -> Reply<'_, CommandResponse>;
 }
 
 /// A file as the storage lists it.

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use control::command::{Answer, Command, Entry, Key};
+use control::command::{Command, CommandResponse, Entry, Key};
 use control::state::NodeFacts;
 use control::{State, Tick, Timing};
 use futures_util::future::BoxFuture;
@@ -186,10 +186,10 @@ impl Consensus {
         key: Option<Key>,
         command: Command,
         timeout: Duration,
-    ) -> BoxFuture<'_, Result<Answer, ConsensusError>> {
+    ) -> BoxFuture<'_, Result<CommandResponse, ConsensusError>> {
         Box::pin(async move {
             match self.inner.send_to_leader(&Request::Propose { key, command }, timeout).await? {
-                Response::Answered(answer) => Ok(answer),
+                Response::EntryResult(answer) => Ok(answer),
                 _ => Err(ConsensusError::Unknown { timeout }),
             }
         })
@@ -457,7 +457,7 @@ impl Inner {
     pub(super) async fn write(&self, key: Option<Key>, command: Command, deadline: Instant) -> Response {
         let entry = Entry { at: self.now(), key, command };
         match timeout_at(deadline, self.raft.client_write(entry)).await {
-            Ok(Ok(written)) => written.data.0.map_or(Response::NoQuorum, Response::Answered),
+            Ok(Ok(written)) => written.data.0.map_or(Response::NoQuorum, Response::EntryResult),
             // The entry may or may not have been committed.
             Ok(Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)))) | Err(_) => Response::NoQuorum,
             Ok(Err(RaftError::APIError(_))) => Response::NotLeader(self.leader().filter(|(leader, _)| *leader != self.me)),

@@ -9,7 +9,7 @@ use std::time::Duration;
 use control::command::{Command, Refusal};
 use control::leader::{Heard, tend};
 use control::state::{Life, Role, State};
-use control::{Answer, Tick, Timing};
+use control::{CommandResponse, Tick, Timing};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{BasicNode, ChangeMembers, RaftMetrics};
 use tokio::time::Instant;
@@ -99,8 +99,8 @@ impl Inner {
         let proposed = commands.into_iter().map(|command| async move {
             let description = command.to_string();
             match self.write(None, command, deadline).await {
-                Response::Answered(Answer::Refused(refusal)) => log_refusal(&description, &refusal),
-                Response::Answered(_) => tracing::info!(command = description, "committed"),
+                Response::EntryResult(CommandResponse::Refused(refusal)) => log_refusal(&description, &refusal),
+                Response::EntryResult(_) => tracing::info!(command = description, "committed"),
                 // Ignore the failure: either another node is now the leader, or the next pass proposes the command again.
                 _ => {}
             }

@@ -36,7 +36,7 @@ pub mod wire;
 
 use std::fmt;
 
-use control::Answer;
+use control::CommandResponse;
 use serde::{Deserialize, Serialize};
 use types::NodeId;
 use uuid::Uuid;
@@ -52,7 +52,7 @@ openraft::declare_raft_types!(
     /// The types that openraft is generic over.
     pub Types:
         D = control::Entry,
-        R = Answered,
+        R = EntryResult,
         NodeId = Member,
         Node = openraft::BasicNode,
 );
@@ -63,7 +63,7 @@ pub struct Member(pub NodeId);
 
 /// Result of applying a committed entry. `None` for openraft's blank entries.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Answered(pub Option<Answer>);
+pub struct EntryResult(pub Option<CommandResponse>);
 
 impl fmt::Display for Member {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

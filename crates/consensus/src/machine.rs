@@ -4,7 +4,7 @@
 use std::io;
 use std::sync::Arc;
 
-use control::{Answer, State, apply};
+use control::{CommandResponse, State, apply};
 use futures_util::{Stream, TryStreamExt};
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::type_config::alias::{LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf};
@@ -12,7 +12,7 @@ use openraft::{EntryPayload, OptionalSend};
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 
-use super::{Answered, Disk, DiskError, Types};
+use super::{Disk, DiskError, EntryResult, Types};
 
 const SNAPSHOT: &str = "snapshot";
 
@@ -107,12 +107,12 @@ impl RaftStateMachine<Types> for StateMachine {
                     EntryPayload::Normal(entry) => Some(apply(Arc::make_mut(&mut applied.state), &entry)),
                     EntryPayload::Membership(membership) => {
                         applied.membership = StoredMembershipOf::<Types>::new(Some(entry.log_id), membership);
-                        Some(Answer::Done)
+                        Some(CommandResponse::Done)
                     }
                 }
             };
             if let Some(responder) = responder {
-                responder.send(Answered(answer));
+                responder.send(EntryResult(answer));
             }
         }
         Ok(())

@@ -1,6 +1,6 @@
 //! Messages between members. The transport authenticates the sender; [`Request::voter`] identifies voter-only requests.
 
-use control::command::{Answer, Command, Key};
+use control::command::{Command, CommandResponse, Key};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse};
 use openraft::raft::{TransferLeaderRequest, TransferLeaderResponse};
 use openraft::type_config::alias::{LogIdOf, StoredMembershipOf, VoteOf};
@@ -68,7 +68,7 @@ pub enum Response {
     /// Response to [`Request::TransferLeader`].
     TransferLeader(TransferLeaderResponse<Types>),
     /// The command was committed, with this result.
-    Answered(Answer),
+    EntryResult(CommandResponse),
     /// Response to [`Request::Read`]: the log index that the requester must have applied before it reads its replica.
     ReadAt(Option<u64>),
     /// Response to [`Request::Alive`].

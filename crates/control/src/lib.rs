@@ -39,6 +39,6 @@ pub mod validate;
 
 pub use apply::apply;
 pub use clock::Tick;
-pub use command::{Answer, Command, Entry, Key, Refusal};
+pub use command::{Command, CommandResponse, Entry, Key, Refusal};
 pub use state::State;
 pub use timing::Timing;

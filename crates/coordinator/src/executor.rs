@@ -6,7 +6,7 @@ use std::time::Duration;
 use catalog::{Deletion, Error, Executor, LocalFile, Log, Peers, Reply, Storage};
 use control::catalog::{File, Kind, NamedImage};
 use control::state::OutputGroup;
-use control::{Answer, Command, State};
+use control::{Command, CommandResponse, State};
 use jobs::outputs::{self, blocking};
 use jobs::results::OutputReader;
 use membership::peers::{Call, CallError};
@@ -92,10 +92,10 @@ impl Log for ThisNode {
         Box::pin(async move { self.member.read().await.map_err(failed) })
     }
 
-    fn propose(&self, command: Command) -> Reply<'_, Answer> {
+    fn propose(&self, command: Command) -> Reply<'_, CommandResponse> {
         Box::pin(async move {
             match self.member.propose_with(None, command).await {
-                Err(ClusterError::Refused(refusal)) => Ok(Answer::Refused(refusal)),
+                Err(ClusterError::Refused(refusal)) => Ok(CommandResponse::Refused(refusal)),
                 answer => answer.map_err(failed),
             }
         })

@@ -97,7 +97,11 @@ pub fn seeds() -> Vec<(&'static str, &'static str, Vec<u8>)> {
         ("guest_mounts", "escapes", b"none /a\\040b\\011\\012\\134 tmpfs rw 0 0\nnone /\xff devtmpfs\nbroken".to_vec()),
         ("raft_message", "alive", wire::encode(&wire::Request::Alive { incarnation: 7 })),
         ("raft_message", "propose", wire::encode(&sample_proposal())),
-        ("raft_message", "answered", wire::encode(&wire::Response::Answered(control::Answer::Granted(types::Epoch(7))))),
+        (
+            "raft_message",
+            "answered",
+            wire::encode(&wire::Response::EntryResult(control::CommandResponse::Granted(types::Epoch(7)))),
+        ),
         ("raft_message", "heard", wire::encode(&wire::Response::Heard(wire::Registration::Unknown { above: 3 }))),
     ];
     seeds.into_iter().chain(join_requests).collect()

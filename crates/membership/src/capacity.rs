@@ -23,7 +23,7 @@ use std::cmp::Ordering;
 use std::time::Duration;
 
 use control::State;
-use control::command::{Answer, Command, Refusal};
+use control::command::{Command, CommandResponse, Refusal};
 use control::state::{Node, Resources};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
@@ -270,15 +270,15 @@ impl Membership {
             // Compute the expiry time before sending the request, so that the lease expires here no later than at the leader.
             let until = Instant::now() + TERM;
             match self.consensus.propose(None, command, self.timing.stretch(GRANT_TIMEOUT)).await? {
-                Answer::Granted(epoch) => {
+                CommandResponse::Granted(epoch) => {
                     let mut inner = self.capacity.lock();
                     if inner.incarnation == incarnation {
                         inner.lease = Some(Lease { epoch, allowed: wanted, until, is_used: true });
                     }
                     return Ok(());
                 }
-                Answer::Refused(refusal @ Refusal::Full(_)) => last = refusal,
-                Answer::Refused(refusal) => return Err(refusal.into()),
+                CommandResponse::Refused(refusal @ Refusal::Full(_)) => last = refusal,
+                CommandResponse::Refused(refusal) => return Err(refusal.into()),
                 // The response is of the wrong type, so nothing was granted.
                 answer => {
                     tracing::warn!(?answer, "unexpected response to a capacity request");

@@ -7,7 +7,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use control::apply::check_replace;
-use control::command::{Answer, Command, Refusal};
+use control::command::{Command, CommandResponse, Refusal};
 use control::state::Role;
 use futures_util::future::BoxFuture;
 use identity::certificate::Fingerprint;
@@ -385,8 +385,8 @@ impl Membership {
     async fn admitted(&self, node: NodeId, name: &Name, command: Command) -> Result<Role, Reply> {
         let elsewhere = |message: String| Reply::Elsewhere { message };
         match self.consensus.propose(None, command, self.timing.stretch(REQUEST_TIMEOUT)).await {
-            Ok(Answer::Admitted(role)) => Ok(role),
-            Ok(Answer::Refused(refusal)) => {
+            Ok(CommandResponse::Admitted(role)) => Ok(role),
+            Ok(CommandResponse::Refused(refusal)) => {
                 tracing::warn!(%node, %name, %refusal, "refused to admit a node");
                 Err(refused(&refusal))
             }

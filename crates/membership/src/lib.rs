@@ -47,7 +47,7 @@ use std::time::Duration;
 use consensus::wire::MESSAGE_BYTES_MAX;
 use consensus::{Consensus, ConsensusError, Disk};
 use control::catalog::Catalog;
-use control::command::{Answer, Command, Key};
+use control::command::{Command, CommandResponse, Key};
 use control::state::{ImageFacts, ImageKey, Life, NodeFacts, Resources, Role};
 use control::{State, Timing};
 use identity::{Authority, Identity, Trust};
@@ -311,17 +311,17 @@ impl Membership {
     ///
     /// # Errors
     /// Fails if the command is refused, or is not known to be committed in time.
-    pub async fn propose(&self, key: Option<Uuid>, command: Command) -> Result<Answer, ClusterError> {
+    pub async fn propose(&self, key: Option<Uuid>, command: Command) -> Result<CommandResponse, ClusterError> {
         self.propose_with(Some(key.unwrap_or_else(Uuid::now_v7)), command).await
     }
 
     /// Like [`Self::propose`], but `None` means that the command has no idempotency key.
-    pub async fn propose_with(&self, key: Option<Uuid>, command: Command) -> Result<Answer, ClusterError> {
+    pub async fn propose_with(&self, key: Option<Uuid>, command: Command) -> Result<CommandResponse, ClusterError> {
         if matches!(command, Command::AddImage { .. } | Command::Volume { .. }) {
             self.wait_for_first_registration().await;
         }
         match self.consensus.propose(key.map(Key), command, self.timing.stretch(REQUEST_TIMEOUT)).await? {
-            Answer::Refused(refusal) => Err(refusal.into()),
+            CommandResponse::Refused(refusal) => Err(refusal.into()),
             answer => Ok(answer),
         }
     }

@@ -79,8 +79,8 @@ impl Peers for FakePeers {
             let connecting = tokio::time::timeout(CONNECT_DEADLINE, TcpStream::connect(address)).await;
             let connected = connecting.map_err(|_| unreachable("connection timed out".to_owned()))?;
             let mut stream = connected.map_err(|error| unreachable(error.to_string()))?;
-            let told = stream.write_all(own.as_uuid().as_bytes()).await;
-            told.map_err(|error| unreachable(error.to_string()))?;
+            let sent = stream.write_all(own.as_uuid().as_bytes()).await;
+            sent.map_err(|error| unreachable(error.to_string()))?;
             Ok(Box::new(stream) as Box<dyn Stream>)
         })
     }

@@ -11,8 +11,8 @@
 
 mod accounts;
 mod entries;
+mod lifetimes;
 mod rename;
-mod stays;
 mod steps;
 
 use std::collections::{BTreeMap, HashMap, VecDeque};

@@ -47,8 +47,8 @@ pub(crate) async fn keep_outputs(
 pub(crate) async fn read_outputs(Shared(app): Shared<App>, request: Request) -> Result<Vec<u8>, ApiError> {
     let bytes = read_large_body(request, app.limits().body_bytes_max).await?;
     let asked: OutputsRequest = postcard::from_bytes(&bytes).map_err(|error| ApiError::bad_request(error.to_string()))?;
-    let told = app.services().jobs.stored_outputs(asked).await?;
-    Ok(postcard::to_stdvec(&told).expect("serializing plain data cannot fail"))
+    let response = app.services().jobs.stored_outputs(asked).await?;
+    Ok(postcard::to_stdvec(&response).expect("serializing plain data cannot fail"))
 }
 
 /// Stores a job's payload.
@@ -73,8 +73,8 @@ pub(crate) async fn read_payload(Shared(app): Shared<App>, PathText(digest): Pat
 /// Returns the CPUID table of images with these CPU features, if this node has or had such an image.
 pub(crate) async fn cpuid_table(Shared(app): Shared<App>, PathText(features): PathText) -> Result<Response, ApiError> {
     let features: Digest = features.parse().map_err(NodeError::from)?;
-    let told = app.services().nodes.cpuid_table(features).await?;
-    Ok(told.map_or_else(|| StatusCode::NOT_FOUND.into_response(), |told| Json(told).into_response()))
+    let response = app.services().nodes.cpuid_table(features).await?;
+    Ok(response.map_or_else(|| StatusCode::NOT_FOUND.into_response(), |response| Json(response).into_response()))
 }
 
 /// Returns this node's progress on a job.

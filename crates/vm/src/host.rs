@@ -147,17 +147,17 @@ impl Host {
         });
         given.map_err(|difference| match difference {
             // The image has no CPUID table, so the missing feature cannot be named.
-            _ if asked.told.is_empty() => foreign,
+            _ if asked.leaves.is_empty() => foreign,
             difference => ForeignCpu { difference, ..foreign },
         })
     }
 
-    /// Checks that this host can run guests with an image's CPU (profile `image`, CPUID table `told`), and registers that CPU.
+    /// Checks that this host can run guests with an image's CPU (profile `image`, CPUID table `leaves`), and registers that CPU.
     ///
     /// # Errors
     /// If the CPU is incompatible with this host.
-    pub fn learn(&self, image: &CpuProfile, told: &[CpuidEntry]) -> Result<(), ForeignCpu> {
-        self.model_for(&Asked { profile: image, told, msrs: &[] }).map(drop)
+    pub fn learn(&self, image: &CpuProfile, leaves: &[CpuidEntry]) -> Result<(), ForeignCpu> {
+        self.model_for(&Asked { profile: image, leaves, msrs: &[] }).map(drop)
     }
 
     /// Returns the known CPUs that this host can present besides its own and the portable CPU.
@@ -173,7 +173,7 @@ impl Host {
     pub fn cpuid_entries(&self, features: Digest) -> Option<Vec<CpuidEntry>> {
         let own = std::iter::once(Arc::new(self.facts.cpu.clone()));
         let cpu = own.chain(self.given.all()).find(|cpu| cpu.profile.cpuid == features)?;
-        Some(cpu.of_images().told).filter(|told| !told.is_empty())
+        Some(cpu.of_images().leaves).filter(|leaves| !leaves.is_empty())
     }
 
     /// Returns the CPU profile of this host's version 1 images, which do not record their CPUID table.
@@ -236,7 +236,7 @@ mod tests {
         let host = Host::open_for(Backend::Soft).unwrap();
         assert_eq!(host.portable(), Ok(CpuModel::Host));
         assert_eq!(host.portable_cpu(), None);
-        let own = host.model_for(&Asked { profile: host.cpu(), told: &[], msrs: &[] });
+        let own = host.model_for(&Asked { profile: host.cpu(), leaves: &[], msrs: &[] });
         assert!(matches!(own, Ok((CpuModel::Host, None))));
     }
 }

@@ -155,7 +155,7 @@ async fn results(session: &Session<'_>, job: &str) -> Result<Vec<TaskResult>, Cl
     }
     let lines = text.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
     let read = lines.map(serde_json::from_slice).collect::<Result<Vec<TaskResult>, _>>();
-    read.map_err(|_| ClientError::Answer { status: hyper::StatusCode::OK, why: "invalid task result".to_owned() }.into())
+    read.map_err(|_| ClientError::Parsed { status: hyper::StatusCode::OK, why: "invalid task result".to_owned() }.into())
 }
 
 /// Returns the longest time for which any node ran tasks of the job, by that node's clock.

@@ -11,7 +11,7 @@ use types::MachineId;
 use super::error::BenchError;
 use crate::cli::error::CliError;
 use api::ErrorCode;
-use api::client::{Answer, Client, ClientError};
+use api::client::{Client, ClientError, Parsed};
 use api::wire::{BranchRequest, ForkAnswer, ForkRequest, ForkSource, Image, KillRequest, MachinesQuery, RemoveImageQuery};
 
 /// Timeout for API requests that should complete quickly, unlike forks.
@@ -103,7 +103,7 @@ impl<'a> Session<'a> {
     /// Sends a request that creates nothing, and returns the response and how long it took.
     pub(super) async fn timed<T>(
         &self,
-        request: impl Future<Output = Result<Answer<T>, ClientError>>,
+        request: impl Future<Output = Result<Parsed<T>, ClientError>>,
     ) -> Result<(T, Duration), CliError> {
         self.check()?;
         let began = Instant::now();
@@ -149,7 +149,7 @@ impl<'a> Session<'a> {
     fn note_fork(
         &mut self,
         request: &ForkRequest,
-        response: Result<Answer<ForkAnswer>, ClientError>,
+        response: Result<Parsed<ForkAnswer>, ClientError>,
     ) -> Result<ForkAnswer, CliError> {
         if let Err(error) = &response
             && is_unknown(error)
@@ -370,7 +370,7 @@ fn is_unreachable(error: &ClientError) -> bool {
 /// Returns whether the request may have been carried out despite the error.
 fn is_unknown(error: &ClientError) -> bool {
     match error {
-        ClientError::Lost(_) | ClientError::Late { .. } | ClientError::Answer { .. } => true,
+        ClientError::Lost(_) | ClientError::Late { .. } | ClientError::Parsed { .. } => true,
         ClientError::Refused { body, .. } => body.is_one_of(&[ErrorCode::NoAnswer, ErrorCode::OutcomeUnknown]),
         _ => false,
     }

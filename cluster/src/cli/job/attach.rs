@@ -18,7 +18,7 @@ use crate::cli::destination::Destination;
 use crate::cli::error::CliError;
 use crate::cli::output::{Output, print};
 use crate::cli::{Context, INTERRUPTED};
-use api::client::{Answer, Client};
+use api::client::{Client, Parsed};
 use api::wire::JobAnswer;
 
 /// Destinations of a job's results and kept files.
@@ -117,7 +117,7 @@ pub(super) async fn wait(job: &JobAnswer, quiet: bool, context: &Context) -> Res
     let mut display = Display::start(quiet);
     display.show(job);
     follower.events(|answer| display.show(answer)).await?;
-    let Answer { raw, value } = follower.ended().await?;
+    let Parsed { raw, value } = follower.ended().await?;
     let summary = display.summary(&value);
     drop(display);
     match context.output {

@@ -18,7 +18,7 @@ use super::limits::{REQUEST_MAX, TASKS_MAX};
 use super::stream::{Events, Lines, Seen};
 use crate::cli::error::CliError;
 use api::ErrorCode;
-use api::client::{Answer, BodyStream, Client, ClientError};
+use api::client::{BodyStream, Client, ClientError, Parsed};
 use api::wire::{JobAnswer, JobRequest, ResultsQuery};
 
 /// Timeouts for requests about a job.
@@ -47,7 +47,7 @@ pub(in crate::cli) async fn submit(
     client: &Client,
     request: &JobRequest,
     timeouts: Timeouts,
-) -> Result<Answer<JobAnswer>, CliError> {
+) -> Result<Parsed<JobAnswer>, CliError> {
     let bytes = serde_json::to_vec(request).expect("requests serialize to JSON").len();
     if bytes > REQUEST_MAX {
         return Err(JobError::RequestTooLarge { bytes: bytes as u64 }.into());
@@ -107,7 +107,7 @@ fn is_transient(error: &ClientError) -> bool {
     match error {
         ClientError::Lost(_) | ClientError::Late { .. } | ClientError::NoNode { .. } | ClientError::NoCluster { .. } => true,
         ClientError::Refused { body, .. } => body.is_one_of(&CODES),
-        ClientError::Request | ClientError::Answer { .. } | ClientError::UnknownId { .. } | ClientError::AmbiguousId { .. } => {
+        ClientError::Request | ClientError::Parsed { .. } | ClientError::UnknownId { .. } | ClientError::AmbiguousId { .. } => {
             false
         }
     }
@@ -315,7 +315,7 @@ impl<'a> Follower<'a> {
     }
 
     /// Fetches the current state of the job.
-    pub(super) async fn fetch_job(&self) -> Result<Answer<JobAnswer>, CliError> {
+    pub(super) async fn fetch_job(&self) -> Result<Parsed<JobAnswer>, CliError> {
         let mut backoff = Backoff::new(self.timeouts.follow);
         let id = self.job.to_string();
         loop {
@@ -328,7 +328,7 @@ impl<'a> Follower<'a> {
     }
 
     /// Returns the job once it has finished. All results may arrive before the cluster marks the job as finished.
-    pub(super) async fn ended(&self) -> Result<Answer<JobAnswer>, CliError> {
+    pub(super) async fn ended(&self) -> Result<Parsed<JobAnswer>, CliError> {
         let mut waiting = Backoff::new(self.timeouts.follow);
         loop {
             let answer = self.fetch_job().await?;

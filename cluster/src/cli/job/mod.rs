@@ -44,7 +44,7 @@ use super::error::CliError;
 use super::names::id;
 use super::output::{Output, one_line, print, printable, short, table, time};
 use super::{Context, INTERRUPTED, size};
-use api::client::Answer;
+use api::client::Parsed;
 use api::wire::{JobAnswer, JobRow, JobsAnswer, LogQuery};
 use attach::Outputs;
 pub use error::JobError;
@@ -148,7 +148,7 @@ struct Job {
 }
 
 impl Job {
-    async fn get(&self, context: &Context) -> Result<Answer<JobAnswer>, CliError> {
+    async fn get(&self, context: &Context) -> Result<Parsed<JobAnswer>, CliError> {
         Ok(context.client.job(&self.job).await?)
     }
 }
@@ -212,7 +212,7 @@ async fn logs(job: &Job, task: u32, follow: bool, context: &Context) -> Result<(
     let id = job.get(context).await?.value.job.id;
     let (mut stdout, mut stderr) = (0, 0);
     loop {
-        let Answer { raw, value: log } = context.client.task_log(&id.to_string(), task, LogQuery { stdout, stderr }).await?;
+        let Parsed { raw, value: log } = context.client.task_log(&id.to_string(), task, LogQuery { stdout, stderr }).await?;
         match context.output {
             Output::Json => context.output.answer(&raw, String::new)?,
             Output::Table => {

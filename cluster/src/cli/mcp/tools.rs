@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use agent::protocol::{FromAgent, ToAgent};
 use agent::sandbox::{DEFAULT_USER, FileOperation, VARIABLES};
-use api::client::Answer;
+use api::client::Parsed;
 use api::wire::{
     AdoptRequest, BranchRequest, CheckpointRequest, ClaimRequest, DiffRequest, EventKind, ForkAnswer, ForkRequest, ForkSource,
     KillRequest, MachinesQuery, MergeRequest, MoveRequest, RemoveImageQuery, ResumeRequest, RollbackRequest, Terms,
@@ -280,7 +280,7 @@ impl Tools<'_> {
 }
 
 /// Returns the response as the node sent it, including fields that this version does not know.
-fn as_json<T>(answer: &Answer<T>) -> Result<Value, CliError> {
+fn as_json<T>(answer: &Parsed<T>) -> Result<Value, CliError> {
     serde_json::from_slice(&answer.raw).map_err(|error| CliError::Runtime(error.into()))
 }
 

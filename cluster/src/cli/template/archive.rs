@@ -5,7 +5,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use api::ErrorCode;
-use api::client::{Answer, ClientError};
+use api::client::{ClientError, Parsed};
 use api::wire::Template;
 
 use crate::cli::destination::ArchiveWriter;
@@ -57,7 +57,7 @@ async fn download(name: &str, file: &Path, context: &Context) -> Result<(), CliE
     archive.finish()
 }
 
-pub(super) async fn import(name: &str, file: PathBuf, context: &Context) -> Result<Answer<Template>, CliError> {
+pub(super) async fn import(name: &str, file: PathBuf, context: &Context) -> Result<Parsed<Template>, CliError> {
     let mut input: Box<dyn Read + Send> = if file == Path::new("-") {
         Box::new(std::io::stdin())
     } else if file.is_dir() {

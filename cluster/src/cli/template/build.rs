@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use api::ErrorCode;
-use api::client::{Answer, ClientError};
+use api::client::{ClientError, Parsed};
 use api::wire::{
     BuildRequest, BuildSource, BuildStart, ClusterBuildRequest, DeriveRequest, GuestImage, GuestProgram, ModelChoice, Template,
 };
@@ -266,7 +266,7 @@ async fn file_system(name: &str, named: PathBuf, disk: Option<u64>) -> Result<ro
 }
 
 /// Requests the build. Older nodes reject the `image` field, so a rejected request is retried without it.
-async fn request_build(request: &BuildRequest, context: &Context) -> Result<Answer<Template>, ClientError> {
+async fn request_build(request: &BuildRequest, context: &Context) -> Result<Parsed<Template>, ClientError> {
     match follow(request, context).await {
         Err(ClientError::Refused { status: StatusCode::BAD_REQUEST, .. }) if request.image.is_some() => {
             follow(&BuildRequest { image: None, ..request.clone() }, context).await
@@ -276,7 +276,7 @@ async fn request_build(request: &BuildRequest, context: &Context) -> Result<Answ
 }
 
 /// Sends the build request, and shows the current stage until the build finishes.
-async fn follow(request: &BuildRequest, context: &Context) -> Result<Answer<Template>, ClientError> {
+async fn follow(request: &BuildRequest, context: &Context) -> Result<Parsed<Template>, ClientError> {
     let name = &request.name;
     let progress = Progress::start(format!("building {name}: load"));
     let post = context.client.build_template(request);

@@ -8,7 +8,7 @@ use types::NodeId;
 
 use super::snapshot::Responses;
 use api::ErrorCode;
-use api::client::{Answer, Client, ClientError};
+use api::client::{Client, ClientError, Parsed};
 use api::wire::NodeFactsAnswer;
 
 /// Timeout for each request.
@@ -87,7 +87,7 @@ async fn facts(client: &Client, nodes: Vec<(NodeId, String)>) -> Vec<(String, Re
     stream::iter(requests).buffer_unordered(CONCURRENCY).collect().await
 }
 
-async fn timed<T>(request: impl Future<Output = Result<Answer<T>, ClientError>>) -> Result<T, PollError> {
+async fn timed<T>(request: impl Future<Output = Result<Parsed<T>, ClientError>>) -> Result<T, PollError> {
     match tokio::time::timeout(REQUEST_TIMEOUT, request).await {
         Ok(answer) => answer.map(|answer| answer.value).map_err(PollError::Request),
         Err(_) => Err(PollError::Timeout),

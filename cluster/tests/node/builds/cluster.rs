@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::{Images, build_command, in_fork};
 use crate::cluster::stage::Cluster;
 use crate::linux;
-use crate::support::{Node, PROGRAM, Said, is_root};
+use crate::support::{CliOutput, Node, PROGRAM, is_root};
 
 /// Starts a registry, and a cluster whose nodes all reach it on their loopback interface.
 fn cluster(nodes: usize, more: &[&str]) -> (Images, Cluster) {
@@ -127,7 +127,7 @@ fn real_private_addresses_and_named_builds_need_their_rights() {
     let as_user = |cluster: &Cluster, user: &str, arguments: &[&str]| {
         let mut command = cluster.program(0, PROGRAM);
         command.args(arguments).current_dir(work).env("FARFORK_CONFIG", work.join(format!("{user}.toml")));
-        Said::of(command.env_remove("FARFORK_SOCKET").output().unwrap())
+        CliOutput::of(command.env_remove("FARFORK_SOCKET").output().unwrap())
     };
     for level in ["submit", "admin"] {
         let added = cluster.node(0).json(&["user", "add", level, "--level", level, "--tenant", "team"]);

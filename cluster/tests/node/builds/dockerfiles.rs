@@ -10,7 +10,7 @@ use serde_json::json;
 use super::{Images, build, build_command, in_fork, sha256, shell, steps_run};
 use crate::linux;
 use crate::stored::Stored;
-use crate::support::{Said, eventually};
+use crate::support::{CliOutput, eventually};
 
 #[test]
 fn real_only_changed_steps_are_repeated_and_the_template_is_ready() {
@@ -109,7 +109,7 @@ fn real_secrets_and_failed_or_cancelled_steps_leave_nothing_behind() {
     let text = format!("FROM {base}\nADD http://{server}/moved /");
     let spawn =
         |name| build_command(&node, name, context.path(), &text, &[]).stderr(Stdio::piped()).stdout(Stdio::null()).spawn();
-    let both = ["one", "two"].map(spawn).map(|child| Said::of(child.unwrap().wait_with_output().unwrap()));
+    let both = ["one", "two"].map(spawn).map(|child| CliOutput::of(child.unwrap().wait_with_output().unwrap()));
     let mut steps = both.iter().flat_map(steps_run).collect::<Vec<_>>();
     steps.sort_unstable();
     assert_eq!((steps, in_fork(&node, &["two"], "cat /moved").as_str()), (vec!["ADD", "start"], "served"));

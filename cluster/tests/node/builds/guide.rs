@@ -9,7 +9,7 @@ use serde_json::json;
 use super::{Images, shell};
 use crate::cluster::stage::Cluster;
 use crate::linux;
-use crate::support::{PROGRAM, Said};
+use crate::support::{CliOutput, PROGRAM};
 
 const GUIDE: &str = include_str!("../../../../docs/guide/evaluations.md");
 
@@ -42,7 +42,7 @@ fn real_swe_bench_style_job_applies_each_patch_in_its_own_image() {
     let path = format!("{}:{}", Path::new(PROGRAM).parent().unwrap().display(), std::env::var("PATH").unwrap());
     let mut command = Command::new("sh");
     command.args(["-c", script.unwrap()]).current_dir(work).env("PATH", path).env("FARFORK_SOCKET", &cluster.node(0).socket);
-    let said = Said::of(command.output().unwrap());
+    let said = CliOutput::of(command.output().unwrap());
     let mut lines: Vec<&str> = said.out.lines().collect();
     lines.sort_unstable();
     assert_eq!(lines, ["cache-4\ttrue", "cache-wrong\tfalse", "parser-17\ttrue"], "{said:?}");

@@ -5,7 +5,7 @@ use serde_json::json;
 
 use super::{Images, in_fork};
 use crate::linux;
-use crate::support::{Said, ids};
+use crate::support::{CliOutput, ids};
 
 #[test]
 fn real_image_is_pulled_once_with_the_callers_credentials() {
@@ -14,7 +14,7 @@ fn real_image_is_pulled_once_with_the_callers_credentials() {
     let (image, login) = (format!("docker://{}", images.push("1", "old", config.clone())), images.work.path().join("login"));
     let fork = |more: &[&str]| {
         let mut command = node.command(&[&["fork", &image, "--memory", "128MiB", "--output", "json"], more].concat());
-        Said::of(command.env("REGISTRY_AUTH_FILE", &login).output().unwrap())
+        CliOutput::of(command.env("REGISTRY_AUTH_FILE", &login).output().unwrap())
     };
     let version = |more: &[&str]| {
         let said = fork(more);

@@ -17,7 +17,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::linux;
-use crate::support::{Node, Said, ids};
+use crate::support::{CliOutput, Node, ids};
 
 /// A registry with BusyBox images.
 pub(crate) struct Images {
@@ -80,13 +80,13 @@ fn build_command(node: &Node, name: &str, context: &Path, dockerfile: &str, more
     command
 }
 
-fn build(node: &Node, name: &str, context: &Path, dockerfile: &str, more: &[&str]) -> Said {
-    Said::of(build_command(node, name, context, dockerfile, more).output().unwrap())
+fn build(node: &Node, name: &str, context: &Path, dockerfile: &str, more: &[&str]) -> CliOutput {
+    CliOutput::of(build_command(node, name, context, dockerfile, more).output().unwrap())
 }
 
 /// Asserts that a build has succeeded, and returns the steps that changed files and were not cached.
 #[track_caller]
-fn steps_run(said: &Said) -> Vec<&str> {
+fn steps_run(said: &CliOutput) -> Vec<&str> {
     assert_eq!(said.code, Some(0), "{}", said.err);
     let steps = said.err.lines().filter_map(|line| line.strip_prefix("==> ")).filter(|step| !step.ends_with("(cached)"));
     let keywords = steps.filter_map(|step| step.split(' ').next());

@@ -7,7 +7,7 @@ use serde_json::json;
 use super::{Images, steps_run};
 use crate::cluster::stage::Cluster;
 use crate::linux;
-use crate::support::{Node, Said, ids, is_root};
+use crate::support::{CliOutput, Node, ids, is_root};
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
@@ -25,7 +25,7 @@ fn with_forks(name: &str, check: impl FnOnce(&Node, &str, &str)) {
     drop(debian);
     let words = shlex::split(text.lines().find_map(|line| line.strip_prefix("#   farfork ")).unwrap()).unwrap();
     let mut command = node.command(&words.iter().map(String::as_str).collect::<Vec<_>>());
-    steps_run(&Said::of(command.args(["--build-arg", &format!("BASE={base}")]).current_dir(ROOT).output().unwrap()));
+    steps_run(&CliOutput::of(command.args(["--build-arg", &format!("BASE={base}")]).current_dir(ROOT).output().unwrap()));
     let forks = ids(&node.json(&["fork", name, "-n", "2"])["children"]);
     check(&node, &forks[0], &forks[1]);
 }

@@ -7,7 +7,7 @@ use rustix::process::{Pid, Signal};
 use serde_json::Value;
 
 use super::stage::Cluster;
-use crate::support::{Node, Said, eventually, ids, wait};
+use crate::support::{CliOutput, Node, eventually, ids, wait};
 
 /// Returns the IDs of all machines and jobs, and of each node's images.
 fn all(cluster: &Cluster, nodes: usize) -> Vec<Vec<String>> {
@@ -136,7 +136,7 @@ fn bench_handles_a_full_node_and_invalid_arguments_cleanly() {
     // The parent of this path is a file, not a directory.
     let beneath_a_file = node.path().join("log/x.html");
     for (flag, value) in [("--report", beneath_a_file.to_str().unwrap()), ("--report", "/"), ("--template", "../x")] {
-        let said: Said = node.cli(&["bench", flag, value]);
+        let said: CliOutput = node.cli(&["bench", flag, value]);
         assert_eq!((said.code, said.out.as_str()), (Some(2), ""), "{flag} {value}: {said:?}");
     }
 }

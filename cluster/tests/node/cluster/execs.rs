@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::stage::Cluster;
 use crate::linux::{BASE, exec, fork, provide};
-use crate::support::{Node, Said, eventually, wait};
+use crate::support::{CliOutput, Node, eventually, wait};
 
 /// Time that the API waits for a client to read its response.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -70,7 +70,7 @@ fn real_programs_run_in_machines_of_other_nodes() {
     cut.stderr.take().unwrap().read_to_string(&mut error).unwrap();
     assert!(status.code() == Some(125) && error.contains("closed the connection"), "{status}: {error}");
     // Later requests report that no node has the machine.
-    let mut said: Option<Said> = None;
+    let mut said: Option<CliOutput> = None;
     eventually("the machine is unknown", || {
         let asked = cluster.node(0).cli(&["exec", &machine, "--", "true"]);
         let is_told = asked.err.contains("not found");

@@ -9,7 +9,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::support::{CPU, PROGRAM, Said, eventually, ids, is_root, wait};
+use crate::support::{CPU, CliOutput, PROGRAM, eventually, ids, is_root, wait};
 
 /// Data directory of a local cluster. The cluster is stopped on drop.
 struct Local(TempDir);
@@ -31,8 +31,8 @@ impl Local {
         command
     }
 
-    fn run(&self, arguments: &[&str]) -> Said {
-        Said::of(self.command(arguments).output().unwrap())
+    fn run(&self, arguments: &[&str]) -> CliOutput {
+        CliOutput::of(self.command(arguments).output().unwrap())
     }
 
     fn json(&self, arguments: &[&str]) -> Value {
@@ -51,7 +51,7 @@ impl Local {
     fn voter_ids(&self, count: usize) -> Vec<String> {
         let socket = self.path().join("node-1/farfork.sock");
         let said = Command::new(PROGRAM).args(["node", "ls", "--output", "json", "--socket"]).arg(socket).output();
-        let said = Said::of(said.unwrap());
+        let said = CliOutput::of(said.unwrap());
         let list: Value = serde_json::from_str(&said.out).unwrap_or_else(|error| panic!("{error}: {said:?}"));
         let nodes = list["nodes"].as_array().unwrap();
         assert_eq!(nodes.len(), count, "{list}");
@@ -191,9 +191,9 @@ fn startup_failure_names_the_node_and_its_log_and_stops_the_others() {
 fn flags_reach_every_node() {
     let local = Local::new();
     let mut up = local.command(&["up", "--nodes", "2", "--no-namespaces"]);
-    let said = Said::of(up.args(["--", "--machine-memory", "256MiB", "--https", "127.0.0.1:0"]).output().unwrap());
+    let said = CliOutput::of(up.args(["--", "--machine-memory", "256MiB", "--https", "127.0.0.1:0"]).output().unwrap());
     assert_eq!(said.code, Some(0), "{said:?}");
     let mut list = Command::new(PROGRAM);
     list.args(["node", "ls", "--socket"]).arg(local.path().join("node-1/farfork.sock"));
-    eventually("both nodes report the limit", || Said::of(list.output().unwrap()).out.matches("of 256 MiB").count() == 2);
+    eventually("both nodes report the limit", || CliOutput::of(list.output().unwrap()).out.matches("of 256 MiB").count() == 2);
 }

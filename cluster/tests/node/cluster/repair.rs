@@ -8,16 +8,16 @@ use serde_json::Value;
 use vm::harness::seed;
 
 use super::stage::Cluster;
-use crate::support::{Said, eventually, ids};
+use crate::support::{CliOutput, eventually, ids};
 
 const REPAIR: [&str; 5] = ["cluster", "repair", "--from-peers", "--output", "json"];
 
-fn repaired(said: &Said) -> Value {
+fn repaired(said: &CliOutput) -> Value {
     assert_eq!(said.code, Some(0), "{said:?}");
     serde_json::from_str(&said.out).unwrap()
 }
 
-fn refused(said: &Said, code: i32, words: &str) {
+fn refused(said: &CliOutput, code: i32, words: &str) {
     assert!(said.code == Some(code) && said.err.contains(words), "{words}: {said:?}");
 }
 
@@ -70,7 +70,7 @@ fn repaired_node_gets_a_new_id_and_keeps_its_name_and_templates() {
             place["seeds"].as_array().unwrap().iter().any(|seed| seed == &*cluster.address(at))
         });
         let running = cluster.node(host).path().join("data");
-        let said = Said::of(cluster.node(host).command(&REPAIR).arg("--data").arg(running).output().unwrap());
+        let said = CliOutput::of(cluster.node(host).command(&REPAIR).arg("--data").arg(running).output().unwrap());
         refused(&said, 4, "another node");
         cluster.crash(host);
         let data = cluster.directory(host).join("data");

@@ -101,7 +101,7 @@ fn machine_on_a_silent_node_is_not_reported_as_gone() {
     });
     assert_eq!(node.json(&["show", &reachable])["machine"]["id"], reachable);
     for command in failing {
-        assert_eq!(crate::support::Said::of(command.wait_with_output().unwrap()).error_code(), "UNREACHABLE");
+        assert_eq!(crate::support::CliOutput::of(command.wait_with_output().unwrap()).error_code(), "UNREACHABLE");
     }
     cluster.signal(2, Signal::CONT);
     in_time("the machine is found again", || node.cli(&["kill", &hidden]).code == Some(0));

@@ -9,7 +9,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::support::{Node, PROGRAM, Said, eventually};
+use crate::support::{CliOutput, Node, PROGRAM, eventually};
 
 /// A set of hosts, each with a running or a stopped node.
 pub(crate) struct Cluster {
@@ -144,9 +144,9 @@ impl Cluster {
     }
 
     /// Runs a command on the data directory of a stopped node.
-    pub(crate) fn offline(&self, host: usize, arguments: &[&str]) -> Said {
+    pub(crate) fn offline(&self, host: usize, arguments: &[&str]) -> CliOutput {
         let directory = self.directories[host].as_ref().unwrap_or_else(|| panic!("node {host} runs"));
-        Said::of(self.command(host).args(arguments).arg("--data").arg(directory.path().join("data")).output().unwrap())
+        CliOutput::of(self.command(host).args(arguments).arg("--data").arg(directory.path().join("data")).output().unwrap())
     }
 
     fn command(&self, host: usize) -> Command {

@@ -8,7 +8,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use super::stage::Cluster;
-use crate::support::{PROGRAM, Said};
+use crate::support::{CliOutput, PROGRAM};
 
 pub(super) const HTTPS: [&str; 2] = ["--https", "0.0.0.0:0"];
 
@@ -30,8 +30,8 @@ impl<'a> User<'a> {
         command
     }
 
-    pub(super) fn cli(&self, arguments: &[&str]) -> Said {
-        Said::of(self.command(arguments).stdin(std::process::Stdio::null()).output().unwrap())
+    pub(super) fn cli(&self, arguments: &[&str]) -> CliOutput {
+        CliOutput::of(self.command(arguments).stdin(std::process::Stdio::null()).output().unwrap())
     }
 
     pub(super) fn json(&self, arguments: &[&str]) -> Value {
@@ -54,7 +54,7 @@ impl<'a> User<'a> {
     }
 
     /// Adds a context from the output of `user add`.
-    pub(super) fn context(&self, name: &str, of: &Value, port: u16) -> Said {
+    pub(super) fn context(&self, name: &str, of: &Value, port: u16) -> CliOutput {
         let token = self.file("token", of["token"].as_str().unwrap());
         let url = format!("https://{}:{port}", self.cluster.host_address(self.host));
         let authority = of["authority"].as_str().unwrap();

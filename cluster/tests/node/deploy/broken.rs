@@ -6,7 +6,7 @@ use std::process::Command;
 
 use super::lab::{self, Lab, cache};
 use super::played::{inventory, packages, play};
-use crate::support::{PROGRAM, Said};
+use crate::support::{CliOutput, PROGRAM};
 
 #[test]
 fn chaos_over_ssh_loses_nothing() {
@@ -51,10 +51,10 @@ fn hosts(lab: &Lab, names: &[&str]) -> std::path::PathBuf {
     path
 }
 
-fn chaos(inventory: &Path, more: &[&str]) -> Said {
+fn chaos(inventory: &Path, more: &[&str]) -> CliOutput {
     let program = Path::new(PROGRAM);
     let path = format!("{}:{}", cache().join("ansible/bin").display(), std::env::var("PATH").unwrap());
     let mut command = Command::new(program.with_file_name("farfork-chaos"));
     command.args(["run", "--farfork", PROGRAM, "--inventory"]).arg(inventory).args(more).env("PATH", path);
-    Said::of(command.stdin(std::process::Stdio::null()).output().unwrap())
+    CliOutput::of(command.stdin(std::process::Stdio::null()).output().unwrap())
 }

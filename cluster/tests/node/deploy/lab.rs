@@ -10,7 +10,7 @@ use std::process::{Child, Command, Stdio};
 use rustix::fs::{FlockOperation, flock};
 use serde_json::Value;
 
-use crate::support::{Said, eventually};
+use crate::support::{CliOutput, eventually};
 
 /// Environment variable that passes the lab directory to the test inside the lab's namespaces.
 const INSIDE: &str = "FARFORK_TEST_LAB";
@@ -124,7 +124,7 @@ fn remove_group(group: &Path) -> bool {
 /// Runs a command, asserts that it succeeds, and returns its stdout.
 pub(super) fn run(command: &mut Command) -> String {
     let output = command.stdin(Stdio::null()).output();
-    let said = Said::of(output.unwrap_or_else(|error| panic!("{command:?}: {error}")));
+    let said = CliOutput::of(output.unwrap_or_else(|error| panic!("{command:?}: {error}")));
     assert_eq!(said.code, Some(0), "{command:?}: {said:?}");
     said.out
 }
@@ -246,14 +246,14 @@ impl Lab {
 
 impl Host {
     /// Runs a shell command on the host as root, without checking its exit status.
-    pub(super) fn said(&self, command: &str) -> Said {
+    pub(super) fn said(&self, command: &str) -> CliOutput {
         // The only child of `unshare` is the host's init process.
         let own = self.child.id();
         let first = fs::read_to_string(format!("/proc/{own}/task/{own}/children")).unwrap();
         let mut enter = Command::new("nsenter");
         enter.args(["--target", first.trim(), "--all", "--root", "--wd=/", "env", "-i", "HOME=/root"]);
         enter.args(["PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "sh", "-c", command]);
-        Said::of(enter.stdin(Stdio::null()).output().unwrap())
+        CliOutput::of(enter.stdin(Stdio::null()).output().unwrap())
     }
 
     /// Runs a shell command on the host, asserts that it succeeds, and returns its stdout.

@@ -11,7 +11,7 @@ use std::process::Command;
 
 use lab::{cache, run};
 
-use crate::support::Said;
+use crate::support::CliOutput;
 
 const DEPLOY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy");
 
@@ -30,7 +30,7 @@ fn playbooks_pass_ansible_lint() {
 
 /// Runs a check script from `deploy`. The script exits with 77 if a third-party tool is missing.
 fn check(script: &str) {
-    let said = Said::of(Command::new(format!("{DEPLOY}/{script}")).output().unwrap());
+    let said = CliOutput::of(Command::new(format!("{DEPLOY}/{script}")).output().unwrap());
     println!("{}", said.out);
     assert!(said.code == Some(0) || said.code == Some(77) && said.out.contains("SKIPPED"), "{said:?}");
 }

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::DEPLOY;
 use super::lab::{Lab, cache, run};
 use crate::linux;
-use crate::support::{PROGRAM, Said};
+use crate::support::{CliOutput, PROGRAM};
 
 /// Builds packages of this build with the given version suffix. A higher number is newer.
 pub(super) fn packages(lab: &Lab, version: u32) -> PathBuf {
@@ -52,7 +52,7 @@ pub(super) fn inventory_of_terraform(lab: &Lab, packages: &Path, hosts: &[(&str,
     let mut apply = Command::new(format!("{DEPLOY}/terraform/test.sh"));
     apply.arg("apply").arg(&described).arg(lab.path().join("key")).env("HOME", lab.path());
     apply.env("XDG_CACHE_HOME", cache().parent().unwrap());
-    let said = Said::of(apply.output().unwrap());
+    let said = CliOutput::of(apply.output().unwrap());
     if said.code == Some(77) {
         println!("{}", said.out);
         return inventory(lab, packages, hosts);

@@ -11,7 +11,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::between::{listening, trust_each_other, warm};
-use crate::support::{Node, Said, eventually};
+use crate::support::{CliOutput, Node, eventually};
 
 /// Time after a fault during which forks may still fail: five times the longest reconnect delay.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -203,12 +203,12 @@ impl PendingFork {
     }
 
     /// Waits for the command to exit, and fails on timeout.
-    fn wait(mut self) -> Said {
+    fn wait(mut self) -> CliOutput {
         while self.process.try_wait().unwrap().is_none() {
             assert!(self.began.elapsed() < FORK_TIMEOUT, "no response within {FORK_TIMEOUT:?}");
             std::thread::sleep(Duration::from_millis(2));
         }
-        Said::of(self.process.wait_with_output().unwrap())
+        CliOutput::of(self.process.wait_with_output().unwrap())
     }
 
     /// Returns the outcome of each child: `complete`, its exit reason, or the error code of a rejected request.

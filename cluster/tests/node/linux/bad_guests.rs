@@ -5,9 +5,9 @@ use std::fs;
 use serde_json::json;
 
 use super::{BASE, exec, fork, guests, in_time, node_with, sh};
-use crate::support::{Node, Said, is_root};
+use crate::support::{CliOutput, Node, is_root};
 
-fn refused(said: &Said, code: &str, words: &[&str]) {
+fn refused(said: &CliOutput, code: &str, words: &[&str]) {
     assert!(matches!(said.code, Some(2 | 4)), "{said:?}");
     assert_eq!(said.error_code(), code, "{said:?}");
     for word in words {
@@ -15,7 +15,7 @@ fn refused(said: &Said, code: &str, words: &[&str]) {
     }
 }
 
-fn build(node: &Node, name: &str, more: &[&str]) -> Said {
+fn build(node: &Node, name: &str, more: &[&str]) -> CliOutput {
     node.cli(&[&["template", "build", name, "--memory", "64MiB", "--output", "json"], more].concat())
 }
 

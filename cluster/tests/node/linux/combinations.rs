@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::disks::only_child;
 use super::{Shared, exec, in_time, provide, sh};
 use crate::cluster::stage::Cluster;
-use crate::support::{Node, Said};
+use crate::support::{CliOutput, Node};
 
 const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/guide/combinations.md");
 const TEMPLATE: Shared = Shared { name: "two", arguments: &["--rootfs", "base", "--memory", "96MiB", "--vcpus", "2"] };
@@ -23,7 +23,7 @@ const SETTINGS: &str = "--on node-1 --volume set:/ro:ro --volume set:/cow:cow --
     --limit 80MiB --cpu-limit 2 --disk-rate 1GiB --network-rate 1GiB --label owner=ci --lifetime 10h --publish 8080:80";
 
 /// Applies an operation to a machine. Returns the machine that continues from it, or the refusal.
-type Operation = fn(&mut Stage, &str) -> Result<String, Said>;
+type Operation = fn(&mut Stage, &str) -> Result<String, CliOutput>;
 /// Returns whether a machine still has a property.
 type Property = fn(&Subject<'_>) -> bool;
 
@@ -130,7 +130,7 @@ fn check_page(table: &str) {
 }
 
 /// Adopts a branch on another node whose command has lifted every restriction.
-fn adopt(stage: &mut Stage, id: &str) -> Result<String, Said> {
+fn adopt(stage: &mut Stage, id: &str) -> Result<String, CliOutput> {
     let lifted = "--on node-0 --network --allow 0.0.0.0/0 --limit 96MiB --cpu-limit 4 --disk-rate 2GiB --network-rate 2GiB";
     let parent = stage.forkable(id);
     let child = stage.child(&["branch", &parent].into_iter().chain(lifted.split(' ')).collect::<Vec<_>>()).unwrap();
@@ -142,7 +142,7 @@ fn adopt(stage: &mut Stage, id: &str) -> Result<String, Said> {
 }
 
 /// Merges a branch on another node, with changes on its disk and in its `cow` volume.
-fn merge(stage: &mut Stage, id: &str) -> Result<String, Said> {
+fn merge(stage: &mut Stage, id: &str) -> Result<String, CliOutput> {
     let child = stage.child(&["branch", &stage.forkable(id), "--on", "node-0"]).unwrap();
     sh(stage.node(), &child, "touch /of-child /cow/of-child");
     assert_eq!(super::diffs::changes(&stage.node().json(&["diff", &child])), ["added /cow/of-child", "added /of-child"]);
@@ -151,7 +151,7 @@ fn merge(stage: &mut Stage, id: &str) -> Result<String, Said> {
     Ok(id.to_owned())
 }
 
-fn stop_node(stage: &mut Stage, id: &str) -> Result<String, Said> {
+fn stop_node(stage: &mut Stage, id: &str) -> Result<String, CliOutput> {
     stage.cluster.signal(1, Signal::TERM);
     stage.cluster.wait(1);
     stage.cluster.start(1);
@@ -208,16 +208,16 @@ impl Stage {
         if self.writer.as_deref() == Some(id) { parent() } else { id.to_owned() }
     }
 
-    fn run(&self, arguments: &[&str]) -> Result<Value, Said> {
+    fn run(&self, arguments: &[&str]) -> Result<Value, CliOutput> {
         let said = self.node().cli(&[arguments, &["--output", "json"]].concat());
         if said.code == Some(0) { Ok(serde_json::from_str(&said.out).unwrap()) } else { Err(said) }
     }
 
-    fn child(&self, arguments: &[&str]) -> Result<String, Said> {
+    fn child(&self, arguments: &[&str]) -> Result<String, CliOutput> {
         self.run(arguments).map(|forked| only_child(&forked))
     }
 
-    fn same(&self, id: &str, arguments: &[&str]) -> Result<String, Said> {
+    fn same(&self, id: &str, arguments: &[&str]) -> Result<String, CliOutput> {
         self.run(arguments).map(|_| id.to_owned())
     }
 }

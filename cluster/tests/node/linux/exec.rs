@@ -7,15 +7,15 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use super::{BASE, PYTHON, exec, fork, in_time, node_with, sh};
-use crate::support::{Node, PROGRAM, Said, wait};
+use crate::support::{CliOutput, Node, PROGRAM, wait};
 
 const MIB: usize = 1 << 20;
 
 /// Runs a command with `input` on stdin, followed by EOF.
-fn run_with_input(node: &Node, arguments: &[&str], input: &[u8]) -> Said {
+fn run_with_input(node: &Node, arguments: &[&str], input: &[u8]) -> CliOutput {
     let mut child = open(node, arguments);
     child.stdin.take().unwrap().write_all(input).unwrap();
-    Said::of(child.wait_with_output().unwrap())
+    CliOutput::of(child.wait_with_output().unwrap())
 }
 
 /// Spawns a command with all standard streams piped.
@@ -229,7 +229,7 @@ fn real_exec_accepts_long_arguments() {
                 exec $0 exec $1 -- true $x $x $x $x $x $x $x $x $x $x $x $x $x $x $x $x $x $x $x $x";
     let mut command = Command::new("sh");
     command.args(["-c", much, PROGRAM, machine]).env("FARFORK_SOCKET", &node.socket);
-    let said = Said::of(command.output().unwrap());
+    let said = CliOutput::of(command.output().unwrap());
     assert!(said.code == Some(125) && said.err.contains("too long") && said.err.contains("128 KiB"), "{said:?}");
 }
 

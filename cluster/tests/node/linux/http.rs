@@ -8,14 +8,14 @@ use tungstenite::Message;
 use super::disks::only_child;
 use super::{BASE, PYTHON, exec, in_time, provide, sh};
 use crate::cluster::stage::Cluster;
-use crate::support::{Answer, Node, connect};
+use crate::support::{HttpResponse, Node, connect};
 
-fn post(node: &Node, machine: &str, route: &str, body: &Value) -> Answer {
+fn post(node: &Node, machine: &str, route: &str, body: &Value) -> HttpResponse {
     node.http("POST", &format!("/v1/machines/{machine}/{route}"), body.to_string().as_bytes())
 }
 
 /// Returns the JSON lines of a chunked response.
-fn lines(response: &Answer) -> Vec<Value> {
+fn lines(response: &HttpResponse) -> Vec<Value> {
     response.body.lines().filter(|line| line.starts_with('{')).map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 

@@ -7,7 +7,7 @@ use std::process::{Child, Stdio};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::{PYTHON, eval, fork, node_with, provide, sh};
-use crate::support::{Node, Said, ids};
+use crate::support::{CliOutput, Node, ids};
 
 /// Starts an evaluation, and returns once it has printed a line.
 pub(super) fn start_eval(node: &Node, machine: &str, code: &str) -> Child {
@@ -16,10 +16,10 @@ pub(super) fn start_eval(node: &Node, machine: &str, code: &str) -> Child {
     child
 }
 
-pub(super) fn interrupt(mut child: Child) -> Said {
+pub(super) fn interrupt(mut child: Child) -> CliOutput {
     kill_process(Pid::from_child(&child), Signal::INT).unwrap();
     crate::support::wait(&mut child);
-    Said::of(child.wait_with_output().unwrap())
+    CliOutput::of(child.wait_with_output().unwrap())
 }
 
 #[test]

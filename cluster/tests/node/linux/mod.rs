@@ -37,7 +37,7 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use crate::support::{Node, Said};
+use crate::support::{CliOutput, Node};
 
 /// Timeout for guest operations: five times the slowest one on a host that is busy with other tests.
 pub(super) const GUEST_TIMEOUT: Duration = Duration::from_secs(240);
@@ -202,7 +202,7 @@ pub(super) fn sh(node: &Node, machine: &str, command: &str) -> String {
     said.out.trim_end().to_owned()
 }
 
-pub(super) fn exec(node: &Node, machine: &str, command: &str) -> Said {
+pub(super) fn exec(node: &Node, machine: &str, command: &str) -> CliOutput {
     node.cli(&["exec", machine, "--", "sh", "-c", command])
 }
 

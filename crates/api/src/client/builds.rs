@@ -10,7 +10,7 @@ use http_body_util::{BodyExt, Full};
 use hyper::body::Bytes;
 use hyper::{Method, header};
 
-use super::{Answer, BodyStream, Client, ClientError, parse_error};
+use super::{BodyStream, Client, ClientError, Parsed, parse_error};
 use crate::wire::{BuildEvent, Built, ClusterBuildRequest, PruneAnswer};
 
 const CHUNK_BYTES: usize = 256 << 10;
@@ -64,14 +64,14 @@ impl Client {
                 break;
             }
         }
-        Err(ClientError::Answer { status, why: "the build's events end without a result".to_owned() })
+        Err(ClientError::Parsed { status, why: "the build's events end without a result".to_owned() })
     }
 
     /// Removes the entries of the build cache that no named template points at.
     ///
     /// # Errors
     /// Fails if the caller is not an admin, or there is no quorum.
-    pub async fn prune_builds(&self) -> Result<Answer<PruneAnswer>, ClientError> {
+    pub async fn prune_builds(&self) -> Result<Parsed<PruneAnswer>, ClientError> {
         self.call(Method::POST, "/v1/builds/prune", Bytes::new()).await
     }
 }

@@ -7,7 +7,7 @@ use hyper::body::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{Answer, Client, ClientError, Target};
+use super::{Client, ClientError, Parsed, Target};
 
 /// A [`Client`] that can also send requests to any path. The caller encodes the path, with [`segment`](super::segment).
 ///
@@ -26,7 +26,7 @@ impl RawClient {
     ///
     /// # Errors
     /// Fails if the node is unreachable or rejects the request.
-    pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<Answer<T>, ClientError> {
+    pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<Parsed<T>, ClientError> {
         self.0.get(path).await
     }
 
@@ -34,7 +34,7 @@ impl RawClient {
     ///
     /// # Errors
     /// Fails if the node is unreachable or rejects the request.
-    pub async fn delete<T: DeserializeOwned>(&self, path: &str) -> Result<Answer<T>, ClientError> {
+    pub async fn delete<T: DeserializeOwned>(&self, path: &str) -> Result<Parsed<T>, ClientError> {
         self.0.delete(path).await
     }
 
@@ -42,7 +42,7 @@ impl RawClient {
     ///
     /// # Errors
     /// Fails if the node is unreachable or rejects the request.
-    pub async fn post<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<Answer<T>, ClientError> {
+    pub async fn post<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<Parsed<T>, ClientError> {
         self.0.post(path, body).await
     }
 
@@ -50,7 +50,7 @@ impl RawClient {
     ///
     /// # Errors
     /// Fails if the node is unreachable or rejects the request.
-    pub async fn post_bytes<T: DeserializeOwned>(&self, path: &str, body: Bytes) -> Result<Answer<T>, ClientError> {
+    pub async fn post_bytes<T: DeserializeOwned>(&self, path: &str, body: Bytes) -> Result<Parsed<T>, ClientError> {
         self.0.call(Method::POST, path, body).await
     }
 

@@ -10,7 +10,7 @@ use strum::IntoStaticStr;
 use tokio::sync::mpsc;
 
 use super::path::path;
-use super::{Answer, BodyStream, Client, ClientError};
+use super::{BodyStream, Client, ClientError, Parsed};
 use crate::wire::{
     AuditAnswer, AuditQuery, BranchRequest, BuildRequest, Certificate, ClusterAnswer, DeriveRequest, ExplainAnswer,
     ExplainQuery, ForkAnswer, ForkRequest, Image, ImagesAnswer, JobAnswer, JobRequest, JobsAnswer, KillAnswer, KillRequest,
@@ -41,7 +41,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the source is not found, or no child could be started.
-    pub async fn fork(&self, request: &ForkRequest) -> Result<Answer<ForkAnswer>, ClientError> {
+    pub async fn fork(&self, request: &ForkRequest) -> Result<Parsed<ForkAnswer>, ClientError> {
         self.post(&path(&["forks"]), request).await
     }
 
@@ -49,7 +49,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the machine is not running, or no child could be started.
-    pub async fn branch(&self, id: &str, request: &BranchRequest) -> Result<Answer<ForkAnswer>, ClientError> {
+    pub async fn branch(&self, id: &str, request: &BranchRequest) -> Result<Parsed<ForkAnswer>, ClientError> {
         self.post(&path(&["machines", id, "branch"]), request).await
     }
 
@@ -57,7 +57,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the node is unreachable or denies the request.
-    pub async fn list_machines(&self, query: &MachinesQuery) -> Result<Answer<MachinesAnswer>, ClientError> {
+    pub async fn list_machines(&self, query: &MachinesQuery) -> Result<Parsed<MachinesAnswer>, ClientError> {
         self.get(&path(&["machines"]).query("state", query.state.as_str()).optional("label", query.label.as_ref())).await
     }
 
@@ -65,7 +65,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the machine is not found.
-    pub async fn machine(&self, id: &str) -> Result<Answer<MachineAnswer>, ClientError> {
+    pub async fn machine(&self, id: &str) -> Result<Parsed<MachineAnswer>, ClientError> {
         self.get(&path(&["machines", id])).await
     }
 
@@ -73,7 +73,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if none of the machines could be killed.
-    pub async fn kill(&self, request: &KillRequest) -> Result<Answer<KillAnswer>, ClientError> {
+    pub async fn kill(&self, request: &KillRequest) -> Result<Parsed<KillAnswer>, ClientError> {
         self.post(&path(&["machines", "kill"]), request).await
     }
 
@@ -81,7 +81,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the machine is not found or has already exited.
-    pub async fn kill_one(&self, id: &str) -> Result<Answer<KillAnswer>, ClientError> {
+    pub async fn kill_one(&self, id: &str) -> Result<Parsed<KillAnswer>, ClientError> {
         self.delete(&path(&["machines", id])).await
     }
 
@@ -89,7 +89,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the machine is not running.
-    pub async fn set_lifetime(&self, id: &str, request: &LifetimeRequest) -> Result<Answer<MachineAnswer>, ClientError> {
+    pub async fn set_lifetime(&self, id: &str, request: &LifetimeRequest) -> Result<Parsed<MachineAnswer>, ClientError> {
         self.post(&path(&["machines", id, "lifetime"]), request).await
     }
 
@@ -97,7 +97,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the machine is not running, or the node is not in a cluster.
-    pub async fn pause(&self, id: &str) -> Result<Answer<PausedMachine>, ClientError> {
+    pub async fn pause(&self, id: &str) -> Result<Parsed<PausedMachine>, ClientError> {
         self.post(&path(&["machines", id, "pause"]), &()).await
     }
 
@@ -105,7 +105,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the node is not in a cluster.
-    pub async fn list_paused(&self) -> Result<Answer<PausedAnswer>, ClientError> {
+    pub async fn list_paused(&self) -> Result<Parsed<PausedAnswer>, ClientError> {
         self.get(&path(&["paused"])).await
     }
 
@@ -113,7 +113,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if no paused machine has this ID, or no node has room for it.
-    pub async fn resume(&self, id: &str, request: &ResumeRequest) -> Result<Answer<Resumed>, ClientError> {
+    pub async fn resume(&self, id: &str, request: &ResumeRequest) -> Result<Parsed<Resumed>, ClientError> {
         self.post(&path(&["paused", id, "resume"]), request).await
     }
 
@@ -121,7 +121,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the machine is not running, or the name is taken.
-    pub async fn snapshot(&self, id: &str, request: &NameRequest) -> Result<Answer<Template>, ClientError> {
+    pub async fn snapshot(&self, id: &str, request: &NameRequest) -> Result<Parsed<Template>, ClientError> {
         self.post(&path(&["machines", id, "snapshot"]), request).await
     }
 
@@ -129,7 +129,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the node is unreachable or denies the request.
-    pub async fn list_images(&self) -> Result<Answer<ImagesAnswer>, ClientError> {
+    pub async fn list_images(&self) -> Result<Parsed<ImagesAnswer>, ClientError> {
         self.get(&path(&["images"])).await
     }
 
@@ -137,7 +137,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the image is not found.
-    pub async fn image(&self, id: &str) -> Result<Answer<Image>, ClientError> {
+    pub async fn image(&self, id: &str) -> Result<Parsed<Image>, ClientError> {
         self.get(&path(&["images", id])).await
     }
 
@@ -145,7 +145,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the image is not found.
-    pub async fn hash_image(&self, id: &str) -> Result<Answer<Image>, ClientError> {
+    pub async fn hash_image(&self, id: &str) -> Result<Parsed<Image>, ClientError> {
         self.post(&path(&["images", id, "digest"]), &()).await
     }
 
@@ -153,7 +153,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the image is not found, the name is taken, or the disk is full.
-    pub async fn save_image(&self, id: &str, request: &NameRequest) -> Result<Answer<Image>, ClientError> {
+    pub async fn save_image(&self, id: &str, request: &NameRequest) -> Result<Parsed<Image>, ClientError> {
         self.post(&path(&["images", id, "save"]), request).await
     }
 
@@ -161,7 +161,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the image is not found or is corrupt.
-    pub async fn load_image(&self, request: &NameRequest) -> Result<Answer<Image>, ClientError> {
+    pub async fn load_image(&self, request: &NameRequest) -> Result<Parsed<Image>, ClientError> {
         self.post(&path(&["images", "load"]), request).await
     }
 
@@ -169,7 +169,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the image is not found.
-    pub async fn remove_image(&self, id: &str, query: &RemoveImageQuery) -> Result<Answer<RemovedAnswer>, ClientError> {
+    pub async fn remove_image(&self, id: &str, query: &RemoveImageQuery) -> Result<Parsed<RemovedAnswer>, ClientError> {
         self.delete(&path(&["images", id]).optional("on", query.on.as_ref())).await
     }
 
@@ -177,7 +177,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the node is unreachable or denies the request.
-    pub async fn list_templates(&self) -> Result<Answer<TemplatesAnswer>, ClientError> {
+    pub async fn list_templates(&self) -> Result<Parsed<TemplatesAnswer>, ClientError> {
         self.get(&path(&["templates"])).await
     }
 
@@ -185,7 +185,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the node is unreachable or denies the request.
-    pub async fn list_cluster_templates(&self) -> Result<Answer<TemplatesAnswer>, ClientError> {
+    pub async fn list_cluster_templates(&self) -> Result<Parsed<TemplatesAnswer>, ClientError> {
         self.get(&path(&["templates"]).query("cluster", true)).await
     }
 
@@ -193,7 +193,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the template is not found.
-    pub async fn template(&self, name: &str) -> Result<Answer<Template>, ClientError> {
+    pub async fn template(&self, name: &str) -> Result<Parsed<Template>, ClientError> {
         self.get(&path(&["templates", name])).await
     }
 
@@ -201,7 +201,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the name is taken, or a stage of the build fails.
-    pub async fn build_template(&self, request: &BuildRequest) -> Result<Answer<Template>, ClientError> {
+    pub async fn build_template(&self, request: &BuildRequest) -> Result<Parsed<Template>, ClientError> {
         self.post(&path(&["templates"]), request).await
     }
 
@@ -209,7 +209,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the base is not found, the name is taken, or a command fails.
-    pub async fn derive_template(&self, base: &str, request: &DeriveRequest) -> Result<Answer<Template>, ClientError> {
+    pub async fn derive_template(&self, base: &str, request: &DeriveRequest) -> Result<Parsed<Template>, ClientError> {
         self.post(&path(&["templates", base, "derive"]), request).await
     }
 
@@ -217,7 +217,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the template is not found.
-    pub async fn remove_template(&self, name: &str) -> Result<Answer<RemovedAnswer>, ClientError> {
+    pub async fn remove_template(&self, name: &str) -> Result<Parsed<RemovedAnswer>, ClientError> {
         self.delete(&path(&["templates", name])).await
     }
 
@@ -237,7 +237,7 @@ impl Client {
         &self,
         name: &str,
         archive: mpsc::Receiver<io::Result<Bytes>>,
-    ) -> Result<Answer<Template>, ClientError> {
+    ) -> Result<Parsed<Template>, ClientError> {
         self.upload(&path(&["templates", name, "archive"]), archive).await
     }
 
@@ -245,7 +245,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the job is invalid, or the cluster has no quorum.
-    pub async fn submit_job(&self, request: &JobRequest) -> Result<Answer<JobAnswer>, ClientError> {
+    pub async fn submit_job(&self, request: &JobRequest) -> Result<Parsed<JobAnswer>, ClientError> {
         self.post(&path(&["jobs"]), request).await
     }
 
@@ -253,7 +253,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the node is not in a cluster.
-    pub async fn list_jobs(&self) -> Result<Answer<JobsAnswer>, ClientError> {
+    pub async fn list_jobs(&self) -> Result<Parsed<JobsAnswer>, ClientError> {
         self.get(&path(&["jobs"])).await
     }
 
@@ -261,7 +261,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the job is not found.
-    pub async fn job(&self, id: &str) -> Result<Answer<JobAnswer>, ClientError> {
+    pub async fn job(&self, id: &str) -> Result<Parsed<JobAnswer>, ClientError> {
         self.get(&path(&["jobs", id])).await
     }
 
@@ -269,7 +269,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the job is not found.
-    pub async fn cancel_job(&self, id: &str) -> Result<Answer<JobAnswer>, ClientError> {
+    pub async fn cancel_job(&self, id: &str) -> Result<Parsed<JobAnswer>, ClientError> {
         self.call(Method::POST, &path(&["jobs", id, "cancel"]), Bytes::new()).await
     }
 
@@ -277,7 +277,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the job is not found or is still running.
-    pub async fn remove_job(&self, id: &str) -> Result<Answer<RemovedAnswer>, ClientError> {
+    pub async fn remove_job(&self, id: &str) -> Result<Parsed<RemovedAnswer>, ClientError> {
         self.delete(&path(&["jobs", id])).await
     }
 
@@ -301,7 +301,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the job or the task is not found.
-    pub async fn task(&self, job: &str, task: u32) -> Result<Answer<TaskAnswer>, ClientError> {
+    pub async fn task(&self, job: &str, task: u32) -> Result<Parsed<TaskAnswer>, ClientError> {
         self.get(&path(&["jobs", job, "tasks", &task.to_string()])).await
     }
 
@@ -309,7 +309,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the task is not found, or its output is lost.
-    pub async fn task_log(&self, job: &str, task: u32, query: LogQuery) -> Result<Answer<TaskLog>, ClientError> {
+    pub async fn task_log(&self, job: &str, task: u32, query: LogQuery) -> Result<Parsed<TaskLog>, ClientError> {
         self.get(
             &path(&["jobs", job, "tasks", &task.to_string(), "log"])
                 .query("stdout", query.stdout)
@@ -330,7 +330,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the node is unreachable or denies the request.
-    pub async fn node(&self) -> Result<Answer<NodeAnswer>, ClientError> {
+    pub async fn node(&self) -> Result<Parsed<NodeAnswer>, ClientError> {
         self.get(&path(&["node"])).await
     }
 
@@ -338,7 +338,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the node is not found or is unreachable.
-    pub async fn node_facts(&self, node: &str) -> Result<Answer<NodeFactsAnswer>, ClientError> {
+    pub async fn node_facts(&self, node: &str) -> Result<Parsed<NodeFactsAnswer>, ClientError> {
         self.get(&path(&["nodes", node])).await
     }
 
@@ -346,7 +346,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the node is not in a cluster, or a quorum is needed and missing.
-    pub async fn cluster(&self, stale: bool) -> Result<Answer<ClusterAnswer>, ClientError> {
+    pub async fn cluster(&self, stale: bool) -> Result<Parsed<ClusterAnswer>, ClientError> {
         self.get(&path(&["cluster"]).query("stale", stale)).await
     }
 
@@ -354,7 +354,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the name is taken, or the node is not a voter.
-    pub async fn create_join_token(&self, request: &TokenRequest) -> Result<Answer<TokenAnswer>, ClientError> {
+    pub async fn create_join_token(&self, request: &TokenRequest) -> Result<Parsed<TokenAnswer>, ClientError> {
         self.post(&path(&["cluster", "tokens"]), request).await
     }
 
@@ -362,7 +362,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the node is not found, or the cluster has no quorum.
-    pub async fn change_node(&self, node: &str, change: NodeChange) -> Result<Answer<ClusterAnswer>, ClientError> {
+    pub async fn change_node(&self, node: &str, change: NodeChange) -> Result<Parsed<ClusterAnswer>, ClientError> {
         self.post(&path(&["nodes", node, change.into()]), &()).await
     }
 
@@ -370,7 +370,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the node is not found, or is neither lost nor empty.
-    pub async fn remove_node(&self, node: &str) -> Result<Answer<ClusterAnswer>, ClientError> {
+    pub async fn remove_node(&self, node: &str) -> Result<Parsed<ClusterAnswer>, ClientError> {
         self.delete(&path(&["nodes", node])).await
     }
 
@@ -378,7 +378,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the name is not found, or the node is not in a cluster.
-    pub async fn explain(&self, name: &str, query: &ExplainQuery) -> Result<Answer<ExplainAnswer>, ClientError> {
+    pub async fn explain(&self, name: &str, query: &ExplainQuery) -> Result<Parsed<ExplainAnswer>, ClientError> {
         self.get(&path(&["explain", name]).query("count", query.count).optional("limit_bytes", query.limit_bytes)).await
     }
 
@@ -386,7 +386,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the node is unreachable or denies the request.
-    pub async fn own_certificate(&self) -> Result<Answer<Certificate>, ClientError> {
+    pub async fn own_certificate(&self) -> Result<Parsed<Certificate>, ClientError> {
         self.get(&path(&["trust", "own"])).await
     }
 
@@ -394,7 +394,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the node is unreachable or denies the request.
-    pub async fn list_trusted(&self) -> Result<Answer<TrustAnswer>, ClientError> {
+    pub async fn list_trusted(&self) -> Result<Parsed<TrustAnswer>, ClientError> {
         self.get(&path(&["trust"])).await
     }
 
@@ -402,7 +402,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the certificate is invalid, or the node is trusted with a different one.
-    pub async fn add_trusted(&self, request: &TrustRequest) -> Result<Answer<TrustedNode>, ClientError> {
+    pub async fn add_trusted(&self, request: &TrustRequest) -> Result<Parsed<TrustedNode>, ClientError> {
         self.post(&path(&["trust"]), request).await
     }
 
@@ -410,7 +410,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the node is not found.
-    pub async fn remove_trusted(&self, node: &str) -> Result<Answer<TrustedNode>, ClientError> {
+    pub async fn remove_trusted(&self, node: &str) -> Result<Parsed<TrustedNode>, ClientError> {
         self.delete(&path(&["trust", node])).await
     }
 
@@ -418,7 +418,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the node is not in a cluster.
-    pub async fn list_users(&self) -> Result<Answer<UsersAnswer>, ClientError> {
+    pub async fn list_users(&self) -> Result<Parsed<UsersAnswer>, ClientError> {
         self.get(&path(&["users"])).await
     }
 
@@ -426,7 +426,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the name is taken, or the certificate is invalid.
-    pub async fn add_user(&self, request: &UserRequest) -> Result<Answer<UserAnswer>, ClientError> {
+    pub async fn add_user(&self, request: &UserRequest) -> Result<Parsed<UserAnswer>, ClientError> {
         self.post(&path(&["users"]), request).await
     }
 
@@ -434,7 +434,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the user is not found.
-    pub async fn remove_user(&self, name: &str) -> Result<Answer<RemovedAnswer>, ClientError> {
+    pub async fn remove_user(&self, name: &str) -> Result<Parsed<RemovedAnswer>, ClientError> {
         self.delete(&path(&["users", name])).await
     }
 
@@ -442,7 +442,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the node is unreachable or denies the request.
-    pub async fn whoami(&self) -> Result<Answer<WhoAnswer>, ClientError> {
+    pub async fn whoami(&self) -> Result<Parsed<WhoAnswer>, ClientError> {
         self.get(&path(&["whoami"])).await
     }
 
@@ -450,7 +450,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the log cannot be read.
-    pub async fn audit(&self, query: &AuditQuery) -> Result<Answer<AuditAnswer>, ClientError> {
+    pub async fn audit(&self, query: &AuditQuery) -> Result<Parsed<AuditAnswer>, ClientError> {
         self.get(
             &path(&["audit"]).optional("after", Some(query.after).filter(|after| *after > 0)).optional("limit", query.limit),
         )
@@ -469,7 +469,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the node is unreachable or denies the request.
-    pub async fn openapi(&self) -> Result<Answer<serde_json::Value>, ClientError> {
+    pub async fn openapi(&self) -> Result<Parsed<serde_json::Value>, ClientError> {
         self.get(&path(&["openapi.json"])).await
     }
 }

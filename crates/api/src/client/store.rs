@@ -1,7 +1,7 @@
 //! Requests to a node's store. They have no timeout, since their duration grows with the size of the store.
 
 use super::path::path;
-use super::{Answer, Client, ClientError};
+use super::{Client, ClientError, Parsed};
 use crate::wire::{CollectAnswer, CollectQuery, ObjectsAnswer, ScrubAnswer, StoreAnswer, StoreQuery};
 
 impl Client {
@@ -9,7 +9,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the node is not found, or its store cannot be read.
-    pub async fn store_usage(&self, query: &StoreQuery) -> Result<Answer<StoreAnswer>, ClientError> {
+    pub async fn store_usage(&self, query: &StoreQuery) -> Result<Parsed<StoreAnswer>, ClientError> {
         self.get(&path(&["store"]).optional("on", query.on.as_ref())).await
     }
 
@@ -17,7 +17,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails outside a cluster, or without a quorum.
-    pub async fn list_objects(&self) -> Result<Answer<ObjectsAnswer>, ClientError> {
+    pub async fn list_objects(&self) -> Result<Parsed<ObjectsAnswer>, ClientError> {
         self.get(&path(&["store", "objects"])).await
     }
 
@@ -25,7 +25,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the node is not found, its store cannot be written, or a manifest is corrupt.
-    pub async fn collect_garbage(&self, query: &CollectQuery) -> Result<Answer<CollectAnswer>, ClientError> {
+    pub async fn collect_garbage(&self, query: &CollectQuery) -> Result<Parsed<CollectAnswer>, ClientError> {
         self.post(&path(&["store", "gc"]).optional("on", query.on.as_ref()).optional("unknown", query.unknown.as_ref()), &())
             .await
     }
@@ -34,7 +34,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the node is not found, or its store cannot be read.
-    pub async fn scrub_store(&self, query: &StoreQuery) -> Result<Answer<ScrubAnswer>, ClientError> {
+    pub async fn scrub_store(&self, query: &StoreQuery) -> Result<Parsed<ScrubAnswer>, ClientError> {
         self.post(&path(&["store", "scrub"]).optional("on", query.on.as_ref()), &()).await
     }
 }

@@ -4,7 +4,7 @@
 #![expect(clippy::missing_errors_doc, reason = "the module's documentation lists them")]
 
 use super::path::path;
-use super::{Answer, BodyStream, Client, ClientError};
+use super::{BodyStream, Client, ClientError, Parsed};
 use crate::wire::{EventsQuery, Quota, QuotasAnswer, SecretInfo, SecretRequest, SecretsAnswer, UsageAnswer, UsageQuery};
 
 impl Client {
@@ -14,12 +14,12 @@ impl Client {
     }
 
     /// Lists quotas and their use.
-    pub async fn quotas(&self) -> Result<Answer<QuotasAnswer>, ClientError> {
+    pub async fn quotas(&self) -> Result<Parsed<QuotasAnswer>, ClientError> {
         self.get(&path(&["quotas"])).await
     }
 
     /// Replaces the quota of a tenant, or with `*` the default quota.
-    pub async fn set_quota(&self, tenant: &str, quota: &Quota) -> Result<Answer<Quota>, ClientError> {
+    pub async fn set_quota(&self, tenant: &str, quota: &Quota) -> Result<Parsed<Quota>, ClientError> {
         self.put(&path(&["quotas", tenant]), quota).await
     }
 
@@ -27,23 +27,23 @@ impl Client {
     pub async fn usage(
         &self,
         UsageQuery { since, until, label, tenant }: UsageQuery,
-    ) -> Result<Answer<UsageAnswer>, ClientError> {
+    ) -> Result<Parsed<UsageAnswer>, ClientError> {
         let days = path(&["usage"]).optional("since", since).optional("until", until);
         self.get(&days.optional("label", label).optional("tenant", tenant)).await
     }
 
     /// Lists secrets, without their values.
-    pub async fn secrets(&self) -> Result<Answer<SecretsAnswer>, ClientError> {
+    pub async fn secrets(&self) -> Result<Parsed<SecretsAnswer>, ClientError> {
         self.get(&path(&["secrets"])).await
     }
 
     /// Stores or replaces a secret.
-    pub async fn set_secret(&self, name: &str, request: &SecretRequest) -> Result<Answer<SecretInfo>, ClientError> {
+    pub async fn set_secret(&self, name: &str, request: &SecretRequest) -> Result<Parsed<SecretInfo>, ClientError> {
         self.put(&path(&["secrets", name]), request).await
     }
 
     /// Removes a secret.
-    pub async fn remove_secret(&self, name: &str) -> Result<Answer<SecretInfo>, ClientError> {
+    pub async fn remove_secret(&self, name: &str) -> Result<Parsed<SecretInfo>, ClientError> {
         self.delete(&path(&["secrets", name])).await
     }
 }

@@ -15,7 +15,7 @@ use hyper::{Response, StatusCode, header};
 use serde::de::DeserializeOwned;
 use tokio::sync::Notify;
 
-use super::{Answer, Client, ClientError, parse_response};
+use super::{Client, ClientError, Parsed, parse_response};
 
 /// Maximum size of a body that is sent without waiting for `100 Continue`. Such a body fits into a socket's buffer.
 pub(super) const SMALL_BODY_BYTES: usize = 64 << 10;
@@ -27,7 +27,7 @@ impl Client {
         &self,
         request: request::Builder,
         pieces: impl Stream<Item = io::Result<Bytes>> + Send + 'static,
-    ) -> Result<Answer<T>, ClientError> {
+    ) -> Result<Parsed<T>, ClientError> {
         parse_response(self.start_large(request, pieces).await?).await
     }
 

@@ -7,7 +7,7 @@ use hyper::body::Bytes;
 use tokio::sync::mpsc;
 
 use super::path::path;
-use super::{Answer, Client, ClientError};
+use super::{Client, ClientError, Parsed};
 use crate::wire::{CreateVolumeQuery, Volume, VolumesAnswer};
 
 impl Client {
@@ -20,7 +20,7 @@ impl Client {
         name: &str,
         query: CreateVolumeQuery,
         archive: mpsc::Receiver<io::Result<Bytes>>,
-    ) -> Result<Answer<Volume>, ClientError> {
+    ) -> Result<Parsed<Volume>, ClientError> {
         self.upload(&path(&["volumes", name]).optional("size_bytes", query.size_bytes), archive).await
     }
 
@@ -28,7 +28,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails outside a cluster, or without a quorum.
-    pub async fn volumes(&self) -> Result<Answer<VolumesAnswer>, ClientError> {
+    pub async fn volumes(&self) -> Result<Parsed<VolumesAnswer>, ClientError> {
         self.get(&path(&["volumes"])).await
     }
 
@@ -36,7 +36,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the volume is not found, or a machine writes to it.
-    pub async fn remove_volume(&self, name: &str) -> Result<Answer<Volume>, ClientError> {
+    pub async fn remove_volume(&self, name: &str) -> Result<Parsed<Volume>, ClientError> {
         self.call(Method::DELETE, &path(&["volumes", name]), Bytes::new()).await
     }
 }

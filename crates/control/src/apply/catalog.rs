@@ -6,7 +6,7 @@ use types::NodeId;
 
 use super::CommandResult;
 use crate::catalog::names;
-use crate::command::{Answer, CatalogStep, Refusal};
+use crate::command::{CatalogStep, CommandResponse, Refusal};
 use crate::state::State;
 
 pub(super) fn step(state: &mut State, node: NodeId, step: &CatalogStep) -> CommandResult {
@@ -43,5 +43,5 @@ pub(super) fn step(state: &mut State, node: NodeId, step: &CatalogStep) -> Comma
             }
         }
     }
-    Ok(Answer::Done)
+    Ok(CommandResponse::Done)
 }

@@ -8,7 +8,7 @@ use uuid::Uuid;
 
 use super::CommandResult;
 use crate::clock::Tick;
-use crate::command::{Answer, Refusal};
+use crate::command::{CommandResponse, Refusal};
 use crate::state::history::CHECKPOINTS_MAX;
 use crate::state::{Checkpoint, Claim, Handover, HandoverStage, Histories, HistoryStep, State};
 
@@ -57,7 +57,7 @@ pub(super) fn step(state: &mut State, node: NodeId, step: &HistoryStep) -> Comma
         HistoryStep::Advance(id, stage) => advance(state, node, *id, *stage)?,
     }
     state.histories.next_expiry.get_or_insert(at + HANDOVER_TERM);
-    Ok(Answer::Done)
+    Ok(CommandResponse::Done)
 }
 
 fn advance(state: &mut State, node: NodeId, id: Uuid, stage: HandoverStage) -> Result<(), Refusal> {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use types::{Digest, Epoch, Name, NodeId, Reason, Tenant};
 
 use super::{CommandResult, Flaws, nodes, tasks};
-use crate::command::{Answer, Refusal};
+use crate::command::{CommandResponse, Refusal};
 use crate::state::{Hold, Holder, Image, ImageFacts, ImageKey, Resources, State, Task};
 
 pub(super) fn add(state: &mut State, key: &ImageKey, facts: &ImageFacts, id: NodeId, incarnation: u64) -> CommandResult {
@@ -25,7 +25,7 @@ pub(super) fn add(state: &mut State, key: &ImageKey, facts: &ImageFacts, id: Nod
         Some(holder) if holder.is_settled() => {}
         _ => drop(image.holders.insert(id, Holder { epoch, percent: 100, sources: Vec::new(), hold: Hold::Kept })),
     }
-    Ok(Answer::Done)
+    Ok(CommandResponse::Done)
 }
 
 pub(super) fn put_template(state: &mut State, tenant: &Tenant, name: &Name, digest: Digest) -> CommandResult {
@@ -36,12 +36,12 @@ pub(super) fn put_template(state: &mut State, tenant: &Tenant, name: &Name, dige
         return Err(Refusal::UnknownImage(key));
     }
     state.templates.insert((tenant.clone(), name.clone()), digest);
-    Ok(Answer::Done)
+    Ok(CommandResponse::Done)
 }
 
 pub(super) fn remove_template(state: &mut State, tenant: &Tenant, name: &Name) -> CommandResult {
     let removed = state.templates.remove(&(tenant.clone(), name.clone()));
-    removed.map(|_| Answer::Done).ok_or_else(|| Refusal::UnknownTemplate(name.clone()))
+    removed.map(|_| CommandResponse::Done).ok_or_else(|| Refusal::UnknownTemplate(name.clone()))
 }
 
 /// Assigns an image to a node, or changes the node's sources. Updates `usage` in place, so that the caller need not recompute
@@ -63,7 +63,7 @@ pub(super) fn open(
     }
     match image.holders.get(&id) {
         Some(holder) if !holder.is_kept() => return Err(Refusal::NotHeld { node: id, key: key.clone() }),
-        Some(holder) if holder.is_settled() => return Ok(Answer::Done),
+        Some(holder) if holder.is_settled() => return Ok(CommandResponse::Done),
         Some(_) => {
             // Other nodes may be reading from this node. To rule out cycles, accept only new sources that have a complete copy,
             // since a node with a complete copy reads from no other node.
@@ -94,14 +94,14 @@ pub(super) fn open(
             state.images.get_mut(key).expect("looked up above").holders.insert(id, holder);
         }
     }
-    Ok(Answer::Done)
+    Ok(CommandResponse::Done)
 }
 
 pub(super) fn let_go(state: &mut State, key: &ImageKey, id: NodeId, flaws: Flaws) -> CommandResult {
     let image = state.images.get(key).ok_or_else(|| Refusal::UnknownImage(key.clone()))?;
     let holder = image.holders.get(&id).ok_or_else(|| Refusal::NotHeld { node: id, key: key.clone() })?;
     if !holder.is_kept() {
-        return Ok(Answer::Done);
+        return Ok(CommandResponse::Done);
     }
     if !flaws.drops_holds {
         let readers = image.readers_of(id).count();
@@ -121,7 +121,7 @@ pub(super) fn let_go(state: &mut State, key: &ImageKey, id: NodeId, flaws: Flaws
     let holder = state.images.get_mut(key).and_then(|image| image.holders.get_mut(&id)).expect("looked up above");
     (holder.epoch, holder.hold) = (epoch, Hold::LetGo);
     holder.sources.clear();
-    Ok(Answer::Done)
+    Ok(CommandResponse::Done)
 }
 
 pub(super) fn progress(state: &mut State, id: NodeId, key: &ImageKey, epoch: Epoch, percent: u8) {

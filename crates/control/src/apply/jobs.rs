@@ -9,7 +9,7 @@ use types::{NodeId, Reason, Tenant};
 use super::tasks::{ended_by, tried};
 use super::{CommandResult, Flaws, images};
 use crate::clock::Tick;
-use crate::command::{Answer, Ended, Kept, Refusal};
+use crate::command::{CommandResponse, Ended, Kept, Refusal};
 use crate::state::{Holder, Job, JobId, JobSpec, Outcome, Output, Resources, State, Task, Tasks};
 
 /// Maximum number of tasks in a job.
@@ -31,7 +31,7 @@ impl From<Reason> for Outcome {
 pub(super) fn submit(state: &mut State, id: JobId, spec: &JobSpec) -> CommandResult {
     // The job may exist already because a client did not get the first response and is retrying.
     if let Some(job) = state.jobs.get(&id) {
-        return if job.spec.request == spec.request { Ok(Answer::Done) } else { Err(Refusal::JobExists(id)) };
+        return if job.spec.request == spec.request { Ok(CommandResponse::Done) } else { Err(Refusal::JobExists(id)) };
     }
     if !(1..=TASKS_MAX).contains(&spec.count) {
         return Err(Refusal::BadCount { count: spec.count, max: TASKS_MAX });
@@ -46,7 +46,7 @@ pub(super) fn submit(state: &mut State, id: JobId, spec: &JobSpec) -> CommandRes
     let tasks = Tasks::new(spec.count);
     let deadline = spec.lasts_ms.map(|ms| state.time + Duration::from_millis(ms));
     state.jobs.insert(id, Job { spec: spec.clone(), submitted: state.time, deadline, tasks, failed: None, ended: None });
-    Ok(Answer::Done)
+    Ok(CommandResponse::Done)
 }
 
 /// How much of the cluster-wide limits on jobs and tasks one tenant uses.
@@ -106,7 +106,7 @@ pub(super) fn place(
 ) -> CommandResult {
     let job = state.jobs.get(&id).ok_or(Refusal::UnknownJob(id))?;
     if job.ended.is_some() {
-        return Ok(Answer::Placed { placed: 0, left: 0 });
+        return Ok(CommandResponse::Placed { placed: 0, left: 0 });
     }
     let key = job.spec.image.clone();
     let mut usage = state.usage();
@@ -140,13 +140,13 @@ pub(super) fn place(
             *usage.entry(*node).or_default() += taken;
         }
     }
-    Ok(Answer::Placed { placed, left })
+    Ok(CommandResponse::Placed { placed, left })
 }
 
 pub(super) fn cancel(state: &mut State, id: JobId) -> CommandResult {
     let job = state.jobs.get_mut(&id).ok_or(Refusal::UnknownJob(id))?;
     job.tasks.change(0..job.spec.count, |task| ended_by(task, Reason::Killed));
-    Ok(Answer::Done)
+    Ok(CommandResponse::Done)
 }
 
 pub(super) fn forget(state: &mut State, id: JobId) -> CommandResult {
@@ -155,7 +155,7 @@ pub(super) fn forget(state: &mut State, id: JobId) -> CommandResult {
         return Err(Refusal::JobRuns(id));
     }
     state.jobs.remove(&id);
-    Ok(Answer::Done)
+    Ok(CommandResponse::Done)
 }
 
 /// Records the task results that a node reports. A result counts once, and only if its node and epoch match the task's

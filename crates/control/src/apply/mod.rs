@@ -20,7 +20,7 @@ pub use jobs::{JOBS_MAX, TASKS_MAX, TOTAL_TASKS_MAX};
 pub use nodes::check_replace;
 
 use crate::clock::Tick;
-use crate::command::{Answer, Command, Entry, Refusal};
+use crate::command::{Command, CommandResponse, Entry, Refusal};
 use crate::state::{Hold, Outcome, Remembered, State, Task};
 
 /// How long the state keeps finished jobs, and the responses cached under idempotency keys.
@@ -47,13 +47,13 @@ pub struct Flaws {
 }
 
 /// The response to a command, or the reason why it is refused.
-type CommandResult = Result<Answer, Refusal>;
+type CommandResult = Result<CommandResponse, Refusal>;
 
 /// Applies an entry to the state.
 ///
 /// # Panics
 /// In debug builds, if the resulting state is not [valid](crate::validate::validate), which indicates a bug in this module.
-pub fn apply(state: &mut State, entry: &Entry) -> Answer {
+pub fn apply(state: &mut State, entry: &Entry) -> CommandResponse {
     let answer = apply_with(state, entry, Flaws { ignores_fences: !Guard::Fences.stands(), ..Flaws::default() });
     if Guard::Fences.stands() && Guard::Replacement.stands() {
         debug_assert_eq!(crate::validate::validate(state), Ok(()), "after {entry}");
@@ -62,14 +62,14 @@ pub fn apply(state: &mut State, entry: &Entry) -> Answer {
 }
 
 /// Like [`apply`], with the checks in `flaws` disabled.
-pub fn apply_with(state: &mut State, entry: &Entry, flaws: Flaws) -> Answer {
+pub fn apply_with(state: &mut State, entry: &Entry, flaws: Flaws) -> CommandResponse {
     advance(state, entry.at);
     let before = entry.key.and_then(|key| Some((key, state.keys.get(&key)?))).filter(|_| !flaws.forgets_keys);
     let answer = match before {
         Some((_, remembered)) if remembered.request == request_digest(&entry.command) => remembered.answer.clone(),
-        Some((key, _)) => Answer::Refused(Refusal::KeyReused(key)),
+        Some((key, _)) => CommandResponse::Refused(Refusal::KeyReused(key)),
         None => {
-            let answer = execute(state, &entry.command, flaws).unwrap_or_else(Answer::Refused);
+            let answer = execute(state, &entry.command, flaws).unwrap_or_else(CommandResponse::Refused);
             if let Some(key) = entry.key {
                 let request = request_digest(&entry.command);
                 state.keys.insert(key, Remembered { at: state.time, request, answer: answer.clone() });
@@ -83,7 +83,7 @@ pub fn apply_with(state: &mut State, entry: &Entry, flaws: Flaws) -> Answer {
 
 fn execute(state: &mut State, command: &Command, flaws: Flaws) -> CommandResult {
     match command {
-        Command::Note => Ok(Answer::Done),
+        Command::Note => Ok(CommandResponse::Done),
         Command::Register { node, incarnation, facts, images } => nodes::register(state, *node, *incarnation, facts, images),
         Command::Heard { node, incarnation } => nodes::heard(state, *node, *incarnation),
         Command::Suspect { node, incarnation } => nodes::suspect(state, *node, *incarnation),
@@ -131,7 +131,7 @@ fn execute(state: &mut State, command: &Command, flaws: Flaws) -> CommandResult 
             // Apply task results before image changes, so that a task that finished before its image was lost keeps its result.
             ended.iter().for_each(|ended| jobs::ended(state, *node, ended, flaws));
             gone.iter().for_each(|(key, epoch)| images::gone(state, *node, key, *epoch));
-            Ok(Answer::Done)
+            Ok(CommandResponse::Done)
         }
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use types::{Digest, Epoch, Guard, Name, NodeId, Reason};
 
 use super::{CommandResult, Flaws, TOKEN_TERM, tasks};
-use crate::command::{Answer, Refusal};
+use crate::command::{CommandResponse, Refusal};
 use crate::state::{
     CapacityLease, Hold, Holder, ImageFacts, ImageKey, Life, Node, NodeFacts, Replaced, Resources, Role, State, Task, Token,
 };
@@ -69,7 +69,7 @@ pub(super) fn register(
             image.holders.insert(id, Holder { epoch, percent: 100, sources: Vec::new(), hold: Hold::Kept });
         }
     }
-    Ok(Answer::Done)
+    Ok(CommandResponse::Done)
 }
 
 fn check_name(state: &State, name: &Name, id: NodeId) -> Result<(), Refusal> {
@@ -83,7 +83,7 @@ pub(super) fn add_token(state: &mut State, token: Digest, name: &Name, role: Rol
     }
     let until = state.time + TOKEN_TERM;
     state.tokens.entry(token).or_insert(Token { name: name.clone(), role, until, used_by: None });
-    Ok(Answer::Done)
+    Ok(CommandResponse::Done)
 }
 
 pub(super) fn use_token(state: &mut State, token: Digest, (id, proven): (NodeId, Digest), name: &Name) -> CommandResult {
@@ -95,7 +95,7 @@ pub(super) fn use_token(state: &mut State, token: Digest, (id, proven): (NodeId,
         return Err(Refusal::OtherName(token.name.clone()));
     }
     token.used_by = Some((id, proven));
-    Ok(Answer::Admitted(token.role))
+    Ok(CommandResponse::Admitted(token.role))
 }
 
 /// Checks that a node ID is not in use. IDs can collide because each node generates its own ID.
@@ -113,13 +113,13 @@ fn check_new(state: &State, id: NodeId) -> Result<(), Refusal> {
 pub(super) fn heard(state: &mut State, id: NodeId, incarnation: u64) -> CommandResult {
     let node = check_incarnation(state, id, incarnation)?;
     node.life = Life::Up;
-    Ok(Answer::Done)
+    Ok(CommandResponse::Done)
 }
 
 pub(super) fn suspect(state: &mut State, id: NodeId, incarnation: u64) -> CommandResult {
     let node = check_incarnation(state, id, incarnation)?;
     node.life = Life::Suspect;
-    Ok(Answer::Done)
+    Ok(CommandResponse::Done)
 }
 
 pub(super) fn give_up(state: &mut State, id: NodeId, incarnation: u64) -> CommandResult {
@@ -129,12 +129,12 @@ pub(super) fn give_up(state: &mut State, id: NodeId, incarnation: u64) -> Comman
         node.life = Life::Lost;
         clear_assignments(state, id);
     }
-    Ok(Answer::Done)
+    Ok(CommandResponse::Done)
 }
 
 pub(super) fn change(state: &mut State, id: NodeId, change: impl FnOnce(&mut Node)) -> CommandResult {
     change(state.nodes.get_mut(&id).ok_or(Refusal::UnknownNode(id))?);
-    Ok(Answer::Done)
+    Ok(CommandResponse::Done)
 }
 
 pub(super) fn revoke(state: &mut State, id: NodeId) -> CommandResult {
@@ -144,7 +144,7 @@ pub(super) fn revoke(state: &mut State, id: NodeId) -> CommandResult {
     state.nodes.remove(&id);
     // Start a new epoch, so that all read permissions of the revoked node belong to earlier epochs.
     state.next_epoch();
-    Ok(Answer::Done)
+    Ok(CommandResponse::Done)
 }
 
 /// Checks whether node `old`, which has lost its log, may rejoin as `new`, and returns its role. `proven` is the digest of the
@@ -186,7 +186,7 @@ pub(super) fn replace(state: &mut State, old: NodeId, (new, proven): (NodeId, Di
         // The node has lost its record of past votes, so its old ID must never vote again.
         revoke(state, old)?;
     }
-    Ok(Answer::Admitted(role))
+    Ok(CommandResponse::Admitted(role))
 }
 
 pub(super) fn remove(state: &mut State, id: NodeId) -> CommandResult {
@@ -200,7 +200,7 @@ pub(super) fn remove(state: &mut State, id: NodeId) -> CommandResult {
     let last = node.incarnation;
     state.nodes.remove(&id);
     state.removed.insert(id, last);
-    Ok(Answer::Done)
+    Ok(CommandResponse::Done)
 }
 
 pub(super) fn grant(
@@ -227,13 +227,13 @@ pub(super) fn grant(
     let (epoch, until) = (state.next_epoch(), state.time + Duration::from_millis(lasts_ms).min(LEASE_MAX));
     let node = state.nodes.get_mut(&id).expect("looked up above");
     node.lease = Some(CapacityLease { epoch, resources, base: node.local, until });
-    Ok(Answer::Granted(epoch))
+    Ok(CommandResponse::Granted(epoch))
 }
 
 pub(super) fn give_back(state: &mut State, id: NodeId, epoch: Epoch) -> CommandResult {
     let node = state.nodes.get_mut(&id).ok_or(Refusal::UnknownNode(id))?;
     node.lease = node.lease.filter(|lease| lease.epoch != epoch);
-    Ok(Answer::Done)
+    Ok(CommandResponse::Done)
 }
 
 /// Returns the node if `incarnation` is current and the node is not lost.

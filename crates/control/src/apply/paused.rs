@@ -5,7 +5,7 @@ use std::sync::Arc;
 use types::{MachineId, NodeId};
 
 use super::CommandResult;
-use crate::command::{Answer, Refusal};
+use crate::command::{CommandResponse, Refusal};
 use crate::state::{ImageKey, Life, PauseStep, Paused, State};
 
 /// Limits on the number of paused machines and the total size of their records, which every node keeps in memory.
@@ -43,11 +43,11 @@ pub(super) fn step(state: &mut State, machine: MachineId, image: &ImageKey, node
         PauseStep::Remove => {
             known()?;
             state.paused.remove(&machine);
-            return Ok(Answer::Done);
+            return Ok(CommandResponse::Done);
         }
     };
     state.paused.insert(machine, Arc::new(after));
-    Ok(Answer::Done)
+    Ok(CommandResponse::Done)
 }
 
 /// Checks that `node` does not have the only copy of a paused machine, which would be lost if the node left the cluster.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::CommandResult;
-use crate::command::{Answer, Refusal};
+use crate::command::{CommandResponse, Refusal};
 use crate::state::{Quota, Secrets, StoredSecret, TenantStep, Tenants};
 
 /// Maximum number of secrets of a tenant.
@@ -35,5 +35,5 @@ pub(super) fn step(tenants: &mut Tenants, step: &TenantStep) -> CommandResult {
             removed.ok_or_else(|| Refusal::UnknownSecret(name.clone()))?;
         }
     }
-    Ok(Answer::Done)
+    Ok(CommandResponse::Done)
 }

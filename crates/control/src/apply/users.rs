@@ -5,7 +5,7 @@ use std::time::Duration;
 use types::{Digest, Name};
 
 use super::CommandResult;
-use crate::command::{Answer, Refusal};
+use crate::command::{CommandResponse, Refusal};
 use crate::state::{Level, Rights, State, User};
 
 pub(super) fn add(state: &mut State, name: &Name, credential: Digest, rights: &Rights, lasts_ms: Option<u64>) -> CommandResult {
@@ -19,9 +19,9 @@ pub(super) fn add(state: &mut State, name: &Name, credential: Digest, rights: &R
     }
     let until = lasts_ms.map(|ms| state.time + Duration::from_millis(ms));
     state.users.insert(name.clone(), User { credential, rights: rights.clone(), until });
-    Ok(Answer::Done)
+    Ok(CommandResponse::Done)
 }
 
 pub(super) fn remove(state: &mut State, name: &Name) -> CommandResult {
-    state.users.remove(name).map(|_| Answer::Done).ok_or_else(|| Refusal::UnknownUser(name.clone()))
+    state.users.remove(name).map(|_| CommandResponse::Done).ok_or_else(|| Refusal::UnknownUser(name.clone()))
 }

@@ -7,7 +7,7 @@ use uuid::Uuid;
 
 use super::CommandResult;
 use crate::catalog::COPIES;
-use crate::command::{Answer, Refusal};
+use crate::command::{CommandResponse, Refusal};
 use crate::state::{ImageKey, State, Version, Volume, VolumeStep, Volumes, Writer};
 
 /// Maximum number of volumes, whose records every node keeps in memory.
@@ -69,7 +69,7 @@ pub(super) fn step(state: &mut State, tenant: &Tenant, node: NodeId, step: &Volu
         VolumeStep::Uses(digest, false) => _ = versions.get_mut(&key(digest)).map(|version| version.users.remove(&node)),
     }
     prune(&mut state.volumes);
-    Ok(Answer::Done)
+    Ok(CommandResponse::Done)
 }
 
 fn add_copy(versions: &mut BTreeMap<ImageKey, Version>, key: ImageKey, volume: Uuid, data_bytes: u64, node: NodeId) {

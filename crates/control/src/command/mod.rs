@@ -324,7 +324,7 @@ pub enum Kept {
 
 /// The response to a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Answer {
+pub enum CommandResponse {
     /// The command was applied, or had been applied before.
     Done,
     /// A capacity lease was granted, with this epoch.

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use types::{Digest, Epoch, Name, NodeId, Tenant};
 
 use crate::clock::Tick;
-use crate::command::{Answer, Key};
+use crate::command::{CommandResponse, Key};
 pub use history::{Checkpoint, Claim, ClaimKey, Handover, HandoverStage, Histories, HistoryStep};
 pub use image::{Hold, Holder, Image, ImageFacts, ImageKey};
 pub use job::{About, Job, JobId, JobSpec, OutputGroup, Spread, Work};
@@ -84,7 +84,7 @@ pub struct Remembered {
     /// Digest of the request. The key must not be reused for a different request.
     pub request: Digest,
     /// The response.
-    pub answer: Answer,
+    pub answer: CommandResponse,
 }
 
 impl State {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use control::catalog::Catalog;
-use control::command::{Answer, Command};
+use control::command::{Command, CommandResponse};
 use control::leader::{Heard, tend};
 use control::place::{Tier, Verdict, Wanted, ZONE, plan};
 use control::state::node::{STORE_FREE, TEMPLATE_COPIES};
@@ -97,7 +97,7 @@ fn stored_images_reserve_no_memory() {
     // Each image is five times the memory of a node.
     let id = cluster.submit(spec(20));
     let [place] = &cluster.orders()[..] else { panic!("{:?}", cluster.orders()) };
-    assert_eq!(cluster.run(place.clone()), Ok(Answer::Placed { placed: 20, left: 0 }));
+    assert_eq!(cluster.run(place.clone()), Ok(CommandResponse::Placed { placed: 20, left: 0 }));
     assert_eq!(cluster.state.jobs[&id].tasks.counts().placed, 20);
 }
 

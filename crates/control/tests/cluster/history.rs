@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use control::State;
-use control::command::{Answer, Command, Refusal};
+use control::command::{Command, CommandResponse, Refusal};
 use control::state::HandoverStage::{Cancelled, Settled, Started, Taken};
 use control::state::{Checkpoint, ClaimKey, HandoverStage, Histories, HistoryStep};
 use types::{MachineId, Tenant};
@@ -19,7 +19,7 @@ fn machine(number: u128) -> MachineId {
     MachineId::from_uuid(Uuid::from_u128(number))
 }
 
-fn step(cluster: &mut Cluster, by: u128, step: HistoryStep) -> Result<Answer, Refusal> {
+fn step(cluster: &mut Cluster, by: u128, step: HistoryStep) -> Result<CommandResponse, Refusal> {
     cluster.run(Command::History { node: node(by), step })
 }
 
@@ -90,7 +90,7 @@ fn the_first_claim_and_its_first_result_stand() {
     assert_eq!(resolve(2, "lost"), Err(Refusal::NotClaimed));
     assert_eq!(
         [resolve(1, "sent"), resolve(1, "sent"), resolve(1, "other")],
-        [Ok(Answer::Done), Ok(Answer::Done), Err(Refusal::OtherResult)]
+        [Ok(CommandResponse::Done), Ok(CommandResponse::Done), Err(Refusal::OtherResult)]
     );
     cluster.wait(DAY * 29);
     assert_eq!(cluster.state.histories.claims.len(), 2);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use control::apply::{JOBS_MAX, TOTAL_TASKS_MAX};
-use control::command::{Answer, Command, Ended, Kept, Refusal};
+use control::command::{Command, CommandResponse, Ended, Kept, Refusal};
 use control::leader::{Heard, tend};
 use control::place::place_all;
 use control::state::{Counts, ImageKey, JobSpec, Outcome, Output, Task};
@@ -28,7 +28,7 @@ fn resubmitting_a_job_is_idempotent() {
     cluster.place(job(1), &[(1, 0..2)]);
     let before = cluster.state.jobs.clone();
     // To recognize a resubmitted job, only the request digest is compared, not the rest of the spec.
-    assert_eq!(cluster.run(submit(job(1), b"one", 4)), Ok(Answer::Done));
+    assert_eq!(cluster.run(submit(job(1), b"one", 4)), Ok(CommandResponse::Done));
     assert_eq!(cluster.run(submit(job(1), b"two", 3)), Err(Refusal::JobExists(job(1))));
     assert_eq!(cluster.state.jobs, before);
 }

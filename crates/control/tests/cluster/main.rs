@@ -16,7 +16,7 @@ mod volumes;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use control::command::{Answer, Command, Ended, Entry, Kept, Key, Refusal};
+use control::command::{Command, CommandResponse, Ended, Entry, Kept, Key, Refusal};
 use control::state::{Holder, ImageFacts, ImageKey, JobId, JobSpec, NodeFacts, Outcome, Resources, State, Task};
 use control::{Tick, apply};
 use types::{CpuProfile, Digest, Epoch, Name, NodeId, Tenant};
@@ -87,14 +87,14 @@ impl Cluster {
         cluster
     }
 
-    pub(crate) fn entry(&mut self, key: Option<Key>, command: Command) -> Result<Answer, Refusal> {
+    pub(crate) fn entry(&mut self, key: Option<Key>, command: Command) -> Result<CommandResponse, Refusal> {
         match apply(&mut self.state, &Entry { at: self.now, key, command }) {
-            Answer::Refused(refusal) => Err(refusal),
+            CommandResponse::Refused(refusal) => Err(refusal),
             answer => Ok(answer),
         }
     }
 
-    pub(crate) fn run(&mut self, command: Command) -> Result<Answer, Refusal> {
+    pub(crate) fn run(&mut self, command: Command) -> Result<CommandResponse, Refusal> {
         self.entry(None, command)
     }
 
@@ -112,22 +112,28 @@ impl Cluster {
         self.now
     }
 
-    pub(crate) fn register(&mut self, number: u128, incarnation: u64, room: u64, images: &[u8]) -> Result<Answer, Refusal> {
+    pub(crate) fn register(
+        &mut self,
+        number: u128,
+        incarnation: u64,
+        room: u64,
+        images: &[u8],
+    ) -> Result<CommandResponse, Refusal> {
         let images = images.iter().map(|image| (key(*image), image_facts())).collect();
         self.run(Command::Register { node: node(number), incarnation, facts: node_facts(number, room), images })
     }
 
-    pub(crate) fn add_image(&mut self, image: u8, on: u128) -> Result<Answer, Refusal> {
+    pub(crate) fn add_image(&mut self, image: u8, on: u128) -> Result<CommandResponse, Refusal> {
         let incarnation = self.state.nodes[&node(on)].incarnation;
         self.run(Command::AddImage { key: key(image), facts: image_facts(), node: node(on), incarnation })
     }
 
-    pub(crate) fn open(&mut self, on: u128, from: &[u128]) -> Result<Answer, Refusal> {
+    pub(crate) fn open(&mut self, on: u128, from: &[u128]) -> Result<CommandResponse, Refusal> {
         let sources = from.iter().map(|from| node(*from)).collect();
         self.run(Command::Open { key: key(1), node: node(on), sources })
     }
 
-    pub(crate) fn let_go(&mut self, on: u128) -> Result<Answer, Refusal> {
+    pub(crate) fn let_go(&mut self, on: u128) -> Result<CommandResponse, Refusal> {
         self.run(Command::LetGo { key: key(1), node: node(on) })
     }
 
@@ -151,7 +157,7 @@ impl Cluster {
         progress: Vec<(ImageKey, Epoch, u8)>,
         gone: Vec<(ImageKey, Epoch)>,
         ended: Vec<Ended>,
-    ) -> Result<Answer, Refusal> {
+    ) -> Result<CommandResponse, Refusal> {
         let incarnation = self.state.nodes.get(&node(on)).map_or(1, |node| node.incarnation);
         self.run(Command::Report { node: node(on), incarnation, progress, gone, ended, local: None })
     }
@@ -171,7 +177,7 @@ impl Cluster {
     pub(crate) fn place(&mut self, job: JobId, on: &[(u128, std::ops::Range<u32>)]) -> (u32, u32) {
         let on = on.iter().map(|(number, range)| (node(*number), range.clone())).collect();
         match self.run(Command::Place { job, opens: vec![], on }) {
-            Ok(Answer::Placed { placed, left }) => (placed, left),
+            Ok(CommandResponse::Placed { placed, left }) => (placed, left),
             other => panic!("{other:?}"),
         }
     }

@@ -1,7 +1,7 @@
 //! Machines that are paused.
 
 use control::State;
-use control::command::{Answer, Command, Refusal};
+use control::command::{Command, CommandResponse, Refusal};
 use control::state::PauseStep::{self, Copied, GiveBack, Remove, Take};
 use types::{Digest, MachineId};
 use uuid::Uuid;
@@ -12,7 +12,7 @@ fn machine() -> MachineId {
     MachineId::from_uuid(Uuid::from_u128(7))
 }
 
-fn step(cluster: &mut Cluster, by: u128, step: PauseStep) -> Result<Answer, Refusal> {
+fn step(cluster: &mut Cluster, by: u128, step: PauseStep) -> Result<CommandResponse, Refusal> {
     cluster.run(Command::Pause { machine: machine(), image: key(9), node: node(by), step })
 }
 

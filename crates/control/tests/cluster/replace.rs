@@ -1,6 +1,6 @@
 //! Replacement of nodes that have lost their log.
 
-use control::command::{Answer, Command, Refusal};
+use control::command::{Command, CommandResponse, Refusal};
 use control::state::{Role, State, Task};
 use control::validate::{Invalid, validate};
 use types::{Digest, Name, NodeId};
@@ -23,11 +23,11 @@ fn a_node_that_lost_its_log_comes_back_once_under_another_id() {
     let mut cluster = Cluster::new(3, 10);
     voters(&mut cluster, &[1, 2, 3]);
     cluster.run(Command::Cordon { node: node(2), is_cordoned: true }).unwrap();
-    assert_eq!(cluster.run(replace(2, 12, 7)), Ok(Answer::Admitted(Role::Voter)));
+    assert_eq!(cluster.run(replace(2, 12, 7)), Ok(CommandResponse::Admitted(Role::Voter)));
     assert!(cluster.state.revoked.contains(&node(2)) && !cluster.state.nodes.contains_key(&node(2)));
     assert_eq!(cluster.register(2, 9, 10, &[]), Err(Refusal::Revoked(node(2))), "the old id never comes back");
     // Repeating the request, as a node does if the response was lost, succeeds.
-    assert_eq!(cluster.run(replace(2, 12, 7)), Ok(Answer::Admitted(Role::Voter)));
+    assert_eq!(cluster.run(replace(2, 12, 7)), Ok(CommandResponse::Admitted(Role::Voter)));
     // A second request to replace node 2 is refused if it has a different key or a different new ID.
     let by = Refusal::Replaced { node: node(2), by: node(12) };
     assert_eq!(cluster.run(replace(2, 12, 8)), Err(by.clone()));
@@ -45,10 +45,14 @@ fn a_node_that_lost_its_log_comes_back_once_under_another_id() {
     let back = |incarnation| Command::Register { node: node(12), incarnation, facts: facts.clone(), images: vec![] };
     cluster.run(back(1)).unwrap();
     assert!(cluster.state.nodes[&node(12)].is_cordoned && !cluster.state.nodes[&node(12)].is_draining);
-    assert_eq!(cluster.run(replace(2, 12, 7)), Ok(Answer::Admitted(Role::Voter)), "a retry succeeds after registration too");
+    assert_eq!(
+        cluster.run(replace(2, 12, 7)),
+        Ok(CommandResponse::Admitted(Role::Voter)),
+        "a retry succeeds after registration too"
+    );
     // The replacement can be replaced in turn.
     voters(&mut cluster, &[12]);
-    assert_eq!(cluster.run(replace(12, 22, 9)), Ok(Answer::Admitted(Role::Voter)));
+    assert_eq!(cluster.run(replace(12, 22, 9)), Ok(CommandResponse::Admitted(Role::Voter)));
     assert_eq!(cluster.run(replace(2, 12, 7)), Err(Refusal::Revoked(node(12))));
     let again = Command::Register { node: node(22), incarnation: 1, facts: facts.clone(), images: vec![] };
     cluster.run(again).unwrap();
@@ -71,7 +75,7 @@ fn unknown_revoked_or_sole_voter_is_not_replaced() {
     assert_eq!(cluster.run(replace(2, 2, 7)), Err(Refusal::NodeExists(node(2))));
     assert_eq!(cluster.run(replace(2, 3, 7)), Err(Refusal::NodeExists(node(3))));
     assert_eq!(cluster.run(replace(1, 12, 7)), Err(Refusal::LastVoter(node(1))));
-    assert_eq!(cluster.run(replace(2, 12, 7)), Ok(Answer::Admitted(Role::Learner)));
+    assert_eq!(cluster.run(replace(2, 12, 7)), Ok(CommandResponse::Admitted(Role::Learner)));
     cluster.run(Command::Revoke { node: node(3) }).unwrap();
     assert_eq!(cluster.run(replace(3, 13, 7)), Err(Refusal::Revoked(node(3))));
     assert_eq!(cluster.run(replace(1, 3, 7)), Err(Refusal::Revoked(node(3))));

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use control::apply::{REMEMBERED, STRANDED_TIMEOUT};
-use control::command::{Answer, Command, Key, Refusal};
+use control::command::{Command, CommandResponse, Key, Refusal};
 use control::state::{Life, NodeFacts, Outcome, Role, Task};
 use types::{Digest, Epoch, Name, Reason, Tenant};
 use uuid::Uuid;
@@ -15,10 +15,10 @@ fn retried_request_is_applied_once() {
     let mut cluster = Cluster::new(1, 10);
     let request = Key(Uuid::from_u128(7));
     let submit = Command::Submit { job: job(1), spec: spec(2) };
-    assert_eq!(cluster.entry(Some(request), submit.clone()), Ok(Answer::Done));
+    assert_eq!(cluster.entry(Some(request), submit.clone()), Ok(CommandResponse::Done));
     cluster.place(job(1), &[(1, 0..2)]);
     let before = cluster.state.jobs.clone();
-    assert_eq!(cluster.entry(Some(request), submit.clone()), Ok(Answer::Done), "the cached response");
+    assert_eq!(cluster.entry(Some(request), submit.clone()), Ok(CommandResponse::Done), "the cached response");
     assert_eq!(cluster.state.jobs, before);
     let other = Command::Submit { job: job(2), spec: spec(2) };
     assert_eq!(cluster.entry(Some(request), other), Err(Refusal::KeyReused(request)));
@@ -119,8 +119,8 @@ fn capacity_is_not_allocated_twice() {
     for task in 0..3 {
         cluster.ends(1, id, task, Outcome::Exited(0));
     }
-    let Ok(Answer::Granted(first)) = cluster.run(grant(2)) else { panic!() };
-    let Ok(Answer::Granted(second)) = cluster.run(grant(3)) else { panic!("a new lease replaces the previous one") };
+    let Ok(CommandResponse::Granted(first)) = cluster.run(grant(2)) else { panic!() };
+    let Ok(CommandResponse::Granted(second)) = cluster.run(grant(3)) else { panic!("a new lease replaces the previous one") };
     assert_eq!(cluster.place(id, &[(1, 0..9)]), (0, 4));
     cluster.run(Command::ReturnCapacity { node: node(1), epoch: first }).unwrap();
     assert!(cluster.state.nodes[&node(1)].lease.is_some(), "returning an older lease has no effect");
@@ -155,7 +155,7 @@ fn source_keeps_the_image_while_it_has_readers() {
     assert_eq!(cluster.add_image(1, 2), Err(Refusal::NotHeld { node: node(2), key: key(1) }));
     assert_eq!(cluster.open(2, &[1]), Err(Refusal::NotHeld { node: node(2), key: key(1) }));
     cluster.has(3, 100);
-    assert_eq!(cluster.let_go(1), Ok(Answer::Done));
+    assert_eq!(cluster.let_go(1), Ok(CommandResponse::Done));
     assert_eq!(cluster.let_go(3), Err(Refusal::LastCopy { node: node(3), key: key(1) }));
     cluster.is_gone(2, Epoch(of_order.0 - 1));
     assert!(cluster.holder(2).is_some(), "a report with a stale epoch is ignored");
@@ -358,8 +358,8 @@ fn join_token_is_single_use_named_and_expires() {
     cluster.run(add(1, "node-2")).unwrap();
     assert_eq!(cluster.run(show(9, 2, "node-2")), Err(Refusal::BadToken), "unknown token");
     assert_eq!(cluster.run(show(1, 2, "node-3")), Err(Refusal::OtherName(name("node-2"))));
-    assert_eq!(cluster.run(show(1, 2, "node-2")), Ok(Answer::Admitted(Role::Voter)));
-    assert_eq!(cluster.run(show(1, 2, "node-2")), Ok(Answer::Admitted(Role::Voter)), "retry after a lost response");
+    assert_eq!(cluster.run(show(1, 2, "node-2")), Ok(CommandResponse::Admitted(Role::Voter)));
+    assert_eq!(cluster.run(show(1, 2, "node-2")), Ok(CommandResponse::Admitted(Role::Voter)), "retry after a lost response");
     assert_eq!(cluster.run(show(1, 3, "node-2")), Err(Refusal::BadToken), "used");
     let other_key = Command::UseToken { token: token(1), node: node(2), proven: Digest::of(&[8]), name: name("node-2") };
     assert_eq!(cluster.run(other_key), Err(Refusal::BadToken), "already used by the same ID with a different key");

@@ -1,7 +1,7 @@
 //! Volumes: their lock, their versions and their copies.
 
 use control::State;
-use control::command::{Answer, Command, Refusal};
+use control::command::{Command, CommandResponse, Refusal};
 use control::state::VolumeStep::{self, Copied, Uses};
 use control::state::node::STORE_FREE;
 use control::state::{Role, Volume};
@@ -38,7 +38,7 @@ fn remove() -> VolumeStep {
     VolumeStep::Remove { name: name(), id: Uuid::from_u128(9) }
 }
 
-fn step(cluster: &mut Cluster, by: u128, step: VolumeStep) -> Result<Answer, Refusal> {
+fn step(cluster: &mut Cluster, by: u128, step: VolumeStep) -> Result<CommandResponse, Refusal> {
     cluster.run(Command::Volume { tenant: Tenant::default(), node: node(by), step })
 }
 

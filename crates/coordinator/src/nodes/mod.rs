@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use api::Caller;
 use api::wire::{self, ClusterAnswer, ExplainAnswer, Explained, NodeFactsAnswer, NodeRow, Room};
-use control::Answer;
+use control::CommandResponse;
 use control::command::{Command, Refusal};
 use control::place::Verdict;
 use control::state::format::LOG_FORMAT;
@@ -355,7 +355,7 @@ async fn propose_change(member: &Membership, command: Command) -> Result<(), Clu
     }
     tracing::info!(%command, "proposing a change to a node");
     match member.propose(None, command).await? {
-        Answer::Refused(refusal) => Err(refusal.into()),
+        CommandResponse::Refused(refusal) => Err(refusal.into()),
         _ => Ok(()),
     }
 }

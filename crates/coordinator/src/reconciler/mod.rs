@@ -12,7 +12,7 @@ use std::time::{Duration, SystemTime};
 
 use consensus::{DiskError, Registration};
 use control::State;
-use control::command::{Answer, Command};
+use control::command::{Command, CommandResponse};
 use control::place::EXTRA_CPUS;
 use control::reconcile::{Action, Observed, Seen, reconcile};
 use control::state::node::{STORE_FREE, TEMPLATE_COPIES, extra_cpus_label};
@@ -250,7 +250,7 @@ impl Reconciler {
         let facts = self.facts().await;
         let command = Command::Register { node: self.member.node(), incarnation, facts, images: images.collect() };
         match self.member.consensus.propose(None, command, self.member.timing.stretch(PROPOSE_TIMEOUT)).await {
-            Ok(Answer::Refused(refusal)) => {
+            Ok(CommandResponse::Refused(refusal)) => {
                 tracing::warn!(%refusal, remedy = refusal.remedy(), "the cluster refused to register this node");
             }
             Ok(_) => tracing::info!(incarnation, "registered"),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use catalog::{Deletion, Error, Executor, LocalFile, Log, Peers, Reply, Storage};
 use control::catalog::{COPIES, File, Kind, NamedImage};
 use control::state::OutputGroup;
-use control::{Answer, Command, State};
+use control::{Command, CommandResponse, State};
 use coordinator::executor::Interfaces;
 use types::{Digest, FullName, MachineId, NodeId};
 
@@ -99,9 +99,9 @@ impl Log for Observer {
         })
     }
 
-    fn propose(&self, command: Command) -> Reply<'_, Answer> {
+    fn propose(&self, command: Command) -> Reply<'_, CommandResponse> {
         if self.has(Bug::DeletesByStaleState) && matches!(command, Command::Report { .. }) {
-            return Box::pin(async { Ok(Answer::Done) });
+            return Box::pin(async { Ok(CommandResponse::Done) });
         }
         self.inner.log.propose(command)
     }

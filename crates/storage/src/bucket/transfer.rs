@@ -8,7 +8,7 @@ use bucket::{Bucket, BucketError, Entry, Item, Subject};
 use catalog::{Hold, Scope};
 use control::State;
 use control::catalog::names;
-use control::command::{Answer, Command, Key};
+use control::command::{Command, CommandResponse, Key};
 use control::state::{ImageKey, PauseStep, Paused};
 use membership::placing::name_of;
 use membership::{ClusterError, Membership, OperationError};
@@ -39,7 +39,7 @@ pub(super) fn adoption_key(state: &State, entry: &Entry) -> Option<Uuid> {
     let mut key = entry.id;
     // The cluster remembers refusals too, so each refusal moves on to a further key.
     while let Some(remembered) = state.keys.get(&Key(key)) {
-        if !matches!(remembered.answer, Answer::Refused(_)) {
+        if !matches!(remembered.answer, CommandResponse::Refused(_)) {
             return None;
         }
         key = Uuid::from_bytes(*Digest::of(key.as_bytes()).as_bytes().first_chunk().expect("a digest has 32 bytes"));
@@ -210,7 +210,7 @@ mod tests {
         let (name, digest) = (Name::parse("app").unwrap(), Digest::of(b"image"));
         let item = Item { tenant: Tenant::default(), subject: Subject::Template(name.clone()) };
         let (entry, mut state) = (Entry::new(item, digest, ClusterId::of(digest)), State::default());
-        for answer in [Answer::Refused(Refusal::UnknownTemplate(name)), Answer::Done] {
+        for answer in [CommandResponse::Refused(Refusal::UnknownTemplate(name)), CommandResponse::Done] {
             let key = Key(adoption_key(&state, &entry).unwrap());
             assert_eq!(state.keys.insert(key, Remembered { at: state.time, request: digest, answer }), None);
         }

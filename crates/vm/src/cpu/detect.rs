@@ -168,10 +168,10 @@ mod tests {
             entry(KVM_FEATURES_LEAF, 0x0100_3AEB, 0, 0, 0),
         ])
         .unwrap();
-        let mut told = on_hypervisor(&supported);
-        assert_eq!(told.as_slice()[1].ecx, 0xFFFA_3203);
-        told.as_mut_slice()[1].ecx &= !HYPERVISOR;
-        assert_eq!(told, supported, "only the hypervisor bit may differ");
+        let mut leaves = on_hypervisor(&supported);
+        assert_eq!(leaves.as_slice()[1].ecx, 0xFFFA_3203);
+        leaves.as_mut_slice()[1].ecx &= !HYPERVISOR;
+        assert_eq!(leaves, supported, "only the hypervisor bit may differ");
         let cpu = profile(&supported, 2_000_000, false);
         assert_eq!((cpu.vendor.as_str(), cpu.family, cpu.model), ("GenuineIntel", 6, 143));
         assert_eq!(cpu.cpuid.to_string(), "89ab4dc0b87171e0bf0510e672a4138cffd8cbbf852e9c032c3ee6dfcc440700");

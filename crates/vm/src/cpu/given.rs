@@ -42,7 +42,7 @@ struct Known {
 /// The CPU that an image requires: its profile, its recorded CPUID table and its MSRs.
 pub(crate) struct Asked<'a> {
     pub(crate) profile: &'a CpuProfile,
-    pub(crate) told: &'a [CpuidEntry],
+    pub(crate) leaves: &'a [CpuidEntry],
     pub(crate) msrs: &'a [(u32, u64)],
 }
 
@@ -115,7 +115,7 @@ impl Given {
         if (&image.vendor, image.family, image.model) != (&own.vendor, own.family, own.model) {
             return Err(Difference::Model);
         }
-        let legacy = self.legacy.as_ref().filter(|(old, _)| asked.told.is_empty() && image.check_resumable_on(old).is_ok());
+        let legacy = self.legacy.as_ref().filter(|(old, _)| asked.leaves.is_empty() && image.check_resumable_on(old).is_ok());
         let cpuid = match legacy {
             Some((_, cpuid)) => cpuid.clone(),
             None => self.check(asked, own, emulates_ring_0)?,
@@ -140,9 +140,9 @@ impl Given {
     }
 
     fn check(&self, asked: &Asked<'_>, own: &CpuProfile, emulates_ring_0: bool) -> Result<CpuId, Difference> {
-        let cpuid = from_answers(asked.told).ok_or(Difference::Features)?;
+        let cpuid = from_answers(asked.leaves).ok_or(Difference::Features)?;
         // The image is untrusted, so check that its table matches its profile.
-        if asked.told.is_empty() || profile(&cpuid, asked.profile.tsc_khz, emulates_ring_0) != *asked.profile {
+        if asked.leaves.is_empty() || profile(&cpuid, asked.profile.tsc_khz, emulates_ring_0) != *asked.profile {
             return Err(Difference::Features);
         }
         let Some(offered) = &self.offered else {
@@ -166,13 +166,13 @@ pub(crate) fn answers(cpuid: &CpuId) -> Vec<CpuidEntry> {
     cpuid.as_slice().iter().map(answer).collect()
 }
 
-fn from_answers(told: &[CpuidEntry]) -> Option<CpuId> {
+fn from_answers(leaves: &[CpuidEntry]) -> Option<CpuId> {
     let entry = |answer: &CpuidEntry| {
         let [eax, ebx, ecx, edx] = answer.registers;
         let CpuidEntry { leaf: function, subleaf: index, flags, .. } = *answer;
         kvm_cpuid_entry2 { function, index, flags, eax, ebx, ecx, edx, ..Default::default() }
     };
-    CpuId::from_entries(&told.iter().map(entry).collect::<Vec<_>>()).ok()
+    CpuId::from_entries(&leaves.iter().map(entry).collect::<Vec<_>>()).ok()
 }
 
 fn registers(entry: &kvm_cpuid_entry2) -> [u32; 4] {
@@ -226,31 +226,31 @@ fn rules(leaf: u32, subleaf: u32) -> [Rule; 4] {
 }
 
 impl Rule {
-    /// Returns the bits that the guest saw (`told`) and the host (`has`) cannot provide; 0 if there are none.
-    fn lacks(self, told: u32, has: u32) -> u32 {
+    /// Returns the bits that the guest saw (`leaves`) and the host (`has`) cannot provide; 0 if there are none.
+    fn lacks(self, leaves: u32, has: u32) -> u32 {
         match self {
             Self::Any => 0,
-            Self::Bits => told & !has,
-            Self::BitsBut(these) => told & !has & !these,
-            Self::Missing => has & !told,
+            Self::Bits => leaves & !has,
+            Self::BitsBut(these) => leaves & !has & !these,
+            Self::Missing => has & !leaves,
             Self::Bytes(these) => (0..4)
                 .map(|byte| these & 0xFF << (byte * 8))
-                .filter(|mask| told & mask > has & mask)
-                .fold(0, |all, mask: u32| all | told & mask),
-            Self::Same if told == 0 => 0,
-            Self::Same => told ^ has,
+                .filter(|mask| leaves & mask > has & mask)
+                .fold(0, |all, mask: u32| all | leaves & mask),
+            Self::Same if leaves == 0 => 0,
+            Self::Same => leaves ^ has,
         }
     }
 }
 
-/// Checks that a host with the CPUID table `offered` can run a guest that saw the table `told`.
-fn check_offered(told: &CpuId, offered: &CpuId) -> Result<(), Difference> {
+/// Checks that a host with the CPUID table `offered` can run a guest that saw the table `leaves`.
+fn check_offered(leaves: &CpuId, offered: &CpuId) -> Result<(), Difference> {
     let has = |entry: &kvm_cpuid_entry2| {
         let counts = entry.flags & KVM_CPUID_FLAG_SIGNIFCANT_INDEX != 0;
         let is_it = |other: &&kvm_cpuid_entry2| other.function == entry.function && (!counts || other.index == entry.index);
         offered.as_slice().iter().find(is_it).map_or([0; 4], registers)
     };
-    for entry in told.as_slice() {
+    for entry in leaves.as_slice() {
         let mut entry = *entry;
         if entry.function == 0xA {
             // Leaf 0xA describes performance counters; version 0 means that there are none. EBX has a bit for each event type,
@@ -262,8 +262,8 @@ fn check_offered(told: &CpuId, offered: &CpuId) -> Result<(), Difference> {
         }
         let entry = &entry;
         let rules = rules(entry.function, entry.index);
-        for (register, ((rule, told), has)) in (0u8..).zip(rules.into_iter().zip(registers(entry)).zip(has(entry))) {
-            let bits = rule.lacks(told, has);
+        for (register, ((rule, leaves), has)) in (0u8..).zip(rules.into_iter().zip(registers(entry)).zip(has(entry))) {
+            let bits = rule.lacks(leaves, has);
             if bits != 0 {
                 return Err(Difference::Lacks { leaf: entry.function, subleaf: entry.index, register, bits });
             }
@@ -275,10 +275,10 @@ fn check_offered(told: &CpuId, offered: &CpuId) -> Result<(), Difference> {
 /// Returns this host's CPU with a modified CPUID table, to simulate an image from another host.
 #[cfg(feature = "testing")]
 pub(crate) fn modified_cpu(host: &GuestCpu, change: impl FnOnce(&mut Vec<CpuidEntry>)) -> (CpuProfile, Vec<CpuidEntry>) {
-    let mut told = answers(&host.cpuid);
-    change(&mut told);
-    let cpuid = from_answers(&told).expect("a short table");
-    (profile(&cpuid, host.profile.tsc_khz, false), told)
+    let mut leaves = answers(&host.cpuid);
+    change(&mut leaves);
+    let cpuid = from_answers(&leaves).expect("a short table");
+    (profile(&cpuid, host.profile.tsc_khz, false), leaves)
 }
 
 #[cfg(test)]

@@ -56,8 +56,8 @@ impl GuestCpu {
     /// Returns the description of this CPU that images record.
     pub(crate) fn of_images(self: &Arc<Self>) -> ImageCpu {
         // Images need not record the software CPU's CPUID table, because it is built into every version of farfork.
-        let told = if self.profile.is_software() && self.is_known() { Vec::new() } else { given::answers(&self.cpuid) };
-        ImageCpu { profile: self.profile.clone(), told, _kept: Some(Arc::clone(self)) }
+        let leaves = if self.profile.is_software() && self.is_known() { Vec::new() } else { given::answers(&self.cpuid) };
+        ImageCpu { profile: self.profile.clone(), leaves, _kept: Some(Arc::clone(self)) }
     }
 
     fn is_known(&self) -> bool {
@@ -70,14 +70,14 @@ impl GuestCpu {
 pub(crate) struct ImageCpu {
     pub(crate) profile: CpuProfile,
     /// The guest's CPUID table, if the image must record it: see [`types::Head`].
-    pub(crate) told: Vec<CpuidEntry>,
+    pub(crate) leaves: Vec<CpuidEntry>,
     /// Reference that keeps the CPU description registered with the host for as long as the image exists.
     _kept: Option<Arc<GuestCpu>>,
 }
 
 impl ImageCpu {
-    pub(crate) fn new(profile: CpuProfile, told: Vec<CpuidEntry>, kept: Option<Arc<GuestCpu>>) -> Self {
-        Self { profile, told, _kept: kept }
+    pub(crate) fn new(profile: CpuProfile, leaves: Vec<CpuidEntry>, kept: Option<Arc<GuestCpu>>) -> Self {
+        Self { profile, leaves, _kept: kept }
     }
 }
 

@@ -41,7 +41,7 @@ impl NoPortableCpu {
 /// Tests whether KVM can provide the portable CPU, in a scratch VM that has an interrupt controller and one vCPU.
 pub(super) fn on_kvm(
     (kvm, scratch): (&Kvm, &VmFd),
-    told: &CpuId,
+    leaves: &CpuId,
     has_khz: u32,
     emulates_ring_0: bool,
 ) -> Result<GuestCpu, NoPortableCpu> {
@@ -49,7 +49,7 @@ pub(super) fn on_kvm(
         return Err(NoPortableCpu::EmulatedKernels);
     }
     let soft = soft::guest_cpu();
-    check_features(&soft.cpuid, told)?;
+    check_features(&soft.cpuid, leaves)?;
     let asked_khz = soft.profile.tsc_khz;
     if !rates_agree(has_khz, asked_khz) && !kvm.check_extension(Cap::TscControl) {
         return Err(NoPortableCpu::TscRate { has_khz, asked_khz });
@@ -112,8 +112,8 @@ mod tests {
         // Simulate a host without POPCNT.
         old.as_mut_slice().iter_mut().find(|entry| entry.function == 1).unwrap().ecx &= !(1 << 23);
         assert_eq!(check_features(&soft, &old), Err(NoPortableCpu::Features { leaf: 1, missing: 1 << 23 }));
-        let told = for_kvm(&soft, 1_000_000);
-        assert_eq!(told.as_slice().len(), soft.as_slice().len() + 1);
-        assert_eq!(told.as_slice().iter().filter(|entry| entry.flags != 0).count(), 4, "three caches, and leaf 7");
+        let leaves = for_kvm(&soft, 1_000_000);
+        assert_eq!(leaves.as_slice().len(), soft.as_slice().len() + 1);
+        assert_eq!(leaves.as_slice().iter().filter(|entry| entry.flags != 0).count(), 4, "three caches, and leaf 7");
     }
 }

@@ -84,7 +84,8 @@ pub(crate) fn disk_size(head: &Head) -> Option<DiskSize> {
 
 pub(crate) fn check_head(host: &Host, head: &Head) -> Result<Checked, LoadError> {
     let state = MachineState::decode(&head.state)?;
-    let (cpu, kept) = host.model_for(&Asked { profile: &head.cpu, told: &head.cpuid, msrs: state.msrs() }).map_err(Box::new)?;
+    let (cpu, kept) =
+        host.model_for(&Asked { profile: &head.cpu, leaves: &head.cpuid, msrs: state.msrs() }).map_err(Box::new)?;
     let memory =
         MemorySize::from_bytes(head.regions.iter().filter(|region| !region.is_disk()).map(RegionHead::size_bytes).sum());
     let overlay_bytes = overlay_bytes(&state.volumes);

@@ -166,7 +166,7 @@ impl Image {
             identity_page: self.identity_page,
             working_set: self.working_set().to_vec(),
             parents: self.parents.clone(),
-            cpuid: self.cpu.told.clone(),
+            cpuid: self.cpu.leaves.clone(),
         };
         Ok(Manifest::new(head, pages)?)
     }

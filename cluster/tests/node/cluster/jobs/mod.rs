@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 use super::stage::Cluster;
-use crate::support::{Answer, Node, eventually};
+use crate::support::{HttpResponse, Node, eventually};
 
 /// Returns a job of `count` tasks that run `program`. The tasks request almost no CPU, so CPU does not limit placement.
 fn job(count: u32, program: &[&str]) -> Value {
@@ -25,7 +25,7 @@ fn with(mut job: Value, more: Value) -> Value {
     job
 }
 
-fn submit(node: &Node, job: &Value) -> Answer {
+fn submit(node: &Node, job: &Value) -> HttpResponse {
     node.http("POST", "/v1/jobs", job.to_string().as_bytes())
 }
 
@@ -64,7 +64,7 @@ fn results(node: &Node, id: &str) -> Vec<Value> {
 }
 
 /// Parses a chunked body of JSON lines.
-fn lines(response: &Answer) -> Vec<Value> {
+fn lines(response: &HttpResponse) -> Vec<Value> {
     let (mut body, mut rest) = (String::new(), response.body.as_str());
     while let Some((size, after)) = rest.split_once("\r\n") {
         let size = usize::from_str_radix(size, 16).unwrap_or_else(|error| panic!("{error}: {size:?}"));

@@ -10,7 +10,7 @@ use std::time::Duration;
 use chaos::linearizable::{Call, Operation, check};
 use consensus::{Consensus, ConsensusError};
 use control::State;
-use control::command::{Answer, Command, Key};
+use control::command::{Command, CommandResponse, Key};
 use control::state::{ImageFacts, ImageKey, JobId, JobSpec, Life, Node, Resources};
 use types::{CpuProfile, Digest, Name, NodeId, Tenant};
 use uuid::Uuid;
@@ -149,7 +149,7 @@ impl Caller {
                 };
                 // Add the template's image first.
                 let add = Command::AddImage { key: image(value), facts: facts(), node, incarnation };
-                if !matches!(self.consensus.propose(None, add, TIMEOUT).await, Ok(Answer::Done)) {
+                if !matches!(self.consensus.propose(None, add, TIMEOUT).await, Ok(CommandResponse::Done)) {
                     return;
                 }
                 (Register::Template(number), value, command)
@@ -167,7 +167,7 @@ impl Caller {
             5..=6 => {
                 let (number, id) = (unique(), Uuid::from_u128(self.rng(|rng| rng.u128(..))));
                 let add = Command::AddImage { key: image(number), facts: facts(), node, incarnation };
-                if !matches!(self.consensus.propose(None, add, TIMEOUT).await, Ok(Answer::Done)) {
+                if !matches!(self.consensus.propose(None, add, TIMEOUT).await, Ok(CommandResponse::Done)) {
                     return;
                 }
                 let spec = JobSpec::new(image(number), 3, EACH);
@@ -186,7 +186,7 @@ impl Caller {
                 continue;
             }
             match answer {
-                Ok(Answer::Refused(_)) => return self.history.refused(&register, index),
+                Ok(CommandResponse::Refused(_)) => return self.history.refused(&register, index),
                 Ok(_) => return self.history.end(&register, index, Operation::Write(value)),
                 Err(ConsensusError::NoQuorum { .. } | ConsensusError::Unknown { .. }) => {}
                 Err(_) => return,
