@@ -12,7 +12,6 @@
 mod error;
 #[cfg(feature = "testing")]
 pub mod fuzzing;
-mod hex;
 mod index;
 mod manifest;
 mod parallel;
@@ -28,3 +27,8 @@ pub use pulls::{Pulled, Pulls};
 pub use push::{PushOptions, Pushed, Reuse, push};
 pub use rootfs::{CredentialSource, Credentials, ReferenceError, RegistryError, RegistryReference as Reference};
 pub use signature::{KeyError, PublicKey, SIGNATURES_MAX, Signature, SigningKey};
+
+/// Parses exactly `N` bytes of lowercase hexadecimal text.
+fn from_hex<const N: usize>(text: &str) -> Option<[u8; N]> {
+    hex::decode(text).ok().filter(|bytes| hex::encode(bytes) == text)?.try_into().ok()
+}

@@ -7,7 +7,7 @@ use serde::Deserialize;
 use serde_json::json;
 use types::Digest;
 
-use crate::hex;
+use crate::from_hex;
 use crate::signature::{SIGNATURES_MAX, Signature};
 
 pub(crate) const MEDIA_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
@@ -75,7 +75,7 @@ impl Layer {
     }
 
     fn parse(descriptor: &Descriptor, media_type: &str, bytes_max: u32) -> Option<Self> {
-        let sha256 = hex::decode(descriptor.digest.strip_prefix("sha256:")?)?;
+        let sha256 = from_hex(descriptor.digest.strip_prefix("sha256:")?)?;
         let size_bytes = u32::try_from(descriptor.size).ok().filter(|size| *size <= bytes_max)?;
         (descriptor.media_type == media_type).then_some(Self { sha256, size_bytes })
     }
@@ -88,7 +88,7 @@ impl Layer {
 /// Formats as the blob's OCI digest.
 impl fmt::Display for Layer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "sha256:{}", hex::encode(&self.sha256))
+        write!(f, "sha256:{}", hex::encode(self.sha256))
     }
 }
 

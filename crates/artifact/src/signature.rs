@@ -11,7 +11,7 @@ use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 use thiserror::Error;
 use types::{Digest, Secret};
 
-use crate::hex;
+use crate::from_hex;
 
 /// Maximum number of signatures of one artifact.
 pub const SIGNATURES_MAX: usize = 16;
@@ -119,7 +119,7 @@ impl FromStr for PublicKey {
     type Err = KeyError;
 
     fn from_str(text: &str) -> Result<Self, KeyError> {
-        text.strip_prefix(PREFIX).and_then(hex::decode).map(Self).ok_or(KeyError::PublicKey)
+        text.strip_prefix(PREFIX).and_then(from_hex).map(Self).ok_or(KeyError::PublicKey)
     }
 }
 
@@ -127,20 +127,20 @@ impl FromStr for Signature {
     type Err = KeyError;
 
     fn from_str(text: &str) -> Result<Self, KeyError> {
-        let parse = |(key, bytes): (&str, &str)| Some(Self { key: key.parse().ok()?, bytes: hex::decode(bytes)? });
+        let parse = |(key, bytes): (&str, &str)| Some(Self { key: key.parse().ok()?, bytes: from_hex(bytes)? });
         text.rsplit_once(':').and_then(parse).ok_or(KeyError::Signature)
     }
 }
 
 impl fmt::Display for PublicKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{PREFIX}{}", hex::encode(&self.0))
+        write!(f, "{PREFIX}{}", hex::encode(self.0))
     }
 }
 
 impl fmt::Display for Signature {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}", self.key, hex::encode(&self.bytes))
+        write!(f, "{}:{}", self.key, hex::encode(self.bytes))
     }
 }
 

@@ -91,7 +91,7 @@ impl Passphrase {
         let failed = |source| SealError::Passphrase { path: path.to_owned(), source };
         let mut random_bytes = [0; GENERATED_BYTES];
         SystemRandom::new().fill(&mut random_bytes).map_err(|_| SealError::NoRandomness)?;
-        let text = super::token::hex(&random_bytes);
+        let text = hex::encode(random_bytes);
         if let Some(directory) = path.parent() {
             fs::create_dir_all(directory).map_err(failed)?;
         }

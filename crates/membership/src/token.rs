@@ -61,7 +61,7 @@ impl fmt::Display for JoinToken {
         // Append a checksum, so that a mistyped token can be told apart from an expired token.
         let sum = blake3::hash(&bytes);
         bytes.extend(&sum.as_bytes()[..4]);
-        write!(f, "{PREFIX}{}", hex(&bytes))
+        write!(f, "{PREFIX}{}", hex::encode(&bytes))
     }
 }
 
@@ -80,7 +80,8 @@ impl FromStr for JoinToken {
         if text.len() > TEXT_MAX {
             return Err(TokenError("it is too long"));
         }
-        let bytes = unhex(text).ok_or(TokenError("it has a non-hexadecimal character, or a character is missing"))?;
+        let bytes =
+            hex::decode(text).map_err(|_| TokenError("it has a non-hexadecimal character, or a character is missing"))?;
         let (body, sum) = bytes.split_last_chunk::<4>().ok_or(TokenError("it is too short"))?;
         if blake3::hash(body).as_bytes()[..4] != sum[..] {
             return Err(TokenError("checksum mismatch: part of it was changed or lost"));
@@ -90,18 +91,6 @@ impl FromStr for JoinToken {
             _ => Err(TokenError("it was created by another version of farfork")),
         }
     }
-}
-
-/// Encodes bytes as lowercase hexadecimal.
-pub(crate) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-fn unhex(text: &str) -> Option<Vec<u8>> {
-    let digit = |character: char| character.to_digit(16).and_then(|digit| u8::try_from(digit).ok());
-    let digits: Vec<u8> = text.chars().map(digit).collect::<Option<_>>()?;
-    let (pairs, rest) = digits.as_chunks::<2>();
-    rest.is_empty().then(|| pairs.iter().map(|[high, low]| high << 4 | low).collect())
 }
 
 #[cfg(test)]

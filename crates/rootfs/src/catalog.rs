@@ -315,7 +315,7 @@ fn image_id<'a>(config: &[u8], diff_ids: &[String], layers: impl Iterator<Item =
     if diff_ids.is_empty() {
         layers.for_each(|layer| context.update(layer.as_bytes()));
     }
-    context.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(context.finish())
 }
 
 /// Reads a blob and verifies it against its digest.

@@ -50,7 +50,7 @@ fn digits(algorithm: &'static Algorithm, mut bytes: impl Read) -> io::Result<Str
     let (mut context, mut buffer) = (Context::new(algorithm), vec![0; 1 << 16]);
     loop {
         match bytes.read(&mut buffer)? {
-            0 => return Ok(context.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect()),
+            0 => return Ok(hex::encode(context.finish())),
             count => context.update(&buffer[..count]),
         }
     }

@@ -59,7 +59,7 @@ pub fn manifests(bytes: &[u8]) {
         let later = digests.iter().rev().enumerate();
         document = later.fold(line.to_owned(), |text, (at, digest)| text.replace(&format!("@{}", at + 1), digest));
         let digest = ring::digest::digest(&ring::digest::SHA256, document.as_bytes());
-        digests.push(digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect());
+        digests.push(hex::encode(digest));
         std::fs::write(blobs.join(&digests[digests.len() - 1]), &document).expect("cannot write a temporary file");
     }
     for name in ["index.json", "manifest.json"] {

@@ -148,6 +148,6 @@ fn find_user(state: &State, credential: Digest) -> Option<Caller> {
 fn generate_token() -> Result<String, ClusterError> {
     let mut secret = [0; 32];
     SystemRandom::new().fill(&mut secret).map_err(|_| ClusterError::NoRandomness)?;
-    let digits: String = secret.iter().map(|byte| format!("{byte:02x}")).collect();
+    let digits: String = hex::encode(secret);
     Ok(format!("{PREFIX}{digits}"))
 }

@@ -453,7 +453,7 @@ fn key_range(job: JobId) -> ([u8; 44], [u8; 44]) {
 
 /// Returns a record's key as text. The record's checksum covers this text as well as the record's bytes.
 fn checksum_label(key: &[u8; 44]) -> String {
-    key.iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(key)
 }
 
 #[cfg(test)]

@@ -94,7 +94,7 @@ impl<S: AsyncRead + AsyncWrite> Guest<S> {
         let used = variables.iter().filter(|(name, _)| code.contains(name));
         let assignments: Vec<String> = used
             .map(|(name, json)| {
-                let hex: String = json.bytes().map(|byte| format!("{byte:02x}")).collect();
+                let hex: String = hex::encode(json);
                 format!("globals().setdefault('{name}', __import__('json').loads(b''.fromhex('{hex}'))) and None")
             })
             .collect();
