@@ -13,9 +13,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use control::catalog::plan::{self, Action, Disposal, Inventory, Step, StoredFile};
-use control::catalog::{Content, File, NamedImage};
+use control::catalog::{Content, File, Kind, NamedImage};
 use control::command::CatalogStep;
-use control::state::{Histories, Life, PauseStep, VolumeStep};
+use control::state::{Histories, Life, OutputGroup, PauseStep, VolumeStep};
 use control::{Command, CommandResponse, State, Timing};
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
@@ -276,10 +276,12 @@ impl Executor {
             Action::FetchOutputs(groups) => {
                 let jobs: Vec<File> = groups.iter().map(|group| File::Outputs(group.job)).collect();
                 self.unfinished.lock().extend(jobs.iter().cloned());
+                let mut are_recorded = true;
                 for group in groups {
-                    self.copy(Content::Outputs(group), None).await?;
+                    are_recorded &= self.copy_outputs(group).await?;
                 }
                 self.unfinished.lock().retain(|job| !jobs.contains(job));
+                return Ok(are_recorded);
             }
             Action::Send(machine) => self.peers.send_paused(machine, nodes).await?,
             Action::Repair(image) => {
@@ -304,23 +306,30 @@ impl Executor {
         Ok(true)
     }
 
-    /// Stores a copy, and records it. An image comes from `sources`, or else from this node's cache.
+    /// Stores a copy of outputs, and records it. Returns `false` if their job has added to them meanwhile.
+    async fn copy_outputs(&self, group: OutputGroup) -> Result<bool, Error> {
+        let tasks = self.log.stale().output_count(&group);
+        self.storage.fetch_outputs(group).await?;
+        tracing::info!(file = %File::Outputs(group.job), kind = %Kind::Outputs, "stored a copy");
+        // A holder that has lost its outputs is still listed, and the cluster may be too old for the step.
+        if self.log.stale().output_holders(&group).contains(&self.node) {
+            return Ok(true);
+        }
+        self.propose_step(CatalogStep::CopiedOutputs(group, tasks)).await
+    }
+
+    /// Stores a copy of an image, and records it. The image comes from `sources`, or else from this node's cache.
     async fn copy(&self, content: Content, sources: Option<Vec<NodeId>>) -> Result<(), Error> {
-        let _hold = match &content {
-            Content::Outputs(group) => self.storage.fetch_outputs(*group).await.map(|()| None)?,
-            Content::Template(image) | Content::Paused(image, _) | Content::Volume(image) => {
-                let hold = self.hold(Scope::Copy(image.name.clone())).await;
-                // A removal deletes this node's file first. A stale plan must not bring it back, and keep its name taken.
-                if matches!(content, Content::Template(_)) && !lists_template(&*self.log.read().await?, image) {
-                    return Ok(());
-                }
-                match sources {
-                    Some(sources) => self.storage.fetch(image.clone(), sources).await?,
-                    None => self.storage.save(image.clone()).await?,
-                }
-                Some(hold)
-            }
-        };
+        let Some(image) = content.image() else { return Ok(()) };
+        let _hold = self.hold(Scope::Copy(image.name.clone())).await;
+        // A removal deletes this node's file first. A stale plan must not bring it back, and keep its name taken.
+        if matches!(content, Content::Template(_)) && !lists_template(&*self.log.read().await?, image) {
+            return Ok(());
+        }
+        match sources {
+            Some(sources) => self.storage.fetch(image.clone(), sources).await?,
+            None => self.storage.save(image.clone()).await?,
+        }
         let file = content.file();
         tracing::info!(%file, kind = %file.kind(), "stored a copy");
         // The next plan decides whether to announce a template.
@@ -343,9 +352,7 @@ impl Executor {
             Content::Volume(NamedImage { name, digest }) => {
                 self.propose(Command::Volume { tenant: name.tenant, node, step: VolumeStep::Copied(digest) }).await
             }
-            // A holder that has lost its outputs is still listed, and the cluster may be too old for the step.
-            Content::Outputs(group) if self.log.stale().output_holders(&group).contains(&node) => Ok(true),
-            Content::Outputs(group) => self.propose_step(CatalogStep::CopiedOutputs(group)).await,
+            Content::Outputs(group) => self.copy_outputs(group).await,
         }
     }
 

@@ -31,9 +31,12 @@ pub(super) fn step(state: &mut State, node: NodeId, step: &CatalogStep) -> Comma
             }
             version.copies.remove(&node);
         }
-        CatalogStep::CopiedOutputs(group) => {
+        CatalogStep::CopiedOutputs(group, tasks) => {
             // The job may have been removed during the copy.
             if state.jobs.contains_key(&group.job) {
+                if state.output_count(group) != *tasks {
+                    return Err(Refusal::JobRuns(group.job));
+                }
                 state.output_copies.entry(*group).or_default().insert(node);
             }
         }

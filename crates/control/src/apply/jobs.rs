@@ -10,7 +10,7 @@ use super::tasks::{ended_by, tried};
 use super::{CommandResult, Flaws, images};
 use crate::clock::Tick;
 use crate::command::{CommandResponse, Ended, Kept, Refusal};
-use crate::state::{Holder, Job, JobId, JobSpec, Outcome, Output, Resources, State, Task, Tasks};
+use crate::state::{Holder, Job, JobId, JobSpec, Outcome, Output, OutputGroup, Resources, State, Task, Tasks};
 
 /// Maximum number of tasks in a job.
 pub const TASKS_MAX: u32 = 1_000_000;
@@ -175,8 +175,13 @@ pub(super) fn ended(state: &mut State, id: NodeId, ended: &Ended, flaws: Flaws) 
             Some(Task::Placed { node, epoch, .. }) if flaws.ignores_fences || (node == id && epoch == *of) => {
                 let retries = job.spec.retries;
                 job.tasks.change(task..task + 1, |task| tried(task, outcome, output, retries));
-                if matches!(job.tasks.get(task), Some(Task::Waiting { not_on: Some(_), .. })) {
-                    job.failed = Some(now);
+                match job.tasks.get(task) {
+                    Some(Task::Waiting { not_on: Some(_), .. }) => job.failed = Some(now),
+                    // Later copies of the group lack this output.
+                    Some(Task::Done { output: Some(output), .. }) => {
+                        state.output_copies.remove(&OutputGroup::of(ended.job, output));
+                    }
+                    _ => {}
                 }
             }
             Some(_) if flaws.ignores_fences => job.tasks.change(task..task + 1, |_| Task::Done { outcome, output }),

@@ -68,7 +68,7 @@ pub enum Content {
     Paused(NamedImage, MachineId),
     /// A version of a volume.
     Volume(NamedImage),
-    /// Outputs of a finished job.
+    /// Outputs of a job.
     Outputs(OutputGroup),
 }
 
@@ -148,8 +148,15 @@ impl<'a> Catalog<'a> {
         for (key, version) in &state.volumes.versions {
             objects.push(version_object(key, version, volumes.get(&version.volume).copied()));
         }
-        for (id, job) in state.jobs.iter().filter(|(_, job)| job.ended.is_some()) {
-            objects.extend(job.output_groups(*id).into_iter().map(|group| Object {
+        // A group of a running job may still grow, which voids its later copies. So it counts only once one of its first two
+        // nodes is leaving.
+        let is_leaving =
+            |id: NodeId| self.node(state.current_id(id)).is_none_or(|node| node.life == Life::Lost || node.is_draining);
+        let is_any_leaving = self.has_left || state.nodes.keys().copied().any(is_leaving);
+        for (id, job) in state.jobs.iter().filter(|(_, job)| job.ended.is_some() || is_any_leaving) {
+            let mut groups = job.output_groups(*id);
+            groups.retain(|group| job.ended.is_some() || is_leaving(group.node) || group.copy.is_some_and(is_leaving));
+            objects.extend(groups.into_iter().map(|group| Object {
                 kind: Kind::Outputs,
                 tenant: job.spec.image.tenant.clone(),
                 content: Content::Outputs(group),

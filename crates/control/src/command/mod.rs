@@ -294,8 +294,8 @@ pub enum CatalogStep {
     DropPaused(MachineId, ImageKey),
     /// The node is about to delete its surplus copy of a version of a volume.
     DropVersion(ImageKey),
-    /// The node has stored a copy of these outputs.
-    CopiedOutputs(OutputGroup),
+    /// The node has stored a copy of these outputs, which had this many tasks. Refused if the group has grown since.
+    CopiedOutputs(OutputGroup, u32),
     /// Removes the image of this checkpoint, unless the checkpoint has a record.
     ExpireCheckpoint(Tenant, Uuid),
 }

@@ -151,6 +151,14 @@ impl State {
         self.current_ids([group.node].into_iter().chain(group.copy).chain(later))
     }
 
+    /// Returns the number of tasks whose outputs are in a group.
+    #[must_use]
+    pub fn output_count(&self, group: &OutputGroup) -> u32 {
+        let is_in_group = |task: &Task| matches!(task, Task::Done { output: Some(output), .. } if OutputGroup::of(group.job, *output) == *group);
+        let ranges = self.jobs.get(&group.job).into_iter().flat_map(|job| job.tasks.iter());
+        ranges.filter(|(_, task)| is_in_group(task)).map(|(range, _)| range.end - range.start).sum()
+    }
+
     /// Returns the jobs with a task output that is on `node`, and on no other node for which `stays` is true.
     #[must_use]
     pub fn jobs_with_last_output_on(&self, node: NodeId, stays: impl Fn(&NodeId) -> bool) -> Vec<JobId> {

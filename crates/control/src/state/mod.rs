@@ -71,7 +71,7 @@ pub struct State {
     /// Quotas and secrets.
     #[serde(skip)]
     pub tenants: Tenants,
-    /// The nodes that have copied outputs after their job had finished.
+    /// The nodes beyond the first two that have copied all outputs of a group.
     #[serde(skip)]
     pub output_copies: BTreeMap<OutputGroup, BTreeSet<NodeId>>,
 }

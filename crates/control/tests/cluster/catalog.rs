@@ -181,7 +181,7 @@ fn later_copies_of_outputs_are_of_format_6_and_end_with_their_job() {
     assert_eq!(cluster.steps(3, &Inventory::new()), fetch);
 
     let before = postcard::to_stdvec(&cluster.state).unwrap();
-    cluster.run(Command::Catalog { node: node(3), step: CatalogStep::CopiedOutputs(group) }).unwrap();
+    cluster.run(Command::Catalog { node: node(3), step: CatalogStep::CopiedOutputs(group, 1) }).unwrap();
     assert_eq!(cluster.state.output_holders(&group), [1, 2, 3].map(node));
     let sixth = postcard::to_stdvec(&cluster.state).unwrap();
     assert!(sixth.starts_with(&[&before[..], &[6]].concat()));
@@ -189,4 +189,32 @@ fn later_copies_of_outputs_are_of_format_6_and_end_with_their_job() {
     assert!((before.len() + 1..sixth.len()).all(|cut| postcard::from_bytes::<State>(&sixth[..cut]).is_err()));
     cluster.run(Command::Forget { job }).unwrap();
     assert!(cluster.state.output_copies.is_empty());
+}
+
+#[test]
+fn outputs_of_a_running_job_are_copied_again_whenever_their_group_has_grown() {
+    let mut cluster = Cluster::upgraded(3);
+    let job = cluster.submit(spec(3));
+    cluster.place(job, &[(1, 0..3)]);
+    let finish = |cluster: &mut Cluster, task| {
+        let Task::Placed { epoch, .. } = cluster.task(job, task) else { panic!("the task is not placed") };
+        let ended = Ended { job, kept: Kept::HereAnd(node(2)), tasks: vec![(task, epoch, Outcome::Exited(0))] };
+        cluster.report(1, vec![], vec![], vec![ended]).unwrap();
+    };
+    let group = OutputGroup { job, node: node(1), copy: Some(node(2)) };
+    let copied = |tasks| Command::Catalog { node: node(3), step: CatalogStep::CopiedOutputs(group, tasks) };
+    let fetch = [Step { action: Action::FetchOutputs(vec![group]), nodes: Vec::new(), delay: Duration::ZERO }];
+    finish(&mut cluster, 0);
+    assert_eq!(cluster.steps(3, &Inventory::new()), []);
+    cluster.lose(2);
+    assert_eq!(cluster.steps(3, &Inventory::new()), fetch);
+    cluster.run(copied(1)).unwrap();
+    assert_eq!(cluster.state.output_holders(&group), [1, 2, 3].map(node));
+
+    // The report of this task was on its way when its second node was lost.
+    finish(&mut cluster, 1);
+    assert_eq!(cluster.state.output_holders(&group), [1, 2].map(node));
+    assert!(cluster.run(copied(1)).is_err(), "a copy that began before the report");
+    assert_eq!(cluster.steps(3, &Inventory::new()), fetch);
+    cluster.run(copied(2)).unwrap();
 }

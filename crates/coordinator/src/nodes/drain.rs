@@ -69,11 +69,10 @@ fn only_copies(state: &State, node: NodeId, caller: &Caller) -> Vec<String> {
     causes.dedup();
     for id in state.jobs_with_last_output_on(node, stays) {
         let job = &state.jobs[&id];
-        let why = match job.ended {
-            None => "they are copied when the job has finished",
-            Some(_) if state.node_older_than(WITH_CATALOG).is_some() => "they are copied when all nodes have been upgraded",
-            Some(_) if has_destination => "they have not been copied yet",
-            Some(_) => "no other node is open",
+        let why = match state.node_older_than(WITH_CATALOG) {
+            Some(_) => "they are copied when all nodes have been upgraded",
+            None if has_destination => "they have not been copied yet",
+            None => "no other node is open",
         };
         if caller.sees(&job.spec.image.tenant) {
             causes.push(format!("job {id} has outputs that no remaining node has: {why}"));

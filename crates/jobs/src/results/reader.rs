@@ -81,8 +81,11 @@ impl OutputReader {
                 attempts.extend(tasks.map(|task| Attempt { job: group.job, task, epoch: output.epoch, node: output.node }));
             }
         }
+        let own = self.member.node();
         let others = self.member.others();
-        let holders: Vec<NodeId> = state.output_holders(&group).into_iter().filter(|node| others.contains(node)).collect();
+        // This node comes first: it may have most of a group that has grown since its last copy.
+        let mut holders = vec![own];
+        holders.extend(state.output_holders(&group).into_iter().filter(|node| others.contains(node)));
         drop(state);
         for batch in attempts.chunks(COPY_BATCH) {
             let mut missing = batch.to_vec();
@@ -94,8 +97,10 @@ impl OutputReader {
                         break;
                     }
                     missing.retain(|of| records.iter().all(|(found, _)| found != of));
-                    let store = Arc::clone(&self.store);
-                    blocking(move || store.put(&records)).await?;
+                    if *holder != own {
+                        let store = Arc::clone(&self.store);
+                        blocking(move || store.put(&records)).await?;
+                    }
                 }
             }
             if let Some(lost) = missing.first() {

@@ -152,6 +152,32 @@ fn outputs_are_copied_again_and_outlive_both_of_their_first_nodes() {
 }
 
 #[test]
+fn drain_copies_the_outputs_of_a_job_that_is_still_running() {
+    let cluster = fakes_of("jobs-running", 3, 1);
+    let node = cluster.node(0);
+    node.json(&["node", "drain", "node-0"]);
+    let id = submit_ok(node, &with(job(2000, &["sleep", "200"]), json!({ "max_parallel": 2 })));
+    let succeeded = || show(node, &id).map_or(0, |job| counts(&job)[2]);
+    eventually("a task has succeeded", || succeeded() > 0);
+    // All outputs so far are on the two nodes that now leave.
+    node.json(&["node", "undrain", "node-0"]);
+    for other in ["node-1", "node-2"] {
+        node.json(&["node", "drain", other]);
+    }
+    eventually("both nodes are drained", || {
+        [1, 2].iter().all(|other| cluster.row(0, *other)["drain_waits_for"].as_array().is_none_or(Vec::is_empty))
+    });
+    for other in ["node-1", "node-2"] {
+        let revoked = node.cli(&["node", "revoke", other]);
+        assert!(revoked.code == Some(0) && !revoked.err.contains(&id), "{revoked:?}");
+    }
+    node.json(&["job", "cancel", &id]);
+    ended(node, &id);
+    let first = node.cli(&["job", "results", &id]).out.lines().next().map(|line| serde_json::from_str::<Value>(line).unwrap());
+    assert!(first.as_ref().is_some_and(|first| first["is_success"] == true && first["is_output_lost"] != true), "{first:?}");
+}
+
+#[test]
 fn output_that_cannot_be_replicated_fails_with_output_lost() {
     // Two hosts get disks that are smaller than the free space a node keeps in reserve, so they cannot store task output.
     let mut cluster = Cluster::unstarted_with_fakes("jobs-i", 3);
