@@ -250,12 +250,29 @@ impl Link {
         &self,
         request: &ExtentsRequest,
         timeout: Duration,
-        each: impl FnMut(ReceivedExtent),
+        mut each: impl FnMut(ReceivedExtent),
     ) -> Result<(), LinkError> {
-        self.extents_or_patches(request, None, timeout, each).await
+        let lane = self.lane_for(request.urgency);
+        timed(timeout, async {
+            let mut was_lost = false;
+            loop {
+                let connection = lane.connection().await?;
+                let mut has_received = false;
+                let receive = |extent| {
+                    has_received = true;
+                    each(extent);
+                };
+                match lane.watching(&connection, ask::extents(&connection, request, None, receive)).await {
+                    Err(LinkError::Unreachable { .. }) if !has_received && should_retry(&connection, &mut was_lost) => {}
+                    outcome => return outcome,
+                }
+            }
+        })
+        .await
     }
 
-    /// Like [`Link::extents`]. With a `base`, extents may arrive as patches against that image: see [`Request::Patches`].
+    /// Like [`Link::extents`], but the caller decides whether to retry after a lost connection. With a `base`, extents may arrive
+    /// as patches against that image: see [`Request::Patches`].
     ///
     /// # Errors
     /// As [`Link::extents`].
@@ -266,7 +283,7 @@ impl Link {
         timeout: Duration,
         each: impl FnMut(ReceivedExtent),
     ) -> Result<(), LinkError> {
-        let lane = if request.urgency == Urgency::Demand { &self.inner.demand } else { &self.inner.bulk };
+        let lane = self.lane_for(request.urgency);
         timed(timeout, async {
             let connection = lane.connection().await?;
             lane.watching(&connection, ask::extents(&connection, request, base, each)).await
@@ -301,6 +318,10 @@ impl Link {
         self.tell(&Request::Hints { lease: lease.clone(), image, runs }, timeout).await
     }
 
+    fn lane_for(&self, urgency: Urgency) -> &Arc<Lane> {
+        if urgency == Urgency::Demand { &self.inner.demand } else { &self.inner.bulk }
+    }
+
     async fn tell(&self, request: &Request, timeout: Duration) -> Result<(), LinkError> {
         match self.ask(request, timeout).await? {
             Response::Done => Ok(()),
@@ -315,15 +336,8 @@ impl Link {
             loop {
                 let connection = lane.connection().await?;
                 let answer = lane.watching(&connection, ask::answer(&connection, request)).await;
-                // Retry if the connection was lost. Every request that is sent through this function is safe to repeat.
-                let should_retry = match connection.close_reason() {
-                    // This node closed the connection after opening a replacement, so retry on the replacement.
-                    Some(ConnectionError::LocallyClosed) => true,
-                    // The peer may have been killed and restarted before this call. Retry once.
-                    Some(ConnectionError::TimedOut | ConnectionError::Reset) => !std::mem::replace(&mut was_lost, true),
-                    _ => false,
-                };
-                if answer.is_ok() || !should_retry {
+                // Every request that is sent through this function is safe to repeat.
+                if answer.is_ok() || !should_retry(&connection, &mut was_lost) {
                     return answer;
                 }
             }
@@ -335,6 +349,17 @@ impl Link {
 impl fmt::Debug for Link {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Link").field("address", &self.inner.address).finish_non_exhaustive()
+    }
+}
+
+/// Returns whether a call that has failed on this connection should be repeated on a new one.
+fn should_retry(connection: &quinn::Connection, was_lost: &mut bool) -> bool {
+    match connection.close_reason() {
+        // This node closed the connection after opening a replacement, so retry on the replacement.
+        Some(ConnectionError::LocallyClosed) => true,
+        // The peer may have been killed and restarted before this call. Retry once.
+        Some(ConnectionError::TimedOut | ConnectionError::Reset) => !std::mem::replace(was_lost, true),
+        _ => false,
     }
 }
 

@@ -155,7 +155,7 @@ async fn link_reconnects_after_a_holder_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn request_is_retried_after_an_idle_timeout() {
+async fn requests_are_retried_after_an_idle_timeout() {
     let image = image();
     let holder = Holder::of(OpenGate, [image.clone()]);
     let relay = Relay::start(Config::to(holder.server.address())).unwrap();
@@ -164,18 +164,21 @@ async fn request_is_retried_after_an_idle_timeout() {
     holder.meet(&reader, &["default"]);
     let link = reader.client.link(relay.address(), Some(holder.identity.node()));
     let tenant = Tenant::default_tenant();
-    link.open(&tenant, image.digest(), TIMEOUT).await.unwrap();
+    let lease = link.open(&tenant, image.digest(), TIMEOUT).await.unwrap().lease;
 
     let set = |impairment| [Direction::ToUpstream, Direction::ToClient].iter().for_each(|way| relay.set(*way, impairment));
     set(Impairment::blocked());
-    let mut call = std::pin::pin!(link.open(&tenant, image.digest(), TIMEOUT));
-    // Send the request, then do not poll it until its connection has timed out.
+    let wanted = request(&lease, image.digest(), [0]);
+    let mut call = std::pin::pin!(async { tokio::join!(link.open(&tenant, image.digest(), TIMEOUT), fetch(&link, &wanted)) });
+    // Send the requests, then do not poll them until their connection has timed out.
     tokio::time::timeout(Duration::from_millis(20), &mut call).await.unwrap_err();
     while link.peer().is_some() {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     set(Impairment::default());
-    call.await.unwrap();
+    let (opened, (extents, end)) = call.await;
+    opened.unwrap();
+    assert_eq!((extents.len(), end), (1, Ok(())));
 }
 
 /// A restarted holder ignores packets of its old connections, and cannot reset them. The reader must replace such a connection
