@@ -42,7 +42,7 @@ impl Bases {
                 if this.local.member().ok().is_none_or(|member| member.consensus.leader() == Some(member.node()))
                     && let Err(error) = this.sweep(&this.local.caller()).await
                 {
-                    tracing::debug!(%error, "cannot remove unused bases of diffs; will retry");
+                    tracing::warn!(%error, remedy = error.remedy(), "cannot remove unused bases of diffs; will retry");
                 }
             }
         });
@@ -54,24 +54,27 @@ impl Bases {
         request.respond(&self.local)
     }
 
-    /// Removes the caller's bases that nothing refers to. Removes none unless every node responds.
+    /// Removes the caller's bases that nothing refers to. Removes none unless every node responds. Tries all of
+    /// them, and returns the first error.
     pub(crate) async fn sweep(&self, caller: &Caller) -> Result<(), OperationError> {
         // A machine refers to a base before that is saved, so the bases are listed first.
         let mut candidates = self.list().await?;
         candidates.retain(|_, tenant| caller.sees(tenant));
         let found = search(&self.local, candidates.keys().copied().collect()).await?;
-        let (unused, used): (BTreeMap<_, _>, _) = candidates.into_iter().partition(|(id, _)| found.unused.contains(id));
-        self.renew(&used).await?;
         if let Some((node, error)) = found.failures.first() {
             tracing::debug!(%node, %error, "keeping all bases of diffs, because a node has not said which it needs");
-            return Ok(());
+            return self.renew(&candidates).await;
         }
+        let (unused, used): (BTreeMap<_, _>, _) = candidates.into_iter().partition(|(id, _)| found.unused.contains(id));
+        let mut result = self.renew(&used).await;
         for (id, tenant) in unused {
             let name = names::checkpoint(&tenant, id);
-            self.templates.remove_if_present(&self.local.caller(), &name).await?;
-            tracing::info!(%name, reason = "no machine refers to it", "removed a base of diffs");
+            match self.templates.remove_if_present(&self.local.caller(), &name).await {
+                Ok(_) => tracing::info!(%name, reason = "no machine refers to it", "removed a base of diffs"),
+                Err(error) => result = result.and(Err(error)),
+            }
         }
-        Ok(())
+        result
     }
 
     /// Returns the bases in the log, and those that this node has saved outside a cluster.

@@ -218,6 +218,10 @@ impl Images {
     /// [`OperationError`] if the caller is not an admin, or the image is not found.
     pub async fn delete_saved_image(&self, caller: &Caller, name: &str) -> Result<FullName, OperationError> {
         let name = self.saved_image_to_remove(caller, name)?;
+        // A cluster keeps the template, and loses only this node's copy.
+        if self.local.member().is_err() {
+            self.templates.keep_for_machines(&name).await;
+        }
         Ok(self.local.host().run_mutating(move |service| service.images().delete(&name).map(|()| name)).await?)
     }
 

@@ -238,10 +238,7 @@ impl Templates {
             return self.remove_if_outdated(name).await;
         }
         if !is_forwarded {
-            // A full store must not prevent a removal.
-            if let Err(error) = self.keep_if_referenced(name).await {
-                tracing::warn!(%name, %error, "cannot keep a removed template for its machines; their diffs will need a base");
-            }
+            self.keep_for_machines(name).await;
             self.bucket.remove_from_bucket(name).await?;
         }
         let was_the_clusters = !is_forwarded && self.unpublish(name, caller).await?;
@@ -259,6 +256,13 @@ impl Templates {
     }
 
     /// Keeps the image of a template that is about to be removed, if it has no other name and is the base of a machine's diff.
+    /// A failure is only logged: a full store must not prevent a removal.
+    pub(crate) async fn keep_for_machines(&self, name: &FullName) {
+        if let Err(error) = self.keep_if_referenced(name).await {
+            tracing::warn!(%name, %error, "cannot keep a removed template for its machines; their diffs will need a base");
+        }
+    }
+
     async fn keep_if_referenced(&self, name: &FullName) -> Result<(), OperationError> {
         let Some(store) = self.local.service().images().store().filter(|_| Kind::of(&name.name) != Kind::Checkpoint) else {
             return Ok(());

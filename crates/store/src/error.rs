@@ -40,7 +40,9 @@ impl StoreError {
         match self {
             Self::Io { .. } => "check the disk that holds the node's data directory",
             Self::DiskFull { .. } => "free up space on the disk that holds the node's data directory; see farfork store",
-            Self::OverLimit { .. } => "remove templates (farfork store shows what each would free), or raise --store-limit",
+            Self::OverLimit { .. } => {
+                "remove templates and kill their machines (farfork store shows what each would free), or raise --store-limit"
+            }
             Self::UnknownName(_) => "`farfork image ls` lists images",
             Self::NameTaken(_) => "choose another name, or remove the existing image (farfork image rm)",
             Self::Damaged { .. } => "run farfork store scrub, import the image from a backup, or remove it",
