@@ -81,6 +81,7 @@ function details(cluster, { machine, usage, residency, console }) {
   return [
     facts({
       ID: h("span", "mono", machine.id),
+      State: machine.lifecycle,
       Ended: ended && `${ended.reason}: ${ended.detail}`,
       Tenant: machine.tenant,
       Labels: labels && labelChips(labels),

@@ -63,6 +63,7 @@ declare namespace Wire {
     tenant: string;
     parent: string | null;
     state: "running" | "ended";
+    lifecycle?: string;
     ended: { reason: string; detail: string } | null;
     created_unix_ms: number;
     first_us: number;
