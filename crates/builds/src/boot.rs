@@ -9,7 +9,7 @@ use std::time::Duration;
 use agent::build::{BUILD_MODE, ENVIRONMENT_FILE, IMAGE_FILE, MULTILINE_FILE};
 use agent::protocol::{Exec, GateRules, ImageDefaults};
 use api::ErrorCode;
-use api::wire::{BuildEvent, BuildStart, ModelChoice, Template};
+use api::wire::{BuildEvent, BuildStart, ModelChoice};
 use dockerfile::Config;
 use membership::OperationError;
 use node::NodeError;
@@ -109,7 +109,8 @@ impl Build<'_> {
     }
 
     async fn boot_files(&self) -> Result<Arc<(BootFiles, Digest)>, BuildError> {
-        let (directory, known) = (self.settings.guests.clone(), &self.builds.boot);
+        let directory = self.builds.build_settings()?.guests.clone();
+        let known = &self.builds.boot;
         let stamp = |name: &str| fs::metadata(directory.join(name)).ok().map(|file| (file.len(), file.modified().ok()));
         let stamp = format!("{:?} {:?}", directory.canonicalize().ok(), boot_files::NAMES.map(stamp));
         if let Some((_, files)) = known.lock().as_ref().filter(|(of, _)| *of == stamp) {
@@ -170,7 +171,7 @@ impl Build<'_> {
                 Disk::File(file) => drop(tokio::task::spawn_blocking(move || drop(file))),
             }
             drop(files);
-            Ok((builds.saved_layer(&slot, built.map(drop)).await?, warning))
+            Ok::<_, BuildError>((builds.saved_layer(&slot, built).await?, warning))
         });
         let (layer, warning) = booting.await?;
         warning.into_iter().for_each(|text| self.warn(text));
@@ -284,21 +285,10 @@ fn settings_files(config: &Config) -> Vec<(&'static str, String)> {
 }
 
 impl Builds {
-    /// Builds a template by booting a kernel and a root file system on this node.
-    ///
-    /// # Errors
-    /// [`OperationError`] if the name is taken, the guest fails to boot or warm up, or the template cannot be published.
-    pub async fn build_template(self: &Arc<Self>, name: &FullName, spec: BuildSpec) -> Result<Template, OperationError> {
-        let build = self.track_build(&name.tenant, name.to_string(), false).await?;
-        let made = self.boot_template(name, spec).await;
-        build.finish(made.as_ref().err().map(OperationError::body));
-        made
-    }
-
-    /// Like [`Self::build_template`], as part of a build that is already counted.
-    async fn boot_template(&self, name: &FullName, spec: BuildSpec) -> Result<Template, OperationError> {
-        let (named, _permit) = (name.clone(), self.quotas.admit_boot(&name.tenant, &spec).await?);
-        self.templates.make_template(name, move |service| service.images().build_template(&named, &spec)).await?;
-        self.templates.show_template(name, true).await
+    /// Boots a kernel and a root file system on this node, and saves the sealed machine under a name.
+    pub(crate) async fn boot_template(&self, name: &FullName, spec: BuildSpec) -> Result<(), OperationError> {
+        let _permit = self.quotas.admit_boot(&name.tenant, &spec).await?;
+        let named = name.clone();
+        self.templates.make_template(name, move |service| service.images().build_template(&named, &spec).map(drop)).await
     }
 }

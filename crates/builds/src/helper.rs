@@ -59,7 +59,7 @@ impl Builds {
     ) -> BoxFuture<'a, Result<Volume, BuildError>> {
         Box::pin(async move {
             let name = self.volumes.check_creatable(caller, given, size_bytes).await?;
-            let build = self.begin_build(caller, name.tenant.clone(), Options::default(), &|_| {}).await?;
+            let build = Build::new(self, caller, name.tenant.clone(), Options::default(), &|_| {});
             let file_system = build.run_helper_on(Job::Volume { size_bytes }, archive, self.build_file()?).await?;
             self.volumes.import_volume(name, file_system).await?;
             Ok(self.volumes.show_volume(caller, given).await?)
@@ -94,7 +94,7 @@ impl Build<'_> {
         mut output: File,
     ) -> Result<File, BuildError> {
         let [a, b, c, ..] = *Digest::of(self.tenant.to_string().as_bytes()).as_bytes();
-        let allows_private = self.settings.allows_private || self.caller.rights == Some(Rights::ALL);
+        let allows_private = self.builds.build_settings()?.allows_private || self.caller.rights == Some(Rights::ALL);
         let request = Request { job, allows_private, uid: FIRST_UID + u32::from_be_bytes([0, a, b, c]) };
         let is_inherited = |name: &str| VARIABLES.iter().any(|known| name.eq_ignore_ascii_case(known));
         let mut command = Command::new("/proc/self/exe");

@@ -4,18 +4,19 @@
 //!  image ──▶ helper ──▶ boot ──▶ entry ──▶ fork, step, snapshot ──▶ entry ··▶ boot from the disk, warm up ──▶ entry ──▶ name
 //! ```
 //!
-//! Every intermediate result is an entry of the build cache: a hidden template whose name is a hash of how it was made.
+//! Every intermediate result is an entry of the build cache: a hidden template whose name is a hash of how it was made. All
+//! builds run through [`Builds::build`], whatever their source.
 //!
 //! | module | contents |
 //! |---|---|
-//! | `request` | checks and runs a request of the API |
+//! | `request` | checks a request, and chooses the steps for its source |
 //! | `stages`, `copy`, `run` | the steps of a Dockerfile |
 //! | `recipe`, `sdk`, `runner` | the steps of a [`Frontend`], such as E2B's SDKs |
 //! | `images`, `helper`, `early_import` | the first entry of a build, made from a registry image by a jailed process |
 //! | `boot` | entries that are made by booting a disk: the final template, and other sizes |
 //! | `cache`, `prune` | finding, locking, naming and removing entries |
 //! | `machine` | the forks in which steps run |
-//! | `derive` | `template build --from`, which uses no cache |
+//! | `derive` | the step of `template build --from` |
 #![forbid(unsafe_code)]
 
 mod boot;
@@ -44,7 +45,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use api::Caller;
-use api::wire::{BuildEvent, ModelChoice, RegistryCredentials};
+use api::wire::{BuildEvent, Built, ModelChoice, RegistryCredentials};
+use dockerfile::Context;
+use futures_util::future::BoxFuture;
 use machines::fork::Forks;
 use machines::inventory::Machines;
 use machines::locator::Locator;
@@ -65,7 +68,7 @@ pub use error::BuildError;
 pub use recipe::{Frontend, Recipe, RecipeBase, Step};
 pub use request::PreparedBuild;
 
-/// Maximum duration of a build. It is also the lifetime of the machines that run its steps.
+/// Maximum duration of a build whose steps have no timeouts of their own.
 pub const BUILD_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Maximum number of times that a build starts again because a forced build or a prune has removed one of its entries.
@@ -101,12 +104,13 @@ pub(crate) struct Options {
     is_health_optional: bool,
     /// Whether the build waits for the quota of builds, because its request has already been accepted.
     is_queued: bool,
+    /// Maximum duration of the build. It is also the lifetime of the machines that run its steps.
+    timeout: Option<Duration>,
 }
 
 /// A running build.
 pub(crate) struct Build<'a> {
     builds: &'a Arc<Builds>,
-    settings: &'a BuildSettings,
     caller: &'a Caller,
     tenant: Tenant,
     options: Options,
@@ -185,26 +189,54 @@ impl Builds {
         self.settings.get().ok_or(BuildError::Unavailable)
     }
 
-    pub(crate) async fn begin_build<'a>(
+    /// Runs a build on this node. `context` is the tar archive of a Dockerfile. Dropping the future cancels the build; the steps
+    /// that have finished stay in the cache.
+    ///
+    /// # Errors
+    /// [`BuildError`] if the name is taken, an image cannot be pulled, a step fails, or the result cannot be saved.
+    pub fn build<'a>(
         self: &'a Arc<Self>,
         caller: &'a Caller,
-        tenant: Tenant,
-        options: Options,
+        prepared: PreparedBuild<'a>,
+        context: Option<File>,
         log: Log<'a>,
-    ) -> Result<Build<'a>, BuildError> {
-        // Lookups use the local replica, which after this read has all earlier changes.
-        if let Ok(member) = self.local.member() {
-            member.read().await?;
-        }
-        let (settings, started) = (self.build_settings()?, Instant::now());
-        Ok(Build { builds: self, settings, caller, tenant, options, log, tracked: OnceCell::new(), started })
+    ) -> BoxFuture<'a, Result<Built, BuildError>> {
+        let subject = prepared.subject();
+        let PreparedBuild { tenant, name, source, options, start } = prepared;
+        let timeout = options.timeout.unwrap_or(Duration::MAX);
+        let building = async move {
+            // Lookups use the local replica, which after this read has all earlier changes.
+            if let Ok(member) = self.local.member() {
+                member.read().await?;
+            }
+            let build = Build::new(self, caller, tenant, Options { subject, ..options }, log);
+            let context = match context {
+                Some(file) => Some(Arc::new(blocking(move || Ok(Context::open(file)?)).await?)),
+                None => None,
+            };
+            let outcome = build.run_source(name.as_ref(), &source, context, &start).await;
+            let is_cached = !build.tracked.initialized();
+            let (layer, config) = build.end(outcome)?;
+            Ok(Built {
+                template: name.unwrap_or(layer.name).to_string(),
+                digest: layer.digest.to_string(),
+                is_cached,
+                workdir: config.directory(),
+                user: config.user(),
+            })
+        };
+        Box::pin(async move { tokio::time::timeout(timeout, building).await.unwrap_or(Err(BuildError::Timeout)) })
     }
 }
 
-impl Build<'_> {
+impl<'a> Build<'a> {
+    fn new(builds: &'a Arc<Builds>, caller: &'a Caller, tenant: Tenant, options: Options, log: Log<'a>) -> Self {
+        Self { builds, caller, tenant, options, log, tracked: OnceCell::new(), started: Instant::now() }
+    }
+
     /// Returns a directory that only builds of this tenant use, and creates it if necessary.
     fn directory(&self, name: &str) -> Result<PathBuf, BuildError> {
-        let path = self.settings.directory.join(self.tenant.to_string()).join(name);
+        let path = self.builds.build_settings()?.directory.join(self.tenant.to_string()).join(name);
         fs::create_dir_all(&path)?;
         Ok(path)
     }
@@ -250,10 +282,6 @@ impl Build<'_> {
     }
 }
 
-pub(crate) async fn with_timeout<T>(build: impl Future<Output = Result<T, BuildError>>) -> Result<T, BuildError> {
-    tokio::time::timeout(BUILD_TIMEOUT, build).await.unwrap_or(Err(BuildError::Timeout))
-}
-
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, BuildError> + Send + 'static,
 ) -> Result<T, BuildError> {
@@ -261,8 +289,8 @@ pub(crate) async fn blocking<T: Send + 'static>(
 }
 
 /// Runs `work` in a task of its own, so that it completes even if the build is cancelled.
-pub(crate) async fn uncancelled<T: Send + 'static>(
-    work: impl Future<Output = Result<T, BuildError>> + Send + 'static,
-) -> Result<T, BuildError> {
+pub(crate) async fn uncancelled<T: Send + 'static, E: From<NodeError> + Send + 'static>(
+    work: impl Future<Output = Result<T, E>> + Send + 'static,
+) -> Result<T, E> {
     tokio::spawn(work).await.map_err(|_| NodeError::Panicked)?
 }

@@ -12,17 +12,18 @@ use api::ErrorCode;
 use api::wire::{Egress, ForkRequest, ForkSource, Terms};
 use dockerfile::Config;
 use machines::guest::{Agent, file_request, round_trip, send_content, write_file};
+use membership::OperationError;
 use node::guest::client::GuestError;
 use node::guest::start::{self, Start};
 use node::registry::BUILD_LABEL;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncWrite, AsyncWriteExt};
-use types::{Digest, MachineId};
+use types::{Digest, FullName, MachineId};
 
 use crate::boot::ALLOW_ALL;
 use crate::cache::{Layer, Slot};
-use crate::{BUILD_TIMEOUT, Build, BuildError, Builds, uncancelled};
+use crate::{Build, BuildError, Builds, uncancelled};
 
 /// The script with which the presets `sandbox` and `code-interpreter` warm up.
 pub(crate) const WARM_SCRIPT: &str = "/usr/lib/farfork/warm";
@@ -67,6 +68,8 @@ pub(crate) struct Machine {
     /// `None` once the machine has been killed.
     builds: Option<Arc<Builds>>,
     pub(crate) id: MachineId,
+    /// Digest of the image that it was forked from.
+    digest: Option<String>,
     pub(crate) memory_bytes: u64,
     pub(crate) vcpus: u8,
     pub(crate) disk_bytes: u64,
@@ -74,11 +77,28 @@ pub(crate) struct Machine {
 }
 
 impl Build<'_> {
+    /// Forks a layer. Fails with [`BuildError::Replaced`] if its name no longer points at its image.
     pub(crate) async fn fork(&self, layer: &Layer, network: Network) -> Result<Machine, BuildError> {
-        let (builds, caller, layer) = (self.builds.clone(), self.caller.clone(), layer.clone());
+        let forked = self.fork_template(&layer.name, &layer.name, network).await;
+        let machine = forked.map_err(|error| self.builds.unless_replaced(layer, BuildError::Fork(error)))?;
+        if machine.digest.as_ref().is_some_and(|digest| *digest != layer.digest.to_string()) {
+            return Err(BuildError::Replaced(layer.name.clone()));
+        }
+        Ok(machine)
+    }
+
+    /// Forks a template on this node. `label` is the value of the machine's [`BUILD_LABEL`].
+    pub(crate) async fn fork_template(
+        &self,
+        name: &FullName,
+        label: &FullName,
+        network: Network,
+    ) -> Result<Machine, OperationError> {
+        let builds = self.builds.clone();
+        let caller = self.caller.clone();
         let terms = Terms {
-            labels: BTreeMap::from([(BUILD_LABEL.to_owned(), layer.name.to_string())]),
-            lifetime_ms: Some(BUILD_TIMEOUT.as_secs() * 1000),
+            labels: BTreeMap::from([(BUILD_LABEL.to_owned(), label.to_string())]),
+            lifetime_ms: self.options.timeout.map(|timeout| timeout.as_secs() * 1000),
             egress: (network == Network::IfOffered).then(Egress::default),
             ..Terms::default()
         };
@@ -86,25 +106,21 @@ impl Build<'_> {
             on: builds.local.member().is_ok().then(|| builds.local.id().to_string()),
             network: network == Network::Required,
             terms,
-            ..ForkRequest::of(ForkSource::Template(layer.name.to_string()))
+            ..ForkRequest::of(ForkSource::Template(name.to_string()))
         };
         // If the build is cancelled meanwhile, the task drops its result, which kills the machine.
         uncancelled(async move {
-            let forked = builds.forks.fork(&caller, request).await;
-            let mut forked = forked.map_err(|error| builds.unless_replaced(&layer, BuildError::Fork(error)))?;
-            let (child, image) = (forked.children.pop().ok_or(BuildError::MachineExited)?, forked.image);
-            let machine = Machine {
+            let mut forked = builds.forks.fork(&caller, request).await?;
+            let child = forked.children.pop().expect("a fork that succeeds has started a child");
+            Ok(Machine {
                 builds: Some(builds),
                 id: child.id,
-                memory_bytes: image.memory_bytes,
-                vcpus: image.vcpus,
-                disk_bytes: image.disk_bytes.unwrap_or(0),
+                digest: forked.image.digest,
+                memory_bytes: forked.image.memory_bytes,
+                vcpus: forked.image.vcpus,
+                disk_bytes: forked.image.disk_bytes.unwrap_or(0),
                 is_connected: child.address.is_some(),
-            };
-            if image.digest.is_some_and(|digest| digest != layer.digest.to_string()) {
-                return Err(BuildError::Replaced(layer.name));
-            }
-            Ok(machine)
+            })
         })
         .await
     }
@@ -234,7 +250,7 @@ impl Drop for Machine {
 }
 
 async fn kill(builds: Arc<Builds>, machine: MachineId) {
-    // If the kill fails, the machine still exits at the end of its lifetime.
+    // The kill fails only if the machine has exited, or the node is stopping.
     let killed = builds.local.host().work(move |service| service.machines().kill(&[machine.to_string()], false, None)).await;
     if let Err(error) = killed {
         tracing::debug!(%machine, %error, "cannot kill the build machine");

@@ -1,58 +1,87 @@
-//! Checks and runs a build request of the API.
+//! Checks a build request, and chooses the steps for its source.
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::sync::Arc;
 
 use api::Caller;
-use api::wire::{BuildSource, BuildStart, Built, ClusterBuildRequest, DockerfileSource};
+use api::wire::{BuildSource, BuildStart, ClusterBuildRequest, DockerfileSource};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use control::state::Level;
 use dockerfile::{Config, Context, Dockerfile, Plan};
-use futures_util::future::BoxFuture;
 use membership::OperationError;
+use node::guest::template::BuildSpec;
 use node::{Class, NodeError};
 use types::{DiskSize, FullName, MemorySize, NodeId, Tenant};
 
 use crate::cache::Layer;
 use crate::machine::Network;
 use crate::stages::Inputs;
-use crate::{Build, BuildError, Builds, Log, Options, blocking, images, with_timeout};
+use crate::{BUILD_TIMEOUT, Build, BuildError, Builds, Derivation, Frontend, Options, Recipe, images};
 
 /// A build request whose permissions, sizes and Dockerfile have been checked.
-pub struct PreparedBuild {
-    tenant: Tenant,
-    name: Option<FullName>,
-    source: Source,
-    options: Options,
-    start: BuildStart,
+pub struct PreparedBuild<'a> {
+    pub(crate) tenant: Tenant,
+    pub(crate) name: Option<FullName>,
+    pub(crate) source: Source<'a>,
+    pub(crate) options: Options,
+    pub(crate) start: BuildStart,
 }
 
-enum Source {
+/// What a build starts from. The result of a cached source is an entry of the cache. The last step of any other always runs.
+pub(crate) enum Source<'a> {
+    Cached(CachedSource),
+    Files(Box<BuildSpec>),
+    Derived(Box<Derivation>),
+    Recipe(&'a Recipe, &'a dyn Frontend),
+}
+
+pub(crate) enum CachedSource {
     Image(String),
     Template(FullName),
     Dockerfile { path: String, plan: Box<Plan>, secrets: BTreeMap<String, Vec<u8>> },
 }
 
-impl PreparedBuild {
+impl<'a> PreparedBuild<'a> {
+    /// Returns the build that boots a kernel and a root file system from this node's files.
+    #[must_use]
+    pub fn of_files(name: FullName, spec: BuildSpec) -> Self {
+        Self::named(name, Source::Files(Box::new(spec)), Options::default())
+    }
+
+    /// Returns the build that runs commands in a fork of a template of the same tenant.
+    #[must_use]
+    pub fn derived(name: FullName, derivation: Derivation) -> Self {
+        Self::named(name, Source::Derived(Box::new(derivation)), Options::default())
+    }
+
+    pub(crate) fn named(name: FullName, source: Source<'a>, options: Options) -> Self {
+        Self { tenant: name.tenant.clone(), name: Some(name), source, options, start: BuildStart::default() }
+    }
+
     /// Returns the name of the template, or else of what it is built from.
     #[must_use]
     pub fn subject(&self) -> String {
-        self.name.as_ref().map_or_else(|| self.base(), ToString::to_string)
+        match (&self.name, &self.source) {
+            (Some(name), _) => name.to_string(),
+            (None, Source::Cached(source)) => source.base(),
+            (None, _) => unreachable!("only the cache keeps a result without a name"),
+        }
     }
 
     /// Returns whether the build has a context.
     #[must_use]
     pub fn has_context(&self) -> bool {
-        matches!(self.source, Source::Dockerfile { .. })
+        matches!(self.source, Source::Cached(CachedSource::Dockerfile { .. }))
     }
+}
 
+impl CachedSource {
     fn base(&self) -> String {
-        match &self.source {
-            Source::Image(image) => image.clone(),
-            Source::Template(name) => name.to_string(),
-            Source::Dockerfile { plan, .. } => {
+        match self {
+            Self::Image(image) => image.clone(),
+            Self::Template(name) => name.to_string(),
+            Self::Dockerfile { plan, .. } => {
                 let first = plan.images.first().and_then(|image| images::reference(image).ok());
                 first.map_or_else(|| "scratch".to_owned(), |image| image.to_string())
             }
@@ -66,7 +95,7 @@ impl Builds {
     ///
     /// # Errors
     /// [`BuildError`] if the caller lacks permission, the request is invalid, or this node cannot run builds.
-    pub fn prepare_build(&self, caller: &Caller, request: ClusterBuildRequest) -> Result<PreparedBuild, BuildError> {
+    pub fn prepare_build(&self, caller: &Caller, request: ClusterBuildRequest) -> Result<PreparedBuild<'static>, BuildError> {
         let ClusterBuildRequest {
             from,
             name,
@@ -96,17 +125,17 @@ impl Builds {
         };
         let name = name.as_deref().map(full_name).transpose()?;
         let source = match from {
-            BuildSource::Image(image) => Source::Image(images::reference(&image)?.to_string()),
+            BuildSource::Image(image) => CachedSource::Image(images::reference(&image)?.to_string()),
             BuildSource::Dockerfile(source) => parse(source)?,
             BuildSource::Template(_) if name.is_some() || start != BuildStart::default() => {
                 let message = "a build from a template has no `name` and no `start`; derive a template instead";
                 return Err(OperationError::Invalid(message.to_owned()).into());
             }
-            BuildSource::Template(template) => Source::Template(full_name(&template)?),
+            BuildSource::Template(template) => CachedSource::Template(full_name(&template)?),
         };
         self.build_settings()?;
         let tenant = match (&name, &source) {
-            (Some(name), _) | (_, Source::Template(name)) => name.tenant.clone(),
+            (Some(name), _) | (_, CachedSource::Template(name)) => name.tenant.clone(),
             _ => own,
         };
         // Whoever forks an image directly gets what a container of it would have.
@@ -122,75 +151,76 @@ impl Builds {
             no_cache,
             is_health_optional: name.is_none(),
             is_queued: false,
+            timeout: Some(BUILD_TIMEOUT),
         };
-        Ok(PreparedBuild { tenant, name, source, options, start })
+        Ok(PreparedBuild { tenant, name, source: Source::Cached(source), options, start })
     }
 
     /// Returns the other node that should run a build. Builds on one base go to the same node, which runs equal steps once.
     #[must_use]
-    pub fn node_for_build(&self, build: &PreparedBuild) -> Option<NodeId> {
-        if let Source::Template(name) = &build.source {
+    pub fn node_for_build(&self, build: &PreparedBuild<'_>) -> Option<NodeId> {
+        let Source::Cached(source) = &build.source else { return None };
+        if let CachedSource::Template(name) = source {
             // A template that the cluster does not know may still be on this node.
             self.digest_of_name(name)?;
         }
         let needs_internet = build.has_context() || build.start.network;
-        self.node_for_base(&format!("{} {}", build.tenant, build.base()), needs_internet)
-    }
-
-    /// Runs a build on this node. `context` is a tar archive, or an empty file. Dropping the future cancels the build; the steps
-    /// that have finished stay in the cache.
-    ///
-    /// # Errors
-    /// [`BuildError`] if the name is taken, an image cannot be pulled, a step fails, or the result cannot be saved.
-    pub fn build<'a>(
-        self: &'a Arc<Self>,
-        caller: &'a Caller,
-        prepared: PreparedBuild,
-        context: File,
-        log: Log<'a>,
-    ) -> BoxFuture<'a, Result<Built, BuildError>> {
-        Box::pin(with_timeout(async move {
-            let subject = prepared.subject();
-            let PreparedBuild { tenant, name, source, options, start } = prepared;
-            let build = self.begin_build(caller, tenant, Options { subject, ..options }, log).await?;
-            let replaces = name.as_ref().map(|name| self.replaceable(name)).transpose()?.flatten();
-            let context = Arc::new(blocking(move || Ok(Context::open(context)?)).await?);
-            let attempt = || async {
-                let (layer, config) = build.source(&source, &context, &start).await?;
-                if let Some(name) = &name {
-                    build.assign(name.clone(), layer.clone(), replaces).await?;
-                }
-                Ok((layer, config))
-            };
-            let outcome = build.with_restarts(attempt).await;
-            let is_cached = !build.tracked.initialized();
-            let (layer, config) = build.end(outcome)?;
-            Ok(Built {
-                template: name.unwrap_or(layer.name).to_string(),
-                digest: layer.digest.to_string(),
-                is_cached,
-                workdir: config.directory(),
-                user: config.user(),
-            })
-        }))
+        self.node_for_base(&format!("{} {}", build.tenant, source.base()), needs_internet)
     }
 }
 
 impl Build<'_> {
-    /// Returns the entry that users fork, and its settings.
-    async fn source(&self, source: &Source, context: &Arc<Context>, start: &BuildStart) -> Result<(Layer, Config), BuildError> {
+    /// Runs the steps of a source. Returns the template that users fork, and its settings.
+    pub(crate) async fn run_source(
+        &self,
+        name: Option<&FullName>,
+        source: &Source<'_>,
+        context: Option<Arc<Context>>,
+        start: &BuildStart,
+    ) -> Result<(Layer, Config), BuildError> {
+        let own_name = || name.expect("only the cache keeps a result without a name");
+        let saved = match source {
+            Source::Cached(source) => {
+                let replaces = name.map(|name| self.builds.replaceable(name)).transpose()?.flatten();
+                let attempt = || async {
+                    let (layer, config) = self.last_entry(source, context.clone(), start).await?;
+                    if let Some(name) = name {
+                        self.assign(name.clone(), layer.clone(), replaces).await?;
+                    }
+                    Ok((layer, config))
+                };
+                return self.with_restarts(attempt).await;
+            }
+            Source::Files(spec) => {
+                self.track().await?;
+                self.builds.boot_template(own_name(), BuildSpec::clone(spec)).await?;
+                own_name().clone()
+            }
+            Source::Derived(derivation) => self.derive(own_name(), derivation).await.map(|()| own_name().clone())?,
+            Source::Recipe(recipe, frontend) => self.run_recipe(recipe, *frontend).await?,
+        };
+        Ok((self.template(&saved)?, Config::default()))
+    }
+
+    async fn last_entry(
+        &self,
+        source: &CachedSource,
+        context: Option<Arc<Context>>,
+        start: &BuildStart,
+    ) -> Result<(Layer, Config), BuildError> {
         match source {
-            Source::Template(template) => Ok((
-                self.resize(self.template(template)?, self.options.memory_bytes, self.options.vcpus).await?,
-                Config::default(),
-            )),
-            Source::Image(image) => {
+            CachedSource::Template(template) => {
+                let resized = self.resize(self.template(template)?, self.options.memory_bytes, self.options.vcpus).await?;
+                Ok((resized, Config::default()))
+            }
+            CachedSource::Image(image) => {
                 let (layer, config) = self.image(Some(image)).await?;
                 Ok((self.finish(&layer, &config, false, start).await?, config))
             }
-            Source::Dockerfile { path, plan, secrets } => {
+            CachedSource::Dockerfile { path, plan, secrets } => {
+                let context = context.ok_or_else(|| OperationError::Invalid("a Dockerfile needs a context".to_owned()))?;
                 let network = if start.network { Network::Required } else { Network::IfOffered };
-                let inputs = Inputs { path, plan, context: Arc::clone(context), secrets, network, stages: BTreeMap::new() };
+                let inputs = Inputs { path, plan, context, secrets, network, stages: BTreeMap::new() };
                 let (layer, config) = self.dockerfile(inputs).await?;
                 Ok((self.finish(&layer, &config, true, start).await?, config))
             }
@@ -198,7 +228,7 @@ impl Build<'_> {
     }
 }
 
-fn parse(source: DockerfileSource) -> Result<Source, BuildError> {
+fn parse(source: DockerfileSource) -> Result<CachedSource, BuildError> {
     let DockerfileSource { text, path, target, arguments, secrets } = source;
     let path = path.map_or_else(|| "Dockerfile".to_owned(), |path| format!("{path:.200}"));
     let plan = Dockerfile::parse(&text).and_then(|file| Plan::new(file, arguments, target.as_deref()));
@@ -207,5 +237,5 @@ fn parse(source: DockerfileSource) -> Result<Source, BuildError> {
         Ok(bytes) => Ok((id, bytes)),
         Err(_) => Err(OperationError::Invalid(format!("the secret {id:.80} is not base64"))),
     };
-    Ok(Source::Dockerfile { path, plan, secrets: secrets.into_iter().map(decode).collect::<Result<_, _>>()? })
+    Ok(CachedSource::Dockerfile { path, plan, secrets: secrets.into_iter().map(decode).collect::<Result<_, _>>()? })
 }

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use agent::protocol::Exec;
 use api::Caller;
 use api::wire::{BuildEvent, BuildStart};
-use futures_util::future::BoxFuture;
 use machines::guest::shell;
 use node::Class;
 use types::FullName;
@@ -14,49 +13,38 @@ use crate::boot::size_text;
 use crate::cache::{Claim, Layer};
 use crate::images::{self, DISK_BYTES};
 use crate::machine::Network;
+use crate::request::Source;
 use crate::runner::{Runner, Settings};
-use crate::{Build, BuildError, Builds, Frontend, Options, Recipe, RecipeBase, Step, with_timeout};
+use crate::{BUILD_TIMEOUT, Build, BuildError, Builds, Frontend, Options, PreparedBuild, Recipe, RecipeBase, Step};
 
 /// Adds to an image what programs written for E2B expect.
 const PROVISION: &str = include_str!("provision.sh");
 
 impl Builds {
-    /// Runs a build on this node, and saves the result as a template of the cluster.
+    /// Builds a recipe on this node, and saves the result as a template of the cluster.
     ///
     /// # Errors
-    /// [`BuildError`] if the base cannot be pulled or forked, a step fails, or the template cannot be saved.
-    pub fn run_build<'a>(
-        self: &'a Arc<Self>,
-        caller: &'a Caller,
-        recipe: &'a Recipe,
-        frontend: &'a dyn Frontend,
-    ) -> BoxFuture<'a, Result<(), BuildError>> {
-        Box::pin(with_timeout(async move {
-            let log = |event: BuildEvent| match event {
-                BuildEvent::Step(text) | BuildEvent::Output(text) => frontend.output(&text),
-                BuildEvent::Warning(text) => frontend.output(&format!("warning: {text}")),
-                BuildEvent::Progress(_) | BuildEvent::Done(_) | BuildEvent::Error(_) => {}
-            };
-            let vcpus_max = if self.local.service().cpu().is_software() { Class::SOFT_VCPUS_MAX } else { Class::VCPUS_MAX };
-            let vcpus = recipe.vcpus.map(|asked| u8::try_from(asked).unwrap_or(u8::MAX).clamp(1, vcpus_max));
-            let name = recipe.tags.first().unwrap_or(&recipe.id).clone();
-            let subject = FullName { tenant: recipe.tenant.clone(), name }.to_string();
-            let build = self
-                .begin_build(
-                    caller,
-                    recipe.tenant.clone(),
-                    Options { subject, vcpus, is_queued: true, ..options(recipe)? },
-                    &log,
-                )
-                .await?;
-            if let Some(asked) = recipe.vcpus.filter(|asked| *asked > u64::from(vcpus_max)) {
-                build.warn(format!("the build requests {asked} CPUs, but the template gets {vcpus_max}"));
-            }
-            // The final snapshot is never cached.
-            build.track().await?;
-            let outcome = build.run_recipe(recipe, frontend).await;
-            build.end(outcome)
-        }))
+    /// As [`Self::build`].
+    pub async fn build_recipe(
+        self: &Arc<Self>,
+        caller: &Caller,
+        recipe: &Recipe,
+        frontend: &dyn Frontend,
+    ) -> Result<(), BuildError> {
+        let log = |event: BuildEvent| match event {
+            BuildEvent::Step(text) | BuildEvent::Output(text) => frontend.output(&text),
+            BuildEvent::Warning(text) => frontend.output(&format!("warning: {text}")),
+            BuildEvent::Progress(_) | BuildEvent::Done(_) | BuildEvent::Error(_) => {}
+        };
+        self.build_settings()?;
+        let vcpus_max = if self.local.service().cpu().is_software() { Class::SOFT_VCPUS_MAX } else { Class::VCPUS_MAX };
+        let vcpus = recipe.vcpus.map(|asked| u8::try_from(asked).unwrap_or(u8::MAX).clamp(1, vcpus_max));
+        if let Some(asked) = recipe.vcpus.filter(|asked| *asked > u64::from(vcpus_max)) {
+            log(BuildEvent::Warning(format!("the build requests {asked} CPUs, but the template gets {vcpus_max}")));
+        }
+        let name = FullName { tenant: recipe.tenant.clone(), name: recipe.tags.first().unwrap_or(&recipe.id).clone() };
+        let options = Options { vcpus, is_queued: true, timeout: Some(BUILD_TIMEOUT), ..options(recipe)? };
+        self.build(caller, PreparedBuild::named(name, Source::Recipe(recipe, frontend), options), None, &log).await.map(drop)
     }
 }
 
@@ -75,7 +63,9 @@ fn options(recipe: &Recipe) -> Result<Options, BuildError> {
 }
 
 impl Build<'_> {
-    async fn run_recipe(&self, recipe: &Recipe, frontend: &dyn Frontend) -> Result<(), BuildError> {
+    /// Returns the generated name of the new template.
+    pub(crate) async fn run_recipe(&self, recipe: &Recipe, frontend: &dyn Frontend) -> Result<FullName, BuildError> {
+        self.track().await?;
         let builds = self.builds;
         let attempt = || async {
             let base = self.recipe_base(recipe).await?;
@@ -95,7 +85,8 @@ impl Build<'_> {
         let found = builds.locator.find(machine.id, Some(builds.local.id())).await?.ok_or(BuildError::MachineExited)?;
         let saved = builds.tags.snapshot_with_tags(self.caller, &found.record, &recipe.id, &recipe.tags).await;
         machine.end().await;
-        Ok(saved?)
+        saved?;
+        Ok(FullName { tenant: recipe.tenant.clone(), name: recipe.id.clone() })
     }
 
     /// Returns the template in which the first step runs.

@@ -317,7 +317,7 @@ async fn run(gateway: &Gateway, caller: &Caller, build: &Build, request: &SdkRec
         free_disk_mib: build.resources.free_disk_mb,
     };
     let frontend = SdkFrontend { build, steps: &request.steps };
-    Ok(gateway.services.builds.run_build(caller, &recipe, &frontend).await?)
+    Ok(gateway.services.builds.build_recipe(caller, &recipe, &frontend).await?)
 }
 
 /// Writes the progress of the build operation to the build's log.

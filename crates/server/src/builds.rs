@@ -89,7 +89,7 @@ pub(crate) async fn build_in_cluster(
 }
 
 /// Starts a build, and returns the response with its events. Dropping the response's body cancels the build.
-fn start(app: App, caller: Caller, prepared: PreparedBuild, context: std::fs::File, slot: StreamSlot) -> Response {
+fn start(app: App, caller: Caller, prepared: PreparedBuild<'static>, context: std::fs::File, slot: StreamSlot) -> Response {
     let (sender, receiver) = mpsc::unbounded_channel::<Bytes>();
     let run = async move {
         let line = |event: &BuildEvent| Bytes::from(serde_json::to_string(event).expect("events are plain data") + "\n");
@@ -105,7 +105,7 @@ fn start(app: App, caller: Caller, prepared: PreparedBuild, context: std::fs::Fi
             }
         };
         tokio::select! {
-            outcome = app.services().builds.build(&caller, prepared, context, &log) => {
+            outcome = app.services().builds.build(&caller, prepared, Some(context), &log) => {
                 let last = outcome.map_or_else(|error| BuildEvent::Error(error.body()), BuildEvent::Done);
                 sender.send(line(&last)).unwrap_or_default();
             }

@@ -103,6 +103,9 @@ impl From<OperationError> for ApiError {
 
 impl From<BuildError> for ApiError {
     fn from(error: BuildError) -> Self {
+        if let BuildError::Operation(error) = error {
+            return error.into();
+        }
         let (code, remedy) = error.code_and_remedy();
         Self::new(code, error.to_string(), remedy)
     }

@@ -12,7 +12,7 @@ use axum::Json;
 use axum::extract::{Extension, Request, State as Shared};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use builds::Derivation;
+use builds::{Derivation, PreparedBuild};
 use hyper::upgrade::OnUpgrade;
 use membership::forward::Forwarded;
 use serde::Deserialize;
@@ -53,7 +53,13 @@ pub(crate) async fn build(
     caller.check_owner()?;
     let tenant = caller.tenant_for(request.tenant.as_deref())?.unwrap_or_default();
     let name = FullName::parse_of(&request.name, &tenant).map_err(NodeError::from)?;
-    Ok(Json(app.services().builds.build_template(&name, spec_of(request)?).await?))
+    run(&app, &caller, &name, PreparedBuild::of_files(name.clone(), spec_of(request)?)).await
+}
+
+/// Runs a build without a log, and returns its template.
+async fn run(app: &App, caller: &Caller, name: &FullName, build: PreparedBuild<'static>) -> Result<Json<Template>, ApiError> {
+    app.services().builds.build(caller, build, None, &drop).await?;
+    Ok(Json(app.services().templates.show_template(name, true).await?))
 }
 
 /// Derives a template from another: forks it, runs commands in the child, then seals and saves the child
@@ -88,13 +94,12 @@ pub(crate) async fn derive(
     }
     let derivation = Derivation {
         base,
-        name: name.name,
         warm: WarmUp { command: warm, ready, main, ..WarmUp::default() },
         network,
         rules: GateRules { allow_connections, allow_secrets },
         deadline: deadline_ms.map_or(STAGE_TIMEOUT, Duration::from_millis),
     };
-    Ok(Json(app.services().builds.derive_template(&caller, derivation).await?))
+    run(&app, &caller, &name, PreparedBuild::derived(name.clone(), derivation)).await
 }
 
 /// Parameters of a request for the list of templates.

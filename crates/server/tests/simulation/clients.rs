@@ -9,6 +9,7 @@ use api::wire::{
     BranchRequest, ForkAnswer, ForkRequest, ForkSource, Inputs, JobRequest, KillRequest, Lifecycle, Listed, ResumeRequest,
     VolumeMode, VolumeMount, Work,
 };
+use builds::{Derivation, PreparedBuild};
 use control::catalog::{File, Kind, names};
 use control::state::JobId;
 use jobs::service::Submission;
@@ -133,7 +134,15 @@ impl Process {
             deadline: Duration::from_secs(1),
             is_cancelled: Arc::default(),
         };
-        self.services.builds.build_template(&name, spec).await.map_err(text)?;
+        let build = match self.any_image(Kind::Template) {
+            Ok(base) if self.world.below(2) == 0 => {
+                let derivation =
+                    Derivation { base, warm: spec.warm, network: false, rules: spec.rules, deadline: spec.deadline };
+                PreparedBuild::derived(name.clone(), derivation)
+            }
+            _ => PreparedBuild::of_files(name.clone(), spec),
+        };
+        self.services.builds.build(&admin(), build, None, &drop).await.map_err(text)?;
         self.acknowledge("build", name).await
     }
 
