@@ -7,8 +7,13 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 
 /// Directories in which `unsafe` is allowed.
-const UNSAFE_ISLANDS: &[&str] =
-    &["crates/vm/src/sys/", "crates/agent/src/sys/", "crates/x86/src/sys/", "crates/x86/tests/machine/"];
+const UNSAFE_ISLANDS: &[&str] = &[
+    "crates/vm/src/sys/",
+    "crates/agent/src/sys/",
+    "crates/x86/src/sys/",
+    "crates/x86/tests/machine/",
+    "crates/server/tests/simulation/sys/",
+];
 /// Maximum number of lines in a Rust file. It leaves room for a whole service or state machine.
 const LINES_MAX: usize = 1200;
 /// For each source path that must be free of side effects, the I/O, clock and randomness APIs that it must not use.

@@ -42,7 +42,7 @@ pub mod tasks;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use control::state::Work;
 use membership::Membership;
@@ -50,6 +50,7 @@ use membership::background::supervise;
 use node::Host;
 use storage::volumes::LocalVolumes;
 use tenants::accounts::Accounts;
+use tokio::time::Instant;
 use types::Digest;
 
 use crate::outputs::{Store, blocking};
@@ -115,14 +116,15 @@ async fn clear_payloads(store: Arc<Store>, member: Arc<Membership>) {
             state.jobs.values().filter_map(|job| if let Work::Kept(digest) = job.spec.work { Some(digest) } else { None });
         let listed: BTreeSet<Digest> = stored.collect();
         drop(state);
-        before.difference(&listed).for_each(|digest| store.release_payload(*digest, Instant::now()));
+        before.difference(&listed).for_each(|digest| store.release_payload(*digest, Instant::now().into_std()));
         before.clone_from(&listed);
         if scanned.is_some_and(|at| at.elapsed() < PAYLOAD_SCAN_INTERVAL) {
             continue;
         }
-        scanned = Some(Instant::now());
+        let now = Instant::now();
+        scanned = Some(now);
         let store = Arc::clone(&store);
-        match blocking(move || store.clear_payloads(&listed, Instant::now())).await {
+        match blocking(move || store.clear_payloads(&listed, now.into_std())).await {
             Ok(removed) => removed.iter().for_each(|digest| tracing::info!(%digest, "deleted a payload that no job refers to")),
             Err(error) => tracing::warn!(%error, remedy = error.remedy(), "cannot delete the payloads of removed jobs"),
         }

@@ -1,6 +1,6 @@
 //! Runs one task in its child machine, and stores the task's output whether it finishes, fails or is killed.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use api::wire::TaskFrom;
 use control::state::Outcome;
@@ -8,6 +8,7 @@ use node::guest::client::{FARFORK_FAILURE_STATUS, GuestError};
 use node::registry::Exit;
 use node::service::ForkedChild;
 use node::{NodeError, Service};
+use tokio::time::Instant;
 use types::{MachineId, Reason};
 
 use super::{Assignment, Batch, Tasks};

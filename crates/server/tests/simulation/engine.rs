@@ -27,7 +27,6 @@ use uuid::Uuid;
 use vm::class::{Class, Devices};
 use vm::disk::{Base, Disk, Drive, Settings, Space};
 
-use crate::agent::Agents;
 use crate::network::host_at;
 use crate::world::World;
 
@@ -35,7 +34,6 @@ pub(crate) struct SimulatedEngine {
     world: Arc<World>,
     host: usize,
     pub(crate) store: Arc<Store>,
-    pub(crate) agents: Agents,
     volumes: Arc<Volumes>,
     repairs: Arc<Repairs>,
     images: Mutex<HashMap<ImageId, Arc<StoredImage>>>,
@@ -102,7 +100,6 @@ impl SimulatedEngine {
             host,
             volumes: Volumes::new(Arc::clone(&store)),
             store,
-            agents: Agents::default(),
             repairs,
             images: Mutex::default(),
             guests: Mutex::default(),
@@ -202,7 +199,7 @@ impl SimulatedEngine {
 
 impl Machines for SimulatedEngine {
     fn connect(&self, machine: MachineId) -> Result<UnixStream, EngineError> {
-        self.with_guest(machine, |_| ()).map(|()| self.agents.connect())
+        self.with_guest(machine, |_| ()).map(|()| self.world.agents.connect())
     }
 
     fn set_running(&self, machine: MachineId, is_to_run: bool) -> Result<(), EngineError> {

@@ -4,6 +4,7 @@
 //! | module | contents |
 //! |---|---|
 //! | `scheduler` | virtual time: one runtime for each process, all advanced in steps |
+//! | `runtime`, `sys` | a fixed order of blocking calls; seeded randomness and a virtual wall clock |
 //! | `world` | the hosts, and the record of what users have been told |
 //! | `process` | one incarnation of a node |
 //! | `network` | Raft's messages and the streams of API requests |
@@ -12,8 +13,7 @@
 //! | `clients` | the requests of users |
 //! | `run` | the faults, and the checks after they have stopped |
 //!
-//! A seed fixes the cluster, and the random choices of work and faults. Raft draws its own timeouts, and IDs come from the real
-//! clock, so a failure may need several runs of its seed. It prints the events that led to it; `FARFORK_LOG` adds the nodes' logs.
+//! A seed fixes the whole run. A failure prints the events that led to it; `FARFORK_LOG` adds the nodes' logs.
 
 mod agent;
 mod clients;
@@ -25,14 +25,15 @@ mod network;
 mod observer;
 mod process;
 mod run;
+mod runtime;
 mod scheduler;
+mod sys;
 mod world;
 
 use std::collections::BTreeMap;
 
 use observer::Bug;
 use scheduler::simulate;
-use types::Guard;
 
 /// Number of seeds within which a planted bug must be found.
 const SEEDS_FOR_A_BUG: u64 = 150;
@@ -41,30 +42,50 @@ fn first_seed() -> u64 {
     std::env::var("FARFORK_SEED").map_or_else(|_| u64::from(fastrand::u32(..)), |seed| seed.parse().expect("a number"))
 }
 
+/// Returns the number of seeds: `FARFORK_SEEDS`, or else the count for `make test` or for `make soak`.
+fn seeds(quick: u64, full: u64) -> u64 {
+    let usual = if std::env::var("FARFORK_COUNT").is_ok_and(|count| count == "full") { full } else { quick };
+    std::env::var("FARFORK_SEEDS").map_or(usual, |seeds| seeds.parse().expect("a number"))
+}
+
 #[test]
 fn nothing_is_lost_duplicated_or_leaked_and_copies_converge() {
-    let usual = if std::env::var("FARFORK_COUNT").is_ok_and(|count| count == "full") { 60 } else { 4 };
-    let seeds = std::env::var("FARFORK_SEEDS").map_or(usual, |seeds| seeds.parse().expect("a number"));
+    let seeds = seeds(3, 60);
     let first = first_seed();
     println!("FARFORK_SEED={first}");
-    let mut counts = BTreeMap::<&str, u64>::new();
+    let mut counts = BTreeMap::<String, u64>::new();
     for seed in first..first + seeds {
-        let events = simulate(seed, None).unwrap_or_else(|failure| panic!("FARFORK_SEED={seed}: {failure}"));
-        events.into_iter().for_each(|(event, count)| *counts.entry(event).or_default() += count);
+        let report = simulate(seed, None);
+        if let Some(violation) = report.violation {
+            panic!("FARFORK_SEED={seed}: {violation}\n{}", report.events.join("\n"));
+        }
+        report.counts.into_iter().for_each(|(event, count)| *counts.entry(event).or_default() += count);
     }
     println!("held: {seeds} simulated clusters lost, duplicated and leaked nothing: {counts:?}");
     // A few seeds may lack any one of the rarer events.
     let rare = if seeds >= 30 { "rollback snapshot mount flush job crash partition repair drain Surplus" } else { "" };
     for event in format!("build fork write pause resume fetch Removed {rare}").split_whitespace() {
-        assert!(seeds < usual || counts.contains_key(event), "no run had the event {event:?}");
+        assert!(seeds < 3 || counts.contains_key(event), "no run had the event {event:?}");
+    }
+}
+
+#[test]
+fn a_seed_gives_the_same_events_in_every_run() {
+    let first = first_seed();
+    println!("FARFORK_SEED={first}");
+    for seed in first..first + seeds(1, 5) {
+        let [one, other] = [(); 2].map(|()| simulate(seed, None).events);
+        let difference = one.iter().zip(&other).find(|(one, other)| one != other);
+        assert_eq!((difference, one.len()), (None, other.len()), "FARFORK_SEED={seed}");
+        assert!(one.len() > 20, "FARFORK_SEED={seed}: too few events: {one:?}");
     }
 }
 
 fn assert_found(bug: Bug, symptom: &str) {
     let first = first_seed();
     for seed in first..first + SEEDS_FOR_A_BUG {
-        if let Some(failure) = simulate(seed, Some(bug)).err().filter(|failure| failure.cause.contains(symptom)) {
-            return println!("{bug:?}: found with seed {seed}, after {} others: {}", seed - first, failure.cause);
+        if let Some(violation) = simulate(seed, Some(bug)).violation.filter(|violation| violation.contains(symptom)) {
+            return println!("{bug:?}: found with seed {seed}, after {} others: {violation}", seed - first);
         }
     }
     panic!("{bug:?} was not found with {SEEDS_FOR_A_BUG} seeds from FARFORK_SEED={first}");
@@ -90,7 +111,6 @@ mod finds {
 
     #[test]
     fn deletion_of_a_file_before_its_record() {
-        types::guards::disable_guard(Guard::Holds);
         assert_found(Bug::DropsHolds, "is on no disk");
     }
 
@@ -105,13 +125,17 @@ mod finds {
     }
 
     #[test]
+    fn removal_of_a_base_that_is_in_use() {
+        assert_found(Bug::IgnoresReferences, "refers to it");
+    }
+
+    #[test]
     fn copies_in_one_zone() {
         assert_found(Bug::IgnoresZones, "zones");
     }
 
     #[test]
     fn a_moved_machine_that_also_runs_at_its_source() {
-        types::guards::disable_guard(Guard::Fences);
         assert_found(Bug::IgnoresHandovers, "runs on the hosts");
     }
 }

@@ -36,6 +36,8 @@ pub(crate) enum Bug {
     IgnoresZones,
     /// The source of a move runs its machine again after an error, whatever the log says.
     IgnoresHandovers,
+    /// The bases of diffs are removed whether or not a machine refers to them.
+    IgnoresReferences,
 }
 
 pub(crate) struct Observer {

@@ -57,7 +57,8 @@ impl Process {
         };
         // A store that is full cannot be opened if it has an index to write.
         world.set_full(host, false);
-        let store = Store::open(&directory, Limits::default()).unwrap();
+        // Nodes report their free space, which must not depend on the host.
+        let store = Store::open(&directory, Limits { size_bytes: Some(2 << 30), ..Limits::default() }).unwrap();
         let data = Arc::new(DataDirectory::open(&directory.join("data")).unwrap());
         let engine = SimulatedEngine::new(world, host, Arc::clone(&store));
         let unconnected = NetworkSettings {

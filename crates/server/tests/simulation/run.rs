@@ -66,7 +66,7 @@ pub(crate) async fn run(world: Arc<World>) -> Outcome {
         bases.extend(world.processes().iter().flat_map(|process| bases_in(&process.state())));
     }
     // The other planted bugs show at once, so the next seed is a better use of time.
-    if world.bug.is_some_and(|bug| !matches!(bug, Bug::NeverStamps | Bug::IgnoresZones)) {
+    if world.bug.is_some_and(|bug| !matches!(bug, Bug::NeverStamps | Bug::IgnoresZones | Bug::IgnoresReferences)) {
         return Ok(());
     }
     *world.is_lossy.lock() = false;
@@ -77,6 +77,9 @@ pub(crate) async fn run(world: Arc<World>) -> Outcome {
     reach(world, "jobs finish", check_jobs).await?;
     reach(world, "copies converge", have_converged).await?;
     reach(world, "all machines run", resume_all).await?;
+    if world.bug == Some(Bug::IgnoresReferences) {
+        reach(world, "bases are removed", remove_bases).await?;
+    }
     check_bases(world, &bases)?;
     reach(world, "volumes can be mounted", mount_all).await?;
     // A node holds a copy whose sender has failed for ten minutes, or until it restarts. Most runs save that time.
@@ -364,6 +367,14 @@ fn bases_in(state: &State) -> BTreeSet<Uuid> {
     bases.map(|(id, _)| *id).filter(has_image).collect()
 }
 
+/// Does what a sweep does if it finds no reference.
+async fn remove_bases(process: Arc<Process>) -> Outcome {
+    for id in bases_in(&*read(&process).await?) {
+        process.remove(names::checkpoint(&Tenant::default(), id)).await?;
+    }
+    Ok(())
+}
+
 /// Checks that none of the bases that were saved has been removed while a machine refers to it.
 fn check_bases(world: &World, saved: &BTreeSet<Uuid>) -> Outcome {
     let processes = world.processes();
@@ -373,7 +384,7 @@ fn check_bases(world: &World, saved: &BTreeSet<Uuid>) -> Outcome {
             return Err(format!("the base {base} was removed, although machine {} refers to it", machine.forked.id));
         }
     }
-    *world.counts.lock().entry("base").or_default() += saved.len() as u64;
+    *world.counts.lock().entry("base".to_owned()).or_default() += saved.len() as u64;
     Ok(())
 }
 

@@ -1,18 +1,21 @@
 //! Virtual time. Each process has a runtime of its own, so that a crash ends all of its tasks. The runtimes take turns, each for
-//! one tick. A tick lasts until its blocking calls have returned, so those take no virtual time.
+//! one tick.
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use tokio::runtime::Runtime;
+use serde::{Deserialize, Serialize};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::format::Writer;
 
 use crate::observer::Bug;
 use crate::process::Process;
+use crate::runtime::Runtime;
+use crate::sys;
 use crate::world::World;
 
 const TICK_MS: u64 = 20;
@@ -20,16 +23,14 @@ const TICK_MS: u64 = 20;
 static NOW_MS: AtomicU64 = AtomicU64::new(0);
 static CURRENT_HOST: AtomicUsize = AtomicUsize::new(0);
 
-/// A violated invariant, with the events before it.
-pub(crate) struct Failure {
-    pub(crate) cause: String,
-    events: Vec<String>,
-}
-
-impl fmt::Display for Failure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}\n{}", self.cause, self.events.join("\n"))
-    }
+/// The record of a run.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Report {
+    /// The invariant that was violated, if any.
+    pub(crate) violation: Option<String>,
+    pub(crate) events: Vec<String>,
+    /// Number of events of each kind.
+    pub(crate) counts: BTreeMap<String, u64>,
 }
 
 /// Returns the time since the start of the run.
@@ -37,14 +38,23 @@ pub(crate) fn now() -> Duration {
     Duration::from_millis(NOW_MS.load(Ordering::Relaxed))
 }
 
-/// Runs a cluster, and returns how often each event has occurred.
-pub(crate) fn simulate(seed: u64, bug: Option<Bug>) -> Result<BTreeMap<&'static str, u64>, Failure> {
-    start_log();
-    NOW_MS.store(0, Ordering::Relaxed);
+/// Runs a cluster, in a process of its own.
+pub(crate) fn simulate(seed: u64, bug: Option<Bug>) -> Report {
     let directory = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
-    let world = World::new(seed, bug, directory.path());
-    let driver = runtime();
-    let run = driver.spawn(crate::run::run(Arc::clone(&world)));
+    let (root, file) = (directory.path(), &directory.path().join("report.json"));
+    let has_returned = sys::in_new_process(move || {
+        sys::seed_thread(seed);
+        std::fs::write(file, serde_json::to_vec(&run_cluster(seed, bug, root)).unwrap()).unwrap();
+    });
+    assert!(has_returned, "FARFORK_SEED={seed}: the simulation has panicked");
+    serde_json::from_slice(&std::fs::read(file).unwrap()).unwrap()
+}
+
+fn run_cluster(seed: u64, bug: Option<Bug>, directory: &Path) -> Report {
+    start_log();
+    let world = World::new(seed, bug, directory);
+    let driver = Runtime::new(&world);
+    let run = driver.tokio().spawn(crate::run::run(Arc::clone(&world)));
     let mut runtimes: Vec<Option<Runtime>> = world.hosts.lock().iter().map(|_| None).collect();
     while !run.is_finished() && world.violation.lock().is_none() {
         tick(&driver);
@@ -52,31 +62,23 @@ pub(crate) fn simulate(seed: u64, bug: Option<Bug>) -> Result<BTreeMap<&'static 
         NOW_MS.fetch_add(TICK_MS, Ordering::Relaxed);
     }
     let violation = world.violation.lock().take();
-    let result = violation.map_or_else(|| driver.block_on(run).unwrap(), Err);
-    world.processes().iter().for_each(|process| process.crash());
-    let events = std::mem::take(&mut *world.events.lock());
-    result.map(|()| world.counts.lock().clone()).map_err(|cause| Failure { cause, events })
+    let violation = violation.or_else(|| driver.block_on(run).unwrap().err());
+    let (events, counts) = (world.events.lock().clone(), world.counts.lock().clone());
+    Report { violation, events, counts }
 }
 
 /// Ends, starts or advances the process of a host.
 fn step(world: &Arc<World>, host: usize, slot: &mut Option<Runtime>) {
     CURRENT_HOST.store(host, Ordering::Relaxed);
-    let (process, may_start) = {
+    let (is_running, may_start) = {
         let host = &world.hosts.lock()[host];
-        (host.process.clone(), host.is_starting && host.last_store.strong_count() == 0)
+        (host.process.is_some(), host.is_starting && host.last_store.strong_count() == 0)
     };
-    match (process, &slot) {
-        (Some(process), Some(runtime)) => {
-            tick(runtime);
-            process.engine.agents.wait_until_idle();
-        }
-        (None, None) if may_start => slot.insert(runtime()).block_on(Process::boot(world, host)),
+    match (is_running, &slot) {
+        (true, Some(runtime)) => tick(runtime),
+        (false, None) if may_start => slot.insert(Runtime::new(world)).block_on(Process::boot(world, host)),
         _ => *slot = None,
     }
-}
-
-fn runtime() -> Runtime {
-    tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap()
 }
 
 fn tick(runtime: &Runtime) {

@@ -13,9 +13,11 @@ use identity::{Authority, Root};
 use parking_lot::Mutex;
 use store::Store;
 use store::fault::Operation;
-use types::{Digest, FullName, MachineId, Name, NodeId};
+use types::guards::disable_guard;
+use types::{Digest, FullName, Guard, MachineId, Name, NodeId};
 use uuid::Uuid;
 
+use crate::agent::Agents;
 use crate::fickle::VolatileDisk;
 use crate::observer::Bug;
 use crate::process::Process;
@@ -63,6 +65,9 @@ pub(crate) struct World {
     pub(crate) bug: Option<Bug>,
     pub(crate) root: Root,
     pub(crate) rng: Mutex<fastrand::Rng>,
+    /// Seeds for the threads of blocking calls.
+    pub(crate) thread_seeds: Mutex<fastrand::Rng>,
+    pub(crate) agents: Agents,
     pub(crate) hosts: Mutex<Vec<Host>>,
     pub(crate) machines: Mutex<BTreeMap<MachineId, KnownMachine>>,
     /// The last number that was flushed to each volume. `None` if a destroyed host may have taken it.
@@ -81,7 +86,7 @@ pub(crate) struct World {
     pub(crate) unacknowledged: Mutex<BTreeSet<File>>,
     /// Whether streams between nodes break at random.
     pub(crate) is_lossy: Mutex<bool>,
-    pub(crate) counts: Mutex<BTreeMap<&'static str, u64>>,
+    pub(crate) counts: Mutex<BTreeMap<String, u64>>,
     pub(crate) events: Mutex<Vec<String>>,
     pub(crate) violation: Mutex<Option<String>>,
 }
@@ -93,6 +98,11 @@ impl World {
             let is_full = || FULL.lock().iter().any(|directory| path.starts_with(directory));
             if grows && is_full() { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
         })));
+        match bug {
+            Some(Bug::DropsHolds) => disable_guard(Guard::Holds),
+            Some(Bug::IgnoresHandovers) => disable_guard(Guard::Fences),
+            _ => {}
+        }
         let mut rng = fastrand::Rng::with_seed(seed);
         let voters = if rng.bool() { 3 } else { 1 };
         let has_zones = rng.bool() || bug == Some(Bug::IgnoresZones);
@@ -118,7 +128,9 @@ impl World {
             bug,
             root: Authority::generate().unwrap().root().clone(),
             hosts: Mutex::new((0..rng.usize(4..=5)).map(host).collect()),
+            thread_seeds: Mutex::new(rng.fork()),
             rng: Mutex::new(rng),
+            agents: Agents::default(),
             machines: Mutex::default(),
             volumes: Mutex::default(),
             jobs: Mutex::default(),
@@ -154,7 +166,7 @@ impl World {
     }
 
     pub(crate) fn event(&self, kind: &'static str, host: usize, detail: impl Display) {
-        *self.counts.lock().entry(kind).or_default() += 1;
+        *self.counts.lock().entry(kind.to_owned()).or_default() += 1;
         self.events.lock().push(format!("{:8.3} s  host {host}: {kind} {detail}", now().as_secs_f64()));
     }
 
