@@ -92,11 +92,11 @@ fn a_user_forks_branches_saves_loads_and_kills() {
 fn oom_killer_prefers_machines_to_their_node() {
     let node = start();
     node.json(&["fork", "--guest", "probe", "--memory", "16MiB"]);
-    let score =
-        |pid: i32| std::fs::read_to_string(format!("/proc/{pid}/oom_score_adj")).unwrap().trim().parse::<i32>().unwrap();
+    // A prepared worker may exit at any time.
+    let score = |pid: i32| std::fs::read_to_string(format!("/proc/{pid}/oom_score_adj")).ok()?.trim().parse::<i32>().ok();
     let own = node.pid().as_raw_pid();
-    let others: Vec<i32> = family(own).into_iter().filter(|pid| *pid != own).map(score).collect();
-    assert!(others.len() >= 2 && others.iter().all(|other| *other > score(own)), "{others:?}");
+    let others: Vec<i32> = family(own).into_iter().filter(|pid| *pid != own).filter_map(score).collect();
+    assert!(others.len() >= 2 && others.iter().all(|other| *other > score(own).unwrap()), "{others:?}");
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! Memory returns to the host: pages that a guest frees, and the memory of idle machines when the node is short of it.
 
+use std::process::Command;
+
 use serde_json::Value;
 
 use super::disks::only_child;
@@ -19,10 +21,15 @@ fn private_bytes(node: &Node, machine: &str) -> u64 {
     usage(node, machine)["private_bytes"].as_u64().unwrap()
 }
 
-/// Fills `/dev/shm/data` with bytes that no other machine has, and returns their checksum.
+/// Fills `/dev/shm/data` with bytes that no other machine has, and returns their checksum. The host computes that, which is faster.
 fn fill(node: &Node, machine: &str, mib: u64) -> String {
-    let copies = format!("for _ in $(seq {}); do cat /dev/shm/seed; done", mib * 8);
-    sh(node, machine, &format!("head -c 131071 /dev/urandom >/dev/shm/seed; {copies} >/dev/shm/data; {SUM}"))
+    let copies = format!("for _ in $(seq {}); do cat seed; done", mib * 8);
+    sh(node, machine, &format!("cd /dev/shm; head -c 131071 /dev/urandom >seed; {copies} >data"));
+    let directory = tempfile::tempdir().unwrap();
+    let copied = node.cli(&["cp", &format!("{machine}:/dev/shm/seed"), directory.path().to_str().unwrap()]);
+    assert_eq!(copied.code, Some(0), "{copied:?}");
+    let sum = Command::new("sh").args(["-c", &format!("{copies} | md5sum")]).current_dir(directory.path()).output().unwrap();
+    String::from_utf8(sum.stdout).unwrap().trim().to_owned()
 }
 
 #[test]

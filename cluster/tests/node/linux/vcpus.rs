@@ -8,6 +8,22 @@ use crate::cluster::stage::Cluster;
 use crate::support::Node;
 
 const FOUR: Shared = Shared { name: "four", arguments: &["--rootfs", "base", "--memory", "96MiB", "--vcpus", "4"] };
+/// Boots on one vCPU. Where KVM emulates kernels, a boot on more vCPUs than the host has CPUs takes ten times as long.
+const FOUR_STARTED_LATE: Shared = Shared {
+    name: "four-late",
+    arguments: &[
+        "--rootfs",
+        "base",
+        "--memory",
+        "96MiB",
+        "--kernel-arguments",
+        "maxcpus=1",
+        "--warm",
+        "for cpu in 1 2 3; do echo 1 >/sys/devices/system/cpu/cpu$cpu/online; done",
+        "--vcpus",
+        "4",
+    ],
+};
 const EIGHT: Shared = Shared { name: "eight", arguments: &["--rootfs", "base", "--memory", "128MiB", "--vcpus", "8"] };
 
 /// Compiles the oracle and copies it into a machine.
@@ -24,7 +40,9 @@ fn install_oracle(node: &Node, machine: &str) {
 /// Branches a machine that runs the oracle, alternately on its own node and on the other one. Every third child replaces it.
 fn branch_under_load(cluster: &Cluster, template: Shared, branches: usize) {
     let (node, vcpus) = (cluster.node(0), template.arguments.last().unwrap().parse::<u8>().unwrap());
-    let check = |node, machine: &str| assert_eq!(sh(node, machine, "/root/oracle check"), format!("{vcpus} CPUs are correct"));
+    let check = |node, machine: &str| {
+        assert_eq!(sh(node, machine, "/root/oracle check || dmesg | tail"), format!("{vcpus} CPUs are correct"));
+    };
     provide(node, template);
     let (mut parent, mut host) = (only_child(&node.json(&["fork", template.name, "--on", "node-0"])), 0);
     let topology = "nproc; cd /sys/devices/system/cpu/cpu3/topology; cat core_id package_cpus_list thread_siblings_list";
@@ -68,7 +86,7 @@ fn real_eight_vcpus_stay_correct() {
 #[test]
 fn real_four_vcpus_stay_correct_on_kvm() {
     vm::harness::needs_kvm();
-    branch_under_load(&Cluster::new("vcpus-kvm", 2, 1), FOUR, 4);
+    branch_under_load(&Cluster::new("vcpus-kvm", 2, 1), FOUR_STARTED_LATE, 4);
 }
 
 #[test]
