@@ -37,7 +37,7 @@ CARGO_HOME ?= $(HOME)/.cargo
 export PATH := $(CARGO_HOME)/bin:$(PATH):/usr/sbin:/sbin
 
 .DEFAULT_GOAL := help
-.PHONY: help demo demo-guest demo-program check test test-inputs test-programs test-deploy docs setup setup-build setup-deploy setup-docs setup-python setup-web setup-sdks check-python check-web check-workflows build guest sandboxes package release test-release bench chaos soak terminal-bench verify fix audit fuzz
+.PHONY: help demo demo-guest demo-program check test test-inputs test-programs test-deploy docs setup setup-build setup-deploy setup-docs setup-python setup-web setup-sdks check-python check-web check-workflows build guest sandboxes package release test-release bench chaos soak terminal-bench verify lint fix audit fuzz
 
 help: ## print this list
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /\1\t/' | expand -t 14
@@ -69,7 +69,7 @@ check: setup check-python check-web ## run before each commit (minutes): format,
 test: setup-build ## install what the tests need, then run every check and all but the longest tests (what CI runs)
 	@# Run in parallel: installing mostly waits for downloads.
 	@$(MAKE) --no-print-directory --jobs=2 test-inputs test-programs
-	@cargo xtask test
+	@cargo xtask test --lint
 
 # The two halves of the preparation for `test`. MAKEFLAGS is unset so that their make and cargo are not limited to two jobs.
 test-inputs:
@@ -77,7 +77,9 @@ test-inputs:
 	@./deploy/guest/build.sh test-debian >/dev/null
 
 test-programs:
-	@env -u MAKEFLAGS $(MAKE) --no-print-directory verify
+	cargo fmt --all --check
+	@env -u MAKEFLAGS cargo xtask verify
+	@env -u MAKEFLAGS ./cluster/tests/released.sh 34b0956 >/dev/null
 	@env -u MAKEFLAGS $(PROGRESS) "compiling tests" cargo test --workspace --all-features --no-run
 
 test-deploy: setup setup-deploy guest ## run only the package and playbook tests, on systemd hosts in namespaces
@@ -188,7 +190,7 @@ chaos: setup-build guest ## start a test cluster, inject rounds of faults, and c
 soak: setup setup-deploy setup-sdks guest sandboxes ## run all tests, including the long ones, with full iteration counts, for about two hours for each seed; resumable; writes target/soak/soak.json (SEEDS=1 SOAK_ARGS="--only TEXT")
 	@INSPECT='$(INSPECT)' ./deploy/setup.sh inspect newest-sdks
 	./deploy/guest/build.sh python-tests test-debian
-	released=$$(./cluster/tests/released.sh) && FARFORK_TEST_RELEASED=$$released cargo xtask soak --seeds $(SEEDS) $(SOAK_ARGS)
+	released=$$(./cluster/tests/released.sh 1edf0eb) && FARFORK_TEST_RELEASED=$$released cargo xtask soak --seeds $(SEEDS) $(SOAK_ARGS)
 	cargo xtask host
 	@if [ -n "$(TERMINAL_BENCH)" ]; then $(MAKE) --no-print-directory terminal-bench; else echo "SKIPPED Terminal-Bench: TERMINAL_BENCH is not set"; fi
 
@@ -196,12 +198,13 @@ terminal-bench: setup setup-deploy setup-sdks guest build ## run real Terminal-B
 	python3 cluster/tests/terminal_bench/run.py "$(TERMINAL_BENCH)" target/terminal-bench $(addprefix --mirror ,$(MIRRORS)) $(TERMINAL_BENCH_ARGS) \
 		--farfork "$${CARGO_TARGET_DIR:-target}/release/farfork" --harbor "$${XDG_CACHE_HOME:-$$HOME/.cache}/farfork/harbor/bin/harbor"
 
-verify: setup-build ## check format, lints, import rules, where unsafe is used, file lengths, links, licences; changes nothing
+verify: lint ## check format, lints, import rules, where unsafe is used, file lengths, links, licences; changes nothing
 	cargo fmt --all --check
-	@# First the default build, then all targets and features.
+	cargo xtask verify
+
+lint: setup-build ## run clippy on the default build, and then on all targets and features
 	@$(PROGRESS) clippy cargo clippy --workspace -- --deny warnings
 	@$(PROGRESS) clippy cargo clippy --workspace --all-targets --all-features -- --deny warnings
-	cargo xtask verify
 
 fix: setup-build ## format the code and apply clippy's fixes
 	@$(PROGRESS) clippy cargo clippy --workspace --all-targets --all-features --fix --allow-dirty --allow-staged

@@ -9,6 +9,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 
+use crate::lint::Lint;
 use crate::nextest::{self, Test};
 use crate::report::{self, Outcome};
 
@@ -70,7 +71,7 @@ pub(crate) fn needing(root: &Path, tests: &[Test]) -> Result<BTreeSet<String>> {
 
 /// Runs the tests, except those that need KVM if it is unavailable, and checks the list against their `needs_kvm` calls.
 /// `quick` selects the tests of `make check`.
-pub(crate) fn run(quick: bool) -> Result<bool> {
+pub(crate) fn run(quick: bool, with_lint: bool) -> Result<bool> {
     let root = crate::root();
     let needing = needing(&root, &nextest::list(&root)?)?;
     let profile = if quick { "check" } else { "test" };
@@ -91,7 +92,10 @@ pub(crate) fn run(quick: bool) -> Result<bool> {
     if junit.exists() {
         fs::remove_file(&junit)?;
     }
-    let has_passed = command.env("FARFORK_ASKED_FOR_KVM", &log).status().context("cargo nextest run")?.success();
+    let lint = with_lint.then(|| Lint::start(&root)).transpose()?;
+    let status = command.env("FARFORK_ASKED_FOR_KVM", &log).status().context("cargo nextest run");
+    let is_clean = lint.map_or(Ok(true), Lint::finish)?;
+    let has_passed = status?.success() && is_clean;
     outcomes.extend(report::parse(&fs::read_to_string(&junit).context("cannot read nextest's report; no tests ran")?)?);
     let asked: BTreeSet<String> = fs::read_to_string(&log)?.lines().map(str::to_owned).collect();
     let unlisted: Vec<_> = asked.difference(&needing).collect();

@@ -7,6 +7,7 @@ mod dependencies;
 mod docs;
 mod host;
 mod kvm;
+mod lint;
 mod modules;
 mod names;
 mod nextest;
@@ -35,6 +36,9 @@ enum Task {
         /// Run only the tests of `make check`, as selected in .config/nextest.toml
         #[arg(long)]
         quick: bool,
+        /// Also run `make lint`, at the lowest priority
+        #[arg(long)]
+        lint: bool,
     },
     /// Run tests with their full iteration counts; records each test and seed in target/soak/soak.json and resumes an
     /// interrupted run
@@ -65,7 +69,7 @@ fn main() -> ExitCode {
     let outcome = match Task::parse() {
         Task::Verify => verify(),
         Task::Docs => docs::run(&root()),
-        Task::Test { quick } => kvm::run(quick),
+        Task::Test { quick, lint } => kvm::run(quick, lint),
         Task::Soak { seeds, only } => soak::run(seeds, only.as_deref()),
         Task::Host { memory, minutes, command } => host::run(&root(), memory, minutes, &command),
     };

@@ -1,6 +1,7 @@
 //! Lists and runs tests with nextest, whose profiles are in `.config/nextest.toml`.
 
 use std::env;
+use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -57,10 +58,16 @@ pub(crate) fn list(root: &Path) -> Result<Vec<Test>> {
     Ok(tests)
 }
 
-/// Returns the command that runs the tests of a profile.
+/// Builds the tests, and returns the command that runs those of a profile. That command takes no lock on cargo's target directory.
 pub(crate) fn run(root: &Path, profile: &str) -> Result<Command> {
+    let binaries = root.join("target/nextest/binaries.json");
+    fs::create_dir_all(root.join("target/nextest"))?;
+    let mut listing = crate::cargo::command("cargo");
+    listing.current_dir(root).args(["nextest", "list", "--workspace", "--all-features", "--list-type", "binaries-only"]);
+    listing.args(["--message-format", "json"]).stdout(File::create(&binaries)?);
+    ensure!(listing.status().context("cargo nextest list")?.success(), "the tests do not compile");
     let mut command = crate::cargo::command("cargo");
-    command.current_dir(root).args(["nextest", "run", "--workspace", "--all-features", "--profile", profile]);
+    command.current_dir(root).args(["nextest", "run", "--profile", profile, "--binaries-metadata"]).arg(binaries);
     if profile != "check" && env::var_os("NEXTEST_TEST_THREADS").is_none() {
         command.arg(format!("--test-threads={}", SLOTS_PER_CPU * std::thread::available_parallelism()?.get()));
     }

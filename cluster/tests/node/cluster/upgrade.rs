@@ -1,4 +1,4 @@
-//! Clusters in which the previous release (commit 1edf0eb) and this build run together.
+//! Clusters in which an earlier release and this build run together: 34b0956 in `make test`, and 1edf0eb in `make soak`.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -11,17 +11,26 @@ use crate::linux::{in_time, sh};
 use crate::stored::Stored;
 use crate::support::{PROGRAM, ids};
 
-/// Environment variable with the path of a `farfork` that was built from the previous release.
+/// The commit of the latest release.
+const LATEST: &str = "34b0956";
+/// Environment variable with the path of a `farfork` to use in place of the latest release.
 const RELEASED: &str = "FARFORK_TEST_RELEASED";
-/// Contains `base.img`, a template that the previous release exported on the software CPU.
+/// Contains `base.img`, a template that release 1edf0eb exported on the software CPU.
 const ARCHIVE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/node/linux/data-1edf0eb.tar.zst");
 /// Number of tasks that must succeed between two steps of the upgrade.
 const STEP_TASKS: u64 = 6;
 
-fn released() -> PathBuf {
-    let program = std::env::var_os(RELEASED).map(PathBuf::from).filter(|program| program.is_file());
-    program
-        .unwrap_or_else(|| panic!("this test needs a build of commit 1edf0eb: export {RELEASED}=$(cluster/tests/released.sh)"))
+/// Returns the program of the earlier release, or `None` if this clone cannot build it.
+fn released() -> Option<PathBuf> {
+    let cache = std::env::var_os("XDG_CACHE_HOME").map_or_else(|| std::env::home_dir().unwrap().join(".cache"), PathBuf::from);
+    let latest = || cache.join(format!("farfork/released/farfork-{LATEST}"));
+    let program = std::env::var_os(RELEASED).map_or_else(latest, PathBuf::from);
+    if program.is_file() {
+        return Some(program);
+    }
+    let has_commit = Command::new("git").args(["cat-file", "-e", LATEST]).status().is_ok_and(|status| status.success());
+    assert!(!has_commit, "{} is missing: run cluster/tests/released.sh {LATEST}", program.display());
+    None
 }
 
 /// Returns a job's number of tasks in a state, or 0 if the node cannot tell at the moment.
@@ -46,6 +55,14 @@ fn holders(cluster: &Cluster, at: usize, template: &str) -> usize {
     explained["nodes"].as_array().into_iter().flatten().filter(|node| node["settled_percent"] == 100).count()
 }
 
+/// The second copy may follow the response: an older node gives up if its connection is to the sender's previous process.
+fn pause_with_two_copies(cluster: &Cluster, at: usize, machine: &str) {
+    cluster.node(at).json(&["pause", machine]);
+    in_time("the paused machine has two copies", || {
+        cluster.node(at).json(&["ls", "--paused"])["machines"][0]["copies"].as_array().unwrap().len() == 2
+    });
+}
+
 /// Waits until the first `hosts` nodes have applied the same entries, and asserts that they computed the same allocations.
 fn assert_replicas_agree(cluster: &Cluster, hosts: usize) {
     let mut lists = Vec::new();
@@ -63,7 +80,8 @@ fn assert_replicas_agree(cluster: &Cluster, hosts: usize) {
 
 #[test]
 fn real_cluster_upgrades_one_node_at_a_time_while_a_job_runs() {
-    let (old, files) = (released(), tempfile::tempdir().unwrap());
+    let Some(old) = released() else { return println!("SKIPPED: this clone lacks the commit of the release") };
+    let files = tempfile::tempdir().unwrap();
     let mut unpack = Command::new("tar");
     unpack.args(["--use-compress-program", "zstd --long=27", "-xf", ARCHIVE, "--directory"]).arg(files.path()).arg("base.img");
     assert!(unpack.status().unwrap().success());
@@ -97,12 +115,12 @@ fn real_cluster_upgrades_one_node_at_a_time_while_a_job_runs() {
             paused = ids(&cluster.node(0).json(&["fork", "base", "--on", "node-0"])["children"]).remove(0);
             sh(cluster.node(0), &paused, "echo kept >/tmp/note");
             cluster.node(0).json(&["snapshot", &paused, "new"]);
-            assert_eq!(cluster.node(0).json(&["pause", &paused])["copies"].as_array().unwrap().len(), 2);
+            pause_with_two_copies(&cluster, 0, &paused);
             let child = ids(&cluster.node(1).json(&["fork", "new", "--on", "node-2"])["children"]).remove(0);
             assert_eq!(sh(cluster.node(2), &child, "cat /tmp/note"), "kept");
             // The machine goes to an old node and is paused there, with a copy from the old release.
             cluster.node(1).json(&["resume", &paused, "--on", "node-1"]);
-            assert_eq!(cluster.node(1).json(&["pause", &paused])["copies"].as_array().unwrap().len(), 2);
+            pause_with_two_copies(&cluster, 1, &paused);
         }
         assert_replicas_agree(&cluster, 3);
     }
