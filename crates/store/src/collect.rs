@@ -47,6 +47,9 @@ pub struct Collected {
 /// The blobs that are referred to. The value says whether the blob may be evicted all the same.
 type Marks = HashMap<Key, bool>;
 
+/// Images by digest, each with one of its names.
+type Images = HashMap<Digest, Option<String>>;
+
 /// Ends the recording of new claims, also after an error.
 struct Recording<'a>(&'a TenantStore);
 
@@ -66,19 +69,9 @@ impl TenantStore {
     fn mark_and_sweep(&self, effort: Effort) -> Result<Collected, StoreError> {
         self.blobs.seal()?;
         let recording = Recording(self);
-        // Names are listed under the index lock, as `Hold::claim_named` looks them up. So every image that is open now or is
-        // opened later is found here, by its name or by its hold, unless it is saved later, which claims its blobs anew.
-        let (claims, names) = {
-            let mut index = self.blobs.index.lock();
-            index.newly_claimed = Some(HashSet::new());
-            (index.claims.values().cloned().collect::<Vec<Claims>>(), self.names.all())
-        };
-        let mut images: HashMap<Digest, Option<String>> = HashMap::new();
-        images.extend(claims.iter().filter_map(|claims| claims.image).map(|digest| (digest, None)));
-        for entry in names {
-            let unknown = || cannot_mark(&entry.name.to_string(), "the file of its name is corrupt");
-            images.insert(entry.digest.ok_or_else(unknown)?, Some(entry.name.to_string()));
-        }
+        let (images, claims) = self.roots(|index| index.newly_claimed = Some(HashSet::new()))?;
+        self.heads.prune();
+        self.pages.prune();
         // A removed name must not come back after a crash, once its blobs are gone.
         self.names.sync()?;
         let (marks, live_pages) = self.mark(&images, &claims, matches!(effort, Effort::Evict { .. }))?;
@@ -93,13 +86,34 @@ impl TenantStore {
         Ok(collected)
     }
 
+    /// Returns all blobs that a name, an open image or a hold refers to, whether or not the store has them.
+    pub(crate) fn referenced(&self) -> Result<HashSet<Key>, StoreError> {
+        let (images, claims) = self.roots(|_| {})?;
+        Ok(self.mark(&images, &claims, false)?.0.into_keys().collect())
+    }
+
+    /// Returns the images that are named or open, each with a name, and all claims. `first` is called under the same lock.
+    fn roots(&self, first: impl FnOnce(&mut Index)) -> Result<(Images, Vec<Claims>), StoreError> {
+        // Names are listed under the index lock, as `Hold::claim_named` looks them up. So every image that is open now or is
+        // opened later is found here, by its name or by its hold, unless it is saved later, which claims its blobs anew.
+        let (claims, names) = {
+            let mut index = self.blobs.index.lock();
+            first(&mut index);
+            (index.claims.values().cloned().collect::<Vec<Claims>>(), self.names.all())
+        };
+        let mut images: Images = claims.iter().filter_map(|claims| claims.image).map(|digest| (digest, None)).collect();
+        for entry in names {
+            match entry.digest {
+                Some(digest) => drop(images.insert(digest, Some(entry.name.to_string()))),
+                None if self.names.was_unreadable(&entry.name.name) => return Err(cannot_mark(&entry.name.to_string())),
+                None => {}
+            }
+        }
+        Ok((images, claims))
+    }
+
     /// Returns the marks, and the hash pages of the images, of which every extent is marked.
-    fn mark(
-        &self,
-        images: &HashMap<Digest, Option<String>>,
-        claims: &[Claims],
-        may_evict: bool,
-    ) -> Result<(Marks, HashSet<Key>), StoreError> {
+    fn mark(&self, images: &Images, claims: &[Claims], may_evict: bool) -> Result<(Marks, HashSet<Key>), StoreError> {
         let (mut marks, mut walked) = (Marks::new(), HashSet::new());
         // Other nodes have all of a volume that has no name here. Such images come last, since an extent's first mark stays.
         let mut images: Vec<_> = images
@@ -109,10 +123,16 @@ impl TenantStore {
         images.sort_by_key(|(is_cache, ..)| *is_cache);
         for (is_cache, digest, name) in images {
             marks.insert((*digest).into(), false);
-            let pages = self.pages_of(*digest, |page| walked.insert(Key::from(page))).map_err(|error| match error {
-                StoreError::Damaged { what } => cannot_mark(name.as_ref().unwrap_or(&digest.to_string()), &what),
-                other => other,
-            })?;
+            let (pages, lost) = self.surviving_pages(*digest, |page| walked.insert(Key::from(page)))?;
+            // Nothing can reach the extents of a lost page any more: an origin that has the page also has them.
+            for blob in lost.into_iter().map(Key::from) {
+                let index = self.blobs.index.lock();
+                if index.location(blob).is_some() {
+                    return Err(cannot_mark(name.as_ref().unwrap_or(&digest.to_string())));
+                }
+                marks.insert(blob, false);
+                walked.remove(&blob);
+            }
             for page in pages {
                 marks.insert(page.digest().into(), false);
                 for (_, extent) in page.data(0) {
@@ -139,21 +159,41 @@ impl TenantStore {
     pub(crate) fn pages_of(
         &self,
         image: Digest,
-        mut is_wanted: impl FnMut(Digest) -> bool,
+        is_wanted: impl FnMut(Digest) -> bool,
     ) -> Result<Vec<Arc<HashPage>>, StoreError> {
-        let damaged = || StoreError::Damaged { what: "its manifest is corrupt".to_owned() };
-        let head = Head::decode(&self.blobs.peek(image)?.ok_or_else(damaged)?, image).map_err(|_| damaged())?;
-        let mut pages = Vec::new();
+        let (pages, lost) = self.read_pages(image, false, is_wanted)?;
+        if lost.is_empty() { Ok(pages) } else { Err(StoreError::Damaged { what: "its manifest is corrupt".to_owned() }) }
+    }
+
+    /// Like [`Self::pages_of`], but also uses what is in memory, and returns the lost parts of the manifest beside the pages.
+    fn surviving_pages(&self, image: Digest, is_wanted: impl FnMut(Digest) -> bool) -> Result<Pages, StoreError> {
+        self.read_pages(image, true, is_wanted)
+    }
+
+    fn read_pages(
+        &self,
+        image: Digest,
+        uses_memory: bool,
+        mut is_wanted: impl FnMut(Digest) -> bool,
+    ) -> Result<Pages, StoreError> {
+        let head = self.blobs.peek(image)?.and_then(|frame| Head::decode(&frame, image).ok()).map(Arc::new);
+        let Some(head) = head.or_else(|| self.heads.get(image).filter(|_| uses_memory)) else {
+            return Ok((Vec::new(), vec![image]));
+        };
+        let (mut pages, mut lost) = (Vec::new(), Vec::new());
         for region in &head.regions {
             for (number, digest) in region.hash_pages.iter().copied().enumerate() {
                 let count = region.page_len(number);
                 if HashPage::zeros(count).digest() != digest && is_wanted(digest) {
-                    let bytes = self.blobs.peek(digest)?.ok_or_else(damaged)?;
-                    pages.push(HashPage::decode(&bytes, count, digest).map_err(|_| damaged())?);
+                    let page = self.blobs.peek(digest)?.and_then(|bytes| HashPage::decode(&bytes, count, digest).ok());
+                    match page.or_else(|| self.pages.get(digest).filter(|_| uses_memory)) {
+                        Some(page) => pages.push(page),
+                        None => lost.push(digest),
+                    }
                 }
             }
         }
-        Ok(pages)
+        Ok((pages, lost))
     }
 
     /// Copies the live records of a pack to the open pack, and deletes it. Returns the number of bytes copied, or `None` if
@@ -188,6 +228,9 @@ impl TenantStore {
         Ok(Some(moved.iter().map(|(_, old, _)| u64::from(old.len)).sum()))
     }
 }
+
+/// The hash pages of an image, and the digests of the parts of its manifest that could not be read.
+type Pages = (Vec<Arc<HashPage>>, Vec<Digest>);
 
 /// A pack to rewrite: its number, its length, and its live records in order.
 type Victim = (u32, u64, Vec<(Location, Key)>);
@@ -245,7 +288,7 @@ fn select(index: &mut Index, marks: &Marks, live_pages: &HashSet<Key>, effort: E
     victims
 }
 
-/// Returns the error for an image whose blobs are unknown. Nothing can be freed then, since any blob may be one of them.
-fn cannot_mark(image: &str, why: &str) -> StoreError {
-    StoreError::Damaged { what: format!("cannot collect garbage while image {image} is damaged: {why}") }
+/// Returns the error for an image whose manifest may become readable again. Nothing is freed then, since any blob may be its own.
+fn cannot_mark(image: &str) -> StoreError {
+    StoreError::Damaged { what: format!("cannot collect garbage while the manifest of image {image} cannot be read") }
 }

@@ -22,7 +22,7 @@ const VERIFY_THREADS_MAX: usize = 4;
 pub struct StoredImage {
     hold: Hold,
     digest: Digest,
-    head: Head,
+    head: Arc<Head>,
     pages: Vec<Vec<OnceLock<Arc<HashPage>>>>,
     /// The pages that were read, by digest. An untrusted head may list one page thousands of times.
     decoded: Mutex<HashMap<Digest, Arc<HashPage>>>,
@@ -35,7 +35,9 @@ impl StoredImage {
         Ok(Self::new(hold, digest, head))
     }
 
-    pub(crate) fn new(hold: Hold, digest: Digest, head: Head) -> Self {
+    pub(crate) fn new(hold: Hold, digest: Digest, head: impl Into<Arc<Head>>) -> Self {
+        let head = head.into();
+        hold.part.heads.add(digest, &head);
         let pages = head.regions.iter().map(|region| region.hash_pages.iter().map(|_| OnceLock::new()).collect()).collect();
         Self { hold, digest, head, pages, decoded: Mutex::default() }
     }
@@ -53,6 +55,7 @@ impl StoredImage {
                 slot.get_or_init(|| Arc::clone(page));
                 image.hold.claim_page(page);
                 if page.data_count() > 0 {
+                    image.hold.part.pages.add(page.digest(), page);
                     image.hold.claim_blob(page.digest());
                     if !image.hold.contains(page.digest()) {
                         image.hold.put(page.digest(), &page.encode())?;
@@ -92,7 +95,7 @@ impl StoredImage {
         let hold = self.hold.sibling();
         // A running collection has either seen this image, or has recorded the claims on all of its blobs.
         hold.claim_image(self.digest);
-        Arc::new(Self::new(hold, self.digest, self.head.clone()))
+        Arc::new(Self::new(hold, self.digest, Arc::clone(&self.head)))
     }
 
     /// Returns the image's digest.
@@ -155,6 +158,7 @@ impl StoredImage {
         let page = HashPage::decode(&self.hold.read(self.digest, wanted)?, count, digest);
         let page = page.map_err(|error| self.hold.damaged(self.digest, format!("{} is invalid: {error}", wanted.place)))?;
         self.decoded.lock().insert(digest, Arc::clone(&page));
+        self.hold.part.pages.add(digest, &page);
         Ok(slot.get_or_init(|| page))
     }
 
@@ -165,7 +169,7 @@ impl StoredImage {
     pub fn manifest(&self) -> Result<Manifest, StoreError> {
         let pages_of = |region: usize| (0..self.pages[region].len()).map(|page| self.page(region, page).cloned()).collect();
         let pages = (0..self.pages.len()).map(pages_of).collect::<Result<_, _>>()?;
-        Manifest::new(self.head.clone(), pages)
+        Manifest::new(Head::clone(&self.head), pages)
             .map_err(|error| self.hold.damaged(self.digest, format!("inconsistent manifest: {error}")))
     }
 
@@ -214,6 +218,32 @@ impl StoredImage {
         }
         let mut cache = |digest, blob: &[u8]| self.hold.cache(digest, blob);
         missing.chunks(BATCH).try_for_each(|batch| self.hold.fetch(self.digest, batch, None, &mut cache))
+    }
+
+    /// Calls `each` once with every one of these blobs. Those that only an origin has are fetched in batches, and not cached.
+    ///
+    /// # Errors
+    /// As [`Hold::read`], or the first error of `each`.
+    pub fn read_blobs<E: From<StoreError>>(
+        &self,
+        wanted: &[Wanted],
+        mut each: impl FnMut(Digest, &[u8]) -> Result<(), E>,
+    ) -> Result<(), E> {
+        for batch in wanted.chunks(BATCH) {
+            let (mut blobs, mut missing) = (HashMap::new(), Vec::new());
+            for wanted in batch {
+                match self.hold.get(wanted.digest)? {
+                    Some(blob) => drop(blobs.insert(wanted.digest, blob)),
+                    None => missing.push(*wanted),
+                }
+            }
+            self.hold.fetch(self.digest, &missing, None, &mut |digest, blob| {
+                blobs.insert(digest, blob.to_vec());
+                Ok(())
+            })?;
+            batch.iter().filter_map(|wanted| blobs.remove_entry(&wanted.digest)).try_for_each(|(of, blob)| each(of, &blob))?;
+        }
+        Ok(())
     }
 
     /// Lists the distinct blobs of the image: the head, the hash pages that are not all zeros, then the extents in order.

@@ -106,8 +106,12 @@ impl TenantStore {
         self.blobs.index.lock().packs.values().map(|pack| pack.len).sum()
     }
 
-    /// Reads every record, which removes the corrupt ones from the index.
-    pub(crate) fn verify_records(&self, scrubbed: &mut Scrubbed) -> Result<(), StoreError> {
+    /// Reads every record, which removes the corrupt ones from the index. Returns `false` if `pace` has stopped it.
+    pub(crate) fn verify_records(
+        &self,
+        scrubbed: &mut Scrubbed,
+        pace: &mut dyn FnMut(u64) -> bool,
+    ) -> Result<bool, StoreError> {
         let mut records: Vec<_> = self.blobs.index.lock().locations.iter().map(|(key, location)| (*location, *key)).collect();
         records.sort_unstable_by_key(|(location, _)| *location);
         for (_, key) in records {
@@ -116,7 +120,10 @@ impl TenantStore {
             scrubbed.checked_bytes += u64::from(location.len);
             let is_lost = self.blobs.read(key, location)?.is_none() && !self.blobs.index.lock().locations.contains_key(&key);
             scrubbed.corrupt_records += u64::from(is_lost);
+            if !pace(scrubbed.checked_bytes) {
+                return Ok(false);
+            }
         }
-        Ok(())
+        Ok(true)
     }
 }

@@ -17,6 +17,7 @@
 pub mod archive;
 mod blobs;
 mod collect;
+mod decoded;
 mod directory;
 mod error;
 #[cfg(feature = "testing")]
@@ -42,7 +43,9 @@ pub use image::StoredImage;
 pub use inspect::{ImageUsage, Scrubbed, Usage};
 pub use names::Entry;
 pub use origin::{Origin, Place, Wanted};
+pub use pack::Key;
 pub use root::{Limits, Store};
+pub use volume::Revision;
 
 /// Whether all bytes are zero.
 #[must_use]
@@ -56,4 +59,3 @@ pub fn is_zero(bytes: &[u8]) -> bool {
 pub fn extent_digest(bytes: &[u8]) -> types::Digest {
     if is_zero(bytes) { types::Digest::ZERO_CONTENT } else { types::Digest::of(bytes) }
 }
-pub use volume::Revision;

@@ -23,7 +23,7 @@ const FILE_LEN_MAX: usize = PACK_LEN as usize + RECORD_LEN_MAX;
 
 /// The first half of a digest, which halves the memory of the index. Reads compare the whole digest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Key([u8; 16]);
+pub struct Key([u8; 16]);
 
 impl From<Digest> for Key {
     fn from(digest: Digest) -> Self {

@@ -1,10 +1,11 @@
 //! The store as a whole: all tenants, and the limits and origins that they share.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::SystemTime;
 
 use parking_lot::{Mutex, RwLock};
 use types::{Digest, FullName, Tenant};
@@ -17,11 +18,14 @@ use crate::image::StoredImage;
 use crate::inspect::{Scrubbed, Usage};
 use crate::names::{Entry, Stamps};
 use crate::origin::Origin;
+use crate::pack::Key;
 pub use crate::tenant::Limits;
 use crate::tenant::{Common, TenantStore};
 
 /// When space runs out, up to 1/`EVICTED_SHARE` of the store is evicted at once.
 const EVICTED_SHARE: u64 = 8;
+/// An empty file whose modification time is the end of the last scrub. No tenant can have this name.
+const SCRUBBED: &str = "SCRUBBED";
 
 /// A node's image store. All methods may block on the disk, and may be called from any thread.
 pub struct Store {
@@ -231,7 +235,8 @@ impl Store {
     /// Collects the garbage of one tenant, or of every tenant. [`Effort::Routine`] skips tenants that have released nothing.
     ///
     /// # Errors
-    /// The first error, after all tenants have been tried. A tenant with a corrupt manifest cannot be collected.
+    /// The first error, after all tenants have been tried. A tenant is not collected while the disk fails to read one of
+    /// its manifests.
     pub fn collect(&self, tenant: Option<&Tenant>, effort: Effort) -> Result<Collected, StoreError> {
         let (mut total, mut failure) = (Collected::default(), None);
         for part in self.parts(tenant) {
@@ -251,6 +256,14 @@ impl Store {
         failure.map_or(Ok(total), Err)
     }
 
+    /// Returns all blobs of a tenant that a name, an open image or a hold refers to, including those that were evicted.
+    ///
+    /// # Errors
+    /// If the store cannot be read.
+    pub fn referenced(&self, tenant: &Tenant) -> Result<HashSet<Key>, StoreError> {
+        self.part(tenant).map_or_else(|| Ok(HashSet::new()), |part| part.referenced())
+    }
+
     /// Frees garbage, and evicts cached extents that a durable origin keeps. Returns whether the store has shrunk.
     pub fn make_room(&self) -> bool {
         let before = self.used_bytes();
@@ -268,9 +281,24 @@ impl Store {
     /// # Errors
     /// If the store cannot be read.
     pub fn scrub(self: &Arc<Self>, tenant: Option<&Tenant>) -> Result<Scrubbed, StoreError> {
+        self.scrub_paced(tenant, &mut |_| true).map(Option::unwrap_or_default)
+    }
+
+    /// Like [`Self::scrub`], but calls `pace` with the bytes verified so far after each record. It may sleep, and returns whether
+    /// to continue. Returns `None` if it has stopped the scrub.
+    ///
+    /// # Errors
+    /// If the store cannot be read.
+    pub fn scrub_paced(
+        self: &Arc<Self>,
+        tenant: Option<&Tenant>,
+        pace: &mut dyn FnMut(u64) -> bool,
+    ) -> Result<Option<Scrubbed>, StoreError> {
         let mut scrubbed = Scrubbed::default();
         for part in self.parts(tenant) {
-            part.verify_records(&mut scrubbed)?;
+            if !part.verify_records(&mut scrubbed, pace)? {
+                return Ok(None);
+            }
             // Repairing one image may repair others that share its blobs, so all are examined first.
             let is_intact = |entry: &Entry| {
                 let pages = entry.digest.and_then(|digest| part.pages_of(digest, |_| true).ok());
@@ -290,7 +318,27 @@ impl Store {
                 }
             }
         }
-        Ok(scrubbed)
+        if tenant.is_none() {
+            // A full disk must not hide the result.
+            self.common
+                .directory
+                .replace(SCRUBBED, &[])
+                .unwrap_or_else(|error| tracing::warn!(%error, "cannot record a scrub"));
+        }
+        Ok(Some(scrubbed))
+    }
+
+    /// Returns the time at which the whole store was last scrubbed.
+    #[must_use]
+    pub fn scrubbed_at(&self) -> Option<SystemTime> {
+        self.common.directory.file(SCRUBBED).ok()?.metadata().ok()?.modified().ok()
+    }
+
+    /// Returns the number of names whose images are known to be damaged.
+    #[must_use]
+    pub fn damaged_images(&self) -> u64 {
+        let is_damaged = |entry: &&Entry| entry.digest.is_none_or(|digest| self.damage(&entry.name.tenant, digest).is_some());
+        self.entries().iter().filter(is_damaged).count() as u64
     }
 
     fn part(&self, tenant: &Tenant) -> Option<Arc<TenantStore>> {

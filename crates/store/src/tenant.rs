@@ -5,10 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::{Mutex, RwLock};
-use types::{Digest, Tenant};
+use types::{Digest, HashPage, Head, Tenant};
 
 use crate::StoreError;
 use crate::blobs::Blobs;
+use crate::decoded::Decoded;
 use crate::directory::Directory;
 use crate::names::{Names, Stamps};
 use crate::origin::Origin;
@@ -40,6 +41,8 @@ pub(crate) struct TenantStore {
     pub(crate) names: Names,
     /// Images that lack a blob which no origin had, or that are invalid.
     pub(crate) damage: Mutex<HashMap<Digest, Damage>>,
+    pub(crate) heads: Decoded<Head>,
+    pub(crate) pages: Decoded<HashPage>,
     /// Whether a blob may have lost its last reference since the last collection.
     pub(crate) may_have_garbage: AtomicBool,
     /// Held during a collection.
@@ -85,6 +88,8 @@ impl TenantStore {
             blobs,
             names,
             damage: Mutex::default(),
+            heads: Decoded::new(),
+            pages: Decoded::new(),
             // An earlier process may have left garbage.
             may_have_garbage: AtomicBool::new(true),
             collecting: Mutex::new(()),

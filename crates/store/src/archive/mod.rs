@@ -10,6 +10,8 @@
 //! Version 2 of the archive omits the extents that are all zeros, and the hash pages that list only such extents. Version 1,
 //! which is still read, has all of them. Each part's position follows from the parts before it, so an archive can be read and
 //! written as a stream.
+//!
+//! In the export of a template that has mounted volumes, the archive of each volume follows that of the image.
 
 mod read;
 mod write;
@@ -63,7 +65,7 @@ impl ArchiveError {
     #[must_use]
     pub fn remedy(&self) -> &'static str {
         match self {
-            Self::NotAnImage => "use a file that was created by farfork template export",
+            Self::NotAnImage => "use a file that was created by farfork template export or farfork volume export",
             Self::UnknownVersion { .. } | Self::Head(HeadError::UnknownVersion { .. }) => {
                 "use the farfork version that wrote the file, or a newer version"
             }

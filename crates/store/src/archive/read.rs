@@ -75,6 +75,20 @@ impl<R: Read> Import<R> {
     /// # Errors
     /// If the stream fails, the archive is corrupt, or the store cannot be written.
     pub fn store(mut self, hold: Hold) -> Result<Arc<StoredImage>, ArchiveError> {
+        let image = self.store_part(hold)?;
+        let len = self.stream.expected_bytes;
+        match self.stream.read_at(len, &mut [0]) {
+            Ok(()) => Err(ArchiveError::TooLong { expected_bytes: len }),
+            Err(ArchiveError::Truncated { .. }) => Ok(image),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Like [`Self::store`], for an archive that is followed by another one.
+    ///
+    /// # Errors
+    /// As [`Self::store`].
+    pub fn store_part(&mut self, hold: Hold) -> Result<Arc<StoredImage>, ArchiveError> {
         let manifest = self.read_manifest()?;
         let image = StoredImage::create(hold, &manifest)?;
         let mut bytes = vec![0; EXTENT_LEN];
@@ -96,11 +110,7 @@ impl<R: Read> Import<R> {
             }
         }
         self.stream.read_at(len, &mut [])?;
-        match self.stream.read_at(len, &mut [0]) {
-            Ok(()) => Err(ArchiveError::TooLong { expected_bytes: len }),
-            Err(ArchiveError::Truncated { .. }) => Ok(image),
-            Err(error) => Err(error),
-        }
+        Ok(image)
     }
 
     fn read_manifest(&mut self) -> Result<Manifest, ArchiveError> {

@@ -228,7 +228,7 @@ fn randomly_damaged_packs_never_yield_wrong_bytes_and_are_repaired() {
 }
 
 #[test]
-fn nothing_is_collected_while_the_blobs_of_an_image_are_unknown() {
+fn corrupt_manifest_does_not_block_the_collection() {
     for name_file in [None, Some(&b""[..]), Some(b"{\"format\":1,\"digest\":\"xyz\",\"data_bytes\":1}"), Some(&[0xFF; 70_000])]
     {
         let root = directory();
@@ -243,15 +243,42 @@ fn nothing_is_collected_while_the_blobs_of_an_image_are_unknown() {
         drop(store);
         let store = open(&root);
         assert!(matches!(failure(a.read_named(&store, &name("a"))), StoreError::Damaged { .. }));
-        let error = failure(store.collect(None, Effort::Full));
-        assert!(error.to_string().contains("image a is damaged"), "{error}");
-        assert_eq!(store.used_bytes(), packed_bytes([&a, &b]), "other tenants are collected all the same");
-        assert_eq!(store.scrub(None).unwrap().damaged.len(), 1);
+        store.collect(None, Effort::Full).unwrap();
+        assert!(store.used_bytes() < packed_bytes([&a, &b]) && !store.hold(&tenant()).unwrap().contains(digest(1)));
+        assert_eq!((store.scrub(None).unwrap().damaged.len(), store.damaged_images()), (1, 1));
         store.remove(&name("a")).unwrap();
         store.collect(None, Effort::Full).unwrap();
         assert_eq!(store.used_bytes(), packed_bytes([&b]));
         b.check(&store, "b");
     }
+}
+
+#[test]
+fn open_image_keeps_its_extents_although_its_manifest_has_become_corrupt() {
+    let root = directory();
+    let store = open(&root);
+    let (a, _) = fill(&store);
+    store.remove(&name("b")).unwrap();
+    let image = store.open_image(&name("a")).unwrap();
+    image.manifest().unwrap();
+    corrupt(&store, a.first_page());
+    corrupt(&store, a.digest);
+    store.collect(None, Effort::Full).unwrap();
+    let hold = store.hold(&tenant()).unwrap();
+    assert!(!hold.contains(digest(5)) && (1..=3).all(|content| hold.contains(digest(content))));
+}
+
+#[test]
+fn scrub_can_be_stopped_and_only_a_whole_one_is_recorded() {
+    let root = directory();
+    let store = open(&root);
+    fill(&store);
+    assert_eq!(store.scrub_paced(None, &mut |_| false).unwrap(), None);
+    store.scrub(Some(&tenant())).unwrap();
+    assert_eq!(store.scrubbed_at(), None);
+    store.scrub(None).unwrap();
+    drop(store);
+    assert!(open(&root).scrubbed_at().is_some());
 }
 
 #[test]
