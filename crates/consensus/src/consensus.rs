@@ -393,6 +393,9 @@ impl Inner {
             tracing::warn!(node = %peer.node, "rejected a Raft message from a non-voter, or one sent in another member's name");
             return Response::Forbidden;
         }
+        if self.is_fenced(peer.node) {
+            return Response::Forbidden;
+        }
         let stopped = |error: &dyn std::fmt::Display| Response::Stopped(error.to_string());
         match request {
             Request::Append(request) => {
@@ -413,6 +416,14 @@ impl Inner {
             }
             request => self.handle_as_leader(peer, request, self.timing.stretch(LEADER_REQUEST_TIMEOUT)).await,
         }
+    }
+
+    /// Returns whether a node belongs to the cluster from which this one was recovered. Its log and its terms must not count.
+    fn is_fenced(&self, node: NodeId) -> bool {
+        let state = self.machine.state();
+        state.recovered_by.is_some()
+            && state.revoked.contains(&node)
+            && self.raft.metrics().borrow_watched().membership_config.membership().get_node(&Member(node)).is_none()
     }
 
     /// Returns whether the peer meets this command's registration requirement. Voter-only commands are accepted only from

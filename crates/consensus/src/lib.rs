@@ -21,6 +21,7 @@
 //! | [`disk`] | the database file: durable transactions and corruption detection |
 //! | [`log`] | log storage: entries, the vote and the commit index |
 //! | [`machine`] | the state machine that entries are applied to, and its snapshots |
+//! | [`recovery`] | a new log from that of one surviving member |
 //! | [`wire`], [`network`] | messages between members, and the transport trait |
 
 #![forbid(unsafe_code)]
@@ -32,6 +33,7 @@ mod leading;
 pub mod log;
 pub mod machine;
 pub mod network;
+pub mod recovery;
 pub mod wire;
 
 use std::fmt;

@@ -11,9 +11,9 @@ use openraft::type_config::alias::{EntryOf, LogIdOf, VoteOf};
 
 use super::{Disk, Types};
 
-const VOTE: &str = "vote";
-const COMMITTED: &str = "committed";
-const PURGED: &str = "purged";
+pub(crate) const VOTE: &str = "vote";
+pub(crate) const COMMITTED: &str = "committed";
+pub(crate) const PURGED: &str = "purged";
 /// Maximum number of bytes read for one message to a follower. At least one entry is always read.
 const APPEND_BYTES_MAX: usize = 1 << 20;
 

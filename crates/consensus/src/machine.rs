@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Disk, DiskError, EntryResult, Types};
 
-const SNAPSHOT: &str = "snapshot";
+pub(crate) const SNAPSHOT: &str = "snapshot";
 
 /// The state machine. Clones share one state.
 #[derive(Clone)]
@@ -27,10 +27,10 @@ pub struct StateMachine {
 
 /// The cluster state, together with the ID of the last log entry that was applied to it.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-struct Applied {
-    last: Option<LogIdOf<Types>>,
-    membership: StoredMembershipOf<Types>,
-    state: Arc<State>,
+pub(crate) struct Applied {
+    pub(crate) last: Option<LogIdOf<Types>>,
+    pub(crate) membership: StoredMembershipOf<Types>,
+    pub(crate) state: Arc<State>,
 }
 
 impl StateMachine {

@@ -84,6 +84,8 @@ pub enum MemberFilesError {
     Whole { directory: PathBuf },
     #[error("a repair of {} was interrupted after the node was readmitted", directory.display())]
     Unfinished { directory: PathBuf },
+    #[error("the cluster cannot be recovered from {}: {why}", directory.display())]
+    Unrecoverable { directory: PathBuf, why: String },
     #[error("cannot create or use the node's certificate: {0}")]
     Identity(#[from] identity::certificate::IdentityError),
     #[error(transparent)]
@@ -99,6 +101,9 @@ impl MemberFilesError {
         match self {
             Self::Damaged { file: LOG, .. } | Self::Unfinished { .. } => {
                 "stop the node and run `farfork cluster repair --from-peers`, which rejoins the cluster under a new ID"
+            }
+            Self::Unrecoverable { .. } => {
+                "use the data directory of another voter, or create a new cluster and run `farfork restore`"
             }
             Self::Alone { .. } => "join a cluster: farfork cluster join",
             Self::Whole { .. } => "start the node: farfork node",

@@ -10,6 +10,7 @@
 //! | [`files`] | the member's files in the data directory |
 //! | [`token`], [`join`] | join tokens, joining, and certificate renewal |
 //! | [`repair`] | rejoining under a new ID after the Raft log was lost |
+//! | [`recover`] | continuing a cluster that has lost its majority, with one voter |
 //! | [`seal`] | encryption of the CA key at rest |
 //! | [`carrier`] | the QUIC transport for Raft and API requests |
 //! | [`claims`] | images that this node is announcing to the cluster |
@@ -35,6 +36,7 @@ mod locate;
 pub mod operation_error;
 pub mod peers;
 pub mod placing;
+pub mod recover;
 pub mod repair;
 pub mod seal;
 pub mod token;
@@ -95,6 +97,8 @@ pub struct Membership {
     pub identity: Arc<Identity>,
     authority: Option<Authority>,
     sealed: Option<Sealed>,
+    /// File with the passphrase of the CA key.
+    pub passphrase_file: std::path::PathBuf,
     /// The cluster's CA certificate.
     pub root: identity::Root,
     /// The Raft log's database, which also has this node's own records.
@@ -174,7 +178,7 @@ pub struct Parts {
 impl Membership {
     /// Creates a member that cannot admit other nodes.
     #[must_use]
-    pub fn new(parts: Parts, Settings { address, labels, timing, template_copies, .. }: Settings) -> Self {
+    pub fn new(parts: Parts, Settings { address, labels, timing, template_copies, passphrase_file }: Settings) -> Self {
         let Parts { node, name, consensus, disk, connector, identity, trust, root } = parts;
         Self {
             consensus,
@@ -185,6 +189,7 @@ impl Membership {
             identity,
             authority: None,
             sealed: None,
+            passphrase_file,
             root,
             disk,
             labels,
@@ -297,6 +302,20 @@ impl Membership {
     #[must_use]
     pub fn authority_digest(&self) -> Digest {
         self.root.fingerprint().0
+    }
+
+    /// Returns a digest that identifies the cluster. A recovered cluster has the CA of the earlier one, but another digest.
+    #[must_use]
+    pub fn cluster_digest(&self) -> Digest {
+        let authority = self.authority_digest();
+        let recovered_by = self.consensus.stale().recovered_by;
+        recovered_by.map_or(authority, |node| Digest::of(&[&authority.as_bytes()[..], node.as_uuid().as_bytes()].concat()))
+    }
+
+    /// Returns the cluster's CA, if this node is a voter with the passphrase.
+    #[must_use]
+    pub fn authority(&self) -> Option<&Authority> {
+        self.authority.as_ref()
     }
 
     /// Performs a linearizable read of the cluster's state.

@@ -31,6 +31,8 @@ use crate::join::{self, Admitted, JoinError};
 
 const FORMAT: u32 = 1;
 const PLAN: &str = "repair.json";
+/// The new log of a recovery, until it takes the place of the old one.
+pub(crate) const RECOVERED_LOG: &str = "raft.recovered";
 
 /// A member that is being repaired.
 pub struct Repair {
@@ -122,10 +124,25 @@ impl Repair {
         let member = Member::read(&data)?.ok_or_else(|| MemberFilesError::Alone { directory: data.path().to_owned() })?;
         if plan.as_ref().is_none_or(|plan| plan.given.is_none()) {
             check_damaged(&data)?;
+            // An interrupted recovery may have left its log.
+            data.remove(RECOVERED_LOG).map_err(|source| failed(&data, LOG, source))?;
         }
         let is_new = plan.is_none();
         let plan = plan.map_or_else(Plan::generate, Ok)?;
         Ok(Self { data, place: member.place, root: member.root, plan, is_new })
+    }
+
+    /// Gives the node a new identity that `admit` certifies, and the log that it has written to [`RECOVERED_LOG`].
+    pub(crate) fn admit_locally(
+        data: DataDirectory,
+        member: Member,
+        admit: impl FnOnce(&DataDirectory, &Identity) -> Result<Admitted, MemberFilesError>,
+    ) -> Result<Repaired, MemberFilesError> {
+        let mut repair = Self { data, place: member.place, root: member.root, plan: Plan::generate()?, is_new: true };
+        let identity = Identity::from_pem(repair.plan.certificate.as_bytes(), repair.plan.key.as_bytes())?;
+        let admitted = admit(&repair.data, &identity)?;
+        repair.record_admission(admitted)?;
+        repair.install()
     }
 
     /// Whether a voter has already admitted the node, so that no request is needed.
@@ -181,7 +198,8 @@ impl Repair {
     fn free_name(&self) -> Result<String, MemberFilesError> {
         let now = identity::clock::wall().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         for seconds in now.. {
-            let name = format!("{LOG}.damaged-{seconds}");
+            let is_recovery = self.data.has(RECOVERED_LOG).map_err(|source| failed(&self.data, LOG, source))?;
+            let name = format!("{LOG}.{}-{seconds}", if is_recovery { "old" } else { "damaged" });
             if !self.data.has(&name).map_err(|source| failed(&self.data, LOG, source))? {
                 return Ok(name);
             }
@@ -263,13 +281,16 @@ fn set_log_aside(data: &mut DataDirectory, _: &Plan, given: &Admission) -> Resul
 }
 
 fn create_log(data: &mut DataDirectory, _: &Plan, _: &Admission) -> Result<(), MemberFilesError> {
-    if !data.has(LOG).map_err(|source| failed(data, LOG, source))? {
+    let of = |source| failed(data, LOG, source);
+    if data.has(RECOVERED_LOG).map_err(of)? {
+        data.rename(RECOVERED_LOG, LOG).map_err(of)?;
+    } else if !data.has(LOG).map_err(of)? {
         drop(Disk::create(&data.path().join(LOG))?);
     }
     Ok(())
 }
 
-fn failed(data: &DataDirectory, file: &'static str, source: std::io::Error) -> MemberFilesError {
+pub(crate) fn failed(data: &DataDirectory, file: &'static str, source: std::io::Error) -> MemberFilesError {
     MemberFilesError::File { directory: data.path().to_owned(), file, source }
 }
 

@@ -72,11 +72,19 @@ impl Passphrase {
         let mut text = String::new();
         io::Read::read_to_string(&mut io::Read::take(fs::File::open(path).map_err(failed)?, PASSPHRASE_BYTES_MAX), &mut text)
             .map_err(failed)?;
-        let text = text.trim();
-        if text.len() < 16 {
-            return Err(SealError::Short { path: path.to_owned() });
-        }
-        Ok(Self(text.as_bytes().to_vec()))
+        Self::of(&text).ok_or_else(|| SealError::Short { path: path.to_owned() })
+    }
+
+    /// Returns the passphrase in a text, or `None` if it is shorter than 16 bytes.
+    #[must_use]
+    pub fn of(text: &str) -> Option<Self> {
+        Some(Self(text.trim().as_bytes().to_vec())).filter(|passphrase| passphrase.0.len() >= 16)
+    }
+
+    /// Returns the passphrase without a byte order mark, as a program that reads its file as text gets it.
+    #[must_use]
+    pub fn without_byte_order_mark(self) -> Self {
+        Self(self.0.strip_prefix("\u{FEFF}".as_bytes()).map_or_else(|| self.0.clone(), |rest| rest.trim_ascii().to_vec()))
     }
 
     /// Reads the passphrase, or generates a random one and writes it to the file with mode 0600. Also returns whether it is

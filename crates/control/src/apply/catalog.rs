@@ -7,7 +7,7 @@ use types::NodeId;
 use super::CommandResult;
 use crate::catalog::names;
 use crate::command::{CatalogStep, CommandResponse, Refusal};
-use crate::state::State;
+use crate::state::{State, Version};
 
 pub(super) fn step(state: &mut State, node: NodeId, step: &CatalogStep) -> CommandResult {
     state.nodes.get(&node).ok_or(Refusal::UnknownNode(node))?;
@@ -40,6 +40,13 @@ pub(super) fn step(state: &mut State, node: NodeId, step: &CatalogStep) -> Comma
                 state.output_copies.entry(*group).or_default().insert(node);
             }
         }
+        CatalogStep::AddVersion(key, data_bytes) => {
+            let new = || Version { data_bytes: *data_bytes, ..Version::default() };
+            let version = state.volumes.versions.entry(key.clone()).or_insert_with(new);
+            version.copies.insert(node);
+            version.users.insert(node);
+        }
+        CatalogStep::AddJob(id, job) => return super::jobs::add_finished(state, *id, job),
         CatalogStep::ExpireCheckpoint(tenant, id) => {
             if !state.histories.checkpoints.contains_key(id) {
                 state.templates.remove(&(tenant.clone(), names::checkpoint(tenant, *id).name));

@@ -49,6 +49,25 @@ pub(super) fn submit(state: &mut State, id: JobId, spec: &JobSpec) -> CommandRes
     Ok(CommandResponse::Done)
 }
 
+/// Adds a job from a backup. It is kept for as long as one that has just finished.
+pub(super) fn add_finished(state: &mut State, id: JobId, job: &Job) -> CommandResult {
+    if let Some(other) = state.jobs.get(&id) {
+        return if other.spec.request == job.spec.request { Ok(CommandResponse::Done) } else { Err(Refusal::JobExists(id)) };
+    }
+    let count = job.spec.count;
+    if !(1..=TASKS_MAX).contains(&count) || job.tasks.count() != count || !job.tasks.is_well_formed() {
+        return Err(Refusal::BadCount { count, max: TASKS_MAX });
+    }
+    if !job.tasks.are_done() {
+        return Err(Refusal::JobRuns(id));
+    }
+    make_room(state, &job.spec.image.tenant, count)?;
+    let took = job.ended.map_or(0, |ended| ended.0.saturating_sub(job.submitted.0));
+    let submitted = Tick(state.time.0.saturating_sub(took));
+    state.jobs.insert(id, Job { submitted, deadline: None, failed: None, ended: Some(state.time), ..job.clone() });
+    Ok(CommandResponse::Done)
+}
+
 /// How much of the cluster-wide limits on jobs and tasks one tenant uses.
 #[derive(Default)]
 struct TenantUsage {

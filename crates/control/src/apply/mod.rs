@@ -14,14 +14,14 @@ mod volumes;
 
 use std::time::Duration;
 
-use types::{Digest, Guard, Reason};
+use types::{Digest, Guard, NodeId, Reason};
 
 pub use jobs::{JOBS_MAX, TASKS_MAX, TOTAL_TASKS_MAX};
 pub use nodes::check_replace;
 
 use crate::clock::Tick;
 use crate::command::{Command, CommandResponse, Entry, Refusal};
-use crate::state::{Hold, Outcome, Remembered, State, Task};
+use crate::state::{Hold, Outcome, Remembered, Replaced, Role, State, Task};
 
 /// How long the state keeps finished jobs, and the responses cached under idempotency keys.
 pub const REMEMBERED: Duration = Duration::from_secs(24 * 60 * 60);
@@ -134,6 +134,26 @@ fn execute(state: &mut State, command: &Command, flaws: Flaws) -> CommandResult 
             Ok(CommandResponse::Done)
         }
     }
+}
+
+/// Turns the state of a cluster that has lost its majority into that of a cluster without members, in which node `new` takes the
+/// place of `survivor`. All earlier members are revoked. `proven` is the digest of the new node's key.
+pub fn recover(state: &mut State, survivor: NodeId, (new, proven): (NodeId, Digest)) {
+    volumes::hand_over(state, survivor, Some(new));
+    let replaced = Replaced { by: new, proven, role: Role::Voter, is_cordoned: false, is_draining: false };
+    state.replaced.insert(survivor, replaced);
+    // Some nodes have been admitted without having registered yet, and removed ones could register again.
+    let admitted = state.tokens.values().filter_map(|token| Some(token.used_by?.0));
+    let replacements = state.replaced.values().map(|replaced| replaced.by).filter(|node| *node != new);
+    let known = state.nodes.keys().chain(state.removed.keys()).copied();
+    let earlier: Vec<NodeId> = known.chain(admitted).chain(replacements).chain([survivor]).collect();
+    for node in earlier {
+        nodes::revoke(state, node).expect("a revocation is never refused");
+        volumes::hand_over(state, node, None);
+    }
+    state.tokens.clear();
+    state.recovered_by = Some(new);
+    update_derived(state);
 }
 
 /// Advances the cluster time to `at`, and removes everything that has expired by then.

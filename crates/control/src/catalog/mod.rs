@@ -145,8 +145,12 @@ impl<'a> Catalog<'a> {
         }
         objects.extend(state.paused.iter().map(|(id, paused)| self.paused(*id, paused)));
         let volumes: BTreeMap<Uuid, _> = state.volumes.named.iter().map(|((_, name), of)| (of.id, (name, of))).collect();
+        // Volumes that were imported from one archive share their first version.
+        let current: BTreeMap<_, _> =
+            state.volumes.named.iter().map(|((tenant, name), of)| ((tenant, of.digest), (name, of))).collect();
         for (key, version) in &state.volumes.versions {
-            objects.push(version_object(key, version, volumes.get(&version.volume).copied()));
+            let volume = current.get(&(&key.tenant, key.digest)).or_else(|| volumes.get(&version.volume));
+            objects.push(version_object(key, version, volume.copied()));
         }
         // A group of a running job may still grow, which voids its later copies. So it counts only once one of its first two
         // nodes is leaving.

@@ -107,8 +107,11 @@ impl Catalog<'_> {
     #[must_use]
     pub fn may_copy(&self, key: &ImageKey, id: NodeId) -> bool {
         let Some((node, object)) = self.node(id).zip(self.object_with(key)) else { return false };
-        // Any member may mount a volume.
-        if matches!(object.content, Content::Volume(_)) || object.holders.contains(&id) {
+        // Any member may mount a volume, and any voter may make a backup.
+        if matches!(object.content, Content::Volume(_))
+            || node.role == crate::state::Role::Voter
+            || object.holders.contains(&id)
+        {
             return true;
         }
         let Placement { keepers, copiers, standbys } = self.placement(&object);

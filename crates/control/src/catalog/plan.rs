@@ -353,7 +353,7 @@ impl<'a> ListedFiles<'a> {
             }
             _ if stored.is_owned => Some(Disposal::Removed),
             _ if !file.kind().needs_record() => None,
-            // Such a name points at no data, and keeps the store from collecting its garbage.
+            // Such a name points at no data.
             _ if is_corrupt(file, stored) => Some(Disposal::Removed),
             _ => Some(Disposal::Unknown),
         }

@@ -62,6 +62,7 @@ impl fmt::Display for Command {
             Self::Pause { machine, node, step, .. } => write!(f, "paused machine {machine}, by node {node}: {step:?}"),
             Self::Volume { tenant, node, step } => write!(f, "volumes of {tenant}, by node {node}: {step:?}"),
             Self::History { node, step } => write!(f, "histories, by node {node}: {step:?}"),
+            Self::Catalog { step: super::CatalogStep::AddJob(job, _), .. } => write!(f, "job {job} is restored"),
             Self::Catalog { node, step } => write!(f, "catalog, by node {node}: {step:?}"),
             Self::Tenants(step) => write!(f, "tenants: {step:?}"),
             Self::Cancel { job } => write!(f, "job {job} is cancelled"),

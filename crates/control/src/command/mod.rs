@@ -13,8 +13,8 @@ pub use refusal::Refusal;
 
 use crate::clock::Tick;
 use crate::state::{
-    HistoryStep, ImageFacts, ImageKey, JobId, JobSpec, NodeFacts, Outcome, OutputGroup, PauseStep, Resources, Rights, Role,
-    TenantStep, VolumeStep,
+    HistoryStep, ImageFacts, ImageKey, Job, JobId, JobSpec, NodeFacts, Outcome, OutputGroup, PauseStep, Resources, Rights,
+    Role, TenantStep, VolumeStep,
 };
 
 /// One entry of the log.
@@ -298,6 +298,10 @@ pub enum CatalogStep {
     CopiedOutputs(OutputGroup, u32),
     /// Removes the image of this checkpoint, unless the checkpoint has a record.
     ExpireCheckpoint(Tenant, Uuid),
+    /// The node has stored and uses a version of a volume, with this many bytes of data, that an image from elsewhere has mounted.
+    AddVersion(ImageKey, u64),
+    /// Adds a finished job from a backup, unless its ID is in use. Its outputs follow with [`CatalogStep::CopiedOutputs`].
+    AddJob(JobId, Box<Job>),
 }
 
 /// Tasks of one job that have finished on a node.

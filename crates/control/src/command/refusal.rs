@@ -161,7 +161,7 @@ impl Refusal {
             Self::KeyReused(_) => "use a new idempotency key for each request",
             Self::Replaced { .. } => "start the node with the repaired data directory, or join it again with an empty one",
             Self::LastVoter(_) => {
-                "the cluster's state was lost with this node's log; create a new cluster (templates remain in the nodes' stores)"
+                "the cluster's state was lost with this node's log; create a new cluster, and restore a backup into it (farfork restore)"
             }
         }
     }

@@ -74,6 +74,10 @@ pub struct State {
     /// The nodes beyond the first two that have copied all outputs of a group.
     #[serde(skip)]
     pub output_copies: BTreeMap<OutputGroup, BTreeSet<NodeId>>,
+    /// The node with which the cluster was last [recovered](crate::apply::recover). It tells this cluster from what is left of
+    /// the earlier one, which has the same CA.
+    #[serde(skip)]
+    pub recovered_by: Option<NodeId>,
 }
 
 /// The cached response to a request with an idempotency key.
