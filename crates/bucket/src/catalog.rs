@@ -1,23 +1,21 @@
 //! The catalog of one tenant: the place of each of its blobs in the bucket. It is built from the index objects.
 
-use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 use std::time::Instant;
 
+use store::Key;
 use types::Digest;
 
-use crate::BucketError;
+use crate::{BucketError, Records};
 
 /// Maximum number of blobs of a tenant, which limits the catalog's memory. It corresponds to 2 TiB of distinct extents.
 const BLOBS_MAX: usize = 1 << 25;
 /// Number of a tenant's packs at which uploads stop. Each is two objects, and a listing must stay below its own limit.
 const PACKS_MAX: usize = 500_000;
 
-/// The first half of a digest, which saves memory. A blob is verified against its whole digest when it is read.
-type Key = [u8; 16];
-
-/// The place of a blob: the position of its pack in the catalog, and of its record in the pack.
+/// The place of a blob: the number of its pack in the catalog, and the position of its record in the pack.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Location {
     pub(crate) pack: u32,
@@ -30,21 +28,24 @@ pub(crate) struct Pack {
     /// The offset of each record, followed by the length of the pack.
     offsets: Vec<u32>,
     added: Instant,
-    /// Whether the latest listing showed the pack with its index and the right length.
-    is_present: bool,
+    /// Whether the latest listing showed the pack and its index with the right lengths.
+    is_intact: bool,
     /// Whether the latest read was refused because the pack is archived. Listings do not show every kind of archive.
     is_archived: bool,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Catalog {
-    packs: Vec<Pack>,
+    packs: HashMap<u32, Pack>,
+    next_number: u32,
     /// Number of records in all packs.
     records: usize,
     numbers: HashMap<Digest, u32>,
     first: HashMap<Key, Location>,
     /// The other places of blobs that were uploaded more than once.
     further: HashMap<Key, Vec<Location>>,
+    /// The garbage lists, by their IDs. Their records can still be read, but do not count as kept.
+    pub(crate) garbage: HashMap<Digest, Records>,
     /// Records whose latest read returned invalid data, with the digests of their blobs.
     pub(crate) suspects: HashMap<Location, Digest>,
     /// Number of times that a pack or a record has stopped counting as kept.
@@ -65,39 +66,48 @@ impl Pack {
     pub(crate) fn bytes(&self, records: Range<u32>) -> Range<u64> {
         self.offsets[records.start as usize].into()..self.offsets[records.end as usize].into()
     }
+
+    /// Returns the size of consecutive records in bytes.
+    pub(crate) fn len_of(&self, records: Range<u32>) -> u64 {
+        let bytes = self.bytes(records);
+        bytes.end - bytes.start
+    }
 }
 
 impl Catalog {
-    /// Adds a pack with a valid index. A pack that is known has been written again, so its records are no longer suspect.
+    /// Adds a pack with a valid index, unless it is known.
     pub(crate) fn add(&mut self, id: Digest, rows: &[(Digest, u32)]) -> Result<(), BucketError> {
-        if let Some(number) = self.numbers.get(&id).copied() {
-            let pack = &mut self.packs[number as usize];
-            pack.added = Instant::now();
-            pack.is_present = true;
-            pack.is_archived = false;
-            self.suspects.retain(|location, _| location.pack != number);
+        if self.has_pack(id) {
             return Ok(());
         }
         if self.records + rows.len() > BLOBS_MAX {
             return Err(BucketError::TooLarge { limit: BLOBS_MAX, what: "blobs of one tenant" });
         }
-        let pack = u32::try_from(self.packs.len()).expect("at most BLOBS_MAX");
+        while self.packs.contains_key(&self.next_number) {
+            self.next_number = self.next_number.wrapping_add(1);
+        }
+        let pack = self.next_number;
+        self.next_number = pack.wrapping_add(1);
         let mut offsets = Vec::with_capacity(rows.len() + 1);
         offsets.push(0);
         for (record, (digest, len)) in (0..).zip(rows) {
             offsets.push(offsets[offsets.len() - 1] + len);
-            match self.first.entry(key(*digest)) {
-                Entry::Vacant(slot) => drop(slot.insert(Location { pack, record })),
-                Entry::Occupied(_) => self.further.entry(key(*digest)).or_default().push(Location { pack, record }),
-            }
+            self.add_location((*digest).into(), Location { pack, record });
         }
         self.numbers.insert(id, pack);
         self.records += rows.len();
-        self.packs.push(Pack { id, offsets, added: Instant::now(), is_present: true, is_archived: false });
+        self.packs.insert(pack, Pack { id, offsets, added: Instant::now(), is_intact: true, is_archived: false });
         Ok(())
     }
 
-    /// Checks that another pack may be uploaded. This fails well before the limits of readers, since packs are never deleted.
+    fn add_location(&mut self, key: Key, location: Location) {
+        match self.first.entry(key) {
+            Entry::Vacant(slot) => drop(slot.insert(location)),
+            Entry::Occupied(_) => self.further.entry(key).or_default().push(location),
+        }
+    }
+
+    /// Checks that another pack may be uploaded. This fails well before the limits of readers, which leaves room for a collection.
     pub(crate) fn check_room(&self) -> Result<(), BucketError> {
         if self.packs.len() >= PACKS_MAX {
             return Err(BucketError::TooLarge { limit: PACKS_MAX, what: "packs of one tenant" });
@@ -110,25 +120,54 @@ impl Catalog {
 
     /// Records which packs exist, given the lengths of those that a listing has found since `began`.
     pub(crate) fn set_listed(&mut self, listed: &HashMap<Digest, u64>, began: Instant) {
-        for pack in &mut self.packs {
-            let len = listed.get(&pack.id);
-            if len.is_some() || pack.added < began {
-                let is_present = len == Some(&pack.bytes(0..pack.records()).end);
-                self.losses += u64::from(pack.is_present && !is_present);
-                pack.is_present = is_present;
+        let gone = self.unlisted(listed, began);
+        for pack in self.packs.values_mut() {
+            let Some(len) = listed.get(&pack.id) else { continue };
+            let is_intact = *len == pack.len_of(0..pack.records());
+            self.losses += u64::from(pack.is_intact && !is_intact);
+            pack.is_intact = is_intact;
+        }
+        self.forget(&gone);
+    }
+
+    /// Returns the packs that a listing lacks, although they were known when it began.
+    pub(crate) fn unlisted(&self, listed: &HashMap<Digest, u64>, began: Instant) -> HashSet<Digest> {
+        self.packs.values().filter(|pack| pack.added < began && !listed.contains_key(&pack.id)).map(|pack| pack.id).collect()
+    }
+
+    /// Removes packs that no longer exist, and frees their memory.
+    pub(crate) fn forget(&mut self, ids: &HashSet<Digest>) {
+        let gone: HashSet<u32> = ids.iter().filter_map(|id| self.numbers.remove(id)).collect();
+        if gone.is_empty() {
+            return;
+        }
+        self.losses += 1;
+        self.records -=
+            gone.iter().filter_map(|number| self.packs.remove(number)).map(|pack| pack.records() as usize).sum::<usize>();
+        self.suspects.retain(|location, _| !gone.contains(&location.pack));
+        self.first.retain(|_, location| !gone.contains(&location.pack));
+        for (key, locations) in std::mem::take(&mut self.further) {
+            for location in locations.into_iter().filter(|location| !gone.contains(&location.pack)) {
+                self.add_location(key, location);
             }
         }
+        self.first.shrink_to(2 * self.first.len());
+    }
+
+    pub(crate) fn add_garbage(&mut self, id: Digest, records: Records) {
+        self.losses += u64::from(self.garbage.insert(id, records).is_none());
     }
 
     /// Records whether a read has found a pack archived.
     pub(crate) fn set_archived(&mut self, number: u32, is_archived: bool) {
-        let was_archived = std::mem::replace(&mut self.packs[number as usize].is_archived, is_archived);
-        self.losses += u64::from(is_archived && !was_archived);
+        let Some(pack) = self.packs.get_mut(&number) else { return };
+        self.losses += u64::from(is_archived && !pack.is_archived);
+        pack.is_archived = is_archived;
     }
 
     /// Records that reads have returned invalid data.
     pub(crate) fn suspect(&mut self, records: HashMap<Location, Digest>) {
-        for (location, digest) in records {
+        for (location, digest) in records.into_iter().filter(|(location, _)| self.packs.contains_key(&location.pack)) {
             self.losses += u64::from(self.suspects.insert(location, digest).is_none());
         }
     }
@@ -137,33 +176,51 @@ impl Catalog {
         self.numbers.contains_key(&id)
     }
 
-    pub(crate) fn pack(&self, number: u32) -> &Pack {
-        &self.packs[number as usize]
+    /// Returns a pack. It may have been forgotten since the catalog was last unlocked.
+    pub(crate) fn pack(&self, number: u32) -> Option<&Pack> {
+        self.packs.get(&number)
     }
 
-    /// Whether the bucket has a copy of a blob that is not known to be lost.
+    pub(crate) fn packs(&self) -> impl Iterator<Item = &Pack> {
+        self.packs.values()
+    }
+
+    /// Whether the bucket has a copy of a blob that is not known to be lost, and that no collection is about to drop.
     pub(crate) fn keeps(&self, digest: Digest) -> bool {
-        self.locations(digest).any(|location| self.is_sound(location))
+        self.kept_in(digest).is_some()
+    }
+
+    /// Returns the ID of a pack that keeps a blob.
+    pub(crate) fn kept_in(&self, digest: Digest) -> Option<Digest> {
+        self.locations(digest.into()).find(|location| self.is_sound(*location)).map(|location| self.packs[&location.pack].id)
+    }
+
+    pub(crate) fn is_garbage(&self, pack: Digest, record: u32) -> bool {
+        self.garbage.values().any(|records| records.contains(pack, record))
+    }
+
+    /// Removes all records of a blob from a set.
+    pub(crate) fn remove_from(&self, records: &mut Records, blob: Key) {
+        self.locations(blob).for_each(|Location { pack, record }| records.remove(self.packs[&pack].id, record));
     }
 
     /// Returns the place from which to read a blob. If all are doubtful, each `attempt` gets another one.
     pub(crate) fn locate(&self, digest: Digest, attempt: usize) -> Option<Location> {
-        let sound = self.locations(digest).find(|location| self.is_sound(*location));
-        sound.or_else(|| self.locations(digest).nth(attempt.checked_rem(self.locations(digest).count())?))
+        let all = || self.locations(digest.into());
+        all().find(|location| self.is_sound(*location)).or_else(|| all().nth(attempt.checked_rem(all().count())?))
     }
 
-    fn locations(&self, digest: Digest) -> impl Iterator<Item = Location> {
-        self.first.get(&key(digest)).into_iter().chain(self.further.get(&key(digest)).into_iter().flatten()).copied()
+    fn locations(&self, key: Key) -> impl Iterator<Item = Location> {
+        self.first.get(&key).into_iter().chain(self.further.get(&key).into_iter().flatten()).copied()
     }
 
     fn is_sound(&self, location: Location) -> bool {
-        let pack = self.pack(location.pack);
-        pack.is_present && !pack.is_archived && !self.suspects.contains_key(&location)
+        let pack = &self.packs[&location.pack];
+        pack.is_intact
+            && !pack.is_archived
+            && !self.suspects.contains_key(&location)
+            && !self.is_garbage(pack.id, location.record)
     }
-}
-
-fn key(digest: Digest) -> Key {
-    *digest.as_bytes().first_chunk().expect("a digest has 32 bytes")
 }
 
 #[cfg(test)]
@@ -171,7 +228,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn archived_pack_keeps_nothing_until_it_is_written_again() {
+    fn archived_pack_keeps_nothing_until_it_is_restored() {
         let (id, blob) = (Digest::of(b"pack"), Digest::of(b"blob"));
         let mut catalog = Catalog::default();
         catalog.add(id, &[(blob, 100)]).unwrap();
@@ -179,7 +236,7 @@ mod tests {
         catalog.set_listed(&HashMap::from([(id, 100)]), Instant::now());
         assert!(!catalog.keeps(blob) && catalog.losses == 1);
         assert!(catalog.locate(blob, 0).is_some(), "a read finds out when the pack has been restored");
-        catalog.add(id, &[(blob, 100)]).unwrap();
+        catalog.set_archived(0, false);
         assert!(catalog.keeps(blob));
     }
 

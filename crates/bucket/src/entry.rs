@@ -1,4 +1,4 @@
-//! Entries: the objects that name templates and paused machines.
+//! Entries: the objects that name templates, volumes, checkpoints and paused machines.
 //!
 //! The key of an entry holds all of its fields, so that one listing shows the whole library:
 //!
@@ -25,16 +25,20 @@ const FORMAT: u32 = 1;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ClusterId(pub(crate) u64);
 
-/// A template or a paused machine, within a tenant.
+/// A template, a volume, a checkpoint or a paused machine, within a tenant.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Subject {
     /// The template with this name.
     Template(Name),
     /// The paused machine with this ID.
     Paused(MachineId),
+    /// The volume with this name.
+    Volume(Name),
+    /// The record of the checkpoint with this ID. Its image is also a template, which is all that release 34b0956 knows.
+    Checkpoint(Uuid),
 }
 
-/// A template or a paused machine.
+/// A template, a volume, a checkpoint or a paused machine.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Item {
     /// The owner.
@@ -46,7 +50,7 @@ pub struct Item {
 /// An object that assigns an image to an item, or a tombstone that cancels the assignment.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Entry {
-    /// The template or the paused machine.
+    /// The item that has the image.
     pub item: Item,
     /// The digest of its image.
     pub image: Digest,
@@ -65,10 +69,21 @@ struct Content {
     key: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     record: Option<Secret>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    packs: Option<Vec<String>>,
+}
+
+/// What an entry has besides its key.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Details {
+    /// The state of a paused machine, a checkpoint or a volume, other than its image.
+    pub record: Option<Secret>,
+    /// The packs that had the item's blobs when the entry was written. Missing if they are too many, and in release 34b0956.
+    pub packs: Option<Vec<Digest>>,
 }
 
 impl ClusterId {
-    /// Derives the ID from the fingerprint of the cluster's CA certificate.
+    /// Derives the ID from a digest that identifies the cluster.
     #[must_use]
     pub fn of(authority: Digest) -> Self {
         let [a, b, c, d, e, f, g, h, ..] = *authority.as_bytes();
@@ -93,6 +108,8 @@ impl Entry {
         let Self { item: Item { tenant, subject }, image, cluster, id, is_tombstone } = self;
         let subject = match subject {
             Subject::Template(name) => format!("templates/{name}"),
+            Subject::Volume(name) => format!("volumes/{name}"),
+            Subject::Checkpoint(id) => format!("checkpoints/{id}"),
             Subject::Paused(machine) if *is_tombstone => format!("resumed/{machine}"),
             Subject::Paused(machine) => format!("paused/{machine}"),
         };
@@ -105,6 +122,8 @@ impl Entry {
         let [id, cluster, image, subject] = file.rsplitn(4, '.').collect::<Vec<_>>()[..] else { return None };
         let subject = match kind {
             "templates" => Subject::Template(subject.parse().ok()?),
+            "volumes" => Subject::Volume(subject.parse().ok()?),
+            "checkpoints" => Subject::Checkpoint(subject.parse().ok()?),
             _ => Subject::Paused(MachineId::from_uuid(subject.parse().ok()?)),
         };
         let entry = Self {
@@ -124,17 +143,22 @@ impl Entry {
     }
 
     /// Encodes the entry's content. Returns `None` if the record is too long.
-    pub(crate) fn encode(&self, record: Option<&Secret>) -> Option<Vec<u8>> {
-        let json = serde_json::to_vec(&Content { format: FORMAT, key: self.key(), record: record.cloned() }).ok()?;
-        (json.len() <= BLOB_LEN_MAX).then(|| record::encode(Digest::of(&json), &json))
+    pub(crate) fn encode(&self, details: &Details) -> Option<Vec<u8>> {
+        let packs = details.packs.as_ref().map(|packs| packs.iter().map(Digest::to_string).collect());
+        [packs, None].into_iter().find_map(|packs| {
+            let content = Content { format: FORMAT, key: self.key(), record: details.record.clone(), packs };
+            let json = serde_json::to_vec(&content).ok()?;
+            (json.len() <= BLOB_LEN_MAX).then(|| record::encode(Digest::of(&json), &json))
+        })
     }
 
-    /// Verifies the entry's content, and returns the record in it. Errors do not quote the content, which has secrets.
-    pub(crate) fn decode(&self, bytes: &[u8]) -> Result<Option<Secret>, String> {
+    /// Verifies and decodes the entry's content. Errors do not quote the content, which has secrets.
+    pub(crate) fn decode(&self, bytes: &[u8]) -> Result<Details, String> {
         let json = record::decode(bytes).map_err(|error| error.to_string())?.blob;
-        let content = serde_json::from_slice(&json).ok().filter(|content: &Content| content.format == FORMAT);
-        let content = content.ok_or("the entry has a format that this farfork cannot read")?;
-        if content.key == self.key() { Ok(content.record) } else { Err("the content belongs to another entry".to_owned()) }
+        let content = serde_json::from_slice::<Content>(&json).ok().filter(|content| content.format == FORMAT);
+        let Content { key, record, packs, .. } = content.ok_or("the entry has a format that this farfork cannot read")?;
+        let packs = packs.and_then(|packs| packs.iter().map(|pack| pack.parse().ok()).collect());
+        if key == self.key() { Ok(Details { record, packs }) } else { Err("the content belongs to another entry".to_owned()) }
     }
 }
 
@@ -148,6 +172,8 @@ impl fmt::Display for Item {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.subject {
             Subject::Template(name) => write!(f, "template {}", FullName { tenant: self.tenant.clone(), name: name.clone() }),
+            Subject::Volume(name) => write!(f, "volume {}", FullName { tenant: self.tenant.clone(), name: name.clone() }),
+            Subject::Checkpoint(id) => write!(f, "checkpoint {id}"),
             Subject::Paused(machine) => write!(f, "paused machine {machine}"),
         }
     }
@@ -162,18 +188,25 @@ mod tests {
         let entry = |subject| Entry::new(Item { tenant: Tenant::default(), subject }, Digest::of(b"image"), ClusterId(7));
         let template = entry(Subject::Template("app.v2".parse().unwrap()));
         let paused = entry(Subject::Paused(MachineId::from_uuid(Uuid::now_v7())));
-        for entry in [template.clone(), paused.clone(), Entry { is_tombstone: true, ..paused.clone() }] {
+        for entry in [
+            entry(Subject::Volume("data".parse().unwrap())),
+            template.clone(),
+            paused.clone(),
+            Entry { is_tombstone: true, ..paused.clone() },
+        ] {
             assert_eq!(Entry::parse(&entry.key()), Some(entry));
         }
         for stray in ["names/readme", "names/default/templates/app", &paused.key().replace("/paused/", "/other/")] {
             assert_eq!(Entry::parse(stray), None, "{stray}");
         }
-        let record = Secret::from("hunter2".to_owned());
-        let mut content = paused.encode(Some(&record)).unwrap();
-        assert_eq!(paused.decode(&content), Ok(Some(record)));
+        let details = Details { record: Some("hunter2".to_owned().into()), packs: Some(vec![Digest::of(b"pack")]) };
+        let mut content = paused.encode(&details).unwrap();
+        assert_eq!(paused.decode(&content), Ok(details));
         assert!(template.decode(&content).is_err());
         *content.last_mut().unwrap() ^= 1;
         assert!(paused.decode(&content).is_err());
-        assert_eq!(paused.encode(Some(&"a".repeat(BLOB_LEN_MAX).into())), None);
+        assert_eq!(paused.encode(&Details { record: Some("a".repeat(BLOB_LEN_MAX).into()), packs: None }), None);
+        let many = Details { record: None, packs: Some(vec![Digest::of(b"pack"); 10_000]) };
+        assert_eq!(paused.decode(&paused.encode(&many).unwrap()), Ok(Details::default()));
     }
 }

@@ -17,11 +17,13 @@ pub enum BucketError {
     Unavailable { cause: String },
     #[error("the bucket refused a request: {cause}")]
     Refused { cause: String },
-    #[error("object {key} is missing in the bucket")]
+    #[error("cannot access {path}: {cause}")]
+    Directory { path: String, cause: String },
+    #[error("object {key} is missing")]
     Missing { key: String },
     #[error("object {key} is in an archive storage class, and cannot be read")]
     Archived { key: String },
-    #[error("the bucket returned invalid data for {key}: {why}")]
+    #[error("object {key} has invalid data: {why}")]
     Corrupt { key: String, why: String },
     #[error("the bucket has more than {limit} {what}")]
     TooLarge { limit: usize, what: &'static str },
@@ -41,19 +43,23 @@ impl BucketError {
             Self::Threads(_) => "check the limits on processes and file descriptors (`farfork doctor`)",
             Self::Unavailable { .. } => "check that the S3 server is running and reachable from the node, then retry",
             Self::Refused { .. } => "check that the bucket exists, and the region and credentials in the AWS_* variables",
+            Self::Directory { .. } => {
+                "check that the directory exists, that the node's user may use it, and that its disk has room"
+            }
             Self::Missing { .. } => "restore the object, and make sure that no lifecycle rule deletes objects under the prefix",
             Self::Archived { .. } => {
                 "restore the object, and make sure that no lifecycle rule archives objects under the prefix"
             }
             Self::Corrupt { .. } => "retry; if the error persists, restore the object from a backup of the bucket",
-            Self::TooLarge { .. } => "spread the images over several tenants or clusters",
+            Self::TooLarge { .. } => "collect garbage (farfork store gc --bucket), or spread the images over several tenants",
             Self::Superseded => "retire this cluster, or stop the other one and delete the objects under PREFIX/clusters/",
             Self::Store(error) => error.remedy(),
         }
     }
 
     /// Whether only one object is affected, and the server works otherwise.
-    pub(crate) fn is_of_one_object(&self) -> bool {
+    #[must_use]
+    pub fn is_of_one_object(&self) -> bool {
         matches!(self, Self::Missing { .. } | Self::Archived { .. } | Self::Corrupt { .. })
     }
 }

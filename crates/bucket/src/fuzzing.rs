@@ -6,9 +6,9 @@ use uuid::Uuid;
 
 use crate::catalog::Catalog;
 use crate::entry::{ClusterId, Entry, Item, Subject};
-use crate::{BucketUrl, http, index};
+use crate::{BucketUrl, Records, http, index};
 
-/// Parses bytes as an index, as the content and the key of an entry, as an S3 error, as a listing and as a URL.
+/// Parses bytes as an index, as a garbage list, as the content and the key of an entry, as an S3 error, as a listing and as a URL.
 ///
 /// # Panics
 /// If something that was accepted does not survive a round trip, or exceeds a limit.
@@ -20,8 +20,17 @@ pub fn objects(bytes: &[u8]) {
         catalog.add(id, &rows).expect("one pack is within the limit");
         for (digest, _) in rows {
             let location = catalog.locate(digest, 0).expect("the blob was added");
-            assert!(!catalog.pack(location.pack).bytes(location.record..location.record + 1).is_empty());
+            assert!(
+                !catalog
+                    .pack(location.pack)
+                    .expect("the pack was added")
+                    .bytes(location.record..location.record + 1)
+                    .is_empty()
+            );
         }
+    }
+    if let Some(records) = Records::decode(bytes) {
+        assert_eq!(Records::decode(&records.encode()), Some(records));
     }
     // The second form passes the checksum, so that the JSON parser is reached.
     let wrapped = if bytes.len() <= BLOB_LEN_MAX { record::encode(id, bytes) } else { Vec::new() };
@@ -46,6 +55,7 @@ pub fn seeds() -> Vec<(&'static str, &'static str, Vec<u8>)> {
     let json = format!(r#"{{"format":1,"key":"{}","record":"{{}}"}}"#, entry().key());
     let seeds = [
         ("index", index::encode(&[(Digest::of(b"one"), 100), (Digest::of(b"two"), 65_580)])),
+        ("garbage", [b"ffg1".as_slice(), &[7; 32], &[2, 0, 0xF0, 1]].concat()),
         ("key", entry().key().into_bytes()),
         ("content", json.into_bytes()),
         ("error", b"<Error><Code>NoSuchKey</Code></Error>".to_vec()),

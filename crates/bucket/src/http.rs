@@ -20,7 +20,7 @@ use rustls::{ClientConfig, RootCertStore};
 use thiserror::Error;
 
 /// Size of the largest response body in bytes.
-const BODY_LEN_MAX: usize = 8 << 20;
+pub(crate) const BODY_LEN_MAX: usize = 8 << 20;
 /// S3 closes connections that have been idle for about 20 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 /// The storage classes whose objects must be restored before they can be read, as they appear in a listing.

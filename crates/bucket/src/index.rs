@@ -45,9 +45,17 @@ pub(crate) fn decode(bytes: &[u8], id: Digest) -> Result<Rows, &'static str> {
     Ok(rows)
 }
 
+/// The directory of all packs and indexes.
+pub(crate) const DIRECTORY: &str = "packs";
+
+/// Returns the directory of a tenant's garbage lists.
+pub(crate) fn garbage_directory(tenant: &Tenant) -> String {
+    format!("garbage/{tenant}")
+}
+
 /// Returns the directory of a tenant's packs and indexes.
 pub(crate) fn directory(tenant: &Tenant) -> String {
-    format!("packs/{tenant}")
+    format!("{DIRECTORY}/{tenant}")
 }
 
 pub(crate) fn pack_key(tenant: &Tenant, id: Digest) -> String {

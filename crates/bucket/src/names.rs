@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use store::record::BLOB_LEN_MAX;
-use types::{Digest, MachineId, Secret, Tenant};
+use types::{Digest, MachineId, Tenant};
 
 use crate::BucketError;
-use crate::entry::{self, ClusterId, Entry, Item, Subject};
+use crate::entry::{self, ClusterId, Details, Entry, Item, Subject};
 use crate::root::Bucket;
 
 /// The directory with one object for each cluster that has used the prefix.
@@ -23,7 +23,7 @@ impl Bucket {
             Some((generation.parse::<u32>().ok()?, ClusterId::parse(cluster)?))
         };
         let objects = self.objects.list(CLUSTERS, self.short_timeout()).wait()?;
-        let claims: Vec<(u32, ClusterId)> = objects.iter().filter_map(|(key, _)| parse(key)).collect();
+        let claims: Vec<(u32, ClusterId)> = objects.iter().filter_map(|object| parse(&object.key)).collect();
         let generation = match claims.iter().max() {
             Some((_, owner)) if *owner == cluster => return Ok(()),
             Some(_) if claims.iter().any(|(_, earlier)| *earlier == cluster) => return Err(BucketError::Superseded),
@@ -39,23 +39,23 @@ impl Bucket {
     /// If the bucket is unavailable.
     pub fn entries(&self) -> Result<Vec<Entry>, BucketError> {
         let objects = self.objects.list(entry::DIRECTORY, self.short_timeout()).wait()?;
-        Ok(objects.iter().filter_map(|(key, _)| Entry::parse(key)).collect())
+        Ok(objects.iter().filter_map(|object| Entry::parse(&object.key)).collect())
     }
 
-    /// Writes an entry, after its image has been uploaded. `record` is the state of a paused machine other than its image.
+    /// Writes an entry, after its image has been uploaded.
     ///
     /// # Errors
     /// If the bucket is unavailable, or the record is too long.
-    pub fn write_entry(&self, entry: &Entry, record: Option<&Secret>) -> Result<(), BucketError> {
-        let content = entry.encode(record).ok_or(BucketError::TooLarge { limit: BLOB_LEN_MAX, what: "bytes in one entry" })?;
+    pub fn write_entry(&self, entry: &Entry, details: &Details) -> Result<(), BucketError> {
+        let content = entry.encode(details).ok_or(BucketError::TooLarge { limit: BLOB_LEN_MAX, what: "bytes in one entry" })?;
         self.objects.put(&entry.key(), content.into(), self.short_timeout()).wait()
     }
 
-    /// Verifies an entry that a listing has shown, and returns its record.
+    /// Verifies an entry that a listing has shown, and returns its details.
     ///
     /// # Errors
     /// If the bucket is unavailable, or the entry is corrupt or no longer exists.
-    pub fn read_entry(&self, entry: &Entry) -> Result<Option<Secret>, BucketError> {
+    pub fn read_entry(&self, entry: &Entry) -> Result<Details, BucketError> {
         let listed = entry.clone();
         self.objects.get(&entry.key(), self.short_timeout(), move |bytes| listed.decode(bytes)).wait()
     }
@@ -68,7 +68,7 @@ impl Bucket {
         entries.iter().try_for_each(|entry| self.objects.delete(&entry.key(), self.short_timeout()).wait())
     }
 
-    /// Deletes all entries of a template, oldest first. Does nothing if another cluster has taken over the prefix.
+    /// Deletes all entries of an item, oldest first. Does nothing if another cluster has taken over the prefix.
     ///
     /// # Errors
     /// If the bucket is unavailable.
@@ -77,9 +77,15 @@ impl Bucket {
             Err(BucketError::Superseded) => return Ok(()),
             claimed => claimed?,
         }
-        let directory = format!("{}/{}/templates", entry::DIRECTORY, item.tenant);
+        let kind = match item.subject {
+            Subject::Template(_) => "templates",
+            Subject::Paused(_) => "paused",
+            Subject::Volume(_) => "volumes",
+            Subject::Checkpoint(_) => "checkpoints",
+        };
+        let directory = format!("{}/{}/{kind}", entry::DIRECTORY, item.tenant);
         let objects = self.objects.list(&directory, self.short_timeout()).wait()?;
-        let mut entries: Vec<Entry> = objects.iter().filter_map(|(key, _)| Entry::parse(key)).collect();
+        let mut entries: Vec<Entry> = objects.iter().filter_map(|object| Entry::parse(&object.key)).collect();
         entries.retain(|entry| entry.item == *item);
         entries.sort_by_key(|entry| (entry.cluster == cluster, entry.id));
         self.delete_entries(&entries)
@@ -94,7 +100,7 @@ impl Bucket {
         // The tombstone of a superseded cluster would keep the new one from adopting the machine.
         self.claim(cluster)?;
         let item = Item { tenant: tenant.clone(), subject: Subject::Paused(machine) };
-        self.write_entry(&Entry { is_tombstone: true, ..Entry::new(item, image, cluster) }, None)?;
+        self.write_entry(&Entry { is_tombstone: true, ..Entry::new(item, image, cluster) }, &Details::default())?;
         // A new owner claims the prefix before it lists entries. So it sees the tombstone, or its claim is seen here.
         self.claim(cluster)
     }

@@ -5,17 +5,17 @@
 
 use std::ops::Range;
 use std::sync::{Arc, mpsc};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use futures_util::TryStreamExt;
-use object_store::aws::AmazonS3;
+use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt};
 use tokio::runtime::Runtime;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::http::{Rejection, causes};
+use crate::http::{BODY_LEN_MAX, Rejection, causes};
 use crate::{BucketError, Settings};
 
 /// The slowest transfer that does not time out, in bytes per second.
@@ -32,10 +32,24 @@ const CAUSE_LEN_MAX: usize = 200;
 
 /// The objects under a prefix. Keys are relative to it.
 pub(crate) struct Objects {
-    s3: AmazonS3,
+    store: Arc<dyn ObjectStore>,
     prefix: Arc<str>,
     /// `None` only while this value is dropped.
     runtime: Option<Runtime>,
+    /// Decides the fate of each request.
+    #[cfg(feature = "testing")]
+    pub(crate) hook: Option<crate::simulated::Hook>,
+}
+
+/// An object in a listing.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Listed {
+    /// The key, relative to the prefix.
+    pub key: String,
+    /// Size in bytes. It is 0 for an archived object.
+    pub len: u64,
+    /// Time at which it was written, by the clock of the server.
+    pub modified: SystemTime,
 }
 
 /// A running request.
@@ -51,9 +65,24 @@ impl<T> Pending<T> {
 
 impl Objects {
     pub(crate) fn new(settings: &Settings) -> Result<Self, BucketError> {
-        let s3 = settings.client()?;
+        Self::on(Arc::new(settings.client()?), &settings.url.prefix)
+    }
+
+    /// Uses the files below `prefix` in an existing directory as objects. They are synced when they are written.
+    pub(crate) fn in_directory(directory: &std::path::Path, prefix: &str) -> Result<Self, BucketError> {
+        let failed = |error| BucketError::Directory { path: directory.display().to_string(), cause: last_cause(&error) };
+        Self::on(Arc::new(LocalFileSystem::new_with_prefix(directory).map_err(failed)?.with_fsync(true)), prefix)
+    }
+
+    pub(crate) fn on(store: Arc<dyn ObjectStore>, prefix: &str) -> Result<Self, BucketError> {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).thread_name("bucket").enable_all().build();
-        Ok(Self { s3, prefix: settings.url.prefix.as_str().into(), runtime: Some(runtime.map_err(BucketError::Threads)?) })
+        Ok(Self {
+            store,
+            prefix: prefix.into(),
+            runtime: Some(runtime.map_err(BucketError::Threads)?),
+            #[cfg(feature = "testing")]
+            hook: None,
+        })
     }
 
     /// Reads a whole object, and returns what `verify` makes of it.
@@ -63,54 +92,68 @@ impl Objects {
         timeout: Duration,
         verify: impl Fn(&[u8]) -> Result<T, String> + Clone + Send + 'static,
     ) -> Pending<T> {
-        self.start(key, timeout, move |s3, path, deadline| {
+        self.start(key, timeout, move |store, path, deadline| {
             let verify = verify.clone();
             async move {
-                let bytes = within(deadline, &path, async { s3.get(&path).await?.bytes().await }).await?;
-                verify(&bytes).map_err(|why| BucketError::Corrupt { key: path.to_string(), why })
+                let corrupt = |why: String| BucketError::Corrupt { key: path.to_string(), why };
+                let response = within(deadline, &path, store.get(&path)).await?;
+                if response.meta.size > BODY_LEN_MAX as u64 {
+                    return Err(corrupt("the object is too long".to_owned()));
+                }
+                let bytes = within(deadline, &path, response.bytes()).await?;
+                verify(&bytes).map_err(corrupt)
             }
         })
     }
 
     /// Reads a part of an object. The caller verifies it, including its length.
     pub(crate) fn get_range(&self, key: &str, range: Range<u64>, timeout: Duration) -> Pending<Bytes> {
-        self.start(key, timeout, move |s3, path, deadline| {
+        self.start(key, timeout, move |store, path, deadline| {
             let range = range.clone();
-            async move { within(deadline + transfer_time(range.end - range.start), &path, s3.get_range(&path, range)).await }
+            async move { within(deadline + transfer_time(range.end - range.start), &path, store.get_range(&path, range)).await }
         })
     }
 
     pub(crate) fn put(&self, key: &str, content: Bytes, timeout: Duration) -> Pending<()> {
-        self.start(key, timeout, move |s3, path, deadline| {
+        self.start(key, timeout, move |store, path, deadline| {
             let (deadline, content) = (deadline + transfer_time(content.len() as u64), content.clone());
-            async move { within(deadline, &path, s3.put(&path, content.into())).await.map(drop) }
+            async move { within(deadline, &path, store.put(&path, content.into())).await.map(drop) }
         })
     }
 
     /// Deletes an object, if it exists.
     pub(crate) fn delete(&self, key: &str, timeout: Duration) -> Pending<()> {
-        self.start(key, timeout, |s3, path, deadline| async move {
-            match within(deadline, &path, s3.delete(&path)).await {
+        self.start(key, timeout, |store, path, deadline| async move {
+            match within(deadline, &path, store.delete(&path)).await {
                 Err(BucketError::Missing { .. }) => Ok(()),
                 deleted => deleted,
             }
         })
     }
 
-    /// Lists the keys and sizes of all objects below a directory. The size of an archived object is 0.
-    pub(crate) fn list(&self, directory: &str, timeout: Duration) -> Pending<Vec<(String, u64)>> {
+    /// Lists all objects below a directory.
+    pub(crate) fn list(&self, directory: &str, timeout: Duration) -> Pending<Vec<Listed>> {
         let prefix = Arc::clone(&self.prefix);
-        self.start(directory, timeout, move |s3, path, mut deadline| {
+        self.start(directory, timeout, move |store, path, mut deadline| {
             let prefix = Arc::clone(&prefix);
             async move {
-                let (mut objects, mut listed) = (s3.list(Some(&path)), Vec::new());
+                let (mut objects, mut listed) = (store.list(Some(&path)), Vec::new());
                 for _ in 0..=LISTED_MAX {
                     let Some(object) = within(deadline, &path, objects.try_next()).await? else { return Ok(listed) };
-                    listed.extend(object.location.as_ref().strip_prefix(&*prefix).map(|key| (key.to_owned(), object.size)));
+                    let (key, modified) = (object.location.as_ref().strip_prefix(&*prefix), object.last_modified.into());
+                    listed.extend(key.map(|key| Listed { key: key.to_owned(), len: object.size, modified }));
                     deadline += TIME_PER_LISTED;
                 }
                 Err(BucketError::TooLarge { limit: LISTED_MAX, what: "objects in one directory" })
             }
+        })
+    }
+
+    /// Lists the names of the subdirectories of a directory.
+    pub(crate) fn subdirectories(&self, directory: &str, timeout: Duration) -> Pending<Vec<String>> {
+        self.start(directory, timeout, |store, path, deadline| async move {
+            let listed = within(deadline, &path, store.list_with_delimiter(Some(&path))).await?;
+            Ok(listed.common_prefixes.iter().filter_map(|prefix| prefix.filename().map(str::to_owned)).collect())
         })
     }
 
@@ -119,14 +162,14 @@ impl Objects {
         &self,
         key: &str,
         timeout: Duration,
-        attempt: impl Fn(AmazonS3, Path, Instant) -> F + Send + 'static,
+        attempt: impl Fn(Arc<dyn ObjectStore>, Path, Instant) -> F + Send + 'static,
     ) -> Pending<T> {
-        let (s3, path) = (self.s3.clone(), Path::from(format!("{}{key}", self.prefix)));
+        let (store, path) = (Arc::clone(&self.store), Path::from(format!("{}{key}", self.prefix)));
         let (sender, receiver) = mpsc::sync_channel(1);
-        self.runtime.as_ref().expect("not dropped yet").spawn(async move {
+        let request = async move {
             let (began, mut delay, mut reads) = (Instant::now(), RETRY_DELAY_MIN, 1);
             let outcome = loop {
-                let attempting = attempt(s3.clone(), path.clone(), Instant::now() + timeout / 2);
+                let attempting = attempt(Arc::clone(&store), path.clone(), Instant::now() + timeout / 2);
                 match attempting.await {
                     Err(BucketError::Corrupt { .. }) if reads < READ_ATTEMPTS => reads += 1,
                     Err(BucketError::Unavailable { .. }) if began.elapsed() + delay < timeout => {}
@@ -137,7 +180,15 @@ impl Objects {
             };
             // The caller may have given up because another request has failed.
             drop(sender.try_send(outcome));
-        });
+        };
+        let runtime = self.runtime.as_ref().expect("not dropped yet");
+        #[cfg(feature = "testing")]
+        if let Some(hook) = &self.hook {
+            let (lost, failure) = mpsc::sync_channel(1);
+            drop(lost);
+            return Pending(if crate::simulated::run(hook, key, runtime, request) { receiver } else { failure });
+        }
+        runtime.spawn(request);
         Pending(receiver)
     }
 }
@@ -166,11 +217,25 @@ async fn within<T>(
     }
 }
 
+/// Returns the innermost cause. It may quote the server's response, so it is cleaned and shortened.
+fn last_cause(error: &object_store::Error) -> String {
+    let cause = causes(error).last().map(ToString::to_string).unwrap_or_default();
+    cause.chars().filter(|c| !c.is_control()).take(CAUSE_LEN_MAX).collect()
+}
+
 fn classify(error: &object_store::Error, path: &Path) -> BucketError {
     let Some(rejection) = causes(error).find_map(|cause| cause.downcast_ref::<Rejection>()) else {
-        // The cause may quote the server's response.
-        let cause = causes(error).last().map(ToString::to_string).unwrap_or_default();
-        return BucketError::Unavailable { cause: cause.chars().filter(|c| !c.is_control()).take(CAUSE_LEN_MAX).collect() };
+        let (key, cause) = (path.to_string(), last_cause(error));
+        let is_io = causes(error).any(|cause| cause.is::<std::io::Error>());
+        return match error {
+            object_store::Error::NotFound { .. } => BucketError::Missing { key },
+            object_store::Error::Generic { store: "LocalFileSystem", .. } if is_io => {
+                BucketError::Directory { path: key, cause }
+            }
+            // A range lies beyond the end of a file.
+            object_store::Error::Generic { store: "LocalFileSystem", .. } => BucketError::Corrupt { key, why: cause },
+            _ => BucketError::Unavailable { cause },
+        };
     };
     let (key, cause) = (path.to_string(), rejection.to_string());
     match (rejection.status.as_u16(), rejection.code.as_deref()) {

@@ -1,13 +1,13 @@
 //! Reading blobs: wanted records that lie close together are fetched with one range request.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 use std::sync::Arc;
 
 use store::{Hold, Origin, StoredImage, Wanted, record};
 use types::{Digest, Tenant};
 
-use crate::catalog::{Catalog, Location};
+use crate::catalog::{Catalog, Location, Pack};
 use crate::objects::READ_ATTEMPTS;
 use crate::root::{Bucket, TenantPart};
 use crate::{BucketError, index};
@@ -49,7 +49,10 @@ impl Bucket {
     }
 
     /// Calls `deliver` with each wanted blob that the catalog lists, and with some of their neighbours.
-    pub(crate) fn read(&self, tenant: &Tenant, wanted: &[Digest], deliver: &mut dyn FnMut(&[u8])) -> Result<(), BucketError> {
+    ///
+    /// # Errors
+    /// If the bucket is unavailable, or no copy of a listed blob can be read. All others have been delivered in the second case.
+    pub fn read(&self, tenant: &Tenant, wanted: &[Digest], deliver: &mut dyn FnMut(&[u8])) -> Result<(), BucketError> {
         let (part, mut left, mut failure) = (self.part(tenant), wanted.to_vec(), None);
         for attempt in 0..READ_ATTEMPTS {
             let catalog = part.catalog.read();
@@ -60,13 +63,19 @@ impl Bucket {
                 read_ahead(&part, &catalog, run);
             }
             drop(catalog);
+            let mut delivered: HashSet<Digest> = pending.values().copied().collect();
             for batch in runs.chunks(CONCURRENT_RANGES) {
                 failure = self.read_runs(tenant, batch, &mut pending, deliver)?.or(failure);
             }
+            pending.values().for_each(|digest| _ = delivered.remove(digest));
+            left.retain(|digest| !delivered.contains(digest));
             if pending.is_empty() {
-                return Ok(());
+                return failure.filter(|_| !left.is_empty()).map_or(Ok(()), Err);
             }
-            left = pending.values().copied().collect();
+            // A collection may have moved the blobs.
+            if matches!(failure, Some(BucketError::Missing { .. })) {
+                self.refresh_leniently(tenant)?;
+            }
             part.catalog.write().suspect(pending);
         }
         failure.map_or(Ok(()), Err)
@@ -83,15 +92,16 @@ impl Bucket {
         let (part, mut failure) = (self.part(tenant), None);
         let request = |run: &Run| {
             let catalog = part.catalog.read();
-            let pack = catalog.pack(run.pack);
+            let pack = catalog.pack(run.pack)?;
             let (key, range) = (index::pack_key(tenant, pack.id), pack.bytes(run.records.clone()));
             let position = |record: u32| usize::try_from(pack.bytes(record..record).start - range.start).expect("below 4 GiB");
             let positions: Vec<usize> = run.records.clone().map(position).collect();
-            (self.objects.get_range(&key, range, self.timeout), key, positions)
+            Some((self.objects.get_range(&key, range, self.timeout), key, positions))
         };
-        for (run, (request, key, positions)) in runs.iter().zip(runs.iter().map(request).collect::<Vec<_>>()) {
+        for (run, request) in runs.iter().zip(runs.iter().map(request).collect::<Vec<_>>()) {
+            let Some((request, key, positions)) = request else { continue };
             let response = request.wait();
-            let was_archived = part.catalog.read().pack(run.pack).is_archived();
+            let was_archived = part.catalog.read().pack(run.pack).is_some_and(Pack::is_archived);
             match &response {
                 Err(BucketError::Archived { .. }) => part.catalog.write().set_archived(run.pack, true),
                 Ok(_) if was_archived => part.catalog.write().set_archived(run.pack, false),
@@ -165,7 +175,7 @@ fn read_ahead(part: &TenantPart, catalog: &Catalog, run: &mut Run) {
     let start = Location { pack: run.pack, record: run.records.start };
     let continued = recent.iter().position(|(next, _)| *next == start).and_then(|position| recent.remove(position));
     let limit = continued.map_or(READ_AHEAD_MIN, |(_, limit)| (limit * 2).min(READ_AHEAD_MAX));
-    let records = catalog.pack(run.pack).records();
+    let records = catalog.pack(run.pack).map_or(0, Pack::records);
     // Count a record as at least a quarter of an extent, so that well compressed data does not delay the reader.
     let end_max = records.min(run.records.start + u32::try_from(limit >> 14).expect("at most READ_AHEAD_MAX"));
     while run.records.end < end_max && len(catalog, run.pack, run.records.clone()) < limit {
@@ -176,8 +186,7 @@ fn read_ahead(part: &TenantPart, catalog: &Catalog, run: &mut Run) {
 }
 
 fn len(catalog: &Catalog, pack: u32, records: Range<u32>) -> u64 {
-    let bytes = catalog.pack(pack).bytes(records);
-    bytes.end - bytes.start
+    catalog.pack(pack).map_or(0, |pack| pack.len_of(records))
 }
 
 #[cfg(test)]

@@ -58,6 +58,14 @@ impl FromStr for BucketUrl {
     }
 }
 
+impl BucketUrl {
+    /// Returns the URL of a directory below the prefix.
+    #[must_use]
+    pub fn join(&self, name: &str) -> Self {
+        Self { bucket: self.bucket.clone(), prefix: format!("{}{name}/", self.prefix) }
+    }
+}
+
 impl fmt::Display for BucketUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(format!("s3://{}/{}", self.bucket, self.prefix).trim_end_matches('/'))

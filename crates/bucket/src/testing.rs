@@ -147,7 +147,8 @@ impl Server {
     /// # Errors
     /// If the server fails.
     pub fn list(&self, directory: &str) -> Result<Vec<(String, u64)>, BucketError> {
-        self.objects()?.list(directory, START_TIMEOUT).wait()
+        let listed = self.objects()?.list(directory, START_TIMEOUT).wait()?;
+        Ok(listed.into_iter().map(|object| (object.key, object.len)).collect())
     }
 
     /// Replaces an object with the result of `change`, or deletes it if that is `None`. The object must not exceed 8 MiB.
@@ -160,6 +161,14 @@ impl Server {
             Some(content) => objects.put(key, content.into(), START_TIMEOUT).wait(),
             None => objects.delete(key, START_TIMEOUT).wait(),
         }
+    }
+
+    /// Writes an object.
+    ///
+    /// # Errors
+    /// If the server fails.
+    pub fn put(&self, key: &str, content: Vec<u8>) -> Result<(), BucketError> {
+        self.objects()?.put(key, content.into(), START_TIMEOUT).wait()
     }
 
     fn objects(&self) -> Result<Objects, BucketError> {

@@ -1,10 +1,11 @@
 //! Uploads: the blobs that the bucket lacks are sent in new packs.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use store::{Origin, Store, StoredImage, record};
 use types::{Digest, Tenant};
+use uuid::Uuid;
 
 use crate::BucketError;
 use crate::index::{self, PACK_LEN, RECORDS_MAX, Rows};
@@ -23,8 +24,8 @@ pub struct Uploaded {
     pub bytes: u64,
 }
 
-/// Collects the blobs of one tenant in packs, and sends them.
-struct Writer<'a> {
+/// Collects the blobs of one tenant in packs, and sends them. Nothing is certain to be stored before [`Writer::finish`].
+pub struct Writer<'a> {
     bucket: &'a Bucket,
     tenant: &'a Tenant,
     pack: Vec<u8>,
@@ -40,12 +41,29 @@ impl Bucket {
     /// # Errors
     /// If the bucket is unavailable, or a blob cannot be read from the store.
     pub fn upload(&self, image: &StoredImage) -> Result<Uploaded, BucketError> {
-        self.refresh_leniently(image.tenant())?;
-        let mut writer = Writer::new(self, image.tenant());
-        for wanted in image.blobs()?.into_iter().filter(|wanted| !self.keeps(image.tenant(), wanted.digest)) {
-            writer.add(wanted.digest, &image.hold().read(image.digest(), wanted)?)?;
-        }
+        let mut writer = self.writer(image.tenant())?;
+        let mut blobs = image.blobs()?;
+        blobs.retain(|wanted| !self.keeps(image.tenant(), wanted.digest));
+        image.read_blobs(&blobs, |digest, blob| writer.add(digest, blob))?;
         writer.finish()
+    }
+
+    /// Returns a writer for a tenant's blobs. It lists the tenant's packs only if that has never been done.
+    ///
+    /// # Errors
+    /// If the bucket is unavailable.
+    pub fn writer<'a>(&'a self, tenant: &'a Tenant) -> Result<Writer<'a>, BucketError> {
+        self.learn(tenant, &[])?;
+        Ok(Writer::new(self, tenant))
+    }
+
+    /// Returns the packs that keep the blobs of an image, for [`Bucket::learn`].
+    ///
+    /// # Errors
+    /// If the image's manifest cannot be read.
+    pub fn packs_of(&self, image: &StoredImage) -> Result<BTreeSet<Digest>, BucketError> {
+        let part = self.part(image.tenant());
+        Ok(image.blobs()?.iter().filter_map(|wanted| part.catalog.read().kept_in(wanted.digest)).collect())
     }
 
     /// Reads the records again that have been invalid. Those that still are, are replaced with local copies if there are any.
@@ -69,27 +87,44 @@ impl Bucket {
             for digest in lost() {
                 hold.get(digest)?.map_or(Ok(()), |blob| writer.add(digest, &blob))?;
             }
-            let Uploaded { blobs, bytes } = writer.finish()?;
-            total = Uploaded { blobs: total.blobs + blobs, bytes: total.bytes + bytes };
+            total += writer.finish()?;
         }
         Ok(total)
     }
 }
 
+impl std::ops::AddAssign for Uploaded {
+    fn add_assign(&mut self, more: Self) {
+        self.blobs += more.blobs;
+        self.bytes += more.bytes;
+    }
+}
+
 impl<'a> Writer<'a> {
-    fn new(bucket: &'a Bucket, tenant: &'a Tenant) -> Self {
+    pub(crate) fn new(bucket: &'a Bucket, tenant: &'a Tenant) -> Self {
         Self { bucket, tenant, pack: Vec::new(), rows: Rows::new(), sending: VecDeque::new(), uploaded: Uploaded::default() }
     }
 
-    fn add(&mut self, digest: Digest, blob: &[u8]) -> Result<(), BucketError> {
+    /// Adds a blob whose digest is `digest`.
+    ///
+    /// # Errors
+    /// If the bucket is unavailable, or has reached its limits.
+    pub fn add(&mut self, digest: Digest, blob: &[u8]) -> Result<(), BucketError> {
         if self.rows.is_empty() {
             self.bucket.part(self.tenant).catalog.read().check_room()?;
         }
-        let record = record::encode(digest, blob);
-        self.rows.push((digest, u32::try_from(record.len()).expect("at most RECORD_LEN_MAX")));
-        self.pack.extend_from_slice(&record);
+        self.add_unchecked(digest, blob)
+    }
+
+    /// Like [`Self::add`], even if the bucket has reached its limits.
+    pub(crate) fn add_unchecked(&mut self, digest: Digest, blob: &[u8]) -> Result<(), BucketError> {
+        if self.rows.is_empty() {
+            // This makes the pack's ID unique, so that the delayed deletion of a pack with the same blobs cannot hit it.
+            let nonce = Uuid::now_v7();
+            self.append(Digest::of(nonce.as_bytes()), nonce.as_bytes());
+        }
         self.uploaded.blobs += 1;
-        self.uploaded.bytes += record.len() as u64;
+        self.uploaded.bytes += self.append(digest, blob);
         if self.pack.len() >= PACK_LEN || self.rows.len() == RECORDS_MAX {
             self.wait_for_all_but(CONCURRENT_PACKS - 1)?;
             self.send_pack();
@@ -97,7 +132,18 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    fn finish(mut self) -> Result<Uploaded, BucketError> {
+    fn append(&mut self, digest: Digest, blob: &[u8]) -> u64 {
+        let record = record::encode(digest, blob);
+        self.rows.push((digest, u32::try_from(record.len()).expect("at most RECORD_LEN_MAX")));
+        self.pack.extend_from_slice(&record);
+        record.len() as u64
+    }
+
+    /// Sends the last pack, and waits until all are stored.
+    ///
+    /// # Errors
+    /// If the bucket is unavailable.
+    pub fn finish(mut self) -> Result<Uploaded, BucketError> {
         if !self.rows.is_empty() {
             self.send_pack();
         }

@@ -1,19 +1,18 @@
 //! The bucket against a real S3 server on loopback, with synthetic images. Each test starts its own server, which takes some
 //! seconds, so each tells a longer story.
 
+mod common;
+
 use std::net::{Ipv4Addr, TcpListener};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bucket::testing::{self, Fault, Proxy, SECRET_KEY, Server};
-use bucket::{Bucket, BucketError, ClusterId, Entry, Item, Subject, Uploaded};
+use bucket::{Bucket, BucketError, ClusterId, Details, Entry, Item, Subject, Uploaded};
 use store::{Limits, Origin, Store, StoreError, StoredImage};
 use tempfile::TempDir;
-use types::{
-    CpuProfile, Digest, EXTENT_LEN, ExtentIndex, ExtentMap, FullName, GuestAddress, HashPage, Head, LayerIndex, MachineId,
-    Manifest, RegionHead, RegionKind, Secret, Tenant,
-};
+use types::{Digest, EXTENT_LEN, ExtentIndex, FullName, MachineId, Manifest, Secret, Tenant};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout of a client whose requests are meant to fail.
@@ -89,20 +88,7 @@ fn extent(content: u32) -> Vec<u8> {
 }
 
 fn manifest(contents: Range<u32>) -> Manifest {
-    let all = 0..contents.end - contents.start;
-    let page = HashPage::new(contents.map(|content| Digest::of(&extent(content))).collect());
-    let map = ExtentMap::from_data(all.end, std::slice::from_ref(&all), LayerIndex(0));
-    let head = Head {
-        cpu: CpuProfile { vendor: "GenuineIntel".into(), family: 6, model: 26, cpuid: Digest::of(b""), tsc_khz: 1_000_000 },
-        vcpu_count: 1,
-        state: b"state".to_vec(),
-        regions: vec![RegionHead { kind: RegionKind::Ram(GuestAddress(0)), map, hash_pages: vec![page.digest()] }],
-        identity_page: None,
-        working_set: Vec::new(),
-        parents: Vec::new(),
-        cpuid: Vec::new(),
-    };
-    Manifest::new(head, vec![vec![page]]).unwrap()
+    common::manifest(contents.map(|content| Digest::of(&extent(content))).collect())
 }
 
 /// Reads one extent, and panics if it is not the one with this content number.
@@ -246,13 +232,13 @@ fn entries_are_verified_and_only_the_last_cluster_may_resume() {
     let template = |name: &str| Entry::new(item(Subject::Template(name.parse().unwrap())), image, old);
     let machine = MachineId::from_uuid(uuid::Uuid::now_v7());
     let (app, tag, paused) = (template("app"), template("app.v2"), Entry::new(item(Subject::Paused(machine)), image, old));
-    let record = Secret::from("record".to_owned());
+    let (record, none) = (Details { record: Some(Secret::from("record".to_owned())), packs: None }, Details::default());
     assert_eq!(bucket.entries().unwrap(), []);
     bucket.claim(old).unwrap();
-    for (entry, record) in [(&app, None), (&tag, None), (&paused, Some(&record))] {
+    for (entry, record) in [(&app, &none), (&tag, &none), (&paused, &record)] {
         bucket.write_entry(entry, record).unwrap();
     }
-    assert_eq!(bucket.read_entry(&paused).unwrap(), Some(record));
+    assert_eq!(bucket.read_entry(&paused).unwrap(), record);
     let beside = Bucket::open(&testing::settings(bed.server.address(), "a/lib", TIMEOUT)).unwrap();
     assert_eq!(beside.entries().unwrap(), [], "a prefix of the prefix is another library");
 
@@ -269,7 +255,7 @@ fn entries_are_verified_and_only_the_last_cluster_may_resume() {
     assert!(matches!(bucket.retire(&tenant, machine, image, old), Err(BucketError::Superseded)));
     assert_eq!(bucket.entries().unwrap().iter().filter(|entry| entry.is_tombstone).count(), 1);
     bucket.remove(&tag.item, old).unwrap();
-    assert_eq!(bucket.read_entry(&tag).unwrap(), None, "the old cluster no longer removes entries");
+    assert_eq!(bucket.read_entry(&tag).unwrap(), none, "the old cluster no longer removes entries");
     bucket.claim(new).unwrap();
 
     let mut settings = testing::settings(bed.server.address(), "a/library", TIMEOUT);

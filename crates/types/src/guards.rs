@@ -42,6 +42,8 @@ pub enum Guard {
     CgroupCleanup = 1 << 15,
     /// A file that has been written is kept until the log lists it.
     Holds = 1 << 16,
+    /// A collection of the bucket announces the records that it drops, so that nodes stop relying on them.
+    GarbageList = 1 << 17,
 }
 
 impl Guard {
