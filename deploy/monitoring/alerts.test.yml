@@ -251,3 +251,17 @@ tests:
         exp_samples:
           - { labels: '{alertname="FarforkBusy",instance="a"}', value: 1 }
           - { labels: '{alertname="FarforkBusy",instance="b"}', value: 1 }
+
+  - name: FarforkStoreDamaged and FarforkScrubOverdue, but not damage that is repaired or a scrub that is running
+    interval: 1m
+    input_series:
+      - { series: 'farfork_store_damaged_images{instance="a"}', values: '1x15' }
+      - { series: 'farfork_store_damaged_images{instance="b"}', values: '0x9 1x3 0x3' }
+      - { series: 'farfork_store_scrub_overdue_seconds{instance="a"}', values: '700000x15' }
+      - { series: 'farfork_store_scrub_overdue_seconds{instance="b"}', values: '60000x15' }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 12m
+        exp_samples:
+          - { labels: '{alertname="FarforkStoreDamaged",instance="a"}', value: 1 }
+          - { labels: '{alertname="FarforkScrubOverdue",instance="a"}', value: 1 }

@@ -52,6 +52,19 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot write to its disk: {{ $labels.code }}"
           description: The disk is full or broken. See "A disk is full".
+      - alert: FarforkStoreDamaged
+        expr: farfork_store_damaged_images > 0
+        for: 10m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $value }} images on {{ $labels.instance }} have lost data that no other copy could replace"
+          description: "`farfork store` on that node names them. See \"A store is damaged\"."
+      - alert: FarforkScrubOverdue
+        expr: farfork_store_scrub_overdue_seconds > 7 * 86400
+        labels: { severity: warning }
+        annotations:
+          summary: The scrub of the store on {{ $labels.instance }} is {{ $value | humanizeDuration }} late
+          description: The scrub fails, or the node restarts before it is done. See "A store is damaged".
       - alert: FarforkJailViolation
         expr: increase(farfork_ends_total{reason="JAIL_VIOLATION"}[10m]) > 0
         labels: { severity: critical }

@@ -99,6 +99,23 @@ impl Pulled {
     pub fn digest(&self) -> Digest {
         self.image.digest()
     }
+
+    /// Returns the image, which may lack extents.
+    #[must_use]
+    pub fn image(&self) -> &Arc<StoredImage> {
+        &self.image
+    }
+
+    /// Downloads a version of a volume that the image has mounted. It has no name.
+    ///
+    /// # Errors
+    /// If the artifact lacks it, or the registry or the store fails.
+    pub fn download_volume(&self, store: &Arc<Store>, digest: Digest) -> Result<Arc<StoredImage>, ArtifactError> {
+        let origin = FirstOrigin::new(&self.remote);
+        let fetching = StoredImage::fetch(store.hold(self.image.tenant())?, digest, Some(&origin));
+        let fetching = fetching.and_then(|volume| volume.fetch_missing(Some(&origin), &mut |_, _| true).map(|_| volume));
+        fetching.map_err(|error| origin.explain(error))
+    }
 }
 
 impl Pulls {

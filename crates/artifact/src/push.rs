@@ -6,7 +6,8 @@
 //! 3. The manifest comes last, so a tag never points at a partial artifact.
 
 use std::cmp::Reverse;
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
 
 use rootfs::{CredentialSource, RegistryError, RegistryReference as Reference, Repository};
 use store::{Place, StoredImage, Wanted, record};
@@ -49,6 +50,8 @@ pub struct PushOptions {
     pub signatures: Vec<Signature>,
     /// The tags whose packs the artifact may share.
     pub reuse: Reuse,
+    /// The versions of volumes that the image has mounted. Their blobs become part of the artifact.
+    pub volumes: Vec<Arc<StoredImage>>,
 }
 
 /// The tags whose packs a new artifact may share. A shared pack also contains blobs of the other tag's image.
@@ -94,7 +97,7 @@ impl Contents {
 /// # Errors
 /// If a signature is not the image's, the image cannot be read, or the registry fails. A repeated push continues the upload.
 pub fn push(image: &StoredImage, to: &Reference, options: PushOptions) -> Result<Pushed, ArtifactError> {
-    let PushOptions { credentials, signatures, reuse } = options;
+    let PushOptions { credentials, signatures, reuse, volumes } = options;
     if to.tag().is_none() {
         return Err(ArtifactError::NoTag { reference: to.to_string() });
     }
@@ -109,6 +112,13 @@ pub fn push(image: &StoredImage, to: &Reference, options: PushOptions) -> Result
 
     let mut blobs = image.blobs()?;
     let mut pending: HashSet<Digest> = blobs.iter().map(|blob| blob.digest).collect();
+    let mut of_volumes = HashMap::new();
+    for volume in &volumes {
+        for blob in volume.blobs()?.into_iter().filter(|blob| pending.insert(blob.digest)) {
+            of_volumes.insert(blob.digest, &**volume);
+            blobs.push(blob);
+        }
+    }
     let mut reused = Vec::new();
     match reuse {
         Reuse::Only(tags) => {
@@ -134,7 +144,7 @@ pub fn push(image: &StoredImage, to: &Reference, options: PushOptions) -> Result
 
     let mut built = Vec::new();
     let build = |group: &Vec<Wanted>| -> Result<_, ArtifactError> {
-        let (pack, entries) = build_pack(image, group)?;
+        let (pack, entries) = build_pack(image, &of_volumes, group)?;
         Ok((upload(&repository, pack)?, entries))
     };
     parallel::each(&groups, UPLOADS_MAX, build, |at, pack| built.push((at, pack)))?;
@@ -265,22 +275,21 @@ fn group(working_set: &[WorkingSetRun], blobs: Vec<Wanted>, room: usize) -> Vec<
 }
 
 /// Encodes a pack. The entries have no pack number yet.
-fn build_pack(image: &StoredImage, blobs: &[Wanted]) -> Result<(Vec<u8>, Vec<Entry>), ArtifactError> {
-    let extents = blobs.iter().filter_map(|blob| match blob.place {
-        Place::Extent { region, extent } => Some((usize::from(region), extent)),
-        Place::Head | Place::HashPage { .. } => None,
-    });
-    // Extents that only an origin has are fetched together. If there is no space to cache them, they are read one by one.
-    match image.prefetch(extents) {
-        Err(error) if !error.is_full() => return Err(error.into()),
-        _ => {}
-    }
+fn build_pack(
+    image: &StoredImage,
+    of_volumes: &HashMap<Digest, &StoredImage>,
+    blobs: &[Wanted],
+) -> Result<(Vec<u8>, Vec<Entry>), ArtifactError> {
     let (mut pack, mut entries) = (Vec::new(), Vec::new());
     let small = |len: usize| u32::try_from(len).expect("a pack is smaller than 4 GiB");
-    for blob in blobs {
-        let record = record::encode(blob.digest, &image.hold().read(image.digest(), *blob)?);
-        entries.push(Entry { digest: blob.digest, pack: 0, offset: small(pack.len()), len: small(record.len()) });
-        pack.extend_from_slice(&record);
+    let owner = |blob: &Wanted| of_volumes.get(&blob.digest).copied().unwrap_or(image);
+    for run in blobs.chunk_by(|one, next| owner(one).digest() == owner(next).digest()) {
+        owner(&run[0]).read_blobs(run, |digest, blob| {
+            let record = record::encode(digest, blob);
+            entries.push(Entry { digest, pack: 0, offset: small(pack.len()), len: small(record.len()) });
+            pack.extend_from_slice(&record);
+            Ok::<(), ArtifactError>(())
+        })?;
     }
     Ok((pack, entries))
 }

@@ -160,6 +160,7 @@ impl Pauses {
             if found.node.is_some() {
                 return Ok(found);
             }
+            check_not_held(&found.record)?;
             let state = member.read().await?;
             let Some(paused) = state.paused.get(&id) else { continue };
             let is_up = |node: &NodeId| state.nodes.get(node).is_some_and(|node| node.life == Life::Up);
@@ -331,6 +332,7 @@ impl Pauses {
         let paused = entry(&state, id)?;
         drop(state);
         let mut was = record_of(&paused)?;
+        check_not_held(&was)?;
         was.terms.lifetime_ms = lifetime_ms.or(was.terms.lifetime_ms);
         let (limit_bytes, network, tenant) = (was.limit_bytes, was.is_connected, Some(was.tenant.clone()));
         let _listed = self.list_as_resuming(Record { history: None, ..was.clone() });
@@ -482,9 +484,19 @@ impl Pauses {
     }
 }
 
+/// Refuses a machine from a backup that its earlier cluster may still resume.
+fn check_not_held(record: &Record) -> Result<(), OperationError> {
+    if !record.is_held {
+        return Ok(());
+    }
+    let message = format!("machine {} was restored from a backup, and its earlier cluster may still resume it", record.id);
+    let remedy = "stop that cluster for good, then run `farfork restore SOURCE --take-over`";
+    Err(OperationError::new(api::ErrorCode::Refused, message, remedy))
+}
+
 fn view(record: Record, lifecycle: Lifecycle, copies: Vec<NodeId>) -> PausedMachine {
     let origin_digest = record.history.as_ref().and_then(node::view::origin_digest);
-    let Record { id, tenant, terms, created_unix_ms, .. } = record;
+    let Record { id, tenant, terms, created_unix_ms, is_held, .. } = record;
     PausedMachine {
         id,
         tenant: tenant.to_string(),
@@ -493,6 +505,7 @@ fn view(record: Record, lifecycle: Lifecycle, copies: Vec<NodeId>) -> PausedMach
         created_unix_ms,
         copies,
         origin_digest,
+        is_held,
     }
 }
 

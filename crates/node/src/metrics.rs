@@ -40,6 +40,8 @@ const OPEN: &str = "farfork_open_seconds";
 const PAGE_BYTES: &str = "farfork_page_bytes_total";
 const READ_LEASES: &str = "farfork_read_leases";
 const STORE_BYTES: &str = "farfork_store_bytes";
+const STORE_DAMAGED: &str = "farfork_store_damaged_images";
+const SCRUB_OVERDUE: &str = "farfork_store_scrub_overdue_seconds";
 const STORE_CORRUPT: &str = "farfork_store_corrupt_records_total";
 const HOST_IMAGES: &str = "farfork_host_images";
 const QUARANTINES: &str = "farfork_quarantines_total";
@@ -320,6 +322,12 @@ pub fn read_leases_held(count: usize) {
 pub fn store(bytes: u64, corrupt_records: u64) {
     gauge!(STORE_BYTES).set(as_f64(usize::try_from(bytes).unwrap_or(usize::MAX)));
     counter!(STORE_CORRUPT).absolute(corrupt_records);
+}
+
+/// Records the number of damaged images, and the time by which the next whole scrub is late.
+pub fn scrub(damaged_images: u64, overdue: std::time::Duration) {
+    gauge!(STORE_DAMAGED).set(as_f64(usize::try_from(damaged_images).unwrap_or(usize::MAX)));
+    gauge!(SCRUB_OVERDUE).set(overdue.as_secs_f64());
 }
 
 /// Counts a source that was quarantined for sending corrupt data.

@@ -79,6 +79,9 @@ pub struct Record {
     /// Size of the data in the image of a paused machine, in bytes. Older versions did not record it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub saved_bytes: Option<u64>,
+    /// Whether the machine was restored from a backup, and its earlier cluster may still resume it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_held: bool,
 }
 
 impl MachineSettings {

@@ -11,10 +11,17 @@ pub struct StorageSettings {
     pub machine_disk_bytes: Option<u64>,
     /// Time without a machine after which a stored image's memory is freed.
     pub image_idle_timeout: Duration,
+    /// Time between two background scrubs of the store. With `None` there are none.
+    pub scrub_interval: Option<Duration>,
 }
 
 impl Default for StorageSettings {
     fn default() -> Self {
-        Self { store_limit_bytes: None, machine_disk_bytes: None, image_idle_timeout: Duration::from_secs(60) }
+        Self {
+            store_limit_bytes: None,
+            machine_disk_bytes: None,
+            image_idle_timeout: Duration::from_secs(60),
+            scrub_interval: None,
+        }
     }
 }

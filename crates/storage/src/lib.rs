@@ -6,6 +6,7 @@ pub mod bases;
 pub mod bucket;
 pub mod files;
 pub mod images;
+pub mod import;
 pub mod paused;
 pub mod references;
 pub mod registries;

@@ -10,13 +10,15 @@ use artifact::{ArtifactError, CredentialSource, Credentials, PublicKey, Pulls, P
 use membership::peers::{self, Call};
 use membership::{ClusterError, LocalNode, Membership, OperationError, ServiceError};
 use node::engine::{EngineError, ErrorKind};
+use node::volumes::mounted_versions;
 use node::{NodeError, Service};
-use store::{Store, StoreError};
+use store::{Store, StoreError, StoredImage};
 use tenants::quotas::Quotas;
 use thiserror::Error;
 use tokio::sync::Semaphore;
 use types::{EXTENT_SIZE, FullName};
 
+use crate::import::Importer;
 use crate::templates::Templates;
 
 /// Maximum number of concurrent pushes, each of which keeps a few packs in memory. Further ones wait.
@@ -46,6 +48,7 @@ pub struct Registries {
     local: Arc<LocalNode>,
     quotas: Arc<Quotas>,
     templates: Arc<Templates>,
+    importer: Arc<Importer>,
     /// Set at startup, if the engine has a store.
     pulls: OnceLock<(Arc<Store>, Arc<Pulls>)>,
     pushes: Arc<Semaphore>,
@@ -54,11 +57,17 @@ pub struct Registries {
 impl Registries {
     /// Creates the service.
     #[must_use]
-    pub fn new(local: &Arc<LocalNode>, quotas: &Arc<Quotas>, templates: &Arc<Templates>) -> Arc<Self> {
+    pub fn new(
+        local: &Arc<LocalNode>,
+        quotas: &Arc<Quotas>,
+        templates: &Arc<Templates>,
+        importer: &Arc<Importer>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             local: local.clone(),
             quotas: quotas.clone(),
             templates: templates.clone(),
+            importer: importer.clone(),
             pulls: OnceLock::new(),
             pushes: Arc::new(Semaphore::new(PUSHES_MAX)),
         })
@@ -98,15 +107,15 @@ impl Registries {
         if store.entry(name).is_none() {
             return self.call_holder(name, peers::push_template(name, &request).by(caller), is_forwarded).await;
         }
-        if let Ok(image) = store.open_image(name) {
-            node::service::volumes::check_self_contained(&image, name).map_err(node::NodeError::from)?;
-        }
-        let options = PushOptions { credentials: credentials(request.credentials), signatures, reuse };
+        let credentials = credentials(request.credentials);
         let turn = Arc::clone(&self.pushes).acquire_owned().await;
         let named = name.clone();
         let pushed = blocking(move || {
             let _turn = turn;
-            artifact::push(&*store.open_image(&named)?, &to, options)
+            let image = store.open_image(&named)?;
+            let open = |digest| StoredImage::fetch(store.hold(&named.tenant)?, digest, None).map(|volume| volume.reopen());
+            let volumes = mounted_versions(image.head()).into_iter().map(open).collect::<Result<_, StoreError>>()?;
+            artifact::push(&image, &to, PushOptions { credentials, signatures, reuse, volumes })
         });
         let artifact::Pushed { reference, total_bytes, uploaded_bytes } = pushed.await?;
         tracing::info!(%name, %reference, total_bytes, uploaded_bytes, "pushed a template");
@@ -124,8 +133,15 @@ impl Registries {
         self.quotas.check_storage_quota(&name.tenant).await?;
         let (store, pulls) = self.store_and_pulls()?;
         let (beginner, tenant, source) = (Arc::clone(&pulls), name.tenant.clone(), credentials(request.credentials));
-        let pulled = blocking(move || beginner.begin(&tenant, &from, source)).await?;
-        let digest = pulled.digest();
+        let pulled = Arc::new(blocking(move || beginner.begin(&tenant, &from, source)).await?);
+        let (digest, versions) = (pulled.digest(), mounted_versions(pulled.image().head()));
+        if !versions.is_empty() {
+            self.local.member()?;
+        }
+        let (from, into) = (Arc::clone(&pulled), Arc::clone(&store));
+        let _downloaded: Vec<_> =
+            blocking(move || versions.iter().map(|of| from.download_volume(&into, *of)).collect()).await?;
+        let _mounted = self.importer.add_mounted(pulled.image()).await?;
 
         let (saver, named) = (Arc::clone(&pulls), name.clone());
         let save = move |service: &Service| -> Result<(), NodeError> {

@@ -5,8 +5,8 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use api::wire::{
-    CollectAnswer, DamagedImage, ImageUsage, ObjectReference, ObjectsAnswer, ScrubAnswer, StoreAnswer, StoreTotals,
-    StoredObject, TenantUsage,
+    CollectAnswer, CollectQuery, DamagedImage, ImageUsage, ObjectReference, ObjectsAnswer, ScrubAnswer, StoreAnswer,
+    StoreTotals, StoredObject, TenantUsage,
 };
 use api::{Caller, ErrorCode};
 use catalog::Sweep;
@@ -84,12 +84,15 @@ impl StoreAdmin {
         Ok(StoreAnswer { node, bucket, unknown_jobs, ..answer? })
     }
 
-    /// Frees all data of the caller's tenants that no image needs, after deleting removed and surplus files. With `unknown`, also
-    /// deletes the files that the cluster does not know.
+    /// Frees all data of the caller's tenants that no image needs, after deleting removed and surplus files.
     ///
     /// # Errors
-    /// [`OperationError`] if the store cannot be written, or a corrupt manifest hides which data is needed.
-    pub async fn collect_garbage(&self, caller: &Caller, unknown: bool) -> Result<CollectAnswer, OperationError> {
+    /// [`OperationError`] if the store cannot be written, or the bucket cannot be collected.
+    pub async fn collect_garbage(&self, caller: &Caller, query: &CollectQuery) -> Result<CollectAnswer, OperationError> {
+        let [unknown, bucket, now] = [query.unknown, query.bucket, query.now].map(Option::unwrap_or_default);
+        if now && !bucket {
+            return Err(OperationError::Invalid("`now` applies only together with `bucket`".to_owned()));
+        }
         if unknown && caller.tenant().is_some() {
             return Err(caller.denied("a user of one tenant may not delete files that may belong to another cluster").into());
         }
@@ -117,7 +120,9 @@ impl StoreAdmin {
         }
         let Collected { freed_bytes, moved_bytes } =
             self.maintain_store(caller, |store, tenant| store.collect(tenant, Effort::Full)).await?;
-        Ok(CollectAnswer { freed_bytes, moved_bytes })
+        let bucket_freed_bytes =
+            if bucket { Some(self.bucket.collect_bucket(caller.tenant().cloned(), now).await?) } else { None };
+        Ok(CollectAnswer { freed_bytes, moved_bytes, bucket_freed_bytes })
     }
 
     /// Verifies all data of the caller's tenants, and repairs it from other copies. Remaining damage is part of the result.

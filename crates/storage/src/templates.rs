@@ -30,6 +30,7 @@ use uuid::Uuid;
 
 use crate::bucket::BucketTier;
 use crate::files::{StoredFiles, facts_of};
+use crate::import::{Importer, blocking};
 use crate::references::search;
 
 /// Time for which publishing a new template to the cluster is retried.
@@ -76,13 +77,26 @@ pub struct Templates {
     quotas: Arc<Quotas>,
     files: Arc<StoredFiles>,
     bucket: Arc<BucketTier>,
+    importer: Arc<Importer>,
 }
 
 impl Templates {
     /// Creates the service.
     #[must_use]
-    pub fn new(local: &Arc<LocalNode>, quotas: &Arc<Quotas>, files: &Arc<StoredFiles>, bucket: &Arc<BucketTier>) -> Arc<Self> {
-        Arc::new(Self { local: local.clone(), quotas: quotas.clone(), files: files.clone(), bucket: bucket.clone() })
+    pub fn new(
+        local: &Arc<LocalNode>,
+        quotas: &Arc<Quotas>,
+        files: &Arc<StoredFiles>,
+        bucket: &Arc<BucketTier>,
+        importer: &Arc<Importer>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            local: local.clone(),
+            quotas: quotas.clone(),
+            files: files.clone(),
+            bucket: bucket.clone(),
+            importer: importer.clone(),
+        })
     }
 
     /// Describes a template. If this node lacks the template and `is_local_only` is false, asks a node that has the template's
@@ -221,10 +235,24 @@ impl Templates {
             if is_damaged_here { images.replace_damaged(&named, import_expected) } else { import_expected() }
         });
         match (importing.await?, is_lost) {
-            (true, _) => self.publish(name, hold).await,
+            (true, _) => {
+                self.add_mounted(name).await?;
+                self.publish(name, hold).await
+            }
             (false, true) => Err(ClusterError::NameTakenByLostTemplate(name.clone()).into()),
             (false, false) => Err(ClusterError::NameTaken(name.clone()).into()),
         }
+    }
+
+    /// Records the volumes that an imported template has mounted. If that fails, the template is removed.
+    async fn add_mounted(&self, name: &FullName) -> Result<(), OperationError> {
+        let Some(store) = self.local.service().images().store() else { return Ok(()) };
+        let named = name.clone();
+        let image = blocking(move || store.open_image(&named)).await?;
+        let Err(error) = self.importer.add_mounted(&image).await else { return Ok(()) };
+        let named = name.clone();
+        self.local.host().run_mutating(move |service| service.images().remove_template(&named)).await?;
+        Err(error)
     }
 
     /// Removes a template; in a cluster, its name and its files on all nodes. With `is_forwarded`, another node has already

@@ -122,7 +122,7 @@ pub(crate) fn name() -> FullName {
 }
 
 pub(crate) fn options() -> PushOptions {
-    PushOptions { credentials: ANONYMOUS, signatures: Vec::new(), reuse: Reuse::Related }
+    PushOptions { credentials: ANONYMOUS, signatures: Vec::new(), reuse: Reuse::Related, volumes: Vec::new() }
 }
 
 pub(crate) fn seeds(count: u64) -> Vec<u64> {

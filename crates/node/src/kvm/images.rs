@@ -66,8 +66,7 @@ impl KvmEngine {
                 Err(error) => Err(EngineError {
                     kind: ErrorKind::SourceLost,
                     message: format!("cannot open volume {}, which the image has mounted: {error}", mount.name),
-                    remedy: "start the nodes that store the volume; an image with volumes runs only in their cluster"
-                        .to_owned(),
+                    remedy: "start the nodes that store the volume".to_owned(),
                 }),
             }
         })?;

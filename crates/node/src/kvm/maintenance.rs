@@ -1,30 +1,36 @@
-//! Background work on images: closes idle ones, collects garbage, and finishes the migration of old image files.
+//! Background work on images: closes idle ones, collects garbage, scrubs, and finishes the migration of old image files.
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use parking_lot::{Condvar, Mutex};
 use store::migrate::Migration;
-use store::{Effort, Store};
+use store::{Effort, Scrubbed, Store};
 
 use super::table::Cache;
 use crate::engine::RESERVE_BYTES;
 use crate::engine::{EngineError, ErrorKind};
 use crate::metrics;
+use crate::storage::StorageSettings;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum interval between two collections, and between two attempts of a failed migration.
 const COLLECT_INTERVAL: Duration = Duration::from_secs(10);
 /// The interval between collections is at least this multiple of the time that the last one took.
 const IDLE_FACTOR: u32 = 20;
+/// Rate at which a background scrub reads, in bytes per second: 1 TiB takes 18 hours.
+const SCRUB_BYTES_PER_SECOND: u64 = 16 << 20;
+/// Longest interval at which the scrub's thread updates its metrics, and the delay after a failed scrub.
+const SCRUB_CHECK_INTERVAL: Duration = Duration::from_secs(15);
+const SCRUB_RETRY_DELAY: Duration = Duration::from_mins(10);
 /// Unused images are closed early when the host has less available memory than this, in bytes.
 pub(super) const LOW_MEMORY_BYTES: u64 = 4 * RESERVE_BYTES;
 
 /// The background threads.
 pub(super) struct Maintenance {
     stop: Arc<Stop>,
-    /// The thread that closes images. The store's thread is not joined: the store tolerates an exit at any point.
+    /// The thread that closes images. The store's threads are not joined: the store tolerates an exit at any point.
     images: Mutex<Option<JoinHandle<()>>>,
 }
 
@@ -44,7 +50,11 @@ impl Stop {
 }
 
 impl Maintenance {
-    pub(super) fn start(cache: &Arc<Cache>, migration: &Arc<Migration>, idle_timeout: Duration) -> Result<Self, EngineError> {
+    pub(super) fn start(
+        cache: &Arc<Cache>,
+        migration: &Arc<Migration>,
+        settings: StorageSettings,
+    ) -> Result<Self, EngineError> {
         let failed = |error: std::io::Error| EngineError {
             kind: ErrorKind::Host,
             message: format!("cannot start a maintenance thread: {error}"),
@@ -54,8 +64,11 @@ impl Maintenance {
         let maintenance = Self { stop: Arc::default(), images: Mutex::default() };
         let (stop, store, migration) = (Arc::clone(&maintenance.stop), Arc::clone(&cache.store), Arc::clone(migration));
         thread("store").spawn(move || maintain_store(&stop, &store, &migration)).map_err(failed)?;
+        let (stop, store) = (Arc::clone(&maintenance.stop), Arc::clone(&cache.store));
+        thread("scrub").spawn(move || scrub_store(&stop, &store, settings.scrub_interval)).map_err(failed)?;
         let (stop, cache) = (Arc::clone(&maintenance.stop), Arc::clone(cache));
-        let images = thread("images").spawn(move || close_idle_images(&stop, &cache, idle_timeout)).map_err(failed)?;
+        let images =
+            thread("images").spawn(move || close_idle_images(&stop, &cache, settings.image_idle_timeout)).map_err(failed)?;
         *maintenance.images.lock() = Some(images);
         Ok(maintenance)
     }
@@ -112,6 +125,48 @@ fn maintain_store(stop: &Stop, store: &Store, migration: &Migration) {
         }
         if !stop.sleep(CHECK_INTERVAL) {
             return;
+        }
+    }
+}
+
+/// Scrubs the store whenever the last whole scrub is older than `interval`, and reports damage.
+fn scrub_store(stop: &Stop, store: &Arc<Store>, interval: Option<Duration>) {
+    let age = |at: SystemTime| at.elapsed().unwrap_or_default();
+    let (started, mut scrubbed_at) = (SystemTime::now(), None);
+    // Origins are added during the start, and a scrub needs them.
+    let mut not_before = Instant::now() + interval.unwrap_or_default().min(SCRUB_RETRY_DELAY);
+    while stop.sleep(interval.map_or(SCRUB_CHECK_INTERVAL, |interval| interval.clamp(CHECK_INTERVAL, SCRUB_CHECK_INTERVAL))) {
+        let last = store.scrubbed_at().max(scrubbed_at);
+        let report = || {
+            let overdue = interval.map(|interval| age(last.unwrap_or(started)).saturating_sub(interval));
+            metrics::scrub(store.damaged_images(), overdue.unwrap_or_default());
+        };
+        report();
+        if Instant::now() < not_before || interval.is_none_or(|interval| last.is_some_and(|last| age(last) < interval)) {
+            continue;
+        }
+        let (began, mut reported) = (Instant::now(), Instant::now());
+        let scrubbed = store.scrub_paced(None, &mut |bytes| {
+            if reported.elapsed() > SCRUB_CHECK_INTERVAL {
+                reported = Instant::now();
+                report();
+            }
+            stop.sleep(Duration::from_millis(bytes * 1000 / SCRUB_BYTES_PER_SECOND).saturating_sub(began.elapsed()))
+        });
+        match scrubbed {
+            Ok(None) => return,
+            Ok(Some(Scrubbed { checked_bytes, corrupt_records, repaired, damaged })) => {
+                scrubbed_at = Some(SystemTime::now());
+                tracing::info!(checked_bytes, corrupt_records, repaired = repaired.len(), "scrubbed the store");
+                for (name, cause) in damaged {
+                    let remedy = "start the nodes with other copies and run `farfork store scrub`, or restore it from a backup";
+                    tracing::error!(%name, cause, remedy, "a scrub could not repair an image");
+                }
+            }
+            Err(error) => {
+                not_before = Instant::now() + SCRUB_RETRY_DELAY;
+                tracing::warn!(%error, remedy = error.remedy(), "cannot scrub the store; will retry");
+            }
         }
     }
 }

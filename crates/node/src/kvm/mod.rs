@@ -103,7 +103,7 @@ pub fn open(
     let peers = Arc::new(PeerOrigin::new(pager.handle()));
     store.add_origin(Arc::clone(&peers) as _);
     let cache = Arc::new(Cache { state: Arc::clone(&state), store: Arc::clone(&store), pager: pager.handle() });
-    let maintenance = Maintenance::start(&cache, &migration, storage.image_idle_timeout)?;
+    let maintenance = Maintenance::start(&cache, &migration, *storage)?;
     let hasher = network.listen.map(|_| Hasher::start()).transpose()?;
     let links = network.guests.map(|guests| Links::open(guests, network.nat.as_ref())).transpose()?;
     let node = credentials.identity.node();

@@ -23,8 +23,7 @@ use super::table::KnownImage;
 use crate::engine::{Archive, EngineError, ErrorKind, Holders, ImageFacts, OpenSpec, Store};
 use crate::fitness::Fitness;
 use crate::service::damage::damaged_template;
-use crate::service::volumes::check_self_contained;
-use crate::volumes::{Volumes, is_volume_file};
+use crate::volumes::{Volumes, is_volume_file, mounted_versions};
 
 /// Disk space that the store leaves free, because a node that cannot write its Raft log drops out of its cluster.
 const RESERVE_BYTES: u64 = 256 << 20;
@@ -92,6 +91,16 @@ impl KvmEngine {
         }
     }
 
+    fn store_archive(
+        &self,
+        tenant: &Tenant,
+        mut import: Import<impl Read>,
+        is_last: bool,
+    ) -> Result<Arc<StoredImage>, EngineError> {
+        let hold = self.store.hold(tenant)?;
+        if is_last { import.store(hold) } else { import.store_part(hold) }.map_err(|error| archive_error(&error))
+    }
+
     /// Fails early if a name is taken. The store checks again when the name is added.
     fn check_free(&self, name: &FullName) -> Result<(), EngineError> {
         if is_volume_file(name) || self.refused(name)?.is_some() || self.store.entry(name).is_some() {
@@ -150,13 +159,21 @@ impl Store for KvmEngine {
 
     fn export(&self, name: &FullName) -> Result<Archive, EngineError> {
         let stored = self.open_name(name)?;
-        check_self_contained(&stored, name)?;
         // Once the response has begun, a client cannot be told that the registry has failed.
         if self.store.entry(name).and_then(|entry| entry.origin).is_some_and(|origin| origin != store::migrate::ORIGIN) {
             stored.fetch_missing(None, &mut |_, _| true).map_err(|error| self.damaged(&stored, error))?;
         }
         let export = Export::new(Arc::clone(&stored)).map_err(|error| self.damaged(&stored, error))?;
-        Ok(Archive { size_bytes: export.size_bytes(), reader: Box::new(export) })
+        let mut archive = Archive { size_bytes: export.size_bytes(), reader: Box::new(export) };
+        for digest in mounted_versions(stored.head()) {
+            let volume = self.volumes.open(&ImageKey { tenant: name.tenant.clone(), digest })?;
+            let export = Export::new(Arc::clone(volume.stored()))?;
+            archive = Archive {
+                size_bytes: archive.size_bytes + export.size_bytes(),
+                reader: Box::new(archive.reader.chain(export)),
+            };
+        }
+        Ok(archive)
     }
 
     fn copy(&self, spec: &OpenSpec, name: &FullName) -> Result<(), EngineError> {
@@ -203,9 +220,28 @@ impl Store for KvmEngine {
 
     fn import(&self, name: &FullName, archive: &mut dyn Read) -> Result<ImageFacts, EngineError> {
         self.check_free(name)?;
-        let import = Import::begin(BufReader::with_capacity(IMPORT_BUFFER_LEN, archive)).map_err(|of| archive_error(&of))?;
+        let mut archive = BufReader::with_capacity(IMPORT_BUFFER_LEN, archive);
+        let import = Import::begin(&mut archive).map_err(|error| archive_error(&error))?;
+        if import.head().is_volume() {
+            let (message, remedy) =
+                ("the archive has a volume, not a template".to_owned(), "use `farfork volume import`".to_owned());
+            return Err(EngineError { kind: ErrorKind::Unfit, message, remedy });
+        }
         vm::image::class_of(self.pool.host(), import.head()).map_err(|error| load_error(error, name, self.node))?;
-        let stored = import.store(self.store.hold(&name.tenant)?).map_err(|error| archive_error(&error))?;
+        let versions = mounted_versions(import.head());
+        let stored = self.store_archive(&name.tenant, import, versions.is_empty())?;
+        // An open version keeps its data until the cluster has recorded it.
+        let mut opened = Vec::new();
+        for digest in &versions {
+            let unfit = || EngineError {
+                kind: ErrorKind::Unfit,
+                message: "the archive lacks a volume that its template has mounted".to_owned(),
+                remedy: "copy the file again from where it was saved".to_owned(),
+            };
+            let import = Import::begin(&mut archive).ok().filter(|import| import.digest() == *digest).ok_or_else(unfit)?;
+            let _stored = self.store_archive(&name.tenant, import, versions.last() == Some(digest))?;
+            opened.push(self.volumes.open(&ImageKey { tenant: name.tenant.clone(), digest: *digest })?);
+        }
         stored.save_as(name)?;
         self.keep_stored(&stored, name)
     }

@@ -5,7 +5,8 @@ use metrics::{describe_counter, describe_gauge, describe_histogram};
 use super::{
     CERTIFICATE_EXPIRES, CONNECTIONS, CPU, ENDS, FAILURES, FAULT, FORK_FIRST, FORK_READY, FORK_STAGE, FORKS, FREEZE_STALL,
     HEDGES, HOST_IMAGES, IMAGES, JOBS, KILLS, MACHINES, NODES, OPEN, PAGE_BYTES, PAGED_OUT, POISONED, QUARANTINES, QUORUM,
-    READ_LEASES, REFUSED_PEERS, REQUESTS, SHELLS, STORE_BYTES, STORE_CORRUPT, TASK_ENDS, TASKS, USER_CONNECTIONS,
+    READ_LEASES, REFUSED_PEERS, REQUESTS, SCRUB_OVERDUE, SHELLS, STORE_BYTES, STORE_CORRUPT, STORE_DAMAGED, TASK_ENDS, TASKS,
+    USER_CONNECTIONS,
 };
 
 /// Registers the description of each metric with the recorder.
@@ -65,6 +66,8 @@ pub fn describe() {
     );
     describe_gauge!(STORE_BYTES, "Size of the image store's packs in bytes, including garbage");
     describe_counter!(STORE_CORRUPT, "Corrupt or unreadable records that were found in the image store");
+    describe_gauge!(STORE_DAMAGED, "Images in the store that have lost data which no other copy could replace");
+    describe_gauge!(SCRUB_OVERDUE, "Time by which the last whole scrub of the store is older than `--scrub-interval`");
     describe_gauge!(HOST_IMAGES, "Images opened from other nodes. `state`: `arriving`, `settled` (fully resident) or `failed`");
     describe_counter!(
         QUARANTINES,

@@ -99,6 +99,7 @@ impl Machine {
             offline_egress: self.offline_egress.clone(),
             history: None,
             saved_bytes: None,
+            is_held: false,
         }
     }
 

@@ -55,7 +55,6 @@ use parallel::in_parallel;
 pub use remote::Offer;
 pub use template::TemplateView;
 pub use transition::Transition;
-pub use vm::image::volumes_of;
 
 /// Maximum number of children or IDs in one call.
 pub const COUNT_MAX: u64 = 10_000;

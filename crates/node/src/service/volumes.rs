@@ -10,9 +10,8 @@ use std::time::Duration;
 use agent::build::START_FILE;
 use agent::protocol::{Exit, Failed, FromAgent, REVISION_COMMANDS, REVISION_VOLUMES, TEXT_MAX, ToAgent, WARNINGS_MAX};
 use control::state::ImageKey;
-use store::StoredImage;
 use types::volume::Mode;
-use types::{Digest, DiskSize, FullName, MachineId, Tenant};
+use types::{Digest, DiskSize, MachineId, Tenant};
 
 use super::Service;
 use super::machines::Machines;
@@ -220,18 +219,4 @@ fn finish_with_old_agent(client: &mut BlockingClient, volumes: &[Volume]) -> Res
         warnings.push(format!("a program has started before its volume was mounted, and may write beneath it: {REBUILD}"));
     }
     Ok(warnings)
-}
-
-/// Checks that an image can leave its cluster, which it cannot if it refers to volumes.
-///
-/// # Errors
-/// [`EngineError`] that names a volume.
-pub fn check_self_contained(image: &StoredImage, name: &FullName) -> Result<(), EngineError> {
-    vm::image::volumes_of(image.head()).first().map_or(Ok(()), |mount| {
-        Err(EngineError {
-            kind: ErrorKind::Unfit,
-            message: format!("template {name} cannot leave its cluster, because it has mounted volume {}", mount.name),
-            remedy: "make the snapshot from a machine without volumes".to_owned(),
-        })
-    })
 }

@@ -51,7 +51,9 @@ impl Content {
         self.is_clean
     }
 
-    pub(crate) fn stored(&self) -> &Arc<StoredImage> {
+    /// Returns the version in the store.
+    #[must_use]
+    pub fn stored(&self) -> &Arc<StoredImage> {
         &self.stored
     }
 

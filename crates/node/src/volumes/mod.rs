@@ -45,6 +45,15 @@ pub(crate) fn is_volume_file(name: &FullName) -> bool {
     Kind::of(&name.name) == Kind::Volume
 }
 
+/// Returns the distinct versions that an image has mounted, in the order of its mounts.
+#[must_use]
+pub fn mounted_versions(head: &Head) -> Vec<Digest> {
+    let mut versions: Vec<Digest> = vm::image::volumes_of(head).iter().map(|mount| mount.digest).collect();
+    let mut seen = BTreeSet::new();
+    versions.retain(|digest| seen.insert(*digest));
+    versions
+}
+
 impl Volumes {
     /// Creates the table for a store.
     #[must_use]
@@ -142,7 +151,7 @@ impl Volumes {
                 continue;
             }
             if let Some(stored) = self.store.find_image(&image.tenant, image.digest)? {
-                referenced.insert(image, vm::image::volumes_of(stored.head()).iter().map(|mount| mount.digest).collect());
+                referenced.insert(image, mounted_versions(stored.head()));
             }
         }
         let all = referenced.iter().flat_map(|(image, digests)| digests.iter().map(move |digest| (image, *digest)));

@@ -7,8 +7,10 @@
 //! |---|---|
 //! | `upkeep` | the loop that compares the bucket with the cluster, and decides which node acts |
 //! | `contents` | which images a new cluster could run from the bucket |
-//! | `transfer` | uploading, adopting and restoring one template or paused machine |
+//! | `transfer` | uploading, adopting and restoring one item |
+//! | `collect` | garbage collection |
 
+mod collect;
 mod contents;
 mod transfer;
 mod upkeep;
@@ -18,10 +20,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use api::Caller;
-use api::wire::{BucketAnswer, LeftOutOfBucket};
+use api::wire::BucketAnswer;
 use bucket::{Bucket, BucketError, ClusterId, Item, Known, Subject};
 use control::State;
-use control::catalog::Kind;
+use control::catalog::{Kind, names};
 use control::state::ImageKey;
 use membership::background::supervise;
 use membership::{LocalNode, Membership, OperationError};
@@ -31,9 +33,9 @@ use store::Store;
 use tokio::time::Instant;
 use types::{Digest, FullName, MachineId, Tenant};
 
-use crate::files::StoredFiles;
-use crate::paused::PausedImages;
-use contents::{Contents, Verdict};
+use crate::import::Importer;
+pub use collect::UnusedRequest;
+use contents::Contents;
 
 /// Time that a report may spend on reading manifests. The remaining images count as pending, and the next report continues.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -41,20 +43,21 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 /// The node's bucket, if it has one.
 pub struct BucketTier {
     local: Arc<LocalNode>,
-    files: Arc<StoredFiles>,
-    paused: Arc<PausedImages>,
+    importer: Arc<Importer>,
     bucket: OnceLock<Arc<Bucket>>,
     contents: Arc<Contents>,
+    /// Held during a collection.
+    collecting: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl BucketTier {
     /// Creates the service.
     #[must_use]
-    pub fn new(local: &Arc<LocalNode>, files: &Arc<StoredFiles>, paused: &Arc<PausedImages>) -> Arc<Self> {
+    pub fn new(local: &Arc<LocalNode>, importer: &Arc<Importer>) -> Arc<Self> {
         Arc::new(Self {
             local: local.clone(),
-            files: files.clone(),
-            paused: paused.clone(),
+            importer: importer.clone(),
+            collecting: Arc::default(),
             bucket: OnceLock::new(),
             contents: Arc::default(),
         })
@@ -67,10 +70,11 @@ impl BucketTier {
         if self.bucket.set(Arc::clone(&bucket)).is_ok() {
             store.add_origin(Arc::clone(&bucket) as _);
             supervise("bucket", &(Arc::clone(self), bucket, store), |(tier, bucket, store)| upkeep::run(tier, bucket, store));
+            supervise("garbage in the bucket", self, Self::collect_periodically);
         }
     }
 
-    /// Reports which of the caller's templates and paused machines a new cluster could run from the bucket. `None` without a
+    /// Reports which of the caller's objects a new cluster could run from the bucket. `None` without a
     /// bucket.
     pub(crate) async fn bucket_status(&self, caller: &Caller) -> Option<BucketAnswer> {
         let (bucket, member) = (self.bucket.get()?, self.local.member().ok()?);
@@ -97,9 +101,16 @@ impl BucketTier {
         if Membership::template(&*member.read().await?, name).is_none() {
             return Ok(());
         }
-        let item = Item { tenant: name.tenant.clone(), subject: Subject::Template(name.name.clone()) };
-        let cluster = cluster_of(member);
-        call(bucket, move |bucket| bucket.remove(&item, cluster)).await
+        if let Some(id) = names::checkpoint_id(&name.name) {
+            remove(bucket, member, &name.tenant, Subject::Checkpoint(id)).await?;
+        }
+        remove(bucket, member, &name.tenant, Subject::Template(name.name.clone())).await
+    }
+
+    /// Like [`Self::remove_from_bucket`], for a volume.
+    pub(crate) async fn remove_volume_from_bucket(&self, name: &FullName) -> Result<(), OperationError> {
+        let (Some(bucket), Ok(member)) = (self.bucket.get(), self.local.member()) else { return Ok(()) };
+        remove(bucket, member, &name.tenant, Subject::Volume(name.name.clone())).await
     }
 
     /// Records in the bucket that a paused machine is about to run. The caller must have taken the machine.
@@ -121,6 +132,11 @@ impl BucketTier {
     }
 }
 
+async fn remove(bucket: &Arc<Bucket>, member: &Membership, tenant: &Tenant, subject: Subject) -> Result<(), OperationError> {
+    let (item, cluster) = (Item { tenant: tenant.clone(), subject }, cluster_of(member));
+    call(bucket, move |bucket| bucket.remove(&item, cluster)).await
+}
+
 /// Compares items and their images with the bucket. Blocks.
 fn report(
     bucket: &Bucket,
@@ -135,47 +151,40 @@ fn report(
     }
     let began = Instant::now();
     let mut answer = BucketAnswer::default();
-    for (item, digest) in items {
-        if is_checkpoint(&item) {
-            *answer.left_out_checkpoints.get_or_insert(0) += 1;
-            continue;
-        }
+    for (item, digest) in items.into_iter().filter(|(item, _)| !is_checkpoint_image(item)) {
         let image = ImageKey { tenant: item.tenant.clone(), digest };
-        let verdict = if !stored.contains(&(item.clone(), digest)) {
-            Verdict::Incomplete
-        } else if began.elapsed() < CHECK_TIMEOUT {
-            contents.check(bucket, store, &image)?
-        } else {
-            contents.cached(bucket, &image).unwrap_or(Verdict::Incomplete)
-        };
+        let is_whole = stored.contains(&(item.clone(), digest))
+            && if began.elapsed() < CHECK_TIMEOUT {
+                contents.is_whole(bucket, store, &image)?
+            } else {
+                contents.was_whole(bucket, &image)
+            };
+        let full = |name| FullName { tenant: item.tenant, name }.to_string();
         let (name, count, pending) = match item.subject {
-            Subject::Template(name) => {
-                (FullName { tenant: item.tenant, name }.to_string(), &mut answer.templates, &mut answer.pending_templates)
-            }
+            Subject::Template(name) => (full(name), &mut answer.templates, &mut answer.pending_templates),
             Subject::Paused(id) => (id.to_string(), &mut answer.paused_machines, &mut answer.pending_machines),
+            Subject::Volume(name) => (full(name), answer.volumes.get_or_insert(0), &mut answer.pending_volumes),
+            Subject::Checkpoint(id) => (id.to_string(), answer.checkpoints.get_or_insert(0), &mut answer.pending_checkpoints),
         };
-        match verdict {
-            Verdict::Whole => *count += 1,
-            Verdict::Incomplete => pending.push(name),
-            Verdict::NeedsVolume(volume) => {
-                let reason = format!("it has mounted volume {volume}, and the bucket has no volumes");
-                answer.left_out.push(LeftOutOfBucket { name, reason });
-            }
+        if is_whole {
+            *count += 1;
+        } else {
+            pending.push(name);
         }
     }
     Ok(answer)
 }
 
-/// Returns whether an item is the image of a checkpoint. The bucket keeps it for this cluster only, which has its record.
-pub(crate) fn is_checkpoint(item: &Item) -> bool {
+/// Returns whether an item is the image of a checkpoint. It is of use only together with the item that has its record.
+pub(crate) fn is_checkpoint_image(item: &Item) -> bool {
     matches!(&item.subject, Subject::Template(name) if Kind::of(name) == Kind::Checkpoint)
 }
 
 pub(crate) fn cluster_of(member: &Membership) -> ClusterId {
-    ClusterId::of(member.authority_digest())
+    ClusterId::of(member.cluster_digest())
 }
 
-/// Returns the cluster's templates and paused machines.
+/// Returns everything that belongs in the bucket.
 pub(crate) fn known(state: &State) -> BTreeMap<Item, Known> {
     let templates = state.templates.iter().map(|((tenant, name), digest)| {
         (Item { tenant: tenant.clone(), subject: Subject::Template(name.clone()) }, Known { image: *digest, is_taken: false })
@@ -184,7 +193,17 @@ pub(crate) fn known(state: &State) -> BTreeMap<Item, Known> {
         let item = Item { tenant: paused.image.tenant.clone(), subject: Subject::Paused(*id) };
         (item, Known { image: paused.image.digest, is_taken: state.taker(paused).is_some() })
     });
-    templates.chain(paused).collect()
+    let volumes = state.volumes.named.iter().map(|((tenant, name), volume)| {
+        (
+            Item { tenant: tenant.clone(), subject: Subject::Volume(name.clone()) },
+            Known { image: volume.digest, is_taken: false },
+        )
+    });
+    let checkpoints = state.histories.checkpoints.iter().filter_map(|(id, checkpoint)| {
+        let image = Membership::template(state, &names::checkpoint(&checkpoint.tenant, *id))?;
+        Some((Item { tenant: checkpoint.tenant.clone(), subject: Subject::Checkpoint(*id) }, Known { image, is_taken: false }))
+    });
+    templates.chain(paused).chain(volumes).chain(checkpoints).collect()
 }
 
 /// Runs blocking calls to the bucket. They take no slot of the node's queues, so a slow bucket delays no other request.
@@ -194,13 +213,15 @@ pub(crate) async fn call<T: Send + 'static>(
 ) -> Result<T, OperationError> {
     let bucket = Arc::clone(bucket);
     let outcome = tokio::task::spawn_blocking(move || work(&bucket)).await.map_err(|_| NodeError::Panicked)?;
-    outcome.map_err(|error| {
-        let kind = match error {
-            BucketError::Store(error) => return NodeError::from(error).into(),
-            BucketError::Unavailable { .. } => ErrorKind::Unreachable,
-            BucketError::Superseded => ErrorKind::Refused,
-            _ => ErrorKind::Store,
-        };
-        NodeError::Engine(EngineError { kind, message: error.to_string(), remedy: error.remedy().to_owned() }).into()
-    })
+    outcome.map_err(failed)
+}
+
+pub(crate) fn failed(error: BucketError) -> OperationError {
+    let kind = match error {
+        BucketError::Store(error) => return NodeError::from(error).into(),
+        BucketError::Unavailable { .. } => ErrorKind::Unreachable,
+        BucketError::Superseded => ErrorKind::Refused,
+        _ => ErrorKind::Store,
+    };
+    NodeError::Engine(EngineError { kind, message: error.to_string(), remedy: error.remedy().to_owned() }).into()
 }

@@ -1,26 +1,25 @@
-//! Moves one template or paused machine between the cluster and the bucket. Each step checks the cluster's state again, since it
+//! Moves one item between the cluster and the bucket. Each step checks the cluster's state again, since it
 //! may have waited for long, and may be taken by several nodes at once.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use bucket::{Bucket, BucketError, Entry, Item, Subject};
-use catalog::{Hold, Scope};
+use bucket::{Bucket, BucketError, Details, Entry, Item, Subject, Uploaded};
 use control::State;
 use control::catalog::names;
 use control::command::{Command, CommandResponse, Key};
-use control::state::{ImageKey, PauseStep, Paused};
-use membership::placing::name_of;
-use membership::{ClusterError, Membership, OperationError};
+use control::state::ImageKey;
+use membership::{Membership, OperationError};
+use node::volumes::mounted_versions;
 use parking_lot::Mutex;
-use store::Store;
-use types::{Digest, FullName, MachineId, Secret};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use store::{Origin, Store, StoredImage};
+use types::{Digest, FullName, Secret};
 use uuid::Uuid;
 
-use super::contents::mounted_volume;
 use super::{BucketTier, call, cluster_of};
-use crate::files::facts_of;
-use crate::paused::record_of;
+use crate::import::{CheckpointRecord, VolumeRecord};
 
 /// The parts of a node that transfers use.
 #[derive(Clone)]
@@ -31,6 +30,15 @@ pub(super) struct Transfers {
     pub(super) store: Arc<Store>,
     /// The IDs of an earlier cluster's entries that this cluster cannot run. They stay in the bucket.
     pub(super) unfit: Arc<Mutex<BTreeSet<Uuid>>>,
+}
+
+/// An upload whose entry is still to be written.
+struct Upload {
+    uploaded: Uploaded,
+    /// The packs that have its blobs.
+    packs: Vec<Digest>,
+    /// While they are open, no collection drops their blobs.
+    _images: Vec<Arc<StoredImage>>,
 }
 
 /// Returns the idempotency key under which an entry is to be adopted, or `None` if the cluster has adopted it. All nodes derive
@@ -52,33 +60,73 @@ fn image_of(state: &State, item: &Item) -> Option<Digest> {
     match &item.subject {
         Subject::Template(name) => state.templates.get(&(item.tenant.clone(), name.clone())).copied(),
         Subject::Paused(id) => state.paused.get(id).map(|paused| paused.image.digest),
+        Subject::Volume(name) => state.volumes.named.get(&(item.tenant.clone(), name.clone())).map(|volume| volume.digest),
+        Subject::Checkpoint(id) => Membership::template(state, &names::checkpoint(&item.tenant, *id))
+            .filter(|_| state.histories.checkpoints.contains_key(id)),
     }
+}
+
+/// Returns what the cluster has for an item besides its image.
+fn record_of(state: &State, item: &Item) -> Option<Secret> {
+    match &item.subject {
+        Subject::Template(_) => None,
+        Subject::Paused(id) => state.paused.get(id).map(|paused| paused.record.clone()),
+        Subject::Volume(name) => {
+            let volume = state.volumes.named.get(&(item.tenant.clone(), name.clone()))?;
+            Some(encode(&VolumeRecord { id: volume.id, token: volume.token.clone() }))
+        }
+        Subject::Checkpoint(id) => {
+            let checkpoint = state.histories.checkpoints.get(id)?;
+            Some(encode(&CheckpointRecord { machine: checkpoint.machine, history: checkpoint.history.clone() }))
+        }
+    }
+}
+
+fn encode(record: &impl Serialize) -> Secret {
+    serde_json::to_string(record).expect("records serialize to JSON").into()
+}
+
+fn decode<T: DeserializeOwned>(record: Option<&Secret>) -> Option<T> {
+    serde_json::from_str(record?.expose()).ok()
+}
+
+/// Uploads an image of the store, and the volumes that it has mounted.
+fn upload_image(bucket: &Bucket, store: &Arc<Store>, image: Arc<StoredImage>) -> Result<Upload, BucketError> {
+    let open = |digest| StoredImage::fetch(store.hold(image.tenant())?, digest, None).map(|volume| volume.reopen());
+    let mut images = mounted_versions(image.head()).into_iter().map(open).collect::<Result<Vec<_>, _>>()?;
+    images.push(image);
+    let (mut uploaded, mut packs) = (Uploaded::default(), BTreeSet::new());
+    for image in &images {
+        uploaded += bucket.upload(image)?;
+        packs.extend(bucket.packs_of(image)?);
+    }
+    Ok(Upload { uploaded, packs: packs.into_iter().collect(), _images: images })
 }
 
 impl Transfers {
     /// Uploads an image from this node's store, and writes the item's entry.
     pub(super) async fn upload(&self, item: Item, digest: Digest) -> Result<(), OperationError> {
-        if image_of(&self.member.consensus.stale(), &item) != Some(digest) {
+        let before = self.member.consensus.stale();
+        if image_of(&before, &item) != Some(digest) {
             return Ok(());
         }
-        let (store, tenant) = (Arc::clone(&self.store), item.tenant.clone());
-        let uploading =
-            call(&self.bucket, move |bucket| store.find_image(&tenant, digest)?.map(|image| bucket.upload(&image)).transpose());
-        let Some(uploaded) = uploading.await? else { return Ok(()) };
+        let (store, tenant, record) = (Arc::clone(&self.store), item.tenant.clone(), record_of(&before, &item));
+        drop(before);
+        let uploading = call(&self.bucket, move |bucket| {
+            store.find_image(&tenant, digest)?.map(|image| upload_image(bucket, &store, image)).transpose()
+        });
+        let Some(upload) = uploading.await? else { return Ok(()) };
         let state = self.member.read().await?;
-        if image_of(&state, &item) != Some(digest) {
+        // A volume may change faster than it is uploaded, and an earlier version is better than none.
+        let is_same_volume = matches!(item.subject, Subject::Volume(_)) && record_of(&state, &item) == record;
+        if image_of(&state, &item) != Some(digest) && !is_same_volume {
             return Ok(());
         }
-        let record = match &item.subject {
-            Subject::Template(_) => None,
-            Subject::Paused(id) => state.paused.get(id).map(|paused| paused.record.clone()),
-        };
+        let details = Details { record: record_of(&state, &item), packs: Some(upload.packs.clone()) };
         let entry = Entry::new(item.clone(), digest, cluster_of(&self.member));
-        call(&self.bucket, move |bucket| {
-            bucket.claim(entry.cluster).and_then(|()| bucket.write_entry(&entry, record.as_ref()))
-        })
-        .await?;
-        tracing::info!(%item, blobs = uploaded.blobs, bytes = uploaded.bytes, "uploaded to the bucket");
+        call(&self.bucket, move |bucket| bucket.claim(entry.cluster).and_then(|()| bucket.write_entry(&entry, &details)))
+            .await?;
+        tracing::info!(%item, blobs = upload.uploaded.blobs, bytes = upload.uploaded.bytes, "uploaded to the bucket");
         Ok(())
     }
 
@@ -94,30 +142,29 @@ impl Transfers {
             Err(BucketError::Missing { .. }) => Ok(None),
             read => read.map(Some),
         });
-        let Some(record) = reading.await? else { return Ok(()) };
-        let image = ImageKey { tenant: entry.item.tenant.clone(), digest: entry.image };
-        let store = Arc::clone(&self.store);
-        let wanted = image.clone();
-        let downloading = call(&self.bucket, move |bucket| bucket.download(store.hold(&wanted.tenant)?, wanted.digest));
-        // While the image is open, its manifest stays in the store for the steps below.
-        let opened = downloading.await?;
-        if let Some(volume) = mounted_volume(opened.head()) {
+        let Some(Details { record, .. }) = reading.await? else { return Ok(()) };
+        let (Item { tenant, subject }, importer) = (entry.item.clone(), &self.tier.importer);
+        let image = self.download(&entry.item, entry.image).await?;
+        if mounted_versions(image.head()).into_iter().any(|version| !self.bucket.keeps(&tenant, version)) {
             self.unfit.lock().insert(entry.id);
-            tracing::warn!(item = %entry.item, %volume, "not adopted from the bucket: it has mounted a volume of the earlier cluster");
+            tracing::warn!(item = %entry.item, "not adopted from the bucket, which lacks a volume that it has mounted");
             return Ok(());
         }
-        match entry.item.subject.clone() {
+        let invalid = || OperationError::Invalid(format!("the bucket has an invalid record of {}", entry.item));
+        match subject {
             Subject::Template(name) if is_tag => {
-                let command = Command::PutTemplate { tenant: image.tenant, name, digest: image.digest };
-                self.member.propose(Some(once), command).await?;
+                self.member.propose(Some(once), Command::PutTemplate { tenant, name, digest: entry.image }).await?;
             }
-            Subject::Template(name) => {
-                self.adopt_template(FullName { tenant: image.tenant.clone(), name }, image, once).await?
+            Subject::Template(name) => importer.add_template(&FullName { tenant, name }, &image, None, once).await?,
+            Subject::Paused(id) => importer.add_paused(id, &image, record.ok_or_else(invalid)?, once).await?,
+            Subject::Volume(name) => {
+                importer
+                    .add_volume(&FullName { tenant, name }, &image, decode(record.as_ref()).ok_or_else(invalid)?, once)
+                    .await?;
             }
-            Subject::Paused(id) => match state.node_older_than(control::state::format::WITH_PAUSED) {
-                Some(node) => return Err(ClusterError::OlderNode(name_of(&state, node), "paused machines").into()),
-                None => self.adopt_paused(id, image, record, once).await?,
-            },
+            Subject::Checkpoint(id) => {
+                importer.add_checkpoint(id, &image, decode(record.as_ref()).ok_or_else(invalid)?, once).await?
+            }
         }
         tracing::info!(item = %entry.item, "adopted from the bucket");
         Ok(())
@@ -128,71 +175,23 @@ impl Transfers {
         if image_of(&self.member.consensus.stale(), &item) != Some(digest) {
             return Ok(());
         }
-        let image = ImageKey { tenant: item.tenant.clone(), digest };
+        let key = ImageKey { tenant: item.tenant.clone(), digest };
         let name = match &item.subject {
             Subject::Template(name) => FullName { tenant: item.tenant.clone(), name: name.clone() },
-            Subject::Paused(id) => names::paused(*id, &image),
+            Subject::Paused(id) => names::paused(*id, &key),
+            Subject::Volume(_) => names::volume_version(&key),
+            Subject::Checkpoint(id) => names::checkpoint(&item.tenant, *id),
         };
-        // The catalog announces a template, and deletes the copy of an item that has been removed meanwhile.
-        let _hold = self.download(&name, digest).await?;
-        if let Subject::Paused(id) = &item.subject {
-            self.tier.paused.commit_step(*id, &image, PauseStep::Copied(self.member.node())).await?;
-        }
+        // The catalog records the copy, or deletes it if the item has been removed meanwhile.
+        self.tier.importer.add_copy(&name, &self.download(&item, digest).await?).await?;
         tracing::info!(%item, "restored from the bucket");
         Ok(())
     }
 
-    async fn adopt_template(&self, name: FullName, image: ImageKey, once: Uuid) -> Result<(), OperationError> {
-        let hold = self.download(&name, image.digest).await?;
-        hold.record(self.publish(&name, &image, once)).await
-    }
-
-    async fn publish(&self, name: &FullName, image: &ImageKey, once: Uuid) -> Result<(), OperationError> {
-        let named = name.clone();
-        let describing =
-            self.tier.local.host().run_mutating(move |service| Ok(facts_of(service, &service.images().template_held(&named)?)));
-        let facts = describing.await?;
-        let state = self.member.read().await?;
-        // A user or another node may have taken the name during the download.
-        if Membership::template(&state, name).is_none() {
-            let facts = state.images.get(image).map_or(facts, |known| known.facts.clone());
-            self.member.publish(name, image.digest, facts, once).await?;
-        }
-        Ok(())
-    }
-
-    async fn adopt_paused(
-        &self,
-        id: MachineId,
-        image: ImageKey,
-        record: Option<Secret>,
-        once: Uuid,
-    ) -> Result<(), OperationError> {
-        let invalid = || OperationError::Invalid(format!("the bucket has an invalid record of paused machine {id}"));
-        let node = self.member.node();
-        let paused = Paused { image: image.clone(), copies: vec![node], record: record.ok_or_else(invalid)?, taken: None };
-        if !record_of(&paused).is_ok_and(|record| record.id == id && record.tenant == image.tenant) {
-            return Err(invalid());
-        }
-        let _guard = self.tier.local.lock_machine(id).await;
-        let hold = self.download(&names::paused(id, &image), image.digest).await?;
-        let step = PauseStep::Add { copies: paused.copies, record: paused.record };
-        hold.record(self.member.propose(Some(once), Command::Pause { machine: id, image: image.clone(), node, step })).await?;
-        self.tier.paused.release(id, &image).await;
-        Ok(())
-    }
-
-    /// Stores an image's manifest under a name. When the hold ends, the name is deleted unless the cluster lists it.
-    async fn download(&self, name: &FullName, digest: Digest) -> Result<Hold, OperationError> {
-        let hold = self.tier.files.executor()?.hold(Scope::Copy(name.clone())).await;
-        let (store, name) = (Arc::clone(&self.store), name.clone());
-        call(&self.bucket, move |bucket| {
-            if store.entry(&name).is_none_or(|entry| entry.digest != Some(digest)) {
-                bucket.download(store.hold(&name.tenant)?, digest)?.save_as(&name)?;
-            }
-            Ok(hold)
-        })
-        .await
+    /// Fetches an image's manifest, which stays in the store while the result lives.
+    async fn download(&self, item: &Item, digest: Digest) -> Result<Arc<StoredImage>, OperationError> {
+        let (store, tenant) = (Arc::clone(&self.store), item.tenant.clone());
+        call(&self.bucket, move |bucket| bucket.download(store.hold(&tenant)?, digest)).await
     }
 }
 

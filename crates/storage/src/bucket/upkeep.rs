@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use bucket::{Bucket, Entry, Item, Known, Step, Subject};
+use bucket::{Bucket, BucketError, Details, Entry, Item, Known, Step, Subject};
 use control::State;
 use control::catalog::Kind;
 use control::state::{ImageKey, Life};
@@ -16,10 +16,10 @@ use store::Store;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use types::{Digest, NodeId, Tenant};
+use uuid::Uuid;
 
-use super::contents::Verdict;
 use super::transfer::{Transfers, adoption_key};
-use super::{BucketTier, call, cluster_of, is_checkpoint, known};
+use super::{BucketTier, call, cluster_of, is_checkpoint_image, known};
 
 /// Interval at which the local replica of the state is checked for changes.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -27,6 +27,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const IDLE_INTERVAL: Duration = Duration::from_secs(30);
 /// Interval at which the catalogs are refreshed although no entry has appeared, to notice packs that have vanished.
 const REFRESH_INTERVAL: Duration = Duration::from_mins(10);
+/// Number of new entries of a tenant beyond which one listing of its packs takes the place of reading each entry.
+const READ_ENTRIES_MAX: usize = 32;
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Waiting time for each node of a higher rank. It is longer for uploads, which take long and are costly to repeat.
 const RANK_DELAY: Duration = Duration::from_secs(5);
@@ -48,8 +50,8 @@ struct Upkeep {
     due: BTreeMap<Task, Instant>,
     /// The running uploads, which do not hold up the other tasks.
     uploading: Option<JoinHandle<()>>,
-    /// The items of the listing that the catalogs reflect, and the time at which all catalogs were last refreshed.
-    catalogued: (BTreeSet<(Item, Digest)>, Instant),
+    /// The IDs of the entries that the catalogs reflect, and the time at which all catalogs were last refreshed.
+    catalogued: (BTreeSet<Uuid>, Option<Instant>),
 }
 
 /// Runs the loop until the runtime shuts down.
@@ -61,7 +63,7 @@ pub(super) async fn run(tier: Arc<BucketTier>, bucket: Arc<Bucket>, store: Arc<S
         }
     };
     let transfers = Transfers { tier, member: Arc::clone(&member), bucket, store, unfit: Arc::default() };
-    let mut upkeep = Upkeep { transfers, due: BTreeMap::new(), uploading: None, catalogued: (BTreeSet::new(), Instant::now()) };
+    let mut upkeep = Upkeep { transfers, due: BTreeMap::new(), uploading: None, catalogued: (BTreeSet::new(), None) };
     let (mut seen, mut next, mut failure) = (None, Instant::now(), None);
     loop {
         let state = member.consensus.stale();
@@ -97,7 +99,7 @@ impl Upkeep {
         let cluster = cluster_of(&member);
         let entries = call(&bucket, move |bucket| bucket.claim(cluster).and_then(|()| bucket.entries())).await?;
         let stored = ::bucket::stored(&entries);
-        self.refresh_catalogs(&stored).await;
+        self.update_catalogs(&entries).await;
         // The state must be newer than the listing.
         let state = member.read().await?;
         let items = known(&state);
@@ -132,17 +134,28 @@ impl Upkeep {
     }
 
     /// Learns about the packs that other nodes have uploaded, so that this node may evict their extents, or need not copy them.
-    async fn refresh_catalogs(&mut self, stored: &BTreeSet<(Item, Digest)>) {
-        if self.catalogued.1.elapsed() > REFRESH_INTERVAL {
-            self.catalogued = (BTreeSet::new(), Instant::now());
+    async fn update_catalogs(&mut self, entries: &[Entry]) {
+        let is_due = self.catalogued.1.is_none_or(|at| at.elapsed() > REFRESH_INTERVAL);
+        if is_due {
+            self.catalogued = (BTreeSet::new(), Some(Instant::now()));
         }
-        let tenants: BTreeSet<Tenant> = stored.difference(&self.catalogued.0).map(|(item, _)| item.tenant.clone()).collect();
-        self.catalogued.0.clone_from(stored);
-        for tenant in tenants {
-            let of = tenant.clone();
-            if let Err(error) = call(&self.transfers.bucket, move |bucket| bucket.refresh(&of)).await {
+        let mut new = BTreeMap::<Tenant, Vec<Entry>>::new();
+        for entry in entries.iter().filter(|entry| !entry.is_tombstone && !self.catalogued.0.contains(&entry.id)) {
+            new.entry(entry.item.tenant.clone()).or_default().push(entry.clone());
+        }
+        self.catalogued.0 = entries.iter().map(|entry| entry.id).collect();
+        for (tenant, entries) in new {
+            let (of, ids) = (tenant.clone(), Vec::from_iter(entries.iter().map(|entry| entry.id)));
+            let updating = call(&self.transfers.bucket, move |bucket| {
+                if is_due || entries.len() > READ_ENTRIES_MAX {
+                    bucket.refresh_leniently(&of)
+                } else {
+                    learn(bucket, &of, &entries)
+                }
+            });
+            if let Err(error) = updating.await {
                 tracing::warn!(%tenant, %error, remedy = error.remedy(), "cannot read the bucket's indexes; will retry");
-                self.catalogued.0.retain(|(item, _)| item.tenant != tenant);
+                self.catalogued.0.retain(|id| !ids.contains(id));
             }
         }
     }
@@ -165,9 +178,8 @@ impl Upkeep {
         call(&self.transfers.bucket, move |bucket| {
             let mut uploads = Vec::new();
             for (item, digest) in checked {
-                match contents.check(bucket, &store, &key_of(&item, digest)) {
-                    Ok(Verdict::Incomplete) => uploads.push(Step::Upload(item, digest)),
-                    Ok(Verdict::Whole | Verdict::NeedsVolume(_)) => {}
+                match contents.is_whole(bucket, &store, &key_of(&item, digest)) {
+                    Ok(is_whole) => uploads.extend((!is_whole).then_some(Step::Upload(item, digest))),
                     Err(error) => tracing::warn!(%item, %error, "cannot compare an image with the bucket; will retry"),
                 }
             }
@@ -183,7 +195,9 @@ impl Upkeep {
             |item: &Item| matches!(&item.subject, Subject::Template(name) if Kind::of(name).is_generated());
         let builds = stored.iter().filter(|(item, _)| has_generated_name(item));
         let builds: BTreeSet<ImageKey> = builds.map(|(item, digest)| key_of(item, *digest)).collect();
-        let is_tag = |item: &Item, digest: Digest| !has_generated_name(item) && builds.contains(&key_of(item, digest));
+        let is_tag = |item: &Item, digest: Digest| {
+            matches!(item.subject, Subject::Template(_)) && !has_generated_name(item) && builds.contains(&key_of(item, digest))
+        };
         let local = local_images(store);
         let is_local = |item: &Item, digest: Digest| local.contains(&key_of(item, digest));
         let delay_of = |item: &Item| Some(RANK_DELAY * rank(&by_hash(state, item), member.node())?);
@@ -197,7 +211,7 @@ impl Upkeep {
                     let delay = rank.filter(|_| is_local(&item, digest)).map(|rank| UPLOAD_RANK_DELAY * rank);
                     (delay, Task::Step(Step::Upload(item, digest)))
                 }
-                Step::Adopt(entry) if is_checkpoint(&entry.item) || unfit.lock().contains(&entry.id) => continue,
+                Step::Adopt(entry) if is_checkpoint_image(&entry.item) || unfit.lock().contains(&entry.id) => continue,
                 Step::Adopt(entry) if is_tag(&entry.item, entry.image) => {
                     let is_held = !holders(state, &entry.item, entry.image).is_empty();
                     (delay_of(&entry.item).filter(|_| is_held), Task::AdoptTag(entry))
@@ -219,6 +233,19 @@ impl Upkeep {
         }
         tasks
     }
+}
+
+/// Adds the packs of some entries to a tenant's catalog. Blocks.
+fn learn(bucket: &Bucket, tenant: &Tenant, entries: &[Entry]) -> Result<(), BucketError> {
+    for entry in entries {
+        match bucket.read_entry(entry) {
+            Ok(Details { packs: Some(packs), .. }) => bucket.learn(tenant, &packs)?,
+            Err(BucketError::Missing { .. }) => {}
+            Err(error) if !error.is_of_one_object() => return Err(error),
+            Ok(_) | Err(_) => return bucket.refresh_leniently(tenant),
+        }
+    }
+    Ok(())
 }
 
 async fn carry_out(transfers: Transfers, tasks: Vec<Task>) {
@@ -255,7 +282,10 @@ fn local_images(store: &Store) -> BTreeSet<ImageKey> {
 fn holders(state: &State, item: &Item, digest: Digest) -> Vec<NodeId> {
     let mut nodes: Vec<NodeId> = match &item.subject {
         Subject::Paused(id) => state.paused.get(id).map(|paused| state.copies_of(paused)).unwrap_or_default(),
-        Subject::Template(_) => {
+        Subject::Volume(_) => {
+            state.volumes.version(&item.tenant, digest).into_iter().flat_map(|of| of.copies.clone()).collect()
+        }
+        Subject::Template(_) | Subject::Checkpoint(_) => {
             let Some(image) = state.images.get(&ImageKey { tenant: item.tenant.clone(), digest }) else { return Vec::new() };
             let mut nodes: Vec<NodeId> = image.settled().collect();
             nodes.sort_by_key(|node| image.holders[node].epoch);

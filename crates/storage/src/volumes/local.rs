@@ -59,18 +59,29 @@ impl LocalVolumes {
         let (machine, mut volumes) = (MachineId::from_uuid(Uuid::now_v7()), Vec::new());
         for mount in settings.wanted_volumes() {
             let name = FullName::parse(&mount.name).map_err(NodeError::from)?;
-            self.latest(&name).await?;
-            let mut opened = self.open_one(&name, mount, machine).await;
-            for _ in 1..OPEN_ATTEMPTS {
-                if matches!(opened, Err(OperationError::Cluster(ClusterError::Refused(Refusal::VolumeChanged)))) {
-                    opened = self.open_one(&name, mount, machine).await;
-                }
-            }
-            volumes.push(opened?);
+            volumes.push(self.open_latest(&name, mount, machine).await?);
         }
         let writer = volumes.iter().any(|volume| volume.store.is_some()).then_some(machine);
         settings.set_volumes(volumes, writer);
         Ok(())
+    }
+
+    /// Opens a volume as a machine that only reads it does. The cluster keeps the version for as long as the result lives.
+    pub async fn open_for_reading(&self, name: &FullName) -> Result<Arc<Content>, OperationError> {
+        let mount = VolumeMount { name: name.to_string(), path: "/".to_owned(), mode: VolumeMode::Ro };
+        let digest = self.open_latest(name, &mount, MachineId::from_uuid(Uuid::nil())).await?.mount.digest;
+        Ok(self.open_content(&ImageKey { tenant: name.tenant.clone(), digest }, false).await?)
+    }
+
+    async fn open_latest(&self, name: &FullName, mount: &VolumeMount, machine: MachineId) -> Result<Volume, OperationError> {
+        self.latest(name).await?;
+        let mut opened = self.open_one(name, mount, machine).await;
+        for _ in 1..OPEN_ATTEMPTS {
+            if matches!(opened, Err(OperationError::Cluster(ClusterError::Refused(Refusal::VolumeChanged)))) {
+                opened = self.open_one(name, mount, machine).await;
+            }
+        }
+        opened
     }
 
     async fn open_one(&self, name: &FullName, wanted: &VolumeMount, machine: MachineId) -> Result<Volume, OperationError> {

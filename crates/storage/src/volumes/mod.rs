@@ -1,14 +1,15 @@
-//! Creating, listing and removing volumes (docs/design/volumes.md).
+//! Creating, listing, exporting and removing volumes (docs/design/volumes.md).
 
 mod in_use;
 mod local;
 mod publish;
 
 use std::fs::File;
+use std::io::{BufReader, Read};
 use std::sync::{Arc, OnceLock};
 
 use api::wire::{Volume, VolumeMount, VolumeWriter, VolumesAnswer};
-use api::{Caller, Denied};
+use api::{Caller, Denied, ErrorCode};
 use catalog::{Executor, Scope};
 use control::State;
 use control::command::Refusal;
@@ -16,12 +17,16 @@ use control::state::{self, Life, VolumeStep, format};
 use membership::placing::name_of;
 use membership::{ClusterError, LocalNode, Membership, OperationError};
 use node::NodeError;
+use node::engine::Archive;
 use node::settings::generate_secret;
+use store::archive::{ArchiveError, Export, Import};
 use tenants::quotas::Quotas;
 use types::{DiskSize, FullName, Tenant};
 use uuid::Uuid;
 
+use crate::bucket::BucketTier;
 use crate::files::StoredFiles;
+use crate::import::{Importer, VolumeRecord};
 pub use local::LocalVolumes;
 pub use publish::PublishRequest;
 
@@ -33,14 +38,29 @@ pub struct Volumes {
     local: Arc<LocalNode>,
     quotas: Arc<Quotas>,
     files: Arc<StoredFiles>,
+    bucket: Arc<BucketTier>,
+    importer: Arc<Importer>,
     in_cluster: OnceLock<Arc<LocalVolumes>>,
 }
 
 impl Volumes {
     /// Creates the service.
     #[must_use]
-    pub fn new(local: &Arc<LocalNode>, quotas: &Arc<Quotas>, files: &Arc<StoredFiles>) -> Arc<Self> {
-        Arc::new(Self { local: local.clone(), quotas: quotas.clone(), files: files.clone(), in_cluster: OnceLock::new() })
+    pub fn new(
+        local: &Arc<LocalNode>,
+        quotas: &Arc<Quotas>,
+        files: &Arc<StoredFiles>,
+        bucket: &Arc<BucketTier>,
+        importer: &Arc<Importer>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            local: local.clone(),
+            quotas: quotas.clone(),
+            files: files.clone(),
+            bucket: bucket.clone(),
+            importer: importer.clone(),
+            in_cluster: OnceLock::new(),
+        })
     }
 
     /// Checks that a volume can be created, and returns its full name.
@@ -81,6 +101,43 @@ impl Volumes {
         let step =
             VolumeStep::Create { name: name.name, id: Uuid::now_v7(), size, digest, data_bytes, token: generate_secret() };
         Ok(hold.record(self.local_volumes()?.propose(&name.tenant, step)).await?)
+    }
+
+    /// Opens the archive of a volume, with everything that its writer has flushed.
+    ///
+    /// # Errors
+    /// Fails if the volume is not found, or no node can supply it.
+    pub async fn export_archive(&self, caller: &Caller, given: &str) -> Result<Archive, OperationError> {
+        let content = self.local_volumes()?.open_for_reading(&volume_name(caller, given)?).await?;
+        let stored = Arc::clone(content.stored());
+        let export = crate::import::blocking(move || Export::new(stored)).await?;
+        Ok(Archive { size_bytes: export.size_bytes(), reader: Box::new(VolumeExport { export, _content: content }) })
+    }
+
+    /// Creates a volume from an exported archive.
+    ///
+    /// # Errors
+    /// Fails if the name is taken, the archive is invalid, the store cannot be written, or without a quorum.
+    pub async fn import_archive(
+        &self,
+        caller: &Caller,
+        given: &str,
+        archive: impl Read + Send + 'static,
+    ) -> Result<(), OperationError> {
+        let name = self.check_creatable(caller, given, None).await?;
+        let store = self.local.service().images().store().ok_or(NodeError::NoNetwork)?;
+        let tenant = name.tenant.clone();
+        let storing = tokio::task::spawn_blocking(move || {
+            let import = Import::begin(BufReader::new(archive)).map_err(invalid_archive)?;
+            if !import.head().is_volume() {
+                let message = "the archive has a template, not a volume";
+                return Err(OperationError::new(ErrorCode::BadImage, message, "use `farfork template import`"));
+            }
+            import.store(store.hold(&tenant).map_err(NodeError::from)?).map_err(invalid_archive)
+        });
+        let image = storing.await.map_err(|_| NodeError::Panicked)??;
+        let record = VolumeRecord { id: Uuid::now_v7(), token: generate_secret() };
+        self.importer.add_volume(&name, &image, record, Uuid::now_v7()).await
     }
 
     /// Lists the caller's volumes.
@@ -136,6 +193,9 @@ impl Volumes {
         // This ends the lock of a writer that has just been killed.
         let (volume, _) = volumes.latest(&name).await?;
         let shown = view(&self.local.member()?.consensus.stale(), &name, &volume);
+        if volume.writer.is_none() {
+            self.bucket.remove_volume_from_bucket(&name).await?;
+        }
         volumes.propose(&name.tenant, VolumeStep::Remove { name: name.name, id: volume.id }).await?;
         Ok(shown)
     }
@@ -173,6 +233,30 @@ impl Volumes {
     /// Returns this node's part in the cluster's volumes, or [`ClusterError::Alone`] outside a cluster.
     pub fn local_volumes(&self) -> Result<&Arc<LocalVolumes>, ClusterError> {
         self.in_cluster.get().ok_or(ClusterError::Alone)
+    }
+}
+
+/// The archive of a version, which the cluster keeps for as long as it is open.
+struct VolumeExport {
+    export: Export,
+    _content: Arc<node::volumes::Content>,
+}
+
+impl Read for VolumeExport {
+    fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
+        self.export.read(buffer)
+    }
+}
+
+fn invalid_archive(error: ArchiveError) -> OperationError {
+    match error {
+        ArchiveError::Store(error) => NodeError::from(error).into(),
+        ArchiveError::NotAnImage => OperationError::new(
+            ErrorCode::BadImage,
+            "not an exported volume",
+            "use a file from `farfork volume export`; for a tar archive, use `farfork volume create --from`",
+        ),
+        error => OperationError::new(ErrorCode::BadImage, error.to_string(), error.remedy()),
     }
 }
 

@@ -45,7 +45,7 @@ impl Message for PublishRequest {
 
 impl LocalVolumes {
     /// Returns a volume and its current version, after its writer's node has published what it has.
-    pub(crate) async fn latest(&self, name: &FullName) -> Result<(Volume, Version), OperationError> {
+    pub async fn latest(&self, name: &FullName) -> Result<(Volume, Version), OperationError> {
         let found = find(&*self.member.read().await?, name)?;
         match found.0.writer {
             None => return Ok(found),

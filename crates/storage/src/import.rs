@@ -1,0 +1,228 @@
+//! Adds objects from outside to the cluster: from its bucket, a backup, an archive or a registry.
+//!
+//! Each method takes an image whose manifest is in the store, fetches the rest from the store's origins, and records the object in
+//! the log. It can be repeated after a failure at any point.
+
+use std::sync::Arc;
+
+use catalog::{Hold, Scope};
+use control::catalog::names;
+use control::command::{CatalogStep, Command};
+use control::state::{HistoryStep, ImageKey, PauseStep, Paused, VolumeStep, format};
+use membership::placing::name_of;
+use membership::{ClusterError, LocalNode, Membership, OperationError};
+use node::NodeError;
+use node::volumes::{Content, mounted_versions};
+use serde::{Deserialize, Serialize};
+use store::{StoreError, StoredImage};
+use types::{DiskSize, FullName, MachineId, Secret};
+use uuid::Uuid;
+
+use crate::files::{StoredFiles, facts_of};
+use crate::paused::{PausedImages, record_of};
+
+/// What a volume has besides its name and its data. Buckets and backups store it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeRecord {
+    /// The volume's ID.
+    pub id: Uuid,
+    /// The token with which E2B's SDKs access its files.
+    pub token: Secret,
+}
+
+/// What a checkpoint has besides its ID and its image. Buckets and backups store it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CheckpointRecord {
+    /// See [`control::state::Checkpoint::machine`].
+    pub machine: Option<MachineId>,
+    /// See [`control::state::Checkpoint::history`].
+    pub history: Secret,
+}
+
+/// Adds objects to the cluster. `once` is the idempotency key of an addition.
+pub struct Importer {
+    local: Arc<LocalNode>,
+    files: Arc<StoredFiles>,
+    paused: Arc<PausedImages>,
+}
+
+impl Importer {
+    /// Creates the service.
+    #[must_use]
+    pub fn new(local: &Arc<LocalNode>, files: &Arc<StoredFiles>, paused: &Arc<PausedImages>) -> Arc<Self> {
+        Arc::new(Self { local: local.clone(), files: files.clone(), paused: paused.clone() })
+    }
+
+    /// Adds a template, unless its name is taken. With an `origin`, its extents are not fetched, and the name records where they are.
+    ///
+    /// # Errors
+    /// Fails if the data cannot be fetched or stored, this node cannot run the image, or without a quorum.
+    pub async fn add_template(
+        &self,
+        name: &FullName,
+        image: &Arc<StoredImage>,
+        origin: Option<String>,
+        once: Uuid,
+    ) -> Result<(), OperationError> {
+        let (member, named) = (self.local.member()?, name.clone());
+        let hold = self.store_as(name, image, origin).await?;
+        let describing =
+            self.local.host().run_mutating(move |service| Ok(facts_of(service, &service.images().template_held(&named)?)));
+        let facts = describing.await?;
+        let state = member.read().await?;
+        // A user or another node may have taken the name during the download.
+        if Membership::template(&state, name).is_none() {
+            let facts = state.images.get(&key_of(image)).map_or(facts, |known| known.facts.clone());
+            hold.record(member.publish(name, image.digest(), facts, once)).await?;
+        }
+        Ok(())
+    }
+
+    /// Adds a checkpoint.
+    ///
+    /// # Errors
+    /// As [`Self::add_template`].
+    pub async fn add_checkpoint(
+        &self,
+        id: Uuid,
+        image: &Arc<StoredImage>,
+        record: CheckpointRecord,
+        once: Uuid,
+    ) -> Result<(), OperationError> {
+        self.check_format(format::WITH_HISTORIES, "checkpoints").await?;
+        let (member, tenant) = (self.local.member()?, image.tenant().clone());
+        self.add_template(&names::checkpoint(&tenant, id), image, None, Uuid::now_v7()).await?;
+        let step = HistoryStep::AddCheckpoint { id, tenant, machine: record.machine, history: record.history };
+        member.propose_with(Some(once), Command::History { node: member.node(), step }).await?;
+        Ok(())
+    }
+
+    /// Adds a paused machine, or replaces its record.
+    ///
+    /// # Errors
+    /// Fails if the record is invalid, if the data cannot be fetched or stored, or without a quorum.
+    pub async fn add_paused(
+        &self,
+        id: MachineId,
+        image: &Arc<StoredImage>,
+        record: Secret,
+        once: Uuid,
+    ) -> Result<(), OperationError> {
+        self.check_format(format::WITH_PAUSED, "paused machines").await?;
+        let (member, key) = (self.local.member()?, key_of(image));
+        let paused = Paused { image: key.clone(), copies: vec![member.node()], record, taken: None };
+        if !record_of(&paused).is_ok_and(|record| record.id == id && record.tenant == key.tenant) {
+            return Err(OperationError::Invalid(format!("the record of paused machine {id} is invalid")));
+        }
+        let _guard = self.local.lock_machine(id).await;
+        let hold = self.store_as(&names::paused(id, &key), image, None).await?;
+        let step = PauseStep::Add { copies: paused.copies, record: paused.record };
+        hold.record(member.propose(Some(once), Command::Pause { machine: id, image: key.clone(), node: member.node(), step }))
+            .await?;
+        self.paused.release(id, &key).await;
+        Ok(())
+    }
+
+    /// Adds a volume.
+    ///
+    /// # Errors
+    /// Fails if the name is taken, the image is not a volume, the data cannot be fetched or stored, or without a quorum.
+    pub async fn add_volume(
+        &self,
+        name: &FullName,
+        image: &Arc<StoredImage>,
+        record: VolumeRecord,
+        once: Uuid,
+    ) -> Result<(), OperationError> {
+        self.check_format(format::WITH_VOLUMES, "volumes").await?;
+        let region = image.head().regions.first().filter(|_| image.head().is_volume());
+        let size = region.and_then(|region| DiskSize::from_bytes(region.size_bytes()).ok());
+        let size = size.ok_or_else(|| OperationError::Invalid(format!("the image of {name} is not a volume")))?;
+        let (member, file) = (self.local.member()?, names::volume_version(&key_of(image)));
+        let hold = self.store_as(&file, image, None).await?;
+        let (digest, data_bytes) = (image.digest(), self.data_bytes(&file));
+        let step = VolumeStep::Create { name: name.name.clone(), id: record.id, size, digest, data_bytes, token: record.token };
+        hold.record(member.propose(Some(once), Command::Volume { tenant: name.tenant.clone(), node: member.node(), step }))
+            .await?;
+        Ok(())
+    }
+
+    /// Gives this node a copy of an image that the cluster lists under this name. The catalog records the copy.
+    ///
+    /// # Errors
+    /// Fails if the data cannot be fetched or stored.
+    pub async fn add_copy(&self, name: &FullName, image: &Arc<StoredImage>) -> Result<(), OperationError> {
+        self.store_as(name, image, None).await.map(drop)
+    }
+
+    /// Stores and records the versions of volumes that an image has mounted. The cluster keeps them while the result lives, and
+    /// afterwards for as long as the image has a name.
+    ///
+    /// # Errors
+    /// Fails outside a cluster, or if a version cannot be fetched or stored.
+    pub async fn add_mounted(&self, image: &StoredImage) -> Result<Vec<Arc<Content>>, OperationError> {
+        let mut opened = Vec::new();
+        for digest in mounted_versions(image.head()) {
+            self.check_format(format::WITH_CATALOG, "imported templates with volumes").await?;
+            let (member, key) = (self.local.member()?, ImageKey { tenant: image.tenant().clone(), digest });
+            let file = names::volume_version(&key);
+            let hold = self.files.executor()?.hold(Scope::Copy(file.clone())).await;
+            let (volumes, wanted) = (self.local.service().volumes().ok_or(NodeError::NoNetwork)?, key.clone());
+            opened.push(blocking(move || volumes.copy(&wanted).and_then(|()| volumes.open(&wanted))).await?);
+            let step = CatalogStep::AddVersion(key, self.data_bytes(&file));
+            hold.record(member.propose_with(None, Command::Catalog { node: member.node(), step })).await?;
+        }
+        Ok(opened)
+    }
+
+    /// Gives an image a name in the store. When the hold ends, the name is deleted unless the cluster lists it.
+    async fn store_as(
+        &self,
+        name: &FullName,
+        image: &Arc<StoredImage>,
+        origin: Option<String>,
+    ) -> Result<Hold, OperationError> {
+        let store = self.local.service().images().store().ok_or(NodeError::NoNetwork)?;
+        let _mounted = self.add_mounted(image).await?;
+        let hold = self.files.executor()?.hold(Scope::Copy(name.clone())).await;
+        let (name, image) = (name.clone(), Arc::clone(image));
+        blocking(move || {
+            let is_incomplete = origin.is_some() && !image.missing()?.is_empty();
+            if !is_incomplete {
+                image.fetch_missing(None, &mut |_, _| true)?;
+            }
+            if store.entry(&name).is_some_and(|entry| entry.digest.is_none()) {
+                store.remove(&name)?;
+            }
+            let is_named = store.entry(&name).is_some_and(|entry| entry.digest == Some(image.digest()));
+            match origin.filter(|_| is_incomplete) {
+                Some(origin) if is_named => image.set_origin(&origin)?,
+                Some(origin) => image.save_incomplete_as(&name, &origin)?,
+                None if is_named => {}
+                None => image.save_as(&name)?,
+            }
+            Ok(hold)
+        })
+        .await
+    }
+
+    fn data_bytes(&self, file: &FullName) -> u64 {
+        self.local.service().images().store().and_then(|store| store.entry(file)).map_or(0, |entry| entry.data_bytes)
+    }
+
+    async fn check_format(&self, format: u8, what: &'static str) -> Result<(), OperationError> {
+        let state = self.local.member()?.read().await?;
+        state.node_older_than(format).map_or(Ok(()), |node| Err(ClusterError::OlderNode(name_of(&state, node), what).into()))
+    }
+}
+
+fn key_of(image: &StoredImage) -> ImageKey {
+    ImageKey { tenant: image.tenant().clone(), digest: image.digest() }
+}
+
+/// Runs work on the store that may wait for the network, and so takes no slot of the node's queues.
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
+) -> Result<T, OperationError> {
+    Ok(tokio::task::spawn_blocking(work).await.map_err(|_| NodeError::Panicked)?.map_err(NodeError::from)?)
+}
