@@ -58,6 +58,10 @@ const MAY_USE: &[(&str, &[&str])] = &[
     ),
     ("jobs", &["types", "identity", "control", "agent", "api", "node", "consensus", "membership", "tenants", "storage"]),
     (
+        "backup",
+        &["types", "store", "bucket", "identity", "control", "api", "node", "membership", "storage", "machines", "jobs"],
+    ),
+    (
         "coordinator",
         &[
             "types",
@@ -75,6 +79,7 @@ const MAY_USE: &[(&str, &[&str])] = &[
             "machines",
             "builds",
             "jobs",
+            "backup",
         ],
     ),
     (
@@ -100,6 +105,7 @@ const MAY_USE: &[(&str, &[&str])] = &[
             "machines",
             "builds",
             "jobs",
+            "backup",
             "coordinator",
             "e2b",
         ],
@@ -121,6 +127,7 @@ const MAY_USE: &[(&str, &[&str])] = &[
             "tenants",
             "machines",
             "jobs",
+            "backup",
             "coordinator",
             "e2b",
             "server",

@@ -14,7 +14,7 @@ use syn::visit::{self, Visit};
 use crate::modules::{Graph, cycles};
 
 const CRATES: &[&str] =
-    &["consensus", "catalog", "membership", "tenants", "storage", "machines", "builds", "jobs", "coordinator"];
+    &["consensus", "catalog", "membership", "tenants", "storage", "machines", "builds", "jobs", "backup", "coordinator"];
 const METHODS_MAX: usize = 60;
 const LOCAL_NODE: &str = "LocalNode";
 

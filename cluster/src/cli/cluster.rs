@@ -11,7 +11,7 @@ use types::{Name, Secret};
 
 use super::error::CliError;
 use super::output::Output;
-use super::{Context, paths, repair, text};
+use super::{Context, paths, recover, repair, text};
 use ::node::quic::Credentials;
 use ::node::{DataDirectory, NodeAddress, NodeError};
 use api::wire::Role;
@@ -45,6 +45,7 @@ pub(super) enum Command {
     Token(Token),
     Join(Join),
     Repair(repair::Arguments),
+    Recover(recover::Arguments),
 }
 
 /// Create a cluster with this data directory's node as its first voter; the node must not be running

@@ -5,6 +5,7 @@
 //! and `eval` exit with the guest program's code, or with 125 if farfork itself failed.
 
 pub mod audit;
+mod backup;
 pub mod bench;
 pub mod branch;
 pub mod builds;
@@ -48,6 +49,7 @@ pub mod progress;
 mod push;
 pub mod quota;
 pub mod rates;
+mod recover;
 mod repair;
 pub mod run;
 pub mod secret;
@@ -164,6 +166,8 @@ enum Command {
     Image(image::Arguments),
     Volume(volume::Arguments),
     Store(store::Arguments),
+    Backup(backup::Arguments),
+    Restore(backup::RestoreArguments),
     Up(up::Arguments),
     Down(up::DownArguments),
     Cluster(cluster::Arguments),
@@ -222,12 +226,18 @@ fn dispatch(command: Command, global: &Global) -> Outcome {
             cluster::Command::Init(arguments) => cluster::init(&arguments, output),
             cluster::Command::Join(arguments) => cluster::join(&arguments, output),
             cluster::Command::Repair(arguments) => repair::run(&arguments, output),
+            cluster::Command::Recover(arguments) => recover::run(&arguments, output),
             cluster::Command::Token(arguments) => session()?.run(async |context| cluster::token(&arguments, context).await),
         },
         Command::Audit(arguments) => match arguments.command {
             audit::Command::Verify { data } => audit::verify(data, output),
             audit::Command::Ls { count } => session()?.run(async |context| audit::list(count, context).await),
         },
+        Command::Backup(mut arguments) => match arguments.command.take() {
+            Some(command) => backup::run_offline(command, output),
+            None => session()?.run(async |context| backup::create(arguments, context).await),
+        },
+        Command::Restore(arguments) => session()?.run(async |context| backup::restore(arguments, context).await),
         Command::Context(arguments) => context::run(arguments, global.socket.clone(), output),
         Command::Up(arguments) => up::up(&arguments, output),
         Command::Down(arguments) => up::down(&arguments, output),

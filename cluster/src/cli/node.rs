@@ -147,7 +147,7 @@ struct StorageArguments {
     /// Maximum disk space for templates, snapshots and paused machines, after sharing and compression [default: no limit]
     #[arg(long, env = "FARFORK_STORE_LIMIT", value_name = "SIZE", value_parser = size::parse, help_heading = "Storage")]
     store_limit: Option<u64>,
-    /// S3 bucket that keeps the cluster's templates and paused machines, so that the node's disk is only a cache. The endpoint and credentials come from the AWS_* variables
+    /// S3 bucket that keeps the cluster's templates, volumes, checkpoints and paused machines, so that the node's disk is only a cache. The endpoint and credentials come from the AWS_* variables
     #[arg(long, env = "FARFORK_STORE_BUCKET", value_name = "s3://BUCKET/PREFIX", help_heading = "Storage")]
     store_bucket: Option<bucket::BucketUrl>,
     /// Maximum host disk space for the data that one machine writes to its disk. Further writes fail in the guest [default: no limit]
@@ -156,6 +156,9 @@ struct StorageArguments {
     /// Free the memory of a stored image after it has been unused for this long. Its next fork reads it from the store again
     #[arg(long, env = "FARFORK_IMAGE_IDLE_TIMEOUT", value_name = "TIME", default_value = "60s", value_parser = size::long_duration, help_heading = "Storage")]
     image_idle_timeout: Duration,
+    /// Verify and repair the whole store in the background, at 16 MiB/s, this long after the last scrub
+    #[arg(long, env = "FARFORK_SCRUB_INTERVAL", value_name = "TIME", default_value = "7d", value_parser = size::long_duration, help_heading = "Storage")]
+    scrub_interval: Duration,
     /// Number of nodes that store each template and snapshot. The largest value among the cluster's nodes applies
     #[arg(long, env = "FARFORK_TEMPLATE_COPIES", value_name = "N", default_value_t = 2, value_parser = clap::value_parser!(u8).range(1..=16), help_heading = "Storage")]
     template_copies: u8,
@@ -277,6 +280,7 @@ impl Arguments {
                 store_limit_bytes: storage.store_limit,
                 machine_disk_bytes: storage.machine_disk,
                 image_idle_timeout: storage.image_idle_timeout,
+                scrub_interval: Some(storage.scrub_interval),
             },
             store_bucket: storage.store_bucket.clone(),
             template_copies: storage.template_copies,

@@ -46,12 +46,18 @@ enum Command {
     ///
     /// A node frees most garbage by itself, shortly after a removal. This also deletes surplus copies, cached copies of removed
     /// templates and unused bases of diffs at once, and rewrites the packs that contain only a little garbage.
-    #[command(after_help = "Example:\n  farfork store gc --on node-2")]
+    #[command(after_help = "Examples:\n  farfork store gc --on node-2\n  farfork store gc --bucket --now")]
     Gc {
         /// Also delete the paused machines, volumes, checkpoints and job outputs that the cluster does not know. They may belong to
         /// another cluster, and `farfork store` shows them
         #[arg(long)]
         unknown: bool,
+        /// Also free the data in the cluster's bucket that nothing needs, and merge its small packs. Every node must be up
+        #[arg(long)]
+        bucket: bool,
+        /// With --bucket, include the data that was uploaded in the last hour
+        #[arg(long, requires = "bucket")]
+        now: bool,
     },
     /// Verify all stored data, and repair it from other nodes, the bucket or a registry
     ///
@@ -99,12 +105,19 @@ pub(crate) async fn run(Arguments { command, on }: Arguments, context: &Context)
                 .output
                 .answer(&answer.raw, || table(["KIND", "NAME", "SIZE", "COPIES", "NODES", "KEPT BY"], &[2, 3], rows()))?;
         }
-        Some(Command::Gc { unknown }) => {
-            // Older nodes refuse the parameter.
-            let query = CollectQuery { on: query.on, unknown: unknown.then_some(true) };
+        Some(Command::Gc { unknown, bucket, now }) => {
+            // Older nodes refuse the parameters.
+            let query = CollectQuery {
+                on: query.on,
+                unknown: unknown.then_some(true),
+                bucket: bucket.then_some(true),
+                now: now.then_some(true),
+            };
             let answer = with_spinner("collecting garbage", client.collect_garbage(&query)).await?;
-            let CollectAnswer { freed_bytes, moved_bytes } = answer.value;
-            let text = || format!("freed {}, rewrote {}\n", size::bytes(freed_bytes), size::bytes(moved_bytes));
+            let CollectAnswer { freed_bytes, moved_bytes, bucket_freed_bytes } = answer.value;
+            let in_bucket =
+                bucket_freed_bytes.map(|bytes| format!("; freed {} in the bucket", size::bytes(bytes))).unwrap_or_default();
+            let text = || format!("freed {}, rewrote {}{in_bucket}\n", size::bytes(freed_bytes), size::bytes(moved_bytes));
             context.output.answer(&answer.raw, text)?;
         }
         Some(Command::Scrub) => {
@@ -141,14 +154,15 @@ fn usage(answer: &StoreAnswer) -> String {
         }
     }
     if let Some(bucket) = &answer.bucket {
-        let stored = format!("{} and {}", count(bucket.templates, "template"), count(bucket.paused_machines, "paused machine"));
+        let mut stored = vec![count(bucket.templates, "template"), count(bucket.paused_machines, "paused machine")];
+        stored.extend(bucket.volumes.map(|number| count(number, "volume")));
+        stored.extend(bucket.checkpoints.map(|number| count(number, "checkpoint")));
+        let stored = stored.join(", ");
         let state = bucket.error.as_ref().map_or(stored, |error| format!("{}; {}", error.message, error.remedy));
         lines.push(("bucket", one_line(&format!("{}: {state}", bucket.url))));
         lines.extend(bucket.pending_templates.iter().chain(&bucket.pending_machines).map(|name| ("pending", one_line(name))));
-        lines.extend(bucket.left_out.iter().map(|item| ("left out", one_line(&format!("{}: {}", item.name, item.reason)))));
-        if let Some(number) = bucket.left_out_checkpoints {
-            lines.push(("left out", format!("{}: only this cluster has their records", count(number, "checkpoint"))));
-        }
+        lines.extend(bucket.pending_volumes.iter().map(|name| ("pending", one_line(&format!("volume {name}")))));
+        lines.extend(bucket.pending_checkpoints.iter().map(|id| ("pending", one_line(&format!("checkpoint {id}")))));
     }
     let unknown = images().filter(|image| image.is_unknown).count() + answer.unknown_jobs.len();
     if unknown > 0 {

@@ -12,7 +12,7 @@ use super::output::{Output, printable, short, table, time};
 use super::{Context, push, size};
 use api::wire::{Template, TemplatesAnswer};
 
-mod archive;
+pub(super) mod archive;
 mod build;
 mod dockerfile;
 mod files;

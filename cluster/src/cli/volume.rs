@@ -13,9 +13,10 @@ use super::error::CliError;
 use super::names::full_name;
 use super::output::{one_line, short, table};
 use super::progress::Progress;
+use super::template::archive;
 use super::{Context, size, upload};
 
-/// Create, list and remove volumes
+/// Create, list, export and remove volumes
 ///
 /// A volume is a file system in the cluster's store. Machines on any node mount it with `--volume`, and read it on demand.
 #[derive(Debug, Args)]
@@ -48,6 +49,26 @@ enum Command {
     /// List volumes
     #[command(after_help = "Example:\n  farfork volume ls")]
     Ls,
+    /// Write a volume to a file, with everything that its writer has flushed
+    #[command(
+        after_help = "Examples:\n  farfork volume export data data.ffv\n  farfork volume export data - | zstd >data.ffv.zst"
+    )]
+    Export {
+        /// Name of the volume
+        #[arg(value_parser = full_name)]
+        name: String,
+        /// Destination; `-` is standard output
+        file: PathBuf,
+    },
+    /// Create a volume from an exported file, which is verified
+    #[command(after_help = "Example:\n  farfork volume import data data.ffv")]
+    Import {
+        /// Name for the volume
+        #[arg(value_parser = full_name)]
+        name: String,
+        /// File that `farfork volume export` wrote; `-` is standard input
+        file: PathBuf,
+    },
     /// Remove a volume
     ///
     /// Refused while a machine writes to it. Machines and snapshots that have mounted it with `ro` or `cow` keep its data.
@@ -69,6 +90,13 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
         Command::Ls => {
             let answer = context.client.volumes().await?;
             context.output.answer(&answer.raw, || list(&answer.value.volumes))?;
+        }
+        Command::Export { name, file } => archive::download(&name, &file, context.client.export_volume(&name)).await?,
+        Command::Import { name, file } => {
+            let (pieces, progress) = (archive::read(file)?, Progress::start(format!("importing {name}")));
+            let answer = context.client.import_volume(&name, pieces).await?;
+            drop(progress);
+            context.output.answer(&answer.raw, || list(std::slice::from_ref(&answer.value)))?;
         }
         Command::Rm { name } => {
             let answer = context.client.remove_volume(&name).await?;

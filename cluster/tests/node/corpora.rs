@@ -4,10 +4,11 @@ use chaos::corpus;
 use farfork::cli;
 use vm::harness::{count, held, seed};
 
-const STORAGE_TARGETS: [corpus::Target; 3] = [
+const STORAGE_TARGETS: [corpus::Target; 4] = [
     ("artifact_manifest", artifact::fuzzing::manifest),
     ("artifact_index", artifact::fuzzing::index),
     ("bucket_objects", bucket::fuzzing::objects),
+    ("backup_manifest", backup::fuzzing::manifest),
 ];
 
 #[test]
@@ -34,7 +35,9 @@ fn corpus_seeds_can_be_regenerated() {
     for (target, name, bytes) in cli::fuzzing::seeds() {
         corpus::seed(&cli::fuzzing::TARGETS, target, name, &bytes);
     }
-    for (target, name, bytes) in artifact::fuzzing::seeds().into_iter().chain(bucket::fuzzing::seeds()) {
+    for (target, name, bytes) in
+        artifact::fuzzing::seeds().into_iter().chain(bucket::fuzzing::seeds()).chain(backup::fuzzing::seeds())
+    {
         corpus::seed(&STORAGE_TARGETS, target, name, &bytes);
     }
     for (target, name, bytes) in dockerfile::fuzzing::seeds() {

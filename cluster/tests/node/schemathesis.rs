@@ -27,6 +27,8 @@ const NEVER: &Without = &[
     ("machines_connect", "the connection is upgraded to another protocol"),
     ("templates_push", "the node would connect to generated registry addresses"),
     ("templates_pull", "the same"),
+    ("cluster_create_backup", "the node would use generated directories and buckets"),
+    ("cluster_restore_backup", "the same"),
 ];
 
 #[test]
@@ -34,6 +36,8 @@ fn responses_match_the_description() {
     let without = [
         ("templates_export", "the fake engine has no guests and responds with 503"),
         ("templates_import", "the same"),
+        ("volumes_export_volume", "the same"),
+        ("volumes_import_volume", "the same"),
         ("templates_build", "the same"),
         ("templates_content", "the same"),
     ];

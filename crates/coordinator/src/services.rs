@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use backup::Backups;
 use builds::Builds;
 use jobs::service::Jobs;
 use machines::checkpoints::Checkpoints;
@@ -25,6 +26,7 @@ use storage::bases::Bases;
 use storage::bucket::BucketTier;
 use storage::files::StoredFiles;
 use storage::images::Images;
+use storage::import::Importer;
 use storage::paused::PausedImages;
 use storage::registries::Registries;
 use storage::store::StoreAdmin;
@@ -86,6 +88,7 @@ pub struct Services {
     pub shutdown: Arc<Shutdown>,
     pub builds: Arc<Builds>,
     pub jobs: Arc<Jobs>,
+    pub backups: Arc<Backups>,
     pub events: Arc<Events>,
     pub nodes: Arc<Nodes>,
 }
@@ -102,14 +105,15 @@ impl Services {
         let metering = Metering::new(&local);
         let files = StoredFiles::new(&local);
         let paused = PausedImages::new(&local);
-        let bucket = BucketTier::new(&local, &files, &paused);
-        let templates = Templates::new(&local, &quotas, &files, &bucket);
+        let importer = Importer::new(&local, &files, &paused);
+        let bucket = BucketTier::new(&local, &importer);
+        let templates = Templates::new(&local, &quotas, &files, &bucket, &importer);
         let images = Images::new(&local, &quotas, &templates);
         let tags = Tags::new(&local, &templates, &images);
-        let registries = Registries::new(&local, &quotas, &templates);
+        let registries = Registries::new(&local, &quotas, &templates, &importer);
         let bases = Bases::new(&local, &templates);
         let store = StoreAdmin::new(&local, &files, &bucket, &bases, &images);
-        let volumes = Volumes::new(&local, &quotas, &files);
+        let volumes = Volumes::new(&local, &quotas, &files, &bucket, &importer);
         let locator = Locator::new(&local);
         let programs = Programs::new(&local, &locator);
         let histories = Histories::new(&local, &locator);
@@ -126,6 +130,7 @@ impl Services {
         let shutdown = Shutdown::new(&local, &pauses, &moves);
         let builds = Builds::new(&local, &quotas, &files, &templates, &tags, &volumes, &locator, &forks, &machines);
         let jobs = Jobs::new(&local, &templates);
+        let backups = Backups::new(&local, &templates, &volumes, &importer, &locator, &jobs);
         let events = Events::new(&local);
         let nodes = Nodes::new(&local, &moves);
         Arc::new(Self {
@@ -158,6 +163,7 @@ impl Services {
             shutdown,
             builds,
             jobs,
+            backups,
             events,
             nodes,
         })

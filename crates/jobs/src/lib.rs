@@ -19,9 +19,11 @@
 //! | [`keeper`] | stores outputs on this node and on a second node, in batches |
 //! | [`results`] | finds outputs, on whichever node they are |
 //! | [`payloads`] | replicates, fetches and caches payloads |
+//! | [`backup`] | reads and restores the results of finished jobs |
 //! | [`stopped`] | the rules for tasks that were stopped with their job |
 #![forbid(unsafe_code)]
 
+pub mod backup;
 pub mod calls;
 pub mod collect;
 mod error;

@@ -16,6 +16,7 @@ use membership::placing::name_of;
 use parking_lot::Mutex;
 use types::{Epoch, NodeId, Reason};
 
+use crate::backup::Outputs;
 use crate::outputs::{Attempt, OutputsResponse, Record, Store};
 use crate::payload::Payload;
 use crate::stopped;
@@ -24,6 +25,8 @@ pub use reader::OutputReader;
 
 /// Maximum size of the outputs in one response, unless a single output is larger.
 pub const ANSWER_BYTES: usize = 8 << 20;
+/// Number of tasks whose outputs a backup requests at once.
+const BATCH_TASKS: u32 = 1000;
 
 /// Reads task outputs from this node or from other nodes.
 #[derive(Clone)]
@@ -60,6 +63,31 @@ impl Results {
     pub async fn record_of_stopped(&self, state: &State, job: JobId, task: u32) -> Option<Record> {
         stopped::of(state, job, task)?;
         self.find_stopped(state, job, &[task], true).await.records.pop().map(|(_, record)| record)
+    }
+
+    /// Returns the records of some tasks, with their files, beginning with task `first`.
+    pub(crate) async fn outputs_from(&self, state: &State, job: JobId, first: u32) -> Outputs {
+        let Some(tasks) = state.jobs.get(&job).map(|job| &job.tasks) else {
+            return Outputs { records: Vec::new(), next_task: u32::MAX, lost: 0 };
+        };
+        let range = first..first.saturating_add(BATCH_TASKS).min(tasks.count());
+        let output = |task: u32| if let Task::Done { output, .. } = tasks.get(task)? { Some((task, output?)) } else { None };
+        let wanted: Vec<(u32, Output)> = range.clone().filter_map(output).collect();
+        let stopped_tasks: Vec<u32> = range.clone().filter(|task| stopped::of(state, job, *task).is_some()).collect();
+        let mut found = self.find(state, job, &wanted, true).await;
+        let stopped = self.find_stopped(state, job, &stopped_tasks, true).await;
+        let next_task = found.left.iter().chain(&stopped.left).copied().min().unwrap_or(range.end).max(first + 1);
+        let (mut records, mut lost) = (stopped.records, 0);
+        for (task, Output { epoch, node, .. }) in wanted.into_iter().filter(|(task, _)| *task < next_task) {
+            match found.records.remove(&task) {
+                Some(record) => records.push((Attempt { job, task, epoch, node }, record)),
+                None => lost += 1,
+            }
+        }
+        records.retain(|(of, _)| of.task < next_task);
+        records.sort_by_key(|(of, _)| *of);
+        records.dedup_by_key(|(of, _)| of.task);
+        Outputs { records, next_task, lost }
     }
 
     /// Fetches the stored output records of the `wanted` tasks, as many as fit into one response from each node.

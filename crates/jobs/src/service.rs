@@ -501,7 +501,7 @@ impl Jobs {
     }
 
     /// Returns this node's tasks, payloads and results, or [`ClusterError::Alone`] outside a cluster.
-    pub(crate) fn runner(&self) -> Result<&JobRunner, ClusterError> {
+    pub fn runner(&self) -> Result<&JobRunner, ClusterError> {
         self.runner.get().ok_or(ClusterError::Alone)
     }
 }

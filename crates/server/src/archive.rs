@@ -1,11 +1,11 @@
-//! Handlers that export and import templates. A template is one archive, which is verified on import.
+//! Handlers that export and import templates and volumes. Each is one archive, which is verified on import.
 
 use std::io::{self, Read};
 use std::time::Duration;
 
 use ::node::engine::Archive;
 use api::Caller;
-use api::wire::{ErrorAnswer, Template};
+use api::wire::{ErrorAnswer, Template, Volume};
 use axum::Json;
 use axum::body::{Body, Bytes};
 use axum::extract::{Extension, Request, State as Shared};
@@ -27,7 +27,7 @@ pub(crate) const CHUNKS_BUFFERED: usize = 4;
 
 /// Exports a template as one archive
 ///
-/// The archive omits the template's zeros, and is not compressed. In a cluster it is read from any node that stores the
+/// The archive has the volumes that the template has mounted, omits zeros, and is not compressed. In a cluster it is read from any node that stores the
 /// template. If data turns out to be lost during the export, the connection is closed before `Content-Length` bytes
 /// have been sent.
 #[utoipa::path(
@@ -45,14 +45,68 @@ pub(crate) async fn export(
     request: Request,
 ) -> Result<Response, ApiError> {
     let name = caller.name(&name)?;
-    let Archive { size_bytes, reader } = match app.services().templates.export_template(&name, forwarded.is_some()).await? {
+    let archive = match app.services().templates.export_template(&name, forwarded.is_some()).await? {
         Export::Local(archive) => archive,
         Export::Remote(node) => return forward(&app, node, &caller, request).await,
     };
+    Ok(respond_with(archive, name.to_string(), ()))
+}
+
+/// Exports a volume as one archive
+///
+/// The archive has the whole file system as of the last flush, without its zeros. If data turns out to be lost during the export,
+/// the connection is closed before `Content-Length` bytes have been sent.
+#[utoipa::path(
+    get,
+    path = "/v1/volumes/{name}/archive",
+    tag = "volumes",
+    params(("name" = String, Path, description = "Name of the volume")),
+    responses((status = 200, description = "Archive of the volume", content_type = "application/octet-stream"))
+)]
+pub(crate) async fn export_volume(
+    Shared(app): Shared<App>,
+    Extension(caller): Extension<Caller>,
+    PathText(name): PathText,
+) -> Result<Response, ApiError> {
+    let slot = app.stream_slot(&caller)?;
+    Ok(respond_with(app.services().volumes.export_archive(&caller, &name).await?, name, slot))
+}
+
+/// Imports a volume from an exported archive
+#[utoipa::path(
+    put,
+    path = "/v1/volumes/{name}/archive",
+    tag = "volumes",
+    params(("name" = String, Path, description = "Name for the imported volume")),
+    request_body(content = Vec<u8>, content_type = "application/octet-stream"),
+    responses(
+        (status = 200, description = "The volume is imported", body = Volume),
+        (status = "4XX", description = "Refused; 422 BAD_IMAGE if the archive is corrupt", body = ErrorAnswer),
+        (status = "5XX", description = "Failed; the volume was not imported", body = ErrorAnswer)
+    )
+)]
+pub(crate) async fn import_volume(
+    Shared(app): Shared<App>,
+    Extension(caller): Extension<Caller>,
+    PathText(name): PathText,
+    request: Request,
+) -> Result<Json<Volume>, ApiError> {
+    let (_slot, volumes) = (app.stream_slot(&caller)?, &app.services().volumes);
+    let (sender, receiver) = mpsc::channel(CHUNKS_BUFFERED);
+    let feeding = tokio::spawn(feed(request.into_body(), sender, app.limits().read_timeout));
+    let imported = volumes.import_archive(&caller, &name, ChunkReader { receiver, piece: Bytes::new() }).await;
+    feeding.await.unwrap_or_default();
+    imported?;
+    Ok(Json(volumes.show_volume(&caller, &name).await?))
+}
+
+/// Streams an archive. `slot` is dropped at its end.
+fn respond_with(Archive { size_bytes, reader }: Archive, name: String, slot: impl Send + 'static) -> Response {
     let (sender, receiver) = mpsc::channel(CHUNKS_BUFFERED);
     tokio::task::spawn_blocking(move || {
+        let _slot = slot;
         if let Err(error) = send_chunks(reader, &sender) {
-            tracing::error!(%error, template = %name, "export failed");
+            tracing::error!(%error, name, "export failed");
             // The error closes the connection before the announced length is reached, which every client reports as a failure.
             sender.blocking_send(Err(error)).unwrap_or_default();
         }
@@ -63,7 +117,7 @@ pub(crate) async fn export(
     });
     let headers =
         [(header::CONTENT_TYPE, "application/octet-stream".to_owned()), (header::CONTENT_LENGTH, size_bytes.to_string())];
-    Ok((headers, Body::from_stream(pieces)).into_response())
+    (headers, Body::from_stream(pieces)).into_response()
 }
 
 /// Sends an archive in chunks, until it ends or the client disconnects.

@@ -18,6 +18,7 @@ use jobs::payload::PAYLOAD_BYTES_MAX;
 use machines::history::HistoryRequest;
 use membership::forward::Forwarded;
 use membership::peers::MachineRequest;
+use storage::bucket::UnusedRequest;
 use storage::files::ConfirmRequest;
 use storage::references::ReferencesRequest;
 use storage::templates::KeepRequest;
@@ -28,7 +29,7 @@ use uuid::Uuid;
 
 use super::app::App;
 use super::error::ApiError;
-use super::extract::{JsonBody, PathText, QueryOf, read_large_body};
+use super::extract::{JsonBody, LargeJsonBody, PathText, QueryOf, read_large_body};
 
 /// Stores copies of the requesting node's task outputs.
 pub(crate) async fn keep_outputs(
@@ -133,6 +134,14 @@ pub(crate) async fn confirm_copy(
     JsonBody(request): JsonBody<ConfirmRequest>,
 ) -> Result<Json<bool>, ApiError> {
     Ok(Json(app.services().store.confirm_copy(request).await?))
+}
+
+/// Returns those of some records in the bucket that this node does not rely on.
+pub(crate) async fn unused_in_bucket(
+    Shared(app): Shared<App>,
+    LargeJsonBody(request, _permit): LargeJsonBody<UnusedRequest>,
+) -> Result<Json<String>, ApiError> {
+    Ok(Json(app.services().bucket.unused_in_bucket(request).await?))
 }
 
 /// Returns those of some bases of diffs that this node's machines refer to.

@@ -33,6 +33,7 @@ mod app;
 mod archive;
 mod audit;
 mod audit_log;
+mod backups;
 mod between;
 mod browser;
 mod builds;

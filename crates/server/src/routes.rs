@@ -20,6 +20,7 @@ use axum::routing::{MethodRouter, any, get, post, put};
 use axum::{Extension, Router};
 use control::state::Level;
 use membership::peers::{MachineRequest, Message};
+use storage::bucket::UnusedRequest;
 use storage::files::ConfirmRequest;
 use storage::references::ReferencesRequest;
 use storage::templates::KeepRequest;
@@ -33,9 +34,9 @@ use super::admit::{self, Need, RouteRights};
 use super::app::App;
 use super::error::ApiError;
 use super::{
-    archive, audit, audit_log, between, builds, cluster, dashboard, description, events, facts, files, forward, history,
-    images, job_tasks, jobs, kill, machines, node, pause, programs, push, store, templates, tenants, terminal, trust, users,
-    volumes,
+    archive, audit, audit_log, backups, between, builds, cluster, dashboard, description, events, facts, files, forward,
+    history, images, job_tasks, jobs, kill, machines, node, pause, programs, push, store, templates, tenants, terminal, trust,
+    users, volumes,
 };
 
 const READ: Need = Need::Level(Level::Read);
@@ -102,10 +103,14 @@ fn declare_routes() -> Routes {
     routes.public(SUBMIT, routes!(volumes::create));
     routes.public(READ, routes!(volumes::show));
     routes.public(SUBMIT, routes!(volumes::remove));
+    routes.public(SUBMIT, routes!(archive::export_volume));
+    routes.public(SUBMIT, routes!(archive::import_volume));
     routes.public(READ, routes!(store::usage));
     routes.public(READ, routes!(store::objects));
     routes.public(ADMIN, routes!(store::collect));
     routes.public(ADMIN, routes!(store::scrub));
+    routes.public(Need::Host, routes!(backups::create_backup));
+    routes.public(Need::Host, routes!(backups::restore_backup));
     routes.public(Need::Host, routes!(trust::list));
     routes.public(Need::Host, routes!(trust::add));
     routes.public(Need::Host, routes!(trust::own));
@@ -147,6 +152,7 @@ fn declare_routes() -> Routes {
     routes.internal(Need::Node, Method::POST, ConfirmRequest::PATH, post(between::confirm_copy));
     routes.internal(Need::Node, Method::POST, ReferencesRequest::PATH, post(between::references));
     routes.internal(Need::Node, Method::POST, KeepRequest::PATH, post(between::keep_base));
+    routes.internal(Need::Node, Method::POST, UnusedRequest::PATH, post(between::unused_in_bucket));
     routes.internal(Need::Node, Method::POST, Survey::PATH, post(between::survey));
     routes.internal(Need::Node, Method::POST, Range::PATH, post(between::events));
     // This route accepts any HTTP method. Every method requires the rights declared here for POST.

@@ -68,12 +68,12 @@ pub(crate) async fn objects(
 pub(crate) async fn collect(
     Shared(app): Shared<App>,
     Extension(caller): Extension<Caller>,
-    QueryOf(CollectQuery { on, unknown }): QueryOf<CollectQuery>,
+    QueryOf(query): QueryOf<CollectQuery>,
     request: Request,
 ) -> Result<Response, ApiError> {
-    match other_node(&app, &StoreQuery { on }, &request)? {
+    match other_node(&app, &StoreQuery { on: query.on.clone() }, &request)? {
         Some(node) => forward(&app, node, &caller, request).await,
-        None => Ok(Json(app.services().store.collect_garbage(&caller, unknown.unwrap_or(false)).await?).into_response()),
+        None => Ok(Json(app.services().store.collect_garbage(&caller, &query).await?).into_response()),
     }
 }
 

@@ -1,11 +1,11 @@
-//! `farfork template export` and `farfork template import`.
+//! `farfork template export` and `farfork template import`, and the files of exported volumes.
 
 use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use api::ErrorCode;
-use api::client::{ClientError, Parsed};
+use api::client::{BodyStream, ClientError, Parsed};
 use api::wire::Template;
 
 use crate::cli::destination::ArchiveWriter;
@@ -37,7 +37,7 @@ impl CommandError for Damaged {
 }
 
 pub(super) async fn export(name: &str, file: &Path, context: &Context) -> Result<(), CliError> {
-    let exported = download(name, file, context).await;
+    let exported = download(name, file, context.client.export_template(name)).await;
     // Once the response has begun, the node can report a failure only by closing the connection. Ask it for the cause.
     if matches!(exported, Err(CliError::Client(ClientError::Lost(_))))
         && let Some(damage) = context.client.template(name).await.ok().and_then(|answer| answer.value.damage)
@@ -47,17 +47,30 @@ pub(super) async fn export(name: &str, file: &Path, context: &Context) -> Result
     exported
 }
 
-async fn download(name: &str, file: &Path, context: &Context) -> Result<(), CliError> {
+/// Writes the response to an export to a file, or to standard output for `-`.
+pub(in crate::cli) async fn download(
+    name: &str,
+    file: &Path,
+    request: impl Future<Output = Result<BodyStream, ClientError>>,
+) -> Result<(), CliError> {
     if file == Path::new("-") {
-        return context.client.export_template(name).await?.try_for_each(print).await;
+        return request.await?.try_for_each(print).await;
     }
     let mut archive = ArchiveWriter::create(file)?;
     let _progress = Progress::start(format!("exporting {name}"));
-    context.client.export_template(name).await?.try_for_each(|bytes| archive.append(bytes)).await?;
+    request.await?.try_for_each(|bytes| archive.append(bytes)).await?;
     archive.finish()
 }
 
 pub(super) async fn import(name: &str, file: PathBuf, context: &Context) -> Result<Parsed<Template>, CliError> {
+    let (pieces, _progress) = (read(file)?, Progress::start(format!("importing {name}")));
+    Ok(context.client.import_template(name, pieces).await?)
+}
+
+/// Streams a file, or standard input for `-`.
+pub(in crate::cli) fn read(
+    file: PathBuf,
+) -> Result<tokio::sync::mpsc::Receiver<std::io::Result<hyper::body::Bytes>>, CliError> {
     let mut input: Box<dyn Read + Send> = if file == Path::new("-") {
         Box::new(std::io::stdin())
     } else if file.is_dir() {
@@ -65,9 +78,5 @@ pub(super) async fn import(name: &str, file: PathBuf, context: &Context) -> Resu
     } else {
         Box::new(File::open(&file).map_err(|source| CliError::Input { file: file.clone(), source })?)
     };
-    let progress = Progress::start(format!("importing {name}"));
-    let pieces = upload::stream(move |body| std::io::copy(&mut input, body).map(drop));
-    let answer = context.client.import_template(name, pieces).await?;
-    drop(progress);
-    Ok(answer)
+    Ok(upload::stream(move |body| std::io::copy(&mut input, body).map(drop)))
 }

@@ -12,7 +12,7 @@ use super::stage::Cluster;
 use crate::linux::{self, in_time, sh};
 use crate::support::{Node, PROGRAM, ids};
 
-fn server() -> Option<(Server, TempDir)> {
+pub(super) fn server() -> Option<(Server, TempDir)> {
     if Server::program().is_none() {
         println!("SKIPPED: SeaweedFS is not installed: `make setup` installs it");
         return None;
@@ -35,18 +35,30 @@ fn connect(cluster: &mut Cluster, host: usize, server: &Server) -> Proxy {
     proxy
 }
 
+/// Returns a decompressed file of `tests/fixtures`.
+pub(super) fn fixture(name: &str) -> Vec<u8> {
+    let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures").join(name);
+    let output = std::process::Command::new("xz").arg("-dc").arg(path).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    output.stdout
+}
+
 fn status(node: &Node) -> Value {
     node.json(&["store"])["bucket"].take()
 }
 
-fn wait_until_stored(node: &Node, templates: u64, paused_machines: u64) {
-    let expected = json!({
+fn expected_status(templates: u64, paused_machines: u64) -> Value {
+    json!({
         "url": format!("s3://{BUCKET}/library"),
         "templates": templates,
         "paused_machines": paused_machines,
         "pending_templates": [],
         "pending_machines": [],
-    });
+    })
+}
+
+fn wait_until_stored(node: &Node, templates: u64, paused_machines: u64) {
+    let expected = expected_status(templates, paused_machines);
     in_time(&format!("the bucket's state is {expected}"), || status(node) == expected);
 }
 
@@ -137,35 +149,102 @@ fn real_new_cluster_finds_what_was_not_removed_or_resumed() {
 }
 
 #[test]
-fn real_checkpoints_and_images_with_volumes_are_reported_as_left_out_and_not_adopted() {
+fn real_volumes_and_checkpoints_are_adopted_and_garbage_is_collected() {
     let Some((server, _directory)) = server() else { return };
-    let [mut old, mut new] = ["leftold", "leftnew"].map(|name| Cluster::unstarted(name, 1));
-    let _proxies = [&mut old, &mut new].map(|cluster| {
-        cluster.node_args.push(linux::cpu());
-        connect(cluster, 0, &server)
-    });
-    old.init(0);
-    old.wait_for_nodes(1, 1);
-    let node = old.node(0);
+    let [mut old, mut new] = [("wholeold", 1), ("wholenew", 2)].map(|(name, hosts)| Cluster::unstarted(name, hosts));
+    let _proxies = [connect(&mut old, 0, &server), connect(&mut new, 0, &server), connect(&mut new, 1, &server)];
+    old.node_args.push(linux::cpu());
+    new.node_args.push(linux::cpu());
+    let old_cluster = &mut old.joined(1);
+    let node = old_cluster.node(0);
     linux::provide(node, linux::BASE);
-    node.json(&["volume", "create", "data", "--size", "16MiB"]);
+    for name in ["data", "removed"] {
+        node.json(&["volume", "create", name, "--size", "32MiB"]);
+    }
+    let writer =
+        ids(&node.json(&["fork", "base", "--volume", "data:/data", "--volume", "removed:/removed"])["children"]).remove(0);
+    sh(node, &writer, "echo first >/data/note; head -c 8000000 /dev/urandom >/removed/large; sync");
     let machine = ids(&node.json(&["fork", "base", "--volume", "data:/data:ro"])["children"]).remove(0);
-    node.json(&["checkpoint", &machine]);
+    let checkpoint = node.json(&["checkpoint", &machine])["id"].as_str().unwrap().to_owned();
+    sh(node, &machine, "touch /tmp/later");
     node.json(&["pause", &machine]);
-    in_time("the machine is left out", || status(node)["left_out"][0]["name"] == machine.as_str());
-    in_time("the template is stored", || status(node)["templates"] == 1);
-    let bucket = status(node);
-    assert!(bucket["paused_machines"] == 0 && bucket["left_out_checkpoints"].is_u64(), "{bucket}");
-    assert!(node.cli(&["store"]).out.contains("it has mounted volume data"));
-    let has_checkpoint = || server.list("library/names").unwrap().iter().any(|(key, _)| key.contains("checkpoint"));
-    in_time("the checkpoint is kept for this cluster", has_checkpoint);
-    old.crash(0);
+    sh(node, &writer, "echo second >/data/note");
+    node.json(&["kill", &writer]);
+    let is_stored = |node: &Node, volumes: u64| {
+        let mut expected = expected_status(1, 1);
+        (expected["volumes"], expected["checkpoints"]) = (volumes.into(), 1.into());
+        status(node) == expected
+    };
+    in_time("the volumes are unlocked", || !node.json(&["volume", "ls"]).to_string().contains("machine"));
+    in_time("everything is stored", || is_stored(node, 2));
+    node.json(&["volume", "rm", "removed"]);
+    let freed = |node: &Node| node.json(&["store", "gc", "--bucket", "--now"])["bucket_freed_bytes"].as_u64().unwrap();
+    assert_eq!(node.json(&["store", "gc", "--bucket"])["bucket_freed_bytes"], 0, "the packs are recent");
+    let size = || server.list("library/packs").unwrap().iter().map(|(_, len)| len).sum::<u64>();
+    let before = size();
+    in_time("the volume's data is freed", || (freed(node), size() + 8_000_000 < before).1);
+    assert!(is_stored(node, 1));
+    old_cluster.crash(0);
 
-    new.init(0);
+    let mut new = new.joined(1);
     let node = new.node(0);
-    in_time("the machine is passed over", || node.log().contains("not adopted from the bucket"));
-    wait_until_stored(node, 1, 0);
-    assert!(paused(node).is_empty() && has_checkpoint());
+    in_time("everything is adopted", || is_stored(node, 1));
+    assert!(old_cluster_is_refused(old_cluster));
+    freed(node);
+    node.json(&["resume", &machine, "--on", "node-1"]);
+    assert_eq!(sh(node, &machine, "echo 3 >/proc/sys/vm/drop_caches; cat /data/note; ls /tmp/later"), "first\n/tmp/later");
+    node.json(&["rollback", &machine, &checkpoint]);
+    sh(node, &machine, "! test -e /tmp/later");
+    let reader = ids(&node.json(&["fork", "base", "--volume", "data:/data:ro", "--on", "node-1"])["children"]).remove(0);
+
+    // A machine on the other node keeps what it reads from the bucket, although all names are gone.
+    node.json(&["kill", &machine]);
+    node.json(&["volume", "rm", "data"]);
+    while let Some(object) = node.json(&["store", "ls"])["objects"].as_array().unwrap().iter().find(|of| of["kind"] != "volume")
+    {
+        node.cli(&["template", "rm", object["name"].as_str().unwrap()]);
+    }
+    in_time("only tombstones are left", || {
+        server.list("library/names").unwrap().iter().all(|(key, _)| key.contains("/resumed/"))
+    });
+    freed(node);
+    assert_eq!(sh(node, &reader, "cat /data/note; cat /bin/* 2>/dev/null | head -c 1000000 | wc -c"), "second\n1000000");
+    new.crash(1);
+    assert!(new.node(0).cli(&["store", "gc", "--bucket", "--now"]).err.contains("without node-1"));
+}
+
+/// Starts a cluster whose bucket has been taken over, and returns whether it refuses to collect it.
+fn old_cluster_is_refused(cluster: &mut Cluster) -> bool {
+    cluster.start(0);
+    cluster.wait_for_nodes(1, 1);
+    let said = cluster.node(0).cli(&["store", "gc", "--bucket", "--now"]);
+    cluster.crash(0);
+    said.err.contains("another cluster has taken over")
+}
+
+#[test]
+fn real_bucket_of_release_34b0956_is_adopted_and_collected() {
+    let Some((server, _directory)) = server() else { return };
+    // It has two templates and a paused machine of the probe guest, and what a resumed machine and a removed template have left.
+    let fixture = fixture("bucket-34b0956.tar.xz");
+    let mut fixture = tar::Archive::new(&fixture[..]);
+    for mut file in fixture.entries().unwrap().map(Result::unwrap).filter(|entry| entry.header().entry_type().is_file()) {
+        let mut content = Vec::new();
+        std::io::copy(&mut file, &mut content).unwrap();
+        server.put(file.path().unwrap().to_str().unwrap(), content).unwrap();
+    }
+    let mut cluster = Cluster::unstarted("released", 1);
+    cluster.node_args.push("--cpu=soft".to_owned());
+    let _proxy = connect(&mut cluster, 0, &server);
+    let cluster = cluster.joined(1);
+    let node = cluster.node(0);
+    wait_until_stored(node, 2, 1);
+    assert!(node.json(&["store", "gc", "--bucket", "--now"])["bucket_freed_bytes"].as_u64().unwrap() > 0);
+    wait_until_stored(node, 2, 1);
+    for template in ["app", "team/app"] {
+        node.json(&["fork", template]);
+    }
+    node.json(&["resume", &paused(node)[0]]);
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Clusters of real nodes: joining, placement, access control, and behavior when nodes crash, stall or are partitioned. Fault
 //! tests print their recovery times. Also covers the local clusters of `farfork up`.
 
+mod backups;
 mod bench;
 mod bucket;
 mod capacity;
@@ -17,6 +18,7 @@ mod jobs;
 mod lifecycle;
 mod local;
 mod paused;
+mod recover;
 mod repair;
 mod restarted;
 mod resumed;
@@ -26,6 +28,6 @@ pub(crate) mod stage;
 mod templates;
 mod tenants;
 mod upgrade;
-mod users;
+pub(crate) mod users;
 mod versions;
 mod watch;

@@ -311,7 +311,8 @@ impl Cluster {
     /// Starts a probe guest on a host and saves its image as a template.
     pub(crate) fn template(&self, host: usize, name: &str) {
         let node = self.node(host);
-        let forked = node.json(&["fork", "--guest", "probe", "--memory", "16MiB"]);
+        let (tenant, name) = name.split_once('/').unwrap_or(("default", name));
+        let forked = node.json(&["fork", "--guest", "probe", "--memory", "16MiB", "--tenant", tenant]);
         let image = forked["image"]["id"].as_str().unwrap().to_owned();
         node.json(&["image", "save", &image, name]);
         node.json(&["kill", forked["children"][0]["id"].as_str().unwrap()]);

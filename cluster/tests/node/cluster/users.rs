@@ -10,17 +10,17 @@ use tempfile::TempDir;
 use super::stage::Cluster;
 use crate::support::{CliOutput, PROGRAM};
 
-pub(super) const HTTPS: [&str; 2] = ["--https", "0.0.0.0:0"];
+pub(crate) const HTTPS: [&str; 2] = ["--https", "0.0.0.0:0"];
 
 /// A user on a host, with a separate configuration file.
-pub(super) struct User<'a> {
+pub(crate) struct User<'a> {
     cluster: &'a Cluster,
     host: usize,
     home: TempDir,
 }
 
 impl<'a> User<'a> {
-    pub(super) fn on(cluster: &'a Cluster, host: usize) -> Self {
+    pub(crate) fn on(cluster: &'a Cluster, host: usize) -> Self {
         Self { cluster, host, home: tempfile::tempdir().unwrap() }
     }
 
@@ -34,7 +34,7 @@ impl<'a> User<'a> {
         CliOutput::of(self.command(arguments).stdin(std::process::Stdio::null()).output().unwrap())
     }
 
-    pub(super) fn json(&self, arguments: &[&str]) -> Value {
+    pub(crate) fn json(&self, arguments: &[&str]) -> Value {
         let said = self.cli(&[arguments, &["--output", "json"]].concat());
         assert_eq!(said.code, Some(0), "{arguments:?}: {said:?}");
         serde_json::from_str(&said.out).unwrap()
@@ -54,7 +54,7 @@ impl<'a> User<'a> {
     }
 
     /// Adds a context from the output of `user add`.
-    pub(super) fn context(&self, name: &str, of: &Value, port: u16) -> CliOutput {
+    pub(crate) fn context(&self, name: &str, of: &Value, port: u16) -> CliOutput {
         let token = self.file("token", of["token"].as_str().unwrap());
         let url = format!("https://{}:{port}", self.cluster.host_address(self.host));
         let authority = of["authority"].as_str().unwrap();
@@ -64,7 +64,7 @@ impl<'a> User<'a> {
 }
 
 /// Reads a node's HTTPS port from its log.
-pub(super) fn port(cluster: &Cluster, host: usize) -> u16 {
+pub(crate) fn port(cluster: &Cluster, host: usize) -> u16 {
     let log = cluster.node(host).log();
     let line = log.lines().find(|line| line.contains("listening for users")).unwrap_or_else(|| panic!("{log}"));
     line.rsplit(':').next().unwrap().trim().parse().unwrap()

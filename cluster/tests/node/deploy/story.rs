@@ -1,4 +1,4 @@
-//! The life of a cluster: installation, upgrades, and the restore of its templates into another cluster.
+//! The life of a cluster: installation, upgrades, the loss of its majority, and its restore into another cluster.
 
 use serde_json::Value;
 
@@ -50,7 +50,19 @@ fn cluster_is_installed_upgraded_under_load_resized_and_restored() {
         let listed = inventory(lab, &newer, &[("node-1", true), ("node-2", true), ("node-3", true), ("node-5", false)]);
         play(lab, &listed, "site", &[]).assert_ok();
         let backup = format!("backup={}", lab.path().join("backup").display());
+        let passphrase = lab.path().join("passphrase");
+        lab.host("node-1").sh("farfork user add ann --tenant default --level submit >/dev/null");
+        play(lab, &listed, "backup", &["-e", &backup, "-e", &format!("passphrase_to={}", passphrase.display())]).assert_ok();
         play(lab, &listed, "backup", &["-e", &backup]).assert_ok();
+
+        // Lose the majority, and continue with one voter.
+        for name in ["node-2", "node-3"] {
+            lab.host(name).sh("systemctl kill --signal KILL farfork; systemctl stop farfork");
+        }
+        play(lab, &listed, "recover", &["-e", "node=node-1", "-e", "sure=true"]).assert_ok();
+        play(lab, &listed, "site", &[]).assert_ok();
+        let done = lab.host("node-2").sh("farfork run base -n 3 --quiet -- true");
+        assert_eq!(done.matches(r#""is_success":true"#).count(), 3, "{done}");
 
         // Restore into a new cluster on a fresh host.
         for host in lab.hosts() {
@@ -63,6 +75,9 @@ fn cluster_is_installed_upgraded_under_load_resized_and_restored() {
         let other = lab.host("other-1");
         let done = other.sh("farfork run base -n 3 --quiet -- echo {index}");
         assert_eq!(done.matches(r#""is_success":true"#).count(), 3, "{done}");
+        assert!(!other.sh("farfork user ls").contains("ann"));
+        play(lab, &listed, "restore", &["-e", &backup, "-e", &format!("passphrase_from={}", passphrase.display())]).assert_ok();
+        assert!(other.sh("farfork user ls").contains("ann"));
         play(lab, &listed, "uninstall", &["-e", "sure=true", "-e", "purge=true"]).assert_ok();
         assert_eq!(other.said("command -v farfork; ls -d /var/lib/farfork /etc/farfork").out, "");
 

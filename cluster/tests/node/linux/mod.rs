@@ -3,6 +3,7 @@
 //! The guests run on the software CPU if there is no KVM, or if KVM emulates guest kernels (a boot then takes half a minute).
 //! Each template is built by the first test that needs it, and is cached until one of its inputs changes.
 
+mod backups;
 mod bad_guests;
 mod combinations;
 mod containers;

@@ -91,7 +91,6 @@ fn real_volumes_are_read_on_demand_and_fork_with_their_machine() {
 
     // Snapshots and paused machines keep the data of a volume that is removed.
     node.json(&["snapshot", &child, "kept"]);
-    refused(node, &["template", "export", "kept", files.path().join("kept").to_str().unwrap()], "has mounted volume data");
     node.json(&["pause", &child]);
     node.json(&["volume", "rm", "data"]);
     refused(node, &["fork", BASE.name, "--volume", "data:/d:ro"], "UNKNOWN_VOLUME");

@@ -140,6 +140,11 @@ pub(super) const SECTIONS: [(&str, &[Example]); 13] = [
             runs("store_objects", &["ask /v1/store/objects | jq '.objects | map(.kind) | unique'"]),
             runs("store_collect", &["ask /v1/store/gc -X POST"]),
             runs("store_scrub", &["ask /v1/store/scrub -X POST"]),
+            runs("cluster_create_backup", &["ask /v1/backups -d '{\"to\":{\"url\":\"/tmp/backups\"}}' | jq .backup.missing"]),
+            runs(
+                "cluster_restore_backup",
+                &["ask /v1/backups/restore -d '{\"from\":{\"url\":\"/tmp/backups\"}}' | jq .restored"],
+            ),
         ],
     ),
     (
@@ -148,6 +153,11 @@ pub(super) const SECTIONS: [(&str, &[Example]); 13] = [
             runs("volumes_create", &["tar -c -C /etc passwd | ask '/v1/volumes/data?size_bytes=1073741824' --upload-file -"]),
             runs("volumes_list", &["ask /v1/volumes | jq '.volumes | map(.name)'"]),
             runs("volumes_show", &["ask /v1/volumes/data | jq .writer"]),
+            runs(
+                "volumes_export_volume",
+                &["curl --silent --unix-socket /run/farfork/farfork.sock http://node/v1/volumes/data/archive > data.volume"],
+            ),
+            runs("volumes_import_volume", &["ask /v1/volumes/copy/archive --upload-file data.volume | jq .name"]),
             runs("volumes_remove", &["ask /v1/volumes/data -X DELETE | jq .name"]),
         ],
     ),

@@ -2,7 +2,10 @@
 
 use super::path::path;
 use super::{Client, ClientError, Parsed};
-use crate::wire::{CollectAnswer, CollectQuery, ObjectsAnswer, ScrubAnswer, StoreAnswer, StoreQuery};
+use crate::wire::{
+    BackupAnswer, BackupRequest, CollectAnswer, CollectQuery, ObjectsAnswer, RestoreAnswer, RestoreRequest, ScrubAnswer,
+    StoreAnswer, StoreQuery,
+};
 
 impl Client {
     /// Reports how the store is used.
@@ -26,8 +29,24 @@ impl Client {
     /// # Errors
     /// Fails if the node is not found, its store cannot be written, or a manifest is corrupt.
     pub async fn collect_garbage(&self, query: &CollectQuery) -> Result<Parsed<CollectAnswer>, ClientError> {
-        self.post(&path(&["store", "gc"]).optional("on", query.on.as_ref()).optional("unknown", query.unknown.as_ref()), &())
-            .await
+        let route = path(&["store", "gc"]).optional("on", query.on.as_ref()).optional("unknown", query.unknown);
+        self.post(&route.optional("bucket", query.bucket).optional("now", query.now), &()).await
+    }
+
+    /// Backs up the cluster. Objects that could not be read are listed in the response.
+    ///
+    /// # Errors
+    /// Fails if the node is not a voter, or the destination cannot be written.
+    pub async fn back_up(&self, request: &BackupRequest) -> Result<Parsed<BackupAnswer>, ClientError> {
+        self.post(&path(&["backups"]), request).await
+    }
+
+    /// Restores a backup. Objects that could not be restored are listed in the response.
+    ///
+    /// # Errors
+    /// Fails if the node is not a voter, or the backup cannot be read.
+    pub async fn restore(&self, request: &RestoreRequest) -> Result<Parsed<RestoreAnswer>, ClientError> {
+        self.post(&path(&["backups", "restore"]), request).await
     }
 
     /// Verifies all data in the store, and repairs it from other copies. Remaining damage is listed in the response.

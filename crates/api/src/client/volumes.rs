@@ -7,7 +7,7 @@ use hyper::body::Bytes;
 use tokio::sync::mpsc;
 
 use super::path::path;
-use super::{Client, ClientError, Parsed};
+use super::{BodyStream, Client, ClientError, Parsed};
 use crate::wire::{CreateVolumeQuery, Volume, VolumesAnswer};
 
 impl Client {
@@ -22,6 +22,26 @@ impl Client {
         archive: mpsc::Receiver<io::Result<Bytes>>,
     ) -> Result<Parsed<Volume>, ClientError> {
         self.upload(&path(&["volumes", name]).optional("size_bytes", query.size_bytes), archive).await
+    }
+
+    /// Downloads the archive of a volume.
+    ///
+    /// # Errors
+    /// Fails if the volume is not found.
+    pub async fn export_volume(&self, name: &str) -> Result<BodyStream, ClientError> {
+        self.open(&path(&["volumes", name, "archive"])).await
+    }
+
+    /// Uploads an exported archive as a volume.
+    ///
+    /// # Errors
+    /// Fails if the name is taken, or the archive is corrupt.
+    pub async fn import_volume(
+        &self,
+        name: &str,
+        archive: mpsc::Receiver<io::Result<Bytes>>,
+    ) -> Result<Parsed<Volume>, ClientError> {
+        self.upload(&path(&["volumes", name, "archive"]), archive).await
     }
 
     /// Lists the caller's volumes.

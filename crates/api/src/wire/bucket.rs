@@ -5,7 +5,7 @@ use utoipa::ToSchema;
 
 use super::ErrorBody;
 
-/// The cluster's templates and paused machines that have reached the bucket, and those that have not. Covers only the tenants
+/// The cluster's objects that have reached the bucket, and those that have not. Covers only the tenants
 /// that the caller may access.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct BucketAnswer {
@@ -19,22 +19,19 @@ pub struct BucketAnswer {
     pub pending_templates: Vec<String>,
     /// IDs of the paused machines that have not reached the bucket yet, or of which it has lost a part.
     pub pending_machines: Vec<String>,
-    /// Templates and paused machines that a new cluster would not get from the bucket, however long you wait.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub left_out: Vec<LeftOutOfBucket>,
-    /// Number of checkpoints, if there are any. A new cluster does not get them either.
+    /// Number of volumes whose current version is in the bucket, if there are any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub left_out_checkpoints: Option<u64>,
+    pub volumes: Option<u64>,
+    /// Number of checkpoints and bases of diffs in the bucket, if there are any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checkpoints: Option<u64>,
+    /// Names of the volumes whose current version has not reached the bucket yet, or of which it has lost a part.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub pending_volumes: Vec<String>,
+    /// IDs of the checkpoints that have not reached the bucket yet, or of which it has lost a part.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub pending_checkpoints: Vec<String>,
     /// Why the bucket cannot be used now. The numbers are then 0 and the lists are empty.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<ErrorBody>,
-}
-
-/// Template or paused machine that a new cluster would not get from the bucket.
-#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
-pub struct LeftOutOfBucket {
-    /// Name of the template, or ID of the machine.
-    pub name: String,
-    /// Reason why it is left out.
-    pub reason: String,
 }

@@ -2,6 +2,7 @@
 //! Unless a field says otherwise, times are milliseconds since 1970, durations are microseconds and sizes are bytes.
 
 mod audit;
+mod backup;
 mod bucket;
 mod build;
 mod cluster;
@@ -24,7 +25,8 @@ mod users;
 mod volume;
 
 pub use audit::{Asked, AuditAnswer, AuditQuery, Line};
-pub use bucket::{BucketAnswer, LeftOutOfBucket};
+pub use backup::{Backup, BackupAnswer, BackupLocation, BackupProblem, BackupRequest, RestoreAnswer, RestoreRequest};
+pub use bucket::BucketAnswer;
 pub use build::{BuildEvent, BuildSource, BuildStart, Built, ClusterBuildRequest, DockerfileSource, PruneAnswer};
 pub use cluster::{
     ClusterAnswer, ExplainAnswer, ExplainQuery, Explained, HostImageCounts, ImageHere, NodeFactsAnswer, NodeRow, Role, Room,

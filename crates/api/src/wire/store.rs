@@ -26,6 +26,10 @@ pub struct CollectQuery {
     /// Whether to delete the paused machines, volumes, checkpoints and job outputs on the node that its cluster does not know.
     /// They may belong to another cluster, so a caller that is limited to one tenant is refused.
     pub unknown: Option<bool>,
+    /// Whether to collect the garbage in the cluster's bucket too. Every node must be up.
+    pub bucket: Option<bool>,
+    /// With `bucket`: whether to include the data that was uploaded in the last hour.
+    pub now: Option<bool>,
 }
 
 /// Use of a node's store.
@@ -109,6 +113,9 @@ pub struct CollectAnswer {
     pub freed_bytes: u64,
     /// Bytes of data in use that were copied to new packs, so that the old packs could be deleted.
     pub moved_bytes: u64,
+    /// Space that was freed in the bucket, in bytes, if it was collected.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bucket_freed_bytes: Option<u64>,
 }
 
 /// Result of a scrub.

@@ -137,6 +137,9 @@ pub struct PausedMachine {
     /// Digest of the image with which the machine's history begins, if that is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin_digest: Option<String>,
+    /// Whether the machine comes from a backup, and cannot be resumed before `farfork restore --take-over`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_held: bool,
 }
 
 /// List of paused machines.

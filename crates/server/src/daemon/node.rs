@@ -77,6 +77,7 @@ pub fn run(settings: &Settings) -> Result<(), StartError> {
             allows_private: settings.build_private_addresses,
         });
         app.services().bases.start();
+        app.services().backups.start();
         let stop = Stop::listen().map_err(StartError::Runtime)?;
         #[cfg(feature = "testing")]
         testing::listen().map_err(StartError::Runtime)?;

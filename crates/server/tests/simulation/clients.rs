@@ -301,6 +301,11 @@ impl Process {
     }
 
     pub(crate) async fn collect_garbage(&self, unknown: bool) -> Outcome {
-        self.services.store.collect_garbage(&admin(), unknown).await.map(drop).map_err(text)
+        self.services
+            .store
+            .collect_garbage(&admin(), &api::wire::CollectQuery { unknown: Some(unknown), ..Default::default() })
+            .await
+            .map(drop)
+            .map_err(text)
     }
 }

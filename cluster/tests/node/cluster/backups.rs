@@ -1,0 +1,218 @@
+//! Backups that are interrupted, damaged, pruned and restored in part, with probe guests.
+
+use std::fs;
+use std::net::{Ipv4Addr, TcpListener};
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+
+use ::bucket::testing::{self, BUCKET, Fault, Proxy};
+use serde_json::{Value, json};
+
+use super::stage::Cluster;
+use crate::stored::Stored;
+use crate::support::{CliOutput, Node, eventually, ids};
+
+fn names(problems: &Value) -> Vec<&str> {
+    problems.as_array().unwrap().iter().map(|problem| problem["name"].as_str().unwrap()).collect()
+}
+
+fn json_with(node: &Node, code: i32, arguments: &[&str]) -> Value {
+    let said = node.cli(&[arguments, &["--output", "json"]].concat());
+    assert_eq!(said.code, Some(code), "{arguments:?}: {said:?}");
+    serde_json::from_str(&said.out).unwrap()
+}
+
+fn refused(node: &Node, arguments: &[&str], cause: &str) {
+    let said = node.cli(arguments);
+    assert!(matches!(said.code, Some(2 | 4)) && said.err.contains(cause), "{arguments:?}: {said:?}");
+}
+
+fn files(directory: &Path, suffix: &str) -> Vec<PathBuf> {
+    let all = fs::read_dir(directory).into_iter().flatten().map(|entry| entry.unwrap().path());
+    all.filter(|path| path.to_str().unwrap().ends_with(suffix)).collect()
+}
+
+/// Creates a volume with this many MiB of random data.
+fn volume(node: &Node, name: &str, mib: usize) {
+    let (directory, mut data) = (tempfile::tempdir().unwrap(), vec![0; mib << 20]);
+    fastrand::Rng::new().fill(&mut data);
+    fs::write(directory.path().join("data"), data).unwrap();
+    node.json(&["volume", "create", name, "--from", directory.path().to_str().unwrap()]);
+}
+
+fn exported(node: &Node, volume: &str) -> blake3::Hash {
+    let output = node.command(&["volume", "export", volume, "-"]).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    blake3::hash(&output.stdout)
+}
+
+#[test]
+fn real_damage_is_named_and_everything_else_is_restored() {
+    let (mut cluster, work) = (Cluster::unstarted("damage", 2), tempfile::tempdir().unwrap());
+    let (root, passphrase) = (work.path().join("a backup ü"), work.path().join("passphrase"));
+    let (place, phrase) = (root.to_str().unwrap(), passphrase.to_str().unwrap());
+    (0..2).for_each(|host| cluster.init(host));
+    let (old, new) = (cluster.node(0), cluster.node(1));
+    for name in ["app", "team/app", "lost/app", "rotten/app"] {
+        cluster.template(0, name);
+    }
+    volume(old, "data", 1);
+    let machine = ids(&old.json(&["fork", "app"])["children"]).remove(0);
+    old.json(&["pause", &machine]);
+    fs::write(&passphrase, "a passphrase of my own").unwrap();
+    let id = old.json(&["backup", place, "--passphrase-file", phrase])["backup"]["id"].as_str().unwrap().to_owned();
+    assert_eq!(old.json(&["backup", "ls", place, "--backup", &id])["objects"].as_array().unwrap().len(), 6);
+    refused(old, &["backup", "gs://bucket"], "s3://");
+    refused(new, &["restore", work.path().to_str().unwrap()], "there is no backup");
+    refused(new, &["restore", place], "wrong passphrase");
+
+    // The passphrase may be saved by another editor.
+    fs::write(&passphrase, "\u{feff}a passphrase of my own\r\n").unwrap();
+    let restore =
+        |code, more: &[&str]| json_with(new, code, &[&["restore", place, "--passphrase-file", phrase], more].concat());
+    refused(new, &["restore", place, "--passphrase-file", phrase, "--only", "nothing"], "no object");
+    assert_eq!(restore(0, &["--tenant", "team"])["restored"], json!({ "template": 1 }));
+    assert_eq!(new.json(&["restore", place, "--no-passphrase", "--only", "volume:data"])["restored"], json!({ "volume": 1 }));
+    assert_eq!(exported(new, "data"), exported(old, "data"));
+    old.json(&["backup", "ca", place, work.path().to_str().unwrap(), "--passphrase-file", phrase]);
+    assert_eq!(fs::read(work.path().join("ca.pem")).unwrap(), fs::read(old.path().join("data/ca.pem")).unwrap());
+
+    let packs = |tenant: &str| files(&root.join("farfork-backup/packs").join(tenant), ".pack");
+    packs("lost").iter().for_each(|pack| fs::remove_file(pack).unwrap());
+    let mut bytes = fs::read(&packs("rotten")[0]).unwrap();
+    *bytes.last_mut().unwrap() ^= 1;
+    fs::write(&packs("rotten")[0], bytes).unwrap();
+    assert_eq!(names(&json_with(new, 4, &["backup", "verify", place])["backups"][0]["damaged"]), ["lost/app", "rotten/app"]);
+    cluster.template(1, "app");
+    let restored = restore(5, &[]);
+    assert_eq!(
+        (names(&restored["failed"]), names(&restored["skipped"])),
+        (vec!["lost/app", "rotten/app"], vec!["app"]),
+        "{restored}"
+    );
+    assert_eq!((&restored["restored"], &restored["unchanged"]), (&json!({ "paused": 1 }), &json!(2)));
+
+    // A machine is not added while it runs, and the backups of another cluster are neither pruned nor taken for granted.
+    old.json(&["resume", &machine]);
+    let again = old.json(&["restore", place, "--passphrase-file", phrase, "--take-over", "--only", &machine]);
+    assert_eq!(again["skipped"][0]["cause"], "it is running");
+    new.json(&["template", "rm", "rotten/app"]);
+    assert_eq!(new.json(&["backup", place, "--keep", "1"])["removed"], json!([]));
+    refused(new, &["restore", place], "several clusters");
+    let manifest = root.join("farfork-backup/backups").join(&id);
+    fs::write(&manifest, &fs::read(&manifest).unwrap()[..100]).unwrap();
+    refused(new, &["restore", place, "--backup", &id], "does not match its digest");
+    assert!(new.json(&["backup", "ls", place])["backups"][0]["error"].is_string());
+
+    // What the cluster has lost is named, and no earlier backup is removed for it.
+    let stored = Stored::of(new.path());
+    stored.flip(stored.digest("app"));
+    let partial = json_with(new, 5, &["backup", work.path().join("other").to_str().unwrap(), "--keep", "1"]);
+    assert!(names(&partial["backup"]["missing"]) == ["app"] && partial["warning"].is_string(), "{partial}");
+}
+
+#[test]
+fn real_backup_and_restore_can_be_killed_and_repeated() {
+    let (mut cluster, work) = (Cluster::unstarted("killed", 2), tempfile::tempdir().unwrap());
+    let (place, packs) = (work.path().to_str().unwrap(), work.path().join("farfork-backup/packs/default"));
+    (0..2).for_each(|host| cluster.init(host));
+    cluster.template(0, "app");
+    volume(cluster.node(0), "data", 40);
+    let interrupt = |cluster: &mut Cluster, host: usize, command: &str, has_begun: &dyn Fn(&Cluster) -> bool| {
+        let mut client =
+            cluster.node(host).command(&[command, place]).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+        while !has_begun(cluster) {
+            assert!(client.try_wait().unwrap().is_none() || has_begun(cluster), "{command} has failed");
+            std::thread::sleep(std::time::Duration::from_millis(1));
+        }
+        cluster.crash(host);
+        println!("{command}: {}", client.wait().unwrap());
+        cluster.start(host);
+        eventually("the node has a quorum", || cluster.node(host).cli(&["node", "ls"]).code == Some(0));
+    };
+    interrupt(&mut cluster, 0, "backup", &|_| !files(&packs, ".index").is_empty());
+    fs::write(packs.join("partial.pack#1"), "left by a write").unwrap();
+    refused(cluster.node(1), &["backup", place], "is writing a backup");
+    let made = cluster.node(0).json(&["backup", place, "--keep", "1"]);
+    assert!(made["written_bytes"].as_u64().unwrap() < 30 << 20 && files(&packs, "#1").is_empty(), "{made}");
+
+    let has_template = |cluster: &Cluster| cluster.node(1).path().join("data/store/default/names/app.json").exists();
+    interrupt(&mut cluster, 1, "restore", &has_template);
+    let (old, new) = (cluster.node(0), cluster.node(1));
+    new.json(&["restore", place]);
+    assert_eq!(exported(new, "data"), exported(old, "data"));
+
+    old.json(&["volume", "rm", "data"]);
+    assert!(old.json(&["backup", place, "--keep", "1"])["freed_bytes"].as_u64().unwrap() > 40 << 20);
+    old.json(&["backup", "verify", place]);
+    fs::remove_dir_all(work.path().join("farfork-backup")).unwrap();
+    new.json(&["fork", "app"]);
+    assert_eq!(new.json(&["store", "scrub"])["damaged"], json!([]));
+}
+
+#[test]
+fn real_template_is_forked_while_the_restore_from_a_bucket_waits() {
+    let Some((server, _directory)) = super::bucket::server() else { return };
+    let mut cluster = Cluster::unstarted("s3backup", 2);
+    (0..2).for_each(|host| cluster.init(host));
+    let proxies = [0, 1].map(|host| {
+        Proxy::start(cluster.run_in(host, || TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap()), &server).unwrap()
+    });
+    let url = format!("s3://{BUCKET}/backups");
+    let command = |host: usize, arguments: &[&str]| {
+        let mut command = cluster.program(host, crate::support::PROGRAM);
+        command
+            .env("FARFORK_SOCKET", &cluster.node(host).socket)
+            .envs(testing::variables(proxies[host].address()))
+            .args(arguments);
+        command
+    };
+    let run = |host, arguments: &[&str]| {
+        let said = CliOutput::of(command(host, arguments).output().unwrap());
+        assert_eq!(said.code, Some(0), "{arguments:?}: {said:?}");
+    };
+    cluster.template(0, "app");
+    volume(cluster.node(0), "data", 20);
+    run(0, &["backup", &url]);
+    run(0, &["backup", &url, "--keep", "1"]);
+    run(0, &["backup", "verify", &url]);
+
+    // The volume comes after the template's name and before its data.
+    let mut restore = command(1, &["restore", &url]).stdout(Stdio::null()).spawn().unwrap();
+    let name = cluster.node(1).path().join("data/store/default/names/app.json");
+    while !name.exists() {
+        assert!(restore.try_wait().unwrap().is_none() || name.exists());
+        std::thread::sleep(std::time::Duration::from_millis(1));
+    }
+    proxies[1].set(Some(Fault::Down));
+    let new = cluster.node(1);
+    eventually("the template is listed", || new.json(&["store", "ls"])["objects"][0]["name"] == "app");
+    assert!(new.http("GET", "/v1/templates/app/content", b"").json()["pulling"]["missing_bytes"].as_u64().unwrap() > 0);
+    let mut fork = new.command(&["fork", "app"]).stdout(Stdio::null()).spawn().unwrap();
+    proxies[1].set(None);
+    assert!(fork.wait().unwrap().success() && restore.wait().unwrap().success());
+    assert!(
+        new.http("GET", "/v1/templates/app/content", b"").json()["pulling"].is_null()
+            && !new.log().contains(testing::SECRET_KEY)
+    );
+}
+
+#[test]
+fn real_background_scrub_repairs_from_another_node_and_reports_the_rest() {
+    let mut cluster = Cluster::unstarted("scrubbed", 2);
+    cluster.node_args.extend(["--scrub-interval=1s", "--template-copies=2"].map(str::to_owned));
+    let cluster = cluster.joined(1);
+    cluster.template(0, "app");
+    let stored = [0, 1].map(|host| Stored::of(cluster.node(host).path()));
+    eventually("there are two copies", || cluster.node(0).json(&["store", "ls"])["objects"][0]["nodes"][1].is_string());
+    let node = cluster.node(0);
+    let has = |line: &str| node.http("GET", "/metrics", b"").body.lines().any(|of| of == line);
+    stored[0].flip(stored[0].digest("app"));
+    eventually("the damage is repaired", || node.log().contains("corrupt_records=1 repaired=1"));
+    assert!(has("farfork_store_damaged_images 0"));
+    node.json(&["node", "cordon", "node-1"]);
+    cluster.template(0, "only");
+    stored[0].flip(stored[0].digest("only"));
+    eventually("the damage is reported", || has("farfork_store_damaged_images 1"));
+    node.json(&["store", "gc"]);
+}

@@ -1,0 +1,122 @@
+//! API types for backups of a cluster.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use types::Secret;
+use utoipa::ToSchema;
+use uuid::Uuid;
+
+/// A place with backups, and what is needed to use it.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct BackupLocation {
+    /// Absolute path of a directory on the node's host, or `s3://BUCKET/PREFIX`.
+    pub url: String,
+    /// The `AWS_*` variables for a bucket. Without any, the node uses its own.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[schema(value_type = BTreeMap<String, String>)]
+    pub variables: BTreeMap<String, Secret>,
+    /// Passphrase of the backup's records, of at least 16 bytes. By default it is the node's CA passphrase.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub passphrase: Option<Secret>,
+}
+
+/// Request to back up the cluster.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct BackupRequest {
+    /// Destination.
+    pub to: BackupLocation,
+    /// Number of this cluster's backups to keep there, including the new one. By default all are kept.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(minimum = 1)]
+    pub keep: Option<u32>,
+}
+
+/// A backup.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct Backup {
+    /// ID of the backup.
+    #[schema(value_type = String, format = "uuid")]
+    pub id: Uuid,
+    /// Time of the state that it has, in milliseconds since 1970.
+    pub created_unix_ms: u64,
+    /// Identifies the cluster that it is of.
+    pub cluster: String,
+    /// Number of its objects, by kind.
+    pub objects: BTreeMap<String, u64>,
+    /// Objects that the cluster had, but that the backup lacks, wholly or in part.
+    pub missing: Vec<BackupProblem>,
+}
+
+/// An object that was not backed up or restored, or that is damaged.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct BackupProblem {
+    /// Kind of the object, such as `template` or `volume`.
+    pub kind: String,
+    /// Its name or ID.
+    pub name: String,
+    /// The cause.
+    pub cause: String,
+}
+
+/// Result of a backup.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct BackupAnswer {
+    /// The new backup.
+    pub backup: Backup,
+    /// Bytes that were written to the destination.
+    pub written_bytes: u64,
+    /// IDs of the earlier backups that were removed.
+    #[schema(value_type = Vec<String>)]
+    pub removed: Vec<Uuid>,
+    /// Bytes that their removal has freed.
+    pub freed_bytes: u64,
+    /// Why earlier backups or their data were kept although `keep` was given.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
+}
+
+/// Request to restore a backup into the cluster.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RestoreRequest {
+    /// Source.
+    pub from: BackupLocation,
+    /// ID of the backup, or its last 4 or more hex digits. By default it is the newest, if all are of one cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup: Option<String>,
+    /// Restores only the objects of this tenant.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<String>,
+    /// Restores only the objects with these names or IDs, and what they need.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub only: Vec<String>,
+    /// Confirms that the earlier cluster will resume no machine, so that this one may.
+    #[serde(default)]
+    pub take_over: bool,
+    /// Restores only what needs no passphrase: templates, tags, volumes and jobs. Nothing then shows that the backup is authentic.
+    #[serde(default)]
+    pub no_passphrase: bool,
+}
+
+/// Result of a restore.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
+pub struct RestoreAnswer {
+    /// ID of the backup.
+    #[schema(value_type = String, format = "uuid")]
+    pub backup: Uuid,
+    /// Number of objects that were added to the cluster, by kind.
+    pub restored: BTreeMap<String, u64>,
+    /// Number of objects that the cluster already had.
+    pub unchanged: u64,
+    /// Objects that were left as they are in the cluster, which has another version of them.
+    pub skipped: Vec<BackupProblem>,
+    /// Objects that could not be restored.
+    pub failed: Vec<BackupProblem>,
+    /// IDs of the paused machines that cannot be resumed before a restore with `take_over`.
+    #[schema(value_type = Vec<String>)]
+    pub held: Vec<Uuid>,
+}

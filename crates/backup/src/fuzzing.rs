@@ -1,0 +1,62 @@
+//! Fuzz target for the contents of a backup. Its packs are covered by that of the bucket.
+
+use control::state::Job;
+use jobs::outputs::{Attempt, Record as Output};
+use uuid::Uuid;
+
+use crate::manifest::{self, Item, Kind, Object, Record, Records};
+use crate::{Manifest, select};
+
+/// Parses bytes as a manifest, as its decrypted records, as a job and as a batch of outputs.
+///
+/// # Panics
+/// If a manifest that was accepted does not survive a round trip.
+pub fn manifest(bytes: &[u8]) {
+    let id = bytes.get(1..17).and_then(|id| Uuid::from_slice(id).ok()).unwrap_or_default();
+    // The second form passes the checksum, so that the decoder is reached.
+    for file in [bytes, &manifest::frame(bytes)] {
+        if let Ok(decoded) = Manifest::decode(id, file) {
+            assert_eq!(decoded.describe().id, id);
+            let (objects, others) = decoded.plain_objects();
+            assert_eq!(objects.len() + others.len(), decoded.names().count());
+            assert_eq!(Manifest::decode(id, &decoded.encode().expect("it is short")).ok(), Some(decoded));
+        }
+    }
+    if let Some(record) = manifest::decode::<Record>(bytes) {
+        let item = Item {
+            kind: Kind::Checkpoint,
+            tenant: Some(types::Tenant::default()),
+            name: "a".to_owned(),
+            images: Vec::new(),
+            parts: Vec::new(),
+        };
+        assert_eq!(
+            select::select(vec![Object { item, record }], None, &["a".to_owned()]).map(|objects| objects.len()).ok(),
+            Some(1)
+        );
+    }
+    drop(manifest::decode::<Records>(bytes));
+    drop(manifest::decode::<Vec<(Attempt, Output)>>(bytes));
+    if let Some(job) = manifest::decode::<Job>(bytes).filter(|job| job.tasks.is_well_formed()) {
+        assert!(job.output_groups(control::state::JobId(id)).len() <= job.tasks.ranges());
+    }
+}
+
+/// Returns corpus seeds as (target, name, bytes).
+#[must_use]
+pub fn seeds() -> Vec<(&'static str, &'static str, Vec<u8>)> {
+    let (id, digest) = (Uuid::from_u128(0x0199_0000_0000_7000_8000_0000_0000_0001), types::Digest::of(b"image"));
+    let item = Item {
+        kind: Kind::Template,
+        tenant: Some(types::Tenant::default()),
+        name: "app".to_owned(),
+        images: vec![digest],
+        parts: vec![vec![digest]],
+    };
+    let missing = vec![(Kind::Volume, "data".to_owned(), "lost".to_owned())];
+    let summary = manifest::Summary { id, created_unix_ms: 1, cluster: digest, items: vec![item], missing };
+    // The fields of `Sealed`: rounds, salt, nonce and ciphertext.
+    let body = manifest::encode(&(summary, 600_000_u32, [1_u8; 16], [2_u8; 12], vec![3_u8; 20]));
+    let record = manifest::encode(&Record::Paused(types::MachineId::from_uuid(id), r#"{"history":null}"#.to_owned().into()));
+    vec![("backup_manifest", "manifest", body), ("backup_manifest", "record", record)]
+}

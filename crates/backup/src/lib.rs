@@ -1,0 +1,38 @@
+//! Backups of a cluster (decision 76): everything but its running machines, in a directory or a bucket.
+//!
+//! ```text
+//! DEST/farfork-backup/backups/ID             the manifest of one backup: its objects, and their encrypted records
+//! DEST/farfork-backup/packs/TENANT/...       the data that all backups share, in the format of the `bucket` crate
+//! DEST/farfork-backup/locks/NODE             exists while a node writes
+//! ```
+//!
+//! A manifest is written after all of its data, so an interrupted backup leaves only packs, which the next one reuses.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `manifest` | the format of a backup |
+//! | `repository`, `lock`, `verify` | a destination: reading, writing, retention and verification. They need no node |
+//! | `service` | [`Backups`], the service of a node |
+//! | `objects`, `create` | lists the objects of a state, and copies their data |
+//! | `select`, `restore`, `sources` | chooses objects, adds them to the cluster, and serves their data while it arrives |
+#![forbid(unsafe_code)]
+
+mod create;
+mod error;
+#[cfg(feature = "testing")]
+pub mod fuzzing;
+mod lock;
+mod manifest;
+mod objects;
+mod repository;
+mod restore;
+mod select;
+mod service;
+mod sources;
+mod verify;
+
+pub use error::BackupError;
+pub use manifest::{AuthorityFiles, Manifest};
+pub use repository::{Repository, Stored, passphrase_of};
+pub use service::Backups;
+pub use verify::Verifier;

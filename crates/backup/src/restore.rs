@@ -1,0 +1,290 @@
+//! Restores a backup: adds its objects to the cluster, and never replaces one that the cluster has.
+//!
+//! Templates are listed as soon as their manifests are stored, and their data follows last. Every step can be repeated, so the
+//! remedy for any interruption is to restore again.
+
+use std::sync::Arc;
+
+use api::ErrorCode;
+use api::wire::RestoreAnswer;
+use bucket::BucketError;
+use control::State;
+use control::catalog::{Catalog, names};
+use control::command::Command;
+use control::state::{Claim, ClaimKey, HistoryStep, ImageKey, Job, JobId, StoredSecret, TenantStep};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use jobs::backup::FinishedJobs;
+use membership::{Membership, OperationError};
+use serde_json::{Map, Value};
+use storage::import::VolumeRecord;
+use store::{Store, StoredImage};
+use types::{FullName, MachineId, Secret, Tenant};
+use uuid::Uuid;
+
+use crate::manifest::{self, Item, Object, Record};
+use crate::service::{Backups, blocking, now_unix_ms};
+use crate::sources::origin_of;
+use crate::{BackupError, Repository};
+
+/// Number of claims that are proposed at once.
+const CONCURRENT_CLAIMS: usize = 32;
+/// The field of a paused machine's record that keeps it from being resumed.
+const IS_HELD: &str = "is_held";
+
+/// What has become of an object.
+enum Outcome {
+    Restored,
+    Unchanged,
+    /// It was not restored, for this reason.
+    Skipped(&'static str),
+    /// It is listed, but the data of its image is still to be fetched. The flag says whether it is new.
+    Arriving(Arc<StoredImage>, bool),
+}
+
+const DIFFERS: Outcome = Outcome::Skipped("the cluster has another one of this name");
+
+/// A restore in progress.
+pub(crate) struct Restore<'a> {
+    pub(crate) service: &'a Backups,
+    pub(crate) member: &'a Membership,
+    pub(crate) store: &'a Arc<Store>,
+    pub(crate) repository: Arc<Repository>,
+    pub(crate) takes_over: bool,
+}
+
+impl Restore<'_> {
+    pub(crate) async fn run(&self, backup: Uuid, objects: Vec<Object>) -> Result<RestoreAnswer, OperationError> {
+        let (mut answer, mut arriving) = (RestoreAnswer { backup, ..RestoreAnswer::default() }, Vec::new());
+        for Object { item, record } in &objects {
+            match self.restore(item, record.clone()).await {
+                Ok(Outcome::Arriving(image, is_new)) => arriving.push((item, image, is_new)),
+                outcome => count(&mut answer, item, outcome)?,
+            }
+        }
+        for (item, image, is_new) in arriving {
+            let fetched = blocking(move || Ok(image.fetch_missing(None, &mut |_, _| true).map_err(BucketError::from)?)).await;
+            count(&mut answer, item, fetched.map(|_| if is_new { Outcome::Restored } else { Outcome::Unchanged }))?;
+        }
+        let state = self.member.read().await?;
+        let paused = objects.iter().filter_map(|of| if let Record::Paused(id, _) = &of.record { Some(id) } else { None });
+        let held = paused.filter(|id| state.paused.get(*id).is_some_and(|paused| is_held(&paused.record)));
+        answer.held = held.map(|id| *id.as_uuid()).collect();
+        Ok(answer)
+    }
+
+    async fn restore(&self, item: &Item, record: Record) -> Result<Outcome, OperationError> {
+        let (state, tenant) = (self.member.read().await?, item.tenant.clone().unwrap_or_default());
+        let full = |name| FullName { tenant: tenant.clone(), name };
+        let secrets = state.tenants.secrets.get(&tenant);
+        match record {
+            Record::User { name, credential, rights, expires_unix_ms } => {
+                let lasts_ms = expires_unix_ms.map(|expires| expires.saturating_sub(now_unix_ms()));
+                if lasts_ms == Some(0) {
+                    return Ok(Outcome::Skipped("its access has expired"));
+                }
+                let is_same = state.users.get(&name).map(|user| user.credential == credential && user.rights == rights);
+                self.propose_unless(is_same, Command::AddUser { name, credential, rights, lasts_ms }).await
+            }
+            Record::Quota(quota) => {
+                let is_same = state.tenants.quotas.get(&item.tenant).map(|other| *other == quota);
+                self.propose_unless(is_same, Command::Tenants(TenantStep::SetQuota(item.tenant.clone(), quota))).await
+            }
+            Record::SecretsAuthority { certificate, key } => {
+                let is_same = secrets.map(|secrets| secrets.certificate == certificate);
+                self.propose_unless(is_same, Command::Tenants(TenantStep::AddAuthority(tenant, certificate, key))).await
+            }
+            Record::Secret(name, secret) => {
+                let is_same =
+                    secrets.and_then(|secrets| secrets.named.get(&name)).map(|other: &StoredSecret| *other == *secret);
+                self.propose_unless(is_same, Command::Tenants(TenantStep::SetSecret(tenant, name, secret))).await
+            }
+            Record::Claims(claims) => self.claims(&state, claims).await,
+            Record::Template(name) => self.template(&state, item, full(name)).await,
+            Record::Tag(name) => {
+                let digest = key_of(item)?.digest;
+                let is_same = Membership::template(&state, &full(name.clone())).map(|other| other == digest);
+                self.propose_unless(is_same, Command::PutTemplate { tenant, name, digest }).await
+            }
+            Record::Volume(name, record) => self.volume(&state, item, full(name), record).await,
+            Record::Paused(id, record) => self.paused(&state, item, id, &record).await,
+            Record::Checkpoint(id, _) if state.histories.checkpoints.contains_key(&id) => {
+                self.copy_if_lost(&state, item, &names::checkpoint(&tenant, id)).await
+            }
+            Record::Checkpoint(id, record) => {
+                self.service.importer.add_checkpoint(id, &self.open(item).await?, record, Uuid::now_v7()).await?;
+                Ok(Outcome::Restored)
+            }
+            Record::Job(id) => self.job(&state, item, id, tenant).await,
+        }
+    }
+
+    /// Commits a command, unless the cluster has the object. `is_same` says whether that is the backup's.
+    async fn propose_unless(&self, is_same: Option<bool>, command: Command) -> Result<Outcome, OperationError> {
+        match is_same {
+            Some(true) => Ok(Outcome::Unchanged),
+            Some(false) => Ok(DIFFERS),
+            None => Ok(self.member.propose(None, command).await.map(|_| Outcome::Restored)?),
+        }
+    }
+
+    async fn claims(&self, state: &State, mut claims: Vec<(ClaimKey, Claim)>) -> Result<Outcome, OperationError> {
+        let lacks_result =
+            |own: &Claim, claim: &Claim| own.request == claim.request && own.result.is_none() && claim.result.is_some();
+        claims.retain(|(key, claim)| state.histories.claims.get(key).is_none_or(|own| lacks_result(own, claim)));
+        let outcome = if claims.is_empty() { Outcome::Unchanged } else { Outcome::Restored };
+        let propose = |step| self.member.propose_with(None, Command::History { node: self.member.node(), step });
+        let add = |(key, Claim { request, machine, result, .. }): (ClaimKey, Claim)| async move {
+            propose(HistoryStep::Claim { key: key.clone(), request, machine }).await?;
+            match result {
+                Some(result) => propose(HistoryStep::Resolve { key, request, result }).await.map(drop),
+                None => Ok(()),
+            }
+        };
+        stream::iter(claims).map(Ok).try_for_each_concurrent(CONCURRENT_CLAIMS, add).await?;
+        Ok(outcome)
+    }
+
+    async fn template(&self, state: &State, item: &Item, name: FullName) -> Result<Outcome, OperationError> {
+        let digest = key_of(item)?.digest;
+        let (listed, stored) = (Membership::template(state, &name), self.store.entry(&name));
+        if listed.or(stored.as_ref().and_then(|entry| entry.digest)).is_some_and(|other| other != digest) {
+            return Ok(DIFFERS);
+        }
+        if listed.is_some() && stored.is_none_or(|entry| entry.origin.is_none()) {
+            return self.copy_if_lost(state, item, &name).await;
+        }
+        let image = self.open(item).await?;
+        self.service.importer.add_template(&name, &image, Some(origin_of(&self.repository)), Uuid::now_v7()).await?;
+        Ok(Outcome::Arriving(image.reopen(), listed.is_none()))
+    }
+
+    async fn volume(
+        &self,
+        state: &State,
+        item: &Item,
+        name: FullName,
+        record: VolumeRecord,
+    ) -> Result<Outcome, OperationError> {
+        let key = key_of(item)?;
+        match state.volumes.get(&name) {
+            Some(volume) if volume.digest == key.digest => self.copy_if_lost(state, item, &names::volume_version(&key)).await,
+            Some(volume) if volume.id == record.id => Ok(Outcome::Skipped("it has been written to since the backup")),
+            Some(_) => Ok(DIFFERS),
+            None => {
+                self.service.importer.add_volume(&name, &self.open(item).await?, record, Uuid::now_v7()).await?;
+                Ok(Outcome::Restored)
+            }
+        }
+    }
+
+    async fn paused(&self, state: &State, item: &Item, id: MachineId, record: &Secret) -> Result<Outcome, OperationError> {
+        let key = key_of(item)?;
+        match state.paused.get(&id) {
+            Some(paused) if paused.image != key => return Ok(Outcome::Skipped("it has run since the backup")),
+            Some(paused) if self.takes_over && is_held(&paused.record) => {}
+            Some(_) => return self.copy_if_lost(state, item, &names::paused(id, &key)).await,
+            None if self.service.locator.find(id, None).await?.is_some() => return Ok(Outcome::Skipped("it is running")),
+            None if self.service.local.machine(id).is_ok() => {
+                return Ok(Outcome::Skipped("it has run and ended since the backup"));
+            }
+            None => {}
+        }
+        // Fields that a newer version has added are kept.
+        let mut fields: Map<String, Value> = serde_json::from_str(record.expose()).map_err(|_| invalid())?;
+        fields.insert(IS_HELD.to_owned(), (!self.takes_over).into());
+        let record = Value::Object(fields).to_string().into();
+        self.service.importer.add_paused(id, &self.open(item).await?, record, Uuid::now_v7()).await?;
+        Ok(Outcome::Restored)
+    }
+
+    async fn job(&self, state: &State, item: &Item, id: JobId, tenant: Tenant) -> Result<Outcome, OperationError> {
+        let jobs = FinishedJobs { runner: self.service.jobs.runner()?, member: self.member };
+        let read = async |blobs: &Vec<_>| {
+            let (repository, tenant, blobs) = (Arc::clone(&self.repository), tenant.clone(), blobs.clone());
+            blocking(move || Ok(repository.bucket.learn(&tenant, &[]).and_then(|()| repository.read_part(&tenant, &blobs))?))
+                .await
+        };
+        let [job, payload, batches @ ..] = &item.parts[..] else { return Err(invalid()) };
+        let job =
+            manifest::decode::<Job>(&read(job).await?).filter(|job| job.spec.image.tenant == tenant).ok_or_else(invalid)?;
+        let listed = state.jobs.get(&id);
+        if listed.is_some_and(|other| other.tasks != job.tasks || other.spec.request != job.spec.request) {
+            return Ok(DIFFERS);
+        }
+        let groups = job.output_groups(id);
+        let is_kept = |group| state.output_holders(group).iter().any(|node| state.nodes.contains_key(node));
+        if listed.is_some() && !groups.is_empty() && groups.iter().all(is_kept) {
+            return Ok(Outcome::Unchanged);
+        }
+        jobs.add(id, job, Some(read(payload).await?).filter(|payload| !payload.is_empty())).await?;
+        for batch in batches {
+            jobs.store(id, manifest::decode(&read(batch).await?).ok_or_else(invalid)?).await?;
+        }
+        jobs.record(id).await?;
+        Ok(if listed.is_some() && groups.is_empty() { Outcome::Unchanged } else { Outcome::Restored })
+    }
+
+    /// For an object that the cluster lists: stores its image if no node that is up has it, or if this node's copy is damaged.
+    async fn copy_if_lost(&self, state: &State, item: &Item, file: &FullName) -> Result<Outcome, OperationError> {
+        let key = key_of(item)?;
+        let is_here = self.store.entry(file).is_some_and(|entry| entry.digest == Some(key.digest));
+        let is_intact = match is_here {
+            true => self.store.damage(&key.tenant, key.digest).is_none(),
+            false => !Catalog::of(state).repair_sources(&key).is_empty(),
+        };
+        if is_intact {
+            return Ok(Outcome::Unchanged);
+        }
+        self.service.importer.add_copy(file, &self.open(item).await?).await?;
+        Ok(Outcome::Restored)
+    }
+
+    /// Checks that the repository lists all data of an object, and stores the manifest of its image.
+    async fn open(&self, item: &Item) -> Result<Arc<StoredImage>, OperationError> {
+        let (key, images) = (key_of(item)?, item.images.clone());
+        let (repository, store) = (Arc::clone(&self.repository), Arc::clone(self.store));
+        blocking(move || {
+            let hold = store.hold(&key.tenant).map_err(BucketError::from)?;
+            repository.bucket.learn(&key.tenant, &[])?;
+            for image in images {
+                let lacking = || BucketError::Missing { key: format!("with a part of image {image}") };
+                repository.bucket.inspect(&hold, image)?.ok_or_else(lacking)?;
+            }
+            Ok::<_, BackupError>(StoredImage::fetch(hold, key.digest, None).map_err(BucketError::from)?)
+        })
+        .await
+    }
+}
+
+/// Adds an outcome to the answer. An error that would affect all further objects too ends the restore.
+fn count(answer: &mut RestoreAnswer, item: &Item, outcome: Result<Outcome, OperationError>) -> Result<(), OperationError> {
+    match outcome {
+        Ok(Outcome::Restored | Outcome::Arriving(..)) => *answer.restored.entry(item.kind.to_string()).or_default() += 1,
+        Ok(Outcome::Unchanged) => answer.unchanged += 1,
+        Ok(Outcome::Skipped(reason)) => answer.skipped.push(item.problem(reason)),
+        Err(error) => {
+            let is_down = matches!(error.downcast_ref(), Some(BackupError::Bucket(BucketError::Unavailable { .. })));
+            if is_down || matches!(error.api_code(), ErrorCode::NoQuorum | ErrorCode::Stopping) {
+                return Err(error);
+            }
+            answer.failed.push(item.problem(error));
+        }
+    }
+    Ok(())
+}
+
+fn is_held(record: &Secret) -> bool {
+    serde_json::from_str::<Value>(record.expose()).is_ok_and(|record| record[IS_HELD] == true)
+}
+
+fn key_of(item: &Item) -> Result<ImageKey, OperationError> {
+    item.tenant
+        .clone()
+        .zip(item.images.first().copied())
+        .map(|(tenant, digest)| ImageKey { tenant, digest })
+        .ok_or_else(invalid)
+}
+
+fn invalid() -> OperationError {
+    OperationError::new(ErrorCode::BadImage, "its record in the backup is invalid", "restore another backup")
+}

@@ -1,0 +1,214 @@
+//! Backups as a service of a node.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, UNIX_EPOCH};
+
+use api::wire::{BackupAnswer, BackupLocation, BackupRequest, RestoreAnswer, RestoreRequest};
+use api::{Caller, ErrorCode};
+use control::state::format::WITH_CATALOG;
+use jobs::service::Jobs;
+use machines::locator::Locator;
+use membership::background::{run_to_completion, supervise};
+use membership::placing::name_of;
+use membership::seal::Passphrase;
+use membership::{ClusterError, LocalNode, Membership, OperationError};
+use node::NodeError;
+use storage::import::Importer;
+use storage::templates::Templates;
+use storage::volumes::Volumes;
+use store::Store;
+use tokio::runtime::Handle;
+use tokio::sync::Mutex;
+
+use crate::create::Creation;
+use crate::restore::Restore;
+use crate::select::select;
+use crate::sources::Sources;
+use crate::{BackupError, Repository, passphrase_of};
+
+/// Interval at which the data of templates whose restore was interrupted is fetched again.
+const RETRY_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Makes and restores backups, one of each at a time.
+pub struct Backups {
+    pub(crate) local: Arc<LocalNode>,
+    pub(crate) templates: Arc<Templates>,
+    pub(crate) volumes: Arc<Volumes>,
+    pub(crate) importer: Arc<Importer>,
+    pub(crate) locator: Arc<Locator>,
+    pub(crate) jobs: Arc<Jobs>,
+    sources: Arc<Sources>,
+    creating: Arc<Mutex<()>>,
+    restoring: Mutex<()>,
+}
+
+/// Tells blocking work that its client has gone.
+#[derive(Clone, Default)]
+pub(crate) struct Cancellation(Arc<AtomicBool>);
+
+struct CancelOnDrop(Cancellation);
+
+impl Drop for CancelOnDrop {
+    fn drop(&mut self) {
+        self.0.0.store(true, Ordering::Relaxed);
+    }
+}
+
+impl Cancellation {
+    pub(crate) fn check(&self) -> Result<(), OperationError> {
+        let cancelled = || OperationError::new(ErrorCode::Refused, "the backup was cancelled", "repeat it");
+        if self.0.load(Ordering::Relaxed) { Err(cancelled()) } else { Ok(()) }
+    }
+}
+
+impl Backups {
+    /// Creates the service.
+    #[must_use]
+    pub fn new(
+        local: &Arc<LocalNode>,
+        templates: &Arc<Templates>,
+        volumes: &Arc<Volumes>,
+        importer: &Arc<Importer>,
+        locator: &Arc<Locator>,
+        jobs: &Arc<Jobs>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            local: local.clone(),
+            templates: templates.clone(),
+            volumes: volumes.clone(),
+            importer: importer.clone(),
+            locator: locator.clone(),
+            jobs: jobs.clone(),
+            sources: Arc::default(),
+            creating: Arc::default(),
+            restoring: Mutex::default(),
+        })
+    }
+
+    /// Makes backups an origin of the store, and continues to fetch the templates of an interrupted restore. Must be called within
+    /// a Tokio runtime, and before any template is forked.
+    pub fn start(self: &Arc<Self>) {
+        let Some(store) = self.local.service().images().store() else { return };
+        store.add_origin(Arc::clone(&self.sources) as _);
+        // The task below reports a failure.
+        self.sources.update(&store).unwrap_or_default();
+        supervise("restored templates", &(Arc::clone(self), store), |(this, store)| async move {
+            let mut last = None;
+            loop {
+                let (turn, sources, store) = (this.restoring.lock().await, Arc::clone(&this.sources), Arc::clone(&store));
+                let error = blocking(move || sources.complete(&store)).await.err().map(|error| error.to_string());
+                drop(turn);
+                if let Some(error) = error.as_ref().filter(|_| error != last) {
+                    let remedy = "run `farfork restore` on this node again, or remove the template";
+                    tracing::warn!(error, remedy, "cannot fetch the rest of a restored template; will retry");
+                }
+                last = error;
+                tokio::time::sleep(RETRY_INTERVAL).await;
+            }
+        });
+    }
+
+    /// Backs up the cluster. If the future is dropped, the backup stops after the object that it is copying.
+    ///
+    /// # Errors
+    /// Fails if this node is not a voter, without a quorum, or if the destination cannot be written.
+    pub async fn create(self: &Arc<Self>, caller: &Caller, request: BackupRequest) -> Result<BackupAnswer, OperationError> {
+        if request.keep == Some(0) {
+            return Err(OperationError::Invalid("`keep` must be at least 1".to_owned()));
+        }
+        let (member, store) = self.check_node(caller).await?;
+        let passphrase = passphrase(&member, &request.to)?;
+        let (this, runtime, cancel) = (Arc::clone(self), Handle::current(), CancelOnDrop(Cancellation::default()));
+        let (turn, cancellation) = (Arc::clone(&self.creating).lock_owned().await, cancel.0.clone());
+        let creating = tokio::task::spawn_blocking(move || {
+            let _turn = turn;
+            Creation { service: &this, member: &member, store: &store, runtime, cancellation }.run(&request, &passphrase)
+        });
+        creating.await.map_err(|_| NodeError::Panicked)?
+    }
+
+    /// Restores a backup. It continues if the future is dropped.
+    ///
+    /// # Errors
+    /// Fails if this node is not a voter, without a quorum, or if the backup cannot be read or decrypted.
+    pub async fn restore(self: &Arc<Self>, caller: &Caller, request: RestoreRequest) -> Result<RestoreAnswer, OperationError> {
+        let (member, store) = self.check_node(caller).await?;
+        let (passphrase, tenant) = (
+            (!request.no_passphrase).then(|| passphrase(&member, &request.from)).transpose()?,
+            caller.tenant_for(request.tenant.as_deref())?,
+        );
+        let RestoreRequest { from, backup, only, take_over: takes_over, .. } = request;
+        let is_whole = tenant.is_none() && only.is_empty();
+        let (repository, described, objects, encrypted) = blocking(move || {
+            let repository = Arc::new(Repository::open(&from.url, &from.variables)?);
+            let manifest = repository.find(backup.as_deref())?;
+            let (objects, mut encrypted) = match passphrase {
+                Some(passphrase) => (manifest.objects(&passphrase)?, Vec::new()),
+                None => manifest.plain_objects(),
+            };
+            encrypted.retain(|item| only.is_empty() && (tenant.is_none() || item.tenant == tenant));
+            let encrypted: Vec<_> = encrypted.iter().map(|item| item.problem("it needs the passphrase")).collect();
+            Ok((repository, manifest.describe(), select(objects, tenant.as_ref(), &only)?, encrypted))
+        })
+        .await?;
+        let this = Arc::clone(self);
+        // The new credentials may be what an earlier restore is waiting for.
+        self.sources.add(&repository);
+        run_to_completion(async move {
+            let _turn = this.restoring.lock().await;
+            this.sources.add(&repository);
+            let restore = Restore { service: &this, member: &member, store: &store, repository, takes_over };
+            let mut answer = restore.run(described.id, objects).await?;
+            answer.skipped.extend(encrypted);
+            let lacking = described.missing.into_iter().filter(|_| is_whole);
+            answer.failed.extend(
+                lacking.map(|of| api::wire::BackupProblem { cause: format!("at the time of the backup, {}", of.cause), ..of }),
+            );
+            tracing::info!(id = %answer.backup, restored = ?answer.restored, failed = answer.failed.len(), "restored a backup");
+            Ok(answer)
+        })
+        .await
+    }
+
+    async fn check_node(&self, caller: &Caller) -> Result<(Arc<Membership>, Arc<Store>), OperationError> {
+        // The node reads and writes files of the caller's choice.
+        caller.check_owner()?;
+        let member = self.local.member()?;
+        if member.authority().is_none() {
+            let message = "backups are made and restored on a voter that has the CA passphrase, which this node is not";
+            return Err(OperationError::new(
+                ErrorCode::AuthoritySealed,
+                message,
+                "run the command on the host of such a voter",
+            ));
+        }
+        let state = member.read().await?;
+        if let Some(node) = state.node_older_than(WITH_CATALOG) {
+            return Err(ClusterError::OlderNode(name_of(&state, node), "backups").into());
+        }
+        let no_store =
+            || OperationError::new(ErrorCode::Refused, "this node has no image store", "use a node that runs real machines");
+        Ok((Arc::clone(member), self.local.service().images().store().ok_or_else(no_store)?))
+    }
+}
+
+fn passphrase(member: &Membership, location: &BackupLocation) -> Result<Passphrase, BackupError> {
+    match &location.passphrase {
+        Some(text) => passphrase_of(text),
+        None => Ok(Passphrase::read(&member.passphrase_file)?.without_byte_order_mark()),
+    }
+}
+
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, BackupError> + Send + 'static,
+) -> Result<T, OperationError> {
+    match tokio::task::spawn_blocking(work).await.map_err(|_| NodeError::Panicked)? {
+        Err(BackupError::Bucket(bucket::BucketError::Store(error))) => Err(NodeError::from(error).into()),
+        outcome => Ok(outcome?),
+    }
+}
+
+pub(crate) fn now_unix_ms() -> u64 {
+    identity::clock::wall().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis().try_into().unwrap_or(u64::MAX)
+}

@@ -1,0 +1,71 @@
+//! The backups from which this node still reads. A restored template can be forked before its data has arrived.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use store::{Origin, Store, Wanted};
+use types::{Digest, Tenant};
+
+use crate::{BackupError, Repository};
+
+/// The origin of an incomplete name is this text, followed by the URL of the repository.
+const ORIGIN_PREFIX: &str = "backup ";
+
+/// An origin of the store. It keeps nothing, so the store evicts nothing on its account.
+#[derive(Default)]
+pub(crate) struct Sources(Mutex<BTreeMap<String, Arc<Repository>>>);
+
+pub(crate) fn origin_of(repository: &Repository) -> String {
+    format!("{ORIGIN_PREFIX}{}", repository.url())
+}
+
+impl Sources {
+    pub(crate) fn add(&self, repository: &Arc<Repository>) {
+        self.0.lock().insert(repository.url().to_owned(), Arc::clone(repository));
+    }
+
+    /// Opens the repositories that incomplete images need, with this process's credentials, and closes all others. Returns whether
+    /// any is needed.
+    pub(crate) fn update(&self, store: &Store) -> Result<bool, BackupError> {
+        let origins = store.entries().into_iter().filter_map(|entry| entry.origin);
+        let needed: BTreeSet<String> =
+            origins.filter_map(|origin| Some(origin.strip_prefix(ORIGIN_PREFIX)?.to_owned())).collect();
+        self.0.lock().retain(|url, _| needed.contains(url));
+        for url in &needed {
+            if !self.0.lock().contains_key(url) {
+                self.add(&Arc::new(Repository::open(url, &BTreeMap::new())?));
+            }
+        }
+        Ok(!needed.is_empty())
+    }
+
+    /// Fetches the rest of all incomplete images. Tries all of them, and returns the first error. Blocks.
+    pub(crate) fn complete(&self, store: &Arc<Store>) -> Result<(), BackupError> {
+        if !self.update(store)? {
+            return Ok(());
+        }
+        let mut result = Ok(());
+        for entry in
+            store.entries().iter().filter(|entry| entry.origin.as_ref().is_some_and(|of| of.starts_with(ORIGIN_PREFIX)))
+        {
+            let fetched = store.open_image(&entry.name).and_then(|image| image.fetch_missing(None, &mut |_, _| true));
+            result = result.and(fetched.map(drop).map_err(bucket::BucketError::from));
+        }
+        Ok(result?)
+    }
+}
+
+impl Origin for Sources {
+    fn fetch(&self, tenant: &Tenant, _: Digest, wanted: &[Wanted], deliver: &mut dyn FnMut(&[u8])) -> Result<(), String> {
+        let repositories: Vec<Arc<Repository>> = self.0.lock().values().cloned().collect();
+        let mut result = Ok(());
+        for Repository { bucket, .. } in repositories.iter().map(|repository| &**repository) {
+            bucket.learn(tenant, &[]).map_err(|error| error.to_string())?;
+            let blobs: Vec<Digest> = wanted.iter().map(|wanted| wanted.digest).collect();
+            let read = bucket.read(tenant, &blobs, deliver);
+            result = result.and(read.map_err(|error| format!("in the backup, {error}")));
+        }
+        result
+    }
+}
