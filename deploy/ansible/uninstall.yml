@@ -34,4 +34,4 @@
       loop: "{{ caches + (data if purge | default(false) | bool else []) }}"
       vars:
         caches: [/var/cache/farfork.deb, /var/cache/farfork-guests.deb, /var/cache/farfork.rpm, /var/cache/farfork-guests.rpm]
-        data: [/var/lib/farfork, /etc/farfork, /etc/default/farfork]
+        data: [/var/lib/farfork, /var/lib/farfork.old, /var/backups/farfork, /var/backups/farfork-restore, /etc/farfork, /etc/default/farfork]

@@ -10,7 +10,7 @@ farfork_https_port:
 farfork_labels: {}
 # Maximum size of the node's image store, for example 200GiB.
 farfork_store_limit:
-# Bucket that keeps the cluster's templates and paused machines, for example s3://images/farfork. The same for all hosts.
+# Bucket that keeps the cluster's templates, volumes and paused machines, for example s3://images/farfork. The same for all hosts.
 farfork_store_bucket:
 # The bucket's endpoint, region and credentials, such as {AWS_REGION: eu-central-1}. Keep secret keys in Ansible Vault.
 farfork_store_bucket_env: {}

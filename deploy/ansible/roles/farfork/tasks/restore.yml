@@ -1,53 +1,47 @@
 ---
-- name: Find the saved templates
-  ansible.builtin.find:
-    paths: "{{ farfork_backup }}"
-    patterns: "*.fft"
-    recurse: true
-  delegate_to: localhost
-  become: false
-  run_once: true
-  register: farfork_saved
+# The copy stays after a failure, since templates that have not arrived yet are read from it.
+- name: Copy the backup to the voter
+  ansible.builtin.copy:
+    src: "{{ farfork_backup }}/farfork-backup"
+    dest: "{{ farfork_staging }}-restore/"
+    mode: "0600"
+    directory_mode: "0700"
+  when: not farfork_is_bucket | bool
 
-- name: Check that the backup has templates
-  ansible.builtin.assert:
-    that: farfork_saved.files | length > 0
-    fail_msg: "there are no templates in {{ farfork_backup }}: pass the directory that backup.yml wrote to"
-    quiet: true
-  run_once: true
-
-- name: List the templates
-  ansible.builtin.command: farfork template ls --output json
-  register: farfork_templates
-  changed_when: false
-
-- name: Create a temporary directory
-  ansible.builtin.tempfile:
-    path: /var/tmp
-    prefix: farfork-
-    state: directory
-  register: farfork_room
-  changed_when: false
-
-- name: Import the missing templates and clean up
+- name: Restore and report
   vars:
-    # If two files have the same name, the newer one wins because it sorts last.
-    saved: "{{ farfork_saved.files | sort(attribute='mtime') | map(attribute='path') }}"
-    names: "{{ saved | map('regex_replace', '.*/templates/(.+)[.]fft$', '\\1') }}"
-    listed: "{{ ansible_play_hosts | map('extract', hostvars) | map(attribute='farfork_templates.stdout') | map('from_json') }}"
-    known: "{{ listed | map(attribute='templates') | flatten | map(attribute='name') }}"
+    restore: >-
+      {{ ['farfork', 'restore', backup if farfork_is_bucket | bool else farfork_staging ~ '-restore']
+      + (['--backup', backup_id | string] if backup_id is defined else []) + (['--take-over'] if take_over | default(false) | bool else []) }}
   block:
-    - name: Import each template, spread over all hosts
-      ansible.builtin.include_tasks: restore_template.yml
-      loop: "{{ dict(names | zip(saved)) | dict2items | rejectattr('key', 'in', known) }}"
-      loop_control:
-        index_var: position
-        label: "{{ farfork_template.key }}"
-        loop_var: farfork_template
-      when: position % ansible_play_hosts | length == ansible_play_hosts.index(inventory_hostname)
-  always:
-    - name: Remove the temporary directory
-      ansible.builtin.file:
-        path: "{{ farfork_room.path }}"
-        state: absent
-      changed_when: false
+    - name: Restore
+      ansible.builtin.command:
+        argv: "{{ restore + (['--passphrase-file', '-'] if passphrase_from is defined else []) }}"
+        stdin: "{{ lookup('ansible.builtin.file', passphrase_file) if passphrase_from is defined else '' }}"
+      vars:
+        passphrase_file: "{{ [lookup('ansible.builtin.env', 'PWD'), passphrase_from] | path_join }}"
+      register: farfork_restored
+      changed_when: true
+      failed_when: false
+      no_log: true
+
+    - name: Restore what needs no passphrase
+      ansible.builtin.command:
+        argv: "{{ restore + ['--no-passphrase'] }}"
+      when: passphrase_from is not defined and 'wrong passphrase' in farfork_restored.stderr
+      register: farfork_plain
+      changed_when: true
+      failed_when: false
+
+    - name: Check the result
+      ansible.builtin.assert:
+        that: result.rc == 0
+        fail_msg: "{{ result.stdout }} {{ result.stderr }}"
+        success_msg: "{{ result.stdout }}"
+      vars:
+        result: "{{ farfork_restored if farfork_plain is skipped else farfork_plain }}"
+
+- name: Remove the copy
+  ansible.builtin.file:
+    path: "{{ farfork_staging }}-restore"
+    state: absent

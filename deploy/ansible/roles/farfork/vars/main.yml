@@ -22,3 +22,7 @@ farfork_is_empty: >-
 
 # Resolve a relative path against the directory in which the playbook was started.
 farfork_backup: "{{ [lookup('ansible.builtin.env', 'PWD'), backup] | path_join }}"
+farfork_is_bucket: "{{ backup is match('s3://') }}"
+# Earlier releases saved exported templates instead.
+farfork_has_backups: "{{ farfork_is_bucket | bool or (farfork_backup ~ '/farfork-backup') is directory }}"
+farfork_staging: /var/backups/farfork
