@@ -1,6 +1,6 @@
 ---
 # Continues a cluster whose majority is gone for good, with one voter: -e node=node-1. Afterwards, site.yml adds the other hosts again.
-#   -e sure=true   carry it out. Without it, the voter is stopped, says what may be lost, and is started again
+#   -e sure=true   carry it out. Without it, the voter is stopped, which ends its machines, says what may be lost, and is started again
 # Each other host that can be reached is stopped, which ends its machines, and keeps only its store. The rest of its data directory
 # is moved to /var/lib/farfork.old. A host that cannot be reached must not come back with its data.
 - name: Recover the cluster on one voter
@@ -18,18 +18,16 @@
         fail_msg: "pass -e node=NAME, with a voter of the inventory"
         quiet: true
       run_once: true
-    - name: Check whether the voter has a quorum
+    - name: Check whether any node has a quorum
       ansible.builtin.command: farfork node ls
       register: farfork_quorum
-      when: inventory_hostname == node
       changed_when: false
       failed_when: false
     - name: Refuse to recover a cluster that works
       ansible.builtin.assert:
-        that: hostvars[node].farfork_quorum.rc != 0
-        fail_msg: "{{ node }} has a quorum, so there is nothing to recover"
+        that: farfork_quorum.rc | default(1) != 0
+        fail_msg: "{{ inventory_hostname }} has a quorum, so there is nothing to recover"
         quiet: true
-      run_once: true
     - name: Stop the nodes
       ansible.builtin.systemd_service: {name: farfork, state: stopped}
       when: inventory_hostname == node or farfork_is_sure | bool

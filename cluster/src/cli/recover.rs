@@ -42,7 +42,10 @@ pub(super) struct Arguments {
 /// Output of `cluster recover`.
 #[derive(Default, Serialize)]
 struct Report {
-    /// Index of the last entry in the voter's log.
+    /// Term of the last entry in the voter's log.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    last_term: Option<u64>,
+    /// Index of that entry.
     #[serde(skip_serializing_if = "Option::is_none")]
     last_index: Option<u64>,
     /// Names of the other members.
@@ -100,13 +103,15 @@ fn examine(recovery: &Recovery, path: &Path) -> Result<Report, CliError> {
     }
     elsewhere.dedup();
     let revoked = state.nodes.iter().filter(|(id, _)| **id != own).map(|(_, node)| node.facts.name.to_string()).collect();
-    Ok(Report { last_index: Some(recovery.last_index()), revoked, elsewhere, ..Report::default() })
+    let (term, index) = recovery.last_entry();
+    Ok(Report { last_term: Some(term), last_index: Some(index), revoked, elsewhere, ..Report::default() })
 }
 
-fn losses(Report { last_index, revoked, elsewhere, .. }: &Report) -> String {
+fn losses(Report { last_term, last_index, revoked, elsewhere, .. }: &Report) -> String {
     let mut lines = vec![format!(
-        "This voter's log ends with entry {}. Later changes are lost, so removed users and resumed machines may come back.",
-        last_index.unwrap_or_default()
+        "This voter's log ends with entry {} of term {}. Later changes are lost, so removed users and resumed machines may come back.",
+        last_index.unwrap_or_default(),
+        last_term.unwrap_or_default()
     )];
     if !revoked.is_empty() {
         lines.push(format!("These nodes are revoked, and their running machines are lost: {}.", revoked.join(", ")));

@@ -3,11 +3,12 @@
 //! Templates are listed as soon as their manifests are stored, and their data follows last. Every step can be repeated, so the
 //! remedy for any interruption is to restore again.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use api::ErrorCode;
 use api::wire::RestoreAnswer;
-use bucket::BucketError;
+use bucket::{BucketError, Subject};
 use control::State;
 use control::catalog::{Catalog, names};
 use control::command::Command;
@@ -16,9 +17,9 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use jobs::backup::FinishedJobs;
 use membership::{Membership, OperationError};
 use serde_json::{Map, Value};
-use storage::import::VolumeRecord;
+use storage::import::{VolumeRecord, derived_key, unused_key};
 use store::{Store, StoredImage};
-use types::{FullName, MachineId, Secret, Tenant};
+use types::{Digest, FullName, MachineId, Secret, Tenant};
 use uuid::Uuid;
 
 use crate::manifest::{self, Item, Object, Record};
@@ -49,7 +50,11 @@ pub(crate) struct Restore<'a> {
     pub(crate) member: &'a Membership,
     pub(crate) store: &'a Arc<Store>,
     pub(crate) repository: Arc<Repository>,
+    /// What the cluster is about to adopt from its bucket.
+    pub(crate) unadopted: BTreeMap<bucket::Item, Digest>,
     pub(crate) takes_over: bool,
+    /// Whether the request has named the objects.
+    pub(crate) is_named: bool,
 }
 
 impl Restore<'_> {
@@ -75,6 +80,9 @@ impl Restore<'_> {
     async fn restore(&self, item: &Item, record: Record) -> Result<Outcome, OperationError> {
         let (state, tenant) = (self.member.read().await?, item.tenant.clone().unwrap_or_default());
         let full = |name| FullName { tenant: tenant.clone(), name };
+        if self.is_left_to_bucket(item, &tenant, &record) {
+            return Ok(Outcome::Skipped("the cluster is adopting the version in its bucket"));
+        }
         let secrets = state.tenants.secrets.get(&tenant);
         match record {
             Record::User { name, credential, rights, expires_unix_ms } => {
@@ -115,6 +123,18 @@ impl Restore<'_> {
                 Ok(Outcome::Restored)
             }
             Record::Job(id) => self.job(&state, item, id, tenant).await,
+        }
+    }
+
+    /// Returns whether adding an object could replace a later version in the bucket, or add a machine a second time.
+    fn is_left_to_bucket(&self, item: &Item, tenant: &Tenant, record: &Record) -> bool {
+        let image_of = |subject| self.unadopted.get(&bucket::Item { tenant: tenant.clone(), subject });
+        let differs = |subject| image_of(subject).is_some_and(|image| Some(image) != item.images.first());
+        match record {
+            Record::Template(name) | Record::Tag(name) => differs(Subject::Template(name.clone())),
+            Record::Volume(name, _) => differs(Subject::Volume(name.clone())),
+            Record::Paused(id, _) => image_of(Subject::Paused(*id)).is_some(),
+            _ => false,
         }
     }
 
@@ -189,11 +209,23 @@ impl Restore<'_> {
             }
             None => {}
         }
+        // All nodes take a machine over under one key, so repeating a restore does not bring back one that has run since.
+        let first = derived_key(format!("take over {id} {}", key.digest).as_bytes());
+        let once = match unused_key(state, first) {
+            Some(once) if self.takes_over => once,
+            None if !self.is_named => {
+                return Ok(Outcome::Skipped("it has been taken over before; to restore it again, name it"));
+            }
+            _ => Uuid::now_v7(),
+        };
         // Fields that a newer version has added are kept.
         let mut fields: Map<String, Value> = serde_json::from_str(record.expose()).map_err(|_| invalid())?;
         fields.insert(IS_HELD.to_owned(), (!self.takes_over).into());
         let record = Value::Object(fields).to_string().into();
-        self.service.importer.add_paused(id, &self.open(item).await?, record, Uuid::now_v7()).await?;
+        self.service.importer.add_paused(id, &self.open(item).await?, record, once).await?;
+        if state.paused.contains_key(&id) {
+            self.service.bucket.renew_paused(id, &key.tenant).await?;
+        }
         Ok(Outcome::Restored)
     }
 
@@ -248,7 +280,7 @@ impl Restore<'_> {
             repository.bucket.learn(&key.tenant, &[])?;
             for image in images {
                 let lacking = || BucketError::Missing { key: format!("with a part of image {image}") };
-                repository.bucket.inspect(&hold, image)?.ok_or_else(lacking)?;
+                repository.bucket.lists(&hold, image)?.then_some(()).ok_or_else(lacking)?;
             }
             Ok::<_, BackupError>(StoredImage::fetch(hold, key.digest, None).map_err(BucketError::from)?)
         })

@@ -14,6 +14,7 @@ use membership::placing::name_of;
 use membership::seal::Passphrase;
 use membership::{ClusterError, LocalNode, Membership, OperationError};
 use node::NodeError;
+use storage::bucket::BucketTier;
 use storage::import::Importer;
 use storage::templates::Templates;
 use storage::volumes::Volumes;
@@ -36,6 +37,7 @@ pub struct Backups {
     pub(crate) templates: Arc<Templates>,
     pub(crate) volumes: Arc<Volumes>,
     pub(crate) importer: Arc<Importer>,
+    pub(crate) bucket: Arc<BucketTier>,
     pub(crate) locator: Arc<Locator>,
     pub(crate) jobs: Arc<Jobs>,
     sources: Arc<Sources>,
@@ -70,6 +72,7 @@ impl Backups {
         templates: &Arc<Templates>,
         volumes: &Arc<Volumes>,
         importer: &Arc<Importer>,
+        bucket: &Arc<BucketTier>,
         locator: &Arc<Locator>,
         jobs: &Arc<Jobs>,
     ) -> Arc<Self> {
@@ -78,6 +81,7 @@ impl Backups {
             templates: templates.clone(),
             volumes: volumes.clone(),
             importer: importer.clone(),
+            bucket: bucket.clone(),
             locator: locator.clone(),
             jobs: jobs.clone(),
             sources: Arc::default(),
@@ -139,7 +143,7 @@ impl Backups {
             caller.tenant_for(request.tenant.as_deref())?,
         );
         let RestoreRequest { from, backup, only, take_over: takes_over, .. } = request;
-        let is_whole = tenant.is_none() && only.is_empty();
+        let (is_whole, is_named) = (tenant.is_none() && only.is_empty(), !only.is_empty());
         let (repository, described, objects, encrypted) = blocking(move || {
             let repository = Arc::new(Repository::open(&from.url, &from.variables)?);
             let manifest = repository.find(backup.as_deref())?;
@@ -158,7 +162,9 @@ impl Backups {
         run_to_completion(async move {
             let _turn = this.restoring.lock().await;
             this.sources.add(&repository);
-            let restore = Restore { service: &this, member: &member, store: &store, repository, takes_over };
+            let unadopted = this.bucket.unadopted().await?;
+            let restore =
+                Restore { service: &this, member: &member, store: &store, repository, unadopted, takes_over, is_named };
             let mut answer = restore.run(described.id, objects).await?;
             answer.skipped.extend(encrypted);
             let lacking = described.missing.into_iter().filter(|_| is_whole);

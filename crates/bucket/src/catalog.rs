@@ -190,6 +190,11 @@ impl Catalog {
         self.kept_in(digest).is_some()
     }
 
+    /// Returns whether a record other than this one keeps a blob.
+    pub(crate) fn keeps_besides(&self, digest: Digest, record: Location) -> bool {
+        self.locations(digest.into()).any(|location| location != record && self.is_sound(location))
+    }
+
     /// Returns the ID of a pack that keeps a blob.
     pub(crate) fn kept_in(&self, digest: Digest) -> Option<Digest> {
         self.locations(digest.into()).find(|location| self.is_sound(*location)).map(|location| self.packs[&location.pack].id)

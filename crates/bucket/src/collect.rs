@@ -92,7 +92,9 @@ impl Bucket {
             let ends_empty_ones = victim.live_len == 0 && victims.peek().is_some_and(|next| next.live_len > 0);
             batch.push(victim);
             if victims.peek().is_none() || ends_empty_ones || batch.iter().map(|of| of.live_len).sum::<u64>() >= BATCH_LEN {
-                collected += self.rewrite(tenant, &std::mem::take(&mut batch), &garbage, &mut copied)?;
+                // With this, the others learn the new packs now, and not during a page fault. It is not needed for safety.
+                let mut announce = || drop(keep_unused(&mut Records::default()));
+                collected += self.rewrite(tenant, &std::mem::take(&mut batch), &garbage, &mut copied, &mut announce)?;
             }
         }
         self.delete_finished_lists(tenant)?;
@@ -110,7 +112,9 @@ impl Bucket {
         referenced: impl FnOnce() -> Result<HashSet<Key>, BucketError>,
     ) -> Result<(), BucketError> {
         self.refresh_leniently(tenant)?;
-        self.remove_from(tenant, records, &referenced()?);
+        if !records.is_empty() {
+            self.remove_from(tenant, records, &referenced()?);
+        }
         Ok(())
     }
 
@@ -157,7 +161,13 @@ impl Bucket {
     }
 
     fn write_garbage_list(&self, tenant: &Tenant, garbage: &Records) -> Result<(), BucketError> {
-        let list = garbage.encode();
+        // A pack that cannot be rewritten is in every collection, and would otherwise keep each list from being deleted.
+        let mut new = garbage.clone();
+        self.part(tenant).catalog.read().garbage.values().for_each(|listed| new.subtract(listed));
+        if new.is_empty() {
+            return Ok(());
+        }
+        let list = new.encode();
         let key = format!("{}/{}", index::garbage_directory(tenant), Digest::of(&list));
         self.objects.put(&key, list.into(), self.timeout).wait()
     }
@@ -169,6 +179,7 @@ impl Bucket {
         victims: &[Victim],
         garbage: &Records,
         copied: &mut HashSet<Digest>,
+        announce: &mut dyn FnMut(),
     ) -> Result<Collected, BucketError> {
         let (mut writer, mut done) = (Writer::new(self, tenant), HashMap::new());
         for some in victims.chunks(CONCURRENT_INDEXES) {
@@ -186,6 +197,9 @@ impl Bucket {
             }
         }
         let moved_bytes = writer.finish()?.bytes;
+        if moved_bytes > 0 {
+            announce();
+        }
         // Without its index, a pack is no longer found.
         self.delete_all(done.keys().map(|id| index::index_key(tenant, *id)).collect())?;
         self.delete_all(done.keys().map(|id| index::pack_key(tenant, *id)).collect())?;

@@ -63,11 +63,24 @@ impl Bucket {
     /// # Errors
     /// If the bucket is unavailable, or the store cannot be read.
     pub fn inspect(&self, hold: &Hold, image: Digest) -> Result<Option<Head>, BucketError> {
+        self.head_if(hold, image, |blob| self.keeps(hold.tenant(), blob))
+    }
+
+    /// Returns whether the catalog has a record for each blob of an image, even one in a damaged pack, which may still be readable.
+    ///
+    /// # Errors
+    /// As [`Self::inspect`].
+    pub fn lists(&self, hold: &Hold, image: Digest) -> Result<bool, BucketError> {
+        let part = self.part(hold.tenant());
+        Ok(self.head_if(hold, image, |blob| part.catalog.read().locate(blob, 0).is_some())?.is_some())
+    }
+
+    fn head_if(&self, hold: &Hold, image: Digest, has: impl Fn(Digest) -> bool) -> Result<Option<Head>, BucketError> {
         let (tenant, mut is_whole) = (hold.tenant(), true);
-        if !self.keeps(tenant, image) {
+        if !has(image) {
             return Ok(None);
         }
-        match Walk::new(self, tenant, Some(hold)).visit(image, &mut |blob| is_whole &= self.keeps(tenant, blob)) {
+        match Walk::new(self, tenant, Some(hold)).visit(image, &mut |blob| is_whole &= has(blob)) {
             Err(error) if error.is_of_one_object() => Ok(None),
             head => Ok(Some(head?).filter(|_| is_whole)),
         }

@@ -7,6 +7,7 @@
 //! |---|---|---|
 //! | yes | this cluster's, with the same image | delete the other entries |
 //! | yes | any other, or none | upload |
+//! | yes, a volume | another cluster's, with another image | also adopt it, under another name |
 //! | no | this cluster's, cancelled by a tombstone, or adopted before | delete all entries |
 //! | no | another cluster's | adopt it, and delete the older ones |
 
@@ -15,7 +16,7 @@ use std::time::{Duration, SystemTime};
 
 use types::Digest;
 
-use crate::entry::{ClusterId, Entry, Item};
+use crate::entry::{ClusterId, Entry, Item, Subject};
 
 /// Age after which the tombstone of a machine that is still paused is deleted. Its resume or kill has failed.
 const FAILED_AFTER: Duration = Duration::from_mins(1);
@@ -66,11 +67,22 @@ pub fn plan(
         // Oldest first: if a deletion is interrupted, no older entry takes the place of a newer one.
         obsolete.sort_by_key(|entry| (!cancelled.contains(&entry.image), entry.cluster == cluster, entry.id));
         let is_foreign = |entry: &Entry| entry.cluster != cluster && !cancelled.contains(&entry.image);
+        // Nothing tells which of two clusters' volumes has the later writes.
+        if let (Some(_), Subject::Volume(_), Some(newest)) =
+            (known, &item.subject, obsolete.iter().rposition(|entry| is_foreign(entry)))
+            && !is_known(obsolete[newest])
+            && !was_adopted(obsolete[newest])
+        {
+            steps.push(Step::Adopt(obsolete.remove(newest).clone()));
+        }
         match (known, obsolete.iter().rposition(|entry| entry.cluster == cluster && is_known(entry))) {
             (Some(_), Some(current)) => drop(obsolete.remove(current)),
             (Some(known), None) => {
                 steps.extend((!known.is_taken).then(|| Step::Upload(item.clone(), known.image)));
-                obsolete.retain(|entry| cancelled.contains(&entry.image) && !is_known(entry));
+                // A volume that changes faster than it is uploaded never has an entry for its current version.
+                let newest = obsolete.last().map(|entry| entry.id);
+                let is_outdated = |entry: &Entry| matches!(item.subject, Subject::Volume(_)) && Some(entry.id) != newest;
+                obsolete.retain(|entry| is_outdated(entry) || cancelled.contains(&entry.image) && !is_known(entry));
             }
             (None, _) => {
                 let newest = obsolete.pop_if(|entry| is_foreign(entry) && !was_adopted(entry));
@@ -100,7 +112,6 @@ mod tests {
     use uuid::Uuid;
 
     use super::*;
-    use crate::entry::Subject;
 
     const OWN: ClusterId = ClusterId(1);
     const EARLIER: ClusterId = ClusterId(2);
@@ -147,6 +158,23 @@ mod tests {
         assert_eq!(steps(&[&newer, &older], None, 0), [Step::Adopt(newer.clone()), delete(&[&older])]);
         // The clock of the node that wrote the resumed machine's entry was ahead.
         assert_eq!(steps(&[&newer, &older, &tombstone(2, EARLIER)], None, 0), [Step::Adopt(older), delete(&[&newer])]);
+    }
+
+    #[test]
+    fn volume_keeps_its_last_upload_and_the_version_of_another_cluster() {
+        let item = Item { subject: Subject::Volume(types::Name::parse("data").unwrap()), ..item() };
+        let [own, foreign, same] =
+            [(1, OWN), (2, EARLIER), (1, EARLIER)].map(|(of, by)| Entry::new(item.clone(), image(of), by));
+        let later = Entry::new(item.clone(), image(3), OWN);
+        let changed = BTreeMap::from([(item.clone(), Known { image: image(4), is_taken: false })]);
+        let busy = plan(&[later, own.clone()], OWN, &changed, |_| false, SystemTime::now());
+        assert_eq!(busy, [Step::Upload(item.clone(), image(4)), delete(&[&own])], "the last upload stays");
+        let known = BTreeMap::from([(item, Known { image: image(1), is_taken: false })]);
+        let steps =
+            |other: &Entry, was_adopted| plan(&[own.clone(), other.clone()], OWN, &known, |_| was_adopted, SystemTime::now());
+        assert_eq!(steps(&foreign, false), [Step::Adopt(foreign.clone())]);
+        assert_eq!(steps(&foreign, true), [delete(&[&foreign])]);
+        assert_eq!(steps(&same, false), [delete(&[&same])]);
     }
 
     #[test]

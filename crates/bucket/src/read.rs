@@ -73,7 +73,9 @@ impl Bucket {
                 return failure.filter(|_| !left.is_empty()).map_or(Ok(()), Err);
             }
             // A collection may have moved the blobs.
-            if matches!(failure, Some(BucketError::Missing { .. })) {
+            let is_kept_elsewhere =
+                |(location, digest): (&Location, &Digest)| part.catalog.read().keeps_besides(*digest, *location);
+            if matches!(failure, Some(BucketError::Missing { .. })) && (attempt > 0 || !pending.iter().all(is_kept_elsewhere)) {
                 self.refresh_leniently(tenant)?;
             }
             part.catalog.write().suspect(pending);

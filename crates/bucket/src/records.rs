@@ -53,6 +53,15 @@ impl Records {
         self.0.retain(|pack, _| is_kept(*pack));
     }
 
+    /// Removes the records that `other` has.
+    pub(crate) fn subtract(&mut self, other: &Self) {
+        self.0.retain(|pack, bitmap| {
+            bitmap.iter_mut().zip(other.0.get(pack).into_iter().flatten()).for_each(|(own, other)| *own &= !other);
+            while bitmap.pop_if(|byte| *byte == 0).is_some() {}
+            !bitmap.is_empty()
+        });
+    }
+
     /// Keeps only the records that `other` has too.
     pub fn intersect(&mut self, other: &Self) {
         self.0.retain(|pack, bitmap| {

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 
 use store::{Origin, Store, StoredImage, record};
 use types::{Digest, Tenant};
@@ -14,6 +15,8 @@ use crate::root::Bucket;
 
 /// Number of packs that are sent while the next one is filled.
 const CONCURRENT_PACKS: usize = 2;
+/// Maximum age of a pack when its index is written. It is half of the time that a collection leaves a pack without an index alone.
+const UNINDEXED_MAX: Duration = Duration::from_mins(30);
 
 /// The amount of data that an upload has sent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -31,7 +34,7 @@ pub struct Writer<'a> {
     pack: Vec<u8>,
     rows: Rows,
     /// The packs that are being sent, each with its rows.
-    sending: VecDeque<(Pending<()>, Rows)>,
+    sending: VecDeque<(Pending<()>, Rows, SystemTime)>,
     uploaded: Uploaded,
 }
 
@@ -154,14 +157,19 @@ impl<'a> Writer<'a> {
     fn send_pack(&mut self) {
         let (pack, rows) = (std::mem::take(&mut self.pack), std::mem::take(&mut self.rows));
         let key = index::pack_key(self.tenant, Digest::of(&index::encode(&rows)));
-        self.sending.push_back((self.bucket.objects.put(&key, pack.into(), self.bucket.timeout), rows));
+        self.sending.push_back((self.bucket.objects.put(&key, pack.into(), self.bucket.timeout), rows, SystemTime::now()));
     }
 
     /// Waits for the oldest packs, and writes their indexes. Only then do their blobs count as kept.
     fn wait_for_all_but(&mut self, count: usize) -> Result<(), BucketError> {
         while self.sending.len() > count {
-            let (request, rows) = self.sending.pop_front().expect("the queue is not empty");
+            let (request, rows, sent) = self.sending.pop_front().expect("the queue is not empty");
             request.wait()?;
+            if sent.elapsed().is_ok_and(|age| age > UNINDEXED_MAX) {
+                return Err(BucketError::Unavailable {
+                    cause: "an upload has stalled, and its pack may have been collected".to_owned(),
+                });
+            }
             let encoded = index::encode(&rows);
             let id = Digest::of(&encoded);
             self.bucket.objects.put(&index::index_key(self.tenant, id), encoded.into(), self.bucket.timeout).wait()?;

@@ -253,3 +253,20 @@ fn ten_thousand_pauses_leave_little_garbage_and_make_equal_requests() {
     let hold = store.hold(&tenant).unwrap();
     assert!(kept.iter().all(|image| bucket.inspect(&hold, image.digest()).unwrap().is_some()));
 }
+
+#[test]
+fn pack_that_cannot_be_rewritten_keeps_only_its_own_garbage_list() {
+    let (server, directory) = (Simulated::default(), tempfile::tempdir().unwrap());
+    let ((store, bucket), tenant) = (open(directory.path(), server.client(|_| Fate::Passes).unwrap()), Tenant::default());
+    bucket.upload(&create(&store, &[0, 1, 2]).unwrap()).unwrap();
+    let _live = create(&store, &[0]).unwrap();
+    let pack = bucket.list_files("packs").unwrap().into_iter().find(|object| object.key.ends_with(".pack")).unwrap();
+    bucket.write_file(&pack.key, vec![0; usize::try_from(pack.len).unwrap()]).unwrap();
+    for content in 10..15 {
+        bucket.upload(&create(&store, &[content]).unwrap()).unwrap();
+        bucket
+            .collect(&tenant, NOW, &mut |records| bucket.unused(&tenant, records, || Ok(store.referenced(&tenant)?)))
+            .unwrap();
+        assert_eq!(bucket.list_files("garbage").unwrap().len(), 1);
+    }
+}

@@ -57,10 +57,10 @@ impl Replayed {
         Ok(last.zip(disk.record(VOTE)?).map(|(last, vote)| Self { state, members, last, vote }))
     }
 
-    /// Returns the index of the last entry.
+    /// Returns the term and the index of the last entry.
     #[must_use]
-    pub fn last_index(&self) -> u64 {
-        self.last.index
+    pub fn last_entry(&self) -> (u64, u64) {
+        (self.last.leader_id.term, self.last.index)
     }
 
     /// Writes the state to an empty log, of which `node` is the only member. It has no entries, so later members get a snapshot.

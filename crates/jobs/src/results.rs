@@ -78,6 +78,11 @@ impl Results {
         let stopped = self.find_stopped(state, job, &stopped_tasks, true).await;
         let next_task = found.left.iter().chain(&stopped.left).copied().min().unwrap_or(range.end).max(first + 1);
         let (mut records, mut lost) = (stopped.records, 0);
+        // A stopped task without a record has not started, unless so many nodes are absent that they may have all copies.
+        if stopped.absent >= control::catalog::COPIES {
+            let lacks_record = |task: &&u32| **task < next_task && records.iter().all(|(of, _)| of.task != **task);
+            lost = stopped_tasks.iter().filter(lacks_record).map(|_| 1).sum();
+        }
         for (task, Output { epoch, node, .. }) in wanted.into_iter().filter(|(task, _)| *task < next_task) {
             match found.records.remove(&task) {
                 Some(record) => records.push((Attempt { job, task, epoch, node }, record)),
@@ -163,7 +168,7 @@ impl Results {
             let node = node.map(|node| name_of(state, node)).unwrap_or_default();
             let mut result = TaskResult { is_output_lost, ..result(task, outcome, input, record, node) };
             if result.run.is_none() {
-                result.detail = without_record(outcome, stopped::of(state, id, task), found.is_complete);
+                result.detail = without_record(outcome, stopped::of(state, id, task), found.absent == 0);
             }
             result
         });

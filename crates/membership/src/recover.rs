@@ -68,10 +68,10 @@ impl Recovery {
         NodeId::from_uuid(self.data.node())
     }
 
-    /// Returns the index of the last entry in the voter's log.
+    /// Returns the term and the index of the last entry in the voter's log.
     #[must_use]
-    pub fn last_index(&self) -> u64 {
-        self.log.last_index()
+    pub fn last_entry(&self) -> (u64, u64) {
+        self.log.last_entry()
     }
 
     /// Makes the voter the only member. Its address is corrected when it starts.

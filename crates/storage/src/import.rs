@@ -6,8 +6,9 @@
 use std::sync::Arc;
 
 use catalog::{Hold, Scope};
+use control::State;
 use control::catalog::names;
-use control::command::{CatalogStep, Command};
+use control::command::{CatalogStep, Command, CommandResponse, Key};
 use control::state::{HistoryStep, ImageKey, PauseStep, Paused, VolumeStep, format};
 use membership::placing::name_of;
 use membership::{ClusterError, LocalNode, Membership, OperationError};
@@ -15,7 +16,7 @@ use node::NodeError;
 use node::volumes::{Content, mounted_versions};
 use serde::{Deserialize, Serialize};
 use store::{StoreError, StoredImage};
-use types::{DiskSize, FullName, MachineId, Secret};
+use types::{Digest, DiskSize, FullName, MachineId, Secret};
 use uuid::Uuid;
 
 use crate::files::{StoredFiles, facts_of};
@@ -37,6 +38,26 @@ pub struct CheckpointRecord {
     pub machine: Option<MachineId>,
     /// See [`control::state::Checkpoint::history`].
     pub history: Secret,
+}
+
+/// Returns `key` or an idempotency key derived from it, or `None` if a command has succeeded under one of them.
+#[must_use]
+pub fn unused_key(state: &State, mut key: Uuid) -> Option<Uuid> {
+    // The cluster remembers refusals too, so each refusal moves on to a further key.
+    while let Some(remembered) = state.keys.get(&Key(key)) {
+        if !matches!(remembered.answer, CommandResponse::Refused(_)) {
+            return None;
+        }
+        key = derived_key(key.as_bytes());
+    }
+    Some(key)
+}
+
+/// Returns an idempotency key that depends only on these bytes.
+#[must_use]
+pub fn derived_key(bytes: &[u8]) -> Uuid {
+    let digest = Digest::of(bytes);
+    Uuid::from_bytes(std::array::from_fn(|index| digest.as_bytes()[index]))
 }
 
 /// Adds objects to the cluster. `once` is the idempotency key of an addition.
@@ -116,6 +137,9 @@ impl Importer {
         }
         let _guard = self.local.lock_machine(id).await;
         let hold = self.store_as(&names::paused(id, &key), image, None).await?;
+        if member.read().await?.paused.get(&id).is_some_and(|other| other.image != key) {
+            return Err(OperationError::Invalid(format!("machine {id} has run and been paused again meanwhile")));
+        }
         let step = PauseStep::Add { copies: paused.copies, record: paused.record };
         hold.record(member.propose(Some(once), Command::Pause { machine: id, image: key.clone(), node: member.node(), step }))
             .await?;
@@ -163,8 +187,14 @@ impl Importer {
     pub async fn add_mounted(&self, image: &StoredImage) -> Result<Vec<Arc<Content>>, OperationError> {
         let mut opened = Vec::new();
         for digest in mounted_versions(image.head()) {
-            self.check_format(format::WITH_CATALOG, "imported templates with volumes").await?;
             let (member, key) = (self.local.member()?, ImageKey { tenant: image.tenant().clone(), digest });
+            if let Err(error) = self.check_format(format::WITH_CATALOG, "imported templates with volumes").await {
+                // During an upgrade, an image of this cluster can still be restored from the bucket.
+                if member.read().await?.volumes.versions.contains_key(&key) {
+                    continue;
+                }
+                return Err(error);
+            }
             let file = names::volume_version(&key);
             let hold = self.files.executor()?.hold(Scope::Copy(file.clone())).await;
             let (volumes, wanted) = (self.local.service().volumes().ok_or(NodeError::NoNetwork)?, key.clone());

@@ -103,11 +103,8 @@ impl TenantStore {
         };
         let mut images: Images = claims.iter().filter_map(|claims| claims.image).map(|digest| (digest, None)).collect();
         for entry in names {
-            match entry.digest {
-                Some(digest) => drop(images.insert(digest, Some(entry.name.to_string()))),
-                None if self.names.was_unreadable(&entry.name.name) => return Err(cannot_mark(&entry.name.to_string())),
-                None => {}
-            }
+            // The image of a corrupt name is intact, and the cluster's log may still know its digest.
+            images.insert(entry.digest.ok_or_else(|| cannot_mark(&entry.name.to_string()))?, Some(entry.name.to_string()));
         }
         Ok((images, claims))
     }
@@ -124,7 +121,7 @@ impl TenantStore {
         for (is_cache, digest, name) in images {
             marks.insert((*digest).into(), false);
             let (pages, lost) = self.surviving_pages(*digest, |page| walked.insert(Key::from(page)))?;
-            // Nothing can reach the extents of a lost page any more: an origin that has the page also has them.
+            // Nothing here can reach the extents of a lost page any more.
             for blob in lost.into_iter().map(Key::from) {
                 let index = self.blobs.index.lock();
                 if index.location(blob).is_some() {
@@ -290,5 +287,5 @@ fn select(index: &mut Index, marks: &Marks, live_pages: &HashSet<Key>, effort: E
 
 /// Returns the error for an image whose manifest may become readable again. Nothing is freed then, since any blob may be its own.
 fn cannot_mark(image: &str) -> StoreError {
-    StoreError::Damaged { what: format!("cannot collect garbage while the manifest of image {image} cannot be read") }
+    StoreError::Damaged { what: format!("cannot collect garbage while the name or manifest of image {image} cannot be read") }
 }

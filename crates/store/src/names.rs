@@ -1,6 +1,6 @@
 //! The names of one tenant's images. Each name is a small JSON file that points at an image's head.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
@@ -73,8 +73,6 @@ struct FormatOnly {
 pub(crate) struct Names {
     directory: Directory,
     entries: Mutex<BTreeMap<Name, Entry>>,
-    /// The names whose files the disk failed to read. Unlike a corrupt one, such a file may be readable at the next start.
-    unreadable: BTreeSet<Name>,
     /// Serializes changes, so that readers need not wait for the disk.
     changing: Mutex<()>,
     stamps: Stamps,
@@ -82,18 +80,14 @@ pub(crate) struct Names {
 
 impl Names {
     pub(crate) fn open(directory: Directory, tenant: &Tenant, stamps: Stamps) -> Result<Self, StoreError> {
-        let (mut entries, mut unreadable) = (BTreeMap::new(), BTreeSet::new());
+        let mut entries = BTreeMap::new();
         for file in directory.list()? {
             if file.ends_with(TEMPORARY) {
                 directory.remove(&file)?;
             }
             let Some(name) = file.strip_suffix(SUFFIX).and_then(|stem| Name::parse(stem).ok()) else { continue };
             // An unreadable file counts as corrupt, so that it does not keep the node from starting.
-            let bytes = directory.file(&file).and_then(|file| file.read_all(FILE_LEN_MAX));
-            if matches!(&bytes, Err(StoreError::Io { source, .. }) if source.raw_os_error().is_some()) {
-                unreadable.insert(name.clone());
-            }
-            let bytes = bytes.unwrap_or_default();
+            let bytes = directory.file(&file).and_then(|file| file.read_all(FILE_LEN_MAX)).unwrap_or_default();
             if let Ok(FormatOnly { format: found @ 2.. }) = serde_json::from_slice(&bytes) {
                 return Err(StoreError::Newer { path: directory.path().join(file), found });
             }
@@ -108,11 +102,7 @@ impl Names {
         }
         // A killed process may have left changes in the page cache only. The collector is about to rely on them.
         directory.sync()?;
-        Ok(Self { directory, entries: Mutex::new(entries), unreadable, changing: Mutex::new(()), stamps })
-    }
-
-    pub(crate) fn was_unreadable(&self, name: &Name) -> bool {
-        self.unreadable.contains(name)
+        Ok(Self { directory, entries: Mutex::new(entries), changing: Mutex::new(()), stamps })
     }
 
     pub(crate) fn all(&self) -> Vec<Entry> {

@@ -82,6 +82,9 @@ fn real_damage_is_named_and_everything_else_is_restored() {
     let mut bytes = fs::read(&packs("rotten")[0]).unwrap();
     *bytes.last_mut().unwrap() ^= 1;
     fs::write(&packs("rotten")[0], bytes).unwrap();
+    // Everything in a pack that is only too long can be read.
+    let pack = &packs("default")[0];
+    fs::write(pack, [fs::read(pack).unwrap(), vec![0]].concat()).unwrap();
     assert_eq!(names(&json_with(new, 4, &["backup", "verify", place])["backups"][0]["damaged"]), ["lost/app", "rotten/app"]);
     cluster.template(1, "app");
     let restored = restore(5, &[]);
@@ -96,6 +99,13 @@ fn real_damage_is_named_and_everything_else_is_restored() {
     old.json(&["resume", &machine]);
     let again = old.json(&["restore", place, "--passphrase-file", phrase, "--take-over", "--only", &machine]);
     assert_eq!(again["skipped"][0]["cause"], "it is running");
+    // One that has been taken over comes back only by name.
+    new.json(&["kill", &machine]);
+    let take_over = |code, more: &[&str]| restore(code, &[&["--take-over"], more].concat());
+    assert_eq!(take_over(5, &[])["restored"], json!({ "paused": 1 }));
+    new.json(&["kill", &machine]);
+    assert_eq!(take_over(5, &[])["restored"], json!({}));
+    assert_eq!(take_over(0, &["--only", &machine])["restored"], json!({ "paused": 1 }));
     new.json(&["template", "rm", "rotten/app"]);
     assert_eq!(new.json(&["backup", place, "--keep", "1"])["removed"], json!([]));
     refused(new, &["restore", place], "several clusters");
@@ -195,6 +205,67 @@ fn real_template_is_forked_while_the_restore_from_a_bucket_waits() {
         new.http("GET", "/v1/templates/app/content", b"").json()["pulling"].is_null()
             && !new.log().contains(testing::SECRET_KEY)
     );
+}
+
+#[test]
+fn real_restore_and_recovery_keep_the_later_volume_in_the_bucket() {
+    let Some((server, _directory)) = super::bucket::server() else { return };
+    let [mut old, mut new] = ["laterold", "laternew"].map(|name| Cluster::unstarted(name, 1));
+    let _proxies = [&mut old, &mut new].map(|cluster| super::bucket::connect(cluster, 0, &server));
+    let work = tempfile::tempdir().unwrap();
+    let place = work.path().to_str().unwrap();
+    let is_stored = |node: &Node, volumes: u64| {
+        let status = node.json(&["store"])["bucket"].take();
+        status["volumes"] == volumes && status["pending_volumes"].is_null()
+    };
+    let replace = |node: &Node| {
+        node.json(&["volume", "rm", "data"]);
+        volume(node, "data", 1);
+        eventually("the volume is in the bucket", || is_stored(node, 1));
+        exported(node, "data")
+    };
+    let mut old = old.joined(1);
+    volume(old.node(0), "data", 1);
+    old.node(0).json(&["backup", place]);
+    let second = replace(old.node(0));
+    old.crash(0);
+
+    let mut new = new.joined(1);
+    assert_eq!(new.node(0).json(&["restore", place, "--no-passphrase"])["restored"], json!({}));
+    eventually("the volume is adopted", || is_stored(new.node(0), 1));
+    assert_eq!(exported(new.node(0), "data"), second);
+    let third = replace(new.node(0));
+    new.crash(0);
+
+    assert_eq!(old.offline(0, &["cluster", "recover", "--yes"]).code, Some(0));
+    old.start(0);
+    old.wait_for_nodes(1, 1);
+    let node = old.node(0);
+    eventually("both versions are kept", || is_stored(node, 2));
+    let other = node.json(&["volume", "ls"])["volumes"][1]["name"].as_str().unwrap().to_owned();
+    assert!(
+        other.starts_with("data-bucket-") && [exported(node, "data"), exported(node, &other)] == [second, third],
+        "{other}"
+    );
+}
+
+#[test]
+fn real_backup_of_format_1_is_restored() {
+    let (mut cluster, work) = (Cluster::unstarted("format1", 1), tempfile::tempdir().unwrap());
+    tar::Archive::new(&super::bucket::fixture("backup-1.tar.xz")[..]).unpack(work.path()).unwrap();
+    let (place, passphrase) = (work.path().to_str().unwrap(), work.path().join("passphrase"));
+    fs::write(&passphrase, "the passphrase of the fixture").unwrap();
+    cluster.node_args.push("--cpu=soft".to_owned());
+    let cluster = cluster.joined(1);
+    let node = cluster.node(0);
+    let restored = node.json(&["restore", place, "--passphrase-file", passphrase.to_str().unwrap(), "--take-over"]);
+    let expected =
+        json!({ "user": 1, "quota": 1, "secrets_ca": 1, "secret": 1, "template": 1, "volume": 1, "paused": 1, "job": 1 });
+    assert_eq!(restored["restored"], expected);
+    node.json(&["fork", "app"]);
+    node.json(&["resume", &ids(&node.json(&["ls", "--paused"])["machines"])[0]]);
+    let job = ids(&node.json(&["job", "ls"])["jobs"]).remove(0);
+    assert_eq!(node.cli(&["job", "results", &job]).out.lines().count(), 2);
 }
 
 #[test]

@@ -22,7 +22,7 @@ pub(super) fn server() -> Option<(Server, TempDir)> {
 }
 
 /// Gives the node of a host the bucket, which it reaches through a proxy on its own loopback address.
-fn connect(cluster: &mut Cluster, host: usize, server: &Server) -> Proxy {
+pub(super) fn connect(cluster: &mut Cluster, host: usize, server: &Server) -> Proxy {
     let proxy = Proxy::start(cluster.run_in(host, || TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap()), server).unwrap();
     let variables: Vec<String> =
         testing::variables(proxy.address()).iter().map(|(name, value)| format!("{name}={value}")).collect();

@@ -55,7 +55,11 @@ fn cluster_is_installed_upgraded_under_load_resized_and_restored() {
         play(lab, &listed, "backup", &["-e", &backup, "-e", &format!("passphrase_to={}", passphrase.display())]).assert_ok();
         play(lab, &listed, "backup", &["-e", &backup]).assert_ok();
 
-        // Lose the majority, and continue with one voter.
+        // Lose the majority, and continue with one voter. A voter that is only stopped is no reason to.
+        lab.host("node-1").sh("systemctl stop farfork");
+        let refused = play(lab, &listed, "recover", &["-e", "node=node-1", "-e", "sure=true"]);
+        assert!(refused.log.contains("nothing to recover"), "{}", refused.log);
+        lab.host("node-1").sh("systemctl start farfork");
         for name in ["node-2", "node-3"] {
             lab.host(name).sh("systemctl kill --signal KILL farfork; systemctl stop farfork");
         }

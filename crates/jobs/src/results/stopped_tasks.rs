@@ -26,15 +26,15 @@ pub(super) struct Found {
     pub(super) records: Vec<(Attempt, Record)>,
     /// Tasks whose records did not fit into the nodes' responses.
     pub(super) left: Vec<u32>,
-    /// Whether every node that may have run one of the tasks responded.
-    pub(super) is_complete: bool,
+    /// Number of nodes that may have run one of the tasks, and did not respond.
+    pub(super) absent: usize,
 }
 
 impl Results {
     /// Fetches the output records of stopped tasks, after waiting for the nodes to store them. A task that never started has no
     /// record.
     pub(super) async fn find_stopped(&self, state: &State, id: JobId, tasks: &[u32], with_files: bool) -> Found {
-        let mut found = Found { is_complete: true, ..Found::default() };
+        let mut found = Found::default();
         let Some(epoch) = state.jobs.get(&id).filter(|_| !tasks.is_empty()).map(epoch_of) else { return found };
         let up: Vec<NodeId> = state.nodes.iter().filter(|(_, node)| node.life == Life::Up).map(|(node, _)| *node).collect();
         self.wait_until_stored(&up, id, epoch).await;
@@ -47,7 +47,7 @@ impl Results {
         let absent = missing.iter().chain(state.replaced.keys());
         let copies: Vec<(NodeId, NodeId)> = absent.flat_map(|ran| up.iter().map(move |at| (*at, *ran))).collect();
         self.ask_for_stopped(&copies, (id, epoch), tasks, with_files, &mut found).await;
-        found.is_complete = missing.is_empty();
+        found.absent = missing.len();
         found
     }
 

@@ -62,7 +62,12 @@ impl KvmEngine {
         };
         image.open_volumes(|mount| {
             match self.volumes.open(&ImageKey { tenant: known.tenant.clone(), digest: mount.digest }) {
-                Ok(content) => Ok(content as _),
+                Ok(content) if content.size() == mount.size => Ok(content as _),
+                Ok(_) => Err(EngineError {
+                    kind: ErrorKind::Unfit,
+                    message: format!("volume {} does not have the size with which the image has mounted it", mount.name),
+                    remedy: "export or push the template again".to_owned(),
+                }),
                 Err(error) => Err(EngineError {
                     kind: ErrorKind::SourceLost,
                     message: format!("cannot open volume {}, which the image has mounted: {error}", mount.name),

@@ -17,11 +17,11 @@ mod upkeep;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use api::Caller;
 use api::wire::BucketAnswer;
-use bucket::{Bucket, BucketError, ClusterId, Item, Known, Subject};
+use bucket::{Bucket, BucketError, ClusterId, Item, Known, Step, Subject};
 use control::State;
 use control::catalog::{Kind, names};
 use control::state::ImageKey;
@@ -111,6 +111,22 @@ impl BucketTier {
     pub(crate) async fn remove_volume_from_bucket(&self, name: &FullName) -> Result<(), OperationError> {
         let (Some(bucket), Ok(member)) = (self.bucket.get(), self.local.member()) else { return Ok(()) };
         remove(bucket, member, &name.tenant, Subject::Volume(name.name.clone())).await
+    }
+
+    /// Returns the items of an earlier cluster that are still to be adopted, each with its image.
+    pub async fn unadopted(&self) -> Result<BTreeMap<Item, Digest>, OperationError> {
+        let (Some(bucket), Ok(member)) = (self.bucket.get(), self.local.member()) else { return Ok(BTreeMap::new()) };
+        let (entries, state) = (call(bucket, Bucket::entries).await?, member.read().await?);
+        let was_adopted = |entry: &_| transfer::adoption_key(&state, entry).is_none();
+        let steps = ::bucket::plan(&entries, cluster_of(member), &known(&state), was_adopted, SystemTime::now());
+        let adopted = |step| if let Step::Adopt(entry) = step { Some((entry.item, entry.image)) } else { None };
+        Ok(steps.into_iter().filter_map(adopted).collect())
+    }
+
+    /// Has the entry of a paused machine written again, after its record has changed.
+    pub async fn renew_paused(&self, id: MachineId, tenant: &Tenant) -> Result<(), OperationError> {
+        let (Some(bucket), Ok(member)) = (self.bucket.get(), self.local.member()) else { return Ok(()) };
+        remove(bucket, member, tenant, Subject::Paused(id)).await
     }
 
     /// Records in the bucket that a paused machine is about to run. The caller must have taken the machine.

@@ -7,19 +7,20 @@ use std::sync::Arc;
 use bucket::{Bucket, BucketError, Details, Entry, Item, Subject, Uploaded};
 use control::State;
 use control::catalog::names;
-use control::command::{Command, CommandResponse, Key};
+use control::command::Command;
 use control::state::ImageKey;
 use membership::{Membership, OperationError};
+use node::settings::generate_secret;
 use node::volumes::mounted_versions;
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use store::{Origin, Store, StoredImage};
-use types::{Digest, FullName, Secret};
+use types::{Digest, FullName, Name, Secret};
 use uuid::Uuid;
 
 use super::{BucketTier, call, cluster_of};
-use crate::import::{CheckpointRecord, VolumeRecord};
+use crate::import::{CheckpointRecord, VolumeRecord, unused_key};
 
 /// The parts of a node that transfers use.
 #[derive(Clone)]
@@ -44,15 +45,7 @@ struct Upload {
 /// Returns the idempotency key under which an entry is to be adopted, or `None` if the cluster has adopted it. All nodes derive
 /// the same key, so an entry is adopted once, even if its item is removed right afterwards.
 pub(super) fn adoption_key(state: &State, entry: &Entry) -> Option<Uuid> {
-    let mut key = entry.id;
-    // The cluster remembers refusals too, so each refusal moves on to a further key.
-    while let Some(remembered) = state.keys.get(&Key(key)) {
-        if !matches!(remembered.answer, CommandResponse::Refused(_)) {
-            return None;
-        }
-        key = Uuid::from_bytes(*Digest::of(key.as_bytes()).as_bytes().first_chunk().expect("a digest has 32 bytes"));
-    }
-    Some(key)
+    unused_key(state, entry.id)
 }
 
 /// Returns the digest that the cluster has for an item.
@@ -82,6 +75,13 @@ fn record_of(state: &State, item: &Item) -> Option<Secret> {
     }
 }
 
+/// Returns the name for the bucket's version of a volume that the cluster has too.
+fn name_beside(name: &Name, key: Uuid) -> Name {
+    let suffix = format!("-bucket-{:04x}", key.as_u128() & 0xffff);
+    let stem: String = name.to_string().chars().take(Name::BYTES_MAX - suffix.len()).collect();
+    Name::parse(&(stem + &suffix)).expect("a name stays valid with this suffix")
+}
+
 fn encode(record: &impl Serialize) -> Secret {
     serde_json::to_string(record).expect("records serialize to JSON").into()
 }
@@ -107,9 +107,9 @@ impl Transfers {
     /// Uploads an image from this node's store, and writes the item's entry.
     pub(super) async fn upload(&self, item: Item, digest: Digest) -> Result<(), OperationError> {
         let before = self.member.consensus.stale();
-        if image_of(&before, &item) != Some(digest) {
-            return Ok(());
-        }
+        // A volume may have changed while other uploads ran, and would do so again before its next turn.
+        let is_wanted = |current: &Digest| *current == digest || matches!(item.subject, Subject::Volume(_));
+        let Some(digest) = image_of(&before, &item).filter(is_wanted) else { return Ok(()) };
         let (store, tenant, record) = (Arc::clone(&self.store), item.tenant.clone(), record_of(&before, &item));
         drop(before);
         let uploading = call(&self.bucket, move |bucket| {
@@ -133,7 +133,9 @@ impl Transfers {
     /// Adds an entry of an earlier cluster to this one. A tag only points at an image that the cluster already has.
     pub(super) async fn adopt(&self, entry: Entry, is_tag: bool) -> Result<(), OperationError> {
         let state = self.member.read().await?;
-        let Some(once) = adoption_key(&state, &entry).filter(|_| image_of(&state, &entry.item).is_none()) else {
+        let own = image_of(&state, &entry.item);
+        let is_wanted = own.is_none_or(|own| own != entry.image && matches!(entry.item.subject, Subject::Volume(_)));
+        let Some(once) = adoption_key(&state, &entry).filter(|_| is_wanted) else {
             return Ok(());
         };
         // Read the entry after the state: a removal deletes the entry first, and would otherwise go unnoticed.
@@ -157,6 +159,12 @@ impl Transfers {
             }
             Subject::Template(name) => importer.add_template(&FullName { tenant, name }, &image, None, once).await?,
             Subject::Paused(id) => importer.add_paused(id, &image, record.ok_or_else(invalid)?, once).await?,
+            Subject::Volume(name) if own.is_some() => {
+                let name = FullName { tenant, name: name_beside(&name, once) };
+                let record = VolumeRecord { id: Uuid::now_v7(), token: generate_secret() };
+                importer.add_volume(&name, &image, record, once).await?;
+                tracing::warn!(item = %entry.item, %name, "the bucket had another version, which is now a volume of its own");
+            }
             Subject::Volume(name) => {
                 importer
                     .add_volume(&FullName { tenant, name }, &image, decode(record.as_ref()).ok_or_else(invalid)?, once)
@@ -198,9 +206,9 @@ impl Transfers {
 #[cfg(test)]
 mod tests {
     use ::bucket::ClusterId;
-    use control::command::Refusal;
+    use control::command::{CommandResponse, Key, Refusal};
     use control::state::Remembered;
-    use types::{Name, Tenant};
+    use types::Tenant;
 
     use super::*;
 

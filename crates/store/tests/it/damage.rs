@@ -228,7 +228,7 @@ fn randomly_damaged_packs_never_yield_wrong_bytes_and_are_repaired() {
 }
 
 #[test]
-fn corrupt_manifest_does_not_block_the_collection() {
+fn corrupt_manifest_does_not_block_the_collection_but_a_corrupt_name_keeps_its_image() {
     for name_file in [None, Some(&b""[..]), Some(b"{\"format\":1,\"digest\":\"xyz\",\"data_bytes\":1}"), Some(&[0xFF; 70_000])]
     {
         let root = directory();
@@ -243,8 +243,9 @@ fn corrupt_manifest_does_not_block_the_collection() {
         drop(store);
         let store = open(&root);
         assert!(matches!(failure(a.read_named(&store, &name("a"))), StoreError::Damaged { .. }));
-        store.collect(None, Effort::Full).unwrap();
-        assert!(store.used_bytes() < packed_bytes([&a, &b]) && !store.hold(&tenant()).unwrap().contains(digest(1)));
+        assert_eq!(store.collect(None, Effort::Full).is_err(), name_file.is_some());
+        assert_eq!(store.hold(&tenant()).unwrap().contains(digest(1)), name_file.is_some());
+        assert!(store.used_bytes() <= packed_bytes([&a, &b]), "other tenants are collected in any case");
         assert_eq!((store.scrub(None).unwrap().damaged.len(), store.damaged_images()), (1, 1));
         store.remove(&name("a")).unwrap();
         store.collect(None, Effort::Full).unwrap();
