@@ -19,9 +19,9 @@ use tokio::runtime::Handle;
 use types::{Digest, FullName, Tenant};
 use uuid::Uuid;
 
+use crate::context::{Cancellation, Services, now_unix_ms};
 use crate::lock::Lock;
 use crate::manifest::{self, Kind, Object, Record, Summary};
-use crate::service::{Backups, Cancellation, now_unix_ms};
 use crate::{BackupError, Manifest, Repository, objects};
 
 /// Maximum number of states that are tried.
@@ -45,7 +45,7 @@ enum Source {
 
 /// A backup in progress. Its methods block.
 pub(crate) struct Creation<'a> {
-    pub(crate) service: &'a Backups,
+    pub(crate) services: &'a Services,
     pub(crate) member: &'a Membership,
     pub(crate) store: &'a Arc<Store>,
     pub(crate) runtime: Handle,
@@ -190,7 +190,7 @@ impl Creation<'_> {
     fn copy_job(&self, progress: &mut Progress<'_>, state: &State, id: JobId) -> Result<Data, OperationError> {
         let (job, repository) = (&state.jobs[&id], progress.repository);
         let (jobs, tenant) =
-            (FinishedJobs { runner: self.service.jobs.runner()?, member: self.member }, &job.spec.image.tenant);
+            (FinishedJobs { runner: self.services.jobs.runner()?, member: self.member }, &job.spec.image.tenant);
         let (mut writer, mut sent) = (repository.bucket.writer(tenant).map_err(BackupError::from)?, HashSet::new());
         let mut write = |part: &[u8]| repository.write_part(&mut writer, tenant, &mut sent, part).map_err(BackupError::from);
         let payload = self.runtime.block_on(jobs.payload(job))?;
@@ -221,7 +221,7 @@ impl Creation<'_> {
         let (state, mut stale) = (self.runtime.block_on(self.member.read())?, Vec::new());
         for ((tenant, name), _) in state.volumes.named.iter().filter(|(_, volume)| volume.writer.is_some()) {
             let name = FullName { tenant: tenant.clone(), name: name.clone() };
-            let published = self.runtime.block_on(self.service.volumes.local_volumes()?.latest(&name));
+            let published = self.runtime.block_on(self.services.volumes.local_volumes()?.latest(&name));
             if let Some(error) = published.err().filter(|error| error.api_code() != api::ErrorCode::UnknownVolume) {
                 stale.push((Kind::Volume, name.to_string(), format!("its latest writes are not included: {error}")));
             }
@@ -233,9 +233,9 @@ impl Creation<'_> {
     /// node's as objects, and the others as left out.
     #[expect(clippy::type_complexity, reason = "the second part is that of `Contents::missing`")]
     fn unpublished_templates(&self) -> Result<(Vec<Object>, Vec<(Kind, String, String)>), OperationError> {
-        let caller = self.service.local.caller();
+        let caller = self.services.local.caller();
         let before = self.runtime.block_on(self.member.read())?;
-        let listed = self.runtime.block_on(self.service.templates.list_cluster_templates(&caller, false))?;
+        let listed = self.runtime.block_on(self.services.templates.list_cluster_templates(&caller, false))?;
         let after = self.runtime.block_on(self.member.read())?;
         let (mut own, mut left_out) = (Vec::new(), Vec::new());
         let finished = listed.templates.iter().chain(&listed.elsewhere).filter(|template| template.building.is_none());

@@ -12,11 +12,12 @@
 //! |---|---|
 //! | `manifest` | the format of a backup |
 //! | `repository`, `lock`, `verify` | a destination: reading, writing, retention and verification. They need no node |
-//! | `service` | [`Backups`], the service of a node |
+//! | `service`, `context` | [`Backups`], the service of a node, and what it uses |
 //! | `objects`, `create` | lists the objects of a state, and copies their data |
 //! | `select`, `restore`, `sources` | chooses objects, adds them to the cluster, and serves their data while it arrives |
 #![forbid(unsafe_code)]
 
+mod context;
 mod create;
 mod error;
 #[cfg(feature = "testing")]
@@ -31,6 +32,7 @@ mod service;
 mod sources;
 mod verify;
 
+pub use context::Services;
 pub use error::BackupError;
 pub use manifest::{AuthorityFiles, Manifest};
 pub use repository::{Repository, Stored, passphrase_of};

@@ -22,8 +22,8 @@ use store::{Store, StoredImage};
 use types::{Digest, FullName, MachineId, Secret, Tenant};
 use uuid::Uuid;
 
+use crate::context::{Services, blocking, now_unix_ms};
 use crate::manifest::{self, Item, Object, Record};
-use crate::service::{Backups, blocking, now_unix_ms};
 use crate::sources::origin_of;
 use crate::{BackupError, Repository};
 
@@ -46,7 +46,7 @@ const DIFFERS: Outcome = Outcome::Skipped("the cluster has another one of this n
 
 /// A restore in progress.
 pub(crate) struct Restore<'a> {
-    pub(crate) service: &'a Backups,
+    pub(crate) services: &'a Services,
     pub(crate) member: &'a Membership,
     pub(crate) store: &'a Arc<Store>,
     pub(crate) repository: Arc<Repository>,
@@ -119,7 +119,7 @@ impl Restore<'_> {
                 self.copy_if_lost(&state, item, &names::checkpoint(&tenant, id)).await
             }
             Record::Checkpoint(id, record) => {
-                self.service.importer.add_checkpoint(id, &self.open(item).await?, record, Uuid::now_v7()).await?;
+                self.services.importer.add_checkpoint(id, &self.open(item).await?, record, Uuid::now_v7()).await?;
                 Ok(Outcome::Restored)
             }
             Record::Job(id) => self.job(&state, item, id, tenant).await,
@@ -174,7 +174,7 @@ impl Restore<'_> {
             return self.copy_if_lost(state, item, &name).await;
         }
         let image = self.open(item).await?;
-        self.service.importer.add_template(&name, &image, Some(origin_of(&self.repository)), Uuid::now_v7()).await?;
+        self.services.importer.add_template(&name, &image, Some(origin_of(&self.repository)), Uuid::now_v7()).await?;
         Ok(Outcome::Arriving(image.reopen(), listed.is_none()))
     }
 
@@ -191,7 +191,7 @@ impl Restore<'_> {
             Some(volume) if volume.id == record.id => Ok(Outcome::Skipped("it has been written to since the backup")),
             Some(_) => Ok(DIFFERS),
             None => {
-                self.service.importer.add_volume(&name, &self.open(item).await?, record, Uuid::now_v7()).await?;
+                self.services.importer.add_volume(&name, &self.open(item).await?, record, Uuid::now_v7()).await?;
                 Ok(Outcome::Restored)
             }
         }
@@ -203,8 +203,8 @@ impl Restore<'_> {
             Some(paused) if paused.image != key => return Ok(Outcome::Skipped("it has run since the backup")),
             Some(paused) if self.takes_over && is_held(&paused.record) => {}
             Some(_) => return self.copy_if_lost(state, item, &names::paused(id, &key)).await,
-            None if self.service.locator.find(id, None).await?.is_some() => return Ok(Outcome::Skipped("it is running")),
-            None if self.service.local.machine(id).is_ok() => {
+            None if self.services.locator.find(id, None).await?.is_some() => return Ok(Outcome::Skipped("it is running")),
+            None if self.services.local.machine(id).is_ok() => {
                 return Ok(Outcome::Skipped("it has run and ended since the backup"));
             }
             None => {}
@@ -222,15 +222,15 @@ impl Restore<'_> {
         let mut fields: Map<String, Value> = serde_json::from_str(record.expose()).map_err(|_| invalid())?;
         fields.insert(IS_HELD.to_owned(), (!self.takes_over).into());
         let record = Value::Object(fields).to_string().into();
-        self.service.importer.add_paused(id, &self.open(item).await?, record, once).await?;
+        self.services.importer.add_paused(id, &self.open(item).await?, record, once).await?;
         if state.paused.contains_key(&id) {
-            self.service.bucket.renew_paused(id, &key.tenant).await?;
+            self.services.bucket.renew_paused(id, &key.tenant).await?;
         }
         Ok(Outcome::Restored)
     }
 
     async fn job(&self, state: &State, item: &Item, id: JobId, tenant: Tenant) -> Result<Outcome, OperationError> {
-        let jobs = FinishedJobs { runner: self.service.jobs.runner()?, member: self.member };
+        let jobs = FinishedJobs { runner: self.services.jobs.runner()?, member: self.member };
         let read = async |blobs: &Vec<_>| {
             let (repository, tenant, blobs) = (Arc::clone(&self.repository), tenant.clone(), blobs.clone());
             blocking(move || Ok(repository.bucket.learn(&tenant, &[]).and_then(|()| repository.read_part(&tenant, &blobs))?))
@@ -267,7 +267,7 @@ impl Restore<'_> {
         if is_intact {
             return Ok(Outcome::Unchanged);
         }
-        self.service.importer.add_copy(file, &self.open(item).await?).await?;
+        self.services.importer.add_copy(file, &self.open(item).await?).await?;
         Ok(Outcome::Restored)
     }
 

@@ -1,27 +1,21 @@
 //! Backups as a service of a node.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use api::wire::{BackupAnswer, BackupLocation, BackupRequest, RestoreAnswer, RestoreRequest};
 use api::{Caller, ErrorCode};
 use control::state::format::WITH_CATALOG;
-use jobs::service::Jobs;
-use machines::locator::Locator;
 use membership::background::{run_to_completion, supervise};
 use membership::placing::name_of;
 use membership::seal::Passphrase;
-use membership::{ClusterError, LocalNode, Membership, OperationError};
+use membership::{ClusterError, Membership, OperationError};
 use node::NodeError;
-use storage::bucket::BucketTier;
-use storage::import::Importer;
-use storage::templates::Templates;
-use storage::volumes::Volumes;
 use store::Store;
 use tokio::runtime::Handle;
 use tokio::sync::Mutex;
 
+use crate::context::{CancelOnDrop, Cancellation, Services, blocking};
 use crate::create::Creation;
 use crate::restore::Restore;
 use crate::select::select;
@@ -33,67 +27,23 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Makes and restores backups, one of each at a time.
 pub struct Backups {
-    pub(crate) local: Arc<LocalNode>,
-    pub(crate) templates: Arc<Templates>,
-    pub(crate) volumes: Arc<Volumes>,
-    pub(crate) importer: Arc<Importer>,
-    pub(crate) bucket: Arc<BucketTier>,
-    pub(crate) locator: Arc<Locator>,
-    pub(crate) jobs: Arc<Jobs>,
+    services: Services,
     sources: Arc<Sources>,
     creating: Arc<Mutex<()>>,
     restoring: Mutex<()>,
 }
 
-/// Tells blocking work that its client has gone.
-#[derive(Clone, Default)]
-pub(crate) struct Cancellation(Arc<AtomicBool>);
-
-struct CancelOnDrop(Cancellation);
-
-impl Drop for CancelOnDrop {
-    fn drop(&mut self) {
-        self.0.0.store(true, Ordering::Relaxed);
-    }
-}
-
-impl Cancellation {
-    pub(crate) fn check(&self) -> Result<(), OperationError> {
-        let cancelled = || OperationError::new(ErrorCode::Refused, "the backup was cancelled", "repeat it");
-        if self.0.load(Ordering::Relaxed) { Err(cancelled()) } else { Ok(()) }
-    }
-}
-
 impl Backups {
     /// Creates the service.
     #[must_use]
-    pub fn new(
-        local: &Arc<LocalNode>,
-        templates: &Arc<Templates>,
-        volumes: &Arc<Volumes>,
-        importer: &Arc<Importer>,
-        bucket: &Arc<BucketTier>,
-        locator: &Arc<Locator>,
-        jobs: &Arc<Jobs>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            local: local.clone(),
-            templates: templates.clone(),
-            volumes: volumes.clone(),
-            importer: importer.clone(),
-            bucket: bucket.clone(),
-            locator: locator.clone(),
-            jobs: jobs.clone(),
-            sources: Arc::default(),
-            creating: Arc::default(),
-            restoring: Mutex::default(),
-        })
+    pub fn new(services: Services) -> Arc<Self> {
+        Arc::new(Self { services, sources: Arc::default(), creating: Arc::default(), restoring: Mutex::default() })
     }
 
     /// Makes backups an origin of the store, and continues to fetch the templates of an interrupted restore. Must be called within
     /// a Tokio runtime, and before any template is forked.
     pub fn start(self: &Arc<Self>) {
-        let Some(store) = self.local.service().images().store() else { return };
+        let Some(store) = self.services.local.service().images().store() else { return };
         store.add_origin(Arc::clone(&self.sources) as _);
         // The task below reports a failure.
         self.sources.update(&store).unwrap_or_default();
@@ -127,7 +77,8 @@ impl Backups {
         let (turn, cancellation) = (Arc::clone(&self.creating).lock_owned().await, cancel.0.clone());
         let creating = tokio::task::spawn_blocking(move || {
             let _turn = turn;
-            Creation { service: &this, member: &member, store: &store, runtime, cancellation }.run(&request, &passphrase)
+            Creation { services: &this.services, member: &member, store: &store, runtime, cancellation }
+                .run(&request, &passphrase)
         });
         creating.await.map_err(|_| NodeError::Panicked)?
     }
@@ -162,9 +113,16 @@ impl Backups {
         run_to_completion(async move {
             let _turn = this.restoring.lock().await;
             this.sources.add(&repository);
-            let unadopted = this.bucket.unadopted().await?;
-            let restore =
-                Restore { service: &this, member: &member, store: &store, repository, unadopted, takes_over, is_named };
+            let unadopted = this.services.bucket.unadopted().await?;
+            let restore = Restore {
+                services: &this.services,
+                member: &member,
+                store: &store,
+                repository,
+                unadopted,
+                takes_over,
+                is_named,
+            };
             let mut answer = restore.run(described.id, objects).await?;
             answer.skipped.extend(encrypted);
             let lacking = described.missing.into_iter().filter(|_| is_whole);
@@ -180,7 +138,7 @@ impl Backups {
     async fn check_node(&self, caller: &Caller) -> Result<(Arc<Membership>, Arc<Store>), OperationError> {
         // The node reads and writes files of the caller's choice.
         caller.check_owner()?;
-        let member = self.local.member()?;
+        let member = self.services.local.member()?;
         if member.authority().is_none() {
             let message = "backups are made and restored on a voter that has the CA passphrase, which this node is not";
             return Err(OperationError::new(
@@ -195,7 +153,7 @@ impl Backups {
         }
         let no_store =
             || OperationError::new(ErrorCode::Refused, "this node has no image store", "use a node that runs real machines");
-        Ok((Arc::clone(member), self.local.service().images().store().ok_or_else(no_store)?))
+        Ok((Arc::clone(member), self.services.local.service().images().store().ok_or_else(no_store)?))
     }
 }
 
@@ -204,17 +162,4 @@ fn passphrase(member: &Membership, location: &BackupLocation) -> Result<Passphra
         Some(text) => passphrase_of(text),
         None => Ok(Passphrase::read(&member.passphrase_file)?.without_byte_order_mark()),
     }
-}
-
-pub(crate) async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, BackupError> + Send + 'static,
-) -> Result<T, OperationError> {
-    match tokio::task::spawn_blocking(work).await.map_err(|_| NodeError::Panicked)? {
-        Err(BackupError::Bucket(bucket::BucketError::Store(error))) => Err(NodeError::from(error).into()),
-        outcome => Ok(outcome?),
-    }
-}
-
-pub(crate) fn now_unix_ms() -> u64 {
-    identity::clock::wall().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis().try_into().unwrap_or(u64::MAX)
 }

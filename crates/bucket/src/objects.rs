@@ -38,7 +38,7 @@ pub(crate) struct Objects {
     runtime: Option<Runtime>,
     /// Decides the fate of each request.
     #[cfg(feature = "testing")]
-    pub(crate) hook: Option<crate::simulated::Hook>,
+    pub(crate) hook: Option<Hook>,
 }
 
 /// An object in a listing.
@@ -51,6 +51,10 @@ pub struct Listed {
     /// Time at which it was written, by the clock of the server.
     pub modified: SystemTime,
 }
+
+/// Carries out or drops the request for a key, in a test. Returns whether the client gets the response.
+#[cfg(feature = "testing")]
+type Hook = Arc<dyn Fn(&str, &Runtime, futures_util::future::BoxFuture<'static, ()>) -> bool + Send + Sync>;
 
 /// A running request.
 #[must_use]
@@ -186,7 +190,7 @@ impl Objects {
         if let Some(hook) = &self.hook {
             let (lost, failure) = mpsc::sync_channel(1);
             drop(lost);
-            return Pending(if crate::simulated::run(hook, key, runtime, request) { receiver } else { failure });
+            return Pending(if hook(key, runtime, Box::pin(request)) { receiver } else { failure });
         }
         runtime.spawn(request);
         Pending(receiver)

@@ -3,11 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use object_store::memory::InMemory;
 use parking_lot::Mutex;
-use tokio::runtime::Runtime;
 
 use crate::objects::Objects;
 use crate::{Bucket, BucketError};
@@ -24,9 +22,6 @@ pub enum Fate {
     Late,
 }
 
-/// Is called on the requesting thread, with the key or the directory of each request.
-pub(crate) type Hook = (Arc<dyn Fn(&str) -> Fate + Send + Sync>, Simulated);
-
 /// The server. Clones share it.
 #[derive(Clone, Default)]
 pub struct Simulated {
@@ -35,13 +30,23 @@ pub struct Simulated {
 }
 
 impl Simulated {
-    /// Returns a client. Its requests run one at a time, and are not retried.
+    /// Returns a client. Its requests run one at a time, and are not retried. `decide` is called on the requesting thread, with
+    /// the key or the directory of each request.
     ///
     /// # Errors
     /// If no thread can be started.
     pub fn client(&self, decide: impl Fn(&str) -> Fate + Send + Sync + 'static) -> Result<Arc<Bucket>, BucketError> {
         let mut objects = Objects::on(Arc::clone(&self.objects) as _, "")?;
-        objects.hook = Some((Arc::new(decide), self.clone()));
+        let late = Arc::clone(&self.late);
+        objects.hook = Some(Arc::new(move |key, runtime, request| {
+            let fate = decide(key);
+            match fate {
+                Fate::Passes | Fate::Unanswered => runtime.block_on(request),
+                Fate::Late => late.lock().push(request),
+                Fate::Dropped => {}
+            }
+            matches!(fate, Fate::Passes)
+        }));
         Ok(Bucket::on("memory".to_owned(), objects, Duration::from_hours(1)))
     }
 
@@ -55,20 +60,4 @@ impl Simulated {
         late.into_iter().for_each(|request| runtime.block_on(request));
         Ok(())
     }
-}
-
-/// Carries out a request as the hook decides. Returns whether the client gets the response.
-pub(crate) fn run(
-    (decide, server): &Hook,
-    key: &str,
-    runtime: &Runtime,
-    request: impl Future<Output = ()> + Send + 'static,
-) -> bool {
-    let fate = decide(key);
-    match fate {
-        Fate::Passes | Fate::Unanswered => runtime.block_on(request),
-        Fate::Late => server.late.lock().push(request.boxed()),
-        Fate::Dropped => {}
-    }
-    matches!(fate, Fate::Passes)
 }

@@ -130,7 +130,15 @@ impl Services {
         let shutdown = Shutdown::new(&local, &pauses, &moves);
         let builds = Builds::new(&local, &quotas, &files, &templates, &tags, &volumes, &locator, &forks, &machines);
         let jobs = Jobs::new(&local, &templates);
-        let backups = Backups::new(&local, &templates, &volumes, &importer, &bucket, &locator, &jobs);
+        let backups = Backups::new(backup::Services {
+            local: local.clone(),
+            templates: templates.clone(),
+            volumes: volumes.clone(),
+            importer: importer.clone(),
+            bucket: bucket.clone(),
+            locator: locator.clone(),
+            jobs: jobs.clone(),
+        });
         let events = Events::new(&local);
         let nodes = Nodes::new(&local, &moves);
         Arc::new(Self {

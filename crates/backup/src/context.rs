@@ -1,0 +1,67 @@
+//! What making and restoring a backup need from the node.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::UNIX_EPOCH;
+
+use api::ErrorCode;
+use jobs::service::Jobs;
+use machines::locator::Locator;
+use membership::{LocalNode, OperationError};
+use node::NodeError;
+use storage::bucket::BucketTier;
+use storage::import::Importer;
+use storage::templates::Templates;
+use storage::volumes::Volumes;
+
+use crate::BackupError;
+
+/// The other services of the node.
+pub struct Services {
+    /// The node itself.
+    pub local: Arc<LocalNode>,
+    /// Lists the templates that the log lacks.
+    pub templates: Arc<Templates>,
+    /// Publishes the latest writes to volumes.
+    pub volumes: Arc<Volumes>,
+    /// Adds restored objects.
+    pub importer: Arc<Importer>,
+    /// Tells what the cluster is adopting.
+    pub bucket: Arc<BucketTier>,
+    /// Finds running machines.
+    pub locator: Arc<Locator>,
+    /// Reads and stores the outputs of jobs.
+    pub jobs: Arc<Jobs>,
+}
+
+/// Tells blocking work that its client has gone.
+#[derive(Clone, Default)]
+pub(crate) struct Cancellation(Arc<AtomicBool>);
+
+pub(crate) struct CancelOnDrop(pub(crate) Cancellation);
+
+impl Drop for CancelOnDrop {
+    fn drop(&mut self) {
+        self.0.0.store(true, Ordering::Relaxed);
+    }
+}
+
+impl Cancellation {
+    pub(crate) fn check(&self) -> Result<(), OperationError> {
+        let cancelled = || OperationError::new(ErrorCode::Refused, "the backup was cancelled", "repeat it");
+        if self.0.load(Ordering::Relaxed) { Err(cancelled()) } else { Ok(()) }
+    }
+}
+
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, BackupError> + Send + 'static,
+) -> Result<T, OperationError> {
+    match tokio::task::spawn_blocking(work).await.map_err(|_| NodeError::Panicked)? {
+        Err(BackupError::Bucket(bucket::BucketError::Store(error))) => Err(NodeError::from(error).into()),
+        outcome => Ok(outcome?),
+    }
+}
+
+pub(crate) fn now_unix_ms() -> u64 {
+    identity::clock::wall().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis().try_into().unwrap_or(u64::MAX)
+}
