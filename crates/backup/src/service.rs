@@ -147,6 +147,7 @@ impl Backups {
                 "run the command on the host of such a voter",
             ));
         }
+        member.wait_for_first_registration().await;
         let state = member.read().await?;
         if let Some(node) = state.node_older_than(WITH_CATALOG) {
             return Err(ClusterError::OlderNode(name_of(&state, node), "backups").into());

@@ -346,7 +346,7 @@ impl Membership {
     }
 
     /// A new node serves requests a moment before it has registered, and the cluster refuses the files of an unknown node.
-    async fn wait_for_first_registration(&self) {
+    pub async fn wait_for_first_registration(&self) {
         let until = Instant::now() + self.timing.stretch(FIRST_REGISTRATION_TIMEOUT);
         while !self.consensus.stale().nodes.contains_key(&self.node) && Instant::now() < until {
             tokio::time::sleep(REGISTRATION_POLL_INTERVAL).await;
