@@ -1,4 +1,4 @@
-//! What making and restoring a backup need from the node.
+//! Services and helpers that backup and restore share.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

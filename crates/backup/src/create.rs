@@ -52,7 +52,7 @@ pub(crate) struct Creation<'a> {
     pub(crate) cancellation: Cancellation,
 }
 
-/// What has been copied so far.
+/// Progress of a backup.
 struct Progress<'a> {
     repository: &'a Repository,
     copied: HashMap<Source, Data>,

@@ -32,7 +32,7 @@ const CONCURRENT_CLAIMS: usize = 32;
 /// The field of a paused machine's record that keeps it from being resumed.
 const IS_HELD: &str = "is_held";
 
-/// What has become of an object.
+/// Result of restoring one object.
 enum Outcome {
     Restored,
     Unchanged,
@@ -50,7 +50,7 @@ pub(crate) struct Restore<'a> {
     pub(crate) member: &'a Membership,
     pub(crate) store: &'a Arc<Store>,
     pub(crate) repository: Arc<Repository>,
-    /// What the cluster is about to adopt from its bucket.
+    /// Items in the bucket that the cluster has yet to adopt, with their images.
     pub(crate) unadopted: BTreeMap<bucket::Item, Digest>,
     pub(crate) takes_over: bool,
     /// Whether the request has named the objects.

@@ -73,7 +73,7 @@ struct Content {
     packs: Option<Vec<String>>,
 }
 
-/// What an entry has besides its key.
+/// The body of an entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Details {
     /// The state of a paused machine, a checkpoint or a volume, other than its image.

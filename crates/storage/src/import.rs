@@ -22,7 +22,7 @@ use uuid::Uuid;
 use crate::files::{StoredFiles, facts_of};
 use crate::paused::{PausedImages, record_of};
 
-/// What a volume has besides its name and its data. Buckets and backups store it.
+/// Metadata of a volume. Buckets and backups store it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeRecord {
     /// The volume's ID.
@@ -31,7 +31,7 @@ pub struct VolumeRecord {
     pub token: Secret,
 }
 
-/// What a checkpoint has besides its ID and its image. Buckets and backups store it.
+/// Metadata of a checkpoint. Buckets and backups store it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckpointRecord {
     /// See [`control::state::Checkpoint::machine`].
