@@ -178,3 +178,19 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::simulated::{Fate, Simulated};
+
+    #[test]
+    fn stalled_upload_writes_no_index() {
+        let (bucket, tenant) = (Simulated::default().client(|_| Fate::Passes).unwrap(), Tenant::default());
+        let mut writer = Writer::new(&bucket, &tenant);
+        writer.send_pack();
+        writer.sending[0].2 -= UNINDEXED_MAX + Duration::from_secs(1);
+        assert!(matches!(writer.finish(), Err(BucketError::Unavailable { .. })));
+        assert!(bucket.list_files("packs").unwrap().iter().all(|object| !object.key.ends_with(".index")));
+    }
+}

@@ -270,3 +270,25 @@ fn pack_that_cannot_be_rewritten_keeps_only_its_own_garbage_list() {
         assert_eq!(bucket.list_files("garbage").unwrap().len(), 1);
     }
 }
+
+#[test]
+fn reader_knows_the_new_pack_before_the_old_one_is_deleted() {
+    let (server, directory, keys) = (Simulated::default(), tempfile::tempdir().unwrap(), Arc::new(Mutex::new(Vec::new())));
+    let recorded = Arc::clone(&keys);
+    let client = server.client(move |key| {
+        recorded.lock().push(key.to_owned());
+        Fate::Passes
+    });
+    let ((store, bucket), tenant) = (open(directory.path(), client.unwrap()), Tenant::default());
+    bucket.upload(&create(&store, &[0, 1, 2]).unwrap()).unwrap();
+    create(&store, &[0]).unwrap().save_as(&FullName::parse("live").unwrap()).unwrap();
+    let image = store.open_image(&FullName::parse("live").unwrap()).unwrap();
+    bucket.upload(&image).unwrap();
+    store.collect(None, Effort::Evict { bytes: u64::MAX }).unwrap();
+    let collector = server.client(|_| Fate::Passes).unwrap();
+    collector.collect(&tenant, NOW, &mut |records| bucket.unused(&tenant, records, || Ok(store.referenced(&tenant)?))).unwrap();
+    keys.lock().clear();
+    assert!(image.read_extent(0, ExtentIndex(0)).unwrap() == Some(extent(0)));
+    let keys = keys.lock();
+    assert!(!keys.is_empty() && keys.iter().all(|key| key.ends_with(".pack")), "a page fault has made these requests: {keys:?}");
+}

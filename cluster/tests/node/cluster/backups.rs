@@ -250,6 +250,51 @@ fn real_restore_and_recovery_keep_the_later_volume_in_the_bucket() {
 }
 
 #[test]
+fn real_machine_that_was_taken_over_can_be_resumed_from_the_bucket() {
+    let Some((server, _directory)) = super::bucket::server() else { return };
+    let [old, mut restored, mut new] = ["takenold", "taken", "takennew"].map(|name| Cluster::unstarted(name, 1));
+    let _proxies = [&mut restored, &mut new].map(|cluster| super::bucket::connect(cluster, 0, &server));
+    let (old, mut restored, work) = (old.joined(1), restored.joined(1), tempfile::tempdir().unwrap());
+    let place = work.path().to_str().unwrap();
+    old.template(0, "app");
+    let machine = ids(&old.node(0).json(&["fork", "app"])["children"]).remove(0);
+    old.node(0).json(&["pause", &machine]);
+    old.node(0).json(&["backup", place]);
+    let is_stored = |node: &Node| {
+        let status = node.json(&["store"])["bucket"].take();
+        status["paused_machines"] == 1 && status["pending_machines"] == json!([])
+    };
+    for more in [&[][..], &["--take-over"]] {
+        restored.node(0).json(&[&["restore", place, "--no-passphrase"], more].concat());
+        eventually("the machine is in the bucket", || is_stored(restored.node(0)));
+    }
+    restored.crash(0);
+    let new = new.joined(1);
+    eventually("the machine is adopted", || is_stored(new.node(0)));
+    new.node(0).json(&["resume", &machine]);
+}
+
+#[test]
+fn real_backup_names_a_cancelled_job_whose_nodes_are_down() {
+    let (mut cluster, work) = (Cluster::for_linux("cancelled", 3, 1), tempfile::tempdir().unwrap());
+    let node = cluster.node(0);
+    crate::linux::provide(node, crate::linux::BASE);
+    // The task runs on node-1, which copies its output to the node with the next ID.
+    for name in ["node-0", "node-2"] {
+        node.json(&["node", "cordon", name]);
+    }
+    let job = node.cli(&["run", "base", "--detach", "-n", "1", "--", "sh", "-c", "echo begun; sleep 999"]).out;
+    let job = job.trim();
+    crate::linux::in_time("the task has begun", || node.cli(&["job", "logs", job, "0"]).out.contains("begun"));
+    node.cli(&["job", "cancel", job]);
+    assert!(node.cli(&["job", "results", job]).out.contains("begun"));
+    (1..3).for_each(|host| cluster.crash(host));
+    cluster.wait_for_nodes(1, 1);
+    let made = json_with(cluster.node(0), 5, &["backup", work.path().to_str().unwrap()]);
+    assert!(names(&made["backup"]["missing"]).contains(&job), "{made}");
+}
+
+#[test]
 fn real_backup_of_format_1_is_restored() {
     let (mut cluster, work) = (Cluster::unstarted("format1", 1), tempfile::tempdir().unwrap());
     tar::Archive::new(&super::bucket::fixture("backup-1.tar.xz")[..]).unpack(work.path()).unwrap();
