@@ -21,12 +21,12 @@ use crate::report::{Report, Row, Samples, announce};
 use crate::{failover, floor, jobs};
 
 const MIB: u64 = 1 << 20;
-pub(crate) const IMAGE_BYTES: u64 = 4096 * MIB;
+const IMAGE_BYTES: u64 = 4096 * MIB;
 /// Number of tasks that a node runs at once.
 const SLOTS: u64 = 8;
 const TASK_SECONDS: f64 = 1.0;
 /// Bandwidth of a modelled link: 10 Gbit/s in each direction.
-pub(crate) const LINK_BYTES_PER_SECOND: f64 = 1.25e9;
+const LINK_BYTES_PER_SECOND: f64 = 1.25e9;
 
 pub(crate) fn run(json: Option<&Path>, quick: bool, farfork: Option<&Path>, given: &Given) -> Result<()> {
     let mut report = Report::new(&floor::open_host()?, quick);

@@ -163,7 +163,7 @@ enum Benchmark {
         #[command(flatten)]
         remote: remote::Arguments,
     },
-    /// One job on 10 to 10,000 nodes, with the real control plane and modelled links and tasks (docs/design/scaling.md)
+    /// Cost of a log entry, a placement and a pass of the leader, for small and large states (docs/design/scaling.md)
     Scale {
         #[command(flatten)]
         run: Run,

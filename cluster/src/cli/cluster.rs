@@ -11,7 +11,7 @@ use types::{Name, Secret};
 
 use super::error::CliError;
 use super::output::Output;
-use super::{Context, paths, recover, repair, text};
+use super::{Context, paths, pool, recover, repair, text};
 use ::node::quic::Credentials;
 use ::node::{DataDirectory, NodeAddress, NodeError};
 use api::wire::Role;
@@ -43,6 +43,7 @@ pub struct Arguments {
 pub(super) enum Command {
     Init(Init),
     Token(Token),
+    Pool(pool::Arguments),
     Join(Join),
     Repair(repair::Arguments),
     Recover(recover::Arguments),
@@ -91,7 +92,7 @@ Examples:
   ssh node-1 farfork cluster token node-2 | farfork cluster join -   # other users of this host cannot see it
   farfork cluster join --data /srv/farfork \"$TOKEN\"")]
 pub(super) struct Join {
-    /// The token that `farfork cluster token` printed; `-` reads it from standard input
+    /// The token that `farfork cluster token` or `farfork cluster pool add` printed; `-` reads it from standard input
     token: Secret,
     #[command(flatten)]
     places: PathArguments,
@@ -173,8 +174,9 @@ pub(super) fn enter(directory: &Path, token: &JoinToken) -> Result<NewMember, Cl
     let mut all: Vec<String> = seeds;
     all.extend(token.addresses.iter().map(SocketAddr::to_string));
     all.dedup();
-    Member::join(&data, &token.name, all, &certificate, &root, sealed)?;
-    Ok(NewMember::new(&data, &token.name, role))
+    let name = token.name_for(types::NodeId::from_uuid(data.node()));
+    Member::join(&data, &name, all, &certificate, &root, sealed)?;
+    Ok(NewMember::new(&data, &name, role))
 }
 
 /// Opens the data directory of a stopped node. Fails if the node is already in a cluster.

@@ -34,6 +34,12 @@ pub struct Arguments {
     /// Only machines with this label (`farfork fork --label`); NAME alone for any value
     #[arg(long, value_name = "NAME[=VALUE]")]
     label: Option<String>,
+    /// List at most this many machines
+    #[arg(long, value_name = "N", conflicts_with = "paused")]
+    limit: Option<std::num::NonZeroU32>,
+    /// Continue a list after the machine with this full ID
+    #[arg(long, value_name = "ID", conflicts_with = "paused")]
+    after: Option<uuid::Uuid>,
 }
 
 pub(crate) async fn run(arguments: &Arguments, context: &Context) -> Result<ExitCode, CliError> {
@@ -41,12 +47,16 @@ pub(crate) async fn run(arguments: &Arguments, context: &Context) -> Result<Exit
         return super::pause::list(context).await;
     }
     let state = if arguments.all { Listed::All } else { Listed::Running };
-    let answer = context.client.list_machines(&MachinesQuery { state, label: arguments.label.clone() }).await?;
+    let (label, limit, after) = (arguments.label.clone(), arguments.limit, arguments.after.map(types::MachineId::from_uuid));
+    let answer = context.client.list_machines(&MachinesQuery { state, label, limit, after }).await?;
     let nodes = NodeNames::resolve(context, answer.value.machines.iter().map(|machine| machine.node)).await;
     context.output.answer(&answer.raw, || to_text(&answer.value, &nodes))?;
     if context.output == Output::Table {
         for node in &answer.value.unheard {
             eprintln!("warning: node {node} did not respond; its machines are not listed");
+        }
+        if let Some(next) = answer.value.next {
+            eprintln!("there are more machines: repeat the command with --after {next}");
         }
     }
     Ok(types::ExitCode::Ok.into())

@@ -44,8 +44,9 @@ pub mod nodes;
 pub mod output;
 pub mod paths;
 pub mod pause;
+pub mod pool;
 pub mod programs;
-pub mod progress;
+mod progress;
 mod push;
 pub mod quota;
 pub mod rates;
@@ -227,6 +228,7 @@ fn dispatch(command: Command, global: &Global) -> Outcome {
             cluster::Command::Join(arguments) => cluster::join(&arguments, output),
             cluster::Command::Repair(arguments) => repair::run(&arguments, output),
             cluster::Command::Recover(arguments) => recover::run(&arguments, output),
+            cluster::Command::Pool(arguments) => session()?.run(async |context| pool::run(&arguments, context).await),
             cluster::Command::Token(arguments) => session()?.run(async |context| cluster::token(&arguments, context).await),
         },
         Command::Audit(arguments) => match arguments.command {

@@ -108,6 +108,15 @@ pub struct Arguments {
     /// Fate of the running machines when the node is stopped
     #[arg(long, env = "FARFORK_ON_STOP", value_enum, value_name = "ACTION", default_value_t = OnStop::Kill, help_heading = "Cluster")]
     on_stop: OnStop,
+    /// Time for --on-stop preserve, such as 90s on a spot instance. Machines with a higher number in the label `priority` go first, then the older ones; the rest are killed
+    #[arg(long, env = "FARFORK_PRESERVE_TIMEOUT", value_name = "TIME", default_value = "5m", value_parser = size::duration, help_heading = "Cluster")]
+    preserve_timeout: Duration,
+    /// Number of processors that the node offers to the cluster, and sizes its limits by [default: all that it may use]
+    #[arg(long, env = "FARFORK_CORES", value_name = "N", value_parser = clap::value_parser!(u16).range(1..=4096), help_heading = "Cluster")]
+    cores: Option<u16>,
+    /// Maximum number of connections to the API, and of commands that run through it [default: a quarter of the limit on open files, if memory allows; at least 1024]
+    #[arg(long, env = "FARFORK_MAX_CONNECTIONS", value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1 << 24), help_heading = "Cluster")]
+    max_connections: Option<u32>,
     /// File with the passphrase of the cluster's certificate authority, which lets a voter sign certificates [default: ~/.config/farfork/ca-passphrase; for root: /etc/farfork/ca-passphrase]
     #[arg(long, env = "FARFORK_CA_PASSPHRASE_FILE", value_name = "PATH", help_heading = "Cluster")]
     ca_passphrase_file: Option<PathBuf>,
@@ -291,7 +300,9 @@ impl Arguments {
             machine_memory_bytes: self.machine_memory,
             vcpu_millis: 1000 / self.vcpu_overcommit,
             drop_caches_after: self.drop_caches_after.0,
-            preserves_machines: self.on_stop == OnStop::Preserve,
+            preserve_timeout: (self.on_stop == OnStop::Preserve).then_some(self.preserve_timeout),
+            cores: self.cores,
+            connections_max: self.max_connections,
             timing: self.suspect_after,
             // A missing default path is not an error here. Only cluster members need the file, and the daemon reports the error
             // then.

@@ -204,7 +204,10 @@ pub(crate) async fn usage(
         eprintln!("no machine has run for that tenant on those days");
     }
     for node in &answer.value.unheard {
-        eprintln!("warning: node {} did not respond or has left the cluster, so its usage is missing", short(node.as_uuid()));
+        eprintln!(
+            "warning: node {} did not respond or has left the cluster, so its usage is missing, apart from machines that were lost with it",
+            short(node.as_uuid())
+        );
     }
     Ok(if answer.value.unheard.is_empty() { Code::Ok } else { Code::Partial }.into())
 }

@@ -56,7 +56,7 @@ struct Forked {
 }
 
 pub(crate) async fn run(arguments: &Arguments, context: &Context) -> Result<ExitCode, CliError> {
-    let machines = context.client.list_machines(&MachinesQuery { state: Listed::All, label: None }).await?.value;
+    let machines = context.client.list_machines(&MachinesQuery { state: Listed::All, ..MachinesQuery::default() }).await?.value;
     let images = context.client.list_images().await?.value;
     let mut names = BTreeMap::new();
     for image in images.images {

@@ -290,5 +290,8 @@ fn reader_knows_the_new_pack_before_the_old_one_is_deleted() {
     keys.lock().clear();
     assert!(image.read_extent(0, ExtentIndex(0)).unwrap() == Some(extent(0)));
     let keys = keys.lock();
-    assert!(!keys.is_empty() && keys.iter().all(|key| key.ends_with(".pack")), "a page fault has made these requests: {keys:?}");
+    assert!(
+        !keys.is_empty() && keys.iter().all(|key| key.ends_with(".pack")),
+        "a page fault has made these requests: {keys:?}"
+    );
 }

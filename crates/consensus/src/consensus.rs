@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use control::command::{Command, CommandResponse, Entry, Key};
+use control::place::{Load, Loads};
 use control::state::NodeFacts;
+use control::state::format::WITH_CATALOG;
 use control::{State, Tick, Timing};
 use futures_util::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -231,11 +233,30 @@ impl Consensus {
     ///
     /// # Errors
     /// Fails if the leader does not respond in time.
-    pub async fn alive(&self, incarnation: u64, timeout: Duration) -> Result<Registration, ConsensusError> {
-        match self.inner.send_to_leader(&Request::Alive { incarnation }, timeout).await? {
+    pub async fn alive(&self, incarnation: u64, load: Load, timeout: Duration) -> Result<Registration, ConsensusError> {
+        let request = if self.has_leader_with_loads() {
+            Request::AliveWith { incarnation, load }
+        } else {
+            Request::Alive { incarnation }
+        };
+        match self.inner.send_to_leader(&request, timeout).await? {
             Response::Heard(standing) => Ok(standing),
             _ => Err(ConsensusError::NoQuorum { timeout }),
         }
+    }
+
+    /// Returns the loads that the nodes have reported to the leader, or none if the leader does not respond in time.
+    pub async fn loads(&self, timeout: Duration) -> Loads {
+        if self.has_leader_with_loads()
+            && let Ok(Response::Loads(loads)) = self.inner.send_to_leader(&Request::Loads, timeout).await
+        {
+            return loads;
+        }
+        Loads::new()
+    }
+
+    fn has_leader_with_loads(&self) -> bool {
+        self.leader().is_some_and(|leader| self.stale().nodes.get(&leader).is_some_and(|node| node.reads(WITH_CATALOG)))
     }
 
     /// Returns the leader, as far as this member knows.
@@ -453,15 +474,21 @@ impl Inner {
                     Ok(Err(RaftError::Fatal(error))) => Response::Stopped(error.to_string()),
                 }
             }
-            Request::Alive { incarnation } => {
-                let now = self.now();
-                match &mut *self.leading.lock() {
-                    Some(leading) => Response::Heard(leading.hear(&peer, incarnation, &self.machine.state(), now)),
-                    None => Response::NotLeader(self.leader().filter(|(leader, _)| *leader != self.me)),
-                }
-            }
+            Request::Alive { incarnation } => self.hear(&peer, incarnation, None),
+            Request::AliveWith { incarnation, load } => self.hear(&peer, incarnation, Some(load)),
+            Request::Loads => self.as_leader(|leading| Response::Loads(leading.loads())),
             _ => Response::Forbidden,
         }
+    }
+
+    fn hear(&self, peer: &Peer, incarnation: u64, load: Option<Load>) -> Response {
+        let now = self.now();
+        self.as_leader(|leading| Response::Heard(leading.hear(peer, (incarnation, load), &self.machine.state(), now)))
+    }
+
+    fn as_leader(&self, respond: impl FnOnce(&mut Leading) -> Response) -> Response {
+        let response = self.leading.lock().as_mut().map(respond);
+        response.unwrap_or_else(|| Response::NotLeader(self.leader().filter(|(leader, _)| *leader != self.me)))
     }
 
     /// Commits an entry, as the leader.

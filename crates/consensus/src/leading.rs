@@ -1,5 +1,5 @@
 //! The leader's control loop. It proposes the commands that [`control::leader`] derives from the state, and updates Raft's
-//! membership to match the state, one change at a time. Registered nodes become learners. Learners that may vote become voters
+//! membership to match the state, one voter at a time. Registered nodes become learners. Learners that may vote become voters
 //! once they have caught up with the log. Removed or revoked nodes are dropped.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use control::command::{Command, Refusal};
 use control::leader::{Heard, tend};
+use control::place::{Load, Loads};
 use control::state::{Life, Role, State};
 use control::{CommandResponse, Tick, Timing};
 use openraft::async_runtime::watch::WatchReceiver;
@@ -43,13 +44,26 @@ impl Leading {
         Self { term, heard: Heard::since(now).with(timing), may_vote: BTreeMap::new() }
     }
 
+    pub(super) fn loads(&self) -> Loads {
+        self.heard.loads().clone()
+    }
+
     /// Records a node's heartbeat, and returns its registration status. Heartbeats from an earlier incarnation are ignored.
-    pub(super) fn hear(&mut self, peer: &Peer, incarnation: u64, state: &State, now: Tick) -> Registration {
+    pub(super) fn hear(
+        &mut self,
+        peer: &Peer,
+        (incarnation, load): (u64, Option<Load>),
+        state: &State,
+        now: Tick,
+    ) -> Registration {
         self.may_vote.insert(peer.node, peer.is_voter);
         let is_out = state.removed.get(&peer.node).is_some_and(|last| incarnation <= *last);
         match state.nodes.get(&peer.node) {
             Some(node) if node.incarnation == incarnation && node.life != Life::Lost => {
                 self.heard.hear(peer.node, now);
+                if let Some(load) = load {
+                    self.heard.set_load(peer.node, load);
+                }
                 Registration::Known
             }
             Some(node) => Registration::Unknown { above: node.incarnation },
@@ -85,11 +99,15 @@ impl Inner {
             return;
         }
         let now = self.now();
-        let (heard, may_vote) = match &*self.leading.lock() {
-            Some(leading) => (leading.heard.clone(), leading.may_vote.clone()),
+        let state = self.machine.state();
+        let (heard, may_vote) = match &mut *self.leading.lock() {
+            Some(leading) => {
+                leading.heard.retain_members(&state);
+                leading.may_vote.retain(|node, _| !state.revoked.contains(node));
+                (leading.heard.clone(), leading.may_vote.clone())
+            }
             None => return,
         };
-        let state = self.machine.state();
         let roles = may_vote.iter().filter_map(|(id, may_vote)| {
             let role = if *may_vote { Role::Voter } else { Role::Learner };
             (state.nodes.get(id)?.role != role).then_some(Command::SetRole { node: *id, role })
@@ -150,24 +168,23 @@ fn next_change(
         let matched = metrics.replication.as_ref()?.get(member)?.as_ref()?.index;
         Some(metrics.last_log_index.unwrap_or(0).saturating_sub(matched))
     };
-    for (member, _) in membership.nodes() {
-        if !state.nodes.contains_key(&member.0) && !is_registering(state, *member, metrics) {
-            let who = BTreeSet::from([*member]);
-            // Never remove the last voter: the cluster could not commit anything again.
-            return match voters.contains(member) {
-                true if voters.len() > 1 => Some((ChangeMembers::RemoveVoters(who), false)),
-                true => None,
-                false => Some((ChangeMembers::RemoveNodes(who), false)),
-            };
-        }
+    let has_left = |member: &Member| !state.nodes.contains_key(&member.0) && !is_registering(state, *member, metrics);
+    let left: BTreeSet<Member> = membership.nodes().map(|(member, _)| *member).filter(has_left).collect();
+    if let Some(voter) = left.intersection(&voters).next() {
+        // Never remove the last voter: the cluster could not commit anything again.
+        return (voters.len() > 1).then(|| (ChangeMembers::RemoveVoters(BTreeSet::from([*voter])), false));
+    }
+    if !left.is_empty() {
+        return Some((ChangeMembers::RemoveNodes(left), false));
+    }
+    let new = state.nodes.iter().filter(|(id, _)| membership.get_node(&Member(**id)).is_none());
+    let new: BTreeMap<_, _> = new.map(|(id, node)| (Member(*id), BasicNode::new(node.facts.address))).collect();
+    if !new.is_empty() {
+        return Some((ChangeMembers::AddNodes(new), true));
     }
     for (id, node) in &state.nodes {
         let (member, address) = (Member(*id), node.facts.address.to_string());
-        let known = membership.get_node(&member);
-        if known.is_none() {
-            return Some((ChangeMembers::AddNodes(BTreeMap::from([(member, BasicNode::new(address))])), true));
-        }
-        if known.is_some_and(|known| known.addr != address) {
+        if membership.get_node(&member).is_some_and(|known| known.addr != address) {
             return Some((ChangeMembers::SetNodes(BTreeMap::from([(member, BasicNode::new(address))])), true));
         }
         let is_caught_up = behind(&member).is_some_and(|behind| behind <= VOTER_LAG_MAX);

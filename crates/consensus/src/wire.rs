@@ -1,6 +1,7 @@
 //! Messages between members. The transport authenticates the sender; [`Request::voter`] identifies voter-only requests.
 
 use control::command::{Command, CommandResponse, Key};
+use control::place::{Load, Loads};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse};
 use openraft::raft::{TransferLeaderRequest, TransferLeaderResponse};
 use openraft::type_config::alias::{LogIdOf, StoredMembershipOf, VoteOf};
@@ -41,6 +42,15 @@ pub enum Request {
         /// The node's incarnation, which increases with each restart.
         incarnation: u64,
     },
+    /// Like `Alive`, for a leader that reads log format 6.
+    AliveWith {
+        /// The node's incarnation.
+        incarnation: u64,
+        /// The node's load.
+        load: Load,
+    },
+    /// To such a leader: return the loads of all nodes.
+    Loads,
 }
 
 /// A snapshot of the state.
@@ -81,6 +91,8 @@ pub enum Response {
     Forbidden,
     /// Raft has stopped on the receiver, until that node is restarted.
     Stopped(String),
+    /// Response to [`Request::Loads`].
+    Loads(Loads),
 }
 
 /// Registration status of a node's current incarnation.
@@ -119,7 +131,7 @@ impl Request {
             Self::Vote(request) | Self::PreVote(request) => &request.vote,
             Self::Snapshot(snapshot) => &snapshot.vote,
             Self::TransferLeader(request) => request.from_leader(),
-            Self::Propose { .. } | Self::Read | Self::Alive { .. } => return None,
+            Self::Propose { .. } | Self::Read | Self::Alive { .. } | Self::AliveWith { .. } | Self::Loads => return None,
         };
         Some(vote.leader_id.node_id)
     }

@@ -2,16 +2,16 @@
 //! heartbeat history, so every node starts with a full timeout.
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 use std::time::Duration;
 
 use types::NodeId;
 
+use crate::apply::check_copies;
 use crate::catalog::Catalog;
 use crate::clock::Tick;
 use crate::command::Command;
-use crate::place::{SAME_NODE_BACKOFF, Verdict, home, is_cut_off, place_all, plan, rescue, wanted};
-use crate::state::{Image, ImageKey, Job, Life, Resources, State, Task};
+use crate::place::{Load, Loads, SAME_NODE_BACKOFF, Verdict, home, is_cut_off, place_all, plan, rescue, wanted};
+use crate::state::{Image, ImageKey, Job, Life, Resources, State, Task, Worker};
 use crate::timing::Timing;
 
 /// Interval at which the leader appends an entry just to advance the cluster time, while a timeout or deadline is pending.
@@ -21,11 +21,12 @@ pub const UNNEEDED_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a draining node keeps the only copy of an unneeded image. This covers the time from `AddImage` to `PutTemplate`.
 pub const UNNEEDED_TIMEOUT_DRAINING: Duration = Duration::from_secs(5);
 
-/// Time of the last heartbeat that the leader received from each node.
+/// The time and the load of the last heartbeat that the leader received from each node.
 #[derive(Clone, Debug)]
 pub struct Heard {
     began: Tick,
     nodes: BTreeMap<NodeId, Tick>,
+    loads: Loads,
     timing: Timing,
 }
 
@@ -33,7 +34,7 @@ impl Heard {
     /// Creates an empty heartbeat history for a leader that was elected at time `began`.
     #[must_use]
     pub fn since(began: Tick) -> Self {
-        Self { began, nodes: BTreeMap::new(), timing: Timing::default() }
+        Self { began, nodes: BTreeMap::new(), loads: Loads::new(), timing: Timing::default() }
     }
 
     /// Sets the failure detection timeouts.
@@ -47,6 +48,23 @@ impl Heard {
         self.nodes.insert(node, now);
     }
 
+    /// Records the load that a node's heartbeat reports.
+    pub fn set_load(&mut self, node: NodeId, load: Load) {
+        self.loads.insert(node, load);
+    }
+
+    /// Returns the loads of the nodes.
+    #[must_use]
+    pub fn loads(&self) -> &Loads {
+        &self.loads
+    }
+
+    /// Forgets the nodes that have left the cluster.
+    pub fn retain_members(&mut self, state: &State) {
+        self.nodes.retain(|node, _| state.nodes.contains_key(node));
+        self.loads.retain(|node, _| state.nodes.contains_key(node));
+    }
+
     fn silence(&self, node: NodeId, registered: Tick, now: Tick) -> Duration {
         now - self.nodes.get(&node).copied().unwrap_or(self.began).max(self.began).max(registered)
     }
@@ -56,18 +74,21 @@ impl Heard {
 #[must_use]
 pub fn tend(state: &State, heard: &Heard, now: Tick) -> Vec<Command> {
     let mut commands = nodes(state, heard, now);
-    let needed = state.needed();
+    commands.extend(expired_workers(state, heard, now));
     let catalog = Catalog::of(state);
     let mut replicas = BTreeMap::<&ImageKey, usize>::new();
-    for job in state.jobs.values().filter(|job| job.ended.is_none()) {
+    for (_, job) in state.jobs.running() {
         let most = replicas.entry(&job.spec.image).or_default();
         *most = usize::from(job.spec.replicas).max(*most);
     }
-    for (key, image) in &state.images {
-        let need = needed.contains(key).then(|| replicas.get(key).copied().unwrap_or(0));
+    // The other images are needed, and stay where they are.
+    let draining = state.nodes.iter().filter(|(_, node)| node.is_draining).flat_map(|(id, _)| state.images.held_by(*id));
+    let of_jobs = replicas.keys().filter_map(|key| Some((*key, state.images.get(*key)?)));
+    for (key, image) in state.images.in_transition().chain(draining).chain(of_jobs).collect::<BTreeMap<_, _>>() {
+        let need = state.is_needed(key).then(|| replicas.get(key).copied().unwrap_or(0));
         images((state, &catalog), key, image, need, now, &mut commands);
     }
-    let (placed, left) = place_all(state);
+    let (placed, left) = place_all(state, &heard.loads);
     commands.extend(placed);
     for command in left.iter().filter_map(|id| make_room(state, &state.jobs[id])) {
         if !commands.contains(&command) {
@@ -75,7 +96,7 @@ pub fn tend(state: &State, heard: &Heard, now: Tick) -> Vec<Command> {
         }
     }
     let is_over = state.users.values().any(|user| user.until.is_some_and(|until| until <= now))
-        || state.jobs.values().any(|job| job.ended.is_none() && job.deadline.is_some_and(|deadline| deadline <= now));
+        || state.jobs.indexes.deadlines.keys().next().is_some_and(|(deadline, _)| *deadline <= now);
     if commands.is_empty() && (is_over || now - state.time >= TIME_ENTRY_INTERVAL && waits_for_time(state)) {
         commands.push(Command::Note);
     }
@@ -96,6 +117,16 @@ fn nodes(state: &State, heard: &Heard, now: Tick) -> Vec<Command> {
         }
     };
     state.nodes.iter().filter_map(of_node).collect()
+}
+
+/// Removes the workers of pools that have been silent for too long. One with the only copy of some data stays.
+fn expired_workers<'a>(state: &'a State, heard: &'a Heard, now: Tick) -> impl Iterator<Item = Command> + 'a {
+    let is_expired = move |(id, node): &(&NodeId, &crate::state::Node)| {
+        let is_overdue =
+            |worker: &Worker| heard.silence(**id, node.registered, now) >= Duration::from_secs(worker.expires_after_s);
+        node.life == Life::Lost && state.pools.workers.get(*id).is_some_and(is_overdue) && check_copies(state, **id).is_ok()
+    };
+    state.nodes.iter().filter(is_expired).map(|(id, _)| Command::Remove { node: *id })
 }
 
 /// Appends the commands for one image. `need` is the number of replicas that its jobs require, or `None` if neither a template
@@ -143,13 +174,8 @@ fn images(
 /// Makes room for a job whose tasks fit on no node, by telling a node to release a redundant copy of another image.
 /// Stored images reserve no memory, so they are left alone.
 fn make_room(state: &State, job: &Job) -> Option<Command> {
-    let is_waiting = |(range, task): (Range<u32>, Task)| matches!(task, Task::Waiting { .. }).then_some(range);
-    let waiting: u64 = job.tasks.iter().filter_map(is_waiting).map(|range| u64::from(range.end - range.start)).sum();
-    if waiting == 0 {
-        return None;
-    }
-    let plan = plan(state, &wanted(job, waiting, None));
-    let others = || state.images.iter().filter(|(key, image)| **key != job.spec.image && image.facts.data_bytes > 0);
+    let plan = plan(state, &wanted(job, 1, None));
+    let others = |node| state.images.held_by(node).filter(|(key, image)| **key != job.spec.image && image.facts.data_bytes > 0);
     plan.verdicts.iter().find_map(|(id, verdict)| {
         let Verdict::Full { free, needed } = verdict else { return None };
         let is_redundant = |(key, image): &(&ImageKey, &Image)| {
@@ -159,13 +185,13 @@ fn make_room(state: &State, job: &Job) -> Option<Command> {
                 && !has_tasks(state, key, *id)
                 && needed.fits(Resources { memory_bytes: free.memory_bytes.saturating_add(image.facts.data_bytes), ..*free })
         };
-        others().find(is_redundant).map(|(key, _)| Command::LetGo { key: key.clone(), node: *id })
+        others(*id).find(is_redundant).map(|(key, _)| Command::LetGo { key: key.clone(), node: *id })
     })
 }
 
 /// Returns the unfinished jobs whose tasks are forked from the image `key`.
 fn running<'a>(state: &'a State, key: &'a ImageKey) -> impl Iterator<Item = &'a Job> {
-    state.jobs.values().filter(move |job| job.ended.is_none() && job.spec.image == *key)
+    state.jobs.running().map(|(_, job)| job).filter(move |job| job.spec.image == *key)
 }
 
 /// Returns the number of replicas that an image's jobs require.
@@ -175,22 +201,17 @@ fn replicas(state: &State, key: &ImageKey) -> usize {
 
 fn has_tasks(state: &State, key: &ImageKey, id: NodeId) -> bool {
     running(state, key)
-        .flat_map(|job| job.tasks.iter())
+        .flat_map(|job| job.tasks.unfinished())
         .any(|(_, task)| matches!(task, Task::Placed { node, .. } if node == id))
 }
 
 /// Returns whether a timeout or deadline is pending, so that time must advance even without other commands.
 fn waits_for_time(state: &State) -> bool {
-    let has_deadline = state.jobs.values().any(|job| job.ended.is_none() && job.deadline.is_some());
-    let is_stranded = state.images.values().any(|image| image.stranded.is_some() && !image.holders.is_empty());
-    let is_waited_for = state
-        .jobs
-        .values()
-        .any(|job| job.ended.is_none() && state.images.get(&job.spec.image).is_none_or(|image| image.stranded.is_some()));
-    let is_backing_off = state
-        .jobs
-        .values()
-        .filter(|job| job.ended.is_none())
-        .any(|job| job.failed.is_some_and(|at| state.time - at < SAME_NODE_BACKOFF) && job.tasks.counts().waiting > 0);
+    let has_deadline = !state.jobs.indexes.deadlines.is_empty();
+    let is_stranded = state.images.in_transition().any(|(_, image)| image.stranded.is_some() && !image.holders.is_empty());
+    let running = || state.jobs.running().map(|(_, job)| job);
+    let is_waited_for = running().any(|job| state.images.get(&job.spec.image).is_none_or(|image| image.stranded.is_some()));
+    let is_backing_off =
+        running().any(|job| job.failed.is_some_and(|at| state.time - at < SAME_NODE_BACKOFF) && job.tasks.counts().waiting > 0);
     has_deadline || is_backing_off || is_stranded || is_waited_for || state.nodes.values().any(|node| node.lease.is_some())
 }

@@ -146,7 +146,7 @@ pub(crate) struct TaskRoom<'a> {
 impl<'a> TaskRoom<'a> {
     pub(crate) fn of(state: &'a State) -> Self {
         let mut room = Self { state, placed: BTreeMap::new() };
-        state.jobs.values().filter(|job| job.ended.is_none()).for_each(|job| room.add(job, job.tasks.counts().placed.into()));
+        state.jobs.running().for_each(|(_, job)| room.add(job, job.tasks.counts().placed.into()));
         room
     }
 

@@ -113,8 +113,8 @@ pub fn reconcile(state: &State, id: NodeId, observed: &Observed) -> Vec<Action> 
     }
     let mut actions = Vec::new();
     let (mut progress, mut gone) = (Vec::new(), Vec::new());
-    for (key, image) in &state.images {
-        let Some(holder) = image.holders.get(&id) else { continue };
+    for (key, image) in state.images.held_by(id) {
+        let holder = &image.holders[&id];
         let seen = observed.images.get(key);
         match (holder.hold, seen) {
             (Hold::LetGo, Some(_)) => actions.push(Action::Drop { key: key.clone() }),
@@ -175,13 +175,13 @@ fn tasks(state: &State, id: NodeId, observed: &Observed, actions: &mut Vec<Actio
             (false, None) => actions.push(Action::End { job, task }),
         }
     }
-    for (job_id, job) in state.jobs.iter().filter(|(_, job)| job.ended.is_none()) {
+    for (job_id, job) in state.jobs.running() {
         // A task can start once its image is open on this node. The image need not have arrived completely.
         let holder = state.images.get(&job.spec.image).and_then(|image| image.holders.get(&id));
         if !observed.images.contains_key(&job.spec.image) || !holder.is_some_and(Holder::is_kept) {
             continue;
         }
-        let ours = job.tasks.iter().filter_map(|(range, task)| match task {
+        let ours = job.tasks.unfinished().filter_map(|(range, task)| match task {
             Task::Placed { node, epoch, .. } if node == id => Some((range, epoch)),
             _ => None,
         });

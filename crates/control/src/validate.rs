@@ -4,7 +4,8 @@ use thiserror::Error;
 use types::NodeId;
 
 use crate::apply::REMEMBERED;
-use crate::state::{ImageKey, JobId, Life, State, Task};
+use crate::state::table::Indexes;
+use crate::state::{ImageKey, JobId, Life, State, Table, Task};
 
 /// An invariant that is violated.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -38,6 +39,8 @@ pub enum Invalid {
     TaskNowhere { job: JobId, node: NodeId },
     #[error("job {job} is marked as finished but has unfinished tasks, or is not marked although all have finished")]
     End { job: JobId },
+    #[error("an index contradicts its table")]
+    Indexes,
     #[error("a cached response has outlived its retention period")]
     Keys,
     #[error("node {node} was replaced without being revoked, or was replaced by itself")]
@@ -125,5 +128,11 @@ pub fn validate(state: &State) -> Result<(), Invalid> {
     if state.keys.values().any(|remembered| state.time - remembered.at >= REMEMBERED) {
         return Err(Invalid::Keys);
     }
-    Ok(())
+    let are_right = is_indexed(&state.images) && is_indexed(&state.templates) && is_indexed(&state.jobs);
+    if are_right && is_indexed(&state.keys) { Ok(()) } else { Err(Invalid::Indexes) }
+}
+
+/// Returns whether a table has the indexes that it would get from a snapshot.
+fn is_indexed<K: Ord + Clone, V: Clone, I: Indexes<K, V> + PartialEq>(table: &Table<K, V, I>) -> bool {
+    table.iter().map(|(key, value)| (key.clone(), value.clone())).collect::<Table<K, V, I>>().indexes == table.indexes
 }

@@ -69,7 +69,13 @@ pub fn raft_message(bytes: &[u8]) {
 
 fn sample_token() -> JoinToken {
     let (addresses, authority) = (vec![SocketAddr::from((Ipv4Addr::LOCALHOST, 7117))], Digest::of(b"an authority"));
-    JoinToken { addresses, authority, name: Name::parse("node-2").expect("the name is valid"), secret: [7; 32] }
+    JoinToken {
+        addresses,
+        authority,
+        name: Name::parse("node-2").expect("the name is valid"),
+        secret: [7; 32],
+        is_reusable: false,
+    }
 }
 
 fn sample_proposal() -> wire::Request {

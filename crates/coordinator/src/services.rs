@@ -97,6 +97,7 @@ impl Services {
     /// Creates the services of a node. The node is in no cluster until [`Self::start_member`] is called.
     #[must_use]
     pub fn new(service: Arc<Service>, settings: NodeSettings) -> Arc<Self> {
+        service.machines().set_node(settings.node);
         let host = Host::new(service, settings.calls_max, settings.queued_max);
         let local = Arc::new(LocalNode::new(settings.node, settings.version, host));
         let users = Users::new(&local);

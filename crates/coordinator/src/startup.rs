@@ -14,7 +14,7 @@ use machines::shutdown::Shutdown;
 use membership::background::supervise;
 use membership::files::{Member, MemberFilesError};
 use membership::forward::Serve;
-use membership::{LateServices, Membership, Settings};
+use membership::{LateServices, Membership, Settings, directory};
 use node::DataDirectory;
 use node::offer::ImageServer;
 use pages::Client;
@@ -116,6 +116,8 @@ impl Services {
         supervise("machines paused at shutdown", &self.shutdown, Shutdown::resume_preserved);
         supervise("events", &self.events, Events::record_changes);
         supervise("unused images", &self.images, Images::free_unused_images);
+        supervise("reports of machines", &self.local, directory::report_machines);
+        supervise("lost machines", &self.local, directory::record_losses);
         serve();
         let reconciler =
             Reconciler::begin(Arc::clone(member), Arc::clone(host), host.service().cpu(), capacity, Arc::clone(&runner.tasks));

@@ -134,11 +134,12 @@ impl Payloads {
         blocking(move || store.payload(digest)).await
     }
 
-    /// Fetches a payload from other nodes. First tries one node at a time. Then retries all nodes that timed out, concurrently
+    /// Fetches a payload from other nodes. First tries one node at a time, beginning with the voters. Then retries all nodes that timed out, concurrently
     /// and with a longer timeout.
     async fn fetch(&self, digest: Digest) -> Option<Bytes> {
-        let mut late = Vec::new();
-        for node in self.member.others() {
+        let (mut late, mut others, voters) = (Vec::new(), self.member.others(), self.member.consensus.voters());
+        others.sort_by_key(|node| !voters.contains(node));
+        for node in others {
             match tokio::time::timeout(REQUEST_TIMEOUT, self.fetch_from(node, digest)).await {
                 Ok(Some(bytes)) => return Some(bytes),
                 Ok(None) => {}

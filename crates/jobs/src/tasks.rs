@@ -33,7 +33,7 @@ use crate::stopped;
 /// Number of children forked in one call. The number is small because the first child's task cannot start until the last child
 /// has its identity, and a waiting guest's timer ticks cost CPU time.
 const BATCH: usize = 4;
-/// Maximum number of concurrent fork calls. With a higher limit, the children of one call would wait for those of another call.
+/// Maximum number of concurrent fork calls for two cores. With a higher limit, the children of one call would wait for those of another call.
 const BATCHES: usize = 4;
 
 /// The tasks placed on this node.
@@ -55,6 +55,8 @@ pub struct Tasks {
 struct Inner {
     runs: BTreeMap<(JobId, u32), LocalRun>,
     here: HashMap<JobId, JobHere>,
+    /// Number of tasks that have ended since the last heartbeat.
+    ended: u64,
 }
 
 /// A task that runs on this node, or has run there.
@@ -96,7 +98,7 @@ impl Tasks {
         volumes: Arc<LocalVolumes>,
         quotas: Arc<Accounts>,
     ) -> Arc<Self> {
-        let (forks, inner, news) = (Semaphore::new(BATCHES), Mutex::default(), Notify::new());
+        let (forks, inner, news) = (Semaphore::new(node::cores::scale(BATCHES)), Mutex::default(), Notify::new());
         Arc::new_cyclic(|tasks: &Weak<Self>| {
             let tasks = Weak::clone(tasks);
             let on_stored = move |ended: &[(Attempt, Outcome)], kept: Kept| {
@@ -118,6 +120,12 @@ impl Tasks {
     pub fn observed(&self) -> BTreeMap<(JobId, u32), Run> {
         let inner = self.lock();
         inner.runs.iter().map(|(task, run)| (*task, Run { epoch: run.epoch, ended: run.ended })).collect()
+    }
+
+    /// Returns the number of tasks that have ended since the last call.
+    #[must_use]
+    pub fn take_ended(&self) -> u64 {
+        std::mem::take(&mut self.lock().ended)
     }
 
     /// Returns this node's counters for a job, since the node started.
@@ -368,6 +376,7 @@ impl Tasks {
     fn ended(self: &Arc<Self>, finished: &[(Attempt, Outcome)], kept: Kept) {
         let state = self.member.consensus.stale();
         let mut inner = self.lock();
+        inner.ended += finished.len() as u64;
         for (of, outcome) in finished {
             if stopped::is_stop_epoch(of.epoch) {
                 // The cluster has recorded this task's end already, so there is nothing to report.

@@ -1,13 +1,15 @@
 //! Lists, describes and kills machines, and changes their lifetimes and network rules.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::time::Duration;
 
 use api::Caller;
-use api::wire::{Egress, Failure, KillAnswer, KillRequest, Listed, Machine, MachineAnswer, MachinesAnswer, State};
+use api::wire::{Egress, Failure, KillAnswer, KillRequest, Listed, Machine, MachineAnswer, MachinesAnswer, MachinesQuery};
+use control::state::format::WITH_CATALOG;
 use futures_util::StreamExt;
+use membership::directory::DirectoryRequest;
 use membership::peers::{self, CallError};
 use membership::{LocalNode, Membership, OperationError};
 use node::registry;
@@ -60,13 +62,13 @@ impl Machines {
     ///
     /// # Errors
     /// Fails only if this node cannot list its machines. Other nodes that do not respond are named in the response.
-    pub async fn machines(&self, caller: &Caller, is_forwarded: bool, state: Listed) -> Result<MachinesAnswer, OperationError> {
-        let wanted = move |machine: &Machine| match state {
-            Listed::All => true,
-            Listed::Running => machine.state == State::Running,
-            Listed::Ended => machine.state == State::Ended,
-        };
-        let owner = caller.clone();
+    pub async fn machines(
+        &self,
+        caller: &Caller,
+        is_forwarded: bool,
+        query: MachinesQuery,
+    ) -> Result<MachinesAnswer, OperationError> {
+        let (owner, filter) = (caller.clone(), query.clone());
         let list = move |service: &Service| {
             // Look up each image's resident percentage only once, since thousands of machines may share one image.
             let mut percents: HashMap<ImageId, Option<u8>> = HashMap::new();
@@ -76,26 +78,23 @@ impl Machines {
             let visible = listed.iter().filter(|facts| owner.sees(&facts.tenant));
             let digests = service.images().digests();
             let digest = |facts: &registry::Machine| digests.get(&facts.image).copied();
-            let listed = visible.map(|facts| machine(facts, digest(facts), &mut percent)).filter(wanted);
+            let listed =
+                visible.map(|facts| machine(facts, digest(facts), &mut percent)).filter(|machine| filter.wants(machine));
             Ok(listed.collect())
         };
-        let here: Vec<Machine> = self.local.host().run_read_only(list).await?;
-        let Some(member) = self.local.member().ok().filter(|_| !is_forwarded) else {
-            return Ok(MachinesAnswer { machines: here, unheard: Vec::new() });
-        };
-        let of = |node: NodeId, machines: Vec<Machine>| {
-            machines.into_iter().map(move |machine| Machine { node: Some(node), ..machine })
-        };
-        let mut machines: Vec<Machine> = of(member.node(), here).collect();
-        let mut unheard = Vec::new();
-        for (node, response) in member.call_others(&peers::machines(state).by(caller), LIST_TIMEOUT).await {
-            match response {
-                Ok(response) => machines.extend(of(node, response.machines)),
-                Err(_) => unheard.push(node),
-            }
+        let mut answer =
+            MachinesAnswer { machines: self.local.host().run_read_only(list).await?, unheard: Vec::new(), next: None };
+        let mut has_more = false;
+        if let Some(member) = self.local.member().ok().filter(|_| !is_forwarded) {
+            answer.machines.iter_mut().for_each(|machine| machine.node = Some(member.node()));
+            has_more = list_elsewhere(member, caller, &query, &mut answer).await;
         }
-        machines.sort_by_key(|machine| machine.id);
-        Ok(MachinesAnswer { machines, unheard })
+        answer.machines.sort_by_key(|machine| machine.id);
+        let limit = query.limit.map_or(usize::MAX, |limit| limit.get() as usize);
+        has_more |= answer.machines.len() > limit;
+        answer.machines.truncate(limit);
+        answer.next = answer.machines.last().filter(|_| has_more).map(|machine| machine.id);
+        Ok(answer)
     }
 
     /// Kills machines, on whichever nodes they are. For a forwarded request, kills only those on this node.
@@ -300,6 +299,36 @@ impl Machines {
     ) -> Result<Vec<node::engine::Probed>, OperationError> {
         Ok(self.local.host().run_mutating(move |service| service.machines().probe(&id, &commands)).await?)
     }
+}
+
+/// Adds the machines of the other nodes to a list, and those that were lost with their nodes. Returns whether a node has more.
+async fn list_elsewhere(member: &Membership, caller: &Caller, query: &MachinesQuery, answer: &mut MachinesAnswer) -> bool {
+    let state = member.consensus.stale();
+    let list = async |node: NodeId| {
+        // Released versions refuse parameters that they do not know.
+        let is_current = state.nodes.get(&node).is_some_and(|of| of.reads(WITH_CATALOG));
+        let asked = if is_current { query.clone() } else { MachinesQuery { state: query.state, ..MachinesQuery::default() } };
+        (node, member.call(node, &peers::machines(&asked).by(caller), LIST_TIMEOUT).await)
+    };
+    let lost = async {
+        let request = DirectoryRequest::Lost(caller.tenant().cloned());
+        if query.state == Listed::Running { Vec::new() } else { member.ask_voters(request).await }
+    };
+    let (responses, lost) = tokio::join!(futures_util::future::join_all(member.others().into_iter().map(list)), lost);
+    let mut has_more = false;
+    for (node, response) in responses {
+        let Ok(MachinesAnswer { machines, next, .. }) = response else {
+            answer.unheard.push(node);
+            continue;
+        };
+        has_more |= next.is_some();
+        let wanted = machines.into_iter().filter(|machine| query.wants(machine));
+        answer.machines.extend(wanted.map(|machine| Machine { node: Some(node), ..machine }));
+    }
+    let listed: HashSet<MachineId> = answer.machines.iter().map(|machine| machine.id).collect();
+    let is_wanted = |machine: &Machine| query.wants(machine) && !listed.contains(&machine.id);
+    answer.machines.extend(lost.into_iter().map(|entry| entry.machine).filter(is_wanted));
+    has_more
 }
 
 fn extend(answer: &mut KillAnswer, more: KillAnswer) {

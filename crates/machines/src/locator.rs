@@ -30,8 +30,6 @@ use types::{MachineId, NodeId, Tenant};
 const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Polling interval for a machine that is being paused or resumed.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Maximum number of cached machine locations.
-const LOCATIONS_MAX: usize = 100_000;
 
 /// Maximum number of lookups in progress on each other node, and of connections being opened to agents on this node. In a burst
 /// of clients the others wait their turn, instead of timing out or overflowing the node's queue.
@@ -87,11 +85,16 @@ pub(crate) enum Location {
     Nowhere,
 }
 
+/// The nodes that are asked for a machine, in this order.
+enum Search {
+    Likely,
+    Listed,
+    All,
+}
+
 /// Finds machines.
 pub struct Locator {
     local: Arc<LocalNode>,
-    /// The node on which each remote machine was last seen.
-    last_seen: Mutex<HashMap<MachineId, NodeId>>,
     lookups: Mutex<HashMap<NodeId, Arc<Lookups>>>,
     connects: Semaphore,
 }
@@ -100,12 +103,7 @@ impl Locator {
     /// Creates the service.
     #[must_use]
     pub fn new(local: &Arc<LocalNode>) -> Arc<Self> {
-        Arc::new(Self {
-            local: local.clone(),
-            last_seen: Mutex::default(),
-            lookups: Mutex::default(),
-            connects: Semaphore::new(CONCURRENT_REQUESTS_MAX),
-        })
+        Arc::new(Self { local: local.clone(), lookups: Mutex::default(), connects: Semaphore::new(CONCURRENT_REQUESTS_MAX) })
     }
 
     /// Finds a machine of any tenant, waiting for a pause or resume in progress. `hint` is the node to try first.
@@ -146,21 +144,19 @@ impl Locator {
     }
 
     async fn find_elsewhere(&self, id: MachineId, hint: Option<NodeId>) -> Result<Option<Found>, OperationError> {
-        let places = || self.last_seen.lock();
-        let last = hint.or_else(|| places().get(&id).copied());
-        let (likely, others): (Vec<_>, Vec<_>) =
-            self.local.member()?.others().into_iter().partition(|node| Some(*node) == last);
-        let mut last_error = None;
-        for nodes in [likely, others] {
+        let (member, short) = (self.local.member()?, ShortId::from(*id.as_uuid()));
+        let (mut unasked, mut last_error) = (member.others(), None);
+        for step in [Search::Likely, Search::Listed, Search::All] {
+            let wanted = match step {
+                Search::Likely => Vec::from_iter(hint.or_else(|| member.likely_node(&short))),
+                Search::Listed => member.listed_nodes(ShortId::last_digits_of(id.as_uuid())).await,
+                Search::All => unasked.clone(),
+            };
             let ask = |node| async move { (node, self.describe_on(node, id).await) };
-            let mut answers: FuturesUnordered<_> = nodes.into_iter().map(ask).collect();
+            let mut answers: FuturesUnordered<_> = unasked.extract_if(.., |node| wanted.contains(node)).map(ask).collect();
             while let Some((node, answer)) = answers.next().await {
                 let Some(record) = answer.map_err(|error| last_error = Some(error)).unwrap_or_default().pop() else { continue };
-                let mut places = places();
-                if places.len() >= LOCATIONS_MAX {
-                    places.clear();
-                }
-                places.insert(id, node);
+                member.remember_location(&short, node);
                 return Ok(Some(Found { record, node: Some(node) }));
             }
         }
@@ -223,7 +219,7 @@ impl Locator {
             let stream = stream.set_nonblocking(true).and_then(|()| tokio::net::UnixStream::from_std(stream));
             return Ok(Box::new(stream.map_err(|error| disconnected(error.to_string()))?));
         }
-        let request = Request::post(format!("/v1/machines/{id}/agent")).extension(Lane::next());
+        let request = Request::post(format!("/v1/machines/{id}/agent")).extension(Lane::Long);
         let request = request.header(header::CONNECTION, "upgrade").header(header::UPGRADE, AGENT_PROTOCOL);
         let answer = self
             .local
@@ -319,13 +315,25 @@ impl Locator {
         }
     }
 
-    /// Looks for a machine on the other nodes, and then among the paused machines, which a silent node does not hide.
+    /// Looks for a machine on the other nodes and among the paused machines, which a silent node does not hide.
     pub(crate) async fn locate_or_paused(
         &self,
         member: &Membership,
         caller: &Caller,
         given: &str,
     ) -> Result<Location, OperationError> {
+        let short = ShortId::parse(given).ok().filter(|short| short.last_digits().is_some());
+        let is_paused = |short: ShortId| member.consensus.stale().paused.keys().any(|id| short.matches(id.as_uuid()));
+        if short.is_some_and(is_paused)
+            && let Some(id) = self.find_paused(caller, given).await?
+        {
+            // It may already run on a node that has taken it.
+            let state = member.consensus.stale();
+            if member.consensus.leader().is_some() && state.paused.get(&id).is_some_and(|paused| state.taker(paused).is_none())
+            {
+                return Ok(Location::Paused(id));
+            }
+        }
         let otherwise = match member.locate(given, caller).await {
             Ok(Some(node)) => return Ok(Location::Node(node)),
             Ok(None) => Ok(Location::Nowhere),

@@ -42,7 +42,7 @@ use crate::history::{Arrival, Histories, HistoryRequest, history_in};
 use crate::rollbacks::check_own;
 
 const DRAIN_INTERVAL: Duration = Duration::from_millis(500);
-/// Number of machines that a draining node moves at once.
+/// Number of machines that a draining node moves at once, for two cores.
 const DRAIN_CONCURRENCY: usize = 4;
 /// Delay before a draining node tries a machine again. Each attempt may stop it briefly.
 const DRAIN_RETRY_DELAY: Duration = Duration::from_secs(15);
@@ -301,7 +301,7 @@ impl Moves {
             let moves = futures_util::stream::iter(ids).take_while(|_| std::future::ready(is_draining()));
             let results: Vec<_> = moves
                 .map(|id| async move { (id, this.move_anywhere(id).await) })
-                .buffer_unordered(DRAIN_CONCURRENCY)
+                .buffer_unordered(node::cores::scale(DRAIN_CONCURRENCY))
                 .collect()
                 .await;
             for (id, error) in results.into_iter().filter_map(|(id, result)| Some((id, result.err()?))) {

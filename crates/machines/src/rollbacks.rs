@@ -21,6 +21,7 @@ use api::Caller;
 use api::wire::{Effect, Event, EventKind, ForkRequest, ForkSource, History, MachineAnswer, RolledBack, Terms};
 use control::State;
 use control::catalog::names;
+use control::place::Loads;
 use control::state::HandoverStage::{Cancelled, Settled};
 use control::state::format::WITH_CATALOG;
 use control::state::{Handover, HistoryStep, ImageKey};
@@ -115,7 +116,7 @@ impl Restore {
         let name = names::checkpoint(&self.target.tenant, self.target.view.id);
         let image = ImageKey { digest: Membership::template(state, &name)?, tenant: self.target.tenant.clone() };
         let request = replacement_of(&self.record, ForkSource::Template(name.to_string()));
-        let plan = Membership::place_with_labels(state, &image, 1, request.limit_bytes, &labels::of_fork(state, &request));
+        let plan = Membership::place((state, &Loads::new()), &image, 1, request.limit_bytes, &labels::of_fork(state, &request));
         plan.on.first().map(|(node, _)| *node)
     }
 }

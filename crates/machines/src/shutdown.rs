@@ -23,10 +23,10 @@ use crate::POLL_INTERVAL;
 use crate::moves::Moves;
 use crate::pause::{PRESERVED, PauseFor, Pauses, Preserved, update_preserved};
 
-/// Number of machines that are moved, paused or resumed at once.
+/// Number of machines that are moved, paused or resumed at once, for two cores.
 const CONCURRENCY: usize = 4;
-/// Timeout for preserving all machines. It is below `TimeoutStopSec` of the systemd unit.
-const PRESERVE_TIMEOUT: Duration = Duration::from_secs(300);
+/// Label with a whole number. Machines with a higher one are preserved first; the default is 0.
+const PRIORITY: &str = "priority";
 /// Number of attempts to preserve a machine, and the time that each waits for a quorum.
 const PRESERVE_ATTEMPTS: u32 = 3;
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(20);
@@ -50,16 +50,16 @@ impl Shutdown {
         Arc::new(Self { local: local.clone(), pauses: pauses.clone(), moves: moves.clone() })
     }
 
-    /// Refuses new machines from now on, and moves or pauses the running ones. Machines for which both fail are logged and keep
+    /// Refuses new machines from now on, and moves or pauses the running ones within `timeout`. Machines for which both fail are logged and keep
     /// running. Does nothing outside a cluster.
-    pub async fn preserve_machines(&self) {
+    pub async fn preserve_machines(&self, timeout: Duration) {
         let Ok(member) = self.local.member() else { return };
         let began = Instant::now();
         member.capacity.set_phase(Phase::Preserving);
-        match tokio::time::timeout(PRESERVE_TIMEOUT, self.move_or_pause_all(member)).await {
+        match tokio::time::timeout(timeout, self.move_or_pause_all(member)).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::warn!(%error, "cannot move or pause machines"),
-            Err(_) => tracing::warn!(timeout = ?PRESERVE_TIMEOUT, "timed out while moving and pausing machines"),
+            Err(_) => tracing::warn!(?timeout, "timed out while moving and pausing machines"),
         }
         for id in self.machines_to_preserve() {
             tracing::warn!(machine = %id, "killing a machine that was neither moved nor paused");
@@ -69,11 +69,15 @@ impl Shutdown {
             tracing::warn!(moves, "some moved machines may still need memory from this node");
         }
         member.capacity.set_phase(Phase::Closed);
-        wait_for_other_nodes(member, began).await;
+        wait_for_other_nodes(member, began, timeout).await;
     }
 
+    /// Returns the most valuable machines first: by their priority, and then the oldest, which have the most work in them.
     fn machines_to_preserve(&self) -> Vec<MachineId> {
-        self.local.service().machines().all().into_iter().filter(is_preserved).map(|machine| machine.forked.id).collect()
+        let priority = |machine: &Machine| machine.terms.labels.get(PRIORITY).and_then(|text| text.parse::<i64>().ok());
+        let mut machines: Vec<Machine> = self.local.service().machines().all().into_iter().filter(is_preserved).collect();
+        machines.sort_by_key(|machine| std::cmp::Reverse(priority(machine).unwrap_or(0)));
+        machines.into_iter().map(|machine| machine.forked.id).collect()
     }
 
     async fn move_or_pause_all(&self, member: &Membership) -> Result<(), ClusterError> {
@@ -86,7 +90,7 @@ impl Shutdown {
                 break;
             }
             wait_for_quorum(member).await?;
-            let preserving = stream::iter(ids).for_each_concurrent(CONCURRENCY, |id| async move {
+            let preserving = stream::iter(ids).for_each_concurrent(node::cores::scale(CONCURRENCY), |id| async move {
                 if let Err(error) = self.move_or_pause(id).await {
                     tracing::warn!(machine = %id, %error, remedy = error.remedy(), "cannot move or pause a machine");
                 }
@@ -134,7 +138,7 @@ impl Shutdown {
             if preserved.is_empty() || member.capacity.is_closed() {
                 return;
             }
-            let resuming = stream::iter(preserved).for_each_concurrent(CONCURRENCY, |(id, digest)| async move {
+            let resuming = stream::iter(preserved).for_each_concurrent(node::cores::scale(CONCURRENCY), |(id, digest)| async move {
                 match this.resume_if_unchanged(member, id, digest).await {
                     Ok(()) => update_preserved(member, move |all| all.retain(|other, of| (*other, *of) != (id, digest))).await,
                     Err(error) => {
@@ -172,18 +176,18 @@ async fn wait_for_quorum(member: &Membership) -> Result<(), ClusterError> {
 }
 
 /// Keeps a voter running while other nodes preserve their machines, so that a whole cluster can be stopped at once.
-async fn wait_for_other_nodes(member: &Membership, began: Instant) {
+async fn wait_for_other_nodes(member: &Membership, began: Instant, timeout: Duration) {
     if member.others().is_empty() || !member.consensus.voters().contains(&member.node()) {
         return;
     }
-    tokio::time::sleep(REPORT_DELAY.saturating_sub(began.elapsed())).await;
+    tokio::time::sleep(REPORT_DELAY.min(timeout).saturating_sub(began.elapsed())).await;
     let is_needed = |state: &State| {
         state
             .nodes
             .iter()
             .any(|(id, node)| *id != member.node() && node.life == Life::Up && Phase::of(node) == Phase::Preserving)
     };
-    while began.elapsed() < PRESERVE_TIMEOUT && member.read().await.is_ok_and(|state| is_needed(&state)) {
+    while began.elapsed() < timeout && member.read().await.is_ok_and(|state| is_needed(&state)) {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -29,6 +29,10 @@ pub const ALPN_RAFT: &[u8] = b"farfork-raft/1";
 const STREAM_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of cached connections. There are several to each member.
 const CONNECTIONS_MAX: usize = 4096;
+/// Maximum number of connections to one node for long requests.
+const LONG_CONNECTIONS_MAX: usize = 8;
+/// Number of long requests on a connection from which the next one is used. Eight stalled uploads would block a connection.
+const LONG_REQUESTS_PER_CONNECTION: usize = 4;
 
 /// Carries Raft's messages over QUIC.
 pub(crate) struct Quic {
@@ -115,7 +119,8 @@ impl Transport for Quic {
 pub(crate) struct QuicConnector {
     client: Client,
     identity: Arc<Identity>,
-    connections: Mutex<HashMap<(Process, NodeId, forward::Lane), ServiceLink>>,
+    /// The links to each node: first that for short requests, then those for long ones.
+    connections: Mutex<HashMap<NodeId, (Process, Vec<ServiceLink>)>>,
 }
 
 /// A node's address and incarnation. A restarted node gets a new connection, because one to a killed process appears healthy
@@ -129,16 +134,26 @@ impl QuicConnector {
 
     fn connection(&self, node: NodeId, process: Process, lane: forward::Lane) -> Result<ServiceLink, String> {
         let mut connections = self.connections.lock();
-        if let Some(link) = connections.get(&(process, node, lane)) {
-            return Ok(link.clone());
+        if connections.len() >= CONNECTIONS_MAX {
+            connections.clear();
         }
-        let link = self
-            .client
-            .way(&self.identity, forward::ALPN_API, process.0, Some(node), false)
-            .map_err(|error| error.to_string())?;
-        connections.retain(|(of, other, _), _| *other != node || *of == process);
-        connections.insert((process, node, lane), link.clone());
-        Ok(link)
+        let (known, links) = connections.entry(node).or_insert((process, Vec::new()));
+        if std::mem::replace(known, process) != process {
+            links.clear();
+        }
+        let index = match lane {
+            forward::Lane::Short => 0,
+            forward::Lane::Long => {
+                let streams = |index: &usize| links.get(*index).map_or(0, ServiceLink::open_streams);
+                let least = (1..=LONG_CONNECTIONS_MAX).min_by_key(|index| streams(index) / LONG_REQUESTS_PER_CONNECTION);
+                least.expect("the range is not empty")
+            }
+        };
+        while links.len() <= index {
+            let link = self.client.way(&self.identity, forward::ALPN_API, process.0, Some(node), false);
+            links.push(link.map_err(|error| error.to_string())?);
+        }
+        Ok(links[index].clone())
     }
 }
 
@@ -146,8 +161,8 @@ impl forward::Connector for QuicConnector {
     fn connect(&self, node: NodeId, known: &Node, lane: forward::Lane) -> BoxFuture<'static, Result<Box<dyn Stream>, String>> {
         let link = self.connection(node, (known.facts.address, known.incarnation), lane);
         Box::pin(async move {
-            let (send, receive) = link?.stream(STREAM_TIMEOUT).await.map_err(|error| error.to_string())?;
-            Ok(Box::new(tokio::io::join(receive, send)) as Box<dyn Stream>)
+            let stream = link?.stream(STREAM_TIMEOUT).await.map_err(|error| error.to_string())?;
+            Ok(Box::new(stream) as Box<dyn Stream>)
         })
     }
 }

@@ -79,7 +79,7 @@ mod tests {
             let facts = ImageFacts { profile, data_bytes: 1, working_set_bytes: 1, dirty_bytes: 1 };
             let holder = Holder { epoch: Epoch(epoch), percent, sources: Vec::new(), hold };
             let image = Image { facts, holders: BTreeMap::from([(node, holder)]), stranded: None, unneeded: None };
-            State { images: BTreeMap::from([(key.clone(), image)]), ..State::default() }
+            State { images: [(key.clone(), image)].into_iter().collect(), ..State::default() }
         };
         let with = |hold, epoch| with_percent(100, hold, epoch);
         claims.add(key.clone(), Epoch(7));

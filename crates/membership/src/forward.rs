@@ -2,7 +2,6 @@
 
 use std::convert::Infallible;
 use std::error::Error;
-use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use api::caller::{CALLER, Caller};
@@ -59,18 +58,14 @@ pub trait Serve: Send + Sync + 'static {
     fn serve(&self, from: Forwarded, stream: Box<dyn Stream>) -> BoxFuture<'static, ()>;
 }
 
-/// HTTP request extension that sends a long-lived request over one of several extra connections. A connection carries at most
-/// 2,048 requests at a time, and long-lived requests must not block the cluster's own requests.
+/// HTTP request extension that chooses the connection. One carries at most 2,048 requests at a time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Lane(u8);
-
-impl Lane {
-    /// Returns one of eight lanes, in round-robin order.
-    #[must_use]
-    pub fn next() -> Self {
-        static COUNT: AtomicU8 = AtomicU8::new(0);
-        Self(1 + COUNT.fetch_add(1, Ordering::Relaxed) % 8)
-    }
+pub enum Lane {
+    /// The connection for the cluster's own requests.
+    #[default]
+    Short,
+    /// One of several further connections, for requests that may stay open for long.
+    Long,
 }
 
 /// Opens streams to the APIs of other members.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
+use control::State;
 use control::apply::check_replace;
 use control::command::{Command, CommandResponse, Refusal};
 use control::state::Role;
@@ -138,7 +139,7 @@ impl JoinError {
 /// Fails if a voter refuses the node, or if no voter can handle the request.
 pub fn ask<'a>(identity: &'a Identity, token: &'a JoinToken) -> BoxFuture<'a, Result<Admitted, JoinError>> {
     Box::pin(async move {
-        let kind = RequestKind::Join { name: token.name.clone(), secret: token.secret };
+        let kind = RequestKind::Join { name: token.name_for(identity.certificate().peer().node), secret: token.secret };
         ask_voters(identity, &token.addresses, token.fingerprint(), kind).await
     })
 }
@@ -430,9 +431,10 @@ impl Membership {
 
     /// Checks that the cluster knows this token.
     async fn check_token(&self, token: &Digest) -> Result<(), Reply> {
-        if !self.consensus.stale().tokens.contains_key(token) {
+        let is_known = |state: &State| state.tokens.contains_key(token) || state.pools.with_token(*token).is_some();
+        if !is_known(&self.consensus.stale()) {
             let state = self.read().await.map_err(|error| Reply::Elsewhere { message: error.to_string() })?;
-            if !state.tokens.contains_key(token) {
+            if !is_known(&state) {
                 return Err(refused(&Refusal::BadToken));
             }
         }

@@ -17,7 +17,7 @@
 //! | [`capacity`] | the capacity lease, which lets this node start machines without the leader |
 //! | [`peers`], [`forward`] | typed calls to other nodes; forwarding of whole HTTP requests |
 //! | [`labels`] | the features that nodes advertise |
-//! | `locate` | the search for a machine on the other nodes |
+//! | [`directory`], `locate` | the voters' list of all machines; the search for a machine on the other nodes |
 //! | [`placing`] | placement queries on the cluster's state |
 //! | `local`, [`operation_error`], [`background`] | [`LocalNode`], [`OperationError`] and background tasks, for all services |
 #![forbid(unsafe_code)]
@@ -26,6 +26,7 @@ pub mod background;
 pub mod capacity;
 pub mod carrier;
 pub mod claims;
+pub mod directory;
 mod error;
 pub mod files;
 pub mod forward;
@@ -41,7 +42,7 @@ pub mod repair;
 pub mod seal;
 pub mod token;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -50,7 +51,8 @@ use consensus::wire::MESSAGE_BYTES_MAX;
 use consensus::{Consensus, ConsensusError, Disk};
 use control::catalog::Catalog;
 use control::command::{Command, CommandResponse, Key};
-use control::state::{ImageFacts, ImageKey, Life, NodeFacts, Resources, Role};
+use control::place::Loads;
+use control::state::{ImageFacts, ImageKey, Life, NodeFacts, Resources};
 use control::{State, Timing};
 use identity::{Authority, Identity, Trust};
 use node::DataDirectory;
@@ -116,6 +118,12 @@ pub struct Membership {
     /// Images that another node may read from this node because a user forks them on that node, each with the time at which the
     /// permission was given.
     lent: Mutex<BTreeMap<(NodeId, ImageKey), Instant>>,
+    /// The loads of the nodes, and when they were fetched.
+    loads: tokio::sync::Mutex<Option<(Arc<Loads>, Instant)>>,
+    /// The machines of all nodes, if this node is a voter.
+    directory: Mutex<directory::Table>,
+    /// The node on which each remote machine was last found, by the last digits of its ID.
+    locations: Mutex<HashMap<u32, NodeId>>,
 }
 
 /// Membership settings from the node's command line.
@@ -199,6 +207,9 @@ impl Membership {
             timing,
             template_copies,
             lent: Mutex::default(),
+            loads: tokio::sync::Mutex::default(),
+            directory: Mutex::default(),
+            locations: Mutex::default(),
         }
     }
 
@@ -353,24 +364,25 @@ impl Membership {
         }
     }
 
-    /// Creates a token with which one node can join under this name.
+    /// Creates a join token. `add` returns the command that records the digest of its secret.
     ///
     /// # Errors
     /// Fails if this node cannot sign certificates, or if the token is refused or not committed.
-    pub async fn token(&self, name: &Name, role: Role) -> Result<JoinToken, ClusterError> {
+    pub async fn token(&self, name: &Name, add: impl FnOnce(Digest) -> Command) -> Result<JoinToken, ClusterError> {
         if self.authority.is_none() {
             return Err(ClusterError::Sealed);
         }
         let mut secret = [0; 32];
         SystemRandom::new().fill(&mut secret).map_err(|_| ClusterError::NoRandomness)?;
-        let token = JoinToken::digest(&secret);
-        self.propose(None, Command::AddToken { token, name: name.clone(), role }).await?;
+        let command = add(JoinToken::digest(&secret));
+        let is_reusable = matches!(command, Command::Pool(_));
+        self.propose(None, command).await?;
         let mut addresses: Vec<SocketAddr> = vec![self.address];
         let voters = self.voter_addresses();
         let others = voters.iter().filter_map(|text| text.parse::<SocketAddr>().ok());
         addresses.extend(others.filter(|address| *address != self.address));
         addresses.truncate(token::ADDRESSES_MAX);
-        Ok(JoinToken { addresses, authority: self.root.fingerprint().0, name: name.clone(), secret })
+        Ok(JoinToken { addresses, authority: self.root.fingerprint().0, name: name.clone(), secret, is_reusable })
     }
 
     /// Returns the addresses of the voters.

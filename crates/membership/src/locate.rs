@@ -1,13 +1,17 @@
-//! Finds the node of a machine by asking all other nodes.
+//! Finds the node of a machine. It is asked for where it was last found or was created, then where the directory has it, and
+//! only then on all nodes.
 
 use std::time::Duration;
 
 use api::Caller;
+use control::state::Life;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use hyper::StatusCode;
+use node::ShortId;
+use node::machine_id::was_created_on;
 use tokio::time::{Instant, timeout_at};
-use types::NodeId;
+use types::{MachineId, NodeId};
 
 use crate::placing::name_of;
 use crate::{ClusterError, Membership, peers};
@@ -16,19 +20,68 @@ use crate::{ClusterError, Membership, peers};
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// Time after the first match in which other nodes can report a second one. A silent node delays a request by this much.
 const AMBIGUITY_TIMEOUT: Duration = Duration::from_millis(250);
+/// Timeout for the node that probably has a machine. It may be silent while the machine has moved away.
+const LIKELY_TIMEOUT: Duration = Duration::from_millis(500);
+/// Maximum number of remembered locations.
+const LOCATIONS_MAX: usize = 100_000;
 
 impl Membership {
+    /// Returns the other node on which a machine was last found, or else the one that has created it, if that node is up.
+    #[must_use]
+    pub fn likely_node(&self, machine: &ShortId) -> Option<NodeId> {
+        let state = self.consensus.stale();
+        let is_up = |node: &NodeId| *node != self.node && state.nodes.get(node).is_some_and(|of| of.life == Life::Up);
+        let last = self.locations.lock().get(&machine.last_digits()?).copied().filter(is_up);
+        last.or_else(|| {
+            let id = MachineId::from_uuid(machine.full()?);
+            state.nodes.keys().copied().filter(|node| was_created_on(id, *node)).find(is_up)
+        })
+    }
+
+    /// Remembers on which node a machine was found.
+    pub fn remember_location(&self, machine: &ShortId, node: NodeId) {
+        let mut locations = self.locations.lock();
+        if locations.len() >= LOCATIONS_MAX {
+            locations.clear();
+        }
+        locations.extend(machine.last_digits().map(|digits| (digits, node)));
+    }
+
     /// Finds which other node has the caller's machine. Returns `None` if no node that is not lost has it.
     ///
     /// # Errors
     /// [`ClusterError::AmbiguousMachine`] if several nodes have a match, and [`ClusterError::MachineUnreachable`] if none has
     /// and a node has not responded.
     pub async fn locate(&self, machine: &str, caller: &Caller) -> Result<Option<NodeId>, ClusterError> {
+        // Fewer than eight digits may well match on several nodes.
+        let Some((short, digits)) = ShortId::parse(machine).ok().and_then(|short| Some((short.clone(), short.last_digits()?)))
+        else {
+            return self.locate_among(self.others(), machine, caller, TIMEOUT).await;
+        };
+        let likely = Vec::from_iter(self.likely_node(&short));
+        let mut found = self.locate_among(likely, machine, caller, LIKELY_TIMEOUT).await.unwrap_or_default();
+        if found.is_none() {
+            let (mut listed, others) = (self.listed_nodes(digits).await, self.others());
+            listed.retain(|node| others.contains(node));
+            found = match self.locate_among(listed, machine, caller, TIMEOUT).await? {
+                None => self.locate_among(others, machine, caller, TIMEOUT).await?,
+                found => found,
+            };
+        }
+        Ok(found.inspect(|node| self.remember_location(&short, *node)))
+    }
+
+    async fn locate_among(
+        &self,
+        mut silent: Vec<NodeId>,
+        machine: &str,
+        caller: &Caller,
+        timeout: Duration,
+    ) -> Result<Option<NodeId>, ClusterError> {
         let call = &peers::machine(machine).by(caller).ignoring_response();
-        let mut silent = self.others();
         let lookup = |node| async move { (node, self.call(node, call, Duration::MAX).await) };
         let mut lookups: FuturesUnordered<_> = silent.iter().copied().map(lookup).collect();
-        let (mut found, mut deadline) = (Vec::new(), Instant::now() + self.timing.stretch(TIMEOUT));
+        let (mut found, mut deadline) = (Vec::new(), Instant::now() + self.timing.stretch(timeout));
         while let Ok(Some((node, response))) = timeout_at(deadline, lookups.next()).await {
             match response.map_or_else(|error| error.status(), |()| Some(StatusCode::OK)) {
                 Some(StatusCode::OK | StatusCode::CONFLICT) => {

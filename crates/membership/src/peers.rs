@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use api::caller::CALLER;
 use api::wire::{
-    ErrorAnswer, ErrorBody, ForkAnswer, ForkRequest, ImagesAnswer, JobHere, KillAnswer, KillRequest, Listed, MachineAnswer,
-    MachinesAnswer, NodeFactsAnswer, PushAnswer, PushRequest, RemovedAnswer, Template, TemplateContent, TemplatesAnswer,
-    UsageAnswer, UsageQuery,
+    ErrorAnswer, ErrorBody, ForkAnswer, ForkRequest, ImagesAnswer, JobHere, KillAnswer, KillRequest, MachineAnswer,
+    MachinesAnswer, MachinesQuery, NodeFactsAnswer, PushAnswer, PushRequest, RemovedAnswer, Template, TemplateContent,
+    TemplatesAnswer, UsageAnswer, UsageQuery,
 };
 use api::{Caller, ErrorCode, segment};
 use bytes::Bytes;
@@ -186,13 +186,11 @@ pub fn machine(given: &str) -> Call<MachineAnswer> {
 
 /// Lists the receiver's machines.
 #[must_use]
-pub fn machines(state: Listed) -> Call<MachinesAnswer> {
-    let state = match state {
-        Listed::All => "all",
-        Listed::Running => "running",
-        Listed::Ended => "ended",
-    };
-    Call::get(format!("/v1/machines?state={state}"))
+pub fn machines(query: &MachinesQuery) -> Call<MachinesAnswer> {
+    let label = query.label.as_ref().map(|label| format!("&label={}", segment(label)));
+    let page = [query.limit.map(|limit| format!("&limit={limit}")), query.after.map(|after| format!("&after={after}"))];
+    let filters: String = page.into_iter().chain([label]).flatten().collect();
+    Call::get(format!("/v1/machines?state={}{filters}", query.state.as_str()))
 }
 
 /// Kills machines of the receiver.

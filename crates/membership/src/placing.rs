@@ -1,13 +1,21 @@
 //! Placement queries on the cluster's state.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
 
 use control::State;
-use control::place::{Plan, Wanted, needs_of_child, plan_fork};
+use control::place::{Loads, Plan, Wanted, needs_of_child, plan_fork};
 use control::state::{ImageKey, Spread};
+use tokio::time::Instant;
 use types::{Digest, FullName, Guard, NodeId};
 
 use crate::Membership;
+
+/// Time for which the loads of the nodes are cached. It is the interval between heartbeats.
+const LOADS_AGE_MAX: Duration = Duration::from_millis(500);
+/// Timeout for the leader's response. It is short because a fork waits for it, and can do without.
+const LOADS_TIMEOUT: Duration = Duration::from_millis(100);
 
 impl Membership {
     /// Returns the digest of the image that a cluster template points at.
@@ -17,16 +25,20 @@ impl Membership {
         if Guard::Names.stands() { digest } else { digest.and(state.templates.values().next_back().copied()) }
     }
 
-    /// Plans where `count` machines of an image would run, with a verdict for each node.
-    #[must_use]
-    pub fn place(state: &State, image: &ImageKey, count: u64, limit_bytes: Option<u64>) -> Plan {
-        Self::place_with_labels(state, image, count, limit_bytes, &BTreeMap::new())
+    /// Returns the loads of the nodes, as the leader knew them a moment ago. Without a leader, all nodes count as idle.
+    pub async fn loads(&self) -> Arc<Loads> {
+        let mut cached = self.loads.lock().await;
+        if let Some((loads, _)) = cached.as_ref().filter(|(_, at)| at.elapsed() < LOADS_AGE_MAX) {
+            return Arc::clone(loads);
+        }
+        let loads = Arc::new(self.consensus.loads(self.timing.stretch(LOADS_TIMEOUT)).await);
+        Arc::clone(&cached.insert((loads, Instant::now())).0)
     }
 
-    /// Like [`Self::place`], among the nodes that have these labels.
+    /// Plans where `count` machines of an image would run among the nodes that have these labels, with a verdict for each node.
     #[must_use]
-    pub fn place_with_labels(
-        state: &State,
+    pub fn place(
+        (state, loads): (&State, &Loads),
         image: &ImageKey,
         count: u64,
         limit_bytes: Option<u64>,
@@ -34,7 +46,7 @@ impl Membership {
     ) -> Plan {
         let mut each = needs_of_child(state, image);
         each.memory_bytes = limit_bytes.unwrap_or(each.memory_bytes);
-        plan_fork(state, &Wanted { image, count, each, spread: Spread::Spread, labels, not_on: None })
+        plan_fork(state, loads, &Wanted { image, count, each, spread: Spread::Spread, labels, not_on: None })
     }
 }
 

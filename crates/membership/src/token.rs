@@ -1,15 +1,18 @@
-//! Join tokens: short strings that an administrator gives to a new node. A token is shown once, and can be used once.
+//! Join tokens: short strings that an administrator gives to a new node. A token is shown once. It can be used once, unless it
+//! is that of a pool.
 
 use std::fmt;
 use std::net::SocketAddr;
 use std::str::FromStr;
 
+use control::state::pool::worker_name;
 use identity::certificate::Fingerprint;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
-use types::{Digest, Name};
+use types::{Digest, Name, NodeId};
 
 const PREFIX: &str = "ffjoin1-";
+const REUSABLE_PREFIX: &str = "ffpool1-";
 /// Maximum length of a token, in characters.
 const TEXT_MAX: usize = 2048;
 /// Maximum number of voter addresses in a token.
@@ -22,10 +25,13 @@ pub struct JoinToken {
     pub addresses: Vec<SocketAddr>,
     /// Fingerprint of the cluster's CA certificate.
     pub authority: Digest,
-    /// The name that the node will have.
+    /// The name that the node will have, or that of its pool.
     pub name: Name,
     /// Random secret that the joining node presents to a voter to prove that it was given the token.
     pub secret: [u8; 32],
+    /// Whether any number of nodes can use the token. The prefix says so.
+    #[serde(skip)]
+    pub is_reusable: bool,
 }
 
 /// Reason why a string is not a join token.
@@ -48,6 +54,12 @@ impl JoinToken {
         Digest::of(&[b"farfork join token".as_slice(), secret].concat())
     }
 
+    /// Returns the name that a node gets.
+    #[must_use]
+    pub fn name_for(&self, node: NodeId) -> Name {
+        worker_name(&self.name, node).filter(|_| self.is_reusable).unwrap_or_else(|| self.name.clone())
+    }
+
     /// Returns the fingerprint of the CA certificate.
     #[must_use]
     pub fn fingerprint(&self) -> Fingerprint {
@@ -61,7 +73,7 @@ impl fmt::Display for JoinToken {
         // Append a checksum, so that a mistyped token can be told apart from an expired token.
         let sum = blake3::hash(&bytes);
         bytes.extend(&sum.as_bytes()[..4]);
-        write!(f, "{PREFIX}{}", hex::encode(&bytes))
+        write!(f, "{}{}", if self.is_reusable { REUSABLE_PREFIX } else { PREFIX }, hex::encode(&bytes))
     }
 }
 
@@ -76,7 +88,9 @@ impl FromStr for JoinToken {
     type Err = TokenError;
 
     fn from_str(text: &str) -> Result<Self, TokenError> {
-        let text = text.trim().strip_prefix(PREFIX).ok_or(TokenError("it does not begin with ffjoin1-"))?;
+        let reusable = text.trim().strip_prefix(REUSABLE_PREFIX);
+        let text = reusable.or(text.trim().strip_prefix(PREFIX));
+        let text = text.ok_or(TokenError("it does not begin with ffjoin1- or ffpool1-"))?;
         if text.len() > TEXT_MAX {
             return Err(TokenError("it is too long"));
         }
@@ -87,7 +101,9 @@ impl FromStr for JoinToken {
             return Err(TokenError("checksum mismatch: part of it was changed or lost"));
         }
         match postcard::take_from_bytes::<Self>(body) {
-            Ok((token, [])) if (1..=ADDRESSES_MAX).contains(&token.addresses.len()) => Ok(token),
+            Ok((token, [])) if (1..=ADDRESSES_MAX).contains(&token.addresses.len()) => {
+                Ok(Self { is_reusable: reusable.is_some(), ..token })
+            }
             _ => Err(TokenError("it was created by another version of farfork")),
         }
     }
@@ -104,9 +120,12 @@ mod tests {
             authority: Digest::of(b"authority"),
             name: Name::parse("node-2").unwrap(),
             secret: [7; 32],
+            is_reusable: false,
         };
         let text = token.to_string();
         assert_eq!(format!(" {text}\n").parse(), Ok(token.clone()));
+        let reusable = JoinToken { is_reusable: true, ..token.clone() };
+        assert_eq!(reusable.to_string().parse(), Ok(reusable));
         assert!(!format!("{token:?}").contains("7, 7"), "secrets are not printed");
         for bad in [
             &text[1..],

@@ -9,6 +9,7 @@ use std::time::UNIX_EPOCH;
 use api::wire::ClusterEvent;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
 
 /// Approximate memory for each tenant's events. A busy tenant evicts only its own.
 const TENANT_BYTES_MAX: usize = 16 << 20;
@@ -20,6 +21,8 @@ const PAGE_BYTES_MAX: usize = 1 << 20;
 pub struct EventLog {
     started_us: u64,
     inner: Mutex<Inner>,
+    /// Time of the latest event.
+    last_us: watch::Sender<u64>,
 }
 
 #[derive(Debug, Default)]
@@ -46,6 +49,9 @@ pub struct Range {
     pub until_us: u64,
     /// Only events of this tenant and of nodes.
     pub tenant: Option<String>,
+    /// Whether to delay the response until the node has an event of any tenant after the range. Released versions ignore it.
+    #[serde(default)]
+    pub waits: bool,
 }
 
 /// The first events of a range.
@@ -61,11 +67,22 @@ pub struct Page {
     pub started_us: u64,
     /// The node's clock.
     pub clock_us: u64,
+    /// Time of the node's latest event, of any tenant. Released versions do not say.
+    #[serde(default)]
+    pub last_us: Option<u64>,
+}
+
+impl Range {
+    /// Returns the range without any events that advances a node's clock to this time.
+    #[must_use]
+    pub fn empty_at(time_us: u64) -> Self {
+        Self { after_us: time_us, until_us: time_us, tenant: None, waits: false }
+    }
 }
 
 impl Default for EventLog {
     fn default() -> Self {
-        Self { started_us: wall_us(), inner: Mutex::default() }
+        Self { started_us: wall_us(), inner: Mutex::default(), last_us: watch::Sender::new(0) }
     }
 }
 
@@ -84,6 +101,12 @@ impl EventLog {
         {
             (ring.bytes, ring.evicted_us) = (ring.bytes - size_of_event(&evicted), time);
         }
+        self.last_us.send_replace(time);
+    }
+
+    /// Waits until there is an event after this time.
+    pub async fn wait_for_event(&self, after_us: u64) {
+        self.last_us.subscribe().wait_for(|last_us| *last_us > after_us).await.expect("this log has the sender");
     }
 
     /// Advances the clock to at least `seen_us`, and returns it. All later events get later times.
@@ -96,9 +119,10 @@ impl EventLog {
     /// Returns the first events of a range, to which no more can be added.
     pub fn read(&self, range: &Range) -> Page {
         let clock_us = self.advance(range.until_us);
-        let mut page =
-            Page { events: Vec::new(), until_us: range.until_us, evicted_us: 0, started_us: self.started_us, clock_us };
         let inner = self.inner.lock();
+        let (started_us, last_us) = (self.started_us, Some(*self.last_us.borrow()));
+        let clock_us = clock_us.max(inner.clock_us);
+        let mut page = Page { events: Vec::new(), until_us: range.until_us, evicted_us: 0, started_us, clock_us, last_us };
         let is_visible = |tenant: &Option<String>| tenant.is_none() || range.tenant.is_none() || *tenant == range.tenant;
         for (_, ring) in inner.by_tenant.iter().filter(|(tenant, _)| is_visible(tenant)) {
             page.evicted_us = page.evicted_us.max(ring.evicted_us);
@@ -140,7 +164,7 @@ mod tests {
     #[test]
     fn a_range_that_was_read_gets_no_more_events() {
         let log = EventLog::default();
-        let range = Range { after_us: 0, until_us: wall_us() + 3_600_000_000, tenant: None };
+        let range = Range { after_us: 0, until_us: wall_us() + 3_600_000_000, tenant: None, waits: false };
         assert!(log.read(&range).events.is_empty());
         record(&log, "a", String::new());
         assert!(log.read(&range).events.is_empty());
@@ -152,7 +176,12 @@ mod tests {
         let log = EventLog::default();
         record(&log, "quiet", String::new());
         (0..2000).for_each(|number| record(&log, "busy", format!("{number:10000}")));
-        let range = |after_us, tenant: &str| Range { after_us, until_us: log.advance(0), tenant: Some(tenant.to_owned()) };
+        let range = |after_us, tenant: &str| Range {
+            after_us,
+            until_us: log.advance(0),
+            tenant: Some(tenant.to_owned()),
+            waits: false,
+        };
         let quiet = log.read(&range(0, "quiet"));
         assert_eq!((quiet.events.len(), quiet.evicted_us), (1, 0));
         let (mut page, mut numbers) = (log.read(&range(0, "busy")), Vec::new());

@@ -48,6 +48,7 @@ const QUARANTINES: &str = "farfork_quarantines_total";
 const POISONED: &str = "farfork_poisoned_images_total";
 const HEDGES: &str = "farfork_hedges_total";
 const NODES: &str = "farfork_cluster_nodes";
+const NODES_NEEDED: &str = "farfork_cluster_nodes_needed";
 const QUORUM: &str = "farfork_cluster_quorum";
 const JOBS: &str = "farfork_cluster_jobs";
 const TASKS: &str = "farfork_cluster_tasks";
@@ -122,6 +123,11 @@ pub fn cluster(up_suspect_lost: [usize; 3], has_quorum: bool) {
         gauge!(NODES, "state" => state).set(as_f64(count));
     }
     gauge!(QUORUM).set(if has_quorum { 1.0 } else { 0.0 });
+}
+
+/// Records the number of further nodes that the waiting tasks need.
+pub fn nodes_needed(count: u64) {
+    gauge!(NODES_NEEDED).set(count as f64);
 }
 
 /// Records the number of running jobs, and of their waiting and placed tasks, as known to this node.

@@ -21,6 +21,7 @@ use pages::endpoint::{Limits, Tuning};
 use pages::server::{Admits, Handler, RecvStream, RequestHandler, SendStream, Server, Service, Setup, Streams};
 use parking_lot::Mutex;
 use thiserror::Error;
+use tokio::runtime::Builder;
 use types::NodeId;
 
 use super::data::DataDirectory;
@@ -45,6 +46,7 @@ const STREAM_TIMEOUT: Duration = Duration::from_secs(5);
 const WARN_BEFORE: Duration = Duration::from_hours(30 * 24);
 /// Interval between sweeps for expired leases.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
+const CORES_PER_THREAD: usize = 16;
 /// Maximum time that a stopping node waits for its connections to close.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -230,7 +232,8 @@ impl Listening {
 }
 
 /// The QUIC server, on its own thread with a single-threaded runtime. A multi-threaded runtime would pass requests between
-/// threads, and waking a thread takes longer than reading an extent.
+/// threads, and waking a thread takes longer than reading an extent. A large host still gets one, with a thread for every
+/// [`CORES_PER_THREAD`] processors, since one thread cannot encrypt what its network carries.
 struct ServerThread {
     address: SocketAddr,
     stop: tokio::sync::oneshot::Sender<()>,
@@ -240,7 +243,11 @@ struct ServerThread {
 impl ServerThread {
     fn start(setup: Setup<'_>, store: Weak<ImageServer>) -> Result<Self, JoinError> {
         let failed = |source| JoinError::Thread { source };
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(failed)?;
+        let runtime = match crate::cores::count() / CORES_PER_THREAD {
+            ..=1 => Builder::new_current_thread().enable_all().build(),
+            threads => Builder::new_multi_thread().worker_threads(threads).thread_name("server").enable_all().build(),
+        };
+        let runtime = runtime.map_err(failed)?;
         let server = {
             let _context = runtime.enter();
             Server::start(setup)?
@@ -349,8 +356,8 @@ impl Peers for QuicPeers {
     fn connect(&self, address: SocketAddr) -> BoxFuture<'static, Result<Box<dyn Stream>, PeerError>> {
         let way = self.way(address);
         Box::pin(async move {
-            let (send, receive) = way?.stream(STREAM_TIMEOUT).await.map_err(|error| link_error(address, &error))?;
-            Ok(Box::new(tokio::io::join(receive, send)) as Box<dyn Stream>)
+            let stream = way?.stream(STREAM_TIMEOUT).await.map_err(|error| link_error(address, &error))?;
+            Ok(Box::new(stream) as Box<dyn Stream>)
         })
     }
 

@@ -52,11 +52,29 @@ impl ShortId {
         (self.digits == Self::FULL).then(|| Uuid::from_u128(self.value))
     }
 
+    /// Returns the value of the last eight digits, if that many were given.
+    #[must_use]
+    pub fn last_digits(&self) -> Option<u32> {
+        (self.digits >= 8).then(|| Self::last_digits_of(&Uuid::from_u128(self.value)))
+    }
+
+    /// Returns the value of an ID's last eight digits.
+    #[must_use]
+    pub fn last_digits_of(id: &Uuid) -> u32 {
+        id.as_bytes().last_chunk().copied().map_or(0, u32::from_be_bytes)
+    }
+
     /// Returns the short form for tables.
     #[must_use]
     pub fn of(id: &Uuid) -> String {
         let text = id.simple().to_string();
         text[Self::FULL - Self::SHOWN..].to_owned()
+    }
+}
+
+impl From<Uuid> for ShortId {
+    fn from(id: Uuid) -> Self {
+        Self { digits: Self::FULL, value: id.as_u128() }
     }
 }
 

@@ -47,6 +47,9 @@ pub struct Tuning {
     /// a route change closes the connection. Until it expires, a dead holder is noticed only through request timeouts and
     /// hedged requests.
     pub idle_timeout: Duration,
+    /// A client closes a connection that has had no request for one to two times this long. Default: 20 s. The next request
+    /// then waits for a handshake.
+    pub unused_timeout: Duration,
     /// Whether prefetch requests use the same connection as demand (page fault) requests. Default: `false`. On a shared
     /// connection, demands queue behind prefetched extents.
     pub has_one_connection: bool,
@@ -64,6 +67,7 @@ impl Default for Tuning {
             initial_window_bytes: 4 << 20,
             keep_alive: Duration::from_secs(1),
             idle_timeout: Duration::from_secs(5),
+            unused_timeout: Duration::from_secs(20),
             has_one_connection: false,
             socket_buffer_bytes: 8 << 20,
         }
@@ -73,7 +77,8 @@ impl Default for Tuning {
 /// Limits on the server resources that peers can use.
 #[derive(Clone, Debug)]
 pub struct Limits {
-    /// Maximum connections of all peers. Default: 1,024. Each costs about 50 KiB plus its queued data.
+    /// Maximum connections of all peers. Default: 8,192. Each costs about 50 KiB plus its queued data. Raft's connections
+    /// count separately, here and for each peer.
     pub connections: u32,
     /// Maximum connections per peer. Default: 32. A cluster peer needs eight, and its dead connections count until they time
     /// out.
@@ -104,7 +109,7 @@ pub struct Limits {
 impl Default for Limits {
     fn default() -> Self {
         Self {
-            connections: 1024,
+            connections: 8192,
             connections_per_peer: 32,
             handshakes: 64,
             handshakes_unproven: 8,

@@ -16,6 +16,7 @@ use jobs::calls::OutputsRequest;
 use jobs::keeper::{Copies, MESSAGE_BYTES_MAX};
 use jobs::payload::PAYLOAD_BYTES_MAX;
 use machines::history::HistoryRequest;
+use membership::directory::{DirectoryRequest, DirectoryResponse};
 use membership::forward::Forwarded;
 use membership::peers::MachineRequest;
 use storage::bucket::UnusedRequest;
@@ -117,7 +118,16 @@ pub(crate) async fn survey(Shared(app): Shared<App>, JsonBody(survey): JsonBody<
 
 /// Returns this node's events in a range of times.
 pub(crate) async fn events(Shared(app): Shared<App>, JsonBody(range): JsonBody<Range>) -> Json<Page> {
-    Json(app.services().events.local_events(&range))
+    Json(app.services().events.local_events(&range).await)
+}
+
+/// Records or looks up machines in this voter's directory.
+pub(crate) async fn directory(
+    Shared(app): Shared<App>,
+    Extension(from): Extension<Forwarded>,
+    JsonBody(request): JsonBody<DirectoryRequest>,
+) -> Result<Json<DirectoryResponse>, ApiError> {
+    Ok(Json(app.services().nodes.serve_directory(from.node, request)?))
 }
 
 /// Publishes what this node's writer of a volume has flushed.

@@ -2,7 +2,10 @@
 
 use ::node::NodeError;
 use api::Caller;
-use api::wire::{ClusterAnswer, ErrorAnswer, ExplainAnswer, ExplainQuery, Role, TokenAnswer, TokenRequest};
+use api::wire::{
+    ClusterAnswer, ErrorAnswer, ExplainAnswer, ExplainQuery, PoolAnswer, PoolRequest, PoolsAnswer, Role, TokenAnswer,
+    TokenRequest,
+};
 use axum::extract::{Path, State as Shared};
 use axum::{Extension, Json};
 use control::apply::TOKEN_TERM;
@@ -72,6 +75,53 @@ pub(crate) async fn token(
     };
     let token = app.services().nodes.token(&name, role, forwarded.map(|Extension(from)| from)).await?.to_string();
     Ok(Json(TokenAnswer { token: token.into(), expires_in_s: TOKEN_TERM.as_secs() }))
+}
+
+/// Creates a pool of workers, which join with one reusable token, or replaces its token
+#[utoipa::path(
+    post,
+    path = "/v1/cluster/pools",
+    tag = "cluster",
+    request_body = PoolRequest,
+    responses((status = 200, description = "Token for the workers", body = PoolAnswer))
+)]
+pub(crate) async fn add_pool(
+    Shared(app): Shared<App>,
+    Extension(about): Extension<AuditSubject>,
+    forwarded: Option<Extension<Forwarded>>,
+    JsonBody(request): JsonBody<PoolRequest>,
+) -> Result<Json<PoolAnswer>, ApiError> {
+    about.set(|| request.name.clone());
+    let token = app.services().nodes.add_pool(&request, forwarded.map(|Extension(from)| from)).await?;
+    Ok(Json(PoolAnswer { token: token.to_string().into() }))
+}
+
+/// Lists the pools of workers
+#[utoipa::path(
+    get,
+    path = "/v1/cluster/pools",
+    tag = "cluster",
+    responses((status = 200, description = "List of pools", body = PoolsAnswer))
+)]
+pub(crate) async fn pools(Shared(app): Shared<App>) -> Result<Json<PoolsAnswer>, ApiError> {
+    Ok(Json(app.services().nodes.pools().await?))
+}
+
+/// Revokes the token of a pool; its workers stay
+#[utoipa::path(
+    delete,
+    path = "/v1/cluster/pools/{name}",
+    tag = "cluster",
+    params(("name" = String, Path, description = "Name of the pool")),
+    responses((status = 200, description = "The remaining pools", body = PoolsAnswer))
+)]
+pub(crate) async fn remove_pool(
+    Shared(app): Shared<App>,
+    forwarded: Option<Extension<Forwarded>>,
+    PathText(name): PathText,
+) -> Result<Json<PoolsAnswer>, ApiError> {
+    app.services().nodes.remove_pool(&name, forwarded.map(|Extension(from)| from)).await?;
+    Ok(Json(app.services().nodes.pools().await?))
 }
 
 /// Change to a node: `cordon` stops placing new machines on it; `drain` also moves its images to other nodes; `uncordon` and

@@ -51,7 +51,7 @@ pub(crate) async fn to_machines_node(Shared(app): Shared<App>, mut request: Requ
             if ["/exec", "/eval", "/files", "/terminal", "/branch"].iter().any(|end| request.uri().path().ends_with(end)) =>
         {
             let gone = request.extensions().get::<ClientGone>().cloned().unwrap_or_default();
-            request.extensions_mut().insert(Lane::next());
+            request.extensions_mut().insert(Lane::Long);
             gone.cancels(forward(&app, node, &caller, request)).await
         }
         Some(node) => forward(&app, node, &caller, request).await,

@@ -98,9 +98,7 @@ pub(crate) async fn list(
     forwarded: Option<Extension<Forwarded>>,
     QueryOf(query): QueryOf<MachinesQuery>,
 ) -> Result<Json<MachinesAnswer>, ApiError> {
-    let mut answer = app.services().machines.machines(&caller, forwarded.is_some(), query.state).await?;
-    answer.machines.retain(|machine| query.wants(machine));
-    Ok(Json(answer))
+    Ok(Json(app.services().machines.machines(&caller, forwarded.is_some(), query).await?))
 }
 
 /// Shows a machine, with its resource usage and console output

@@ -19,6 +19,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, any, get, post, put};
 use axum::{Extension, Router};
 use control::state::Level;
+use membership::directory::DirectoryRequest;
 use membership::peers::{MachineRequest, Message};
 use storage::bucket::UnusedRequest;
 use storage::files::ConfirmRequest;
@@ -117,6 +118,8 @@ fn declare_routes() -> Routes {
     routes.public(Need::Host, routes!(trust::remove));
     routes.public(Need::Cluster, routes!(cluster::show));
     routes.public(Need::Cluster, routes!(cluster::token));
+    routes.public(Need::Cluster, routes!(cluster::add_pool, cluster::pools));
+    routes.public(Need::Cluster, routes!(cluster::remove_pool));
     routes.public(Need::Cluster, routes!(cluster::change));
     routes.public(READ, routes!(facts::node));
     routes.public(Need::Cluster, routes!(cluster::remove));
@@ -155,6 +158,7 @@ fn declare_routes() -> Routes {
     routes.internal(Need::Node, Method::POST, UnusedRequest::PATH, post(between::unused_in_bucket));
     routes.internal(Need::Node, Method::POST, Survey::PATH, post(between::survey));
     routes.internal(Need::Node, Method::POST, Range::PATH, post(between::events));
+    routes.internal(Need::Node, Method::POST, DirectoryRequest::PATH, post(between::directory));
     // This route accepts any HTTP method. Every method requires the rights declared here for POST.
     routes.internal(Need::Node, Method::POST, e2b::FORWARDED_PATH, any(between::gateway));
     routes.internal(Need::Node, Method::PUT, "/v1/between/outputs", put(between::keep_outputs));

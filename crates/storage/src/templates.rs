@@ -389,7 +389,7 @@ impl Templates {
     fn held_images(&self) -> Option<BTreeMap<ImageKey, u64>> {
         let member = self.local.member().ok().filter(|_| self.local.service().images().store().is_none())?;
         let state = member.consensus.stale();
-        let held = state.images.iter().filter(|(_, image)| image.holders.contains_key(&member.node()));
+        let held = state.images.held_by(member.node());
         Some(held.map(|(key, image)| (key.clone(), image.facts.data_bytes)).collect())
     }
 

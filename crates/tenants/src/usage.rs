@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, Write};
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
@@ -10,6 +11,7 @@ use std::time::{Duration, SystemTime};
 use api::wire::{UsageAnswer, UsageQuery, UsageRow};
 use api::{Caller, ErrorCode};
 use control::State;
+use membership::directory::{DirectoryRequest, Entry};
 use membership::{LocalNode, OperationError, peers};
 use node::NodeError;
 use node::registry::{Metered, Totals};
@@ -100,7 +102,7 @@ impl Metering {
         }
         let first_day = (*days.start()).max(day_of(identity::clock::wall() - RETENTION));
         let this = Arc::clone(self);
-        let label = query.label.clone();
+        let (label, asked) = (query.label.clone(), (tenant.clone(), query.label.clone(), days.clone()));
         let reading = tokio::task::spawn_blocking(move || {
             let (mut rows, unwritten) = (Rows::new(), this.flush_usage());
             let mut add = |tenants: Tenants| {
@@ -131,6 +133,15 @@ impl Metering {
                 };
                 for UsageRow { tenant, value, starts, machine_seconds, vcpu_seconds, gib_seconds } in response.rows {
                     *rows.entry((tenant, value)).or_default() += Totals { starts, machine_seconds, vcpu_seconds, gib_seconds };
+                }
+            }
+            let (tenant, label, days) = asked;
+            // A node that responds has counted its lost machines itself.
+            let lost = if unheard.is_empty() { Vec::new() } else { member.ask_voters(DirectoryRequest::Lost(tenant)).await };
+            for entry in lost.iter().filter(|entry| entry.machine.node.is_some_and(|node| unheard.contains(&node))) {
+                let value = label.as_ref().and_then(|label| entry.machine.labels.get(label).cloned());
+                if let Some(totals) = totals_of_lost(entry, &days) {
+                    *rows.entry((entry.machine.tenant.clone(), value)).or_default() += totals;
                 }
             }
         }
@@ -204,6 +215,19 @@ impl Metering {
             .filter_map(|path| Some((parse_day(path.file_name()?.to_str()?.strip_suffix(".json")?).ok()?, path)))
             .collect())
     }
+}
+
+/// Returns the usage of a lost machine on these days, if it ran on any. It counts until its node was declared lost.
+fn totals_of_lost(entry: &Entry, days: &RangeInclusive<Date>) -> Option<Totals> {
+    let midnight = |day: &Date| day.midnight().assume_utc().unix_timestamp() as f64;
+    let (since, until) = (entry.since_unix_ms as f64 / 1000.0, entry.machine.ended.as_ref()?.unix_ms as f64 / 1000.0);
+    let seconds = until.min(midnight(days.end()) + 86_400.0) - since.max(midnight(days.start()));
+    (seconds > 0.0).then(|| Totals {
+        starts: u64::from(since >= midnight(days.start())),
+        machine_seconds: seconds,
+        vcpu_seconds: seconds * f64::from(entry.vcpus),
+        gib_seconds: seconds * entry.memory_bytes as f64 / f64::from(1 << 30),
+    })
 }
 
 /// Returns the nodes that were removed or revoked, each with its recorded day or else `today`. A repaired node still has its files.

@@ -34,6 +34,8 @@ pub(super) fn all(host: &HostView) -> Vec<Item> {
         cgroups(host),
         seccomp(host),
         landlock(host),
+        arp_entries(host),
+        conntrack_entries(host),
         rmem_max(host),
         wmem_max(host),
         firewall(host),
@@ -279,6 +281,23 @@ fn landlock(host: &HostView) -> Item {
             item("landlock", Status::Warn, found, needed, "boot with lsm=landlock,... (CONFIG_SECURITY_LANDLOCK)")
         }
         None => unknown("landlock", needed, "mount securityfs on /sys/kernel/security to see it"),
+    }
+}
+
+fn arp_entries(host: &HostView) -> Item {
+    table_size(host, "arp", "net.ipv4.neigh.default.gc_thresh3", 8192, "8192 ARP entries, for 5,000 machines with a network")
+}
+
+fn conntrack_entries(host: &HostView) -> Item {
+    table_size(host, "conntrack", "net.netfilter.nf_conntrack_max", 262_144, "262144 tracked connections, for as many with NAT")
+}
+
+/// Checks a table of the kernel in which each machine with a network has entries.
+fn table_size(host: &HostView, id: &'static str, setting: &str, least: u64, needed: &'static str) -> Item {
+    match host.number(&format!("/proc/sys/{}", setting.replace('.', "/"))) {
+        Some(count) if count < least => item(id, Status::Warn, count.to_string(), needed, &format!("sysctl {setting}={least}")),
+        Some(count) => ok(id, count.to_string(), needed),
+        None => ok(id, "not visible here", needed),
     }
 }
 

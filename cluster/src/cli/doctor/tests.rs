@@ -28,6 +28,8 @@ fn good() -> (TempDir, HostView) {
         ("proc/sys/kernel/seccomp/actions_avail", "kill_process kill_thread trap errno allow"),
         ("sys/kernel/security/lsm", "capability,landlock,yama"),
         ("proc/sys/net/core/rmem_max", "8388608"),
+        ("proc/sys/net/ipv4/neigh/default/gc_thresh3", "16384"),
+        ("proc/sys/net/netfilter/nf_conntrack_max", "262144"),
         ("proc/sys/net/core/wmem_max", "8388608"),
     ] {
         write(tree.path(), path, text);
@@ -93,6 +95,8 @@ fn each_wrong_file_is_found_with_a_remedy() {
         ("namespaces", "proc/sys/kernel/unprivileged_userns_clone", "0", Status::Fail),
         ("seccomp", "proc/sys/kernel/seccomp/actions_avail", "kill_thread", Status::Fail),
         ("landlock", "sys/kernel/security/lsm", "capability,yama", Status::Warn),
+        ("arp", "proc/sys/net/ipv4/neigh/default/gc_thresh3", "1024", Status::Warn),
+        ("conntrack", "proc/sys/net/netfilter/nf_conntrack_max", "65536", Status::Warn),
         ("rmem_max", "proc/sys/net/core/rmem_max", "212992", Status::Warn),
         ("rmem_max", "proc/sys/net/core/rmem_max", "8388607", Status::Warn),
         ("wmem_max", "proc/sys/net/core/wmem_max", "212992", Status::Warn),

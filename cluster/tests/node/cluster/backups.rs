@@ -259,13 +259,16 @@ fn real_machine_that_was_taken_over_can_be_resumed_from_the_bucket() {
     old.template(0, "app");
     let machine = ids(&old.node(0).json(&["fork", "app"])["children"]).remove(0);
     old.node(0).json(&["pause", &machine]);
-    old.node(0).json(&["backup", place]);
+    let passphrase = work.path().join("passphrase");
+    fs::write(&passphrase, "a passphrase of my own").unwrap();
+    let phrase = passphrase.to_str().unwrap();
+    old.node(0).json(&["backup", place, "--passphrase-file", phrase]);
     let is_stored = |node: &Node| {
         let status = node.json(&["store"])["bucket"].take();
         status["paused_machines"] == 1 && status["pending_machines"] == json!([])
     };
     for more in [&[][..], &["--take-over"]] {
-        restored.node(0).json(&[&["restore", place, "--no-passphrase"], more].concat());
+        restored.node(0).json(&[&["restore", place, "--passphrase-file", phrase], more].concat());
         eventually("the machine is in the bucket", || is_stored(restored.node(0)));
     }
     restored.crash(0);

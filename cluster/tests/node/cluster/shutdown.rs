@@ -107,3 +107,23 @@ fn machine_on_a_silent_node_is_not_reported_as_gone() {
     in_time("the machine is found again", || node.cli(&["kill", &hidden]).code == Some(0));
     assert_eq!(node.cli(&["kill", "0123abcd", "--output", "json"]).error_code(), "UNKNOWN_MACHINE");
 }
+
+#[test]
+fn real_stop_preserves_by_priority_and_keeps_its_timeout() {
+    let mut cluster = Cluster::unstarted("priority", 1);
+    cluster.node_args = ["--on-stop=preserve", "--cores=2"].map(str::to_owned).into();
+    let mut cluster = cluster.joined(1);
+    cluster.template(0, "app");
+    cluster.node(0).json(&["fork", "app", "-n", "8"]);
+    let newest = ids(&cluster.node(0).json(&["fork", "app", "--label", "priority=1"])["children"]).remove(0);
+    let log = cluster.node(0).path().join("log");
+    stop(&mut cluster, 0);
+    let lines = std::fs::read_to_string(&log).unwrap();
+    let position = lines.lines().filter(|line| line.contains("pausing a machine")).position(|line| line.contains(&newest));
+    assert!(position.is_some_and(|position| position < 4), "{lines}");
+
+    cluster.start_with(0, &["--preserve-timeout=1ms"]);
+    in_time("the machines are resumed", || cluster.node(0).machines().len() == 9);
+    stop(&mut cluster, 0);
+    assert!(std::fs::read_to_string(&log).unwrap().contains("timed out while moving and pausing"));
+}

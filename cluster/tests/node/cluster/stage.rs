@@ -195,6 +195,11 @@ impl Cluster {
     /// Joins a host's node to the cluster and starts it.
     pub(crate) fn add_node(&mut self, host: usize, votes: bool) {
         let token = self.token(0, &format!("node-{host}"), votes);
+        self.join_with(host, &token);
+    }
+
+    /// Like `add_node`, with a given token.
+    pub(crate) fn join_with(&mut self, host: usize, token: &str) {
         // Pass the token on stdin, as an administrator of a shared host would.
         let data = self.directory(host).join("data");
         let mut join = self.command(host);

@@ -179,7 +179,11 @@ fn limits() -> String {
         ("time for the head of a request, and again for its body", seconds(read_timeout), "408, or the connection is closed"),
         ("time for which a client may read nothing of its response", seconds(write_deadline), "the connection is closed"),
         ("time for another node to fork", "60 s, and 1 s for each child".to_owned(), "504"),
-        ("open connections, for the socket and for HTTPS each", number(connections_max), "others wait"),
+        (
+            "open connections, for the socket and for HTTPS each",
+            format!("`--max-connections`; by default at least {}", number(connections_max)),
+            "others wait",
+        ),
         ("concurrent requests of each kind: changes, reads, and requests from other nodes", number(calls_max), "others wait"),
         ("queued requests of each of these kinds", number(queued_max), "429"),
         ("machines that have ended and are still listed", number(node::registry::ENDED_MAX), "the oldest are dropped"),

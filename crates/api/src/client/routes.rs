@@ -58,7 +58,8 @@ impl Client {
     /// # Errors
     /// Fails if the node is unreachable or denies the request.
     pub async fn list_machines(&self, query: &MachinesQuery) -> Result<Parsed<MachinesAnswer>, ClientError> {
-        self.get(&path(&["machines"]).query("state", query.state.as_str()).optional("label", query.label.as_ref())).await
+        let filtered = path(&["machines"]).query("state", query.state.as_str()).optional("label", query.label.as_ref());
+        self.get(&filtered.optional("limit", query.limit.as_ref()).optional("after", query.after.as_ref())).await
     }
 
     /// Returns a machine with its resource usage and console output.
@@ -356,6 +357,30 @@ impl Client {
     /// Fails if the name is taken, or the node is not a voter.
     pub async fn create_join_token(&self, request: &TokenRequest) -> Result<Parsed<TokenAnswer>, ClientError> {
         self.post(&path(&["cluster", "tokens"]), request).await
+    }
+
+    /// Creates a pool of workers, or replaces its token.
+    ///
+    /// # Errors
+    /// Fails if the node is not a voter.
+    pub async fn add_pool(&self, request: &crate::wire::PoolRequest) -> Result<Parsed<crate::wire::PoolAnswer>, ClientError> {
+        self.post(&path(&["cluster", "pools"]), request).await
+    }
+
+    /// Lists the pools of workers.
+    ///
+    /// # Errors
+    /// Fails without a quorum.
+    pub async fn list_pools(&self) -> Result<Parsed<crate::wire::PoolsAnswer>, ClientError> {
+        self.get(&path(&["cluster", "pools"])).await
+    }
+
+    /// Revokes the token of a pool, and lists the remaining pools.
+    ///
+    /// # Errors
+    /// Fails if there is no such pool, or the node is not a voter.
+    pub async fn remove_pool(&self, name: &str) -> Result<Parsed<crate::wire::PoolsAnswer>, ClientError> {
+        self.delete(&path(&["cluster", "pools", name])).await
     }
 
     /// Cordons, drains or revokes a node, or undoes a cordon or drain.

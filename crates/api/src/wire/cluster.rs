@@ -179,6 +179,47 @@ pub struct TokenAnswer {
     pub expires_in_s: u64,
 }
 
+/// Request for a token with which any number of learners can join the cluster.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct PoolRequest {
+    /// Name of the pool. Each worker is named after it and the last digits of its own ID.
+    pub name: String,
+    /// Time without a heartbeat after which a lost worker is removed from the cluster, in seconds; 300 by default.
+    #[serde(default = "five_minutes")]
+    pub expire_after_s: u64,
+}
+
+fn five_minutes() -> u64 {
+    300
+}
+
+/// The token of a pool. It is valid until the pool is removed or gets another one.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct PoolAnswer {
+    /// The token, which is shown only here.
+    #[schema(value_type = String)]
+    pub token: Secret,
+}
+
+/// The pools of a cluster.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct PoolsAnswer {
+    /// Pools, ordered by name.
+    pub pools: Vec<PoolRow>,
+}
+
+/// A pool of workers.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct PoolRow {
+    /// Name of the pool.
+    pub name: String,
+    /// Time without a heartbeat after which a lost worker is removed from the cluster, in seconds.
+    pub expire_after_s: u64,
+    /// Number of its workers that are members of the cluster.
+    pub workers: u64,
+}
+
 /// Machines whose placement is to be explained.
 #[derive(Clone, Debug, Serialize, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]

@@ -140,12 +140,28 @@ pub struct MachinesQuery {
     /// Label to filter by, as `name=value`, or `name` for any value.
     #[serde(default)]
     pub label: Option<String>,
+    /// Maximum number of machines in the response; all by default.
+    #[serde(default)]
+    #[param(value_type = Option<u32>, minimum = 1)]
+    pub limit: Option<std::num::NonZeroU32>,
+    /// List only the machines after this one: the `next` of an earlier response.
+    #[serde(default)]
+    #[param(value_type = Option<String>, format = "uuid")]
+    pub after: Option<MachineId>,
 }
 
 impl MachinesQuery {
-    /// Returns whether a machine matches the label filter.
+    /// Returns whether a machine matches the filters.
     #[must_use]
     pub fn wants(&self, machine: &Machine) -> bool {
+        let other_state = match self.state {
+            Listed::All => None,
+            Listed::Running => Some(State::Ended),
+            Listed::Ended => Some(State::Running),
+        };
+        if Some(machine.state) == other_state || Some(machine.id) <= self.after {
+            return false;
+        }
         let Some(label) = &self.label else { return true };
         match label.split_once('=') {
             Some((name, value)) => machine.labels.get(name).is_some_and(|its| its == value),
@@ -169,7 +185,8 @@ pub enum Listed {
 
 impl Listed {
     /// Returns the value of the `state` query parameter.
-    pub(crate) fn as_str(self) -> &'static str {
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Running => "running",
             Self::Ended => "ended",
@@ -187,6 +204,10 @@ pub struct MachinesAnswer {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(value_type = Vec<String>)]
     pub unheard: Vec<NodeId>,
+    /// If `limit` has cut the list short, the value of `after` for the rest.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>, format = "uuid")]
+    pub next: Option<MachineId>,
 }
 
 /// Machine with its resource usage and console output.

@@ -29,8 +29,8 @@ pub use backup::{Backup, BackupAnswer, BackupLocation, BackupProblem, BackupRequ
 pub use bucket::BucketAnswer;
 pub use build::{BuildEvent, BuildSource, BuildStart, Built, ClusterBuildRequest, DockerfileSource, PruneAnswer};
 pub use cluster::{
-    ClusterAnswer, ExplainAnswer, ExplainQuery, Explained, HostImageCounts, ImageHere, NodeFactsAnswer, NodeRow, Role, Room,
-    TokenAnswer, TokenRequest,
+    ClusterAnswer, ExplainAnswer, ExplainQuery, Explained, HostImageCounts, ImageHere, NodeFactsAnswer, NodeRow, PoolAnswer,
+    PoolRequest, PoolRow, PoolsAnswer, Role, Room, TokenAnswer, TokenRequest,
 };
 pub use cpu::{Cpu, cpu_kind};
 pub use diff::{DiffAnswer, DiffRequest, FileChange, FileSummary, MergeAnswer, MergeConflict, MergeRequest, MergeSide};

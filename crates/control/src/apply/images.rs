@@ -6,7 +6,7 @@ use types::{Digest, Epoch, Name, NodeId, Reason, Tenant};
 
 use super::{CommandResult, Flaws, nodes, tasks};
 use crate::command::{CommandResponse, Refusal};
-use crate::state::{Hold, Holder, Image, ImageFacts, ImageKey, Resources, State, Task};
+use crate::state::{Hold, Holder, Image, ImageFacts, ImageKey, Resources, State};
 
 pub(super) fn add(state: &mut State, key: &ImageKey, facts: &ImageFacts, id: NodeId, incarnation: u64) -> CommandResult {
     nodes::check_incarnation(state, id, incarnation)?;
@@ -14,7 +14,7 @@ pub(super) fn add(state: &mut State, key: &ImageKey, facts: &ImageFacts, id: Nod
     let epoch = state.next_epoch();
     let (holders, now) = (BTreeMap::new(), state.time);
     let new = || Image { facts: facts.clone(), holders, stranded: None, unneeded: Some(now) };
-    let image = state.images.entry(key.clone()).or_insert_with(new);
+    let mut image = state.images.get(key).cloned().unwrap_or_else(new);
     if image.facts != *facts {
         return Err(Refusal::OtherFacts(key.clone()));
     }
@@ -25,6 +25,7 @@ pub(super) fn add(state: &mut State, key: &ImageKey, facts: &ImageFacts, id: Nod
         Some(holder) if holder.is_settled() => {}
         _ => drop(image.holders.insert(id, Holder { epoch, percent: 100, sources: Vec::new(), hold: Hold::Kept })),
     }
+    state.images.insert(key.clone(), image);
     Ok(CommandResponse::Done)
 }
 
@@ -70,8 +71,7 @@ pub(super) fn open(
             if !sources.iter().all(|source| image.holders[source].is_settled()) {
                 return Err(bad_sources());
             }
-            let holder = state.images.get_mut(key).and_then(|image| image.holders.get_mut(&id)).expect("looked up above");
-            holder.sources = sources.to_vec();
+            change_holder(state, key, id, |holder| holder.sources = sources.to_vec());
         }
         None => {
             if !node.is_open() {
@@ -91,7 +91,7 @@ pub(super) fn open(
             taken.memory_bytes = taken.memory_bytes.saturating_add(data_bytes);
             let epoch = state.next_epoch();
             let holder = Holder { epoch, percent: 0, sources: sources.to_vec(), hold: Hold::Kept };
-            state.images.get_mut(key).expect("looked up above").holders.insert(id, holder);
+            state.images.change(key, |image| image.holders.insert(id, holder));
         }
     }
     Ok(CommandResponse::Done)
@@ -108,43 +108,40 @@ pub(super) fn let_go(state: &mut State, key: &ImageKey, id: NodeId, flaws: Flaws
         if readers > 0 {
             return Err(Refusal::HasReaders { node: id, key: key.clone(), readers });
         }
-        if state.jobs.values().any(|job| job.spec.image == *key && tasks::has_tasks_on(job, id)) {
+        if state.jobs.running().any(|(_, job)| job.spec.image == *key && tasks::has_tasks_on(job, id)) {
             return Err(Refusal::Busy(id));
         }
         // Only copies on nodes that are up count as other copies: a node that has missed heartbeats may never come back.
         let is_last = holder.is_settled() && !state.settled_and_up(image).any(|other| other != id);
-        if is_last && state.needed().contains(key) {
+        if is_last && state.is_needed(key) {
             return Err(Refusal::LastCopy { node: id, key: key.clone() });
         }
     }
     let epoch = state.next_epoch();
-    let holder = state.images.get_mut(key).and_then(|image| image.holders.get_mut(&id)).expect("looked up above");
-    (holder.epoch, holder.hold) = (epoch, Hold::LetGo);
-    holder.sources.clear();
+    change_holder(state, key, id, |holder| (holder.epoch, holder.hold, holder.sources) = (epoch, Hold::LetGo, Vec::new()));
     Ok(CommandResponse::Done)
 }
 
 pub(super) fn progress(state: &mut State, id: NodeId, key: &ImageKey, epoch: Epoch, percent: u8) {
-    let holder = state.images.get_mut(key).and_then(|image| image.holders.get_mut(&id));
-    let Some(holder) = holder.filter(|holder| holder.epoch == epoch && holder.is_kept()) else { return };
-    holder.percent = holder.percent.max(percent.min(100));
-    if holder.is_settled() {
-        holder.sources.clear();
-    }
+    change_holder(state, key, id, |holder| {
+        if holder.epoch == epoch && holder.is_kept() {
+            holder.percent = holder.percent.max(percent.min(100));
+            if holder.is_settled() {
+                holder.sources.clear();
+            }
+        }
+    });
 }
 
 pub(super) fn gone(state: &mut State, id: NodeId, key: &ImageKey, epoch: Epoch) {
-    let Some(image) = state.images.get_mut(key) else { return };
-    if image.holders.get(&id).is_none_or(|holder| holder.epoch != epoch) {
+    if state.images.get(key).and_then(|image| image.holders.get(&id)).is_none_or(|holder| holder.epoch != epoch) {
         return;
     }
-    image.remove_holder(id);
+    state.images.change(key, |image| image.remove_holder(id));
     // Tasks placed on this node cannot run without the image.
-    for job in state.jobs.values_mut().filter(|job| job.spec.image == *key && job.ended.is_none()) {
-        let retries = job.spec.retries;
-        job.tasks.change(0..job.spec.count, |task| match task {
-            Task::Placed { node, .. } if node == id => tasks::tried(task, Reason::PageSourceLost.into(), None, retries),
-            other => other,
-        });
-    }
+    state.jobs.change_running(|job| job.spec.image == *key, |job| tasks::fail_on(job, id, Reason::PageSourceLost));
+}
+
+fn change_holder(state: &mut State, key: &ImageKey, id: NodeId, change: impl FnOnce(&mut Holder)) {
+    state.images.change(key, |image| image.holders.get_mut(&id).map(change));
 }

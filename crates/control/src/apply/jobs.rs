@@ -138,15 +138,15 @@ pub(super) fn place(
     }
     let epoch = state.next_epoch();
     let (mut placed, mut left) = (0u32, 0u32);
-    let mut parallel_left = state.jobs[&id].may_place();
+    let mut job = state.jobs[&id].clone();
+    let mut parallel_left = job.may_place();
     for (node, range) in on {
         let is_held = state.images.get(&key).is_some_and(|image| image.holders.get(node).is_some_and(Holder::is_kept));
         let is_open = state.nodes.get(node).is_some_and(crate::state::Node::is_open);
         let mut room = if is_held && is_open { u64::MAX } else { 0 };
         if !flaws.ignores_capacity {
-            room = room.min(state.free(*node, &usage).holds(state.jobs[&id].spec.each));
+            room = room.min(state.free(*node, &usage).holds(job.spec.each));
         }
-        let job = state.jobs.get_mut(&id).expect("looked up above");
         for (part, task) in job.tasks.within(range.clone()) {
             let Task::Waiting { attempt, .. } = task else { continue };
             let len = part.end - part.start;
@@ -159,13 +159,13 @@ pub(super) fn place(
             *usage.entry(*node).or_default() += taken;
         }
     }
+    state.jobs.insert(id, job);
     Ok(CommandResponse::Placed { placed, left })
 }
 
 pub(super) fn cancel(state: &mut State, id: JobId) -> CommandResult {
-    let job = state.jobs.get_mut(&id).ok_or(Refusal::UnknownJob(id))?;
-    job.tasks.change(0..job.spec.count, |task| ended_by(task, Reason::Killed));
-    Ok(CommandResponse::Done)
+    let cancelled = state.jobs.change(&id, |job| job.tasks.change_unfinished(|task| ended_by(task, Reason::Killed)));
+    cancelled.map(|()| CommandResponse::Done).ok_or(Refusal::UnknownJob(id))
 }
 
 pub(super) fn forget(state: &mut State, id: JobId) -> CommandResult {
@@ -181,7 +181,7 @@ pub(super) fn forget(state: &mut State, id: JobId) -> CommandResult {
 /// placement.
 pub(super) fn ended(state: &mut State, id: NodeId, ended: &Ended, flaws: Flaws) {
     let now = state.time;
-    let Some(job) = state.jobs.get_mut(&ended.job) else { return };
+    let Some(mut job) = state.jobs.get(&ended.job).cloned() else { return };
     for (task, of, outcome) in &ended.tasks {
         let (task, outcome) = (*task, *outcome);
         let output = |copy| Some(Output { epoch: *of, node: id, copy });
@@ -207,6 +207,7 @@ pub(super) fn ended(state: &mut State, id: NodeId, ended: &Ended, flaws: Flaws) 
             _ => {}
         }
     }
+    state.jobs.insert(ended.job, job);
 }
 
 impl Job {

@@ -7,21 +7,25 @@ mod images;
 mod jobs;
 mod nodes;
 mod paused;
+mod pools;
 mod tasks;
 mod tenants;
 mod users;
 mod volumes;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use types::{Digest, Guard, NodeId, Reason};
 
 pub use jobs::{JOBS_MAX, TASKS_MAX, TOTAL_TASKS_MAX};
 pub use nodes::check_replace;
+pub(crate) use pools::check_copies;
 
 use crate::clock::Tick;
 use crate::command::{Command, CommandResponse, Entry, Refusal};
-use crate::state::{Hold, Outcome, Remembered, Replaced, Role, State, Task};
+use crate::state::table::Set;
+use crate::state::{Hold, Holder, Image, ImageKey, Node, Outcome, Pools, Remembered, Replaced, Role, State, Task};
 
 /// How long the state keeps finished jobs, and the responses cached under idempotency keys.
 pub const REMEMBERED: Duration = Duration::from_secs(24 * 60 * 60);
@@ -92,12 +96,16 @@ fn execute(state: &mut State, command: &Command, flaws: Flaws) -> CommandResult 
         Command::Cordon { node, is_cordoned } => nodes::change(state, *node, |node| node.is_cordoned = *is_cordoned),
         Command::Drain { node, is_draining } => nodes::change(state, *node, |node| node.is_draining = *is_draining),
         Command::AddToken { token, name, role } => nodes::add_token(state, *token, name, *role),
+        Command::Pool(step) => pools::step(state, step),
+        Command::UseToken { token, node, proven, name } if state.pools.with_token(*token).is_some() => {
+            pools::join(state, *token, (*node, *proven), name)
+        }
         Command::UseToken { token, node, proven, name } => nodes::use_token(state, *token, (*node, *proven), name),
         Command::AddUser { name, credential, rights, lasts_ms } => users::add(state, name, *credential, rights, *lasts_ms),
         Command::RemoveUser { name } => users::remove(state, name),
         Command::Revoke { node } => nodes::revoke(state, *node).inspect(|_| volumes::hand_over(state, *node, None)),
         Command::Remove { node } => {
-            paused::check_copies(state, *node).and_then(|()| volumes::check_copies(state, *node))?;
+            check_copies(state, *node)?;
             nodes::remove(state, *node).inspect(|_| volumes::hand_over(state, *node, None))
         }
         Command::Volume { tenant, node, step } => volumes::step(state, tenant, *node, step),
@@ -145,13 +153,14 @@ pub fn recover(state: &mut State, survivor: NodeId, (new, proven): (NodeId, Dige
     // Some nodes have been admitted without having registered yet, and removed ones could register again.
     let admitted = state.tokens.values().filter_map(|token| Some(token.used_by?.0));
     let replacements = state.replaced.values().map(|replaced| replaced.by).filter(|node| *node != new);
-    let known = state.nodes.keys().chain(state.removed.keys()).copied();
+    let known = state.nodes.keys().chain(state.removed.keys()).chain(state.pools.workers.keys()).copied();
     let earlier: Vec<NodeId> = known.chain(admitted).chain(replacements).chain([survivor]).collect();
     for node in earlier {
         nodes::revoke(state, node).expect("a revocation is never refused");
         volumes::hand_over(state, node, None);
     }
     state.tokens.clear();
+    state.pools = Pools::default();
     state.recovered_by = Some(new);
     update_derived(state);
 }
@@ -160,56 +169,70 @@ pub fn recover(state: &mut State, survivor: NodeId, (new, proven): (NodeId, Dige
 fn advance(state: &mut State, at: Tick) {
     state.time = state.time.max(at);
     let now = state.time;
-    for node in state.nodes.values_mut() {
-        node.lease = node.lease.filter(|lease| lease.until > now);
+    let is_expired = |node: &Node| node.lease.is_some_and(|lease| lease.until <= now);
+    for id in state.nodes.iter().filter(|(_, node)| is_expired(node)).map(|(id, _)| *id).collect::<Vec<_>>() {
+        state.nodes.change(&id, |node| node.lease = None);
     }
-    let is_stranded = |since: Tick| now - since >= STRANDED_TIMEOUT;
-    let stranded = state.images.iter().filter(|(_, image)| image.stranded.is_some_and(is_stranded));
-    let stranded: Vec<_> = stranded.map(|(key, _)| key.clone()).collect();
-    for job in state.jobs.values_mut().filter(|job| job.ended.is_none()) {
-        let all = 0..job.spec.count;
-        if job.deadline.is_some_and(|deadline| deadline <= now) {
-            job.tasks.change(all, |task| tasks::ended_by(task, Reason::DeadlineExceeded));
-        } else if stranded.contains(&job.spec.image) {
-            job.tasks.change(all, |task| match task {
-                Task::Waiting { .. } => Task::ended(Outcome::Failed(Reason::PageSourceLost)),
-                other => other,
-            });
-        }
+    for id in due(&state.jobs.indexes.deadlines, |deadline| deadline <= now) {
+        state.jobs.change(&id, |job| job.tasks.change_unfinished(|task| tasks::ended_by(task, Reason::DeadlineExceeded)));
     }
-    for key in stranded {
+    let is_stranded = |image: &Image| image.stranded.is_some_and(|since| now - since >= STRANDED_TIMEOUT);
+    let images = &state.images;
+    let has_no_source = |key: &ImageKey| images.get(key).is_some_and(is_stranded);
+    if state.jobs.indexes.images.counts.keys().any(has_no_source) {
+        let fail = |task| {
+            if matches!(task, Task::Waiting { .. }) { Task::ended(Outcome::Failed(Reason::PageSourceLost)) } else { task }
+        };
+        state.jobs.change_running(|job| has_no_source(&job.spec.image), |job| job.tasks.change_unfinished(fail));
+    }
+    let stranded =
+        images.in_transition().filter(|(_, image)| is_stranded(image) && image.holders.values().any(Holder::is_kept));
+    for key in stranded.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
         // No holder can complete its copy any more, so tell them all to release the image.
-        let image = state.images.get_mut(&key).expect("looked up above");
-        for holder in image.holders.values_mut().filter(|holder| holder.is_kept()) {
-            state.epoch.0 += 1;
-            (holder.epoch, holder.hold) = (state.epoch, Hold::LetGo);
-            holder.sources.clear();
-        }
+        state.images.change(&key, |image| {
+            for holder in image.holders.values_mut().filter(|holder| holder.is_kept()) {
+                state.epoch.0 += 1;
+                (holder.epoch, holder.hold) = (state.epoch, Hold::LetGo);
+                holder.sources.clear();
+            }
+        });
     }
     history::expire(&mut state.histories, now);
     state.tokens.retain(|_, token| token.until > now);
     state.users.retain(|_, user| user.until.is_none_or(|until| until > now));
-    state.keys.retain(|_, remembered| now - remembered.at < REMEMBERED);
-    state.jobs.retain(|_, job| job.ended.is_none_or(|ended| now - ended < REMEMBERED));
+    let is_old = |at: Tick| now - at >= REMEMBERED;
+    due(&state.keys.indexes.by_time, is_old).iter().for_each(|key| _ = state.keys.remove(key));
+    due(&state.jobs.indexes.ended, is_old).iter().for_each(|id| _ = state.jobs.remove(id));
+}
+
+/// Returns the first entries of a queue, up to one whose time is not due.
+fn due<T: Ord + Copy>(queue: &Set<(Tick, T)>, is_due: impl Fn(Tick) -> bool) -> Vec<T> {
+    queue.keys().take_while(|(at, _)| is_due(*at)).map(|(_, entry)| *entry).collect()
 }
 
 /// Updates derived state: which jobs have finished, which images no template or job needs (unneeded), and which images have no
 /// complete copy (stranded).
 fn update_derived(state: &mut State) {
     let now = state.time;
-    for job in state.jobs.values_mut() {
-        if job.ended.is_none() && job.tasks.are_done() {
-            job.ended = Some(now);
+    for id in state.jobs.indexes.finishing.clone().keys() {
+        state.jobs.change(id, |job| job.ended = Some(now));
+    }
+    if std::mem::take(&mut state.jobs.indexes.has_removal) {
+        state.output_copies.retain(|group, _| state.jobs.contains_key(&group.job));
+    }
+    let lists =
+        [&mut state.images.indexes.changed, &mut state.templates.indexes.changed, &mut state.jobs.indexes.images.changed];
+    for key in lists.into_iter().flat_map(std::mem::take).collect::<BTreeSet<ImageKey>>() {
+        let (Some(image), is_needed) = (state.images.get(&key), state.is_needed(&key)) else { continue };
+        let unneeded = if is_needed { None } else { image.unneeded.or(Some(now)) };
+        let stranded = if image.settled().next().is_some() { None } else { image.stranded.or(Some(now)) };
+        if !is_needed && image.holders.is_empty() {
+            state.images.remove(&key);
+        } else if (unneeded, stranded) != (image.unneeded, image.stranded) {
+            state.images.change(&key, |image| (image.unneeded, image.stranded) = (unneeded, stranded));
         }
     }
-    state.output_copies.retain(|group, _| state.jobs.contains_key(&group.job));
-    let needed = state.needed();
-    state.images.retain(|key, image| {
-        let is_needed = needed.contains(key);
-        image.unneeded = if is_needed { None } else { image.unneeded.or(Some(now)) };
-        image.stranded = if image.settled().next().is_some() { None } else { image.stranded.or(Some(now)) };
-        is_needed || !image.holders.is_empty()
-    });
+    state.images.indexes.changed = Vec::new();
 }
 
 fn request_digest(command: &Command) -> Digest {

@@ -7,7 +7,7 @@ use types::{Digest, Epoch, Guard, Name, NodeId, Reason};
 use super::{CommandResult, Flaws, TOKEN_TERM, tasks};
 use crate::command::{CommandResponse, Refusal};
 use crate::state::{
-    CapacityLease, Hold, Holder, ImageFacts, ImageKey, Life, Node, NodeFacts, Replaced, Resources, Role, State, Task, Token,
+    CapacityLease, Hold, Holder, ImageFacts, ImageKey, Life, Node, NodeFacts, Replaced, Resources, Role, State, Token, Worker,
 };
 
 /// Maximum duration of a capacity lease.
@@ -65,14 +65,15 @@ pub(super) fn register(
     for (key, facts) in images {
         let epoch = state.next_epoch();
         // Do not re-add images that the cluster has removed in the meantime: the node will drop them.
-        if let Some(image) = state.images.get_mut(key).filter(|image| image.facts == *facts) {
-            image.holders.insert(id, Holder { epoch, percent: 100, sources: Vec::new(), hold: Hold::Kept });
+        if state.images.get(key).is_some_and(|image| image.facts == *facts) {
+            let holder = Holder { epoch, percent: 100, sources: Vec::new(), hold: Hold::Kept };
+            state.images.change(key, |image| image.holders.insert(id, holder));
         }
     }
     Ok(CommandResponse::Done)
 }
 
-fn check_name(state: &State, name: &Name, id: NodeId) -> Result<(), Refusal> {
+pub(super) fn check_name(state: &State, name: &Name, id: NodeId) -> Result<(), Refusal> {
     let is_taken = state.nodes.iter().any(|(other, node)| *other != id && node.facts.name == *name);
     if is_taken { Err(Refusal::NameTaken(name.clone())) } else { Ok(()) }
 }
@@ -89,6 +90,9 @@ pub(super) fn add_token(state: &mut State, token: Digest, name: &Name, role: Rol
 pub(super) fn use_token(state: &mut State, token: Digest, (id, proven): (NodeId, Digest), name: &Name) -> CommandResult {
     check_new(state, id)?;
     check_name(state, name, id)?;
+    if state.pools.workers.contains_key(&id) {
+        return Err(Refusal::NodeExists(id));
+    }
     let token = state.tokens.get_mut(&token).filter(|token| token.used_by.is_none_or(|by| by == (id, proven)));
     let token = token.ok_or(Refusal::BadToken)?;
     if token.name != *name {
@@ -99,7 +103,7 @@ pub(super) fn use_token(state: &mut State, token: Digest, (id, proven): (NodeId,
 }
 
 /// Checks that a node ID is not in use. IDs can collide because each node generates its own ID.
-fn check_new(state: &State, id: NodeId) -> Result<(), Refusal> {
+pub(super) fn check_new(state: &State, id: NodeId) -> Result<(), Refusal> {
     if state.revoked.contains(&id) {
         return Err(Refusal::Revoked(id));
     }
@@ -142,6 +146,7 @@ pub(super) fn revoke(state: &mut State, id: NodeId) -> CommandResult {
     state.revoked.insert(id);
     clear_assignments(state, id);
     state.nodes.remove(&id);
+    state.pools.workers.remove(&id);
     // Start a new epoch, so that all read permissions of the revoked node belong to earlier epochs.
     state.next_epoch();
     Ok(CommandResponse::Done)
@@ -169,7 +174,7 @@ pub fn check_replace(state: &State, old: NodeId, (new, proven): (NodeId, Digest)
     let node = state.nodes.get(&old).ok_or(Refusal::UnknownNode(old))?;
     check_new(state, new)?;
     // The new ID must also not belong to a node that has used a join token but has not registered yet.
-    if state.tokens.values().any(|token| token.used_by.is_some_and(|(by, _)| by == new)) {
+    if state.has_admitted(new) {
         return Err(Refusal::NodeExists(new));
     }
     let is_other_voter = |(id, node): (&NodeId, &Node)| *id != old && node.role == Role::Voter;
@@ -183,6 +188,9 @@ pub(super) fn replace(state: &mut State, old: NodeId, (new, proven): (NodeId, Di
     let role = check_replace(state, old, (new, proven))?;
     if let Some(&Node { is_cordoned, is_draining, .. }) = state.nodes.get(&old) {
         state.replaced.insert(old, Replaced { by: new, proven, role, is_cordoned, is_draining });
+        if let Some(&worker) = state.pools.workers.get(&old) {
+            state.pools.workers.insert(new, Worker { proven, ..worker });
+        }
         // The node has lost its record of past votes, so its old ID must never vote again.
         revoke(state, old)?;
     }
@@ -191,8 +199,8 @@ pub(super) fn replace(state: &mut State, old: NodeId, (new, proven): (NodeId, Di
 
 pub(super) fn remove(state: &mut State, id: NodeId) -> CommandResult {
     let node = state.nodes.get(&id).ok_or(Refusal::UnknownNode(id))?;
-    let has_images = state.images.values().any(|image| image.holders.contains_key(&id));
-    let has_tasks = state.jobs.values().any(|job| tasks::has_tasks_on(job, id));
+    let has_images = state.images.count_held_by(id) > 0;
+    let has_tasks = state.jobs.running().any(|(_, job)| tasks::has_tasks_on(job, id));
     let has_machines = node.local.machines > 0;
     if node.life != Life::Lost && (has_images || has_tasks || has_machines || node.lease.is_some()) {
         return Err(Refusal::Busy(id));
@@ -253,15 +261,11 @@ fn clear_assignments(state: &mut State, id: NodeId) {
     if let Some(node) = state.nodes.get_mut(&id) {
         node.lease = None;
     }
-    state.images.values_mut().for_each(|image| image.remove_holder(id));
+    for key in state.images.held_by(id).map(|(key, _)| key.clone()).collect::<Vec<_>>() {
+        state.images.change(&key, |image| image.remove_holder(id));
+    }
     if !Guard::Replacement.stands() {
         return;
     }
-    for job in state.jobs.values_mut().filter(|job| job.ended.is_none()) {
-        let retries = job.spec.retries;
-        job.tasks.change(0..job.spec.count, |task| match task {
-            Task::Placed { node, .. } if node == id => tasks::tried(task, Reason::NodeLost.into(), None, retries),
-            other => other,
-        });
-    }
+    state.jobs.change_running(|job| tasks::has_tasks_on(job, id), |job| tasks::fail_on(job, id, Reason::NodeLost));
 }

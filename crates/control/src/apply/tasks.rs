@@ -25,5 +25,14 @@ pub(super) fn ended_by(task: Task, reason: Reason) -> Task {
 }
 
 pub(super) fn has_tasks_on(job: &Job, id: NodeId) -> bool {
-    job.tasks.iter().any(|(_, task)| matches!(task, Task::Placed { node, .. } if node == id))
+    job.tasks.unfinished().any(|(_, task)| matches!(task, Task::Placed { node, .. } if node == id))
+}
+
+/// Retries or fails the tasks of a job that are placed on a node.
+pub(super) fn fail_on(job: &mut Job, id: NodeId, reason: Reason) {
+    let retries = job.spec.retries;
+    job.tasks.change_unfinished(|task| match task {
+        Task::Placed { node, .. } if node == id => tried(task, reason.into(), None, retries),
+        other => other,
+    });
 }

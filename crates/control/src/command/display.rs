@@ -64,6 +64,8 @@ impl fmt::Display for Command {
             Self::History { node, step } => write!(f, "histories, by node {node}: {step:?}"),
             Self::Catalog { step: super::CatalogStep::AddJob(job, _), .. } => write!(f, "job {job} is restored"),
             Self::Catalog { node, step } => write!(f, "catalog, by node {node}: {step:?}"),
+            Self::Pool(crate::state::PoolStep::Put(name, _)) => write!(f, "reusable join token {name} added"),
+            Self::Pool(crate::state::PoolStep::Remove(name)) => write!(f, "reusable join token {name} revoked"),
             Self::Tenants(step) => write!(f, "tenants: {step:?}"),
             Self::Cancel { job } => write!(f, "job {job} is cancelled"),
             Self::Forget { job } => write!(f, "job {job} is removed"),

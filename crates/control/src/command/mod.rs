@@ -13,8 +13,8 @@ pub use refusal::Refusal;
 
 use crate::clock::Tick;
 use crate::state::{
-    HistoryStep, ImageFacts, ImageKey, Job, JobId, JobSpec, NodeFacts, Outcome, OutputGroup, PauseStep, Resources, Rights,
-    Role, TenantStep, VolumeStep,
+    HistoryStep, ImageFacts, ImageKey, Job, JobId, JobSpec, NodeFacts, Outcome, OutputGroup, PauseStep, PoolStep, Resources,
+    Rights, Role, TenantStep, VolumeStep,
 };
 
 /// One entry of the log.
@@ -285,6 +285,8 @@ pub enum Command {
         /// The change.
         step: CatalogStep,
     },
+    /// Adds or revokes a reusable join token. Format 6.
+    Pool(PoolStep),
 }
 
 /// A change that a node makes to the [catalog](crate::catalog). Every step can be repeated.
@@ -373,6 +375,7 @@ impl Command {
             | Self::Revoke { .. }
             | Self::Remove { .. }
             | Self::AddToken { .. }
+            | Self::Pool(_)
             | Self::AddUser { .. }
             | Self::RemoveUser { .. }
             | Self::UseToken { .. }

@@ -1,10 +1,11 @@
-//! Task placement. Nodes that have the image, or are fetching it, are preferred over nodes that would have to open it. Among
-//! those, nodes with a related image come first, and nodes that are short of disk space last. Nodes with KVM are preferred over
-//! nodes with the software CPU. Bulk data flows down a tree: each holder is the primary source of at most [`DEGREE`] fetching
-//! nodes.
+//! Placement of tasks and children. Nodes that have the image, or are fetching it, are preferred until their processors are
+//! busy. Among the others, nodes with a related image come first. Nodes with the software CPU, and then nodes that are short of
+//! disk space, get only what the rest cannot take. Bulk data flows down a tree: each holder is the primary source of at most
+//! [`DEGREE`] fetching nodes.
 //!
 //! Every node gets a [`Verdict`], which explains a placement or why a task is still waiting.
 
+mod load;
 mod tree;
 mod verdict;
 
@@ -16,9 +17,12 @@ use types::{NodeId, Tenant};
 
 use crate::command::Command;
 use crate::quota::TaskRoom;
+use crate::state::format::WITH_CATALOG;
 use crate::state::node::open_failed_label;
-pub use crate::state::node::{CPU, EXTRA_CPUS, FETCHES_FIRST, IN_SOFTWARE, PORTABLE_CPU, VCPU_MILLIS};
-use crate::state::{Holder, Image, ImageKey, Job, JobId, Life, Resources, Spread, State, Task};
+pub use crate::state::node::{CPU, EXTRA_CPUS, FETCHES_FIRST, IN_SOFTWARE, PORTABLE_CPU, VCPU_MILLIS, ZONE};
+use crate::state::{Holder, Image, ImageKey, Job, JobId, Life, Node, Resources, Spread, State, Task};
+use load::{CHILD_MILLIS, Candidate, TASK_MILLIS};
+pub use load::{Load, Loads};
 use tree::Tree;
 pub use verdict::{Tier, Verdict};
 
@@ -35,8 +39,6 @@ const RELATED_SHARE: u64 = 4;
 pub(crate) const SAME_NODE_BACKOFF: Duration = Duration::from_secs(30);
 /// Used instead of [`SAME_NODE_BACKOFF`] when other nodes exist but run none of the job's tasks.
 const SAME_NODE_SHORT_BACKOFF: Duration = Duration::from_secs(1);
-/// Name of the node label that gives a node's zone. Nodes in the same zone are close to each other in the network.
-pub const ZONE: &str = "zone";
 
 /// A placement request.
 #[derive(Clone, Debug)]
@@ -76,66 +78,109 @@ pub fn needs_of_child(state: &State, image: &ImageKey) -> Resources {
     Resources { memory_bytes, cpu_millis: millis.unwrap_or(1).saturating_mul(vcpus), machines: 1 }
 }
 
-/// Chooses a node for each of the `wanted.count` machines.
+/// Chooses a node for each of `wanted.count` tasks, as if no node reported a load.
 #[must_use]
 pub fn plan(state: &State, wanted: &Wanted<'_>) -> Plan {
-    plan_with_usage(state, &state.usage(), wanted)
+    plan_with(state, &Occupancy::of(state, state.usage(), &Loads::new()), wanted, Purpose::Tasks(&BTreeMap::new()))
 }
 
-/// Like [`plan`], for the children of a fork. Unlike tasks, they may use the unused part of a node's capacity lease. That part is
+/// Chooses a node for each child of a fork. Unlike tasks, they may use the unused part of a node's capacity lease. That part is
 /// the last resort, because the node may have started machines that it has not reported yet.
 #[must_use]
-pub fn plan_fork(state: &State, wanted: &Wanted<'_>) -> Plan {
-    let outside_leases = plan(state, wanted);
-    let with_leases = (outside_leases.left > 0).then(|| plan_with_usage(state, &state.in_use(), wanted));
+pub fn plan_fork(state: &State, loads: &Loads, wanted: &Wanted<'_>) -> Plan {
+    let plan = |usage| plan_with(state, &Occupancy::of(state, usage, loads), wanted, Purpose::Children);
+    let outside_leases = plan(state.usage());
+    let with_leases = (outside_leases.left > 0).then(|| plan(state.in_use()));
     with_leases.filter(|plan| plan.left == 0).unwrap_or(outside_leases)
 }
 
-/// Like [`plan`], with precomputed resource usage.
-fn plan_with_usage(state: &State, usage: &BTreeMap<NodeId, Resources>, wanted: &Wanted<'_>) -> Plan {
-    let Some(image) = state.images.get(wanted.image) else { return Plan { left: wanted.count, ..Plan::default() } };
-    let mut plan = Plan { left: wanted.count, ..Plan::default() };
-    let mut rooms: BTreeMap<(bool, Tier), Vec<(NodeId, u64)>> = BTreeMap::new();
-    let near = Near::to(state, wanted.image, image);
-    for (id, node) in &state.nodes {
-        if wanted.not_on == Some(*id) {
-            plan.verdicts.insert(*id, Verdict::FailedLast);
-            continue;
-        }
-        match evaluate_node(state, (image, &near), *id, wanted, state.free(*id, usage)) {
-            Ok((tier, room)) => {
-                let in_software = node.runs_in_software();
-                plan.verdicts.insert(*id, Verdict::NotNeeded { room, tier, in_software });
-                rooms.entry((in_software, tier)).or_default().push((*id, room));
-            }
-            Err(verdict) => drop(plan.verdicts.insert(*id, verdict)),
-        }
+/// What occupies the nodes.
+struct Occupancy<'a> {
+    /// The resources that are reserved on each node.
+    usage: BTreeMap<NodeId, Resources>,
+    /// The tasks on each node, with the CPU time that they are assumed to use.
+    tasks: BTreeMap<NodeId, Resources>,
+    loads: &'a Loads,
+}
+
+impl<'a> Occupancy<'a> {
+    fn of(state: &State, usage: BTreeMap<NodeId, Resources>, loads: &'a Loads) -> Self {
+        let mut occupancy = Self { usage, tasks: BTreeMap::new(), loads };
+        state.jobs.running().for_each(|(_, job)| occupancy.add_tasks(state, job, job.tasks.placed_by_node()));
+        occupancy
     }
-    let mut tree = Tree::of(state, image);
-    for ((_, tier), mut nodes) in rooms {
-        if tier.must_open() {
-            // These nodes do not have the image yet, and each would need a full transfer of it, so use as few of them as
-            // possible.
-            nodes.sort_by_key(|(id, room)| (std::cmp::Reverse(*room), *id));
-            let mut before = 0u64;
-            nodes.retain(|(_, room)| {
-                let is_needed = before < plan.left;
-                before = before.saturating_add(*room);
-                is_needed
-            });
-        }
-        for (id, count) in share(plan.left, &nodes, wanted.spread) {
-            if tier.must_open() {
-                let sources = tree.sources_for(id);
-                if sources.is_empty() {
-                    plan.verdicts.insert(id, Verdict::NoSource);
-                    continue;
+
+    fn add_tasks(&mut self, state: &State, job: &Job, counts: impl IntoIterator<Item = (NodeId, u64)>) {
+        let vcpus = state.images.get(&job.spec.image).map_or(1, |image| image.facts.vcpus());
+        let each = load::assumed(job.spec.each, vcpus, TASK_MILLIS);
+        counts.into_iter().for_each(|(node, count)| *self.tasks.entry(node).or_default() += each.times(count));
+    }
+}
+
+#[derive(Clone, Copy)]
+enum Purpose<'a> {
+    /// Children of a fork, which cannot wait.
+    Children,
+    /// Tasks of a job that already has this many on each node.
+    Tasks(&'a BTreeMap<NodeId, u64>),
+}
+
+fn plan_with(state: &State, occupancy: &Occupancy<'_>, wanted: &Wanted<'_>, purpose: Purpose<'_>) -> Plan {
+    let mut plan = Plan { left: wanted.count, ..Plan::default() };
+    let Some(image) = state.images.get(wanted.image) else { return plan };
+    let (near, mut tree) = (Near::to(state, wanted.image, image), Tree::of(state, image));
+    let vcpu_millis = if matches!(purpose, Purpose::Children) { CHILD_MILLIS } else { TASK_MILLIS };
+    let each_millis = load::assumed(wanted.each, image.facts.vcpus(), vcpu_millis).cpu_millis;
+    // A group of nodes gets only what the earlier groups cannot take.
+    let mut groups: BTreeMap<(bool, bool), Vec<Candidate>> = BTreeMap::new();
+    let mut has_room_later = false;
+    for (&id, node) in &state.nodes {
+        let evaluated = evaluate_node(state, (image, &near), id, wanted, state.free(id, &occupancy.usage));
+        let verdict = match evaluated {
+            _ if wanted.not_on == Some(id) => Verdict::FailedLast,
+            Err(verdict) => verdict,
+            Ok((tier, _)) if tier.must_open() && tree.readers.is_empty() => Verdict::NoSource,
+            Ok((tier, room)) => {
+                // A node that has just joined has not reported a load yet. Released versions never do.
+                let load = occupancy.loads.get(&id).copied().or_else(|| node.reads(WITH_CATALOG).then(Load::default));
+                let window = match (purpose, load, wanted.spread) {
+                    (Purpose::Tasks(placed), Some(load), Spread::Spread) => {
+                        load.task_window(node).saturating_sub(placed.get(&id).copied().unwrap_or(0))
+                    }
+                    _ => u64::MAX,
+                };
+                let tasks = occupancy.tasks.get(&id).copied().unwrap_or_default();
+                let demand_millis = load.unwrap_or_default().demand_millis(node, tasks);
+                let cpu_millis = node.facts.capacity.cpu_millis;
+                let candidate = Candidate { id, tier, room: room.min(window), cpu_millis, demand_millis };
+                let (in_software, is_busy) = (node.runs_in_software(), window == 0 || candidate.wait_ms(each_millis) > 0);
+                has_room_later |= window < room && tier != Tier::ShortOfDisk;
+                if window > 0 {
+                    groups.entry((in_software, tier == Tier::ShortOfDisk)).or_default().push(candidate);
                 }
-                plan.opens.push((id, sources));
+                if is_busy { Verdict::Busy { room } } else { Verdict::NotNeeded { room, tier, in_software } }
+            }
+        };
+        plan.verdicts.insert(id, verdict);
+    }
+    for (_, nodes) in groups.into_iter().filter(|((_, is_short_of_disk), _)| !(*is_short_of_disk && has_room_later)) {
+        let counts = match wanted.spread {
+            Spread::Spread => load::spread(&nodes, &image.facts, plan.left, each_millis),
+            Spread::Pack => load::pack(&nodes, plan.left),
+        };
+        let mut shares: Vec<(&Candidate, u64)> = nodes.iter().zip(counts).collect();
+        let holders_have_room = shares.iter().any(|(node, count)| !node.tier.must_open() && *count < node.room);
+        shares.retain(|(_, count)| *count > 0);
+        shares.sort_by_key(|(node, _)| (node.tier, node.room));
+        for (&Candidate { id, tier, .. }, count) in shares {
+            if tier.must_open() {
+                plan.opens.push((id, tree.sources_for(id)));
             }
             plan.left -= count;
             plan.on.push((id, count));
-            plan.verdicts.insert(id, Verdict::Takes { count, because: tier });
+            let is_relief = tier.must_open() && holders_have_room;
+            let verdict = if is_relief { Verdict::Relieves { count, tier } } else { Verdict::Takes { count, because: tier } };
+            plan.verdicts.insert(id, verdict);
         }
     }
     plan
@@ -152,12 +197,8 @@ struct Near<'a> {
 
 impl<'a> Near<'a> {
     fn to(state: &'a State, key: &ImageKey, image: &Image) -> Self {
-        let zone_of = |node| state.nodes.get(&node).and_then(|node| node.facts.labels.get(ZONE)).map(String::as_str);
-        let is_related = |(other, of): &(&ImageKey, &Image)| {
-            let sketches = image.facts.sketch().zip(of.facts.sketch());
-            sketches.is_some_and(|(one, other)| one.is_related_to(other)) && other.tenant == key.tenant
-        };
-        let related = state.images.iter().filter(is_related).flat_map(|(_, other)| other.settled()).collect();
+        let zone_of = |node| state.nodes.get(&node).map(Node::zone);
+        let related = state.images.holders_of_related(key);
         let zones = image.settled().filter_map(zone_of).collect();
         Self { is_anywhere: image.settled().next().is_some(), zones, related, open_failed: open_failed_label(key.digest) }
     }
@@ -182,7 +223,6 @@ fn evaluate_node(
     if let Some(cause) = node.facts.labels.get(&near.open_failed) {
         return Err(Verdict::OpenFailed(cause.clone()));
     }
-    let zone = node.facts.labels.get(ZONE);
     let (tier, before) = match image.holders.get(&id) {
         Some(holder) if !holder.is_kept() => return Err(Verdict::LetsGo),
         Some(holder) if holder.is_settled() => (Tier::Settled, 0),
@@ -205,7 +245,7 @@ fn evaluate_node(
                 Tier::FetchesFirst
             } else if is_related {
                 Tier::Related
-            } else if zone.is_some_and(|zone| near.zones.contains(zone.as_str())) {
+            } else if near.zones.contains(node.zone()) {
                 Tier::Near
             } else {
                 Tier::Far
@@ -222,49 +262,20 @@ fn evaluate_node(
     Ok((tier, room))
 }
 
-/// Divides `count` machines among `nodes`. Each node is given with the number of machines that it has room for.
-fn share(count: u64, nodes: &[(NodeId, u64)], spread: Spread) -> Vec<(NodeId, u64)> {
-    let mut left = count;
-    let mut nodes = nodes.to_vec();
-    match spread {
-        // Start with the node that has the least room, so that the other nodes absorb what does not fit there.
-        Spread::Spread => nodes.sort_by_key(|(id, room)| (*room, *id)),
-        // Use the fullest node that has room for all machines. If there is none, fill the emptiest nodes first.
-        Spread::Pack => {
-            nodes.sort_by_key(|(id, room)| if *room >= count { (0, *room, *id) } else { (1, u64::MAX - room, *id) })
-        }
-    }
-    let mut shares = Vec::new();
-    let all = nodes.len();
-    for (index, (id, room)) in nodes.into_iter().enumerate() {
-        let others = u64::try_from(all - index).expect("the node count fits in u64");
-        let some = match spread {
-            Spread::Pack => left,
-            Spread::Spread => left.div_ceil(others),
-        };
-        let some = some.min(room);
-        left -= some;
-        if some > 0 {
-            shares.push((id, some));
-        }
-    }
-    shares
-}
-
 /// Places the waiting tasks of all jobs. The tenant with the fewest placed tasks goes first. Within a tenant, the job with the
 /// fewest placed tasks goes first, and the older job wins a tie. A large job thus yields room to later jobs as its tasks
 /// finish.
 ///
 /// Also returns jobs whose tasks cannot be placed, one for each distinct set of requirements.
 #[must_use]
-pub fn place_all(state: &State) -> (Vec<Command>, Vec<JobId>) {
-    let mut running: Vec<(&JobId, &Job)> = state.jobs.iter().filter(|(_, job)| job.ended.is_none()).collect();
+pub fn place_all(state: &State, loads: &Loads) -> (Vec<Command>, Vec<JobId>) {
+    let mut running: Vec<(&JobId, &Job)> = state.jobs.running().collect();
     let mut by_tenant: BTreeMap<&Tenant, u64> = BTreeMap::new();
     for (_, job) in &running {
         *by_tenant.entry(&job.spec.image.tenant).or_default() += u64::from(job.tasks.counts().placed);
     }
     running.sort_by_cached_key(|(id, job)| (by_tenant[&job.spec.image.tenant], job.tasks.counts().placed, job.submitted, **id));
-    let mut pass = Pass { state, usage: state.usage(), unplaceable: BTreeSet::new() };
+    let mut pass = Pass { state, occupancy: Occupancy::of(state, state.usage(), loads), unplaceable: BTreeSet::new() };
     let (mut commands, mut left, mut seen) = (Vec::new(), Vec::new(), BTreeSet::new());
     let mut quotas = TaskRoom::of(state);
     for (id, job) in running {
@@ -279,7 +290,8 @@ pub fn place_all(state: &State) -> (Vec<Command>, Vec<JobId>) {
             Some(_) if commands.len() == JOBS_PER_PASS_MAX => break,
             Some((command, taken)) => {
                 quotas.add(job, taken.iter().map(|(_, more)| more.machines).sum());
-                taken.into_iter().for_each(|(node, more)| *pass.usage.entry(node).or_default() += more);
+                pass.occupancy.add_tasks(state, job, taken.iter().map(|(node, more)| (*node, more.machines)));
+                taken.into_iter().for_each(|(node, more)| *pass.occupancy.usage.entry(node).or_default() += more);
                 commands.push(command);
             }
             None if seen.insert(requirements(job)) => left.push(*id),
@@ -289,11 +301,24 @@ pub fn place_all(state: &State) -> (Vec<Command>, Vec<JobId>) {
     (commands, left)
 }
 
+/// Returns the number of further nodes that could take all waiting tasks at once, if they were like the largest one.
+#[must_use]
+pub fn nodes_needed(state: &State) -> u64 {
+    let Some(node) = state.nodes.values().max_by_key(|node| node.facts.capacity) else { return 0 };
+    let quotas = TaskRoom::of(state);
+    let thousandths = state.jobs.running().filter_map(|(_, job)| {
+        let allowed = quotas.tasks(job, || node.facts.capacity.times(u32::MAX.into()));
+        let waiting = u64::from(job.tasks.counts().waiting.min(job.may_place())).min(allowed);
+        (waiting * 1000).checked_div(node.facts.capacity.holds(job.spec.each).min(Load::default().task_window(node)))
+    });
+    thousandths.sum::<u64>().div_ceil(1000)
+}
+
 /// State of one placement pass over the waiting tasks of all jobs.
 struct Pass<'a> {
     state: &'a State,
-    /// Resource usage of each node, including this pass's placements.
-    usage: BTreeMap<NodeId, Resources>,
+    /// It includes this pass's placements.
+    occupancy: Occupancy<'a>,
     /// Task requirements for which this pass found no node, each with the node that was excluded from the search, if any.
     unplaceable: BTreeSet<(Requirements<'a>, Option<NodeId>)>,
 }
@@ -313,14 +338,14 @@ impl<'a> Pass<'a> {
             .nodes
             .iter()
             .filter(|(_, node)| node.is_open())
-            .for_each(|(id, _)| free += self.state.free(*id, &self.usage));
+            .for_each(|(id, _)| free += self.state.free(*id, &self.occupancy.usage));
         free
     }
 
     /// Places up to `most` of a job's waiting tasks. Returns the command and the resources it takes on each node, or `None` if nothing fits.
     fn place(&mut self, id: JobId, job: &'a Job, most: u64) -> Option<(Command, Vec<(NodeId, Resources)>)> {
         let mut groups: BTreeMap<Option<NodeId>, Vec<Range<u32>>> = BTreeMap::new();
-        for (range, task) in job.tasks.iter() {
+        for (range, task) in job.tasks.unfinished() {
             if let Task::Waiting { not_on, .. } = task {
                 groups.entry(not_on).or_default().push(range);
             }
@@ -357,7 +382,8 @@ impl<'a> Pass<'a> {
 
     /// Whether it is too early for tasks of a job to go back to the node where they failed.
     fn is_backing_off(&self, job: &Job, failed: NodeId) -> bool {
-        let runs_elsewhere = job.tasks.iter().any(|(_, task)| matches!(task, Task::Placed { node, .. } if node != failed));
+        let runs_elsewhere =
+            job.tasks.unfinished().any(|(_, task)| matches!(task, Task::Placed { node, .. } if node != failed));
         let after = if runs_elsewhere { SAME_NODE_BACKOFF } else { SAME_NODE_SHORT_BACKOFF };
         job.failed.is_some_and(|at| self.state.time - at < after)
     }
@@ -367,9 +393,13 @@ impl<'a> Pass<'a> {
         if self.is_unplaceable(job, None) || self.is_unplaceable(job, not_on) {
             return None;
         }
-        let plan = plan_with_usage(self.state, &self.usage, &wanted(job, count, not_on));
+        let placed = job.tasks.placed_by_node();
+        let plan = plan_with(self.state, &self.occupancy, &wanted(job, count, not_on), Purpose::Tasks(&placed));
         if plan.on.is_empty() {
-            self.unplaceable.insert((requirements(job), not_on));
+            // A busy node has room for the tasks of other jobs.
+            if !plan.verdicts.values().any(|verdict| matches!(verdict, Verdict::Busy { .. })) {
+                self.unplaceable.insert((requirements(job), not_on));
+            }
             return None;
         }
         Some(plan)

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use types::NodeId;
 
-use super::{DEGREE, SOURCES_MAX, ZONE};
-use crate::state::{Image, Life, State};
+use super::{DEGREE, SOURCES_MAX};
+use crate::state::{Image, Life, Node, State};
 
 /// The distribution tree of one image: which nodes can serve as its sources, and how many readers each has.
 pub(super) struct Tree<'a> {
@@ -50,7 +50,7 @@ impl<'a> Tree<'a> {
     }
 
     fn zone_of(&self, id: NodeId) -> Option<&'a str> {
-        self.state.nodes.get(&id)?.facts.labels.get(ZONE).map(String::as_str)
+        self.state.nodes.get(&id).map(Node::zone)
     }
 
     fn rank(&mut self, id: NodeId) {
@@ -78,7 +78,7 @@ impl<'a> Tree<'a> {
         // Rank sources by: a free reader slot, a complete copy, being in the reader's zone, fewest hops, and fewest readers.
         let weigh = |rank: &Rank| {
             let (places, is_arriving, depth, readers, source) = *rank;
-            (places, is_arriving, zone.is_none() || self.zone_of(source) != zone, depth, readers, source)
+            (places, is_arriving, self.zone_of(source) != zone, depth, readers, source)
         };
         let Some(best) = near.into_iter().chain(self.all.first()).min_by_key(|rank| weigh(rank)) else { return Vec::new() };
         let first = best.4;

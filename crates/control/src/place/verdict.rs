@@ -16,6 +16,18 @@ pub enum Verdict {
         /// The node's preference tier.
         because: Tier,
     },
+    /// Machines are placed on a node that lacks the image, although nodes that have it have room.
+    Relieves {
+        /// Number of machines.
+        count: u64,
+        /// The node's preference tier.
+        tier: Tier,
+    },
+    /// The node has room, but no free processor.
+    Busy {
+        /// Number of machines that would fit.
+        room: u64,
+    },
     /// The node has room, but others were preferred.
     NotNeeded {
         /// Number of machines that would fit.
@@ -72,6 +84,14 @@ pub enum Tier {
     ShortOfDisk,
 }
 
+impl Verdict {
+    /// Returns the number of machines that the node takes.
+    #[must_use]
+    pub fn count(&self) -> u64 {
+        if let Self::Takes { count, .. } | Self::Relieves { count, .. } = self { *count } else { 0 }
+    }
+}
+
 impl Tier {
     /// Returns whether a node of this tier has yet to open the image.
     #[must_use]
@@ -84,6 +104,8 @@ impl fmt::Display for Verdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Takes { count, because } => write!(f, "takes {count}: {because}"),
+            Self::Relieves { count, tier } => write!(f, "takes {count}: the nodes with the image would be too busy; {tier}"),
+            Self::Busy { room } => write!(f, "has room for {room}, but its processors are busy"),
             Self::NotNeeded { room, tier, in_software } => {
                 let slower = if *in_software { ", and it uses the software CPU" } else { "" };
                 write!(f, "has room for {room}, but other nodes are preferred: {tier}{slower}")

@@ -7,7 +7,7 @@
 //! | 3 | volumes | those, the byte 3, the paused machines, and the volumes |
 //! | 4 | checkpoints, claims, handovers | those, the byte 4, the paused machines, the volumes, and the histories |
 //! | 5 | quotas, secrets | those, the byte 5, the parts of format 4, and the tenants |
-//! | 6 | trimming, later copies of outputs, restores | those, the byte 6, the parts of format 5, those copies, and the last recovery |
+//! | 6 | trimming, later copies of outputs, restores, pools | those, the byte 6, the parts of format 5, those copies, the last recovery, and the pools |
 //!
 //! A state is written in the oldest format that can hold it. It must come last in any encoding that contains one.
 
@@ -15,7 +15,7 @@ use serde::de::{Error, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use types::NodeId;
 
-use super::{Histories, Node, State, Tenants, Volumes};
+use super::{Histories, Node, Pools, State, Tenants, Volumes};
 
 /// Name of the node label that gives the newest format that the node can read. A node without the label reads only format 1.
 pub const LOG_FORMAT: &str = "farfork-log-format";
@@ -55,9 +55,10 @@ struct Owned(#[serde(deserialize_with = "State::deserialize")] State);
 
 impl Serialize for State {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        if !self.output_copies.is_empty() || self.recovered_by.is_some() {
-            let Self { paused, volumes, histories, tenants, output_copies, recovered_by, .. } = self;
-            (Borrowed(self), WITH_CATALOG, paused, volumes, histories, tenants, output_copies, recovered_by).serialize(to)
+        if !self.output_copies.is_empty() || self.recovered_by.is_some() || self.pools != Pools::default() {
+            let Self { paused, volumes, histories, tenants, output_copies, recovered_by, pools, .. } = self;
+            (Borrowed(self), WITH_CATALOG, paused, volumes, histories, tenants, output_copies, recovered_by, pools)
+                .serialize(to)
         } else if self.tenants != Tenants::default() {
             (Borrowed(self), WITH_TENANTS, &self.paused, &self.volumes, &self.histories, &self.tenants).serialize(to)
         } else if self.histories != Histories::default() {
@@ -74,7 +75,7 @@ impl Serialize for State {
 
 impl<'de> Deserialize<'de> for State {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        from.deserialize_tuple(8, Parts)
+        from.deserialize_tuple(9, Parts)
     }
 }
 
@@ -107,6 +108,7 @@ impl<'de> Visitor<'de> for Parts {
         if format >= WITH_CATALOG {
             state.output_copies = parts.next_element()?.ok_or_else(|| Error::invalid_length(6, &self))?;
             state.recovered_by = parts.next_element()?.ok_or_else(|| Error::invalid_length(7, &self))?;
+            state.pools = parts.next_element()?.ok_or_else(|| Error::invalid_length(8, &self))?;
         }
         Ok(state)
     }

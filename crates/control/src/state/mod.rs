@@ -3,10 +3,13 @@
 pub mod format;
 pub mod history;
 pub mod image;
+mod indexes;
 pub mod job;
 pub mod node;
 pub mod paused;
+pub mod pool;
 pub mod sketch;
+pub mod table;
 pub mod tasks;
 pub mod tenant;
 pub mod user;
@@ -15,16 +18,19 @@ pub mod volume;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use types::{Digest, Epoch, Name, NodeId, Tenant};
+use types::{Digest, Epoch, Name, NodeId};
 
 use crate::clock::Tick;
-use crate::command::{CommandResponse, Key};
+use crate::command::CommandResponse;
 pub use history::{Checkpoint, Claim, ClaimKey, Handover, HandoverStage, Histories, HistoryStep};
 pub use image::{Hold, Holder, Image, ImageFacts, ImageKey};
+pub use indexes::{Images, Jobs, Keys, Templates};
 pub use job::{About, Job, JobId, JobSpec, OutputGroup, Spread, Work};
 pub use node::{CapacityLease, Life, Node, NodeFacts, Replaced, Resources, Role, Token};
 pub use paused::{PauseStep, Paused, PausedMachines};
+pub use pool::{Pool, PoolStep, Pools, Worker};
 pub use sketch::Sketch;
+pub use table::Table;
 pub use tasks::{Counts, Outcome, Output, Task, Tasks};
 pub use tenant::{Quota, Secrets, StoredSecret, TenantStep, Tenants};
 pub use user::{Level, Rights, User};
@@ -40,21 +46,21 @@ pub struct State {
     /// The last allocated epoch. Epochs are fencing numbers: every image, task or lease assigned to a node gets a new one.
     pub epoch: Epoch,
     /// Member nodes, including lost ones until they are removed.
-    pub nodes: BTreeMap<NodeId, Node>,
+    pub nodes: Table<NodeId, Node>,
     /// Removed nodes and their last incarnation. Only a later incarnation may rejoin.
-    pub removed: BTreeMap<NodeId, u64>,
+    pub removed: Table<NodeId, u64>,
     /// Revoked nodes, which may never come back.
     pub revoked: BTreeSet<NodeId>,
     /// Unexpired join tokens, by the digest of their secret.
     pub tokens: BTreeMap<Digest, Token>,
     /// Images that a node holds, or that a template or job refers to.
-    pub images: BTreeMap<ImageKey, Image>,
+    pub images: Images,
     /// Templates: names that point at images.
-    pub templates: BTreeMap<(Tenant, Name), Digest>,
+    pub templates: Templates,
     /// Jobs. Finished jobs are kept for a day.
-    pub jobs: BTreeMap<JobId, Job>,
+    pub jobs: Jobs,
     /// Cached responses by idempotency key, kept for a day.
-    pub keys: BTreeMap<Key, Remembered>,
+    pub keys: Keys,
     /// Nodes that lost their log and were revoked, with their replacements.
     pub replaced: BTreeMap<NodeId, Replaced>,
     /// Users of the API over HTTPS.
@@ -78,6 +84,9 @@ pub struct State {
     /// the earlier one, which has the same CA.
     #[serde(skip)]
     pub recovered_by: Option<NodeId>,
+    /// Reusable join tokens, and the nodes that have joined with them.
+    #[serde(skip)]
+    pub pools: Pools,
 }
 
 /// The cached response to a request with an idempotency key.
@@ -104,12 +113,9 @@ impl State {
     /// Returns the resources allocated to tasks on each node.
     fn placed(&self) -> BTreeMap<NodeId, Resources> {
         let mut usage: BTreeMap<NodeId, Resources> = BTreeMap::new();
-        for job in self.jobs.values().filter(|job| job.ended.is_none()) {
-            for (range, task) in job.tasks.iter() {
-                if let Task::Placed { node, .. } = task {
-                    let tasks = u64::from(range.end - range.start);
-                    *usage.entry(node).or_default() += job.spec.each.times(tasks);
-                }
+        for (_, job) in self.jobs.running() {
+            for (node, tasks) in job.tasks.placed_by_node() {
+                *usage.entry(node).or_default() += job.spec.each.times(tasks);
             }
         }
         usage
@@ -150,11 +156,9 @@ impl State {
     }
 
     fn add_images(&self, usage: &mut BTreeMap<NodeId, Resources>) {
-        for image in self.images.values() {
-            for node in image.holders.keys() {
-                let taken = usage.entry(*node).or_default();
-                taken.memory_bytes = taken.memory_bytes.saturating_add(image.facts.data_bytes);
-            }
+        for (node, bytes) in &self.images.indexes.reserved_bytes {
+            let memory_bytes = u64::try_from(*bytes).unwrap_or(u64::MAX);
+            *usage.entry(*node).or_default() += Resources { memory_bytes, ..Resources::default() };
         }
     }
 
@@ -163,6 +167,12 @@ impl State {
     pub fn free(&self, node: NodeId, usage: &BTreeMap<NodeId, Resources>) -> Resources {
         let capacity = self.nodes.get(&node).map_or(Resources::default(), |node| node.facts.capacity);
         capacity.less(usage.get(&node).copied().unwrap_or_default())
+    }
+
+    /// Returns whether a template or an unfinished job refers to an image.
+    #[must_use]
+    pub fn is_needed(&self, image: &ImageKey) -> bool {
+        self.templates.indexes.counts.contains_key(image) || self.jobs.indexes.images.counts.contains_key(image)
     }
 
     /// Returns the images referenced by a template or an unfinished job.

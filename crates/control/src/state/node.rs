@@ -30,6 +30,8 @@ pub const FETCHES_FIRST: &str = "farfork-fetches-first";
 /// Prefix of the labels for images that a node has just failed to open. The value is the cause.
 const OPEN_FAILED: &str = "farfork-open-failed.";
 
+/// Name of the label that gives a node's zone. Nodes in the same zone are close to each other in the network.
+pub const ZONE: &str = "zone";
 /// Label with the CPU time that each vCPU counts for, in thousandths of a CPU; 1 without it.
 pub const VCPU_MILLIS: &str = "farfork-vcpu-millis";
 
@@ -255,6 +257,12 @@ impl Node {
         let mut leased = self.lease.map_or(Resources::default(), |lease| lease.base);
         leased += self.leased();
         self.local.max(leased)
+    }
+
+    /// Returns the node's zone. Nodes without the label are in the zone with the empty name.
+    #[must_use]
+    pub fn zone(&self) -> &str {
+        self.facts.labels.get(ZONE).map_or("", String::as_str)
     }
 
     /// Returns whether the node uses the software CPU, which is slower for compute-bound programs.

@@ -43,6 +43,11 @@ impl Sketch {
         self.0 % (1 << PART_BITS)
     }
 
+    /// Returns the two halves, each with a bit that says which it is. Related images have one of them in common.
+    pub(super) fn halves(self) -> [u64; 2] {
+        [self.0 % (1 << (Self::BITS / 2)) * 2, (self.0 >> (Self::BITS / 2)) * 2 + 1]
+    }
+
     fn parts(self) -> impl Iterator<Item = u64> {
         (0..Self::BITS / PART_BITS).map(move |part| (self.0 >> (part * PART_BITS)) % (1 << PART_BITS))
     }

@@ -7,6 +7,8 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 use types::{Epoch, NodeId, Reason};
 
+use super::table::{Indexes, Set, Table};
+
 /// The state of one task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Task {
@@ -89,10 +91,50 @@ impl Outcome {
 
 /// The states of all tasks of a job, stored by ranges.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "Encoded")]
 pub struct Tasks {
     count: u32,
-    /// The state of each range of tasks, keyed by the index of the range's first task. A range ends where the next one starts.
-    starts: BTreeMap<u32, Task>,
+    starts: Starts,
+    #[serde(skip)]
+    counts: Counts,
+}
+
+/// The state of each range of tasks, keyed by the index of the range's first task. A range ends where the next one starts.
+type Starts = Table<u32, Task, Unfinished>;
+
+/// The starts of the ranges that wait or are placed.
+#[derive(Clone, Default)]
+struct Unfinished(Set<u32>);
+
+impl Indexes<u32, Task> for Unfinished {
+    fn update(&mut self, start: &u32, _: Option<&Task>, new: Option<&Task>) {
+        self.0.set(*start, new.is_some_and(|task| !matches!(task, Task::Done { .. })));
+    }
+}
+
+#[derive(Deserialize)]
+struct Encoded {
+    count: u32,
+    starts: Starts,
+}
+
+impl From<Encoded> for Tasks {
+    fn from(Encoded { count, starts }: Encoded) -> Self {
+        let (tasks, mut counts) = (Self { count, starts, counts: Counts::default() }, Counts::default());
+        tasks.iter().for_each(|(range, task)| *counts.of(task) += range.end.saturating_sub(range.start));
+        Self { counts, ..tasks }
+    }
+}
+
+impl Counts {
+    fn of(&mut self, task: Task) -> &mut u32 {
+        match task {
+            Task::Waiting { .. } => &mut self.waiting,
+            Task::Placed { .. } => &mut self.placed,
+            Task::Done { outcome: Outcome::Exited(0), .. } => &mut self.succeeded,
+            Task::Done { .. } => &mut self.failed,
+        }
+    }
 }
 
 impl Tasks {
@@ -100,7 +142,7 @@ impl Tasks {
     #[must_use]
     pub fn new(count: u32) -> Self {
         let first = (count > 0).then_some((0, Task::Waiting { attempt: 0, not_on: None }));
-        Self { count, starts: first.into_iter().collect() }
+        Encoded { count, starts: first.into_iter().collect() }.into()
     }
 
     /// The number of tasks.
@@ -127,6 +169,26 @@ impl Tasks {
         self.starts.iter().zip(ends).map(|((start, task), end)| (*start..end, *task))
     }
 
+    /// Like [`Self::iter`], but only for the tasks that wait or are placed. The others cost no time.
+    pub fn unfinished(&self) -> impl Iterator<Item = (Range<u32>, Task)> + '_ {
+        self.starts.indexes.0.keys().map(|start| {
+            let end = self.starts.range(start..).nth(1).map_or(self.count, |(next, _)| *next);
+            (*start..end, self.starts[start])
+        })
+    }
+
+    /// Returns the number of tasks that are placed on each node.
+    #[must_use]
+    pub fn placed_by_node(&self) -> BTreeMap<NodeId, u64> {
+        let mut placed = BTreeMap::new();
+        for (range, task) in self.unfinished() {
+            if let Task::Placed { node, .. } = task {
+                *placed.entry(node).or_default() += range.len() as u64;
+            }
+        }
+        placed
+    }
+
     /// Like [`Self::iter`], but only for the tasks in `range`.
     #[must_use]
     pub fn within(&self, range: Range<u32>) -> Vec<(Range<u32>, Task)> {
@@ -149,9 +211,17 @@ impl Tasks {
         for (part, task) in self.within(range) {
             let new = change(task);
             if new != task {
+                *self.counts.of(task) -= part.end - part.start;
+                *self.counts.of(new) += part.end - part.start;
                 self.set(part, new);
             }
         }
+    }
+
+    /// Like [`Self::change`], for the tasks that wait or are placed.
+    pub fn change_unfinished(&mut self, mut change: impl FnMut(Task) -> Task) {
+        let ranges: Vec<Range<u32>> = self.unfinished().map(|(range, _)| range).collect();
+        ranges.into_iter().for_each(|range| self.change(range, &mut change));
     }
 
     fn set(&mut self, range: Range<u32>, task: Task) {
@@ -175,23 +245,13 @@ impl Tasks {
     /// How many tasks are in each state.
     #[must_use]
     pub fn counts(&self) -> Counts {
-        let mut counts = Counts::default();
-        for (range, task) in self.iter() {
-            let count = match task {
-                Task::Waiting { .. } => &mut counts.waiting,
-                Task::Placed { .. } => &mut counts.placed,
-                Task::Done { outcome: Outcome::Exited(0), .. } => &mut counts.succeeded,
-                Task::Done { .. } => &mut counts.failed,
-            };
-            *count += range.end - range.start;
-        }
-        counts
+        self.counts
     }
 
     /// Whether all tasks have ended.
     #[must_use]
     pub fn are_done(&self) -> bool {
-        self.starts.values().all(|task| matches!(task, Task::Done { .. }))
+        self.starts.indexes.0.is_empty()
     }
 
     /// Whether the ranges are well-formed: they cover all tasks, none is empty, and neighbours differ.

@@ -115,7 +115,9 @@ fn store_labels_do_not_change_how_entries_are_applied() {
         let grant = Command::GrantCapacity { node: node(2), incarnation: 1, resources: machines(6), lasts_ms: 1000 };
         let open = Command::Open { key: key(2), node: node(2), sources: vec![node(1)] };
         let answers = [cluster.open(2, &[1]), cluster.run(grant), cluster.run(open)];
-        cluster.state.nodes.values_mut().for_each(|node| node.facts.labels.clear());
+        for id in cluster.state.nodes.clone().keys() {
+            cluster.state.nodes.change(id, |node| node.facts.labels.clear());
+        }
         (answers, cluster.state)
     };
     let (answers, state) = run(true);
@@ -287,7 +289,7 @@ fn placement_prefers_related_images_and_avoids_full_disks() {
     let wanted = Wanted { image: &image, count: 45, each: machines(1), spread: Spread::Spread, labels: &labels, not_on: None };
     let plan = plan(&cluster.state, &wanted);
     let expected =
-        [(1, 10, Tier::Settled), (5, 10, Tier::Related), (3, 10, Tier::Far), (4, 10, Tier::Far), (2, 5, Tier::ShortOfDisk)];
+        [(1, 10, Tier::Settled), (5, 10, Tier::Related), (3, 10, Tier::Near), (4, 10, Tier::Near), (2, 5, Tier::ShortOfDisk)];
     assert_eq!(plan.on, expected.map(|(number, count, _)| (node(number), count)));
     assert_eq!(
         plan.verdicts,

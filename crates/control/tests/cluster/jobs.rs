@@ -70,7 +70,11 @@ fn max_parallel_limits_placed_tasks() {
     let counts = |cluster: &Cluster| cluster.state.jobs[&id].tasks.counts();
     run_leader(&mut cluster);
     assert_eq!(counts(&cluster), Counts { waiting: 5, placed: 3, ..Counts::default() });
-    assert_eq!(place_all(&cluster.state), (vec![], vec![]), "tasks held back by the limit are not reported as unplaceable");
+    assert_eq!(
+        place_all(&cluster.state, &Default::default()),
+        (vec![], vec![]),
+        "tasks held back by the limit are not reported as unplaceable"
+    );
     // A `Place` command that was planned on a stale state cannot exceed `max_parallel`.
     assert_eq!(cluster.place(id, &[(1, 3..8)]), (0, 5));
     cluster.ends(1, id, 0, Outcome::Exited(0));
@@ -85,7 +89,7 @@ fn oldest_job_is_placed_first_and_unplaceable_jobs_are_deduplicated() {
     let first = cluster.submit(spec(3));
     cluster.pass(Duration::from_millis(1));
     let others: Vec<_> = (0..5).map(|_| cluster.submit(spec(2))).collect();
-    let (commands, left) = place_all(&cluster.state);
+    let (commands, left) = place_all(&cluster.state, &Default::default());
     let placed: Vec<_> = commands
         .iter()
         .map(|command| match command {

@@ -37,7 +37,7 @@ fn placement_prefers_nodes_with_the_image() {
     let more = planned(&mut cluster, spec(12));
     assert_eq!(more.on[0], (node(1), 10));
     assert_eq!((more.on.len(), more.opens.len(), more.left), (2, 1, 0), "one new node is enough");
-    assert!(matches!(more.verdicts[&more.on[1].0], Verdict::Takes { count: 2, because: Tier::Far }));
+    assert!(matches!(more.verdicts[&more.on[1].0], Verdict::Takes { count: 2, because: Tier::Near }));
     // Placement prefers a node that is fetching the image to a node without it, and even more so once the node has the image's
     // working set.
     cluster.open(3, &[1]).unwrap();

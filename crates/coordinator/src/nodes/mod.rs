@@ -1,6 +1,7 @@
 //! Listing, admitting, draining and removing nodes, and explaining placement.
 
 mod drain;
+mod pools;
 mod status;
 mod trust;
 
@@ -12,7 +13,6 @@ use api::Caller;
 use api::wire::{self, ClusterAnswer, ExplainAnswer, Explained, NodeFactsAnswer, NodeRow, Room};
 use control::CommandResponse;
 use control::command::{Command, Refusal};
-use control::place::Verdict;
 use control::state::format::LOG_FORMAT;
 use control::state::node::VERSION;
 use control::state::{ImageKey, Life, Node, Resources, Role, State};
@@ -20,6 +20,7 @@ use hyper::body::Incoming;
 use hyper::{Request, Response};
 use machines::fork::check_amounts;
 use machines::moves::Moves;
+use membership::directory::{DirectoryRequest, DirectoryResponse, Entry};
 use membership::forward::{Body, Forwarded, Lane};
 use membership::placing::name_of;
 use membership::token::JoinToken;
@@ -96,7 +97,7 @@ impl Nodes {
             capacity: room(node.facts.capacity),
             taken: room_of(&usage, id),
             in_use: Some(room_of(&in_use, id)),
-            images: state.images.values().filter(|image| image.holders.contains_key(id)).count() as u64,
+            images: state.images.count_held_by(*id) as u64,
             cpu: Some((&node.facts.profile).into()),
             version: node.facts.labels.get(VERSION).cloned(),
             drain_waits_for: match draining.get(id) {
@@ -135,7 +136,7 @@ impl Nodes {
     pub async fn token(&self, name: &Name, role: Role, by: Option<Forwarded>) -> Result<JoinToken, OperationError> {
         let member = self.local.member()?;
         Forwarded::check_voter(by)?;
-        let token = member.token(name, role).await?;
+        let token = member.token(name, |token| Command::AddToken { token, name: name.clone(), role }).await?;
         tracing::info!(%name, ?role, "created a join token");
         Ok(token)
     }
@@ -166,9 +167,13 @@ impl Nodes {
             Change::Revoke => Command::Revoke { node },
             Change::Remove => Command::Remove { node },
         };
+        let leaves = matches!(change, Change::Revoke | Change::Remove);
+        let machines = if leaves { member.ask_voters(DirectoryRequest::OfNode(node)).await } else { Vec::new() };
         let Err(error) = propose_change(member, command).await else {
-            let has_left = matches!(change, Change::Revoke | Change::Remove);
-            return Ok(if has_left { lost_outputs(&member.consensus.stale(), node) } else { Vec::new() });
+            let outputs = if leaves { lost_outputs(&member.consensus.stale(), node) } else { Vec::new() };
+            // A node that is up can be removed only once its machines have ended, which it may not have reported yet.
+            let is_lost = |entry: &&Entry| change == Change::Revoke || entry.machine.ended.is_some();
+            return Ok(describe_lost(machines.iter().filter(is_lost).collect()).into_iter().chain(outputs).collect());
         };
         // The cluster has one refusal for a volume's writer and for its only copy.
         let is_for_volume = matches!(error, ClusterError::Refused(Refusal::HasVolume { .. }));
@@ -229,7 +234,7 @@ impl Nodes {
         check_amounts(count, limit_bytes)?;
         let state = member.read().await?;
         let (image, runs_on) = self.resolve_explained(member, &state, caller, given).await?;
-        let plan = Membership::place(&state, &image, count, limit_bytes);
+        let plan = Membership::place((&state, &*member.loads().await), &image, count, limit_bytes, &BTreeMap::new());
         let named = |id: &types::NodeId| name_of(&state, *id);
         let nodes = plan.verdicts.iter().map(|(id, verdict)| {
             let holder = state.images.get(&image).and_then(|image| image.holders.get(id));
@@ -238,7 +243,7 @@ impl Nodes {
             Explained {
                 name: named(id),
                 id: *id,
-                count: if let Verdict::Takes { count, .. } = verdict { *count } else { 0 },
+                count: verdict.count(),
                 why: verdict.to_string(),
                 settled_percent: holder.map(|holder| holder.percent),
                 sources: sources.into_iter().flatten().map(named).collect(),
@@ -319,6 +324,14 @@ impl Nodes {
         Ok(node.filter(|node| *node != self.local.id()))
     }
 
+    /// Responds to a request of the member `from` about the directory of machines.
+    ///
+    /// # Errors
+    /// [`OperationError`] if this node is not in a cluster.
+    pub fn serve_directory(&self, from: NodeId, request: DirectoryRequest) -> Result<DirectoryResponse, OperationError> {
+        Ok(self.local.member()?.serve_directory(from, request))
+    }
+
     /// Forwards an API request to another member, on behalf of the caller.
     ///
     /// # Errors
@@ -342,7 +355,7 @@ impl Nodes {
         node: NodeId,
         mut request: Request<Body>,
     ) -> Result<Response<Incoming>, OperationError> {
-        request.extensions_mut().insert(Lane::next());
+        request.extensions_mut().insert(Lane::Long);
         Ok(self.local.member()?.send(node, request).await?)
     }
 }
@@ -358,6 +371,14 @@ async fn propose_change(member: &Membership, command: Command) -> Result<(), Clu
         CommandResponse::Refused(refusal) => Err(refusal.into()),
         _ => Ok(()),
     }
+}
+
+/// Names the machines that were lost with a node, if there are any.
+fn describe_lost(machines: Vec<&Entry>) -> Option<String> {
+    const NAMED_MAX: usize = 20;
+    let ids: Vec<String> = machines.iter().take(NAMED_MAX).map(|entry| entry.machine.id.to_string()).collect();
+    let more = if machines.len() > NAMED_MAX { format!(" and {} more", machines.len() - NAMED_MAX) } else { String::new() };
+    (!ids.is_empty()).then(|| format!("machines lost with the node: {}{more}; see `farfork ls --all`", ids.join(", ")))
 }
 
 /// Describes a machine on `node` that writes to a volume, if there is one.

@@ -59,7 +59,8 @@ impl Nodes {
             let state = member.consensus.stale();
             let count = |life: Life| state.nodes.values().filter(|node| node.life == life).count();
             metrics::cluster([Life::Up, Life::Suspect, Life::Lost].map(count), has_quorum);
-            let running = || state.jobs.values().filter(|job| job.ended.is_none());
+            metrics::nodes_needed(control::place::nodes_needed(&state));
+            let running = || state.jobs.running().map(|(_, job)| job);
             let sum = |count: fn(Counts) -> u32| running().map(|job| count(job.tasks.counts()) as usize).sum::<usize>();
             metrics::jobs(running().count(), sum(|counts| counts.waiting), sum(|counts| counts.placed));
         }

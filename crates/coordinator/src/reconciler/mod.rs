@@ -13,7 +13,7 @@ use std::time::{Duration, SystemTime};
 use consensus::{DiskError, Registration};
 use control::State;
 use control::command::{Command, CommandResponse};
-use control::place::EXTRA_CPUS;
+use control::place::{EXTRA_CPUS, Load};
 use control::reconcile::{Action, Observed, Seen, reconcile};
 use control::state::node::{STORE_FREE, TEMPLATE_COPIES, extra_cpus_label};
 use control::state::{ImageKey, Life, NodeFacts, Resources};
@@ -34,7 +34,7 @@ use failed_opens::FailedOpens;
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum interval between reconciliations.
 const RECONCILE_INTERVAL_MIN: Duration = Duration::from_millis(50);
-/// Each image of the cluster lengthens the minimum interval, since a reconciliation visits them all.
+/// Each image of this node lengthens the minimum interval, since a reconciliation visits them all.
 const INTERVAL_PER_IMAGE: Duration = Duration::from_micros(50);
 /// Minimum interval between this node's reports to the cluster. Each report adds an entry to the Raft log.
 const REPORT_INTERVAL_MIN: Duration = Duration::from_millis(250);
@@ -67,6 +67,8 @@ struct Inner {
     is_out: bool,
     has_logged_stop: bool,
     last_report: Option<Instant>,
+    /// When the leader has last responded to a heartbeat.
+    last_response: Option<Instant>,
     revoked: BTreeSet<NodeId>,
     /// The store's free space in bytes as reported to the cluster, and the time of the latest measurement.
     free_space: Option<(u64, Instant)>,
@@ -123,7 +125,8 @@ impl Reconciler {
     async fn run(self: Arc<Self>) {
         loop {
             self.reconcile_once().await;
-            let images = u32::try_from(self.member.consensus.stale().images.len()).unwrap_or(u32::MAX);
+            let images =
+                u32::try_from(self.member.consensus.stale().images.count_held_by(self.member.node())).unwrap_or(u32::MAX);
             tokio::time::sleep((INTERVAL_PER_IMAGE * images).clamp(RECONCILE_INTERVAL_MIN, RECONCILE_INTERVAL)).await;
             let news = async {
                 tokio::select! {
@@ -208,9 +211,16 @@ impl Reconciler {
     async fn send_heartbeat(&self) {
         self.log_if_stopped();
         let incarnation = self.lock().incarnation;
-        match self.member.consensus.alive(incarnation, self.member.timing.stretch(HEARTBEAT_TIMEOUT)).await {
+        let load = Load { ended_tasks: self.tasks.take_ended(), ..self.host.service().machines().load() };
+        let response = self.member.consensus.alive(incarnation, load, self.member.timing.stretch(HEARTBEAT_TIMEOUT)).await;
+        let last_response = if response.is_ok() { self.lock().last_response.replace(Instant::now()) } else { None };
+        let was_cut_off = last_response.is_some_and(|at| at.elapsed() >= self.member.timing.lost_after());
+        let is_worker = || self.member.consensus.stale().pools.workers.contains_key(&self.member.node());
+        match response {
             Ok(Registration::Known) => {}
             Ok(Registration::Unknown { above }) => self.register(above).await,
+            // It has expired, and nobody would restart it.
+            Ok(Registration::Out) if was_cut_off && is_worker() => self.register(incarnation).await,
             Ok(Registration::Out) => self.leave().await,
             Err(error) => tracing::debug!(%error, "cannot send a heartbeat to the leader"),
         }

@@ -1,6 +1,7 @@
 //! Executes the routing decisions for a fork, one stage after another, until the children run or the fork fails.
 
 use std::ops::ControlFlow::{self, Break, Continue};
+use std::sync::Arc;
 use std::time::Duration;
 
 use api::wire::{ErrorBody, Failure, ForkAnswer, ForkPurpose, ForkRequest, ForkSource, OtherNode, RemoteSource};
@@ -88,6 +89,10 @@ impl Forks {
         stage: &Stage,
         attempts: Attempts,
     ) -> Result<ControlFlow<ForkAnswer, Stage>, OperationError> {
+        let loads = match (self.local.member(), stage) {
+            (Ok(member), Stage::Shortcut(_) | Stage::Placement(_)) => member.loads().await,
+            _ => Arc::new([(self.local.id(), self.local.service().machines().load())].into()),
+        };
         let cluster = match self.local.member().ok() {
             None => None,
             Some(member) if !stage.is_linearizable() => Some((member.node(), member.consensus.stale())),
@@ -97,7 +102,7 @@ impl Forks {
                 Err(error) => return Err(error.into()),
             },
         };
-        let next = route(Facts { caller, cluster, stage }, request)?;
+        let next = route(Facts { caller, cluster, loads: &loads, stage }, request)?;
         Ok(match next {
             Route::Next(stage) => Continue(stage),
             Route::Resolve(address) => {
@@ -189,7 +194,9 @@ impl Forks {
             }
             failed_nodes.extend(results.iter().filter(|(_, _, result)| result.is_err()).map(|(node, _, _)| *node));
             let rest = ForkRequest { count, ..request.clone() };
-            let Some(again) = place_elsewhere(&self.local.member()?.consensus.stale(), &image, &rest, &failed_nodes) else {
+            let loads = self.local.member()?.loads().await;
+            let Some(again) = place_elsewhere(&self.local.member()?.consensus.stale(), &loads, &image, &rest, &failed_nodes)
+            else {
                 break;
             };
             // Some children may be running, so an error must not replace the response.
@@ -202,10 +209,14 @@ impl Forks {
 
     /// Tells the nodes that lack the image to open it, then starts all shares concurrently.
     async fn start_parts(&self, caller: &Caller, placement: Placement) -> Result<Vec<Part>, OperationError> {
-        let Placement { image, opens, parts, .. } = placement;
+        let Placement { image, mut opens, parts, .. } = placement;
         let member = self.local.member()?;
-        for (node, sources) in opens {
-            member.propose(None, Command::Open { key: image.clone(), node, sources }).await?;
+        // One level of the tree at a time, since a node's source must have been told first.
+        while !opens.is_empty() {
+            let waiting: Vec<NodeId> = opens.iter().map(|(node, _)| *node).collect();
+            let level = opens.extract_if(.., |(_, sources)| !sources.iter().any(|source| waiting.contains(source)));
+            let open = |(node, sources)| member.propose(None, Command::Open { key: image.clone(), node, sources });
+            futures_util::future::try_join_all(level.map(open).collect::<Vec<_>>()).await?;
         }
         let mut starts = Vec::new();
         for (node, part) in parts {

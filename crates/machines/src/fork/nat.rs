@@ -2,6 +2,8 @@
 
 use std::cmp::Reverse;
 
+use std::collections::BTreeMap;
+
 use api::wire::{Egress, ForkAnswer, ForkRequest};
 use api::{Caller, ErrorCode};
 use control::State;
@@ -64,7 +66,7 @@ impl Forks {
         // If no node that is up has the whole image, leave the request to an ordinary fork, which waits for a loading template
         // and reports a lost one.
         let is_held = state.images.get(image).is_some_and(|image| state.settled_and_up(image).next().is_some());
-        let plan = Membership::place(&state, image, 1, None);
+        let plan = Membership::place((&state, &*member.loads().await), image, 1, None, &BTreeMap::new());
         let is_suitable = |node: NodeId| state.nodes.get(&node).is_some_and(has_nat);
         let nodes = candidates(&plan, is_suitable);
         // Report "no capacity" only if a node with NAT is full. If those nodes are closed to new machines or cannot run the
@@ -102,8 +104,11 @@ fn is_mixed(state: &State) -> bool {
 /// Returns the suitable nodes that have room, in the order in which placement prefers them.
 fn candidates(plan: &Plan, is_suitable: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
     let ranked = plan.verdicts.iter().filter(|(node, _)| is_suitable(**node)).filter_map(|(node, verdict)| match verdict {
-        Verdict::Takes { .. } => Some((None, *node)),
-        Verdict::NotNeeded { room, tier, in_software } => Some((Some((*in_software, *tier, Reverse(*room))), *node)),
+        Verdict::Takes { .. } | Verdict::Relieves { .. } => Some((None, *node)),
+        Verdict::NotNeeded { room, tier, in_software } => {
+            Some((Some((false, Some((*in_software, *tier)), Reverse(*room))), *node))
+        }
+        Verdict::Busy { room } => Some((Some((true, None, Reverse(*room))), *node)),
         _ => None,
     });
     let mut ranked: Vec<_> = ranked.collect();
@@ -127,9 +132,10 @@ mod tests {
             (node(2), spare(9, Tier::Far)),
             (node(3), spare(1, Tier::Settled)),
             (node(4), Verdict::NoSource),
+            (node(5), Verdict::Busy { room: 99 }),
         ];
         let plan = Plan { verdicts: verdicts.into(), ..Plan::default() };
-        assert_eq!(candidates(&plan, |id| id != node(1)), [node(3), node(2)]);
-        assert_eq!(candidates(&plan, |_| true), [node(1), node(3), node(2)]);
+        assert_eq!(candidates(&plan, |id| id != node(1)), [node(3), node(2), node(5)]);
+        assert_eq!(candidates(&plan, |_| true), [node(1), node(3), node(2), node(5)]);
     }
 }

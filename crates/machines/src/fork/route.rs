@@ -8,7 +8,7 @@
 //!       │
 //!       ├─ unknown template ──▶ Lookup* ─▶ as below
 //!       ├─ no cluster, or not one of its images ────────────────────────────────────────▶ Here
-//!       ├─ one child, and this node has the whole image ────────────────────────────────▶ Leased
+//!       ├─ one child, and this node has the whole image and a free processor ───────────▶ Leased
 //!       ▼                                                                                   │ no room
 //!  Shortcut ◀───────────────────────────────────────────────────────────────────────────────┘
 //!       ├─ one child, and the chosen node has the whole image ──────────────────────────▶ Holder
@@ -17,7 +17,7 @@
 //!       └───────────────────────────────────────────────────────────────────────────────▶ Placed
 //! ```
 //!
-//! Stages marked `*` need a linearizable read. The others use the local replica, so `Leased` and `Holder` do not involve the
+//! Stages marked `*` need a linearizable read. The others use the local replica, so `Leased` and `Holder` work without a
 //! leader.
 
 #[cfg(test)]
@@ -29,7 +29,7 @@ use std::sync::Arc;
 use api::Caller;
 use api::wire::{Failure, ForkRequest, ForkSource, RemoteSource};
 use control::command::Refusal;
-use control::place::{Plan, Verdict};
+use control::place::{Loads, Plan, Verdict};
 use control::state::{Holder, ImageKey, Life, Node, State};
 use membership::placing::name_of;
 use membership::{ClusterError, Membership, OperationError, labels};
@@ -41,6 +41,8 @@ pub(crate) struct Facts<'a> {
     pub(crate) caller: &'a Caller,
     /// This node's ID and the cluster's state; `None` on a standalone node.
     pub(crate) cluster: Option<(NodeId, Arc<State>)>,
+    /// The loads of the nodes. Only this node's is needed before `Shortcut`.
+    pub(crate) loads: &'a Loads,
     pub(crate) stage: &'a Stage,
 }
 
@@ -74,8 +76,6 @@ impl Stage {
 }
 
 /// The next action for a fork, which the `execute` module performs.
-///
-/// The local routes do not keep the state alive: while a reference to it exists, applying a log entry has to copy it.
 pub(crate) enum Route {
     /// Call [`route`] again with this stage.
     Next(Stage),
@@ -110,11 +110,13 @@ pub(crate) struct Placement {
 
 /// Returns the next action for a request whose limits have been checked, or the reason to refuse it.
 pub(crate) fn route(facts: Facts<'_>, request: &ForkRequest) -> Result<Route, OperationError> {
-    let Facts { caller, cluster, stage } = facts;
+    let Facts { caller, cluster, loads, stage } = facts;
     if let (Stage::New, Some(on)) = (stage, &request.on) {
         return destination(caller, cluster.as_ref().map(|(_, state)| &**state), on, request);
     }
     let Some((own, state)) = cluster else { return Ok(Route::Here) };
+    let is_busy =
+        || state.nodes.len() > 1 && loads.get(&own).zip(state.nodes.get(&own)).is_some_and(|(load, node)| load.saturates(node));
     Ok(match stage {
         Stage::Resolved(address, resolved) => match state.nodes.iter().find(|(_, node)| resolved.contains(&node.facts.address))
         {
@@ -133,7 +135,10 @@ pub(crate) fn route(facts: Facts<'_>, request: &ForkRequest) -> Result<Route, Op
         }
         Stage::New | Stage::Lookup => match image_of(&state, request, caller) {
             Some(image)
-                if request.count == 1 && request.terms.volumes.is_empty() && is_ready_on(&state, &image, request, own) =>
+                if request.count == 1
+                    && request.terms.volumes.is_empty()
+                    && is_ready_on(&state, &image, request, own)
+                    && !is_busy() =>
             {
                 Route::Leased(image)
             }
@@ -141,14 +146,14 @@ pub(crate) fn route(facts: Facts<'_>, request: &ForkRequest) -> Result<Route, Op
             None if matches!((stage, &request.from), (Stage::New, ForkSource::Template(_))) => Route::Next(Stage::Lookup),
             None => Route::Here,
         },
-        Stage::Shortcut(image) => match chosen_holder(&state, image, request) {
+        Stage::Shortcut(image) => match chosen_holder(&state, loads, image, request) {
             Some(node) => {
                 let part = Box::new(part(&state, None, image, node, request.clone()));
                 Route::Holder { image: image.clone(), node, part }
             }
             None => Route::Next(Stage::Placement(image.clone())),
         },
-        Stage::Placement(image) => Route::Placed(Box::new(place(&state, image, request)?)),
+        Stage::Placement(image) => Route::Placed(Box::new(place(&state, loads, image, request)?)),
         Stage::NoQuorum => Route::Here,
     })
 }
@@ -204,7 +209,7 @@ fn is_ready_on(state: &State, image: &ImageKey, request: &ForkRequest, node: Nod
 }
 
 /// Returns the node that placement chooses for a single child, if that node has the whole image.
-fn chosen_holder(state: &State, image: &ImageKey, request: &ForkRequest) -> Option<NodeId> {
+fn chosen_holder(state: &State, loads: &Loads, image: &ImageKey, request: &ForkRequest) -> Option<NodeId> {
     if request.count != 1 {
         return None;
     }
@@ -212,23 +217,29 @@ fn chosen_holder(state: &State, image: &ImageKey, request: &ForkRequest) -> Opti
     if let Some(version) = super::remote::written_versions(state, request).max_by_key(|version| version.data_bytes) {
         return version.copies.iter().copied().find(|node| is_ready_on(state, image, request, *node));
     }
-    let [(node, _)] = plan(state, image, request).on[..] else { return None };
+    let [(node, _)] = plan(state, loads, image, request).on[..] else { return None };
     is_ready_on(state, image, request, node).then_some(node)
 }
 
-fn plan(state: &State, image: &ImageKey, request: &ForkRequest) -> Plan {
-    Membership::place_with_labels(state, image, request.count, request.limit_bytes, &labels::of_fork(state, request))
+fn plan(state: &State, loads: &Loads, image: &ImageKey, request: &ForkRequest) -> Plan {
+    Membership::place((state, loads), image, request.count, request.limit_bytes, &labels::of_fork(state, request))
 }
 
 /// Splits children again, among the nodes other than `failed`, which have started none. `None` unless all of them fit.
-pub(crate) fn place_elsewhere(state: &State, image: &ImageKey, request: &ForkRequest, failed: &[NodeId]) -> Option<Placement> {
+pub(crate) fn place_elsewhere(
+    state: &State,
+    loads: &Loads,
+    image: &ImageKey,
+    request: &ForkRequest,
+    failed: &[NodeId],
+) -> Option<Placement> {
     let mut state = state.clone();
-    state.nodes.iter_mut().filter(|(id, _)| failed.contains(id)).for_each(|(_, node)| node.is_cordoned = true);
-    place(&state, image, request).ok().filter(|placement| placement.unplaced.is_none())
+    failed.iter().for_each(|id| _ = state.nodes.change(id, |node| node.is_cordoned = true));
+    place(&state, loads, image, request).ok().filter(|placement| placement.unplaced.is_none())
 }
 
-fn place(state: &State, image: &ImageKey, request: &ForkRequest) -> Result<Placement, ClusterError> {
-    let plan = plan(state, image, request);
+fn place(state: &State, loads: &Loads, image: &ImageKey, request: &ForkRequest) -> Result<Placement, ClusterError> {
+    let plan = plan(state, loads, image, request);
     if plan.on.is_empty() {
         return Err(no_place(state, &plan, request.count));
     }
@@ -271,10 +282,10 @@ fn no_place(state: &State, plan: &Plan, count: u64) -> ClusterError {
     }
     let mut verdicts: Vec<_> = plan.verdicts.iter().collect();
     // List the nodes that take no child first. The other nodes have already taken as many children as fit.
-    verdicts.sort_by_key(|(_, verdict)| matches!(verdict, Verdict::Takes { .. }));
-    let reason = |(id, verdict): (&NodeId, &Verdict)| match verdict {
-        Verdict::Takes { count, .. } => format!("{} has room for {count}", name_of(state, *id)),
-        other => format!("{} {other}", name_of(state, *id)),
+    verdicts.sort_by_key(|(_, verdict)| verdict.count() > 0);
+    let reason = |(id, verdict): (&NodeId, &Verdict)| match verdict.count() {
+        0 => format!("{} {verdict}", name_of(state, *id)),
+        count => format!("{} has room for {count}", name_of(state, *id)),
     };
     let why: Vec<String> = verdicts.into_iter().take(3).map(reason).collect();
     let why = if why.is_empty() { "no node can get the image".to_owned() } else { why.join("; ") };

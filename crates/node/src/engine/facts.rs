@@ -41,6 +41,8 @@ pub struct SpareRequest {
     pub limit_bytes: Option<u64>,
     /// Whether the children get a network.
     pub is_connected: bool,
+    /// This node, for the children's IDs.
+    pub node: types::NodeId,
 }
 
 /// A successfully forked child.

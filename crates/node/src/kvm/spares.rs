@@ -7,8 +7,7 @@ use std::time::{Duration, Instant};
 
 use agent::protocol::PORT;
 use parking_lot::{Condvar, Mutex, MutexGuard};
-use types::{ImageId, MachineId};
-use uuid::Uuid;
+use types::ImageId;
 use vm::image::Image;
 use vm::pool::{ForkOptions, Jailed};
 use vm::{Class, Pool};
@@ -215,7 +214,7 @@ impl Spares {
         if vm::host::available_memory().unwrap_or(u64::MAX) < LOW_MEMORY_BYTES {
             return Err("the host is short of memory".to_owned());
         }
-        let id = MachineId::from_uuid(Uuid::now_v7());
+        let id = crate::machine_id::new(request.node);
         let forked = pool.fork(&open, &[id], ForkOptions { limit_bytes: request.limit_bytes, continues_batch: false }).pop();
         drop(open);
         let jailed = Arc::new(forked.expect("fork returns one result per ID").map_err(|error| error.to_string())?.0);

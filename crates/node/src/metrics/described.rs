@@ -4,9 +4,9 @@ use metrics::{describe_counter, describe_gauge, describe_histogram};
 
 use super::{
     CERTIFICATE_EXPIRES, CONNECTIONS, CPU, ENDS, FAILURES, FAULT, FORK_FIRST, FORK_READY, FORK_STAGE, FORKS, FREEZE_STALL,
-    HEDGES, HOST_IMAGES, IMAGES, JOBS, KILLS, MACHINES, NODES, OPEN, PAGE_BYTES, PAGED_OUT, POISONED, QUARANTINES, QUORUM,
-    READ_LEASES, REFUSED_PEERS, REQUESTS, SCRUB_OVERDUE, SHELLS, STORE_BYTES, STORE_CORRUPT, STORE_DAMAGED, TASK_ENDS, TASKS,
-    USER_CONNECTIONS,
+    HEDGES, HOST_IMAGES, IMAGES, JOBS, KILLS, MACHINES, NODES, NODES_NEEDED, OPEN, PAGE_BYTES, PAGED_OUT, POISONED,
+    QUARANTINES, QUORUM, READ_LEASES, REFUSED_PEERS, REQUESTS, SCRUB_OVERDUE, SHELLS, STORE_BYTES, STORE_CORRUPT,
+    STORE_DAMAGED, TASK_ENDS, TASKS, USER_CONNECTIONS,
 };
 
 /// Registers the description of each metric with the recorder.
@@ -33,8 +33,8 @@ pub fn describe() {
     describe_counter!(ENDS, "Machines that exited or were killed. `reason`: reason code");
     describe_counter!(REQUESTS, "HTTP requests. `route`: route pattern; `status`: HTTP status of the response");
     describe_counter!(REFUSED_PEERS, "Connections to the node's socket that were rejected because the user lacks permission");
-    describe_gauge!(CONNECTIONS, "Open connections to the node's socket; at most 1,024");
-    describe_gauge!(USER_CONNECTIONS, "Open HTTPS connections; at most 1,024");
+    describe_gauge!(CONNECTIONS, "Open connections to the node's socket; at most `--max-connections`");
+    describe_gauge!(USER_CONNECTIONS, "Open HTTPS connections; at most `--max-connections`");
     describe_gauge!(MACHINES, "Machines on this node. `state`: `running`, or `ended` and still listed");
     describe_gauge!(CPU, "Always 1. `kind`: the CPU backend, `kvm` or `soft` (the software CPU)");
     describe_gauge!(IMAGES, "Images in memory");
@@ -76,6 +76,7 @@ pub fn describe() {
     describe_counter!(POISONED, "Remote images that contained pages which this node had not placed. Their machines are killed");
     describe_gauge!(NODES, "Cluster nodes, as known to this node. `state`: `up`, `suspect` or `lost`");
     describe_gauge!(QUORUM, "1 if this node can reach more than half of the cluster's voters, else 0");
+    describe_gauge!(NODES_NEEDED, "Further nodes that could take all waiting tasks at once, if they were like the largest one");
     describe_gauge!(JOBS, "Unfinished jobs in the cluster, as known to this node");
     describe_gauge!(TASKS, "Unfinished tasks in the cluster. `state`: `waiting` for a node, or `placed` on one");
     describe_counter!(

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use agent::protocol::REVISION_SPAWN;
 use api::wire::ForkPurpose;
 use types::MachineId;
-use uuid::Uuid;
 use vm::class::Devices;
 
 use super::fork::{ForkFrom, ForkSpec, ForkedChild};
@@ -47,11 +46,13 @@ impl Machines {
         let is_plain = spec.settings.terms.rate_limits.is_empty()
             && spec.settings.terms.volumes.is_empty()
             && !spec.settings.is_inspection();
+        let node = *self.node.lock();
         let spares = (has_agent && !is_resume && !spec.is_task && is_plain).then_some(SpareRequest {
             image: image.facts.id,
             count: spec.count,
             limit_bytes: spec.limit_bytes,
             is_connected,
+            node,
         });
         let mut running = match &spares {
             Some(request) => self.start_spares(image, request, (spec, rules.as_ref()), claim_bytes, began),
@@ -59,7 +60,7 @@ impl Machines {
         };
         let ids: Vec<MachineId> = match spec.settings.id {
             Some(id) => vec![id],
-            None => (running.len() as u64..spec.count).map(|_| MachineId::from_uuid(Uuid::now_v7())).collect(),
+            None => (running.len() as u64..spec.count).map(|_| crate::machine_id::new(node)).collect(),
         };
         // A machine whose resume or move fails continues from its earlier state, so it must not run before it has its ports.
         let mut opened =
@@ -71,7 +72,7 @@ impl Machines {
         let mut options = ForkOptions { limit_bytes: spec.limit_bytes, ..ForkOptions::default() };
         if has_agent {
             // A guest that waits for its identity uses the processors too, so a large fork starts its children in waves.
-            let size = wave_size(ids.len());
+            let size = WAVE_PER_CPU * crate::cores::count();
             options.reserved = ids.len().saturating_sub(size);
             for wave in ids.chunks(size) {
                 let started = self.start_children(image, wave, (spec, options), claim_bytes, &mut failures);
@@ -386,11 +387,4 @@ impl Machines {
             (Err(_), _) => proof.into(),
         }
     }
-}
-
-/// Returns how many of `count` children start at once.
-fn wave_size(count: usize) -> usize {
-    // Counting the processors reads several files, which a small fork need not wait for.
-    let cpus = if count <= WAVE_PER_CPU { 1 } else { std::thread::available_parallelism().map_or(1, usize::from) };
-    WAVE_PER_CPU * cpus
 }

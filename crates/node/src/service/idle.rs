@@ -35,6 +35,8 @@ struct Tracked {
     mapped_bytes: u64,
     cpu: Duration,
     sampled_at: Instant,
+    /// Its share of a CPU between the last two measurements, in thousandths.
+    busy_millis: Option<u64>,
     idle_since: Option<Instant>,
     /// When paging out last freed nothing, and whether it was urgent.
     exhausted: Option<(Instant, bool)>,
@@ -45,18 +47,25 @@ impl Activity {
     pub(super) fn record(&mut self, measured: &HashMap<MachineId, (u64, Duration)>, now: Instant) {
         self.machines.retain(|id, _| measured.contains_key(id));
         for (id, &(bytes, cpu)) in measured {
-            let new =
-                Tracked { bytes, least_bytes: 0, mapped_bytes: 0, cpu, sampled_at: now, idle_since: None, exhausted: None };
+            let (sampled_at, busy_millis, idle_since, exhausted) = (now, None, None, None);
+            let new = Tracked { bytes, least_bytes: 0, mapped_bytes: 0, cpu, sampled_at, busy_millis, idle_since, exhausted };
             let machine = self.machines.entry(*id).or_insert(new);
             (machine.bytes, machine.least_bytes) = (bytes, machine.least_bytes.min(bytes));
             let passed = now.saturating_duration_since(machine.sampled_at);
             if passed >= SAMPLE_MIN {
                 let is_idle = cpu.saturating_sub(machine.cpu) * BUSY_SHARE < passed;
+                let millis = cpu.saturating_sub(machine.cpu).as_micros() * 1000 / passed.as_micros();
+                machine.busy_millis = millis.try_into().ok();
                 machine.idle_since = is_idle.then(|| machine.idle_since.unwrap_or(machine.sampled_at));
                 machine.exhausted.take_if(|_| !is_idle);
                 (machine.cpu, machine.sampled_at) = (cpu, now);
             }
         }
+    }
+
+    /// Returns the share of a CPU that a machine has used lately, in thousandths. `None` until it has been measured twice.
+    pub(super) fn busy_millis(&self, id: MachineId) -> Option<u64> {
+        self.machines.get(&id)?.busy_millis
     }
 
     /// Returns the machine that has been idle for longest, among those that are worth paging out.

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use api::wire::Egress;
 use control::state::Resources;
 use parking_lot::Mutex;
-use types::{MachineId, Reason, Tenant};
+use types::{MachineId, NodeId, Reason, Tenant};
 use uuid::Uuid;
 use vm::class::Devices;
 
@@ -36,6 +36,8 @@ pub struct Machines {
     pub(super) accounts: Mutex<Accounts>,
     pub(super) activity: Mutex<Activity>,
     pub(super) vcpu_millis: AtomicU64,
+    /// The node whose tag the IDs of new machines have.
+    pub(super) node: Mutex<NodeId>,
     reaper: Mutex<Option<JoinHandle<()>>>,
     stopping: AtomicBool,
 }
@@ -76,6 +78,7 @@ impl Machines {
             accounts: Mutex::default(),
             activity: Mutex::default(),
             vcpu_millis: AtomicU64::new(1),
+            node: Mutex::new(NodeId::from_uuid(uuid::Uuid::nil())),
             reaper: Mutex::new(None),
             stopping: AtomicBool::new(false),
         });
@@ -87,6 +90,17 @@ impl Machines {
         let monitor = std::thread::Builder::new().name("memory".to_owned()).spawn(move || monitor_memory(&weak));
         monitor.expect("cannot start the memory monitor thread");
         machines
+    }
+
+    /// Sets the ID of this node, for the IDs of new machines.
+    pub fn set_node(&self, node: NodeId) {
+        *self.node.lock() = node;
+    }
+
+    /// Returns the running machines that are not tasks of jobs.
+    #[must_use]
+    pub fn running_ids(&self) -> Vec<MachineId> {
+        self.registry.claims().into_iter().filter(|(.., is_task)| !is_task).map(|(id, ..)| id).collect()
     }
 
     /// Stops the reaper thread.

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use agent::protocol::ToAgent;
 use control::catalog::Kind;
+use control::place::Load;
 use parking_lot::MutexGuard;
 use types::{ImageId, MachineId, Reason};
 use vm::class::Devices;
@@ -51,6 +52,7 @@ pub(super) struct Accounts {
     /// Bytes that the cluster state has reserved on this node for tasks and images.
     placed_bytes: u64,
     was_over_limit: bool,
+    load: Load,
     /// Bytes that are reserved for each machine that is moving here.
     pub(super) arrivals: Vec<Weak<u64>>,
 }
@@ -167,6 +169,23 @@ impl Machines {
         MemoryUse { used_bytes: accounts.machine_bytes + accounts.image_bytes, limit_bytes: accounts.limit_bytes }
     }
 
+    /// Returns the most recently measured CPU use of the machines. It counts no ended tasks.
+    #[must_use]
+    pub fn load(&self) -> Load {
+        self.accounts().load
+    }
+
+    fn measure_load(&self) {
+        let (running, mut load) = (self.registry.claims(), Load::default());
+        let activity = self.activity.lock();
+        for (millis, is_task) in running.into_iter().filter_map(|(id, _, is_task)| Some((activity.busy_millis(id)?, is_task))) {
+            load.busy_millis = load.busy_millis.saturating_add(millis);
+            load.tasks += u64::from(is_task);
+        }
+        drop(activity);
+        self.accounts().load = load;
+    }
+
     pub(super) fn accounts(&self) -> MutexGuard<'_, Accounts> {
         self.accounts.lock()
     }
@@ -175,6 +194,7 @@ impl Machines {
     pub(super) fn check_memory(&self) -> Duration {
         let began = Instant::now();
         self.measure();
+        self.measure_load();
         let idle = began.elapsed() * IDLE_FACTOR;
         self.drop_idle_caches();
         self.release_images(0);

@@ -1,9 +1,9 @@
-//! A connection to a node that is established on first use and re-established after a loss.
+//! A connection to a node that is established on first use, closed when idle, and re-established after a loss.
 
 use std::error::Error;
 use std::net::SocketAddr;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use quinn::{ConnectionError, ReadError, WriteError};
@@ -43,6 +43,10 @@ pub(crate) struct Lane {
     may_repeat: bool,
     /// The current connection and its peer. Callers can read this field without starting or waiting for a connection attempt.
     established: parking_lot::Mutex<Option<(quinn::Connection, Peer)>>,
+    /// Whether the connection has been asked for since the last check for idleness.
+    is_used: AtomicBool,
+    /// Each open stream of a service has a clone.
+    pub(crate) streams: Arc<()>,
     /// Held while connecting, so that concurrent callers share one attempt and its result.
     connecting: tokio::sync::Mutex<Failures>,
     attempts: AtomicU64,
@@ -73,6 +77,8 @@ impl Lane {
             config,
             may_repeat,
             established: parking_lot::Mutex::default(),
+            is_used: AtomicBool::new(false),
+            streams: Arc::default(),
             connecting: tokio::sync::Mutex::default(),
             attempts: AtomicU64::new(0),
             silence: parking_lot::Mutex::default(),
@@ -90,7 +96,8 @@ impl Lane {
     }
 
     /// Returns the established connection, or connects.
-    pub(crate) async fn connection(&self) -> Result<quinn::Connection, LinkError> {
+    pub(crate) async fn connection(self: &Arc<Self>) -> Result<quinn::Connection, LinkError> {
+        self.is_used.store(true, Ordering::Relaxed);
         let attempts_seen = self.attempts.load(Ordering::Relaxed);
         if let Some(connection) = self.trusted() {
             return Ok(connection);
@@ -113,6 +120,8 @@ impl Lane {
                 failures.last = None;
                 failures.connected = Some(Instant::now());
                 *self.established.lock() = Some((connection.clone(), peer));
+                let attempt = self.attempts.load(Ordering::Relaxed);
+                tokio::spawn(close_when_idle(Arc::downgrade(self), attempt, self.shared.unused_timeout));
                 Ok(connection)
             }
             Err(error) => {
@@ -204,6 +213,18 @@ impl Lane {
             return Err(not_trusted(NotTrusted::OtherNode { expected, actual: peer.node }));
         }
         Ok((connection, peer))
+    }
+}
+
+/// Lets go of the connection of this attempt, or of its replacement, once it is unused. QUIC closes it after its last request.
+async fn close_when_idle(lane: Weak<Lane>, attempt: u64, timeout: Duration) {
+    loop {
+        tokio::time::sleep(timeout).await;
+        let Some(lane) = lane.upgrade().filter(|lane| lane.attempts.load(Ordering::Relaxed) == attempt) else { return };
+        if !lane.is_used.swap(false, Ordering::Relaxed) && Arc::strong_count(&lane.streams) == 1 {
+            *lane.established.lock() = None;
+            return;
+        }
     }
 }
 

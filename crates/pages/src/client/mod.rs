@@ -1,4 +1,4 @@
-//! Sends requests to another node, over persistent connections.
+//! Sends requests to another node, over connections that stay open while they are used.
 //!
 //! A [`Link`] has two connections to its node: one for demands, which large transfers must not delay, and one for bulk data
 //! (replay and streaming). A [`ServiceLink`] is a connection to one of the node's other services. Each connection is established on
@@ -11,6 +11,7 @@
 mod ask;
 mod lane;
 mod silence;
+mod stream;
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -33,6 +34,7 @@ use identity::{Identity, Peer};
 use lane::Lane;
 pub(crate) use lane::lost;
 pub use lane::why_lost;
+pub use stream::ServiceStream;
 
 /// Close code: the connection is no longer needed.
 pub(crate) const CLOSE_DONE: VarInt = VarInt::from_u32(0);
@@ -52,6 +54,7 @@ pub(crate) struct Shared {
     pub(crate) trust: Trust,
     /// Whether prefetch requests use the same connection as demand requests. See [`Tuning::has_one_connection`].
     has_one_connection: bool,
+    pub(crate) unused_timeout: Duration,
 }
 
 impl Client {
@@ -67,6 +70,7 @@ impl Client {
             pages: config(wire::ALPN_PAGES)?,
             trust: trust.clone(),
             has_one_connection: tuning.has_one_connection,
+            unused_timeout: tuning.unused_timeout,
         };
         Ok(Self { shared: Arc::new(shared) })
     }
@@ -136,12 +140,20 @@ impl ServiceLink {
     ///
     /// # Errors
     /// [`LinkError`] if connecting fails or times out.
-    pub async fn stream(&self, timeout: Duration) -> Result<(quinn::SendStream, quinn::RecvStream), LinkError> {
+    pub async fn stream(&self, timeout: Duration) -> Result<ServiceStream, LinkError> {
+        let in_use = Arc::clone(&self.lane.streams);
         timed(timeout, async {
             let connection = self.lane.connection().await?;
-            connection.open_bi().await.map_err(|error| lost(connection.remote_address(), &error))
+            let (send, receive) = connection.open_bi().await.map_err(|error| lost(connection.remote_address(), &error))?;
+            Ok(ServiceStream { send, receive, _in_use: in_use })
         })
         .await
+    }
+
+    /// Returns the number of streams that are open, or being opened.
+    #[must_use]
+    pub fn open_streams(&self) -> usize {
+        Arc::strong_count(&self.lane.streams) - 1
     }
 }
 

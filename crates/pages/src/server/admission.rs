@@ -17,6 +17,8 @@ pub(crate) struct Admission {
     /// When at most this many handshake permits are free, clients must validate their address.
     handshakes_scarce: usize,
     connections: Arc<Connections>,
+    /// The connections of Raft, which no other traffic can crowd out.
+    reserved: Arc<Connections>,
     held_bytes: Arc<AtomicU64>,
 }
 
@@ -39,15 +41,15 @@ pub(crate) enum Handshake {
 impl Admission {
     pub(crate) fn new(limits: &Limits) -> Self {
         let max = limits.handshakes as usize;
+        let connections =
+            |max| Arc::new(Connections { max, max_per_peer: limits.connections_per_peer as usize, by_peer: Mutex::default() });
         Self {
             handshakes: Arc::new(Semaphore::new(max)),
             handshakes_max: max,
             handshakes_scarce: max.saturating_sub(limits.handshakes_unproven as usize),
-            connections: Arc::new(Connections {
-                max: limits.connections as usize,
-                max_per_peer: limits.connections_per_peer as usize,
-                by_peer: Mutex::default(),
-            }),
+            connections: connections(limits.connections as usize),
+            // Only members make these, so their number follows the cluster's size.
+            reserved: connections(usize::MAX),
             held_bytes: Arc::default(),
         }
     }
@@ -61,19 +63,20 @@ impl Admission {
     }
 
     /// Reserves a slot for a connection of this peer. Returns `None` if a limit is reached.
-    pub(crate) fn connection(&self, peer: NodeId) -> Option<Slot> {
-        let mut by_peer = self.connections.by_peer.lock();
+    pub(crate) fn connection(&self, peer: NodeId, is_reserved: bool) -> Option<Slot> {
+        let connections = if is_reserved { &self.reserved } else { &self.connections };
+        let mut by_peer = connections.by_peer.lock();
         let all: usize = by_peer.values().sum();
         let of_peer = by_peer.get(&peer).copied().unwrap_or_default();
-        if all >= self.connections.max || of_peer >= self.connections.max_per_peer {
+        if all >= connections.max || of_peer >= connections.max_per_peer {
             return None;
         }
         by_peer.insert(peer, of_peer + 1);
-        Some(Slot { connections: Arc::clone(&self.connections), peer })
+        Some(Slot { connections: Arc::clone(connections), peer })
     }
 
     pub(crate) fn connections(&self) -> u64 {
-        self.connections.by_peer.lock().values().sum::<usize>() as u64
+        [&self.connections, &self.reserved].iter().map(|of| of.by_peer.lock().values().sum::<usize>() as u64).sum()
     }
 
     pub(crate) fn held_bytes(&self) -> u64 {

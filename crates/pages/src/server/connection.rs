@@ -97,7 +97,10 @@ async fn serve(incoming: Incoming, permit: OwnedSemaphorePermit, shared: Arc<Sha
     }
     // Untrusted nodes can claim any ID, so count all their connections against the limit of a single peer.
     let counted = if is_stranger { NodeId::from_uuid(Uuid::nil()) } else { peer.node };
-    let Some(_slot) = shared.admission.connection(counted) else {
+    let has_streams = |service: usize| !matches!(shared.services[service].handler, Handler::Ask { .. });
+    // The messages of members are Raft's.
+    let is_reserved = admits == Admits::Members && matches!(protocol, Protocol::Service(service) if !has_streams(service));
+    let Some(_slot) = shared.admission.connection(counted, is_reserved) else {
         count(&shared.counters.connections_refused);
         connection.close(CLOSE_BUSY, b"too many connections");
         return;
@@ -111,8 +114,7 @@ async fn serve(incoming: Incoming, permit: OwnedSemaphorePermit, shared: Arc<Sha
         }
         return;
     }
-    let has_streams = |service: usize| !matches!(shared.services[service].handler, Handler::Ask { .. });
-    if admits == Admits::Members && matches!(protocol, Protocol::Service(service) if has_streams(service)) {
+    if admits == Admits::Members && !is_reserved {
         connection.set_max_concurrent_bi_streams(MEMBER_STREAMS_MAX.into());
     }
     tokio::select! {

@@ -48,6 +48,15 @@ impl Node {
     }
 
     fn with(identity: Identity, authority: &Authority, images: impl IntoIterator<Item = MemoryImage>) -> Self {
+        Self::limited(identity, authority, images, Limits::default())
+    }
+
+    fn limited(
+        identity: Identity,
+        authority: &Authority,
+        images: impl IntoIterator<Item = MemoryImage>,
+        limits: Limits,
+    ) -> Self {
         let trust = Trust::new();
         trust.join(authority.root().clone());
         let service = |alpn, admits| Service {
@@ -62,7 +71,7 @@ impl Node {
             store: Arc::new(MemoryStore::new(OpenGate, images)),
             services: vec![service(ALPN_ECHO, Admits::Members), service(join::ALPN_JOIN, Admits::Strangers)],
             tuning: Tuning::default(),
-            limits: Limits::default(),
+            limits,
         });
         let client = Client::new(&identity, &trust, &Tuning::default()).unwrap();
         Self { server: server.unwrap(), identity, trust, client }
@@ -200,4 +209,23 @@ async fn untrusted_nodes_may_only_request_to_join() {
     one.trust.set_revoked(BTreeSet::from([two.identity.node()]));
     not_trusted(two.echo(&one, "hello").await);
     assert!(join::ask(&two.identity, address, root, Bytes::from_static(b"again"), TIMEOUT).await.is_ok());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unused_connection_closes_and_raft_has_room_on_a_full_node() {
+    let (authority, image) = (Authority::generate().unwrap(), MemoryImage::patterned(Tenant::default_tenant(), 8));
+    let limits = Limits { connections: 1, ..Limits::default() };
+    let full = Node::limited(certified(&authority, &identity(), "full", Role::Voter), &authority, [image.clone()], limits);
+    let other = Node::of(&authority, "other", []);
+    let tuning = Tuning { unused_timeout: Duration::from_millis(500), ..Tuning::default() };
+    let client = Client::new(&other.identity, &other.trust, &tuning).unwrap();
+    let (tenant, links) = (Tenant::default_tenant(), [(); 2].map(|()| client.link(full.server.address(), None)));
+    links[0].open(&tenant, image.digest(), TIMEOUT).await.unwrap();
+    other.echo(&full, "vote").await.unwrap();
+    // The second link gets the only slot once the first has given it up.
+    let deadline = std::time::Instant::now() + TIMEOUT;
+    while links[1].open(&tenant, image.digest(), TIMEOUT).await.is_err() {
+        assert!(std::time::Instant::now() < deadline, "the first connection is still open");
+    }
+    assert!(links[0].peer().is_none());
 }

@@ -100,7 +100,7 @@ pub fn capacity(memory_bytes: Option<u64>) -> Resources {
     const MACHINES_MAX: u64 = 10_000;
     let info = rustix::system::sysinfo();
     let all = info.totalram * u64::from(info.mem_unit);
-    let cpus = std::thread::available_parallelism().map_or(1, |cpus| cpus.get() as u64);
+    let cpus = ::node::cores::count() as u64;
     Resources { memory_bytes: memory_bytes.unwrap_or(all / 10 * 9), cpu_millis: cpus * 1000, machines: MACHINES_MAX }
 }
 

@@ -39,9 +39,14 @@ pub fn run(settings: &Settings) -> Result<(), StartError> {
     if let Some(path) = &settings.peer_namespace {
         ::node::quic::use_namespace(std::fs::File::open(path).map_err(StartError::Runtime)?);
     }
+    settings.cores.into_iter().for_each(|cores| ::node::cores::set(cores.into()));
     let data = DataDirectory::open(&settings.data)?;
     let socket = Socket::bind(&settings.socket)?;
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(StartError::Runtime)?;
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .max_blocking_threads(512 + 8 * ::node::cores::count())
+        .enable_all()
+        .build()
+        .map_err(StartError::Runtime)?;
     let data = Arc::new(data);
     let Parts { engine, network, serve: serve_peers, cluster } = {
         let _entered = runtime.enter();
@@ -52,7 +57,7 @@ pub fn run(settings: &Settings) -> Result<(), StartError> {
     if cluster.is_none() && !settings.labels.is_empty() {
         tracing::warn!("--label has no effect: this node is not in a cluster");
     }
-    if cluster.is_none() && settings.preserves_machines {
+    if cluster.is_none() && settings.preserve_timeout.is_some() {
         tracing::warn!("--on-stop preserve has no effect: this node is not in a cluster");
     }
     let capacity = network::capacity(settings.machine_memory_bytes);
@@ -61,7 +66,7 @@ pub fn run(settings: &Settings) -> Result<(), StartError> {
     }
     service.machines().set_vcpu_millis(settings.vcpu_millis);
     service.machines().drop_caches_after(settings.drop_caches_after);
-    let app = App::new(service, data.node(), Limits::default());
+    let app = App::new(service, data.node(), Limits::of_host(settings.connections_max));
     app.services().registries.start_transfers(settings.template_keys.clone());
     app.auditor().attach(Audit::open(data.path())?);
     if settings.https.is_some() && cluster.is_none() {
@@ -109,8 +114,8 @@ pub fn run(settings: &Settings) -> Result<(), StartError> {
         // The API is served meanwhile, since other nodes and clients follow the machines through it.
         let stopping = async {
             stop.first().await;
-            if settings.preserves_machines {
-                services.shutdown.preserve_machines().await;
+            if let Some(timeout) = settings.preserve_timeout {
+                services.shutdown.preserve_machines(timeout).await;
             }
         };
         let served = serve(socket, https, app, access, stopping).await;

@@ -42,8 +42,12 @@ pub struct Settings {
     pub vcpu_millis: u64,
     /// Time after which an idle guest whose memory has grown is asked to drop its page cache; `None` is never.
     pub drop_caches_after: Option<Duration>,
-    /// Whether the node moves or pauses its machines before it stops, instead of killing them.
-    pub preserves_machines: bool,
+    /// The time in which the node moves or pauses its machines before it stops. `None` if it kills them.
+    pub preserve_timeout: Option<Duration>,
+    /// Number of processors that the node offers and sizes its limits by, instead of the host's.
+    pub cores: Option<u16>,
+    /// Maximum number of connections to each listener, instead of the one that follows from the host.
+    pub connections_max: Option<u32>,
     /// Timers of the cluster's failure detection.
     pub timing: Timing,
     /// Path of the file with the passphrase of the cluster's CA key. On a cluster member this must be set, although the file

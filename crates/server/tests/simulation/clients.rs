@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use api::Caller;
 use api::wire::{
-    BranchRequest, ForkAnswer, ForkRequest, ForkSource, Inputs, JobRequest, KillRequest, Lifecycle, Listed, ResumeRequest,
-    VolumeMode, VolumeMount, Work,
+    BranchRequest, ForkAnswer, ForkRequest, ForkSource, Inputs, JobRequest, KillRequest, Lifecycle, MachinesQuery,
+    ResumeRequest, VolumeMode, VolumeMount, Work,
 };
 use builds::{Derivation, PreparedBuild};
 use control::catalog::{File, Kind, names};
@@ -172,7 +172,7 @@ impl Process {
 
     /// Writes in all machines of this node that a user can reach.
     async fn write(&self) -> Outcome {
-        for machine in self.services.machines.machines(&admin(), true, Listed::Running).await.map_err(text)?.machines {
+        for machine in self.services.machines.machines(&admin(), true, MachinesQuery::default()).await.map_err(text)?.machines {
             let is_known = self.world.machines.lock().contains_key(&machine.id);
             if is_known && machine.lifecycle == Some(Lifecycle::Running) && self.engine.write(machine.id).is_some() {
                 self.world.event("write", self.host, machine.id);

@@ -12,6 +12,7 @@
 //! | `observer` | checks the catalog's deletions, and plants bugs |
 //! | `clients` | the requests of users |
 //! | `run` | the faults, and the checks after they have stopped |
+//! | `scale` | counts of messages in clusters of different sizes |
 //!
 //! A seed fixes the whole run. A failure prints the events that led to it; `FARFORK_LOG` adds the nodes' logs.
 
@@ -26,6 +27,7 @@ mod observer;
 mod process;
 mod run;
 mod runtime;
+mod scale;
 mod scheduler;
 mod sys;
 mod world;
@@ -34,6 +36,7 @@ use std::collections::BTreeMap;
 
 use observer::Bug;
 use scheduler::simulate;
+use world::Scenario;
 
 /// Number of seeds within which a planted bug must be found.
 const SEEDS_FOR_A_BUG: u64 = 150;
@@ -55,7 +58,7 @@ fn nothing_is_lost_duplicated_or_leaked_and_copies_converge() {
     println!("FARFORK_SEED={first}");
     let mut counts = BTreeMap::<String, u64>::new();
     for seed in first..first + seeds {
-        let report = simulate(seed, None);
+        let report = simulate(seed, Scenario::Faults(None));
         if let Some(violation) = report.violation {
             panic!("FARFORK_SEED={seed}: {violation}\n{}", report.events.join("\n"));
         }
@@ -74,17 +77,38 @@ fn a_seed_gives_the_same_events_in_every_run() {
     let first = first_seed();
     println!("FARFORK_SEED={first}");
     for seed in first..first + seeds(1, 5) {
-        let [one, other] = [(); 2].map(|()| simulate(seed, None).events);
+        let [one, other] = [(); 2].map(|()| simulate(seed, Scenario::Faults(None)).events);
         let difference = one.iter().zip(&other).find(|(one, other)| one != other);
         assert_eq!((difference, one.len()), (None, other.len()), "FARFORK_SEED={seed}");
         assert!(one.len() > 20, "FARFORK_SEED={seed}: too few events: {one:?}");
     }
 }
 
+#[test]
+fn messages_of_a_node_do_not_grow_with_the_cluster() {
+    let usual = if seeds(0, 1) == 0 { "10,30" } else { "10,100,300" };
+    let (sizes, seed) = (std::env::var("FARFORK_NODES").unwrap_or_else(|_| usual.to_owned()), first_seed());
+    println!("FARFORK_SEED={seed}");
+    let mut smallest = None;
+    for nodes in sizes.split(',').map(|nodes| nodes.parse().expect("a number")) {
+        let report = simulate(seed, Scenario::Scale(nodes));
+        assert_eq!(report.violation, None, "{nodes} nodes");
+        let counts: BTreeMap<_, _> = report.counts.into_iter().filter(|(name, _)| name.contains(' ')).collect();
+        println!("{nodes} nodes: {counts:#?}");
+        for (name, least) in
+            smallest.get_or_insert_with(|| counts.clone()).iter().filter(|(name, _)| !name.contains("Raft, busy"))
+        {
+            assert!(counts[name] * 2 <= least * 3, "{name}: {} with {nodes} nodes, and {least} with the fewest", counts[name]);
+        }
+    }
+}
+
 fn assert_found(bug: Bug, symptom: &str) {
     let first = first_seed();
     for seed in first..first + SEEDS_FOR_A_BUG {
-        if let Some(violation) = simulate(seed, Some(bug)).violation.filter(|violation| violation.contains(symptom)) {
+        if let Some(violation) =
+            simulate(seed, Scenario::Faults(Some(bug))).violation.filter(|violation| violation.contains(symptom))
+        {
             return println!("{bug:?}: found with seed {seed}, after {} others: {violation}", seed - first);
         }
     }

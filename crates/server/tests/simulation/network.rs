@@ -24,12 +24,12 @@ const BUFFER_LEN: usize = 16 << 10;
 const BREAK_ODDS: usize = 16;
 
 pub(crate) fn address(host: usize) -> SocketAddr {
-    (Ipv4Addr::new(127, 0, 0, u8::try_from(host).unwrap() + 1), 7117).into()
+    (Ipv4Addr::from_bits(Ipv4Addr::LOCALHOST.to_bits() + u32::try_from(host).unwrap()), 7117).into()
 }
 
 pub(crate) fn host_at(address: SocketAddr) -> usize {
     let SocketAddr::V4(address) = address else { unreachable!("hosts have IPv4 addresses") };
-    usize::from(address.ip().octets()[3]) - 1
+    (address.ip().to_bits() - Ipv4Addr::LOCALHOST.to_bits()) as usize
 }
 
 /// The network as one node sees it.
@@ -47,6 +47,7 @@ impl Links {
 
     /// Returns Raft's response, or `None` if a message is lost.
     async fn exchange(&self, to: Option<Member>, host: usize, request: Vec<u8>) -> Option<Vec<u8>> {
+        self.world.count(self.host, host, |messages| &mut messages.raft);
         self.world.pause(LATENCY_MS_MAX).await;
         let peer = Peer { node: self.node, is_voter: self.is_voter(), name: None };
         let receiver = self.world.reach(self.host, host).filter(|other| to.is_none_or(|to| to.0 == other.node))?;
@@ -109,6 +110,7 @@ impl Connector for Links {
     fn connect(&self, node: NodeId, known: &Node, _lane: Lane) -> BoxFuture<'static, Result<Box<dyn Stream>, String>> {
         let (links, host) = (self.clone(), host_at(known.facts.address));
         Box::pin(async move {
+            links.world.count(links.host, host, |messages| &mut messages.requests);
             links.until_reachable(host).await;
             let receiver = links.world.reach(links.host, host).filter(|other| other.node == node).ok_or("timed out")?;
             let (client, near) = duplex(BUFFER_LEN);

@@ -23,7 +23,7 @@ use types::{Name, NodeId};
 use crate::engine::SimulatedEngine;
 use crate::network::{Links, address};
 use crate::observer::{Bug, Observer};
-use crate::world::World;
+use crate::world::{Scenario, World};
 
 const CAPACITY: Resources = Resources { memory_bytes: 1 << 40, cpu_millis: 1 << 20, machines: 1 << 20 };
 
@@ -102,7 +102,9 @@ impl Process {
 
         let services = Arc::clone(app.services());
         let observe = |inner| Observer::wrap(world, host, node, inner);
-        services.join(&data, &member, CAPACITY, observe, || {}).unwrap();
+        let capacity =
+            if matches!(world.scenario, Scenario::Scale(_)) { Resources { cpu_millis: 2000, ..CAPACITY } } else { CAPACITY };
+        services.join(&data, &member, capacity, observe, || {}).unwrap();
         services.bases.start();
         if world.bug == Some(Bug::NeverStamps) {
             engine.ignore_stamps();

@@ -94,7 +94,7 @@ pub(crate) async fn run(world: Arc<World>) -> Outcome {
     reach(world, "disk and memory are freed", are_freed).await
 }
 
-async fn reach<F>(world: &World, goal: &str, check: impl Fn(Arc<Process>) -> F) -> Outcome
+pub(crate) async fn reach<F>(world: &World, goal: &str, check: impl Fn(Arc<Process>) -> F) -> Outcome
 where
     F: Future<Output = Outcome> + Send + 'static,
 {
@@ -266,7 +266,7 @@ async fn read(process: &Process) -> Result<Arc<State>, String> {
     process.member.read().await.map_err(text)
 }
 
-async fn is_healthy(process: &Process) -> Outcome {
+pub(crate) async fn is_healthy(process: &Process) -> Outcome {
     let (world, state, voters) = (&process.world, read(process).await?, process.member.consensus.voters());
     let is_ready = |process: &Arc<Process>| {
         let is_voter = world.hosts.lock()[process.host].is_voter;

@@ -12,11 +12,10 @@ use serde::{Deserialize, Serialize};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::format::Writer;
 
-use crate::observer::Bug;
 use crate::process::Process;
 use crate::runtime::Runtime;
 use crate::sys;
-use crate::world::World;
+use crate::world::{Scenario, World};
 
 const TICK_MS: u64 = 20;
 
@@ -39,22 +38,25 @@ pub(crate) fn now() -> Duration {
 }
 
 /// Runs a cluster, in a process of its own.
-pub(crate) fn simulate(seed: u64, bug: Option<Bug>) -> Report {
+pub(crate) fn simulate(seed: u64, scenario: Scenario) -> Report {
     let directory = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
     let (root, file) = (directory.path(), &directory.path().join("report.json"));
     let has_returned = sys::in_new_process(move || {
         sys::seed_thread(seed);
-        std::fs::write(file, serde_json::to_vec(&run_cluster(seed, bug, root)).unwrap()).unwrap();
+        std::fs::write(file, serde_json::to_vec(&run_cluster(seed, scenario, root)).unwrap()).unwrap();
     });
     assert!(has_returned, "FARFORK_SEED={seed}: the simulation has panicked");
     serde_json::from_slice(&std::fs::read(file).unwrap()).unwrap()
 }
 
-fn run_cluster(seed: u64, bug: Option<Bug>, directory: &Path) -> Report {
+fn run_cluster(seed: u64, scenario: Scenario, directory: &Path) -> Report {
     start_log();
-    let world = World::new(seed, bug, directory);
+    let world = World::new(seed, scenario, directory);
     let driver = Runtime::new(&world);
-    let run = driver.tokio().spawn(crate::run::run(Arc::clone(&world)));
+    let run = match scenario {
+        Scenario::Faults(_) => driver.tokio().spawn(crate::run::run(Arc::clone(&world))),
+        Scenario::Scale(_) => driver.tokio().spawn(crate::scale::run(Arc::clone(&world))),
+    };
     let mut runtimes: Vec<Option<Runtime>> = world.hosts.lock().iter().map(|_| None).collect();
     while !run.is_finished() && world.violation.lock().is_none() {
         tick(&driver);

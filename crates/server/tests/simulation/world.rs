@@ -45,6 +45,23 @@ pub(crate) struct Host {
     pub(crate) before_repair: BTreeSet<File>,
     /// Whether it is gone for good, with its disk.
     pub(crate) is_destroyed: bool,
+    pub(crate) messages: Messages,
+}
+
+/// Numbers of the messages that a host has sent or received, not counting responses.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Messages {
+    pub(crate) raft: u64,
+    pub(crate) requests: u64,
+}
+
+/// What a run does.
+#[derive(Clone, Copy)]
+pub(crate) enum Scenario {
+    /// Random work and faults on a few hosts, perhaps with a planted bug.
+    Faults(Option<Bug>),
+    /// Counts the messages of a cluster with this many hosts.
+    Scale(usize),
 }
 
 /// A machine whose ID a user was given.
@@ -62,6 +79,7 @@ pub(crate) struct KnownMachine {
 }
 
 pub(crate) struct World {
+    pub(crate) scenario: Scenario,
     pub(crate) bug: Option<Bug>,
     pub(crate) root: Root,
     pub(crate) rng: Mutex<fastrand::Rng>,
@@ -92,7 +110,11 @@ pub(crate) struct World {
 }
 
 impl World {
-    pub(crate) fn new(seed: u64, bug: Option<Bug>, directory: &Path) -> Arc<Self> {
+    pub(crate) fn new(seed: u64, scenario: Scenario, directory: &Path) -> Arc<Self> {
+        let (bug, size) = match scenario {
+            Scenario::Faults(bug) => (bug, None),
+            Scenario::Scale(hosts) => (None, Some(hosts)),
+        };
         store::fault::set_hook(Some(Arc::new(|operation, path| {
             let grows = matches!(operation, Operation::Create | Operation::Write { .. });
             let is_full = || FULL.lock().iter().any(|directory| path.starts_with(directory));
@@ -104,8 +126,8 @@ impl World {
             _ => {}
         }
         let mut rng = fastrand::Rng::with_seed(seed);
-        let voters = if rng.bool() { 3 } else { 1 };
-        let has_zones = rng.bool() || bug == Some(Bug::IgnoresZones);
+        let voters = if rng.bool() || size.is_some() { 3 } else { 1 };
+        let has_zones = rng.bool() && size.is_none() || bug == Some(Bug::IgnoresZones);
         let host = |number: usize| {
             let directory = directory.join(number.to_string());
             std::fs::create_dir(&directory).unwrap();
@@ -122,12 +144,14 @@ impl World {
                 side: false,
                 before_repair: BTreeSet::new(),
                 is_destroyed: false,
+                messages: Messages::default(),
             }
         };
         Arc::new(Self {
+            scenario,
             bug,
             root: Authority::generate().unwrap().root().clone(),
-            hosts: Mutex::new((0..rng.usize(4..=5)).map(host).collect()),
+            hosts: Mutex::new((0..size.unwrap_or_else(|| rng.usize(4..=5))).map(host).collect()),
             thread_seeds: Mutex::new(rng.fork()),
             rng: Mutex::new(rng),
             agents: Agents::default(),
@@ -168,6 +192,11 @@ impl World {
     pub(crate) fn event(&self, kind: &'static str, host: usize, detail: impl Display) {
         *self.counts.lock().entry(kind.to_owned()).or_default() += 1;
         self.events.lock().push(format!("{:8.3} s  host {host}: {kind} {detail}", now().as_secs_f64()));
+    }
+
+    pub(crate) fn count(&self, from: usize, to: usize, counter: impl Fn(&mut Messages) -> &mut u64) {
+        let mut hosts = self.hosts.lock();
+        [from, to].into_iter().for_each(|host| *counter(&mut hosts[host].messages) += 1);
     }
 
     pub(crate) fn violate(&self, cause: String) {

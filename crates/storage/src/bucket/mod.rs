@@ -16,6 +16,7 @@ mod transfer;
 mod upkeep;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
@@ -48,6 +49,8 @@ pub struct BucketTier {
     contents: Arc<Contents>,
     /// Held during a collection.
     collecting: Arc<tokio::sync::Mutex<()>>,
+    /// Counts the entries that are to be written again, although their items look the same.
+    renewals: AtomicU64,
 }
 
 impl BucketTier {
@@ -55,6 +58,7 @@ impl BucketTier {
     #[must_use]
     pub fn new(local: &Arc<LocalNode>, importer: &Arc<Importer>) -> Arc<Self> {
         Arc::new(Self {
+            renewals: AtomicU64::new(0),
             local: local.clone(),
             importer: importer.clone(),
             collecting: Arc::default(),
@@ -126,7 +130,9 @@ impl BucketTier {
     /// Has the entry of a paused machine written again, after its record has changed.
     pub async fn renew_paused(&self, id: MachineId, tenant: &Tenant) -> Result<(), OperationError> {
         let (Some(bucket), Ok(member)) = (self.bucket.get(), self.local.member()) else { return Ok(()) };
-        remove(bucket, member, tenant, Subject::Paused(id)).await
+        remove(bucket, member, tenant, Subject::Paused(id)).await?;
+        self.renewals.fetch_add(1, Ordering::Relaxed);
+        Ok(())
     }
 
     /// Records in the bucket that a paused machine is about to run. The caller must have taken the machine.

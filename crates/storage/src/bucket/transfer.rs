@@ -219,7 +219,8 @@ mod tests {
         let (entry, mut state) = (Entry::new(item, digest, ClusterId::of(digest)), State::default());
         for answer in [CommandResponse::Refused(Refusal::UnknownTemplate(name)), CommandResponse::Done] {
             let key = Key(adoption_key(&state, &entry).unwrap());
-            assert_eq!(state.keys.insert(key, Remembered { at: state.time, request: digest, answer }), None);
+            assert!(!state.keys.contains_key(&key));
+            state.keys.insert(key, Remembered { at: state.time, request: digest, answer });
         }
         assert_eq!(adoption_key(&state, &entry), None);
     }

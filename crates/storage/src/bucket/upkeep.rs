@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
 use bucket::{Bucket, BucketError, Details, Entry, Item, Known, Step, Subject};
@@ -70,7 +71,8 @@ pub(super) async fn run(tier: Arc<BucketTier>, bucket: Arc<Bucket>, store: Arc<S
         let items = known(&state);
         let lost: Vec<Item> =
             items.iter().filter(|(item, of)| is_lost(&state, item, of)).map(|(item, _)| item.clone()).collect();
-        let (is_registered, now_seen) = (member.is_registered(&state), Some((items, lost, upkeep.transfers.bucket.losses())));
+        let counts = (upkeep.transfers.bucket.losses(), upkeep.transfers.tier.renewals.load(Ordering::Relaxed));
+        let (is_registered, now_seen) = (member.is_registered(&state), Some((items, lost, counts)));
         drop(state);
         let has_uploaded = upkeep.uploading.take_if(|uploads| uploads.is_finished()).is_some();
         let has_changed = failure.is_none() && (has_uploaded || seen != now_seen);

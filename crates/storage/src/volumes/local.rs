@@ -56,7 +56,7 @@ impl LocalVolumes {
     /// Opens the volumes that `settings` asks for, with everything that their writers have flushed. Those that are to be written
     /// stay locked until both the settings and the machine are gone.
     pub async fn open(&self, settings: &mut MachineSettings) -> Result<(), OperationError> {
-        let (machine, mut volumes) = (MachineId::from_uuid(Uuid::now_v7()), Vec::new());
+        let (machine, mut volumes) = (node::machine_id::new(self.member.node()), Vec::new());
         for mount in settings.wanted_volumes() {
             let name = FullName::parse(&mount.name).map_err(NodeError::from)?;
             volumes.push(self.open_latest(&name, mount, machine).await?);

@@ -157,7 +157,7 @@ async fn start(host: Rc<Host>, members: usize, flaw: Option<Flaw>, history: Arc<
                 let command = Command::Register { node, incarnation, facts: facts.clone(), images: Vec::new() };
                 let _ = registers.propose(None, command, Duration::from_secs(3)).await;
             } else {
-                let _ = registers.alive(incarnation, Duration::from_secs(1)).await;
+                let _ = registers.alive(incarnation, Default::default(), Duration::from_secs(1)).await;
             }
             tokio::time::sleep(Duration::from_millis(500)).await;
         }

@@ -90,7 +90,7 @@ fn follow(
     loop {
         reads += usize::from(stage.is_linearizable());
         let cluster = state.map(|state| (id(1), Arc::new(state.clone())));
-        let next = route(Facts { caller, cluster, stage: &stage }, request)?;
+        let next = route(Facts { caller, cluster, loads: &Loads::new(), stage: &stage }, request)?;
         stage = match next {
             Route::Next(stage) => stage,
             Route::Resolve(address) => Stage::Resolved(address.clone(), vec![address.literal().unwrap()]),
@@ -139,7 +139,7 @@ fn routes_and_their_linearizable_reads() {
         ("the only holder is cordoned", Some(&holder_cordoned), Stage::New, python(), "placed [1]", 1),
         ("the holder started nothing", Some(&there), Stage::Placement(key()), python(), "placed [1]", 1),
         ("several children", Some(&here), Stage::New, template("python", 2), "placed [2]", 1),
-        ("more than one node's room", Some(&here), Stage::New, template("python", ROOM + 1), "placed [10, 1]", 1),
+        ("more than one node's processors", Some(&here), Stage::New, template("python", ROOM + 1), "placed [4, 4, 3]", 1),
         ("no quorum", Some(&there), Stage::NoQuorum, python(), "here", 0),
         ("member by name", Some(&here), Stage::New, on("node-2", python()), "member 2", 1),
         ("member by ID", Some(&here), Stage::New, on(&id(3).to_string(), python()), "member 3", 1),
@@ -188,7 +188,7 @@ fn refusals() {
 
 #[test]
 fn placement_names_holders_and_reports_unplaced_children() {
-    let placement = place(&cluster(&[1]), &key(), &template("python", 3 * ROOM + 4)).unwrap();
+    let placement = place(&cluster(&[1]), &Loads::new(), &key(), &template("python", 3 * ROOM + 4)).unwrap();
     assert_eq!(placement.opens.len(), 2);
     assert_eq!(placement.unplaced.unwrap().id, "4 nowhere");
     for (node, part) in placement.parts {
@@ -205,7 +205,8 @@ fn placement_names_holders_and_reports_unplaced_children() {
 fn local_routes_release_the_state() {
     let (caller, state) = (admin(), Arc::new(cluster(&[1])));
     for request in [template("python", 1), machine()] {
-        let facts = Facts { caller: &caller, cluster: Some((id(1), Arc::clone(&state))), stage: &Stage::New };
+        let facts =
+            Facts { caller: &caller, cluster: Some((id(1), Arc::clone(&state))), loads: &Loads::new(), stage: &Stage::New };
         let _route = route(facts, &request).unwrap();
         assert_eq!(Arc::strong_count(&state), 1);
     }
@@ -237,9 +238,21 @@ fn children_with_a_network_go_to_a_node_that_has_one() {
 #[test]
 fn children_of_a_failed_node_go_to_the_others() {
     let nodes = |count, failed: &[NodeId]| {
-        let placement = place_elsewhere(&cluster(&[1, 2, 3]), &key(), &template("python", count), failed)?;
+        let placement = place_elsewhere(&cluster(&[1, 2, 3]), &Loads::new(), &key(), &template("python", count), failed)?;
         Some(placement.parts.iter().map(|(node, _)| *node).collect::<Vec<_>>())
     };
     assert_eq!(nodes(2, &[id(2)]), Some(vec![id(1), id(3)]));
     assert_eq!(nodes(ROOM + 1, &[id(1), id(2)]), None);
+}
+
+#[test]
+fn busy_node_sends_a_child_to_an_idle_holder() {
+    let (state, caller) = (Arc::new(cluster(&[1, 2])), Caller::of_host(0, true, true));
+    let loads = Loads::from([(id(1), control::place::Load { busy_millis: u64::MAX, ..Default::default() })]);
+    let next = |stage| {
+        let facts = Facts { caller: &caller, cluster: Some((id(1), Arc::clone(&state))), loads: &loads, stage: &stage };
+        route(facts, &template("python", 1)).unwrap()
+    };
+    let Route::Next(stage) = next(Stage::New) else { panic!("the child starts on the busy node") };
+    assert!(matches!(next(stage), Route::Holder { node, .. } if node == id(2)));
 }

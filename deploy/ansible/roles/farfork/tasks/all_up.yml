@@ -14,4 +14,6 @@
       Start stopped nodes with site.yml, or remove lost nodes with remove.yml
     quiet: true
   vars:
-    away: "{{ farfork_rows | rejectattr('life', 'equalto', 'up') | map(attribute='name') }}"
+    down: "{{ farfork_rows | rejectattr('life', 'equalto', 'up') }}"
+    # Other nodes are workers of a pool, which come and go.
+    away: "{{ down | map(attribute='name') | select('in', groups['farfork'] + down | selectattr('votes') | map(attribute='name') | list) | list }}"

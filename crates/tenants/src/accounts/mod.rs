@@ -4,12 +4,17 @@
 //!  within the allowance? ──yes──▶ proceeds, with no message
 //!        │ no
 //!        ▼
-//!  count the request as pending ──▶ survey the other nodes ──▶ fits: proceeds, with a new allowance
-//!        ▲                                                     exceeds what is running: refused
-//!        └───────── withdraw, wait; revoke allowances ◀─────── exceeds only what is pending or allowed
+//!  count the request as pending ──▶ ask the leader ──▶ fits: proceeds, with a new allowance
+//!        ┌─────────────────────────────────│ does not fit, or no response
+//!        ▼
+//!  count it as pending ──▶ survey the other nodes, revoking their allowances ──▶ fits: proceeds
+//!        ▲                                                                       exceeds what is running: refused
+//!        └────────────────────────── withdraw, wait ◀─────────────────────────── exceeds only what is pending
 //! ```
 //!
 //! A node publishes what it wants before it reads the others, so of two concurrent requests at least one sees the other.
+
+mod totals;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -60,17 +65,23 @@ impl Message for Survey {
     type Response = Report;
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Purpose {
     Read,
     /// The node gives up its allowance.
     Revoke,
     /// The node catches up with the log first, so that a new quota or secret applies there.
     Sync,
+    /// The node sends its later reports to this one, the leader.
+    Subscribe(NodeId),
+    /// The leader records this node's report.
+    Publish(NodeId, Box<Report>),
+    /// The same, and it responds with the sum of the reports of all other nodes.
+    Exchange(NodeId, Box<Report>),
 }
 
 /// A tenant's resources on one node.
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
     /// Running machines and builds.
     pub(crate) held: Amounts,
@@ -82,10 +93,14 @@ pub struct Report {
     free_bytes: u64,
     /// Number of requests that the node has admitted since it started.
     requests: u64,
+    /// The node's incarnation, and a number that increases with each report.
+    #[serde(default)]
+    version: (u64, u64),
 }
 
 #[derive(Default)]
 struct Account {
+    totals: totals::Totals,
     ledger: Mutex<Ledger>,
     /// Held during a survey for a new allowance.
     survey_turn: tokio::sync::Mutex<()>,
@@ -103,6 +118,8 @@ struct Ledger {
     /// The last report of each other node, which stands in while the node does not respond.
     reports: HashMap<NodeId, Report>,
     requests: u64,
+    /// Number of reports that this node has made.
+    sequence: u64,
     bucket: Option<Bucket>,
 }
 
@@ -115,6 +132,8 @@ struct Bucket {
     surveyed: Option<Instant>,
     /// The request counts of other nodes at the last survey.
     seen: HashMap<NodeId, u64>,
+    /// The leader, if `seen` has its sum instead.
+    leader: Option<NodeId>,
 }
 
 /// Resources that have been admitted. Drop it once the machines count as running, or the build has ended.
@@ -150,27 +169,41 @@ impl Accounts {
     }
 
     /// Admits `count` machines of the same size, or a build.
-    pub(crate) async fn admit(&self, tenant: &Tenant, quota: Quota, each: Amounts, count: u64) -> Result<Permit, Exceeded> {
+    pub(crate) async fn admit(
+        self: &Arc<Self>,
+        tenant: &Tenant,
+        quota: Quota,
+        each: Amounts,
+        count: u64,
+    ) -> Result<Permit, Exceeded> {
         let (account, wanted, began) = (self.account(tenant), each.times(count), Instant::now());
         if let Some(permit) = self.within_allowance(tenant, &account, quota, wanted) {
             return Ok(permit);
         }
         let _turn = account.survey_turn.lock().await;
         let mut spare = each.times(self.spare_count(quota, each));
-        let mut purpose = if spare == Amounts::default() { Purpose::Revoke } else { Purpose::Read };
+        let mut is_first = true;
         loop {
             if let Some(permit) = self.within_allowance(tenant, &account, quota, wanted) {
                 return Ok(permit);
             }
             let pending = Pending::publish(&account, wanted + spare);
-            let others = self.survey(tenant, purpose).await;
+            let sum = self.exchange(tenant).await.filter(|_| is_first);
+            let (is_current, revokes) = (sum.is_none(), !is_first || sum.is_none() && spare == Amounts::default());
+            let others = match sum {
+                Some(sum) => vec![sum],
+                None => self.survey(tenant, if revokes { Purpose::Revoke } else { Purpose::Read }).await,
+            };
             let refusal = {
                 let mut ledger = account.ledger.lock();
                 let own = self.report_of(tenant, &ledger);
                 let sum = |part: fn(&Report) -> Amounts| others.iter().fold(part(&own), |sum, (_, of)| sum + part(of));
                 let (held, possible) = (sum(|of| of.held), sum(|of| of.possible));
                 let left = others.iter().fold(self.capacity().less(own.others), |left, (_, of)| left.less(of.others));
-                quota.check(held, wanted, left)?;
+                // The leader may not have heard yet of machines that have just ended.
+                if is_current {
+                    quota.check(held, wanted, left)?;
+                }
                 let Err(refusal) = quota.check(possible.less(wanted), wanted, left) else {
                     // The check of a build says nothing about machines.
                     ledger.allowance = (wanted.builds == 0).then(|| (own.possible, quota, Instant::now() + ALLOWANCE_TERM));
@@ -179,14 +212,14 @@ impl Accounts {
                 refusal
             };
             drop(pending);
-            if purpose == Purpose::Revoke {
+            if revokes {
                 if began.elapsed() > CONTENTION_TIMEOUT {
                     return Err(refusal);
                 }
                 let random = Uuid::now_v7().as_bytes()[15];
                 tokio::time::sleep(Duration::from_millis((random % BACKOFF_MS_MAX).into())).await;
             }
-            (spare, purpose) = (Amounts::default(), Purpose::Revoke);
+            (spare, is_first) = (Amounts::default(), false);
         }
     }
 
@@ -198,7 +231,7 @@ impl Accounts {
 
     /// Like [`Self::admit`] for the machine of a task, which waits for room unless it can never fit. The leader has applied the
     /// tenant's share.
-    pub async fn admit_task(&self, tenant: &Tenant, each: Amounts) -> Result<Permit, Exceeded> {
+    pub async fn admit_task(self: &Arc<Self>, tenant: &Tenant, each: Amounts) -> Result<Permit, Exceeded> {
         const POLL_INTERVAL: Duration = Duration::from_millis(100);
         let account = self.account(tenant);
         let _turn = account.task_turn.lock().await;
@@ -213,17 +246,22 @@ impl Accounts {
     }
 
     /// Checks that a tenant may have this many more machines, without reserving them.
-    pub(crate) async fn check_count(&self, tenant: &Tenant, machines: u64) -> Result<(), Exceeded> {
+    pub(crate) async fn check_count(self: &Arc<Self>, tenant: &Tenant, machines: u64) -> Result<(), Exceeded> {
         let quota = Quota { machines: self.of(tenant).machines, ..Quota::default() };
         if quota.machines.is_none() {
             return Ok(());
         }
         let wanted = Amounts { reserved: Resources { machines, ..Resources::default() }, ..Amounts::default() };
+        if let Some((_, others)) = self.exchange(tenant).await
+            && quota.check(others.held + self.host.service().machines().held_by(tenant).0, wanted, Resources::default()).is_ok()
+        {
+            return Ok(());
+        }
         quota.check(self.total(tenant).await.held, wanted, Resources::default())
     }
 
     /// Checks that a tenant may store more data.
-    pub(crate) async fn check_storage(&self, tenant: &Tenant) -> Result<(), Exceeded> {
+    pub(crate) async fn check_storage(self: &Arc<Self>, tenant: &Tenant) -> Result<(), Exceeded> {
         let quota = self.of(tenant);
         if quota.stored_bytes.is_none() && quota.share_percent.is_none() {
             return Ok(());
@@ -243,6 +281,7 @@ impl Accounts {
             filled: now,
             surveyed: None,
             seen: HashMap::new(),
+            leader: None,
         });
         let tokens = bucket.tokens + (now - bucket.filled).as_secs_f64() * rate;
         (bucket.tokens, bucket.filled) = (tokens.min(rate), now);
@@ -260,9 +299,17 @@ impl Accounts {
     }
 
     async fn charge_other_nodes(self: Arc<Self>, tenant: Tenant) {
-        let reports = self.survey(&tenant, Purpose::Read).await;
+        let sum = self.exchange(&tenant).await;
+        let reports = match sum {
+            Some(sum) => vec![sum],
+            None => self.survey(&tenant, Purpose::Read).await,
+        };
         let account = self.account(&tenant);
         let Some(bucket) = &mut account.ledger.lock().bucket else { return };
+        let leader = sum.map(|(leader, _)| leader);
+        if std::mem::replace(&mut bucket.leader, leader) != leader {
+            bucket.seen.clear();
+        }
         let new =
             |(node, Report { requests, .. })| requests.saturating_sub(bucket.seen.insert(node, requests).unwrap_or(requests));
         let count: u64 = reports.into_iter().map(new).sum();
@@ -270,7 +317,7 @@ impl Accounts {
     }
 
     /// Returns the sum of what a tenant holds and stores on all nodes.
-    pub(crate) async fn total(&self, tenant: &Tenant) -> Report {
+    pub(crate) async fn total(self: &Arc<Self>, tenant: &Tenant) -> Report {
         let others = self.survey(tenant, Purpose::Read).await;
         let own = self.report(&Survey { tenant: tenant.clone(), purpose: Purpose::Read }).await;
         others.iter().fold(own, |sum, (_, of)| Report {
@@ -282,11 +329,17 @@ impl Accounts {
     }
 
     /// Responds to another node's survey.
-    pub(crate) async fn report(&self, Survey { tenant, purpose }: &Survey) -> Report {
-        if *purpose == Purpose::Sync
-            && let Err(error) = self.member.read().await
-        {
-            tracing::debug!(%error, "cannot catch up with the log");
+    pub(crate) async fn report(self: &Arc<Self>, Survey { tenant, purpose }: &Survey) -> Report {
+        match purpose {
+            Purpose::Read | Purpose::Revoke => {}
+            Purpose::Sync => {
+                // Machines have started without a check while there was no quota.
+                self.account(tenant).totals.clear();
+                self.member.read().await.map_or_else(|error| tracing::debug!(%error, "cannot catch up with the log"), drop);
+            }
+            Purpose::Subscribe(leader) => return self.subscribe(tenant, *leader),
+            Purpose::Publish(node, report) => return self.account(tenant).totals.record(*node, **report),
+            Purpose::Exchange(node, report) => return self.sum_for(tenant, *node, **report).await,
         }
         let (image_bytes, free_bytes) = self.host.service().stored_by(tenant);
         let stored_bytes = image_bytes + (self.output_bytes)(tenant);
@@ -299,6 +352,9 @@ impl Accounts {
     /// Returns the reports of the other nodes. One that does not respond counts with what it last held, until it is lost.
     pub(crate) async fn survey(&self, tenant: &Tenant, purpose: Purpose) -> Vec<(NodeId, Report)> {
         let state = &self.member.consensus.stale();
+        if purpose == Purpose::Sync {
+            self.account(tenant).totals.clear();
+        }
         let call = &Call::of(&Survey { tenant: tenant.clone(), purpose });
         let timeout = self.member.timing.stretch(SURVEY_TIMEOUT);
         let ask = |node: NodeId| async move {
@@ -342,8 +398,7 @@ impl Accounts {
     fn capacity(&self) -> Resources {
         let (state, mut capacity) = (self.member.consensus.stale(), Resources::default());
         state.nodes.values().filter(|node| node.life != Life::Lost).for_each(|node| capacity += node.facts.capacity);
-        let images = state.images.values().map(|image| image.facts.data_bytes.saturating_mul(image.holders.len() as u64));
-        capacity.less(Resources { memory_bytes: images.fold(0, u64::saturating_add), ..Resources::default() })
+        capacity.less(Resources { memory_bytes: state.images.reserved_bytes(), ..Resources::default() })
     }
 
     fn account(&self, tenant: &Tenant) -> Arc<Account> {

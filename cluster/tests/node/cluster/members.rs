@@ -1,0 +1,92 @@
+//! Nodes that come and go, and what the cluster knows about their machines.
+
+use serde_json::{Value, json};
+
+use super::stage::Cluster;
+use crate::support::{Node, eventually, ids};
+
+fn fork_on(node: &Node, on: &str, label: &str) -> String {
+    ids(&node.json(&["fork", "--guest", "probe", "--on", on, "--label", label])["children"]).remove(0)
+}
+
+fn listed(node: &Node, id: &str) -> Value {
+    let all = node.json(&["ls", "--all"])["machines"].take();
+    all.as_array().unwrap().iter().find(|machine| machine["id"] == id).cloned().unwrap_or_default()
+}
+
+/// Gives the nodes ten times the interval of their reports. Nothing shows a report before its node is lost.
+fn wait_for_report() {
+    std::thread::sleep(std::time::Duration::from_secs(2));
+}
+
+#[test]
+fn machines_of_a_lost_or_restarted_node_end_with_a_reason() {
+    let mut cluster = Cluster::with_fakes_suspected_after(2, "lostones", 4, 3);
+    let [of_leader, of_restarted, of_stopped] =
+        [0, 2, 3].map(|host| fork_on(cluster.node(host), &format!("node-{host}"), "team=a"));
+    wait_for_report();
+    cluster.crash(2);
+    cluster.start(2);
+    eventually("the restart is noticed", || listed(cluster.node(1), &of_restarted)["ended"]["reason"] == "NODE_LOST");
+    wait_for_report();
+    cluster.crash(0);
+    cluster.signal(3, rustix::process::Signal::STOP);
+    let node = cluster.node(1);
+    for id in [&of_leader, &of_stopped] {
+        eventually("the loss is listed", || listed(node, id)["ended"]["reason"] == "NODE_LOST");
+        eventually("the loss has an event", || {
+            let events =
+                node.cli(&["events", "--after", "0", "--no-follow", "--type", "machine.ended", "--output", "json"]).out;
+            events.lines().any(|line| line.contains(id) && line.contains("NODE_LOST"))
+        });
+    }
+    let usage = serde_json::from_str::<Value>(&node.cli(&["usage", "--label", "team", "--output", "json"]).out).unwrap();
+    assert!(usage["rows"][0]["value"] == "a" && usage["rows"][0]["starts"] == 2, "{usage}");
+    let removed = node.cli(&["node", "rm", "node-0"]);
+    assert!(removed.code == Some(0) && removed.err.contains(&of_leader), "{removed:?}");
+
+    // A node that was only cut off still runs its machines.
+    cluster.signal(3, rustix::process::Signal::CONT);
+    eventually("the machine is back", || listed(node, &of_stopped)["state"] == "running");
+}
+
+#[test]
+fn listing_is_filtered_and_paged_across_nodes() {
+    let cluster = Cluster::with_fakes("paged", 3, 1);
+    let fork =
+        |number: usize| fork_on(cluster.node(number % 3), &format!("node-{}", number % 3), ["odd=no", "odd=a&b"][number % 2]);
+    let odd: Vec<String> = (0..10).map(fork).collect::<Vec<_>>().into_iter().skip(1).step_by(2).collect();
+    let (mut found, mut after) = (Vec::new(), Vec::new());
+    for expected in [2, 2, 1] {
+        let more: Vec<&str> = after.iter().map(String::as_str).collect();
+        let page = cluster.node(1).json(&[&["ls", "--label", "odd=a&b", "--limit", "2"], &more[..]].concat());
+        assert_eq!((ids(&page["machines"]).len(), page["next"].is_string()), (expected, expected == 2), "{page}");
+        found.extend(ids(&page["machines"]));
+        after = vec!["--after".to_owned(), page["next"].as_str().unwrap_or_default().to_owned()];
+    }
+    assert_eq!(found, odd);
+}
+
+#[test]
+fn workers_join_with_one_token_and_expire() {
+    let mut cluster = Cluster::unstarted_with_fakes("pool", 4);
+    cluster.node_args.extend(["--suspect-after=2s", "--cores=192"].map(str::to_owned));
+    cluster.init(0);
+    let token = cluster.node(0).cli(&["cluster", "pool", "add", "spot", "--expire-after", "1s"]).out;
+    (1..3).for_each(|host| cluster.join_with(host, token.trim()));
+    cluster.wait_for_nodes(3, 1);
+    let pools = |cluster: &Cluster| cluster.node(0).json(&["cluster", "pool", "ls"])["pools"].take();
+    assert_eq!(pools(&cluster), json!([{ "name": "spot", "expire_after_s": 1, "workers": 2 }]));
+    cluster.node(2).json(&["fork", "--guest", "probe"]);
+    cluster.crash(1);
+    cluster.signal(2, rustix::process::Signal::STOP);
+    eventually("the workers are removed", || pools(&cluster)[0]["workers"] == 0);
+    cluster.start(1);
+    cluster.signal(2, rustix::process::Signal::CONT);
+    cluster.wait_for_nodes(3, 1);
+    assert_eq!(cluster.node(0).machines().len(), 1);
+    cluster.node(0).json(&["cluster", "pool", "rm", "spot"]);
+    let refused = cluster.offline(3, &["cluster", "join", token.trim()]);
+    assert!(refused.code != Some(0) && refused.err.contains("token is invalid"), "{refused:?}");
+    assert!(!cluster.node(0).log().contains(token.trim()));
+}
