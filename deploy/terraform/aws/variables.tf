@@ -104,3 +104,41 @@ variable "private_key_file" {
   type        = string
   default     = null
 }
+
+variable "workers" {
+  description = <<-EOT
+    An autoscaling group of workers, which join the cluster by themselves. null: none.
+      types            instance types with KVM and the same processor: all *.metal, or all with nested virtualization
+      min, max         bounds of the group's size
+      spot             whether the workers are spot instances
+      subnet_ids       override the common subnet; must be in the same VPC
+      package_url      HTTPS address of farfork's Debian package
+      package_sha256   the checksum of that file
+      token_parameter  name of an SSM parameter with the token of `farfork cluster pool add`
+      labels, flags    labels for job placement, and further flags of `farfork node`
+  EOT
+  type = object({
+    types           = list(string)
+    min             = optional(number, 0)
+    max             = number
+    spot            = optional(bool, false)
+    subnet_ids      = optional(list(string))
+    package_url     = string
+    package_sha256  = string
+    token_parameter = string
+    labels          = optional(map(string), {})
+    flags           = optional(list(string), [])
+  })
+  default = null
+
+  validation {
+    condition = var.workers == null ? true : alltrue([
+      length(var.workers.types) > 0,
+      can(regex("^https://[^'[:space:]]+$", var.workers.package_url)),
+      can(regex("^[0-9a-f]{64}$", var.workers.package_sha256)),
+      can(regex("^[A-Za-z0-9_./-]+$", var.workers.token_parameter)),
+      can(regex("^[A-Za-z0-9_./:=,@ -]*$", join(" ", concat(keys(var.workers.labels), values(var.workers.labels), var.workers.flags)))),
+    ])
+    error_message = "Workers need a type, an https:// package_url, its SHA-256 in lower-case hex, and a token_parameter, labels and flags without quotes or other special characters."
+  }
+}

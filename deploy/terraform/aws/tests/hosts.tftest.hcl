@@ -131,3 +131,43 @@ run "refuses_a_cidr_with_host_bits" {
   }
   expect_failures = [var.ssh_cidrs]
 }
+
+run "workers" {
+  variables {
+    instance_profile = "farfork"
+    workers = {
+      types           = ["m8i.4xlarge"]
+      max             = 20
+      spot            = true
+      package_url     = "https://example.test/farfork.deb"
+      package_sha256  = "0000000000000000000000000000000000000000000000000000000000000000"
+      token_parameter = "/farfork/token"
+      labels          = { pool = "spot" }
+    }
+  }
+  assert {
+    condition     = aws_autoscaling_group.workers["farfork"].mixed_instances_policy[0].instances_distribution[0].on_demand_percentage_above_base_capacity == 0
+    error_message = "the workers should be spot instances"
+  }
+  assert {
+    condition     = strcontains(base64decode(aws_launch_template.workers["farfork"].user_data), "--preserve-timeout 90s --label pool=spot")
+    error_message = "the workers lack their flags"
+  }
+}
+
+run "workers_of_two_kinds" {
+  command = plan
+  variables {
+    instance_profile = "farfork"
+    workers = {
+      types           = ["m8i.4xlarge", "m7i.metal-24xl"]
+      max             = 20
+      spot            = true
+      package_url     = "https://example.test/farfork.deb"
+      package_sha256  = "0000000000000000000000000000000000000000000000000000000000000000"
+      token_parameter = "/farfork/token"
+      labels          = { pool = "spot" }
+    }
+  }
+  expect_failures = [aws_launch_template.workers]
+}
