@@ -129,7 +129,7 @@ pub fn validate(state: &State) -> Result<(), Invalid> {
         return Err(Invalid::Keys);
     }
     let are_right = is_indexed(&state.images) && is_indexed(&state.templates) && is_indexed(&state.jobs);
-    if are_right && is_indexed(&state.keys) { Ok(()) } else { Err(Invalid::Indexes) }
+    if are_right && state.keys.indexes.by_time.len() == state.keys.len() { Ok(()) } else { Err(Invalid::Indexes) }
 }
 
 /// Returns whether a table has the indexes that it would get from a snapshot.

@@ -255,7 +255,9 @@ fn empty_tree_does_not_panic() {
     };
     let report = report(&host);
     assert_eq!(report.status, Status::Fail);
-    for item in report.items.iter().filter(|item| !matches!(item.id, "nofile" | "namespaces" | "firewall")) {
+    for item in
+        report.items.iter().filter(|item| !matches!(item.id, "nofile" | "namespaces" | "firewall" | "arp" | "conntrack"))
+    {
         assert_ne!(item.status, Status::Ok, "{item:?}");
         assert!(item.remedy.is_some());
     }

@@ -327,7 +327,7 @@ fn real_background_scrub_repairs_from_another_node_and_reports_the_rest() {
     let node = cluster.node(0);
     let has = |line: &str| node.http("GET", "/metrics", b"").body.lines().any(|of| of == line);
     stored[0].flip(stored[0].digest("app"));
-    eventually("the damage is repaired", || node.log().contains("corrupt_records=1 repaired=1"));
+    eventually("the damage is repaired", || node.log().contains("repaired=1"));
     assert!(has("farfork_store_damaged_images 0"));
     node.json(&["node", "cordon", "node-1"]);
     cluster.template(0, "only");

@@ -55,7 +55,10 @@ fn bench_without_templates_leaves_nothing_behind() {
 
 #[test]
 fn bench_of_a_template_measures_exec_and_jobs_and_leaves_nothing_behind() {
-    let cluster = Cluster::with_fakes("bench-t", 2, 1);
+    let mut cluster = Cluster::unstarted_with_fakes("bench-t", 2);
+    // With few cores, placement would also copy the template to the other node.
+    cluster.node_args.push("--cores=256".to_owned());
+    let cluster = cluster.joined(1);
     cluster.template(0, "warm");
     cluster.node(0).json(&["fork", "warm", "-n", "2"]);
     let before = all(&cluster, 2);

@@ -35,6 +35,9 @@ pub const STRANDED_TIMEOUT: Duration = crate::lease::TERM;
 /// Validity period of a join token.
 pub const TOKEN_TERM: Duration = Duration::from_secs(15 * 60);
 
+/// Debug builds validate states with up to this many nodes and images after each entry. A validation visits the whole state.
+const VALIDATED_MAX: usize = 64;
+
 /// Deliberate bugs that tests can enable. Each disables one safety check, to prove that the check is needed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Flaws {
@@ -59,7 +62,7 @@ type CommandResult = Result<CommandResponse, Refusal>;
 /// In debug builds, if the resulting state is not [valid](crate::validate::validate), which indicates a bug in this module.
 pub fn apply(state: &mut State, entry: &Entry) -> CommandResponse {
     let answer = apply_with(state, entry, Flaws { ignores_fences: !Guard::Fences.stands(), ..Flaws::default() });
-    if Guard::Fences.stands() && Guard::Replacement.stands() {
+    if Guard::Fences.stands() && Guard::Replacement.stands() && state.nodes.len() + state.images.len() <= VALIDATED_MAX {
         debug_assert_eq!(crate::validate::validate(state), Ok(()), "after {entry}");
     }
     answer

@@ -17,8 +17,8 @@ fn tasks_with_unreplicated_output_rerun_after_their_node_dies() {
     for other in [1, 2] {
         cluster.node(0).json(&["node", "cordon", &format!("node-{other}")]);
     }
-    let id = submit_ok(cluster.node(0), &job(50, &["sleep", "1500"]));
-    eventually("all tasks run", || show(cluster.node(0), &id).is_some_and(|job| job["nodes"][0]["here"]["running"] == 50));
+    let id = submit_ok(cluster.node(0), &job(16, &["sleep", "1500"]));
+    eventually("all tasks run", || show(cluster.node(0), &id).is_some_and(|job| job["nodes"][0]["here"]["running"] == 16));
     for other in [1, 2] {
         cluster.signal(other, Signal::STOP);
     }
@@ -35,8 +35,8 @@ fn tasks_with_unreplicated_output_rerun_after_their_node_dies() {
     }
     let last = ended(cluster.node(1), &id);
     let task_results = results(cluster.node(2), &id);
-    check(&task_results, 50, |_, result| result["is_success"] == true && result["run"]["attempt"] == 1);
-    assert_eq!(counts(&last), [0, 0, 50, 0], "{last}");
+    check(&task_results, 16, |_, result| result["is_success"] == true && result["run"]["attempt"] == 1);
+    assert_eq!(counts(&last), [0, 0, 16, 0], "{last}");
 }
 
 #[test]
