@@ -12,7 +12,7 @@ use super::stage::Cluster;
 use crate::linux::{BASE, provide, sh};
 use crate::support::{connect, ids};
 
-/// Returns the number of requests that each node has served, apart from those for its metrics and reports of machines.
+/// Returns the number of requests that the nodes have served, apart from those for their metrics.
 fn served(cluster: &Cluster, nodes: usize) -> u64 {
     let of_node = |host| {
         let metrics = cluster.node(host).http("GET", "/metrics", b"").body;
@@ -40,9 +40,13 @@ fn real_nodes_share_the_work_and_leave_bystanders_alone() {
     let is_full = std::env::var("FARFORK_COUNT").is_ok_and(|count| count == "full");
     let nodes = if is_full { 21 } else { 5 };
     let mut cluster = Cluster::unstarted("scale", nodes);
-    cluster.node_args = vec![crate::linux::cpu(), "--cores=2".to_owned()];
+    // All nodes fetch the image at once, on the processors of one host.
+    cluster.node_args = vec![crate::linux::cpu(), "--cores=2".to_owned(), "--suspect-after=20s".to_owned()];
     let cluster = cluster.joined(3);
-    let fresh = is_full.then(|| datagrams(&cluster, nodes));
+    let fresh = is_full.then(|| {
+        sleep(Duration::from_secs(15));
+        datagrams(&cluster, nodes)
+    });
     let (entry, bystander) = (cluster.node(nodes - 1), nodes - 2);
     provide(cluster.node(0), BASE);
 
