@@ -98,7 +98,7 @@ impl Own {
             // Enable guest networks only if every node runs the binary under test, because an older release may not know this
             // environment variable.
             if first == program && Path::new("/dev/net/tun").exists() {
-                cluster.environment.insert(GUEST_NETWORK.to_owned(), "10.90.0.0/24".to_owned());
+                cluster.environment.insert(GUEST_NETWORK.to_owned(), "10.90.0.0/20".to_owned());
             }
             own.up(&["up"], &cluster.environment)?;
         }
