@@ -42,11 +42,12 @@ pub struct EventReader {
     nodes: HashMap<NodeId, Seen>,
 }
 
+/// How long a reader reads.
 enum Until {
     /// The reader does not follow, and ends at this time.
     Time(u64),
     /// The reader follows a feed, and has fetched the events of this much news.
-    Closed(Arc<Feed>, u64),
+    Dropped(Arc<Feed>, u64),
 }
 
 /// The state of a node that the reader has been told about.
@@ -127,7 +128,7 @@ impl Events {
             tenant,
             kinds,
             position: after.unwrap_or(Position(now_us, u32::MAX)),
-            until: following.map_or(Until::Time(now_us), |(news, feed)| Until::Closed(feed, news)),
+            until: following.map_or(Until::Time(now_us), |(news, feed)| Until::Dropped(feed, news)),
             is_from_start: after == Some(Position(0, 0)),
             is_behind: after.is_some() || !is_complete,
             nodes: HashMap::new(),
@@ -190,7 +191,7 @@ impl EventReader {
             let shared = match &mut self.until {
                 _ if self.is_behind => None,
                 Until::Time(_) => return None,
-                Until::Closed(feed, seen) => Some(feed.next_round(*seen).await).inspect(|round| *seen = round.news),
+                Until::Dropped(feed, seen) => Some(feed.next_round(*seen).await).inspect(|round| *seen = round.news),
             };
             let events = match shared.filter(|round| self.can_use(round)) {
                 Some(round) => self.merge(&round.pages, round.range.until_us),
