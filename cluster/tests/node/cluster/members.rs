@@ -84,7 +84,7 @@ fn workers_join_with_one_token_and_expire() {
     cluster.start(1);
     cluster.signal(2, rustix::process::Signal::CONT);
     cluster.wait_for_nodes(3, 1);
-    assert_eq!(cluster.node(0).machines().len(), 1);
+    assert!(cluster.node(2).machines().is_empty(), "an expired worker's machine could run twice");
     cluster.node(0).json(&["cluster", "pool", "rm", "spot"]);
     let refused = cluster.offline(3, &["cluster", "join", token.trim()]);
     assert!(refused.code != Some(0) && refused.err.contains("token is invalid"), "{refused:?}");

@@ -219,8 +219,13 @@ impl Reconciler {
         match response {
             Ok(Registration::Known) => {}
             Ok(Registration::Unknown { above }) => self.register(above).await,
-            // It has expired, and nobody would restart it.
-            Ok(Registration::Out) if was_cut_off && is_worker() => self.register(incarnation).await,
+            // It has expired, and nobody would restart it. Its machines may have been rolled back on other nodes since.
+            Ok(Registration::Out) if was_cut_off && is_worker() => {
+                self.leave().await;
+                if std::mem::take(&mut self.lock().is_out) {
+                    self.register(incarnation).await;
+                }
+            }
             Ok(Registration::Out) => self.leave().await,
             Err(error) => tracing::debug!(%error, "cannot send a heartbeat to the leader"),
         }
