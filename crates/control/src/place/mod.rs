@@ -94,7 +94,7 @@ pub fn plan_fork(state: &State, loads: &Loads, wanted: &Wanted<'_>) -> Plan {
     with_leases.filter(|plan| plan.left == 0).unwrap_or(outside_leases)
 }
 
-/// What occupies the nodes.
+/// The reservations, tasks and loads of the nodes.
 struct Occupancy<'a> {
     /// The resources that are reserved on each node.
     usage: BTreeMap<NodeId, Resources>,

@@ -9,7 +9,7 @@ use super::{Image, ImageKey, Job, JobId, Remembered};
 use crate::clock::Tick;
 use crate::command::Key;
 
-/// How many images with a similar sketch are compared with an image, for each half of its sketch.
+/// Maximum number of candidates in a search for related images, for each half of the sketch.
 const SIMILAR_MAX: usize = 32;
 
 /// Images by their keys.

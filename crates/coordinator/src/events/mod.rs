@@ -42,7 +42,7 @@ pub struct EventReader {
     nodes: HashMap<NodeId, Seen>,
 }
 
-/// How long a reader reads.
+/// The end condition of a reader.
 enum Until {
     /// The reader does not follow, and ends at this time.
     Time(u64),

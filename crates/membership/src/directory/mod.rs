@@ -5,7 +5,7 @@
 //! |---|---|
 //! | this one | the messages, and the queries |
 //! | `reporter` | sends this node's changes to each voter |
-//! | `table` | what a voter knows |
+//! | `table` | a voter's table of machines |
 
 mod reporter;
 mod table;

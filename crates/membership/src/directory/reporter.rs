@@ -18,7 +18,7 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 const ADDED_BYTES_MAX: usize = 256 << 10;
 const REMOVED_MAX: usize = 5000;
 
-/// What one voter has been told.
+/// The replication state of one voter.
 #[derive(Default)]
 struct Told {
     sequence: u64,

@@ -1,4 +1,4 @@
-//! What a voter knows about the machines of all nodes.
+//! A voter's table of the running and the lost machines of all nodes.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

@@ -55,7 +55,7 @@ pub(crate) struct Messages {
     pub(crate) requests: u64,
 }
 
-/// What a run does.
+/// The kind of a run.
 #[derive(Clone, Copy)]
 pub(crate) enum Scenario {
     /// Random work and faults on a few hosts, perhaps with a planted bug.
