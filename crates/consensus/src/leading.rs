@@ -67,6 +67,9 @@ impl Leading {
                 Registration::Known
             }
             Some(node) => Registration::Unknown { above: node.incarnation },
+            None if is_out && state.pools.workers.get(&peer.node).is_some_and(|worker| worker.has_expired) => {
+                Registration::Expired
+            }
             None if is_out || state.revoked.contains(&peer.node) => Registration::Out,
             None => Registration::Unknown { above: state.removed.get(&peer.node).copied().unwrap_or(0) },
         }

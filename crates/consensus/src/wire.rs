@@ -107,6 +107,8 @@ pub enum Registration {
     },
     /// The node was removed or revoked.
     Out,
+    /// The node is a pool's worker, and was removed while it was lost. It has to kill its machines, and register again.
+    Expired,
 }
 
 /// Reason why bytes are not a valid message.

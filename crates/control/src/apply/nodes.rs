@@ -206,6 +206,10 @@ pub(super) fn remove(state: &mut State, id: NodeId) -> CommandResult {
         return Err(Refusal::Busy(id));
     }
     let last = node.incarnation;
+    if let Some(&worker) = state.pools.workers.get(&id) {
+        let has_expired = node.life == Life::Lost;
+        state.pools.workers.insert(id, Worker { has_expired, ..worker });
+    }
     state.nodes.remove(&id);
     state.removed.insert(id, last);
     Ok(CommandResponse::Done)

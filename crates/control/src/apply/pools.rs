@@ -26,7 +26,7 @@ pub(super) fn join(state: &mut State, token: Digest, (id, proven): (NodeId, Dige
     if state.has_admitted(id) && state.pools.workers.get(&id).is_none_or(|worker| worker.proven != proven) {
         return Err(Refusal::NodeExists(id));
     }
-    state.pools.workers.insert(id, Worker { proven, expires_after_s: pool.expires_after_s });
+    state.pools.workers.insert(id, Worker { proven, expires_after_s: pool.expires_after_s, has_expired: false });
     Ok(CommandResponse::Admitted(Role::Learner))
 }
 

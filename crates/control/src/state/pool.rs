@@ -35,6 +35,8 @@ pub struct Worker {
     pub proven: Digest,
     /// See [`Pool::expires_after_s`].
     pub expires_after_s: u64,
+    /// Whether the node was lost when it was last removed. It then registers again by itself if it returns.
+    pub has_expired: bool,
 }
 
 /// A change to the pools.

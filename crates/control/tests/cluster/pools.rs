@@ -63,3 +63,18 @@ fn lost_workers_expire_unless_they_have_the_only_copy() {
         assert_eq!(cluster.state.nodes.len(), members);
     }
 }
+
+#[test]
+fn only_a_worker_that_was_lost_at_its_removal_has_expired() {
+    let mut cluster = Cluster::new(1, 1);
+    put(&mut cluster, b"secret");
+    join(&mut cluster, b"secret", 2, b"key").unwrap();
+    for (incarnation, is_lost) in [(1, true), (2, false)] {
+        cluster.register(2, incarnation, 1, &[]).unwrap();
+        if is_lost {
+            cluster.lose(2);
+        }
+        cluster.run(Command::Remove { node: node(2) }).unwrap();
+        assert_eq!(cluster.state.pools.workers[&node(2)].has_expired, is_lost);
+    }
+}

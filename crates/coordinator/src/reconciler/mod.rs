@@ -67,8 +67,6 @@ struct Inner {
     is_out: bool,
     has_logged_stop: bool,
     last_report: Option<Instant>,
-    /// When the leader has last responded to a heartbeat.
-    last_response: Option<Instant>,
     revoked: BTreeSet<NodeId>,
     /// The store's free space in bytes as reported to the cluster, and the time of the latest measurement.
     free_space: Option<(u64, Instant)>,
@@ -213,16 +211,12 @@ impl Reconciler {
         let incarnation = self.lock().incarnation;
         let load = Load { ended_tasks: self.tasks.take_ended(), ..self.host.service().machines().load() };
         let response = self.member.consensus.alive(incarnation, load, self.member.timing.stretch(HEARTBEAT_TIMEOUT)).await;
-        let last_response = if response.is_ok() { self.lock().last_response.replace(Instant::now()) } else { None };
-        let was_cut_off = last_response.is_some_and(|at| at.elapsed() >= self.member.timing.lost_after());
-        let is_worker = || self.member.consensus.stale().pools.workers.contains_key(&self.member.node());
         match response {
             Ok(Registration::Known) => {}
             Ok(Registration::Unknown { above }) => self.register(above).await,
-            // It has expired, and nobody would restart it. Its machines may have been rolled back on other nodes since.
-            Ok(Registration::Out) if was_cut_off && is_worker() => {
-                self.leave().await;
-                if std::mem::take(&mut self.lock().is_out) {
+            Ok(Registration::Expired) => {
+                tracing::warn!("this worker has expired: killing its machines, which may have been rolled back on other nodes");
+                if self.kill_all().await {
                     self.register(incarnation).await;
                 }
             }
@@ -282,11 +276,16 @@ impl Reconciler {
             remedy = "if the node was removed, restart it; if it was revoked, join it again with an empty data directory",
             "this node was removed from its cluster or revoked: killing its machines"
         );
-        self.tasks.kill_all();
-        match self.host.run_mutating(|service| service.machines().kill_all()).await {
-            Ok(()) => self.lock().is_out = true,
-            Err(error) => tracing::warn!(?error, "cannot kill all machines; will retry"),
+        if self.kill_all().await {
+            self.lock().is_out = true;
         }
+    }
+
+    /// Kills this node's tasks and machines, and returns whether none is left.
+    async fn kill_all(&self) -> bool {
+        self.tasks.kill_all();
+        let killed = self.host.run_mutating(|service| service.machines().kill_all()).await;
+        killed.inspect_err(|error| tracing::warn!(?error, "cannot kill all machines; will retry")).is_ok()
     }
 
     /// Returns the images on this node. `None` means that they cannot be listed now, not that there are none. Damaged images

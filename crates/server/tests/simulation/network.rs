@@ -51,6 +51,9 @@ impl Links {
         self.world.pause(LATENCY_MS_MAX).await;
         let peer = Peer { node: self.node, is_voter: self.is_voter(), name: None };
         let receiver = self.world.reach(self.host, host).filter(|other| to.is_none_or(|to| to.0 == other.node))?;
+        if !self.world.hosts.lock()[host].receives_log {
+            return None;
+        }
         let consensus = receiver.member.consensus.clone();
         let answering = receiver.runtime.spawn(async move { consensus.answer(peer, &request).await });
         drop(receiver);

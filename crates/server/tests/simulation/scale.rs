@@ -95,11 +95,28 @@ async fn start(world: &Arc<World>) -> Outcome {
         try_join_all(nodes.into_iter().map(|node| process.member.propose(None, admit(node)))).await.map(drop).map_err(text)
     })
     .await?;
+    expire_a_new_worker(world).await?;
     let hosts = world.hosts.lock().len();
-    futures_util::future::join_all((VOTERS..hosts).map(|host| Process::start(world, host))).await;
+    futures_util::future::join_all((VOTERS + 1..hosts).map(|host| Process::start(world, host))).await;
     reach(world, "the cluster starts", |process| async move { is_healthy(&process).await.and(Ok(())) }).await?;
     reach(world, "a template is built", |process| async move { process.build().await }).await?;
     sleep(SETTLE * 3).await;
+    Ok(())
+}
+
+/// Cuts off the first worker once it has registered, before it has received the log. It expires, and is then reconnected.
+async fn expire_a_new_worker(world: &Arc<World>) -> Outcome {
+    let node = world.hosts.lock()[VOTERS].node;
+    world.hosts.lock()[VOTERS].receives_log = false;
+    Process::start(world, VOTERS).await;
+    for (goal, is_member) in [("the first worker registers", true), ("the first worker expires", false)] {
+        reach(world, goal, move |process| async move {
+            (process.state().nodes.contains_key(&node) == is_member).then_some(()).ok_or_else(String::new)
+        })
+        .await?;
+        world.hosts.lock()[VOTERS].side = is_member;
+    }
+    world.hosts.lock()[VOTERS].receives_log = true;
     Ok(())
 }
 

@@ -41,6 +41,8 @@ pub(crate) struct Host {
     pub(crate) last_store: Weak<Store>,
     /// Hosts reach each other if they are on the same side.
     pub(crate) side: bool,
+    /// Whether Raft's messages to this host arrive. Responses to its own messages always do.
+    pub(crate) receives_log: bool,
     /// The files that it had when it lost its log. If they were removed before it came back, it cannot know that.
     pub(crate) before_repair: BTreeSet<File>,
     /// Whether it is gone for good, with its disk.
@@ -142,6 +144,7 @@ impl World {
                 is_starting: false,
                 last_store: Weak::new(),
                 side: false,
+                receives_log: true,
                 before_repair: BTreeSet::new(),
                 is_destroyed: false,
                 messages: Messages::default(),
