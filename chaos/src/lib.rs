@@ -1,5 +1,4 @@
-//! Seeded fault injection for tests and benchmarks: impaired networks, faulty image registries, malformed inputs, and whole
-//! clusters in virtual time.
+//! Seeded fault injection for tests and benchmarks: impaired networks, faulty image registries and malformed inputs.
 #![forbid(unsafe_code)]
 
 pub mod corpus;
@@ -8,4 +7,3 @@ pub mod network;
 pub mod proxy;
 pub mod registry;
 pub mod relay;
-pub mod simulation;

@@ -140,7 +140,7 @@ const MAY_USE: &[(&str, &[&str])] = &[
         "bench",
         &["types", "store", "bucket", "vm", "identity", "pages", "control", "agent", "api", "artifact", "chaos", "report"],
     ),
-    ("chaos", &["types", "store", "bucket", "vm", "pages", "control", "api", "report"]),
+    ("chaos", &["types", "store", "bucket", "vm", "pages", "api", "report"]),
     ("xtask", &[]),
 ];
 

@@ -1,4 +1,4 @@
-//! The invariants of the state. Checked after each entry in debug builds and in the simulation.
+//! The invariants of the state. Checked after each entry in debug builds.
 
 use thiserror::Error;
 use types::NodeId;

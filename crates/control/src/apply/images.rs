@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use types::{Digest, Epoch, Name, NodeId, Reason, Tenant};
 
-use super::{CommandResult, Flaws, nodes, tasks};
+use super::{CommandResult, nodes, tasks};
 use crate::command::{CommandResponse, Refusal};
 use crate::state::{Hold, Holder, Image, ImageFacts, ImageKey, Resources, State};
 
@@ -53,7 +53,6 @@ pub(super) fn open(
     key: &ImageKey,
     id: NodeId,
     sources: &[NodeId],
-    flaws: Flaws,
 ) -> CommandResult {
     let image = state.images.get(key).ok_or_else(|| Refusal::UnknownImage(key.clone()))?;
     let node = state.nodes.get(&id).ok_or(Refusal::UnknownNode(id))?;
@@ -84,7 +83,7 @@ pub(super) fn open(
                 return Err(bad_sources());
             }
             let data_bytes = image.facts.data_bytes;
-            if data_bytes > state.free(id, usage).memory_bytes && !flaws.ignores_capacity {
+            if data_bytes > state.free(id, usage).memory_bytes {
                 return Err(Refusal::Full(id));
             }
             let taken = usage.entry(id).or_default();
@@ -97,25 +96,23 @@ pub(super) fn open(
     Ok(CommandResponse::Done)
 }
 
-pub(super) fn let_go(state: &mut State, key: &ImageKey, id: NodeId, flaws: Flaws) -> CommandResult {
+pub(super) fn let_go(state: &mut State, key: &ImageKey, id: NodeId) -> CommandResult {
     let image = state.images.get(key).ok_or_else(|| Refusal::UnknownImage(key.clone()))?;
     let holder = image.holders.get(&id).ok_or_else(|| Refusal::NotHeld { node: id, key: key.clone() })?;
     if !holder.is_kept() {
         return Ok(CommandResponse::Done);
     }
-    if !flaws.drops_holds {
-        let readers = image.readers_of(id).count();
-        if readers > 0 {
-            return Err(Refusal::HasReaders { node: id, key: key.clone(), readers });
-        }
-        if state.jobs.running().any(|(_, job)| job.spec.image == *key && tasks::has_tasks_on(job, id)) {
-            return Err(Refusal::Busy(id));
-        }
-        // Only copies on nodes that are up count as other copies: a node that has missed heartbeats may never come back.
-        let is_last = holder.is_settled() && !state.settled_and_up(image).any(|other| other != id);
-        if is_last && state.is_needed(key) {
-            return Err(Refusal::LastCopy { node: id, key: key.clone() });
-        }
+    let readers = image.readers_of(id).count();
+    if readers > 0 {
+        return Err(Refusal::HasReaders { node: id, key: key.clone(), readers });
+    }
+    if state.jobs.running().any(|(_, job)| job.spec.image == *key && tasks::has_tasks_on(job, id)) {
+        return Err(Refusal::Busy(id));
+    }
+    // Only copies on nodes that are up count as other copies: a node that has missed heartbeats may never come back.
+    let is_last = holder.is_settled() && !state.settled_and_up(image).any(|other| other != id);
+    if is_last && state.is_needed(key) {
+        return Err(Refusal::LastCopy { node: id, key: key.clone() });
     }
     let epoch = state.next_epoch();
     change_holder(state, key, id, |holder| (holder.epoch, holder.hold, holder.sources) = (epoch, Hold::LetGo, Vec::new()));

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
-use types::{NodeId, Reason, Tenant};
+use types::{Guard, NodeId, Reason, Tenant};
 
 use super::tasks::{ended_by, tried};
-use super::{CommandResult, Flaws, images};
+use super::{CommandResult, images};
 use crate::clock::Tick;
 use crate::command::{CommandResponse, Ended, Kept, Refusal};
 use crate::state::{Holder, Job, JobId, JobSpec, Outcome, Output, OutputGroup, Resources, State, Task, Tasks};
@@ -121,7 +121,6 @@ pub(super) fn place(
     id: JobId,
     opens: &[(NodeId, Vec<NodeId>)],
     on: &[(NodeId, Range<u32>)],
-    flaws: Flaws,
 ) -> CommandResult {
     let job = state.jobs.get(&id).ok_or(Refusal::UnknownJob(id))?;
     if job.ended.is_some() {
@@ -133,7 +132,7 @@ pub(super) fn place(
         let has_it = state.images.get(&key).is_some_and(|image| image.holders.get(node).is_some_and(Holder::is_kept));
         if !has_it {
             // If a node cannot open the image any more, the tasks that were meant for it keep waiting.
-            images::open(state, &mut usage, &key, *node, sources, flaws).map(drop).unwrap_or_default();
+            images::open(state, &mut usage, &key, *node, sources).map(drop).unwrap_or_default();
         }
     }
     let epoch = state.next_epoch();
@@ -143,10 +142,7 @@ pub(super) fn place(
     for (node, range) in on {
         let is_held = state.images.get(&key).is_some_and(|image| image.holders.get(node).is_some_and(Holder::is_kept));
         let is_open = state.nodes.get(node).is_some_and(crate::state::Node::is_open);
-        let mut room = if is_held && is_open { u64::MAX } else { 0 };
-        if !flaws.ignores_capacity {
-            room = room.min(state.free(*node, &usage).holds(job.spec.each));
-        }
+        let mut room = if is_held && is_open { state.free(*node, &usage).holds(job.spec.each) } else { 0 };
         for (part, task) in job.tasks.within(range.clone()) {
             let Task::Waiting { attempt, .. } = task else { continue };
             let len = part.end - part.start;
@@ -179,7 +175,7 @@ pub(super) fn forget(state: &mut State, id: JobId) -> CommandResult {
 
 /// Records the task results that a node reports. A result counts once, and only if its node and epoch match the task's
 /// placement.
-pub(super) fn ended(state: &mut State, id: NodeId, ended: &Ended, flaws: Flaws) {
+pub(super) fn ended(state: &mut State, id: NodeId, ended: &Ended) {
     let now = state.time;
     let Some(mut job) = state.jobs.get(&ended.job).cloned() else { return };
     for (task, of, outcome) in &ended.tasks {
@@ -191,7 +187,7 @@ pub(super) fn ended(state: &mut State, id: NodeId, ended: &Ended, flaws: Flaws) 
             Kept::HereAnd(other) => output(Some(other)),
         };
         match job.tasks.get(task) {
-            Some(Task::Placed { node, epoch, .. }) if flaws.ignores_fences || (node == id && epoch == *of) => {
+            Some(Task::Placed { node, epoch, .. }) if !Guard::Fences.stands() || (node == id && epoch == *of) => {
                 let retries = job.spec.retries;
                 job.tasks.change(task..task + 1, |task| tried(task, outcome, output, retries));
                 match job.tasks.get(task) {
@@ -203,7 +199,7 @@ pub(super) fn ended(state: &mut State, id: NodeId, ended: &Ended, flaws: Flaws) 
                     _ => {}
                 }
             }
-            Some(_) if flaws.ignores_fences => job.tasks.change(task..task + 1, |_| Task::Done { outcome, output }),
+            Some(_) if !Guard::Fences.stands() => job.tasks.change(task..task + 1, |_| Task::Done { outcome, output }),
             _ => {}
         }
     }

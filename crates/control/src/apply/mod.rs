@@ -38,21 +38,6 @@ pub const TOKEN_TERM: Duration = Duration::from_secs(15 * 60);
 /// Debug builds validate states with up to this many nodes and images after each entry. A validation visits the whole state.
 const VALIDATED_MAX: usize = 64;
 
-/// Deliberate bugs that tests can enable. Each disables one safety check, to prove that the check is needed.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Flaws {
-    /// Accept task results from any node.
-    pub ignores_fences: bool,
-    /// Ignore idempotency keys, so that a retried request is applied twice.
-    pub forgets_keys: bool,
-    /// Allow a node to release an image while others read from it.
-    pub drops_holds: bool,
-    /// Place tasks on nodes that are full.
-    pub ignores_capacity: bool,
-    /// Grant capacity leases for resources that are already in use.
-    pub overcommits_leases: bool,
-}
-
 /// The response to a command, or the reason why it is refused.
 type CommandResult = Result<CommandResponse, Refusal>;
 
@@ -61,22 +46,13 @@ type CommandResult = Result<CommandResponse, Refusal>;
 /// # Panics
 /// In debug builds, if the resulting state is not [valid](crate::validate::validate), which indicates a bug in this module.
 pub fn apply(state: &mut State, entry: &Entry) -> CommandResponse {
-    let answer = apply_with(state, entry, Flaws { ignores_fences: !Guard::Fences.stands(), ..Flaws::default() });
-    if Guard::Fences.stands() && Guard::Replacement.stands() && state.nodes.len() + state.images.len() <= VALIDATED_MAX {
-        debug_assert_eq!(crate::validate::validate(state), Ok(()), "after {entry}");
-    }
-    answer
-}
-
-/// Like [`apply`], with the checks in `flaws` disabled.
-pub fn apply_with(state: &mut State, entry: &Entry, flaws: Flaws) -> CommandResponse {
     advance(state, entry.at);
-    let before = entry.key.and_then(|key| Some((key, state.keys.get(&key)?))).filter(|_| !flaws.forgets_keys);
+    let before = entry.key.and_then(|key| Some((key, state.keys.get(&key)?)));
     let answer = match before {
         Some((_, remembered)) if remembered.request == request_digest(&entry.command) => remembered.answer.clone(),
         Some((key, _)) => CommandResponse::Refused(Refusal::KeyReused(key)),
         None => {
-            let answer = execute(state, &entry.command, flaws).unwrap_or_else(CommandResponse::Refused);
+            let answer = execute(state, &entry.command).unwrap_or_else(CommandResponse::Refused);
             if let Some(key) = entry.key {
                 let request = request_digest(&entry.command);
                 state.keys.insert(key, Remembered { at: state.time, request, answer: answer.clone() });
@@ -85,10 +61,13 @@ pub fn apply_with(state: &mut State, entry: &Entry, flaws: Flaws) -> CommandResp
         }
     };
     update_derived(state);
+    if Guard::Fences.stands() && Guard::Replacement.stands() && state.nodes.len() + state.images.len() <= VALIDATED_MAX {
+        debug_assert_eq!(crate::validate::validate(state), Ok(()), "after {entry}");
+    }
     answer
 }
 
-fn execute(state: &mut State, command: &Command, flaws: Flaws) -> CommandResult {
+fn execute(state: &mut State, command: &Command) -> CommandResult {
     match command {
         Command::Note => Ok(CommandResponse::Done),
         Command::Register { node, incarnation, facts, images } => nodes::register(state, *node, *incarnation, facts, images),
@@ -120,7 +99,7 @@ fn execute(state: &mut State, command: &Command, flaws: Flaws) -> CommandResult 
             nodes::replace(state, *old, (*new, *proven)).inspect(|_| volumes::hand_over(state, *old, Some(*new)))
         }
         Command::GrantCapacity { node, incarnation, resources, lasts_ms } => {
-            nodes::grant(state, *node, *incarnation, *resources, *lasts_ms, flaws)
+            nodes::grant(state, *node, *incarnation, *resources, *lasts_ms)
         }
         Command::ReturnCapacity { node, epoch } => nodes::give_back(state, *node, *epoch),
         Command::AddImage { key, facts, node, incarnation } => images::add(state, key, facts, *node, *incarnation),
@@ -128,11 +107,11 @@ fn execute(state: &mut State, command: &Command, flaws: Flaws) -> CommandResult 
         Command::RemoveTemplate { tenant, name } => images::remove_template(state, tenant, name),
         Command::Open { key, node, sources } => {
             let mut usage = state.usage();
-            images::open(state, &mut usage, key, *node, sources, flaws)
+            images::open(state, &mut usage, key, *node, sources)
         }
-        Command::LetGo { key, node } => images::let_go(state, key, *node, flaws),
+        Command::LetGo { key, node } => images::let_go(state, key, *node),
         Command::Submit { job, spec } => jobs::submit(state, *job, spec),
-        Command::Place { job, opens, on } => jobs::place(state, *job, opens, on, flaws),
+        Command::Place { job, opens, on } => jobs::place(state, *job, opens, on),
         Command::Cancel { job } => jobs::cancel(state, *job),
         Command::Forget { job } => jobs::forget(state, *job),
         Command::Report { node, incarnation, progress, gone, ended, local } => {
@@ -140,7 +119,7 @@ fn execute(state: &mut State, command: &Command, flaws: Flaws) -> CommandResult 
             reporter.local = local.unwrap_or(reporter.local);
             progress.iter().for_each(|(key, epoch, percent)| images::progress(state, *node, key, *epoch, *percent));
             // Apply task results before image changes, so that a task that finished before its image was lost keeps its result.
-            ended.iter().for_each(|ended| jobs::ended(state, *node, ended, flaws));
+            ended.iter().for_each(|ended| jobs::ended(state, *node, ended));
             gone.iter().for_each(|(key, epoch)| images::gone(state, *node, key, *epoch));
             Ok(CommandResponse::Done)
         }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use types::{Digest, Epoch, Guard, Name, NodeId, Reason};
 
-use super::{CommandResult, Flaws, TOKEN_TERM, tasks};
+use super::{CommandResult, TOKEN_TERM, tasks};
 use crate::command::{CommandResponse, Refusal};
 use crate::state::{
     CapacityLease, Hold, Holder, ImageFacts, ImageKey, Life, Node, NodeFacts, Replaced, Resources, Role, State, Token, Worker,
@@ -215,14 +215,7 @@ pub(super) fn remove(state: &mut State, id: NodeId) -> CommandResult {
     Ok(CommandResponse::Done)
 }
 
-pub(super) fn grant(
-    state: &mut State,
-    id: NodeId,
-    incarnation: u64,
-    all: Resources,
-    lasts_ms: u64,
-    flaws: Flaws,
-) -> CommandResult {
+pub(super) fn grant(state: &mut State, id: NodeId, incarnation: u64, all: Resources, lasts_ms: u64) -> CommandResult {
     let node = check_incarnation(state, id, incarnation)?;
     if !node.is_open() {
         return Err(Refusal::Closed(id));
@@ -232,7 +225,7 @@ pub(super) fn grant(
     let resources = all.less(node.local);
     let before = node.lease.take();
     let free = state.free(id, &state.usage());
-    if !resources.fits(free) && !flaws.overcommits_leases {
+    if !resources.fits(free) {
         state.nodes.get_mut(&id).expect("looked up above").lease = before;
         return Err(Refusal::Full(id));
     }

@@ -8,6 +8,7 @@ mod load;
 mod paused;
 mod places;
 mod pools;
+mod random;
 mod replace;
 mod rules;
 mod tasks;

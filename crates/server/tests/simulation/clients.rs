@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use api::Caller;
 use api::wire::{
-    BranchRequest, ForkAnswer, ForkRequest, ForkSource, Inputs, JobRequest, KillRequest, Lifecycle, MachinesQuery,
+    BranchRequest, ForkAnswer, ForkRequest, ForkSource, Inputs, JobRequest, JobSpread, KillRequest, Lifecycle, MachinesQuery,
     ResumeRequest, VolumeMode, VolumeMount, Work,
 };
 use builds::{Derivation, PreparedBuild};
@@ -269,16 +269,35 @@ impl Process {
         Ok(())
     }
 
+    /// Submits a job, and then again through any node, as a client does that has lost the response.
     async fn submit_job(&self) -> Outcome {
         let template = self.any_image(Kind::Template)?.to_string();
         let request = JobRequest {
+            key: Some(self.world.uuid().to_string()),
             deadline_ms: Some(30_000),
+            spread: [JobSpread::Spread, JobSpread::Pack][self.world.below(2)],
+            max_parallel: [None, Some(1), Some(2)][self.world.below(3)],
             ..JobRequest::new(template, Inputs::Count(3), Work::Exec(vec!["work".to_owned()]))
         };
-        let job = self.services.jobs.submit(Submission::of(&admin(), request).map_err(text)?).await.map_err(text)?.job.id;
+        let first = self.submit(request.clone()).await;
+        let other = self.world.pick(self.world.processes()).ok_or("no node runs")?;
+        let second = other.run(|other| async move { other.submit(request).await }).await;
+        if matches!((&first, &second), (Ok(first), Ok(second)) if first != second) {
+            self.world.violate(format!("one idempotency key has given two jobs: {first:?} and {second:?}"));
+        }
+        let job = first.or(second)?;
         self.world.event("job", self.host, job);
-        self.world.jobs.lock().insert(JobId(job));
+        self.world.jobs.lock().insert(job);
+        if self.world.below(4) == 0 {
+            self.world.pause(1000).await;
+            self.services.jobs.cancel(&admin(), &job.0.to_string()).await.map_err(text)?;
+        }
         Ok(())
+    }
+
+    async fn submit(&self, request: JobRequest) -> Result<JobId, String> {
+        let submission = Submission::of(&admin(), request).map_err(text)?;
+        Ok(JobId(self.services.jobs.submit(submission).await.map_err(text)?.job.id))
     }
 
     async fn forget_job(&self) -> Outcome {

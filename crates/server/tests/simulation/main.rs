@@ -154,6 +154,11 @@ mod finds {
     }
 
     #[test]
+    fn a_repeated_request_that_starts_a_second_job() {
+        assert_found(Bug::IgnoresKeys, "two jobs");
+    }
+
+    #[test]
     fn copies_in_one_zone() {
         assert_found(Bug::IgnoresZones, "zones");
     }

@@ -38,6 +38,8 @@ pub(crate) enum Bug {
     IgnoresHandovers,
     /// The bases of diffs are removed whether or not a machine refers to them.
     IgnoresReferences,
+    /// A job's idempotency key is ignored.
+    IgnoresKeys,
 }
 
 pub(crate) struct Observer {

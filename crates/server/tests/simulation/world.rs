@@ -124,6 +124,7 @@ impl World {
         })));
         match bug {
             Some(Bug::DropsHolds) => disable_guard(Guard::Holds),
+            Some(Bug::IgnoresKeys) => disable_guard(Guard::Keys),
             Some(Bug::IgnoresHandovers) => disable_guard(Guard::Fences),
             _ => {}
         }
