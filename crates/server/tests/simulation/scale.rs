@@ -68,15 +68,23 @@ pub(crate) async fn run(world: Arc<World>) -> Outcome {
     record("Raft, busy: messages of a learner during the job", sent[entry].raft);
 
     // The leader subscribes to the tenant's reports at the first fork.
-    let limit = async |process: Arc<Process>| {
-        let quota = Quota { machines: Some(30), ..Quota::default() };
-        process.services.quotas.set_quota(Some(Tenant::default()), quota).await.map_err(text)
+    let limit = |machines| {
+        process(0).run(move |process| async move {
+            let quota = Quota { machines: Some(machines), ..Quota::default() };
+            process.services.quotas.set_quota(Some(Tenant::default()), quota).await.map_err(text)
+        })
     };
-    process(0).run(limit).await?;
+    limit(30).await?;
     fork(process(entry), &template, None).await?;
     sleep(SETTLE).await;
     let (forked, sent) = count(world, fork(process(other), &template, Some(format!("node-{other}")))).await;
     record("requests for a fork under a quota", forked.map(|_| requests(&sent))?);
+    limit(1).await?;
+    let refused = || async { fork(process(other), &template, None).await.err().filter(|error| error.contains("quota")) };
+    refused().await.ok_or("a fork has exceeded the quota")?;
+    let (refusal, sent) = count(world, refused()).await;
+    record("requests for a fork that a quota refuses", refusal.map(|_| requests(&sent)).ok_or("the second fork has passed")?);
+    limit(30).await?;
 
     lose_workers(world, &template).await
 }

@@ -5,14 +5,15 @@
 //!        │ no
 //!        ▼
 //!  count the request as pending ──▶ ask the leader ──▶ fits: proceeds, with a new allowance
-//!        ┌─────────────────────────────────│ does not fit, or no response
+//!        ┌─────────────────────────────────│ does not fit
 //!        ▼
-//!  count it as pending ──▶ survey the other nodes, revoking their allowances ──▶ fits: proceeds
-//!        ▲                                                                       exceeds what is running: refused
-//!        └────────────────────────── withdraw, wait ◀─────────────────────────── exceeds only what is pending
+//!  count it as pending ──▶ the leader revokes the others' allowances ──▶ fits: proceeds
+//!        ▲                                                               exceeds what is running: refused
+//!        └────────────────────────── withdraw, wait ◀─────────────────── exceeds only what is pending
 //! ```
 //!
-//! A node publishes what it wants before it reads the others, so of two concurrent requests at least one sees the other.
+//! Without a leader, a node surveys all others itself. A node publishes what it wants before it reads the others, so of two
+//! concurrent requests at least one sees the other.
 
 mod totals;
 
@@ -73,11 +74,18 @@ pub(crate) enum Purpose {
     /// The node catches up with the log first, so that a new quota or secret applies there.
     Sync,
     /// The node sends its later reports to this one, the leader.
-    Subscribe(NodeId),
+    Subscribe(NodeId, Allowances),
     /// The leader records this node's report.
     Publish(NodeId, Box<Report>),
     /// The same, and it responds with the sum of the reports of all other nodes.
-    Exchange(NodeId, Box<Report>),
+    Exchange(NodeId, Box<Report>, Allowances),
+}
+
+/// Whether the other nodes keep their allowances. If they give them up, their reports are also current.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Allowances {
+    Keep,
+    Revoke,
 }
 
 /// A tenant's resources on one node.
@@ -117,6 +125,8 @@ struct Ledger {
     allowance: Option<(Amounts, Quota, Instant)>,
     /// The last report of each other node, which stands in while the node does not respond.
     reports: HashMap<NodeId, Report>,
+    /// The leader's last sum of what the other nodes hold.
+    held_by_others: Amounts,
     requests: u64,
     /// Number of reports that this node has made.
     sequence: u64,
@@ -188,11 +198,12 @@ impl Accounts {
                 return Ok(permit);
             }
             let pending = Pending::publish(&account, wanted + spare);
-            let sum = self.exchange(tenant).await.filter(|_| is_first);
-            let (is_current, revokes) = (sum.is_none(), !is_first || sum.is_none() && spare == Amounts::default());
+            let sum = self.exchange(tenant, if is_first { Allowances::Keep } else { Allowances::Revoke }).await;
+            let is_current = sum.is_none() || !is_first;
+            let revokes = !is_first || sum.is_none() && spare == Amounts::default();
             let others = match sum {
                 Some(sum) => vec![sum],
-                None => self.survey(tenant, if revokes { Purpose::Revoke } else { Purpose::Read }).await,
+                None => self.survey_or_estimate(tenant, if revokes { Purpose::Revoke } else { Purpose::Read }).await,
             };
             let refusal = {
                 let mut ledger = account.ledger.lock();
@@ -252,12 +263,15 @@ impl Accounts {
             return Ok(());
         }
         let wanted = Amounts { reserved: Resources { machines, ..Resources::default() }, ..Amounts::default() };
-        if let Some((_, others)) = self.exchange(tenant).await
-            && quota.check(others.held + self.host.service().machines().held_by(tenant).0, wanted, Resources::default()).is_ok()
-        {
-            return Ok(());
+        let check = |held: Amounts| quota.check(held, wanted, Resources::default());
+        for allowances in [Allowances::Keep, Allowances::Revoke] {
+            let Some((_, others)) = self.exchange(tenant, allowances).await else { break };
+            let checked = check(others.held + self.host.service().machines().held_by(tenant).0);
+            if checked.is_ok() || allowances == Allowances::Revoke {
+                return checked;
+            }
         }
-        quota.check(self.total(tenant).await.held, wanted, Resources::default())
+        check(self.total(tenant).await.held)
     }
 
     /// Checks that a tenant may store more data.
@@ -299,7 +313,7 @@ impl Accounts {
     }
 
     async fn charge_other_nodes(self: Arc<Self>, tenant: Tenant) {
-        let sum = self.exchange(&tenant).await;
+        let sum = self.exchange(&tenant, Allowances::Keep).await;
         let reports = match sum {
             Some(sum) => vec![sum],
             None => self.survey(&tenant, Purpose::Read).await,
@@ -337,9 +351,9 @@ impl Accounts {
                 self.account(tenant).totals.clear();
                 self.member.read().await.map_or_else(|error| tracing::debug!(%error, "cannot catch up with the log"), drop);
             }
-            Purpose::Subscribe(leader) => return self.subscribe(tenant, *leader),
+            Purpose::Subscribe(leader, allowances) => return self.subscribe(tenant, *leader, *allowances),
             Purpose::Publish(node, report) => return self.account(tenant).totals.record(*node, **report),
-            Purpose::Exchange(node, report) => return self.sum_for(tenant, *node, **report).await,
+            Purpose::Exchange(node, report, allowances) => return self.sum_for(tenant, *node, **report, *allowances).await,
         }
         let (image_bytes, free_bytes) = self.host.service().stored_by(tenant);
         let stored_bytes = image_bytes + (self.output_bytes)(tenant);
@@ -369,6 +383,16 @@ impl Accounts {
             responses.into_iter().filter_map(|(node, report)| Some((node, report.or_else(|| last(&node))?))).collect();
         *reports = all.iter().copied().collect();
         all
+    }
+
+    /// Like [`Self::survey`]. Silent nodes that have never reported here count with the rest of the leader's last sum.
+    async fn survey_or_estimate(&self, tenant: &Tenant, purpose: Purpose) -> Vec<(NodeId, Report)> {
+        let mut reports = self.survey(tenant, purpose).await;
+        let unknown = self.member.others().into_iter().find(|node| reports.iter().all(|(other, _)| other != node));
+        let last_sum = self.account(tenant).ledger.lock().held_by_others;
+        let held = reports.iter().fold(last_sum, |rest, (_, report)| rest.less(report.held));
+        reports.extend(unknown.map(|node| (node, Report { held, possible: held, ..Report::default() })));
+        reports
     }
 
     fn report_of(&self, tenant: &Tenant, ledger: &Ledger) -> Report {

@@ -8,6 +8,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use control::quota::Amounts;
 use control::state::Life;
 use control::state::format::WITH_CATALOG;
 use futures_util::future::{BoxFuture, join_all};
@@ -16,7 +17,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use types::{NodeId, Tenant};
 
-use super::{Accounts, Purpose, Report, SURVEY_TIMEOUT, Survey};
+use super::{Accounts, Allowances, Purpose, Report, SURVEY_TIMEOUT, Survey};
 
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(200);
 /// Time for which the leader relies on a subscription. The node keeps it for twice as long.
@@ -58,6 +59,16 @@ impl Totals {
         self.requests.lock().iter().filter(|(node, _)| **node != asking).fold(0, |sum, (_, count)| sum.saturating_add(*count))
     }
 
+    /// Makes this sum ask the nodes again that may hold something of the tenant, or with `has_share` of any tenant. Those that
+    /// have been asked since the request has `arrived` are left out.
+    fn unsubscribe_holders(&self, asking: NodeId, has_share: bool, arrived: Instant) {
+        let holds = |report: &Report| report.possible != Amounts::default() || has_share && report.others.machines > 0;
+        let reports = self.reports.lock();
+        let is_current =
+            |node: &NodeId, since: Instant| *node == asking || since > arrived || !reports.get(node).is_some_and(holds);
+        self.subscriptions.lock().retain(|node, (_, since)| is_current(node, *since));
+    }
+
     /// Makes the next sum ask all nodes again.
     pub(super) fn clear(&self) {
         self.subscriptions.lock().clear();
@@ -66,22 +77,33 @@ impl Totals {
 
 impl Accounts {
     /// Publishes this node's report, and returns the leader with its sum of all others. `None` if there is no leader that can tell.
-    pub(super) async fn exchange(self: &Arc<Self>, tenant: &Tenant) -> Option<(NodeId, Report)> {
+    pub(super) async fn exchange(self: &Arc<Self>, tenant: &Tenant, allowances: Allowances) -> Option<(NodeId, Report)> {
         let state = self.member.consensus.stale();
         let leader = self.member.consensus.leader().filter(|_| state.node_older_than(WITH_CATALOG).is_none());
         let report = self.next_report(tenant);
         self.publish(tenant, report, leader).await;
-        let sum = self.send(leader?, tenant, Purpose::Exchange(self.member.node(), Box::new(report))).await;
+        let sum = self.send(leader?, tenant, Purpose::Exchange(self.member.node(), Box::new(report), allowances)).await;
         // A report that the task has published meanwhile may be the older one.
         self.account(tenant).totals.subscribers.lock().iter_mut().flatten().for_each(|(_, of)| of.confirmed = None);
+        self.account(tenant).ledger.lock().held_by_others = sum?.held;
         Some((leader?, sum?))
     }
 
     /// Records a node's report, and returns the sum of those of the others. One that does not respond counts with what it last held.
-    pub(super) async fn sum_for(self: &Arc<Self>, tenant: &Tenant, asking: NodeId, report: Report) -> Report {
+    pub(super) async fn sum_for(
+        self: &Arc<Self>,
+        tenant: &Tenant,
+        asking: NodeId,
+        report: Report,
+        allowances: Allowances,
+    ) -> Report {
         let totals = &self.account(tenant).totals;
         totals.record(asking, report);
+        let arrived = Instant::now();
         let _turn = totals.turn.lock().await;
+        if allowances == Allowances::Revoke {
+            totals.unsubscribe_holders(asking, self.of(tenant).share_percent.is_some(), arrived);
+        }
         let (state, began) = (self.member.consensus.stale(), Instant::now());
         let is_subscribed = |id: &NodeId| {
             let (node, subscription) = (&state.nodes[id], totals.subscriptions.lock().get(id).copied());
@@ -90,7 +112,7 @@ impl Accounts {
             node.life == Life::Up && subscription.is_some_and(is_valid)
         };
         let subscribe = async |node: NodeId| {
-            if let Some(report) = self.send(node, tenant, Purpose::Subscribe(self.member.node())).await {
+            if let Some(report) = self.send(node, tenant, Purpose::Subscribe(self.member.node(), allowances)).await {
                 totals.record(node, report);
                 totals.subscriptions.lock().insert(node, (report.version.0, began));
             }
@@ -109,8 +131,9 @@ impl Accounts {
     }
 
     /// Sends this node's reports to `leader` from now on, and returns the current one.
-    pub(super) fn subscribe(self: &Arc<Self>, tenant: &Tenant, leader: NodeId) -> Report {
+    pub(super) fn subscribe(self: &Arc<Self>, tenant: &Tenant, leader: NodeId, allowances: Allowances) -> Report {
         let account = self.account(tenant);
+        account.ledger.lock().allowance.take_if(|_| allowances == Allowances::Revoke);
         let mut subscribers = account.totals.subscribers.lock();
         if subscribers.is_none() {
             tokio::spawn(Arc::clone(self).publish_changes(tenant.clone()));
