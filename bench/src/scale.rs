@@ -9,7 +9,7 @@ use anyhow::{Result, bail, ensure};
 use control::command::{Command, CommandResponse, Ended, Entry, Kept};
 use control::leader::{Heard, tend};
 use control::place::{Loads, Wanted, plan_fork};
-use control::reconcile::{Action, Observed, Seen, reconcile};
+use control::reconcile::{Action, Observed, Seen, active_images, reconcile};
 use control::state::{ImageFacts, ImageKey, JobId, JobSpec, Outcome, Sketch, Spread, State, Task};
 use control::{Tick, apply};
 use types::{Digest, Name};
@@ -22,6 +22,8 @@ use crate::report::{Report, Row, Samples, announce};
 const NODES: u32 = 100;
 const TASKS_PER_NODE: u32 = 10;
 const JOB: JobId = JobId(Uuid::nil());
+/// Number of idle images that a busy node examines in each reconciliation.
+const IDLE_IMAGES: usize = 5;
 const SAMPLES: usize = 500;
 const STEPS: [&str; 4] = [
     "applying a task's result, while a reader holds the state",
@@ -102,9 +104,11 @@ fn measure(state: &State) -> Result<[Duration; STEPS.len()]> {
     let (commands, leading) = timed(|| tend(state, &Heard::since(Tick(0)), Tick(0)));
     ensure!(commands.is_empty(), "the leader has found something to do");
 
-    let images = state.images.held_by(last).map(|(key, _)| (key.clone(), Seen { percent: 100, sources: Vec::new() })).collect();
-    let observed = Observed { incarnation: 1, images, ..Observed::default() };
-    let (actions, reconciling) = timed(|| reconcile(state, last, &observed));
+    let (actions, reconciling) = timed(|| {
+        let examined = active_images(state, last).chain(state.images.held_in_turn(last, None).take(IDLE_IMAGES));
+        let images = examined.map(|key| (key.clone(), Seen { percent: 100, sources: Vec::new() })).collect();
+        reconcile(state, last, &Observed { incarnation: 1, images, ..Observed::default() })
+    });
     ensure!(actions.iter().filter(|action| matches!(action, Action::Start { .. })).count() == TASKS_PER_NODE as usize);
     Ok([applying, placing, leading, reconciling])
 }

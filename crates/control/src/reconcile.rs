@@ -18,8 +18,11 @@ pub const RESULTS_MAX: usize = 1000;
 pub struct Observed {
     /// The node's current incarnation.
     pub incarnation: u64,
-    /// Images that the node has or is fetching, whether the cluster assigned them or the node added them to the cluster.
+    /// Images that the node has or is fetching, whether the cluster assigned them or the node added them to the cluster. A node may
+    /// have thousands, so it looks only for those of [`active_images`] and for some others in turn.
     pub images: BTreeMap<ImageKey, Seen>,
+    /// Those others that it has not found.
+    pub missing: BTreeSet<ImageKey>,
     /// Assigned images that the node failed to open or fetch, each with the epoch of its assignment.
     pub failed: BTreeSet<(ImageKey, Epoch)>,
     /// Tasks that are running, or that have finished but whose result the cluster has not recorded yet.
@@ -100,6 +103,14 @@ pub enum Action {
     Report(Box<Command>),
 }
 
+/// Returns the images that node `id` must look for in each reconciliation: those that it fetches or releases, and those of jobs.
+pub fn active_images(state: &State, id: NodeId) -> impl Iterator<Item = &ImageKey> {
+    let of_jobs = state.jobs.running().map(|(_, job)| &job.spec.image);
+    let holder = move |key: &ImageKey| state.images.get(key)?.holders.get(&id);
+    let is_changing = move |key: &&ImageKey| holder(key).is_some_and(|holder| !holder.is_settled() || !holder.is_kept());
+    state.images.in_transition().map(|(key, _)| key).filter(is_changing).chain(of_jobs.filter(move |key| holder(key).is_some()))
+}
+
 /// Returns the actions that node `id` must take now.
 #[must_use]
 pub fn reconcile(state: &State, id: NodeId, observed: &Observed) -> Vec<Action> {
@@ -113,9 +124,14 @@ pub fn reconcile(state: &State, id: NodeId, observed: &Observed) -> Vec<Action> 
     }
     let mut actions = Vec::new();
     let (mut progress, mut gone) = (Vec::new(), Vec::new());
-    for (key, image) in state.images.held_by(id) {
-        let holder = &image.holders[&id];
+    let examined: BTreeSet<&ImageKey> =
+        active_images(state, id).chain(observed.images.keys()).chain(&observed.missing).collect();
+    for key in examined {
         let seen = observed.images.get(key);
+        let Some(holder) = state.images.get(key).and_then(|image| image.holders.get(&id)) else {
+            actions.extend(seen.map(|_| Action::Drop { key: key.clone() }));
+            continue;
+        };
         match (holder.hold, seen) {
             (Hold::LetGo, Some(_)) => actions.push(Action::Drop { key: key.clone() }),
             (Hold::LetGo, None) => gone.push((key.clone(), holder.epoch)),
@@ -137,8 +153,6 @@ pub fn reconcile(state: &State, id: NodeId, observed: &Observed) -> Vec<Action> 
             }
         }
     }
-    let is_ours = |key: &ImageKey| state.images.get(key).is_some_and(|image| image.holders.contains_key(&id));
-    actions.extend(observed.images.keys().filter(|key| !is_ours(key)).map(|key| Action::Drop { key: key.clone() }));
     let ended = tasks(state, id, observed, &mut actions);
     let local = known.is_some_and(|node| node.local != observed.local).then_some(observed.local);
     if !progress.is_empty() || !gone.is_empty() || !ended.is_empty() || local.is_some() {

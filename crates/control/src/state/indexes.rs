@@ -1,6 +1,7 @@
 //! The indexes of the state, with which a log entry, a placement and a pass of the leader need not visit all images and jobs.
 
 use std::collections::BTreeSet;
+use std::ops::Bound;
 
 use types::{Digest, Name, NodeId, Tenant};
 
@@ -65,6 +66,17 @@ impl Images {
     /// Returns the images that a node holds.
     pub fn held_by(&self, node: NodeId) -> impl Iterator<Item = (&ImageKey, &Image)> {
         self.indexes.by_holder.get(&node).into_iter().flat_map(Set::keys).map(|key| (key, &self[key]))
+    }
+
+    /// Returns each image that a node holds once, beginning with the one after `last`.
+    pub fn held_in_turn<'a>(&'a self, node: NodeId, last: Option<&ImageKey>) -> impl Iterator<Item = &'a ImageKey> + use<'a> {
+        let start = last.cloned().map_or(Bound::Unbounded, Bound::Excluded);
+        let held = self
+            .indexes
+            .by_holder
+            .get(&node)
+            .map(|held| held.range((start, Bound::Unbounded)).map(|(key, ())| key).chain(held.keys()).take(held.len()));
+        held.into_iter().flatten()
     }
 
     /// Returns the number of images that a node holds.

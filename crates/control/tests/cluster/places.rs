@@ -294,7 +294,8 @@ fn node_reconciles_with_the_state() {
     assert!(cluster.holder(2).is_none());
     assert!(matches!(cluster.task(id, 0), Task::Waiting { attempt: 1, .. }));
     // A node that has lost a complete copy reports it and is no longer a holder.
-    let Some(Action::Report(report)) = reconcile(&cluster.state, node(1), &at_first).pop() else { panic!() };
+    let lost = Observed { missing: [key(1)].into(), ..at_first };
+    let Some(Action::Report(report)) = reconcile(&cluster.state, node(1), &lost).pop() else { panic!() };
     cluster.run(*report).unwrap();
     assert!(cluster.holder(1).is_none());
 }

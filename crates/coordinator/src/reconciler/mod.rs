@@ -3,6 +3,7 @@
 
 mod cpus;
 mod failed_opens;
+mod scope;
 mod stored;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,16 +27,15 @@ use node::service::HeldImage;
 use node::{DataDirectory, Host, metrics};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
-use types::{CpuProfile, Epoch, Guard, NodeId};
+use types::{CpuProfile, Digest, Epoch, Guard, NodeId};
 
 use failed_opens::FailedOpens;
+use scope::Scope;
 
 /// Interval between reconciliations while nothing changes, and between heartbeats.
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum interval between reconciliations.
 const RECONCILE_INTERVAL_MIN: Duration = Duration::from_millis(50);
-/// Each image of this node lengthens the minimum interval, since a reconciliation visits them all.
-const INTERVAL_PER_IMAGE: Duration = Duration::from_micros(50);
 /// Minimum interval between this node's reports to the cluster. Each report adds an entry to the Raft log.
 const REPORT_INTERVAL_MIN: Duration = Duration::from_millis(250);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -64,6 +64,7 @@ struct Inner {
     /// Images that are being opened.
     opening: BTreeSet<ImageKey>,
     failed: FailedOpens,
+    scope: Scope,
     is_out: bool,
     has_logged_stop: bool,
     last_report: Option<Instant>,
@@ -123,9 +124,7 @@ impl Reconciler {
     async fn run(self: Arc<Self>) {
         loop {
             self.reconcile_once().await;
-            let images =
-                u32::try_from(self.member.consensus.stale().images.count_held_by(self.member.node())).unwrap_or(u32::MAX);
-            tokio::time::sleep((INTERVAL_PER_IMAGE * images).clamp(RECONCILE_INTERVAL_MIN, RECONCILE_INTERVAL)).await;
+            tokio::time::sleep(RECONCILE_INTERVAL_MIN).await;
             let news = async {
                 tokio::select! {
                     () = self.member.consensus.changed() => {}
@@ -251,10 +250,10 @@ impl Reconciler {
         }
         let incarnation = self.lock().incarnation;
         let state = self.member.consensus.stale();
-        let Some(held) = self.held().await else { return };
         // For a known incarnation the command only updates the labels, so thousands of images need not go into the log.
         let is_new = state.nodes.get(&self.member.node()).is_none_or(|node| node.incarnation != incarnation);
-        let is_known = |image: &&HeldImage| is_new && image.percent == 100 && state.images.contains_key(&image.key);
+        let Some(held) = self.held(move |_| is_new).await else { return };
+        let is_known = |image: &&HeldImage| image.percent == 100 && state.images.contains_key(&image.key);
         let images = held.iter().filter(is_known).map(|image| (image.key.clone(), state.images[&image.key].facts.clone()));
         let facts = self.facts().await;
         let command = Command::Register { node: self.member.node(), incarnation, facts, images: images.collect() };
@@ -288,10 +287,10 @@ impl Reconciler {
         killed.inspect_err(|error| tracing::warn!(?error, "cannot kill all machines; will retry")).is_ok()
     }
 
-    /// Returns the images on this node. `None` means that they cannot be listed now, not that there are none. Damaged images
+    /// Returns the wanted images on this node. `None` means that they cannot be listed now, not that there are none. Damaged images
     /// are left out, so that their forks go to other nodes.
-    async fn held(&self) -> Option<Vec<HeldImage>> {
-        let mut held = self.host.run_read_only(|service| service.images().held_images()).await.ok()?;
+    async fn held(&self, is_wanted: impl Fn(&Digest) -> bool + Send + 'static) -> Option<Vec<HeldImage>> {
+        let mut held = self.host.run_read_only(move |service| service.images().held_images(is_wanted)).await.ok()?;
         // If an image is here twice, the more complete copy comes last, and is the one that is reported.
         held.sort_by_key(|image| image.percent);
         Some(held)
@@ -310,18 +309,17 @@ impl Reconciler {
         let in_use_bytes = state.in_use().get(&self.member.node()).map_or(0, |used| used.memory_bytes);
         let placed_bytes = in_use_bytes.saturating_sub(known.map_or(0, |node| node.local.memory_bytes));
         self.host.service().machines().set_placed_bytes(placed_bytes);
-        let (Some(held), Ok(mut local)) =
-            (self.held().await, self.host.run_read_only(|service| Ok(service.machines().taken())).await)
-        else {
-            return;
-        };
+        let scope = self.scope(&state);
+        let digests: BTreeSet<Digest> = scope.iter().map(|key| key.digest).collect();
+        let Some(held) = self.held(move |digest| digests.contains(digest)).await else { return };
+        let Ok(mut local) = self.host.run_read_only(|service| Ok(service.machines().taken())).await else { return };
         self.member.maintain_lease(&state, local).await;
         local.cpu_millis = self.member.capacity.phase().reported_millis(local.cpu_millis, self.capacity.cpu_millis);
         let (unstartable, failed) = self.lock().failed.advance(&state, self.member.node());
         for of_image in unstartable {
             self.tasks.fail_unstarted(&of_image.tasks, &state, of_image.reason, of_image.cause);
         }
-        let observed = Observed { failed, ..self.observed(&state, &held, local) };
+        let observed = Observed { failed, ..self.observed(&state, &scope, &held, local) };
         let (mut assignments, mut others) = (Vec::new(), Vec::new());
         for action in reconcile(&state, self.member.node(), &observed) {
             match action {
@@ -348,12 +346,23 @@ impl Reconciler {
         }
     }
 
-    fn observed(&self, state: &State, held: &[HeldImage], local: Resources) -> Observed {
+    fn is_holder(&self, state: &State, key: &ImageKey) -> bool {
+        state.images.get(key).is_some_and(|image| image.holders.contains_key(&self.member.node()))
+    }
+
+    /// Returns the images to examine, among them those that this node has opened and that the cluster no longer lists here.
+    fn scope(&self, state: &State) -> BTreeSet<ImageKey> {
         let mut inner = self.lock();
-        let is_ours =
-            |key: &ImageKey| state.images.get(key).is_some_and(|image| image.holders.contains_key(&self.member.node()));
+        let mut scope = inner.scope.next(state, self.member.node());
+        scope.extend(inner.ordered.keys().filter(|key| !self.is_holder(state, key)).cloned());
+        scope
+    }
+
+    fn observed(&self, state: &State, scope: &BTreeSet<ImageKey>, held: &[HeldImage], local: Resources) -> Observed {
+        let mut inner = self.lock();
+        let is_ours = |key: &ImageKey| self.is_holder(state, key);
         // An image that is still being opened is assigned to this node, but is not in `held` yet.
-        inner.ordered.retain(|key, _| is_ours(key) || held.iter().any(|image| image.key == *key));
+        inner.ordered.retain(|key, _| !scope.contains(key) || is_ours(key) || held.iter().any(|image| image.key == *key));
         // Hide newly created local images from the reconciliation until the cluster's state lists them, so that they are not
         // dropped.
         let claims = self.member.claims.open(state, self.member.node());
@@ -363,9 +372,14 @@ impl Reconciler {
             let sources = inner.ordered.get(&image.key).cloned().unwrap_or_default();
             (image.key.clone(), Seen { percent: image.percent, sources })
         });
+        let images = most_complete(images);
+        let is_unresolved = |key: &&ImageKey| is_ours(key) && images.get(*key).is_none_or(|seen| seen.percent < 100);
+        inner.scope.unresolved = scope.iter().filter(is_unresolved).cloned().collect();
+        let missing = inner.scope.unresolved.iter().filter(|key| !images.contains_key(*key)).cloned().collect();
         Observed {
             incarnation: inner.incarnation,
-            images: most_complete(images),
+            images,
+            missing,
             failed: BTreeSet::new(),
             tasks: self.tasks.observed(),
             local,

@@ -134,7 +134,7 @@ impl Images {
         let fitness =
             |copy: &Image| self.residency(copy.facts.id).map(|here| Fitness::of(here.is_settled, here.failed.is_some()));
         // `max_by` rather than `max_by_key`, so that the engine is not queried if there is only one copy.
-        self.registry.images().into_iter().filter(is_copy).max_by(|one, other| fitness(one).cmp(&fitness(other)))
+        self.registry.images_where(is_copy).into_iter().max_by(|one, other| fitness(one).cmp(&fitness(other)))
     }
 
     /// Returns an image in memory by its ID, ID suffix or digest.
@@ -304,12 +304,12 @@ impl Images {
         Ok(())
     }
 
-    /// Lists the images in memory that have been hashed.
+    /// Lists the images in memory that have been hashed, and whose digests are wanted.
     ///
     /// # Errors
     /// [`NodeError`] if an image's residency cannot be queried.
-    pub fn held_images(&self) -> Result<Vec<HeldImage>, NodeError> {
-        let images = self.registry.images().into_iter();
+    pub fn held_images(&self, is_wanted: impl Fn(&Digest) -> bool) -> Result<Vec<HeldImage>, NodeError> {
+        let images = self.registry.images_where(|image| image.facts.digest.as_ref().is_some_and(&is_wanted)).into_iter();
         let held = images.filter_map(|image| Some(self.held(&image.facts, image.facts.digest?)));
         Ok(held.collect::<Result<Vec<_>, _>>()?.into_iter().flatten().collect())
     }
