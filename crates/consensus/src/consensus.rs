@@ -17,6 +17,7 @@ use openraft::type_config::alias::SnapshotOf;
 use openraft::{BasicNode, Config, Raft, SnapshotPolicy};
 use parking_lot::Mutex;
 use thiserror::Error;
+use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout_at};
 use types::{Guard, NodeId};
 
@@ -52,6 +53,7 @@ pub(super) struct Inner {
     pub(super) machine: StateMachine,
     carrier: Arc<dyn Transport>,
     clock: Clock,
+    runtime: Handle,
     pub(super) timing: Timing,
     pub(super) leading: Mutex<Option<Leading>>,
     /// Addresses to contact while this member knows no leader.
@@ -155,7 +157,7 @@ impl Consensus {
         let (me, network) = (Member(node), Network { carrier: Arc::clone(&carrier), timing });
         let raft = Raft::new(me, config, network, Log::on(disk), machine.clone()).await.map_err(|error| stopped(&error))?;
         let (clock, leading, seeds) = (Clock::default(), Mutex::default(), Mutex::default());
-        let inner = Arc::new(Inner { me, raft, machine, carrier, clock, timing, leading, seeds });
+        let inner = Arc::new(Inner { me, raft, machine, carrier, clock, runtime: Handle::current(), timing, leading, seeds });
         tokio::spawn(super::leading::run(Arc::downgrade(&inner)));
         Ok(Self { inner })
     }
@@ -171,6 +173,12 @@ impl Consensus {
             Ok(()) | Err(RaftError::APIError(_)) => Ok(()),
             Err(RaftError::Fatal(error)) => Err(ConsensusError::Stopped { why: error.to_string() }),
         }
+    }
+
+    /// Returns the runtime in which this member was started, and on which its tasks run.
+    #[must_use]
+    pub fn runtime(&self) -> &Handle {
+        &self.inner.runtime
     }
 
     /// Sets the seed addresses, through which this node joined the cluster. They are contacted while no leader is known.

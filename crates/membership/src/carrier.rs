@@ -13,15 +13,17 @@ use consensus::{Consensus, Lane, Member, Transport, TransportError};
 use control::state::Node;
 use futures_util::future::BoxFuture;
 use identity::trust::NotTrusted;
-use identity::{Certificate, Identity, Role};
+use identity::{Certificate, Identity, Role, Trust};
 use node::peers::Stream;
 use pages::client::{NoResponse, ServiceLink};
+use pages::endpoint::{StartError, Tuning};
 use pages::server::RequestHandler;
 use pages::{Client, LinkError};
 use parking_lot::Mutex;
+use tokio::runtime::Handle;
 use types::NodeId;
 
-use crate::forward;
+use crate::{forward, raft_runtime};
 
 /// ALPN protocol ID of the connections that carry Raft messages between members.
 pub const ALPN_RAFT: &[u8] = b"farfork-raft/1";
@@ -34,8 +36,9 @@ const LONG_CONNECTIONS_MAX: usize = 8;
 /// Number of long requests on a connection from which the next one is used. Eight stalled uploads would block a connection.
 const LONG_REQUESTS_PER_CONNECTION: usize = 4;
 
-/// Carries Raft's messages over QUIC.
+/// Carries Raft's messages over QUIC, with a socket of its own.
 pub(crate) struct Quic {
+    runtime: Handle,
     client: Client,
     identity: Arc<Identity>,
     connections: Mutex<HashMap<ConnectionKey, ServiceLink>>,
@@ -70,8 +73,10 @@ impl Refused {
 type ConnectionKey = (SocketAddr, Option<NodeId>, Lane);
 
 impl Quic {
-    pub(crate) fn new(client: Client, identity: Arc<Identity>) -> Self {
-        Self { client, identity, connections: Mutex::default(), refused: Arc::default() }
+    pub(crate) fn new(runtime: &Handle, identity: Arc<Identity>, trust: &Trust) -> Result<Self, StartError> {
+        let _entered = runtime.enter();
+        let client = Client::new(&identity, trust, &Tuning::default())?;
+        Ok(Self { runtime: runtime.clone(), client, identity, connections: Mutex::default(), refused: Arc::default() })
     }
 
     fn way(&self, address: SocketAddr, to: Option<NodeId>, lane: Lane) -> Result<ServiceLink, String> {
@@ -98,11 +103,12 @@ impl Transport for Quic {
         timeout: Duration,
     ) -> BoxFuture<'static, Result<Vec<u8>, TransportError>> {
         let (text, refused) = (address.to_owned(), Arc::clone(&self.refused));
+        let runtime = self.runtime.clone();
         let way = address.parse::<SocketAddr>().map_err(|error| error.to_string());
         let way = way.and_then(|address| Ok((address, self.way(address, to.map(|member| member.0), lane)?)));
         Box::pin(async move {
             let (socket, way) = way.map_err(|detail| TransportError::Unreachable { address: text.clone(), detail })?;
-            let result = way.ask(Bytes::from(request), MESSAGE_BYTES_MAX, timeout).await;
+            let result = raft_runtime::within(&runtime, way.ask(Bytes::from(request), MESSAGE_BYTES_MAX, timeout)).await;
             refused.record(socket, &result);
             result.map(Vec::from).map_err(|error| {
                 let (address, detail) = (text, error.to_string());

@@ -37,6 +37,7 @@ mod locate;
 pub mod operation_error;
 pub mod peers;
 pub mod placing;
+mod raft_runtime;
 pub mod recover;
 pub mod repair;
 pub mod seal;
@@ -240,13 +241,16 @@ impl Membership {
         let Member { place, root, sealed } = member;
         let disk = Member::log(data)?;
         let node = NodeId::from_uuid(data.node());
-        let quic = Arc::new(carrier::Quic::new(client.clone(), Arc::clone(&identity)));
+        let no_runtime = |error: &dyn std::fmt::Display| MemberFilesError::Runtime(error.to_string());
+        let runtime = raft_runtime::start().map_err(|error| no_runtime(&error))?;
+        let quic = carrier::Quic::new(&runtime, Arc::clone(&identity), &trust).map_err(|error| no_runtime(&error))?;
         let stopped = |error: ConsensusError| MemberFilesError::Damaged {
             directory: data.path().to_owned(),
             file: "raft.redb",
             detail: error.to_string(),
         };
-        let consensus = Consensus::start(node, disk.clone(), quic, settings.timing).await.map_err(stopped)?;
+        let starting = Consensus::start(node, disk.clone(), Arc::new(quic), settings.timing);
+        let consensus = raft_runtime::within(&runtime, starting).await.map_err(stopped)?;
         if let Some(address) = &place.begins {
             consensus.begin(address).await.map_err(stopped)?;
         }
@@ -254,8 +258,9 @@ impl Membership {
         let connector = Box::new(carrier::QuicConnector::new(client, Arc::clone(&identity)));
         let parts = Parts { node, name: place.name, consensus: consensus.clone(), disk, connector, identity, trust, root };
         let membership = Arc::new(Self { authority, sealed, ..Self::new(parts, settings) });
-        services.raft.set(Arc::new(carrier::RaftHandler(consensus)));
         services.join.set(Arc::new(join::JoinHandler(Arc::clone(&membership))));
+        let _entered = runtime.enter();
+        services.raft.set(Arc::new(carrier::RaftHandler(consensus)));
         Ok(membership)
     }
 

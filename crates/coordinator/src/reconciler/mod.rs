@@ -108,17 +108,18 @@ impl Reconciler {
 
     /// Starts the reconciliation loop and its background tasks. Must be called within a Tokio runtime.
     pub fn start(self: &Arc<Self>, data: &Arc<DataDirectory>) {
+        let with_data = (Arc::clone(self), Arc::clone(data));
+        supervise("certificate renewal", &with_data, |(own, data)| own.renew(data));
+        supervise("voters' addresses", &with_data, |(own, data)| own.persist_voters(data));
+        supervise("CPU profiles", self, Self::learn_cpus);
+        supervise("reconciler", self, Self::run);
+        let _entered = self.member.consensus.runtime().enter();
         supervise("heartbeats", self, |own| async move {
             loop {
                 own.send_heartbeat().await;
                 tokio::time::sleep(RECONCILE_INTERVAL).await;
             }
         });
-        let with_data = (Arc::clone(self), Arc::clone(data));
-        supervise("certificate renewal", &with_data, |(own, data)| own.renew(data));
-        supervise("voters' addresses", &with_data, |(own, data)| own.persist_voters(data));
-        supervise("CPU profiles", self, Self::learn_cpus);
-        supervise("reconciler", self, Self::run);
     }
 
     async fn run(self: Arc<Self>) {
