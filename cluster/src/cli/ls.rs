@@ -38,8 +38,12 @@ pub struct Arguments {
     #[arg(long, value_name = "N", conflicts_with = "paused")]
     limit: Option<std::num::NonZeroU32>,
     /// Continue a list after the machine with this full ID
-    #[arg(long, value_name = "ID", conflicts_with = "paused")]
+    #[arg(long, value_name = "ID", conflicts_with = "paused", value_parser = parse_full_id)]
     after: Option<uuid::Uuid>,
+}
+
+fn parse_full_id(text: &str) -> Result<uuid::Uuid, &'static str> {
+    text.parse().map_err(|_| "expected the full ID of a machine, as `ls --limit` prints it at the end of a list")
 }
 
 pub(crate) async fn run(arguments: &Arguments, context: &Context) -> Result<ExitCode, CliError> {

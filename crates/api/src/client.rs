@@ -238,10 +238,10 @@ impl Client {
                 Ok(Found::Machine(Box::new(machine)))
             }
             (Err(ClientError::Refused { status: StatusCode::NOT_FOUND, .. }), Ok(image)) => Ok(Found::Image(Box::new(image))),
-            (Err(ClientError::Refused { status: StatusCode::NOT_FOUND, .. }), Err(ClientError::Refused { status, .. }))
+            (Err(ClientError::Refused { status: StatusCode::NOT_FOUND, body }), Err(ClientError::Refused { status, .. }))
                 if status == StatusCode::NOT_FOUND =>
             {
-                Err(ClientError::UnknownId { id: id.to_owned() })
+                Err(ClientError::UnknownId { id: id.to_owned(), loss: body.reason.is_some().then_some(body) })
             }
             // A silent node must not hide the images of this one.
             (Err(error), Ok(image)) if error.body().is_one_of(&[ErrorCode::Unreachable]) => Ok(Found::Image(Box::new(image))),
@@ -385,8 +385,8 @@ pub enum ClientError {
     Late { within: Duration },
     #[error("invalid response from the node ({status}): {why}")]
     Parsed { status: StatusCode, why: String },
-    #[error("no machine or image {id}")]
-    UnknownId { id: String },
+    #[error("{}", loss.as_ref().map_or_else(|| format!("no machine or image {id}"), |loss| loss.message.clone()))]
+    UnknownId { id: String, loss: Option<Box<ErrorBody>> },
     #[error("ambiguous ID: {id} matches both a machine and an image")]
     AmbiguousId { id: String },
     #[error("{}", body.message)]
@@ -434,6 +434,7 @@ impl ClientError {
                 body(ErrorCode::NoAnswer.as_str(), "check that the node is running, and read its log".to_owned())
             }
             Self::Parsed { .. } => body("BAD_ANSWER", "use the same version of farfork as the node".to_owned()),
+            Self::UnknownId { loss: Some(loss), .. } => ErrorBody { code: "UNKNOWN_ID".to_owned(), ..(**loss).clone() },
             Self::UnknownId { .. } => body("UNKNOWN_ID", "list IDs with `farfork ls --all` and `farfork image ls`".to_owned()),
             Self::AmbiguousId { .. } => {
                 body(ErrorCode::AmbiguousId.as_str(), "give more digits from the end of the ID".to_owned())

@@ -143,7 +143,9 @@ impl Machines {
                         let killed = self.pauses.kill_paused(caller, &id).await.map_err(|error| error.of(id.clone()))?;
                         Ok(killed.map(|id| KillAnswer { killed: vec![id], failures: Vec::new() }))
                     }
-                    Location::Nowhere => Ok(None),
+                    Location::Nowhere => {
+                        self.locator.loss_of(caller, &id).await.map_or(Ok(None), |loss| Err(loss.of(id.clone())))
+                    }
                 }
             };
             let outcome: Result<Option<KillAnswer>, Failure> = killing.await;

@@ -7,12 +7,14 @@ use std::time::Duration;
 
 use api::Caller;
 use api::client::AGENT_PROTOCOL;
+use control::State;
 use control::command::Refusal;
-use control::state::{Handover, HandoverStage};
+use control::state::{Handover, HandoverStage, Paused};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use hyper::{Request, StatusCode, header};
 use hyper_util::rt::TokioIo;
+use membership::directory::DirectoryRequest;
 use membership::forward::{Lane, whole};
 use membership::peers::{Call, MachineRequest, TRANSFER_TIMEOUT};
 use membership::{ClusterError, LocalNode, Membership, OperationError};
@@ -25,6 +27,7 @@ use storage::paused::record_of;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use types::{MachineId, NodeId, Tenant};
+use uuid::Uuid;
 
 /// Timeout for a node to describe or list its machines.
 const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -323,7 +326,7 @@ impl Locator {
         given: &str,
     ) -> Result<Location, OperationError> {
         let short = ShortId::parse(given).ok().filter(|short| short.last_digits().is_some());
-        let is_paused = |short: ShortId| member.consensus.stale().paused.keys().any(|id| short.matches(id.as_uuid()));
+        let is_paused = |short: ShortId| paused_matching(&member.consensus.stale(), &short).next().is_some();
         if short.is_some_and(is_paused)
             && let Some(id) = self.find_paused(caller, given).await?
         {
@@ -341,6 +344,19 @@ impl Locator {
             Err(error) => return Err(error.into()),
         };
         self.find_paused(caller, given).await?.map_or(otherwise, |id| Ok(Location::Paused(id)))
+    }
+
+    /// Explains why no node has a caller's machine, if it was lost with its node.
+    pub async fn loss_of(&self, caller: &Caller, given: &str) -> Option<OperationError> {
+        let (member, short) = (self.local.member().ok()?, ShortId::parse(given).ok()?);
+        if self.local.service().machines().id_of(given, caller.tenant()).is_ok() {
+            return None;
+        }
+        let lost = member.ask_voters(DirectoryRequest::FindLost(short.last_digits()?)).await;
+        let machine = lost.into_iter().map(|entry| entry.machine).find(|machine| {
+            short.matches(machine.id.as_uuid()) && machine.tenant.parse().is_ok_and(|tenant| caller.sees(&tenant))
+        })?;
+        Some(ClusterError::MachineLost { given: given.to_owned(), cause: machine.ended?.detail }.into())
     }
 
     /// Resolves a machine ID among the machines of the caller's tenant on this node. For an admin of all tenants, returns
@@ -364,7 +380,7 @@ impl Locator {
     pub async fn find_paused(&self, caller: &Caller, given: &str) -> Result<Option<MachineId>, OperationError> {
         let (Ok(member), Ok(short)) = (self.local.member(), ShortId::parse(given)) else { return Ok(None) };
         let state = member.read().await.unwrap_or_else(|_| member.consensus.stale());
-        let found = state.paused.iter().filter(|(id, paused)| short.matches(id.as_uuid()) && caller.sees(&paused.image.tenant));
+        let found = paused_matching(&state, &short).filter(|(_, paused)| caller.sees(&paused.image.tenant));
         let ids: Vec<MachineId> = found.map(|(id, _)| *id).take(8).collect();
         if ids.len() > 1 {
             let candidates = ids.iter().map(ToString::to_string).collect();
@@ -372,6 +388,12 @@ impl Locator {
         }
         Ok(ids.first().copied())
     }
+}
+
+fn paused_matching<'a>(state: &'a State, short: &'a ShortId) -> impl Iterator<Item = (&'a MachineId, &'a Arc<Paused>)> {
+    let ids = short.full().map_or(Uuid::nil()..=Uuid::max(), |id| id..=id);
+    let candidates = state.paused.range(MachineId::from_uuid(*ids.start())..=MachineId::from_uuid(*ids.end()));
+    candidates.filter(|(id, _)| short.matches(id.as_uuid()))
 }
 
 pub(crate) fn runs(machine: &Machine) -> bool {

@@ -36,6 +36,8 @@ pub enum ClusterError {
     AmbiguousMachine { given: String, count: usize },
     #[error("machine {given} may be on {node}, which does not respond; no other node has it")]
     MachineUnreachable { given: String, node: String },
+    #[error("machine {given} not found: it was lost, because {cause}")]
+    MachineLost { given: String, cause: String },
     #[error("node {0} is the only voter")]
     LastVote(NodeId),
     #[error("the cluster already has a template called {0}")]
@@ -80,6 +82,7 @@ impl ClusterError {
             Self::NodeUnreachable { .. } | Self::MachineUnreachable { .. } => ErrorCode::Unreachable,
             Self::NoAnswer { .. } => ErrorCode::NoAnswer,
             Self::AmbiguousMachine { .. } => ErrorCode::AmbiguousId,
+            Self::MachineLost { .. } => ErrorCode::UnknownMachine,
             Self::Paused(_) => ErrorCode::NotReady,
             Self::NoCopy(_) => ErrorCode::NoPlace,
             Self::LastVote(_) | Self::OlderNode(..) => ErrorCode::Refused,
@@ -110,6 +113,7 @@ impl ClusterError {
             }
             Self::AmbiguousMachine { .. } => "give more digits from the end of the ID",
             Self::MachineUnreachable { .. } => "retry when that node responds again; `farfork node ls` shows its state",
+            Self::MachineLost { .. } => "if it has a checkpoint, `farfork rollback` restores it; otherwise fork a new one",
             Self::Paused(_) => "resume the machine with `farfork resume`",
             Self::NoCopy(_) => "start one of the nodes that have a copy (farfork ls --paused)",
             Self::OlderNode(..) => "upgrade that node, or remove it",

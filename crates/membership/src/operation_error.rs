@@ -137,6 +137,7 @@ impl OperationError {
     pub fn reason(&self) -> Option<Reason> {
         match self {
             Self::Node(error) => error.reason(),
+            Self::Cluster(ClusterError::MachineLost { .. }) => Some(Reason::NodeLost),
             Self::Elsewhere(failure) => reason_of(failure.reason.as_deref()?),
             Self::Peer(PeerError::Refused { said, .. }) => reason_of(said.reason.as_deref()?),
             Self::Denied(_) | Self::Cluster(_) | Self::Peer(_) | Self::Service(_) | Self::Invalid(_) | Self::Other(..) => None,

@@ -5,7 +5,7 @@ use std::time::Duration;
 use api::Caller;
 use axum::body::{Body, BodyDataStream};
 use axum::extract::{Request, State as Shared};
-use axum::http::Method;
+use axum::http::{Method, StatusCode};
 use axum::middleware::Next;
 use axum::response::Response;
 use futures_util::{StreamExt, stream};
@@ -55,7 +55,19 @@ pub(crate) async fn to_machines_node(Shared(app): Shared<App>, mut request: Requ
             gone.cancels(forward(&app, node, &caller, request)).await
         }
         Some(node) => forward(&app, node, &caller, request).await,
-        None => Ok(next.run(request).await),
+        // These work for a lost machine, and have errors of their own.
+        None if ["/rollback", "/checkpoints"].iter().any(|part| request.uri().path().contains(part)) => {
+            Ok(next.run(request).await)
+        }
+        None => {
+            let response = next.run(request).await;
+            if response.status() == StatusCode::NOT_FOUND
+                && let Some(loss) = app.services().locator.loss_of(&caller, &machine).await
+            {
+                return Err(loss.into());
+            }
+            Ok(response)
+        }
     }
 }
 

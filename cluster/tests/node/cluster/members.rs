@@ -40,6 +40,10 @@ fn machines_of_a_lost_or_restarted_node_end_with_a_reason() {
             events.lines().any(|line| line.contains(id) && line.contains("NODE_LOST"))
         });
     }
+    for command in ["show", "logs", "kill"] {
+        let refused = node.cli(&[command, &of_leader[28..]]);
+        assert!(refused.err.contains("was lost, because node node-0 has stopped"), "{command}: {refused:?}");
+    }
     let usage = serde_json::from_str::<Value>(&node.cli(&["usage", "--label", "team", "--output", "json"]).out).unwrap();
     assert!(usage["rows"][0]["value"] == "a" && usage["rows"][0]["starts"] == 2, "{usage}");
     let removed = node.cli(&["node", "rm", "node-0"]);

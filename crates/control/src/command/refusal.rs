@@ -137,7 +137,9 @@ impl Refusal {
             Self::JobExists(_) => "use a new idempotency key for each request",
             Self::TooManyJobs { .. } => "wait until some jobs have finished, or cancel some",
             Self::JobRuns(_) => "cancel it first",
-            Self::BadToken => "create a new token on a voter: farfork cluster token NAME",
+            Self::BadToken => {
+                "create a new token on a voter: farfork cluster token NAME, or for workers farfork cluster pool add NAME"
+            }
             Self::NodeExists(_) => "join with an empty data directory, which gives the node a new ID",
             Self::OtherName(_) => "join under that name, or create a token for this node's name",
             Self::NameTaken(_) => "choose another name, or remove the node that has it: farfork node rm",

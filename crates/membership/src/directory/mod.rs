@@ -69,6 +69,8 @@ pub enum DirectoryRequest {
     Find(u32),
     /// List the lost machines of one tenant, or of all.
     Lost(Option<Tenant>),
+    /// List the lost machines whose IDs end with these 32 bits.
+    FindLost(u32),
     /// List the running and the lost machines of a node.
     OfNode(NodeId),
 }
@@ -94,6 +96,7 @@ impl Membership {
             DirectoryRequest::Report(report) => response.is_accepted = table.apply(from, report),
             DirectoryRequest::Find(digits) => response.nodes = table.find(digits),
             DirectoryRequest::Lost(tenant) => response.machines = table.lost(tenant.as_ref()),
+            DirectoryRequest::FindLost(digits) => response.machines = table.find_lost(digits),
             DirectoryRequest::OfNode(node) => response.machines = table.of_node(node),
         }
         response
@@ -117,7 +120,8 @@ impl Membership {
     }
 
     /// Returns the voters that are up and keep a directory, each with its incarnation.
-    fn directory_nodes(&self) -> Vec<(NodeId, u64)> {
+    #[must_use]
+    pub fn directory_nodes(&self) -> Vec<(NodeId, u64)> {
         let state = self.consensus.stale();
         let voters = self.consensus.voters().into_iter().filter_map(|voter| Some((voter, state.nodes.get(&voter)?)));
         let able = voters.filter(|(_, node)| node.life == Life::Up && node.reads(WITH_CATALOG));

@@ -20,7 +20,7 @@ const REMOVED_MAX: usize = 5000;
 
 /// The replication state of one voter.
 #[derive(Default)]
-struct Told {
+struct Replica {
     sequence: u64,
     /// The incarnations of this node and of the voter. `None` if the next report has to start over.
     incarnations: Option<(u64, u64)>,
@@ -30,7 +30,7 @@ struct Told {
 /// Runs until the runtime shuts down.
 pub async fn report_machines(local: Arc<LocalNode>) {
     let Ok(member) = local.member() else { return };
-    let (mut told, mut since) = (BTreeMap::<NodeId, Told>::new(), BTreeMap::<MachineId, u64>::new());
+    let (mut replicas, mut since) = (BTreeMap::<NodeId, Replica>::new(), BTreeMap::<MachineId, u64>::new());
     loop {
         tokio::time::sleep(INTERVAL).await;
         if !member.is_registered(&member.consensus.stale()) {
@@ -40,16 +40,16 @@ pub async fn report_machines(local: Arc<LocalNode>) {
         let running = local.service().machines().running_ids().into_iter();
         since = running.map(|id| (id, since.get(&id).copied().unwrap_or(now))).collect();
         let voters: BTreeMap<NodeId, u64> = member.directory_nodes().into_iter().collect();
-        voters.keys().for_each(|voter| _ = told.entry(*voter).or_default());
-        let reports = told.iter_mut().filter_map(|(voter, told)| {
+        voters.keys().for_each(|voter| _ = replicas.entry(*voter).or_default());
+        let reports = replicas.iter_mut().filter_map(|(voter, replica)| {
             let incarnations = (member.capacity.incarnation(), *voters.get(voter)?);
-            Some(told.update(&local, member, *voter, incarnations, &since))
+            Some(replica.update(&local, member, *voter, incarnations, &since))
         });
         join_all(reports.collect::<Vec<_>>()).await;
     }
 }
 
-impl Told {
+impl Replica {
     async fn update(
         &mut self,
         local: &LocalNode,

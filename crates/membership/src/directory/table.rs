@@ -119,6 +119,10 @@ impl Table {
         self.with_digits(digits).map(|(node, _)| node).collect::<BTreeSet<_>>().into_iter().collect()
     }
 
+    pub(super) fn find_lost(&self, digits: u32) -> Vec<Entry> {
+        self.lost.values().filter(|entry| ShortId::last_digits_of(entry.machine.id.as_uuid()) == digits).cloned().collect()
+    }
+
     pub(super) fn lost(&self, tenant: Option<&Tenant>) -> Vec<Entry> {
         self.lost
             .values()
