@@ -204,8 +204,8 @@ impl Restore<'_> {
             Some(paused) if self.takes_over && is_held(&paused.record) => {}
             Some(_) => return self.copy_if_lost(state, item, &names::paused(id, &key)).await,
             None if self.services.locator.find(id, None).await?.is_some() => return Ok(Outcome::Skipped("it is running")),
-            None if self.services.local.machine(id).is_ok() => {
-                return Ok(Outcome::Skipped("it has run and ended since the backup"));
+            None if !self.is_named && self.services.local.machine(id).is_ok() => {
+                return Ok(Outcome::Skipped("it has run and ended since the backup; to restore it again, name it"));
             }
             None => {}
         }
@@ -222,6 +222,9 @@ impl Restore<'_> {
         let mut fields: Map<String, Value> = serde_json::from_str(record.expose()).map_err(|_| invalid())?;
         fields.insert(IS_HELD.to_owned(), (!self.takes_over).into());
         let record = Value::Object(fields).to_string().into();
+        if !state.paused.contains_key(&id) && self.services.locator.forget_ended(id).await? {
+            return Ok(Outcome::Skipped("it is running"));
+        }
         self.services.importer.add_paused(id, &self.open(item).await?, record, once).await?;
         if state.paused.contains_key(&id) {
             self.services.bucket.renew_paused(id, &key.tenant).await?;

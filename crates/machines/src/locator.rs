@@ -346,6 +346,27 @@ impl Locator {
         self.find_paused(caller, given).await?.map_or(otherwise, |id| Ok(Location::Paused(id)))
     }
 
+    /// Has all nodes forget that a machine has ended on them, since their record would hide it after its restore. Returns whether
+    /// one of them runs the machine.
+    ///
+    /// # Errors
+    /// Fails if a node that is not lost does not respond.
+    pub async fn forget_ended(&self, id: MachineId) -> Result<bool, OperationError> {
+        let call = Call::of(&MachineRequest::ForgetEnded(id));
+        let mut is_running = self.forget_ended_here(id).await.is_some();
+        for (_, response) in self.local.member()?.call_others(&call, DESCRIBE_TIMEOUT).await {
+            is_running |= !response?.is_empty();
+        }
+        Ok(is_running)
+    }
+
+    /// Waits for an operation on a machine, such as a rollback. Then forgets the machine if it has ended, or else describes it.
+    pub(crate) async fn forget_ended_here(&self, id: MachineId) -> Option<Record> {
+        let _guard = self.local.lock_machine(id).await;
+        self.local.service().machines().forget_ended(id);
+        self.local.service().machines().known(id).as_ref().map(Machine::record)
+    }
+
     /// Explains why no node has a caller's machine, if it was lost with its node.
     pub async fn loss_of(&self, caller: &Caller, given: &str) -> Option<OperationError> {
         let (member, short) = (self.local.member().ok()?, ShortId::parse(given).ok()?);

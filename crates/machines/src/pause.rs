@@ -438,6 +438,7 @@ impl Pauses {
                 let _guard = self.local.lock_machine(id).await;
                 Ok(machines.known(id).iter().map(Machine::record).collect())
             }
+            MachineRequest::ForgetEnded(id) => Ok(Vec::from_iter(self.locator.forget_ended_here(id).await)),
             MachineRequest::ListResuming => {
                 Ok(self.resuming.lock().iter().filter_map(Weak::upgrade).map(Arc::unwrap_or_clone).collect())
             }

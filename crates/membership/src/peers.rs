@@ -60,6 +60,8 @@ pub enum MachineRequest {
     ListResuming,
     /// Describe this machine if the receiver has it, even as an ended one, or gets it by an operation in progress.
     Locate(MachineId),
+    /// Forget this machine if it has ended on the receiver, because it is being restored. Describe it otherwise.
+    ForgetEnded(MachineId),
 }
 
 impl Message for MachineRequest {

@@ -106,6 +106,13 @@ fn real_damage_is_named_and_everything_else_is_restored() {
     new.json(&["kill", &machine]);
     assert_eq!(take_over(5, &[])["restored"], json!({}));
     assert_eq!(take_over(0, &["--only", &machine])["restored"], json!({ "paused": 1 }));
+    // So does one that has run and ended on this node.
+    new.json(&["resume", &machine]);
+    new.json(&["kill", &machine]);
+    assert_eq!(take_over(0, &["--only", &machine])["restored"], json!({ "paused": 1 }));
+    new.json(&["resume", &machine]);
+    assert_eq!(new.machines(), [machine.as_str()]);
+    new.json(&["pause", &machine]);
     new.json(&["template", "rm", "rotten/app"]);
     assert_eq!(new.json(&["backup", place, "--keep", "1"])["removed"], json!([]));
     refused(new, &["restore", place], "several clusters");

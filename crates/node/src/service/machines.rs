@@ -221,6 +221,11 @@ impl Machines {
         self.registry.machine(&id.to_string()).ok()
     }
 
+    /// Forgets a machine that has ended here, so that its ID can be used again.
+    pub fn forget_ended(&self, id: MachineId) {
+        self.registry.forget_ended(id);
+    }
+
     fn end_overdue(self: &Arc<Self>) {
         const EXPIRED: &str = "its lifetime expired";
         let end = |machines: &Self, id: MachineId, why: &str| match machines.end_claimed(id, why) {
