@@ -205,7 +205,7 @@ pub(crate) async fn usage(
     }
     for node in &answer.value.unheard {
         eprintln!(
-            "warning: node {} did not respond or has left the cluster, so its usage is missing, apart from machines that were lost with it",
+            "warning: node {} did not respond or has left the cluster, so some of its usage may be missing",
             short(node.as_uuid())
         );
     }

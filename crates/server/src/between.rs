@@ -25,6 +25,7 @@ use storage::references::ReferencesRequest;
 use storage::templates::KeepRequest;
 use storage::volumes::PublishRequest;
 use tenants::accounts::{Report, Survey};
+use tenants::usage::{CopiesRequest, NodeUsage};
 use types::Digest;
 use uuid::Uuid;
 
@@ -128,6 +129,15 @@ pub(crate) async fn directory(
     JsonBody(request): JsonBody<DirectoryRequest>,
 ) -> Result<Json<DirectoryResponse>, ApiError> {
     Ok(Json(app.services().nodes.serve_directory(from.node, request)?))
+}
+
+/// Stores or reads this voter's copies of other nodes' usage.
+pub(crate) async fn usage_copies(
+    Shared(app): Shared<App>,
+    Extension(from): Extension<Forwarded>,
+    JsonBody(request): JsonBody<CopiesRequest>,
+) -> Result<Json<Vec<NodeUsage>>, ApiError> {
+    Ok(Json(app.services().metering.serve_copies(from.node, request).await?))
 }
 
 /// Publishes what this node's writer of a volume has flushed.

@@ -11,6 +11,7 @@ use ::machines::history::HistoryRequest;
 use ::node::events::Range;
 use ::node::metrics;
 use ::tenants::accounts::Survey;
+use ::tenants::usage::CopiesRequest;
 use api::Caller;
 use axum::extract::{MatchedPath, Request};
 use axum::http::{Method, header};
@@ -157,6 +158,7 @@ fn declare_routes() -> Routes {
     routes.internal(Need::Node, Method::POST, KeepRequest::PATH, post(between::keep_base));
     routes.internal(Need::Node, Method::POST, UnusedRequest::PATH, post(between::unused_in_bucket));
     routes.internal(Need::Node, Method::POST, Survey::PATH, post(between::survey));
+    routes.internal(Need::Node, Method::POST, CopiesRequest::PATH, post(between::usage_copies));
     routes.internal(Need::Node, Method::POST, Range::PATH, post(between::events));
     routes.internal(Need::Node, Method::POST, DirectoryRequest::PATH, post(between::directory));
     // This route accepts any HTTP method. Every method requires the rights declared here for POST.

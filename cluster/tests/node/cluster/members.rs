@@ -94,3 +94,36 @@ fn workers_join_with_one_token_and_expire() {
     assert!(refused.code != Some(0) && refused.err.contains("token is invalid"), "{refused:?}");
     assert!(!cluster.node(0).log().contains(token.trim()));
 }
+
+#[test]
+fn usage_outlives_workers_that_stop_or_are_killed() {
+    let mut cluster = Cluster::unstarted_with_fakes("spotusage", 4);
+    cluster.node_args.push("--suspect-after=2s".to_owned());
+    cluster.init(0);
+    let token = cluster.node(0).cli(&["cluster", "pool", "add", "spot", "--expire-after", "1s"]).out;
+    (1..4).for_each(|host| cluster.join_with(host, token.trim()));
+    cluster.wait_for_nodes(4, 1);
+    let copies = cluster.node(0).path().join("data/usage/copies");
+    eventually("the voter has a copy of each worker", || std::fs::read_dir(&copies).is_ok_and(|nodes| nodes.count() == 3));
+    let fork = |cluster: &Cluster, host: usize, label: &str| {
+        let forked = cluster.node(host).json(&["fork", "--guest", "probe", "--label", label]);
+        ids(&forked["children"]).remove(0)
+    };
+    let ended = fork(&cluster, 1, "kind=ended");
+    cluster.node(1).json(&["kill", &ended]);
+    fork(&cluster, 1, "kind=lost");
+    wait_for_report();
+    // A report makes the nodes write their usage before the minute is over.
+    cluster.node(0).json(&["usage"]);
+    fork(&cluster, 1, "kind=late");
+    fork(&cluster, 2, "kind=stopped");
+    wait_for_report();
+    cluster.signal(2, rustix::process::Signal::TERM);
+    [1, 3].into_iter().for_each(|host| cluster.crash(host));
+    eventually("the workers are removed", || cluster.node(0).json(&["cluster", "pool", "ls"])["pools"][0]["workers"] == 0);
+    eventually("each machine counts once", || {
+        let rows = cluster.node(0).json(&["usage", "--label", "kind"])["rows"].take();
+        let starts: Vec<Value> = rows.as_array().unwrap().iter().map(|row| json!([row["value"], row["starts"]])).collect();
+        json!(starts) == json!([["ended", 1], ["late", 1], ["lost", 1], ["stopped", 1]])
+    });
+}

@@ -12,12 +12,12 @@ use super::stage::Cluster;
 use crate::linux::{BASE, provide, sh};
 use crate::support::{connect, ids};
 
-/// Returns the number of requests that the nodes have served, apart from those for their metrics.
+/// Returns the number of requests that the nodes have served, apart from those for their metrics and the copies of their usage.
 fn served(cluster: &Cluster, nodes: usize) -> u64 {
+    let is_background = |line: &str| line.contains("/metrics") || line.contains("/between/usage");
     let of_node = |host| {
         let metrics = cluster.node(host).http("GET", "/metrics", b"").body;
-        let lines =
-            metrics.lines().filter(|line| line.starts_with("farfork_api_requests_total{") && !line.contains("/metrics"));
+        let lines = metrics.lines().filter(|line| line.starts_with("farfork_api_requests_total{") && !is_background(line));
         lines.map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap()).sum::<u64>()
     };
     (0..nodes).map(of_node).sum()

@@ -327,9 +327,12 @@ fn events_and_usage_cover_the_cluster_and_only_the_own_tenant() {
     follower.kill().unwrap();
     follower.wait().unwrap();
 
-    // A revoked node takes its usage with it.
+    // The voters have the usage of a revoked node. Without their copies, the report is partial.
     cluster.node(0).json(&["node", "revoke", "node-2"]);
+    eventually("the report is complete", || cluster.node(0).cli(&["usage"]).code == Some(0));
+    assert_eq!(usage(&cluster)[1]["starts"], 3);
     eventually("the report is marked as partial", || {
+        (0..2).for_each(|host| _ = std::fs::remove_dir_all(cluster.node(host).path().join("data/usage/copies")));
         let said = cluster.node(0).cli(&["usage"]);
         said.code == Some(5) && said.err.contains("has left the cluster")
     });

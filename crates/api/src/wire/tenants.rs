@@ -67,7 +67,7 @@ pub struct QuotasAnswer {
 }
 
 /// Query parameters for usage.
-#[derive(Clone, Debug, Default, Deserialize, IntoParams)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct UsageQuery {
@@ -105,7 +105,7 @@ pub struct UsageRow {
 pub struct UsageAnswer {
     /// Rows, sorted by tenant and value.
     pub rows: Vec<UsageRow>,
-    /// IDs of nodes that did not respond, or that were removed or revoked on or after the first day. Their usage is missing.
+    /// IDs of nodes whose usage may be incomplete: they did not respond, or have left the cluster and no voter has a copy.
     #[schema(value_type = Vec<String>)]
     pub unheard: Vec<NodeId>,
 }

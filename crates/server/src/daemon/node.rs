@@ -119,6 +119,7 @@ pub fn run(settings: &Settings) -> Result<(), StartError> {
             }
         };
         let served = serve(socket, https, app, access, stopping).await;
+        services.metering.copy_before_exit().await;
         peers.stop().await;
         served.map_err(StartError::Runtime)
     });
