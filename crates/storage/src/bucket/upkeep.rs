@@ -2,6 +2,8 @@
 //!
 //! Each task ranks the nodes, and a node waits in proportion to its rank before it acts. So one node normally does the work, and
 //! the next one takes over if that node fails or has no bucket.
+//!
+//! A new item is uploaded at once. All other work follows from a listing of the entries, which a large cluster makes less often.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,6 +28,8 @@ use super::{BucketTier, call, cluster_of, is_checkpoint_image, known};
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval at which the bucket is listed while nothing changes.
 const IDLE_INTERVAL: Duration = Duration::from_secs(30);
+/// Minimum interval between listings, for each entry and node. All nodes together then list about ten pages a second.
+const INTERVAL_PER_ENTRY: Duration = Duration::from_micros(100);
 /// Interval at which the catalogs are refreshed although no entry has appeared, to notice packs that have vanished.
 const REFRESH_INTERVAL: Duration = Duration::from_mins(10);
 /// Number of new entries of a tenant beyond which one listing of its packs takes the place of reading each entry.
@@ -51,6 +55,8 @@ struct Upkeep {
     due: BTreeMap<Task, Instant>,
     /// The running uploads, which do not hold up the other tasks.
     uploading: Option<JoinHandle<()>>,
+    /// The items as they were when uploads were last started.
+    considered: Option<BTreeMap<Item, Known>>,
     /// The IDs of the entries that the catalogs reflect, and the time at which all catalogs were last refreshed.
     catalogued: (BTreeSet<Uuid>, Option<Instant>),
 }
@@ -64,19 +70,29 @@ pub(super) async fn run(tier: Arc<BucketTier>, bucket: Arc<Bucket>, store: Arc<S
         }
     };
     let transfers = Transfers { tier, member: Arc::clone(&member), bucket, store, unfit: Arc::default() };
-    let mut upkeep = Upkeep { transfers, due: BTreeMap::new(), uploading: None, catalogued: (BTreeSet::new(), None) };
-    let (mut seen, mut next, mut failure) = (None, Instant::now(), None);
+    let mut upkeep =
+        Upkeep { transfers, due: BTreeMap::new(), uploading: None, considered: None, catalogued: (BTreeSet::new(), None) };
+    let (mut seen, mut failure) = (None, None);
+    // The next listing is made within this range, at its start if something has changed.
+    let mut next = Instant::now()..Instant::now();
     loop {
         let state = member.consensus.stale();
         let items = known(&state);
         let lost: Vec<Item> =
             items.iter().filter(|(item, of)| is_lost(&state, item, of)).map(|(item, _)| item.clone()).collect();
         let counts = (upkeep.transfers.bucket.losses(), upkeep.transfers.tier.renewals.load(Ordering::Relaxed));
-        let (is_registered, now_seen) = (member.is_registered(&state), Some((items, lost, counts)));
+        if upkeep.uploading.take_if(|uploads| uploads.is_finished()).is_some() {
+            seen = None;
+        }
+        let is_registered = member.is_registered(&state);
+        if is_registered && failure.is_none() {
+            upkeep.upload_new(&state, &items);
+        }
+        let nodes = state.nodes.len();
         drop(state);
-        let has_uploaded = upkeep.uploading.take_if(|uploads| uploads.is_finished()).is_some();
-        let has_changed = failure.is_none() && (has_uploaded || seen != now_seen);
-        if is_registered && (has_changed || next <= Instant::now()) {
+        let now_seen = Some((items, lost, counts));
+        let has_changed = failure.is_none() && seen != now_seen;
+        if is_registered && Instant::now() >= if has_changed { next.start } else { next.end } {
             seen = now_seen;
             let (delay, error) = match upkeep.pass().await {
                 Ok(delay) => (delay, None),
@@ -88,13 +104,37 @@ pub(super) async fn run(tier: Arc<BucketTier>, bucket: Arc<Bucket>, store: Arc<S
                 Some(error) => tracing::warn!(%error, remedy = error.remedy(), "cannot use the bucket; will retry"),
                 None => tracing::info!("the bucket is usable again"),
             }
-            (next, failure) = (Instant::now() + delay, cause);
+            let pause = listing_interval(upkeep.catalogued.0.len(), nodes);
+            next = Instant::now() + pause..Instant::now() + pause.max(delay);
+            failure = cause;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
+fn listing_interval(entries: usize, nodes: usize) -> Duration {
+    INTERVAL_PER_ENTRY.saturating_mul(u32::try_from(entries.saturating_mul(nodes)).unwrap_or(u32::MAX)).min(IDLE_INTERVAL)
+}
+
 impl Upkeep {
+    /// Uploads the items that have appeared or changed, if this node comes first for them. A later listing finds any failure.
+    fn upload_new(&mut self, state: &State, items: &BTreeMap<Item, Known>) {
+        // Otherwise a volume that changes faster than it is uploaded would keep all other uploads waiting.
+        if self.due.iter().any(|(task, at)| matches!(task, Task::Step(Step::Upload(..))) && *at <= Instant::now()) {
+            return;
+        }
+        let Some(before) = self.considered.as_mut().filter(|before| self.uploading.is_none() && **before != *items) else {
+            return;
+        };
+        let is_first = |item: &Item, digest| holders(state, item, digest).first() == Some(&self.transfers.member.node());
+        let new = items.iter().filter(|(item, of)| before.get(*item) != Some(*of) && !of.is_taken && is_first(item, of.image));
+        let uploads: Vec<Task> = new.map(|(item, of)| Task::Step(Step::Upload(item.clone(), of.image))).collect();
+        before.clone_from(items);
+        if !uploads.is_empty() {
+            self.uploading = Some(tokio::spawn(carry_out(self.transfers.clone(), uploads)));
+        }
+    }
+
     /// Compares the bucket with the cluster, and carries out the tasks that are due. Returns the time until the next pass.
     async fn pass(&mut self) -> Result<Duration, OperationError> {
         let Transfers { member, bucket, store, .. } = self.transfers.clone();
@@ -115,6 +155,9 @@ impl Upkeep {
             (task, at)
         };
         self.due = tasks.into_iter().map(due_at).collect();
+        if self.uploading.is_none() {
+            self.considered = Some(items);
+        }
         let (mut uploads, mut others) = (Vec::new(), Vec::new());
         for (task, at) in self.due.iter_mut().filter(|(_, at)| **at <= now) {
             let is_upload = matches!(task, Task::Step(Step::Upload(..)));
