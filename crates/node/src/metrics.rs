@@ -319,9 +319,9 @@ pub fn read_leases_granted(count: usize) {
     gauge!(READ_LEASES, "state" => "granted").set(as_f64(count));
 }
 
-/// Records the number of read leases that this node holds.
-pub fn read_leases_held(count: usize) {
-    gauge!(READ_LEASES, "state" => "held").set(as_f64(count));
+/// Records a change in the number of read leases that one of this node's threads holds.
+pub fn read_leases_held(before: usize, now: usize) {
+    gauge!(READ_LEASES, "state" => "held").increment(as_f64(now) - as_f64(before));
 }
 
 /// Records the size of the image store, and the number of corrupt records found in it.
@@ -389,7 +389,7 @@ fn start_at_zero() {
         .for_each(|code| counter!(FAILURES, "code" => code).increment(0));
     ["SUCCESS", "EXIT"].into_iter().for_each(|how| counter!(TASK_ENDS, "how" => how).increment(0));
     read_leases_granted(0);
-    read_leases_held(0);
+    read_leases_held(0, 0);
     store(0, 0);
 }
 
@@ -411,7 +411,7 @@ mod tests {
         assert!((sum("total") - 0.063).abs() < 1e-9 && (sum("wake") - 0.032).abs() < 1e-9);
         page_bytes(PageBytes::Served, 7);
         read_leases_granted(3);
-        read_leases_held(2);
+        read_leases_held(0, 2);
         page_bytes(PageBytes::Zero, 9);
         page_bytes(PageBytes::Stream, 5);
         let now = Totals::now();

@@ -54,12 +54,18 @@ fn real_cluster_of_three_is_restored_into_one_node() {
         "--guest-network=10.90.0.0/24 --guest-nat --guest-dns=127.0.0.1:5353 --guest-open={address}/32 --suspect-after=15s"
     );
     cluster.node_args = flags.split(' ').chain(HTTPS).map(str::to_owned).chain([super::cpu()]).collect();
+    // With this many cores, several threads send and receive pages.
+    cluster.node_args.push("--cores=32".to_owned());
     echo_authorization(cluster.run_on(4, || TcpListener::bind((address, 80)).unwrap()));
     super::nat::name_server(cluster.run_on(3, || std::net::UdpSocket::bind("127.0.0.1:5353").unwrap()), address);
     cluster.init(0);
     (1..3).for_each(|host| cluster.add_node(host, host == 1));
     cluster.wait_for_nodes(3, 2);
     let node = cluster.node(0);
+    let threads = std::fs::read_dir(format!("/proc/{}/task", node.pid().as_raw_nonzero())).unwrap();
+    let names: Vec<String> = threads.filter_map(|of| std::fs::read_to_string(of.unwrap().path().join("comm")).ok()).collect();
+    let threads = |name: &str| names.iter().filter(|other| other.trim() == name).count();
+    assert!(threads("pager") >= 4 && threads("server") >= 3 && threads("raft") >= 2, "{names:?}");
 
     // One object of each kind, most of them on nodes other than the one that makes the backup.
     provide(cluster.node(1), BASE);

@@ -100,7 +100,7 @@ pub(super) fn start(
     };
     let Credentials { identity, trust } = credentials;
     let table = Arc::new(ImageTable { state: Arc::clone(state), volumes: Arc::clone(volumes) });
-    let pager = Pager::start(settings, identity, trust, Arc::clone(pool), Arc::clone(&table) as _)?;
+    let pager = Pager::start(settings, identity, trust, pool, &(Arc::clone(&table) as _))?;
     let mut key = [0; 32];
     rustix::rand::getrandom(&mut key, rustix::rand::GetRandomFlags::empty()).map_err(|error| EngineError {
         kind: ErrorKind::Host,

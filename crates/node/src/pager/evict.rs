@@ -3,13 +3,13 @@
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use pages::transfer::ExtentId;
 use types::{EXTENT_SIZE, ExtentIndex, Reason};
 
-use super::Shared;
 use super::fetch::Fetch;
+use super::{Message, Shared};
 
 /// Delay before retrying eviction after it found nothing to evict.
 const EVICTION_BACKOFF: Duration = Duration::from_secs(1);
@@ -25,14 +25,44 @@ const OVERWRITTEN_INTERVAL_MAX: Duration = Duration::from_secs(60);
 const OVERWRITTEN_BATCH: usize = 1024;
 
 /// Evicts about `bytes` from stored images, largest first. Their extents can be read again without another node.
-pub(super) fn free(shared: &Shared, bytes: u64) {
+/// Returns the bytes that are still to be evicted.
+pub(super) fn free(shared: &Shared, bytes: u64) -> u64 {
     let mut left = usize::try_from(bytes.div_ceil(EXTENT_SIZE)).unwrap_or(usize::MAX);
     for fetch in shared.largest().iter().filter(|fetch| fetch.host_image.stored().is_some()) {
         if left == 0 {
-            return;
+            break;
         }
         fetch.pressure.short_since.set(Some(shared.now()));
         left -= fetch.evict(left);
+    }
+    (left as u64).saturating_mul(EXTENT_SIZE)
+}
+
+impl Shared {
+    /// Evicts up to `count` extents from the largest image that has evictable ones. Returns the number evicted.
+    fn evict_somewhere(&self, count: usize) -> usize {
+        self.largest().iter().map(|fetch| fetch.evict(count)).find(|evicted| *evicted > 0).unwrap_or(0)
+    }
+
+    /// Asks the other threads to evict. Returns `false` once they have had time for that and have found nothing.
+    fn ask_others_for_room(&self) -> bool {
+        if self.handle.threads.len() == 1 {
+            return false;
+        }
+        let is_unanswered = |at: &Instant| at.elapsed() < KILL_INTERVAL * 10 && *self.handle.made_room.lock() < Some(*at);
+        if let Some(at) = self.asked_for_room.get().filter(is_unanswered) {
+            return at.elapsed() < KILL_INTERVAL;
+        }
+        self.asked_for_room.set(Some(Instant::now()));
+        self.handle.threads.iter().for_each(|thread| thread.send(Message::MakeRoom).unwrap_or_default());
+        true
+    }
+
+    /// Evicts some extents for another thread.
+    pub(super) fn make_room_for_others(&self) {
+        if self.evict_somewhere(BATCH) > 0 {
+            *self.handle.made_room.lock() = Some(Instant::now());
+        }
     }
 }
 
@@ -71,7 +101,7 @@ impl Fetch {
             self.state.borrow_mut().transfer.stream(now, false);
             self.pressure.is_short.set(true);
             tracing::debug!(image = %self.key.1, "over the memory budget; evicting");
-            if self.evict_somewhere(batch) == 0 {
+            if self.shared.evict_somewhere(batch) == 0 {
                 self.pressure.found_none.set(Some(now));
             }
         }
@@ -103,8 +133,11 @@ impl Fetch {
     pub(super) fn make_room(&self) -> bool {
         let now = self.shared.now();
         self.pressure.short_since.set(Some(now));
-        if self.evict_somewhere(BATCH) > 0 {
+        if self.shared.evict_somewhere(BATCH) > 0 {
             return true;
+        }
+        if self.shared.ask_others_for_room() {
+            return false;
         }
         // Do not kill another child within `KILL_INTERVAL`: the previously killed child's memory takes a moment to be freed.
         if self.pressure.killed_at.get().is_some_and(|at| now.saturating_sub(at) < KILL_INTERVAL) {
@@ -118,12 +151,6 @@ impl Fetch {
             child.end(vm::Ended { reason: Reason::RamUnavailable, detail });
         }
         false
-    }
-
-    /// Evicts up to `count` extents from the largest image that has evictable ones. Returns the number evicted.
-    fn evict_somewhere(&self, count: usize) -> usize {
-        let largest = self.shared.largest();
-        largest.iter().map(|fetch| fetch.evict(count)).find(|evicted| *evicted > 0).unwrap_or(0)
     }
 
     /// Evicts up to `count` extents, oldest first. Returns the number evicted.

@@ -1,11 +1,13 @@
 //! The pager's interface to other threads.
 
 use std::sync::Arc;
+use std::time::Instant;
 
+use parking_lot::Mutex;
 use store::StoredImage;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::oneshot;
-use types::{ExtentIndex, NodeId};
+use types::{Digest, ExtentIndex, NodeId};
 use vm::HostImage;
 use vm::image::Image;
 
@@ -14,30 +16,37 @@ use super::lease::open_error;
 use super::{Key, Message, Opened, Progress, Usage};
 use crate::engine::{EngineError, ErrorKind, OpenSpec};
 
-/// Sends requests to the pager's thread. Clones are cheap.
+/// Sends requests to the pager's threads. Clones are cheap.
 #[derive(Clone)]
 pub(crate) struct Handle {
-    pub(super) messages: UnboundedSender<Message>,
+    pub(super) threads: Arc<[UnboundedSender<Message>]>,
+    /// When a thread has last evicted something for another.
+    pub(super) made_room: Arc<Mutex<Option<Instant>>>,
 }
 
 impl Handle {
+    /// Returns the thread that serves an image.
+    pub(super) fn thread(&self, image: Digest) -> &UnboundedSender<Message> {
+        &self.threads[usize::from(image.as_bytes()[0]) % self.threads.len()]
+    }
+
     /// Opens an image. Blocks until a holder responds or all have failed.
     ///
     /// # Errors
     /// [`EngineError`] if no holder returns a usable head, memory is short, or the pager is stopping.
     pub(crate) fn open(&self, spec: OpenSpec) -> Result<Opened, EngineError> {
-        self.request(|reply| Message::Open { spec, reply }).unwrap_or_else(|| Err(stopping()))
+        request(self.thread(spec.image), |reply| Message::Open { spec, reply }).unwrap_or_else(|| Err(stopping()))
     }
 
     /// Returns the fetch progress of an open image.
     pub(crate) fn progress(&self, key: Key) -> Option<Progress> {
-        self.request(|reply| Message::Progress { key, reply }).flatten()
+        request(self.thread(key.1), |reply| Message::Progress { key, reply }).flatten()
     }
 
     /// Fetches an extent for another node. Completes when it has arrived, or cannot be fetched.
     pub(crate) async fn pull(&self, key: Key, region: u8, extent: ExtentIndex) {
         let (reply, response) = oneshot::channel();
-        if self.messages.send(Message::Pull { key, region, extent, reply }).is_ok() {
+        if self.thread(key.1).send(Message::Pull { key, region, extent, reply }).is_ok() {
             // A dropped sender means that the extent could not be fetched.
             response.await.unwrap_or_default();
         }
@@ -57,32 +66,35 @@ impl Handle {
         node: NodeId,
     ) -> Result<Arc<Image>, EngineError> {
         let key = (stored.tenant().clone(), stored.digest());
-        let feed = Arc::new(Feed { key: key.clone(), messages: self.messages.clone() });
+        let feed = Arc::new(Feed { key: key.clone(), messages: self.thread(key.1).clone() });
         // This reads the disk, so it must not run on the pager's thread.
         let parts = HostImage::open_stored(host, stored, ancestor, feed).map_err(|error| open_error(error, &key.1, node))?;
-        self.request(|reply| Message::Adopt { key, parts, usage, reply }).ok_or_else(stopping)
+        request(self.thread(key.1), |reply| Message::Adopt { key, parts, usage, reply }).ok_or_else(stopping)
     }
 
     /// Starts reading all RAM of an open stored image.
     pub(crate) fn fill(&self, key: Key) {
-        self.messages.send(Message::Fill(key)).unwrap_or_default();
+        self.thread(key.1).send(Message::Fill(key)).unwrap_or_default();
     }
 
     /// Closes the images that nothing uses any more, and waits until their memory is freed.
     pub(crate) fn sweep(&self) {
-        self.request(Message::Sweep);
+        self.threads.iter().for_each(|thread| _ = request(thread, Message::Sweep));
     }
 
     /// Evicts about `bytes` of extents that can be read again, and waits until their memory is freed.
-    pub(crate) fn evict(&self, bytes: u64) {
-        self.request(|reply| Message::Evict { bytes, reply });
+    pub(crate) fn evict(&self, mut bytes: u64) {
+        for thread in &*self.threads {
+            bytes = request(thread, |reply| Message::Evict { bytes, reply }).unwrap_or(bytes);
+        }
     }
+}
 
-    fn request<T>(&self, message: impl FnOnce(oneshot::Sender<T>) -> Message) -> Option<T> {
-        let (reply, response) = oneshot::channel();
-        self.messages.send(message(reply)).ok()?;
-        response.blocking_recv().ok()
-    }
+/// Sends a message to a thread, and blocks until it replies. Returns `None` if the thread has stopped.
+fn request<T>(thread: &UnboundedSender<Message>, message: impl FnOnce(oneshot::Sender<T>) -> Message) -> Option<T> {
+    let (reply, response) = oneshot::channel();
+    thread.send(message(reply)).ok()?;
+    response.blocking_recv().ok()
 }
 
 fn stopping() -> EngineError {

@@ -123,7 +123,7 @@ impl Fetch {
                 hold => hold.ok(),
             };
             let asked = shared.now();
-            let feed = Arc::new(Feed { key: key.clone(), messages: shared.messages.clone() });
+            let feed = Arc::new(Feed { key: key.clone(), messages: shared.handle.thread(key.1).clone() });
             let parts = HostImage::open_remote(
                 shared.pool.host(),
                 (*digest, head),

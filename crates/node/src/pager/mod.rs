@@ -8,8 +8,10 @@
 //!                   └───────────────────────────────────────────────────┘
 //! ```
 //!
-//! The thread has its own socket. It never touches guest memory and never waits for a thread that might. If it panics, the
-//! children of every image that is not fully resident (*settled*) are killed, because their faults can no longer be handled.
+//! A large host has several such threads, and an image's digest decides which one serves it.
+//!
+//! Each thread has its own socket. It never touches guest memory and never waits for a thread that might. If it panics, the
+//! children of each of its images that is not fully resident (*settled*) are killed, because their faults can no longer be handled.
 
 mod child;
 mod evict;
@@ -30,7 +32,7 @@ mod tasks;
 pub mod testing;
 mod waiters;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::ops::Range;
@@ -38,7 +40,7 @@ use std::panic::AssertUnwindSafe;
 use std::rc::Rc;
 use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use identity::{Identity, Trust};
 use pages::client::{Client, Link};
@@ -61,6 +63,9 @@ pub(crate) use peers::{PeerOrigin, without_peers};
 
 /// Maximum time to wait for the pager thread to start.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
+const CORES_PER_THREAD: usize = 8;
+/// Each thread has two connections to a holder, which accepts 32 from one node.
+const THREADS_MAX: usize = 8;
 
 /// Maximum number of cached links to other nodes.
 const LINKS_MAX: usize = 256;
@@ -161,9 +166,12 @@ enum Message {
     Sweep(oneshot::Sender<()>),
     Evict {
         bytes: u64,
-        reply: oneshot::Sender<()>,
+        /// Receives the bytes that are still to be evicted.
+        reply: oneshot::Sender<u64>,
     },
     ReadBlobs(peers::Request),
+    /// Evicts some extents, because another thread has run out of memory.
+    MakeRoom,
     Watch(Arc<Watched>),
     Forget(Arc<Watched>),
     Want {
@@ -189,19 +197,26 @@ enum Message {
     Stop,
 }
 
-/// The pager thread. Dropping this stops the thread, and images that are not fully resident fail.
+/// The pager's threads. Dropping this stops them, and images that are not fully resident fail.
 pub(crate) struct Pager {
+    handle: Handle,
+    threads: Vec<PagerThread>,
+}
+
+struct PagerThread {
     messages: UnboundedSender<Message>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
-/// State shared by all fetches.
+/// State shared by all fetches of one thread.
 struct Shared {
     settings: Settings,
     client: Client,
     pool: Arc<Pool>,
     library: Arc<dyn Library>,
-    messages: UnboundedSender<Message>,
+    handle: Handle,
+    /// When this thread has last asked the others to evict.
+    asked_for_room: Cell<Option<Instant>>,
     /// The images that are being fetched. They are marked as failed if the thread panics.
     open: Arc<Mutex<Vec<Weak<HostImage>>>>,
     began: tokio::time::Instant,
@@ -263,29 +278,62 @@ impl Shared {
 }
 
 impl Pager {
-    /// Starts the thread.
+    /// Starts the threads.
     ///
     /// # Errors
-    /// [`EngineError`] of kind [`ErrorKind::Host`] if the thread or its socket cannot be created.
+    /// [`EngineError`] of kind [`ErrorKind::Host`] if a thread or its socket cannot be created.
     pub(crate) fn start(
+        settings: Settings,
+        identity: &Identity,
+        trust: &Trust,
+        pool: &Arc<Pool>,
+        library: &Arc<dyn Library>,
+    ) -> Result<Self, EngineError> {
+        // A limit on resident memory evicts from any image, which only that image's thread can do.
+        let count = if settings.host_image_bytes.is_some() {
+            1
+        } else {
+            (crate::cores::count() / CORES_PER_THREAD).clamp(1, THREADS_MAX)
+        };
+        let (senders, receivers): (Vec<_>, Vec<_>) = (0..count).map(|_| unbounded_channel()).unzip();
+        let handle = Handle { threads: senders.iter().cloned().collect(), made_room: Arc::default() };
+        let start =
+            |channel| PagerThread::start(settings, identity, trust, Arc::clone(pool), Arc::clone(library), &handle, channel);
+        let threads = senders.into_iter().zip(receivers).map(start).collect::<Result<_, _>>()?;
+        Ok(Self { handle, threads })
+    }
+
+    pub(crate) fn handle(&self) -> Handle {
+        self.handle.clone()
+    }
+
+    /// Stops the threads and waits for them to exit.
+    pub(crate) fn stop(&self) {
+        self.threads.iter().for_each(PagerThread::stop);
+    }
+}
+
+impl PagerThread {
+    fn start(
         settings: Settings,
         identity: &Identity,
         trust: &Trust,
         pool: Arc<Pool>,
         library: Arc<dyn Library>,
+        handle: &Handle,
+        (messages, mut received): (UnboundedSender<Message>, UnboundedReceiver<Message>),
     ) -> Result<Self, EngineError> {
         // Give the thread its own copy of the certificate and key, which it needs to restart after a panic.
         let certificate = (identity.certificate_pem().to_owned(), identity.key_pem().to_owned());
         let identity = Identity::from_pem(certificate.0.as_bytes(), certificate.1.as_bytes());
         let identity = identity.map_err(|error| host_error(error.to_string()))?;
         let trust = trust.clone();
-        let (messages, mut received) = unbounded_channel();
         let (started, has_started) = std::sync::mpsc::channel();
-        let own = messages.clone();
+        let handle = handle.clone();
         let thread_main = move || {
             let open: Arc<Mutex<Vec<Weak<HostImage>>>> = Arc::default();
             loop {
-                let once = || run(settings, &identity, &trust, &pool, &library, &own, &open, &mut received, &started);
+                let once = || run(settings, &identity, &trust, &pool, &library, &handle, &open, &mut received, &started);
                 let Err(panic) = std::panic::catch_unwind(AssertUnwindSafe(once)) else { return };
                 let left = std::mem::take(&mut *open.lock());
                 for host_image in left.iter().filter_map(Weak::upgrade).filter(|host_image| !host_image.is_settled()) {
@@ -298,7 +346,7 @@ impl Pager {
         match has_started.recv_timeout(START_TIMEOUT) {
             Ok(Ok(())) => {
                 #[cfg(feature = "testing")]
-                testing::FIRST.get_or_init(|| messages.clone());
+                testing::THREADS.lock().push(messages.clone());
                 Ok(Self { messages, thread: Mutex::new(Some(thread)) })
             }
             Ok(Err(error)) => Err(error),
@@ -306,12 +354,7 @@ impl Pager {
         }
     }
 
-    pub(crate) fn handle(&self) -> Handle {
-        Handle { messages: self.messages.clone() }
-    }
-
-    /// Stops the thread and waits for it to exit.
-    pub(crate) fn stop(&self) {
+    fn stop(&self) {
         self.messages.send(Message::Stop).unwrap_or_default();
         if let Some(thread) = self.thread.lock().take()
             && thread.join().is_err()
@@ -321,7 +364,7 @@ impl Pager {
     }
 }
 
-impl Drop for Pager {
+impl Drop for PagerThread {
     fn drop(&mut self) {
         self.stop();
     }
@@ -344,7 +387,7 @@ fn run(
     trust: &Trust,
     pool: &Arc<Pool>,
     library: &Arc<dyn Library>,
-    messages: &UnboundedSender<Message>,
+    handle: &Handle,
     open: &Arc<Mutex<Vec<Weak<HostImage>>>>,
     received: &mut UnboundedReceiver<Message>,
     started: &std::sync::mpsc::Sender<Result<(), EngineError>>,
@@ -370,7 +413,8 @@ fn run(
             client,
             pool: Arc::clone(pool),
             library: Arc::clone(library),
-            messages: messages.clone(),
+            handle: handle.clone(),
+            asked_for_room: Cell::default(),
             open: Arc::clone(open),
             began: tokio::time::Instant::now(),
             links: RefCell::default(),

@@ -100,7 +100,10 @@ impl Origin for PeerOrigin {
             let wanted = wanted.iter().filter(|wanted| pending.contains(&wanted.digest)).copied().collect();
             let about = Arc::clone(&self.about);
             let request = Request { about, key: (tenant.clone(), image), holder, wanted, is_repair: !self.must_deliver, reply };
-            self.pager.messages.send(Message::ReadBlobs(request)).map_err(|_| "the node is stopping".to_owned())?;
+            self.pager
+                .thread(request.key.1)
+                .send(Message::ReadBlobs(request))
+                .map_err(|_| "the node is stopping".to_owned())?;
             let mut failure = None;
             for response in responses {
                 match response {

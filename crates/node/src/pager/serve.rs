@@ -18,8 +18,23 @@ use crate::offer::About;
 
 /// Interval between sweeps for unused images.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of open remote images.
+/// Maximum number of open images on one thread.
 const FETCHES_MAX: usize = 4096;
+
+/// This thread's part of the metric of read leases.
+struct CountedLeases(usize);
+
+impl CountedLeases {
+    fn set(&mut self, count: usize) {
+        metrics::read_leases_held(std::mem::replace(&mut self.0, count), count);
+    }
+}
+
+impl Drop for CountedLeases {
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}
 
 pub(super) async fn serve(shared: &Rc<Shared>, received: &mut UnboundedReceiver<Message>) {
     let fetches: Rc<RefCell<HashMap<Key, Rc<Fetch>>>> = Rc::default();
@@ -30,6 +45,7 @@ pub(super) async fn serve(shared: &Rc<Shared>, received: &mut UnboundedReceiver<
         let is_it = |fetch: &&Rc<Fetch>| Arc::ptr_eq(&fetch.host_image, child.host_image());
         fetches.borrow().values().find(is_it).cloned()
     };
+    let mut leases = CountedLeases(0);
     let mut sweep = tokio::time::interval(SWEEP_INTERVAL);
     loop {
         let message = tokio::select! {
@@ -39,7 +55,7 @@ pub(super) async fn serve(shared: &Rc<Shared>, received: &mut UnboundedReceiver<
                 let all: Vec<_> = fetches.borrow().values().cloned().collect();
                 all.iter().for_each(Fetch::stream_if_room);
                 all.iter().for_each(|fetch| fetch.check_for_poison());
-                metrics::read_leases_held(fetches.borrow().values().map(|fetch| fetch.leases()).sum());
+                leases.set(fetches.borrow().values().map(|fetch| fetch.leases()).sum());
                 continue;
             }
         };
@@ -96,10 +112,8 @@ pub(super) async fn serve(shared: &Rc<Shared>, received: &mut UnboundedReceiver<
                 tokio::task::yield_now().await;
                 reply.send(()).unwrap_or_default();
             }
-            Message::Evict { bytes, reply } => {
-                evict::free(shared, bytes);
-                reply.send(()).unwrap_or_default();
-            }
+            Message::Evict { bytes, reply } => reply.send(evict::free(shared, bytes)).unwrap_or_default(),
+            Message::MakeRoom => shared.make_room_for_others(),
             Message::ReadBlobs(request) => drop(tokio::task::spawn_local(peers::read_blobs(Rc::clone(shared), request))),
             Message::Watch(child) => match of_child(&child) {
                 Some(fetch) => fetch.watch(child),

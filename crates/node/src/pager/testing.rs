@@ -1,16 +1,13 @@
 //! Lets tests make a node's pager fail.
 
-use std::sync::OnceLock;
-
+use parking_lot::Mutex;
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::Message;
 
-pub(super) static FIRST: OnceLock<UnboundedSender<Message>> = OnceLock::new();
+pub(super) static THREADS: Mutex<Vec<UnboundedSender<Message>>> = Mutex::new(Vec::new());
 
-/// Makes this process's pager thread panic or, if `of_task`, a task of each fetch.
+/// Makes this process's pager threads panic or, if `of_task`, a task of each fetch.
 pub fn panic(of_task: bool) {
-    if let Some(pager) = FIRST.get() {
-        pager.send(Message::Panic { of_task }).unwrap_or_default();
-    }
+    THREADS.lock().iter().for_each(|thread| thread.send(Message::Panic { of_task }).unwrap_or_default());
 }
