@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::wire::{BackupAnswer, BackupLocation, BackupRequest, RestoreAnswer, RestoreRequest};
+use api::wire::{BackupAnswer, BackupLocation, BackupProblem, BackupRequest, RestoreAnswer, RestoreRequest};
 use api::{Caller, ErrorCode};
 use control::state::format::WITH_CATALOG;
 use membership::background::{run_to_completion, supervise};
@@ -14,6 +14,8 @@ use node::NodeError;
 use store::Store;
 use tokio::runtime::Handle;
 use tokio::sync::Mutex;
+use types::{FullName, Tenant};
+use uuid::Uuid;
 
 use crate::context::{CancelOnDrop, Cancellation, Services, blocking};
 use crate::create::Creation;
@@ -94,7 +96,7 @@ impl Backups {
             caller.tenant_for(request.tenant.as_deref())?,
         );
         let RestoreRequest { from, backup, only, take_over: takes_over, .. } = request;
-        let (is_whole, is_named) = (tenant.is_none() && only.is_empty(), !only.is_empty());
+        let is_named = !only.is_empty();
         let (repository, described, objects, encrypted) = blocking(move || {
             let repository = Arc::new(Repository::open(&from.url, &from.variables)?);
             let manifest = repository.find(backup.as_deref())?;
@@ -104,7 +106,11 @@ impl Backups {
             };
             encrypted.retain(|item| only.is_empty() && (tenant.is_none() || item.tenant == tenant));
             let encrypted: Vec<_> = encrypted.iter().map(|item| item.problem("it needs the passphrase")).collect();
-            Ok((repository, manifest.describe(), select(objects, tenant.as_ref(), &only)?, encrypted))
+            let mut described = manifest.describe();
+            described
+                .missing
+                .retain(|lacking| !is_named && tenant.as_ref().is_none_or(|tenant| may_belong_to(lacking, tenant)));
+            Ok((repository, described, select(objects, tenant.as_ref(), &only)?, encrypted))
         })
         .await?;
         let this = Arc::clone(self);
@@ -125,10 +131,8 @@ impl Backups {
             };
             let mut answer = restore.run(described.id, objects).await?;
             answer.skipped.extend(encrypted);
-            let lacking = described.missing.into_iter().filter(|_| is_whole);
-            answer.failed.extend(
-                lacking.map(|of| api::wire::BackupProblem { cause: format!("at the time of the backup, {}", of.cause), ..of }),
-            );
+            let explain = |of: BackupProblem| BackupProblem { cause: format!("at the time of the backup, {}", of.cause), ..of };
+            answer.failed.extend(described.missing.into_iter().map(explain));
             tracing::info!(id = %answer.backup, restored = ?answer.restored, failed = answer.failed.len(), "restored a backup");
             Ok(answer)
         })
@@ -156,6 +160,11 @@ impl Backups {
             || OperationError::new(ErrorCode::Refused, "this node has no image store", "use a node that runs real machines");
         Ok((Arc::clone(member), self.services.local.service().images().store().ok_or_else(no_store)?))
     }
+}
+
+/// Returns whether an object that a backup lacks may be a tenant's. A name tells its tenant, and an ID does not.
+fn may_belong_to(lacking: &BackupProblem, tenant: &Tenant) -> bool {
+    lacking.name.parse::<Uuid>().is_ok() || FullName::parse(&lacking.name).is_ok_and(|name| name.tenant == *tenant)
 }
 
 fn passphrase(member: &Membership, location: &BackupLocation) -> Result<Passphrase, BackupError> {

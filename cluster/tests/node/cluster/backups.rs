@@ -126,6 +126,10 @@ fn real_damage_is_named_and_everything_else_is_restored() {
     stored.flip(stored.digest("app"));
     let partial = json_with(new, 5, &["backup", work.path().join("other").to_str().unwrap(), "--keep", "1"]);
     assert!(names(&partial["backup"]["missing"]) == ["app"] && partial["warning"].is_string(), "{partial}");
+    let other = work.path().join("other");
+    let of_tenant = |code, tenant| json_with(new, code, &["restore", other.to_str().unwrap(), "--tenant", tenant]);
+    assert_eq!(names(&of_tenant(5, "default")["failed"]), ["app"]);
+    of_tenant(0, "team");
 }
 
 #[test]
