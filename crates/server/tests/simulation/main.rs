@@ -95,10 +95,15 @@ fn messages_of_a_node_do_not_grow_with_the_cluster() {
         assert_eq!(report.violation, None, "{nodes} nodes");
         let counts: BTreeMap<_, _> = report.counts.into_iter().filter(|(name, _)| name.contains(' ')).collect();
         println!("{nodes} nodes: {counts:#?}");
-        for (name, least) in
-            smallest.get_or_insert_with(|| counts.clone()).iter().filter(|(name, _)| !name.contains("Raft, busy"))
-        {
-            assert!(counts[name] * 2 <= least * 3, "{name}: {} with {nodes} nodes, and {least} with the fewest", counts[name]);
+        for (name, least) in smallest.get_or_insert_with(|| counts.clone()) {
+            // These depend on timing: the outputs of two tasks may share a request, and the machines may be on up to four nodes.
+            let limit = match name.as_str() {
+                "requests for 10 tasks" => 12,
+                "requests for a fork that a quota refuses" => 6,
+                busy if busy.starts_with("Raft, busy") => continue,
+                _ => *least * 3 / 2,
+            };
+            assert!(counts[name] <= limit, "{name}: {} with {nodes} nodes, and {least} with the fewest", counts[name]);
         }
     }
 }
