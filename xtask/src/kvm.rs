@@ -6,10 +6,11 @@ use std::env;
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::lint::Lint;
+use crate::background::Background;
 use crate::nextest::{self, Test};
 use crate::report::{self, Outcome};
 
@@ -59,6 +60,12 @@ impl Need {
     }
 }
 
+/// The tests that only compute, with no real clock, so that they may run at any speed. None of them needs KVM.
+const COMPUTING: &str = "binary_id(farfork-server::simulation) or binary_id(farfork-pages::transfer) or package(farfork-control) \
+    or binary_id(farfork-consensus::raft) and test(/^members::/)";
+/// nextest's profile for them.
+const COMPUTING_PROFILE: &str = "computing";
+
 /// Returns the names of the tests that need KVM. Fails if a line of the list matches no test.
 pub(crate) fn needing(root: &Path, tests: &[Test]) -> Result<BTreeSet<String>> {
     let needs = Need::read(root)?;
@@ -77,26 +84,36 @@ pub(crate) fn run(quick: bool, with_lint: bool) -> Result<bool> {
     let profile = if quick { "check" } else { "test" };
     let mut command = nextest::run(&root, profile)?;
     let mut outcomes = Vec::new();
+    let mut left_out = Vec::from_iter((!quick).then(|| COMPUTING.to_owned()));
     if !is_available() {
         let reason = "there is no /dev/kvm, or not for this user: load kvm_intel or kvm_amd, and join the group kvm";
         outcomes.extend(needing.iter().filter(|_| !quick).map(|test| Outcome::not_run(test, reason)));
-        let filters: Vec<String> = Need::read(&root)?.iter().map(Need::filter).collect();
-        if !filters.is_empty() {
-            command.args(["-E", &format!("not ({})", filters.join(" or "))]);
-        }
+        left_out.extend(Need::read(&root)?.iter().map(Need::filter));
+    }
+    if !left_out.is_empty() {
+        command.args(["-E", &format!("not ({})", left_out.join(" or "))]);
     }
     let log = root.join("target/asked-for-kvm");
     fs::create_dir_all(root.join("target"))?;
     fs::write(&log, "")?;
-    let junit = nextest::report(&root, profile);
-    if junit.exists() {
-        fs::remove_file(&junit)?;
+    let profiles = [profile].into_iter().chain((!quick).then_some(COMPUTING_PROFILE));
+    let reports: Vec<_> = profiles.map(|profile| nextest::report(&root, profile)).collect();
+    reports.iter().filter(|junit| junit.exists()).try_for_each(fs::remove_file)?;
+    let mut beside = Vec::new();
+    if !quick {
+        let mut computing = nextest::run(&root, COMPUTING_PROFILE)?;
+        beside.push(Background::start(&root, "computing-tests", computing.args(["-E", COMPUTING]))?);
     }
-    let lint = with_lint.then(|| Lint::start(&root)).transpose()?;
+    if with_lint {
+        beside.push(Background::start(&root, "lint", Command::new("make").args(["--no-print-directory", "lint"]))?);
+    }
     let status = command.env("FARFORK_ASKED_FOR_KVM", &log).status().context("cargo nextest run");
-    let is_clean = lint.map_or(Ok(true), Lint::finish)?;
-    let has_passed = status?.success() && is_clean;
-    outcomes.extend(report::parse(&fs::read_to_string(&junit).context("cannot read nextest's report; no tests ran")?)?);
+    let finished: Vec<Result<bool>> = beside.into_iter().map(Background::finish).collect();
+    let has_passed =
+        status?.success() && finished.into_iter().collect::<Result<Vec<_>>>()?.iter().all(|has_passed| *has_passed);
+    for junit in reports {
+        outcomes.extend(report::parse(&fs::read_to_string(junit).context("cannot read nextest's report; no tests ran")?)?);
+    }
     let asked: BTreeSet<String> = fs::read_to_string(&log)?.lines().map(str::to_owned).collect();
     let unlisted: Vec<_> = asked.difference(&needing).collect();
     unlisted.iter().for_each(|test| eprintln!("error: {test} needs KVM: add it to {LIST}"));

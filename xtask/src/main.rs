@@ -2,12 +2,12 @@
 //! full iteration counts. `host` runs a command on an emulated host with KVM and systemd. `docs` builds the manual.
 #![forbid(unsafe_code)]
 
+mod background;
 mod cargo;
 mod dependencies;
 mod docs;
 mod host;
 mod kvm;
-mod lint;
 mod modules;
 mod names;
 mod nextest;
