@@ -53,6 +53,18 @@ pub(crate) fn run(json: Option<&Path>, quick: bool) -> Result<()> {
          node still has {TASKS_PER_NODE}. Its snapshot has {} MiB. The control has 100 templates and 2,000 tasks.",
         postcard::to_stdvec(&states[1])?.len() >> 20
     ));
+    drop(states);
+    let (largest, building) = timed(|| state(templates * 10, 2000));
+    let largest = largest?;
+    let (snapshot, encoding) = timed(|| postcard::to_stdvec(&largest));
+    let snapshot = snapshot?;
+    let (decoded, decoding) = timed(|| postcard::from_bytes::<State>(&snapshot));
+    ensure!(decoded?.templates.len() == largest.templates.len(), "the snapshot has lost templates");
+    report.note(format!(
+        "{} templates were added in {building:.0?}. Their snapshot has {} MiB, and is written in {encoding:.1?} and read in {decoding:.1?}.",
+        templates * 10,
+        snapshot.len() >> 20
+    ));
     report.finish(json)
 }
 
