@@ -70,7 +70,7 @@ pub(crate) async fn run(world: Arc<World>) -> Outcome {
     // The leader subscribes to the tenant's reports at the first fork.
     let limit = |machines| {
         process(0).run(move |process| async move {
-            let quota = Quota { machines: Some(machines), ..Quota::default() };
+            let quota = Quota { machines: Some(machines), stored_bytes: Some(1 << 40), ..Quota::default() };
             process.services.quotas.set_quota(Some(Tenant::default()), quota).await.map_err(text)
         })
     };
@@ -79,6 +79,12 @@ pub(crate) async fn run(world: Arc<World>) -> Outcome {
     sleep(SETTLE).await;
     let (forked, sent) = count(world, fork(process(other), &template, Some(format!("node-{other}")))).await;
     record("requests for a fork under a quota", forked.map(|_| requests(&sent))?);
+    sleep(SETTLE).await;
+    let storing = |process: Arc<Process>| async move {
+        process.services.quotas.check_storage_quota(&Tenant::default()).await.map_err(text)
+    };
+    let (admitted, sent) = count(world, process(other).run(storing)).await;
+    record("requests for a check of stored bytes", admitted.map(|()| requests(&sent))?);
     limit(1).await?;
     let refused = || async { fork(process(other), &template, None).await.err().filter(|error| error.contains("quota")) };
     refused().await.ok_or("a fork has exceeded the quota")?;

@@ -40,6 +40,8 @@ const BACKOFF_MS_MAX: u8 = 40;
 const ALLOWANCE_TERM: Duration = Duration::from_secs(10);
 /// Maximum number of further machines that an allowance covers.
 const SPARE_MAX: u64 = 32;
+/// A tenant that is this close to a limit on stored bytes, or within an eighth of them, is checked by a survey.
+const STORED_MARGIN_BYTES: u64 = 1 << 30;
 /// Interval at which a node learns the request counts of the others.
 const RATE_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -280,8 +282,17 @@ impl Accounts {
         if quota.stored_bytes.is_none() && quota.share_percent.is_none() {
             return Ok(());
         }
+        let here = self.host.service().stored_by(tenant);
+        // The leader's sum may be a second old, so it admits only a tenant that is far from its limits.
+        if let Some((_, others)) = self.exchange(tenant, Allowances::Keep).await {
+            let stored_bytes = others.stored_bytes.saturating_add(self.storage_of(tenant).0);
+            let at_most = stored_bytes.saturating_add(stored_bytes / 8).saturating_add(STORED_MARGIN_BYTES);
+            if quota.check_storage(here, (at_most, others.free_bytes.saturating_add(here.1))).is_ok() {
+                return Ok(());
+            }
+        }
         let total = self.total(tenant).await;
-        quota.check_storage(self.host.service().stored_by(tenant), (total.stored_bytes, total.free_bytes))
+        quota.check_storage(here, (total.stored_bytes, total.free_bytes))
     }
 
     /// Counts a request against a tenant's rate.
@@ -355,12 +366,17 @@ impl Accounts {
             Purpose::Publish(node, report) => return self.account(tenant).totals.record(*node, **report),
             Purpose::Exchange(node, report, allowances) => return self.sum_for(tenant, *node, **report, *allowances).await,
         }
-        let (image_bytes, free_bytes) = self.host.service().stored_by(tenant);
-        let stored_bytes = image_bytes + (self.output_bytes)(tenant);
+        let (stored_bytes, free_bytes) = self.storage_of(tenant);
         let account = self.account(tenant);
         let mut ledger = account.ledger.lock();
         ledger.allowance.take_if(|_| *purpose == Purpose::Revoke);
         Report { stored_bytes, free_bytes, ..self.report_of(tenant, &ledger) }
+    }
+
+    /// Returns the bytes that a tenant stores on this node, and those that are free.
+    fn storage_of(&self, tenant: &Tenant) -> (u64, u64) {
+        let (image_bytes, free_bytes) = self.host.service().stored_by(tenant);
+        (image_bytes + (self.output_bytes)(tenant), free_bytes)
     }
 
     /// Returns the reports of the other nodes. One that does not respond counts with what it last held, until it is lost.

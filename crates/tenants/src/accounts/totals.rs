@@ -20,6 +20,8 @@ use types::{NodeId, Tenant};
 use super::{Accounts, Allowances, Purpose, Report, SURVEY_TIMEOUT, Survey};
 
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(200);
+/// Interval at which the stored bytes in the reports are measured.
+const STORAGE_INTERVAL: Duration = Duration::from_secs(1);
 /// Time for which the leader relies on a subscription. The node keeps it for twice as long.
 const SUBSCRIPTION_TERM: Duration = Duration::from_secs(120);
 
@@ -33,6 +35,8 @@ pub(super) struct Totals {
     requests: Mutex<HashMap<NodeId, u64>>,
     /// Held while the leader subscribes.
     turn: tokio::sync::Mutex<()>,
+    /// This node's stored and free bytes, and when they were measured.
+    storage: Mutex<Option<(u64, u64, Instant)>>,
     /// The nodes that have subscribed to this one. `None` while no task publishes to them.
     subscribers: Mutex<Option<HashMap<NodeId, Subscriber>>>,
 }
@@ -126,6 +130,8 @@ impl Accounts {
             sum.held = sum.held + report.held;
             sum.possible = sum.possible + if is_subscribed(node) { report.possible } else { report.held };
             sum.others += report.others;
+            sum.stored_bytes = sum.stored_bytes.saturating_add(report.stored_bytes);
+            sum.free_bytes = sum.free_bytes.saturating_add(report.free_bytes);
         }
         sum
     }
@@ -174,9 +180,24 @@ impl Accounts {
 
     fn next_report(&self, tenant: &Tenant) -> Report {
         let account = self.account(tenant);
+        let (stored_bytes, free_bytes, _) = {
+            let mut storage = account.totals.storage.lock();
+            storage.take_if(|(.., measured)| measured.elapsed() >= STORAGE_INTERVAL);
+            *storage.get_or_insert_with(|| {
+                let (stored_bytes, free_bytes) = self.storage_of(tenant);
+                // Free space changes all the time, so only its first four bits are reported.
+                let shift = free_bytes.checked_ilog2().unwrap_or(0).saturating_sub(3);
+                (stored_bytes, free_bytes >> shift << shift, Instant::now())
+            })
+        };
         let mut ledger = account.ledger.lock();
         ledger.sequence += 1;
-        Report { version: (self.member.capacity.incarnation(), ledger.sequence), ..self.report_of(tenant, &ledger) }
+        Report {
+            version: (self.member.capacity.incarnation(), ledger.sequence),
+            stored_bytes,
+            free_bytes,
+            ..self.report_of(tenant, &ledger)
+        }
     }
 
     /// Sends a request to a node that is up, which may be this one.
