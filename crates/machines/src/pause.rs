@@ -46,7 +46,7 @@ use crate::locator::{Found, Locator, runs};
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for a node to list the machines that it is resuming.
 const LIST_TIMEOUT: Duration = Duration::from_secs(1);
-/// Number of machines that a node pauses concurrently. Other machines that are due to be paused keep running until their turn, for two cores.
+/// Number of machines that a node pauses concurrently, per two cores. Other machines that are due to be paused keep running until their turn.
 const PAUSE_CONCURRENCY: usize = 4;
 
 /// Name of the on-disk record with the [`Preserved`] machines.
