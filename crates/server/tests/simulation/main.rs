@@ -96,12 +96,12 @@ fn messages_of_a_node_do_not_grow_with_the_cluster() {
         let counts: BTreeMap<_, _> = report.counts.into_iter().filter(|(name, _)| name.contains(' ')).collect();
         println!("{nodes} nodes: {counts:#?}");
         for (name, least) in smallest.get_or_insert_with(|| counts.clone()) {
-            // These depend on timing: the outputs of two tasks may share a request, and the machines may be on up to four nodes.
+            // A periodic report to the voters may fall into any count, and the outputs of two tasks may share a request. The margin
+            // for these is far below one request per node.
             let limit = match name.as_str() {
-                "requests for 10 tasks" => 12,
-                "requests for a fork that a quota refuses" => 6,
                 busy if busy.starts_with("Raft, busy") => continue,
-                _ => *least * 3 / 2,
+                per_node if per_node.starts_with("requests to each node") => *least + 3,
+                _ => *least * 3 / 2 + 6,
             };
             assert!(counts[name] <= limit, "{name}: {} with {nodes} nodes, and {least} with the fewest", counts[name]);
         }
