@@ -87,7 +87,9 @@ pub(crate) async fn run(world: Arc<World>) -> Outcome {
     record("requests for a check of stored bytes", admitted.map(|()| requests(&sent))?);
     limit(1).await?;
     let refused = || async { fork(process(other), &template, None).await.err().filter(|error| error.contains("quota")) };
+    // After a change of the quota the leader subscribes again, and every node then publishes its report once.
     refused().await.ok_or("a fork has exceeded the quota")?;
+    sleep(SETTLE).await;
     let (refusal, sent) = count(world, refused()).await;
     record("requests for a fork that a quota refuses", refusal.map(|_| requests(&sent)).ok_or("the second fork has passed")?);
     limit(30).await?;
