@@ -6,7 +6,7 @@ use vm::harness::{count, held, seed};
 use super::stage::fork_outcomes;
 use super::{CHILDREN, assert_only};
 use crate::between::{listening, trust_each_other, warm};
-use crate::support::{Node, eventually};
+use crate::support::{Node, PROGRAM, eventually};
 
 /// How much of the image the second host has when the third reads it, and whether the first host is alive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -103,6 +103,21 @@ fn real_settled_images_outlive_their_pager() {
     assert_eq!(second.json(&["show", &digest])["residency"]["failed"], serde_json::Value::Null);
     let forked = second.json(&["fork", "--from", &digest, "-n", "2", "--verify"]);
     assert_eq!((forked["children"].as_array().unwrap().len(), second.machines().len()), (2, 3), "{forked}");
+}
+
+/// A worker writes the identity page, and so may wait for it, before it can respond to its node.
+#[test]
+fn real_child_starts_if_its_image_settles_before_its_first_fault_is_read() {
+    let (first, at_first) = listening(tempfile::tempdir().unwrap(), &[], "");
+    let mut command = std::process::Command::new(PROGRAM);
+    command.env("FARFORK_TEST_LATE_FAULTS", "1");
+    let second = Node::start_by(command, tempfile::tempdir().unwrap(), &["--listen", "127.0.0.1:0", "--no-replay"]);
+    trust_each_other(&[&first, &second]);
+    let (_, digest) = warm(&first, "16MiB");
+    assert_only(
+        &fork_outcomes(&second, &["fork", &digest, "--from", &at_first, "-n", "3", "--verify"], CHILDREN),
+        &["complete"],
+    );
 }
 
 #[test]

@@ -24,11 +24,12 @@ impl AsRawFd for Faults {
 }
 
 impl Fetch {
-    /// Starts handling a child's page faults.
+    /// Starts handling a child's page faults, until it is forgotten. That may be after the image has settled: a child closes
+    /// its userfaultfd only once it has started, and its start may wait in a fault that has not been read yet.
     pub(super) fn watch(self: &Rc<Self>, child: Arc<Watched>) {
         let mut state = self.state.borrow_mut();
         state.waiters.add(|waiter| {
-            let task = self.tasks.spawn(serve(Rc::clone(self), Arc::clone(&child), waiter));
+            let task = self.tasks.spawn_detached(serve(Rc::clone(self), Arc::clone(&child), waiter));
             Waiting::Child(child, task)
         });
     }
@@ -46,6 +47,8 @@ async fn serve(fetch: Rc<Fetch>, child: Arc<Watched>, waiter: Waiter) {
         Ok(faults) => faults,
         Err(error) => return end(error),
     };
+    #[cfg(feature = "testing")]
+    super::testing::delay_faults(&fetch.host_image).await;
     loop {
         let mut ready = match faults.readable().await {
             Ok(ready) => ready,

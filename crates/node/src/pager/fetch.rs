@@ -377,6 +377,7 @@ impl Fetch {
         metrics::poisoned();
         self.release_sources();
         self.end_tasks();
+        self.state.borrow_mut().waiters.clear();
     }
 
     /// Checks whether the image's memory contains pages that the pager did not write, and aborts the fetch if so.
@@ -400,6 +401,7 @@ impl Fetch {
     pub(super) fn close(&self) -> bool {
         self.release_sources();
         self.end_tasks();
+        self.state.borrow_mut().waiters.clear();
         if !self.host_image.is_settled() {
             let detail = "the image was closed before it was fully fetched".to_owned();
             self.host_image.fail(vm::Ended { reason: Reason::PageSourceLost, detail });
@@ -410,7 +412,7 @@ impl Fetch {
     fn end_tasks(&self) {
         self.tasks.abort_all();
         let mut state = self.state.borrow_mut();
-        state.waiters.notify_all();
+        state.waiters.notify_requests();
         state.requests.clear();
         state.published = VecDeque::new();
         state.elsewhere = HashMap::new();

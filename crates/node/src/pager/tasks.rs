@@ -20,9 +20,18 @@ impl Tasks {
         Self { host_image: Arc::downgrade(host_image), running: RefCell::default() }
     }
 
-    /// Spawns a task on this thread. A panic in the task may leave page faults unhandled, so it fails the image and kills its
-    /// children, unless the image is already settled.
+    /// Spawns a task that runs until the fetch ends.
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + 'static) -> AbortHandle {
+        let handle = self.spawn_detached(task);
+        let mut running = self.running.borrow_mut();
+        running.retain(|task| !task.is_finished());
+        running.push(handle.clone());
+        handle
+    }
+
+    /// Spawns a task on this thread, which the caller must abort. A panic in the task may leave page faults unhandled, so it fails
+    /// the image and kills its children, unless the image is already settled.
+    pub(super) fn spawn_detached(&self, task: impl Future<Output = ()> + 'static) -> AbortHandle {
         let host_image = Weak::clone(&self.host_image);
         let task = async move {
             if let Err(panic) = AssertUnwindSafe(task).catch_unwind().await
@@ -31,11 +40,7 @@ impl Tasks {
                 super::fail_after_panic(&host_image, &*panic);
             }
         };
-        let handle = tokio::task::spawn_local(task).abort_handle();
-        let mut running = self.running.borrow_mut();
-        running.retain(|task| !task.is_finished());
-        running.push(handle.clone());
-        handle
+        tokio::task::spawn_local(task).abort_handle()
     }
 
     /// Aborts all tasks. A task that calls this stops at its next await.

@@ -80,8 +80,18 @@ impl Waiters {
         }
     }
 
-    /// Notifies and removes all waiters when the fetch ends.
-    pub(super) fn notify_all(&mut self) {
-        self.waiting.drain().for_each(|(_, waiting)| waiting.notify());
+    /// Notifies and removes all waiters but the children.
+    pub(super) fn notify_requests(&mut self) {
+        self.waiting.extract_if(|_, waiting| !matches!(waiting, Waiting::Child(..))).for_each(|(_, waiting)| waiting.notify());
+    }
+
+    /// Removes all waiters, and stops reading the children's faults.
+    pub(super) fn clear(&mut self) {
+        for (_, waiting) in self.waiting.drain() {
+            match waiting {
+                Waiting::Child(_, task) => task.abort(),
+                other => other.notify(),
+            }
+        }
     }
 }
