@@ -127,3 +127,18 @@ fn usage_outlives_workers_that_stop_or_are_killed() {
         json!(starts) == json!([["ended", 1], ["late", 1], ["lost", 1], ["stopped", 1]])
     });
 }
+
+#[test]
+fn usage_names_a_voter_that_cannot_read_its_copies() {
+    let mut cluster = Cluster::with_fakes("badcopy", 4, 3);
+    let [voter, worker] = [1, 3].map(|host| cluster.row(0, host)["id"].as_str().unwrap().to_owned());
+    let copy_at = |cluster: &Cluster, host| cluster.node(host).path().join("data/usage/copies").join(&worker);
+    eventually("each voter has a copy", || (0..3).all(|host| copy_at(&cluster, host).exists()));
+    cluster.signal(3, rustix::process::Signal::TERM);
+    cluster.wait(3);
+    cluster.node(0).json(&["node", "revoke", "node-3"]);
+    assert_eq!(cluster.node(0).json(&["usage"])["unheard"], json!([]));
+    std::fs::write(copy_at(&cluster, 1).join("2999-01-01.json"), "damaged").unwrap();
+    let usage = cluster.node(0).cli(&["usage", "--output", "json"]);
+    assert_eq!((usage.code, &serde_json::from_str::<Value>(&usage.out).unwrap()["unheard"]), (Some(5), &json!([voter])));
+}

@@ -1,6 +1,6 @@
 //! The voters' copies of the usage of all other nodes, in `copies/NODE/`. They stand in for nodes that have left or do not respond.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -96,29 +96,33 @@ impl Copies {
         join_all(sending).await.iter().all(Result::is_ok) && !voters.is_empty()
     }
 
-    /// Returns the latest copy that any voter has of each of these nodes.
+    /// Returns the latest copy that any voter has of each of these nodes, and the voters that have failed and may have later ones.
     pub(super) async fn find(
         self: &Arc<Self>,
         member: &Membership,
         nodes: &[NodeId],
         query: &UsageQuery,
-    ) -> BTreeMap<NodeId, NodeUsage> {
+    ) -> (BTreeMap<NodeId, NodeUsage>, BTreeSet<NodeId>) {
         let ask = |voter: NodeId, nodes: &[NodeId]| {
             let request = CopiesRequest(Request::Read(nodes.to_vec(), query.clone()));
             async move {
-                if voter == member.node() {
-                    return self.serve(voter, request).await.ok();
-                }
-                member.call(voter, &Call::of(&request), REQUEST_TIMEOUT).await.ok()
+                let copies = if voter == member.node() {
+                    self.serve(voter, request).await
+                } else {
+                    member.call(voter, &Call::of(&request), REQUEST_TIMEOUT).await.map_err(OperationError::from)
+                };
+                (voter, copies.inspect_err(|error| tracing::warn!(%voter, %error, "cannot read a voter's copies of usage")))
             }
         };
         let mut requests = Vec::new();
         for (voter, _) in member.directory_nodes() {
             requests.extend(nodes.chunks(NODES_MAX).map(|some| ask(voter, some)));
         }
-        let mut copies: Vec<NodeUsage> = join_all(requests).await.into_iter().flatten().flatten().collect();
+        let responses = join_all(requests).await;
+        let failed = responses.iter().filter(|(_, copies)| copies.is_err()).map(|(voter, _)| *voter).collect();
+        let mut copies: Vec<NodeUsage> = responses.into_iter().filter_map(|(_, copies)| copies.ok()).flatten().collect();
         copies.sort_by_key(|copy| (copy.until_unix_ms, copy.days));
-        copies.into_iter().map(|copy| (copy.node, copy)).collect()
+        (copies.into_iter().map(|copy| (copy.node, copy)).collect(), failed)
     }
 
     /// Responds to a request of the node `from`.

@@ -181,7 +181,7 @@ impl Metering {
         let mut absent: Vec<NodeId> = silent.iter().copied().chain(departed).filter(|node| *node != member.node()).collect();
         let Some((_, copies)) = self.files.get().filter(|_| !absent.is_empty()) else { return absent };
         let query = UsageQuery { tenant: rows.tenant.as_ref().map(ToString::to_string), ..query };
-        let found = copies.find(member, &absent, &query).await;
+        let (found, failed_voters) = copies.find(member, &absent, &query).await;
         for entry in member.ask_voters(DirectoryRequest::Lost(rows.tenant.clone())).await {
             // A node that responds has counted its lost machines itself.
             if let Some(node) = entry.machine.node.filter(|node| absent.contains(node)) {
@@ -190,6 +190,7 @@ impl Metering {
         }
         // A silent node may still run machines.
         absent.retain(|node| silent.contains(node) || !found.contains_key(node));
+        absent.extend(failed_voters.into_iter().filter(|voter| !found.is_empty() && !silent.contains(voter)));
         found.into_values().for_each(|copy| rows.add_rows(copy.rows));
         absent
     }
