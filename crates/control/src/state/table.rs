@@ -78,8 +78,29 @@ impl<K: Ord, V, I> Table<K, V, I> {
     }
 
     /// Returns whether one table is a copy of the other, and neither has been changed since.
-    pub fn is_same(&self, other: &Self) -> bool {
+    fn is_same(&self, other: &Self) -> bool {
         self.entries.ptr_eq(&other.entries)
+    }
+
+    /// Returns the entries that this table does not share with an earlier copy, each with its old and its new value, which may be
+    /// equal. Takes one pass over both, and no lookups.
+    pub fn changes_since<'a>(&'a self, old: &'a Self) -> impl Iterator<Item = (&'a K, Option<&'a V>, Option<&'a V>)> {
+        let [mut before, mut after] =
+            [old, self].map(|table| table.iter().take(if self.is_same(old) { 0 } else { usize::MAX }).peekable());
+        std::iter::from_fn(move || {
+            loop {
+                let order = match (before.peek(), after.peek()) {
+                    (Some(one), Some(other)) if std::ptr::eq(one.0, other.0) => {
+                        (_, _) = (before.next(), after.next());
+                        continue;
+                    }
+                    (Some(one), Some(other)) => one.0.cmp(other.0),
+                    (one, other) => other.is_some().cmp(&one.is_some()),
+                };
+                let (old, new) = (before.next_if(|_| order.is_le()), after.next_if(|_| order.is_ge()));
+                return Some((old.or(new)?.0, old.map(|entry| entry.1), new.map(|entry| entry.1)));
+            }
+        })
     }
 }
 
@@ -223,5 +244,23 @@ where
 
     fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Self::Value, A::Error> {
         std::iter::from_fn(|| entries.next_entry().transpose()).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn changes_are_the_entries_that_are_not_shared() {
+        let old: Table<u32, u32> = (1..1000).map(|key| (key, 0)).collect();
+        let mut new = old.clone();
+        assert_eq!(new.changes_since(&old).count(), 0);
+        new.insert(0, 1);
+        *new.get_mut(&500).unwrap() = 2;
+        new.remove(&999);
+        let changes: Vec<_> = new.changes_since(&old).collect();
+        assert_eq!(changes, [(&0, None, Some(&1)), (&500, Some(&0), Some(&2)), (&999, Some(&0), None)]);
+        assert_eq!(old.changes_since(&new).last(), Some((&999, None, Some(&0))));
     }
 }

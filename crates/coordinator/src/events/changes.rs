@@ -3,7 +3,7 @@
 use api::wire::ClusterEvent;
 use control::State;
 use control::catalog::Kind;
-use control::state::{Life, Node, Table};
+use control::state::{Life, Node};
 use types::{FullName, Name, NodeId, Tenant};
 
 /// Returns the events of nodes, templates and jobs that lead from one state to another.
@@ -14,23 +14,26 @@ pub(super) fn between(old: &State, new: &State) -> Vec<ClusterEvent> {
         name: Some(node.facts.name.to_string()),
         ..ClusterEvent::new(kind, None)
     };
-    let is_same = |one: &Node, other: &Node| (one.incarnation, condition(one)) == (other.incarnation, condition(other));
-    events.extend(not_in(&new.nodes, &old.nodes, is_same).map(|(id, node)| of_node(condition(node), id, node)));
-    events.extend(not_in(&old.nodes, &new.nodes, |_, _| true).map(|(id, node)| of_node("node.removed", id, node)));
-    let created = not_in(&new.templates, &old.templates, PartialEq::eq).map(|(name, _)| ("template.created", name));
-    let removed = not_in(&old.templates, &new.templates, |_, _| true).map(|(name, _)| ("template.removed", name));
-    events.extend(created.chain(removed).filter_map(|(kind, (tenant, name))| of_template(kind, tenant, name)));
-    for (id, job) in not_in(&new.jobs, &old.jobs, |one, other| one.ended.is_some() == other.ended.is_some()) {
+    for (id, before, after) in new.nodes.changes_since(&old.nodes) {
+        let [was, is] = [before, after].map(|node| node.map(|node| (node.incarnation, condition(node))));
+        let node = after.or(before).filter(|_| was != is);
+        events.extend(node.map(|node| of_node(is.map_or("node.removed", |(_, condition)| condition), id, node)));
+    }
+    for ((tenant, name), _, after) in new.templates.changes_since(&old.templates).filter(|(_, before, after)| before != after) {
+        events.extend(of_template(if after.is_some() { "template.created" } else { "template.removed" }, tenant, name));
+    }
+    for (id, before, after) in new.jobs.changes_since(&old.jobs) {
+        let Some(job) = after else { continue };
         let of_job = |kind, message| ClusterEvent {
             job: Some(id.0),
             name: job.spec.about.name.clone(),
             message: Some(message),
             ..ClusterEvent::new(kind, Some(&job.spec.image.tenant))
         };
-        if !old.jobs.contains_key(id) {
+        if before.is_none() {
             events.push(of_job("job.submitted", format!("{} tasks", job.spec.count)));
         }
-        if job.ended.is_some() {
+        if job.ended.is_some() && before.is_none_or(|job| job.ended.is_none()) {
             let counts = job.tasks.counts();
             let reason = (counts.failed > 0).then(|| "TASKS_FAILED".to_owned());
             let message = format!("{} succeeded, {} failed", counts.succeeded, counts.failed);
@@ -38,16 +41,6 @@ pub(super) fn between(old: &State, new: &State) -> Vec<ClusterEvent> {
         }
     }
     events
-}
-
-/// Returns the entries of a table that another lacks, or has with a value that does not count as the same.
-fn not_in<'a, K: Ord, V, I>(
-    table: &'a Table<K, V, I>,
-    other: &'a Table<K, V, I>,
-    is_same: impl Fn(&V, &V) -> bool + 'a,
-) -> impl Iterator<Item = (&'a K, &'a V)> {
-    let entries = (!table.is_same(other)).then(|| table.iter()).into_iter().flatten();
-    entries.filter(move |(key, value)| other.get(*key).is_none_or(|there| !is_same(value, there)))
 }
 
 fn condition(node: &Node) -> &'static str {
