@@ -4,7 +4,7 @@
 //! that time, so no event can be added to a range that has been read, whatever the clocks of the nodes say.
 
 use std::collections::{HashMap, VecDeque};
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, UNIX_EPOCH};
 
 use api::wire::ClusterEvent;
 use parking_lot::Mutex;
@@ -15,6 +15,8 @@ use tokio::sync::watch;
 const TENANT_BYTES_MAX: usize = 16 << 20;
 /// Approximate size of a page.
 const PAGE_BYTES_MAX: usize = 1 << 20;
+/// The longest time for which a response waits for an event.
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The events that have happened on this node.
 #[derive(Debug)]
@@ -49,7 +51,8 @@ pub struct Range {
     pub until_us: u64,
     /// Only events of this tenant and of nodes.
     pub tenant: Option<String>,
-    /// Whether to delay the response until the node has an event of any tenant after the range. Released versions ignore it.
+    /// Whether to delay the response until the node has an event after `after_us`, and to extend the range to that moment. Released
+    /// versions ignore it.
     #[serde(default)]
     pub waits: bool,
 }
@@ -104,9 +107,16 @@ impl EventLog {
         self.last_us.send_replace(time);
     }
 
-    /// Waits until there is an event after this time.
-    pub async fn wait_for_event(&self, after_us: u64) {
-        self.last_us.subscribe().wait_for(|last_us| *last_us > after_us).await.expect("this log has the sender");
+    /// Responds to a request for events.
+    pub async fn serve(&self, range: &Range) -> Page {
+        if !range.waits {
+            return self.read(range);
+        }
+        // Whatever is recorded from now on must count as later, even if this clock is behind.
+        self.advance(range.until_us);
+        let mut last_us = self.last_us.subscribe();
+        drop(tokio::time::timeout(WAIT_TIMEOUT, last_us.wait_for(|last_us| *last_us > range.after_us)).await);
+        self.read(&Range { until_us: self.advance(0), ..range.clone() })
     }
 
     /// Advances the clock to at least `seen_us`, and returns it. All later events get later times.
@@ -117,7 +127,7 @@ impl EventLog {
     }
 
     /// Returns the first events of a range, to which no more can be added.
-    pub fn read(&self, range: &Range) -> Page {
+    fn read(&self, range: &Range) -> Page {
         let clock_us = self.advance(range.until_us);
         let inner = self.inner.lock();
         let (started_us, last_us) = (self.started_us, Some(*self.last_us.borrow()));

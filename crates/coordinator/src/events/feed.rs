@@ -1,60 +1,64 @@
 //! The subscription of this node to the events of all nodes. All of its readers share it, and it ends with the last one.
 //!
-//! It keeps one request open on each node, to which the node responds when it has an event. Only then are the events fetched, in a
-//! round that asks all nodes, so that none can add an earlier event afterwards.
+//! It keeps one request open on each node, which responds with its next events and its clock. Readers get an event once every
+//! node's clock has passed it, so the nodes that have sent nothing since are asked for theirs.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use control::state::Life;
 use futures_util::StreamExt;
+use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
+use membership::LocalNode;
 use membership::peers::Call;
-use membership::{LocalNode, Membership};
-use node::events::{Page, Range};
+use node::events::{Page, Range, WAIT_TIMEOUT};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, sleep_until};
 use types::NodeId;
 
-/// Minimum interval between rounds, and between requests to one node. Released versions respond at once, and so are polled.
-const INTERVAL_MIN: Duration = Duration::from_millis(200);
-const PAGE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The longest time for which a node delays its response.
-pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+use super::inbox::{Batch, Inbox};
 
-/// The page of each node; `None` if it does not respond.
-pub(super) type Pages = Vec<(NodeId, Option<Page>)>;
+/// Minimum interval between batches.
+const BATCH_INTERVAL: Duration = Duration::from_millis(200);
+/// Minimum interval between the pages that one node pushes. It is shorter, so that a busy node need not be asked for its clock.
+/// Released versions respond at once, and so are polled.
+const PUSH_INTERVAL: Duration = Duration::from_millis(150);
+/// Each node that is asked for its clock delays the next batch by this much, which limits these requests to 200 a second.
+const CLOCK_INTERVAL: Duration = Duration::from_millis(5);
+const PAGE_TIMEOUT: Duration = Duration::from_secs(2);
+/// While this many events wait for readers, further ones stay on their nodes.
+const WAITING_MAX: usize = 20_000;
 
 pub(super) struct Feed {
     shared: Arc<Shared>,
-    last: tokio::sync::Mutex<Option<Arc<Round>>>,
+    last: tokio::sync::Mutex<Option<Round>>,
     task: AbortHandle,
 }
 
 struct Shared {
     local: Arc<LocalNode>,
-    /// Counts the reasons for a new round.
+    inbox: Mutex<Inbox>,
+    /// Counts the reasons for a new batch.
     news: watch::Sender<u64>,
-    /// The time until which the rounds have fetched all events.
-    fetched_us: AtomicU64,
 }
 
-/// The events of all nodes and tenants in a range of times.
-pub(super) struct Round {
-    pub(super) range: Range,
-    pub(super) pages: Pages,
-    /// The count of news when the round began.
-    pub(super) news: u64,
-    began: Instant,
+/// The last batch.
+struct Round {
+    batch: Arc<Batch>,
+    /// The count of news that it includes.
+    news: u64,
+    next_at: Instant,
 }
 
 impl Feed {
     /// Subscribes to the events after this time.
     pub(super) fn start(local: &Arc<LocalNode>, after_us: u64) -> Arc<Self> {
-        let shared = Arc::new(Shared { local: Arc::clone(local), news: watch::Sender::new(0), fetched_us: after_us.into() });
+        let inbox = Mutex::new(Inbox::after(after_us));
+        let shared = Arc::new(Shared { local: Arc::clone(local), inbox, news: watch::Sender::new(0) });
         let task = tokio::spawn(Arc::clone(&shared).run()).abort_handle();
         Arc::new(Self { shared, last: tokio::sync::Mutex::default(), task })
     }
@@ -64,22 +68,29 @@ impl Feed {
         *self.shared.news.borrow()
     }
 
-    /// Waits for more news than `seen`, and returns a round that began after it.
-    pub(super) async fn next_round(&self, seen: u64) -> Arc<Round> {
+    /// Waits for more news than `seen`. Returns a batch of all tenants, and the count of news that it includes.
+    pub(super) async fn next_batch(&self, seen: u64) -> (Arc<Batch>, u64) {
         self.shared.news.subscribe().wait_for(|news| *news > seen).await.expect("this feed has the sender");
         let mut last = self.last.lock().await;
-        match &*last {
-            Some(round) if round.news > seen => return Arc::clone(round),
-            Some(round) => sleep_until(round.began + INTERVAL_MIN).await,
-            None => {}
+        let Shared { local, inbox, .. } = &*self.shared;
+        if let Some(round) = last.as_ref().filter(|round| round.news > seen) {
+            return (Arc::clone(&round.batch), round.news);
         }
-        let (local, news, began) = (&self.shared.local, self.news(), Instant::now());
-        // Other nodes may have events with the same time as the last one.
-        let after_us = self.shared.fetched_us.load(Ordering::Relaxed).saturating_sub(1);
-        let range = Range { after_us, ..Range::empty_at(local.event_log().advance(0)) };
-        let pages = fetch(local, &range).await;
-        self.shared.fetched_us.store(range.until_us, Ordering::Relaxed);
-        Arc::clone(last.insert(Arc::new(Round { range, pages, news, began })))
+        let needed_us = inbox.lock().time_of_first(WAITING_MAX);
+        sleep_until(last.as_ref().map_or_else(Instant::now, |round| round.next_at)).await;
+        let (news, began, nodes) = (self.news(), Instant::now(), members(local));
+        let quiet: Vec<_> = nodes.iter().filter(|(node, _)| !inbox.lock().has_all(**node, needed_us)).collect();
+        let asked = quiet.iter().filter(|(_, life)| **life == Life::Up).count();
+        join_all(quiet.into_iter().map(|(node, life)| self.shared.receive(*node, *life, false))).await;
+        let mut inbox = inbox.lock();
+        inbox.retain(|node| nodes.contains_key(node));
+        let batch = Arc::new(inbox.take());
+        if inbox.len() > 0 {
+            self.shared.notify();
+        }
+        let next_at = began + BATCH_INTERVAL.max(CLOCK_INTERVAL * u32::try_from(asked).unwrap_or(u32::MAX));
+        *last = Some(Round { batch: Arc::clone(&batch), news, next_at });
+        (batch, news)
     }
 }
 
@@ -91,53 +102,40 @@ impl Drop for Feed {
 
 impl Shared {
     async fn run(self: Arc<Self>) {
-        let own = async {
-            let mut seen_us = self.fetched_us.load(Ordering::Relaxed);
-            loop {
-                self.local.event_log().wait_for_event(seen_us).await;
-                seen_us = self.local.event_log().advance(0);
-                self.notify();
+        let (mut watched, mut watches) = (BTreeSet::new(), FuturesUnordered::new());
+        loop {
+            watches.extend(members(&self.local).into_keys().filter(|node| watched.insert(*node)).map(|node| self.watch(node)));
+            tokio::select! {
+                Some(node) = watches.next() => watched.retain(|other| *other != node),
+                () = sleep(BATCH_INTERVAL) => {}
             }
-        };
-        let others = async {
-            let Ok(member) = self.local.member() else { return };
-            let (mut watched, mut watches) = (BTreeSet::from([member.node()]), FuturesUnordered::new());
-            loop {
-                let nodes: Vec<NodeId> = member.consensus.stale().nodes.keys().copied().collect();
-                watches.extend(nodes.into_iter().filter(|node| watched.insert(*node)).map(|node| self.watch(member, node)));
-                tokio::select! {
-                    Some(node) = watches.next() => watched.retain(|other| *other != node),
-                    () = sleep(INTERVAL_MIN) => {}
-                }
-            }
-        };
-        tokio::join!(own, others);
+        }
     }
 
-    /// Reports the events of a node, and changes to its reachability. Returns the node once it has left the cluster.
-    async fn watch(&self, member: &Membership, node: NodeId) -> NodeId {
-        let mut seen_us = self.fetched_us.load(Ordering::Relaxed);
-        // The start time of the node at its last response, or `None` if it did not respond.
-        let mut last: Option<Option<u64>> = None;
-        while let Some(life) = member.consensus.stale().nodes.get(&node).map(|of| of.life) {
-            let (began, call) = (Instant::now(), Call::of(&Range { waits: last != Some(None), ..Range::empty_at(seen_us) }));
-            let page = tokio::select! {
-                page = member.call(node, &call, WAIT_TIMEOUT + PAGE_TIMEOUT), if life == Life::Up => page.ok(),
-                _ = member.until_down(node) => None,
-            };
-            let started = page.as_ref().map(|page| page.started_us);
-            let mut is_news = last.replace(started).map_or(page.is_none(), |before| before != started);
-            if let Some(page) = page {
-                is_news |= page.last_us.is_none_or(|last_us| last_us > seen_us);
-                seen_us = seen_us.max(page.last_us.unwrap_or(0));
-                self.local.event_log().advance(page.clock_us);
+    /// Receives the events of a node. Returns the node once it has left the cluster.
+    async fn watch(&self, node: NodeId) -> NodeId {
+        // After a failure the request does not wait, so that the node's return is noticed.
+        let mut waits = true;
+        while let Some(life) = life_of(&self.local, node) {
+            let began = Instant::now();
+            if self.inbox.lock().len() < WAITING_MAX {
+                let is_news;
+                (waits, is_news) = self.receive(node, life, waits).await;
+                if is_news {
+                    self.notify();
+                }
             }
-            if is_news {
-                self.notify();
-            }
-            sleep_until(began + INTERVAL_MIN).await;
+            sleep_until(began + PUSH_INTERVAL).await;
         }
         node
+    }
+
+    /// Adds a node's next page to the inbox. Returns whether it has responded, and whether there is something new.
+    async fn receive(&self, node: NodeId, life: Life, waits: bool) -> (bool, bool) {
+        let after_us = self.inbox.lock().next_after(node);
+        let range = Range { after_us, until_us: self.local.event_log().advance(after_us), tenant: None, waits };
+        let page = request(&self.local, (node, life), &range).await;
+        (page.is_some(), self.inbox.lock().add(node, page))
     }
 
     fn notify(&self) {
@@ -146,16 +144,33 @@ impl Shared {
 }
 
 /// Asks all nodes for their events in a range.
-pub(super) async fn fetch(local: &LocalNode, range: &Range) -> Pages {
-    let mut pages = vec![(local.id(), Some(local.event_log().read(range)))];
-    let Ok(member) = local.member() else { return pages };
-    let ask = |(node, life): (NodeId, Life)| async move {
-        let timeout = member.timing.stretch(PAGE_TIMEOUT);
-        let page = if life == Life::Up { member.call(node, &Call::of(range), timeout).await.ok() } else { None };
-        (node, page.inspect(|page| _ = local.event_log().advance(page.clock_us)))
+pub(super) async fn fetch(local: &LocalNode, range: &Range) -> Vec<(NodeId, Option<Page>)> {
+    join_all(members(local).into_iter().map(|of| async move { (of.0, request(local, of, range).await) })).await
+}
+
+/// Returns a node's page, or `None` if it does not respond.
+async fn request(local: &LocalNode, (node, life): (NodeId, Life), range: &Range) -> Option<Page> {
+    if node == local.id() {
+        return Some(local.event_log().serve(range).await);
+    }
+    let member = local.member().ok().filter(|_| life == Life::Up)?;
+    let timeout = member.timing.stretch(PAGE_TIMEOUT) + if range.waits { WAIT_TIMEOUT } else { Duration::ZERO };
+    let call = Call::of(range);
+    let page: Page = tokio::select! {
+        page = member.call(node, &call, timeout) => page.ok()?,
+        _ = member.until_down(node) => return None,
     };
-    let mut others: Vec<_> = member.consensus.stale().nodes.iter().map(|(id, node)| (*id, node.life)).collect();
-    others.retain(|(node, _)| *node != local.id());
-    pages.extend(futures_util::future::join_all(others.into_iter().map(ask)).await);
-    pages
+    local.event_log().advance(page.clock_us);
+    Some(page)
+}
+
+/// Returns the nodes of the cluster, this one included.
+fn members(local: &LocalNode) -> BTreeMap<NodeId, Life> {
+    let state = local.member().ok().map(|member| member.consensus.stale());
+    let nodes = state.iter().flat_map(|state| state.nodes.iter().map(|(id, node)| (*id, node.life)));
+    nodes.chain([(local.id(), Life::Up)]).collect()
+}
+
+fn life_of(local: &LocalNode, node: NodeId) -> Option<Life> {
+    if node == local.id() { Some(Life::Up) } else { local.member().ok()?.consensus.stale().nodes.get(&node).map(|of| of.life) }
 }

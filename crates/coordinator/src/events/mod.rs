@@ -5,6 +5,7 @@
 
 mod changes;
 mod feed;
+mod inbox;
 
 use std::collections::HashMap;
 use std::fmt;
@@ -19,7 +20,8 @@ use node::events::{Page, Range};
 use parking_lot::Mutex;
 use types::NodeId;
 
-use feed::{Feed, Pages, Round, WAIT_TIMEOUT, fetch};
+use feed::{Feed, fetch};
+use inbox::{Batch, Inbox, Status};
 
 const TYPES: &str = "machine.started machine.ended machine.paused machine.resumed machine.moved machine.replaced build.started \
     build.finished build.failed template.created template.removed job.submitted job.finished node.up node.suspect node.lost \
@@ -60,8 +62,8 @@ struct Seen {
 
 impl Seen {
     /// Returns the state after a node's response, or the lack of one.
-    fn after(self, page: Option<&Page>) -> Self {
-        let Some(&Page { started_us, evicted_us, .. }) = page else { return Self { is_unreachable: true, ..self } };
+    fn after(self, status: Option<Status>) -> Self {
+        let Some(Status { started_us, evicted_us, .. }) = status else { return Self { is_unreachable: true, ..self } };
         Self { is_unreachable: false, started_us, evicted_us }
     }
 }
@@ -134,7 +136,8 @@ impl Events {
             nodes: HashMap::new(),
         };
         if !reader.is_behind {
-            reader.nodes = pages.iter().map(|(node, page)| (*node, Seen::default().after(page.as_ref()))).collect();
+            let nodes = batch_of(now_us, pages).nodes.into_iter();
+            reader.nodes = nodes.map(|(node, status)| (node, Seen::default().after(status))).collect();
         }
         Ok(reader)
     }
@@ -148,13 +151,7 @@ impl Events {
 
     /// Returns this node's events in a range.
     pub async fn local_events(&self, range: &Range) -> Page {
-        let log = self.local.event_log();
-        if range.waits {
-            // Whatever is recorded from now on must count as later, even if this clock is behind.
-            log.advance(range.until_us);
-            tokio::time::timeout(WAIT_TIMEOUT, log.wait_for_event(range.until_us)).await.unwrap_or_default();
-        }
-        log.read(range)
+        self.local.event_log().serve(range).await
     }
 
     /// Runs until the runtime shuts down.
@@ -191,10 +188,14 @@ impl EventReader {
             let shared = match &mut self.until {
                 _ if self.is_behind => None,
                 Until::Time(_) => return None,
-                Until::Dropped(feed, seen) => Some(feed.next_round(*seen).await).inspect(|round| *seen = round.news),
+                Until::Dropped(feed, seen) => {
+                    let batch;
+                    (batch, *seen) = feed.next_batch(*seen).await;
+                    Some(batch)
+                }
             };
-            let events = match shared.filter(|round| self.can_use(round)) {
-                Some(round) => self.merge(&round.pages, round.range.until_us),
+            let events = match shared.filter(|batch| self.can_use(batch)) {
+                Some(batch) => self.read(&batch),
                 None => self.fetch().await,
             };
             if !events.is_empty() {
@@ -203,52 +204,47 @@ impl EventReader {
         }
     }
 
-    /// Returns whether a round of the feed has all events since the reader's position. Its pages cover all tenants, so one that
-    /// has dropped events may not concern the reader.
-    fn can_use(&self, round: &Round) -> bool {
-        let mut pages = round.pages.iter().filter_map(|(_, page)| page.as_ref());
-        round.range.after_us < self.position.0 && pages.all(|page| page.evicted_us <= self.position.0)
+    /// Returns whether a batch of the feed has all events since the reader's position. It covers all tenants, so the events that a
+    /// node has dropped may not concern the reader.
+    fn can_use(&self, batch: &Batch) -> bool {
+        let mut nodes = batch.nodes.iter().filter_map(|(_, status)| *status);
+        batch.after_us <= self.position.0 && nodes.all(|status| status.evicted_us <= self.position.0)
     }
 
     async fn fetch(&mut self) -> Vec<ClusterEvent> {
+        // In case this future is dropped.
+        self.is_behind = true;
         let until_us = if let Until::Time(end_us) = self.until { end_us } else { self.events.local.event_log().advance(0) };
         // Other nodes may have events with the same time as the last one.
         let range =
             Range { after_us: self.position.0.saturating_sub(1), tenant: self.tenant.clone(), ..Range::empty_at(until_us) };
-        self.merge(&fetch(&self.events.local, &range).await, until_us)
+        let batch = batch_of(range.after_us, fetch(&self.events.local, &range).await);
+        self.is_behind = batch.until_us < until_us;
+        self.read(&batch)
     }
 
-    /// Returns the reader's new events in these pages, and advances its position.
-    fn merge(&mut self, pages: &Pages, until_us: u64) -> Vec<ClusterEvent> {
-        let mut events: Vec<_> = pages.iter().filter_map(|(node, page)| self.gap(*node, page.as_ref())).collect();
-        let end_us = pages.iter().filter_map(|(_, page)| Some(page.as_ref()?.until_us)).fold(until_us, u64::min);
-        let mut found = Vec::new();
-        for (node, page) in pages {
-            for (time_us, event) in page.iter().flat_map(|page| &page.events) {
-                let position = Position::of(*time_us, *node);
-                let is_visible = self.tenant.is_none() || event.tenant.is_none() || event.tenant == self.tenant;
-                let is_wanted = self.kinds.is_empty() || self.kinds.iter().any(|kind| event.kind.starts_with(kind));
-                if is_visible && is_wanted && position > self.position && *time_us <= end_us {
-                    let (id, node) = (position.to_string(), event.node.or(Some(*node)));
-                    found.push((position, ClusterEvent { id, node, ..event.clone() }));
-                }
+    /// Returns the reader's new events in a batch, and advances its position.
+    fn read(&mut self, batch: &Batch) -> Vec<ClusterEvent> {
+        let mut events: Vec<_> = batch.nodes.iter().filter_map(|(node, status)| self.gap(*node, *status)).collect();
+        for (position, event) in &batch.events {
+            let is_visible = self.tenant.is_none() || event.tenant.is_none() || event.tenant == self.tenant;
+            let is_wanted = self.kinds.is_empty() || self.kinds.iter().any(|kind| event.kind.starts_with(kind));
+            if is_visible && is_wanted && *position > self.position {
+                events.push(event.clone());
             }
         }
-        found.sort_by_key(|(position, _)| *position);
-        events.extend(found.into_iter().map(|(_, event)| event));
-        self.position = self.position.max(Position(end_us, u32::MAX));
-        (self.is_behind, self.is_from_start) = (end_us < until_us, false);
+        (self.position, self.is_from_start) = (self.position.max(Position(batch.until_us, u32::MAX)), false);
         events
     }
 
     /// Returns a notice if the reader lacks events of a node, and has not been told so.
-    fn gap(&mut self, node: NodeId, page: Option<&Page>) -> Option<ClusterEvent> {
+    fn gap(&mut self, node: NodeId, status: Option<Status>) -> Option<ClusterEvent> {
         let seen = self.nodes.entry(node).or_default();
         let (old, state) = (*seen, self.events.local.member().ok().map(|member| member.consensus.stale()));
-        *seen = old.after(page);
+        *seen = old.after(status);
         let is_new = |time_us: u64, known_us: u64| !self.is_from_start && time_us != known_us && time_us > self.position.0;
         let has_restarted = old.started_us != 0 && old.started_us != seen.started_us || is_new(seen.started_us, old.started_us);
-        let (reason, why) = match page {
+        let (reason, why) = match status {
             None if old.is_unreachable => return None,
             None => ("UNREACHABLE", "does not respond; its events are missing until it does"),
             Some(_) if is_new(seen.evicted_us, old.evicted_us) => ("EVICTED", "has dropped old events that were not read"),
@@ -266,4 +262,11 @@ impl EventReader {
             ..ClusterEvent::new(MISSED, None)
         })
     }
+}
+
+/// Merges the pages that the nodes have sent for the events after a time.
+fn batch_of(after_us: u64, pages: Vec<(NodeId, Option<Page>)>) -> Batch {
+    let mut inbox = Inbox::after(after_us);
+    pages.into_iter().for_each(|(node, page)| _ = inbox.add(node, page));
+    inbox.take()
 }

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::wire::{EventsQuery, ForkRequest, ForkSource, Inputs, JobRequest, Listed, MachinesQuery, Quota, Work};
+use api::wire::{ClusterEvent, EventsQuery, ForkRequest, ForkSource, Inputs, JobRequest, Listed, MachinesQuery, Quota, Work};
 use control::Command;
 use control::state::pool::worker_name;
 use control::state::{JobId, Pool, PoolStep, Task};
-use futures_util::future::try_join_all;
+use futures_util::future::{join, try_join_all};
 use jobs::service::Submission;
 use tokio::time::{sleep, timeout};
 use types::{Digest, MachineId, Name, Tenant};
@@ -57,6 +57,18 @@ pub(crate) async fn run(world: Arc<World>) -> Outcome {
     });
     let (read, sent) = count(world, readers).await;
     record("requests to each node for an idle event reader in 5 seconds", read.map(|()| sent[other].requests)?);
+
+    let sent = read_events(world, 0..hosts).await?;
+    record("requests to each node for its 60 events in 3 seconds", sent[other].requests);
+    // One page every 150 ms, and the requests with which the reader begins and ends.
+    if sent[other].requests > 20 + 6 {
+        return Err(format!("a busy node has got {} requests for its events", sent[other].requests));
+    }
+    let sent = requests(&read_events(world, other..entry).await?);
+    println!("{hosts} nodes: {sent} requests for the 60 events of one node");
+    if sent > 3 * 200 + 4 * hosts as u64 {
+        return Err(format!("the events of one node have taken {sent} requests"));
+    }
 
     let tasks = u32::try_from(2 * hosts).unwrap();
     let request = JobRequest::new(template.clone(), Inputs::Count(tasks), Work::Exec(vec!["work".to_owned()]));
@@ -136,6 +148,30 @@ async fn expire_a_new_worker(world: &Arc<World>) -> Outcome {
     Ok(())
 }
 
+/// Has some hosts record 60 events each in 3 seconds, which the last host must read in order. Returns the messages of each host.
+async fn read_events(world: &World, busy: std::ops::Range<usize>) -> Result<Vec<Messages>, String> {
+    let (processes, expected) = (world.processes(), 60 * busy.len());
+    let reading = Arc::clone(processes.last().unwrap()).run(move |process| async move {
+        let mut reader = process.services.events.read_events(&admin(), EventsQuery::default()).await.map_err(text)?;
+        let mut ids = Vec::new();
+        while ids.len() < expected {
+            ids.extend(reader.next().await.ok_or("the events have ended")?.into_iter().map(|event| event.id));
+        }
+        let is_right = ids.len() == expected && ids.is_sorted_by(|one, next| one < next);
+        is_right.then_some(()).ok_or_else(|| format!("events are repeated or out of order: {ids:?}"))
+    });
+    let recording = async {
+        sleep(SETTLE / 4).await;
+        for _ in 0..60 {
+            let record = |process: &Arc<Process>| process.service.machines().events().record(ClusterEvent::new("test", None));
+            processes[busy.clone()].iter().for_each(record);
+            sleep(Duration::from_millis(50)).await;
+        }
+    };
+    let ((read, ()), sent) = count(world, join(timeout(Duration::from_secs(10), reading), recording)).await;
+    read.map_err(|_| "events are missing")?.map(|()| sent)
+}
+
 /// Returns the messages of each host during some work.
 async fn count<T>(world: &World, work: impl Future<Output = T>) -> (T, Vec<Messages>) {
     world.hosts.lock().iter_mut().for_each(|host| host.messages = Messages::default());
@@ -194,8 +230,7 @@ async fn lose_workers(world: &Arc<World>, template: &str) -> Outcome {
     sleep(SETTLE).await;
     let reading = tokio::spawn(voter.run(move |process| async move {
         let mut reader = process.services.events.read_events(&admin(), EventsQuery::default()).await.map_err(text)?;
-        let is_loss =
-            |event: &api::wire::ClusterEvent| event.machine == Some(id) && event.reason.as_deref() == Some("NODE_LOST");
+        let is_loss = |event: &ClusterEvent| event.machine == Some(id) && event.reason.as_deref() == Some("NODE_LOST");
         while !reader.next().await.ok_or("the events have ended")?.iter().any(is_loss) {}
         Ok(())
     }));
