@@ -24,8 +24,8 @@ impl AsRawFd for Faults {
 }
 
 impl Fetch {
-    /// Starts handling a child's page faults, until it is forgotten. That may be after the image has settled: a child closes
-    /// its userfaultfd only once it has started, and its start may wait in a fault that has not been read yet.
+    /// Starts handling a child's page faults, until it is forgotten. That may be after the image has settled: the kernel
+    /// can report a fault long after it has found the page absent, and a child cannot close its userfaultfd while its start waits.
     pub(super) fn watch(self: &Rc<Self>, child: Arc<Watched>) {
         let mut state = self.state.borrow_mut();
         state.waiters.add(|waiter| {

@@ -375,6 +375,7 @@ impl Fetch {
         }
         tracing::error!(image = %self.key.1, %error, "image is poisoned");
         metrics::poisoned();
+        self.host_image.fail(vm::Ended { reason: Reason::ImagePoisoned, detail: error.to_string() });
         self.release_sources();
         self.end_tasks();
         self.state.borrow_mut().waiters.clear();

@@ -118,6 +118,10 @@ impl Watched {
     pub(super) fn release_userfaultfd(&self) {
         // Send the request only once: both settling and adding the child call this, and they may race.
         if !self.was_released.swap(true, Ordering::AcqRel) {
+            // A child that is starting cannot respond while it waits for a page, whose wake-up may have been cancelled.
+            for (start, len) in &self.regions {
+                self.watch.wake(*start, usize::try_from(*len).expect("64-bit host")).unwrap_or_default();
+            }
             self.keeper.release_userfaultfd();
         }
     }
