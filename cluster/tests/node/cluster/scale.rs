@@ -50,7 +50,8 @@ fn real_nodes_share_the_work_and_leave_bystanders_alone() {
     let (entry, bystander) = (cluster.node(nodes - 1), nodes - 2);
     provide(cluster.node(0), BASE);
 
-    let job = entry.cli(&["run", BASE.name, "-n", &(2 * nodes).to_string(), "--detach", "--", "echo", "{index}"]).out;
+    let busy = "timeout 2 sh -c 'while :; do :; done'; echo {index}";
+    let job = entry.cli(&["run", BASE.name, "-n", &(2 * nodes).to_string(), "--detach", "--", "sh", "-c", busy]).out;
     assert_eq!(entry.cli(&["job", "wait", job.trim(), "--quiet"]).code, Some(0));
     let node_of = |line| serde_json::from_str::<Value>(line).unwrap()["run"]["node"].to_string();
     let used: BTreeSet<String> = entry.cli(&["job", "results", job.trim()]).out.lines().map(node_of).collect();

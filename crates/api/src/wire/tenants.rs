@@ -105,7 +105,7 @@ pub struct UsageRow {
 pub struct UsageAnswer {
     /// Rows, sorted by tenant and value.
     pub rows: Vec<UsageRow>,
-    /// IDs of nodes whose usage may be incomplete: they did not respond, or have left the cluster and no voter has a copy.
+    /// IDs of nodes for which usage may be missing: they did not respond, have left without a copy, or cannot read their copies.
     #[schema(value_type = Vec<String>)]
     pub unheard: Vec<NodeId>,
 }

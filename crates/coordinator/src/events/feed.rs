@@ -8,14 +8,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use control::state::Life;
-use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use membership::LocalNode;
 use membership::peers::Call;
 use node::events::{Page, Range, WAIT_TIMEOUT};
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, sleep_until};
 use types::NodeId;
@@ -30,67 +30,35 @@ const PUSH_INTERVAL: Duration = Duration::from_millis(150);
 /// Each node that is asked for its clock delays the next batch by this much, which limits these requests to 200 a second.
 const CLOCK_INTERVAL: Duration = Duration::from_millis(5);
 const PAGE_TIMEOUT: Duration = Duration::from_secs(2);
-/// While this many events wait for readers, further ones stay on their nodes.
-const WAITING_MAX: usize = 20_000;
 
 pub(super) struct Feed {
-    shared: Arc<Shared>,
-    last: tokio::sync::Mutex<Option<Round>>,
+    batches: watch::Receiver<Arc<Batch>>,
     task: AbortHandle,
 }
 
-struct Shared {
+/// The task of a feed.
+struct Collector {
     local: Arc<LocalNode>,
     inbox: Mutex<Inbox>,
-    /// Counts the reasons for a new batch.
-    news: watch::Sender<u64>,
-}
-
-/// The last batch.
-struct Round {
-    batch: Arc<Batch>,
-    /// The count of news that it includes.
-    news: u64,
-    next_at: Instant,
+    /// Notified when the inbox has something new for readers.
+    news: Notify,
 }
 
 impl Feed {
     /// Subscribes to the events after this time.
     pub(super) fn start(local: &Arc<LocalNode>, after_us: u64) -> Arc<Self> {
-        let inbox = Mutex::new(Inbox::after(after_us));
-        let shared = Arc::new(Shared { local: Arc::clone(local), inbox, news: watch::Sender::new(0) });
-        let task = tokio::spawn(Arc::clone(&shared).run()).abort_handle();
-        Arc::new(Self { shared, last: tokio::sync::Mutex::default(), task })
+        let mut inbox = Inbox::after(after_us);
+        let (sender, batches) = watch::channel(Arc::new(inbox.take()));
+        let collector = Collector { local: Arc::clone(local), inbox: Mutex::new(inbox), news: Notify::new() };
+        let task = tokio::spawn(async move { tokio::join!(collector.watch_all(), collector.publish(sender)) }).abort_handle();
+        Arc::new(Self { batches, task })
     }
 
-    /// Returns the count of news.
-    pub(super) fn news(&self) -> u64 {
-        *self.shared.news.borrow()
-    }
-
-    /// Waits for more news than `seen`. Returns a batch of all tenants, and the count of news that it includes.
-    pub(super) async fn next_batch(&self, seen: u64) -> (Arc<Batch>, u64) {
-        self.shared.news.subscribe().wait_for(|news| *news > seen).await.expect("this feed has the sender");
-        let mut last = self.last.lock().await;
-        let Shared { local, inbox, .. } = &*self.shared;
-        if let Some(round) = last.as_ref().filter(|round| round.news > seen) {
-            return (Arc::clone(&round.batch), round.news);
-        }
-        let needed_us = inbox.lock().time_of_first(WAITING_MAX);
-        sleep_until(last.as_ref().map_or_else(Instant::now, |round| round.next_at)).await;
-        let (news, began, nodes) = (self.news(), Instant::now(), members(local));
-        let quiet: Vec<_> = nodes.iter().filter(|(node, _)| !inbox.lock().has_all(**node, needed_us)).collect();
-        let asked = quiet.iter().filter(|(_, life)| **life == Life::Up).count();
-        join_all(quiet.into_iter().map(|(node, life)| self.shared.receive(*node, *life, false))).await;
-        let mut inbox = inbox.lock();
-        inbox.retain(|node| nodes.contains_key(node));
-        let batch = Arc::new(inbox.take());
-        if inbox.len() > 0 {
-            self.shared.notify();
-        }
-        let next_at = began + BATCH_INTERVAL.max(CLOCK_INTERVAL * u32::try_from(asked).unwrap_or(u32::MAX));
-        *last = Some(Round { batch: Arc::clone(&batch), news, next_at });
-        (batch, news)
+    /// Returns the batches from now on, with the events of all tenants. Only the latest is kept.
+    pub(super) fn subscribe(&self) -> watch::Receiver<Arc<Batch>> {
+        let mut batches = self.batches.clone();
+        batches.mark_unchanged();
+        batches
     }
 }
 
@@ -100,8 +68,29 @@ impl Drop for Feed {
     }
 }
 
-impl Shared {
-    async fn run(self: Arc<Self>) {
+impl Collector {
+    async fn publish(&self, batches: watch::Sender<Arc<Batch>>) {
+        let mut next_at = Instant::now();
+        loop {
+            if self.inbox.lock().last_us().is_none() {
+                self.news.notified().await;
+            }
+            let needed_us = self.inbox.lock().last_us().unwrap_or(0);
+            sleep_until(next_at).await;
+            let (began, nodes) = (Instant::now(), members(&self.local));
+            let quiet: Vec<_> = nodes.iter().filter(|(node, _)| !self.inbox.lock().has_all(**node, needed_us)).collect();
+            let asked = quiet.iter().filter(|(_, life)| **life == Life::Up).count();
+            next_at = began + BATCH_INTERVAL.max(CLOCK_INTERVAL * u32::try_from(asked).unwrap_or(u32::MAX));
+            join_all(quiet.into_iter().map(|(node, life)| self.receive(*node, *life, false))).await;
+            // This batch has all news so far.
+            self.news.notified().now_or_never();
+            let mut inbox = self.inbox.lock();
+            inbox.retain(|node| nodes.contains_key(node));
+            batches.send_replace(Arc::new(inbox.take()));
+        }
+    }
+
+    async fn watch_all(&self) {
         let (mut watched, mut watches) = (BTreeSet::new(), FuturesUnordered::new());
         loop {
             watches.extend(members(&self.local).into_keys().filter(|node| watched.insert(*node)).map(|node| self.watch(node)));
@@ -118,28 +107,22 @@ impl Shared {
         let mut waits = true;
         while let Some(life) = life_of(&self.local, node) {
             let began = Instant::now();
-            if self.inbox.lock().len() < WAITING_MAX {
-                let is_news;
-                (waits, is_news) = self.receive(node, life, waits).await;
-                if is_news {
-                    self.notify();
-                }
-            }
+            waits = self.receive(node, life, waits).await;
             sleep_until(began + PUSH_INTERVAL).await;
         }
         node
     }
 
-    /// Adds a node's next page to the inbox. Returns whether it has responded, and whether there is something new.
-    async fn receive(&self, node: NodeId, life: Life, waits: bool) -> (bool, bool) {
+    /// Adds a node's next page to the inbox. Returns whether the node has responded.
+    async fn receive(&self, node: NodeId, life: Life, waits: bool) -> bool {
         let after_us = self.inbox.lock().next_after(node);
         let range = Range { after_us, until_us: self.local.event_log().advance(after_us), tenant: None, waits };
         let page = request(&self.local, (node, life), &range).await;
-        (page.is_some(), self.inbox.lock().add(node, page))
-    }
-
-    fn notify(&self) {
-        self.news.send_modify(|news| *news += 1);
+        let has_responded = page.is_some();
+        if self.inbox.lock().add(node, page) {
+            self.news.notify_one();
+        }
+        has_responded
     }
 }
 

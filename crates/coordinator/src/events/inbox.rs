@@ -40,14 +40,9 @@ impl Inbox {
         Self { taken_us, events: BTreeMap::new(), nodes: BTreeMap::new() }
     }
 
-    /// Returns the number of events.
-    pub(super) fn len(&self) -> usize {
-        self.events.len()
-    }
-
-    /// Returns the time of the last of the first `count` events.
-    pub(super) fn time_of_first(&self, count: usize) -> u64 {
-        self.events.keys().take(count).next_back().map_or(self.taken_us, |position| position.0)
+    /// Returns the time of the last event.
+    pub(super) fn last_us(&self) -> Option<u64> {
+        self.events.last_key_value().map(|(position, _)| position.0)
     }
 
     /// Returns the time after which a node's next page must begin.
@@ -62,18 +57,21 @@ impl Inbox {
 
     /// Adds a node's page, or the lack of one. Returns whether there is something new for readers.
     pub(super) fn add(&mut self, node: NodeId, page: Option<Page>) -> bool {
-        let (count, after_us) = (self.len(), self.next_after(node));
+        let (count, after_us, old) = (self.events.len(), self.next_after(node), self.status(node));
+        // A late page does not end a gap: the node can still add events to the times that were taken without it.
+        let page = page.filter(|page| old.is_some() || page.clock_us >= self.taken_us);
         let status = page.map(|Page { events, until_us, started_us, evicted_us, .. }| {
             for (time_us, event) in events.into_iter().filter(|(time_us, _)| *time_us > after_us) {
                 let position = Position::of(time_us, node);
                 let (id, node) = (position.to_string(), event.node.or(Some(node)));
                 self.events.insert(position, ClusterEvent { id, node, ..event });
             }
+            let evicted_us = old.map_or(evicted_us, |old| old.evicted_us.max(evicted_us));
             Status { started_us, evicted_us, until_us: until_us.max(after_us) }
         });
         let started = |status: Option<Status>| status.map(|status| status.started_us);
         let has_changed = self.nodes.insert(node, status).map_or(status.is_none(), |old| started(old) != started(status));
-        has_changed || self.len() > count
+        has_changed || self.events.len() > count
     }
 
     /// Forgets the nodes that have left the cluster.
@@ -127,10 +125,10 @@ mod tests {
     #[test]
     fn pages_may_overlap_and_arrive_in_any_order() {
         let (mut inbox, node) = (Inbox::after(10), node(1));
-        inbox.add(node, page(&[11, 20], 25));
+        inbox.add(node, page(&[11, 20], 25).map(|page| Page { evicted_us: 9, ..page }));
         assert_eq!(take(&mut inbox), [11, 20]);
         assert!(!inbox.add(node, page(&[11], 15)));
-        assert_eq!(inbox.next_after(node), 25);
+        assert_eq!((inbox.next_after(node), inbox.status(node).unwrap().evicted_us), (25, 9));
         inbox.add(node, page(&[11, 20, 26], 26));
         assert_eq!(take(&mut inbox), [26]);
     }
@@ -142,6 +140,7 @@ mod tests {
         inbox.add(other, page(&[20], 20));
         assert!(inbox.add(lost, None) && !inbox.add(lost, None));
         assert_eq!(take(&mut inbox), [11, 20]);
+        assert!(!inbox.add(lost, page(&[], 12)));
         // What it reports from the time in between would be out of order.
         assert!(inbox.add(lost, page(&[15, 21], 21)));
         inbox.add(other, page(&[], 21));

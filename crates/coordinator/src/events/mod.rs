@@ -18,6 +18,7 @@ use membership::placing::name_of;
 use membership::{LocalNode, OperationError};
 use node::events::{Page, Range};
 use parking_lot::Mutex;
+use tokio::sync::watch;
 use types::NodeId;
 
 use feed::{Feed, fetch};
@@ -48,8 +49,8 @@ pub struct EventReader {
 enum Until {
     /// The reader does not follow, and ends at this time.
     Time(u64),
-    /// The reader follows a feed, and has fetched the events of this much news.
-    Dropped(Arc<Feed>, u64),
+    /// The reader follows a feed, which it keeps running.
+    Dropped { _feed: Arc<Feed>, batches: watch::Receiver<Arc<Batch>> },
 }
 
 /// The state of a node that the reader has been told about.
@@ -117,7 +118,7 @@ impl Events {
         let tenant = caller.tenant().map(ToString::to_string);
         let mut now_us = self.local.event_log().advance(0);
         let feed = (query.follow != Some(false)).then(|| self.feed(now_us));
-        let following = feed.map(|feed| (feed.news(), feed));
+        let following = feed.map(|feed| Until::Dropped { batches: feed.subscribe(), _feed: feed });
         let mut pages = fetch(&self.local, &Range::empty_at(now_us)).await;
         if pages.iter().filter_map(|(_, page)| page.as_ref()).any(|page| page.last_us.is_none_or(|last_us| last_us > now_us)) {
             // A clock may be ahead. The first round has found the fastest one, and this one advances the others to it.
@@ -130,7 +131,7 @@ impl Events {
             tenant,
             kinds,
             position: after.unwrap_or(Position(now_us, u32::MAX)),
-            until: following.map_or(Until::Time(now_us), |(news, feed)| Until::Dropped(feed, news)),
+            until: following.unwrap_or(Until::Time(now_us)),
             is_from_start: after == Some(Position(0, 0)),
             is_behind: after.is_some() || !is_complete,
             nodes: HashMap::new(),
@@ -188,10 +189,9 @@ impl EventReader {
             let shared = match &mut self.until {
                 _ if self.is_behind => None,
                 Until::Time(_) => return None,
-                Until::Dropped(feed, seen) => {
-                    let batch;
-                    (batch, *seen) = feed.next_batch(*seen).await;
-                    Some(batch)
+                Until::Dropped { batches, .. } => {
+                    batches.changed().await.ok()?;
+                    Some(Arc::clone(&batches.borrow_and_update()))
                 }
             };
             let events = match shared.filter(|batch| self.can_use(batch)) {

@@ -60,13 +60,13 @@ pub(crate) async fn run(world: Arc<World>) -> Outcome {
 
     let sent = read_events(world, 0..hosts).await?;
     record("requests to each node for its 60 events in 3 seconds", sent[other].requests);
-    // One page every 150 ms, and the requests with which the reader begins and ends.
-    if sent[other].requests > 20 + 6 {
+    // One page every 150 ms, and the requests with which the readers begin and end.
+    if sent[other].requests > 20 + 7 {
         return Err(format!("a busy node has got {} requests for its events", sent[other].requests));
     }
     let sent = requests(&read_events(world, other..entry).await?);
     println!("{hosts} nodes: {sent} requests for the 60 events of one node");
-    if sent > 3 * 200 + 4 * hosts as u64 {
+    if sent > 3 * 200 + 5 * hosts as u64 {
         return Err(format!("the events of one node have taken {sent} requests"));
     }
 
@@ -153,6 +153,7 @@ async fn read_events(world: &World, busy: std::ops::Range<usize>) -> Result<Vec<
     let (processes, expected) = (world.processes(), 60 * busy.len());
     let reading = Arc::clone(processes.last().unwrap()).run(move |process| async move {
         let mut reader = process.services.events.read_events(&admin(), EventsQuery::default()).await.map_err(text)?;
+        let _stalled = process.services.events.read_events(&admin(), EventsQuery::default()).await.map_err(text)?;
         let mut ids = Vec::new();
         while ids.len() < expected {
             ids.extend(reader.next().await.ok_or("the events have ended")?.into_iter().map(|event| event.id));
