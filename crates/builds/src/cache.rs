@@ -15,7 +15,6 @@ use node::NodeError;
 use parking_lot::Mutex;
 use serde::Serialize;
 use storage::files::fetch_image;
-use storage::tags;
 use tokio::sync::{OwnedMutexGuard, OwnedSemaphorePermit, Semaphore};
 use types::{Digest, FullName, Name};
 
@@ -55,7 +54,7 @@ pub(crate) struct Locks {
 
 impl Default for Locks {
     fn default() -> Self {
-        let steps = std::thread::available_parallelism().map_or(STEPS_MIN, usize::from).max(STEPS_MIN);
+        let steps = node::cores::count().max(STEPS_MIN);
         Self { names: Mutex::default(), turns: Arc::new(Semaphore::new(steps)), made: Mutex::default() }
     }
 }
@@ -237,7 +236,7 @@ impl Builds {
     fn names_of(&self, like: &FullName, digest: Digest) -> Vec<Name> {
         match (self.local.member(), self.local.service().images().store()) {
             (Ok(member), _) if self.digest_of_name(like).is_some() => {
-                tags::names(&member.consensus.stale(), &like.tenant, digest).cloned().collect()
+                member.consensus.stale().templates.names_of(&like.tenant, digest).cloned().collect()
             }
             (_, Some(store)) => store.names_of(&like.tenant, digest).into_iter().map(|entry| entry.name.name).collect(),
             (_, None) => Vec::new(),

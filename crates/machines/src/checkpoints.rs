@@ -296,8 +296,8 @@ impl Checkpoints {
 
     /// Returns the shortest name of an image.
     fn template_with(&self, state: &State, tenant: &Tenant, digest: types::Digest) -> Option<FullName> {
-        let named = state.templates.iter().filter(|((owner, _), of)| owner == tenant && **of == digest);
-        let named = named.map(|((_, name), _)| FullName { tenant: tenant.clone(), name: name.clone() });
+        let named =
+            state.templates.names_of(tenant, digest).map(|name| FullName { tenant: tenant.clone(), name: name.clone() });
         let stored = self.local.service().images().store().into_iter().flat_map(|store| store.names_of(tenant, digest));
         named.chain(stored.map(|entry| entry.name)).min_by_key(|name| name.name.as_str().len())
     }

@@ -65,11 +65,6 @@ pub(crate) fn tag_of<'a>(template: &Name, name: &'a Name) -> Option<&'a str> {
     name.as_str().strip_prefix(template.as_str())?.strip_prefix('.').filter(|_| !is_generated(name))
 }
 
-/// Returns all of the tenant's template names that point at this image.
-pub fn names<'a>(state: &'a State, tenant: &'a Tenant, image: Digest) -> impl Iterator<Item = &'a Name> {
-    state.templates.iter().filter(move |((of, _), digest)| of == tenant && **digest == image).map(|((_, name), _)| name)
-}
-
 /// Timeout for another node to list its images.
 const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -123,7 +118,8 @@ impl Tags {
         // A tag can be moved to another image, and a client that has just finished a build expects the new image. So the local
         // replica, which may be stale, is used only for names that are not tags.
         let stale = member.consensus.stale();
-        let fixed = Membership::template(&stale, name).filter(|digest| !names(&stale, &name.tenant, *digest).any(is_generated));
+        let fixed = Membership::template(&stale, name)
+            .filter(|digest| !stale.templates.names_of(&name.tenant, *digest).any(is_generated));
         Ok(if fixed.is_some() { fixed } else { Membership::template(&*member.read().await?, name) })
     }
 
@@ -144,9 +140,10 @@ impl Tags {
             return Ok(None);
         };
         // Only tags record the template of a build.
-        let is_untagged = names(&state, tenant, *digest).all(is_generated);
+        let is_untagged = state.templates.names_of(tenant, *digest).all(is_generated);
         let belongs = is_untagged
-            || template.is_none_or(|template| names(&state, tenant, *digest).any(|name| tag_of(template, name).is_some()));
+            || template
+                .is_none_or(|template| state.templates.names_of(tenant, *digest).any(|name| tag_of(template, name).is_some()));
         Ok(belongs.then(|| (FullName { tenant: tenant.clone(), name: name.clone() }, *digest)))
     }
 
@@ -156,7 +153,7 @@ impl Tags {
     /// [`OperationError`] if the node is not in a cluster, or there is no quorum.
     pub async fn build_id_of(&self, tenant: &Tenant, digest: Digest) -> Result<Option<Uuid>, OperationError> {
         let state = self.local.member()?.read().await?;
-        let id = names(&state, tenant, digest).find_map(generated_id);
+        let id = state.templates.names_of(tenant, digest).find_map(generated_id);
         Ok(id)
     }
 
@@ -166,8 +163,8 @@ impl Tags {
     /// [`ClusterError::NameTaken`] otherwise; other errors if there is no quorum.
     pub async fn check_tag(&self, name: &FullName) -> Result<(), OperationError> {
         let state = self.local.member()?.read().await?;
-        let is_fixed =
-            Membership::template(&state, name).is_some_and(|old| !names(&state, &name.tenant, old).any(is_generated));
+        let is_fixed = Membership::template(&state, name)
+            .is_some_and(|old| !state.templates.names_of(&name.tenant, old).any(is_generated));
         if is_fixed || Kind::of(&name.name) != Kind::Template {
             Err(ClusterError::NameTaken(name.clone()).into())
         } else {
@@ -231,7 +228,7 @@ impl Tags {
     /// [`OperationError`] if the cluster refuses a change, or there is no quorum.
     pub async fn remove_build(&self, caller: &Caller, tenant: &Tenant, digest: Digest) -> Result<bool, OperationError> {
         let state = self.local.member()?.read().await?;
-        let mut all: Vec<Name> = names(&state, tenant, digest).cloned().collect();
+        let mut all: Vec<Name> = state.templates.names_of(tenant, digest).cloned().collect();
         // The image's file is stored under the generated name, so remove that name last.
         all.sort_by_key(is_generated);
         if !all.last().is_some_and(is_generated) {
@@ -256,7 +253,7 @@ impl Tags {
             is_wanted.then(|| Snapshot {
                 id: FullName { tenant: tenant.clone(), name: id.clone() },
                 machine,
-                names: names(&state, tenant, *digest).cloned().collect(),
+                names: state.templates.names_of(tenant, *digest).cloned().collect(),
             })
         });
         Ok(snapshots.collect())
@@ -265,7 +262,8 @@ impl Tags {
     /// Removes the build that a tag pointed at in the earlier state `before`, unless another tag still points at the build.
     async fn remove_untagged_build(&self, caller: &Caller, before: &State, tag: &FullName) -> Result<(), OperationError> {
         let Some(old) = Membership::template(before, tag) else { return Ok(()) };
-        let left: Vec<Name> = names(before, &tag.tenant, old).filter(|other| **other != tag.name).cloned().collect();
+        let left: Vec<Name> =
+            before.templates.names_of(&tag.tenant, old).filter(|other| **other != tag.name).cloned().collect();
         if let [last] = &left[..]
             && Kind::of(last) == Kind::Build
         {
@@ -335,13 +333,9 @@ impl TaggedTemplate {
     }
 
     fn all(state: &State, caller: &Caller) -> Vec<Self> {
-        let mut generated = BTreeMap::<(&Tenant, Digest), &Name>::new();
-        for ((tenant, name), digest) in state.templates.iter().filter(|((_, name), _)| is_generated(name)) {
-            generated.insert((tenant, *digest), name);
-        }
         let mut all = BTreeMap::<FullName, Self>::new();
         for ((tenant, name), digest) in &state.templates {
-            let id = generated.get(&(tenant, *digest)).copied();
+            let id = state.templates.names_of(tenant, *digest).filter(|name| is_generated(name)).last();
             if !caller.sees(tenant) || Kind::of(name) != Kind::Template || id.is_some_and(|id| Kind::of(id) == Kind::Snapshot) {
                 continue;
             }
@@ -357,13 +351,13 @@ impl TaggedTemplate {
     fn named(state: &State, mut name: FullName) -> Option<Self> {
         if is_generated(&name.name) {
             let digest = Membership::template(state, &name)?;
-            let given = names(state, &name.tenant, digest).find(|other| !is_generated(other)).map(untagged);
+            let given = state.templates.names_of(&name.tenant, digest).find(|other| !is_generated(other)).map(untagged);
             name.name = given.unwrap_or(name.name);
         }
         let mut template = Self { name: name.clone(), builds: Vec::new() };
         for ((tenant, other), digest) in &state.templates {
             if let Some(tag) = tag_of(&name.name, other).filter(|_| *tenant == name.tenant) {
-                template.add(state, tag, *digest, names(state, tenant, *digest).find(|id| is_generated(id)));
+                template.add(state, tag, *digest, state.templates.names_of(tenant, *digest).find(|id| is_generated(id)));
             }
         }
         (!template.builds.is_empty()).then_some(template)

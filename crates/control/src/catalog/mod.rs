@@ -180,8 +180,7 @@ impl<'a> Catalog<'a> {
             let volume = state.volumes.named.iter().find(|(_, volume)| volume.id == version.volume);
             return Some(version_object(key, version, volume.map(|((_, name), volume)| (name, volume))));
         }
-        let named = state.templates.iter().filter(|((tenant, _), digest)| **digest == key.digest && *tenant == key.tenant);
-        let names: Vec<&Name> = named.map(|((_, name), _)| name).collect();
+        let names: Vec<&Name> = state.templates.names_of(&key.tenant, key.digest).collect();
         let paused = || state.paused.iter().find(|(_, paused)| paused.image == *key);
         self.templates(key, &names).pop().or_else(|| paused().map(|(id, paused)| self.paused(*id, paused)))
     }

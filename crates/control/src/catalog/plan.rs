@@ -344,9 +344,9 @@ impl<'a> ListedFiles<'a> {
         }
         match file {
             File::Image(name) if self.template(name).is_some() => {
-                let is_cached = self.state.templates.iter().any(|((tenant, other), digest)| {
-                    Some(*digest) == stored.digest && *tenant == name.tenant && Kind::of(other) == Kind::Cache
-                });
+                let mut names =
+                    stored.digest.into_iter().flat_map(|digest| self.state.templates.names_of(&name.tenant, digest));
+                let is_cached = names.any(|other| Kind::of(other) == Kind::Cache);
                 // Two nodes may have published a user's name at once, so its loss does not mean that anybody has removed the image.
                 let is_obsolete = is_cached || stored.is_owned && file.kind() != Kind::Template;
                 Some(if is_obsolete { Disposal::Replaced } else { Disposal::SetAside })

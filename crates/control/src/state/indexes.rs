@@ -16,7 +16,7 @@ const SIMILAR_MAX: usize = 32;
 /// Images by their keys.
 pub type Images = Table<ImageKey, Image, ImageIndexes>;
 /// Digests of images by the names of templates.
-pub type Templates = Table<(Tenant, Name), Digest, References>;
+pub type Templates = Table<(Tenant, Name), Digest, TemplateIndexes>;
 /// Jobs by their IDs.
 pub type Jobs = Table<JobId, Job, JobIndexes>;
 /// Cached responses by idempotency key.
@@ -35,9 +35,18 @@ pub struct ImageIndexes {
     pub(crate) changed: Vec<ImageKey>,
 }
 
-/// The images that templates or unfinished jobs refer to.
+/// Indexes of [`Templates`].
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct References {
+pub struct TemplateIndexes {
+    /// The names of each image. `None` only begins a range.
+    names: Set<(ImageKey, Option<Name>)>,
+    /// The images that have gained or lost a name during this log entry.
+    pub(crate) changed: Vec<ImageKey>,
+}
+
+/// The images that unfinished jobs refer to.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct References {
     pub(crate) counts: Table<ImageKey, u128>,
     /// Those that have gained or lost a reference during this log entry.
     pub(crate) changed: Vec<ImageKey>,
@@ -162,10 +171,23 @@ impl References {
     }
 }
 
-impl Indexes<(Tenant, Name), Digest> for References {
-    fn update(&mut self, (tenant, _): &(Tenant, Name), old: Option<&Digest>, new: Option<&Digest>) {
-        let key = |digest: &Digest| ImageKey { tenant: tenant.clone(), digest: *digest };
-        self.replace(old.map(key), new.map(key));
+impl Templates {
+    /// Returns the names of a tenant's image, in order.
+    pub fn names_of<'a>(&'a self, tenant: &Tenant, digest: Digest) -> impl Iterator<Item = &'a Name> + use<'a> {
+        let key = ImageKey { tenant: tenant.clone(), digest };
+        let from = self.indexes.names.range((key.clone(), None)..);
+        from.map_while(move |((image, name), ())| name.as_ref().filter(|_| *image == key))
+    }
+}
+
+impl Indexes<(Tenant, Name), Digest> for TemplateIndexes {
+    fn update(&mut self, (tenant, name): &(Tenant, Name), old: Option<&Digest>, new: Option<&Digest>) {
+        if old != new {
+            let key = |digest: &Digest| ImageKey { tenant: tenant.clone(), digest: *digest };
+            let entry = |digest: &Digest| (key(digest), Some(name.clone()));
+            self.names.replace(old.map(entry), new.map(entry));
+            self.changed.extend(old.into_iter().chain(new).map(key));
+        }
     }
 
     fn loaded(&mut self) {

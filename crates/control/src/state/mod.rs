@@ -172,7 +172,8 @@ impl State {
     /// Returns whether a template or an unfinished job refers to an image.
     #[must_use]
     pub fn is_needed(&self, image: &ImageKey) -> bool {
-        self.templates.indexes.counts.contains_key(image) || self.jobs.indexes.images.counts.contains_key(image)
+        self.templates.names_of(&image.tenant, image.digest).next().is_some()
+            || self.jobs.indexes.images.counts.contains_key(image)
     }
 
     /// Returns the images referenced by a template or an unfinished job.
