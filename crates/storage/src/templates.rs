@@ -9,7 +9,7 @@ use api::wire::{ClusterEvent, Template, TemplatesAnswer};
 use api::{Caller, ErrorCode};
 use catalog::{Deletion, Hold, Scope};
 use consensus::ConsensusError;
-use control::catalog::{Kind, names};
+use control::catalog::{COPIES, Kind, names};
 use control::command::{Command, Refusal};
 use control::state::format::WITH_HISTORIES;
 use control::state::{HistoryStep, ImageKey, Life};
@@ -306,10 +306,7 @@ impl Templates {
         };
         let Some(digest) = digest else { return Ok(()) };
         let names: Vec<Name> = match state {
-            Some(state) => {
-                let same = state.templates.iter().filter(|((tenant, _), of)| *tenant == name.tenant && **of == digest);
-                same.map(|((_, name), _)| name.clone()).collect()
-            }
+            Some(state) => state.templates.names_of(&name.tenant, digest).cloned().collect(),
             None => store.names_of(&name.tenant, digest).into_iter().map(|entry| entry.name.name).collect(),
         };
         if names.iter().any(|other| *other != name.name && Kind::of(other) != Kind::Checkpoint) {
@@ -555,8 +552,23 @@ impl Templates {
     pub(crate) async fn find_remote_template(&self, name: &FullName) -> Option<(NodeId, Template)> {
         let member = self.local.member().ok()?;
         let state = member.read().await.unwrap_or_else(|_| member.consensus.stale());
-        Membership::template(&state, name)?;
-        let found = get_from_others(member, &peers::template(name), FIND_TIMEOUT).await;
+        let image = state.images.get(&ImageKey { tenant: name.tenant.clone(), digest: Membership::template(&state, name)? });
+        let call = peers::template(name);
+        // The oldest holders keep the file. Other nodes may have one that they cannot offer, such as a damaged one.
+        let mut holders: Vec<NodeId> = image.into_iter().flat_map(|image| state.settled_and_up(image)).collect();
+        holders.sort_by_key(|node| image.map(|image| image.holders[node].epoch));
+        let mut found = Vec::new();
+        for node in holders.into_iter().filter(|node| *node != member.node()).take(COPIES) {
+            if let Ok(template @ Template { damage: None, .. }) =
+                member.call(node, &call, member.timing.stretch(FIND_TIMEOUT)).await
+            {
+                found.push((node, template));
+                break;
+            }
+        }
+        if found.is_empty() {
+            found = get_from_others(member, &call, FIND_TIMEOUT).await;
+        }
         let (node, template) = found.into_iter().min_by_key(|(_, template)| template.damage.is_some())?;
         Some((node, Template { node: Some(name_of(&state, node)), ..template }))
     }

@@ -11,7 +11,7 @@ use control::state::{JobId, Pool, PoolStep, Task};
 use futures_util::future::{join, try_join_all};
 use jobs::service::Submission;
 use tokio::time::{sleep, timeout};
-use types::{Digest, MachineId, Name, Tenant};
+use types::{Digest, FullName, MachineId, Name, Tenant};
 
 use crate::clients::{Outcome, admin, text};
 use crate::process::Process;
@@ -49,6 +49,13 @@ pub(crate) async fn run(world: Arc<World>) -> Outcome {
         let (found, sent) = count(world, process(other).run(|process| find(process, ids))).await;
         record(&format!("requests to find 5 machines by their {name} IDs"), found.map(|()| requests(&sent))?);
     }
+
+    let name = FullName::parse(&template).map_err(text)?;
+    let lacking = (0..hosts).map(process).find(|process| process.service.images().stored_digest(&name).is_none()).unwrap();
+    let show =
+        |process: Arc<Process>| async move { process.services.templates.show_template(&name, false).await.map_err(text) };
+    let (shown, sent) = count(world, lacking.run(show)).await;
+    record("requests to describe a template of other nodes", shown.map(|_| requests(&sent))?);
 
     let readers = process(entry).run(|process| async move {
         let (caller, events) = (admin(), &process.services.events);

@@ -26,6 +26,8 @@ use super::{BucketTier, call, cluster_of, is_checkpoint_image, known};
 
 /// Interval at which the local replica of the state is checked for changes.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// A check visits all items, so its interval grows with their number.
+const POLL_INTERVAL_PER_ITEM: Duration = Duration::from_micros(50);
 /// Interval at which the bucket is listed while nothing changes.
 const IDLE_INTERVAL: Duration = Duration::from_secs(30);
 /// Minimum interval between listings, for each entry and node. All nodes together then list about ten pages a second.
@@ -88,7 +90,8 @@ pub(super) async fn run(tier: Arc<BucketTier>, bucket: Arc<Bucket>, store: Arc<S
         if is_registered && failure.is_none() {
             upkeep.upload_new(&state, &items);
         }
-        let nodes = state.nodes.len();
+        let (nodes, interval) =
+            (state.nodes.len(), POLL_INTERVAL.max(POLL_INTERVAL_PER_ITEM * u32::try_from(items.len()).unwrap_or(u32::MAX)));
         drop(state);
         let now_seen = Some((items, lost, counts));
         let has_changed = failure.is_none() && seen != now_seen;
@@ -108,7 +111,7 @@ pub(super) async fn run(tier: Arc<BucketTier>, bucket: Arc<Bucket>, store: Arc<S
             next = Instant::now() + pause..Instant::now() + pause.max(delay);
             failure = cause;
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(interval).await;
     }
 }
 
