@@ -222,5 +222,10 @@ pub(crate) async fn explain(
     PathText(given): PathText,
     QueryOf(query): QueryOf<ExplainQuery>,
 ) -> Result<Json<ExplainAnswer>, ApiError> {
-    Ok(Json(app.services().nodes.explain(&caller, &given, query.count, query.limit_bytes).await?))
+    match app.services().nodes.explain(&caller, &given, query.count, query.limit_bytes).await {
+        Err(error) if error.api_code() == api::ErrorCode::UnknownTemplate => {
+            Err(app.services().locator.loss_of(&caller, &given).await.unwrap_or(error).into())
+        }
+        explained => Ok(Json(explained?)),
+    }
 }

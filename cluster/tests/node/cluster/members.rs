@@ -40,14 +40,19 @@ fn machines_of_a_lost_or_restarted_node_end_with_a_reason() {
             events.lines().any(|line| line.contains(id) && line.contains("NODE_LOST"))
         });
     }
-    for command in ["show", "logs", "kill"] {
+    for command in ["show", "logs", "kill", "explain"] {
         let refused = node.cli(&[command, &of_leader[28..]]);
         assert!(refused.err.contains("was lost, because node node-0 has stopped"), "{command}: {refused:?}");
     }
     let usage = serde_json::from_str::<Value>(&node.cli(&["usage", "--label", "team", "--output", "json"]).out).unwrap();
     assert!(usage["rows"][0]["value"] == "a" && usage["rows"][0]["starts"] == 2, "{usage}");
+    let events = |after: &str| node.cli(&["events", "--after", after, "--no-follow", "--output", "json"]).out;
+    let before = serde_json::from_str::<Value>(events("0").lines().last().unwrap()).unwrap()["id"].take();
     let removed = node.cli(&["node", "rm", "node-0"]);
     assert!(removed.code == Some(0) && removed.err.contains(&of_leader), "{removed:?}");
+    eventually("a reader that resumes learns of the gap", || {
+        events(before.as_str().unwrap()).contains("node-0 has left the cluster")
+    });
 
     // A node that was only cut off still runs its machines.
     cluster.signal(3, rustix::process::Signal::CONT);

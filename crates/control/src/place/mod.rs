@@ -163,6 +163,13 @@ fn plan_with(state: &State, occupancy: &Occupancy<'_>, wanted: &Wanted<'_>, purp
         };
         plan.verdicts.insert(id, verdict);
     }
+    if groups.keys().all(|(in_software, _)| *in_software) {
+        for verdict in plan.verdicts.values_mut() {
+            if let Verdict::NotNeeded { in_software, .. } = verdict {
+                *in_software = false;
+            }
+        }
+    }
     for (_, nodes) in groups.into_iter().filter(|((_, is_short_of_disk), _)| !(*is_short_of_disk && has_room_later)) {
         let counts = match wanted.spread {
             Spread::Spread => load::spread(&nodes, &image.facts, plan.left, each_millis),

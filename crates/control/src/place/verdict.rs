@@ -34,7 +34,7 @@ pub enum Verdict {
         room: u64,
         /// The node's preference tier.
         tier: Tier,
-        /// Whether the node uses the software CPU.
+        /// Whether the node uses the software CPU, although another that could take the work does not.
         in_software: bool,
     },
     /// The node accepts no new work: it is not up, or is cordoned or draining.
@@ -106,12 +106,19 @@ impl fmt::Display for Verdict {
             Self::Takes { count, because } => write!(f, "takes {count}: {because}"),
             Self::Relieves { count, tier } => write!(f, "takes {count}: the nodes with the image would be too busy; {tier}"),
             Self::Busy { room } => write!(f, "has room for {room}, but its processors are busy"),
+            Self::NotNeeded { room, tier: Tier::Settled, in_software: false } => {
+                write!(
+                    f,
+                    "has room for {room} and the whole image, but other nodes are preferred: they have it too, and are no busier"
+                )
+            }
             Self::NotNeeded { room, tier, in_software } => {
                 let slower = if *in_software { ", and it uses the software CPU" } else { "" };
                 write!(f, "has room for {room}, but other nodes are preferred: {tier}{slower}")
             }
             Self::Closed { life: Life::Up } => write!(f, "is cordoned or drained"),
-            Self::Closed { life } => write!(f, "is {life:?}"),
+            Self::Closed { life: Life::Suspect } => write!(f, "is suspect: its heartbeats are late"),
+            Self::Closed { life: Life::Lost } => write!(f, "is lost"),
             Self::ForeignCpu(ForeignCpu { image, host, difference }) => {
                 write!(f, "has a different CPU than the image: {host}, not {image} ({difference})")
             }

@@ -195,7 +195,7 @@ impl EventReader {
                 }
             };
             let events = match shared.filter(|batch| self.can_use(batch)) {
-                Some(batch) => self.read(&batch),
+                Some(batch) => self.read(&batch, false),
                 None => self.fetch().await,
             };
             if !events.is_empty() {
@@ -220,13 +220,22 @@ impl EventReader {
             Range { after_us: self.position.0.saturating_sub(1), tenant: self.tenant.clone(), ..Range::empty_at(until_us) };
         let batch = batch_of(range.after_us, fetch(&self.events.local, &range).await);
         self.is_behind = batch.until_us < until_us;
-        self.read(&batch)
+        self.read(&batch, !self.is_from_start)
     }
 
-    /// Returns the reader's new events in a batch, and advances its position.
-    fn read(&mut self, batch: &Batch) -> Vec<ClusterEvent> {
+    /// Returns the reader's new events in a batch, and advances its position. `is_late` says that nodes may have left with events
+    /// that the reader wants.
+    fn read(&mut self, batch: &Batch, is_late: bool) -> Vec<ClusterEvent> {
         let mut events: Vec<_> = batch.nodes.iter().filter_map(|(node, status)| self.gap(*node, *status)).collect();
         for (position, event) in &batch.events {
+            if let Some(node) = event.node.filter(|_| event.kind == "node.removed" && *position > self.position)
+                && self.nodes.remove(&node).is_none_or(|seen| !seen.is_unreachable)
+                && is_late
+            {
+                let name = event.name.as_deref().unwrap_or("a node");
+                let message = format!("{name} has left the cluster; any of its events that were not read are lost");
+                events.insert(0, self.notice(node, "REMOVED", message));
+            }
             let is_visible = self.tenant.is_none() || event.tenant.is_none() || event.tenant == self.tenant;
             let is_wanted = self.kinds.is_empty() || self.kinds.iter().any(|kind| event.kind.starts_with(kind));
             if is_visible && is_wanted && *position > self.position {
@@ -253,14 +262,18 @@ impl EventReader {
             Some(_) => return None,
         };
         let name = state.map_or_else(|| "the node".to_owned(), |state| name_of(&state, node));
-        Some(ClusterEvent {
+        Some(self.notice(node, reason, format!("{name} {why}")))
+    }
+
+    fn notice(&self, node: NodeId, reason: &str, message: String) -> ClusterEvent {
+        ClusterEvent {
             id: self.position.to_string(),
             unix_ms: node::clock::unix_ms(identity::clock::wall()),
             node: Some(node),
             reason: Some(reason.to_owned()),
-            message: Some(format!("{name} {why}")),
+            message: Some(message),
             ..ClusterEvent::new(MISSED, None)
-        })
+        }
     }
 }
 
