@@ -195,6 +195,19 @@ fn a_connected_fork_takes_a_spare_child_only_if_the_template_has_no_main_process
 }
 
 #[test]
+fn more_than_four_templates_have_spare_children() {
+    let node = node(&[]);
+    provide(&node, BASE);
+    let names: Vec<String> = (0..6).map(|number| format!("t{number}")).collect();
+    names.iter().for_each(|name| _ = node.json(&["template", "build", name, "--from", BASE.name, "--warm", "true"]));
+    in_time("each template has a spare child", || {
+        names.iter().for_each(|name| _ = node.json(&["kill", id(&node.json(&["fork", name])["children"][0])]));
+        std::thread::sleep(Duration::from_secs(1));
+        node.http("GET", "/v1/node", b"").json()["pool"].as_array().unwrap()[0]["spare_children"].as_u64() >= Some(6)
+    });
+}
+
+#[test]
 fn spare_children_can_be_turned_off() {
     let node = node(&["--spare-children", "0"]);
     provide(&node, BASE);

@@ -78,12 +78,12 @@ pub struct Identified {
 }
 
 impl Identified {
-    /// Gives a child its identity without addresses, and warms it up with a trivial command. Returns `None` if the image is not a
-    /// template, or its agent is too old to set the clock and addresses alone.
+    /// Gives a child its identity without addresses. If `warms_up`, it also runs a trivial command. Returns `None` if the image is
+    /// not a template, or its agent is too old to set the clock and addresses alone.
     ///
     /// # Errors
     /// As for [`assign`].
-    pub fn new(connect: Reconnect<'_>, id: MachineId) -> Result<Option<Self>, AgentError> {
+    pub fn new(connect: Reconnect<'_>, id: MachineId, warms_up: bool) -> Result<Option<Self>, AgentError> {
         let began = Instant::now();
         let open =
             || BlockingClient::handshake(connect().ok_or(AgentError::Gone)?, SPARE_TIMEOUT.saturating_sub(began.elapsed()));
@@ -93,12 +93,14 @@ impl Identified {
         }
         client.send_all(&[identity_message(id, None, &skipped_steps())?])?;
         let readiness = receive_report(&mut client, id, None, Instant::now())?;
-        // The first run copies the pages that a command writes, and the second those that the guest's allocators then move on to.
-        for _ in 0..2 {
-            warm_up(open()?)?;
+        if warms_up {
+            // The first run copies the pages that a command writes, and the second those that the guest's allocators then move on to.
+            for _ in 0..2 {
+                warm_up(open()?)?;
+            }
+            // By the time of this response, the agent has cleaned up after the commands.
+            client.revision()?;
         }
-        // By the time of this response, the agent has cleaned up after the commands.
-        client.revision()?;
         Ok(Some(Self { id, client, readiness }))
     }
 

@@ -16,12 +16,14 @@ use super::maintenance::LOW_MEMORY_BYTES;
 use crate::engine::SpareRequest;
 use crate::guest::identity::Identified;
 
-/// Maximum number of images with spare children.
-const IMAGES_MAX: usize = 4;
+/// Maximum number of images with spare children, for two cores.
+const IMAGES_MAX: usize = 16;
 /// Time after an image's last fork for which its spare children are kept.
 const RETENTION: Duration = Duration::from_secs(60);
 /// Time without a fork before a spare child is prepared, so that this does not delay the first command of the last child.
 const QUIET_TIME: Duration = Duration::from_millis(25);
+/// Forks that follow each other more closely than this are a steady load, which leaves no time to wait or to warm a child up.
+const STEADY_INTERVAL: Duration = Duration::from_millis(100);
 /// Minimum delay before a failed preparation is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(20);
 /// Maximum private memory of a spare child in bytes. It runs code of the image outside the node's memory limit.
@@ -48,6 +50,8 @@ struct Table {
     /// The least recently forked image comes first.
     entries: Vec<Entry>,
     last_fork: Option<Instant>,
+    /// The time until which the load counts as steady.
+    steady_until: Option<Instant>,
     is_stopped: bool,
 }
 
@@ -56,6 +60,8 @@ struct Entry {
     /// The last fork, which the next one is expected to resemble.
     request: SpareRequest,
     forked: Instant,
+    /// The times of the children that were forked within [`STEADY_INTERVAL`] of the last one. As many are kept ready.
+    recent: Vec<Instant>,
     image: Weak<Image>,
     ready: Vec<Spare>,
     preparing: Option<Arc<Jailed>>,
@@ -65,7 +71,7 @@ struct Entry {
 
 impl Entry {
     fn needs_more(&self) -> bool {
-        self.failed.is_none() && (self.ready.len() as u64) < self.request.count
+        self.failed.is_none() && self.ready.len() < self.recent.len()
     }
 }
 
@@ -111,20 +117,33 @@ impl Spares {
             return;
         }
         let (mut table, now) = (self.table.lock(), Instant::now());
+        let is_steady = table.entries.last().is_some_and(|last| now < last.forked + STEADY_INTERVAL);
+        table.steady_until = is_steady.then(|| now + STEADY_INTERVAL);
         let old = table.entries.extract_if(.., |entry| entry.request.image == request.image).next();
         let is_alike = |old: &Entry| old.request.limit_bytes == request.limit_bytes && old.image.as_ptr() == Arc::as_ptr(image);
         let mut entry = old.filter(is_alike).unwrap_or_else(|| {
             let image = Arc::downgrade(image);
-            Entry { request: *request, forked: now, image, ready: Vec::new(), preparing: None, failed: None }
+            Entry {
+                request: *request,
+                forked: now,
+                recent: Vec::new(),
+                image,
+                ready: Vec::new(),
+                preparing: None,
+                failed: None,
+            }
         });
         // With more images in use than there are entries, replacing one would waste a child on every fork.
-        if table.entries.len() == IMAGES_MAX {
+        if table.entries.len() == crate::cores::scale(IMAGES_MAX) {
             if table.entries[0].forked.elapsed() < RETENTION / 6 {
                 return;
             }
             table.entries.remove(0);
         }
         (entry.request, entry.forked, table.last_fork) = (*request, now, Some(now));
+        entry.recent.retain(|forked| now < *forked + STEADY_INTERVAL);
+        entry.recent.splice(..0, (0..request.count).map(|_| now));
+        entry.recent.truncate(usize::try_from(self.count_max).unwrap_or(usize::MAX));
         entry.failed.take_if(|failed| failed.elapsed() >= RETRY_DELAY);
         table.entries.push(entry);
         self.changed.notify_all();
@@ -179,10 +198,11 @@ impl Spares {
             let now = Instant::now();
             table.entries.retain(|entry| now < entry.forked + RETENTION && entry.image.strong_count() > 0);
             let quiet_at = table.last_fork.map_or(now, |last| last + QUIET_TIME);
+            let is_steady = table.steady_until.is_some_and(|until| now < until);
             let next = table.entries.iter().rfind(|entry| entry.needs_more()).map(|entry| (entry.request, entry.image.clone()));
             match (next, table.entries.first().map(|oldest| oldest.forked + RETENTION)) {
-                (Some((request, image)), _) if quiet_at <= now => {
-                    MutexGuard::unlocked(&mut table, || self.add_one(pool, &request, &image));
+                (Some((request, image)), _) if is_steady || quiet_at <= now => {
+                    MutexGuard::unlocked(&mut table, || self.add_one(pool, &request, &image, !is_steady));
                 }
                 (Some(_), _) => drop(self.changed.wait_until(&mut table, quiet_at)),
                 (None, Some(expiry)) => drop(self.changed.wait_until(&mut table, expiry)),
@@ -191,8 +211,8 @@ impl Spares {
         }
     }
 
-    fn add_one(&self, pool: &Pool, request: &SpareRequest, image: &Weak<Image>) {
-        let prepared = self.prepare(pool, request, image);
+    fn add_one(&self, pool: &Pool, request: &SpareRequest, image: &Weak<Image>, warms_up: bool) {
+        let prepared = self.prepare(pool, request, image, warms_up);
         let mut table = self.table.lock();
         // The entry may have been removed or replaced meanwhile.
         let Some(entry) = table.entry(request.image).filter(|entry| entry.request.limit_bytes == request.limit_bytes) else {
@@ -209,7 +229,13 @@ impl Spares {
     }
 
     /// Forks a child and prepares it. Returns `None` if it is no longer wanted.
-    fn prepare(&self, pool: &Pool, request: &SpareRequest, image: &Weak<Image>) -> Result<Option<Spare>, String> {
+    fn prepare(
+        &self,
+        pool: &Pool,
+        request: &SpareRequest,
+        image: &Weak<Image>,
+        warms_up: bool,
+    ) -> Result<Option<Spare>, String> {
         let Some(open) = image.upgrade() else { return Ok(None) };
         if vm::host::available_memory().unwrap_or(u64::MAX) < LOW_MEMORY_BYTES {
             return Err("the host is short of memory".to_owned());
@@ -222,7 +248,7 @@ impl Spares {
             Some(entry) => entry.preparing = Some(Arc::clone(&jailed)),
             None => return Ok(None),
         }
-        let identified = Identified::new(&|| jailed.connect(PORT).ok(), id).map_err(|error| error.to_string())?;
+        let identified = Identified::new(&|| jailed.connect(PORT).ok(), id, warms_up).map_err(|error| error.to_string())?;
         let identified = identified.ok_or("the guest's agent is too old")?;
         jailed.suspend().map_err(|error| error.to_string())?;
         match jailed.private_bytes().map_err(|error| error.to_string())? {
