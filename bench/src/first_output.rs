@@ -1,7 +1,9 @@
-//! `bench first-output`: rows X1 and X2 of docs/performance.md. A Linux guest is timed at the client, from sending the fork or
+//! `bench first-output`: rows X1, X2 and X9 of docs/performance.md. A Linux guest is timed at the client, from sending the fork or
 //! branch request until the first output of a command in the child arrives.
 //!
 //! Only the HTTP API and the agent protocol are used, so any released `farfork` binary can be measured.
+
+mod steady;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -95,6 +97,8 @@ pub(crate) struct Setup {
 pub(crate) fn run(json: Option<&Path>, quick: bool, arguments: &Arguments) -> Result<()> {
     let (setup, mut report) = Setup::open(quick, arguments)?;
     forks(&mut report, &setup)?;
+    steady::forks(&mut report, &setup)?;
+    steady::branches(&mut report, &setup)?;
     branches(&mut report, &setup)?;
     report.finish(json)
 }

@@ -48,7 +48,7 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Benchmark {
-    /// Linux guests timed at the client until their first output (rows X1, X2): forks, and branches to another node
+    /// Linux guests timed at the client until their first output (rows X1, X2, X9): forks, and branches to another node
     FirstOutput {
         #[command(flatten)]
         run: Run,

@@ -32,7 +32,7 @@ pub(crate) fn run(Arguments { guests, quick, report }: &Arguments) -> Result<()>
     let many = density::Arguments::all_rows(guests.common.clone(), if *quick { 0.1 } else { 1.0 });
     type Benchmark<'a> = &'a dyn Fn(&Path) -> Result<()>;
     let benchmarks: [(&str, &str, Benchmark<'_>); 3] = [
-        ("first-output", "X1 and X2", &|json| first_output::run(Some(json), *quick, &guests.common)),
+        ("first-output", "X1, X2 and X9", &|json| first_output::run(Some(json), *quick, &guests.common)),
         ("density", "X3 to X6", &|json| density::run(Some(json), *quick, &many)),
         ("qemu", "X7 and X8", &|json| beside_qemu::run(Some(json), *quick, guests)),
     ];

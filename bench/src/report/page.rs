@@ -14,7 +14,7 @@ use super::{HEADER, Machine, Report, Row, format_value};
 
 /// The benchmarks of `make bench` and their headings, in the order of the report.
 const BENCHES: [(&str, &str); 13] = [
-    ("first-output", "Linux guests until their first output (X1, X2)"),
+    ("first-output", "Linux guests until their first output (X1, X2, X9)"),
     ("density", "Many Linux guests (X3 to X6)"),
     ("qemu", "Linux guests beside QEMU or Firecracker (X7, X8)"),
     ("store", "Images and disks (D1 to D10, X2)"),
