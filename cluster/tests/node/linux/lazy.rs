@@ -149,6 +149,37 @@ fn real_branch_to_a_node_with_the_template_sends_only_changed_pages() {
 }
 
 #[test]
+fn real_later_branches_to_a_node_take_only_what_has_changed_since() {
+    let cluster = Cluster::for_linux("series", 2, 1);
+    let (node, other) = (cluster.node(0), cluster.node(1));
+    provide(node, BASE);
+    let parent = only_child(&node.json(&["fork", BASE.name, "--on", "node-0"]));
+    sh(node, &parent, "head -c 8000000 /dev/urandom >/dev/shm/data");
+    let mut sizes = Vec::new();
+    for number in 0..5 {
+        // Each branch has a file that never changes again.
+        let sum = sh(node, &parent, &format!("head -c 128000 /dev/urandom >/dev/shm/{number}; cat /dev/shm/? | md5sum"));
+        let branched = node.json(&["branch", &parent, "--on", "node-1"]);
+        let (child, digest) = (only_child(&branched), branched["image"]["digest"].as_str().unwrap());
+        assert_eq!(sh(node, &child, "cat /dev/shm/? | md5sum"), sum);
+        let image = || other.http("GET", &format!("/v1/images/{digest}"), b"").json();
+        in_time("the branch has arrived", || image()["residency"]["is_settled"] == true);
+        let image = image();
+        sizes.push(
+            [&image["residency"]["wire_bytes"], &image["own_bytes"], &image["stored_bytes"]].map(|of| of.as_u64().unwrap()),
+        );
+        if number == 4 {
+            assert_eq!(sh(node, &child, "md5sum </dev/shm/data"), sh(node, &parent, "md5sum </dev/shm/data"));
+        }
+        node.json(&["kill", &child]);
+    }
+    let [_, whole, _] = sizes[0];
+    for [wire, own, all_layers] in &sizes[1..] {
+        assert!(*wire < 4 << 20 && own * 2 < whole && *all_layers == whole + own, "{sizes:?}");
+    }
+}
+
+#[test]
 fn real_corrupt_disk_extent_ends_its_reader_and_an_import_repairs_the_template() {
     const READ_DISK: &str = "echo 3 >/proc/sys/vm/drop_caches && dd if=/dev/vda of=/dev/null bs=1M";
     let node = node(&[]);

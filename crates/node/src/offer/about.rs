@@ -1,5 +1,7 @@
 //! Metadata that a holder sends along with an image's head.
 
+use types::Digest;
+
 /// Metadata of an image and its holder. It is not verified, so treat it as a hint.
 ///
 /// Fields are only added at the end: older nodes ignore trailing bytes, and do not send the newer fields.
@@ -10,11 +12,13 @@ pub(crate) struct About {
     pub(crate) pattern_pages: Option<u64>,
     /// Whether the holder understands [`pages::wire::Request::Patches`].
     pub(crate) sends_patches: bool,
+    /// Earlier images of the same lineage that the reader has opened, and against which the holder can make patches.
+    pub(crate) related: Vec<Digest>,
 }
 
 impl About {
     pub(crate) fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(&(self.pattern_pages, self.sends_patches)).expect("metadata serializes")
+        postcard::to_stdvec(&(self.pattern_pages, self.sends_patches, &self.related)).expect("metadata serializes")
     }
 
     /// Decodes a holder's metadata. Returns the default if it is invalid.
@@ -22,7 +26,8 @@ impl About {
         let (pattern_pages, rest) = postcard::take_from_bytes::<Option<u64>>(bytes).unwrap_or_default();
         // Treat 0 pages as no pattern, since verifying 0 pages would always succeed.
         let pattern_pages = pattern_pages.filter(|pages| *pages > 0);
-        Self { pattern_pages, sends_patches: postcard::from_bytes(rest).unwrap_or_default() }
+        let (sends_patches, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
+        Self { pattern_pages, sends_patches, related: postcard::from_bytes(rest).unwrap_or_default() }
     }
 }
 
@@ -32,9 +37,11 @@ mod tests {
 
     #[test]
     fn older_and_newer_nodes_read_each_other() {
-        assert_eq!(About::decode(&[1, 7]), About { pattern_pages: Some(7), sends_patches: false });
-        let new = About { pattern_pages: Some(7), sends_patches: true };
+        assert_eq!(About::decode(&[1, 7]), About { pattern_pages: Some(7), ..About::default() });
+        assert_eq!(About::decode(&[0, 1]), About { sends_patches: true, ..About::default() });
+        let new = About { pattern_pages: Some(7), sends_patches: true, related: vec![Digest::of(b"earlier")] };
         assert_eq!(About::decode(&new.encode()), new);
         assert_eq!(postcard::from_bytes::<Option<u64>>(&new.encode()), Ok(Some(7)));
+        assert_eq!(postcard::from_bytes::<(Option<u64>, bool)>(&new.encode()), Ok((Some(7), true)));
     }
 }

@@ -11,6 +11,7 @@
 
 mod about;
 mod content;
+mod sent;
 
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Range;
@@ -31,6 +32,7 @@ use super::metrics::{self, PageBytes};
 use super::pager::Handle;
 pub(crate) use about::About;
 pub(crate) use content::Content;
+use sent::Sent;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Maximum time to wait for an extent that this node must fetch first. After that it is reported absent, and the reader
@@ -43,6 +45,8 @@ const GRANT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum number of images for which prefetch hints are kept.
 const HINTS_MAX: usize = 1024;
+/// Maximum number of related images that are named to a reader. More do not fit beside a head.
+const RELATED_MAX: usize = 7;
 
 /// An image that can be served to other nodes.
 #[derive(Clone)]
@@ -83,6 +87,7 @@ struct State {
     /// The images that have active leases.
     held: HashMap<Digest, Vec<Held>>,
     hints: HashMap<(Tenant, Digest), Vec<WorkingSetRun>>,
+    sent: Sent,
 }
 
 #[derive(Clone)]
@@ -95,7 +100,7 @@ impl ImageServer {
     /// Creates a server that signs leases with `key`, which must not be used anywhere else.
     pub(crate) fn new(catalogue: Arc<dyn Catalogue>, trust: Trust, key: LeaseKey) -> Arc<Self> {
         let leases = Leases::new(key, Limits::default());
-        let state = State { leases, held: HashMap::new(), hints: HashMap::new() };
+        let state = State { leases, held: HashMap::new(), hints: HashMap::new(), sent: Sent::default() };
         let (pager, grants, began) = (OnceLock::new(), OnceLock::new(), Instant::now());
         Arc::new(Self { catalogue, trust, pager, grants, began, state: Mutex::new(state) })
     }
@@ -133,7 +138,8 @@ impl ImageServer {
     pub(crate) fn sweep(&self) {
         let mut state = self.lock();
         state.leases.expire(self.began.elapsed());
-        let State { leases, held, hints } = &mut *state;
+        let State { leases, held, hints, sent } = &mut *state;
+        sent.expire();
         held.retain(|digest, _| leases.holds_on(*digest));
         if hints.len() > HINTS_MAX {
             // Drop the hints of images without leases, which may be long gone.
@@ -182,7 +188,9 @@ impl ImageServer {
         self.wait_for_grant(peer, tenant, image).await?;
         let manifest = offered.content.manifest().await?;
         let head = manifest.head().encode().map_err(|error| Refusal::new(RefusalCode::Failed, error))?;
-        let about = About { pattern_pages: offered.pattern_pages, sends_patches: true };
+        let related = self.lock().sent.related(peer.node, tenant, manifest.head()).into_iter().filter(|other| *other != image);
+        let related = related.take(RELATED_MAX).filter(|other| self.catalogue.find(tenant, *other).is_some()).collect();
+        let about = About { pattern_pages: offered.pattern_pages, sends_patches: true, related };
         let about = Blob::new(about.encode()).expect("metadata fits into a blob");
         let is_complete = offered.content.arriving().is_none();
         let first = offered.content.first_touches();
@@ -195,6 +203,11 @@ impl ImageServer {
         }
         let now = self.began.elapsed();
         let Granted { token, lasts } = state.leases.grant(now, peer.node, tenant.clone(), image).map_err(refusal)?;
+        state.sent.add(peer.node, tenant, image, manifest.head());
+        let inherited = match &offered.content {
+            Content::Open(open) if manifest.head().working_set.is_empty() => open.likely_touches().to_vec(),
+            _ => Vec::new(),
+        };
         let held = state.held.entry(image).or_default();
         // Replace the tenant's previously leased copy of this image, whose fetch may have failed since.
         held.retain(|held| held.offered.tenant != *tenant);
@@ -204,7 +217,7 @@ impl ImageServer {
             .filter_map(|(region, start)| Some(WorkingSetRun { region: u8::try_from(region).ok()?, start, count: 1 }));
         // The recorded hints may repeat extents in `first`. That is harmless, since the reading node fetches each extent once.
         let recorded = state.hints.get(&(tenant.clone(), image)).cloned().unwrap_or_default();
-        let hints: Vec<WorkingSetRun> = first.chain(recorded).collect();
+        let hints: Vec<WorkingSetRun> = first.chain(recorded).chain(inherited).collect();
         Ok(Opened {
             lease: Blob::new(token).expect("a token fits into its blob"),
             lease_for: lasts,
@@ -296,8 +309,13 @@ impl ImageStore for ImageServer {
     }
 
     fn base(&self, peer: &Peer, lease: &LeaseToken, image: Digest, base: Digest) -> Option<Box<ReadBase>> {
-        let held = self.allowed(peer, lease, image, None).ok().filter(|held| held.manifest.head().parents.contains(&base))?;
-        let Content::Open(base) = self.catalogue.find(&held.offered.tenant, base)?.content else { return None };
+        let Held { offered, manifest } = self.allowed(peer, lease, image, None).ok()?;
+        // A patch tells which pages equal those of its base, so that must be an ancestor, or an image that the peer has had.
+        let head = manifest.head();
+        if !head.parents.contains(&base) && !self.lock().sent.related(peer.node, &offered.tenant, head).contains(&base) {
+            return None;
+        }
+        let Content::Open(base) = self.catalogue.find(&offered.tenant, base)?.content else { return None };
         Some(Box::new(move |id| base.resident_extent(usize::from(id.region), id.extent)))
     }
 

@@ -61,8 +61,8 @@ pub(super) struct State {
     pub(super) elsewhere: HashMap<ExtentId, (Arc<Image>, usize, ExtentIndex)>,
     /// A complete local copy of the image, which can also supply evicted extents.
     pub(super) copy: Weak<Image>,
-    /// The nearest ancestor in memory when the image was opened. Sources send only the pages that differ from it.
-    pub(super) ancestor: Weak<Image>,
+    /// The most similar image in memory when this one was opened. Sources send only the pages that differ from it.
+    pub(super) base: Weak<Image>,
     /// Extents that have been written to the image's memory, oldest first. Eviction takes them in this order.
     pub(super) published: VecDeque<ExtentId>,
     /// Page faults that are in progress.
@@ -126,7 +126,7 @@ impl Fetch {
             touched: Touched::default(),
             elsewhere: HashMap::new(),
             copy: Weak::new(),
-            ancestor: Weak::new(),
+            base: Weak::new(),
             published: VecDeque::new(),
             pending_faults: HashMap::new(),
             wire_bytes: 0,
@@ -340,9 +340,11 @@ impl Fetch {
     fn settle(self: &Rc<Self>) {
         let this = Rc::clone(self);
         self.tasks.spawn(async move {
-            let host_image = Arc::clone(&this.host_image);
-            // Settling reads the whole image, so run it on a blocking thread.
-            let settled = tokio::task::spawn_blocking(move || host_image.settle()).await;
+            let (host_image, image) = (Arc::clone(&this.host_image), Arc::clone(&this.image));
+            // Settling reads the whole image, so run it on a blocking thread. Later images need the manifest to share its memory.
+            let settling =
+                move || host_image.settle().inspect(|()| drop(host_image.stored().is_none().then(|| image.manifest())));
+            let settled = tokio::task::spawn_blocking(settling).await;
             match settled {
                 Ok(Ok(())) => this.on_settled(),
                 Err(panic) => this.abort(&panic),

@@ -44,10 +44,7 @@ impl Fetch {
             let regions = &self.host_image.head().regions;
             // Prefetch the hinted extents before the working set recorded in the image's head. The hints are ordered by first
             // access, while the working set is only in address order.
-            // A branch has no recorded working set, but its children touch much the same extents as those of its template.
-            let head = self.host_image.head();
-            let ancestor = self.state.borrow().ancestor.upgrade().filter(|_| head.working_set.is_empty());
-            let recorded = hints.iter().chain(ancestor.as_deref().map_or(&head.working_set[..], Image::working_set));
+            let recorded = hints.iter().chain(&self.host_image.head().working_set);
             // The disk's extents are left out: the store may turn out to have them.
             let recorded = recorded.filter(|run| !self.host_image.is_disk(usize::from(run.region)));
             // Untrusted input: clamp the runs to the image's extents, and their total to the image's size.
@@ -59,8 +56,8 @@ impl Fetch {
             let most = regions.iter().map(|region| region.map.extent_count() as usize).sum();
             let mut extents = extents.take(most).filter(|id| !self.host_image.has(usize::from(id.region), id.extent));
             let now = self.shared.now();
-            // Patches against an ancestor are small, so they take little from the fork.
-            let at_once = if ancestor.is_some() { usize::MAX } else { REPLAYED_AT_ONCE };
+            // Patches are small, so they take little from the fork.
+            let at_once = if self.state.borrow().base.strong_count() > 0 { usize::MAX } else { REPLAYED_AT_ONCE };
             self.state.borrow_mut().transfer.replay(now, extents.by_ref().take(at_once));
             let (rest, replaying): (Vec<_>, _) = (extents.collect(), Rc::clone(self));
             self.tasks.spawn(async move {

@@ -13,7 +13,7 @@ use pages::transfer::SourceId;
 use pages::wire::{LeaseToken, Opened, RefusalCode};
 use types::{Digest, HashPage, Head, NodeId, RegionHead};
 use vm::HostImage;
-use vm::host_image::{Local, OpenError};
+use vm::host_image::{Local, OpenError, closest};
 use vm::image::{Image, LoadError};
 
 use super::super::cpu::load_error;
@@ -33,7 +33,7 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
 /// may have been repaired. Retrying is safe, since all data is verified. The value is a third of the default page deadline, so
 /// that waiting children survive one bad response.
 const QUARANTINE: Duration = Duration::from_secs(10);
-/// Maximum time to wait for the hash pages that show which memory an image shares with a local ancestor.
+/// Maximum time to wait for the hash pages that show which memory an image shares with a resident one.
 const SHARING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the error for an image that could not be opened. `node` is this node.
@@ -47,14 +47,14 @@ pub(super) fn open_error(error: OpenError, image: &Digest, node: NodeId) -> Engi
     EngineError { kind, message: error.to_string(), remedy: error.remedy().to_owned() }
 }
 
-/// Returns hash pages of a remote image: those that it shares with its ancestor, and the others of its RAM, which are fetched.
-/// With all pages of its RAM, the image can map the ancestor's memory. Without them it is fetched like any other image.
+/// Returns hash pages of a remote image: those that it shares with a resident image, and the others of its RAM, which are fetched.
+/// With all pages of its RAM, the image can map the memory of another. Without them it is fetched like any other image.
 async fn pages_beside(
-    ancestor: &Image,
+    base: &Image,
     (digest, head): (Digest, &Head),
     (link, opened): (&Link, &Opened),
 ) -> HashMap<Digest, Arc<HashPage>> {
-    let Some(manifest) = ancestor.made_manifest() else { return HashMap::new() };
+    let Some(manifest) = base.made_manifest() else { return HashMap::new() };
     let shared = (0..manifest.head().regions.len()).flat_map(|region| manifest.pages(region));
     let mut pages: HashMap<Digest, Arc<HashPage>> = shared.map(|page| (page.digest(), Arc::clone(page))).collect();
     let given = opened.hash_pages.clone().into_vec();
@@ -112,11 +112,14 @@ impl Fetch {
                 }
             };
             shared.admit(&head)?;
-            let ancestor = shared.library.resident_ancestor(tenant, &head);
-            let pages = match &ancestor {
-                Some(ancestor) => pages_beside(ancestor, (*digest, &head), (&link, &opened)).await,
+            let about = About::decode(&opened.about);
+            let related = about.related.iter().filter_map(|other| shared.library.whole(&(tenant.clone(), *other)));
+            let bases: Vec<Arc<Image>> = shared.library.resident_ancestor(tenant, &head).into_iter().chain(related).collect();
+            let pages = match bases.first() {
+                Some(base) => pages_beside(base, (*digest, &head), (&link, &opened)).await,
                 None => HashMap::new(),
             };
+            let base = closest(bases, &head, &pages);
             // An image without a disk does not depend on the store.
             let hold = match shared.library.store().hold(tenant) {
                 Err(error) if head.regions.iter().any(RegionHead::is_disk) => return Err(error.into()),
@@ -124,16 +127,12 @@ impl Fetch {
             };
             let asked = shared.now();
             let feed = Arc::new(Feed { key: key.clone(), messages: shared.handle.thread(key.1).clone() });
-            let parts = HostImage::open_remote(
-                shared.pool.host(),
-                (*digest, head),
-                Local { hold, ancestor: ancestor.as_deref(), pages },
-                feed,
-            );
+            let parts =
+                HostImage::open_remote(shared.pool.host(), (*digest, head), Local { hold, base: base.as_deref(), pages }, feed);
             let parts = parts.map_err(|error| open_error(error, digest, shared.settings.node))?;
             let placed = shared.now();
-            let fetch = Self::new(shared, key.clone(), parts, About::decode(&opened.about));
-            fetch.state.borrow_mut().ancestor = ancestor.as_ref().map(Arc::downgrade).unwrap_or_default();
+            let fetch = Self::new(shared, key.clone(), parts, about);
+            fetch.state.borrow_mut().base = base.as_ref().map(Arc::downgrade).unwrap_or_default();
             let hints = opened.hints.clone().into_vec();
             for other in links {
                 let is_it = other.address() == link.address();

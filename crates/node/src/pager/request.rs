@@ -20,7 +20,7 @@ impl Fetch {
             let stats = state.transfer.sources().find(|(id, _)| *id == source);
             let may_compress = stats.is_some_and(|(_, stats)| super::source::may_compress(&stats));
             let source = state.sources.get(&source);
-            let base = state.ancestor.upgrade().filter(|_| source.is_some_and(|source| source.sends_patches));
+            let base = state.base.upgrade().filter(|_| source.is_some_and(|source| source.sends_patches));
             source.and_then(|source| Some((source.link.clone(), source.lease.clone()?, may_compress, base)))
         };
         let wanted = Wanted::new(extents.clone());

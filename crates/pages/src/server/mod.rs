@@ -85,7 +85,7 @@ pub trait ImageStore: Send + Sync + 'static {
         urgency: Urgency,
     ) -> BoxFuture<'a, Result<Extent, Refusal>>;
 
-    /// Returns a reader of `base`, if that is an ancestor of the leased image and is in memory.
+    /// Returns a reader of `base`, if the peer may get patches against it and it is in memory.
     fn base(&self, peer: &Peer, lease: &LeaseToken, image: Digest, base: Digest) -> Option<Box<ReadBase>> {
         let _ = (peer, lease, image, base);
         None

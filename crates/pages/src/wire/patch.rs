@@ -1,4 +1,4 @@
-//! Patches: the pages in which an extent differs from the same extent of an ancestor that the reader has.
+//! Patches: the pages in which an extent differs from the same extent of an earlier image that the reader has.
 //!
 //! A guest's writes are scattered, so most pages of a changed extent are unchanged.
 

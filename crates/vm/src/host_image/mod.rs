@@ -56,7 +56,7 @@ use crate::ended::Ended;
 use crate::image::Layer;
 use crate::sys::uffd::Alias;
 pub use error::{AwaitError, LoadExtentError, OpenError, PublishError, SettleError};
-pub use open::Local;
+pub use open::{Local, closest};
 pub(crate) use presence::Presence;
 pub(crate) use watched::Keeper;
 pub use watched::Watched;

@@ -1,6 +1,6 @@
 //! Creates host images.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
@@ -26,10 +26,27 @@ type Opened = (Arc<HostImage>, Arc<Image>);
 pub struct Local<'a> {
     /// A hold on the tenant's part of the store, which keeps the extents of the disk.
     pub hold: Option<Hold>,
-    /// A fully resident image. If `pages` has all hash pages of the RAM, children map its memory where that is equal.
-    pub ancestor: Option<&'a Image>,
+    /// A fully resident image of the same lineage. If `pages` has all hash pages of the RAM, children map its memory where that is
+    /// equal.
+    pub base: Option<&'a Image>,
     /// Hash pages by their digests.
     pub pages: HashMap<Digest, Arc<HashPage>>,
+}
+
+/// Returns the first of the `candidates` from which the fewest extents of an image's RAM differ. `pages` has its hash pages.
+#[must_use]
+pub fn closest(candidates: Vec<Arc<Image>>, head: &Head, pages: &HashMap<Digest, Arc<HashPage>>) -> Option<Arc<Image>> {
+    let distance = |image: &Arc<Image>| {
+        let (manifest, mut count) = (image.made_manifest()?, 0);
+        for (number, region) in head.regions.iter().enumerate().take(manifest.head().regions.len()) {
+            let pairs = manifest.pages(number).iter().zip(&region.hash_pages).filter(|(old, new)| old.digest() != **new);
+            for (old, new) in pairs.filter(|_| !region.is_disk()).filter_map(|(old, new)| Some((old, pages.get(new)?))) {
+                count += old.extents().iter().zip(new.extents()).filter(|(old, new)| old != new).count();
+            }
+        }
+        Some(count)
+    };
+    candidates.into_iter().min_by_key(|image| distance(image).unwrap_or(usize::MAX))
 }
 
 impl HostImage {
@@ -48,7 +65,7 @@ impl HostImage {
     pub fn open_remote(
         host: &Host,
         (digest, head): (Digest, Head),
-        Local { hold, ancestor, pages }: Local<'_>,
+        Local { hold, base, pages }: Local<'_>,
         source: Arc<dyn PageSource>,
     ) -> Result<Opened, OpenError> {
         let pages: Vec<Pages> = head.regions.iter().map(|region| known_pages(region, &pages)).collect();
@@ -56,7 +73,7 @@ impl HostImage {
             let of_disk = head.regions.iter().zip(&pages).filter(|(region, _)| region.is_disk());
             of_disk.flat_map(|(_, pages)| pages.iter().filter_map(OnceLock::get)).for_each(|page| drop(hold.claim_page(page)));
         }
-        Self::create(host, (digest, head, pages), Backing::Remote(hold), ancestor, source)
+        Self::create(host, (digest, head, pages), Backing::Remote(hold), base, source)
     }
 
     /// Opens a stored image without reading its RAM. Where its RAM equals that of `ancestor`, which must be fully resident,
@@ -83,13 +100,13 @@ impl HostImage {
         host: &Host,
         (digest, head, pages): (Digest, Head, Vec<Pages>),
         backing: Backing,
-        ancestor: Option<&Image>,
+        shared: Option<&Image>,
         source: Arc<dyn PageSource>,
     ) -> Result<Opened, OpenError> {
         let factory = host.faults().ok_or(OpenError::NoDevice)?;
         let checked = check_head(host, &head)?;
-        let fits = |ancestor: &&Image| ancestor.unsettled().is_none() && ancestor.class().memory() == checked.class.memory();
-        let ancestor = ancestor.filter(fits);
+        let shared = shared.filter(|image| image.unsettled().is_none() && image.class().memory() == checked.class.memory());
+        let is_ancestor = shared.and_then(Image::digest).is_some_and(|digest| head.parents.contains(&digest));
         let step = |step| move |source| OpenError::Step { step, source };
         let (mut regions, mut aliases, mut ram) = (Vec::new(), Vec::new(), Vec::new());
         for (number, region) in head.regions.iter().enumerate().filter(|(_, region)| !region.is_disk()) {
@@ -97,9 +114,14 @@ impl HostImage {
             aliases.push(Alias::of(&file, region.size_bytes(), factory).map_err(step("mapping the host image"))?);
             let presence = Arc::new(Presence::none(region.map.extent_count()));
             let layer = Arc::new(Layer::arriving(file, Arc::clone(&presence), Arc::clone(&pages[number])));
-            let base = ancestor.map(|ancestor| &ancestor.regions()[number]);
+            let base = shared.map(|image| &image.regions()[number]);
             let extents = match base.and_then(|base| Some((base, changed_extents(base, &pages[number])?))) {
-                Some((base, changed)) => {
+                Some((base, mut changed)) => {
+                    if !is_ancestor {
+                        // Otherwise a series of branches would keep a layer of each, for the few extents that have not changed since.
+                        changed.extend(base.extents_in_sparse_layers(&changed));
+                    }
+                    let changed = ranges(changed.into_iter());
                     // An unchanged extent between two changed ones would be held twice. Leave room for the runs of branches.
                     let exact = base.map().overlay_exactly(&changed, base.next_layer());
                     let exact = exact.filter(|overlay| overlay.map.runs().len() <= types::extents::MAX_RUNS / 2);
@@ -135,7 +157,7 @@ impl HostImage {
         };
         let disk = crate::image::checked::disk_size(&host_image.head).map(|size| Disk::new(size, base));
         let image = Image::opened((digest, &host_image.head), checked, ram, Some(Arc::clone(&host_image))).with_disk(disk);
-        Ok((host_image, Arc::new(image.with_ancestor(ancestor))))
+        Ok((host_image, Arc::new(image.with_base(shared))))
     }
 }
 
@@ -150,11 +172,11 @@ fn known_pages(region: &RegionHead, known: &HashMap<Digest, Arc<HashPage>>) -> P
 }
 
 /// Returns the extents whose digests in `pages` differ from those in `base`, or `None` if a digest is unknown.
-fn changed_extents(base: &ImageRegion, pages: &Pages) -> Option<Vec<std::ops::Range<u32>>> {
-    let (before, mut changed) = (pages_of(base).ok()?, Vec::new());
+fn changed_extents(base: &ImageRegion, pages: &Pages) -> Option<BTreeSet<u32>> {
+    let (before, mut changed) = (pages_of(base).ok()?, BTreeSet::new());
     for (number, (before, page)) in before.iter().zip(pages.iter()).enumerate() {
         let pairs = (HashPage::first_extent(number).0..).zip(before.extents().iter().zip(page.get()?.extents()));
         changed.extend(pairs.filter(|(_, (old, new))| old != new).map(|(extent, _)| extent));
     }
-    Some(ranges(changed.into_iter()))
+    Some(changed)
 }

@@ -4,7 +4,7 @@
 //! memfds, its layers. Images share layers with the images they were branched from; a layer lives as long as the last image
 //! that uses it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -68,6 +68,10 @@ pub struct Image {
     parents: Vec<Digest>,
     /// IDs of the ancestor images on this node: the nearest few, and the oldest.
     ancestor_ids: Vec<ImageId>,
+    /// The ID of an earlier image of the same lineage whose memory this one shares, if that is no ancestor.
+    predecessor: Option<ImageId>,
+    /// The working set of the nearest ancestor that has one.
+    inherited_working_set: Vec<WorkingSetRun>,
     digest: OnceLock<Digest>,
     /// The extents that children touch first, if they were recorded before the image was hashed.
     working_set: OnceLock<Vec<WorkingSetRun>>,
@@ -153,6 +157,8 @@ impl Image {
             depth,
             parents,
             ancestor_ids: parent.map(Self::ids_for_descendant).unwrap_or_default(),
+            predecessor: None,
+            inherited_working_set: parent.map(|parent| parent.likely_touches().to_vec()).unwrap_or_default(),
             digest: OnceLock::new(),
             working_set: OnceLock::new(),
             wire: OnceLock::new(),
@@ -189,9 +195,18 @@ impl Image {
         ids
     }
 
-    /// Records the ancestor of an image that was opened.
-    pub(crate) fn with_ancestor(self, ancestor: Option<&Self>) -> Self {
-        Self { ancestor_ids: ancestor.map(Self::ids_for_descendant).unwrap_or_default(), ..self }
+    /// Records the image whose memory an opened image shares.
+    pub(crate) fn with_base(self, base: Option<&Self>) -> Self {
+        let Some(base) = base else { return self };
+        let (ancestor_ids, predecessor) = match base.digest() {
+            Some(digest) if self.parents.contains(&digest) => (base.ids_for_descendant(), None),
+            _ => (base.ancestor_ids.clone(), Some(base.id)),
+        };
+        Self { ancestor_ids, predecessor, inherited_working_set: base.likely_touches().to_vec(), ..self }
+    }
+
+    pub(crate) fn predecessor(&self) -> Option<ImageId> {
+        self.predecessor
     }
 
     pub(crate) fn ancestor_ids(&self) -> &[ImageId] {
@@ -240,6 +255,12 @@ impl Image {
     #[must_use]
     pub fn working_set(&self) -> &[WorkingSetRun] {
         self.working_set.get().map_or(&[], Vec::as_slice)
+    }
+
+    /// Returns the working set. A branch has none, but its children touch much the same extents as those of its template.
+    #[must_use]
+    pub fn likely_touches(&self) -> &[WorkingSetRun] {
+        Some(self.working_set()).filter(|own| !own.is_empty()).unwrap_or(&self.inherited_working_set)
     }
 
     /// Returns the ID that identifies the image on this node only.
@@ -470,6 +491,21 @@ impl ImageRegion {
                 Source::Layer(layer) => Content::Private(self.layers[usize::from(layer.0)].memfd.as_fd()),
             },
         })
+    }
+
+    /// Returns the extents in those layers of which the region would use less than half without the extents in `changed`. The bottom
+    /// layer is left out, since other images may need it anyway.
+    pub(crate) fn extents_in_sparse_layers(&self, changed: &BTreeSet<u32>) -> Vec<u32> {
+        let mut by_layer = vec![Vec::new(); self.layers.len()];
+        for run in self.map.runs() {
+            if let Source::Layer(LayerIndex(layer @ 1..)) = run.source {
+                by_layer[usize::from(layer)].extend(run.extents().filter(|extent| !changed.contains(extent)));
+            }
+        }
+        let is_sparse = |(extents, layer): &(Vec<u32>, &Arc<Layer>)| {
+            memfd::stored_bytes(&layer.memfd).is_ok_and(|bytes| 2 * extents.len() as u64 * types::EXTENT_SIZE < bytes)
+        };
+        by_layer.into_iter().zip(&self.layers).filter(is_sparse).flat_map(|(extents, _)| extents).collect()
     }
 
     /// Seals the top layer.

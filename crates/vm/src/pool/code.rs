@@ -108,9 +108,15 @@ impl State {
     }
 
     /// Returns the image whose code is to grow by what a new child of `image` logs. Most branches are forked only once, so a
-    /// first child logs for the oldest ancestor, which is usually the template.
+    /// first child logs for the oldest ancestor, which is usually the template. Without one, a series of branches from another node
+    /// passes its entry on.
     fn learner(&mut self, image: &Arc<Image>) -> ImageId {
         let is_first = self.entry(image.id()).is_none();
+        if let Some(entry) = image.predecessor().filter(|_| is_first).and_then(|id| self.entry(id))
+            && !matches!(entry.log, Log::Reading)
+        {
+            (entry.id, entry.image) = (image.id(), Arc::downgrade(image));
+        }
         self.use_entry(image);
         let oldest = image.ancestor_ids().last().copied();
         oldest.filter(|oldest| is_first && self.entry(*oldest).is_some()).unwrap_or(image.id())
