@@ -69,7 +69,7 @@ enum Benchmark {
         #[command(flatten)]
         options: beside_qemu::Arguments,
     },
-    /// All of rows X1 to X8, with a page of their tables
+    /// All of rows X1 to X9, with a page of their tables
     Targets(targets::Arguments),
     /// The image store (rows D1 to D10, and X2 by image size): disk space, memory, cold forks, pauses and transfers
     Store {

@@ -65,7 +65,7 @@ pub struct Arguments {
     /// Another node to fork on: its name, its ID or the end of its ID; may be repeated [default: up to 4 nodes that are up]
     #[arg(long, value_name = "NODE")]
     on: Vec<String>,
-    /// Measure rows X1 to X8 of the manual on this host instead of a cluster, with temporary nodes. Needs the package
+    /// Measure rows X1 to X9 of the manual on this host instead of a cluster, with temporary nodes. Needs the package
     /// farfork-bench, an idle host with 24 GiB of memory, and about 15 minutes
     #[arg(long, conflicts_with_all = ["template", "on"])]
     targets: bool,
