@@ -13,6 +13,8 @@ use control::catalog::{COPIES, Kind, names};
 use control::command::{Command, Refusal};
 use control::state::format::WITH_HISTORIES;
 use control::state::{HistoryStep, ImageKey, Life};
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use membership::background::run_to_completion;
 use membership::peers::{self, Call, CallError, Message};
 use membership::placing::name_of;
@@ -557,17 +559,14 @@ impl Templates {
         // The oldest holders keep the file. Other nodes may have one that they cannot offer, such as a damaged one.
         let mut holders: Vec<NodeId> = image.into_iter().flat_map(|image| state.settled_and_up(image)).collect();
         holders.sort_by_key(|node| image.map(|image| image.holders[node].epoch));
-        let mut found = Vec::new();
-        for node in holders.into_iter().filter(|node| *node != member.node()).take(COPIES) {
-            if let Ok(template @ Template { damage: None, .. }) =
-                member.call(node, &call, member.timing.stretch(FIND_TIMEOUT)).await
-            {
-                found.push((node, template));
-                break;
-            }
-        }
+        let (call, timeout) = (&call, member.timing.stretch(FIND_TIMEOUT));
+        let ask = |node| async move { Some((node, member.call(node, call, timeout).await.ok()?)) };
+        let asked: FuturesUnordered<_> =
+            holders.into_iter().filter(|node| *node != member.node()).take(COPIES).map(ask).collect();
+        let intact = asked.filter_map(|found| std::future::ready(found.filter(|(_, template)| template.damage.is_none())));
+        let mut found: Vec<(NodeId, Template)> = intact.take(1).collect().await;
         if found.is_empty() {
-            found = get_from_others(member, &call, FIND_TIMEOUT).await;
+            found = get_from_others(member, call, FIND_TIMEOUT).await;
         }
         let (node, template) = found.into_iter().min_by_key(|(_, template)| template.damage.is_some())?;
         Some((node, Template { node: Some(name_of(&state, node)), ..template }))

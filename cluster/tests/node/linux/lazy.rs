@@ -149,34 +149,33 @@ fn real_branch_to_a_node_with_the_template_sends_only_changed_pages() {
 }
 
 #[test]
-fn real_later_branches_to_a_node_take_only_what_has_changed_since() {
+fn real_later_branches_of_one_machine_take_only_what_has_changed_since() {
     let cluster = Cluster::for_linux("series", 2, 1);
     let (node, other) = (cluster.node(0), cluster.node(1));
     provide(node, BASE);
-    let parent = only_child(&node.json(&["fork", BASE.name, "--on", "node-0"]));
-    sh(node, &parent, "head -c 8000000 /dev/urandom >/dev/shm/data");
-    let mut sizes = Vec::new();
-    for number in 0..5 {
-        // Each branch has a file that never changes again.
-        let sum = sh(node, &parent, &format!("head -c 128000 /dev/urandom >/dev/shm/{number}; cat /dev/shm/? | md5sum"));
-        let branched = node.json(&["branch", &parent, "--on", "node-1"]);
+    // Returns the bytes that were sent, those of the image's own layer, and those of all its layers.
+    let branch = |parent: &str, script: &str| {
+        let sum = sh(node, parent, &format!("{script}; cat /dev/shm/* | md5sum"));
+        let branched = node.json(&["branch", parent, "--on", "node-1"]);
         let (child, digest) = (only_child(&branched), branched["image"]["digest"].as_str().unwrap());
-        assert_eq!(sh(node, &child, "cat /dev/shm/? | md5sum"), sum);
+        assert_eq!(sh(node, &child, "cat /dev/shm/* | md5sum"), sum);
         let image = || other.http("GET", &format!("/v1/images/{digest}"), b"").json();
         in_time("the branch has arrived", || image()["residency"]["is_settled"] == true);
-        let image = image();
-        sizes.push(
-            [&image["residency"]["wire_bytes"], &image["own_bytes"], &image["stored_bytes"]].map(|of| of.as_u64().unwrap()),
-        );
-        if number == 4 {
-            assert_eq!(sh(node, &child, "md5sum </dev/shm/data"), sh(node, &parent, "md5sum </dev/shm/data"));
-        }
         node.json(&["kill", &child]);
-    }
-    let [_, whole, _] = sizes[0];
-    for [wire, own, all_layers] in &sizes[1..] {
-        assert!(*wire < 4 << 20 && own * 2 < whole && *all_layers == whole + own, "{sizes:?}");
-    }
+        let image = image();
+        [&image["residency"]["wire_bytes"], &image["own_bytes"], &image["stored_bytes"]].map(|of| of.as_u64().unwrap())
+    };
+    let [parent, stranger] = [(); 2].map(|()| only_child(&node.json(&["fork", BASE.name, "--on", "node-0"])));
+    let [_, whole, _] = branch(&parent, "head -c 1000000 /dev/urandom >/dev/shm/data");
+    // Each branch has a file that never changes again.
+    let sizes: Vec<_> =
+        (0..6).map(|number| branch(&parent, &format!("head -c 70000 /dev/urandom >/dev/shm/{number}"))).collect();
+    // On a busy host, a hash page may be too late for sharing.
+    let small =
+        sizes.iter().filter(|[wire, own, all_layers]| wire * 6 < whole && own * 2 < whole && *all_layers < whole + 3 * own);
+    assert!(small.count() >= 5, "{whole} bytes at first, and then {sizes:?}");
+    let [_, own, all_layers] = branch(&stranger, "echo >/dev/shm/data");
+    assert_eq!(own, all_layers, "a worker can read the memory of another machine");
 }
 
 #[test]

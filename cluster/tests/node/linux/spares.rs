@@ -200,9 +200,11 @@ fn more_than_four_templates_have_spare_children() {
     provide(&node, BASE);
     let names: Vec<String> = (0..6).map(|number| format!("t{number}")).collect();
     names.iter().for_each(|name| _ = node.json(&["template", "build", name, "--from", BASE.name, "--warm", "true"]));
+    let mut preparation = Duration::from_millis(500);
     in_time("each template has a spare child", || {
+        preparation = (preparation * 2).min(Duration::from_secs(60));
         names.iter().for_each(|name| _ = node.json(&["kill", id(&node.json(&["fork", name])["children"][0])]));
-        std::thread::sleep(Duration::from_secs(1));
+        std::thread::sleep(preparation);
         node.http("GET", "/v1/node", b"").json()["pool"].as_array().unwrap()[0]["spare_children"].as_u64() >= Some(6)
     });
 }

@@ -113,16 +113,16 @@ impl Collector {
         node
     }
 
-    /// Adds a node's next page to the inbox. Returns whether the node has responded.
+    /// Adds a node's next page to the inbox. Returns whether the node counts as reachable.
     async fn receive(&self, node: NodeId, life: Life, waits: bool) -> bool {
         let after_us = self.inbox.lock().next_after(node);
         let range = Range { after_us, until_us: self.local.event_log().advance(after_us), tenant: None, waits };
         let page = request(&self.local, (node, life), &range).await;
-        let has_responded = page.is_some();
-        if self.inbox.lock().add(node, page) {
+        let mut inbox = self.inbox.lock();
+        if inbox.add(node, page) {
             self.news.notify_one();
         }
-        has_responded
+        inbox.has_all(node, 0)
     }
 }
 

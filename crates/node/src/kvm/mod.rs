@@ -314,7 +314,9 @@ impl Machines for KvmEngine {
     fn freeze(&self, machine: MachineId) -> Result<(ImageFacts, FreezeFacts), EngineError> {
         let Running { jailed, tenant, pattern_pages, .. } = self.running(machine)?;
         let frozen = jailed.freeze().map_err(pool_error)?;
-        let facts = self.keep(KnownImage::new(frozen.image, tenant, pattern_pages))?;
+        let mut known = KnownImage::new(frozen.image, tenant, pattern_pages);
+        known.machine = Some(machine);
+        let facts = self.keep(known)?;
         let report = frozen.report;
         let freeze = FreezeFacts {
             stall: report.stall,

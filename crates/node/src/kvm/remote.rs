@@ -41,9 +41,10 @@ impl ImageTable {
 
 impl Catalogue for ImageTable {
     fn find(&self, tenant: &Tenant, image: Digest) -> Option<Offered> {
-        let KnownImage { open, stored, pattern_pages, .. } = self.lock().best_copy(tenant, image, Fitness::Arriving)?;
+        let KnownImage { id, machine, open, stored, pattern_pages, .. } =
+            self.lock().best_copy(tenant, image, Fitness::Arriving)?;
         let content = open.map(Content::Open).or_else(|| Some(Content::Stored(stored?.reopen())))?;
-        Some(Offered { tenant: tenant.clone(), content, pattern_pages })
+        Some(Offered { tenant: tenant.clone(), content, pattern_pages, origin: machine.map(|machine| (machine, id)) })
     }
 
     fn find_stored(&self, tenant: &Tenant, image: Digest) -> Option<Offered> {
@@ -54,7 +55,7 @@ impl Catalogue for ImageTable {
             stored = Arc::clone(crate::pager::without_peers(|| self.volumes.open(&key)).ok()?.stored());
         }
         let content = Content::Stored(stored);
-        Some(Offered { tenant: tenant.clone(), content, pattern_pages: None })
+        Some(Offered { tenant: tenant.clone(), content, pattern_pages: None, origin: None })
     }
 }
 

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use store::{Store, StoredImage};
-use types::{CpuProfile, Digest, Head, ImageId, Tenant};
+use types::{CpuProfile, Digest, Head, ImageId, MachineId, Tenant};
 use uuid::Uuid;
 use vm::Class;
 use vm::image::Image;
@@ -29,6 +29,8 @@ use crate::pager::Handle;
 pub(super) struct KnownImage {
     pub(super) id: ImageId,
     pub(super) tenant: Tenant,
+    /// The machine of this node that the image was frozen from.
+    pub(super) machine: Option<MachineId>,
     /// Number of pages, from the first work page, that hold the test pattern, if a built-in guest wrote one.
     pub(super) pattern_pages: Option<u64>,
     pub(super) open: Option<Arc<Image>>,
@@ -54,6 +56,7 @@ impl KnownImage {
         Self {
             id: image.id(),
             tenant,
+            machine: None,
             pattern_pages,
             stored: None,
             children: 0,
@@ -74,6 +77,7 @@ impl KnownImage {
         Self {
             id: ImageId::from_uuid(Uuid::now_v7()),
             tenant: stored.tenant().clone(),
+            machine: None,
             pattern_pages: None,
             open: None,
             stored: Some(stored.reopen()),

@@ -32,7 +32,7 @@ use super::metrics::{self, PageBytes};
 use super::pager::Handle;
 pub(crate) use about::About;
 pub(crate) use content::Content;
-use sent::Sent;
+use sent::{Origin, Sent};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Maximum time to wait for an extent that this node must fetch first. After that it is reported absent, and the reader
@@ -54,6 +54,8 @@ pub(crate) struct Offered {
     pub(crate) tenant: Tenant,
     pub(crate) content: Content,
     pub(crate) pattern_pages: Option<u64>,
+    /// Set for a branch of a machine of this node.
+    pub(crate) origin: Option<Origin>,
 }
 
 /// Looks up images by digest.
@@ -188,8 +190,9 @@ impl ImageServer {
         self.wait_for_grant(peer, tenant, image).await?;
         let manifest = offered.content.manifest().await?;
         let head = manifest.head().encode().map_err(|error| Refusal::new(RefusalCode::Failed, error))?;
-        let related = self.lock().sent.related(peer.node, tenant, manifest.head()).into_iter().filter(|other| *other != image);
-        let related = related.take(RELATED_MAX).filter(|other| self.catalogue.find(tenant, *other).is_some()).collect();
+        let mut related = self.lock().sent.before(peer.node, offered.origin);
+        related.truncate(RELATED_MAX);
+        related.retain(|other| self.catalogue.find(tenant, *other).is_some());
         let about = About { pattern_pages: offered.pattern_pages, sends_patches: true, related };
         let about = Blob::new(about.encode()).expect("metadata fits into a blob");
         let is_complete = offered.content.arriving().is_none();
@@ -203,7 +206,7 @@ impl ImageServer {
         }
         let now = self.began.elapsed();
         let Granted { token, lasts } = state.leases.grant(now, peer.node, tenant.clone(), image).map_err(refusal)?;
-        state.sent.add(peer.node, tenant, image, manifest.head());
+        offered.origin.into_iter().for_each(|origin| state.sent.add(peer.node, origin, image));
         let inherited = match &offered.content {
             Content::Open(open) if manifest.head().working_set.is_empty() => open.likely_touches().to_vec(),
             _ => Vec::new(),
@@ -311,8 +314,7 @@ impl ImageStore for ImageServer {
     fn base(&self, peer: &Peer, lease: &LeaseToken, image: Digest, base: Digest) -> Option<Box<ReadBase>> {
         let Held { offered, manifest } = self.allowed(peer, lease, image, None).ok()?;
         // A patch tells which pages equal those of its base, so that must be an ancestor, or an image that the peer has had.
-        let head = manifest.head();
-        if !head.parents.contains(&base) && !self.lock().sent.related(peer.node, &offered.tenant, head).contains(&base) {
+        if !manifest.head().parents.contains(&base) && !self.lock().sent.before(peer.node, offered.origin).contains(&base) {
             return None;
         }
         let Content::Open(base) = self.catalogue.find(&offered.tenant, base)?.content else { return None };

@@ -1,46 +1,45 @@
 //! The branches that each node has opened lately. It may still have them, and then needs only what has changed since.
+//!
+//! A worker can read whole layers, so it may get only those of its own machine's past.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
-use types::{Digest, Head, NodeId, Tenant};
+use types::{Digest, ImageId, MachineId, NodeId};
 
-/// Number of images that are remembered for each node, and for how long.
-const IMAGES_MAX: usize = 256;
+/// Number of branches that are remembered for each node, and for how long.
+const BRANCHES_MAX: usize = 1024;
 const RETENTION: Duration = Duration::from_mins(10);
 
-/// The images of each node, newest first.
-#[derive(Default)]
-pub(super) struct Sent(HashMap<NodeId, VecDeque<SentImage>>);
+/// A machine, and the local ID of a branch of it. These IDs grow with time.
+pub(crate) type Origin = (MachineId, ImageId);
 
-struct SentImage {
-    tenant: Tenant,
+/// The branches of each node, the last that it has opened first.
+#[derive(Default)]
+pub(super) struct Sent(HashMap<NodeId, VecDeque<Branch>>);
+
+struct Branch {
+    origin: Origin,
     digest: Digest,
-    /// The oldest ancestor, which is usually the template.
-    root: Digest,
     at: Instant,
 }
 
 impl Sent {
-    pub(super) fn add(&mut self, node: NodeId, tenant: &Tenant, digest: Digest, head: &Head) {
-        let Some(&root) = head.parents.last() else { return };
-        let images = self.0.entry(node).or_default();
-        images.retain(|image| (&image.tenant, image.digest) != (tenant, digest));
-        images.push_front(SentImage { tenant: tenant.clone(), digest, root, at: Instant::now() });
-        images.truncate(IMAGES_MAX);
+    pub(super) fn add(&mut self, node: NodeId, origin: Origin, digest: Digest) {
+        let branches = self.0.entry(node).or_default();
+        branches.retain(|branch| branch.origin != origin);
+        branches.push_front(Branch { origin, digest, at: Instant::now() });
+        branches.truncate(BRANCHES_MAX);
     }
 
-    /// Returns the images that a node has opened and that have the same oldest ancestor as `head`, newest first.
-    pub(super) fn related(&self, node: NodeId, tenant: &Tenant, head: &Head) -> Vec<Digest> {
-        let images = self.0.get(&node).into_iter().flatten();
-        images
-            .filter(|image| image.tenant == *tenant && head.parents.last() == Some(&image.root))
-            .map(|image| image.digest)
-            .collect()
+    /// Returns the branches of a machine that a node has opened, and that are older than this one.
+    pub(super) fn before(&self, node: NodeId, origin: Option<Origin>) -> Vec<Digest> {
+        let is_earlier = |branch: &&Branch| origin.is_some_and(|origin| branch.origin.0 == origin.0 && branch.origin < origin);
+        self.0.get(&node).into_iter().flatten().filter(is_earlier).map(|branch| branch.digest).collect()
     }
 
     /// Forgets the nodes that have opened nothing for long.
     pub(super) fn expire(&mut self) {
-        self.0.retain(|_, images| images.front().is_some_and(|newest| newest.at.elapsed() < RETENTION));
+        self.0.retain(|_, branches| branches.front().is_some_and(|newest| newest.at.elapsed() < RETENTION));
     }
 }

@@ -146,7 +146,7 @@ pub enum Request {
     Patches {
         /// The extents.
         request: ExtentsRequest,
-        /// Digest of an image of the same lineage, whose RAM the reader has in memory.
+        /// Digest of an ancestor or an earlier branch, whose RAM the reader has in memory.
         base: Digest,
     },
 }

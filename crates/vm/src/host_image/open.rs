@@ -1,13 +1,14 @@
 //! Creates host images.
 
 use std::collections::{BTreeSet, HashMap};
+use std::ops::Range;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use parking_lot::Mutex;
 use store::{Hold, StoredImage};
-use types::{Digest, HashPage, Head, RegionHead};
+use types::{Digest, HashPage, Head, LayerIndex, RegionHead};
 
 use super::disk::RemoteDisk;
 use super::{Backing, HostImage, OpenError, PageSource, Pages, Presence, Region};
@@ -26,7 +27,7 @@ type Opened = (Arc<HostImage>, Arc<Image>);
 pub struct Local<'a> {
     /// A hold on the tenant's part of the store, which keeps the extents of the disk.
     pub hold: Option<Hold>,
-    /// A fully resident image of the same lineage. If `pages` has all hash pages of the RAM, children map its memory where that is
+    /// A fully resident ancestor, or an earlier branch of the same machine. If `pages` has all hash pages of the RAM, children map its memory where that is
     /// equal.
     pub base: Option<&'a Image>,
     /// Hash pages by their digests.
@@ -106,7 +107,6 @@ impl HostImage {
         let factory = host.faults().ok_or(OpenError::NoDevice)?;
         let checked = check_head(host, &head)?;
         let shared = shared.filter(|image| image.unsettled().is_none() && image.class().memory() == checked.class.memory());
-        let is_ancestor = shared.and_then(Image::digest).is_some_and(|digest| head.parents.contains(&digest));
         let step = |step| move |source| OpenError::Step { step, source };
         let (mut regions, mut aliases, mut ram) = (Vec::new(), Vec::new(), Vec::new());
         for (number, region) in head.regions.iter().enumerate().filter(|(_, region)| !region.is_disk()) {
@@ -114,14 +114,8 @@ impl HostImage {
             aliases.push(Alias::of(&file, region.size_bytes(), factory).map_err(step("mapping the host image"))?);
             let presence = Arc::new(Presence::none(region.map.extent_count()));
             let layer = Arc::new(Layer::arriving(file, Arc::clone(&presence), Arc::clone(&pages[number])));
-            let base = shared.map(|image| &image.regions()[number]);
-            let extents = match base.and_then(|base| Some((base, changed_extents(base, &pages[number])?))) {
-                Some((base, mut changed)) => {
-                    if !is_ancestor {
-                        // Otherwise a series of branches would keep a layer of each, for the few extents that have not changed since.
-                        changed.extend(base.extents_in_sparse_layers(&changed));
-                    }
-                    let changed = ranges(changed.into_iter());
+            let extents = match shared.and_then(|image| own_extents(image, &head, number, &pages[number])) {
+                Some((base, changed)) => {
                     // An unchanged extent between two changed ones would be held twice. Leave room for the runs of branches.
                     let exact = base.map().overlay_exactly(&changed, base.next_layer());
                     let exact = exact.filter(|overlay| overlay.map.runs().len() <= types::extents::MAX_RUNS / 2);
@@ -169,6 +163,21 @@ fn known_pages(region: &RegionHead, known: &HashMap<Digest, Arc<HashPage>>) -> P
         if page.digest() == *digest && page.extents().len() == len as usize { OnceLock::from(page) } else { OnceLock::new() }
     };
     region.hash_pages.iter().enumerate().map(slot).collect()
+}
+
+/// Returns a region of `shared`, and the extents that the same region of `head` needs beside it; `None` if it cannot share any.
+fn own_extents<'a>(shared: &'a Image, head: &Head, number: usize, pages: &Pages) -> Option<(&'a ImageRegion, Vec<Range<u32>>)> {
+    let base = &shared.regions()[number];
+    let mut own = changed_extents(base, pages)?;
+    if shared.digest().is_none_or(|digest| !head.parents.contains(&digest)) {
+        // Otherwise a series of branches would keep a layer of each, for the few extents that have not changed since. The bottom
+        // layer of an ancestor stays in memory anyway.
+        own.extend(base.extents_in_sparse_layers(&own, LayerIndex((!shared.ancestor_ids().is_empty()).into())));
+        if 2 * own.len() > head.regions[number].map.data_extent_count() as usize {
+            return None;
+        }
+    }
+    Some((base, ranges(own.into_iter())))
 }
 
 /// Returns the extents whose digests in `pages` differ from those in `base`, or `None` if a digest is unknown.

@@ -68,7 +68,7 @@ pub struct Image {
     parents: Vec<Digest>,
     /// IDs of the ancestor images on this node: the nearest few, and the oldest.
     ancestor_ids: Vec<ImageId>,
-    /// The ID of an earlier image of the same lineage whose memory this one shares, if that is no ancestor.
+    /// The ID of an earlier branch of the same machine whose memory this one shares.
     predecessor: Option<ImageId>,
     /// The working set of the nearest ancestor that has one.
     inherited_working_set: Vec<WorkingSetRun>,
@@ -493,13 +493,15 @@ impl ImageRegion {
         })
     }
 
-    /// Returns the extents in those layers of which the region would use less than half without the extents in `changed`. The bottom
-    /// layer is left out, since other images may need it anyway.
-    pub(crate) fn extents_in_sparse_layers(&self, changed: &BTreeSet<u32>) -> Vec<u32> {
+    /// Returns the extents in those layers, from `first` up, of which the region would use less than half without the extents in
+    /// `changed`.
+    pub(crate) fn extents_in_sparse_layers(&self, changed: &BTreeSet<u32>, first: LayerIndex) -> Vec<u32> {
         let mut by_layer = vec![Vec::new(); self.layers.len()];
         for run in self.map.runs() {
-            if let Source::Layer(LayerIndex(layer @ 1..)) = run.source {
-                by_layer[usize::from(layer)].extend(run.extents().filter(|extent| !changed.contains(extent)));
+            if let Source::Layer(layer) = run.source
+                && layer >= first
+            {
+                by_layer[usize::from(layer.0)].extend(run.extents().filter(|extent| !changed.contains(extent)));
             }
         }
         let is_sparse = |(extents, layer): &(Vec<u32>, &Arc<Layer>)| {
