@@ -134,11 +134,20 @@ fn usage_outlives_workers_that_stop_or_are_killed() {
 }
 
 #[test]
-fn usage_names_a_voter_that_cannot_read_its_copies() {
-    let mut cluster = Cluster::with_fakes("badcopy", 4, 3);
-    let [voter, worker] = [1, 3].map(|host| cluster.row(0, host)["id"].as_str().unwrap().to_owned());
+fn usage_is_copied_to_new_voters_and_names_one_that_cannot_read_it() {
+    let mut cluster = Cluster::unstarted_with_fakes("badcopy", 4);
+    cluster.init(0);
+    cluster.add_node(3, false);
+    cluster.wait_for_nodes(2, 1);
+    let worker = cluster.row(0, 3)["id"].as_str().unwrap().to_owned();
     let copy_at = |cluster: &Cluster, host| cluster.node(host).path().join("data/usage/copies").join(&worker);
-    eventually("each voter has a copy", || (0..3).all(|host| copy_at(&cluster, host).exists()));
+    let has_copy = |cluster: &Cluster, host| std::fs::read_dir(copy_at(cluster, host)).is_ok_and(|days| days.count() > 0);
+    eventually("the first voter has a copy", || has_copy(&cluster, 0));
+    (1..3).for_each(|host| cluster.add_node(host, true));
+    cluster.wait_for_nodes(4, 3);
+    let (voter, promoted) = (cluster.row(0, 1)["id"].take(), std::time::Instant::now());
+    eventually("each voter has a copy", || (1..3).all(|host| has_copy(&cluster, host)));
+    assert!(promoted.elapsed().as_secs() < 40, "the new voters had to wait for the copy that is made once a minute");
     cluster.signal(3, rustix::process::Signal::TERM);
     cluster.wait(3);
     cluster.node(0).json(&["node", "revoke", "node-3"]);

@@ -97,17 +97,21 @@ impl Metering {
 
     async fn copy_changes(self: Arc<Self>) {
         let (Ok(member), Some((days, copies))) = (self.local.member(), self.files.get()) else { return };
-        while member.directory_nodes().is_empty() {
-            tokio::time::sleep(COPY_RETRY_DELAY).await;
-        }
         let mut retry_delay = COPY_RETRY_DELAY;
         loop {
-            if copies.send(member, days).await {
-                retry_delay = COPY_RETRY_DELAY;
-                tokio::time::timeout(FLUSH_INTERVAL, self.written.notified()).await.unwrap_or_default();
-            } else {
-                tokio::time::sleep(retry_delay).await;
-                retry_delay = (retry_delay * 2).min(FLUSH_INTERVAL);
+            let voters = member.directory_nodes();
+            let voters_change = async {
+                while member.directory_nodes() == voters {
+                    tokio::time::sleep(COPY_RETRY_DELAY).await;
+                }
+            };
+            let is_copied = copies.send(member, days).await;
+            let delay = if is_copied { FLUSH_INTERVAL } else { retry_delay };
+            retry_delay = if is_copied { COPY_RETRY_DELAY } else { (retry_delay * 2).min(FLUSH_INTERVAL) };
+            tokio::select! {
+                () = tokio::time::sleep(delay) => {}
+                () = self.written.notified(), if is_copied => {}
+                () = voters_change => retry_delay = COPY_RETRY_DELAY,
             }
         }
     }
