@@ -67,8 +67,8 @@ pub(crate) async fn run(world: Arc<World>) -> Outcome {
 
     let sent = read_events(world, 0..hosts).await?;
     record("requests to each node for its 60 events in 3 seconds", sent[other].requests);
-    // One page every 150 ms, and the requests with which the readers begin and end.
-    if sent[other].requests > 20 + 7 {
+    // One page every 150 ms, the requests with which the readers begin and end, and perhaps a periodic report to the voters.
+    if sent[other].requests > 20 + 7 + VOTERS as u64 {
         return Err(format!("a busy node has got {} requests for its events", sent[other].requests));
     }
     let sent = requests(&read_events(world, other..entry).await?);
