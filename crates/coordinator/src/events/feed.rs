@@ -40,7 +40,7 @@ pub(super) struct Feed {
 struct Collector {
     local: Arc<LocalNode>,
     inbox: Mutex<Inbox>,
-    /// Notified when the inbox has something new for readers.
+    /// Notified when the inbox has new events, or a node's reachability has changed.
     news: Notify,
 }
 
@@ -82,7 +82,7 @@ impl Collector {
             let asked = quiet.iter().filter(|(_, life)| **life == Life::Up).count();
             next_at = began + BATCH_INTERVAL.max(CLOCK_INTERVAL * u32::try_from(asked).unwrap_or(u32::MAX));
             join_all(quiet.into_iter().map(|(node, life)| self.receive(*node, *life, false))).await;
-            // This batch has all news so far.
+            // Clear a pending notification: this batch includes what caused it.
             self.news.notified().now_or_never();
             let mut inbox = self.inbox.lock();
             inbox.retain(|node| nodes.contains_key(node));

@@ -17,7 +17,7 @@ pub(super) struct Inbox {
     nodes: BTreeMap<NodeId, Option<Status>>,
 }
 
-/// What a node has said about its log.
+/// The state of a node's event log, from its last response.
 #[derive(Clone, Copy)]
 pub(super) struct Status {
     pub(super) started_us: u64,

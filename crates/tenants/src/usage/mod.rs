@@ -95,6 +95,7 @@ impl Metering {
         }
     }
 
+    /// Copies this node's usage to the voters after each write, and whenever the voters change.
     async fn copy_changes(self: Arc<Self>) {
         let (Ok(member), Some((days, copies))) = (self.local.member(), self.files.get()) else { return };
         let mut retry_delay = COPY_RETRY_DELAY;

@@ -27,8 +27,8 @@ type Opened = (Arc<HostImage>, Arc<Image>);
 pub struct Local<'a> {
     /// A hold on the tenant's part of the store, which keeps the extents of the disk.
     pub hold: Option<Hold>,
-    /// A fully resident ancestor, or an earlier branch of the same machine. If `pages` has all hash pages of the RAM, children map its memory where that is
-    /// equal.
+    /// A fully resident ancestor, or an earlier branch of the same machine. If `pages` has all hash pages of the RAM,
+    /// children map its memory where that is equal.
     pub base: Option<&'a Image>,
     /// Hash pages by their digests.
     pub pages: HashMap<Digest, Arc<HashPage>>,
