@@ -125,16 +125,16 @@ fn run_official_sdks(python: &str, node: &str) {
     stage.assert_clean(2);
 }
 
-/// A quick test of only the Python SDK. It skips the code interpreter tests, which take two minutes.
+/// A quick test of only the Python SDK. The soak also has the code interpreter, a hundred sandboxes at once, and a build from steps
+/// (Harbor's test builds one too).
 #[test]
 fn real_the_python_sdk_works_unchanged() {
     if !is_root() {
         return println!("SKIPPED: SDKs, which take namespaces");
     }
     let stage = Stage::with(&[&["sandbox", "--rootfs", "sandbox"]]);
-    succeeds(
-        stage.pytest("python", &["gateway", "inside", "life", "volumes"]).args(["-k", "not run_code and not with_their_sizes"]),
-    );
+    let short = "not (run_code or with_their_sizes or a_hundred_concurrent or built_from_steps)";
+    succeeds(stage.pytest("python", &["gateway", "inside", "life", "volumes"]).args(["-k", short]));
     stage.assert_clean(1);
 }
 

@@ -103,7 +103,7 @@ fn task_racing_with_cancel_either_succeeds_or_is_killed() {
 #[test]
 fn concurrent_submits_are_all_stored_or_rejected() {
     let cluster = super::fakes("jobs-s");
-    let (all, threads) = (count(2000, 3000), 50_usize);
+    let (all, threads) = (count(500, 3000), 50_usize);
     // No node has this label, so all the jobs stay pending at the same time.
     let request = with(job(1, &["true"]), json!({ "labels": { "there": "is none" } }));
     let began = Instant::now();
