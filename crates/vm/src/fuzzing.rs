@@ -137,11 +137,12 @@ pub fn disk_request(bytes: &[u8]) {
     // Snapshots make the drive copy its blocks.
     let (mut response, mut _snapshot) = (Vec::new(), None);
     for message in std::iter::once(bytes.to_vec()).chain(bytes.chunks_exact(HEADER_LEN).take(32).map(with_data)) {
-        let Some((request, data)) = Request::decode(&message) else { continue };
-        assert_eq!(request.encode(), message[..HEADER_LEN]);
+        let Some((tag, request, data)) = Request::decode(&message) else { continue };
+        assert_eq!(request.encode(tag), message[..HEADER_LEN]);
         if request.operation == Operation::Mark {
             _snapshot = Some(drives.snapshot());
         }
+        drives.load_ahead(request);
         let status = if drives.execute(request, data, &mut response).is_ok() { OK } else { FAILED };
         assert!((response[0] == status || response == [CACHED] && status == OK) && response.len() <= 1 + EXTENT_LEN);
         assert!(drives.snapshot().0.written_bytes() <= LIMIT_BYTES);

@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::Path;
 
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use super::disks::only_child;
@@ -63,6 +64,17 @@ fn real_volumes_are_read_on_demand_and_fork_with_their_machine() {
     assert!(exec(node, &reader, "echo >/d/new").err.contains("Read-only file system"));
     assert_ne!(exec(node, &reader, "dd if=/dev/zero of=/dev/vdb1 count=1 conv=fsync").code, Some(0));
     assert!(Stored::of(cluster.node(far).path()).bytes() < 24 * MIB, "the node has fetched the whole volume");
+
+    // While a read waits for the nodes with the volume, the guest goes on. A branch waits for the read, and has its result.
+    let (own, stopped) = (cluster.node(far), |signal| holders.iter().for_each(|host| cluster.signal(*host, signal)));
+    stopped(Signal::STOP);
+    sh(own, &reader, "dd if=/d/large bs=4096 skip=5000 count=1 >/tmp/block 2>/tmp/done </dev/null &");
+    let is_reading = "awk '$3 == \"vdb\" && $12 > 0' /proc/diskstats";
+    in_time("the read is in progress", || !sh(own, &reader, is_reading).is_empty());
+    stopped(Signal::CONT);
+    let branch = only_child(&own.json(&["branch", &reader]));
+    let result = "until grep -q out /tmp/done; do sleep 0.1; done; dd if=/d/large bs=4096 skip=5000 count=1 iflag=direct | cmp /tmp/block";
+    [&reader, &branch].into_iter().for_each(|machine| drop(sh(own, machine, result)));
 
     let parent = mount(node, "data:/d:cow", 0);
     sh(node, &parent, "echo parent >/d/link; printf thread | dd of=/d/large bs=4096 seek=10240 conv=notrunc; sync");

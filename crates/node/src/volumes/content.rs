@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
+use parking_lot::{Condvar, Mutex};
 use store::{Store, StoreError, StoredImage};
 use types::{Digest, DiskSize, ExtentIndex, HashPage};
 use vm::disk::{Base, DiskError};
@@ -27,6 +27,9 @@ pub struct Content {
     is_clean: bool,
     /// The ranges that were fetched last.
     streams: Mutex<VecDeque<Range<u32>>>,
+    /// The ranges that are being fetched. Other readers wait for them, so that no extent is fetched twice.
+    fetching: Mutex<Vec<Range<u32>>>,
+    fetched: Condvar,
 }
 
 impl Content {
@@ -36,7 +39,8 @@ impl Content {
         let is_clean = stored
             .read_extent(0, ExtentIndex(0))?
             .is_none_or(|first| first[INCOMPATIBLE_AT] & NEEDS_RECOVERY == 0 && store::is_zero(&first[LAST_ORPHAN_AT..][..4]));
-        Ok(Arc::new(Self { stored, store, size, is_clean, streams: Mutex::default() }))
+        let (streams, fetching, fetched) = Default::default();
+        Ok(Arc::new(Self { stored, store, size, is_clean, streams, fetching, fetched }))
     }
 
     /// Returns the volume's size.
@@ -91,9 +95,21 @@ impl Base for Content {
 
     fn will_read(&self, extents: Range<u32>) {
         let is_missing = |digest: Digest| digest != Digest::ZERO_CONTENT && !self.stored.hold().contains(digest);
-        if self.stored.extent_digest(0, ExtentIndex(extents.start)).is_ok_and(is_missing) {
-            // The read that follows reports a failure.
-            self.stored.prefetch(self.read_ahead(extents).map(|extent| (0, ExtentIndex(extent)))).unwrap_or_default();
+        let is_needed = || self.stored.extent_digest(0, ExtentIndex(extents.start)).is_ok_and(is_missing);
+        if !is_needed() {
+            return;
         }
+        let mut fetching = self.fetching.lock();
+        self.fetched.wait_while(&mut fetching, |ranges| ranges.iter().any(|range| range.contains(&extents.start)));
+        if !is_needed() {
+            return;
+        }
+        let range = self.read_ahead(extents.clone());
+        fetching.push(range.clone());
+        drop(fetching);
+        // The read that follows reports a failure.
+        self.stored.prefetch(range.clone().map(|extent| (0, ExtentIndex(extent)))).unwrap_or_default();
+        self.fetching.lock().retain(|other| *other != range);
+        self.fetched.notify_all();
     }
 }

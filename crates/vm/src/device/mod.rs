@@ -8,10 +8,12 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rustix::event::PollFlags;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+pub(crate) mod disks;
 pub mod doorbell;
 pub mod reset;
 pub mod serial;
@@ -19,8 +21,9 @@ pub mod virtio;
 
 use crate::class::{Class, Devices};
 use crate::cpu::{Line, Vm};
-use crate::disk::protocol::Socket;
+use crate::disk::client::{Client, Connection};
 use crate::sys::guest_memory::Ram;
+use disks::Disks;
 use doorbell::Doorbell;
 use reset::Reset;
 use serial::{Console, Serial};
@@ -96,6 +99,8 @@ pub struct SavedDevice {
 pub struct Interest {
     /// File descriptors, and the events to poll them for.
     pub descriptors: Vec<(Arc<OwnedFd>, PollFlags)>,
+    /// The events to poll the disks' socket for, which is standard input.
+    pub disk_events: Option<PollFlags>,
     /// Time until a rate limit lets deferred work continue.
     pub timeout: Option<Duration>,
 }
@@ -116,10 +121,9 @@ pub(crate) struct Virtio {
     pub(crate) console: Transport<VirtioConsole>,
     pub(crate) vsock: Transport<Vsock>,
     rng: Transport<Rng>,
-    disk: Option<Transport<Disk>>,
+    disks: Disks,
     pub(crate) net: Option<Transport<Net>>,
     balloon: Option<Transport<Balloon>>,
-    volumes: Option<Transport<VolumeDisk>>,
 }
 
 impl Virtio {
@@ -127,16 +131,20 @@ impl Virtio {
     fn of(class: Class, vm: &Arc<Vm>, output: &Console) -> Option<Self> {
         let Devices::Linux { disk, network, balloon, volumes } = class.devices() else { return None };
         let line = |window: usize| Some(Line { vm: Arc::clone(vm), number: virtio::INTERRUPTS[window] });
-        let disk = disk.map(|size| Disk::new(size.bytes()));
+        let client: Arc<Mutex<Client>> = Arc::default();
+        let disk = disk.map(|size| Disk::new(size.bytes(), Arc::clone(&client)));
         let mapped = disk.as_ref().map(|disk| Arc::clone(&disk.mapped)).unwrap_or_default();
         Some(Self {
             console: Transport::new(VirtioConsole::new(output.clone()), line(0)),
             vsock: Transport::new(Vsock::new(), line(1)),
             rng: Transport::new(Rng, line(2)),
-            disk: disk.map(|disk| Transport::new(disk, line(3))),
+            disks: Disks {
+                root: disk.map(|disk| Transport::new(disk, line(3))),
+                volumes: volumes.then(|| Transport::new(Disk::for_volumes(Arc::clone(&client)), line(6))),
+                client,
+            },
             net: network.then(|| Transport::new(Net::new(), line(4))),
             balloon: balloon.then(|| Transport::new(Balloon { mapped }, line(5))),
-            volumes: volumes.then(|| Transport::new(Disk::for_volumes(), line(6))),
         })
     }
 }
@@ -155,14 +163,27 @@ impl Bus {
 
     /// Returns the block device, if the machine has one.
     pub(crate) fn disk(&mut self) -> Option<&mut Disk> {
-        Some(&mut self.virtio.as_mut()?.disk.as_mut()?.device)
+        Some(&mut self.virtio.as_mut()?.disks.root.as_mut()?.device)
     }
 
     /// Connects the block devices to the node.
-    pub(crate) fn connect_disks(&mut self, node: Socket) {
-        let Some(Virtio { disk, volumes, .. }) = &mut self.virtio else { return };
-        disk.iter_mut().for_each(|disk| disk.device.connect(Box::new(node)));
-        volumes.iter_mut().for_each(|volumes| volumes.device.connect(Box::new(node)));
+    pub(crate) fn connect_disks(&mut self, node: Box<dyn Connection>) {
+        if let Some(virtio) = &self.virtio {
+            virtio.disks.client.lock().connect(node);
+        }
+    }
+
+    /// Completes the disk requests of a paused guest. Returns `false` after the timeout.
+    pub(crate) fn drain_disks(&mut self, timeout: Duration) -> bool {
+        self.virtio.as_mut().zip(self.ram.as_ref()).is_none_or(|(virtio, ram)| virtio.disks.drain(ram, timeout))
+    }
+
+    /// Tells the node to keep the drained disk as it is now, for an image. Returns the number of this mark, or 0 without a disk.
+    pub(crate) fn mark_disk(&mut self) -> std::io::Result<u64> {
+        self.virtio
+            .as_ref()
+            .filter(|virtio| virtio.disks.root.is_some())
+            .map_or(Ok(0), |virtio| virtio.disks.client.lock().mark())
     }
 
     /// Handles an MMIO read. Addresses without a device read as all ones.
@@ -172,10 +193,10 @@ impl Bus {
             (0, Some(virtio)) => virtio.console.read(offset, data),
             (1, Some(virtio)) => virtio.vsock.read(offset, data),
             (2, Some(virtio)) => virtio.rng.read(offset, data),
-            (3, Some(Virtio { disk: Some(disk), .. })) => disk.read(offset, data),
+            (3, Some(Virtio { disks: Disks { root: Some(disk), .. }, .. })) => disk.read(offset, data),
             (4, Some(Virtio { net: Some(net), .. })) => net.read(offset, data),
             (5, Some(Virtio { balloon: Some(balloon), .. })) => balloon.read(offset, data),
-            (6, Some(Virtio { volumes: Some(volumes), .. })) => volumes.read(offset, data),
+            (6, Some(Virtio { disks: Disks { volumes: Some(volumes), .. }, .. })) => volumes.read(offset, data),
             _ => data.fill(0xFF),
         }
     }
@@ -192,18 +213,16 @@ impl Bus {
                 virtio.rng.write(offset, data, ram);
                 false
             }
-            (3, Some(Virtio { disk: Some(disk), .. })) => {
-                disk.write(offset, data, ram);
-                disk.device.deferred().is_some()
+            (3, Some(virtio)) => {
+                virtio.disks.on_vcpu(|disks| disks.root.as_mut().is_some_and(|root| root.write(offset, data, ram)))
             }
             (4, Some(Virtio { net: Some(net), .. })) => net.write(offset, data, ram),
             (5, Some(Virtio { balloon: Some(balloon), .. })) => {
                 balloon.write(offset, data, ram);
                 false
             }
-            (6, Some(Virtio { volumes: Some(volumes), .. })) => {
-                volumes.write(offset, data, ram);
-                volumes.device.deferred().is_some()
+            (6, Some(virtio)) => {
+                virtio.disks.on_vcpu(|disks| disks.volumes.as_mut().is_some_and(|volumes| volumes.write(offset, data, ram)))
             }
             _ => false,
         };
@@ -232,7 +251,7 @@ impl Bus {
 
     /// Limits the bytes per second of each block device, and of each direction of the network card.
     pub(crate) fn limit_rates(&mut self, disk_rate: Option<NonZeroU64>, network_rate: Option<NonZeroU64>) {
-        let Some(Virtio { disk, net, volumes, .. }) = &mut self.virtio else { return };
+        let Some(Virtio { disks: Disks { root: disk, volumes, .. }, net, .. }) = &mut self.virtio else { return };
         volumes.iter_mut().for_each(|volumes| volumes.device.throttle = Throttle::new(disk_rate));
         disk.iter_mut().for_each(|disk| disk.device.throttle = Throttle::new(disk_rate));
         net.iter_mut().for_each(|net| net.device.set_throttle(Throttle::new(network_rate)));
@@ -244,11 +263,10 @@ impl Bus {
         let net = |queue| virtio.net.as_ref().filter(|net| net.serves(queue)).map(|net| &net.device);
         let receive_delay = net(virtio::net::RECEIVE).map(Net::receive_delay).filter(|delay| !delay.is_zero());
         let tap = net(virtio::net::RECEIVE).filter(|_| receive_delay.is_none()).and_then(Net::interest);
-        let disk_delay = virtio.disk.as_ref().filter(|disk| disk.serves(0)).and_then(|disk| disk.device.deferred());
-        let volumes_delay = virtio.volumes.as_ref().filter(|disk| disk.serves(0)).and_then(|disk| disk.device.deferred());
         Interest {
             descriptors: virtio.vsock.device.sockets().chain(tap.map(|tap| (tap, PollFlags::IN))).collect(),
-            timeout: [receive_delay, net(virtio::net::TRANSMIT).and_then(Net::deferred), disk_delay, volumes_delay]
+            disk_events: Some(virtio.disks.events()).filter(|events| !events.is_empty()),
+            timeout: [receive_delay, net(virtio::net::TRANSMIT).and_then(Net::deferred), virtio.disks.delay()]
                 .into_iter()
                 .flatten()
                 .min(),
@@ -264,12 +282,7 @@ impl Bus {
             virtio.vsock.kick(virtio::vsock::RECEIVE, ram);
             virtio.vsock.device.close_ended();
         }
-        if let Some(disk) = virtio.disk.as_mut().filter(|disk| disk.device.deferred() == Some(Duration::ZERO)) {
-            disk.kick(0, ram);
-        }
-        if let Some(disk) = virtio.volumes.as_mut().filter(|disk| disk.device.deferred() == Some(Duration::ZERO)) {
-            disk.kick(0, ram);
-        }
+        virtio.disks.serve(ram);
         if let Some(net) = &mut virtio.net {
             if net.device.deferred() == Some(Duration::ZERO) {
                 net.kick(virtio::net::TRANSMIT, ram);
@@ -286,7 +299,7 @@ impl Bus {
     /// Prints pending virtio driver errors, which the guest caused, to the guest's console. Each error is printed once.
     pub(crate) fn report_errors(&mut self, output: &mut Console) {
         let Some(virtio) = &mut self.virtio else { return };
-        let Virtio { console, vsock, rng, disk, net, balloon, volumes } = virtio;
+        let Virtio { console, vsock, rng, disks: Disks { root: disk, volumes, .. }, net, balloon } = virtio;
         let all = [
             console.driver_error.take(),
             vsock.driver_error.take(),
@@ -329,7 +342,7 @@ impl Bus {
 
     pub(crate) fn save(&self) -> Vec<SavedDevice> {
         let mut devices = vec![saved(&self.serial), saved(&self.doorbell)];
-        if let Some(Virtio { console, vsock, rng, disk, net, balloon, volumes }) = &self.virtio {
+        if let Some(Virtio { console, vsock, rng, disks: Disks { root: disk, volumes, .. }, net, balloon }) = &self.virtio {
             devices.extend([saved_virtio(console), saved_virtio(vsock), saved_virtio(rng)]);
             devices.extend(disk.as_ref().map(saved_virtio));
             devices.extend(net.as_ref().map(saved_virtio));
@@ -342,7 +355,10 @@ impl Bus {
     pub(crate) fn restore(&mut self, devices: &[SavedDevice]) -> Result<(), BadDeviceState> {
         restored(&mut self.serial, devices)?;
         restored(&mut self.doorbell, devices)?;
-        let Some(Virtio { console, vsock, rng, disk, net, balloon, volumes }) = &mut self.virtio else { return Ok(()) };
+        let Some(Virtio { console, vsock, rng, disks: Disks { root: disk, volumes, .. }, net, balloon }) = &mut self.virtio
+        else {
+            return Ok(());
+        };
         restored_virtio(console, devices)?;
         restored_virtio(vsock, devices)?;
         restored_virtio(rng, devices)?;

@@ -71,6 +71,15 @@ impl Cache {
         self.file.sync_data().inspect_err(|_| self.has_failed.store(true, Ordering::SeqCst))
     }
 
+    /// Adds extents. Returns `false` if space is short, or an extent cannot be read yet.
+    pub(super) fn add_all(&self, extents: &[ExtentIndex]) -> bool {
+        let is_added = !self.has_failed.load(Ordering::SeqCst) && extents.iter().all(|extent| self.add(*extent));
+        if self.is_dirty.load(Ordering::SeqCst) {
+            self.space.has_dirty_cache.store(true, Ordering::SeqCst);
+        }
+        is_added
+    }
+
     fn add(&self, extent: ExtentIndex) -> bool {
         if self.extents.lock().contains(&extent.0) {
             return true;
@@ -105,18 +114,11 @@ impl CacheUser {
         Self(cache)
     }
 
-    /// Adds extents of the machine's disk to the cache. Returns `false` if the machine has written one of them, has no running
-    /// sibling, space is short, or an extent cannot be read yet.
-    pub(super) fn provide(&self, disk: &Disk, extents: &[ExtentIndex]) -> bool {
+    /// Returns the cache, unless the machine has written one of these extents of its disk, or has no running sibling.
+    pub(super) fn cache_for(&self, disk: &Disk, extents: &[ExtentIndex]) -> Option<&Arc<Cache>> {
         let cache = &self.0;
-        let is_provided = cache.users.load(Ordering::Relaxed) > 1
-            && extents.iter().all(|extent| disk.has_extent_of(&cache.disk, *extent))
-            && !cache.has_failed.load(Ordering::SeqCst)
-            && extents.iter().all(|extent| cache.add(*extent));
-        if cache.is_dirty.load(Ordering::SeqCst) {
-            cache.space.has_dirty_cache.store(true, Ordering::SeqCst);
-        }
-        is_provided
+        let is_shared = cache.users.load(Ordering::Relaxed) > 1;
+        (is_shared && extents.iter().all(|extent| disk.has_extent_of(&cache.disk, *extent))).then_some(cache)
     }
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use types::{DiskSize, EXTENT_LEN, EXTENT_SIZE, ExtentIndex};
 
+use super::load::{Load, Loaded};
 use super::scratch::{Scratch, Space};
 use super::{Base, Disk, DiskError};
 
@@ -104,6 +105,21 @@ impl Drive {
     /// Frees the memory that only a busy disk needs.
     pub(super) fn drop_cache(&mut self) {
         self.cached = None;
+    }
+
+    /// Returns what to load before reading a range, if its first extent would be read from the base.
+    pub(super) fn load_for(&self, offset: u64, len: u64) -> Option<Load> {
+        let (first, _) = self.pieces(offset, len).ok()?.next()?;
+        let end = u32::try_from((offset + len).div_ceil(EXTENT_SIZE)).ok()?;
+        let is_known = self.disk.written(first).is_some() || self.cached.as_ref().is_some_and(|(cached, _)| *cached == first);
+        (!is_known).then(|| Load::Extent(Arc::clone(self.disk.base()), first.0..end))
+    }
+
+    /// Keeps an extent for the next request, if it is this disk's current content.
+    pub(super) fn keep(&mut self, Loaded { base, extent, content }: &Loaded) {
+        if Arc::ptr_eq(base, self.disk.base()) && self.disk.written(*extent).is_none() {
+            self.cached = Some((*extent, content.clone()));
+        }
     }
 
     /// Splits a range of the disk into extents and the ranges within them.

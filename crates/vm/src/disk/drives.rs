@@ -13,9 +13,10 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use types::volume::{MOUNTS_MAX, Mode, Mount, SLOT_BYTES, overlay_bytes};
-use types::{DiskSize, EXTENT_LEN, EXTENT_SIZE};
+use types::{DiskSize, EXTENT_LEN, EXTENT_SIZE, ExtentIndex};
 
 use super::cache::CacheUser;
+use super::load::{Load, Loaded};
 use super::protocol::{CACHED, FAILED, OK, Operation, Request, VOLUMES_OFFSET};
 use super::{Base, Cache, Disk, DiskError, Drive, Space};
 
@@ -117,11 +118,39 @@ impl Drives {
         self.slots.iter_mut().for_each(|slot| slot.drive.drop_cache());
     }
 
+    /// Returns what a request would read from bases. Loading that is optional.
+    pub(super) fn loads_for(&self, request: Request) -> Vec<Load> {
+        if let Some((cache, extents)) = self.shared_extents(request) {
+            return vec![Load::Shared(Arc::clone(cache), extents)];
+        }
+        let is_write = request.operation == Operation::Write;
+        let needs_old = request.operation.is_read() || is_write && request.first_piece_len() < EXTENT_LEN;
+        let load =
+            |drive: &Drive, offset: u64, is_needed: bool| drive.load_for(offset, request.len.into()).filter(|_| is_needed);
+        let Some((slot, Request { offset, .. })) = locate(request) else {
+            return load(&self.root, request.offset, needs_old).into_iter().collect();
+        };
+        let Some(Slot { drive, overlay, .. }) = self.slots.get(slot) else { return Vec::new() };
+        let of_overlay = overlay.and_then(|overlay| load(&self.root, overlay + offset, needs_old));
+        of_overlay.into_iter().chain(load(drive, offset, needs_old || is_write && overlay.is_some())).collect()
+    }
+
+    /// Keeps a loaded extent for the next request.
+    pub(super) fn keep(&mut self, loaded: &Loaded) {
+        self.slots.iter_mut().map(|slot| &mut slot.drive).chain([&mut self.root]).for_each(|drive| drive.keep(loaded));
+    }
+
+    /// Loads for a request as the node does, but under the lock.
+    #[cfg(any(test, feature = "testing"))]
+    pub(crate) fn load_ahead(&mut self, request: Request) {
+        self.loads_for(request).into_iter().flat_map(Load::run).flatten().for_each(|loaded| self.keep(&loaded));
+    }
+
     /// Executes a request, and replaces `response` with its response. It may be repeated after an error.
     pub(crate) fn execute(&mut self, mut request: Request, data: &[u8], response: &mut Vec<u8>) -> Result<(), DiskError> {
         response.clear();
         if request.operation == Operation::ReadShared {
-            if self.put_into_cache(request) {
+            if self.shared_extents(request).is_some_and(|(cache, extents)| cache.add_all(&extents)) {
                 response.push(CACHED);
                 return Ok(());
             }
@@ -146,16 +175,16 @@ impl Drives {
         executed.inspect_err(|_| *response = vec![FAILED])
     }
 
-    fn put_into_cache(&self, request: Request) -> bool {
-        let (Some(cache), Ok(pieces)) = (&self.cache, self.root.pieces(request.offset, request.len.into())) else {
-            return false;
-        };
-        cache.provide(self.root.disk(), &pieces.map(|(extent, _)| extent).collect::<Vec<_>>())
+    /// Returns the disk cache and a request's extents, if the request can be served from there.
+    fn shared_extents(&self, request: Request) -> Option<(&Arc<Cache>, Vec<ExtentIndex>)> {
+        let user = self.cache.as_ref().filter(|_| request.operation == Operation::ReadShared)?;
+        let extents: Vec<_> = self.root.pieces(request.offset, request.len.into()).ok()?.map(|(extent, _)| extent).collect();
+        Some((user.cache_for(self.root.disk(), &extents)?, extents))
     }
 
     /// Returns the root drive's base, and the ranges of its extents to fetch for a request that has found one absent. The
     /// request needs the first extent of each range.
-    pub(super) fn needed_extents(&self, request: Request) -> (&Arc<dyn Base>, Vec<Range<u32>>) {
+    pub(super) fn needed_extents(&self, request: Request) -> (Arc<dyn Base>, Vec<Range<u32>>) {
         let on_overlay = |(slot, request): (usize, Request)| Some(self.slots.get(slot)?.overlay? + request.offset);
         let (disk, offset) = (self.root.disk(), locate(request).and_then(on_overlay).unwrap_or(request.offset));
         let (first, end) = (offset / EXTENT_SIZE, offset.saturating_add(request.len.into()).div_ceil(EXTENT_SIZE));
@@ -167,7 +196,7 @@ impl Drives {
             // Only the extents at both ends can be partly written.
             _ => vec![index(first)..index(first + 1), index(end.saturating_sub(1))..index(end)],
         };
-        (disk.base(), ranges)
+        (Arc::clone(disk.base()), ranges)
     }
 
     /// Commits every persistent volume that has been written. One failure does not keep the others from being committed.
@@ -186,11 +215,6 @@ impl Slot {
     fn execute(&mut self, root: &mut Drive, request: Request, data: &[u8], buffer: &mut [u8]) -> Result<(), DiskError> {
         let Request { operation, offset, len } = request;
         let pieces = self.drive.pieces(offset, len.into())?;
-        if operation == Operation::Read {
-            let extent = |offset: u64| u32::try_from(offset / EXTENT_SIZE).unwrap_or(u32::MAX);
-            let end = (offset + u64::from(len)).next_multiple_of(EXTENT_SIZE);
-            self.drive.disk().base().will_read(extent(offset)..extent(end));
-        }
         let Some(overlay) = self.overlay else {
             if operation != Operation::Read && self.mount.mode != Mode::Persistent {
                 return Err(DiskError::ReadOnly);

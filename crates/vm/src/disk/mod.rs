@@ -14,10 +14,12 @@
 
 mod base;
 mod cache;
+pub(crate) mod client;
 mod contents;
 mod drive;
 mod drives;
 mod error;
+mod load;
 pub(crate) mod protocol;
 mod scratch;
 pub(crate) mod server;

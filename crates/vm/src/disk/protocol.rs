@@ -1,23 +1,20 @@
 //! The messages between a worker's block device and the node, one per packet of a seqpacket socket.
 //!
 //! ```text
-//! request    operation (u32)   length (u32)   offset (u64)   data, for a write
-//! response   status (u8)       data, for a read
+//! request    operation (u24)   tag (u8)   length (u32)   offset (u64)   data, for a write
+//! response   status (u8)       data, for a read          tag (u8)
 //! ```
 //!
-//! Numbers are little-endian. A message carries at most one extent. The worker is not trusted, so the node checks every request.
+//! Numbers are little-endian. A message carries at most one extent. Each request gets one response with its tag, in any order.
+//! The worker is not trusted, so the node checks every request.
 
-use std::fmt;
-use std::io;
-use std::os::fd::OwnedFd;
-
-use rustix::io::retry_on_intr;
-use rustix::stdio::stdin;
 use types::{EXTENT_LEN, EXTENT_SIZE};
 
 pub(crate) const HEADER_LEN: usize = 16;
 /// Size of the longest message in bytes.
 pub(crate) const MESSAGE_LEN_MAX: usize = HEADER_LEN + EXTENT_LEN;
+/// Maximum number of requests that a block device has in progress.
+pub(crate) const REQUESTS_MAX: u8 = 16;
 /// Maximum length of a request in bytes.
 pub(crate) const REQUEST_LEN_MAX: u32 = 1 << 30;
 /// The offset at which requests address the volume device instead of the root disk.
@@ -35,7 +32,7 @@ pub(crate) enum Operation {
     Write,
     WriteZeros,
     Discard,
-    /// The machine is frozen at this point of the sequence of requests. There is no response.
+    /// The machine is frozen now. No other request may be in progress until the response.
     Mark,
     /// Makes all earlier writes to persistent volumes durable.
     Flush,
@@ -51,43 +48,20 @@ pub(crate) struct Request {
     pub(crate) offset: u64,
 }
 
-/// A block device's connection to the node.
-pub(crate) trait Connection: fmt::Debug + Send {
-    fn send(&mut self, request: &[u8]) -> io::Result<()>;
-
-    /// Waits for a response, and returns its length.
-    fn receive(&mut self, response: &mut [u8]) -> io::Result<usize>;
-}
-
-/// A worker's socket. It replaces standard input, the only file descriptor that the seccomp filter lets a vCPU's thread read.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Socket(());
-
-impl Socket {
-    pub(crate) fn install(socket: OwnedFd) -> io::Result<Self> {
-        rustix::stdio::dup2_stdin(socket)?;
-        Ok(Self(()))
-    }
-}
-
-impl Connection for Socket {
-    fn send(&mut self, request: &[u8]) -> io::Result<()> {
-        // A packet is sent whole or not at all.
-        Ok(retry_on_intr(|| rustix::io::write(stdin(), request)).map(drop)?)
-    }
-
-    fn receive(&mut self, response: &mut [u8]) -> io::Result<usize> {
-        Ok(retry_on_intr(|| rustix::io::read(stdin(), &mut *response))?)
+impl Operation {
+    pub(crate) fn is_read(self) -> bool {
+        matches!(self, Self::Read | Self::ReadShared)
     }
 }
 
 impl Request {
-    pub(crate) fn encode(self) -> [u8; HEADER_LEN] {
-        (u128::from(self.offset) << 64 | u128::from(self.len) << 32 | self.operation as u128).to_le_bytes()
+    pub(crate) fn encode(self, tag: u8) -> [u8; HEADER_LEN] {
+        (u128::from(self.offset) << 64 | u128::from(self.len) << 32 | u128::from(tag) << 24 | self.operation as u128)
+            .to_le_bytes()
     }
 
-    /// Decodes a message into its header and its data. Returns `None` if it is invalid.
-    pub(crate) fn decode(message: &[u8]) -> Option<(Self, &[u8])> {
+    /// Decodes a message into its tag, its header and its data. Returns `None` if it is invalid.
+    pub(crate) fn decode(message: &[u8]) -> Option<(u8, Self, &[u8])> {
         const OPERATIONS: [Operation; 7] = [
             Operation::Read,
             Operation::Write,
@@ -97,13 +71,13 @@ impl Request {
             Operation::Flush,
             Operation::ReadShared,
         ];
-        let (operation, rest) = message.split_first_chunk()?;
+        let (&[operation, 0, 0, tag], rest) = message.split_first_chunk()? else { return None };
         let (len, rest) = rest.split_first_chunk()?;
         let (offset, data) = rest.split_first_chunk()?;
-        let operation = *OPERATIONS.get(u32::from_le_bytes(*operation) as usize)?;
+        let operation = *OPERATIONS.get(usize::from(operation))?;
         let request = Self { operation, len: u32::from_le_bytes(*len), offset: u64::from_le_bytes(*offset) };
         let data_len = if operation == Operation::Write { request.len as usize } else { 0 };
-        (request.len <= REQUEST_LEN_MAX && data.len() == data_len).then_some((request, data))
+        (request.len <= REQUEST_LEN_MAX && data.len() == data_len).then_some((tag, request, data))
     }
 
     /// Returns the number of the request's bytes that lie in its first extent.

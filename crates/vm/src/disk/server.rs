@@ -1,5 +1,5 @@
-//! Serves the disks of all workers. A disk has a thread of its own while it is busy, and none while it is idle, so a machine
-//! that waits for an extent delays no other machine.
+//! Serves the disks of all workers. A busy disk has a thread for each request in progress and one that waits for the next, and
+//! an idle disk has none. So a request that waits for an extent delays no other request.
 
 use std::collections::HashMap;
 use std::io;
@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 use rustix::event::epoll::{self, EventData, EventFlags};
+use rustix::event::{PollFd, PollFlags};
 use rustix::io::Errno;
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType};
@@ -17,7 +18,8 @@ use rustix::time::Timespec;
 use types::volume::Mount;
 use types::{MachineId, Reason};
 
-use super::protocol::{CACHED, MESSAGE_LEN_MAX, Operation, Request};
+use super::load::Load;
+use super::protocol::{CACHED, FAILED, MESSAGE_LEN_MAX, OK, Operation, REQUESTS_MAX, Request};
 use super::{Cache, Disk, DiskError, Drives, Space, Volume};
 use crate::ended::Ended;
 
@@ -27,6 +29,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 const RECLAIM_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before an unreachable origin of an extent is tried again.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// Timeout of the worker's socket, for which a vCPU waits at most. The kernel rounds it up to its timer tick.
+const VCPU_TIMEOUT: Duration = Duration::from_millis(1);
 const WATCHED: EventFlags = EventFlags::IN.union(EventFlags::ONESHOT);
 
 /// The node's side of all disks. Its thread exits when it is dropped.
@@ -50,11 +54,20 @@ pub(crate) struct Attachment {
     cache: Mutex<Weak<Cache>>,
     /// Bytes that the worker has been told to map from the cache.
     mapped_bytes: AtomicU64,
+    threads: Mutex<Threads>,
     marks: Mutex<Marks>,
     marked: Condvar,
     has_logged_failure: AtomicBool,
     /// Kills the worker.
     kill: Box<dyn Fn(Ended) + Send + Sync>,
+}
+
+/// The numbers of a disk's threads.
+#[derive(Default)]
+struct Threads {
+    all: u8,
+    /// Those that are handling a request.
+    busy: u8,
 }
 
 #[derive(Default)]
@@ -79,6 +92,9 @@ impl Server {
     pub(crate) fn attach(&self, kill: Box<dyn Fn(Ended) + Send + Sync>) -> io::Result<(Arc<Attachment>, OwnedFd)> {
         let (socket, theirs) = rustix::net::socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
         set_socket_timeout(&socket, Timeout::Recv, Some(IDLE_TIMEOUT))?;
+        for direction in [Timeout::Recv, Timeout::Send] {
+            set_socket_timeout(&theirs, direction, Some(VCPU_TIMEOUT))?;
+        }
         let number = self.next_number.fetch_add(1, Ordering::Relaxed);
         let attachment = Arc::new(Attachment {
             number,
@@ -87,6 +103,7 @@ impl Server {
             drives: Mutex::default(),
             cache: Mutex::default(),
             mapped_bytes: AtomicU64::new(0),
+            threads: Mutex::default(),
             marks: Mutex::default(),
             marked: Condvar::new(),
             has_logged_failure: AtomicBool::new(false),
@@ -98,25 +115,49 @@ impl Server {
         Ok((attachment, theirs))
     }
 
-    /// Serves a disk until it is idle or its worker has exited.
-    fn serve(&self, attachment: &Attachment) {
+    /// Starts another thread for a disk. Returns `false` if the host is out of threads.
+    fn add_thread(self: &Arc<Self>, attachment: &Arc<Attachment>, threads: &mut Threads) -> bool {
+        let (server, attachment) = (Arc::clone(self), Arc::clone(attachment));
+        let is_started = disk_thread().spawn(move || server.serve(&attachment)).is_ok();
+        threads.all += u8::from(is_started);
+        is_started
+    }
+
+    /// Serves requests until there is none for a while, or the worker has exited.
+    fn serve(self: &Arc<Self>, attachment: &Arc<Attachment>) {
         let (mut message, mut response) = (vec![0; MESSAGE_LEN_MAX + 1], Vec::new());
-        loop {
-            match rustix::net::recv(&attachment.socket, &mut message[..], RecvFlags::empty()) {
-                Err(Errno::INTR) => {}
-                Err(Errno::AGAIN) => {
-                    attachment.drives.lock().iter_mut().for_each(|(_, drives)| drives.drop_caches());
-                    return self.watch_again(attachment);
-                }
-                Ok((0, _)) | Err(_) => return self.detach(attachment),
-                Ok((len, _)) => {
-                    if let Err(ended) = attachment.handle(&message[..len], &mut response, self.timeout) {
-                        (attachment.kill)(ended);
-                        return self.detach(attachment);
-                    }
-                }
+        let is_closed = loop {
+            let len = match rustix::net::recv(&attachment.socket, &mut message[..], RecvFlags::empty()) {
+                Err(Errno::INTR) => continue,
+                Err(Errno::AGAIN) => break false,
+                Ok((0, _)) | Err(_) => break true,
+                Ok((len, _)) => len,
+            };
+            let mut threads = attachment.threads.lock();
+            threads.busy += 1;
+            if threads.busy == threads.all && threads.all <= REQUESTS_MAX {
+                self.add_thread(attachment, &mut threads);
             }
+            drop(threads);
+            let handled = attachment.handle(&message[..len], &mut response, self.timeout);
+            // The response brings the next request, which must not find this thread busy.
+            attachment.threads.lock().busy -= 1;
+            if let Err(ended) = handled.and_then(|()| attachment.respond(&response)) {
+                (attachment.kill)(ended);
+                break true;
+            }
+        };
+        let mut threads = attachment.threads.lock();
+        threads.all -= 1;
+        if threads.all > 0 {
+            return;
         }
+        drop(threads);
+        if is_closed {
+            return self.detach(attachment);
+        }
+        attachment.drives.lock().iter_mut().for_each(|(_, drives)| drives.drop_caches());
+        self.watch_again(attachment);
     }
 
     fn watch_again(&self, attachment: &Attachment) {
@@ -158,12 +199,11 @@ fn dispatch(server: &Weak<Server>, epoll: &OwnedFd) {
         // After an interruption there are no events.
         epoll::wait(epoll, rustix::buffer::spare_capacity(&mut events), timeout.as_ref()).map(drop).unwrap_or_default();
         let Some(server) = server.upgrade() else { return };
-        let thread = || std::thread::Builder::new().name("disk".to_owned());
         for event in &events {
             let data = event.data;
             let Some(attachment) = server.attached.lock().get(&data.u64()).cloned() else { continue };
-            let (own, served) = (Arc::clone(&server), Arc::clone(&attachment));
-            if thread().spawn(move || own.serve(&served)).is_err() {
+            let is_started = server.add_thread(&attachment, &mut attachment.threads.lock());
+            if !is_started {
                 // The host is out of threads. The request waits until one can be started.
                 std::thread::sleep(RETRY_DELAY);
                 server.watch_again(&attachment);
@@ -173,12 +213,16 @@ fn dispatch(server: &Weak<Server>, epoll: &OwnedFd) {
             && (server.space.has_released() || server.space.has_dirty_cache.load(Ordering::SeqCst))
         {
             reclaimed = Instant::now();
-            drop(thread().spawn(move || {
+            drop(disk_thread().spawn(move || {
                 server.space.reclaim();
                 server.sync_caches();
             }));
         }
     }
+}
+
+fn disk_thread() -> std::thread::Builder {
+    std::thread::Builder::new().name("disk".to_owned())
 }
 
 impl Attachment {
@@ -199,7 +243,7 @@ impl Attachment {
 
     /// Whether a request of the machine is being served.
     pub(crate) fn is_busy(&self) -> bool {
-        self.drives.is_locked()
+        self.threads.lock().busy > 0
     }
 
     /// Returns the total of all reads that were mapped from the disk cache.
@@ -224,36 +268,58 @@ impl Attachment {
     }
 
     fn has_worker_exited(&self) -> bool {
-        let mut byte = [0_u8];
-        let peeked = rustix::net::recv(&self.socket, &mut byte[..], RecvFlags::PEEK | RecvFlags::DONTWAIT);
-        matches!(peeked, Ok((0, _)) | Err(Errno::CONNRESET))
+        let mut polled = [PollFd::new(&self.socket, PollFlags::empty())];
+        rustix::event::poll(&mut polled, Some(&Timespec::default())).is_ok() && polled[0].revents().contains(PollFlags::HUP)
     }
 
-    /// Handles one message. An error is the reason to kill the machine.
-    fn handle(&self, message: &[u8], response: &mut Vec<u8>, timeout: Duration) -> Result<(), Ended> {
+    /// Calls `action` with the machine's ID and its drives, under their lock.
+    fn with_drives<T>(&self, action: impl FnOnce(MachineId, &mut Drives) -> T) -> Result<T, Ended> {
         let mut drives = self.drives.lock();
-        let (Some((request, data)), Some((machine, drives))) = (Request::decode(message), &mut *drives) else {
-            return Err(crashed("the worker sent an invalid disk request".to_owned()));
-        };
+        let (machine, drives) = drives.as_mut().ok_or_else(invalid_request)?;
+        Ok(action(*machine, drives))
+    }
+
+    /// Handles one message, and replaces `response` with its response. An error is the reason to kill the machine.
+    fn handle(&self, message: &[u8], response: &mut Vec<u8>, timeout: Duration) -> Result<(), Ended> {
+        let (tag, request, data) = Request::decode(message).ok_or_else(invalid_request)?;
         if request.operation == Operation::Mark {
+            let snapshot = self.with_drives(|_, drives| drives.snapshot())?;
             let mut marks = self.marks.lock();
-            (marks.count, marks.last) = (marks.count + 1, Some(drives.snapshot()));
+            (marks.count, marks.last) = (marks.count + 1, Some(snapshot));
             self.marked.notify_all();
-            return Ok(());
+            *response = vec![OK];
+        } else if !self.execute(request, data, response, timeout)? {
+            *response = vec![FAILED];
+        } else if *response == [CACHED] {
+            self.mapped_bytes.fetch_add(request.len.into(), Ordering::Relaxed);
         }
+        response.push(tag);
+        Ok(())
+    }
+
+    /// Executes a request, and retries it while its data cannot be reached. Returns whether it has succeeded.
+    fn execute(&self, request: Request, data: &[u8], response: &mut Vec<u8>, timeout: Duration) -> Result<bool, Ended> {
         let lost =
             |error: DiskError| Ended { reason: Reason::PageSourceLost, detail: format!("cannot read the disk: {error}") };
+        let needed = || self.with_drives(|_, drives| drives.needed_extents(request));
         let mut deadline = Instant::now() + timeout;
         loop {
-            match drives.execute(request, data, response) {
-                Ok(()) | Err(DiskError::Outside | DiskError::ReadOnly) => break,
+            let loads = self.with_drives(|_, drives| drives.loads_for(request))?;
+            let loaded: Result<Vec<_>, DiskError> = loads.into_iter().map(Load::run).collect();
+            let (machine, executed) = self.with_drives(|machine, drives| {
+                loaded.iter().flatten().flatten().for_each(|loaded| drives.keep(loaded));
+                (machine, loaded.and_then(|_| drives.execute(request, data, response)))
+            })?;
+            match executed {
+                Ok(()) => return Ok(true),
+                Err(DiskError::Outside | DiskError::ReadOnly) => return Ok(false),
                 Err(DiskError::Absent) if Instant::now() < deadline => {
-                    let (base, needed) = drives.needed_extents(request);
+                    let (base, needed) = needed()?;
                     needed.into_iter().try_for_each(|extents| base.wait_for(extents, deadline)).map_err(lost)?;
                 }
-                Err(DiskError::Unavailable(_)) if drives.needed_extents(request).0.is_throttled() => {
+                Err(DiskError::Unavailable(_)) if needed()?.0.is_throttled() => {
                     if self.has_worker_exited() {
-                        return Ok(());
+                        return Ok(false);
                     }
                     std::thread::sleep(RETRY_DELAY);
                     deadline = Instant::now() + timeout;
@@ -270,19 +336,23 @@ impl Attachment {
                     if !self.has_logged_failure.swap(true, Ordering::Relaxed) {
                         tracing::warn!(%machine, %error, "a write to a machine's disk failed; its guest gets I/O errors");
                     }
-                    break;
+                    return Ok(false);
                 }
             }
         }
-        if *response == [CACHED] {
-            self.mapped_bytes.fetch_add(request.len.into(), Ordering::Relaxed);
-        }
-        // A worker waits for each response before its next request, so the socket has room.
-        match rustix::net::send(&self.socket, response, SendFlags::NOSIGNAL | SendFlags::DONTWAIT) {
-            Ok(_) | Err(Errno::PIPE | Errno::CONNRESET) => Ok(()),
+    }
+
+    /// Sends a response. A worker that does not read it blocks only the threads of its own disk, until it exits.
+    fn respond(&self, response: &[u8]) -> Result<(), Ended> {
+        match rustix::io::retry_on_intr(|| rustix::net::send(&self.socket, response, SendFlags::NOSIGNAL)) {
+            Ok(_) | Err(Errno::PIPE | Errno::CONNRESET | Errno::NOTCONN | Errno::CONNREFUSED) => Ok(()),
             Err(error) => Err(crashed(format!("cannot respond to a disk request: {error}"))),
         }
     }
+}
+
+fn invalid_request() -> Ended {
+    crashed("the worker sent an invalid disk request".to_owned())
 }
 
 fn crashed(detail: String) -> Ended {

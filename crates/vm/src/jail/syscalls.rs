@@ -151,8 +151,8 @@ pub const VCPU: &[Allowed] = &[
 
 /// System calls allowed to a worker's main thread once its builder thread has exited, and to its copier processes.
 pub const CONTROL: &[Allowed] = &[
-    allowed!(recvmsg, SYS_recvmsg, Any, "receives requests and file descriptors from the node"),
-    allowed!(sendmsg, SYS_sendmsg, Any, "sends responses to the node"),
+    allowed!(recvmsg, SYS_recvmsg, Any, "receives requests, file descriptors and disk responses from the node"),
+    allowed!(sendmsg, SYS_sendmsg, Any, "sends responses and disk requests to the node"),
     allowed!(poll, SYS_poll, Any, "waits for requests, vCPU events and copiers"),
     allowed!(ppoll, SYS_ppoll, Any, "same as poll"),
     allowed!(read, SYS_read, Any, "reads the eventfds of vCPUs and copiers, vsock streams and network frames"),
@@ -179,7 +179,7 @@ pub const CONTROL: &[Allowed] = &[
         mmap,
         SYS_mmap,
         OverRam(&[("the page file", 1), DISK_CACHE]),
-        "maps memory that has been paged out, and disk reads that a rate limit has delayed"
+        "maps memory that has been paged out, and disk reads that took long"
     ),
     allowed!(tgkill, SYS_tgkill, Kick(2), "kicks a vCPU out of the guest"),
     allowed!(getpid, SYS_getpid, Any, "called by the C library before tgkill"),
@@ -212,7 +212,7 @@ pub const FIRST_PARENT: &[Allowed] = &[
 /// Additional system calls allowed to the zygote and to threads that pre-build VMs. No guest has run in those processes yet.
 pub const ZYGOTE: &[Allowed] = &[
     allowed!(clone, SYS_clone, Any, "creates workers and their threads"),
-    allowed!(clone3, SYS_clone3, Any, "creates a worker's threads"),
+    allowed!(clone3, SYS_clone3, Any, "creates workers in their cgroups, and their threads"),
     allowed!(unshare, SYS_unshare, Any, "creates a worker's user namespace"),
     allowed!(setgroups, SYS_setgroups, Any, "clears a worker's supplementary groups"),
     allowed!(setresgid, SYS_setresgid, Any, "switches a worker to its own group ID"),
@@ -225,7 +225,12 @@ pub const ZYGOTE: &[Allowed] = &[
     allowed!(landlock_create_ruleset, SYS_landlock_create_ruleset, Any, "Landlock"),
     allowed!(landlock_restrict_self, SYS_landlock_restrict_self, Any, "Landlock"),
     allowed!(seccomp, SYS_seccomp, Any, "installs the filters of a worker's threads"),
-    allowed!(openat, SYS_openat, Any, "opens a worker's own pagemap through the file descriptor of /proc"),
+    allowed!(
+        openat,
+        SYS_openat,
+        Any,
+        "opens a worker's own pagemap through the file descriptor of /proc; joins its cgroup where clone3 is blocked"
+    ),
     allowed!(
         dup2,
         SYS_dup2,

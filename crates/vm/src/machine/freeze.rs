@@ -373,7 +373,7 @@ impl Pause {
     /// Returns the machine's state, and the number of the mark on its disk.
     fn capture(&mut self, machine: &Machine) -> Result<(MachineState, u64), FreezeError> {
         let state = state::capture(&machine.frame.core)?;
-        let disk_mark = machine.frame.core.bus.lock().disk().map_or(Ok(0), |disk| disk.mark());
+        let disk_mark = machine.frame.core.bus.lock().mark_disk();
         self.report.capture = self.lap();
         Ok((state, disk_mark.map_err(step("taking a snapshot of the disk"))?))
     }

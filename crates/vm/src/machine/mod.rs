@@ -30,7 +30,7 @@ pub use freeze::{FreezeError, FreezeReport, Freezing, Frozen};
 /// Timeout for a vCPU to pause. Guest code stops immediately, but KVM may be waiting for a page.
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Pause timeout when a vCPU may be waiting for a page or a disk extent from another host. If that does not arrive, the node
+/// Pause timeout when a guest may be waiting for a page or a disk extent from another host. If that does not arrive, the node
 /// kills the machine much earlier.
 const POST_COPY_PAUSE_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -275,13 +275,13 @@ impl Machine {
         self.frame.core.bus.lock()
     }
 
-    /// Pauses the vCPUs without changing whether the machine counts as running.
+    /// Pauses the vCPUs and completes their disk requests, without changing whether the machine counts as running.
     fn pause_vcpus(&self) -> Result<(), PauseError> {
         let timeout = self.pause_timeout;
-        if self.frame.monitor.pause(timeout) {
+        if self.frame.monitor.pause(timeout) && self.bus().drain_disks(timeout) {
             return Ok(());
         }
-        let detail = format!("a vCPU did not pause within {timeout:?}");
+        let detail = format!("a vCPU or a disk request did not pause within {timeout:?}");
         self.frame.monitor.end(Ended { reason: types::Reason::PauseTimeout, detail });
         Err(PauseError { id: self.id, timeout })
     }

@@ -25,7 +25,7 @@ use super::protocol::{self, Failure, FromWorker, ToWorker, WireClass, WireImage}
 use super::{REPORT, Shared, code, fail_and_exit, failure, monotonic_ns};
 use crate::class::Class;
 use crate::cpu::ImageCpu;
-use crate::disk::protocol::Socket;
+use crate::disk::client::Socket;
 use crate::host::Host;
 use crate::image::Image;
 use crate::jail::apply::{forbid_fork, limit_address_space};
@@ -112,7 +112,7 @@ impl Builder {
         let (shell, fresh) = if is_awaited { self.shell(class, true) } else { self.build_shell_in_thread(class) };
         if shell.class().disk().is_some() {
             match descriptors.into_iter().next().ok_or_else(|| io::ErrorKind::NotFound.into()).and_then(Socket::install) {
-                Ok(socket) => shell.frame.core.bus.lock().connect_disks(socket),
+                Ok(socket) => shell.frame.core.bus.lock().connect_disks(Box::new(socket)),
                 Err(error) => fail_and_exit(&self.shared, &failure("connecting the disk", &error)),
             }
         }

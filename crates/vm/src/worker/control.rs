@@ -158,6 +158,7 @@ impl Control {
         let of_devices = if self.machine.is_running() { self.machine.device_interest() } else { Interest::default() };
         let devices_from = fds.len();
         fds.extend(of_devices.descriptors.iter().map(|(fd, interest)| PollFd::new(fd, *interest)));
+        fds.extend(of_devices.disk_events.map(|events| PollFd::from_borrowed_fd(rustix::stdio::stdin(), events)));
         let timeout = (self.unreported.is_some() || self.is_awaited).then_some(self.first_exit_timeout);
         let timeout = timeout.into_iter().chain(of_devices.timeout).min().and_then(|timeout| Timespec::try_from(timeout).ok());
         let ready = rustix::io::retry_on_intr(|| rustix::event::poll(&mut fds, timeout.as_ref()));

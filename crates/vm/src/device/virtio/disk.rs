@@ -1,24 +1,28 @@
 //! A virtio block device (virtio 1.2, section 5.2). It passes each request to the node, which has the disk: see [`crate::disk`].
 //! A guest has one for its root disk, and one for all volumes. Only the latter flushes: the root disk does not outlive the machine.
+//!
+//! Requests are asynchronous. Reads overlap, but the others are executed one at a time and in order. A machine is paused only once
+//! all are complete, so no image has a request in progress.
 
-use std::io::{self, Read, Write};
 use std::ops::Range;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use rustix::event::PollFlags;
 use types::PAGE_SIZE;
 use types::volume::{MOUNTS_MAX, SLOT_BYTES};
-use virtio_queue::{DescriptorChain, Queue};
+use virtio_queue::{DescriptorChain, Queue, QueueOwnedT, QueueT};
+use vm_memory::{Bytes, GuestAddress};
 
+use super::buffers::Buffers;
 use super::mapped::{MappedPages, page_runs};
 use super::throttle::Throttle;
-use super::{BadQueue, Reader, VirtioDevice, Writer, each_chain, reader, used_len, writer};
+use super::{BadQueue, Transport, VirtioDevice, used_len};
 use crate::device::BadDeviceState;
-use crate::disk::protocol::{
-    CACHED, Connection, HEADER_LEN, MESSAGE_LEN_MAX, OK, Operation, REQUEST_LEN_MAX, Request, VOLUMES_OFFSET,
-};
+use crate::disk::client::Client;
+use crate::disk::protocol::{CACHED, HEADER_LEN, OK, Operation, REQUEST_LEN_MAX, REQUESTS_MAX, Request, VOLUMES_OFFSET};
 use crate::sys::guest_memory::Ram;
 
 const SECTOR: u64 = 512;
@@ -59,21 +63,51 @@ pub(crate) type VolumeDisk = Disk<true>;
 #[derive(Debug)]
 pub(crate) struct Disk<const VOLUMES: bool = false> {
     bytes: u64,
-    node: Option<Box<dyn Connection>>,
+    client: Arc<Mutex<Client>>,
     /// The disk cache of the machine's image.
     cache: Option<OwnedFd>,
     pub(crate) mapped: Arc<Mutex<MappedPages>>,
-    /// Number of marks that were sent to the node.
-    marks: u64,
-    message: Vec<u8>,
+    /// The requests in progress, oldest first.
+    requests: Vec<Pending>,
     pub(crate) throttle: Throttle,
-    /// Whether requests were left in the queue because of the rate limit.
+    /// Whether requests were left in the queue, because of the rate limit or because too many are in progress.
     has_deferred: bool,
+    /// Whether the socket had no room for a request.
+    is_socket_full: bool,
+}
+
+/// A request of the guest that is in progress. It is sent to the node one extent at a time.
+#[derive(Debug)]
+struct Pending {
+    tag: u8,
+    completion: Completion,
+    /// The part that is still to be done.
+    rest: Request,
+    /// The guest's buffers for that part.
+    data: Buffers,
+    /// Whether it waits for a response.
+    is_sent: bool,
+}
+
+/// What the device needs to complete a request.
+#[derive(Clone, Copy, Debug)]
+struct Completion {
+    head: u16,
+    status_at: GuestAddress,
+    /// Number of bytes that were read into the guest's buffers.
+    written: usize,
+}
+
+impl Completion {
+    fn finish(self, status: Status, queue: &mut Queue, ram: &Ram) -> Result<(), BadQueue> {
+        ram.write_obj(status as u8, self.status_at).map_err(virtio_queue::Error::GuestMemory)?;
+        Ok(queue.add_used(ram, self.head, used_len(self.written + 1))?)
+    }
 }
 
 impl Disk {
-    pub(crate) fn new(bytes: u64) -> Self {
-        Self::of_size(bytes)
+    pub(crate) fn new(bytes: u64, client: Arc<Mutex<Client>>) -> Self {
+        Self::of_size(bytes, client)
     }
 
     /// Lets reads map the cache into guest memory instead of copying. That memory must be a private mapping.
@@ -83,91 +117,128 @@ impl Disk {
 }
 
 impl VolumeDisk {
-    pub(crate) fn for_volumes() -> Self {
-        Self::of_size(MOUNTS_MAX as u64 * SLOT_BYTES)
+    pub(crate) fn for_volumes(client: Arc<Mutex<Client>>) -> Self {
+        Self::of_size(MOUNTS_MAX as u64 * SLOT_BYTES, client)
+    }
+}
+
+impl<const VOLUMES: bool> Transport<Disk<VOLUMES>> {
+    /// Returns the events of the node's socket that the device waits for. There are none unless a request is in progress.
+    pub(crate) fn events(&self) -> PollFlags {
+        match (self.serves(0) && !self.device.requests.is_empty(), self.device.is_socket_full) {
+            (false, _) => PollFlags::empty(),
+            (true, false) => PollFlags::IN,
+            (true, true) => PollFlags::IN | PollFlags::OUT,
+        }
+    }
+
+    /// Returns the time until the device has work even without such an event.
+    pub(crate) fn delay(&self) -> Option<Duration> {
+        self.serves(0).then(|| self.device.delay())?
+    }
+
+    /// Does the work that is due.
+    pub(crate) fn serve(&mut self, ram: &Ram) {
+        if !self.serves(0) {
+            self.device.abandon_requests();
+        } else if !self.events().is_empty() || self.delay() == Some(Duration::ZERO) {
+            self.kick(0, ram);
+        }
     }
 }
 
 impl<const VOLUMES: bool> Disk<VOLUMES> {
-    fn of_size(bytes: u64) -> Self {
+    const TAGS: Range<u8> = if VOLUMES { REQUESTS_MAX..2 * REQUESTS_MAX } else { 0..REQUESTS_MAX };
+
+    fn of_size(bytes: u64, client: Arc<Mutex<Client>>) -> Self {
         Self {
             bytes,
-            node: None,
+            client,
             cache: None,
             mapped: Arc::default(),
-            marks: 0,
-            message: Vec::new(),
+            requests: Vec::new(),
             throttle: Throttle::default(),
             has_deferred: false,
+            is_socket_full: false,
         }
     }
 
-    /// Returns the time until deferred requests may be served, if there are any.
-    pub(crate) fn deferred(&self) -> Option<Duration> {
-        self.has_deferred.then(|| self.throttle.delay())
-    }
-
-    /// Connects the device to the node. Until then every request fails.
-    pub(crate) fn connect(&mut self, node: Box<dyn Connection>) {
-        self.node = Some(node);
-    }
-
-    /// Tells the node to keep the disk as it is now, for an image. Returns the number of this mark.
-    pub(crate) fn mark(&mut self) -> io::Result<u64> {
-        let node = self.node.as_mut().ok_or(io::ErrorKind::NotConnected)?;
-        node.send(&Request { operation: Operation::Mark, len: 0, offset: 0 }.encode())?;
-        self.marks += 1;
-        Ok(self.marks)
-    }
-
-    /// Sends a request, with the `data_len` bytes that follow the header in `message`. Returns the response.
-    fn exchange(&mut self, request: Request, data_len: usize) -> Option<&[u8]> {
-        let node = self.node.as_mut()?;
-        self.message[..HEADER_LEN].copy_from_slice(&request.encode());
-        node.send(&self.message[..HEADER_LEN + data_len]).ok()?;
-        let len = node.receive(&mut self.message).ok()?;
-        Some(&self.message[..len])
-    }
-
-    /// Like [`Self::exchange`], but returns the response's data on success.
-    fn call(&mut self, request: Request, data_len: usize) -> Option<&[u8]> {
-        self.exchange(request, data_len)?.strip_prefix(&[OK])
-    }
-
-    /// Serves a request. Returns how many bytes were written into `room`, and the status.
-    fn serve(
-        &mut self,
-        chain: &DescriptorChain<&Ram>,
-        request: &mut Reader<'_>,
-        room: &mut Writer<'_>,
-    ) -> Result<(usize, Status), BadQueue> {
-        let mut header = [0; 16];
-        if request.read_exact(&mut header).is_err() {
-            return Ok((0, Status::IoError));
+    fn delay(&self) -> Option<Duration> {
+        let client = self.client.lock();
+        // The other device may have received what this one was waiting for.
+        if client.has_response(&Self::TAGS) || client.is_open() && !self.is_socket_full && self.next_to_send().is_some() {
+            return Some(Duration::ZERO);
         }
-        let kind = u32::from_le_bytes([header[0], header[1], header[2], header[3]]);
-        let (_, sector) = header.split_at(8);
-        let sector = sector.iter().rev().fold(0, |word, byte| word << 8 | u64::from(*byte));
-        match kind {
-            IN => self.read(sector, chain, room),
-            OUT => Ok((0, self.write(sector, request)?)),
-            FLUSH => {
-                // A commit writes at least one extent.
-                self.throttle.charge(if VOLUMES { types::EXTENT_LEN } else { 0 });
-                let flush = Request { operation: Operation::Flush, len: 0, offset: VOLUMES_OFFSET };
-                Ok((0, if !VOLUMES || self.call(flush, 0).is_some() { Status::Ok } else { Status::IoError }))
-            }
+        self.free_tag().filter(|_| self.has_deferred).map(|_| self.throttle.delay())
+    }
+
+    fn free_tag(&self) -> Option<u8> {
+        Self::TAGS.into_iter().find(|tag| self.requests.iter().all(|request| request.tag != *tag))
+    }
+
+    fn abandon_requests(&mut self) {
+        self.client.lock().abandon(&Self::TAGS);
+        self.requests.clear();
+        self.is_socket_full = false;
+    }
+
+    /// Takes the guest's new requests from the queue, as far as the limits allow.
+    fn accept_requests(&mut self, queue: &mut Queue, ram: &Ram) -> Result<(), BadQueue> {
+        self.has_deferred = false;
+        for _ in 0..queue.size() {
+            let Some(chain) = queue.iter(ram)?.next() else { break };
+            let Some(tag) = self.free_tag().filter(|_| self.throttle.is_open()) else {
+                queue.iter(ram)?.go_to_previous_position();
+                self.has_deferred = true;
+                break;
+            };
+            self.accept(tag, chain, queue, ram)?;
+        }
+        Ok(())
+    }
+
+    /// Starts a request, or completes it if it does not need the node.
+    fn accept(&mut self, tag: u8, chain: DescriptorChain<&Ram>, queue: &mut Queue, ram: &Ram) -> Result<(), BadQueue> {
+        let head = chain.head_index();
+        let (mut sent, mut room) = Buffers::of(ram, chain)?;
+        self.throttle.charge((sent.len() + room.len()).max(CHARGE_MIN));
+        let Some(status_at) = room.pop_last_byte() else { return Ok(queue.add_used(ram, head, 0)?) };
+        let completion = Completion { head, status_at, written: 0 };
+        // The header has the type and the first sector. That of a discard or of zeros is followed by a sector, a count and flags.
+        let mut header = [0; 32];
+        if sent.len() < 16 {
+            return completion.finish(Status::IoError, queue, ram);
+        }
+        sent.read(ram, &mut header)?;
+        sent.skip(16);
+        let word = |range: Range<usize>| header[range].iter().rev().fold(0u64, |word, byte| word << 8 | u64::from(*byte));
+        let clear = |operation| self.request(operation, word(16..24), word(24..28) * SECTOR).filter(|_| sent.len() == 16);
+        let (request, data) = match u32::from_le_bytes([header[0], header[1], header[2], header[3]]) {
+            IN => (self.request(Operation::Read, word(8..16), room.len() as u64), room),
+            OUT => (self.request(Operation::Write, word(8..16), sent.len() as u64), sent),
+            DISCARD => (clear(Operation::Discard), room),
+            WRITE_ZEROES => (clear(Operation::WriteZeros), room),
+            FLUSH if VOLUMES => (Some(Request { operation: Operation::Flush, len: 0, offset: VOLUMES_OFFSET }), room),
+            FLUSH => return completion.finish(Status::Ok, queue, ram),
             GET_ID => {
                 let mut id = [0; 20];
                 id[..7].copy_from_slice(if VOLUMES { b"volumes" } else { b"farfork" });
-                let len = room.available_bytes().min(id.len());
-                room.write_all(&id[..len])?;
-                Ok((len, Status::Ok))
+                room.write(ram, &id)?;
+                return Completion { written: room.len().min(id.len()), ..completion }.finish(Status::Ok, queue, ram);
             }
-            DISCARD => Ok((0, self.clear(Operation::Discard, request)?)),
-            WRITE_ZEROES => Ok((0, self.clear(Operation::WriteZeros, request)?)),
-            _ => Ok((0, Status::Unsupported)),
+            _ => return completion.finish(Status::Unsupported, queue, ram),
+        };
+        let Some(mut rest) = request else { return completion.finish(Status::IoError, queue, ram) };
+        match rest.operation {
+            Operation::Read if self.mappable_runs(&data, rest).is_some() => rest.operation = Operation::ReadShared,
+            // A commit writes at least one extent.
+            Operation::Flush => self.throttle.charge(types::EXTENT_LEN),
+            // Zeros in an overlay cost as much as other data.
+            Operation::WriteZeros if VOLUMES => self.throttle.charge(rest.len as usize),
+            _ => {}
         }
+        self.requests.push(Pending { tag, completion, rest, data, is_sent: false });
+        Ok(())
     }
 
     /// Builds a request. Returns `None` if it is too large, not in whole sectors or out of bounds.
@@ -179,75 +250,91 @@ impl<const VOLUMES: bool> Disk<VOLUMES> {
         is_valid.then_some(Request { operation, len: u32::try_from(bytes).ok()?, offset })
     }
 
-    fn read(&mut self, sector: u64, chain: &DescriptorChain<&Ram>, room: &mut Writer<'_>) -> Result<(usize, Status), BadQueue> {
-        let Some(mut rest) = self.request(Operation::Read, sector, room.available_bytes() as u64) else {
-            return Ok((0, Status::IoError));
-        };
-        let mut mappable = self.mappable_runs(chain, rest);
-        while rest.len > 0 {
-            let runs = mappable.take();
-            let operation = if runs.is_some() { Operation::ReadShared } else { Operation::Read };
-            let response = self.exchange(Request { operation, ..rest }, 0);
-            if let (Some([CACHED]), Some(runs)) = (response, runs) {
-                let map = |cache: &OwnedFd| self.mapped.lock().map(chain.memory(), &runs, cache.as_fd(), rest.offset).is_ok();
-                if self.cache.as_ref().is_some_and(map) {
-                    return Ok((rest.len as usize, Status::Ok));
-                }
-                continue;
-            }
-            let piece = response.and_then(|response| response.strip_prefix(&[OK]));
-            let Some(piece) = piece.filter(|piece| piece.len() == rest.first_piece_len()) else {
-                return Ok((room.bytes_written(), Status::IoError));
-            };
-            room.write_all(piece)?;
-            rest = after_first_piece(rest);
-        }
-        Ok((room.bytes_written(), Status::Ok))
-    }
-
     /// Returns the guest's pages for a read, if the cache should be mapped there.
-    fn mappable_runs(&self, chain: &DescriptorChain<&Ram>, read: Request) -> Option<Vec<Range<u64>>> {
+    fn mappable_runs(&self, data: &Buffers, read: Request) -> Option<Vec<Range<u64>>> {
         self.cache.as_ref().filter(|_| read.offset.is_multiple_of(PAGE_SIZE))?;
-        let buffers = chain.clone().writable().map(|buffer| (buffer.addr().0, u64::from(buffer.len())));
-        page_runs(buffers, read.len.into()).filter(|runs| self.mapped.lock().accepts(runs))
+        page_runs(data.ranges(), read.len.into()).filter(|runs| self.mapped.lock().accepts(runs))
     }
 
-    fn write(&mut self, sector: u64, data: &mut Reader<'_>) -> Result<Status, BadQueue> {
-        let Some(mut rest) = self.request(Operation::Write, sector, data.available_bytes() as u64) else {
-            return Ok(Status::IoError);
-        };
-        while rest.len > 0 {
-            let len = rest.first_piece_len();
-            data.read_exact(&mut self.message[HEADER_LEN..HEADER_LEN + len])?;
-            if self.call(Request { len: used_len(len), ..rest }, len).is_none() {
-                return Ok(Status::IoError);
+    /// Maps the cache into the buffers of a read. After a failure, some of them may be mapped.
+    fn map(&self, ram: &Ram, Pending { data, rest, .. }: &Pending) -> bool {
+        let mappable = self.cache.as_ref().zip(self.mappable_runs(data, *rest));
+        mappable.is_some_and(|(cache, runs)| self.mapped.lock().map(ram, &runs, cache.as_fd(), rest.offset).is_ok())
+    }
+
+    /// Returns the position of a request that may be sent now.
+    fn next_to_send(&self) -> Option<usize> {
+        let first_change = self.requests.iter().position(|request| !request.rest.operation.is_read());
+        let is_due = |at: usize| self.requests[at].rest.operation.is_read() || Some(at) == first_change;
+        (0..self.requests.len()).find(|at| !self.requests[*at].is_sent && is_due(*at))
+    }
+
+    fn send_requests(&mut self, client: &mut Client, ram: &Ram) -> Result<(), BadQueue> {
+        self.is_socket_full = false;
+        while let Some(at) = self.next_to_send().filter(|_| client.is_open() && !self.is_socket_full) {
+            let Pending { tag, rest, data, is_sent, .. } = &mut self.requests[at];
+            let message = if rest.operation == Operation::Write {
+                let mut message = vec![0; HEADER_LEN + rest.first_piece_len()];
+                message[..HEADER_LEN].copy_from_slice(&Request { len: used_len(rest.first_piece_len()), ..*rest }.encode(*tag));
+                data.read(ram, &mut message[HEADER_LEN..])?;
+                message
+            } else {
+                rest.encode(*tag).to_vec()
+            };
+            *is_sent = client.send(*tag, &message);
+            self.is_socket_full = !*is_sent;
+        }
+        Ok(())
+    }
+
+    /// Applies the response to the request at this position. Returns the request's status if that has completed it.
+    fn apply(&mut self, at: usize, response: &[u8], ram: &Ram) -> Result<Option<Status>, BadQueue> {
+        let is_mapped = response == [CACHED] && self.map(ram, &self.requests[at]);
+        let Pending { completion, rest, data, is_sent, .. } = &mut self.requests[at];
+        let (operation, piece_len) = (rest.operation, rest.first_piece_len());
+        *is_sent = false;
+        if operation == Operation::ReadShared {
+            rest.operation = Operation::Read;
+        }
+        match (operation, response) {
+            (Operation::ReadShared, [CACHED]) if is_mapped => {
+                completion.written = rest.len as usize;
+                return Ok(Some(Status::Ok));
             }
-            rest = after_first_piece(rest);
+            (Operation::ReadShared, [CACHED]) => return Ok(None),
+            (Operation::Read | Operation::ReadShared, [OK, piece @ ..]) if piece.len() == piece_len => {
+                data.write(ram, piece)?;
+                completion.written += piece_len;
+            }
+            (Operation::Write, [OK]) => {}
+            (Operation::Discard | Operation::WriteZeros | Operation::Flush, [OK]) => return Ok(Some(Status::Ok)),
+            _ => return Ok(Some(Status::IoError)),
         }
-        Ok(Status::Ok)
+        data.skip(piece_len);
+        (rest.len, rest.offset) = (rest.len - used_len(piece_len), rest.offset + piece_len as u64);
+        Ok((rest.len == 0).then_some(Status::Ok))
     }
 
-    /// Handles `DISCARD` and `WRITE_ZEROES`. The request has one 16-byte segment: sector, sector count, flags.
-    fn clear(&mut self, operation: Operation, segments: &mut Reader<'_>) -> Result<Status, BadQueue> {
-        let mut segment = [0; 16];
-        if segments.available_bytes() != segment.len() {
-            return Ok(Status::IoError);
+    /// Exchanges messages with the node until that would block.
+    fn exchange(&mut self, queue: &mut Queue, ram: &Ram) -> Result<(), BadQueue> {
+        let client = Arc::clone(&self.client);
+        let mut client = client.lock();
+        while !self.requests.is_empty() {
+            self.send_requests(&mut client, ram)?;
+            let Some((tag, response)) = client.take_response(&Self::TAGS) else {
+                if client.receive() {
+                    continue;
+                }
+                break;
+            };
+            let at =
+                self.requests.iter().position(|request| request.tag == tag).expect("an abandoned request gets no response");
+            if let Some(status) = self.apply(at, &response, ram)? {
+                self.requests.remove(at).completion.finish(status, queue, ram)?;
+            }
         }
-        segments.read_exact(&mut segment)?;
-        let word = |range: Range<usize>| segment[range].iter().rev().fold(0u64, |word, byte| word << 8 | u64::from(*byte));
-        let request = self.request(operation, word(0..8), word(8..12) * SECTOR);
-        if let Some(request) = request.filter(|_| VOLUMES && operation == Operation::WriteZeros) {
-            // Zeros in an overlay cost as much as other data.
-            self.throttle.charge(request.len as usize);
-        }
-        Ok(if request.and_then(|request| self.call(request, 0)).is_some() { Status::Ok } else { Status::IoError })
+        Ok(())
     }
-}
-
-/// Returns the part of a request that lies behind its first extent.
-fn after_first_piece(request: Request) -> Request {
-    let done = used_len(request.first_piece_len());
-    Request { len: request.len - done, offset: request.offset + u64::from(done), ..request }
 }
 
 impl<const VOLUMES: bool> VirtioDevice for Disk<VOLUMES> {
@@ -274,29 +361,15 @@ impl<const VOLUMES: bool> VirtioDevice for Disk<VOLUMES> {
     }
 
     fn notified(&mut self, queue: u16, queues: &mut [Queue], ram: &Ram) -> Result<bool, BadQueue> {
-        self.message.resize(MESSAGE_LEN_MAX, 0);
-        self.has_deferred = false;
-        let used = each_chain(&mut queues[usize::from(queue)], ram, |chain| {
-            if !self.throttle.is_open() {
-                self.has_deferred = true;
-                return Ok(None);
-            }
-            let mut request = reader(ram, &chain)?;
-            let mut room = writer(ram, &chain)?;
-            self.throttle.charge((request.available_bytes() + room.available_bytes()).max(CHARGE_MIN));
-            // The status goes in the last writable byte.
-            let Some(data_len) = room.available_bytes().checked_sub(1) else { return Ok(Some(0)) };
-            let mut status_byte = room.split_at(data_len)?;
-            let (written, status) = self.serve(&chain, &mut request, &mut room)?;
-            status_byte.write_all(&[status as u8])?;
-            Ok(Some(used_len(written + 1)))
-        });
-        // Free the copy buffer, so that a machine with an idle disk does not hold it.
-        self.message = Vec::new();
-        used
+        let queue = &mut queues[usize::from(queue)];
+        let used_before = queue.next_used();
+        self.accept_requests(queue, ram)?;
+        self.exchange(queue, ram)?;
+        Ok(queue.next_used() != used_before)
     }
 
     fn reset(&mut self) {
+        self.abandon_requests();
         self.has_deferred = false;
     }
 
@@ -309,3 +382,6 @@ impl<const VOLUMES: bool> VirtioDevice for Disk<VOLUMES> {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests;

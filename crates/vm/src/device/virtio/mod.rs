@@ -10,6 +10,7 @@
 //! checked on every use; all work is bounded.
 
 pub mod balloon;
+mod buffers;
 pub mod console;
 pub mod disk;
 pub(crate) mod mapped;

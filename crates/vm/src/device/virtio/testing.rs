@@ -1,9 +1,14 @@
 //! A virtio driver for tests and fuzzing, with rings at fixed addresses and no VM.
 
+use std::collections::VecDeque;
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
+use std::time::Duration;
 
+use parking_lot::Mutex;
+use rustix::event::PollFlags;
+use rustix::io::Errno;
 use types::{DiskSize, EXTENT_LEN, ExtentIndex, HashPage};
 use vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 
@@ -16,7 +21,8 @@ use super::transport::{F_VERSION_1, status};
 use super::vsock::Vsock;
 use super::{Transport, VirtioDevice};
 use crate::device::serial::Console;
-use crate::disk::protocol::{Connection, Request};
+use crate::disk::client::{Caller, Client, Connection};
+use crate::disk::protocol::Request;
 use crate::disk::{Base, Cache, DiskError, Drives, Settings, Space};
 use crate::sys::guest_memory::Ram;
 
@@ -30,7 +36,7 @@ const AVAILABLE: u64 = 0x400;
 pub(super) const USED: u64 = 0x800;
 pub(super) const STRIDE: u64 = 0x1000;
 /// Number of descriptors in each queue of the test driver.
-pub(super) const SIZE: u16 = 16;
+pub(super) const SIZE: u16 = 64;
 /// An entry of a virtqueue's descriptor table.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Descriptor {
@@ -57,17 +63,18 @@ pub(super) fn siblings<const COUNT: usize>(settings: Settings) -> [Disk; COUNT] 
     let (content, space) = (crate::disk::Disk::new(size, Arc::new(Numbered)), Space::new(settings));
     let cache = Arc::new(Cache::create(content.clone(), Arc::clone(&space)).expect("a temporary file"));
     [(); COUNT].map(|()| {
-        let (mut disk, mut drives) = (Disk::new(DISK_BYTES), Drives::new(content.clone(), &[], Arc::clone(&space)));
+        let (mut client, mut drives) = (Client::default(), Drives::new(content.clone(), &[], Arc::clone(&space)));
         drives.use_cache(Arc::clone(&cache));
+        client.connect(Box::new(Direct { drives, responses: VecDeque::new() }));
+        let mut disk = Disk::new(DISK_BYTES, Arc::new(Mutex::new(client)));
         disk.use_cache(cache.read_only().try_clone_to_owned().expect("a free descriptor"));
-        disk.connect(Box::new(Direct { drives, response: Vec::new() }));
         disk
     })
 }
 
 /// The initial content of the test disk.
 #[derive(Debug)]
-struct Numbered;
+pub(super) struct Numbered;
 
 impl Base for Numbered {
     fn page(&self, _: usize) -> Result<Arc<HashPage>, DiskError> {
@@ -87,18 +94,28 @@ impl Base for Numbered {
 #[derive(Debug)]
 struct Direct {
     drives: Drives,
-    response: Vec<u8>,
+    responses: VecDeque<Vec<u8>>,
 }
 
 impl Connection for Direct {
-    fn send(&mut self, message: &[u8]) -> std::io::Result<()> {
-        let (request, data) = Request::decode(message).expect("the device sends valid requests");
-        self.drives.execute(request, data, &mut self.response).map_err(std::io::Error::other)
+    fn send(&mut self, message: &[u8], _: Caller) -> Result<(), Errno> {
+        let (tag, request, data) = Request::decode(message).expect("the device sends valid requests");
+        let mut response = Vec::new();
+        self.drives.load_ahead(request);
+        // The response has the error.
+        self.drives.execute(request, data, &mut response).unwrap_or_default();
+        response.push(tag);
+        self.responses.push_back(response);
+        Ok(())
     }
 
-    fn receive(&mut self, response: &mut [u8]) -> std::io::Result<usize> {
-        self.response.as_slice().read(response)
+    fn receive(&mut self, buffer: &mut [u8], _: Caller) -> Result<usize, Errno> {
+        let response = self.responses.pop_front().ok_or(Errno::AGAIN)?;
+        buffer[..response.len()].copy_from_slice(&response);
+        Ok(response.len())
     }
+
+    fn wait(&self, _: PollFlags, _: Duration) {}
 }
 
 /// A minimal guest driver that operates one virtio device.
@@ -120,6 +137,7 @@ impl<D: VirtioDevice> Driver<D> {
 
     /// Sets the device up, and accepts these of its features.
     pub(crate) fn set_up_with(&mut self, features: u64) {
+        self.available.fill(0);
         for value in [0, 1, 1 | status::DRIVER] {
             self.write(0x70, value);
         }

@@ -26,6 +26,12 @@ fn users(cache: &Arc<Cache>) -> [CacheUser; 2] {
     [(); 2].map(|()| CacheUser::new(Arc::clone(cache)))
 }
 
+impl CacheUser {
+    fn provide(&self, disk: &Disk, extents: &[ExtentIndex]) -> bool {
+        self.cache_for(disk, extents).is_some_and(|cache| cache.add_all(extents))
+    }
+}
+
 #[test]
 fn workers_cannot_write_to_the_cache() {
     let cache = cache();

@@ -66,6 +66,7 @@ fn send(
     let start = (device as u64).checked_sub(1).map_or(0, |slot| VOLUMES_OFFSET + slot * SLOT_BYTES);
     let (request, mut response) =
         (Request { operation, offset: start + range.start as u64, len: range.len().try_into().unwrap() }, Vec::new());
+    drives.load_ahead(request);
     drives.execute(request, data, &mut response).map(|()| response.split_off(1))
 }
 
@@ -146,4 +147,19 @@ fn slots_and_overlays_are_limited() {
     assert!(machine.attach(&huge).is_err());
     huge.mount.has_overlay = false;
     assert_eq!((0..10).filter(|_| machine.attach(&huge).is_ok()).count(), MOUNTS_MAX);
+}
+
+#[test]
+fn extent_that_was_loaded_before_a_write_or_a_commit_is_not_used() {
+    let mut machine = drives(&vec![1; SIZE]);
+    machine
+        .attach(&Volume { store: Some(Arc::new(Committed::default())), ..volume(Mode::Persistent, &vec![1; SIZE]) })
+        .unwrap();
+    for (device, offset) in [0, VOLUMES_OFFSET].into_iter().enumerate() {
+        let load = machine.loads_for(Request { operation: Operation::Read, len: 2, offset }).pop().unwrap();
+        send(&mut machine, device, Operation::Write, 0..1, &[2]).unwrap();
+        send(&mut machine, device, Operation::Flush, 0..0, &[]).unwrap();
+        machine.keep(&load.run().unwrap().unwrap());
+        assert_eq!(send(&mut machine, device, Operation::Read, 0..2, &[]).unwrap(), [2, 1]);
+    }
 }
