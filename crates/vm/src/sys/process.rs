@@ -13,16 +13,38 @@ pub(crate) struct Child {
     pub(crate) pidfd: OwnedFd,
 }
 
-/// Forks a child process into new `namespaces`. The child runs the closure `life`, which never returns.
+/// The flag of `clone3` that creates the process in a cgroup (linux/sched.h).
+const CLONE_INTO_CGROUP: u64 = 1 << 33;
+
+/// Forks a child process into new `namespaces`, and into the cgroup v2 with the directory `cgroup`. The child runs the closure
+/// `life`, which never returns.
 ///
 /// The caller must be single-threaded, so that the child has a consistent copy of everything, including locks and the heap.
 /// (The zygote never starts a thread; see `worker::zygote`.)
-pub(crate) fn fork_into(namespaces: UnshareFlags, life: impl FnOnce() -> std::convert::Infallible) -> io::Result<Child> {
+pub(crate) fn fork_into(
+    namespaces: UnshareFlags,
+    cgroup: Option<BorrowedFd<'_>>,
+    life: impl FnOnce() -> std::convert::Infallible,
+) -> io::Result<Child> {
     let mut pidfd: libc::c_int = -1;
-    let flags = i64::from(namespaces.bits()) | i64::from(libc::CLONE_PIDFD | libc::SIGCHLD);
-    // SAFETY: without CLONE_VM the child gets its own copy of all memory; the kernel writes the descriptor to `pidfd`. The copy
-    // is consistent, since the caller must be single-threaded.
-    let pid = unsafe { libc::syscall(libc::SYS_clone, flags, 0, &raw mut pidfd, 0, 0) };
+    let (flags, signal) = (u64::from(namespaces.bits()) | libc::CLONE_PIDFD as u64, libc::SIGCHLD as u64);
+    let pid = match cgroup {
+        // SAFETY: without CLONE_VM the child gets its own copy of all memory; the kernel writes the descriptor to `pidfd`. The
+        // copy is consistent, since the caller must be single-threaded.
+        None => unsafe { libc::syscall(libc::SYS_clone, flags | signal, 0, &raw mut pidfd, 0, 0) },
+        Some(cgroup) => {
+            let arguments = libc::clone_args {
+                flags: flags | CLONE_INTO_CGROUP,
+                pidfd: &raw mut pidfd as u64,
+                exit_signal: signal,
+                cgroup: cgroup.as_raw_fd().cast_unsigned().into(),
+                // SAFETY: the structure consists of integers, for which zero means that the feature is not used.
+                ..unsafe { std::mem::zeroed() }
+            };
+            // SAFETY: as for `clone`; the kernel only reads `arguments`, whose size it is given.
+            unsafe { libc::syscall(libc::SYS_clone3, &raw const arguments, size_of_val(&arguments)) }
+        }
+    };
     match pid {
         0 => {
             let life = std::panic::AssertUnwindSafe(life);

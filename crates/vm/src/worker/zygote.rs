@@ -10,6 +10,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use rustix::event::epoll;
+use rustix::fs::{FileType, Mode, OFlags};
 use rustix::process::{Signal, WaitOptions};
 
 use super::channel::{Channel, ReceiveError};
@@ -164,8 +165,7 @@ impl<'a> Zygote<'a> {
             return Ok(self.channel.send(&FromZygote::NotSpawned { worker, errno: libc::EMFILE }, &[])?);
         };
         let groups: Vec<OwnedFd> = descriptors.collect();
-        let namespaces = apply::namespaces_of_worker(&self.jail);
-        match process::fork_into(namespaces, || self.be_worker(socket, &groups, uid)) {
+        match self.fork_worker(socket, &groups, uid) {
             Ok(child) => {
                 self.channel.send(&FromZygote::Spawned { worker, pid: child.pid }, &[child.pidfd.as_fd()])?;
                 self.children.insert(child.pid, worker);
@@ -176,6 +176,25 @@ impl<'a> Zygote<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Starts a worker in the cgroups of [`WorkerGroup::join_files`](crate::jail::cgroup::WorkerGroup::join_files).
+    fn fork_worker(&self, socket: OwnedFd, groups: &[OwnedFd], uid: u32) -> io::Result<process::Child> {
+        let namespaces = apply::namespaces_of_worker(&self.jail);
+        let is_directory =
+            |file: &&OwnedFd| rustix::fs::fstat(file).is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode).is_dir());
+        let Some(directory) = groups.first().filter(is_directory) else {
+            return process::fork_into(namespaces, None, || self.be_worker(socket, groups, uid));
+        };
+        let copy = socket.try_clone()?;
+        match process::fork_into(namespaces, Some(directory.as_fd()), || self.be_worker(copy, &[], uid)) {
+            // The seccomp filters of some container runtimes hide `clone3`.
+            Err(error) if error.raw_os_error() == Some(libc::ENOSYS) => {
+                let members = rustix::fs::openat(directory, "cgroup.procs", OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty())?;
+                process::fork_into(namespaces, None, || self.be_worker(socket, &[members], uid))
+            }
+            forked => forked,
+        }
     }
 
     fn reap(&mut self) -> Result<(), Failed> {

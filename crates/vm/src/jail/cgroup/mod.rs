@@ -227,18 +227,19 @@ impl Groups {
 }
 
 impl WorkerGroup {
-    /// Opens the cgroup's membership files. A process joins the cgroup by writing `0` to each file, and its later allocations
-    /// are then charged to the cgroup.
+    /// Opens the files through which a new worker enters its cgroups: in v2 the directory, in which the worker is created, and in
+    /// v1 each `tasks` file, to which it writes `0`.
     ///
-    /// The worker moves itself: in cgroup v1 that needs no lock for a single-threaded process, whereas moving another process
-    /// takes a lock that waits for an RCU grace period (milliseconds).
+    /// Any other way takes a lock that stops every fork and exit on the host, and waits for an RCU grace period (milliseconds).
     ///
     /// # Errors
     /// If a file cannot be opened.
     pub fn join_files(&self) -> Result<Vec<File>, CgroupError> {
         let join_file = |(directory, hierarchy): &(PathBuf, Hierarchy)| {
-            let path = directory.join(if *hierarchy == Hierarchy::Unified { "cgroup.procs" } else { "tasks" });
-            File::options().write(true).open(&path).map_err(|source| CgroupError::Io { step: "opening", path, source })
+            let is_v1 = *hierarchy != Hierarchy::Unified;
+            let path = if is_v1 { directory.join("tasks") } else { directory.clone() };
+            let opened = File::options().read(!is_v1).write(is_v1).open(&path);
+            opened.map_err(|source| CgroupError::Io { step: "opening", path, source })
         };
         self.directories.iter().map(join_file).collect()
     }
@@ -402,8 +403,7 @@ mod tests {
         assert_eq!(read(top.join("node/cgroup.procs")), "7");
         let group = groups.worker(5, 1 << 20, 9).unwrap();
         let of_worker = top.join("workers/5");
-        fs::write(of_worker.join("cgroup.procs"), "").unwrap();
-        io::Write::write_all(&mut &group.join_files().unwrap()[0], b"0").unwrap();
+        assert!(matches!(&group.join_files().unwrap()[..], [directory] if directory.metadata().unwrap().is_dir()));
         assert_eq!(read(of_worker.join("memory.max")), "1048576");
         fs::write(of_worker.join("memory.swap.max"), "max").unwrap();
         group.forbid_swap().unwrap();
@@ -413,7 +413,6 @@ mod tests {
             ("2097152".into(), "0".into())
         );
         assert_eq!(read(of_worker.join("pids.max")), "9");
-        assert_eq!(read(of_worker.join("cgroup.procs")), "0");
         fs::write(of_worker.join("memory.events"), "low 0\noom 3\noom_kill 2\noom_group_kill 0\n").unwrap();
         assert_eq!((group.oom_kills(), group.was_over_its_limit()), (2, true));
         fs::write(of_worker.join("memory.events"), "low 0\noom 0\noom_kill 1\noom_group_kill 0\n").unwrap();
