@@ -11,7 +11,7 @@ use types::GuestAddress;
 use super::soft::SoftVcpu;
 use super::{CallError, Exit, Kicker, NoExit, failed};
 use crate::sys::kick::Flag;
-use crate::sys::kvm::{RunPage, from_errno, internal_error, preallocate_page_tables, set_xsave};
+use crate::sys::kvm::{RunPage, from_errno, internal_error, pre_fault, set_xsave};
 
 /// A vCPU on KVM or in software.
 #[derive(Debug)]
@@ -61,11 +61,9 @@ impl Vcpu {
         }
     }
 
-    /// See [`Core::preallocate_page_tables`](crate::state::Core::preallocate_page_tables).
-    pub(crate) fn preallocate_page_tables(&self) {
-        if let Self::Kvm(vcpu) = self {
-            preallocate_page_tables(vcpu);
-        }
+    /// Saves the guest the second-level page faults of reading this memory. Returns `false` if the back end cannot.
+    pub(crate) fn pre_fault(&self, at: types::GuestAddress, bytes: u64) -> bool {
+        matches!(self, Self::Kvm(vcpu) if pre_fault(vcpu, at, bytes))
     }
 
     /// Returns a handle with which another thread can force the vCPU to exit guest mode.

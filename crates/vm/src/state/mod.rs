@@ -45,7 +45,9 @@ impl Core {
 
     /// Makes KVM preallocate its page table structures, which a vCPU's first entry into the guest would otherwise wait for.
     pub(crate) fn preallocate_page_tables(&self) {
-        (0..self.vcpus.len()).for_each(|index| self.vcpu(index).preallocate_page_tables());
+        for index in 0..self.vcpus.len() {
+            self.vcpu(index).pre_fault(types::GuestAddress(0), types::PAGE_SIZE);
+        }
     }
 }
 

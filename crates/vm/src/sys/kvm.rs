@@ -54,14 +54,14 @@ pub(crate) fn set_xsave(vcpu: &VcpuFd, xsave: &kvm_xsave) -> io::Result<()> {
 /// `KVM_PRE_FAULT_MEMORY`: `_IOWR(0xAE, 0xD5, struct kvm_pre_fault_memory)`
 const PRE_FAULT_MEMORY: libc::c_ulong = 0xC040_AED5;
 
-/// Makes KVM allocate this vCPU's page tables by pre-faulting the first guest page. With shadow paging KVM maps nothing in
-/// advance, but still allocates what the first guest entry would. Kernels before 6.11 lack the ioctl and leave all of it to
-/// that entry.
-pub(crate) fn preallocate_page_tables(vcpu: &VcpuFd) {
-    let mut range = kvm_pre_fault_memory { gpa: 0, size: 4096, ..Default::default() };
-    // SAFETY: the kernel reads and writes only this structure, whose size is encoded in the ioctl number. The result is
-    // ignored, since the guest sees the same memory either way.
-    unsafe { libc::ioctl(vcpu.as_raw_fd(), PRE_FAULT_MEMORY, &raw mut range) };
+/// Maps guest memory in KVM's second-level page tables, for writing only where the host's mapping is already writable. Returns
+/// `false` if this KVM cannot: kernels before 6.11 lack the ioctl, and with shadow paging it only allocates what the first guest
+/// entry would.
+pub(crate) fn pre_fault(vcpu: &VcpuFd, at: GuestAddress, bytes: u64) -> bool {
+    let mut range = kvm_pre_fault_memory { gpa: at.0, size: bytes, ..Default::default() };
+    // SAFETY: the kernel reads and writes only this structure, whose size is encoded in the ioctl number. The guest sees the same
+    // memory either way.
+    unsafe { libc::ioctl(vcpu.as_raw_fd(), PRE_FAULT_MEMORY, &raw mut range) == 0 }
 }
 
 /// Wraps an inherited file descriptor of `/dev/kvm`.

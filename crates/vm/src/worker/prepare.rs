@@ -66,6 +66,8 @@ impl Builder {
             let memory = machine.memory();
             memory.load_u64(page).and_then(|word| memory.store_u64(page, word)).unwrap_or_default();
         }
+        // A failure leaves the remaining faults to the guest.
+        first.iter().all(|at| core.vcpu(0).pre_fault(*at, types::EXTENT_SIZE));
         core.vcpu(0).rehearse_start();
         let ram = machine.memory().for_devices();
         let identity_page = machine.identity_page();
