@@ -108,9 +108,10 @@ fn pings(host: &Host) -> u64 {
     of.1.parse().unwrap()
 }
 
-fn taps(host: &Host) -> usize {
+fn taps(host: &Host) -> Vec<String> {
     let table = host.run_in(|| std::fs::read_to_string("/proc/thread-self/net/dev").unwrap());
-    table.lines().filter(|line| line.trim_start().starts_with("ff")).count()
+    let names = table.lines().filter_map(|line| Some(line.split_once(':')?.0.trim()));
+    names.filter(|name| name.starts_with("ff")).map(str::to_owned).collect()
 }
 
 #[test]
@@ -160,10 +161,14 @@ fn real_guests_get_their_own_network_on_request() {
     assert!(without["children"][0]["address"].is_null(), "{without}");
     assert_eq!(sh(&node, &ids(&without["children"])[0], "cat /sys/class/net/eth0/carrier"), "0");
 
-    // Each networked machine has exactly one tap interface, which is released with the machine.
-    assert_eq!(taps(host), children.len() + 1);
+    // The next fork gets a spare tap. Those are released after a while, and the others with their machines.
+    node.json(&["fork", NET.name, "--network"]);
+    in_time("there is a spare tap", || taps(host).len() > children.len() + 2);
+    let before = taps(host);
+    let address: std::net::Ipv4Addr = self::addresses(&node.json(&["fork", NET.name, "--network"]))[0].parse().unwrap();
+    assert!(before.contains(&format!("ff{:08x}", u32::from(address))), "{address} has none of {before:?}");
     assert_eq!(node.cli(&["kill", "--all"]).code, Some(0));
-    in_time("the taps are gone", || taps(host) == 0);
+    in_time("the taps are gone", || taps(host).is_empty());
     held("guests with a network", children.len() as u64);
 }
 
@@ -193,7 +198,7 @@ fn real_unavailable_networks_are_rejected() {
     assert_eq!(said.code, Some(5), "one of two: {said:?}");
     let answer: Value = serde_json::from_str(&said.out).unwrap();
     assert_eq!((answer["children"].as_array().unwrap().len(), answer["failures"][0]["code"].as_str()), (1, Some("EXHAUSTED")));
-    assert_eq!((node.machines().len(), taps(host)), (1, 1));
+    assert_eq!((node.machines().len(), taps(host).len()), (1, 1));
     // `--network` is rejected on a node without a guest network, even if the image has a network interface.
     provide(&plain, NET);
     let refused = plain.cli(&["fork", NET.name, "--network", "--output", "json"]);

@@ -3,14 +3,17 @@
 //!
 //! A tap exists as long as a worker holds its file descriptor. The kernel therefore tracks which addresses are in use: creating
 //! a tap fails if its name, which is derived from the address, already exists.
+//!
+//! Creating a tap takes a host-wide lock, so a few are kept ready while networked machines are being forked.
 
 use std::fs;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use agent::interface;
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketType};
 use types::MachineId;
@@ -32,27 +35,88 @@ const LOOSE: &str = "2";
 /// Time allowed for udev to configure a new interface.
 const UDEV_DELAY: Duration = Duration::from_millis(1500);
 
-/// Creates tap devices for guests.
+/// Maximum number of spare taps, for two cores.
+const SPARES_MAX: usize = 8;
+/// As many spare taps are kept as were taken within this time of the last one.
+const DEMAND_WINDOW: Duration = Duration::from_secs(1);
+/// Time after the last use of a tap for which spare ones are kept.
+const RETENTION: Duration = Duration::from_secs(10);
+
+/// The guest network of a node.
 pub(super) struct Links {
+    taps: Arc<Taps>,
+    pub(super) nat: Option<Arc<Nat>>,
+}
+
+/// Creates tap devices for guests.
+struct Taps {
     network: GuestNetwork,
     next: AtomicU32,
-    pub(super) nat: Option<Arc<Nat>>,
+    spares: Mutex<Spares>,
+    taken: Condvar,
+}
+
+#[derive(Default)]
+struct Spares {
+    ready: Vec<(Tap, Link)>,
+    /// The times at which the latest taps were taken, newest first. It is empty unless a thread keeps `ready` filled.
+    demand: Vec<Instant>,
 }
 
 impl Links {
     /// # Errors
     /// [`EngineError`] of kind [`ErrorKind::Host`] if guests could spoof addresses or taps cannot be created.
     pub(super) fn open(network: GuestNetwork, nat: Option<&NatSettings>) -> Result<Self, EngineError> {
-        let links = Self { network, next: AtomicU32::new(0), nat: None };
+        let taps = Arc::new(Taps { network, next: AtomicU32::new(0), spares: Mutex::default(), taken: Condvar::new() });
         // Create a tap right away, so that configuration problems are reported at startup.
-        let (tap, link) = links.make().map_err(|error| step_error("creating a tap device", &error))?;
+        let (tap, link) = taps.make().map_err(|error| step_error("creating a tap device", &error))?;
         // The NAT table drops spoofed packets itself.
         if nat.is_none() {
             check_path_filter(link)?;
         }
         drop(tap);
         let nat = nat.map(|settings| Nat::start(network.range(), settings.clone())).transpose()?;
-        Ok(Self { nat, ..links })
+        Ok(Self { taps, nat })
+    }
+}
+
+impl Taps {
+    /// Returns a spare tap, or a new one.
+    fn take(self: &Arc<Self>) -> io::Result<(Tap, Link)> {
+        let (mut spares, now) = (self.spares.lock(), Instant::now());
+        let has_thread = !spares.demand.is_empty();
+        spares.demand.retain(|taken| now < *taken + DEMAND_WINDOW);
+        spares.demand.insert(0, now);
+        // Other nodes on this host may share the range, so most of it stays free.
+        spares.demand.truncate(crate::cores::scale(SPARES_MAX).min(self.network.subnet_count() as usize / 16));
+        if !has_thread && !spares.demand.is_empty() {
+            let taps = Arc::clone(self);
+            if std::thread::Builder::new().name("taps".to_owned()).spawn(move || taps.keep_spares()).is_err() {
+                spares.demand.clear();
+            }
+        }
+        let spare = spares.ready.pop();
+        drop(spares);
+        self.taken.notify_one();
+        // The last free subnet may just have gone to a spare tap.
+        spare.map_or_else(|| self.make().or_else(|error| self.spares.lock().ready.pop().ok_or(error)), Ok)
+    }
+
+    /// Replaces the spare taps that are taken, until none has been for [`RETENTION`].
+    fn keep_spares(&self) {
+        let mut spares = self.spares.lock();
+        while let Some(expiry) = spares.demand.first().map(|last| *last + RETENTION).filter(|expiry| Instant::now() < *expiry) {
+            let is_short = spares.ready.len() < spares.demand.len();
+            // A fork that finds no spare tap reports the error.
+            match is_short.then(|| MutexGuard::unlocked(&mut spares, || self.make())) {
+                Some(Ok(spare)) => spares.ready.push(spare),
+                None | Some(Err(_)) => drop(self.taken.wait_until(&mut spares, expiry)),
+            }
+        }
+        let unused = std::mem::take(&mut *spares);
+        // Removing a tap takes milliseconds.
+        drop(spares);
+        drop(unused);
     }
 
     /// Creates a tap with unused addresses.
@@ -138,7 +202,7 @@ impl KvmEngine {
     /// Creates the tap and NAT rules for a machine that is about to be connected.
     pub(super) fn make_link(&self, rules: &Rules) -> Result<(Tap, Link), EngineError> {
         let links = self.links()?;
-        let (tap, link) = links.make().map_err(|error| step_error("creating a tap device", &error))?;
+        let (tap, link) = links.taps.take().map_err(|error| step_error("creating a tap device", &error))?;
         if let Some(nat) = &links.nat {
             nat.add(link.guest, rules)?;
         }

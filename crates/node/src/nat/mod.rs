@@ -4,13 +4,14 @@
 //! | file | contents |
 //! |---|---|
 //! | `rules` | per-guest allow and deny lists |
-//! | `table` | the text of the table |
+//! | `table` | the content of the table |
 //! | `guard` | a second table that cuts guests off while the first is missing |
 //! | `forwarding` | `net.ipv4.ip_forward`, and a table that keeps the host from becoming a router |
 //! | `firewall` | finds other firewalls that drop guests' traffic |
 //! | `names` | the DNS forwarder |
 //! | `resolved` | the names that guests have resolved |
 //! | `interception` | leads requests that get secrets to the node's proxy |
+//! | `netlink` | changes tables without `nft` |
 //! | `nft` | runs `nft` |
 
 pub mod firewall;
@@ -18,6 +19,7 @@ mod forwarding;
 mod guard;
 mod interception;
 pub(crate) mod names;
+mod netlink;
 mod nft;
 mod resolved;
 mod rules;
@@ -32,9 +34,9 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use guard::Guard;
 pub use interception::{Interception, Secrets};
 pub use ipnet::Ipv4Net;
+use netlink::{Batch, Netlink};
 use parking_lot::Mutex;
 use resolved::Resolved;
 pub use rules::{Rules, RulesError, check_header, host_pattern, matches_host};
@@ -47,6 +49,8 @@ const INTERFACES: &str = "/proc/sys/net/ipv4/conf";
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of IP addresses per guest that are allowed because an allowed DNS name resolved to them.
 const LEARNED_MAX: usize = 1024;
+/// Maximum number of guests whose chains are removed in one batch, which must fit into the socket's buffer.
+const REMOVALS_MAX: usize = 256;
 
 /// The administrator's NAT settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -92,7 +96,7 @@ pub struct Nat {
     no_router: Mutex<String>,
     /// Serializes table updates from DNS responses, so that guests cannot starve forks or exhaust threads.
     learning: tokio::sync::Mutex<()>,
-    /// The guard table. This mutex is also held during every change to the main table. `None` once the node has stopped.
+    /// Held during every change to the main table. `None` once the node has stopped.
     guard: Mutex<Option<Guard>>,
     /// In-memory copy of the per-guest rules in the nftables table, keyed by guest address.
     listed: Mutex<BTreeMap<Ipv4Addr, Listed>>,
@@ -103,6 +107,30 @@ pub struct Nat {
     proxy: Mutex<Option<TcpListener>>,
     secrets: OnceLock<Box<dyn Secrets>>,
     intercepted: Mutex<BTreeMap<Ipv4Addr, Arc<Interception>>>,
+}
+
+/// The socket that owns the guard table, which is removed on drop. It also changes the main table.
+struct Guard {
+    netlink: Netlink,
+    /// Whether the main table has been created and not yet activated.
+    is_dormant: bool,
+}
+
+impl Guard {
+    fn commit(&self, batch: &Batch) -> Result<(), NatError> {
+        self.netlink.commit(batch).map_err(failed("changing the firewall rules"))
+    }
+
+    /// Creates the main table with all guests' chains, and runs the nft commands `more`. The guard cuts guests off until the table
+    /// is complete, so that none is briefly left without its allow and deny lists.
+    fn load(&mut self, table: &Table, listed: &BTreeMap<Ipv4Addr, Listed>, more: &str) -> Result<(), NatError> {
+        self.is_dormant = true;
+        nft::apply(&(table.whole() + more))?;
+        listed.iter().try_for_each(|(guest, listed)| self.commit(&table.chains(*guest, listed)))?;
+        self.commit(&table.activation())?;
+        self.is_dormant = false;
+        Ok(())
+    }
 }
 
 #[derive(Clone)]
@@ -156,9 +184,10 @@ impl Nat {
         }
         // Include the random stamp in the guard table's name, so that it cannot collide with a table restored from an earlier
         // run's saved ruleset.
-        let guard = Guard::create(&format!("{guards}{:08x}", table.stamp), guests, table.stamp)
-            .map_err(failed("creating the guard table"))?;
-        nft::apply(&table.whole())?;
+        let creation = guard::creation(&format!("{guards}{:08x}", table.stamp), guests, table.stamp);
+        let netlink = Netlink::open().and_then(|netlink| netlink.commit(&creation).map(|()| netlink));
+        let mut guard = Guard { netlink: netlink.map_err(failed("creating the guard table"))?, is_dormant: false };
+        guard.load(&table, &BTreeMap::new(), "")?;
         let no_router = forwarding::enable().inspect_err(|_| remove(&table))?;
         let nat = Arc::new(Self {
             table,
@@ -205,8 +234,7 @@ impl Nat {
         if rules.denied.is_empty() && rules.allowed.is_empty() && !self.listed.lock().contains_key(&guest) {
             return Ok(());
         }
-        let guard = self.guard.lock();
-        self.write(guard.as_ref(), guest, Listed { rules: Arc::new(rules.clone()), learned: BTreeSet::new() })
+        self.write(self.guard.lock().as_mut(), guest, Listed { rules: Arc::new(rules.clone()), learned: BTreeSet::new() })
     }
 
     /// Removes the tables and restores the host's forwarding setting. All guests must have exited.
@@ -231,27 +259,27 @@ impl Nat {
 
     /// Lets a guest reach the addresses of a DNS name, if its rules allow the name.
     fn learn(&self, guest: Ipv4Addr, name: &str, addresses: &[Ipv4Addr]) -> Result<(), NatError> {
-        let guard = self.guard.lock();
+        let mut guard = self.guard.lock();
         let listed = self.listed.lock().get(&guest).filter(|listed| listed.rules.allows_name(name)).cloned();
         let has_new_address = |listed: &Listed| addresses.iter().any(|address| !listed.learned.contains(address));
         let Some(mut listed) = listed.filter(has_new_address) else { return Ok(()) };
         if listed.learned.len() >= LEARNED_MAX {
             listed.learned.clear();
         }
-        listed.learned.extend(addresses);
-        self.write(guard.as_ref(), guest, listed)
+        listed.learned.extend(addresses.iter().take(LEARNED_MAX));
+        self.write(guard.as_mut(), guest, listed)
     }
 
     /// Writes a guest's nftables chains, first restoring the table if it is missing. The caller must hold the lock on
     /// `self.guard`, and pass the locked value as `guard`.
-    fn write(&self, guard: Option<&Guard>, guest: Ipv4Addr, listed: Listed) -> Result<(), NatError> {
-        let chains = self.table.chain(guest, &listed);
-        if let Err(error) = nft::apply(&chains) {
-            if guard.is_none() || self.table.is_loaded() {
+    fn write(&self, guard: Option<&mut Guard>, guest: Ipv4Addr, listed: Listed) -> Result<(), NatError> {
+        let guard = guard.ok_or_else(|| failed("changing the firewall rules")(io::Error::other("the node is stopping")))?;
+        if let Err(error) = guard.commit(&self.table.chains(guest, &listed)) {
+            let mut all = self.listed.lock().clone();
+            all.insert(guest, listed.clone());
+            if !self.restore_if_missing(guard, &all)? {
                 return Err(error);
             }
-            let others = self.listed.lock().clone();
-            nft::apply(&(self.restoration(&others) + &chains))?;
         }
         self.listed.lock().insert(guest, listed);
         Ok(())
@@ -259,10 +287,8 @@ impl Nat {
 
     /// Removes the chains of guests that are gone, and restores the table if something has removed it.
     fn check(&self) -> Result<(), NatError> {
-        let guard = self.guard.lock();
-        if guard.is_none() {
-            return Ok(());
-        }
+        let mut guard = self.guard.lock();
+        let Some(guard) = guard.as_mut() else { return Ok(()) };
         let mut listed = self.listed.lock().clone();
         let is_gone = |guest: &Ipv4Addr| !Path::new(INTERFACES).join(tap_of(*guest)).exists();
         self.resolved.guests().into_iter().filter(is_gone).for_each(|guest| self.resolved.remove(guest));
@@ -271,14 +297,14 @@ impl Nat {
             // Check again under the lock, since a new guest may just have got the address.
             self.intercepted.lock().extract_if(guest..=guest, |guest, _| is_gone(guest)).for_each(drop);
         }
-        let removals: String =
-            listed.extract_if(.., |guest, _| is_gone(guest)).map(|(guest, _)| self.table.without(guest)).collect();
-        if !self.table.is_loaded() {
-            nft::apply(&self.restoration(&listed))?;
-        } else if !removals.is_empty() {
-            nft::apply(&removals)?;
+        let gone: Vec<Ipv4Addr> = listed.extract_if(.., |guest, _| is_gone(guest)).map(|(guest, _)| guest).collect();
+        let is_new = self.restore_if_missing(guard, &listed)?;
+        for some in gone.chunks(REMOVALS_MAX) {
+            if !is_new {
+                guard.commit(&self.table.without(some))?;
+            }
+            self.listed.lock().retain(|guest, _| some.binary_search(guest).is_err());
         }
-        *self.listed.lock() = listed;
         // A firewall reload removes both the node's table and `farfork_no_router`. If only `farfork_no_router` is missing, an
         // administrator deleted it on purpose, so stop restoring it.
         let is_restored = !self.no_router.lock().is_empty();
@@ -288,12 +314,14 @@ impl Nat {
         Ok(())
     }
 
-    /// Builds one nft transaction that restores the table together with all guests' chains, so that no guest is briefly left
-    /// without its allow and deny lists.
-    fn restoration(&self, listed: &BTreeMap<Ipv4Addr, Listed>) -> String {
+    /// Restores the table with these guests' chains, if something has removed it. Returns whether it has.
+    fn restore_if_missing(&self, guard: &mut Guard, listed: &BTreeMap<Ipv4Addr, Listed>) -> Result<bool, NatError> {
+        if !guard.is_dormant && self.table.is_loaded() {
+            return Ok(false);
+        }
         tracing::warn!("the firewall rules for guests were removed; restoring them");
-        let chains: String = listed.iter().map(|(guest, listed)| self.table.chain(*guest, listed)).collect();
-        self.table.whole() + &chains + &self.no_router.lock()
+        let no_router = self.no_router.lock().clone();
+        guard.load(&self.table, listed, &no_router).map(|()| true)
     }
 }
 

@@ -1,4 +1,5 @@
-//! Generates the node's table in nftables syntax. To prevent injection, user input appears in the text only as parsed numbers.
+//! Generates the node's table: its fixed part in nftables syntax, and guests' chains as netlink messages, so that a fork starts no
+//! program.
 
 use std::net::Ipv4Addr;
 
@@ -7,6 +8,7 @@ use ipnet::Ipv4Net;
 
 use super::guard::PRIORITY;
 use super::names::Ports;
+use super::netlink::{Batch, Verdict};
 use super::{Listed, NatSettings, nft, tap_of};
 
 /// Ranges blocked by default: private networks, multicast, and cloud metadata services (168.63.129.16 is Azure's).
@@ -58,7 +60,8 @@ impl Table {
         listing.is_ok_and(|chain| chain.contains(&format!("stamp {:08x}", self.stamp)))
     }
 
-    /// Returns the nft commands that replace the table with a fresh one, without per-guest chains.
+    /// Returns the nft commands that replace the table with a fresh one. It has no per-guest chains, so it is dormant
+    /// until [`Self::activation`].
     ///
     /// A packet is stamped by the same base chain that filters it: the kernel evaluates that against one generation of the
     /// ruleset, so no reload can come between the two. Rules name the taps as well as addresses, because bridged traffic passes
@@ -73,6 +76,7 @@ impl Table {
         let class = format!("{:x}:{:x}", stamp >> 16, stamp & 0xffff);
         format!(
             r#"{removal}table ip {name} {{
+    flags dormant
     map lists {{ type ipv4_addr : verdict; }}
     map dns_lists {{ type ipv4_addr : verdict; }}
     chain refuse {{
@@ -152,40 +156,46 @@ impl Table {
         )
     }
 
-    /// Returns the nft commands that create or replace a guest's chains: its filter, and the name servers that it may query
-    /// directly.
-    pub(super) fn chain(&self, guest: Ipv4Addr, listed: &Listed) -> String {
-        let (name, tap) = (self.name(), tap_of(guest));
+    pub(super) fn activation(&self) -> Batch {
+        let mut batch = Batch::new(&self.name());
+        batch.set_table_flags(0);
+        batch
+    }
+
+    /// Returns the batch that creates or replaces a guest's chains: its filter, and the name servers that it may query directly.
+    pub(super) fn chains(&self, guest: Ipv4Addr, listed: &Listed) -> Batch {
         let learned = listed.learned.iter().map(|address| Ipv4Net::from(*address));
         let allowed: Vec<Ipv4Net> = listed.rules.allowed.iter().copied().chain(learned).collect();
         // Ignore allow-all entries here: they do not name a particular DNS server.
         let servers: Vec<Ipv4Net> = listed.rules.allowed.iter().copied().filter(|range| range.prefix_len() > 0).collect();
-        let chains = [
-            ("lists", tap.clone(), vec![rule(&allowed, "accept"), rule(&listed.rules.denied, "goto refuse")]),
-            ("dns_lists", format!("{tap}_dns"), vec![rule(&servers, "accept")]),
-        ];
-        let mut text = String::new();
-        for (map, chain, rules) in chains {
-            text += &format!("add chain ip {name} {chain}\nflush chain ip {name} {chain}\n");
-            for rule in rules.iter().filter(|rule| !rule.is_empty()) {
-                text += &format!("add rule ip {name} {chain} {rule}\n");
-            }
-            text += &format!("add element ip {name} {map} {{ {guest} : jump {chain} }}\n");
+        let (mut batch, chains) = (Batch::new(&self.name()), chains_of(guest));
+        for (map, chain) in &chains {
+            batch.reset_chain(chain);
+            batch.set_element(map, &guest.octets(), Some(Verdict::Jump(chain)));
         }
-        text
+        let [(_, filter), (_, dns)] = &chains;
+        batch.add_rule_for(filter, &allowed, Verdict::Accept);
+        batch.add_rule_for(filter, &listed.rules.denied, Verdict::Goto("refuse"));
+        batch.add_rule_for(dns, &servers, Verdict::Accept);
+        batch
     }
 
-    /// Returns the nft commands that remove a guest's chains.
-    pub(super) fn without(&self, guest: Ipv4Addr) -> String {
-        let (name, tap) = (self.name(), tap_of(guest));
-        format!(
-            "delete element ip {name} lists {{ {guest} }}
-delete element ip {name} dns_lists {{ {guest} }}
-delete chain ip {name} {tap}
-delete chain ip {name} {tap}_dns
-"
-        )
+    /// Returns the batch that removes these guests' chains.
+    pub(super) fn without(&self, guests: &[Ipv4Addr]) -> Batch {
+        let mut batch = Batch::new(&self.name());
+        for guest in guests {
+            for (map, chain) in chains_of(*guest) {
+                batch.set_element(map, &guest.octets(), None);
+                batch.delete_chain(&chain);
+            }
+        }
+        batch
     }
+}
+
+/// Returns the names of a guest's chains, each after that of the map which leads to it.
+fn chains_of(guest: Ipv4Addr) -> [(&'static str, String); 2] {
+    [("lists", tap_of(guest)), ("dns_lists", format!("{}_dns", tap_of(guest)))]
 }
 
 /// Returns a rule for packets to these ranges, or an empty string if there are none.

@@ -200,6 +200,46 @@ fn guests_stay_filtered_during_a_firewall_reload_and_keep_their_connections() {
 }
 
 #[test]
+fn lists_match_exactly_their_ranges() {
+    let Some(lab) = Lab::new() else { return };
+    let nat = lab.start(GUESTS).unwrap();
+    let reached = || [PUBLIC, OTHER_PUBLIC].map(|address| lab.guest.send(&lab.world, address, SILENCE * 3).is_some());
+    for (allow, deny, expected) in [
+        (&[][..], &["0.0.0.0/0"][..], [false, false]),
+        (&[], &["0.0.0.0/1", "203.0.113.0/31", "203.0.113.3"], [false, true]),
+        (&[], &["203.0.113.1", "203.0.113.2", "255.255.255.255"], [false, false]),
+        (&["203.0.113.2/31", "203.0.113.4/30"], &["128.0.0.0/1"], [false, true]),
+        (&["0.0.0.0/0"], &["0.0.0.0/0"], [true, true]),
+        (&["a.test"], &["0.0.0.0/0"], [false, false]),
+    ] {
+        lab.set(&nat, allow, deny);
+        assert_eq!(reached(), expected, "allow {allow:?}, deny {deny:?}");
+    }
+    // The most addresses that a guest can have learned.
+    let others = |first: u32, count: u32| (0..count).map(move |index| std::net::Ipv4Addr::from(first + 2 * index));
+    let learn = |addresses: Vec<_>| lab.host.run(|| nat.learn(GUEST.parse().unwrap(), "a.test", &addresses)).unwrap();
+    learn(others(0x0100_0000, 1023).collect());
+    learn([PUBLIC.parse().unwrap()].into_iter().chain(others(0x0200_0000, 4000)).collect());
+    assert_eq!(reached(), [true, false]);
+    assert!(lab.host.sh("nft list chain ip farfork_0a5a0000 ff0a5a0002").contains("203.0.113.1 } accept"));
+}
+
+#[test]
+fn table_that_was_restored_only_in_part_lets_no_guest_through() {
+    let Some(lab) = Lab::new() else { return };
+    let nat = lab.start(GUESTS).unwrap();
+    lab.set(&nat, &[], &[OTHER_PUBLIC]);
+    let mut guard = nat.guard.lock();
+    guard.as_mut().unwrap().is_dormant = true;
+    lab.host.run(|| super::nft::apply(&nat.table.whole())).unwrap();
+    lab.guest.assert_blocked(&lab.world, OTHER_PUBLIC);
+    drop(guard);
+    lab.host.run(|| nat.check()).unwrap();
+    lab.guest.assert_reaches(&lab.world, PUBLIC);
+    lab.guest.assert_blocked(&lab.world, OTHER_PUBLIC);
+}
+
+#[test]
 fn guests_stay_filtered_when_the_node_is_killed_and_the_next_node_cleans_up() {
     let Some(lab) = Lab::new() else { return };
     let nat = lab.start(GUESTS).unwrap();
