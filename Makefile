@@ -169,6 +169,7 @@ bench: setup ## measure every row of docs/performance.md, local, remote, cluster
 	$(BENCH) first-output --json target/bench/first-output.json $(BENCH_ARGS)
 	$(BENCH) density --json target/bench/density.json $(BENCH_ARGS)
 	$(BENCH) qemu --json target/bench/qemu.json $(BENCH_ARGS)
+	$(BENCH) kvm --cpu auto --json target/bench/kvm.json $(BENCH_ARGS)
 	$(BENCH) store --json target/bench/store.json $(BENCH_ARGS)
 	$(BENCH) builds --json target/bench/builds.json $(BENCH_ARGS)
 	$(BENCH) floor --json target/bench/floor.json

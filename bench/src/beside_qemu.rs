@@ -31,8 +31,8 @@ const DISK_MIB: u64 = 1024;
 const EMULATED_DIVISOR: u64 = 64;
 const EMULATED_BATCH: usize = 10;
 /// The two ends of the link to the other VMM's guest.
-const RIVAL_HOST: Ipv4Addr = Ipv4Addr::new(10, 91, 0, 1);
-const RIVAL_GUEST: Ipv4Addr = Ipv4Addr::new(10, 91, 0, 2);
+pub(crate) const RIVAL_HOST: Ipv4Addr = Ipv4Addr::new(10, 91, 0, 1);
+pub(crate) const RIVAL_GUEST: Ipv4Addr = Ipv4Addr::new(10, 91, 0, 2);
 
 /// Options of `bench qemu`.
 #[derive(Args)]
@@ -216,25 +216,36 @@ fn transfers<R: Rival>(report: &mut Report, setup: &Setup, rival: &R, rounds: us
 
 /// Boots the other VMM with a network, and a disk as large as that of farfork's guest.
 fn boot_with_network<R: Rival>(rival: &R, command: Command, host: &Host, guests: &Path, rootfs: &Path) -> Result<R::Guest> {
-    std::fs::copy(guests.join("python.ext4"), rootfs)?;
-    let resized = Command::new("resize2fs").arg("-f").arg(rootfs).arg(format!("{}M", 2 * DISK_MIB)).output();
-    ensure!(resized.context("running resize2fs (Debian package e2fsprogs)")?.status.success(), "resize2fs failed");
+    grow_copy(guests, rootfs, 2 * DISK_MIB)?;
     let mut guest = rival.boot_with_tap(command, rootfs)?;
-    host.run_in(|| {
-        let socket = rustix::net::socket(rustix::net::AddressFamily::INET, rustix::net::SocketType::DGRAM, None)?;
-        agent::interface::set_address(&socket, TAP, RIVAL_HOST.octets(), 30)?;
-        agent::interface::set_up(&socket, TAP)
-    })?;
+    configure_rival_tap(host)?;
     R::console(&mut guest)?
         .run(&format!("ip addr add {RIVAL_GUEST}/30 dev eth0; ip link set eth0 up; python3 -c 'import socket'"))?;
     Ok(guest)
 }
 
+/// Copies the Python guest's file system to `rootfs`, and grows it.
+pub(crate) fn grow_copy(guests: &Path, rootfs: &Path, mib: u64) -> Result<()> {
+    std::fs::copy(guests.join("python.ext4"), rootfs)?;
+    let resized = Command::new("resize2fs").arg("-f").arg(rootfs).arg(format!("{mib}M")).output();
+    ensure!(resized.context("running resize2fs (Debian package e2fsprogs)")?.status.success(), "resize2fs failed");
+    Ok(())
+}
+
+/// Gives the other VMM's tap its address.
+pub(crate) fn configure_rival_tap(host: &Host) -> std::io::Result<()> {
+    host.run_in(|| {
+        let socket = rustix::net::socket(rustix::net::AddressFamily::INET, rustix::net::SocketType::DGRAM, None)?;
+        agent::interface::set_address(&socket, TAP, RIVAL_HOST.octets(), 30)?;
+        agent::interface::set_up(&socket, TAP)
+    })
+}
+
 /// Runs a shell script in a guest, and returns its output.
-type Shell<'a> = &'a mut dyn FnMut(&str) -> Result<String>;
+pub(crate) type Shell<'a> = &'a mut dyn FnMut(&str) -> Result<String>;
 
 /// Times a download from the host, from the connection until the guest has closed it.
-fn download(host: &Host, gateway: Ipv4Addr, mib: u64, shell: Shell<'_>) -> Result<Duration> {
+pub(crate) fn download(host: &Host, gateway: Ipv4Addr, mib: u64, shell: Shell<'_>) -> Result<Duration> {
     let listener = host.run_in(|| TcpListener::bind((gateway, 0)))?;
     let port = listener.local_addr()?.port();
     let server = std::thread::spawn(move || -> Result<Duration> {
@@ -254,7 +265,7 @@ fn download(host: &Host, gateway: Ipv4Addr, mib: u64, shell: Shell<'_>) -> Resul
 }
 
 /// Times writing a file and syncing it. Its content is not zeros, which a disk could skip.
-fn write_disk(mib: u64, shell: Shell<'_>) -> Result<Duration> {
+pub(crate) fn write_disk(mib: u64, shell: Shell<'_>) -> Result<Duration> {
     shell("rm -f /data; sync")?;
     let started = Instant::now();
     let output = shell(&format!(

@@ -114,6 +114,10 @@ impl Daemon {
         self.own.as_ref().map(|(_, directory)| directory.path())
     }
 
+    pub(crate) fn pid(&self) -> Result<u32> {
+        Ok(self.own.as_ref().context("the daemon was not started by this process")?.0.id())
+    }
+
     /// Opens an additional connection to the daemon's API socket.
     pub(crate) fn connect(&self) -> Result<UnixStream> {
         connect(&self.socket)

@@ -8,6 +8,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use chaos::relay::{Config, Direction, Impairment, Relay};
 use serde_json::Value;
 
 use crate::report::{Report, Row, Samples};
@@ -28,6 +29,8 @@ pub(crate) struct Nodes {
     pub(crate) arguments: &'static [&'static str],
     directory: tempfile::TempDir,
     addresses: Vec<String>,
+    /// The relays through which other nodes reach each node, if there are any.
+    relays: Vec<Relay>,
     running: Vec<Option<Child>>,
 }
 
@@ -54,20 +57,52 @@ impl Nodes {
         environment: Vec<(String, String)>,
         prepare: impl Fn(&Path) -> Result<()>,
     ) -> Result<Self> {
+        let nodes = Self::unstarted(program, cpu, count, environment)?;
+        (0..count).try_for_each(|index| prepare(&nodes.data(index)))?;
+        nodes.form_cluster()
+    }
+
+    /// Starts nodes that reach each other through relays: see [`Self::set_round_trip`].
+    pub(crate) fn start_relayed(program: PathBuf, cpu: &'static str) -> Result<Self> {
+        let mut nodes = Self::unstarted(program, Some(cpu), NODES, Vec::new())?;
+        let relay = |address: &String| Ok(Relay::start(Config::to(address.parse()?))?);
+        nodes.relays = nodes.addresses.iter().map(relay).collect::<Result<_>>()?;
+        nodes.form_cluster()
+    }
+
+    /// Adds this much time to each round trip between relayed nodes.
+    pub(crate) fn set_round_trip(&self, time: Duration) {
+        for direction in [Direction::ToUpstream, Direction::ToClient] {
+            self.relays.iter().for_each(|relay| relay.set(direction, Impairment { delay: time / 2, ..Impairment::default() }));
+        }
+    }
+
+    fn unstarted(
+        program: PathBuf,
+        cpu: Option<&'static str>,
+        count: usize,
+        environment: Vec<(String, String)>,
+    ) -> Result<Self> {
         let free = || Ok(UdpSocket::bind("127.0.0.1:0")?.local_addr()?.to_string());
-        let addresses: Vec<String> = (0..count).map(|_| free()).collect::<Result<_>>()?;
-        let mut nodes = Self {
+        Ok(Self {
             program,
             cpu,
             environment,
             arguments: &[],
             directory: tempfile::tempdir()?,
-            addresses,
+            addresses: (0..count).map(|_| free()).collect::<Result<_>>()?,
+            relays: Vec::new(),
             running: (0..count).map(|_| None).collect(),
-        };
-        (0..count).try_for_each(|index| prepare(&nodes.data(index)))?;
-        let address = nodes.addresses[0].clone();
-        nodes.offline(0, &["cluster", "init", "--name", "node-0", "--advertise", &address])?;
+        })
+    }
+
+    fn advertised(&self, index: usize) -> String {
+        self.relays.get(index).map_or_else(|| self.addresses[index].clone(), |relay| relay.address().to_string())
+    }
+
+    fn form_cluster(self) -> Result<Self> {
+        let (count, mut nodes) = (self.running.len(), self);
+        nodes.offline(0, &["cluster", "init", "--name", "node-0", "--advertise", &nodes.advertised(0)])?;
         nodes.run(0)?;
         for index in 1..count {
             let name = format!("node-{index}");
@@ -87,7 +122,8 @@ impl Nodes {
         let mut command = Command::new(&self.program);
         command.env("FARFORK_CA_PASSPHRASE_FILE", self.directory.path().join("passphrase"));
         command.envs(self.cpu.map(|cpu| ("FARFORK_CPU", cpu))).envs(daemon::ENVIRONMENT).envs(self.environment.clone());
-        command.env("FARFORK_LOG", "error").stdin(Stdio::null()).stdout(Stdio::null());
+        command.env("FARFORK_LOG", std::env::var_os("FARFORK_LOG").unwrap_or_else(|| "error".into()));
+        command.stdin(Stdio::null()).stdout(Stdio::null());
         command
     }
 
@@ -117,6 +153,7 @@ impl Nodes {
     pub(crate) fn run(&mut self, index: usize) -> Result<()> {
         let mut command = self.command();
         command.arg("node").arg("--data").arg(self.data(index)).arg("--socket").arg(self.socket(index));
+        command.arg("--advertise").arg(self.advertised(index));
         self.running[index] = Some(command.arg("--listen").arg(&self.addresses[index]).args(self.arguments).spawn()?);
         Ok(())
     }

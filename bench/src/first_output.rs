@@ -1,4 +1,4 @@
-//! `bench first-output`: rows X1, X2 and X9 of docs/performance.md. A Linux guest is timed at the client, from sending the fork or
+//! `bench first-output`: rows X1, X2, X9 and K6 of docs/performance.md. A Linux guest is timed at the client, from sending the fork or
 //! branch request until the first output of a command in the child arrives.
 //!
 //! Only the HTTP API and the agent protocol are used, so any released `farfork` binary can be measured.
@@ -94,12 +94,14 @@ pub(crate) struct Setup {
     quick: bool,
 }
 
-pub(crate) fn run(json: Option<&Path>, quick: bool, arguments: &Arguments) -> Result<()> {
+pub(crate) fn run(json: Option<&Path>, quick: bool, arguments: &Arguments, rows: &[String]) -> Result<()> {
+    type Measure = fn(&mut Report, &Setup) -> Result<()>;
     let (setup, mut report) = Setup::open(quick, arguments)?;
-    forks(&mut report, &setup)?;
-    steady::forks(&mut report, &setup)?;
-    steady::branches(&mut report, &setup)?;
-    branches(&mut report, &setup)?;
+    let all: [(&str, Measure); 5] =
+        [("X1", forks), ("X9", steady::forks), ("X2", steady::branches), ("X2", branches), ("K6", steady::round_trips)];
+    for (_, measure) in all.into_iter().filter(|(id, _)| rows.is_empty() || rows.iter().any(|row| row == id)) {
+        measure(&mut report, &setup)?;
+    }
     report.finish(json)
 }
 

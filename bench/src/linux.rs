@@ -167,6 +167,11 @@ pub(crate) fn agent(node: &Daemon, id: &str) -> Result<UnixStream> {
         response.push(byte[0]);
     }
     ensure!(response.starts_with(b"HTTP/1.1 101"), "{}", String::from_utf8_lossy(&response));
+    greet(stream)
+}
+
+/// Completes the handshake on a stream to an agent.
+pub(crate) fn greet(mut stream: UnixStream) -> Result<UnixStream> {
     match exchange(&mut stream, &ToAgent::Hello { version: VERSION })? {
         FromAgent::Hello { .. } => Ok(stream),
         other => bail!("unexpected handshake from the agent: {other:?}"),

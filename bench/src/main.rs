@@ -16,6 +16,7 @@ mod host;
 mod http;
 mod images;
 mod jobs;
+mod kvm;
 mod linux;
 mod local;
 mod node;
@@ -48,12 +49,15 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Benchmark {
-    /// Linux guests timed at the client until their first output (rows X1, X2, X9): forks, and branches to another node
+    /// Linux guests timed at the client until their first output (rows X1, X2, X9, K6): forks, and branches to another node
     FirstOutput {
         #[command(flatten)]
         run: Run,
         #[command(flatten)]
         options: first_output::Arguments,
+        /// Measure only these rows (comma-separated)
+        #[arg(long, value_name = "ROW", value_delimiter = ',', value_parser = ["X1", "X2", "X9", "K6"])]
+        rows: Vec<String>,
     },
     /// Many Linux guests (rows X3 to X6): processor time for each task, 1,000 children, their idle cost, and shared files
     Density {
@@ -68,6 +72,13 @@ enum Benchmark {
         run: Run,
         #[command(flatten)]
         options: beside_qemu::Arguments,
+    },
+    /// Counts on KVM beside Firecracker (rows K1 to K5): page faults, exits, host-wide locks, and reads from a slow store
+    Kvm {
+        #[command(flatten)]
+        run: Run,
+        #[command(flatten)]
+        options: kvm::Arguments,
     },
     /// All of rows X1 to X9, with a page of their tables
     Targets(targets::Arguments),
@@ -236,9 +247,10 @@ struct Control {
 
 fn main() -> ExitCode {
     let outcome = match Arguments::parse().benchmark {
-        Benchmark::FirstOutput { run, options } => first_output::run(run.json.as_deref(), run.quick, &options),
+        Benchmark::FirstOutput { run, options, rows } => first_output::run(run.json.as_deref(), run.quick, &options, &rows),
         Benchmark::Density { run, options } => density::run(run.json.as_deref(), run.quick, &options),
         Benchmark::Qemu { run, options } => beside_qemu::run(run.json.as_deref(), run.quick, &options),
+        Benchmark::Kvm { run, options } => kvm::run(run.json.as_deref(), run.quick, &options),
         Benchmark::Targets(options) => targets::run(&options),
         Benchmark::Store { run, options } => store::run(run.json.as_deref(), run.quick, &options),
         Benchmark::Builds { run, options } => builds::run(run.json.as_deref(), run.quick, &options),

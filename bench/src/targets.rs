@@ -30,9 +30,10 @@ pub(crate) fn run(Arguments { guests, quick, report }: &Arguments) -> Result<()>
         File::options().append(true).create(true).open(file).with_context(|| format!("cannot write {}", file.display()))?;
     }
     let many = density::Arguments::all_rows(guests.common.clone(), if *quick { 0.1 } else { 1.0 });
+    let first_rows = ["X1", "X2", "X9"].map(str::to_owned);
     type Benchmark<'a> = &'a dyn Fn(&Path) -> Result<()>;
     let benchmarks: [(&str, &str, Benchmark<'_>); 3] = [
-        ("first-output", "X1, X2 and X9", &|json| first_output::run(Some(json), *quick, &guests.common)),
+        ("first-output", "X1, X2 and X9", &|json| first_output::run(Some(json), *quick, &guests.common, &first_rows)),
         ("density", "X3 to X6", &|json| density::run(Some(json), *quick, &many)),
         ("qemu", "X7 and X8", &|json| beside_qemu::run(Some(json), *quick, guests)),
     ];

@@ -37,7 +37,10 @@ Delegate=yes
 LimitNOFILE=1048576
 TasksMax=infinity
 Environment=HOME=/root LC_ALL=C
-ExecStartPre=modprobe --dirname @cache@/tree --all kvm_amd bridge veth
+ExecStartPre=mkdir -p /lib/modules
+ExecStartPre=mount --bind @cache@/tree/lib/modules /lib/modules
+ExecStartPre=modprobe --all kvm_amd bridge veth tun
+ExecStartPre=mount -t debugfs none /sys/kernel/debug
 ExecStart=/bin/sh @directory@/command
 ExecStopPost=/bin/sh -c 'echo \"@ended@$$EXIT_STATUS\"; echo o >/proc/sysrq-trigger; sleep 60'
 StandardOutput=tty
@@ -123,9 +126,7 @@ fn boot(cache: &Path, directory: &Path, memory_mib: u32, minutes: u32) -> Result
 
 /// Returns a script that runs each test in its own process and continues after failures.
 fn tests(root: &Path) -> Result<String> {
-    // KVM's exit counters are in debugfs.
-    let debugfs = "mount -t debugfs none /sys/kernel/debug\n";
-    let mut text = format!("export FARFORK_TEST_CPU=kvm\n{debugfs}failed=0\n");
+    let mut text = "export FARFORK_TEST_CPU=kvm\nfailed=0\n".to_owned();
     let all = nextest::list(root)?;
     let mut needing = kvm::needing(root, &all)?;
     ensure!(needing.remove(BROKEN_BY_QEMU), "{BROKEN_BY_QEMU} is not among the tests that need KVM");

@@ -1,4 +1,4 @@
-//! The rows of steady use: forks without a rest (X9), and a long-lived machine that is branched again and again (X2).
+//! The rows of steady use: forks without a rest (X9), and a long-lived machine that is branched again and again (X2, K6).
 
 use std::time::{Duration, Instant};
 
@@ -9,8 +9,8 @@ use super::{
     BRANCH_MIB, FORK_MIB, MAIN, PAUSE, REPEATS, Setup, TEMPLATE, echo_file, echo_hostname, fork_on, keep, remove_images_except,
 };
 use crate::daemon::{self, Daemon};
-use crate::failover::Nodes;
-use crate::report::{Report, announce};
+use crate::failover::{Nodes, eventually};
+use crate::report::{Report, Row, Samples, announce};
 use crate::{images, linux};
 
 /// A file on the parent's disk. A branch must print its content.
@@ -100,6 +100,42 @@ pub(super) fn branches(report: &mut Report, setup: &Setup) -> Result<()> {
     Ok(())
 }
 
+/// Measures row K6: the round trips of a remote branch, as the slope of its time against a delay between the nodes.
+pub(super) fn round_trips(report: &mut Report, setup: &Setup) -> Result<()> {
+    /// Both are long, so that little processor time can hide in the waits of only one.
+    const DELAYS: [Duration; 2] = [Duration::from_millis(40), Duration::from_millis(100)];
+    announce("K6: branches over a slow network");
+    let nodes = Nodes::start_relayed(setup.program.clone(), setup.cpu_flag)?;
+    let mut client = Daemon::attach(&nodes.socket(0))?;
+    let build = linux::build_request(&setup.guests, TEMPLATE, BRANCH_MIB, ("main", MAIN))?;
+    let digest = client.request("POST", "/v1/templates", &build.to_string())?["image"]["digest"].take();
+    let mut slopes: [Vec<f64>; 2] = Default::default();
+    for _ in 0..if setup.quick { 1 } else { 3 } {
+        let mut series = |delay: Duration| -> Result<Vec<Duration>> {
+            nodes.set_round_trip(delay);
+            let parent = fork_on(&mut client, TEMPLATE, "node-0")?;
+            let times = (0..4).map(|number| time_branch(&nodes, &parent, number, &[json!({"on": "node-1"})])).collect();
+            linux::kill(&mut client, &parent)?;
+            (0..3).try_for_each(|node| remove_images_except(&nodes, node, &digest).map(drop))?;
+            std::thread::sleep(super::IMAGE_RELEASE_DELAY);
+            times
+        };
+        // The first series opens the connections.
+        let (short, long) = (series(Duration::ZERO).and_then(|_| series(DELAYS[0]))?, series(DELAYS[1])?);
+        for (number, (short, long)) in short.into_iter().zip(long).enumerate() {
+            slopes[number.min(1)].push((long.as_secs_f64() - short.as_secs_f64()) / (DELAYS[1] - DELAYS[0]).as_secs_f64());
+        }
+    }
+    for (which, slopes) in ["the first time", "again"].into_iter().zip(slopes) {
+        let (what, slopes) =
+            (format!("round trips from a branch to another node until its first output, {which}"), Samples::from_us(slopes));
+        report.keep(&format!("K6 {what}"), &slopes);
+        let row = Row::new("K6", what, &slopes, None).in_unit("").with_target("<= 4", slopes.p50().round() <= 4.0);
+        report.add(row.with_guest(setup.guest(BRANCH_MIB)));
+    }
+    Ok(())
+}
+
 /// Has a machine write a file, and sends these requests for branches at once. Returns the time until all have printed the file.
 fn time_branch(nodes: &Nodes, parent: &str, number: usize, requests: &[Value]) -> Result<Duration> {
     let (socket, token) = (&nodes.socket(0), &format!("{parent}-{number}"));
@@ -117,6 +153,12 @@ fn time_branch(nodes: &Nodes, parent: &str, number: usize, requests: &[Value]) -
     })?
     .concat();
     std::thread::sleep(BRANCH_INTERVAL);
+    for (_, id) in &printed {
+        let has_settled = |shown: Value| (shown["residency"]["is_settled"] != false).then_some(());
+        eventually("the branch has its memory", || {
+            Ok(has_settled(client.request("GET", &format!("/v1/machines/{id}"), "")?))
+        })?;
+    }
     printed.iter().try_for_each(|(_, id)| linux::kill(&mut client, id))?;
     Ok(printed.iter().map(|(at, _)| *at).max().context("no branch has started")? - started)
 }

@@ -272,6 +272,11 @@ impl Report {
         self.results.push(row);
     }
 
+    /// Returns the descriptions of the rows with this ID that miss their target.
+    pub(crate) fn missed(&self, id: &str) -> Vec<String> {
+        self.results.iter().filter(|row| row.id == id && row.met == Some(false)).map(|row| row.what.clone()).collect()
+    }
+
     /// Writes the rows and samples that were recorded so far as JSON.
     pub(crate) fn write(&self, path: &Path) -> Result<()> {
         std::fs::write(path, serde_json::to_vec_pretty(self)?).with_context(|| format!("writing {}", path.display()))

@@ -13,10 +13,11 @@ use super::figures::{self, Ablation, Drawn, Figure, Measured};
 use super::{HEADER, Machine, Report, Row, format_value};
 
 /// The benchmarks of `make bench` and their headings, in the order of the report.
-const BENCHES: [(&str, &str); 13] = [
-    ("first-output", "Linux guests until their first output (X1, X2, X9)"),
+const BENCHES: [(&str, &str); 14] = [
+    ("first-output", "Linux guests until their first output (X1, X2, X9, K6)"),
     ("density", "Many Linux guests (X3 to X6)"),
     ("qemu", "Linux guests beside QEMU or Firecracker (X7, X8)"),
+    ("kvm", "Counts on KVM, beside Firecracker (K1 to K5)"),
     ("store", "Images and disks (D1 to D10, X2)"),
     ("builds", "Dockerfile builds (B1 to B3)"),
     ("floor", "The floor: bare system calls"),
