@@ -95,7 +95,9 @@ impl Forks {
         };
         let cluster = match self.local.member().ok() {
             None => None,
-            Some(member) if !stage.is_linearizable() => Some((member.node(), member.consensus.stale())),
+            Some(member) if !stage.is_linearizable(request, &member.consensus.stale()) => {
+                Some((member.node(), member.consensus.stale()))
+            }
             Some(member) => match member.read().await {
                 Ok(state) => Some((member.node(), state)),
                 Err(_) if matches!(stage, Stage::Lookup) => return Ok(Continue(Stage::NoQuorum)),

@@ -17,7 +17,7 @@
 //!       └───────────────────────────────────────────────────────────────────────────────▶ Placed
 //! ```
 //!
-//! Stages marked `*` need a linearizable read. The others use the local replica, so `Leased` and `Holder` work without a
+//! Stages marked `*` need a linearizable read, except for a branch. The others use the local replica, so `Leased` and `Holder` work without a
 //! leader.
 
 #[cfg(test)]
@@ -69,9 +69,14 @@ pub(crate) enum Stage {
 }
 
 impl Stage {
-    /// Whether this stage needs a linearizable read instead of the local replica.
-    pub(crate) fn is_linearizable(&self) -> bool {
-        matches!(self, Self::Named { .. } | Self::Lookup | Self::Placement(_))
+    /// Whether this stage needs a linearizable read instead of the local `replica`.
+    pub(crate) fn is_linearizable(&self, request: &ForkRequest, replica: &State) -> bool {
+        match self {
+            // A branch needs nothing else from the state, and its node checks again that it is open.
+            Self::Named { node, .. } => !matches!(request.from, ForkSource::Machine(_)) || check_open(replica, *node).is_err(),
+            Self::Lookup | Self::Placement(_) => true,
+            Self::New | Self::Resolved(..) | Self::Shortcut(_) | Self::NoQuorum => false,
+        }
     }
 }
 

@@ -34,6 +34,8 @@ const STREAM_DELAY: Duration = Duration::from_millis(50);
 /// Other prefetching and the search for local extents start `PREFETCH_DELAY` later, to leave the CPU to the fork.
 const REPLAYED_AT_ONCE: usize = 4;
 const PREFETCH_DELAY: Duration = Duration::from_millis(3);
+/// If at most this many extents differ from the base, all are prefetched at once: a branch uses what its parent has just changed.
+const CHANGED_MAX: usize = 256;
 /// Delays between successive reports to the image's holders of the extents that children have accessed.
 const REPORT_DELAYS: [Duration; 3] = [Duration::from_secs(2), Duration::from_secs(10), Duration::from_secs(60)];
 
@@ -57,8 +59,12 @@ impl Fetch {
             let mut extents = extents.take(most).filter(|id| !self.host_image.has(usize::from(id.region), id.extent));
             let now = self.shared.now();
             // Patches are small, so they take little from the fork.
-            let at_once = if self.state.borrow().base.strong_count() > 0 { usize::MAX } else { REPLAYED_AT_ONCE };
-            self.state.borrow_mut().transfer.replay(now, extents.by_ref().take(at_once));
+            let (at_once, changed) = if self.state.borrow().base.strong_count() > 0 {
+                (usize::MAX, self.few_changes())
+            } else {
+                (REPLAYED_AT_ONCE, Vec::new())
+            };
+            self.state.borrow_mut().transfer.replay(now, extents.by_ref().take(at_once).chain(changed));
             let (rest, replaying): (Vec<_>, _) = (extents.collect(), Rc::clone(self));
             self.tasks.spawn(async move {
                 tokio::time::sleep(PREFETCH_DELAY).await;
@@ -73,6 +79,21 @@ impl Fetch {
         self.tasks.spawn(async move { reporting.report_hints().await });
         self.tasks.spawn(Rc::clone(self).complete_from_copy());
         self.pump();
+    }
+
+    /// Returns the absent extents of RAM, or none if there are more than [`CHANGED_MAX`].
+    fn few_changes(&self) -> Vec<ExtentId> {
+        let regions =
+            (0u8..).take(self.host_image.head().regions.len()).filter(|region| !self.host_image.is_disk(usize::from(*region)));
+        let extents = regions.flat_map(|region| {
+            self.host_image
+                .data_extents(usize::from(region))
+                .flatten()
+                .map(move |extent| ExtentId { region, extent: ExtentIndex(extent) })
+        });
+        let absent: Vec<_> =
+            extents.filter(|id| !self.host_image.has(usize::from(id.region), id.extent)).take(CHANGED_MAX + 1).collect();
+        if absent.len() > CHANGED_MAX { Vec::new() } else { absent }
     }
 
     /// Stores the hash pages (blocks of extent digests) that a holder sent when the image was opened. Invalid pages are

@@ -241,7 +241,11 @@ impl Fetch {
         source.last_error = None;
         if source.state == SourceState::Gone {
             source.state = SourceState::Good;
+            let sends_patches = source.sends_patches;
             state.transfer.add_source(now, id);
+            if sends_patches && state.base.strong_count() > 0 {
+                state.transfer.expect_patches(id);
+            }
         }
         drop(state);
         self.learned.notify_waiters();

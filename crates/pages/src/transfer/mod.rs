@@ -182,6 +182,11 @@ impl Transfer {
         is_new
     }
 
+    /// Lets the replay request many extents from this source at once, since it sends patches of a few pages for most.
+    pub fn expect_patches(&mut self, source: SourceId) {
+        self.sources.get_mut(source).into_iter().for_each(|source| source.pace.open_window());
+    }
+
     /// Allows a quarantined holder to be added again.
     pub fn end_quarantine(&mut self, source: SourceId) {
         self.sources.end_quarantine(source);

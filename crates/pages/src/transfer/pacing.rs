@@ -110,6 +110,13 @@ impl Pace {
         self.outstanding_bytes == 0 || self.outstanding_bytes + self.batch() * EXTENT_SIZE <= window_bytes
     }
 
+    /// Skips the replay's slow start.
+    pub(super) fn open_window(&mut self) {
+        if self.stream_window_bytes.is_some() && self.is_starting {
+            self.window_bytes = self.window_max_bytes;
+        }
+    }
+
     /// Switches to streaming. The first call shrinks the window to the stream's initial size, even if a replay has grown it.
     pub(super) fn start_stream(&mut self) {
         if let Some(bytes) = self.stream_window_bytes.take() {

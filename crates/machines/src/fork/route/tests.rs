@@ -88,7 +88,7 @@ fn follow(
 ) -> Result<(Route, usize), OperationError> {
     let mut reads = 0;
     loop {
-        reads += usize::from(stage.is_linearizable());
+        reads += usize::from(state.is_some_and(|state| stage.is_linearizable(request, state)));
         let cluster = state.map(|state| (id(1), Arc::new(state.clone())));
         let next = route(Facts { caller, cluster, loads: &Loads::new(), stage: &stage }, request)?;
         stage = match next {
@@ -146,8 +146,8 @@ fn routes_and_their_linearizable_reads() {
         ("member by address", Some(&here), Stage::New, on("192.0.2.2:7117", python()), "member 2", 1),
         ("this node by name", Some(&there), Stage::New, on("node-1", python()), "member 1", 1),
         ("retry on a node closed since", Some(&holder_cordoned), retry, on("node-2", python()), "member 2", 1),
-        ("machine, on this node", Some(&here), Stage::New, on("node-1", machine()), "here", 1),
-        ("machine, on a member", Some(&here), Stage::New, on("node-2", machine()), "offer 2", 1),
+        ("machine, on this node", Some(&here), Stage::New, on("node-1", machine()), "here", 0),
+        ("machine, on a member", Some(&here), Stage::New, on("node-2", machine()), "offer 2", 0),
         ("address of no member", Some(&here), Stage::New, on("192.0.2.9:7117", python()), "peer 192.0.2.9:7117", 0),
     ];
     for (name, state, stage, request, expected, expected_reads) in cases {
