@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::daemon::Daemon;
 use crate::failover::Nodes;
-use crate::first_output::{self, MAIN, Setup, echo_hostname, keep};
+use crate::first_output::{self, BASE, MAIN, Setup, echo_hostname, keep};
 use crate::report::{Report, Row, Samples, announce};
 use crate::{host, images, linux};
 
@@ -93,9 +93,16 @@ fn busy_cores(time: Duration) -> Result<f64> {
 impl Bed {
     /// Measures row X3: the host's processor time for each task of a job.
     fn tasks(&mut self, report: &mut Report) -> Result<()> {
+        self.tasks_of(report, TEMPLATE, "")?;
+        self.node.request("POST", "/v1/templates", &self.setup.build_request(BASE)?.to_string())?;
+        images::make_hot(&mut self.node, &json!({"from": {"template": BASE}}))?;
+        self.tasks_of(report, BASE, "BusyBox: ")
+    }
+
+    fn tasks_of(&mut self, report: &mut Report, template: &str, label: &str) -> Result<()> {
         let (count, mut times, mut walls, mut repeats) = (self.scaled(3000), Vec::new(), Vec::new(), Vec::new());
         for _ in 0..self.rounds {
-            let child = linux::id_of(&linux::fork(&mut self.node, TEMPLATE)?)?;
+            let child = linux::id_of(&linux::fork(&mut self.node, template)?)?;
             echo_hostname(&self.node, &child)?;
             for _ in 0..20 {
                 let started = Instant::now();
@@ -103,21 +110,23 @@ impl Bed {
             }
             self.kill_all()?;
             let (before, started) = (host::busy_time()?, Instant::now());
-            self.job(count)?;
+            self.job(template, count)?;
             times.push((host::busy_time()? - before) / count);
             walls.push(f64::from(count) / started.elapsed().as_secs_f64());
         }
-        let what = format!("processor time of the host for each of {count} `echo` tasks; control: `echo` in a running child");
+        let what =
+            format!("{label}processor time of the host for each of {count} `echo` tasks; control: `echo` in a running child");
         let row = keep(report, "X3", &what, &times, &repeats, Some(2.5));
-        report.add(row.with_guest(self.setup.guest(MEMORY_MIB)));
-        self.add(report, ("X3", "throughput of that job"), walls, "tasks/s", None);
+        report.add(row.with_guest(self.setup.guest_of(template)));
+        let throughput = Row::new("X3", format!("{label}throughput of that job"), &Samples::from_us(walls), None);
+        report.add(throughput.in_unit("tasks/s").with_guest(self.setup.guest_of(template)));
         Ok(())
     }
 
     /// Runs a job, and checks that each task has printed its number.
-    fn job(&self, count: u32) -> Result<()> {
+    fn job(&self, template: &str, count: u32) -> Result<()> {
         let mut command = Command::new(&self.setup.program);
-        command.env("FARFORK_SOCKET", self.nodes.socket(0)).args(["run", TEMPLATE, "--quiet", "-n", &count.to_string()]);
+        command.env("FARFORK_SOCKET", self.nodes.socket(0)).args(["run", template, "--quiet", "-n", &count.to_string()]);
         let output = command.args(["--", "/bin/sh", "-c", "echo $FARFORK_TASK"]).output()?;
         ensure!(output.status.success(), "farfork run failed: {}", String::from_utf8_lossy(&output.stderr));
         let mut tasks = Vec::new();

@@ -20,6 +20,8 @@ use crate::report::{Guest, Report, Row, Samples, announce, backend_name};
 use crate::{images, linux};
 
 const TEMPLATE: &str = "python";
+/// The guest with only BusyBox, which has no main process.
+pub(crate) const BASE: &str = "base";
 pub(crate) const MAIN: &str = "python3 /usr/lib/farfork/main.py json";
 pub(crate) const FORK_MIB: u64 = 192;
 const BRANCH_MIB: u64 = 1024;
@@ -318,6 +320,17 @@ impl Setup {
         let guests = arguments.guests.clone().map_or_else(linux::default_guests, Ok)?;
         let is_kernel_emulated = backend == Backend::Kvm && host.emulates_ring_0();
         Ok((Self { program, guests, cpu_flag, cpu_name: backend_name(&host), is_kernel_emulated, quick }, report))
+    }
+
+    /// Returns the request that builds a template of [`FORK_MIB`] from the guest `base` or `python`.
+    pub(crate) fn build_request(&self, rootfs: &str) -> Result<Value> {
+        linux::build_request(&self.guests, rootfs, FORK_MIB, if rootfs == BASE { ("warm", "true") } else { ("main", MAIN) })
+    }
+
+    /// Describes the guest of [`Self::build_request`].
+    pub(crate) fn guest_of(&self, rootfs: &str) -> Guest {
+        let python = self.guest(FORK_MIB);
+        if rootfs == BASE { Guest { name: "Linux with BusyBox".to_owned(), ..python } } else { python }
     }
 
     pub(crate) fn guest(&self, memory_mib: u64) -> Guest {

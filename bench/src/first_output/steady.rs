@@ -6,7 +6,7 @@ use anyhow::{Context, Result, anyhow};
 use serde_json::{Value, json};
 
 use super::{
-    BRANCH_MIB, FORK_MIB, MAIN, PAUSE, REPEATS, Setup, TEMPLATE, echo_file, echo_hostname, fork_on, keep, remove_images_except,
+    BASE, BRANCH_MIB, MAIN, PAUSE, REPEATS, Setup, TEMPLATE, echo_file, echo_hostname, fork_on, keep, remove_images_except,
 };
 use crate::daemon::{self, Daemon};
 use crate::failover::{Nodes, eventually};
@@ -22,11 +22,16 @@ const LEARNING_FORKS: usize = 8;
 
 /// Measures row X9: a fork, its first output and its kill, followed at once by the next fork.
 pub(super) fn forks(report: &mut Report, setup: &Setup) -> Result<()> {
+    forks_of(report, setup, TEMPLATE, "")?;
+    forks_of(report, setup, BASE, "BusyBox: ")
+}
+
+fn forks_of(report: &mut Report, setup: &Setup, rootfs: &str, label: &str) -> Result<()> {
     let mut node = Daemon::start(daemon::with_spare_children(&setup.program), ["--cpu", setup.cpu_flag])?;
-    let templates: Vec<String> = (0..if setup.quick { 2 } else { 8 }).map(|number| format!("{TEMPLATE}-{number}")).collect();
+    let templates: Vec<String> = (0..if setup.quick { 2 } else { 8 }).map(|number| format!("{rootfs}-{number}")).collect();
     announce("X9: template builds");
     for template in &templates {
-        let mut build = linux::build_request(&setup.guests, TEMPLATE, FORK_MIB, ("main", MAIN))?;
+        let mut build = setup.build_request(rootfs)?;
         build["name"] = json!(template);
         node.request("POST", "/v1/templates", &build.to_string())?;
         images::make_hot(&mut node, &json!({"from": {"template": template}}))?;
@@ -36,7 +41,7 @@ pub(super) fn forks(report: &mut Report, setup: &Setup) -> Result<()> {
         }
     }
     for (used, what) in [(&templates[..1], "one template"), (&templates[..], "several templates in turn")] {
-        let what = format!("fork to first output of echo, without a rest, {what}");
+        let what = format!("{label}fork to first output of echo, without a rest, {what}");
         announce(&format!("X9: {what}"));
         let (mut firsts, mut repeats) = (Vec::new(), Vec::new());
         for template in used.iter().cycle().take(if setup.quick { 8 } else { 144 }) {
@@ -48,7 +53,7 @@ pub(super) fn forks(report: &mut Report, setup: &Setup) -> Result<()> {
             repeats.extend(time_fork(&mut node, template, REPEATS)?.1);
         }
         let row = keep(report, "X9", &what, &firsts, &repeats, Some(1.6));
-        report.add(row.with_guest(setup.guest(FORK_MIB)));
+        report.add(row.with_guest(setup.guest_of(rootfs)));
     }
     Ok(())
 }

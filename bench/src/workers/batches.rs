@@ -36,6 +36,7 @@ pub(super) fn hundreds(report: &mut Report, jail: &Jail, quick: bool) -> Result<
                 repeated.push(took);
             }
             drop(children);
+            std::thread::sleep(vm::pool::BURST_TIME);
             ensure!(pool.wait_for_prepared(&image, COMMAND_TIMEOUT), "timed out waiting for prepared workers");
             ensure!(pool.wait_for_workers(2 * BATCH as usize, COMMAND_TIMEOUT), "timed out waiting for workers to exit");
         }

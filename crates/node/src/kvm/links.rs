@@ -18,6 +18,7 @@ use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketType};
 use types::MachineId;
 use vm::Tap;
+use vm::pool::Forecast;
 
 use super::super::engine::{EngineError, ErrorKind, no_guest_network};
 use super::super::guest::network::{GuestNetwork, Link, PREFIX};
@@ -37,8 +38,6 @@ const UDEV_DELAY: Duration = Duration::from_millis(1500);
 
 /// Maximum number of spare taps, for two cores.
 const SPARES_MAX: usize = 8;
-/// As many spare taps are kept as were taken within this time of the last one.
-const DEMAND_WINDOW: Duration = Duration::from_secs(1);
 /// Time after the last use of a tap for which spare ones are kept.
 const RETENTION: Duration = Duration::from_secs(10);
 
@@ -59,8 +58,8 @@ struct Taps {
 #[derive(Default)]
 struct Spares {
     ready: Vec<(Tap, Link)>,
-    /// The times at which the latest taps were taken, newest first. It is empty unless a thread keeps `ready` filled.
-    demand: Vec<Instant>,
+    /// `None` unless a thread keeps `ready` filled.
+    demand: Option<Forecast>,
 }
 
 impl Links {
@@ -83,18 +82,13 @@ impl Links {
 impl Taps {
     /// Returns a spare tap, or a new one.
     fn take(self: &Arc<Self>) -> io::Result<(Tap, Link)> {
-        let (mut spares, now) = (self.spares.lock(), Instant::now());
-        let has_thread = !spares.demand.is_empty();
-        spares.demand.retain(|taken| now < *taken + DEMAND_WINDOW);
-        spares.demand.insert(0, now);
-        // Other nodes on this host may share the range, so most of it stays free.
-        spares.demand.truncate(crate::cores::scale(SPARES_MAX).min(self.network.subnet_count() as usize / 16));
-        if !has_thread && !spares.demand.is_empty() {
+        let mut spares = self.spares.lock();
+        if spares.demand.is_none() {
             let taps = Arc::clone(self);
-            if std::thread::Builder::new().name("taps".to_owned()).spawn(move || taps.keep_spares()).is_err() {
-                spares.demand.clear();
-            }
+            let thread = std::thread::Builder::new().name("taps".to_owned()).spawn(move || taps.keep_spares());
+            spares.demand = thread.ok().map(|_| Forecast::new(RETENTION));
         }
+        spares.demand.iter_mut().for_each(|demand| demand.note(Instant::now(), 1));
         let spare = spares.ready.pop();
         drop(spares);
         self.taken.notify_one();
@@ -105,8 +99,11 @@ impl Taps {
     /// Replaces the spare taps that are taken, until none has been for [`RETENTION`].
     fn keep_spares(&self) {
         let mut spares = self.spares.lock();
-        while let Some(expiry) = spares.demand.first().map(|last| *last + RETENTION).filter(|expiry| Instant::now() < *expiry) {
-            let is_short = spares.ready.len() < spares.demand.len();
+        // Other nodes on this host may share the range, so most of it stays free.
+        let most = crate::cores::scale(SPARES_MAX).min(self.network.subnet_count() as usize / 16);
+        let state = |demand: &Forecast| Some((demand.wanted(Instant::now(), 1), demand.expiry()?));
+        while let Some((wanted @ 1.., expiry)) = spares.demand.as_ref().and_then(state) {
+            let is_short = spares.ready.len() < most.min(wanted as usize);
             // A fork that finds no spare tap reports the error.
             match is_short.then(|| MutexGuard::unlocked(&mut spares, || self.make())) {
                 Some(Ok(spare)) => spares.ready.push(spare),

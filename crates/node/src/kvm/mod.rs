@@ -249,9 +249,8 @@ impl Machines for KvmEngine {
             Ok(opened) => opened,
             Err(error) => return ids.iter().map(|_| Err(error.clone())).collect(),
         };
-        let (limit_bytes, continues_batch) = (options.limit_bytes, !options.waited.is_zero());
         self.spares.note_fork();
-        let outcomes = self.pool.fork(&base, ids, vm::pool::ForkOptions { limit_bytes, continues_batch });
+        let outcomes = self.pool.fork(&base, ids, vm::pool::ForkOptions { limit_bytes: options.limit_bytes });
         self.fill_if_hot(&known, &base);
         let mut state = self.lock();
         let keep = |(outcome, id): (Result<_, PoolError>, &MachineId)| {

@@ -9,7 +9,7 @@ use agent::protocol::PORT;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use types::ImageId;
 use vm::image::Image;
-use vm::pool::{ForkOptions, Jailed};
+use vm::pool::{Forecast, ForkOptions, Jailed};
 use vm::{Class, Pool};
 
 use super::maintenance::LOW_MEMORY_BYTES;
@@ -60,8 +60,9 @@ struct Entry {
     /// The last fork, which the next one is expected to resemble.
     request: SpareRequest,
     forked: Instant,
-    /// The times of the children that were forked within [`STEADY_INTERVAL`] of the last one. As many are kept ready.
-    recent: Vec<Instant>,
+    demand: Forecast,
+    /// Number of children to keep ready.
+    wanted: usize,
     image: Weak<Image>,
     ready: Vec<Spare>,
     preparing: Option<Arc<Jailed>>,
@@ -71,7 +72,7 @@ struct Entry {
 
 impl Entry {
     fn needs_more(&self) -> bool {
-        self.failed.is_none() && self.ready.len() < self.recent.len()
+        self.failed.is_none() && self.ready.len() < self.wanted
     }
 }
 
@@ -126,7 +127,8 @@ impl Spares {
             Entry {
                 request: *request,
                 forked: now,
-                recent: Vec::new(),
+                demand: Forecast::new(RETENTION),
+                wanted: 0,
                 image,
                 ready: Vec::new(),
                 preparing: None,
@@ -141,9 +143,8 @@ impl Spares {
             table.entries.remove(0);
         }
         (entry.request, entry.forked, table.last_fork) = (*request, now, Some(now));
-        entry.recent.retain(|forked| now < *forked + STEADY_INTERVAL);
-        entry.recent.splice(..0, (0..request.count).map(|_| now));
-        entry.recent.truncate(usize::try_from(self.count_max).unwrap_or(usize::MAX));
+        entry.demand.note(now, u32::try_from(request.count).unwrap_or(u32::MAX));
+        entry.wanted = usize::try_from(self.count_max.min(entry.demand.wanted(now, 1).into())).unwrap_or(usize::MAX);
         entry.failed.take_if(|failed| failed.elapsed() >= RETRY_DELAY);
         table.entries.push(entry);
         self.changed.notify_all();
@@ -241,7 +242,7 @@ impl Spares {
             return Err("the host is short of memory".to_owned());
         }
         let id = crate::machine_id::new(request.node);
-        let forked = pool.fork(&open, &[id], ForkOptions { limit_bytes: request.limit_bytes, continues_batch: false }).pop();
+        let forked = pool.fork(&open, &[id], ForkOptions { limit_bytes: request.limit_bytes }).pop();
         drop(open);
         let jailed = Arc::new(forked.expect("fork returns one result per ID").map_err(|error| error.to_string())?.0);
         match self.table.lock().entry(request.image).filter(|entry| entry.image.ptr_eq(image)) {

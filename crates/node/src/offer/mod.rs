@@ -47,6 +47,8 @@ const GRANT_TIMEOUT: Duration = Duration::from_secs(2);
 const HINTS_MAX: usize = 1024;
 /// Maximum number of related images that are named to a reader. More do not fit beside a head.
 const RELATED_MAX: usize = 7;
+/// A branch that has changed at most this many extents has them prefetched first.
+const CHANGES_MAX: u32 = 256;
 
 /// An image that can be served to other nodes.
 #[derive(Clone)]
@@ -208,7 +210,9 @@ impl ImageServer {
         let Granted { token, lasts } = state.leases.grant(now, peer.node, tenant.clone(), image).map_err(refusal)?;
         offered.origin.into_iter().for_each(|origin| state.sent.add(peer.node, origin, image));
         let inherited = match &offered.content {
-            Content::Open(open) if manifest.head().working_set.is_empty() => open.likely_touches().to_vec(),
+            Content::Open(open) if manifest.head().working_set.is_empty() => {
+                [&open.last_changes(CHANGES_MAX), open.likely_touches()].concat()
+            }
             _ => Vec::new(),
         };
         let held = state.held.entry(image).or_default();

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use kvm_bindings::{CpuId, KVM_PIT_SPEAKER_DUMMY, kvm_clock_data, kvm_irqchip, kvm_msi, kvm_pit_config, kvm_pit_state2};
-use kvm_ioctls::VmFd;
+use kvm_ioctls::{IoEventAddress, NoDatamatch, VmFd};
 use types::RegionKind;
+use vmm_sys_util::eventfd::EventFd;
 use x86::board::Tsc;
 
 use super::soft::{SoftVcpu, SoftVm};
@@ -47,6 +48,12 @@ impl Vm {
             }
             Maker::Soft { host_khz } => Ok(Self::Soft(SoftVm::new(*host_khz, slots, vcpus))),
         }
+    }
+
+    /// Makes KVM signal an eventfd when the guest writes to an address, instead of exiting. The software CPU still exits.
+    pub(crate) fn signal_on_write(&self, at: u64, event: &EventFd) -> Result<(), CallError> {
+        let Self::Kvm(vm) = self else { return Ok(()) };
+        vm.register_ioevent(event, &IoEventAddress::Mmio(at), NoDatamatch).map_err(failed("KVM_IOEVENTFD"))
     }
 
     /// Adds a vCPU with this CPUID table.

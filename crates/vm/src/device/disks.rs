@@ -8,11 +8,8 @@ use rustix::event::PollFlags;
 
 use super::virtio::Transport;
 use super::virtio::disk::{Disk, VolumeDisk};
-use crate::disk::client::{Caller, Client};
+use crate::disk::client::Client;
 use crate::sys::guest_memory::Ram;
-
-/// Time after which a vCPU leaves its requests to the control thread.
-const VCPU_WAIT: Duration = Duration::from_millis(1);
 
 /// The block devices.
 #[derive(Debug)]
@@ -41,11 +38,9 @@ impl Disks {
 
     /// Calls `write`, which writes to a register on a vCPU's thread, and returns whether the control thread must be woken.
     pub(crate) fn on_vcpu(&mut self, write: impl FnOnce(&mut Self) -> bool) -> bool {
-        // Requests that are still in progress are slow, so waiting is unlikely to help.
-        let wait = if self.events().is_empty() { VCPU_WAIT } else { Duration::ZERO };
-        self.client.lock().caller = Caller::Vcpu(Instant::now() + wait);
+        self.client.lock().enter_vcpu();
         let has_changed = write(self);
-        self.client.lock().caller = Caller::Control;
+        self.client.lock().leave_vcpu();
         has_changed && (!self.events().is_empty() || self.delay().is_some())
     }
 

@@ -36,6 +36,10 @@ use virtio::throttle::Throttle;
 use virtio::vsock::Vsock;
 use virtio::{Transport, TransportState, VirtioDevice};
 
+/// Address of the network card's `QueueNotify` register. The control thread serves both of its queues whenever it wakes up, so a
+/// write there only has to wake that thread.
+pub(crate) const NETWORK_NOTIFY: u64 = virtio::FIRST_WINDOW + 4 * virtio::WINDOW + 0x50;
+
 /// A device on I/O ports.
 pub trait Device {
     /// Name under which the device's state is saved.
@@ -173,9 +177,11 @@ impl Bus {
         }
     }
 
-    /// Completes the disk requests of a paused guest. Returns `false` after the timeout.
-    pub(crate) fn drain_disks(&mut self, timeout: Duration) -> bool {
-        self.virtio.as_mut().zip(self.ram.as_ref()).is_none_or(|(virtio, ram)| virtio.disks.drain(ram, timeout))
+    /// Handles the last notifications of a paused guest, and completes its disk requests. Returns `false` after the timeout.
+    pub(crate) fn drain(&mut self, timeout: Duration) -> bool {
+        let (Some(virtio), Some(ram)) = (&mut self.virtio, &self.ram) else { return true };
+        virtio.net.iter_mut().filter(|net| net.device.is_plugged()).for_each(|net| net.kick(virtio::net::TRANSMIT, ram));
+        virtio.disks.drain(ram, timeout)
     }
 
     /// Tells the node to keep the drained disk as it is now, for an image. Returns the number of this mark, or 0 without a disk.
@@ -284,7 +290,7 @@ impl Bus {
         }
         virtio.disks.serve(ram);
         if let Some(net) = &mut virtio.net {
-            if net.device.deferred() == Some(Duration::ZERO) {
+            if net.device.is_plugged() || net.device.deferred() == Some(Duration::ZERO) {
                 net.kick(virtio::net::TRANSMIT, ram);
             }
             if !net.device.serve_tap() {

@@ -16,6 +16,8 @@ use rustix::time::Timespec;
 
 use super::protocol::{FAILED, MESSAGE_LEN_MAX, Operation, REQUESTS_MAX, Request};
 
+/// Time after which a vCPU leaves its requests to the control thread.
+const VCPU_WAIT: Duration = Duration::from_millis(1);
 /// The tag of a mark. The block devices use the lower ones.
 const MARK_TAG: u8 = 2 * REQUESTS_MAX;
 
@@ -85,7 +87,10 @@ impl<F: AsFd + fmt::Debug + Send> Connection for Socket<F> {
 #[derive(Debug, Default)]
 pub(crate) struct Client {
     connection: Option<Box<dyn Connection>>,
-    pub(crate) caller: Caller,
+    caller: Caller,
+    /// When the last request was sent, and whether the last response came too late for a vCPU.
+    last_sent: Option<Instant>,
+    is_slow: bool,
     /// The tags of the requests that have no response yet, as bits.
     awaited: u64,
     /// Those of them whose responses are dropped. Nothing is sent until they have arrived.
@@ -101,6 +106,16 @@ impl Client {
         self.connection = Some(connection);
     }
 
+    /// Says that a vCPU's thread makes the next calls. It does not wait if that is unlikely to help.
+    pub(crate) fn enter_vcpu(&mut self) {
+        let is_busy = self.awaited != self.ignored;
+        self.caller = Caller::Vcpu(Instant::now() + if is_busy || self.is_slow { Duration::ZERO } else { VCPU_WAIT });
+    }
+
+    pub(crate) fn leave_vcpu(&mut self) {
+        self.caller = Caller::Control;
+    }
+
     /// Whether requests may be sent.
     pub(crate) fn is_open(&self) -> bool {
         self.ignored == 0
@@ -109,7 +124,7 @@ impl Client {
     /// Sends a request with this tag. Returns `false` if the socket is full.
     pub(crate) fn send(&mut self, tag: u8, message: &[u8]) -> bool {
         match self.connection.as_mut().map_or(Err(Errno::NOTCONN), |connection| connection.send(message, self.caller)) {
-            Ok(()) => self.awaited |= 1 << tag,
+            Ok(()) => (self.awaited, self.last_sent) = (self.awaited | 1 << tag, Some(Instant::now())),
             Err(Errno::AGAIN | Errno::INTR) => return false,
             Err(_) => self.responses.push((tag, vec![FAILED])),
         }
@@ -126,6 +141,7 @@ impl Client {
                 let tag = response[len - 1];
                 response.truncate(len - 1);
                 self.keep(tag, response);
+                self.is_slow = tag != MARK_TAG && self.last_sent.is_some_and(|sent| sent.elapsed() > VCPU_WAIT);
             }
             Err(Errno::AGAIN | Errno::INTR) => return false,
             Ok(_) | Err(_) => (0..=MARK_TAG).for_each(|tag| self.keep(tag, vec![FAILED])),

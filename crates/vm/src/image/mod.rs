@@ -263,6 +263,23 @@ impl Image {
         Some(self.working_set()).filter(|own| !own.is_empty()).unwrap_or(&self.inherited_working_set)
     }
 
+    /// Returns the extents that a branch's machine had written since its fork, or none if there are more than `most`.
+    #[must_use]
+    pub fn last_changes(&self, most: u32) -> Vec<WorkingSetRun> {
+        let mut runs = Vec::new();
+        for (number, region) in (0u8..).zip(&self.regions).filter(|(_, region)| region.layers().len() > 1) {
+            let is_newest =
+                |source| matches!(source, types::Source::Layer(layer) if usize::from(layer.0) + 1 == region.layers().len());
+            let newest = region.map().data_runs().filter(|run| is_newest(run.source));
+            runs.extend(newest.map(|run| WorkingSetRun {
+                region: number,
+                start: run.start,
+                count: run.extents().end - run.start.0,
+            }));
+        }
+        if runs.iter().map(|run| run.count).sum::<u32>() > most { Vec::new() } else { runs }
+    }
+
     /// Returns the ID that identifies the image on this node only.
     #[must_use]
     pub fn id(&self) -> ImageId {

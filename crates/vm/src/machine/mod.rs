@@ -278,7 +278,7 @@ impl Machine {
     /// Pauses the vCPUs and completes their disk requests, without changing whether the machine counts as running.
     fn pause_vcpus(&self) -> Result<(), PauseError> {
         let timeout = self.pause_timeout;
-        if self.frame.monitor.pause(timeout) && self.bus().drain_disks(timeout) {
+        if self.frame.monitor.pause(timeout) && self.bus().drain(timeout) {
             return Ok(());
         }
         let detail = format!("a vCPU or a disk request did not pause within {timeout:?}");

@@ -74,9 +74,6 @@ pub(super) fn fork_all(
         return ids.iter().map(|_| Err(PoolError::Limit { asked_bytes, least_bytes: LIMIT_MIN })).collect();
     }
     let mut demand = keeper::Demand::of_children(inner, image, ids.len());
-    if options.continues_batch {
-        demand.continue_batch();
-    }
     // Send all requests before waiting for the first response.
     let sent: Vec<_> = ids.iter().map(|id| send_fork(inner, &mut demand, image, *id, options)).collect();
     // The children of a batch run concurrently, so they share one deadline.

@@ -1,10 +1,10 @@
 //! Keeps a stock of shells (pre-built workers): the target count, and the threads that build them.
 //!
-//! For each class in use, the pool keeps as many idle shells as were requested in the busiest second of the last minute, or as
+//! For each class in use, the pool keeps as many idle shells as its [`Forecast`] wants, or as
 //! many as memory allows: a shell costs its process, and kernel tables in proportion to its guest memory. A class that was not
 //! requested for ten minutes has none.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -13,28 +13,27 @@ use parking_lot::MutexGuard;
 use super::seats::{Outcome, Prepared, Seats, can_be_prepared, prepare};
 use super::spawn::build;
 use super::worker::Worker;
-use super::{Inner, PoolError, State, Zygote};
+use super::{BURST_TIME, Forecast, Inner, PoolError, State, Zygote};
 use crate::class::Class;
 use crate::host::available_memory;
 use crate::image::Image;
 use crate::worker::protocol::Failure;
 
-const BUCKET: Duration = Duration::from_secs(1);
-const WINDOW: Duration = Duration::from_secs(60);
-const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+/// Time after the last request for which shells and prepared workers are kept.
+pub(super) const RETENTION: Duration = Duration::from_secs(600);
 /// How long to stop building spare shells after a build has failed.
 const BACK_OFF: Duration = Duration::from_secs(1);
 /// Delay between a fork and building the replacement shell, so that the build does not slow down sending the fork's response.
 const AFTER_FORK: Duration = Duration::from_millis(2);
 /// Longest time for which building spare shells is postponed while forks keep arriving less than [`AFTER_FORK`] apart.
-const FORK_BURST_PRIORITY: Duration = Duration::from_millis(250);
+const FORK_BURST_PRIORITY: Duration = BURST_TIME;
 /// Interval between attempts to remove a cgroup that the kernel still holds.
 pub(super) const CGROUP_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 /// How often an idle builder thread checks whether demand for shells has dropped, leaving surplus shells to kill.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The stock of shells (pre-built workers) for one machine class, and the recent demand for them.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Shelf {
     pub(super) ready: Vec<Arc<Worker>>,
     /// Workers that are prepared for a specific image.
@@ -42,13 +41,19 @@ pub(super) struct Shelf {
     pub(super) building: u32,
     /// Number of forks that are waiting for a shell.
     waiting: u32,
-    /// Number of shells requested in each second, newest last.
-    demand: VecDeque<(Instant, u32)>,
-    last_demand: Option<Instant>,
+    /// The demand for shells that are not prepared for an image.
+    pub(super) demand: Forecast,
     /// Errors of failed builds; each is returned to one of the waiting forks.
     failures: Vec<Failure>,
     /// When the last build failed.
     last_failure: Option<Instant>,
+}
+
+impl Default for Shelf {
+    fn default() -> Self {
+        let (ready, seats, failures, demand) = (Vec::new(), Seats::default(), Vec::new(), Forecast::new(RETENTION));
+        Self { ready, seats, building: 0, waiting: 0, demand, failures, last_failure: None }
+    }
 }
 
 impl Shelf {
@@ -61,26 +66,9 @@ impl Shelf {
         self.ready_count() + self.seats.ready_count()
     }
 
-    /// Records that `count` shells were requested.
-    pub(super) fn note_demand(&mut self, now: Instant, count: u32) {
-        self.last_demand = Some(now);
-        match self.demand.back_mut() {
-            Some((since, sum)) if now - *since < BUCKET => *sum = sum.saturating_add(count),
-            _ => self.demand.push_back((now, count)),
-        }
-        while self.demand.front().is_some_and(|(since, _)| now - *since > WINDOW) {
-            self.demand.pop_front();
-        }
-    }
-
     /// Returns the target number of idle shells for recent demand, between `min` and `max`. The memory budget is not applied.
     fn wanted(&self, now: Instant, min: u32, max: u32) -> u32 {
-        if self.last_demand.is_none_or(|last| now - last > IDLE_TIMEOUT) {
-            return 0;
-        }
-        let recent = self.demand.iter().filter(|(since, _)| now - *since <= WINDOW);
-        let wanted = recent.map(|(_, count)| *count).max().unwrap_or(0).clamp(min.min(max), max);
-        wanted.saturating_add(self.seats.wanted()).min(max)
+        self.demand.wanted(now, min).saturating_add(self.seats.wanted()).min(max)
     }
 
     /// Removes the idle shell that is cheapest to lose. `for_any` is the target number of shells not prepared for any image.
@@ -172,9 +160,7 @@ impl<'a> Demand<'a> {
         let shelf = state.shelves.entry(class).or_default();
         let prepared = image.map(|image| shelf.seats.take(image, count)).unwrap_or_default();
         let left = count.saturating_sub(u32::try_from(prepared.len()).unwrap_or(u32::MAX));
-        // Count as demand only the children that got no prepared worker. Always count at least one, since single forks may
-        // arrive faster than their prepared worker is replaced.
-        shelf.note_demand(asked, left.max(count.min(1)));
+        shelf.demand.note(asked, left);
         shelf.waiting += left;
         let missing = shelf.waiting.saturating_sub(shelf.ready_count());
         drop(state);
@@ -185,11 +171,6 @@ impl<'a> Demand<'a> {
             inner.crowded.notify_all();
         }
         Self { inner, class, image, prepared, count, left, asked, deadline }
-    }
-
-    /// Makes the request count as a single fork when the pool predicts batches.
-    pub(super) fn continue_batch(&mut self) {
-        self.count = 1;
     }
 
     /// Takes a worker that is prepared for the image, if there is one.
@@ -218,13 +199,10 @@ impl Drop for Demand<'_> {
                 shelf.failures.clear();
             }
         }
-        let shelf = state.shelves.get_mut(&self.class);
-        let (now, settings) = (Instant::now(), &self.inner.settings);
-        let useless = self.image.zip(shelf).map(|(image, shelf)| shelf.seats.note_fork(image, self.count, now, settings));
-        drop(state);
-        for useless in useless.into_iter().flatten() {
-            useless.worker.kill();
+        if let Some((image, shelf)) = self.image.zip(state.shelves.get_mut(&self.class)) {
+            shelf.seats.note_fork(image, self.count, Instant::now(), &self.inner.settings);
         }
+        drop(state);
         self.inner.changed.notify_all();
     }
 }
@@ -439,28 +417,4 @@ fn next_class(inner: &Inner, state: &mut State) -> Next {
         }
     }
     Next::Nothing
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn shells_follow_demand() {
-        let start = Instant::now();
-        let at = |seconds: u64| start + Duration::from_secs(seconds);
-        let mut shelf = Shelf::default();
-        assert_eq!(shelf.wanted(at(0), 4, 100), 0);
-        shelf.note_demand(at(0), 1);
-        assert_eq!(shelf.wanted(at(0), 4, 100), 4);
-        shelf.note_demand(at(10), 30);
-        shelf.note_demand(at(10), 20);
-        assert_eq!(shelf.wanted(at(11), 4, 100), 50);
-        assert_eq!(shelf.wanted(at(11), 4, 40), 40);
-        shelf.note_demand(at(69), 6);
-        assert_eq!(shelf.wanted(at(69), 4, 100), 50);
-        assert_eq!(shelf.wanted(at(71), 4, 100), 6);
-        assert_eq!(shelf.wanted(at(600), 4, 100), 4);
-        assert_eq!(shelf.wanted(at(670), 4, 100), 0);
-    }
 }

@@ -11,6 +11,7 @@
 
 mod code;
 mod driver;
+mod forecast;
 mod fork;
 mod keeper;
 mod machine;
@@ -46,6 +47,7 @@ use crate::jail::{Jail, Mechanism, SEE_DOCTOR};
 use crate::machine::Ended;
 use crate::worker::channel::Channel;
 use crate::worker::protocol::{Failure, ToWorker};
+pub use forecast::{BURST_TIME, Forecast};
 pub use fork::ForkTimes;
 use keeper::Shelf;
 pub use keeper::machine_cost_bytes;
@@ -178,8 +180,6 @@ pub struct ForkOptions {
     /// Limit on the private pages that the machine may create by writing, in bytes; `None` for all of its RAM. The overhead of
     /// its worker process is not counted.
     pub limit_bytes: Option<u64>,
-    /// Whether these children continue the batch of an earlier call. They are then no sign that batches recur.
-    pub continues_batch: bool,
 }
 
 /// Statistics on the shells (pre-built workers) of one machine class.
@@ -376,7 +376,7 @@ impl Pool {
     /// Announces that `count` machines of this class are about to be forked at once, so that shells are built for them.
     pub fn expect(&self, class: Class, count: u32) {
         let mut state = self.inner.lock();
-        state.shelves.entry(class).or_default().note_demand(Instant::now(), count);
+        state.shelves.entry(class).or_default().demand.announce(Instant::now(), count);
         drop(state);
         self.inner.changed.notify_all();
     }

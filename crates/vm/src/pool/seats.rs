@@ -5,31 +5,22 @@
 //! an image is forked ──▶ has a seat ──the next shell is prepared for it──▶ its next fork takes that worker ──▶ ...
 //! ```
 //!
-//! A seat is an image's right to a prepared worker. Each class has a few seats besides its unprepared shells. A forked image
-//! gets a seat if one is free, or if a seat's image has not been forked for a while. So forking many images in turn wastes only
-//! an occasional shell, and each fork still finds the usual unprepared shells.
-//!
-//! A seat has one worker. If its image is repeatedly forked in batches, it has a worker for each child of a batch.
+//! A seat holds the prepared workers of one image: as many as its [`Forecast`] wants. A template has at least one. A branch has
+//! none until its second fork, since most branches are forked once.
 
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use types::{ExtentIndex, GuestAddress, RegionKind};
 
+use super::keeper::RETENTION;
 use super::worker::Worker;
-use super::{Inner, PoolError, Settings, code};
+use super::{Forecast, Inner, PoolError, Settings, code};
 use crate::image::Image;
 use crate::image::dependent::Dependent;
 use crate::sys::latch::Latch;
 use crate::worker::protocol::{DESCRIPTORS_MAX, ToWorker};
-
-/// Minimum time after an image's last fork before its seat (its slot for prepared workers) can go to another image. This
-/// applies even if the image has been dropped.
-const SEAT_RETENTION: Duration = Duration::from_secs(2);
-
-/// Time after a batch of forks during which another batch is expected.
-const BATCH_WINDOW: Duration = Duration::from_secs(60);
 
 /// Maximum number of extents of an image's working set that a prepared worker maps in advance (64 MiB).
 const MAPPED_AHEAD_MAX: usize = 1024;
@@ -44,9 +35,10 @@ pub(super) struct Prepared {
 #[derive(Debug)]
 struct Seat {
     image: Weak<Image>,
-    forked: Instant,
-    batches: Batches,
-    /// Target number of prepared workers.
+    demand: Forecast,
+    /// Number of workers that are wanted however low the demand is.
+    least: u32,
+    /// Target number of prepared workers: the demand, as far as the other seats leave room.
     wanted: u32,
     ready: Vec<Prepared>,
     /// Number of shells being built or prepared for this seat.
@@ -55,73 +47,24 @@ struct Seat {
     is_refused: bool,
 }
 
-/// Sizes of the recent batches (children forked in one request) of an image, used to predict the next batch.
-#[derive(Debug, Default)]
-struct Batches {
-    all: WindowMax,
-    /// Batch sizes that have recurred: each size is capped at the largest earlier batch. A first batch thus counts as 0, since
-    /// most images are forked only once, however large the batch.
-    repeated: WindowMax,
-}
-
-impl Batches {
-    fn note(&mut self, count: u32, now: Instant) {
-        self.repeated.note(count.min(self.all.at(now)), now);
-        self.all.note(count, now);
-    }
-
-    /// How many children the next batch is expected to have.
-    fn expected(&self, now: Instant) -> u32 {
-        self.repeated.at(now)
-    }
-}
-
-/// Sliding-window maximum of the counts recorded in the last [`BATCH_WINDOW`]. Each entry is a count and its expiry time. Only
-/// counts larger than all later counts are kept, so the first unexpired entry is the maximum.
-#[derive(Debug, Default)]
-struct WindowMax(Vec<(u32, Instant)>);
-
-impl WindowMax {
-    fn note(&mut self, count: u32, now: Instant) {
-        self.0.retain(|(other, until)| *other > count && now <= *until);
-        self.0.push((count, now + BATCH_WINDOW));
-    }
-
-    fn at(&self, now: Instant) -> u32 {
-        self.0.iter().find(|(_, until)| now <= *until).map_or(0, |(count, _)| *count)
-    }
-}
-
 /// The images of one class that have workers prepared for them.
 #[derive(Debug, Default)]
 pub(super) struct Seats(Vec<Seat>);
 
 impl Seats {
-    /// Records a fork of `count` children of an image. Returns the workers that are no longer needed.
-    #[must_use]
-    pub(super) fn note_fork(&mut self, image: &Arc<Image>, count: u32, now: Instant, settings: &Settings) -> Vec<Prepared> {
-        let seats = settings.shells_min.min(settings.shells_max / 2);
-        // At most half of `shells_max` may be prepared: one worker for each seat (image), and the remainder for expected
-        // batches.
-        let for_batches = settings.shells_max / 2 - seats;
-        let taken: u32 = self.0.iter().map(|seat| seat.wanted - 1).sum();
+    /// Records a fork of `count` children of an image.
+    pub(super) fn note_fork(&mut self, image: &Arc<Image>, count: u32, now: Instant, settings: &Settings) {
+        // At most half of `shells_max` may be prepared.
+        let half = if settings.shells_min == 0 { 0 } else { settings.shells_max / 2 };
+        let free = half.saturating_sub(self.0.iter().map(|seat| seat.wanted).sum());
+        if self.of(image).is_none() {
+            let (least, image, demand) = (u32::from(image.depth() == 0), Arc::downgrade(image), Forecast::new(RETENTION));
+            self.0.push(Seat { image, demand, least, wanted: 0, ready: Vec::new(), coming: 0, is_refused: false });
+        }
         if let Some(seat) = self.of(image) {
-            (seat.forked, seat.is_refused) = (now, false);
-            seat.batches.note(count, now);
-            seat.wanted = seat.batches.expected(now).clamp(1, seat.wanted + for_batches.saturating_sub(taken));
-            return Vec::new();
+            seat.demand.note(now, count);
+            (seat.wanted, seat.is_refused) = (seat.demand.wanted(now, seat.least).min(seat.wanted + free), false);
         }
-        let (image, mut batches) = (Arc::downgrade(image), Batches::default());
-        batches.note(count, now);
-        let seat = Seat { image, forked: now, batches, wanted: 1, ready: Vec::new(), coming: 0, is_refused: false };
-        if self.0.len() < seats as usize {
-            self.0.push(seat);
-            return Vec::new();
-        }
-        // Never evict a seat with workers prepared for a batch: they are costly, and the new image may never be forked again.
-        let is_free = |seat: &&mut Seat| seat.wanted == 1 && now.saturating_duration_since(seat.forked) >= SEAT_RETENTION;
-        let oldest = self.0.iter_mut().filter(is_free).min_by_key(|seat| seat.forked);
-        oldest.map(|oldest| std::mem::replace(oldest, seat).ready).unwrap_or_default()
     }
 
     /// Takes at most `most` workers that are prepared for an image.
@@ -159,11 +102,12 @@ impl Seats {
 
     /// Removes a prepared worker that is no longer needed, because its image was dropped or the expected batch did not come.
     pub(super) fn take_useless(&mut self, now: Instant) -> Option<Prepared> {
-        self.0.iter_mut().find_map(|seat| {
-            let is_gone = seat.image.strong_count() == 0;
-            seat.wanted = if is_gone { 1 } else { seat.batches.expected(now).clamp(1, seat.wanted) };
-            (is_gone || seat.ready.len() > seat.wanted as usize).then(|| seat.ready.pop())?
-        })
+        self.0.retain_mut(|seat| {
+            let is_in_use = seat.image.strong_count() > 0 && seat.demand.expiry().is_some_and(|expiry| now < expiry);
+            seat.wanted = if is_in_use { seat.demand.wanted(now, seat.least).min(seat.wanted) } else { 0 };
+            is_in_use || seat.count() > 0
+        });
+        self.0.iter_mut().find(|seat| seat.ready.len() > seat.wanted as usize)?.ready.pop()
     }
 
     /// Removes a prepared worker from the image that has the most, provided that image has more than `kept`.
@@ -197,9 +141,9 @@ impl Seats {
         }
     }
 
-    /// Whether an image has its target number of prepared workers.
+    /// Whether an image has prepared workers, and as many as are wanted.
     pub(super) fn is_full(&mut self, image: &Arc<Image>) -> bool {
-        self.of(image).is_some_and(|seat| seat.ready.len() >= seat.wanted as usize)
+        self.of(image).is_some_and(|seat| seat.ready.len() >= seat.wanted.max(1) as usize)
     }
 
     fn of(&mut self, image: &Arc<Image>) -> Option<&mut Seat> {
@@ -269,24 +213,5 @@ impl Dependent for Inner {
         self.code.forget_dropped();
         // A builder that misses this notification checks again after `keeper::IDLE_CHECK_INTERVAL`.
         self.changed.notify_all();
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn batch_is_expected_for_a_minute_after_it_repeats() {
-        let start = Instant::now();
-        let at = |seconds| start + Duration::from_secs(seconds);
-        let mut batches = Batches::default();
-        // Each tuple has the time in seconds, the batch size predicted just before that time, and the actual batch size.
-        for (second, expected, count) in [(0, 0, 100), (40, 0, 100), (80, 100, 80), (81, 100, 1), (120, 80, 500), (179, 80, 1)]
-        {
-            assert_eq!(batches.expected(at(second)), expected, "at {second} s");
-            batches.note(count, at(second));
-        }
-        assert_eq!([181, 240].map(|second| batches.expected(at(second))), [1, 0]);
     }
 }

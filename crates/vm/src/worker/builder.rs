@@ -23,8 +23,9 @@ use super::channel::{self, Received};
 use super::control::{self, Control, Until};
 use super::protocol::{self, Failure, FromWorker, ToWorker, WireClass, WireImage};
 use super::{REPORT, Shared, code, fail_and_exit, failure, monotonic_ns};
-use crate::class::Class;
+use crate::class::{Class, Devices};
 use crate::cpu::ImageCpu;
+use crate::device::NETWORK_NOTIFY;
 use crate::disk::client::Socket;
 use crate::host::Host;
 use crate::image::Image;
@@ -225,6 +226,10 @@ impl Builder {
             Err(error) => fail_and_exit(&self.shared, &Failure::of(&error, error.remedy())),
         };
         self.host.close_device();
+        if matches!(class.devices(), Devices::Linux { network: true, .. }) {
+            let registered = shell.frame.core.vm.signal_on_write(NETWORK_NOTIFY, &self.shared.bell);
+            self.check("connecting the network card", registered.map_err(io::Error::other));
+        }
         let fresh = (!is_awaited).then(|| self.rehearse(&shell));
         if let Err(error) = limit_address_space(&self.shared.jail, class) {
             fail_and_exit(&self.shared, &failure("limiting the address space", &error));

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 use types::Reason;
 use vm::harness::{backend, class, host, new_id, vector_bytes};
-use vm::pool::{ForkOptions, ForkTimes, Jailed, Settings};
+use vm::pool::{BURST_TIME, ForkOptions, ForkTimes, Jailed, Settings};
 use vm::probe::{self, Command};
 use vm::{Backend, Image, Pool};
 
@@ -18,9 +18,9 @@ fn fork_one(pool: &Pool, image: &Arc<Image>) -> (Jailed, ForkTimes) {
     pool.fork(image, &[new_id()], ForkOptions::default()).remove(0).unwrap_or_else(|error| panic!("{error}"))
 }
 
-/// Forks once, so that a worker is prepared for the next time.
+/// Forks a template once, or a branch twice, so that a worker is prepared for the next time.
 fn prepare(pool: &Pool, image: &Arc<Image>) {
-    drop(fork(pool, image, 1));
+    (0..=image.depth().min(1)).for_each(|_| drop(fork(pool, image, 1)));
     assert!(pool.wait_for_prepared(image, TIMEOUT), "no worker is prepared");
 }
 
@@ -68,9 +68,11 @@ fn repeated_batch_gets_prepared_workers_up_to_half_of_the_shells() {
     for (count, prepared) in [(5, 0), (5, 1), (5, 5), (1, 1), (12, 5), (12, 5), (12, 8)] {
         assert_eq!(batch(&batched, 10, count).iter().filter(|times| times.was_prepared).count(), prepared, "of {count}");
         assert!(pool.wait_for_prepared(&batched, TIMEOUT));
+        std::thread::sleep(BURST_TIME);
     }
+    pool.expect(class(16, 1), 8);
     assert!(pool.wait_for_shells(class(16, 1), 16, TIMEOUT));
-    let refused = pool.fork(&batched, &[new_id(), new_id()], ForkOptions { limit_bytes: Some(4096), ..ForkOptions::default() });
+    let refused = pool.fork(&batched, &[new_id(), new_id()], ForkOptions { limit_bytes: Some(4096) });
     assert!(
         refused.iter().all(Result::is_err) && pool.wait_for_prepared(&batched, Duration::ZERO),
         "a rejected fork must not use up a prepared worker"
@@ -79,14 +81,14 @@ fn repeated_batch_gets_prepared_workers_up_to_half_of_the_shells() {
 }
 
 #[test]
-fn waves_of_one_batch_are_no_repeated_batch() {
-    let pool = Pool::open(host(), Settings { shells_min: 1, shells_max: 16, ..settings() }).unwrap();
-    let image = image(&pool, class(16, 1), 10);
-    for (continues_batch, prepared) in [(false, 0), (true, 1), (true, 1), (true, 1)] {
-        let wave = pool.fork(&image, &[(); 5].map(|()| new_id()), ForkOptions { continues_batch, ..ForkOptions::default() });
-        assert_eq!(wave.iter().filter(|forked| forked.as_ref().unwrap().1.was_prepared).count(), prepared);
-        assert!(pool.wait_for_prepared(&image, TIMEOUT));
-    }
+fn every_template_in_use_has_a_prepared_worker_but_no_branch_that_was_forked_once() {
+    let pool = Pool::open(host(), Settings { shells_min: 1, shells_max: 32, ..settings() }).unwrap();
+    let images: Vec<_> = (0..10).map(|_| image(&pool, class(16, 1), 10)).collect();
+    let branch = fork_one(&pool, &images[0]).0.freeze().unwrap().image;
+    drop(fork_one(&pool, &branch));
+    images.iter().for_each(|image| prepare(&pool, image));
+    assert!(images.iter().all(|image| fork_one(&pool, image).1.was_prepared));
+    assert!(!fork_one(&pool, &branch).1.was_prepared);
 }
 
 #[test]
@@ -260,7 +262,7 @@ fn memory_limit_applies_to_a_prepared_child() {
     let pool = pool();
     let image = image(&pool, class(256, 1), 100);
     prepare(&pool, &image);
-    let limited = ForkOptions { limit_bytes: Some(16 << 20), ..ForkOptions::default() };
+    let limited = ForkOptions { limit_bytes: Some(16 << 20) };
     let (greedy, times) = pool.fork(&image, &[new_id()], limited).remove(0).unwrap();
     assert!(times.was_prepared);
     let count = probe::work_pages(class(256, 1).memory());

@@ -1,8 +1,8 @@
 //! A network card (virtio 1.2, section 5.1): passes frames between the guest and a tap device that the node hands over. Without
 //! a tap the link is down. A child has its own tap or none, and does not inherit frames in transit.
 //!
-//! Only the control thread reads and writes the tap; a few frames are queued between it and the rings. Frames are dropped when
-//! a queue is full.
+//! Only the control thread reads and writes the tap; a few frames are queued between it and the rings. When a queue is
+//! full, frames wait in the ring or in the tap.
 
 pub(crate) mod coalesce;
 pub(crate) mod flows;
@@ -103,6 +103,10 @@ impl Net {
         self.to_guest.clear();
         self.to_host.clear();
         self.tap = Some(Arc::new(tap));
+    }
+
+    pub(crate) fn is_plugged(&self) -> bool {
+        self.tap.is_some()
     }
 
     /// Returns the tap descriptor to poll for reading. `None` if there is no tap or no room to queue another frame.
