@@ -18,7 +18,8 @@ use crate::worker::protocol::{self, DESCRIPTORS_MAX, ToWorker};
 /// Lowest allowed limit, in bytes, on the memory that a machine may write. A guest dirties about this much just by starting.
 const LIMIT_MIN: u64 = 1 << 20;
 
-/// Number of retries with another shell (a pre-built worker) if a child's shell is killed before it runs.
+/// Number of retries with another shell (a pre-built worker) if a child's shell is killed before it runs. The shells
+/// that were idle may all have been killed together, so each of them adds one.
 const SHELL_ATTEMPTS: u32 = 2;
 
 /// How long to wait for the first VM exit of a child whose worker was prepared for its image, before asking for its status.
@@ -91,7 +92,8 @@ pub(super) fn fork_all(
     let forked = ids.iter().zip(sent).map(|(id, sent)| {
         let mut was_prepared = sent.as_ref().is_ok_and(|sent| sent.origin.was_prepared);
         let mut forked = when_running(sent);
-        for _ in 0..SHELL_ATTEMPTS {
+        let idle = || inner.lock().shelves.get(&image.class()).map_or(0, keeper::Shelf::idle_count);
+        for _ in 0..if forked.is_ok() { 0 } else { SHELL_ATTEMPTS + idle() } {
             // A shell may be dying when it is taken. Retrying is safe, since nothing that this child did has been observed. A
             // failure of a prepared worker is also retried, so that preparation never makes a fork fail.
             let should_retry =

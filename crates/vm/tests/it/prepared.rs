@@ -232,6 +232,7 @@ fn killed_prepared_worker_does_not_fail_a_fork() {
     let image = image(&pool, class(64, 1), 10);
     for delay in [0, 0, 0, 1, 20] {
         prepare(&pool, &image);
+        pool.expect(class(64, 1), 6);
         for pid in pool.shell_pids() {
             kill_process(Pid::from_raw(pid).unwrap(), Signal::KILL).unwrap_or_default();
         }
