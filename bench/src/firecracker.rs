@@ -67,7 +67,7 @@ impl<'a> Firecracker<'a> {
         let snapshot = AgentSnapshot { firecracker: self, host, directory };
         let (mut parent, directory) = (snapshot.spawn()?, snapshot.directory.path());
         let source = json!({
-            "kernel_image_path": self.guests.join("vmlinux"), "initrd_path": self.guests.join("initrd"), "boot_args": self.options,
+            "kernel_image_path": linux::kernel(self.guests), "initrd_path": self.guests.join("initrd"), "boot_args": self.options,
         });
         parent.guest.request("PUT", "/vsock", &json!({"guest_cid": 3, "uds_path": parent.vsock}))?;
         parent.guest.start(memory_mib, &source, &directory.join("rootfs"), true)?;
@@ -81,7 +81,7 @@ impl<'a> Firecracker<'a> {
     fn boot(&self, command: Command, rootfs: &Path, has_tap: bool) -> Result<Guest> {
         let mut guest = Guest::spawn(command)?;
         guest.connect()?;
-        let source = json!({"kernel_image_path": self.guests.join("vmlinux"), "boot_args": format!("{} {INIT}", self.options)});
+        let source = json!({"kernel_image_path": linux::kernel(self.guests), "boot_args": format!("{} {INIT}", self.options)});
         guest.start(FORK_MIB, &source, rootfs, has_tap)?;
         guest.console.wait_for_boot()?;
         Ok(guest)

@@ -99,11 +99,17 @@ pub(crate) fn default_guests() -> Result<PathBuf> {
     Ok(guests)
 }
 
+/// Returns farfork's kernel for this host.
+pub(crate) fn kernel(guests: &Path) -> PathBuf {
+    let variant = guests.join("vmlinux-pvm");
+    if variant.exists() && Path::new(vm::host::EMULATES_RING_0).exists() { variant } else { guests.join("vmlinux") }
+}
+
 /// Returns the request that builds a template from a guest of `make guest`.
 pub(crate) fn build_request(guests: &Path, rootfs: &str, mib: u64, warm: (&str, &str)) -> Result<Value> {
     let file = |name: &str| guests.join(name).canonicalize().with_context(|| format!("opening {name}; `make guest` builds it"));
     Ok(json!({
-        "name": rootfs, "kernel": file("vmlinux")?, "initrd": file("initrd")?, "rootfs": file(&format!("{rootfs}.ext4"))?,
+        "name": rootfs, "kernel": kernel(guests).canonicalize().context("opening the kernel")?, "initrd": file("initrd")?, "rootfs": file(&format!("{rootfs}.ext4"))?,
         "memory_bytes": mib << 20, warm.0: warm.1,
     }))
 }

@@ -2,12 +2,14 @@
 # Builds the kernel, initrd and root file systems of Linux guests. Each part is cached under a hash of its inputs, so a repeated
 # call is quick. Prints the directory that holds the parts under their plain names:
 #   vmlinux, bzImage   the kernel                       initrd       the agent, as /init, and the main processes for Python and Node.js
+#   vmlinux-pvm        the variant for PVM hosts, if `kernels` is named; otherwise it is the `vmlinux` of such a host
 #   debian-vmlinuz     Debian's prebuilt kernel; debian-modules holds its drivers, and is prepended to the initrd
 #   base.ext4          busybox                          python.ext4  busybox and Debian's python3
 #   python-tests.ext4  the same with Python's test suite and numpy, for `make soak`; only if it is named
 #   sandbox.tar, code-interpreter.tar   Debians for E2B's SDKs; only if `sandboxes` is named
 #   test-debian.tar    a stock Debian with nginx, Python and Node.js, for tests; only if it is named
-# usage: build.sh [PART...]      parts: kernel debian-kernel agent base python python-tests sandboxes test-debian (default: the first five)
+# usage: build.sh [PART...]      parts: kernel debian-kernel agent base python (these are the default, or `all`),
+#                                kernels python-tests sandboxes test-debian
 #        build.sh file-system TREE FILE MIB    an ext4 image of a tree, which is then deleted
 set -eu
 here=$(cd "$(dirname "$0")" && pwd)
@@ -78,8 +80,9 @@ make_kernel() {
     need flex $kernel_packages
     # shellcheck disable=SC2086
     [ -e /usr/include/libelf.h ] || install $kernel_packages
-    [ -e /usr/src/linux-source-6.1.tar.xz ] || install linux-source-6.1
-    "$progress" "guest: kernel" "$here/kernel.sh" /usr/src/linux-source-6.1.tar.xz "$1/vmlinux" >&2
+    [ -e /usr/src/linux-source-6.12.tar.xz ] || install linux-source-6.12
+    "$progress" "guest: kernel" "$here/kernel.sh" /usr/src/linux-source-6.12.tar.xz "$1/vmlinux" "$variant" >&2
+    ln "$1/vmlinux" "$1/vmlinux-$variant"
 }
 
 # Debian's kernel for clouds, as the package of that name has it now.
@@ -271,8 +274,8 @@ fi
 
 own_files=$(cat "$0" | key)
 for wanted in "${@:-all}"; do
-    case $wanted in kernel | debian-kernel | agent | base | python | python-tests | sandboxes | test-debian | all) ;; *)
-        echo "usage: build.sh [kernel|debian-kernel|agent|base|python|python-tests|sandboxes|test-debian]..., or build.sh file-system TREE FILE MIB" >&2
+    case $wanted in kernel | kernels | debian-kernel | agent | base | python | python-tests | sandboxes | test-debian | all) ;; *)
+        echo "usage: build.sh [kernel|kernels|debian-kernel|agent|base|python|python-tests|sandboxes|test-debian]..., or build.sh file-system TREE FILE MIB" >&2
         exit 2
         ;;
     esac
@@ -280,10 +283,23 @@ done
 wants() { [ $# -gt 0 ] && case " $wanted_parts " in *" $1 "* | *' all '*) return 0 ;; *) return 1 ;; esac; }
 wanted_parts=${*:-all}
 
-if wants kernel; then
-    part kernel "$( (version linux-source-6.1 && cat "$here/kernel.sh" "$here/edit-kernel.pl" "$here/guest-kernel.config") | key)" \
-        make_kernel vmlinux bzImage
-fi
+kernel() { # kernel standard|pvm FILE...
+    variant=$1
+    shift
+    part "kernel-$variant" "$( (version linux-source-6.12 && cat "$here/kernel.sh" "$here/edit-kernel.pl" "$here/guest-kernel.config") | key)" \
+        make_kernel "$@"
+}
+case " $wanted_parts " in
+*' kernels '*)
+    kernel standard vmlinux bzImage
+    kernel pvm vmlinux-pvm
+    ;;
+*' kernel '* | *' all '*)
+    # This host needs only one variant.
+    if [ -e /sys/module/kvm_pvm ]; then kernel pvm vmlinux bzImage; else kernel standard vmlinux bzImage; fi
+    rm -f "$cache/current/vmlinux-pvm"
+    ;;
+esac
 if wants debian-kernel; then
     package=$(debian_kernel)
     if [ -z "$package" ]; then

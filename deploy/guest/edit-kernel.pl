@@ -1,15 +1,15 @@
 #!/usr/bin/perl
-# Edits a Linux 6.1 source tree: its random number generator notices forks, it reports free pages promptly, its fault-around size
-# is a boot parameter, and it also runs where KVM emulates ring 0 (docs/guide/templates.md says which hosts do). On other hosts the last
-# group of edits changes nothing: one kernel serves both.
+# Edits a Linux 6.12 source tree: its random number generator notices forks, it reports free pages promptly, and its fault-around
+# size is a boot parameter. With `pvm` it also runs where KVM emulates ring 0 (docs/guide/templates.md says which hosts do).
 #
-# usage: edit-kernel.pl SOURCE_DIRECTORY
+# usage: edit-kernel.pl SOURCE_DIRECTORY standard|pvm
 #
 # Each edit names one place, which must be there exactly once: a source that has moved on is refused, and nothing is written.
 use strict;
 use warnings;
 
-my $tree = shift or die "usage: edit-kernel.pl SOURCE_DIRECTORY\n";
+my ($tree, $variant) = @ARGV;
+($variant // '') =~ /^(standard|pvm)$/ or die "usage: edit-kernel.pl SOURCE_DIRECTORY standard|pvm\n";
 
 my @edits = (
     {
@@ -20,7 +20,7 @@ my @edits = (
         with => <<'END',
 static void extract_entropy(void *buf, size_t len);
 static void mix_pool_bytes(const void *buf, size_t len);
-static void crng_reseed(void);
+static void crng_reseed(struct work_struct *work);
 
 static const u64 *vm_generation;
 
@@ -43,7 +43,7 @@ static void reseed_if_forked(void)
 	if (likely(now[0] == READ_ONCE(seen[0]) && now[1] == READ_ONCE(seen[1])))
 		return;
 	mix_pool_bytes(now, sizeof(now));
-	crng_reseed();
+	crng_reseed(NULL);
 	/* Last, so that nobody who sees the new value uses the old key. */
 	smp_wmb();
 	WRITE_ONCE(seen[0], now[0]);
@@ -57,8 +57,20 @@ END
         with => "\treseed_if_forked();\n\n\tlocal_lock_irqsave(&crngs.lock, flags);\n",
     },
     {
+        # The vDSO's getrandom keeps its key in the process, and would not notice a fork. It then uses the system call.
+        file => 'drivers/char/random.c',
+        at   => qr/->is_ready, true\);/,
+        with => '->is_ready, false);',
+    },
+    {
+        # The periodic reseeding does not wake an idle machine.
+        file => 'drivers/char/random.c',
+        at   => qr/DECLARE_DELAYED_WORK\(next_reseed,/,
+        with => 'DECLARE_DEFERRABLE_WORK(next_reseed,',
+    },
+    {
         # Fetch entropy from the host once an hour instead of at least once a minute, which wakes every idle machine. Each fork
-        # gets a seed of its own, and the generator still reseeds from its pool when it is used.
+        # gets a seed of its own, and the generator still reseeds from its pool.
         file => 'drivers/char/random.c',
         at   => qr/schedule_timeout_interruptible\(crng_reseed_interval\(\)\);/,
         with => 'schedule_timeout_interruptible(crng_ready() ? 3600 * HZ : crng_reseed_interval());',
@@ -91,32 +103,45 @@ module_param_call(flush, flush_reports, NULL, NULL, 0200);
 END
     },
     {
-        # The boot parameter `memory.fault_around_bytes`, a power of two from 4096 to 2097152. Linux has it only in debugfs.
+        # The boot parameter `memory.fault_around_bytes`. Linux has it only in debugfs.
         file => 'mm/memory.c',
-        at   => qr/^\trounddown_pow_of_two\(65536\);\n/m,
-        with => "\trounddown_pow_of_two(65536);\nmodule_param(fault_around_bytes, ulong, 0444);\n",
+        at   => qr/^\t65536 >> PAGE_SHIFT;\n/m,
+        with => <<'END',
+	65536 >> PAGE_SHIFT;
+
+static int __init set_fault_around_bytes(char *text)
+{
+	unsigned long bytes = memparse(text, NULL);
+
+	fault_around_pages = rounddown_pow_of_two(clamp(bytes, PAGE_SIZE, PMD_SIZE)) >> PAGE_SHIFT;
+	return 1;
+}
+__setup("memory.fault_around_bytes=", set_fault_around_bytes);
+END
     },
-    {
-        file => 'mm/memory.c',
-        at   => qr/^#include <linux\/export\.h>\n/m,
-        with => "#include <linux/export.h>\n#include <linux/moduleparam.h>\n",
-    },
+);
+
+my @edits_for_pvm = (
     {
         # There SYSCALL arrives at its entry point while still in ring 3, which the kernel sees as a page fault of user code at
-        # that very address. RCX and R11 hold what the instruction saved.
+        # that very address. RCX and R11 hold what the instruction saved. A program can also jump there, so R11 is not trusted.
         file => 'arch/x86/mm/fault.c',
-        at   => qr/^\tirqentry_state_t state;\n\n(?=\tprefetchw\(&current->mm->mmap_lock\);)/m,
-        with => "\tirqentry_state_t state;\n\n"
-              . "\tif (user_mode(regs) && address == regs->ip &&\n"
-              . "\t    address == (unsigned long)entry_SYSCALL_64) {\n"
-              . "\t\tint call = (int)regs->ax;\n\n"
-              . "\t\tregs->orig_ax = (unsigned int)call;\n"
-              . "\t\tregs->ax = -ENOSYS;\n"
-              . "\t\tregs->ip = regs->cx;\n"
-              . "\t\tregs->flags = regs->r11 | X86_EFLAGS_IF;\n"
-              . "\t\tdo_syscall_64(regs, call);\n"
-              . "\t\treturn;\n"
-              . "\t}\n\n",
+        at   => qr/^\tprefetchw\(&current->mm->mmap_lock\);\n/m,
+        with => <<'END',
+	if (user_mode(regs) && address == regs->ip && address == (unsigned long)entry_SYSCALL_64) {
+		unsigned long privileged = X86_EFLAGS_IOPL | X86_EFLAGS_NT | X86_EFLAGS_VM | X86_EFLAGS_VIF | X86_EFLAGS_VIP;
+		int call = (int)regs->ax;
+
+		regs->orig_ax = (unsigned int)call;
+		regs->ax = -ENOSYS;
+		regs->ip = regs->cx;
+		regs->flags = (regs->r11 & GENMASK(X86_EFLAGS_ID_BIT, 0) & ~privileged) | X86_EFLAGS_IF;
+		do_syscall_64(regs, call);
+		return;
+	}
+
+	prefetchw(&current->mm->mmap_lock);
+END
     },
     {
         file => 'arch/x86/mm/fault.c',
@@ -137,6 +162,7 @@ END
     },
 );
 
+push @edits, @edits_for_pvm if $variant eq 'pvm';
 my %text;
 for my $edit (@edits) {
     my $path = "$tree/$edit->{file}";
@@ -148,7 +174,7 @@ for my $edit (@edits) {
     my $found = () = $text{$path} =~ /$edit->{at}/g;
     $found == 1
         or die "edit-kernel: $edit->{file} has its place $found times where once is due: "
-             . "this source is not the Linux 6.1 that the edits were written for\n";
+             . "this source is not the Linux 6.12 that the edits were written for\n";
     $text{$path} =~ s/$edit->{at}/$edit->{with}/;
 }
 for my $path (sort keys %text) {

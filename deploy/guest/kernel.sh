@@ -1,9 +1,10 @@
 #!/bin/sh
-# Builds the guest kernel from Debian's linux-source package. usage: kernel.sh SOURCE_TAR OUTPUT_VMLINUX
+# Builds the guest kernel from Debian's linux-source package. usage: kernel.sh SOURCE_TAR OUTPUT_VMLINUX standard|pvm
 set -eu
 here=$(cd "$(dirname "$0")" && pwd)
 source=$1
 output=$2
+variant=$3
 
 work=$(mktemp -d "$(dirname "$output")/.kernel.XXXXXX")
 trap 'rm -rf "$work"' EXIT
@@ -11,7 +12,7 @@ trap 'exit 1' INT TERM
 
 echo "guest: kernel: unpacking $(basename "$source")"
 tar --extract --file "$source" --directory "$work" --strip-components 1
-perl "$here/edit-kernel.pl" "$work"
+perl "$here/edit-kernel.pl" "$work" "$variant"
 
 # What a build writes into its result besides the source: the same for everybody.
 export KBUILD_BUILD_TIMESTAMP='Thu Jan  1 00:00:00 UTC 1970' KBUILD_BUILD_USER=farfork KBUILD_BUILD_HOST=farfork
@@ -20,11 +21,14 @@ export KBUILD_BUILD_VERSION=1 LC_ALL=C
 cd "$work"
 log=$output.log
 make --silent tinyconfig >"$log" 2>&1 || { tail -n 20 "$log" >&2; exit 1; }
-scripts/kconfig/merge_config.sh -m .config "$here/guest-kernel.config" >>"$log" 2>&1
+cp "$here/guest-kernel.config" wanted.config
+# Patching jump labels takes INT3, which PVM does not emulate. An emulated kernel does not speculate.
+[ "$variant" = standard ] || sed -i -E 's/^(CONFIG_(JUMP_LABEL|CPU_MITIGATIONS))=y/# \1 is not set/' wanted.config
+scripts/kconfig/merge_config.sh -m .config wanted.config >>"$log" 2>&1
 make --silent olddefconfig >>"$log" 2>&1 || { tail -n 20 "$log" >&2; exit 1; }
 
 # An option that the source does not know, or that another one forbids, is dropped without a word.
-missing=$(grep -E '^CONFIG_[A-Z0-9_]+=[ym]' "$here/guest-kernel.config" | while read -r option; do
+missing=$(grep -E '^CONFIG_[A-Z0-9_]+=[ym]' wanted.config | while read -r option; do
     grep -qxF "$option" .config || echo "$option"
 done)
 if [ -n "$missing" ]; then
@@ -32,7 +36,7 @@ if [ -n "$missing" ]; then
     exit 1
 fi
 
-echo "guest: kernel: building (5 to 10 minutes on two cores)"
+echo "guest: kernel: building (about 10 minutes on two cores)"
 if ! make --silent -j"$(nproc)" vmlinux bzImage >>"$log" 2>&1; then
     echo "error: the kernel does not build; the end of $log:" >&2
     tail -n 30 "$log" >&2

@@ -67,7 +67,7 @@ for part in "$guests"/*; do
     case $part in *-tests.ext4 | *.tar) continue ;; esac
     file 644 "$part" "/usr/lib/farfork/guest/${part##*/}"
 done
-for source in edit-kernel.pl guest-kernel.config; do
+for source in edit-kernel.pl guest-kernel.config kernel.sh; do
     file 644 "$here/../guest/$source" "/usr/share/doc/farfork-guests/$source"
 done
 file 644 "$here/guests.copyright" /usr/share/doc/farfork-guests/copyright

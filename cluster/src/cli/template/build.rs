@@ -30,7 +30,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Build a template: boot a kernel and a root file system, warm it up, seal, freeze and save it
 ///
 /// Kernel, agent and the root file systems `base` and `python` come from `make guest`. Where KVM emulates guest kernels a boot
-/// takes half a minute; elsewhere, less than a second.
+/// takes a minute; elsewhere, less than a second.
 ///
 /// With --from, nothing boots: the commands run in a fork of another template, and only what they change takes space in the store.
 ///

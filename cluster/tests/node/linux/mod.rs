@@ -1,6 +1,6 @@
 //! Linux guests, tested through a node's command line. Needs root for cgroups, and the output of `make guest`.
 //!
-//! The guests run on the software CPU if there is no KVM, or if KVM emulates guest kernels (a boot then takes half a minute).
+//! The guests run on the software CPU if there is no KVM, or if KVM emulates guest kernels (a boot then takes a minute).
 //! Each template is built by the first test that needs it, and is cached until one of its inputs changes.
 
 mod backups;

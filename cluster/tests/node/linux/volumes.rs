@@ -69,7 +69,7 @@ fn real_volumes_are_read_on_demand_and_fork_with_their_machine() {
     let (own, stopped) = (cluster.node(far), |signal| holders.iter().for_each(|host| cluster.signal(*host, signal)));
     stopped(Signal::STOP);
     sh(own, &reader, "dd if=/d/large bs=4096 skip=5000 count=1 >/tmp/block 2>/tmp/done </dev/null &");
-    let is_reading = "awk '$3 == \"vdb\" && $12 > 0' /proc/diskstats";
+    let is_reading = "awk '$3 ~ /^vdb/ && $12 > 0' /proc/diskstats";
     in_time("the read is in progress", || !sh(own, &reader, is_reading).is_empty());
     stopped(Signal::CONT);
     let branch = only_child(&own.json(&["branch", &reader]));

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use tempfile::{NamedTempFile, TempPath};
 
 /// The files of the guest directory that [`BootFiles::find`] may use.
-pub const NAMES: [&str; 4] = ["initrd", "vmlinux", "debian-vmlinuz", "debian-modules"];
+pub const NAMES: [&str; 5] = ["initrd", "vmlinux", "vmlinux-pvm", "debian-vmlinuz", "debian-modules"];
 
 /// The kernel and the initial RAM disk of a build.
 #[derive(Debug)]
@@ -35,17 +35,26 @@ pub enum BootFilesError {
 }
 
 impl BootFiles {
-    /// Uses the given files, else farfork's kernel in the guest directory, else Debian's kernel with its modules.
+    /// Uses the given files, else farfork's kernel for this host in the guest directory, else Debian's kernel with its modules.
     ///
     /// # Errors
     /// If a file is missing or cannot be read.
     pub fn find(directory: &Path, kernel: Option<PathBuf>, initrd: Option<PathBuf>) -> Result<Self, BootFilesError> {
-        let [own_initrd, own_kernel, debian_kernel, debian_modules] = NAMES.map(|name| {
+        Self::find_for(Path::new(vm::host::EMULATES_RING_0).exists(), directory, kernel, initrd)
+    }
+
+    fn find_for(
+        is_pvm: bool,
+        directory: &Path,
+        kernel: Option<PathBuf>,
+        initrd: Option<PathBuf>,
+    ) -> Result<Self, BootFilesError> {
+        let [own_initrd, own_kernel, pvm_kernel, debian_kernel, debian_modules] = NAMES.map(|name| {
             let path = directory.join(name);
             if path.exists() { Ok(path) } else { Err(BootFilesError::Missing(path)) }
         });
         let initrd = initrd.map_or(own_initrd, Ok)?;
-        let missing = match kernel.map_or(own_kernel, Ok) {
+        let missing = match kernel.or(pvm_kernel.ok().filter(|_| is_pvm)).map_or(own_kernel, Ok) {
             Ok(kernel) => return Ok(Self { kernel, initrd, default_memory: 128 << 20, joined: None }),
             Err(missing) => missing,
         };
@@ -76,6 +85,16 @@ impl BootFiles {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_pvm_host_uses_the_variant_for_pvm() {
+        let guests = tempfile::tempdir().unwrap();
+        let kernels = || [false, true].map(|is_pvm| BootFiles::find_for(is_pvm, guests.path(), None, None).unwrap().kernel);
+        ["initrd", "vmlinux"].iter().for_each(|name| std::fs::write(guests.path().join(name), name).unwrap());
+        assert_eq!(kernels(), ["vmlinux", "vmlinux"].map(|name| guests.path().join(name)));
+        std::fs::write(guests.path().join("vmlinux-pvm"), "").unwrap();
+        assert_eq!(kernels(), ["vmlinux", "vmlinux-pvm"].map(|name| guests.path().join(name)));
+    }
 
     #[test]
     fn unlinked_initrd_is_readable_and_leaves_no_file() {

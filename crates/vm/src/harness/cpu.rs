@@ -26,7 +26,7 @@ pub fn backend() -> Backend {
     }
 }
 
-/// Like [`backend`], for Linux guests. Avoids a KVM that emulates guest kernels, where a boot takes half a minute.
+/// Like [`backend`], for Linux guests. Avoids a KVM that emulates guest kernels, where a boot takes a minute.
 ///
 /// # Panics
 /// As [`backend`].

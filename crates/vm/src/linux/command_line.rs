@@ -5,7 +5,10 @@ use crate::class::Class;
 
 /// Options for every host: the console is the serial port, and a reboot or panic resets through the keyboard controller, which
 /// stops the machine. Expedited RCU keeps unmounting and moving processes between cgroups from waiting for timer ticks.
-const ALWAYS: &str = "console=ttyS0 reboot=k panic=-1 tsc=reliable no_timer_check random.trust_cpu=on rcupdate.rcu_expedited=1";
+/// Proactive compaction would wake an idle guest twice a second, and write pages that it shares. The per-CPU lists of free pages
+/// would grow to an eighth of the memory, which the guest neither gives back nor reuses in order.
+const ALWAYS: &str = "console=ttyS0 reboot=k panic=-1 tsc=reliable no_timer_check random.trust_cpu=on rcupdate.rcu_expedited=1 \
+                      sysctl.vm.compaction_proactiveness=0 sysctl.vm.percpu_pagelist_high_fraction=128";
 /// Options for hosts whose KVM emulates ring 0 (docs/guide/templates.md), which disable what the emulator does not support. The
 /// kernel sees the host's CPUID there regardless of KVM's table, so features are cleared by number: SMAP, POPCNT, MOVBE,
 /// CMPXCHG16B, the XSAVE family, RDRAND, RDSEED, ERMS, FSRM.
@@ -16,8 +19,9 @@ const EMULATED: &str = "earlyprintk=ttyS0 highres=off lpj=1000000 mitigations=of
 const NO_AVX: &str = "GLIBC_TUNABLES=glibc.cpu.hwcaps=-AVX512F,-AVX512VL,-AVX512BW,-AVX512DQ,-AVX512CD,-AVX2,-AVX,-XSAVE,-XSAVEC,\
                       -AVX_Fast_Unaligned_Load";
 /// On the software CPU, mapping a page costs almost as much as a page fault, so a fault maps 4 pages of a file instead of 16.
-/// Processes then start in a fifth fewer instructions. Only farfork's kernel has this option.
-pub const SOFTWARE_CPU_OPTIONS: &str = "memory.fault_around_bytes=16384";
+/// Processes then start in a fifth fewer instructions. Only farfork's kernel has this option. The kernel's CPU mitigations have no
+/// effect in an interpreter.
+pub const SOFTWARE_CPU_OPTIONS: &str = "memory.fault_around_bytes=16384 mitigations=off";
 
 /// Returns the kernel command line options that every Linux guest of this class needs on this host.
 #[must_use]
