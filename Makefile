@@ -144,7 +144,7 @@ package: setup-build sandboxes ## package farfork, its guests, the sandbox image
 	$(PROGRESS) "compiling benchmarks" cargo build --release --package farfork-bench
 	@rm -rf target/package
 	@release="$${CARGO_TARGET_DIR:-target}/release" && \
-		./deploy/package/build.sh "$$release/farfork" "$$(./deploy/guest/build.sh)" target/package "$$release/farfork-chaos" "$$release/bench"
+		./deploy/package/build.sh "$$release/farfork" "$$(./deploy/guest/build.sh all kernels)" target/package "$$release/farfork-chaos" "$$release/bench"
 
 release: setup-python setup-web ## build the packages, the wheel and the npm package of this version into target/release-files, with checksums (TAG=v0.1.0)
 	version=$$(./deploy/package/release.sh version "$$TAG") && VERSION=$$version $(MAKE) --no-print-directory package
@@ -193,6 +193,8 @@ soak: setup setup-deploy setup-sdks guest sandboxes ## run all tests, including 
 	./deploy/guest/build.sh python-tests test-debian
 	released=$$(./cluster/tests/released.sh 1edf0eb) && FARFORK_TEST_RELEASED=$$released cargo xtask soak --seeds $(SEEDS) $(SOAK_ARGS)
 	cargo xtask host
+	cargo build --quiet --package farfork --package farfork-bench --features farfork/bench
+	cargo xtask host -- "$${CARGO_TARGET_DIR:-target}/debug/bench" kvm --cpu kvm --quick --budgets
 	@if [ -n "$(TERMINAL_BENCH)" ]; then $(MAKE) --no-print-directory terminal-bench; else echo "SKIPPED Terminal-Bench: TERMINAL_BENCH is not set"; fi
 
 terminal-bench: setup setup-deploy setup-sdks guest build ## run real Terminal-Bench tasks with Harbor; resumable; writes target/terminal-bench/report.md (TERMINAL_BENCH=DIRECTORY MIRRORS="HOST...")

@@ -14,6 +14,7 @@ need() { # need COMMAND DEBIAN_PACKAGE
     $sudo apt-get install -qq -y --no-install-recommends "$2" >/dev/null
 }
 need qemu-system-x86_64 qemu-system-x86
+need strace strace
 need cpio cpio
 need depmod kmod
 need xz xz-utils

@@ -84,7 +84,7 @@ pub(super) fn branches(report: &mut Report, setup: &Setup) -> Result<()> {
     for (requests, what, machines) in [(one, "one branch to another node", 5), (eight, "eight branches to two other nodes", 3)]
     {
         // By the number of the branch, and then local and remote.
-        let mut times: Vec<[Vec<Duration>; 2]> = vec![Default::default(); if setup.quick { 2 } else { 6 }];
+        let mut times: Vec<[Vec<Branch>; 2]> = vec![Default::default(); if setup.quick { 2 } else { 6 }];
         for _ in 0..if setup.quick { 1 } else { machines } {
             let parents = [fork_on(&mut client, TEMPLATE, "node-0")?, fork_on(&mut client, TEMPLATE, "node-0")?];
             for (number, times) in times.iter_mut().enumerate() {
@@ -97,9 +97,16 @@ pub(super) fn branches(report: &mut Report, setup: &Setup) -> Result<()> {
             std::thread::sleep(super::IMAGE_RELEASE_DELAY);
         }
         for (times, which, max_ratio) in [(&times[..1], "the first time", 2.5), (&times[1..], "again", 1.5)] {
-            let [local, remote] = [0, 1].map(|side| times.iter().flat_map(|of| of[side].clone()).collect::<Vec<_>>());
+            let all = |side: usize, time: fn(&Branch) -> Duration| {
+                times.iter().flat_map(|of| &of[side]).map(time).collect::<Vec<_>>()
+            };
+            let [local, remote] = [0, 1].map(|side| all(side, |branch| branch.output));
             let row = keep(report, "X2", &format!("{what}, {which}"), &remote, &local, Some(max_ratio));
             report.add(row.with_guest(setup.guest(BRANCH_MIB)));
+            let (what, settled) =
+                (format!("dependence on the source: {what}, {which}"), Samples::of(&all(1, |branch| branch.settled)));
+            report.keep(&format!("X2 {what}"), &settled);
+            report.add(Row::new("X2", what, &settled, None).with_guest(setup.guest(BRANCH_MIB)));
         }
     }
     Ok(())
@@ -119,7 +126,8 @@ pub(super) fn round_trips(report: &mut Report, setup: &Setup) -> Result<()> {
         let mut series = |delay: Duration| -> Result<Vec<Duration>> {
             nodes.set_round_trip(delay);
             let parent = fork_on(&mut client, TEMPLATE, "node-0")?;
-            let times = (0..4).map(|number| time_branch(&nodes, &parent, number, &[json!({"on": "node-1"})])).collect();
+            let times =
+                (0..4).map(|number| Ok(time_branch(&nodes, &parent, number, &[json!({"on": "node-1"})])?.output)).collect();
             linux::kill(&mut client, &parent)?;
             (0..3).try_for_each(|node| remove_images_except(&nodes, node, &digest).map(drop))?;
             std::thread::sleep(super::IMAGE_RELEASE_DELAY);
@@ -141,8 +149,17 @@ pub(super) fn round_trips(report: &mut Report, setup: &Setup) -> Result<()> {
     Ok(())
 }
 
-/// Has a machine write a file, and sends these requests for branches at once. Returns the time until all have printed the file.
-fn time_branch(nodes: &Nodes, parent: &str, number: usize, requests: &[Value]) -> Result<Duration> {
+/// The times of the branches of one instant.
+#[derive(Clone)]
+struct Branch {
+    /// From the requests until all branches have printed.
+    output: Duration,
+    /// The longest time for which a node fetched the image.
+    settled: Duration,
+}
+
+/// Has a machine write a file, and sends these requests for branches at once. Each branch prints the file.
+fn time_branch(nodes: &Nodes, parent: &str, number: usize, requests: &[Value]) -> Result<Branch> {
     let (socket, token) = (&nodes.socket(0), &format!("{parent}-{number}"));
     let mut client = Daemon::attach(socket)?;
     linux::run_program(&mut linux::agent(&client, parent)?, &["/bin/sh", "-c", &format!("echo {token} > {TOKEN_FILE}")])?;
@@ -158,14 +175,17 @@ fn time_branch(nodes: &Nodes, parent: &str, number: usize, requests: &[Value]) -
     })?
     .concat();
     std::thread::sleep(BRANCH_INTERVAL);
+    let mut settled_us = 0;
     for (_, id) in &printed {
-        let has_settled = |shown: Value| (shown["residency"]["is_settled"] != false).then_some(());
-        eventually("the branch has its memory", || {
-            Ok(has_settled(client.request("GET", &format!("/v1/machines/{id}"), "")?))
+        let residency = eventually("the branch has its memory", || {
+            let residency = client.request("GET", &format!("/v1/machines/{id}"), "")?["residency"].take();
+            Ok((residency["is_settled"] != false).then_some(residency))
         })?;
+        settled_us = settled_us.max(residency["settled_after_us"].as_u64().unwrap_or(0));
     }
     printed.iter().try_for_each(|(_, id)| linux::kill(&mut client, id))?;
-    Ok(printed.iter().map(|(at, _)| *at).max().context("no branch has started")? - started)
+    let output = printed.iter().map(|(at, _)| *at).max().context("no branch has started")? - started;
+    Ok(Branch { output, settled: Duration::from_micros(settled_us) })
 }
 
 fn in_parallel<T: Send>(items: &[Value], work: impl Fn(&Value) -> Result<T> + Sync) -> Result<Vec<T>> {

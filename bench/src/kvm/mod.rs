@@ -131,11 +131,11 @@ impl Bed<'_> {
         if rows.contains(&"K1") {
             let control = self.control.as_ref().map(|control| self.restores(control)).transpose()?;
             images::make_hot(&mut node, &json!({"from": {"template": TEMPLATE}}))?;
-            self.forks(report, &mut node, "no spare children", control.as_deref(), [1e9, 1e9])?;
+            self.forks(report, &mut node, "no spare children", control.as_deref(), [800.0, 900.0])?;
             let mut with_spares = self.host.command("env");
             with_spares.args(daemon::with_spare_children(&self.setup.program).get_args());
             node = restart(node, with_spares, plain)?;
-            self.forks(report, &mut node, "template forked shortly before", control.as_deref(), [1e9, 1e9])?;
+            self.forks(report, &mut node, "template forked shortly before", control.as_deref(), [250.0, 350.0])?;
         }
         if rows.contains(&"K4") || rows.contains(&"K5") {
             node = restart(node, self.host.command(program), &flags)?;
@@ -247,7 +247,7 @@ impl Bed<'_> {
                 "python3 -c 'import mmap; print(len(mmap.mmap(-1, {FRESH_MIB} << 20, mmap.MAP_PRIVATE | mmap.MAP_POPULATE)))'"
             );
             let faults = count(&mut || shell(&touch).map(drop))?.faults;
-            let goal = Goal { limit: |_| Some(2621.0), target: "<= 2621", budget: 1e9 };
+            let goal = Goal { limit: |_| Some(2621.0), target: "<= 2621", budget: 280_000.0 };
             counted.push((
                 "K2",
                 "page faults for each GiB of fresh memory".to_owned(),
@@ -264,16 +264,19 @@ impl Bed<'_> {
         let written = count(&mut || write_disk(mib, shell).map(drop))?;
         shell("echo 1 >/proc/sys/vm/drop_caches")?;
         let read = count(&mut || shell("dd if=/data of=/dev/null bs=1M 2>/dev/null").map(drop))?;
-        for (what, counts, budget) in
-            [("read from disk", read, 1e9), ("written to disk", written, 1e9), ("sent", sent, 1e9), ("received", received, 1e9)]
-        {
+        for (what, counts, budget) in [
+            ("read from disk", read, 10.0),
+            ("written to disk", written, 10.0),
+            ("sent", sent, 75.0),
+            ("received", received, 25.0),
+        ] {
             let (what, goal) = (
                 format!("exits to user space for each MiB {what}"),
                 Goal { limit: |control| control, target: "<= 1x", budget },
             );
             counted.push(("K3", what, counts.user_exits as f64 / mib as f64, goal));
         }
-        let goal = Goal { limit: |_| Some(0.0), target: "0", budget: 1e9 };
+        let goal = Goal { limit: |_| Some(0.0), target: "0", budget: 0.0 };
         counted.push(("K3", format!("segments retransmitted in an upload of {mib} MiB"), retransmitted.into(), goal));
         Ok(counted)
     }

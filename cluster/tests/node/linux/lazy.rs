@@ -150,7 +150,7 @@ fn real_branch_to_a_node_with_the_template_sends_only_changed_pages() {
 
 #[test]
 fn real_later_branches_of_one_machine_take_only_what_has_changed_since() {
-    let cluster = Cluster::for_linux("series", 2, 1);
+    let mut cluster = Cluster::for_linux("series", 2, 1);
     let (node, other) = (cluster.node(0), cluster.node(1));
     provide(node, BASE);
     // Returns the bytes that were sent, those of the image's own layer, and those of all its layers.
@@ -174,8 +174,21 @@ fn real_later_branches_of_one_machine_take_only_what_has_changed_since() {
     let small =
         sizes.iter().filter(|[wire, own, all_layers]| wire * 6 < whole && own * 2 < whole && *all_layers < whole + 3 * own);
     assert!(small.count() >= 5, "{whole} bytes at first, and then {sizes:?}");
+    // A pause or a move gives the machine another image, to which its earlier branches are not related.
+    for steps in [&[&["pause"][..], &["resume", "--on", "node-0"]], &[&["move", "--to", "node-1"], &["move", "--to", "node-0"]]]
+    {
+        steps.iter().for_each(|step| drop(node.json(&[*step, &[parent.as_str()]].concat())));
+        branch(&parent, "head -c 70000 /dev/urandom >/dev/shm/0");
+    }
     let [_, own, all_layers] = branch(&stranger, "echo >/dev/shm/data");
     assert_eq!(own, all_layers, "a worker can read the memory of another machine");
+
+    // A settled branch needs neither its source nor the earlier branches, whose memory it shares.
+    let sum = sh(node, &parent, "echo last >/dev/shm/1; cat /dev/shm/* | md5sum");
+    let last = only_child(&node.json(&["branch", &parent, "--on", "node-1"]));
+    other.json(&["watch", &last]);
+    cluster.crash(0);
+    assert_eq!(sh(cluster.node(1), &last, "cat /dev/shm/* | md5sum"), sum);
 }
 
 #[test]
