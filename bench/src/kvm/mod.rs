@@ -195,8 +195,8 @@ impl Bed<'_> {
             let vm = after.wait_for_exit()?;
             ours.push(after.of(vm) - before.of(vm));
         }
-        let kinds: [(_, fn(&Counts) -> u64); 2] =
-            [("page faults", |counts| counts.faults), ("all exits", |counts| counts.exits)];
+        let faults: fn(&Counts) -> u64 = |counts| counts.faults;
+        let kinds = [("page faults", faults), ("all exits", |counts| counts.exits)];
         for ((kind, count), budget) in kinds.into_iter().zip(budgets) {
             let samples = [&ours[..], control.unwrap_or_default()].map(|all| all.iter().map(|one| count(one) as f64).collect());
             let goal = Goal { limit: |control| Some(control? / 3.0), target: "<= 0.33x", budget };
