@@ -7,7 +7,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use rustix::process::{Pid, Signal};
 use serde_json::json;
 
 use super::{Bed, TEMPLATE};
@@ -74,10 +73,8 @@ impl Strace {
 
 impl Drop for Strace {
     fn drop(&mut self) {
-        if let Some(pid) = Pid::from_raw(self.process.id().cast_signed()) {
-            rustix::process::kill_process(pid, Signal::INT).unwrap_or_default();
-        }
-        self.process.wait().map(drop).unwrap_or_default();
+        // The kernel detaches it. Asked to exit, `strace` would wait for every tracee to stop, without a timeout.
+        self.process.kill().and_then(|()| self.process.wait()).map(drop).unwrap_or_default();
     }
 }
 
