@@ -245,8 +245,7 @@ impl Bus {
     /// Connects the network card to a tap device. Without a card the tap is closed.
     pub(crate) fn plug(&mut self, tap: OwnedFd) {
         if let Some(net) = self.virtio.as_mut().and_then(|virtio| virtio.net.as_mut()) {
-            net.device.plug(tap);
-            net.config_has_changed();
+            net.plug(tap, self.ram.as_ref());
         }
     }
 

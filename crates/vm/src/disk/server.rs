@@ -24,7 +24,7 @@ use super::{Cache, Disk, DiskError, Drives, Space, Volume};
 use crate::ended::Ended;
 
 /// Time without a request after which a disk's thread exits.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval at which the space of released blocks is returned to the file system, and disk caches are synced.
 const RECLAIM_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before an unreachable origin of an extent is tried again.
@@ -126,14 +126,17 @@ impl Server {
     /// Serves requests until there is none for a while, or the worker has exited.
     fn serve(self: &Arc<Self>, attachment: &Arc<Attachment>) {
         let (mut message, mut response) = (vec![0; MESSAGE_LEN_MAX + 1], Vec::new());
-        let is_closed = loop {
-            let len = match rustix::net::recv(&attachment.socket, &mut message[..], RecvFlags::empty()) {
+        let (is_closed, mut threads) = loop {
+            let received = rustix::net::recv(&attachment.socket, &mut message[..], RecvFlags::empty());
+            let mut threads = attachment.threads.lock();
+            let len = match received {
                 Err(Errno::INTR) => continue,
-                Err(Errno::AGAIN) => break false,
-                Ok((0, _)) | Err(_) => break true,
+                // All other threads are busy, so none would receive the next request.
+                Err(Errno::AGAIN) if threads.busy > 0 && threads.all == threads.busy + 1 => continue,
+                Err(Errno::AGAIN) => break (false, threads),
+                Ok((0, _)) | Err(_) => break (true, threads),
                 Ok((len, _)) => len,
             };
-            let mut threads = attachment.threads.lock();
             threads.busy += 1;
             if threads.busy == threads.all && threads.all <= REQUESTS_MAX {
                 self.add_thread(attachment, &mut threads);
@@ -144,10 +147,9 @@ impl Server {
             attachment.threads.lock().busy -= 1;
             if let Err(ended) = handled.and_then(|()| attachment.respond(&response)) {
                 (attachment.kill)(ended);
-                break true;
+                break (true, attachment.threads.lock());
             }
         };
-        let mut threads = attachment.threads.lock();
         threads.all -= 1;
         if threads.all > 0 {
             return;

@@ -247,6 +247,8 @@ impl Control {
             ToWorker::Resume => {
                 self.machine.resume();
                 self.send(&FromWorker::Done);
+                // The guest's last notification of the network card may have arrived while it was paused.
+                self.machine.serve_devices();
             }
             ToWorker::LimitRates { disk, network } => {
                 self.machine.limit_rates(disk, network);

@@ -139,10 +139,11 @@ impl<const VOLUMES: bool> Transport<Disk<VOLUMES>> {
 
     /// Does the work that is due.
     pub(crate) fn serve(&mut self, ram: &Ram) {
+        if !self.events().is_empty() || self.delay() == Some(Duration::ZERO) {
+            self.kick(0, ram);
+        }
         if !self.serves(0) {
             self.device.abandon_requests();
-        } else if !self.events().is_empty() || self.delay() == Some(Duration::ZERO) {
-            self.kick(0, ram);
         }
     }
 }

@@ -9,7 +9,7 @@ use super::*;
 use crate::device::disks::Disks;
 use crate::device::virtio::testing::{DISK_BYTES, Descriptor, Driver, Numbered};
 use crate::disk::client::Socket;
-use crate::disk::server::{Attachment, Server};
+use crate::disk::server::{Attachment, IDLE_TIMEOUT, Server};
 use crate::disk::{Base, DiskError, Settings, Space};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -119,6 +119,7 @@ fn reads_overlap_and_a_pause_waits_for_all() {
 fn slow_read_delays_no_other_request() {
     let mut lab = Lab::new();
     lab.submit(0, IN, 5, 512);
+    std::thread::sleep(IDLE_TIMEOUT * 3 / 2);
     lab.submit(1, OUT, 0, 512);
     lab.submit(2, IN, 0, 512);
     lab.serve_until("the later requests are complete", |lab| lab.result(1).0 == 0 && lab.result(2).0 == 0);
@@ -158,6 +159,18 @@ fn response_to_a_request_from_before_a_reset_is_dropped() {
     lab.open();
     assert!(lab.drain(TIMEOUT));
     assert_eq!([lab.result(0), lab.result(1)], [(UNFINISHED, 0), (0, 6 * EXTENT_SIZE / SECTOR)]);
+}
+
+#[test]
+fn pause_waits_for_the_requests_of_a_device_that_has_just_failed() {
+    let mut lab = Lab::new();
+    lab.submit(0, IN, 5, 512);
+    lab.serve_until("the base has the read", |lab| lab.gate.state.lock().0 == 1);
+    lab.driver.set_available(0, 1000);
+    assert!(!lab.drain(Duration::from_millis(10)));
+    lab.open();
+    assert!(lab.drain(TIMEOUT));
+    lab.client.lock().mark().unwrap();
 }
 
 #[test]

@@ -18,7 +18,7 @@ use virtio_queue::{Queue, QueueOwnedT, QueueT};
 use vm_memory::{Bytes, GuestAddress};
 
 use super::throttle::Throttle;
-use super::{BadQueue, VirtioDevice, each_chain, reader, used_len, writer};
+use super::{BadQueue, Transport, VirtioDevice, each_chain, reader, used_len, writer};
 use crate::device::BadDeviceState;
 use crate::sys::guest_memory::Ram;
 use coalesce::{Packet, Segment};
@@ -213,6 +213,18 @@ impl Net {
     }
 }
 
+impl Transport<Net> {
+    /// Connects the card to a tap device, and tells the driver. Frames that it sent while the link was down are dropped.
+    pub(crate) fn plug(&mut self, tap: OwnedFd, ram: Option<&Ram>) {
+        for ram in std::iter::repeat_n(ram, usize::from(Net::QUEUES[usize::from(TRANSMIT)]) / WAITING_MAX).flatten() {
+            self.device.to_host.clear();
+            self.kick(TRANSMIT, ram);
+        }
+        self.device.plug(tap);
+        self.config_has_changed();
+    }
+}
+
 impl VirtioDevice for Net {
     const NAME: &'static str = "virtio-net";
     const ID: u32 = 1;
@@ -353,6 +365,18 @@ mod tests {
         driver.transport.device.serve_tap();
         driver.transport.kick(TRANSMIT, &driver.ram);
         assert_eq!((driver.transport.device.to_host.len(), driver.transport.device.deferred()), (1, None));
+    }
+
+    #[test]
+    fn frame_from_before_the_link_came_up_is_not_sent() {
+        let (_host, tap) = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::NONBLOCK, None).unwrap();
+        let mut driver = with_three_segments(0);
+        driver.describe(TRANSMIT.into(), 0, Descriptor { address: 0x10000, len: 100, flags: 0, next: 0 });
+        // As on KVM, where a notification only wakes the control thread.
+        driver.set_available(TRANSMIT, 1);
+        driver.transport.plug(tap, Some(&driver.ram));
+        driver.transport.kick(TRANSMIT, &driver.ram);
+        assert!(driver.transport.device.to_host.is_empty());
     }
 
     #[test]
