@@ -2,6 +2,7 @@
 
 use std::io::Write;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use ::node::guest::client::{AgentSender, Evaluated};
 use agent::protocol::ToAgent;
@@ -21,6 +22,8 @@ use super::{Context, INTERRUPTED};
 const COLLECTED_MAX: usize = 16 << 20;
 /// Number of Ctrl-C presses after which `farfork eval` exits even if the code is still running in the guest.
 const INTERRUPTS_MAX: u32 = 3;
+/// Time that the code gets to stop after standard output was closed.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Evaluate code in a machine's main process, which its template has warmed up
 ///
@@ -62,16 +65,20 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
             stopped.notify_one();
         }
     };
+    let mut pending = Box::pin(guest.receiver.main_response(print_or_stop));
     let response = tokio::select! {
-        response = guest.receiver.main_response(print_or_stop) => Some(response),
+        response = &mut pending => Some(response),
         ended = forward_interrupts(&mut interrupts, is_interruptible.then_some(&mut guest.sender)) => return ended,
         () = stopped.notified() => None,
     };
     let Some(response) = response else {
         // Stdout was closed, for example by `| head`.
         guest.sender.send(&ToAgent::Signal(SignalKind::interrupt().as_raw_value())).await?;
+        // An agent that finds the connection closed when it sends output does not read the signal any more.
+        drop(tokio::time::timeout(STOP_TIMEOUT, pending).await);
         return Err(sink.error.unwrap_or(CliError::Closed));
     };
+    drop(pending);
     let response = match response {
         // Keep the output that the main process wrote before it died.
         Err(error) if sink.is_json => {

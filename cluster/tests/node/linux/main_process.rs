@@ -40,9 +40,11 @@ fn real_eval_returns_all_output_and_can_be_interrupted() {
     eval(&node, machine, "sys.stdout.close(); sys.stderr = None");
     assert_eq!(node.cli(&["eval", machine, code]).err, "b\nd\n", "the streams are restored");
     // Close the output early, as `| head -1` does.
-    let mut endless = start_eval(&node, machine, "while True: print(1)");
+    let code = "try:\n  while True: print(1)\nfinally: os.system('sleep 0.5; touch /tmp/stopped')";
+    let mut endless = start_eval(&node, machine, code);
     drop(endless.stdout.take());
     crate::support::wait(&mut endless);
+    sh(&node, machine, "test -e /tmp/stopped");
 
     let said = interrupt(start_eval(&node, machine, "kept = 42\nprint('started')\nwhile True: pass"));
     assert!(said.code == Some(1) && said.err.contains("KeyboardInterrupt"), "{said:?}");
