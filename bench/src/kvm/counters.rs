@@ -40,6 +40,7 @@ pub(super) fn are_available() -> bool {
 
 impl Counters {
     pub(super) fn read() -> Result<Self> {
+        // Entries that are not VMs, and VMs that have just exited, have no counters.
         let counts = |vm: &Path| {
             let read = |name: &str| fs::read_to_string(vm.join(name)).ok()?.trim().parse::<u64>().ok();
             Some(Counts {

@@ -47,7 +47,7 @@ pub(crate) struct Arguments {
     budgets: bool,
 }
 
-/// What all rows share.
+/// The setup, the control and the results that all rows share.
 struct Bed<'a> {
     setup: &'a Setup,
     host: &'a Host,
@@ -59,7 +59,7 @@ struct Bed<'a> {
     excesses: Vec<String>,
 }
 
-/// How a count is judged.
+/// The target and the budget of a count.
 struct Goal {
     /// The greatest count that meets the target, given that of the control.
     limit: fn(Option<f64>) -> Option<f64>,

@@ -81,7 +81,7 @@ impl Netlink {
     }
 }
 
-/// What a rule does with a packet.
+/// The action of an nftables rule.
 #[derive(Clone, Copy)]
 pub(super) enum Verdict<'a> {
     Drop,

@@ -89,7 +89,7 @@ struct Pending {
     is_sent: bool,
 }
 
-/// What the device needs to complete a request.
+/// The descriptor chain and the status address of a request, for completing it.
 #[derive(Clone, Copy, Debug)]
 struct Completion {
     head: u16,
