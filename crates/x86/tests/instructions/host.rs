@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crate::amd;
 use crate::generate::{Generator, is_integer};
 use crate::interpreted::Interpreted;
-use crate::machine::native::{BATCH, Case, Native, Outcome, Page};
+use crate::machine::native::{BATCH, CODE, CODE_BYTES, Case, Native, Outcome, Page, READABLE};
 use fastrand::Rng;
 use iced_x86::{Code, Instruction, Mnemonic, RflagsBits};
 
@@ -54,6 +54,21 @@ fn integer_instructions_match_the_host_cpu() {
 #[test]
 fn integer_alignment_checks_match_the_host_cpu() {
     compare(&mut Rng::with_seed(seed()), count(50_000, 500_000), 1 << 18);
+}
+
+#[test]
+fn read_only_pages_of_the_host_are_present_in_the_first_case() {
+    for address in [CODE + 0x1000, READABLE] {
+        // mov [rax], al
+        let mut code = [0xCC; CODE_BYTES];
+        code[..2].copy_from_slice(&[0x88, 0x00]);
+        let mut fx = [0; 512];
+        fx[24..26].copy_from_slice(&0x1F80u16.to_le_bytes());
+        let case = Case { general: [address; 16], rip: CODE, rflags: 0x202, code, repeats: false, traps: false, fx };
+        let mut native = Native::new(&[0; 4096]);
+        let outcome = &native.run(&[[0; 4096]; 3], &[case])[0];
+        assert_eq!((outcome.vector, outcome.cr2, outcome.error_code), (14, address, 7));
+    }
 }
 
 /// Compares `cases` random instructions, with `flags` set in addition to the random RFLAGS.

@@ -174,6 +174,9 @@ fn serve(shared: *mut Shared) -> ! {
     // Map the shared code pages a second time, to execute them.
     call!(libc::SYS_mremap, shared, 0, 0x2000, libc::MREMAP_MAYMOVE | libc::MREMAP_FIXED, CODE);
     call!(libc::SYS_mprotect, CODE, 0x2000, libc::PROT_READ | libc::PROT_EXEC);
+    // A page fault's error code tells whether the page is present, so Linux must not map these lazily or swap them out.
+    call!(libc::SYS_mlock, CODE, 0x2000);
+    call!(libc::SYS_mlock, READABLE, 0x1000);
     // SAFETY: `shared` is mapped, and this only takes the address of a field.
     let stack = unsafe { &raw mut (*shared).signal_stack };
     let stack = libc::stack_t { ss_sp: stack.cast(), ss_flags: 0, ss_size: 1 << 17 };
