@@ -149,6 +149,26 @@ fn real_branch_to_a_node_with_the_template_sends_only_changed_pages() {
 }
 
 #[test]
+fn real_first_branch_to_a_node_that_only_stores_the_template_sends_only_changed_pages() {
+    let mut cluster = Cluster::unstarted("stored-base", 2);
+    cluster.node_args.extend([cpu(), "--template-copies=2".to_owned()]);
+    let cluster = cluster.joined(1);
+    let (node, other) = (cluster.node(0), cluster.node(1));
+    provide(node, BASE);
+    in_time("the other node stores the template", || Stored::of(other.path()).names() == [BASE.name]);
+    let parent = only_child(&node.json(&["fork", BASE.name, "--on", "node-0"]));
+    sh(node, &parent, "echo token >/dev/shm/token");
+    assert!(image_bytes(other) < 1 << 20, "the other node has loaded the template");
+    let branched = node.json(&["branch", &parent, "--on", "node-1"]);
+    assert_eq!(sh(node, &only_child(&branched), "cat /dev/shm/token"), "token");
+    let residency = || other.json(&["show", &only_child(&branched)])["residency"].take();
+    in_time("the branch has arrived", || residency()["is_settled"] == true);
+    let (sent, dirty) =
+        (residency()["wire_bytes"].as_u64().unwrap(), branched["freeze"]["dirty_pages"].as_u64().unwrap() * 4096);
+    assert!(sent > 0 && sent < dirty * 2, "{sent} bytes were sent for {dirty} dirty bytes: {branched}");
+}
+
+#[test]
 fn real_later_branches_of_one_machine_take_only_what_has_changed_since() {
     let mut cluster = Cluster::for_linux("series", 2, 1);
     let (node, other) = (cluster.node(0), cluster.node(1));
@@ -186,7 +206,7 @@ fn real_later_branches_of_one_machine_take_only_what_has_changed_since() {
     // A settled branch needs neither its source nor the earlier branches, whose memory it shares.
     let sum = sh(node, &parent, "echo last >/dev/shm/1; cat /dev/shm/* | md5sum");
     let last = only_child(&node.json(&["branch", &parent, "--on", "node-1"]));
-    other.json(&["watch", &last]);
+    assert_eq!(other.cli(&["watch", &last, "--timeout", "60s"]).code, Some(0));
     cluster.crash(0);
     assert_eq!(sh(cluster.node(1), &last, "cat /dev/shm/* | md5sum"), sum);
 }

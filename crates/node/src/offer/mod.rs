@@ -199,7 +199,15 @@ impl ImageServer {
         let about = Blob::new(about.encode()).expect("metadata fits into a blob");
         let is_complete = offered.content.arriving().is_none();
         let first = offered.content.first_touches();
-        let hash_pages = Opened::pages_ahead(first_hash_pages(&manifest, &first));
+        let inherited = match &offered.content {
+            Content::Open(open) if manifest.head().working_set.is_empty() => {
+                [&open.last_changes(CHANGES_MAX), open.likely_touches()].concat()
+            }
+            _ => Vec::new(),
+        };
+        let soon: Vec<_> =
+            first.iter().copied().chain(inherited.iter().map(|run| (usize::from(run.region), run.start))).collect();
+        let hash_pages = Opened::pages_ahead(first_hash_pages(&manifest, &soon));
         let mut state = self.lock();
         // Check the peer's trust again, since it may have been revoked during hashing. Holding the state lock excludes a
         // concurrent revocation.
@@ -209,12 +217,6 @@ impl ImageServer {
         let now = self.began.elapsed();
         let Granted { token, lasts } = state.leases.grant(now, peer.node, tenant.clone(), image).map_err(refusal)?;
         offered.origin.into_iter().for_each(|origin| state.sent.add(peer.node, origin, image));
-        let inherited = match &offered.content {
-            Content::Open(open) if manifest.head().working_set.is_empty() => {
-                [&open.last_changes(CHANGES_MAX), open.likely_touches()].concat()
-            }
-            _ => Vec::new(),
-        };
         let held = state.held.entry(image).or_default();
         // Replace the tenant's previously leased copy of this image, whose fetch may have failed since.
         held.retain(|held| held.offered.tenant != *tenant);

@@ -19,6 +19,7 @@ use vm::{HostImage, Watched};
 
 use super::super::metrics::{self, FaultStages};
 use super::super::offer::About;
+use super::base::Base;
 use super::hints::{ReportedHints, Touched};
 use super::source::Source;
 use super::tasks::Tasks;
@@ -61,8 +62,7 @@ pub(super) struct State {
     pub(super) elsewhere: HashMap<ExtentId, (Arc<Image>, usize, ExtentIndex)>,
     /// A complete local copy of the image, which can also supply evicted extents.
     pub(super) copy: Weak<Image>,
-    /// The most similar image in memory when this one was opened. Sources send only the pages that differ from it.
-    pub(super) base: Weak<Image>,
+    pub(super) base: Base,
     /// Extents that have been written to the image's memory, oldest first. Eviction takes them in this order.
     pub(super) published: VecDeque<ExtentId>,
     /// Page faults that are in progress.
@@ -126,7 +126,7 @@ impl Fetch {
             touched: Touched::default(),
             elsewhere: HashMap::new(),
             copy: Weak::new(),
-            base: Weak::new(),
+            base: Base::None,
             published: VecDeque::new(),
             pending_faults: HashMap::new(),
             wire_bytes: 0,
@@ -418,7 +418,7 @@ impl Fetch {
         state.waiters.notify_requests();
         state.requests.clear();
         state.published = VecDeque::new();
-        state.elsewhere = HashMap::new();
+        (state.elsewhere, state.base) = Default::default();
     }
 
     pub(super) fn progress(&self) -> Progress {

@@ -16,6 +16,7 @@ use types::manifest::{HASH_PAGE_DIGESTS, WorkingSetRun};
 use types::{Digest, ExtentIndex};
 use vm::image::{Image, SaveError};
 
+use super::base::Base;
 use super::fetch::Fetch;
 use super::hints::runs;
 
@@ -56,13 +57,14 @@ impl Fetch {
                 extents.map(|extent| ExtentId { region: run.region, extent: ExtentIndex(extent) })
             });
             let most = regions.iter().map(|region| region.map.extent_count() as usize).sum();
-            let mut extents = extents.take(most).filter(|id| !self.host_image.has(usize::from(id.region), id.extent));
-            let now = self.shared.now();
+            let extents = extents.take(most).filter(|id| !self.host_image.has(usize::from(id.region), id.extent));
+            let (stored, remote): (Vec<_>, Vec<_>) = extents.partition(|id| self.is_in_store(*id));
+            let (mut extents, now) = (remote.into_iter(), self.shared.now());
             // Patches are small, so they take little from the fork.
-            let (at_once, changed) = if self.state.borrow().base.strong_count() > 0 {
-                (usize::MAX, self.few_changes())
-            } else {
-                (REPLAYED_AT_ONCE, Vec::new())
+            let (at_once, changed) = match &self.state.borrow().base {
+                Base::None => (REPLAYED_AT_ONCE, Vec::new()),
+                Base::Resident(_) => (usize::MAX, self.few_changes()),
+                Base::Stored(_) => (usize::MAX, Vec::new()),
             };
             self.state.borrow_mut().transfer.replay(now, extents.by_ref().take(at_once).chain(changed));
             let (rest, replaying): (Vec<_>, _) = (extents.collect(), Rc::clone(self));
@@ -71,6 +73,7 @@ impl Fetch {
                 let now = replaying.shared.now();
                 replaying.state.borrow_mut().transfer.replay(now, rest);
                 replaying.pump();
+                replaying.prefetch_from_store(stored);
             });
         }
         let (learning, reporting) = (Rc::clone(self), Rc::clone(self));

@@ -11,7 +11,7 @@ use futures_util::stream::FuturesUnordered;
 use pages::client::{Link, LinkError};
 use pages::transfer::SourceId;
 use pages::wire::{LeaseToken, Opened, RefusalCode};
-use types::{Digest, HashPage, Head, NodeId, RegionHead};
+use types::{Digest, HashPage, Head, Manifest, NodeId, RegionHead};
 use vm::HostImage;
 use vm::host_image::{Local, OpenError, closest};
 use vm::image::{Image, LoadError};
@@ -20,6 +20,7 @@ use super::super::cpu::load_error;
 use super::super::engine::{EngineError, ErrorKind, SourceState};
 use super::super::metrics::{self, OpenStages};
 use super::super::offer::About;
+use super::base::{Base, StoredBase};
 use super::feed::Feed;
 use super::fetch::Fetch;
 use super::source::Source;
@@ -47,14 +48,13 @@ pub(super) fn open_error(error: OpenError, image: &Digest, node: NodeId) -> Engi
     EngineError { kind, message: error.to_string(), remedy: error.remedy().to_owned() }
 }
 
-/// Returns hash pages of a remote image: those that it shares with a resident image, and the others of its RAM, which are fetched.
+/// Returns hash pages of a remote image: those that it shares with a base, and the others of its RAM, which are fetched.
 /// With all pages of its RAM, the image can map the memory of another. Without them it is fetched like any other image.
 async fn pages_beside(
-    base: &Image,
+    manifest: &Manifest,
     (digest, head): (Digest, &Head),
     (link, opened): (&Link, &Opened),
 ) -> HashMap<Digest, Arc<HashPage>> {
-    let Some(manifest) = base.made_manifest() else { return HashMap::new() };
     let shared = (0..manifest.head().regions.len()).flat_map(|region| manifest.pages(region));
     let mut pages: HashMap<Digest, Arc<HashPage>> = shared.map(|page| (page.digest(), Arc::clone(page))).collect();
     let given = opened.hash_pages.clone().into_vec();
@@ -115,8 +115,11 @@ impl Fetch {
             let about = About::decode(&opened.about);
             let related = about.related.iter().filter_map(|other| shared.library.whole(&(tenant.clone(), *other)));
             let bases: Vec<Arc<Image>> = shared.library.resident_ancestor(tenant, &head).into_iter().chain(related).collect();
-            let pages = match bases.first() {
-                Some(base) => pages_beside(base, (*digest, &head), (&link, &opened)).await,
+            let stored =
+                if bases.is_empty() { StoredBase::find(&*shared.library, tenant, &head, SHARING_TIMEOUT).await } else { None };
+            let resident = bases.first().and_then(|base| base.made_manifest());
+            let pages = match resident.as_deref().or(stored.as_ref().map(|stored| &stored.manifest)) {
+                Some(manifest) => pages_beside(manifest, (*digest, &head), (&link, &opened)).await,
                 None => HashMap::new(),
             };
             let base = closest(bases, &head, &pages);
@@ -132,7 +135,11 @@ impl Fetch {
             let parts = parts.map_err(|error| open_error(error, digest, shared.settings.node))?;
             let placed = shared.now();
             let fetch = Self::new(shared, key.clone(), parts, about);
-            fetch.state.borrow_mut().base = base.as_ref().map(Arc::downgrade).unwrap_or_default();
+            fetch.state.borrow_mut().base = match (base, stored) {
+                (Some(base), _) => Base::Resident(Arc::downgrade(&base)),
+                (None, Some(stored)) => Base::Stored(Arc::new(stored)),
+                (None, None) => Base::None,
+            };
             let hints = opened.hints.clone().into_vec();
             for other in links {
                 let is_it = other.address() == link.address();
@@ -243,7 +250,7 @@ impl Fetch {
             source.state = SourceState::Good;
             let sends_patches = source.sends_patches;
             state.transfer.add_source(now, id);
-            if sends_patches && state.base.strong_count() > 0 {
+            if sends_patches && state.base.exists() {
                 state.transfer.expect_patches(id);
             }
         }

@@ -13,6 +13,7 @@
 //! Each thread has its own socket. It never touches guest memory and never waits for a thread that might. If it panics, the
 //! children of each of its images that is not fully resident (*settled*) are killed, because their faults can no longer be handled.
 
+mod base;
 mod child;
 mod evict;
 mod feed;

@@ -8,9 +8,9 @@ use pages::client::{LinkError, ReceivedExtent};
 use pages::transfer::{Arrival, ExtentId, RequestId, SourceId, Urgency};
 use pages::wire::{Content, ExtentsRequest, Wanted};
 use vm::host_image::{PublishError, Published};
-use vm::image::Image;
 
 use super::super::metrics::{self, PageBytes};
+use super::base::{Base, Originals};
 use super::fetch::Fetch;
 
 impl Fetch {
@@ -20,7 +20,7 @@ impl Fetch {
             let stats = state.transfer.sources().find(|(id, _)| *id == source);
             let may_compress = stats.is_some_and(|(_, stats)| super::source::may_compress(&stats));
             let source = state.sources.get(&source);
-            let base = state.base.upgrade().filter(|_| source.is_some_and(|source| source.sends_patches));
+            let base = if source.is_some_and(|source| source.sends_patches) { state.base.clone() } else { Base::None };
             source.and_then(|source| Some((source.link.clone(), source.lease.clone()?, may_compress, base)))
         };
         let wanted = Wanted::new(extents.clone());
@@ -46,13 +46,14 @@ impl Fetch {
         let this = Rc::clone(self);
         let timeout = self.shared.settings.deadline;
         let task = self.tasks.spawn(async move {
-            let unknown = RefCell::new(Vec::new());
+            let (base, unknown) = (base.originals(extents).await, RefCell::new(Vec::new()));
             let each = |response: ReceivedExtent| {
-                if let Some(response) = this.arrived(request, urgency, apply_patch(response, base.as_deref())) {
+                if let Some(response) = this.arrived(request, urgency, apply_patch(response, base.as_ref())) {
                     unknown.borrow_mut().push(response);
                 }
             };
-            let ended = link.extents_or_patches(&extents_request, base.as_deref().and_then(Image::digest), timeout, each).await;
+            let ended =
+                link.extents_or_patches(&extents_request, base.as_ref().and_then(Originals::digest), timeout, each).await;
             // Process the extents that could not be verified on arrival, because their digests were not known yet.
             for response in unknown.into_inner() {
                 this.learn_digest(response.id.region, response.id.extent).await;
@@ -152,9 +153,9 @@ impl Fetch {
 
 /// Turns a patch into the extent's data, which is then verified like any other. A patch that cannot be applied is kept, and
 /// counts as an absent extent.
-fn apply_patch(mut response: ReceivedExtent, base: Option<&Image>) -> ReceivedExtent {
+fn apply_patch(mut response: ReceivedExtent, base: Option<&Originals>) -> ReceivedExtent {
     if let Content::Patch(patch) = &response.content
-        && let Some(mut bytes) = base.and_then(|base| base.resident_extent(usize::from(response.id.region), response.id.extent))
+        && let Some(mut bytes) = base.and_then(|base| base.get(response.id))
     {
         patch.apply(&mut bytes);
         response.content = Content::Data(Vec::from(bytes as Box<[u8]>).into());

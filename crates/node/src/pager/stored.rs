@@ -1,5 +1,5 @@
-//! Reads the RAM of stored images: on demand, ahead of it for the working set, and entirely for hot images. All reads run on
-//! blocking threads, so that a slow disk or bucket delays no other image.
+//! Reads RAM from the store: on demand, ahead of it for the working set, and entirely for hot images. All reads run on blocking
+//! threads, so that a slow disk or bucket delays no other image.
 
 use std::cell::Cell;
 use std::collections::hash_map::Entry;
@@ -124,10 +124,14 @@ impl Fetch {
             digest.zip(self.host_image.stored()).is_some_and(|(digest, stored)| stored.hold().contains(digest))
         };
         let is_wanted = |id: &ExtentId| !(is_resumed && is_local(id));
-        let ids = first.chain(recorded.take(most).filter(is_wanted)).collect();
+        self.prefetch_from_store(first.chain(recorded.take(most).filter(is_wanted)).collect());
+        self.pump();
+    }
+
+    /// Starts reading these extents from the store, in order.
+    pub(super) fn prefetch_from_store(self: &Rc<Self>, ids: Vec<ExtentId>) {
         let this = Rc::clone(self);
         self.tasks.spawn(async move { this.load_all(ids, PREFETCH_BATCHES).await });
-        self.pump();
     }
 
     /// Starts reading all RAM, after which the image settles. Does nothing if that is in progress or would not fit.

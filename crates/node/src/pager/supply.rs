@@ -49,6 +49,12 @@ impl Fetch {
         true
     }
 
+    /// Whether an extent's digest is known, and the local store has its content.
+    pub(super) fn is_in_store(&self, id: ExtentId) -> bool {
+        let digest = self.host_image.digest_of(usize::from(id.region), id.extent);
+        digest.zip(self.host_image.hold()).is_some_and(|(digest, hold)| hold.contains(digest))
+    }
+
     /// Reads an extent from another open image that has its content, unless it was evicted there.
     fn read_from_memory(&self, id: ExtentId) -> Option<Vec<u8>> {
         let state = self.state.borrow();

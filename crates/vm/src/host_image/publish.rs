@@ -38,19 +38,28 @@ impl HostImage {
         Ok(Published { verify, place: began.elapsed() - verify })
     }
 
-    /// Reads an extent of RAM from the store, which verifies it, and makes it visible to all children. Blocks.
+    /// Reads an extent of RAM from the store, which verifies it, and makes it visible to all children. Blocks. An extent of a
+    /// remote image stays absent if the local store lacks it.
     ///
     /// # Errors
     /// If the extent cannot be read or placed.
     ///
     /// # Panics
-    /// If the image is not from the store, or has no such extent of RAM.
+    /// If the image has no such extent of RAM.
     pub fn load(&self, region: usize, extent: ExtentIndex) -> Result<(), LoadExtentError> {
-        if !self.has(region, extent) {
-            let bytes = self.stored().expect("a stored image").read_extent(region, extent)?;
-            self.place(region, &self.regions[region], extent, bytes.as_deref().unwrap_or(&ZEROS))?;
+        if self.has(region, extent) {
+            return Ok(());
         }
-        Ok(())
+        let bytes = match (self.stored(), self.hold().zip(self.digest_of(region, extent))) {
+            (Some(stored), _) => stored.read_extent(region, extent)?,
+            // A remote image may list the digest of any blob, such as a hash page.
+            (None, Some((hold, digest))) => match hold.get(digest)?.filter(|bytes| bytes.len() == EXTENT_LEN) {
+                None => return Ok(()),
+                bytes => bytes,
+            },
+            (None, None) => return Ok(()),
+        };
+        Ok(self.place(region, &self.regions[region], extent, bytes.as_deref().unwrap_or(&ZEROS))?)
     }
 
     /// Makes an all-zero extent visible to children, after checking that its expected digest is that of zeros.
