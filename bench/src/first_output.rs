@@ -99,8 +99,14 @@ pub(crate) struct Setup {
 pub(crate) fn run(json: Option<&Path>, quick: bool, arguments: &Arguments, rows: &[String]) -> Result<()> {
     type Measure = fn(&mut Report, &Setup) -> Result<()>;
     let (setup, mut report) = Setup::open(quick, arguments)?;
-    let all: [(&str, Measure); 5] =
-        [("X1", forks), ("X9", steady::forks), ("X2", steady::branches), ("X2", branches), ("K6", steady::round_trips)];
+    let all: [(&str, Measure); 6] = [
+        ("X1", forks),
+        ("X9", steady::forks),
+        ("X2", steady::branches),
+        ("X2", steady::branches_to_a_copy),
+        ("X2", branches),
+        ("K6", steady::round_trips),
+    ];
     for (_, measure) in all.into_iter().filter(|(id, _)| rows.is_empty() || rows.iter().any(|row| row == id)) {
         measure(&mut report, &setup)?;
     }

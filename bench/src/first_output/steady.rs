@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result, anyhow, ensure};
 use serde_json::{Value, json};
 
 use super::{
@@ -112,6 +112,33 @@ pub(super) fn branches(report: &mut Report, setup: &Setup) -> Result<()> {
     Ok(())
 }
 
+/// Measures row X2 for the first branch to a node that has a copy of the template in its store, as some nodes of a cluster do.
+pub(super) fn branches_to_a_copy(report: &mut Report, setup: &Setup) -> Result<()> {
+    announce("X2: first branches to a node that stores the template");
+    let copies = vec![("FARFORK_TEMPLATE_COPIES".to_owned(), "3".to_owned())];
+    let nodes = Nodes::start_with(setup.program.clone(), Some(setup.cpu_flag), 3, copies, |_| Ok(()))?;
+    let mut client = Daemon::attach(&nodes.socket(0))?;
+    let build = linux::build_request(&setup.guests, TEMPLATE, BRANCH_MIB, ("main", MAIN))?;
+    let digest = client.request("POST", "/v1/templates", &build.to_string())?["image"]["digest"].take();
+    eventually("all nodes store the template", || {
+        let objects = client.request("GET", "/v1/store/objects", "")?;
+        Ok(objects["objects"][0]["nodes"].as_array().is_some_and(|holders| holders.len() == 3).then_some(()))
+    })?;
+    let [mut local, mut remote] = [Vec::new(), Vec::new()];
+    for _ in 0..if setup.quick { 1 } else { 9 } {
+        for (times, request) in [(&mut local, json!({})), (&mut remote, json!({"on": "node-1"}))] {
+            let parent = fork_on(&mut client, TEMPLATE, "node-0")?;
+            times.push(time_branch(&nodes, &parent, 0, &[request])?.output);
+            linux::kill(&mut client, &parent)?;
+        }
+        (0..3).try_for_each(|node| remove_images_except(&nodes, node, &digest).map(drop))?;
+        std::thread::sleep(super::IMAGE_RELEASE_DELAY);
+    }
+    let row = keep(report, "X2", "first branch to a node that stores the template", &remote, &local, Some(2.5));
+    report.add(row.with_guest(setup.guest(BRANCH_MIB)));
+    Ok(())
+}
+
 /// Measures row K6: the round trips of a remote branch, as the slope of its time against a delay between the nodes.
 pub(super) fn round_trips(report: &mut Report, setup: &Setup) -> Result<()> {
     /// Both are long, so that little processor time can hide in the waits of only one.
@@ -121,30 +148,39 @@ pub(super) fn round_trips(report: &mut Report, setup: &Setup) -> Result<()> {
     let mut client = Daemon::attach(&nodes.socket(0))?;
     let build = linux::build_request(&setup.guests, TEMPLATE, BRANCH_MIB, ("main", MAIN))?;
     let digest = client.request("POST", "/v1/templates", &build.to_string())?["image"]["digest"].take();
-    let mut slopes: [Vec<f64>; 2] = Default::default();
-    for _ in 0..if setup.quick { 1 } else { 3 } {
-        let mut series = |delay: Duration| -> Result<Vec<Duration>> {
-            nodes.set_round_trip(delay);
-            let parent = fork_on(&mut client, TEMPLATE, "node-0")?;
-            let times =
-                (0..4).map(|number| Ok(time_branch(&nodes, &parent, number, &[json!({"on": "node-1"})])?.output)).collect();
-            linux::kill(&mut client, &parent)?;
-            (0..3).try_for_each(|node| remove_images_except(&nodes, node, &digest).map(drop))?;
-            std::thread::sleep(super::IMAGE_RELEASE_DELAY);
-            times
-        };
-        // The first series opens the connections.
-        let (short, long) = (series(Duration::ZERO).and_then(|_| series(DELAYS[0]))?, series(DELAYS[1])?);
-        for (number, (short, long)) in short.into_iter().zip(long).enumerate() {
-            slopes[number.min(1)].push((long.as_secs_f64() - short.as_secs_f64()) / (DELAYS[1] - DELAYS[0]).as_secs_f64());
+    for (has_command, how) in [(true, "with its command"), (false, "followed by a command")] {
+        let mut slopes: [Vec<f64>; 2] = Default::default();
+        let mut request = json!({"on": "node-1"});
+        if has_command {
+            request["exec"] = json!({"command": ["/bin/sh", "-c", format!("read line < {TOKEN_FILE}; echo $line")]});
         }
-    }
-    for (which, slopes) in ["the first time", "again"].into_iter().zip(slopes) {
-        let (what, slopes) =
-            (format!("round trips from a branch to another node until its first output, {which}"), Samples::from_us(slopes));
-        report.keep(&format!("K6 {what}"), &slopes);
-        let row = Row::new("K6", what, &slopes, None).in_unit("").with_target("<= 4", slopes.p50().round() <= 4.0);
-        report.add(row.with_guest(setup.guest(BRANCH_MIB)));
+        for _ in 0..if setup.quick { 1 } else { 3 } {
+            let mut series = |delay: Duration| -> Result<Vec<Duration>> {
+                nodes.set_round_trip(delay);
+                let parent = fork_on(&mut client, TEMPLATE, "node-0")?;
+                let times = (0..4)
+                    .map(|number| Ok(time_branch(&nodes, &parent, number, std::slice::from_ref(&request))?.output))
+                    .collect();
+                linux::kill(&mut client, &parent)?;
+                (0..3).try_for_each(|node| remove_images_except(&nodes, node, &digest).map(drop))?;
+                std::thread::sleep(super::IMAGE_RELEASE_DELAY);
+                times
+            };
+            // The first series opens the connections.
+            let (short, long) = (series(Duration::ZERO).and_then(|_| series(DELAYS[0]))?, series(DELAYS[1])?);
+            for (number, (short, long)) in short.into_iter().zip(long).enumerate() {
+                slopes[number.min(1)].push((long.as_secs_f64() - short.as_secs_f64()) / (DELAYS[1] - DELAYS[0]).as_secs_f64());
+            }
+        }
+        for (which, slopes) in ["the first time", "again"].into_iter().zip(slopes) {
+            let (what, slopes) = (
+                format!("round trips until the first output: a branch to another node {how}, {which}"),
+                Samples::from_us(slopes),
+            );
+            report.keep(&format!("K6 {what}"), &slopes);
+            let row = Row::new("K6", what, &slopes, None).in_unit("").with_target("<= 4", slopes.p50().round() <= 4.0);
+            report.add(row.with_guest(setup.guest(BRANCH_MIB)));
+        }
     }
     Ok(())
 }
@@ -170,6 +206,10 @@ fn time_branch(nodes: &Nodes, parent: &str, number: usize, requests: &[Value]) -
             Daemon::attach(socket)?.request("POST", &format!("/v1/machines/{parent}/branch"), &request.to_string())?;
         in_parallel(branched["children"].as_array().context("the response has no children")?, |child| {
             let id = linux::id_of(child)?;
+            if request.get("exec").is_some() {
+                ensure!(child["exec"]["stdout"] == format!("{token}\n"), "the branch did not print {token}: {child}");
+                return Ok((Instant::now(), id));
+            }
             Ok((echo_file(&Daemon::attach(socket)?, &id, TOKEN_FILE, token)?, id))
         })
     })?

@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use clap::Args;
 
 use super::error::CliError;
+use super::first_command::FirstCommand;
 use super::fork::finish;
 use super::lifetime::TermsArguments;
 use super::names::{id, node_or_address};
@@ -18,14 +19,18 @@ use api::wire::BranchRequest;
 /// Children inherit the machine's limits and its allow and deny lists; a flag changes only what it names. They have a network
 /// only with --network.
 #[derive(Debug, Args)]
-#[command(after_help = "\
+#[command(
+    override_usage = "farfork branch [OPTIONS] <ID> [-- <PROGRAM>...]",
+    after_help = "\
 Examples:
   farfork branch a3d9e37c                # one child
-  farfork branch a3d9e37c -n 10 --limit 16MiB")]
+  farfork branch a3d9e37c -n 10 --limit 16MiB
+  farfork branch a3d9e37c --on node-2 -- make test"
+)]
 pub struct Arguments {
     /// ID of the machine, or its last 4 or more digits
-    #[arg(value_name = "ID", value_parser = id)]
-    machine: String,
+    #[arg(value_name = "ID", value_parser = id, required_unless_present = "program")]
+    machine: Option<String>,
     /// Number of children
     #[arg(short = 'n', long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=COUNT_MAX))]
     count: u64,
@@ -46,10 +51,16 @@ pub struct Arguments {
     wait: Option<std::time::Duration>,
     #[command(flatten)]
     terms: TermsArguments,
+    #[command(flatten)]
+    command: FirstCommand,
 }
 
 pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitCode, CliError> {
-    let Arguments { machine, count, limit, network, on, timings, wait, terms } = arguments;
+    let Arguments { machine, count, limit, network, on, timings, wait, terms, mut command } = arguments;
+    let machine = match machine {
+        Some(machine) => machine,
+        None => command.take_source(|text| id(text).map_err(|error| error.to_string()))?.expect("clap requires one of them"),
+    };
     let progress = Progress::start(format!("branching {machine}"));
     let request = BranchRequest {
         count,
@@ -58,6 +69,7 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
         on,
         terms: terms.into_terms(),
         wait_ms: wait.map(super::lifetime::milliseconds),
+        exec: command.into_request(context.output),
     };
     let answer = context.client.branch(&machine, &request).await?;
     drop(progress);

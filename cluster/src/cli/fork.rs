@@ -9,10 +9,11 @@ use types::{Digest, FullName, Tenant};
 
 use super::builds::{self, Sizes, Verbosity};
 use super::error::CliError;
+use super::first_command::{self, FirstCommand};
 use super::lifetime::TermsArguments;
 use super::names::{full_name, id_digest_or_name, id_or_digest, node_or_address};
 use super::node_names::NodeNames;
-use super::output::{printable, short, table_of, time};
+use super::output::{Output, printable, short, table_of, time};
 use super::progress::{Progress, first_cell, stage_cell, stages};
 use super::{Context, size};
 use ::node::service::COUNT_MAX;
@@ -40,11 +41,14 @@ const ROOM_DELAY: Duration = Duration::from_secs(1);
 /// READY is the time from the start of the fork until a Linux guest has its own identity, or until the probe guest's first VM
 /// exit.
 #[derive(Debug, Args)]
-#[command(after_help = "\
+#[command(
+    override_usage = "farfork fork [OPTIONS] <NAME|ID|DIGEST|--guest <GUEST>> [-- <PROGRAM>...]",
+    after_help = "\
 Examples:
   farfork fork --guest probe -n 100 --memory 64MiB --verify   # start a guest, freeze it, fork it
   farfork fork a3d9e37c -n 10                                 # from an image or a running machine
   farfork fork python -n 10                                   # from a template (farfork template)
+  farfork fork python -n 10 -- hostname                       # and run a program in each
   farfork fork docker://python:3.13 --memory 4GiB             # from a container image
   farfork fork a3d9e37c --limit 16MiB --output json
   farfork fork python --label owner=ci --lifetime 30m         # labelled, and killed after 30 minutes
@@ -52,8 +56,9 @@ Examples:
   farfork fork web --publish 8080:80                          # http://127.0.0.1:8080 on its node
   farfork fork python -n 8 --on node-2                        # on that node of the cluster
   farfork fork a3d9e37c -n 8 --on node-b.example:7117         # on a trusted node outside the cluster
-  farfork fork $(farfork --socket /run/b.sock image digest 77f0) -n 8 --from 192.0.2.7:7117   # here, from a remote image")]
-#[command(group(clap::ArgGroup::new("source").required(true).multiple(true).args(["guest", "image", "from"])))]
+  farfork fork $(farfork --socket /run/b.sock image digest 77f0) -n 8 --from 192.0.2.7:7117   # here, from a remote image"
+)]
+#[command(group(clap::ArgGroup::new("source").required(true).multiple(true).args(["guest", "image", "from", "program"])))]
 pub struct Arguments {
     /// Source: a template name, docker://IMAGE, a machine, image or checkpoint ID (or its last 4 or more digits), or an image digest
     #[arg(value_name = "NAME|ID|DIGEST", value_parser = source_text, conflicts_with = "guest")]
@@ -102,6 +107,8 @@ pub struct Arguments {
     wait: Option<Duration>,
     #[command(flatten)]
     terms: TermsArguments,
+    #[command(flatten)]
+    command: FirstCommand,
 }
 
 /// Value of `--from`.
@@ -131,7 +138,7 @@ fn source_text(text: &str) -> Result<String, String> {
 
 pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitCode, CliError> {
     let Arguments {
-        image,
+        mut image,
         guest,
         from,
         on,
@@ -147,7 +154,11 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
         timings,
         wait,
         terms,
+        mut command,
     } = arguments;
+    if image.is_none() && guest.is_none() && !from.iter().any(|from| matches!(from, FromValue::Id(_))) {
+        image = command.take_source(source_text)?;
+    }
     let (tenant, began) = (tenant.map(String::from), Instant::now());
     let from = match (guest, origin(image, from, on.is_some())?) {
         (Some(guest), _) => ForkSource::Guest(guest),
@@ -188,6 +199,7 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
         tenant,
         on,
         terms: terms.into_terms(),
+        exec: command.into_request(context.output),
     };
     let answer = context.client.fork(&request).await?;
     drop(progress);
@@ -198,13 +210,20 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
 pub(super) async fn finish(answer: &Parsed<ForkAnswer>, timings: bool, context: &Context) -> Result<ExitCode, CliError> {
     let report = &answer.value;
     let nodes = NodeNames::resolve(context, report.children.iter().map(|child| child.node)).await;
-    context.output.answer(&answer.raw, || to_text(report, &nodes, timings))?;
+    let has_command = first_command::was_run(report);
+    if has_command && context.output == Output::Table {
+        eprint!("{}", printable(&to_text(report, &nodes, timings)));
+        first_command::print_outputs(&report.children)?;
+    } else {
+        context.output.answer(&answer.raw, || to_text(report, &nodes, timings))?;
+    }
     if timings {
         stages(&report.children);
     }
     let warnings: std::collections::BTreeSet<&String> = report.children.iter().flat_map(|child| &child.warnings).collect();
     warnings.into_iter().for_each(|warning| eprintln!("warning: {}", printable(warning)));
-    Ok(finish_partial(report.children.is_empty(), &report.failures))
+    let code = finish_partial(report.children.is_empty(), &report.failures);
+    Ok(if has_command { first_command::exit_code(report) } else { code })
 }
 
 /// Prints the failures of a batch request to stderr, and returns the exit code.

@@ -23,6 +23,7 @@ pub mod error;
 pub mod eval;
 pub mod events;
 pub mod exec;
+mod first_command;
 pub mod fork;
 pub mod forward;
 #[cfg(feature = "testing")]

@@ -56,7 +56,7 @@ fn fork_branch_save_and_kill() {
     let (machine, end) = (&machines[0], &machines[0][28..]);
     assert!(node.cli(&["ls"]).out.contains(end));
     assert!(node.cli(&["show", end]).out.contains("hello from a fake"));
-    let branch = node.cli(&["branch", end, "-n", "2", "--limit", "16MiB"]);
+    let branch = node.cli(&["branch", "-n", "2", "--limit", "16MiB", "--", end]);
     assert!(branch.out.contains("froze the machine: stalled 900 us"), "{branch:?}");
     let images = ids(&node.json(&["image", "ls"])["images"]);
     assert_eq!(node.json(&["show", &images[0]])["origin"], "guest");

@@ -120,7 +120,7 @@ impl Services {
         let histories = Histories::new(&local, &locator);
         let checkpoints = Checkpoints::new(&local, &quotas, &templates, &histories);
         let claims = EffectClaims::new(&local, &histories);
-        let forks = Forks::new(&local, &quotas, &secrets, &templates, &images, &volumes, &locator, &checkpoints);
+        let forks = Forks::new(&local, &quotas, &secrets, &templates, &images, &volumes, &locator, &checkpoints, &programs);
         let pauses = Pauses::new(&local, &quotas, &files, &paused, &bucket, &locator, &checkpoints, &forks);
         let machines = Machines::new(&local, &secrets, &locator, &checkpoints, &pauses);
         let moves = Moves::new(&local, &histories, &checkpoints, &forks);

@@ -271,7 +271,7 @@ pub(crate) async fn fork(
     let (lifetime_ms, record) = (Some(lifetime_ms(timeout.unwrap_or(DEFAULT_LIFETIME_S).max(1))), parent.record);
     let terms = Terms { lifetime_ms, publish: Vec::new(), volumes: Vec::new(), ..record.terms };
     let request =
-        BranchRequest { on: None, count, limit_bytes: record.limit_bytes, network: record.is_connected, terms, wait_ms: None };
+        BranchRequest { limit_bytes: record.limit_bytes, network: record.is_connected, terms, ..BranchRequest::of(count) };
     let forking = async {
         let forked = gateway
             .services

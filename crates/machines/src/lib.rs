@@ -12,6 +12,7 @@ pub mod inventory;
 pub mod locator;
 pub mod merges;
 pub mod moves;
+pub mod output;
 pub mod pause;
 pub mod programs;
 pub mod requests;

@@ -18,6 +18,7 @@ use types::MachineId;
 
 use crate::guest::{self, Agent, AgentError, round_trip};
 use crate::locator::Locator;
+use crate::output::{self, Output, Outputs};
 
 /// Timeout for a guest to start a program, or to respond to a short request.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -27,20 +28,7 @@ const INPUT_RETRY_DELAY: Duration = Duration::from_millis(20);
 const LIST_BYTES_MAX: usize = 16 << 20;
 const PATH_BYTES_MAX: usize = 4096;
 
-/// The output of a program or an evaluation, and then its result. Dropping the receiver kills or interrupts it.
-pub type Outputs = mpsc::Receiver<Result<Output, OperationError>>;
 type Sender = mpsc::Sender<Result<Output, OperationError>>;
-
-/// An item of [`Outputs`].
-#[derive(Debug)]
-pub enum Output {
-    /// Bytes of standard output (0) or standard error (1).
-    Bytes(usize, Vec<u8>),
-    /// The program has exited, or has started in the background.
-    Exit(ExecAnswer),
-    /// The evaluation has finished.
-    Result(EvalAnswer),
-}
 
 /// Describes how a program has exited.
 #[must_use]
@@ -66,23 +54,24 @@ impl Programs {
         Arc::new(Self { local: local.clone(), locator: locator.clone() })
     }
 
-    /// Starts a program. `input` replaces the request's `stdin`.
+    /// Starts a program.
     ///
     /// # Errors
     /// Fails if the caller has no such running machine on this node, or the program cannot be started.
-    pub async fn exec(
+    pub async fn exec(self: &Arc<Self>, caller: &Caller, given: &str, request: ExecRequest) -> Result<Outputs, OperationError> {
+        let input = check(&request)?;
+        self.start(self.local.service().machines().id_of(given, caller.tenant())?, request, input).await
+    }
+
+    /// Starts a program whose request has passed [`check`], which has returned `input`.
+    pub(crate) async fn start(
         self: &Arc<Self>,
-        caller: &Caller,
-        given: &str,
+        id: MachineId,
         request: ExecRequest,
         input: Vec<u8>,
     ) -> Result<Outputs, OperationError> {
         let ExecRequest { command, env, cwd, user, timeout_ms, background, .. } = request;
-        if command.is_empty() || timeout_ms == Some(0) || env.keys().any(|name| name.is_empty() || name.contains('=')) {
-            let message = "`command` needs a program, `timeout_ms` must be positive, and a variable's name cannot contain `=`";
-            return Err(OperationError::Invalid(message.to_owned()));
-        }
-        let (id, mut agent) = self.agent_of(caller, given).await?;
+        let mut agent = Agent::pipelined(self.locator.agent(self.local.id(), id).await?).await?;
         let (environment, has_input) = (env.into_iter().collect(), !input.is_empty());
         let program = Exec { arguments: command, environment, directory: cwd, user, has_input, ..Exec::default() };
         let starting = async {
@@ -296,6 +285,16 @@ impl Programs {
         };
         self.in_time(id, telling, |_| ErrorCode::Guest).await
     }
+}
+
+/// Validates a request to run a program, and returns the program's input.
+pub(crate) fn check(request: &ExecRequest) -> Result<Vec<u8>, OperationError> {
+    let ExecRequest { command, env, timeout_ms, stdin, encoding, .. } = request;
+    if command.is_empty() || *timeout_ms == Some(0) || env.keys().any(|name| name.is_empty() || name.contains('=')) {
+        let message = "`command` needs a program, `timeout_ms` must be positive, and a variable's name cannot contain `=`";
+        return Err(OperationError::Invalid(message.to_owned()));
+    }
+    output::decode(stdin.as_deref().unwrap_or_default(), *encoding)
 }
 
 const OLD_AGENT: &str = "cannot run programs or access files over plain HTTP";

@@ -24,7 +24,7 @@ use thiserror::Error;
 use types::profile::CpuidEntry;
 use types::{Digest, FullName, MachineId, NodeId, Tenant};
 
-use crate::forward::{Body, read_whole, whole};
+use crate::forward::{Body, Lane, read_whole, whole};
 use crate::{ClusterError, Membership};
 
 /// Header with the timeout of the node that sends a fork, in milliseconds. Children that start after it has passed are killed.
@@ -80,6 +80,7 @@ pub struct Call<T> {
     path: String,
     headers: HeaderMap,
     body: Bytes,
+    lane: Lane,
     decode: fn(Bytes) -> Result<T, String>,
 }
 
@@ -118,7 +119,7 @@ impl CallError {
 impl<T> Call<T> {
     /// Creates a call with a body and a response that need not be JSON.
     pub fn new(method: Method, path: String, body: Bytes, decode: fn(Bytes) -> Result<T, String>) -> Self {
-        Self { method, path, headers: HeaderMap::new(), body, decode }
+        Self { method, path, headers: HeaderMap::new(), body, lane: Lane::Short, decode }
     }
 
     /// Makes the call on behalf of a caller. Without one, this node is the caller.
@@ -131,13 +132,20 @@ impl<T> Call<T> {
     /// Discards the body of a successful response.
     #[must_use]
     pub fn ignoring_response(self) -> Call<()> {
-        Call { method: self.method, path: self.path, headers: self.headers, body: self.body, decode: |_| Ok(()) }
+        Call {
+            method: self.method,
+            path: self.path,
+            headers: self.headers,
+            body: self.body,
+            lane: self.lane,
+            decode: |_| Ok(()),
+        }
     }
 
     /// Builds the HTTP request.
     #[must_use]
     pub fn request(&self) -> Request<Body> {
-        let request = Request::builder().method(&self.method).uri(&self.path).header(HOST, "farfork");
+        let request = Request::builder().method(&self.method).uri(&self.path).header(HOST, "farfork").extension(self.lane);
         let mut request = request.body(whole(self.body.clone())).expect("the path is percent-encoded");
         request.headers_mut().extend(self.headers.clone());
         request
@@ -175,7 +183,8 @@ impl<T: DeserializeOwned> Call<T> {
 /// Forks children on the receiver, which kills them if they start later than `timeout`.
 #[must_use]
 pub fn fork(request: &ForkRequest, timeout: Duration) -> Call<ForkAnswer> {
-    let mut call = Call::post("/v1/forks".to_owned(), request);
+    let lane = if request.exec.is_some() { Lane::Long } else { Lane::Short };
+    let mut call = Call { lane, ..Call::post("/v1/forks".to_owned(), request) };
     call.headers.insert(TIMEOUT_HEADER, u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX).into());
     call
 }

@@ -219,6 +219,8 @@ fn child(child: &ForkedChild) -> Child {
         published: published.clone(),
         warnings: warnings.clone(),
         node: None,
+        exec: None,
+        exec_error: None,
     }
 }
 

@@ -157,8 +157,13 @@ impl App {
 
     /// Takes a slot for a long-lived stream, or fails with [`NodeError::Busy`]. One tenant gets at most three quarters of them.
     pub(crate) fn stream_slot(&self, caller: &Caller) -> Result<StreamSlot, NodeError> {
+        self.stream_slot_of(caller.tenant())
+    }
+
+    /// Like [`Self::stream_slot`], for a request that another node makes on behalf of a tenant.
+    pub(crate) fn stream_slot_of(&self, tenant: Option<&types::Tenant>) -> Result<StreamSlot, NodeError> {
         let queued = (self.shared.limits.connections_max * 3).div_ceil(4);
-        let of_tenant = caller.tenant().map(|tenant| {
+        let of_tenant = tenant.map(|tenant| {
             let mut all = self.shared.tenant_streams.lock();
             Arc::clone(all.entry(tenant.clone()).or_insert_with(|| Arc::new(Semaphore::new(queued)))).try_acquire_owned()
         });

@@ -11,9 +11,9 @@ use axum::http::HeaderMap;
 use axum::{Extension, Json};
 use membership::forward::Forwarded;
 use membership::peers::TIMEOUT_HEADER;
-use types::NodeId;
+use types::{NodeId, Tenant};
 
-use super::app::App;
+use super::app::{App, StreamSlot};
 use super::audit_log::{AuditSubject, ClientGone};
 use super::error::ApiError;
 use super::extract::{JsonBody, PathText, QueryOf};
@@ -41,9 +41,10 @@ pub(crate) async fn fork(
     headers: HeaderMap,
     JsonBody(request): JsonBody<ForkRequest>,
 ) -> Result<Json<ForkAnswer>, ApiError> {
-    about.set(|| format!("{} of {:?}", request.count, request.from));
+    about.set(|| fork_subject(&request));
+    let _slot = command_slot(&app, caller.tenant(), &request)?;
     Ok(Json(match forwarded {
-        Some(_) => app.services().forks.fork_for_member(&caller, peer_timeout(&headers), request).await?,
+        Some(_) => app.services().forks.fork_for_member(&caller, peer_timeout(&headers), request, &|| gone.is_set()).await?,
         None => app.services().forks.fork_until(&caller, request, &|| gone.is_set()).await?,
     }))
 }
@@ -53,11 +54,24 @@ pub(super) async fn fork_for_peer(
     Shared(app): Shared<App>,
     Extension(Peer(peer)): Extension<Peer>,
     Extension(about): Extension<AuditSubject>,
+    Extension(gone): Extension<ClientGone>,
     headers: HeaderMap,
     JsonBody(request): JsonBody<ForkRequest>,
 ) -> Result<Json<ForkAnswer>, ApiError> {
-    about.set(|| format!("{} of {:?}", request.count, request.from));
-    Ok(Json(app.services().forks.fork_for_peer(peer, peer_timeout(&headers), request).await?))
+    about.set(|| fork_subject(&request));
+    let _slot = command_slot(&app, None, &request)?;
+    Ok(Json(app.services().forks.fork_for_peer(peer, peer_timeout(&headers), request, &|| gone.is_set()).await?))
+}
+
+/// Takes a stream slot for a fork with a command. A request from another node names its tenant only in the body.
+fn command_slot(app: &App, callers: Option<&Tenant>, request: &ForkRequest) -> Result<Option<StreamSlot>, ApiError> {
+    let named = request.tenant.as_deref().and_then(|tenant| tenant.parse().ok());
+    Ok(request.exec.is_some().then(|| app.stream_slot_of(callers.or(named.as_ref()))).transpose()?)
+}
+
+/// Describes a fork for the audit log. A command's arguments may be secrets, and are left out.
+fn fork_subject(request: &ForkRequest) -> String {
+    format!("{} of {:?}{}", request.count, request.from, if request.exec.is_some() { ", with a command" } else { "" })
 }
 
 /// Returns how long the requesting node will wait for the response, if the request has a header that says so.
@@ -77,10 +91,16 @@ fn peer_timeout(headers: &HeaderMap) -> Option<Duration> {
 pub(crate) async fn branch(
     Shared(app): Shared<App>,
     Extension(caller): Extension<Caller>,
+    Extension(about): Extension<AuditSubject>,
     Extension(gone): Extension<ClientGone>,
     PathText(id): PathText,
     JsonBody(request): JsonBody<BranchRequest>,
 ) -> Result<Json<ForkAnswer>, ApiError> {
+    let mut _slot = None;
+    if request.exec.is_some() {
+        about.set(|| "with a command".to_owned());
+        _slot = Some(app.stream_slot(&caller)?);
+    }
     Ok(Json(app.services().forks.branch(&caller, id, request, &|| gone.is_set()).await?))
 }
 

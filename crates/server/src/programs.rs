@@ -10,17 +10,13 @@ use axum::extract::State as Shared;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
-use machines::programs::{Output, Outputs};
+use machines::output::{self, Output, Outputs, encode};
 
 use super::app::{App, StreamSlot};
 use super::audit_log::ClientGone;
 use super::error::ApiError;
 use super::extract::{JsonBody, PathText};
 
-/// Maximum size of each output in a response that is not streamed.
-const COLLECTED_BYTES_MAX: usize = 8 << 20;
 /// Interval of the empty lines that keep a quiet stream alive.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
 
@@ -48,16 +44,12 @@ pub(crate) async fn exec(
     Extension(caller): Extension<Caller>,
     Extension(gone): Extension<ClientGone>,
     PathText(id): PathText,
-    JsonBody(mut request): JsonBody<ExecRequest>,
+    JsonBody(request): JsonBody<ExecRequest>,
 ) -> Result<Response, ApiError> {
-    let (encoding, stream, input) = (request.encoding, request.stream, request.stdin.take().unwrap_or_default());
-    let input = match encoding {
-        Encoding::Text => input.into_bytes(),
-        Encoding::Base64 => STANDARD.decode(input).map_err(|_| ApiError::bad_request("`stdin` is not base64"))?,
-    };
+    let (encoding, stream, max_bytes) = (request.encoding, request.stream, request.max_output_bytes);
     let slot = app.stream_slot(&caller)?;
-    let outputs = app.services().programs.exec(&caller, &id, request, input).await?;
-    if stream { Ok(streamed(outputs, encoding, slot)) } else { gone.cancels(collected(outputs, encoding)).await }
+    let outputs = app.services().programs.exec(&caller, &id, request).await?;
+    if stream { Ok(streamed(outputs, encoding, slot)) } else { gone.cancels(collected(outputs, encoding, max_bytes)).await }
 }
 
 /// Evaluates code in a machine's main process
@@ -84,29 +76,15 @@ pub(crate) async fn eval(
 ) -> Result<Response, ApiError> {
     let (stream, slot) = (request.stream, app.stream_slot(&caller)?);
     let outputs = app.services().programs.eval(&caller, &id, request).await?;
-    if stream { Ok(streamed(outputs, Encoding::Text, slot)) } else { gone.cancels(collected(outputs, Encoding::Text)).await }
+    if stream {
+        Ok(streamed(outputs, Encoding::Text, slot))
+    } else {
+        gone.cancels(collected(outputs, Encoding::Text, None)).await
+    }
 }
 
-async fn collected(mut outputs: Outputs, encoding: Encoding) -> Result<Response, ApiError> {
-    let (mut collected, mut truncated) = ([Vec::new(), Vec::new()], false);
-    let texts = |collected: [Vec<u8>; 2]| collected.map(|bytes| encode(&bytes, encoding));
-    loop {
-        match outputs.recv().await.ok_or_else(ApiError::internal)?? {
-            Output::Bytes(stream, bytes) => {
-                let kept = bytes.len().min(COLLECTED_BYTES_MAX - collected[stream].len());
-                collected[stream].extend(&bytes[..kept]);
-                truncated |= kept < bytes.len();
-            }
-            Output::Exit(exit) => {
-                let [stdout, stderr] = texts(collected);
-                return Ok(Json(ExecAnswer { stdout, stderr, truncated, ..exit }).into_response());
-            }
-            Output::Result(result) => {
-                let [stdout, stderr] = texts(collected);
-                return Ok(Json(EvalAnswer { stdout, stderr, truncated, ..result }).into_response());
-            }
-        }
-    }
+async fn collected(outputs: Outputs, encoding: Encoding, max_bytes: Option<u64>) -> Result<Response, ApiError> {
+    Ok(Json(output::collect(outputs, encoding, max_bytes).await?).into_response())
 }
 
 fn streamed(outputs: Outputs, encoding: Encoding, slot: StreamSlot) -> Response {
@@ -156,13 +134,6 @@ impl Lines {
 
 fn line(event: &OutputEvent) -> String {
     serde_json::to_string(event).expect("events are plain data") + "\n"
-}
-
-fn encode(bytes: &[u8], encoding: Encoding) -> String {
-    match encoding {
-        Encoding::Text => String::from_utf8_lossy(bytes).into_owned(),
-        Encoding::Base64 => STANDARD.encode(bytes),
-    }
 }
 
 #[cfg(test)]

@@ -27,21 +27,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Builds a request for `count` machines.
 pub(super) fn fork_request(from: &ForkSource, count: u64, on: Option<&Host>) -> ForkRequest {
     let on = on.map(|host| host.id.to_string());
-    ForkRequest {
-        purpose: None,
-        wait_ms: None,
-        is_replacement: false,
-        from: from.clone(),
-        count,
-        memory_bytes: None,
-        vcpus: None,
-        limit_bytes: None,
-        verify: false,
-        network: false,
-        tenant: None,
-        on,
-        terms: api::wire::Terms::default(),
-    }
+    ForkRequest { count, on, ..ForkRequest::of(from.clone()) }
 }
 
 /// The samples of all rounds.

@@ -175,14 +175,7 @@ impl<'a> Session<'a> {
     /// Branches one of the benchmark's machines into one child, and tracks the new image.
     pub(super) async fn branch(&mut self, id: MachineId) -> Result<ForkAnswer, CliError> {
         self.check()?;
-        let request = BranchRequest {
-            on: None,
-            count: 1,
-            limit_bytes: None,
-            network: false,
-            terms: api::wire::Terms::default(),
-            wait_ms: None,
-        };
+        let request = BranchRequest::of(1);
         let response = self.with_timeout(FORK_TIMEOUT, self.client.branch(&id.to_string(), &request)).await;
         if response.as_ref().is_err_and(is_unknown) {
             self.unanswered.push(format!("perhaps a branch of machine {id}, and its image"));

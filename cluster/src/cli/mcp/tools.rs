@@ -179,14 +179,7 @@ impl Tools<'_> {
                 read => read?,
             },
         };
-        let request = BranchRequest {
-            on: None,
-            count,
-            limit_bytes: None,
-            network: self.arguments.network,
-            terms: self.terms(),
-            wait_ms: None,
-        };
+        let request = BranchRequest { network: self.arguments.network, terms: self.terms(), ..BranchRequest::of(count) };
         let client = &self.context.client;
         let forked = client.branch(machine, &request).await?.value;
         let finishing = async {

@@ -4,6 +4,8 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
+use serde_json::{Value, json};
+
 use super::stage::Cluster;
 use crate::linux::{BASE, exec, fork, provide};
 use crate::support::{CliOutput, Node, eventually, wait};
@@ -78,4 +80,65 @@ fn real_programs_run_in_machines_of_other_nodes() {
         is_told
     });
     assert_eq!(said.unwrap().code, Some(125));
+}
+
+#[test]
+fn real_command_travels_with_a_fork_or_branch() {
+    let mut cluster = Cluster::for_linux("first", 2, 1);
+    let node = cluster.node(0);
+    provide(node, BASE);
+    let post = |path: &str, body: Value| node.http("POST", path, body.to_string().as_bytes());
+    let fork_with =
+        |count: u64, exec: Value| post("/v1/forks", json!({"from": {"template": "base"}, "count": count, "exec": exec}));
+
+    for refused in [
+        json!({"command": []}),
+        json!({"command": ["true"], "stream": true}),
+        json!({"command": ["true"], "timeout_ms": 3_600_001}),
+        json!({"command": ["true"], "stdin": "?", "encoding": "base64"}),
+        json!({"command": ["true"], "stdin": "x".repeat(30_000)}),
+    ] {
+        fork_with(10_000, refused).refused(400, "BAD_REQUEST");
+    }
+    assert!(node.machines().is_empty());
+
+    // A single child, and several that the cluster places.
+    for count in [1, 3] {
+        let forked = fork_with(count, json!({"command": ["sh", "-c", "hostname; cat >&2; exit 3"], "stdin": "in"})).json();
+        assert_eq!(forked["children"].as_array().unwrap().len() as u64, count, "{forked}");
+        for child in forked["children"].as_array().unwrap() {
+            let (result, id) = (&child["exec"], child["id"].as_str().unwrap());
+            assert!(result["stdout"].as_str().unwrap().contains(&id[id.len() - 8..]), "{child}");
+            assert_eq!((&result["stderr"], &result["status"]), (&json!("in"), &json!(3)));
+        }
+    }
+    let cut = &fork_with(1, json!({"command": ["echo", "abcdef"], "max_output_bytes": 3})).json()["children"][0]["exec"];
+    assert_eq!((&cut["stdout"], &cut["truncated"]), (&json!("abc"), &json!(true)));
+    // A program in the background is not bound by the limit on timeouts.
+    let server = fork_with(1, json!({"command": ["sleep", "1000"], "background": true, "timeout_ms": 7_200_000})).json();
+    assert!(server["children"][0]["exec"]["pid"].is_u64(), "{server}");
+    // The source may follow `--`, as in scripts for earlier releases.
+    assert!(node.cli(&["fork", "--", "base"]).out.contains("1 of image"));
+    node.json(&["kill", "--all"]);
+
+    let parent = node.json(&["fork", "base", "--on", "node-0"])["children"][0]["id"].as_str().unwrap().to_owned();
+    exec(node, &parent, "printf 'a\\377' >/root/note");
+    let branch = |more: &[&str]| node.command(&[&["branch", &parent, "--on", "node-1"], more].concat()).output().unwrap();
+    let printed = branch(&["--", "cat", "/root/note"]);
+    assert_eq!((printed.status.code(), &printed.stdout[..]), (Some(0), &b"a\xff"[..]), "{printed:?}");
+    let two = CliOutput::of(branch(&["-n", "2", "--", "sh", "-c", "printf x; exit 7"]));
+    assert!(two.code == Some(7) && two.out.matches(" <==\nx\n").count() == 2 && two.err.contains("MACHINE"), "{two:?}");
+    let missing = CliOutput::of(branch(&["--", "no-such-program"]));
+    assert!(missing.code == Some(125) && missing.err.contains("no-such-program"), "{missing:?}");
+    let late = CliOutput::of(branch(&["--timeout", "1s", "--", "sleep", "100"]));
+    assert!(late.code == Some(137) && late.err.contains("timed out"), "{late:?}");
+    assert_eq!(node.machines().len(), 6, "children outlive their commands");
+
+    // Nobody would learn the ID of a child whose requesting node dies during the command.
+    let mut waiting =
+        node.command(&["branch", &parent, "--on", "node-1", "--timeout", "10m", "--", "sleep", "1000"]).spawn().unwrap();
+    eventually("the child runs", || node.machines().len() == 7);
+    cluster.crash(0);
+    assert!(!wait(&mut waiting).success());
+    eventually("the child is killed", || cluster.node(1).log().contains("children=1 is_ended=true"));
 }

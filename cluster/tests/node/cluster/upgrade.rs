@@ -118,6 +118,8 @@ fn real_cluster_upgrades_one_node_at_a_time_while_a_job_runs() {
             pause_with_two_copies(&cluster, 0, &paused);
             let child = ids(&cluster.node(1).json(&["fork", "new", "--on", "node-2"])["children"]).remove(0);
             assert_eq!(sh(cluster.node(2), &child, "cat /tmp/note"), "kept");
+            let refused = cluster.node(0).cli(&["fork", "new", "--", "true"]);
+            assert!(refused.err.contains("does not support forks with a command"), "{refused:?}");
             // The machine goes to an old node and is paused there, with a copy from the old release.
             cluster.node(1).json(&["resume", &paused, "--on", "node-1"]);
             pause_with_two_copies(&cluster, 1, &paused);

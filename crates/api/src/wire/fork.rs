@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use types::{MachineId, NodeId};
 use utoipa::ToSchema;
 
-use super::{Failure, ForkPurpose, Image, OtherNode, PublishedPort, RemoteSource, Terms};
+use super::{ErrorBody, ExecAnswer, ExecRequest, Failure, ForkPurpose, Image, OtherNode, PublishedPort, RemoteSource, Terms};
 
 /// Request to fork machines: what to fork, how many children, and where they run.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
@@ -47,6 +47,10 @@ pub struct ForkRequest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(maximum = 3_600_000)]
     pub wait_ms: Option<u64>,
+    /// Program to run in each child as soon as it has started, on the child's node. The response waits for all of them, and has
+    /// their results. Without `background`, `timeout_ms` is 60,000 by default and at most 3,600,000. `stream` is not allowed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub exec: Option<Box<ExecRequest>>,
     /// Only between the nodes of a cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(ignore)]
@@ -61,7 +65,7 @@ impl ForkRequest {
     #[must_use]
     pub fn of(from: ForkSource) -> Self {
         let (memory_bytes, vcpus, limit_bytes, tenant, on, terms, purpose) = Default::default();
-        let (verify, network, wait_ms, is_replacement) = Default::default();
+        let (verify, network, wait_ms, exec, is_replacement) = Default::default();
         Self {
             from,
             count: 1,
@@ -74,6 +78,7 @@ impl ForkRequest {
             on,
             terms,
             wait_ms,
+            exec,
             purpose,
             is_replacement,
         }
@@ -129,6 +134,18 @@ pub struct BranchRequest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(maximum = 3_600_000)]
     pub wait_ms: Option<u64>,
+    /// Program to run in each child as soon as it has started, on the child's node. The response waits for all of them, and has
+    /// their results. Without `background`, `timeout_ms` is 60,000 by default and at most 3,600,000. `stream` is not allowed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub exec: Option<Box<ExecRequest>>,
+}
+
+impl BranchRequest {
+    /// Creates a request for `count` children, with all defaults.
+    #[must_use]
+    pub fn of(count: u64) -> Self {
+        Self { count, limit_bytes: None, network: false, on: None, terms: Terms::default(), wait_ms: None, exec: None }
+    }
 }
 
 /// Result of a fork or branch: the children that started, and those that failed.
@@ -182,6 +199,12 @@ pub struct Child {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>, format = "uuid")]
     pub node: Option<NodeId>,
+    /// Result of the request's `exec`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub exec: Option<ExecAnswer>,
+    /// Why the request's `exec` has no result, for example because the program was not found. The child is not killed for it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub exec_error: Option<ErrorBody>,
 }
 
 /// Time that each stage of a fork took, in microseconds. The stages follow one another and add up to `first_us`.

@@ -40,6 +40,10 @@ pub struct ExecRequest {
     /// Whether to respond as soon as the program has started, and leave it running.
     #[serde(default)]
     pub background: bool,
+    /// Size at which `stdout` and `stderr` are each cut off, in bytes; at most and by default 8 MiB. In a fork or branch, at most
+    /// 4 MiB divided by `count`. Not used with `stream`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_output_bytes: Option<u64>,
 }
 
 /// Encoding of bytes in JSON: `text` (UTF-8, in which invalid bytes become U+FFFD) or `base64`.
@@ -68,7 +72,7 @@ pub struct ExecAnswer {
     pub stdout: String,
     /// Standard error. Empty if it was streamed.
     pub stderr: String,
-    /// Whether output was dropped, because `stdout` or `stderr` has reached 8 MiB. Streams have no limit.
+    /// Whether output was dropped, because `stdout` or `stderr` has reached `max_output_bytes`. Streams have no limit.
     pub truncated: bool,
 }
 

@@ -15,7 +15,7 @@ use node::{Class, MachineSettings, NodeAddress, NodeError};
 use tokio::time::Instant;
 use types::{Digest, FullName, MemorySize, NodeId, Tenant};
 
-use super::Forks;
+use super::{Forks, Gone, first_command};
 
 const DEFAULT_MEMORY_BYTES: u64 = 64 << 20;
 const DEFAULT_VCPUS: u64 = 1;
@@ -33,38 +33,60 @@ impl Forks {
     }
 
     /// Starts all children of a request on this node.
-    pub(crate) async fn start_here(&self, request: ForkRequest) -> Result<ForkAnswer, OperationError> {
+    pub(crate) async fn start_here(&self, mut request: ForkRequest) -> Result<ForkAnswer, OperationError> {
         check_amounts(request.count, request.limit_bytes)?;
+        let exec = request.exec.take();
         let mut spec = spec_of(request)?;
         if !spec.settings.wanted_volumes().is_empty() {
             spec.settings.check_writers(spec.count)?;
             Box::pin(self.volumes.local_volumes()?.open(&mut spec.settings)).await?;
         }
-        self.reserve_and_start(spec).await
+        Ok(self.run_first_command(exec.as_deref(), self.reserve_and_start(spec).await?).await)
     }
 
-    /// Starts children on behalf of another node. If that node's `timeout` has passed once they have started, kills the
-    /// children, since the requester will never learn of them. Runs in its own Tokio task, because the request handler is
-    /// cancelled when the requester disconnects.
-    pub(crate) fn start_or_kill(
-        self: &Arc<Self>,
+    /// Starts children on behalf of another node, and runs the request's program in them. Kills the children if the requester
+    /// would never learn of them: if they start after its `timeout`, or if it disconnects while the program runs.
+    pub(crate) fn start_or_kill<'a>(
+        self: &'a Arc<Self>,
         timeout: Option<Duration>,
-        request: ForkRequest,
-    ) -> BoxFuture<'_, Result<ForkAnswer, OperationError>> {
+        mut request: ForkRequest,
+        gone: Gone<'a>,
+    ) -> BoxFuture<'a, Result<ForkAnswer, OperationError>> {
         Box::pin(async move {
-            let (forks, began) = (Arc::clone(self), Instant::now());
+            check_amounts(request.count, request.limit_bytes)?;
+            first_command::check(&mut request)?;
+            let (forks, began, exec) = (Arc::clone(self), Instant::now(), request.exec.take());
+            let timeout = timeout.map(|timeout| timeout.saturating_sub(first_command::timeout(exec.as_deref(), request.count)));
+            // In its own task, because the request's handler may be cancelled when the requester disconnects.
             let starting = tokio::spawn(async move {
                 let answer = forks.start_here(request).await?;
                 let Some(deadline) = timeout.filter(|timeout| began.elapsed() >= *timeout) else { return Ok(answer) };
-                let ids: Vec<String> = answer.children.iter().map(|child| child.id.to_string()).collect();
-                let children = ids.len();
-                // A child that has already exited does not keep the others from being killed.
-                let killed = forks.local.host().run_mutating(move |service| service.machines().kill(&ids, false, None)).await;
-                tracing::warn!(children, is_ended = killed.is_ok(), "killing children: the requesting node has timed out");
-                Err(NodeError::Late { deadline }.into())
+                forks.kill_unclaimed(ids_of(&answer), "has timed out").await;
+                Err::<_, OperationError>(NodeError::Late { deadline }.into())
             });
-            starting.await.map_err(|_| NodeError::Panicked)?
+            let answer = starting.await.map_err(|_| NodeError::Panicked)??;
+            let ids = ids_of(&answer);
+            let disconnected = async {
+                while !gone() {
+                    tokio::time::sleep(crate::POLL_INTERVAL).await;
+                }
+            };
+            tokio::select! {
+                biased;
+                answer = self.run_first_command(exec.as_deref(), answer) => Ok(answer),
+                () = disconnected => {
+                    self.kill_unclaimed(ids, "has disconnected").await;
+                    Err(OperationError::Invalid("the requesting node has disconnected".to_owned()))
+                }
+            }
         })
+    }
+
+    async fn kill_unclaimed(&self, ids: Vec<String>, why: &str) {
+        let children = ids.len();
+        // A child that has already exited does not keep the others from being killed.
+        let killed = self.local.host().run_mutating(move |service| service.machines().kill(&ids, false, None)).await;
+        tracing::warn!(children, is_ended = killed.is_ok(), "killing children: the requesting node {why}");
     }
 
     /// The fast path: starts one child of a fully resident image under the capacity lease, without contacting another node.
@@ -84,7 +106,10 @@ impl Forks {
             Ok(self.try_lease(member, &spec).await?)
         };
         match starting.await {
-            Ok(answer) => Ok(answer.map(|answer| with_node(answer, member.node()))),
+            Ok(Some(answer)) => {
+                Ok(Some(self.run_first_command(request.exec.as_deref(), with_node(answer, member.node())).await))
+            }
+            Ok(None) => Ok(None),
             // No child was started: the image has just been dropped, or its digest matched another tenant's image. Any other
             // error may have occurred after the child ran, so the fork must not be retried.
             Err(OperationError::Node(
@@ -138,6 +163,10 @@ impl Forks {
         });
         forked.await
     }
+}
+
+fn ids_of(answer: &ForkAnswer) -> Vec<String> {
+    answer.children.iter().map(|child| child.id.to_string()).collect()
 }
 
 /// Records in a response which node its children run on.

@@ -9,11 +9,13 @@
 //! | `nat` | prefers nodes with NAT for machines that need the internet |
 //! | `wait` | repeats a fork until there is room |
 //! | `local` | starts children on this node |
+//! | `first_command` | runs the request's program in those children |
 //! | `remote` | sends `POST /v1/forks` to another node |
 //!
 //! A request that arrives from another node has been routed by that node, so it goes straight to `local`.
 
 mod execute;
+mod first_command;
 mod inherit;
 mod local;
 mod nat;
@@ -40,6 +42,7 @@ use types::{FullName, NodeId, Tenant};
 
 use crate::checkpoints::Checkpoints;
 use crate::locator::Locator;
+use crate::programs::Programs;
 pub use local::check_amounts;
 pub(crate) use local::spec_of;
 pub use nat::{NatForkError, wants_internet};
@@ -56,6 +59,7 @@ pub struct Forks {
     volumes: Arc<Volumes>,
     locator: Arc<Locator>,
     checkpoints: Arc<Checkpoints>,
+    programs: Arc<Programs>,
 }
 
 impl Forks {
@@ -71,6 +75,7 @@ impl Forks {
         volumes: &Arc<Volumes>,
         locator: &Arc<Locator>,
         checkpoints: &Arc<Checkpoints>,
+        programs: &Arc<Programs>,
     ) -> Arc<Self> {
         Arc::new(Self {
             local: local.clone(),
@@ -81,6 +86,7 @@ impl Forks {
             volumes: volumes.clone(),
             locator: locator.clone(),
             checkpoints: checkpoints.clone(),
+            programs: programs.clone(),
         })
     }
 
@@ -106,6 +112,8 @@ impl Forks {
         authorize(caller, &mut request)?;
         check_terms(caller, &request.terms, request.count)?;
         check_limits(&request)?;
+        first_command::check(&mut request)?;
+        self.check_members_run_programs(&request)?;
         if let ForkSource::Machine(given) = &request.from {
             let id = self.local.service().machines().id_of(given, caller.tenant())?;
             let unknown = || NodeError::UnknownMachine { id: id.to_string() };
@@ -153,9 +161,9 @@ impl Forks {
         request: BranchRequest,
         gone: Gone<'_>,
     ) -> Result<ForkAnswer, OperationError> {
-        let BranchRequest { count, limit_bytes, network, on, terms, wait_ms } = request;
+        let BranchRequest { count, limit_bytes, network, on, terms, wait_ms, exec } = request;
         let request =
-            ForkRequest { count, limit_bytes, network, on, terms, wait_ms, ..ForkRequest::of(ForkSource::Machine(id)) };
+            ForkRequest { count, limit_bytes, network, on, terms, wait_ms, exec, ..ForkRequest::of(ForkSource::Machine(id)) };
         let answer = self.fork_until(caller, request, gone).await?;
         Ok(match self.local.member() {
             Ok(member) if answer.on.is_none() => local::with_node(answer, member.node()),
@@ -172,6 +180,7 @@ impl Forks {
         caller: &Caller,
         timeout: Option<Duration>,
         mut request: ForkRequest,
+        gone: Gone<'_>,
     ) -> Result<ForkAnswer, OperationError> {
         authorize(caller, &mut request)?;
         if let Ok(member) = self.local.member()
@@ -181,7 +190,7 @@ impl Forks {
             // decide with a linearizable read.
             check_open(&*member.read().await?, member.node())?;
         }
-        self.start_or_kill(timeout, self.resolve_source(caller, request).await?).await
+        self.start_or_kill(timeout, self.resolve_source(caller, request).await?, gone).await
     }
 
     /// Starts children for a trusted node outside the cluster. `timeout` is how long that node waits.
@@ -194,6 +203,7 @@ impl Forks {
         peer: NodeId,
         timeout: Option<Duration>,
         request: ForkRequest,
+        gone: Gone<'_>,
     ) -> Result<ForkAnswer, OperationError> {
         let tenant = request.tenant.as_deref().map(str::parse::<Tenant>).transpose().map_err(NodeError::from)?;
         let tenant = tenant.unwrap_or_default();
@@ -216,7 +226,7 @@ impl Forks {
             let message = "a node outside the cluster may not fork machines with a network for a tenant that has secrets";
             return Err(OperationError::Invalid(message.to_owned()));
         }
-        let answer = self.start_or_kill(timeout, ForkRequest { tenant: Some(tenant.to_string()), ..request }).await?;
+        let answer = self.start_or_kill(timeout, ForkRequest { tenant: Some(tenant.to_string()), ..request }, gone).await?;
         Ok(ForkAnswer { on: Some(OtherNode { node: network.trust.own().node, address: String::new() }), ..answer })
     }
 }

@@ -28,7 +28,7 @@ impl Forks {
         gone: Gone<'_>,
     ) -> Result<ForkAnswer, OperationError> {
         // Other nodes do not wait, and older ones do not know the field.
-        let (wait, began) = (Duration::from_millis(request.wait_ms.take().unwrap_or(0)), Instant::now());
+        let (mut wait, began) = (Duration::from_millis(request.wait_ms.take().unwrap_or(0)), Instant::now());
         if wait > WAIT_MAX {
             return Err(OperationError::Invalid("a fork waits for at most an hour".to_owned()));
         }
@@ -40,8 +40,13 @@ impl Forks {
                 self.quotas.check_machine_quota(tenant, request.count).await?;
                 self.execute(caller, &request).await
             };
+            let attempted = Instant::now();
             let (outcome, lacks_room) = match attempt.await {
                 Ok(mut answer) => {
+                    if request.exec.is_some() && !wait.is_zero() {
+                        // The time in which these children ran the program was not spent waiting.
+                        wait += attempted.elapsed();
+                    }
                     request.count = request.count.saturating_sub(answer.children.len() as u64);
                     let lacks_room =
                         !answer.failures.is_empty() && answer.failures.iter().all(|failure| is_lack_of_room(&failure.code));

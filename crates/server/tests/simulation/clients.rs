@@ -158,14 +158,7 @@ impl Process {
 
     async fn branch(&self) -> Outcome {
         let parent = self.any_own_machine()?.to_string();
-        let request = BranchRequest {
-            count: 1,
-            limit_bytes: None,
-            network: false,
-            on: self.any_node(),
-            terms: Default::default(),
-            wait_ms: None,
-        };
+        let request = BranchRequest { on: self.any_node(), ..BranchRequest::of(1) };
         self.record_children("branch", self.services.forks.branch(&admin(), parent, request, &|| false).await.map_err(text)?);
         Ok(())
     }

@@ -98,19 +98,11 @@ pub(super) async fn fork_from(
     volumes: Vec<VolumeMount>,
 ) -> Result<(Vec<String>, Option<NodeId>), Failure> {
     let request = ForkRequest {
-        from,
         count,
-        memory_bytes: None,
-        vcpus: None,
-        limit_bytes: None,
-        verify: false,
         network: cluster.has_guest_networks(),
-        tenant: None,
         on: Some(cluster.hosts[on].name.clone()),
         terms: Terms { volumes, ..Terms::default() },
-        purpose: None,
-        wait_ms: None,
-        is_replacement: false,
+        ..ForkRequest::of(from)
     };
     let Ok(answer) = timeout(FORK_TIMEOUT, send_fork(&cluster.hosts[asked].client, request)).await else {
         return Err(Failure::Violation(format!("a fork timed out after {} s", FORK_TIMEOUT.as_secs())));

@@ -1,0 +1,88 @@
+//! The program that a fork or branch runs in each child (`exec`). It travels with the request, and each node runs it in the
+//! children that it has started.
+
+use std::time::Duration;
+
+use api::ErrorCode;
+use api::wire::{ExecAnswer, ExecRequest, ForkAnswer, ForkRequest};
+use control::state::format::WITH_CATALOG;
+use membership::placing::name_of;
+use membership::{ClusterError, OperationError};
+use node::guest::client::GuestError;
+use node::service::remote_fork_timeout;
+use node::view::us;
+use tokio::time::Instant;
+use types::MachineId;
+
+use super::Forks;
+use crate::output::{self, Collected};
+use crate::programs;
+
+const DEFAULT_TIMEOUT_MS: u64 = 60_000;
+const TIMEOUT_MS_MAX: u64 = 3_600_000;
+/// Maximum size of the standard outputs of all children together, and likewise of their standard errors. Even with JSON's
+/// escapes, both fit into a response between nodes.
+const OUTPUT_BYTES_MAX: u64 = 4 << 20;
+/// Maximum size of the program's arguments, variables and input, times the number of children: each needs its own copy.
+const REQUEST_BYTES_MAX: u64 = 256 << 20;
+
+/// Validates the program of a fork whose `count` is valid, and fills in its limits. The parts of a fork that is split among nodes
+/// thus share the limits of the whole.
+pub(super) fn check(request: &mut ForkRequest) -> Result<(), OperationError> {
+    let Some(exec) = &mut request.exec else { return Ok(()) };
+    let invalid = |message: &str| Err(OperationError::Invalid(message.to_owned()));
+    let texts = exec.command.iter().chain(exec.env.iter().flat_map(|(name, value)| [name, value]));
+    let texts = texts.chain([&exec.stdin, &exec.cwd, &exec.user].into_iter().flatten());
+    let bytes: usize = texts.map(|text| size_of::<String>() + text.len()).sum();
+    if exec.stream {
+        return invalid("`exec` of a fork cannot be streamed");
+    }
+    if !exec.background && *exec.timeout_ms.get_or_insert(DEFAULT_TIMEOUT_MS) > TIMEOUT_MS_MAX {
+        return invalid("the timeout of a fork's `exec` is at most 1 hour");
+    }
+    if bytes as u64 * request.count > REQUEST_BYTES_MAX {
+        return invalid("the arguments, variables and input of `exec`, times `count`, exceed 256 MiB");
+    }
+    exec.max_output_bytes = Some(exec.max_output_bytes.unwrap_or(u64::MAX).min(OUTPUT_BYTES_MAX / request.count.max(1)));
+    programs::check(exec).map(drop)
+}
+
+/// Returns how long a node waits for the program in `count` children. A guest enforces the program's own timeout, but is not
+/// trusted to.
+pub(super) fn timeout(exec: Option<&ExecRequest>, count: u64) -> Duration {
+    let Some(exec) = exec else { return Duration::ZERO };
+    Duration::from_millis(exec.timeout_ms.filter(|_| !exec.background).unwrap_or_default()) + remote_fork_timeout(count)
+}
+
+impl Forks {
+    /// Refuses a fork with a program while a member of the cluster would not know the field.
+    pub(super) fn check_members_run_programs(&self, request: &ForkRequest) -> Result<(), ClusterError> {
+        let (Some(_), Ok(member)) = (&request.exec, self.local.member()) else { return Ok(()) };
+        let state = member.consensus.stale();
+        let older = state.node_older_than(WITH_CATALOG);
+        older.map_or(Ok(()), |node| Err(ClusterError::OlderNode(name_of(&state, node), "forks with a command")))
+    }
+
+    /// Runs a program in all children of `answer`, which are on this node, and adds the results.
+    pub(super) async fn run_first_command(&self, exec: Option<&ExecRequest>, mut answer: ForkAnswer) -> ForkAnswer {
+        let Some(exec) = exec else { return answer };
+        let (began, timeout) = (Instant::now(), timeout(Some(exec), answer.children.len() as u64));
+        let runs = answer.children.iter_mut().map(|child| async move {
+            let late = |_| OperationError::new(ErrorCode::Guest, "the guest did not respond in time", "see `farfork logs ID`");
+            match tokio::time::timeout(timeout, self.run_in(child.id, exec)).await.map_err(late).flatten() {
+                Ok(result) => child.exec = Some(result),
+                Err(error) => child.exec_error = Some(error.body()),
+            }
+        });
+        futures_util::future::join_all(runs).await;
+        ForkAnswer { wall_us: answer.wall_us + us(began.elapsed()), ..answer }
+    }
+
+    async fn run_in(&self, id: MachineId, exec: &ExecRequest) -> Result<ExecAnswer, OperationError> {
+        let outputs = self.programs.start(id, exec.clone(), programs::check(exec)?).await?;
+        match output::collect(outputs, exec.encoding, exec.max_output_bytes).await? {
+            Collected::Exit(result) => Ok(result),
+            Collected::Result(_) => Err(GuestError::Unexpected.into()),
+        }
+    }
+}
