@@ -240,6 +240,13 @@ impl Cpu {
             > IDLE_OPS_MAX
     }
 
+    /// Returns the number of operations that this CPU has decoded and still keeps.
+    #[cfg(feature = "testing")]
+    #[must_use]
+    pub fn decoded_operations(&self) -> usize {
+        self.blocks.arena.len()
+    }
+
     /// Flushes all decoded code and releases its memory.
     pub(crate) fn release_code(&mut self) {
         self.flush_code();

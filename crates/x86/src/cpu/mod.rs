@@ -93,6 +93,8 @@ pub struct Cpu {
     pub(crate) pauses: u32,
     executed: u64,
     idle: IdleSample,
+    /// Value of `executed` when a long sleep last released the decoded code.
+    executed_at_release: u64,
     /// Remaining iterations of the run loop, if a test has set a limit.
     #[cfg(feature = "testing")]
     pub(crate) rounds: Option<u32>,
@@ -105,6 +107,8 @@ const BUDGET: i32 = 20_000;
 /// may have hundreds of idle guests.
 const IDLE_INSTRUCTIONS: u64 = 2_000_000;
 const IDLE_NANOSECONDS: u64 = 1_000_000_000;
+/// After sleeping this long at a stretch, a CPU also releases the little code that its timer handler needs.
+const LONG_SLEEP: Duration = Duration::from_secs(5);
 
 /// The CPU's progress at the last idle check.
 #[derive(Clone, Copy, Debug, Default)]
@@ -151,6 +155,7 @@ impl Cpu {
             pauses: 0,
             executed: 0,
             idle: IdleSample::default(),
+            executed_at_release: 0,
             #[cfg(feature = "testing")]
             rounds: None,
         })
@@ -418,7 +423,12 @@ impl Cpu {
         }
         // Cap the timeout to avoid overflow.
         let timeout = rate.until(now, until).min(Duration::from_secs(3600));
-        self.attention.wait(self.attention_mask, Some(timeout));
+        if timeout <= LONG_SLEEP || self.executed == self.executed_at_release {
+            self.attention.wait(self.attention_mask, Some(timeout));
+        } else if self.attention.wait(self.attention_mask, Some(LONG_SLEEP)) & self.attention_mask == 0 {
+            self.executed_at_release = self.executed;
+            self.release_code();
+        }
     }
 
     /// Recomputes the attention bits that end a chain. A pending interrupt counts only while IF is set.

@@ -203,6 +203,22 @@ fn hlt_uses_no_host_cpu_time() {
 }
 
 #[test]
+fn a_long_sleep_releases_all_decoded_code() {
+    for (sleep, is_kept) in [(Duration::from_millis(100), true), (Duration::from_secs(8), false)] {
+        let mut machine = with_interrupts(program!(".rept 500", "bswap rax", ".endr", "sti", "hlt"));
+        let board = std::sync::Arc::clone(&machine.board);
+        x86::prepare();
+        let waker = std::thread::spawn(move || {
+            std::thread::sleep(sleep);
+            board.msi(0xFEE0_0000, 0x50)
+        });
+        assert_eq!(machine.run_to_handler(0).unwrap().vector, 30);
+        let kept = machine.cpu.decoded_operations();
+        assert!(waker.join().unwrap() && (kept >= 500) == is_kept, "{kept} operations after {sleep:?}");
+    }
+}
+
+#[test]
 fn a_timer_ends_a_halt() {
     let code = program!(
         "mov ecx, 0x6E0",
