@@ -2,11 +2,12 @@
 
 from ._async import AsyncClient, AsyncJob, AsyncMachine, AsyncMachines
 from ._blocking import Client, Job, Machine, Machines
+from ._builds import Template
 from ._errors import CommandError, ConflictError, Error, GuestError
 from ._events import ClusterEvent
 from ._history import Change, Checkpoint, Claim, Diff, Effect, Event, Log
 from ._jobs import TaskResult
-from ._machines import Result, Terms
+from ._machines import FirstResult, Result, Terms
 from ._tenants import Quota, Secret, TenantQuota, Usage
 from ._volumes import Volume
 
@@ -26,6 +27,7 @@ __all__ = [
     "Effect",
     "Error",
     "Event",
+    "FirstResult",
     "GuestError",
     "Job",
     "Log",
@@ -35,6 +37,7 @@ __all__ = [
     "Result",
     "Secret",
     "TaskResult",
+    "Template",
     "TenantQuota",
     "Terms",
     "Usage",

@@ -8,7 +8,7 @@ import errno
 import io
 import json
 import os
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Self, TextIO, TypeVar, Unpack
 
 from ._agent import RECEIVED_MAX
@@ -120,6 +120,11 @@ class AsyncMachine(BaseMachine[AsyncNode]):
     async def _write_variables(self, contents: Mapping[AsyncMachine, bytes]) -> None:
         await AsyncMachines(contents).map(lambda child: child.write(VARIABLES, contents[child], user="0"))
 
+    async def _for_each(
+        self, machines: Sequence[AsyncMachine], work: Callable[[AsyncMachine], Coroutine[Any, Any, None]]
+    ) -> None:
+        await AsyncMachines(machines).map(work)
+
     def _file(self, path: str, user: str, from_cwd: bool) -> str:
         # Older nodes reject the parameter.
         return f"/v1/machines/{self.id}/files" + query(path=path, user=user, from_cwd="true" if from_cwd else None)
@@ -224,13 +229,16 @@ class AsyncClient(_Base):
     """A `Client` for asyncio, with the same arguments. It holds no connections, so it needs no closing."""
 
     def __init__(self, where: str | os.PathLike[str] | None = None, *, token: str | None = None, ca: str | None = None) -> None:
-        self._api, self._caller_level = AsyncNode(where, token, ca), 3
+        self._api = AsyncNode(where, token, ca)
 
     fork = awaitable(_Base._fork)
     machines = awaitable(_Base._machines)
     paused = awaitable(_Base._paused)
     machine = awaitable(_Base._machine)
+    paused_machine = awaitable(_Base._paused_machine)
     prepare = awaitable(_Base._prepare)
+    build_template = awaitable(_Base._build_template)
+    templates = awaitable(_Base._templates)
     derive_template = awaitable(_Base._derive_template)
     remove_checkpoint = awaitable(_Base._remove_checkpoint)
     remove_template = awaitable(_Base._remove_template)

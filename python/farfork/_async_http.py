@@ -7,12 +7,13 @@ import io
 import json
 import os
 from collections import deque
-from collections.abc import AsyncIterator
-from typing import IO, Any, Self
+from collections.abc import AsyncIterator, Callable
+from typing import IO, Any, Self, TypeVar
 from urllib.parse import urlsplit
 
 from ._http import CONNECT_TIMEOUT_S, Endpoint, refusal, without_none
 
+T = TypeVar("T")
 PIECE_SIZE = 256 << 10
 
 
@@ -82,8 +83,16 @@ class AsyncNode(Endpoint):
         async with self.open(method, path, without_none(body)) as response:
             return json.loads(await response.read())
 
-    def follow(self, path: str, body: object = None) -> contextlib.AbstractAsyncContextManager[Response]:
-        return self.open("GET" if body is None else "POST", path, body)
+    def follow(
+        self, path: str, body: object = None, file: IO[bytes] | None = None
+    ) -> contextlib.AbstractAsyncContextManager[Response]:
+        return self.open("GET" if body is None else "POST", path, body, file=file)
+
+    async def sleep(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    async def run_blocking(self, work: Callable[[], T]) -> T:
+        return await asyncio.to_thread(work)
 
     async def upload(self, path: str, file: IO[bytes]) -> Any:
         """Sends a file as the body of a PUT request, and returns the parsed response."""
@@ -105,11 +114,13 @@ class AsyncNode(Endpoint):
         size = file.seek(0, os.SEEK_END) if file else None
         # A node that refuses a request closes the connection, and a failed write would discard its response.
         request = self._request(method, path, body, file_size=size, expect=bool(size))
+        held_back = request.partition(b"\r\n\r\n")[2] if size else b""
         reader, writer = await self._connect()
         try:
-            writer.write(request)
+            writer.write(request.removesuffix(held_back))
             response = Response(reader, timeout, idle_timeout)
             if (status := await response.begin()) == http.client.CONTINUE and file:
+                writer.write(held_back)
                 await _send(file, writer)
                 status = await response.begin()
             if status >= 300:

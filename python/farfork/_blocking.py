@@ -7,7 +7,7 @@ import contextlib
 import json
 import os
 import time
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Generator, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Self, TextIO, TypeVar, Unpack
 
@@ -139,6 +139,9 @@ class Machine(BaseMachine[Node]):
     async def _write_variables(self, contents: Mapping[Machine, bytes]) -> None:
         Machines(contents).map(lambda child: child.write(VARIABLES, contents[child], user="0"))
 
+    async def _for_each(self, machines: Sequence[Machine], work: Callable[[Machine], Coroutine[Any, Any, None]]) -> None:
+        Machines(machines).map(lambda machine: complete(work(machine)))
+
 
 class Machines(tuple[Machine, ...]):
     """A group of machines in one cluster. When used as a context manager, all of them are killed on exit."""
@@ -194,18 +197,22 @@ _Base = BaseClient[Node, Machine, Machines, Job]
 class Client(_Base):
     """A client for a node and, through it, the node's cluster. Thread-safe.
 
-    `where` is the path of a node's Unix socket (default: FARFORK_SOCKET, or else the default socket of `farfork node`), or
-    `https://HOST:PORT`. HTTPS requires a user's `token`, and a `ca` file unless the system trusts the node's certificate.
+    `where` is the path of a node's Unix socket, or `https://HOST:PORT`. By default it is FARFORK_SOCKET, or else the default
+    socket of `farfork node` if that exists, or else the socket of `farfork up`. HTTPS requires a user's `token`, and a `ca`
+    file unless the system trusts the node's certificate.
     """
 
     def __init__(self, where: str | os.PathLike[str] | None = None, *, token: str | None = None, ca: str | None = None) -> None:
-        self._api, self._caller_level = Node(where, token, ca), 4
+        self._api = Node(where, token, ca)
 
     fork = blocking(_Base._fork)
     machines = blocking(_Base._machines)
     paused = blocking(_Base._paused)
     machine = blocking(_Base._machine)
+    paused_machine = blocking(_Base._paused_machine)
     prepare = blocking(_Base._prepare)
+    build_template = blocking(_Base._build_template)
+    templates = blocking(_Base._templates)
     derive_template = blocking(_Base._derive_template)
     remove_checkpoint = blocking(_Base._remove_checkpoint)
     remove_template = blocking(_Base._remove_template)

@@ -1,16 +1,30 @@
 """Operations on a cluster that the blocking client and the asyncio client share."""
 
 import json
-import warnings
+import os
+import re
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import date
-from typing import Any, Generic, TypeVar, Unpack
+from pathlib import Path
+from typing import Any, Generic, Literal, TextIO, TypeVar, Unpack
 
-from ._errors import Error
+from ._builds import (
+    Login,
+    Template,
+    build,
+    build_when_room,
+    credentials_of,
+    is_image,
+    open_dockerfile,
+    request_for,
+    sizes_of,
+    template_of,
+)
+from ._errors import Error, warn
 from ._events import EventCursor
 from ._history import Checkpoint, as_list, parse, parse_all
-from ._http import Endpoint, error_of, query, segment
+from ._http import Endpoint, query, segment
 from ._machines import BaseMachine, Terms, arguments_of, fields_of, kill_all, milliseconds, raise_first_failure, rate_limits_of
 from ._tenants import Quota, Secret, TenantQuota, Usage
 from ._volumes import Volume, mounts_of, volume_of
@@ -19,6 +33,8 @@ N = TypeVar("N", bound=Endpoint)
 M = TypeVar("M", bound=BaseMachine[Any])
 G = TypeVar("G", bound=Sequence[BaseMachine[Any]])
 J = TypeVar("J")
+# Nodes show this label as a machine's template, instead of the name of an entry in the build cache.
+TEMPLATE_LABEL = "farfork.template"
 
 
 class BaseClient(ABC, Generic[N, M, G, J]):
@@ -28,8 +44,6 @@ class BaseClient(ABC, Generic[N, M, G, J]):
     """
 
     _api: N
-    _caller_level: int
-    """The `stacklevel` at which an operation warns its caller."""
 
     @abstractmethod
     def job(self, id: str) -> J: ...
@@ -40,17 +54,54 @@ class BaseClient(ABC, Generic[N, M, G, J]):
     @abstractmethod
     def _new_group(self, about: Iterable[Mapping[str, Any]]) -> G: ...
 
-    async def _fork(self, template: str, count: int = 1, **terms: Unpack[Terms]) -> G:
-        """Starts `count` machines from a template or `docker://IMAGE`. If any fails, kills the others and raises `Error`."""
-        template = await self._prepare(template) if template.startswith("docker://") else template
+    async def _fork(
+        self,
+        template: str | Checkpoint,
+        count: int = 1,
+        *,
+        ram: int | None = None,
+        vcpus: int | None = None,
+        disk: int | None = None,
+        login: Login | None = None,
+        pull: bool = False,
+        tenant: str | None = None,
+        **terms: Unpack[Terms],
+    ) -> G:
+        """Starts `count` machines from a template, `docker://IMAGE`, or a checkpoint or its ID.
+
+        If any fails to start, kills the others and raises `Error`. The arguments from `ram` to `tenant` work as in `prepare`.
+        """
+        source = template.template if isinstance(template, Checkpoint) else await self._resolve_checkpoint(template)
+        sizes = sizes_of(ram, vcpus, disk)
+        needs_build = is_image(source) or bool(sizes)
+        if needs_build and source == template:
+            terms["labels"] = {**terms.get("labels", {}), TEMPLATE_LABEL: source}
+        fields = fields_of(terms)
+        if needs_build:
+            request = request_for(source, sizes, login, pull) | {"tenant": tenant}
+            source = (await build_when_room(self._api, request, terms.get("wait") or 0))["template"]
         response = await self._api.call(
-            "POST", "/v1/forks", count=count, **{"from": {"template": template}}, **fields_of(terms)
+            "POST", "/v1/forks", count=count, tenant=tenant, **{"from": {"template": source}}, **fields
         )
         children = self._new_group(response["children"])
         if response["failures"]:
             await kill_all(children)
             raise_first_failure(response)
         return children
+
+    async def _resolve_checkpoint(self, source: str) -> str:
+        """Returns the template of the checkpoint with this ID or ID suffix. A template's name takes precedence."""
+        if not (digits := _id_digits(source)):
+            return source
+        try:
+            objects = (await self._api.call("GET", "/v1/store/objects"))["objects"]
+        except Error:
+            # Older nodes and those outside a cluster have no list of objects.
+            return source
+        names = [one["name"] for one in objects if one["kind"] == "checkpoint" and one["name"].endswith(digits)]
+        if not names or any(one["name"].rpartition("/")[2] == source for one in objects):
+            return source
+        return str(_only(names, source))
 
     async def _machines(self, label: str | None = None) -> G:
         """Returns the running machines, oldest first. `label` (`name=value` or `name`) selects machines with that label."""
@@ -63,37 +114,109 @@ class BaseClient(ABC, Generic[N, M, G, J]):
         return self._new_group((await self._api.call("GET", "/v1/paused"))["machines"])
 
     async def _machine(self, id: str) -> M:
-        """Returns a machine that is not paused, by its ID or a suffix of it. Also accepts a sandbox ID from E2B's SDKs."""
+        """Returns a machine that is not paused, by its name, ID or ID suffix. Also accepts a sandbox ID from E2B's SDKs."""
         return self._new_machine((await self._api.call("GET", f"/v1/machines/{segment(id)}"))["machine"])
+
+    async def _paused_machine(self, id: str) -> M:
+        """Returns a paused machine, by its name, ID or ID suffix."""
+        paused = (await self._api.call("GET", "/v1/paused"))["machines"]
+        if digits := _id_digits(id):
+            found = [one for one in paused if one["id"].replace("-", "").endswith(digits)]
+        else:
+            tenant, _, name = id.rpartition("/")
+            tenant = tenant or (await self._api.call("GET", "/v1/whoami")).get("tenant") or "default"
+            found = [one for one in paused if (one["tenant"], one.get("name")) == (tenant, name)]
+        if not found:
+            raise Error("UNKNOWN_MACHINE", f"paused machine {id} not found", "list paused machines with paused()")
+        return self._new_machine(_only(found, id))
 
     async def _prepare(
         self,
         source: str,
         *,
-        memory: int | None = None,
+        ram: int | None = None,
         vcpus: int | None = None,
         disk: int | None = None,
-        login: tuple[str, str, str] | None = None,
+        login: Login | None = None,
         pull: bool = False,
+        tenant: str | None = None,
+        memory: int | None = None,
     ) -> str:
         """Returns a template for `fork` and `submit`, made from `docker://IMAGE` or from a template of another size.
 
-        The cluster pulls and boots it once. `memory` and `disk` are in bytes. `login` is a host, a user and a password.
-        `pull` asks the registry for a newer version of a cached image.
+        The cluster pulls and boots it once. `ram` and `disk` are in bytes. `login` is a host, a user and a password. `pull`
+        asks the registry for a newer version of a cached image. `tenant` is the owner, by default the caller's tenant.
+        `memory` is the former name of `ram`.
         """
-        credentials = {} if login is None else {login[0]: {"user": login[1], "secret": login[2]}}
-        origin = {"image" if source.startswith("docker://") else "template": source}
-        request = {"from": origin, "memory_bytes": memory, "disk_bytes": disk, "credentials": credentials, "pull": pull}
-        async with self._api.follow("/v1/builds", request if vcpus is None else request | {"vcpus": vcpus}) as lines:
-            async for line in lines:
-                event = json.loads(line or "{}")
-                if "done" in event:
-                    return str(event["done"]["template"])
-                if "error" in event:
-                    raise error_of(event["error"])
-                if "warning" in event:
-                    warnings.warn(event["warning"], stacklevel=self._caller_level)
-        raise Error("NO_ANSWER", "the build ended without a result", "retry: finished steps are cached")
+        request = request_for(source, sizes_of(memory if ram is None else ram, vcpus, disk), login, pull)
+        return str((await build(self._api, request | {"tenant": tenant}))["template"])
+
+    async def _build_template(
+        self,
+        name: str,
+        base: str | None = None,
+        *,
+        context: str | os.PathLike[str] | None = None,
+        dockerfile: str | os.PathLike[str] | None = None,
+        target: str | None = None,
+        build_args: Mapping[str, str] | None = None,
+        secrets: Mapping[str, str | bytes] | None = None,
+        login: Login | None = None,
+        pull: bool | None = None,
+        no_cache: bool = False,
+        cpu_model: Literal["host", "x86-64-v2"] | None = None,
+        ram: int | None = None,
+        vcpus: int | None = None,
+        disk: int | None = None,
+        warm: str | None = None,
+        ready: str | None = None,
+        main: str | None = None,
+        network: bool = False,
+        allow_secrets: bool = False,
+        allow_connections: bool = False,
+        timeout: float | None = None,
+        log: TextIO | None = None,
+    ) -> str:
+        """Builds a template, like `farfork template build`, and returns its full name.
+
+        The source is either `base`, which is `docker://IMAGE` or another template, or a Dockerfile with the directory
+        `context`. `dockerfile` is CONTEXT/Dockerfile by default, and `secrets` maps IDs to values. `login` is a host, a user
+        and a password, or a list of those. `pull` is true by default only if `base` is an image.
+
+        `warm`, `ready` and `main` are shell commands. Each stage in the guest may take `timeout` seconds (default: 600). The
+        steps and their output are written to `log`, except for the commands that derive from another template.
+        """
+        if (base is None) == (context is None):
+            raise TypeError("pass exactly one of base and context")
+        if context is None and (dockerfile or target or build_args or secrets):
+            raise TypeError("dockerfile, target, build_args and secrets need a context")
+        sizes = sizes_of(ram, vcpus, disk)
+        commands = {"warm": warm, "ready": ready, "main": main, "deadline_ms": milliseconds(timeout)}
+        start = commands | {"network": network, "allow_secrets": allow_secrets, "allow_connections": allow_connections}
+        request: dict[str, object] = {"name": name, "cpu_model": cpu_model, "no_cache": no_cache, "start": start}
+        if base is None:
+            directory = Path(context or ".")
+            file = Path(dockerfile or directory / "Dockerfile")
+            origin, archive = await self._api.run_blocking(
+                lambda: open_dockerfile(directory, file, target, build_args or {}, secrets or {})
+            )
+            with archive:
+                request |= {"from": origin, **sizes, "credentials": credentials_of(login), "pull": bool(pull)}
+                return str((await build(self._api, request, archive, log))["template"])
+        if is_image(base):
+            # As on the command line, the warm-up runs every time.
+            request |= request_for(base, sizes, login, pull is not False) | {"no_cache": no_cache or warm is not None}
+            return str((await build(self._api, request, log=log))["template"])
+        if cpu_model or login or pull or no_cache:
+            raise TypeError("cpu_model, login, pull and no_cache need an image or a Dockerfile")
+        if sizes:
+            base = str((await build(self._api, request_for(base, sizes, None, False), log=log))["template"])
+        return str((await self._api.call("POST", f"/v1/templates/{segment(base)}/derive", name=name, **start))["name"])
+
+    async def _templates(self) -> list[Template]:
+        """Returns the cluster's templates, sorted by name."""
+        response = await self._api.call("GET", "/v1/templates")
+        return sorted(map(template_of, response["templates"] + response.get("elsewhere", [])), key=lambda one: one.name)
 
     async def _derive_template(
         self,
@@ -108,14 +231,17 @@ class BaseClient(ABC, Generic[N, M, G, J]):
         allow_connections: bool = False,
         timeout: float | None = None,
     ) -> str:
-        """Builds a template from the template `base`, like `farfork template build --from`, and returns its full name.
-
-        `warm`, `ready` and `main` are shell commands, each of which may take `timeout` seconds (default: 600).
-        """
-        commands = {"warm": warm, "ready": ready, "main": main, "deadline_ms": milliseconds(timeout)}
-        rules = {"network": network, "allow_secrets": allow_secrets, "allow_connections": allow_connections}
-        return str(
-            (await self._api.call("POST", f"/v1/templates/{segment(base)}/derive", name=name, **commands, **rules))["name"]
+        """Builds a template from the template `base`, as `build_template` does, and returns its full name."""
+        return await self._build_template(
+            name,
+            base,
+            warm=warm,
+            ready=ready,
+            main=main,
+            network=network,
+            allow_secrets=allow_secrets,
+            allow_connections=allow_connections,
+            timeout=timeout,
         )
 
     async def _remove_checkpoint(self, checkpoint: Checkpoint | str) -> None:
@@ -144,6 +270,13 @@ class BaseClient(ABC, Generic[N, M, G, J]):
         task_timeout: float | None = None,
         key: str | None = None,
         placeholders: bool = True,
+        node_labels: Mapping[str, str] | None = None,
+        ram: int | None = None,
+        vcpus: int | None = None,
+        disk: int | None = None,
+        login: Login | None = None,
+        pull: bool = False,
+        memory_limit: int | None = None,
         network: bool = False,
         allow: Sequence[str] = (),
         deny: Sequence[str] = (),
@@ -158,7 +291,9 @@ class BaseClient(ABC, Generic[N, M, G, J]):
         string, in the variable FARFORK_INPUT and in the file named by FARFORK_INPUT_FILE. The placeholders `{index}`,
         `{input}` and `{input.NAME}` are replaced textually, unless `placeholders` is false.
 
-        `key` is an idempotency key: a retry with it creates no second job. The arguments from `network` on work as in `fork`.
+        `key` is an idempotency key: a retry with it creates no second job. Only nodes that have `node_labels` run tasks. The
+        arguments from `ram` on work as in `fork`. The tasks of `docker://IMAGE` have its user and working directory, and its
+        own command does not run.
         """
         if (command is None) == (eval is None) or isinstance(inputs, str):
             raise TypeError("pass exactly one of command and eval, and a number or a list as inputs")
@@ -169,9 +304,7 @@ class BaseClient(ABC, Generic[N, M, G, J]):
         texts = [eval or "", *(() if command is None else arguments_of(command)), *(env or {}).values()]
         if placeholders and any(found in text for text in texts for found in ("${index}", "${input}")):
             advice = "write ${literal:index} or ${literal:input}, or pass placeholders=False"
-            warnings.warn(
-                f"${{index}} and ${{input}} contain placeholders, which are replaced: {advice}", stacklevel=self._caller_level
-            )
+            warn(f"${{index}} and ${{input}} contain placeholders, which are replaced: {advice}")
         tasks: object = {"count": inputs}
         is_json = False
         if not isinstance(inputs, int):
@@ -194,7 +327,15 @@ class BaseClient(ABC, Generic[N, M, G, J]):
             "egress": {"allow": list(allow), "deny": list(deny) or ["0.0.0.0/0"]} if allow or deny else None,
             "volumes": mounts_of(volumes) or None,
             "rate_limits": rate_limits_of(cpu_limit, disk_rate, network_rate),
+            "memory_bytes": memory_limit,
+            "labels": dict(node_labels or {}) or None,
         }
+        if (sizes := sizes_of(ram, vcpus, disk)) or is_image(template):
+            start = {"no_command": is_image(template)}
+            built = await build(self._api, request_for(template, sizes, login, pull) | {"start": start})
+            template = built["template"]
+            if command is not None:
+                more |= {"workdir": built.get("workdir"), "user": built.get("user")}
         return self.job(
             (await self._api.call("POST", "/v1/jobs", template=template, inputs=tasks, work=work, **more))["job"]["id"]
         )
@@ -256,3 +397,15 @@ class BaseClient(ABC, Generic[N, M, G, J]):
 
     async def _remove_secret(self, name: str) -> None:
         await self._api.call("DELETE", f"/v1/secrets/{segment(name)}")
+
+
+def _id_digits(text: str) -> str | None:
+    """Returns the hex digits of an ID or ID suffix, or None if the text is not one."""
+    digits = text.replace("-", "").lower()
+    return digits if re.fullmatch("[0-9a-f]{4,32}", digits) else None
+
+
+def _only(matches: Sequence[Any], given: str) -> Any:
+    if len(matches) > 1:
+        raise Error("AMBIGUOUS_ID", f"{given} matches {len(matches)} IDs", "give more digits from the end of the ID")
+    return matches[0]

@@ -1,4 +1,7 @@
-"""Exceptions."""
+"""Exceptions and warnings."""
+
+import inspect
+import warnings
 
 
 class Error(Exception):
@@ -31,3 +34,13 @@ class ConflictError(Error):
         message = f"conflict in {next(iter(conflicts))!r}" + (f" and {len(conflicts) - 1} more" if len(conflicts) > 1 else "")
         super().__init__("CONFLICT", message, 'pass prefer="ours" or prefer="theirs", or exclude them')
         self.conflicts = conflicts
+
+
+def warn(message: str) -> None:
+    """Issues a warning that names the first caller outside this package."""
+    level = 1
+    frame = inspect.currentframe()
+    while frame and frame.f_globals.get("__package__") == __package__:
+        frame = frame.f_back
+        level += 1
+    warnings.warn(message, stacklevel=level)

@@ -6,13 +6,16 @@ import json
 import os
 import socket
 import ssl
+import time
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterable, Generator, Iterator, Mapping
-from typing import IO, Any, Self
+from collections.abc import AsyncIterable, Callable, Generator, Iterator, Mapping
+from typing import IO, Any, Self, TypeVar
 from urllib.parse import quote, urlencode, urlsplit
 
+from ._address import default_address
 from ._errors import Error
 
+T = TypeVar("T")
 CONNECT_TIMEOUT_S = 30
 
 
@@ -45,7 +48,7 @@ class Endpoint(ABC):
     """The address of a node and the credentials for it. Subclasses do the I/O."""
 
     def __init__(self, where: str | os.PathLike[str] | None, token: str | None, ca: str | None) -> None:
-        where = os.fspath(where or os.environ.get("FARFORK_SOCKET") or _default_socket())
+        where = os.fspath(where or default_address())
         if "://" in where and not where.startswith("https://"):
             raise ValueError("invalid node address: expected the path of a Unix socket or https://HOST:PORT")
         self._where = where
@@ -60,8 +63,17 @@ class Endpoint(ABC):
         """Sends a request with a JSON body, omitting fields that are None, and returns the parsed response."""
 
     @abstractmethod
-    def follow(self, path: str, body: object = None) -> contextlib.AbstractAsyncContextManager[AsyncIterable[bytes]]:
-        """Opens the lines of a response: to a POST request if there is a body, or else to a GET request."""
+    def follow(
+        self, path: str, body: object = None, file: IO[bytes] | None = None
+    ) -> contextlib.AbstractAsyncContextManager[AsyncIterable[bytes]]:
+        """Opens the lines of a response: to a POST request with `body` and then `file`, or without a body to a GET."""
+
+    @abstractmethod
+    async def sleep(self, seconds: float) -> None: ...
+
+    @abstractmethod
+    async def run_blocking(self, work: Callable[[], T]) -> T:
+        """Calls a function that may block for long, such as one that reads files."""
 
     def _request(
         self,
@@ -73,12 +85,13 @@ class Endpoint(ABC):
         expect: bool = False,
     ) -> bytes:
         """Encodes a request. The content of a file must be sent after it: with `expect`, after the status 100."""
-        has_json = method in ("POST", "PUT") and not upgrade and file_size is None
+        has_json = method in ("POST", "PUT") and not upgrade and (file_size is None or body is not None)
         content = json.dumps(body).encode() if has_json else b""
+        content += b"\n" if content and file_size else b""
         connection = f"upgrade\r\nUpgrade: {upgrade}" if upgrade else "close"
         head = f"{method} {path} HTTP/1.1\r\nHost: farfork\r\nConnection: {connection}\r\n"
         head += "Expect: 100-continue\r\n" if expect else ""
-        return f"{head}Content-Length: {file_size or len(content)}\r\n{self._credentials}\r\n".encode() + content
+        return f"{head}Content-Length: {len(content) + (file_size or 0)}\r\n{self._credentials}\r\n".encode() + content
 
     def _unreachable(self, error: Exception) -> Error:
         remedy = "start a node, or pass the address of another"
@@ -96,8 +109,16 @@ class Node(Endpoint):
     async def call(self, method: str, path: str, **body: object) -> Any:
         return self.request(method, path, **body)
 
-    def follow(self, path: str, body: object = None) -> contextlib.AbstractAsyncContextManager[AsyncIterable[bytes]]:
-        return _Lines(self.lines(path, body))
+    def follow(
+        self, path: str, body: object = None, file: IO[bytes] | None = None
+    ) -> contextlib.AbstractAsyncContextManager[AsyncIterable[bytes]]:
+        return _Lines(self.lines(path, body, file=file))
+
+    async def sleep(self, seconds: float) -> None:
+        time.sleep(seconds)
+
+    async def run_blocking(self, work: Callable[[], T]) -> T:
+        return work()
 
     def request(self, method: str, path: str, **body: object) -> Any:
         with self.open(method, path, without_none(body)) as (response, _):
@@ -108,9 +129,11 @@ class Node(Endpoint):
         with self.open("PUT", path, file=file) as (response, _):
             return json.loads(response.read())
 
-    def lines(self, path: str, body: object = None, *, timeout: float | None = None) -> Generator[bytes, None, None]:
+    def lines(
+        self, path: str, body: object = None, *, file: IO[bytes] | None = None, timeout: float | None = None
+    ) -> Generator[bytes, None, None]:
         """Yields the lines of a response. `timeout` limits each wait for more of them."""
-        with self.open("GET" if body is None else "POST", path, body, timeout=timeout) as (response, _):
+        with self.open("GET" if body is None else "POST", path, body, file=file, timeout=timeout) as (response, _):
             # `readline` would mistake a truncated response for a complete one.
             rest = b""
             while piece := response.read1(1 << 20):
@@ -182,7 +205,3 @@ class _Lines:
         if (line := next(self._lines, None)) is None:
             raise StopAsyncIteration
         return line
-
-
-def _default_socket() -> str:
-    return os.path.join((os.geteuid() and os.environ.get("XDG_RUNTIME_DIR")) or "/run", "farfork", "farfork.sock")

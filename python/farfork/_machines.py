@@ -8,37 +8,50 @@ import errno
 import itertools
 import json
 import math
-import warnings
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Generic, Literal, Self, TypedDict, TypeVar
 
-from ._errors import CommandError, ConflictError, Error, GuestError
+from ._errors import CommandError, ConflictError, Error, GuestError, warn
 from ._history import Checkpoint, Claim, Diff, Effect, Event, Log, as_list, parse, parse_all, parse_diff
-from ._http import Endpoint
+from ._http import Endpoint, error_of
 from ._volumes import mounts_of
 
 N = TypeVar("N", bound=Endpoint)
 VARIABLES = "/run/farfork-variables"
 # Seconds to wait for a machine's response beyond the program's own timeout.
 GRACE_S = 30
+FIRST_COMMAND_TIMEOUT_S = 60
+FIRST_OUTPUT_BYTES_MAX = 4 << 20
+# The status of a first command that could not be run, as on the command line.
+NOT_RUN_STATUS = 125
 GONE = ("ENDED", "UNKNOWN_MACHINE")
 
 
 class Terms(TypedDict, total=False):
     """Options for new machines, matching the flags of `farfork fork`.
 
-    `lifetime` is in seconds, `limit` in bytes, `cpu_limit` in CPUs, and the rates in bytes per second. Each of `volumes` is
-    `NAME:/PATH`, `NAME:/PATH:ro` or `NAME:/PATH:cow`. `wait` is the time in seconds to wait for room, if a quota is reached or
-    the cluster is full.
+    `lifetime` is in seconds, `memory_limit` in bytes, `cpu_limit` in CPUs, and the rates in bytes per second. Each of `volumes`
+    is `NAME:/PATH`, `NAME:/PATH:ro` or `NAME:/PATH:cow`. `wait` is the time in seconds to wait for room, if a quota is reached
+    or the cluster is full. `name` needs a single machine, and `env` applies to all programs that are started later.
+
+    `command` runs in each machine as `user`, by default that of `run`, for at most `timeout` seconds (default: 60). Its
+    outcome is in `machine.result`, and raises nothing.
     """
 
+    name: str
+    env: Mapping[str, str]
+    command: str | Sequence[str]
+    user: str
+    timeout: float
     on: str
     labels: Mapping[str, str]
     lifetime: float
     at_end: Literal["kill", "pause"]
+    memory_limit: int
     limit: int
+    """The former name of `memory_limit`."""
     cpu_limit: float
     disk_rate: int
     network_rate: int
@@ -77,8 +90,29 @@ def fields_of(given: Terms) -> dict[str, object]:
         terms["volumes"] = mounts_of(given["volumes"])
     if has_lists and not given.get("network"):
         raise ValueError("allow and deny need network=True")
-    placement = {"on": given.get("on"), "limit_bytes": given.get("limit"), "wait_ms": milliseconds(given.get("wait") or None)}
-    return {**placement, "network": given.get("network"), "terms": terms}
+    return {
+        "name": given.get("name"),
+        "env": env_of(given) or None,
+        "exec": first_command_of(given),
+        "on": given.get("on"),
+        "limit_bytes": given.get("memory_limit", given.get("limit")),
+        "wait_ms": milliseconds(given.get("wait") or None),
+        "network": given.get("network"),
+        "terms": terms,
+    }
+
+
+def env_of(given: Terms) -> dict[str, str]:
+    return {name: str(value) for name, value in (given.get("env") or {}).items()}
+
+
+def first_command_of(given: Terms) -> dict[str, object] | None:
+    if given.get("command") is None:
+        if given.get("timeout") or given.get("user"):
+            raise TypeError("timeout and user need a command")
+        return None
+    timeout_ms = milliseconds(FIRST_COMMAND_TIMEOUT_S if given.get("timeout") is None else given["timeout"])
+    return {"command": list(map(str, arguments_of(given["command"]))), "user": given.get("user", ""), "timeout_ms": timeout_ms}
 
 
 @dataclass(frozen=True)
@@ -88,6 +122,23 @@ class Result:
     status: int
     stdout: str
     stderr: str
+
+
+@dataclass(frozen=True)
+class FirstResult(Result):
+    """The result of the `command` of a fork or branch. If it could not be run, `status` is 125 and `stderr` has the reason."""
+
+    timed_out: bool = False
+    truncated: bool = False
+    """Whether output was dropped. The machines of one call share a limit of 4 MiB."""
+
+
+def first_result_of(result: Mapping[str, Any] | Error) -> FirstResult:
+    if isinstance(result, Error):
+        return FirstResult(NOT_RUN_STATUS, "", f"{result}\n")
+    status = -result["signal"] if result.get("signal") else result.get("status")
+    output = result["stdout"], result["stderr"]
+    return FirstResult(NOT_RUN_STATUS if status is None else status, *output, result["timed_out"], result["truncated"])
 
 
 @dataclass
@@ -104,10 +155,14 @@ class BaseMachine(ABC, Generic[N]):
     def __init__(self, via: N, about: Mapping[str, Any], parent: Self | None = None) -> None:
         self._api, self._parent, self._leftovers = via, parent, Leftovers()
         self.id: str = about["id"]
+        self.name: str | None = about.get("name")
         self.node: str | None = about.get("node")
         """In a cluster, the ID of the node on which the machine was last seen."""
         self.varied: dict[str, Any] = {}
         """The values from `vary` that `branch` assigned to this machine."""
+        result = error_of(about["exec_error"]) if about.get("exec_error") else about.get("exec")
+        self.result: FirstResult | None = first_result_of(result) if result else None
+        """The result of the `command` of the `fork` or `branch` that returned this machine."""
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.id[-8:]}{''.join(f' {name}={value!r}' for name, value in self.varied.items())}>"
@@ -127,8 +182,14 @@ class BaseMachine(ABC, Generic[N]):
             raise TypeError("vary must map each name to a list of values")
         chosen = [dict(zip(vary, values, strict=True)) for values in itertools.product(*vary.values()) for _ in range(count)]
         texts = [variables_of(one) for one in chosen]
-        inherited = await self._variables() if vary else b""
-        response = await self._api.call("POST", f"/v1/machines/{self.id}/branch", count=len(chosen), **fields_of(terms))
+        fields = fields_of(terms)
+        # The values of `vary` are written after the branch. They replace the file that has `env`, and must precede the command.
+        inherited = await self._variables() + variables_of(env_of(terms)) if vary else b""
+        late_command = first_command_of(terms) if vary else None
+        if late_command:
+            del fields["exec"]
+            late_command["max_output_bytes"] = FIRST_OUTPUT_BYTES_MAX // max(1, len(chosen))
+        response = await self._api.call("POST", f"/v1/machines/{self.id}/branch", count=len(chosen), **fields)
         children = [type(self)(self._api, child, self) for child in response["children"]]
         try:
             await self._release_images(response, children)
@@ -137,10 +198,18 @@ class BaseMachine(ABC, Generic[N]):
                 child.varied = varied
             if vary:
                 await self._write_variables({child: inherited + text for child, text in zip(children, texts, strict=True)})
+            if late_command:
+                await self._for_each(children, lambda child: child._run_first(late_command))
         except BaseException:
             await kill_all(children)
             raise
         return children
+
+    async def _run_first(self, command: Mapping[str, object]) -> None:
+        try:
+            self.result = first_result_of(await self._api.call("POST", f"/v1/machines/{self.id}/exec", **command))
+        except Error as error:
+            self.result = first_result_of(error)
 
     async def _variables(self) -> bytes:
         try:
@@ -157,6 +226,10 @@ class BaseMachine(ABC, Generic[N]):
     @abstractmethod
     async def _write_variables(self, contents: Mapping[Self, bytes]) -> None:
         """Writes the file `VARIABLES` of each child, concurrently."""
+
+    @abstractmethod
+    async def _for_each(self, machines: Sequence[Self], work: Callable[[Self], Coroutine[Any, Any, None]]) -> None:
+        """Runs an operation for each machine, concurrently."""
 
     async def _release_images(self, response: Mapping[str, Any], children: Sequence[Self]) -> None:
         def path(image: str, node: str | None) -> str:
@@ -229,7 +302,7 @@ class BaseMachine(ABC, Generic[N]):
         fields = {"paths": as_list(paths), "exclude": as_list(exclude), "prefer": prefer, "dry_run": dry_run}
         response = await self._api.call("POST", "/v1/merges", source=id_of(source), into=self.id, base=id_of(base), **fields)
         if warning := response.get("warning"):
-            warnings.warn(warning, stacklevel=2)
+            warn(warning)
         if response["conflicts"]:
             raise ConflictError({conflict["path"]: conflict["reason"] for conflict in response["conflicts"]})
         return parse_diff(response)
@@ -262,9 +335,9 @@ class BaseMachine(ABC, Generic[N]):
         """Records the result of an effect that this machine has won, for the other branches."""
         await self._api.call("POST", f"/v1/machines/{self.id}/claims", key=key, result=result)
 
-    async def _move(self, to: str | None = None) -> None:
-        """Moves the running machine to another node, by default any with room."""
-        self.node = (await self._api.call("POST", f"/v1/machines/{self.id}/move", to=to))["node"]
+    async def _move(self, on: str | None = None, *, to: str | None = None) -> None:
+        """Moves the running machine to the node `on`, by default any other with room. `to` is the former name of `on`."""
+        self.node = (await self._api.call("POST", f"/v1/machines/{self.id}/move", to=on or to))["node"]
 
     async def _kill(self) -> None:
         """Kills the machine. Does nothing if it has already exited."""
@@ -324,5 +397,5 @@ def arguments_of(command: str | Sequence[str]) -> Sequence[str]:
 def variables_of(chosen: Mapping[str, Any]) -> bytes:
     texts = {name: value if isinstance(value, str) else json.dumps(value) for name, value in chosen.items()}
     if any(not name or "=" in name or "\0" in name + text or len(text.encode()) > 120 << 10 for name, text in texts.items()):
-        raise ValueError("vary contains a name or value that is not a valid environment variable, or a value over 120 KiB")
+        raise ValueError("vary or env has a name or value that is not a valid environment variable, or a value over 120 KiB")
     return "".join(f"{name}={text}\0" for name, text in texts.items()).encode()

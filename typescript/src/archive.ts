@@ -5,29 +5,42 @@ import { lstat, readdir, readlink, realpath, stat } from "node:fs/promises";
 
 const BLOCK_BYTES = 512;
 
+/** A file, directory or symbolic link. Its name begins with `.`, and is bytes because it need not be UTF-8. */
+export interface Entry {
+  name: Buffer;
+  about: Stats;
+}
+
 /** Returns the content of a tar archive, or an archive of a directory. */
 export async function openArchive(source: string): Promise<AsyncIterable<Uint8Array>> {
   const about = await stat(source);
-  if (about.isDirectory()) return archive(await realpath(source, "buffer"));
+  if (about.isDirectory()) {
+    const root = await realpath(source, "buffer");
+    return archive(root, walk(root));
+  }
   if (!about.size) throw new TypeError(`${source} must be a directory or a tar archive, not an empty file or a pipe`);
   return createReadStream(source);
 }
 
-async function* archive(root: Buffer): AsyncGenerator<Uint8Array> {
-  yield* entries(root, Buffer.from("."));
+/** Yields a directory and everything below it, except for the contents of directories that `enters` rejects. */
+export async function* walk(root: Buffer, enters?: (name: Buffer) => boolean, name: Buffer = Buffer.from(".")): AsyncGenerator<Entry> {
+  const path = join(root, name);
+  const about = await lstat(path);
+  yield { name, about };
+  if (!about.isDirectory() || enters?.(name) === false) return;
+  for (const child of (await readdir(path, "buffer")).sort(Buffer.compare)) yield* walk(root, enters, join(name, child));
+}
+
+/** Archives directories, files and symbolic links. Hard links become copies, and special files are left out. */
+export async function* archive(root: Buffer, entries: Iterable<Entry> | AsyncIterable<Entry>): AsyncGenerator<Uint8Array> {
+  for await (const one of entries) yield* blocks(root, one);
   yield Buffer.alloc(2 * BLOCK_BYTES);
 }
 
-/**
- * Archives directories, files and symbolic links. Hard links become copies, and special files are left out. Names are bytes,
- * because they need not be UTF-8.
- */
-async function* entries(root: Buffer, name: Buffer): AsyncGenerator<Uint8Array> {
+async function* blocks(root: Buffer, { name, about }: Entry): AsyncGenerator<Uint8Array> {
   const path = join(root, name);
-  const about = await lstat(path);
   if (about.isDirectory()) {
     yield entry("5", name, about);
-    for (const child of (await readdir(path, "buffer")).sort(Buffer.compare)) yield* entries(root, join(name, child));
   } else if (about.isSymbolicLink()) {
     yield entry("2", name, about, await readlink(path, "buffer"));
   } else if (about.isFile()) {

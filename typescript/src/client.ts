@@ -1,36 +1,27 @@
 /** The client, which is the entry point of the package. */
 
 import { openArchive } from "./archive.js";
-import { errorOf, FarforkError } from "./errors.js";
+import { build, buildTemplate, buildWhenRoom, isImage, needsBuild, requestFor } from "./builds.js";
+import type { BuildOptions, DeriveOptions, SourceOptions } from "./builds.js";
+import { FarforkError } from "./errors.js";
 import { events, type EventsOptions, position } from "./events.js";
 import { Api, type Cancellable, type Connection, type Schemas } from "./http.js";
 import { Job, type JobOptions, jobRequest } from "./job.js";
-import { idOf, Machine, Machines, throwFirst } from "./machine.js";
+import { type About, idOf, Machine, Machines, throwFirst } from "./machine.js";
 import { forkFields, type Terms } from "./terms.js";
 
-export interface ForkOptions extends Terms {
+export interface ForkOptions extends Terms, SourceOptions {
   /** 1 by default. */
   count?: number;
+  /** The owner; by default the caller's tenant. */
+  tenant?: string;
 }
 
-export interface PrepareOptions extends Cancellable {
+export interface PrepareOptions extends SourceOptions, Cancellable {
+  /** The owner; by default the caller's tenant. */
+  tenant?: string;
+  /** @deprecated Use `ramBytes`. */
   memoryBytes?: number;
-  vcpus?: number;
-  diskBytes?: number;
-  login?: { host: string; user: string; password: string };
-  /** Whether to ask the registry for a newer version of a cached image. */
-  pull?: boolean;
-}
-
-/** `warm`, `ready` and `main` are shell commands, each of which may take `timeoutMs` (default: 10 minutes). */
-export interface DeriveOptions {
-  warm?: string;
-  ready?: string;
-  main?: string;
-  network?: boolean;
-  allowSecrets?: boolean;
-  allowConnections?: boolean;
-  timeoutMs?: number;
 }
 
 export interface UsageOptions {
@@ -56,6 +47,8 @@ export interface SecretOptions {
 }
 
 const VOLUME_STEP_BYTES = 2 << 20;
+/** Nodes show this label as a machine's template, instead of the name of an entry in the build cache. */
+const TEMPLATE_LABEL = "farfork.template";
 
 /** A client for a node and, through it, the node's cluster. It holds no connections, so it needs no closing. */
 export class Client {
@@ -65,11 +58,15 @@ export class Client {
     this.#api = new Api(typeof connection === "string" ? { address: connection } : connection);
   }
 
-  /** Starts `count` machines from a template or `docker://IMAGE`. If any fails, kills the others and throws. */
-  async fork(template: string, { count, ...terms }: ForkOptions = {}): Promise<Machines> {
-    const [fields, { signal }] = [forkFields(terms), terms];
-    const from = { template: template.startsWith("docker://") ? await this.prepare(template, { signal }) : template };
-    const answer = await this.#api.call("post", "/v1/forks", { body: { ...fields, from, count }, signal });
+  /** Starts `count` machines from a template, `docker://IMAGE`, or a checkpoint or its ID. If any fails, kills the others and throws. */
+  async fork(source: string | Schemas["Checkpoint"], options: ForkOptions = {}): Promise<Machines> {
+    const { count, tenant, signal } = options;
+    let template = typeof source === "string" ? await this.#resolveCheckpoint(source, signal) : source.template;
+    const isBuilt = needsBuild(template, options);
+    const labels = isBuilt && template === source ? { ...options.labels, [TEMPLATE_LABEL]: template } : options.labels;
+    const fields = forkFields({ ...options, labels });
+    if (isBuilt) ({ template } = await buildWhenRoom(this.#api, { ...requestFor(template, options), tenant }, options));
+    const answer = await this.#api.call("post", "/v1/forks", { body: { ...fields, from: { template }, count, tenant }, signal });
     const children = this.#group(answer.children);
     if (answer.failures.length) await children.kill();
     throwFirst(answer.failures);
@@ -87,32 +84,44 @@ export class Client {
     return this.#group((await this.#api.call("get", "/v1/paused", {})).machines);
   }
 
-  /** Returns a machine that is not paused, by its ID or a suffix of it. Also accepts a sandbox ID from E2B's SDKs. */
+  /** Returns a machine that is not paused, by its name, ID or ID suffix. Also accepts a sandbox ID from E2B's SDKs. */
   async machine(id: string): Promise<Machine> {
     return new Machine(this.#api, (await this.#api.call("get", "/v1/machines/{id}", { path: { id } })).machine);
   }
 
-  /** Returns a template for `fork` and `submit`, made once from `docker://IMAGE` or from a template of another size. */
-  async prepare(source: string, { memoryBytes, vcpus, diskBytes, login, pull, signal }: PrepareOptions = {}): Promise<string> {
-    const from = source.startsWith("docker://") ? { image: source } : { template: source };
-    const credentials = login && { [login.host]: { user: login.user, secret: login.password } };
-    const body = { from, credentials, vcpus, pull, memory_bytes: memoryBytes, disk_bytes: diskBytes };
-    for await (const line of this.#api.lines("post", "/v1/builds", { body, signal })) {
-      if (!line) continue;
-      const event: Schemas["BuildEvent"] = JSON.parse(line);
-      if ("done" in event) return event.done.template;
-      if ("error" in event) throw errorOf(event.error);
-      if ("warning" in event) process.emitWarning(event.warning, "FarforkWarning");
-    }
-    throw new FarforkError("NO_ANSWER", "the build ended without a result", "retry: finished steps are cached");
+  /** Returns a paused machine, by its name, ID or ID suffix. */
+  async pausedMachine(id: string): Promise<Machine> {
+    const { machines } = await this.#api.call("get", "/v1/paused", {});
+    const digits = idDigits(id);
+    const fullName = digits || id.includes("/") ? id : `${(await this.#api.call("get", "/v1/whoami", {})).tenant ?? "default"}/${id}`;
+    const found = machines.filter((one) =>
+      digits ? one.id.replaceAll("-", "").endsWith(digits) : one.name && `${one.tenant}/${one.name}` === fullName,
+    );
+    const about = atMostOne(found, id);
+    if (!about) throw new FarforkError("UNKNOWN_MACHINE", `paused machine ${id} not found`, "list paused machines with paused()");
+    return new Machine(this.#api, about);
   }
 
-  /** Builds a template from the template `base`, like `farfork template build --from`, and returns its full name. */
-  async deriveTemplate(name: string, base: string, options: DeriveOptions = {}): Promise<string> {
-    const { warm, ready, main, network } = options;
-    const rules = { allow_secrets: options.allowSecrets, allow_connections: options.allowConnections };
-    const body = { name, warm, ready, main, network, deadline_ms: options.timeoutMs, ...rules };
-    return (await this.#api.call("post", "/v1/templates/{name}/derive", { path: { name: base }, body })).name;
+  /** Returns a template for `fork` and `submit`, made once from `docker://IMAGE` or from a template of another size. */
+  async prepare(source: string, options: PrepareOptions = {}): Promise<string> {
+    const { tenant, signal, ramBytes = options.memoryBytes } = options;
+    return (await build(this.#api, { ...requestFor(source, { ...options, ramBytes }), tenant }, { signal })).template;
+  }
+
+  /** Builds a template from an image, a Dockerfile or another template, like `farfork template build`. Returns its full name. */
+  buildTemplate(name: string, options: BuildOptions): Promise<string> {
+    return buildTemplate(this.#api, name, options);
+  }
+
+  /** Builds a template from the template `base`, as `buildTemplate` does, and returns its full name. */
+  deriveTemplate(name: string, base: string, options: DeriveOptions = {}): Promise<string> {
+    return this.buildTemplate(name, { ...options, base });
+  }
+
+  /** Returns the cluster's templates, sorted by name. */
+  async templates(): Promise<Schemas["Template"][]> {
+    const { templates, elsewhere = [] } = await this.#api.call("get", "/v1/templates", {});
+    return [...templates, ...elsewhere].sort((one, other) => (one.name < other.name ? -1 : 1));
   }
 
   async removeTemplate(name: string): Promise<void> {
@@ -141,9 +150,19 @@ export class Client {
     await this.#api.call("delete", "/v1/volumes/{name}", { path: { name } });
   }
 
-  /** Submits a job that runs a command or evaluates code, either `inputs` times or once per item of `inputs`. */
+  /**
+   * Submits a job that runs a command or evaluates code, either `inputs` times or once per item of `inputs`.
+   *
+   * The tasks of `docker://IMAGE` have its user and working directory, and its own command does not run.
+   */
   async submit(template: string, inputs: number | Iterable<unknown>, options: JobOptions): Promise<Job> {
-    return this.job((await this.#api.call("post", "/v1/jobs", { body: jobRequest(template, inputs, options) })).job.id);
+    const body = jobRequest(template, inputs, options);
+    if (needsBuild(template, options)) {
+      const built = await build(this.#api, { ...requestFor(template, options), start: { no_command: isImage(template) } });
+      body.template = built.template;
+      if ("exec" in body.work) Object.assign(body, { workdir: built.workdir, user: built.user });
+    }
+    return this.job((await this.#api.call("post", "/v1/jobs", { body })).job.id);
   }
 
   job(id: string): Job {
@@ -191,9 +210,30 @@ export class Client {
     await this.#api.call("delete", "/v1/secrets/{name}", { path: { name } });
   }
 
-  #group(machines: { id: string; node?: string | null }[]): Machines {
+  /** Returns the template of the checkpoint with this ID or ID suffix. A template's name takes precedence. */
+  async #resolveCheckpoint(source: string, signal: AbortSignal | undefined): Promise<string> {
+    const digits = idDigits(source);
+    if (!digits) return source;
+    // Older nodes and those outside a cluster have no list of objects.
+    const { objects } = await this.#api.call("get", "/v1/store/objects", { signal }).catch(() => ({ objects: [] }));
+    if (objects.some(({ name }) => name.split("/").at(-1) === source)) return source;
+    const found = objects.filter(({ kind, name }) => kind === "checkpoint" && name.endsWith(digits));
+    return atMostOne(found, source)?.name ?? source;
+  }
+
+  #group(machines: About[]): Machines {
     return new Machines(machines.map((about) => new Machine(this.#api, about)));
   }
+}
+
+/** Returns the hex digits of an ID or ID suffix, if the text is one. */
+function idDigits(text: string): string | undefined {
+  return /^[0-9a-f]{4,32}$/.exec(text.replaceAll("-", "").toLowerCase())?.[0];
+}
+
+function atMostOne<T>(matches: T[], given: string): T | undefined {
+  if (matches.length <= 1) return matches[0];
+  throw new FarforkError("AMBIGUOUS_ID", `${given} matches ${matches.length} IDs`, "give more digits from the end of the ID");
 }
 
 function checkHeard(unheard: string[] | undefined, what: string): void {

@@ -4,6 +4,7 @@ import http from "node:http";
 import https from "node:https";
 import { Readable } from "node:stream";
 
+import { defaultAddress } from "./address.js";
 import type { components, paths } from "./api.js";
 import { errorOf, FarforkError } from "./errors.js";
 
@@ -11,7 +12,10 @@ import { errorOf, FarforkError } from "./errors.js";
 export type Schemas = components["schemas"];
 
 export interface Connection {
-  /** The path of a node's Unix socket, or `https://HOST:PORT`. By default FARFORK_SOCKET, or else the default socket. */
+  /**
+   * The path of a node's Unix socket, or `https://HOST:PORT`. By default FARFORK_SOCKET, or else the default socket if it exists,
+   * or else the socket of `farfork up`.
+   */
   address?: string;
   /** A user's token, which HTTPS requires. */
   token?: string;
@@ -32,7 +36,7 @@ type Body<Operation> = Operation extends { requestBody?: infer Message } ? Json<
 type Parameters<Operation> = Operation extends { parameters: infer All } ? Omit<All, "header" | "cookie"> : never;
 
 interface Transfer extends Cancellable {
-  /** A body that is not JSON. */
+  /** A body that is not only JSON. It is sent instead of `body`. */
   content?: Uint8Array | AsyncIterable<Uint8Array>;
   /** Limit on each silence of the node. */
   idleTimeoutMs?: number;
@@ -56,7 +60,7 @@ export class Api {
   readonly #headers: Record<string, string>;
 
   constructor({ address, token = "", ca }: Connection) {
-    this.#address = address || process.env.FARFORK_SOCKET || defaultSocket();
+    this.#address = address || defaultAddress();
     if (this.#address.startsWith("https://")) {
       const { hostname, port } = new URL(this.#address);
       this.#target = { host: hostname.replace(/^\[|\]$/g, ""), port: port || 443, agent: new https.Agent({ ca }) };
@@ -157,8 +161,4 @@ function refusal(status: number | undefined, content: string): FarforkError {
   } catch {
     return new FarforkError("NO_ANSWER", `HTTP ${status} response is not from a farfork node`, "check the address");
   }
-}
-
-function defaultSocket(): string {
-  return `${(process.geteuid?.() && process.env.XDG_RUNTIME_DIR) || "/run"}/farfork/farfork.sock`;
 }

@@ -1,5 +1,6 @@
 /** Jobs, which run one machine per task across all nodes. */
 
+import type { SourceOptions } from "./builds.js";
 import type { Api, Cancellable, Schemas } from "./http.js";
 import { argumentsOf, type Command, resourceFields, type Resources } from "./terms.js";
 
@@ -10,8 +11,11 @@ import { argumentsOf, type Command, resourceFields, type Resources } from "./ter
  * the variable FARFORK_INPUT and in the file named by FARFORK_INPUT_FILE.
  */
 export type JobOptions = ({ command: Command; eval?: never } | { eval: string; command?: never }) &
-  Resources & {
+  Resources &
+  SourceOptions & {
     env?: Record<string, string>;
+    /** Labels that a node must have to run tasks. */
+    nodeLabels?: Record<string, string>;
     retries?: number;
     taskTimeoutMs?: number;
     /** An idempotency key: a retry with it creates no second job. */
@@ -92,6 +96,8 @@ export function jobRequest(template: string, inputs: number | Iterable<unknown>,
     work: code === undefined ? { exec: argumentsOf(command) } : { eval: code },
     json_inputs: isJson,
     task_deadline_ms: options.taskTimeoutMs,
+    memory_bytes: options.memoryLimitBytes,
+    labels: options.nodeLabels,
     ...{ env, retries, key, placeholders, network },
     ...resourceFields(options),
   };

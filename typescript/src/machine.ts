@@ -38,6 +38,16 @@ export interface Result {
   stderr: string;
 }
 
+/** The result of the `command` of a fork or branch. If it could not be run, `status` is 125 and `stderr` has the reason. */
+export interface FirstResult extends Result {
+  timedOut: boolean;
+  /** Whether output was dropped. The machines of one call share a limit of 4 MiB. */
+  truncated: boolean;
+}
+
+/** @internal */
+export type About = Pick<Schemas["Child"], "id" | "name" | "node" | "exec" | "exec_error">;
+
 export interface BranchOptions extends Terms {
   /** Number of children for each combination of values; 1 by default. */
   count?: number;
@@ -74,27 +84,36 @@ const VARIABLE_BYTES_MAX = 120 << 10;
 /** Guests are untrusted, so what is collected from them is limited. */
 const FILE_BYTES_MAX = 1 << 30;
 const OUTPUT_LENGTH_MAX = 256 << 20;
+const FIRST_OUTPUT_BYTES_MAX = 4 << 20;
+/** The status of a first command that could not be run, as on the command line. */
+const NOT_RUN_STATUS = 125;
 const GONE = ["ENDED", "UNKNOWN_MACHINE"];
 
 /** A microVM. With `await using`, it is killed at the end of the block. */
 export class Machine implements AsyncDisposable {
   readonly id: string;
+  readonly name: string | undefined;
   /** In a cluster, the ID of the node on which the machine was last seen. */
   node: string | undefined;
   /** The values from `vary` that `branch` assigned to this machine. */
   varied: Record<string, unknown> = {};
+  /** The result of the `command` of the `fork` or `branch` that returned this machine. */
+  result: FirstResult | undefined;
   readonly #api: Api;
   readonly #parent: Machine | undefined;
   readonly #path: { id: string };
   #leftovers: Leftovers | undefined;
 
   /** @internal */
-  constructor(api: Api, about: { id: string; node?: string | null }, parent?: Machine) {
+  constructor(api: Api, about: About, parent?: Machine) {
     this.#api = api;
     this.#parent = parent;
     this.#path = { id: about.id };
     this.id = about.id;
+    this.name = about.name ?? undefined;
     this.node = about.node ?? undefined;
+    const outcome = about.exec_error ? errorOf(about.exec_error) : about.exec;
+    this.result = outcome ? firstResultOf(outcome) : undefined;
   }
 
   /** Returns the machine's state, labels, published ports and more. */
@@ -165,9 +184,11 @@ export class Machine implements AsyncDisposable {
   async branch({ count = 1, vary = {}, ...terms }: BranchOptions = {}): Promise<Machines> {
     const { signal } = terms;
     const chosen = combinations(vary).flatMap((values) => Array.from({ length: count }, () => ({ ...values })));
-    const texts = chosen.map(variablesOf);
+    const { exec, ...fields } = forkFields(terms);
+    // The values of `vary` are written after the branch. They replace the file that has `env`, and must precede the command.
+    const texts = chosen.map((values) => variablesOf({ ...terms.env, ...values }));
     const inherited = Object.keys(vary).length ? await this.#variables(signal) : undefined;
-    const body = { ...forkFields(terms), count: chosen.length };
+    const body = { ...fields, exec: inherited ? undefined : exec, count: chosen.length };
     const answer = await this.#api.call("post", "/v1/machines/{id}/branch", { path: this.#path, body, signal });
     const children = new Machines(answer.children.map((child) => new Machine(this.#api, child, this)));
     try {
@@ -175,7 +196,9 @@ export class Machine implements AsyncDisposable {
       throwFirst(answer.failures);
       await children.map(async (child, at) => {
         child.varied = chosen[at] ?? {};
-        if (inherited) await child.write(VARIABLES, Buffer.concat([inherited, Buffer.from(texts[at] ?? "")]), { user: "0", signal });
+        if (!inherited) return;
+        await child.write(VARIABLES, Buffer.concat([inherited, Buffer.from(texts[at] ?? "")]), { user: "0", signal });
+        if (exec) await child.#runFirst({ ...exec, max_output_bytes: Math.floor(FIRST_OUTPUT_BYTES_MAX / chosen.length) }, signal);
       });
     } catch (error) {
       await children.kill();
@@ -253,8 +276,9 @@ export class Machine implements AsyncDisposable {
     await this.#api.call("post", "/v1/machines/{id}/claims", { path: this.#path, body: { key, result } });
   }
 
-  /** Moves the running machine to another node, by default any with room. */
-  async move(to?: string): Promise<void> {
+  /** Moves the running machine to the node `on`, by default any other with room. */
+  async move(options: { on?: string } | string = {}): Promise<void> {
+    const to = typeof options === "string" ? options : options?.on;
     this.node = (await this.#api.call("post", "/v1/machines/{id}/move", { path: this.#path, body: { to } })).node;
   }
 
@@ -284,6 +308,15 @@ export class Machine implements AsyncDisposable {
         // The image may have been lost with its node.
         await api.call("delete", "/v1/images/{id}", { path: { id }, query: { on } }).catch(() => undefined);
       }
+    }
+  }
+
+  async #runFirst(body: Schemas["ExecRequest"], signal: AbortSignal | undefined): Promise<void> {
+    try {
+      this.result = firstResultOf(await this.#api.call("post", "/v1/machines/{id}/exec", { path: this.#path, body, signal }));
+    } catch (error) {
+      if (!(error instanceof FarforkError)) throw error;
+      this.result = firstResultOf(error);
     }
   }
 
@@ -396,6 +429,14 @@ export function idOf(side: Side): string {
   return typeof side === "string" ? side : side.id;
 }
 
+function firstResultOf(outcome: Schemas["ExecAnswer"] | FarforkError): FirstResult {
+  if (outcome instanceof FarforkError) {
+    return { status: NOT_RUN_STATUS, stdout: "", stderr: `${outcome.message}\n`, timedOut: false, truncated: false };
+  }
+  const { signal, status, stdout, stderr, truncated } = outcome;
+  return { status: signal ? -signal : (status ?? NOT_RUN_STATUS), stdout, stderr, timedOut: outcome.timed_out, truncated };
+}
+
 /** Omits `from_cwd` unless it is set, because older nodes reject it. */
 function fileQuery(path: string, { user = "", fromCwd }: FileOptions) {
   return { path, user, from_cwd: fromCwd || undefined };
@@ -435,7 +476,7 @@ function variablesOf(chosen: Record<string, unknown>): string {
   const entries = Object.entries(chosen).map(([name, value]) => {
     const text: string | undefined = typeof value === "string" ? value : JSON.stringify(value);
     if (text === undefined || !/^[^=]+$/.test(name) || (name + text).includes("\0") || Buffer.byteLength(text) > VARIABLE_BYTES_MAX) {
-      throw new TypeError("vary contains a name or value that is not a valid environment variable, or a value over 120 KiB");
+      throw new TypeError("vary or env has a name or value that is not a valid environment variable, or a value over 120 KiB");
     }
     return `${name}=${text}\0`;
   });

@@ -5,8 +5,10 @@ import type { Cancellable, Schemas } from "./http.js";
 /** A shell command, or a program and its arguments. */
 export type Command = string | readonly string[];
 
-/** The network, volumes and rate limits of machines, matching the flags of `farfork fork`. */
+/** The network, volumes and limits of machines, matching the flags of `farfork fork`. */
 export interface Resources {
+  /** Maximum private memory of each machine. */
+  memoryLimitBytes?: number;
   network?: boolean;
   /** Destinations that may be reached. With `allow`, `deny` defaults to all others. Both need `network`. */
   allow?: string[];
@@ -23,16 +25,29 @@ export interface Resources {
 
 /** Options for new machines, matching the flags of `farfork fork`. */
 export interface Terms extends Resources, Cancellable {
+  /** The name of a single machine. */
+  name?: string;
+  /** Variables for all programs that are started later. */
+  env?: Record<string, string>;
+  /** Runs in each machine. Its outcome is in `machine.result`, and throws nothing. */
+  command?: Command;
+  /** The user of `command`; by default that of `run`. */
+  user?: string;
+  /** Time after which `command` is killed; a minute by default. */
+  timeoutMs?: number;
   /** The node to run on. */
   on?: string;
   labels?: Record<string, string>;
   lifetimeMs?: number;
   atEnd?: Schemas["AtEnd"];
+  /** @deprecated Use `memoryLimitBytes`. */
   limitBytes?: number;
   publish?: string[];
   /** Time to wait for room, if a quota is reached or the cluster is full. */
   waitMs?: number;
 }
+
+const FIRST_COMMAND_TIMEOUT_MS = 60_000;
 
 export function argumentsOf(command: Command): string[] {
   return typeof command === "string" ? ["/bin/sh", "-c", command] : [...command];
@@ -50,9 +65,18 @@ export function resourceFields({ network, allow, deny, volumes, cpuLimit, diskRa
 }
 
 export function forkFields(given: Terms): Schemas["BranchRequest"] {
-  const { on, network, labels, publish } = given;
+  const { name, on, network, labels, publish } = given;
   const terms = { labels, publish, lifetime_ms: given.lifetimeMs, at_end: given.atEnd, ...resourceFields(given) };
-  return { on, network, terms, limit_bytes: given.limitBytes, wait_ms: given.waitMs };
+  // Older nodes refuse `name`, `env` and `exec`, so they are sent only if given.
+  const env = Object.keys(given.env ?? {}).length ? given.env : undefined;
+  const limit = given.memoryLimitBytes ?? given.limitBytes;
+  return { name, env, exec: firstCommand(given), on, network, terms, limit_bytes: limit, wait_ms: given.waitMs };
+}
+
+function firstCommand({ command, user, timeoutMs }: Terms): Schemas["ExecRequest"] | undefined {
+  if (command !== undefined) return { command: argumentsOf(command), user: user ?? "", timeout_ms: timeoutMs ?? FIRST_COMMAND_TIMEOUT_MS };
+  if (user || timeoutMs) throw new TypeError("timeoutMs and user need a command");
+  return undefined;
 }
 
 function mountOf(volume: string): Schemas["VolumeMount"] {

@@ -1,10 +1,13 @@
 // Tests of farfork's TypeScript client. `test_typescript.py` compiles them against the installed package.
 
 import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
 import { randomBytes } from "node:crypto";
 import { once } from "node:events";
-import { createReadStream, mkdirSync, readFileSync, symlinkSync, writeFileSync } from "node:fs";
+import { createReadStream, mkdirSync, readFileSync, statSync, symlinkSync, writeFileSync } from "node:fs";
+import http from "node:http";
 import net from "node:net";
+import { dirname, resolve } from "node:path";
 import { test } from "node:test";
 import { setTimeout } from "node:timers/promises";
 
@@ -34,6 +37,32 @@ async function proxy(path: string): Promise<Disposable> {
       for (const socket of sockets) socket.destroy();
     },
   };
+}
+
+/** Starts a server that records requests. It stands in for a cluster that can reach a registry. */
+async function fakeNode() {
+  const responses: Record<string, unknown> = {
+    "/v1/builds": { done: { template: "cache.1", workdir: "/app", user: "app" } },
+    "/v1/forks": { children: [], failures: [] },
+    "/v1/jobs": { job: { id: "1" } },
+  };
+  const refusal = { error: { code: "QUOTA_EXCEEDED", message: "no room", remedy: "" } };
+  const server = http.createServer(async (request, response) => {
+    const body = Buffer.concat(await request.toArray());
+    const end = body.includes("\n") ? body.indexOf("\n") : body.length;
+    fake.requests.push(JSON.parse(body.toString("utf8", 0, end)));
+    fake.context = body.subarray(end + 1);
+    response.end(`${JSON.stringify(fake.refusals-- > 0 ? refusal : responses[request.url ?? ""])}\n`);
+  });
+  const fake = {
+    client: new Client("fake.sock"),
+    requests: [] as ReturnType<typeof JSON.parse>[],
+    context: Buffer.alloc(0),
+    refusals: 0,
+    [Symbol.dispose]: () => void server.close(),
+  };
+  await once(server.listen("fake.sock"), "listening");
+  return fake;
 }
 
 test("programs, files and errors", async () => {
@@ -157,6 +186,156 @@ test("volumes, jobs and builds", async () => {
   await using larger = (await client.fork(await client.prepare("py", { memoryBytes: 320 << 20 }))).at(0);
   assert.ok(Number((await larger.run("free -m | awk '/Mem/ { print $2 }'")).stdout) > 256);
   await assert.rejects(client.deriveTemplate("derived", "py", { warm: "exit 3" }), /exited with status 3/);
+});
+
+test("names and variables", async () => {
+  await using one = (await client.fork("py", { name: "one", env: { A: "a b" }, on: "node-0" })).at(0);
+  assert.deepEqual([one.name, (await client.machine("one")).id], ["one", one.id]);
+  await assert.rejects(one.branch({ name: "one" }), { code: "NAME_TAKEN" });
+  await using two = (await one.branch({ name: "two", env: { B: "b" } })).at(0);
+  await two.pause();
+  for (const given of ["two", "default/two", two.id, two.id.slice(-8)]) assert.equal((await client.pausedMachine(given)).id, two.id);
+  for (const given of ["one", "other/two"]) await assert.rejects(client.pausedMachine(given), { code: "UNKNOWN_MACHINE" });
+  await (await client.pausedMachine("two")).resume({ on: "node-0" });
+  await two.move({ on: "node-1" });
+  assert.notEqual(two.node, one.node);
+  assert.equal((await (await client.machine("two")).run("echo $A $B")).stdout, "a b b\n");
+});
+
+test("first command", async () => {
+  await using parent = (await client.fork("py", { env: { A: "a" }, command: "echo $A; echo e >&2; exit 3" })).at(0);
+  assert.deepEqual(parent.result, { status: 3, stdout: "a\n", stderr: "e\n", timedOut: false, truncated: false });
+  await using children = await parent.branch({ vary: { C: [1, 2] }, env: { B: "b" }, command: "echo $A $B $C" });
+  assert.deepEqual(await children.map((child) => child.result?.stdout), ["a b 1\n", "a b 2\n"]);
+  for (const vary of [undefined, { C: [1] }]) {
+    await using slow = (await parent.branch({ vary, command: ["sleep", "600"], timeoutMs: 200 })).at(0);
+    assert.ok(slow.result?.timedOut && slow.result.status);
+    await using failed = (await parent.branch({ vary, command: ["nothing"] })).at(0);
+    assert.ok(failed.result?.status === 125 && failed.result.stderr.includes("nothing"));
+  }
+});
+
+test("forks and derived templates of another size, and forks of checkpoints", async () => {
+  await using machine = (await client.fork("py", { ramBytes: 320 << 20, memoryLimitBytes: 200 << 20 })).at(0);
+  const about = await machine.info();
+  assert.deepEqual([about.template, about.memory_bytes, about.limit_bytes], ["py", 320 << 20, 200 << 20]);
+  await machine.write("/note", "saved");
+  const saved = await machine.checkpoint();
+  for (const source of [saved, saved.id.slice(-8)]) {
+    await using copy = (await client.fork(source)).at(0);
+    assert.equal(String(await copy.read("/note")), "saved");
+  }
+  await client.removeCheckpoint(saved);
+  assert.equal(await client.buildTemplate("larger", { base: "py", ramBytes: 320 << 20, warm: "echo added >/added" }), "larger");
+  {
+    await using larger = (await client.fork("larger", { command: "cat /added" })).at(0);
+    assert.deepEqual([larger.result?.stdout, (await larger.info()).memory_bytes], ["added\n", 320 << 20]);
+  }
+  await client.removeTemplate("larger");
+});
+
+test("requests for container images", async () => {
+  using fake = await fakeNode();
+  const image = "docker://registry.test/app";
+  const login = { host: "registry.test", user: "ann", password: "password" };
+  const credentials = { "registry.test": { user: "ann", secret: "password" } };
+  fake.refusals = 1;
+  await fake.client.fork(image, { vcpus: 2, diskBytes: 1 << 30, login, pull: true, tenant: "red", waitMs: 60_000, limitBytes: 1 << 20 });
+  const [, build, fork] = fake.requests.splice(0);
+  assert.deepEqual(build, { from: { image }, vcpus: 2, disk_bytes: 1 << 30, credentials, pull: true, tenant: "red" });
+  assert.deepEqual([fork.from, fork.tenant, fork.limit_bytes], [{ template: "cache.1" }, "red", 1 << 20]);
+  assert.deepEqual(fork.terms.labels, { "farfork.template": image });
+  assert.ok(!("name" in fork || "env" in fork || "exec" in fork));
+
+  await fake.client.submit(image, 1, { command: "true", ramBytes: 1 << 30, memoryLimitBytes: 1 << 20, nodeLabels: { zone: "a" } });
+  const [prepared, job] = fake.requests.splice(0);
+  assert.deepEqual([prepared.start, prepared.memory_bytes], [{ no_command: true }, 1 << 30]);
+  assert.deepEqual([job.template, job.workdir, job.user, job.memory_bytes, job.labels], ["cache.1", "/app", "app", 1 << 20, { zone: "a" }]);
+
+  await fake.client.buildTemplate("app", { base: image, login: [login], cpuModel: "x86-64-v2", warm: "true", timeoutMs: 2000 });
+  const named = { name: "app", cpu_model: "x86-64-v2", start: { warm: "true", deadline_ms: 2000 } };
+  assert.deepEqual(fake.requests, [{ ...named, from: { image }, credentials, pull: true, no_cache: true }]);
+});
+
+test("a Dockerfile is built", async () => {
+  // `test_client.py` has built these steps already.
+  const lines = [
+    "\ufeffFROM scratch AS wanted",
+    "COPY . /",
+    "WORKDIR /app",
+    "ARG WORD",
+    'RUN --mount=type=secret,id=key echo "$WORD $(busybox wc -c </run/secrets/key)" | busybox tee /built',
+    "FROM wanted",
+    "RUN exit 3",
+  ];
+  mkdirSync("app/bin", { recursive: true });
+  {
+    await using machine = (await client.fork("py")).at(0);
+    writeFileSync("app/bin/busybox", await machine.read("/usr/bin/busybox"), { mode: 0o755 });
+  }
+  symlinkSync("busybox", "app/bin/sh");
+  writeFileSync("app/Dockerfile", lines.join("\r\n"), "utf16le");
+  writeFileSync("app/.dockerignore", "*\n!bin\n");
+  let log = "";
+  const options = { context: "app", buildArgs: { WORD: "word" }, secrets: { key: "12345" }, ramBytes: 128 << 20, diskBytes: 256 << 20 };
+  assert.equal(await client.buildTemplate("built", { ...options, target: "wanted", onLog: (text) => (log += text) }), "built");
+  assert.match(log, /^==> .*COPY/m);
+  assert.deepEqual((await client.templates()).map((template) => template.name), ["built", "py"]);
+  {
+    await using machine = (await client.fork("built", { command: "busybox cat /built; test ! -e /Dockerfile" })).at(0);
+    assert.deepEqual([machine.result?.status, machine.result?.stdout], [0, "word 5\n"]);
+  }
+  await client.removeTemplate("built");
+});
+
+test(".dockerignore", async () => {
+  using fake = await fakeNode();
+  for (const name of ["*", "a.log", "a.txt", "docs/a.md", "docs/keep/b.md", "src/a.log", "src/deep/a.tmp", "src/main"]) {
+    mkdirSync(dirname(`context/${name}`), { recursive: true });
+    writeFileSync(`context/${name}`, "");
+  }
+  writeFileSync("context/.dockerignore", "**");
+  writeFileSync("Dockerfile", "FROM scratch\n");
+  const packed = async (rules: string) => {
+    writeFileSync("Dockerfile.dockerignore", `${rules}\n.dockerignore`);
+    await fake.client.buildTemplate("app", { context: "context", dockerfile: "Dockerfile" });
+    const names = execFileSync("tar", ["-t"], { input: fake.context, encoding: "utf8" }).split("\n");
+    const files = names.filter((name) => name && statSync(`context/${name}`).isFile());
+    return files.map((name) => name.slice("./".length)).join(" ");
+  };
+  assert.equal(await packed("\ufeff*.log\r\n#*\r\n**/*.tmp\r\n/docs/\r\n!docs/keep"), "* a.txt docs/keep/b.md src/a.log src/main");
+  assert.equal(await packed("*\n!src\n**.log\n**/deep"), "src/main");
+  assert.equal(await packed("\\*\n?.[^l]*\n./x/../[c-e]ocs\nsrc/**\n ! src/m*"), "a.log src/main");
+  await assert.rejects(packed("a\n[b"), /dockerignore:2: invalid pattern/);
+});
+
+test("the default address follows farfork up", async (context) => {
+  const { env } = process;
+  const home = resolve("home");
+  context.after(() => (process.env = env));
+  process.env = { XDG_RUNTIME_DIR: home, XDG_CONFIG_HOME: home };
+  // The default socket of root is outside the test's directory.
+  context.mock.method(process as { geteuid(): number }, "geteuid", () => 1000);
+  mkdirSync("home/farfork", { recursive: true });
+  const address = async (contexts: string) => {
+    writeFileSync("home/farfork/config.toml", contexts);
+    const message = await new Client().machines().then(String, String);
+    return message.split(`${home}/`)[1].split(":")[0];
+  };
+  const fallback = "farfork/farfork.sock";
+  const other = `[contexts.other] # by hand\r\nurls = [\r\n  "https://a", # [contexts.farfork-up]\r\n]\r\n`;
+  const up = `\ufeffcurrent = "farfork-up"\r\n${other}[contexts.farfork-up]\r\nsocket = '${home}/up'\r\n`;
+  assert.equal(await address(up), "up");
+  assert.equal(await address(`current = 'farfork-up'\ncontexts."farfork-up" = { socket = "${home}/\\u00e9\\"" }`), 'é"');
+  assert.equal(await address(up.replace('"farfork-up"', '"other"')), fallback);
+  for (const invalid of ["token = unquoted", "socket = 'twice'", 'token = "open']) assert.equal(await address(up + invalid), fallback);
+  writeFileSync("home/named.toml", up.replace("/up'", "/named'"));
+  process.env.FARFORK_CONFIG = `${home}/named.toml`;
+  assert.equal(await address(up), "named");
+  writeFileSync(`home/${fallback}`, "");
+  assert.equal(await address(up), fallback);
+  process.env.FARFORK_SOCKET = `${home}/given`;
+  assert.equal(await address(up), "given");
 });
 
 test("events resume after a broken connection", async () => {

@@ -147,6 +147,17 @@ async def test_branches_and_groups() -> None:
             assert await best.lineage() == [parent, best]
 
 
+async def test_names_variables_and_first_command() -> None:
+    async with await client.fork("py", name="parent", env={"A": "a"}, command="echo $A") as (parent,):
+        assert parent.name == "parent" and parent.result == farfork.FirstResult(0, "a\n", "")
+        async with await parent.branch(vary={"C": [1, 2]}, env={"B": "b"}, command="echo $A $B $C") as children:
+            assert [child.result for child in children] == [farfork.FirstResult(0, f"a b {c}\n", "") for c in (1, 2)]
+        await parent.pause()
+        await (await client.paused_machine("parent")).resume(on="node-0")
+        await parent.move(to="node-1")
+        assert await client.machine("parent") == parent
+
+
 async def test_volumes_and_jobs(tmp_path: Path) -> None:
     (tmp_path / "input").write_text("21")
     (tmp_path / "large").write_bytes(bytes(8 << 20))

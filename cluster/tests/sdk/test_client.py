@@ -2,11 +2,17 @@
 
 import asyncio
 import errno
+import io
 import json
 import os
 import signal
+import socketserver
 import subprocess
 import sys
+import tarfile
+import threading
+from collections.abc import Iterator
+from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +23,55 @@ from mcp import ClientSession, StdioServerParameters, stdio_client
 
 CHECKOUT = Path(__file__).parents[3]
 client = farfork.Client()
+# `client.test.mts` builds the same steps, which are then cached.
+DOCKERFILE = """FROM scratch AS wanted
+COPY . /
+WORKDIR /app
+ARG WORD
+RUN --mount=type=secret,id=key echo "$WORD $(busybox wc -c </run/secrets/key)" | busybox tee /built
+FROM wanted
+RUN exit 3
+"""
+
+
+class FakeNode(socketserver.UnixStreamServer):
+    """Records requests. It stands in for a cluster that can reach a registry."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(str(path), FakeHandler)
+        self.client = farfork.Client(path)
+        self.requests: list[Any] = []
+        self.files: list[str] = []
+        self.refusals = 0
+
+
+class FakeHandler(BaseHTTPRequestHandler):
+    server: FakeNode
+
+    def do_POST(self) -> None:
+        request, _, context = self.rfile.read(int(self.headers["Content-Length"])).partition(b"\n")
+        self.server.requests.append(json.loads(request))
+        if context:
+            with tarfile.open(fileobj=io.BytesIO(context)) as archive:
+                self.server.files = sorted(entry.name.removeprefix("./") for entry in archive if not entry.isdir())
+        responses: dict[str, object] = {
+            "/v1/builds": {"done": {"template": "cache.1", "workdir": "/app", "user": "app"}},
+            "/v1/forks": {"children": [], "failures": []},
+            "/v1/jobs": {"job": {"id": "1"}},
+        }
+        response = responses[self.path]
+        if self.server.refusals:
+            self.server.refusals -= 1
+            response = {"error": {"code": "QUOTA_EXCEEDED", "message": "no room", "remedy": ""}}
+        self.wfile.write(b"HTTP/1.1 200 OK\r\n\r\n" + json.dumps(response).encode() + b"\n")
+
+
+@pytest.fixture
+def fake(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FakeNode]:
+    with FakeNode(tmp_path_factory.mktemp("fake") / "socket") as node:
+        threading.Thread(target=node.serve_forever, args=[0.01]).start()
+        yield node
+        node.shutdown()
 
 
 def test_programs_files_and_errors() -> None:
@@ -118,7 +173,7 @@ def test_history() -> None:
         assert [event.kind for event in log.events] == ["fork", "checkpoint", "branch", "adopt"] and log.checkpoints == [saved]
         client.remove_checkpoint(saved)
         before = parent.node
-        parent.move("node-1")
+        parent.move(on="node-1")
         assert parent.node != before and parent.eval("6 * 7") == 42
 
 
@@ -237,9 +292,153 @@ def test_another_size_is_prepared_once() -> None:
     with pytest.raises(farfork.Error, match="cannot connect to 127.0.0.1:1"):
         client.prepare("docker://127.0.0.1:1/none")
     larger = client.prepare("py", memory=320 << 20)
-    assert client.prepare("py", memory=320 << 20) == larger
+    assert client.prepare("py", ram=320 << 20) == larger
     with client.fork(larger) as (machine,):
         assert 256 < int(machine.run("free -m | awk '/Mem/ { print $2 }'").stdout) <= 320 and machine.eval("6 * 7") == 42
+
+
+def test_names_and_variables() -> None:
+    with client.fork("py", name="one", env={"A": "a b"}) as (one,):
+        assert one.name == client.machine("one").name == "one" and client.machine("one") == one
+        with pytest.raises(farfork.Error) as refused:
+            one.branch(name="one")
+        assert refused.value.code == "NAME_TAKEN"
+        with one.branch(name="two", env={"B": "b"}) as (two,):
+            two.pause()
+            assert [client.paused_machine(given) for given in ("two", "default/two", two.id, two.id[-8:])] == [two] * 4
+            for given in "one", "other/two":
+                with pytest.raises(farfork.Error, match="not found"):
+                    client.paused_machine(given)
+            client.paused_machine("two").resume()
+            assert client.machine("two").run("echo $A $B").stdout == "a b b\n"
+
+
+def test_first_command() -> None:
+    with client.fork("py", 2, env={"A": "a"}, command="echo $A; echo e >&2; exit 3") as machines:
+        assert [machine.result for machine in machines] == [farfork.FirstResult(3, "a\n", "e\n")] * 2
+        with machines[0].branch(vary={"C": [1, 2]}, env={"B": "b"}, command="echo $A $B $C") as children:
+            assert [child.result for child in children] == [farfork.FirstResult(0, f"a b {c}\n", "") for c in (1, 2)]
+        for vary in None, {"C": [1]}:
+            with machines[0].branch(vary=vary, command=["sleep", "600"], timeout=0.2) as (slow,):
+                assert slow.result and slow.result.timed_out and slow.result.status
+            with machines[0].branch(vary=vary, command=["nothing"]) as (failed,):
+                assert failed.result and failed.result.status == 125 and "nothing" in failed.result.stderr
+
+
+def test_forks_and_jobs_of_another_size_and_forks_of_checkpoints() -> None:
+    with client.fork("py", ram=320 << 20, memory_limit=200 << 20, labels={"of": "a test"}) as (machine,):
+        about = machine.info()
+        assert (about["template"], about["labels"]) == ("py", {"of": "a test"})
+        assert (about["memory_bytes"], about["limit_bytes"]) == (320 << 20, 200 << 20)
+        machine.write("/note", "saved")
+        saved = machine.checkpoint()
+        for source in saved, saved.id[-8:]:
+            with client.fork(source) as (copy,):
+                assert copy.read("/note") == b"saved"
+        client.remove_checkpoint(saved)
+    (result,) = client.submit("py", 1, command="free -m | awk '/Mem/ { print $2 }'", ram=320 << 20).results()
+    assert int(result.stdout) > 256
+    eventually(lambda: not client.machines())
+
+
+def test_requests_for_container_images(fake: FakeNode) -> None:
+    image, login = "docker://registry.test/app", ("registry.test", "ann", "password")
+    credentials = {"registry.test": {"user": "ann", "secret": "password"}}
+    fake.refusals = 1
+    fake.client.fork(image, vcpus=2, disk=1 << 30, login=login, pull=True, tenant="red", wait=60, limit=1 << 20)
+    refused, build, fork = fake.requests
+    sizes = {"vcpus": 2, "disk_bytes": 1 << 30}
+    assert refused == build == {"from": {"image": image}, **sizes, "credentials": credentials, "pull": True, "tenant": "red"}
+    assert (fork["from"], fork["tenant"], fork["limit_bytes"]) == ({"template": "cache.1"}, "red", 1 << 20)
+    assert fork["terms"]["labels"] == {"farfork.template": image} and not fork.keys() & {"name", "env", "exec"}
+
+    fake.client.submit(image, 1, command="true", memory_limit=1 << 20, node_labels={"zone": "a"})
+    build, job = fake.requests[-2:]
+    assert build["start"] == {"no_command": True} and "memory_bytes" not in build
+    assert (job["template"], job["workdir"], job["user"]) == ("cache.1", "/app", "app")
+    assert (job["memory_bytes"], job["labels"]) == (1 << 20, {"zone": "a"})
+
+    fake.client.build_template("app", image, login=[login], cpu_model="x86-64-v2", warm="true", network=True, timeout=2)
+    build = fake.requests[-1]
+    assert (build["name"], build["credentials"], build["cpu_model"]) == ("app", credentials, "x86-64-v2")
+    assert build["pull"] and build["no_cache"] and build["start"]["network"] and build["start"]["deadline_ms"] == 2000
+
+
+def test_dockerfile_builds_in_both_clients(tmp_path: Path) -> None:
+    (tmp_path / "bin").mkdir()
+    with client.fork("py") as (machine,):
+        (tmp_path / "bin/busybox").write_bytes(machine.read("/usr/bin/busybox"))
+    (tmp_path / "bin/busybox").chmod(0o755)
+    (tmp_path / "bin/sh").symlink_to("busybox")
+    (tmp_path / "Dockerfile").write_text(DOCKERFILE, "utf-8-sig", newline="\r\n")
+    (tmp_path / ".dockerignore").write_text("*\n!bin\n", "utf-16", newline="\r\n")
+    options: dict[str, Any] = {"build_args": {"WORD": "word"}, "secrets": {"key": "12345"}, "ram": 128 << 20, "disk": 256 << 20}
+    log = io.StringIO()
+    assert client.build_template("built", context=tmp_path, target="wanted", log=log, **options) == "built"
+    assert "==> " in log.getvalue() and "\nword 5\n" in log.getvalue()
+    assert [template.name for template in client.templates()] == ["built", "py"]
+    with client.fork("built", command="busybox cat /built; test ! -e /Dockerfile") as (machine,):
+        assert machine.result == farfork.FirstResult(0, "word 5\n", "")
+    client.remove_template("built")
+    with pytest.raises(farfork.Error, match="Dockerfile:7.*status 3"):
+        asyncio.run(farfork.AsyncClient().build_template("built", context=tmp_path, **options))
+
+
+def test_template_is_derived_with_another_size() -> None:
+    assert client.build_template("larger", "py", ram=320 << 20, warm="echo added >/added") == "larger"
+    with client.fork("larger") as (machine,):
+        assert machine.eval("open('/added').read()") == "added\n" and machine.info()["memory_bytes"] == 320 << 20
+    client.remove_template("larger")
+    with pytest.raises(TypeError, match="need an image or a Dockerfile"):
+        client.build_template("larger", "py", cpu_model="x86-64-v2")
+
+
+def test_dockerignore(fake: FakeNode, tmp_path: Path) -> None:
+    context, dockerfile = tmp_path / "context", tmp_path / "Dockerfile"
+    for name in "*", "a.log", "a.txt", "docs/a.md", "docs/keep/b.md", "src/a.log", "src/deep/a.tmp", "src/main":
+        (context / name).parent.mkdir(parents=True, exist_ok=True)
+        (context / name).touch()
+    os.mkfifo(context / "pipe")
+    (context / ".dockerignore").write_text("**")
+    dockerfile.write_text("FROM scratch\n")
+
+    def packed(rules: str) -> str:
+        (tmp_path / "Dockerfile.dockerignore").write_text(f"{rules}\n.dockerignore")
+        fake.client.build_template("app", context=context, dockerfile=dockerfile)
+        return " ".join(fake.files)
+
+    assert packed("\ufeff*.log\r\n#*\r\n**/*.tmp\r\n/docs/\r\n!docs/keep") == "* a.txt docs/keep/b.md src/a.log src/main"
+    assert packed("*\n!src\n**.log\n**/deep") == "src/main"
+    assert packed("\\*\n?.[^l]*\n./x/../[c-e]ocs\nsrc/**\n ! src/m*") == "a.log src/main"
+    with pytest.raises(ValueError, match="dockerignore:2: invalid pattern"):
+        packed("a\n[b")
+
+
+def test_default_address_follows_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def address(contexts: str) -> str:
+        (tmp_path / "farfork/config.toml").write_text(contexts)
+        with pytest.raises(farfork.Error) as raised:
+            farfork.Client().machines()
+        return raised.value.message.partition(f"{tmp_path}/")[2].partition(":")[0]
+
+    # The default socket of root is outside the test's directory.
+    monkeypatch.setattr(os, "geteuid", lambda: 1000)
+    for name in "FARFORK_SOCKET", "FARFORK_CONFIG":
+        monkeypatch.delenv(name, raising=False)
+    for name in "XDG_RUNTIME_DIR", "XDG_CONFIG_HOME":
+        monkeypatch.setenv(name, str(tmp_path))
+    (tmp_path / "farfork").mkdir()
+    default = "farfork/farfork.sock"
+    up = f"\ufeffcurrent = 'farfork-up'\r\n[contexts.farfork-up]\r\nsocket = '{tmp_path}/up'\r\n"
+    assert address(up) == "up"
+    assert address(up.replace("farfork-up", "other")) == address(up + "token = unquoted") == default
+    (tmp_path / "named.toml").write_text(up.replace("/up'", "/named'"))
+    monkeypatch.setenv("FARFORK_CONFIG", str(tmp_path / "named.toml"))
+    assert address(up) == "named"
+    (tmp_path / default).touch()
+    assert address(up) == default
+    monkeypatch.setenv("FARFORK_SOCKET", str(tmp_path / "given"))
+    assert address(up) == "given"
 
 
 def test_rate_limits() -> None:
