@@ -88,6 +88,25 @@ test("identical images of two tenants keep their own names and counts", async ()
   ]);
 });
 
+test("internal names are described in words, and other names are kept", async () => {
+  const hex = (digits) => "0123456789abcdef".repeat(4).slice(0, digits);
+  const expected = {
+    [`red/cache.${hex(40)}`]: "red/cached build 01234567",
+    [`farfork-checkpoint.${hex(32)}`]: "checkpoint 89abcdef",
+    [`paused.${hex(32)}.${hex(16)}`]: "paused machine 89abcdef",
+    [`volume.${hex(23)}.${hex(32)}`]: "volume version 01234567",
+    "cache.v2": "cache.v2",
+    "docker://python:3.13": "docker://python:3.13",
+  };
+  const names = await page.evaluate(async (all) => all.map((await import("./names.js")).readableName), Object.keys(expected));
+  assert.deepEqual(names, Object.values(expected));
+});
+
+test("a histogram's scale has whole, round steps", async () => {
+  const scales = await page.evaluate(async () => [1, 5, 40, 41, 9999].map((await import("./latency.js")).scale).map(String));
+  assert.deepEqual(scales, ["1,0", "6,4,2,0", "40,30,20,10,0", "60,40,20,0", "10000,5000,0"]);
+});
+
 for (const layout of ["links", "rows"]) {
   test(`a link keeps its target and the focus while a list of ${layout} changes`, async () => {
     const orders = ["abcd", "cabd", "dbac", "xcy", "c", "abxcdy", "ydcxba"];

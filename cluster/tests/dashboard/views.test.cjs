@@ -13,6 +13,7 @@ let stage, parent, branch, admin;
 
 const sh = (machine, script) => cli("exec", machine, "--", "sh", "-c", script);
 const addUser = (name, ...flags) => cli("user", "add", name, ...flags);
+const press = (page, name) => page.getByRole("button", { name, exact: true }).click();
 const assertNoMarkup = async (page) => assert.equal(await page.locator("main img").count(), 0);
 
 before(async () => {
@@ -27,7 +28,7 @@ after(() => stage.stop());
 test("nodes show their load and follow changes", async (t) => {
   const page = await stage.open(t, "nodes");
   await see(page, ".totals", /3 of 3.*Running machines2/);
-  await see(page, ".card", /^node-1.*Machines1 of/);
+  await see(page, ".card", /^node-1.*Machines1CPU load\d+% of \d+ CPU.*Disk[\d.,]+ \w+ of /);
   await see(page, ".quota", /^defaultMachines2/);
   await cli("node", "cordon", "node-2");
   await see(page, "h2", /node-2.*cordoned/);
@@ -160,6 +161,7 @@ test("extents appear as they arrive over a slow link", async (t) => {
   limit("1gbit");
   await see(page, "h2", "node-2complete");
   assert.equal(await squares(0).count(), 0);
+  await see(page, ".card", /^node-2complete.*Source[^(]*node-0[^(]*$/);
   await cli("kill", source, child);
 });
 
@@ -218,6 +220,8 @@ test("histograms count each fork", async (t) => {
     buckets.reduce((sum, bucket) => sum + Number(bucket), 0),
     forks + 2,
   );
+  const ticks = (await page.locator(".scale").first().locator("span").allTextContents()).map(Number);
+  assert.ok(ticks[0] >= Math.max(...buckets) && ticks.at(-1) === 0, `${ticks}`);
   await checkLooks(page, "latency");
 });
 
@@ -243,6 +247,81 @@ test("a hidden tab sends no requests, and catches up", async (t) => {
   await see(page, ".totals", "Paused machines1");
 });
 
+test("a named machine is paused, resumed and killed from its panel", async (t) => {
+  const [id] = await children("fork", "base", "--name=web", "--on=node-0");
+  await cli("checkpoint", id);
+  await cli("rollback", id);
+  const page = await stage.open(t, `machines/${id}`);
+  await see(page, ".title h2", /^webrunningnode-0/);
+  await see(page, ".details", /Templatebase.*Imagestate of web/);
+  await press(page, "Pause");
+  await see(page, ".details", /Templatebase.*is paused/);
+  await page.reload();
+  await rowOf(page, id).getByText("web").waitFor();
+  assert.equal(await page.locator("[aria-level='1']").count(), 1);
+
+  const error = { code: "NO_ROOM", message: `no room for ${MARKUP}`, remedy: "add a node" };
+  await page.route("**/resume", (route) => route.fulfill({ status: 503, json: { error } }), { times: 1 });
+  await press(page, "Resume");
+  await see(page, "[role=alert]", `No room for ${MARKUP}; add a node`);
+  await assertNoMarkup(page);
+  await press(page, "Resume");
+  await see(page, ".title h2", /^webrunning/);
+
+  await press(page, "Kill");
+  await see(page, "[role=alertdialog]", "Kill web?");
+  await checkLooks(page, "kill");
+  await page.keyboard.press("Enter");
+  await page.getByRole("alertdialog").waitFor({ state: "detached" });
+  await sh(id, "true");
+  await press(page, "Kill");
+  await press(page, "Kill machine");
+  await see(page, ".title h2", /^webended/);
+  assert.equal(await page.locator(".title button").count(), 0);
+});
+
+test("unused checkpoints are listed only on request, and not by their internal names", async (t) => {
+  const { id } = await cliJson("checkpoint", parent);
+  const page = await stage.open(t, "images");
+  const checkpoint = page.locator(".choices a", { hasText: `checkpoint ${id.slice(-8)}` });
+  await see(page, ".choices a", `branch of ${parent.slice(-8)}`);
+  assert.equal(await checkpoint.count(), 0);
+  await page.getByLabel("Show unused").check();
+  await checkpoint.waitFor();
+  assert.doesNotMatch(await page.locator("main").textContent(), /farfork-checkpoint|paused\./);
+});
+
+test("templates and volumes are listed with their machines and nodes", async (t) => {
+  const page = await stage.open(t, "volumes");
+  await see(page, ".empty", "There are no volumes");
+  await cli("volume", "create", "data", "--size=64MiB");
+  await cli("snapshot", parent, "saved");
+  const [writer] = await children("fork", "saved", "--name=writer", "--volume=data:/data");
+  await see(page, "tr", /^data64 MiB.*writernode-\d/);
+  await checkLooks(page, "volumes");
+  await page.getByRole("link", { name: "writer" }).click();
+  await see(page, ".details", /Templatesaved.*data at \/data \(rw\)/);
+  await see(page, "[aria-level='1']", /^saved1 machine/);
+  await page.getByRole("link", { name: "Templates" }).click();
+  await see(page, "tr", /^saved164 MiB1.*node-\d/);
+  await checkLooks(page, "templates");
+  await cli("kill", writer);
+  await see(page, "tr", /^saved064 MiB/);
+});
+
+test("the tree shows tenants, and machines of nodes that report no template", async (t) => {
+  const page = await stage.open(t, "machines");
+  const listed = (await cliJson("ls")).machines.find((machine) => machine.id === parent);
+  const other = { ...listed, id: `${parent.slice(0, -8)}00000000`, tenant: "red", name: MARKUP, template: `red/${MARKUP}` };
+  const machines = [other, { ...listed, template: undefined }];
+  await page.route(/\/v1\/machines\?/, (route) => route.fulfill({ json: { machines } }));
+  await page.reload();
+  await see(page, "[aria-level='1']", /^basetenant default/);
+  await see(page, "[aria-level='1']", /^<img.*>tenant red1 machine/);
+  await rowOf(page, other.id).getByText(MARKUP, { exact: true }).waitFor();
+  await assertNoMarkup(page);
+});
+
 test("a token gives only its own rights, and its removal signs out", async (t) => {
   const reader = await addUser("reader", "--level=read");
   const page = await stage.open(t, `machines/${branch}`, "ffuser_wrong");
@@ -251,6 +330,7 @@ test("a token gives only its own rights, and its removal signs out", async (t) =
   await signIn(page, reader);
   await see(page, ".details", branch);
   assert.deepEqual(await page.getByRole("tab").allTextContents(), ["Details", "History"]);
+  assert.equal(await page.locator(".title button").count(), 0);
   await page.getByRole("link", { name: "Nodes" }).click();
   await see(page, ".card", /^node-0up.*Machines\d/);
   await checkLooks(page, "tenant");

@@ -28,14 +28,14 @@ export function setToken(token) {
 
 export const hasToken = () => sessionStorage.getItem(TOKEN_KEY) !== null;
 
-/** Sends a GET, or a POST if there is a body. @param {string} path @param {AbortSignal} [signal] @param {object} [body] */
-async function request(path, signal, body) {
+/** @param {string} path @param {AbortSignal} [signal] @param {object} [body] @param {string} [method] */
+async function request(path, signal, body, method = body ? "POST" : "GET") {
   while (performance.now() < nextRequestMs && !signal?.aborted) await sleep(nextRequestMs - performance.now());
   const spacedMs = spacingMs;
   nextRequestMs = performance.now() + spacedMs;
   const headers = new Headers(body && { "content-type": "application/json" });
   if (hasToken()) headers.set("authorization", `Bearer ${sessionStorage.getItem(TOKEN_KEY)}`);
-  const options = { method: body ? "POST" : "GET", headers, signal, body: JSON.stringify(body) };
+  const options = { method, headers, signal, body: JSON.stringify(body) };
   const response = await fetch(`/v1/${path}`, { ...options, cache: "no-store", redirect: "error" }).catch((error) => {
     throw signal?.aborted ? error : new ApiError(0, { message: "cannot reach the node" });
   });
@@ -45,9 +45,13 @@ async function request(path, signal, body) {
   throw new ApiError(response.status, (await response.json().catch(() => null))?.error ?? {});
 }
 
-/** @template T @param {string} path @param {AbortSignal} [signal] @param {object} [body] @returns {Promise<T>} */
-export async function json(path, signal, body) {
-  return (await request(path, signal, body)).json();
+/**
+ * Sends a request, by default a GET, or a POST if there is a body.
+ * @template T @param {string} path @param {AbortSignal} [signal] @param {object} [body] @param {string} [method]
+ * @returns {Promise<T>}
+ */
+export async function json(path, signal, body, method) {
+  return (await request(path, signal, body, method)).json();
 }
 
 /** Yields the lines of a response in batches, as they arrive. @param {string} path @param {AbortSignal} signal */

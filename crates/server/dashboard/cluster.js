@@ -4,11 +4,12 @@ import { ApiError, json, lines, poll } from "./api.js";
 import { h } from "./dom.js";
 import { message, short } from "./format.js";
 import { isDiffReader } from "./lineage.js";
+import { isInternal, localName } from "./names.js";
+import { link } from "./widgets.js";
 
 const ENDED_MAX = 30_000;
 const ACTIVITY_MAX = 12;
 const NODE_COLOURS = 8;
-const CHECKPOINT_NAME = /farfork-checkpoint\.[0-9a-f]{24}([0-9a-f]{8})$/;
 
 /**
  * @typedef {object} Machine
@@ -17,9 +18,12 @@ const CHECKPOINT_NAME = /farfork-checkpoint\.[0-9a-f]{24}([0-9a-f]{8})$/;
  * @property {string} tenant
  * @property {Wire.Labels} labels
  * @property {number} createdMs
+ * @property {string} [name]
+ * @property {string} [template] Without its tenant. Events and older nodes lack it.
  * @property {string} [node]
  * @property {string} [parent]
  * @property {string} [image] Key of its image. Events lack it, so it is missing until the list is read again.
+ * @property {string} [currentImage] Differs from `image` after a move, resume or rollback.
  * @property {string} [origin] Key of the image with which its history begins.
  * @property {string} [job]
  * @property {number} [readyUs]
@@ -62,6 +66,8 @@ export class Cluster extends EventTarget {
   #overlap = null;
   /** @type {Set<string>} */
   #nodeIds = new Set();
+  /** Every node that has been mentioned, even if it was removed, with its name if that is known. @type {Map<string, string>} */
+  #nodeNames = new Map();
 
   /** @param {Wire.Who} who @param {AbortSignal} signal Ends the session. */
   constructor(who, signal) {
@@ -94,10 +100,21 @@ export class Cluster extends EventTarget {
     if (this.#ended === "no") [this.#ended, this.#isStale, this.#nextLoadMs] = ["wanted", true, 0];
   }
 
+  /** Reads the list of machines again, without waiting for an event. */
+  reloadMachines() {
+    this.#isStale = true;
+  }
+
+  /** Asks a new node for its report, because a tenant's users cannot list nodes. @param {string} id @param {string} [name] */
+  noteNode(id, name) {
+    if (!this.#nodeNames.has(id)) this.#nodeIds.add(id);
+    this.#nodeNames.set(id, name ?? this.#nodeNames.get(id) ?? "");
+  }
+
   /** @param {string} id */
   nodeName(id) {
     const node = this.nodes.find((node) => node.id === id);
-    return node ? nameOf(node) : short(id);
+    return (node && nameOf(node)) || this.#nodeNames.get(id) || short(id);
   }
 
   /** Returns the class that sets `--node` to a node's colour. @param {string | undefined} id */
@@ -111,20 +128,48 @@ export class Cluster extends EventTarget {
     return h("span", `node ${this.nodeColour(id)}`, this.nodeName(id));
   }
 
+  /** @param {string} name */
+  nodeTagByName(name) {
+    return h("span", `node ${this.nodeColour(this.nodes.find((node) => nameOf(node) === name)?.id)}`, name);
+  }
+
+  /** @param {string} id */
+  machineName(id) {
+    return this.machines.get(id)?.name ?? short(id);
+  }
+
+  /** @param {string} id */
+  machineLink(id) {
+    return link("machines", id, this.machines.get(id)?.name);
+  }
+
+  /** Returns whether a tenant is the user's. That of an admin of all tenants is the default one. @param {string} tenant */
+  isOwn(tenant) {
+    return tenant === (this.who.tenant ?? "default");
+  }
+
+  /** Returns a readable name, with its tenant unless that is the user's. @param {string} tenant @param {string} name */
+  qualify(tenant, name) {
+    return (this.isOwn(tenant) ? "" : `${tenant}/`) + localName(tenant, name);
+  }
+
   /**
    * Returns the key of an image: its digest or ID, and its tenant unless that is the user's. Tenants can share a digest.
    * @param {string} tenant @param {string} image
    */
   imageKey(tenant, image) {
-    return tenant === (this.who.tenant ?? "default") ? image : `${image}@${tenant}`;
+    return this.isOwn(tenant) ? image : `${image}@${tenant}`;
   }
 
-  /** Returns the names of the images that have one, by key. */
-  imageNames() {
-    const images = this.nodes.flatMap((node) => node.facts?.images ?? []);
-    return new Map(
-      images.flatMap(({ image, name, tenant }) => (name ? [[this.imageKey(tenant, image), this.#qualify(tenant, name)]] : [])),
-    );
+  /** Returns a function that finds a machine's template. If its node reports none, that is the name of its first image. */
+  templateFinder() {
+    /** @type {Map<string | undefined, string>} */
+    const names = new Map();
+    for (const { image, name, tenant } of this.nodes.flatMap((node) => node.facts?.images ?? [])) {
+      const key = this.imageKey(tenant, image);
+      if (name && !(names.has(key) && isInternal(name))) names.set(key, localName(tenant, name));
+    }
+    return (/** @type {Machine} */ machine) => machine.template ?? names.get(machine.origin ?? machine.image);
   }
 
   /** Requests a report from each node. Returns an interval that keeps the request rate independent of the number of nodes. */
@@ -153,7 +198,9 @@ export class Cluster extends EventTarget {
       }
     });
     const nodes = (await Promise.all(reports)).filter((node) => this.#nodeIds.has(node.id));
-    this.nodes = nodes.sort((a, b) => nameOf(a).localeCompare(nameOf(b), "en", { numeric: true }));
+    for (const node of nodes) this.noteNode(node.id, nameOf(node));
+    const sortKey = (/** @type {Host} */ node) => nameOf(node) ?? this.nodeName(node.id);
+    this.nodes = nodes.sort((a, b) => sortKey(a).localeCompare(sortKey(b), "en", { numeric: true }));
     this.leader = cluster?.leader ?? null;
     this.#nodesLoadedMs = performance.now();
     this.#changed();
@@ -200,7 +247,10 @@ export class Cluster extends EventTarget {
   #receive(event) {
     if (event.type === "events.missed" || event.type === "node.up") this.#isStale = true;
     if (event.type.startsWith("node.")) this.#nodesLoadedMs = -Infinity;
-    if (event.node && event.type.startsWith("node.")) this.#nodeIds.add(event.node);
+    if (event.node && event.type.startsWith("node.")) {
+      this.#nodeIds.add(event.node);
+      this.noteNode(event.node, event.name);
+    }
     if (event.type === "node.lost" || event.type === "node.removed") {
       for (const machine of this.machines.values()) if (machine.node === event.node) machine.state = "ended";
     }
@@ -215,13 +265,14 @@ export class Cluster extends EventTarget {
   }
 
   /** @param {Wire.Event} event */
-  #apply({ type, machine: id, tenant = "", labels = {}, unix_ms: createdMs, node, parent, job, ready_us: readyUs }) {
+  #apply({ type, machine: id, name, tenant = "", labels = {}, unix_ms: createdMs, node, parent, job, ready_us: readyUs }) {
     const state = STATE_AFTER.get(type);
     if (!id || !state) return;
     const known = this.machines.get(id);
-    if (!known?.image && state === "running") this.#isStale = true;
+    // Only the list has a machine's image and template.
+    if (state === "running" && (!known?.image || type !== "machine.started")) this.#isStale = true;
     const fork = type === "machine.started" && { readyUs };
-    this.#add({ id, tenant, labels, createdMs, parent, job, ...known, ...fork, state, node });
+    this.#add({ id, tenant, labels, createdMs, parent, job, ...known, ...fork, name: name ?? known?.name, state, node });
   }
 
   async #loadMachines() {
@@ -257,22 +308,26 @@ export class Cluster extends EventTarget {
     const add = (/** @type {Wire.Machine} */ machine) => {
       const known = this.machines.get(machine.id);
       // A move, resume or rollback gives a machine a new image and new times. The first ones describe its fork.
+      const currentImage = this.imageKey(machine.tenant, machine.image_digest ?? machine.image);
       const fork = known?.image
         ? known
         : {
-            image: this.imageKey(machine.tenant, machine.image_digest ?? machine.image),
+            image: currentImage,
             parent: known?.parent ?? machine.parent ?? undefined,
             createdMs: machine.created_unix_ms,
             readyUs: machine.ready?.after_us ?? machine.first_us,
           };
-      const { id, state, tenant, labels = {}, task, node = this.who.node } = machine;
+      const { id, name, state, tenant, labels = {}, task, node = this.who.node } = machine;
       const origin = machine.origin_digest && this.imageKey(tenant, machine.origin_digest);
-      this.#add({ ...fork, id, state, tenant, labels, node, origin, job: task?.job });
+      const template = templateOf(machine);
+      this.#add({ ...fork, id, name, template, state, tenant, labels, node, currentImage, origin, job: task?.job });
     };
     listed.filter((machine) => machine.state === "ended").forEach(add);
-    for (const { id, tenant, labels, created_unix_ms: createdMs, origin_digest: digest } of paused) {
-      const origin = digest && this.imageKey(tenant, digest);
-      this.#add({ ...this.machines.get(id), id, tenant, labels, createdMs, origin, state: "paused", node: undefined });
+    for (const machine of paused) {
+      const { id, name, tenant, labels, created_unix_ms: createdMs } = machine;
+      const origin = machine.origin_digest && this.imageKey(tenant, machine.origin_digest);
+      const fields = { id, name, template: templateOf(machine), tenant, labels, createdMs, origin };
+      this.#add({ ...this.machines.get(id), ...fields, state: "paused", node: undefined });
     }
     listed.filter((machine) => machine.state === "running").forEach(add);
     const ended = [...this.machines.values()].filter((machine) => machine.state === "ended");
@@ -287,6 +342,7 @@ export class Cluster extends EventTarget {
     if (machine.state === "running" && isDiffReader(machine)) this.#isStale = true;
     if (machine.parent === machine.id) machine.parent = undefined;
     if (machine.node && machine.state === "running") this.#nodeIds.add(machine.node);
+    if (machine.node) this.noteNode(machine.node);
     // The gateway keeps its settings in this label.
     delete machine.labels["farfork.e2b"];
     this.machines.set(machine.id, machine);
@@ -301,13 +357,6 @@ export class Cluster extends EventTarget {
       this.isStandalone = true;
       return null;
     }
-  }
-
-  /** @param {string} tenant @param {string} name */
-  #qualify(tenant, name) {
-    const own = `${this.who.tenant ?? "default"}/`;
-    const full = (name.includes("/") ? name : `${tenant}/${name}`).replace(CHECKPOINT_NAME, "checkpoint $1");
-    return full.startsWith(own) ? full.slice(own.length) : full;
   }
 
   /** @param {unknown} source @param {unknown} error */
@@ -333,4 +382,9 @@ const STATE_AFTER = new Map([
 ]);
 
 /** @param {Host} node */
-const nameOf = (node) => node.member?.name ?? node.facts?.name ?? short(node.id);
+const nameOf = (node) => node.member?.name ?? node.facts?.name ?? undefined;
+
+/** Older nodes report the template only as a client's label. @param {Wire.Machine | Wire.PausedMachine} machine */
+function templateOf({ tenant, labels, template = labels?.["farfork.template"] }) {
+  return template && localName(tenant, template);
+}

@@ -3,14 +3,11 @@
 import { json } from "./api.js";
 import { h, render } from "./dom.js";
 import { ago, bytes, short } from "./format.js";
+import { isGenerated, isInternal, readableName } from "./names.js";
 import { failure, link, table } from "./widgets.js";
 
 /** @type {import("./machine.js").Tab} */
 export function historyTab(root, cluster, id, signal) {
-  const imageKey = (/** @type {string} */ image) => {
-    const tenant = cluster.machines.get(id)?.tenant;
-    return tenant && image ? cluster.imageKey(tenant, image) : image;
-  };
   return async () => {
     try {
       /** @type {Wire.History} */
@@ -26,8 +23,8 @@ export function historyTab(root, cluster, id, signal) {
               h(
                 "li",
                 { "data-key": event.unix_ms },
-                h("span", "", describe(event, imageKey)),
-                h("span", "muted", link("machines", event.machine), ` · ${ago(event.unix_ms)}`),
+                h("span", "", describe(cluster, cluster.machines.get(id), event)),
+                h("span", "muted", cluster.machineLink(event.machine), ` · ${ago(event.unix_ms)}`),
               ),
             ),
         ),
@@ -40,7 +37,7 @@ export function historyTab(root, cluster, id, signal) {
         claims.length > 0 &&
           table(
             ["Claim", "Won by", "Result"],
-            claims.map((of) => [of.key, link("machines", of.machine), of.result]),
+            claims.map((of) => [of.key, cluster.machineLink(of.machine), of.result]),
           ),
       );
     } catch (error) {
@@ -59,21 +56,29 @@ export function effectsTable(effects) {
   return rows.length > 0 && table(["Connection", "Sent", "Received"], rows);
 }
 
-/** @param {Wire.HistoryEvent} event @param {(image: string) => string} imageKey */
-function describe({ id, kind, source = "", message }, imageKey) {
+/**
+ * @param {import("./cluster.js").Cluster} cluster
+ * @param {import("./cluster.js").Machine | undefined} machine
+ * @param {Wire.HistoryEvent} event
+ */
+function describe(cluster, machine, { id, kind, source = "", message }) {
   switch (kind) {
-    case "fork":
-      return ["Forked from ", link("images", imageKey(source), message)];
+    case "fork": {
+      const image = machine && source ? cluster.imageKey(machine.tenant, source) : source;
+      const isNamed = message && !isInternal(message) && !isGenerated(message);
+      const template = !isNamed && machine?.origin === image && machine.template;
+      return ["Forked from ", link("images", image, template || (message && readableName(message)))];
+    }
     case "branch":
-      return ["Branched from ", link("machines", source)];
+      return ["Branched from ", cluster.machineLink(source)];
     case "checkpoint":
       return `Checkpoint ${short(id)}${message ? `: ${message}` : ""}`;
     case "rollback":
       return `Rolled back to checkpoint ${short(source)}`;
     case "merge":
-      return ["Merged the files of ", link("machines", source)];
+      return ["Merged the files of ", cluster.machineLink(source)];
     case "adopt":
-      return ["Adopted ", link("machines", source)];
+      return ["Adopted ", cluster.machineLink(source)];
     case "move":
       return `Moved from ${source}`;
     default:

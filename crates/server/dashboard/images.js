@@ -2,19 +2,23 @@
 
 import { ApiError, json } from "./api.js";
 import { h, oncePerFrame, render } from "./dom.js";
-import { bytes, count, micros, number, short, shortImage } from "./format.js";
-import { badge, card, empty, facts, heading } from "./widgets.js";
+import { bytes, count, micros, number, shortImage } from "./format.js";
+import { isGenerated, isInternal } from "./names.js";
+import { badge, card, checkbox, empty, facts, heading } from "./widgets.js";
 
 /** @typedef {import("./cluster.js").Cluster} Cluster */
-/** @typedef {{id: string, name: string, running: number, copies: Map<string, Wire.Image>}} Image */
+/** @typedef {{id: string, name: string, isTemplate: boolean, running: number, copies: Map<string, Wire.Image>}} Image */
 
 const LISTED_MAX = 200;
 
 /** @type {import("./main.js").View} */
 export function imagesView(root, cluster, signal) {
   const [list, maps] = [h("nav", { class: "card choices", "aria-label": "Images" }), h("div", "stack")];
+  let redraw = () => {};
+  const unused = checkbox("Show unused checkpoints and caches", () => redraw());
   root.append(
     heading("Images", "Machines start before their image has arrived. Each square is a group of 64 KiB extents."),
+    unused.label,
     h("div", "master", list, maps),
   );
   cluster.poll(signal, () => cluster.loadNodes());
@@ -24,7 +28,9 @@ export function imagesView(root, cluster, signal) {
     const extents = new Map();
     let isRevealed = false;
     const current = () => {
-      const images = imagesOf(cluster);
+      const images = imagesOf(cluster).filter(
+        (image) => image.isTemplate || image.running > 0 || image.id === selected || unused.input.checked,
+      );
       selected ||= images[0]?.id ?? "";
       return { images, image: images.find((image) => image.id === selected) };
     };
@@ -41,7 +47,7 @@ export function imagesView(root, cluster, signal) {
       isRevealed ||= !!image;
       const absent = selected
         ? empty("No node has this image in memory.")
-        : empty("No images are in memory.", "farfork fork TEMPLATE");
+        : empty("No images are in use.", "farfork fork TEMPLATE");
       render(
         maps,
         image
@@ -49,6 +55,7 @@ export function imagesView(root, cluster, signal) {
           : h("div", "card", absent),
       );
     });
+    redraw = draw;
     cluster.watch(signal, draw);
     cluster.poll(signal, async () => {
       const copies = current().image?.copies ?? new Map();
@@ -60,6 +67,7 @@ export function imagesView(root, cluster, signal) {
           try {
             const { id, image } = copies.get(node);
             extents.set(node, await json(`images/${id ?? image}/extents${cluster.isStandalone ? "" : `?on=${node}`}`, signal));
+            extents.get(node)?.residency?.sources.forEach((source) => source.node && cluster.noteNode(source.node));
           } catch (error) {
             // The node has dropped the image since its last report.
             if (!(error instanceof ApiError) || error.status !== 404) throw error;
@@ -73,18 +81,49 @@ export function imagesView(root, cluster, signal) {
   };
 }
 
+/** Returns a function that updates the key of an image that was hashed after a machine's fork. @param {Cluster} cluster */
+export function keyResolver(cluster) {
+  const copies = cluster.nodes.flatMap((node) => node.facts?.images ?? []);
+  const keys = new Map(
+    copies.map(({ tenant, image, id = image }) => [cluster.imageKey(tenant, id), cluster.imageKey(tenant, image)]),
+  );
+  return (/** @type {string} */ key) => keys.get(key) ?? key;
+}
+
+/** Returns the names of images, by key. One without a user's name is named after its machines. @param {Cluster} cluster */
+export function imageNames(cluster) {
+  /** @type {Map<string, string>} */
+  const names = new Map();
+  const resolve = keyResolver(cluster);
+  const offer = (/** @type {string} */ key, /** @type {() => string} */ name) => {
+    if (!names.has(resolve(key))) names.set(resolve(key), name());
+  };
+  const offerStored = (/** @type {(name: string) => boolean} */ isWanted) => {
+    for (const { image, name, tenant } of cluster.nodes.flatMap((node) => node.facts?.images ?? [])) {
+      if (name && isWanted(name)) offer(cluster.imageKey(tenant, image), () => cluster.qualify(tenant, name));
+    }
+  };
+  offerStored((name) => !isInternal(name) && !isGenerated(name));
+  for (const { id, tenant, template, parent, origin, image, currentImage } of cluster.machines.values()) {
+    if (origin && template) offer(origin, () => cluster.qualify(tenant, template));
+    if (image && parent) offer(image, () => `branch of ${cluster.machineName(parent)}`);
+    if (origin && currentImage && currentImage !== origin) offer(currentImage, () => `state of ${cluster.machineName(id)}`);
+  }
+  offerStored(() => true);
+  return names;
+}
+
 /** Returns the images in the nodes' memory, those with the most machines first. @param {Cluster} cluster */
 export function imagesOf(cluster) {
-  const names = cluster.imageNames();
-  for (const { image, parent } of cluster.machines.values()) {
-    if (image && parent && !names.has(image)) names.set(image, `branch of ${short(parent)}`);
-  }
+  const names = imageNames(cluster);
   /** @type {Map<string, Image>} */
   const images = new Map();
   for (const node of cluster.nodes.filter((node) => !node.error)) {
     for (const copy of node.facts?.images ?? []) {
       const key = cluster.imageKey(copy.tenant, copy.image);
-      const image = images.get(key) ?? { id: key, name: names.get(key) ?? "", running: 0, copies: new Map() };
+      const name = names.get(key) ?? "";
+      const image = images.get(key) ?? { id: key, name, isTemplate: false, running: 0, copies: new Map() };
+      image.isTemplate ||= !!copy.name && !isInternal(copy.name);
       image.running += copy.running;
       // A node can have an image twice.
       const first = image.copies.get(node.id);
@@ -117,9 +156,13 @@ function nodeMap(cluster, node, copy, extents) {
     : percent === 100
       ? badge("complete", "good")
       : badge(`${percent}% arrived`, "info");
-  const sources = residency?.sources.map(
-    ({ node, address, state }) => (node ? cluster.nodeName(node) : address) + (state === "good" ? "" : ` (${state})`),
-  );
+  // A node releases its sources when the transfer ends, and then reports all of them as gone.
+  const isArriving = percent < 100 && !residency?.failed;
+  const sources = residency?.sources.map(({ node, address, state }) => {
+    const id = node ?? cluster.nodes.find(({ member }) => member?.address === address)?.id;
+    const problem = isArriving && state !== "good" ? ` (${state === "gone" ? "not connected" : state})` : "";
+    return (id ? cluster.nodeName(id) : address) + problem;
+  });
   return card(
     [cluster.nodeTag(node), state],
     h(

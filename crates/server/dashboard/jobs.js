@@ -3,6 +3,7 @@
 import { ApiError, json, lines } from "./api.js";
 import { button, h, render } from "./dom.js";
 import { bytes, count, duration, micros, number, plain, short } from "./format.js";
+import { readableName } from "./names.js";
 import { badge, card, empty, facts, failure, heading, output, table } from "./widgets.js";
 
 /** @typedef {{tasks: Wire.Task[], next: number | null}} Page Failed tasks, and the task at which the search would continue. */
@@ -58,6 +59,7 @@ export function jobsView(root, cluster, signal) {
       if (!details?.job.is_ended && performance.now() - loadedMs > 2000) {
         try {
           details = await json(`jobs/${selected}`, signal);
+          details?.nodes.forEach(({ node, name }) => cluster.noteNode(node, name));
         } catch (error) {
           if (!(error instanceof ApiError) || ![400, 404].includes(error.status)) throw error;
           render(body, failure(error));
@@ -138,7 +140,7 @@ function summary(cluster, { job, nodes, why_waiting }) {
         Running: number(placed),
         Waiting: number(waiting),
         Time: duration(job.for_ms),
-        Template: job.template,
+        Template: readableName(job.template),
         "Submitted by": job.submitted_by,
       },
       "figures",

@@ -75,6 +75,7 @@ function histogram(sorted, [low, high], colour = "") {
   for (const us of sorted) buckets[Math.floor((Math.log10(us) - low) * PER_DECADE)]++;
   const [tallest, edge] = [Math.max(...buckets), (/** @type {number} */ index) => micros(10 ** (low + index / PER_DECADE))];
   const labels = buckets.map((forks, index) => `${edge(index)} to ${edge(index + 1)}: ${count(forks, "fork")}`);
+  const ticks = scale(tallest);
   const percentile = (/** @type {number} */ percent) => micros(sorted[Math.ceil((sorted.length * percent) / 100) - 1]);
   return [
     facts(
@@ -83,11 +84,16 @@ function histogram(sorted, [low, high], colour = "") {
     ),
     h(
       "div",
-      "",
+      { class: "chart", "--steps": ticks.length - 1 },
+      h(
+        "div",
+        { class: "scale muted", "aria-hidden": "true" },
+        ticks.map((forks) => h("span", "", number(forks))),
+      ),
       h(
         "div",
         { class: `histogram ${colour}`, role: "img", "aria-label": labels.filter((_, index) => buckets[index]).join("; ") },
-        buckets.map((forks, index) => h("i", { title: labels[index], "--share": forks && Math.max(0.02, forks / tallest) })),
+        buckets.map((forks, index) => h("i", { title: labels[index], "--share": forks && Math.max(0.02, forks / ticks[0]) })),
       ),
       h(
         "div",
@@ -96,4 +102,12 @@ function histogram(sorted, [low, high], colour = "") {
       ),
     ),
   ];
+}
+
+/** Returns at most five round, evenly spaced counts, from at least `tallest` down to 0. @param {number} tallest */
+export function scale(tallest) {
+  const power = 10 ** Math.max(0, Math.floor(Math.log10(tallest / 4)));
+  const step = power * ([1, 2, 5].find((factor) => 4 * factor * power >= tallest) ?? 10);
+  const steps = Math.ceil(tallest / step);
+  return Array.from({ length: steps + 1 }, (_, index) => (steps - index) * step);
 }

@@ -1,11 +1,13 @@
-// Arranges machines as the rows of a tree: each under its parent, or else under its image or job.
+// Arranges machines as the rows of a tree: each under its parent, or else under its template, image or job.
 
 /** @typedef {import("./cluster.js").Machine} Machine */
+/** @typedef {{tenant: string, kind: "template" | "image" | "job" | "diff" | "new" | "other", id: string}} Group */
 
 /**
  * @typedef {object} Row
- * @property {string} key A machine's ID; or for a group `image:KEY`, `job:ID`, `diff:`, `new:` or `other:`.
+ * @property {string} key A machine's ID, or `TENANT/KIND:ID` for a group.
  * @property {Machine} [machine]
+ * @property {Group} [group]
  * @property {Row} [parent]
  * @property {Row[]} children
  * @property {number} depth 0 for a group.
@@ -17,8 +19,9 @@
  * Returns the groups that contain the wanted machines and their ancestors. Nothing recurses, because lineages can be very deep.
  * @param {Map<string, Machine>} machines
  * @param {(machine: Machine) => boolean} isWanted
+ * @param {(machine: Machine) => string | undefined} [templateOf]
  */
-export function buildTree(machines, isWanted) {
+export function buildTree(machines, isWanted, templateOf = (machine) => machine.template) {
   /** @type {Map<string, Row>} */
   const rows = new Map();
   /** @type {Row[]} */
@@ -37,16 +40,21 @@ export function buildTree(machines, isWanted) {
     path.clear();
     while (row.machine && !row.parent) {
       path.add(row.key);
-      const { parent = "" } = row.machine;
+      const parent = machines.get(row.machine.parent ?? "");
+      const template = templateOf(row.machine);
+      // The fork of a snapshot has a parent, but belongs to the snapshot.
+      const isSnapshotFork = parent && template && template !== (templateOf(parent) ?? template);
       // Adoption reuses IDs, so parents can form a cycle.
-      const hasParent = !isDiffReader(row.machine) && machines.has(parent) && !path.has(parent);
-      const key = hasParent ? parent : groupOf(row.machine);
-      if (!hasParent && !rows.has(key)) groups.push(create(key));
+      const hasParent = parent && !isDiffReader(row.machine) && !isSnapshotFork && !path.has(parent.id);
+      const group = groupOf(row.machine, template);
+      const key = hasParent ? parent.id : `${group.tenant}/${group.kind}:${group.id}`;
+      if (!hasParent && !rows.has(key)) groups.push(Object.assign(create(key), { group }));
       row.parent = rows.get(key) ?? create(key);
       row.parent.children.push(row);
       row = row.parent;
     }
   }
+  groups.sort((a, b) => a.group?.tenant?.localeCompare(b.group?.tenant ?? "") ?? 0);
   const all = [...groups];
   for (const row of all) {
     row.children.sort((a, b) => (a.machine?.createdMs ?? 0) - (b.machine?.createdMs ?? 0) || (a.key < b.key ? -1 : 1));
@@ -69,12 +77,13 @@ export function visibleRows(groups, collapsed) {
 /** Returns whether a node has forked the machine only to read its files. @param {Machine} machine */
 export const isDiffReader = (machine) => "farfork.diff" in machine.labels;
 
-/** @param {Machine} machine */
-function groupOf(machine) {
-  const { job, parent, state } = machine;
-  const image = machine.origin ?? machine.image;
-  if (isDiffReader(machine)) return "diff:";
-  if (job) return `job:${job}`;
-  if (parent) return "other:";
-  return image ? `image:${image}` : state === "running" ? "new:" : "other:";
+/** @param {Machine} machine @param {string | undefined} template @returns {Group} */
+function groupOf(machine, template) {
+  const { tenant, job, parent, state } = machine;
+  const image = machine.origin ?? (parent ? undefined : machine.image);
+  if (isDiffReader(machine)) return { tenant, kind: "diff", id: "" };
+  if (job) return { tenant, kind: "job", id: job };
+  if (template) return { tenant, kind: "template", id: template };
+  if (image) return { tenant, kind: "image", id: image };
+  return { tenant, kind: state === "running" && !parent ? "new" : "other", id: "" };
 }

@@ -1,10 +1,12 @@
 // The panel of one machine, with its tabs.
 
+import { machineActions } from "./actions.js";
 import { ApiError, json } from "./api.js";
 import { diffTab } from "./diff.js";
 import { button, h, render } from "./dom.js";
-import { ago, bytes, duration, micros, plain, short } from "./format.js";
+import { ago, bytes, count, duration, micros, plain, short } from "./format.js";
 import { historyTab } from "./history.js";
+import { imageNames, keyResolver } from "./images.js";
 import { terminalTab } from "./terminal.js";
 import { badge, empty, facts, failure, labelChips, link, output } from "./widgets.js";
 
@@ -43,12 +45,14 @@ export function machinePanel(root, cluster, id, signal) {
     if (step) tabs.at((tabs.findIndex((tab) => tab === target) + step) % tabs.length)?.focus();
   };
   const title = h("h2", { tabindex: -1 });
-  root.append(h("div", "title", title, h("a", { href: "#/machines", class: "button" }, "Close")), tablist, ...panels);
+  const actions = mayRun ? machineActions(cluster, id, signal) : undefined;
+  const close = h("a", { href: "#/machines", class: "button" }, "Close");
+  root.append(h("div", "title", title, h("div", "toolbar", actions?.buttons, close), actions?.notice), tablist, ...panels);
   cluster.watch(signal, () => {
-    const { state, node } = cluster.machines.get(id) ?? {};
+    const { name, state, node } = cluster.machines.get(id) ?? {};
     render(
       title,
-      h("span", "mono", short(id)),
+      h("span", name ? "name" : "mono", name ?? short(id)),
       state && badge(state, state === "running" ? "good" : ""),
       node && cluster.nodeTag(node),
     );
@@ -58,10 +62,20 @@ export function machinePanel(root, cluster, id, signal) {
 
 /** @type {Tab} */
 function detailsTab(root, cluster, id, signal) {
+  /** @type {string | undefined} */
+  let shownState;
+  let nextLoadMs = 0;
   cluster.poll(signal, async () => {
-    if (root.hidden) return 200;
-    if (cluster.machines.get(id)?.state === "paused") {
-      render(root, empty("The machine is paused, and uses no memory.", `farfork resume ${short(id)}`));
+    const known = cluster.machines.get(id);
+    if (root.hidden || (known?.state === shownState && performance.now() < nextLoadMs)) return 200;
+    if (known?.state === "paused") {
+      render(
+        root,
+        facts({ ID: h("span", "mono", id), ...origins(cluster, known), Forked: ago(known.createdMs) }),
+        empty("The machine is paused, and uses no memory."),
+      );
+      shownState = known.state;
+      nextLoadMs = 0;
       return 500;
     }
     try {
@@ -70,26 +84,42 @@ function detailsTab(root, cluster, id, signal) {
       if (!(error instanceof ApiError) || ![400, 404].includes(error.status)) throw error;
       render(root, failure(error));
     }
-    return 3000;
+    shownState = known?.state;
+    nextLoadMs = performance.now() + 3000;
+    return 200;
   });
+}
+
+/** @param {import("./cluster.js").Cluster} cluster @param {import("./cluster.js").Machine} machine */
+function origins(cluster, machine) {
+  const chips = labelChips(machine.labels);
+  return {
+    Template: cluster.templateFinder()(machine),
+    Tenant: machine.tenant,
+    Labels: chips.length > 0 && chips,
+    Parent: machine.parent && cluster.machineLink(machine.parent),
+  };
 }
 
 /** @param {import("./cluster.js").Cluster} cluster @param {Wire.MachineDetails} details */
 function details(cluster, { machine, usage, residency, console }) {
-  const { ended, ready, task, parent, labels } = machine;
-  const image = cluster.imageKey(machine.tenant, machine.image_digest ?? machine.image);
+  const { ended, ready, task, memory_bytes: ram, vcpus, volumes = [] } = machine;
+  const known = cluster.machines.get(machine.id);
+  const image = keyResolver(cluster)(cluster.imageKey(machine.tenant, machine.image_digest ?? machine.image));
   return [
     facts({
       ID: h("span", "mono", machine.id),
       State: machine.lifecycle,
       Ended: ended && `${ended.reason}: ${ended.detail}`,
-      Tenant: machine.tenant,
-      Labels: labels && labelChips(labels),
-      Parent: parent && link("machines", parent),
+      ...(known && origins(cluster, known)),
       Image: [
-        link("images", image, cluster.imageNames().get(image)),
+        link("images", image, imageNames(cluster).get(image)),
         residency && `, ${residency.settled_percent}% on this node`,
       ],
+      Size: !!ram && !!vcpus && `${bytes(ram)} of RAM, ${count(vcpus, "vCPU")}`,
+      Volumes:
+        volumes.length > 0 &&
+        volumes.map(({ name, path, mode = "rw" }) => h("div", "", `${name} at `, h("code", "", path), ` (${mode})`)),
       Task: task && [`${task.task} of job `, link("jobs", task.job)],
       Forked: ago(machine.created_unix_ms),
       "Ready in": micros(ready?.after_us ?? machine.first_us),

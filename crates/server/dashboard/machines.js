@@ -1,7 +1,7 @@
 // The view of the tree of forks, beside the selected machine.
 
 import { h, oncePerFrame, render } from "./dom.js";
-import { count, duration, micros, short, shortImage } from "./format.js";
+import { count, duration, micros, short } from "./format.js";
 import { buildTree } from "./lineage.js";
 import { machinePanel } from "./machine.js";
 import { Tree } from "./tree.js";
@@ -9,53 +9,51 @@ import { badge, checkbox, empty, heading, labelChips } from "./widgets.js";
 
 /** @type {import("./main.js").View} */
 export function machinesView(root, cluster, signal) {
-  let imageNames = cluster.imageNames();
+  let templateOf = cluster.templateFinder();
+  let showsTenants = false;
   let toReveal = "";
 
-  /** @param {string} key */
-  const groupName = (key) => {
-    const [kind, id] = key.split(":");
-    if (kind === "image") return imageNames.get(id) ?? `image ${shortImage(id)}`;
-    return kind === "job"
-      ? `job ${short(id)}`
-      : ({ diff: "Readers for diffs", new: "Just started" }[kind] ?? "Origin not listed");
-  };
-
   /** @param {import("./lineage.js").Row} row */
-  const describe = ({ key, machine, matches }) => ({
+  const describe = ({ key, machine, group, matches }) => ({
     colour: cluster.nodeColour(machine?.node),
     cells: machine
       ? [
-          h("span", "mono", short(key)),
+          machine.name ? h("span", { class: "name clip", title: machine.name }, machine.name) : h("span", "mono", short(key)),
           h("span", "labels", machine.state !== "running" && badge(machine.state), labelChips(machine.labels).slice(0, 8)),
           h("span", "host", machine.node && cluster.nodeName(machine.node)),
           h("span", "figure", machine.readyUs !== undefined && micros(machine.readyUs)),
           h("span", "figure age", duration(Date.now() - machine.createdMs)),
         ]
-      : [h("strong", "", groupName(key)), h("span", "muted", count(matches, "machine"))],
+      : group && [
+          h("strong", "", groupName(group)),
+          showsTenants && badge(`tenant ${group.tenant}`, "info"),
+          h("span", "muted", count(matches, "machine")),
+        ],
   });
 
   /** @param {import("./cluster.js").Machine} machine */
-  const searchText = ({ id, node, tenant, state, image = "", origin = image, labels }) =>
+  const searchText = (machine) =>
     [
-      id,
-      node && cluster.nodeName(node),
-      tenant,
-      state,
-      imageNames.get(origin),
-      ...Object.entries(labels).map((label) => label.join("=")),
+      machine.id,
+      machine.name,
+      machine.node && cluster.nodeName(machine.node),
+      machine.state,
+      `${machine.tenant}/${templateOf(machine) ?? ""}`,
+      ...Object.entries(machine.labels).map((label) => label.join("=")),
     ]
       .join(" ")
       .toLowerCase();
 
   const draw = oncePerFrame(() => {
-    imageNames = cluster.imageNames();
+    templateOf = cluster.templateFinder();
     const words = search.value.toLowerCase().split(" ").filter(Boolean);
-    const groups = buildTree(cluster.machines, (machine) => {
+    const isWanted = (/** @type {import("./cluster.js").Machine} */ machine) => {
       if (machine.state === "ended" && !ended.input.checked) return false;
       const text = words.length ? searchText(machine) : "";
       return words.every((word) => text.includes(word));
-    });
+    };
+    const groups = buildTree(cluster.machines, isWanted, templateOf);
+    showsTenants = groups.some(({ group }) => group && !cluster.isOwn(group.tenant));
     tree.update(groups);
     if (toReveal && tree.reveal(toReveal)) toReveal = "";
     render(
@@ -74,7 +72,7 @@ export function machinesView(root, cluster, signal) {
 
   const tree = new Tree(describe, (id) => (location.hash = `#/machines/${id}`));
   const [total, placeholder, side] = [h("span"), h("div"), h("section", { class: "card panel", "aria-label": "Machine" })];
-  const search = h("input", { type: "search", placeholder: "ID, node or label", "aria-label": "Filter" });
+  const search = h("input", { type: "search", placeholder: "Name, ID, node or label", "aria-label": "Filter" });
   search.oninput = draw;
   const ended = checkbox("Show ended", () => {
     cluster.wantEnded();
@@ -104,4 +102,11 @@ export function machinesView(root, cluster, signal) {
     else if (wasInPanel) tree.element.focus();
     draw();
   };
+}
+
+/** @param {import("./lineage.js").Group} group */
+function groupName({ kind, id }) {
+  if (kind === "template") return id;
+  if (kind === "image" || kind === "job") return `${kind} ${short(id.split("@")[0])}`;
+  return { diff: "Readers for diffs", new: "Just started", other: "Origin not listed" }[kind];
 }

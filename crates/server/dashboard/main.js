@@ -8,6 +8,8 @@ import { jobsView } from "./jobs.js";
 import { latencyView } from "./latency.js";
 import { machinesView } from "./machines.js";
 import { nodesView } from "./nodes.js";
+import { templatesView } from "./templates.js";
+import { volumesView } from "./volumes.js";
 import { failure } from "./widgets.js";
 
 /**
@@ -16,9 +18,17 @@ import { failure } from "./widgets.js";
  */
 
 /** @type {Record<string, View>} */
-const VIEWS = { nodes: nodesView, machines: machinesView, images: imagesView, jobs: jobsView, latency: latencyView };
+const VIEWS = {
+  nodes: nodesView,
+  machines: machinesView,
+  templates: templatesView,
+  volumes: volumesView,
+  images: imagesView,
+  jobs: jobsView,
+  latency: latencyView,
+};
 /** Any site can link to a route, so a route only selects what is shown, and an ID cannot change the path of a request. */
-const ROUTE = /^#\/(nodes|machines|images|jobs|latency)(?:\/([0-9a-f-]+(?:@[\w.-]+)?))?$/;
+const ROUTE = /^#\/(nodes|machines|templates|volumes|images|jobs|latency)(?:\/([0-9a-f-]+(?:@[\w.-]+)?))?$/;
 
 const [main, nav, session, problems] = ["main", "nav", "#session", "#problems"].map(
   (selector) => /** @type {HTMLElement} */ (document.querySelector(selector)),

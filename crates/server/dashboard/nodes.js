@@ -2,6 +2,7 @@
 
 import { h, oncePerFrame, render } from "./dom.js";
 import { ago, bytes, count, duration, number } from "./format.js";
+import { readableName } from "./names.js";
 import { badge, card, empty, facts, heading, link, meter } from "./widgets.js";
 
 /** @typedef {import("./cluster.js").Cluster} Cluster */
@@ -82,7 +83,7 @@ function nodeCard(cluster, node) {
     badge(life, life === "up" ? "good" : life === "lost" ? "bad" : "warn"),
   ];
   if (error || !report) return card(title, empty(error ?? ""));
-  const { memory } = report;
+  const { memory, cores, busy_cpu_millis: busy, disk_total_bytes: disk, disk_free_bytes: free } = report;
   const transfer = (/** @type {"wire_bytes" | "served_bytes"} */ counter) =>
     rate(node, counter) ? `${bytes(rate(node, counter))}/s` : bytes(report[counter]);
   return card(
@@ -92,17 +93,17 @@ function nodeCard(cluster, node) {
       "muted",
       [member?.address, member?.role, `v${report.version}`, `up ${duration(report.uptime_ms)}`].filter(Boolean).join(" · "),
     ),
-    meter("Machines", report.running, member?.capacity.machines ?? null, number),
+    meter("Machines", report.running, null, number),
+    !!cores && busy !== undefined && cpuLoad(busy / 1000, cores),
     meter(
       "Machine memory",
       memory.used_bytes ?? 0,
       memory.limit_bytes ?? member?.capacity.memory_bytes ?? memory.total_bytes,
       bytes,
     ),
-    member &&
-      meter("Reserved CPUs", (member.in_use ?? member.taken).cpu_millis / 1000, member.capacity.cpu_millis / 1000, number),
     memory.available_bytes !== null &&
       meter("Host memory", memory.total_bytes - memory.available_bytes, memory.total_bytes, bytes),
+    !!disk && free !== undefined && meter("Disk", disk - free, disk, bytes),
     facts(
       {
         Forks: number(report.forks),
@@ -113,6 +114,12 @@ function nodeCard(cluster, node) {
       "figures",
     ),
   );
+}
+
+/** @param {number} busy CPUs that the node's machines use. @param {number} cores */
+function cpuLoad(busy, cores) {
+  const percent = (/** @type {number} */ used) => `${Math.round((100 * used) / cores)}%`;
+  return meter("CPU load", busy, cores, percent, (limit) => count(limit, "CPU"));
 }
 
 /** @param {Wire.Quota} quota */
@@ -141,10 +148,10 @@ function activity(cluster) {
         event.count > 1
           ? count(event.count, "machine")
           : machine
-            ? link("machines", machine)
+            ? link("machines", machine, name ?? cluster.machines.get(machine)?.name)
             : job
               ? link("jobs", job, name)
-              : name;
+              : name && readableName(name);
       const note = machine ? reason : (message ?? reason);
       return h(
         "li",

@@ -1,9 +1,12 @@
 // Elements that several views share.
 
 import { h } from "./dom.js";
-import { message, short } from "./format.js";
+import { message, number, short } from "./format.js";
+import { readableName } from "./names.js";
 
 /** @typedef {import("./dom.js").Child} Child */
+
+const ROWS_MAX = 200;
 
 /** @param {string} title @param {Child} [note] */
 export const heading = (title, note) => h("div", "heading", h("h1", { tabindex: -1 }, title), h("p", "muted", note));
@@ -25,7 +28,10 @@ export const link = (view, id, text) =>
   h("a", { href: `#/${view}/${id}`, class: !text && "mono" }, text || short(id.split("@")[0]));
 
 /** @param {Wire.Labels} labels */
-export const labelChips = (labels) => Object.entries(labels).map(([name, value]) => h("span", "chip", `${name}=${value}`));
+export const labelChips = (labels) =>
+  Object.entries(labels)
+    .filter(([name]) => name !== "farfork.template")
+    .map(([name, value]) => h("span", "chip", `${name}=${name.startsWith("farfork.") ? readableName(value) : value}`));
 
 /** Lists the terms that have a value. @param {Record<string, Child>} terms @param {string} [kind] */
 export function facts(terms, kind = "facts") {
@@ -37,14 +43,17 @@ export function facts(terms, kind = "facts") {
   );
 }
 
-/** @param {string} label @param {number} used @param {number | null} limit @param {(value: number) => string} format */
-export function meter(label, used, limit, format) {
+/**
+ * @param {string} label @param {number} used @param {number | null} limit
+ * @param {(value: number) => string} format @param {(value: number) => string} [formatLimit]
+ */
+export function meter(label, used, limit, format, formatLimit = format) {
   const share = limit === null ? 0 : Math.min(1, used / limit || 0);
   return h(
     "div",
     "meter",
     h("span", "muted", label),
-    h("span", "", format(used), limit !== null && h("span", "muted", ` of ${format(limit)}`)),
+    h("span", "", format(used), limit !== null && h("span", "muted", ` of ${formatLimit(limit)}`)),
     limit !== null && h("div", "bar", h("i", { class: share > 0.9 && "bad", "--share": share })),
   );
 }
@@ -73,6 +82,15 @@ export function table(columns, rows) {
   );
   return h("div", "scroll", h("table", "", head, body));
 }
+
+/** Tabulates the first items. @template T @param {string[]} columns @param {T[]} items @param {(item: T) => Child[]} row */
+export const listing = (columns, items, row) =>
+  h(
+    "div",
+    "listing",
+    table(columns, items.slice(0, ROWS_MAX).map(row)),
+    items.length > ROWS_MAX && empty(`and ${number(items.length - ROWS_MAX)} more`),
+  );
 
 /** @param {string} label @param {Child} text */
 export const output = (label, text) => h("figure", "", h("figcaption", "", label), h("pre", { tabindex: 0 }, text));

@@ -7,7 +7,7 @@ declare namespace Wire {
     Record<"tenant" | "node" | "machine" | "parent" | "job" | "name" | "reason" | "message", string>
   >;
 
-  type Room = { memory_bytes: number; cpu_millis: number; machines: number };
+  type Room = { memory_bytes: number };
   type Member = {
     id: string;
     name: string;
@@ -17,8 +17,6 @@ declare namespace Wire {
     is_cordoned: boolean;
     is_draining: boolean;
     capacity: Room;
-    taken: Room;
-    in_use?: Room;
   };
   type Cluster = { leader: string | null; nodes: Member[] };
   type Image = {
@@ -38,6 +36,10 @@ declare namespace Wire {
     wire_bytes: number;
     served_bytes: number;
     memory: { total_bytes: number; available_bytes: number | null; used_bytes?: number; limit_bytes?: number };
+    cores?: number;
+    busy_cpu_millis?: number;
+    disk_total_bytes?: number;
+    disk_free_bytes?: number;
     images: Image[];
   };
   type Resource = "machines" | "memory_bytes" | "vcpus" | "stored_bytes" | "builds";
@@ -55,8 +57,31 @@ declare namespace Wire {
   };
   type Extents = { groups: number[]; residency: Residency | null };
 
+  type Template = {
+    name: string;
+    image?: { id: string; digest: string | null; memory_bytes: number; vcpus: number; disk_bytes: number | null } | null;
+    file_bytes?: number | null;
+    building?: { stage: string } | null;
+    damage?: string;
+  };
+  type Templates = { templates: Template[]; elsewhere?: Template[]; nodes?: Record<string, string[]>; unheard?: string[] };
+  type Objects = { objects: { tenant: string; name: string; references: { kind: string; name: string }[] }[] };
+  type Volume = {
+    name: string;
+    size_bytes: number;
+    data_bytes: number;
+    created_unix_ms: number;
+    copies: string[];
+    writer?: { machine: string } | null;
+  };
+
   type Machine = {
     id: string;
+    name?: string;
+    template?: string;
+    memory_bytes?: number;
+    vcpus?: number;
+    volumes?: { name: string; path: string; mode?: string }[];
     image: string;
     image_digest: string | null;
     origin_digest?: string;
@@ -74,7 +99,10 @@ declare namespace Wire {
     node?: string;
   };
   type Machines = { machines: Machine[]; unheard?: string[] };
-  type Paused = { machines: { id: string; tenant: string; labels: Labels; created_unix_ms: number; origin_digest?: string }[] };
+  type PausedMachine = Pick<Machine, "id" | "name" | "template" | "tenant" | "created_unix_ms" | "origin_digest"> & {
+    labels: Labels;
+  };
+  type Paused = { machines: PausedMachine[] };
   type MachineDetails = {
     machine: Machine;
     usage: { pss_bytes: number; private_bytes: number; cpu_us: number } | null;

@@ -13,6 +13,7 @@ macro_rules! embed {
 }
 
 const FILES: &[(&str, &str)] = embed![
+    "actions.js",
     "api.js",
     "cluster.js",
     "diff.js",
@@ -29,12 +30,15 @@ const FILES: &[(&str, &str)] = embed![
     "machine.js",
     "machines.js",
     "main.js",
+    "names.js",
     "nodes.js",
     "rendition.js",
     "screen.js",
     "style.css",
+    "templates.js",
     "terminal.js",
     "tree.js",
+    "volumes.js",
     "widgets.js",
 ];
 
