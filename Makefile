@@ -37,7 +37,7 @@ CARGO_HOME ?= $(HOME)/.cargo
 export PATH := $(CARGO_HOME)/bin:$(PATH):/usr/sbin:/sbin
 
 .DEFAULT_GOAL := help
-.PHONY: help demo demo-guest demo-program check test test-inputs test-programs test-deploy docs setup setup-build setup-deploy setup-docs setup-python setup-web setup-sdks check-python check-web check-workflows build guest sandboxes package release test-release bench chaos soak terminal-bench verify lint fix audit fuzz
+.PHONY: help demo demo-guest demo-program check test test-inputs test-programs test-deploy docs setup setup-build setup-deploy setup-docs setup-python setup-web setup-sdks check-python check-web check-workflows build client wheel guest sandboxes package release test-release bench chaos soak terminal-bench verify lint fix audit fuzz
 
 help: ## print this list
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /\1\t/' | expand -t 14
@@ -131,6 +131,13 @@ setup-docs: setup-build ## install mdBook, which builds the manual, into the cac
 build: setup-build ## build everything, optimised
 	@$(PROGRESS) "compiling farfork" cargo build --release --workspace
 
+client: ## build only the command line's client, which also works on macOS and arm64, into target/client
+	cargo build --release --package farfork --no-default-features --target-dir target/client
+
+wheel: setup-build setup-python ## build the Python client's wheel, and one that also has the program and the guests, into target/wheel
+	@$(PROGRESS) "compiling farfork" cargo build --release --package farfork
+	./deploy/package/wheel.sh "$${CARGO_TARGET_DIR:-target}/release/farfork" "$$(./deploy/guest/build.sh kernels agent base python)" target/wheel
+
 guest: setup-build ## build the kernel, agent and root file systems for Linux guests into the cache (docs/guide/templates.md)
 	@./deploy/guest/build.sh
 
@@ -146,8 +153,9 @@ package: setup-build sandboxes ## package farfork, its guests, the sandbox image
 	@release="$${CARGO_TARGET_DIR:-target}/release" && \
 		./deploy/package/build.sh "$$release/farfork" "$$(./deploy/guest/build.sh all kernels)" target/package "$$release/farfork-chaos" "$$release/bench"
 
-release: setup-python setup-web ## build the packages, the wheel and the npm package of this version into target/release-files, with checksums (TAG=v0.1.0)
+release: setup-python setup-web ## build the packages, the wheels and the npm package of this version into target/release-files, with checksums (TAG=v0.1.0)
 	version=$$(./deploy/package/release.sh version "$$TAG") && VERSION=$$version $(MAKE) --no-print-directory package
+	./deploy/package/wheel.sh "$${CARGO_TARGET_DIR:-target}/release/farfork" "$$(./deploy/guest/build.sh kernels agent base python)" target/package/wheel
 	./deploy/package/release.sh collect target/package target/release-files
 
 test-release: setup-deploy ## install the packages of `make release` on a bare Debian 13 in namespaces, and run 300 tasks and a sandbox there; needs root
@@ -188,10 +196,11 @@ chaos: setup-build guest ## start a test cluster, inject rounds of faults, and c
 	@target="$${CARGO_TARGET_DIR:-target}/quick" && \
 		"$$target/farfork-chaos" run --new 3 --farfork "$$target/farfork" --report target/chaos $(CHAOS_ARGS)
 
-soak: setup setup-deploy setup-sdks guest sandboxes ## run all tests, including the long ones, with full iteration counts, for about two hours for each seed; resumable; writes target/soak/soak.json (SEEDS=1 SOAK_ARGS="--only TEXT")
+soak: setup setup-deploy setup-sdks guest sandboxes wheel ## run all tests, including the long ones, with full iteration counts, for about two hours for each seed; resumable; writes target/soak/soak.json (SEEDS=1 SOAK_ARGS="--only TEXT")
 	@INSPECT='$(INSPECT)' ./deploy/setup.sh inspect newest-sdks
 	./deploy/guest/build.sh python-tests test-debian
-	released=$$(./cluster/tests/released.sh 1edf0eb) && FARFORK_TEST_RELEASED=$$released cargo xtask soak --seeds $(SEEDS) $(SOAK_ARGS)
+	released=$$(./cluster/tests/released.sh 1edf0eb) && FARFORK_TEST_RELEASED=$$released FARFORK_TEST_WHEELS="$(CURDIR)/target/wheel" \
+		cargo xtask soak --seeds $(SEEDS) $(SOAK_ARGS)
 	cargo xtask host
 	cargo build --quiet --package farfork --package farfork-bench --features farfork/bench
 	cargo xtask host -- "$${CARGO_TARGET_DIR:-target}/debug/bench" kvm --cpu kvm --quick --budgets
@@ -205,8 +214,9 @@ verify: lint ## check format, lints, import rules, where unsafe is used, file le
 	cargo fmt --all --check
 	cargo xtask verify
 
-lint: setup-build ## run clippy on the default build, and then on all targets and features
+lint: setup-build ## run clippy on the default build, on the client-only build, and then on all targets and features
 	@$(PROGRESS) clippy cargo clippy --workspace -- --deny warnings
+	@$(PROGRESS) clippy cargo clippy --package farfork --no-default-features -- --deny warnings
 	@$(PROGRESS) clippy cargo clippy --workspace --all-targets --all-features -- --deny warnings
 
 fix: setup-build ## format the code and apply clippy's fixes

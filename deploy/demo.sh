@@ -41,7 +41,7 @@ fi
 say nodes "starting three"
 $farfork up --nodes 3 --data "$here/nodes" >"$here/up"
 sed -n '/./{/now try/q;s/^/          /p}' "$here/up"
-# Use eval, because the path may be quoted.
+# `up` prints this line unless its cluster has become the current context. Use eval, because the path may be quoted.
 socket=$(sed -n 's/^ *\(export FARFORK_SOCKET=.*\)/\1/p' "$here/up")
 eval "$socket"
 
@@ -61,7 +61,7 @@ else
     if [ ! -e "$guests/vmlinux" ] && { [ "$cpu" = soft ] || [ ! -e /dev/kvm ]; }; then
         set -- --kernel-arguments mitigations=off
     fi
-    $farfork template build demo --rootfs python --memory 192MiB "$@" \
+    $farfork template build demo --rootfs python --ram 192MiB "$@" \
         --warm "echo $dataset | base64 -d > /usr/lib/farfork/dataset.py" \
         --main 'python3 /usr/lib/farfork/main.py dataset' >"$here/template"
     sed 's/^/          /' "$here/template"
@@ -90,8 +90,8 @@ done
 cat <<END
 
 Three nodes are running. Try next:
-
-  $socket
+${socket:+
+  $socket}
   $farfork top                                       # nodes, templates and jobs, live
   $farfork job ls                                     # what was just run
   $farfork explain demo -n 100                        # where 100 more would go, and why

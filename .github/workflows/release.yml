@@ -36,9 +36,42 @@ jobs:
           compression-level: 0
           retention-days: 7
 
+  # The command line without the node, for hosts that only use a cluster.
+  client:
+    strategy:
+      matrix:
+        include:
+          - { runner: macos-15, target: aarch64-apple-darwin }
+          - { runner: macos-15, target: x86_64-apple-darwin }
+          - { runner: ubuntu-22.04-arm, target: aarch64-unknown-linux-gnu }
+          - { runner: ubuntu-22.04, target: x86_64-unknown-linux-gnu }
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 60
+    permissions:
+      contents: read
+    steps:
+      - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd # v6.0.2
+        with:
+          persist-credentials: false
+      - name: Build
+        env:
+          TARGET: ${{ matrix.target }}
+        run: |
+          rustup toolchain install 1.95 --profile minimal --target "$TARGET"
+          cargo +1.95 build --locked --release --package farfork --no-default-features --target "$TARGET"
+          cp LICENSE "target/$TARGET/release"
+          tar -czf "farfork-client-${GITHUB_REF_NAME#v}-$TARGET.tar.gz" -C "target/$TARGET/release" farfork LICENSE
+      - uses: actions/upload-artifact@043fb46d1a93c77aae656e7c1c64a875d1fc6a0a # v7.0.1
+        with:
+          name: client-${{ matrix.target }}
+          path: farfork-client-*.tar.gz
+          if-no-files-found: error
+          compression-level: 0
+          retention-days: 7
+
   # Only this job may write, and it runs no code of the repository or its dependencies.
   publish:
-    needs: build
+    needs: [build, client]
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     permissions:
@@ -46,13 +79,14 @@ jobs:
     steps:
       - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
         with:
-          name: release
+          merge-multiple: true
       - name: Publish
         env:
           GH_TOKEN: ${{ github.token }}
           GH_REPO: ${{ github.repository }}
         run: |
           sha256sum --check SHA256SUMS
+          sha256sum farfork-client-* >>SHA256SUMS
           gh release create "$GITHUB_REF_NAME" --verify-tag --title "farfork $GITHUB_REF_NAME" \
             --notes "See [the changelog]($GITHUB_SERVER_URL/$GH_REPO/blob/$GITHUB_REF_NAME/CHANGELOG.md) before upgrading." \
             SHA256SUMS farfork*

@@ -7,4 +7,4 @@
 
 pub mod cli;
 
-pub use server::VERSION;
+pub use api::VERSION;

@@ -1,7 +1,7 @@
 #!/bin/sh
 # The steps of `make release` before and after `make package`.
 # usage: deploy/package/release.sh version [TAG]         prints the version, which the clients and the tag must match
-#        deploy/package/release.sh collect PACKAGES OUT  replaces OUT with the packages, the wheel, the npm package and SHA256SUMS
+#        deploy/package/release.sh collect PACKAGES OUT  replaces OUT with the packages, the wheels, the npm package and SHA256SUMS
 set -eu
 root=$(cd "$(dirname "$0")/../.." && pwd)
 export LC_ALL=C
@@ -39,8 +39,7 @@ collect:3)
             cp "$packages/$package$suffix" "$work"
         done
     done
-    "${XDG_CACHE_HOME:-$HOME/.cache}/farfork/python/bin/pip" wheel --quiet --disable-pip-version-check --no-index --no-build-isolation \
-        --wheel-dir "$work" "$root/python"
+    cp "$packages/wheel/farfork-$version-py3-none-any.whl" "$packages/wheel/farfork-$version"-py3-none-manylinux_*_x86_64.whl "$work"
     "$root/typescript/build.sh" "$work" >/dev/null
     (cd "$work" && sha256sum -- farfork* >SHA256SUMS)
     chmod -R u=rwX,go=rX "$work"

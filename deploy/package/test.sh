@@ -37,7 +37,7 @@ case ${1:-} in
     farfork template build py --rootfs python --main 'python3 /usr/lib/farfork/main.py json'
     farfork run py -n 300 --quiet --eval 'INDEX ** 2' >/results.jsonl
     farfork template build sandbox --rootfs sandbox
-    PYTHONPATH=$(echo /release/*.whl) python3 - <<'END'
+    PYTHONPATH=$(echo /release/*-any.whl) python3 - <<'END'
 import json
 import farfork
 

@@ -1,6 +1,6 @@
 # Tools for a coding agent, and the account `agent` with sudo.
 #
-#   farfork template build agent recipes/agent --memory 2GiB
+#   farfork template build agent recipes/agent --ram 2GiB
 ARG BASE=debian:12-slim
 FROM $BASE
 RUN apt-get update && apt-get install -y --no-install-recommends \

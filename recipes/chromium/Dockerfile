@@ -1,6 +1,6 @@
 # A running headless Chromium, with the DevTools protocol on port 9222.
 #
-#   farfork template build chromium recipes/chromium --memory 2GiB
+#   farfork template build chromium recipes/chromium --ram 2GiB
 ARG BASE=debian:12-slim
 FROM $BASE
 RUN apt-get update && apt-get install -y --no-install-recommends \

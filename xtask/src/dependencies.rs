@@ -27,7 +27,7 @@ const MAY_USE: &[(&str, &[&str])] = &[
     ("artifact", &["types", "store", "identity", "api", "rootfs"]),
     ("bucket", &["types", "store"]),
     ("node", &["types", "store", "vm", "identity", "pages", "control", "agent", "api"]),
-    ("membership", &["types", "identity", "pages", "control", "api", "node", "consensus"]),
+    ("membership", &["types", "identity", "pages", "control", "agent", "api", "node", "consensus"]),
     ("tenants", &["types", "identity", "control", "api", "node", "membership"]),
     (
         "storage",
@@ -115,7 +115,6 @@ const MAY_USE: &[(&str, &[&str])] = &[
         &[
             "types",
             "store",
-            "artifact",
             "bucket",
             "vm",
             "identity",
@@ -124,11 +123,7 @@ const MAY_USE: &[(&str, &[&str])] = &[
             "api",
             "node",
             "membership",
-            "tenants",
-            "machines",
-            "jobs",
             "backup",
-            "coordinator",
             "e2b",
             "server",
             "rootfs",
@@ -143,6 +138,9 @@ const MAY_USE: &[(&str, &[&str])] = &[
     ("chaos", &["types", "store", "bucket", "vm", "pages", "api", "report"]),
     ("xtask", &[]),
 ];
+
+/// The workspace crates that the command line may use without its feature `node`.
+const IN_CLIENT: &[&str] = &["types", "identity", "control", "agent", "api", "rootfs", "dockerfile", "report"];
 
 /// External crates that a workspace crate must not depend on directly.
 const MAY_NOT_USE: &[(&str, &[&str])] = &[
@@ -210,6 +208,10 @@ fn imports(metadata: &Metadata) -> Vec<String> {
             let used = dependency.name.as_str();
             if ours.iter().any(|other| other.name.as_str() == used) && !allowed.contains(&used.trim_start_matches("farfork-")) {
                 complaints.push(format!("{name}: may not use {used}"));
+            }
+            let is_of_node = used.strip_prefix("farfork-").is_some_and(|own| !IN_CLIENT.contains(&own));
+            if is_of_node && !dependency.optional && (name == "farfork" || IN_CLIENT.contains(&name)) {
+                complaints.push(format!("{name}: the client-only build must not depend on {used}"));
             }
             // Optional dependencies serve other crates' tests, and are off in shipped builds.
             if !dependency.optional && forbidden.contains(&used) {

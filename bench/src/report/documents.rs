@@ -3,7 +3,7 @@
 //! Each table stands between two HTML comments:
 //!
 //! ```text
-//! <!-- table headline -->              the summary table of that name in bench/tables.toml
+//! <!-- table clusters -->              the summary table of that name in bench/tables.toml
 //! <!-- /table -->
 //! <!-- figures cluster C1 C2 -->       the rows of a benchmark that have these IDs and a target
 //! <!-- /figures -->

@@ -1,4 +1,4 @@
-//! The summary tables of README.md and docs/performance.md, which `bench/tables.toml` defines.
+//! The summary tables of docs/performance/results.md, which `bench/tables.toml` defines.
 
 use std::collections::BTreeMap;
 

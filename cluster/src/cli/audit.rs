@@ -1,14 +1,12 @@
 //! `farfork audit`: lists and verifies a node's audit log.
 
-use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
 
 use super::error::CliError;
-use super::output::{Output, table};
-use super::{Context, paths, size};
-use ::node::audit;
+use super::output::table;
+use super::{Context, size};
 use api::wire::AuditQuery;
 
 /// Show and verify the audit log of a node
@@ -40,10 +38,11 @@ pub(super) enum Command {
     /// Prints the first and last line numbers and the digest of the last line. Store the digest elsewhere to detect later
     /// whether the log was truncated.
     #[command(after_help = "Example:\n  farfork audit verify")]
+    #[cfg(feature = "node")]
     Verify {
         /// Data directory of the node [default: as for `farfork node`]
         #[arg(long, env = "FARFORK_DATA", value_name = "PATH")]
-        data: Option<PathBuf>,
+        data: Option<std::path::PathBuf>,
     },
 }
 
@@ -68,9 +67,10 @@ pub(crate) async fn list(count: u64, context: &Context) -> Result<ExitCode, CliE
     Ok(types::ExitCode::Ok.into())
 }
 
-pub(crate) fn verify(data: Option<PathBuf>, output: Output) -> Result<ExitCode, CliError> {
-    let data = data.map_or_else(paths::data, Ok)?;
-    let checked = audit::verify(&data)?;
+#[cfg(feature = "node")]
+pub(crate) fn verify(data: Option<std::path::PathBuf>, output: super::Output) -> Result<ExitCode, CliError> {
+    let data = data.map_or_else(super::paths::data, Ok)?;
+    let checked = ::node::audit::verify(&data)?;
     let raw = serde_json::to_vec(&checked).expect("the value serializes to JSON");
     output.answer(&raw, || format!("lines {} to {}, the last one {}\n", checked.first, checked.last, checked.hash))?;
     Ok(types::ExitCode::Ok.into())

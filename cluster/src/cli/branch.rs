@@ -6,36 +6,36 @@ use clap::Args;
 
 use super::error::CliError;
 use super::first_command::FirstCommand;
-use super::fork::finish;
+use super::fork::{Shown, finish};
 use super::lifetime::TermsArguments;
-use super::names::{id, node_or_address};
+use super::names::{self, node_or_address};
 use super::progress::Progress;
 use super::{Context, size};
-use ::node::service::COUNT_MAX;
+use api::rules::COUNT_MAX;
 use api::wire::BranchRequest;
 
-/// Fork a running machine from its current state; the machine keeps running
+/// Copy a running machine with its memory, processes and files; it keeps running
 ///
 /// Children inherit the machine's limits and its allow and deny lists; a flag changes only what it names. They have a network
 /// only with --network.
 #[derive(Debug, Args)]
 #[command(
-    override_usage = "farfork branch [OPTIONS] <ID> [-- <PROGRAM>...]",
+    override_usage = "farfork branch [OPTIONS] <MACHINE> [-- <PROGRAM>...]",
     after_help = "\
 Examples:
-  farfork branch a3d9e37c                # one child
-  farfork branch a3d9e37c -n 10 --limit 16MiB
-  farfork branch a3d9e37c --on node-2 -- make test"
+  farfork branch a --name b              # one child, with a name
+  farfork branch a -n 10 --memory-limit 16MiB
+  farfork branch a --on node-2 -- make test"
 )]
 pub struct Arguments {
-    /// ID of the machine, or its last 4 or more digits
-    #[arg(value_name = "ID", value_parser = id, required_unless_present = "program")]
+    /// Name or ID of the machine
+    #[arg(value_name = "MACHINE", value_parser = names::machine, required_unless_present = "program")]
     machine: Option<String>,
     /// Number of children
     #[arg(short = 'n', long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=COUNT_MAX))]
     count: u64,
     /// Maximum private memory of each child; writes to its disk do not count [default: the machine's limit]
-    #[arg(long, value_name = "SIZE", value_parser = size::parse)]
+    #[arg(long = "memory-limit", alias = "limit", value_name = "SIZE", value_parser = size::parse)]
     limit: Option<u64>,
     /// Connect each child to the node's guest network
     #[arg(long)]
@@ -49,6 +49,9 @@ pub struct Arguments {
     /// Wait this long for room, if a quota is reached or the cluster is full; at most 1h
     #[arg(long, value_name = "TIME", value_parser = size::long_duration)]
     wait: Option<std::time::Duration>,
+    /// Print only the IDs of the children
+    #[arg(short, long, conflicts_with = "timings")]
+    quiet: bool,
     #[command(flatten)]
     terms: TermsArguments,
     #[command(flatten)]
@@ -56,10 +59,10 @@ pub struct Arguments {
 }
 
 pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitCode, CliError> {
-    let Arguments { machine, count, limit, network, on, timings, wait, terms, mut command } = arguments;
+    let Arguments { machine, count, limit, network, on, timings, wait, quiet, terms, mut command } = arguments;
     let machine = match machine {
         Some(machine) => machine,
-        None => command.take_source(|text| id(text).map_err(|error| error.to_string()))?.expect("clap requires one of them"),
+        None => command.take_source(names::machine)?.expect("clap requires one of them"),
     };
     let progress = Progress::start(format!("branching {machine}"));
     let request = BranchRequest {
@@ -67,11 +70,14 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
         limit_bytes: limit,
         network,
         on,
+        name: terms.name.clone(),
+        env: terms.variables(),
         terms: terms.into_terms(),
         wait_ms: wait.map(super::lifetime::milliseconds),
         exec: command.into_request(context.output),
     };
     let answer = context.client.branch(&machine, &request).await?;
     drop(progress);
-    finish(&answer, timings, context).await
+    finish(&answer, Shown { source: Some(machine).filter(|given| api::rules::is_machine_name(given)), timings, quiet }, context)
+        .await
 }

@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use api::ErrorCode;
 use api::client::{Client, ClientError};
-use api::wire::{BuildEvent, BuildSource, Built, ClusterBuildRequest, RegistryCredentials};
+use api::rules::TEMPLATE_LABEL;
+use api::wire::{BuildEvent, BuildSource, Built, ClusterBuildRequest, RegistryCredentials, Terms};
 use rootfs::RegistryReference;
 
 use super::error::CliError;
@@ -15,7 +16,7 @@ use super::output::printable;
 use super::progress::Progress;
 use super::push;
 
-const SCHEME: &str = "docker://";
+pub(super) const SCHEME: &str = "docker://";
 /// Time for which a build is retried after its node has failed. By then the cluster has chosen another node.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -63,6 +64,13 @@ pub(super) async fn prepared(
 ) -> Result<String, CliError> {
     let Some(request) = request_for(&source, sizes).await? else { return Ok(source) };
     Ok(run(client, &ClusterBuildRequest { pull, tenant, ..request }, None, verbosity).await?.template)
+}
+
+/// Records what the user has named as the source of machines, if `template` is the hidden template that was made from it.
+pub(super) fn record_source(terms: &mut Terms, source: &str, template: &str) {
+    if source != template {
+        terms.labels.insert(TEMPLATE_LABEL.to_owned(), source.to_owned());
+    }
 }
 
 /// Returns the request that makes a template of an image or of another size, or `None` if `source` can be forked as it is.

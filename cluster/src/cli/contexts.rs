@@ -33,6 +33,13 @@ use api::client::{Remote, Target, Url};
 use types::document::{self, Wrong};
 
 const DEFAULT_PORT: u16 = 7118;
+/// Name of the context that `farfork up` adds. The Python and TypeScript clients follow it too.
+pub(super) const UP: &str = "farfork-up";
+
+/// Returns whether a node has the default socket.
+pub(super) fn has_default_node() -> bool {
+    paths::socket().is_ok_and(|socket| socket.exists())
+}
 
 /// A user's contexts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

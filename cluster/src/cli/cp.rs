@@ -1,7 +1,7 @@
 //! `farfork cp`.
 
 use std::cell::Cell;
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::fs::{self, Permissions};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::PermissionsExt;
@@ -9,20 +9,23 @@ use std::path::{Component, Path, PathBuf};
 use std::process::ExitCode;
 
 use agent::archive::{pack, unpack_entry};
-use agent::protocol::{FromAgent, PIECE, REVISION_LONG, ToAgent};
+use agent::protocol::{FromAgent, PIECE, REVISION_LONG, REVISION_SPAWN, ToAgent};
 use agent::sandbox::{FileOperation, FileOrder};
 use clap::Args;
-use rustix::fs::FileType;
 use rustix::io::Errno;
 use tokio::sync::mpsc;
 
 use super::destination::Destination;
 use super::error::CliError;
 use super::guest::{self, GuestError};
-use super::names::id;
+use super::names;
 use super::progress::Progress;
 use super::{Context, output};
 
+/// The bits of a Linux file mode that give the type, and their values for a directory and a regular file.
+const TYPE_MASK: u32 = 0o170_000;
+const DIRECTORY: u32 = 0o040_000;
+const REGULAR: u32 = 0o100_000;
 /// Maximum number of chunks buffered between the disk and the guest.
 const CHUNKS_BUFFERED: usize = 8;
 /// Maximum apparent size of a sparse file copied from a machine, and maximum size of one file's tar metadata (name and hole
@@ -35,8 +38,8 @@ const CLOSED_MAX: usize = 1 << 20;
 
 /// Copy files and directories to or from a machine
 ///
-/// The source is copied into the destination directory under its own name. Modes and times are preserved; the copying user
-/// owns new files. A symbolic link given as the source is followed; links inside a directory are copied as links. A guest
+/// If the destination is a directory, the source is copied into it; otherwise it is the path of the copy. Modes and times are
+/// preserved. New files belong to root in a machine, and to you here. A symbolic link given as the source is followed; links inside a directory are copied as links. A guest
 /// can never cause writes outside the destination directory.
 ///
 /// A file is replaced only once its copy is complete. It keeps its owner and mode, and becomes executable if the source is.
@@ -47,13 +50,13 @@ const CLOSED_MAX: usize = 1 << 20;
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  farfork cp ./data a3d9:/srv          # /srv/data in the machine
-  farfork cp a3d9:/var/log/run.log .   # ./run.log here")]
+  farfork cp ./data a:/srv             # /srv/data in the machine
+  farfork cp a:/var/log/run.log a.log")]
 pub struct Arguments {
-    /// Source: PATH, or ID:PATH in a machine
+    /// Source: PATH, or MACHINE:PATH
     #[arg(value_name = "FROM", value_parser = Location::parse)]
     from: Location,
-    /// Destination directory: PATH, or ID:PATH in a machine
+    /// Destination: PATH, or MACHINE:PATH
     #[arg(value_name = "TO", value_parser = Location::parse)]
     to: Location,
 }
@@ -69,12 +72,9 @@ impl Location {
         match text.split_once(':') {
             // Treat the text as `ID:PATH` unless a slash precedes the first colon, as in the local path `./a:b`.
             Some((machine, path)) if !machine.contains('/') => {
-                let id = id(machine).map_err(|error| error.to_string())?;
-                if path.starts_with('/') {
-                    Ok(Self::Guest { id, path: path.to_owned() })
-                } else {
-                    Err(format!("{path:?} is not an absolute path in the machine"))
-                }
+                let id = names::machine(machine)?;
+                // Programs start in `/` too.
+                Ok(Self::Guest { id, path: if path.starts_with('/') { path.to_owned() } else { format!("/{path}") } })
             }
             _ => Ok(Self::Local(text.into())),
         }
@@ -99,7 +99,7 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
         _ => {
             return Err(CliError::Usage {
                 message: "exactly one of source and destination must be in a machine".to_owned(),
-                remedy: "write the path in the machine as ID:/PATH".to_owned(),
+                remedy: "write the path in the machine as MACHINE:/PATH".to_owned(),
             });
         }
     }
@@ -117,8 +117,9 @@ async fn put(from: &Path, id: &str, path: String, context: &Context) -> Result<V
     }
     let (source, name) = source_of(from).map_err(input)?;
     let mut guest = guest::connect(id, context).await?;
-    guest.sender.send(&ToAgent::Put { path: path.clone() }).await?;
     let is_directory = source.is_dir();
+    let (path, name) = renamed(&mut guest, &path, is_directory).await?.unwrap_or((path, name));
+    guest.sender.send(&ToAgent::Put { path: path.clone() }).await?;
     let midway = |error: CliError| failed_midway(error, is_directory);
     let (sender, mut pieces) = mpsc::channel(CHUNKS_BUFFERED);
     let packing = tokio::task::spawn_blocking(move || {
@@ -141,7 +142,7 @@ async fn put(from: &Path, id: &str, path: String, context: &Context) -> Result<V
         // The agent sends this text for every destination that is not a directory.
         Err(GuestError::Failed(mut failed)) if failed.message == format!("directory {path} not found in the guest") => {
             if is_blocked_by_file(&mut guest, &path).await {
-                failed.message = format!("{path} is not a directory; cp copies into an existing directory, and cannot rename");
+                failed.message = format!("{path} is not a directory");
             }
             Err(GuestError::Failed(failed).into())
         }
@@ -152,6 +153,26 @@ async fn put(from: &Path, id: &str, path: String, context: &Context) -> Result<V
         }
         Err(error) => Err(midway(error.into())),
     }
+}
+
+/// Returns the directory and the name of the copy, if `path` names the copy itself and not the directory that receives it.
+async fn renamed(guest: &mut guest::Guest, path: &str, is_directory: bool) -> Result<Option<(String, PathBuf)>, GuestError> {
+    let Some((directory, name)) = path.rsplit_once('/').filter(|(_, name)| !["", ".", ".."].contains(name)) else {
+        return Ok(None);
+    };
+    // An older agent cannot describe a file.
+    if guest.revision().await? < REVISION_SPAWN {
+        return Ok(None);
+    }
+    let order = FileOrder { user: None, path: path.to_owned(), operation: FileOperation::Describe };
+    guest.sender.send(&ToAgent::File(order)).await?;
+    let is_copy = match guest.receiver.receive().await {
+        Ok(FromAgent::File(entry)) => entry.mode & TYPE_MASK == REGULAR && !is_directory,
+        Err(GuestError::Failed(failed)) => failed.errno == Errno::NOENT.raw_os_error(),
+        Ok(_) => return Err(GuestError::Unexpected),
+        Err(error) => return Err(error),
+    };
+    Ok(is_copy.then(|| (if directory.is_empty() { "/" } else { directory }.to_owned(), name.into())))
 }
 
 /// Returns the error for a copy that has started. Files are replaced one by one, so a directory may be partly copied.
@@ -166,7 +187,7 @@ async fn is_blocked_by_file(guest: &mut guest::Guest, path: &str) -> bool {
         return false;
     }
     match guest.receiver.receive().await {
-        Ok(FromAgent::File(entry)) => FileType::from_raw_mode(entry.mode) != FileType::Directory,
+        Ok(FromAgent::File(entry)) => entry.mode & TYPE_MASK != DIRECTORY,
         Err(GuestError::Failed(failed)) => failed.errno == Errno::NOTDIR.raw_os_error(),
         _ => false,
     }
@@ -182,15 +203,37 @@ fn source_of(from: &Path) -> io::Result<(PathBuf, PathBuf)> {
 async fn get(id: &str, path: String, to: PathBuf, context: &Context) -> Result<(), CliError> {
     let output = |source| CliError::Write { file: to.clone(), source };
     let destination = Destination::of(&to).map_err(output)?;
-    if matches!(destination, Destination::Path(_)) && !to.is_dir() {
+    if !matches!(destination, Destination::Path(_)) || to.is_dir() {
+        return get_into(id, path, &to, destination, context).await;
+    }
+    let parent = to.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    if to.as_os_str().as_encoded_bytes().ends_with(b"/") || !parent.is_dir() {
         return Err(CliError::Usage {
-            message: format!("{} is not a directory", to.display()),
-            remedy: "give an existing directory as the destination; the copy keeps its name".to_owned(),
+            message: format!("{} is not a directory", if parent.is_dir() { &to } else { parent }.display()),
+            remedy: "create the directory first".to_owned(),
         });
     }
+    // The copy arrives under its own name, and is renamed once it is complete.
+    let staging = tempfile::Builder::new().prefix(".farfork-").tempdir_in(parent).map_err(output)?;
+    let copy = staging.path().join(requested_name(&path));
+    let received = get_into(id, path, staging.path(), Destination::Path(staging.path().to_owned()), context).await;
+    received.map_err(|error| if let CliError::PartialCopy(cause) = error { *cause } else { error })?;
+    if let (Ok(old), true) = (to.metadata(), copy.symlink_metadata().is_ok_and(|new| new.is_file())) {
+        fs::set_permissions(&copy, old.permissions()).map_err(output)?;
+    }
+    fs::rename(&copy, &to).map_err(output)
+}
+
+fn requested_name(path: &str) -> OsString {
+    Path::new(path).file_name().map_or_else(|| "root".into(), ToOwned::to_owned)
+}
+
+/// Copies out of a machine into the directory or stream `to`.
+async fn get_into(id: &str, path: String, to: &Path, destination: Destination, context: &Context) -> Result<(), CliError> {
+    let output = |source| CliError::Write { file: to.to_owned(), source };
     let mut guest = guest::connect(id, context).await?;
     // Unpack only the file or directory with the requested name, whatever else the guest sends.
-    let requested = Path::new(&path).file_name().map_or_else(|| "root".into(), ToOwned::to_owned);
+    let requested = requested_name(&path);
     let copy = to.join(&requested);
     // An older agent does not support sparse files, and sends their holes as zeros.
     let knows_holes = guest.revision().await? >= REVISION_LONG;

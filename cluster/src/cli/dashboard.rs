@@ -1,5 +1,7 @@
 //! `farfork dashboard`.
 
+mod proxy;
+
 use std::net::Ipv4Addr;
 use std::process::{Command, ExitCode, Stdio};
 
@@ -48,5 +50,5 @@ pub(crate) async fn run(Arguments { port, no_open }: Arguments, context: &Contex
         });
     }
     eprintln!("serving the dashboard of {}; Ctrl-C stops it", context.client.target_name());
-    match server::dashboard_proxy::serve(listener, context.client.clone()).await.map_err(failed)? {}
+    match proxy::serve(listener, context.client.clone()).await.map_err(failed)? {}
 }

@@ -6,7 +6,7 @@ use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{AtFlags, CWD, Mode, OFlags};
+use rustix::fs::{AtFlags, CWD};
 use tempfile::TempPath;
 
 use super::error::CliError;
@@ -122,9 +122,8 @@ impl Pending {
             Err(_) => {}
         }
         let directory = directory_of(&target);
-        let unnamed = rustix::fs::open(directory, OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC, Mode::from(0o666));
         // Naming such a file needs /proc.
-        if let Some(file) = unnamed.ok().map(File::from).filter(|file| descriptor_path(file).exists()) {
+        if let Some(file) = unnamed_file(directory).filter(|file| descriptor_path(file).exists()) {
             return Ok((file, Self { target, temporary: None }));
         }
         let named =
@@ -142,6 +141,17 @@ impl Pending {
         File::open(directory_of(&self.target)).and_then(|directory| directory.sync_all()).unwrap_or_default();
         Ok(())
     }
+}
+
+#[cfg(target_os = "linux")]
+fn unnamed_file(directory: &Path) -> Option<File> {
+    use rustix::fs::{Mode, OFlags};
+    rustix::fs::open(directory, OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC, Mode::from(0o666)).ok().map(File::from)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn unnamed_file(_: &Path) -> Option<File> {
+    None
 }
 
 fn directory_of(path: &Path) -> &Path {

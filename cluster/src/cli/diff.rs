@@ -12,13 +12,13 @@ use types::text::is_unprintable;
 use super::Context;
 use super::error::CliError;
 use super::history::effects_table;
-use super::names::{id, id_digest_or_name};
-use super::output::{Output, one_line, print, short};
+use super::names::{id_digest_or_name, machine};
+use super::output::{Output, one_line, print, shown_as};
 use super::progress::Progress;
 
 /// Show the files that were added, changed or removed
 ///
-/// Each side is the ID of a running machine or a checkpoint, or the name of a template. With one side, shows what it has changed
+/// Each side is a template, a running machine or a checkpoint. With one side, shows what it has changed
 /// since it was forked or branched. Scratch directories and identity files are left out. So are mounts other than `cow`
 /// volumes, which stderr names.
 #[derive(Debug, Args)]
@@ -65,8 +65,8 @@ pub struct MergeArguments {
     /// The machine that has the changes; or a checkpoint or template
     #[arg(value_name = "CHILD", value_parser = id_digest_or_name)]
     source: String,
-    /// ID of the running machine that gets them
-    #[arg(long, value_name = "PARENT", value_parser = id)]
+    /// The running machine that gets them
+    #[arg(long, value_name = "PARENT", value_parser = machine)]
     into: String,
     /// Count the changes from this checkpoint, template or machine [default: the common ancestor]
     #[arg(long, value_name = "OLD", value_parser = id_digest_or_name)]
@@ -122,9 +122,10 @@ pub(crate) async fn merge(arguments: MergeArguments, context: &Context) -> Resul
     let prefer = ours.then_some(MergeSide::Ours).or(theirs.then_some(MergeSide::Theirs));
     let scope = if paths.is_empty() { String::new() } else { format!(" in {}", one_line(&paths.join(", "))) };
     let progress = Progress::start(format!("merging {source} into {into}"));
+    let given = into.clone();
     let answer = context.client.merge(&MergeRequest { source, into, base, paths, exclude, prefer, dry_run }).await?;
     drop(progress);
-    let (merged, into) = (&answer.value, short(answer.value.into.as_uuid()));
+    let (merged, into) = (&answer.value, shown_as(&given, answer.value.into));
     print_left_out(&merged.left_out, context);
     merged.warning.iter().for_each(|warning| eprintln!("warning: {}", one_line(warning)));
     context.output.answer(&answer.raw, || {

@@ -8,13 +8,9 @@ use types::ExitCode as Code;
 
 use super::contexts::ContextError;
 use super::paths::PathError;
-use ::node::audit::AuditError;
-use ::node::guest::client::GuestError;
-use ::node::quic::JoinError;
-use ::node::{DataError, NodeError, TrustError};
+use agent::client::GuestError;
 use api::client::ClientError;
 use api::wire::ErrorBody;
-use membership::files::MemberFilesError;
 use rootfs::RootfsError;
 
 /// Reason why a subcommand failed.
@@ -26,27 +22,9 @@ pub enum CliError {
     /// No default location could be determined for a file or directory.
     #[error(transparent)]
     Path(#[from] PathError),
-    /// The node's data directory is unusable.
-    #[error(transparent)]
-    Data(#[from] DataError),
-    /// The node's certificate or port is unusable.
-    #[error(transparent)]
-    Join(#[from] JoinError),
-    /// The node's cluster membership files are unusable.
-    #[error(transparent)]
-    Place(#[from] MemberFilesError),
-    /// The node could not join the cluster.
-    #[error(transparent)]
-    Admission(#[from] membership::join::JoinError),
-    /// A node address or trust setting is invalid.
-    #[error(transparent)]
-    Node(#[from] NodeError),
     /// A context cannot be used.
     #[error(transparent)]
     Context(#[from] ContextError),
-    /// The audit log cannot be read or written.
-    #[error(transparent)]
-    Audit(#[from] AuditError),
     /// The arguments are invalid or conflict.
     #[error("{message}")]
     Usage {
@@ -117,12 +95,6 @@ impl<E: CommandError> From<E> for CliError {
     }
 }
 
-impl From<TrustError> for CliError {
-    fn from(error: TrustError) -> Self {
-        Self::Node(error.into())
-    }
-}
-
 impl CliError {
     /// Returns the subcommand's own error, if it has type `E`.
     #[must_use]
@@ -139,20 +111,9 @@ impl CliError {
             Self::Rootfs(error) => error.exit_code(),
             Self::PartialCopy(error) => error.code(),
             Self::Path(_) => Code::Usage,
-            Self::Admission(membership::join::JoinError::Refused { .. } | membership::join::JoinError::Clocks { .. }) => {
-                Code::Refused
-            }
-            Self::Admission(_) => Code::Unreachable,
             Self::Closed => Code::Ok,
             Self::Input { .. } | Self::Write { .. } | Self::Usage { .. } | Self::Context(_) => Code::Usage,
-            Self::Data(_)
-            | Self::Join(_)
-            | Self::Place(_)
-            | Self::Node(_)
-            | Self::Audit(_)
-            | Self::Runtime(_)
-            | Self::Print(_)
-            | Self::Guest(_) => Code::Refused,
+            Self::Runtime(_) | Self::Print(_) | Self::Guest(_) => Code::Refused,
         }
     }
 
@@ -163,13 +124,7 @@ impl CliError {
             Self::Client(error) => return error.body(),
             Self::PartialCopy(error) => return ErrorBody { message: self.to_string(), ..error.body() },
             Self::Path(error) => ("NO_PATH", error.remedy().to_owned()),
-            Self::Data(error) => ("DATA_DIRECTORY", error.remedy().to_owned()),
-            Self::Join(error) => ("NETWORK", error.remedy()),
-            Self::Place(error) => ("CLUSTER", error.remedy().to_owned()),
-            Self::Admission(error) => (error.code(), error.remedy()),
-            Self::Node(error) => (error.code().as_str(), error.remedy()),
             Self::Context(error) => ("CONTEXT", error.remedy()),
-            Self::Audit(error) => ("AUDIT", error.remedy().to_owned()),
             Self::Command(error) => (error.code(), error.remedy()),
             Self::Usage { remedy, .. } => ("USAGE", remedy.clone()),
             Self::Input { .. } => ("INPUT", "check that the file exists and that this user may read it".to_owned()),

@@ -4,7 +4,7 @@ use std::io::Write;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use ::node::guest::client::{AgentSender, Evaluated};
+use agent::client::{AgentSender, Evaluated};
 use agent::protocol::ToAgent;
 use clap::Args;
 use serde_json::{Map, Value};
@@ -14,7 +14,7 @@ use tokio::sync::Notify;
 
 use super::error::CliError;
 use super::guest::{self, GuestError};
-use super::names::id;
+use super::names::machine;
 use super::output::{Output, print, printable};
 use super::{Context, INTERRUPTED};
 
@@ -39,8 +39,8 @@ Examples:
   farfork eval a3d9 'import math; x = math.pi' && farfork eval a3d9 x
   farfork eval a3d9 'json.dumps({1: 2})' --output json")]
 pub struct Arguments {
-    /// ID of the machine, or its last 4 or more digits
-    #[arg(value_name = "ID", value_parser = id)]
+    /// Name or ID of the machine
+    #[arg(value_name = "MACHINE", value_parser = machine)]
     id: String,
     /// The code, in the language of the main process
     code: String,

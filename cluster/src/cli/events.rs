@@ -9,6 +9,7 @@ use clap::Args;
 
 use super::Context;
 use super::error::CliError;
+use super::node_names::NodeNames;
 use super::output::{Output, one_line, print, short};
 
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
@@ -66,7 +67,7 @@ pub(crate) async fn run(
                         if let Some(id) = line.strip_prefix("id: ") {
                             query.after = Some(id.to_owned());
                         } else if let Some(data) = line.strip_prefix("data: ") {
-                            print(format!("{}\n", text(data, context.output)).as_bytes())?;
+                            print(format!("{}\n", text(data, context).await).as_bytes())?;
                         }
                     }
                 }
@@ -86,16 +87,19 @@ pub(crate) async fn run(
     }
 }
 
-fn text(data: &str, output: Output) -> String {
-    let Some(event) = serde_json::from_str::<ClusterEvent>(data).ok().filter(|_| output == Output::Table) else {
+async fn text(data: &str, context: &Context) -> String {
+    let Some(event) = serde_json::from_str::<ClusterEvent>(data).ok().filter(|_| context.output == Output::Table) else {
         return data.to_owned();
     };
     let seconds = event.unix_ms / 1000;
     let time = format!("{:02}:{:02}:{:02}Z", seconds / 3600 % 24, seconds / 60 % 60, seconds % 60);
     let id = event.machine.map(|id| *id.as_uuid()).or(event.job).map(|id| short(&id));
     let parent = event.parent.map(|parent| format!("from {}", short(parent.as_uuid())));
+    let moved_to = event.node.filter(|_| event.kind == "machine.moved");
+    let nodes = NodeNames::resolve(context, moved_to.into_iter().map(Some)).await;
+    let moved_to = moved_to.map(|node| format!("to {}", nodes.get(Some(node))));
     let labels = event.labels.iter().map(|(name, value)| format!("{name}={value}"));
     let details: Vec<String> =
-        [id, event.name, parent, event.reason, event.message].into_iter().flatten().chain(labels).collect();
+        [id, event.name, moved_to, parent, event.reason, event.message].into_iter().flatten().chain(labels).collect();
     one_line(&format!("{time}  {:<16}  {:<10}  {}", event.kind, event.tenant.as_deref().unwrap_or("-"), details.join("  ")))
 }

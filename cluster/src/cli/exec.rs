@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 use super::Context;
 use super::error::CliError;
 use super::guest::{self, AgentReceiver, Guest, GuestError};
-use super::names::id;
+use super::names::machine;
 use super::programs;
 
 /// Run a program in a machine
@@ -29,17 +29,19 @@ use super::programs;
 /// The program runs as root in `/`, with the environment of the template's image. `--user NAME` sets that user's groups, HOME,
 /// USER, LOGNAME and SHELL.
 #[derive(Debug, Args)]
-#[command(after_help = "\
+#[command(
+    override_usage = "farfork exec [OPTIONS] <MACHINE> [--] <PROGRAM>...",
+    after_help = "\
 Examples:
-  farfork exec a3d9 -- uname -a
-  farfork exec a3d9 -it -- sh
-  echo 6*7 | farfork exec a3d9 -i --env LANG=C -- bc
-  farfork exec a3d9 --as-image -- ls -l
-  farfork exec a3d9 --name build -- make               # outlives this command; see farfork ps and attach
-  farfork exec a3d9 --detach -- sh -c 'sleep 60; echo done > /tmp/done'")]
+  farfork exec a uname -a
+  farfork exec -it a sh
+  echo 6*7 | farfork exec -i -e LANG=C a bc
+  farfork exec --as-image a ls -l
+  farfork exec -d --name web a httpd -f        # in the background; see farfork ps and attach"
+)]
 pub struct Arguments {
-    /// ID of the machine, or its last 4 or more digits
-    #[arg(value_name = "ID", value_parser = id)]
+    /// Name or ID of the machine
+    #[arg(value_name = "MACHINE", value_parser = machine)]
     id: String,
     /// Forward standard input
     #[arg(short, long)]
@@ -47,12 +49,12 @@ pub struct Arguments {
     /// Allocate a terminal. If standard input is not a terminal, its end is sent as Ctrl-D
     #[arg(short, long)]
     tty: bool,
-    /// Run the program in the background; its output goes to the machine's console
+    /// Run the program in the background; without --name, its output goes to the machine's console
     #[arg(short, long, conflicts_with_all = ["interactive", "tty"])]
     detach: bool,
     /// Name the program and let it outlive this command, even after Ctrl-C. `farfork ps` lists it and `farfork attach`
     /// reconnects to it, also in a branch of the machine
-    #[arg(long, value_name = "NAME", conflicts_with_all = ["tty", "detach", "as_image"])]
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["tty", "as_image"])]
     name: Option<String>,
     /// Set an environment variable; may be repeated
     #[arg(short, long, value_name = "NAME=VALUE", value_parser = variable)]
@@ -84,7 +86,7 @@ const END_OF_INPUT: u8 = 4;
 const EOF_DELAY: Duration = Duration::from_millis(200);
 const EOF_DELAY_MAX: Duration = Duration::from_secs(2);
 
-fn variable(text: &str) -> Result<(String, String), String> {
+pub(super) fn variable(text: &str) -> Result<(String, String), String> {
     let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
     if name.is_empty() { Err("the variable name is empty".to_owned()) } else { Ok((name.to_owned(), value.to_owned())) }
 }
@@ -94,21 +96,26 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
     if let Some(name) = name {
         let (arguments, environment, directory) = (program, env, Some(workdir.unwrap_or_else(|| "/".to_owned())));
         let exec = Exec { arguments, environment, directory, user, has_input: interactive, ..Exec::default() };
-        return programs::run(&id, name, exec, interactive, context).await;
+        return programs::run(&id, name, exec, detach, context).await;
     }
-    let mut guest = guest::connect(&id, context).await?;
-    // The terminal stays in raw mode until this guard is dropped.
-    let raw = (tty && interactive).then(Raw::enter).flatten();
-    let terminal = tty.then(size);
     let exec = Exec {
         arguments: program,
         environment: env,
         directory: workdir,
         user,
-        terminal,
+        terminal: tty.then(size),
         has_input: interactive,
         is_detached: detach,
     };
+    execute(&id, exec, as_image, context).await
+}
+
+/// Runs a program that is connected to this process's streams and signals, and returns its exit code.
+pub(super) async fn execute(id: &str, exec: Exec, as_image: bool, context: &Context) -> Result<ExitCode, CliError> {
+    let (interactive, tty) = (exec.has_input, exec.terminal.is_some());
+    let mut guest = guest::connect(id, context).await?;
+    // The terminal stays in raw mode until this guard is dropped.
+    let raw = (tty && interactive).then(Raw::enter).flatten();
     guest.run(exec, as_image).await?;
     let exit = relay(guest, interactive, tty).await;
     drop(raw);
@@ -253,7 +260,7 @@ pub(super) async fn write(to: &mut (impl AsyncWriteExt + Unpin), bytes: &[u8]) -
 }
 
 /// Returns the rows and columns of this terminal.
-fn size() -> (u16, u16) {
+pub(super) fn size() -> (u16, u16) {
     let size = rustix::termios::tcgetwinsize(std::io::stdout()).ok().filter(|size| size.ws_row > 0 && size.ws_col > 0);
     size.map_or((24, 80), |size| (size.ws_row, size.ws_col))
 }

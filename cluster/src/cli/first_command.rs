@@ -4,7 +4,7 @@ use std::io::Write;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use ::node::guest::client::FARFORK_FAILURE_STATUS;
+use agent::client::FARFORK_FAILURE_STATUS;
 use api::wire::{Child, Encoding, ExecRequest, ForkAnswer};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;

@@ -13,55 +13,55 @@ use super::first_command::{self, FirstCommand};
 use super::lifetime::TermsArguments;
 use super::names::{full_name, id_digest_or_name, id_or_digest, node_or_address};
 use super::node_names::NodeNames;
-use super::output::{Output, printable, short, table_of, time};
+use super::output::{Output, ids, or_dash, printable, short, table_of, time};
 use super::progress::{Progress, first_cell, stage_cell, stages};
 use super::{Context, size};
-use ::node::service::COUNT_MAX;
-use ::node::{AddressError, NodeAddress, ShortId};
 use api::ErrorCode;
 use api::client::{ClientError, Found, Parsed};
+use api::rules::COUNT_MAX;
+use api::rules::is_machine_name;
 use api::wire::Guest;
-use api::wire::{Failure, ForkAnswer, ForkRequest, ForkSource, OtherNode, RemoteSource};
+use api::wire::{BranchRequest, Failure, ForkAnswer, ForkRequest, ForkSource, OtherNode, RemoteSource};
+use api::{AddressError, NodeAddress, ShortId};
 
 /// Delay before a build that lacked room is repeated, with `--wait`.
 const ROOM_DELAY: Duration = Duration::from_secs(1);
 
-/// Fork machines from a template, an image, a running machine or a built-in guest
+/// Start machines from a template or a container image, or copy a running machine
 ///
 /// Children share their parent's memory copy-on-write. A running machine is frozen briefly and keeps running. Interrupting the
 /// command does not undo a fork that the node has started.
+///
+/// The templates `base` (BusyBox) and `python` are built at their first use. docker://IMAGE forks a container image, in which its
+/// command runs. The cluster pulls and boots it once. With --ram, --vcpus or --disk, a template's disk is booted once with that
+/// size, and its programs are started again.
 ///
 /// In a cluster, children run wherever there is capacity, or on the node that --on names. On another node they start before
 /// their memory has arrived: pages are fetched on first access, and the rest in the background (`farfork watch`). Nodes outside
 /// a cluster must listen (`farfork node --listen`) and trust each other (`farfork trust`).
 ///
-/// docker://IMAGE forks a container image, in which its command runs. The cluster pulls and boots it once. With --memory,
-/// --vcpus or --disk, a template's disk is booted once with that size, and its programs are started again.
-///
 /// READY is the time from the start of the fork until a Linux guest has its own identity, or until the probe guest's first VM
 /// exit.
 #[derive(Debug, Args)]
 #[command(
-    override_usage = "farfork fork [OPTIONS] <NAME|ID|DIGEST|--guest <GUEST>> [-- <PROGRAM>...]",
+    override_usage = "farfork fork [OPTIONS] <TEMPLATE|MACHINE|IMAGE> [-- <PROGRAM>...]",
     after_help = "\
 Examples:
-  farfork fork --guest probe -n 100 --memory 64MiB --verify   # start a guest, freeze it, fork it
-  farfork fork a3d9e37c -n 10                                 # from an image or a running machine
-  farfork fork python -n 10                                   # from a template (farfork template)
-  farfork fork python -n 10 -- hostname                       # and run a program in each
-  farfork fork docker://python:3.13 --memory 4GiB             # from a container image
-  farfork fork a3d9e37c --limit 16MiB --output json
-  farfork fork python --label owner=ci --lifetime 30m         # labelled, and killed after 30 minutes
-  farfork fork web -n 10 --network                            # each has an address (farfork node --guest-network)
-  farfork fork web --publish 8080:80                          # http://127.0.0.1:8080 on its node
-  farfork fork python -n 8 --on node-2                        # on that node of the cluster
-  farfork fork a3d9e37c -n 8 --on node-b.example:7117         # on a trusted node outside the cluster
-  farfork fork $(farfork --socket /run/b.sock image digest 77f0) -n 8 --from 192.0.2.7:7117   # here, from a remote image"
+  farfork fork python --name a                         # one machine, with a name
+  farfork fork python -n 10 -- hostname                # ten, and a program in each
+  id=$(farfork fork -q base)
+  farfork fork docker://python:3.13 --ram 4GiB         # from a container image
+  farfork fork python --label owner=ci --lifetime 30m  # labelled, and killed after 30 minutes
+  farfork fork web -p 8080:80 -e MODE=test             # http://127.0.0.1:8080 on its node
+  farfork fork python -n 8 --on node-2 --network       # on that node, each with an address
+  farfork fork --guest probe -n 100 --verify           # a test program without a kernel
+  farfork fork a3d9e37c -n 8 --on node-b.example:7117  # on a trusted node outside the cluster"
 )]
 #[command(group(clap::ArgGroup::new("source").required(true).multiple(true).args(["guest", "image", "from", "program"])))]
 pub struct Arguments {
-    /// Source: a template name, docker://IMAGE, a machine, image or checkpoint ID (or its last 4 or more digits), or an image digest
-    #[arg(value_name = "NAME|ID|DIGEST", value_parser = source_text, conflicts_with = "guest")]
+    /// A template, docker://IMAGE, a running machine, a checkpoint's ID, or an image's ID or digest. If a template and a machine
+    /// have the same name, it is the template
+    #[arg(value_name = "TEMPLATE|MACHINE|IMAGE", value_parser = source_text, conflicts_with = "guest")]
     image: Option<String>,
     /// Fork a guest that is built into farfork: it is started, warmed up and frozen first
     #[arg(long, value_enum)]
@@ -79,7 +79,7 @@ pub struct Arguments {
     #[arg(short = 'n', long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=COUNT_MAX))]
     count: u64,
     /// RAM, a multiple of 2MiB [default: the template's; 1GiB for a container image; 64MiB for a built-in guest]
-    #[arg(long, value_name = "SIZE", conflicts_with = "from", value_parser = size::parse)]
+    #[arg(long = "ram", alias = "memory", value_name = "SIZE", conflicts_with = "from", value_parser = size::parse)]
     memory: Option<u64>,
     /// Disk size, a multiple of 2MiB up to 256GiB [default: the template's; 20GiB for a container image]
     #[arg(long, value_name = "SIZE", conflicts_with_all = ["guest", "from"], value_parser = super::template::disk_size)]
@@ -91,7 +91,7 @@ pub struct Arguments {
     #[arg(long, value_name = "N", conflicts_with = "from", value_parser = clap::value_parser!(u64).range(1..=32))]
     vcpus: Option<u64>,
     /// Maximum private memory of each child; writes to its disk do not count [default: all of its RAM, or a branched machine's limit]
-    #[arg(long, value_name = "SIZE", value_parser = size::parse)]
+    #[arg(long = "memory-limit", alias = "limit", value_name = "SIZE", value_parser = size::parse)]
     limit: Option<u64>,
     /// Make each child verify its memory against the image and check that its identity is unique; probe guest only
     #[arg(long)]
@@ -105,6 +105,9 @@ pub struct Arguments {
     /// Wait this long for room, if a quota is reached or the cluster is full; at most 1h. A build waits as long again
     #[arg(long, value_name = "TIME", value_parser = size::long_duration)]
     wait: Option<Duration>,
+    /// Print only the IDs of the children
+    #[arg(short, long, conflicts_with = "timings")]
+    quiet: bool,
     #[command(flatten)]
     terms: TermsArguments,
     #[command(flatten)]
@@ -153,6 +156,7 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
         network,
         timings,
         wait,
+        quiet,
         terms,
         mut command,
     } = arguments;
@@ -160,6 +164,8 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
         image = command.take_source(source_text)?;
     }
     let (tenant, began) = (tenant.map(String::from), Instant::now());
+    let (name, env, mut terms) = (terms.name.clone(), terms.variables(), terms.into_terms());
+    let given = image.clone().filter(|given| id_or_digest(given).is_err());
     let from = match (guest, origin(image, from, on.is_some())?) {
         (Some(guest), _) => ForkSource::Guest(guest),
         (None, Origin::Local(id)) => {
@@ -171,13 +177,17 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
                         Err(error) if builds::lacks_room(&error) && wait.is_some_and(|wait| began.elapsed() < wait) => {
                             tokio::time::sleep(ROOM_DELAY).await;
                         }
-                        prepared => break ForkSource::Template(prepared?),
+                        prepared => {
+                            let template = prepared?;
+                            builds::record_source(&mut terms, &name, &template);
+                            break ForkSource::Template(template);
+                        }
                     }
                 },
                 other if sizes == Sizes::default() => other,
                 _ => {
                     let message =
-                        format!("--memory, --vcpus and --disk need a template or a container image, and {id} is neither");
+                        format!("--ram, --vcpus and --disk need a template or a container image, and {id} is neither");
                     return Err(CliError::Usage { message, remedy: "omit them: children have their parent's size".to_owned() });
                 }
             }
@@ -198,26 +208,75 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
         network,
         tenant,
         on,
-        terms: terms.into_terms(),
+        name,
+        env,
+        terms,
         exec: command.into_request(context.output),
     };
-    let answer = context.client.fork(&request).await?;
+    let answer = send(request, context).await?;
     drop(progress);
-    finish(&answer, timings, context).await
+    finish(&answer, Shown { source: given, timings, quiet }, context).await
+}
+
+/// Sends a fork. A name that no template has may be that of a machine.
+async fn send(request: ForkRequest, context: &Context) -> Result<Parsed<ForkAnswer>, ClientError> {
+    // Unlike a fork, a branch is forwarded to the machine's node.
+    let can_branch = !request.verify && request.tenant.is_none();
+    let branch = async |machine: &str| {
+        let ForkRequest { count, limit_bytes, network, on, name, env, terms, wait_ms, exec, .. } = request.clone();
+        context
+            .client
+            .branch(machine, &BranchRequest { count, limit_bytes, network, on, name, env, terms, wait_ms, exec })
+            .await
+    };
+    if let (ForkSource::Machine(id), true) = (&request.from, can_branch) {
+        return branch(id).await;
+    }
+    let is_unknown = |result: &Result<_, ClientError>, codes: &[ErrorCode]| {
+        result.as_ref().is_err_and(|error| error.body().is_one_of(codes))
+    };
+    let forked = context.client.fork(&request).await;
+    match &request.from {
+        ForkSource::Template(name)
+            if can_branch && is_machine_name(name) && is_unknown(&forked, &[ErrorCode::UnknownTemplate]) =>
+        {
+            // A paused machine is not ready, which the branch then reports.
+            let is_machine = context
+                .client
+                .machine(name)
+                .await
+                .map_or_else(|error| error.body().is_one_of(&[ErrorCode::NotReady]), |_| true);
+            if is_machine { branch(name).await } else { forked }
+        }
+        _ => forked,
+    }
+}
+
+/// Choices for printing the result of a fork or branch.
+pub(super) struct Shown {
+    /// The source, if it was given by name.
+    pub(super) source: Option<String>,
+    pub(super) timings: bool,
+    pub(super) quiet: bool,
 }
 
 /// Prints the result of a fork or branch, and returns the exit code.
-pub(super) async fn finish(answer: &Parsed<ForkAnswer>, timings: bool, context: &Context) -> Result<ExitCode, CliError> {
+pub(super) async fn finish(answer: &Parsed<ForkAnswer>, shown: Shown, context: &Context) -> Result<ExitCode, CliError> {
     let report = &answer.value;
-    let nodes = NodeNames::resolve(context, report.children.iter().map(|child| child.node)).await;
+    let listed = report.children.iter().filter(|_| !shown.quiet);
+    let nodes = NodeNames::resolve(context, listed.map(|child| child.node)).await;
+    let text = || match shown.quiet {
+        true => ids(report.children.iter().map(|child| child.id)),
+        false => to_text(report, &nodes, &shown),
+    };
     let has_command = first_command::was_run(report);
     if has_command && context.output == Output::Table {
-        eprint!("{}", printable(&to_text(report, &nodes, timings)));
+        eprint!("{}", printable(&text()));
         first_command::print_outputs(&report.children)?;
     } else {
-        context.output.answer(&answer.raw, || to_text(report, &nodes, timings))?;
+        context.output.answer(&answer.raw, text)?;
     }
-    if timings {
+    if shown.timings {
         stages(&report.children);
     }
     let warnings: std::collections::BTreeSet<&String> = report.children.iter().flat_map(|child| &child.warnings).collect();
@@ -328,8 +387,11 @@ async fn checkpoint_template(given: &str, context: &Context) -> Result<Option<St
 /// Formats one row per child. The VERIFIED column appears only if verification was requested.
 fn children_table(report: &ForkAnswer, nodes: &NodeNames, timings: bool) -> String {
     let is_verified = report.children.iter().any(|child| child.verified_pages.is_some());
-    let or_dash = |cell: Option<String>| cell.unwrap_or_else(|| "-".to_owned());
     let mut head = vec!["MACHINE", "NODE", "READY", "ADDRESS"];
+    let is_named = report.children.iter().any(|child| child.name.is_some());
+    if is_named {
+        head.push("NAME");
+    }
     if timings {
         head.extend(["FIRST us", "= SHELL+SEND+MAP+RESTORE+RUN", "SHELL"]);
     }
@@ -345,6 +407,7 @@ fn children_table(report: &ForkAnswer, nodes: &NodeNames, timings: bool) -> Stri
         // A guest without an agent is ready as soon as it runs.
         let ready_us = child.ready_us.or(child.stages_us.first_exit_seen.then_some(child.first_us));
         let mut row = vec![short(child.id.as_uuid()), node, or_dash(ready_us.map(time)), or_dash(child.address.clone())];
+        row.extend(child.name.clone());
         if timings {
             let shell = if child.had_shell { "ready" } else { "built" };
             row.extend([first_cell(child.first_us, &child.stages_us), stage_cell(&child.stages_us), shell.to_owned()]);
@@ -354,12 +417,12 @@ fn children_table(report: &ForkAnswer, nodes: &NodeNames, timings: bool) -> Stri
         }
         row
     });
-    let numbers: &[usize] = if timings { &[2, 4] } else { &[2] };
+    let numbers: &[usize] = if timings { &[2, 4 + usize::from(is_named)] } else { &[2] };
     table_of(&head, numbers, rows)
 }
 
-fn to_text(report: &ForkAnswer, nodes: &NodeNames, timings: bool) -> String {
-    let mut text = children_table(report, nodes, timings);
+fn to_text(report: &ForkAnswer, nodes: &NodeNames, shown: &Shown) -> String {
+    let mut text = children_table(report, nodes, shown.timings);
     for child in &report.children {
         for published in &child.published {
             text.push_str(&format!("{} is port {} of {}\n", published.address, published.port, short(child.id.as_uuid())));
@@ -374,11 +437,15 @@ fn to_text(report: &ForkAnswer, nodes: &NodeNames, timings: bool) -> String {
         ));
     }
     let (children, wall_us) = (report.children.len(), report.wall_us);
-    text.push_str(&format!("{children} of image {} in {}\n", short(report.image.id.as_uuid()), time(wall_us)));
+    let source = shown.source.clone().unwrap_or_else(|| format!("image {}", short(report.image.id.as_uuid())));
+    text.push_str(&format!("{children} of {source} in {}\n", time(wall_us)));
     if let Some(OtherNode { node, address }) = &report.on {
-        let is_cluster_member = report.children.iter().any(|child| child.node.is_some());
-        let there = if is_cluster_member { "show them" } else { "there show them" };
-        text.push_str(&format!("they run on node {node} ({address}); `farfork ls` and `farfork show ID` {there}\n"));
+        // The table names a node of the cluster.
+        if report.children.iter().all(|child| child.node.is_none()) {
+            text.push_str(&format!(
+                "they run on node {node} ({address}); `farfork ls` and `farfork show ID` there show them\n"
+            ));
+        }
     } else if report.image.residency.as_ref().is_some_and(|residency| !residency.is_settled) {
         text.push_str(&format!("memory is still being transferred: farfork watch {}\n", short(report.image.id.as_uuid())));
     }

@@ -13,7 +13,7 @@ use tokio::net::{TcpListener, TcpStream};
 use super::Context;
 use super::error::CliError;
 use super::guest::{self, GuestError};
-use super::names::id;
+use super::names::machine;
 use super::output::{print, printable};
 
 /// Forward local ports to ports of a machine, until interrupted
@@ -26,8 +26,8 @@ Examples:
   farfork forward a3d9 8080              # http://127.0.0.1:8080 is the machine's port 8080
   farfork forward a3d9 8080:80 0:5432    # 0: any free local port")]
 pub struct Arguments {
-    /// ID of the machine, or its last 4 or more digits
-    #[arg(value_name = "ID", value_parser = id)]
+    /// Name or ID of the machine
+    #[arg(value_name = "MACHINE", value_parser = machine)]
     id: String,
     /// Port in the machine, optionally preceded by a different local port
     #[arg(value_name = "[LOCAL:]PORT", required = true)]

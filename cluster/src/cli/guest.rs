@@ -5,8 +5,8 @@ use hyper_util::rt::TokioIo;
 
 use super::Context;
 use super::error::CliError;
-use ::node::guest::client;
-pub use ::node::guest::client::GuestError;
+use agent::client;
+pub use agent::client::GuestError;
 
 pub(super) type Guest = client::Guest<TokioIo<Upgraded>>;
 pub(super) type AgentReceiver = client::AgentReceiver<TokioIo<Upgraded>>;

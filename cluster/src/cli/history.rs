@@ -11,9 +11,9 @@ use types::ExitCode as Code;
 use uuid::Uuid;
 
 use super::error::CliError;
-use super::names::id;
+use super::names::{self, id};
 use super::node_names::NodeNames;
-use super::output::{one_line, short, table, time};
+use super::output::{one_line, short, shown_as, table, time};
 use super::progress::Progress;
 use super::{Context, size};
 
@@ -27,8 +27,8 @@ Examples:
   farfork checkpoint a3d9e37c -m 'before the upgrade'
   farfork checkpoint --remove 5e1f09ab")]
 pub struct CheckpointArguments {
-    /// ID of the machine, or its last 4 or more digits; with --remove, of the checkpoint
-    #[arg(value_name = "ID", value_parser = id)]
+    /// Name or ID of the machine; with --remove, the checkpoint's ID
+    #[arg(value_name = "MACHINE", value_parser = names::machine)]
     id: String,
     /// Description for `farfork log`; at most 500 bytes
     #[arg(short, long, value_name = "TEXT")]
@@ -42,8 +42,8 @@ pub struct CheckpointArguments {
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  farfork log a3d9e37c")]
 pub struct LogArguments {
-    /// ID of a running, ended or paused machine, or its last 4 or more digits
-    #[arg(value_name = "ID", value_parser = id)]
+    /// Name or ID of a running, ended or paused machine
+    #[arg(value_name = "MACHINE", value_parser = names::machine)]
     id: String,
 }
 
@@ -56,23 +56,23 @@ pub struct LogArguments {
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  farfork rollback a3d9e37c\n  farfork rollback a3d9e37c 5e1f09ab")]
 pub struct RollbackArguments {
-    /// ID of a running, ended or lost machine, or its last 4 or more digits
-    #[arg(value_name = "ID", value_parser = id)]
+    /// Name or ID of a running, ended or lost machine
+    #[arg(value_name = "MACHINE", value_parser = names::machine)]
     id: String,
     /// ID of a checkpoint of its lineage [default: the last one in its history; for a lost machine, its newest]
     #[arg(value_parser = id)]
     checkpoint: Option<String>,
 }
 
-/// Let a machine take over the ID, labels, lifetime and ports of another, which is killed
+/// Let a machine take over the ID, name, labels, lifetime and ports of another, which is killed
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  farfork adopt 77b2c01d --as a3d9e37c")]
 pub struct AdoptArguments {
-    /// ID of the machine that continues, with its memory and processes
-    #[arg(value_parser = id)]
+    /// The machine that continues, with its memory and processes
+    #[arg(value_parser = names::machine)]
     child: String,
-    /// ID of the machine that it replaces
-    #[arg(long = "as", value_name = "PARENT", value_parser = id)]
+    /// The machine that it replaces
+    #[arg(long = "as", value_name = "PARENT", value_parser = names::machine)]
     parent: String,
 }
 
@@ -81,13 +81,13 @@ pub struct AdoptArguments {
 /// The machine runs there before its memory has arrived; `farfork watch ID` follows the transfer. Its programs keep running, and
 /// its connections are closed.
 #[derive(Debug, Args)]
-#[command(after_help = "Example:\n  farfork move a3d9e37c --to node-3")]
+#[command(after_help = "Example:\n  farfork move a3d9e37c --on node-3")]
 pub struct MoveArguments {
-    /// ID of the machine, or its last 4 or more digits
-    #[arg(value_name = "ID", value_parser = id)]
+    /// Name or ID of the machine
+    #[arg(value_name = "MACHINE", value_parser = names::machine)]
     id: String,
     /// Node to move to [default: any other with room]
-    #[arg(long, value_name = "NODE")]
+    #[arg(long = "on", alias = "to", value_name = "NODE")]
     to: Option<String>,
 }
 
@@ -98,8 +98,8 @@ pub struct MoveArguments {
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  farfork claim a3d9e37c welcome-mail && farfork claim a3d9e37c welcome-mail --result sent")]
 pub struct ClaimArguments {
-    /// ID of the machine, or its last 4 or more digits
-    #[arg(value_name = "ID", value_parser = id)]
+    /// Name or ID of the machine
+    #[arg(value_name = "MACHINE", value_parser = names::machine)]
     id: String,
     /// Name of the effect; at most 200 bytes
     key: String,
@@ -190,7 +190,7 @@ pub(crate) async fn roll_back(
     drop(progress);
     let done = &answer.value;
     context.output.answer(&answer.raw, || {
-        let (id, checkpoint) = (short(done.id.as_uuid()), short(&done.checkpoint.id));
+        let (id, checkpoint) = (shown_as(&id, done.id), short(&done.checkpoint.id));
         format!("{id} is back at {checkpoint}\n{}{}", effects_table(&done.effects), claims_table(&done.claims))
     })?;
     Ok(Code::Ok.into())
@@ -198,7 +198,7 @@ pub(crate) async fn roll_back(
 
 pub(crate) async fn adopt(AdoptArguments { child, parent }: AdoptArguments, context: &Context) -> Result<ExitCode, CliError> {
     let answer = context.client.adopt(&parent, &AdoptRequest { child: child.clone() }).await?;
-    context.output.answer(&answer.raw, || format!("{child} continues as {}\n", short(answer.value.machine.id.as_uuid())))?;
+    context.output.answer(&answer.raw, || format!("{child} continues as {}\n", shown_as(&parent, answer.value.machine.id)))?;
     Ok(Code::Ok.into())
 }
 
@@ -206,8 +206,8 @@ pub(crate) async fn move_machine(MoveArguments { id, to }: MoveArguments, contex
     let progress = Progress::start(format!("moving {id}"));
     let answer = context.client.move_machine(&id, &MoveRequest { to }).await?;
     drop(progress);
-    let Moved { id, node, pause_us, .. } = answer.value;
-    let (id, node) = (short(id.as_uuid()), NodeNames::resolve(context, [Some(node)].into_iter()).await.get(Some(node)));
+    let Moved { id: moved, node, pause_us, .. } = answer.value;
+    let (id, node) = (shown_as(&id, moved), NodeNames::resolve(context, [Some(node)].into_iter()).await.get(Some(node)));
     context.output.answer(&answer.raw, || match pause_us {
         0 => format!("{id} already runs on {node}\n"),
         _ => format!("{id} runs on {node}, after a pause of {}\n", time(pause_us)),

@@ -10,11 +10,11 @@ use super::names::{full_name, id};
 use super::output::{short, table};
 use super::progress::Progress;
 use super::{Context, size};
-use ::node::ShortId;
 use api::ErrorCode;
+use api::ShortId;
 use api::client::{ClientError, Parsed};
+use api::rules::NAME_PREFIX;
 use api::wire::{ErrorBody, Image, ImagesAnswer, NameRequest, RemoveImageQuery, Residency};
-use server::images::NAME_PREFIX;
 
 /// Number of digest digits in a table. `--output json` and `image digest` print all 64.
 const DIGEST_SHOWN: usize = 12;

@@ -1,18 +1,24 @@
-//! `farfork kill`.
+//! `farfork kill` and `rm`.
 
 use std::process::ExitCode;
 
 use clap::Args;
+use futures_util::StreamExt;
 
 use super::Context;
 use super::error::CliError;
 use super::fork::finish_partial;
-use super::names::id;
+use super::names::machine;
 use super::output::short;
 use super::progress::Progress;
+use api::ErrorCode;
+use api::client::ClientError;
 use api::wire::{KillAnswer, KillRequest};
 
-/// Kill machines
+/// Maximum number of concurrent requests of `rm`.
+const CONCURRENCY: usize = 16;
+
+/// Kill machines, or all that are running
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -20,8 +26,8 @@ Examples:
   farfork kill --all")]
 #[command(group(clap::ArgGroup::new("which").required(true).args(["ids", "all"])))]
 pub struct Arguments {
-    /// IDs of the machines, or the last 4 or more digits of each
-    #[arg(value_name = "ID", value_parser = id)]
+    /// Names or IDs of the machines
+    #[arg(value_name = "MACHINE", value_parser = machine)]
     ids: Vec<String>,
     /// Kill all running machines
     #[arg(long)]
@@ -36,4 +42,41 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
     let KillAnswer { killed, failures } = &answer.value;
     context.output.answer(&answer.raw, || killed.iter().map(|id| format!("{}\n", short(id.as_uuid()))).collect())?;
     Ok(finish_partial(killed.is_empty(), failures))
+}
+
+/// Remove machines: kill those that run, and delete those that are paused
+///
+/// Unlike `farfork kill`, it accepts a machine that has already exited.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  farfork rm a b\n  farfork rm $(farfork ls -q)")]
+pub struct RemoveArguments {
+    /// Names or IDs of the machines
+    #[arg(value_name = "MACHINE", value_parser = machine, required = true)]
+    ids: Vec<String>,
+    /// Ignore machines that do not exist
+    #[arg(short, long)]
+    force: bool,
+}
+
+pub(crate) async fn remove(RemoveArguments { ids, force }: RemoveArguments, context: &Context) -> Result<ExitCode, CliError> {
+    let harmless: &[ErrorCode] = if force { &[ErrorCode::Ended, ErrorCode::UnknownMachine] } else { &[ErrorCode::Ended] };
+    // One request each, because a batch that kills nothing reports only its first failure.
+    let kill = async |given: String| (context.client.kill(&KillRequest { ids: vec![given.clone()], all: false }).await, given);
+    let outcomes: Vec<_> = futures_util::stream::iter(ids).map(kill).buffered(CONCURRENCY).collect().await;
+    let (mut answer, mut removed) = (KillAnswer { killed: Vec::new(), failures: Vec::new() }, String::new());
+    for (outcome, given) in outcomes {
+        match outcome {
+            Ok(killed) => answer.killed.extend(killed.value.killed),
+            Err(error) if error.body().is_one_of(harmless) => {}
+            Err(error @ ClientError::Refused { .. }) => {
+                answer.failures.push(error.body().of(given));
+                continue;
+            }
+            Err(error) => return Err(error.into()),
+        }
+        removed.push_str(&format!("{given}\n"));
+    }
+    let none_done = removed.is_empty();
+    context.output.answer(&serde_json::to_vec(&answer).expect("the value serializes to JSON"), || removed)?;
+    Ok(finish_partial(none_done, &answer.failures))
 }

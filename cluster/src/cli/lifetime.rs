@@ -1,20 +1,28 @@
-//! `farfork lifetime`, and the label, lifetime and network flags that `fork` and `branch` share.
+//! `farfork lifetime`, and the flags that `fork` and `branch` share.
 
+use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
+use types::Secret;
 
 use super::error::CliError;
-use super::names::id;
-use super::output::short;
+use super::names::{self, new_machine};
+use super::output::shown_as;
 use super::rates::RateArguments;
 use super::{Context, size};
 use api::wire::{AtEnd, Egress, LifetimeRequest, Machine, Terms, VolumeMount};
 
-/// Labels, lifetime and network rules of new machines.
+/// Name, variables, labels, lifetime and network rules of new machines.
 #[derive(Debug, Args)]
 pub struct TermsArguments {
+    /// Name of the child, which every command accepts in place of its ID; only for a single child
+    #[arg(long, value_parser = new_machine)]
+    pub(super) name: Option<String>,
+    /// Set an environment variable for all programs that are started in the children; may be repeated
+    #[arg(short, long, value_name = "NAME=VALUE", value_parser = super::exec::variable)]
+    pub(super) env: Vec<(String, String)>,
     /// Label each child, for `farfork ls --label`; may be repeated
     #[arg(long, value_name = "NAME=VALUE", value_parser = label)]
     label: Vec<(String, String)>,
@@ -37,29 +45,51 @@ pub struct TermsArguments {
     publish: Vec<String>,
     /// Mount a volume. By default the child writes to the volume itself; `ro` is read-only, and with `cow` each child has its own
     /// changes. May be repeated
-    #[arg(long, value_name = "NAME:/PATH[:ro|cow]")]
+    #[arg(short, long, value_name = "NAME:/PATH[:ro|cow]", value_parser = mount)]
     volume: Vec<VolumeMount>,
     #[command(flatten)]
     rates: RateArguments,
 }
 
 impl TermsArguments {
+    pub(super) fn variables(&self) -> BTreeMap<String, Secret> {
+        secrets(&self.env)
+    }
+
     pub(super) fn into_terms(self) -> Terms {
-        let Self { label, lifetime, at_end, allow, mut deny, publish, volume, rates } = self;
-        if deny.is_empty() && !allow.is_empty() {
-            deny.push(Egress::ALL.to_owned());
-        }
-        let egress = (!deny.is_empty()).then_some(Egress { allow, deny, ..Egress::default() });
+        let Self { label, lifetime, at_end, allow, deny, publish, volume, rates, .. } = self;
         Terms {
             labels: label.into_iter().collect(),
             lifetime_ms: lifetime.map(milliseconds),
             at_end,
-            egress,
+            egress: egress(allow, deny),
             publish,
             rate_limits: rates.limits(),
             volumes: volume,
         }
     }
+}
+
+/// Returns the rules for these lists. An allow list alone denies everything else.
+pub(super) fn egress(allow: Vec<String>, mut deny: Vec<String>) -> Option<Egress> {
+    if deny.is_empty() && !allow.is_empty() {
+        deny.push(Egress::ALL.to_owned());
+    }
+    (!deny.is_empty()).then_some(Egress { allow, deny, ..Egress::default() })
+}
+
+pub(super) fn secrets(variables: &[(String, String)]) -> BTreeMap<String, Secret> {
+    variables.iter().map(|(name, value)| (name.clone(), value.clone().into())).collect()
+}
+
+/// Parses the value of `--volume`.
+pub(super) fn mount(text: &str) -> Result<VolumeMount, String> {
+    if text.starts_with(['/', '.', '~']) {
+        let remedy =
+            "copy it into a volume with `farfork volume create NAME --from DIRECTORY`, or into the machine with `farfork cp`";
+        return Err(format!("a directory of this host cannot be mounted; {remedy}"));
+    }
+    text.parse().map_err(|error: <VolumeMount as std::str::FromStr>::Err| error.to_string())
 }
 
 fn label(text: &str) -> Result<(String, String), String> {
@@ -76,8 +106,8 @@ Examples:
   farfork lifetime a3d9e37c 30m
   farfork lifetime a3d9e37c none         # unlimited")]
 pub struct Arguments {
-    /// ID of the machine, or its last 4 or more digits
-    #[arg(value_name = "ID", value_parser = id)]
+    /// Name or ID of the machine
+    #[arg(value_name = "MACHINE", value_parser = names::machine)]
     id: String,
     /// Time from now until the lifetime expires, or `none`
     #[arg(value_name = "TIME|none", value_parser = time_or_none)]
@@ -103,7 +133,7 @@ pub(crate) async fn run(arguments: &Arguments, context: &Context) -> Result<Exit
     let request = LifetimeRequest { lifetime_ms: arguments.lifetime.0.map(milliseconds) };
     let answer = context.client.set_lifetime(&arguments.id, &request).await?;
     let machine = &answer.value.machine;
-    context.output.answer(&answer.raw, || format!("{} expires {}\n", short(machine.id.as_uuid()), expiry(machine)))?;
+    context.output.answer(&answer.raw, || format!("{} expires {}\n", shown_as(&arguments.id, machine.id), expiry(machine)))?;
     Ok(types::ExitCode::Ok.into())
 }
 

@@ -5,6 +5,7 @@
 //! and `eval` exit with the guest program's code, or with 125 if farfork itself failed.
 
 pub mod audit;
+#[cfg(feature = "node")]
 mod backup;
 pub mod bench;
 pub mod branch;
@@ -14,10 +15,13 @@ pub mod completions;
 pub mod context;
 pub mod contexts;
 pub mod cp;
+#[cfg(feature = "node")]
 pub mod cpu;
+#[cfg(target_os = "linux")]
 pub mod dashboard;
 pub mod destination;
 pub mod diff;
+#[cfg(feature = "node")]
 pub mod doctor;
 pub mod error;
 pub mod eval;
@@ -29,7 +33,11 @@ pub mod forward;
 #[cfg(feature = "testing")]
 pub mod fuzzing;
 pub mod guest;
+pub mod habits;
+mod help;
 pub mod history;
+#[cfg(feature = "node")]
+mod host_errors;
 pub mod image;
 pub mod job;
 pub mod kill;
@@ -38,7 +46,10 @@ pub mod logs;
 pub mod ls;
 pub mod man;
 pub mod mcp;
+#[cfg(feature = "node")]
+mod member;
 mod names;
+#[cfg(feature = "node")]
 pub mod node;
 mod node_names;
 pub mod nodes;
@@ -51,7 +62,9 @@ mod progress;
 mod push;
 pub mod quota;
 pub mod rates;
+#[cfg(feature = "node")]
 mod recover;
+#[cfg(feature = "node")]
 mod repair;
 pub mod run;
 pub mod secret;
@@ -63,6 +76,7 @@ pub mod text;
 pub mod top;
 pub mod tree;
 pub mod trust;
+#[cfg(feature = "node")]
 pub mod up;
 mod upload;
 mod usage;
@@ -79,7 +93,7 @@ use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use tokio::runtime::Runtime;
 
 use api::client::{Client, Target};
-use contexts::{ContextError, Contexts};
+use contexts::{ContextError, Contexts, UP, has_default_node};
 use error::CliError;
 use output::Output;
 
@@ -100,17 +114,15 @@ pub struct Arguments {
 
 const EXAMPLES: &str = "\
 Examples:
-  farfork doctor                            # can this host run machines?
-  farfork node &                            # start the node
-  farfork fork --guest probe -n 100         # 100 machines from one warm guest
-  farfork ls                                # list machines
-  farfork kill --all
-  farfork template build base && farfork fork base -n 10 && farfork exec a3d9 -- uname -a
-  farfork fork a3d9e37c -n 8 --on node-b:7117   # on another node, before its memory is there
-  farfork run base -n 300 -- hostname       # 300 tasks, each in a child of its own, over all nodes
-  farfork up                                # a cluster on this host, to try it
-  farfork cluster init --help               # several hosts that place forks together
+  farfork up
+  farfork fork python --name a
+  farfork exec a sh -c 'echo hello > note'
+  farfork branch a --name b                 # a copy of a, as it is now
+  farfork run -it --rm alpine sh            # a shell in a container image
+  farfork run base -n 300 -- hostname       # 300 tasks, each in its own machine
 
+A machine is given by its name, its ID, or the last 4 or more digits of its ID.
+`farfork COMMAND --help` describes a command.
 Exit codes: 0 done, 2 usage, 3 node unreachable, 4 refused, 5 partly done, 6 conflict";
 
 /// Options that every subcommand accepts.
@@ -130,7 +142,10 @@ pub struct Global {
 #[derive(Debug, Subcommand)]
 #[allow(clippy::large_enum_variant, reason = "only one value exists per process")]
 enum Command {
+    #[cfg(feature = "node")]
     Node(node::Arguments),
+    #[cfg(not(feature = "node"))]
+    Node(nodes::Arguments),
     Fork(fork::Arguments),
     Run(run::Arguments),
     Job(job::Arguments),
@@ -145,12 +160,16 @@ enum Command {
     Ls(ls::Arguments),
     Tree(tree::Arguments),
     Top(top::Arguments),
+    #[cfg(target_os = "linux")]
     Dashboard(dashboard::Arguments),
     Events(events::Arguments),
     Bench(bench::Arguments),
     Show(show::Arguments),
     Watch(watch::Arguments),
     Kill(kill::Arguments),
+    Rm(kill::RemoveArguments),
+    Inspect(show::InspectArguments),
+    Build(template::DockerfileArguments),
     Lifetime(lifetime::Arguments),
     Pause(pause::PauseArguments),
     Resume(pause::ResumeArguments),
@@ -168,9 +187,13 @@ enum Command {
     Image(image::Arguments),
     Volume(volume::Arguments),
     Store(store::Arguments),
+    #[cfg(feature = "node")]
     Backup(backup::Arguments),
+    #[cfg(feature = "node")]
     Restore(backup::RestoreArguments),
+    #[cfg(feature = "node")]
     Up(up::Arguments),
+    #[cfg(feature = "node")]
     Down(up::DownArguments),
     Cluster(cluster::Arguments),
     Explain(nodes::ExplainArguments),
@@ -182,14 +205,17 @@ enum Command {
     Secret(secret::Arguments),
     Audit(audit::Arguments),
     Context(context::Arguments),
+    #[cfg(feature = "node")]
     Doctor(doctor::Arguments),
     Completions(completions::Arguments),
     Man(man::Arguments),
     /// Internal: the process that a node forks its workers from
     #[command(hide = true)]
+    #[cfg(feature = "node")]
     Zygote,
     /// Internal: the jailed process in which a node downloads and unpacks images
     #[command(hide = true, name = rootfs::helper::SUBCOMMAND)]
+    #[cfg(feature = "node")]
     ImageHelper,
 }
 
@@ -202,7 +228,11 @@ pub(crate) struct Context {
 /// Parses the command line, runs the subcommand, and returns its exit code.
 #[must_use]
 pub fn main() -> ExitCode {
-    let matches = Arguments::command().try_get_matches().unwrap_or_else(|error| usage::exit(error));
+    completions::respond();
+    let mut farfork = help::grouped(Arguments::command());
+    let line = habits::with_separator(&farfork, std::env::args_os().collect());
+    let matches = farfork.try_get_matches_from_mut(&line);
+    let matches = matches.unwrap_or_else(|error| usage::exit(habits::with_hint(&farfork, &line, error)));
     let Arguments { mut global, command } = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| usage::exit(error));
     // `--socket` on the command line overrides `FARFORK_CONTEXT`, and `--context` overrides `FARFORK_SOCKET`.
     let is_typed = |id| matches.value_source(id) == Some(ValueSource::CommandLine);
@@ -220,39 +250,57 @@ fn dispatch(command: Command, global: &Global) -> Outcome {
     let output = global.output;
     let session = || Session::new(global);
     match command {
+        #[cfg(feature = "node")]
         Command::Node(mut arguments) => match arguments.command.take() {
             None => node::run(&arguments, global.socket.clone()),
             Some(command) => session()?.run(async |context| nodes::run(command, context).await),
         },
+        #[cfg(not(feature = "node"))]
+        Command::Node(arguments) => session()?.run(async |context| nodes::run(arguments.command, context).await),
         Command::Cluster(arguments) => match arguments.command {
-            cluster::Command::Init(arguments) => cluster::init(&arguments, output),
-            cluster::Command::Join(arguments) => cluster::join(&arguments, output),
+            #[cfg(feature = "node")]
+            cluster::Command::Init(arguments) => member::init(&arguments, output),
+            #[cfg(feature = "node")]
+            cluster::Command::Join(arguments) => member::join(&arguments, output),
+            #[cfg(feature = "node")]
             cluster::Command::Repair(arguments) => repair::run(&arguments, output),
+            #[cfg(feature = "node")]
             cluster::Command::Recover(arguments) => recover::run(&arguments, output),
             cluster::Command::Pool(arguments) => session()?.run(async |context| pool::run(&arguments, context).await),
             cluster::Command::Token(arguments) => session()?.run(async |context| cluster::token(&arguments, context).await),
         },
         Command::Audit(arguments) => match arguments.command {
+            #[cfg(feature = "node")]
             audit::Command::Verify { data } => audit::verify(data, output),
             audit::Command::Ls { count } => session()?.run(async |context| audit::list(count, context).await),
         },
+        #[cfg(feature = "node")]
         Command::Backup(mut arguments) => match arguments.command.take() {
             Some(command) => backup::run_offline(command, output),
             None => session()?.run(async |context| backup::create(arguments, context).await),
         },
+        #[cfg(feature = "node")]
         Command::Restore(arguments) => session()?.run(async |context| backup::restore(arguments, context).await),
         Command::Context(arguments) => context::run(arguments, global.socket.clone(), output),
+        #[cfg(feature = "node")]
         Command::Up(arguments) => up::up(&arguments, output),
+        #[cfg(feature = "node")]
         Command::Down(arguments) => up::down(&arguments, output),
+        #[cfg(feature = "node")]
         Command::Doctor(arguments) => doctor::run(&arguments, output),
         Command::Completions(arguments) => completions::run(&arguments),
         Command::Man(arguments) => man::run(&arguments),
+        #[cfg(feature = "node")]
         Command::Zygote => Ok(vm::worker::zygote::main()),
+        #[cfg(feature = "node")]
         Command::ImageHelper => Ok(rootfs::helper::main()),
         Command::Exec(arguments) => Ok(session()?.run_for_guest(async |context| exec::run(arguments, context).await)),
         Command::Eval(arguments) => Ok(session()?.run_for_guest(async |context| eval::run(arguments, context).await)),
         Command::Attach(arguments) => Ok(session()?.run_for_guest(async |context| programs::attach(arguments, context).await)),
         Command::Mcp(arguments) => session()?.run_reading_stdin(async |context| mcp::run(&arguments, context).await),
+        Command::Run(arguments) if arguments.is_for_one_machine() => {
+            Ok(session()?.run_for_guest(async |context| run::run_one(arguments, context).await))
+        }
         Command::Run(arguments) => session()?.run_to_completion(async |context| run::run(arguments, context).await),
         Command::Job(arguments) => session()?.run_to_completion(async |context| job::run(arguments, context).await),
         Command::Bench(arguments) => {
@@ -267,6 +315,9 @@ fn dispatch(command: Command, global: &Global) -> Outcome {
         Command::Show(arguments) => session()?.run(async |context| show::run(&arguments, context).await),
         Command::Watch(arguments) => session()?.run(async |context| watch::run(arguments, context).await),
         Command::Kill(arguments) => session()?.run(async |context| kill::run(arguments, context).await),
+        Command::Rm(arguments) => session()?.run(async |context| kill::remove(arguments, context).await),
+        Command::Inspect(arguments) => session()?.run(async |context| show::inspect(&arguments, context).await),
+        Command::Build(arguments) => session()?.run(async |context| arguments.run(context).await),
         Command::Lifetime(arguments) => session()?.run(async |context| lifetime::run(&arguments, context).await),
         Command::Pause(arguments) => session()?.run(async |context| pause::pause(arguments, context).await),
         Command::Resume(arguments) => session()?.run(async |context| pause::resume(arguments, context).await),
@@ -289,6 +340,7 @@ fn dispatch(command: Command, global: &Global) -> Outcome {
         Command::Store(arguments) => session()?.run(async |context| store::run(arguments, context).await),
         Command::Trust(arguments) => session()?.run(async |context| trust::run(arguments, context).await),
         Command::User(arguments) => session()?.run(async |context| user::run(arguments, context).await),
+        #[cfg(target_os = "linux")]
         Command::Dashboard(arguments) => session()?.run(async |context| dashboard::run(arguments, context).await),
         Command::Events(arguments) => session()?.run(async |context| events::run(arguments, context).await),
         Command::Quota(arguments) => session()?.run(async |context| quota::run(arguments, context).await),
@@ -351,7 +403,8 @@ impl Session {
     }
 }
 
-/// Chooses where to send requests: the given socket or context, else the current context, else this host's default socket.
+/// Chooses where to send requests: the given socket or context, else the current context, else this host's default socket. The
+/// context of `farfork up`, which the user has not chosen, gives way to a node at the default socket.
 fn target(global: &Global) -> Result<Target, CliError> {
     if let (Some(_), Some(_)) = (&global.socket, &global.context) {
         return Err(CliError::Usage {
@@ -366,7 +419,9 @@ fn target(global: &Global) -> Result<Target, CliError> {
         Some(name) => Some((Contexts::read()?, name.clone())),
         // A user without a configuration directory has no current context.
         None => match Contexts::read() {
-            Ok(contexts) => contexts.current.clone().map(|name| (contexts, name)),
+            Ok(contexts) => {
+                contexts.current.clone().filter(|name| name != UP || !has_default_node()).map(|name| (contexts, name))
+            }
             Err(ContextError::Path(_)) => None,
             Err(error) => return Err(error.into()),
         },

@@ -1,8 +1,9 @@
 //! Argument parsers that validate IDs, names and addresses before any request is sent.
 
-use types::{Digest, FullName, Name, NameError};
+use types::{Digest, FullName, Name, NameError, Tenant};
 
-use ::node::{NodeAddress, ShortId, ShortIdError};
+use api::rules::machine_name;
+use api::{NodeAddress, ShortId, ShortIdError};
 
 /// Validates the value of `--on`: a node name, a node ID or `HOST:PORT`.
 pub(super) fn node_or_address(text: &str) -> Result<String, String> {
@@ -15,6 +16,27 @@ pub(super) fn node_or_address(text: &str) -> Result<String, String> {
         (Err(error), Err(_)) => Err(format!("{error}, and the value is not a HOST:PORT address either: {}", error.remedy())),
         _ => Ok(text.to_owned()),
     }
+}
+
+/// Validates the name, ID or ID suffix of a machine.
+pub(super) fn machine(text: &str) -> Result<String, String> {
+    match (ShortId::parse(text), machine_name(text, &Tenant::default_tenant())) {
+        (Err(error @ ShortIdError::Length { .. }), Err(_)) => Err(error.to_string()),
+        (Err(_), Err(error)) => Err(format!("it is neither an ID of 4 to 32 hex digits nor a name: {error}")),
+        _ => Ok(text.to_owned()),
+    }
+}
+
+/// Like [`machine`], but also accepts the digest of an image.
+pub(super) fn machine_or_image(text: &str) -> Result<String, String> {
+    id_or_digest(text).or_else(|_| machine(text))
+}
+
+/// Validates the name of a new machine.
+pub(super) fn new_machine(text: &str) -> Result<String, String> {
+    Name::parse(text).map_err(|error| format!("{error}: {}", error.remedy()))?;
+    machine_name(text, &Tenant::default_tenant()).map_err(|error| format!("{error}: {}", error.remedy()))?;
+    Ok(text.to_owned())
 }
 
 /// Validates an ID, an ID suffix or a digest.

@@ -94,7 +94,7 @@ pub struct Arguments {
     #[arg(long, env = "FARFORK_BUILD_PRIVATE_ADDRESSES")]
     build_private_addresses: bool,
     /// Label that jobs can select, as KEY=VALUE; nodes with the same `zone` are near one another. May be repeated
-    #[arg(long, value_name = "KEY=VALUE", value_parser = label, help_heading = "Cluster")]
+    #[arg(long = "node-label", alias = "label", value_name = "KEY=VALUE", value_parser = label, help_heading = "Cluster")]
     label: Vec<(String, String)>,
     /// Total memory limit for machines and images. Near it, idle machines are paged out. Forks beyond it are refused, and machines that grow past it are killed [default: 90 % of the host's memory in a cluster, otherwise no limit]
     #[arg(long, value_name = "SIZE", value_parser = size::parse, help_heading = "Cluster")]
@@ -173,7 +173,7 @@ struct StorageArguments {
     template_copies: u8,
     /// Pull only templates that this public key has signed (`farfork template key`); may be repeated. Should be the same on all nodes of a cluster [default: no signature is needed]
     #[arg(long, env = "FARFORK_TEMPLATE_KEYS", value_name = "KEY", value_delimiter = ',', help_heading = "Storage")]
-    template_key: Vec<artifact::PublicKey>,
+    template_key: Vec<identity::template_key::PublicKey>,
 }
 
 /// Flags of `farfork node` for HTTPS.

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use control::state::Level;
 use futures_util::{StreamExt, stream};
-use types::NodeId;
+use types::{NodeId, Tenant};
 
 use super::Context;
-use super::output::{Output, short};
+use super::output::{Output, or_dash, short};
 use api::client::{Client, ClientError};
 
 /// Name shown for the node that serves the request, if it has no name because it is not in a cluster.
@@ -24,6 +24,8 @@ pub(super) struct NodeNames {
     /// ID of the node that the client is connected to. A response without a node ID refers to this node.
     own: Option<NodeId>,
     names: BTreeMap<NodeId, String>,
+    /// The caller's tenant, unless it may access all.
+    tenant: Option<String>,
 }
 
 impl NodeNames {
@@ -42,6 +44,7 @@ impl NodeNames {
         let caller = client.whoami().await?.value;
         let own = NodeId::from_uuid(caller.node);
         self.own = Some(own);
+        self.tenant = caller.tenant.as_ref().map(ToString::to_string);
         // Only admins of all tenants may list the nodes, and a denied request would be written to the audit log.
         if caller.level == Level::Admin && caller.tenant.is_none() {
             let cluster = client.cluster(true).await?.value;
@@ -57,6 +60,17 @@ impl NodeNames {
             self.names.extend(response.ok().and_then(|facts| Some((facts.value.node, facts.value.name?))));
         }
         Ok(())
+    }
+
+    /// Returns a machine's name as the caller has to write it, or a dash.
+    pub(super) fn machine_name(&self, tenant: &str, name: Option<&str>) -> String {
+        let is_own = self.tenant.is_some() || tenant == Tenant::default_tenant().as_str();
+        or_dash(name.map(|name| if is_own { name.to_owned() } else { format!("{tenant}/{name}") }))
+    }
+
+    /// Returns the names of several nodes.
+    pub(super) fn list(&self, nodes: &[NodeId]) -> String {
+        nodes.iter().map(|node| self.get(Some(*node))).collect::<Vec<_>>().join(",")
     }
 
     /// Returns the name of a node, or its short ID if the name is unknown.
@@ -75,7 +89,7 @@ mod tests {
     #[test]
     fn unknown_names_fall_back_to_short_ids() {
         let [own, other] = [1, 0xbeef].map(|number| NodeId::from_uuid(uuid::Uuid::from_u128(number)));
-        let names = NodeNames { own: Some(own), names: [(own, "node-1".to_owned())].into() };
+        let names = NodeNames { own: Some(own), names: [(own, "node-1".to_owned())].into(), tenant: None };
         assert_eq!([None, Some(own), Some(other)].map(|node| names.get(node)), ["node-1", "node-1", "0000beef"]);
         assert_eq!(NodeNames::default().get(None), LOCAL);
     }

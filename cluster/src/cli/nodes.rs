@@ -12,6 +12,15 @@ use api::client::NodeChange;
 use api::wire::Role;
 use api::wire::{ClusterAnswer, ExplainQuery, NodeFactsAnswer, TaskAnswer};
 
+/// List and manage the nodes of a cluster
+#[cfg(not(feature = "node"))]
+#[derive(Debug, Args)]
+#[command(after_help = "Example:\n  farfork node ls")]
+pub struct Arguments {
+    #[command(subcommand)]
+    pub(super) command: Command,
+}
+
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
     Ls(List),
@@ -70,12 +79,12 @@ pub(super) struct NodeArgument {
 #[command(after_help = "\
 Examples:
   farfork explain python -n 300
-  farfork explain python --limit 1GiB --output json
+  farfork explain python --memory-limit 1GiB --output json
   farfork explain a3d9e37c                 # where this machine runs, and where more like it would run
   farfork explain beef 17                  # where task 17 of that job is, or why it waits")]
 pub struct ExplainArguments {
-    /// A template of the cluster, the digest of an image, or the ID of a machine; with TASK, the ID of a job
-    #[arg(value_name = "NAME|DIGEST|ID", value_parser = full_name)]
+    /// A template of the cluster, the digest of an image, or a machine; with TASK, the ID of a job
+    #[arg(value_name = "TEMPLATE|MACHINE|DIGEST", value_parser = full_name)]
     template: String,
     /// Number of a task of that job, counted from 0
     #[arg(conflicts_with_all = ["count", "limit"])]
@@ -84,7 +93,7 @@ pub struct ExplainArguments {
     #[arg(short = 'n', long, default_value_t = 1)]
     count: u64,
     /// Maximum private memory of each machine
-    #[arg(long, value_name = "SIZE", value_parser = size::parse)]
+    #[arg(long = "memory-limit", alias = "limit", value_name = "SIZE", value_parser = size::parse)]
     limit: Option<u64>,
 }
 

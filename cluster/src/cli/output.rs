@@ -10,8 +10,8 @@ use types::text::is_unprintable;
 use uuid::Uuid;
 
 use super::error::CliError;
-use ::node::ShortId;
-use ::node::guest::client::FARFORK_FAILURE_STATUS;
+use agent::client::FARFORK_FAILURE_STATUS;
+use api::ShortId;
 use api::wire::ErrorAnswer;
 pub(crate) use types::text::printable;
 
@@ -117,6 +117,21 @@ pub(crate) fn time(us: u64) -> String {
         1_000..1_000_000 => format!("{}.{} ms", us / 1_000, us % 1_000 / 100),
         _ => format!("{}.{:02} s", us / 1_000_000, us % 1_000_000 / 10_000),
     }
+}
+
+/// Returns the text of a cell, or a dash if there is none.
+pub(crate) fn or_dash(cell: Option<String>) -> String {
+    cell.filter(|text| !text.is_empty()).unwrap_or_else(|| "-".to_owned())
+}
+
+/// Returns the name by which the user has given a machine, or else its short ID.
+pub(crate) fn shown_as(given: &str, id: types::MachineId) -> String {
+    if api::rules::is_machine_name(given) { given.to_owned() } else { short(id.as_uuid()) }
+}
+
+/// Formats one full ID on each line, for `--quiet`.
+pub(crate) fn ids(ids: impl Iterator<Item = impl std::fmt::Display>) -> String {
+    ids.map(|id| format!("{id}\n")).collect()
 }
 
 /// Returns the short form of an ID, for tables.

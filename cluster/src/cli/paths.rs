@@ -72,7 +72,8 @@ pub fn contexts() -> Result<PathBuf, PathError> {
 /// Directory in which packages install the guest kernel and root file systems.
 pub(super) const PACKAGED_GUESTS: &str = "/usr/lib/farfork/guest";
 
-/// Returns the directory of the guest kernel and root file systems: the output of `make guest`, or else a package's.
+/// Returns the directory of the guest kernel and root file systems: the output of `make guest`, or else the one that a wheel or a
+/// package has installed.
 ///
 /// # Errors
 /// [`PathError::NoCache`] if there is no cache directory and no package is installed.
@@ -83,7 +84,10 @@ pub fn guests() -> Result<PathBuf, PathError> {
     let caches = || variable("XDG_CACHE_HOME").or_else(|| Some(variable("HOME")?.join(".cache")));
     let own = variable("FARFORK_CACHE").or_else(|| Some(caches()?.join("farfork")));
     let own = own.map(|cache| cache.join("guest/current"));
-    first_existing(own, Path::new(PACKAGED_GUESTS)).ok_or(PathError::NoCache)
+    // A wheel installs `bin/farfork` and `lib/farfork/guest` into its environment.
+    let beside = std::env::current_exe().ok().and_then(|program| Some(program.parent()?.parent()?.join("lib/farfork/guest")));
+    let installed = beside.filter(|beside| beside.is_dir()).unwrap_or_else(|| PACKAGED_GUESTS.into());
+    first_existing(own, &installed).ok_or(PathError::NoCache)
 }
 
 /// Prefers the user's directory to the package's. Returns the user's if neither exists.
@@ -114,7 +118,7 @@ impl PathError {
     #[must_use]
     pub fn remedy(&self) -> &'static str {
         match self {
-            Self::NoRuntimeDirectory => "name the socket with --socket or FARFORK_SOCKET",
+            Self::NoRuntimeDirectory => "start a cluster with `farfork up`, or name a socket with --socket or FARFORK_SOCKET",
             Self::NoHome => "name the directory with --data or FARFORK_DATA",
             Self::NoConfiguration => "set HOME, or give the file's path",
             Self::NoCache => "set FARFORK_GUESTS to the directory that `make guest` printed, or give the path of each file",

@@ -10,20 +10,22 @@ use types::Name;
 
 use super::error::CliError;
 use super::lifetime::milliseconds;
-use super::names::id;
-use super::output::{Output, short, table};
+use super::ls::labels;
+use super::names::machine;
+use super::node_names::NodeNames;
+use super::output::{Output, ids, or_dash, short, shown_as, table};
 use super::progress::Progress;
 use super::{Context, size};
 
 /// Pause a machine: stop it, save it on two nodes, and free its memory
 ///
-/// The machine is kept until it is resumed or killed by its ID, even if a node is lost or all nodes restart. `farfork ls
+/// The machine is kept until it is resumed or removed, even if a node is lost or all nodes restart. `farfork ls
 /// --paused` lists paused machines. This needs a cluster; a single-node cluster is enough.
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  farfork pause a3d9e37c")]
 pub struct PauseArguments {
-    /// ID of the machine, or its last 4 or more digits
-    #[arg(value_name = "ID", value_parser = id)]
+    /// Name or ID of the machine
+    #[arg(value_name = "MACHINE", value_parser = machine)]
     id: String,
 }
 
@@ -34,8 +36,8 @@ Examples:
   farfork resume a3d9e37c
   farfork resume a3d9e37c --on node-3 --lifetime 10m")]
 pub struct ResumeArguments {
-    /// ID of the machine, or its last 4 or more digits
-    #[arg(value_name = "ID", value_parser = id)]
+    /// Name or ID of the machine
+    #[arg(value_name = "MACHINE", value_parser = machine)]
     id: String,
     /// Node to run the machine on [default: a node that has a copy, or else any with capacity]
     #[arg(long, value_name = "NODE")]
@@ -49,8 +51,8 @@ pub struct ResumeArguments {
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  farfork snapshot a3d9e37c checkpoint && farfork fork checkpoint")]
 pub struct SnapshotArguments {
-    /// ID of the machine, or its last 4 or more digits
-    #[arg(value_name = "ID", value_parser = id)]
+    /// Name or ID of the machine
+    #[arg(value_name = "MACHINE", value_parser = machine)]
     id: String,
     /// The name of the template
     #[arg(value_parser = Name::parse)]
@@ -62,7 +64,7 @@ pub(crate) async fn pause(PauseArguments { id }: PauseArguments, context: &Conte
     let answer = context.client.pause(&id).await?;
     drop(progress);
     let disks = if answer.value.copies.len() == 1 { "the disk of one node" } else { "the disks of two nodes" };
-    context.output.answer(&answer.raw, || format!("{} is paused, on {disks}\n", short(answer.value.id.as_uuid())))?;
+    context.output.answer(&answer.raw, || format!("{} is paused, on {disks}\n", shown_as(&id, answer.value.id)))?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -72,8 +74,9 @@ pub(crate) async fn resume(arguments: ResumeArguments, context: &Context) -> Res
     let request = ResumeRequest { on, lifetime_ms: lifetime.map(milliseconds) };
     let answer = context.client.resume(&id, &request).await?;
     drop(progress);
-    let Resumed { id, node } = answer.value;
-    context.output.answer(&answer.raw, || format!("{} runs on node {}\n", short(id.as_uuid()), short(node.as_uuid())))?;
+    let Resumed { id: resumed, node } = answer.value;
+    let node = NodeNames::resolve(context, [Some(node)].into_iter()).await.get(Some(node));
+    context.output.answer(&answer.raw, || format!("{} runs on {node}\n", shown_as(&id, resumed)))?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -89,15 +92,26 @@ pub(crate) async fn snapshot(arguments: SnapshotArguments, context: &Context) ->
     Ok(ExitCode::SUCCESS)
 }
 
-pub(super) async fn list(context: &Context) -> Result<ExitCode, CliError> {
+pub(super) async fn list(quiet: bool, context: &Context) -> Result<ExitCode, CliError> {
     let answer = context.client.list_paused().await?;
-    let rows = answer.value.machines.iter().map(|machine| {
-        let copies: Vec<String> = machine.copies.iter().map(|node| short(node.as_uuid())).collect();
-        let labels: Vec<String> = machine.labels.iter().map(|(name, value)| format!("{name}={value}")).collect();
-        let age = size::age(machine.created_unix_ms, identity::clock::wall());
-        let state = machine.lifecycle.unwrap_or(Lifecycle::Paused).to_string();
-        [short(machine.id.as_uuid()), age, state, copies.join(" "), labels.join(" ")]
+    let machines = &answer.value.machines;
+    if quiet {
+        context.output.answer(&answer.raw, || ids(machines.iter().map(|machine| machine.id)))?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    let nodes = NodeNames::resolve(context, machines.iter().flat_map(|machine| &machine.copies).copied().map(Some)).await;
+    let rows = machines.iter().map(|machine| {
+        [
+            short(machine.id.as_uuid()),
+            nodes.machine_name(&machine.tenant, machine.name.as_deref()),
+            or_dash(machine.template.clone()),
+            machine.lifecycle.unwrap_or(Lifecycle::Paused).to_string(),
+            nodes.list(&machine.copies),
+            size::age(machine.created_unix_ms, identity::clock::wall()),
+            labels(&machine.labels),
+        ]
     });
-    context.output.answer(&answer.raw, || table(["MACHINE", "AGE", "STATE", "ON NODES", "LABELS"], &[1], rows.collect()))?;
+    let head = ["MACHINE", "NAME", "TEMPLATE", "STATE", "ON NODES", "AGE", "LABELS"];
+    context.output.answer(&answer.raw, || table(head, &[5], rows.collect()))?;
     Ok(ExitCode::SUCCESS)
 }

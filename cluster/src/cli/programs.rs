@@ -9,12 +9,12 @@ use clap::Args;
 use serde::Serialize;
 use tokio::io::AsyncReadExt;
 
-use super::Context;
 use super::error::CliError;
 use super::exec::{exit_code, write};
 use super::guest::{self, AgentReceiver, Guest, GuestError};
-use super::names::id;
+use super::names::machine;
 use super::output::table;
+use super::{Context, ls};
 
 /// Guest errnos: the program's input buffer is full (`EAGAIN`), and the program does not exist (`ESRCH`).
 const EAGAIN: i32 = 11;
@@ -24,7 +24,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Exit code after an interrupt.
 const INTERRUPTED: u8 = 130;
 
-/// List the programs of a machine that were started with a name
+/// List the named programs of a machine; without a machine, list machines as `ls` does
 ///
 /// Named programs run until they exit, independently of the command that started them. They also run in branches of the
 /// machine.
@@ -34,9 +34,15 @@ Examples:
   farfork ps a3d9
   farfork ps a3d9 --output json | jq -r '.programs[].pid'")]
 pub struct PsArguments {
-    /// ID of the machine, or its last 4 or more digits
-    #[arg(value_name = "ID", value_parser = id)]
-    id: String,
+    /// Name or ID of the machine
+    #[arg(value_name = "MACHINE", value_parser = machine)]
+    id: Option<String>,
+    /// Include machines that have exited
+    #[arg(short, long, conflicts_with = "id")]
+    all: bool,
+    /// Print only the IDs of the machines
+    #[arg(short, long, conflicts_with = "id")]
+    quiet: bool,
 }
 
 /// Show a named program's output from now on, until it exits
@@ -48,8 +54,8 @@ Examples:
   farfork attach a3d9 build
   echo quit | farfork attach a3d9 repl -i")]
 pub struct AttachArguments {
-    /// ID of the machine, or its last 4 or more digits
-    #[arg(value_name = "ID", value_parser = id)]
+    /// Name or ID of the machine
+    #[arg(value_name = "MACHINE", value_parser = machine)]
     id: String,
     /// Name or PID of the program (see `farfork ps`)
     #[arg(value_name = "NAME|PID")]
@@ -73,7 +79,11 @@ struct Program {
 }
 
 pub(crate) async fn list(arguments: &PsArguments, context: &Context) -> Result<ExitCode, CliError> {
-    let mut guest = connect(&arguments.id, context).await?;
+    let Some(id) = &arguments.id else {
+        return ls::run(&ls::Arguments { all: arguments.all, quiet: arguments.quiet, ..ls::Arguments::default() }, context)
+            .await;
+    };
+    let mut guest = connect(id, context).await?;
     guest.sender.send(&ToAgent::Programs).await?;
     let mut programs = Vec::new();
     loop {
@@ -111,17 +121,15 @@ pub(crate) async fn attach(arguments: AttachArguments, context: &Context) -> Res
     })
 }
 
-/// Starts a named program in machine `id` and prints its output. The program outlives this command.
-pub(super) async fn run(
-    id: &str,
-    name: String,
-    program: Exec,
-    interactive: bool,
-    context: &Context,
-) -> Result<ExitCode, CliError> {
-    let mut guest = connect(id, context).await?;
+/// Starts a named program in machine `id`, and prints its output unless `detach` is set. The program outlives this command.
+pub(super) async fn run(id: &str, name: String, program: Exec, detach: bool, context: &Context) -> Result<ExitCode, CliError> {
+    let (mut guest, interactive) = (connect(id, context).await?, program.has_input);
     guest.spawn(Spawn { program, tag: Some(name.clone()), deadline_ms: None }).await?;
-    show(guest, id, &name, interactive, context).await
+    if !detach {
+        return show(guest, id, &name, interactive, context).await;
+    }
+    let FromAgent::Started { .. } = guest.receiver.receive().await? else { return Err(GuestError::Unexpected.into()) };
+    Ok(ExitCode::SUCCESS)
 }
 
 pub(super) async fn connect(id: &str, context: &Context) -> Result<Guest, CliError> {

@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use api::wire::{PullRequest, Pulling, PushAnswer, PushRequest, RegistryCredentials, TemplateContent};
-use artifact::{CredentialSource, Credentials, KeyError, PublicKey, Reference, SigningKey};
 use clap::{Args, Subcommand};
-use rootfs::RootfsError;
+use identity::template_key::{KeyError, PublicKey, SigningKey};
+use rootfs::{CredentialSource, Credentials, RegistryReference as Reference, RootfsError};
 use types::Digest;
 
 use super::error::CliError;

@@ -15,7 +15,7 @@ use super::{Context, size};
 #[command(after_help = "\
 Examples:
   farfork quota ls
-  farfork quota set team-7 --machines 200 --memory 256GiB
+  farfork quota set team-7 --machines 200 --ram 256GiB
   farfork quota set '*' --builds 4          # for every tenant without a limit of its own")]
 pub struct Arguments {
     #[command(subcommand)]
@@ -49,6 +49,7 @@ enum Command {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum LimitName {
     Machines,
+    #[value(name = "ram", alias = "memory")]
     Memory,
     Vcpus,
     Stored,
@@ -64,7 +65,7 @@ struct Limits {
     #[arg(long, value_name = "N")]
     machines: Option<u64>,
     /// Sum of their RAM sizes
-    #[arg(long, value_name = "SIZE", value_parser = size::parse)]
+    #[arg(long = "ram", alias = "memory", value_name = "SIZE", value_parser = size::parse)]
     memory: Option<u64>,
     /// Sum of their vCPUs
     #[arg(long, value_name = "N")]

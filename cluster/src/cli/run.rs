@@ -1,5 +1,7 @@
 //! `farfork run`.
 
+mod one;
+
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -20,10 +22,15 @@ use super::job::spec::{InputsFrom, SentFile, Spec};
 use super::{Context, INTERRUPTED};
 use api::client::Parsed;
 use api::wire::{JobAnswer, JobRequest, JobSpread, Work};
+pub(crate) use one::run as run_one;
 
-/// Run many tasks across the cluster, each in its own machine
+/// Run a job of many tasks, each in its own machine; or with -it, --rm or -d, one machine
 ///
-/// Each task runs in a machine forked from the template on any node with capacity. Results go to standard output as tasks
+/// With -i, -t or --rm, or with -d and no tasks, it starts one machine and runs the program in it as the image's user, like `docker
+/// run`. A name that no template has is then a container image. The default program of -it is a shell. The machine keeps running
+/// afterwards, unless --rm is given.
+///
+/// Otherwise it submits a job. Each task runs in a machine forked from the template on any node with capacity. Results go to standard output as tasks
 /// finish, one JSON object per line; progress goes to standard error.
 ///
 /// A command gets its input, unchanged, in the variable FARFORK_INPUT and in the file that FARFORK_INPUT_FILE names, and its
@@ -37,8 +44,12 @@ use api::wire::{JobAnswer, JobRequest, JobSpread, Work};
 /// After Ctrl-C the job keeps running; `farfork job attach` follows it again. The exit code is 0 if all tasks succeeded, and 5
 /// otherwise. A job file can be given instead of a template (docs/guide/jobs.md).
 #[derive(Debug, Args)]
-#[command(after_help = "\
+#[command(
+    override_usage = "farfork run [OPTIONS] <TEMPLATE|FILE.toml> [--] [PROGRAM]...",
+    after_help = "\
 Examples:
+  farfork run -it --rm alpine sh
+  farfork run -d --name web -p 8080:80 nginx:alpine
   farfork run base -n 300 -- sh -c 'echo task $FARFORK_TASK'
   seq 1 9 | farfork run base --inputs - -- sh -c 'echo \"got $FARFORK_INPUT\"'
   farfork run py --jsonl tasks.jsonl --eval 'solve(INPUT)' > results.jsonl
@@ -47,7 +58,8 @@ Examples:
   farfork run py --range 0..300 --file ./task.py:/srv/ --keep /srv/out --files ./out -- python3 /srv/task.py
   farfork run docker://python:3.13 -n 10 -- python3 -V
   farfork run --jsonl tasks.jsonl --template 'docker://{input.image}' -- ./test.sh
-  farfork run job.toml --detach")]
+  farfork run job.toml --detach"
+)]
 #[command(group(ArgGroup::new("tasks").args(["count", "inputs", "input", "range", "jsonl", "csv"])))]
 pub struct Arguments {
     /// The template to fork, docker://IMAGE, or a job file, whose name ends with .toml
@@ -89,7 +101,7 @@ pub struct Arguments {
     /// Pass the command, the code and the variables unchanged, without replacing {index}, {input} and {input.NAME}
     #[arg(long)]
     no_placeholders: bool,
-    /// Display name of the job
+    /// Display name of the job, or name of the one machine
     #[arg(long, value_parser = limits::name)]
     name: Option<String>,
     /// Idempotency key: submitting again with the same key returns the same job [default: random]
@@ -114,14 +126,14 @@ pub struct Arguments {
     #[arg(long, value_name = "SIZE", value_parser = limits::output_limit)]
     output_limit: Option<u64>,
     /// Maximum private memory of each machine, which is reserved for it [default: the template's estimated need]
-    #[arg(long, value_name = "SIZE", value_parser = limits::memory)]
+    #[arg(long = "memory-limit", alias = "memory", value_name = "SIZE", value_parser = limits::memory)]
     memory: Option<u64>,
     /// CPUs that placement reserves for each machine [default: 0.01]
     #[arg(long, value_name = "NUMBER", value_parser = limits::cpus)]
     cpus: Option<u64>,
     /// Mount a volume in each machine: `ro` is read-only, and with `cow` each task has its own changes. Without either, the job's
     /// only task writes to the volume. May be repeated
-    #[arg(long, value_name = "NAME:/PATH[:ro|cow]")]
+    #[arg(short, long, value_name = "NAME:/PATH[:ro|cow]", value_parser = super::lifetime::mount)]
     volume: Vec<api::wire::VolumeMount>,
     #[command(flatten)]
     rates: super::rates::RateArguments,
@@ -130,6 +142,9 @@ pub struct Arguments {
     pack: bool,
     /// Use only nodes with this label; may be repeated
     #[arg(long, value_name = "NAME=VALUE", value_parser = limits::pair)]
+    node_label: Vec<(String, String)>,
+    /// The released spelling of --node-label. For one machine it labels the machine, as in `fork`
+    #[arg(long, hide = true, value_name = "NAME=VALUE", value_parser = limits::pair)]
     label: Vec<(String, String)>,
     /// Number of nodes that hold the template's image while the job runs, 1 to 16 [default: 1]
     #[arg(long, value_name = "N", value_parser = |text: &str| limits::whole(text, limits::replicas))]
@@ -156,7 +171,7 @@ pub struct Arguments {
     /// Deny machines access to this address or range; 0.0.0.0/0 is all. May be repeated
     #[arg(long, value_name = "RANGE", value_delimiter = ',')]
     deny: Vec<String>,
-    /// Print the job's ID and exit; the job keeps running
+    /// Print the ID of the job or machine, and exit while it keeps running
     #[arg(short, long, conflicts_with_all = ["results", "files"])]
     detach: bool,
     #[command(flatten)]
@@ -164,12 +179,15 @@ pub struct Arguments {
     /// Print no progress and no summary
     #[arg(short, long)]
     quiet: bool,
+    #[command(flatten)]
+    one: one::Arguments,
     /// The program and its arguments
     #[arg(last = true, value_name = "PROGRAM")]
     program: Vec<String>,
 }
 
 pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitCode, CliError> {
+    arguments.one.check_unused()?;
     let (detach, to, quiet) = (arguments.detach, arguments.to.clone(), arguments.quiet);
     // Read inputs before installing the Ctrl-C handler, so that Ctrl-C still interrupts a blocked read of stdin.
     let sizes = Sizes { memory_bytes: arguments.ram, vcpus: arguments.vcpus, disk_bytes: arguments.disk };
@@ -215,9 +233,9 @@ fn submitted(job: &JobAnswer) -> String {
 /// Builds the job request from the arguments, and prints a warning for each option that has no effect.
 fn request_of(arguments: Arguments) -> Result<JobRequest, CliError> {
     let mut labels = BTreeMap::new();
-    for (name, value) in &arguments.label {
+    for (name, value) in arguments.label.iter().chain(&arguments.node_label) {
         if labels.insert(name, value).is_some_and(|earlier| earlier != value) {
-            eprintln!("warning: --label gives {name:?} two values; the last one is used");
+            eprintln!("warning: --node-label gives {name:?} two values; the last one is used");
         }
     }
     let files = arguments.to.files.clone();
@@ -285,7 +303,7 @@ fn flags(arguments: Arguments, template: Option<String>) -> Spec {
         memory_bytes: arguments.memory,
         cpu_millis: arguments.cpus,
         spread: arguments.pack.then_some(JobSpread::Pack),
-        labels: arguments.label.into_iter().collect(),
+        labels: arguments.label.into_iter().chain(arguments.node_label).collect(),
         replicas: arguments.replicas,
         retries: arguments.retries,
         deadline: arguments.deadline,

@@ -1,4 +1,4 @@
-//! `farfork show`.
+//! `farfork show` and `inspect`.
 
 use std::process::ExitCode;
 
@@ -6,39 +6,107 @@ use clap::Args;
 
 use super::error::CliError;
 use super::lifetime::expiry;
-use super::names::id_or_digest;
-use super::output::{one_line, time};
+use super::names::{id_digest_or_name, machine_or_image};
+use super::node_names::NodeNames;
+use super::output::{Output, one_line, print, time};
 use super::progress::stage_cell;
 use super::{Context, size};
-use api::client::Found;
+use api::ErrorCode;
+use api::client::{ClientError, Found};
 use api::wire::SourceState;
-use api::wire::{Image, Lifecycle, MachineAnswer, Residency, Source};
+use api::wire::{Image, Lifecycle, MachineAnswer, PausedMachine, Residency, Source};
 
 /// Show a machine with its resource usage and console output, or an image
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  farfork show a3d9e37c
+  farfork show a
   farfork show a3d9e37c --output json | jq .usage
   farfork show a3d9e37c --output json | jq .residency.sources")]
 pub struct Arguments {
-    /// ID of a machine or an image, or its last 4 or more digits, or the digest of an image
-    #[arg(value_name = "ID", value_parser = id_or_digest)]
+    /// Name or ID of a machine, or ID or digest of an image
+    #[arg(value_name = "MACHINE|IMAGE", value_parser = machine_or_image)]
+    id: String,
+}
+
+/// Print a machine, a template or an image as JSON
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  farfork inspect a\n  farfork inspect python")]
+pub struct InspectArguments {
+    /// A machine, a template, or the ID or digest of an image. If a machine and a template have the same name, it is the machine
+    #[arg(value_name = "MACHINE|TEMPLATE|IMAGE", value_parser = id_digest_or_name)]
     id: String,
 }
 
 pub(crate) async fn run(arguments: &Arguments, context: &Context) -> Result<ExitCode, CliError> {
-    match context.client.find(&arguments.id).await? {
-        Found::Machine(answer) => context.output.answer(&answer.raw, || machine(&answer.value))?,
-        Found::Image(answer) => context.output.answer(&answer.raw, || image(&answer.value))?,
+    match context.client.find(&arguments.id).await {
+        Ok(Found::Machine(answer)) => {
+            let node = answer.value.machine.node;
+            let nodes = NodeNames::resolve(context, node.into_iter().map(Some)).await;
+            context.output.answer(&answer.raw, || machine(&answer.value, &nodes))?;
+        }
+        Ok(Found::Image(answer)) => context.output.answer(&answer.raw, || image(&answer.value))?,
+        // With `--output json`, programs rely on the error for a paused machine.
+        Err(error) if context.output == Output::Json => return Err(error.into()),
+        Err(error) => {
+            let machine = find_paused(&arguments.id, error, context).await?;
+            let nodes = NodeNames::resolve(context, machine.copies.iter().copied().map(Some)).await;
+            context.output.answer(&[], || paused(&machine, &nodes))?;
+        }
     }
     Ok(types::ExitCode::Ok.into())
 }
 
-fn machine(answer: &MachineAnswer) -> String {
+pub(crate) async fn inspect(InspectArguments { id }: &InspectArguments, context: &Context) -> Result<ExitCode, CliError> {
+    let raw = match context.client.find(id).await {
+        Ok(Found::Machine(answer)) => answer.raw.to_vec(),
+        Ok(Found::Image(answer)) => answer.raw.to_vec(),
+        Err(error) => match find_paused(id, error, context).await {
+            Ok(machine) => {
+                serde_json::to_vec(&serde_json::json!({ "machine": machine })).expect("a machine serializes to JSON")
+            }
+            Err(error) => context.client.template(id).await.map_err(|_| error)?.raw.to_vec(),
+        },
+    };
+    let value: serde_json::Value = serde_json::from_slice(&raw).map_err(|error| CliError::Runtime(error.into()))?;
+    print(format!("{value:#}\n").as_bytes())?;
+    Ok(types::ExitCode::Ok.into())
+}
+
+/// Returns the paused machine for which a request has failed with `error`, or else that error.
+async fn find_paused(given: &str, error: ClientError, context: &Context) -> Result<PausedMachine, ClientError> {
+    if !error.body().is_one_of(&[ErrorCode::NotReady]) {
+        return Err(error);
+    }
+    let (Ok(history), Ok(all)) = tokio::join!(context.client.history(given), context.client.list_paused()) else {
+        return Err(error);
+    };
+    all.value.machines.into_iter().find(|machine| machine.id == history.value.id).ok_or(error)
+}
+
+fn paused(machine: &PausedMachine, nodes: &NodeNames) -> String {
+    let mut lines = Lines::default();
+    lines.add("machine", machine.id);
+    lines.add_some("name", machine.name.as_ref());
+    lines.add_some("template", machine.template.as_ref());
+    lines.add("tenant", &machine.tenant);
+    lines.add("state", machine.lifecycle.unwrap_or(Lifecycle::Paused));
+    lines.add("stored on", nodes.list(&machine.copies));
+    lines.add("age", size::age(machine.created_unix_ms, identity::clock::wall()));
+    machine.labels.iter().for_each(|(name, value)| lines.add("label", format!("{name}={value}")));
+    lines.text
+}
+
+fn machine(answer: &MachineAnswer, nodes: &NodeNames) -> String {
     let machine = &answer.machine;
     let mut lines = Lines::default();
     lines.add("machine", machine.id);
+    lines.add_some("name", machine.name.as_ref());
+    lines.add_some("template", machine.template.as_ref());
+    lines.add("tenant", &machine.tenant);
+    lines.add_some("node", machine.node.map(|node| nodes.get(Some(node))));
+    lines.add_some("ram", machine.memory_bytes.map(size::bytes));
+    lines.add_some("vcpus", machine.vcpus);
     lines.add("image", machine.image);
     lines.add_some("parent", machine.parent);
     match (&machine.ended, machine.lifecycle_or_state()) {

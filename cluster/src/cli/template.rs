@@ -8,7 +8,7 @@ use clap::{Args, Subcommand};
 use super::error::CliError;
 use super::names::full_name;
 use super::node_names::LOCAL;
-use super::output::{Output, printable, short, table, time};
+use super::output::{Output, or_dash, printable, short, table, time};
 use super::{Context, push, size};
 use api::wire::{Template, TemplatesAnswer};
 
@@ -17,6 +17,7 @@ mod build;
 mod dockerfile;
 mod files;
 
+pub use build::DockerfileArguments;
 pub(super) use build::disk_size;
 
 /// Build, list, show, export, import, push, pull and remove templates: warm Linux machines to fork
@@ -26,7 +27,7 @@ pub(super) use build::disk_size;
 #[command(after_help = "\
 Examples:
   farfork template build base
-  farfork template build py --rootfs python --memory 256MiB --main 'python3 /usr/lib/farfork/main.py json hashlib'
+  farfork template build py --rootfs python --ram 256MiB --main 'python3 /usr/lib/farfork/main.py json hashlib'
   farfork fork py -n 10")]
 pub struct Arguments {
     #[command(subcommand)]
@@ -35,7 +36,7 @@ pub struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    Build(Box<build::Build>),
+    Build(Box<build::Arguments>),
     /// List the templates of the whole cluster, including those being built
     ///
     /// A `saved` template takes no memory until it is forked. SIZE is its data before sharing and compression; `farfork store`
@@ -47,7 +48,7 @@ enum Command {
     #[command(after_help = "Example:\n  farfork template show py")]
     Show {
         /// Name of the template
-        #[arg(value_parser = full_name)]
+        #[arg(value_name = "TEMPLATE", value_parser = full_name)]
         name: String,
     },
     /// Export a template to a file, for `template import` on another host
@@ -57,7 +58,7 @@ Examples:
   farfork template export py - | zstd | ssh B 'zstd -d | farfork template import py -'")]
     Export {
         /// Name of the template
-        #[arg(value_parser = full_name)]
+        #[arg(value_name = "TEMPLATE", value_parser = full_name)]
         name: String,
         /// A new file, a pipe or a device; - is standard output
         file: PathBuf,
@@ -80,7 +81,7 @@ Examples:
     #[command(after_help = "Example:\n  farfork template rm py")]
     Rm {
         /// Name of the template
-        #[arg(value_parser = full_name)]
+        #[arg(value_name = "TEMPLATE", value_parser = full_name)]
         name: String,
     },
     /// Empty the build cache: pulled images, steps of builds, and other sizes of templates
@@ -126,7 +127,7 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
     Ok(types::ExitCode::Ok.into())
 }
 
-fn stage_name(stage: ::node::guest::template::Stage) -> &'static str {
+fn stage_name(stage: api::wire::Stage) -> &'static str {
     use api::wire::Stage;
     match stage {
         Stage::Load => "load",
@@ -155,7 +156,6 @@ fn list(answer: &TemplatesAnswer) -> String {
             None => template.node.clone().or_else(|| is_here.then(|| LOCAL.to_owned())),
         };
         let state = if nodes.is_some() { state } else { "unavailable".to_owned() };
-        let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
         [
             template.name.clone(),
             state,

@@ -5,14 +5,14 @@ use std::fmt::Write;
 use std::process::ExitCode;
 
 use clap::Args;
+use control::catalog::Kind;
 use serde::Serialize;
-use types::{MachineId, NodeId};
+use types::{FullName, MachineId, NodeId};
 
 use super::Context;
 use super::error::CliError;
+use super::node_names::NodeNames;
 use super::output::short;
-use api::ErrorCode;
-use api::client::ClientError;
 use api::wire::{Listed, Machine, MachinesQuery, State, TaskOf};
 
 /// Maximum number of children drawn per image without `--all`.
@@ -49,6 +49,8 @@ struct Image {
 #[derive(Debug, PartialEq, Eq, Serialize)]
 struct Forked {
     id: MachineId,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    name: Option<String>,
     node: Option<NodeId>,
     task: Option<TaskOf>,
     state: &'static str,
@@ -60,22 +62,18 @@ pub(crate) async fn run(arguments: &Arguments, context: &Context) -> Result<Exit
     let images = context.client.list_images().await?.value;
     let mut names = BTreeMap::new();
     for image in images.images {
-        let Some(name) = image.name else { continue };
+        let is_visible = |name: &String| FullName::parse(name).is_ok_and(|full| Kind::of(&full.name).is_template());
+        let Some(name) = image.name.filter(is_visible) else { continue };
         names.insert(image.id.to_string(), name.clone());
         names.extend(image.digest.map(|digest| (digest, name)));
     }
-    // Listing the nodes fails outside a cluster, and for users limited to one tenant. The tree then shows node IDs, not names.
-    let cluster = match context.client.cluster(true).await {
-        Err(ClientError::Refused { body, .. }) if body.is_one_of(&[ErrorCode::NoCluster, ErrorCode::Forbidden]) => None,
-        answer => Some(answer?),
-    };
-    let nodes =
-        cluster.into_iter().flat_map(|answer| answer.value.nodes.into_iter().map(|node| (node.id, node.name))).collect();
+    let nodes = machines.machines.iter().map(|machine| machine.node).filter(Option::is_some);
+    let nodes = NodeNames::resolve(context, nodes.chain(machines.unheard.iter().copied().map(Some))).await;
     let tree = build_tree(&machines.machines, &names, arguments.all);
     let raw = serde_json::to_vec(&tree).expect("the value serializes to JSON");
     context.output.answer(&raw, || draw_tree(&tree, &nodes, if arguments.all { usize::MAX } else { CHILDREN_SHOWN }))?;
     for node in machines.unheard {
-        eprintln!("warning: node {node} did not respond; its machines are not listed");
+        eprintln!("warning: node {} did not respond; its machines are not listed", nodes.get(Some(node)));
     }
     Ok(types::ExitCode::Ok.into())
 }
@@ -109,6 +107,7 @@ fn images(
         let image = machine.image_digest.clone().unwrap_or_else(|| machine.image.to_string());
         let forked = Forked {
             id: machine.id,
+            name: machine.name.clone(),
             node: machine.node,
             task: machine.task,
             state: if machine.state == State::Running { "running" } else { "ended" },
@@ -116,7 +115,8 @@ fn images(
         };
         let runs = machine.state == State::Running;
         let index = images.iter().position(|known| known.image == image).unwrap_or_else(|| {
-            let name = names.get(&image).cloned();
+            // A machine that has moved or was rolled back runs from an image without a name.
+            let name = names.get(&image).cloned().or_else(|| machine.template.clone().filter(|_| of.is_none()));
             images.push(Image { image, name, running: 0, ended: 0, machines: Vec::new() });
             images.len() - 1
         });
@@ -128,7 +128,7 @@ fn images(
     images
 }
 
-fn draw_tree(tree: &[Image], nodes: &BTreeMap<NodeId, String>, most: usize) -> String {
+fn draw_tree(tree: &[Image], nodes: &NodeNames, most: usize) -> String {
     let mut text = String::new();
     for image in tree {
         draw_image(image, nodes, most, ("", ""), &mut text);
@@ -136,7 +136,7 @@ fn draw_tree(tree: &[Image], nodes: &BTreeMap<NodeId, String>, most: usize) -> S
     text
 }
 
-fn draw_image(image: &Image, nodes: &BTreeMap<NodeId, String>, most: usize, (first, rest): (&str, &str), text: &mut String) {
+fn draw_image(image: &Image, nodes: &NodeNames, most: usize, (first, rest): (&str, &str), text: &mut String) {
     let shown = image.image.get(..12).filter(|_| image.image.len() == 64).unwrap_or(&image.image);
     let name = image.name.as_deref().map_or_else(String::new, |name| format!("{name} "));
     let ended = if image.ended > 0 { format!(", {} ended", image.ended) } else { String::new() };
@@ -149,11 +149,12 @@ fn draw_image(image: &Image, nodes: &BTreeMap<NodeId, String>, most: usize, (fir
     for (at, machine) in lines.iter().enumerate() {
         let is_last = at + 1 == lines.len() && left == 0;
         let (branch, below) = if is_last { ("└─ ", "   ") } else { ("├─ ", "│  ") };
-        let node = machine.node.map(|node| nodes.get(&node).cloned().unwrap_or_else(|| short(node.as_uuid())));
+        let node = machine.node.map(|node| nodes.get(Some(node)));
         let node = node.map_or_else(String::new, |node| format!("  {node}"));
         let state = if machine.state == "running" { "" } else { "  ended" };
         let task = machine.task.map(|of| format!("  task {} of job {}", of.task, short(&of.job))).unwrap_or_default();
-        writeln!(text, "{rest}{branch}{}{node}{task}{state}", short(machine.id.as_uuid()))
+        let name = machine.name.as_ref().map(|name| format!("  {name}")).unwrap_or_default();
+        writeln!(text, "{rest}{branch}{}{name}{node}{task}{state}", short(machine.id.as_uuid()))
             .expect("writing to a String cannot fail");
         for (at, image) in machine.images.iter().enumerate() {
             let is_last = at + 1 == machine.images.len();
@@ -194,7 +195,7 @@ mod tests {
         machines.push(machine(30, "c", Some(77), "running"));
         machines[2].task = Some(TaskOf { job, task: 17 });
         let names = [("a".repeat(64), "py".to_owned())].into_iter().collect();
-        let text = draw_tree(&build_tree(&machines, &names, false), &BTreeMap::new(), CHILDREN_SHOWN);
+        let text = draw_tree(&build_tree(&machines, &names, false), &NodeNames::default(), CHILDREN_SHOWN);
         let expected = "\
 py image aaaaaaaaaaaa: 1 running
 └─ 00000001
@@ -212,7 +213,7 @@ image cccccccccccc: 1 running
         // With `--all`, exited machines are included.
         let all = build_tree(&machines, &names, true);
         assert_eq!((all[0].running, all[0].ended, all[0].machines[0].images[0].machines.len()), (1, 1, 9));
-        assert!(draw_tree(&all, &BTreeMap::new(), usize::MAX).contains("00000002  ended"));
+        assert!(draw_tree(&all, &NodeNames::default(), usize::MAX).contains("00000002  ended"));
         // A parent that has exited stays as long as a child runs.
         machines[0] = machine(1, "a", None, "ended");
         assert_eq!(build_tree(&machines, &names, false)[0].machines[0].images[0].running, 9);

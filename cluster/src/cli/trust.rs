@@ -11,7 +11,7 @@ use super::error::CliError;
 use super::names::id;
 use super::output::{Output, table};
 use super::{size, text};
-use ::node::TrustStore;
+use api::rules::PEM_BYTES_MAX;
 use api::wire::Role;
 use api::wire::{Certificate, TrustRequest, TrustedNode};
 
@@ -76,7 +76,7 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
         }
         Command::Add { file, tenants } => {
             let tenants = tenants.into_iter().map(String::from).collect();
-            let request = TrustRequest { certificate: text::read(&file, TrustStore::PEM_BYTES_MAX)?, tenants };
+            let request = TrustRequest { certificate: text::read(&file, PEM_BYTES_MAX)?, tenants };
             let answer = client.add_trusted(&request).await?;
             output.answer(&answer.raw, || list(std::slice::from_ref(&answer.value)))?;
         }

@@ -109,7 +109,7 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
             };
             let answer = client.add_user(&request).await?;
             output.answer(&answer.raw, || {
-                let shown = |token: &str| if add.e2b { tenants::users::as_key(token) } else { token.to_owned() };
+                let shown = |token: &str| if add.e2b { api::rules::as_key(token) } else { token.to_owned() };
                 answer.value.token.as_ref().map_or(String::new(), |token| shown(token.expose()) + "\n")
             })?;
             if *output == super::output::Output::Table && !add.e2b {

@@ -8,7 +8,7 @@ use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 
 use super::error::{CliError, CommandError};
-use super::names::id_or_digest;
+use super::names::machine_or_image;
 use super::output::{Output, print, printable};
 use super::{Context, size};
 use api::client::{Client, Found};
@@ -28,8 +28,8 @@ Examples:
   farfork watch a3d9e37c --timeout 60s && echo settled
   farfork watch a3d9e37c --output json      # one JSON object per line, on every change")]
 pub struct Arguments {
-    /// ID of a machine or an image, or its last 4 or more digits, or the digest of an image
-    #[arg(value_name = "ID", value_parser = id_or_digest)]
+    /// Name or ID of a machine, or ID or digest of an image
+    #[arg(value_name = "MACHINE|IMAGE", value_parser = machine_or_image)]
     id: String,
     /// Maximum time to wait [default: unlimited]
     #[arg(long, value_name = "TIME", value_parser = size::duration)]

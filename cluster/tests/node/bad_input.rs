@@ -51,7 +51,7 @@ fn invalid_bodies_return_400() {
     fork(r#"{"image":"abcd"},"memory_bytes":67108864"#, "BAD_REQUEST");
     fork(r#"{"machine":"abcd"},"vcpus":1"#, "BAD_REQUEST");
     fork(r#"{"image":""}"#, "BAD_ID");
-    fork(r#"{"machine":"abc"}"#, "BAD_ID");
+    fork(r#"{"machine":"Abc"}"#, "BAD_ID");
     fork(r#"{"machine":"../../etc/passwd"}"#, "BAD_ID");
     fork(r#"{"machine":"abcd\u0000"}"#, "BAD_ID");
     let kill = |body: &str, code| node.http("POST", "/v1/machines/kill", body.as_bytes()).refused(400, code);
@@ -87,7 +87,7 @@ fn invalid_names_return_400() {
 #[test]
 fn invalid_unknown_and_ambiguous_ids_are_rejected() {
     let node = Node::start("");
-    for id in ["abc", "xyz!", "%00", "%2e%2e", "..%2F..%2Fetc", &"a".repeat(33), &"a".repeat(5000)] {
+    for id in ["Abc", "xyz!", "%00", "%2e%2e", "..%2F..%2Fetc", &"a".repeat(33), &"a".repeat(5000)] {
         node.http("GET", &format!("/v1/machines/{id}"), b"").refused(400, "BAD_ID");
         node.http("DELETE", &format!("/v1/machines/{id}"), b"").refused(400, "BAD_ID");
         node.http("POST", &format!("/v1/machines/{id}/branch"), b"{}").refused(400, "BAD_ID");

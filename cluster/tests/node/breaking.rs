@@ -73,6 +73,7 @@ impl Up {
         if geteuid().is_root() {
             command.args(["--net", PROGRAM]);
         }
+        command.env("FARFORK_CONFIG", self.0.path().join("config.toml"));
         CliOutput::of(command.args(arguments).arg("--data").arg(self.data()).env("FARFORK_CPU", "soft").output().unwrap())
     }
 

@@ -86,10 +86,9 @@ fn tables_show_the_node_and_stages_only_with_timings() {
     assert_eq!(cells(&fork, 0), ["MACHINE", "NODE", "READY", "ADDRESS"], "{fork:?}");
     let machine = node.machines().remove(0);
     let ls = node.cli(&["ls"]);
-    assert_eq!(cells(&ls, 0)[..2], ["MACHINE", "NODE"], "{ls:?}");
-    for said in [&fork, &ls] {
-        assert_eq!(cells(said, 1)[..2], [&machine[28..], "local"], "{said:?}");
-    }
+    assert_eq!(cells(&fork, 1)[..2], [&machine[28..], "local"], "{fork:?}");
+    assert_eq!(cells(&ls, 0), ["MACHINE", "NAME", "TEMPLATE", "STATE", "NODE", "AGE", "PORTS"], "{ls:?}");
+    assert_eq!(cells(&ls, 1)[..5], [&machine[28..], "-", "-", "running", "local"], "{ls:?}");
     assert!(!node.cli(&["branch", &machine]).out.contains("FIRST"));
     for arguments in [&["fork", "--guest", "probe", "--timings"][..], &["branch", machine.as_str(), "--timings"]] {
         let said = node.cli(arguments);
@@ -111,7 +110,7 @@ fn usage_errors_exit_with_2() {
         &["fork", "--guest", "probe", "-n", "99999999999999999999999"],
         &["fork", "--guest", "linux"],
         &["fork", "--guest", "probe", "--from", "abcd"],
-        &["fork", "--from", "abc"],
+        &["fork", "--from", "Abc"],
         &["fork", "--from", "../x"],
         &["fork", "--from", "abcd", "--memory", "64MiB"],
         &["fork", "--guest", "probe", "--memory", "64M"],
@@ -123,7 +122,7 @@ fn usage_errors_exit_with_2() {
         &["branch"],
         &["branch", "abcd", "-n", "0"],
         &["show"],
-        &["show", "xyz"],
+        &["show", "xyz!"],
         &["kill"],
         &["kill", "--all", "abcd"],
         &["image"],
@@ -305,7 +304,7 @@ fn every_help_has_an_example() {
 
 #[test]
 fn completions_are_scripts() {
-    for (shell, mark) in [("bash", "complete -F"), ("zsh", "#compdef farfork"), ("fish", "complete -c farfork")] {
+    for (shell, mark) in [("bash", "complete -o"), ("zsh", "#compdef farfork"), ("fish", "--command farfork")] {
         let said = without_node(&["completions", shell]);
         assert_eq!(said.code, Some(0));
         assert!(said.out.contains(mark), "{shell}");

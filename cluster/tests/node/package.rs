@@ -152,8 +152,8 @@ fn check_help(root: &Path, of_rpm: &str) {
         assert!(root.join(&of_deb[1..]).is_file() && of_rpm.lines().any(|line| line == path), "{path}");
     }
     let complete = "source usr/share/bash-completion/completions/farfork
-        COMP_WORDS=(farfork templ) COMP_CWORD=1
-        _farfork farfork templ farfork
+        PATH=$PWD/usr/bin:$PATH COMP_WORDS=(farfork templ) COMP_CWORD=1 COMP_TYPE=9
+        _clap_complete_farfork farfork templ farfork
         echo ${COMPREPLY[@]}";
     assert_eq!(run(Command::new("bash").args(["-c", complete]).current_dir(root)), "template\n");
 }

@@ -56,7 +56,7 @@ fn children_are_forked_on_another_node_and_settle_there() {
     assert!(early["residency"]["remote_bytes"].as_u64().unwrap() > 0, "{early}");
     assert_eq!(early["residency"]["sources"][0]["address"].as_str(), Some(address(&a).as_str()));
     assert_eq!((&early["usage"]["faults"], &early["residency"]["children"]), (&json!(5), &json!(8)));
-    let listed = b.cli(&["ls"]).out;
+    let listed = b.cli(&["ls", "--wide"]).out;
     assert!(listed.contains("SETTLED") && listed.contains(" %"), "{listed}");
     let watched = b.cli(&["watch", machine, "--output", "json"]);
     let lines: Vec<Value> = watched.out.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
@@ -66,7 +66,7 @@ fn children_are_forked_on_another_node_and_settle_there() {
     assert!(lines.last().is_some_and(|last| percent(last) == 100 && last["is_settled"] == true), "{lines:?}");
     let shown = b.cli(&["show", machine]).out;
     assert!(shown.contains("settled   yes, 1.50 s after it was opened") && shown.contains("good, 256 extents"), "{shown}");
-    assert!(b.cli(&["ls"]).out.contains("yes"));
+    assert!(b.cli(&["ls", "--wide"]).out.contains("yes"));
 
     // A second fork reuses the image.
     let again = a.cli(&["fork", &image, "--on", &address(&b)]);

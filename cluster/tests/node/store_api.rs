@@ -232,7 +232,7 @@ fn invalid_build_and_store_flags_are_refused() {
         "--rootfs=base",
         "--kernel=vmlinux",
         "--initrd=initrd",
-        "--memory=64MiB",
+        "--ram=64MiB",
         "--vcpus=1",
         "--cpu-model=host",
         "--disk=1GiB",

@@ -90,7 +90,12 @@ fn unpack_file<R: Read>(entry: &mut Entry<'_, R>, directory: &Path, path: &Path)
         return Err(io::Error::other("a symbolic link leads out of the destination directory"));
     }
     fs::create_dir_all(parent)?;
-    let temporary = parent.join(format!(".farfork-copy-{}", rustix::thread::gettid().as_raw_pid()));
+    #[cfg(target_os = "linux")]
+    let writer = rustix::thread::gettid();
+    // Elsewhere this runs in the command line, which makes one copy.
+    #[cfg(not(target_os = "linux"))]
+    let writer = rustix::process::getpid();
+    let temporary = parent.join(format!(".farfork-copy-{}", writer.as_raw_pid()));
     let written = entry.unpack(&temporary).and_then(|unpacked| {
         if let (Unpacked::File(file), Ok(old)) = (unpacked, path.symlink_metadata())
             && old.is_file()

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `archive` | tar archives for copying files into and out of a guest (feature `archive`) |
 //! | [`build`] | message payloads for the steps of a Dockerfile |
+//! | `client` | the async client of the protocol (feature `client`) |
 //! | [`compare`] | message payloads for diffs and merges |
 //! | [`interface`] | network interface configuration, in the guest and on the host |
 //! | [`protocol`] | the vsock protocol between host and agent |
@@ -15,13 +16,17 @@
 #[cfg(feature = "archive")]
 pub mod archive;
 pub mod build;
+#[cfg(feature = "client")]
+pub mod client;
 pub mod compare;
+#[cfg(target_os = "linux")]
 pub mod interface;
 pub mod protocol;
 pub mod sandbox;
 
 #[cfg(feature = "guest")]
 pub mod guest;
+#[cfg(target_os = "linux")]
 mod sys;
 #[cfg(feature = "guest")]
 mod trees;

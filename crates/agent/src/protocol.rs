@@ -58,6 +58,9 @@ pub const PIECE: usize = 32 << 10;
 pub const MAIN_MESSAGE_MAX: usize = 1 << 20;
 /// Maximum size of a multi-frame message: twice Linux's default limit on arguments and environment variables.
 pub const LONG_MAX: usize = 4 << 20;
+/// The message that refuses [`ToAgent::ExecAsImage`] in a machine without such defaults. Clients compare it.
+pub const NO_IMAGE_DEFAULTS: &str =
+    "the template has no default user or working directory: it was not built from an image that starts a program";
 /// Maximum number of steps in a [`FromAgent::Ready`] report.
 pub const STEPS_MAX: usize = 64;
 /// Maximum length in bytes of a [`Step`]'s name, and of the text in its outcome.

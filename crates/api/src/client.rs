@@ -221,11 +221,14 @@ impl Client {
         Ok(sender.send_request(request).await?)
     }
 
-    /// Finds the machine or image whose ID ends with `id`.
+    /// Finds the machine or image whose ID ends with `id`, or the machine of that name.
     ///
     /// # Errors
     /// Fails if nothing matches, if the ID is ambiguous, or if a request fails.
     pub async fn find(&self, id: &str) -> Result<Found, ClientError> {
+        if crate::rules::is_machine_name(id) {
+            return Ok(Found::Machine(Box::new(self.machine(id).await?)));
+        }
         let image = self.image(id).await;
         if id.parse::<Digest>().is_ok() {
             // Skip the machine lookup, because only an image can be identified by a digest.
@@ -453,5 +456,6 @@ fn no_node_remedy(socket: &Path, source: &io::Error) -> String {
     if source.kind() == io::ErrorKind::PermissionDenied {
         return "run the command as the user that runs the node".to_owned();
     }
-    format!("start one with `farfork node --socket {}`, or name its socket with --socket or FARFORK_SOCKET", socket.display())
+    let start = format!("start one with `farfork up` or `farfork node --socket {}`", socket.display());
+    format!("{start}, or name its socket with --socket or FARFORK_SOCKET")
 }

@@ -127,7 +127,7 @@ pub enum ErrorCode {
     ///
     /// The header `Allow` lists its methods.
     MethodNotAllowed,
-    /// An image, template, volume or node with this name already exists.
+    /// A machine, image, template, volume or node with this name already exists.
     ///
     /// Choose another name, or remove the existing one.
     NameTaken,

@@ -18,17 +18,11 @@ mod parallel;
 mod pulls;
 mod push;
 mod remote;
-mod signature;
 #[cfg(feature = "testing")]
 pub mod testing;
 
 pub use error::ArtifactError;
+pub use identity::template_key::{KeyError, PublicKey, SIGNATURES_MAX, Signature, SigningKey};
 pub use pulls::{Pulled, Pulls};
 pub use push::{PushOptions, Pushed, Reuse, push};
 pub use rootfs::{CredentialSource, Credentials, ReferenceError, RegistryError, RegistryReference as Reference};
-pub use signature::{KeyError, PublicKey, SIGNATURES_MAX, Signature, SigningKey};
-
-/// Parses exactly `N` bytes of lowercase hexadecimal text.
-fn from_hex<const N: usize>(text: &str) -> Option<[u8; N]> {
-    hex::decode(text).ok().filter(|bytes| hex::encode(bytes) == text)?.try_into().ok()
-}

@@ -7,8 +7,8 @@ use serde::Deserialize;
 use serde_json::json;
 use types::Digest;
 
-use crate::from_hex;
-use crate::signature::{SIGNATURES_MAX, Signature};
+use identity::template_key::from_hex;
+use identity::template_key::{SIGNATURES_MAX, Signature};
 
 pub(crate) const MEDIA_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
 const CONFIG_TYPE: &str = "application/vnd.farfork.template.config.v1+json";

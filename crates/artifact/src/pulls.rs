@@ -21,7 +21,7 @@ use types::{Digest, FullName, Tenant};
 use crate::error::ArtifactError;
 use crate::manifest::Manifest;
 use crate::remote::{self, FirstOrigin, Remote};
-use crate::signature::PublicKey;
+use identity::template_key::PublicKey;
 
 /// The background download leaves the network to guests until none has needed the registry for this long. It also starts this
 /// long after a pull, which is often followed by a fork.

@@ -17,8 +17,8 @@ use types::manifest::WorkingSetRun;
 use crate::error::ArtifactError;
 use crate::index::{Entry, Index};
 use crate::manifest::{CONFIG, Layer, MEDIA_TYPE, Manifest};
-use crate::signature::{SIGNATURES_MAX, Signature};
 use crate::{parallel, remote};
+use identity::template_key::{SIGNATURES_MAX, Signature};
 
 /// Maximum number of packs. GitLab allows 200 references in a manifest, which also lists the config and the index.
 const PACKS_MAX: usize = 198;

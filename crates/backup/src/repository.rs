@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::ShortId;
 use bucket::{Bucket, BucketError, BucketUrl, Grace, Listed, Settings, Walk, Writer};
 use membership::seal::Passphrase;
-use node::short_id::ShortId;
 use store::{Key, Origin};
 use types::{Digest, Secret, Tenant};
 use uuid::Uuid;

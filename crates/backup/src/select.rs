@@ -2,9 +2,9 @@
 
 use std::collections::HashSet;
 
+use api::ShortId;
 use api::wire::History;
 use node::settings::Record as MachineRecord;
-use node::short_id::ShortId;
 use types::{Digest, MachineId, Tenant};
 use uuid::Uuid;
 

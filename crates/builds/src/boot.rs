@@ -13,10 +13,10 @@ use api::wire::{BuildEvent, BuildStart, ModelChoice};
 use dockerfile::Config;
 use membership::OperationError;
 use node::NodeError;
-use node::guest::boot_files::{self, BootFiles};
 use node::guest::start::Start;
 use node::guest::template::{BuildSpec, Root, WarmUp};
 use parking_lot::Mutex;
+use rootfs::boot_files::{self, BootFiles};
 use serde::Serialize;
 use types::{Digest, DiskSize, FullName, MemorySize};
 
@@ -28,7 +28,7 @@ use crate::{Build, BuildError, Builds, blocking, uncancelled};
 pub(crate) const BUILD_MEMORY_BYTES: u64 = 2 << 30;
 /// Default RAM of a template.
 const MEMORY_BYTES: u64 = 1 << 30;
-const STAGE_TIMEOUT: Duration = Duration::from_secs(600);
+pub(crate) const STAGE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Time for which an optional health check is repeated.
 const OPTIONAL_HEALTH_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) const ALLOW_ALL: GateRules = GateRules { allow_connections: true, allow_secrets: true };

@@ -228,7 +228,7 @@ impl Builds {
     }
 
     /// Also finds a template that only this node knows, such as one from before it joined the cluster.
-    fn known_digest(&self, name: &FullName) -> Option<Digest> {
+    pub(crate) fn known_digest(&self, name: &FullName) -> Option<Digest> {
         self.digest_of_name(name).or_else(|| self.files.stored_digest(name))
     }
 

@@ -3,6 +3,7 @@
 use std::io;
 use std::time::Duration;
 
+use agent::client::GuestError;
 use api::ErrorCode;
 use api::wire::ErrorBody;
 use control::command::Refusal;
@@ -10,8 +11,7 @@ use dockerfile::ContextError;
 use machines::guest::AgentError;
 use membership::{ClusterError, OperationError};
 use node::NodeError;
-use node::guest::boot_files::BootFilesError;
-use node::guest::client::GuestError;
+use rootfs::boot_files::BootFilesError;
 use thiserror::Error;
 use types::FullName;
 
@@ -122,9 +122,7 @@ impl BuildError {
             Self::At { cause, .. } | Self::Command { cause, .. } => return cause.code_and_remedy(),
             Self::Download(body) => (ErrorCode::of(&body.code).unwrap_or(ErrorCode::BuildFailed), body.remedy.as_str()),
             Self::Invalid { remedy, .. } => (ErrorCode::BuildFailed, remedy.as_str()),
-            Self::Unavailable | Self::BootFiles(_) => {
-                (ErrorCode::Host, "on every node, install farfork's package, run `make guest`, or set FARFORK_GUESTS")
-            }
+            Self::Unavailable | Self::BootFiles(_) => (ErrorCode::Host, rootfs::boot_files::HOW_TO_INSTALL),
             Self::Io(error) if error.kind() == io::ErrorKind::StorageFull => {
                 (ErrorCode::StoreFull, "free space in the node's data directory, for example with `farfork template prune`")
             }

@@ -20,6 +20,7 @@
 #![forbid(unsafe_code)]
 
 mod boot;
+pub mod built_in;
 mod cache;
 mod copy;
 mod derive;

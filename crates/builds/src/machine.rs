@@ -6,6 +6,7 @@ use std::io::Seek;
 use std::sync::Arc;
 
 use agent::build::{BuildRequest, IMAGE_FILE, START_FILE, Unpack};
+use agent::client::GuestError;
 use agent::protocol::{FromAgent, REVISION_SPAWN, ToAgent};
 use agent::sandbox::FileOperation;
 use api::ErrorCode;
@@ -13,7 +14,6 @@ use api::wire::{Egress, ForkRequest, ForkSource, Terms};
 use dockerfile::Config;
 use machines::guest::{Agent, file_request, round_trip, send_content, write_file};
 use membership::OperationError;
-use node::guest::client::GuestError;
 use node::guest::start::{self, Start};
 use node::registry::BUILD_LABEL;
 use parking_lot::Mutex;

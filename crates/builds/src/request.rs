@@ -69,6 +69,12 @@ impl<'a> PreparedBuild<'a> {
         }
     }
 
+    /// Returns the template that is built again with another size, if that is the request.
+    #[must_use]
+    pub fn template(&self) -> Option<&FullName> {
+        if let Source::Cached(CachedSource::Template(name)) = &self.source { Some(name) } else { None }
+    }
+
     /// Returns whether the build has a context.
     #[must_use]
     pub fn has_context(&self) -> bool {

@@ -6,11 +6,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use agent::build::{BuildRequest, DIRECTORY_PREFIX, DISK_STAGING, MEMORY_STAGING, Unpack};
+use agent::client::GuestError;
 use agent::protocol::{Exec, Exit, FromAgent};
 use api::wire::BuildEvent;
 use dockerfile::{Item, ItemKind, Mount, MountKind, Run, SCRIPT_PATH};
 use machines::guest::{AgentError, TAIL_BYTES};
-use node::guest::client::GuestError;
 use types::Digest;
 
 use crate::copy::{Archive, Files};

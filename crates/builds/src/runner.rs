@@ -5,10 +5,10 @@ use std::io::Seek;
 use std::time::Duration;
 
 use agent::build::START_FILE;
+use agent::client::GuestError;
 use agent::protocol::{Exec, Exit, FromAgent, ImageDefaults, ToAgent};
 use agent::sandbox::{DEFAULT_USER, FileOperation, Spawn};
 use machines::guest::{AgentError, TAIL_BYTES, check_revision, file_request, output_of, round_trip, shell, write_file};
-use node::guest::client::GuestError;
 use node::guest::start;
 use parking_lot::Mutex;
 

@@ -269,7 +269,8 @@ pub(crate) async fn fork(
     check_count(count)?;
     check_running(&parent)?;
     let (lifetime_ms, record) = (Some(lifetime_ms(timeout.unwrap_or(DEFAULT_LIFETIME_S).max(1))), parent.record);
-    let terms = Terms { lifetime_ms, publish: Vec::new(), volumes: Vec::new(), ..record.terms };
+    let terms =
+        Terms { labels: record.terms.listed_labels(), lifetime_ms, publish: Vec::new(), volumes: Vec::new(), ..record.terms };
     let request =
         BranchRequest { limit_bytes: record.limit_bytes, network: record.is_connected, terms, ..BranchRequest::of(count) };
     let forking = async {

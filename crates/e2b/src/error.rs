@@ -4,6 +4,7 @@
 use std::fmt::Display;
 use std::time::Duration;
 
+use agent::client::GuestError;
 use agent::sandbox::NO_USER;
 use api::status::status;
 use api::{Denied, ErrorCode};
@@ -19,7 +20,6 @@ use membership::OperationError;
 use membership::operation_error::is_out_of_capacity;
 use node::NodeError;
 use node::audit::AuditError;
-use node::guest::client::GuestError;
 use rustix::io::Errno;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};

@@ -5,11 +5,11 @@ use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent::client::GuestError;
 use agent::protocol::{Exec, FromAgent, ToAgent};
 use agent::sandbox::{Entry, FileOperation, VARIABLES};
 use axum::http::StatusCode;
 use machines::guest::{self, Agent, file_request};
-use node::guest::client::GuestError;
 use parking_lot::Mutex;
 use tokio::io::AsyncRead;
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};

@@ -91,7 +91,7 @@ impl Sandbox {
     /// Describes the sandbox without its tokens, for any user of its tenant.
     pub(crate) fn described(&self) -> Value {
         let Record { terms, .. } = &self.record;
-        let metadata: BTreeMap<_, _> = terms.labels.iter().filter(|(name, _)| *name != SETTINGS).collect();
+        let metadata: BTreeMap<_, _> = terms.own_labels().filter(|(name, _)| *name != SETTINGS).collect();
         let Egress { allow, deny, .. } = terms.egress.clone().unwrap_or_default();
         json!({
             "sandboxID": self.id(),

@@ -10,6 +10,7 @@
 //! | [`interception`] | TLS for the hosts that guests send secrets to |
 //! | [`pem`] | parsing of user-supplied PEM files |
 //! | [`signature`] | messages signed with a node's key |
+//! | [`template_key`] | keys that sign templates |
 //! | [`clock`] | the wall clock, for certificate validity |
 #![forbid(unsafe_code)]
 
@@ -20,6 +21,7 @@ pub mod https;
 pub mod interception;
 pub mod pem;
 pub mod signature;
+pub mod template_key;
 pub mod trust;
 pub mod verify;
 

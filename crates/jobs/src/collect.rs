@@ -5,8 +5,8 @@ use std::io::{self, Read};
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
+use agent::client::GuestError;
 use agent::protocol::{FromAgent, ToAgent};
-use node::guest::client::GuestError;
 
 use crate::payload::Payload;
 use crate::perform::{Guest, Log};

@@ -9,7 +9,6 @@
 //! | file | contents |
 //! |---|---|
 //! | [`payload`] | a job's command, inputs and files |
-//! | [`placeholders`] | `{index}`, `{input}` and `{input.NAME}` |
 //! | [`service`], [`follow`] | operations on jobs and tasks; streams of progress and results |
 //! | [`outputs`], [`calls`] | outputs and payloads on this node's disk, and between nodes |
 //! | `labels` | which nodes can run a job |
@@ -36,7 +35,6 @@ pub mod outputs;
 pub mod payload;
 pub mod payloads;
 pub mod perform;
-pub mod placeholders;
 pub mod results;
 pub mod service;
 pub mod stopped;

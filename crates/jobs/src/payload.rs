@@ -16,7 +16,8 @@ use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use types::volume::Mode;
 
-use crate::placeholders::{FieldError, Fields, Piece, Usage, pieces};
+use api::placeholders::{FieldError, Fields, Piece, Usage, pieces};
+pub use api::rules::{INPUT_GLOBAL, TASK_VARIABLES};
 pub use error::PayloadError;
 
 const FORMAT_1: u8 = 1;
@@ -35,12 +36,8 @@ pub const OUTPUT_BYTES_MAX: u64 = 16 << 20;
 /// Maximum number of paths that are collected from a child.
 pub const OUTPUTS_MAX: usize = 64;
 const PATH_BYTES_MAX: usize = 4096;
-/// Names of the environment variables that tell a program which job, task and attempt it runs for.
-pub const TASK_VARIABLES: [&str; 3] = ["FARFORK_JOB", "FARFORK_TASK", "FARFORK_ATTEMPT"];
 /// Name of the environment variable in which a task's program gets its input.
 pub const INPUT_VARIABLE: &str = "FARFORK_INPUT";
-/// Name of the global variable in which evaluated code gets its input.
-pub const INPUT_GLOBAL: &str = "INPUT";
 /// Name of the global variable in which evaluated code gets its task number.
 pub const INDEX_GLOBAL: &str = "INDEX";
 

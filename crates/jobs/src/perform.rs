@@ -3,8 +3,8 @@
 
 use std::os::unix::net::UnixStream;
 
+use agent::client::{self, Evaluated, FARFORK_FAILURE_STATUS, GuestError};
 use agent::protocol::{Exit, Failed, FromAgent, ToAgent};
-use node::guest::client::{self, Evaluated, FARFORK_FAILURE_STATUS, GuestError};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::outputs::record::Capture;

@@ -26,7 +26,6 @@ use storage::templates::Templates;
 use storage::volumes::resolve_for_job;
 use tokio::time::Instant;
 use types::{Digest, FullName, Guard, NodeId};
-use uuid::Uuid;
 
 use crate::JobRunner;
 use crate::calls::{self, OutputsRequest};
@@ -71,7 +70,7 @@ impl Submission {
         let digest = digest_of(&request);
         check_text("key", request.key.as_deref(), KEY_BYTES_MAX)?;
         check_text("name", request.name.as_deref(), NAME_BYTES_MAX)?;
-        let id = id_of(&template.tenant.to_string(), request.key.as_deref().filter(|_| Guard::Keys.stands()));
+        let id = api::rules::job_id(&template.tenant.to_string(), request.key.as_deref().filter(|_| Guard::Keys.stands()));
         let by = caller.who.to_string().chars().take(NAME_BYTES_MAX).collect();
         Ok(Self { id, template, by, digest, request })
     }
@@ -541,16 +540,6 @@ pub(crate) fn find(state: &State, caller: &Caller, given: &str) -> Result<JobId,
         (Some(_), more) => Err(JobError::AmbiguousJob { given: given.to_owned(), count: more + 1 }.into()),
         (None, _) => Err(JobError::UnknownJob(given.to_owned()).into()),
     }
-}
-
-/// Derives a job's ID from its tenant and key, or generates a new ID if there is no key.
-#[must_use]
-pub fn id_of(tenant: &str, key: Option<&str>) -> JobId {
-    let Some(key) = key else { return JobId(Uuid::now_v7()) };
-    let digest = blake3::hash(format!("farfork job\0{tenant}\0{key}").as_bytes());
-    let mut bytes = [0; 16];
-    bytes.copy_from_slice(&digest.as_bytes()[..16]);
-    JobId(uuid::Builder::from_custom_bytes(bytes).into_uuid())
 }
 
 /// Returns the digest of the request as it was sent.

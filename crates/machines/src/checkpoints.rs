@@ -262,11 +262,11 @@ impl Checkpoints {
             Ok(member) => member.read().await?,
             Err(_) => Default::default(),
         };
-        let (id, tenant, history) = match found {
-            Ok((record, _)) => (record.id, record.tenant.clone(), history_in(&record)),
+        let (id, tenant, history, source) = match found {
+            Ok((record, _)) => (record.id, record.tenant.clone(), history_in(&record), record.terms.template()),
             Err(OperationError::Cluster(ClusterError::Paused(id))) => {
                 let record = record_of(&*entry(&state, id)?)?;
-                (id, record.tenant.clone(), history_in(&record))
+                (id, record.tenant.clone(), history_in(&record), record.terms.template())
             }
             Err(unknown @ OperationError::Node(NodeError::UnknownMachine { .. })) => {
                 let short = ShortId::parse(given).map_err(NodeError::from)?;
@@ -275,7 +275,7 @@ impl Checkpoints {
                 };
                 let last = state.histories.checkpoints.iter().rfind(|(_, checkpoint)| is_of(checkpoint));
                 let saved = last.and_then(|(id, checkpoint)| decode(*id, checkpoint)).ok_or(unknown)?;
-                (saved.view.machine, saved.tenant, saved.history)
+                (saved.view.machine, saved.tenant, saved.history, None)
             }
             Err(error) => return Err(error),
         };
@@ -286,9 +286,8 @@ impl Checkpoints {
             state.histories.checkpoints.iter().filter(is_listed).filter_map(|(id, of)| Some(decode(*id, of)?.view));
         let mut events: Vec<Event> = history.events.iter().map(|event| Event::clone(event)).collect();
         for event in events.iter_mut().filter(|event| event.kind == EventKind::Fork) {
-            let digest = event.source.as_ref().and_then(|digest| digest.parse().ok());
-            let name = digest.and_then(|digest| self.template_with(&state, &tenant, digest));
-            event.message = name.filter(|name| names::checkpoint_id(&name.name).is_none()).map(|name| name.to_string());
+            event.message =
+                source.clone().or_else(|| crate::names::template_name(&self.local, tenant.as_str(), event.source.as_deref()));
         }
         let claims = claims_of(&state, &tenant, history.root).collect();
         Ok(HistoryAnswer { id, events, checkpoints: checkpoints.collect(), effects: history.effects.to_vec(), claims })

@@ -1,8 +1,8 @@
 //! Errors of operations on the history of machines.
 
+use agent::client::GuestError;
 use api::ErrorCode;
 use membership::ServiceError;
-use node::guest::client::GuestError;
 use thiserror::Error;
 use types::MachineId;
 use uuid::Uuid;

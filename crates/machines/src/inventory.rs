@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::Caller;
+use api::rules::is_machine_name;
 use api::wire::{Egress, Failure, KillAnswer, KillRequest, Listed, Machine, MachineAnswer, MachinesAnswer, MachinesQuery};
 use control::state::format::WITH_CATALOG;
 use futures_util::StreamExt;
@@ -21,6 +22,7 @@ use types::{ImageId, MachineId, NodeId};
 
 use crate::checkpoints::Checkpoints;
 use crate::locator::{Location, Locator};
+use crate::names::template_name;
 use crate::pause::Pauses;
 
 /// Timeout for other nodes to list their machines.
@@ -93,19 +95,44 @@ impl Machines {
         let limit = query.limit.map_or(usize::MAX, |limit| limit.get() as usize);
         has_more |= answer.machines.len() > limit;
         answer.machines.truncate(limit);
+        let mut templates = HashMap::new();
+        for machine in answer.machines.iter_mut().filter(|machine| !is_forwarded && machine.template.is_none()) {
+            let key = (machine.tenant.clone(), machine.origin_digest.clone());
+            let template = templates.entry(key).or_insert_with(|| self.template_of(machine));
+            machine.template.clone_from(template);
+        }
         answer.next = answer.machines.last().filter(|_| has_more).map(|machine| machine.id);
         Ok(answer)
     }
 
-    /// Kills machines, on whichever nodes they are. For a forwarded request, kills only those on this node.
+    fn template_of(&self, machine: &Machine) -> Option<String> {
+        template_name(&self.local, &machine.tenant, machine.origin_digest.as_deref())
+    }
+
+    /// Kills machines by their IDs or names, on whichever nodes they are. For a forwarded request, kills only those on this node.
     ///
     /// # Errors
     /// Fails if no machine could be killed.
     pub async fn kill(&self, caller: &Caller, is_forwarded: bool, request: KillRequest) -> Result<KillAnswer, OperationError> {
-        match self.local.member().ok().filter(|_| !is_forwarded) {
-            Some(member) => self.kill_everywhere(member, caller, request).await,
-            None => self.kill_here(caller, request).await,
+        let (mut request, mut unresolved) = (request, Vec::new());
+        if !request.all && request.ids.iter().any(|given| is_machine_name(given)) {
+            check_count(request.ids.len() as u64)?;
+            let resolve =
+                async |given: String| self.locator.names().resolve(caller, &given).await.map_err(|error| (given, error));
+            let given = futures_util::stream::iter(std::mem::take(&mut request.ids));
+            for resolved in given.map(resolve).buffered(LOCATE_CONCURRENCY).collect::<Vec<_>>().await {
+                resolved.map_or_else(|failure| unresolved.push(failure), |id| request.ids.push(id));
+            }
         }
+        if request.ids.is_empty() && !unresolved.is_empty() {
+            return Err(unresolved.swap_remove(0).1);
+        }
+        let mut answer = match self.local.member().ok().filter(|_| !is_forwarded) {
+            Some(member) => self.kill_everywhere(member, caller, request).await?,
+            None => self.kill_here(caller, request).await?,
+        };
+        answer.failures.extend(unresolved.into_iter().map(|(given, error)| error.of(given)));
+        Ok(answer)
     }
 
     async fn kill_everywhere(
@@ -192,11 +219,12 @@ impl Machines {
     /// [`OperationError`] if the caller has no such machine on this node.
     pub async fn show_machine(&self, caller: &Caller, given: String) -> Result<MachineAnswer, OperationError> {
         let id = self.locator.machine_of(caller, given).await?;
-        Ok(self
-            .local
-            .host()
-            .run_read_only(move |service| Ok(machine_answer(service, service.machines().machine(&id)?)))
-            .await?)
+        let describing =
+            self.local.host().run_read_only(move |service| Ok(machine_answer(service, service.machines().machine(&id)?)));
+        let mut answer = describing.await?;
+        answer.machine.template = answer.machine.template.take().or_else(|| self.template_of(&answer.machine));
+        answer.machine.node = self.local.member().ok().map(|member| member.node());
+        Ok(answer)
     }
 
     /// Moves a running machine's private memory to the disk, and describes the machine.

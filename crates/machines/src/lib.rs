@@ -12,6 +12,7 @@ pub mod inventory;
 pub mod locator;
 pub mod merges;
 pub mod moves;
+pub mod names;
 pub mod output;
 pub mod pause;
 pub mod programs;

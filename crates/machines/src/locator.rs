@@ -29,6 +29,8 @@ use tokio::time::Instant;
 use types::{MachineId, NodeId, Tenant};
 use uuid::Uuid;
 
+use crate::names::Names;
+
 /// Timeout for a node to describe or list its machines.
 const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Polling interval for a machine that is being paused or resumed.
@@ -100,13 +102,25 @@ pub struct Locator {
     local: Arc<LocalNode>,
     lookups: Mutex<HashMap<NodeId, Arc<Lookups>>>,
     connects: Semaphore,
+    names: Names,
 }
 
 impl Locator {
     /// Creates the service.
     #[must_use]
     pub fn new(local: &Arc<LocalNode>) -> Arc<Self> {
-        Arc::new(Self { local: local.clone(), lookups: Mutex::default(), connects: Semaphore::new(CONCURRENT_REQUESTS_MAX) })
+        Arc::new(Self {
+            local: local.clone(),
+            lookups: Mutex::default(),
+            connects: Semaphore::new(CONCURRENT_REQUESTS_MAX),
+            names: Names::new(local),
+        })
+    }
+
+    /// Returns the names of machines. The other methods take IDs.
+    #[must_use]
+    pub fn names(&self) -> &Names {
+        &self.names
     }
 
     /// Finds a machine of any tenant, waiting for a pause or resume in progress. `hint` is the node to try first.

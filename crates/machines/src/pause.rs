@@ -40,6 +40,7 @@ use crate::checkpoints::Checkpoints;
 use crate::error::HistoryError;
 use crate::fork::{Forks, check_open};
 use crate::locator::{Found, Locator, runs};
+use crate::names::template_name;
 
 /// Time for which a resumed machine may run before the cluster confirms the resume. This is shorter than the time that any cluster
 /// takes to declare a node lost.
@@ -143,7 +144,7 @@ impl Pauses {
                 Some((_, Err(_))) => true,
             };
             let lifecycle = if is_resuming { Lifecycle::Resuming } else { Lifecycle::Paused };
-            machines.push(view(record, lifecycle, state.copies_of(paused)));
+            machines.push(view(&self.local, record, lifecycle, state.copies_of(paused)));
         }
         Ok(machines)
     }
@@ -316,7 +317,7 @@ impl Pauses {
         self.paused.release(id, &image).await;
         self.local.event_log().record(event("machine.paused", Lifecycle::Paused, &record));
         tracing::info!(machine = %id, copies = copies.len(), "paused");
-        Ok(view(record, Lifecycle::Paused, copies))
+        Ok(view(&self.local, record, Lifecycle::Paused, copies))
     }
 
     async fn resume_here(&self, id: MachineId, lifetime_ms: Option<u64>) -> Result<Record, OperationError> {
@@ -495,14 +496,16 @@ fn check_not_held(record: &Record) -> Result<(), OperationError> {
     Err(OperationError::new(api::ErrorCode::Refused, message, remedy))
 }
 
-fn view(record: Record, lifecycle: Lifecycle, copies: Vec<NodeId>) -> PausedMachine {
+fn view(local: &LocalNode, record: Record, lifecycle: Lifecycle, copies: Vec<NodeId>) -> PausedMachine {
     let origin_digest = record.history.as_ref().and_then(node::view::origin_digest);
     let Record { id, tenant, terms, created_unix_ms, is_held, .. } = record;
     PausedMachine {
         id,
+        name: terms.name(),
+        template: terms.template().or_else(|| template_name(local, tenant.as_str(), origin_digest.as_deref())),
         tenant: tenant.to_string(),
         lifecycle: Some(lifecycle),
-        labels: terms.labels,
+        labels: terms.listed_labels(),
         created_unix_ms,
         copies,
         origin_digest,
@@ -516,6 +519,7 @@ fn event(kind: &str, lifecycle: Lifecycle, record: &Record) -> ClusterEvent {
         machine: Some(record.id),
         lifecycle: Some(lifecycle),
         parent: record.parent,
+        name: record.terms.name(),
         labels,
         ..ClusterEvent::new(kind, Some(&record.tenant))
     }

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent::client::{Evaluated, GuestError};
 use agent::protocol::{Exec, Exit, Failed, FromAgent, PIECE, ToAgent};
-use agent::sandbox::{Entry, FileOperation, FileOrder, NO_USER, ProgramAction, ProgramSelector, Spawn};
+use agent::sandbox::{Entry, FileOperation, FileOrder, NO_USER, ProgramAction, ProgramSelector, Spawn, VARIABLES};
 use api::wire::{DirectoryAnswer, EvalAnswer, EvalRequest, ExecAnswer, ExecRequest, FileEntry, FileQuery};
 use api::{Caller, ErrorCode};
 use membership::{LocalNode, OperationError};
-use node::guest::client::{Evaluated, GuestError};
 use rustix::fs::FileType;
 use rustix::io::Errno;
 use rustix::process::Signal;
@@ -169,6 +169,20 @@ impl Programs {
         }
     }
 
+    /// Appends `NAME=VALUE` entries, each ending with a NUL, to the variables that all programs of a machine get.
+    pub(crate) async fn add_variables(&self, id: MachineId, entries: &[u8]) -> Result<(), OperationError> {
+        let mut agent = Agent::pipelined(self.locator.agent(self.local.id(), id).await?).await?;
+        let adding = async {
+            guest::check_revision(&mut agent, OLD_AGENT).await?;
+            let variables = [&guest::variables(&mut agent).await?, entries].concat();
+            let request = guest::file_request("0", VARIABLES, FileOperation::Write { attributes: Vec::new() });
+            agent.sender.send(&request).await?;
+            agent.sender.send_data(&variables).await?;
+            round_trip(&mut agent, &ToAgent::DataEnd).await.map(drop)
+        };
+        self.in_time(id, adding, file_code).await
+    }
+
     /// Removes a file, or a directory with its contents. A missing path is no error.
     ///
     /// # Errors
@@ -315,7 +329,7 @@ async fn relay_program(agent: &mut Agent, sender: &Sender) -> Result<ExecAnswer,
 }
 
 async fn relay_evaluation(
-    receiver: &mut node::guest::client::AgentReceiver<impl AsyncRead>,
+    receiver: &mut agent::client::AgentReceiver<impl AsyncRead>,
     sender: &Sender,
 ) -> Result<EvalAnswer, GuestError> {
     loop {

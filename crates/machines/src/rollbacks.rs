@@ -46,6 +46,7 @@ use crate::fork::{Forks, spec_of};
 use crate::history::{Histories, HistoryRequest, history_in};
 use crate::inventory::Machines;
 use crate::locator::Locator;
+use crate::names::Reservation;
 
 /// Checks that a machine is neither the task of a job nor temporary.
 pub(crate) fn check_own(machine: &Machine, action: &'static str) -> Result<(), HistoryError> {
@@ -184,6 +185,10 @@ impl Rollbacks {
                 checkpoint.or(last.map(|event| event.id.to_string())).ok_or_else(|| no_default_checkpoint(&state, id))?;
             let saved = find_checkpoint(&state, &caller, &wanted)?;
             check_lineage(id, &machine.history, &saved)?;
+            let _name = match machine.is_live() {
+                true => None,
+                false => this.reserve_name(&machine.record()).await?,
+            };
             let transition = this.local.service().begin(id, Step::Replace)?;
             this.checkpoints.keep_branch_state(id).await;
             let effects = match this.replace_with_checkpoint(machine, &saved).await {
@@ -194,6 +199,12 @@ impl Rollbacks {
             Ok(rolled_back(&state, id, saved, effects))
         })
         .await
+    }
+
+    /// Reserves the name of a machine that is about to run again. Another machine may have taken it since its end.
+    async fn reserve_name(&self, record: &Record) -> Result<Option<Reservation<'_>>, OperationError> {
+        let Some(name) = record.terms.name() else { return Ok(None) };
+        self.locator.names().reserve(&record.tenant, &name).await.map(Some)
     }
 
     /// Replaces a machine with a child of a checkpoint. Returns the machine's effects since the checkpoint.
@@ -339,6 +350,7 @@ impl Rollbacks {
         self.check_gone(id, offer).await?;
         let state = self.local.member()?.read().await?;
         let Restore { record, newest, target } = Restore::of(&state, &self.local.caller(), id, Some(&checkpoint.to_string()))?;
+        let _name = self.reserve_name(&record).await?;
         let successor = self.fork_checkpoint(&record, &target, false).await?;
         let history = history_after(id, &target, &newest.history.effects);
         let transition = self.local.service().begin_arrival(id);

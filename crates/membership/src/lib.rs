@@ -48,6 +48,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::ShortId;
 use consensus::wire::MESSAGE_BYTES_MAX;
 use consensus::{Consensus, ConsensusError, Disk};
 use control::catalog::Catalog;
@@ -59,7 +60,6 @@ use identity::{Authority, Identity, Trust};
 use node::DataDirectory;
 use node::peers::HOLDERS_MAX;
 use node::quic::DeferredHandler;
-use node::short_id::ShortId;
 use pages::server::{Admits, Handler, Service as Served};
 use pages::{Client, join as join_protocol};
 use parking_lot::Mutex;

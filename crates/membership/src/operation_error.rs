@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use agent::client::GuestError;
 use api::wire::{ErrorBody, Failure};
 use api::{Denied, ErrorCode};
 use node::NodeError;
-use node::guest::client::GuestError;
 use node::peers::PeerError;
 use thiserror::Error;
 use types::Reason;

@@ -11,7 +11,7 @@ use vm::{Backend, Host, HostError};
 use super::engine::{EngineError, ErrorKind};
 
 /// User-facing text that states how much slower the software CPU is than KVM, as measured with CPU-bound programs.
-pub const SLOWER: &str = "CPU-bound programs run about 30 to 50 times slower than on KVM; boots and forks do not";
+pub const SLOWER: &str = "CPU-bound programs run about 30 to 50 times slower than on the host";
 
 /// The CPU backend that runs machines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]

@@ -10,13 +10,13 @@ use types::unit::MemorySizeError;
 use types::{MemorySize, NameError, NodeId, Reason, Tenant};
 use vm::class::VcpuCountError;
 
-use super::address::AddressError;
 use super::engine::{EngineError, ErrorKind};
 use super::peers::HOLDERS_MAX;
-use super::short_id::ShortIdError;
 use super::trust::TrustError;
 use crate::lifecycle::InvalidTransition;
 use crate::nat::RulesError;
+use api::AddressError;
+use api::ShortIdError;
 
 /// An error of [`Service`](super::Service). The [code](NodeError::code) is for programs, `Display` for people.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]

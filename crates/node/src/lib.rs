@@ -12,7 +12,6 @@
 
 #![forbid(unsafe_code)]
 
-pub mod address;
 pub mod audit;
 pub mod calls;
 pub mod clock;
@@ -49,13 +48,12 @@ pub mod quic;
 pub mod registry;
 pub mod service;
 pub mod settings;
-pub mod short_id;
 mod storage;
 pub mod trust;
 pub mod view;
 pub mod volumes;
 
-pub use address::{AddressError, NodeAddress};
+pub use api::{AddressError, NodeAddress, ShortId, ShortIdError};
 pub use cpu::CpuChoice;
 pub use data::{DataDirectory, DataError};
 pub use engine::Engine;
@@ -64,7 +62,6 @@ pub use host::Host;
 pub use network::{Network, NetworkSettings};
 pub use service::Service;
 pub use settings::MachineSettings;
-pub use short_id::{ShortId, ShortIdError};
 pub use storage::StorageSettings;
 pub use trust::{TrustError, TrustStore};
 pub use vm::Class;

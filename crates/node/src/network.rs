@@ -4,11 +4,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::address::NodeAddress;
 use super::error::NodeError;
 use super::guest::network::GuestNetwork;
 use super::peers::Peers;
 use super::trust::TrustStore;
+use api::NodeAddress;
 
 /// The network options of a node's command line.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -14,7 +14,7 @@ use types::MachineId;
 
 use crate::engine::Engine;
 use crate::error::NodeError;
-use crate::guest::client::Guest;
+use agent::client::Guest;
 
 /// Maximum number of concurrent connections to all published ports of a machine; further connections wait. It is below the
 /// agent's limit of 64 streams, to leave some for `exec`.

@@ -29,8 +29,8 @@ use super::error::NodeError;
 use super::events::EventLog;
 use super::guest::identity::Readiness;
 use super::lifecycle::{Step, transition};
-use super::short_id::ShortId;
 pub use accounts::{Metered, Totals, visible_labels};
+use api::ShortId;
 pub use entries::{BUILD_LABEL, Exit, Image, Machine, Origin, VOLUME_HELPER_LABEL};
 
 /// Maximum number of ended machines that are remembered.
@@ -150,7 +150,7 @@ impl Registry {
     }
 
     /// Records that a claimed machine has ended.
-    pub fn ended(&self, id: MachineId, ended: Ended, console: Arc<[u8]>) {
+    pub fn ended(&self, id: MachineId, ended: Ended, console: Arc<[u8]>, console_dropped_bytes: u64) {
         let inner = &mut *self.lock();
         let Some(machine) = inner.machines.get_mut(&id) else { return };
         debug_assert!(machine.is_claimed, "{id} was not claimed");
@@ -161,7 +161,7 @@ impl Registry {
         }
         machine.lifecycle = lifecycle;
         machine.is_claimed = false;
-        machine.exit = Some(Exit { ended, at: identity::clock::wall(), console });
+        machine.exit = Some(Exit { ended, at: identity::clock::wall(), console, console_dropped_bytes });
         machine.published = Arc::default();
         let (claim_bytes, vcpus, is_task) = (machine.claim_bytes, machine.class.vcpu_count(), machine.is_task);
         inner.running -= 1;
@@ -233,6 +233,16 @@ impl Registry {
     #[must_use]
     pub fn machines(&self) -> Vec<Machine> {
         self.lock().machines.values().cloned().collect()
+    }
+
+    /// Returns the running and ended machines that have a name.
+    #[must_use]
+    pub fn named(&self, name: &FullName) -> Vec<Machine> {
+        let has_name = |machine: &&Machine| {
+            machine.terms.labels.get(api::rules::NAME_LABEL).is_some_and(|its| its == name.name.as_str())
+                && machine.tenant == name.tenant
+        };
+        self.lock().machines.values().filter(has_name).cloned().collect()
     }
 
     /// Returns a running machine that `is_wanted` accepts.

@@ -18,6 +18,8 @@ use super::published::Ports;
 /// Maximum number of labels per machine, and their maximum total size.
 const LABELS_MAX: usize = 64;
 const LABEL_BYTES_MAX: usize = 16 << 10;
+/// Maximum size of the labels that hold a machine's name and template, which do not count towards those limits.
+const RESERVED_LABEL_BYTES_MAX: usize = 1 << 10;
 /// Maximum number of published ports per machine.
 const PUBLISHED_MAX: usize = 16;
 const FORKABLE_MODES: &str = "mount it read-only (NAME:/PATH:ro), or with private changes (NAME:/PATH:cow)";
@@ -93,8 +95,14 @@ impl MachineSettings {
         let Terms { labels, lifetime_ms, egress, publish, rate_limits, .. } = &terms;
         check_rate_limits(rate_limits)?;
         check_volumes(&terms)?;
-        let bytes: usize = labels.iter().map(|(name, value)| name.len() + value.len()).sum();
-        if labels.len() > LABELS_MAX || bytes > LABEL_BYTES_MAX || labels.contains_key("") {
+        let bytes: usize = terms.own_labels().map(|(name, value)| name.len() + value.len()).sum();
+        let is_long = |text: Option<String>| text.is_some_and(|text| text.len() > RESERVED_LABEL_BYTES_MAX);
+        if terms.own_labels().count() > LABELS_MAX
+            || bytes > LABEL_BYTES_MAX
+            || is_long(terms.name())
+            || is_long(terms.template())
+            || labels.contains_key("")
+        {
             return Err(NodeError::Labels { count: labels.len(), bytes });
         }
         if publish.len() > PUBLISHED_MAX {

@@ -25,7 +25,7 @@ use types::id::TenantError;
 use types::{Digest, NodeId, Tenant};
 
 use super::files;
-use super::short_id::{ShortId, ShortIdError};
+use api::{ShortId, ShortIdError};
 
 const SUFFIX: &str = ".pem";
 /// Prefix of the first line of each trust file, which lists the tenants. PEM parsers ignore lines before the certificate.
@@ -99,7 +99,7 @@ pub struct TrustStore {
 
 impl TrustStore {
     /// Maximum size of a PEM certificate.
-    pub const PEM_BYTES_MAX: usize = 16 << 10;
+    pub const PEM_BYTES_MAX: usize = api::rules::PEM_BYTES_MAX;
     /// Maximum number of trusted nodes.
     pub const NODES_MAX: usize = 4096;
     /// Maximum number of tenants per trusted node.

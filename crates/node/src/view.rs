@@ -59,6 +59,10 @@ pub fn machine(
     let lists = machine.egress_lists().unwrap_or_default();
     Machine {
         id: machine.forked.id,
+        name: machine.terms.name(),
+        template: machine.terms.template(),
+        memory_bytes: Some(machine.class.memory().bytes()),
+        vcpus: Some(machine.class.vcpu_count()),
         image: machine.image,
         image_digest: digest.map(|digest| digest.to_string()),
         origin_digest: origin_digest(&machine.history),
@@ -79,7 +83,7 @@ pub fn machine(
         allow: lists.allow,
         deny: lists.deny,
         volumes: machine.volumes.to_vec(),
-        labels: machine.terms.labels.clone(),
+        labels: machine.terms.listed_labels(),
         at_end: machine.terms.at_end,
         published: machine.published.iter().map(crate::published::Published::view).collect(),
         ends_unix_ms: machine.ends_unix_ms().filter(|_| runs),
@@ -210,6 +214,7 @@ fn child(child: &ForkedChild) -> Child {
     let ForkedChild { forked, verified_pages, ready, link, published, warnings } = child;
     Child {
         id: forked.id,
+        name: None,
         first_us: us(forked.first),
         stages_us: stages(&forked.stages),
         had_shell: forked.had_shell,

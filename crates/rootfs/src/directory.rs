@@ -72,7 +72,7 @@ fn add(
 /// Returns the file type, or `None` for a socket. Sockets are left out, because nothing would listen on them in the guest.
 fn kind(path: &Path, metadata: &Metadata) -> io::Result<Option<Kind>> {
     let file_type = metadata.file_type();
-    let (major, minor) = (rustix::fs::major(metadata.rdev()), rustix::fs::minor(metadata.rdev()));
+    let (major, minor) = (rustix::fs::major(metadata.rdev() as _), rustix::fs::minor(metadata.rdev() as _));
     Ok(Some(if file_type.is_dir() {
         Kind::directory()
     } else if file_type.is_symlink() {

@@ -1,7 +1,7 @@
 //! Builds ext4 root file systems. May not import the VM, node, coordinator or server crates, nor the command line.
 //!
 //! An existing ext4 image is used unchanged. A directory, tar archive, OCI layout, `docker save` archive or registry image is
-//! converted without unpacking or mounting anything. [`Repository`] offers the registry client to other crates, and [`helper`]
+//! converted without unpacking or mounting anything. [`Repository`] offers the registry client to other crates, and `helper`
 //! is the jailed process in which a node does this work.
 //!
 //! ```text
@@ -13,9 +13,11 @@
 //!       registry    catalog, choice
 //! ```
 #![forbid(unsafe_code)]
+#![cfg_attr(not(feature = "helper"), allow(dead_code, unused_imports, reason = "parts of the modules serve only the helper"))]
 
 mod acl;
 mod archive;
+pub mod boot_files;
 mod catalog;
 mod choice;
 mod digest;
@@ -24,8 +26,10 @@ mod error;
 mod ext4;
 #[cfg(feature = "testing")]
 pub mod fuzzing;
+#[cfg(feature = "helper")]
 pub mod helper;
 mod image;
+#[cfg(feature = "helper")]
 mod jail;
 mod layout;
 mod message;

@@ -16,6 +16,7 @@ use jobs::calls::OutputsRequest;
 use jobs::keeper::{Copies, MESSAGE_BYTES_MAX};
 use jobs::payload::PAYLOAD_BYTES_MAX;
 use machines::history::HistoryRequest;
+use machines::names::{NameRequest, NameUses};
 use membership::directory::{DirectoryRequest, DirectoryResponse};
 use membership::forward::Forwarded;
 use membership::peers::MachineRequest;
@@ -162,6 +163,11 @@ pub(crate) async fn unused_in_bucket(
     LargeJsonBody(request, _permit): LargeJsonBody<UnusedRequest>,
 ) -> Result<Json<String>, ApiError> {
     Ok(Json(app.services().bucket.unused_in_bucket(request).await?))
+}
+
+/// Returns this node's uses of a machine's name.
+pub(crate) async fn names(Shared(app): Shared<App>, JsonBody(request): JsonBody<NameRequest>) -> Json<NameUses> {
+    Json(app.services().locator.names().serve(request))
 }
 
 /// Returns those of some bases of diffs that this node's machines refer to.

@@ -223,6 +223,10 @@ pub(crate) async fn explain(
     QueryOf(query): QueryOf<ExplainQuery>,
 ) -> Result<Json<ExplainAnswer>, ApiError> {
     match app.services().nodes.explain(&caller, &given, query.count, query.limit_bytes).await {
+        Err(error) if error.api_code() == api::ErrorCode::UnknownTemplate && api::rules::is_machine_name(&given) => {
+            let id = app.services().locator.names().resolve(&caller, &given).await.map_err(|_| error)?;
+            Ok(Json(app.services().nodes.explain(&caller, &id, query.count, query.limit_bytes).await?))
+        }
         Err(error) if error.api_code() == api::ErrorCode::UnknownTemplate => {
             Err(app.services().locator.loss_of(&caller, &given).await.unwrap_or(error).into())
         }

@@ -14,8 +14,9 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::app::{App, LARGE_BODIES_MAX};
 use super::error::ApiError;
+use super::names::Resolved;
 
-/// JSON body. The content type is ignored, since a body that is not JSON is refused anyway.
+/// JSON body; an empty one counts as `{}`. The content type is ignored, since a body that is not JSON is refused anyway.
 pub struct JsonBody<T>(pub T);
 
 impl<T: DeserializeOwned> FromRequest<App> for JsonBody<T> {
@@ -24,7 +25,9 @@ impl<T: DeserializeOwned> FromRequest<App> for JsonBody<T> {
     async fn from_request(request: Request, app: &App) -> Result<Self, ApiError> {
         let limits = app.limits();
         let bytes = read(request, limits.body_bytes_max, limits.read_timeout).await?;
-        serde_json::from_slice(&bytes).map(Self).map_err(|error| ApiError::bad_json(&error))
+        serde_json::from_slice(if bytes.is_empty() { b"{}" } else { &bytes })
+            .map(Self)
+            .map_err(|error| ApiError::bad_json(&error))
     }
 }
 
@@ -75,6 +78,9 @@ impl<S: Send + Sync> FromRequestParts<S> for PathText {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
+        if let Some(Resolved(id)) = parts.extensions.get() {
+            return Ok(Self(id.clone()));
+        }
         let path: Result<Path<String>, PathRejection> = Path::from_request_parts(parts, state).await;
         path.map(|Path(text)| Self(text)).map_err(|error| ApiError::bad_request(error.body_text()))
     }

@@ -25,7 +25,7 @@ use super::extract::{PathText, QueryOf};
     get,
     path = "/v1/machines/{id}/files",
     tag = "programs",
-    params(("id" = String, Path, description = "ID of the machine, or its last 4 or more hex digits"), FileQuery),
+    params(("id" = String, Path, description = "Name or ID of the machine, or the last 4 or more digits of its ID"), FileQuery),
     responses(
         (status = 200, description = "The content", content_type = "application/octet-stream"),
         (status = "4XX", description = "Refused; 404 UNKNOWN_FILE if there is no such file", body = ErrorAnswer)
@@ -62,7 +62,7 @@ pub(crate) async fn read_file(
     put,
     path = "/v1/machines/{id}/files",
     tag = "programs",
-    params(("id" = String, Path, description = "ID of the machine, or its last 4 or more hex digits"), FileQuery),
+    params(("id" = String, Path, description = "Name or ID of the machine, or the last 4 or more digits of its ID"), FileQuery),
     request_body(description = "The content", content_type = "application/octet-stream"),
     responses((status = 200, description = "The file", body = FileEntry))
 )]
@@ -90,7 +90,7 @@ pub(crate) async fn write_file(
     delete,
     path = "/v1/machines/{id}/files",
     tag = "programs",
-    params(("id" = String, Path, description = "ID of the machine, or its last 4 or more hex digits"), FileQuery),
+    params(("id" = String, Path, description = "Name or ID of the machine, or the last 4 or more digits of its ID"), FileQuery),
     responses((status = 200, description = "The path no longer exists, or never did", body = RemovedAnswer))
 )]
 pub(crate) async fn remove_file(
@@ -111,7 +111,7 @@ pub(crate) async fn remove_file(
     get,
     path = "/v1/machines/{id}/directory",
     tag = "programs",
-    params(("id" = String, Path, description = "ID of the machine, or its last 4 or more hex digits"), FileQuery),
+    params(("id" = String, Path, description = "Name or ID of the machine, or the last 4 or more digits of its ID"), FileQuery),
     responses((status = 200, description = "Its entries", body = DirectoryAnswer))
 )]
 pub(crate) async fn list_directory(

@@ -41,7 +41,10 @@ pub(crate) async fn to_machines_node(Shared(app): Shared<App>, mut request: Requ
         });
     }
     let machine = request.uri().path().strip_prefix("/v1/machines/").and_then(|rest| rest.split('/').next());
-    let machine = machine.filter(|id| *id != "kill" && request.extensions().get::<Forwarded>().is_none());
+    // Any node resumes a paused machine.
+    let machine = machine.filter(|id| {
+        *id != "kill" && !request.uri().path().ends_with("/resume") && request.extensions().get::<Forwarded>().is_none()
+    });
     let Some(machine) = machine.map(str::to_owned) else { return Ok(next.run(request).await) };
     let caller = request.extensions().get::<Caller>().expect("the connection adds the caller to each request").clone();
     let is_kill = request.method() == Method::DELETE;

@@ -58,7 +58,7 @@ pub(crate) async fn merge(
     get,
     path = "/v1/histories/{id}",
     tag = "history",
-    params(("id" = String, Path, description = "ID of the machine, or its last 4 or more hex digits")),
+    params(("id" = String, Path, description = "Name or ID of the machine, or the last 4 or more digits of its ID")),
     responses((status = 200, description = "Its events, checkpoints, effects and claims", body = HistoryAnswer))
 )]
 pub(crate) async fn show(
@@ -92,7 +92,7 @@ pub(crate) async fn remove_checkpoint(
     post,
     path = "/v1/machines/{id}/checkpoint",
     tag = "history",
-    params(("id" = String, Path, description = "ID of the machine, or its last 4 or more hex digits")),
+    params(("id" = String, Path, description = "Name or ID of the machine, or the last 4 or more digits of its ID")),
     request_body = CheckpointRequest,
     responses((status = 200, description = "The checkpoint is saved", body = Checkpoint))
 )]
@@ -113,7 +113,7 @@ pub(crate) async fn checkpoint(
     post,
     path = "/v1/machines/{id}/rollback",
     tag = "history",
-    params(("id" = String, Path, description = "ID of the machine, or its last 4 or more hex digits")),
+    params(("id" = String, Path, description = "Name or ID of the machine, or the last 4 or more digits of its ID")),
     request_body = RollbackRequest,
     responses((status = 200, description = "The machine runs from the checkpoint", body = RolledBack))
 )]
@@ -131,7 +131,7 @@ pub(crate) async fn roll_back(
     post,
     path = "/v1/machines/{id}/adopt",
     tag = "history",
-    params(("id" = String, Path, description = "ID of the machine, or its last 4 or more hex digits")),
+    params(("id" = String, Path, description = "Name or ID of the machine, or the last 4 or more digits of its ID")),
     request_body = AdoptRequest,
     responses((status = 200, description = "The machine that has the ID now", body = MachineAnswer))
 )]
@@ -151,7 +151,7 @@ pub(crate) async fn adopt(
     post,
     path = "/v1/machines/{id}/move",
     tag = "history",
-    params(("id" = String, Path, description = "ID of the machine, or its last 4 or more hex digits")),
+    params(("id" = String, Path, description = "Name or ID of the machine, or the last 4 or more digits of its ID")),
     request_body = MoveRequest,
     responses((status = 200, description = "The machine runs on the other node", body = Moved))
 )]
@@ -171,7 +171,7 @@ pub(crate) async fn move_machine(
     post,
     path = "/v1/machines/{id}/claims",
     tag = "history",
-    params(("id" = String, Path, description = "ID of the machine, or its last 4 or more hex digits")),
+    params(("id" = String, Path, description = "Name or ID of the machine, or the last 4 or more digits of its ID")),
     request_body = ClaimRequest,
     responses((status = 200, description = "The winning claim, and whether it is this one", body = ClaimAnswer))
 )]

@@ -3,6 +3,7 @@
 
 use ::node::NodeError;
 use api::Caller;
+use api::rules::NAME_PREFIX;
 use api::wire::{ErrorAnswer, Image, ImagesAnswer, NameRequest, RemoveImageQuery, RemovedAnswer};
 use axum::extract::State as Shared;
 use axum::{Extension, Json};
@@ -13,9 +14,6 @@ use super::app::App;
 use super::audit_log::AuditSubject;
 use super::error::ApiError;
 use super::extract::{JsonBody, PathText, QueryOf};
-
-/// Prefix that marks a value as the name of a saved image, in places that also accept an image ID.
-pub const NAME_PREFIX: &str = "name:";
 
 /// Lists this node's images, and the names in its store
 #[utoipa::path(

@@ -44,8 +44,10 @@ pub(crate) async fn submit(
     Extension(about): Extension<AuditSubject>,
     LargeJsonBody(request, turn): LargeJsonBody<JobRequest>,
 ) -> Result<Json<JobAnswer>, ApiError> {
+    let template = request.template.clone();
     let submission = Submission::of(&caller, request)?;
     about.set(|| submission.in_short());
+    builds::built_in::ensure(&app.services().builds, &caller, &template).await?;
     let answer = app.services().jobs.submit(submission).await?;
     drop(turn);
     Ok(Json(answer))

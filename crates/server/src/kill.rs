@@ -16,7 +16,7 @@ use super::extract::{JsonBody, PathText};
     delete,
     path = "/v1/machines/{id}",
     tag = "machines",
-    params(("id" = String, Path, description = "ID of the machine, or its last 4 or more hex digits")),
+    params(("id" = String, Path, description = "Name or ID of the machine, or the last 4 or more digits of its ID")),
     responses(
         (status = 200, description = "The machine was killed", body = KillAnswer),
         (status = "4XX", description = "Refused; 409 ENDED if the machine had already ended", body = ErrorAnswer)

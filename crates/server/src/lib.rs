@@ -15,7 +15,7 @@
 //! | `gateway` | the listener for E2B's SDKs, whose requests the `e2b` crate handles |
 //! | `guest_claims` | the listener for claims from inside guests |
 //! | `secret_proxy` | the proxy that adds secrets to the requests of guests |
-//! | `dashboard`, [`dashboard_proxy`], `browser` | the dashboard's files; the listener of `farfork dashboard`; checks of origins |
+//! | `dashboard` | the dashboard's files |
 //! | `peers` | requests that arrive on streams from other nodes |
 //! | `routes`, `description` | the table of routes and their rights; the OpenAPI document |
 //! | `admit`, `audit_log`, `forward` | middleware: authorization, the audit log, forwarding to other nodes |
@@ -35,12 +35,10 @@ mod audit;
 mod audit_log;
 mod backups;
 mod between;
-mod browser;
 mod builds;
 mod cluster;
 pub mod daemon;
 mod dashboard;
-pub mod dashboard_proxy;
 mod description;
 pub mod error;
 mod events;
@@ -56,6 +54,7 @@ mod job_tasks;
 mod jobs;
 mod kill;
 mod machines;
+mod names;
 mod node;
 mod pause;
 mod peers;
@@ -76,15 +75,10 @@ mod users;
 mod volumes;
 mod write_deadline;
 
+pub use api::VERSION;
 pub use api::status::status;
 pub use app::{App, Limits};
 pub use peers::ForMembers;
 pub use routes::{openapi_json, who_may};
 pub use server::{Access, serve};
 pub use socket::{Socket, SocketError};
-
-/// Version of this build. In a package it also has the time of the commit: `0.1.0+20261223.093000`.
-pub const VERSION: &str = match option_env!("FARFORK_VERSION") {
-    Some(version) => version,
-    None => env!("CARGO_PKG_VERSION"),
-};

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use api::Caller;
 use api::wire::{
-    BranchRequest, ErrorAnswer, ForkAnswer, ForkRequest, LifetimeRequest, MachineAnswer, MachinesAnswer, MachinesQuery,
+    BranchRequest, ErrorAnswer, ForkAnswer, ForkRequest, ForkSource, LifetimeRequest, MachineAnswer, MachinesAnswer,
+    MachinesQuery,
 };
 use axum::extract::State as Shared;
 use axum::http::HeaderMap;
@@ -24,7 +25,7 @@ pub(crate) struct Peer(pub(crate) NodeId);
 
 /// Forks machines from a guest, a template, an image or a running machine, here or on another node
 ///
-/// If the client disconnects, the fork continues, and its machines appear in the list. It stops waiting for room, though.
+/// The templates `base` and `python` are built at their first use. If the client disconnects, the fork continues, and its machines appear in the list. It stops waiting for room, though.
 #[utoipa::path(
     post,
     path = "/v1/forks",
@@ -43,6 +44,9 @@ pub(crate) async fn fork(
 ) -> Result<Json<ForkAnswer>, ApiError> {
     about.set(|| fork_subject(&request));
     let _slot = command_slot(&app, caller.tenant(), &request)?;
+    if let (ForkSource::Template(template), None) = (&request.from, &forwarded) {
+        builds::built_in::ensure(&app.services().builds, &caller, template).await?;
+    }
     Ok(Json(match forwarded {
         Some(_) => app.services().forks.fork_for_member(&caller, peer_timeout(&headers), request, &|| gone.is_set()).await?,
         None => app.services().forks.fork_until(&caller, request, &|| gone.is_set()).await?,
@@ -84,7 +88,7 @@ fn peer_timeout(headers: &HeaderMap) -> Option<Duration> {
     post,
     path = "/v1/machines/{id}/branch",
     tag = "machines",
-    params(("id" = String, Path, description = "ID of the machine, or its last 4 or more hex digits")),
+    params(("id" = String, Path, description = "Name or ID of the machine, or the last 4 or more digits of its ID")),
     request_body = BranchRequest,
     responses((status = 200, description = "Some or all of the children are running", body = ForkAnswer))
 )]
@@ -126,7 +130,7 @@ pub(crate) async fn list(
     get,
     path = "/v1/machines/{id}",
     tag = "machines",
-    params(("id" = String, Path, description = "ID of the machine, or its last 4 or more hex digits")),
+    params(("id" = String, Path, description = "Name or ID of the machine, or the last 4 or more digits of its ID")),
     responses((status = 200, description = "The machine", body = MachineAnswer))
 )]
 pub(crate) async fn show(
@@ -142,7 +146,7 @@ pub(crate) async fn show(
     post,
     path = "/v1/machines/{id}/lifetime",
     tag = "machines",
-    params(("id" = String, Path, description = "ID of the machine, or its last 4 or more hex digits")),
+    params(("id" = String, Path, description = "Name or ID of the machine, or the last 4 or more digits of its ID")),
     request_body = LifetimeRequest,
     responses(
         (status = 200, description = "The machine, with the time at which its lifetime expires", body = MachineAnswer),
@@ -165,7 +169,7 @@ pub(crate) async fn set_lifetime(
     post,
     path = "/v1/machines/{id}/page-out",
     tag = "machines",
-    params(("id" = String, Path, description = "ID of the machine, or its last 4 or more hex digits")),
+    params(("id" = String, Path, description = "Name or ID of the machine, or the last 4 or more digits of its ID")),
     responses((status = 200, description = "The machine; `usage.paged_out_bytes` has the size on disk", body = MachineAnswer))
 )]
 pub(crate) async fn page_out(

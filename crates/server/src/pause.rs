@@ -19,7 +19,7 @@ use super::extract::{JsonBody, PathText};
     post,
     path = "/v1/machines/{id}/pause",
     tag = "machines",
-    params(("id" = String, Path, description = "ID of the machine, or its last 4 or more hex digits")),
+    params(("id" = String, Path, description = "Name or ID of the machine, or the last 4 or more digits of its ID")),
     responses((status = 200, description = "The machine is paused", body = PausedMachine))
 )]
 pub(crate) async fn pause(
@@ -49,7 +49,7 @@ pub(crate) async fn list_paused(
     post,
     path = "/v1/paused/{id}/resume",
     tag = "machines",
-    params(("id" = String, Path, description = "ID of the machine, or its last 4 or more hex digits")),
+    params(("id" = String, Path, description = "Name or ID of the machine, or the last 4 or more digits of its ID")),
     request_body = ResumeRequest,
     responses((status = 200, description = "The machine is running", body = Resumed))
 )]
@@ -65,12 +65,30 @@ pub(crate) async fn resume(
     Ok(Json(Resumed { id, node }))
 }
 
+/// Resumes a paused machine; the same as `POST /v1/paused/{id}/resume`
+#[utoipa::path(
+    post,
+    path = "/v1/machines/{id}/resume",
+    tag = "machines",
+    params(("id" = String, Path, description = "Name or ID of the machine, or the last 4 or more digits of its ID")),
+    request_body = ResumeRequest,
+    responses((status = 200, description = "The machine is running", body = Resumed))
+)]
+pub(crate) async fn resume_machine(
+    app: Shared<App>,
+    caller: Extension<Caller>,
+    given: PathText,
+    request: JsonBody<ResumeRequest>,
+) -> Result<Json<Resumed>, ApiError> {
+    resume(app, caller, given, request).await
+}
+
 /// Saves a running machine as a template; the machine keeps running
 #[utoipa::path(
     post,
     path = "/v1/machines/{id}/snapshot",
     tag = "machines",
-    params(("id" = String, Path, description = "ID of the machine, or its last 4 or more hex digits")),
+    params(("id" = String, Path, description = "Name or ID of the machine, or the last 4 or more digits of its ID")),
     request_body = NameRequest,
     responses((status = 200, description = "The template is saved", body = Template))
 )]

@@ -28,7 +28,7 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
     post,
     path = "/v1/machines/{id}/exec",
     tag = "programs",
-    params(("id" = String, Path, description = "ID of the machine, or its last 4 or more hex digits")),
+    params(("id" = String, Path, description = "Name or ID of the machine, or the last 4 or more digits of its ID")),
     request_body = ExecRequest,
     responses(
         (
@@ -59,7 +59,7 @@ pub(crate) async fn exec(
     post,
     path = "/v1/machines/{id}/eval",
     tag = "programs",
-    params(("id" = String, Path, description = "ID of the machine, or its last 4 or more hex digits")),
+    params(("id" = String, Path, description = "Name or ID of the machine, or the last 4 or more digits of its ID")),
     request_body = EvalRequest,
     responses((
         status = 200,

@@ -8,6 +8,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::Instant;
 
 use ::machines::history::HistoryRequest;
+use ::machines::names::NameRequest;
 use ::node::events::Range;
 use ::node::metrics;
 use ::tenants::accounts::Survey;
@@ -37,8 +38,8 @@ use super::app::App;
 use super::error::ApiError;
 use super::{
     archive, audit, audit_log, backups, between, builds, cluster, dashboard, description, events, facts, files, forward,
-    history, images, job_tasks, jobs, kill, machines, node, pause, programs, push, store, templates, tenants, terminal, trust,
-    users, volumes,
+    history, images, job_tasks, jobs, kill, machines, names, node, pause, programs, push, store, templates, tenants, terminal,
+    trust, users, volumes,
 };
 
 const READ: Need = Need::Level(Level::Read);
@@ -61,6 +62,7 @@ fn declare_routes() -> Routes {
     routes.public(ADMIN, routes!(pause::snapshot));
     routes.public(READ, routes!(pause::list_paused));
     routes.public(SUBMIT, routes!(pause::resume));
+    routes.public(SUBMIT, routes!(pause::resume_machine));
     routes.public(READ, routes!(history::show));
     routes.public(SUBMIT, routes!(history::diff));
     routes.public(SUBMIT, routes!(history::merge));
@@ -161,6 +163,7 @@ fn declare_routes() -> Routes {
     routes.internal(Need::Node, Method::POST, CopiesRequest::PATH, post(between::usage_copies));
     routes.internal(Need::Node, Method::POST, Range::PATH, post(between::events));
     routes.internal(Need::Node, Method::POST, DirectoryRequest::PATH, post(between::directory));
+    routes.internal(Need::Node, Method::POST, NameRequest::PATH, post(between::names));
     // This route accepts any HTTP method. Every method requires the rights declared here for POST.
     routes.internal(Need::Node, Method::POST, e2b::FORWARDED_PATH, any(between::gateway));
     routes.internal(Need::Node, Method::PUT, "/v1/between/outputs", put(between::keep_outputs));
@@ -229,6 +232,8 @@ pub(crate) fn router(app: App) -> Router {
     let routes: &'static Routes = &ROUTES;
     let router = with_fallbacks(routes.router.clone().into())
         .layer(middleware::from_fn_with_state(app.clone(), forward::to_machines_node))
+        .layer(middleware::from_fn_with_state(app.clone(), names::of_machines))
+        .layer(middleware::from_fn_with_state(app.clone(), names::of_nodes))
         .layer(middleware::from_fn_with_state(app.clone(), admit::limit_rate))
         .layer(middleware::from_fn_with_state(&routes.rights, admit::admit))
         // The dashboard's files are public: the page asks for a token.

@@ -32,7 +32,6 @@ use tower::ServiceExt;
 use types::Digest;
 
 use super::app::{App, Limits};
-use super::browser;
 use super::error::ApiError;
 use super::revocable::{CredentialInUse, Revocable};
 use super::routes::router;
@@ -196,14 +195,14 @@ enum Credentials {
 
 impl Credentials {
     async fn of(&self, app: &App, headers: &mut HeaderMap) -> Result<Caller, ApiError> {
-        let token = browser::take_token(headers).or_else(|| bearer(headers).map(str::to_owned));
+        let token = api::browser::take_token(headers).or_else(|| bearer(headers).map(str::to_owned));
         let (key, in_use) = match self {
             Self::Known(caller) => return Ok(caller.clone()),
             Self::User { key, in_use } => (key, in_use),
         };
         *in_use.lock() = None;
         // A browser presents its certificate for any page.
-        let key = key.filter(|_| !browser::is_from_other_origin(headers));
+        let key = key.filter(|_| !api::browser::is_from_other_origin(headers));
         let Some(credential) = token.as_deref().map(digest_of).or(key) else { return Ok(Caller::stranger()) };
         let caller = app.services().users.authenticate(credential).await?;
         *in_use.lock() = caller.rights.is_some().then_some(credential);

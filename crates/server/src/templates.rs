@@ -90,8 +90,11 @@ pub(crate) async fn derive(
     let name = FullName::parse_of(&name, &base.tenant).map_err(NodeError::from)?;
     about.set(|| name.to_string());
     if name.tenant != base.tenant {
-        return Err(ApiError::bad_request(format!("cannot derive {name} from {base}: they belong to different tenants")));
+        let message = format!("cannot derive {name} from {base}: they belong to different tenants");
+        let remedy = "tenants share no images; copy the base with `farfork template export` and `import` first";
+        return Err(membership::OperationError::new(api::ErrorCode::BadRequest, message, remedy).into());
     }
+    builds::built_in::ensure(&app.services().builds, &caller, &base.to_string()).await?;
     let derivation = Derivation {
         base,
         warm: WarmUp { command: warm, ready, main, ..WarmUp::default() },
@@ -183,7 +186,7 @@ pub(crate) async fn remove(
     path = "/v1/machines/{id}/agent",
     tag = "machines",
     params(
-        ("id" = String, Path, description = "ID of the machine, or its last 4 or more hex digits"),
+        ("id" = String, Path, description = "Name or ID of the machine, or the last 4 or more digits of its ID"),
         ("upgrade" = String, Header, description = "Always `farfork-agent/1`, together with `Connection: upgrade`")
     ),
     responses(

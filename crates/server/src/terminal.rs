@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ::node::guest::client::GuestError;
+use agent::client::GuestError;
 use agent::protocol::{Exec, FromAgent, PIECE, ToAgent};
 use api::Caller;
 use api::wire::{OutputEvent, TerminalControl, TerminalQuery};
@@ -36,7 +36,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
     get,
     path = "/v1/machines/{id}/terminal",
     tag = "programs",
-    params(("id" = String, Path, description = "ID of the machine, or its last 4 or more hex digits"), TerminalQuery),
+    params(("id" = String, Path, description = "Name or ID of the machine, or the last 4 or more digits of its ID"), TerminalQuery),
     responses((status = 101, description = "The WebSocket is open"))
 )]
 pub(crate) async fn terminal(

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 
+use api::rules::expected_dirty;
 use catalog::{Executor, Hold, Scope};
 use control::State;
 use control::catalog::NamedImage;
@@ -11,7 +12,7 @@ use membership::peers::Message;
 use membership::{ClusterError, LocalNode};
 use node::engine::{EngineError, ErrorKind};
 use node::peers::HOLDERS_MAX;
-use node::service::{HeldImage, expected_dirty};
+use node::service::HeldImage;
 use node::{Host, NodeError, Service};
 use serde::{Deserialize, Serialize};
 use types::{Digest, FullName, NodeId};

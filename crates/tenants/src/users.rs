@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::Caller;
+use api::rules::{KEY_PREFIX, TOKEN_PREFIX};
 use api::wire::UserRow;
 use control::State;
 use control::command::Command;
@@ -15,9 +16,6 @@ use node::NodeError;
 use ring::rand::{SecureRandom, SystemRandom};
 use types::{Digest, Name};
 
-/// Prefix of every user token, so that a leaked token can be recognized.
-const PREFIX: &str = "ffuser_";
-const KEY_PREFIX: &str = "e2b_";
 /// How long a client with an unknown credential may wait in the queue for a quorum read.
 const LOOKUP_QUEUE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -35,17 +33,11 @@ pub fn digest_of(token: &str) -> Digest {
     Digest::of(&[b"farfork user token".as_slice(), token.as_bytes()].concat())
 }
 
-/// Returns a token in the format of an E2B API key.
-#[must_use]
-pub fn as_key(token: &str) -> String {
-    token.replacen(PREFIX, KEY_PREFIX, 1)
-}
-
 /// Returns the digest of a token that is written as a farfork token or as an E2B API key, or `None` if the text is neither.
 #[must_use]
 pub fn digest_of_key(key: &str) -> Option<Digest> {
-    let digits = key.strip_prefix(KEY_PREFIX).or_else(|| key.strip_prefix(PREFIX))?;
-    Some(digest_of(&format!("{PREFIX}{digits}")))
+    let digits = key.strip_prefix(KEY_PREFIX).or_else(|| key.strip_prefix(TOKEN_PREFIX))?;
+    Some(digest_of(&format!("{TOKEN_PREFIX}{digits}")))
 }
 
 /// Adds, removes and authenticates users.
@@ -149,5 +141,5 @@ fn generate_token() -> Result<String, ClusterError> {
     let mut secret = [0; 32];
     SystemRandom::new().fill(&mut secret).map_err(|_| ClusterError::NoRandomness)?;
     let digits: String = hex::encode(secret);
-    Ok(format!("{PREFIX}{digits}"))
+    Ok(format!("{TOKEN_PREFIX}{digits}"))
 }

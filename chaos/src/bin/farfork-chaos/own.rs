@@ -126,6 +126,8 @@ impl Own {
     fn up(&self, arguments: &[&str], environment: &BTreeMap<String, String>) -> Result<()> {
         let mut command = Command::new(&self.program);
         command.args(arguments).arg("--data").arg(self.place()).envs(environment);
+        // The user's contexts stay as they are.
+        command.env("FARFORK_CONFIG", self.directory.path().join("config.toml"));
         let output = command.stdin(Stdio::null()).output();
         let output = output.with_context(|| format!("failed to run {}", self.program.display()))?;
         let stderr = String::from_utf8_lossy(&output.stderr);

@@ -7,9 +7,9 @@ use super::session::Session;
 use crate::cli::error::CliError;
 use crate::cli::output::short;
 use crate::cli::size;
-use ::node::service::expected_dirty;
 use api::ErrorCode;
 use api::client::ClientError;
+use api::rules::expected_dirty;
 use api::wire::{ExplainQuery, NodeRow};
 
 /// RAM size of the built-in probe guest in bytes, as with `farfork fork --guest probe`. The guest fills a quarter of it with

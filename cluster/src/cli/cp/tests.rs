@@ -92,7 +92,7 @@ fn source_link_is_followed_and_keeps_its_name() {
 fn locations_are_local_or_in_a_machine() {
     assert_eq!(Location::parse("./a:b"), Ok(Location::Local("./a:b".into())));
     assert_eq!(Location::parse("a3d9:/srv"), Ok(Location::Guest { id: "a3d9".into(), path: "/srv".into() }));
-    Location::parse("a3d9:srv").unwrap_err();
+    assert_eq!(Location::parse("a:srv"), Ok(Location::Guest { id: "a".into(), path: "/srv".into() }));
     Location::parse("no id:/srv").unwrap_err();
 }
 

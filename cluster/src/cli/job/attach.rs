@@ -26,7 +26,7 @@ use api::wire::JobAnswer;
 pub(in crate::cli) struct Outputs {
     /// Write results to this file, pipe or device instead of standard output
     #[arg(long, value_name = "FILE")]
-    pub(super) results: Option<PathBuf>,
+    pub(in crate::cli) results: Option<PathBuf>,
     /// Save the files that were kept from each task in DIR/TASK/
     #[arg(long, value_name = "DIR")]
     pub(in crate::cli) files: Option<PathBuf>,

@@ -1,7 +1,7 @@
 //! Checks a job's placeholders against its inputs before it is submitted, so that errors can name the file and the line.
 
-use jobs::payload::{INPUT_GLOBAL, TASK_VARIABLES};
-use jobs::placeholders::{Piece, Usage, pieces};
+use api::placeholders::{Piece, Usage, pieces};
+use api::rules::{INPUT_GLOBAL, TASK_VARIABLES};
 
 use super::error::JobError;
 use super::inputs::Origin;

@@ -58,7 +58,10 @@ pub enum JobError {
 impl CommandError for JobError {
     fn remedy(&self) -> String {
         match self {
-            Self::File { .. } => "fix the job file; docs/guide/jobs.md lists all fields".to_owned(),
+            Self::File { .. } => "fix the job file; docs/reference/settings.md lists all fields".to_owned(),
+            Self::Field { field: "inputs" | "command", .. } => {
+                "for a job, give both tasks (-n 10) and a program; for one machine, add -it, --rm or -d".to_owned()
+            }
             Self::Field { .. } => "see `farfork run --help`".to_owned(),
             Self::Contradiction { flag, .. } => format!("omit {flag}, or remove the setting from the job file"),
             Self::Line { .. } => "fix that line".to_owned(),

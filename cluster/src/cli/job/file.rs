@@ -52,14 +52,15 @@ struct Written {
     keep: Vec<Spanned<String>>,
     /// Maximum size of a task's output and, separately, of its kept files, up to `16MiB`; `1MiB` by default.
     output_limit: Option<Spanned<String>>,
-    /// Maximum private memory of each machine; by default the template's estimated need.
+    /// Maximum private memory of each machine; by default the template's estimated need. Also written `memory_limit`.
+    #[serde(alias = "memory_limit")]
     memory: Option<Spanned<String>>,
     /// CPUs that placement reserves for each machine; 0.01 by default.
     cpus: Option<Spanned<toml::Value>>,
     /// `pack` uses as few nodes as possible, `spread` all equally suitable nodes; `spread` by default.
     spread: Option<Spanned<String>>,
-    /// Labels that a node must have.
-    #[serde(default)]
+    /// Labels that a node must have. Also written `node_labels`.
+    #[serde(default, alias = "node_labels")]
     labels: BTreeMap<String, Spanned<String>>,
     /// The number of nodes that hold the template's image while the job runs, 1 to 16; 1 by default.
     replicas: Option<Spanned<i64>>,

@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use jobs::placeholders::{Piece, pieces};
+use api::placeholders::{Piece, pieces};
 
 use crate::cli::names::full_name;
 use crate::cli::size;

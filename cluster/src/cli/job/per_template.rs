@@ -17,10 +17,10 @@ use std::time::Duration;
 
 use api::ErrorCode;
 use api::client::{Client, ClientError};
+use api::placeholders::{Fields, Piece, pieces};
+use api::rules::job_id;
 use api::wire::{Inputs, JobRequest, JobSpread, TaskResult, Work};
 use futures_util::{StreamExt, TryStreamExt, stream};
-use jobs::placeholders::{Fields, Piece, pieces};
-use jobs::service::id_of;
 use serde_json::json;
 use tokio::sync::Semaphore;
 use types::{Digest, ExitCode as Code, Tenant};
@@ -199,7 +199,7 @@ impl Run<'_> {
         let submitted = async {
             limits::template(&request.template).map_err(|why| JobError::Field { field: "template", why })?;
             // The template of an earlier attempt may have been pruned, and would be built again under another name.
-            let id = id_of(&shared.tenant, request.key.as_deref()).0.to_string();
+            let id = job_id(&shared.tenant, request.key.as_deref()).0.to_string();
             let earlier = match within_rate(async || self.client.job(&id).await).await {
                 Err(error) if ends_run(&error) => return Err(error.into()),
                 found => found.ok(),

@@ -4,6 +4,7 @@ mod call;
 mod jobs;
 mod programs;
 mod schema;
+mod templates;
 mod tools;
 
 use std::collections::HashMap;
@@ -50,7 +51,7 @@ const UNSUPPORTED_VERSION: i32 = -32_022;
 
 /// Serve machines to an AI agent over the Model Context Protocol, on standard input and output
 ///
-/// The agent can fork and branch machines, run programs in them, read and write their files, pause them and run jobs. It has
+/// The agent can build templates, fork and branch machines, mount volumes, run programs, read and write files and run jobs. It has
 /// all the rights of the user who runs this command, so give it a context (`farfork context`) whose user has its own tenant.
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -115,6 +116,10 @@ pub(crate) async fn run(arguments: &Arguments, context: &Context) -> Result<Exit
         eprintln!("warning: not all calls were stopped; see `farfork ls` and `farfork job ls`");
     }
     outcome
+}
+
+fn invalid_arguments(message: impl ToString) -> CliError {
+    CliError::Usage { message: message.to_string(), remedy: "see tools/list for the arguments of each tool".to_owned() }
 }
 
 /// Returns once nothing can read the standard output any more.

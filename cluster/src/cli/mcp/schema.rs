@@ -14,12 +14,66 @@ pub(super) enum Tool {
     List {},
     /// Starts machines from a template, and returns their IDs.
     Fork {
-        /// A template's name, or a container image as `docker://IMAGE`, which is pulled on first use.
+        /// A template's name, such as the built-in `base` and `python`, or a container image as `docker://IMAGE`.
         template: String,
         /// Number of machines; 1 by default.
         count: Option<u64>,
         /// Name of the node to run the machines on; by default any node with capacity.
         on: Option<String>,
+        /// RAM, such as `2GiB`.
+        ram: Option<String>,
+        /// Number of virtual CPUs.
+        vcpus: Option<u64>,
+        /// Disk size, such as `40GiB`.
+        disk: Option<String>,
+        /// Whether to ask the registry for a newer version of a cached container image.
+        #[serde(default)]
+        pull: bool,
+        /// Name that all tools accept in place of the ID; only for a single machine.
+        name: Option<String>,
+        #[serde(default)]
+        labels: BTreeMap<String, String>,
+        /// Environment variables for all commands.
+        #[serde(default)]
+        env: BTreeMap<String, String>,
+        /// Volumes to mount, each as `NAME:/PATH`, `NAME:/PATH:ro` (read-only) or `NAME:/PATH:cow` (private changes).
+        #[serde(default)]
+        volumes: Vec<String>,
+        /// The only host names, addresses and ranges that the machines may reach, if this server gives them a network.
+        #[serde(default)]
+        allow: Vec<String>,
+        /// Addresses and ranges that the machines may not reach.
+        #[serde(default)]
+        deny: Vec<String>,
+        /// Maximum private memory of each machine, such as `256MiB`.
+        memory_limit: Option<String>,
+        /// Maximum CPU time of each machine, in CPUs.
+        cpu_limit: Option<f64>,
+    },
+    /// Builds a template from exactly one of `image`, `dockerfile` and `from`. The first two replace an earlier build of that name.
+    BuildTemplate {
+        name: String,
+        /// A container image, as `docker://IMAGE`.
+        image: Option<String>,
+        /// The text of a Dockerfile. Only if this server gives machines a network.
+        dockerfile: Option<String>,
+        /// The text files that the Dockerfile copies, by their relative paths.
+        #[serde(default)]
+        files: BTreeMap<String, String>,
+        /// A template to start from, whose size the new one keeps.
+        from: Option<String>,
+        /// Shell command that warms the template up. It runs until it exits, or is left running if `ready` is given.
+        warm: Option<String>,
+        /// Shell command that is repeated until it succeeds.
+        ready: Option<String>,
+        /// Shell command that starts the interpreter for `eval`, such as `python3 /usr/lib/farfork/main.py`.
+        main: Option<String>,
+        /// RAM, such as `2GiB`.
+        ram: Option<String>,
+        /// Number of virtual CPUs.
+        vcpus: Option<u64>,
+        /// Disk size, such as `40GiB`.
+        disk: Option<String>,
     },
     /// Copies a running machine as it is now, with its processes, memory and files, and returns the IDs of the copies.
     Branch {
@@ -30,6 +84,8 @@ pub(super) enum Tool {
         /// for each combination.
         #[serde(default)]
         vary: BTreeMap<String, Vec<Value>>,
+        /// Name that all tools accept in place of the ID; only for a single copy.
+        name: Option<String>,
     },
     /// Runs a shell command in each of these machines, and returns the exit status and output of each.
     Run {
@@ -115,12 +171,13 @@ pub(super) enum Tool {
     Move {
         machine: String,
         /// Name of the node; by default any other with room.
-        to: Option<String>,
+        #[serde(alias = "to")]
+        on: Option<String>,
     },
     /// Runs a shell command once per input, each time in a new machine forked from a template, across all nodes. Returns the
     /// job's ID and its results. If `is_ended` is false, the job is still running: call `job_results` to wait for the rest.
     Job {
-        /// A template's name, or a container image as `docker://IMAGE`, which is pulled on first use.
+        /// A template's name, such as the built-in `base` and `python`, or a container image as `docker://IMAGE`.
         template: String,
         /// Shell command, which is run as written and gets its input as `$1`.
         command: String,
@@ -158,8 +215,8 @@ fn annotations(tool: &str) -> Value {
     json!({
         "readOnlyHint": is_read_only,
         "destructiveHint": !is_read_only && !matches!(tool, "fork" | "branch" | "pause" | "resume" | "job" | "checkpoint" | "claim" | "move"),
-        "idempotentHint": !matches!(tool, "fork" | "branch" | "run" | "eval" | "job" | "checkpoint" | "claim" | "move"),
+        "idempotentHint": !matches!(tool, "fork" | "build_template" | "branch" | "run" | "eval" | "job" | "checkpoint" | "claim" | "move"),
         // Code may use the network, if its machine has one.
-        "openWorldHint": matches!(tool, "run" | "eval" | "job"),
+        "openWorldHint": matches!(tool, "run" | "eval" | "job" | "build_template"),
     })
 }

@@ -3,27 +3,29 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use agent::client::files::{file_request, in_working_directory, is_relative, keeping_owner, variables};
 use agent::protocol::{FromAgent, ToAgent};
 use agent::sandbox::{DEFAULT_USER, FileOperation, VARIABLES};
 use api::client::Parsed;
 use api::wire::{
-    AdoptRequest, BranchRequest, CheckpointRequest, ClaimRequest, DiffRequest, EventKind, ForkAnswer, ForkRequest, ForkSource,
-    KillRequest, MachinesQuery, MergeRequest, MoveRequest, RemoveImageQuery, ResumeRequest, RollbackRequest, Terms,
+    AdoptRequest, BranchRequest, BuildStart, CheckpointRequest, ClaimRequest, DiffRequest, EventKind, ForkAnswer, ForkRequest,
+    ForkSource, KillRequest, MachinesQuery, MergeRequest, MoveRequest, RateLimits, RemoveImageQuery, ResumeRequest,
+    RollbackRequest, Terms,
 };
 use futures_util::StreamExt;
-use machines::guest::{file_request, in_working_directory, is_relative, keeping_owner};
 use serde_json::{Value, json};
 use types::MachineId;
 
 use super::call::{Call, TEXT_BYTES_MAX, text};
 use super::schema::Tool;
-use super::{Arguments, jobs, programs};
+use super::templates::{self, Source};
+use super::{Arguments, invalid_arguments, jobs, programs};
 use crate::cli::Context;
 use crate::cli::builds::{self, Sizes, Verbosity};
 use crate::cli::error::CliError;
 use crate::cli::guest::GuestError;
-use crate::cli::job::per_template;
-use crate::cli::lifetime::milliseconds;
+use crate::cli::job::{limits, per_template};
+use crate::cli::lifetime::{egress, milliseconds, mount};
 use crate::cli::programs::connect;
 
 /// Maximum number of machines that run a command concurrently.
@@ -49,18 +51,58 @@ impl Tools<'_> {
         };
         match serde_json::from_value(fields.into()).map_err(invalid_arguments)? {
             Tool::List {} => self.list().await,
-            Tool::Fork { template, count, on } => {
-                let preparing = builds::prepared(&context.client, template, Sizes::default(), false, None, Verbosity::Quiet);
-                let Some(template) = call.cancellation.run_until_cancelled(preparing).await.transpose()? else {
+            Tool::Fork {
+                template,
+                count,
+                on,
+                ram,
+                vcpus,
+                disk,
+                pull,
+                name,
+                labels,
+                env,
+                volumes,
+                allow,
+                deny,
+                memory_limit,
+                cpu_limit,
+            } => {
+                let network = self.arguments.network;
+                if !network && !(allow.is_empty() && deny.is_empty()) {
+                    return Err(invalid_arguments(
+                        "`allow` and `deny` need a network, which this server does not give to machines",
+                    ));
+                }
+                let cpu_millis =
+                    cpu_limit.map(|cpus| limits::cpus(&cpus.to_string())).transpose().map_err(invalid_arguments)?;
+                let mut terms = Terms {
+                    labels,
+                    egress: egress(allow, deny),
+                    volumes: volumes.iter().map(|text| mount(text)).collect::<Result<_, _>>().map_err(invalid_arguments)?,
+                    rate_limits: RateLimits { cpu_millis, ..RateLimits::default() },
+                    ..self.terms()
+                };
+                let (sizes, limit_bytes) = (sizes(ram, vcpus, disk)?, bytes(memory_limit)?);
+                let preparing = builds::prepared(&context.client, template.clone(), sizes, pull, None, Verbosity::Quiet);
+                let Some(prepared) = call.cancellation.run_until_cancelled(preparing).await.transpose()? else {
                     return Ok(Value::Null);
                 };
-                let (count, network, terms) = (count.unwrap_or(1), self.arguments.network, self.terms());
-                let request = ForkRequest { count, on, network, terms, ..ForkRequest::of(ForkSource::Template(template)) };
+                builds::record_source(&mut terms, &template, &prepared);
+                let env = env.into_iter().map(|(name, value)| (name, value.into())).collect();
+                let request = ForkRequest::of(ForkSource::Template(prepared));
+                let request = ForkRequest { count: count.unwrap_or(1), on, network, name, env, limit_bytes, terms, ..request };
                 let forked = context.client.fork(&request).await?.value;
                 let machines: Vec<_> = forked.children.iter().map(|child| json!({ "id": child.id })).collect();
                 self.fork_result(call, &forked, Ok(machines)).await
             }
-            Tool::Branch { machine, count, vary } => self.branch(call, &machine, count.unwrap_or(1), &vary).await,
+            Tool::BuildTemplate { name, image, dockerfile, files, from, warm, ready, main, ram, vcpus, disk } => {
+                let start = BuildStart { warm, ready, main, network: self.arguments.network, ..BuildStart::default() };
+                let source = Source::of(image, dockerfile, files, from)?;
+                let building = templates::build(context, name, source, sizes(ram, vcpus, disk)?, start);
+                call.cancellation.run_until_cancelled(building).await.unwrap_or(Ok(Value::Null))
+            }
+            Tool::Branch { machine, count, vary, name } => self.branch(call, &machine, count.unwrap_or(1), &vary, name).await,
             Tool::Run { machines, command, timeout } => {
                 let each = async |machine: &String| {
                     let ran = programs::run(context, call, machine, &command, time(timeout, RUN_TIMEOUT)).await;
@@ -107,7 +149,7 @@ impl Tools<'_> {
             Tool::Claim { machine, key, result } => {
                 as_json(&context.client.claim(&machine, &ClaimRequest { key, result }).await?)
             }
-            Tool::Move { machine, to } => as_json(&context.client.move_machine(&machine, &MoveRequest { to }).await?),
+            Tool::Move { machine, on } => as_json(&context.client.move_machine(&machine, &MoveRequest { to: on }).await?),
             Tool::Job { template, command, inputs, wait } => {
                 let mut request = jobs::request(template, &command, inputs, lifetime, self.arguments.network);
                 let preparing = per_template::prepare(&context.client, &mut request, Sizes::default(), Verbosity::Quiet);
@@ -149,8 +191,12 @@ impl Tools<'_> {
         let client = &self.context.client;
         let templates = client.list_templates().await?.value.templates;
         let running = client.list_machines(&MachinesQuery::default()).await?.value.machines;
-        let running: Vec<_> =
-            running.iter().map(|of| json!({ "id": of.id, "parent": of.parent, "labels": of.labels })).collect();
+        let running: Vec<_> = running
+            .iter()
+            .map(
+                |of| json!({ "id": of.id, "name": of.name, "template": of.template, "parent": of.parent, "labels": of.labels }),
+            )
+            .collect();
         let paused: Value = match client.list_paused().await {
             Ok(answer) => as_json(&answer)?["machines"].take(),
             Err(error) => error.body().message.into(),
@@ -166,6 +212,7 @@ impl Tools<'_> {
         machine: &str,
         each: u64,
         vary: &BTreeMap<String, Vec<Value>>,
+        name: Option<String>,
     ) -> Result<Value, CliError> {
         let has_zero = |values: &[Value]| values.iter().any(|value| variable(value).contains('\0'));
         if vary.iter().any(|(name, values)| name.is_empty() || name.contains(['=', '\0']) || has_zero(values)) {
@@ -174,12 +221,9 @@ impl Tools<'_> {
         let count = vary.values().fold(each, |count, values| count.saturating_mul(values.len() as u64));
         let before = match vary.is_empty() {
             true => Vec::new(),
-            false => match self.read(machine, VARIABLES, 1 << 20).await {
-                Err(CliError::Guest(GuestError::Failed(_))) => Vec::new(),
-                read => read?,
-            },
+            false => variables(&mut connect(machine, self.context).await?).await?,
         };
-        let request = BranchRequest { network: self.arguments.network, terms: self.terms(), ..BranchRequest::of(count) };
+        let request = BranchRequest { network: self.arguments.network, name, terms: self.terms(), ..BranchRequest::of(count) };
         let client = &self.context.client;
         let forked = client.branch(machine, &request).await?.value;
         let finishing = async {
@@ -298,6 +342,10 @@ fn variable(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
-fn invalid_arguments(message: impl ToString) -> CliError {
-    CliError::Usage { message: message.to_string(), remedy: "see tools/list for the arguments of each tool".to_owned() }
+fn sizes(ram: Option<String>, vcpus: Option<u64>, disk: Option<String>) -> Result<Sizes, CliError> {
+    Ok(Sizes { memory_bytes: bytes(ram)?, vcpus, disk_bytes: bytes(disk)? })
+}
+
+fn bytes(size: Option<String>) -> Result<Option<u64>, CliError> {
+    size.map(|text| crate::cli::size::parse(&text)).transpose().map_err(invalid_arguments)
 }

@@ -1,8 +1,9 @@
-//! `farfork template build`.
+//! `farfork template build` and `farfork build`.
 
 use std::io::IsTerminal;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
+use std::process::ExitCode;
 use std::time::Duration;
 
 use api::ErrorCode;
@@ -29,7 +30,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Build a template: boot a kernel and a root file system, warm it up, seal, freeze and save it
 ///
-/// Kernel, agent and the root file systems `base` and `python` come from `make guest`. Where KVM emulates guest kernels a boot
+/// The kernel, the agent and the root file systems `base` and `python` are installed with farfork. Where KVM emulates guest kernels a boot
 /// takes a minute; elsewhere, less than a second.
 ///
 /// With --from, nothing boots: the commands run in a fork of another template, and only what they change takes space in the store.
@@ -44,11 +45,63 @@ Examples:
   farfork template build web --rootfs docker://nginx:alpine --ready 'wget -qO- localhost'
   docker save nginx:alpine -o nginx.tar && farfork template build nginx --rootfs nginx.tar --ready 'wget -qO- localhost'
   farfork template build web --rootfs ./web.ext4 --warm 'httpd -p 80' --ready 'wget -qO- localhost'
-  farfork template build py --rootfs python --memory 256MiB --main 'python3 /usr/lib/farfork/main.py json'
+  farfork template build py --rootfs python --ram 256MiB --main 'python3 /usr/lib/farfork/main.py json'
   farfork template build pandas --from py --network --warm 'pip install pandas'")]
-pub(super) struct Build {
+pub(super) struct Arguments {
     /// Name of the template
     #[arg(value_parser = full_name)]
+    name: String,
+    #[command(flatten)]
+    build: Build,
+}
+
+/// Build a template from a Dockerfile
+///
+/// The cluster builds it, with a cache of steps, and replaces an earlier build of the same name. `farfork template build` also
+/// builds from container images, other templates and root file systems.
+#[derive(Debug, Args)]
+#[command(
+    mut_arg("build_context", |context| context.required(true).help("Directory with the files that the Dockerfile copies")),
+    mut_args(|flag| if NOT_FOR_DOCKERFILES.contains(&flag.get_id().as_str()) { flag.hide(true) } else { flag }),
+    after_help = "\
+Examples:
+  farfork build -t app . && farfork fork app
+  farfork build -t app -f docker/Dockerfile --target test --ram 2GiB ."
+)]
+pub struct DockerfileArguments {
+    /// Name of the template
+    #[arg(short, long, value_name = "NAME", value_parser = tag)]
+    tag: String,
+    #[command(flatten)]
+    build: Build,
+}
+
+const NOT_FOR_DOCKERFILES: [&str; 5] = ["from", "rootfs", "kernel", "initrd", "kernel_arguments"];
+
+/// Parses a template's name, which may end with Docker's default tag.
+fn tag(text: &str) -> Result<String, String> {
+    match text.split_once(':') {
+        None => full_name(text).map_err(|error| error.to_string()),
+        Some((name, "latest")) => tag(name),
+        Some((name, version)) => Err(format!("a template's name has no tag; write {name}-{version}")),
+    }
+}
+
+impl Arguments {
+    pub(super) async fn run(self, context: &Context) -> Result<(), CliError> {
+        Build { name: self.name, ..self.build }.run(context).await
+    }
+}
+
+impl DockerfileArguments {
+    pub(in crate::cli) async fn run(self, context: &Context) -> Result<ExitCode, CliError> {
+        Build { name: self.tag, ..self.build }.run(context).await.map(|()| ExitCode::SUCCESS)
+    }
+}
+
+#[derive(Debug, Args)]
+struct Build {
+    #[arg(skip)]
     name: String,
     /// Start from this template. The new one inherits its files, running programs, kernel, RAM, disk size and CPU, so the flags
     /// that set those cannot be used
@@ -59,20 +112,21 @@ pub(super) struct Build {
         conflicts_with_all = ["rootfs", "kernel", "initrd", "memory", "vcpus", "cpu_model", "disk", "kernel_arguments"]
     )]
     from: Option<String>,
-    /// Root file system: an ext4 image, a directory, a tar archive, an OCI layout, a `docker save` archive, `base` or `python`
-    /// from `make guest`, `sandbox` or `code-interpreter` from `make sandboxes`, or a registry image as
+    /// Root file system: an ext4 image, a directory, a tar archive, an OCI layout, a `docker save` archive, `base`, `python`,
+    /// `sandbox` or `code-interpreter` (the last two from the package farfork-sandboxes), or a registry image as
     /// docker://[HOST[:PORT]/]NAME[:TAG], using the credentials of `docker login`. PATH:NAME[:TAG] selects one of several
     /// images in an archive or layout
     #[arg(long, value_name = "PATH|NAME|docker://IMAGE", default_value = "base")]
     rootfs: PathBuf,
-    /// Kernel, a vmlinux or bzImage [default: from `make guest`, or else Debian's from `make demo`]
+    /// Kernel, a vmlinux or bzImage [default: farfork's]
     #[arg(long, value_name = "FILE")]
     kernel: Option<PathBuf>,
-    /// Initial RAM disk with the agent [default: from `make guest`]
+    /// Initial RAM disk with the agent [default: farfork's]
     #[arg(long, value_name = "FILE")]
     initrd: Option<PathBuf>,
-    /// RAM, a multiple of 2MiB [default: 128MiB; 192MiB with Debian's kernel; 1GiB for `sandbox` and `code-interpreter`]
-    #[arg(long, value_name = "SIZE", value_parser = size::parse)]
+    /// RAM, a multiple of 2MiB [default: 128MiB; 192MiB with Debian's kernel; 1GiB for a Dockerfile, `sandbox` and
+    /// `code-interpreter`]
+    #[arg(long = "ram", alias = "memory", value_name = "SIZE", value_parser = size::parse)]
     memory: Option<u64>,
     /// Virtual CPUs: up to 32 on KVM, and 8 on the software CPU
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=32))]
@@ -81,7 +135,7 @@ pub(super) struct Build {
     #[arg(long, value_name = "MODEL", value_enum, default_value_t)]
     cpu_model: ModelChoice,
     /// Disk size, a multiple of 2MiB up to 256GiB. Unused space costs nothing [default: the size of the root file system; 2GiB for
-    /// `sandbox` and `code-interpreter`]
+    /// `sandbox` and `code-interpreter`; 20GiB for a Dockerfile]
     #[arg(long, value_name = "SIZE", value_parser = disk_size)]
     disk: Option<u64>,
     /// Warm-up command. It runs to completion, or is left running with --ready [default: for a container image without --main,
@@ -107,15 +161,15 @@ pub(super) struct Build {
     /// Seal the template even if it has established connections to other hosts; every child will consider them open
     #[arg(long)]
     allow_connections: bool,
-    /// Timeout for each stage in the guest, in seconds
-    #[arg(long, value_name = "SECONDS", default_value_t = 600)]
+    /// Timeout for each stage in the guest
+    #[arg(long, value_name = "TIME", default_value = "10m", value_parser = seconds)]
     deadline: u64,
     #[command(flatten)]
     dockerfile: dockerfile::Arguments,
 }
 
 impl Build {
-    pub(super) async fn run(mut self, context: &Context) -> Result<(), CliError> {
+    async fn run(mut self, context: &Context) -> Result<(), CliError> {
         match self.from.take() {
             Some(base) => derive(&base, self, context).await,
             None if self.dockerfile.is_given() || self.needs_cluster(context) => build_in_cluster(self, context).await,
@@ -144,6 +198,11 @@ impl Build {
         self.warm = Some(format!("/usr/lib/farfork/warm || exit\n{}", self.warm.unwrap_or_default()));
         Ok(self)
     }
+}
+
+/// Parses `--deadline` into seconds, which a number without a unit also means.
+fn seconds(text: &str) -> Result<u64, size::DurationError> {
+    text.parse().or_else(|_| size::long_duration(text).map(|time| time.as_secs().max(1)))
 }
 
 /// Parses `--disk`, so that an invalid size is reported before a root file system is fetched.

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use ::node::guest::boot_files::{BootFiles, BootFilesError};
+use rootfs::boot_files::{BootFiles, BootFilesError, HOW_TO_INSTALL};
 
 use crate::cli::error::CliError;
 use crate::cli::paths;
@@ -40,11 +40,11 @@ pub(super) fn guest_file(file: &str) -> Result<PathBuf, CliError> {
 }
 
 fn missing(path: &Path) -> CliError {
-    let target = if path.extension().is_some_and(|extension| extension == "tar") { "sandboxes" } else { "guest" };
-    CliError::Usage {
-        message: format!("{} not found", path.display()),
-        remedy: format!("build it with `make {target}`, give a file, or set FARFORK_GUESTS to another directory"),
-    }
+    let remedy = match path.extension().is_some_and(|extension| extension == "tar") {
+        true => "install the package farfork-sandboxes from a release of farfork; in a checkout, run `make sandboxes`",
+        false => HOW_TO_INSTALL,
+    };
+    CliError::Usage { message: format!("{} not found", path.display()), remedy: remedy.to_owned() }
 }
 
 #[cfg(test)]

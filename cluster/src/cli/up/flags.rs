@@ -49,7 +49,10 @@ fn binds_address(name: &str) -> bool {
 fn split(words: &[String]) -> Vec<(&str, Option<&str>)> {
     let node = crate::cli::node::Arguments::augment_args(clap::Command::new("node"));
     let takes_value = |word: &str| {
-        let flag = node.get_arguments().find(|flag| flag.get_long().is_some_and(|long| word.strip_prefix("--") == Some(long)));
+        let flag = node.get_arguments().find(|flag| {
+            let names = flag.get_long().into_iter().chain(flag.get_all_aliases().unwrap_or_default());
+            names.into_iter().any(|long| word.strip_prefix("--") == Some(long))
+        });
         flag.is_some_and(|flag| flag.get_action().takes_values())
     };
     let mut words = words.iter().map(String::as_str).peekable();

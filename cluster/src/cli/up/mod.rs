@@ -9,6 +9,7 @@
 //!                   stopped
 //! ```
 
+mod context;
 mod error;
 mod flags;
 mod guests;
@@ -44,7 +45,9 @@ const TERMINATED: u8 = 143;
 
 const COUNT: u8 = 3;
 
-/// Start a multi-node cluster on this host, to try farfork
+/// Start a cluster of three nodes on this host
+///
+/// Commands and clients then use it, unless you have another context or a node at the default socket.
 ///
 /// Each node is a process with its own data, and keeps running after the command exits. After `farfork down`, the nodes restart
 /// with their data.
@@ -154,7 +157,8 @@ pub(super) fn up(arguments: &Arguments, output: Output) -> Result<ExitCode, CliE
     let answer =
         Up { cpu: nodes.cpu.take(), no_guest_network: nodes.why_offline.take(), ..Up::new(&directory, &nodes.state, was_up) };
     let raw = serde_json::to_vec(&answer).expect("the value serializes to JSON");
-    output.answer(&raw, || answer.to_text(arguments.data.as_ref().map(|_| directory.path())))?;
+    let is_current = answer.nodes.first().is_some_and(|node| context::adopt(Path::new(&node.socket)));
+    output.answer(&raw, || answer.to_text(arguments.data.as_ref().map(|_| directory.path()), is_current))?;
     Ok(types::ExitCode::Ok.into())
 }
 
@@ -191,6 +195,7 @@ pub(super) fn down(arguments: &DownArguments, output: Output) -> Result<ExitCode
         let Stopped { names, killed } = state.stop(&directory, |_| true)?;
         answer.stopped = names.iter().map(ToString::to_string).collect();
         answer.killed = killed.iter().map(ToString::to_string).collect();
+        context::remove(directory.path());
         if arguments.purge {
             directory.purge(&state)?;
             answer.is_purged = true;
@@ -273,7 +278,7 @@ impl Up {
     }
 
     /// Formats the nodes and suggested next commands. `directory` is set if it is not the default.
-    fn to_text(&self, directory: Option<&Path>) -> String {
+    fn to_text(&self, directory: Option<&Path>, is_current: bool) -> String {
         let row = |row: &Row| [row.name.clone(), row.socket.clone(), row.address.clone(), row.role.to_owned()];
         let mut text = table(["NODE", "SOCKET", "ADDRESS", "ROLE"], &[], self.nodes.iter().map(row).collect());
         if self.cpu.as_ref().is_some_and(|cpu| cpu.kind == IN_SOFTWARE) {
@@ -284,9 +289,9 @@ impl Up {
         }
         let socket = self.nodes.first().map(|node| shell_quote(&node.socket)).unwrap_or_default();
         let data = directory.map(|path| format!(" --data {}", shell_quote(&path.display().to_string()))).unwrap_or_default();
+        let export = if is_current { String::new() } else { format!("  export FARFORK_SOCKET={socket}\n") };
         text.push_str(&format!(
-            "\nnow try:\n  export FARFORK_SOCKET={socket}\n  farfork node ls\n  farfork template build base\n  \
-             farfork fork base -n 30\n  farfork down{data}\n"
+            "\nnow try:\n{export}  farfork fork python --name a\n  farfork exec -it a sh\n  farfork down{data}\n"
         ));
         text
     }

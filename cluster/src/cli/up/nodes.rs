@@ -19,8 +19,8 @@ use super::process::Process;
 use super::state::{Directory, Node, NodePaths, State};
 use super::stop::Stopped;
 use super::{flags, guests};
-use crate::cli::cluster;
 use crate::cli::error::CliError;
+use crate::cli::member;
 use crate::cli::progress::Progress;
 use api::client::{Client, ClientError, Target};
 use api::wire::Role;
@@ -73,7 +73,7 @@ impl<'a> Nodes<'a> {
         }
         if !is_member(&self.node_paths(0).data) {
             let node = &self.state.nodes[0];
-            cluster::begin(&self.node_paths(0).data, &node.name, node.address, &self.directory.passphrase())?;
+            member::begin(&self.node_paths(0).data, &node.name, node.address, &self.directory.passphrase())?;
         }
         // Start all members before waiting for any: a quorum may need all of them.
         progress.say(format!("{count} nodes: start"));
@@ -185,9 +185,9 @@ impl<'a> Nodes<'a> {
             let request = TokenRequest { name: name.to_string(), role };
             client.create_join_token(&request).await.map(|answer| Some(answer.value.token))
         });
-        let token = cluster::parse_token(token.await?.expose())?;
+        let token = member::parse_token(token.await?.expose())?;
         let (data, namespace) = (self.node_paths(index).data, self.state.namespace(&self.state.nodes[index]));
-        in_namespace(namespace.as_deref(), || cluster::enter(&data, &token))??;
+        in_namespace(namespace.as_deref(), || member::enter(&data, &token))??;
         Ok(())
     }
 

@@ -4,6 +4,7 @@ mod buildah;
 mod cluster;
 mod dockerfiles;
 mod guide;
+mod habits;
 mod images;
 mod recipes;
 mod replacing;

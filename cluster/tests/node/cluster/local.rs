@@ -26,6 +26,7 @@ impl Local {
     fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(PROGRAM);
         command.args(arguments).args(["--output", "json", "--data"]).arg(self.path()).stdin(Stdio::null());
+        command.env("FARFORK_CONFIG", self.0.path().join("config.toml"));
         // These clusters run in the host's network namespace, whose firewall the tests leave alone.
         command.env(CPU, vm::harness::backend().to_string()).env("FARFORK_NO_GUEST_NETWORK", "1");
         command

@@ -18,6 +18,7 @@ mod jobs;
 mod lifecycle;
 mod local;
 mod members;
+mod names;
 mod paused;
 mod recover;
 mod repair;

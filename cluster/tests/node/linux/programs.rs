@@ -4,12 +4,12 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::process::{ChildStdout, Stdio};
 
+use agent::client::{Guest, GuestError};
 use agent::protocol::{FromAgent, ToAgent};
 use agent::sandbox::{Change, Changed, Entry, FileOperation, FileOrder};
 use api::client::{Client, Target};
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
-use node::guest::client::{Guest, GuestError};
 use serde_json::json;
 
 use super::{BASE, fork, in_time, node_with, sh};

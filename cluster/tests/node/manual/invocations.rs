@@ -26,7 +26,9 @@ pub(super) fn complaints(text: &str) -> Vec<String> {
 
 /// Returns the parser's error for an invocation that starts with `farfork`, if any.
 fn parse_error(call: &[Word]) -> Option<String> {
-    let words = || call.iter().map(|word| &word.text);
+    let line = call.iter().map(|word| word.text.clone().into()).collect();
+    let line = farfork::cli::habits::with_separator(&Arguments::command(), line);
+    let words = || line.iter();
     let is_help_or_version = |error: &clap::Error| matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion);
     // First check subcommands, flags and required arguments. Then check the values that are known.
     if let Err(error) = any_value(Arguments::command()).try_get_matches_from(words()) {

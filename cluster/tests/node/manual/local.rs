@@ -10,7 +10,7 @@ use super::{COMMAND_TIMEOUT, Page, root, shape};
 
 const SOCKET: &str = "export FARFORK_SOCKET=$HOME/.local/state/farfork-local/node-1/farfork.sock";
 
-fn is_possible() -> bool {
+pub(super) fn is_possible() -> bool {
     Session::is_possible() || {
         println!("SKIPPED: sessions take root, and namespaces");
         false

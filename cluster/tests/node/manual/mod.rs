@@ -3,6 +3,7 @@
 //!
 //! `FARFORK_PAGE=docs/guide/jobs.md` tests a single page. `FARFORK_UPDATE=1` writes the actual output into the pages.
 
+mod install;
 mod invocations;
 mod local;
 mod page;

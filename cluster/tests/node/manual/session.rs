@@ -62,6 +62,13 @@ impl Session {
         Self { directory, shell, commands, ended, count: 0, timeout }
     }
 
+    /// Copies a file into the home directory.
+    pub(super) fn put(&mut self, file: &std::path::Path) {
+        // The shell creates that directory when it starts.
+        self.output("true");
+        fs::copy(file, self.directory.path().join("root").join(file.file_name().unwrap())).unwrap();
+    }
+
     /// Like [`Session::run`], but fails if the command exits with a non-zero code.
     pub(super) fn must(&mut self, command: &str) -> Result<(), String> {
         let (code, printed) = self.run(command)?;

@@ -141,18 +141,31 @@ Results go to standard output, and everything else goes to standard error. With 
 
 const EXIT_CODES: &str = "`exec` exits with the exit code of the program that it ran, with 128 plus the signal number if a signal killed the program, with 127 if the program was not \
 found, with 126 if it cannot be executed, and with 125 if farfork itself failed. `eval` exits with 1 if the code raised an exception, and with 125 if farfork \
-failed. `run` and `job wait` exit with 5 unless all tasks succeeded.
+failed. `run` and `job wait` exit with 5 unless all tasks succeeded; `run` of one machine exits as `exec` does.
 
 A closed standard output, as in `farfork ls | head -1`, is not an error.
 
 ";
 
-const VALUE_FORMATS: &str = "## IDs, names, sizes and times
+const VALUE_FORMATS: &str = "## Earlier spellings
+
+These flags keep working, but are not in the help.
+
+| command | earlier flag | means |
+|---|---|---|
+| `fork`, `template build`, `quota set` | `--memory` | `--ram` |
+| `fork`, `branch`, `explain` | `--limit` | `--memory-limit` |
+| `run` | `--memory` | `--memory-limit` |
+| `run` of a job, `node` | `--label` | `--node-label` |
+| `move` | `--to` | `--on` |
+
+## IDs, names, sizes and times
 
 - **IDs** of machines, images and jobs are UUIDs that begin with a timestamp, so IDs created together differ at the end. Tables show the last 8 hex digits. Any \
 unique suffix of at least 4 digits is accepted. If a suffix is ambiguous, the command lists the candidates.
 - **Digests** identify an image on every node, whereas an image ID is valid only on its own node. A digest has 64 hex digits; `farfork image digest ID` prints it.
-- **Names** of templates and saved images have 1 to 64 characters from `a-z 0-9 . _ -`, begin with a letter or digit, and do not contain two consecutive dots. `TENANT/NAME` refers to a name of another tenant.
+- **Names** of machines, templates and saved images have 1 to 64 characters from `a-z 0-9 . _ -`, begin with a letter or digit, and do not contain two consecutive dots. `TENANT/NAME` refers to a name of another tenant. \
+A machine's name is accepted wherever its ID is, and cannot consist of four or more hex digits and dashes.
 - **Sizes** use binary units: `64MiB`, `1.5GiB`. `64M` and `1GB` are rejected because they are ambiguous.
 - **Times** are written as `500ms`, `30s`, `2m` or `1h30m`.
 - **Addresses** are `HOST:PORT`, or `[2001:db8::7]:7117` for IPv6. Host names are resolved by the node, not by the command line.

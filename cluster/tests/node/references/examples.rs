@@ -48,7 +48,11 @@ pub(super) const SECTIONS: [(&str, &[Example]); 13] = [
             runs("machines_page_out", &["ask /v1/machines/$machine/page-out -X POST | jq .usage.paged_out_bytes"]),
             runs("machines_pause", &["ask /v1/machines/$machine/pause -X POST"]),
             runs("machines_list_paused", &["ask /v1/paused | jq '.machines | map(.id)'"]),
-            runs("machines_resume", &["ask /v1/paused/$machine/resume -d '{}'"]),
+            runs("machines_resume", &["ask /v1/paused/$machine/resume -X POST"]),
+            runs(
+                "machines_resume_machine",
+                &["ask /v1/machines/$machine/pause -X POST | jq .lifecycle", "ask /v1/machines/$machine/resume -X POST"],
+            ),
             runs(
                 "machines_snapshot",
                 &["ask /v1/machines/$machine/snapshot -d '{\"name\":\"now\"}' | jq .name", "ask /v1/templates/now -X DELETE"],

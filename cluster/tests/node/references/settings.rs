@@ -79,7 +79,7 @@ const OTHERS: [(&str, &str); 8] = [
     ("FARFORK_CONFIG", "Path of the file with [contexts](#contexts-configtoml)."),
     (
         "FARFORK_GUESTS",
-        "Directory with the kernels and root file systems of Linux guests. Default: `guest/current` in the cache, otherwise `/usr/lib/farfork/guest`, where the packages install them.",
+        "Directory with the kernels and root file systems of Linux guests. Default: `guest/current` in the cache, otherwise `lib/farfork/guest` beside the program's `bin` directory, where the wheel and the packages install them.",
     ),
     ("FARFORK_CACHE", "Cache directory of `make guest`. Default: `$XDG_CACHE_HOME/farfork`, or `~/.cache/farfork`."),
     ("XDG_RUNTIME_DIR", "Base directory of the default socket, `farfork/farfork.sock`, for users other than root."),

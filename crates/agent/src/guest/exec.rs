@@ -44,12 +44,7 @@ pub(super) fn name_of(program: &Exec) -> &str {
 /// Runs a program with the container image's user and working directory as defaults.
 pub(super) fn run_as_image(guest: &Guest, stream: &mut VsockStream, program: Exec) -> Result<(), FrameError> {
     let Some(ImageDefaults { directory, user }) = guest.of_image() else {
-        return send(
-            stream,
-            &refused(
-                "the template has no default user or working directory: it was not built from an image that starts a program",
-            ),
-        );
+        return send(stream, &refused(crate::protocol::NO_IMAGE_DEFAULTS));
     };
     let (directory, user) = (program.directory.clone().or(directory), program.user.clone().or(user));
     run(guest, stream, &Exec { directory, user, ..program })

@@ -113,7 +113,9 @@ fn begin(guest: &Guest, stream: &VsockStream, spawn: Spawn) -> io::Result<()> {
     let info = (program.arguments.clone(), program.environment.clone(), program.directory.clone());
     program.directory = program.directory.or_else(|| guest.of_image()?.directory);
     program.user = guest.resolve_user(program.user);
-    let directory = paths::of_user(program.user.as_deref())?.path(program.directory.as_deref().unwrap_or_default());
+    let home = paths::of_user(program.user.as_deref())?;
+    let default = if home.path("").is_dir() { "" } else { "/" };
+    let directory = home.path(program.directory.as_deref().unwrap_or(default));
     if !directory.is_dir() {
         return Err(io::Error::new(io::ErrorKind::NotFound, format!("cwd '{}' does not exist", directory.display())));
     }

@@ -105,6 +105,18 @@ pub struct NodeFactsAnswer {
     pub served_bytes: u64,
     /// Number of images that the node has opened from other nodes, by state.
     pub host_images: HostImageCounts,
+    /// Number of CPU cores that the node uses. Nodes of earlier versions omit this field and the next three.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cores: Option<u64>,
+    /// CPU time that the node's machines use now, in thousandths of a CPU.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub busy_cpu_millis: Option<u64>,
+    /// Size of the file system of the node's store, in bytes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk_total_bytes: Option<u64>,
+    /// Free space of that file system, in bytes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk_free_bytes: Option<u64>,
     /// Memory of the node's host.
     pub memory: Memory,
     /// Images in the node's memory that the caller may see.

@@ -58,7 +58,7 @@ pub struct ClusterEvent {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>, format = "uuid")]
     pub build: Option<Uuid>,
-    /// Name of the template, node or job, or of what is built.
+    /// Name of the machine, template, node or job, or of what is built.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
     /// Code for programs: why a machine has ended, a build has failed, or events were missed.

@@ -1,7 +1,9 @@
 //! Forks and branches.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
-use types::{MachineId, NodeId};
+use types::{MachineId, NodeId, Secret};
 use utoipa::ToSchema;
 
 use super::{ErrorBody, ExecAnswer, ExecRequest, Failure, ForkPurpose, Image, OtherNode, PublishedPort, RemoteSource, Terms};
@@ -40,6 +42,14 @@ pub struct ForkRequest {
     /// cluster. By default the children run wherever there is capacity. Not allowed if `from` is `remote`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub on: Option<String>,
+    /// Name of the child, which every route accepts in place of its ID; only if `count` is 1. No other running or paused machine
+    /// of the tenant may have it. It has 1 to 64 of `a-z 0-9 . _ -`, and must not look like an ID.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
+    /// Environment variables for all programs that are started in the children, and in their branches; at most 64 KiB.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[schema(value_type = BTreeMap<String, String>)]
+    pub env: BTreeMap<String, Secret>,
     /// Labels, lifetime, egress rules and published ports of the children.
     #[serde(default, skip_serializing_if = "Terms::is_empty")]
     pub terms: Terms,
@@ -76,6 +86,8 @@ impl ForkRequest {
             network,
             tenant,
             on,
+            name: None,
+            env: BTreeMap::new(),
             terms,
             wait_ms,
             exec,
@@ -103,7 +115,7 @@ pub enum ForkSource {
     Image(String),
     /// Name of a template.
     Template(String),
-    /// ID of a running machine; it is frozen first, and keeps running.
+    /// ID or name of a running machine; it is frozen first, and keeps running.
     Machine(String),
     /// Image that other nodes hold; its children run before its memory has arrived on this node.
     Remote(RemoteSource),
@@ -127,6 +139,14 @@ pub struct BranchRequest {
     /// Node that the children run on, as for a fork; by default the machine's node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub on: Option<String>,
+    /// Name of the child, which every route accepts in place of its ID; only if `count` is 1. No other running or paused machine
+    /// of the tenant may have it. It has 1 to 64 of `a-z 0-9 . _ -`, and must not look like an ID.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
+    /// Environment variables for all programs that are started in the children, and in their branches; at most 64 KiB.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[schema(value_type = BTreeMap<String, String>)]
+    pub env: BTreeMap<String, Secret>,
     /// Labels, lifetime, egress rules and published ports of the children.
     #[serde(default, skip_serializing_if = "Terms::is_empty")]
     pub terms: Terms,
@@ -144,7 +164,17 @@ impl BranchRequest {
     /// Creates a request for `count` children, with all defaults.
     #[must_use]
     pub fn of(count: u64) -> Self {
-        Self { count, limit_bytes: None, network: false, on: None, terms: Terms::default(), wait_ms: None, exec: None }
+        Self {
+            count,
+            limit_bytes: None,
+            network: false,
+            on: None,
+            name: None,
+            env: BTreeMap::new(),
+            terms: Terms::default(),
+            wait_ms: None,
+            exec: None,
+        }
     }
 }
 
@@ -176,6 +206,9 @@ pub struct Child {
     /// ID of the child.
     #[schema(value_type = String, format = "uuid")]
     pub id: MachineId,
+    /// Name of the child, if the request gave one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
     /// Time from the start of the fork until the child's first VM exit, in microseconds. See `stages_us.first_exit_seen`.
     pub first_us: u64,
     /// Breakdown of `first_us` by stage.

@@ -185,7 +185,7 @@ pub struct RolledBack {
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AdoptRequest {
-    /// ID of the machine that takes over, or its last 4 or more hex digits.
+    /// Name or ID of the machine that takes over, or the last 4 or more hex digits of its ID.
     pub child: String,
 }
 

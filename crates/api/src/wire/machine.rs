@@ -15,6 +15,18 @@ pub struct Machine {
     /// ID of the machine.
     #[schema(value_type = String, format = "uuid")]
     pub id: MachineId,
+    /// Name of the machine, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
+    /// Template or container image that the machine descends from, if that is known. A removed template is not.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub template: Option<String>,
+    /// RAM of the machine, in bytes. Nodes of earlier versions omit it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub memory_bytes: Option<u64>,
+    /// Number of virtual CPUs. Nodes of earlier versions omit it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub vcpus: Option<u8>,
     /// ID of the image that the machine was forked from.
     #[schema(value_type = String, format = "uuid")]
     pub image: ImageId,

@@ -7,6 +7,7 @@ use types::{MachineId, NodeId};
 use utoipa::ToSchema;
 
 use super::lifecycle::{Lifecycle, known_lifecycle};
+use crate::rules::{NAME_LABEL, TEMPLATE_LABEL};
 
 /// Labels, lifetime, rate limits, volumes and network rules of machines. They survive a pause. A branch inherits the rate
 /// limits and the allow and deny lists that its request does not name.
@@ -58,6 +59,29 @@ impl RateLimits {
 }
 
 impl Terms {
+    /// Returns the machine's name.
+    #[must_use]
+    pub fn name(&self) -> Option<String> {
+        self.labels.get(NAME_LABEL).cloned()
+    }
+
+    /// Returns the source that the machine's fork has recorded, because its template has only a hidden name.
+    #[must_use]
+    pub fn template(&self) -> Option<String> {
+        self.labels.get(TEMPLATE_LABEL).cloned()
+    }
+
+    /// Returns the labels without those that responses have as fields.
+    pub fn own_labels(&self) -> impl Iterator<Item = (&String, &String)> {
+        self.labels.iter().filter(|(name, _)| ![NAME_LABEL, TEMPLATE_LABEL].contains(&name.as_str()))
+    }
+
+    /// Returns a copy of [`Self::own_labels`].
+    #[must_use]
+    pub fn listed_labels(&self) -> BTreeMap<String, String> {
+        self.own_labels().map(|(name, value)| (name.clone(), value.clone())).collect()
+    }
+
     /// Returns whether all fields have their defaults.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -122,6 +146,12 @@ pub struct PausedMachine {
     /// ID of the machine, which it keeps when it is resumed.
     #[schema(value_type = String, format = "uuid")]
     pub id: MachineId,
+    /// Name of the machine, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
+    /// Template or container image that the machine descends from, if that is known. A removed template is not.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub template: Option<String>,
     /// Tenant that owns the machine.
     pub tenant: String,
     /// `paused`, or `resuming` while a node starts the machine. Nodes of earlier versions omit it.

@@ -218,6 +218,14 @@ impl Nodes {
         Ok(member.call(node, &peers::node_facts(node).by(caller), FACTS_TIMEOUT).await?)
     }
 
+    /// Replaces the ID of each member of the cluster in a text with its name.
+    #[must_use]
+    pub fn with_names(&self, text: &str) -> String {
+        let state = self.local.stale_state();
+        let nodes = state.nodes.iter().map(|(id, node)| (id.to_string(), node.facts.name.as_str()));
+        nodes.filter(|(id, _)| text.contains(id)).fold(text.to_owned(), |text, (id, name)| text.replace(&id, name))
+    }
+
     /// Explains where `count` machines would run now. `given` names a template, an image, or a machine, which stands for its
     /// image.
     ///

@@ -78,9 +78,10 @@ impl Nodes {
         let reading = self.local.host().run_read_only(move |service: &Service| {
             let (mut images, running) = service.images_and_running();
             images.retain(|view| caller.sees(&view.image.facts.tenant));
-            Ok((images, running, service.images().remote_image_counts(), service.cpu()))
+            let disk = service.images().store().and_then(|store| rustix::fs::statvfs(store.path()).ok());
+            Ok((images, running, service.images().remote_image_counts(), service.cpu(), disk))
         });
-        let (images, running, host_images, cpu) = reading.await?;
+        let (images, running, host_images, cpu, disk) = reading.await?;
         let Totals { forks, fetched_bytes, served_bytes } = Totals::now();
         Ok(NodeFactsAnswer {
             node: self.local.id(),
@@ -96,6 +97,10 @@ impl Nodes {
                 settled: host_images.settled as u64,
                 failed: host_images.failed as u64,
             },
+            cores: Some(node::cores::count() as u64),
+            busy_cpu_millis: Some(self.local.service().machines().load().busy_millis),
+            disk_total_bytes: disk.as_ref().map(|disk| disk.f_blocks.saturating_mul(disk.f_frsize)),
+            disk_free_bytes: disk.as_ref().map(|disk| disk.f_bavail.saturating_mul(disk.f_frsize)),
             memory: memory(self.local.service()),
             images: images.iter().map(|view| image(view, &running)).collect(),
             cpu: Some((&cpu).into()),

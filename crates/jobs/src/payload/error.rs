@@ -2,7 +2,7 @@
 
 use thiserror::Error;
 
-use crate::placeholders::FieldError;
+use api::placeholders::FieldError;
 
 /// Reason why a payload is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]

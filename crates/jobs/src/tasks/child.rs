@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use agent::client::{FARFORK_FAILURE_STATUS, GuestError};
 use api::wire::TaskFrom;
 use control::state::Outcome;
-use node::guest::client::{FARFORK_FAILURE_STATUS, GuestError};
 use node::registry::Exit;
 use node::service::ForkedChild;
 use node::{NodeError, Service};

@@ -1,18 +1,19 @@
-//! The program that a fork or branch runs in each child (`exec`). It travels with the request, and each node runs it in the
-//! children that it has started.
+//! The variables (`env`) and the program (`exec`) of a fork or branch. They travel with the request, and each node applies them to
+//! the children that it has started.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use agent::client::GuestError;
 use api::ErrorCode;
-use api::wire::{ExecAnswer, ExecRequest, ForkAnswer, ForkRequest};
+use api::wire::{Child, ExecAnswer, ExecRequest, ForkAnswer, ForkRequest};
 use control::state::format::WITH_CATALOG;
 use membership::placing::name_of;
 use membership::{ClusterError, OperationError};
-use node::guest::client::GuestError;
 use node::service::remote_fork_timeout;
 use node::view::us;
 use tokio::time::Instant;
-use types::MachineId;
+use types::{MachineId, Secret};
 
 use super::Forks;
 use crate::output::{self, Collected};
@@ -26,11 +27,32 @@ const OUTPUT_BYTES_MAX: u64 = 4 << 20;
 /// Maximum size of the program's arguments, variables and input, times the number of children: each needs its own copy.
 const REQUEST_BYTES_MAX: u64 = 256 << 20;
 
-/// Validates the program of a fork whose `count` is valid, and fills in its limits. The parts of a fork that is split among nodes
+/// Maximum size of the variables.
+const ENV_BYTES_MAX: usize = 64 << 10;
+
+/// The parts of a request that apply once its children run.
+pub(super) struct FirstSteps {
+    env: BTreeMap<String, Secret>,
+    pub(super) exec: Option<Box<ExecRequest>>,
+}
+
+impl FirstSteps {
+    pub(super) fn take(request: &mut ForkRequest) -> Self {
+        Self { env: std::mem::take(&mut request.env), exec: request.exec.take() }
+    }
+}
+
+/// Validates the variables and the program of a fork whose `count` is valid, and fills in its limits. The parts of a fork that is split among nodes
 /// thus share the limits of the whole.
 pub(super) fn check(request: &mut ForkRequest) -> Result<(), OperationError> {
-    let Some(exec) = &mut request.exec else { return Ok(()) };
     let invalid = |message: &str| Err(OperationError::Invalid(message.to_owned()));
+    if request.env.iter().any(|(name, value)| name.is_empty() || name.contains(['=', '\0']) || value.expose().contains('\0')) {
+        return invalid("`env` has an empty name, a name with `=`, or a NUL character");
+    }
+    if request.env.iter().map(|(name, value)| name.len() + value.expose().len() + 2).sum::<usize>() > ENV_BYTES_MAX {
+        return invalid("`env` exceeds 64 KiB");
+    }
+    let Some(exec) = &mut request.exec else { return Ok(()) };
     let texts = exec.command.iter().chain(exec.env.iter().flat_map(|(name, value)| [name, value]));
     let texts = texts.chain([&exec.stdin, &exec.cwd, &exec.user].into_iter().flatten());
     let bytes: usize = texts.map(|text| size_of::<String>() + text.len()).sum();
@@ -55,16 +77,46 @@ pub(super) fn timeout(exec: Option<&ExecRequest>, count: u64) -> Duration {
 }
 
 impl Forks {
-    /// Refuses a fork with a program while a member of the cluster would not know the field.
+    /// Refuses a fork with variables or a program while a member of the cluster would not know the field.
     pub(super) fn check_members_run_programs(&self, request: &ForkRequest) -> Result<(), ClusterError> {
-        let (Some(_), Ok(member)) = (&request.exec, self.local.member()) else { return Ok(()) };
+        let (true, Ok(member)) = (request.exec.is_some() || !request.env.is_empty(), self.local.member()) else {
+            return Ok(());
+        };
         let state = member.consensus.stale();
         let older = state.node_older_than(WITH_CATALOG);
-        older.map_or(Ok(()), |node| Err(ClusterError::OlderNode(name_of(&state, node), "forks with a command")))
+        older.map_or(Ok(()), |node| Err(ClusterError::OlderNode(name_of(&state, node), "forks with a command or variables")))
     }
 
-    /// Runs a program in all children of `answer`, which are on this node, and adds the results.
-    pub(super) async fn run_first_command(&self, exec: Option<&ExecRequest>, mut answer: ForkAnswer) -> ForkAnswer {
+    /// Sets the variables in all children of `answer`, which are on this node, and then runs the program. A child that cannot get
+    /// the variables is killed, and counts as failed.
+    pub(super) async fn run_first_steps(
+        &self,
+        steps: &FirstSteps,
+        mut answer: ForkAnswer,
+    ) -> Result<ForkAnswer, OperationError> {
+        if !steps.env.is_empty() {
+            let text: String = steps.env.iter().map(|(name, value)| format!("{name}={}\0", value.expose())).collect();
+            let text = text.as_bytes();
+            let set = |child: Child| async move { (Box::pin(self.programs.add_variables(child.id, text)).await, child) };
+            let children = std::mem::take(&mut answer.children);
+            let mut first_error = None;
+            for (outcome, child) in futures_util::future::join_all(children.into_iter().map(set)).await {
+                let Err(error) = outcome else {
+                    answer.children.push(child);
+                    continue;
+                };
+                self.kill_children(vec![child.id.to_string()], "their variables cannot be set").await;
+                answer.failures.push(error.of(child.id.to_string()));
+                first_error.get_or_insert(error);
+            }
+            if let Some(error) = first_error.filter(|_| answer.children.is_empty()) {
+                return Err(error);
+            }
+        }
+        Ok(self.run_first_command(steps.exec.as_deref(), answer).await)
+    }
+
+    async fn run_first_command(&self, exec: Option<&ExecRequest>, mut answer: ForkAnswer) -> ForkAnswer {
         let Some(exec) = exec else { return answer };
         let (began, timeout) = (Instant::now(), timeout(Some(exec), answer.children.len() as u64));
         let runs = answer.children.iter_mut().map(|child| async move {

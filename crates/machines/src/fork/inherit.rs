@@ -7,6 +7,9 @@ use node::nat::Ipv4Net;
 /// Completes the request for a branch with the restrictions of its parent.
 pub(crate) fn inherit(request: &mut ForkRequest, parent: &node::registry::Machine) {
     request.limit_bytes = request.limit_bytes.or(parent.limit_bytes);
+    if let Some(template) = parent.terms.template() {
+        request.terms.labels.insert(api::rules::TEMPLATE_LABEL.to_owned(), template);
+    }
     let (asked, inherited) = (request.terms.rate_limits, parent.terms.rate_limits);
     request.terms.rate_limits = RateLimits {
         cpu_millis: asked.cpu_millis.or(inherited.cpu_millis),

@@ -15,6 +15,7 @@ use node::{Class, MachineSettings, NodeAddress, NodeError};
 use tokio::time::Instant;
 use types::{Digest, FullName, MemorySize, NodeId, Tenant};
 
+use super::first_command::FirstSteps;
 use super::{Forks, Gone, first_command};
 
 const DEFAULT_MEMORY_BYTES: u64 = 64 << 20;
@@ -35,13 +36,13 @@ impl Forks {
     /// Starts all children of a request on this node.
     pub(crate) async fn start_here(&self, mut request: ForkRequest) -> Result<ForkAnswer, OperationError> {
         check_amounts(request.count, request.limit_bytes)?;
-        let exec = request.exec.take();
+        let steps = FirstSteps::take(&mut request);
         let mut spec = spec_of(request)?;
         if !spec.settings.wanted_volumes().is_empty() {
             spec.settings.check_writers(spec.count)?;
             Box::pin(self.volumes.local_volumes()?.open(&mut spec.settings)).await?;
         }
-        Ok(self.run_first_command(exec.as_deref(), self.reserve_and_start(spec).await?).await)
+        self.run_first_steps(&steps, self.reserve_and_start(spec).await?).await
     }
 
     /// Starts children on behalf of another node, and runs the request's program in them. Kills the children if the requester
@@ -55,13 +56,14 @@ impl Forks {
         Box::pin(async move {
             check_amounts(request.count, request.limit_bytes)?;
             first_command::check(&mut request)?;
-            let (forks, began, exec) = (Arc::clone(self), Instant::now(), request.exec.take());
-            let timeout = timeout.map(|timeout| timeout.saturating_sub(first_command::timeout(exec.as_deref(), request.count)));
+            let (forks, began, steps) = (Arc::clone(self), Instant::now(), FirstSteps::take(&mut request));
+            let timeout =
+                timeout.map(|timeout| timeout.saturating_sub(first_command::timeout(steps.exec.as_deref(), request.count)));
             // In its own task, because the request's handler may be cancelled when the requester disconnects.
             let starting = tokio::spawn(async move {
                 let answer = forks.start_here(request).await?;
                 let Some(deadline) = timeout.filter(|timeout| began.elapsed() >= *timeout) else { return Ok(answer) };
-                forks.kill_unclaimed(ids_of(&answer), "has timed out").await;
+                forks.kill_children(ids_of(&answer), "the requesting node has timed out").await;
                 Err::<_, OperationError>(NodeError::Late { deadline }.into())
             });
             let answer = starting.await.map_err(|_| NodeError::Panicked)??;
@@ -73,20 +75,20 @@ impl Forks {
             };
             tokio::select! {
                 biased;
-                answer = self.run_first_command(exec.as_deref(), answer) => Ok(answer),
+                answer = self.run_first_steps(&steps, answer) => answer,
                 () = disconnected => {
-                    self.kill_unclaimed(ids, "has disconnected").await;
+                    self.kill_children(ids, "the requesting node has disconnected").await;
                     Err(OperationError::Invalid("the requesting node has disconnected".to_owned()))
                 }
             }
         })
     }
 
-    async fn kill_unclaimed(&self, ids: Vec<String>, why: &str) {
+    pub(super) async fn kill_children(&self, ids: Vec<String>, why: &str) {
         let children = ids.len();
         // A child that has already exited does not keep the others from being killed.
         let killed = self.local.host().run_mutating(move |service| service.machines().kill(&ids, false, None)).await;
-        tracing::warn!(children, is_ended = killed.is_ok(), "killing children: the requesting node {why}");
+        tracing::warn!(children, is_ended = killed.is_ok(), "killing children: {why}");
     }
 
     /// The fast path: starts one child of a fully resident image under the capacity lease, without contacting another node.
@@ -99,16 +101,16 @@ impl Forks {
     ) -> Result<Option<ForkAnswer>, OperationError> {
         let member = self.local.member()?;
         let (from, tenant) = (ForkSource::Image(image.digest.to_string()), Some(image.tenant.to_string()));
-        let Ok(spec) = spec_of(ForkRequest { from, tenant, ..request.clone() }) else { return Ok(None) };
+        let mut request = ForkRequest { from, tenant, ..request.clone() };
+        let steps = FirstSteps::take(&mut request);
+        let Ok(spec) = spec_of(request) else { return Ok(None) };
         let spec = Arc::new(spec);
         let starting = async {
             let _permit = self.quotas.admit_fork(&spec).await?;
             Ok(self.try_lease(member, &spec).await?)
         };
         match starting.await {
-            Ok(Some(answer)) => {
-                Ok(Some(self.run_first_command(request.exec.as_deref(), with_node(answer, member.node())).await))
-            }
+            Ok(Some(answer)) => self.run_first_steps(&steps, with_node(answer, member.node())).await.map(Some),
             Ok(None) => Ok(None),
             // No child was started: the image has just been dropped, or its digest matched another tenant's image. Any other
             // error may have occurred after the child ran, so the fork must not be retried.

@@ -9,7 +9,7 @@
 //! | `nat` | prefers nodes with NAT for machines that need the internet |
 //! | `wait` | repeats a fork until there is room |
 //! | `local` | starts children on this node |
-//! | `first_command` | runs the request's program in those children |
+//! | `first_command` | sets the request's variables in those children, and runs its program |
 //! | `remote` | sends `POST /v1/forks` to another node |
 //!
 //! A request that arrives from another node has been routed by that node, so it goes straight to `local`.
@@ -27,6 +27,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::Caller;
+use api::rules::NAME_LABEL;
 use api::wire::{BranchRequest, ForkAnswer, ForkRequest, ForkSource, OtherNode, Terms};
 use control::command::Refusal;
 use membership::operation_error::is_out_of_capacity;
@@ -42,6 +43,7 @@ use types::{FullName, NodeId, Tenant};
 
 use crate::checkpoints::Checkpoints;
 use crate::locator::Locator;
+use crate::names::Reservation;
 use crate::programs::Programs;
 pub use local::check_amounts;
 pub(crate) use local::spec_of;
@@ -114,12 +116,17 @@ impl Forks {
         check_limits(&request)?;
         first_command::check(&mut request)?;
         self.check_members_run_programs(&request)?;
-        if let ForkSource::Machine(given) = &request.from {
+        if let ForkSource::Machine(given) = &mut request.from {
+            *given = self.locator.names().resolve(caller, given).await?;
             let id = self.local.service().machines().id_of(given, caller.tenant())?;
             let unknown = || NodeError::UnknownMachine { id: id.to_string() };
             inherit::inherit(&mut request, &self.local.service().machines().known(id).ok_or_else(unknown)?);
             // The combined lists may be too long.
             check_terms(caller, &request.terms, request.count)?;
+        }
+        if matches!(&request.from, ForkSource::Template(name) if name.starts_with("docker://")) {
+            let remedy = "request the image with POST /v1/builds first, and fork the `template` of its last event";
+            return Err(OperationError::new(api::ErrorCode::BadName, "a container image is not a template", remedy));
         }
         let template = if let ForkSource::Template(name) = &request.from { caller.name(name).ok() } else { None };
         if let Some(template) = &template {
@@ -133,7 +140,11 @@ impl Forks {
             (None, None) => spec_of(request.clone()).map(|spec| self.local.service().tenant_of(&spec)).unwrap_or_default(),
         };
         self.secrets.prepare_headers(&tenant, request.terms.egress.as_ref()).await?;
-        let forked = self.execute_when_there_is_room(caller, &tenant, request, gone).await;
+        let reservation = self.reserve_name(&tenant, &mut request).await?;
+        let name = request.terms.name();
+        let mut forked = self.execute_when_there_is_room(caller, &tenant, request, gone).await;
+        drop(reservation);
+        forked.iter_mut().flat_map(|answer| &mut answer.children).for_each(|child| child.name.clone_from(&name));
         if let Some(template) = template.filter(|_| forked.is_err()) {
             // Check the template again: a node that has just started may have found its file corrupt during the fork, which
             // explains the failure better.
@@ -150,6 +161,21 @@ impl Forks {
         }
     }
 
+    /// Reserves the name of a request's child, if it has one, and moves it into the labels.
+    async fn reserve_name(
+        &self,
+        tenant: &Tenant,
+        request: &mut ForkRequest,
+    ) -> Result<Option<Reservation<'_>>, OperationError> {
+        request.terms.labels.extend(request.name.take().map(|name| (NAME_LABEL.to_owned(), name)));
+        let Some(name) = request.terms.name() else { return Ok(None) };
+        if request.count != 1 {
+            let remedy = "fork each named machine separately, or give the machines a label instead";
+            return Err(OperationError::new(api::ErrorCode::BadRequest, "only a single child can have a name", remedy));
+        }
+        Box::pin(self.locator.names().reserve(tenant, &name)).await.map(Some)
+    }
+
     /// Freezes a running machine on this node, lets it continue, and forks children from that instant.
     ///
     /// # Errors
@@ -161,9 +187,19 @@ impl Forks {
         request: BranchRequest,
         gone: Gone<'_>,
     ) -> Result<ForkAnswer, OperationError> {
-        let BranchRequest { count, limit_bytes, network, on, terms, wait_ms, exec } = request;
-        let request =
-            ForkRequest { count, limit_bytes, network, on, terms, wait_ms, exec, ..ForkRequest::of(ForkSource::Machine(id)) };
+        let BranchRequest { count, limit_bytes, network, on, name, env, terms, wait_ms, exec } = request;
+        let request = ForkRequest {
+            count,
+            limit_bytes,
+            network,
+            on,
+            name,
+            env,
+            terms,
+            wait_ms,
+            exec,
+            ..ForkRequest::of(ForkSource::Machine(id))
+        };
         let answer = self.fork_until(caller, request, gone).await?;
         Ok(match self.local.member() {
             Ok(member) if answer.on.is_none() => local::with_node(answer, member.node()),
@@ -202,7 +238,7 @@ impl Forks {
         self: &Arc<Self>,
         peer: NodeId,
         timeout: Option<Duration>,
-        request: ForkRequest,
+        mut request: ForkRequest,
         gone: Gone<'_>,
     ) -> Result<ForkAnswer, OperationError> {
         let tenant = request.tenant.as_deref().map(str::parse::<Tenant>).transpose().map_err(NodeError::from)?;
@@ -226,6 +262,7 @@ impl Forks {
             let message = "a node outside the cluster may not fork machines with a network for a tenant that has secrets";
             return Err(OperationError::Invalid(message.to_owned()));
         }
+        let _name = self.reserve_name(&tenant, &mut request).await?;
         let answer = self.start_or_kill(timeout, ForkRequest { tenant: Some(tenant.to_string()), ..request }, gone).await?;
         Ok(ForkAnswer { on: Some(OtherNode { node: network.trust.own().node, address: String::new() }), ..answer })
     }

@@ -85,7 +85,7 @@ impl Inspector {
         })
     }
 
-    /// Resolves the name of a template, or else the ID of a machine or a checkpoint.
+    /// Resolves the name of a template, or else the name or ID of a machine, or the ID of a checkpoint.
     pub(crate) async fn find_side(&self, caller: &Caller, given: &str) -> Result<Side, OperationError> {
         let is_id = ShortId::parse(given).is_ok();
         let template = |name: FullName| Side {
@@ -102,7 +102,7 @@ impl Inspector {
             return Ok(template(name));
         }
         let mut unknown = OperationError::from(HistoryError::UnknownSide(format!("{given:.200}")));
-        if is_id {
+        if is_id || api::rules::is_machine_name(given) {
             match self.histories.find_with_history(caller, given).await {
                 Err(OperationError::Node(NodeError::UnknownMachine { .. })) => {}
                 Err(silent @ OperationError::Cluster(ClusterError::MachineUnreachable { .. })) => unknown = silent,

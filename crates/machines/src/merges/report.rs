@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::fmt::Write;
 use std::path::Path;
 
+use agent::client::GuestError;
 use agent::compare::{CHANGES_MAX, Change, Conflict, Summary};
 use agent::protocol::FromAgent;
 use api::wire::{FileChange, FileSummary, MergeConflict};
-use node::guest::client::GuestError;
 
 use crate::error::HistoryError;
 

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use agent::client::GuestError;
 use agent::compare::{CompareRequest, REVISION_COMPARE_VOLUMES, SCRATCH_DIRECTORIES};
 use agent::protocol::{FromAgent, REVISION_COMPARE, ToAgent};
 use agent::sandbox::{FileOperation, FileOrder};
-use node::guest::client::GuestError;
 use types::volume::{MOUNTS_MAX, Mount};
 
 use crate::guest::{Agent, round_trip};

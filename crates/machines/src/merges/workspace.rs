@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
+use agent::client::GuestError;
 use agent::compare::{self, CompareRequest, Scope};
 use agent::protocol::{FromAgent, ToAgent};
 use api::wire::{VolumeMode, VolumeMount};
 use membership::OperationError;
-use node::guest::client::GuestError;
 use node::history::Ancestor;
 use types::FullName;
 use types::volume::Mount;

@@ -149,6 +149,7 @@ fn event(kind: &str, machine: &wire::Machine, reason: Option<String>, message: &
         machine: Some(machine.id),
         lifecycle: machine.lifecycle,
         parent: machine.parent,
+        name: machine.name.clone(),
         labels: node::registry::visible_labels(&wire::Terms { labels: machine.labels.clone(), ..wire::Terms::default() }),
         reason,
         message: Some(message.to_owned()),

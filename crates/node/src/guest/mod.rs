@@ -3,16 +3,12 @@
 //! | file | contents |
 //! |---|---|
 //! | [`blocking`] | blocking client for a guest's agent |
-//! | [`boot_files`] | the kernel and initial RAM disk of a build |
-//! | [`client`] | async client for a guest's agent |
 //! | [`identity`] | the identity that a child receives before user code runs, and its report |
 //! | [`network`] | guest address allocation |
 //! | [`start`] | the record of the programs that a template has started |
 //! | [`template`] | template build inputs and stages |
 
 pub mod blocking;
-pub mod boot_files;
-pub mod client;
 pub mod identity;
 pub mod network;
 pub mod start;

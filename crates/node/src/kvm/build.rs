@@ -151,7 +151,12 @@ impl KvmEngine {
             Root::Machine(id) => {
                 let image = self.running(*id)?.jailed.freeze().map_err(pool_error)?.image;
                 if !image.mounts().is_empty() {
-                    return Err(failed("copying the disk", &io::Error::other("a machine with volumes cannot be booted again")));
+                    return Err(EngineError {
+                        kind: ErrorKind::Unfit,
+                        message: "cannot change the size of a snapshot that has volumes mounted".to_owned(),
+                        remedy: "fork it with its own size, or take the snapshot from a machine of the size that you need"
+                            .to_owned(),
+                    });
                 }
                 let disk = image.disk().ok_or_else(|| failed("copying the disk", &io::Error::other("there is none")))?;
                 let (class, size, importer) = prepare(disk.size().bytes(), Some(image.class()))?;

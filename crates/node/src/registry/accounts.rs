@@ -111,7 +111,7 @@ impl Accounts {
         metered.total += more;
         let job = machine.task.map(|(job, _)| (JOB_LABEL.to_owned(), job.to_string()));
         let cut = |text: &String| format!("{text:.LABEL_CHARS_MAX$}");
-        let labels = machine.terms.labels.iter().filter(|(name, _)| *name != GATEWAY_LABEL);
+        let labels = machine.terms.own_labels().filter(|(name, _)| *name != GATEWAY_LABEL);
         for (name, value) in labels.map(|(name, value)| (cut(name), cut(value))).chain(job).collect::<BTreeMap<_, _>>() {
             *metered.labels.entry(name).or_default().entry(value).or_default() += more;
         }
@@ -162,7 +162,7 @@ impl Registry {
 /// Returns the labels that events show.
 #[must_use]
 pub fn visible_labels(terms: &Terms) -> BTreeMap<String, String> {
-    let mut labels = terms.labels.clone();
+    let mut labels = terms.listed_labels();
     labels.remove(GATEWAY_LABEL);
     labels
 }
@@ -176,6 +176,7 @@ pub(super) fn event(kind: &str, lifecycle: Lifecycle, machine: &Machine) -> Clus
         lifecycle: Some(lifecycle),
         parent,
         job,
+        name: machine.terms.name(),
         labels,
         ..ClusterEvent::new(kind, Some(&machine.tenant))
     }

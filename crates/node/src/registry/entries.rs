@@ -131,6 +131,8 @@ pub struct Exit {
     pub at: SystemTime,
     /// The tail of the console output.
     pub console: Arc<[u8]>,
+    /// Number of bytes of console output before that tail.
+    pub console_dropped_bytes: u64,
 }
 
 /// An image in this node's memory.

@@ -69,7 +69,7 @@ fn a_machine_is_ended_once() {
     assert!(!registry.report_exit(id(0xABCD_1234), &guest_exit()));
     registry.release_claim(id(0xABCD_1234));
     assert_eq!(registry.claim_all(None), [id(0xABCD_1234)]);
-    registry.ended(id(0xABCD_1234), guest_exit(), Arc::from([]));
+    registry.ended(id(0xABCD_1234), guest_exit(), Arc::from([]), 0);
     assert!(matches!(registry.running_machine(&full), Err(NodeError::Ended { reason: Reason::GuestShutdown, .. })));
     assert_eq!(registry.counts(), Counts { running: 0, ended: 1, images: 0 });
     assert_eq!(registry.taken(), (0, 0, 0));
@@ -93,7 +93,7 @@ fn oldest_ended_machines_are_dropped() {
     for number in 0..=ENDED_MAX as u128 {
         assert_eq!(registry.started(machine(id(number))), None);
         assert!(registry.report_exit(id(number), &guest_exit()));
-        registry.ended(id(number), guest_exit(), Arc::from([]));
+        registry.ended(id(number), guest_exit(), Arc::from([]), 0);
     }
     assert_eq!(registry.counts(), Counts { running: 0, ended: ENDED_MAX, images: 0 });
     assert!(registry.machine(&id(0).to_string()).is_err());
@@ -151,7 +151,7 @@ fn no_step_of_an_operation_brings_back_an_exited_machine() {
     assert_eq!(registry.advance(id(1), Step::Pause), Ok(false));
     assert!(matches!(registry.advance(id(1), Step::Move), Err(NodeError::Transition(_))));
     assert!(registry.report_exit(id(1), &guest_exit()));
-    registry.ended(id(1), guest_exit(), Arc::from([]));
+    registry.ended(id(1), guest_exit(), Arc::from([]), 0);
     for step in [Step::Cancel, Step::Finish, Step::Pause] {
         assert!(matches!(registry.advance(id(1), step), Err(NodeError::Ended { reason: Reason::GuestShutdown, .. })));
     }

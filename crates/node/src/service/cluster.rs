@@ -7,18 +7,10 @@ use control::state::Resources;
 use types::profile::CpuidEntry;
 use types::{CpuProfile, Digest, ImageId};
 
+use api::rules::expected_dirty;
+
 use super::{ForkFrom, ForkSpec, ImageView, Service};
 use crate::registry::Image;
-
-/// A machine without a memory limit is expected to dirty 1/`DIRTY_SHARE` of its image's size, and at least `DIRTY_BYTES_MIN`.
-const DIRTY_SHARE: u64 = 4;
-const DIRTY_BYTES_MIN: u64 = 1 << 20;
-
-/// Estimates how many bytes of private memory a child will use, given the size of its image in bytes.
-#[must_use]
-pub fn expected_dirty(image_bytes: u64) -> u64 {
-    (image_bytes / DIRTY_SHARE).max(DIRTY_BYTES_MIN)
-}
 
 impl Service {
     /// Returns the images in memory, and the number of running machines per image.

@@ -8,7 +8,6 @@ use vm::Class;
 use vm::class::Devices;
 
 use super::{Service, check_count};
-use crate::address::NodeAddress;
 use crate::engine::{Forked, FreezeFacts, Guest, ImageFacts, OpenSpec};
 use crate::error::NodeError;
 use crate::guest::network::Link;
@@ -16,6 +15,7 @@ use crate::metrics;
 use crate::peers::HOLDERS_MAX;
 use crate::registry::{Image, Origin};
 use crate::settings::{MachineSettings, REBUILD, mount_error};
+use api::NodeAddress;
 
 /// Base timeout for a fork on another node. That node first has to fetch the image's head (its metadata) and start worker
 /// processes.

@@ -153,6 +153,12 @@ impl Machines {
         self.registry.machines()
     }
 
+    /// Returns the running and ended machines that have a name.
+    #[must_use]
+    pub fn named(&self, name: &types::FullName) -> Vec<Machine> {
+        self.registry.named(name)
+    }
+
     /// Resolves a machine's ID or ID suffix, optionally within one tenant.
     ///
     /// # Errors
@@ -169,8 +175,8 @@ impl Machines {
         let machine = self.registry.machine(given)?;
         let id = machine.forked.id;
         if let Some(exit) = &machine.exit {
-            let console = exit.console.to_vec();
-            return Ok(MachineView { machine, usage: None, console, console_dropped_bytes: 0, residency: None });
+            let (console, console_dropped_bytes) = (exit.console.to_vec(), exit.console_dropped_bytes);
+            return Ok(MachineView { machine, usage: None, console, console_dropped_bytes, residency: None });
         }
         // The machine may exit between these calls, so return whatever is available.
         let usage = self.engine.usage(id);
@@ -301,7 +307,7 @@ impl Machines {
         tracing::debug!(machine = %id, %reason, "machine killed");
         metrics::killed();
         metrics::ended(reason);
-        self.registry.ended(id, Ended { reason, detail: why.to_owned() }, Arc::from([]));
+        self.registry.ended(id, Ended { reason, detail: why.to_owned() }, Arc::from([]), 0);
         self.accounts().remove(id);
         Ok(())
     }
@@ -310,11 +316,11 @@ impl Machines {
     pub(super) fn reap_claimed(&self, id: MachineId, ended: Ended) {
         tracing::info!(machine = %id, reason = %ended.reason, detail = ended.detail, "machine ended");
         metrics::ended(ended.reason);
-        let (console, _) = self.engine.console(id).unwrap_or_default();
+        let (console, dropped_bytes) = self.engine.console(id).unwrap_or_default();
         let tail = &console[console.len().saturating_sub(ENDED_CONSOLE_BYTES)..];
         // Record the exit before the cleanup: callers that no longer find the machine in the engine get the reason from the
         // registry.
-        self.registry.ended(id, ended, Arc::from(tail));
+        self.registry.ended(id, ended, Arc::from(tail), dropped_bytes + (console.len() - tail.len()) as u64);
         self.accounts().remove(id);
         if let Err(error) = self.engine.kill(id) {
             tracing::debug!(machine = %id, %error, "the machine was already cleaned up");

@@ -347,8 +347,11 @@ impl Machines {
         for (id, machine) in victims {
             // Skip machines that are already being killed.
             let Ok(id) = self.registry.claim(&id.to_string()) else { continue };
-            let hint =
-                if machine.is_task { "; give the job that much memory with --memory, or lower --max-parallel" } else { "" };
+            let hint = if machine.is_task {
+                "; give the job that much memory with --memory-limit, or lower --max-parallel"
+            } else {
+                ""
+            };
             let detail = format!(
                 "the node's machines and images exceeded --machine-memory ({} MiB); this machine used {} MiB{hint}",
                 limit_bytes >> 20,

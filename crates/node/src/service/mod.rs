@@ -46,7 +46,7 @@ use super::error::NodeError;
 use super::metrics;
 use super::network::Network;
 use super::registry::{Counts, Registry};
-pub use cluster::expected_dirty;
+pub use api::rules::COUNT_MAX;
 pub use fork::{ForkFrom, ForkReport, ForkSpec, ForkedChild, remote_fork_timeout};
 pub use images::{Building, HeldImage, HostImages, ImageView, Images};
 pub use machines::{Killed, MachineView, Machines};
@@ -55,9 +55,6 @@ use parallel::in_parallel;
 pub use remote::Offer;
 pub use template::TemplateView;
 pub use transition::Transition;
-
-/// Maximum number of children or IDs in one call.
-pub const COUNT_MAX: u64 = 10_000;
 
 /// A node's operations, backed by an engine and optionally a network.
 pub struct Service {

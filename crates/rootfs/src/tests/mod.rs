@@ -9,6 +9,7 @@ mod redirects;
 mod registry;
 mod sharing;
 mod sizes;
+#[cfg(feature = "helper")]
 mod volumes;
 
 use std::fs::{self, File};

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use agent::protocol::{FromAgent, MAIN_MESSAGE_MAX, REVISION_STREAMING, ToAgent};
+use crate::protocol::{FromAgent, MAIN_MESSAGE_MAX, REVISION_STREAMING, ToAgent};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite};
 

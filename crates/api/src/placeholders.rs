@@ -116,7 +116,9 @@ impl<'a> Usage<'a> {
 }
 
 impl FieldError {
-    pub(crate) fn new(task: usize, field: &str, why: String) -> Self {
+    /// Creates the error of a field in the input of a task.
+    #[must_use]
+    pub fn new(task: usize, field: &str, why: String) -> Self {
         Self { task, field: shown(field), why }
     }
 }
@@ -135,7 +137,9 @@ impl<'a> Fields<'a> {
         Self { values: serde_json::from_str(input).ok() }
     }
 
-    pub(crate) fn has(&self, name: &str) -> bool {
+    /// Returns whether the input has a field.
+    #[must_use]
+    pub fn has(&self, name: &str) -> bool {
         self.values.as_ref().is_some_and(|values| values.contains_key(name))
     }
 

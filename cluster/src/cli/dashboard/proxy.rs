@@ -8,29 +8,26 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use api::browser;
 use api::client::Client;
 use api::wire::ErrorAnswer;
-use axum::Json;
-use axum::body::Body;
-use axum::http::uri::Authority;
-use axum::http::{Method, Request, StatusCode, header};
-use axum::response::{IntoResponse, Response};
-use hyper::body::Incoming;
+use http_body_util::{Either, Full};
+use hyper::body::{Bytes, Incoming};
+use hyper::http::uri::Authority;
 use hyper::service::service_fn;
 use hyper::upgrade::OnUpgrade;
+use hyper::{Method, Request, StatusCode, header};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::net::TcpListener;
 
-use super::browser;
-use super::upgrade::relay_upgrade;
-
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+
+type Response = hyper::Response<Either<Incoming, Full<Bytes>>>;
 
 /// Serves the dashboard of the client's node.
 ///
-/// # Errors
 /// Returns only if the listener fails.
-pub async fn serve(listener: TcpListener, client: Client) -> io::Result<Infallible> {
+pub(super) async fn serve(listener: TcpListener, client: Client) -> io::Result<Infallible> {
     let own = listener.local_addr()?;
     loop {
         let (stream, from) = listener.accept().await?;
@@ -53,10 +50,18 @@ async fn handle(client: &Client, is_same_user: bool, mut request: Request<Incomi
     let path = request.uri().path();
     let is_file = request.method() == Method::GET && (path == "/" || path.starts_with("/dashboard"));
     if !is_same_user {
-        return (StatusCode::FORBIDDEN, "only the user who runs `farfork dashboard` may use it\n").into_response();
+        return own_response(
+            StatusCode::FORBIDDEN,
+            "text/plain; charset=utf-8",
+            "only the user who runs `farfork dashboard` may use it\n".into(),
+        );
     }
     if !is_local || !is_file && !browser::is_from_own_page(request.headers()) {
-        return (StatusCode::FORBIDDEN, "only the dashboard's own page may use this address\n").into_response();
+        return own_response(
+            StatusCode::FORBIDDEN,
+            "text/plain; charset=utf-8",
+            "only the dashboard's own page may use this address\n".into(),
+        );
     }
     for name in ["origin", "sec-fetch-site", "cookie"] {
         request.headers_mut().remove(name);
@@ -64,11 +69,28 @@ async fn handle(client: &Client, is_same_user: bool, mut request: Request<Incomi
     let upgrade = request.extensions_mut().remove::<OnUpgrade>();
     match client.relay(request).await {
         Ok(mut response) => {
-            relay_upgrade(upgrade, &mut response);
-            response.map(Body::new)
+            if let Some(browser) = upgrade.filter(|_| response.status() == StatusCode::SWITCHING_PROTOCOLS) {
+                tokio::spawn(relay(browser, hyper::upgrade::on(&mut response)));
+            }
+            response.map(Either::Left)
         }
-        Err(error) => (StatusCode::BAD_GATEWAY, Json(ErrorAnswer { error: error.body() })).into_response(),
+        Err(error) => {
+            let body = serde_json::to_vec(&ErrorAnswer { error: error.body() }).expect("an error serializes to JSON");
+            own_response(StatusCode::BAD_GATEWAY, "application/json", body.into())
+        }
     }
+}
+
+fn own_response(status: StatusCode, content_type: &'static str, body: Bytes) -> Response {
+    let response = hyper::Response::builder().status(status).header(header::CONTENT_TYPE, content_type);
+    response.body(Either::Right(Full::new(body))).expect("the status and the header are valid")
+}
+
+/// Copies bytes in both directions until both sides have closed or one fails.
+async fn relay(browser: OnUpgrade, node: OnUpgrade) {
+    let (Ok(browser), Ok(node)) = tokio::join!(browser, node) else { return };
+    // The page reports a broken connection itself.
+    tokio::io::copy_bidirectional(&mut TokioIo::new(browser), &mut TokioIo::new(node)).await.unwrap_or_default();
 }
 
 /// Returns whether the other end of a loopback connection belongs to this process's user.

@@ -8,6 +8,11 @@ use std::path::{Path, PathBuf};
 
 use tempfile::{NamedTempFile, TempPath};
 
+/// The remedy for missing guest files.
+pub const HOW_TO_INSTALL: &str = "from a release of farfork, install the wheel for x86_64, or unpack farfork-guests-VERSION-x86_64.tar.zst \
+    in /; then restart the node. In a checkout, run `make guest`. FARFORK_GUESTS names another directory";
+/// Exists on a host whose KVM is PVM.
+const PVM_MODULE: &str = "/sys/module/kvm_pvm";
 /// The files of the guest directory that [`BootFiles::find`] may use.
 pub const NAMES: [&str; 5] = ["initrd", "vmlinux", "vmlinux-pvm", "debian-vmlinuz", "debian-modules"];
 
@@ -40,7 +45,7 @@ impl BootFiles {
     /// # Errors
     /// If a file is missing or cannot be read.
     pub fn find(directory: &Path, kernel: Option<PathBuf>, initrd: Option<PathBuf>) -> Result<Self, BootFilesError> {
-        Self::find_for(Path::new(vm::host::EMULATES_RING_0).exists(), directory, kernel, initrd)
+        Self::find_for(Path::new(PVM_MODULE).exists(), directory, kernel, initrd)
     }
 
     fn find_for(

@@ -3,15 +3,13 @@
 use std::fmt;
 use std::str::FromStr;
 
+use crate::pem::{self, PemError};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use identity::pem::{self, PemError};
 use ring::rand::{SecureRandom, SystemRandom};
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 use thiserror::Error;
 use types::{Digest, Secret};
-
-use crate::from_hex;
 
 /// Maximum number of signatures of one artifact.
 pub const SIGNATURES_MAX: usize = 16;
@@ -142,6 +140,12 @@ impl fmt::Display for Signature {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}", self.key, hex::encode(self.bytes))
     }
+}
+
+/// Parses exactly `N` bytes of lowercase hexadecimal text.
+#[must_use]
+pub fn from_hex<const N: usize>(text: &str) -> Option<[u8; N]> {
+    hex::decode(text).ok().filter(|bytes| hex::encode(bytes) == text)?.try_into().ok()
 }
 
 #[cfg(test)]

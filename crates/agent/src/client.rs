@@ -1,14 +1,15 @@
 //! Async client for a guest's agent, over any stream. The agent is trusted only for information about its own guest.
 
-use agent::protocol::{
-    Exec, FRAME_MAX, Failed, FromAgent, LONG_MAX, OOM_KILLS_MAX, PIECE, REVISION_LONG, REVISION_STREAMING, ToAgent, VERSION,
-    body_len, decode, encode, encode_long,
+use crate::protocol::{
+    Exec, FRAME_MAX, Failed, FromAgent, LONG_MAX, NO_IMAGE_DEFAULTS, OOM_KILLS_MAX, PIECE, REVISION_LONG, REVISION_STREAMING,
+    ToAgent, VERSION, body_len, decode, encode, encode_long,
 };
-use agent::sandbox::Spawn;
+use crate::sandbox::Spawn;
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf};
 
 mod evaluate;
+pub mod files;
 
 pub use evaluate::Evaluated;
 
@@ -165,6 +166,22 @@ impl<S: AsyncRead + AsyncWrite> Guest<S> {
             self.sender.send_frame(&frame).await?;
         }
         Ok(())
+    }
+
+    /// Returns whether the machine has the default user and working directory of a container image.
+    ///
+    /// # Errors
+    /// [`GuestError`] if the connection closes.
+    pub async fn has_image_defaults(mut self) -> Result<bool, GuestError> {
+        // No request asks for this. A request without a program always fails, but the agent looks for the defaults first.
+        match self.run(Exec::default(), true).await {
+            Err(GuestError::Older(_)) => return Ok(false),
+            sent => sent?,
+        }
+        match self.receiver.receive().await {
+            Err(GuestError::Failed(failed)) => Ok(failed.message != NO_IMAGE_DEFAULTS),
+            response => Err(response.err().unwrap_or(GuestError::Unexpected)),
+        }
     }
 
     /// Starts a program that outlives this connection, and attaches to its output. The caller must check that the agent
