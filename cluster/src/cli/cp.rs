@@ -203,10 +203,11 @@ fn source_of(from: &Path) -> io::Result<(PathBuf, PathBuf)> {
 async fn get(id: &str, path: String, to: PathBuf, context: &Context) -> Result<(), CliError> {
     let output = |source| CliError::Write { file: to.clone(), source };
     let destination = Destination::of(&to).map_err(output)?;
-    if !matches!(destination, Destination::Path(_)) || to.is_dir() {
-        return get_into(id, path, &to, destination, context).await;
-    }
-    let parent = to.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let target = match destination {
+        Destination::Path(target) if !to.is_dir() => target,
+        destination => return get_into(id, path, &to, destination, context).await,
+    };
+    let parent = target.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     if to.as_os_str().as_encoded_bytes().ends_with(b"/") || !parent.is_dir() {
         return Err(CliError::Usage {
             message: format!("{} is not a directory", if parent.is_dir() { &to } else { parent }.display()),
@@ -219,9 +220,9 @@ async fn get(id: &str, path: String, to: PathBuf, context: &Context) -> Result<(
     let received = get_into(id, path, staging.path(), Destination::Path(staging.path().to_owned()), context).await;
     received.map_err(|error| if let CliError::PartialCopy(cause) = error { *cause } else { error })?;
     if let (Ok(old), true) = (to.metadata(), copy.symlink_metadata().is_ok_and(|new| new.is_file())) {
-        fs::set_permissions(&copy, old.permissions()).map_err(output)?;
+        fs::File::open(&copy).and_then(|new| agent::archive::inherit(&new, &old)).map_err(output)?;
     }
-    fs::rename(&copy, &to).map_err(output)
+    fs::rename(&copy, &target).map_err(output)
 }
 
 fn requested_name(path: &str) -> OsString {

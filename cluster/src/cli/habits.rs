@@ -54,6 +54,9 @@ const FLAGS: &[(&[&str], &str)] = &[
     (&["--privileged", "--cap-add"], "omit it: a machine has its own kernel, in which root may do everything"),
 ];
 
+/// The flags of `run` whose values are often names of files.
+const FILE_FLAGS: [&str; 6] = ["--input", "--inputs", "--jsonl", "--csv", "--file", "--keep"];
+
 /// Inserts `--` in front of the program of `exec` or `run`. Without it, that word was an error.
 #[must_use]
 pub fn with_separator(farfork: &Command, mut line: Vec<OsString>) -> Vec<OsString> {
@@ -64,8 +67,9 @@ pub fn with_separator(farfork: &Command, mut line: Vec<OsString>) -> Vec<OsStrin
     let commands = [subcommand, farfork];
     let Some(first) = next_positional(&commands, &line, at + 1) else { return line };
     let Some(program) = next_positional(&commands, &line, first + 1) else { return line };
-    // A stray word between flags and a `--` stays an error.
-    if program == first + 1 || line[program..].iter().all(|word| word != "--") {
+    // A stray word stays an error if a `--` follows, or if the shell may have made it from a pattern.
+    let follows_file = FILE_FLAGS.iter().any(|flag| line[program - 2] == *flag);
+    if program == first + 1 || !follows_file && line[program..].iter().all(|word| word != "--") {
         line.insert(program, "--".into());
     }
     line
@@ -138,6 +142,7 @@ mod tests {
             "exec a -- sh x",
             "exec -- a sh",
             "run py --input a b -- echo",
+            "run py --inputs a.txt b.txt --eval x",
             "run --template py -n 1 -- echo x",
             "run job.toml --input -x",
             "cp exec a b",

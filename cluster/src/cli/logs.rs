@@ -37,9 +37,14 @@ pub(crate) async fn run(arguments: &Arguments, context: &Context) -> Result<Exit
             remedy: "omit --output json".to_owned(),
         });
     }
-    let (mut id, mut shown) = (arguments.id.clone(), Shown::default());
+    let (mut id, mut shown, mut has_answered) = (arguments.id.clone(), Shown::default(), false);
     loop {
-        let answer = context.client.machine(&id).await?;
+        let answer = match context.client.machine(&id).await {
+            // The machine has been paused.
+            Err(error) if has_answered && error.body().is_one_of(&[api::ErrorCode::NotReady]) => return Ok(ExitCode::SUCCESS),
+            answer => answer?,
+        };
+        has_answered = true;
         let (dropped_bytes, text) = shown.advance(&answer.value.console);
         if dropped_bytes > 0 {
             eprintln!("{dropped_bytes} bytes were dropped before this");

@@ -108,7 +108,10 @@ fn unpack_file<R: Read>(entry: &mut Entry<'_, R>, directory: &Path, path: &Path)
 }
 
 /// Gives a new file the owner and permissions of the file that it replaces. New content never inherits the set-ID bits.
-fn inherit(file: &File, old: &Metadata) -> io::Result<()> {
+///
+/// # Errors
+/// If the permissions cannot be set.
+pub fn inherit(file: &File, old: &Metadata) -> io::Result<()> {
     let own_mode = file.metadata()?.mode();
     // Only root may give a file away, but its owner may still be able to set the group.
     fchown(file, Some(old.uid()), Some(old.gid())).or_else(|_| fchown(file, None, Some(old.gid()))).unwrap_or_default();

@@ -32,14 +32,19 @@ impl Drop for Upload {
     }
 }
 
+/// Makes an upload to a machine discard what a refusal leaves unread.
+pub(crate) async fn discarding_unread(request: Request) -> Request {
+    if request.method() != Method::PUT || !request.uri().path().starts_with("/v1/machines/") {
+        return request;
+    }
+    request.map(|body| {
+        let mut upload = Upload(body.into_data_stream());
+        Body::from_stream(stream::poll_fn(move |context| upload.0.poll_next_unpin(context)))
+    })
+}
+
 /// Middleware that forwards a request about another node's machine to that node.
 pub(crate) async fn to_machines_node(Shared(app): Shared<App>, mut request: Request, next: Next) -> Result<Response, ApiError> {
-    if request.method() == Method::PUT && request.uri().path().starts_with("/v1/machines/") {
-        request = request.map(|body| {
-            let mut upload = Upload(body.into_data_stream());
-            Body::from_stream(stream::poll_fn(move |context| upload.0.poll_next_unpin(context)))
-        });
-    }
     let machine = request.uri().path().strip_prefix("/v1/machines/").and_then(|rest| rest.split('/').next());
     // Any node resumes a paused machine.
     let machine = machine.filter(|id| {

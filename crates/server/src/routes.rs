@@ -233,6 +233,7 @@ pub(crate) fn router(app: App) -> Router {
     let router = with_fallbacks(routes.router.clone().into())
         .layer(middleware::from_fn_with_state(app.clone(), forward::to_machines_node))
         .layer(middleware::from_fn_with_state(app.clone(), names::of_machines))
+        .layer(middleware::map_request(forward::discarding_unread))
         .layer(middleware::from_fn_with_state(app.clone(), names::of_nodes))
         .layer(middleware::from_fn_with_state(app.clone(), admit::limit_rate))
         .layer(middleware::from_fn_with_state(&routes.rights, admit::admit))

@@ -53,7 +53,8 @@ fn real_container_image_is_run_built_on_and_named_as_in_docker() {
     fs::write(work.path().join("note"), "text").unwrap();
     run(&["cp", "note", "b:renamed"]);
     run(&["merge", "b", "--into", "a"]);
-    run(&["cp", "a:/renamed", "back"]);
+    std::os::unix::fs::symlink("back", work.path().join("link")).unwrap();
+    run(&["cp", "a:/renamed", "link"]);
     assert_eq!(fs::read_to_string(work.path().join("back")).unwrap(), "text");
     run(&["exec", "-d", "--name", "server", "a", "sleep", "999"]);
     assert!(run(&["ps", "a"]).contains("server"));

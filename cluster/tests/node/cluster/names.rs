@@ -54,6 +54,7 @@ fn name_follows_its_machine_through_every_operation() {
     let shown = second.cli(&["show", "web"]).out;
     assert!(shown.contains("state     paused") && shown.contains("node-1"), "{shown}");
     assert_eq!(first.http("POST", "/v1/machines/web/resume", b"").status, 200);
+    assert_eq!(first.http("POST", "/v1/machines/web/lifetime", b"").status, 400);
     check();
 
     // `fork` of a machine works on a node that does not run it, and a child does not inherit the name.
