@@ -227,6 +227,7 @@ def test_mcp() -> None:
         job = await call("job", template="py", command="sleep 600", inputs=[""], wait=0)
         assert not job["is_ended"] and await call("cancel_job", job=job["job"])
         assert "template" in (await call("fork", fails=True))["message"]
+        assert "name" in (await call("build_template", fails=True))["message"]
         tools = (await session.list_tools()).tools
         assert {tool.name for tool in tools} == called and all(tool.annotations for tool in tools)
 

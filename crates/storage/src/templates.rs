@@ -71,6 +71,8 @@ pub enum Export {
 /// Timeouts for other nodes' responses. `SURVEY_TIMEOUT` applies to listing and forking, which can proceed without a response.
 /// The timeout below it applies to finding the node that has a template's file.
 const SURVEY_TIMEOUT: Duration = Duration::from_millis(500);
+/// Time after which a list uses this node's replica of the state as it is.
+const FRESH_STATE_TIMEOUT: Duration = Duration::from_millis(500);
 const FIND_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Operations on templates.
@@ -520,7 +522,9 @@ impl Templates {
         let templates = here.iter().map(|view| self.describe_template(view)).collect();
         let mut answer = TemplatesAnswer { templates, ..TemplatesAnswer::default() };
         let Some(member) = self.local.member().ok().filter(|_| !is_forwarded) else { return Ok(answer) };
-        let state = member.consensus.stale();
+        // The list must have a template that another node has just built, but is also wanted without a quorum.
+        let state = tokio::time::timeout(FRESH_STATE_TIMEOUT, member.read()).await.ok().and_then(Result::ok);
+        let state = state.unwrap_or_else(|| member.consensus.stale());
         let local: BTreeSet<&FullName> = here.iter().map(|view| &view.name).collect();
         let missing: BTreeSet<String> = state
             .templates
