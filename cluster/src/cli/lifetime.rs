@@ -87,7 +87,7 @@ pub(super) fn mount(text: &str) -> Result<VolumeMount, String> {
     if text.starts_with(['/', '.', '~']) {
         let remedy =
             "copy it into a volume with `farfork volume create NAME --from DIRECTORY`, or into the machine with `farfork cp`";
-        return Err(format!("a directory of this host cannot be mounted; {remedy}"));
+        return Err(format!("a host directory cannot be mounted; {remedy}"));
     }
     text.parse().map_err(|error: <VolumeMount as std::str::FromStr>::Err| error.to_string())
 }

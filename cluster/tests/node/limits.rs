@@ -114,12 +114,12 @@ fn full_queue_returns_429_and_reads_still_work() {
 
 #[test]
 fn machines_are_registered_when_the_client_disconnects_midway() {
-    let node = InProcess::start(Limits::default(), "fork_ms=500");
+    let node = InProcess::start(Limits::default(), "fork_ms=3000");
     let body = br#"{"from":{"guest":"probe"},"count":3}"#;
     let mut leaver = connect(&node.socket);
     let head = format!("POST /v1/forks HTTP/1.1\r\nHost: x\r\nContent-Length: {}\r\n\r\n", body.len());
     leaver.write_all(&[head.as_bytes(), body].concat()).unwrap();
-    std::thread::sleep(Duration::from_millis(200));
+    std::thread::sleep(Duration::from_secs(2));
     drop(leaver);
     eventually("the machines are listed", || {
         http(&node.socket, "GET", "/v1/machines", b"").json()["machines"].as_array().unwrap().len() == 3

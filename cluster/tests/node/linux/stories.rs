@@ -68,7 +68,7 @@ fn real_children_have_their_own_identity_and_files() {
     assert_eq!(std::fs::read(back.path().join("tree/below/file")).unwrap(), vec![7; 300_000]);
     assert_eq!(std::fs::read_link(back.path().join("tree/link")).unwrap().to_str(), Some("below/file"));
     for (to, cause) in [
-        ("/nowhere", "directory /nowhere not found"),
+        ("/nowhere/tree", "directory /nowhere not found"),
         ("/root/tree/below/file", "file is not a directory"),
         ("/root/tree/below/file/", "file/ is not a directory"),
     ] {
