@@ -16,6 +16,9 @@ INSPECT := inspect-ai==0.3.298 inspect-sandboxes==0.6.1 daytona==0.242.0 modal==
 # The pinned SDKs that the gateway is tested with; `make soak` also runs the newest.
 SDKS_PYTHON := e2b==2.45.1 e2b-code-interpreter==2.9.1 mcp==2.4.1 pytest==9.2.0
 SDKS_NODE := e2b@2.52.0 @e2b/code-interpreter@2.8.0
+# The clients that `farfork docker` is tested with, from conda-forge and PyPI.
+DOCKER_PROGRAMS := docker-cli=29.5.2 docker-compose=5.5.1
+DOCKER_PYTHON := docker==7.2.0 mini-swe-agent==2.4.6
 # openapi-typescript needs TypeScript 5.
 WEB_TOOLS := typescript@5.9.3 @types/node@20.19.43 openapi-typescript@7.13.0 playwright-core@1.66.1 \
 	eslint@10.17.0 @eslint/js@10.0.1 typescript-eslint@8.77.0 globals@17.15.1
@@ -104,8 +107,8 @@ setup-python: ## install ruff, mypy, and the SDKs that tests are written against
 setup-web: ## install Node.js, and into the cache TypeScript, ESLint, Playwright and E2B's SDKs for JavaScript
 	@NODE_TOOLS="$(SDKS_NODE) $(WEB_TOOLS)" ./deploy/setup.sh web
 
-setup-sdks: setup-python setup-web ## install what the tests of clients and the dashboard need: SDKs, Chromium and Harbor
-	@HARBOR_VERSION=$(HARBOR_VERSION) ./deploy/setup.sh sdks
+setup-sdks: setup-python setup-web ## install what the tests of clients and the dashboard need: SDKs, Chromium, Harbor and Docker's clients
+	@HARBOR_VERSION=$(HARBOR_VERSION) DOCKER_PROGRAMS='$(DOCKER_PROGRAMS)' DOCKER_PYTHON='$(DOCKER_PYTHON)' ./deploy/setup.sh sdks
 
 check-python: setup-python ## check format, lints and types of the Python code
 	"$(PYTHON_TOOLS)/ruff" format --check --quiet

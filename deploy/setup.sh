@@ -112,13 +112,15 @@ need_host() { # need_host SUITE
     mv "$made.new" "$made"
 }
 
-# Installs a package of conda-forge into a directory. Fails if no conda client is installed.
-conda_install() { # conda_install DIRECTORY PACKAGE
+# Installs packages of conda-forge into a directory. Fails if no conda client is installed.
+conda_install() { # conda_install DIRECTORY PACKAGE...
+    prefix=$1
+    shift
     for conda in micromamba mamba conda; do
         command -v "$conda" >/dev/null 2>&1 || continue
-        echo "setup: installing $2 into $1"
-        rm -rf "$1"
-        "$conda" create --quiet --yes --prefix "$1" --override-channels --channel conda-forge "$2" >/dev/null && return 0
+        echo "setup: installing $* into $prefix"
+        rm -rf "$prefix"
+        "$conda" create --quiet --yes --prefix "$prefix" --override-channels --channel conda-forge "$@" >/dev/null && return 0
     done
     return 1
 }
@@ -131,6 +133,19 @@ need_terraform() {
     fi
     conda_install "$made" 'terraform>=1.9' ||
         echo "setup: install Terraform, or micromamba to get it with: tests of its modules will be SKIPPED" >&2
+}
+
+# Debian 12 has no current Compose, and its `docker` comes with an engine.
+need_docker_clients() {
+    made=$cache/docker-cli
+    # shellcheck disable=SC2086
+    if [ "$(cat "$made/farfork-version" 2>/dev/null)" = "$DOCKER_PROGRAMS" ] || conda_install "$made" $DOCKER_PROGRAMS; then
+        echo "$DOCKER_PROGRAMS" >"$made/farfork-version"
+    else
+        echo "setup: install micromamba to get Docker's clients: tests of farfork docker will be SKIPPED" >&2
+    fi
+    # shellcheck disable=SC2086
+    need_python docker-python "tests of farfork docker" $DOCKER_PYTHON
 }
 
 # The S3 server of the tests. Debian has none.
@@ -209,6 +224,7 @@ for what in "$@"; do
         need_package openssl openssl
         need_package chromium chromium
         need_harness harbor "harbor[e2b]==$HARBOR_VERSION"
+        need_docker_clients
         ;;
     inspect)
         # shellcheck disable=SC2086

@@ -24,6 +24,7 @@ const MAY_USE: &[(&str, &[&str])] = &[
     ("agent", &["types"]),
     ("api", &["types", "control"]),
     ("rootfs", &["types", "identity", "api"]),
+    ("docker", &["types", "agent", "api", "rootfs", "dockerfile"]),
     ("artifact", &["types", "store", "identity", "api", "rootfs"]),
     ("bucket", &["types", "store"]),
     ("node", &["types", "store", "vm", "identity", "pages", "control", "agent", "api"]),
@@ -128,6 +129,7 @@ const MAY_USE: &[(&str, &[&str])] = &[
             "server",
             "rootfs",
             "dockerfile",
+            "docker",
             "report",
         ],
     ),
@@ -140,7 +142,7 @@ const MAY_USE: &[(&str, &[&str])] = &[
 ];
 
 /// The workspace crates that the command line may use without its feature `node`.
-const IN_CLIENT: &[&str] = &["types", "identity", "control", "agent", "api", "rootfs", "dockerfile", "report"];
+const IN_CLIENT: &[&str] = &["types", "identity", "control", "agent", "api", "rootfs", "dockerfile", "docker", "report"];
 
 /// External crates that a workspace crate must not depend on directly.
 const MAY_NOT_USE: &[(&str, &[&str])] = &[

@@ -25,7 +25,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
         "Administration",
         &["node", "cluster", "user", "quota", "usage", "secret", "store", "backup", "restore", "audit", "trust"],
     ),
-    ("Setup", &["down", "doctor", "context", "whoami", "mcp", "completions", "man"]),
+    ("Setup", &["down", "doctor", "context", "whoami", "docker", "mcp", "completions", "man"]),
 ];
 
 /// Gives the top-level command its grouped help.

@@ -21,6 +21,7 @@ pub mod cpu;
 pub mod dashboard;
 pub mod destination;
 pub mod diff;
+pub mod docker;
 #[cfg(feature = "node")]
 pub mod doctor;
 pub mod error;
@@ -183,6 +184,7 @@ enum Command {
     Claim(history::ClaimArguments),
     Move(history::MoveArguments),
     Mcp(mcp::Arguments),
+    Docker(docker::Arguments),
     Template(template::Arguments),
     Image(image::Arguments),
     Volume(volume::Arguments),
@@ -297,6 +299,7 @@ fn dispatch(command: Command, global: &Global) -> Outcome {
         Command::Exec(arguments) => Ok(session()?.run_for_guest(async |context| exec::run(arguments, context).await)),
         Command::Eval(arguments) => Ok(session()?.run_for_guest(async |context| eval::run(arguments, context).await)),
         Command::Attach(arguments) => Ok(session()?.run_for_guest(async |context| programs::attach(arguments, context).await)),
+        Command::Docker(arguments) => Ok(session()?.run_for_guest(async |context| docker::run(arguments, context).await)),
         Command::Mcp(arguments) => session()?.run_reading_stdin(async |context| mcp::run(&arguments, context).await),
         Command::Run(arguments) if arguments.is_for_one_machine() => {
             Ok(session()?.run_for_guest(async |context| run::run_one(arguments, context).await))

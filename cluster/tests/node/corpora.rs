@@ -20,6 +20,7 @@ fn corpora_replay_with_mutations() {
     corpus::replay(&jobs::fuzzing::TARGETS, seed(), rounds);
     corpus::replay(&STORAGE_TARGETS, seed(), rounds);
     corpus::replay(&dockerfile::fuzzing::TARGETS, seed(), rounds);
+    corpus::replay(&docker::fuzzing::TARGETS, seed(), rounds);
     held("mutated inputs for each of the parsers", rounds);
 }
 
@@ -42,6 +43,9 @@ fn corpus_seeds_can_be_regenerated() {
     }
     for (target, name, bytes) in dockerfile::fuzzing::seeds() {
         corpus::seed(&dockerfile::fuzzing::TARGETS, target, name, &bytes);
+    }
+    for (target, name, bytes) in docker::fuzzing::seeds() {
+        corpus::seed(&docker::fuzzing::TARGETS, target, name, &bytes);
     }
     for (name, bytes) in e2b::fuzzing::SEEDS {
         corpus::seed(&cli::fuzzing::TARGETS, "gateway", name, bytes);

@@ -190,7 +190,15 @@ impl<S: AsyncRead + AsyncWrite> Guest<S> {
     /// # Errors
     /// [`GuestError`] if the request is too long or the connection closes.
     pub async fn spawn(&mut self, spawn: Spawn) -> Result<(), GuestError> {
-        for frame in encode_long(&ToAgent::Spawn(spawn)).map_err(|_| GuestError::TooLong)? {
+        self.request(&ToAgent::Spawn(spawn)).await
+    }
+
+    /// Sends a request that may need several frames.
+    ///
+    /// # Errors
+    /// [`GuestError`] if the request is too long or the connection closes.
+    pub async fn request(&mut self, request: &ToAgent) -> Result<(), GuestError> {
+        for frame in encode_long(request).map_err(|_| GuestError::TooLong)? {
             self.sender.send_frame(&frame).await?;
         }
         Ok(())

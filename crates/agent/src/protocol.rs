@@ -24,6 +24,7 @@ use types::MachineId;
 use crate::build::BuildRequest;
 use crate::compare::{Change, CompareRequest, Conflict};
 use crate::sandbox::{Changed, Entry, FileOrder, ProgramAction, ProgramSelector, Running, Spawn, Stat};
+use crate::workload::{Report, WorkloadRequest};
 pub use frame::{FrameError, body_len, decode, encode, encode_long, receive, receive_pieces, send};
 
 /// The port on which agents listen.
@@ -33,7 +34,7 @@ pub const GROW_ROOT: &str = "FARFORK_GROW_ROOT";
 /// The protocol version of this build.
 pub const VERSION: u16 = 1;
 /// The protocol revision that this build supports. Each revision adds messages without changing [`VERSION`].
-pub const REVISION: u16 = 9;
+pub const REVISION: u16 = 10;
 /// First revision with long messages, the container image's default user and directory, and sparse file transfer.
 pub const REVISION_LONG: u16 = 2;
 /// First revision with spawned programs and single-file operations.
@@ -219,6 +220,8 @@ pub enum ToAgent {
     },
     /// Like [`ToAgent::File`], but also in a machine that has no identity, which a diff or merge only reads.
     InspectFile(FileOrder),
+    /// Starts or observes the main program of a container.
+    Workload(WorkloadRequest),
 }
 
 /// A message from the agent to the host.
@@ -294,6 +297,8 @@ pub enum FromAgent {
     Warning(String),
     /// The guest has no bundle of root certificates. The host sends one as [`ToAgent::Data`], up to [`ToAgent::DataEnd`].
     NeedsRoots,
+    /// A response to [`ToAgent::Workload`].
+    Workload(Report),
 }
 
 /// State of the agent: whether the guest's processes are running, or are stopped for a fork.

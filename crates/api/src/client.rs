@@ -24,6 +24,7 @@ use hyper::http::request;
 use hyper::upgrade::Upgraded;
 use hyper::{Method, Request, Response, StatusCode, header};
 use hyper_util::rt::TokioIo;
+use rustix::net::sockopt;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use thiserror::Error;
@@ -47,6 +48,8 @@ pub use routes::NodeChange;
 pub const AGENT_PROTOCOL: &str = "farfork-agent/1";
 /// Timeout for connecting to one node before the next is tried.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time between TCP keepalive probes on an idle connection.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// API client with one method per route. Each request opens its own connection.
 #[derive(Clone, Debug)]
@@ -350,6 +353,10 @@ impl Remote {
     async fn connect_with(&self, url: &Url) -> io::Result<TlsStream<TcpStream>> {
         let stream = TcpStream::connect((url.host.as_str(), url.port)).await?;
         stream.set_nodelay(true)?;
+        // A client that only reads, such as `exec`, would otherwise wait forever for a node that has lost power.
+        sockopt::set_socket_keepalive(&stream, true)?;
+        sockopt::set_tcp_keepidle(&stream, KEEPALIVE_INTERVAL)?;
+        sockopt::set_tcp_keepintvl(&stream, KEEPALIVE_INTERVAL)?;
         let name = ServerName::try_from(url.host.clone()).map_err(io::Error::other)?;
         TlsConnector::from(Arc::clone(&self.tls)).connect(name, stream).await
     }

@@ -73,6 +73,7 @@ pub(crate) enum Kind {
     Checkpoint,
     Base,
     Job,
+    Record,
 }
 
 /// The rest of an object.
@@ -98,6 +99,8 @@ pub(crate) enum Record {
     Checkpoint(Uuid, CheckpointRecord),
     /// The parts are the job, its payload or nothing, and then batches of outputs.
     Job(JobId),
+    /// The key and the value of a tenant's record.
+    Value(String, Secret),
 }
 
 /// The encrypted part of a backup.
@@ -256,6 +259,7 @@ impl fmt::Display for Kind {
             Self::Checkpoint => "checkpoint",
             Self::Base => "base",
             Self::Job => "job",
+            Self::Record => "record",
         })
     }
 }

@@ -78,6 +78,9 @@ fn settings(state: &State, now_unix_ms: u64) -> Vec<Object> {
             ));
         }
     }
+    for ((tenant, key), value) in &state.records.values {
+        objects.push(object(Kind::Record, Some(tenant), key.clone(), None, Record::Value(key.clone(), (**value).clone())));
+    }
     let claims: Vec<_> = state.histories.claims.iter().map(|(key, claim)| (key.clone(), Claim::clone(claim))).collect();
     for own in claims.chunk_by(|(one, _), (next, _)| one.tenant == next.tenant) {
         let tenant = &own[0].0.tenant;

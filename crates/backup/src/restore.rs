@@ -106,6 +106,11 @@ impl Restore<'_> {
                     secrets.and_then(|secrets| secrets.named.get(&name)).map(|other: &StoredSecret| *other == *secret);
                 self.propose_unless(is_same, Command::Tenants(TenantStep::SetSecret(tenant, name, secret))).await
             }
+            Record::Value(key, value) => {
+                let is_same = state.records.values.get(&(tenant.clone(), key.clone())).map(|other| **other == value);
+                let change = control::state::RecordChange { key, old: None, new: Some(value) };
+                self.propose_unless(is_same, Command::Records(tenant, vec![change])).await
+            }
             Record::Claims(claims) => self.claims(&state, claims).await,
             Record::Template(name) => self.template(&state, item, full(name)).await,
             Record::Tag(name) => {

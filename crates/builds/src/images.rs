@@ -21,6 +21,10 @@ pub(crate) fn reference(image: &str) -> Result<RegistryReference, BuildError> {
 impl Build<'_> {
     /// Returns the entry of an image with the image's settings, and pulls the image if necessary. `None` is `FROM scratch`.
     pub(crate) async fn image(&self, image: Option<&str>) -> Result<(Layer, Config), BuildError> {
+        if let Some((image, (template, config))) = image.and_then(|image| self.options.bases.get_key_value(image)) {
+            let (step, boot) = (format!("FROM {image}"), Boot::for_steps(BUILD_MEMORY_BYTES, 1));
+            return Ok((self.reboot(&step, &self.template(template)?, boot, Some(config)).await?, config.clone()));
+        }
         let reference = image.map(reference).transpose()?;
         let shown = reference.as_ref().map_or_else(|| "scratch".to_owned(), ToString::to_string);
         let disk_bytes = self.options.disk_bytes.unwrap_or(DISK_BYTES);

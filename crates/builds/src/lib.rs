@@ -47,7 +47,7 @@ use std::time::{Duration, Instant};
 
 use api::Caller;
 use api::wire::{BuildEvent, Built, ModelChoice, RegistryCredentials};
-use dockerfile::Context;
+use dockerfile::{Config, Context};
 use futures_util::future::BoxFuture;
 use machines::fork::Forks;
 use machines::inventory::Machines;
@@ -61,7 +61,7 @@ use storage::templates::Templates;
 use storage::volumes::Volumes;
 use tenants::quotas::Quotas;
 use tokio::sync::OnceCell;
-use types::Tenant;
+use types::{FullName, Tenant};
 
 use crate::tracked::TrackedBuild;
 pub use derive::Derivation;
@@ -95,6 +95,8 @@ pub(crate) struct Options {
     /// Name of the template, or else of its base.
     subject: String,
     credentials: BTreeMap<String, RegistryCredentials>,
+    /// The templates that take the place of images, with the settings of those images.
+    bases: BTreeMap<String, (FullName, Config)>,
     memory_bytes: Option<u64>,
     vcpus: Option<u8>,
     disk_bytes: Option<u64>,
@@ -224,6 +226,7 @@ impl Builds {
                 is_cached,
                 workdir: config.directory(),
                 user: config.user(),
+                config: serde_json::to_value(&config).ok(),
             })
         };
         Box::pin(async move { tokio::time::timeout(timeout, building).await.unwrap_or(Err(BuildError::Timeout)) })

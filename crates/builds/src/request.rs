@@ -130,9 +130,17 @@ impl Builds {
             Ok::<FullName, OperationError>(caller.name(&format!("{}/{}", name.tenant, name.name))?)
         };
         let name = name.as_deref().map(full_name).transpose()?;
+        let mut bases = BTreeMap::new();
         let source = match from {
             BuildSource::Image(image) => CachedSource::Image(images::reference(&image)?.to_string()),
-            BuildSource::Dockerfile(source) => parse(source)?,
+            BuildSource::Dockerfile(source) => {
+                for (image, base) in &source.images {
+                    let invalid = |_| OperationError::Invalid(format!("the settings of the image {image:.200} are invalid"));
+                    let config = serde_json::from_value(base.config.clone()).map_err(invalid)?;
+                    bases.insert(image.clone(), (full_name(&base.template)?, config));
+                }
+                parse(source)?
+            }
             BuildSource::Template(_) if name.is_some() || start != BuildStart::default() => {
                 let message = "a build from a template has no `name` and no `start`; derive a template instead";
                 return Err(OperationError::Invalid(message.to_owned()).into());
@@ -144,11 +152,17 @@ impl Builds {
             (Some(name), _) | (_, CachedSource::Template(name)) => name.tenant.clone(),
             _ => own,
         };
+        if bases.values().any(|(base, _)| base.tenant != tenant) {
+            return Err(
+                OperationError::Invalid("the templates in `images` must belong to the build's tenant".to_owned()).into()
+            );
+        }
         // Whoever forks an image directly gets what a container of it would have.
         start.allow_secrets |= name.is_none();
         let options = Options {
             subject: String::new(),
             credentials,
+            bases,
             memory_bytes,
             vcpus,
             disk_bytes,
@@ -235,7 +249,7 @@ impl Build<'_> {
 }
 
 fn parse(source: DockerfileSource) -> Result<CachedSource, BuildError> {
-    let DockerfileSource { text, path, target, arguments, secrets } = source;
+    let DockerfileSource { text, path, target, arguments, secrets, images: _ } = source;
     let path = path.map_or_else(|| "Dockerfile".to_owned(), |path| format!("{path:.200}"));
     let plan = Dockerfile::parse(&text).and_then(|file| Plan::new(file, arguments, target.as_deref()));
     let plan = Box::new(plan.map_err(|error| BuildError::of_dockerfile(&path, error))?);

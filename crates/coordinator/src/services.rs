@@ -34,6 +34,7 @@ use storage::tags::Tags;
 use storage::templates::Templates;
 use storage::volumes::Volumes;
 use tenants::quotas::Quotas;
+use tenants::records::RecordStore;
 use tenants::secrets::SecretStore;
 use tenants::usage::Metering;
 use tenants::users::Users;
@@ -63,6 +64,7 @@ pub struct Services {
     pub users: Arc<Users>,
     pub quotas: Arc<Quotas>,
     pub secrets: Arc<SecretStore>,
+    pub records: Arc<RecordStore>,
     pub metering: Arc<Metering>,
     pub(crate) files: Arc<StoredFiles>,
     pub(crate) paused: Arc<PausedImages>,
@@ -103,6 +105,7 @@ impl Services {
         let users = Users::new(&local);
         let quotas = Quotas::new(&local);
         let secrets = SecretStore::new(&local, &quotas);
+        let records = RecordStore::new(&local);
         let metering = Metering::new(&local);
         let files = StoredFiles::new(&local);
         let paused = PausedImages::new(&local);
@@ -147,6 +150,7 @@ impl Services {
             users,
             quotas,
             secrets,
+            records,
             metering,
             files,
             paused,

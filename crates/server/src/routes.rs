@@ -147,6 +147,9 @@ fn declare_routes() -> Routes {
     routes.public(READ, routes!(tenants::list_secrets));
     routes.public(ADMIN, routes!(tenants::set_secret));
     routes.public(ADMIN, routes!(tenants::remove_secret));
+    // Records hold the variables of containers, which are as secret as the files of machines.
+    routes.public(SUBMIT, routes!(tenants::list_records));
+    routes.public(SUBMIT, routes!(tenants::change_records));
     routes.public(Need::Host, routes!(audit::list));
     routes.public(READ, routes!(node::show));
     routes.public(READ, routes!(openapi));

@@ -1,8 +1,11 @@
-//! Handlers for quotas, usage and secrets.
+//! Handlers for quotas, usage, secrets and records.
 
 use ::node::NodeError;
 use api::Caller;
-use api::wire::{Quota, QuotasAnswer, SecretInfo, SecretRequest, SecretsAnswer, UsageAnswer, UsageQuery};
+use api::wire::{
+    ChangeRecordsAnswer, ChangeRecordsRequest, Quota, QuotasAnswer, RecordsAnswer, RecordsQuery, SecretInfo, SecretRequest,
+    SecretsAnswer, UsageAnswer, UsageQuery,
+};
 use axum::extract::State as Shared;
 use axum::{Extension, Json};
 use membership::forward::Forwarded;
@@ -111,4 +114,40 @@ pub(crate) async fn remove_secret(
     PathText(name): PathText,
 ) -> Result<Json<SecretInfo>, ApiError> {
     Ok(Json(app.services().secrets.remove_secret(&caller, &name).await?))
+}
+
+/// Lists records, which are small values that a tenant's clients share
+///
+/// Keys that begin with `docker/` belong to `farfork docker`.
+#[utoipa::path(
+    get,
+    path = "/v1/records",
+    tag = "tenants",
+    params(RecordsQuery),
+    responses((status = 200, description = "Records of the caller's tenant", body = RecordsAnswer))
+)]
+pub(crate) async fn list_records(
+    Shared(app): Shared<App>,
+    Extension(caller): Extension<Caller>,
+    QueryOf(query): QueryOf<RecordsQuery>,
+) -> Result<Json<RecordsAnswer>, ApiError> {
+    Ok(Json(RecordsAnswer { records: app.services().records.list_records(&caller, &query.prefix.unwrap_or_default()).await? }))
+}
+
+/// Changes records, if all have the expected values
+///
+/// The records of a tenant have at most 32 MiB.
+#[utoipa::path(
+    post,
+    path = "/v1/records",
+    tag = "tenants",
+    request_body = ChangeRecordsRequest,
+    responses((status = 200, description = "Whether the records were changed", body = ChangeRecordsAnswer))
+)]
+pub(crate) async fn change_records(
+    Shared(app): Shared<App>,
+    Extension(caller): Extension<Caller>,
+    JsonBody(request): JsonBody<ChangeRecordsRequest>,
+) -> Result<Json<ChangeRecordsAnswer>, ApiError> {
+    Ok(Json(ChangeRecordsAnswer { is_applied: app.services().records.change_records(&caller, request.changes).await? }))
 }

@@ -78,7 +78,14 @@ impl Arguments {
                 ContextError::Io { path, source } => CliError::Input { file: path, source },
                 other => CliError::Usage { message: other.to_string(), remedy: "exclude files with .dockerignore".to_owned() },
             })?;
-        let source = DockerfileSource { text: content, path: Some(text::name(&file)), target, arguments, secrets };
+        let source = DockerfileSource {
+            text: content,
+            path: Some(text::name(&file)),
+            target,
+            arguments,
+            secrets,
+            images: BTreeMap::new(),
+        };
         Ok((
             ClusterBuildRequest { credentials, pull, no_cache, ..ClusterBuildRequest::of(BuildSource::Dockerfile(source)) },
             context,

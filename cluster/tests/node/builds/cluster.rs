@@ -12,7 +12,7 @@ use crate::linux;
 use crate::support::{CliOutput, Node, PROGRAM, is_root};
 
 /// Starts a registry, and a cluster whose nodes all reach it on their loopback interface.
-fn cluster(nodes: usize, more: &[&str]) -> (Images, Cluster) {
+pub(super) fn cluster(nodes: usize, more: &[&str]) -> (Images, Cluster) {
     let (images, mut cluster) = (Images::start(false), Cluster::unstarted("builds", nodes));
     cluster.node_args =
         [&[linux::cpu().as_str(), "--suspect-after=10s"], more].concat().into_iter().map(str::to_owned).collect();

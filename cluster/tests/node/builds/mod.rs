@@ -2,6 +2,7 @@
 
 mod buildah;
 mod cluster;
+mod docker;
 mod dockerfiles;
 mod guide;
 mod habits;

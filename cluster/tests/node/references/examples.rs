@@ -275,6 +275,8 @@ pub(super) const SECTIONS: [(&str, &[Example]); 13] = [
             ),
             runs("tenants_list_secrets", &["ask /v1/secrets | jq '.secrets | map(.name)'"]),
             runs("tenants_remove_secret", &["ask /v1/secrets/llm -X DELETE | jq .name"]),
+            runs("tenants_change_records", &["ask /v1/records -d '{\"changes\":[{\"key\":\"app/lock\",\"new\":\"a\"}]}'"]),
+            runs("tenants_list_records", &["ask '/v1/records?prefix=app/'"]),
         ],
     ),
     (

@@ -31,6 +31,9 @@ const DRAINED_MAX: usize = 1 << 20;
 /// Maximum time for viewers to read the remaining output and the exit status.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Receives the output and the exit of the workload.
+pub(super) type Log = Box<dyn Fn(&FromAgent) + Send>;
+
 /// Supervises one spawned program.
 pub(super) struct Keeper {
     program: Program,
@@ -40,6 +43,7 @@ pub(super) struct Keeper {
     viewers: Vec<Viewer>,
     deadline: Option<Instant>,
     is_overdue: bool,
+    log: Option<Log>,
 }
 
 /// A connection that is attached to the program's output.
@@ -60,10 +64,10 @@ enum Source {
 }
 
 impl Keeper {
-    pub(super) fn new(program: Program, handle: Arc<ProgramHandle>, deadline_ms: Option<u64>) -> Self {
+    pub(super) fn new(program: Program, handle: Arc<ProgramHandle>, deadline_ms: Option<u64>, log: Option<Log>) -> Self {
         let deadline = deadline_ms.and_then(|timeout_ms| Instant::now().checked_add(Duration::from_millis(timeout_ms)));
         let (input, viewers) = (VecDeque::new(), Vec::new());
-        Self { program, handle, input, is_input_over: false, viewers, deadline, is_overdue: false }
+        Self { program, handle, input, is_input_over: false, viewers, deadline, is_overdue: false, log }
     }
 
     /// Relays the program's input and output until it has exited and all attached clients have been sent its exit status.
@@ -77,7 +81,12 @@ impl Keeper {
             for source in ready {
                 match source {
                     Source::Wakeup => self.apply(self.orders()),
-                    Source::End => (ended, self.deadline, has_output) = (Some(Instant::now()), None, true),
+                    Source::End => {
+                        (ended, self.deadline, has_output) = (Some(Instant::now()), None, true);
+                        if self.log.is_some() {
+                            super::freezer::signal_all(Signal::KILL).unwrap_or_default();
+                        }
+                    }
                     Source::Input => self.write_input(),
                     Source::Output(number) => {
                         let bytes = self.forward_output(number);
@@ -202,6 +211,9 @@ impl Keeper {
     }
 
     fn broadcast(&mut self, message: &FromAgent) {
+        if let Some(log) = &self.log {
+            log(message);
+        }
         for viewer in &mut self.viewers {
             viewer.enqueue(message);
             viewer.is_gone |= viewer.unsent.len() > BACKLOG_MAX_BYTES;

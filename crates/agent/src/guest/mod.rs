@@ -44,6 +44,7 @@ mod users;
 mod variables;
 mod volumes;
 mod watch;
+mod workload;
 
 use std::fs::File;
 use std::io::Write;
@@ -72,6 +73,7 @@ struct Guest {
     reaper: Arc<Reaper>,
     /// Programs that outlive their connections.
     programs: Arc<Programs>,
+    workload: Arc<workload::Workload>,
     main: OnceLock<MainProcess>,
     /// The machine ID that the host assigned last; `None` in a template.
     machine: Mutex<Option<MachineId>>,
@@ -133,6 +135,7 @@ pub fn main() -> ExitCode {
         page_cache: memory::PageCache::default(),
         reaper: Reaper::start(),
         programs: Arc::default(),
+        workload: Arc::default(),
         main: OnceLock::new(),
         machine: Mutex::default(),
         urandom,

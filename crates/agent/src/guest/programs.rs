@@ -10,10 +10,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use parking_lot::{Mutex, MutexGuard};
 use rustix::event::{EventfdFlags, eventfd};
 use rustix::io::Errno;
-use rustix::process::{Pid, Signal, kill_process_group};
+use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use vsock::VsockStream;
 
-use super::keeper::Keeper;
+use super::keeper::{Keeper, Log};
 use super::response::{failed, respond};
 use super::{Guest, exec, paths};
 use crate::protocol::{FrameError, FromAgent, send};
@@ -38,6 +38,7 @@ struct Table {
 pub(super) struct ProgramHandle {
     info: Running,
     has_input: bool,
+    is_workload: bool,
     orders: Mutex<Vec<Order>>,
     /// An eventfd that wakes the keeper.
     pub(super) wakeup: OwnedFd,
@@ -102,13 +103,14 @@ impl Table {
 
 /// Starts a program and hands this connection over to its keeper.
 pub(super) fn spawn(guest: &Guest, stream: &mut VsockStream, spawn: Spawn) -> Result<(), FrameError> {
-    match begin(guest, stream, spawn) {
-        Ok(()) => Err(FrameError::HandedOver),
+    match stream.try_clone().and_then(|viewer| begin(guest, Some(viewer), spawn)) {
+        Ok(_) => Err(FrameError::HandedOver),
         Err(error) => send(stream, &failed("", &error)),
     }
 }
 
-fn begin(guest: &Guest, stream: &VsockStream, spawn: Spawn) -> io::Result<()> {
+/// Starts a program, and returns its PID. Without a viewer it is the workload.
+pub(super) fn begin(guest: &Guest, viewer: Option<VsockStream>, spawn: Spawn) -> io::Result<i32> {
     let Spawn { mut program, tag, deadline_ms } = spawn;
     let info = (program.arguments.clone(), program.environment.clone(), program.directory.clone());
     program.directory = program.directory.or_else(|| guest.of_image()?.directory);
@@ -120,7 +122,10 @@ fn begin(guest: &Guest, stream: &VsockStream, spawn: Spawn) -> io::Result<()> {
         return Err(io::Error::new(io::ErrorKind::NotFound, format!("cwd '{}' does not exist", directory.display())));
     }
     program.directory = Some(directory.to_string_lossy().into_owned());
-    let viewer = stream.try_clone()?;
+    let log = viewer.is_none().then(|| -> Log {
+        let workload = Arc::clone(&guest.workload);
+        Box::new(move |message| workload.record(message))
+    });
     let wakeup = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
     // Hold the lock until the program is registered, because its keeper may finish at once.
     let mut table = guest.programs.lock();
@@ -129,19 +134,25 @@ fn begin(guest: &Guest, stream: &VsockStream, spawn: Spawn) -> io::Result<()> {
     let started = started.map_err(|error| io::Error::new(error.kind(), format!("starting {name}: {error}")))?;
     let (arguments, environment, directory) = info;
     let info = Running { pid: started.pid, tag, arguments, environment, directory };
-    let orders = Mutex::new(vec![Order::Show(viewer)]);
-    let handle =
-        Arc::new(ProgramHandle { info, has_input: started.input.is_some(), orders, wakeup, unread: AtomicUsize::new(0) });
+    let orders = Mutex::new(viewer.into_iter().map(Order::Show).collect());
+    let handle = Arc::new(ProgramHandle {
+        info,
+        has_input: started.input.is_some(),
+        is_workload: log.is_some(),
+        orders,
+        wakeup,
+        unread: AtomicUsize::new(0),
+    });
     table.running.insert(started.pid, Arc::clone(&handle));
     let (programs, reaper) = (Arc::clone(&guest.programs), Arc::clone(&guest.reaper));
-    let (pid, keeper) = (started.pid, Keeper::new(started, Arc::clone(&handle), deadline_ms));
+    let (pid, keeper) = (started.pid, Keeper::new(started, Arc::clone(&handle), deadline_ms, log));
     let thread = std::thread::Builder::new().stack_size(256 << 10).spawn(move || keeper.run(&programs, &reaper));
     if thread.is_err() {
         table.running.remove(&pid);
         guest.reaper.forget(pid);
         kill_process_group(Pid::from_raw(pid).ok_or(Errno::SRCH)?, Signal::KILL)?;
     }
-    thread.map(drop)
+    thread.map(|_| pid)
 }
 
 /// Attaches this connection to a spawned program's output. If the program has already exited, sends its exit status instead.
@@ -188,6 +199,9 @@ pub(super) fn tell(
     what: ProgramAction,
 ) -> Result<(), FrameError> {
     let found = guest.programs.lock().find(which).map(Arc::clone);
+    if found.as_ref().is_ok_and(|handle| handle.is_workload) && what == ProgramAction::Signal(Signal::KILL.as_raw()) {
+        guest.workload.note_kill();
+    }
     respond(stream, found.and_then(|handle| apply_control(&handle, what)))
 }
 
@@ -204,7 +218,7 @@ fn apply_control(handle: &ProgramHandle, what: ProgramAction) -> io::Result<()> 
         ProgramAction::Signal(number) => {
             let group = Pid::from_raw(handle.info.pid).ok_or(Errno::SRCH)?;
             let signal = Signal::from_named_raw(number).ok_or(Errno::INVAL)?;
-            Ok(kill_process_group(group, signal)?)
+            Ok(if handle.is_workload { kill_process(group, signal) } else { kill_process_group(group, signal) }?)
         }
     }
 }

@@ -5,7 +5,7 @@ use std::io;
 use vsock::VsockStream;
 
 use super::response::{failed, refused, respond};
-use super::{Guest, build, commands, compare, dial, entries, etc, exec, files, gate, identity, log, programs};
+use super::{Guest, build, commands, compare, dial, entries, etc, exec, files, gate, identity, log, programs, workload};
 use crate::protocol::{
     FrameError, FromAgent, LONG_MAX, Phase, REVISION, ToAgent, VERSION, decode, receive, receive_pieces, send,
 };
@@ -76,6 +76,7 @@ fn serve_one(guest: &Guest, stream: &mut VsockStream, request: ToAgent) -> Resul
             | ToAgent::Dial { .. }
             | ToAgent::File(_)
             | ToAgent::Build(_)
+            | ToAgent::Workload(_)
     );
     if is_gated && runs_user_code {
         return send(stream, &refused("the machine is not ready: it has not received its identity yet"));
@@ -115,6 +116,7 @@ fn serve_one(guest: &Guest, stream: &mut VsockStream, request: ToAgent) -> Resul
         ToAgent::GetSparse { path } => files::get(stream, &path, true),
         ToAgent::Spawn(spawn) => programs::spawn(guest, stream, spawn),
         ToAgent::Show(which) => programs::show(guest, stream, &which),
+        ToAgent::Workload(request) => workload::serve(guest, stream, request),
         ToAgent::Programs => programs::list(guest, stream),
         ToAgent::Tell { which, what } => programs::tell(guest, stream, &which, what),
         ToAgent::Dial { port } => dial::dial(stream, port),

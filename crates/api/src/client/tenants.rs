@@ -1,16 +1,29 @@
-//! Requests about events, quotas, usage and secrets.
+//! Requests about events, quotas, usage, secrets and records.
 //!
 //! Each fails if the node is unreachable or refuses it. Quotas and secrets need a cluster.
 #![expect(clippy::missing_errors_doc, reason = "the module's documentation lists them")]
 
 use super::path::path;
 use super::{BodyStream, Client, ClientError, Parsed};
-use crate::wire::{EventsQuery, Quota, QuotasAnswer, SecretInfo, SecretRequest, SecretsAnswer, UsageAnswer, UsageQuery};
+use crate::wire::{
+    ChangeRecordsAnswer, ChangeRecordsRequest, EventsQuery, Quota, QuotasAnswer, RecordsAnswer, SecretInfo, SecretRequest,
+    SecretsAnswer, UsageAnswer, UsageQuery,
+};
 
 impl Client {
     /// Opens the server-sent events of the cluster.
     pub async fn events(&self, EventsQuery { after, follow, kinds }: EventsQuery) -> Result<BodyStream, ClientError> {
         self.open(&path(&["events"]).optional("after", after).optional("follow", follow).optional("type", kinds)).await
+    }
+
+    /// Lists the records whose keys begin with a prefix.
+    pub async fn records(&self, prefix: &str) -> Result<Parsed<RecordsAnswer>, ClientError> {
+        self.get(&path(&["records"]).query("prefix", prefix)).await
+    }
+
+    /// Changes records, if all have the expected values.
+    pub async fn change_records(&self, request: &ChangeRecordsRequest) -> Result<Parsed<ChangeRecordsAnswer>, ClientError> {
+        self.post(&path(&["records"]), request).await
     }
 
     /// Lists quotas and their use.

@@ -97,6 +97,20 @@ pub struct DockerfileSource {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schema(value_type = BTreeMap<String, String>)]
     pub secrets: BTreeMap<String, Secret>,
+    /// Templates that take the place of images, by the text with which `FROM` or `--from` names the image.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub images: BTreeMap<String, BaseTemplate>,
+}
+
+/// Template whose disk takes the place of an image in a Dockerfile.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct BaseTemplate {
+    /// Name of the template.
+    pub template: String,
+    /// Settings of the image, as the `config` object of the OCI image specification.
+    #[schema(value_type = Object)]
+    pub config: serde_json::Value,
 }
 
 /// Warm-up of a template before it is sealed. By default it runs the image's command, until its health check succeeds.
@@ -154,6 +168,11 @@ pub struct Built {
     /// The container image's user, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
+    /// Settings of the container image or Dockerfile, as the `config` object of the OCI image specification. Nodes of earlier
+    /// versions omit it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Object>)]
+    pub config: Option<serde_json::Value>,
 }
 
 /// Result of pruning the build cache.

@@ -16,6 +16,7 @@ mod lifecycle;
 mod machine;
 mod programs;
 mod push;
+mod records;
 mod remote;
 mod store;
 mod template;
@@ -27,7 +28,7 @@ mod volume;
 pub use audit::{Asked, AuditAnswer, AuditQuery, Line};
 pub use backup::{Backup, BackupAnswer, BackupLocation, BackupProblem, BackupRequest, RestoreAnswer, RestoreRequest};
 pub use bucket::BucketAnswer;
-pub use build::{BuildEvent, BuildSource, BuildStart, Built, ClusterBuildRequest, DockerfileSource, PruneAnswer};
+pub use build::{BaseTemplate, BuildEvent, BuildSource, BuildStart, Built, ClusterBuildRequest, DockerfileSource, PruneAnswer};
 pub use cluster::{
     ClusterAnswer, ExplainAnswer, ExplainQuery, Explained, HostImageCounts, ImageHere, NodeFactsAnswer, NodeRow, PoolAnswer,
     PoolRequest, PoolRow, PoolsAnswer, Role, Room, TokenAnswer, TokenRequest,
@@ -51,6 +52,7 @@ pub use programs::{
     TerminalControl, TerminalQuery,
 };
 pub use push::{PullRequest, Pulling, PushAnswer, PushRequest, RegistryCredentials, TemplateContent};
+pub use records::{ChangeRecordsAnswer, ChangeRecordsRequest, RecordChange, RecordsAnswer, RecordsQuery};
 pub use remote::{
     Certificate, ExtentsAnswer, Failed, NetworkAnswer, OtherNode, RemoteSource, Residency, Source, SourceState, TrustAnswer,
     TrustRequest, TrustedNode, format_settled,

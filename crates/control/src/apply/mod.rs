@@ -8,6 +8,7 @@ mod jobs;
 mod nodes;
 mod paused;
 mod pools;
+mod records;
 mod tasks;
 mod tenants;
 mod users;
@@ -78,6 +79,7 @@ fn execute(state: &mut State, command: &Command) -> CommandResult {
         Command::Cordon { node, is_cordoned } => nodes::change(state, *node, |node| node.is_cordoned = *is_cordoned),
         Command::Drain { node, is_draining } => nodes::change(state, *node, |node| node.is_draining = *is_draining),
         Command::AddToken { token, name, role } => nodes::add_token(state, *token, name, *role),
+        Command::Records(tenant, changes) => records::change(&mut state.records, tenant, changes),
         Command::Pool(step) => pools::step(state, step),
         Command::UseToken { token, node, proven, name } if state.pools.with_token(*token).is_some() => {
             pools::join(state, *token, (*node, *proven), name)

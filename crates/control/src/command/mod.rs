@@ -287,6 +287,8 @@ pub enum Command {
     },
     /// Adds or revokes a reusable join token. Format 6.
     Pool(PoolStep),
+    /// Changes a tenant's records, if all have the expected values. Format 6.
+    Records(Tenant, Vec<crate::state::RecordChange>),
 }
 
 /// A change that a node makes to the [catalog](crate::catalog). Every step can be repeated.
@@ -386,6 +388,7 @@ impl Command {
             | Self::Submit { .. }
             | Self::Cancel { .. }
             | Self::Tenants(_)
+            | Self::Records(..)
             | Self::Forget { .. } => true,
         }
     }

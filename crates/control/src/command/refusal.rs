@@ -105,6 +105,10 @@ pub enum Refusal {
     UnknownSecret(String),
     #[error("the tenant has reached its limit of {0} secrets")]
     TooManySecrets(usize),
+    #[error("a record does not have the expected value")]
+    RecordChanged,
+    #[error("the tenant's records would exceed {0} MiB")]
+    RecordsTooLarge(u64),
 }
 
 impl Refusal {
@@ -117,6 +121,8 @@ impl Refusal {
             Self::UnknownTemplate(_) => "`farfork template ls` lists templates",
             Self::UnknownSecret(_) => "`farfork secret ls` lists secrets",
             Self::TooManySecrets(_) => "remove unused ones with `farfork secret rm`",
+            Self::RecordChanged => "read it again",
+            Self::RecordsTooLarge(_) => "remove unused records, such as those of containers: docker container prune",
             Self::UnknownJob(_) => "jobs are removed one day after they finish",
             Self::Revoked(_) => "join the node again with an empty data directory and a new token",
             Self::OldStart { .. } => "no action needed: the node's newer incarnation has taken over",

@@ -7,7 +7,7 @@
 //! | 3 | volumes | those, the byte 3, the paused machines, and the volumes |
 //! | 4 | checkpoints, claims, handovers | those, the byte 4, the paused machines, the volumes, and the histories |
 //! | 5 | quotas, secrets | those, the byte 5, the parts of format 4, and the tenants |
-//! | 6 | trimming, later copies of outputs, restores, pools | those, the byte 6, the parts of format 5, those copies, the last recovery, and the pools |
+//! | 6 | trimming, later copies of outputs, restores, pools, records | those, the byte 6, the parts of format 5, those copies, the last recovery, the pools, and the records |
 //!
 //! A state is written in the oldest format that can hold it. It must come last in any encoding that contains one.
 
@@ -55,9 +55,13 @@ struct Owned(#[serde(deserialize_with = "State::deserialize")] State);
 
 impl Serialize for State {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        if !self.output_copies.is_empty() || self.recovered_by.is_some() || self.pools != Pools::default() {
-            let Self { paused, volumes, histories, tenants, output_copies, recovered_by, pools, .. } = self;
-            (Borrowed(self), WITH_CATALOG, paused, volumes, histories, tenants, output_copies, recovered_by, pools)
+        if !self.output_copies.is_empty()
+            || self.recovered_by.is_some()
+            || self.pools != Pools::default()
+            || !self.records.values.is_empty()
+        {
+            let Self { paused, volumes, histories, tenants, output_copies, recovered_by, pools, records, .. } = self;
+            (Borrowed(self), WITH_CATALOG, paused, volumes, histories, tenants, output_copies, recovered_by, pools, records)
                 .serialize(to)
         } else if self.tenants != Tenants::default() {
             (Borrowed(self), WITH_TENANTS, &self.paused, &self.volumes, &self.histories, &self.tenants).serialize(to)
@@ -75,7 +79,7 @@ impl Serialize for State {
 
 impl<'de> Deserialize<'de> for State {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        from.deserialize_tuple(9, Parts)
+        from.deserialize_tuple(10, Parts)
     }
 }
 
@@ -109,6 +113,7 @@ impl<'de> Visitor<'de> for Parts {
             state.output_copies = parts.next_element()?.ok_or_else(|| Error::invalid_length(6, &self))?;
             state.recovered_by = parts.next_element()?.ok_or_else(|| Error::invalid_length(7, &self))?;
             state.pools = parts.next_element()?.ok_or_else(|| Error::invalid_length(8, &self))?;
+            state.records = parts.next_element()?.ok_or_else(|| Error::invalid_length(9, &self))?;
         }
         Ok(state)
     }

@@ -8,6 +8,7 @@ pub mod job;
 pub mod node;
 pub mod paused;
 pub mod pool;
+pub mod record;
 pub mod sketch;
 pub mod table;
 pub mod tasks;
@@ -29,6 +30,7 @@ pub use job::{About, Job, JobId, JobSpec, OutputGroup, Spread, Work};
 pub use node::{CapacityLease, Life, Node, NodeFacts, Replaced, Resources, Role, Token};
 pub use paused::{PauseStep, Paused, PausedMachines};
 pub use pool::{Pool, PoolStep, Pools, Worker};
+pub use record::{RecordChange, Records};
 pub use sketch::Sketch;
 pub use table::Table;
 pub use tasks::{Counts, Outcome, Output, Task, Tasks};
@@ -87,6 +89,9 @@ pub struct State {
     /// Reusable join tokens, and the nodes that have joined with them.
     #[serde(skip)]
     pub pools: Pools,
+    /// Values that clients share.
+    #[serde(skip)]
+    pub records: Records,
 }
 
 /// The cached response to a request with an idempotency key.

@@ -9,6 +9,7 @@ mod paused;
 mod places;
 mod pools;
 mod random;
+mod records;
 mod replace;
 mod rules;
 mod tasks;

@@ -266,6 +266,7 @@ pub fn unexpected(message: &FromAgent) -> AgentError {
         FromAgent::OomKills(_) => "list of OOM kills",
         FromAgent::Warning(_) => "warning",
         FromAgent::NeedsRoots => "request for certificates",
+        FromAgent::Workload(_) => "report on a container",
     };
     AgentError::Unexpected { what: what.to_owned() }
 }

@@ -1,0 +1,85 @@
+"""Uses Docker's SDK for Python and mini-swe-agent. The engine must have a BusyBox image named `box`."""
+
+import io
+import json
+import tarfile
+import time
+import urllib.request
+
+import docker
+from minisweagent.agents.default import DefaultAgent
+from minisweagent.environments.docker import DockerEnvironment
+from minisweagent.models.test_models import DeterministicModel, make_output
+
+client = docker.from_env()
+
+
+def archive(files):
+    buffer = io.BytesIO()
+    with tarfile.open(fileobj=buffer, mode="w") as packed:
+        for name, content in files.items():
+            entry = tarfile.TarInfo(name)
+            entry.size, entry.mode = len(content), 0o755
+            packed.addfile(entry, io.BytesIO(content))
+    return buffer.getvalue()
+
+
+def status_of(call, *arguments, **options):
+    try:
+        call(*arguments, **options)
+    except docker.errors.APIError as error:
+        return error.status_code
+    return 200
+
+
+def fetch(port):
+    for _ in range(100):
+        try:
+            return urllib.request.urlopen(f"http://127.0.0.1:{port}/page", timeout=30).read()
+        except OSError:
+            time.sleep(0.1)
+    raise TimeoutError(port)
+
+
+def use_the_sdk():
+    assert client.containers.run("box", "echo hello", remove=True) == b"hello\n"
+    assert status_of(client.images.get, "missing") == 404
+    assert client.api.create_container("box", host_config={"PidsLimit": 9})["Warnings"]
+    assert len(client.containers.prune()["ContainersDeleted"]) == 1
+
+    web = client.containers.create("box", "httpd -f -h /tmp", name="web", ports={80: None}, cap_add=["SYS_ADMIN"])
+    assert status_of(client.containers.create, "box", name="web") == 409
+    assert web.put_archive("/tmp", archive({"page": b"content"}))
+    web.start()
+    web.reload()
+    assert fetch(web.ports["80/tcp"][0]["HostPort"]) == b"content"
+    assert web.exec_run(["sh", "-c", "echo out; echo err >&2; exit 3"], demux=True) == (3, (b"out\n", b"err\n"))
+    started = client.api.exec_create(web.id, ["sh", "-c", "echo $$"])["Id"]
+    assert int(b"".join(client.api.exec_start(started, stream=True))) == client.api.exec_inspect(started)["Pid"]
+    chunks, stat = web.get_archive("/bin/busybox")
+    busybox = tarfile.open(fileobj=io.BytesIO(b"".join(chunks))).extractfile("busybox").read()
+    assert len(busybox) == stat["size"]
+    web.remove(force=True)
+
+    layers = {"0": archive({"busybox": busybox, "old": b""}), "1": archive({".wh.old": b"", "new": b""})}
+    config = {"architecture": "amd64", "config": {"Entrypoint": ["/busybox", "ls"]}}
+    manifest = [{"Config": "config", "RepoTags": ["loaded:1"], "Layers": list(layers)}]
+    saved = archive({**layers, "config": json.dumps(config).encode(), "manifest.json": json.dumps(manifest).encode()})
+    (image,) = client.images.load(saved)
+    names = client.containers.run(image, remove=True).split()
+    assert b"new" in names and b"old" not in names
+
+
+def solve_a_task():
+    commands = ["echo 42 >/answer", "echo COMPLETE_TASK_AND_SUBMIT_FINAL_OUTPUT; cat /answer"]
+    model = DeterministicModel(outputs=[make_output("", [{"command": command}]) for command in commands])
+    environment = DockerEnvironment(image="box", interpreter=["sh", "-c"])
+    result = DefaultAgent(model, environment, system_template="", instance_template="{{task}}").run("Answer.")
+    assert result["submission"] == "42\n", result
+    environment.cleanup()
+    while client.api.containers(all=True):
+        time.sleep(0.1)
+
+
+use_the_sdk()
+solve_a_task()

@@ -1,0 +1,186 @@
+//! `farfork docker` with published clients, which `make setup-sdks` installs. Their scripts are in `tests/docker`.
+
+use std::io::{BufRead, BufReader, Write};
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use serde_json::json;
+
+use super::Images;
+use super::cluster::cluster;
+use crate::cluster::stage::Cluster;
+use crate::support::{CliOutput, eventually, http, read_answer};
+
+const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/docker");
+
+struct Stage {
+    images: Images,
+    cluster: Cluster,
+    path: String,
+}
+
+fn installed(name: &str) -> PathBuf {
+    let home = || Path::new(&std::env::var_os("HOME").unwrap()).join(".cache");
+    std::env::var_os("XDG_CACHE_HOME").map_or_else(home, PathBuf::from).join("farfork").join(name).join("bin")
+}
+
+impl Stage {
+    /// Starts three nodes that have a BusyBox image named `box`. Returns `None` if the clients are not installed.
+    fn start() -> Option<Self> {
+        let (programs, python) = (installed("docker-cli"), installed("docker-python"));
+        if !programs.exists() || !python.exists() {
+            println!("SKIPPED: Docker's clients, which `make setup-sdks` installs with micromamba and pip");
+            return None;
+        }
+        let (images, cluster) = cluster(3, &[]);
+        let path = format!("{}:{}:{}", programs.display(), python.display(), std::env::var("PATH").unwrap());
+        let plugins = images.work.path().join(".docker/cli-plugins");
+        std::fs::create_dir_all(&plugins).unwrap();
+        std::os::unix::fs::symlink(programs.join("docker-compose"), plugins.join("docker-compose")).unwrap();
+        let stage = Self { images, cluster, path };
+        let image = stage.images.push("box", "one", json!({"Cmd": ["sh"]}));
+        stage.sh(0, &format!("docker pull {image} && docker tag {image} box"));
+        Some(stage)
+    }
+
+    fn command(&self, node: usize, arguments: &[&str]) -> Command {
+        let mut command = self.cluster.node(node).command(&[&["docker", "--ram", "128MiB"], arguments].concat());
+        let work = self.images.work.path();
+        command.current_dir(work).env("PATH", &self.path).env("HOME", work).env_remove("DOCKER_CONFIG");
+        command
+    }
+
+    /// Runs a script with a socket of its own, and returns its output.
+    #[track_caller]
+    fn sh(&self, node: usize, script: &str) -> String {
+        let said = CliOutput::of(self.command(node, &["--copy-binds", "--", "sh", "-ec", script]).output().unwrap());
+        assert_eq!(said.code, Some(0), "{script}\n{}\n{}", said.out, said.err);
+        said.out
+    }
+
+    /// Copies a harness's task to `task`, with a Debian image as its base, and runs the harness there.
+    fn harness(name: &str, script: &str) -> Option<String> {
+        if !installed(name).exists() {
+            println!("SKIPPED: {name}, which `make soak` installs");
+            return None;
+        }
+        let stage = Self::start()?;
+        let image = stage.images.push_debian("debian", &[], &json!({"Cmd": ["bash"]}));
+        let copy =
+            format!("cp -r {SCRIPTS}/../sdk/{name}-task task; sed -i 's|BASE_IMAGE|{image}|' $(find task -name Dockerfile)");
+        let output = stage.sh(1, &format!("{copy}; PATH=$PATH:{}; {script}", installed(name).display()));
+        assert_eq!(stage.machines(), [0, 0]);
+        Some(output)
+    }
+
+    /// Returns the numbers of running and of paused machines.
+    fn machines(&self) -> [usize; 2] {
+        [&["ls", "-q"][..], &["ls", "-q", "--paused"]].map(|line| self.cluster.node(0).cli(line).out.lines().count())
+    }
+}
+
+#[test]
+fn real_docker_commands_print_what_dockers_own_engine_prints() {
+    let Some(stage) = Stage::start() else { return };
+    let (actual, expected) = (stage.sh(1, &format!("{SCRIPTS}/transcript.sh")), include_str!("../../docker/expected.txt"));
+    let differences: Vec<_> =
+        actual.split("\n$ ").zip(expected.split("\n$ ")).filter(|(actual, expected)| actual != expected).collect();
+    assert!(actual == expected, "{differences:#?}");
+    assert_eq!(stage.machines(), [0, 0]);
+}
+
+#[test]
+fn real_compose_the_python_sdk_and_mini_swe_agent_work_unchanged() {
+    let Some(stage) = Stage::start() else { return };
+    stage.sh(1, &format!("{SCRIPTS}/compose.sh"));
+    stage.sh(2, &format!("python {SCRIPTS}/clients.py"));
+    assert_eq!(stage.machines(), [0, 0]);
+}
+
+#[test]
+fn real_containers_outlive_their_socket_and_end_with_their_node() {
+    let Some(mut stage) = Stage::start() else { return };
+    let socket = stage.images.work.path().join("docker.sock");
+    let listen = || {
+        let mut child = stage.command(0, &["--listen", "docker.sock"]).stdout(Stdio::piped()).spawn().unwrap();
+        let first = BufReader::new(child.stdout.as_mut().unwrap()).lines().next().unwrap().unwrap();
+        assert!(first.starts_with("export DOCKER_HOST=") && first.contains(socket.to_str().unwrap()), "{first}");
+        child
+    };
+    let mut server = listen();
+    assert_eq!(socket.metadata().unwrap().permissions().mode() & 0o777, 0o600);
+    let create = |body: &[u8]| http(&socket, "POST", "/v1.47/containers/create?name=a", body);
+    let bind = create(br#"{"Image": "box", "HostConfig": {"Binds": ["/usr:/a"]}}"#);
+    assert!(bind.status == 400 && bind.body.contains("--copy-binds"), "{bind:?}");
+    assert_eq!(
+        [create(b"{").status, create(b"[]").status, http(&socket, "PUT", "/containers/a/archive", &[1; 512]).status],
+        [400; 3]
+    );
+    let mut upload = UnixStream::connect(&socket).unwrap();
+    upload.write_all(b"POST /build HTTP/1.1\r\nHost: a\r\nContent-Length: 99999999999\r\n\r\n").unwrap();
+    assert_eq!(read_answer(&mut upload).status, 413);
+
+    // The program writes and exits while no socket exists.
+    let script = "echo before; until test -e /go; do sleep 0.1; done; echo after; exit 6";
+    assert_eq!(create(json!({"Image": "box", "Cmd": ["sh", "-c", script]}).to_string().as_bytes()).status, 201);
+    assert_eq!(stage.sh(1, "docker start a"), "a\n");
+    server.kill().and_then(|()| server.wait()).unwrap();
+    let machine = stage.cluster.node(0).machines().remove(0);
+    stage.cluster.node(0).cli(&["exec", &machine, "touch", "/go"]);
+    assert_eq!(stage.sh(2, "docker wait a; docker logs a"), "6\nbefore\nafter\n");
+    assert_eq!(stage.sh(1, "docker start -a a || echo $?"), "before\nafter\n6\n");
+    assert_eq!(stage.machines(), [0, 1]);
+    let mut server = listen();
+    assert_eq!(http(&socket, "GET", "/containers/a/json", b"").json()["State"]["ExitCode"], 6);
+    server.kill().and_then(|()| server.wait()).unwrap();
+    assert_eq!(stage.sh(2, "docker logs a | wc -l; docker rm a"), "4\na\n");
+    assert_eq!(stage.machines(), [0, 0]);
+    assert_eq!(stage.command(0, &["--", "sh", "-c", "exit 9"]).status().unwrap().code(), Some(9));
+
+    // A move loses no output, and the loss of a node ends its containers.
+    stage.sh(0, "docker run -d --name b box sh -c 'echo one; until test -e /go; do sleep 0.1; done; echo two; sleep 999'");
+    let machine = stage.cluster.node(0).machines().remove(0);
+    let mut follower =
+        stage.command(0, &["--", "sh", "-c", "docker logs -f b; docker wait b"]).stdout(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(follower.stdout.take().unwrap()).lines().map(Result::unwrap);
+    assert_eq!(lines.next().unwrap(), "one");
+    for node in ["node-1", "node-2"] {
+        stage.cluster.node(0).cli(&["move", &machine, "--on", node]);
+    }
+    stage.cluster.node(0).cli(&["exec", &machine, "touch", "/go"]);
+    assert_eq!(lines.next().unwrap(), "two");
+    stage.cluster.crash(2);
+    eventually("the follower ends", || follower.try_wait().unwrap().is_some());
+    assert_eq!(lines.collect::<Vec<_>>(), ["137"]);
+    assert_eq!(stage.sh(0, "docker rm b; docker ps -aq"), "b\n");
+}
+
+#[test]
+fn real_many_containers_run_at_once() {
+    let Some(stage) = Stage::start() else { return };
+    let count = 200;
+    let start = format!("seq {count} | xargs -P 20 -I @ docker run -d --rm --name c@ box sleep 9999 >/dev/null");
+    let names = format!("seq {count} | xargs -P 20 -I @ docker exec c@ hostname | sort -u | wc -l");
+    assert_eq!(stage.sh(1, &format!("{start}; {names}; docker stop $(docker ps -q) | wc -l")), format!("{count}\n{count}\n"));
+    assert_eq!((stage.machines(), stage.sh(0, "docker ps -aq")), ([0, 0], String::new()));
+}
+
+#[test]
+fn real_harbor_gets_its_reward_from_a_container() {
+    let run = "HARBOR_TELEMETRY=off harbor run --path task --agent oracle --env docker --job-name job >&2";
+    let show = "cat jobs/job/*/verifier/reward.txt || cat jobs/job/*/exception.txt";
+    assert_eq!(Stage::harness("harbor", &format!("{run}; {show}")).filter(|reward| reward != "1\n"), None);
+}
+
+#[test]
+fn real_inspect_solves_its_samples_in_containers() {
+    let run = "sed -i s/e2b/docker/ task/task.py; inspect eval task/task.py --model none --log-format=json >&2; cat logs/*";
+    let Some(log) = Stage::harness("inspect", run) else { return };
+    let log: serde_json::Value = serde_json::from_str(&log).unwrap();
+    assert_eq!(log["status"], "success", "{}", log["error"]);
+    let scores: Vec<_> =
+        log["samples"].as_array().unwrap().iter().map(|sample| &sample["scores"]["includes"]["value"]).collect();
+    assert_eq!(scores, ["C"; 3]);
+}

@@ -1,0 +1,245 @@
+//! Tar archives in temporary files. They come from clients and guests, and are not trusted.
+
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io::{self, BufReader, BufWriter, Read, Seek, Write};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::FileExt;
+use std::path::{Component, Path, PathBuf};
+
+use hyper::StatusCode;
+
+use crate::error::{Error, Result};
+
+/// Maximum size of an archive, also after decompression.
+pub(crate) const BYTES_MAX: u64 = 16 << 30;
+const ENTRIES_MAX: usize = 2_000_000;
+/// Maximum size of an entry's long names and extended headers, which are read into memory.
+const HEADER_BYTES_MAX: u64 = 1 << 20;
+const GZIP: [u8; 2] = [0x1f, 0x8b];
+const OTHER_FORMATS: [(&str, &[u8]); 3] = [("bzip2", b"BZh91AY"), ("xz", b"\xfd7zXZ\0"), ("zstd", b"\x28\xb5\x2f\xfd")];
+
+/// Digests of the type, permissions and content of entries, by their paths.
+pub(crate) type Index = BTreeMap<PathBuf, blake3::Hash>;
+pub(crate) type Entry<'a, 'b> = tar::Entry<'a, Bounded<'b>>;
+pub(crate) type Builder = tar::Builder<BufWriter<File>>;
+
+pub(crate) fn too_large() -> Error {
+    Error::new(StatusCode::PAYLOAD_TOO_LARGE, format!("the archive is larger than {} GiB", BYTES_MAX >> 30))
+}
+
+fn malformed(error: io::Error) -> Error {
+    Error::invalid(format!("invalid tar archive: {:.200}", error.to_string()))
+}
+
+/// Returns the file itself, or its content if it is compressed.
+pub(crate) fn decompressed(mut file: File) -> Result<File> {
+    let mut head = [0; 8];
+    file.read_at(&mut head, 0)?;
+    if let Some((name, _)) = OTHER_FORMATS.iter().find(|(_, magic)| head.starts_with(magic)) {
+        return Err(Error::unsupported(format!("archives that are compressed with {name}; use gzip")));
+    }
+    if !head.starts_with(&GZIP) {
+        return Ok(file);
+    }
+    file.rewind()?;
+    let (decoder, mut plain) = (flate2::bufread::MultiGzDecoder::new(BufReader::new(file)), tempfile::tempfile()?);
+    if io::copy(&mut decoder.take(BYTES_MAX + 1), &mut plain).map_err(malformed)? > BYTES_MAX {
+        return Err(too_large());
+    }
+    Ok(plain)
+}
+
+/// A reader that fails once its budget is used up.
+pub(crate) struct Bounded<'a> {
+    reader: BufReader<&'a File>,
+    budget: &'a Cell<u64>,
+}
+
+impl Read for Bounded<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.reader.read(buffer)?;
+        self.budget.set(self.budget.get().checked_sub(count as u64).ok_or_else(|| io::Error::other("a header is too long"))?);
+        Ok(count)
+    }
+}
+
+/// Visits each entry, with its path relative to the archive's root. Refuses paths that lead out of it.
+pub(crate) fn for_each(mut file: &File, mut visit: impl FnMut(PathBuf, &mut Entry<'_, '_>) -> Result<()>) -> Result<()> {
+    file.rewind()?;
+    let (budget, length) = (Cell::new(HEADER_BYTES_MAX), file.metadata()?.len());
+    let mut archive = tar::Archive::new(Bounded { reader: BufReader::new(file), budget: &budget });
+    for (index, entry) in archive.entries().map_err(malformed)?.enumerate() {
+        let mut entry = entry.map_err(malformed)?;
+        let is_cut_off = entry.raw_file_position().saturating_add(entry.size()) > length;
+        if index == ENTRIES_MAX || is_cut_off || entry.header().entry_type().is_gnu_sparse() {
+            return Err(Error::invalid(format!(
+                "the archive is cut off, has a sparse file, or has over {ENTRIES_MAX} entries"
+            )));
+        }
+        budget.set(entry.size() + HEADER_BYTES_MAX);
+        visit(relative(&entry.path().map_err(malformed)?)?, &mut entry)?;
+    }
+    Ok(())
+}
+
+pub(crate) fn relative(path: &Path) -> Result<PathBuf> {
+    if path.components().any(|part| part == Component::ParentDir) {
+        return Err(Error::invalid(format!("the path {:.200} leads out of the archive", path.display().to_string())));
+    }
+    Ok(path.components().filter(|part| matches!(part, Component::Normal(_))).collect())
+}
+
+/// Returns the content of a file of the archive, or `None` if it is missing.
+pub(crate) fn read(archive: &File, wanted: &str, bytes_max: u64) -> Result<Option<Vec<u8>>> {
+    let (name, mut content) = (relative(Path::new(wanted))?, None);
+    for_each(archive, |path, entry| {
+        if path == name && entry.header().entry_type().is_file() {
+            if entry.size() > bytes_max {
+                return Err(Error::invalid(format!("{wanted} is larger than {bytes_max} bytes")));
+            }
+            entry.read_to_end(content.insert(Vec::new()))?;
+        }
+        Ok(())
+    })?;
+    Ok(content)
+}
+
+/// Writes a new archive.
+pub(crate) fn write(fill: impl FnOnce(&mut Builder) -> Result<()>) -> Result<File> {
+    let mut builder = tar::Builder::new(BufWriter::new(tempfile::tempfile()?));
+    fill(&mut builder)?;
+    let mut writer = builder.into_inner()?;
+    writer.flush()?;
+    Ok(writer.into_parts().0)
+}
+
+/// Copies an entry under a name that is written exactly as given.
+pub(crate) fn append(builder: &mut Builder, name: &Path, entry: &mut Entry<'_, '_>) -> Result<()> {
+    let mut extensions = vec![("path".to_owned(), name.as_os_str().as_bytes().to_vec())];
+    extensions.extend(entry.link_name_bytes().map(|link| ("linkpath".to_owned(), link.into_owned())));
+    for extension in entry.pax_extensions()?.into_iter().flatten().flatten() {
+        let key = extension.key().ok().filter(|key| !["path", "linkpath"].contains(key));
+        extensions.extend(key.map(|key| (key.to_owned(), extension.value_bytes().to_vec())));
+    }
+    builder.append_pax_extensions(extensions.iter().map(|(key, value)| (key.as_str(), value.as_slice())))?;
+    Ok(builder.append(&entry.header().clone(), entry)?)
+}
+
+/// Returns the path of an entry within the one file or directory that its archive holds.
+fn below_root(path: &Path) -> PathBuf {
+    path.components().skip(1).collect()
+}
+
+/// Renames the one file or directory that an archive holds, and keeps the entries whose paths within it are wanted.
+pub(crate) fn with_root(archive: &File, root: &Path, is_wanted: impl Fn(&Path) -> bool) -> Result<File> {
+    write(|builder| {
+        for_each(archive, |path, entry| match below_root(&path) {
+            below if !is_wanted(&below) => Ok(()),
+            below if below.as_os_str().is_empty() => append(builder, root, entry),
+            below => append(builder, &root.join(below), entry),
+        })
+    })
+}
+
+/// Indexes an archive of one file or directory, by the paths within it.
+pub(crate) fn index(archive: &File) -> Result<Index> {
+    let mut index = Index::new();
+    for_each(archive, |path, entry| {
+        let mut hasher = blake3::Hasher::new();
+        hasher.update(&[entry.header().entry_type().as_byte()]).update(&entry.header().mode()?.to_le_bytes());
+        hasher.update(&entry.link_name_bytes().unwrap_or_default());
+        io::copy(entry, &mut hasher)?;
+        index.insert(below_root(&path), hasher.finalize());
+        Ok(())
+    })?;
+    Ok(index)
+}
+
+/// Writes what differs from `old` in a guest's archive of one file or directory to `to`, and nothing outside it.
+pub(crate) fn unpack_changes(archive: &File, old: &Index, to: &Path) -> Result<()> {
+    let new = index(archive)?;
+    let changed: BTreeSet<&Path> =
+        new.iter().filter(|(path, hash)| old.get(*path) != Some(hash)).map(|(path, _)| &**path).collect();
+    let file = to.parent().zip(to.file_name()).filter(|_| !to.is_dir());
+    let (directory, root) = file.map_or((to, Path::new(".")), |(parent, name)| (parent, Path::new(name)));
+    let is_wanted = |path: &Path| changed.contains(path) && path.as_os_str().is_empty() == file.is_some();
+    let (changes, mut failure) = (with_root(archive, root, is_wanted)?, None);
+    // Directories come last, since they may be read-only. One entry that fails does not keep the others from being copied.
+    for is_directory in [false, true] {
+        for_each(&changes, |path, entry| {
+            let kind = entry.header().entry_type();
+            let unpacked = match () {
+                () if kind.is_dir() != is_directory => Ok(true),
+                () if kind.is_file() || file.is_none() && (kind.is_dir() || kind.is_symlink()) => {
+                    agent::archive::unpack_entry(entry, directory)
+                }
+                () => Err(io::Error::other(format!("{} is of a type that is not copied back", path.display()))),
+            };
+            failure = failure.take().or(unpacked.err());
+            Ok(())
+        })?;
+    }
+    failure.map_or(Ok(()), |error| Err(error.into()))
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use std::fs;
+
+    use super::*;
+
+    /// Returns an archive of files. A content that begins with `->` makes a symbolic link, and a name that ends with `/` a directory.
+    pub(crate) fn archive(entries: &[(&str, &str)]) -> File {
+        write(|builder| {
+            for (name, content) in entries {
+                let mut header = tar::Header::new_gnu();
+                header.as_old_mut().name[..name.len()].copy_from_slice(name.as_bytes());
+                header.set_mode(0o755);
+                let link = content.strip_prefix("->");
+                if let Some(link) = link {
+                    header.set_entry_type(tar::EntryType::Symlink);
+                    header.set_link_name(link)?;
+                } else if name.ends_with('/') {
+                    header.set_entry_type(tar::EntryType::Directory);
+                }
+                let content = if link.is_some() { "" } else { content };
+                header.set_size(content.len() as u64);
+                header.set_cksum();
+                builder.append(&header, content.as_bytes())?;
+            }
+            Ok(())
+        })
+        .unwrap()
+    }
+
+    #[test]
+    fn only_changed_files_are_copied_back() {
+        let host = tempfile::tempdir().unwrap();
+        let old = index(&archive(&[("0/", ""), ("0/same", "a"), ("0/changed", "a")])).unwrap();
+        fs::write(host.path().join("same"), "edited on the host").unwrap();
+        let new = archive(&[("0/", ""), ("0/same", "a"), ("0/changed", "b"), ("0/new/", ""), ("0/new/file", "c")]);
+        unpack_changes(&new, &old, host.path()).unwrap();
+        let read = |name| fs::read_to_string(host.path().join(name)).unwrap();
+        assert_eq!(["same", "changed", "new/file"].map(read), ["edited on the host", "b", "c"]);
+    }
+
+    #[test]
+    fn a_guest_writes_nothing_outside_the_destination() {
+        let host = tempfile::tempdir().unwrap();
+        let (directory, file) = (host.path().join("directory"), host.path().join("file"));
+        fs::create_dir(&directory).unwrap();
+        fs::write(&file, "kept").unwrap();
+        for (to, entries) in [
+            (&directory, &[("0/../escaped", "x")][..]),
+            (&directory, &[("0/link", "->.."), ("0/link/escaped", "x")]),
+            (&directory, &[("0/up", "->.."), ("0/up/escaped/", "")]),
+            (&file, &[("0", "->/etc")]),
+            (&file, &[("0/", ""), ("0/escaped", "x")]),
+        ] {
+            unpack_changes(&archive(entries), &Index::new(), to).unwrap_err();
+        }
+        assert_eq!((fs::read_dir(host.path()).unwrap().count(), fs::read_to_string(&file).unwrap().as_str()), (2, "kept"));
+    }
+}

@@ -1,0 +1,134 @@
+//! The state of one socket.
+
+use std::collections::{BTreeMap, HashMap};
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Arc, OnceLock};
+
+use api::client::Client;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+use crate::events::Events;
+use crate::records::{Records, new_id};
+
+/// Settings of a socket.
+#[derive(Clone, Copy, Debug)]
+pub struct Settings {
+    /// Size of containers without limits.
+    pub size: Size,
+    /// Whether writable bind mounts are copied in and back, instead of being refused.
+    pub copies_binds: bool,
+    /// Receives problems that no request can report.
+    pub warn: fn(&str),
+}
+
+/// Size of a machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Size {
+    /// RAM in bytes.
+    pub memory_bytes: u64,
+    /// Number of virtual CPUs.
+    pub vcpus: u64,
+}
+
+pub(crate) struct Engine {
+    /// Tells this socket from others.
+    pub(crate) id: String,
+    pub(crate) client: Client,
+    pub(crate) records: Records,
+    pub(crate) settings: Settings,
+    pub(crate) events: Events,
+    pub(crate) locals: Mutex<HashMap<String, Arc<Local>>>,
+    pub(crate) execs: Mutex<HashMap<String, Exec>>,
+}
+
+/// What this socket has of a container.
+#[derive(Default)]
+pub(crate) struct Local {
+    /// Held while the container is started or removed, or its machine is paused.
+    pub(crate) lock: tokio::sync::Mutex<()>,
+    pub(crate) seen: watch::Sender<Seen>,
+    /// Each receiver is a request that uses the machine, which is neither paused nor removed automatically meanwhile.
+    pub(crate) users: watch::Sender<()>,
+    /// The latest run that has a monitor.
+    pub(crate) monitored: AtomicU64,
+    /// Whether a request is restarting the container.
+    pub(crate) is_restarting: AtomicBool,
+    /// Time at which a request last used the machine.
+    pub(crate) used_ns: AtomicU64,
+    /// The tasks that serve published ports.
+    pub(crate) listeners: Mutex<JoinSet<()>>,
+    /// The host paths of bind mounts by target, if this socket has created the container. The paths in a record are never used,
+    /// since others can change it.
+    pub(crate) binds: OnceLock<BTreeMap<String, Bind>>,
+}
+
+pub(crate) struct Bind {
+    pub(crate) source: PathBuf,
+    /// Digests of the files as they were last copied in, if the mount is writable.
+    pub(crate) copied: Mutex<Option<crate::archives::Index>>,
+}
+
+/// How far this socket has followed a container.
+#[derive(Clone, Default)]
+pub(crate) struct Seen {
+    /// The latest run that this socket has started, and the number of its attempts that have failed.
+    pub(crate) started: u64,
+    pub(crate) failed_starts: u64,
+    /// The latest run that has ended.
+    pub(crate) run: u64,
+    pub(crate) exit_code: i32,
+    pub(crate) is_removed: bool,
+    /// The reason why the container's files were not copied back, or it was not removed.
+    pub(crate) error: Option<String>,
+}
+
+/// A program that is run in a container.
+#[derive(Clone)]
+pub(crate) struct Exec {
+    pub(crate) container: String,
+    pub(crate) config: bollard_stubs::models::ExecConfig,
+    pub(crate) is_started: bool,
+    pub(crate) pid: i32,
+    pub(crate) exit_code: Option<i32>,
+    /// Time of its creation or, once it has exited, of its exit.
+    pub(crate) changed_ns: u64,
+}
+
+impl Engine {
+    pub(crate) fn new(client: Client, settings: Settings) -> Self {
+        let (events, locals, execs) = Default::default();
+        Self { id: new_id(), records: Records(client.clone()), client, settings, events, locals, execs }
+    }
+
+    pub(crate) fn local(&self, id: &str) -> Arc<Local> {
+        Arc::clone(self.locals.lock().entry(id.to_owned()).or_default())
+    }
+
+    /// Releases everything of a container that has been removed.
+    pub(crate) fn forget(&self, id: &str) {
+        self.execs.lock().retain(|_, exec| exec.container != id || exec.is_started);
+        let Some(local) = self.locals.lock().remove(id) else { return };
+        local.close_ports();
+        local.seen.send_modify(|seen| seen.is_removed = true);
+    }
+}
+
+impl Local {
+    pub(crate) fn close_ports(&self) {
+        *self.listeners.lock() = JoinSet::new();
+    }
+
+    /// Waits until `is_done` holds, or the container is removed.
+    pub(crate) async fn wait_for(&self, is_done: impl Fn(&Seen) -> bool) -> Seen {
+        let mut seen = self.seen.subscribe();
+        seen.wait_for(|seen| seen.is_removed || is_done(seen)).await.expect("`self` has the sender").clone()
+    }
+
+    pub(crate) fn has_files_to_copy_back(&self) -> bool {
+        self.binds.get().is_some_and(|binds| binds.values().any(|bind| bind.copied.lock().is_some()))
+    }
+}

@@ -1,0 +1,138 @@
+//! Requests to the agent of a machine. A guest is not trusted, so what it sends is streamed or bounded.
+
+use std::fs::File;
+use std::io::Seek;
+use std::time::Duration;
+
+use agent::build::{BuildRequest, Unpack};
+use agent::client::GuestError;
+use agent::protocol::{Exit, Failed, FromAgent, PIECE, ToAgent};
+use agent::sandbox::{ProgramAction, ProgramSelector};
+use api::client::Client;
+use hyper::upgrade::Upgraded;
+use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::sync::mpsc;
+
+use crate::archives;
+use crate::error::{Error, Result};
+
+pub(crate) type Guest = agent::client::Guest<TokioIo<Upgraded>>;
+
+/// Errnos of Linux.
+pub(crate) const ENOENT: i32 = 2;
+pub(crate) const ESRCH: i32 = 3;
+const EAGAIN: i32 = 11;
+pub(crate) const ENOTDIR: i32 = 20;
+pub(crate) const SIGKILL: i32 = 9;
+/// Exit code of a program that was killed, or whose machine has ended.
+pub(crate) const KILLED: i32 = 128 + SIGKILL;
+/// Delay before input is sent again to a program that has not read the earlier input.
+const INPUT_DELAY: Duration = Duration::from_millis(10);
+/// Timeout for a response that the agent gives at once.
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+pub(crate) async fn connect(client: &Client, machine: &str) -> Result<Guest> {
+    Ok(Guest::pipelined(client.agent(machine).await?).await?)
+}
+
+/// Sends a request, and returns the first response.
+pub(crate) async fn ask(guest: &mut Guest, request: ToAgent) -> Result<FromAgent> {
+    guest.request(&request).await?;
+    let response = tokio::time::timeout(TIMEOUT, guest.receiver.receive()).await;
+    Ok(response.map_err(|_| Error::failed("the container's machine does not respond"))??)
+}
+
+pub(crate) async fn tell(guest: &mut Guest, which: ProgramSelector, what: ProgramAction) -> Result<()> {
+    ask(guest, ToAgent::Tell { which, what }).await.map(drop)
+}
+
+pub(crate) fn unexpected() -> Error {
+    GuestError::Unexpected.into()
+}
+
+pub(crate) fn exit_code(exit: Exit) -> i32 {
+    match exit {
+        Exit::Status(status) => status,
+        Exit::Signal(signal) => 128 + (signal & 0x7F),
+    }
+}
+
+/// Forwards input to a program until it ends, and then closes the program's input if `closes`.
+pub(crate) async fn feed(
+    mut guest: Guest,
+    which: ProgramSelector,
+    mut input: mpsc::Receiver<Vec<u8>>,
+    closes: bool,
+) -> Result<()> {
+    while let Some(bytes) = input.recv().await {
+        let message = ToAgent::Tell { which: which.clone(), what: ProgramAction::Input(bytes) };
+        loop {
+            guest.sender.send(&message).await?;
+            match guest.receiver.receive().await {
+                Err(GuestError::Failed(Failed { errno: EAGAIN, .. })) => tokio::time::sleep(INPUT_DELAY).await,
+                response => break drop(response?),
+            }
+        }
+    }
+    if closes { tell(&mut guest, which, ProgramAction::InputEnd).await } else { Ok(()) }
+}
+
+/// Unpacks a tar archive into a directory, which is created if necessary. By default, files get the archive's owners.
+pub(crate) async fn unpack(guest: &mut Guest, directory: &str, owner: Option<String>, mut archive: File) -> Result<()> {
+    archive.rewind()?;
+    let options = Unpack { destination: format!("{}/", directory.trim_end_matches('/')), owner, mode: None, is_plain: true };
+    guest.sender.send(&ToAgent::Build(BuildRequest::Unpack(options))).await?;
+    let (mut archive, mut piece) =
+        (tokio::io::BufReader::with_capacity(1 << 20, tokio::fs::File::from_std(archive)), vec![0; PIECE]);
+    let Guest { sender, receiver } = guest;
+    let sending = async {
+        while let count @ 1.. = archive.read(&mut piece).await? {
+            sender.send(&ToAgent::Data(piece[..count].to_vec())).await?;
+        }
+        sender.send(&ToAgent::DataEnd).await?;
+        std::future::pending::<Result<()>>().await
+    };
+    // The agent may report a failure before it has read everything.
+    tokio::select! {
+        biased;
+        response = receiver.receive() => Ok(response.map(drop)?),
+        failure = sending => failure,
+    }
+}
+
+/// Receives the next piece of an archive, or `None` at its end.
+pub(crate) async fn next_piece(guest: &mut Guest) -> Result<Option<Vec<u8>>> {
+    match guest.receiver.receive().await? {
+        FromAgent::Data(piece) => Ok(Some(piece)),
+        FromAgent::Done => Ok(None),
+        _ => Err(unexpected()),
+    }
+}
+
+/// Saves the tar archive of a path to a temporary file.
+pub(crate) async fn download(guest: &mut Guest, path: String) -> Result<File> {
+    guest.sender.send(&ToAgent::Get { path }).await?;
+    let (mut file, mut bytes) = (tokio::fs::File::from_std(tempfile::tempfile()?), 0);
+    while let Some(piece) = next_piece(guest).await? {
+        bytes += piece.len() as u64;
+        if bytes > archives::BYTES_MAX {
+            return Err(archives::too_large());
+        }
+        file.write_all(&piece).await?;
+    }
+    file.flush().await?;
+    Ok(file.into_std().await)
+}
+
+/// Returns the exit code for a program that could not be started, and the cause in the words that clients look for.
+pub(crate) fn start_failure(program: &str, error: &Error) -> (i32, String) {
+    let (code, cause) = match () {
+        () if !error.message.starts_with("starting ") => (126, error.message.clone()),
+        () if error.message.ends_with("(os error 13)") => (126, format!("exec: {program:?}: permission denied")),
+        () if !error.message.ends_with("(os error 2)") => (126, error.message.clone()),
+        () if program.contains('/') => (127, format!("exec: {program:?}: stat {program}: no such file or directory")),
+        () => (127, format!("exec: {program:?}: executable file not found in $PATH")),
+    };
+    (code, format!("unable to start container process: {cause}"))
+}

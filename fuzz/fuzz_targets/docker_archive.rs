@@ -1,0 +1,4 @@
+//! Fuzz target that passes each input to `docker::fuzzing::archive`, which documents what is tested.
+#![no_main]
+
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| docker::fuzzing::archive(bytes));
