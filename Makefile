@@ -16,9 +16,11 @@ INSPECT := inspect-ai==0.3.298 inspect-sandboxes==0.6.1 daytona==0.242.0 modal==
 # The pinned SDKs that the gateway is tested with; `make soak` also runs the newest.
 SDKS_PYTHON := e2b==2.45.1 e2b-code-interpreter==2.9.1 mcp==2.4.1 pytest==9.2.0
 SDKS_NODE := e2b@2.52.0 @e2b/code-interpreter@2.8.0
-# The clients that `farfork docker` is tested with, from conda-forge and PyPI.
-DOCKER_PROGRAMS := docker-cli=29.5.2 docker-compose=5.5.1
+# The clients that `farfork docker` is tested with, from conda-forge and PyPI. Its Compose 5 has no version, which Inspect needs.
+DOCKER_PROGRAMS := docker-cli=29.5.2 docker-compose=2.40.1
 DOCKER_PYTHON := docker==7.2.0 mini-swe-agent==2.4.6
+# SWE-ReX comes first. It imports aiohttp without depending on it.
+SWE := swe-rex==1.4.0 aiohttp swebench==5.0.2
 # openapi-typescript needs TypeScript 5.
 WEB_TOOLS := typescript@5.9.3 @types/node@20.19.43 openapi-typescript@7.13.0 playwright-core@1.66.1 \
 	eslint@10.17.0 @eslint/js@10.0.1 typescript-eslint@8.77.0 globals@17.15.1
@@ -200,7 +202,7 @@ chaos: setup-build guest ## start a test cluster, inject rounds of faults, and c
 		"$$target/farfork-chaos" run --new 3 --farfork "$$target/farfork" --report target/chaos $(CHAOS_ARGS)
 
 soak: setup setup-deploy setup-sdks guest sandboxes wheel ## run all tests, including the long ones, with full iteration counts, for about two hours for each seed; resumable; writes target/soak/soak.json (SEEDS=1 SOAK_ARGS="--only TEXT")
-	@INSPECT='$(INSPECT)' ./deploy/setup.sh inspect newest-sdks
+	@INSPECT='$(INSPECT)' SWE='$(SWE)' ./deploy/setup.sh inspect swe newest-sdks
 	./deploy/guest/build.sh python-tests test-debian
 	released=$$(./cluster/tests/released.sh 1edf0eb) && FARFORK_TEST_RELEASED=$$released FARFORK_TEST_WHEELS="$(CURDIR)/target/wheel" \
 		cargo xtask soak --seeds $(SEEDS) $(SOAK_ARGS)

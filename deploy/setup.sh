@@ -1,6 +1,6 @@
 #!/bin/sh
 # Installs missing dependencies of the build and the tests. Leaves installed ones unchanged.
-# usage: deploy/setup.sh build [test] [python] [web] [sdks] [inspect] [newest-sdks] [package] [deploy] [workflows] [docs]
+# usage: deploy/setup.sh build [test] [python] [web] [sdks] [inspect] [swe] [newest-sdks] [package] [deploy] [workflows] [docs]
 set -eu
 progress=$(dirname "$0")/progress.sh
 
@@ -230,6 +230,13 @@ for what in "$@"; do
         # shellcheck disable=SC2086
         need_harness inspect $INSPECT
         ;;
+    swe)
+        # shellcheck disable=SC2086
+        need_python swe "the tests with SWE-bench and SWE-ReX" $SWE
+        # SWE-ReX's server, for the Python of the guests.
+        [ ! -d "$made" ] || [ -d "$made/guest" ] || "$made/bin/pip" install --quiet --disable-pip-version-check --no-compile \
+            --target "$made/guest" --python-version 3.11 --only-binary :all: "${SWE%% *}"
+        ;;
     newest-sdks)
         # The newest releases that run on this host's Python and Node.js are looked up once a day.
         find "$cache/python-newest/farfork-version" "$cache/node-newest/farfork-version" -mtime +0 -delete 2>/dev/null || true
@@ -267,7 +274,7 @@ for what in "$@"; do
         fi
         ;;
     *)
-        echo "usage: deploy/setup.sh build [test] [python] [web] [sdks] [inspect] [newest-sdks] [package] [deploy] [workflows] [docs]" >&2
+        echo "usage: deploy/setup.sh build [test] [python] [web] [sdks] [inspect] [swe] [newest-sdks] [package] [deploy] [workflows] [docs]" >&2
         exit 2
         ;;
     esac

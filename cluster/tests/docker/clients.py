@@ -57,7 +57,8 @@ def use_the_sdk():
     started = client.api.exec_create(web.id, ["sh", "-c", "echo $$"])["Id"]
     assert int(b"".join(client.api.exec_start(started, stream=True))) == client.api.exec_inspect(started)["Pid"]
     chunks, stat = web.get_archive("/bin/busybox")
-    busybox = tarfile.open(fileobj=io.BytesIO(b"".join(chunks))).extractfile("busybox").read()
+    with tarfile.open(fileobj=io.BytesIO(b"".join(chunks))) as packed:
+        busybox = packed.extractfile("busybox").read()
     assert len(busybox) == stat["size"]
     web.remove(force=True)
 

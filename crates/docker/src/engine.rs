@@ -75,8 +75,7 @@ pub(crate) struct Bind {
 /// How far this socket has followed a container.
 #[derive(Clone, Default)]
 pub(crate) struct Seen {
-    /// The latest run that this socket has started, and the number of its attempts that have failed.
-    pub(crate) started: u64,
+    /// Number of times that this socket has failed to start it.
     pub(crate) failed_starts: u64,
     /// The latest run that has ended.
     pub(crate) run: u64,

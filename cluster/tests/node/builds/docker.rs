@@ -60,7 +60,7 @@ impl Stage {
         said.out
     }
 
-    /// Copies a harness's task to `task`, with a Debian image as its base, and runs the harness there.
+    /// Runs a script with a harness on its `PATH`, and a Debian image in `$IMAGE`.
     fn harness(name: &str, script: &str) -> Option<String> {
         if !installed(name).exists() {
             println!("SKIPPED: {name}, which `make soak` installs");
@@ -68,9 +68,7 @@ impl Stage {
         }
         let stage = Self::start()?;
         let image = stage.images.push_debian("debian", &[], &json!({"Cmd": ["bash"]}));
-        let copy =
-            format!("cp -r {SCRIPTS}/../sdk/{name}-task task; sed -i 's|BASE_IMAGE|{image}|' $(find task -name Dockerfile)");
-        let output = stage.sh(1, &format!("{copy}; PATH=$PATH:{}; {script}", installed(name).display()));
+        let output = stage.sh(1, &format!("IMAGE={image} PATH={}:$PATH; {script}", installed(name).display()));
         assert_eq!(stage.machines(), [0, 0]);
         Some(output)
     }
@@ -167,17 +165,30 @@ fn real_many_containers_run_at_once() {
     assert_eq!((stage.machines(), stage.sh(0, "docker ps -aq")), ([0, 0], String::new()));
 }
 
+/// Returns the commands that copy a harness's task to `task`.
+fn task_of(harness: &str) -> String {
+    format!(r#"cp -r {SCRIPTS}/../sdk/{harness}-task task; sed -i "s|BASE_IMAGE|$IMAGE|" $(find task -name Dockerfile)"#)
+}
+
+#[test]
+fn real_swe_bench_resolves_only_the_right_patch_and_swe_rex_keeps_a_session() {
+    Stage::harness("swe", &format!("python {SCRIPTS}/swe.py $IMAGE"));
+}
+
 #[test]
 fn real_harbor_gets_its_reward_from_a_container() {
     let run = "HARBOR_TELEMETRY=off harbor run --path task --agent oracle --env docker --job-name job >&2";
     let show = "cat jobs/job/*/verifier/reward.txt || cat jobs/job/*/exception.txt";
-    assert_eq!(Stage::harness("harbor", &format!("{run}; {show}")).filter(|reward| reward != "1\n"), None);
+    assert_eq!(
+        Stage::harness("harbor", &format!("{}; {run}; {show}", task_of("harbor"))).filter(|reward| reward != "1\n"),
+        None
+    );
 }
 
 #[test]
 fn real_inspect_solves_its_samples_in_containers() {
     let run = "sed -i s/e2b/docker/ task/task.py; inspect eval task/task.py --model none --log-format=json >&2; cat logs/*";
-    let Some(log) = Stage::harness("inspect", run) else { return };
+    let Some(log) = Stage::harness("inspect", &format!("{}; {run}", task_of("inspect"))) else { return };
     let log: serde_json::Value = serde_json::from_str(&log).unwrap();
     assert_eq!(log["status"], "success", "{}", log["error"]);
     let scores: Vec<_> =

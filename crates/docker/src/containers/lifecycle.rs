@@ -105,8 +105,8 @@ async fn run(engine: &Arc<Engine>, container: &Container, local: &Local) -> Resu
     let record = engine.records.update(&container.id, started).await?.ok_or_else(|| no_such(&container.id))?;
     *local.listeners.lock() = listeners;
     record.report(engine, "start", &[]);
-    local.seen.send_modify(|seen| (seen.started, seen.error) = (number, None));
     adopt(engine, &record);
+    local.seen.send_modify(|seen| seen.error = None);
     Ok(())
 }
 

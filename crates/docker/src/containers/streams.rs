@@ -126,10 +126,9 @@ pub(crate) async fn attach(engine: &Arc<Engine>, given: &str, mut call: Call) ->
         let feeding = async {
             if has_input {
                 // Another socket may start the container, which this one then monitors.
-                let is_started = || local.monitored.load(Ordering::Relaxed) >= run;
-                while !is_started() {
-                    drop(tokio::time::timeout(RECONNECT_DELAY, local.wait_for(|seen| seen.started >= run)).await);
-                    tokio::task::yield_now().await;
+                let mut seen = local.seen.subscribe();
+                while local.monitored.load(Ordering::Relaxed) < run {
+                    drop(tokio::time::timeout(RECONNECT_DELAY, seen.changed()).await);
                 }
                 let closes = container.config.stdin_once == Some(true) && !format.is_terminal;
                 if let Ok(guest) = machine::connect(&engine, &container).await {
