@@ -50,7 +50,8 @@ pub(super) fn is_image(source: &str) -> bool {
 /// Extends the error for an invalid template name, if the name is that of a container image without `docker://`.
 pub(super) fn with_image_hint(name: &str, error: String) -> String {
     let url = format!("{SCHEME}{name}");
-    if RegistryReference::from_url(&url).is_ok() { format!("{error}; a container image is written {url}") } else { error }
+    let hint = format!("not a valid name for a template; a container image is written {url}");
+    if RegistryReference::from_url(&url).is_ok() { hint } else { error }
 }
 
 /// Returns the template to fork for a container image or another size. The cluster builds it unless it is cached.

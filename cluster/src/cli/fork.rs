@@ -437,8 +437,10 @@ fn to_text(report: &ForkAnswer, nodes: &NodeNames, shown: &Shown) -> String {
         ));
     }
     let (children, wall_us) = (report.children.len(), report.wall_us);
-    let source = shown.source.clone().unwrap_or_else(|| format!("image {}", short(report.image.id.as_uuid())));
-    text.push_str(&format!("{children} of {source} in {}\n", time(wall_us)));
+    text.push_str(&match &shown.source {
+        Some(source) => format!("forked {children} from {source} in {}\n", time(wall_us)),
+        None => format!("{children} of image {} in {}\n", short(report.image.id.as_uuid()), time(wall_us)),
+    });
     if let Some(OtherNode { node, address }) = &report.on {
         // The table names a node of the cluster.
         if report.children.iter().all(|child| child.node.is_none()) {

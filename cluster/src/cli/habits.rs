@@ -19,7 +19,7 @@ const SUBCOMMANDS: &[(&[&str], &str)] = &[
     ),
     (&["list", "container", "containers", "machine", "machines", "status"], "`farfork ls` lists machines"),
     (&["delete", "remove", "destroy"], "`farfork rm` removes machines"),
-    (&["images", "templates"], "`farfork template ls` lists templates"),
+    (&["images", "templates"], "`farfork template ls` lists templates; pulled container images are only in the build cache"),
     (&["rmi"], "`farfork template rm` removes a template"),
     (&["pull"], "`farfork fork docker://IMAGE` pulls a container image; `farfork template pull` pulls a template"),
     (&["push"], "`farfork template push` pushes a template to a registry"),
@@ -52,6 +52,12 @@ const FLAGS: &[(&[&str], &str)] = &[
     (&["--env-file"], "-e NAME=VALUE sets a variable"),
     (&["--entrypoint"], "name the program after the image; the image's ENTRYPOINT is not put in front of it"),
     (&["--privileged", "--cap-add"], "omit it: a machine has its own kernel, in which root may do everything"),
+];
+
+/// Unknown flags of the subcommands that describe machines, and what to use instead.
+const OUTPUT_FLAGS: &[(&[&str], &str)] = &[
+    (&["--tail", "-n"], "pipe the output into `tail`"),
+    (&["--format", "-f", "--filter"], "add --output json, and pipe the output into `jq`"),
 ];
 
 /// The flags of `run` whose values are often names of files.
@@ -109,6 +115,11 @@ pub(super) fn with_hint(farfork: &Command, line: &[OsString], mut error: clap::E
         (ErrorKind::UnknownArgument, Some(ContextValue::String(flag))) if ["fork", "branch", "run"].contains(&subcommand) => {
             (FLAGS, flag.as_str())
         }
+        (ErrorKind::UnknownArgument, Some(ContextValue::String(flag)))
+            if ["logs", "inspect", "ls", "ps"].contains(&subcommand) =>
+        {
+            (OUTPUT_FLAGS, flag.as_str())
+        }
         _ => return error,
     };
     if let Some((_, hint)) = hints.iter().find(|(words, _)| words.contains(&word)) {
@@ -154,9 +165,12 @@ mod tests {
 
     #[test]
     fn near_misses_get_a_hint() {
-        for (line, expected) in
-            [("stop a", "farfork pause"), ("--output json images", "template ls"), ("fork py -it", "run -it")]
-        {
+        for (line, expected) in [
+            ("stop a", "farfork pause"),
+            ("--output json images", "template ls"),
+            ("fork py -it", "run -it"),
+            ("logs --tail 5 a", "into `tail`"),
+        ] {
             let error = Arguments::command().try_get_matches_from(words(line)).unwrap_err();
             let message = with_hint(&Arguments::command(), &words(line), error).to_string();
             assert!(message.contains(expected) && !message.contains("similar"), "{message}");

@@ -26,9 +26,9 @@ pub(crate) use one::run as run_one;
 
 /// Run a job of many tasks, each in its own machine; or with -it, --rm or -d, one machine
 ///
-/// With -i, -t or --rm, or with -d and no tasks, it starts one machine and runs the program in it as the image's user, like `docker
-/// run`. A name that no template has is then a container image. The default program of -it is a shell. The machine keeps running
-/// afterwards, unless --rm is given.
+/// With -i, -t or --rm, it starts one machine and runs the program in it, like `docker run`; so does -d without tasks. Name a
+/// template or a container image, such as alpine. Without a program, -it opens a shell. The machine keeps running after the
+/// program has exited, unless --rm is given.
 ///
 /// Otherwise it submits a job. Each task runs in a machine forked from the template on any node with capacity. Results go to standard output as tasks
 /// finish, one JSON object per line; progress goes to standard error.

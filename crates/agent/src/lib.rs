@@ -9,7 +9,6 @@
 //! | [`interface`] | network interface configuration, in the guest and on the host |
 //! | [`protocol`] | the vsock protocol between host and agent |
 //! | [`sandbox`] | message payloads for spawned programs and file operations |
-//! | [`workload`] | message payloads for the main program of a container |
 //! | `guest` | the agent itself: PID 1, sessions, and the steps after a fork (feature `guest`) |
 //! | `trees` | diffs and merges of file trees (feature `guest`) |
 #![deny(unsafe_code)]
@@ -24,7 +23,6 @@ pub mod compare;
 pub mod interface;
 pub mod protocol;
 pub mod sandbox;
-pub mod workload;
 
 #[cfg(feature = "guest")]
 pub mod guest;

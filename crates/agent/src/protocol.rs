@@ -16,6 +16,7 @@
 //! trusts a guest's messages only about that guest.
 
 mod frame;
+pub mod workload;
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -24,8 +25,8 @@ use types::MachineId;
 use crate::build::BuildRequest;
 use crate::compare::{Change, CompareRequest, Conflict};
 use crate::sandbox::{Changed, Entry, FileOrder, ProgramAction, ProgramSelector, Running, Spawn, Stat};
-use crate::workload::{Report, WorkloadRequest};
 pub use frame::{FrameError, body_len, decode, encode, encode_long, receive, receive_pieces, send};
+use workload::{Report, WorkloadRequest};
 
 /// The port on which agents listen.
 pub const PORT: u32 = 1024;

@@ -216,3 +216,15 @@ pub(crate) fn ok(value: &Value) -> Response {
 pub(crate) fn done() -> Response {
     empty(StatusCode::NO_CONTENT)
 }
+
+/// Returns whether a value is one with which clients omit an option.
+pub(crate) fn is_empty(value: &Value) -> bool {
+    match value {
+        Value::Null => true,
+        Value::Bool(is_true) => !is_true,
+        Value::Number(number) => number.as_i64() == Some(0),
+        Value::String(text) => text.is_empty(),
+        Value::Array(items) => items.is_empty(),
+        Value::Object(fields) => fields.values().all(is_empty),
+    }
+}

@@ -12,6 +12,7 @@
 #![forbid(unsafe_code)]
 
 mod archives;
+mod container_record;
 mod containers;
 mod engine;
 mod error;

@@ -5,7 +5,7 @@ use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::containers::record::{Container, check_name};
+use crate::container_record::{Container, check_name};
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::filters::{Filters, Labels};

@@ -8,11 +8,11 @@ use hyper::header::HeaderValue;
 use hyper::{Request, StatusCode};
 use serde_json::json;
 
-use crate::containers::{copy, create, exec, inspect, lifecycle, streams};
+use crate::containers::{commit, copy, create, exec, inspect, lifecycle, streams};
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::http::{self, Call, Response};
-use crate::images::{self, build, commit, load, pull};
+use crate::images::{self, build, load, pull};
 use crate::{networks, system, volumes};
 
 const HEADERS: [(&str, &str); 4] =
@@ -88,7 +88,7 @@ async fn route(engine: Arc<Engine>, request: Request<Incoming>) -> Result<Respon
         // `docker inspect` tries every kind of object, and stops at any error but this one.
         ("GET", ["plugins", ..]) => Err(Error::not_found("farfork has no plugins")),
         (_, ["session" | "grpc"]) => Err(not_implemented("BuildKit; set DOCKER_BUILDKIT=0 and use `docker build`")),
-        _ => Err(not_implemented(&format!("{method} {path:.200}"))),
+        _ => Err(not_implemented(&format!("this command of Docker ({method} {path:.200})"))),
     }
 }
 

@@ -3,7 +3,7 @@
 use hyper::StatusCode;
 use serde_json::json;
 
-use crate::containers::record::{Container, Status};
+use crate::container_record::{Container, Status};
 use crate::engine::Engine;
 use crate::error::Result;
 use crate::http::{self, Response};

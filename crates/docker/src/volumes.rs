@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
-use crate::containers::record::Container;
+use crate::container_record::Container;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::filters::{Filters, Labels};
@@ -80,7 +80,7 @@ pub(crate) async fn create(engine: &Engine, mut call: Call) -> Result<Response> 
         return Err(Error::unsupported("volume drivers and their options"));
     }
     let name = request.name.filter(|name| !name.is_empty()).unwrap_or_else(new_id);
-    crate::containers::record::check_name("volume", &name)?;
+    crate::container_record::check_name("volume", &name)?;
     ensure(engine, &name, request.labels.into_iter().flatten().collect()).await?;
     Ok(http::json(StatusCode::CREATED, &find(engine, &name).await?))
 }

@@ -69,7 +69,7 @@ impl Tools<'_> {
                 cpu_limit,
             } => {
                 let network = self.arguments.network;
-                if !network && !(allow.is_empty() && deny.is_empty()) {
+                if !(network || allow.is_empty() && deny.is_empty()) {
                     return Err(invalid_arguments(
                         "`allow` and `deny` need a network, which this server does not give to machines",
                     ));

@@ -134,7 +134,7 @@ fn program_of(arguments: &super::Arguments) -> Result<Option<Exec>, CliError> {
         let remedy = "omit one of them; --vcpus, --cpu-limit and --ram size one machine, and `farfork cp` copies its files";
         return Err(usage(&format!("{flag} is for a job, but -i, -t, --rm and -d without tasks start one machine"), remedy));
     }
-    if !arguments.network && !(arguments.allow.is_empty() && arguments.deny.is_empty()) {
+    if !(arguments.network || arguments.allow.is_empty() && arguments.deny.is_empty()) {
         return Err(usage("--allow and --deny need a network", "add --network"));
     }
     let (detach, Arguments { interactive, tty, .. }) = (arguments.detach, &arguments.one);

@@ -11,7 +11,7 @@ use serde_json::json;
 use super::Images;
 use super::cluster::cluster;
 use crate::cluster::stage::Cluster;
-use crate::support::{CliOutput, eventually, http, read_answer};
+use crate::support::{CliOutput, PROGRAM, eventually, http, is_root, read_answer};
 
 const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/docker");
 
@@ -29,12 +29,16 @@ fn installed(name: &str) -> PathBuf {
 impl Stage {
     /// Starts three nodes that have a BusyBox image named `box`. Returns `None` if the clients are not installed.
     fn start() -> Option<Self> {
+        Self::with(&[])
+    }
+
+    fn with(node_flags: &[&str]) -> Option<Self> {
         let (programs, python) = (installed("docker-cli"), installed("docker-python"));
         if !programs.exists() || !python.exists() {
             println!("SKIPPED: Docker's clients, which `make setup-sdks` installs with micromamba and pip");
             return None;
         }
-        let (images, cluster) = cluster(3, &[]);
+        let (images, cluster) = cluster(3, node_flags);
         let path = format!("{}:{}:{}", programs.display(), python.display(), std::env::var("PATH").unwrap());
         let plugins = images.work.path().join(".docker/cli-plugins");
         std::fs::create_dir_all(&plugins).unwrap();
@@ -153,6 +157,28 @@ fn real_containers_outlive_their_socket_and_end_with_their_node() {
     eventually("the follower ends", || follower.try_wait().unwrap().is_some());
     assert_eq!(lines.collect::<Vec<_>>(), ["137"]);
     assert_eq!(stage.sh(0, "docker rm b; docker ps -aq"), "b\n");
+}
+
+#[test]
+fn real_tenants_have_their_own_containers_over_https() {
+    if !is_root() {
+        return println!("SKIPPED: containers over HTTPS, which take a namespace");
+    }
+    let Some(stage) = Stage::with(&["--https", "127.0.0.1:7443", "--build-private-addresses"]) else { return };
+    let (work, image) = (stage.images.work.path(), stage.images.push("box", "one", json!({"Cmd": ["sh"]})));
+    stage.sh(0, "docker create --name job box; docker volume create other");
+    let added = stage.cluster.node(0).json(&["user", "add", "ann", "--level", "submit", "--tenant", "team"]);
+    std::fs::write(work.join("token"), added["token"].as_str().unwrap()).unwrap();
+    let authority = added["authority"].as_str().unwrap();
+    let context = format!("{PROGRAM} context add team --url https://127.0.0.1:7443 --authority {authority} --token-file token");
+    let list = "docker ps -aq; docker images -q; docker volume ls -q";
+    let run = format!("docker run --name job -m 64m -v data:/data {image} cat /version; docker rm job; docker volume ls -q");
+    let script = format!("{context} >&2; {PROGRAM} --context team docker --ram 256MiB -- sh -ec '{list}; {run}'");
+    let mut command = stage.cluster.program(1, "sh");
+    command.args(["-ec", &script]).current_dir(work).env("PATH", &stage.path).env("HOME", work);
+    let said = CliOutput::of(command.env("FARFORK_CONFIG", work.join("config.toml")).output().unwrap());
+    assert_eq!(said.out, "onejob\ndata\n", "{}", said.err);
+    assert_eq!(stage.sh(0, "docker rm job; docker volume ls -q"), "job\nother\n");
 }
 
 #[test]

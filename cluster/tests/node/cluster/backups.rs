@@ -139,6 +139,7 @@ fn real_backup_and_restore_can_be_killed_and_repeated() {
     (0..2).for_each(|host| cluster.init(host));
     cluster.template(0, "app");
     volume(cluster.node(0), "data", 40);
+    cluster.node(0).http("POST", "/v1/records", br#"{"changes": [{"key": "a", "new": "b"}]}"#);
     let interrupt = |cluster: &mut Cluster, host: usize, command: &str, has_begun: &dyn Fn(&Cluster) -> bool| {
         let mut client =
             cluster.node(host).command(&[command, place]).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
@@ -162,6 +163,7 @@ fn real_backup_and_restore_can_be_killed_and_repeated() {
     let (old, new) = (cluster.node(0), cluster.node(1));
     new.json(&["restore", place]);
     assert_eq!(exported(new, "data"), exported(old, "data"));
+    assert_eq!(new.http("GET", "/v1/records", b"").json()["records"], json!({"a": "b"}));
 
     old.json(&["volume", "rm", "data"]);
     assert!(old.json(&["backup", place, "--keep", "1"])["freed_bytes"].as_u64().unwrap() > 40 << 20);

@@ -118,7 +118,7 @@ fn real_command_travels_with_a_fork_or_branch() {
     let server = fork_with(1, json!({"command": ["sleep", "1000"], "background": true, "timeout_ms": 7_200_000})).json();
     assert!(server["children"][0]["exec"]["pid"].is_u64(), "{server}");
     // The source may follow `--`, as in scripts for earlier releases.
-    assert!(node.cli(&["fork", "--", "base"]).out.contains("1 of base"));
+    assert!(node.cli(&["fork", "--", "base"]).out.contains("forked 1 from base"));
     node.json(&["kill", "--all"]);
 
     let parent = node.json(&["fork", "base", "--on", "node-0"])["children"][0]["id"].as_str().unwrap().to_owned();

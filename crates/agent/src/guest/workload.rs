@@ -1,4 +1,4 @@
-//! Runs the [workload](crate::workload), and keeps its log.
+//! Runs the [workload](crate::protocol::workload), and keeps its log.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -15,9 +15,9 @@ use super::freezer::signal_all;
 use super::response::{failed, respond};
 use super::streams::wait_for;
 use super::{Guest, etc, programs};
+use crate::protocol::workload::{Output, Report, Start, TAG, WorkloadRequest};
 use crate::protocol::{Exit, FrameError, FromAgent, send};
 use crate::sandbox::Spawn;
-use crate::workload::{Output, Report, Start, TAG, WorkloadRequest};
 
 /// The log has at most this many bytes, and at most this fraction of the guest's RAM.
 const LOG_BYTES_MAX: u64 = 16 << 20;

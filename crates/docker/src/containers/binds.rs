@@ -8,8 +8,8 @@ use agent::build::{BuildRequest, DISK_STAGING};
 use agent::protocol::ToAgent;
 
 use super::machine;
-use super::record::{Container, MountKind};
 use crate::archives;
+use crate::container_record::{Container, MountKind};
 use crate::engine::{Bind, Engine, Local};
 use crate::error::{Error, Result, blocking};
 use crate::guest::{self, Guest};

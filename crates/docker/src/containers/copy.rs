@@ -13,7 +13,7 @@ use serde_json::json;
 use tokio::io::AsyncReadExt;
 
 use super::machine;
-use super::record::{find, given};
+use crate::container_record::{find, given};
 use crate::engine::Engine;
 use crate::error::{Error, Result, blocking};
 use crate::guest::{self, ENOENT, ENOTDIR, Guest};

@@ -10,8 +10,8 @@ use hyper::StatusCode;
 use serde_json::json;
 
 use super::options::{Options, tcp_port};
-use super::record::{Container, Named, Port, Run, Status, check_name, given, name_in_use};
 use super::{binds, machine, monitor};
+use crate::container_record::{Container, Mount, Named, Port, Run, Status, check_name, given, name_in_use};
 use crate::engine::{Engine, Local};
 use crate::error::{Error, Result};
 use crate::http::{self, Call, Response};
@@ -106,7 +106,7 @@ async fn fork(
     is_online: bool,
     cpu_millis: Option<u64>,
 ) -> Result<String> {
-    let mount = |mount: &super::record::Mount| VolumeMount {
+    let mount = |mount: &Mount| VolumeMount {
         name: mount.source.clone(),
         path: mount.target.clone(),
         mode: if mount.is_read_only { VolumeMode::Ro } else { VolumeMode::Rw },

@@ -10,8 +10,8 @@ use serde_json::json;
 use tokio::sync::mpsc;
 
 use super::machine;
-use super::record::{Container, Status, find, given, terminal_size, variables};
 use super::streams::resize_program;
+use crate::container_record::{Container, Status, find, given, terminal_size, variables};
 use crate::engine::{Engine, Exec};
 use crate::error::{Error, Result};
 use crate::guest::{self, Guest, KILLED};

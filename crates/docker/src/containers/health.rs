@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use agent::protocol::{FromAgent, ToAgent};
 use agent::sandbox::Spawn;
 
-use super::record::{Container, Health, Status};
+use crate::container_record::{Container, Health, Status};
 use crate::engine::Engine;
 use crate::error::Result;
 use crate::{guest, times};

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::{Value, json};
 
 use super::options::tcp_port;
-use super::record::{Container, Health, MountKind, Status, find};
+use crate::container_record::{Container, Health, MountKind, Status, find};
 use crate::engine::Engine;
 use crate::error::Result;
 use crate::filters::Filters;

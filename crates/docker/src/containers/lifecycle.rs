@@ -4,18 +4,18 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use agent::protocol::workload::{REVISION_WORKLOAD, Start, TAG, WorkloadRequest};
 use agent::protocol::{Exec, FromAgent, ToAgent};
 use agent::sandbox::{ProgramAction, ProgramSelector};
-use agent::workload::{REVISION_WORKLOAD, Start, TAG, WorkloadRequest};
 use hyper::StatusCode;
 use serde_json::json;
 
 use super::monitor::{adopt, destroy, remove_automatically};
 use super::options::signal;
-use super::record::{
+use super::{binds, health, machine, ports};
+use crate::container_record::{
     Container, Health, MountKind, Named, Run, Status, check_name, find, given, name_in_use, no_such, terminal_size,
 };
-use super::{binds, health, machine, ports};
 use crate::engine::{Engine, Local};
 use crate::error::{Error, Result};
 use crate::filters::Filters;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use api::ErrorCode;
 use api::wire::{LifetimeRequest, ResumeRequest};
 
-use super::record::Container;
+use crate::container_record::Container;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::guest::{self, Guest};

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use agent::protocol::workload::{Report, WorkloadRequest};
 use agent::protocol::{FromAgent, ToAgent};
-use agent::workload::{Report, WorkloadRequest};
 use api::ErrorCode;
 use futures_util::StreamExt;
 
-use super::record::{Container, MountKind, Named, Status};
 use super::{binds, health, machine, ports};
+use crate::container_record::{Container, MountKind, Named, Status};
 use crate::engine::{Engine, Local};
 use crate::error::{Error, Result};
 use crate::guest::{self, KILLED};

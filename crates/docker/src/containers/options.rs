@@ -9,9 +9,10 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
-use super::record::{Mount, MountKind, Port, check_name, given};
+use crate::container_record::{Mount, MountKind, Port, check_name, given};
 use crate::engine::Size;
 use crate::error::{Error, Result};
+use crate::http::is_empty;
 
 /// The keys that are honoured, at the top and in `HostConfig`. In its own kernel, root has all privileges anyway.
 const CONFIG: &str = "ArgsEscaped AttachStderr AttachStdin AttachStdout Cmd Entrypoint Env ExposedPorts Healthcheck HostConfig \
@@ -238,17 +239,6 @@ fn set_keys<'a>(object: &'a Map<String, Value>, list: &'a str) -> impl Iterator<
 
 fn is_set(value: &impl Serialize) -> bool {
     !is_empty(&json!(value))
-}
-
-pub(crate) fn is_empty(value: &Value) -> bool {
-    match value {
-        Value::Null => true,
-        Value::Bool(is_true) => !is_true,
-        Value::Number(number) => number.as_i64() == Some(0),
-        Value::String(text) => text.is_empty(),
-        Value::Array(items) => items.is_empty(),
-        Value::Object(fields) => fields.values().all(is_empty),
-    }
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
-use super::record::Port;
+use crate::container_record::Port;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::guest;

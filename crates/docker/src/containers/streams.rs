@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use agent::protocol::workload::{Output, Report, TAG, WorkloadRequest};
 use agent::protocol::{FromAgent, ToAgent};
 use agent::sandbox::{ProgramAction, ProgramSelector};
-use agent::workload::{Output, Report, TAG, WorkloadRequest};
 use hyper::StatusCode;
 
 use super::machine;
 use super::monitor::adopt;
-use super::record::{Container, Status, find};
+use crate::container_record::{Container, Status, find};
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::guest::{self, Guest};

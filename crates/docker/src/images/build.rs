@@ -12,11 +12,10 @@ use tokio::sync::mpsc;
 use super::pull::{self, Login, decode_header, failure};
 use super::record::{Image, check_platform, config_of, familiar, lookup, new_template_name, reference};
 use crate::archives;
-use crate::containers::options::is_empty;
 use crate::engine::Engine;
 use crate::error::{Error, Result, blocking};
 use crate::filters::Labels;
-use crate::http::{self, Call, Response, Sink};
+use crate::http::{self, Call, Response, Sink, is_empty};
 
 const REFUSED: [&str; 4] = ["remote", "extrahosts", "outputs", "session"];
 /// Parameters that would not change the image.

@@ -1,7 +1,6 @@
 //! Lists, tags and removes images. The submodules make them.
 
 pub(crate) mod build;
-pub(crate) mod commit;
 pub(crate) mod layers;
 pub(crate) mod load;
 pub(crate) mod pull;
@@ -10,7 +9,7 @@ pub(crate) mod record;
 use hyper::StatusCode;
 use serde_json::{Value, json};
 
-use crate::containers::record::Container;
+use crate::container_record::Container;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::filters::Filters;

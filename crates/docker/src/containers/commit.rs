@@ -4,20 +4,20 @@ use std::collections::BTreeMap;
 
 use agent::build::BuildRequest;
 use agent::protocol::ToAgent;
-use agent::workload::WorkloadRequest;
+use agent::protocol::workload::WorkloadRequest;
 use api::wire::{BranchRequest, NameRequest, Terms};
 use bollard_stubs::models::ContainerConfig;
 use dockerfile::{Action, Config, Dockerfile, Plan, State};
 use hyper::StatusCode;
 use serde_json::json;
 
-use super::record::{Image, name_in, new_template_name};
-use crate::containers::record::find;
-use crate::containers::{create, machine};
+use super::{create, machine};
+use crate::container_record::find;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::guest;
 use crate::http::{self, Call, Response};
+use crate::images::record::{Image, name_in, new_template_name};
 
 /// Lifetime of the branch, in case this process is killed.
 const BRANCH_LIFETIME_MS: u64 = 1_800_000;
