@@ -37,6 +37,7 @@ fn run_on_new_cluster(fault: &str) {
     let only = ["--only", fault, "--seed", "6", "--rounds", "1"];
     let more = ["--new", "3", "--directory", directory, "--report", report.to_str().unwrap()];
     let mut command = chaos(&[&more[..], &only].concat());
+    command.env("FARFORK_CONFIG", place.path().join("config.toml"));
     let running = std::thread::spawn(move || command.output().unwrap());
     let mut are_disks_seen = false;
     while !running.is_finished() {

@@ -175,6 +175,8 @@ impl Cluster {
             bail!("cannot set environment variables for nodes that systemd starts")
         };
         let mut command = Command::new(&self.program);
+        // The user's contexts stay as they are.
+        command.env("FARFORK_CONFIG", directory.join("chaos-config.toml"));
         Running::start(command.arg("up").arg("--data").arg(directory).envs(&self.environment).envs(more), "")
     }
 
