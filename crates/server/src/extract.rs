@@ -16,7 +16,7 @@ use super::app::{App, LARGE_BODIES_MAX};
 use super::error::ApiError;
 use super::names::Resolved;
 
-/// JSON body, which only a resume may omit. The content type is ignored, since a body that is not JSON is refused anyway.
+/// JSON body, which only a resume and a checkpoint may omit. The content type is ignored, since anything else is refused anyway.
 pub struct JsonBody<T>(pub T);
 
 impl<T: DeserializeOwned> FromRequest<App> for JsonBody<T> {
@@ -25,7 +25,7 @@ impl<T: DeserializeOwned> FromRequest<App> for JsonBody<T> {
     async fn from_request(request: Request, app: &App) -> Result<Self, ApiError> {
         let limits = app.limits();
         // Elsewhere `{}` removes a quota or a lifetime, which an unset shell variable must not do.
-        let is_optional = request.uri().path().ends_with("/resume");
+        let is_optional = ["/resume", "/checkpoint"].iter().any(|end| request.uri().path().ends_with(end));
         let bytes = read(request, limits.body_bytes_max, limits.read_timeout).await?;
         serde_json::from_slice(if bytes.is_empty() && is_optional { b"{}" } else { &bytes })
             .map(Self)

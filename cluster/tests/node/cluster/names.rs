@@ -42,7 +42,7 @@ fn name_follows_its_machine_through_every_operation() {
     };
     check();
     assert_eq!(second.json(&["show", "web"])["machine"]["labels"], Value::Null);
-    second.json(&["checkpoint", "web"]);
+    assert_eq!(second.http("POST", "/v1/machines/web/checkpoint", b"").status, 200);
     second.json(&["move", "web", "--on", "node-1"]);
     check();
     first.json(&["rollback", "web"]);
