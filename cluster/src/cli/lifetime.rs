@@ -84,12 +84,7 @@ pub(super) fn secrets(variables: &[(String, String)]) -> BTreeMap<String, Secret
 
 /// Parses the value of `--volume`.
 pub(super) fn mount(text: &str) -> Result<VolumeMount, String> {
-    if text.starts_with(['/', '.', '~']) {
-        let remedy =
-            "copy it into a volume with `farfork volume create NAME --from DIRECTORY`, or into the machine with `farfork cp`";
-        return Err(format!("a host directory cannot be mounted; {remedy}"));
-    }
-    text.parse().map_err(|error: <VolumeMount as std::str::FromStr>::Err| error.to_string())
+    text.parse()
 }
 
 fn label(text: &str) -> Result<(String, String), String> {
