@@ -45,7 +45,7 @@ pub(crate) struct Engine {
     pub(crate) execs: Mutex<HashMap<String, Exec>>,
 }
 
-/// What this socket has of a container.
+/// The in-memory state of a container in this socket.
 #[derive(Default)]
 pub(crate) struct Local {
     /// Held while the container is started or removed, or its machine is paused.
@@ -72,7 +72,7 @@ pub(crate) struct Bind {
     pub(crate) copied: Mutex<Option<crate::archives::Index>>,
 }
 
-/// How far this socket has followed a container.
+/// The last status of a container that this socket has observed.
 #[derive(Clone, Default)]
 pub(crate) struct Seen {
     /// Number of times that this socket has failed to start it.

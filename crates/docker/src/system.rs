@@ -1,4 +1,4 @@
-//! What the engine says about itself.
+//! The routes `/_ping`, `/version` and `/info`.
 
 use hyper::StatusCode;
 use serde_json::json;
