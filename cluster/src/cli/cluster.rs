@@ -9,7 +9,7 @@ use types::Name;
 use super::error::CliError;
 use super::{Context, pool};
 #[cfg(feature = "node")]
-use super::{member, recover, repair};
+use super::{form, member, recover, repair};
 
 /// Combine several hosts into a cluster, which runs machines and jobs wherever there is capacity
 ///
@@ -37,6 +37,8 @@ pub(super) enum Command {
     Pool(pool::Arguments),
     #[cfg(feature = "node")]
     Join(member::Join),
+    #[cfg(feature = "node")]
+    Form(form::Arguments),
     #[cfg(feature = "node")]
     Repair(repair::Arguments),
     #[cfg(feature = "node")]

@@ -145,11 +145,11 @@ fn open(directory: &Path) -> Result<DataDirectory, CliError> {
 }
 
 impl NewMember {
-    fn new(data: &DataDirectory, name: &Name, role: &'static str) -> Self {
+    pub(super) fn new(data: &DataDirectory, name: &Name, role: &'static str) -> Self {
         Self { node: data.node(), name: name.to_string(), role, data: data.path().to_owned() }
     }
 
-    fn answer(&self, output: Output, next: &str) -> Result<ExitCode, CliError> {
+    pub(super) fn answer(&self, output: Output, next: &str) -> Result<ExitCode, CliError> {
         let raw = serde_json::to_vec(self).expect("the value serializes to JSON");
         output.answer(&raw, || format!("{} is a {}; now start it: {next}\n", self.name, self.role))?;
         Ok(types::ExitCode::Ok.into())

@@ -30,6 +30,8 @@ pub mod events;
 pub mod exec;
 mod first_command;
 pub mod fork;
+#[cfg(feature = "node")]
+mod form;
 pub mod forward;
 #[cfg(feature = "testing")]
 pub mod fuzzing;
@@ -264,6 +266,8 @@ fn dispatch(command: Command, global: &Global) -> Outcome {
             cluster::Command::Init(arguments) => member::init(&arguments, output),
             #[cfg(feature = "node")]
             cluster::Command::Join(arguments) => member::join(&arguments, output),
+            #[cfg(feature = "node")]
+            cluster::Command::Form(arguments) => form::run(&arguments, output),
             #[cfg(feature = "node")]
             cluster::Command::Repair(arguments) => repair::run(&arguments, output),
             #[cfg(feature = "node")]

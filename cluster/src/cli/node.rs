@@ -96,7 +96,7 @@ pub struct Arguments {
     /// Label that jobs can select, as KEY=VALUE; nodes with the same `zone` are near one another. May be repeated
     #[arg(long = "node-label", alias = "label", value_name = "KEY=VALUE", value_parser = label, help_heading = "Cluster")]
     label: Vec<(String, String)>,
-    /// Total memory limit for machines and images. Near it, idle machines are paged out. Forks beyond it are refused, and machines that grow past it are killed [default: 90 % of the host's memory in a cluster, otherwise no limit]
+    /// Total memory limit for machines and images. Near it, idle machines are paged out. Forks beyond it are refused, and machines that grow past it are killed [default: 90 % of the host's or container's memory in a cluster, otherwise no limit]
     #[arg(long, value_name = "SIZE", value_parser = size::parse, help_heading = "Cluster")]
     machine_memory: Option<u64>,
     /// Number of vCPUs that placement admits for each CPU of the host, 1 to 1000. Should be the same on all nodes of a cluster
@@ -120,6 +120,15 @@ pub struct Arguments {
     /// File with the passphrase of the cluster's certificate authority, which lets a voter sign certificates [default: ~/.config/farfork/ca-passphrase; for root: /etc/farfork/ca-passphrase]
     #[arg(long, env = "FARFORK_CA_PASSPHRASE_FILE", value_name = "PATH", help_heading = "Cluster")]
     ca_passphrase_file: Option<PathBuf>,
+    /// Host name with the addresses of voters, by which the node finds them after those have changed; may be repeated
+    #[arg(long, value_name = "HOST:PORT", help_heading = "Cluster")]
+    voters: Vec<NodeAddress>,
+    /// On a voter, admit the nodes of `farfork cluster form`: workers that know the secret in this file, and voters that know the CA's passphrase
+    #[arg(long, value_name = "PATH", help_heading = "Cluster")]
+    join_secret_file: Option<PathBuf>,
+    /// Serve /livez, /readyz and /metrics at this address, over plain HTTP and to anyone [default: off]
+    #[arg(long, value_name = "ADDRESS:PORT")]
+    monitor: Option<SocketAddr>,
     #[command(flatten)]
     storage: StorageArguments,
     #[command(flatten)]
@@ -304,6 +313,9 @@ impl Arguments {
             cores: self.cores,
             connections_max: self.max_connections,
             timing: self.suspect_after,
+            voters: self.voters.clone(),
+            join_secret_file: self.join_secret_file.clone(),
+            monitor: self.monitor,
             // A missing default path is not an error here. Only cluster members need the file, and the daemon reports the error
             // then.
             passphrase_file: self.ca_passphrase_file.clone().or_else(|| paths::passphrase().ok()),

@@ -1,13 +1,14 @@
 //! This node's Raft member, through which the node commits commands and reads the state. Both kinds of request are forwarded to
 //! the current leader.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use control::command::{Command, CommandResponse, Entry, Key};
 use control::place::{Load, Loads};
-use control::state::NodeFacts;
 use control::state::format::WITH_CATALOG;
+use control::state::{Life, NodeFacts};
 use control::{State, Tick, Timing};
 use futures_util::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -21,6 +22,7 @@ use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout_at};
 use types::{Guard, NodeId};
 
+use super::addresses::Router;
 use super::leading::Leading;
 use super::network::{Lane, Network, Transport, TransportError};
 use super::wire::{self, Registration, Request, Response, Snapshot};
@@ -51,13 +53,33 @@ pub(super) struct Inner {
     pub(super) me: Member,
     pub(super) raft: Raft<Types, StateMachine>,
     pub(super) machine: StateMachine,
-    carrier: Arc<dyn Transport>,
+    carrier: Arc<Router>,
     clock: Clock,
     runtime: Handle,
     pub(super) timing: Timing,
     pub(super) leading: Mutex<Option<Leading>>,
     /// Addresses to contact while this member knows no leader.
     seeds: Mutex<Vec<String>>,
+    /// State of the search for a leader that cannot reach this member. It outlasts a request, which may have only one attempt.
+    search: Mutex<Search>,
+}
+
+/// A member with a new address gets no message from the leader until it has registered, so its own Raft may name an old leader.
+#[derive(Default)]
+struct Search {
+    /// The leader that Raft named when the search began. The search ends when that changes.
+    known: Option<(Member, String)>,
+    /// The member to ask instead. A seed has no ID.
+    next: Option<(Option<Member>, String)>,
+    attempts: usize,
+    /// The time of the last message from a leader.
+    heard: Option<Instant>,
+}
+
+impl Search {
+    fn is_in_contact(&self, timing: Timing) -> bool {
+        self.known.is_some() && self.heard.is_some_and(|at| at.elapsed() < timing.stretch(ELECTION_TIMEOUT.start))
+    }
 }
 
 /// The sender of a request, as authenticated by the transport.
@@ -154,10 +176,22 @@ impl Consensus {
         let config = Arc::new(config.validate().expect("the scaled Raft timeouts are valid"));
         let stopped = |error: &dyn std::fmt::Display| ConsensusError::Stopped { why: error.to_string() };
         let machine = StateMachine::open(disk.clone()).map_err(|error| stopped(&error))?;
+        let carrier = Router::new(carrier, machine.clone());
         let (me, network) = (Member(node), Network { carrier: Arc::clone(&carrier), timing });
         let raft = Raft::new(me, config, network, Log::on(disk), machine.clone()).await.map_err(|error| stopped(&error))?;
         let (clock, leading, seeds) = (Clock::default(), Mutex::default(), Mutex::default());
-        let inner = Arc::new(Inner { me, raft, machine, carrier, clock, runtime: Handle::current(), timing, leading, seeds });
+        let inner = Arc::new(Inner {
+            me,
+            raft,
+            machine,
+            carrier,
+            clock,
+            runtime: Handle::current(),
+            timing,
+            leading,
+            seeds,
+            search: Mutex::default(),
+        });
         tokio::spawn(super::leading::run(Arc::downgrade(&inner)));
         Ok(Self { inner })
     }
@@ -184,6 +218,26 @@ impl Consensus {
     /// Sets the seed addresses, through which this node joined the cluster. They are contacted while no leader is known.
     pub fn seed(&self, addresses: Vec<String>) {
         *self.inner.seeds.lock() = addresses;
+    }
+
+    /// Records where a member was found. That address replaces the one in the log until a request to it fails.
+    pub fn add_address(&self, node: NodeId, address: SocketAddr) {
+        self.inner.carrier.add(node, address);
+    }
+
+    /// If this node leads, makes a voter that is not stopping the leader, so that no request has to wait for an election timeout.
+    pub async fn transfer_leadership(&self) {
+        let Inner { me, raft, timing, .. } = &*self.inner;
+        let state = self.stale();
+        let stays = |id: &NodeId| state.nodes.get(id).is_some_and(|node| node.life == Life::Up && !node.is_stopping());
+        if self.leader() == Some(me.0)
+            && let Some(successor) = self.voters().into_iter().find(|id| *id != me.0 && stays(id))
+            && raft.trigger().transfer_leader(Member(successor)).await.is_ok()
+            && let Err(error) =
+                raft.wait(Some(timing.stretch(ATTEMPT_TIMEOUT))).current_leader(Member(successor), "transfer").await
+        {
+            tracing::debug!(%error, "cannot transfer the leadership");
+        }
     }
 
     /// Commits a command and returns its result. The request is retried until there is a response, so a command that is not
@@ -357,20 +411,26 @@ impl Inner {
         }
         let deadline = Instant::now() + timeout;
         let own = Peer { node: self.me.0, is_voter: self.raft.voter_ids().any(|voter| voter == self.me), name: None };
-        let (mut leader_hint, mut attempt, mut may_be_committed) = (None, 0, false);
+        let mut may_be_committed = false;
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
-            let response = match leader_hint.take().or_else(|| self.leader()) {
-                Some((leader, _)) if leader == self.me => Ok(self.handle_as_leader(own.clone(), request.clone(), left).await),
-                Some((leader, address)) => self.ask(Some(leader), &address, request, left).await,
-                None => match self.seed(attempt) {
-                    Some(address) => self.ask(None, &address, request, left).await,
-                    None => Ok(Response::NotLeader(None)),
-                },
+            let target = self.presumed_leader();
+            let response = match &target {
+                Some((Some(leader), _)) if *leader == self.me => {
+                    Ok(self.handle_as_leader(own.clone(), request.clone(), left).await)
+                }
+                Some((member, address)) => self.ask(*member, address, request, left).await,
+                None => Ok(Response::NotLeader(None)),
             };
-            attempt += 1;
+            match &response {
+                Ok(Response::NotLeader(Some((leader, address)))) => {
+                    self.search.lock().next = Some((Some(*leader), address.clone()))
+                }
+                Ok(Response::NotLeader(None) | Response::Stopped(_)) | Err(_) => self.try_other_member(target.as_ref()),
+                Ok(_) => {}
+            }
             match response {
-                Ok(Response::NotLeader(leader)) => leader_hint = leader,
+                Ok(Response::NotLeader(_)) => {}
                 Ok(Response::NoQuorum) | Err(TransportError::NoAnswer { .. }) => may_be_committed = true,
                 Err(TransportError::Unreachable { .. }) => {}
                 Ok(Response::Forbidden) => return Err(ConsensusError::Forbidden { what: describe(request) }),
@@ -395,9 +455,34 @@ impl Inner {
         self.raft.metrics().borrow_watched().running_state.as_ref().err().map(ToString::to_string)
     }
 
-    fn seed(&self, attempt: usize) -> Option<String> {
-        let seeds = self.seeds.lock();
-        (!seeds.is_empty()).then(|| seeds[attempt % seeds.len()].clone())
+    fn presumed_leader(&self) -> Option<(Option<Member>, String)> {
+        let known = self.leader();
+        let mut search = self.search.lock();
+        if search.known != known {
+            search.known.clone_from(&known);
+            search.next = None;
+        }
+        search.next.clone().or_else(|| known.map(|(leader, address)| (Some(leader), address)))
+    }
+
+    /// Directs the next attempt to another voter, unless a concurrent request has done so.
+    fn try_other_member(&self, failed: Option<&(Option<Member>, String)>) {
+        if self.presumed_leader().as_ref() != failed {
+            return;
+        }
+        let mut others: Vec<_> =
+            self.carrier.discovered().into_iter().map(|(member, address)| (Some(member), address)).collect();
+        if others.is_empty() {
+            others.extend(self.seeds.lock().iter().map(|address| (None, address.clone())));
+        }
+        let mut search = self.search.lock();
+        if search.is_in_contact(self.timing) || search.known.as_ref().is_some_and(|(leader, _)| *leader == self.me) {
+            others.clear();
+        }
+        search.attempts += 1;
+        // Each round includes the leader that Raft names.
+        let count = others.len() + usize::from(search.known.is_some());
+        search.next = others.get(search.attempts % count.max(1)).cloned();
     }
 
     async fn ask(
@@ -428,6 +513,7 @@ impl Inner {
         let stopped = |error: &dyn std::fmt::Display| Response::Stopped(error.to_string());
         match request {
             Request::Append(request) => {
+                self.search.lock().heard = Some(Instant::now());
                 self.raft.append_entries(request).await.map_or_else(|error| stopped(&error), Response::Append)
             }
             Request::Vote(request) => self.raft.vote(request).await.map_or_else(|error| stopped(&error), Response::Vote),

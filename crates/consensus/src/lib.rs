@@ -26,6 +26,7 @@
 
 #![forbid(unsafe_code)]
 
+mod addresses;
 mod backend;
 pub mod consensus;
 pub mod disk;

@@ -13,6 +13,7 @@ use openraft::type_config::alias::{SnapshotOf, VoteOf};
 use openraft::{BasicNode, OptionalSend};
 use thiserror::Error;
 
+use super::addresses::Router;
 use super::wire::{self, Request, Response, Snapshot};
 use super::{Member, Types};
 
@@ -62,13 +63,13 @@ pub enum TransportError {
 
 /// Creates a [`Connection`] to each member.
 pub(super) struct Network {
-    pub(super) carrier: Arc<dyn Transport>,
+    pub(super) carrier: Arc<Router>,
     pub(super) timing: Timing,
 }
 
 /// Client that sends messages of one [`Lane`] to one member.
 pub(super) struct Connection {
-    carrier: Arc<dyn Transport>,
+    carrier: Arc<Router>,
     to: Member,
     address: String,
     lane: Lane,
@@ -99,7 +100,11 @@ impl RaftNetworkFactory<Types> for Network {
 
 impl Connection {
     async fn ask(&self, lane: Lane, request: &Request, timeout: Duration) -> Result<Response, RPCError<Types>> {
-        let answer = self.carrier.ask(Some(self.to), &self.address, lane, wire::encode(request), timeout).await;
+        let registered = self.carrier.registered(self.to);
+        let answer = self
+            .carrier
+            .ask(Some(self.to), registered.as_ref().unwrap_or(&self.address), lane, wire::encode(request), timeout)
+            .await;
         let bytes = answer.map_err(|error| match &error {
             TransportError::Unreachable { .. } => RPCError::Unreachable(Unreachable::new(&error)),
             TransportError::NoAnswer { .. } => RPCError::Network(NetworkError::new(&error)),

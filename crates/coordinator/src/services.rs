@@ -124,9 +124,9 @@ impl Services {
         let checkpoints = Checkpoints::new(&local, &quotas, &templates, &histories);
         let claims = EffectClaims::new(&local, &histories);
         let forks = Forks::new(&local, &quotas, &secrets, &templates, &images, &volumes, &locator, &checkpoints, &programs);
-        let pauses = Pauses::new(&local, &quotas, &files, &paused, &bucket, &locator, &checkpoints, &forks);
+        let pauses = Pauses::new(&local, &quotas, &files, &paused, &bucket, &locator, &checkpoints, &volumes, &forks);
         let machines = Machines::new(&local, &secrets, &locator, &checkpoints, &pauses);
-        let moves = Moves::new(&local, &histories, &checkpoints, &forks);
+        let moves = Moves::new(&local, &histories, &checkpoints, &volumes, &forks);
         let rollbacks = Rollbacks::new(&local, &images, &locator, &histories, &checkpoints, &forks, &machines);
         let inspector = Inspector::new(&local, &locator, &histories, &checkpoints, &forks, &machines);
         let merges = Merges::new(&local, &quotas, &templates, &images, &histories, &checkpoints, &inspector);

@@ -24,6 +24,21 @@ pub trait Check: Debug + Send + Sync {
     }
 }
 
+/// Accepts every certificate, for a protocol that authenticates its messages itself.
+#[derive(Debug)]
+pub struct AnyServer;
+
+impl Check for AnyServer {
+    fn check(
+        &self,
+        _shown: &CertificateDer<'_>,
+        _beside: &[CertificateDer<'_>],
+        _now: SystemTime,
+    ) -> Result<(), rustls::Error> {
+        Ok(())
+    }
+}
+
 /// A verifier of certificates, for servers and for clients.
 #[derive(Debug)]
 pub struct Verifier<C> {

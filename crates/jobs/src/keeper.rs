@@ -188,7 +188,13 @@ impl Writer {
         let mut others: Vec<_> = state.nodes.iter().filter(|(id, node)| **id != own && node.life != Life::Lost).collect();
         let zone = state.nodes.get(&own).and_then(|node| node.facts.labels.get(ZONE));
         others.sort_by_key(|(id, node)| {
-            (node.life != Life::Up, node.is_draining, node.facts.labels.get(ZONE) == zone, **id < own, **id)
+            (
+                node.life != Life::Up,
+                node.is_draining || node.is_stopping(),
+                node.facts.labels.get(ZONE) == zone,
+                **id < own,
+                **id,
+            )
         });
         others.into_iter().map(|(id, _)| *id).collect()
     }

@@ -48,6 +48,8 @@ pub enum HistoryRequest {
     SaveMergeState(MachineId, Uuid, MachineId),
     /// Run a machine that is gone on the receiver, from this checkpoint.
     Restore(MachineId, Uuid),
+    /// Copy the volumes that a machine with these settings writes to, before it is stopped for a move.
+    CopyVolumes(Box<api::wire::Terms>),
 }
 
 impl Message for HistoryRequest {

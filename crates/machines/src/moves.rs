@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::Caller;
-use api::wire::{EventKind, ForkRequest, ForkSource, Moved, RemoteSource};
+use api::wire::{EventKind, ForkRequest, ForkSource, Moved, RemoteSource, Terms};
 use control::State;
 use control::catalog::Catalog;
 use control::state::HandoverStage::{Cancelled, Settled, Started, Taken};
@@ -30,6 +30,7 @@ use node::view::us;
 use node::{MachineSettings, NodeError, Service, history};
 use parking_lot::Mutex;
 use storage::paused::CANDIDATES_MAX;
+use storage::volumes::Volumes;
 use tokio::time::Instant;
 use types::{Guard, MachineId, NodeId, Reason};
 use uuid::Uuid;
@@ -52,6 +53,7 @@ pub struct Moves {
     local: Arc<LocalNode>,
     histories: Arc<Histories>,
     checkpoints: Arc<Checkpoints>,
+    volumes: Arc<Volumes>,
     forks: Arc<Forks>,
     failed_moves: Mutex<BTreeMap<MachineId, String>>,
 }
@@ -63,12 +65,14 @@ impl Moves {
         local: &Arc<LocalNode>,
         histories: &Arc<Histories>,
         checkpoints: &Arc<Checkpoints>,
+        volumes: &Arc<Volumes>,
         forks: &Arc<Forks>,
     ) -> Arc<Self> {
         Arc::new(Self {
             local: local.clone(),
             histories: histories.clone(),
             checkpoints: checkpoints.clone(),
+            volumes: volumes.clone(),
             forks: forks.clone(),
             failed_moves: Mutex::default(),
         })
@@ -90,18 +94,23 @@ impl Moves {
         let to = to.map(|to| Membership::find(&state, to)).transpose()?;
         run_to_completion(async move {
             match to {
-                Some(to) => this.move_from_here(id, to).await,
-                None => this.move_anywhere(id).await,
+                Some(to) => this.move_with_volumes(id, to, None).await,
+                None => this.move_anywhere(id, None).await,
             }
         })
         .await
     }
 
-    pub(crate) async fn move_anywhere(self: &Arc<Self>, id: MachineId) -> Result<Moved, OperationError> {
+    /// Tries a few nodes. The first copy of the machine's volumes must be complete by `copy_deadline`.
+    pub(crate) async fn move_anywhere(
+        self: &Arc<Self>,
+        id: MachineId,
+        copy_deadline: Option<Instant>,
+    ) -> Result<Moved, OperationError> {
         let mut result = Err(HistoryError::NoDestination(id).into());
         let destinations = self.destinations(&*self.histories.state_with_histories().await?, &self.local.machine(id)?);
         for node in destinations {
-            result = self.move_from_here(id, node).await;
+            result = self.move_with_volumes(id, node, copy_deadline).await;
             if result.is_ok() || self.local.machine(id).is_err() {
                 break;
             }
@@ -109,7 +118,7 @@ impl Moves {
         result
     }
 
-    /// Returns a few nodes with room for a machine, those that have its template first.
+    /// Returns a few nodes with room for a machine, those that have its volumes or else its template first.
     fn destinations(&self, state: &State, machine: &Machine) -> Vec<NodeId> {
         let usage = state.in_use();
         let bytes = machine.claim_bytes.max(self.local.service().machines().measured_bytes(machine.forked.id));
@@ -121,11 +130,36 @@ impl Moves {
         excluded.push(self.local.id());
         let digest = machine.history.events.first().and_then(|event| event.source.as_ref()?.parse().ok());
         let template = digest.map(|digest| ImageKey { tenant: machine.tenant.clone(), digest });
-        let nodes = Catalog::of(state).nodes_for_machine(machine.forked.id, &excluded, template.as_ref());
+        let mut nodes = Catalog::of(state).nodes_for_machine(machine.forked.id, &excluded, template.as_ref());
+        let volumes = &state.volumes;
+        let written = volumes.named.values().filter(|volume| volume.writer.is_some_and(|of| of.machine == machine.forked.id));
+        let versions: Vec<_> =
+            written.filter_map(|volume| volumes.version(&machine.tenant, volume.fallback.unwrap_or(volume.digest))).collect();
+        nodes.sort_by_key(|node| versions.iter().filter(|version| !version.copies.contains(node)).count());
         nodes.into_iter().take(CANDIDATES_MAX).collect()
     }
 
-    pub(crate) async fn move_from_here(self: &Arc<Self>, id: MachineId, to: NodeId) -> Result<Moved, OperationError> {
+    /// Copies the volumes that a machine writes to while it still runs, and then moves it.
+    pub(crate) async fn move_with_volumes(
+        self: &Arc<Self>,
+        id: MachineId,
+        to: NodeId,
+        copy_deadline: Option<Instant>,
+    ) -> Result<Moved, OperationError> {
+        let writer =
+            Some(self.local.machine(id)?).filter(|machine| machine.writes_to_volume() && check_movable(machine).is_ok());
+        if let Some(terms) = writer.map(|machine| machine.terms).filter(|_| to != self.local.id()) {
+            self.volumes.local_volumes()?.check_handover()?;
+            check_open(&*self.local.member()?.read().await?, to)?;
+            let request = HistoryRequest::CopyVolumes(Box::new(Arc::unwrap_or_clone(terms)));
+            let deadline = copy_deadline.unwrap_or_else(|| Instant::now() + TRANSFER_TIMEOUT);
+            let copied = tokio::time::timeout_at(deadline, self.histories.send_history_request(to, &request)).await;
+            copied.map_err(|_| HistoryError::Unfit { action: "move", id, why: "its volumes are still being copied" })??;
+        }
+        self.move_from_here(id, to).await
+    }
+
+    async fn move_from_here(self: &Arc<Self>, id: MachineId, to: NodeId) -> Result<Moved, OperationError> {
         let (_guard, state) = (self.local.lock_machine(id).await, self.histories.state_with_histories().await?);
         let machine = self.local.machine(id)?;
         check_movable(&machine)?;
@@ -133,6 +167,8 @@ impl Moves {
             return Ok(Moved { id, node: to, pause_us: 0 });
         }
         check_open(&state, to)?;
+        let volumes = self.volumes.local_volumes()?;
+        let terms = Arc::clone(&machine.terms);
         let mut transition = self.local.service().begin(id, Step::Move)?;
         self.local.until_settled(machine.image).await?;
         self.checkpoints.keep_branch_state(id).await;
@@ -146,9 +182,10 @@ impl Moves {
         let mut offer = None;
         let sending = async {
             self.local.host().run_mutating(move |service| service.stop_vcpus(id)).await?;
-            let (frozen, arrival) = self.freeze_for_move(id, handover).await?;
+            let (frozen, mut arrival) = self.freeze_for_move(id, handover).await?;
             self.local.member()?.lend(to, ImageKey { tenant: arrival.record.tenant.clone(), digest: frozen.digest });
             offer = Some(frozen);
+            volumes.publish_written(&mut arrival.record).await?;
             self.histories.send_history_request(to, &HistoryRequest::Receive(Box::new(arrival))).await
         };
         let (sent, pause_us) = (sending.await, us(began.elapsed()));
@@ -181,6 +218,7 @@ impl Moves {
         if is_lost {
             return Err(HistoryError::LostInMove { id, node: name_of(&state, to) }.into());
         }
+        volumes.forget_written(id, &terms).await;
         tokio::spawn(Arc::clone(self).free_when_settled(handover, offer));
         tracing::info!(machine = %id, node = %to, pause_us, "moved");
         Ok(Moved { id, node: to, pause_us })
@@ -202,12 +240,13 @@ impl Moves {
 
     /// Freezes a stopped machine, and closes its ports, which the other node may open on the same host.
     async fn freeze_for_move(&self, id: MachineId, handover: Uuid) -> Result<(Offer, Arrival), OperationError> {
-        let (spec, from) =
+        let (mut spec, from) =
             (spec_of(ForkRequest::of(ForkSource::Machine(id.to_string())))?, self.local.member()?.name().to_string());
         let freezing = self.local.host().run_mutating(move |service| {
             service.machines().set_published(id, &[])?;
             let mut record = service.machines().full_record(&id.to_string(), None)?;
             record.history = Some(history::with_event(&history_in(&record), history::event(EventKind::Move, id, Some(from))));
+            spec.settings = MachineSettings::for_move(record.clone(), None)?;
             let offer = service.offer(&spec)?;
             let source = RemoteSource {
                 image: offer.digest.to_string(),
@@ -237,6 +276,11 @@ impl Moves {
         }
     }
 
+    /// Copies the volumes of a machine that is about to move to this node.
+    pub(crate) async fn copy_volumes(&self, terms: &Terms) -> Result<(), OperationError> {
+        self.volumes.local_volumes()?.copy_written(terms).await
+    }
+
     /// Takes a machine from another node, and runs it.
     pub(crate) async fn receive(self: &Arc<Self>, arrival: Arrival) -> Result<(), OperationError> {
         let Arrival { handover, record, source, lifetime, ram_bytes } = arrival;
@@ -249,10 +293,17 @@ impl Moves {
             tenant: Some(record.tenant.to_string()),
             ..ForkRequest::of(ForkSource::Remote(source))
         })?;
-        spec.settings = MachineSettings::for_move(record, lifetime)?;
+        spec.settings = MachineSettings::for_move(record.clone(), lifetime)?;
+        let volumes = self.volumes.local_volumes()?;
+        volumes.copy_written(&record.terms).await?;
+        let unpublished = volumes.begin_arrival(id);
         self.histories.commit_history_definitely(HistoryStep::Advance(handover, Taken)).await?;
         let transition = self.local.service().begin_arrival(id);
-        let image = match self.forks.reserve_and_start(spec).await {
+        let starting = async {
+            spec.settings.written_volumes = volumes.reopen_written(&record).await?;
+            self.forks.reserve_and_start(spec).await
+        };
+        let image = match starting.await {
             Ok(forked) => forked.image.id,
             Err(error) => {
                 self.local.run_unlimited(move |service| service.leave(id)).await?;
@@ -265,6 +316,7 @@ impl Moves {
         let this = Arc::clone(self);
         tokio::spawn(async move {
             this.histories.commit_history_definitely(HistoryStep::Advance(handover, Started)).await?;
+            drop(unpublished);
             let is_arriving = move |service: &Service| {
                 service.images().residency(image).is_some_and(|of| !of.is_settled && of.failed.is_none())
             };
@@ -300,7 +352,7 @@ impl Moves {
             let this = &self;
             let moves = futures_util::stream::iter(ids).take_while(|_| std::future::ready(is_draining()));
             let results: Vec<_> = moves
-                .map(|id| async move { (id, this.move_anywhere(id).await) })
+                .map(|id| async move { (id, this.move_anywhere(id, None).await) })
                 .buffer_unordered(node::cores::scale(DRAIN_CONCURRENCY))
                 .collect()
                 .await;
@@ -320,8 +372,6 @@ fn check_movable(machine: &Machine) -> Result<(), HistoryError> {
         unfit("it has ended")
     } else if machine.is_starting() {
         unfit("it is still starting")
-    } else if machine.writes_to_volume() {
-        unfit("it writes to a volume")
     } else {
         Ok(())
     }

@@ -31,6 +31,7 @@ use parking_lot::Mutex;
 use storage::bucket::BucketTier;
 use storage::files::{StoredFiles, fetch_image};
 use storage::paused::{CANDIDATES_MAX, PausedImages, entry, record_of};
+use storage::volumes::Volumes;
 use tenants::quotas::Quotas;
 use tokio::sync::Semaphore;
 use types::{Digest, MachineId, NodeId, Reason};
@@ -61,7 +62,8 @@ pub(crate) type Preserved = BTreeMap<MachineId, Digest>;
 pub(crate) enum PauseFor {
     /// A request, or the end of a lifetime.
     User,
-    /// The node stops, and resumes the machine when it starts again. The tenant's quota of storage does not apply.
+    /// The node stops, and resumes the machine when it starts again. The tenant's quota of storage does not apply, and the
+    /// machine may write to volumes.
     Shutdown,
 }
 
@@ -74,6 +76,7 @@ pub struct Pauses {
     bucket: Arc<BucketTier>,
     locator: Arc<Locator>,
     checkpoints: Arc<Checkpoints>,
+    volumes: Arc<Volumes>,
     forks: Arc<Forks>,
     slots: Semaphore,
     /// The machines that this node is resuming. The registry has them only once they are loaded.
@@ -92,6 +95,7 @@ impl Pauses {
         bucket: &Arc<BucketTier>,
         locator: &Arc<Locator>,
         checkpoints: &Arc<Checkpoints>,
+        volumes: &Arc<Volumes>,
         forks: &Arc<Forks>,
     ) -> Arc<Self> {
         Arc::new(Self {
@@ -102,6 +106,7 @@ impl Pauses {
             bucket: bucket.clone(),
             locator: locator.clone(),
             checkpoints: checkpoints.clone(),
+            volumes: volumes.clone(),
             forks: forks.clone(),
             slots: Semaphore::new(node::cores::scale(PAUSE_CONCURRENCY)),
             resuming: Mutex::default(),
@@ -259,8 +264,13 @@ impl Pauses {
                 "machine {id} belongs to a build, a diff or a merge, and cannot be paused"
             )));
         }
+        let volumes = self.volumes.local_volumes()?;
         if purpose == PauseFor::User {
+            self.local.service().machines().check_copyable(id)?;
             self.quotas.check_storage_quota(&machine.tenant).await?;
+        } else if machine.writes_to_volume() {
+            volumes.check_handover()?;
+            self.local.run_unlimited(move |service| service.machines().sync_volumes(id)).await?;
         }
         let mut transition = self.local.service().begin(id, Step::Pause)?;
         let mut record = machine.record();
@@ -279,6 +289,10 @@ impl Pauses {
             Ok(saved) => saved,
             Err(error) => return self.local.cancel_with(transition, error.into()).await,
         };
+        if let Err(error) = volumes.publish_written(&mut record).await {
+            self.paused.unload(&image).await;
+            return self.local.cancel_with(transition, error).await;
+        }
         let store = self.local.service().images().store();
         record.saved_bytes = store.and_then(|store| store.entry(&names::paused(id, &image))).map(|entry| entry.data_bytes);
         if purpose == PauseFor::Shutdown {
@@ -314,6 +328,7 @@ impl Pauses {
             }
             .into());
         }
+        volumes.forget_written(id, &record.terms).await;
         self.paused.release(id, &image).await;
         self.local.event_log().record(event("machine.paused", Lifecycle::Paused, &record));
         tracing::info!(machine = %id, copies = copies.len(), "paused");
@@ -336,8 +351,8 @@ impl Pauses {
         check_not_held(&was)?;
         was.terms.lifetime_ms = lifetime_ms.or(was.terms.lifetime_ms);
         let (limit_bytes, network, tenant) = (was.limit_bytes, was.is_connected, Some(was.tenant.clone()));
-        let _listed = self.list_as_resuming(Record { history: None, ..was.clone() });
-        let settings = MachineSettings::for_resume(was)?;
+        let listed = self.list_as_resuming(Record { history: None, ..was.clone() });
+        let mut settings = MachineSettings::for_resume(was)?;
         // Just after a repair, the file is not yet marked, and would outlast the resume.
         self.files.adopt_stored(&names::paused(id, &paused.image)).await;
         let transition = self.local.service().begin_arrival(id);
@@ -349,6 +364,7 @@ impl Pauses {
                 .run_mutating(move |service| service.admit_load(&file).and_then(|()| service.verify_paused(id, &image)))
                 .await?;
             let from = ForkFrom::Image(self.paused.load(id, &paused.image).await?.to_string());
+            settings.written_volumes = self.volumes.local_volumes()?.reopen_written(&listed).await?;
             let spec = ForkSpec { from, count: 1, limit_bytes, verify: false, network, tenant, is_task: false, settings };
             self.bucket.resume_in_bucket(id, &paused.image).await?;
             self.forks.reserve_and_start(spec).await

@@ -65,8 +65,9 @@ impl HistoryRequests {
                 HistoryRequest::SaveMergeState(id, state, pair) => {
                     this.merges.save_merge_state_here(id, state, pair).await.map(|()| None)
                 }
-                HistoryRequest::Move(id, to) => this.moves.move_from_here(id, to).await.map(|_| None),
+                HistoryRequest::Move(id, to) => this.moves.move_with_volumes(id, to, None).await.map(|_| None),
                 HistoryRequest::Restore(id, checkpoint) => this.rollbacks.restore_here(id, checkpoint).await.map(|()| None),
+                HistoryRequest::CopyVolumes(terms) => this.moves.copy_volumes(&terms).await.map(|()| None),
                 HistoryRequest::Receive(arrival) => this.moves.receive(*arrival).await.map(|()| None),
             }
         })

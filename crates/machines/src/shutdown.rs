@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  stop    refuse new machines ─▶ move each machine, or else record and pause it ─▶ wait until the moved memory has left
-//!          ─▶ keep voting while other nodes do the same
+//!          ─▶ let tasks finish ─▶ wait until other nodes have its data ─▶ keep voting while they stop too ─▶ pass on leadership
 //!  start   resume the recorded machines that are still in that pause
 //! ```
 
@@ -11,13 +11,15 @@ use std::time::Duration;
 
 use api::wire::ResumeRequest;
 use control::State;
-use control::state::Life;
+use control::catalog::plan::awaited_copies;
+use control::state::{Life, Node, Task};
 use futures_util::{StreamExt, stream};
 use membership::capacity::Phase;
 use membership::{ClusterError, LocalNode, Membership, OperationError};
 use node::registry::Machine;
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
-use types::{Digest, MachineId};
+use types::{Digest, MachineId, NodeId};
 
 use crate::POLL_INTERVAL;
 use crate::moves::Moves;
@@ -56,7 +58,7 @@ impl Shutdown {
         let Ok(member) = self.local.member() else { return };
         let began = Instant::now();
         member.capacity.set_phase(Phase::Preserving);
-        match tokio::time::timeout(timeout, self.move_or_pause_all(member)).await {
+        match tokio::time::timeout(timeout, self.move_or_pause_all(member, began + timeout / 2)).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::warn!(%error, "cannot move or pause machines"),
             Err(_) => tracing::warn!(?timeout, "timed out while moving and pausing machines"),
@@ -68,8 +70,16 @@ impl Shutdown {
         if moves > 0 {
             tracing::warn!(moves, "some moved machines may still need memory from this node");
         }
+        // The other half of the time is for copies.
+        wait_while(member, began + timeout / 2, |state| has_tasks(state, member.node())).await;
+        wait_while(member, began + timeout, |state| !awaited_copies(state, member.node()).is_empty()).await;
+        let objects = awaited_copies(&member.consensus.stale(), member.node());
+        if let Some(first) = objects.first() {
+            tracing::warn!(count = objects.len(), %first, "some data is unavailable until this node starts again");
+        }
         member.capacity.set_phase(Phase::Closed);
         wait_for_other_nodes(member, began, timeout).await;
+        member.consensus.transfer_leadership().await;
     }
 
     /// Returns the most valuable machines first: by their priority, and then the oldest, which have the most work in them.
@@ -80,7 +90,7 @@ impl Shutdown {
         machines.into_iter().map(|machine| machine.forked.id).collect()
     }
 
-    async fn move_or_pause_all(&self, member: &Membership) -> Result<(), ClusterError> {
+    async fn move_or_pause_all(&self, member: &Membership, copy_deadline: Instant) -> Result<(), ClusterError> {
         while member.capacity.has_forks_in_progress() {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -90,8 +100,12 @@ impl Shutdown {
                 break;
             }
             wait_for_quorum(member).await?;
+            // A freeze copies a machine's private memory. One that is larger than the room has it to itself.
+            let room_mib = mib(node::available_memory().unwrap_or(u64::MAX) / 2).max(1);
+            let room = &Semaphore::new(room_mib as usize);
             let preserving = stream::iter(ids).for_each_concurrent(node::cores::scale(CONCURRENCY), |id| async move {
-                if let Err(error) = self.move_or_pause(id).await {
+                let _room = room.acquire_many(mib(self.local.service().machines().measured_bytes(id)).min(room_mib)).await;
+                if let Err(error) = self.move_or_pause(id, copy_deadline).await {
                     tracing::warn!(machine = %id, %error, remedy = error.remedy(), "cannot move or pause a machine");
                 }
             });
@@ -109,8 +123,8 @@ impl Shutdown {
         Ok(())
     }
 
-    async fn move_or_pause(&self, id: MachineId) -> Result<(), OperationError> {
-        let Err(why) = self.moves.move_anywhere(id).await else { return Ok(()) };
+    async fn move_or_pause(&self, id: MachineId, copy_deadline: Instant) -> Result<(), OperationError> {
+        let Err(why) = self.moves.move_anywhere(id, Some(copy_deadline)).await else { return Ok(()) };
         let _guard = self.local.lock_machine(id).await;
         // A drain or a user may have moved, paused or killed it meanwhile.
         if !self.local.service().machines().known(id).as_ref().is_some_and(is_preserved) {
@@ -160,6 +174,10 @@ impl Shutdown {
     }
 }
 
+fn mib(bytes: u64) -> u32 {
+    u32::try_from(bytes >> 20).unwrap_or(u32::MAX)
+}
+
 /// Tasks and temporary machines are left out: the cluster runs tasks again, and clients repeat builds.
 fn is_preserved(machine: &Machine) -> bool {
     machine.is_live() && !machine.is_task && !machine.is_temporary()
@@ -173,6 +191,32 @@ async fn wait_for_quorum(member: &Membership) -> Result<(), ClusterError> {
             read => return read.map(drop),
         }
     }
+}
+
+/// Waits until the cluster knows that this node stops, and `is_needed` is false. Gives up if no other node stays.
+async fn wait_while(member: &Membership, deadline: Instant, is_needed: impl Fn(&State) -> bool) {
+    let must_wait = || {
+        let state = member.consensus.stale();
+        let stays = |(id, node): (&NodeId, &Node)| *id != member.node() && node.is_open() && !node.is_stopping();
+        state.nodes.iter().any(stays)
+            && member.is_registered(&state)
+            && (!state.nodes[&member.node()].is_stopping() || is_needed(&state))
+    };
+    let waiting = async {
+        while must_wait() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            // One read may fall into an election.
+            if member.read().await.is_err() && member.read().await.is_err() {
+                break;
+            }
+        }
+    };
+    tokio::time::timeout_at(deadline, waiting).await.unwrap_or_default();
+}
+
+fn has_tasks(state: &State, id: NodeId) -> bool {
+    let mut tasks = state.jobs.running().flat_map(|(_, job)| job.tasks.unfinished());
+    tasks.any(|(_, task)| matches!(task, Task::Placed { node, .. } if node == id))
 }
 
 /// Keeps a voter running while other nodes preserve their machines, so that a whole cluster can be stopped at once.

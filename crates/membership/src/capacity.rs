@@ -19,7 +19,6 @@
 //!
 //! A lease is renewed while it is in use, and expires otherwise. A node that accepts no new machines returns its lease.
 
-use std::cmp::Ordering;
 use std::time::Duration;
 
 use control::State;
@@ -66,19 +65,19 @@ pub enum Phase {
     /// The node accepts new machines.
     #[default]
     Open,
-    /// The node refuses new machines, and needs a quorum to save its own. It reports more than its capacity.
+    /// The node refuses new machines, and needs a quorum to save its own. It reports its capacity plus 1.
     Preserving,
-    /// The node refuses new machines. It reports its capacity.
+    /// The node refuses new machines. It reports its capacity plus 2.
     Closed,
 }
 
 impl Phase {
-    /// Returns the phase that a node has reported. A node that is merely full looks closed.
+    /// Returns the phase that a node has reported.
     pub fn of(node: &Node) -> Self {
-        match node.local.cpu_millis.cmp(&node.facts.capacity.cpu_millis) {
-            Ordering::Less => Self::Open,
-            Ordering::Equal => Self::Closed,
-            Ordering::Greater => Self::Preserving,
+        match node.local.cpu_millis.saturating_sub(node.facts.capacity.cpu_millis) {
+            0 => Self::Open,
+            1 => Self::Preserving,
+            _ => Self::Closed,
         }
     }
 
@@ -87,7 +86,7 @@ impl Phase {
         match self {
             Self::Open => used.min(capacity),
             Self::Preserving => capacity.saturating_add(1),
-            Self::Closed => capacity,
+            Self::Closed => capacity.saturating_add(2),
         }
     }
 }

@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use types::{Digest, Name, NodeId};
 
+use crate::formation::Application;
 use crate::seal::Sealed;
 use crate::token::JoinToken;
 use crate::{Membership, REQUEST_TIMEOUT};
@@ -35,11 +36,11 @@ const CLOCK_SKEW_MAX: Duration = Duration::from_mins(30);
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
     version: u32,
-    kind: RequestKind,
+    pub(crate) kind: RequestKind,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-enum RequestKind {
+pub(crate) enum RequestKind {
     /// Join the cluster with a token's secret.
     Join { name: Name, secret: [u8; 32] },
     /// Renew the certificate of a member whose current certificate is still valid.
@@ -48,6 +49,8 @@ enum RequestKind {
     Clock,
     /// Replace the node that has this certificate. `signature` is that node's signature of [`replacement_message`].
     Replace { certificate: Vec<u8>, signature: Vec<u8> },
+    /// Join the cluster with a shared secret.
+    Form(Application),
 }
 
 /// A voter's reply.
@@ -72,6 +75,15 @@ pub enum Reply {
         /// Milliseconds since the Unix epoch.
         unix_ms: u64,
     },
+    /// A reply to a node that has proved a shared secret.
+    Signed {
+        /// The encoded reply.
+        reply: Vec<u8>,
+        /// Proof that the sender knows the secret too.
+        tag: Vec<u8>,
+    },
+    /// The sender is a voter of this name that has no cluster either.
+    Waiting(Name),
 }
 
 /// Credentials and addresses for an admitted node.
@@ -232,29 +244,35 @@ async fn ask_voter(
     }
 }
 
-fn encode_request(kind: &RequestKind) -> Bytes {
+pub(crate) fn encode_request(kind: &RequestKind) -> Bytes {
     postcard::to_stdvec(&Request { version: VERSION, kind: kind.clone() }).expect("serialization cannot fail").into()
 }
 
-fn decode_reply(bytes: &Bytes) -> Result<Reply, JoinError> {
+/// Decodes an untrusted reply.
+///
+/// # Errors
+/// Fails if it is malformed.
+pub fn decode_reply(bytes: &[u8]) -> Result<Reply, JoinError> {
     postcard::from_bytes(bytes).map_err(|error| JoinError::Unable { message: format!("invalid reply from voter: {error}") })
 }
 
 /// Converts an unexpected reply to an error.
-fn unexpected(reply: Reply) -> JoinError {
+pub(crate) fn unexpected(reply: Reply) -> JoinError {
     match reply {
         Reply::Refused { message, remedy } => JoinError::Refused { message, remedy },
         Reply::Elsewhere { message } => JoinError::Unable { message },
-        Reply::Admitted(_) | Reply::Clock { .. } => JoinError::Unable { message: "unexpected reply from voter".to_owned() },
+        Reply::Admitted(_) | Reply::Clock { .. } | Reply::Signed { .. } | Reply::Waiting(_) => {
+            JoinError::Unable { message: "unexpected reply from voter".to_owned() }
+        }
     }
 }
 
-fn unix_ms() -> u64 {
+pub(crate) fn unix_ms() -> u64 {
     let since = clock::wall().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-fn check_skew(address: SocketAddr, voter_ms: u64) -> Result<(), JoinError> {
+pub(crate) fn check_skew(address: SocketAddr, voter_ms: u64) -> Result<(), JoinError> {
     let local_ms = unix_ms();
     let by = Duration::from_millis(local_ms.abs_diff(voter_ms));
     if by > CLOCK_SKEW_MAX { Err(JoinError::Clocks { address, is_ahead: local_ms > voter_ms, by }) } else { Ok(()) }
@@ -267,10 +285,19 @@ fn format_hours(time: Duration) -> String {
 
 /// Returns one encoded request of each kind, each with a name, as seeds for the fuzzing corpora.
 #[cfg(feature = "testing")]
-pub fn requests() -> [(&'static str, Vec<u8>); 4] {
+pub fn requests() -> [(&'static str, Vec<u8>); 5] {
     let name = Name::parse("node-2").expect("the name is valid");
     let replace = RequestKind::Replace { certificate: vec![0x30, 0x82, 1, 0x6d], signature: vec![0x30, 0x45, 2, 0x21] };
     [
+        (
+            "form",
+            RequestKind::Form(Application {
+                name: name.clone(),
+                role: Role::Voter,
+                nonce: uuid::Uuid::nil(),
+                tag: vec![7; 32],
+            }),
+        ),
         ("join", RequestKind::Join { name, secret: [7; 32] }),
         ("renew", RequestKind::Renew),
         ("clock", RequestKind::Clock),
@@ -317,7 +344,7 @@ pub fn read(request: &[u8]) -> Result<Request, Reply> {
     }
 }
 
-fn refused(refusal: &Refusal) -> Reply {
+pub(crate) fn refused(refusal: &Refusal) -> Reply {
     let remedy = match refusal {
         // The usual advice for this refusal requires a running node, but the sender's node cannot start, so give different
         // advice.
@@ -327,23 +354,28 @@ fn refused(refusal: &Refusal) -> Reply {
     Reply::Refused { message: refusal.to_string(), remedy: remedy.to_owned() }
 }
 
+fn no_passphrase() -> Reply {
+    Reply::Elsewhere {
+        message: "this voter cannot sign certificates: it has no passphrase for the cluster's CA key".to_owned(),
+    }
+}
+
 impl Membership {
     async fn handle_join_request(&self, presented: &Certificate, request: &[u8]) -> Reply {
         let kind = match read(request) {
             Ok(request) => request.kind,
             Err(reply) => return reply,
         };
-        let elsewhere = |message: String| Reply::Elsewhere { message };
-        let sealed =
-            || elsewhere("this voter cannot sign certificates: it has no passphrase for the cluster's CA key".to_owned());
-        let authority = self.authority.as_ref().ok_or_else(sealed);
         let (name, role) = match kind {
             RequestKind::Clock => return Reply::Clock { unix_ms: unix_ms() },
             RequestKind::Renew => match self.renewable(presented) {
                 Ok(known) => known,
                 Err(reply) => return reply,
             },
-            RequestKind::Join { .. } | RequestKind::Replace { .. } if authority.is_err() => return sealed(),
+            RequestKind::Join { .. } | RequestKind::Replace { .. } | RequestKind::Form(_) if self.authority.is_none() => {
+                return no_passphrase();
+            }
+            RequestKind::Form(application) => return self.admit_by_secret(presented, &application).await,
             RequestKind::Join { name, secret } => {
                 let (node, token) = (presented.peer().node, JoinToken::digest(&secret));
                 // Check the token first, so that unauthenticated clients cannot write to the log.
@@ -363,15 +395,17 @@ impl Membership {
                 }
             }
         };
+        self.issue(presented, &name, role)
+    }
+
+    /// Issues the certificate of a node that was admitted.
+    pub(crate) fn issue(&self, presented: &Certificate, name: &Name, role: Role) -> Reply {
         let of_certificate = match role {
             Role::Voter => identity::Role::Voter,
             Role::Learner => identity::Role::Learner,
         };
-        let authority = match authority {
-            Ok(authority) => authority,
-            Err(reply) => return reply,
-        };
-        match authority.issue(presented, &name, of_certificate) {
+        let Some(authority) = &self.authority else { return no_passphrase() };
+        match authority.issue(presented, name, of_certificate) {
             Ok(certificate) => {
                 tracing::info!(node = %presented.peer().node, %name, ?role, "issued a node certificate");
                 let sealed = self.sealed.clone().filter(|_| role == Role::Voter);

@@ -9,6 +9,7 @@
 //! |---|---|
 //! | [`files`] | the member's files in the data directory |
 //! | [`token`], [`join`] | join tokens, joining, and certificate renewal |
+//! | [`formation`], `discovery` | creating or joining a cluster with shared secrets; finding voters that have new addresses |
 //! | [`repair`] | rejoining under a new ID after the Raft log was lost |
 //! | [`recover`] | continuing a cluster that has lost its majority, with one voter |
 //! | [`seal`] | encryption of the CA key at rest |
@@ -27,8 +28,10 @@ pub mod capacity;
 pub mod carrier;
 pub mod claims;
 pub mod directory;
+mod discovery;
 mod error;
 pub mod files;
+pub mod formation;
 pub mod forward;
 pub mod join;
 pub mod labels;
@@ -100,6 +103,7 @@ pub struct Membership {
     pub identity: Arc<Identity>,
     authority: Option<Authority>,
     sealed: Option<Sealed>,
+    secrets: Option<formation::Secrets>,
     /// File with the passphrase of the CA key.
     pub passphrase_file: std::path::PathBuf,
     /// The cluster's CA certificate.
@@ -140,6 +144,10 @@ pub struct Settings {
     pub timing: Timing,
     /// Number of nodes that keep each template on disk. The largest value among the cluster's nodes applies.
     pub template_copies: u8,
+    /// Host names of the voters, for when their addresses change.
+    pub voters: Vec<api::NodeAddress>,
+    /// File with the secret by which this voter admits workers. With it, the CA's passphrase admits voters.
+    pub join_secret_file: Option<std::path::PathBuf>,
 }
 
 /// A member's network services. They can be registered with the QUIC server at startup, and get their request handlers later.
@@ -187,7 +195,7 @@ pub struct Parts {
 impl Membership {
     /// Creates a member that cannot admit other nodes.
     #[must_use]
-    pub fn new(parts: Parts, Settings { address, labels, timing, template_copies, passphrase_file }: Settings) -> Self {
+    pub fn new(parts: Parts, Settings { address, labels, timing, template_copies, passphrase_file, .. }: Settings) -> Self {
         let Parts { node, name, consensus, disk, connector, identity, trust, root } = parts;
         Self {
             consensus,
@@ -198,6 +206,7 @@ impl Membership {
             identity,
             authority: None,
             sealed: None,
+            secrets: None,
             passphrase_file,
             root,
             disk,
@@ -238,6 +247,11 @@ impl Membership {
                 })
                 .ok()
         });
+        let secrets = match settings.join_secret_file.as_ref().filter(|_| authority.is_some()) {
+            Some(file) => Some(formation::Secrets::read(&settings.passphrase_file, file)?),
+            None => None,
+        };
+        let voters = settings.voters.clone();
         let Member { place, root, sealed } = member;
         let disk = Member::log(data)?;
         let node = NodeId::from_uuid(data.node());
@@ -255,9 +269,12 @@ impl Membership {
             consensus.begin(address).await.map_err(stopped)?;
         }
         consensus.seed(place.seeds.clone());
-        let connector = Box::new(carrier::QuicConnector::new(client, Arc::clone(&identity)));
+        let connector = Box::new(carrier::QuicConnector::new(client.clone(), Arc::clone(&identity)));
         let parts = Parts { node, name: place.name, consensus: consensus.clone(), disk, connector, identity, trust, root };
-        let membership = Arc::new(Self { authority, sealed, ..Self::new(parts, settings) });
+        let membership = Arc::new(Self { authority, sealed, secrets, ..Self::new(parts, settings) });
+        if !voters.is_empty() {
+            background::supervise("discovery", &(Arc::clone(&membership), client, voters), discovery::find_voters);
+        }
         services.join.set(Arc::new(join::JoinHandler(Arc::clone(&membership))));
         let _entered = runtime.enter();
         services.raft.set(Arc::new(carrier::RaftHandler(consensus)));

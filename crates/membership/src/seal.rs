@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::{fmt, fs, io};
 
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
-use ring::pbkdf2;
 use ring::rand::{SecureRandom, SystemRandom};
+use ring::{hmac, pbkdf2};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
@@ -53,7 +53,9 @@ impl SealError {
     #[must_use]
     pub fn remedy(&self) -> &'static str {
         match self {
-            Self::Passphrase { .. } => "pass the file with --ca-passphrase-file, and make it readable only by the node's user",
+            Self::Passphrase { .. } => {
+                "pass the file with --ca-passphrase-file or --join-secret-file, and make it readable only by the node's user"
+            }
             Self::Short { .. } => "use the file that `farfork cluster init` wrote, or a passphrase of at least 16 bytes",
             Self::Wrong => "copy the passphrase file from the node on which the cluster was created",
             Self::Damaged => "restore ca.sealed from another voter's data directory",
@@ -108,6 +110,14 @@ impl Passphrase {
         let mut file = options.write(true).create_new(true).open(path).map_err(failed)?;
         io::Write::write_all(&mut file, format!("{text}\n").as_bytes()).and_then(|()| file.sync_all()).map_err(failed)?;
         Ok((Self(text.into_bytes()), true))
+    }
+
+    /// Derives the key with which nodes prove to each other that they know the passphrase.
+    pub(crate) fn join_key(&self) -> hmac::Key {
+        let mut key = [0; 32];
+        let rounds = NonZeroU32::new(ROUNDS).expect("there are rounds");
+        pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, rounds, b"farfork join secret", &self.0, &mut key);
+        hmac::Key::new(hmac::HMAC_SHA256, &key)
     }
 
     fn key(&self, salt: &[u8], rounds: u32) -> Result<LessSafeKey, SealError> {

@@ -72,7 +72,7 @@ pub trait Machines: Send + Sync + 'static {
     }
 
     /// Forks one child of `image` for each ID, concurrently. Results are in the order of the IDs.
-    fn fork(&self, image: ImageId, ids: &[MachineId], options: ForkOptions) -> Vec<Result<Forked, EngineError>>;
+    fn fork(&self, image: ImageId, ids: &[MachineId], options: ForkOptions<'_>) -> Vec<Result<Forked, EngineError>>;
 
     /// Takes spare children for a fork: as many as it asks for, or none. They are machines from now on, and are paused.
     fn take_spares(&self, _request: &SpareRequest) -> Vec<(MachineId, Identified)> {

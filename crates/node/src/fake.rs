@@ -206,7 +206,7 @@ impl FakeEngine {
 }
 
 impl Machines for FakeEngine {
-    fn fork(&self, image: ImageId, ids: &[MachineId], _options: ForkOptions) -> Vec<Result<Forked, EngineError>> {
+    fn fork(&self, image: ImageId, ids: &[MachineId], _options: ForkOptions<'_>) -> Vec<Result<Forked, EngineError>> {
         std::thread::sleep(self.options.fork);
         if !self.lock().images.contains_key(&image) {
             return ids.iter().map(|_| Err(unknown_image(&image))).collect();

@@ -14,7 +14,6 @@ use uuid::Uuid;
 
 use super::data::DataDirectory;
 use super::network::{Network, NetworkSettings};
-use super::offer::{Catalogue, ImageServer, Offered};
 use super::peers::{PeerError, Peers, Serve, Stream};
 use super::trust::{Certificate, CertificateError, Certificates, Role, TrustError, TrustStore, Trusted};
 
@@ -84,18 +83,6 @@ impl Peers for FakePeers {
             Ok(Box::new(stream) as Box<dyn Stream>)
         })
     }
-}
-
-/// Returns an image server without images, for a fake engine in a real cluster.
-#[must_use]
-pub fn no_offers(trust: identity::Trust) -> Arc<ImageServer> {
-    struct Empty;
-    impl Catalogue for Empty {
-        fn find(&self, _tenant: &types::Tenant, _image: Digest) -> Option<Offered> {
-            None
-        }
-    }
-    ImageServer::new(Arc::new(Empty), trust, control::lease::LeaseKey::new([7; 32]))
 }
 
 /// A fake certificate handler. Its certificates are unsigned and are accepted without verification.

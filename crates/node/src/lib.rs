@@ -65,3 +65,4 @@ pub use settings::MachineSettings;
 pub use storage::StorageSettings;
 pub use trust::{TrustError, TrustStore};
 pub use vm::Class;
+pub use vm::host::{available_memory, total_memory};

@@ -49,6 +49,7 @@ const POISONED: &str = "farfork_poisoned_images_total";
 const HEDGES: &str = "farfork_hedges_total";
 const NODES: &str = "farfork_cluster_nodes";
 const NODES_NEEDED: &str = "farfork_cluster_nodes_needed";
+const WORKERS_WANTED: &str = "farfork_cluster_workers_wanted";
 const QUORUM: &str = "farfork_cluster_quorum";
 const JOBS: &str = "farfork_cluster_jobs";
 const TASKS: &str = "farfork_cluster_tasks";
@@ -125,8 +126,9 @@ pub fn cluster(up_suspect_lost: [usize; 3], has_quorum: bool) {
     gauge!(QUORUM).set(if has_quorum { 1.0 } else { 0.0 });
 }
 
-/// Records the number of further nodes that the waiting tasks need.
-pub fn nodes_needed(count: u64) {
+/// Records the number of further nodes that the waiting tasks need, and of the learners that would then have work.
+pub fn nodes_needed(count: u64, workers: u64) {
+    gauge!(WORKERS_WANTED).set(workers as f64);
     gauge!(NODES_NEEDED).set(count as f64);
 }
 

@@ -1,5 +1,6 @@
 //! Validated machine settings (labels, lifetime, egress rules, published ports, volumes), and the metadata that survives a pause.
 
+use std::collections::BTreeMap;
 use std::path::{Component, Path};
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,7 +8,7 @@ use std::time::Duration;
 use api::wire::{Egress, ForkPurpose, History, Lifecycle, RateLimits, Terms, VolumeMount};
 use serde::{Deserialize, Serialize};
 use types::volume::{MOUNTS_MAX, PATH_BYTES_MAX};
-use types::{FullName, MachineId, Secret, Tenant};
+use types::{Digest, FullName, MachineId, Secret, Tenant};
 use vm::disk::Volume;
 
 use super::error::NodeError;
@@ -35,6 +36,8 @@ pub struct MachineSettings {
     pub(crate) ports: Vec<Ports>,
     /// The volumes of `terms`, once they have been opened.
     pub(crate) volumes: Vec<Volume>,
+    /// The volumes that a moved or resumed machine goes on writing to.
+    pub written_volumes: Vec<Volume>,
     /// The ID of the only child, if it has to be known in advance.
     pub(crate) id: Option<MachineId>,
     /// The paused machine that this fork resumes, if any.
@@ -84,6 +87,9 @@ pub struct Record {
     /// Whether the machine was restored from a backup, and its earlier cluster may still resume it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_held: bool,
+    /// The versions at which a moving or paused machine has left the volumes that it writes to, by their names in `terms`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub written_versions: BTreeMap<String, Digest>,
 }
 
 impl MachineSettings {
@@ -115,6 +121,7 @@ impl MachineSettings {
             ports: publish.iter().map(|text| text.parse()).collect::<Result<_, _>>()?,
             terms: Arc::new(terms),
             volumes: Vec::new(),
+            written_volumes: Vec::new(),
             id: None,
             was: None,
             purpose: None,

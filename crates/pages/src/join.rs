@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use identity::authority::ByAuthority;
-use identity::verify::Verifier;
+use identity::verify::{AnyServer, Check, Verifier};
 use identity::{Fingerprint, Identity};
 
 use crate::client::{self, LinkError};
@@ -48,8 +48,22 @@ pub async fn ask_ignoring_expiry(
     send(ByAuthority { authority, voters_only: true, checks_validity: false }, identity, address, request, timeout).await
 }
 
+/// Like [`ask`], for a node of any cluster or of none. The request must contain no secret, and the caller must authenticate the
+/// response.
+///
+/// # Errors
+/// [`LinkError`] if the request fails.
+pub async fn ask_unverified(
+    identity: &Identity,
+    address: SocketAddr,
+    request: Bytes,
+    timeout: Duration,
+) -> Result<Bytes, LinkError> {
+    send(AnyServer, identity, address, request, timeout).await
+}
+
 async fn send(
-    verifier: ByAuthority,
+    verifier: impl Check + 'static,
     identity: &Identity,
     address: SocketAddr,
     request: Bytes,

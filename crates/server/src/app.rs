@@ -89,9 +89,9 @@ impl Limits {
     /// there is at most one for each MiB of memory.
     #[must_use]
     pub fn of_host(connections_max: Option<u32>) -> Self {
-        let (least, info) = (Self::default(), rustix::system::sysinfo());
+        let least = Self::default();
         let files = rustix::process::getrlimit(rustix::process::Resource::Nofile).current.unwrap_or(u64::MAX);
-        let by_host = (files / 4).min((info.totalram * u64::from(info.mem_unit)) >> 20).max(least.connections_max as u64);
+        let by_host = (files / 4).min(vm::host::total_memory() >> 20).max(least.connections_max as u64);
         Self {
             connections_max: usize::try_from(connections_max.map_or(by_host, u64::from)).unwrap_or(usize::MAX),
             calls_max: least.calls_max.max(u32::try_from(::node::cores::count() * 4).unwrap_or(0)),

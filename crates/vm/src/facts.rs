@@ -1,12 +1,14 @@
 //! Host capabilities, and the errors that prevent a host from running machines.
 
 use std::io;
+use std::sync::LazyLock;
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use types::Digest;
 
 use crate::cpu::{GuestCpu, NoPortableCpu};
+use crate::memory_limit::MemoryLimit;
 
 /// Path that exists if KVM runs on PVM, a backend that needs no nested virtualization and emulates guest kernels instruction by
 /// instruction.
@@ -79,7 +81,8 @@ pub(crate) fn classify(path: &'static str, source: io::Error) -> HostError {
     }
 }
 
-/// Returns the kernel's estimate of the bytes available without swapping (`MemAvailable`).
+/// Returns the kernel's estimate of the bytes available without swapping (`MemAvailable`), or what is left of
+/// [`memory_limit`] if that is less.
 ///
 /// # Errors
 /// If `/proc/meminfo` cannot be read or lacks that line.
@@ -91,10 +94,28 @@ pub fn available_memory() -> io::Result<u64> {
     let info = String::from_utf8_lossy(&start[..length]);
     let line = info.lines().find_map(|line| line.strip_prefix("MemAvailable:"));
     let kib = line.and_then(|line| line.trim().strip_suffix(" kB")).and_then(|kib| kib.trim().parse::<u64>().ok());
-    kib.map(|kib| kib << 10).ok_or_else(|| io::Error::other("/proc/meminfo has no MemAvailable line"))
+    let of_host = kib.ok_or_else(|| io::Error::other("/proc/meminfo has no MemAvailable line"))? << 10;
+    Ok(LIMIT.as_ref().and_then(MemoryLimit::available_bytes).map_or(of_host, |left| left.min(of_host)))
 }
 
-pub(crate) fn total_memory() -> u64 {
+static LIMIT: LazyLock<Option<MemoryLimit>> = LazyLock::new(|| {
+    let own = std::fs::read_to_string("/proc/self/cgroup").ok()?;
+    MemoryLimit::find("/sys/fs/cgroup".as_ref(), &own).filter(|limit| limit.bytes < host_memory())
+});
+
+/// Returns the memory limit that this process's container or service had at startup, in bytes, if it is below the host's memory.
+#[must_use]
+pub fn memory_limit() -> Option<u64> {
+    LIMIT.as_ref().map(|limit| limit.bytes)
+}
+
+/// Returns [`memory_limit`], or else the host's memory, in bytes.
+#[must_use]
+pub fn total_memory() -> u64 {
+    memory_limit().unwrap_or_else(host_memory)
+}
+
+pub(crate) fn host_memory() -> u64 {
     let info = rustix::system::sysinfo();
     // Both fields are u64 on this architecture and u32 on others.
     info.totalram * u64::from(info.mem_unit)

@@ -10,7 +10,7 @@ use crate::class::{Class, CpuModel};
 pub use crate::cpu::NoPortableCpu;
 use crate::cpu::given::Asked;
 use crate::cpu::{Backend, Given, GuestCpu, Maker};
-pub use crate::facts::{EMULATES_RING_0, HostError, available_memory};
+pub use crate::facts::{EMULATES_RING_0, HostError, available_memory, memory_limit, total_memory};
 use crate::facts::{HostFacts, classify};
 use crate::sys::uffd::Factory;
 

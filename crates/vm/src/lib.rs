@@ -57,6 +57,7 @@ pub mod jail;
 pub mod linux;
 pub mod machine;
 mod memfd;
+mod memory_limit;
 pub mod pool;
 pub mod probe;
 pub mod shell;

@@ -13,6 +13,7 @@ mod doors;
 mod execs;
 mod faults;
 mod forks;
+mod formation;
 mod histories;
 mod jobs;
 mod lifecycle;

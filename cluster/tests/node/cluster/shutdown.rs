@@ -127,3 +127,28 @@ fn real_stop_preserves_by_priority_and_keeps_its_timeout() {
     stop(&mut cluster, 0);
     assert!(std::fs::read_to_string(&log).unwrap().contains("timed out while moving and pausing"));
 }
+
+#[test]
+fn real_workers_that_stop_together_finish_their_tasks_and_leave_their_data() {
+    let mut cluster = preserving("together", 3, 1);
+    let node = cluster.node(0);
+    node.json(&["node", "cordon", "node-0"]);
+    let parent = machines_on(&cluster, 1, "1").remove(0);
+    node.json(&["snapshot", &parent, "saved"]);
+    node.json(&["pause", &parent]);
+    let mut job = node.command(&["run", "base", "-n", "4", "--retries", "0", "--", "sh", "-c", "sleep 4; echo result-{index}"]);
+    let job = job.stdout(std::process::Stdio::piped()).spawn().unwrap();
+    in_time("a task runs", || !node.machines().is_empty());
+    node.json(&["node", "uncordon", "node-0"]);
+    (1..3).for_each(|host| cluster.signal(host, Signal::TERM));
+    (1..3).for_each(|host| cluster.wait(host));
+
+    let said = crate::support::CliOutput::of(job.wait_with_output().unwrap());
+    assert!(said.code == Some(0) && said.out.matches("result-").count() == 4, "{said:?}");
+    let node = cluster.node(0);
+    in_time("the workers are down", || (1..3).all(|host| cluster.row(0, host)["life"] != "up"));
+    node.json(&["resume", &parent]);
+    for machine in [&parent, &ids(&node.json(&["fork", "saved"])["children"])[0]] {
+        assert_eq!(sh(node, machine, "cat /tmp/note"), parent);
+    }
+}

@@ -149,9 +149,9 @@ impl Cluster {
         CliOutput::of(self.command(host).args(arguments).arg("--data").arg(directory.path().join("data")).output().unwrap())
     }
 
-    fn command(&self, host: usize) -> Command {
+    pub(crate) fn command(&self, host: usize) -> Command {
         let mut command = self.network.host(host).command(self.programs[host].to_str().unwrap());
-        command.env("FARFORK_CA_PASSPHRASE_FILE", self.passphrase.path().join("passphrase")).stdin(Stdio::null());
+        command.env("FARFORK_CA_PASSPHRASE_FILE", self.passphrase_file()).stdin(Stdio::null());
         command.env("FARFORK_TEST_CLOCK_SECONDS", self.clocks[host].to_string()).envs(self.node_env.clone());
         command
     }
@@ -168,6 +168,15 @@ impl Cluster {
 
     pub(crate) fn host_address(&self, host: usize) -> std::net::IpAddr {
         self.network.host(host).address()
+    }
+
+    /// Gives a stopped node another address.
+    pub(crate) fn change_port(&mut self, host: usize) {
+        self.ports[host] += 100;
+    }
+
+    pub(crate) fn passphrase_file(&self) -> std::path::PathBuf {
+        self.passphrase.path().join("passphrase")
     }
 
     /// Sets the clock offset for programs that start on a host from now on.

@@ -139,7 +139,6 @@ fn real_persistent_volume_has_one_writer_and_survives_a_crash() {
     let said = node.cli(&["fork", BASE.name, "--volume", "home:/h"]);
     assert!(said.err.contains(&in_use) && !said.err.contains(" 1 on node "), "{said:?}");
     refused(node, &["rollback", &first], "it writes to a volume");
-    refused(node, &["move", &first, "--to", "node-1"], "it writes to a volume");
     assert_eq!(listed(node)["writer"]["machine"], first);
     node.json(&["kill", &first]);
     let job = node.cli(&["run", BASE.name, "-n", "1", "--volume", "home:/h", "--", "sh", "-c", "echo two >>/h/log"]);
@@ -323,4 +322,58 @@ fn real_invalid_volumes_and_mounts_are_refused_with_their_cause() {
     let file = Stored::of(node.path()).names().remove(0);
     refused(node, &["template", "rm", &file], "not found");
     assert!(has_volume_files(&cluster, 0) && node.cli(&["store"]).out.contains("volume"));
+}
+
+#[test]
+fn real_writer_keeps_its_volume_through_moves_and_restarts() {
+    let mut cluster = Cluster::unstarted("writer", 2);
+    cluster.node_args = vec![super::cpu(), "--on-stop=preserve".to_owned()];
+    let mut cluster = cluster.joined(1);
+    let node = cluster.node(0);
+    provide(node, BASE);
+    node.json(&["volume", "create", "home", "--size", "64MiB"]);
+    let writer =
+        only_child(&node.json(&["fork", BASE.name, "-v", "home:/h", "--on", "node-0", "--publish", "127.0.0.1:18080:80"]));
+    let count =
+        "i=0; until [ -e /tmp/stop ]; do i=$((i+1)); echo $i >>/h/count; sync /h/count; sleep 0.05; done; echo $i >/h/last";
+    sh(node, &writer, &format!("({count}) >/dev/null 2>&1 </dev/null &"));
+
+    // The destination fails after it has taken the lock.
+    if cluster.is_isolated() {
+        let _taken = cluster.run_on(1, || std::net::TcpListener::bind("127.0.0.1:18080").unwrap());
+        refused(node, &["move", &writer, "--on", "node-1"], "18080");
+        assert_eq!(listed(node)["writer"]["node"], cluster.row(0, 0)["id"]);
+    }
+    for (round, host) in [1, 0, 1].into_iter().enumerate() {
+        sh(node, &writer, &format!("echo {round} >/h/flushed; sync; echo {round} >>/h/cached"));
+        node.json(&["move", &writer, "--on", &format!("node-{host}")]);
+        assert_eq!(listed(node)["writer"], json!({ "machine": writer, "node": cluster.row(0, host)["id"] }));
+        let reader = mount(node, "home:/h:ro", 0);
+        assert_eq!(sh(node, &reader, "cat /h/flushed"), round.to_string());
+        node.json(&["kill", &reader]);
+    }
+    refused(node, &["branch", &writer], "VOLUME_IN_USE");
+
+    // The first stop moves it, and the second pauses it.
+    node.json(&["volume", "create", "other", "--size", "64MiB"]);
+    let killed = mount(node, "other:/o", 0);
+    for host in [1, 0] {
+        if host == 0 {
+            sh(cluster.node(0), &killed, "echo unflushed >/o/file");
+            cluster.node(0).json(&["node", "cordon", "node-0"]);
+        }
+        cluster.signal(host, Signal::TERM);
+        cluster.wait(host);
+    }
+    cluster.start(0);
+    let node = cluster.node(0);
+    in_time("a resume is refused", || node.log().contains("cannot resume a machine"));
+    node.json(&["kill", &killed]);
+    node.json(&["node", "uncordon", "node-0"]);
+    assert_eq!(sh(node, &mount(node, "other:/o", 0), "cat /o/file"), "unflushed");
+    in_time("the writer is resumed", || exec(node, &writer, "true").code == Some(0));
+    refused(node, &["fork", BASE.name, "-v", "home:/h", "--on", "node-0"], "VOLUME_IN_USE");
+    sh(node, &writer, "touch /tmp/stop; until [ -s /h/last ]; do sleep 0.1; done; ! dmesg | grep -E 'EXT4-fs error|I/O error'");
+    node.json(&["kill", &writer]);
+    assert_eq!(sh(node, &mount(node, "home:/h", 0), "seq $(cat /h/last) | cmp /h/count && cat /h/cached"), "0\n1\n2");
 }

@@ -73,6 +73,9 @@ fn advance(state: &mut State, node: NodeId, id: Uuid, stage: HandoverStage) -> R
     if !is_allowed {
         return Err(Refusal::HandoverDecided);
     }
+    if (handover.stage, stage) == (Taken, Cancelled) {
+        super::volumes::return_locks(state, handover);
+    }
     Arc::make_mut(&mut state.histories.handovers).insert(id, Handover { stage, ..handover });
     Ok(())
 }

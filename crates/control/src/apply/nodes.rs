@@ -6,6 +6,7 @@ use types::{Digest, Epoch, Guard, Name, NodeId, Reason};
 
 use super::{CommandResult, TOKEN_TERM, tasks};
 use crate::command::{CommandResponse, Refusal};
+use crate::state::format::WITH_CATALOG;
 use crate::state::{
     CapacityLease, Hold, Holder, ImageFacts, ImageKey, Life, Node, NodeFacts, Replaced, Resources, Role, State, Token, Worker,
 };
@@ -263,6 +264,10 @@ fn clear_assignments(state: &mut State, id: NodeId) {
     }
     if !Guard::Replacement.stands() {
         return;
+    }
+    // A rolling upgrade may interrupt a task on every node. Older releases do not apply this rule.
+    if state.nodes.get(&id).is_some_and(Node::is_stopping) && state.node_older_than(WITH_CATALOG).is_none() {
+        state.jobs.change_running(|job| tasks::has_tasks_on(job, id), |job| tasks::requeue_on(job, id));
     }
     state.jobs.change_running(|job| tasks::has_tasks_on(job, id), |job| tasks::fail_on(job, id, Reason::NodeLost));
 }

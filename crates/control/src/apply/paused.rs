@@ -41,7 +41,14 @@ pub(super) fn step(state: &mut State, machine: MachineId, image: &ImageKey, node
             paused
         }
         PauseStep::Remove => {
-            known()?;
+            // Without a taker the machine is killed, not resumed. Its writes are published, so its node need not return.
+            if state.taker(&known()?).is_none() {
+                state
+                    .volumes
+                    .named
+                    .values_mut()
+                    .for_each(|volume| _ = volume.writer.take_if(|writer| writer.machine == machine));
+            }
             state.paused.remove(&machine);
             return Ok(CommandResponse::Done);
         }

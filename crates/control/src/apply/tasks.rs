@@ -36,3 +36,12 @@ pub(super) fn fail_on(job: &mut Job, id: NodeId, reason: Reason) {
         other => other,
     });
 }
+
+/// Has the tasks on a node run again even if they have no retry left, unless their job allows no retries at all.
+pub(super) fn requeue_on(job: &mut Job, id: NodeId) {
+    let may_repeat = job.spec.retries > 0;
+    job.tasks.change_unfinished(|task| match task {
+        Task::Placed { node, attempt, .. } if node == id && may_repeat => Task::Waiting { attempt: attempt + 1, not_on: None },
+        other => other,
+    });
+}

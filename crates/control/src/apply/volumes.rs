@@ -2,19 +2,28 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use types::{Digest, Name, NodeId, Tenant};
+use types::{Digest, MachineId, Name, NodeId, Tenant};
 use uuid::Uuid;
 
 use super::CommandResult;
 use crate::catalog::COPIES;
 use crate::command::{CommandResponse, Refusal};
-use crate::state::{ImageKey, State, Version, Volume, VolumeStep, Volumes, Writer};
+use crate::state::{Handover, HandoverStage, ImageKey, State, Version, Volume, VolumeStep, Volumes, Writer};
 
 /// Maximum number of volumes, whose records every node keeps in memory.
 const VOLUMES_MAX: usize = 10_000;
 
 pub(super) fn step(state: &mut State, tenant: &Tenant, node: NodeId, step: &VolumeStep) -> CommandResult {
     state.nodes.get(&node).ok_or(Refusal::UnknownNode(node))?;
+    let is_allowed = match step {
+        VolumeStep::Relock { machine, .. } => has_taken(state, node, *machine),
+        // The memory of a paused machine matches only the current version.
+        VolumeStep::Commit { machine, .. } | VolumeStep::Unlock { machine, .. } => !state.paused.contains_key(machine),
+        _ => true,
+    };
+    if !is_allowed {
+        return Err(Refusal::VolumeChanged);
+    }
     let Volumes { named, versions } = &mut state.volumes;
     let key = |digest: &Digest| ImageKey { tenant: tenant.clone(), digest: *digest };
     let of = |name: &Name| (tenant.clone(), name.clone());
@@ -41,9 +50,10 @@ pub(super) fn step(state: &mut State, tenant: &Tenant, node: NodeId, step: &Volu
             volume.writer.map_or(Ok(()), |writer| Err(is_locked(name, writer)))?;
             named.remove(&of(name));
         }
-        VolumeStep::Lock { name, machine, digest } => {
+        VolumeStep::Lock { name, machine, digest } | VolumeStep::Relock { name, machine, digest } => {
             let volume = named.get_mut(&of(name)).ok_or_else(|| unknown(name))?;
-            volume.writer.map_or(Ok(()), |writer| Err(is_locked(name, writer)))?;
+            let conflicts = |writer: &Writer| writer.machine != *machine || matches!(step, VolumeStep::Lock { .. });
+            volume.writer.filter(conflicts).map_or(Ok(()), |writer| Err(is_locked(name, writer)))?;
             if volume.digest != *digest || !versions.get(&key(digest)).is_some_and(|version| version.copies.contains(&node)) {
                 return Err(Refusal::VolumeChanged);
             }
@@ -70,6 +80,21 @@ pub(super) fn step(state: &mut State, tenant: &Tenant, node: NodeId, step: &Volu
     }
     prune(&mut state.volumes);
     Ok(CommandResponse::Done)
+}
+
+/// Returns whether `node` is resuming a machine, or is about to start one that moves to it.
+fn has_taken(state: &State, node: NodeId, machine: MachineId) -> bool {
+    let is_arrival = |of: &Handover| of.machine == machine && of.to == node && of.stage == HandoverStage::Taken;
+    state.paused.get(&machine).is_some_and(|paused| state.taker(paused) == Some(node))
+        || state.histories.handovers.values().any(|handover| is_arrival(handover) && state.has_destination(handover))
+}
+
+/// Returns the locks that the destination of a cancelled move has taken to its source. They end if that has left the cluster.
+pub(super) fn return_locks(state: &mut State, Handover { machine, from, to, .. }: Handover) {
+    let source = Some(state.current_id(from)).filter(|node| state.nodes.contains_key(node));
+    for volume in state.volumes.named.values_mut().filter(|volume| volume.writer == Some(Writer { node: to, machine })) {
+        volume.writer = source.map(|node| Writer { node, machine });
+    }
 }
 
 fn add_copy(versions: &mut BTreeMap<ImageKey, Version>, key: ImageKey, volume: Uuid, data_bytes: u64, node: NodeId) {

@@ -154,8 +154,9 @@ impl<'a> Catalog<'a> {
         }
         // A group of a running job may still grow, which voids its later copies. So it counts only once one of its first two
         // nodes is leaving.
-        let is_leaving =
-            |id: NodeId| self.node(state.current_id(id)).is_none_or(|node| node.life == Life::Lost || node.is_draining);
+        let is_leaving = |id: NodeId| {
+            self.node(state.current_id(id)).is_none_or(|node| node.life == Life::Lost || node.is_draining || node.is_stopping())
+        };
         let is_any_leaving = self.has_left || state.nodes.keys().copied().any(is_leaving);
         for (id, job) in state.jobs.iter().filter(|(_, job)| job.ended.is_some() || is_any_leaving) {
             let mut groups = job.output_groups(*id);

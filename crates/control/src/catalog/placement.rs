@@ -166,8 +166,18 @@ impl Catalog<'_> {
         [suitable, last_resort].concat()
     }
 
-    /// Returns the holders that are neither lost nor draining.
+    /// Returns whether an object is about to become unavailable, because all its holders that are up are stopping.
+    #[must_use]
+    pub fn is_on_stopping_nodes(&self, object: &Object) -> bool {
+        let mut up = object.holders.iter().filter_map(|id| self.node(*id)).filter(|node| node.life == Life::Up).peekable();
+        !self.is_mixed && up.peek().is_some() && up.all(Node::is_stopping)
+    }
+
+    /// Returns the holders that are neither lost nor draining. Those that stop count while another is up, since most return.
     fn staying(&self, object: &Object) -> Vec<NodeId> {
+        if self.is_on_stopping_nodes(object) {
+            return Vec::new();
+        }
         let needs_store = matches!(object.content, Content::Template(_)) && self.template_copies > 1;
         let stays = |node: &Node| node.life != Life::Lost && !node.is_draining && (node.has_store() || !needs_store);
         object.holders.iter().copied().filter(|id| self.node(*id).is_some_and(stays)).collect()
@@ -247,7 +257,7 @@ impl Catalog<'_> {
 
     /// Sorts the open nodes. `judge` returns whether a node is suitable and its sort key, or `None` to leave it out.
     fn rank<K: Ord>(&self, judge: impl Fn(NodeId, &Node) -> Option<(bool, K)>) -> Candidates {
-        let open = self.state.nodes.iter().filter(|(_, node)| node.is_open());
+        let open = self.state.nodes.iter().filter(|(_, node)| node.is_open() && (self.is_mixed || !node.is_stopping()));
         let mut judged: Vec<((bool, K), NodeId)> = open.filter_map(|(id, node)| Some((judge(*id, node)?, *id))).collect();
         judged.sort();
         let those = |is_suitable: bool| judged.iter().filter(|((of, _), _)| *of == is_suitable).map(|(_, id)| *id).collect();

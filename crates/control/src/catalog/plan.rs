@@ -156,6 +156,25 @@ fn restart_delay(state: &State, timing: Timing) -> Duration {
     if has_restarted && !nodes().any(|node| node.is_draining) { timing.lost_after() } else { Duration::ZERO }
 }
 
+/// Returns the objects that other nodes are copying from a stopping node, and that would be unavailable without it.
+#[must_use]
+pub fn awaited_copies(state: &State, id: NodeId) -> Vec<Object> {
+    let catalog = Catalog::of(state);
+    let mut objects = catalog.objects();
+    objects.retain(|object| {
+        object.holders.contains(&id)
+            && catalog.is_on_stopping_nodes(object)
+            && is_recorded_when_copied(state, object)
+            && !catalog.placement(object).copiers.is_empty()
+    });
+    objects
+}
+
+/// Further copies of an image that reserves memory are not announced, so nobody can tell whether they exist.
+fn is_recorded_when_copied(state: &State, object: &Object) -> bool {
+    !matches!(&object.content, Content::Template(image) if !state.images[&image.key()].facts.is_stored())
+}
+
 struct Planner<'a> {
     catalog: &'a Catalog<'a>,
     id: NodeId,
@@ -203,6 +222,7 @@ impl Planner<'_> {
             Content::Template(_) if self.catalog.must_save(object, &placement.keepers, self.id) => {
                 return self.add(Action::Save(image.clone()), self.sources(object), self.delay);
             }
+            Content::Template(_) if self.catalog.is_on_stopping_nodes(object) => self.copy_delay(object, placement),
             Content::Template(_) => self.copy_delay(object, placement).map(|delay| delay + self.delay),
             _ if object.holders.contains(&self.id) => Some(Duration::ZERO),
             Content::Paused(..) if self.catalog.is_mixed => None,
@@ -219,15 +239,13 @@ impl Planner<'_> {
         if placement.copiers.contains(&self.id) {
             return Some(Duration::ZERO);
         }
-        let rank =
-            placement.standbys.iter().position(|node| *node == self.id).filter(|_| self.is_recorded_when_copied(object))?;
+        let rank = placement
+            .standbys
+            .iter()
+            .position(|node| *node == self.id)
+            .filter(|_| is_recorded_when_copied(self.catalog.state, object))?;
         let each = STANDBY_DELAY + Duration::from_secs(object.bytes.unwrap_or(0) / STANDBY_BYTES_PER_SECOND);
         Some(each * u32::try_from(rank + 1).ok()?)
-    }
-
-    /// Further copies of an image that reserves memory are not announced, so nobody can tell whether they exist.
-    fn is_recorded_when_copied(&self, object: &Object) -> bool {
-        !matches!(&object.content, Content::Template(image) if !self.catalog.state.images[&image.key()].facts.is_stored())
     }
 
     fn intact(&mut self, object: &Object, image: &NamedImage, placement: Placement, is_incomplete: bool) {
@@ -240,7 +258,9 @@ impl Planner<'_> {
         let Placement { keepers, copiers, standbys } = placement;
         let is_surplus = || {
             keepers.len() == catalog.wanted_copies(object)
-                && keepers.iter().all(|keeper| *keeper != id && catalog.is_up(*keeper))
+                && keepers
+                    .iter()
+                    .all(|keeper| *keeper != id && catalog.is_up(*keeper) && !catalog.state.nodes[keeper].is_stopping())
                 && catalog.node(id).is_some_and(|node| !node.is_draining)
         };
         match &object.content {
@@ -251,7 +271,7 @@ impl Planner<'_> {
             {
                 self.add(Action::Send(*machine), [copiers, standbys].concat(), Duration::ZERO);
             }
-            _ if catalog.is_mixed || is_incomplete || !self.is_recorded_when_copied(object) => {}
+            _ if catalog.is_mixed || is_incomplete || !is_recorded_when_copied(catalog.state, object) => {}
             content if is_surplus() => self.add(Action::Trim(content.clone()), keepers, SURPLUS_DELAY),
             _ => {}
         }

@@ -65,6 +65,7 @@ impl fmt::Display for Command {
             Self::Catalog { step: super::CatalogStep::AddJob(job, _), .. } => write!(f, "job {job} is restored"),
             Self::Catalog { node, step } => write!(f, "catalog, by node {node}: {step:?}"),
             Self::Pool(crate::state::PoolStep::Put(name, _)) => write!(f, "reusable join token {name} added"),
+            Self::Pool(crate::state::PoolStep::Admit(node, name, _)) => write!(f, "node {node} admitted as {name}"),
             Self::Pool(crate::state::PoolStep::Remove(name)) => write!(f, "reusable join token {name} revoked"),
             Self::Records(tenant, changes) => write!(f, "{} records of {tenant} are changed", changes.len()),
             Self::Tenants(step) => write!(f, "tenants: {step:?}"),

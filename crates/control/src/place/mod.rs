@@ -20,7 +20,7 @@ use crate::quota::TaskRoom;
 use crate::state::format::WITH_CATALOG;
 use crate::state::node::open_failed_label;
 pub use crate::state::node::{CPU, EXTRA_CPUS, FETCHES_FIRST, IN_SOFTWARE, PORTABLE_CPU, VCPU_MILLIS, ZONE};
-use crate::state::{Holder, Image, ImageKey, Job, JobId, Life, Node, Resources, Spread, State, Task};
+use crate::state::{Holder, Image, ImageKey, Job, JobId, Life, Node, Resources, Role, Spread, State, Task};
 use load::{CHILD_MILLIS, Candidate, TASK_MILLIS};
 pub use load::{Load, Loads};
 use tree::Tree;
@@ -319,6 +319,18 @@ pub fn nodes_needed(state: &State) -> u64 {
         (waiting * 1000).checked_div(node.facts.capacity.holds(job.spec.each).min(Load::default().task_window(node)))
     });
     thousandths.sum::<u64>().div_ceil(1000)
+}
+
+/// Returns the number of learners with machines, plus [`nodes_needed`]. While a learner has a task, all learners count: tasks do
+/// not move, and an autoscaler may remove any node.
+#[must_use]
+pub fn workers_wanted(state: &State) -> u64 {
+    let is_worker = |node: &Node| node.role == Role::Learner && node.life != Life::Lost && !node.is_stopping();
+    let mut tasks = state.jobs.running().flat_map(|(_, job)| job.tasks.unfinished());
+    let has_tasks =
+        tasks.any(|(_, task)| matches!(task, Task::Placed { node, .. } if state.nodes.get(&node).is_some_and(is_worker)));
+    state.nodes.values().filter(|node| is_worker(node) && (has_tasks || node.local.machines > 0)).count() as u64
+        + nodes_needed(state)
 }
 
 /// State of one placement pass over the waiting tasks of all jobs.

@@ -294,6 +294,12 @@ impl Node {
     pub fn is_open(&self) -> bool {
         self.life == Life::Up && !self.is_cordoned && !self.is_draining
     }
+
+    /// Returns whether the node is shutting down in order, or has done so. It then reports more CPU time than it has.
+    #[must_use]
+    pub fn is_stopping(&self) -> bool {
+        self.local.cpu_millis > self.facts.capacity.cpu_millis
+    }
 }
 
 #[cfg(test)]

@@ -46,6 +46,8 @@ pub enum PoolStep {
     Put(Name, Pool),
     /// Revokes a pool's token. Its workers stay.
     Remove(Name),
+    /// Admits a node under its own name, after a voter has verified that it knows a shared secret.
+    Admit(NodeId, Name, Worker),
 }
 
 impl Pools {

@@ -3,6 +3,8 @@
 //! ```text
 //!  Create ──▶ idle ── Lock ──▶ written ── Commit, any number of times ──▶ Unlock ──▶ idle ──▶ Remove
 //! ```
+//!
+//! A lock follows its machine to another node with `Relock`, and returns if the move is cancelled.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -81,6 +83,8 @@ pub enum VolumeStep {
     Copied(Digest),
     /// The node starts or stops using a version.
     Uses(Digest, bool),
+    /// Like `Lock`, by the node that has taken a moving or paused machine, which may hold the lock on another node. Log format 6.
+    Relock { name: Name, machine: MachineId, digest: Digest },
 }
 
 impl Volumes {

@@ -249,3 +249,22 @@ fn large_job_yields_room_to_later_jobs() {
     run_leader(&mut cluster);
     assert_eq!((placed(&cluster, large), placed(&cluster, small)), (7, 3));
 }
+
+#[test]
+fn orderly_stops_fail_no_task_that_may_be_retried() {
+    for (retries, is_upgraded, attempts) in [(1, true, 5), (0, true, 1), (1, false, 2)] {
+        let mut cluster = Cluster::new(1, 10);
+        let job = cluster.submit(JobSpec { retries, ..spec(1) });
+        let mut placed = 0;
+        while placed < 5 && matches!(cluster.task(job, 0), Task::Waiting { .. }) {
+            if is_upgraded {
+                cluster.upgrade();
+            }
+            assert_eq!(cluster.place(job, &[(1, 0..1)]), (1, 0));
+            placed += 1;
+            cluster.stop(1);
+            cluster.register(1, placed + 1, 10, &[1]).unwrap();
+        }
+        assert_eq!(placed, attempts);
+    }
+}

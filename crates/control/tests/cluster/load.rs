@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use control::command::Command;
-use control::place::{Load, Loads, Verdict, Wanted, nodes_needed, place_all, plan_fork};
+use control::place::{Load, Loads, Verdict, Wanted, nodes_needed, place_all, plan_fork, workers_wanted};
 use control::state::format::{LOG_FORMAT, WITH_CATALOG};
 use control::state::{JobId, JobSpec, NodeFacts, Resources, Spread};
 
@@ -50,6 +50,7 @@ fn tasks_wait_for_a_node_that_joins_or_turns_out_to_be_idle() {
     assert_eq!(place(&mut cluster, &loads, job), [32, 32]);
     loads.values_mut().for_each(|load| *load = BUSY);
     assert_eq!((place(&mut cluster, &loads, job), nodes_needed(&cluster.state)), (vec![32, 32], 8));
+    assert_eq!(workers_wanted(&cluster.state), 10);
     let other = cluster.submit(JobSpec::new(key(1), 2, EACH));
     assert_eq!(place(&mut cluster, &loads, other), [1, 1], "a later job does not wait for the first");
 

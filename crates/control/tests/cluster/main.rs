@@ -166,6 +166,25 @@ impl Cluster {
         self.run(Command::Report { node: node(on), incarnation, progress, gone, ended, local: None })
     }
 
+    /// Has all nodes announce the newest log format.
+    pub(crate) fn upgrade(&mut self) {
+        use control::state::format::{LOG_FORMAT, WITH_CATALOG};
+        for (id, known) in &self.state.nodes.clone() {
+            let mut facts = known.facts.clone();
+            facts.labels.insert(LOG_FORMAT.to_owned(), WITH_CATALOG.to_string());
+            self.run(Command::Register { node: *id, incarnation: known.incarnation, facts, images: Vec::new() }).unwrap();
+        }
+    }
+
+    /// Has a node report that it is stopping.
+    pub(crate) fn stop(&mut self, number: u128) {
+        let known = &self.state.nodes[&node(number)];
+        let local = Some(Resources { cpu_millis: known.facts.capacity.cpu_millis + 1, ..known.local });
+        let incarnation = known.incarnation;
+        self.run(Command::Report { node: node(number), incarnation, progress: vec![], gone: vec![], ended: vec![], local })
+            .unwrap();
+    }
+
     pub(crate) fn lose(&mut self, number: u128) {
         let incarnation = self.state.nodes[&node(number)].incarnation;
         self.run(Command::Suspect { node: node(number), incarnation }).unwrap();

@@ -1,10 +1,11 @@
 //! Volumes: their lock, their versions and their copies.
 
 use control::State;
+use control::catalog::plan::awaited_copies;
 use control::command::{Command, CommandResponse, Refusal};
 use control::state::VolumeStep::{self, Copied, Uses};
 use control::state::node::STORE_FREE;
-use control::state::{Role, Volume};
+use control::state::{HandoverStage, HistoryStep, PauseStep, Role, Volume};
 use types::{Digest, DiskSize, MachineId, Name, Tenant};
 use uuid::Uuid;
 
@@ -161,4 +162,68 @@ fn states_with_volumes_are_of_format_3() {
     assert!(third.starts_with(&[&first[..], &[3, 0]].concat()));
     assert_eq!(postcard::from_bytes(&third), Ok(state));
     assert!((first.len() + 1..third.len()).all(|cut| postcard::from_bytes::<State>(&third[..cut]).is_err()));
+}
+
+fn relock(by: u128, number: u8) -> VolumeStep {
+    VolumeStep::Relock { name: name(), machine: machine(by), digest: version(number) }
+}
+
+#[test]
+fn lock_follows_a_move_and_returns_if_that_is_cancelled() {
+    let mut cluster = with_volume();
+    let id = Uuid::from_u128(1);
+    let history = |cluster: &mut Cluster, by, step| cluster.run(Command::History { node: node(by), step }).unwrap();
+    step(&mut cluster, 2, lock(7, 1)).unwrap();
+    history(&mut cluster, 2, HistoryStep::Offer { id, machine: machine(7), to: node(3) });
+    assert!(step(&mut cluster, 3, relock(7, 1)).is_err(), "the source may still run the machine");
+    step(&mut cluster, 2, commit(7, 2)).unwrap();
+    history(&mut cluster, 3, HistoryStep::Advance(id, HandoverStage::Taken));
+    for refused in [relock(7, 1), relock(7, 2), relock(8, 1)] {
+        assert!(step(&mut cluster, 3, refused).is_err());
+    }
+    step(&mut cluster, 3, Copied(version(2))).unwrap();
+    step(&mut cluster, 3, relock(7, 2)).unwrap();
+    assert!(step(&mut cluster, 2, unlock(7)).is_err());
+    history(&mut cluster, 3, HistoryStep::Advance(id, HandoverStage::Cancelled));
+    assert!(step(&mut cluster, 3, commit(7, 3)).is_err() && step(&mut cluster, 3, relock(7, 2)).is_err());
+    step(&mut cluster, 2, commit(7, 4)).unwrap();
+}
+
+#[test]
+fn volume_of_a_paused_machine_stays_locked_and_unchanged() {
+    let mut cluster = with_volume();
+    let pause = |cluster: &mut Cluster, by, step| {
+        cluster.run(Command::Pause { machine: machine(7), image: super::key(9), node: node(by), step }).unwrap()
+    };
+    step(&mut cluster, 2, lock(7, 1)).unwrap();
+    pause(&mut cluster, 2, PauseStep::Add { copies: vec![node(2)], record: String::new().into() });
+    pause(&mut cluster, 2, PauseStep::GiveBack);
+    for refused in [commit(7, 2), unlock(7), lock(8, 1), relock(7, 1)] {
+        assert!(step(&mut cluster, 2, refused).is_err());
+    }
+    pause(&mut cluster, 3, PauseStep::Take);
+    step(&mut cluster, 3, relock(7, 1)).unwrap();
+    assert!(step(&mut cluster, 3, commit(7, 2)).is_err(), "the resume may still fail");
+    pause(&mut cluster, 3, PauseStep::Remove);
+    step(&mut cluster, 3, commit(7, 2)).unwrap();
+
+    pause(&mut cluster, 3, PauseStep::Add { copies: vec![node(3)], record: String::new().into() });
+    cluster.lose(3);
+    pause(&mut cluster, 1, PauseStep::Remove);
+    assert_eq!(volume(&cluster).writer, None, "a kill ends the lock without its node");
+}
+
+#[test]
+fn data_is_copied_only_when_its_last_holder_stops() {
+    let mut cluster = with_volume();
+    cluster.upgrade();
+    let awaited = |cluster: &Cluster| [2, 3].map(|number| awaited_copies(&cluster.state, node(number)).len());
+    cluster.stop(2);
+    assert_eq!((awaited(&cluster), versions_to_copy(&cluster, 4)), ([0, 0], 0));
+    cluster.stop(3);
+    assert_eq!((awaited(&cluster), versions_to_copy(&cluster, 4)), ([1, 1], 1));
+    step(&mut cluster, 4, Copied(version(1))).unwrap();
+    assert_eq!(awaited(&cluster), [0, 0]);
+    [1, 4].into_iter().for_each(|number| cluster.stop(number));
+    assert_eq!(awaited(&cluster), [0, 0], "no node stays");
 }

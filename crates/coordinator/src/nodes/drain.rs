@@ -29,8 +29,6 @@ impl Nodes {
             let id = machine.forked.id;
             if machine.is_task || machine.is_temporary() {
                 temporary += 1;
-            } else if let Some(volume) = machine.volumes.iter().find(|mount| mount.is_persistent()) {
-                causes.push(format!("machine {id} cannot move, because it writes to volume {}; kill it", volume.name));
             } else if let Some(error) = self.moves.drain_failure(id) {
                 causes.push(format!("machine {id} cannot move: {error}"));
             }

@@ -1,6 +1,7 @@
 //! Listing, admitting, draining and removing nodes, and explaining placement.
 
 mod drain;
+mod health;
 mod pools;
 mod status;
 mod trust;
@@ -180,7 +181,7 @@ impl Nodes {
         let error = OperationError::from(error);
         match describe_writer(&member.consensus.stale(), node).filter(|_| is_for_volume) {
             Some(message) => {
-                let remedy = "kill that machine, or start the node if it is down; revoke the node if it is permanently gone";
+                let remedy = "drain the node, or start it if it is down; revoke the node if it is permanently gone";
                 Err(OperationError::new(error.api_code(), message, remedy))
             }
             None => Err(error),

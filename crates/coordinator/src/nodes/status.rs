@@ -10,7 +10,6 @@ use node::engine::Residency;
 use node::metrics::{self, Totals};
 use node::service::ImageView;
 use node::{Network, Service};
-use procfs::{Current, Meminfo};
 use types::profile::CpuidEntry;
 use types::{Digest, ImageId};
 
@@ -59,7 +58,7 @@ impl Nodes {
             let state = member.consensus.stale();
             let count = |life: Life| state.nodes.values().filter(|node| node.life == life).count();
             metrics::cluster([Life::Up, Life::Suspect, Life::Lost].map(count), has_quorum);
-            metrics::nodes_needed(control::place::nodes_needed(&state));
+            metrics::nodes_needed(control::place::nodes_needed(&state), control::place::workers_wanted(&state));
             let running = || state.jobs.running().map(|(_, job)| job);
             let sum = |count: fn(Counts) -> u32| running().map(|job| count(job.tasks.counts()) as usize).sum::<usize>();
             metrics::jobs(running().count(), sum(|counts| counts.waiting), sum(|counts| counts.placed));
@@ -142,10 +141,9 @@ fn network(network: &Network) -> NetworkAnswer {
 
 fn memory(service: &Service) -> Memory {
     let measured = service.machines().memory_use();
-    let info = rustix::system::sysinfo();
     Memory {
-        total_bytes: info.totalram * u64::from(info.mem_unit),
-        available_bytes: Meminfo::current().ok().and_then(|meminfo| meminfo.mem_available),
+        total_bytes: node::total_memory(),
+        available_bytes: node::available_memory().ok(),
         used_bytes: Some(measured.used_bytes),
         limit_bytes: measured.limit_bytes,
     }

@@ -21,7 +21,9 @@ pub struct OpenSpec {
 
 /// Options of a fork.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct ForkOptions {
+pub struct ForkOptions<'a> {
+    /// The volumes that a moved or resumed machine goes on writing to. Its guest has mounted them already.
+    pub written_volumes: &'a [vm::disk::Volume],
     /// Maximum private memory of each child in bytes (written pages plus its worker process). `None` allows all of its RAM.
     pub limit_bytes: Option<u64>,
     /// Number of further children that the caller will fork next. The fork is refused unless there is memory for them too.

@@ -22,7 +22,7 @@ pub(super) fn pool_error(error: PoolError) -> EngineError {
         PoolError::Ended(ended) | PoolError::NeverRan(ended) => ErrorKind::Ended(ended.reason),
         PoolError::Stopping => ErrorKind::Stopping,
         PoolError::Limit { .. } | PoolError::Volume(_) => ErrorKind::Unfit,
-        PoolError::WritesVolume(_) => ErrorKind::WritesVolume,
+        PoolError::VolumeCommit(_) => ErrorKind::Store,
         PoolError::Absent(AwaitError::Failed(ended)) => ErrorKind::Ended(ended.reason),
         PoolError::Absent(AwaitError::TimedOut { .. }) => ErrorKind::SourceLost,
         _ => match error.errno().map(Errno::from_raw_os_error) {

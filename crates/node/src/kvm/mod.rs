@@ -244,13 +244,17 @@ impl Machines for KvmEngine {
         self.running(machine)?.jailed.set_running(is_to_run).map_err(pool_error)
     }
 
-    fn fork(&self, image: ImageId, ids: &[MachineId], options: ForkOptions) -> Vec<Result<Forked, EngineError>> {
+    fn fork(&self, image: ImageId, ids: &[MachineId], options: ForkOptions<'_>) -> Vec<Result<Forked, EngineError>> {
         let (known, base) = match self.open_for_fork(image, ids.len(), options.reserved) {
             Ok(opened) => opened,
             Err(error) => return ids.iter().map(|_| Err(error.clone())).collect(),
         };
         self.spares.note_fork();
-        let outcomes = self.pool.fork(&base, ids, vm::pool::ForkOptions { limit_bytes: options.limit_bytes });
+        let outcomes = self.pool.fork(
+            &base,
+            ids,
+            vm::pool::ForkOptions { limit_bytes: options.limit_bytes, written_volumes: options.written_volumes },
+        );
         self.fill_if_hot(&known, &base);
         let mut state = self.lock();
         let keep = |(outcome, id): (Result<_, PoolError>, &MachineId)| {

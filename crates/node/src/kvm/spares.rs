@@ -242,7 +242,7 @@ impl Spares {
             return Err("the host is short of memory".to_owned());
         }
         let id = crate::machine_id::new(request.node);
-        let forked = pool.fork(&open, &[id], ForkOptions { limit_bytes: request.limit_bytes }).pop();
+        let forked = pool.fork(&open, &[id], ForkOptions { limit_bytes: request.limit_bytes, ..ForkOptions::default() }).pop();
         drop(open);
         let jailed = Arc::new(forked.expect("fork returns one result per ID").map_err(|error| error.to_string())?.0);
         match self.table.lock().entry(request.image).filter(|entry| entry.image.ptr_eq(image)) {

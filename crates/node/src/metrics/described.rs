@@ -6,7 +6,7 @@ use super::{
     CERTIFICATE_EXPIRES, CONNECTIONS, CPU, ENDS, FAILURES, FAULT, FORK_FIRST, FORK_READY, FORK_STAGE, FORKS, FREEZE_STALL,
     HEDGES, HOST_IMAGES, IMAGES, JOBS, KILLS, MACHINES, NODES, NODES_NEEDED, OPEN, PAGE_BYTES, PAGED_OUT, POISONED,
     QUARANTINES, QUORUM, READ_LEASES, REFUSED_PEERS, REQUESTS, SCRUB_OVERDUE, SHELLS, STORE_BYTES, STORE_CORRUPT,
-    STORE_DAMAGED, TASK_ENDS, TASKS, USER_CONNECTIONS,
+    STORE_DAMAGED, TASK_ENDS, TASKS, USER_CONNECTIONS, WORKERS_WANTED,
 };
 
 /// Registers the description of each metric with the recorder.
@@ -77,6 +77,10 @@ pub fn describe() {
     describe_gauge!(NODES, "Cluster nodes, as known to this node. `state`: `up`, `suspect` or `lost`");
     describe_gauge!(QUORUM, "1 if this node can reach more than half of the cluster's voters, else 0");
     describe_gauge!(NODES_NEEDED, "Further nodes that could take all waiting tasks at once, if they were like the largest one");
+    describe_gauge!(
+        WORKERS_WANTED,
+        "Learners with machines, or all while one has a task, plus the further nodes that waiting tasks need"
+    );
     describe_gauge!(JOBS, "Unfinished jobs in the cluster, as known to this node");
     describe_gauge!(TASKS, "Unfinished tasks in the cluster. `state`: `waiting` for a node, or `placed` on one");
     describe_counter!(

@@ -101,6 +101,19 @@ struct Held {
 }
 
 impl ImageServer {
+    /// Creates a server without images.
+    #[must_use]
+    pub fn empty(trust: Trust) -> Arc<Self> {
+        struct Empty;
+        impl Catalogue for Empty {
+            fn find(&self, _tenant: &Tenant, _image: Digest) -> Option<Offered> {
+                None
+            }
+        }
+        // No lease is ever granted with this key.
+        Self::new(Arc::new(Empty), trust, control::lease::LeaseKey::new([0; 32]))
+    }
+
     /// Creates a server that signs leases with `key`, which must not be used anywhere else.
     pub(crate) fn new(catalogue: Arc<dyn Catalogue>, trust: Trust, key: LeaseKey) -> Arc<Self> {
         let leases = Leases::new(key, Limits::default());

@@ -100,6 +100,7 @@ impl Machine {
             history: None,
             saved_bytes: None,
             is_held: false,
+            written_versions: std::collections::BTreeMap::new(),
         }
     }
 

@@ -69,7 +69,11 @@ impl Machines {
         let _starting = OnDrop(|| self.registry.finish_starting(&ids));
         let fork = Fork { since: began, children: u32::try_from(ids.len()).unwrap_or(u32::MAX) };
         let mut failures = Vec::new();
-        let mut options = ForkOptions { limit_bytes: spec.limit_bytes, ..ForkOptions::default() };
+        let mut options = ForkOptions {
+            limit_bytes: spec.limit_bytes,
+            written_volumes: &spec.settings.written_volumes,
+            ..ForkOptions::default()
+        };
         if has_agent {
             // A guest that waits for its identity uses the processors too, so a large fork starts its children in waves.
             let size = WAVE_PER_CPU * crate::cores::count();
@@ -165,7 +169,7 @@ impl Machines {
         &self,
         image: &Image,
         ids: &[MachineId],
-        (spec, options): (&ForkSpec, ForkOptions),
+        (spec, options): (&ForkSpec, ForkOptions<'_>),
         claim_bytes: u64,
         failures: &mut Vec<(MachineId, NodeError)>,
     ) -> Vec<MachineId> {
@@ -206,6 +210,9 @@ impl Machines {
         let frozen = if let Origin::Machine(parent) = image.origin { Some(parent) } else { None };
         let is_offline = !spec.network && spec.settings.terms.egress.is_none();
         let inherited_egress = inheritance.filter(|_| is_offline).and_then(|of| of.egress.clone());
+        let written = &spec.settings.written_volumes;
+        let inherited = image.facts.volumes.iter().filter(|mount| written.iter().all(|volume| volume.mount.path != mount.path));
+        let opened = written.iter().chain(&spec.settings.volumes).map(|volume| &volume.mount);
         let early_end = self.registry.started(Machine {
             forked,
             image: image.facts.id,
@@ -218,13 +225,7 @@ impl Machines {
             class: image.facts.class,
             terms: Arc::clone(&spec.settings.terms),
             offline_egress: was.map_or(inherited_egress, |was| was.offline_egress.clone()),
-            volumes: image
-                .facts
-                .volumes
-                .iter()
-                .chain(spec.settings.volumes.iter().map(|of| &of.mount))
-                .map(Into::into)
-                .collect(),
+            volumes: inherited.chain(opened).map(Into::into).collect(),
             secret: was.map_or_else(generate_secret, |was| was.secret.clone()),
             published: Arc::default(),
             ends: spec.settings.lifetime.map(|lifetime| Instant::now() + lifetime),

@@ -166,6 +166,9 @@ impl Service {
             ForkFrom::Template(name) => Ok((self.images.template_image(name)?, None)),
             ForkFrom::Machine(given) => {
                 let id = self.machines.registry.running_machine(given)?;
+                if spec.settings.was.is_none() {
+                    self.machines.check_copyable(id)?;
+                }
                 let (facts, freeze) = self.engine.freeze(id)?;
                 metrics::frozen(&freeze);
                 let inheritance = self.machines.inheritance(id, facts.id);

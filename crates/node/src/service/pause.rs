@@ -17,6 +17,7 @@ impl Service {
     /// # Errors
     /// [`NodeError`] if the machine cannot be frozen or saved. Nothing is left behind.
     pub fn snapshot(&self, id: MachineId, name: &FullName) -> Result<ImageView, NodeError> {
+        self.machines.check_copyable(id)?;
         let (image, _) = self.freeze_and_save(id, |_| name.clone())?;
         self.images.image(&image.facts.id.to_string())
     }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use agent::build::START_FILE;
 use agent::protocol::{Exit, Failed, FromAgent, REVISION_COMMANDS, REVISION_VOLUMES, TEXT_MAX, ToAgent, WARNINGS_MAX};
+use agent::sandbox::{FileOperation, FileOrder};
 use control::state::ImageKey;
 use types::volume::Mode;
 use types::{Digest, DiskSize, MachineId, Tenant};
@@ -72,6 +73,18 @@ impl Machine {
 }
 
 impl Machines {
+    /// Checks that a machine's state may be kept apart from the machine, as in a branch or a snapshot.
+    ///
+    /// # Errors
+    /// [`NodeError`] if the machine writes to a volume.
+    pub fn check_copyable(&self, id: MachineId) -> Result<(), NodeError> {
+        let Some(machine) = self.known(id).filter(Machine::is_live) else { return Ok(()) };
+        let Some(mount) = machine.volumes.iter().find(|mount| mount.is_persistent()) else { return Ok(()) };
+        let message = format!("the machine cannot be branched, paused or saved, because it writes to volume {}", mount.name);
+        let remedy = "mount the volume with :ro or :cow, which fork with their machine".to_owned();
+        Err(EngineError { kind: ErrorKind::WritesVolume, message, remedy }.into())
+    }
+
     /// Attaches volumes to a new machine, and has its agent mount them.
     pub(super) fn mount_volumes(&self, id: MachineId, volumes: &[Volume]) -> Result<(), EngineError> {
         if volumes.is_empty() {
@@ -159,6 +172,23 @@ impl Machines {
                 "check that the node's store has room (farfork store), and run `sync` before a machine ends".to_owned();
             EngineError { kind: ErrorKind::Refused, message, remedy }
         })
+    }
+
+    /// Has a guest write its cached changes to its volumes, which it goes on using. Logs a failure.
+    pub fn sync_volumes(&self, id: MachineId) {
+        let sync = || {
+            let mut client = BlockingClient::handshake(self.engine.connect(id).map_err(|_| AgentError::Gone)?, FLUSH_TIMEOUT)?;
+            self.known(id).iter().flat_map(|machine| machine.volumes.iter()).filter(|mount| mount.is_persistent()).try_for_each(
+                |mount| {
+                    // The agent syncs the file system after a change, even an empty one.
+                    let operation = FileOperation::Change { uid: None, gid: None, mode: None };
+                    client.request_done(&ToAgent::File(FileOrder { path: mount.path.clone(), user: None, operation }))
+                },
+            )
+        };
+        sync().unwrap_or_else(
+            |error| tracing::warn!(machine = %id, %error, "some writes to volumes are only in the guest's cache"),
+        );
     }
 
     /// Flushes the volumes of several machines, each in its own thread, so that no guest delays another. Returns the failures.

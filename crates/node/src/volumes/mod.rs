@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use types::{Digest, DiskSize, FullName, HashPage, Head, Manifest, Tenant};
 
 pub use content::Content;
-pub use vm::disk::Volume;
+pub use vm::disk::{Store as VolumeStore, Volume};
 pub use writer::Writer;
 
 /// Time for which an unused version stays open, and counts as used. A node that gets a branch must report its use within this time.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use store::{Revision, StoredImage};
-use types::FullName;
+use types::{Digest, FullName};
 use vm::disk::{Base, Disk, DiskError, Store};
 
 use super::Content;
@@ -42,5 +42,9 @@ impl Store for Writer {
         }
         *flushed = revision.commit_as(&self.file).map_err(failed)?;
         Ok(Arc::clone(flushed) as _)
+    }
+
+    fn digest(&self) -> Option<Digest> {
+        self.flushed.lock().as_ref().map(|flushed| flushed.digest())
     }
 }

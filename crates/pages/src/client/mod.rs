@@ -150,6 +150,12 @@ impl ServiceLink {
         .await
     }
 
+    /// Connects, and returns the peer. `None` if that fails or times out.
+    pub async fn identify(&self, timeout: Duration) -> Option<Peer> {
+        timed(timeout, self.lane.connection()).await.ok()?;
+        self.lane.peer()
+    }
+
     /// Returns the number of streams that are open, or being opened.
     #[must_use]
     pub fn open_streams(&self) -> usize {

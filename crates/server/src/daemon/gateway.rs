@@ -4,7 +4,7 @@ use e2b::Domain;
 use tokio_rustls::rustls::ServerConfig;
 
 use super::error::StartError;
-use super::https::{read_certificate, reload_on_sighup};
+use super::https::{read_certificate, reload_on_renewal};
 use super::settings::{CertificateFiles, GatewaySettings};
 use crate::gateway::Listener;
 use crate::server::Tls;
@@ -20,7 +20,7 @@ pub(super) fn listen(settings: &GatewaySettings, is_member: bool) -> Result<List
         Some(files) => {
             domain.of_certificate = read_certificate(&files)?.wildcard_domain();
             let tls = Tls::new(tls_config(&files)?);
-            reload_on_sighup(tls.clone(), move || tls_config(&files))?;
+            reload_on_renewal(tls.clone(), files.clone(), move || tls_config(&files))?;
             Some(tls)
         }
         None if allows_plain_http || address.ip().is_loopback() => None,

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use identity::Identity;
 use identity::https::Shown;
@@ -13,6 +14,8 @@ use super::error::StartError;
 use super::settings::{CertificateFiles, HttpsSettings};
 use crate::server::{Https, Tls};
 
+const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(30);
+
 /// Binds the HTTPS listener. Must be called within the node's runtime.
 pub(super) fn listen(settings: &HttpsSettings, identity: &Arc<Identity>) -> Result<Https, StartError> {
     let address = settings.address;
@@ -20,7 +23,7 @@ pub(super) fn listen(settings: &HttpsSettings, identity: &Arc<Identity>) -> Resu
     let https = Https::bind(address, config).map_err(|source| StartError::Listen { address, flag: "--https", source })?;
     if let Some(files) = settings.certificate.clone() {
         let identity = Arc::clone(identity);
-        reload_on_sighup(https.tls(), move || tls_config(&identity, Some(&files)))?;
+        reload_on_renewal(https.tls(), files.clone(), move || tls_config(&identity, Some(&files)))?;
     }
     Ok(https)
 }
@@ -29,15 +32,23 @@ pub(super) fn read_certificate(files: &CertificateFiles) -> Result<Shown, StartE
     Ok(Shown { certificates: read_pem(&files.chain, pem::certificates)?, key: read_pem(&files.key, pem::key)? })
 }
 
-/// Reloads a certificate on each SIGHUP, so that it can be renewed without a restart, which would kill all machines. A node
+/// Reloads a certificate on each SIGHUP and when its files have changed, so that it can be renewed without a restart. A node
 /// without certificate files keeps the default action for SIGHUP, and exits.
-pub(super) fn reload_on_sighup(
+pub(super) fn reload_on_renewal(
     tls: Tls,
+    files: CertificateFiles,
     load: impl Fn() -> Result<ServerConfig, StartError> + Send + 'static,
 ) -> Result<(), StartError> {
     let mut hangups = signal(SignalKind::hangup()).map_err(StartError::Runtime)?;
+    let modified = move || [&files.chain, &files.key].map(|path| path.metadata().and_then(|of| of.modified()).ok());
+    let mut loaded = modified();
     tokio::spawn(async move {
-        while hangups.recv().await.is_some() {
+        loop {
+            match tokio::time::timeout(RENEWAL_CHECK_INTERVAL, hangups.recv()).await {
+                Ok(None) => return,
+                Err(_) if modified() == loaded => continue,
+                _ => loaded = modified(),
+            }
             match load() {
                 Ok(new) => {
                     tls.replace(new);

@@ -5,6 +5,7 @@ mod error;
 mod gateway;
 mod https;
 mod log;
+mod monitor;
 mod network;
 mod node;
 mod settings;

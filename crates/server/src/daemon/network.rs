@@ -48,9 +48,7 @@ fn open_fake(settings: &Settings, data: &DataDirectory, options: &::node::fake::
     let engine: Arc<dyn Engine> = Arc::new(::node::fake::FakeEngine::new(options.clone()));
     if Member::open(data)?.is_some() {
         // A cluster member with a fake engine still uses the real network and Raft.
-        return open_with(settings, data, |credentials| {
-            Ok((engine, ::node::fake_network::no_offers(credentials.trust.clone())))
-        });
+        return open_with(settings, data, |credentials| Ok((engine, ImageServer::empty(credentials.trust.clone()))));
     }
     let (network, listener) = ::node::fake_network::open(&settings.network, data)?;
     let serve = Box::new(move |app: App| {
@@ -85,6 +83,8 @@ fn open_with(
                 passphrase_file: settings.passphrase_file.clone().ok_or(StartError::NoPassphrasePath)?,
                 labels: labels(settings, &*engine),
                 timing: settings.timing,
+                voters: settings.voters.clone(),
+                join_secret_file: settings.join_secret_file.clone(),
                 template_copies: settings.template_copies,
             };
             Some(MemberParts { member, services: late, identity, trust, client, offers, settings })
@@ -94,14 +94,16 @@ fn open_with(
     Ok(Parts { engine, network: Some(network), serve, cluster })
 }
 
-/// Returns the resources that machines may use on this host: all CPUs, and `memory_bytes` or else 90 % of its memory.
+/// Returns the resources that machines may use on this host or in this container: all CPUs, and `memory_bytes` or else 90 % of its memory.
 #[must_use]
 pub fn capacity(memory_bytes: Option<u64>) -> Resources {
     const MACHINES_MAX: u64 = 10_000;
-    let info = rustix::system::sysinfo();
-    let all = info.totalram * u64::from(info.mem_unit);
+    /// Memory of a container that is left for the node's own process and its idle workers.
+    const NODE_BYTES: u64 = 512 << 20;
+    let of_container = vm::host::memory_limit().map_or(u64::MAX, |limit| limit - NODE_BYTES.min(limit / 2));
+    let usual = (vm::host::total_memory() / 10 * 9).min(of_container);
     let cpus = ::node::cores::count() as u64;
-    Resources { memory_bytes: memory_bytes.unwrap_or(all / 10 * 9), cpu_millis: cpus * 1000, machines: MACHINES_MAX }
+    Resources { memory_bytes: memory_bytes.unwrap_or(usual), cpu_millis: cpus * 1000, machines: MACHINES_MAX }
 }
 
 /// Returns the configured labels, together with those that describe this version and its engine.

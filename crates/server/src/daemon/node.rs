@@ -14,7 +14,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use super::error::StartError;
 use super::network::{self, Parts};
 use super::settings::Settings;
-use super::{bucket, gateway, https, log};
+use super::{bucket, gateway, https, log, monitor};
 use crate::app::{App, HttpsEndpoint, Limits};
 use crate::peers::ForMembers;
 use crate::server::{Access, serve};
@@ -104,6 +104,9 @@ pub fn run(settings: &Settings) -> Result<(), StartError> {
         app.services().metering.start_metering(data.path().join("usage"));
         if let Some(gateway) = gateway {
             tokio::spawn(gateway.serve(app.gateway()));
+        }
+        if let Some(address) = settings.monitor {
+            monitor::start(address, app.clone()).await?;
         }
         if let Some(listening) = listening {
             tracing::info!(%listening, "listening for other nodes");

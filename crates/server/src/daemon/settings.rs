@@ -53,6 +53,12 @@ pub struct Settings {
     /// Path of the file with the passphrase of the cluster's CA key. On a cluster member this must be set, although the file
     /// need not exist.
     pub passphrase_file: Option<PathBuf>,
+    /// Host names of the cluster's voters.
+    pub voters: Vec<::node::NodeAddress>,
+    /// Path of the file with the secret that admits workers.
+    pub join_secret_file: Option<PathBuf>,
+    /// Address for probes and metrics, if any.
+    pub monitor: Option<SocketAddr>,
     /// HTTPS listener for users of the cluster, if any.
     pub https: Option<HttpsSettings>,
     /// Listener for E2B's SDKs, if any.
@@ -90,7 +96,7 @@ pub struct GatewaySettings {
     pub domain: Option<String>,
 }
 
-/// PEM files of a TLS certificate. They are read again on SIGHUP.
+/// PEM files of a TLS certificate. They are read again on SIGHUP, and when they have changed.
 #[derive(Clone, Debug)]
 pub struct CertificateFiles {
     /// Certificate chain.

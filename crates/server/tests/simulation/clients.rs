@@ -208,9 +208,10 @@ impl Process {
 
     async fn move_machine(&self) -> Outcome {
         let id = self.any_own_machine()?;
+        let is_writer = self.service.machines().known(id).is_some_and(|machine| machine.writes_to_volume());
         let moved =
             self.services.moves.move_machine(&admin(), &id.to_string(), self.any_node().as_deref()).await.map_err(text)?;
-        self.world.event("move", self.host, format_args!("{id} to {}", moved.node));
+        self.world.event(if is_writer { "move-writer" } else { "move" }, self.host, format_args!("{id} to {}", moved.node));
         Ok(())
     }
 

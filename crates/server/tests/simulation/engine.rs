@@ -143,7 +143,10 @@ impl SimulatedEngine {
     }
 
     fn writes_to(&self, name: &Name) -> bool {
-        self.guests.lock().values().any(|guest| guest.volume.as_ref().is_some_and(|volume| volume.mount.name == *name))
+        self.guests
+            .lock()
+            .values()
+            .any(|guest| guest.is_running && guest.volume.as_ref().is_some_and(|volume| volume.mount.name == *name))
     }
 
     fn check_one_place(&self, id: MachineId) {
@@ -203,13 +206,23 @@ impl Machines for SimulatedEngine {
     }
 
     fn set_running(&self, machine: MachineId, is_to_run: bool) -> Result<(), EngineError> {
+        // Another writer may have come while this one was stopped.
+        if let Some(volume) =
+            self.with_guest(machine, |guest| guest.volume.clone().filter(|_| is_to_run && !guest.is_running))?
+        {
+            self.attach_volume(machine, &volume)?;
+        }
         self.with_guest(machine, |guest| guest.is_running = is_to_run)?;
         self.check_one_place(machine);
         Ok(())
     }
 
-    fn fork(&self, image: ImageId, ids: &[MachineId], _options: ForkOptions) -> Vec<Result<Forked, EngineError>> {
-        ids.iter().map(|id| self.start(image, *id)).collect()
+    fn fork(&self, image: ImageId, ids: &[MachineId], options: ForkOptions<'_>) -> Vec<Result<Forked, EngineError>> {
+        let start = |id: &MachineId| {
+            let forked = self.start(image, *id)?;
+            options.written_volumes.iter().try_for_each(|volume| self.attach_volume(*id, volume).map(drop)).map(|()| forked)
+        };
+        ids.iter().map(start).collect()
     }
 
     fn freeze(&self, machine: MachineId) -> Result<(ImageFacts, FreezeFacts), EngineError> {

@@ -66,7 +66,11 @@ fn nothing_is_lost_duplicated_or_leaked_and_copies_converge() {
     }
     println!("held: {seeds} simulated clusters lost, duplicated and leaked nothing: {counts:?}");
     // A few seeds may lack any one of the rarer events.
-    let rare = if seeds >= 30 { "rollback snapshot mount flush job crash partition repair drain Surplus" } else { "" };
+    let rare = if seeds >= 30 {
+        "rollback snapshot mount flush job crash partition repair drain stop move-writer Surplus"
+    } else {
+        ""
+    };
     for event in format!("build fork write pause resume fetch Removed {rare}").split_whitespace() {
         assert!(seeds < 3 || counts.contains_key(event), "no run had the event {event:?}");
     }

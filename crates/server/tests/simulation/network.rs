@@ -46,12 +46,13 @@ impl Links {
     }
 
     /// Returns Raft's response, or `None` if a message is lost.
-    async fn exchange(&self, to: Option<Member>, host: usize, request: Vec<u8>) -> Option<Vec<u8>> {
+    async fn exchange(&self, to: Option<Member>, address: SocketAddr, request: Vec<u8>) -> Option<Vec<u8>> {
+        let host = host_at(address);
         self.world.count(self.host, host, |messages| &mut messages.raft);
         self.world.pause(LATENCY_MS_MAX).await;
         let peer = Peer { node: self.node, is_voter: self.is_voter(), name: None };
         let receiver = self.world.reach(self.host, host).filter(|other| to.is_none_or(|to| to.0 == other.node))?;
-        if !self.world.hosts.lock()[host].receives_log {
+        if !self.world.hosts.lock()[host].receives_log || receiver.member.address != address {
             return None;
         }
         let consensus = receiver.member.consensus.clone();
@@ -98,7 +99,7 @@ impl Transport for Links {
         let (links, address) = (self.clone(), address.to_owned());
         Box::pin(async move {
             let waiting = async {
-                match links.exchange(to, host_at(address.parse().unwrap()), request).await {
+                match links.exchange(to, address.parse().unwrap(), request).await {
                     Some(response) => response,
                     None => std::future::pending().await,
                 }

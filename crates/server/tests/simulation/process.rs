@@ -1,6 +1,7 @@
 //! One incarnation of a node.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -55,6 +56,11 @@ impl Process {
             let own = &hosts[host];
             (own.node, own.directory.clone(), own.log.clone(), own.zone, hosts.len())
         };
+        let own_address = {
+            let own = &mut world.hosts.lock()[host];
+            own.port += u16::from(!own.is_voter);
+            SocketAddr::new(address(host).ip(), own.port)
+        };
         // A store that is full cannot be opened if it has an index to write.
         world.set_full(host, false);
         // Nodes report their free space, which must not depend on the host.
@@ -72,7 +78,7 @@ impl Process {
             replays: false,
             has_one_connection: false,
         };
-        let network = Network { listening: Some(address(host)), ..fake_network::open(&unconnected, &data).unwrap().0 };
+        let network = Network { listening: Some(own_address), ..fake_network::open(&unconnected, &data).unwrap().0 };
         let service = Service::start(Arc::clone(&engine) as _, Some(network));
         let app = App::new(Arc::clone(&service), *node.as_uuid(), server::Limits::default());
 
@@ -82,7 +88,12 @@ impl Process {
         if host == 0 {
             consensus.begin(&address(0).to_string()).await.unwrap();
         }
-        consensus.seed((0..hosts).filter(|other| *other != host).map(|other| address(other).to_string()).collect());
+        consensus.seed(
+            (0..hosts)
+                .filter(|other| *other != host && world.hosts.lock()[*other].is_voter)
+                .map(|other| address(other).to_string())
+                .collect(),
+        );
         let mut labels: BTreeMap<String, String> = labels::of_node(&*engine);
         labels.insert(LOG_FORMAT.to_owned(), WITH_CATALOG.to_string());
         labels.extend(zone.filter(|_| world.bug != Some(Bug::IgnoresZones)).map(|zone| (ZONE.to_owned(), zone.to_owned())));
@@ -97,7 +108,15 @@ impl Process {
             root: world.root.clone(),
         };
         let timing = Timing::default();
-        let settings = Settings { address: address(host), labels, passphrase_file: PathBuf::new(), timing, template_copies: 2 };
+        let settings = Settings {
+            address: own_address,
+            labels,
+            passphrase_file: PathBuf::new(),
+            timing,
+            template_copies: 2,
+            voters: Vec::new(),
+            join_secret_file: None,
+        };
         let member = Arc::new(Membership::new(parts, settings));
 
         let services = Arc::clone(app.services());

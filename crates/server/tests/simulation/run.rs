@@ -157,6 +157,7 @@ async fn fault(world: Arc<World>, host: usize) {
         Some(Bug::ForgetsRepairs) => 5,
         Some(Bug::TrimsUnconfirmed) if has_surplus() => 2,
         Some(Bug::TrimsUnconfirmed) => 4,
+        None => world.below(15),
         _ => world.below(12),
     };
     match kind {
@@ -210,6 +211,17 @@ async fn fault(world: Arc<World>, host: usize) {
             world.pause(20_000).await;
             world.volumes.lock().values_mut().for_each(|flushed| *flushed = None);
             as_administrator(&world, Command::Revoke { node }).await;
+        }
+        12.. => {
+            world.event("stop", host, "");
+            let preserve = |process: Arc<Process>| async move {
+                process.services.shutdown.preserve_machines(Duration::from_secs(20)).await;
+                Ok(())
+            };
+            world.reach(host, host).unwrap().run(preserve).await.unwrap_or_default();
+            crash();
+            world.pause(10_000).await;
+            Process::start(&world, host).await;
         }
         _ => {
             world.event("crash", host, "");
@@ -344,8 +356,12 @@ async fn resume_all(process: Arc<Process>) -> Outcome {
         let file = File::Image(names::paused(*id, &paused.image));
         if world.lost_copies.lock().contains(&file) && world.hosts_with(&file).is_empty() {
             process.kill(*id).await?;
-        } else {
-            process.resume(*id).await?;
+        } else if let Err(error) = process.resume(*id).await {
+            // The lock of a paused writer ends with a destroyed host.
+            if !error.contains("volume") || world.hosts.lock().iter().all(|host| !host.is_destroyed) {
+                return Err(error);
+            }
+            process.kill(*id).await?;
         }
     }
     let processes = world.processes();

@@ -33,6 +33,8 @@ pub(crate) struct Host {
     /// Changes with a repair.
     pub(crate) node: NodeId,
     pub(crate) log: VolatileDisk,
+    /// A learner gets a new one at each start, as a pod gets a new address.
+    pub(crate) port: u16,
     /// The jobs that had outputs here when the catalog last looked.
     pub(crate) outputs: BTreeSet<JobId>,
     pub(crate) process: Option<Arc<Process>>,
@@ -140,6 +142,7 @@ impl World {
                 directory,
                 node: NodeId::from_uuid(Uuid::from_u128(number as u128 + 1)),
                 log: VolatileDisk::default(),
+                port: crate::network::address(number).port(),
                 outputs: BTreeSet::new(),
                 process: None,
                 is_starting: false,

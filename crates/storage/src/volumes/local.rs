@@ -27,6 +27,8 @@ pub struct LocalVolumes {
     pub(super) member: Arc<Membership>,
     /// This node's writers, by their file. A lock without a living writer is ended.
     pub(super) writers: Mutex<HashMap<FullName, Weak<Writer>>>,
+    /// The machines that are moving to this node. Their writes are discarded if the move is cancelled.
+    pub(super) arriving: Mutex<Vec<Weak<MachineId>>>,
     /// Shared while a version is opened, and exclusive while the node reports that it no longer uses one.
     pub(super) opening: tokio::sync::RwLock<()>,
     /// Held from naming a version until the cluster knows it.
@@ -42,6 +44,7 @@ impl LocalVolumes {
             host,
             member,
             writers: Mutex::default(),
+            arriving: Mutex::default(),
             opening: Default::default(),
             publishing: Default::default(),
             catalog: Arc::clone(catalog),
@@ -125,7 +128,7 @@ impl LocalVolumes {
         Ok(Volume { mount, base, store: Some(writer) })
     }
 
-    async fn open_content(&self, key: &ImageKey, needs_copy: bool) -> Result<Arc<Content>, NodeError> {
+    pub(super) async fn open_content(&self, key: &ImageKey, needs_copy: bool) -> Result<Arc<Content>, NodeError> {
         let key = key.clone();
         self.on_store(move |volumes| if needs_copy { volumes.copy(&key) } else { Ok(()) }.and_then(|()| volumes.open(&key)))
             .await

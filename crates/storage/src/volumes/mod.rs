@@ -1,5 +1,6 @@
 //! Creating, listing, exporting and removing volumes (docs/design/volumes.md).
 
+mod handover;
 mod in_use;
 mod local;
 mod publish;

@@ -46,8 +46,9 @@ impl Message for PublishRequest {
 impl LocalVolumes {
     /// Returns a volume and its current version, after its writer's node has published what it has.
     pub async fn latest(&self, name: &FullName) -> Result<(Volume, Version), OperationError> {
-        let found = find(&*self.member.read().await?, name)?;
-        match found.0.writer {
+        let state = self.member.read().await?;
+        let found = find(&state, name)?;
+        match active_writer(&state, &found.0) {
             None => return Ok(found),
             Some(writer) if writer.node == self.member.node() => self.publish(name).await?,
             Some(Writer { node, .. }) => {
@@ -90,17 +91,27 @@ impl LocalVolumes {
     pub(crate) async fn publish(&self, name: &FullName) -> Result<(), OperationError> {
         let own = |state: &State| {
             let volume = state.volumes.get(name)?;
-            let writer = volume.writer.filter(|writer| writer.node == self.member.node())?;
+            let writer = active_writer(state, volume).filter(|writer| writer.node == self.member.node())?;
             Some((writer.machine, names::volume_writer(&name.tenant, volume.id, writer.machine), volume.digest))
         };
         let Some((machine, file, _)) = own(&*self.member.read().await?) else { return Ok(()) };
         let has_ended = || self.host.service().machines().known(machine).is_some_and(|of| of.exit.is_some());
         let deadline = Instant::now() + CLOSE_TIMEOUT;
-        while self.is_writing(&file) && has_ended() && Instant::now() < deadline {
+        while (self.is_arriving(machine) || self.is_writing(&file) && has_ended()) && Instant::now() < deadline {
             tokio::time::sleep(CLOSE_POLL_INTERVAL).await;
         }
         let _publishing = self.publishing.lock().await;
-        let Some((machine, file, published)) = own(&*self.member.read().await?) else { return Ok(()) };
+        // This comes before the read, which then shows whether the move was cancelled.
+        if self.is_arriving(machine) {
+            let node = self.member.name().to_string();
+            return Err(ClusterError::VolumeUnavailable {
+                name: name.clone(),
+                node,
+                detail: "its writer is moving".to_owned(),
+            }
+            .into());
+        }
+        let Some((_, _, published)) = own(&*self.member.read().await?).filter(|now| now.1 == file) else { return Ok(()) };
         // This is checked first, so that no flush can follow the last version.
         let (is_last, own_file) = (!self.is_writing(&file), file.clone());
         let hold = self.catalog.hold(Scope::Volumes(name.tenant.clone())).await;
@@ -152,7 +163,8 @@ impl LocalVolumes {
         closing.await.unwrap_or_default();
         let awaits_copy = |name: &FullName| {
             let state = self.member.consensus.stale();
-            let has_peer = state.nodes.iter().any(|(id, node)| *id != self.member.node() && node.is_open());
+            let has_peer =
+                state.nodes.iter().any(|(id, node)| *id != self.member.node() && node.is_open() && !node.is_stopping());
             find(&state, name)
                 .is_ok_and(|(volume, version)| volume.writer.is_some() || has_peer && version.copies.len() < COPIES)
         };
@@ -198,7 +210,7 @@ impl LocalVolumes {
     /// Returns the volumes that this node has locked, by their writers' files.
     fn locked(&self, state: &State) -> HashMap<FullName, FullName> {
         let each = state.volumes.named.iter().filter_map(|((tenant, name), volume)| {
-            let writer = volume.writer.filter(|writer| writer.node == self.member.node())?;
+            let writer = active_writer(state, volume).filter(|writer| writer.node == self.member.node())?;
             Some((
                 names::volume_writer(tenant, volume.id, writer.machine),
                 FullName { tenant: tenant.clone(), name: name.clone() },
@@ -206,6 +218,11 @@ impl LocalVolumes {
         });
         each.collect()
     }
+}
+
+/// Returns a volume's writer, unless it is paused. All writes of a paused machine are published, and its lock stays.
+fn active_writer(state: &State, volume: &Volume) -> Option<Writer> {
+    volume.writer.filter(|writer| !state.paused.contains_key(&writer.machine))
 }
 
 pub(super) fn find(state: &State, name: &FullName) -> Result<(Volume, Version), ClusterError> {

@@ -9,7 +9,7 @@ use kvm_ioctls::{Cap, Kvm};
 use super::kvm::{Failed, HYPERVISOR, KVM_FEATURES_LEAF, listed_msrs, restorable, scratch};
 use super::profile::profile;
 use super::{Given, GuestCpu, Maker, portable, soft};
-use crate::facts::{EMULATES_RING_0, HostError, HostFacts, classify, total_memory};
+use crate::facts::{EMULATES_RING_0, HostError, HostFacts, classify, host_memory};
 use crate::sys::kvm::from_errno;
 use crate::sys::soft::host_tsc_khz;
 
@@ -39,7 +39,7 @@ const SEV_LEAF: u32 = 0x8000_001F;
 pub(super) fn open_soft() -> (Maker, HostFacts, Given) {
     let cpu = soft::guest_cpu();
     let given = Given::new(Some(cpu.cpuid.clone()), None);
-    let facts = HostFacts { portable: Ok(cpu.clone()), cpu, memory_bytes: total_memory(), emulates_ring_0: false };
+    let facts = HostFacts { portable: Ok(cpu.clone()), cpu, memory_bytes: host_memory(), emulates_ring_0: false };
     (Maker::Soft { host_khz: host_tsc_khz() }, facts, given)
 }
 
@@ -76,7 +76,7 @@ pub(super) fn open_kvm(path: &'static str) -> Result<(Maker, HostFacts, Given), 
     // If KVM emulates guest kernels, they see the host's CPU regardless of the CPUID table.
     let given = Given::new((!emulates_ring_0).then_some(offered), Some(legacy));
     let cpu = GuestCpu { profile: profile(&cpuid, tsc_khz, emulates_ring_0), cpuid, msrs, is_whole: true };
-    Ok((Maker::Kvm(kvm), HostFacts { cpu, portable, memory_bytes: total_memory(), emulates_ring_0 }, given))
+    Ok((Maker::Kvm(kvm), HostFacts { cpu, portable, memory_bytes: host_memory(), emulates_ring_0 }, given))
 }
 
 /// Returns KVM's supported CPUID table without asynchronous page faults.

@@ -13,7 +13,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use types::volume::{MOUNTS_MAX, Mode, Mount, SLOT_BYTES, overlay_bytes};
-use types::{DiskSize, EXTENT_LEN, EXTENT_SIZE, ExtentIndex};
+use types::{Digest, DiskSize, EXTENT_LEN, EXTENT_SIZE, ExtentIndex};
 
 use super::cache::CacheUser;
 use super::load::{Load, Loaded};
@@ -30,6 +30,9 @@ pub trait Store: fmt::Debug + Send + Sync {
     /// # Errors
     /// If that fails. The call may be repeated.
     fn commit(&self, disk: &Disk) -> Result<Arc<dyn Base>, DiskError>;
+
+    /// Returns the digest of the last base, unless the store is closed.
+    fn digest(&self) -> Option<Digest>;
 }
 
 /// A volume that is ready to be attached to a machine.
@@ -106,10 +109,11 @@ impl Drives {
         });
     }
 
-    /// Returns the disk and the volumes, as an image records them.
+    /// Returns the disk and the volumes, as an image records them. A persistent volume is committed, and recorded as a read-only
+    /// mount of that version, so that no child of the image can change it. It stays persistent only if the commit fails.
     #[must_use]
-    pub fn snapshot(&self) -> (Disk, Vec<Mount>) {
-        (self.root.disk().clone(), self.slots.iter().map(|slot| slot.mount.clone()).collect())
+    pub fn snapshot(&mut self) -> (Disk, Vec<Mount>) {
+        (self.root.disk().clone(), self.slots.iter_mut().map(Slot::snapshot).collect())
     }
 
     /// Frees the memory that only a busy disk needs.
@@ -206,6 +210,15 @@ impl Drives {
 }
 
 impl Slot {
+    fn snapshot(&mut self) -> Mount {
+        let committed =
+            self.commit().inspect_err(|error| tracing::warn!(volume = %self.mount.name, %error, "cannot commit a volume"));
+        match committed.ok().and_then(|()| self.store.as_ref()?.digest()) {
+            Some(digest) => Mount { mode: Mode::ReadOnly, digest, ..self.mount.clone() },
+            None => self.mount.clone(),
+        }
+    }
+
     fn commit(&mut self) -> Result<(), DiskError> {
         let Self { drive, store, .. } = self;
         let Some(store) = store.as_ref().filter(|_| drive.disk().written_extents().next().is_some()) else { return Ok(()) };

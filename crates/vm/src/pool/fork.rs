@@ -68,7 +68,7 @@ pub(super) fn fork_all(
     inner: &Arc<Inner>,
     image: &Arc<Image>,
     ids: &[MachineId],
-    options: ForkOptions,
+    options: ForkOptions<'_>,
 ) -> Vec<Result<(Jailed, ForkTimes), PoolError>> {
     let started = monotonic_ns();
     if let Some(asked_bytes) = options.limit_bytes.filter(|asked| *asked < LIMIT_MIN.min(image.class().memory().bytes())) {
@@ -148,14 +148,16 @@ fn send_fork(
     demand: &mut keeper::Demand<'_>,
     image: &Arc<Image>,
     id: MachineId,
-    options: ForkOptions,
+    options: ForkOptions<'_>,
 ) -> Result<Sent, PoolError> {
     let class = image.class();
     let limit_bytes = options.limit_bytes.unwrap_or(class.memory().bytes()).min(class.memory().bytes());
     let volumes = image.volumes().ok_or_else(|| PoolError::Volume("the image's volumes are not open".to_owned()))?;
+    let written = |path: &str| options.written_volumes.iter().find(|volume| volume.mount.path == path);
+    let volumes: Vec<_> = volumes.iter().map(|volume| written(&volume.mount.path).unwrap_or(volume).clone()).collect();
     // From here on, the `Jailed` handle owns the worker, so an early return kills the worker.
     let become_child = |worker: Arc<Worker>| {
-        worker.assign(id, image.disk().cloned(), worker.disk_cache(image), volumes);
+        worker.assign(id, image.disk().cloned(), worker.disk_cache(image), &volumes);
         let jailed = Jailed::child(id, inner, worker, image, limit_bytes);
         options.limit_bytes.map_or(Ok(()), |_| jailed.limit_memory(0)).map(|()| jailed)
     };

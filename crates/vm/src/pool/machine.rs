@@ -277,7 +277,7 @@ impl Jailed {
         let (disk, mounts) = self.worker.frozen_disk(wire.disk_mark)?.unzip();
         state.volumes = mounts.unwrap_or_default();
         if let Some(mount) = state.volumes.iter().find(|mount| mount.mode == Mode::Persistent) {
-            return Err(PoolError::WritesVolume(mount.name.clone()));
+            return Err(PoolError::VolumeCommit(mount.name.clone()));
         }
         Ok(Checked { state, maps: wire.maps, identity_page: wire.identity_page, disk, report })
     }

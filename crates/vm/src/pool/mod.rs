@@ -134,8 +134,8 @@ pub enum PoolError {
     Limit { asked_bytes: u64, least_bytes: u64 },
     #[error("{0}")]
     Volume(String),
-    #[error("the machine cannot be branched, paused or saved, because it writes to volume {0}")]
-    WritesVolume(types::Name),
+    #[error("cannot store the machine's writes to volume {0}")]
+    VolumeCommit(types::Name),
 }
 
 impl PoolError {
@@ -159,7 +159,7 @@ impl PoolError {
             Self::Stopping => "retry when the node has restarted",
             Self::Limit { .. } => "raise the limit",
             Self::Volume(_) => "mount fewer or smaller volumes, or mount them with :ro",
-            Self::WritesVolume(_) => "mount the volume with :ro or :cow, which fork with their machine",
+            Self::VolumeCommit(_) => "check that the node's store has room (farfork store)",
         }
     }
 
@@ -176,7 +176,9 @@ impl PoolError {
 
 /// Optional settings of a fork.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct ForkOptions {
+pub struct ForkOptions<'a> {
+    /// Persistent volumes of the only child, which replace the image's mounts at the same paths.
+    pub written_volumes: &'a [crate::disk::Volume],
     /// Limit on the private pages that the machine may create by writing, in bytes; `None` for all of its RAM. The overhead of
     /// its worker process is not counted.
     pub limit_bytes: Option<u64>,
@@ -336,7 +338,7 @@ impl Pool {
         &self,
         image: &Arc<Image>,
         ids: &[MachineId],
-        options: ForkOptions,
+        options: ForkOptions<'_>,
     ) -> Vec<Result<(Jailed, ForkTimes), PoolError>> {
         fork::fork_all(&self.inner, image, ids, options)
     }

@@ -72,7 +72,7 @@ fn repeated_batch_gets_prepared_workers_up_to_half_of_the_shells() {
     }
     pool.expect(class(16, 1), 8);
     assert!(pool.wait_for_shells(class(16, 1), 16, TIMEOUT));
-    let refused = pool.fork(&batched, &[new_id(), new_id()], ForkOptions { limit_bytes: Some(4096) });
+    let refused = pool.fork(&batched, &[new_id(), new_id()], ForkOptions { limit_bytes: Some(4096), ..ForkOptions::default() });
     assert!(
         refused.iter().all(Result::is_err) && pool.wait_for_prepared(&batched, Duration::ZERO),
         "a rejected fork must not use up a prepared worker"
@@ -263,7 +263,7 @@ fn memory_limit_applies_to_a_prepared_child() {
     let pool = pool();
     let image = image(&pool, class(256, 1), 100);
     prepare(&pool, &image);
-    let limited = ForkOptions { limit_bytes: Some(16 << 20) };
+    let limited = ForkOptions { limit_bytes: Some(16 << 20), ..ForkOptions::default() };
     let (greedy, times) = pool.fork(&image, &[new_id()], limited).remove(0).unwrap();
     assert!(times.was_prepared);
     let count = probe::work_pages(class(256, 1).memory());

@@ -207,7 +207,7 @@ fn a_child_over_its_limit_ends_and_its_siblings_do_not() {
     }
     let pool = pool();
     let image = image(&pool, class(256, 1), 100);
-    let limited = ForkOptions { limit_bytes: Some(16 << 20) };
+    let limited = ForkOptions { limit_bytes: Some(16 << 20), ..ForkOptions::default() };
     let greedy = pool.fork(&image, &[new_id()], limited).remove(0).unwrap().0;
     let sibling = fork(&pool, &image, 1).remove(0);
     let all = Command::Fill { first: probe::first_work_page(), count: probe::work_pages(class(256, 1).memory()), epoch: 3 };
@@ -227,7 +227,10 @@ fn a_child_over_its_limit_ends_and_its_siblings_do_not() {
     }
     sibling.stop(0).unwrap();
     assert_eq!(sibling.ended(), None);
-    let error = pool.fork(&image, &[new_id()], ForkOptions { limit_bytes: Some(4096) }).remove(0).unwrap_err();
+    let error = pool
+        .fork(&image, &[new_id()], ForkOptions { limit_bytes: Some(4096), ..ForkOptions::default() })
+        .remove(0)
+        .unwrap_err();
     assert!(matches!(error, PoolError::Limit { .. }), "{error}");
 }
 

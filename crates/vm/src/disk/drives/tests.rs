@@ -33,6 +33,10 @@ impl Store for Committed {
         *content = content_of(disk);
         Ok(Arc::new(Bytes(content.clone())))
     }
+
+    fn digest(&self) -> Option<Digest> {
+        Some(Digest::of(&self.0.lock().0))
+    }
 }
 
 fn size() -> DiskSize {
@@ -138,6 +142,19 @@ fn a_flush_commits_and_a_failed_one_loses_nothing() {
     assert!(read(&mut machine, 1) == std::mem::take(&mut committed.0.lock().0));
     send(&mut machine, 1, Operation::Flush, 0..0, &[]).unwrap();
     assert!(committed.0.lock().0.is_empty(), "nothing has changed");
+}
+
+#[test]
+fn snapshot_has_the_unflushed_writes_of_a_volume_as_a_read_only_version() {
+    let (mut machine, committed) = (drives(&vec![0; SIZE]), Arc::new(Committed::default()));
+    machine.attach(&Volume { store: Some(committed.clone()), ..volume(Mode::Persistent, &vec![7; SIZE]) }).unwrap();
+    send(&mut machine, 1, Operation::Write, 1..3, b"ab").unwrap();
+    committed.0.lock().1 = true;
+    assert_eq!(machine.snapshot().1[0].mode, Mode::Persistent);
+    committed.0.lock().1 = false;
+    let mount = machine.snapshot().1.remove(0);
+    assert_eq!((mount.mode, mount.digest), (Mode::ReadOnly, Digest::of(&read(&mut machine, 1))));
+    send(&mut machine, 1, Operation::Write, 1..3, b"cd").unwrap();
 }
 
 #[test]

@@ -126,7 +126,7 @@ impl Groups {
         for Top { path, hierarchy } in &groups.tops {
             let (node, workers) = (path.join("node"), path.join("workers"));
             let controllers = match (hierarchy, path.parent()) {
-                (Hierarchy::Unified, Some(parent)) => place::enable_controllers(parent)?,
+                (Hierarchy::Unified, Some(parent)) => place::enable_controllers(parent).inspect(|_| kill_singly(parent))?,
                 _ => String::new(),
             };
             for directory in [path, &node, &workers] {
@@ -324,6 +324,16 @@ impl Drop for WorkerGroup {
     }
 }
 
+/// Has the OOM killer choose one process of a v2 cgroup. Kubernetes asks it to kill a whole container, and so all machines.
+fn kill_singly(group: &Path) {
+    let path = group.join("memory.oom.group");
+    if read(&path).is_ok_and(|text| text.trim() == "1")
+        && let Err(error) = write(&path, "0")
+    {
+        tracing::warn!(%error, "if this container runs out of memory, the kernel kills the node and all its machines");
+    }
+}
+
 fn make(directory: &Path) -> Result<(), CgroupError> {
     match fs::create_dir(directory) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
@@ -392,8 +402,10 @@ mod tests {
         fs::write(root.path().join("cgroup.controllers"), "cpuset cpu io memory pids\n").unwrap();
         fs::create_dir_all(root.path().join("system.slice/farfork.service")).unwrap();
         fs::write(root.path().join("system.slice/farfork.service/cgroup.controllers"), "cpu memory pids\n").unwrap();
+        fs::write(root.path().join("system.slice/farfork.service/memory.oom.group"), "1\n").unwrap();
         let groups = Groups::open_at(root.path(), "0::/system.slice/farfork.service\n", "test").unwrap();
         let top = root.path().join("system.slice/farfork.service/farfork-test");
+        assert_eq!(read(top.join("../memory.oom.group")), "0");
         assert_eq!(read(top.join("../cgroup.subtree_control")), "+memory +pids +cpu");
         assert_eq!(read(top.join("cgroup.subtree_control")), "+memory +pids +cpu");
         assert_eq!(read(top.join("workers/cgroup.subtree_control")), "+memory +pids +cpu");

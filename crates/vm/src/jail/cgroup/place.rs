@@ -102,18 +102,19 @@ fn has(listed: &str, controller: &str) -> bool {
 }
 
 /// Whether the processes in a cgroup may be moved into subgroups. A systemd unit must be delegated: otherwise systemd could not
-/// restart it while a node runs in it, and would kill the whole unit when one machine exceeds its limit. A login session needs
-/// no delegation, since all its processes stop with it.
+/// restart it while a node runs in it, and would kill the whole unit when one machine exceeds its limit. A login session or a
+/// container needs no delegation, since all its processes stop with it.
 fn may_subdivide(group: &Path, systemctl: &Path) -> bool {
     let name = group.file_name().and_then(std::ffi::OsStr::to_str).unwrap_or_default();
     let is_unit = name.ends_with(".service") || name.ends_with(".scope");
-    let is_login = name.starts_with("session-") && name.ends_with(".scope");
+    let owners = ["session-", "cri-containerd-", "crio-", "docker-", "libpod-"];
+    let is_self_contained = owners.iter().any(|prefix| name.starts_with(prefix)) && name.ends_with(".scope");
     let is_delegated = |attribute: &str| {
         let mut value = [0; 8];
         rustix::fs::getxattr(group, attribute, &mut value[..]).is_ok_and(|length| value[..length] == *b"1")
     };
     let is_marked = is_delegated("user.delegate") || is_delegated("trusted.delegate");
-    !is_unit || is_login || is_marked || is_delegated_by_user(group, name, systemctl)
+    !is_unit || is_self_contained || is_marked || is_delegated_by_user(group, name, systemctl)
 }
 
 /// Whether a user's systemd instance has delegated a unit. The cgroup itself does not show that, so this runs `systemctl`.

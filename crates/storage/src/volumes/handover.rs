@@ -1,0 +1,146 @@
+//! Takes the volumes that a machine writes to along when it moves, or is paused by a node that stops.
+//!
+//! ```text
+//!  old node          stop ─▶ freeze, which commits ─▶ log: Commit
+//!  new node   copy                                                 copy the rest ─▶ take the machine ─▶ log: Relock ─▶ fork
+//! ```
+
+use std::sync::{Arc, Weak};
+
+use api::ErrorCode;
+use api::wire::{Terms, VolumeMount};
+use catalog::Scope;
+use control::catalog::names;
+use control::state::{ImageKey, VolumeStep, format};
+use membership::placing::name_of;
+use membership::{ClusterError, OperationError};
+use node::NodeError;
+use node::settings::Record;
+use node::volumes::{Volume, VolumeStore, Writer};
+use store::StoreError;
+use types::volume::{Mode, Mount};
+use types::{FullName, MachineId};
+
+use super::local::LocalVolumes;
+use super::publish::find;
+
+impl LocalVolumes {
+    /// Checks that all nodes can follow a lock from one node to another.
+    pub fn check_handover(&self) -> Result<(), ClusterError> {
+        let state = self.member.consensus.stale();
+        let older = state.node_older_than(format::WITH_CATALOG);
+        older.map_or(Ok(()), |node| Err(ClusterError::OlderNode(name_of(&state, node), "moving the writers of volumes")))
+    }
+
+    /// Copies the volumes that a machine of another node writes to. Fetches only what the store lacks.
+    pub async fn copy_written(&self, terms: &Terms) -> Result<(), OperationError> {
+        for (name, _) in written(terms)? {
+            let content = self.open_for_reading(&name).await?;
+            let key = ImageKey { tenant: name.tenant, digest: content.stored().digest() };
+            let _hold = self.catalog.hold(Scope::Copy(names::volume_version(&key))).await;
+            self.open_content(&key, true).await?;
+        }
+        Ok(())
+    }
+
+    /// Publishes the writes of a machine that is stopped and frozen, and adds the versions to its record.
+    pub async fn publish_written(&self, record: &mut Record) -> Result<(), OperationError> {
+        for (name, mount) in written(&record.terms)? {
+            let (volume, _) = self.latest(&name).await?;
+            let writer =
+                self.writers.lock().get(&names::volume_writer(&name.tenant, volume.id, record.id)).and_then(Weak::upgrade);
+            let committed = self.on_store(move |_| Ok(writer.and_then(|writer| writer.digest()))).await?;
+            if committed != Some(volume.digest) || volume.writer.is_none_or(|writer| writer.machine != record.id) {
+                return Err(changed(&name, record.id));
+            }
+            record.written_versions.insert(mount.name.clone(), volume.digest);
+        }
+        Ok(())
+    }
+
+    /// Keeps a machine's writes unpublished, and its locks in place, until the result is dropped.
+    #[must_use]
+    pub fn begin_arrival(&self, machine: MachineId) -> Arc<MachineId> {
+        let guard = Arc::new(machine);
+        let mut arriving = self.arriving.lock();
+        arriving.retain(|other| other.strong_count() > 0);
+        arriving.push(Arc::downgrade(&guard));
+        guard
+    }
+
+    pub(super) fn is_arriving(&self, machine: MachineId) -> bool {
+        self.arriving.lock().iter().any(|other| other.upgrade().is_some_and(|other| *other == machine))
+    }
+
+    /// Locks and opens the volumes of a moving or paused machine that this node has taken.
+    pub async fn reopen_written(&self, record: &Record) -> Result<Vec<Volume>, OperationError> {
+        let mut volumes = Vec::new();
+        for (name, mount) in written(&record.terms)? {
+            volumes.push(self.reopen(&name, mount, record).await?);
+        }
+        Ok(volumes)
+    }
+
+    async fn reopen(&self, name: &FullName, wanted: &VolumeMount, record: &Record) -> Result<Volume, OperationError> {
+        let (volume, _) = find(&*self.member.read().await?, name)?;
+        let digest = volume.digest;
+        // The lock may have ended with a revoked node, or a restore. The guest's caches would corrupt any other version.
+        if record.written_versions.get(&wanted.name) != Some(&digest) {
+            return Err(changed(name, record.id));
+        }
+        let key = ImageKey { tenant: name.tenant.clone(), digest };
+        let hold = self.catalog.hold(Scope::Copy(names::volume_version(&key))).await;
+        let content = self.open_content(&key, true).await?;
+        self.propose(&name.tenant, VolumeStep::Copied(digest)).await?;
+        drop(hold);
+        let _publishing = self.publishing.lock().await;
+        let file = names::volume_writer(&name.tenant, volume.id, record.id);
+        // A file from an earlier stay or a failed attempt would be published as the newest version.
+        self.remove_writer(file.clone()).await?;
+        let (writer, base) = Writer::new(file.clone(), &content);
+        self.writers.lock().insert(file, Arc::downgrade(&writer));
+        self.propose(&name.tenant, VolumeStep::Relock { name: name.name.clone(), machine: record.id, digest }).await?;
+        let mount = Mount {
+            name: name.name.clone(),
+            path: wanted.path.clone(),
+            mode: Mode::Persistent,
+            digest,
+            size: content.size(),
+            has_overlay: false,
+        };
+        Ok(Volume { mount, base, store: Some(writer) })
+    }
+
+    /// Frees the files of a machine that has left this node. After a failure, they stay until its locks end.
+    pub async fn forget_written(&self, machine: MachineId, terms: &Terms) {
+        for (name, _) in written(terms).unwrap_or_default() {
+            let Ok((volume, _)) = find(&self.member.consensus.stale(), &name) else { continue };
+            if let Err(error) = self.remove_writer(names::volume_writer(&name.tenant, volume.id, machine)).await {
+                tracing::warn!(volume = %name, %machine, %error, "cannot remove the file of a writer that has left");
+            }
+        }
+    }
+
+    async fn remove_writer(&self, file: FullName) -> Result<(), NodeError> {
+        let writer = self.writers.lock().remove(&file).and_then(|writer| writer.upgrade());
+        let removing = self.on_store(move |volumes| {
+            writer.iter().for_each(|writer| writer.close());
+            match volumes.store().remove(&file) {
+                Err(StoreError::UnknownName(_)) => Ok(()),
+                removed => {
+                    removed.inspect(|()| tracing::info!(%file, "deleted a file: its writer continues from a published version"))
+                }
+            }
+        });
+        removing.await
+    }
+}
+
+fn written(terms: &Terms) -> Result<Vec<(FullName, &VolumeMount)>, NodeError> {
+    terms.volumes.iter().filter(|mount| mount.is_persistent()).map(|mount| Ok((FullName::parse(&mount.name)?, mount))).collect()
+}
+
+fn changed(name: &FullName, machine: MachineId) -> OperationError {
+    let message = format!("volume {name} has changed since machine {machine} wrote to it");
+    OperationError::new(ErrorCode::Refused, message, "kill the machine, and mount the volume in a new one")
+}
