@@ -10,6 +10,9 @@ MDBOOK_VERSION := 0.5.4
 RUFF_VERSION := 0.17.8
 MYPY_VERSION := 2.5.0
 ACTIONLINT_VERSION := 1.7.12
+HELM_VERSION := 4.2.0
+# The Kubernetes that the chart is tested on, from conda-forge.
+KUBERNETES := kubernetes-server=1.34.3 kubernetes-node=1.34.3 kubernetes-client=1.34.3 etcd coredns
 HARBOR_VERSION := 0.26.0
 # inspect-sandboxes 0.6.1 imports all its providers, and fails with newer SDKs of two of them.
 INSPECT := inspect-ai==0.3.298 inspect-sandboxes==0.6.1 daytona==0.242.0 modal==1.5.5
@@ -29,6 +32,9 @@ PYTHON_TOOLS = $${XDG_CACHE_HOME:-$$HOME/.cache}/farfork/python/bin
 SEEDS ?= 1
 # The tag that `make release` builds, which must match the version.
 TAG ?=
+# The name of the container image, and the Debian mirror for it; a snapshot makes it reproducible later.
+IMAGE ?= ghcr.io/farfork/farfork
+IMAGE_MIRROR ?=
 SOAK_ARGS ?=
 # The directory `tasks` of a Terminal-Bench 1 checkout, and the host names of the package mirrors that its tasks may reach.
 TERMINAL_BENCH ?=
@@ -42,7 +48,7 @@ CARGO_HOME ?= $(HOME)/.cargo
 export PATH := $(CARGO_HOME)/bin:$(PATH):/usr/sbin:/sbin
 
 .DEFAULT_GOAL := help
-.PHONY: help demo demo-guest demo-program check test test-inputs test-programs test-deploy docs setup setup-build setup-deploy setup-docs setup-python setup-web setup-sdks check-python check-web check-workflows build client wheel guest sandboxes package release test-release bench chaos soak terminal-bench verify lint fix audit fuzz
+.PHONY: help demo demo-guest demo-program check test test-inputs test-programs test-deploy docs setup setup-build setup-deploy setup-docs setup-python setup-web setup-sdks check-python check-web check-workflows build client wheel guest sandboxes package image release check-chart test-kubernetes test-release bench chaos soak terminal-bench verify lint fix audit fuzz
 
 help: ## print this list
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /\1\t/' | expand -t 14
@@ -78,7 +84,7 @@ test: setup-build ## install what the tests need, then run every check and all b
 
 # The two halves of the preparation for `test`. MAKEFLAGS is unset so that their make and cargo are not limited to two jobs.
 test-inputs:
-	@env -u MAKEFLAGS $(MAKE) --no-print-directory setup setup-deploy setup-sdks check-python check-web check-workflows guest sandboxes
+	@env -u MAKEFLAGS $(MAKE) --no-print-directory setup setup-deploy setup-sdks check-python check-web check-workflows check-chart guest sandboxes
 	@./deploy/guest/build.sh test-debian >/dev/null
 
 test-programs:
@@ -130,6 +136,18 @@ check-workflows: ## check GitHub's workflows with actionlint, from the PATH or c
 		if command -v actionlint >/dev/null; then echo actionlint && actionlint; \
 		else echo "SKIPPED: workflows: install actionlint, or micromamba to get it with" >&2 && [ "$${CI:-}" != true ]; fi
 
+check-chart: ## lint the Helm chart and check its schema, with Helm from the PATH or conda-forge; without it, reports a skip, or fails if CI=true
+	@HELM_VERSION=$(HELM_VERSION) ./deploy/setup.sh helm
+	@PATH="$${XDG_CACHE_HOME:-$$HOME/.cache}/farfork/helm/bin:$$PATH" && \
+		if command -v helm >/dev/null; then ./deploy/helm/check.sh; \
+		else echo "SKIPPED: chart: install Helm, or micromamba to get it with" >&2 && [ "$${CI:-}" != true ]; fi
+
+test-kubernetes: setup setup-python guest ## test the image and the chart on a Kubernetes in namespaces of its own; needs root, micromamba and cgroup v1
+	@HELM_VERSION=$(HELM_VERSION) KUBERNETES='$(KUBERNETES)' ./deploy/setup.sh image helm kubernetes
+	@$(PROGRESS) "compiling farfork" cargo build --workspace --all-features --bins --tests
+	./cluster/tests/kubernetes/image.sh "$${CARGO_TARGET_DIR:-target}/debug/farfork" target/kubernetes/image.tar
+	./cluster/tests/kubernetes/lab.sh target/kubernetes "$(PYTHON_TOOLS)/pytest" -xv --durations=0 -p no:cacheprovider cluster/tests/kubernetes
+
 setup-docs: setup-build ## install mdBook, which builds the manual, into the cache
 	@MDBOOK_VERSION=$(MDBOOK_VERSION) ./deploy/setup.sh docs
 
@@ -158,10 +176,16 @@ package: setup-build sandboxes ## package farfork, its guests, the sandbox image
 	@release="$${CARGO_TARGET_DIR:-target}/release" && \
 		./deploy/package/build.sh "$$release/farfork" "$$(./deploy/guest/build.sh all kernels)" target/package "$$release/farfork-chaos" "$$release/bench"
 
-release: setup-python setup-web ## build the packages, the wheels and the npm package of this version into target/release-files, with checksums (TAG=v0.1.0)
-	version=$$(./deploy/package/release.sh version "$$TAG") && VERSION=$$version $(MAKE) --no-print-directory package
+image: package ## build the container image from Debian's and farfork's packages into target/image/farfork.tar (IMAGE=NAME IMAGE_MIRROR=URL)
+	@./deploy/setup.sh image
+	./deploy/image/build.sh base target/image/base.tar $(IMAGE_MIRROR)
+	version=$$(./deploy/package/release.sh version) && ./deploy/image/build.sh pack target/image/farfork.tar "$(IMAGE):$$version" target/image/base.tar \
+		target/package/sandboxes/*.tar.zst target/package/farfork-guests-*.tar.zst target/package/farfork-[0-9]*.tar.zst
+
+release: setup-python setup-web ## build the packages, the image, the chart, the wheels and the npm package of this version into target/release-files, with checksums (TAG=v0.1.0)
+	version=$$(./deploy/package/release.sh version "$$TAG") && VERSION=$$version $(MAKE) --no-print-directory image
 	./deploy/package/wheel.sh "$${CARGO_TARGET_DIR:-target}/release/farfork" "$$(./deploy/guest/build.sh kernels agent base python)" target/package/wheel
-	./deploy/package/release.sh collect target/package target/release-files
+	./deploy/package/release.sh collect target/package target/image/farfork.tar target/release-files
 
 test-release: setup-deploy ## install the packages of `make release` on a bare Debian 13 in namespaces, and run 300 tasks and a sandbox there; needs root
 	./deploy/package/test.sh target/release-files
@@ -206,6 +230,7 @@ soak: setup setup-deploy setup-sdks guest sandboxes wheel ## run all tests, incl
 	./deploy/guest/build.sh python-tests test-debian
 	released=$$(./cluster/tests/released.sh 1edf0eb) && FARFORK_TEST_RELEASED=$$released FARFORK_TEST_WHEELS="$(CURDIR)/target/wheel" \
 		cargo xtask soak --seeds $(SEEDS) $(SOAK_ARGS)
+	@if [ -d /sys/fs/cgroup/memory ] && [ "$$(id -u)" -eq 0 ]; then $(MAKE) --no-print-directory test-kubernetes; else echo "SKIPPED Kubernetes: it needs root and cgroup v1"; fi
 	cargo xtask host
 	cargo build --quiet --package farfork --package farfork-bench --features farfork/bench
 	cargo xtask host -- "$${CARGO_TARGET_DIR:-target}/debug/bench" kvm --cpu kvm --quick --budgets

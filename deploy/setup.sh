@@ -1,6 +1,6 @@
 #!/bin/sh
 # Installs missing dependencies of the build and the tests. Leaves installed ones unchanged.
-# usage: deploy/setup.sh build [test] [python] [web] [sdks] [inspect] [swe] [newest-sdks] [package] [deploy] [workflows] [docs]
+# usage: deploy/setup.sh build [test] [python] [web] [sdks] [inspect] [swe] [newest-sdks] [package] [image] [helm] [kubernetes] [deploy] [workflows] [docs]
 set -eu
 progress=$(dirname "$0")/progress.sh
 
@@ -158,6 +158,24 @@ need_seaweedfs() {
         echo "setup: install SeaweedFS, or micromamba to get it with: tests of buckets will be SKIPPED" >&2
 }
 
+# Debian's packages are only unpacked, because installing them would start services on this host.
+need_kubernetes() {
+    made=$cache/kubernetes
+    packages="containerd runc containernetworking-plugins docker.io"
+    need_package openssl openssl
+    [ "$(cat "$made/farfork-version" 2>/dev/null)" != "$KUBERNETES $packages" ] || return 0
+    # shellcheck disable=SC2086
+    conda_install "$made" $KUBERNETES || {
+        echo "error: Kubernetes cannot be installed: it needs micromamba and conda-forge" >&2
+        exit 1
+    }
+    mkdir "$made/debian"
+    apt-get update -qq
+    # shellcheck disable=SC2086
+    (cd "$made/debian" && apt-get download -qq $packages && for package in *.deb; do dpkg-deb --extract "$package" . && rm "$package"; done)
+    echo "$KUBERNETES $packages" >"$made/farfork-version"
+}
+
 need_registry() {
     if command -v docker-registry >/dev/null 2>&1; then
         return 0
@@ -259,6 +277,18 @@ for what in "$@"; do
             need_host trixie
         fi
         ;;
+    image)
+        need_package mmdebstrap mmdebstrap
+        need_package jq jq
+        ;;
+    helm)
+        # Debian has no Helm. If it cannot be installed, `make check-chart` reports that.
+        made=$cache/helm
+        ls "$made/conda-meta/kubernetes-helm-$HELM_VERSION"-* >/dev/null 2>&1 || conda_install "$made" "kubernetes-helm=$HELM_VERSION" || true
+        ;;
+    kubernetes)
+        need_kubernetes
+        ;;
     workflows)
         # Debian has no actionlint. If it cannot be installed, `make check-workflows` reports that.
         made=$cache/actionlint
@@ -274,7 +304,7 @@ for what in "$@"; do
         fi
         ;;
     *)
-        echo "usage: deploy/setup.sh build [test] [python] [web] [sdks] [inspect] [swe] [newest-sdks] [package] [deploy] [workflows] [docs]" >&2
+        echo "usage: deploy/setup.sh build [test] [python] [web] [sdks] [inspect] [swe] [newest-sdks] [package] [image] [helm] [kubernetes] [deploy] [workflows] [docs]" >&2
         exit 2
         ;;
     esac

@@ -76,6 +76,7 @@ jobs:
     timeout-minutes: 30
     permissions:
       contents: write
+      packages: write
     steps:
       - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
         with:
@@ -87,6 +88,9 @@ jobs:
         run: |
           sha256sum --check SHA256SUMS
           sha256sum farfork-client-* >>SHA256SUMS
+          version=${GITHUB_REF_NAME#v}
+          skopeo login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
+          skopeo copy --preserve-digests "oci-archive:farfork-image-$version.tar" "docker://ghcr.io/${GH_REPO,,}:$version"
           gh release create "$GITHUB_REF_NAME" --verify-tag --title "farfork $GITHUB_REF_NAME" \
             --notes "See [the changelog]($GITHUB_SERVER_URL/$GH_REPO/blob/$GITHUB_REF_NAME/CHANGELOG.md) before upgrading." \
             SHA256SUMS farfork*

@@ -1,7 +1,7 @@
 #!/bin/sh
 # The steps of `make release` before and after `make package`.
-# usage: deploy/package/release.sh version [TAG]         prints the version, which the clients and the tag must match
-#        deploy/package/release.sh collect PACKAGES OUT  replaces OUT with the packages, the wheels, the npm package and SHA256SUMS
+# usage: deploy/package/release.sh version [TAG]               prints the version, which the clients, the chart and the tag must match
+#        deploy/package/release.sh collect PACKAGES IMAGE OUT  replaces OUT with the packages, the image, the chart, the wheels, the npm package and SHA256SUMS
 set -eu
 root=$(cd "$(dirname "$0")/../.." && pwd)
 export LC_ALL=C
@@ -16,17 +16,18 @@ version_in() { # version_in FILE
 }
 
 version=$(version_in Cargo.toml)
-for file in python/pyproject.toml typescript/package.json; do
+for file in python/pyproject.toml typescript/package.json deploy/helm/farfork/Chart.yaml; do
     [ "$(version_in "$file")" = "$version" ] || fail "the version in $file does not match $version in Cargo.toml"
 done
+grep -qxF "appVersion: \"$version\"" "$root/deploy/helm/farfork/Chart.yaml" || fail "the chart's appVersion does not match $version in Cargo.toml"
 
 case ${1:-}:$# in
 version:[12])
     [ "${2:-v$version}" = "v$version" ] || fail "the tag $2 does not match version $version in Cargo.toml: use v$version"
     echo "$version"
     ;;
-collect:3)
-    packages=$2 out=$3
+collect:4)
+    packages=$2 image=$3 out=$4
     SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git -C "$root" log -1 --format=%ct)}
     export SOURCE_DATE_EPOCH
     [ ! -e "$out" ] || [ -e "$out/SHA256SUMS" ] || fail "$out exists and holds no release: remove it"
@@ -41,6 +42,9 @@ collect:3)
     done
     cp "$packages/wheel/farfork-$version-py3-none-any.whl" "$packages/wheel/farfork-$version"-py3-none-manylinux_*_x86_64.whl "$work"
     "$root/typescript/build.sh" "$work" >/dev/null
+    cp "$image" "$work/farfork-image-$version.tar"
+    tar --create --directory="$root/deploy/helm" --sort=name --mtime="@$SOURCE_DATE_EPOCH" --owner=0 --group=0 --numeric-owner \
+        --use-compress-program='gzip --no-name' --file="$work/farfork-chart-$version.tgz" farfork
     (cd "$work" && sha256sum -- farfork* >SHA256SUMS)
     chmod -R u=rwX,go=rX "$work"
     rm -rf "$out"

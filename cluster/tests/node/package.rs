@@ -176,3 +176,16 @@ fn systemd_unit_is_valid() {
         Err(error) => println!("SKIPPED: no systemd-analyze: {error}"),
     }
 }
+
+#[test]
+fn image_is_reproducible_and_buildah_unpacks_it() {
+    let directory = tempfile::tempdir().unwrap();
+    let script = r#"
+        mkdir tree && truncate --size 1M tree/sparse && tar --create --sparse --zstd --directory tree --file layer.tar.zst .
+        "$0" pack one.tar localhost/farfork:1 layer.tar.zst && sleep 1 && "$0" pack two.tar localhost/farfork:1 layer.tar.zst
+        cmp one.tar two.tar
+        buildah --root "$PWD/root" --runroot "$PWD/run" --storage-driver vfs pull --quiet oci-archive:one.tar
+        find root -name sparse -size 1024k -o -name start -perm 755"#;
+    let found = run(Command::new("sh").args(["-ec", script]).arg(deploy("../image/build.sh")).current_dir(directory.path()));
+    assert!(found.contains("/sparse\n") && found.contains("/usr/lib/farfork/start\n"), "{found}");
+}

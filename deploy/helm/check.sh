@@ -1,0 +1,46 @@
+#!/bin/sh
+# Lints the chart with each of its features, and checks that it refuses invalid values. Needs no cluster.
+set -eu
+chart=$(dirname "$0")/farfork
+export KUBECONFIG=/dev/null
+count=0
+
+fail() {
+    printf 'error: chart: %s\n%s\n' "$1" "$output" >&2
+    exit 1
+}
+
+renders() { # renders VALUES TEXT
+    output=$(helm lint --strict --kube-version 1.34.0 "$chart" --set "$1" 2>&1) || fail "$1 does not pass the linter"
+    output=$(helm template farfork --kube-version 1.34.0 "$chart" --set "$1" 2>&1) || fail "$1 does not render"
+    printf %s "$output" | grep -qF -- "$2" || fail "$1 does not give $2"
+    count=$((count + 1))
+}
+
+refuses() { # refuses VALUES TEXT
+    ! output=$(helm template farfork --kube-version 1.34.0 "$chart" --set "$1" 2>&1) || fail "$1 is accepted"
+    printf %s "$output" | grep -qF -- "$2" || fail "the error for $1 does not name $2"
+    count=$((count + 1))
+}
+
+version=$("$chart/../../package/release.sh" version)
+renders cpu=auto "farfork:$version"
+renders voters.replicas=5,onePodPerHost=false 'voters: "5"'
+renders privileged=false,guestNetwork.enabled=false 'fsGroup: 65532'
+renders 'existingSecret=own,image.pullSecrets={pull}' 'secretName: "own"'
+renders bucket.url=s3://a/b,bucket.credentialsSecret=aws --store-bucket=s3://a/b
+renders https.tlsSecret=a,gateway.enabled=true,gateway.tlsSecret=b --e2b-key=/etc/farfork/e2b/tls.key
+renders workers.autoscaling.enabled=true farfork_cluster_workers_wanted
+renders monitoring.podMonitor.enabled=true,monitoring.podMonitor.labels.team=a 'team: a'
+# shellcheck disable=SC2016
+renders 'backups.schedule=@daily,backups.destination=s3://a/$(b) "c"' '"s3://a/$$(b) \"c\""'
+refuses voters.replicas=2 replicas
+refuses worker.replicas=2 worker
+refuses voters.storage.size=50GB size
+refuses 'guestNetwork.open={example.com}' open
+refuses bucket.url=a/b url
+refuses privileged=false guestNetwork.enabled
+refuses gateway.enabled=true gateway.tlsSecret
+refuses backups.schedule=@daily backups.destination
+refuses backups.schedule=@daily,backups.destination=/tmp/backups extraVolumeMounts
+echo "chart: $count sets of values checked"

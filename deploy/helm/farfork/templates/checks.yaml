@@ -1,0 +1,30 @@
+{{- /* Rules that involve several values, or the running cluster. */}}
+{{- with .Values }}
+{{- if and (not .privileged) (eq .cpu "kvm") }}
+{{- fail "cpu=kvm needs privileged=true" }}
+{{- end }}
+{{- if and (not .privileged) .guestNetwork.enabled }}
+{{- fail "the guest network needs privileged=true: set guestNetwork.enabled=false" }}
+{{- end }}
+{{- if and .gateway.enabled (not .gateway.tlsSecret) (not .gateway.plainHttp) }}
+{{- fail "the gateway needs gateway.tlsSecret, or gateway.plainHttp=true behind a proxy that terminates TLS" }}
+{{- end }}
+{{- if ne (empty .backups.schedule) (empty .backups.destination) }}
+{{- fail "set both backups.schedule and backups.destination" }}
+{{- end }}
+{{- $isDurable := not (hasPrefix "/" .backups.destination) }}
+{{- range .extraVolumeMounts }}
+{{- $isDurable = or $isDurable (hasPrefix (print (clean .mountPath) "/") (print (clean $.Values.backups.destination) "/")) }}
+{{- end }}
+{{- if not $isDurable }}
+{{- fail "backups.destination is in none of extraVolumeMounts, so backups would be lost with their pod" }}
+{{- end }}
+{{- end }}
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace (print (include "farfork.name" .) "-voter") }}
+{{- if le (mul 2 $.Values.voters.replicas) (int64 .spec.replicas) }}
+{{- fail (printf "voters.replicas=%v is no majority of the present %v voters, so the cluster would lose its quorum" $.Values.voters.replicas .spec.replicas) }}
+{{- end }}
+{{- if ne (empty .spec.template.spec.securityContext.runAsUser) $.Values.privileged }}
+{{- fail "privileged cannot be changed, because the data belongs to another user: restore a backup into a new release" }}
+{{- end }}
+{{- end }}

@@ -1,0 +1,106 @@
+# docs/guide/kubernetes.md explains these values.
+
+image:
+  repository: ghcr.io/farfork/farfork
+  # Default: the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+  # Names of Secrets.
+  pullSecrets: []
+
+# Voters keep the cluster's state, and also run machines.
+voters:
+  replicas: 3
+  # A node sizes itself from its limits. Without one, it uses all of its host's memory or CPUs.
+  resources:
+    requests: { cpu: 1 }
+    limits: { memory: 4Gi }
+  # Kubernetes does not let an upgrade change these. An empty class is the cluster's default.
+  storage: { size: 50Gi, className: "" }
+  nodeSelector: {}
+  tolerations: []
+  # Further flags of `farfork node`, such as --node-label=pool=large.
+  extraArgs: []
+
+# Workers only run machines.
+workers:
+  replicas: 0
+  resources:
+    requests: { cpu: 1 }
+    limits: { memory: 4Gi }
+  storage: { size: 50Gi, className: "" }
+  nodeSelector: {}
+  tolerations: []
+  extraArgs: []
+  # Replaces `replicas`. Needs farfork_cluster_workers_wanted in the custom metrics API.
+  autoscaling:
+    enabled: false
+    minReplicas: 1
+    maxReplicas: 10
+    scaleDownAfterSeconds: 300
+
+# No two voters share a host, and no two workers. With false they may, if there are too few hosts.
+onePodPerHost: true
+
+# With false, nodes run as an ordinary user without capabilities: no KVM, no guest network, and no cgroup for each machine.
+privileged: true
+
+# `auto` uses KVM where a host has it, and otherwise the software CPU. Or `kvm`, or `soft`.
+cpu: auto
+
+# Time in which a terminating pod moves its machines and data. The grace period is 60 s longer.
+evacuationSeconds: 300
+
+# A Secret with the keys `ca-passphrase` and `join-secret`. Default: one is generated, which `helm template` cannot do repeatably.
+existingSecret: ""
+
+guestNetwork:
+  enabled: true
+  # Private to each pod. It must not overlap the ranges of pods, Services or hosts.
+  range: 198.19.0.0/17
+  # Private ranges that guests may reach, such as the address of a Service.
+  open: []
+  # Further ranges that guests may not reach, even if they are in `open`. The default is GKE's range of Services.
+  closed: [34.118.224.0/20]
+
+bucket:
+  # s3://BUCKET/PREFIX, the store's durable tier.
+  url: ""
+  # A Secret with the AWS_* variables, for the bucket and for backups.
+  credentialsSecret: ""
+
+# The API for users, on the voters.
+https:
+  enabled: true
+  # A Secret of type kubernetes.io/tls. Default: the nodes' own certificates, which only farfork's clients can verify.
+  tlsSecret: ""
+  service: { type: ClusterIP, port: 7118, annotations: {} }
+
+# The gateway for E2B's SDKs, on all nodes.
+gateway:
+  enabled: false
+  domain: ""
+  # A Secret of type kubernetes.io/tls, for *.DOMAIN.
+  tlsSecret: ""
+  # Accept plain HTTP, behind a proxy that terminates TLS.
+  plainHttp: false
+  service: { type: ClusterIP, port: 3000, annotations: {} }
+
+monitoring:
+  # Needs the Prometheus Operator. Without it, pods have the prometheus.io annotations.
+  podMonitor: { enabled: false, interval: 30s, labels: {} }
+
+backups:
+  # A cron schedule, such as "0 3 * * *".
+  schedule: ""
+  # s3://BUCKET/PREFIX, or a directory in one of `extraVolumeMounts` that all voters share.
+  destination: ""
+  keep: 7
+
+# These apply to the pods of all nodes.
+serviceAccountAnnotations: {}
+podAnnotations: {}
+priorityClassName: ""
+extraEnv: []
+extraVolumes: []
+extraVolumeMounts: []
