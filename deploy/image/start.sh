@@ -5,9 +5,13 @@ set -eu
 case ${1:---} in
 --help | --version) ;;
 --*)
+    if [ "$(id -u)" -eq 0 ] && ! unshare --net true 2>/dev/null; then
+        printf 'error: this container may not create the namespaces that confine machines\n  try: run it with --privileged\n' >&2
+        exit 1
+    fi
     # The passphrase is beside the data, so that one volume keeps both.
     [ -e "$FARFORK_DATA/cluster.json" ] || farfork cluster init --name node-1 --advertise 127.0.0.1:7117 >/dev/null
-    if [ -w /dev/net/tun ] && nft list tables >/dev/null 2>&1; then
+    if [ -w /dev/net/tun ] && [ -w /proc/sys/net/ipv4/ip_forward ] && nft list tables >/dev/null 2>&1; then
         export FARFORK_GUEST_NETWORK="${FARFORK_GUEST_NETWORK:-198.19.0.0/17}"
         set -- --guest-nat "$@"
     fi

@@ -158,6 +158,7 @@ def test_workers_follow_the_metric():
     job = farfork("run base -n 200 --memory-limit 128MiB --detach -q -- sleep 900")
     wait_until(lambda: workers() == 2)
     farfork(f"job cancel {job}")
+    farfork(f"job rm {job}")
     wait_until(lambda: workers() == 1 and is_rolled_out())
 
 
@@ -223,6 +224,13 @@ def test_nodes_work_without_privileges():
     run("helm uninstall plain")
 
 
+def test_image_alone_gives_guests_a_network_if_it_is_privileged():
+    run("kubectl run alone --image localhost/farfork:test --privileged")
+    wait_until(lambda: farfork("node ls", "alone"), 120)
+    assert "198.18.11.1" in farfork("fork base --network -- nslookup -type=a kubernetes.default.svc.cluster.local", "alone")
+    run("kubectl delete pod alone")
+
+
 def test_image_runs_alone_under_docker():
     settings = {"data-root": str(LAB / "docker"), "bridge": "none", "iptables": False, "deprecated-key-path": str(LAB / "key")}
     (LAB / "daemon.json").write_text(json.dumps(settings))
@@ -231,10 +239,13 @@ def test_image_runs_alone_under_docker():
         try:
             wait_until(lambda: run(f"{docker} version"))
             run(f"{docker} load --input {os.environ['LAB_IMAGE']}")
-            run(f"{docker} run -d --name farfork --privileged --stop-timeout 360 localhost/farfork:test")
+            with pytest.raises(AssertionError, match="--privileged"):
+                run(f"{docker} run --rm localhost/farfork:test")
+            unconfined = "--cap-add SYS_ADMIN --security-opt seccomp=unconfined --security-opt apparmor=unconfined"
+            run(f"{docker} run -d --name farfork {unconfined} --stop-timeout 360 localhost/farfork:test")
             inside = f"{docker} exec farfork farfork"
             wait_until(lambda: run(f"{inside} node ls"), 60)
-            run(f"{inside} fork python --name a --network")
+            run(f"{inside} fork python --name a")
             run(f"{inside} exec a sh -c 'echo hello >/tmp/note'")
             run(f"{docker} restart farfork")
             wait_until(lambda: run(f"{inside} exec a cat /tmp/note") == "hello", 60)

@@ -182,7 +182,11 @@ impl Machines {
                 |mount| {
                     // The agent syncs the file system after a change, even an empty one.
                     let operation = FileOperation::Change { uid: None, gid: None, mode: None };
-                    client.request_done(&ToAgent::File(FileOrder { path: mount.path.clone(), user: None, operation }))
+                    client.request_done(&ToAgent::File(FileOrder {
+                        path: mount.path.clone(),
+                        user: Some("0".to_owned()),
+                        operation,
+                    }))
                 },
             )
         };
