@@ -67,7 +67,7 @@ pub(super) struct Inner {
 /// A member with a new address gets no message from the leader until it has registered, so its own Raft may name an old leader.
 #[derive(Default)]
 struct Search {
-    /// The leader that Raft named when the search began. The search ends when that changes.
+    /// The leader that Raft named when the search began. The search ends when that changes, or sends a message.
     known: Option<(Member, String)>,
     /// The member to ask instead. A seed has no ID.
     next: Option<(Option<Member>, String)>,
@@ -426,7 +426,9 @@ impl Inner {
                 Ok(Response::NotLeader(Some((leader, address)))) => {
                     self.search.lock().next = Some((Some(*leader), address.clone()))
                 }
-                Ok(Response::NotLeader(None) | Response::Stopped(_)) | Err(_) => self.try_other_member(target.as_ref()),
+                Ok(Response::NotLeader(None) | Response::NoQuorum | Response::Stopped(_)) | Err(_) => {
+                    self.try_other_member(target.as_ref())
+                }
                 Ok(_) => {}
             }
             match response {
@@ -458,7 +460,8 @@ impl Inner {
     fn presumed_leader(&self) -> Option<(Option<Member>, String)> {
         let known = self.leader();
         let mut search = self.search.lock();
-        if search.known != known {
+        let is_leader = known.as_ref().is_some_and(|(leader, _)| *leader == self.me);
+        if search.known != known || is_leader || search.is_in_contact(self.timing) {
             search.known.clone_from(&known);
             search.next = None;
         }
@@ -476,9 +479,6 @@ impl Inner {
             others.extend(self.seeds.lock().iter().map(|address| (None, address.clone())));
         }
         let mut search = self.search.lock();
-        if search.is_in_contact(self.timing) || search.known.as_ref().is_some_and(|(leader, _)| *leader == self.me) {
-            others.clear();
-        }
         search.attempts += 1;
         // Each round includes the leader that Raft names.
         let count = others.len() + usize::from(search.known.is_some());
