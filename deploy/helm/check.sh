@@ -34,10 +34,19 @@ renders workers.autoscaling.enabled=true farfork_cluster_workers_wanted
 renders monitoring.podMonitor.enabled=true,monitoring.podMonitor.labels.team=a 'team: a'
 # shellcheck disable=SC2016
 renders 'backups.schedule=@daily,backups.destination=s3://a/$(b) "c"' '"s3://a/$$(b) \"c\""'
+renders podAnnotations=null,voters.resources=null,voters.nodeSelector=null,workers.extraArgs=null 'kind: StatefulSet'
+renders 'guestNetwork.closed={203.0.113.0/24}' --guest-close=34.118.224.0/20
+refuses image.repository=registry.example/farfork:1 repository
+refuses voters.resources.limit.memory=8Gi limit
+refuses 'workers.extraArgs={--cpu=soft}' extraArgs
+refuses workers.autoscaling.minReplicas=11 maxReplicas
+mounted='backups.schedule=@daily,backups.destination=/b,extraVolumeMounts[0].name=b,extraVolumeMounts[0].mountPath=/b,extraVolumes[0].name=b'
+renders "$mounted,extraVolumes[0].persistentVolumeClaim.claimName=b" 'kind: CronJob'
+refuses "$mounted,extraVolumes[0].emptyDir.medium=Memory" 'lost with their pod'
 refuses voters.replicas=2 replicas
 refuses worker.replicas=2 worker
 refuses voters.storage.size=50GB size
-refuses 'guestNetwork.open={example.com}' open
+refuses 'guestNetwork.open={10.96.0.300/32}' open
 refuses bucket.url=a/b url
 refuses privileged=false guestNetwork.enabled
 refuses gateway.enabled=true gateway.tlsSecret

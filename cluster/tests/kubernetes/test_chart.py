@@ -181,11 +181,11 @@ def test_gateway_certificates_backups_and_open_ranges():
         }
     )
     api, gateway = (get(f"service {name}")["spec"]["clusterIP"] for name in ("farfork", "farfork-gateway"))
-    assert reaches(COUNTERS[0], gateway, 3000) or reaches(COUNTERS[0], api, 7118)
+    assert reaches(COUNTERS[0], gateway, 443) or reaches(COUNTERS[0], api, 7118)
     assert not reaches(COUNTERS[0], "198.18.11.1", 443) and not reaches(COUNTERS[0], HOST, 6443)
     set_certificate("renewed.test")
-    curl = f"curl -sS --cacert {LAB}/tls.crt --resolve renewed.test:3000:{gateway} --resolve renewed.test:7118:{api}"
-    wait_until(lambda: run(f"{curl} -f -w %{{http_code}} https://renewed.test:3000/health"))
+    curl = f"curl -sS --cacert {LAB}/tls.crt --resolve renewed.test:443:{gateway} --resolve renewed.test:7118:{api}"
+    wait_until(lambda: run(f"{curl} -f -w %{{http_code}} https://renewed.test/health"))
     wait_until(lambda: run(f"{curl} -w %{{http_code}} https://renewed.test:7118/v1/node").endswith("401"))
     wait_until(lambda: "lastSuccessfulTime" in get("cronjob farfork-backup")["status"])
     wait_until(lambda: "volume 1" in farfork("backup verify /backups/all"))

@@ -1,8 +1,9 @@
 # docs/guide/kubernetes.md explains these values.
 
 image:
+  # Without a tag.
   repository: ghcr.io/farfork/farfork
-  # Default: the chart's appVersion.
+  # TAG or TAG@sha256:DIGEST, in quotes. Default: the chart's appVersion.
   tag: ""
   pullPolicy: IfNotPresent
   # Names of Secrets.
@@ -11,7 +12,7 @@ image:
 # Voters keep the cluster's state, and also run machines.
 voters:
   replicas: 3
-  # A node sizes itself from its limits. Without one, it uses all of its host's memory or CPUs.
+  # A node sizes itself from its limits. If one is missing or null, it uses all of its host's memory or CPUs.
   resources:
     requests: { cpu: 1 }
     limits: { memory: 4Gi }
@@ -60,8 +61,10 @@ guestNetwork:
   range: 198.19.0.0/17
   # Private ranges that guests may reach, such as the address of a Service.
   open: []
-  # Further ranges that guests may not reach, even if they are in `open`. The default is GKE's range of Services.
-  closed: [34.118.224.0/20]
+  # Further ranges that guests may not reach, even if they are in `open`.
+  closed: []
+  # Also close 34.118.224.0/20, the public range of GKE's Services.
+  closeGkeServices: true
 
 bucket:
   # s3://BUCKET/PREFIX, the store's durable tier.
@@ -79,12 +82,13 @@ https:
 # The gateway for E2B's SDKs, on all nodes.
 gateway:
   enabled: false
+  # DOMAIN[:PORT]. Point *.DOMAIN at the Service NAME-gateway.
   domain: ""
   # A Secret of type kubernetes.io/tls, for *.DOMAIN.
   tlsSecret: ""
   # Accept plain HTTP, behind a proxy that terminates TLS.
   plainHttp: false
-  service: { type: ClusterIP, port: 3000, annotations: {} }
+  service: { type: ClusterIP, port: 443, annotations: {} }
 
 monitoring:
   # Needs the Prometheus Operator. Without it, pods have the prometheus.io annotations.

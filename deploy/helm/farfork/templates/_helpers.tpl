@@ -32,7 +32,7 @@ imagePullPolicy: {{ .Values.image.pullPolicy }}
 {{/* The part of a pod's spec that all pods share. Takes the root context and the values of a role. */}}
 {{- define "farfork.placement" -}}
 enableServiceLinks: false
-nodeSelector: {{ merge (dict "kubernetes.io/os" "linux" "kubernetes.io/arch" "amd64") (last .).nodeSelector | toJson }}
+nodeSelector: {{ merge (dict "kubernetes.io/os" "linux" "kubernetes.io/arch" "amd64") (default dict (last .).nodeSelector) | toJson }}
 tolerations: {{ toJson (last .).tolerations }}
 {{- with (first .).Values.image.pullSecrets }}
 imagePullSecrets:

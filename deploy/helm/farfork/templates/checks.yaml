@@ -9,15 +9,31 @@
 {{- if and .gateway.enabled (not .gateway.tlsSecret) (not .gateway.plainHttp) }}
 {{- fail "the gateway needs gateway.tlsSecret, or gateway.plainHttp=true behind a proxy that terminates TLS" }}
 {{- end }}
+{{- if gt (int .workers.autoscaling.minReplicas) (int .workers.autoscaling.maxReplicas) }}
+{{- fail "workers.autoscaling.minReplicas is above maxReplicas" }}
+{{- end }}
+{{- range concat (default list .voters.extraArgs) (default list .workers.extraArgs) }}
+{{- if regexMatch "^--(log|listen|monitor|cpu|on-stop|preserve-timeout|join-secret-file|guest-network|guest-nat|store-bucket|https|e2b)(=|$)" . }}
+{{- fail (printf "extraArgs has %s, which the chart sets from its values" .) }}
+{{- end }}
+{{- end }}
 {{- if ne (empty .backups.schedule) (empty .backups.destination) }}
 {{- fail "set both backups.schedule and backups.destination" }}
 {{- end }}
 {{- $isDurable := not (hasPrefix "/" .backups.destination) }}
+{{- $temporary := list }}
+{{- range .extraVolumes }}
+{{- if or (hasKey . "emptyDir") (hasKey . "ephemeral") }}
+{{- $temporary = append $temporary .name }}
+{{- end }}
+{{- end }}
 {{- range .extraVolumeMounts }}
+{{- if not (has .name $temporary) }}
 {{- $isDurable = or $isDurable (hasPrefix (print (clean .mountPath) "/") (print (clean $.Values.backups.destination) "/")) }}
 {{- end }}
+{{- end }}
 {{- if not $isDurable }}
-{{- fail "backups.destination is in none of extraVolumeMounts, so backups would be lost with their pod" }}
+{{- fail "backups.destination is on no lasting volume of extraVolumeMounts, so backups would be lost with their pod" }}
 {{- end }}
 {{- end }}
 {{- with lookup "apps/v1" "StatefulSet" .Release.Namespace (print (include "farfork.name" .) "-voter") }}

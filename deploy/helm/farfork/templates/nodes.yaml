@@ -74,7 +74,7 @@ spec:
       {{- if not .Values.monitoring.podMonitor.enabled }}
       {{- $annotations = merge $annotations (dict "prometheus.io/scrape" "true" "prometheus.io/port" "7119") }}
       {{- end }}
-      annotations: {{- mergeOverwrite $annotations .Values.podAnnotations | toYaml | nindent 8 }}
+      annotations: {{- mergeOverwrite $annotations (default dict .Values.podAnnotations) | toYaml | nindent 8 }}
     spec:
       {{- include "farfork.placement" (list . $set) | nindent 6 }}
       serviceAccountName: {{ $name }}
@@ -143,6 +143,9 @@ spec:
             - --guest-nat
             # The host stays closed even if its address is public, or in an open range. The image does the same for the API.
             - --guest-close=$(HOST_IP)/32
+            {{- if .Values.guestNetwork.closeGkeServices }}
+            - --guest-close=34.118.224.0/20
+            {{- end }}
             {{- range .Values.guestNetwork.closed }}
             - --guest-close={{ . }}
             {{- end }}

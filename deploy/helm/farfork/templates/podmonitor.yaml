@@ -2,7 +2,7 @@
 {{- if .enabled }}
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
-metadata: {{- mergeOverwrite (include "farfork.metadata" (list $ "") | fromYaml) (dict "labels" .labels) | toYaml | nindent 2 }}
+metadata: {{- mergeOverwrite (include "farfork.metadata" (list $ "") | fromYaml) (dict "labels" (default dict .labels)) | toYaml | nindent 2 }}
 spec:
   jobLabel: app.kubernetes.io/name
   selector:
