@@ -277,7 +277,8 @@ fn real_writes_that_do_not_fit_the_store_fail_their_task_and_their_kill() {
     let node = cluster.node(0);
     provide(node, BASE);
     node.json(&["volume", "create", "home"]);
-    let fill = "mount -o remount,commit=600 /h; head -c 131071 /dev/urandom >/tmp/seed; \
+    // The sync ends the transaction of the mount, which would still be committed after 5 s.
+    let fill = "mount -o remount,commit=600 /h; sync; head -c 131071 /dev/urandom >/tmp/seed; \
                 for _ in $(seq 120); do cat /tmp/seed; done >/h/large";
     let job = node.cli(&["run", BASE.name, "-n", "1", "--retries", "0", "--volume", "home:/h", "--", "sh", "-c", fill]);
     assert!(job.code != Some(0) && job.out.contains("since its last sync"), "{job:?}");
