@@ -373,7 +373,8 @@ impl Pauses {
         self.paused.unload(&paused.image).await;
         if let Err(error) = async {
             forked?;
-            self.confirm(id, &paused.image).await
+            self.confirm(id, &paused.image).await?;
+            self.volumes.local_volumes()?.check_locked(&listed).await
         }
         .await
         {

@@ -41,13 +41,10 @@ pub(super) fn step(state: &mut State, machine: MachineId, image: &ImageKey, node
             paused
         }
         PauseStep::Remove => {
-            // Without a taker the machine is killed, not resumed. Its writes are published, so its node need not return.
-            if state.taker(&known()?).is_none() {
-                state
-                    .volumes
-                    .named
-                    .values_mut()
-                    .for_each(|volume| _ = volume.writer.take_if(|writer| writer.machine == machine));
+            known()?;
+            // A node that resumes a machine has its locks. After a kill all writes are published, so their node need not return.
+            for volume in state.volumes.named.values_mut() {
+                volume.writer.take_if(|writer| writer.machine == machine && writer.node != node);
             }
             state.paused.remove(&machine);
             return Ok(CommandResponse::Done);

@@ -204,6 +204,9 @@ fn volume_of_a_paused_machine_stays_locked_and_unchanged() {
     pause(&mut cluster, 3, PauseStep::Take);
     step(&mut cluster, 3, relock(7, 1)).unwrap();
     assert!(step(&mut cluster, 3, commit(7, 2)).is_err(), "the resume may still fail");
+    // The resume finishes after its claim has lapsed.
+    cluster.lose(3);
+    cluster.register(3, 2, 10, &[]).unwrap();
     pause(&mut cluster, 3, PauseStep::Remove);
     step(&mut cluster, 3, commit(7, 2)).unwrap();
 

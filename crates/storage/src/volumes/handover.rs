@@ -6,6 +6,7 @@
 //! ```
 
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use api::ErrorCode;
 use api::wire::{Terms, VolumeMount};
@@ -23,6 +24,8 @@ use types::{FullName, MachineId};
 
 use super::local::LocalVolumes;
 use super::publish::find;
+
+const READ_RETRY_DELAY: Duration = Duration::from_millis(250);
 
 impl LocalVolumes {
     /// Checks that all nodes can follow a lock from one node to another.
@@ -109,6 +112,22 @@ impl LocalVolumes {
             has_overlay: false,
         };
         Ok(Volume { mount, base, store: Some(writer) })
+    }
+
+    /// Checks that a resumed machine has its locks. Another node may have taken them while this one was considered lost.
+    pub async fn check_locked(&self, record: &Record) -> Result<(), OperationError> {
+        for (name, _) in written(&record.terms)? {
+            let state = loop {
+                match self.member.read().await {
+                    Ok(state) => break state,
+                    Err(_) => tokio::time::sleep(READ_RETRY_DELAY).await,
+                }
+            };
+            if find(&state, &name)?.0.writer.is_none_or(|writer| writer.machine != record.id) {
+                return Err(changed(&name, record.id));
+            }
+        }
+        Ok(())
     }
 
     /// Frees the files of a machine that has left this node. After a failure, they stay until its locks end.
