@@ -27,6 +27,7 @@ const NEVER: &Without = &[
     ("machines_connect", "the connection is upgraded to another protocol"),
     ("templates_push", "the node would connect to generated registry addresses"),
     ("templates_pull", "the same"),
+    ("templates_build_in_cluster", "the same"),
     ("cluster_create_backup", "the node would use generated directories and buckets"),
     ("cluster_restore_backup", "the same"),
 ];
