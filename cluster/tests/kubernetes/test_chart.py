@@ -158,7 +158,6 @@ def test_workers_follow_the_metric():
     job = farfork("run base -n 200 --memory-limit 128MiB --detach -q -- sleep 900")
     wait_until(lambda: workers() == 2)
     farfork(f"job cancel {job}")
-    farfork(f"job rm {job}")
     wait_until(lambda: workers() == 1 and is_rolled_out())
 
 

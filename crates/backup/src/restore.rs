@@ -12,7 +12,7 @@ use bucket::{BucketError, Subject};
 use control::State;
 use control::catalog::{Catalog, names};
 use control::command::Command;
-use control::state::{Claim, ClaimKey, HistoryStep, ImageKey, Job, JobId, StoredSecret, TenantStep};
+use control::state::{Claim, ClaimKey, HistoryStep, ImageKey, Job, JobId, OutputGroup, StoredSecret, TenantStep};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use jobs::backup::FinishedJobs;
 use membership::{Membership, OperationError};
@@ -248,20 +248,24 @@ impl Restore<'_> {
         let job =
             manifest::decode::<Job>(&read(job).await?).filter(|job| job.spec.image.tenant == tenant).ok_or_else(invalid)?;
         let listed = state.jobs.get(&id);
-        if listed.is_some_and(|other| other.tasks != job.tasks || other.spec.request != job.spec.request) {
+        if listed.is_some_and(|other| !other.is_same_run(&job)) {
             return Ok(DIFFERS);
         }
-        let groups = job.output_groups(id);
-        let is_kept = |group| state.output_holders(group).iter().any(|node| state.nodes.contains_key(node));
-        if listed.is_some() && !groups.is_empty() && groups.iter().all(is_kept) {
+        let has_holder = |group: &OutputGroup| state.output_holders(group).iter().any(|node| state.nodes.contains_key(node));
+        let is_kept = listed.is_some_and(|listed| listed.output_groups(id).iter().all(has_holder));
+        // If the backup lists no outputs, nothing shows whether an earlier restore has stored all those of stopped tasks.
+        if is_kept && !job.output_groups(id).is_empty() {
             return Ok(Outcome::Unchanged);
         }
         jobs.add(id, job, Some(read(payload).await?).filter(|payload| !payload.is_empty())).await?;
         for batch in batches {
             jobs.store(id, manifest::decode(&read(batch).await?).ok_or_else(invalid)?).await?;
         }
+        if is_kept {
+            return Ok(Outcome::Unchanged);
+        }
         jobs.record(id).await?;
-        Ok(if listed.is_some() && groups.is_empty() { Outcome::Unchanged } else { Outcome::Restored })
+        Ok(Outcome::Restored)
     }
 
     /// For an object that the cluster lists: stores its image if no node that is up has it, or if this node's copy is damaged.

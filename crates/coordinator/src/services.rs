@@ -131,9 +131,12 @@ impl Services {
         let inspector = Inspector::new(&local, &locator, &histories, &checkpoints, &forks, &machines);
         let merges = Merges::new(&local, &quotas, &templates, &images, &histories, &checkpoints, &inspector);
         let history_requests = HistoryRequests::new(&local, &moves, &rollbacks, &inspector, &merges);
-        let shutdown = Shutdown::new(&local, &pauses, &moves);
         let builds = Builds::new(&local, &quotas, &files, &templates, &tags, &volumes, &locator, &forks, &machines);
         let jobs = Jobs::new(&local, &templates);
+        let shutdown = Shutdown::new(&local, &pauses, &moves, {
+            let jobs = Arc::clone(&jobs);
+            move |state| jobs.runner().is_ok_and(|runner| runner.has_unrecorded_outputs(state))
+        });
         let backups = Backups::new(backup::Services {
             local: local.clone(),
             templates: templates.clone(),
@@ -144,7 +147,7 @@ impl Services {
             jobs: jobs.clone(),
         });
         let events = Events::new(&local);
-        let nodes = Nodes::new(&local, &moves);
+        let nodes = Nodes::new(&local, &moves, &jobs);
         Arc::new(Self {
             local,
             users,

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use control::State;
 use control::command::{CatalogStep, Command};
-use control::state::{Job, JobId, Work};
+use control::state::{Job, JobId, Task, Work};
 use membership::{Membership, OperationError};
 
 use crate::JobRunner;
@@ -67,11 +67,15 @@ impl FinishedJobs<'_> {
     /// # Errors
     /// Fails if the disk is full, or without a quorum.
     pub async fn store(&self, id: JobId, mut records: Vec<(Attempt, Record)>) -> Result<(), OperationError> {
-        let Some(epoch) = self.member.read().await?.jobs.get(&id).map(stopped::epoch_of) else { return Ok(()) };
+        let state = self.member.read().await?;
+        let Some(job) = state.jobs.get(&id) else { return Ok(()) };
         records.retain(|(of, _)| of.job == id);
-        // The outputs of stopped tasks are looked up by the job's time of submission, and by the members of the cluster.
         for (of, _) in records.iter_mut().filter(|(of, _)| stopped::is_stop_epoch(of.epoch)) {
-            (of.epoch, of.node) = (epoch, self.member.node());
+            (of.epoch, of.node) = match job.tasks.get(of.task) {
+                Some(Task::Done { output: Some(output), .. }) => (output.epoch, output.node),
+                // What the catalog lacks is looked up by the job's time of submission, and by the members of the cluster.
+                _ => (job.stop_epoch(), self.member.node()),
+            };
         }
         let store = Arc::clone(&self.runner.store);
         Ok(blocking(move || store.put(&records)).await?)
@@ -83,7 +87,9 @@ impl FinishedJobs<'_> {
     /// Fails without a quorum.
     pub async fn record(&self, id: JobId) -> Result<(), OperationError> {
         let state = self.member.read().await?;
-        for group in state.jobs.get(&id).map(|job| job.output_groups(id)).unwrap_or_default() {
+        let groups = state.jobs.get(&id).map(|job| job.output_groups(id)).unwrap_or_default();
+        // This node's own groups need no entry, and may be growing by the outputs of stopped tasks.
+        for group in groups.into_iter().filter(|group| !state.output_holders(group).contains(&self.member.node())) {
             self.propose(CatalogStep::CopiedOutputs(group, state.output_count(&group))).await?;
         }
         Ok(())

@@ -44,6 +44,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use control::State;
 use control::state::Work;
 use membership::Membership;
 use membership::background::supervise;
@@ -97,7 +98,15 @@ impl JobRunner {
         );
         let results = Results::new(Arc::clone(&store), Arc::clone(member), Arc::clone(&tasks));
         supervise("payloads", &(Arc::clone(&store), Arc::clone(member)), |(store, member)| clear_payloads(store, member));
+        supervise("outputs of stopped tasks", &(Arc::clone(&store), Arc::clone(member)), stopped::recorder::run);
         Self { tasks, store, payloads, results }
+    }
+
+    /// Returns whether this node has, or is about to store, outputs of stopped tasks that are still to be added to the catalog.
+    #[must_use]
+    pub fn has_unrecorded_outputs(&self, state: &State) -> bool {
+        self.tasks.observed().keys().any(|(job, task)| stopped::of(state, *job, *task).is_some())
+            || stopped::recorder::is_supported(state) && !self.store.unchecked_jobs().is_empty()
     }
 }
 

@@ -99,16 +99,14 @@ impl Results {
     async fn find(&self, state: &State, job: JobId, wanted: &[(u32, Output)], with_files: bool) -> Found {
         let mut found = Found::default();
         let mut left: Vec<(u32, Output)> = wanted.to_vec();
-        // Ask the reachable holders of an output first, starting with the node that ran the task.
+        // Each order is computed once: a node that fails to respond would change it, and the next one would be skipped.
+        let mut orders = BTreeMap::<(OutputGroup, bool), Vec<NodeId>>::new();
         for turn in 0.. {
             let mut by_node: BTreeMap<NodeId, Vec<Attempt>> = BTreeMap::new();
             for (task, output) in &left {
                 let of = Attempt { job, task: *task, epoch: output.epoch, node: output.node };
-                let mut at = state.output_holders(&OutputGroup::of(job, *output));
-                at.sort_by_key(|node| {
-                    state.nodes.get(node).is_none_or(|node| node.life != Life::Up) || self.reader.is_silent(*node)
-                });
-                if let Some(at) = at.get(turn) {
+                let key = (OutputGroup::of(job, *output), stopped::is_stop_epoch(output.epoch));
+                if let Some(at) = orders.entry(key).or_insert_with(|| self.sources(state, key)).get(turn) {
                     by_node.entry(*at).or_default().push(of);
                 }
             }
@@ -127,6 +125,19 @@ impl Results {
             left.retain(|(task, _)| !found.records.contains_key(task) && !found.left.contains(task));
         }
         found
+    }
+
+    /// Returns the nodes to ask for a group of outputs: the reachable holders first, starting with the node that ran the tasks.
+    fn sources(&self, state: &State, (group, is_stopped): (OutputGroup, bool)) -> Vec<NodeId> {
+        let is_up = |node: &NodeId| state.nodes.get(node).is_some_and(|node| node.life == Life::Up);
+        let mut nodes = state.output_holders(&group);
+        // The output of a stopped task may have been recorded before its first copy was complete.
+        if is_stopped && group.copy.is_none() {
+            let others: Vec<NodeId> = state.nodes.keys().copied().filter(|node| is_up(node) && !nodes.contains(node)).collect();
+            nodes.extend(others);
+        }
+        nodes.sort_by_key(|node| !is_up(node) || self.reader.is_silent(*node));
+        nodes
     }
 
     /// Returns the results of these tasks in API form, and the tasks that are left for the next call. Skips tasks that have not

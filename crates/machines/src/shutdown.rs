@@ -43,13 +43,24 @@ pub struct Shutdown {
     local: Arc<LocalNode>,
     pauses: Arc<Pauses>,
     moves: Arc<Moves>,
+    has_unrecorded_outputs: Box<dyn Fn(&State) -> bool + Send + Sync>,
 }
 
 impl Shutdown {
-    /// Creates the service.
+    /// Creates the service. `has_unrecorded_outputs` says whether the node has outputs of tasks that the catalog does not list yet.
     #[must_use]
-    pub fn new(local: &Arc<LocalNode>, pauses: &Arc<Pauses>, moves: &Arc<Moves>) -> Arc<Self> {
-        Arc::new(Self { local: local.clone(), pauses: pauses.clone(), moves: moves.clone() })
+    pub fn new(
+        local: &Arc<LocalNode>,
+        pauses: &Arc<Pauses>,
+        moves: &Arc<Moves>,
+        has_unrecorded_outputs: impl Fn(&State) -> bool + Send + Sync + 'static,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            local: local.clone(),
+            pauses: pauses.clone(),
+            moves: moves.clone(),
+            has_unrecorded_outputs: Box::new(has_unrecorded_outputs),
+        })
     }
 
     /// Refuses new machines from now on, and moves or pauses the running ones within `timeout`. Machines for which both fail are logged and keep
@@ -71,13 +82,21 @@ impl Shutdown {
             tracing::warn!(moves, "some moved machines may still need memory from this node");
         }
         // The other half of the time is for copies.
-        wait_while(member, began + timeout / 2, |state| has_tasks(state, member.node())).await;
-        wait_while(member, began + timeout, |state| !awaited_copies(state, member.node()).is_empty()).await;
+        let own = member.node();
+        wait_for_staying_nodes(member, began + timeout / 2, |state| has_tasks(state, own)).await;
+        wait_while(member, began + timeout * 3 / 4, &self.has_unrecorded_outputs).await;
+        wait_for_staying_nodes(member, began + timeout, |state| !awaited_copies(state, own).is_empty()).await;
         let objects = awaited_copies(&member.consensus.stale(), member.node());
         if let Some(first) = objects.first() {
             tracing::warn!(count = objects.len(), %first, "some data is unavailable until this node starts again");
         }
+        if (self.has_unrecorded_outputs)(&member.consensus.stale()) {
+            tracing::warn!("the outputs of stopped tasks may be unavailable until this node starts again");
+        }
         member.capacity.set_phase(Phase::Closed);
+        // This report tells the other nodes that the stop was complete.
+        let is_unreported = |state: &State| !member.others().is_empty() && Phase::of(&state.nodes[&own]) != Phase::Closed;
+        wait_while(member, (began + timeout).min(Instant::now() + REPORT_DELAY), is_unreported).await;
         wait_for_other_nodes(member, began, timeout).await;
         member.consensus.transfer_leadership().await;
     }
@@ -194,13 +213,18 @@ async fn wait_for_quorum(member: &Membership) -> Result<(), ClusterError> {
 }
 
 /// Waits until the cluster knows that this node stops, and `is_needed` is false. Gives up if no other node stays.
+async fn wait_for_staying_nodes(member: &Membership, deadline: Instant, is_needed: impl Fn(&State) -> bool) {
+    let stays = |(id, node): (&NodeId, &Node)| *id != member.node() && node.is_open() && !node.is_stopping();
+    let must_wait =
+        |state: &State| state.nodes.iter().any(stays) && (!state.nodes[&member.node()].is_stopping() || is_needed(state));
+    wait_while(member, deadline, must_wait).await;
+}
+
+/// Waits until `is_needed` is false. Gives up without a quorum, or if this node is not registered.
 async fn wait_while(member: &Membership, deadline: Instant, is_needed: impl Fn(&State) -> bool) {
     let must_wait = || {
         let state = member.consensus.stale();
-        let stays = |(id, node): (&NodeId, &Node)| *id != member.node() && node.is_open() && !node.is_stopping();
-        state.nodes.iter().any(stays)
-            && member.is_registered(&state)
-            && (!state.nodes[&member.node()].is_stopping() || is_needed(&state))
+        member.is_registered(&state) && is_needed(&state)
     };
     let waiting = async {
         while must_wait() {

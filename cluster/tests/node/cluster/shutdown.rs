@@ -4,7 +4,7 @@ use rustix::process::Signal;
 
 use super::stage::Cluster;
 use crate::linux::{self, in_time, sh};
-use crate::support::ids;
+use crate::support::{Node, ids};
 
 fn preserving(name: &str, nodes: usize, voters: usize) -> Cluster {
     let mut cluster = Cluster::unstarted(name, nodes);
@@ -136,10 +136,18 @@ fn real_workers_that_stop_together_finish_their_tasks_and_leave_their_data() {
     let parent = machines_on(&cluster, 1, "1").remove(0);
     node.json(&["snapshot", &parent, "saved"]);
     node.json(&["pause", &parent]);
+    // Each worker runs one task, and the third never starts.
+    let script = "echo begun; sleep 999";
+    let cancelled = node.cli(&["run", "base", "--detach", "-n", "3", "--max-parallel", "2", "--", "sh", "-c", script]).out;
+    let cancelled = cancelled.trim();
+    let have_begun =
+        |node: &Node| ["0", "1"].iter().all(|task| node.cli(&["job", "logs", cancelled, task]).out.contains("begun"));
+    in_time("both tasks have begun", || have_begun(node));
     let mut job = node.command(&["run", "base", "-n", "4", "--retries", "0", "--", "sh", "-c", "sleep 4; echo result-{index}"]);
     let job = job.stdout(std::process::Stdio::piped()).spawn().unwrap();
-    in_time("a task runs", || !node.machines().is_empty());
+    in_time("a further task runs", || node.machines().len() > 2);
     node.json(&["node", "uncordon", "node-0"]);
+    node.cli(&["job", "cancel", cancelled]);
     (1..3).for_each(|host| cluster.signal(host, Signal::TERM));
     (1..3).for_each(|host| cluster.wait(host));
 
@@ -147,6 +155,9 @@ fn real_workers_that_stop_together_finish_their_tasks_and_leave_their_data() {
     assert!(said.code == Some(0) && said.out.matches("result-").count() == 4, "{said:?}");
     let node = cluster.node(0);
     in_time("the workers are down", || (1..3).all(|host| cluster.row(0, host)["life"] != "up"));
+    assert!(have_begun(node), "the outputs of the cancelled job have left with the workers");
+    let backup = tempfile::tempdir().unwrap();
+    node.json(&["backup", backup.path().to_str().unwrap()]);
     node.json(&["resume", &parent]);
     for machine in [&parent, &ids(&node.json(&["fork", "saved"])["children"])[0]] {
         assert_eq!(sh(node, machine, "cat /tmp/note"), parent);

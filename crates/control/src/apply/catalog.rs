@@ -47,6 +47,7 @@ pub(super) fn step(state: &mut State, node: NodeId, step: &CatalogStep) -> Comma
             version.users.insert(node);
         }
         CatalogStep::AddJob(id, job) => return super::jobs::add_finished(state, *id, job),
+        CatalogStep::AddStoppedOutputs(id, output, tasks) => super::jobs::add_stopped_outputs(state, *id, *output, tasks),
         CatalogStep::ExpireCheckpoint(tenant, id) => {
             if !state.histories.checkpoints.contains_key(id) {
                 state.templates.remove(&(tenant.clone(), names::checkpoint(tenant, *id).name));

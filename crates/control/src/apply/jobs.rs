@@ -206,6 +206,19 @@ pub(super) fn ended(state: &mut State, id: NodeId, ended: &Ended) {
     state.jobs.insert(ended.job, job);
 }
 
+/// Records where the outputs of stopped tasks are. Their epoch tells them from those of an earlier job with the same ID.
+pub(super) fn add_stopped_outputs(state: &mut State, id: JobId, output: Output, tasks: &[u32]) {
+    let Some(mut job) = state.jobs.get(&id).filter(|job| job.stop_epoch() == output.epoch).cloned() else { return };
+    for &task in tasks {
+        if let Some(reason) = job.tasks.get(task).and_then(Task::stopped_without_output) {
+            job.tasks.change(task..task + 1, |_| Task::Done { outcome: reason.into(), output: Some(output) });
+            // Later copies of the group lack this output.
+            state.output_copies.remove(&OutputGroup::of(id, output));
+        }
+    }
+    state.jobs.insert(id, job);
+}
+
 impl Job {
     /// Returns how many more tasks may be placed under the job's `max_parallel` limit.
     #[must_use]

@@ -13,8 +13,8 @@ pub use refusal::Refusal;
 
 use crate::clock::Tick;
 use crate::state::{
-    HistoryStep, ImageFacts, ImageKey, Job, JobId, JobSpec, NodeFacts, Outcome, OutputGroup, PauseStep, PoolStep, Resources,
-    Rights, Role, TenantStep, VolumeStep,
+    HistoryStep, ImageFacts, ImageKey, Job, JobId, JobSpec, NodeFacts, Outcome, Output, OutputGroup, PauseStep, PoolStep,
+    Resources, Rights, Role, TenantStep, VolumeStep,
 };
 
 /// One entry of the log.
@@ -306,6 +306,8 @@ pub enum CatalogStep {
     AddVersion(ImageKey, u64),
     /// Adds a finished job from a backup, unless its ID is in use. Its outputs follow with [`CatalogStep::CopiedOutputs`].
     AddJob(JobId, Box<Job>),
+    /// These tasks, which were stopped with their job, have this output. Those that have one already keep it.
+    AddStoppedOutputs(JobId, Output, Vec<u32>),
 }
 
 /// Tasks of one job that have finished on a node.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-use types::{Digest, NodeId};
+use types::{Digest, Epoch, NodeId};
 use uuid::Uuid;
 
 use super::{ImageKey, Output, Resources, State, Task, Tasks};
@@ -132,6 +132,32 @@ impl OutputGroup {
 }
 
 impl Job {
+    /// The lowest epoch of the outputs of stopped tasks. The epochs of placements never get this high.
+    pub const STOP_EPOCH_MIN: Epoch = Epoch(1 << 63);
+
+    /// Returns the epoch under which the outputs of this job's stopped tasks are stored. It includes the time of submission, since
+    /// a job that is removed and resubmitted under the same idempotency key has the same ID.
+    #[must_use]
+    pub fn stop_epoch(&self) -> Epoch {
+        Epoch(Self::STOP_EPOCH_MIN.0 | self.submitted.0)
+    }
+
+    /// Returns whether both are the same run of a job, although one may list more outputs of stopped tasks.
+    #[must_use]
+    pub fn is_same_run(&self, other: &Self) -> bool {
+        let without_stopped_outputs = |job: &Self| {
+            let mut tasks = job.tasks.clone();
+            tasks.change(0..tasks.count(), |task| match task {
+                Task::Done { outcome, output: Some(output) } if output.epoch >= Self::STOP_EPOCH_MIN => Task::ended(outcome),
+                other => other,
+            });
+            tasks
+        };
+        self.spec.request == other.spec.request
+            && other.tasks.is_well_formed()
+            && without_stopped_outputs(self) == without_stopped_outputs(other)
+    }
+
     /// Returns the groups of the outputs that this job has so far. `id` is its ID.
     #[must_use]
     pub fn output_groups(&self, id: JobId) -> BTreeSet<OutputGroup> {

@@ -28,7 +28,7 @@ pub enum Task {
         /// Epoch of the placement. Reports with another epoch are ignored.
         epoch: Epoch,
     },
-    /// Finished. This state is final.
+    /// Finished. The outcome is final. A task that was stopped with its job gets its output later.
     Done {
         /// The outcome.
         outcome: Outcome,
@@ -66,6 +66,17 @@ impl Task {
     #[must_use]
     pub fn ended(outcome: Outcome) -> Self {
         Self::Done { outcome, output: None }
+    }
+
+    /// Returns the reason if the task was stopped with its job, and no output of it is recorded.
+    #[must_use]
+    pub fn stopped_without_output(self) -> Option<Reason> {
+        match self {
+            Self::Done { outcome: Outcome::Failed(reason @ (Reason::Killed | Reason::DeadlineExceeded)), output: None } => {
+                Some(reason)
+            }
+            _ => None,
+        }
     }
 }
 

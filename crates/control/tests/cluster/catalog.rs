@@ -8,7 +8,7 @@ use control::catalog::{Catalog, Content, File, Kind, NamedImage, Reference, name
 use control::command::{CatalogStep, Command, Ended, Kept, Refusal};
 use control::place::ZONE;
 use control::state::format::{LOG_FORMAT, WITH_CATALOG};
-use control::state::{Histories, HistoryStep, Outcome, OutputGroup, PauseStep, State, Task};
+use control::state::{Histories, HistoryStep, Outcome, Output, OutputGroup, PauseStep, State, Task};
 use types::{Digest, FullName, MachineId, Name, Tenant};
 use uuid::Uuid;
 
@@ -217,4 +217,34 @@ fn outputs_of_a_running_job_are_copied_again_whenever_their_group_has_grown() {
     assert!(cluster.run(copied(1)).is_err(), "a copy that began before the report");
     assert_eq!(cluster.steps(3, &Inventory::new()), fetch);
     cluster.run(copied(2)).unwrap();
+}
+
+#[test]
+fn output_of_a_stopped_task_is_recorded_once_and_then_copied() {
+    let mut cluster = Cluster::upgraded(3);
+    let job = cluster.submit(spec(3));
+    cluster.place(job, &[(1, 0..2)]);
+    let output = Output { epoch: cluster.state.jobs[&job].stop_epoch(), node: node(1), copy: Some(node(2)) };
+    let group = OutputGroup::of(job, output);
+    let add = |cluster: &mut Cluster, output, tasks: &[u32]| {
+        cluster
+            .run(Command::Catalog { node: node(2), step: CatalogStep::AddStoppedOutputs(job, output, tasks.to_vec()) })
+            .unwrap();
+        cluster.state.output_count(&group)
+    };
+    assert_eq!(add(&mut cluster, output, &[0]), 0, "the task still runs");
+    cluster.run(Command::Cancel { job }).unwrap();
+    let cancelled = cluster.state.jobs[&job].clone();
+    let of_another_run = Output { epoch: types::Epoch(output.epoch.0 + 1), ..output };
+    assert_eq!(add(&mut cluster, of_another_run, &[0]), 0);
+    assert_eq!(add(&mut cluster, output, &[0, 3, u32::MAX]), 1);
+    assert_eq!(add(&mut cluster, Output { copy: None, ..output }, &[0]), 1);
+
+    cluster.lose(2);
+    let fetch = [Step { action: Action::FetchOutputs(vec![group]), nodes: Vec::new(), delay: Duration::ZERO }];
+    assert_eq!(cluster.steps(3, &Inventory::new()), fetch);
+    cluster.run(Command::Catalog { node: node(3), step: CatalogStep::CopiedOutputs(group, 1) }).unwrap();
+    assert_eq!(add(&mut cluster, output, &[1]), 2);
+    assert_eq!(cluster.steps(3, &Inventory::new()), fetch, "the copy lacks the second output");
+    assert!(cluster.state.jobs[&job].is_same_run(&cancelled));
 }

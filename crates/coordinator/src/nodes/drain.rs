@@ -36,7 +36,10 @@ impl Nodes {
         if temporary > 0 {
             causes.push(format!("machines of jobs, builds, diffs and merges do not move; {temporary} must still end"));
         }
-        causes.extend(only_copies(&state, member.node(), caller));
+        if self.jobs.runner().is_ok_and(|runner| runner.has_unrecorded_outputs(&state)) {
+            causes.push("the outputs of stopped tasks are still being stored".to_owned());
+        }
+        causes.extend(only_copies(&member.consensus.stale(), member.node(), caller));
         shorten(causes)
     }
 }

@@ -19,6 +19,7 @@ use control::state::node::VERSION;
 use control::state::{ImageKey, Life, Node, Resources, Role, State};
 use hyper::body::Incoming;
 use hyper::{Request, Response};
+use jobs::service::Jobs;
 use machines::fork::check_amounts;
 use machines::moves::Moves;
 use membership::directory::{DirectoryRequest, DirectoryResponse, Entry};
@@ -57,14 +58,15 @@ pub enum Change {
 pub struct Nodes {
     local: Arc<LocalNode>,
     moves: Arc<Moves>,
+    jobs: Arc<Jobs>,
     started: Instant,
 }
 
 impl Nodes {
     /// Creates the service.
     #[must_use]
-    pub fn new(local: &Arc<LocalNode>, moves: &Arc<Moves>) -> Arc<Self> {
-        Arc::new(Self { local: local.clone(), moves: moves.clone(), started: Instant::now() })
+    pub fn new(local: &Arc<LocalNode>, moves: &Arc<Moves>, jobs: &Arc<Jobs>) -> Arc<Self> {
+        Arc::new(Self { local: local.clone(), moves: moves.clone(), jobs: jobs.clone(), started: Instant::now() })
     }
 
     /// Describes the cluster and its nodes. With `is_stale`, from this node's copy of the state, which needs no quorum.

@@ -5,9 +5,6 @@ use control::state::{JobId, Outcome};
 use serde::{Deserialize, Serialize};
 use types::{Epoch, MachineId, NodeId};
 
-/// A record whose epoch is at least this value belongs to a task that was stopped together with its job. The epochs of real
-/// task placements never get this high.
-pub const STOPPED_EPOCHS: u64 = 1 << 63;
 /// Number of trailing bytes of standard error that are reported when the stream is truncated.
 const STDERR_END_BYTES: usize = 1024;
 

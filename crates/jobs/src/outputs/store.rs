@@ -4,13 +4,14 @@
 //! A damaged file is renamed and replaced by an empty one. Its contents are also on another node, or the tasks run again.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use consensus::disk::{DiskError, catch_panic, decoded, encoded, from_redb, is_corruption};
-use control::state::JobId;
+use control::state::{Job, JobId};
 use parking_lot::{Mutex, RwLock};
 use redb::{Database, ReadableDatabase, ReadableTable, ReadableTableMetadata, TableDefinition, WriteTransaction};
 use thiserror::Error;
@@ -74,6 +75,8 @@ pub struct Store {
     stamp: String,
     /// The jobs that have outputs here.
     jobs: Mutex<BTreeMap<JobId, StoredJob>>,
+    /// The jobs that may have outputs of stopped tasks here that the catalog lacks, each with a version that every such write changes.
+    unchecked: Mutex<BTreeMap<JobId, u64>>,
     /// Stored payloads that are not in the cluster's state, each with the time of its deletion.
     unused: Mutex<BTreeMap<Digest, Instant>>,
 }
@@ -107,12 +110,21 @@ impl Store {
         };
         let database = RwLock::new(database.map_err(|error| io(error.to_string()))?);
         let (directory, removed_bytes) = (directory.to_owned(), AtomicU64::new(0));
-        let store = Self { directory, database, removed_bytes, stamp, jobs: Mutex::default(), unused: Mutex::default() };
+        let store = Self {
+            directory,
+            database,
+            removed_bytes,
+            stamp,
+            jobs: Mutex::default(),
+            unchecked: Mutex::default(),
+            unused: Mutex::default(),
+        };
         // Outputs in a damaged part of the file are as good as lost, and must not keep the node from starting.
         match store.with(stored_jobs) {
             Ok(jobs) => *store.jobs.lock() = jobs,
             Err(error) => tracing::error!(%error, remedy = error.remedy(), "cannot list the stored outputs"),
         }
+        *store.unchecked.lock() = store.jobs().into_keys().map(|job| (job, 0)).collect();
         Ok(store)
     }
 
@@ -158,6 +170,39 @@ impl Store {
             }
             added.into_iter().try_for_each(|(job, bytes)| self.record_job(&writing, job, bytes))?;
             writing.commit().map_err(from_redb)
+        })?;
+        for (of, _) in records.iter().filter(|(of, _)| of.epoch >= Job::STOP_EPOCH_MIN) {
+            *self.unchecked.lock().entry(of.job).or_default() += 1;
+        }
+        Ok(())
+    }
+
+    /// Returns the jobs that may have outputs of stopped tasks here that the catalog lacks, with their versions.
+    pub(crate) fn unchecked_jobs(&self) -> BTreeMap<JobId, u64> {
+        self.unchecked.lock().clone()
+    }
+
+    /// Removes a job from [`Self::unchecked_jobs`], unless its version has changed.
+    pub(crate) fn mark_checked(&self, job: JobId, version: u64) {
+        let mut unchecked = self.unchecked.lock();
+        if unchecked.get(&job) == Some(&version) {
+            unchecked.remove(&job);
+        }
+    }
+
+    /// Lists the stored attempts of these tasks that have this epoch.
+    pub(crate) fn attempts(&self, job: JobId, tasks: &[Range<u32>], epoch: Epoch) -> Result<Vec<Attempt>, StoreError> {
+        let first_key = |task: u32| key_of(&Attempt { job, task, epoch: Epoch(0), node: NodeId::from_uuid(Uuid::nil()) });
+        self.with(|database| {
+            let reading = database.begin_read().map_err(from_redb)?;
+            let outputs = reading.open_table(OUTPUTS).map_err(from_redb)?;
+            let mut attempts = Vec::new();
+            for range in tasks {
+                for item in outputs.range(&first_key(range.start)[..]..&first_key(range.end)[..]).map_err(from_redb)? {
+                    attempts.extend(attempt_of(item.map_err(from_redb)?.0.value()).filter(|of| of.epoch == epoch));
+                }
+            }
+            Ok(attempts)
         })
     }
 
@@ -443,6 +488,18 @@ fn key_of(of: &Attempt) -> [u8; 44] {
     key[20..28].copy_from_slice(&of.epoch.0.to_be_bytes());
     key[28..].copy_from_slice(of.node.as_uuid().as_bytes());
     key
+}
+
+fn attempt_of(key: &[u8]) -> Option<Attempt> {
+    let (job, rest) = key.split_first_chunk()?;
+    let (task, rest) = rest.split_first_chunk()?;
+    let (epoch, node) = rest.split_first_chunk()?;
+    Some(Attempt {
+        job: JobId(Uuid::from_bytes(*job)),
+        task: u32::from_be_bytes(*task),
+        epoch: Epoch(u64::from_be_bytes(*epoch)),
+        node: NodeId::from_uuid(Uuid::from_slice(node).ok()?),
+    })
 }
 
 fn key_range(job: JobId) -> ([u8; 44], [u8; 44]) {

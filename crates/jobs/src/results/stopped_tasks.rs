@@ -1,19 +1,20 @@
 //! Finds the outputs of tasks that were killed because their job was cancelled or exceeded its deadline, by querying every
-//! node. See [`crate::jobs::stopped`].
+//! node. See [`crate::stopped`].
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use control::State;
-use control::state::{JobId, Life};
+use control::state::{Job, JobId, Life};
 use futures_util::future::join_all;
+use membership::capacity::Phase;
 use membership::peers;
 use types::{Epoch, NodeId};
 
 use super::{Results, omitted_tasks};
 use crate::REQUEST_TIMEOUT;
 use crate::outputs::{Attempt, OutputsResponse, Record};
-use crate::stopped::{COLLECT_TIMEOUT, epoch_of};
+use crate::stopped::{COLLECT_TIMEOUT, recorder};
 
 /// How long a request for results waits for nodes to store the outputs of stopped tasks. Clients give up after 30 s without a
 /// response, so the wait must be shorter.
@@ -35,7 +36,7 @@ impl Results {
     /// record.
     pub(super) async fn find_stopped(&self, state: &State, id: JobId, tasks: &[u32], with_files: bool) -> Found {
         let mut found = Found::default();
-        let Some(epoch) = state.jobs.get(&id).filter(|_| !tasks.is_empty()).map(epoch_of) else { return found };
+        let Some(epoch) = state.jobs.get(&id).filter(|_| !tasks.is_empty()).map(Job::stop_epoch) else { return found };
         let up: Vec<NodeId> = state.nodes.iter().filter(|(_, node)| node.life == Life::Up).map(|(node, _)| *node).collect();
         self.wait_until_stored(&up, id, epoch).await;
         let mut missing: BTreeSet<NodeId> = state.nodes.keys().copied().collect();
@@ -47,6 +48,10 @@ impl Results {
         let absent = missing.iter().chain(state.replaced.keys());
         let copies: Vec<(NodeId, NodeId)> = absent.flat_map(|ran| up.iter().map(move |at| (*at, *ran))).collect();
         self.ask_for_stopped(&copies, (id, epoch), tasks, with_files, &mut found).await;
+        // A node that has stopped in order has added its outputs to the catalog.
+        if recorder::is_supported(state) {
+            missing.retain(|node| Phase::of(&state.nodes[node]) != Phase::Closed);
+        }
         found.absent = missing.len();
         found
     }

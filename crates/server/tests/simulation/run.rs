@@ -292,7 +292,7 @@ pub(crate) async fn is_healthy(process: &Process) -> Outcome {
     world.processes().iter().find(|process| !is_ready(process)).map_or(Ok(()), |of| Err(format!("host {} is not up", of.host)))
 }
 
-/// Checks that each accepted job has finished, and that each task that has succeeded has its output.
+/// Checks that each accepted job has finished, and that its outputs are readable and in the catalog.
 async fn check_jobs(process: Arc<Process>) -> Outcome {
     let state = read(&process).await?;
     let jobs: Vec<JobId> = process.world.jobs.lock().iter().copied().collect();
@@ -303,6 +303,13 @@ async fn check_jobs(process: Arc<Process>) -> Outcome {
         while let Some(batch) = results.next().await.map_err(text)? {
             if let Some(result) = batch.iter().find(|result| result.is_success && result.stdout.as_deref() != Some(OUTPUT)) {
                 return Err(format!("job {job} has lost an output: {result:?}"));
+            }
+            let is_unlisted =
+                |task| state.jobs[&job].tasks.get(task).is_some_and(|task| task.stopped_without_output().is_some());
+            if let Some(result) =
+                batch.iter().find(|result| result.is_output_lost || result.run.is_some() && is_unlisted(result.task))
+            {
+                return Err(format!("the catalog does not keep an output of job {job}: {result:?}"));
             }
         }
     }

@@ -40,6 +40,21 @@ fn tasks_with_unreplicated_output_rerun_after_their_node_dies() {
 }
 
 #[test]
+fn outputs_are_read_from_their_copies_while_a_dead_node_is_still_listed_as_up() {
+    let mut cluster = fakes_of("jobs-copy", 2, 1);
+    cluster.node(0).json(&["node", "cordon", "node-0"]);
+    let id = submit_ok(cluster.node(0), &job(3, &["sleep", "1"]));
+    ended(cluster.node(0), &id);
+    let before = results(cluster.node(0), &id);
+    check(&before, 3, |_, result| result["run"]["node"] == "node-1");
+    cluster.crash(1);
+    // The log comes first: results are retried, which would hide a failure.
+    let log = cluster.node(0).http("GET", &format!("/v1/jobs/{id}/tasks/0/log"), b"");
+    assert_eq!(log.status, 200, "{log:?}");
+    assert_eq!(results(cluster.node(0), &id), before);
+}
+
+#[test]
 fn stalled_node_adds_no_results_when_it_returns() {
     let cluster = fakes("jobs-f");
     let request = with(job(60, &["sleep", "3000"]), json!({ "replicas": 3 }));

@@ -124,3 +124,23 @@ fn released_payload_is_removed_within_a_minute() {
     assert_eq!(store.clear_payloads(&BTreeSet::new(), now + Duration::from_mins(1)).unwrap().len(), 1);
     assert!(store.is_empty().unwrap());
 }
+
+#[test]
+fn outputs_of_stopped_tasks_are_checked_after_each_write_and_restart() {
+    let directory = tempfile::tempdir().unwrap();
+    let store = open(directory.path());
+    let stopped = |task| of(1, task, Job::STOP_EPOCH_MIN.0);
+    let job = stopped(0).job;
+    store.put(&[(of(1, 1, 1), record("a"))]).unwrap();
+    assert!(store.unchecked_jobs().is_empty());
+    store.put(&[0, 1, 2].map(|task| (stopped(task), record("b")))).unwrap();
+    let before = store.unchecked_jobs()[&job];
+    store.put(&[(stopped(5), record("c"))]).unwrap();
+    store.mark_checked(job, before);
+    store.mark_checked(job, store.unchecked_jobs()[&job]);
+    assert!(store.unchecked_jobs().is_empty());
+    drop(store);
+    let store = open(directory.path());
+    assert!(store.unchecked_jobs().contains_key(&job));
+    assert_eq!(store.attempts(job, &[1..2, 3..9], Job::STOP_EPOCH_MIN).unwrap(), [1, 5].map(stopped));
+}
