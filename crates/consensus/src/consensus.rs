@@ -327,6 +327,12 @@ impl Consensus {
         self.inner.leader().map(|(member, _)| member.0)
     }
 
+    /// Returns whether this member follows a leader, and has just had a message from it. Sends nothing.
+    #[must_use]
+    pub fn hears_leader(&self) -> bool {
+        self.inner.search.lock().is_in_contact(self.inner.timing)
+    }
+
     /// Returns the voters of the last committed membership. During joint consensus, only those in both configurations.
     #[must_use]
     pub fn voters(&self) -> Vec<NodeId> {

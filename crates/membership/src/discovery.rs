@@ -48,7 +48,8 @@ pub(crate) async fn find_voters((member, client, names): (Arc<Membership>, Clien
         }
         join_all(addresses.into_iter().map(&identify)).await;
         tokio::time::sleep(CHECK_INTERVAL).await;
-        while member.read().await.is_ok() {
+        // A read by every node would load the leader. A leader without a quorum looks for the voters itself.
+        while member.consensus.hears_leader() || member.read().await.is_ok() {
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }
