@@ -77,7 +77,9 @@ async fn serve(listener: TcpListener, services: Arc<Services>) {
     // Each connection holds a reference to its guest's entry.
     let mut open: HashMap<Ipv4Addr, Weak<()>> = HashMap::new();
     loop {
-        let Ok((stream, from)) = listener.accept().await else {
+        let Ok((stream, from)) =
+            listener.accept().await.inspect_err(|error| tracing::warn!(%error, "cannot accept a connection"))
+        else {
             // Most likely the process is out of file descriptors.
             tokio::time::sleep(Duration::from_millis(50)).await;
             continue;

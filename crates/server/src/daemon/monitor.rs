@@ -37,7 +37,8 @@ pub(super) async fn start(address: SocketAddr, app: App) -> Result<(), StartErro
 async fn accept(listener: TcpListener, router: Router) {
     let mut connections = VecDeque::<AbortHandle>::new();
     loop {
-        let Ok((stream, _)) = listener.accept().await else {
+        let Ok((stream, _)) = listener.accept().await.inspect_err(|error| tracing::warn!(%error, "cannot accept a connection"))
+        else {
             tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             continue;
         };

@@ -120,8 +120,12 @@ impl LocalVolumes {
             let state = loop {
                 match self.member.read().await {
                     Ok(state) => break state,
-                    Err(_) => tokio::time::sleep(READ_RETRY_DELAY).await,
+                    // Giving up would kill a machine that most likely has its locks.
+                    Err(error) => {
+                        tracing::warn!(machine = %record.id, volume = %name, %error, "cannot check a volume's lock; will retry")
+                    }
                 }
+                tokio::time::sleep(READ_RETRY_DELAY).await;
             };
             if find(&state, &name)?.0.writer.is_none_or(|writer| writer.machine != record.id) {
                 return Err(changed(&name, record.id));
