@@ -122,6 +122,7 @@ pub(crate) async fn load(
 ///
 /// Machines that were forked from the image keep running. Level `submit` may remove images in memory that forks and branches
 /// have created or opened. Saved images, and those that a template or a job of the cluster refers to, require `admin`.
+/// In a cluster a saved image is a template, whose deleted copy is stored again; remove the template instead.
 #[utoipa::path(
     delete,
     path = "/v1/images/{id}",

@@ -140,7 +140,7 @@ pub(super) const SECTIONS: [(&str, &[Example]); 13] = [
     (
         "Store",
         &[
-            runs("store_usage", &["ask /v1/store | jq '.tenants[].images | map(.name)'"]),
+            runs("store_usage", &["ask /v1/store | jq '.tenants[].images | map(.name) | min'"]),
             runs("store_objects", &["ask /v1/store/objects | jq '.objects | map(.kind) | unique'"]),
             runs("store_collect", &["ask /v1/store/gc -X POST"]),
             runs("store_scrub", &["ask /v1/store/scrub -X POST"]),
