@@ -14,6 +14,8 @@ use thiserror::Error;
 
 /// Number of PBKDF2 rounds that OWASP recommends for SHA-256 (2023).
 const ROUNDS: u32 = 600_000;
+/// Number of rounds for new files, which record it. Tests start hundreds of clusters, so their debug builds use fewer.
+const SEALING_ROUNDS: u32 = if cfg!(all(feature = "testing", debug_assertions)) { 1000 } else { ROUNDS };
 /// Maximum number of PBKDF2 rounds that a file may specify. The limit is needed because the rounds run before the file is
 /// authenticated.
 const ROUNDS_MAX: u32 = 10_000_000;
@@ -143,10 +145,10 @@ impl Sealed {
         let (mut salt, mut nonce, mut bytes) = ([0; 16], [0; 12], secret.to_vec());
         let random = SystemRandom::new();
         random.fill(&mut salt).and_then(|()| random.fill(&mut nonce)).map_err(|_| SealError::NoRandomness)?;
-        let key = passphrase.key(&salt, ROUNDS)?;
+        let key = passphrase.key(&salt, SEALING_ROUNDS)?;
         let nonce_of = Nonce::assume_unique_for_key(nonce);
         key.seal_in_place_append_tag(nonce_of, Aad::empty(), &mut bytes).map_err(|_| SealError::NoRandomness)?;
-        Ok(Self { rounds: ROUNDS, salt, nonce, bytes })
+        Ok(Self { rounds: SEALING_ROUNDS, salt, nonce, bytes })
     }
 
     /// Decrypts the secret.
