@@ -310,21 +310,25 @@ impl Images {
     /// [`NodeError`] if an image's residency cannot be queried.
     pub fn held_images(&self, is_wanted: impl Fn(&Digest) -> bool) -> Result<Vec<HeldImage>, NodeError> {
         let images = self.registry.images_where(|image| image.facts.digest.as_ref().is_some_and(&is_wanted)).into_iter();
-        let held = images.filter_map(|image| Some(self.held(&image.facts, image.facts.digest?)));
+        let held = images.filter_map(|image| Some(self.held(&image, image.facts.digest?)));
         Ok(held.collect::<Result<Vec<_>, _>>()?.into_iter().flatten().collect())
     }
 
     /// Builds the report of an image for the cluster. Returns `None` if the image's fetch has failed, because this node then
     /// does not count as a holder.
-    fn held(&self, facts: &ImageFacts, digest: Digest) -> Result<Option<HeldImage>, NodeError> {
+    fn held(&self, image: &Image, digest: Digest) -> Result<Option<HeldImage>, NodeError> {
+        let facts = &image.facts;
         let residency = self.engine.residency(facts.id)?;
         let key = ImageKey { tenant: facts.tenant.clone(), digest };
-        let (percent, data_bytes) = (residency.settled_percent(), residency.data_bytes);
+        // A stored template shares its memory with a remote image of the same digest, which may still be arriving. If it counted as
+        // partial, the cluster would take it as lost and fail its tasks.
+        let is_stored = matches!(image.origin, Origin::Store) && image.name.is_some();
+        let percent = if is_stored { 100 } else { residency.settled_percent() };
         let held = HeldImage {
             id: facts.id,
             key,
             percent,
-            data_bytes,
+            data_bytes: residency.data_bytes,
             ram_bytes: facts.ram_bytes,
             vcpus: facts.class.vcpu_count(),
             cpu: facts.cpu.clone(),
@@ -347,9 +351,9 @@ impl Images {
     /// # Errors
     /// [`NodeError`] if the image is unknown or cannot be hashed.
     pub fn hashed_image(&self, given: &str) -> Result<HeldImage, NodeError> {
-        let facts = self.hashed(given)?.image.facts;
-        let digest = facts.digest.ok_or_else(|| NodeError::UnknownImage { id: given.to_owned() })?;
-        self.held(&facts, digest)?.ok_or_else(|| NodeError::UnknownImage { id: given.to_owned() })
+        let image = self.hashed(given)?.image;
+        let digest = image.facts.digest.ok_or_else(|| NodeError::UnknownImage { id: given.to_owned() })?;
+        self.held(&image, digest)?.ok_or_else(|| NodeError::UnknownImage { id: given.to_owned() })
     }
 
     /// Returns a template's image, loading and hashing it if necessary.

@@ -13,7 +13,7 @@ use crate::engine::Guest;
 use crate::error::NodeError;
 use crate::fake::FakeEngine;
 use crate::lifecycle::Step;
-use crate::registry::Exit;
+use crate::registry::{Exit, Origin};
 use crate::settings::MachineSettings;
 
 fn service(options: &str) -> Arc<Service> {
@@ -166,4 +166,19 @@ fn dropped_transition_restarts_its_machine_unless_it_is_fenced() {
     assert_eq!(state(), (Lifecycle::Running, false));
     stopped(Step::Pause).fence();
     assert_eq!(state(), (Lifecycle::Pausing, true), "another node may run the machine");
+}
+
+#[test]
+fn stored_template_stays_complete_while_the_memory_that_it_shares_arrives() {
+    let service = service("settle_ms=600000");
+    let holder = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let images = service.images();
+    let name = FullName::parse("demo").unwrap();
+    let id = images.open_image(&name.tenant, Digest::of(b"demo"), vec![holder.local_addr().unwrap()]).unwrap();
+    let percent = || images.held_images(|_| true).unwrap()[0].percent;
+    assert!(percent() < 100);
+    let facts = images.image(&id.to_string()).unwrap().image.facts;
+    images.registry.remove_image(id);
+    images.register_image(facts, Origin::Store, Some(name));
+    assert_eq!(percent(), 100);
 }
