@@ -16,7 +16,7 @@ use types::NodeId;
 use crate::outputs::{Store, blocking};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// How long the node that ran a task leaves this to the node with the copy, which can name both of them.
+/// Delay before a node records its own outputs. The node with the copy goes first, because its log entry lists both holders.
 const OWN_OUTPUT_DELAY: Duration = Duration::from_secs(2);
 /// Maximum number of tasks in a log entry.
 const ENTRY_TASKS_MAX: usize = 2000;
