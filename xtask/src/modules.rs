@@ -12,7 +12,7 @@ use anyhow::{Context, Result};
 use syn::visit::{self, Visit};
 
 /// Names of test support modules, which are exempt from the import cycle check.
-const EXEMPT: &[&str] = &["harness", "fuzzing", "fakes", "testing", "fake", "fake_network", "tests"];
+const EXEMPT: &[&str] = &["harness", "fuzzing", "fakes", "testing", "fake", "tests"];
 
 /// A module's path as a list of names from the crate root. The root itself has the empty path.
 type ModulePath = Vec<String>;

@@ -1,11 +1,20 @@
-//! Remote forks between two node processes with fake engines and a fake network.
+//! Remote forks between two node processes with fake engines.
 
-use std::net::TcpListener;
+use std::net::UdpSocket;
 use std::process::Stdio;
+use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
+use node::offer::ImageServer;
+use node::peers::{Serve, Stream};
+use node::quic::{self, Credentials, Listener};
+use node::{DataDirectory, Network, NetworkSettings};
 use serde_json::{Value, json};
+use tempfile::TempDir;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::runtime::Runtime;
 
-use crate::support::{CliOutput, Node, eventually, ids};
+use crate::support::{CliOutput, DEADLINE, Node, eventually, ids};
 
 /// Starts two listening nodes that trust each other.
 fn two(fake_a: &str, fake_b: &str) -> (Node, Node) {
@@ -33,7 +42,7 @@ fn image_of(node: &Node, more: &[&str]) -> String {
 
 /// Returns a loopback address with no listener.
 fn nowhere() -> String {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string()
+    UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string()
 }
 
 fn refused(said: &CliOutput, exit: i32, code: &str) {
@@ -123,6 +132,8 @@ fn watch_exits_when_the_image_is_lost_or_on_timeout() {
     assert!(b.cli(&["show", &image]).out.contains("no: PAGE_SOURCE_LOST: all holders are gone"));
 
     let slow = Node::start("settle_ms=3600000");
+    trust(&a, &slow, &["default"]);
+    trust(&slow, &a, &["default"]);
     let image = slow.json(&["fork", &digest, "--from", &address(&a)])["image"]["id"].as_str().unwrap().to_owned();
     let said = slow.cli(&["watch", &image, "--timeout", "300ms", "--output", "json"]);
     assert_eq!(said.code, Some(4), "{said:?}");
@@ -141,18 +152,20 @@ fn untrusted_nodes_cannot_request_forks() {
     let image = image_of(&a, &[]);
     let on = address(&b);
     let fork = ["fork", image.as_str(), "--on", on.as_str(), "--output", "json"];
+    trust(&a, &b, &["default", "team-7"]);
+    refused(&a.cli(&fork), 4, "NOT_TRUSTED");
+    trust(&b, &a, &["team-7"]);
     let said = a.cli(&fork);
     refused(&said, 4, "REFUSED");
     assert!(said.err.contains("is not trusted with images of tenant default") && said.err.contains("trust add"), "{said:?}");
-    trust(&b, &a, &["team-7"]);
-    refused(&a.cli(&fork), 4, "REFUSED");
+
     let of_team = image_of(&a, &["--tenant", "team-7"]);
     assert_eq!(a.cli(&["fork", &of_team, "--on", &on]).code, Some(0), "without a restart");
     assert_eq!(b.json(&["image", "ls"])["images"][0]["tenant"], "team-7");
     let other = a.cli(&["fork", &of_team, "--on", &on, "--tenant", "default", "--output", "json"]);
     refused(&other, 4, "OTHER_TENANT");
     b.cli(&["trust", "rm", a.json(&["trust", "show"])["node"].as_str().unwrap()]);
-    refused(&a.cli(&["fork", &of_team, "--on", &on, "--output", "json"]), 4, "REFUSED");
+    refused(&a.cli(&["fork", &of_team, "--on", &on, "--output", "json"]), 4, "NOT_TRUSTED");
     assert_eq!(b.machines().len(), 1);
 }
 
@@ -160,7 +173,13 @@ fn untrusted_nodes_cannot_request_forks() {
 fn tenants_with_the_same_image_each_fork_their_own() {
     let listening = ["--listen", "127.0.0.1:0"];
     let (a, b) = (Node::start_with("", &listening), Node::start(""));
+    trust(&a, &b, &["default", "team-7"]);
+    trust(&b, &a, &["default"]);
     let (image, from) = (image_of(&a, &[]), address(&a));
+    let archive = a.path().join("archive");
+    a.json(&["image", "save", &image, "warm"]);
+    a.export("warm", &archive);
+    a.json(&["template", "import", "team-7/warm", archive.to_str().unwrap()]);
     let image = a.json(&["image", "digest", &image])["digest"].as_str().unwrap().to_owned();
     for tenant in ["default", "team-7"] {
         b.json(&["fork", &image, "--tenant", tenant, "--from", &from]);
@@ -201,8 +220,9 @@ fn remote_fork_errors_name_the_cause() {
 #[test]
 fn abandoned_fork_leaves_no_machine() {
     let (a, b) = two("", "fork_ms=300");
-    let as_a = a.json(&["trust", "show"])["node"].as_str().unwrap().parse::<uuid::Uuid>().unwrap();
-    let remote = json!({"remote": {"image": "a".repeat(64), "holders": [address(&a)]}});
+    let peer = RawPeer::trusted_by(&b);
+    let digest = &a.json(&["image", "digest", &image_of(&a, &[])])["digest"];
+    let remote = json!({"remote": {"image": digest, "holders": [address(&a)]}});
     let request = |from: &Value, more: Value, within_ms: u64| {
         let mut body = json!({"from": from, "count": 3});
         body.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
@@ -210,7 +230,7 @@ fn abandoned_fork_leaves_no_machine() {
         let head = format!("farfork-within-ms: {within_ms}\r\ncontent-length: {}\r\n", body.len());
         format!("POST /v1/forks HTTP/1.1\r\nhost: farfork\r\nconnection: close\r\n{head}\r\n{body}")
     };
-    let fork = |from: &Value, more: Value, within_ms: u64| request_as(&b, as_a, &request(from, more, within_ms));
+    let fork = |from: &Value, more: Value, within_ms: u64| peer.request(&b, &request(from, more, within_ms));
     assert!(fork(&remote, json!({}), 1).contains("DEADLINE_EXCEEDED"));
     eventually("the children are killed", || b.machines().is_empty());
     assert_eq!(b.json(&["ls", "--all"])["machines"].as_array().unwrap().len(), 3, "the children had started");
@@ -218,7 +238,7 @@ fn abandoned_fork_leaves_no_machine() {
     // the connection open longer on each attempt.
     let mut held = std::time::Duration::ZERO;
     eventually("more children have started", || {
-        let said = send_as(&b, as_a, &request(&remote, json!({}), 100));
+        let said = peer.send(&b, &request(&remote, json!({}), 100));
         held += std::time::Duration::from_millis(20);
         std::thread::sleep(held);
         drop(said);
@@ -232,12 +252,12 @@ fn abandoned_fork_leaves_no_machine() {
         assert!(fork(&from, more, 60_000).contains("BAD_REQUEST"));
     }
     for route in ["GET /v1/machines", "GET /v1/trust", "POST /v1/machines/kill", "GET /v1/node", "GET /metrics"] {
-        let said = request_as(&b, as_a, &format!("{route} HTTP/1.1\r\nhost: farfork\r\nconnection: close\r\n\r\n"));
+        let said = peer.request(&b, &format!("{route} HTTP/1.1\r\nhost: farfork\r\nconnection: close\r\n\r\n"));
         assert!(said.contains("404") && said.contains("UNKNOWN_ROUTE"), "{route}: {said}");
     }
     eventually("no machine is left", || b.machines().is_empty());
     for garbage in ["\u{7}\r\n\r\n", "POST /v1/forks HTTP/1.1\r\ncontent-length: 3\r\nconnection: close\r\n\r\n{}}"] {
-        assert!(request_as(&b, as_a, garbage).contains(" 400 "), "{garbage:?}");
+        assert!(peer.request(&b, garbage).contains(" 400 "), "{garbage:?}");
     }
     assert_eq!(b.http("GET", "/v1/node", b"").status, 200);
 }
@@ -247,7 +267,8 @@ fn responses_of_other_nodes_are_validated() {
     let node = Node::start_with("", &["--listen", "127.0.0.1:0"]);
     let image = image_of(&node, &[]);
     let fork = |response: &[u8]| {
-        let on = liar(response.to_vec());
+        let peer = RawPeer::trusted_by(&node);
+        let on = peer.respond_with(response);
         node.cli(&["fork", &image, "-n", "2", "--on", &on])
     };
     let http = |status: &str, body: &Value| {
@@ -268,38 +289,66 @@ fn responses_of_other_nodes_are_validated() {
     assert_eq!(node.http("GET", "/v1/node", b"").status, 200);
 }
 
-/// Starts a server that responds to the first connection with these bytes. Returns its address.
-fn liar(response: Vec<u8>) -> String {
-    use std::io::{Read, Write};
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = listener.local_addr().unwrap().to_string();
-    std::thread::spawn(move || {
-        let (mut stream, _) = listener.accept().unwrap();
-        // Read the caller's ID and the start of the request.
-        let mut received = [0; 64];
-        stream.read_exact(&mut received).unwrap();
-        let _ = stream.write_all(&response);
-    });
-    address
+/// A trusted node that sends and responds with arbitrary bytes.
+struct RawPeer {
+    network: Network,
+    listener: Listener,
+    runtime: Runtime,
+    _data: TempDir,
 }
 
-/// Sends a request as the node with this ID.
-fn send_as(node: &Node, id: uuid::Uuid, text: &str) -> std::net::TcpStream {
-    use std::io::Write;
-    let mut stream = std::net::TcpStream::connect(address(node)).unwrap();
-    stream.set_read_timeout(Some(crate::support::DEADLINE)).unwrap();
-    stream.write_all(&[id.as_bytes(), text.as_bytes()].concat()).unwrap();
-    stream
+impl RawPeer {
+    fn trusted_by(node: &Node) -> Self {
+        let runtime = Runtime::new().unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let data = DataDirectory::open(directory.path()).unwrap();
+        let credentials = Credentials::open(&data, None).unwrap();
+        let offers = ImageServer::empty(credentials.trust.clone());
+        let settings = NetworkSettings { listen: Some(([127, 0, 0, 1], 0).into()), ..Default::default() };
+        let handle = runtime.handle().clone();
+        let _entered = handle.enter();
+        let (network, _, listener) = quic::open(&settings, &data, &credentials, &offers, Vec::new()).unwrap();
+        network.trust.add(&node.cli(&["trust", "show"]).out, [Default::default()].into()).unwrap();
+        let body = json!({"certificate": network.trust.own().pem}).to_string();
+        assert_eq!(node.http("POST", "/v1/trust", body.as_bytes()).status, 200);
+        Self { network, listener, runtime, _data: directory }
+    }
+
+    /// Responds to all requests with these bytes. Returns the address.
+    fn respond_with(&self, response: &[u8]) -> String {
+        self.runtime.block_on(async { self.listener.serve_with(Arc::new(FixedResponse(response.to_vec()))) });
+        self.network.listening.unwrap().to_string()
+    }
+
+    fn send(&self, node: &Node, text: &str) -> Box<dyn Stream> {
+        self.runtime.block_on(async {
+            let mut stream = self.network.peers.connect(address(node).parse().unwrap()).await.unwrap();
+            stream.write_all(text.as_bytes()).await.unwrap();
+            stream
+        })
+    }
+
+    fn request(&self, node: &Node, text: &str) -> String {
+        let mut stream = self.send(node, text);
+        let mut response = Vec::new();
+        // Ignore a read error: the node may reset the stream.
+        let _ =
+            self.runtime.block_on(async { tokio::time::timeout(DEADLINE, stream.read_to_end(&mut response)).await.unwrap() });
+        String::from_utf8_lossy(&response).into_owned()
+    }
 }
 
-/// Like `send_as`, and returns the response.
-fn request_as(node: &Node, id: uuid::Uuid, text: &str) -> String {
-    use std::io::Read;
-    let mut stream = send_as(node, id, text);
-    let mut response = Vec::new();
-    // Ignore a read error: the node may reset the connection.
-    let _ = stream.read_to_end(&mut response);
-    String::from_utf8_lossy(&response).into_owned()
+struct FixedResponse(Vec<u8>);
+
+impl Serve for FixedResponse {
+    fn serve(&self, _peer: types::NodeId, _role: identity::Role, mut stream: Box<dyn Stream>) -> BoxFuture<'static, ()> {
+        let response = self.0.clone();
+        Box::pin(async move {
+            stream.write_all(&response).await.unwrap();
+            stream.shutdown().await.unwrap();
+            let _ = stream.read_to_end(&mut Vec::new()).await;
+        })
+    }
 }
 
 #[test]

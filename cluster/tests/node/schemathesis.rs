@@ -34,14 +34,8 @@ const NEVER: &Without = &[
 
 #[test]
 fn responses_match_the_description() {
-    let without = [
-        ("templates_export", "the fake engine has no guests and responds with 503"),
-        ("templates_import", "the same"),
-        ("volumes_export_volume", "the same"),
-        ("volumes_import_volume", "the same"),
-        ("templates_build", "the same"),
-        ("templates_content", "the same"),
-    ];
+    let without =
+        [("templates_build", "the fake engine has no guests and responds with 503"), ("templates_content", "the same")];
     run(&Node::start(""), &without);
 }
 

@@ -6,11 +6,11 @@ use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use node::fake::{FakeEngine, FakeOptions};
-use node::{Engine, Service};
+use node::fake::FakeEngine;
+use node::quic::Credentials;
+use node::{DataDirectory, Service};
 use serde_json::Value;
 use server::{Access, App, Limits, Socket, serve};
 use tempfile::TempDir;
@@ -196,8 +196,8 @@ impl InProcess {
         let directory = tempfile::tempdir().unwrap();
         let socket = directory.path().join("s");
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-        let options: FakeOptions = fake.parse().unwrap();
-        let engine: Arc<dyn Engine> = Arc::new(FakeEngine::new(options));
+        let data = DataDirectory::open(&directory.path().join("data")).unwrap();
+        let (engine, _) = FakeEngine::start(fake.parse().unwrap(), &data, &Credentials::open(&data, None).unwrap()).unwrap();
         let service = Service::start(engine, None);
         let app = App::new(service, uuid::Uuid::nil(), limits);
         let bound = Socket::bind(&socket).unwrap();

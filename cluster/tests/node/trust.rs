@@ -5,75 +5,54 @@ use std::io::Write;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
+use identity::{Fingerprint, Identity, Role, Trust};
 use node::DataDirectory;
-use node::fake_network::{FakeCertificates, certificate};
-use node::trust::{Certificate, CertificateError, Certificates, TrustError, TrustStore, Trusted};
+use node::trust::{TrustError, TrustStore};
 use serde_json::{Value, json};
-use types::{Digest, NodeId, Tenant};
+use types::{NodeId, Tenant};
 use uuid::Uuid;
 
 use crate::support::{CliOutput, Node};
 
-/// Records which certificates are currently accepted.
-struct Recorder {
-    certificates: FakeCertificates,
-    accepted: Mutex<BTreeSet<Digest>>,
-}
-
-impl Certificates for Recorder {
-    fn own(&self) -> Certificate {
-        self.certificates.own()
-    }
-
-    fn parse(&self, pem: &str) -> Result<Certificate, CertificateError> {
-        self.certificates.parse(pem)
-    }
-
-    fn accept(&self, trusted: &Trusted) {
-        self.accepted.lock().unwrap().insert(trusted.certificate.fingerprint);
-    }
-
-    fn withdraw(&self, certificate: &Certificate) {
-        assert!(self.accepted.lock().unwrap().remove(&certificate.fingerprint), "the certificate was never accepted");
-    }
-}
-
-impl Recorder {
-    fn new() -> Arc<Self> {
-        let certificates = FakeCertificates::new(of_node(0xA, 3_600));
-        Arc::new(Self { certificates, accepted: Mutex::default() })
-    }
-
-    fn accepted(&self) -> BTreeSet<Digest> {
-        self.accepted.lock().unwrap().clone()
-    }
+struct Certificate {
+    node: NodeId,
+    fingerprint: Fingerprint,
+    pem: String,
 }
 
 fn of_node(number: u128, seconds: u64) -> Certificate {
-    certificate(NodeId::from_uuid(Uuid::from_u128(number)), SystemTime::now() + Duration::from_secs(seconds))
+    let node = NodeId::from_uuid(Uuid::from_u128(number));
+    let until = SystemTime::now() + Duration::from_secs(seconds);
+    let identity = Identity::generate_valid(node, Role::Learner, SystemTime::UNIX_EPOCH, until).unwrap();
+    Certificate { node, fingerprint: identity.certificate().peer().fingerprint, pem: identity.certificate_pem().to_owned() }
+}
+
+/// Returns the certificates that connections accept.
+fn accepted(connections: &Trust) -> BTreeSet<Fingerprint> {
+    connections.peers().iter().map(|trusted| trusted.peer.fingerprint).collect()
 }
 
 fn tenants(names: &[&str]) -> BTreeSet<Tenant> {
     names.iter().map(|name| name.parse().unwrap()).collect()
 }
 
-fn open(path: &Path, recorder: &Arc<Recorder>) -> Result<TrustStore, TrustError> {
+fn open(path: &Path, connections: &Trust) -> Result<TrustStore, TrustError> {
     let data = DataDirectory::open(path).unwrap();
-    TrustStore::open(data.trust(), Arc::clone(recorder) as Arc<dyn Certificates>)
+    let own = Identity::generate(NodeId::from_uuid(data.node()), Role::Learner).unwrap();
+    TrustStore::open(data.trust(), &own, connections.clone(), drop)
 }
 
 #[test]
 fn trust_applies_at_once_and_survives_a_restart() {
     let directory = tempfile::tempdir().unwrap();
-    let recorder = Recorder::new();
-    let trust = open(directory.path(), &recorder).unwrap();
+    let connections = Trust::new();
+    let trust = open(directory.path(), &connections).unwrap();
     let (b, c) = (of_node(0xB, 3_600), of_node(0xC, 3_600));
     trust.add(&b.pem, tenants(&["default", "team-7"])).unwrap();
     trust.add(&c.pem, tenants(&["default"])).unwrap();
-    assert_eq!(recorder.accepted(), BTreeSet::from([b.fingerprint, c.fingerprint]));
+    assert_eq!(accepted(&connections), BTreeSet::from([b.fingerprint, c.fingerprint]));
     assert!(trust.allows(b.node, &"team-7".parse().unwrap()) && !trust.allows(c.node, &"team-7".parse().unwrap()));
     let file = directory.path().join(format!("trust/{}.pem", b.node));
     assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600);
@@ -83,29 +62,29 @@ fn trust_applies_at_once_and_survives_a_restart() {
     let newer = of_node(0xB, 7_200);
     let error = trust.add(&newer.pem, tenants(&["default"])).unwrap_err();
     assert_eq!(error.code().as_str(), "OTHER_CERTIFICATE");
-    assert_eq!(recorder.accepted(), BTreeSet::from([b.fingerprint, c.fingerprint]));
+    assert_eq!(accepted(&connections), BTreeSet::from([b.fingerprint, c.fingerprint]));
     // Adding a trusted certificate again replaces its list of tenants. Text around the first PEM block is ignored.
     trust.add(&format!("of node B\n{}{}", b.pem, c.pem), tenants(&["team-8"])).unwrap();
     assert!(!trust.allows(b.node, &"team-7".parse().unwrap()) && trust.allows(b.node, &"team-8".parse().unwrap()));
     trust.remove(&b.node.to_string()).unwrap();
     trust.add(&newer.pem, tenants(&["team-8"])).unwrap();
     trust.remove(&c.node.to_string()).unwrap();
-    assert_eq!(recorder.accepted(), BTreeSet::from([newer.fingerprint]));
+    assert_eq!(accepted(&connections), BTreeSet::from([newer.fingerprint]));
     let listed = trust.list();
     drop(trust);
 
-    let recorder = Recorder::new();
-    let again = open(directory.path(), &recorder).unwrap();
+    let connections = Trust::new();
+    let again = open(directory.path(), &connections).unwrap();
     assert_eq!(again.list(), listed);
-    assert_eq!(recorder.accepted(), BTreeSet::from([newer.fingerprint]));
+    assert_eq!(accepted(&connections), BTreeSet::from([newer.fingerprint]));
     assert_eq!(std::fs::read_dir(directory.path().join("trust")).unwrap().count(), 1, "nothing else is left");
 }
 
 #[test]
 fn invalid_trust_changes_have_no_effect() {
     let directory = tempfile::tempdir().unwrap();
-    let recorder = Recorder::new();
-    let trust = open(directory.path(), &recorder).unwrap();
+    let connections = Trust::new();
+    let trust = open(directory.path(), &connections).unwrap();
     let good = of_node(0xB, 3_600).pem;
     let long = format!("{}{good}", " ".repeat(TrustStore::PEM_BYTES_MAX));
     let many: BTreeSet<Tenant> = (0..=TrustStore::TENANTS_MAX).map(|number| format!("t{number}").parse().unwrap()).collect();
@@ -126,19 +105,31 @@ fn invalid_trust_changes_have_no_effect() {
         assert_eq!(error.code().as_str(), code, "{error}");
         assert!(!error.remedy().is_empty(), "{error}");
     }
-    assert!(trust.list().is_empty() && recorder.accepted().is_empty());
+    assert!(trust.list().is_empty() && accepted(&connections).is_empty());
     assert_eq!(std::fs::read_dir(directory.path().join("trust")).unwrap().count(), 0);
+}
+
+#[test]
+fn certificate_is_accepted_however_it_was_saved() {
+    let directory = tempfile::tempdir().unwrap();
+    let trust = open(directory.path(), &Trust::new()).unwrap();
+    let pem = of_node(0xB, 3_600).pem;
+    for text in [pem.trim_end().to_owned(), pem.replace('\n', "\r\n"), pem.replace('\n', " \n  "), format!("\u{feff}{pem}")] {
+        assert_eq!(trust.add(&text, tenants(&["default"])).unwrap().certificate.pem, pem, "{text:?}");
+    }
+    let error = trust.add(&pem.replace('\n', " "), tenants(&["default"])).unwrap_err();
+    assert!(error.to_string().contains("line breaks are missing"), "{error}");
 }
 
 #[test]
 fn ambiguous_id_suffix_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
-    let trust = open(directory.path(), &Recorder::new()).unwrap();
+    let trust = open(directory.path(), &Trust::new()).unwrap();
     for number in [0x1_5555, 0x2_5555] {
         trust.add(&of_node(number, 3_600).pem, tenants(&["default"])).unwrap();
     }
     assert!(matches!(trust.remove("5555"), Err(TrustError::Ambiguous { count: 2, .. })));
-    assert_eq!(trust.remove("15555").unwrap().certificate.node, NodeId::from_uuid(Uuid::from_u128(0x1_5555)));
+    assert_eq!(trust.remove("15555").unwrap().certificate.peer().node, NodeId::from_uuid(Uuid::from_u128(0x1_5555)));
 }
 
 #[test]
@@ -160,10 +151,10 @@ fn corrupt_file_is_named_and_no_certificate_is_accepted() {
         let directory = tempfile::tempdir().unwrap();
         drop(DataDirectory::open(directory.path()).unwrap());
         std::fs::write(directory.path().join("trust").join(file), bytes).unwrap();
-        let recorder = Recorder::new();
-        let error = open(directory.path(), &recorder).err().unwrap();
+        let connections = Trust::new();
+        let error = open(directory.path(), &connections).err().unwrap();
         assert!(error.to_string().contains(file) && error.code().as_str() == "STORE", "{error}");
-        assert!(recorder.accepted().is_empty());
+        assert!(accepted(&connections).is_empty());
     }
     // When the trust store is opened, a leftover `.new` file is ignored, and a symlink is an error instead of being followed.
     let directory = tempfile::tempdir().unwrap();
@@ -171,9 +162,9 @@ fn corrupt_file_is_named_and_no_certificate_is_accepted() {
     let elsewhere = directory.path().join("elsewhere");
     std::fs::write(&elsewhere, &whole).unwrap();
     std::fs::write(directory.path().join("trust").join(format!("{other}.new")), b"half").unwrap();
-    assert!(open(directory.path(), &Recorder::new()).unwrap().list().is_empty());
+    assert!(open(directory.path(), &Trust::new()).unwrap().list().is_empty());
     symlink(&elsewhere, directory.path().join("trust").join(&name)).unwrap();
-    assert!(matches!(open(directory.path(), &Recorder::new()), Err(TrustError::Io { .. })));
+    assert!(matches!(open(directory.path(), &Trust::new()), Err(TrustError::Io { .. })));
 }
 
 #[test]

@@ -7,9 +7,9 @@ use api::wire::{BackupAnswer, BackupLocation, BackupProblem, BackupRequest, Rest
 use api::{Caller, ErrorCode};
 use control::state::format::WITH_CATALOG;
 use membership::background::{run_to_completion, supervise};
-use membership::placing::name_of;
+use membership::placing::check_format;
 use membership::seal::Passphrase;
-use membership::{ClusterError, Membership, OperationError};
+use membership::{Membership, OperationError};
 use node::NodeError;
 use store::Store;
 use tokio::runtime::Handle;
@@ -45,7 +45,7 @@ impl Backups {
     /// Makes backups an origin of the store, and continues to fetch the templates of an interrupted restore. Must be called within
     /// a Tokio runtime, and before any template is forked.
     pub fn start(self: &Arc<Self>) {
-        let Some(store) = self.services.local.service().images().store() else { return };
+        let store = Arc::clone(self.services.local.store());
         store.add_origin(Arc::clone(&self.sources) as _);
         // The task below reports a failure.
         self.sources.update(&store).unwrap_or_default();
@@ -153,12 +153,8 @@ impl Backups {
         }
         member.wait_for_first_registration().await;
         let state = member.read().await?;
-        if let Some(node) = state.node_older_than(WITH_CATALOG) {
-            return Err(ClusterError::OlderNode(name_of(&state, node), "backups").into());
-        }
-        let no_store =
-            || OperationError::new(ErrorCode::Refused, "this node has no image store", "use a node that runs real machines");
-        Ok((Arc::clone(member), self.services.local.service().images().store().ok_or_else(no_store)?))
+        check_format(&state, WITH_CATALOG, "backups")?;
+        Ok((Arc::clone(member), Arc::clone(self.services.local.store())))
     }
 }
 

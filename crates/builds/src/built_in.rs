@@ -41,7 +41,7 @@ pub async fn ensure(builds: &Arc<Builds>, caller: &Caller, template: &str) -> Re
 }
 
 async fn build(builds: &Arc<Builds>, caller: &Caller, name: FullName, built_in: &BuiltIn) -> Result<(), BuildError> {
-    // A node without a store builds nothing, and the request then reports the unknown template.
+    // A node with a fake engine builds nothing, and the request then reports the unknown template.
     let Ok(settings) = builds.build_settings() else { return Ok(()) };
     let _lock = builds.locks.of(&name).lock_owned().await;
     if exists(builds, &name).await? {

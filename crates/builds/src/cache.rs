@@ -234,12 +234,11 @@ impl Builds {
 
     /// Returns all names of an image in the tenant of `like`.
     fn names_of(&self, like: &FullName, digest: Digest) -> Vec<Name> {
-        match (self.local.member(), self.local.service().images().store()) {
-            (Ok(member), _) if self.digest_of_name(like).is_some() => {
+        match self.local.member() {
+            Ok(member) if self.digest_of_name(like).is_some() => {
                 member.consensus.stale().templates.names_of(&like.tenant, digest).cloned().collect()
             }
-            (_, Some(store)) => store.names_of(&like.tenant, digest).into_iter().map(|entry| entry.name.name).collect(),
-            (_, None) => Vec::new(),
+            _ => self.local.store().names_of(&like.tenant, digest).into_iter().map(|entry| entry.name.name).collect(),
         }
     }
 

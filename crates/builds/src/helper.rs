@@ -79,7 +79,7 @@ impl Build<'_> {
 
     /// Runs a job whose result is a disk of `disk_bytes`. The import should be kept until the disk has been booted.
     pub(crate) async fn write_disk(&self, job: Job, disk_bytes: u64) -> Result<(File, EarlyImport), BuildError> {
-        let store = self.builds.local.service().images().store().ok_or(BuildError::Unavailable)?;
+        let store = self.builds.local.store();
         let (output, hold) = (self.builds.build_file()?, store.hold(&self.tenant).map_err(NodeError::from)?);
         let import = EarlyImport::start(&output, disk_bytes, hold)?;
         let disk = self.run_helper_on(job, &mut tokio::io::empty(), output).await?;

@@ -174,7 +174,7 @@ impl Builds {
 
     /// Lets this node run builds, and starts the task that prunes their cache. Must be called within a Tokio runtime.
     pub fn start_builds(self: &Arc<Self>, settings: BuildSettings) {
-        if self.local.service().images().store().is_some() && self.settings.set(settings).is_ok() {
+        if self.settings.set(settings).is_ok() {
             supervise("build cache", self, Self::prune_unused_builds);
         }
     }

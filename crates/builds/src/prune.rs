@@ -27,7 +27,7 @@ impl Builds {
     /// # Errors
     /// [`OperationError`] if there is no quorum, or the store cannot be written.
     pub async fn prune_builds(&self, caller: &Caller) -> Result<u64, OperationError> {
-        let stored = self.local.service().images().store().into_iter().flat_map(|store| store.entries());
+        let stored = self.local.store().entries().into_iter();
         let mut names: BTreeSet<FullName> = stored.map(|entry| entry.name).collect();
         if let Ok(member) = self.local.member() {
             let state = member.read().await?;
@@ -47,7 +47,7 @@ impl Builds {
         let caller = Caller::of_node(self.local.id(), None);
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            let is_short = self.local.service().images().store().is_some_and(|store| store.is_short_of_space());
+            let is_short = self.local.store().is_short_of_space();
             self.prune_unused(&caller, if is_short { BUILD_TIMEOUT } else { UNUSED_TIMEOUT }).await;
         }
     }

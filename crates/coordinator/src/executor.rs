@@ -53,10 +53,8 @@ pub(crate) fn executor(
     });
     let Interfaces { log, storage, peers } = wrap(Interfaces { log: node.clone(), storage: node.clone(), peers: node });
     let executor = Executor::new(member.authority_digest(), member.node(), member.timing, log, storage, peers);
-    if let Some(store) = host.service().images().store() {
-        let executor = Arc::downgrade(&executor);
-        store.stamp_new_names(move |name| executor.upgrade()?.stamp_for(name));
-    }
+    let weak = Arc::downgrade(&executor);
+    host.service().images().store().stamp_new_names(move |name| weak.upgrade()?.stamp_for(name));
     executor
 }
 
@@ -108,10 +106,7 @@ impl Storage for ThisNode {
         self.work(move |service| {
             let store = service.images().store();
             let image = |store::Entry { name, digest, origin, stamp, .. }| LocalFile {
-                is_damaged: store
-                    .as_ref()
-                    .zip(digest)
-                    .is_some_and(|(store, digest)| store.damage(&name.tenant, digest).is_some()),
+                is_damaged: digest.is_some_and(|digest| store.damage(&name.tenant, digest).is_some()),
                 is_incomplete: origin.is_some(),
                 file: File::Image(name),
                 digest,
@@ -129,8 +124,8 @@ impl Storage for ThisNode {
     }
 
     fn fetch(&self, image: NamedImage, sources: Vec<NodeId>) -> Reply<'_, ()> {
-        if let Some(volumes) = self.host.service().volumes().filter(|_| Kind::of(&image.name.name) == Kind::Volume) {
-            return self.work(move |_| Ok(volumes.copy(&image.key())?));
+        if Kind::of(&image.name.name) == Kind::Volume {
+            return self.work(move |service| Ok(service.volumes().copy(&image.key())?));
         }
         Box::pin(async move {
             let name = image.name.clone();
@@ -159,7 +154,7 @@ impl Storage for ThisNode {
     fn verify(&self, image: NamedImage) -> Reply<'_, ()> {
         self.work(move |service| {
             let unknown = || NodeError::UnknownTemplate { name: image.name.to_string() };
-            let store = service.images().store().ok_or_else(unknown)?;
+            let store = service.images().store();
             // An image that is still being pulled depends on its registry.
             let is_whole = store.entry(&image.name).is_some_and(|of| of.digest == Some(image.digest) && of.origin.is_none());
             if is_whole { Ok(store.open_image(&image.name)?.verify()?) } else { Err(unknown()) }
@@ -179,9 +174,8 @@ impl Storage for ThisNode {
 
     fn stamp(&self, file: File, digest: Option<Digest>, stamp: String) -> Reply<'_, ()> {
         match file {
-            File::Image(name) => {
-                self.work(move |service| digest.map_or(Ok(()), |of| service.images().set_stamp(&name, of, stamp)))
-            }
+            File::Image(name) => self
+                .work(move |service| digest.map_or(Ok(()), |of| Ok(service.images().store().set_stamp(&name, of, stamp)?))),
             File::Outputs(job) => self.on_outputs(move |outputs| outputs.adopt_job(job)),
         }
     }
@@ -198,12 +192,12 @@ impl Storage for ThisNode {
         self.work(move |service| {
             let images = service.images();
             let is_template = !matches!(Kind::of(&name.name), Kind::Volume | Kind::Paused);
-            match (digest, images.store()) {
-                (Some(digest), _) if is_template && matches!(reason, Deletion::Replaced | Deletion::Surplus) => {
+            match digest {
+                Some(digest) if is_template && matches!(reason, Deletion::Replaced | Deletion::Surplus) => {
                     images.remove_outdated(&name, digest)
                 }
-                (_, Some(store)) if store.entry(&name).is_none_or(|entry| entry.digest != digest) => Ok(()),
-                (_, Some(store)) if Kind::of(&name.name) == Kind::Volume => Ok(store.remove(&name)?),
+                _ if images.store().entry(&name).is_none_or(|entry| entry.digest != digest) => Ok(()),
+                _ if Kind::of(&name.name) == Kind::Volume => Ok(images.store().remove(&name)?),
                 _ if is_template => images.remove_template(&name),
                 _ => images.delete(&name),
             }

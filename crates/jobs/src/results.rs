@@ -214,23 +214,7 @@ fn result(task: u32, outcome: Outcome, input: Option<String>, record: Option<Rec
         Outcome::Exited(status) => (Some(status), None),
         Outcome::Failed(reason) => (None, Some(reason.code().to_owned())),
     };
-    let mut result = TaskResult {
-        task,
-        input,
-        is_success: status == Some(0),
-        status,
-        reason,
-        detail: None,
-        stdout: None,
-        stdout_base64: None,
-        stderr: None,
-        stderr_base64: None,
-        value: None,
-        cut_bytes: 0,
-        files_bytes: 0,
-        is_output_lost: false,
-        run: None,
-    };
+    let mut result = TaskResult { task, input, is_success: status == Some(0), status, reason, ..TaskResult::default() };
     let Some(record) = record else { return result };
     (result.stdout, result.stdout_base64) = text(record.printed.stdout);
     (result.stderr, result.stderr_base64) = text(record.printed.stderr);

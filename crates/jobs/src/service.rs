@@ -345,16 +345,7 @@ impl Jobs {
     pub async fn task(&self, caller: &Caller, given: &str, number: u32) -> Result<TaskAnswer, OperationError> {
         let state = self.local.member()?.read().await?;
         let (_, job, task) = find_task(&state, caller, given, number)?;
-        let empty = TaskAnswer {
-            task: number,
-            state: String::new(),
-            attempt: None,
-            node: None,
-            copy: None,
-            status: None,
-            reason: None,
-            why_waiting: Vec::new(),
-        };
+        let empty = TaskAnswer { task: number, ..TaskAnswer::default() };
         let name = |node: NodeId| name_of(&state, node);
         Ok(match task {
             Task::Waiting { attempt, not_on } => TaskAnswer {

@@ -297,7 +297,7 @@ impl Checkpoints {
     fn template_with(&self, state: &State, tenant: &Tenant, digest: types::Digest) -> Option<FullName> {
         let named =
             state.templates.names_of(tenant, digest).map(|name| FullName { tenant: tenant.clone(), name: name.clone() });
-        let stored = self.local.service().images().store().into_iter().flat_map(|store| store.names_of(tenant, digest));
+        let stored = self.local.store().names_of(tenant, digest).into_iter();
         named.chain(stored.map(|entry| entry.name)).min_by_key(|name| name.name.as_str().len())
     }
 
@@ -308,7 +308,7 @@ impl Checkpoints {
             // Outside a cluster, only merges save states.
             Ancestor::State(id) if self.local.member().is_err() => {
                 let name = names::checkpoint(tenant, id);
-                self.local.service().images().store()?.entry(&name).map(|_| name)
+                self.local.store().entry(&name).map(|_| name)
             }
             Ancestor::State(id) => {
                 state.histories.checkpoints.get(&id).filter(|of| of.tenant == *tenant).map(|_| names::checkpoint(tenant, id))

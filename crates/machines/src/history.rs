@@ -11,7 +11,7 @@ use control::command::Command;
 use control::state::HistoryStep;
 use control::state::format::WITH_HISTORIES;
 use membership::peers::Message;
-use membership::placing::name_of;
+use membership::placing::{check_format, name_of};
 use membership::{ClusterError, LocalNode, OperationError};
 use node::settings::Record;
 use serde::{Deserialize, Serialize};
@@ -97,10 +97,7 @@ impl Histories {
     /// Returns the cluster's state, if all nodes can read steps of histories.
     pub(crate) async fn state_with_histories(&self) -> Result<Arc<State>, ClusterError> {
         let state = self.local.member()?.read().await?;
-        match state.node_older_than(WITH_HISTORIES) {
-            Some(node) => Err(ClusterError::OlderNode(name_of(&state, node), FEATURE)),
-            None => Ok(state),
-        }
+        check_format(&state, WITH_HISTORIES, FEATURE).map(|()| state)
     }
 
     /// Commits a step. Retries a few times if there is no response, after which the step may still have been committed.

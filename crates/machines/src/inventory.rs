@@ -288,7 +288,7 @@ impl Machines {
     /// [`OperationError`] if this node has no such machine.
     pub async fn cpu_time(&self, id: MachineId) -> Result<Duration, OperationError> {
         let machine = self.local.host().run_read_only(move |service| service.machines().machine(&id.to_string())).await?;
-        Ok(machine.usage.unwrap_or_default().cpu)
+        Ok(Duration::from_micros(machine.usage.unwrap_or_default().cpu_us))
     }
 
     /// Returns whether a machine runs on this node.

@@ -21,7 +21,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use membership::directory::DirectoryRequest;
 use membership::peers::{Call, Message};
-use membership::placing::name_of;
+use membership::placing::{check_format, name_of};
 use membership::{ClusterError, LocalNode, OperationError};
 use node::NodeError;
 use node::clock::unix_ms;
@@ -121,9 +121,7 @@ impl Names {
     pub(crate) async fn reserve(&self, tenant: &Tenant, text: &str) -> Result<Reservation<'_>, OperationError> {
         let name = checked(tenant, text)?;
         let state = self.local.stale_state();
-        if let Some(node) = state.node_older_than(WITH_CATALOG) {
-            return Err(ClusterError::OlderNode(name_of(&state, node), "names of machines").into());
-        }
+        check_format(&state, WITH_CATALOG, "names of machines")?;
         let began = Instant::now();
         loop {
             if let Some(reservation) = self.try_reserve(&name).await? {
@@ -246,8 +244,8 @@ fn paused_named<'a>(state: &'a State, name: &'a FullName) -> impl Iterator<Item 
 pub(crate) fn template_name(local: &LocalNode, tenant: &str, digest: Option<&str>) -> Option<String> {
     let (tenant, digest) = (tenant.parse::<Tenant>().ok()?, digest?.parse::<Digest>().ok()?);
     let mut names: Vec<Name> = local.stale_state().templates.names_of(&tenant, digest).cloned().collect();
-    if let Some(store) = local.service().images().store().filter(|_| names.is_empty()) {
-        names.extend(store.names_of(&tenant, digest).into_iter().map(|entry| entry.name.name));
+    if names.is_empty() {
+        names.extend(local.store().names_of(&tenant, digest).into_iter().map(|entry| entry.name.name));
     }
     let name = names.into_iter().filter(|name| Kind::of(name).is_template()).min_by_key(|name| name.as_str().len())?;
     Some(FullName { tenant, name }.to_string())

@@ -20,7 +20,7 @@ use control::command::Refusal;
 use control::state::{ImageKey, Life, PauseStep, Paused};
 use membership::background::run_to_completion;
 use membership::peers::{MachineRequest, TRANSFER_TIMEOUT};
-use membership::placing::name_of;
+use membership::placing::check_format;
 use membership::{ClusterError, LocalNode, Membership, OperationError};
 use node::lifecycle::Step;
 use node::registry::Machine;
@@ -252,9 +252,7 @@ impl Pauses {
     pub(crate) async fn pause_here(&self, id: MachineId, purpose: PauseFor) -> Result<PausedMachine, OperationError> {
         let member = self.local.member()?;
         let state = member.read().await?;
-        if let Some(node) = state.node_older_than(control::state::format::WITH_PAUSED) {
-            return Err(ClusterError::OlderNode(name_of(&state, node), "paused machines").into());
-        }
+        check_format(&state, control::state::format::WITH_PAUSED, "paused machines")?;
         let machine = self.local.service().machines().known(id).ok_or(ClusterError::Paused(id))?;
         if machine.is_task {
             return Err(OperationError::Invalid(format!("machine {id} runs a task of a job, and cannot be paused")));
@@ -293,8 +291,7 @@ impl Pauses {
             self.paused.unload(&image).await;
             return self.local.cancel_with(transition, error).await;
         }
-        let store = self.local.service().images().store();
-        record.saved_bytes = store.and_then(|store| store.entry(&names::paused(id, &image))).map(|entry| entry.data_bytes);
+        record.saved_bytes = self.local.store().entry(&names::paused(id, &image)).map(|entry| entry.data_bytes);
         if purpose == PauseFor::Shutdown {
             // This comes first, since the process may exit at any step.
             let digest = image.digest;
@@ -358,10 +355,10 @@ impl Pauses {
         let transition = self.local.service().begin_arrival(id);
         self.paused.commit_step(id, &paused.image, PauseStep::Take).await?;
         let forking = async {
-            let (file, image) = (names::paused(id, &paused.image), paused.image.clone());
+            let image = paused.image.clone();
             self.local
                 .host()
-                .run_mutating(move |service| service.admit_load(&file).and_then(|()| service.verify_paused(id, &image)))
+                .run_mutating(move |service| service.admit_load().and_then(|()| service.verify_paused(id, &image)))
                 .await?;
             let from = ForkFrom::Image(self.paused.load(id, &paused.image).await?.to_string());
             settings.written_volumes = self.volumes.local_volumes()?.reopen_written(&listed).await?;

@@ -27,7 +27,7 @@ use control::state::format::WITH_CATALOG;
 use control::state::{Handover, HistoryStep, ImageKey};
 use membership::background::run_to_completion;
 use membership::peers::{MachineRequest, TRANSFER_TIMEOUT};
-use membership::placing::name_of;
+use membership::placing::{check_format, name_of};
 use membership::{ClusterError, LocalNode, Membership, OperationError, labels};
 use node::lifecycle::Step;
 use node::registry::Machine;
@@ -444,10 +444,7 @@ fn find_by_checkpoints(state: &State, caller: &Caller, given: &str) -> Result<Op
 
 /// Older nodes neither report a machine under its lock, nor hold back its resume.
 fn check_upgraded(state: &State) -> Result<(), ClusterError> {
-    match state.node_older_than(WITH_CATALOG) {
-        Some(node) => Err(ClusterError::OlderNode(name_of(state, node), "rollbacks of lost machines")),
-        None => Ok(()),
-    }
+    check_format(state, WITH_CATALOG, "rollbacks of lost machines")
 }
 
 fn moves_of(state: &State, id: MachineId) -> Vec<Handover> {

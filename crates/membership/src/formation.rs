@@ -33,7 +33,7 @@ use types::Name;
 use uuid::Uuid;
 
 use crate::join::{self, Admitted, JoinError, Reply, RequestKind};
-use crate::placing::name_of;
+use crate::placing::check_format;
 use crate::seal::{Passphrase, SealError};
 use crate::{ClusterError, Membership, discovery};
 
@@ -226,9 +226,7 @@ impl Membership {
         let Application { name, role, .. } = application;
         let admitting = async {
             let state = self.read().await?;
-            if let Some(node) = state.node_older_than(WITH_CATALOG) {
-                return Err(ClusterError::OlderNode(name_of(&state, node), "join secrets"));
-            }
+            check_format(&state, WITH_CATALOG, "join secrets")?;
             // The node keeps asking, which must not fill the log.
             if state.nodes.values().any(|node| node.facts.name == *name) {
                 return Err(Refusal::NameTaken(name.clone()).into());

@@ -2,7 +2,6 @@
 
 use std::convert::Infallible;
 use std::error::Error;
-use std::sync::{Arc, OnceLock};
 
 use api::caller::{CALLER, Caller};
 use bytes::Bytes;
@@ -14,10 +13,7 @@ use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use hyper::{Request, Response, StatusCode, header};
 use hyper_util::rt::TokioIo;
-use identity::{Peer, Role};
 use node::peers::Stream;
-use pages::server::{RecvStream, SendStream, Streams};
-use tokio::runtime::Handle;
 use types::NodeId;
 
 use crate::{ClusterError, Membership};
@@ -52,12 +48,6 @@ impl Forwarded {
 /// The body of a request to another node.
 pub type Body = UnsyncBoxBody<Bytes, Box<dyn Error + Send + Sync>>;
 
-/// Serves requests from other nodes. Implemented by the HTTP server.
-pub trait Serve: Send + Sync + 'static {
-    /// Serves the requests on this stream until it is closed.
-    fn serve(&self, from: Forwarded, stream: Box<dyn Stream>) -> BoxFuture<'static, ()>;
-}
-
 /// HTTP request extension that chooses the connection. One carries at most 2,048 requests at a time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Lane {
@@ -72,34 +62,6 @@ pub enum Lane {
 pub trait Connector: Send + Sync + 'static {
     /// Opens a stream to a node, whose record in the cluster's state is `known`. The error says why that has failed.
     fn connect(&self, node: NodeId, known: &Node, lane: Lane) -> BoxFuture<'static, Result<Box<dyn Stream>, String>>;
-}
-
-/// Serves API requests from other nodes. It is registered before the API handler exists, and gets the handler from
-/// [`Self::set`].
-#[derive(Default)]
-pub struct LateApi {
-    api: OnceLock<(Handle, Arc<dyn Serve>)>,
-}
-
-impl LateApi {
-    /// Sets the handler for API requests. Must be called within the Tokio runtime that will serve the requests.
-    pub fn set(&self, api: Arc<dyn Serve>) {
-        self.api.get_or_init(|| (Handle::current(), api));
-    }
-}
-
-impl Streams for LateApi {
-    fn take(&self, peer: Peer, send: SendStream, receive: RecvStream) -> BoxFuture<'static, ()> {
-        let api = self.api.get().cloned();
-        Box::pin(async move {
-            let Some((runtime, api)) = api else { return };
-            let from = Forwarded { node: peer.node, is_voter: peer.role == Role::Voter };
-            // Serve API requests on the API's runtime, so that they do not delay the thread that serves memory pages to other
-            // nodes.
-            let serving = runtime.spawn(async move { api.serve(from, Box::new(tokio::io::join(receive, send))).await });
-            serving.await.unwrap_or_else(|error| tracing::error!(%error, "the task serving another node's request failed"));
-        })
-    }
 }
 
 impl Membership {

@@ -313,7 +313,7 @@ impl RequestHandler for JoinHandler {
     fn answer(&self, presented: Certificate, request: Bytes) -> BoxFuture<'static, Bytes> {
         let member = Arc::clone(&self.0);
         Box::pin(async move {
-            let reply = member.handle_join_request(&presented, &request).await;
+            let reply = member.handle_join_request(&presented, &request).await.unwrap_or_else(|refusal| refusal);
             postcard::to_stdvec(&reply).expect("serialization cannot fail").into()
         })
     }
@@ -361,41 +361,27 @@ fn no_passphrase() -> Reply {
 }
 
 impl Membership {
-    async fn handle_join_request(&self, presented: &Certificate, request: &[u8]) -> Reply {
-        let kind = match read(request) {
-            Ok(request) => request.kind,
-            Err(reply) => return reply,
-        };
-        let (name, role) = match kind {
-            RequestKind::Clock => return Reply::Clock { unix_ms: unix_ms() },
-            RequestKind::Renew => match self.renewable(presented) {
-                Ok(known) => known,
-                Err(reply) => return reply,
-            },
+    async fn handle_join_request(&self, presented: &Certificate, request: &[u8]) -> Result<Reply, Reply> {
+        let (name, role) = match read(request)?.kind {
+            RequestKind::Clock => return Ok(Reply::Clock { unix_ms: unix_ms() }),
+            RequestKind::Renew => self.renewable(presented)?,
             RequestKind::Join { .. } | RequestKind::Replace { .. } | RequestKind::Form(_) if self.authority.is_none() => {
-                return no_passphrase();
+                return Err(no_passphrase());
             }
-            RequestKind::Form(application) => return self.admit_by_secret(presented, &application).await,
+            RequestKind::Form(application) => return Ok(self.admit_by_secret(presented, &application).await),
             RequestKind::Join { name, secret } => {
                 let (node, token) = (presented.peer().node, JoinToken::digest(&secret));
                 // Check the token first, so that unauthenticated clients cannot write to the log.
-                if let Err(reply) = self.check_token(&token).await {
-                    return reply;
-                }
+                self.check_token(&token).await?;
                 let command = Command::UseToken { token, node, proven: presented.key_digest(), name: name.clone() };
-                match self.admitted(node, &name, command).await {
-                    Ok(role) => (name, role),
-                    Err(reply) => return reply,
-                }
+                let role = self.admitted(node, &name, command).await?;
+                (name, role)
             }
             RequestKind::Replace { certificate, signature } => {
-                match self.admit_replacement(presented, &certificate, &signature).await {
-                    Ok(known) => known,
-                    Err(reply) => return reply,
-                }
+                self.admit_replacement(presented, &certificate, &signature).await?
             }
         };
-        self.issue(presented, &name, role)
+        Ok(self.issue(presented, &name, role))
     }
 
     /// Issues the certificate of a node that was admitted.

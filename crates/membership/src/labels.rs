@@ -32,7 +32,7 @@ pub fn of_node(engine: &dyn Engine) -> BTreeMap<String, String> {
         (FORMAT_2, true),
         (FORMAT_3, true),
         (FORMAT_4, true),
-        (BUILDS, engine.image_store().is_some()),
+        (BUILDS, engine.host().is_some()),
         (NETWORK, engine.check_guest_network().is_ok()),
         (NAT, engine.nat().is_some()),
         (FETCHES_FIRST, engine.host().is_some_and(|host| !host.can_watch_memory())),

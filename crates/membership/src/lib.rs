@@ -155,7 +155,7 @@ pub struct Settings {
 pub struct LateServices {
     raft: Arc<DeferredHandler>,
     join: Arc<DeferredHandler>,
-    api: Arc<forward::LateApi>,
+    api: Arc<node::quic::DeferredServe>,
 }
 
 impl LateServices {
@@ -282,7 +282,7 @@ impl Membership {
     }
 
     /// Sets the handler for requests that other nodes forward. Must be called within a Tokio runtime.
-    pub fn serve(services: &LateServices, api: Arc<dyn forward::Serve>) {
+    pub fn serve(services: &LateServices, api: Arc<dyn node::peers::Serve>) {
         services.api.set(api);
     }
 

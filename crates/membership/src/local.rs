@@ -30,6 +30,12 @@ pub struct LocalNode {
 }
 
 impl LocalNode {
+    /// Returns this node's store.
+    #[must_use]
+    pub fn store(&self) -> &Arc<node::Store> {
+        self.service().images().store()
+    }
+
     /// Creates a node that is in no cluster yet.
     #[must_use]
     pub fn new(id: NodeId, version: &'static str, host: Arc<Host>) -> Self {

@@ -71,7 +71,7 @@ pub enum OperationError {
     Invalid(String),
     /// An error with a code, a message and a remedy of its own.
     #[error("{1}")]
-    Other(ErrorCode, String, &'static str),
+    Other(ErrorCode, String, String),
     /// Another node returned this error.
     #[error("{}: {}", _0.id, _0.message)]
     Elsewhere(Box<Failure>),
@@ -79,8 +79,8 @@ pub enum OperationError {
 
 impl OperationError {
     /// Creates an error with a message of its own.
-    pub fn new(code: ErrorCode, message: impl Into<String>, remedy: &'static str) -> Self {
-        Self::Other(code, message.into(), remedy)
+    pub fn new(code: ErrorCode, message: impl Into<String>, remedy: impl Into<String>) -> Self {
+        Self::Other(code, message.into(), remedy.into())
     }
 
     /// Returns the error of a service, if it has this type.
@@ -127,7 +127,7 @@ impl OperationError {
             Self::Peer(error) => error.remedy(),
             Self::Service(error) => error.remedy().to_owned(),
             Self::Invalid(_) => "see GET /v1/openapi.json for the parameters of each route".to_owned(),
-            Self::Other(.., remedy) => (*remedy).to_owned(),
+            Self::Other(.., remedy) => remedy.clone(),
             Self::Elsewhere(failure) => failure.remedy.clone(),
         }
     }

@@ -165,14 +165,6 @@ impl DataDirectory {
         self.node = node;
         Ok(())
     }
-
-    /// Opens a file beneath the directory.
-    ///
-    /// # Errors
-    /// If openat2(2) fails: `EXDEV` or `ELOOP` if the path leaves the directory or contains a symlink.
-    pub fn open_beneath(&self, path: &str, flags: OFlags, mode: Mode) -> io::Result<OwnedFd> {
-        Ok(open_beneath(&self.directory, path, flags, mode)?)
-    }
 }
 
 /// An error opening a node's data directory.
@@ -375,9 +367,9 @@ mod tests {
         let data = DataDirectory::open(path.path()).unwrap();
         symlink("/etc/passwd", path.path().join("link")).unwrap();
         for escape in ["link", "../x", "/etc/passwd", "images/../../x"] {
-            assert!(data.open_beneath(escape, OFlags::RDONLY, Mode::empty()).is_err(), "{escape}");
+            assert!(open_beneath(&data.directory, escape, OFlags::RDONLY, Mode::empty()).is_err(), "{escape}");
         }
-        assert!(data.open_beneath(NODE, OFlags::RDONLY, Mode::empty()).is_ok());
+        assert!(open_beneath(&data.directory, NODE, OFlags::RDONLY, Mode::empty()).is_ok());
     }
 
     #[test]

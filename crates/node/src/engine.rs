@@ -11,22 +11,21 @@ use std::os::unix::net::UnixStream;
 use std::sync::mpsc::Receiver;
 use std::time::Duration;
 
-pub use api::wire::{Guest, SourceState};
+pub use api::wire::{Freeze, Guest, SourceState, Usage};
 use types::{CpuProfile, Digest, ImageId, MachineId, Tenant};
 use vm::Class;
 
 use super::guest::identity::Identified;
 use super::guest::network::Link;
-use super::guest::template::{BuildSpec, Stage, StageTime};
+use super::guest::template::{BuildSpec, Stage};
 use super::nat::{Nat, Rules};
 pub use error::{EngineError, ErrorKind};
 #[cfg(feature = "bench")]
 pub use facts::Probed;
-pub use facts::{
-    Ended, ForkOptions, ForkStages, Forked, FreezeFacts, ImageFacts, OpenSpec, PoolFacts, Proof, Residency, SourceFacts,
-    SpareRequest, Usage,
-};
-pub use saved::{Archive, Holders, Store};
+pub use facts::{ForkOptions, Forked, ImageFacts, OpenSpec, PoolFacts, Residency, SpareRequest};
+pub use saved::{Holders, Store};
+pub use vm::Ended;
+pub use vm::pool::ForkTimes;
 
 /// Host memory in bytes that images and forks must leave free for other processes.
 pub(crate) const RESERVE_BYTES: u64 = 256 << 20;
@@ -86,14 +85,14 @@ pub trait Machines: Send + Sync + 'static {
     ///
     /// # Errors
     /// [`EngineError`] if the image cannot be created. The machine is unaffected.
-    fn freeze(&self, machine: MachineId) -> Result<(ImageFacts, FreezeFacts), EngineError>;
+    fn freeze(&self, machine: MachineId) -> Result<(ImageFacts, Freeze), EngineError>;
 
     /// Makes the guest check that its memory matches its image and that it has received its own machine ID. Works only for
-    /// children of images from [`Images::prepare`], and only before they run any other command.
+    /// children of images from [`Images::prepare`], and only before they run any other command. Returns the number of pages compared.
     ///
     /// # Errors
     /// [`EngineError`] of kind [`ErrorKind::WrongProof`] if the proof is wrong.
-    fn verify(&self, machine: MachineId) -> Result<Proof, EngineError>;
+    fn verify(&self, machine: MachineId) -> Result<u64, EngineError>;
 
     /// Runs commands in order in the probe guest on a machine's first vCPU.
     ///
@@ -217,12 +216,7 @@ pub trait Images: Send + Sync + 'static {
     ///
     /// # Errors
     /// [`EngineError`], of kind [`ErrorKind::Guest`] if the guest is at fault; nothing is left behind.
-    fn build(
-        &self,
-        _spec: &BuildSpec,
-        _tenant: &Tenant,
-        _progress: &mut dyn FnMut(Stage),
-    ) -> Result<(ImageFacts, Vec<StageTime>), EngineError> {
+    fn build(&self, _spec: &BuildSpec, _tenant: &Tenant, _progress: &mut dyn FnMut(Stage)) -> Result<ImageFacts, EngineError> {
         Err(no_guests())
     }
 

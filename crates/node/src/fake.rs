@@ -1,26 +1,34 @@
-//! An engine without VMs, for tests. It tracks machines and images in memory, enforces limits, and can be configured to be
+//! An engine without VMs, for tests. Its store and its network are real. It can be configured to be
 //! slow, to fail, or to let machines exit on their own. Remote images become resident as time passes.
 
+mod guest;
 mod saved;
 
-use std::collections::{BTreeMap, HashMap};
-use std::net::{SocketAddr, TcpStream};
+use std::collections::HashMap;
+use std::net::SocketAddr;
 use std::os::unix::net::UnixStream;
 use std::str::FromStr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use pages::client::Client;
 use parking_lot::{Mutex, MutexGuard};
-use types::{CpuProfile, Digest, FullName, ImageId, MachineId, Reason, Tenant};
+use store::StoredImage;
+use types::{CpuProfile, Digest, ImageId, MachineId, Reason, Tenant};
 use uuid::Uuid;
 use vm::Class;
 
 use super::engine::{
-    Ended, Engine, EngineError, ErrorKind, ForkOptions, ForkStages, Forked, FreezeFacts, Guest, ImageFacts, Images, Machines,
-    OpenSpec, PoolFacts, Proof, Residency, SourceFacts, SourceState, Usage,
+    Ended, Engine, EngineError, ErrorKind, ForkOptions, ForkTimes, Forked, Freeze, Guest, ImageFacts, Images, Machines,
+    OpenSpec, PoolFacts, Residency, SourceState, Store, Usage,
 };
-use super::fake_guest::{self, Crash};
+use crate::data::DataDirectory;
+use crate::offer::ImageServer;
+use crate::quic::Credentials;
+use crate::saved::SavedImages;
+use guest::Crash;
 
 /// Fault injection options. Text form: `fork_ms=500,fail_every=3`.
 #[derive(Clone, Debug, Default)]
@@ -43,8 +51,6 @@ pub struct FakeOptions {
     pub settle: Duration,
     /// Whether the fetch of a remote image loses all of its holders once half of the memory has arrived.
     pub loses_sources: bool,
-    /// Whether opening a remote image succeeds even if none of its holders accepts connections.
-    pub opens_all: bool,
     /// Whether the engine reports the software CPU.
     pub in_software: bool,
     /// Reported memory use of each machine in bytes. With 0, images report no memory use either.
@@ -55,12 +61,13 @@ pub struct FakeOptions {
 
 /// Stack size of a fake agent's thread. Small, because there may be thousands.
 const GUEST_STACK: usize = 256 << 10;
-/// Size in bytes that each remote image is reported to have.
-const OPENED_BYTES: u64 = 16 << 20;
 
 /// A test engine that only simulates machines.
 pub struct FakeEngine {
     options: FakeOptions,
+    saved: SavedImages,
+    credentials: Credentials,
+    client: OnceLock<Client>,
     forks: AtomicU64,
     proofs: AtomicU64,
     state: Mutex<State>,
@@ -71,10 +78,23 @@ struct State {
     machines: HashMap<MachineId, (ImageId, Option<Ended>)>,
     images: HashMap<ImageId, ImageFacts>,
     opened: HashMap<ImageId, Opened>,
-    store: BTreeMap<FullName, ImageFacts>,
-    stamps: BTreeMap<FullName, String>,
+    /// The images that have a digest.
+    stored: HashMap<ImageId, Arc<StoredImage>>,
     exit_sender: Sender<(MachineId, Ended)>,
     stopped: bool,
+}
+
+impl State {
+    fn find(&self, spec: &OpenSpec) -> Option<ImageFacts> {
+        self.images.values().find(|facts| facts.digest == Some(spec.image) && facts.tenant == spec.tenant).cloned()
+    }
+
+    fn add_stored(&mut self, stored: &StoredImage) -> ImageFacts {
+        let facts = saved::facts_of(stored);
+        self.stored.insert(facts.id, stored.reopen());
+        self.images.insert(facts.id, facts.clone());
+        facts
+    }
 }
 
 /// The simulated fetch of an image that was opened from other nodes.
@@ -102,7 +122,6 @@ impl FromStr for FakeOptions {
                 "settle_ms" => options.settle = Duration::from_millis(number),
                 "machine_mib" => options.machine_bytes = number << 20,
                 "pages_out" => options.pages_out = number != 0,
-                "opens_all" => options.opens_all = number != 0,
                 "in_software" => options.in_software = number != 0,
                 "loses_sources" => options.loses_sources = number != 0,
                 _ => return Err(format!("unknown option for the fake engine: {key:?}")),
@@ -113,33 +132,35 @@ impl FromStr for FakeOptions {
 }
 
 impl FakeEngine {
-    /// Creates an engine with these options.
-    #[must_use]
-    pub fn new(options: FakeOptions) -> Self {
+    /// Opens an engine with its store in `data`, and its image server.
+    ///
+    /// # Errors
+    /// [`EngineError`] if the store cannot be opened.
+    pub fn start(
+        options: FakeOptions,
+        data: &DataDirectory,
+        credentials: &Credentials,
+    ) -> Result<(Arc<dyn Engine>, Arc<ImageServer>), EngineError> {
         let (exit_sender, exit_receiver) = channel();
         let state = State {
             machines: HashMap::new(),
             images: HashMap::new(),
             opened: HashMap::new(),
-            store: BTreeMap::new(),
-            stamps: BTreeMap::new(),
+            stored: HashMap::new(),
             exit_sender,
             stopped: false,
         };
-        Self {
+        let engine = Arc::new(Self {
             options,
+            saved: SavedImages::open(data, None)?,
+            credentials: credentials.clone(),
+            client: OnceLock::new(),
             forks: AtomicU64::new(0),
             proofs: AtomicU64::new(0),
             state: Mutex::new(state),
             exit_receiver: Mutex::new(Some(exit_receiver)),
-        }
-    }
-
-    /// Returns whether the engine was stopped, and its number of machines.
-    #[must_use]
-    pub fn stopped_and_machines(&self) -> (bool, usize) {
-        let state = self.lock();
-        (state.stopped, state.machines.len())
+        });
+        Ok((engine.clone(), ImageServer::new(engine, credentials.trust.clone())))
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -154,8 +175,8 @@ impl FakeEngine {
         let is_lost = self.options.loses_sources && due >= all.data_bytes / 2;
         let resident_bytes = if is_lost { all.data_bytes / 2 } else { due };
         let is_settled = resident_bytes == all.data_bytes;
-        let sources = opened.holders.iter().map(|holder| SourceFacts {
-            address: *holder,
+        let sources = opened.holders.iter().map(|holder| api::wire::Source {
+            address: holder.to_string(),
             node: None,
             extents: resident_bytes / types::EXTENT_SIZE,
             bytes: resident_bytes,
@@ -193,7 +214,10 @@ impl FakeEngine {
             // Ignore a send error: the receiver has been dropped if the node is stopping.
             let _ = state.exit_sender.send((id, ended));
         }
-        let stages = ForkStages {
+        let times = ForkTimes {
+            first: Duration::from_micros(150),
+            had_shell: !number.is_multiple_of(2),
+            was_prepared: false,
             shell: Duration::from_micros(10),
             send: Duration::from_micros(20),
             map: Duration::from_micros(30),
@@ -201,7 +225,7 @@ impl FakeEngine {
             run: Duration::from_micros(50),
             first_exit_seen: true,
         };
-        Ok(Forked { id, first: Duration::from_micros(150), stages, had_shell: !number.is_multiple_of(2) })
+        Ok(Forked { id, times })
     }
 }
 
@@ -214,7 +238,7 @@ impl Machines for FakeEngine {
         ids.iter().map(|id| self.fork_one(image, *id)).collect()
     }
 
-    fn freeze(&self, machine: MachineId) -> Result<(ImageFacts, FreezeFacts), EngineError> {
+    fn freeze(&self, machine: MachineId) -> Result<(ImageFacts, Freeze), EngineError> {
         let mut state = self.lock();
         let (image, ended) = state.machines.get(&machine).ok_or_else(|| unknown_machine(&machine))?;
         if let Some(ended) = ended {
@@ -223,6 +247,7 @@ impl Machines for FakeEngine {
         let base = state.images.get(image).cloned().ok_or_else(|| unknown_image(image))?;
         let facts = ImageFacts {
             id: ImageId::from_uuid(Uuid::now_v7()),
+            digest: None,
             depth: base.depth + 1,
             own_bytes: 1 << 20,
             stored_bytes: base.stored_bytes + (1 << 20),
@@ -231,12 +256,7 @@ impl Machines for FakeEngine {
             ..base
         };
         state.images.insert(facts.id, facts.clone());
-        let freeze = FreezeFacts {
-            stall: Duration::from_micros(900),
-            copy: Duration::from_micros(1_500),
-            dirty_pages: 100,
-            copied_extents: 16,
-        };
+        let freeze = Freeze { stall_us: 900, copy_us: 1_500, dirty_pages: 100, copied_extents: 16 };
         Ok((facts, freeze))
     }
 
@@ -252,18 +272,18 @@ impl Machines for FakeEngine {
             // Ignore a send error: the receiver has been dropped if the node is stopping.
             let _ = exit_sender.send((machine, Ended { reason, detail: "requested by the test".to_owned() }));
         });
-        let spawned = std::thread::Builder::new().stack_size(GUEST_STACK).spawn(move || fake_guest::serve(its, &crash));
+        let spawned = std::thread::Builder::new().stack_size(GUEST_STACK).spawn(move || guest::serve(its, &crash));
         spawned.map_err(|source| error(ErrorKind::Exhausted, &source.to_string()))?;
         Ok(ours)
     }
 
-    fn verify(&self, machine: MachineId) -> Result<Proof, EngineError> {
+    fn verify(&self, machine: MachineId) -> Result<u64, EngineError> {
         let number = self.proofs.fetch_add(1, Ordering::Relaxed) + 1;
         let wrong = self.options.wrong_every > 0 && number.is_multiple_of(self.options.wrong_every);
         match self.lock().machines.get(&machine) {
             None => Err(unknown_machine(&machine)),
             Some(_) if wrong => Err(error(ErrorKind::WrongProof, "page 7 does not match the image")),
-            Some(_) => Ok(Proof { pages: 16_128 }),
+            Some(_) => Ok(16_128),
         }
     }
 
@@ -278,7 +298,7 @@ impl Machines for FakeEngine {
             private_bytes: 1 << 20,
             page_table_bytes: 40 << 10,
             paged_out_bytes: 0,
-            cpu: Duration::from_millis(3),
+            cpu_us: 3_000,
             faults: 5,
         };
         self.lock().machines.get(&machine).map(|_| cost).ok_or_else(|| unknown_machine(&machine))
@@ -326,46 +346,20 @@ impl Images for FakeEngine {
     }
 
     fn open(&self, spec: &OpenSpec) -> Result<ImageFacts, EngineError> {
+        if let Some(known) = self.lock().find(spec) {
+            return Ok(known);
+        }
+        let stored = self.fetch(spec)?;
         let mut state = self.lock();
-        let is_it = |facts: &&ImageFacts| facts.digest == Some(spec.image) && facts.tenant == spec.tenant;
-        if let Some(known) = state.images.values().find(is_it) {
-            return Ok(known.clone());
-        }
-        if self.options.store_full {
-            return Err(error(ErrorKind::StoreFull, "the store is full"));
-        }
-        // A holder is reachable if it accepts TCP connections.
-        let connect = |holder: &SocketAddr| TcpStream::connect_timeout(holder, Duration::from_secs(5));
-        let reached = spec.holders.iter().map(|holder| (*holder, connect(holder)));
-        let is_open = |stream: bool| stream || self.options.opens_all;
-        let holders: Vec<SocketAddr> =
-            reached.filter_map(|(holder, stream)| is_open(stream.is_ok()).then_some(holder)).collect();
-        if holders.is_empty() {
-            return Err(error(ErrorKind::Unreachable, "no holder of the image can be reached"));
-        }
-        let memory = types::MemorySize::from_bytes(4 * OPENED_BYTES).expect("64 MiB");
-        let facts = ImageFacts {
-            id: ImageId::from_uuid(Uuid::now_v7()),
-            digest: Some(spec.image),
-            tenant: spec.tenant.clone(),
-            volumes: Vec::new(),
-            class: Class::new(memory, 1).expect("one CPU"),
-            depth: 0,
-            own_bytes: OPENED_BYTES,
-            stored_bytes: OPENED_BYTES,
-            ram_bytes: OPENED_BYTES,
-            verifiable: true,
-            cpu: self.cpu(),
-        };
-        state.images.insert(facts.id, facts.clone());
-        state.opened.insert(facts.id, Opened { at: Instant::now(), holders });
-        Ok(facts)
+        Ok(state.find(spec).unwrap_or_else(|| {
+            let facts = state.add_stored(&stored);
+            state.opened.insert(facts.id, Opened { at: Instant::now(), holders: spec.holders.clone() });
+            facts
+        }))
     }
 
     fn digest(&self, image: ImageId) -> Result<Digest, EngineError> {
-        let mut state = self.lock();
-        let facts = state.images.get_mut(&image).ok_or_else(|| unknown_image(&image))?;
-        Ok(*facts.digest.get_or_insert_with(|| Digest::of(image.as_uuid().as_bytes())))
+        Ok(self.stored(image)?.digest())
     }
 
     fn residency(&self, image: ImageId) -> Result<Residency, EngineError> {
@@ -403,7 +397,9 @@ impl Images for FakeEngine {
     }
 
     fn forget(&self, image: ImageId) -> Result<(), EngineError> {
-        self.lock().images.remove(&image).map(|_| ()).ok_or_else(|| unknown_image(&image))
+        let mut state = self.lock();
+        state.stored.remove(&image);
+        state.images.remove(&image).map(|_| ()).ok_or_else(|| unknown_image(&image))
     }
 }
 

@@ -23,10 +23,6 @@ pub mod error;
 pub mod events;
 #[cfg(feature = "testing")]
 pub mod fake;
-#[cfg(feature = "testing")]
-mod fake_guest;
-#[cfg(feature = "testing")]
-pub mod fake_network;
 pub mod files;
 mod fitness;
 #[cfg(feature = "testing")]
@@ -45,7 +41,9 @@ pub mod pager;
 pub mod peers;
 pub mod published;
 pub mod quic;
+mod random;
 pub mod registry;
+pub mod saved;
 pub mod service;
 pub mod settings;
 mod storage;
@@ -63,6 +61,7 @@ pub use network::{Network, NetworkSettings};
 pub use service::Service;
 pub use settings::MachineSettings;
 pub use storage::StorageSettings;
+pub use store::Store;
 pub use trust::{TrustError, TrustStore};
 pub use vm::Class;
 pub use vm::host::{available_memory, total_memory};

@@ -12,7 +12,7 @@ use metrics::{counter, gauge, histogram};
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use types::Reason;
 
-use super::engine::{Forked, FreezeFacts, PoolFacts};
+use super::engine::{Forked, Freeze, PoolFacts};
 use super::guest::identity::Readiness;
 use super::registry::Counts;
 use super::service::HostImages;
@@ -164,9 +164,9 @@ pub fn ready(readiness: &Readiness) {
 pub fn forked(forked: &Forked) {
     counter!(FORKS).increment(1);
     FORKED.fetch_add(1, Ordering::Relaxed);
-    let shell = if forked.had_shell { "ready" } else { "built" };
-    histogram!(FORK_FIRST, "shell" => shell).record(forked.first);
-    let stages = &forked.stages;
+    let shell = if forked.times.had_shell { "ready" } else { "built" };
+    histogram!(FORK_FIRST, "shell" => shell).record(forked.times.first);
+    let stages = &forked.times;
     let named =
         [("shell", stages.shell), ("send", stages.send), ("map", stages.map), ("restore", stages.restore), ("run", stages.run)];
     for (stage, spent) in named {
@@ -180,8 +180,8 @@ pub fn failed(code: ErrorCode) {
 }
 
 /// Records how long a freeze paused its machine.
-pub fn frozen(facts: &FreezeFacts) {
-    histogram!(FREEZE_STALL).record(facts.stall);
+pub fn frozen(facts: &Freeze) {
+    histogram!(FREEZE_STALL).record(Duration::from_micros(facts.stall_us));
 }
 
 /// Counts a machine that was killed on request.

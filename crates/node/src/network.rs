@@ -12,6 +12,7 @@ use api::NodeAddress;
 
 /// The network options of a node's command line.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "testing", derive(Default))]
 pub struct NetworkSettings {
     /// UDP address to listen on for other nodes. With `None`, other nodes cannot read this node's images.
     pub listen: Option<SocketAddr>,

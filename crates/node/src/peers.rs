@@ -1,4 +1,4 @@
-//! The interface for HTTP streams between nodes. The real implementation uses QUIC; the one for tests uses TCP.
+//! The interface for HTTP streams between nodes. [`quic`](crate::quic) implements it.
 
 use std::error::Error;
 use std::net::SocketAddr;
@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use api::ErrorCode;
 use api::wire::ErrorBody;
 use futures_util::future::BoxFuture;
+use identity::Role;
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncWrite};
 use types::NodeId;
@@ -30,10 +31,10 @@ pub trait Peers: Send + Sync + 'static {
     }
 }
 
-/// Serves trusted nodes that are not in this node's cluster.
+/// Serves the requests of other nodes.
 pub trait Serve: Send + Sync + 'static {
     /// Serves the requests of `peer` until the stream closes.
-    fn serve(&self, peer: NodeId, stream: Box<dyn Stream>) -> BoxFuture<'static, ()>;
+    fn serve(&self, peer: NodeId, role: Role, stream: Box<dyn Stream>) -> BoxFuture<'static, ()>;
 }
 
 /// An error from a request to another node.

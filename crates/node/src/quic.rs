@@ -1,4 +1,4 @@
-//! The real network between nodes: QUIC with mutual TLS (see the `pages` crate). Covers this node's identity, the nodes that it
+//! The network between nodes: QUIC with mutual TLS (see the `pages` crate). Covers this node's identity, the nodes that it
 //! accepts, its server, and its client.
 //!
 //! ```text
@@ -28,7 +28,7 @@ use super::data::DataDirectory;
 use super::network::{Network, NetworkSettings};
 use super::offer::ImageServer;
 use super::peers::{PeerError, Peers, Serve, Stream};
-use super::trust::{Certificate, CertificateError, Certificates, Role, TrustError, TrustStore, Trusted};
+use super::trust::{TrustError, TrustStore};
 
 /// File name of a node's certificate in its data directory.
 pub const CERTIFICATE: &str = "node.pem";
@@ -88,6 +88,7 @@ impl JoinError {
 }
 
 /// A node's identity and the nodes that it accepts. Opened before any connection is made.
+#[derive(Clone)]
 pub struct Credentials {
     /// The node's key and certificate.
     pub identity: Arc<Identity>,
@@ -140,91 +141,59 @@ impl Credentials {
     }
 }
 
-/// A node's QUIC networking after setup, before it serves fork requests.
-pub struct Joined {
-    network: Network,
-    client: Client,
+/// Sets up this node's QUIC networking. Must be called within a Tokio runtime. Returns the network, the client for requests to
+/// other nodes, and the server.
+///
+/// # Errors
+/// [`JoinError`] if the trust store cannot be opened or the client or server cannot start.
+pub fn open(
+    settings: &NetworkSettings,
+    data: &DataDirectory,
+    credentials: &Credentials,
+    store: &Arc<ImageServer>,
+    mut services: Vec<Service>,
+) -> Result<(Network, Client, Listener), JoinError> {
+    let Credentials { identity, trust } = credentials;
+    let offers = Arc::clone(store);
+    let trust_store = TrustStore::open(data.trust(), identity, trust.clone(), move |node| offers.revoke(node))?;
+    let client = Client::new(identity, trust, &Tuning::default())?;
+    let forks = Arc::new(DeferredServe::default());
+    let handler = Handler::Stream(Arc::clone(&forks) as _);
+    services.push(Service { alpn: ALPN_FORK, handler, admits: Admits::Trusted });
+    let server = settings.listen.map(|listen| {
+        let setup = Setup {
+            listen,
+            identity,
+            trust: trust.clone(),
+            store: Arc::clone(store) as _,
+            services,
+            tuning: Tuning::default(),
+            limits: Limits::default(),
+        };
+        ServerThread::start(setup, Arc::downgrade(store))
+    });
+    let server = server.transpose()?;
+    let peers = Arc::new(QuicPeers { client: client.clone(), identity: Arc::clone(identity), connections: Mutex::default() });
+    let listening = server.as_ref().map(|server| server.address);
+    let network = Network { listening, advertise: settings.advertise.clone(), trust: trust_store, peers };
+    Ok((network, client, Listener { server, forks }))
+}
+
+/// The QUIC server, if this node listens. It runs as long as this value lives.
+pub struct Listener {
     server: Option<ServerThread>,
-    forks: Arc<LateServe>,
+    forks: Arc<DeferredServe>,
 }
 
-impl Joined {
-    /// Sets up this node's QUIC networking. Must be called within a Tokio runtime. Fork requests are served only after
-    /// [`JoinedServer::serve_with`].
-    ///
-    /// # Errors
-    /// [`JoinError`] if the trust store cannot be opened or the client or server cannot start.
-    pub fn open(
-        settings: &NetworkSettings,
-        data: &DataDirectory,
-        credentials: &Credentials,
-        store: &Arc<ImageServer>,
-        mut services: Vec<Service>,
-    ) -> Result<Self, JoinError> {
-        let Credentials { identity, trust } = credentials;
-        let certificates = PinnedCertificates { own: of_identity(identity), trust: trust.clone(), store: Arc::clone(store) };
-        let trust_store = TrustStore::open(data.trust(), Arc::new(certificates))?;
-        let client = Client::new(identity, trust, &Tuning::default())?;
-        let forks = Arc::new(LateServe::default());
-        let handler = Handler::Stream(Arc::clone(&forks) as _);
-        services.push(Service { alpn: ALPN_FORK, handler, admits: Admits::Trusted });
-        let server = settings.listen.map(|listen| {
-            let setup = Setup {
-                listen,
-                identity,
-                trust: trust.clone(),
-                store: Arc::clone(store) as _,
-                services,
-                tuning: Tuning::default(),
-                limits: Limits::default(),
-            };
-            ServerThread::start(setup, Arc::downgrade(store))
-        });
-        let server = server.transpose()?;
-        let peers =
-            Arc::new(QuicPeers { client: client.clone(), identity: Arc::clone(identity), connections: Mutex::default() });
-        let listening = server.as_ref().map(|server| server.address);
-        let network = Network { listening, advertise: settings.advertise.clone(), trust: trust_store, peers };
-        Ok(Self { network, client, server, forks })
-    }
-
-    /// Splits this into the network, the client for requests to other nodes, and the server.
-    #[must_use]
-    pub fn split(self) -> (Network, Client, JoinedServer) {
-        (self.network, self.client, JoinedServer { server: self.server, forks: self.forks })
-    }
-}
-
-/// A server that does not serve fork requests yet.
-pub struct JoinedServer {
-    server: Option<ServerThread>,
-    forks: Arc<LateServe>,
-}
-
-impl JoinedServer {
-    /// Sets the handler for individually trusted nodes. Call this within the runtime that should run the handler. The server
-    /// lives as long as the returned value.
-    #[must_use]
-    pub fn serve_with(self, serve: Arc<dyn Serve>) -> Listening {
-        self.forks.serve.get_or_init(|| (tokio::runtime::Handle::current(), serve));
-        Listening(self.server)
-    }
-}
-
-/// Handle to the running QUIC server that accepts connections from other nodes. Empty if this node does not listen.
-pub struct Listening(Option<ServerThread>);
-
-impl Listening {
-    /// Returns an empty handle, for a node that runs no QUIC server.
-    #[cfg(feature = "testing")]
-    #[must_use]
-    pub fn nowhere() -> Self {
-        Self(None)
+impl Listener {
+    /// Starts serving the fork requests of individually trusted nodes. Call this within the runtime that should run the handler.
+    pub fn serve_with(&self, serve: Arc<dyn Serve>) {
+        self.forks.set(serve);
     }
 
     /// Closes all connections and stops accepting new ones.
     pub async fn stop(self) {
-        if let Some(server) = self.0 {
+        if let Some(server) = self.server {
             // Joining the server thread blocks.
             tokio::task::spawn_blocking(move || server.stop()).await.unwrap_or_default();
         }
@@ -310,19 +279,27 @@ impl RequestHandler for DeferredHandler {
     }
 }
 
-/// Serves individually trusted nodes once the handler is set.
+/// Accepts streams before their handler exists, and serves them once it is set.
 #[derive(Default)]
-struct LateServe {
+pub struct DeferredServe {
     serve: OnceLock<(tokio::runtime::Handle, Arc<dyn Serve>)>,
 }
 
-impl Streams for LateServe {
+impl DeferredServe {
+    /// Sets the handler. Call this within the runtime that should run it.
+    pub fn set(&self, serve: Arc<dyn Serve>) {
+        self.serve.get_or_init(|| (tokio::runtime::Handle::current(), serve));
+    }
+}
+
+impl Streams for DeferredServe {
     fn take(&self, peer: Peer, send: SendStream, receive: RecvStream) -> BoxFuture<'static, ()> {
         let serve = self.serve.get().cloned();
         Box::pin(async move {
             let Some((runtime, serve)) = serve else { return };
             // Run the handler on its own runtime, so that it cannot delay the server thread, which serves image pages.
-            let serving = runtime.spawn(async move { serve.serve(peer.node, Box::new(tokio::io::join(receive, send))).await });
+            let serving =
+                runtime.spawn(async move { serve.serve(peer.node, peer.role, Box::new(tokio::io::join(receive, send))).await });
             serving.await.unwrap_or_else(|error| tracing::error!(%error, "the task serving another node failed"));
         })
     }
@@ -376,74 +353,4 @@ fn link_error(address: SocketAddr, error: &LinkError) -> PeerError {
         LinkError::NotTrusted { .. } => PeerError::NotTrusted { address, detail },
         _ => PeerError::Unreachable { address, detail },
     }
-}
-
-/// Manages the pinned certificates of individually trusted nodes.
-struct PinnedCertificates {
-    own: Certificate,
-    trust: Trust,
-    store: Arc<ImageServer>,
-}
-
-impl Certificates for PinnedCertificates {
-    fn own(&self) -> Certificate {
-        self.own.clone()
-    }
-
-    fn parse(&self, pem: &str) -> Result<Certificate, CertificateError> {
-        let parsed = identity::Certificate::from_pem(pem.as_bytes());
-        let parsed =
-            parsed.map_err(|error| CertificateError { message: error.to_string(), remedy: error.remedy().to_owned() })?;
-        Ok(of_certificate(parsed.peer(), block(pem)))
-    }
-
-    fn accept(&self, trusted: &Trusted) {
-        match identity::Certificate::from_pem(trusted.certificate.pem.as_bytes()) {
-            Ok(certificate) => {
-                if let Err(error) = self.trust.add(&certificate, trusted.tenants.iter().cloned()) {
-                    tracing::error!(node = %trusted.certificate.node, %error, "cannot trust the node's certificate");
-                }
-                // The node may have lost access to some tenants, so revoke its leases after the change. It can reopen the
-                // images that it may still read.
-                self.store.revoke(trusted.certificate.node);
-            }
-            Err(error) => {
-                tracing::error!(node = %trusted.certificate.node, %error, "cannot parse a trusted node's certificate")
-            }
-        }
-    }
-
-    fn withdraw(&self, certificate: &Certificate) {
-        self.trust.remove(certificate.node);
-        self.store.revoke(certificate.node);
-    }
-}
-
-fn of_identity(identity: &Identity) -> Certificate {
-    of_certificate(identity.certificate().peer(), block(identity.certificate_pem()))
-}
-
-fn of_certificate(peer: &Peer, pem: String) -> Certificate {
-    let role = match peer.role {
-        identity::Role::Voter => Role::Voter,
-        identity::Role::Learner => Role::Learner,
-    };
-    Certificate { node: peer.node, role, fingerprint: peer.fingerprint.0, not_after: peer.not_after, pem }
-}
-
-/// Extracts the first PEM certificate block from a text, normalizing whitespace.
-fn block(pem: &str) -> String {
-    const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
-    const END: &str = "-----END CERTIFICATE-----";
-    let text = types::text::decode(pem.into()).unwrap_or_default();
-    let lines = text.lines().map(str::trim).skip_while(|line| *line != BEGIN);
-    let mut block = String::new();
-    for line in lines {
-        block.push_str(line);
-        block.push('\n');
-        if line == END {
-            break;
-        }
-    }
-    block
 }

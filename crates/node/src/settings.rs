@@ -252,12 +252,7 @@ pub fn lifetime(lifetime_ms: Option<u64>) -> Result<Option<Duration>, NodeError>
 }
 
 /// Generates a secret of 256 random bits, in hex.
-///
-/// # Panics
-/// Never: getrandom(2) always fills a buffer this small.
 #[must_use]
 pub fn generate_secret() -> Secret {
-    let mut bytes = [0; 32];
-    rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty()).expect("getrandom worked at startup");
-    blake3::Hash::from(bytes).to_string().into()
+    blake3::Hash::from(crate::random::bytes()).to_string().into()
 }

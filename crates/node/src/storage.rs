@@ -14,14 +14,3 @@ pub struct StorageSettings {
     /// Time between two background scrubs of the store. With `None` there are none.
     pub scrub_interval: Option<Duration>,
 }
-
-impl Default for StorageSettings {
-    fn default() -> Self {
-        Self {
-            store_limit_bytes: None,
-            machine_disk_bytes: None,
-            image_idle_timeout: Duration::from_secs(60),
-            scrub_interval: None,
-        }
-    }
-}

@@ -6,8 +6,6 @@
 //!                         -----BEGIN CERTIFICATE-----
 //!                         ...
 //! ```
-//!
-//! An implementation of [`Certificates`] parses certificates and enforces this list on connections.
 
 use api::ErrorCode;
 use parking_lot::{Mutex, MutexGuard};
@@ -15,14 +13,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::sync::Arc;
-use std::time::SystemTime;
 
-pub use api::wire::Role;
+use identity::certificate::CertificateError;
+use identity::{Fingerprint, Identity, Peer, Trust};
 use rustix::fs::Dir;
 use rustix::io::Errno;
 use thiserror::Error;
 use types::id::TenantError;
-use types::{Digest, NodeId, Tenant};
+use types::{NodeId, Tenant};
 
 use super::files;
 use api::{ShortId, ShortIdError};
@@ -35,39 +33,29 @@ const END: &str = "\n-----END CERTIFICATE-----\n";
 /// Maximum file size: a certificate plus its tenant list.
 const FILE_BYTES_MAX: usize = TrustStore::PEM_BYTES_MAX + TrustStore::TENANTS_MAX * 64 + TENANTS.len() + 1;
 
-/// The operations that the trust store needs from the network transport: parsing certificates, and choosing which certificates
-/// are accepted on connections.
-pub trait Certificates: Send + Sync + 'static {
-    /// Returns this node's own certificate.
-    fn own(&self) -> Certificate;
-
-    /// Parses another node's certificate from one PEM block, which becomes its [`Certificate::pem`].
-    ///
-    /// # Errors
-    /// [`CertificateError`] if the block is not a valid node certificate.
-    fn parse(&self, pem: &str) -> Result<Certificate, CertificateError>;
-
-    /// Starts accepting connections from a node that presents exactly this certificate, and replaces the list of tenants that
-    /// the node may access. A node has only one certificate.
-    fn accept(&self, trusted: &Trusted);
-
-    /// Stops accepting this certificate, and closes connections that were opened with it.
-    fn withdraw(&self, certificate: &Certificate);
-}
-
 /// A node's certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Certificate {
-    /// The node that the certificate belongs to.
-    pub node: NodeId,
-    /// Whether the node votes in its cluster.
-    pub role: Role,
-    /// BLAKE3 hash of the DER encoding, which identifies the certificate.
-    pub fingerprint: Digest,
-    /// Expiry time.
-    pub not_after: SystemTime,
+    parsed: identity::Certificate,
     /// The PEM block, with a trailing newline and no other text.
     pub pem: String,
+}
+
+impl Certificate {
+    /// Parses the first certificate in a text, whatever its line endings and indentation.
+    fn parse(text: &str) -> Result<Self, CertificateError> {
+        let text: String = text.lines().flat_map(|line| [line.trim(), "\n"]).collect();
+        let block = text.find(BEGIN).and_then(|begin| Some(&text[begin..begin + text[begin..].find(END)? + END.len()]));
+        // Without a block, the parser names the cause.
+        let pem = block.unwrap_or(&text).to_owned();
+        Ok(Self { parsed: identity::Certificate::from_pem(pem.as_bytes())?, pem })
+    }
+
+    /// Returns the details of the node.
+    #[must_use]
+    pub fn peer(&self) -> &Peer {
+        self.parsed.peer()
+    }
 }
 
 /// A trusted node.
@@ -79,19 +67,12 @@ pub struct Trusted {
     pub tenants: BTreeSet<Tenant>,
 }
 
-/// An error parsing a node certificate.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[error("{message}")]
-pub struct CertificateError {
-    /// One-line description of the problem.
-    pub message: String,
-    /// One-line hint on how to fix the error.
-    pub remedy: String,
-}
-
 /// Trusted nodes, in memory and on disk.
 pub struct TrustStore {
-    certificates: Arc<dyn Certificates>,
+    own: Certificate,
+    /// The certificates that connections are checked against.
+    accepted: Trust,
+    revoke_leases: Box<dyn Fn(NodeId) + Send + Sync>,
     directory: OwnedFd,
     /// This lock is also held while the trust files are changed, so that the files and the map stay consistent.
     trusted: Mutex<BTreeMap<NodeId, Trusted>>,
@@ -101,15 +82,20 @@ impl TrustStore {
     /// Maximum size of a PEM certificate.
     pub const PEM_BYTES_MAX: usize = api::rules::PEM_BYTES_MAX;
     /// Maximum number of trusted nodes.
-    pub const NODES_MAX: usize = 4096;
+    pub const NODES_MAX: usize = identity::trust::PEERS_MAX;
     /// Maximum number of tenants per trusted node.
     pub const TENANTS_MAX: usize = 64;
 
-    /// Loads the trust store and accepts the nodes in it.
+    /// Loads the trust store and adds its nodes to `accepted`. `revoke_leases` is called when a node may have lost access.
     ///
     /// # Errors
     /// [`TrustError::Damaged`] or [`TrustError::Io`] if a file is corrupt or unreadable. No node is accepted.
-    pub fn open(directory: BorrowedFd<'_>, certificates: Arc<dyn Certificates>) -> Result<Self, TrustError> {
+    pub fn open(
+        directory: BorrowedFd<'_>,
+        own: &Identity,
+        accepted: Trust,
+        revoke_leases: impl Fn(NodeId) + Send + Sync + 'static,
+    ) -> Result<Self, TrustError> {
         let of_listing = |error: Errno| TrustError::Io { file: "trust".to_owned(), source: Arc::new(error.into()) };
         let directory = directory.try_clone_to_owned().map_err(TrustError::io("trust"))?;
         let mut trusted = BTreeMap::new();
@@ -117,17 +103,19 @@ impl TrustStore {
             let entry = entry.map_err(of_listing)?;
             // Skip unrelated files and incomplete writes.
             let Some(file) = entry.file_name().to_str().ok().filter(|file| file.ends_with(SUFFIX)) else { continue };
-            let one = read(&directory, file, certificates.as_ref())?;
-            trusted.insert(one.certificate.node, one);
+            let one = read(&directory, file)?;
+            trusted.insert(one.certificate.peer().node, one);
         }
-        trusted.values().for_each(|one| certificates.accept(one));
-        Ok(Self { certificates, directory, trusted: Mutex::new(trusted) })
+        let own = Certificate::parse(own.certificate_pem())?;
+        let store = Self { own, accepted, revoke_leases: Box::new(revoke_leases), directory, trusted: Mutex::new(trusted) };
+        store.lock().values().for_each(|one| store.accept(one));
+        Ok(store)
     }
 
     /// Returns this node's own certificate.
     #[must_use]
     pub fn own(&self) -> Certificate {
-        self.certificates.own()
+        self.own.clone()
     }
 
     /// Trusts the node that owns a certificate. If it is already trusted with this certificate, replaces its tenants.
@@ -141,28 +129,28 @@ impl TrustStore {
         if tenants.is_empty() || tenants.len() > Self::TENANTS_MAX {
             return Err(TrustError::Tenants { count: tenants.len() });
         }
-        let certificate = self.certificates.parse(block(pem)?)?;
-        let node = certificate.node;
-        if node == self.own().node {
+        let certificate = Certificate::parse(pem)?;
+        let node = certificate.peer().node;
+        if node == self.own.peer().node {
             return Err(TrustError::Own);
         }
-        if certificate.not_after <= identity::clock::wall() {
+        if certificate.peer().not_after <= identity::clock::wall() {
             return Err(TrustError::Expired { node });
         }
         let new = Trusted { certificate, tenants };
         let mut trusted = self.lock();
-        match trusted.get(&node).map(|known| known.certificate.fingerprint) {
+        match trusted.get(&node).map(|known| known.certificate.peer().fingerprint) {
             // Refuse to replace the certificate of an already trusted node: anyone can create a certificate with the same node
             // ID.
-            Some(known) if known != new.certificate.fingerprint => return Err(TrustError::HasAnother { node, known }),
+            Some(known) if known != new.certificate.peer().fingerprint => return Err(TrustError::HasAnother { node, known }),
             None if trusted.len() >= Self::NODES_MAX => return Err(TrustError::TooMany),
             _ => {}
         }
         let file = file_name(node);
         files::replace(&self.directory, &file, text(&new).as_bytes()).map_err(TrustError::io(&file))?;
         trusted.insert(node, new.clone());
-        self.certificates.accept(&new);
-        tracing::info!(%node, fingerprint = %new.certificate.fingerprint, "node added to the trust store");
+        self.accept(&new);
+        tracing::info!(%node, fingerprint = %new.certificate.peer().fingerprint, "node added to the trust store");
         Ok(new)
     }
 
@@ -195,9 +183,19 @@ impl TrustStore {
         let file = file_name(node);
         files::remove(&self.directory, &file).map_err(TrustError::io(&file))?;
         let removed = trusted.remove(&node).ok_or_else(|| TrustError::Unknown { given: given.to_owned() })?;
-        self.certificates.withdraw(&removed.certificate);
-        tracing::info!(%node, fingerprint = %removed.certificate.fingerprint, "node removed from the trust store");
+        self.accepted.remove(node);
+        (self.revoke_leases)(node);
+        tracing::info!(%node, fingerprint = %removed.certificate.peer().fingerprint, "node removed from the trust store");
         Ok(removed)
+    }
+
+    fn accept(&self, Trusted { certificate, tenants }: &Trusted) {
+        let node = certificate.peer().node;
+        if let Err(error) = self.accepted.add(&certificate.parsed, tenants.iter().cloned()) {
+            tracing::error!(%node, %error, "cannot trust the node's certificate");
+        }
+        // The node may have lost access to some tenants. It can reopen the images that it may still read.
+        (self.revoke_leases)(node);
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, Trusted>> {
@@ -220,7 +218,7 @@ pub enum TrustError {
     #[error("the certificate of node {node} has expired")]
     Expired { node: NodeId },
     #[error("node {node} is already trusted with another certificate, {known}")]
-    HasAnother { node: NodeId, known: Digest },
+    HasAnother { node: NodeId, known: Fingerprint },
     #[error("too many trusted nodes: the limit is {}", TrustStore::NODES_MAX)]
     TooMany,
     #[error(transparent)]
@@ -256,7 +254,7 @@ impl TrustError {
     #[must_use]
     pub fn remedy(&self) -> String {
         let fixed = match self {
-            Self::Certificate(error) => return error.remedy.clone(),
+            Self::Certificate(error) => error.remedy(),
             Self::TooLong { .. } => "use a single PEM certificate, as printed by `farfork trust show` on the other node",
             Self::Tenants { .. } => "specify at least one tenant, or omit the list to use the default tenant",
             Self::Own => "use the output of `farfork trust show` on the other node",
@@ -296,25 +294,12 @@ fn file_name(node: NodeId) -> String {
     format!("{node}{SUFFIX}")
 }
 
-/// Extracts the first PEM certificate block from a text, including its trailing newline.
-fn block(text: &str) -> Result<&str, CertificateError> {
-    let begin = text.find(BEGIN);
-    let block = begin.and_then(|begin| {
-        let end = begin + text[begin..].find(END)? + END.len();
-        Some(&text[begin..end])
-    });
-    block.ok_or_else(|| CertificateError {
-        message: "no PEM certificate found".to_owned(),
-        remedy: "use the output of `farfork trust show` on the other node".to_owned(),
-    })
-}
-
 fn text(trusted: &Trusted) -> String {
     let tenants: Vec<&str> = trusted.tenants.iter().map(Tenant::as_str).collect();
     format!("{TENANTS}{}\n{}", tenants.join(","), trusted.certificate.pem)
 }
 
-fn read(directory: &OwnedFd, file: &str, certificates: &dyn Certificates) -> Result<Trusted, TrustError> {
+fn read(directory: &OwnedFd, file: &str) -> Result<Trusted, TrustError> {
     let damaged = |detail: String| TrustError::Damaged { file: file.to_owned(), detail };
     let bytes = files::read(directory, file, FILE_BYTES_MAX).map_err(TrustError::io(file))?;
     let text = String::from_utf8(bytes).map_err(|_| damaged("it is not valid UTF-8".to_owned()))?;
@@ -322,9 +307,9 @@ fn read(directory: &OwnedFd, file: &str, certificates: &dyn Certificates) -> Res
     let (tenants, pem) = parts.ok_or_else(|| damaged(format!("its first line does not begin with {TENANTS:?}")))?;
     let tenants: Result<BTreeSet<Tenant>, TenantError> = tenants.split(',').map(str::parse).collect();
     let tenants = tenants.map_err(|error| damaged(error.to_string()))?;
-    let certificate = block(pem).and_then(|block| certificates.parse(block)).map_err(|error| damaged(error.message))?;
-    if file_name(certificate.node) != file {
-        return Err(damaged(format!("it contains the certificate of node {}", certificate.node)));
+    let certificate = Certificate::parse(pem).map_err(|error| damaged(error.to_string()))?;
+    if file_name(certificate.peer().node) != file {
+        return Err(damaged(format!("it contains the certificate of node {}", certificate.peer().node)));
     }
     Ok(Trusted { certificate, tenants })
 }

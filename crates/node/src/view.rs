@@ -4,17 +4,17 @@ use std::time::Duration;
 
 use agent::protocol::Outcome;
 use api::wire::{
-    BuildingNow, Child, Console, EndedBecause, EventKind, Failed, Failure, ForkAnswer, Freeze, History, Image, Machine,
-    MachineAnswer, Ready, Residency, Source, StageTook, Stages, State, StepTook, TaskOf, Template, Usage,
+    BuildingNow, Child, Console, EndedBecause, EventKind, Failed, Failure, ForkAnswer, History, Image, Machine, MachineAnswer,
+    Ready, Residency, Stages, State, StepTook, TaskOf, Template,
 };
 use types::{Digest, ImageId};
 
 pub use crate::clock::unix_ms;
-use crate::engine::{self, ForkStages, FreezeFacts};
+use crate::engine::{self, ForkTimes};
 use crate::error::NodeError;
 use crate::guest::identity::Readiness;
 use crate::registry::{self, Exit, Origin};
-use crate::service::{ForkReport, ForkedChild, ImageView, MachineView, Service, TemplateView};
+use crate::service::{ForkReport, ImageView, MachineView, Service, TemplateView};
 
 /// Builds the response to a fork.
 #[must_use]
@@ -23,22 +23,11 @@ pub fn fork_answer(service: &Service, report: ForkReport) -> ForkAnswer {
     ForkAnswer {
         image,
         on: None,
-        freeze: report.freeze.map(freeze),
-        children: report.children.iter().map(child).collect(),
+        freeze: report.freeze,
+        children: report.children,
         failures: report.failures.iter().map(|(id, error)| failure(id.to_string(), error)).collect(),
         wall_us: us(report.began.elapsed()),
         image_us: Some(us(report.image_after)),
-    }
-}
-
-/// Converts the duration and size of a freeze to their API type.
-#[must_use]
-pub fn freeze(freeze: FreezeFacts) -> Freeze {
-    Freeze {
-        stall_us: us(freeze.stall),
-        copy_us: us(freeze.copy),
-        dirty_pages: freeze.dirty_pages,
-        copied_extents: freeze.copied_extents,
     }
 }
 
@@ -73,9 +62,9 @@ pub fn machine(
         settled_percent: if ended.is_some() { None } else { settled_percent(machine.image) },
         ended,
         created_unix_ms: unix_ms(machine.created),
-        first_us: us(machine.forked.first),
-        stages_us: stages(&machine.forked.stages),
-        had_shell: machine.forked.had_shell,
+        first_us: us(machine.forked.times.first),
+        stages_us: stages(&machine.forked.times),
+        had_shell: machine.forked.times.had_shell,
         verified_pages: machine.verified_pages,
         ready: machine.readiness.as_deref().map(ready),
         limit_bytes: machine.limit_bytes,
@@ -102,14 +91,6 @@ pub fn origin_digest(history: &History) -> Option<String> {
 #[must_use]
 pub fn machine_answer(service: &Service, view: MachineView) -> MachineAnswer {
     let MachineView { machine: facts, usage, console, console_dropped_bytes, residency: here } = view;
-    let usage = usage.map(|usage| Usage {
-        pss_bytes: usage.pss_bytes,
-        private_bytes: usage.private_bytes,
-        page_table_bytes: usage.page_table_bytes,
-        paged_out_bytes: usage.paged_out_bytes,
-        cpu_us: us(usage.cpu),
-        faults: usage.faults,
-    });
     let console = Console { tail: String::from_utf8_lossy(&console).into_owned(), dropped_bytes: console_dropped_bytes };
     let digest = service.images().digests().get(&facts.image).copied();
     let machine = machine(&facts, digest, |_| here.as_ref().map(engine::Residency::settled_percent));
@@ -159,7 +140,7 @@ pub fn template(view: &TemplateView) -> Template {
         node: None,
         damage: None,
         building: view.building.map(|now| BuildingNow { stage: now.stage, for_us: us(now.since.elapsed()) }),
-        built: times.iter().map(|time| StageTook { stage: time.stage, took_us: us(time.took) }).collect(),
+        built: times.to_vec(),
     }
 }
 
@@ -186,14 +167,6 @@ pub fn ready(of: &Readiness) -> Ready {
 /// Converts an image's residency (how much of it is in this node's memory) to its API type.
 #[must_use]
 pub fn residency(of: &engine::Residency) -> Residency {
-    let sources = of.sources.iter().map(|source| Source {
-        address: source.address.to_string(),
-        node: source.node,
-        state: source.state,
-        extents: source.extents,
-        bytes: source.bytes,
-        failures: source.failures,
-    });
     let failed = |failed: &engine::Ended| Failed { reason: failed.reason.code().to_owned(), detail: failed.detail.clone() };
     Residency {
         settled_percent: of.settled_percent(),
@@ -205,31 +178,32 @@ pub fn residency(of: &engine::Residency) -> Residency {
         faults: of.faults,
         wire_bytes: of.wire_bytes,
         children: of.children,
-        sources: sources.collect(),
+        sources: of.sources.clone(),
         failed: of.failed.as_ref().map(failed),
     }
 }
 
-fn child(child: &ForkedChild) -> Child {
-    let ForkedChild { forked, verified_pages, ready, link, published, warnings } = child;
+/// Describes a new machine in the response to its fork.
+pub(crate) fn child(machine: &registry::Machine, warnings: Vec<String>) -> Child {
+    let registry::Machine { forked, verified_pages, readiness, published, .. } = machine;
     Child {
         id: forked.id,
         name: None,
-        first_us: us(forked.first),
-        stages_us: stages(&forked.stages),
-        had_shell: forked.had_shell,
+        first_us: us(forked.times.first),
+        stages_us: stages(&forked.times),
+        had_shell: forked.times.had_shell,
         verified_pages: *verified_pages,
-        ready_us: ready.map(us),
-        address: link.map(|link| link.guest.to_string()),
-        published: published.clone(),
-        warnings: warnings.clone(),
+        ready_us: readiness.as_ref().map(|readiness| us(readiness.after)),
+        address: readiness.as_ref().and_then(|readiness| readiness.link).map(|link| link.guest.to_string()),
+        published: published.iter().map(crate::published::Published::view).collect(),
+        warnings,
         node: None,
         exec: None,
         exec_error: None,
     }
 }
 
-fn stages(stages: &ForkStages) -> Stages {
+fn stages(stages: &ForkTimes) -> Stages {
     Stages {
         shell: us(stages.shell),
         send: us(stages.send),
@@ -260,7 +234,7 @@ mod tests {
     #[test]
     fn stages_report_whether_the_first_exit_was_seen() {
         for first_exit_seen in [false, true] {
-            assert_eq!(stages(&ForkStages { first_exit_seen, ..ForkStages::default() }).first_exit_seen, first_exit_seen);
+            assert_eq!(stages(&ForkTimes { first_exit_seen, ..ForkTimes::default() }).first_exit_seen, first_exit_seen);
         }
     }
 }

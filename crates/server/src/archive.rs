@@ -3,7 +3,7 @@
 use std::io::{self, Read};
 use std::time::Duration;
 
-use ::node::engine::Archive;
+use ::node::saved::Archive;
 use api::Caller;
 use api::wire::{ErrorAnswer, Template, Volume};
 use axum::Json;

@@ -60,13 +60,7 @@ impl Listener {
     pub(crate) async fn serve(self, gateway: Arc<Gateway>) {
         let (own, slots) = (Arc::new(self), Arc::new(Semaphore::new(connections_max())));
         while let Ok(slot) = Arc::clone(&slots).acquire_owned().await {
-            let Ok((stream, from)) =
-                own.listener.accept().await.inspect_err(|error| tracing::warn!(%error, "cannot accept a connection"))
-            else {
-                // Most likely the process is out of file descriptors. Closing connections will free some.
-                tokio::time::sleep(Duration::from_millis(50)).await;
-                continue;
-            };
+            let (stream, from) = crate::accept::next_connection(|| own.listener.accept()).await;
             let (own, gateway) = (Arc::clone(&own), Arc::clone(&gateway));
             tokio::spawn(async move {
                 let served = own.connection(stream, slot, from, gateway).await;

@@ -7,10 +7,9 @@
 //! | `POST /results/KEY`, with the result as the body | 200, for the winner |
 //! | `GET /claims/KEY` | the winning claim, or 404 |
 
-use std::collections::HashMap;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr};
-use std::sync::{Arc, Weak};
+use std::net::Ipv4Addr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use api::wire::ClaimRequest;
@@ -24,8 +23,8 @@ use hyper::server::conn::http1;
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
 use membership::OperationError;
-use tokio::net::TcpListener;
 
+use super::accept::serve_guests;
 use super::error::ApiError;
 
 /// Maximum number of connections from each guest. Further ones are closed.
@@ -55,31 +54,9 @@ impl IntoResponse for Failed {
 /// Starts serving, if the node manages NAT. Must be called within a Tokio runtime.
 pub(crate) fn start(services: &Arc<Services>) -> io::Result<()> {
     let Some(listener) = services.claims.take_claims_listener() else { return Ok(()) };
-    listener.set_nonblocking(true)?;
     let routes = Router::new().route("/claims/{*key}", post(claim).get(show)).route("/results/{*key}", post(record));
     let routes = routes.layer(DefaultBodyLimit::max(BUFFER_BYTES_MAX)).with_state(services.clone());
-    tokio::spawn(serve(TcpListener::from_std(listener)?, routes));
-    Ok(())
-}
-
-async fn serve(listener: TcpListener, routes: Router) {
-    // Each connection holds a reference to its guest's entry.
-    let mut open: HashMap<Ipv4Addr, Weak<()>> = HashMap::new();
-    loop {
-        let Ok((stream, from)) =
-            listener.accept().await.inspect_err(|error| tracing::warn!(%error, "cannot accept a connection"))
-        else {
-            // Most likely the process is out of file descriptors.
-            tokio::time::sleep(Duration::from_millis(50)).await;
-            continue;
-        };
-        let IpAddr::V4(guest) = from.ip() else { continue };
-        open.retain(|_, entry| entry.strong_count() > 0);
-        let entry = open.get(&guest).and_then(Weak::upgrade).unwrap_or_default();
-        if Arc::strong_count(&entry) > CONNECTIONS_MAX {
-            continue;
-        }
-        open.insert(guest, Arc::downgrade(&entry));
+    serve_guests(listener, CONNECTIONS_MAX, move |stream, guest, entry| {
         let service = TowerToHyperService::new(routes.clone().layer(Extension(guest)));
         tokio::spawn(async move {
             let mut http = http1::Builder::new();
@@ -92,7 +69,7 @@ async fn serve(listener: TcpListener, routes: Router) {
             tracing::debug!(%guest, ?served, "served a guest's claim");
             drop(entry);
         });
-    }
+    })
 }
 
 async fn claim(

@@ -28,6 +28,7 @@
 //! | `upgrade`, `write_deadline` | upgraded connections; the write timeout |
 #![forbid(unsafe_code)]
 
+mod accept;
 mod admit;
 mod app;
 mod archive;

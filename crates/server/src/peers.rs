@@ -12,7 +12,8 @@ use hyper::Request;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use membership::forward::{self, Forwarded};
+use identity::Role;
+use membership::forward::Forwarded;
 use tower::ServiceExt;
 use types::NodeId;
 
@@ -40,8 +41,9 @@ impl ForPeers {
     }
 }
 
-impl forward::Serve for ForMembers {
-    fn serve(&self, from: Forwarded, stream: Box<dyn Stream>) -> BoxFuture<'static, ()> {
+impl peers::Serve for ForMembers {
+    fn serve(&self, node: NodeId, role: Role, stream: Box<dyn Stream>) -> BoxFuture<'static, ()> {
+        let from = Forwarded { node, is_voter: role == Role::Voter };
         serve(self.0.clone(), stream, move |request| {
             let caller = Caller::of_node(from.node, request.headers().get(CALLER));
             request.extensions_mut().insert(from);
@@ -51,7 +53,7 @@ impl forward::Serve for ForMembers {
 }
 
 impl peers::Serve for ForPeers {
-    fn serve(&self, peer: NodeId, stream: Box<dyn Stream>) -> BoxFuture<'static, ()> {
+    fn serve(&self, peer: NodeId, _role: Role, stream: Box<dyn Stream>) -> BoxFuture<'static, ()> {
         serve(self.0.clone(), stream, move |request| {
             request.extensions_mut().insert(Peer(peer));
             // Ignore any caller named in the request: a node outside the cluster may act only for the tenants for which it is

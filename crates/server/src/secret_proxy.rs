@@ -8,11 +8,9 @@
 //!
 //! The proxy resolves names itself, so a guest cannot choose the address that a secret is sent to.
 
-use std::collections::HashMap;
 use std::convert::Infallible;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr};
-use std::sync::{Arc, LazyLock, Weak};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use axum::body::Body;
@@ -27,7 +25,7 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use rustix::net::sockopt;
 use tenants::secrets::ProxiedGuest;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 use tokio_rustls::rustls::pki_types::ServerName;
@@ -36,6 +34,7 @@ use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 use tokio_rustls::{LazyConfigAcceptor, TlsConnector};
 use tokio_util::io::InspectReader;
 
+use super::accept::serve_guests;
 use super::upgrade::{Stream, relay_upgrade};
 
 /// Maximum number of connections from each guest. Further ones are closed.
@@ -68,35 +67,14 @@ struct Session {
 /// Starts serving, if the node is in a cluster and manages NAT. Must be called within a Tokio runtime.
 pub(crate) fn start(services: &Arc<Services>) -> io::Result<()> {
     let Some(listener) = services.secrets.take_proxy_listener() else { return Ok(()) };
-    listener.set_nonblocking(true)?;
-    tokio::spawn(serve(TcpListener::from_std(listener)?, services.clone()));
-    Ok(())
-}
-
-async fn serve(listener: TcpListener, services: Arc<Services>) {
-    // Each connection holds a reference to its guest's entry.
-    let mut open: HashMap<Ipv4Addr, Weak<()>> = HashMap::new();
-    loop {
-        let Ok((stream, from)) =
-            listener.accept().await.inspect_err(|error| tracing::warn!(%error, "cannot accept a connection"))
-        else {
-            // Most likely the process is out of file descriptors.
-            tokio::time::sleep(Duration::from_millis(50)).await;
-            continue;
-        };
-        let IpAddr::V4(address) = from.ip() else { continue };
-        open.retain(|_, entry| entry.strong_count() > 0);
-        let entry = open.get(&address).and_then(Weak::upgrade).unwrap_or_default();
-        let Some(guest) = services.secrets.proxied_guest(address).filter(|_| Arc::strong_count(&entry) <= CONNECTIONS_MAX)
-        else {
-            continue;
-        };
-        open.insert(address, Arc::downgrade(&entry));
+    let services = Arc::clone(services);
+    serve_guests(listener, CONNECTIONS_MAX, move |stream, address, entry| {
+        let Some(guest) = services.secrets.proxied_guest(address) else { return };
         tokio::spawn(async move {
             let served = connection(stream, entry, guest).await;
             served.unwrap_or_else(|error| tracing::debug!(guest = %address, %error, "an intercepted connection failed"));
         });
-    }
+    })
 }
 
 async fn connection(stream: TcpStream, entry: Arc<()>, guest: ProxiedGuest) -> io::Result<()> {

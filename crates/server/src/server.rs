@@ -268,15 +268,7 @@ async fn accept(api_listener: Arc<ApiListener>, app: App, slots: Arc<Semaphore>,
     let router = router(app.clone());
     loop {
         let Ok(slot) = Arc::clone(&slots).acquire_owned().await else { return };
-        let accepted = match api_listener.accept().await {
-            Ok(accepted) => accepted,
-            Err(error) => {
-                // The likely cause is that the process is out of file descriptors. Retry later, when connections have closed.
-                tracing::warn!(%error, "cannot accept a connection");
-                tokio::time::sleep(Duration::from_millis(50)).await;
-                continue;
-            }
-        };
+        let accepted = crate::accept::next_connection(|| api_listener.accept()).await;
         let (api_listener, app, router, closing) = (Arc::clone(&api_listener), app.clone(), router.clone(), closing.clone());
         let slots = Arc::clone(&slots);
         tokio::spawn(async move {

@@ -1,5 +1,6 @@
 //! Relaying of connections after an HTTP upgrade.
 
+pub(crate) use ::node::peers::Stream;
 use hyper::body::Incoming;
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper::{Response, StatusCode};
@@ -7,11 +8,6 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
 use super::write_deadline::WriteDeadline;
-
-/// Client connection: a Unix socket, TCP or TLS.
-pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
 /// The type of a client connection that is passed to hyper, and that hyper hands back after an upgrade.
 pub(crate) type Served = TokioIo<WriteDeadline<Box<dyn Stream>>>;

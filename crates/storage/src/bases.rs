@@ -79,7 +79,7 @@ impl Bases {
 
     /// Returns the bases in the log, and those that this node has saved outside a cluster.
     async fn list(&self) -> Result<BTreeMap<Uuid, Tenant>, OperationError> {
-        let stored = self.local.service().images().store().into_iter().flat_map(|store| store.entries());
+        let stored = self.local.store().entries().into_iter();
         let own = stored.filter(|entry| entry.stamp.as_deref() == Some(BASE_STAMP));
         let mut bases: BTreeMap<Uuid, Tenant> =
             own.filter_map(|entry| Some((names::checkpoint_id(&entry.name.name)?, entry.name.tenant))).collect();

@@ -61,7 +61,7 @@ impl StoredFiles {
 
     /// Returns the image that a name points at in this node's store.
     pub fn stored_digest(&self, name: &FullName) -> Option<Digest> {
-        self.local.service().images().store()?.entry(name)?.digest
+        self.local.store().entry(name)?.digest
     }
 
     /// Marks an image that the log lists as the cluster's, so that it is deleted even if this node misses its
@@ -89,10 +89,7 @@ pub async fn fetch_image(host: &Host, state: &State, image: NamedImage, from: &[
 #[must_use]
 pub fn facts_of(service: &Service, image: &HeldImage) -> ImageFacts {
     let (profile, dirty_bytes) = (image.cpu.clone(), expected_dirty(image.ram_bytes));
-    let Some(store) = service.images().store() else {
-        return ImageFacts { profile, data_bytes: image.data_bytes, working_set_bytes: dirty_bytes, dirty_bytes };
-    };
-    let stored = store.find_image(&image.key.tenant, image.key.digest).ok().flatten();
+    let stored = service.images().store().find_image(&image.key.tenant, image.key.digest).ok().flatten();
     let sketch = match stored.and_then(|stored| stored.manifest().ok()) {
         Some(manifest) => {
             let extents = (0..manifest.head().regions.len()).flat_map(|region| manifest.data(region));

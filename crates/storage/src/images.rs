@@ -102,7 +102,7 @@ impl Images {
             let freeing = self.local.host().work(move |service| {
                 let state = member.consensus.stale();
                 let (catalog, own) = (Catalog::of(&state), member.node());
-                let is_disk_short = service.images().store().is_some_and(|store| store.is_short_of_space());
+                let is_disk_short = service.images().store().is_short_of_space();
                 let is_kept = |key: &ImageKey| {
                     let is_held = state.images.get(key).is_some_and(|image| image.holders.contains_key(&own));
                     member.claims.contains(key) || is_held && !(is_disk_short && catalog.is_spare(key, own))
@@ -230,7 +230,7 @@ impl Images {
     /// # Errors
     /// [`OperationError`] if the image is not found, or the node is stopping.
     pub async fn release_image(&self, image: ImageId) -> Result<(), OperationError> {
-        Ok(self.local.host().work(move |service| service.images().remove_from_memory(image)).await?)
+        Ok(self.local.host().work(move |service| service.images().forget_image(image)).await?)
     }
 }
 

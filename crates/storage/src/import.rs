@@ -10,8 +10,8 @@ use control::State;
 use control::catalog::names;
 use control::command::{CatalogStep, Command, CommandResponse, Key};
 use control::state::{HistoryStep, ImageKey, PauseStep, Paused, VolumeStep, format};
-use membership::placing::name_of;
-use membership::{ClusterError, LocalNode, Membership, OperationError};
+use membership::placing::check_format;
+use membership::{LocalNode, Membership, OperationError};
 use node::NodeError;
 use node::volumes::{Content, mounted_versions};
 use serde::{Deserialize, Serialize};
@@ -197,7 +197,7 @@ impl Importer {
             }
             let file = names::volume_version(&key);
             let hold = self.files.executor()?.hold(Scope::Copy(file.clone())).await;
-            let (volumes, wanted) = (self.local.service().volumes().ok_or(NodeError::NoNetwork)?, key.clone());
+            let (volumes, wanted) = (self.local.service().volumes(), key.clone());
             opened.push(blocking(move || volumes.copy(&wanted).and_then(|()| volumes.open(&wanted))).await?);
             let step = CatalogStep::AddVersion(key, self.data_bytes(&file));
             hold.record(member.propose_with(None, Command::Catalog { node: member.node(), step })).await?;
@@ -212,7 +212,7 @@ impl Importer {
         image: &Arc<StoredImage>,
         origin: Option<String>,
     ) -> Result<Hold, OperationError> {
-        let store = self.local.service().images().store().ok_or(NodeError::NoNetwork)?;
+        let store = Arc::clone(self.local.store());
         let _mounted = self.add_mounted(image).await?;
         let hold = self.files.executor()?.hold(Scope::Copy(name.clone())).await;
         let (name, image) = (name.clone(), Arc::clone(image));
@@ -237,12 +237,12 @@ impl Importer {
     }
 
     fn data_bytes(&self, file: &FullName) -> u64 {
-        self.local.service().images().store().and_then(|store| store.entry(file)).map_or(0, |entry| entry.data_bytes)
+        self.local.store().entry(file).map_or(0, |entry| entry.data_bytes)
     }
 
     async fn check_format(&self, format: u8, what: &'static str) -> Result<(), OperationError> {
         let state = self.local.member()?.read().await?;
-        state.node_older_than(format).map_or(Ok(()), |node| Err(ClusterError::OlderNode(name_of(&state, node), what).into()))
+        Ok(check_format(&state, format, what)?)
     }
 }
 

@@ -8,13 +8,12 @@ use api::wire::{PullRequest, Pulling, PushAnswer, PushRequest, RegistryCredentia
 use api::{Caller, ErrorCode};
 use artifact::{ArtifactError, CredentialSource, Credentials, PublicKey, Pulls, PushOptions, Reference, Reuse, Signature};
 use membership::peers::{self, Call};
-use membership::{ClusterError, LocalNode, Membership, OperationError, ServiceError};
+use membership::{ClusterError, LocalNode, Membership, OperationError};
 use node::engine::{EngineError, ErrorKind};
 use node::volumes::mounted_versions;
 use node::{NodeError, Service};
 use store::{Store, StoreError, StoredImage};
 use tenants::quotas::Quotas;
-use thiserror::Error;
 use tokio::sync::Semaphore;
 use types::{EXTENT_SIZE, FullName};
 
@@ -24,33 +23,14 @@ use crate::templates::Templates;
 /// Maximum number of concurrent pushes, each of which keeps a few packs in memory. Further ones wait.
 const PUSHES_MAX: usize = 4;
 
-/// Failure of a push or pull.
-#[derive(Debug, Error)]
-#[error("{message}")]
-struct TransferError {
-    code: ErrorCode,
-    message: String,
-    remedy: String,
-}
-
-impl ServiceError for TransferError {
-    fn code(&self) -> ErrorCode {
-        self.code
-    }
-
-    fn remedy(&self) -> &str {
-        &self.remedy
-    }
-}
-
 /// Transfers to and from registries.
 pub struct Registries {
     local: Arc<LocalNode>,
     quotas: Arc<Quotas>,
     templates: Arc<Templates>,
     importer: Arc<Importer>,
-    /// Set at startup, if the engine has a store.
-    pulls: OnceLock<(Arc<Store>, Arc<Pulls>)>,
+    /// Set at startup, unless the engine is a fake.
+    pulls: OnceLock<Arc<Pulls>>,
     pushes: Arc<Semaphore>,
 }
 
@@ -76,10 +56,7 @@ impl Registries {
     /// Enables pushes and pulls, and resumes the incomplete pulls with the registry credentials of the node's user. If `keys` is
     /// not empty, a pull needs a signature from one of them. Call this once, before any template is forked.
     pub fn start_transfers(&self, keys: Vec<PublicKey>) {
-        if let Some(store) = self.local.service().images().store() {
-            let pulls = || (Arc::clone(&store), Pulls::start(&store, keys, &CredentialSource::of_user()));
-            self.pulls.get_or_init(pulls);
-        }
+        self.pulls.get_or_init(|| Pulls::start(self.local.store(), keys, &CredentialSource::of_user()));
     }
 
     /// Pushes a template. If this node lacks it and the request was not forwarded, a node that has it does the push.
@@ -180,7 +157,7 @@ impl Registries {
         name: &FullName,
         is_forwarded: bool,
     ) -> Result<TemplateContent, OperationError> {
-        if self.pulls.get().is_none_or(|(store, _)| store.entry(name).is_none()) {
+        if self.local.store().entry(name).is_none() {
             return self.call_holder(name, peers::template_content(name).by(caller), is_forwarded).await;
         }
         self.local_content(name).await
@@ -213,10 +190,10 @@ impl Registries {
     }
 
     fn store_and_pulls(&self) -> Result<(Arc<Store>, Arc<Pulls>), NodeError> {
-        self.pulls.get().cloned().ok_or_else(|| {
+        self.pulls.get().map(|pulls| (Arc::clone(self.local.store()), Arc::clone(pulls))).ok_or_else(|| {
             NodeError::Engine(EngineError {
                 kind: ErrorKind::Host,
-                message: "this node has no image store, so it cannot push or pull templates".to_owned(),
+                message: "this node runs no guests, so it cannot push or pull templates".to_owned(),
                 remedy: "use a node that runs real machines".to_owned(),
             })
         })
@@ -246,5 +223,5 @@ fn failed(error: impl Into<ArtifactError>) -> OperationError {
         E::Unsigned { .. } | E::Untrusted { .. } => ErrorCode::NotSigned,
         E::Removed => ErrorCode::UnknownTemplate,
     };
-    TransferError { code, message, remedy }.into()
+    OperationError::new(code, message, remedy)
 }

@@ -58,7 +58,7 @@ impl StoreAdmin {
         })
     }
 
-    /// Reports how the caller's tenants use the store. An engine without a store reports nothing.
+    /// Reports how the caller's tenants use the store.
     ///
     /// # Errors
     /// [`OperationError`] if the store cannot be read.
@@ -74,10 +74,10 @@ impl StoreAdmin {
         let unknown_jobs = jobs.filter(|_| tenant.is_none()).collect();
         let reporting = self.local.host().run_read_only(move |service: &Service| {
             let _turn = turn;
-            let Some(store) = service.images().store() else { return Ok(StoreAnswer::default()) };
+            let store = service.images().store();
             let tenants =
                 store.usage(tenant.as_ref())?.into_iter().map(|usage| tenant_usage(usage, &unknown, &volumes)).collect();
-            let totals = tenant.is_none().then(|| totals(&store)).transpose()?;
+            let totals = tenant.is_none().then(|| totals(store)).transpose()?;
             Ok(StoreAnswer { totals, tenants, ..StoreAnswer::default() })
         });
         let (answer, bucket) = tokio::join!(reporting, self.bucket.bucket_status(caller));
@@ -148,7 +148,7 @@ impl StoreAdmin {
         Ok(self.files.executor()?.confirm_copy(NamedImage { name, digest: image.digest }).await)
     }
 
-    async fn maintain_store<T: Default + Send + 'static>(
+    async fn maintain_store<T: Send + 'static>(
         &self,
         caller: &Caller,
         work: impl FnOnce(&Arc<Store>, Option<&Tenant>) -> Result<T, StoreError> + Send + 'static,
@@ -156,8 +156,7 @@ impl StoreAdmin {
         let (tenant, turn) = (caller.tenant().cloned(), Arc::clone(&self.maintenance).lock_owned().await);
         let working = self.local.host().run_mutating(move |service: &Service| {
             let _turn = turn;
-            let Some(store) = service.images().store() else { return Ok(T::default()) };
-            Ok(work(&store, tenant.as_ref())?)
+            Ok(work(service.images().store(), tenant.as_ref())?)
         });
         Ok(working.await?)
     }

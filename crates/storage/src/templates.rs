@@ -1,6 +1,6 @@
 //! Saving, importing, exporting, listing, replacing and removing templates. In a cluster their names are replicated to all nodes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io::Read;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,9 +19,9 @@ use membership::background::run_to_completion;
 use membership::peers::{self, Call, CallError, Message};
 use membership::placing::name_of;
 use membership::{ClusterError, LocalNode, Membership, OperationError};
-use node::engine::{Archive, EngineError, ErrorKind};
+use node::engine::{EngineError, ErrorKind};
 use node::history::image_state;
-use node::service::damage::damaged_template;
+use node::saved::{Archive, damaged_template};
 use node::service::{HeldImage, TemplateView};
 use node::{NodeError, Service, view};
 use serde::{Deserialize, Serialize};
@@ -186,8 +186,7 @@ impl Templates {
             return Err(ClusterError::NameTaken(name.clone()).into());
         }
         let hold = self.files.hold(Scope::New(name.clone())).await;
-        let (named, held) = (name.clone(), self.held_images());
-        let made = self.local.host().run_mutating(move |service| service.admit_template(&named, held, make)).await?;
+        let made = self.local.host().run_mutating(move |service| make(service).inspect(|_| service.trim_images())).await?;
         // Another node may have taken the name meanwhile. Without a quorum, publishing tries for longer than this read.
         if let Ok((Some(other), _)) = self.template_status(name).await
             && self.local.service().images().stored_digest(name) != Some(other)
@@ -208,8 +207,6 @@ impl Templates {
     pub async fn import_template(&self, name: &FullName, mut archive: Box<dyn Read + Send>) -> Result<(), OperationError> {
         check_not_reserved(name)?;
         self.quotas.check_storage_quota(&name.tenant).await?;
-        let imported = name.clone();
-        let import = move |service: &Service| service.images().import_template(&imported, &mut archive);
         let named = name.clone();
         let is_damaged_here = self.local.host().run_mutating(move |service| Ok(service.images().is_damaged(&named))).await?;
         let (digest, is_lost) = self.template_status(name).await?;
@@ -221,12 +218,13 @@ impl Templates {
         let are_all_up =
             self.local.member().is_ok_and(|member| member.consensus.stale().nodes.values().all(|node| node.life == Life::Up));
         let is_damaged = digest.is_some() && are_all_up && self.check_undamaged(name).await.is_err();
-        let (named, held, expected) = (name.clone(), self.held_images(), digest.filter(|_| !is_damaged));
+        let named = name.clone();
+        let expected = digest.filter(|_| !is_damaged);
         let hold = self.files.hold(Scope::New(name.clone())).await;
         let importing = self.local.host().run_mutating(move |service| {
             let images = service.images();
-            let import_expected = || -> Result<bool, NodeError> {
-                service.admit_template(&named, held, import)?;
+            let mut import_expected = || -> Result<bool, NodeError> {
+                images.import_template(&named, &mut archive)?;
                 let is_expected = match expected {
                     Some(digest) => images.template_held(&named)?.key.digest == digest,
                     None => true,
@@ -250,7 +248,7 @@ impl Templates {
 
     /// Records the volumes that an imported template has mounted. If that fails, the template is removed.
     async fn add_mounted(&self, name: &FullName) -> Result<(), OperationError> {
-        let Some(store) = self.local.service().images().store() else { return Ok(()) };
+        let store = Arc::clone(self.local.store());
         let named = name.clone();
         let image = blocking(move || store.open_image(&named)).await?;
         let Err(error) = self.importer.add_mounted(&image).await else { return Ok(()) };
@@ -296,9 +294,9 @@ impl Templates {
     }
 
     async fn keep_if_referenced(&self, name: &FullName) -> Result<(), OperationError> {
-        let Some(store) = self.local.service().images().store().filter(|_| Kind::of(&name.name) != Kind::Checkpoint) else {
+        if Kind::of(&name.name) == Kind::Checkpoint {
             return Ok(());
-        };
+        }
         let stored = self.files.stored_digest(name);
         let state = match self.local.member() {
             Ok(member) => Some(member.read().await?),
@@ -311,7 +309,7 @@ impl Templates {
         let Some(digest) = digest else { return Ok(()) };
         let names: Vec<Name> = match state {
             Some(state) => state.templates.names_of(&name.tenant, digest).cloned().collect(),
-            None => store.names_of(&name.tenant, digest).into_iter().map(|entry| entry.name.name).collect(),
+            None => self.local.store().names_of(&name.tenant, digest).into_iter().map(|entry| entry.name.name).collect(),
         };
         if names.iter().any(|other| *other != name.name && Kind::of(other) != Kind::Checkpoint) {
             return Ok(());
@@ -345,9 +343,9 @@ impl Templates {
         let id = image_state(&key.tenant, key.digest);
         let base = names::checkpoint(&key.tenant, id);
         let template = FullName { tenant: key.tenant.clone(), name: name.clone() };
-        let store = self.local.service().images().store();
-        let entry = store.as_ref().and_then(|store| store.entry(&template)).filter(|entry| entry.digest == Some(key.digest));
-        let (store, entry) = store.zip(entry).ok_or_else(|| NodeError::UnknownTemplate { name: template.to_string() })?;
+        let store = Arc::clone(self.local.store());
+        let entry = store.entry(&template).filter(|entry| entry.digest == Some(key.digest));
+        let entry = entry.ok_or_else(|| NodeError::UnknownTemplate { name: template.to_string() })?;
         let loading = self.local.host().run_mutating(move |service| {
             let held = service.images().template_held(&template)?;
             Ok(service.images().image(&held.id.to_string())?.image.facts.class.disk().is_some())
@@ -380,18 +378,9 @@ impl Templates {
     pub async fn mark_as_base(&self, name: &FullName) -> Result<(), OperationError> {
         let (name, digest) = (name.clone(), self.files.stored_digest(name));
         let marking = self.local.host().run_mutating(move |service| {
-            digest.map_or(Ok(()), |digest| service.images().set_stamp(&name, digest, BASE_STAMP.to_owned()))
+            digest.map_or(Ok(()), |digest| Ok(service.images().store().set_stamp(&name, digest, BASE_STAMP.to_owned())?))
         });
         Ok(marking.await?)
-    }
-
-    /// Returns the images for which the cluster's state lists this node as a holder, with their sizes in bytes; `None` outside
-    /// a cluster, and on a node with a store, whose images reserve no memory.
-    fn held_images(&self) -> Option<BTreeMap<ImageKey, u64>> {
-        let member = self.local.member().ok().filter(|_| self.local.service().images().store().is_none())?;
-        let state = member.consensus.stale();
-        let held = state.images.held_by(member.node());
-        Some(held.map(|(key, image)| (key.clone(), image.facts.data_bytes)).collect())
     }
 
     /// Checks that neither the cluster nor this node has a template of this name.
@@ -611,7 +600,7 @@ impl Templates {
         // The open image stays in the store, even if `source` is removed meanwhile.
         let opening = self.local.host().run_mutating(move |service| {
             let held = service.images().template_held(&source)?;
-            let image = service.images().store().map(|store| store.find_image(&source.tenant, digest)).transpose()?.flatten();
+            let image = service.images().store().find_image(&source.tenant, digest)?;
             let image = image.filter(|_| held.key.digest == digest);
             let image = image.ok_or_else(|| NodeError::UnknownTemplate { name: source.to_string() })?;
             image.fetch_missing(None, &mut |_, _| true)?;

@@ -12,7 +12,7 @@ use control::quota::{Amounts, Exceeded};
 use control::state::format::WITH_TENANTS;
 use control::state::{Quota, Resources, TenantStep};
 use futures_util::StreamExt;
-use membership::placing::name_of;
+use membership::placing::check_format;
 use membership::{ClusterError, LocalNode, Membership, OperationError};
 use node::guest::template::BuildSpec;
 use node::service::ForkSpec;
@@ -97,9 +97,7 @@ impl Quotas {
     /// Commits a change, and waits until the nodes that respond have applied it. Returns the new state.
     pub(crate) async fn commit_for_tenant(&self, tenant: &Tenant, step: TenantStep) -> Result<Arc<State>, OperationError> {
         let (member, state) = (self.local.member()?, self.local.member()?.read().await?);
-        if let Some(node) = state.node_older_than(WITH_TENANTS) {
-            return Err(ClusterError::OlderNode(name_of(&state, node), "quotas and secrets").into());
-        }
+        check_format(&state, WITH_TENANTS, "quotas and secrets")?;
         member.propose(None, Command::Tenants(step)).await?;
         self.accounts()?.survey(tenant, Purpose::Sync).await;
         Ok(member.read().await?)

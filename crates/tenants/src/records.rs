@@ -7,7 +7,7 @@ use api::{Caller, wire};
 use control::command::{Command, Refusal};
 use control::state::RecordChange;
 use control::state::format::WITH_CATALOG;
-use membership::placing::name_of;
+use membership::placing::check_format;
 use membership::{ClusterError, LocalNode, OperationError};
 use types::{Digest, Secret};
 
@@ -53,9 +53,7 @@ impl RecordStore {
         }
         let member = self.local.member()?;
         let state = member.consensus.stale();
-        if let Some(node) = state.node_older_than(WITH_CATALOG) {
-            return Err(ClusterError::OlderNode(name_of(&state, node), "records").into());
-        }
+        check_format(&state, WITH_CATALOG, "records")?;
         let digest = |value: Secret| Digest::of(value.expose().as_bytes());
         let changes =
             changes.into_iter().map(|change| RecordChange { key: change.key, old: change.old.map(digest), new: change.new });

@@ -328,7 +328,7 @@ impl Up {
 
 /// Whether the program is a test build, which supports fault injection.
 pub(crate) fn is_test_build(program: &Path) -> Result<bool> {
-    let arguments = ["node", "--fake-engine", "opens_all=1", "--help"];
+    let arguments = ["node", "--fake-engine", "fork_ms=0", "--help"];
     let mut command = Command::new(program);
     command.args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     let status = command.status();

@@ -14,7 +14,7 @@ use crate::cli::error::CliError;
 use crate::cli::guest::Guest;
 use crate::cli::job::follow::{Timeouts, submit};
 use api::client::ClientError;
-use api::wire::{ForkSource, Inputs, JobRequest, JobSpread, ResultsQuery, TaskResult, Work};
+use api::wire::{ForkSource, Inputs, JobRequest, ResultsQuery, TaskResult, Work};
 
 /// The program to run. It does nothing, so only the overhead is measured.
 const PROGRAM: &str = "true";
@@ -67,15 +67,7 @@ pub(super) async fn first_programs(
 
 async fn run(session: &Session<'_>, id: &str) -> Result<(), CliError> {
     let mut guest = Guest::handshake(session.client().agent(id).await?).await?;
-    let exec = Exec {
-        arguments: vec![PROGRAM.to_owned()],
-        environment: Vec::new(),
-        directory: None,
-        user: None,
-        terminal: None,
-        has_input: false,
-        is_detached: false,
-    };
+    let exec = Exec { arguments: vec![PROGRAM.to_owned()], ..Exec::default() };
     guest.run(exec, false).await?;
     loop {
         match guest.receiver.receive().await? {
@@ -101,35 +93,15 @@ pub(super) async fn jobs(session: &mut Session<'_>, template: &str, tasks: u32, 
     while jobs.wholes.len() < scale.jobs && (jobs.wholes.is_empty() || all.elapsed() < scale.jobs_budget) {
         session.check()?;
         let request = JobRequest {
-            template: template.to_owned(),
-            inputs: Inputs::Count(tasks),
-            work: Work::Exec(vec![PROGRAM.to_owned()]),
             key: Some(format!("{}-{}", session.job_name, jobs.wholes.len())),
             name: Some(session.job_name.clone()),
-            env: BTreeMap::new(),
-            workdir: None,
-            user: None,
-            files: None,
-            outputs: Vec::new(),
             output_limit_bytes: Some(4 << 10),
-            memory_bytes: None,
             // Reserve almost no CPU per task, so that the nodes with the image never fill up and no other node has to fetch the
             // image.
             cpu_millis: Some(1),
-            spread: JobSpread::Spread,
-            labels: BTreeMap::new(),
-            replicas: 1,
             retries: 0,
             deadline_ms: Some(us(scale.job_deadline) / 1_000),
-            task_deadline_ms: None,
-            max_parallel: None,
-            placeholders: true,
-            json_inputs: false,
-            network: false,
-            egress: None,
-            task_numbers: Vec::new(),
-            rate_limits: Default::default(),
-            volumes: Vec::new(),
+            ..JobRequest::new(template.to_owned(), Inputs::Count(tasks), Work::Exec(vec![PROGRAM.to_owned()]))
         };
         session.own_jobs();
         let began = Instant::now();

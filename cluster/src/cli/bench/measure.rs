@@ -149,7 +149,7 @@ async fn image(session: &mut Session<'_>, setup: &Setup) -> Result<(ForkSource, 
         let (response, _) = session.fork(request).await?;
         session.own_image(&response.image);
         let id = response.image.id.to_string();
-        session.hash(&id, None).await?;
+        session.hash(&id).await?;
         session.kill_all().await?;
         return Ok((ForkSource::Image(id.clone()), Some(id)));
     };
@@ -162,16 +162,16 @@ async fn image(session: &mut Session<'_>, setup: &Setup) -> Result<(ForkSource, 
     let (response, _) = session.fork(fork_request(&from, 1, Some(&setup.here))).await?;
     let Some(child) = response.children.first() else { return Ok((from, None)) };
     let id = session.branch(child.id).await?.image.id.to_string();
-    let is_new = session.hash(&id, setup.template_image.as_deref()).await?;
+    session.hash(&id).await?;
     session.kill_all().await?;
-    Ok((from, is_new.then_some(id)))
+    Ok((from, Some(id)))
 }
 
 /// Explains why the benchmark has no image for timing forks on nodes that must fetch their memory.
 fn no_copy(setup: &Setup) -> String {
     let name = &setup.here.name;
     if setup.here.has_template {
-        "a copy of one of its machines is the template's own image".to_owned()
+        format!("no machine of the template has started on {name}")
     } else {
         format!("{name} does not have the template's whole image; connect to a node that does")
     }

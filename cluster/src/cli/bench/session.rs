@@ -191,14 +191,11 @@ impl<'a> Session<'a> {
         self.images.push(OwnImage { id: image.id.to_string(), digest: None, is_here: true, on: BTreeSet::new() });
     }
 
-    /// Computes the digest of one of the benchmark's images, since other nodes identify images by digest. Returns `false` if
-    /// the digest equals `known`, the digest of the user's image. The image must then not be forked on other nodes.
-    pub(super) async fn hash(&mut self, id: &str, known: Option<&str>) -> Result<bool, CliError> {
+    /// Computes the digest of one of the benchmark's images, since other nodes identify images by digest.
+    pub(super) async fn hash(&mut self, id: &str) -> Result<(), CliError> {
         let (image, _) = self.timed(self.client.hash_image(id)).await?;
-        let digest = image.digest.filter(|digest| known != Some(digest.as_str()));
-        let is_new = digest.is_some();
-        self.images.iter_mut().filter(|own| own.id == id).for_each(|own| own.digest.clone_from(&digest));
-        Ok(is_new)
+        self.images.iter_mut().filter(|own| own.id == id).for_each(|own| own.digest.clone_from(&image.digest));
+        Ok(())
     }
 
     /// Records that the benchmark submits jobs, so that cleanup looks for them and removes them.

@@ -27,8 +27,6 @@ pub(super) struct Setup {
     /// Number of further available nodes that are skipped to limit the run time.
     pub(super) spared: usize,
     pub(super) template: Option<String>,
-    /// The digest of the template's image.
-    pub(super) template_image: Option<String>,
     /// Expected private memory of one machine in bytes, if known.
     pub(super) each_bytes: Option<u64>,
 }
@@ -82,15 +80,7 @@ impl Setup {
             spared = others.len().saturating_sub(others_max);
             others.truncate(others_max);
         }
-        let mut setup = Self {
-            here,
-            others,
-            closed,
-            spared,
-            template: template.map(str::to_owned),
-            template_image: None,
-            each_bytes: None,
-        };
+        let mut setup = Self { here, others, closed, spared, template: template.map(str::to_owned), each_bytes: None };
         match template {
             Some(name) => setup.inspect_template(name, session).await?,
             None => setup.each_bytes = Some(expected_dirty(GUEST_BYTES / 4)),
@@ -106,7 +96,6 @@ impl Setup {
                 |host: &Host| explained.nodes.iter().any(|node| node.id == host.id && node.settled_percent == Some(100));
             self.here.has_template = has_it(&self.here);
             self.others.iter_mut().for_each(|host| host.has_template = has_it(host));
-            self.template_image = Some(explained.image);
         }
         let known = allowed(
             session.timed(session.client().template(name)).await,
@@ -219,7 +208,6 @@ impl Setup {
             closed: Vec::new(),
             spared: 0,
             template: None,
-            template_image: None,
             each_bytes: Some(4 << 20),
         }
     }

@@ -65,9 +65,11 @@ fn bench_of_a_template_measures_exec_and_jobs_and_leaves_nothing_behind() {
     let said = cluster.node(0).cli(&["bench", "--quick", "--template", "warm", "--on", "node-1", "--output", "json"]);
     assert_eq!(said.code, Some(0), "{said:?}");
     let report: Value = serde_json::from_str(&said.out).unwrap();
-    assert_eq!(figures(&report), ["fork", "fan-out", "exec", "first-exec", "job", "request"], "{report}");
-    // On a fake engine a branch is the same image as the template. The benchmark does not own that image and must keep it.
-    assert!(report["left_out"].to_string().contains("the template's own image"), "{report}");
+    assert_eq!(
+        figures(&report),
+        ["fork", "first-fork", "settled", "fan-out", "exec", "first-exec", "job", "request"],
+        "{report}"
+    );
     assert_eq!(all(&cluster, 2), before);
     let unknown = cluster.node(0).cli(&["bench", "--template", "cold", "--output", "json"]);
     assert_eq!((unknown.code, unknown.err.contains("UNKNOWN_TEMPLATE")), (Some(4), true), "{unknown:?}");

@@ -10,7 +10,7 @@ use crate::support::eventually;
 
 #[test]
 fn machines_are_placed_on_nodes_with_a_compatible_cpu() {
-    let engine = |options: &str| vec!["--fake-engine".to_owned(), format!("opens_all=1,{options}")];
+    let engine = |options: &str| vec!["--fake-engine".to_owned(), options.to_owned()];
     let mut cluster = Cluster::unstarted("cpus", 2);
     cluster.node_args = engine("in_software=0");
     cluster.init(0);

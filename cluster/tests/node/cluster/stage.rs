@@ -69,7 +69,7 @@ impl Cluster {
         Self { node_args: vec![crate::linux::cpu()], ..Self::unstarted(name, nodes) }.joined(voters)
     }
 
-    /// Like `new`, with fake engines, for tests that need no real machines. A fake engine loses its images when it exits.
+    /// Like `new`, with fake engines, for tests that need no real machines.
     pub(crate) fn with_fakes(name: &str, nodes: usize, voters: usize) -> Self {
         Self::unstarted_with_fakes(name, nodes).joined(voters)
     }
@@ -93,7 +93,7 @@ impl Cluster {
 
     /// Like `unstarted`, with fake engines.
     pub(crate) fn unstarted_with_fakes(name: &str, hosts: usize) -> Self {
-        Self { node_args: vec!["--fake-engine".to_owned(), "opens_all=1".to_owned()], ..Self::unstarted(name, hosts) }
+        Self { node_args: vec!["--fake-engine".to_owned(), String::new()], ..Self::unstarted(name, hosts) }
     }
 
     /// Creates the hosts without starting any nodes.

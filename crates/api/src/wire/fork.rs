@@ -261,7 +261,7 @@ pub struct Stages {
 }
 
 /// Cost of freezing a machine into an image.
-#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct Freeze {
     /// Time for which the machine was paused, in microseconds.
     pub stall_us: u64,

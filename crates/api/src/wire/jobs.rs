@@ -293,7 +293,7 @@ pub struct JobHere {
 }
 
 /// Result of a finished task. The results of a job are sent as one JSON object per line.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TaskResult {
     /// Number of the task, counted from 0.
     pub task: u32,
@@ -386,7 +386,7 @@ pub struct TaskOf {
 }
 
 /// State of one task of a job.
-#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct TaskAnswer {
     /// Number of the task, counted from 0.
     pub task: u32,

@@ -180,7 +180,7 @@ pub struct RemovedAnswer {
 }
 
 /// Resources that a running machine uses at this moment, as reported by the kernel.
-#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct Usage {
     /// Proportional share of all memory that the machine maps (PSS), in bytes.
     pub pss_bytes: u64,

@@ -2,7 +2,7 @@
 
 use control::command::{Command, CommandResponse, Refusal};
 use control::state::{Role, State, Task};
-use control::validate::{Invalid, validate};
+use control::validate::validate;
 use types::{Digest, Name, NodeId};
 
 use super::{Cluster, node, node_facts, spec};
@@ -117,8 +117,8 @@ fn replaced_node_must_be_revoked() {
     cluster.run(replace(2, 12, 7)).unwrap();
     let good: State = cluster.state.clone();
     let not_revoked = State { revoked: [].into(), ..good.clone() };
-    assert_eq!(validate(&not_revoked), Err(Invalid::Replaced { node: node(2) }));
+    assert!(validate(&not_revoked).unwrap_err().starts_with(&format!("node {} was replaced", node(2))));
     let mut by_itself = good;
     by_itself.replaced.get_mut(&node(2)).unwrap().by = node(2);
-    assert_eq!(validate(&by_itself), Err(Invalid::Replaced { node: node(2) }));
+    assert!(validate(&by_itself).unwrap_err().starts_with(&format!("node {} was replaced", node(2))));
 }

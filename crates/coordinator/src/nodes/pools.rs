@@ -6,10 +6,10 @@ use control::command::Command;
 use control::state::format::WITH_CATALOG;
 use control::state::pool::{POOLS_MAX, worker_name};
 use control::state::{Pool, PoolStep};
+use membership::OperationError;
 use membership::forward::Forwarded;
-use membership::placing::name_of;
+use membership::placing::check_format;
 use membership::token::JoinToken;
-use membership::{ClusterError, OperationError};
 use node::NodeError;
 use types::Name;
 
@@ -27,9 +27,7 @@ impl Nodes {
             return Err(OperationError::Invalid(format!("a pool's name has at most {} characters", Name::BYTES_MAX - 9)));
         }
         let state = member.read().await?;
-        if let Some(node) = state.node_older_than(WITH_CATALOG) {
-            return Err(ClusterError::OlderNode(name_of(&state, node), "pools").into());
-        }
+        check_format(&state, WITH_CATALOG, "pools")?;
         if state.pools.named.len() >= POOLS_MAX && !state.pools.named.contains_key(&name) {
             let message = format!("the cluster has {POOLS_MAX} pools, which is the limit");
             return Err(OperationError::new(ErrorCode::Refused, message, "remove one with `farfork cluster pool rm`"));

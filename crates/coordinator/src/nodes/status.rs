@@ -77,7 +77,7 @@ impl Nodes {
         let reading = self.local.host().run_read_only(move |service: &Service| {
             let (mut images, running) = service.images_and_running();
             images.retain(|view| caller.sees(&view.image.facts.tenant));
-            let disk = service.images().store().and_then(|store| rustix::fs::statvfs(store.path()).ok());
+            let disk = rustix::fs::statvfs(service.images().store().path()).ok();
             Ok((images, running, service.images().remote_image_counts(), service.cpu(), disk))
         });
         let (images, running, host_images, cpu, disk) = reading.await?;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use api::wire::{Certificate, TrustedNode};
+use api::wire::{Certificate, Role, TrustedNode};
 use membership::OperationError;
 use node::trust;
 use node::view::unix_ms;
@@ -53,11 +53,12 @@ fn trusted_node(trusted: &trust::Trusted) -> TrustedNode {
 }
 
 fn certificate(of: &trust::Certificate) -> Certificate {
+    let peer = of.peer();
     Certificate {
-        node: of.node,
-        role: of.role,
-        fingerprint: of.fingerprint.to_string(),
-        not_after_unix_ms: unix_ms(of.not_after),
+        node: peer.node,
+        role: if peer.role == identity::Role::Voter { Role::Voter } else { Role::Learner },
+        fingerprint: peer.fingerprint.to_string(),
+        not_after_unix_ms: unix_ms(peer.not_after),
         pem: of.pem.clone(),
     }
 }

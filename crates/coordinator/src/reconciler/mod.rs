@@ -232,9 +232,8 @@ impl Reconciler {
         if !further.is_empty() {
             facts.labels.insert(EXTRA_CPUS.to_owned(), extra_cpus_label(&further));
         }
-        if self.host.service().images().store().is_some() {
-            facts.labels.insert(TEMPLATE_COPIES.to_owned(), self.member.template_copies.to_string());
-        }
+
+        facts.labels.insert(TEMPLATE_COPIES.to_owned(), self.member.template_copies.to_string());
         if let Some(bytes) = self.reported_free_bytes().await {
             facts.labels.insert(STORE_FREE.to_owned(), bytes.to_string());
         }
@@ -397,7 +396,7 @@ impl Reconciler {
             Action::Drop { key } => {
                 let Some(image) = held.iter().find(|image| image.key == key).map(|image| image.id) else { return };
                 // A named image stays in the store until a user removes it.
-                let dropped = self.host.run_mutating(move |service| service.images().remove_from_memory(image)).await;
+                let dropped = self.host.run_mutating(move |service| service.images().forget_image(image)).await;
                 tracing::info!(image = %key, is_done = dropped.is_ok(), "released an image, as ordered by the cluster");
             }
             Action::Report(report) => {

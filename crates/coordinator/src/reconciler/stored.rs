@@ -19,8 +19,7 @@ impl Reconciler {
         if last.is_some_and(|(_, measured)| measured.elapsed() < FREE_SPACE_INTERVAL) {
             return reported;
         }
-        let measuring =
-            self.host.run_read_only(|service| Ok(service.images().store().and_then(|store| store.free_bytes().ok())));
+        let measuring = self.host.run_read_only(|service| Ok(service.images().store().free_bytes().ok()));
         let Ok(Some(free)) = measuring.await else { return reported };
         let bytes = reported.filter(|reported| reported.abs_diff(free) <= reported / FREE_SPACE_SHARE).unwrap_or(free);
         self.lock().free_space = Some((bytes, Instant::now()));

@@ -6,7 +6,6 @@ use agent::client::{FARFORK_FAILURE_STATUS, GuestError};
 use api::wire::TaskFrom;
 use control::state::Outcome;
 use node::registry::Exit;
-use node::service::ForkedChild;
 use node::{NodeError, Service};
 use tokio::time::Instant;
 use types::{MachineId, Reason};
@@ -41,8 +40,8 @@ enum End {
 }
 
 impl Tasks {
-    pub(super) async fn task(&self, batch: &Batch, child: &ForkedChild, from: TaskFrom, assignment: Assignment) {
-        let id = child.forked.id;
+    pub(super) async fn task(&self, batch: &Batch, child: &api::wire::Child, from: TaskFrom, assignment: Assignment) {
+        let id = child.id;
         self.update_counters(assignment.of.job, |here| {
             here.running += 1;
             here.forked += 1;
@@ -79,13 +78,12 @@ impl Tasks {
         let stderr_end = stderr_end.map(|end| format!("stderr is cut off, and ended with: {end}"));
         let details: Vec<String> = cause.into_iter().chain(detail).chain(notes).chain(stderr_end).collect();
         let detail = (!details.is_empty()).then(|| details.join("; "));
-        let us = |time: Duration| u64::try_from(time.as_micros()).ok();
         let record = Record {
             machine: Some(id),
             from: Some(from),
-            first_us: us(child.forked.first),
-            ready_us: child.ready.and_then(us),
-            done_us: us(ended_after),
+            first_us: Some(child.first_us),
+            ready_us: child.ready_us,
+            done_us: Some(node::view::us(ended_after)),
             printed,
             value,
             files_bytes: files.len() as u64,

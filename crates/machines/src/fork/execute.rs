@@ -15,7 +15,7 @@ use membership::placing::name_of;
 use membership::{ClusterError, OperationError};
 use node::peers::{HOLDERS_MAX, PeerError};
 use node::service::Offer;
-use node::view::{freeze, image, us};
+use node::view::{image, us};
 use tokio::time::Instant;
 use types::NodeId;
 
@@ -306,8 +306,7 @@ impl Forks {
     ) -> Result<ForkAnswer, OperationError> {
         match result {
             Ok(answer) => {
-                let (image, freeze) = (image(&offer.view), offer.freeze.map(freeze));
-                Ok(ForkAnswer { image, freeze, wall_us: us(offer.began.elapsed()), ..answer })
+                Ok(ForkAnswer { image: image(&offer.view), freeze: offer.freeze, wall_us: us(offer.began.elapsed()), ..answer })
             }
             // The other node did not respond, so it may have started children. Keep the image, which those children would need.
             Err(

@@ -8,7 +8,7 @@ use agent::client::GuestError;
 use api::ErrorCode;
 use api::wire::{Child, ExecAnswer, ExecRequest, ForkAnswer, ForkRequest};
 use control::state::format::WITH_CATALOG;
-use membership::placing::name_of;
+use membership::placing::check_format;
 use membership::{ClusterError, OperationError};
 use node::service::remote_fork_timeout;
 use node::view::us;
@@ -82,9 +82,7 @@ impl Forks {
         let (true, Ok(member)) = (request.exec.is_some() || !request.env.is_empty(), self.local.member()) else {
             return Ok(());
         };
-        let state = member.consensus.stale();
-        let older = state.node_older_than(WITH_CATALOG);
-        older.map_or(Ok(()), |node| Err(ClusterError::OlderNode(name_of(&state, node), "forks with a command or variables")))
+        check_format(&member.consensus.stale(), WITH_CATALOG, "forks with a command or variables")
     }
 
     /// Sets the variables in all children of `answer`, which are on this node, and then runs the program. A child that cannot get

@@ -264,7 +264,7 @@ impl Forks {
         }
         let _name = self.reserve_name(&tenant, &mut request).await?;
         let answer = self.start_or_kill(timeout, ForkRequest { tenant: Some(tenant.to_string()), ..request }, gone).await?;
-        Ok(ForkAnswer { on: Some(OtherNode { node: network.trust.own().node, address: String::new() }), ..answer })
+        Ok(ForkAnswer { on: Some(OtherNode { node: network.trust.own().peer().node, address: String::new() }), ..answer })
     }
 }
 

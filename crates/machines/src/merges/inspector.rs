@@ -95,8 +95,7 @@ impl Inspector {
             history: None,
         };
         let name = caller.name(given).ok();
-        let is_stored =
-            |name: &FullName| self.local.service().images().store().is_some_and(|store| store.entry(name).is_some());
+        let is_stored = |name: &FullName| self.local.store().entry(name).is_some();
         let is_named = |state: &State, name: &FullName| Membership::template(state, name).is_some() || is_stored(name);
         if let Some(name) = name.clone().filter(|name| is_named(&self.local.stale_state(), name)) {
             return Ok(template(name));

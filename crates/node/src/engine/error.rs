@@ -1,5 +1,6 @@
 //! Errors of the engine.
 
+use pages::client::LinkError;
 use store::StoreError;
 use thiserror::Error;
 use types::Reason;
@@ -80,6 +81,18 @@ impl From<StoreError> for EngineError {
             StoreError::Unavailable { .. } => ErrorKind::SourceLost,
             StoreError::Head(HeadError::UnknownVersion { .. }) => ErrorKind::BadImage,
             StoreError::Damaged { .. } | StoreError::Head(_) => ErrorKind::Damaged,
+        };
+        Self { kind, message: error.to_string(), remedy: error.remedy().to_owned() }
+    }
+}
+
+impl From<LinkError> for EngineError {
+    fn from(error: LinkError) -> Self {
+        let kind = match error {
+            LinkError::Unreachable { .. } | LinkError::TimedOut { .. } => ErrorKind::Unreachable,
+            LinkError::NotTrusted { .. } => ErrorKind::NotTrusted,
+            LinkError::Refused(_) | LinkError::OtherProtocol { .. } => ErrorKind::Refused,
+            _ => ErrorKind::SourceLost,
         };
         Self { kind, message: error.to_string(), remedy: error.remedy().to_owned() }
     }

@@ -3,10 +3,10 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use api::wire::SourceState;
-use serde::{Deserialize, Serialize};
-use types::{CpuProfile, Digest, ImageId, MachineId, NodeId, Reason, Tenant};
-use vm::Class;
+use api::wire::Source;
+use types::{CpuProfile, Digest, ImageId, MachineId, Tenant};
+use vm::pool::ForkTimes;
+use vm::{Class, Ended};
 
 /// A request to open an image that other nodes hold.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,33 +48,12 @@ pub struct SpareRequest {
 }
 
 /// A successfully forked child.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug)]
 pub struct Forked {
     /// The child's ID.
     pub id: MachineId,
-    /// Time from the call until the child's first VM exit. Only a lower bound unless [`ForkStages::first_exit_seen`].
-    pub first: Duration,
-    /// Breakdown of that time by stage.
-    pub stages: ForkStages,
-    /// Whether the pool had a shell (a pre-built worker process) ready for the child.
-    pub had_shell: bool,
-}
-
-/// The stages of a fork. Their sum is [`Forked::first`].
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ForkStages {
-    /// Time taken to get a shell (a pre-built worker process) from the pool, or to build one.
-    pub shell: Duration,
-    /// Time taken to send the image's file descriptors and the child's identity to the worker.
-    pub send: Duration,
-    /// Time taken to map the image's memory.
-    pub map: Duration,
-    /// Time taken to restore registers and devices.
-    pub restore: Duration,
-    /// Time for which the guest ran until its first VM exit.
-    pub run: Duration,
-    /// Whether the guest had a VM exit before the fork stopped waiting for it. If not, `run` is zero.
-    pub first_exit_seen: bool,
+    /// The durations of the fork's stages.
+    pub times: ForkTimes,
 }
 
 /// Metadata of an image.
@@ -96,7 +75,7 @@ pub struct ImageFacts {
     pub stored_bytes: u64,
     /// Size in bytes of its RAM without long runs of zeros, whether or not it is in memory.
     pub ram_bytes: u64,
-    /// Whether children of this image support memory verification, which yields a [`Proof`].
+    /// Whether children of this image support memory verification.
     pub verifiable: bool,
     /// The CPU that the image was created on, which its children require.
     pub cpu: CpuProfile,
@@ -123,7 +102,7 @@ pub struct Residency {
     /// Number of running children on this node.
     pub children: u32,
     /// The nodes that the image is read from, in the order in which they were given.
-    pub sources: Vec<SourceFacts>,
+    pub sources: Vec<Source>,
     /// The reason that the missing memory can no longer be fetched, if the fetch has failed.
     pub failed: Option<Ended>,
 }
@@ -140,43 +119,6 @@ impl Residency {
     }
 }
 
-/// A node that an image's memory is read from.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SourceFacts {
-    /// The source's listen address.
-    pub address: SocketAddr,
-    /// The source's node ID, known once it has been reached.
-    pub node: Option<NodeId>,
-    /// Number of extents received from the source.
-    pub extents: u64,
-    /// Total size in bytes of the extents received from the source, as transferred.
-    pub bytes: u64,
-    /// Number of failed requests.
-    pub failures: u64,
-    /// Whether this node still sends requests to the source.
-    pub state: SourceState,
-}
-
-/// Duration and size of a freeze.
-#[derive(Clone, Copy, Debug)]
-pub struct FreezeFacts {
-    /// Time for which the machine was paused.
-    pub stall: Duration,
-    /// Time from the end of the pause until the image was complete.
-    pub copy: Duration,
-    /// Number of pages written since the fork.
-    pub dirty_pages: u64,
-    /// Number of extents copied.
-    pub copied_extents: u64,
-}
-
-/// The result of a successful check of a child's memory and identity.
-#[derive(Clone, Copy, Debug)]
-pub struct Proof {
-    /// Number of pages that the guest compared.
-    pub pages: u64,
-}
-
 /// The probe guest's reply to a command.
 #[cfg(feature = "bench")]
 #[derive(Clone, Copy, Debug)]
@@ -185,32 +127,6 @@ pub struct Probed {
     pub reply: vm::probe::Reply,
     /// Time from sending the command until the reply arrived.
     pub took: Duration,
-}
-
-/// A machine's memory use in bytes and its CPU time, read from the kernel at the time of the call.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Usage {
-    /// Proportional set size (PSS).
-    pub pss_bytes: u64,
-    /// Memory that no other process maps.
-    pub private_bytes: u64,
-    /// Size of the worker process's page tables on the host.
-    pub page_table_bytes: u64,
-    /// Disk space of the memory that has been paged out.
-    pub paged_out_bytes: u64,
-    /// CPU time so far.
-    pub cpu: Duration,
-    /// Number of page faults so far on image memory that was not resident yet.
-    pub faults: u64,
-}
-
-/// The reason that a machine exited, or that an image's missing memory can no longer be fetched.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Ended {
-    /// The reason code.
-    pub reason: Reason,
-    /// Human-readable details.
-    pub detail: String,
 }
 
 /// Counts of the pool's shells (pre-built worker processes) for one machine class.

@@ -1,79 +1,141 @@
-//! The fake engine's named images, which last only as long as its process.
+//! The fake engine's images in the real store, and their transfer over the real network. All their extents are equal, so a head
+//! is enough to restore an image.
 
-use types::{Digest, FullName, ImageId};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::select_ok;
+use pages::client::{Client, LinkError};
+use pages::endpoint::Tuning;
+use store::StoredImage;
+use types::extents::{ExtentMap, LayerIndex};
+use types::{
+    Digest, EXTENT_LEN, EXTENT_SIZE, FullName, GuestAddress, HashPage, Head, ImageId, Manifest, MemorySize, RegionHead,
+    RegionKind, Source, Tenant,
+};
 use uuid::Uuid;
+use vm::Class;
 
 use super::{FakeEngine, error, unknown_image};
-use crate::engine::{EngineError, ErrorKind, ImageFacts, Images, OpenSpec, Store};
+use crate::engine::{EngineError, ErrorKind, ImageFacts, OpenSpec, Store};
+use crate::offer::{Catalogue, Content, Offered};
+use crate::saved::SavedImages;
 
-impl Store for FakeEngine {
-    fn save(&self, image: ImageId, name: &FullName, progress: &mut dyn FnMut(u64, u64)) -> Result<ImageFacts, EngineError> {
-        let mut state = self.lock();
+static EXTENT: [u8; EXTENT_LEN] = [1; EXTENT_LEN];
+const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl FakeEngine {
+    /// Writes an image to the store unless it is there, which gives it its digest.
+    pub(super) fn stored(&self, image: ImageId) -> Result<Arc<StoredImage>, EngineError> {
+        let state = &mut *self.lock();
+        let facts = state.images.get_mut(&image).ok_or_else(|| unknown_image(&image))?;
+        if facts.digest.is_none() {
+            let stored = self.create(&facts.tenant, head_of(facts))?;
+            facts.digest = Some(stored.digest());
+            state.stored.insert(image, stored);
+        }
+        Ok(state.stored[&image].reopen())
+    }
+
+    fn create(&self, tenant: &Tenant, mut head: Head) -> Result<Arc<StoredImage>, EngineError> {
         if self.options.store_full {
             return Err(error(ErrorKind::StoreFull, "the store is full"));
         }
-        if state.store.contains_key(name) {
-            return Err(error(ErrorKind::NameTaken, &format!("{name} already exists")));
+        let hold = self.saved.store.hold(tenant)?;
+        hold.put(Digest::of(&EXTENT), &EXTENT)?;
+        let ram = &mut head.regions[0];
+        let mut extents = vec![Digest::of(&EXTENT); ram.map.data_extent_count() as usize];
+        extents.resize(ram.map.extent_count() as usize, Digest::ZERO_CONTENT);
+        let pages = HashPage::split(&extents);
+        ram.hash_pages = pages.iter().map(|page| page.digest()).collect();
+        Ok(StoredImage::create(hold, &Manifest::new(head, vec![pages]).expect("the head is that of a fake image"))?)
+    }
+}
+
+/// Returns the head of an image, without its hash pages. Its state says whether the image is verifiable, and makes it unique.
+fn head_of(facts: &ImageFacts) -> Head {
+    let extents = |bytes: u64| u32::try_from(bytes / EXTENT_SIZE).expect("at most a guest's memory");
+    let all = extents(facts.class.memory().bytes());
+    let data = extents(facts.ram_bytes).min(all - 1);
+    let map = ExtentMap::from_lengths([(data, Source::Layer(LayerIndex(0))), (all - data, Source::Zero)]).expect("two runs");
+    Head {
+        cpu: facts.cpu.clone(),
+        vcpu_count: facts.class.vcpu_count(),
+        state: [&[facts.verifiable.into()][..], facts.id.as_uuid().as_bytes()].concat(),
+        regions: vec![RegionHead { kind: RegionKind::Ram(GuestAddress(0)), map, hash_pages: Vec::new() }],
+        identity_page: None,
+        working_set: Vec::new(),
+        parents: Vec::new(),
+        cpuid: Vec::new(),
+    }
+}
+
+/// Describes a stored image under a new ID.
+pub(super) fn facts_of(stored: &StoredImage) -> ImageFacts {
+    let head = stored.head();
+    let memory = MemorySize::from_bytes(head.regions[0].size_bytes()).expect("a fake image has one region");
+    ImageFacts {
+        id: ImageId::from_uuid(Uuid::now_v7()),
+        digest: Some(stored.digest()),
+        tenant: stored.tenant().clone(),
+        volumes: Vec::new(),
+        class: Class::new(memory, head.vcpu_count).expect("the head was made from a class"),
+        depth: 0,
+        own_bytes: head.data_bytes(),
+        stored_bytes: head.data_bytes(),
+        ram_bytes: head.data_bytes(),
+        verifiable: head.state.starts_with(&[1]),
+        cpu: head.cpu.clone(),
+    }
+}
+
+impl Store for FakeEngine {
+    fn saved(&self) -> &SavedImages {
+        &self.saved
+    }
+
+    fn save(&self, image: ImageId, name: &FullName, _progress: &mut dyn FnMut(u64, u64)) -> Result<ImageFacts, EngineError> {
+        self.saved.check_free(name)?;
+        self.stored(image)?.save_as(name)?;
+        crate::engine::Images::image(self, image)
+    }
+
+    fn load(&self, stored: &StoredImage, _name: &FullName) -> Result<ImageFacts, EngineError> {
+        Ok(self.lock().add_stored(stored))
+    }
+
+    fn fetch(&self, spec: &OpenSpec) -> Result<Arc<StoredImage>, EngineError> {
+        if let Some(stored) = self.saved.store.find_image(&spec.tenant, spec.image)? {
+            return Ok(stored);
         }
-        let facts = state.images.get_mut(&image).ok_or_else(|| unknown_image(&image))?;
-        facts.digest.get_or_insert_with(|| Digest::of(image.as_uuid().as_bytes()));
-        let facts = facts.clone();
-        progress(facts.stored_bytes, facts.stored_bytes);
-        state.stamps.remove(name);
-        state.store.insert(name.clone(), facts.clone());
-        Ok(facts)
-    }
-
-    fn load(&self, name: &FullName) -> Result<ImageFacts, EngineError> {
-        let mut state = self.lock();
-        let saved = state.store.get(name).cloned().ok_or_else(|| unknown_image(name))?;
-        let facts = ImageFacts { id: ImageId::from_uuid(Uuid::now_v7()), ..saved };
-        state.images.insert(facts.id, facts.clone());
-        Ok(facts)
-    }
-
-    fn stored(&self) -> Result<Vec<(FullName, u64)>, EngineError> {
-        Ok(self.lock().store.iter().map(|(name, facts)| (name.clone(), facts.stored_bytes)).collect())
-    }
-
-    fn entries(&self) -> Result<Vec<store::Entry>, EngineError> {
-        let state = self.lock();
-        let entry = |(name, facts): (&FullName, &ImageFacts)| store::Entry {
-            name: name.clone(),
-            digest: facts.digest,
-            data_bytes: facts.stored_bytes,
-            origin: None,
-            stamp: state.stamps.get(name).cloned(),
-        };
-        Ok(state.store.iter().map(entry).collect())
-    }
-
-    fn set_stamp(&self, name: &FullName, digest: Digest, stamp: String) -> Result<(), EngineError> {
-        let mut state = self.lock();
-        if state.store.get(name).is_some_and(|facts| facts.digest == Some(digest)) {
-            state.stamps.insert(name.clone(), stamp);
+        if spec.holders.is_empty() {
+            return Err(error(ErrorKind::Unreachable, "the image has no holder"));
         }
-        Ok(())
+        let connect = || Client::new(&self.credentials.identity, &self.credentials.trust, &Tuning::default());
+        let client = self.client.get_or_init(|| connect().expect("a UDP socket can be bound"));
+        let requests = spec.holders.iter().map(|holder| {
+            Box::pin(async {
+                let link = client.link(*holder, None);
+                let opened = link.open(&spec.tenant, spec.image, FETCH_TIMEOUT).await?;
+                link.release(&opened.lease, FETCH_TIMEOUT).await?;
+                Ok::<_, LinkError>(opened.head)
+            })
+        });
+        let (frame, _) = tokio::runtime::Handle::current().block_on(select_ok(requests))?;
+        self.create(&spec.tenant, Head::decode(&frame, spec.image).map_err(store::StoreError::from)?)
+    }
+}
+
+impl Catalogue for FakeEngine {
+    fn find(&self, tenant: &Tenant, image: Digest) -> Option<Offered> {
+        self.lock().stored.values().find(|of| of.tenant() == tenant && of.digest() == image).map(|of| offered(of))
     }
 
-    fn stored_digest(&self, name: &FullName) -> Result<Digest, EngineError> {
-        let state = self.lock();
-        state.store.get(name).and_then(|facts| facts.digest).ok_or_else(|| unknown_image(name))
+    fn find_stored(&self, tenant: &Tenant, image: Digest) -> Option<Offered> {
+        self.saved.store.find_image(tenant, image).ok()?.map(|stored| offered(&stored))
     }
+}
 
-    fn rename(&self, from: &FullName, to: &FullName) -> Result<(), EngineError> {
-        let mut state = self.lock();
-        let facts = state.store.remove(from).ok_or_else(|| unknown_image(from))?;
-        state.store.insert(to.clone(), facts);
-        Ok(())
-    }
-
-    fn copy(&self, spec: &OpenSpec, name: &FullName) -> Result<(), EngineError> {
-        let image = self.open(spec)?.id;
-        self.save(image, name, &mut |_, _| {}).and(self.forget(image))
-    }
-
-    fn delete(&self, name: &FullName) -> Result<(), EngineError> {
-        self.lock().store.remove(name).map(|_| ()).ok_or_else(|| unknown_image(name))
-    }
+fn offered(stored: &StoredImage) -> Offered {
+    Offered { tenant: stored.tenant().clone(), content: Content::Stored(stored.reopen()), pattern_pages: None, origin: None }
 }

@@ -91,7 +91,7 @@ impl Identified {
         if client.phase() != Phase::Gated || client.revision()? < REVISION_STREAMING {
             return Ok(None);
         }
-        client.send_all(&[identity_message(id, None, &skipped_steps())?])?;
+        client.send_all(&[identity_message(id, None, &skipped_steps())])?;
         let readiness = receive_report(&mut client, id, None, Instant::now())?;
         if warms_up {
             // The first run copies the pages that a command writes, and the second those that the guest's allocators then move on to.
@@ -118,7 +118,7 @@ impl Identified {
         self.client.set_timeout(RESUME_TIMEOUT);
         // The agent treats a second identity with the same ID as a resume. User code must not run with wrong addresses, so the
         // gate opens in the same round trip only if there are none.
-        let update = identity_message(self.id, link, &skipped_steps())?;
+        let update = identity_message(self.id, link, &skipped_steps());
         let mut updated = if link.is_some() {
             self.client.send_all(&[update])?;
             let updated = receive_report(&mut self.client, self.id, link, since)?;
@@ -233,7 +233,7 @@ fn send_identity(
     without: &[String],
     since: Instant,
 ) -> Result<Readiness, AgentError> {
-    client.send_all(&[identity_message(id, link, without)?])?;
+    client.send_all(&[identity_message(id, link, without)])?;
     let readiness = receive_report(&mut client, id, link, since)?;
     if readiness.was_gated {
         client.request_done(&ToAgent::Go)?;
@@ -242,18 +242,17 @@ fn send_identity(
 }
 
 /// Returns a machine's identity, with a new seed and the current time.
-fn identity_message(id: MachineId, link: Option<Link>, without: &[String]) -> Result<ToAgent, AgentError> {
-    let mut seed = [0; 32];
-    rustix::rand::getrandom(&mut seed, rustix::rand::GetRandomFlags::empty()).map_err(|error| AgentError::Io(error.into()))?;
+fn identity_message(id: MachineId, link: Option<Link>, without: &[String]) -> ToAgent {
+    let seed = crate::random::bytes();
     let now = identity::clock::wall().duration_since(UNIX_EPOCH).unwrap_or_default();
-    Ok(ToAgent::Identity(Identity {
+    ToAgent::Identity(Identity {
         id,
         hostname: hostname(id),
         seed,
         unix_ns: u64::try_from(now.as_nanos()).unwrap_or(u64::MAX),
         address: link.map(address),
         without: without.to_vec(),
-    }))
+    })
 }
 
 /// Waits for the response to an identity.

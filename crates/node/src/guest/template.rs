@@ -88,15 +88,6 @@ impl WarmUp {
     }
 }
 
-/// Duration of a build stage.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct StageTime {
-    /// The stage.
-    pub stage: Stage,
-    /// The stage's duration.
-    pub took: Duration,
-}
-
 /// Limits of the interval between connection attempts while the agent is not listening yet.
 const BOOT_POLL_INTERVAL: Range<Duration> = Duration::from_millis(5)..Duration::from_millis(250);
 /// Interval between checks for cancellation during a request to the agent.

@@ -20,12 +20,12 @@ use vm::image::Image;
 use vm::linux::{self, Kernel};
 use vm::pool::Jailed;
 
-use super::errors::{convert_exit, pool_error};
+use super::errors::pool_error;
 use super::{KnownImage, KvmEngine};
 use crate::engine::{EngineError, ErrorKind, ImageFacts};
 use crate::guest::identity::{self, Fork};
 use crate::guest::start::Start;
-use crate::guest::template::{self, BuildSpec, Parent, Root, Stage, StageTime};
+use crate::guest::template::{self, BuildSpec, Parent, Root, Stage};
 use crate::guest::{ended_error, guest_error};
 use crate::nat::Rules;
 use api::wire::ModelChoice;
@@ -43,10 +43,8 @@ impl KvmEngine {
         spec: &BuildSpec,
         tenant: &Tenant,
         progress: &mut dyn FnMut(Stage),
-    ) -> Result<(ImageFacts, Vec<StageTime>), EngineError> {
-        let mut times = Vec::new();
+    ) -> Result<ImageFacts, EngineError> {
         progress(Stage::Load);
-        let began = Instant::now();
         let (class, disk) = self.open_root(spec, tenant)?;
         let memory = linux::memory(class).map_err(|error| linux_error(&spec.kernel, &error))?;
         let (kernel, initrd) = (open("kernel", &spec.kernel)?, open("initrd", &spec.initrd)?);
@@ -61,18 +59,13 @@ impl KvmEngine {
             command_line.push(' ');
             command_line.push_str(&spec.kernel_arguments);
         }
-        let mut seed = [0; 32];
-        rustix::rand::getrandom(&mut seed, rustix::rand::GetRandomFlags::empty())
-            .map_err(|error| failed("generating a random seed", &error.into()))?;
-        let what = Kernel { kernel: &kernel, initrd: Some(&initrd), command_line: &command_line, seed };
+        let what = Kernel { kernel: &kernel, initrd: Some(&initrd), command_line: &command_line, seed: crate::random::bytes() };
         let start = linux::load(class, &memory, &what).map_err(|error| linux_error(&spec.kernel, &error))?;
-        times.push(StageTime { stage: Stage::Load, took: began.elapsed() });
 
         // Create the tap device first, so that a node without a guest network fails at once rather than after a half-minute
         // boot.
         let link = spec.network.then(|| self.make_link(&Rules::default())).transpose()?;
         progress(Stage::Boot);
-        let began = Instant::now();
         let id = MachineId::from_uuid(Uuid::now_v7());
         let parent = self.pool.boot_linux(class, id, memory, Some(disk), start).map_err(pool_error)?;
         let watched = Cancellable { parent: &parent, is_cancelled: &spec.is_cancelled };
@@ -81,32 +74,23 @@ impl KvmEngine {
             parent.plug(tap).map_err(pool_error)?;
             template::set_address(&parent, *link, spec.deadline)?;
         }
-        times.push(StageTime { stage: Stage::Boot, took: began.elapsed() });
 
         progress(Stage::Warm);
-        let began = Instant::now();
         template::record_start(&watched, &Start { warm: spec.warm.clone(), network: spec.network }, spec.deadline);
         template::warm_up(&watched, &spec.warm, spec.deadline)?;
         template::run_empty_command(&watched);
-        times.push(StageTime { stage: Stage::Warm, took: began.elapsed() });
 
         progress(Stage::Gate);
-        let began = Instant::now();
         template::close_gate(&parent, spec.rules, spec.deadline)?;
-        times.push(StageTime { stage: Stage::Gate, took: began.elapsed() });
 
         progress(Stage::Freeze);
-        let began = Instant::now();
         let image = parent.freeze().map_err(pool_error)?.image;
         drop(parent);
-        times.push(StageTime { stage: Stage::Freeze, took: began.elapsed() });
 
         progress(Stage::Record);
-        let began = Instant::now();
         self.record(&image)?;
-        let facts = self.keep(KnownImage::new(image, tenant.clone(), None))?;
-        times.push(StageTime { stage: Stage::Record, took: began.elapsed() });
-        Ok((facts, times))
+
+        self.keep(KnownImage::new(image, tenant.clone(), None))
     }
 
     /// Forks a trial child and records which memory it touches (the working set) and which code it runs. This also checks that
@@ -139,7 +123,7 @@ impl KvmEngine {
             let class = self.class_of(spec, bytes, like)?;
             self.check_memory(class, 1)?;
             let size = class.disk().expect("a template has a disk");
-            Ok::<_, EngineError>((class, size, Importer::new(self.store.hold(tenant)?, size)))
+            Ok::<_, EngineError>((class, size, Importer::new(self.saved.store.hold(tenant)?, size)))
         };
         match &spec.root {
             Root::File(path) => {
@@ -231,10 +215,7 @@ impl Parent for Jailed {
     fn check(&self, step: &str) -> Result<(), EngineError> {
         match self.ended() {
             None => Ok(()),
-            Some(ended) => {
-                let ended = convert_exit(ended);
-                Err(ended_error(step, ended.reason, &ended.detail, &Parent::console(self)))
-            }
+            Some(ended) => Err(ended_error(step, ended.reason, &ended.detail, &Parent::console(self))),
         }
     }
 

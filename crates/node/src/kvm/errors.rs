@@ -1,21 +1,14 @@
 //! Converts errors from `vm` and the store into engine errors.
 
 use rustix::io::Errno;
-use store::StoreError;
-use store::archive::ArchiveError;
-use types::manifest::HeadError;
 use types::{ImageId, MachineId};
 use vm::disk::DiskError;
 use vm::host_image::AwaitError;
 use vm::image::SaveError;
 use vm::pool::PoolError;
 
-use super::super::engine::{Ended, EngineError, ErrorKind};
+use super::super::engine::{EngineError, ErrorKind};
 pub(super) use crate::cpu::load_error;
-
-pub(super) fn convert_exit(ended: vm::Ended) -> Ended {
-    Ended { reason: ended.reason, detail: ended.detail }
-}
 
 pub(super) fn pool_error(error: PoolError) -> EngineError {
     let kind = match &error {
@@ -41,19 +34,6 @@ pub(super) fn save_error(error: SaveError) -> EngineError {
         SaveError::Disk(_) => ErrorKind::Store,
         SaveError::Unsettled => ErrorKind::NotSettled,
         SaveError::Head(_) | SaveError::Manifest(_) => ErrorKind::BadImage,
-    };
-    EngineError { kind, message: error.to_string(), remedy: error.remedy().to_owned() }
-}
-
-pub(super) fn archive_error(error: &ArchiveError) -> EngineError {
-    let kind = match error {
-        ArchiveError::Store(error) if error.is_full() => ErrorKind::StoreFull,
-        ArchiveError::Store(StoreError::NameTaken(_)) => ErrorKind::NameTaken,
-        ArchiveError::Store(_) => ErrorKind::Store,
-        ArchiveError::UnknownVersion { .. }
-        | ArchiveError::Head(HeadError::UnknownVersion { .. })
-        | ArchiveError::Read { .. } => ErrorKind::BadImage,
-        _ => ErrorKind::Damaged,
     };
     EngineError { kind, message: error.to_string(), remedy: error.remedy().to_owned() }
 }

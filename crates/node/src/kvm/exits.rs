@@ -5,7 +5,6 @@ use std::sync::mpsc::{Receiver, channel};
 
 use types::MachineId;
 
-use super::errors::convert_exit;
 use super::{KvmEngine, Machine, State};
 use crate::engine::Ended;
 
@@ -15,7 +14,7 @@ pub(super) fn watch(engine: &KvmEngine) -> Receiver<(MachineId, Ended)> {
     let (sender, receiver) = channel();
     let relay = move || {
         for (forked_as, ended) in ends {
-            let (ended, mut state) = (convert_exit(ended), state.lock());
+            let mut state = state.lock();
             let Some(id) = current_id(&state, forked_as) else { continue };
             let gone = state.machines.get_mut(&id).and_then(|machine| {
                 let Machine::Running(running) = machine else { return None };

@@ -17,7 +17,7 @@ use super::errors::{load_error, pool_error, save_error, unknown_image, wrong_pro
 use super::table::KnownImage;
 use super::{EPOCH, KvmEngine, remote};
 use crate::engine::{EngineError, ErrorKind, Guest, ImageFacts, Images, OpenSpec, Residency};
-use crate::guest::template::{BuildSpec, Stage, StageTime};
+use crate::guest::template::{BuildSpec, Stage};
 use crate::pager::Usage;
 
 /// Number of children from which a stored image is made fully resident. An image with one child reads only what that needs.
@@ -52,7 +52,7 @@ impl KvmEngine {
         self.check_memory(known.class, count + reserved)?;
         if let Some(stored) = known.stored.as_ref().filter(|_| known.damage().is_some()) {
             // Another copy may have become available since the damage was found.
-            stored.reopen().fetch_missing(None, &mut |_, _| true).map_err(|error| self.damaged(stored, error))?;
+            stored.reopen().fetch_missing(None, &mut |_, _| true).map_err(|error| self.saved.damaged(stored, error))?;
         }
         let has_failed = |image: &Image| image.unsettled().is_some_and(|host_image| host_image.failed().is_some());
         let (image, is_new) = match (&known.open, &known.stored) {
@@ -61,7 +61,7 @@ impl KvmEngine {
             (_, None) => return Err(unknown_image(id)),
         };
         image.open_volumes(|mount| {
-            match self.volumes.open(&ImageKey { tenant: known.tenant.clone(), digest: mount.digest }) {
+            match self.saved.volumes.open(&ImageKey { tenant: known.tenant.clone(), digest: mount.digest }) {
                 Ok(content) if content.size() == mount.size => Ok(content as _),
                 Ok(_) => Err(EngineError {
                     kind: ErrorKind::Unfit,
@@ -96,14 +96,18 @@ impl KvmEngine {
         let host = self.pool.host();
         let opened = if host.can_watch_memory() {
             let ancestor = self.lock().resident_ancestor(stored.tenant(), stored.head());
-            let is_resumed =
-                self.store.names_of(stored.tenant(), stored.digest()).iter().any(|of| Kind::of(&of.name.name) == Kind::Paused);
+            let is_resumed = self
+                .saved
+                .store
+                .names_of(stored.tenant(), stored.digest())
+                .iter()
+                .any(|of| Kind::of(&of.name.name) == Kind::Paused);
             let usage = Usage { working_set: self.working_set(stored), is_resumed, has_ancestor: ancestor.is_some() };
             self.pager.handle().open_stored(host, stored, ancestor.as_deref(), usage, self.node)
         } else {
             vm::image::load(host, stored).map_err(|error| load_error(error, &stored.digest(), self.node))
         };
-        opened.map_err(|error| self.damaged(stored, error))
+        opened.map_err(|error| self.saved.damaged(stored, error))
     }
 
     /// Returns the extents to prefetch. A snapshot has no recorded working set, so it uses that of its template.
@@ -112,7 +116,7 @@ impl KvmEngine {
             return stored.head().working_set.clone();
         }
         let ancestors = stored.head().parents.iter().rev();
-        let mut ancestors = ancestors.filter_map(|parent| self.store.find_image(stored.tenant(), *parent).ok().flatten());
+        let mut ancestors = ancestors.filter_map(|parent| self.saved.store.find_image(stored.tenant(), *parent).ok().flatten());
         ancestors.next().map(|oldest| oldest.head().working_set.clone()).unwrap_or_default()
     }
 }
@@ -137,12 +141,7 @@ impl Images for KvmEngine {
         self.keep(KnownImage::new(image, tenant.clone(), Some(count)))
     }
 
-    fn build(
-        &self,
-        spec: &BuildSpec,
-        tenant: &Tenant,
-        progress: &mut dyn FnMut(Stage),
-    ) -> Result<(ImageFacts, Vec<StageTime>), EngineError> {
+    fn build(&self, spec: &BuildSpec, tenant: &Tenant, progress: &mut dyn FnMut(Stage)) -> Result<ImageFacts, EngineError> {
         self.build_template(spec, tenant, progress)
     }
 

@@ -23,8 +23,6 @@ use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
-use store::Limits;
-use store::migrate::Migration;
 use types::{CpuProfile, ImageId, MachineId, NodeId, PageIndex, Tenant};
 use vm::class::Devices;
 use vm::image::Image;
@@ -35,8 +33,8 @@ use vm::{Class, Pool};
 use super::cpu::CpuChoice;
 use super::data::DataDirectory;
 use super::engine::{
-    Ended, Engine, EngineError, ErrorKind, ForkOptions, ForkStages, Forked, FreezeFacts, ImageFacts, Machines, PoolFacts,
-    Proof, SpareRequest, Usage,
+    Ended, Engine, EngineError, ErrorKind, ForkOptions, ForkTimes, Forked, Freeze, ImageFacts, Machines, PoolFacts,
+    SpareRequest, Usage,
 };
 use super::guest::identity::Identified;
 use super::guest::network::Link;
@@ -47,8 +45,9 @@ use super::pager::{Pager, PeerOrigin};
 use super::quic::Credentials;
 use super::storage::StorageSettings;
 use crate::engine::RESERVE_BYTES;
-use crate::volumes::Volumes;
-use errors::{convert_exit, pool_error, unknown_machine, wrong_proof};
+use crate::saved::{SavedImages, reserve_bytes};
+use crate::view::us;
+use errors::{pool_error, unknown_machine, wrong_proof};
 pub use groups::remove_groups;
 use links::Links;
 use maintenance::Maintenance;
@@ -83,49 +82,31 @@ pub fn open(
 ) -> Result<(Arc<dyn Engine>, Arc<ImageServer>), EngineError> {
     let host_error = |message: String, remedy: &str| EngineError { kind: ErrorKind::Host, message, remedy: remedy.to_owned() };
     let host = cpu.open().map_err(|error| host_error(error.to_string(), error.remedy()))?;
-    let reserve_bytes = saved::reserve_bytes(data.path());
-    let store = store::Store::open(data.path(), Limits { size_bytes: storage.store_limit_bytes, reserve_bytes })?;
-    let migration = Arc::new(Migration::open(&store, &data.images())?);
-    saved::learn_cpus(&host, &store);
+    let saved = SavedImages::open(data, storage.store_limit_bytes)?;
+    saved::learn_cpus(&host, &saved.store);
     let mut settings = Settings::new("/proc/self/exe", [OsString::from("zygote")]);
     settings.groups = groups::open(data);
     settings.shares_code = preparation.shares_code;
     limitations::log(&host);
     // Machines leave more space than the store does, so that a machine can still be paused after others have filled the disk.
     let (directory, limit_bytes) = (data.path().to_owned(), storage.machine_disk_bytes);
-    let disks = vm::disk::Settings { directory, reserve_bytes: 2 * reserve_bytes, limit_bytes };
+    let disks = vm::disk::Settings { directory, reserve_bytes: 2 * reserve_bytes(data.path()), limit_bytes };
     settings.disks = disks.clone();
     settings.page_timeout = network.page_deadline;
     let pool = Pool::open(host, settings).map_err(|error| EngineError { kind: ErrorKind::Host, ..pool_error(error) })?;
     let (pool, state) = (Arc::new(pool), Arc::<Mutex<State>>::default());
-    let volumes = Volumes::new(Arc::clone(&store));
-    let (pager, offers) = remote::start(network, credentials, &pool, &volumes, &state)?;
+    let (pager, offers) = remote::start(network, credentials, &pool, &saved.volumes, &state)?;
     let peers = Arc::new(PeerOrigin::new(pager.handle()));
-    store.add_origin(Arc::clone(&peers) as _);
-    let cache = Arc::new(Cache { state: Arc::clone(&state), store: Arc::clone(&store), pager: pager.handle() });
-    let maintenance = Maintenance::start(&cache, &migration, *storage)?;
+    saved.store.add_origin(Arc::clone(&peers) as _);
+    let cache = Arc::new(Cache { state: Arc::clone(&state), store: Arc::clone(&saved.store), pager: pager.handle() });
+    let maintenance = Maintenance::start(&cache, &saved.migration, *storage)?;
     let hasher = network.listen.map(|_| Hasher::start()).transpose()?;
     let links = network.guests.map(|guests| Links::open(guests, network.nat.as_ref())).transpose()?;
     let node = credentials.identity.node();
     let spares = Spares::start(&pool, preparation.spare_children)
         .map_err(|error| host_error(format!("cannot start a thread: {error}"), "raise the thread limit (ulimit -u)"))?;
     state.lock().spares = Arc::clone(&spares);
-    let engine = KvmEngine {
-        node,
-        pool,
-        disks,
-        store,
-        volumes,
-        migration,
-        peers,
-        state,
-        pager,
-        cache,
-        maintenance,
-        spares,
-        hasher,
-        links,
-    };
+    let engine = KvmEngine { node, pool, disks, saved, peers, state, pager, cache, maintenance, spares, hasher, links };
     Ok((Arc::new(engine), offers))
 }
 
@@ -133,9 +114,7 @@ struct KvmEngine {
     node: NodeId,
     pool: Arc<Pool>,
     disks: vm::disk::Settings,
-    store: Arc<store::Store>,
-    volumes: Arc<Volumes>,
-    migration: Arc<Migration>,
+    saved: SavedImages,
     peers: Arc<PeerOrigin>,
     state: Arc<Mutex<State>>,
     pager: Pager,
@@ -258,10 +237,10 @@ impl Machines for KvmEngine {
         self.fill_if_hot(&known, &base);
         let mut state = self.lock();
         let keep = |(outcome, id): (Result<_, PoolError>, &MachineId)| {
-            let (jailed, times): (Jailed, vm::pool::ForkTimes) = outcome.map_err(pool_error)?;
+            let (jailed, mut times): (Jailed, ForkTimes) = outcome.map_err(pool_error)?;
             let machine = match jailed.ended() {
                 // The machine exited before it was registered.
-                Some(ended) => Machine::Gone { ended: convert_exit(ended), console: jailed.console().unwrap_or_default() },
+                Some(ended) => Machine::Gone { ended, console: jailed.console().unwrap_or_default() },
                 None => {
                     let (tenant, pattern_pages) = (known.tenant.clone(), known.pattern_pages);
                     Machine::Running(Running {
@@ -274,15 +253,9 @@ impl Machines for KvmEngine {
                 }
             };
             state.machines.insert(*id, machine);
-            let stages = ForkStages {
-                shell: options.waited + times.shell,
-                send: times.send,
-                map: times.map,
-                restore: times.restore,
-                run: times.run,
-                first_exit_seen: times.first_exit_seen,
-            };
-            Ok(Forked { id: *id, first: options.waited + times.first, stages, had_shell: times.had_shell })
+            times.shell += options.waited;
+            times.first += options.waited;
+            Ok(Forked { id: *id, times })
         };
         outcomes.into_iter().zip(ids).map(keep).collect()
     }
@@ -314,23 +287,23 @@ impl Machines for KvmEngine {
         }
     }
 
-    fn freeze(&self, machine: MachineId) -> Result<(ImageFacts, FreezeFacts), EngineError> {
+    fn freeze(&self, machine: MachineId) -> Result<(ImageFacts, Freeze), EngineError> {
         let Running { jailed, tenant, pattern_pages, .. } = self.running(machine)?;
         let frozen = jailed.freeze().map_err(pool_error)?;
         let mut known = KnownImage::new(frozen.image, tenant, pattern_pages);
         known.machine = Some(machine);
         let facts = self.keep(known)?;
         let report = frozen.report;
-        let freeze = FreezeFacts {
-            stall: report.stall,
-            copy: report.copy,
+        let freeze = Freeze {
+            stall_us: us(report.stall),
+            copy_us: us(report.copy),
             dirty_pages: report.dirty_pages,
             copied_extents: report.copied_extents,
         };
         Ok((facts, freeze))
     }
 
-    fn verify(&self, machine: MachineId) -> Result<Proof, EngineError> {
+    fn verify(&self, machine: MachineId) -> Result<u64, EngineError> {
         let Running { jailed, pattern_pages, .. } = self.running(machine)?;
         let Some(pages) = pattern_pages else {
             return Err(EngineError {
@@ -350,7 +323,7 @@ impl Machines for KvmEngine {
             let first = PageIndex(first).0;
             return Err(wrong_proof(format!("{differ} of {compared} pages of machine {machine} differ, from page {first}")));
         }
-        Ok(Proof { pages })
+        Ok(pages)
     }
 
     #[cfg(feature = "bench")]
@@ -386,7 +359,7 @@ impl Machines for KvmEngine {
             private_bytes,
             page_table_bytes,
             paged_out_bytes: jailed.paged_out_bytes(),
-            cpu,
+            cpu_us: us(cpu),
             faults: jailed.faults(),
         })
     }

@@ -5,17 +5,16 @@ use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use control::lease::LeaseKey;
 use parking_lot::{Mutex, MutexGuard};
 use store::{Store, StoredImage};
 use types::{Digest, Head, ImageId, Tenant};
 use vm::Pool;
 use vm::image::{Image, SaveError};
 
-use super::errors::{convert_exit, unknown_image};
+use super::errors::unknown_image;
 use super::table::KnownImage;
 use super::{KvmEngine, Machine, State};
-use crate::engine::{Ended, EngineError, ErrorKind, ImageFacts, OpenSpec, Residency};
+use crate::engine::{Ended, EngineError, ErrorKind, ImageFacts, OpenSpec, Residency, Store as _};
 use crate::fitness::Fitness;
 use crate::network::NetworkSettings;
 use crate::offer::{Catalogue, Content, ImageServer, Offered};
@@ -102,13 +101,7 @@ pub(super) fn start(
     let Credentials { identity, trust } = credentials;
     let table = Arc::new(ImageTable { state: Arc::clone(state), volumes: Arc::clone(volumes) });
     let pager = Pager::start(settings, identity, trust, pool, &(Arc::clone(&table) as _))?;
-    let mut key = [0; 32];
-    rustix::rand::getrandom(&mut key, rustix::rand::GetRandomFlags::empty()).map_err(|error| EngineError {
-        kind: ErrorKind::Host,
-        message: format!("getrandom failed: {error}"),
-        remedy: "check the kernel log for the cause".to_owned(),
-    })?;
-    let server = ImageServer::new(table, trust.clone(), LeaseKey::new(key));
+    let server = ImageServer::new(table, trust.clone());
     server.fetch_by(pager.handle());
     Ok((pager, server))
 }
@@ -122,7 +115,7 @@ impl KvmEngine {
         if let Some(known) = known {
             return known.facts();
         }
-        if let Ok(Some(stored)) = self.store.find_image(&spec.tenant, spec.image)
+        if let Ok(Some(stored)) = self.saved.store.find_image(&spec.tenant, spec.image)
             && stored.damage().is_none()
         {
             return self.keep_stored(&stored, &spec.image);
@@ -143,19 +136,8 @@ impl KvmEngine {
         if let Some(known) = known {
             return known.facts();
         }
-        let stored = self.fetch_into_store(spec)?;
+        let stored = self.fetch(spec)?;
         self.keep_stored(&stored, &spec.image)
-    }
-
-    /// Reads the parts of an image that the store lacks from the image's holders.
-    pub(super) fn fetch_into_store(&self, spec: &OpenSpec) -> Result<Arc<StoredImage>, EngineError> {
-        let holders = self.peers.at(spec.holders.clone());
-        let stored = StoredImage::fetch(self.store.hold(&spec.tenant)?, spec.image, Some(&holders))?;
-        stored.fetch_missing(Some(&holders), &mut |_, _| true)?;
-        if let Some(pages) = holders.about().and_then(|about| about.pattern_pages) {
-            self.lock().patterns.insert((spec.tenant.clone(), spec.image), pages);
-        }
-        Ok(stored)
     }
 
     pub(super) fn residency_of(&self, image: ImageId) -> Result<Residency, EngineError> {
@@ -192,7 +174,7 @@ impl KvmEngine {
             wire_bytes: progress.wire_bytes,
             sources: progress.sources,
             // The fetch may have failed just as the last extent arrived.
-            failed: host_image.failed().filter(|_| !resident.is_settled).cloned().map(convert_exit).or(here.failed),
+            failed: host_image.failed().filter(|_| !resident.is_settled).cloned().or(here.failed),
             ..here
         })
     }

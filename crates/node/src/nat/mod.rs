@@ -177,7 +177,7 @@ impl Nat {
         let listen = || TcpListener::bind((Ipv4Addr::UNSPECIFIED, 0)).and_then(|http| Ok((http.local_addr()?.port(), http)));
         let (http_port, http) = listen().map_err(failed("listening for guests' claims"))?;
         let (proxy_port, proxy) = listen().map_err(failed("listening for guests' requests that get secrets"))?;
-        let table = Table { guests, settings, ports, http_port, proxy_port, stamp: random_stamp()? };
+        let table = Table { guests, settings, ports, http_port, proxy_port, stamp: random_stamp() };
         let guards = format!("{}_guard_", table.name());
         if nft::tables()?.iter().any(|name| name.starts_with(&guards)) {
             return Err(NatError::RangeInUse(guests));
@@ -343,12 +343,8 @@ fn remove(table: &Table) {
 
 /// Generates the random stamp that marks filtered packets in their priority field. Its high bit is set, to distinguish it from
 /// priorities that the kernel derives from packet headers.
-fn random_stamp() -> Result<u32, NatError> {
-    let mut bytes = [0_u8; 4];
-    rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())
-        .map_err(io::Error::from)
-        .map_err(failed("reading random bytes"))?;
-    Ok(u32::from_ne_bytes(bytes) | 0x8000_0000)
+fn random_stamp() -> u32 {
+    u32::from_ne_bytes(crate::random::bytes()) | 0x8000_0000
 }
 
 fn failed(step: &'static str) -> impl FnOnce(io::Error) -> NatError {

@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, netdevice};
-use rustix::rand::{GetRandomFlags, getrandom};
 use simple_dns::rdata::RData;
 use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, TYPE};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -224,9 +223,8 @@ pub(crate) fn proxied_response(query: &[u8], address: Ipv4Addr) -> Option<Vec<u8
 
 /// Returns the IPv4 addresses of a name, according to the guests' name servers.
 pub(super) async fn look_up(configured: &[SocketAddr], name: &str) -> Vec<Ipv4Addr> {
-    let mut id = [0; 2];
-    let (Ok(name), Ok(_)) = (Name::new(name), getrandom(&mut id, GetRandomFlags::empty())) else { return Vec::new() };
-    let mut packet = Packet::new_query(u16::from_ne_bytes(id));
+    let Ok(name) = Name::new(name) else { return Vec::new() };
+    let mut packet = Packet::new_query(u16::from_ne_bytes(crate::random::bytes()));
     packet.set_flags(PacketFlag::RECURSION_DESIRED);
     packet.questions.push(Question::new(name, TYPE::A.into(), CLASS::IN.into(), false));
     let Ok(query) = packet.build_bytes_vec() else { return Vec::new() };

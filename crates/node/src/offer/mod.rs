@@ -110,13 +110,12 @@ impl ImageServer {
                 None
             }
         }
-        // No lease is ever granted with this key.
-        Self::new(Arc::new(Empty), trust, control::lease::LeaseKey::new([0; 32]))
+        Self::new(Arc::new(Empty), trust)
     }
 
-    /// Creates a server that signs leases with `key`, which must not be used anywhere else.
-    pub(crate) fn new(catalogue: Arc<dyn Catalogue>, trust: Trust, key: LeaseKey) -> Arc<Self> {
-        let leases = Leases::new(key, Limits::default());
+    /// Creates a server that signs leases with a new key.
+    pub(crate) fn new(catalogue: Arc<dyn Catalogue>, trust: Trust) -> Arc<Self> {
+        let leases = Leases::new(LeaseKey::new(crate::random::bytes()), Limits::default());
         let state = State { leases, held: HashMap::new(), hints: HashMap::new(), sent: Sent::default() };
         let (pager, grants, began) = (OnceLock::new(), OnceLock::new(), Instant::now());
         Arc::new(Self { catalogue, trust, pager, grants, began, state: Mutex::new(state) })

@@ -98,7 +98,7 @@ impl Fetch {
             let opened = match response {
                 Ok(opened) => opened,
                 Err(error) => {
-                    failures.push(link_error(&error));
+                    failures.push(EngineError::from(error));
                     continue;
                 }
             };
@@ -302,15 +302,4 @@ impl Fetch {
             }
         }
     }
-}
-
-/// Converts a link error that occurred while opening an image.
-fn link_error(error: &LinkError) -> EngineError {
-    let kind = match error {
-        LinkError::Unreachable { .. } | LinkError::TimedOut { .. } => ErrorKind::Unreachable,
-        LinkError::NotTrusted { .. } => ErrorKind::NotTrusted,
-        LinkError::Refused(_) | LinkError::OtherProtocol { .. } => ErrorKind::Refused,
-        _ => ErrorKind::SourceLost,
-    };
-    EngineError { kind, message: error.to_string(), remedy: error.remedy().to_owned() }
 }

@@ -56,7 +56,7 @@ use types::{Digest, ExtentIndex, Head, NodeId, Reason, Tenant};
 use vm::image::Image;
 use vm::{HostImage, Pool, Watched};
 
-use super::engine::{EngineError, ErrorKind, OpenSpec, RESERVE_BYTES, SourceFacts};
+use super::engine::{EngineError, ErrorKind, OpenSpec, RESERVE_BYTES};
 use super::offer::About;
 use fetch::Fetch;
 pub(crate) use handle::Handle;
@@ -147,7 +147,7 @@ pub(crate) struct Progress {
     /// Bytes of RAM and disk that are still to be fetched.
     pub(crate) absent_bytes: u64,
     pub(crate) wire_bytes: u64,
-    pub(crate) sources: Vec<SourceFacts>,
+    pub(crate) sources: Vec<api::wire::Source>,
 }
 
 /// A request to the pager's thread.

@@ -6,7 +6,7 @@ use pages::client::Link;
 use pages::transfer::SourceStats;
 use pages::wire::LeaseToken;
 
-use crate::engine::{SourceFacts, SourceState};
+use crate::engine::SourceState;
 
 /// Link rate in bytes per second below which compression pays off. lz4 compresses about 400 MB/s per core.
 const COMPRESS_BELOW: u64 = 40_000_000;
@@ -34,11 +34,11 @@ impl Source {
         self.lease = None;
     }
 
-    pub(super) fn facts(&self, stats: Option<&SourceStats>) -> SourceFacts {
+    pub(super) fn facts(&self, stats: Option<&SourceStats>) -> api::wire::Source {
         let stats = stats.copied().unwrap_or_default();
         let is_suspect = self.state == SourceState::Good && stats.is_suspect;
-        SourceFacts {
-            address: self.link.address(),
+        api::wire::Source {
+            address: self.link.address().to_string(),
             node: self.link.peer().map(|peer| peer.node),
             extents: stats.extents,
             bytes: stats.wire_bytes,

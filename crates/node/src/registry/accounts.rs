@@ -130,7 +130,7 @@ impl Registry {
         let Inner { machines, accounts, .. } = &mut *self.lock();
         if let Some(machine) = machines.get(&id).filter(|machine| machine.exit.is_none()) {
             accounts.announced.insert(id);
-            let ready = machine.readiness.as_ref().map_or(machine.forked.first, |readiness| readiness.after);
+            let ready = machine.readiness.as_ref().map_or(machine.forked.times.first, |readiness| readiness.after);
             self.events.record(ClusterEvent {
                 ready_us: ready.as_micros().try_into().ok(),
                 ..event(kind, Lifecycle::Running, machine)

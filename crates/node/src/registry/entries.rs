@@ -10,7 +10,6 @@ use uuid::Uuid;
 use crate::clock::unix_ms;
 use crate::engine::{Ended, Forked, Guest, ImageFacts};
 use crate::guest::identity::Readiness;
-use crate::guest::template::StageTime;
 use crate::published::Published;
 use crate::settings::Record;
 
@@ -148,7 +147,7 @@ pub struct Image {
     /// Time at which the image was created or loaded.
     pub created: SystemTime,
     /// Durations of the build stages, if the image was built on this node as a template.
-    pub built: Arc<[StageTime]>,
+    pub built: Arc<[api::wire::StageTook]>,
     /// History for its children, if it is a branch. The children of a saved image begin lineages of their own.
     pub inheritance: Option<Arc<Inheritance>>,
 }

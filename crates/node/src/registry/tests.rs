@@ -13,7 +13,7 @@ fn id(number: u128) -> MachineId {
 
 fn machine(id: MachineId) -> Machine {
     Machine {
-        forked: Forked { id, first: Default::default(), stages: Default::default(), had_shell: true },
+        forked: Forked { id, times: Default::default() },
         image: ImageId::from_uuid(Uuid::nil()),
         tenant: Tenant::default_tenant(),
         parent: None,

@@ -1,11 +1,9 @@
-//! Refuses forks, moves, snapshots and templates that do not fit within the node's [memory limit](super::memory).
+//! Refuses forks, moves and snapshots that do not fit within the node's [memory limit](super::memory).
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use control::state::ImageKey;
-use types::{FullName, ImageId, MachineId};
+use types::{FullName, MachineId};
 
 use super::fork::{ForkFrom, ForkSpec};
 use super::machines::Machines;
@@ -19,7 +17,7 @@ const MACHINE_BYTES_MIN: u64 = 1 << 20;
 const PAGE_OUT_WAIT: Duration = Duration::from_secs(30);
 
 impl Service {
-    /// Checks that a fork fits: the image that is created or loaded for it, plus the minimum memory of `children` machines.
+    /// Checks that a fork fits: the image that is created for it, plus the minimum memory of `children` machines.
     pub(super) fn admit_fork(&self, spec: &ForkSpec, children: u64) -> Result<(), NodeError> {
         // Always admit job tasks. The cluster's leader has already checked them against this node's reported memory, and a
         // rejection would use up one of a task's attempts.
@@ -29,7 +27,6 @@ impl Service {
         let image_bytes = match &spec.from {
             ForkFrom::Guest(_, class) => class.memory().bytes() / 4,
             ForkFrom::Machine(given) => self.machines.measured_bytes(self.machines.registry.running_machine(given)?),
-            ForkFrom::Template(name) if self.images.named_image(name).is_none() => self.file_bytes(name)?,
             ForkFrom::Template(_) | ForkFrom::Image(_) | ForkFrom::Remote { .. } => 0,
         };
         self.machines.check_room("the fork", image_bytes.saturating_add(children.saturating_mul(MACHINE_BYTES_MIN)))
@@ -60,12 +57,12 @@ impl Service {
         self.machines.check_room("the snapshot", self.machines.measured_bytes(id))
     }
 
-    /// Checks that a saved image fits within the memory limit.
+    /// Checks that the node is within its memory limit before it loads a saved image, whose memory is read on demand.
     ///
     /// # Errors
-    /// [`NodeError::Engine`] of kind [`ErrorKind::Exhausted`], or if the store cannot be read.
-    pub fn admit_load(&self, name: &FullName) -> Result<(), NodeError> {
-        self.machines.check_room("the image", self.file_bytes(name)?)
+    /// [`NodeError::Engine`] of kind [`ErrorKind::Exhausted`].
+    pub fn admit_load(&self) -> Result<(), NodeError> {
+        self.machines.check_room("the image", 0)
     }
 
     /// Loads a saved image, and reads its RAM at once if that fits within the memory limit.
@@ -73,7 +70,7 @@ impl Service {
     /// # Errors
     /// [`NodeError`] if the image is missing, corrupt or incompatible. Nothing is loaded.
     pub fn load_resident(&self, name: &FullName) -> Result<ImageView, NodeError> {
-        self.admit_load(name)?;
+        self.admit_load()?;
         let image = self.images.load(name)?.image;
         let usage = self.machines.memory_use();
         let room_bytes = usage.limit_bytes.map_or(u64::MAX, |limit| limit.saturating_sub(usage.used_bytes));
@@ -82,57 +79,12 @@ impl Service {
         Ok(self.images.view(image))
     }
 
-    /// Creates a template by calling `make`, and removes it again if it exceeds the memory limit: its size is not known in
-    /// advance. `held` has the size in bytes of each image that the cluster state lists for this node, and is `None` outside a
-    /// cluster.
-    ///
-    /// # Errors
-    /// The error from `make`, or [`NodeError::Engine`] of kind [`ErrorKind::Exhausted`] if the template does not fit.
-    pub fn admit_template<T>(
-        &self,
-        name: &FullName,
-        held: Option<BTreeMap<ImageKey, u64>>,
-        make: impl FnOnce(&Self) -> Result<T, NodeError>,
-    ) -> Result<T, NodeError> {
-        let before: Vec<ImageId> = self.images.registry.images().iter().map(|image| image.facts.id).collect();
-        let made = make(self)?;
-        let Some(limit_bytes) = self.machines.memory_use().limit_bytes else { return Ok(made) };
-        if self.images.store().is_some() {
-            // The template's memory is only a cache of the store.
+    /// Closes unused images if a new template has exceeded the memory limit. Their memory is only a cache of the store.
+    pub fn trim_images(&self) {
+        if self.machines.memory_use().limit_bytes.is_some() {
             self.machines.measure();
             self.machines.release_images(0);
-            return Ok(made);
         }
-        let image = self.images.template_held(name)?;
-        // The cluster's placement adds up the full size of each image, even if images share memory. Check this sum too: if it
-        // exceeded the limit, no machine could be placed on this node.
-        let counted_bytes = held.map_or(0, |mut held| {
-            held.insert(image.key.clone(), image.data_bytes);
-            held.values().sum::<u64>()
-        });
-        self.machines.measure();
-        let total_bytes = {
-            let accounts = self.machines.accounts();
-            accounts.machine_bytes + accounts.image_bytes.max(counted_bytes)
-        };
-        if total_bytes <= limit_bytes {
-            return Ok(made);
-        }
-        if before.contains(&image.id) {
-            self.images.delete(name)?;
-        } else {
-            self.images.remove_template(name)?;
-        }
-        self.machines.measure();
-        Err(no_room(&format!("template {name}"), image.data_bytes, total_bytes.saturating_sub(image.data_bytes), limit_bytes))
-    }
-
-    /// Returns the memory in bytes that loading a saved image takes: none if the engine reads it from its store on demand.
-    fn file_bytes(&self, name: &FullName) -> Result<u64, NodeError> {
-        if self.images.store().is_some() {
-            return Ok(0);
-        }
-        Ok(self.engine.stored()?.into_iter().find(|(stored, _)| stored == name).map_or(0, |(_, bytes)| bytes))
     }
 }
 

@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use agent::protocol::REVISION_SPAWN;
-use api::wire::ForkPurpose;
+use api::wire::{Child, ForkPurpose};
 use types::MachineId;
 use vm::class::Devices;
 
-use super::fork::{ForkFrom, ForkSpec, ForkedChild};
+use super::fork::{ForkFrom, ForkSpec};
 use super::machines::Machines;
 use super::{OnDrop, Outcome, batch_outcome, in_parallel};
-use crate::engine::{Ended, EngineError, ErrorKind, ForkOptions, ForkStages, Forked, SpareRequest};
+use crate::engine::{Ended, EngineError, ErrorKind, ForkOptions, ForkTimes, Forked, SpareRequest};
 use crate::error::NodeError;
 use crate::guest::blocking::BlockingClient;
 use crate::guest::guest_error;
@@ -30,7 +30,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of children with an agent that start at once, for each of the host's processors.
 const WAVE_PER_CPU: usize = 64;
 
-type Children = Outcome<ForkedChild, MachineId>;
+type Children = Outcome<Child, MachineId>;
 
 impl Machines {
     /// Forks children of an image, reserving `claim_bytes` of private memory for each. Returns the running and the failed
@@ -121,14 +121,7 @@ impl Machines {
         {
             self.engine.keep_spares(&request);
         }
-        let children = machines.into_iter().map(|machine| ForkedChild {
-            warnings: warnings.remove(&machine.forked.id).unwrap_or_default(),
-            forked: machine.forked,
-            verified_pages: machine.verified_pages,
-            ready: machine.readiness.as_ref().map(|readiness| readiness.after),
-            link: machine.readiness.as_ref().and_then(|readiness| readiness.link),
-            published: machine.published.iter().map(Published::view).collect(),
-        });
+        let children = machines.iter().map(|of| crate::view::child(of, warnings.remove(&of.forked.id).unwrap_or_default()));
         Ok((children.collect(), failures))
     }
 
@@ -155,8 +148,8 @@ impl Machines {
                     self.engine.kill(id).unwrap_or_default();
                 })
                 .ok()?;
-            let stages = ForkStages { restore: first, first_exit_seen: true, ..ForkStages::default() };
-            self.register_child(Forked { id, first, stages, had_shell: true }, image, spec, claim_bytes);
+            let times = ForkTimes { first, restore: first, had_shell: true, first_exit_seen: true, ..ForkTimes::default() };
+            self.register_child(Forked { id, times }, image, spec, claim_bytes);
             metrics::ready(&readiness);
             self.registry.ready(id, readiness);
             Some(id)
@@ -356,8 +349,8 @@ impl Machines {
         let mut good = Vec::with_capacity(ids.len());
         for (id, proof) in ids.into_iter().zip(proofs) {
             match proof {
-                Ok(proof) => {
-                    self.registry.verified(id, proof.pages);
+                Ok(pages) => {
+                    self.registry.verified(id, pages);
                     good.push(id);
                 }
                 Err(error) => {

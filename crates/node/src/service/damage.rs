@@ -10,12 +10,13 @@ use uuid::Uuid;
 use super::images::Images;
 use crate::engine::{EngineError, ErrorKind, ImageFacts};
 use crate::error::NodeError;
+use crate::saved::damaged_template;
 
 impl Images {
     /// Describes the corruption of a saved image, if a read, a scrub or the last attempt to load it found any.
     #[must_use]
     pub fn damage(&self, name: &FullName) -> Option<String> {
-        let in_store = self.store().and_then(|store| store.damage(&name.tenant, store.entry(name)?.digest?));
+        let in_store = self.store().entry(name).and_then(|entry| self.store().damage(&name.tenant, entry.digest?));
         // If the name is registered, the image has been loaded or rebuilt since that attempt.
         in_store.or_else(|| self.damaged().get(name).cloned().filter(|_| self.named_image(name).is_none()))
     }
@@ -23,7 +24,7 @@ impl Images {
     /// Checks whether a saved image is corrupt and cannot be repaired from another copy. Reads the whole image.
     #[must_use]
     pub fn is_damaged(&self, name: &FullName) -> bool {
-        let error = self.engine.verify_stored(name).err().filter(|error| error.kind == ErrorKind::Damaged);
+        let error = self.engine.saved().verify(name).err().filter(|error| error.kind == ErrorKind::Damaged);
         error.map(|error| self.damaged().insert(name.clone(), error.message)).is_some()
     }
 
@@ -39,16 +40,16 @@ impl Images {
     ) -> Result<bool, NodeError> {
         let aside = Name::parse(&format!("damaged.{}", Uuid::now_v7().simple()))?;
         let aside = FullName { tenant: name.tenant.clone(), name: aside };
-        self.engine.rename(name, &aside)?;
+        self.engine.saved().rename(name, &aside)?;
         while let Some(image) = self.named_image(name) {
             self.forget_image(image.facts.id)?;
         }
         let damage = self.damaged().remove(name);
         let replaced = replace();
         if matches!(replaced, Ok(true)) {
-            self.engine.delete(&aside)?;
+            self.engine.saved().delete(&aside)?;
         } else {
-            self.engine.rename(&aside, name)?;
+            self.engine.saved().rename(&aside, name)?;
             self.damaged().extend(damage.map(|damage| (name.clone(), damage)));
         }
         replaced
@@ -56,7 +57,7 @@ impl Images {
 
     /// Loads a saved image and records whether its file is corrupt.
     pub(super) fn load_file(&self, name: &FullName) -> Result<ImageFacts, EngineError> {
-        match self.engine.load(name) {
+        match self.engine.saved().open_name(name).and_then(|stored| self.engine.load(&stored, name)) {
             Err(error) if error.kind == ErrorKind::Damaged => {
                 self.damaged().insert(name.clone(), error.message.clone());
                 // Reword the error as "template is damaged", unless the file belongs to a paused machine.
@@ -71,15 +72,5 @@ impl Images {
 
     pub(super) fn damaged(&self) -> MutexGuard<'_, BTreeMap<FullName, String>> {
         self.damaged.lock()
-    }
-}
-
-/// Returns the error for a template whose file is corrupt.
-#[must_use]
-pub fn damaged_template(name: &FullName, damage: &str) -> EngineError {
-    EngineError {
-        kind: ErrorKind::Damaged,
-        message: format!("template {name} is damaged: {damage}"),
-        remedy: format!("replace it with a backup (farfork template import {name} FILE), or remove it and build it again"),
     }
 }

@@ -8,9 +8,8 @@ use vm::Class;
 use vm::class::Devices;
 
 use super::{Service, check_count};
-use crate::engine::{Forked, FreezeFacts, Guest, ImageFacts, OpenSpec};
+use crate::engine::{Freeze, Guest, ImageFacts, OpenSpec};
 use crate::error::NodeError;
-use crate::guest::network::Link;
 use crate::metrics;
 use crate::peers::HOLDERS_MAX;
 use crate::registry::{Image, Origin};
@@ -65,32 +64,15 @@ pub enum ForkFrom {
     },
 }
 
-/// A running child of a fork.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ForkedChild {
-    /// The result that the engine returned for this child.
-    pub forked: Forked,
-    /// Number of pages that were verified against the image, if requested.
-    pub verified_pages: Option<u64>,
-    /// Time from the fork call until the child had applied its new identity. Set only for Linux guests.
-    pub ready: Option<Duration>,
-    /// The child's addresses in the guest network, if requested.
-    pub link: Option<Link>,
-    /// The child's published ports.
-    pub published: Vec<api::wire::PublishedPort>,
-    /// Problems that did not fail the fork.
-    pub warnings: Vec<String>,
-}
-
 /// The result of a fork.
 #[derive(Clone, Debug)]
 pub struct ForkReport {
     /// The image that the children were forked from.
     pub image: Image,
     /// Duration and size of the freeze, if a machine was frozen.
-    pub freeze: Option<FreezeFacts>,
+    pub freeze: Option<Freeze>,
     /// The running children.
-    pub children: Vec<ForkedChild>,
+    pub children: Vec<api::wire::Child>,
     /// Children that failed, with the errors.
     pub failures: Vec<(MachineId, NodeError)>,
     /// Start time of the fork.
@@ -155,7 +137,7 @@ impl Service {
             .unwrap_or_else(|error| tracing::warn!(%error, "cannot remove an unneeded image"));
     }
 
-    pub(super) fn origin_of(&self, spec: &ForkSpec) -> Result<(Image, Option<FreezeFacts>), NodeError> {
+    pub(super) fn origin_of(&self, spec: &ForkSpec) -> Result<(Image, Option<Freeze>), NodeError> {
         let tenant = || spec.tenant.clone().unwrap_or_default();
         match &spec.from {
             ForkFrom::Guest(guest, class) => {

@@ -107,7 +107,7 @@ impl Images {
 
     /// Lists the saved images, excluding the files of paused machines.
     pub(super) fn saved(&self) -> Result<Vec<(FullName, u64)>, NodeError> {
-        Ok(self.engine.stored()?.into_iter().filter(|(name, _)| Kind::of(&name.name) != Kind::Paused).collect())
+        Ok(self.engine.saved().list()?.into_iter().filter(|(name, _)| Kind::of(&name.name) != Kind::Paused).collect())
     }
 
     /// Resolves the ID, ID suffix or digest of an image in memory, optionally within one tenant.
@@ -252,7 +252,7 @@ impl Images {
     /// # Errors
     /// [`NodeError::Engine`] if the image is not in the store or cannot be deleted.
     pub fn delete(&self, name: &FullName) -> Result<(), NodeError> {
-        self.engine.delete(name)?;
+        self.engine.saved().delete(name)?;
         self.damaged().remove(name);
         self.registry.remove_name(name);
         Ok(())
@@ -298,7 +298,11 @@ impl Images {
         self.registry.add_image(image)
     }
 
-    pub(super) fn forget_image(&self, id: ImageId) -> Result<(), NodeError> {
+    /// Removes an image from memory. Its children keep running, and its file stays in the store.
+    ///
+    /// # Errors
+    /// [`NodeError`] if the engine does not know the image.
+    pub fn forget_image(&self, id: ImageId) -> Result<(), NodeError> {
         self.engine.forget(id)?;
         self.registry.remove_image(id);
         Ok(())
@@ -346,22 +350,14 @@ impl Images {
             .ok_or_else(|| NodeError::UnknownImage { id: key.digest.to_string() })
     }
 
-    /// Finds an image in memory by its ID or digest, and hashes it if necessary.
-    ///
-    /// # Errors
-    /// [`NodeError`] if the image is unknown or cannot be hashed.
-    pub fn hashed_image(&self, given: &str) -> Result<HeldImage, NodeError> {
-        let image = self.hashed(given)?.image;
-        let digest = image.facts.digest.ok_or_else(|| NodeError::UnknownImage { id: given.to_owned() })?;
-        self.held(&image, digest)?.ok_or_else(|| NodeError::UnknownImage { id: given.to_owned() })
-    }
-
     /// Returns a template's image, loading and hashing it if necessary.
     ///
     /// # Errors
     /// [`NodeError`] if the template is unknown or cannot be loaded or hashed.
     pub fn template_held(&self, name: &FullName) -> Result<HeldImage, NodeError> {
-        self.hashed_image(&self.template_image(name)?.facts.id.to_string())
+        let image = self.view(self.template_image(name)?).image;
+        let id = image.facts.id;
+        self.held(&image, self.digest_of(id)?)?.ok_or_else(|| NodeError::UnknownImage { id: id.to_string() })
     }
 
     /// Lists all names in the store, also those of paused machines and volumes.
@@ -369,21 +365,13 @@ impl Images {
     /// # Errors
     /// [`NodeError`] if the store cannot be read.
     pub fn entries(&self) -> Result<Vec<store::Entry>, NodeError> {
-        Ok(self.engine.entries()?)
-    }
-
-    /// Changes the stamp of a name in the store, if that points at `digest`.
-    ///
-    /// # Errors
-    /// [`NodeError`] if the store cannot be written.
-    pub fn set_stamp(&self, name: &FullName, digest: Digest, stamp: String) -> Result<(), NodeError> {
-        Ok(self.engine.set_stamp(name, digest, stamp)?)
+        Ok(self.engine.saved().entries()?)
     }
 
     /// Returns the digest of a saved image, unless it is missing or corrupt.
     #[must_use]
     pub fn stored_digest(&self, name: &FullName) -> Option<Digest> {
-        self.engine.stored_digest(name).ok()
+        self.engine.saved().digest(name).ok()
     }
 
     /// Tries to load each saved image whose digest cannot be read. That records its damage, which `template ls` then shows.
@@ -412,13 +400,14 @@ impl Images {
     /// # Errors
     /// [`NodeError`] if the name is taken, no holder delivers the image, or the store cannot be written.
     pub fn copy_image(&self, name: &FullName, key: &ImageKey, holders: Vec<SocketAddr>) -> Result<(), NodeError> {
-        Ok(self.engine.copy(&OpenSpec { image: key.digest, tenant: key.tenant.clone(), holders }, name)?)
+        self.engine.saved().check_free(name)?;
+        Ok(self.engine.fetch(&OpenSpec { image: key.digest, tenant: key.tenant.clone(), holders })?.save_as(name)?)
     }
 
-    /// Returns the content-addressed store. `None` with a fake engine.
+    /// Returns the content-addressed store.
     #[must_use]
-    pub fn store(&self) -> Option<Arc<store::Store>> {
-        self.engine.image_store()
+    pub fn store(&self) -> &Arc<store::Store> {
+        &self.engine.saved().store
     }
 
     /// Sets the function that names the other nodes from which an image's lost blobs are repaired. It must not block.
@@ -433,14 +422,6 @@ impl Images {
     pub fn open_image(&self, tenant: &Tenant, image: Digest, holders: Vec<SocketAddr>) -> Result<ImageId, NodeError> {
         let open = OpenSpec { image, tenant: tenant.clone(), holders };
         Ok(self.register_image(self.engine.open(&open)?, Origin::Remote, None).facts.id)
-    }
-
-    /// Removes an image from memory. Its children keep running, and its file stays in the store.
-    ///
-    /// # Errors
-    /// [`NodeError`] if the engine does not know the image.
-    pub fn remove_from_memory(&self, id: ImageId) -> Result<(), NodeError> {
-        self.forget_image(id)
     }
 }
 

@@ -47,7 +47,7 @@ use super::metrics;
 use super::network::Network;
 use super::registry::{Counts, Registry};
 pub use api::rules::COUNT_MAX;
-pub use fork::{ForkFrom, ForkReport, ForkSpec, ForkedChild, remote_fork_timeout};
+pub use fork::{ForkFrom, ForkReport, ForkSpec, remote_fork_timeout};
 pub use images::{Building, HeldImage, HostImages, ImageView, Images};
 pub use machines::{Killed, MachineView, Machines};
 pub use memory::MemoryUse;

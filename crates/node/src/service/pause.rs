@@ -68,7 +68,7 @@ impl Service {
     /// # Errors
     /// [`NodeError`] if the data is corrupt and no other copy delivers it.
     pub fn verify_paused(&self, id: MachineId, key: &ImageKey) -> Result<(), NodeError> {
-        Ok(self.engine.verify_changes(&names::paused(id, key))?)
+        Ok(self.engine.saved().verify_changes(&names::paused(id, key))?)
     }
 
     /// Removes a paused machine's image from memory, if present.

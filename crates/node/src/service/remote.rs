@@ -8,7 +8,7 @@ use types::Digest;
 use super::fork::{check_image, check_numbers};
 use super::images::ImageView;
 use super::{ForkFrom, ForkSpec, Service};
-use crate::engine::FreezeFacts;
+use crate::engine::Freeze;
 use crate::error::NodeError;
 use crate::network::Network;
 use crate::peers::HOLDERS_MAX;
@@ -23,7 +23,7 @@ pub struct Offer {
     /// Addresses of the nodes that can serve the image: this node, and the nodes from which this node fetches it.
     pub holders: Vec<SocketAddr>,
     /// Duration and size of the freeze, if a machine was frozen.
-    pub freeze: Option<FreezeFacts>,
+    pub freeze: Option<Freeze>,
     /// Time of the request.
     pub began: Instant,
     is_new_image: bool,
@@ -84,6 +84,6 @@ impl Service {
 /// Returns this node's addresses, followed by the addresses of the nodes from which it is fetching the image.
 fn holders(own: Vec<SocketAddr>, view: &ImageView) -> Vec<SocketAddr> {
     let sources = view.residency.iter().flat_map(|residency| &residency.sources);
-    let others = sources.filter(|source| source.state.is_usable()).map(|source| source.address);
+    let others = sources.filter(|source| source.state.is_usable()).filter_map(|source| source.address.parse().ok());
     own.into_iter().chain(others).take(HOLDERS_MAX).collect()
 }

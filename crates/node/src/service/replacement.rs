@@ -32,8 +32,8 @@ impl Images {
     /// [`NodeError`] if the store cannot be written.
     pub fn remove_outdated(&self, name: &FullName, outdated: Digest) -> Result<(), NodeError> {
         let _one_at_a_time = self.naming.lock();
-        if self.engine.stored_digest(name).is_ok_and(|stored| stored == outdated) {
-            self.engine.delete(name)?;
+        if self.engine.saved().digest(name).is_ok_and(|stored| stored == outdated) {
+            self.engine.saved().delete(name)?;
             let _no_lookups = self.loading.lock();
             self.release_name(name);
         }
@@ -47,14 +47,14 @@ impl Images {
     /// [`NodeError`] if the rename fails. The image keeps its name.
     pub fn set_aside(&self, name: &FullName, outdated: Digest) -> Result<Option<FullName>, NodeError> {
         let _one_at_a_time = self.naming.lock();
-        if !self.engine.stored_digest(name).is_ok_and(|stored| stored == outdated) {
+        if !self.engine.saved().digest(name).is_ok_and(|stored| stored == outdated) {
             return Ok(None);
         }
         let text = name.name.as_str();
         let kept = &text[..text.len().min(Name::BYTES_MAX - ASIDE.len() - 8)];
         let aside = Name::parse(&format!("{kept}{ASIDE}{}", &outdated.to_string()[..8]))?;
         let aside = FullName { tenant: name.tenant.clone(), name: aside };
-        self.engine.rename(name, &aside)?;
+        self.engine.saved().rename(name, &aside)?;
         self.damaged().remove(name);
         self.registry.remove_name(name);
         Ok(Some(aside))
@@ -65,7 +65,7 @@ impl Images {
     fn release_name(&self, name: &FullName) {
         self.damaged().remove(name);
         for image in self.registry.images_where(|image| image.name.as_ref() == Some(name)) {
-            let entries = self.store().zip(image.facts.digest).map(|(store, digest)| store.names_of(&name.tenant, digest));
+            let entries = image.facts.digest.map(|digest| self.store().names_of(&name.tenant, digest));
             if let Some(other) = entries.into_iter().flatten().find(|entry| entry.name != *name) {
                 self.registry.saved_image(image.facts, other.name);
             }

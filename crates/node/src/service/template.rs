@@ -5,13 +5,16 @@ use std::io::Read;
 use std::sync::Arc;
 use std::time::Instant;
 
+use api::wire::StageTook;
 use types::FullName;
 
 use super::images::{Building, ImageView, Images, log_progress};
-use crate::engine::{Archive, EngineError, ErrorKind};
+use crate::engine::{EngineError, ErrorKind};
 use crate::error::NodeError;
-use crate::guest::template::{BuildSpec, Stage, StageTime};
+use crate::guest::template::{BuildSpec, Stage};
 use crate::registry::{Image, Origin};
+use crate::saved::Archive;
+use crate::view::us;
 
 /// A template.
 #[derive(Clone, Debug)]
@@ -43,14 +46,16 @@ impl Images {
         let _unregister = super::OnDrop(|| {
             self.builds.lock().remove(name);
         });
-        let at = |stage: Stage| {
+        let mut times = Vec::new();
+        let took = |building: Building| StageTook { stage: building.stage, took_us: us(building.since.elapsed()) };
+        let mut begin = |stage: Stage| {
             tracing::info!(template = %name, ?stage, "building template");
-            let mut builds = self.builds.lock();
-            builds.insert(name.clone(), Building { stage, since: Instant::now() });
+            let building = Building { stage, since: Instant::now() };
+            times.extend(self.builds.lock().insert(name.clone(), building).filter(|last| last.stage != stage).map(took));
+            building
         };
-        let (facts, mut times) = self.engine.build(spec, &name.tenant, &mut |stage| at(stage))?;
-        at(Stage::Save);
-        let began = Instant::now();
+        let facts = self.engine.build(spec, &name.tenant, &mut |stage| _ = begin(stage))?;
+        let saving = begin(Stage::Save);
         let id = facts.id;
         let saved = self.engine.save(id, name, &mut log_progress("template", name));
         let facts = match saved {
@@ -61,15 +66,8 @@ impl Images {
                 return Err(error.into());
             }
         };
-        times.push(StageTime { stage: Stage::Save, took: began.elapsed() });
-        let image = Image {
-            inheritance: None,
-            facts,
-            origin: Origin::Template,
-            name: Some(name.clone()),
-            created: identity::clock::wall(),
-            built: Arc::from(times),
-        };
+        times.push(took(saving));
+        let image = Image { built: Arc::from(times), ..Image::new(facts, Origin::Template, Some(name.clone())) };
         Ok(self.view(self.registry.add_image(image)))
     }
 
@@ -133,7 +131,7 @@ impl Images {
     /// # Errors
     /// [`NodeError`] if the template does not exist.
     pub fn export_template(&self, name: &FullName) -> Result<Archive, NodeError> {
-        match self.engine.export(name) {
+        match self.engine.saved().export(name) {
             Err(EngineError { kind: ErrorKind::UnknownImage, .. }) => Err(unknown(name)),
             exported => Ok(exported?),
         }
@@ -144,8 +142,8 @@ impl Images {
     /// # Errors
     /// [`NodeError`] if the name is taken, or the archive is invalid or cannot be saved. No template is created.
     pub fn import_template(&self, name: &FullName, archive: &mut dyn Read) -> Result<(), NodeError> {
-        let facts = self.engine.import(name, archive)?;
-        self.register_image(facts, Origin::Store, Some(name.clone()));
+        let stored = self.engine.saved().import(name, archive, |head| self.engine.check_runnable(head, name))?;
+        self.register_image(self.engine.load(&stored, name)?, Origin::Store, Some(name.clone()));
         Ok(())
     }
 
@@ -169,7 +167,7 @@ impl Images {
     }
 
     fn check_free(&self, name: &FullName) -> Result<(), NodeError> {
-        let is_taken = self.engine.stored()?.iter().any(|(stored, _)| stored == name);
+        let is_taken = self.engine.saved().list()?.iter().any(|(stored, _)| stored == name);
         if is_taken { Err(name_taken(name, "already exists")) } else { Ok(()) }
     }
 }

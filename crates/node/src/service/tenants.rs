@@ -66,6 +66,6 @@ impl Service {
     /// Returns the bytes that a tenant has in this node's store, and the bytes that are free there.
     #[must_use]
     pub fn stored_by(&self, tenant: &Tenant) -> (u64, u64) {
-        self.images.store().map_or((0, 0), |store| (store.stored_bytes(tenant), store.free_bytes().unwrap_or(0)))
+        (self.images.store().stored_bytes(tenant), self.images.store().free_bytes().unwrap_or(0))
     }
 }

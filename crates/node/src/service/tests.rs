@@ -4,8 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use api::wire::Lifecycle;
-use control::state::ImageKey;
-use types::{Digest, FullName, MachineId, MemorySize, Name, Reason};
+use types::{FullName, MachineId, MemorySize, Name, Reason};
 use vm::Class;
 
 use super::{ForkFrom, ForkReport, ForkSpec, Service};
@@ -16,8 +15,11 @@ use crate::lifecycle::Step;
 use crate::registry::{Exit, Origin};
 use crate::settings::MachineSettings;
 
-fn service(options: &str) -> Arc<Service> {
-    Service::start(Arc::new(FakeEngine::new(options.parse().unwrap())), None)
+fn service(options: &str) -> (Arc<Service>, tempfile::TempDir) {
+    let directory = tempfile::tempdir().unwrap();
+    let data = crate::DataDirectory::open(directory.path()).unwrap();
+    let credentials = crate::quic::Credentials::open(&data, None).unwrap();
+    (Service::start(FakeEngine::start(options.parse().unwrap(), &data, &credentials).unwrap().0, None), directory)
 }
 
 /// Returns a fork source: the built-in probe guest, with a 4 MiB image.
@@ -40,12 +42,12 @@ fn fork(service: &Service, from: ForkFrom, count: u64) -> Result<ForkReport, Nod
 }
 
 fn first_child(report: &ForkReport) -> MachineId {
-    report.children[0].forked.id
+    report.children[0].id
 }
 
 #[test]
 fn images_of_killed_branches_are_freed_and_saved_ones_stay() {
-    let service = service("");
+    let (service, _data) = service("");
     let parent = first_child(&fork(&service, probe(), 1).unwrap());
     let branches = [(); 3].map(|()| fork(&service, ForkFrom::Machine(parent.to_string()), 1).unwrap());
     let [saved, forked_again, left] = branches.each_ref().map(|branch| branch.image.facts.id.to_string());
@@ -67,7 +69,7 @@ fn images_of_killed_branches_are_freed_and_saved_ones_stay() {
 
 #[test]
 fn machines_that_grow_past_the_memory_limit_are_killed_with_a_reason() {
-    let service = service("machine_mib=40");
+    let (service, _data) = service("machine_mib=40");
     let machines = service.machines();
     machines.limit_memory(256 << 20);
     fork(&service, probe(), 20).unwrap();
@@ -99,8 +101,8 @@ fn machines_that_grow_past_the_memory_limit_are_killed_with_a_reason() {
 
 #[test]
 fn paging_out_one_machine_does_not_lift_the_limit_for_the_others() {
-    let service = service("machine_mib=40,pages_out=1");
-    let idle = fork(&service, probe(), 10).unwrap().children.iter().map(|child| child.forked.id).max().unwrap();
+    let (service, _data) = service("machine_mib=40,pages_out=1");
+    let idle = fork(&service, probe(), 10).unwrap().children.iter().map(|child| child.id).max().unwrap();
     std::thread::sleep(Duration::from_millis(50));
     service.machines().measure();
     std::thread::sleep(Duration::from_millis(50));
@@ -111,24 +113,8 @@ fn paging_out_one_machine_does_not_lift_the_limit_for_the_others() {
 }
 
 #[test]
-fn a_template_that_does_not_fit_is_not_kept() {
-    let service = service("");
-    service.machines().limit_memory(12 << 20);
-    let machine = first_child(&fork(&service, probe(), 1).unwrap());
-    let name = FullName::parse("now").unwrap();
-    let snapshot = |held_bytes: u64| {
-        let other = ImageKey { tenant: name.tenant.clone(), digest: Digest::of(b"other") };
-        service.admit_template(&name, Some([(other, held_bytes)].into()), |service| service.snapshot(machine, &name).map(drop))
-    };
-    let refused = snapshot(8 << 20).unwrap_err();
-    assert!(refused.to_string().contains("needs 5 MiB of memory"), "{refused}");
-    assert_eq!((service.counts().images, service.images().templates().unwrap().len()), (1, 0));
-    snapshot(7 << 20).unwrap();
-}
-
-#[test]
 fn no_machine_is_killed_for_images_that_wait_to_be_freed() {
-    let service = service("machine_mib=1");
+    let (service, _data) = service("machine_mib=1");
     let machines = service.machines();
     for _ in 0..3 {
         machines.kill(&[first_child(&fork(&service, probe(), 1).unwrap()).to_string()], false, None).unwrap();
@@ -143,7 +129,7 @@ fn no_machine_is_killed_for_images_that_wait_to_be_freed() {
 
 #[test]
 fn dropped_transition_restarts_its_machine_unless_it_is_fenced() {
-    let service = service("machine_mib=1");
+    let (service, _data) = service("machine_mib=1");
     let id = first_child(&fork(&service, probe(), 1).unwrap());
     let state = || service.machines().known(id).map(|machine| (machine.lifecycle, machine.is_stopped)).unwrap();
     let stopped = |step| {
@@ -170,11 +156,13 @@ fn dropped_transition_restarts_its_machine_unless_it_is_fenced() {
 
 #[test]
 fn stored_template_stays_complete_while_the_memory_that_it_shares_arrives() {
-    let service = service("settle_ms=600000");
-    let holder = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let (service, _data) = service("settle_ms=600000");
     let images = service.images();
     let name = FullName::parse("demo").unwrap();
-    let id = images.open_image(&name.tenant, Digest::of(b"demo"), vec![holder.local_addr().unwrap()]).unwrap();
+    let original = fork(&service, probe(), 1).unwrap().image.facts.id.to_string();
+    let digest = images.save(&original, &name.name).unwrap().image.facts.digest.unwrap();
+    images.forget(&original).unwrap();
+    let id = images.open_image(&name.tenant, digest, Vec::new()).unwrap();
     let percent = || images.held_images(|_| true).unwrap()[0].percent;
     assert!(percent() < 100);
     let facts = images.image(&id.to_string()).unwrap().image.facts;

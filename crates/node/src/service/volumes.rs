@@ -41,10 +41,10 @@ const FLUSH_BYTES_PER_SECOND: u64 = 1 << 40;
 const FLUSH_CPU_MILLIS: u64 = 1000;
 
 impl Service {
-    /// Returns the volumes in this node's store. `None` for a fake engine.
+    /// Returns the volumes in this node's store.
     #[must_use]
-    pub fn volumes(&self) -> Option<Arc<Volumes>> {
-        self.engine.volumes()
+    pub fn volumes(&self) -> Arc<Volumes> {
+        Arc::clone(&self.engine.saved().volumes)
     }
 
     /// Stores an ext4 file system as a version of a volume. Returns its digest, its size, and the size of its data in bytes.

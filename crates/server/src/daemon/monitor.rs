@@ -22,7 +22,6 @@ use crate::app::App;
 const CONNECTIONS_MAX: usize = 256;
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
 const HEAD_BYTES_MAX: usize = 16 << 10;
-const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Serves at `address` until the runtime shuts down.
 pub(super) async fn start(address: SocketAddr, app: App) -> Result<(), StartError> {
@@ -37,11 +36,7 @@ pub(super) async fn start(address: SocketAddr, app: App) -> Result<(), StartErro
 async fn accept(listener: TcpListener, router: Router) {
     let mut connections = VecDeque::<AbortHandle>::new();
     loop {
-        let Ok((stream, _)) = listener.accept().await.inspect_err(|error| tracing::warn!(%error, "cannot accept a connection"))
-        else {
-            tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
-            continue;
-        };
+        let (stream, _) = crate::accept::next_connection(|| listener.accept()).await;
         connections.retain(|connection| !connection.is_finished());
         if connections.len() == CONNECTIONS_MAX {
             connections.pop_front().iter().for_each(AbortHandle::abort);

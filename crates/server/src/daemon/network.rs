@@ -1,12 +1,11 @@
 //! Opens a node's engine, its network to other nodes, and its membership files.
 
 use std::collections::BTreeMap;
-use std::io;
 use std::sync::Arc;
 
 use ::node::engine::EngineError;
 use ::node::offer::ImageServer;
-use ::node::quic::{Credentials, Joined, Listening};
+use ::node::quic::{self, Credentials, Listener};
 use ::node::{DataDirectory, Engine, Network, kvm};
 use api::wire::cpu_kind;
 use control::place;
@@ -18,63 +17,28 @@ use membership::files::Member;
 
 use super::error::StartError;
 use super::settings::Settings;
-use crate::app::App;
-use crate::peers::ForPeers;
 
 /// The components of a node after they have been opened, but before they serve requests.
 pub(super) struct Parts {
     pub(super) engine: Arc<dyn Engine>,
     /// Trusted nodes, and connections to them.
-    pub(super) network: Option<Network>,
-    /// Starts serving other nodes. Must be called within the node's runtime.
-    pub(super) serve: Box<dyn FnOnce(App) -> io::Result<Listening>>,
+    pub(super) network: Network,
+    pub(super) listener: Listener,
     /// The components for cluster membership, or `None` if the node belongs to no cluster.
     pub(super) cluster: Option<MemberParts>,
 }
 
 /// Opens all parts. Must be called within the node's runtime.
 pub(super) fn open(settings: &Settings, data: &DataDirectory) -> Result<Parts, StartError> {
-    #[cfg(feature = "testing")]
-    if let Some(options) = &settings.fake_engine {
-        return open_fake(settings, data, options);
-    }
-    open_with(settings, data, |credentials| {
-        kvm::open(data, settings.cpu, settings.preparation, &settings.network, &settings.storage, credentials)
-    })
-}
-
-#[cfg(feature = "testing")]
-fn open_fake(settings: &Settings, data: &DataDirectory, options: &::node::fake::FakeOptions) -> Result<Parts, StartError> {
-    let engine: Arc<dyn Engine> = Arc::new(::node::fake::FakeEngine::new(options.clone()));
-    if Member::open(data)?.is_some() {
-        // A cluster member with a fake engine still uses the real network and Raft.
-        return open_with(settings, data, |credentials| Ok((engine, ImageServer::empty(credentials.trust.clone()))));
-    }
-    let (network, listener) = ::node::fake_network::open(&settings.network, data)?;
-    let serve = Box::new(move |app: App| {
-        if let Some(listener) = listener {
-            listener.serve(ForPeers::new(&app))?;
-        }
-        Ok(Listening::nowhere())
-    });
-    Ok(Parts { engine, network: Some(network), serve, cluster: None })
-}
-
-fn open_with(
-    settings: &Settings,
-    data: &DataDirectory,
-    engine: impl FnOnce(&Credentials) -> Result<(Arc<dyn Engine>, Arc<ImageServer>), EngineError>,
-) -> Result<Parts, StartError> {
     let member = Member::open(data)?;
     if member.is_some() && settings.network.listen.is_none() {
         return Err(StartError::NotListening { data: data.path().to_owned() });
     }
     let credentials = Credentials::open(data, member.as_ref().map(|member| &member.root))?;
-    let (engine, offers) = engine(&credentials)?;
+    let (engine, offers) = open_engine(settings, data, &credentials)?;
     let late = LateServices::default();
     let services = member.as_ref().map(|member| late.services(member.sealed.is_some())).unwrap_or_default();
-    let (network, client, server) = Joined::open(&settings.network, data, &credentials, &offers, services)?.split();
-    let serve = Box::new(move |app: App| Ok(server.serve_with(ForPeers::new(&app))));
+    let (network, client, listener) = quic::open(&settings.network, data, &credentials, &offers, services)?;
     let Credentials { identity, trust } = credentials;
     let cluster = match member {
         Some(member) => {
@@ -91,7 +55,19 @@ fn open_with(
         }
         None => None,
     };
-    Ok(Parts { engine, network: Some(network), serve, cluster })
+    Ok(Parts { engine, network, listener, cluster })
+}
+
+fn open_engine(
+    settings: &Settings,
+    data: &DataDirectory,
+    credentials: &Credentials,
+) -> Result<(Arc<dyn Engine>, Arc<ImageServer>), EngineError> {
+    #[cfg(feature = "testing")]
+    if let Some(options) = &settings.fake_engine {
+        return ::node::fake::FakeEngine::start(options.clone(), data, credentials);
+    }
+    kvm::open(data, settings.cpu, settings.preparation, &settings.network, &settings.storage, credentials)
 }
 
 /// Returns the resources that machines may use on this host or in this container: all CPUs, and `memory_bytes` or else 90 % of its memory.

@@ -16,7 +16,7 @@ use super::network::{self, Parts};
 use super::settings::Settings;
 use super::{bucket, gateway, https, log, monitor};
 use crate::app::{App, HttpsEndpoint, Limits};
-use crate::peers::ForMembers;
+use crate::peers::{ForMembers, ForPeers};
 use crate::server::{Access, serve};
 use crate::socket::Socket;
 
@@ -48,12 +48,14 @@ pub fn run(settings: &Settings) -> Result<(), StartError> {
         .build()
         .map_err(StartError::Runtime)?;
     let data = Arc::new(data);
-    let Parts { engine, network, serve: serve_peers, cluster } = {
+    let Parts { engine, network, listener: peers, cluster } = {
         let _entered = runtime.enter();
         network::open(settings, &data)?
     };
-    let listening = network.as_ref().and_then(|network| network.listening);
-    let service = Service::start(engine, network);
+    let listening = network.listening;
+    // A fake engine must not contact the registries that generated requests name.
+    let runs_guests = engine.host().is_some();
+    let service = Service::start(engine, Some(network));
     if cluster.is_none() && !settings.labels.is_empty() {
         tracing::warn!("--label has no effect: this node is not in a cluster");
     }
@@ -67,7 +69,9 @@ pub fn run(settings: &Settings) -> Result<(), StartError> {
     service.machines().set_vcpu_millis(settings.vcpu_millis);
     service.machines().drop_caches_after(settings.drop_caches_after);
     let app = App::new(service, data.node(), Limits::of_host(settings.connections_max));
-    app.services().registries.start_transfers(settings.template_keys.clone());
+    if runs_guests {
+        app.services().registries.start_transfers(settings.template_keys.clone());
+    }
     app.auditor().attach(Audit::open(data.path())?);
     if settings.https.is_some() && cluster.is_none() {
         return Err(StartError::HttpsWithoutCluster);
@@ -76,17 +80,19 @@ pub fn run(settings: &Settings) -> Result<(), StartError> {
 
     let served = runtime.block_on(async {
         bucket::attach(settings.store_bucket.as_ref(), &app, cluster.is_some())?;
-        app.services().builds.start_builds(BuildSettings {
-            directory: data.path().join("builds"),
-            guests: settings.guests.clone(),
-            allows_private: settings.build_private_addresses,
-        });
+        if runs_guests {
+            app.services().builds.start_builds(BuildSettings {
+                directory: data.path().join("builds"),
+                guests: settings.guests.clone(),
+                allows_private: settings.build_private_addresses,
+            });
+        }
         app.services().bases.start();
         app.services().backups.start();
         let stop = Stop::listen().map_err(StartError::Runtime)?;
         #[cfg(feature = "testing")]
         testing::listen().map_err(StartError::Runtime)?;
-        let peers = serve_peers(app.clone()).map_err(StartError::Runtime)?;
+        peers.serve_with(ForPeers::new(&app));
         let gateway = settings.gateway.as_ref().map(|wanted| gateway::listen(wanted, cluster.is_some())).transpose()?;
         let mut https = None;
         if let Some(parts) = cluster {

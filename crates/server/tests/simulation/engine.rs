@@ -1,22 +1,22 @@
 //! An engine whose guests have one number as their memory. Its images and volumes are in a real store, and reach other hosts
 //! if the source's membership permits it. It checks the invariants of machines and volumes as they start.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
 use std::fs::File;
 use std::net::SocketAddr;
 use std::os::unix::net::UnixStream;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use control::state::{HandoverStage, ImageKey};
+use control::state::HandoverStage;
 use node::engine::{
-    Ended, Engine, EngineError, ErrorKind, ForkOptions, ForkStages, Forked, FreezeFacts, Guest, Holders, ImageFacts, Images,
-    Machines, OpenSpec, PoolFacts, Proof, Residency, Store as NamedImages, Usage,
+    Ended, Engine, EngineError, ErrorKind, ForkOptions, ForkTimes, Forked, Freeze, Guest, Holders, ImageFacts, Images,
+    Machines, OpenSpec, PoolFacts, Residency, Store as NamedImages, Usage,
 };
-use node::guest::template::{BuildSpec, Stage, StageTime};
-use node::volumes::{Volume, Volumes};
+use node::guest::template::{BuildSpec, Stage};
+use node::saved::SavedImages;
+use node::volumes::Volume;
 use parking_lot::Mutex;
 use store::{Origin, Store, StoreError, StoredImage, Wanted};
 use types::{
@@ -34,11 +34,10 @@ pub(crate) struct SimulatedEngine {
     world: Arc<World>,
     host: usize,
     pub(crate) store: Arc<Store>,
-    volumes: Arc<Volumes>,
+    saved: SavedImages,
     repairs: Arc<Repairs>,
     images: Mutex<HashMap<ImageId, Arc<StoredImage>>>,
     guests: Mutex<BTreeMap<MachineId, SimulatedGuest>>,
-    ignores_stamps: AtomicBool,
     /// Keeps the channel of exits open. Guests never exit by themselves.
     exits: Mutex<Option<Sender<(MachineId, Ended)>>>,
 }
@@ -92,24 +91,20 @@ impl Origin for Repairs {
 }
 
 impl SimulatedEngine {
-    pub(crate) fn new(world: &Arc<World>, host: usize, store: Arc<Store>) -> Arc<Self> {
+    pub(crate) fn new(world: &Arc<World>, host: usize, saved: SavedImages) -> Arc<Self> {
+        let store = Arc::clone(&saved.store);
         let repairs = Arc::new(Repairs { world: Arc::clone(world), host, holders: OnceLock::new() });
         store.add_origin(Arc::clone(&repairs) as _);
         Arc::new(Self {
             world: Arc::clone(world),
             host,
-            volumes: Volumes::new(Arc::clone(&store)),
+            saved,
             store,
             repairs,
             images: Mutex::default(),
             guests: Mutex::default(),
-            ignores_stamps: AtomicBool::new(false),
             exits: Mutex::default(),
         })
-    }
-
-    pub(crate) fn ignore_stamps(&self) {
-        self.ignores_stamps.store(true, Ordering::Relaxed);
     }
 
     pub(crate) fn machines(&self) -> Vec<MachineId> {
@@ -174,16 +169,6 @@ impl SimulatedEngine {
         self.guests.lock().get_mut(&id).map(work).ok_or_else(|| error(ErrorKind::UnknownMachine, id))
     }
 
-    fn download(&self, spec: &OpenSpec) -> Result<Arc<StoredImage>, EngineError> {
-        let sources = Sources { world: &self.world, host: self.host, addresses: &spec.holders };
-        let fetched = self.store.hold(&spec.tenant).and_then(|hold| StoredImage::fetch(hold, spec.image, Some(&sources)));
-        let complete = fetched.and_then(|image| image.fetch_missing(Some(&sources), &mut |_, _| true).map(|_| image));
-        complete.map_err(|cause| match EngineError::from(cause) {
-            full @ EngineError { kind: ErrorKind::StoreFull, .. } => full,
-            other => EngineError { kind: ErrorKind::Unreachable, ..other },
-        })
-    }
-
     fn start(&self, image: ImageId, id: MachineId) -> Result<Forked, EngineError> {
         let base = self.images.lock().get(&image).cloned().ok_or_else(|| error(ErrorKind::UnknownImage, image))?;
         let memory = number_in(&*base)?;
@@ -196,7 +181,7 @@ impl SimulatedEngine {
             (machine.starts, machine.may_be_lost) = (machine.starts + 1, false);
             self.world.end_pause(machine);
         });
-        Ok(Forked { id, first: Duration::ZERO, stages: ForkStages::default(), had_shell: false })
+        Ok(Forked { id, times: ForkTimes::default() })
     }
 }
 
@@ -225,15 +210,12 @@ impl Machines for SimulatedEngine {
         ids.iter().map(start).collect()
     }
 
-    fn freeze(&self, machine: MachineId) -> Result<(ImageFacts, FreezeFacts), EngineError> {
+    fn freeze(&self, machine: MachineId) -> Result<(ImageFacts, Freeze), EngineError> {
         let image = new_image(&self.store, self.with_guest(machine, |guest| guest.memory)?, self.world.uuid())?;
-        Ok((
-            self.add_image(image),
-            FreezeFacts { stall: Duration::ZERO, copy: Duration::ZERO, dirty_pages: 1, copied_extents: 1 },
-        ))
+        Ok((self.add_image(image), Freeze::default()))
     }
 
-    fn verify(&self, machine: MachineId) -> Result<Proof, EngineError> {
+    fn verify(&self, machine: MachineId) -> Result<u64, EngineError> {
         Err(error(ErrorKind::WrongProof, machine))
     }
 
@@ -297,13 +279,13 @@ impl Images for SimulatedEngine {
         Err(error(ErrorKind::Host, tenant))
     }
 
-    fn build(&self, _: &BuildSpec, _: &Tenant, _: &mut dyn FnMut(Stage)) -> Result<(ImageFacts, Vec<StageTime>), EngineError> {
-        Ok((self.add_image(new_image(&self.store, 0, self.world.uuid())?), Vec::new()))
+    fn build(&self, _: &BuildSpec, _: &Tenant, _: &mut dyn FnMut(Stage)) -> Result<ImageFacts, EngineError> {
+        Ok(self.add_image(new_image(&self.store, 0, self.world.uuid())?))
     }
 
     fn open(&self, spec: &OpenSpec) -> Result<ImageFacts, EngineError> {
         let known = self.images.lock().iter().find(|(_, image)| image.digest() == spec.image).map(|(id, of)| facts(*id, of));
-        known.map_or_else(|| Ok(self.add_image(self.download(spec)?)), Ok)
+        known.map_or_else(|| Ok(self.add_image(self.fetch(spec)?)), Ok)
     }
 
     fn digest(&self, image: ImageId) -> Result<Digest, EngineError> {
@@ -339,63 +321,32 @@ impl NamedImages for SimulatedEngine {
         Ok(facts(image, &stored))
     }
 
-    fn load(&self, name: &FullName) -> Result<ImageFacts, EngineError> {
-        Ok(self.add_image(self.store.open_image(name)?))
+    fn load(&self, stored: &StoredImage, _name: &FullName) -> Result<ImageFacts, EngineError> {
+        Ok(self.add_image(stored.reopen()))
     }
 
-    fn copy(&self, spec: &OpenSpec, name: &FullName) -> Result<(), EngineError> {
-        Ok(self.download(spec)?.save_as(name)?)
+    fn saved(&self) -> &SavedImages {
+        &self.saved
     }
 
-    fn image_store(&self) -> Option<Arc<Store>> {
-        Some(Arc::clone(&self.store))
-    }
-
-    fn volumes(&self) -> Option<Arc<Volumes>> {
-        Some(Arc::clone(&self.volumes))
+    fn fetch(&self, spec: &OpenSpec) -> Result<Arc<StoredImage>, EngineError> {
+        let sources = Sources { world: &self.world, host: self.host, addresses: &spec.holders };
+        let fetched = self.store.hold(&spec.tenant).and_then(|hold| StoredImage::fetch(hold, spec.image, Some(&sources)));
+        let complete = fetched.and_then(|image| image.fetch_missing(Some(&sources), &mut |_, _| true).map(|_| image));
+        complete.map_err(|cause| match EngineError::from(cause) {
+            full @ EngineError { kind: ErrorKind::StoreFull, .. } => full,
+            other => EngineError { kind: ErrorKind::Unreachable, ..other },
+        })
     }
 
     fn import_volume(&self, tenant: &Tenant, _file: &File) -> Result<(Digest, DiskSize, u64), EngineError> {
         let content = new_image(&self.store, 0, self.world.uuid())?;
-        let (digest, data_bytes) = self.volumes.save(tenant, disk_size(), vec![Base::page(&*content, 0).unwrap()])?;
+        let (digest, data_bytes) = self.saved.volumes.save(tenant, disk_size(), vec![Base::page(&*content, 0).unwrap()])?;
         Ok((digest, disk_size(), data_bytes))
-    }
-
-    fn used_volumes(&self) -> Result<BTreeSet<ImageKey>, EngineError> {
-        Ok(self.volumes.used(Vec::new())?)
     }
 
     fn set_holders(&self, holders: Holders) {
         self.repairs.holders.get_or_init(|| holders);
-    }
-
-    fn stored(&self) -> Result<Vec<(FullName, u64)>, EngineError> {
-        let images = self.store.entries().into_iter().filter(|entry| !is_volume(&entry.name));
-        Ok(images.map(|entry| (entry.name, entry.data_bytes)).collect())
-    }
-
-    fn entries(&self) -> Result<Vec<store::Entry>, EngineError> {
-        let mut entries = self.store.entries();
-        if self.ignores_stamps.load(Ordering::Relaxed) {
-            entries.iter_mut().for_each(|entry| entry.stamp = None);
-        }
-        Ok(entries)
-    }
-
-    fn set_stamp(&self, name: &FullName, digest: Digest, stamp: String) -> Result<(), EngineError> {
-        Ok(self.store.set_stamp(name, digest, stamp)?)
-    }
-
-    fn stored_digest(&self, name: &FullName) -> Result<Digest, EngineError> {
-        Ok(self.store.open_image(name)?.digest())
-    }
-
-    fn rename(&self, from: &FullName, to: &FullName) -> Result<(), EngineError> {
-        Ok(self.store.rename(from, to)?)
-    }
-
-    fn delete(&self, name: &FullName) -> Result<(), EngineError> {
-        Ok(self.store.remove(name)?)
     }
 }
 
@@ -433,10 +384,6 @@ pub(crate) fn new_image(store: &Arc<Store>, number: u64, nonce: Uuid) -> Result<
 fn number_in(image: &dyn Base) -> Result<u64, EngineError> {
     let extent = image.read(ExtentIndex(0)).map_err(|cause| error(ErrorKind::Store, cause))?;
     Ok(u64::from_le_bytes(*extent.expect("the first extent has data").first_chunk().unwrap()))
-}
-
-fn is_volume(name: &FullName) -> bool {
-    control::catalog::Kind::of(&name.name) == control::catalog::Kind::Volume
 }
 
 fn disk_size() -> DiskSize {

@@ -7,8 +7,8 @@ use std::time::Duration;
 use consensus::{Member, Peer, Transport, TransportError};
 use control::state::Node;
 use futures_util::future::BoxFuture;
-use membership::forward::{Connector, Forwarded, Lane, Serve};
-use node::peers::Stream;
+use membership::forward::{Connector, Lane};
+use node::peers::{PeerError, Peers, Serve, Stream};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, duplex, split};
 use tokio::time::{Instant, sleep};
 use types::NodeId;
@@ -119,8 +119,8 @@ impl Connector for Links {
             let receiver = links.world.reach(links.host, host).filter(|other| other.node == node).ok_or("timed out")?;
             let (client, near) = duplex(BUFFER_LEN);
             let (far, server) = duplex(BUFFER_LEN);
-            let from = Forwarded { node: links.node, is_voter: links.is_voter() };
-            receiver.runtime.spawn(receiver.api.serve(from, Box::new(server)));
+            let role = if links.is_voter() { identity::Role::Voter } else { identity::Role::Learner };
+            receiver.runtime.spawn(receiver.api.serve(links.node, role, Box::new(server)));
             tokio::spawn(async move {
                 let (requests, to_client) = split(near);
                 let (responses, to_server) = split(far);
@@ -131,5 +131,14 @@ impl Connector for Links {
             });
             Ok(Box::new(client) as Box<dyn Stream>)
         })
+    }
+}
+
+/// The nodes outside the cluster, of which there are none.
+pub(crate) struct NoOutsiders;
+
+impl Peers for NoOutsiders {
+    fn connect(&self, address: SocketAddr) -> BoxFuture<'static, Result<Box<dyn Stream>, PeerError>> {
+        unreachable!("a request to {address} has left the cluster")
     }
 }

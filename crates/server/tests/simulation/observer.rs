@@ -118,6 +118,9 @@ impl Storage for Observer {
             let jobs = files.iter().filter_map(|local| if let File::Outputs(job) = local.file { Some(job) } else { None });
             self.world.hosts.lock()[self.host].outputs = jobs.collect();
             for LocalFile { file, stamp, .. } in &mut files {
+                if self.has(Bug::NeverStamps) && matches!(file, File::Image(_)) {
+                    *stamp = None;
+                }
                 let is_own_pause = || file.kind() == Kind::Paused && !self.world.foreign.lock().contains(file);
                 if let File::Image(name) = &file
                     && (self.has(Bug::OwnsEverything) || self.has(Bug::ForgetsRepairs) && is_own_pause())

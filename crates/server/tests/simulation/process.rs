@@ -14,15 +14,14 @@ use control::{State, Timing};
 use coordinator::Services;
 use identity::{Identity, Role, Trust};
 use membership::{Membership, Parts, Settings, labels};
-use node::network::NetworkSettings;
-use node::{DataDirectory, Network, Service, fake_network};
+use node::saved::SavedImages;
+use node::{DataDirectory, Network, Service, TrustStore};
 use server::{App, ForMembers};
-use store::{Limits, Store};
 use tokio::runtime::Handle;
 use types::{Name, NodeId};
 
 use crate::engine::SimulatedEngine;
-use crate::network::{Links, address};
+use crate::network::{Links, NoOutsiders, address};
 use crate::observer::{Bug, Observer};
 use crate::world::{Scenario, World};
 
@@ -63,22 +62,13 @@ impl Process {
         };
         // A store that is full cannot be opened if it has an index to write.
         world.set_full(host, false);
+        let data = Arc::new(DataDirectory::open(&directory).unwrap());
         // Nodes report their free space, which must not depend on the host.
-        let store = Store::open(&directory, Limits { size_bytes: Some(2 << 30), ..Limits::default() }).unwrap();
-        let data = Arc::new(DataDirectory::open(&directory.join("data")).unwrap());
-        let engine = SimulatedEngine::new(world, host, Arc::clone(&store));
-        let unconnected = NetworkSettings {
-            listen: None,
-            advertise: None,
-            guests: None,
-            nat: None,
-            page_deadline: Duration::ZERO,
-            host_image_bytes: None,
-            streams: false,
-            replays: false,
-            has_one_connection: false,
-        };
-        let network = Network { listening: Some(own_address), ..fake_network::open(&unconnected, &data).unwrap().0 };
+        let engine = SimulatedEngine::new(world, host, SavedImages::open(&data, Some(2 << 30)).unwrap());
+        let store = Arc::clone(&engine.store);
+        let identity = Arc::new(Identity::generate(node, Role::Voter).unwrap());
+        let trust = TrustStore::open(data.trust(), &identity, Trust::new(), drop).unwrap();
+        let network = Network { listening: Some(own_address), advertise: None, trust, peers: Arc::new(NoOutsiders) };
         let service = Service::start(Arc::clone(&engine) as _, Some(network));
         let app = App::new(Arc::clone(&service), *node.as_uuid(), server::Limits::default());
 
@@ -103,7 +93,7 @@ impl Process {
             consensus,
             disk,
             connector: Box::new(links),
-            identity: Arc::new(Identity::generate(node, Role::Voter).unwrap()),
+            identity,
             trust: Trust::new(),
             root: world.root.clone(),
         };
@@ -125,9 +115,7 @@ impl Process {
             if matches!(world.scenario, Scenario::Scale(_)) { Resources { cpu_millis: 2000, ..CAPACITY } } else { CAPACITY };
         services.join(&data, &member, capacity, observe, || {}).unwrap();
         services.bases.start();
-        if world.bug == Some(Bug::NeverStamps) {
-            engine.ignore_stamps();
-        }
+
         let api = ForMembers::new(&app);
         let process =
             Self { world: Arc::clone(world), host, node, runtime: Handle::current(), engine, service, member, services, api };

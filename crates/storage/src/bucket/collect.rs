@@ -11,8 +11,8 @@ use bucket::{Bucket, BucketError, Collected, Grace, Records, Walk};
 use control::state::format::WITH_CATALOG;
 use futures_util::future::try_join_all;
 use membership::peers::{Call, Message};
-use membership::placing::name_of;
-use membership::{ClusterError, Membership, OperationError};
+use membership::placing::{check_format, name_of};
+use membership::{Membership, OperationError};
 use node::NodeError;
 use node::volumes::mounted_versions;
 use serde::{Deserialize, Serialize};
@@ -61,7 +61,7 @@ impl BucketTier {
     pub(crate) async fn collect_bucket(&self, tenant: Option<Tenant>, is_immediate: bool) -> Result<u64, OperationError> {
         let unset = || OperationError::new(ErrorCode::BadRequest, "this node has no bucket", "start it with --store-bucket");
         let (bucket, member) = (Arc::clone(self.bucket.get().ok_or_else(unset)?), Arc::clone(self.local.member()?));
-        let store = self.local.service().images().store().ok_or_else(unset)?;
+        let store = Arc::clone(self.local.store());
         let grace = Grace { packs: if is_immediate { Duration::ZERO } else { GRACE }, unindexed: GRACE };
         let (turn, runtime) = (Arc::clone(&self.collecting).lock_owned().await, Handle::current());
         let collecting = tokio::task::spawn_blocking(move || {
@@ -101,9 +101,8 @@ impl BucketTier {
     /// # Errors
     /// Fails if the request is invalid, or the bucket or the store cannot be read.
     pub async fn unused_in_bucket(&self, UnusedRequest { tenant, records }: UnusedRequest) -> Result<String, OperationError> {
-        let (Some(bucket), Some(store)) = (self.bucket.get(), self.local.service().images().store()) else {
-            return Ok(records);
-        };
+        let Some(bucket) = self.bucket.get() else { return Ok(records) };
+        let store = Arc::clone(self.local.store());
         let mut records = decode(&records)?;
         call(bucket, move |bucket| {
             bucket.unused(&tenant, &mut records, || Ok(store.referenced(&tenant)?))?;
@@ -139,9 +138,7 @@ fn collect(
 /// Removes the records that other nodes rely on. Fails unless all of them respond.
 async fn ask_nodes(member: &Membership, tenant: &Tenant, records: &mut Records) -> Result<(), OperationError> {
     let state = member.read().await?;
-    if let Some(node) = state.node_older_than(WITH_CATALOG) {
-        return Err(ClusterError::OlderNode(name_of(&state, node), "collections of the bucket").into());
-    }
+    check_format(&state, WITH_CATALOG, "collections of the bucket")?;
     let call = Call::of(&UnusedRequest { tenant: tenant.clone(), records: BASE64_STANDARD.encode(records.encode()) });
     let ask = async |node| {
         let response = tokio::select! {

@@ -68,9 +68,9 @@ impl BucketTier {
     }
 
     /// Makes a bucket the durable tier of this node's store. Must be called within a Tokio runtime, and before
-    /// the node starts as a member. Does nothing if the engine has no store.
+    /// the node starts as a member.
     pub fn use_bucket(self: &Arc<Self>, bucket: Arc<Bucket>) {
-        let Some(store) = self.local.service().images().store() else { return };
+        let store = Arc::clone(self.local.store());
         if self.bucket.set(Arc::clone(&bucket)).is_ok() {
             store.add_origin(Arc::clone(&bucket) as _);
             supervise("bucket", &(Arc::clone(self), bucket, store), |(tier, bucket, store)| upkeep::run(tier, bucket, store));
@@ -82,7 +82,7 @@ impl BucketTier {
     /// bucket.
     pub(crate) async fn bucket_status(&self, caller: &Caller) -> Option<BucketAnswer> {
         let (bucket, member) = (self.bucket.get()?, self.local.member().ok()?);
-        let store = self.local.service().images().store()?;
+        let store = Arc::clone(self.local.store());
         let state = member.read().await.unwrap_or_else(|_| member.consensus.stale());
         let visible = known(&state).into_iter().filter(|(item, _)| caller.sees(&item.tenant));
         let items: Vec<(Item, Digest)> = visible.map(|(item, known)| (item, known.image)).collect();

@@ -13,7 +13,7 @@ use api::wire::{Terms, VolumeMount};
 use catalog::Scope;
 use control::catalog::names;
 use control::state::{ImageKey, VolumeStep, format};
-use membership::placing::name_of;
+use membership::placing::check_format;
 use membership::{ClusterError, OperationError};
 use node::NodeError;
 use node::settings::Record;
@@ -30,9 +30,7 @@ const READ_RETRY_DELAY: Duration = Duration::from_millis(250);
 impl LocalVolumes {
     /// Checks that all nodes can follow a lock from one node to another.
     pub fn check_handover(&self) -> Result<(), ClusterError> {
-        let state = self.member.consensus.stale();
-        let older = state.node_older_than(format::WITH_CATALOG);
-        older.map_or(Ok(()), |node| Err(ClusterError::OlderNode(name_of(&state, node), "moving the writers of volumes")))
+        check_format(&self.member.consensus.stale(), format::WITH_CATALOG, "moving the writers of volumes")
     }
 
     /// Copies the volumes that a machine of another node writes to. Fetches only what the store lacks.

@@ -49,10 +49,8 @@ impl LocalVolumes {
             publishing: Default::default(),
             catalog: Arc::clone(catalog),
         });
-        if volumes.host.service().volumes().is_some() {
-            supervise("volume writers", &volumes, Self::publish_writes);
-            supervise("volumes in use", &volumes, Self::report_use);
-        }
+        supervise("volume writers", &volumes, Self::publish_writes);
+        supervise("volumes in use", &volumes, Self::report_use);
         volumes
     }
 
@@ -139,7 +137,7 @@ impl LocalVolumes {
         &self,
         work: impl FnOnce(&node::volumes::Volumes) -> Result<T, store::StoreError> + Send + 'static,
     ) -> Result<T, NodeError> {
-        let volumes = self.host.service().volumes().ok_or(NodeError::NoNetwork)?;
+        let volumes = self.host.service().volumes();
         Ok(tokio::task::spawn_blocking(move || work(&volumes)).await.map_err(|_| NodeError::Panicked)??)
     }
 

@@ -15,10 +15,10 @@ use catalog::{Executor, Scope};
 use control::State;
 use control::command::Refusal;
 use control::state::{self, Life, VolumeStep, format};
-use membership::placing::name_of;
+use membership::placing::{check_format, name_of};
 use membership::{ClusterError, LocalNode, Membership, OperationError};
 use node::NodeError;
-use node::engine::Archive;
+use node::saved::Archive;
 use node::settings::generate_secret;
 use store::archive::{ArchiveError, Export, Import};
 use tenants::quotas::Quotas;
@@ -80,9 +80,7 @@ impl Volumes {
             return Err(OperationError::Invalid(message.to_owned()));
         }
         let state = self.local.member()?.read().await?;
-        if let Some(node) = state.node_older_than(format::WITH_VOLUMES) {
-            return Err(ClusterError::OlderNode(name_of(&state, node), "volumes").into());
-        }
+        check_format(&state, format::WITH_VOLUMES, "volumes")?;
         if state.volumes.get(&name).is_some() {
             return Err(ClusterError::from(Refusal::VolumeExists(name.name)).into());
         }
@@ -126,7 +124,7 @@ impl Volumes {
         archive: impl Read + Send + 'static,
     ) -> Result<(), OperationError> {
         let name = self.check_creatable(caller, given, None).await?;
-        let store = self.local.service().images().store().ok_or(NodeError::NoNetwork)?;
+        let store = Arc::clone(self.local.store());
         let tenant = name.tenant.clone();
         let storing = tokio::task::spawn_blocking(move || {
             let import = Import::begin(BufReader::new(archive)).map_err(invalid_archive)?;

@@ -134,7 +134,7 @@ impl LocalVolumes {
         }
         if is_last {
             // A file from before a repair is deleted after the lock has ended only if it is adopted first.
-            let digest = self.host.service().images().store().and_then(|store| store.entry(&own_file)?.digest);
+            let digest = self.host.service().images().store().entry(&own_file).and_then(|entry| entry.digest);
             if let Some(digest) = digest
                 && let Err(error) = self.catalog.adopt(NamedImage { name: own_file, digest }).await
             {

@@ -41,7 +41,7 @@ struct Origin {
 }
 
 /// Durations of the stages of a fork, in order. Their sum is `first`.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub struct ForkTimes {
     /// Time from the call until the guest's first VM exit. If `first_exit_seen` is false, this is only a lower bound: the time
     /// until the state was restored.

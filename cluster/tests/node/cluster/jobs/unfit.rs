@@ -9,7 +9,7 @@ use crate::cluster::stage::Cluster;
 fn tasks_leave_nodes_that_cannot_open_their_image_and_failures_name_the_cause() {
     let mut cluster = Cluster::unstarted_with_fakes("jobs-unfit", 3);
     cluster.init(0);
-    cluster.node_args = vec!["--fake-engine".to_owned(), "opens_all=1,store_full=1".to_owned()];
+    cluster.node_args = vec!["--fake-engine".to_owned(), "store_full=1".to_owned()];
     (1..3).for_each(|host| cluster.add_node(host, false));
     cluster.wait_for_nodes(3, 1);
     cluster.template(0, "warm");
