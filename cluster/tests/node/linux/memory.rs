@@ -96,6 +96,9 @@ fn real_cluster_pages_out_before_it_refuses_a_machine() {
     let node = cluster.node(0);
     provide(node, ROOMY);
     let idle = fork(node, ROOMY, 1).remove(0);
+    // Its memory must count even though its worker was forked under another ID.
+    node.json(&["checkpoint", &idle]);
+    node.json(&["rollback", &idle]);
     let write = "yes | head -c 65536 >/tmp/y; cat $(yes /tmp/y | head -n 1700) >/dev/shm/data";
     sh(node, &idle, write);
     let in_use_bytes = || cluster.row(0, 0)["in_use"]["memory_bytes"].as_u64().unwrap();

@@ -7,13 +7,18 @@ use std::time::Duration;
 use types::{ImageId, MachineId};
 use vm::image::Image;
 
-use super::{KvmEngine, Machine, Running};
+use super::{KvmEngine, Machine};
 
 impl KvmEngine {
     pub(super) fn measure_machines(&self) -> HashMap<MachineId, (u64, Duration)> {
+        // After a rollback or an adoption, a worker still has the ID under which it was forked.
+        let worker = |(id, machine): (&MachineId, &Machine)| match machine {
+            Machine::Running(running) => Some((*id, Arc::clone(&running.jailed))),
+            Machine::Gone { .. } => None,
+        };
+        let workers: Vec<_> = self.lock().machines.iter().filter_map(worker).collect();
         // Skip machines that cannot be measured: they have just exited.
-        let measure = |Running { jailed, .. }: &Running| Some((jailed.id(), jailed.measure().ok()?));
-        self.all_running().iter().filter_map(measure).collect()
+        workers.into_iter().filter_map(|(id, jailed)| Some((id, jailed.measure().ok()?))).collect()
     }
 
     pub(super) fn measure_images(&self, ids: &[ImageId]) -> u64 {
@@ -26,14 +31,5 @@ impl KvmEngine {
         });
         let images: HashMap<ImageId, &Arc<Image>> = named.chain(bases).map(|image| (image.id(), image)).collect();
         vm::image::resident_bytes(images.into_values().map(|image| &**image))
-    }
-
-    fn all_running(&self) -> Vec<Running> {
-        let state = self.lock();
-        let running = state.machines.values().filter_map(|machine| match machine {
-            Machine::Running(running) => Some(running.clone()),
-            Machine::Gone { .. } => None,
-        });
-        running.collect()
     }
 }
