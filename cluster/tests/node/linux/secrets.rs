@@ -10,6 +10,19 @@ use crate::cluster::stage::Cluster;
 use crate::support::Node;
 
 const SANDBOX: Shared = Shared { name: "sandbox", arguments: &["--rootfs", "sandbox", "--memory", "256MiB"] };
+/// Has a program that records whether the CA is there as soon as it runs in a child.
+const EAGER: Shared = Shared {
+    name: "eager",
+    arguments: &[
+        "--rootfs",
+        "base",
+        "--memory",
+        "64MiB",
+        "--warm",
+        "name=/proc/sys/kernel/hostname; read old <$name; \
+        (while read new <$name && test $new = $old; do :; done; test -e /dev/.farfork-ca/variables; echo $? >/tmp/status) >/dev/null 2>&1 &",
+    ],
+};
 const VALUE: &str = "sk-7f3a9c1e5b2d4086";
 const CERTIFICATES: &str = "
 new='openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes'
@@ -164,6 +177,10 @@ fn real_secrets_reach_their_hosts_and_never_a_guest() {
     assert!(task.out.contains("ca-certificates.crt"), "{task:?}");
 
     authority_is_trusted_but_never_stored(node, &id);
+    provide(node, EAGER);
+    let (spare, _) = super::spares::take_spare(node, EAGER, &["--network", "--on", "node-0"], std::time::Duration::ZERO);
+    let status = sh(node, spare["id"].as_str().unwrap(), "until test -s /tmp/status; do sleep 0.1; done; cat /tmp/status");
+    assert_eq!(status, "0", "a spare child has the CA before its programs continue");
 
     assert_eq!(set("api", "new", &[hosts[0], hosts[1], "--allow-http", "--prefix", ""]).code, Some(0));
     assert_eq!(curl(&branch, "https://api.example.test/ http://api.example.test/"), "api.example.test 3 0".repeat(2));

@@ -17,6 +17,7 @@ use crate::error::NodeError;
 use crate::guest::blocking::BlockingClient;
 use crate::guest::guest_error;
 use crate::guest::identity::{self, Fork, Identified};
+use crate::guest::network::Link;
 use crate::history;
 use crate::metrics;
 use crate::nat::Rules;
@@ -139,7 +140,7 @@ impl Machines {
             let _starting = OnDrop(|| self.registry.finish_starting(&[id]));
             let started = self.engine.set_running(id, true).and_then(|()| {
                 let first = began.elapsed();
-                let link = network.map(|rules| self.engine.plug(id, rules)).transpose()?;
+                let link = network.map(|rules| self.connect_network(id, rules)).transpose()?;
                 Ok((first, identified.start(link, began).map_err(|error| guest_error("setting the clock", &error, &[]))?))
             });
             let (first, readiness) = started
@@ -155,6 +156,11 @@ impl Machines {
             Some(id)
         };
         self.engine.take_spares(request).into_iter().filter_map(start).collect()
+    }
+
+    /// Gives a child its network, and the CA of its secrets, before its programs run.
+    fn connect_network(&self, id: MachineId, rules: &Rules) -> Result<Link, EngineError> {
+        self.engine.plug(id, rules).inspect(|_| self.install_authority_early(id, rules))
     }
 
     /// Forks and registers children. Returns those that run.
@@ -254,10 +260,7 @@ impl Machines {
     ) -> Vec<MachineId> {
         let result = in_parallel(&ids, |id| {
             self.mount_volumes(*id, &settings.volumes)?;
-            let link = network.map(|rules| self.engine.plug(*id, rules)).transpose()?;
-            if let Some(rules) = network {
-                self.install_authority_early(*id, rules);
-            }
+            let link = network.map(|rules| self.connect_network(*id, rules)).transpose()?;
             let stream = self.engine.connect(*id)?;
             let reconnect = || self.engine.connect(*id).ok();
             if settings.is_inspection() {
