@@ -121,3 +121,12 @@ fn real_holders_record_touched_pages_for_the_next_host_to_prefetch() {
         replayed.unwrap().trim().parse::<u64>().unwrap() > 32 << 16
     });
 }
+
+#[test]
+fn real_image_is_found_by_the_digest_that_the_list_shows() {
+    let (node, _) = listening(tempfile::tempdir().unwrap(), &[], "");
+    node.json(&["fork", "--guest", "probe", "--memory", "16MiB"]);
+    let listed = || node.json(&["image", "ls"])["images"][0]["digest"].take();
+    eventually("the image is hashed in the background", || listed().is_string());
+    node.json(&["fork", listed().as_str().unwrap()]);
+}

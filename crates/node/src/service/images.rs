@@ -278,7 +278,12 @@ impl Images {
     pub fn view(&self, mut image: Image) -> ImageView {
         // Refresh the metadata, which changes during fetching and hashing. If the image was just removed, keep the old
         // metadata.
+        let was_hashed = image.facts.digest.is_some();
         image.facts = self.engine.image(image.facts.id).unwrap_or(image.facts);
+        // A user who has seen the digest may ask for it.
+        if let Some(digest) = image.facts.digest.filter(|_| !was_hashed) {
+            self.registry.hashed_image(image.facts.id, digest);
+        }
         ImageView { residency: self.residency(image.facts.id), image }
     }
 
