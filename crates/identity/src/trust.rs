@@ -40,8 +40,8 @@ struct Inner {
 struct Cluster {
     root: Root,
     revoked: BTreeSet<NodeId>,
-    /// Certificates already verified as signed by the cluster's CA.
-    verified: BTreeSet<Fingerprint>,
+    /// Certificates already verified as signed by the cluster's CA, in the order of their expiry.
+    verified: BTreeSet<(SystemTime, Fingerprint)>,
 }
 
 /// A peer with a pinned certificate.
@@ -113,8 +113,9 @@ impl Trust {
     #[must_use]
     pub fn is_cluster_member(&self, peer: &Peer) -> bool {
         let cluster = self.inner.cluster.read();
-        let is_verified =
-            |cluster: &Cluster| cluster.verified.contains(&peer.fingerprint) && !cluster.revoked.contains(&peer.node);
+        let is_verified = |cluster: &Cluster| {
+            cluster.verified.contains(&(peer.not_after, peer.fingerprint)) && !cluster.revoked.contains(&peer.node)
+        };
         cluster.as_ref().is_some_and(is_verified)
     }
 
@@ -131,11 +132,11 @@ impl Trust {
                 return Err(NotTrusted::Revoked { node: peer.node });
             }
             if cluster.root.verify_issued(certificate, now).is_ok() {
-                if cluster.verified.len() >= PEERS_MAX {
-                    // The cache is full, so empty it. Peers are verified again on their next handshake.
-                    cluster.verified.clear();
+                // Open connections depend on their entries, so only expired ones may go.
+                cluster.verified.insert((peer.not_after, peer.fingerprint));
+                while cluster.verified.len() > PEERS_MAX && cluster.verified.first().is_some_and(|(expiry, _)| *expiry < now) {
+                    cluster.verified.pop_first();
                 }
-                cluster.verified.insert(peer.fingerprint);
             }
         }
         self.check(peer, now)
@@ -304,5 +305,28 @@ impl TrustError {
             }
             Self::Full => "remove unused peers with `farfork trust rm`",
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Authority, Identity, Role};
+
+    #[test]
+    fn connected_member_stays_trusted_while_thousands_of_others_come_and_go() {
+        let authority = Authority::generate().unwrap();
+        let trust = Trust::new();
+        trust.join(authority.root().clone());
+        let connect = |number: usize| {
+            let identity = Identity::generate(NodeId::from_uuid(uuid::Uuid::from_u128(number as u128)), Role::Learner).unwrap();
+            let issued = authority.issue(identity.certificate(), &types::Name::parse("a").unwrap(), Role::Learner).unwrap();
+            let certificate = Certificate::from_pem(issued.as_bytes()).unwrap();
+            trust.check_certificate(&certificate, clock::wall()).unwrap();
+            certificate
+        };
+        let first = connect(0);
+        (1..=PEERS_MAX).map(connect).for_each(drop);
+        assert!(trust.may_read(first.peer(), &Tenant::default()));
     }
 }
