@@ -156,13 +156,11 @@ impl Member {
     pub(crate) fn read(data: &DataDirectory) -> Result<Option<Self>, MemberFilesError> {
         let Some(bytes) = read(data, CLUSTER)? else { return Ok(None) };
         let damaged = |file, detail: String| MemberFilesError::Damaged { directory: data.path().to_owned(), file, detail };
-        let place: MemberRecord = serde_json::from_slice(&bytes).map_err(|error| {
-            let newer = serde_json::from_slice::<serde_json::Value>(&bytes).ok().and_then(|value| value["format"].as_u64());
-            match newer.and_then(|found| u32::try_from(found).ok()).filter(|found| *found > FORMAT) {
-                Some(found) => MemberFilesError::Newer { directory: data.path().to_owned(), found },
-                None => damaged(CLUSTER, error.to_string()),
-            }
-        })?;
+        let format = serde_json::from_slice::<serde_json::Value>(&bytes).ok().and_then(|value| value["format"].as_u64());
+        if let Some(found) = format.and_then(|found| u32::try_from(found).ok()).filter(|found| *found > FORMAT) {
+            return Err(MemberFilesError::Newer { directory: data.path().to_owned(), found });
+        }
+        let place: MemberRecord = serde_json::from_slice(&bytes).map_err(|error| damaged(CLUSTER, error.to_string()))?;
         let missing = |file| MemberFilesError::Missing { directory: data.path().to_owned(), file };
         let root = read(data, AUTHORITY)?.ok_or_else(|| missing(AUTHORITY))?;
         let root = Root::from_pem(&root).map_err(|error| damaged(AUTHORITY, error.to_string()))?;
@@ -258,4 +256,17 @@ pub(crate) fn write(data: &DataDirectory, file: &'static str, bytes: &[u8]) -> R
 pub(crate) fn read(data: &DataDirectory, file: &'static str) -> Result<Option<Vec<u8>>, MemberFilesError> {
     let failed = |source| MemberFilesError::File { directory: data.path().to_owned(), file, source };
     data.read(file, FILE_BYTES_MAX.max(PEM_SIZE_MAX)).map_err(failed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn newer_format_is_refused_even_if_it_has_the_same_fields() {
+        let directory = tempfile::tempdir().unwrap();
+        let data = DataDirectory::open(directory.path()).unwrap();
+        MemberRecord { format: FORMAT + 1, ..MemberRecord::of(&Name::parse("a").unwrap(), Vec::new()) }.write(&data).unwrap();
+        assert!(matches!(Member::open(&data), Err(MemberFilesError::Newer { .. })));
+    }
 }
