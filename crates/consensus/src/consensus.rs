@@ -444,7 +444,8 @@ impl Inner {
                 Ok(Response::Forbidden) => return Err(ConsensusError::Forbidden { what: describe(request) }),
                 // Fatal only if this member has stopped. If another member has, keep looking for the leader.
                 Ok(Response::Stopped(why)) if self.stopped().is_some() => return Err(ConsensusError::Stopped { why }),
-                Ok(Response::Stopped(_)) => {}
+                // It may have stopped after it has replicated the entry.
+                Ok(Response::Stopped(_)) => may_be_committed = true,
                 Ok(response) => return Ok(response),
             }
             let next = Instant::now() + RETRY_INTERVAL;

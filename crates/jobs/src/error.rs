@@ -8,8 +8,8 @@ use crate::outputs::StoreError;
 
 #[derive(Debug, Error)]
 pub(crate) enum JobError {
-    #[error("the job was not accepted: {0}")]
-    JobNotStored(String),
+    #[error("the job was not accepted: only {have} of {voters} voters stored the job's payload; a majority is required")]
+    JobNotStored { have: usize, voters: usize },
     #[error("job {0} not found")]
     UnknownJob(String),
     #[error("{given} is ambiguous: it matches {count} jobs")]
@@ -25,7 +25,7 @@ pub(crate) enum JobError {
 impl ServiceError for JobError {
     fn code(&self) -> ErrorCode {
         match self {
-            Self::JobNotStored(_) => ErrorCode::NoQuorum,
+            Self::JobNotStored { .. } => ErrorCode::NoQuorum,
             Self::UnknownJob(_) | Self::UnknownTask { .. } => ErrorCode::UnknownJob,
             Self::AmbiguousJob { .. } => ErrorCode::AmbiguousId,
             Self::OutputLost { .. } => ErrorCode::OutputLost,
@@ -35,7 +35,7 @@ impl ServiceError for JobError {
 
     fn remedy(&self) -> &str {
         match self {
-            Self::JobNotStored(_) => {
+            Self::JobNotStored { .. } => {
                 "submit the job again with the same key; check that the voters are running and have free disk space"
             }
             Self::UnknownJob(_) => {

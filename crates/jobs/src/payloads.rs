@@ -9,11 +9,12 @@ use control::state::{JobSpec, Work};
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
-use membership::Membership;
+use membership::{Membership, OperationError};
 use parking_lot::{Mutex, MutexGuard};
 use thiserror::Error;
 use types::{Digest, NodeId};
 
+use crate::error::JobError;
 use crate::outputs::{Store, StoreError, blocking};
 use crate::payload::Payload;
 use crate::payload::PayloadError;
@@ -170,7 +171,7 @@ impl Payloads {
     ///
     /// # Errors
     /// Fails if this node cannot store the payload, or if no majority stores it in time.
-    pub fn spread(&self, payload: Vec<u8>) -> BoxFuture<'_, Result<Digest, ReplicationError>> {
+    pub fn spread(&self, payload: Vec<u8>) -> BoxFuture<'_, Result<Digest, OperationError>> {
         Box::pin(async move {
             let payload = Bytes::from(payload);
             let (store, here) = (Arc::clone(&self.store), payload.clone());
@@ -191,7 +192,7 @@ impl Payloads {
             while have <= voters.len() / 2 {
                 match tokio::time::timeout_at(until, requests.next()).await {
                     Ok(Some(kept)) => have += usize::from(kept.unwrap_or(false)),
-                    Ok(None) | Err(_) => return Err(ReplicationError::NoMajority { have, voters: voters.len() }),
+                    Ok(None) | Err(_) => return Err(JobError::JobNotStored { have, voters: voters.len() }.into()),
                 }
             }
             Ok(digest)
@@ -201,16 +202,6 @@ impl Payloads {
 
 /// Timeout for a majority of the voters to store a payload.
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Reason why a payload was not stored by a majority.
-#[derive(Debug, Error)]
-#[expect(missing_docs, reason = "each message says what its fields are")]
-pub enum ReplicationError {
-    #[error(transparent)]
-    Store(#[from] StoreError),
-    #[error("only {have} of {voters} voters stored the job's payload; a majority is required")]
-    NoMajority { have: usize, voters: usize },
-}
 
 #[cfg(test)]
 mod tests {

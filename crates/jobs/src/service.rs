@@ -12,7 +12,6 @@ use api::wire::{
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
-use consensus::ConsensusError;
 use control::command::{Command, Refusal};
 use control::place::{plan, wanted};
 use control::state::{
@@ -177,7 +176,7 @@ impl Jobs {
         let work = if encoded.len() <= WORK_IN_LOG_MAX {
             Work::Here(encoded)
         } else if encoded.len() <= payload::PAYLOAD_BYTES_MAX {
-            Work::Kept(jobs.payloads.spread(encoded).await.map_err(|error| JobError::JobNotStored(error.to_string()))?)
+            Work::Kept(jobs.payloads.spread(encoded).await?)
         } else {
             return Err(OperationError::Invalid(format!(
                 "the command, inputs and files have {} bytes, more than the limit of {}",
@@ -258,15 +257,9 @@ impl Jobs {
         Ok(id)
     }
 
-    /// Describes a job after a change to it was committed. If reading the state fails, the error must not tell the user that
-    /// the change was not made.
+    /// Describes a job after a change to it was committed.
     async fn committed_job(&self, id: JobId) -> Result<JobAnswer, OperationError> {
-        let state = match self.local.member()?.read().await {
-            Err(ClusterError::Consensus(ConsensusError::NoQuorum { timeout })) => {
-                return Err(ClusterError::Consensus(ConsensusError::Unknown { timeout }).into());
-            }
-            read => read?,
-        };
+        let state = self.local.member()?.read_after_commit().await?;
         self.job(&state, id).await
     }
 

@@ -359,6 +359,15 @@ impl Membership {
         Ok(self.consensus.read(self.timing.stretch(REQUEST_TIMEOUT)).await?)
     }
 
+    /// Like [`Self::read`], after a change was committed. Its error does not say that nothing was changed.
+    pub async fn read_after_commit(&self) -> Result<Arc<State>, ClusterError> {
+        use consensus::ConsensusError::{NoQuorum, Unknown};
+        match self.read().await {
+            Err(ClusterError::Consensus(NoQuorum { timeout })) => Err(Unknown { timeout }.into()),
+            read => read,
+        }
+    }
+
     /// Commits a command, and returns its result. `key` is the idempotency key; a new one is generated if it is `None`.
     ///
     /// # Errors

@@ -14,11 +14,12 @@ use crate::ClusterError;
 use crate::peers::CallError;
 
 /// Error codes that are passed on to the client unchanged when another node returns them.
-const FORWARDED_CODES: [ErrorCode; 22] = [
+const FORWARDED_CODES: [ErrorCode; 23] = [
     ErrorCode::QuotaExceeded,
     ErrorCode::Exhausted,
     ErrorCode::NoPlace,
     ErrorCode::NoQuorum,
+    ErrorCode::OutcomeUnknown,
     ErrorCode::Unreachable,
     ErrorCode::SourceLost,
     ErrorCode::Busy,
@@ -191,5 +192,16 @@ impl From<GuestError> for OperationError {
             _ => ErrorCode::Guest,
         };
         Self::new(code, format!("{:.1000}", error.to_string()), error.remedy())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unknown_outcome_on_another_node_is_not_a_refusal() {
+        let there = OperationError::new(ErrorCode::OutcomeUnknown, "timed out", "retry").of("node-1".to_owned());
+        assert_eq!(OperationError::Elsewhere(Box::new(there)).api_code(), ErrorCode::OutcomeUnknown);
     }
 }

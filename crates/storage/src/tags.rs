@@ -189,7 +189,7 @@ impl Tags {
             self.check_tag(&full(tag)).await?;
         }
         self.templates.snapshot(caller, &machine.id.to_string(), id.clone()).await?;
-        let digest = Membership::template(&*member.read().await?, &full(id));
+        let digest = Membership::template(&*member.read_after_commit().await?, &full(id));
         let digest = digest.ok_or_else(|| NodeError::UnknownTemplate { name: id.to_string() })?;
         for tag in tags {
             self.set_tag(&full(tag), digest).await?;
@@ -356,8 +356,11 @@ impl TaggedTemplate {
         }
         let mut template = Self { name: name.clone(), builds: Vec::new() };
         for ((tenant, other), digest) in &state.templates {
-            if let Some(tag) = tag_of(&name.name, other).filter(|_| *tenant == name.tenant) {
-                template.add(state, tag, *digest, state.templates.names_of(tenant, *digest).find(|id| is_generated(id)));
+            let Some(tag) = tag_of(&name.name, other).filter(|_| *tenant == name.tenant) else { continue };
+            let id = state.templates.names_of(tenant, *digest).find(|id| is_generated(id));
+            // As in `all`, only builds have tags.
+            if id.is_some() || *other == name.name {
+                template.add(state, tag, *digest, id);
             }
         }
         (!template.builds.is_empty()).then_some(template)
@@ -425,5 +428,8 @@ mod tests {
             assert_eq!(Some(template.builds[0].id), generated_id(&build));
         }
         assert!(TaggedTemplate::named(&state, FullName::parse("build").unwrap()).is_none());
+        state.templates.insert((Tenant::default(), Name::parse("python3").unwrap()), Digest::of(b"plain"));
+        let builds = TaggedTemplate::named(&state, FullName::parse("python3").unwrap()).unwrap().builds;
+        assert_eq!(builds.into_iter().flat_map(|build| build.tags).collect::<Vec<_>>(), ["default"]);
     }
 }

@@ -100,7 +100,7 @@ impl Quotas {
         check_format(&state, WITH_TENANTS, "quotas and secrets")?;
         member.propose(None, Command::Tenants(step)).await?;
         self.accounts()?.survey(tenant, Purpose::Sync).await;
-        Ok(member.read().await?)
+        Ok(member.read_after_commit().await?)
     }
 
     /// Admits the children of a fork on this node.

@@ -215,6 +215,7 @@ fn output_that_cannot_be_replicated_fails_with_output_lost() {
     let id = submit_ok(node, &with(job(4, &["true"]), json!({ "retries": 0 })));
     let last = ended(node, &id);
     assert_eq!(last["reasons"], json!({ "OUTPUT_LOST": 4 }), "{last}");
+    super::submit(cluster.node(1), &job(1, &["echo", &"x".repeat(8 << 10)])).refused(507, "STORE_FULL");
 }
 
 #[test]
