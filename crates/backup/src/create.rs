@@ -11,6 +11,7 @@ use bucket::BucketError;
 use control::State;
 use control::state::{ImageKey, JobId, Work};
 use jobs::backup::FinishedJobs;
+use membership::placing::name_of;
 use membership::seal::Passphrase;
 use membership::{Membership, OperationError};
 use node::volumes::mounted_versions;
@@ -64,6 +65,16 @@ struct Contents {
     created_unix_ms: u64,
     objects: Vec<Object>,
     missing: Vec<(Kind, String, String)>,
+    /// Voters that did not list their templates. An earlier backup on such a voter may have some that are not in the log.
+    silent_voters: Vec<String>,
+}
+
+/// The templates that are in a node's store but not in the log, such as those that were built before it joined.
+struct Unpublished {
+    own: Vec<Object>,
+    /// Those of other nodes.
+    left_out: Vec<(Kind, String, String)>,
+    silent_voters: Vec<String>,
 }
 
 impl Creation<'_> {
@@ -73,7 +84,7 @@ impl Creation<'_> {
         let lock = Lock::take(&repository.bucket, self.member.node())?;
         repository.delete_partial_files(&lock);
         let mut progress = Progress { repository: &repository, copied: HashMap::new(), written_bytes: 0 };
-        let Contents { created_unix_ms, objects, missing } = self.copy_all(&mut progress)?;
+        let Contents { created_unix_ms, objects, missing, silent_voters } = self.copy_all(&mut progress)?;
         let (items, records) = objects.into_iter().map(|Object { item, record }| (item, record)).unzip();
         let summary = Summary { id: Uuid::now_v7(), created_unix_ms, cluster: self.member.cluster_digest(), items, missing };
         let authority = (authority.root_pem().to_owned(), authority.key_pem().to_string().into());
@@ -85,6 +96,11 @@ impl Creation<'_> {
         match request.keep {
             Some(_) if !manifest.summary.missing.is_empty() => {
                 answer.warning = Some("no earlier backup was removed, since it may have what this one lacks".to_owned());
+            }
+            Some(_) if !silent_voters.is_empty() => {
+                let voters = silent_voters.join(" and ");
+                answer.warning =
+                    Some(format!("no earlier backup was removed, since {voters} did not respond and may have more templates"));
             }
             Some(keep) => {
                 let pruning = repository.remove_old(&lock, &manifest.summary, keep as usize).and_then(|removed| {
@@ -102,7 +118,7 @@ impl Creation<'_> {
     }
 
     fn copy_all(&self, progress: &mut Progress<'_>) -> Result<Contents, OperationError> {
-        let (unpublished, mut left_out) = self.unpublished_templates()?;
+        let Unpublished { own: unpublished, mut left_out, silent_voters } = self.unpublished_templates()?;
         left_out.extend(self.publish_volumes()?);
         let mut state = self.runtime.block_on(self.member.read())?;
         for round in 1.. {
@@ -111,8 +127,13 @@ impl Creation<'_> {
             objects.extend(unpublished.iter().cloned());
             // Paused machines and volumes change most often, so they are read first.
             objects.sort_by_key(|object| !matches!(object.item.kind, Kind::Paused | Kind::Volume));
-            let (mut contents, mut failed) =
-                (Contents { created_unix_ms, objects: Vec::new(), missing: left_out.clone() }, Vec::new());
+            let mut contents = Contents {
+                created_unix_ms,
+                objects: Vec::new(),
+                missing: left_out.clone(),
+                silent_voters: silent_voters.clone(),
+            };
+            let mut failed = Vec::new();
             for mut object in objects {
                 self.cancellation.check()?;
                 let Some(source) = source_of(&state, &object) else {
@@ -229,10 +250,7 @@ impl Creation<'_> {
         Ok(stale)
     }
 
-    /// Returns the templates that are in a node's store but not in the log, as those that were built before it joined: this
-    /// node's as objects, and the others as left out.
-    #[expect(clippy::type_complexity, reason = "the second part is that of `Contents::missing`")]
-    fn unpublished_templates(&self) -> Result<(Vec<Object>, Vec<(Kind, String, String)>), OperationError> {
+    fn unpublished_templates(&self) -> Result<Unpublished, OperationError> {
         let caller = self.services.local.caller();
         let before = self.runtime.block_on(self.member.read())?;
         let listed = self.runtime.block_on(self.services.templates.list_cluster_templates(&caller, false))?;
@@ -255,7 +273,10 @@ impl Creation<'_> {
                 }
             }
         }
-        Ok((own, left_out))
+        let asked = self.member.others();
+        let voters = self.member.consensus.voters().into_iter().filter(|voter| *voter != self.member.node());
+        let silent = voters.filter(|voter| !asked.contains(voter) || listed.unheard.contains(&name_of(&after, *voter)));
+        Ok(Unpublished { own, left_out, silent_voters: silent.map(|voter| name_of(&after, voter)).collect() })
     }
 }
 

@@ -25,34 +25,32 @@ impl Sources {
         self.0.lock().insert(repository.url().to_owned(), Arc::clone(repository));
     }
 
-    /// Opens the repositories that incomplete images need, with this process's credentials, and closes all others. Returns whether
-    /// any is needed.
-    pub(crate) fn update(&self, store: &Store) -> Result<bool, BackupError> {
+    /// Opens the repositories that incomplete images need, with this process's credentials, and closes all others. Tries all of
+    /// them, and returns the first error.
+    pub(crate) fn update(&self, store: &Store) -> Result<(), BackupError> {
         let origins = store.entries().into_iter().filter_map(|entry| entry.origin);
         let needed: BTreeSet<String> =
             origins.filter_map(|origin| Some(origin.strip_prefix(ORIGIN_PREFIX)?.to_owned())).collect();
         self.0.lock().retain(|url, _| needed.contains(url));
+        let mut result = Ok(());
         for url in &needed {
             if !self.0.lock().contains_key(url) {
-                self.add(&Arc::new(Repository::open(url, &BTreeMap::new())?));
+                result = result.and(Repository::open(url, &BTreeMap::new()).map(|opened| self.add(&Arc::new(opened))));
             }
         }
-        Ok(!needed.is_empty())
+        result
     }
 
     /// Fetches the rest of all incomplete images. Tries all of them, and returns the first error. Blocks.
     pub(crate) fn complete(&self, store: &Arc<Store>) -> Result<(), BackupError> {
-        if !self.update(store)? {
-            return Ok(());
-        }
-        let mut result = Ok(());
+        let mut result = self.update(store);
         for entry in
             store.entries().iter().filter(|entry| entry.origin.as_ref().is_some_and(|of| of.starts_with(ORIGIN_PREFIX)))
         {
             let fetched = store.open_image(&entry.name).and_then(|image| image.fetch_missing(None, &mut |_, _| true));
-            result = result.and(fetched.map(drop).map_err(bucket::BucketError::from));
+            result = result.and(fetched.map(drop).map_err(|error| bucket::BucketError::from(error).into()));
         }
-        Ok(result?)
+        result
     }
 }
 
@@ -61,11 +59,36 @@ impl Origin for Sources {
         let repositories: Vec<Arc<Repository>> = self.0.lock().values().cloned().collect();
         let mut result = Ok(());
         for Repository { bucket, .. } in repositories.iter().map(|repository| &**repository) {
-            bucket.learn(tenant, &[]).map_err(|error| error.to_string())?;
             let blobs: Vec<Digest> = wanted.iter().map(|wanted| wanted.digest).collect();
-            let read = bucket.read(tenant, &blobs, deliver);
+            let read = bucket.learn(tenant, &[]).and_then(|()| bucket.read(tenant, &blobs, deliver));
             result = result.and(read.map_err(|error| format!("in the backup, {error}")));
         }
         result
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use store::StoredImage;
+    use types::{DiskSize, FullName, HashPage, Head, Manifest};
+
+    use super::*;
+
+    #[test]
+    fn unavailable_backup_does_not_keep_the_others_closed() {
+        let directory = tempfile::tempdir().unwrap();
+        let url = |name: &str| format!("{}/{name}", directory.path().display());
+        Repository::create(&url("b"), &BTreeMap::new()).unwrap();
+        let store = Store::open(directory.path(), store::Limits::default()).unwrap();
+        let size = DiskSize::from_bytes(16 << 20).unwrap();
+        for name in ["a", "b"] {
+            let page = HashPage::new(vec![Digest::of(name.as_bytes()); size.extent_count() as usize]);
+            let manifest = Manifest::new(Head::of_volume(size, vec![page.digest()]), vec![vec![page]]).unwrap();
+            let image = StoredImage::create(store.hold(&Tenant::default()).unwrap(), &manifest).unwrap();
+            image.save_incomplete_as(&FullName::parse(name).unwrap(), &format!("{ORIGIN_PREFIX}{}", url(name))).unwrap();
+        }
+        let sources = Sources::default();
+        assert!(sources.complete(&store).is_err());
+        assert_eq!(sources.0.lock().len(), 1);
     }
 }

@@ -348,3 +348,20 @@ fn real_background_scrub_repairs_from_another_node_and_reports_the_rest() {
     eventually("the damage is reported", || has("farfork_store_damaged_images 1"));
     node.json(&["store", "gc"]);
 }
+
+#[test]
+fn backup_without_a_voter_keeps_the_earlier_ones() {
+    let mut cluster = Cluster::unstarted_with_fakes("prune", 3);
+    let alone = Node::start("");
+    let image = alone.json(&["fork", "--guest", "probe"])["image"]["id"].take();
+    alone.json(&["image", "save", image.as_str().unwrap(), "from-before"]);
+    cluster.adopt(2, alone.crash());
+    let mut cluster = cluster.joined(3);
+    let work = tempfile::tempdir().unwrap();
+    let backup = ["backup", work.path().to_str().unwrap(), "--keep", "1"];
+    cluster.node(2).json(&backup);
+    cluster.crash(2);
+    let second = cluster.node(0).json(&backup);
+    assert_eq!(second["removed"], json!([]), "only the first backup has the template");
+    assert!(second["warning"].as_str().unwrap().contains("node-2"), "{second}");
+}
