@@ -271,6 +271,8 @@ impl Rollbacks {
                 HistoryError::Unfit { action: "adopt or replace", id: writer.forked.id, why: "it writes to a volume" }.into()
             );
         }
+        let is_name_held = parent.is_live() || parent.terms.name() == successor.terms.name();
+        let _name = if is_name_held { None } else { self.reserve_name(&parent.record()).await? };
         let transition = self.local.service().begin(id, Step::Replace)?;
         // The child's ID is gone after a success, so its transition needs no finish.
         let of_child = self.local.service().begin(child, Step::Replace)?;

@@ -137,3 +137,17 @@ fn names_belong_to_tenants_and_are_validated() {
     assert_eq!((node.cli(&["rm", "b"]).code, node.cli(&["rm", "-f", "b", "a"]).code), (Some(4), Some(0)));
     assert_eq!(node.machines().len(), 1);
 }
+
+#[test]
+fn real_adoption_does_not_take_a_name_that_is_in_use_again() {
+    let cluster = Cluster::new("adopt-name", 1, 1);
+    let node = cluster.node(0);
+    let id = named(node, "web");
+    let child = ids(&node.json(&["branch", "web"])["children"]).remove(0);
+    node.json(&["kill", "web"]);
+    let newer = named(node, "web");
+    assert_eq!(node.cli(&["adopt", &child, "--as", &id, "--output", "json"]).error_code(), "NAME_TAKEN");
+    node.json(&["kill", &newer]);
+    node.json(&["adopt", &child, "--as", &id]);
+    assert_eq!(id_of(node, "web"), id);
+}
