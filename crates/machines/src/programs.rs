@@ -25,6 +25,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Time that code gets to finish after it has been interrupted.
 const INTERRUPT_TIMEOUT: Duration = Duration::from_secs(10);
 const INPUT_RETRY_DELAY: Duration = Duration::from_millis(20);
+const INPUT_RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 const LIST_BYTES_MAX: usize = 16 << 20;
 const PATH_BYTES_MAX: usize = 4096;
 
@@ -256,7 +257,6 @@ impl Programs {
         request: impl Future<Output = Result<T, GuestError>>,
         code: fn(&Failed) -> ErrorCode,
     ) -> Result<T, OperationError> {
-        let late = |_| OperationError::new(ErrorCode::Guest, "the guest did not respond in time", "see `farfork logs ID`");
         match tokio::time::timeout(RESPONSE_TIMEOUT, request).await.map_err(late)? {
             Err(GuestError::Failed(failed)) => Err(refusal(code(&failed), &failed)),
             // An agent closes the connection if it does not know a request.
@@ -284,21 +284,32 @@ impl Programs {
         actions: impl IntoIterator<Item = ProgramAction>,
     ) -> Result<(), OperationError> {
         let mut agent = Agent::pipelined(self.locator.agent(self.local.id(), id).await?).await?;
-        let telling = async {
-            for what in actions {
-                let request = ToAgent::Tell { which: ProgramSelector::Pid(pid), what };
-                loop {
-                    match round_trip(&mut agent, &request).await {
-                        Err(GuestError::Failed(failed)) if failed.errno == Errno::AGAIN.raw_os_error() => {}
-                        result => break result.map(drop)?,
-                    }
-                    tokio::time::sleep(INPUT_RETRY_DELAY).await;
-                }
-            }
-            Ok(())
-        };
-        self.in_time(id, telling, |_| ErrorCode::Guest).await
+        send_actions(&mut agent, pid, actions).await
     }
+}
+
+/// Sends actions to a program. Each response has a timeout, but the program may take any time to read its input.
+async fn send_actions(
+    agent: &mut Agent,
+    pid: i32,
+    actions: impl IntoIterator<Item = ProgramAction>,
+) -> Result<(), OperationError> {
+    for what in actions {
+        let request = ToAgent::Tell { which: ProgramSelector::Pid(pid), what };
+        let began = tokio::time::Instant::now();
+        loop {
+            match tokio::time::timeout(RESPONSE_TIMEOUT, round_trip(agent, &request)).await.map_err(late)? {
+                Err(GuestError::Failed(failed)) if failed.errno == Errno::AGAIN.raw_os_error() => {}
+                result => break result.map(drop)?,
+            }
+            tokio::time::sleep((began.elapsed() / 10).clamp(INPUT_RETRY_DELAY, INPUT_RETRY_DELAY_MAX)).await;
+        }
+    }
+    Ok(())
+}
+
+fn late(_: tokio::time::error::Elapsed) -> OperationError {
+    OperationError::new(ErrorCode::Guest, "the guest did not respond in time", "see `farfork logs ID`")
 }
 
 /// Validates a request to run a program, and returns the program's input.
@@ -379,4 +390,26 @@ fn file_view(Entry { path, mode, size, owner, group, modified_s, modified_ns, ta
     };
     let modified_unix_ms = modified_s.saturating_mul(1000).saturating_add((modified_ns / 1_000_000).into());
     FileEntry { path, kind: kind.to_owned(), mode: mode & 0o7777, size, owner, group, modified_unix_ms, target }
+}
+
+#[cfg(test)]
+mod tests {
+    use agent::protocol::{Phase, VERSION, send};
+    use tokio::io::AsyncWriteExt;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn input_waits_for_a_program_that_reads_it_late() {
+        let mut responses = Vec::new();
+        send(&mut responses, &FromAgent::Hello { version: VERSION, phase: Phase::Running }).unwrap();
+        let is_full = FromAgent::Failed(Failed { message: String::new(), errno: Errno::AGAIN.raw_os_error() });
+        std::iter::repeat_n(&is_full, 500).chain([&FromAgent::Done]).for_each(|next| send(&mut responses, next).unwrap());
+        let (ours, mut guest) = tokio::io::duplex(1 << 20);
+        guest.write_all(&responses).await.unwrap();
+        let mut agent = Agent::pipelined(Box::new(ours)).await.unwrap();
+        let began = tokio::time::Instant::now();
+        send_actions(&mut agent, 7, [ProgramAction::Input(vec![1])]).await.unwrap();
+        assert!(began.elapsed() > RESPONSE_TIMEOUT);
+    }
 }
