@@ -169,15 +169,19 @@ impl LocalVolumes {
                 .is_ok_and(|(volume, version)| volume.writer.is_some() || has_peer && version.copies.len() < COPIES)
         };
         let releasing = async {
+            let mut published = Vec::new();
             for name in locked.values() {
-                self.publish(name).await?;
+                match self.publish(name).await {
+                    Ok(_) => published.push(name),
+                    Err(error) => tracing::warn!(volume = %name, %error, "cannot publish a volume before the shutdown"),
+                }
             }
-            while locked.values().any(awaits_copy) {
+            while published.iter().copied().any(awaits_copy) {
                 tokio::time::sleep(COPY_POLL_INTERVAL).await;
             }
-            Ok::<_, OperationError>(())
+            published.len()
         };
-        if !matches!(tokio::time::timeout(RELEASE_TIMEOUT, releasing).await, Ok(Ok(()))) {
+        if tokio::time::timeout(RELEASE_TIMEOUT, releasing).await != Ok(locked.len()) {
             tracing::warn!("the latest changes of some volumes are only on this node, which must start again to pass them on");
         }
     }
