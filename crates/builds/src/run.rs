@@ -101,10 +101,7 @@ impl Build<'_> {
                 FromAgent::Stdout(bytes) | FromAgent::Stderr(bytes) => {
                     tail.drain(..tail.len().saturating_sub(TAIL_BYTES));
                     tail.extend(&bytes);
-                    unsent.extend(bytes);
-                    // Hold back what may be the first part of a character.
-                    let whole = unsent.len() - unsent.utf8_chunks().last().map_or(0, |chunk| chunk.invalid().len());
-                    (self.log)(BuildEvent::Output(String::from_utf8_lossy(unsent.drain(..whole).as_slice()).into_owned()));
+                    (self.log)(BuildEvent::Output(types::text::decode_chunk(&mut unsent, &bytes)));
                 }
                 FromAgent::Exited(Exit::Status(0)) => return Ok(()),
                 FromAgent::Exited(exit) => return Err(AgentError::program(exit, &tail).into()),

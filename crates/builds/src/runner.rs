@@ -11,6 +11,7 @@ use agent::sandbox::{DEFAULT_USER, FileOperation, Spawn};
 use machines::guest::{AgentError, TAIL_BYTES, check_revision, file_request, output_of, round_trip, shell, write_file};
 use node::guest::start;
 use parking_lot::Mutex;
+use types::text::decode_chunk;
 
 use crate::boot::ALLOW_ALL;
 use crate::machine::Machine;
@@ -210,12 +211,12 @@ impl<'a> Runner<'a> {
         const KEPT_BYTES_MAX: usize = 128 << 10;
         let mut agent = self.machine.connect().await?;
         let (mut stdout, mut stderr_tail) = (Vec::new(), Vec::new());
+        let [mut unsent_stdout, mut unsent_stderr] = [const { Vec::new() }; 2];
         agent.spawn(Spawn { program, tag: None, deadline_ms: None }).await?;
         loop {
             match agent.receiver.receive().await? {
-                FromAgent::Stdout(bytes) | FromAgent::Stderr(bytes) if is_logged => {
-                    self.frontend.output(&String::from_utf8_lossy(&bytes));
-                }
+                FromAgent::Stdout(bytes) if is_logged => self.frontend.output(&decode_chunk(&mut unsent_stdout, &bytes)),
+                FromAgent::Stderr(bytes) if is_logged => self.frontend.output(&decode_chunk(&mut unsent_stderr, &bytes)),
                 FromAgent::Stdout(bytes) if stdout.len() < KEPT_BYTES_MAX => stdout.extend(bytes),
                 FromAgent::Stderr(bytes) => {
                     stderr_tail.drain(..stderr_tail.len().saturating_sub(TAIL_BYTES));

@@ -121,9 +121,25 @@ fn with_line_ends(text: String) -> String {
     if text.contains("\r\r\n") { text.replace("\r\r\n", "\r\n") } else { text }
 }
 
+/// Decodes the next chunk of a stream, replacing invalid UTF-8. What may be the first part of a character stays in `pending`.
+pub fn decode_chunk(pending: &mut Vec<u8>, chunk: &[u8]) -> String {
+    pending.extend(chunk);
+    let whole = pending.len() - pending.utf8_chunks().last().map_or(0, |last| last.invalid().len());
+    String::from_utf8_lossy(pending.drain(..whole).as_slice()).into_owned()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn characters_survive_any_split_into_chunks() {
+        for len in 1..5 {
+            let mut pending = Vec::new();
+            let text: String = "aü€😀".as_bytes().chunks(len).map(|chunk| decode_chunk(&mut pending, chunk)).collect();
+            assert_eq!(text, "aü€😀");
+        }
+    }
 
     fn utf16(text: &str, bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
         text.encode_utf16().flat_map(bytes).collect()
