@@ -139,10 +139,7 @@ impl Reconciler {
     /// Returns how long the loop waits for a change. Right after a report, it waits only until `REPORT_INTERVAL_MIN` has
     /// passed, so that a rate-limited report is sent promptly.
     fn idle_timeout(&self) -> Duration {
-        match self.lock().last_report {
-            Some(last) if last.elapsed() < REPORT_INTERVAL_MIN => REPORT_INTERVAL_MIN - last.elapsed(),
-            _ => RECONCILE_INTERVAL,
-        }
+        self.lock().last_report.and_then(|last| REPORT_INTERVAL_MIN.checked_sub(last.elapsed())).unwrap_or(RECONCILE_INTERVAL)
     }
 
     /// Renews this node's certificate before it expires, until the runtime shuts down.
@@ -232,7 +229,6 @@ impl Reconciler {
         if !further.is_empty() {
             facts.labels.insert(EXTRA_CPUS.to_owned(), extra_cpus_label(&further));
         }
-
         facts.labels.insert(TEMPLATE_COPIES.to_owned(), self.member.template_copies.to_string());
         if let Some(bytes) = self.reported_free_bytes().await {
             facts.labels.insert(STORE_FREE.to_owned(), bytes.to_string());
@@ -404,6 +400,10 @@ impl Reconciler {
                 if last.is_some_and(|last| last.elapsed() < REPORT_INTERVAL_MIN) {
                     self.lock().last_report = last;
                     return;
+                }
+                if let Command::Report { gone, .. } = &*report {
+                    gone.iter()
+                        .for_each(|(key, _)| tracing::info!(image = %key, "reporting that this node no longer has an image"));
                 }
                 if let Err(error) =
                     self.member.consensus.propose(None, *report, self.member.timing.stretch(PROPOSE_TIMEOUT)).await
