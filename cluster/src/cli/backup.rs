@@ -149,24 +149,6 @@ struct Details {
     missing: Vec<BackupProblem>,
 }
 
-#[derive(Debug, thiserror::Error)]
-#[error("{0} of the backups cannot be restored completely")]
-struct Damaged(usize);
-
-impl CommandError for Damaged {
-    fn code(&self) -> &'static str {
-        ErrorCode::BadImage.as_str()
-    }
-
-    fn remedy(&self) -> String {
-        "back up to a new destination now: later backups in this one would share damaged data".to_owned()
-    }
-
-    fn exit_code(&self) -> types::ExitCode {
-        types::ExitCode::Refused
-    }
-}
-
 impl CommandError for BackupError {
     fn code(&self) -> &'static str {
         ServiceError::code(self).as_str()
@@ -325,7 +307,11 @@ fn verify(repository: &Repository, source: &Source, passphrase: &PassphraseArgum
     });
     match rows.iter().filter(|row| row.error.is_some() || !row.damaged.is_empty()).count() {
         0 => printed,
-        count => Err(Damaged(count).into()),
+        count => {
+            let message = format!("{count} of the backups cannot be restored completely");
+            let remedy = "back up to a new destination now: later backups in this one would share damaged data";
+            Err(CliError::refused(ErrorCode::BadImage.as_str(), message, remedy))
+        }
     }
 }
 

@@ -61,6 +61,9 @@ pub enum CliError {
     /// An error that only one subcommand can produce.
     #[error("{0}")]
     Command(Box<dyn CommandError>),
+    /// The subcommand has found that it cannot succeed.
+    #[error("{}", _0.message)]
+    Refused(Box<ErrorBody>),
     /// A thread, timer or signal handler could not be set up.
     #[error("cannot set up the process: {0}")]
     Runtime(io::Error),
@@ -82,11 +85,6 @@ pub trait CommandError: std::error::Error + Send + Sync + 'static {
 
     /// Returns the process exit code.
     fn exit_code(&self) -> Code;
-
-    /// Returns the reason code, if the error is caused by a machine or image that failed.
-    fn reason(&self) -> Option<String> {
-        None
-    }
 }
 
 impl<E: CommandError> From<E> for CliError {
@@ -96,6 +94,10 @@ impl<E: CommandError> From<E> for CliError {
 }
 
 impl CliError {
+    pub(crate) fn refused(code: &str, message: String, remedy: &str) -> Self {
+        Self::Refused(Box::new(ErrorBody { code: code.to_owned(), message, remedy: remedy.to_owned(), reason: None }))
+    }
+
     /// Returns the subcommand's own error, if it has type `E`.
     #[must_use]
     pub fn downcast_ref<E: CommandError>(&self) -> Option<&E> {
@@ -113,16 +115,16 @@ impl CliError {
             Self::Path(_) => Code::Usage,
             Self::Closed => Code::Ok,
             Self::Input { .. } | Self::Write { .. } | Self::Usage { .. } | Self::Context(_) => Code::Usage,
-            Self::Runtime(_) | Self::Print(_) | Self::Guest(_) => Code::Refused,
+            Self::Refused(_) | Self::Runtime(_) | Self::Print(_) | Self::Guest(_) => Code::Refused,
         }
     }
 
     /// Returns the error in the API's format, so that scripts need only one parser.
     pub(crate) fn body(&self) -> ErrorBody {
-        let reason = if let Self::Command(error) = self { error.reason() } else { None };
         let (code, remedy) = match self {
             Self::Client(error) => return error.body(),
             Self::PartialCopy(error) => return ErrorBody { message: self.to_string(), ..error.body() },
+            Self::Refused(body) => return (**body).clone(),
             Self::Path(error) => ("NO_PATH", error.remedy().to_owned()),
             Self::Context(error) => ("CONTEXT", error.remedy()),
             Self::Command(error) => (error.code(), error.remedy()),
@@ -136,6 +138,6 @@ impl CliError {
             }
             Self::Closed | Self::Print(_) => ("STDOUT", "check the destination of stdout, and free space there".to_owned()),
         };
-        ErrorBody { code: code.to_owned(), message: self.to_string(), remedy, reason }
+        ErrorBody { code: code.to_owned(), message: self.to_string(), remedy, reason: None }
     }
 }

@@ -99,7 +99,7 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
         if sink.cut_bytes > 0 {
             fields.insert("cut_bytes".to_owned(), sink.cut_bytes.into());
         }
-        print(format!("{}\n", Value::Object(fields)).as_bytes())?;
+        super::output::unless_closed(print(format!("{}\n", Value::Object(fields)).as_bytes()))?;
     } else {
         if let Some(value) = evaluated.value {
             print(format!("{value}\n").as_bytes())?;

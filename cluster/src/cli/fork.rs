@@ -272,7 +272,7 @@ pub(super) async fn finish(answer: &Parsed<ForkAnswer>, shown: Shown, context: &
     let has_command = first_command::was_run(report);
     if has_command && context.output == Output::Table {
         eprint!("{}", printable(&text()));
-        first_command::print_outputs(&report.children)?;
+        super::output::unless_closed(first_command::print_outputs(&report.children))?;
     } else {
         context.output.answer(&answer.raw, text)?;
     }

@@ -379,16 +379,18 @@ impl Session {
         let Self { context, runtime } = self;
         let outcome = runtime.block_on(async {
             tokio::select! {
+                // A subcommand may begin with a blocking read of stdin, during which Ctrl-C must keep its default action.
+                biased;
                 outcome = command(&context) => Some(outcome),
                 _ = tokio::signal::ctrl_c() => None,
             }
         });
-        outcome.unwrap_or_else(|| {
-            // Do not wait long for blocking threads: they may be stuck reading from an unresponsive registry or pipe.
+        if outcome.is_none() {
             rootfs::abandon();
-            runtime.shutdown_timeout(CLEANUP_TIMEOUT);
-            Ok(ExitCode::from(INTERRUPTED))
-        })
+        }
+        // Do not wait long for blocking threads: they may be stuck reading from an unresponsive registry or pipe.
+        runtime.shutdown_timeout(CLEANUP_TIMEOUT);
+        outcome.unwrap_or(Ok(ExitCode::from(INTERRUPTED)))
     }
 
     /// Runs a subcommand that handles signals itself, to clean up or to print how to reattach.

@@ -28,16 +28,23 @@ impl Output {
     /// Prints a result in this format: the API's response body `raw` for JSON, or the text from `to_text` for a table.
     ///
     /// # Errors
-    /// Fails as [`print()`] does.
+    /// [`CliError::Print`] if stdout cannot be written. A reader that has closed it is ignored.
     pub fn answer(self, raw: &[u8], to_text: impl FnOnce() -> String) -> Result<(), CliError> {
+        unless_closed(self.update(raw, to_text))
+    }
+
+    /// Like [`Self::answer`], for a subcommand that keeps printing, and has to stop at [`CliError::Closed`].
+    pub(crate) fn update(self, raw: &[u8], to_text: impl FnOnce() -> String) -> Result<(), CliError> {
         match self {
-            Self::Json => {
-                print(raw)?;
-                print(b"\n")
-            }
+            Self::Json => print(raw).and_then(|()| print(b"\n")),
             Self::Table => print(printable(&to_text()).as_bytes()),
         }
     }
+}
+
+/// Ignores a closed stdout, so that a result decides the exit code even if nobody reads it.
+pub(crate) fn unless_closed(printed: Result<(), CliError>) -> Result<(), CliError> {
+    if matches!(printed, Err(CliError::Closed)) { Ok(()) } else { printed }
 }
 
 impl CliError {

@@ -200,6 +200,9 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
             ExitCode::from(INTERRUPTED)
         }));
     }
+    if !detach {
+        to.check_writable()?;
+    }
     let verbosity = if quiet { Verbosity::Quiet } else { Verbosity::Spinner };
     if or_interrupted(per_template::prepare(&context.client, &mut request, sizes, verbosity)).await?.is_none() {
         return Ok(ExitCode::from(INTERRUPTED));

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use clap::{Args, Subcommand};
 use uuid::Uuid;
 
-use super::error::{CliError, CommandError};
+use super::error::CliError;
 use super::output::{one_line, short, table};
 use super::progress::Progress;
 use super::{Context, size};
@@ -66,26 +66,6 @@ enum Command {
     Scrub,
 }
 
-/// Result of a scrub after which images remain damaged.
-#[derive(Debug, thiserror::Error)]
-#[error("{} could not be repaired", count(*_0, "damaged image"))]
-struct DamageRemains(u64);
-
-impl CommandError for DamageRemains {
-    fn code(&self) -> &'static str {
-        ErrorCode::BadImage.as_str()
-    }
-
-    fn remedy(&self) -> String {
-        "start the nodes that have another copy and scrub again, import a backup (farfork template import), or remove the image"
-            .to_owned()
-    }
-
-    fn exit_code(&self) -> types::ExitCode {
-        types::ExitCode::Refused
-    }
-}
-
 pub(crate) async fn run(Arguments { command, on }: Arguments, context: &Context) -> Result<ExitCode, CliError> {
     let (client, query) = (&context.client, StoreQuery { on });
     match command {
@@ -125,7 +105,10 @@ pub(crate) async fn run(Arguments { command, on }: Arguments, context: &Context)
             let printed = context.output.answer(&answer.raw, || scrubbed(&answer.value));
             // Damage decides the exit code even if nobody reads the output.
             if !answer.value.damaged.is_empty() {
-                return Err(DamageRemains(answer.value.damaged.len() as u64).into());
+                let message = format!("{} could not be repaired", count(answer.value.damaged.len() as u64, "damaged image"));
+                let remedy = "start the nodes that have another copy and scrub again, import a backup \
+                    (farfork template import), or remove the image";
+                return Err(CliError::refused(ErrorCode::BadImage.as_str(), message, remedy));
             }
             printed?;
         }

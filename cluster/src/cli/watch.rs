@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 
-use super::error::{CliError, CommandError};
+use super::error::CliError;
 use super::names::machine_or_image;
 use super::output::{Output, print, printable};
 use super::{Context, size};
 use api::client::{Client, Found};
-use api::wire::Residency;
+use api::wire::{ErrorBody, Failed, Residency};
 
 /// Interval at which the node is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -43,57 +43,27 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
     let mut display = Display::new(context.output);
     loop {
         // There is no residency to watch once the machine has exited or the image was removed.
-        let residency = watched.residency(&context.client).await?.ok_or_else(|| WatchError::Gone { id: id.clone() })?;
+        let Some(residency) = watched.residency(&context.client).await? else {
+            let remedy = "run `farfork ls --all` to see why the machine exited";
+            return Err(CliError::refused("GONE", format!("{id} has exited or was removed"), remedy));
+        };
         display.show(&residency)?;
-        if let Some(failed) = residency.failed {
-            return Err(WatchError::Lost { image: id, reason: failed.reason, detail: failed.detail }.into());
+        if let Some(Failed { reason, detail }) = residency.failed {
+            let message = format!("the remaining memory of image {id} cannot be fetched: {reason}: {detail}");
+            let lost = CliError::refused("LOST", message, "fork again from a node that has the complete image");
+            return Err(CliError::Refused(Box::new(ErrorBody { reason: Some(reason), ..lost.body() })));
         }
         if residency.is_settled {
             return Ok(types::ExitCode::Ok.into());
         }
         if let Some(deadline) = timeout.filter(|timeout| began.elapsed() >= *timeout) {
-            return Err(WatchError::Late { id, deadline, settled_percent: residency.settled_percent }.into());
+            let message =
+                format!("{id} has not settled within {} ms: {} % is resident", deadline.as_millis(), residency.settled_percent);
+            let remedy = "the transfer continues: run `farfork watch` again; `farfork show` lists the source nodes";
+            return Err(CliError::refused("DEADLINE_EXCEEDED", message, remedy));
         }
         let left = timeout.map_or(POLL_INTERVAL, |timeout| timeout.saturating_sub(began.elapsed()));
         tokio::time::sleep(POLL_INTERVAL.min(left)).await;
-    }
-}
-
-/// Reason why an image did not become fully resident on the node (settled).
-#[derive(Debug, thiserror::Error)]
-enum WatchError {
-    #[error("the remaining memory of image {image} cannot be fetched: {reason}: {detail}")]
-    Lost { image: String, reason: String, detail: String },
-    #[error("{id} has exited or was removed")]
-    Gone { id: String },
-    #[error("{id} has not settled within {} ms: {settled_percent} % is resident", deadline.as_millis())]
-    Late { id: String, deadline: Duration, settled_percent: u8 },
-}
-
-impl CommandError for WatchError {
-    fn code(&self) -> &'static str {
-        match self {
-            Self::Lost { .. } => "LOST",
-            Self::Gone { .. } => "GONE",
-            Self::Late { .. } => "DEADLINE_EXCEEDED",
-        }
-    }
-
-    fn remedy(&self) -> String {
-        let remedy = match self {
-            Self::Lost { .. } => "fork again from a node that has the complete image",
-            Self::Gone { .. } => "run `farfork ls --all` to see why the machine exited",
-            Self::Late { .. } => "the transfer continues: run `farfork watch` again; `farfork show` lists the source nodes",
-        };
-        remedy.to_owned()
-    }
-
-    fn exit_code(&self) -> types::ExitCode {
-        types::ExitCode::Refused
-    }
-
-    fn reason(&self) -> Option<String> {
-        if let Self::Lost { reason, .. } = self { Some(reason.clone()) } else { None }
     }
 }
 

@@ -265,6 +265,49 @@ fn closed_stdout_is_not_a_failure() {
 }
 
 #[test]
+fn closed_stdout_does_not_hide_a_partial_result() {
+    let node = Node::start("fail_every=2");
+    let (_, writer) = std::io::pipe().unwrap();
+    let status = node.command(&["fork", "--guest", "probe", "-n", "2"]).stdout(writer).status().unwrap();
+    assert_eq!(status.code(), Some(5));
+}
+
+#[test]
+fn refused_upload_does_not_wait_for_the_end_of_stdin() {
+    let mut import = Command::new(PROGRAM);
+    import.args(["template", "import", "x", "-"]).env("FARFORK_SOCKET", "/nonexistent/farfork.sock");
+    assert_eq!(wait(&mut import.stdin(Stdio::piped()).spawn().unwrap()).code(), Some(3));
+}
+
+#[test]
+fn suffix_of_two_images_is_ambiguous() {
+    let node = Node::start("");
+    let image = node.json(&["fork", "--guest", "probe"])["image"]["id"].take();
+    node.json(&["image", "save", image.as_str().unwrap(), "warm"]);
+    let load = || node.http("POST", "/v1/images/load", br#"{"name":"warm"}"#).json()["id"].as_str().unwrap()[32..].to_owned();
+    let mut seen = std::collections::HashSet::new();
+    // About 300 IDs give two with the same four digits.
+    let suffix = std::iter::repeat_with(load).take(3000).find(|suffix| !seen.insert(suffix.clone())).unwrap();
+    assert_eq!(node.cli(&["show", &suffix, "--output", "json"]).error_code(), "AMBIGUOUS_ID");
+}
+
+#[test]
+fn job_is_not_submitted_if_its_results_cannot_be_written() {
+    let node = Node::start("");
+    let is_refused = |flags: &str| {
+        let line = format!("run warm -n 1 {flags} -- true");
+        let output = node.command(&line.split(' ').collect::<Vec<_>>()).current_dir(node.path()).output().unwrap();
+        CliOutput::of(output).err.contains("cannot write")
+    };
+    for flags in ["--results missing/results", "--results data", "--files log/files"] {
+        assert!(is_refused(flags), "{flags}");
+    }
+    for flags in ["--files out --results out/results", "--results results", "--results /dev/stdout", "--results -"] {
+        assert!(!is_refused(flags), "{flags}");
+    }
+}
+
+#[test]
 fn interrupted_fork_exits_and_its_machines_are_listed() {
     let node = Node::start("fork_ms=2000");
     let mut fork = node.command(&["fork", "--guest", "probe", "-n", "3"]).stdout(Stdio::piped()).spawn().unwrap();

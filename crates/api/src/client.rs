@@ -252,7 +252,9 @@ impl Client {
             // A silent node must not hide the images of this one.
             (Err(error), Ok(image)) if error.body().is_one_of(&[ErrorCode::Unreachable]) => Ok(Found::Image(Box::new(image))),
             // Pass on any other error, such as an ID that matches several machines or several images.
-            (Err(error), _) | (_, Err(error)) => Err(error),
+            (Err(ClientError::Refused { status: StatusCode::NOT_FOUND, .. }) | Ok(_), Err(error)) | (Err(error), _) => {
+                Err(error)
+            }
         }
     }
 

@@ -32,11 +32,33 @@ pub(in crate::cli) struct Outputs {
     pub(in crate::cli) files: Option<PathBuf>,
 }
 
+impl Outputs {
+    /// Checks the destinations before a job is submitted. Creates the directory for files, but leaves earlier results as they are.
+    pub(in crate::cli) fn check_writable(&self) -> Result<(), JobError> {
+        let failed = |path: &Path, source: io::Error| JobError::Write { path: path.to_owned(), source };
+        if let Some(directory) = &self.files {
+            std::fs::create_dir_all(directory).map_err(|error| failed(directory, error))?;
+        }
+        let Some(path) = self.results.as_deref().filter(|path| *path != Path::new("-")) else { return Ok(()) };
+        let checked = match path.metadata() {
+            Err(_) => rustix::fs::access(path.with_file_name("."), rustix::fs::Access::WRITE_OK).map_err(io::Error::from),
+            Ok(found) if !path.is_symlink() && (found.is_file() || found.is_dir()) => {
+                File::options().write(true).open(path).map(drop)
+            }
+            // Opening a pipe has effects, and a link may stand for an inherited descriptor.
+            Ok(_) => Ok(()),
+        };
+        checked.map_err(|error| failed(path, error))
+    }
+}
+
 /// Prints a job's results and progress until it finishes. The job keeps running if this command is interrupted.
 pub(in crate::cli) async fn attach(job: &JobAnswer, to: Outputs, quiet: bool, context: &Context) -> Result<ExitCode, CliError> {
     let id = job.job.id;
     let followed = unless_interrupted(id, follow(&context.client, job, to, quiet, Timeouts::default())).await;
-    if matches!(followed, Err(CliError::Closed)) {
+    let is_unwritable =
+        |error: &CliError| matches!(error, CliError::Closed) || matches!(error.downcast_ref(), Some(JobError::Write { .. }));
+    if followed.as_ref().is_err_and(is_unwritable) {
         print_reattach_hint(id);
     }
     followed

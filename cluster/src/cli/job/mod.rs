@@ -214,7 +214,7 @@ async fn logs(job: &Job, task: u32, follow: bool, context: &Context) -> Result<(
     loop {
         let Parsed { raw, value: log } = context.client.task_log(&id.to_string(), task, LogQuery { stdout, stderr }).await?;
         match context.output {
-            Output::Json => context.output.answer(&raw, String::new)?,
+            Output::Json => context.output.update(&raw, String::new)?,
             Output::Table => {
                 print(&for_terminal(read(id, &log.stdout)?, std::io::stdout().is_terminal()))?;
                 let said = for_terminal(read(id, &log.stderr)?, std::io::stderr().is_terminal());

@@ -9,32 +9,10 @@ use api::client::{BodyStream, ClientError, Parsed};
 use api::wire::Template;
 
 use crate::cli::destination::ArchiveWriter;
-use crate::cli::error::{CliError, CommandError};
+use crate::cli::error::CliError;
 use crate::cli::output::print;
 use crate::cli::progress::Progress;
 use crate::cli::{Context, upload};
-
-/// An export that the node has aborted, because it found the template damaged.
-#[derive(Debug, thiserror::Error)]
-#[error("the export is incomplete, because template {name} is damaged: {damage}")]
-struct Damaged {
-    name: String,
-    damage: String,
-}
-
-impl CommandError for Damaged {
-    fn code(&self) -> &'static str {
-        ErrorCode::BadImage.as_str()
-    }
-
-    fn remedy(&self) -> String {
-        "run `farfork store scrub` while a node with another copy is up, or build the template again".to_owned()
-    }
-
-    fn exit_code(&self) -> types::ExitCode {
-        types::ExitCode::Refused
-    }
-}
 
 pub(super) async fn export(name: &str, file: &Path, context: &Context) -> Result<(), CliError> {
     let exported = download(name, file, context.client.export_template(name)).await;
@@ -42,7 +20,9 @@ pub(super) async fn export(name: &str, file: &Path, context: &Context) -> Result
     if matches!(exported, Err(CliError::Client(ClientError::Lost(_))))
         && let Some(damage) = context.client.template(name).await.ok().and_then(|answer| answer.value.damage)
     {
-        return Err(Damaged { name: name.to_owned(), damage }.into());
+        let message = format!("the export is incomplete, because template {name} is damaged: {damage}");
+        let remedy = "run `farfork store scrub` while a node with another copy is up, or build the template again";
+        return Err(CliError::refused(ErrorCode::BadImage.as_str(), message, remedy));
     }
     exported
 }

@@ -42,7 +42,7 @@ pub(super) fn has_guest_network(flags: &[String]) -> bool {
 
 /// Returns whether a flag belongs to a listening socket, which only one node of a host can have.
 fn binds_address(name: &str) -> bool {
-    ["--https", "--e2b", "--advertise"].iter().any(|prefix| name.starts_with(prefix))
+    ["--https", "--e2b", "--monitor", "--advertise"].iter().any(|prefix| name.starts_with(prefix))
 }
 
 /// Pairs each flag with its value.
@@ -87,6 +87,7 @@ mod tests {
         let first = format!("--e2b=127.0.0.1:3000 --e2b-plain {shared} --https=127.0.0.1:1 --machine-memory=1GiB --cpu=soft");
         assert_eq!(flags(given, None, 0), first);
         assert_eq!(flags(given, None, 1), format!("{shared} --machine-memory=1GiB --cpu=soft"));
+        assert!(!flags("--monitor 127.0.0.1:9100", None, 1).contains("monitor"));
     }
 
     #[test]

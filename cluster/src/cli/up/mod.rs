@@ -79,7 +79,7 @@ pub struct Arguments {
     /// `-- --guest-network RANGE --guest-nat` [default: as before]
     #[arg(long, env = "FARFORK_NO_GUEST_NETWORK", value_parser = clap::builder::FalseyValueParser::new())]
     no_guest_network: bool,
-    /// Extra `farfork node` flags for every node. Only the first gets those of --https and --e2b, and a --guest-network is
+    /// Extra `farfork node` flags for every node. Only the first gets those of --https, --e2b and --monitor, and a --guest-network is
     /// divided among the nodes. For a new cluster they imply --no-namespaces [default: as before]
     #[arg(last = true, value_name = "NODE_FLAGS")]
     flags: Vec<String>,

@@ -481,20 +481,4 @@ impl Client {
         )
         .await
     }
-
-    /// Opens the node's metrics, in the Prometheus text format.
-    ///
-    /// # Errors
-    /// Fails if the node is unreachable or denies the request.
-    pub async fn metrics(&self) -> Result<BodyStream, ClientError> {
-        self.open("/metrics").await
-    }
-
-    /// Returns the OpenAPI description of the node's API.
-    ///
-    /// # Errors
-    /// Fails if the node is unreachable or denies the request.
-    pub async fn openapi(&self) -> Result<Parsed<serde_json::Value>, ClientError> {
-        self.get(&path(&["openapi.json"])).await
-    }
 }
