@@ -4,6 +4,7 @@
 
 mod error;
 mod facts;
+pub mod named;
 mod saved;
 
 use std::collections::HashMap;

@@ -25,9 +25,9 @@ use super::engine::{
     OpenSpec, PoolFacts, Residency, SourceState, Store, Usage,
 };
 use crate::data::DataDirectory;
+use crate::engine::named::SavedImages;
 use crate::offer::ImageServer;
 use crate::quic::Credentials;
-use crate::saved::SavedImages;
 use guest::Crash;
 
 /// Fault injection options. Text form: `fork_ms=500,fail_every=3`.

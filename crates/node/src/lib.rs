@@ -43,7 +43,6 @@ pub mod published;
 pub mod quic;
 mod random;
 pub mod registry;
-pub mod saved;
 pub mod service;
 pub mod settings;
 mod storage;

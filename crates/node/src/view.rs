@@ -1,16 +1,14 @@
 //! Converts the node's machines and images into API types.
 
-use std::time::Duration;
-
 use agent::protocol::Outcome;
 use api::wire::{
-    BuildingNow, Child, Console, EndedBecause, EventKind, Failed, Failure, ForkAnswer, History, Image, Machine, MachineAnswer,
-    Ready, Residency, Stages, State, StepTook, TaskOf, Template,
+    BuildingNow, Console, EndedBecause, EventKind, Failed, Failure, ForkAnswer, History, Image, Machine, MachineAnswer, Ready,
+    Residency, State, StepTook, TaskOf, Template,
 };
 use types::{Digest, ImageId};
 
-pub use crate::clock::unix_ms;
-use crate::engine::{self, ForkTimes};
+pub use crate::clock::{unix_ms, us};
+use crate::engine;
 use crate::error::NodeError;
 use crate::guest::identity::Readiness;
 use crate::registry::{self, Exit, Origin};
@@ -63,7 +61,7 @@ pub fn machine(
         ended,
         created_unix_ms: unix_ms(machine.created),
         first_us: us(machine.forked.times.first),
-        stages_us: stages(&machine.forked.times),
+        stages_us: machine.forked.stages_us(),
         had_shell: machine.forked.times.had_shell,
         verified_pages: machine.verified_pages,
         ready: machine.readiness.as_deref().map(ready),
@@ -183,58 +181,9 @@ pub fn residency(of: &engine::Residency) -> Residency {
     }
 }
 
-/// Describes a new machine in the response to its fork.
-pub(crate) fn child(machine: &registry::Machine, warnings: Vec<String>) -> Child {
-    let registry::Machine { forked, verified_pages, readiness, published, .. } = machine;
-    Child {
-        id: forked.id,
-        name: None,
-        first_us: us(forked.times.first),
-        stages_us: stages(&forked.times),
-        had_shell: forked.times.had_shell,
-        verified_pages: *verified_pages,
-        ready_us: readiness.as_ref().map(|readiness| us(readiness.after)),
-        address: readiness.as_ref().and_then(|readiness| readiness.link).map(|link| link.guest.to_string()),
-        published: published.iter().map(crate::published::Published::view).collect(),
-        warnings,
-        node: None,
-        exec: None,
-        exec_error: None,
-    }
-}
-
-fn stages(stages: &ForkTimes) -> Stages {
-    Stages {
-        shell: us(stages.shell),
-        send: us(stages.send),
-        map: us(stages.map),
-        restore: us(stages.restore),
-        run: us(stages.run),
-        first_exit_seen: stages.first_exit_seen,
-    }
-}
-
 /// Converts the error for one item of a batch request to its API type.
 #[must_use]
 pub fn failure(id: String, error: &NodeError) -> Failure {
     let reason = error.reason().map(|reason| reason.code().to_owned());
     Failure { id, code: error.code().as_str().to_owned(), message: error.to_string(), remedy: error.remedy(), reason }
-}
-
-/// Converts a duration to whole microseconds.
-#[must_use]
-pub fn us(duration: Duration) -> u64 {
-    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn stages_report_whether_the_first_exit_was_seen() {
-        for first_exit_seen in [false, true] {
-            assert_eq!(stages(&ForkTimes { first_exit_seen, ..ForkTimes::default() }).first_exit_seen, first_exit_seen);
-        }
-    }
 }

@@ -3,7 +3,7 @@
 use std::io::{self, Read};
 use std::time::Duration;
 
-use ::node::saved::Archive;
+use ::node::engine::named::Archive;
 use api::Caller;
 use api::wire::{ErrorAnswer, Template, Volume};
 use axum::Json;

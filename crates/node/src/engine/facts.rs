@@ -3,10 +3,12 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use api::wire::Source;
+use api::wire::{Source, Stages};
 use types::{CpuProfile, Digest, ImageId, MachineId, Tenant};
 use vm::pool::ForkTimes;
 use vm::{Class, Ended};
+
+use crate::clock::us;
 
 /// A request to open an image that other nodes hold.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,6 +56,14 @@ pub struct Forked {
     pub id: MachineId,
     /// The durations of the fork's stages.
     pub times: ForkTimes,
+}
+
+impl Forked {
+    /// Returns the durations of the stages as the API reports them.
+    pub(crate) fn stages_us(&self) -> Stages {
+        let ForkTimes { shell, send, map, restore, run, first_exit_seen, .. } = self.times;
+        Stages { shell: us(shell), send: us(send), map: us(map), restore: us(restore), run: us(run), first_exit_seen }
+    }
 }
 
 /// Metadata of an image.
@@ -142,4 +152,20 @@ pub struct PoolFacts {
     pub wanted: u32,
     /// Number of spare children, including one that is being prepared.
     pub spare_children: u32,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stages_report_whether_the_first_exit_was_seen() {
+        for first_exit_seen in [false, true] {
+            let times = ForkTimes { first_exit_seen, ..ForkTimes::default() };
+            assert_eq!(
+                Forked { id: MachineId::from_uuid(uuid::Uuid::nil()), times }.stages_us().first_exit_seen,
+                first_exit_seen
+            );
+        }
+    }
 }

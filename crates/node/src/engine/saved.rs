@@ -10,7 +10,7 @@ use store::StoredImage;
 use types::{Digest, DiskSize, FullName, Head, ImageId, Tenant};
 
 use super::{EngineError, ImageFacts, OpenSpec, no_guests};
-use crate::saved::SavedImages;
+use crate::engine::named::SavedImages;
 
 /// Returns the addresses of the other nodes that have a tenant's image. Must not block.
 pub type Holders = Box<dyn Fn(&Tenant, Digest) -> Vec<SocketAddr> + Send + Sync>;

@@ -17,9 +17,9 @@ use uuid::Uuid;
 use vm::Class;
 
 use super::{FakeEngine, error, unknown_image};
+use crate::engine::named::SavedImages;
 use crate::engine::{EngineError, ErrorKind, ImageFacts, OpenSpec, Store};
 use crate::offer::{Catalogue, Content, Offered};
-use crate::saved::SavedImages;
 
 static EXTENT: [u8; EXTENT_LEN] = [1; EXTENT_LEN];
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);

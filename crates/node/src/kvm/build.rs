@@ -89,7 +89,6 @@ impl KvmEngine {
 
         progress(Stage::Record);
         self.record(&image)?;
-
         self.keep(KnownImage::new(image, tenant.clone(), None))
     }
 

@@ -15,9 +15,9 @@ use super::KvmEngine;
 use super::errors::{load_error, save_error};
 use super::maintenance::LOW_MEMORY_BYTES;
 use super::table::KnownImage;
+use crate::engine::named::SavedImages;
 use crate::engine::{EngineError, ErrorKind, Holders, ImageFacts, OpenSpec, Store};
 use crate::fitness::Fitness;
-use crate::saved::SavedImages;
 use crate::volumes::is_volume_file;
 
 /// Number of remembered test patterns at which those of deleted images are dropped.

@@ -12,6 +12,7 @@ use vm::class::Devices;
 use super::fork::{ForkFrom, ForkSpec};
 use super::machines::Machines;
 use super::{OnDrop, Outcome, batch_outcome, in_parallel};
+use crate::clock::us;
 use crate::engine::{Ended, EngineError, ErrorKind, ForkOptions, ForkTimes, Forked, SpareRequest};
 use crate::error::NodeError;
 use crate::guest::blocking::BlockingClient;
@@ -122,7 +123,7 @@ impl Machines {
         {
             self.engine.keep_spares(&request);
         }
-        let children = machines.iter().map(|of| crate::view::child(of, warnings.remove(&of.forked.id).unwrap_or_default()));
+        let children = machines.iter().map(|of| describe_child(of, warnings.remove(&of.forked.id).unwrap_or_default()));
         Ok((children.collect(), failures))
     }
 
@@ -383,5 +384,25 @@ impl Machines {
             (Err(ended @ NodeError::Ended { .. }), ErrorKind::UnknownMachine) => ended,
             (Err(_), _) => proof.into(),
         }
+    }
+}
+
+/// Describes a new machine in the response to its fork.
+fn describe_child(machine: &Machine, warnings: Vec<String>) -> Child {
+    let Machine { forked, verified_pages, readiness, published, .. } = machine;
+    Child {
+        id: forked.id,
+        name: None,
+        first_us: us(forked.times.first),
+        stages_us: forked.stages_us(),
+        had_shell: forked.times.had_shell,
+        verified_pages: *verified_pages,
+        ready_us: readiness.as_ref().map(|readiness| us(readiness.after)),
+        address: readiness.as_ref().and_then(|readiness| readiness.link).map(|link| link.guest.to_string()),
+        published: published.iter().map(Published::view).collect(),
+        warnings,
+        node: None,
+        exec: None,
+        exec_error: None,
     }
 }

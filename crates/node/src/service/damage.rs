@@ -8,9 +8,9 @@ use types::{FullName, Name};
 use uuid::Uuid;
 
 use super::images::Images;
+use crate::engine::named::damaged_template;
 use crate::engine::{EngineError, ErrorKind, ImageFacts};
 use crate::error::NodeError;
-use crate::saved::damaged_template;
 
 impl Images {
     /// Describes the corruption of a saved image, if a read, a scrub or the last attempt to load it found any.

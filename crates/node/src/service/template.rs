@@ -9,12 +9,12 @@ use api::wire::StageTook;
 use types::FullName;
 
 use super::images::{Building, ImageView, Images, log_progress};
+use crate::clock::us;
+use crate::engine::named::Archive;
 use crate::engine::{EngineError, ErrorKind};
 use crate::error::NodeError;
 use crate::guest::template::{BuildSpec, Stage};
 use crate::registry::{Image, Origin};
-use crate::saved::Archive;
-use crate::view::us;
 
 /// A template.
 #[derive(Clone, Debug)]

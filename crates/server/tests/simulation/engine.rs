@@ -10,12 +10,12 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use control::state::HandoverStage;
+use node::engine::named::SavedImages;
 use node::engine::{
     Ended, Engine, EngineError, ErrorKind, ForkOptions, ForkTimes, Forked, Freeze, Guest, Holders, ImageFacts, Images,
     Machines, OpenSpec, PoolFacts, Residency, Store as NamedImages, Usage,
 };
 use node::guest::template::{BuildSpec, Stage};
-use node::saved::SavedImages;
 use node::volumes::Volume;
 use parking_lot::Mutex;
 use store::{Origin, Store, StoreError, StoredImage, Wanted};

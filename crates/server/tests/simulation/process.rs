@@ -14,7 +14,7 @@ use control::{State, Timing};
 use coordinator::Services;
 use identity::{Identity, Role, Trust};
 use membership::{Membership, Parts, Settings, labels};
-use node::saved::SavedImages;
+use node::engine::named::SavedImages;
 use node::{DataDirectory, Network, Service, TrustStore};
 use server::{App, ForMembers};
 use tokio::runtime::Handle;

@@ -18,7 +18,7 @@ use control::state::{self, Life, VolumeStep, format};
 use membership::placing::{check_format, name_of};
 use membership::{ClusterError, LocalNode, Membership, OperationError};
 use node::NodeError;
-use node::saved::Archive;
+use node::engine::named::Archive;
 use node::settings::generate_secret;
 use store::archive::{ArchiveError, Export, Import};
 use tenants::quotas::Quotas;
