@@ -20,8 +20,9 @@ const NO_AVX: &str = "GLIBC_TUNABLES=glibc.cpu.hwcaps=-AVX512F,-AVX512VL,-AVX512
                       -AVX_Fast_Unaligned_Load";
 /// On the software CPU, mapping a page costs almost as much as a page fault, so a fault maps 4 pages of a file instead of 16.
 /// Processes then start in a fifth fewer instructions. Only farfork's kernel has this option. The kernel's CPU mitigations have no
-/// effect in an interpreter.
-pub const SOFTWARE_CPU_OPTIONS: &str = "memory.fault_around_bytes=16384 mitigations=off";
+/// effect in an interpreter. Further CPUs start one at a time, because the software CPU runs their trampoline in one piece and
+/// cannot wait there for the lock that another holds.
+pub const SOFTWARE_CPU_OPTIONS: &str = "memory.fault_around_bytes=16384 mitigations=off cpuhp.parallel=0";
 
 /// Returns the kernel command line options that every Linux guest of this class needs on this host.
 #[must_use]
