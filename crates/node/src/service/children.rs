@@ -6,6 +6,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use agent::protocol::REVISION_SPAWN;
 use api::wire::{Child, ForkPurpose};
+use parking_lot::Mutex;
 use types::MachineId;
 use vm::class::Devices;
 
@@ -156,7 +157,13 @@ impl Machines {
             self.registry.ready(id, readiness);
             Some(id)
         };
-        self.engine.take_spares(request).into_iter().filter_map(start).collect()
+        let spares = self.engine.take_spares(request).into_iter();
+        if network.is_none_or(|rules| rules.interception().is_none()) {
+            return spares.filter_map(start).collect();
+        }
+        // Each guest has to install a CA, which is worth a thread.
+        let spares: Vec<_> = spares.map(|spare| Mutex::new(Some(spare))).collect();
+        in_parallel(&spares, |spare| start(spare.lock().take()?)).into_iter().flatten().collect()
     }
 
     /// Gives a child its network, and the CA of its secrets, before its programs run.
