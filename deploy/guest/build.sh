@@ -39,12 +39,14 @@ install() {
     "$progress" "guest: installing" $sudo env DEBIAN_FRONTEND=noninteractive apt-get install -qq -y --no-install-recommends "$@" >/dev/null
 }
 
+. "$here/apt.sh"
+
 # One apt-cache call for all packages: without a package cache, as in containers, each call takes a second.
 version() { # version PACKAGE...: as apt would download them
-    policy=$(apt-cache policy "$@" 2>/dev/null) || true
+    policy=$(guest_apt apt-cache policy "$@" 2>/dev/null) || true
     if [ "$(echo "$policy" | grep -c '^  Candidate: [^(]')" -lt $# ]; then
-        apt-get update -qq >/dev/null 2>&1 || true
-        policy=$(apt-cache policy "$@")
+        guest_apt apt-get update -qq >/dev/null 2>&1 || true
+        policy=$(guest_apt apt-cache policy "$@")
     fi
     for one in "$@"; do
         echo "$one=$(echo "$policy" | sed -n "/^$one:\$/,/Candidate/s/^  Candidate: //p")"
@@ -76,19 +78,24 @@ part() {
 
 kernel_packages='flex bison bc libelf-dev make gcc libc6-dev perl xz-utils kmod'
 make_kernel() {
-    # shellcheck disable=SC2086
-    need flex $kernel_packages
+    for tool in flex bison bc perl xz; do
+        # shellcheck disable=SC2086
+        need "$tool" $kernel_packages
+    done
     # shellcheck disable=SC2086
     [ -e /usr/include/libelf.h ] || install $kernel_packages
-    [ -e /usr/src/linux-source-6.12.tar.xz ] || install linux-source-6.12
-    "$progress" "guest: kernel" "$here/kernel.sh" /usr/src/linux-source-6.12.tar.xz "$1/vmlinux" "$variant" >&2
+
+    mkdir "$1/source"
+    unpack "$1/source" linux-source-6.12
+    "$progress" "guest: kernel" "$here/kernel.sh" "$1/source/usr/src/linux-source-6.12.tar.xz" "$1/vmlinux" "$variant" >&2
+    rm -r "$1/source"
     ln "$1/vmlinux" "$1/vmlinux-$variant"
 }
 
 # Debian's kernel for clouds, as the package of that name has it now.
 debian_kernel() {
-    name() { apt-cache depends linux-image-cloud-amd64 2>/dev/null | sed -n 's/^ *Depends: \(linux-image-.*\)/\1/p' | head -n 1; }
-    [ -n "$(name)" ] || apt-get update -qq >/dev/null 2>&1 || true
+    name() { guest_apt apt-cache depends linux-image-cloud-amd64 2>/dev/null | sed -n 's/^ *Depends: \(linux-image-.*\)/\1/p' | head -n 1; }
+    [ -n "$(name)" ] || guest_apt apt-get update -qq >/dev/null 2>&1 || true
     name
 }
 
@@ -140,9 +147,9 @@ unpack() {
     into=$1
     shift
     debs=$(mktemp -d)
-    (cd "$debs" && apt-get download -qq "$@" >/dev/null 2>&1) || {
-        apt-get update -qq >/dev/null
-        (cd "$debs" && apt-get download -qq "$@" >&2)
+    (cd "$debs" && guest_apt apt-get download -qq "$@" >/dev/null 2>&1) || {
+        guest_apt apt-get update -qq >/dev/null
+        (cd "$debs" && guest_apt apt-get download -qq "$@" >&2)
     }
     for deb in "$debs"/*.deb; do
         dpkg-deb --fsys-tarfile "$deb" | tar --extract --directory "$into" --keep-directory-symlink --no-same-owner
@@ -216,7 +223,8 @@ make_python() {
     rm -rf "$1/tree/usr/share/doc" "$1/tree/usr/share/man" "$1/tree/usr/share/lintian" "$1/tree/usr/lib/python3.11/test" \
         "$1/tree/usr/lib/python3.11/lib2to3" "$1/tree/usr/lib/python3.11/idlelib"
     # Compiled ahead: a guest would do it at each import, and keep nothing of it in a template.
-    "$1/tree/lib64/ld-linux-x86-64.so.2" --library-path "$1/tree/lib/x86_64-linux-gnu:$1/tree/usr/lib/x86_64-linux-gnu" \
+    "$1/tree/lib/x86_64-linux-gnu/ld-linux-x86-64.so.2" \
+        --library-path "$1/tree/lib/x86_64-linux-gnu:$1/tree/usr/lib/x86_64-linux-gnu" \
         "$1/tree/usr/bin/python3.11" -I -S -B -X pycache_prefix= -c '
 import compileall, sys
 sys.exit(not compileall.compile_dir(sys.argv[1], stripdir=sys.argv[2], quiet=2, workers=1, force=True,
