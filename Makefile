@@ -29,6 +29,9 @@ WEB_TOOLS := typescript@5.9.3 @types/node@20.19.43 openapi-typescript@7.13.0 pla
 	eslint@10.17.0 @eslint/js@10.0.1 typescript-eslint@8.77.0 globals@17.15.1
 NODE_MODULES = $${XDG_CACHE_HOME:-$$HOME/.cache}/farfork/node/node_modules
 PYTHON_TOOLS = $${XDG_CACHE_HOME:-$$HOME/.cache}/farfork/python/bin
+# The releases that the rolling upgrade starts from, in `make test-integrations` and also in `make soak`.
+LAST_RELEASE := dc1729b2
+OLDER_RELEASES := 34b0956 1edf0eb
 SEEDS ?= 1
 # The tag that `make release` builds, which must match the version.
 TAG ?=
@@ -43,12 +46,16 @@ TERMINAL_BENCH_ARGS ?=
 BENCH_ARGS ?=
 CHAOS_ARGS ?=
 PROGRESS := ./deploy/progress.sh
+# Installing mostly waits for downloads, so it runs beside the compiler.
+PREPARE = $(MAKE) --no-print-directory --jobs=2
+# `setup-web` installs Node.js here if that of the host is too old.
+NODE_BIN := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/farfork/nodejs/bin
 CARGO_HOME ?= $(HOME)/.cargo
 # mke2fs needs no root, but is in sbin, which Debian leaves out of other users' PATH.
-export PATH := $(CARGO_HOME)/bin:$(PATH):/usr/sbin:/sbin
+export PATH := $(CARGO_HOME)/bin:$(NODE_BIN):$(PATH):/usr/sbin:/sbin
 
 .DEFAULT_GOAL := help
-.PHONY: help demo demo-guest demo-program check test test-inputs test-programs test-deploy docs setup setup-build setup-deploy setup-docs setup-python setup-web setup-sdks check-python check-web check-workflows build client wheel guest sandboxes package image release check-chart test-kubernetes test-release bench chaos soak terminal-bench verify lint fix audit fuzz
+.PHONY: help demo demo-guest demo-program check test test-integrations test-all test-inputs test-programs integration-inputs integration-programs setup-test setup-lint test-deploy docs setup setup-build setup-deploy setup-docs setup-python setup-web setup-sdks check-python check-web check-workflows build client wheel guest sandboxes package image release check-chart test-kubernetes test-release bench chaos soak terminal-bench verify lint fix audit fuzz
 
 help: ## print this list
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /\1\t/' | expand -t 14
@@ -71,27 +78,39 @@ demo-program:
 	@mkdir -p "$${CARGO_TARGET_DIR:-target}/release" && cd "$${CARGO_TARGET_DIR:-target}/release" && \
 		{ [ -e farfork ] || ln -sfn ../quick/farfork farfork; }
 
-check: setup check-python check-web ## run before each commit (minutes): format, lints, import rules, fast tests, and one test each of a fork, the jail, a remote fork and a job on three nodes
+check: setup-test setup-lint check-python check-web ## run before each commit (minutes): format, lints, import rules, fast tests, and one test each of a fork, the jail, a remote fork and a job on three nodes
 	cargo fmt --all --check
 	@$(PROGRESS) clippy cargo clippy --workspace --all-targets --all-features -- --deny warnings
 	cargo xtask verify
-	@cargo xtask test --quick
+	@cargo xtask test quick
 
-test: setup-build ## install what the tests need, then run every check and all but the longest tests (what CI runs)
-	@# Run in parallel: installing mostly waits for downloads.
-	@$(MAKE) --no-print-directory --jobs=2 test-inputs test-programs
-	@cargo xtask test --lint
+test: setup-build ## install what the tests need, then run the lints and all tests but the longest and those with outside tools
+	@$(PREPARE) test-inputs test-programs
+	@cargo xtask test core --lint
 
-# The two halves of the preparation for `test`. MAKEFLAGS is unset so that their make and cargo are not limited to two jobs.
+test-integrations: setup-build ## run the tests with outside tools: SDKs, a browser, Docker's clients, S3, Ansible, Helm, the last release; needs micromamba
+	@$(PREPARE) integration-inputs integration-programs
+	@cargo xtask test integrations
+
+test-all: setup-build ## run `test` and `test-integrations` in one pass (what CI runs)
+	@$(PREPARE) integration-inputs integration-programs
+	@cargo xtask test all --lint
+
+# MAKEFLAGS is unset so that the make and cargo of these steps are not limited to two jobs.
 test-inputs:
-	@env -u MAKEFLAGS $(MAKE) --no-print-directory setup setup-deploy setup-sdks check-python check-web check-workflows check-chart guest sandboxes
+	@env -u MAKEFLAGS $(MAKE) --no-print-directory setup-test check-python guest
 	@./deploy/guest/build.sh test-debian >/dev/null
 
-test-programs:
+test-programs: setup-lint
 	cargo fmt --all --check
 	@env -u MAKEFLAGS cargo xtask verify
-	@env -u MAKEFLAGS ./cluster/tests/released.sh 34b0956 >/dev/null
 	@env -u MAKEFLAGS $(PROGRESS) "compiling tests" cargo test --workspace --all-features --no-run
+
+integration-inputs: test-inputs
+	@env -u MAKEFLAGS $(MAKE) --no-print-directory setup setup-deploy setup-sdks check-web check-workflows check-chart sandboxes
+
+integration-programs: test-programs
+	@env -u MAKEFLAGS ./cluster/tests/released.sh $(LAST_RELEASE) >/dev/null
 
 test-deploy: setup setup-deploy guest ## run only the package and playbook tests, on systemd hosts in namespaces
 	cargo nextest run --workspace --all-features -E 'package(farfork) and test(/^(deploy|package)::/)'
@@ -102,9 +121,14 @@ docs: setup-docs ## build the manual as a searchable website in target/docs
 setup-build: ## install build dependencies (a C compiler, libclang)
 	@./deploy/setup.sh build
 
-setup: ## install build and test dependencies: a C compiler, libclang, cargo-nextest, schemathesis, rpm, docker-registry, buildah, SeaweedFS
-	@NEXTEST_VERSION=$(NEXTEST_VERSION) SCHEMATHESIS_VERSION=$(SCHEMATHESIS_VERSION) SEAWEEDFS_VERSION=$(SEAWEEDFS_VERSION) \
-		./deploy/setup.sh build test package
+setup-lint: ## install rustfmt and clippy, which a minimal Rust toolchain lacks
+	@./deploy/setup.sh lint
+
+setup-test: ## install what `make test` needs: a C compiler, libclang, cargo-nextest, rpm, docker-registry, buildah
+	@NEXTEST_VERSION=$(NEXTEST_VERSION) ./deploy/setup.sh build test package
+
+setup: setup-test ## install that, and also Schemathesis and SeaweedFS
+	@SCHEMATHESIS_VERSION=$(SCHEMATHESIS_VERSION) SEAWEEDFS_VERSION=$(SEAWEEDFS_VERSION) ./deploy/setup.sh integrations
 
 setup-deploy: ## install deployment test dependencies into the cache: Ansible and two Debian root file systems
 	@ANSIBLE_VERSION=$(ANSIBLE_VERSION) ANSIBLE_LINT_VERSION=$(ANSIBLE_LINT_VERSION) ./deploy/setup.sh deploy
@@ -228,8 +252,8 @@ chaos: setup-build guest ## start a test cluster, inject rounds of faults, and c
 soak: setup setup-deploy setup-sdks guest sandboxes wheel ## run all tests, including the long ones, with full iteration counts, for about two hours for each seed; resumable; writes target/soak/soak.json (SEEDS=1 SOAK_ARGS="--only TEXT")
 	@INSPECT='$(INSPECT)' SWE='$(SWE)' ./deploy/setup.sh inspect swe newest-sdks
 	./deploy/guest/build.sh python-tests test-debian
-	released=$$(./cluster/tests/released.sh 1edf0eb) && FARFORK_TEST_RELEASED=$$released FARFORK_TEST_WHEELS="$(CURDIR)/target/wheel" \
-		cargo xtask soak --seeds $(SEEDS) $(SOAK_ARGS)
+	for commit in $(LAST_RELEASE) $(OLDER_RELEASES); do ./cluster/tests/released.sh $$commit || exit; done
+	FARFORK_TEST_WHEELS="$(CURDIR)/target/wheel" cargo xtask soak --seeds $(SEEDS) $(SOAK_ARGS)
 	@if [ -d /sys/fs/cgroup/memory ] && [ "$$(id -u)" -eq 0 ]; then $(MAKE) --no-print-directory test-kubernetes; else echo "SKIPPED Kubernetes: it needs root and cgroup v1"; fi
 	cargo xtask host
 	cargo build --quiet --package farfork --package farfork-bench --features farfork/bench
@@ -244,12 +268,12 @@ verify: lint ## check format, lints, import rules, where unsafe is used, file le
 	cargo fmt --all --check
 	cargo xtask verify
 
-lint: setup-build ## run clippy on the default build, on the client-only build, and then on all targets and features
+lint: setup-build setup-lint ## run clippy on the default build, on the client-only build, and then on all targets and features
 	@$(PROGRESS) clippy cargo clippy --workspace -- --deny warnings
 	@$(PROGRESS) clippy cargo clippy --package farfork --no-default-features -- --deny warnings
 	@$(PROGRESS) clippy cargo clippy --workspace --all-targets --all-features -- --deny warnings
 
-fix: setup-build ## format the code and apply clippy's fixes
+fix: setup-build setup-lint ## format the code and apply clippy's fixes
 	@$(PROGRESS) clippy cargo clippy --workspace --all-targets --all-features --fix --allow-dirty --allow-staged
 	cargo fmt --all
 

@@ -1,6 +1,6 @@
 #!/bin/sh
 # Installs missing dependencies of the build and the tests. Leaves installed ones unchanged.
-# usage: deploy/setup.sh build [test] [python] [web] [sdks] [inspect] [swe] [newest-sdks] [package] [image] [helm] [kubernetes] [deploy] [workflows] [docs]
+# usage: deploy/setup.sh build [lint] [test] [integrations] [python] [web] [sdks] [inspect] [swe] [newest-sdks] [package] [image] [helm] [kubernetes] [deploy] [workflows] [docs]
 set -eu
 progress=$(dirname "$0")/progress.sh
 
@@ -125,6 +125,30 @@ conda_install() { # conda_install DIRECTORY PACKAGE...
     return 1
 }
 
+is_nodejs_recent() {
+    printf 'v20.19\n%s\n' "$(node --version 2>/dev/null)" | sort --check=quiet --version-sort && command -v npm >/dev/null 2>&1
+}
+
+# Debian 13 has a Node.js that is recent enough; Debian 12 does not.
+need_nodejs() {
+    PATH=$cache/nodejs/bin:$PATH
+    is_nodejs_recent && return 0
+
+    if conda_install "$cache/nodejs/prefix" 'nodejs=22'; then
+        # The prefix also has the programs of dependencies, such as openssl, which must stay off the PATH.
+        mkdir -p "$cache/nodejs/bin"
+        ln -sf ../prefix/bin/node ../prefix/bin/npm ../prefix/bin/npx "$cache/nodejs/bin"
+    else
+        need_package npm npm
+    fi
+
+    hash -r
+    if ! is_nodejs_recent; then
+        echo "error: Node.js $(node --version) is too old: install 20.19 or newer, or micromamba to get it with" >&2
+        exit 1
+    fi
+}
+
 # Debian has no Terraform; conda-forge has.
 need_terraform() {
     made=$cache/terraform-cli
@@ -206,10 +230,16 @@ for what in "$@"; do
             install_packages libclang libclang-dev
         fi
         ;;
+    lint)
+        cargo fmt --version >/dev/null 2>&1 || rustup component add rustfmt
+        cargo clippy --version >/dev/null 2>&1 || rustup component add clippy
+        ;;
     test)
         if ! cargo nextest --version >/dev/null 2>&1; then
             echo "setup: building cargo-nextest $NEXTEST_VERSION, which takes some minutes once"
-            "$progress" "setup: cargo-nextest" cargo install --locked --version "$NEXTEST_VERSION" cargo-nextest
+            # Optimising it would take longer than it ever runs.
+            CARGO_PROFILE_DEV_DEBUG=false "$progress" "setup: cargo-nextest" \
+                cargo install --debug --locked --version "$NEXTEST_VERSION" cargo-nextest
         fi
         # Hosts of the tests are network namespaces, if this is root.
         [ "$(id -u)" -ne 0 ] || need_package ip iproute2
@@ -222,6 +252,13 @@ for what in "$@"; do
         need_package buildah buildah
         need_package xz xz-utils
         need_package debugfs e2fsprogs
+        need_package ps procps
+        need_package openssl openssl
+        need_package systemd-analyze systemd
+        # The README's example runs with the system's Python, whichever is first on the PATH.
+        /usr/bin/python3 -c 'import ensurepip, venv' >/dev/null 2>&1 || install_packages "python3 -m venv" python3-venv
+        ;;
+    integrations)
         need_seaweedfs
         need_python schemathesis "the test of the API by its description" "schemathesis==$SCHEMATHESIS_VERSION"
         ;;
@@ -230,16 +267,11 @@ for what in "$@"; do
         need_python python "checks and tests in Python" $PYTHON_TOOLS 'flit_core>=3.11,<4'
         ;;
     web)
-        need_package npm npm
-        if ! printf 'v20.19\n%s\n' "$(node --version)" | sort --check=quiet --version-sort; then
-            echo "error: Node.js $(node --version) is too old: install 20.19 or newer (Debian 13 has it, Debian 12 does not)" >&2
-            exit 1
-        fi
+        need_nodejs
         # shellcheck disable=SC2086
         need_node node $NODE_TOOLS
         ;;
     sdks)
-        need_package openssl openssl
         need_package chromium chromium
         need_harness harbor "harbor[e2b]==$HARBOR_VERSION"
         need_docker_clients
@@ -304,7 +336,7 @@ for what in "$@"; do
         fi
         ;;
     *)
-        echo "usage: deploy/setup.sh build [test] [python] [web] [sdks] [inspect] [swe] [newest-sdks] [package] [image] [helm] [kubernetes] [deploy] [workflows] [docs]" >&2
+        echo "usage: deploy/setup.sh build [lint] [test] [integrations] [python] [web] [sdks] [inspect] [swe] [newest-sdks] [package] [image] [helm] [kubernetes] [deploy] [workflows] [docs]" >&2
         exit 2
         ;;
     esac

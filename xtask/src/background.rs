@@ -14,12 +14,13 @@ pub(crate) struct Background {
 }
 
 impl Background {
-    /// Starts the program and the arguments of `command` in the repository. Its output goes to `target/NAME.log`.
+    /// Starts `command` in the repository. Its output goes to `target/NAME.log`.
     pub(crate) fn start(root: &Path, name: &'static str, command: &Command) -> Result<Self> {
         let log = root.join(format!("target/{name}.log"));
         let output = File::create(&log)?;
         let mut nice = crate::cargo::command("nice");
         nice.args(["-n", "19"]).arg(command.get_program()).args(command.get_args()).current_dir(root).env_remove("MAKEFLAGS");
+        nice.envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
         let child = nice.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output).spawn().context(name)?;
         Ok(Self { name, child, log })
     }

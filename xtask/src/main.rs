@@ -4,6 +4,7 @@
 
 mod background;
 mod cargo;
+mod cpu_time;
 mod dependencies;
 mod docs;
 mod host;
@@ -14,8 +15,10 @@ mod nextest;
 mod report;
 mod services;
 mod soak;
+mod suite;
 mod tidy;
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -30,15 +33,20 @@ enum Task {
     Verify,
     /// Build the manual as a website in target/docs
     Docs,
-    /// Run the tests of `make test` and list every skip; with CI=true, a skip that is not in .config/allowed-skips fails the
-    /// run
+    /// Run a suite of tests and list every skip; with CI=true, a skip that is not in .config/allowed-skips fails the run
     Test {
-        /// Run only the tests of `make check`, as selected in .config/nextest.toml
-        #[arg(long)]
-        quick: bool,
+        /// Tests to run
+        #[arg(value_enum, default_value = "core")]
+        suite: suite::Suite,
         /// Also run `make lint`, at the lowest priority
         #[arg(long)]
         lint: bool,
+    },
+    /// Run a test binary and print the CPU time of all its processes
+    #[command(hide = true)]
+    CpuTime {
+        #[arg(last = true)]
+        command: Vec<OsString>,
     },
     /// Run tests with their full iteration counts; records each test and seed in target/soak/soak.json and resumes an
     /// interrupted run
@@ -69,7 +77,8 @@ fn main() -> ExitCode {
     let outcome = match Task::parse() {
         Task::Verify => verify(),
         Task::Docs => docs::run(&root()),
-        Task::Test { quick, lint } => kvm::run(quick, lint),
+        Task::Test { suite, lint } => suite::run(suite, lint),
+        Task::CpuTime { command } => cpu_time::run(&command),
         Task::Soak { seeds, only } => soak::run(seeds, only.as_deref()),
         Task::Host { memory, minutes, command } => host::run(&root(), memory, minutes, &command),
     };

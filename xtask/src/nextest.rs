@@ -68,6 +68,7 @@ pub(crate) fn run(root: &Path, profile: &str) -> Result<Command> {
     ensure!(listing.status().context("cargo nextest list")?.success(), "the tests do not compile");
     let mut command = crate::cargo::command("cargo");
     command.current_dir(root).args(["nextest", "run", "--profile", profile, "--binaries-metadata"]).arg(binaries);
+    crate::cpu_time::enable(&mut command);
     if profile != "check" && env::var_os("NEXTEST_TEST_THREADS").is_none() {
         command.arg(format!("--test-threads={}", SLOTS_PER_CPU * std::thread::available_parallelism()?.get()));
     }

@@ -1,4 +1,4 @@
-//! Prints the summary of a test run from nextest's JUnit report: the slowest tests, every skip, the causes of failures,
+//! Prints the summary of a test run from nextest's JUnit report: the most expensive tests, every skip, the causes of failures,
 //! and the totals.
 //!
 //! A test that cannot run on a host, in whole or in part, prints a line `SKIPPED: reason`. nextest counts it as passed.
@@ -10,7 +10,9 @@ use anyhow::{Context, Result};
 
 /// File with the skip reasons that CI allows.
 const ALLOWED_SKIPS: &str = ".config/allowed-skips";
-const SLOWEST_SHOWN: usize = 10;
+/// File with the CPU time and the duration of each test.
+const TIMES: &str = "target/test-times.tsv";
+const MOST_EXPENSIVE_SHOWN: usize = 10;
 const EXCERPT_LINES_MAX: usize = 12;
 
 /// The result of one test.
@@ -18,6 +20,8 @@ const EXCERPT_LINES_MAX: usize = 12;
 pub(crate) struct Outcome {
     pub(crate) name: String,
     pub(crate) seconds: f64,
+    /// CPU time of the test and of the processes that it started.
+    pub(crate) cpu_seconds: f64,
     pub(crate) has_failed: bool,
     /// Reasons for the test's skips.
     pub(crate) skips: Vec<String>,
@@ -49,9 +53,11 @@ pub(crate) fn parse(junit: &str) -> Result<Vec<Outcome>> {
             let children =
                 |names: [&'static str; 2]| case.children().filter(move |child| names.contains(&child.tag_name().name()));
             let output = children(["system-out", "system-err"]).filter_map(|child| child.text());
+            let cpu_time = output.clone().flat_map(str::lines).find_map(|line| marked(line, crate::cpu_time::MARKER));
             Ok(Outcome {
                 name: format!("{} {}", attribute("classname")?, attribute("name")?),
                 seconds: attribute("time")?.parse()?,
+                cpu_seconds: cpu_time.map_or(Ok(0.0), |seconds| seconds.parse())?,
                 has_failed: children(["failure", "error"]).next().is_some(),
                 excerpt: output.clone().flat_map(excerpt).take(EXCERPT_LINES_MAX).collect(),
                 skips: output.clone().flat_map(str::lines).filter_map(|line| marked(line, "skipped")).collect(),
@@ -79,11 +85,23 @@ fn marked(line: &str, marker: &str) -> Option<String> {
     word.eq_ignore_ascii_case(marker).then(|| rest.to_owned())
 }
 
+/// Writes the times of all tests to a file, and prints those that took the most CPU time.
+pub(crate) fn write_times(root: &Path, outcomes: &[Outcome]) -> Result<()> {
+    let mut tests: Vec<&Outcome> = outcomes.iter().collect();
+    tests.sort_by(|a, b| b.cpu_seconds.total_cmp(&a.cpu_seconds));
+
+    let mut rows = vec!["CPU\telapsed\ttest\n".to_owned()];
+    rows.extend(tests.iter().map(|test| format!("{:.2}\t{:.2}\t{}\n", test.cpu_seconds, test.seconds, test.name)));
+    fs::write(root.join(TIMES), rows.concat()).context(TIMES)?;
+
+    let total: f64 = tests.iter().map(|test| test.cpu_seconds).sum();
+    rows.truncate(1 + MOST_EXPENSIVE_SHOWN);
+    print!("the tests took {total:.0} CPU seconds; {TIMES} begins:\n{}", rows.concat());
+    Ok(())
+}
+
 /// Prints the summary. Returns `false` if `is_strict` and a skip is not allowed.
 pub(crate) fn close(root: &Path, mut outcomes: Vec<Outcome>, is_strict: bool) -> Result<bool> {
-    outcomes.sort_by(|a, b| b.seconds.total_cmp(&a.seconds));
-    println!("the slowest tests, in seconds:");
-    outcomes.iter().take(SLOWEST_SHOWN).for_each(|test| println!("{:>8.1}  {}", test.seconds, test.name));
     outcomes.sort_by(|a, b| a.name.cmp(&b.name));
     for test in &outcomes {
         test.skips.iter().for_each(|reason| println!("SKIPPED {}: {reason}", test.name));
@@ -118,7 +136,8 @@ mod tests {
     const REPORT: &str = r#"<testsuites><testsuite>
         <testcase name="one" classname="a" time="0.5"><system-out>running 1 test
 test one ... SKIPPED: needs root &amp; loop devices
-main: 7 us (skipped: there is none)</system-out><system-err>skipped: no KVM</system-err></testcase>
+main: 7 us (skipped: there is none)</system-out><system-err>skipped: no KVM
+CPU seconds: 0.25</system-err></testcase>
         <testcase name="two" classname="a" time="12.25"><failure type="test failure"/><system-out>FARFORK_SEED=7
 running
 E   assert 1 == 2</system-out><system-err>thread 'two' panicked at a.rs:1:
@@ -129,7 +148,7 @@ the node's log</system-err></testcase>
     #[test]
     fn skips_and_failures_are_read_from_the_report() {
         let skips = vec!["needs root & loop devices".to_owned(), "no KVM".to_owned()];
-        let one = Outcome { name: "a one".to_owned(), seconds: 0.5, skips, ..Outcome::default() };
+        let one = Outcome { name: "a one".to_owned(), seconds: 0.5, cpu_seconds: 0.25, skips, ..Outcome::default() };
         let excerpt =
             ["FARFORK_SEED=7", "E   assert 1 == 2", "thread 'two' panicked at a.rs:1:", "too few"].map(str::to_owned).into();
         let two = Outcome { name: "a two".to_owned(), seconds: 12.25, has_failed: true, excerpt, ..Outcome::default() };

@@ -48,7 +48,7 @@ impl Record {
 
     /// Adds the outcomes of the run that was started last, replacing earlier ones of the same test and seed.
     fn add(&mut self, outcomes: Vec<Outcome>) {
-        for Outcome { name, seconds, has_failed, skips, held, excerpt } in outcomes {
+        for Outcome { name, seconds, has_failed, skips, held, excerpt, .. } in outcomes {
             self.rows.retain(|old| old.test != name || old.seed != self.seed);
             let failure = has_failed.then(|| excerpt.join("\n"));
             self.rows.push(Row { test: name, seed: self.seed, passed: !has_failed, seconds, held, skips, failure });

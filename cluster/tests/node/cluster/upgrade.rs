@@ -1,4 +1,4 @@
-//! Clusters in which an earlier release and this build run together: 34b0956 in `make test`, and 1edf0eb in `make soak`.
+//! Clusters in which an earlier release and this build run together. Releases before the last are tested in `make soak`.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -12,24 +12,21 @@ use crate::stored::Stored;
 use crate::support::{PROGRAM, ids};
 
 /// The commit of the latest release.
-const LATEST: &str = "34b0956";
-/// Environment variable with the path of a `farfork` to use in place of the latest release.
-const RELEASED: &str = "FARFORK_TEST_RELEASED";
+const LATEST: &str = "dc1729b2";
 /// Contains `base.img`, a template that release 1edf0eb exported on the software CPU.
 const ARCHIVE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/node/linux/data-1edf0eb.tar.zst");
 /// Number of tasks that must succeed between two steps of the upgrade.
 const STEP_TASKS: u64 = 6;
 
 /// Returns the program of the earlier release, or `None` if this clone cannot build it.
-fn released() -> Option<PathBuf> {
+fn released(commit: &str) -> Option<PathBuf> {
     let cache = std::env::var_os("XDG_CACHE_HOME").map_or_else(|| std::env::home_dir().unwrap().join(".cache"), PathBuf::from);
-    let latest = || cache.join(format!("farfork/released/farfork-{LATEST}"));
-    let program = std::env::var_os(RELEASED).map_or_else(latest, PathBuf::from);
+    let program = cache.join(format!("farfork/released/farfork-{commit}"));
     if program.is_file() {
         return Some(program);
     }
-    let has_commit = Command::new("git").args(["cat-file", "-e", LATEST]).status().is_ok_and(|status| status.success());
-    assert!(!has_commit, "{} is missing: run cluster/tests/released.sh {LATEST}", program.display());
+    let has_commit = Command::new("git").args(["cat-file", "-e", commit]).status().is_ok_and(|status| status.success());
+    assert!(!has_commit, "{} is missing: run cluster/tests/released.sh {commit}", program.display());
     None
 }
 
@@ -80,7 +77,21 @@ fn assert_replicas_agree(cluster: &Cluster, hosts: usize) {
 
 #[test]
 fn real_cluster_upgrades_one_node_at_a_time_while_a_job_runs() {
-    let Some(old) = released() else { return println!("SKIPPED: this clone lacks the commit of the release") };
+    upgrade_from(LATEST);
+}
+
+#[test]
+fn real_older_cluster_upgrades_from_34b0956() {
+    upgrade_from("34b0956");
+}
+
+#[test]
+fn real_older_cluster_upgrades_from_1edf0eb() {
+    upgrade_from("1edf0eb");
+}
+
+fn upgrade_from(commit: &str) {
+    let Some(old) = released(commit) else { return println!("SKIPPED: this clone lacks the commit of the release") };
     let files = tempfile::tempdir().unwrap();
     let mut unpack = Command::new("tar");
     unpack.args(["--use-compress-program", "zstd --long=27", "-xf", ARCHIVE, "--directory"]).arg(files.path()).arg("base.img");
@@ -118,8 +129,10 @@ fn real_cluster_upgrades_one_node_at_a_time_while_a_job_runs() {
             pause_with_two_copies(&cluster, 0, &paused);
             let child = ids(&cluster.node(1).json(&["fork", "new", "--on", "node-2"])["children"]).remove(0);
             assert_eq!(sh(cluster.node(2), &child, "cat /tmp/note"), "kept");
-            let refused = cluster.node(0).cli(&["fork", "new", "--", "true"]);
-            assert!(refused.err.contains("does not support forks with a command"), "{refused:?}");
+            if commit != LATEST {
+                let refused = cluster.node(0).cli(&["fork", "new", "--", "true"]);
+                assert!(refused.err.contains("does not support forks with a command"), "{refused:?}");
+            }
             // The machine goes to an old node and is paused there, with a copy from the old release.
             cluster.node(1).json(&["resume", &paused, "--on", "node-1"]);
             pause_with_two_copies(&cluster, 1, &paused);
