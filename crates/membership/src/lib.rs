@@ -223,6 +223,13 @@ impl Membership {
         }
     }
 
+    /// Gives a simulated voter the cluster's CA, which it needs for backups.
+    #[cfg(feature = "testing")]
+    #[must_use]
+    pub fn with_authority(self, authority: Authority) -> Self {
+        Self { authority: Some(authority), ..self }
+    }
+
     /// Starts this member from its files. Must be called within a Tokio runtime.
     ///
     /// # Errors

@@ -33,6 +33,12 @@ impl ForMembers {
     pub fn new(app: &App) -> Arc<Self> {
         Arc::new(Self(router(app.clone())))
     }
+
+    /// Returns the routes, for the users of a simulation. Each request needs its [`Caller`] as an extension.
+    #[cfg(feature = "testing")]
+    pub fn router(&self) -> Router {
+        self.0.clone()
+    }
 }
 
 impl ForPeers {

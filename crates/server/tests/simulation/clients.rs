@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use api::Caller;
 use api::wire::{
-    BranchRequest, ForkAnswer, ForkRequest, ForkSource, Inputs, JobRequest, JobSpread, KillRequest, Lifecycle, MachinesQuery,
-    ResumeRequest, VolumeMode, VolumeMount, Work,
+    BranchRequest, ForkAnswer, ForkRequest, ForkSource, Inputs, JobRequest, JobSpread, KillRequest, Lifecycle, Machine,
+    MachineAnswer, MachinesQuery, ResumeRequest, VolumeMode, VolumeMount, Work,
 };
 use builds::{Derivation, PreparedBuild};
 use control::catalog::{File, Kind, names};
@@ -15,6 +15,7 @@ use control::state::JobId;
 use jobs::service::Submission;
 use membership::Membership;
 use node::guest::template::{BuildSpec, Root};
+use serde_json::{Value, json};
 use types::{FullName, MachineId, Name};
 
 use crate::engine::memory_size;
@@ -26,6 +27,7 @@ pub(crate) type Outcome = Result<(), String>;
 
 /// Number of machines above which clients kill one instead of forking another, so that their requests collide.
 const MACHINES_MAX: usize = 8;
+pub(crate) const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
 pub(crate) fn admin() -> Caller {
     Caller::of_host(0, true, true)
@@ -40,7 +42,7 @@ impl Process {
     pub(crate) async fn serve_request(self: Arc<Self>) -> Outcome {
         let live =
             self.world.machines.lock().values().filter(|of| !of.is_killed && (!of.may_be_lost || of.paused.is_some())).count();
-        let outcome = match self.world.below(40) {
+        let outcome = match self.world.below(44) {
             0..=7 if live > MACHINES_MAX => self.kill_any().await,
             0..=3 => self.fork(None).await,
             4 | 5 => self.branch().await,
@@ -59,7 +61,10 @@ impl Process {
             34 | 35 => self.kill_any().await,
             36 | 37 => self.remove_any().await,
             38 => self.collect_garbage(false).await,
-            _ if self.world.volumes.lock().len() < 3 => self.create_volume().await,
+            39 | 40 => self.set_lifetimes().await,
+            41 | 42 if live > MACHINES_MAX => self.kill_any().await,
+            41 | 42 => self.adopt().await,
+            _ if self.world.volumes.lock().len() < 3 => self.create_volume().await.map(drop),
             _ => self.forget_job().await,
         };
         outcome.inspect_err(|error| tracing::info!(error, "a request has failed"))
@@ -79,7 +84,7 @@ impl Process {
         self.world.pick(self.world.volumes.lock().keys().cloned())
     }
 
-    fn any_image(&self, kind: Kind) -> Result<FullName, String> {
+    pub(crate) fn any_image(&self, kind: Kind) -> Result<FullName, String> {
         let files: Vec<File> = self.world.acknowledged.lock().keys().filter(|file| file.kind() == kind).cloned().collect();
         let Some(File::Image(name)) = self.world.pick(files) else { return Err(format!("there is no {kind}")) };
         Ok(name)
@@ -106,12 +111,13 @@ impl Process {
         Ok(())
     }
 
-    fn record_children(&self, kind: &'static str, forked: ForkAnswer) {
+    pub(crate) fn record_children(&self, kind: &'static str, forked: ForkAnswer) {
         for child in forked.children {
             let memory = self.world.processes().iter().find_map(|process| process.engine.memory_of(child.id));
             if let Some(memory) = memory {
                 self.world.event(kind, self.host, format_args!("{} on {:?}", child.id, child.node));
-                self.world.machines.lock().insert(child.id, KnownMachine { memory, ..KnownMachine::default() });
+                let known = KnownMachine { memory, name: child.name, ..KnownMachine::default() };
+                self.world.machines.lock().insert(child.id, known);
             }
         }
     }
@@ -151,6 +157,7 @@ impl Process {
         let mut request = ForkRequest { on: self.any_node(), ..ForkRequest::of(template) };
         let mount = |name: Name| VolumeMount { name: name.to_string(), path: "/data".to_owned(), mode: VolumeMode::Rw };
         request.terms.volumes.extend(volume.map(mount));
+        request.name = (self.world.below(4) == 0).then(|| self.new_name("m").name.to_string());
         let kind = if request.terms.volumes.is_empty() { "fork" } else { "mount" };
         self.record_children(kind, self.services.forks.fork(&admin(), request).await.map_err(text)?);
         Ok(())
@@ -160,6 +167,40 @@ impl Process {
         let parent = self.any_own_machine()?.to_string();
         let request = BranchRequest { on: self.any_node(), ..BranchRequest::of(1) };
         self.record_children("branch", self.services.forks.branch(&admin(), parent, request, &|| false).await.map_err(text)?);
+        Ok(())
+    }
+
+    /// Posts a request to `/v1/machines/ID/OPERATION`.
+    pub(crate) async fn operate(&self, id: MachineId, operation: &str, request: Value) -> Outcome {
+        self.post::<Value>(&format!("/v1/machines/{id}/{operation}"), request).await?;
+        self.world.event(operation, self.host, id);
+        Ok(())
+    }
+
+    pub(crate) async fn show(&self, id_or_name: &str) -> Result<Machine, String> {
+        Ok(self.get::<MachineAnswer>(&format!("/v1/machines/{id_or_name}")).await?.machine)
+    }
+
+    /// Branches a machine, and lets the child take its place a little later.
+    async fn adopt(&self) -> Outcome {
+        let parent = self.any_own_machine()?;
+        let forked: ForkAnswer = self.post(&format!("/v1/machines/{parent}/branch"), json!({ "on": self.any_node() })).await?;
+        let child = forked.children.first().ok_or("no child has started")?.id;
+        self.record_children("branch", forked);
+
+        self.world.pause(1000).await;
+        self.operate(parent, "adopt", json!({ "child": child })).await
+    }
+
+    /// Gives a lifetime to each known machine of this node that has none. It outlasts the run.
+    async fn set_lifetimes(&self) -> Outcome {
+        for id in self.engine.machines() {
+            let is_unlimited = self.world.machines.lock().get(&id).is_some_and(|machine| !machine.has_lifetime);
+            if is_unlimited {
+                self.operate(id, "lifetime", json!({ "lifetime_ms": DAY_MS })).await?;
+                self.world.update(id, |machine| machine.has_lifetime = true);
+            }
+        }
         Ok(())
     }
 
@@ -254,13 +295,13 @@ impl Process {
         self.services.machines.kill(&admin(), false, request).await.map(drop).map_err(text)
     }
 
-    pub(crate) async fn create_volume(&self) -> Outcome {
+    pub(crate) async fn create_volume(&self) -> Result<Name, String> {
         let name = self.new_name("v");
         self.services.volumes.import_volume(name.clone(), tempfile::tempfile().unwrap()).await.map_err(text)?;
         self.world.event("volume", self.host, &name);
         let is_at_risk = self.world.hosts.lock().iter().any(|host| host.is_destroyed);
-        self.world.volumes.lock().insert(name.name, (!is_at_risk).then_some(0));
-        Ok(())
+        self.world.volumes.lock().insert(name.name.clone(), (!is_at_risk).then_some(0));
+        Ok(name.name)
     }
 
     /// Submits a job, and then again through any node, as a client does that has lost the response.

@@ -239,7 +239,14 @@ impl Machines for SimulatedEngine {
 
     fn rename_machine(&self, from: MachineId, to: MachineId) -> Result<(), EngineError> {
         let guest = self.guests.lock().remove(&from).ok_or_else(|| error(ErrorKind::UnknownMachine, from))?;
-        self.world.update(to, |machine| (machine.memory, machine.starts) = (guest.memory, machine.starts + 1));
+        self.world.update(from, |adopted| adopted.is_killed = true);
+        self.world.update(to, |machine| {
+            machine.memory = guest.memory;
+            machine.starts += 1;
+            // A lost machine returns with the lifetime of its checkpoint.
+            machine.has_lifetime &= !machine.may_be_lost;
+        });
+
         self.guests.lock().insert(to, guest);
         self.check_one_place(to);
         Ok(())

@@ -10,8 +10,9 @@
 //! | `network` | Raft's messages and the streams of API requests |
 //! | `engine`, `agent` | guests whose memory is one number |
 //! | `observer` | checks the catalog's deletions, and plants bugs |
-//! | `clients` | the requests of users |
+//! | `clients`, `http` | the requests of users |
 //! | `run` | the faults, and the checks after they have stopped |
+//! | `scripts` | races, refusals, a backup and a recovery, without random faults |
 //! | `scale` | counts of messages in clusters of different sizes |
 //!
 //! A seed fixes the whole run. A failure prints the events that led to it; `FARFORK_LOG` adds the nodes' logs.
@@ -22,6 +23,7 @@ mod engine;
 #[expect(dead_code, reason = "Raft's own tests use the rest")]
 #[path = "../../../consensus/tests/raft/fickle.rs"]
 mod fickle;
+mod http;
 mod network;
 mod observer;
 mod process;
@@ -29,6 +31,7 @@ mod run;
 mod runtime;
 mod scale;
 mod scheduler;
+mod scripts;
 mod sys;
 mod world;
 
@@ -36,6 +39,7 @@ use std::collections::BTreeMap;
 
 use observer::Bug;
 use scheduler::simulate;
+use scripts::Script;
 use world::Scenario;
 
 /// Number of seeds within which a planted bug must be found.
@@ -67,7 +71,7 @@ fn nothing_is_lost_duplicated_or_leaked_and_copies_converge() {
     println!("held: {seeds} simulated clusters lost, duplicated and leaked nothing: {counts:?}");
     // A few seeds may lack any one of the rarer events.
     let rare = if seeds >= 30 {
-        "rollback snapshot mount flush job crash partition repair drain stop move-writer Surplus"
+        "adopt lifetime rollback snapshot mount flush job crash partition repair drain stop move-writer Surplus"
     } else {
         ""
     };
@@ -112,13 +116,57 @@ fn messages_of_a_node_do_not_grow_with_the_cluster() {
     }
 }
 
-fn assert_found(bug: Bug, symptom: &str) {
+fn assert_passes(script: Script) {
     let first = first_seed();
-    for seed in first..first + SEEDS_FOR_A_BUG {
-        if let Some(violation) =
-            simulate(seed, Scenario::Faults(Some(bug))).violation.filter(|violation| violation.contains(symptom))
-        {
-            return println!("{bug:?}: found with seed {seed}, after {} others: {violation}", seed - first);
+    for seed in first..first + seeds(1, 20) {
+        let report = simulate(seed, Scenario::Script(script));
+        if let Some(violation) = report.violation {
+            panic!("FARFORK_SEED={seed}: {violation}\n{}", report.events.join("\n"));
+        }
+    }
+}
+
+mod scripted {
+    use super::*;
+
+    #[test]
+    fn a_new_lifetime_survives_concurrent_operations() {
+        assert_passes(Script::Lifetimes);
+    }
+
+    #[test]
+    fn no_label_changes_the_kind_of_a_machine() {
+        assert_passes(Script::Labels);
+    }
+
+    #[test]
+    fn a_name_has_one_machine() {
+        assert_passes(Script::Names);
+    }
+
+    #[test]
+    fn a_refused_adoption_moves_nothing() {
+        assert_passes(Script::Adoption);
+    }
+
+    #[test]
+    fn a_restore_finds_names_and_keeps_them_unique() {
+        assert_passes(Script::Backup);
+    }
+
+    #[test]
+    fn stores_bring_back_all_writes_after_a_recovery() {
+        assert_passes(Script::Recovery);
+    }
+}
+
+/// Searches for a planted bug. `recorded_seed` has found it before, but a change to the nodes can give a seed another course.
+fn assert_found(bug: Bug, symptom: &str, recorded_seed: u64) {
+    let first = first_seed();
+    for (misses, seed) in std::iter::once(recorded_seed).chain(first..first + SEEDS_FOR_A_BUG).enumerate() {
+        let violation = simulate(seed, Scenario::Faults(Some(bug))).violation;
+        if let Some(violation) = violation.filter(|violation| violation.contains(symptom)) {
+            return println!("{bug:?}: found with seed {seed}, after {misses} others: {violation}");
         }
     }
     panic!("{bug:?} was not found with {SEEDS_FOR_A_BUG} seeds from FARFORK_SEED={first}");
@@ -129,51 +177,51 @@ mod finds {
 
     #[test]
     fn a_repair_that_deletes_paused_machines() {
-        assert_found(Bug::ForgetsRepairs, "was deleted as removed");
+        assert_found(Bug::ForgetsRepairs, "was deleted as removed", 1);
     }
 
     #[test]
     fn deletion_of_another_clusters_files() {
-        assert_found(Bug::OwnsEverything, "of another cluster");
+        assert_found(Bug::OwnsEverything, "of another cluster", 1);
     }
 
     #[test]
     fn deletion_by_a_stale_replica() {
-        assert_found(Bug::DeletesByStaleState, "was deleted as removed");
+        assert_found(Bug::DeletesByStaleState, "was deleted as removed", 1);
     }
 
     #[test]
     fn deletion_of_a_file_before_its_record() {
-        assert_found(Bug::DropsHolds, "is on no disk");
+        assert_found(Bug::DropsHolds, "is on no disk", 1);
     }
 
     #[test]
     fn an_unconfirmed_trim() {
-        assert_found(Bug::TrimsUnconfirmed, "was trimmed");
+        assert_found(Bug::TrimsUnconfirmed, "was trimmed", 1);
     }
 
     #[test]
     fn files_that_are_never_deleted() {
-        assert_found(Bug::NeverStamps, "leaked");
+        assert_found(Bug::NeverStamps, "leaked", 1);
     }
 
     #[test]
     fn removal_of_a_base_that_is_in_use() {
-        assert_found(Bug::IgnoresReferences, "refers to it");
+        assert_found(Bug::IgnoresReferences, "refers to it", 1);
     }
 
     #[test]
     fn a_repeated_request_that_starts_a_second_job() {
-        assert_found(Bug::IgnoresKeys, "two jobs");
+        assert_found(Bug::IgnoresKeys, "two jobs", 1);
     }
 
     #[test]
     fn copies_in_one_zone() {
-        assert_found(Bug::IgnoresZones, "zones");
+        assert_found(Bug::IgnoresZones, "zones", 1);
     }
 
     #[test]
     fn a_moved_machine_that_also_runs_at_its_source() {
-        assert_found(Bug::IgnoresHandovers, "runs on the hosts");
+        assert_found(Bug::IgnoresHandovers, "runs on the hosts", 1);
     }
 }

@@ -125,8 +125,11 @@ impl Storage for Observer {
                 if let File::Image(name) = &file
                     && (self.has(Bug::OwnsEverything) || self.has(Bug::ForgetsRepairs) && is_own_pause())
                 {
-                    *stamp =
-                        Some(format!("{}/{}", Executor::outputs_stamp(self.world.root.fingerprint().0, self.node), name.name));
+                    *stamp = Some(format!(
+                        "{}/{}",
+                        Executor::outputs_stamp(self.world.authority.root().fingerprint().0, self.node),
+                        name.name
+                    ));
                 }
             }
             Ok(files)

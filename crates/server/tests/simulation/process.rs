@@ -12,7 +12,7 @@ use control::state::Resources;
 use control::state::format::{LOG_FORMAT, WITH_CATALOG};
 use control::{State, Timing};
 use coordinator::Services;
-use identity::{Identity, Role, Trust};
+use identity::{Authority, Identity, Role, Trust};
 use membership::{Membership, Parts, Settings, labels};
 use node::engine::named::SavedImages;
 use node::{DataDirectory, Network, Service, TrustStore};
@@ -95,7 +95,7 @@ impl Process {
             connector: Box::new(links),
             identity,
             trust: Trust::new(),
-            root: world.root.clone(),
+            root: world.authority.root().clone(),
         };
         let timing = Timing::default();
         let settings = Settings {
@@ -107,7 +107,12 @@ impl Process {
             voters: Vec::new(),
             join_secret_file: None,
         };
-        let member = Arc::new(Membership::new(parts, settings));
+        let mut member = Membership::new(parts, settings);
+        if host == 0 {
+            let authority = Authority::from_pem(world.authority.root_pem(), &world.authority.key_pem()).unwrap();
+            member = member.with_authority(authority);
+        }
+        let member = Arc::new(member);
 
         let services = Arc::clone(app.services());
         let observe = |inner| Observer::wrap(world, host, node, inner);

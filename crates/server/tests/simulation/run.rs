@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::wire::{KillRequest, ResultsQuery};
+use api::wire::{KillRequest, MachinesAnswer, ResultsQuery};
 use control::catalog::{COPIES, Catalog, Content, File, Object, names};
 use control::state::{ImageKey, JobId, Life, Role};
 use control::{Command, State};
@@ -42,7 +42,7 @@ pub(crate) async fn run(world: Arc<World>) -> Outcome {
     reach(world, "the cluster starts", |process| async move {
         is_healthy(&process).await?;
         process.build().await?;
-        process.create_volume().await
+        process.create_volume().await.map(drop)
     })
     .await?;
 
@@ -77,6 +77,7 @@ pub(crate) async fn run(world: Arc<World>) -> Outcome {
     reach(world, "jobs finish", check_jobs).await?;
     reach(world, "copies converge", have_converged).await?;
     reach(world, "all machines run", resume_all).await?;
+    reach(world, "machines have their names and lifetimes", check_terms).await?;
     if world.bug == Some(Bug::IgnoresReferences) {
         reach(world, "bases are removed", remove_bases).await?;
     }
@@ -85,7 +86,7 @@ pub(crate) async fn run(world: Arc<World>) -> Outcome {
     // A node holds a copy whose sender has failed for ten minutes, or until it restarts. Most runs save that time.
     if world.below(8) > 0 && try_for(world, "everything is removed", RESTART_AFTER, remove_all).await.is_err() {
         for host in world.processes().into_iter().map(|process| process.host).collect::<Vec<_>>() {
-            world.reach(host, host).unwrap().crash();
+            world.process(host).crash();
             Process::start(world, host).await;
         }
     }
@@ -147,9 +148,9 @@ async fn fault(world: Arc<World>, host: usize) {
         let hosts = world.hosts.lock();
         (hosts[host].node, hosts[host].is_voter, hosts.iter().all(|host| !host.is_destroyed))
     };
-    let crash = || world.reach(host, host).unwrap().crash();
+    let crash = || world.process(host).crash();
     let has_surplus = || {
-        let objects = Catalog::of(&world.reach(host, host).unwrap().state()).objects();
+        let objects = Catalog::of(&world.process(host).state()).objects();
         objects.iter().any(|object| matches!(object.content, Content::Paused(..)) && object.holders.len() > COPIES)
     };
     // A planted bug gets more of the faults that expose it, so that few seeds find it.
@@ -171,7 +172,7 @@ async fn fault(world: Arc<World>, host: usize) {
             world.event("full disk", host, "");
             world.set_full(host, true);
             // The node cannot fetch a file again that it loses now, but the cluster goes on counting that copy.
-            lose_files(&world.reach(host, host).unwrap());
+            lose_files(&world.process(host));
             sleep(TRIM_DURATION_MAX * 2).await;
             collect_garbage(&world, false).await;
             world.pause(10_000).await;
@@ -186,7 +187,7 @@ async fn fault(world: Arc<World>, host: usize) {
         }
         5..=7 if !is_voter => {
             world.event("repair", host, "");
-            let jobs: Vec<JobId> = world.reach(host, host).unwrap().state().jobs.keys().copied().collect();
+            let jobs: Vec<JobId> = world.process(host).state().jobs.keys().copied().collect();
             crash();
             world.pause(5000).await;
             let new = NodeId::from_uuid(world.uuid());
@@ -218,7 +219,7 @@ async fn fault(world: Arc<World>, host: usize) {
                 process.services.shutdown.preserve_machines(Duration::from_secs(20)).await;
                 Ok(())
             };
-            world.reach(host, host).unwrap().run(preserve).await.unwrap_or_default();
+            world.process(host).run(preserve).await.unwrap_or_default();
             crash();
             world.pause(10_000).await;
             Process::start(&world, host).await;
@@ -381,6 +382,26 @@ async fn resume_all(process: Arc<Process>) -> Outcome {
         world.machines.lock().iter().filter(|(_, of)| !of.is_killed && !of.may_be_lost).map(|(id, _)| *id).collect();
     let is_lost = |id: &MachineId| processes.iter().all(|process| process.engine.memory_of(*id).is_none());
     expected.into_iter().find(is_lost).map_or(Ok(()), |id| Err(format!("machine {id} is lost")))
+}
+
+/// Checks that each running machine still has the name and the lifetime that were acknowledged.
+async fn check_terms(first: Arc<Process>) -> Outcome {
+    let listed: MachinesAnswer = first.get("/v1/machines").await?;
+    if !listed.unheard.is_empty() {
+        return Err(format!("some nodes have not listed their machines: {:?}", listed.unheard));
+    }
+
+    let known_machines = first.world.machines.lock();
+    for machine in listed.machines.iter().filter(|machine| machine.ended.is_none()) {
+        let Some(known) = known_machines.get(&machine.id).filter(|known| !known.is_killed) else { continue };
+        if machine.name != known.name {
+            return Err(format!("machine {} is named {:?} instead of {:?}", machine.id, machine.name, known.name));
+        }
+        if known.has_lifetime && machine.ends_unix_ms.is_none() {
+            return Err(format!("machine {} has lost its lifetime", machine.id));
+        }
+    }
+    Ok(())
 }
 
 /// Returns the bases of diffs that have both a record and an image.

@@ -56,6 +56,7 @@ fn run_cluster(seed: u64, scenario: Scenario, directory: &Path) -> Report {
     let run = match scenario {
         Scenario::Faults(_) => driver.tokio().spawn(crate::run::run(Arc::clone(&world))),
         Scenario::Scale(_) => driver.tokio().spawn(crate::scale::run(Arc::clone(&world))),
+        Scenario::Script(script) => driver.tokio().spawn(crate::scripts::run(Arc::clone(&world), script)),
     };
     let mut runtimes: Vec<Option<Runtime>> = world.hosts.lock().iter().map(|_| None).collect();
     while !run.is_finished() && world.violation.lock().is_none() {

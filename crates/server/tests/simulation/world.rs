@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use control::catalog::File;
 use control::state::JobId;
-use identity::{Authority, Root};
+use identity::Authority;
 use parking_lot::Mutex;
 use store::Store;
 use store::fault::Operation;
@@ -22,6 +22,7 @@ use crate::fickle::VolatileDisk;
 use crate::observer::Bug;
 use crate::process::Process;
 use crate::scheduler::now;
+use crate::scripts::Script;
 
 /// The directories whose disks are full. The store's hook applies to the whole test process.
 static FULL: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
@@ -66,6 +67,8 @@ pub(crate) enum Scenario {
     Faults(Option<Bug>),
     /// Counts the messages of a cluster with this many hosts.
     Scale(usize),
+    /// A script on three voters and a learner.
+    Script(Script),
 }
 
 /// A machine whose ID a user was given.
@@ -77,7 +80,11 @@ pub(crate) struct KnownMachine {
     pub(crate) starts: u64,
     /// Whether its host has crashed under it, or it was handed over to a node that may have failed.
     pub(crate) may_be_lost: bool,
+    /// Whether a user has asked to kill it, or it was adopted.
     pub(crate) is_killed: bool,
+    pub(crate) name: Option<String>,
+    /// Whether a lifetime was acknowledged.
+    pub(crate) has_lifetime: bool,
     /// The file of its pause, once that was acknowledged.
     pub(crate) paused: Option<File>,
 }
@@ -85,7 +92,7 @@ pub(crate) struct KnownMachine {
 pub(crate) struct World {
     pub(crate) scenario: Scenario,
     pub(crate) bug: Option<Bug>,
-    pub(crate) root: Root,
+    pub(crate) authority: Authority,
     pub(crate) rng: Mutex<fastrand::Rng>,
     /// Seeds for the threads of blocking calls.
     pub(crate) thread_seeds: Mutex<fastrand::Rng>,
@@ -118,6 +125,7 @@ impl World {
         let (bug, size) = match scenario {
             Scenario::Faults(bug) => (bug, None),
             Scenario::Scale(hosts) => (None, Some(hosts)),
+            Scenario::Script(_) => (None, Some(4)),
         };
         store::fault::set_hook(Some(Arc::new(|operation, path| {
             let grows = matches!(operation, Operation::Create | Operation::Write { .. });
@@ -157,7 +165,7 @@ impl World {
         Arc::new(Self {
             scenario,
             bug,
-            root: Authority::generate().unwrap().root().clone(),
+            authority: Authority::generate().unwrap(),
             hosts: Mutex::new((0..size.unwrap_or_else(|| rng.usize(4..=5))).map(host).collect()),
             thread_seeds: Mutex::new(rng.fork()),
             rng: Mutex::new(rng),
@@ -196,7 +204,7 @@ impl World {
         tokio::time::sleep(Duration::from_millis(ms)).await;
     }
 
-    pub(crate) fn event(&self, kind: &'static str, host: usize, detail: impl Display) {
+    pub(crate) fn event(&self, kind: &str, host: usize, detail: impl Display) {
         *self.counts.lock().entry(kind.to_owned()).or_default() += 1;
         self.events.lock().push(format!("{:8.3} s  host {host}: {kind} {detail}", now().as_secs_f64()));
     }
@@ -212,6 +220,15 @@ impl World {
 
     pub(crate) fn processes(&self) -> Vec<Arc<Process>> {
         self.hosts.lock().iter().filter_map(|host| host.process.clone()).collect()
+    }
+
+    pub(crate) fn host_count(&self) -> usize {
+        self.hosts.lock().len()
+    }
+
+    /// Returns the process on a host that is running.
+    pub(crate) fn process(&self, host: usize) -> Arc<Process> {
+        self.reach(host, host).expect("the host is running")
     }
 
     /// Returns the process on host `to`, if a message from host `from` arrives there.

@@ -1,0 +1,164 @@
+//! An acknowledged change to a machine stays, and a refused one changes nothing.
+
+use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use futures_util::future::{join, join_all};
+use serde_json::json;
+use tokio::task::spawn_blocking;
+use types::MachineId;
+
+use super::{branch, expect_refusal, fork, host_of, other_host, write, writing_to};
+use crate::clients::{DAY_MS, Outcome, text};
+use crate::process::Process;
+
+/// The start of a request, relative to the operation with which it races.
+#[derive(Clone, Copy, Debug)]
+enum Delay {
+    /// After this many blocking calls. A local operation may consist of nothing else, and then takes no virtual time.
+    Calls(usize),
+    /// After a random time of at most this many milliseconds.
+    Time(u64),
+}
+
+/// Changes a machine's lifetime during each operation that replaces the machine's entry.
+pub(super) async fn race_lifetimes(process: Arc<Process>) -> Outcome {
+    for operation in ["rollback", "adopt", "pause", "move"] {
+        for delay in [Delay::Calls(0), Delay::Calls(1), Delay::Calls(2), Delay::Calls(4), Delay::Time(40), Delay::Time(300)] {
+            race_lifetime(&process, operation, delay).await.map_err(|error| format!("{operation}, {delay:?}: {error}"))?;
+        }
+    }
+    Ok(())
+}
+
+async fn race_lifetime(process: &Process, operation: &str, delay: Delay) -> Outcome {
+    let id = fork(process, process.host, json!({ "terms": { "lifetime_ms": DAY_MS } })).await?;
+    let mut request = json!({});
+    match operation {
+        "rollback" => process.operate(id, "checkpoint", json!({})).await?,
+        "adopt" => request["child"] = json!(branch(process, id, process.host, json!({})).await?),
+        _ => {}
+    }
+
+    let extending = async {
+        match delay {
+            Delay::Time(ms_max) => process.world.pause(ms_max).await,
+            Delay::Calls(count) => {
+                for _ in 0..count {
+                    spawn_blocking(|| ()).await.map_err(text)?;
+                }
+            }
+        }
+        process.operate(id, "lifetime", json!({ "lifetime_ms": 2 * DAY_MS })).await
+    };
+    let (extended, operated) = join(extending, process.operate(id, operation, request)).await;
+    operated?;
+    match operation {
+        "pause" => process.operate(id, "resume", json!({})).await?,
+        "move" => {}
+        // The machine has stayed on its node, so there is no reason for a refusal.
+        _ => extended.clone()?,
+    }
+
+    let expected_days = if extended.is_ok() { 2 } else { 1 };
+    let days = remaining_days(process, id).await?;
+    if days != expected_days {
+        return Err(format!("machine {id} has {days} days left, but its extension to 2 days has returned {extended:?}"));
+    }
+    process.kill(id).await
+}
+
+/// Lifetimes follow the monotonic clock, which is not simulated. So they are long, and rounded.
+async fn remaining_days(process: &Process, id: MachineId) -> Result<u64, String> {
+    let ends_unix_ms = process.show(&id.to_string()).await?.ends_unix_ms.ok_or("the machine has no lifetime")?;
+    let now_unix_ms = SystemTime::now().duration_since(UNIX_EPOCH).map_err(text)?.as_secs() * 1000;
+    Ok((ends_unix_ms.saturating_sub(now_unix_ms) + DAY_MS / 2) / DAY_MS)
+}
+
+/// Forks with the labels that nodes give to their own machines. Each is either refused, or leaves an ordinary machine.
+pub(super) async fn try_internal_labels(process: Arc<Process>) -> Outcome {
+    let world = &process.world;
+    for label in ["farfork.build", "farfork.volume-helper", "farfork.diff", "farfork.job"] {
+        for host in [process.host, other_host(world, process.host)] {
+            match fork(&process, host, json!({ "terms": { "labels": { label: "x" } } })).await {
+                Ok(id) => {
+                    for operation in ["move", "pause", "resume"] {
+                        process.operate(id, operation, json!({})).await.map_err(|error| format!("with {label}: {error}"))?;
+                    }
+                    process.kill(id).await?;
+                }
+                refused => expect_refusal(refused, label)?,
+            }
+
+            if world.processes().iter().any(|other| !other.engine.machines().is_empty()) {
+                return Err(format!("a fork with {label} has left a machine"));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Forks with one name through two nodes at once, and tries to take the name after each operation on the winner.
+pub(super) async fn contend_for_a_name(process: Arc<Process>) -> Outcome {
+    let world = &process.world;
+    let fork_on = |host: usize| {
+        world.process(host).run(move |process| async move {
+            process.world.pause(100).await;
+            fork(&process, host, json!({ "name": "work" })).await
+        })
+    };
+
+    let outcomes = join_all([process.host, other_host(world, process.host)].map(fork_on)).await;
+    let id = match outcomes[..] {
+        [Ok(id), Err(_)] | [Err(_), Ok(id)] => id,
+        _ => return Err(format!("two forks with one name have returned {outcomes:?}")),
+    };
+
+    let child = branch(&process, id, world.below(world.host_count()), json!({ "name": "child" })).await?;
+    for operation in ["checkpoint", "rollback", "adopt", "move", "pause", "resume"] {
+        let request = if operation == "adopt" { json!({ "child": child }) } else { json!({}) };
+        process.operate(id, operation, request).await?;
+
+        let second = fork_on(world.below(world.host_count())).await;
+        expect_refusal(second, "is taken").map_err(|error| format!("after {operation}: {error}"))?;
+        if operation != "pause" && process.show("work").await?.id != id {
+            return Err(format!("after {operation}, the name belongs to another machine than {id}"));
+        }
+    }
+
+    // A name ends with its machine, and with the ID of an adopted child.
+    process.kill(id).await?;
+    for name in ["work", "child"] {
+        fork(&process, process.host, json!({ "name": name })).await?;
+    }
+    Ok(())
+}
+
+/// Asks for adoptions of machines on another node. Only the one that is allowed may move its child.
+pub(super) async fn refuse_adoptions(process: Arc<Process>) -> Outcome {
+    let world = &process.world;
+    let away = other_host(world, process.host);
+    let parent = fork(&process, process.host, json!({})).await?;
+    let child = branch(&process, parent, away, json!({})).await?;
+    let stranger = fork(&process, away, json!({})).await?;
+    let local_writer = branch(&process, parent, process.host, writing_to(&process.create_volume().await?)).await?;
+    let remote_writer = branch(&process, parent, away, writing_to(&process.create_volume().await?)).await?;
+
+    let cases = [(parent, remote_writer, "volume"), (local_writer, child, "volume"), (parent, stranger, "lineage")];
+    for (replaced, successor, cause) in cases {
+        expect_refusal(process.operate(replaced, "adopt", json!({ "child": successor })).await, cause)?;
+
+        let starts = world.machines.lock()[&successor].starts;
+        if starts > 0 || host_of(world, successor)? != away || host_of(world, replaced)? != process.host {
+            return Err(format!("the refused adoption of {successor} by {replaced} has moved a machine"));
+        }
+    }
+
+    write(world, child).await?;
+    let memory = world.machines.lock()[&child].memory;
+    process.operate(parent, "adopt", json!({ "child": child })).await?;
+    if process.engine.memory_of(parent) != Some(memory) || host_of(world, child).is_ok() {
+        return Err(format!("machine {child} has not taken the place of {parent}"));
+    }
+    Ok(())
+}
