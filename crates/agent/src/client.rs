@@ -1,8 +1,8 @@
 //! Async client for a guest's agent, over any stream. The agent is trusted only for information about its own guest.
 
 use crate::protocol::{
-    Exec, FRAME_MAX, Failed, FromAgent, LONG_MAX, NO_IMAGE_DEFAULTS, OOM_KILLS_MAX, PIECE, REVISION_LONG, REVISION_STREAMING,
-    ToAgent, VERSION, body_len, decode, encode, encode_long,
+    Control, Exec, FRAME_MAX, Failed, FromAgent, LONG_MAX, NO_IMAGE_DEFAULTS, OOM_KILLS_MAX, PIECE, REVISION_CONTROL,
+    REVISION_LONG, REVISION_STREAMING, SessionName, ToAgent, VERSION, body_len, decode, encode, encode_long,
 };
 use crate::sandbox::Spawn;
 use thiserror::Error;
@@ -166,6 +166,28 @@ impl<S: AsyncRead + AsyncWrite> Guest<S> {
             self.sender.send_frame(&frame).await?;
         }
         Ok(())
+    }
+
+    /// Gives this connection a unique name for [`Self::control`], and returns it. Returns `None` if the agent is too old.
+    ///
+    /// # Errors
+    /// [`GuestError`] if the connection closes.
+    pub async fn name_session(&mut self, name: SessionName) -> Result<Option<SessionName>, GuestError> {
+        if self.revision().await? < REVISION_CONTROL {
+            return Ok(None);
+        }
+        self.sender.send(&ToAgent::NameSession(name)).await?;
+        self.receiver.receive().await?;
+        Ok(Some(name))
+    }
+
+    /// Controls the program that runs on another connection.
+    ///
+    /// # Errors
+    /// [`GuestError`] if either connection has closed.
+    pub async fn control(&mut self, session: SessionName, control: Control) -> Result<(), GuestError> {
+        self.sender.send(&ToAgent::Control { session, control }).await?;
+        self.receiver.receive().await.map(drop)
     }
 
     /// Returns whether the machine has the default user and working directory of a container image.

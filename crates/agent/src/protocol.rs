@@ -35,7 +35,7 @@ pub const GROW_ROOT: &str = "FARFORK_GROW_ROOT";
 /// The protocol version of this build.
 pub const VERSION: u16 = 1;
 /// The protocol revision that this build supports. Each revision adds messages without changing [`VERSION`].
-pub const REVISION: u16 = 10;
+pub const REVISION: u16 = 11;
 /// First revision with long messages, the container image's default user and directory, and sparse file transfer.
 pub const REVISION_LONG: u16 = 2;
 /// First revision with spawned programs and single-file operations.
@@ -52,6 +52,8 @@ pub const REVISION_COMPARE: u16 = 8;
 pub const REVISION_COMMANDS: u16 = 9;
 /// First revision that installs the CA for secrets.
 pub const REVISION_TRUST: u16 = 9;
+/// First revision in which a signal or a hang-up can overtake a program's unread input.
+pub const REVISION_CONTROL: u16 = 11;
 /// Maximum size of a frame's body, in bytes.
 pub const FRAME_MAX: usize = 64 << 10;
 /// Maximum bytes of stream data (output or file content) in one frame.
@@ -223,6 +225,38 @@ pub enum ToAgent {
     InspectFile(FileOrder),
     /// Starts or observes the main program of a container.
     Workload(WorkloadRequest),
+    /// Names this connection for [`ToAgent::Control`]. Response: [`FromAgent::Done`].
+    NameSession(SessionName),
+    /// Controls the program of another connection, however much of its input is unread. Response: [`FromAgent::Done`].
+    Control {
+        /// The name of that connection.
+        session: SessionName,
+        /// The action.
+        control: Control,
+    },
+}
+
+/// The name of a connection. The host chooses it, because a rollback would make the guest repeat its names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct SessionName(pub [u8; 16]);
+
+/// An action on a running program that must not wait behind its input.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Control {
+    /// Sends this signal to the program's process group.
+    Signal(i32),
+    /// Closes the program's stdout and stderr, or hangs up its terminal.
+    CloseOutput,
+}
+
+impl From<Control> for ToAgent {
+    /// Returns the message with the same effect on the program's own connection.
+    fn from(control: Control) -> Self {
+        match control {
+            Control::Signal(number) => Self::Signal(number),
+            Control::CloseOutput => Self::DataEnd,
+        }
+    }
 }
 
 /// A message from the agent to the host.

@@ -9,7 +9,7 @@
 
 use std::collections::VecDeque;
 use std::fs::File;
-use std::io::{Read, Write};
+use std::io::{PipeReader, Read, Write};
 use std::net::Shutdown;
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::{Duration, Instant};
@@ -58,6 +58,7 @@ pub(super) struct Attached {
 enum Source {
     Host,
     HostWritable,
+    Control,
     End,
     Input,
     Output(usize),
@@ -71,15 +72,15 @@ impl Attached {
     }
 
     /// Forwards output to the host and input to the program until the program exits. If the host disconnects, the program keeps
-    /// running and its output is discarded, so that it does not block.
-    pub(super) fn relay(&mut self, stream: &mut VsockStream) -> Result<(), FrameError> {
+    /// running and its output is discarded, so that it does not block. `controls` has the messages from other sessions.
+    pub(super) fn relay(&mut self, stream: &mut VsockStream, controls: Option<&PipeReader>) -> Result<(), FrameError> {
         let mut lost: Option<FrameError> = None;
         // Limit the bytes that descendants may still write after the program exits. The program's own output has no limit.
         let mut left_to_drain = DRAINED_MAX;
         loop {
             // The program's stdout and stderr are read only while no earlier output is waiting to be sent to the host.
             let was_reading = self.unsent.is_empty();
-            let ready = self.wait(stream.as_fd(), lost.is_none());
+            let ready = self.wait(stream.as_fd(), controls, lost.is_none());
             for source in &ready {
                 let result = match source {
                     Source::End => {
@@ -96,6 +97,10 @@ impl Attached {
                     Source::HostWritable => self.send_unsent(stream),
                     Source::Host if lost.is_none() => receive(stream).map(|message| self.handle_message(message)),
                     Source::Host => Ok(()),
+                    Source::Control => match controls {
+                        Some(mut pipe) => receive(&mut pipe).map(|message| self.handle_message(message)),
+                        None => Ok(()),
+                    },
                 };
                 if let Err(error) = result {
                     self.lose_host(stream);
@@ -127,12 +132,16 @@ impl Attached {
     }
 
     /// Waits for events. After the program has exited, waits only until the drain deadline.
-    fn wait(&self, stream: std::os::fd::BorrowedFd<'_>, has_host: bool) -> Vec<Source> {
+    fn wait(&self, stream: std::os::fd::BorrowedFd<'_>, controls: Option<&PipeReader>, has_host: bool) -> Vec<Source> {
         let mut sources = Vec::with_capacity(5);
         let mut fds = Vec::with_capacity(5);
         if has_host && self.pending.len() < PENDING_MAX {
             sources.push(Source::Host);
             fds.push(PollFd::from_borrowed_fd(stream, PollFlags::IN));
+        }
+        if let Some(pipe) = controls {
+            sources.push(Source::Control);
+            fds.push(PollFd::new(pipe, PollFlags::IN));
         }
         if !self.unsent.is_empty() {
             sources.push(Source::HostWritable);

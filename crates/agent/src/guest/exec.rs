@@ -12,6 +12,7 @@ use rustix::pty::OpenptFlags;
 use vsock::VsockStream;
 
 use super::attached::Attached;
+use super::controls::Inbox;
 use super::main_process::MainProcess;
 use super::reaper::pid_of;
 use super::response::{failed, refused, respond};
@@ -22,12 +23,17 @@ use crate::protocol::{Exec, FrameError, FromAgent, ImageDefaults, MAIN_MESSAGE_M
 use crate::sys;
 
 /// Runs a program for a session.
-pub(super) fn run(guest: &Guest, stream: &mut VsockStream, program: &Exec) -> Result<(), FrameError> {
+pub(super) fn run(
+    guest: &Guest,
+    stream: &mut VsockStream,
+    inbox: Option<&Inbox<'_>>,
+    program: &Exec,
+) -> Result<(), FrameError> {
     match start(guest, program) {
         Ok(Running::Detached(pid)) => send(stream, &FromAgent::Started { pid }),
         Ok(Running::Attached(program)) => {
             let mut attached = Attached::new(program);
-            let ended = attached.relay(stream);
+            let ended = attached.relay(stream, inbox.map(|inbox| &inbox.pipe));
             let exit = guest.reaper.wait(attached.pid);
             attached.leave_running();
             ended.and_then(|()| send(stream, &FromAgent::Exited(exit)))
@@ -42,12 +48,17 @@ pub(super) fn name_of(program: &Exec) -> &str {
 }
 
 /// Runs a program with the container image's user and working directory as defaults.
-pub(super) fn run_as_image(guest: &Guest, stream: &mut VsockStream, program: Exec) -> Result<(), FrameError> {
+pub(super) fn run_as_image(
+    guest: &Guest,
+    stream: &mut VsockStream,
+    inbox: Option<&Inbox<'_>>,
+    program: Exec,
+) -> Result<(), FrameError> {
     let Some(ImageDefaults { directory, user }) = guest.of_image() else {
         return send(stream, &refused(crate::protocol::NO_IMAGE_DEFAULTS));
     };
     let (directory, user) = (program.directory.clone().or(directory), program.user.clone().or(user));
-    run(guest, stream, &Exec { directory, user, ..program })
+    run(guest, stream, inbox, &Exec { directory, user, ..program })
 }
 
 /// Starts the warm main process.

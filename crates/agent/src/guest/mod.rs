@@ -15,6 +15,7 @@ mod changes;
 mod commands;
 mod compare;
 mod container;
+mod controls;
 mod copy;
 mod dial;
 mod entries;
@@ -85,6 +86,7 @@ struct Guest {
     mounts: Mutex<build::Mounts>,
     volumes: volumes::Volumes,
     commands: commands::Commands,
+    controls: controls::Controls,
     trust: trust::Trust,
     changes: Arc<changes::Changes>,
 }
@@ -144,6 +146,7 @@ pub fn main() -> ExitCode {
         mounts: Mutex::default(),
         volumes: volumes::Volumes::default(),
         commands: commands::Commands::default(),
+        controls: controls::Controls::default(),
         trust: trust::Trust::default(),
     };
     let guest = Arc::new(guest);

@@ -4,6 +4,7 @@ use std::io;
 
 use vsock::VsockStream;
 
+use super::controls::Inbox;
 use super::response::{failed, refused, respond};
 use super::{Guest, build, commands, compare, dial, entries, etc, exec, files, gate, identity, log, programs, workload};
 use crate::protocol::{
@@ -34,12 +35,14 @@ fn serve_requests(guest: &Guest, stream: &mut VsockStream) -> Result<(), FrameEr
     if version != VERSION {
         return send(stream, &refused(&format!("this agent uses protocol version {VERSION}, not {version}")));
     }
+
+    let mut inbox = None;
     loop {
         let request = match receive(stream)? {
             ToAgent::Long { bytes } => receive_long(stream, bytes)?,
             request => request,
         };
-        serve_one(guest, stream, request)?;
+        serve_one(guest, stream, &mut inbox, request)?;
     }
 }
 
@@ -51,7 +54,12 @@ fn receive_long(stream: &mut VsockStream, bytes: u32) -> Result<ToAgent, FrameEr
     decode(&receive_pieces(stream, bytes)?)
 }
 
-fn serve_one(guest: &Guest, stream: &mut VsockStream, request: ToAgent) -> Result<(), FrameError> {
+fn serve_one<'a>(
+    guest: &'a Guest,
+    stream: &mut VsockStream,
+    inbox: &mut Option<Inbox<'a>>,
+    request: ToAgent,
+) -> Result<(), FrameError> {
     // Requests that run user code are rejected until the machine has its identity. From then on, the host may run a command
     // before it opens the gate, to warm up a spare child.
     let is_gated = match guest.phase() {
@@ -92,8 +100,16 @@ fn serve_one(guest: &Guest, stream: &mut VsockStream, request: ToAgent) -> Resul
             Ok(found) => send(stream, &FromAgent::Gated { found }),
             Err(error) => send(stream, &failed("closing the gate", &error)),
         },
-        ToAgent::Exec(program) => exec::run(guest, stream, &program),
-        ToAgent::ExecAsImage(program) => exec::run_as_image(guest, stream, program),
+        ToAgent::Exec(program) => exec::run(guest, stream, inbox.as_ref(), &program),
+        ToAgent::ExecAsImage(program) => exec::run_as_image(guest, stream, inbox.as_ref(), program),
+        ToAgent::NameSession(name) => match guest.controls.open(name) {
+            Ok(opened) => {
+                *inbox = Some(opened);
+                send(stream, &FromAgent::Done)
+            }
+            Err(error) => send(stream, &failed("naming the session", &error)),
+        },
+        ToAgent::Control { session, control } => respond(stream, guest.controls.deliver(session, control)),
         ToAgent::Image(of_image) => {
             let is_first = guest.of_image.lock().replace(of_image).is_none();
             // Replace the container image's DNS server only in a freshly booted guest. A template that is derived from a

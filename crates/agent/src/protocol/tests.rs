@@ -37,7 +37,9 @@ fn only_long_messages_are_split() {
 #[test]
 fn encodings_are_stable() {
     let exec = Exec { arguments: vec!["a".into()], has_input: true, ..Exec::default() };
-    let to: [(ToAgent, &[u8]); 17] = [
+    let session = SessionName([43; 16]);
+    let close_output = [&[44_u8][..], &session.0[..], &[1][..]].concat();
+    let to: [(ToAgent, &[u8]); 19] = [
         (ToAgent::Hello { version: 1 }, &[0, 1]),
         (ToAgent::Exec(exec.clone()), &[4, 1, 1, b'a', 0, 0, 0, 0, 1, 0]),
         (ToAgent::StdinEnd, &[6]),
@@ -55,6 +57,8 @@ fn encodings_are_stable() {
         (ToAgent::Build(BuildRequest::Unmount), &[30, 3]),
         (ToAgent::FreezeVolumes, &[33]),
         (ToAgent::FinishMounts, &[39]),
+        (ToAgent::NameSession(session), &[43; 17]),
+        (ToAgent::Control { session, control: Control::CloseOutput }, close_output.as_slice()),
     ];
     for (message, bytes) in to {
         assert_eq!(&encode(&message).unwrap()[4..], bytes, "{message:?}");
