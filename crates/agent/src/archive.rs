@@ -51,20 +51,36 @@ pub fn pack<W: Write>(builder: &mut Builder<W>, source: PathBuf, name: PathBuf, 
 /// # Errors
 /// If the archive cannot be read, the entry cannot be written, or a symbolic link leads out of the directory.
 pub fn unpack_entry<R: Read>(entry: &mut Entry<'_, R>, directory: &Path) -> io::Result<bool> {
-    let name = entry.path()?.into_owned();
+    let Some(path) = destination(entry, directory)? else { return Ok(false) };
+    let unpacked = if is_file(entry) && path != directory {
+        create_parent_within(directory, &path).and_then(|()| unpack_file(entry, &path)).map(|()| true)
+    } else {
+        entry.unpack_in(directory)
+    };
+    unpacked.map_err(|error| write_error(path, &error))
+}
+
+/// Returns the path of an entry in a directory, or `None` if its name has a `..` component.
+pub(crate) fn destination<R: Read>(entry: &Entry<'_, R>, directory: &Path) -> io::Result<Option<PathBuf>> {
+    let name = entry.path()?;
     if name.components().any(|part| part == Component::ParentDir) {
-        return Ok(false);
+        return Ok(None);
     }
     let name: PathBuf = name.components().filter(|part| matches!(part, Component::Normal(_))).collect();
+    Ok(Some(directory.join(name)))
+}
+
+/// Whether an entry is a regular file. Old archives mark a directory only by a trailing slash.
+pub(crate) fn is_file<R: Read>(entry: &Entry<'_, R>) -> bool {
     let kind = entry.header().entry_type();
-    let is_file = (kind.is_file() || kind.is_gnu_sparse()) && name.file_name().is_some() && !entry.path_bytes().ends_with(b"/");
-    let path = directory.join(name);
-    let unpacked = if is_file { unpack_file(entry, directory, &path).map(|()| true) } else { entry.unpack_in(directory) };
-    unpacked.map_err(|error| {
-        let source = root_cause(&error);
-        let reason = if source.kind() == io::ErrorKind::StorageFull { "the disk is full: " } else { "" };
-        io::Error::new(source.kind(), UnpackError { path, reason, source })
-    })
+    (kind.is_file() || kind.is_gnu_sparse()) && !entry.path_bytes().ends_with(b"/")
+}
+
+/// Describes the failure to unpack an entry to `path`.
+pub(crate) fn write_error(path: PathBuf, error: &io::Error) -> io::Error {
+    let source = root_cause(error);
+    let reason = if source.kind() == io::ErrorKind::StorageFull { "the disk is full: " } else { "" };
+    io::Error::new(source.kind(), UnpackError { path, reason, source })
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -83,19 +99,23 @@ fn root_cause(mut error: &io::Error) -> io::Error {
     error.raw_os_error().map_or_else(|| io::Error::new(error.kind(), error.to_string()), io::Error::from_raw_os_error)
 }
 
-fn unpack_file<R: Read>(entry: &mut Entry<'_, R>, directory: &Path, path: &Path) -> io::Result<()> {
+fn create_parent_within(directory: &Path, path: &Path) -> io::Result<()> {
     let parent = path.parent().unwrap_or(directory);
     let existing = parent.ancestors().find(|ancestor| ancestor.symlink_metadata().is_ok()).unwrap_or(directory);
     if !existing.canonicalize()?.starts_with(directory.canonicalize()?) {
         return Err(io::Error::other("a symbolic link leads out of the destination directory"));
     }
-    fs::create_dir_all(parent)?;
+    fs::create_dir_all(parent)
+}
+
+/// Unpacks a regular file under a temporary name, and then renames it to `path`, whose parent must exist.
+pub(crate) fn unpack_file<R: Read>(entry: &mut Entry<'_, R>, path: &Path) -> io::Result<()> {
     #[cfg(target_os = "linux")]
     let writer = rustix::thread::gettid();
     // Elsewhere this runs in the command line, which makes one copy.
     #[cfg(not(target_os = "linux"))]
     let writer = rustix::process::getpid();
-    let temporary = parent.join(format!(".farfork-copy-{}", writer.as_raw_pid()));
+    let temporary = path.with_file_name(format!(".farfork-copy-{}", writer.as_raw_pid()));
     let written = entry.unpack(&temporary).and_then(|unpacked| {
         if let (Unpacked::File(file), Ok(old)) = (unpacked, path.symlink_metadata())
             && old.is_file()

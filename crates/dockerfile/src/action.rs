@@ -39,7 +39,7 @@ pub struct Run {
     pub user: Option<String>,
     /// A here-document that starts with `#!`. It has to be an executable file at [`SCRIPT_PATH`].
     pub script: Option<String>,
-    /// Mounts that exist only while the program runs.
+    /// Mounts that exist only while the program runs, sorted by path.
     pub mounts: Vec<Mount>,
     /// Whether the program may use the network.
     pub has_network: bool,

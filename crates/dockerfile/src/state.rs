@@ -137,6 +137,10 @@ impl State {
             let from = plan.origin(stage, mount::option(text, &["from"]))?;
             mount::evaluate(text, from, &self.config.working_dir, expander)
         };
+        let mut mounts = instruction.flags_named("mount").map(mount).collect::<Result<Vec<_>, _>>()?;
+        // As in BuildKit, a mount comes before those within it, which it would otherwise hide.
+        mounts.sort_by(|one, other| one.target.cmp(&other.target));
+
         let of_image = self.config.variables().filter(|(name, _)| !self.arguments.contains_key(*name));
         let of_image = of_image.map(|(name, value)| (name.to_owned(), value.to_owned()));
         Ok(Run {
@@ -146,7 +150,7 @@ impl State {
             directory: self.config.directory(),
             user: self.config.user(),
             script,
-            mounts: instruction.flags_named("mount").map(mount).collect::<Result<_, _>>()?,
+            mounts,
             has_network: instruction.flag("network") != Some("none"),
         })
     }

@@ -177,6 +177,13 @@ fn mount_options_mean_what_they_do_in_buildkit() {
 }
 
 #[test]
+fn outer_mounts_come_first() {
+    let mounts = run("RUN --mount=type=secret,target=/a/b/c --mount=type=cache,target=/a/b --mount=target=/z/../a/ x").mounts;
+    let targets: Vec<_> = mounts.iter().filter_map(|mount| mount.target.as_deref()).collect();
+    assert_eq!(targets, ["/a", "/a/b", "/a/b/c"]);
+}
+
+#[test]
 fn unpack_flag_applies_to_files_and_downloads() {
     for (flag, expected) in [("--chmod=$UNSET", (true, false)), ("--unpack", (true, true)), ("--unpack=false", (false, false))]
     {

@@ -5,8 +5,9 @@ use std::path::Path;
 
 use vsock::VsockStream;
 
+use super::links::create_directories;
 use super::response::{failed, respond};
-use crate::archive::{pack, unpack_entry};
+use crate::archive::{destination, is_file, pack, unpack_file, write_error};
 use crate::protocol::{FrameError, FromAgent, PIECE, ToAgent, receive, send};
 
 /// Unpacks the archive that follows into a directory.
@@ -38,7 +39,29 @@ fn unpack(from: &mut impl Read, directory: &Path) -> io::Result<()> {
             unpack_entry(&mut entry, directory)?;
         }
     }
-    directories.iter_mut().rev().try_for_each(|entry| unpack_entry(entry, directory).map(drop))
+    directories.iter_mut().rev().try_for_each(|entry| unpack_entry(entry, directory))
+}
+
+/// Unpacks one entry. Unlike on a host, links to directories are followed wherever they lead.
+fn unpack_entry(entry: &mut tar::Entry<'_, impl Read>, directory: &Path) -> io::Result<()> {
+    let Some(path) = destination(entry, directory)?.filter(|path| path != directory) else { return Ok(()) };
+    write_entry(entry, directory, &path).map_err(|error| write_error(path, &error))
+}
+
+fn write_entry(entry: &mut tar::Entry<'_, impl Read>, directory: &Path, path: &Path) -> io::Result<()> {
+    create_directories(path.parent().unwrap_or(directory), None)?;
+
+    let kind = entry.header().entry_type();
+    if is_file(entry) {
+        unpack_file(entry, path)
+    } else if kind.is_dir() && path.is_symlink() {
+        create_directories(path, None).map(drop)
+    } else if kind.is_hard_link() {
+        // Its target is relative to the archive's root.
+        entry.unpack_in(directory).map(drop)
+    } else {
+        entry.unpack(path).map(drop)
+    }
 }
 
 /// Sends a file or directory as an archive, under its own name. Holes in sparse files are sent as zeros unless `is_sparse`,

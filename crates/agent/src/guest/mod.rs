@@ -26,6 +26,7 @@ mod freezer;
 mod gate;
 mod identity;
 mod keeper;
+mod links;
 mod lookup;
 mod main_process;
 mod memory;

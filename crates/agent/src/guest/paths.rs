@@ -1,12 +1,11 @@
 //! Resolves paths relative to a user's home, and assigns new files to that user.
 
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, fchown, lchown};
+use std::os::unix::fs::fchown;
 use std::path::{Component, Path, PathBuf};
 
-use rustix::io::Errno;
-
+use super::links::create_directories;
 use super::users::{User, user};
 use crate::sandbox::NO_USER;
 
@@ -39,7 +38,15 @@ impl Home {
         for part in self.directory.join(given).components() {
             match part {
                 Component::Normal(part) => path.push(part),
-                Component::ParentDir => drop(path.pop()),
+                Component::ParentDir => {
+                    // As in the kernel, `..` after a link is the parent of its target.
+                    if path.is_symlink()
+                        && let Ok(target) = path.canonicalize()
+                    {
+                        path = target;
+                    }
+                    path.pop();
+                }
                 Component::RootDir | Component::CurDir | Component::Prefix(_) => {}
             }
         }
@@ -48,17 +55,7 @@ impl Home {
 
     /// Creates a directory and its missing parents, owned by this user.
     pub(super) fn make_directory(&self, path: &Path) -> io::Result<()> {
-        let missing: Vec<&Path> = path.ancestors().take_while(|path| !path.is_dir()).collect();
-        for path in missing.into_iter().rev() {
-            match DirBuilder::new().mode(0o755).create(path) {
-                Ok(()) => lchown(path, Some(self.uid), Some(self.gid))?,
-                // Another process may have just created the directory. A file in its place is an error.
-                Err(error) if error.kind() == io::ErrorKind::AlreadyExists && path.is_dir() => {}
-                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => return Err(Errno::NOTDIR.into()),
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(())
+        create_directories(path, Some((self.uid, self.gid))).map(drop)
     }
 
     /// Makes this user the owner of a file.

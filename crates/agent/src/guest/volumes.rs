@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
@@ -11,6 +11,7 @@ use types::volume::{Mode, Mount, SLOT_BYTES};
 
 use super::container::context;
 use super::copy::{copy_attributes, copy_entries};
+use super::links::create_directories;
 use crate::sys;
 
 const DEVICE: &str = "/dev/vdb";
@@ -23,9 +24,14 @@ const COPYING: &str = ".farfork-copying";
 const COPIED: &str = ".farfork-copied";
 const LOST_AND_FOUND: &str = "lost+found";
 
-/// The machine's persistent volumes: the mount point of each, and its device number.
+/// The machine's volumes.
 #[derive(Default)]
-pub(super) struct Volumes(Mutex<Vec<(String, u64)>>);
+pub(super) struct Volumes {
+    /// The mount points of all volumes, with symbolic links resolved.
+    mount_points: Mutex<Vec<PathBuf>>,
+    /// The mount point and the device number of each persistent volume.
+    persistent: Mutex<Vec<(String, u64)>>,
+}
 
 impl Volumes {
     /// Mounts a volume. If `is_filled`, an empty one first gets the content of the directory that it covers.
@@ -34,7 +40,11 @@ impl Volumes {
         let added =
             File::open(DEVICE).and_then(|disk| sys::add_partition(&disk, number, u64::from(slot) * SLOT_BYTES, size.bytes()));
         added.map_err(|error| context(&format!("adding a partition to {DEVICE}"), error))?;
-        fs::create_dir_all(path).map_err(|error| context(&format!("creating {path}"), error))?;
+
+        create_directories(Path::new(path), None).map_err(|error| context(&format!("creating {path}"), error))?;
+        let mount_point = fs::canonicalize(path)?;
+        self.check_mount_point(&mount_point).map_err(|error| context(path, error))?;
+
         let (flags, options) = match mode {
             Mode::ReadOnly => (MountFlags::RDONLY, c""),
             Mode::CopyOnWrite => (MountFlags::empty(), c"noinit_itable,discard,nobarrier"),
@@ -47,14 +57,16 @@ impl Volumes {
         if is_filled && *mode != Mode::ReadOnly {
             fs::create_dir_all(STAGING)?;
             mount_at(STAGING)?;
-            let filled = fill(Path::new(STAGING), &Path::new(path).canonicalize()?);
+            let filled = fill(Path::new(STAGING), &mount_point);
             unmount(STAGING, UnmountFlags::empty())?;
             fs::remove_dir(STAGING)?;
             filled.map_err(|error| context(&format!("copying {path} to the empty volume"), error))?;
         }
+
         mount_at(path)?;
+        self.mount_points.lock().push(mount_point);
         if *mode == Mode::Persistent {
-            self.0.lock().push((path.clone(), fs::metadata(path)?.dev()));
+            self.persistent.lock().push((path.clone(), fs::metadata(path)?.dev()));
             fs::write(WRITEBACK_INTERVAL.0, WRITEBACK_INTERVAL.1).map_err(|error| context("enabling writeback", error))?;
         }
         Ok(())
@@ -70,7 +82,20 @@ impl Volumes {
                 Ok(())
             }
         };
-        std::mem::take(&mut *self.0.lock()).into_iter().map(freeze).collect::<Vec<_>>().into_iter().collect()
+        std::mem::take(&mut *self.persistent.lock()).into_iter().map(freeze).collect::<Vec<_>>().into_iter().collect()
+    }
+
+    /// Repeats the host's checks of a mount point, which cannot see where its links lead.
+    fn check_mount_point(&self, mount_point: &Path) -> io::Result<()> {
+        let is_system = ["/dev", "/proc", "/sys"].iter().any(|system| mount_point.starts_with(system));
+        let why = if is_system || mount_point.parent().is_none() {
+            "the guest needs that path itself"
+        } else if self.mount_points.lock().iter().any(|other| other.starts_with(mount_point)) {
+            "it would hide another volume; name the mount points without symbolic links"
+        } else {
+            return Ok(());
+        };
+        Err(io::Error::other(format!("cannot mount a volume at {}: {why}", mount_point.display())))
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::os::fd::{AsRawFd, OwnedFd};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use std::{fs, io};
@@ -12,6 +13,7 @@ use rustix::process::{Signal, getpid, kill_process};
 use vsock::VsockStream;
 
 use super::freezer::signal_all;
+use super::links::create_directories;
 use super::response::{failed, respond};
 use super::streams::wait_for;
 use super::{Guest, etc, programs};
@@ -209,7 +211,9 @@ fn start(guest: &Guest, Start { run, program, hostname, hosts, powers_off, syncs
     let previous = std::mem::replace(&mut state.run, run);
     drop(state);
     let started = set_names(&hostname, &hosts).and_then(|()| {
-        program.directory.as_ref().map_or(Ok(()), fs::create_dir_all)?;
+        if let Some(directory) = &program.directory {
+            create_directories(Path::new(directory), None)?;
+        }
         programs::begin(guest, None, Spawn { program, tag: Some(TAG.to_owned()), deadline_ms: None })
     });
     let mut state = workload.state.lock();

@@ -7,49 +7,103 @@ use std::path::{Path, PathBuf};
 use rustix::mount::{MountFlags, UnmountFlags, mount_bind, mount_remount, unmount};
 
 use super::super::container::{context, mount_new};
-use super::unpack::create_directories;
+use super::super::links::{create_directories, follow_dangling};
 use crate::build::{DISK_STAGING, MEMORY_STAGING};
 
-/// Changes to undo after a step.
+/// Changes to undo after a step, oldest first.
 #[derive(Default)]
-pub(in crate::guest) struct Mounts {
-    mounted: Vec<String>,
-    /// The mount points and parents of them that did not exist, parents first.
-    created: Vec<PathBuf>,
+pub(in crate::guest) struct Mounts(Vec<Change>);
+
+/// The paths have no symbolic links, which the step could change.
+enum Change {
+    /// A mount point, or a parent of one, that did not exist.
+    Created(PathBuf),
+    Mounted {
+        path: PathBuf,
+        is_read_only: bool,
+    },
 }
 
 impl Mounts {
     pub(super) fn mount(&mut self, source: Option<&str>, target: &str, is_read_only: bool) -> io::Result<()> {
-        let (path, failed) = (Path::new(target), |error| context(&format!("mounting {target}"), error));
+        let failed = |error: io::Error| context(&format!("mounting {target}"), error);
         let is_file = source.is_some_and(|source| Path::new(source).is_file());
-        let directory = if is_file { path.parent().unwrap_or(path) } else { path };
-        self.created.extend(create_directories(directory, None).map_err(failed)?);
-        if is_file && !path.exists() {
-            fs::write(path, "").map_err(failed)?;
-            self.created.push(path.to_owned());
-        }
+        let path = self.prepare_mount_point(Path::new(target), is_file).map_err(failed)?;
+
         match source {
             Some(source) => mount_bind(source, target).map_err(|error| failed(error.into()))?,
             None => mount_new("tmpfs", target, "")?,
         }
-        self.mounted.push(target.to_owned());
+        self.0.push(Change::Mounted { path: path.clone(), is_read_only });
         if is_read_only {
-            mount_remount(target, MountFlags::BIND | MountFlags::RDONLY, c"").map_err(|error| failed(error.into()))?;
+            remount(&path, MountFlags::RDONLY).map_err(failed)?;
         }
         Ok(())
     }
 
     pub(super) fn clear(&mut self) -> io::Result<()> {
-        while let Some(target) = self.mounted.pop() {
-            unmount(&target, UnmountFlags::DETACH).map_err(|error| context(&format!("unmounting {target}"), error.into()))?;
+        // A mount point within another mount is removed before that is unmounted. Afterwards its path is a file of the image.
+        while let Some(change) = self.0.pop() {
+            match change {
+                Change::Mounted { path, .. } => unmount(&path, UnmountFlags::DETACH)
+                    .map_err(|error| context(&format!("unmounting {}", path.display()), error.into()))?,
+                Change::Created(path) => {
+                    // A directory stays if the step has written other files to it.
+                    let _ = fs::remove_file(&path).or_else(|_| fs::remove_dir(&path));
+                }
+            }
         }
-        while let Some(path) = self.created.pop() {
-            // A directory stays if the step has written other files to it.
-            fs::remove_file(&path).or_else(|_| fs::remove_dir(&path)).unwrap_or_default();
-        }
+
         for staging in [MEMORY_STAGING, DISK_STAGING].into_iter().filter(|staging| Path::new(staging).exists()) {
             fs::remove_dir_all(staging).map_err(|error| context(staging, error))?;
         }
         Ok(())
     }
+
+    /// Creates a missing mount point, even within a read-only mount of this step, and returns its real path.
+    fn prepare_mount_point(&mut self, target: &Path, is_file: bool) -> io::Result<PathBuf> {
+        let path = follow_dangling(target)?;
+        let existing = path.ancestors().find_map(|ancestor| ancestor.canonicalize().ok()).unwrap_or_default();
+        if path.exists() {
+            return Ok(existing);
+        }
+
+        if let Some(outer) = self.read_only_mount_of(&existing) {
+            remount(&outer, MountFlags::empty())?;
+            let created = self.create(&path, is_file);
+            remount(&outer, MountFlags::RDONLY)?;
+            created?;
+        } else {
+            self.create(&path, is_file)?;
+        }
+        path.canonicalize()
+    }
+
+    fn create(&mut self, path: &Path, is_file: bool) -> io::Result<()> {
+        let directory = if is_file { path.parent().unwrap_or(path) } else { path };
+        for created in create_directories(directory, None)? {
+            self.0.push(Change::Created(created.canonicalize()?));
+        }
+        if is_file {
+            fs::write(path, "")?;
+            self.0.push(Change::Created(path.canonicalize()?));
+        }
+        Ok(())
+    }
+
+    /// Returns the mount that a directory is in, if that is read-only.
+    fn read_only_mount_of(&self, directory: &Path) -> Option<PathBuf> {
+        for change in self.0.iter().rev() {
+            if let Change::Mounted { path, is_read_only } = change
+                && directory.starts_with(path)
+            {
+                return is_read_only.then(|| path.clone());
+            }
+        }
+        None
+    }
+}
+
+fn remount(path: &Path, flags: MountFlags) -> io::Result<()> {
+    Ok(mount_remount(path, MountFlags::BIND | flags, c"")?)
 }

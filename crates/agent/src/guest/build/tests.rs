@@ -15,7 +15,8 @@ const TREES: &str = "
     echo tool >from/bin/tool; chmod 4755 from/bin/tool; ln from/bin/tool from/bin/same; mkfifo from/pipe
     echo new >from/etc/link; echo 1 >from/one; echo 2 >from/other; ln -s one from/alias
     chmod 700 from; touch -d @1000 from/etc from/one
-    ln -s usr/bin to/bin; echo old >to/file; ln -s ../file to/etc/link";
+    ln -s usr/bin to/bin; echo old >to/file; ln -s ../file to/etc/link
+    ln -s var/log to/logs; mkdir to/sub; ln -s ../opt to/sub/bin";
 
 fn copy(source: &str, destination: &str) -> (TempDir, io::Result<()>) {
     let directory = tempfile::tempdir().unwrap();
@@ -46,10 +47,21 @@ fn file_goes_to_the_destination_or_into_it() {
         ("from/one", "to/new/", "to/new/one"),
         ("from/alias", "to/bin", "to/usr/bin/alias"),
         ("from/o*", "to/new/", "to/new/one"),
+        ("from/one", "to/logs/", "to/var/log/one"),
+        ("from/one", "to/logs/app/name", "to/var/log/app/name"),
     ] {
         let (directory, result) = copy(source, destination);
         result.unwrap();
         assert_eq!(fs::read_to_string(directory.path().join(path)).unwrap(), "1\n", "{source} to {destination}");
+    }
+}
+
+#[test]
+fn directory_is_created_behind_a_dangling_link() {
+    for (destination, path) in [("to/logs", "to/var/log/one"), ("to/logs/", "to/var/log/one"), ("to/sub", "to/opt/tool")] {
+        let (directory, result) = copy("from", destination);
+        result.unwrap();
+        assert!(directory.path().join(path).is_file(), "{destination}");
     }
 }
 

@@ -1,5 +1,5 @@
-//! Unpacks an archive as `COPY` and `ADD` do. Directories, and links to them, are merged into. Files and other links are replaced,
-//! not written through.
+//! Unpacks an archive as `COPY` and `ADD` do. A directory is merged into a directory, or into the target of a link, which is
+//! created if necessary. A file replaces a link, and is not written through it.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, BufWriter, Read, Write};
@@ -10,14 +10,12 @@ use rustix::fs::{AtFlags, CWD, FileType, Mode, Timespec, Timestamps, XattrFlags}
 use tar::{Entry, EntryType};
 
 use super::super::container::context;
+use super::super::links::{Owner, create_directories};
 use super::super::users;
 use super::ATTRIBUTE_PREFIX;
 use crate::build::{DISK_STAGING, FILE_PREFIX, Unpack};
 
 const WRITE_BYTES: usize = 64 << 10;
-
-/// A user ID and a group ID.
-type Owner = (u32, u32);
 
 struct Unpacker<'a> {
     order: &'a Unpack,
@@ -38,17 +36,6 @@ pub(super) fn unpack(from: impl Read, order: &Unpack) -> io::Result<()> {
         create_directories(Path::new(&order.destination), owner).map_err(|error| context(&order.destination, error))?;
     }
     unpacker.directories.iter().try_for_each(|(path, modified)| set_modified(path, *modified))
-}
-
-/// Creates a directory and its missing parents, and returns those that it has created, parents first.
-pub(super) fn create_directories(path: &Path, owner: Option<Owner>) -> io::Result<Vec<PathBuf>> {
-    let mut missing: Vec<PathBuf> = path.ancestors().take_while(|path| !path.is_dir()).map(Path::to_owned).collect();
-    missing.reverse();
-    for directory in &missing {
-        fs::create_dir(directory)?;
-        lchown(directory, owner.map(|(uid, _)| uid), owner.map(|(_, gid)| gid))?;
-    }
-    Ok(missing)
 }
 
 impl Unpacker<'_> {
@@ -75,9 +62,12 @@ impl Unpacker<'_> {
         create_directories(target.parent().unwrap_or(target), self.owner)?;
         let is_destination = target == Path::new(&self.order.destination);
         // Only the content of a directory is copied. A mount shows the directory itself, with its mode and owner.
-        if kind.is_dir() && is_destination && !target.starts_with(DISK_STAGING) && target.symlink_metadata().is_err() {
+        if kind.is_dir() && is_destination && !target.starts_with(DISK_STAGING) && !target.exists() {
             create_directories(target, self.owner)?;
             self.order.mode.map_or(Ok(()), |mode| fs::set_permissions(target, Permissions::from_mode(mode)))?;
+        }
+        if kind.is_dir() && target.is_symlink() && (is_destination || !target.exists()) {
+            create_directories(target, self.owner)?;
         }
         let is_merged = kind.is_dir() && target.is_dir();
         if is_merged && (target.is_symlink() || is_destination) {

@@ -10,12 +10,11 @@ use parking_lot::Mutex;
 use rustix::fs::{AtFlags, CWD, FallocateFlags, XattrFlags};
 use rustix::io::Errno;
 
+use crate::guest::links::{LINKS_MAX, follow_dangling};
 use crate::guest::metadata::{attributes_of, describe};
 use crate::guest::paths::Home;
 use crate::sandbox::{ATTRIBUTES, Entry, WRITE_BUFFER_BYTES};
 
-/// Maximum number of symbolic links to follow, as in Linux.
-const LINKS_MAX: usize = 40;
 /// Linux's limit on a file's list of extended attributes, and on one value, in bytes.
 const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
 
@@ -67,7 +66,7 @@ fn store(content: &mut impl Read, home: &Home, path: &Path, attributes: &[(Strin
     content.by_ref().take(WRITE_BUFFER_BYTES).read_to_end(&mut start)?;
     let is_buffered = (start.len() as u64) < WRITE_BUFFER_BYTES;
     let mut content = start.as_slice().chain(content);
-    let target = follow_links(path);
+    let target = follow_dangling(&follow_links(path))?;
     // A link in /proc to an open file may not lead to a name of that file.
     if existing.as_ref().is_some_and(|metadata| !metadata.is_file() || !target.is_file()) {
         return write_directly(&mut content, home, path);
