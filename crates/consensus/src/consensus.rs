@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use control::command::{Command, CommandResponse, Entry, Key};
 use control::place::{Load, Loads};
-use control::state::format::WITH_CATALOG;
-use control::state::{Life, NodeFacts};
+use control::state::format::{WITH_CATALOG, WITH_KEY_REMOVAL};
+use control::state::{Life, NodeFacts, Resources};
 use control::{State, Tick, Timing};
 use futures_util::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -21,8 +21,10 @@ use thiserror::Error;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout_at};
 use types::{Guard, NodeId};
+use uuid::Uuid;
 
 use super::addresses::Router;
+use super::keys::KeyTracker;
 use super::leading::Leading;
 use super::network::{Lane, Network, Transport, TransportError};
 use super::wire::{self, Registration, Request, Response, Snapshot};
@@ -42,6 +44,8 @@ const ELECTION_TIMEOUT: std::ops::Range<Duration> = Duration::from_millis(600)..
 const ENTRIES_PER_SNAPSHOT: u64 = 5000;
 const KEPT_BEFORE_SNAPSHOT: u64 = 1000;
 const SNAPSHOT_TIMEOUT_MS: u64 = 60_000;
+/// Timeout for removing idempotency keys. It outlasts an election.
+const FORGET_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Handle to this node's Raft member. Clones share the member.
 #[derive(Clone)]
@@ -62,6 +66,30 @@ pub(super) struct Inner {
     seeds: Mutex<Vec<String>>,
     /// State of the search for a leader that cannot reach this member. It outlasts a request, which may have only one attempt.
     search: Mutex<Search>,
+    keys: Mutex<KeyTracker>,
+}
+
+/// The idempotency key of one request and its retries. Once it is dropped, the cluster may forget the response.
+pub struct RequestKey {
+    key: Key,
+    consensus: Consensus,
+}
+
+impl RequestKey {
+    /// Returns the key's value, which must not be proposed after the key is dropped.
+    #[must_use]
+    pub fn id(&self) -> Uuid {
+        self.key.0
+    }
+}
+
+impl Drop for RequestKey {
+    fn drop(&mut self) {
+        let batch = self.consensus.inner.keys.lock().close(self.key);
+        if let Some(keys) = batch {
+            self.consensus.runtime().spawn(self.consensus.clone().forget_keys(keys));
+        }
+    }
 }
 
 /// A member with a new address gets no message from the leader until it has registered, so its own Raft may name an old leader.
@@ -191,6 +219,7 @@ impl Consensus {
             leading,
             seeds,
             search: Mutex::default(),
+            keys: Mutex::default(),
         });
         tokio::spawn(super::leading::run(Arc::downgrade(&inner)));
         Ok(Self { inner })
@@ -237,6 +266,30 @@ impl Consensus {
                 raft.wait(Some(timing.stretch(ATTEMPT_TIMEOUT))).current_leader(Member(successor), "transfer").await
         {
             tracing::debug!(%error, "cannot transfer the leadership");
+        }
+    }
+
+    /// Generates an idempotency key. The cluster keeps the response under any other key for a day.
+    #[must_use]
+    pub fn new_key(&self) -> RequestKey {
+        let key = Key(Uuid::now_v7());
+        self.inner.keys.lock().open(key);
+        RequestKey { key, consensus: self.clone() }
+    }
+
+    async fn forget_keys(self, keys: Vec<Key>) {
+        let timeout = self.inner.timing.stretch(FORGET_TIMEOUT);
+        let forgetting = async {
+            // The read is linearizable, because an older node, which cannot decode the command, may just have joined.
+            let state = self.read(timeout).await?;
+            if state.node_older_than(WITH_KEY_REMOVAL).is_none() {
+                self.propose(None, Command::ForgetKeys(keys), timeout).await?;
+            }
+            Ok::<(), ConsensusError>(())
+        };
+
+        if let Err(error) = forgetting.await {
+            tracing::debug!(%error, "cannot remove idempotency keys; they will expire");
         }
     }
 
@@ -296,7 +349,7 @@ impl Consensus {
     /// # Errors
     /// Fails if the leader does not respond in time.
     pub async fn alive(&self, incarnation: u64, load: Load, timeout: Duration) -> Result<Registration, ConsensusError> {
-        let request = if self.has_leader_with_loads() {
+        let request = if self.leader_reads(WITH_CATALOG) {
             Request::AliveWith { incarnation, load }
         } else {
             Request::Alive { incarnation }
@@ -309,7 +362,7 @@ impl Consensus {
 
     /// Returns the loads that the nodes have reported to the leader, or none if the leader does not respond in time.
     pub async fn loads(&self, timeout: Duration) -> Loads {
-        if self.has_leader_with_loads()
+        if self.leader_reads(WITH_CATALOG)
             && let Ok(Response::Loads(loads)) = self.inner.send_to_leader(&Request::Loads, timeout).await
         {
             return loads;
@@ -317,8 +370,18 @@ impl Consensus {
         Loads::new()
     }
 
-    fn has_leader_with_loads(&self) -> bool {
-        self.leader().is_some_and(|leader| self.stale().nodes.get(&leader).is_some_and(|node| node.reads(WITH_CATALOG)))
+    /// Tells the leader how much capacity this node needs for its running and waiting machines, so that new tasks leave it free.
+    /// The demand expires unless it is repeated. An older leader is not told.
+    pub async fn demand(&self, resources: Resources, timeout: Duration) {
+        if self.leader_reads(WITH_KEY_REMOVAL)
+            && let Err(error) = self.inner.send_to_leader(&Request::Demand(resources), timeout).await
+        {
+            tracing::debug!(%error, "cannot tell the leader that machines wait for capacity");
+        }
+    }
+
+    fn leader_reads(&self, format: u8) -> bool {
+        self.leader().is_some_and(|leader| self.stale().nodes.get(&leader).is_some_and(|node| node.reads(format)))
     }
 
     /// Returns the leader, as far as this member knows.
@@ -417,8 +480,13 @@ impl Inner {
         }
         let deadline = Instant::now() + timeout;
         let own = Peer { node: self.me.0, is_voter: self.raft.voter_ids().any(|voter| voter == self.me), name: None };
+        let key = if let Request::Propose { key, .. } = request { *key } else { None };
         let mut may_be_committed = false;
         loop {
+            if let Some(key) = key {
+                self.keys.lock().begin_attempt(key);
+            }
+
             let left = deadline.saturating_duration_since(Instant::now());
             let target = self.presumed_leader();
             let response = match &target {
@@ -428,6 +496,17 @@ impl Inner {
                 Some((member, address)) => self.ask(*member, address, request, left).await,
                 None => Ok(Response::NotLeader(None)),
             };
+
+            if let Some(key) = key {
+                match &response {
+                    Ok(Response::EntryResult(_)) => self.keys.lock().end_attempt(key, true),
+                    Ok(Response::NotLeader(_)) | Err(TransportError::Unreachable { .. }) => {
+                        self.keys.lock().end_attempt(key, false)
+                    }
+                    _ => {}
+                }
+            }
+
             match &response {
                 Ok(Response::NotLeader(Some((leader, address)))) => {
                     self.search.lock().next = Some((Some(*leader), address.clone()))
@@ -578,6 +657,13 @@ impl Inner {
             Request::Alive { incarnation } => self.hear(&peer, incarnation, None),
             Request::AliveWith { incarnation, load } => self.hear(&peer, incarnation, Some(load)),
             Request::Loads => self.as_leader(|leading| Response::Loads(leading.loads())),
+            Request::Demand(resources) => {
+                let now = self.now();
+                self.as_leader(|leading| {
+                    leading.set_demand(peer.node, resources, now);
+                    Response::Noted
+                })
+            }
             _ => Response::Forbidden,
         }
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use control::command::{Command, Refusal};
 use control::leader::{Heard, tend};
 use control::place::{Load, Loads};
-use control::state::{Life, Role, State};
+use control::state::{Life, Resources, Role, State};
 use control::{CommandResponse, Tick, Timing};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{BasicNode, ChangeMembers, RaftMetrics};
@@ -46,6 +46,10 @@ impl Leading {
 
     pub(super) fn loads(&self) -> Loads {
         self.heard.loads().clone()
+    }
+
+    pub(super) fn set_demand(&mut self, node: NodeId, resources: Resources, now: Tick) {
+        self.heard.set_demand(node, resources, now);
     }
 
     /// Records a node's heartbeat, and returns its registration status. Heartbeats from an earlier incarnation are ignored.

@@ -18,6 +18,7 @@
 //! |---|---|
 //! | [`consensus`] | a Raft member: proposals, reads, and requests from other members |
 //! | [`leading`] | the leader's control loop, and Raft membership changes |
+//! | `keys` | the idempotency keys of this member's requests |
 //! | [`disk`] | the database file: durable transactions and corruption detection |
 //! | [`log`] | log storage: entries, the vote and the commit index |
 //! | [`machine`] | the state machine that entries are applied to, and its snapshots |
@@ -30,6 +31,7 @@ mod addresses;
 mod backend;
 pub mod consensus;
 pub mod disk;
+mod keys;
 mod leading;
 pub mod log;
 pub mod machine;
@@ -44,7 +46,7 @@ use serde::{Deserialize, Serialize};
 use types::NodeId;
 use uuid::Uuid;
 
-pub use self::consensus::{Consensus, ConsensusError, Peer};
+pub use self::consensus::{Consensus, ConsensusError, Peer, RequestKey};
 pub use disk::{Disk, DiskError, Executor};
 pub use log::Log;
 pub use machine::StateMachine;

@@ -2,6 +2,7 @@
 
 use control::command::{Command, CommandResponse, Key};
 use control::place::{Load, Loads};
+use control::state::Resources;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse};
 use openraft::raft::{TransferLeaderRequest, TransferLeaderResponse};
 use openraft::type_config::alias::{LogIdOf, StoredMembershipOf, VoteOf};
@@ -51,6 +52,8 @@ pub enum Request {
     },
     /// To such a leader: return the loads of all nodes.
     Loads,
+    /// To a leader that reads log format 7: new tasks must leave this much for the sender's running and waiting machines.
+    Demand(Resources),
 }
 
 /// A snapshot of the state.
@@ -93,6 +96,8 @@ pub enum Response {
     Stopped(String),
     /// Response to [`Request::Loads`].
     Loads(Loads),
+    /// Response to [`Request::Demand`].
+    Noted,
 }
 
 /// Registration status of a node's current incarnation.
@@ -133,7 +138,9 @@ impl Request {
             Self::Vote(request) | Self::PreVote(request) => &request.vote,
             Self::Snapshot(snapshot) => &snapshot.vote,
             Self::TransferLeader(request) => request.from_leader(),
-            Self::Propose { .. } | Self::Read | Self::Alive { .. } | Self::AliveWith { .. } | Self::Loads => return None,
+            Self::Propose { .. } | Self::Read | Self::Alive { .. } | Self::AliveWith { .. } | Self::Loads | Self::Demand(_) => {
+                return None;
+            }
         };
         Some(vote.leader_id.node_id)
     }

@@ -1,6 +1,7 @@
 //! The leader's periodic duties. The leader only proposes commands; they take effect through the log. A new leader has no
 //! heartbeat history, so every node starts with a full timeout.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -20,21 +21,31 @@ pub const TIME_ENTRY_INTERVAL: Duration = Duration::from_secs(5);
 pub const UNNEEDED_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a draining node keeps the only copy of an unneeded image. This covers the time from `AddImage` to `PutTemplate`.
 pub const UNNEEDED_TIMEOUT_DRAINING: Duration = Duration::from_secs(5);
+/// How long tasks leave room for a node's demand, unless the node repeats it.
+pub const DEMAND_TERM: Duration = Duration::from_secs(3);
 
-/// The time and the load of the last heartbeat that the leader received from each node.
+/// The time and the load of the last heartbeat that the leader received from each node, and the node's last demand.
 #[derive(Clone, Debug)]
 pub struct Heard {
     began: Tick,
     nodes: BTreeMap<NodeId, Tick>,
     loads: Loads,
+    demands: BTreeMap<NodeId, Demand>,
     timing: Timing,
+}
+
+/// The capacity that a node needs for its machines other than tasks, both running and waiting.
+#[derive(Clone, Copy, Debug)]
+struct Demand {
+    resources: Resources,
+    until: Tick,
 }
 
 impl Heard {
     /// Creates an empty heartbeat history for a leader that was elected at time `began`.
     #[must_use]
     pub fn since(began: Tick) -> Self {
-        Self { began, nodes: BTreeMap::new(), loads: Loads::new(), timing: Timing::default() }
+        Self { began, nodes: BTreeMap::new(), loads: Loads::new(), demands: BTreeMap::new(), timing: Timing::default() }
     }
 
     /// Sets the failure detection timeouts.
@@ -53,6 +64,11 @@ impl Heard {
         self.loads.insert(node, load);
     }
 
+    /// Records the capacity that a node needs for its running and waiting machines. New tasks get only the rest.
+    pub fn set_demand(&mut self, node: NodeId, resources: Resources, now: Tick) {
+        self.demands.insert(node, Demand { resources, until: now + self.timing.stretch(DEMAND_TERM) });
+    }
+
     /// Returns the loads of the nodes.
     #[must_use]
     pub fn loads(&self) -> &Loads {
@@ -63,6 +79,16 @@ impl Heard {
     pub fn retain_members(&mut self, state: &State) {
         self.nodes.retain(|node, _| state.nodes.contains_key(node));
         self.loads.retain(|node, _| state.nodes.contains_key(node));
+        self.demands.retain(|node, _| state.nodes.contains_key(node));
+    }
+
+    /// Returns the state as it will be when the waiting machines run.
+    fn with_demands<'a>(&self, state: &'a State, now: Tick) -> Cow<'a, State> {
+        let mut state = Cow::Borrowed(state);
+        for (id, demand) in self.demands.iter().filter(|(_, demand)| demand.until > now) {
+            state.to_mut().nodes.change(id, |node| node.local = node.local.max(demand.resources));
+        }
+        state
     }
 
     fn silence(&self, node: NodeId, registered: Tick, now: Tick) -> Duration {
@@ -88,7 +114,7 @@ pub fn tend(state: &State, heard: &Heard, now: Tick) -> Vec<Command> {
         let need = state.is_needed(key).then(|| replicas.get(key).copied().unwrap_or(0));
         images((state, &catalog), key, image, need, now, &mut commands);
     }
-    let (placed, left) = place_all(state, &heard.loads);
+    let (placed, left) = place_all(&heard.with_demands(state, now), &heard.loads);
     commands.extend(placed);
     for command in left.iter().filter_map(|id| make_room(state, &state.jobs[id])) {
         if !commands.contains(&command) {

@@ -53,7 +53,7 @@ use std::time::Duration;
 
 use api::ShortId;
 use consensus::wire::MESSAGE_BYTES_MAX;
-use consensus::{Consensus, ConsensusError, Disk};
+use consensus::{Consensus, ConsensusError, Disk, RequestKey};
 use control::catalog::Catalog;
 use control::command::{Command, CommandResponse, Key};
 use control::place::Loads;
@@ -380,7 +380,8 @@ impl Membership {
     /// # Errors
     /// Fails if the command is refused, or is not known to be committed in time.
     pub async fn propose(&self, key: Option<Uuid>, command: Command) -> Result<CommandResponse, ClusterError> {
-        self.propose_with(Some(key.unwrap_or_else(Uuid::now_v7)), command).await
+        let generated = key.is_none().then(|| self.consensus.new_key());
+        self.propose_with(key.or(generated.as_ref().map(RequestKey::id)), command).await
     }
 
     /// Like [`Self::propose`], but `None` means that the command has no idempotency key.

@@ -28,7 +28,7 @@ use crate::command::{Command, CommandResponse, Entry, Refusal};
 use crate::state::table::Set;
 use crate::state::{Hold, Holder, Image, ImageKey, Node, Outcome, Pools, Remembered, Replaced, Role, State, Task};
 
-/// How long the state keeps finished jobs, and the responses cached under idempotency keys.
+/// How long the state keeps finished jobs, and the responses cached under idempotency keys that no node has had removed.
 pub const REMEMBERED: Duration = Duration::from_secs(24 * 60 * 60);
 /// How long an image may have no complete copy before the tasks waiting for it fail. Equal to the term of a read lease.
 pub const STRANDED_TIMEOUT: Duration = crate::lease::TERM;
@@ -116,6 +116,12 @@ fn execute(state: &mut State, command: &Command) -> CommandResult {
         Command::Place { job, opens, on } => jobs::place(state, *job, opens, on),
         Command::Cancel { job } => jobs::cancel(state, *job),
         Command::Forget { job } => jobs::forget(state, *job),
+        Command::ForgetKeys(keys) => {
+            for key in keys {
+                state.keys.remove(key);
+            }
+            Ok(CommandResponse::Done)
+        }
         Command::Report { node, incarnation, progress, gone, ended, local } => {
             let reporter = nodes::check_incarnation(state, *node, *incarnation)?;
             reporter.local = local.unwrap_or(reporter.local);

@@ -68,6 +68,7 @@ impl fmt::Display for Command {
             Self::Pool(crate::state::PoolStep::Admit(node, name, _)) => write!(f, "node {node} admitted as {name}"),
             Self::Pool(crate::state::PoolStep::Remove(name)) => write!(f, "reusable join token {name} revoked"),
             Self::Records(tenant, changes) => write!(f, "{} records of {tenant} are changed", changes.len()),
+            Self::ForgetKeys(keys) => write!(f, "{} idempotency keys are removed", keys.len()),
             Self::Tenants(step) => write!(f, "tenants: {step:?}"),
             Self::Cancel { job } => write!(f, "job {job} is cancelled"),
             Self::Forget { job } => write!(f, "job {job} is removed"),

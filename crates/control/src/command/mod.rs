@@ -289,6 +289,8 @@ pub enum Command {
     Pool(PoolStep),
     /// Changes a tenant's records, if all have the expected values. Format 6.
     Records(Tenant, Vec<crate::state::RecordChange>),
+    /// Removes the cached responses of requests that cannot arrive again. Format 7.
+    ForgetKeys(Vec<Key>),
 }
 
 /// A change that a node makes to the [catalog](crate::catalog). Every step can be repeated.
@@ -391,6 +393,7 @@ impl Command {
             | Self::Cancel { .. }
             | Self::Tenants(_)
             | Self::Records(..)
+            | Self::ForgetKeys(_)
             | Self::Forget { .. } => true,
         }
     }

@@ -5,6 +5,7 @@
 //!
 //! Every node gets a [`Verdict`], which explains a placement or why a task is still waiting.
 
+mod headroom;
 mod load;
 mod tree;
 mod verdict;
@@ -21,6 +22,7 @@ use crate::state::format::WITH_CATALOG;
 use crate::state::node::open_failed_label;
 pub use crate::state::node::{CPU, EXTRA_CPUS, FETCHES_FIRST, IN_SOFTWARE, PORTABLE_CPU, VCPU_MILLIS, ZONE};
 use crate::state::{Holder, Image, ImageKey, Job, JobId, Life, Node, Resources, Role, Spread, State, Task};
+pub use headroom::{Availability, Headroom, Shortage};
 use load::{CHILD_MILLIS, Candidate, TASK_MILLIS};
 pub use load::{Load, Loads};
 use tree::Tree;
@@ -94,6 +96,62 @@ pub fn plan_fork(state: &State, loads: &Loads, wanted: &Wanted<'_>) -> Plan {
     with_leases.filter(|plan| plan.left == 0).unwrap_or(outside_leases)
 }
 
+/// Like [`plan_fork`], but children that do not fit now go to nodes where they fit once tasks have ended. They get entries of
+/// their own in [`Plan::on`], so that the others start even if those tasks outlast the wait.
+#[must_use]
+pub fn plan_fork_ahead_of_tasks(state: &State, loads: &Loads, wanted: &Wanted<'_>) -> Plan {
+    let mut plan = plan_fork(state, loads, wanted);
+    if plan.left == 0 || !state.has_running_jobs() {
+        return plan;
+    }
+
+    let mut usage = state.in_use();
+    for (node, count) in &plan.on {
+        *usage.entry(*node).or_default() += wanted.each.times(*count);
+    }
+
+    // The cluster refuses to open an image on a node until the memory that the image reserves is free.
+    let Some(image) = state.images.get(wanted.image) else { return plan };
+    let headrooms = Headroom::of_nodes(state);
+    let mut tasks = state.placed();
+    tasks
+        .retain(|node, _| image.holders.contains_key(node) || image.facts.data_bytes <= state.free(*node, &usage).memory_bytes);
+
+    let rest = Wanted { count: plan.left, ..wanted.clone() };
+    let plan_without_tasks_on = |nodes: &[NodeId]| {
+        let mut usage = usage.clone();
+        for node in nodes {
+            usage.entry(*node).and_modify(|used| *used = used.less(tasks[node]));
+        }
+        plan_with(state, &Occupancy::of(state, usage, loads), &rest, Purpose::Children)
+    };
+
+    // A single child waits where a task was last replaced, since the tasks of other nodes may run for hours.
+    let nodes: Vec<NodeId> = tasks.keys().copied().collect();
+    let newest = nodes.iter().max_by_key(|node| headrooms.get(*node).map(|headroom| headroom.last_placed));
+    let preferred = newest.filter(|_| rest.count == 1).map(|node| plan_without_tasks_on(&[*node]));
+    let later = preferred.filter(|later| later.left == 0).unwrap_or_else(|| plan_without_tasks_on(&nodes));
+
+    for (node, mut verdict) in later.verdicts {
+        let earlier = plan.verdicts.get(&node).map_or(0, Verdict::count);
+        match &mut verdict {
+            Verdict::Takes { count, .. } | Verdict::Relieves { count, .. } => *count += earlier,
+            _ if earlier > 0 => continue,
+            _ => {}
+        }
+        plan.verdicts.insert(node, verdict);
+    }
+    for (node, sources) in later.opens {
+        if plan.opens.iter().all(|(other, _)| *other != node) {
+            plan.opens.push((node, sources));
+        }
+    }
+    plan.on.extend(later.on);
+    plan.left = later.left;
+
+    plan
+}
+
 /// The reservations, tasks and loads of the nodes.
 struct Occupancy<'a> {
     /// The resources that are reserved on each node.
@@ -119,7 +177,7 @@ impl<'a> Occupancy<'a> {
 
 #[derive(Clone, Copy)]
 enum Purpose<'a> {
-    /// Children of a fork, which cannot wait.
+    /// Children of a fork.
     Children,
     /// Tasks of a job that already has this many on each node.
     Tasks(&'a BTreeMap<NodeId, u64>),

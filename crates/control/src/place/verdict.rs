@@ -4,6 +4,7 @@ use std::fmt;
 
 use types::profile::ForeignCpu;
 
+use super::headroom::Shortage;
 use crate::state::{Life, Resources};
 
 /// Why a node was chosen, or was not.
@@ -123,11 +124,7 @@ impl fmt::Display for Verdict {
                 write!(f, "has a different CPU than the image: {host}, not {image} ({difference})")
             }
             Self::Label(label) => write!(f, "does not have the label {label}"),
-            Self::Full { free, needed } => write!(
-                f,
-                "is full: {} bytes, {} millicores and {} machines are free, and one task needs {}, {} and {}",
-                free.memory_bytes, free.cpu_millis, free.machines, needed.memory_bytes, needed.cpu_millis, needed.machines
-            ),
+            Self::Full { free, needed } => write!(f, "is full: it is {}", Shortage { free: *free, needed: *needed }),
             Self::LetsGo => write!(f, "is releasing the image"),
             Self::NoSource => write!(f, "cannot get the image: no node has a complete copy"),
             Self::OpenFailed(cause) => write!(f, "could not open the image, and is retried after a delay: {cause}"),

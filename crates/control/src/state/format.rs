@@ -8,6 +8,7 @@
 //! | 4 | checkpoints, claims, handovers | those, the byte 4, the paused machines, the volumes, and the histories |
 //! | 5 | quotas, secrets | those, the byte 5, the parts of format 4, and the tenants |
 //! | 6 | trimming, later copies of outputs, outputs of stopped tasks, restores, pools, records | those, the byte 6, the parts of format 5, those copies, the last recovery, the pools, and the records |
+//! | 7 | the removal of idempotency keys | in format 6 |
 //!
 //! A state is written in the oldest format that can hold it. It must come last in any encoding that contains one.
 
@@ -27,8 +28,12 @@ pub const WITH_VOLUMES: u8 = 3;
 pub const WITH_HISTORIES: u8 = 4;
 /// The first format with quotas and secrets.
 pub const WITH_TENANTS: u8 = 5;
-/// The first format with the steps of the catalog, and the newest one.
+/// The first format with the steps of the catalog.
 pub const WITH_CATALOG: u8 = 6;
+/// The first format that removes idempotency keys. Nodes that read it also let machines wait for the capacity of tasks.
+pub const WITH_KEY_REMOVAL: u8 = 7;
+/// The newest format, which this version announces.
+pub const NEWEST: u8 = WITH_KEY_REMOVAL;
 
 impl State {
     /// Returns a node that cannot read log entries of this format, if there is one.

@@ -61,7 +61,7 @@ pub struct State {
     pub templates: Templates,
     /// Jobs. Finished jobs are kept for a day.
     pub jobs: Jobs,
-    /// Cached responses by idempotency key, kept for a day.
+    /// Cached responses by idempotency key, kept for at most a day.
     pub keys: Keys,
     /// Nodes that lost their log and were revoked, with their replacements.
     pub replaced: BTreeMap<NodeId, Replaced>,
@@ -115,8 +115,14 @@ impl State {
         Digest::of(&postcard::to_stdvec(self).expect("states are plain data"))
     }
 
+    /// Returns whether any job is unfinished, so that tasks compete with other machines for capacity.
+    #[must_use]
+    pub fn has_running_jobs(&self) -> bool {
+        self.jobs.running().next().is_some()
+    }
+
     /// Returns the resources allocated to tasks on each node.
-    fn placed(&self) -> BTreeMap<NodeId, Resources> {
+    pub(crate) fn placed(&self) -> BTreeMap<NodeId, Resources> {
         let mut usage: BTreeMap<NodeId, Resources> = BTreeMap::new();
         for (_, job) in self.jobs.running() {
             for (node, tasks) in job.tasks.placed_by_node() {

@@ -16,6 +16,7 @@ mod tasks;
 mod tenants;
 mod users;
 mod volumes;
+mod waiting;
 
 use std::collections::BTreeMap;
 use std::time::Duration;

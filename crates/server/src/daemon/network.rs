@@ -86,7 +86,7 @@ pub fn capacity(memory_bytes: Option<u64>) -> Resources {
 fn labels(settings: &Settings, engine: &dyn Engine) -> BTreeMap<String, String> {
     let mut labels: BTreeMap<_, _> = settings.labels.iter().cloned().collect();
     labels.insert(VERSION.to_owned(), crate::VERSION.to_owned());
-    labels.insert(format::LOG_FORMAT.to_owned(), format::WITH_CATALOG.to_string());
+    labels.insert(format::LOG_FORMAT.to_owned(), format::NEWEST.to_string());
     if settings.vcpu_millis > 1 {
         labels.insert(place::VCPU_MILLIS.to_owned(), settings.vcpu_millis.to_string());
     }

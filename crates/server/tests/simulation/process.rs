@@ -9,7 +9,7 @@ use std::time::Duration;
 use consensus::{Consensus, Disk};
 use control::place::ZONE;
 use control::state::Resources;
-use control::state::format::{LOG_FORMAT, WITH_CATALOG};
+use control::state::format::{LOG_FORMAT, NEWEST};
 use control::{State, Timing};
 use coordinator::Services;
 use identity::{Authority, Identity, Role, Trust};
@@ -85,7 +85,7 @@ impl Process {
                 .collect(),
         );
         let mut labels: BTreeMap<String, String> = labels::of_node(&*engine);
-        labels.insert(LOG_FORMAT.to_owned(), WITH_CATALOG.to_string());
+        labels.insert(LOG_FORMAT.to_owned(), NEWEST.to_string());
         labels.extend(zone.filter(|_| world.bug != Some(Bug::IgnoresZones)).map(|zone| (ZONE.to_owned(), zone.to_owned())));
         let parts = Parts {
             node,
