@@ -9,7 +9,7 @@ use std::path::{Component, Path, PathBuf};
 use std::process::ExitCode;
 
 use agent::archive::{pack, unpack_entry};
-use agent::protocol::{FromAgent, PIECE, REVISION_LONG, REVISION_SPAWN, ToAgent};
+use agent::protocol::{Failed, FromAgent, PIECE, REVISION_LONG, REVISION_SPAWN, ToAgent};
 use agent::sandbox::{FileOperation, FileOrder};
 use clap::Args;
 use rustix::io::Errno;
@@ -22,10 +22,11 @@ use super::names;
 use super::progress::Progress;
 use super::{Context, output};
 
-/// The bits of a Linux file mode that give the type, and their values for a directory and a regular file.
+/// The bits of a Linux file mode that give the type, and their values for a directory, a regular file and a link.
 const TYPE_MASK: u32 = 0o170_000;
 const DIRECTORY: u32 = 0o040_000;
 const REGULAR: u32 = 0o100_000;
+const SYMLINK: u32 = 0o120_000;
 /// Maximum number of chunks buffered between the disk and the guest.
 const CHUNKS_BUFFERED: usize = 8;
 /// Maximum apparent size of a sparse file copied from a machine, and maximum size of one file's tar metadata (name and hole
@@ -167,6 +168,8 @@ async fn renamed(guest: &mut guest::Guest, path: &str, is_directory: bool) -> Re
     let order = FileOrder { user: None, path: path.to_owned(), operation: FileOperation::Describe };
     guest.sender.send(&ToAgent::File(order)).await?;
     let is_copy = match guest.receiver.receive().await {
+        // Only a dangling link is described as a link.
+        Ok(FromAgent::File(entry)) if entry.mode & TYPE_MASK == SYMLINK => true,
         Ok(FromAgent::File(entry)) => entry.mode & TYPE_MASK == REGULAR && !is_directory,
         Err(GuestError::Failed(failed)) => failed.errno == Errno::NOENT.raw_os_error(),
         Ok(_) => return Err(GuestError::Unexpected),
@@ -203,26 +206,63 @@ fn source_of(from: &Path) -> io::Result<(PathBuf, PathBuf)> {
 async fn get(id: &str, path: String, to: PathBuf, context: &Context) -> Result<(), CliError> {
     let output = |source| CliError::Write { file: to.clone(), source };
     let destination = Destination::of(&to).map_err(output)?;
+    let mut guest = guest::connect(id, context).await?;
+    let name = requested_name(&path);
+    let path = follow_source(&mut guest, path).await?;
+
     let target = match destination {
         Destination::Path(target) if !to.is_dir() => target,
-        destination => return get_into(id, path, &to, destination, context).await,
+        // The copy of a link's target gets the link's name.
+        Destination::Path(directory) if requested_name(&path) != name => directory.join(name),
+        destination => return get_into(guest, path, &to, destination).await,
     };
     let parent = target.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    if to.as_os_str().as_encoded_bytes().ends_with(b"/") || !parent.is_dir() {
+    if (to.as_os_str().as_encoded_bytes().ends_with(b"/") && !to.is_dir()) || !parent.is_dir() {
         return Err(CliError::Usage {
             message: format!("{} is not a directory", if parent.is_dir() { &to } else { parent }.display()),
             remedy: "create the directory first".to_owned(),
         });
     }
+
     // The copy arrives under its own name, and is renamed once it is complete.
     let staging = tempfile::Builder::new().prefix(".farfork-").tempdir_in(parent).map_err(output)?;
     let copy = staging.path().join(requested_name(&path));
-    let received = get_into(id, path, staging.path(), Destination::Path(staging.path().to_owned()), context).await;
+    let received = get_into(guest, path, staging.path(), Destination::Path(staging.path().to_owned())).await;
     received.map_err(|error| if let CliError::PartialCopy(cause) = error { *cause } else { error })?;
-    if let (Ok(old), true) = (to.metadata(), copy.symlink_metadata().is_ok_and(|new| new.is_file())) {
+    if let Ok(old) = target.symlink_metadata()
+        && old.is_file()
+        && copy.symlink_metadata().is_ok_and(|new| new.is_file())
+    {
         fs::File::open(&copy).and_then(|new| agent::archive::inherit(&new, &old)).map_err(output)?;
     }
     fs::rename(&copy, &target).map_err(output)
+}
+
+/// Returns the path to request for a source that may be a symbolic link, which the agent would pack as a link.
+async fn follow_source(guest: &mut guest::Guest, path: String) -> Result<String, GuestError> {
+    // An older agent cannot describe a file.
+    if guest.revision().await? < REVISION_SPAWN {
+        return Ok(path);
+    }
+    let order = FileOrder { user: None, path: path.clone(), operation: FileOperation::Describe };
+    guest.sender.send(&ToAgent::File(order)).await?;
+    let entry = match guest.receiver.receive().await {
+        Ok(FromAgent::File(entry)) => entry,
+        // The copy fails too, and its error names the path.
+        Err(GuestError::Failed(_)) => return Ok(path),
+        Ok(_) => return Err(GuestError::Unexpected),
+        Err(error) => return Err(error),
+    };
+
+    let Some(target) = entry.target else { return Ok(path) };
+    match entry.mode & TYPE_MASK {
+        DIRECTORY => Ok(format!("{path}/")),
+        SYMLINK => {
+            let message = format!("{path} is a symbolic link whose target does not exist");
+            Err(GuestError::Failed(Failed { message, errno: Errno::NOENT.raw_os_error() }))
+        }
+        _ => Ok(target),
+    }
 }
 
 fn requested_name(path: &str) -> OsString {
@@ -230,9 +270,8 @@ fn requested_name(path: &str) -> OsString {
 }
 
 /// Copies out of a machine into the directory or stream `to`.
-async fn get_into(id: &str, path: String, to: &Path, destination: Destination, context: &Context) -> Result<(), CliError> {
+async fn get_into(mut guest: guest::Guest, path: String, to: &Path, destination: Destination) -> Result<(), CliError> {
     let output = |source| CliError::Write { file: to.to_owned(), source };
-    let mut guest = guest::connect(id, context).await?;
     // Unpack only the file or directory with the requested name, whatever else the guest sends.
     let requested = requested_name(&path);
     let copy = to.join(&requested);

@@ -255,6 +255,7 @@ mod tests {
         echo tool >context/tree/bin/tool; echo new >context/tree/etc/link; echo >context/tree/etc/.hidden; echo >context/file
         chmod 700 context/tree/etc
         ln -s usr/bin root/bin; echo old >root/other; ln -s ../other root/etc/link
+        ln -s var/log root/logs; ln -s loop root/loop
         tar -czf files.tar -C context .";
 
     fn run_step(arguments: &[&str]) -> (TempDir, Output) {
@@ -281,6 +282,19 @@ mod tests {
         assert_eq!(texts, ["tool\n", "new\n", "old\n", "\n"]);
         assert!(root.join("bin").is_symlink());
         assert_eq!(root.join("etc").metadata().unwrap().mode() & 0o777, 0o755);
+    }
+
+    #[test]
+    fn copy_creates_the_target_of_a_dangling_link() {
+        for (from, to, copy) in
+            [("file", "root/logs/", "file"), ("file", "root/logs/a/b", "a/b"), ("tree", "root/logs", "bin/tool")]
+        {
+            let (directory, output) = run_step(&["copy", "files.tar", from, to, &own_user(), ""]);
+            assert!(directory.path().join("root/var/log").join(copy).is_file(), "{from} to {to}: {output:?}");
+        }
+
+        let (_directory, output) = run_step(&["workdir", "root/loop", &own_user()]);
+        assert!(String::from_utf8_lossy(&output.stderr).contains("too many levels"), "{output:?}");
     }
 
     #[test]

@@ -15,12 +15,23 @@ set_owner() {
     esac
 }
 
-# Like `mkdir -p`, and gives the new directories to $owner.
+# Like `mkdir -p`, and gives the new directories to $owner. Also creates the target of a dangling link.
 make_directory() {
     [ ! -d "$1" ] || return 0
     make_directory "$(dirname "$1")"
     # A path that ends in `.` or `..` exists by now.
     [ ! -d "$1" ] || return 0
+    if [ -L "${1%/}" ]; then
+        links=$((links + 1))
+        [ "$links" -le 40 ] || fail "$1: too many levels of symbolic links"
+        set -- "$(dirname "$1")" "$(readlink "${1%/}")"
+        case $2 in
+            /*) make_directory "$2" ;;
+            *) make_directory "$1/$2" ;;
+        esac
+        links=$((links - 1))
+        return
+    fi
     mkdir "$1"
     chown "$owner" "$1"
 }
@@ -35,10 +46,11 @@ merge() (
         target=$into/${entry##*/}
         if ! is_real_directory "$entry"; then
             if is_real_directory "$target"; then fail "cannot replace the directory $target with a file"; fi
-        elif [ -d "$target" ]; then
+        elif [ -d "$target" ] || [ -L "$target" ]; then
+            make_directory "$target"
             merge "$entry" "$target"
             continue
-        elif [ -e "$target" ] || [ -L "$target" ]; then
+        elif [ -e "$target" ]; then
             fail "cannot replace the file $target with a directory"
         fi
         # In batches: starting a program for each file is slow.
@@ -66,11 +78,12 @@ copy() {
     if is_real_directory "$source"; then
         case $source in */.) make_directory "$destination" ;; esac
         case $destination in */. | */./) make_directory "$destination" ;; esac
+        if [ -L "${destination%/}" ]; then make_directory "$destination"; fi
         if [ -d "$destination" ]; then
             merge "$source" "$destination"
         else
             make_directory "$(dirname "$destination")"
-            if [ -e "${destination%/}" ] || [ -L "${destination%/}" ]; then fail "$destination is not a directory"; fi
+            if [ -e "${destination%/}" ]; then fail "$destination is not a directory"; fi
             mv "$source" "${destination%/}"
         fi
     else
@@ -93,5 +106,6 @@ workdir() {
     printf %s "$PWD"
 }
 
+links=0
 umask 022
 "$@"

@@ -1,6 +1,7 @@
 //! Collects results from a task's machine after the task has run: the output files that the job asked for, and the names of
 //! processes that were killed for lack of memory.
 
+use std::ffi::OsStr;
 use std::io::{self, Read};
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
@@ -15,6 +16,9 @@ use crate::perform::{Guest, Log};
 const FLOOD_FACTOR: u64 = 4;
 /// Timeout for getting the list of OOM kills. Applies only to tasks that have no files to collect.
 const OOM_KILLS_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum number of symbolic links to follow, as in Linux, and the maximum length of a path through them.
+const LINKS_MAX: usize = 40;
+const PATH_BYTES_MAX: usize = 4096;
 /// A tar archive ends with two empty blocks.
 const ARCHIVE_END: [u8; 1024] = [0; 1024];
 
@@ -44,7 +48,7 @@ impl Collection {
         }
         let limit = payload.output_limit;
         while let Some(path) = payload.outputs.get(self.paths_done) {
-            match get(guest, path, limit).await? {
+            match get_target(guest, path, limit).await? {
                 Packed::Whole(archive) => keep(log, path, &archive, limit),
                 Packed::Failed(message) => log.note(format!("{path} is not kept: {message}")),
                 Packed::TooLarge(bytes) => too_large(log, path, bytes),
@@ -80,6 +84,31 @@ enum Packed {
     TooLarge(u64),
     /// The transfer was abandoned after this many bytes.
     Flood(u64),
+}
+
+/// Like [`get`], but follows a path that is a symbolic link, which the agent packs as a link.
+async fn get_target(guest: &mut Guest, path: &str, limit: u64) -> Result<Packed, GuestError> {
+    let mut path = PathBuf::from(path);
+    for _ in 0..=LINKS_MAX {
+        let packed = get(guest, &path.to_string_lossy(), limit).await?;
+        let Packed::Whole(archive) = &packed else { return Ok(packed) };
+        let Some(target) = link_target(archive) else { return Ok(packed) };
+
+        path.pop();
+        path.push(target);
+        if path.as_os_str().len() > PATH_BYTES_MAX {
+            break;
+        }
+    }
+    Ok(Packed::Failed("too many levels of symbolic links".to_owned()))
+}
+
+/// Returns the target of an archive's first entry, if that is a symbolic link.
+fn link_target(archive: &[u8]) -> Option<PathBuf> {
+    let mut archive = tar::Archive::new(archive);
+    let first = archive.entries().ok()?.next()?.ok()?;
+    let target = first.link_name().ok()??.into_owned();
+    first.header().entry_type().is_symlink().then_some(target)
 }
 
 async fn get(guest: &mut Guest, path: &str, limit: u64) -> Result<Packed, GuestError> {
@@ -129,14 +158,19 @@ fn too_large(log: &Log, path: &str, bytes: u64) {
     log.note(format!("{path} is not kept: its {bytes} bytes exceed the limit"));
 }
 
-/// Copies the files, directories and links of a guest's archive into `kept`, under their original directory. Fails if the total
+/// Copies the files, directories and links of a guest's archive into `kept`, with `path` as their root. Fails if the total
 /// size of `kept`, including earlier entries and file names, would exceed `limit`.
 pub(crate) fn add_all(kept: &mut tar::Builder<Vec<u8>>, archive: &[u8], path: &str, limit: u64) -> io::Result<()> {
     let plain = |path: &Path| path.components().filter(|part| matches!(part, Component::Normal(_))).collect::<PathBuf>();
     let parent = plain(Path::new(path).parent().unwrap_or(Path::new("")));
+    // The archive of a link's target has that target's name.
+    let root = parent.join(Path::new(path).file_name().unwrap_or(OsStr::new("root")));
+
     for entry in tar::Archive::new(archive).entries()? {
         let mut entry = entry?;
-        let (mut header, at) = (entry.header().clone(), parent.join(plain(&entry.path()?)));
+        let mut header = entry.header().clone();
+        let mut at = root.clone();
+        at.extend(plain(&entry.path()?).components().skip(1));
         let kind = header.entry_type();
         if !(kind.is_file() || kind.is_dir() || kind.is_symlink() || kind.is_hard_link()) {
             return Err(io::Error::other(format!("{} is not a regular file, directory or link", at.display())));

@@ -78,8 +78,8 @@ fn place(file: &SentFile) -> Result<PathBuf, CliError> {
     let mut place: PathBuf = file.target.split('/').filter(|part| !matches!(*part, "" | ".")).collect();
     if file.target.ends_with('/') {
         let source = fs::canonicalize(&file.source).map_err(|source| input(&file.source, source))?;
-        // Append the source's file name. If the source is `/`, there is no name to append.
-        place.extend(source.file_name());
+        // A link keeps its own name. `.` and `..` get that of their directory, and `/` has none.
+        place.extend(file.source.file_name().or(source.file_name()));
     }
     Ok(place)
 }
@@ -198,6 +198,9 @@ mod tests {
         assert_eq!(names(&[sent(&file, "/srv/")]), ["srv/b"]);
         assert_eq!(names(&[sent(&file, "/srv/c")]), ["srv/c"]);
         assert_eq!(names(&[sent(&file, "/")]), ["b"]);
+        assert_eq!(names(&[sent(&at.path().join("tree/sub/link"), "/srv/")]), ["srv/link"]);
+        symlink("tree/sub", at.path().join("alias")).unwrap();
+        assert_eq!(names(&[sent(&at.path().join("alias"), "/")]), ["alias", "alias/link", "alias/run"]);
         let _socket = std::os::unix::net::UnixListener::bind(at.path().join("tree/sub/socket")).unwrap();
         assert_eq!(names(&[sent(&at.path().join("tree/sub"), "/")]), ["sub", "sub/link", "sub/run"]);
         let long = format!("/{}/x", "d".repeat(200));

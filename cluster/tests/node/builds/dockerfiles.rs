@@ -54,6 +54,16 @@ fn real_only_changed_steps_are_repeated_and_the_template_is_ready() {
     let resized =
         in_fork(&node, &["app", "--memory", "256MiB"], "free -m | awk '/Mem/ { print ($2 > 200) }'; pidof sleep | wc -w");
     assert_eq!((resized.as_str(), node.machines().len()), ("1\n1", 0));
+
+    // Links lead to directories that do not exist yet, and inner mounts are named first.
+    let steps = "RUN mkdir -p /src/cache /l && cd /l && for name in logs work mount; do ln -s /made/$name; done
+        COPY src/a /l/logs/
+        WORKDIR /l/work
+        RUN --mount=type=cache,id=c,target=/src/cache --mount=source=src,target=/src cp /src/a /src/cache && ! touch /src/new
+        RUN --mount=type=cache,id=c,target=/l/mount cp /made/mount/a .";
+    steps_run(&build(&node, "links", context.path(), &format!("FROM {base}\n{steps}"), &[]));
+    let found = in_fork(&node, &["links"], "echo /made/* /made/*/* /src/*");
+    assert_eq!(found, "/made/logs /made/work /made/logs/a /made/work/a /src/cache");
 }
 
 #[test]

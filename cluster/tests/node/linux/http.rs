@@ -1,11 +1,13 @@
 //! Programs, code, files and terminals over plain HTTP, through a node that does not run the machine.
 
 use std::io::{Read, Write};
+use std::time::Duration;
 
 use serde_json::{Value, json};
 use tungstenite::Message;
 
 use super::disks::only_child;
+use super::links::check_links;
 use super::{BASE, PYTHON, exec, in_time, provide, sh};
 use crate::cluster::stage::Cluster;
 use crate::support::{HttpResponse, Node, connect};
@@ -87,12 +89,23 @@ fn real_programs_files_and_terminals_work_over_plain_http() {
         }
     };
     assert!(last["exit"]["status"] == 4 && String::from_utf8_lossy(&screen).contains("31 101"), "{last} {screen:?}");
-    let mut terminal = open();
-    terminal.send(Message::binary(&b"sleep 3000\n"[..])).unwrap();
-    in_time("the terminal's program runs", || is_running("3000"));
-    drop(terminal);
-    in_time("the terminal is hung up", || !is_running("3000"));
+    // Unread input fills nothing, the agent's buffer, or every buffer on the way.
+    for messages in [0, 23, 5000] {
+        let mut terminal = open();
+        terminal.send(Message::binary(&b"stty -echo; sleep 3000\n"[..])).unwrap();
+        in_time("the terminal's program runs", || is_running("3000"));
+        terminal.get_ref().set_write_timeout(Some(Duration::from_secs(1))).unwrap();
+        for _ in 0..messages {
+            if terminal.send(Message::binary(b"# unread.\n".repeat(1000))).is_err() {
+                break;
+            }
+        }
+        drop(terminal);
+        in_time(&format!("the terminal is hung up behind {messages} messages"), || !is_running("3000"));
+    }
     assert!(node.cli(&["audit", "ls"]).out.contains("/terminal"));
+
+    check_links(node, &id);
 
     let ended = lines(&run(json!({ "command": ["sh", "-c", "sleep 1; reboot -f; sleep 1000"], "stream": true })));
     assert_eq!(ended[0]["error"]["code"], "ENDED", "{ended:?}");

@@ -16,6 +16,7 @@ mod http;
 mod images;
 mod kernels;
 mod lazy;
+mod links;
 mod main_process;
 mod memory;
 mod nat;

@@ -88,7 +88,7 @@ async fn collected_files_keep_their_paths_and_cannot_escape() {
         send(&mut theirs, &FromAgent::Exited(Exit::Status(0))).unwrap();
         request(&mut theirs);
         let mut archive = tar::Builder::new(Vec::new());
-        for name in ["a", "b"] {
+        for name in ["a", "a/b"] {
             let mut header = tar::Header::new_gnu();
             header.set_size(2);
             archive.append_data(&mut header, name, &b"hi"[..]).unwrap();
@@ -111,7 +111,7 @@ async fn collected_files_keep_their_paths_and_cannot_escape() {
         .unwrap()
         .map(|entry| entry.unwrap().path().unwrap().into_owned().display().to_string())
         .collect();
-    assert_eq!(names, ["tmp/x/ab", "tmp/x/b"]);
+    assert_eq!(names, ["tmp/x/a", "tmp/x/a/b"]);
 }
 
 #[test]
