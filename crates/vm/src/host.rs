@@ -134,7 +134,14 @@ impl Host {
     /// Returns the CPU model with which an image can run here. For `CpuModel::Given`, also returns the CPU description, which
     /// the caller must keep for as long as the image exists.
     pub(crate) fn model_for(&self, asked: &Asked<'_>) -> Result<(CpuModel, Option<Arc<GuestCpu>>), ForeignCpu> {
-        let Err(foreign) = asked.profile.check_resumable_on(self.cpu()) else { return Ok((CpuModel::Host, None)) };
+        let Err(foreign) = asked.profile.check_resumable_on(self.cpu()) else {
+            self.given.check_immunities(asked.msrs).map_err(|difference| ForeignCpu {
+                image: Box::new(asked.profile.clone()),
+                host: Box::new(self.cpu().clone()),
+                difference,
+            })?;
+            return Ok((CpuModel::Host, None));
+        };
         if self.portable_cpu().is_some_and(|portable| asked.profile.check_resumable_on(portable).is_ok()) {
             return Ok((CpuModel::Portable, None));
         }
@@ -230,6 +237,22 @@ impl Host {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_twin_with_older_microcode_refuses_a_guest_that_saw_an_immunity() {
+        const ARCH_CAPABILITIES: u32 = 0x10A;
+        const RDCL_NO: u64 = 1;
+        const GDS_NO: u64 = 1 << 26;
+        let mut host = Host::open_for(Backend::Soft).unwrap();
+        host.given = Given::new(None, None, Some(RDCL_NO));
+        let refusal = |seen: u64| {
+            let msrs = [(ARCH_CAPABILITIES, seen)];
+            host.model_for(&Asked { profile: host.cpu(), leaves: &[], msrs: &msrs }).err().map(|foreign| foreign.difference)
+        };
+
+        assert_eq!(refusal(RDCL_NO), None);
+        assert_eq!(refusal(RDCL_NO | GDS_NO), Some(types::profile::Difference::Msr(ARCH_CAPABILITIES)));
+    }
 
     #[test]
     fn software_cpu_is_already_portable() {

@@ -6,7 +6,8 @@ use std::path::Path;
 use kvm_bindings::{CpuId, KVM_API_VERSION, KVM_MAX_CPUID_ENTRIES};
 use kvm_ioctls::{Cap, Kvm};
 
-use super::kvm::{Failed, HYPERVISOR, KVM_FEATURES_LEAF, listed_msrs, restorable, scratch};
+use super::given::{Asked, answers};
+use super::kvm::{Failed, HYPERVISOR, KVM_FEATURES_LEAF, TSC_DEADLINE, immunities, listed_msrs, restorable, scratch};
 use super::profile::profile;
 use super::{Given, GuestCpu, Maker, portable, soft};
 use crate::facts::{EMULATES_RING_0, HostError, HostFacts, classify, host_memory};
@@ -34,11 +35,15 @@ const SVM: u32 = 1 << 2;
 const SVM_LEAF: u32 = 0x8000_000A;
 /// CPUID leaf for AMD memory encryption (SEV): support and maximum number of encrypted guests.
 const SEV_LEAF: u32 = 0x8000_001F;
+/// CPUID leaf that describes Intel's performance counters.
+const COUNTERS_LEAF: u32 = 0xA;
+/// CPUID leaf 7, ECX: UMONITOR, UMWAIT and TPAUSE.
+const WAITPKG: u32 = 1 << 5;
 
 /// Opens the software CPU backend.
 pub(super) fn open_soft() -> (Maker, HostFacts, Given) {
     let cpu = soft::guest_cpu();
-    let given = Given::new(Some(cpu.cpuid.clone()), None);
+    let given = Given::new(Some(cpu.cpuid.clone()), None, None);
     let facts = HostFacts { portable: Ok(cpu.clone()), cpu, memory_bytes: host_memory(), emulates_ring_0: false };
     (Maker::Soft { host_khz: host_tsc_khz() }, facts, given)
 }
@@ -63,20 +68,39 @@ pub(super) fn open_kvm(path: &'static str) -> Result<(Maker, HostFacts, Given), 
     let query = |call| move |error| HostError::Query { call, source: from_errno(error) };
     let supported = supported(&kvm).map_err(query("KVM_GET_SUPPORTED_CPUID"))?;
     let offered = on_hypervisor(&supported);
-    let cpuid = without_nesting(&offered);
+    let emulates_ring_0 = Path::new(EMULATES_RING_0).exists();
+    let unadjusted = without_nesting(&offered);
+    let mut cpuid = unadjusted.clone();
+    // Emulated guest kernels ignore the table, so changing it would only invalidate their images.
+    if !emulates_ring_0 {
+        adjust_features(&mut cpuid, kvm.check_extension(Cap::TscDeadlineTimer));
+    }
+
     let failed = |Failed(call, source): Failed| query(call)(source);
     let (scratch_vm, scratch) = scratch(&kvm, &cpuid).map_err(failed)?;
     let msrs = restorable(&scratch, &listed_msrs(&kvm).map_err(failed)?);
     let tsc_khz = scratch.get_tsc_khz().map_err(query("KVM_GET_TSC_KHZ"))?;
-    let emulates_ring_0 = Path::new(EMULATES_RING_0).exists();
     let portable = portable::on_kvm((&kvm, &scratch_vm), &cpuid, tsc_khz, emulates_ring_0);
     // Version 1 images do not record their CPUID table, so remember it for them: their guests saw `offered`, but their profile
     // was computed from `supported`, which lacks the added hypervisor bit.
     let legacy = (profile(&supported, tsc_khz, emulates_ring_0), offered.clone());
     // If KVM emulates guest kernels, they see the host's CPU regardless of the CPUID table.
-    let given = Given::new((!emulates_ring_0).then_some(offered), Some(legacy));
+    let given = Given::new((!emulates_ring_0).then_some(offered), Some(legacy), Some(immunities(&scratch)));
     let cpu = GuestCpu { profile: profile(&cpuid, tsc_khz, emulates_ring_0), cpuid, msrs, is_whole: true };
-    Ok((Maker::Kvm(kvm), HostFacts { cpu, portable, memory_bytes: host_memory(), emulates_ring_0 }, given))
+    let maker = Maker::Kvm(kvm);
+
+    // Guests of earlier releases saw the unadjusted table. Registering it lets their images be placed here at once, even if no
+    // node that holds one can describe it.
+    let earlier = profile(&unadjusted, tsc_khz, emulates_ring_0);
+    if earlier != cpu.profile {
+        let leaves = answers(&unadjusted);
+        let asked = Asked { profile: &earlier, leaves: &leaves, msrs: &[] };
+        if let Err(difference) = given.give(&maker, &cpu, &asked, emulates_ring_0).and_then(|cpu| given.remember(cpu)) {
+            tracing::warn!(%difference, "cannot provide the CPU of images from earlier releases");
+        }
+    }
+
+    Ok((maker, HostFacts { cpu, portable, memory_bytes: host_memory(), emulates_ring_0 }, given))
 }
 
 /// Returns KVM's supported CPUID table without asynchronous page faults.
@@ -112,11 +136,37 @@ fn without_nesting(offered: &CpuId) -> CpuId {
     cpuid
 }
 
+/// Adjusts the features of newly booted guests. Hides performance counters and user-mode waits, with which a guest could observe
+/// other users of its core, and adds the TSC deadline timer, which older kernels support without listing it.
+fn adjust_features(cpuid: &mut CpuId, has_tsc_deadline: bool) {
+    for entry in cpuid.as_mut_slice() {
+        match (entry.function, entry.index) {
+            (1, _) if has_tsc_deadline => entry.ecx |= TSC_DEADLINE,
+            (7, 0) => entry.ecx &= !WAITPKG,
+            (COUNTERS_LEAF, _) => (entry.eax, entry.ebx, entry.ecx, entry.edx) = (0, 0, 0, 0),
+            _ => {}
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use kvm_bindings::kvm_cpuid_entry2;
 
     use super::*;
+
+    #[test]
+    fn intel_guests_get_the_deadline_timer_but_no_counters_or_waits() {
+        let entry = |function, index, eax, ecx| kvm_cpuid_entry2 { function, index, eax, ecx, ..Default::default() };
+        let host = [entry(1, 0, 0x806F8, 1), entry(7, 0, 2, 0x24), entry(7, 1, 0, 0x24), entry(0xA, 0, 0x0830_0802, 7)];
+        let guest = [entry(1, 0, 0x806F8, 0x100_0001), entry(7, 0, 2, 4), entry(7, 1, 0, 0x24), entry(0xA, 0, 0, 0)];
+        let mut cpuid = CpuId::from_entries(&host).unwrap();
+
+        adjust_features(&mut cpuid, false);
+        assert_eq!(cpuid.as_slice()[0], host[0]);
+        adjust_features(&mut cpuid, true);
+        assert_eq!(cpuid.as_slice(), guest);
+    }
 
     #[test]
     fn missing_device_error_has_a_remedy() {
@@ -154,6 +204,9 @@ mod tests {
         let Maker::Kvm(kvm) = maker else { panic!("expected the KVM backend") };
         let legacy = profile(&supported(&kvm).unwrap(), facts.cpu.profile.tsc_khz, facts.emulates_ring_0);
         assert_eq!(given.legacy(), Some(&legacy));
+        let earlier = without_nesting(&on_hypervisor(&supported(&kvm).unwrap()));
+        let earlier = profile(&earlier, facts.cpu.profile.tsc_khz, facts.emulates_ring_0);
+        assert!(earlier == facts.cpu.profile || given.accepted().iter().any(|cpu| cpu.profile == earlier));
         assert_eq!((leaf(1).ecx & VMX, leaf(0x8000_0001).ecx & SVM), (0, 0), "nested virtualization must be hidden");
     }
 

@@ -28,6 +28,8 @@ pub(crate) struct Given {
     offered: Option<CpuId>,
     /// Profile and CPUID table of this host's version 1 images, which do not record the table: see [`types::Head`].
     legacy: Option<(CpuProfile, CpuId)>,
+    /// IA32_ARCH_CAPABILITIES of guests with the host's own CPU. `None` on the software CPU.
+    immunities: Option<u64>,
     known: Mutex<BTreeMap<Digest, Known>>,
 }
 
@@ -47,8 +49,14 @@ pub(crate) struct Asked<'a> {
 }
 
 impl Given {
-    pub(super) fn new(offered: Option<CpuId>, legacy: Option<(CpuProfile, CpuId)>) -> Self {
-        Self { offered, legacy, known: Mutex::default() }
+    pub(crate) fn new(offered: Option<CpuId>, legacy: Option<(CpuProfile, CpuId)>, immunities: Option<u64>) -> Self {
+        Self { offered, legacy, immunities, known: Mutex::default() }
+    }
+
+    /// Checks the MSRs of an image with the host's own CPUID. Hosts with equal CPUID can differ in their microcode, and so in the
+    /// vulnerabilities that they are immune to.
+    pub(crate) fn check_immunities(&self, msrs: &[(u32, u64)]) -> Result<(), Difference> {
+        self.immunities.map_or(Ok(()), |of_host| kvm::check_immunities(msrs, of_host))
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<Digest, Known>> {

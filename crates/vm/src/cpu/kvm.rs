@@ -57,11 +57,8 @@ pub(super) fn try_cpu(
     let (_vm, vcpu) = scratch(kvm, cpuid).map_err(refused)?;
     vcpu.set_tsc_khz(asked_khz).map_err(|error| refused(Failed("KVM_SET_TSC_KHZ", error)))?;
     let kept = restorable(&vcpu, &listed_msrs(kvm).map_err(refused)?);
-    let immunities = read_msr(&vcpu, MSR_IA32_ARCH_CAPABILITIES).unwrap_or(0);
+    check_immunities(msrs, immunities(&vcpu))?;
     for (index, data) in msrs.iter().copied().filter(|(_, value)| *value != 0) {
-        if index == MSR_IA32_ARCH_CAPABILITIES && data & !immunities & !VULNERABILITY_BITS != 0 {
-            return Err(Difference::Msr(index));
-        }
         let is_taken = || {
             let one = Msrs::from_entries(&[kvm_msr_entry { index, data, ..Default::default() }]);
             one.is_ok_and(|one| matches!(vcpu.set_msrs(&one), Ok(1)))
@@ -72,6 +69,21 @@ pub(super) fn try_cpu(
         }
     }
     Ok(kept)
+}
+
+/// Returns the IA32_ARCH_CAPABILITIES that this host gives a new vCPU.
+pub(super) fn immunities(scratch: &VcpuFd) -> u64 {
+    read_msr(scratch, MSR_IA32_ARCH_CAPABILITIES).unwrap_or(0)
+}
+
+/// Checks that a guest with these MSRs relies only on immunities that the host has.
+pub(super) fn check_immunities(msrs: &[(u32, u64)], of_host: u64) -> Result<(), Difference> {
+    for (index, claimed) in msrs.iter().copied() {
+        if index == MSR_IA32_ARCH_CAPABILITIES && claimed & !of_host & !VULNERABILITY_BITS != 0 {
+            return Err(Difference::Msr(index));
+        }
+    }
+    Ok(())
 }
 
 fn read_msr(vcpu: &VcpuFd, index: u32) -> Option<u64> {

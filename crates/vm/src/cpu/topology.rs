@@ -16,7 +16,7 @@ const CACHE_SHARERS: u32 = 0xFFF << 14;
 const CACHE_CORES: u32 = 0x3F << 26;
 
 /// Returns the CPUID table of vCPU `index` in a machine with `count` vCPUs.
-pub(crate) fn cpuid_of(table: &CpuId, index: u8, count: u8) -> CpuId {
+pub(crate) fn cpuid_of(table: &CpuId, index: u8, count: u8, emulates_ring_0: bool) -> CpuId {
     let mut entries = table.as_slice().to_vec();
     // A single vCPU keeps the host's counts, which the guests of existing images have seen.
     if count > 1 {
@@ -26,6 +26,7 @@ pub(crate) fn cpuid_of(table: &CpuId, index: u8, count: u8) -> CpuId {
         match entry.function {
             1 => entry.ebx = entry.ebx & 0x00FF_FFFF | u32::from(index) << 24,
             0xB | 0x1F => entry.edx = u32::from(index),
+            KVM_FEATURES_LEAF if emulates_ring_0 && count > 1 => entry.eax &= !HYPERCALLS,
             _ => {}
         }
     }
@@ -44,7 +45,6 @@ fn describe_cores(entries: &mut Vec<kvm_cpuid_entry2>, index: u32, count: u32) {
             4 if is_cache => entry.eax = entry.eax & !(CACHE_SHARERS | CACHE_CORES) | sharers | (ids - 1) << 26,
             0x8000_0008 if is_amd => entry.ecx = entry.ecx & !0xF0FF | id_bits << 12 | (count - 1),
             0x8000_001D if is_cache => entry.eax = entry.eax & !CACHE_SHARERS | sharers,
-            KVM_FEATURES_LEAF => entry.eax &= !HYPERCALLS,
             0x8000_001E => (entry.eax, entry.ebx, entry.ecx) = (index, index, 0),
             _ => {}
         }
@@ -76,7 +76,7 @@ mod tests {
         let entry = |function, index, eax, ebx| kvm_cpuid_entry2 { function, index, eax, ebx, ..Default::default() };
         // A host with 64 cores of two threads: an L1 cache for each core, and one L3 cache.
         let host = [entry(1, 0, 0, 0x0780_0800), entry(4, 0, 0xFC00_4121, 0), entry(4, 3, 0xFC1F_C163, 0), entry(0xB, 0, 1, 2)];
-        let table = cpuid_of(&CpuId::from_entries(&host).unwrap(), index, count);
+        let table = cpuid_of(&CpuId::from_entries(&host).unwrap(), index, count, false);
         table
             .as_slice()
             .iter()
@@ -95,6 +95,14 @@ mod tests {
             (0xB, 2, [0, 0, 2, 2]),
         ];
         assert_eq!(leaves(2, 3), expected);
+    }
+
+    #[test]
+    fn hypercalls_are_hidden_only_from_emulated_kernels() {
+        let features = kvm_cpuid_entry2 { function: KVM_FEATURES_LEAF, eax: HYPERCALLS | 1, ..Default::default() };
+        let host = CpuId::from_entries(&[features]).unwrap();
+        assert_eq!(cpuid_of(&host, 0, 2, false).as_slice()[0].eax, HYPERCALLS | 1);
+        assert_eq!(cpuid_of(&host, 0, 2, true).as_slice()[0].eax, 1);
     }
 
     #[test]

@@ -85,7 +85,8 @@ impl Frame {
         let mut vcpus = Vec::with_capacity(usize::from(class.vcpu_count()));
         let mut kickers = Vec::with_capacity(usize::from(class.vcpu_count()));
         for index in 0..class.vcpu_count() {
-            let mut vcpu = vm.create_vcpu(index, &topology::cpuid_of(&cpu.cpuid, index, class.vcpu_count()))?;
+            let cpuid = topology::cpuid_of(&cpu.cpuid, index, class.vcpu_count(), host.emulates_ring_0());
+            let mut vcpu = vm.create_vcpu(index, &cpuid)?;
             if class.cpu() != CpuModel::Host {
                 vcpu.set_tsc_khz(cpu.profile.tsc_khz)?;
             }
