@@ -63,7 +63,7 @@ impl HostError {
             Self::Missing { .. } => "mount /proc",
             Self::Forbidden { path: "/dev/kvm" } => "join the group that owns it (usually kvm), or run as root",
             Self::Forbidden { .. } | Self::Open { .. } | Self::Query { .. } => "check the kernel log (dmesg) for the cause",
-            Self::Lacks { .. } => "use Linux 6.7 or newer with KVM's in-kernel interrupt controller",
+            Self::Lacks { .. } => "use Linux 6.1 or newer with KVM's in-kernel interrupt controller",
             Self::ExtendedState { .. } => "use a host without AMX, or disable AMX in the kernel (clearcpuid)",
             Self::MemoryBeyondHost { .. } => "request less memory, or use a larger host",
             Self::SoftVcpus { .. } => "use at most 8 vCPUs, or a node with KVM",

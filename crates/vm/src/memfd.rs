@@ -15,8 +15,13 @@ use crate::class::Class;
 pub(crate) fn create(name: &str, bytes: u64) -> io::Result<File> {
     failpoint!("memfd.create", |source| source);
     // Guest memory is never executed from the memfd, and hardened hosts reject executable memfds (vm.memfd_noexec=2).
-    let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING | MemfdFlags::NOEXEC_SEAL;
-    let memfd: OwnedFd = rustix::fs::memfd_create(name, flags)?;
+    let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
+    let memfd: OwnedFd = match rustix::fs::memfd_create(name, flags | MemfdFlags::NOEXEC_SEAL) {
+        // Linux before 6.3 has neither the flag nor that setting.
+        Err(Errno::INVAL) => rustix::fs::memfd_create(name, flags)?,
+        created => created?,
+    };
+
     rustix::fs::ftruncate(&memfd, bytes)?;
     rustix::fs::fcntl_add_seals(&memfd, SealFlags::SHRINK | SealFlags::GROW)?;
     Ok(File::from(memfd))

@@ -10,6 +10,7 @@
 pub mod attempts;
 mod cpu;
 pub mod files;
+pub mod kernels;
 
 use std::io;
 use std::path::Path;

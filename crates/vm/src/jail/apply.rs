@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsRawFd, OwnedFd};
 
 use landlock::{ABI, Access, AccessFs, AccessNet, CompatLevel, Compatible, Ruleset, RulesetAttr, Scope};
 use rustix::fs::{Mode, OFlags};
@@ -13,23 +13,8 @@ use types::MemorySize;
 
 use super::{Jail, Mechanism};
 use crate::class::Class;
+use crate::sys::pagemap::PAGEMAP_FD;
 use crate::sys::process;
-
-/// First user ID for workers if the node runs as root. The range lies above regular accounts and the subordinate IDs that
-/// useradd assigns, and below 2^31, since some programs treat higher IDs as negative.
-const FIRST_UID: u32 = 0x6000_0000;
-/// Number of user IDs reserved for each worker pool. A pool that has started more workers than this reuses IDs.
-const UIDS_OF_POOL: u32 = 1 << 20;
-/// Number of pools that can have distinct user IDs.
-const POOLS: u32 = 1 << 9;
-
-/// Returns a user ID that no other live worker has. Pools of the same process never share IDs. Pools of two nodes on one host
-/// collide in 1 of 512 cases; namespaces still separate their workers then.
-pub(crate) fn uid_of_worker(pool: u32, worker: u64) -> u32 {
-    // Multiply the PID by 37, so that nodes with consecutive PIDs get different ID ranges even if each has several pools.
-    let share = std::process::id().wrapping_mul(37).wrapping_add(pool) % POOLS;
-    FIRST_UID + share * UIDS_OF_POOL + u32::try_from(worker % u64::from(UIDS_OF_POOL)).expect("below 2^20")
-}
 
 /// A failed confinement step: its name and error.
 pub(crate) type Failed = (&'static str, io::Error);
@@ -43,8 +28,7 @@ fn step<E: Into<io::Error>>(step: &'static str) -> impl Fn(E) -> Failed {
 pub(crate) fn confine_zygote(jail: &Jail) -> Result<OwnedFd, Failed> {
     let proc = rustix::fs::open("/proc", OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty());
     let proc = proc.map_err(step("opening /proc"))?;
-    let is_root = rustix::process::geteuid().is_root();
-    if !is_root {
+    if needs_user_namespace().map_err(step("reading its privileges"))? {
         // The steps below need capabilities, which the process gains by entering a new user namespace.
         let (uid, gid) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
         process::unshare(UnshareFlags::NEWUSER).map_err(step("unshare of the user namespace"))?;
@@ -60,6 +44,21 @@ pub(crate) fn confine_zygote(jail: &Jail) -> Result<OwnedFd, Failed> {
         empty_root()?;
     }
     Ok(proc)
+}
+
+/// Whether the zygote must gain its capabilities in a new user namespace: as an ordinary user, or as a rootless container's root
+/// without CAP_SYS_ADMIN. The host's root never does, since its workers would keep its ID, which is exempt from `RLIMIT_NPROC`.
+fn needs_user_namespace() -> io::Result<bool> {
+    if !rustix::process::geteuid().is_root() {
+        return Ok(true);
+    }
+    if rustix::thread::capabilities(None)?.effective.contains(CapabilitySet::SYS_ADMIN) {
+        return Ok(false);
+    }
+
+    let uid_map = std::fs::read_to_string("/proc/self/uid_map")?;
+    let is_host_root = uid_map.lines().any(|line| line.split_whitespace().take(2).eq(["0", "0"]));
+    Ok(!is_host_root)
 }
 
 /// Makes an empty, read-only file system the root of this mount namespace.
@@ -90,8 +89,7 @@ pub(crate) fn namespaces_of_worker(jail: &Jail) -> UnshareFlags {
 /// Drops all privileges that a new worker does not need. Must be called while the worker is single-threaded. Returns the
 /// worker's pagemap file, which it could not open afterwards.
 pub(crate) fn confine_worker(jail: &Jail, proc: OwnedFd, uid: u32) -> Result<File, Failed> {
-    let read = OFlags::RDONLY | OFlags::CLOEXEC;
-    let pagemap = rustix::fs::openat(&proc, "self/pagemap", read, Mode::empty()).map_err(step("opening the pagemap"))?;
+    let pagemap = open_pagemap(&proc).map_err(step("opening the pagemap"))?;
     drop(proc);
     if jail.has(Mechanism::OwnUid) && rustix::process::geteuid().is_root() && try_clear_groups() {
         change_user(uid)?;
@@ -117,6 +115,19 @@ pub(crate) fn confine_worker(jail: &Jail, proc: OwnedFd, uid: u32) -> Result<Fil
         restrict_by_landlock()?;
     }
     Ok(File::from(pagemap))
+}
+
+/// Opens this process's pagemap as [`PAGEMAP_FD`].
+fn open_pagemap(proc: &OwnedFd) -> io::Result<OwnedFd> {
+    // A pagemap that was opened with CAP_SYS_ADMIN reveals physical addresses.
+    let held = rustix::thread::capabilities(None)?;
+    let effective = held.effective.difference(CapabilitySet::SYS_ADMIN);
+    rustix::thread::set_capabilities(None, CapabilitySets { effective, ..held })?;
+    let opened = rustix::fs::openat(proc, "self/pagemap", OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?;
+    rustix::thread::set_capabilities(None, held)?;
+
+    let pagemap = rustix::io::fcntl_dupfd_cloexec(opened, PAGEMAP_FD.into())?;
+    if pagemap.as_raw_fd() == i32::from(PAGEMAP_FD) { Ok(pagemap) } else { Err(io::ErrorKind::ResourceBusy.into()) }
 }
 
 /// Switches this thread to another user and keeps its permitted capabilities effective.
@@ -229,6 +240,7 @@ fn restrict_by_landlock() -> Result<(), Failed> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::jail::users::uid_of_worker;
 
     #[test]
     fn changing_user_keeps_capabilities_effective() {
@@ -239,23 +251,11 @@ mod tests {
         // Use a separate thread, since the privilege changes affect only the thread that makes them.
         let changed = std::thread::spawn(|| {
             let before = rustix::thread::capabilities(None).unwrap().effective;
-            change_user(FIRST_UID).unwrap();
+            change_user(uid_of_worker(0, 0)).unwrap();
             (before, rustix::thread::capabilities(None).unwrap().effective, rustix::process::geteuid().as_raw())
         });
         let (before, after, uid) = changed.join().unwrap();
-        assert_eq!((after, uid), (before, FIRST_UID));
+        assert_eq!((after, uid), (before, uid_of_worker(0, 0)));
         assert!(after.contains(CapabilitySet::SYS_ADMIN), "{after:?}");
-    }
-
-    #[test]
-    fn live_workers_have_distinct_uids() {
-        let uids =
-            (0..POOLS).flat_map(|pool| [0, 1, 77, u64::from(UIDS_OF_POOL) - 1].map(|worker| uid_of_worker(pool, worker)));
-        let mut uids: Vec<u32> = uids.collect();
-        assert!(uids.iter().all(|uid| (FIRST_UID..=i32::MAX.cast_unsigned()).contains(uid)));
-        let count = uids.len();
-        uids.sort_unstable();
-        uids.dedup();
-        assert_eq!(uids.len(), count);
     }
 }

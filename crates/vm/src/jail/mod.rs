@@ -11,6 +11,7 @@
 pub(crate) mod apply;
 pub mod cgroup;
 pub mod syscalls;
+pub mod users;
 
 use std::collections::BTreeSet;
 

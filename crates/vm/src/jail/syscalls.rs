@@ -21,7 +21,7 @@ use super::{Jail, Mechanism};
 use crate::cpu::Backend;
 use crate::sys::guest_memory::DISK_CACHE_FD;
 use crate::sys::kick::kick_signal;
-use crate::sys::pagemap::PAGEMAP_SCAN;
+use crate::sys::pagemap::{PAGEMAP_FD, PAGEMAP_SCAN};
 use crate::sys::slot::ARENA;
 use crate::sys::uffd::Factory;
 
@@ -114,6 +114,7 @@ const CAPTURE: &[(&str, u64)] = &[
 
 const COPIER_FLAGS: &[(&str, u64)] = &[("CLONE_PIDFD|SIGCHLD", libc::CLONE_PIDFD as u64 | libc::SIGCHLD as u64)];
 const DISK_SOCKET: &[(&str, u64)] = &[("STDIN_FILENO", 0)];
+const PAGEMAP: &[(&str, u64)] = &[("62", PAGEMAP_FD as u64)];
 const CHECK: &[(&str, u64)] = &[("F_GETFD", 1)];
 const RELEASE_MEMORY: &[(&str, u64)] = &[("MADV_DONTNEED", 4)];
 const DISK_CACHE: (&str, u64) = ("the disk cache", DISK_CACHE_FD as u64);
@@ -174,6 +175,7 @@ pub const CONTROL: &[Allowed] = &[
     allowed!(clone, SYS_clone, OneOf(0, COPIER_FLAGS), "starts a branch's copier, always a process and never a thread"),
     allowed!(eventfd2, SYS_eventfd2, Any, "creates the eventfd on which a copier reports completion"),
     allowed!(close_range, SYS_close_range, Any, "a copier closes its inherited file descriptors"),
+    allowed!(pread64, SYS_pread64, OneOf(0, PAGEMAP), "reads the worker's pagemap where the kernel lacks PAGEMAP_SCAN"),
     allowed!(pwrite64, SYS_pwrite64, Any, "a copier writes the extents into the new layer; writes the page file"),
     allowed!(
         mmap,

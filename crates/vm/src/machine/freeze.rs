@@ -85,7 +85,6 @@ impl FreezeError {
             Self::Step { source, .. } => match source.raw_os_error() {
                 Some(libc::ENOMEM | libc::ENOSPC) => "kill other machines to free memory on the host",
                 Some(libc::EMFILE | libc::ENFILE) => "raise the limit on open files (ulimit -n, fs.file-max)",
-                Some(libc::ENOTTY) => "use Linux 6.7 or newer (PAGEMAP_SCAN)",
                 _ => "check the kernel log (dmesg) for the cause",
             },
         }
@@ -250,7 +249,7 @@ impl Machine {
         let mut maps = Vec::with_capacity(new_layers.len());
         let (mut jobs, mut inherited) = (Vec::new(), Vec::new());
         for (number, (region, layer)) in base.regions().iter().zip(new_layers).enumerate() {
-            let pages = self.written_pages(host, number).map_err(step("PAGEMAP_SCAN"))?;
+            let pages = self.written_pages(host, number).map_err(step("reading the pagemap"))?;
             pause.report.dirty_pages += pages.iter().map(|pages| pages.end - pages.start).sum::<u64>();
             let overlay = region.map().overlay(&extents_of(&pages), region.next_layer());
             let job = |at: u64, bytes: u64| {

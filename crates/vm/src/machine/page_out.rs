@@ -58,7 +58,7 @@ impl Machine {
         self.paged_out.0.resize_with(self.memory.slots().len(), Vec::new);
         let (mut freed_pages, mut region_offset) = (0, 0);
         for region in 0..self.memory.slots().len() {
-            let private = self.private_pages(host, region).map_err(step("PAGEMAP_SCAN"))?;
+            let private = self.private_pages(host, region).map_err(step("reading the pagemap"))?;
             let known = &self.paged_out.0[region];
             let is_full = known.len() >= RANGES_MAX;
             let adds_no_range = |extent: &Range<u64>| {

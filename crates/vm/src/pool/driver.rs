@@ -11,6 +11,7 @@ use rustix::event::epoll;
 use super::worker::Worker;
 use super::{Inner, Zygote};
 use crate::cpu::Maker;
+use crate::jail::SEE_DOCTOR;
 use crate::sys::uffd::Factory;
 use crate::worker::channel::{Channel, ReceiveError, Received};
 use crate::worker::protocol::{Failure, FromWorker, FromZygote, ToZygote};
@@ -166,7 +167,11 @@ fn handle_zygote_message(inner: &Inner, zygote: &Arc<Channel>, buffer: &mut Vec<
             if let Some(worker) = worker_of(worker) {
                 let error = io::Error::from_raw_os_error(errno);
                 let message = format!("cannot fork a worker: {error}");
-                let remedy = "raise the limits on processes and threads (ulimit -u, pids.max, kernel.pid_max)".to_owned();
+                let remedy = match errno {
+                    // A namespace has reached its limit, is denied, or is missing from the kernel.
+                    libc::ENOSPC | libc::EPERM | libc::EACCES | libc::EINVAL => SEE_DOCTOR.to_owned(),
+                    _ => "raise the limits on processes and threads (ulimit -u, pids.max, kernel.pid_max)".to_owned(),
+                };
                 worker.deliver(|mail| mail.failed = Some(Failure { message, remedy, errno }));
                 forget(inner, &worker);
             }

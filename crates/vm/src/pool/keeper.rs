@@ -98,9 +98,10 @@ pub fn machine_cost_bytes(class: Class) -> u64 {
 /// Returns the target number of idle shells for each class, within the memory budget.
 pub(super) fn wanted(inner: &Inner, state: &State, now: Instant) -> HashMap<Class, u32> {
     let settings = &inner.settings;
+    let shells_max = if state.is_self_testing { 0 } else { settings.shells_max };
     let (mut wanted, mut for_batches) = (HashMap::new(), HashMap::new());
     for (class, shelf) in &state.shelves {
-        let all = shelf.wanted(now, settings.shells_min, settings.shells_max);
+        let all = shelf.wanted(now, settings.shells_min, shells_max);
         let more = shelf.seats.for_batches().min(all);
         wanted.insert(*class, all - more);
         for_batches.insert(*class, more);

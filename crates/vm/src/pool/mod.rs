@@ -18,6 +18,7 @@ mod machine;
 mod mail;
 mod resources;
 mod seats;
+mod self_test;
 mod spawn;
 #[cfg(feature = "testing")]
 mod testing;
@@ -238,6 +239,8 @@ struct State {
     /// When the last fork ended.
     fork_ended: Instant,
     is_stopping: bool,
+    /// Whether [`Pool::self_test`] is running, for whose machines no spare shells are built.
+    is_self_testing: bool,
     /// Control groups of workers that have exited, which the kernel has not let us remove yet.
     groups_left: Vec<WorkerGroup>,
     ends: Vec<Sender<(MachineId, Ended)>>,
@@ -276,6 +279,7 @@ impl Pool {
             forks_since: Instant::now(),
             fork_ended: Instant::now(),
             is_stopping: false,
+            is_self_testing: false,
             groups_left: Vec::new(),
             ends: Vec::new(),
         };

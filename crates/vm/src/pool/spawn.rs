@@ -11,8 +11,9 @@ use crate::cpu::GuestCpu;
 use crate::disk::Space;
 use crate::disk::server::Server;
 use crate::host_image::Keeper;
-use crate::jail::apply::{THREADS_MAX, uid_of_worker};
+use crate::jail::apply::THREADS_MAX;
 use crate::jail::cgroup::WorkerGroup;
+use crate::jail::users::uid_of_worker;
 use crate::worker::channel::Channel;
 use crate::worker::protocol::{Failure, ToWorker, ToZygote, WireCpu};
 

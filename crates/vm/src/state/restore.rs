@@ -11,6 +11,9 @@ use crate::cpu::Vcpu;
 /// MSRs that depend on the time at which they are restored.
 const TIME_MSRS: [u32; 2] = [MSR_IA32_TSC, MSR_IA32_TSC_DEADLINE];
 
+/// A number of TSC cycles that no VM lives for: over ten years at 3 GHz.
+const DISTANT_CYCLES: u64 = 1 << 60;
+
 /// Which part of a machine's state to restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RestorePhase {
@@ -52,12 +55,12 @@ pub(crate) fn restore(
         // Restore MSRs after the LAPIC, whose timer mode decides whether KVM accepts a TSC deadline. They are in
         // `GuestCpu::msrs` order.
         if core.cpu.is_whole && phase == RestorePhase::All {
-            set_msrs(vcpu, &saved.msrs)?;
+            set_msrs(vcpu, index, &saved.msrs)?;
         } else {
             let is_known = |index: &u32| core.cpu.is_whole || core.cpu.msrs.contains(index);
             let is_due = |index: &u32| phase == RestorePhase::All || has_registers == TIME_MSRS.contains(index);
             let due = saved.msrs.iter().copied().filter(|(index, _)| is_known(index) && is_due(index));
-            set_msrs(vcpu, &due.collect::<Vec<_>>())?;
+            set_msrs(vcpu, index, &due.collect::<Vec<_>>())?;
         }
         if phase != RestorePhase::Ahead {
             vcpu.set_events(&saved.events)?;
@@ -109,9 +112,20 @@ fn restore_board(core: &Core, state: &MachineState) -> Result<(), StateError> {
     Ok(())
 }
 
-fn set_msrs(vcpu: &mut Vcpu, msrs: &[(u32, u64)]) -> Result<(), StateError> {
-    let entries: Vec<_> =
+fn set_msrs(vcpu: &mut Vcpu, vcpu_index: usize, msrs: &[(u32, u64)]) -> Result<(), StateError> {
+    let mut entries: Vec<_> =
         msrs.iter().map(|(index, data)| kvm_msr_entry { index: *index, data: *data, ..Default::default() }).collect();
+
+    // KVM takes a TSC value within a second of the current count for a request to synchronize vCPUs, and keeps the count. Only
+    // from Linux 6.7 on is a VM's first write exempt. After a distant value, the first vCPU gets the exact one, and the other
+    // vCPUs synchronize with it.
+    if vcpu_index == 0
+        && matches!(vcpu, Vcpu::Kvm(_))
+        && let Some(tsc) = entries.iter().find(|entry| entry.index == MSR_IA32_TSC).copied()
+    {
+        entries.insert(0, kvm_msr_entry { data: tsc.data.wrapping_add(DISTANT_CYCLES), ..tsc });
+    }
+
     let msrs = Msrs::from_entries(&entries).map_err(|_| StateError::OutOfRange { what: "number of MSRs" })?;
     let done = vcpu.set_msrs(&msrs)?;
     all_msrs("KVM_SET_MSRS", done, &entries)

@@ -19,9 +19,11 @@ impl SealedMap {
         if !seals.contains(SealFlags::SHRINK | SealFlags::WRITE) {
             return Err(io::Error::other("only a sealed memfd may be mapped for reading"));
         }
+
+        // The mapping is private, since older kernels refuse even read-only shared mappings of a write-sealed file.
         // SAFETY: a mapped file must not change while it is borrowed as bytes, nor shrink (SIGBUS). The seals just read forbid
         // both, and seals cannot be removed.
-        let map = unsafe { memmap2::MmapOptions::new().offset(offset).len(len).map(memfd) }?;
+        let map = unsafe { memmap2::MmapOptions::new().offset(offset).len(len).map_copy_read_only(memfd) }?;
         Ok(Self(map))
     }
 }

@@ -1,9 +1,11 @@
-//! Finds a machine's dirty pages with `PAGEMAP_SCAN` (Linux 6.7, Documentation/admin-guide/mm/pagemap.rst).
+//! Finds a machine's dirty pages in its pagemap (Documentation/admin-guide/mm/pagemap.rst): with `PAGEMAP_SCAN`, or by reading
+//! the entry of each page where the kernel lacks that ioctl (before Linux 6.7).
 
 use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::fd::AsRawFd;
+use std::os::unix::fs::FileExt;
 
 use types::{HostAddress, PAGE_SIZE};
 
@@ -14,6 +16,14 @@ const PAGE_IS_PFNZERO: u64 = 1 << 5;
 /// The ioctl number, which Linux defines as `_IOWR('f', 16, struct pm_scan_arg)`.
 pub(crate) const PAGEMAP_SCAN: libc::c_ulong = 0xc060_6610;
 const REGIONS_PER_CALL: usize = 512;
+
+/// Descriptor number of a worker's pagemap. It is fixed, so that the seccomp filter can allow `pread64` for this file only.
+pub(crate) const PAGEMAP_FD: u8 = 62;
+const ENTRY_IS_FILE: u64 = 1 << 61;
+const ENTRY_IS_SWAPPED: u64 = 1 << 62;
+const ENTRY_IS_PRESENT: u64 = 1 << 63;
+const ENTRY_LEN: usize = size_of::<u64>();
+const ENTRIES_PER_READ: usize = 2048;
 
 /// Argument of the `PAGEMAP_SCAN` ioctl: the kernel's `struct pm_scan_arg`.
 #[repr(C)]
@@ -44,6 +54,8 @@ struct PageRegion {
 /// Calls `each` with every range of written pages in the `bytes` bytes at `start`, in ascending order and numbered from
 /// `start`. A written page is PRESENT or SWAPPED, and neither FILE nor the shared zero page. The time depends on what is
 /// mapped, not on `bytes`. `pagemap` must belong to the process that owns the addresses.
+///
+/// Without `PAGEMAP_SCAN`, the time grows with `bytes`, and the zero page counts as written.
 pub(crate) fn scan_private(pagemap: &File, start: HostAddress, bytes: u64, each: impl FnMut(Range<u64>)) -> io::Result<()> {
     scan(pagemap, start, bytes, PAGE_IS_FILE | PAGE_IS_PFNZERO, each)
 }
@@ -77,7 +89,11 @@ fn scan(pagemap: &File, start: HostAddress, bytes: u64, without: u64, mut each: 
         // SAFETY: the kernel reads `arg`, writes `walk_end` and at most `vec_len` entries of `regions`, all of which live here.
         let found = unsafe { libc::ioctl(pagemap.as_raw_fd(), PAGEMAP_SCAN, &raw mut arg) };
         let Ok(found) = usize::try_from(found) else {
-            return Err(io::Error::last_os_error());
+            let error = io::Error::last_os_error();
+            if error.raw_os_error() == Some(libc::ENOTTY) && from == start {
+                return read_entries(pagemap, start / PAGE_SIZE..end / PAGE_SIZE, without, each);
+            }
+            return Err(error);
         };
         for region in &regions[..found] {
             each((region.start - start) / PAGE_SIZE..(region.end - start) / PAGE_SIZE);
@@ -86,4 +102,72 @@ fn scan(pagemap: &File, start: HostAddress, bytes: u64, without: u64, mut each: 
         from = arg.walk_end;
     }
     Ok(())
+}
+
+/// Like [`scan`], by reading the entries of `pages`. An entry does not tell the zero page from a written one.
+fn read_entries(pagemap: &File, pages: Range<u64>, without: u64, mut each: impl FnMut(Range<u64>)) -> io::Result<()> {
+    let excluded = if without & PAGE_IS_FILE == 0 { 0 } else { ENTRY_IS_FILE };
+    let mut buffer = vec![[0u8; ENTRY_LEN]; ENTRIES_PER_READ];
+    let mut run_start: Option<u64> = None;
+
+    for first in pages.clone().step_by(ENTRIES_PER_READ) {
+        let left = usize::try_from(pages.end - first).expect("64-bit host");
+        let entries = &mut buffer[..left.min(ENTRIES_PER_READ)];
+        pagemap.read_exact_at(entries.as_flattened_mut(), first * ENTRY_LEN as u64)?;
+
+        for (page, entry) in (first - pages.start..).zip(entries.iter()) {
+            let entry = u64::from_ne_bytes(*entry);
+            if entry & (ENTRY_IS_PRESENT | ENTRY_IS_SWAPPED) != 0 && entry & excluded == 0 {
+                run_start = run_start.or(Some(page));
+            } else if let Some(start) = run_start.take() {
+                each(start..page);
+            }
+        }
+    }
+
+    if let Some(start) = run_start {
+        each(start..pages.end - pages.start);
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::fd::AsFd;
+
+    use super::*;
+    use crate::memfd;
+    use crate::sys::slot::{Content, Piece, Slot};
+
+    #[test]
+    fn both_methods_find_the_same_pages() {
+        const PAGES: u64 = 2560;
+        const BYTES: u64 = PAGES * PAGE_SIZE;
+        let file = memfd::create("test", BYTES).unwrap();
+        let mut slot = Slot::reserve(BYTES).unwrap();
+        slot.map([Piece { bytes: 0..BYTES, content: Content::Private(file.as_fd()) }]).unwrap();
+        let address = |page: u64| (slot.start().0 + usize::try_from(page * PAGE_SIZE).unwrap()) as *mut u8;
+
+        // The second range spans two reads.
+        let written = [0..1, 2040..2050, PAGES - 2..PAGES];
+        for page in written.clone().into_iter().flatten() {
+            // SAFETY: `slot` maps the address, and no reference points there.
+            unsafe { address(page).write_volatile(1) };
+        }
+        // SAFETY: `slot` maps the address.
+        assert_eq!(unsafe { address(1000).read_volatile() }, 0);
+        let touched = [0..1, 1000..1001, 2040..2050, PAGES - 2..PAGES];
+
+        let pagemap = File::open("/proc/self/pagemap").unwrap();
+        let first = slot.start().0 as u64 / PAGE_SIZE;
+        for (without, expected) in [(PAGE_IS_FILE, &written[..]), (PAGE_IS_PFNZERO, &touched[..])] {
+            let mut scanned = Vec::new();
+            scan(&pagemap, slot.start(), BYTES, without, |pages| scanned.push(pages)).unwrap();
+            assert_eq!(scanned, expected);
+
+            let mut read = Vec::new();
+            read_entries(&pagemap, first..first + PAGES, without, |pages| read.push(pages)).unwrap();
+            assert_eq!(read, expected);
+        }
+    }
 }

@@ -23,7 +23,9 @@ const IOC_NEW: libc::c_ulong = 0xAA00;
 /// The ioctl that negotiates userfaultfd features: `UFFDIO_API`, or `_IOWR(0xAA, 0x3F, struct uffdio_api)`.
 const API: libc::c_ulong = 0xC018_AA3F;
 /// The ioctl that makes accesses to absent pages fail: `UFFDIO_POISON`, or `_IOWR(0xAA, 0x08, struct uffdio_poison)`.
-const POISON: libc::c_ulong = 0xC020_AA08;
+pub(crate) const POISON: libc::c_ulong = 0xC020_AA08;
+/// The ioctl that maps the zero page over absent pages: `UFFDIO_ZEROPAGE`, or `_IOWR(0xAA, 0x04, struct uffdio_zeropage)`.
+const ZEROPAGE: libc::c_ulong = 0xC020_AA04;
 /// Maximum number of retries of an ioctl that fails with `EAGAIN`.
 const ATTEMPTS: u32 = 1000;
 const PAGE_LEN: usize = 4096;
@@ -40,7 +42,8 @@ struct ApiArg {
     ioctls: u64,
 }
 
-/// Argument of the `UFFDIO_POISON` ioctl: the kernel's `struct uffdio_poison`.
+/// Argument of the `UFFDIO_POISON` ioctl: the kernel's `struct uffdio_poison`. That of `UFFDIO_ZEROPAGE` has
+/// the same layout.
 #[repr(C)]
 struct PoisonArg {
     start: u64,
@@ -153,7 +156,18 @@ impl Watch {
 
     /// Permanently poisons the absent pages in this range, so that pending and future accesses to them fail. Unregistered parts
     /// are skipped. Returns `false` if the memory no longer exists because its process has exited.
+    ///
+    /// Linux before 6.6 cannot poison pages, so they become zeros that are private to the process. That protects the memfd just
+    /// as well, but the process must no longer run.
     pub(crate) fn refuse(&self, at: HostAddress, len: usize) -> io::Result<bool> {
+        match self.resolve_absent(POISON, at, len) {
+            Err(error) if error.raw_os_error() == Some(libc::EINVAL) => self.resolve_absent(ZEROPAGE, at, len),
+            poisoned => poisoned,
+        }
+    }
+
+    /// Applies `request`, which is [`POISON`] or [`ZEROPAGE`], to each absent page in this range.
+    fn resolve_absent(&self, request: libc::c_ulong, at: HostAddress, len: usize) -> io::Result<bool> {
         let (mut start, end) = (at.0, at.0 + len);
         let mut len = end - start;
         let mut attempts = 0;
@@ -161,7 +175,7 @@ impl Watch {
             len = len.min(end - start);
             let mut arg = PoisonArg { start: start as u64, len: len as u64, mode: 0, updated: 0 };
             // SAFETY: the kernel reads and writes `arg`, which lives here; what it changes is the memory of another process.
-            let refused = unsafe { libc::ioctl(self.0.as_raw_fd(), POISON, &raw mut arg) };
+            let refused = unsafe { libc::ioctl(self.0.as_raw_fd(), request, &raw mut arg) };
             let error = io::Error::last_os_error();
             let updated = usize::try_from(arg.updated).unwrap_or(0);
             match error.raw_os_error() {
@@ -348,9 +362,22 @@ mod tests {
         assert_eq!(alias.place(100 * 4096, &[2; 4096]), (4096, None));
     }
 
-    /// [`Watch::refuse`] must prevent the zero page that the next test demonstrates.
+    /// [`Watch::refuse`] must prevent the zero page that the last test demonstrates.
     #[test]
     fn access_to_a_poisoned_page_allocates_nothing() {
+        let read = read_absent_page(Watch::refuse);
+        // The read succeeds only on a kernel that cannot poison pages.
+        assert!(matches!(read, Err(Some(libc::EFAULT)) | Ok(1)), "{read:?}");
+    }
+
+    #[test]
+    fn access_to_a_private_zero_page_allocates_nothing() {
+        assert_eq!(read_absent_page(|watch, at, len| watch.resolve_absent(ZEROPAGE, at, len)), Ok(1));
+    }
+
+    /// Lets `resolve` end the kernel's wait for an absent page, and asserts that the memfd stays as it is. Returns the result of
+    /// the system call that waited.
+    fn read_absent_page(resolve: impl Fn(&Watch, HostAddress, usize) -> io::Result<bool>) -> Result<usize, Option<i32>> {
         let factory = Factory::device().unwrap();
         let file = memfd::create("test", LEN).unwrap();
         let mut slot = Slot::reserve(LEN).unwrap();
@@ -372,12 +399,13 @@ mod tests {
             io::Write::write(&mut writing, page).map_err(|error| error.raw_os_error())
         });
         while watch.read(|_| {}).unwrap() == 0 {}
-        assert!(watch.refuse(slot.start(), usize_of(LEN)).unwrap(), "this process lives");
-        assert_eq!(reader.join().unwrap(), Err(Some(libc::EFAULT)));
+        assert!(resolve(&watch, slot.start(), usize_of(LEN)).unwrap(), "this process lives");
+        let read = reader.join().unwrap();
         drop(watch);
         assert_eq!(memfd::stored_bytes(&file).unwrap(), stored);
         // SAFETY: `slot` still maps the address, and the page was not poisoned because it was already present.
         assert_eq!(unsafe { (there as *const u8).read_volatile() }, 5);
+        read
     }
 
     #[test]

@@ -243,8 +243,7 @@ impl Builder {
         let core = shell.frame.core.clone();
         let captured = state::capture(&core).map(|state| state.encode());
         let mut state = captured.and_then(|bytes| MachineState::decode(&bytes));
-        // KVM applies the first value written to the TSC exactly, but ignores later values within a second of the current
-        // count. So skip the TSC here, and let the image's value be the first one written.
+        // Skip the TSC, so that a machine that boots in this shell starts with KVM's own count.
         for vcpu in state.iter_mut().flat_map(|state| &mut state.vcpus) {
             vcpu.msrs.retain(|(index, _)| *index != MSR_IA32_TSC);
         }

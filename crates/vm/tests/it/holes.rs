@@ -171,6 +171,12 @@ fn child_killed_during_a_fault_leaves_no_zero_page() {
 }
 
 #[test]
+fn child_killed_during_a_fault_leaves_no_zero_page_on_linux_6_1() {
+    vm::harness::kernels::imitate_linux_6_1();
+    assert_eq!(kill_child_during_fault(), (0, true));
+}
+
+#[test]
 fn without_poisoning_a_killed_childs_faults_zeros_appear() {
     if backend() == Backend::Soft {
         println!("skipped: no thread of the kernel's waits on behalf of the software CPU");

@@ -15,5 +15,6 @@ mod probe;
 mod random_operations;
 mod remote;
 mod save;
+mod self_test;
 mod state;
 mod workers;
